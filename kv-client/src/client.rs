@@ -63,7 +63,7 @@ pub struct Client {
     deadline: Duration,
     /// See [`for_bulk_transfer`](Self::for_bulk_transfer).
     is_bulk: bool,
-    reading: ReadOptions,
+    read_options: ReadOptions,
 }
 
 impl Client {
@@ -98,7 +98,7 @@ impl Client {
             revoking: tokio::sync::watch::Sender::new(()),
             deadline,
             is_bulk: false,
-            reading: ReadOptions::default(),
+            read_options: ReadOptions::default(),
         })
     }
 
@@ -121,7 +121,7 @@ impl Client {
     /// Returns this client with different read options. Other clones are not affected.
     #[must_use]
     pub const fn with_reads(mut self, options: ReadOptions) -> Self {
-        self.reading = options;
+        self.read_options = options;
         self
     }
 
@@ -139,9 +139,9 @@ impl Client {
     /// # Errors
     /// The reason why the node did not answer.
     pub async fn report(&self, address: &str) -> Result<NodeReport, NodeError> {
-        let node = self.cluster.at(address);
-        let answered = self.send(&node, &Body::Status, Deadline::of(self.deadline)).await;
-        let status = answered.map_err(|failed| failed.problem).and_then(|response| {
+        let node = self.cluster.node_at(address);
+        let result = self.send(&node, &Body::Status, Deadline::after(self.deadline)).await;
+        let status = result.map_err(|failed| failed.problem).and_then(|response| {
             let (answer, tail) = response.value;
             decode::status(answer, tail)
         });
@@ -153,8 +153,7 @@ impl Client {
     /// # Errors
     /// [`Error::NotApplied`]: no node answered in time.
     pub async fn members(&self) -> Result<Vec<Member>, Error> {
-        let members =
-            self.perform(&mut self.attempts(), &Body::Members, &Bytes::new(), decode::members).await?;
+        let members = self.call(&mut self.attempts(), &Body::Members, &Bytes::new(), decode::members).await?;
         Ok(members.value)
     }
 
@@ -167,11 +166,11 @@ impl Client {
     pub async fn close(&self) -> Result<(), Error> {
         let attempts = self.attempts();
         // A timeout here is not an error: a lease that was not revoked expires by itself.
-        _ = timeout_at(attempts.limit.ends_at, self.revoking.closed()).await;
+        _ = timeout_at(attempts.deadline.ends_at, self.revoking.closed()).await;
         self.close_session(attempts).await
     }
 
     fn attempts(&self) -> Attempts {
-        Attempts::new(Deadline::of(self.deadline), self.cluster.options().attempt_timeout)
+        Attempts::new(Deadline::after(self.deadline), self.cluster.options().attempt_timeout)
     }
 }

@@ -132,7 +132,7 @@ pub const KEPT_SESSION_BYTES: usize = 64 << 10;
 
 /// The highest target of [`Command::SkipRevisions`]. etcd clients store revisions as `i64`, and this limit leaves
 /// plenty of revisions before `i64::MAX`.
-const MAX_SKIPPED: u64 = 1 << 62;
+const MAX_SKIP_TARGET: u64 = 1 << 62;
 
 /// The shortest and the longest TTL of a lease, in milliseconds.
 pub const LEASE_TTL_MS: RangeInclusive<u64> = 500..=MAX_TTL_MS;
@@ -268,8 +268,8 @@ impl KeyRange<'_> {
 /// result is empty, which means the end of the store.
 #[must_use]
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
-    let kept = prefix.iter().rposition(|&byte| byte != u8::MAX).map_or(0, |at| at + 1);
-    let mut end = prefix[..kept].to_vec();
+    let len = prefix.iter().rposition(|&byte| byte != u8::MAX).map_or(0, |at| at + 1);
+    let mut end = prefix[..len].to_vec();
     if let Some(last) = end.last_mut() {
         *last += 1;
     }

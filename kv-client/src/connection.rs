@@ -9,8 +9,8 @@
 //! the driver therefore knows whether the request may have been sent. A request that ended before it was sent
 //! is never sent later.
 //!
-//! Invariant (bounded in flight): Each request holds one of [`SLOTS`] slots until it ends. The
-//! unbounded channel to the driver therefore never contains more than [`SLOTS`] requests.
+//! Invariant (bounded in flight): Each request holds one of [`MAX_IN_FLIGHT`] slots until it ends. The
+//! unbounded channel to the driver therefore never contains more than [`MAX_IN_FLIGHT`] requests.
 
 pub(crate) mod deadline;
 mod driver;
@@ -33,7 +33,7 @@ use crate::command::{MAX_COMMAND_BYTES, UserId};
 use crate::error::Problem;
 use crate::protocol::{Answer, Body, ClientHello, Reply, Welcome};
 use crate::response::Response;
-pub(crate) use handshake::refusal_of_old_node;
+pub(crate) use handshake::probe_old_node;
 use raft_net::connector::BoxStream;
 
 /// Frame size limits for both directions. The head (the encoded message) must fit a range query's three keys or the
@@ -54,14 +54,14 @@ pub const LONG_REPLY_LIMITS: FrameLimits = FrameLimits {
 };
 
 /// The maximum number of requests in flight on one connection.
-const SLOTS: usize = 1024;
+const MAX_IN_FLIGHT: usize = 1024;
 
 /// A handle to an open connection. The connection closes when its last handle is dropped.
 #[derive(Debug)]
 pub(crate) struct Connection {
     welcome: Welcome,
     forwards: bool,
-    path: Arc<Path>,
+    link: Arc<LinkStats>,
     slots: Arc<Semaphore>,
     calls: mpsc::UnboundedSender<Call>,
     /// Whether the node has refused a request because the login is no longer valid.
@@ -70,7 +70,7 @@ pub(crate) struct Connection {
 
 /// What the handshake and the driver have observed about the network path.
 #[derive(Debug)]
-struct Path {
+struct LinkStats {
     round_trip: Duration,
     is_receiving: AtomicBool,
 }
@@ -90,27 +90,27 @@ struct Call {
 struct Caller {
     timeouts: Timeouts,
     payload_bytes: usize,
-    end: oneshot::Sender<Result<Answered, Failed>>,
+    result_tx: oneshot::Sender<Result<ReplyFrame, RequestError>>,
     /// The request's permit from `Connection::slots`, which limits the requests in flight.
     _slot: OwnedSemaphorePermit,
 }
 
 /// A reply with its raw payload (the tail of the frame).
 #[derive(Debug)]
-struct Answered {
+struct ReplyFrame {
     reply: Reply,
     tail: Bytes,
 }
 
 /// A request that was refused or received no valid reply.
 #[derive(Debug)]
-pub(crate) struct Failed {
+pub(crate) struct RequestError {
     /// Whether the node may have executed the request. If false, it never will.
     pub(crate) may_be_applied: bool,
     pub(crate) problem: Problem,
 }
 
-impl Failed {
+impl RequestError {
     /// Creates the error for a request that was never sent.
     pub(crate) const fn not_sent(problem: Problem) -> Self {
         Self { may_be_applied: false, problem }
@@ -123,21 +123,22 @@ impl Connection {
     pub(crate) async fn open(
         mut stream: BoxStream,
         hello: &ClientHello,
-        find: StartLeaderQuery,
+        start_query: StartLeaderQuery,
     ) -> Result<Self, Problem> {
-        let began = Instant::now();
-        let (welcome, incoming) = handshake::greet(&mut stream, hello).await?;
+        let started_at = Instant::now();
+        let (welcome, incoming) = handshake::exchange_hellos(&mut stream, hello).await?;
         let (calls, queue) = mpsc::unbounded_channel();
-        let path = Arc::new(Path { round_trip: began.elapsed(), is_receiving: AtomicBool::new(false) });
-        let check = LeaderCheck::new(welcome.node_id, find);
+        let link =
+            Arc::new(LinkStats { round_trip: started_at.elapsed(), is_receiving: AtomicBool::new(false) });
+        let check = LeaderCheck::new(welcome.node_id, start_query);
         tokio::spawn(
-            driver::Driver::new(stream, incoming, queue, Arc::clone(&path), check, welcome.protocol).run(),
+            driver::Driver::new(stream, incoming, queue, Arc::clone(&link), check, welcome.protocol).run(),
         );
-        let slots = Arc::new(Semaphore::new(SLOTS));
+        let slots = Arc::new(Semaphore::new(MAX_IN_FLIGHT));
         Ok(Self {
             welcome,
             forwards: hello.forward,
-            path,
+            link,
             slots,
             calls,
             is_logged_out: AtomicBool::new(false),
@@ -151,12 +152,12 @@ impl Connection {
 
     /// The duration of the handshake, which includes the login.
     pub(crate) fn round_trip(&self) -> Duration {
-        self.path.round_trip
+        self.link.round_trip
     }
 
     /// Whether a reply is partially received.
     pub(crate) fn is_receiving(&self) -> bool {
-        self.path.is_receiving.load(Ordering::Relaxed)
+        self.link.is_receiving.load(Ordering::Relaxed)
     }
 
     /// The information that the node sent in the handshake, such as its id and its cluster id.
@@ -171,7 +172,7 @@ impl Connection {
 
     /// Marks the connection unusable if `failed` reports an invalid login, so that the next request reconnects and logs
     /// in again.
-    pub(crate) fn check_login(&self, failed: &Failed) {
+    pub(crate) fn check_login(&self, failed: &RequestError) {
         if failed.problem.needs_login() {
             self.is_logged_out.store(true, Ordering::Relaxed);
         }
@@ -186,24 +187,25 @@ impl Connection {
         body: &Body,
         tail: &Bytes,
         timeouts: &Timeouts,
-    ) -> Result<Response<(Answer, Bytes)>, Failed> {
-        let ended = {
+    ) -> Result<Response<(Answer, Bytes)>, RequestError> {
+        let result_rx = {
             let slot = match Arc::clone(&self.slots).try_acquire_owned().ok() {
                 Some(slot) => slot,
                 None => Box::pin(self.wait_for_slot(timeouts)).await?,
             };
-            let (end, ended) = oneshot::channel();
-            let caller = Caller { timeouts: *timeouts, payload_bytes: tail.len(), end, _slot: slot };
+            let (result_tx, result_rx) = oneshot::channel();
+            let caller = Caller { timeouts: *timeouts, payload_bytes: tail.len(), result_tx, _slot: slot };
             self.calls
                 .send(Call { user, body: body.clone(), tail: tail.clone(), caller })
-                .map_err(|_driver_gone| Failed::not_sent(Problem::Closed))?;
-            ended
+                .map_err(|_driver_gone| RequestError::not_sent(Problem::Closed))?;
+            result_rx
         };
         // The driver answers each call that it has received. The channel closes without an answer
         // only when the runtime is shut down.
-        let Answered { reply: Reply { result, revision, term, index, .. }, tail } =
-            ended.await.unwrap_or(Err(Failed { may_be_applied: true, problem: Problem::Closed }))?;
-        let answer = result.map_err(|refusal| Failed {
+        let ReplyFrame { reply: Reply { result, revision, term, index, .. }, tail } = result_rx
+            .await
+            .unwrap_or(Err(RequestError { may_be_applied: true, problem: Problem::Closed }))?;
+        let answer = result.map_err(|refusal| RequestError {
             may_be_applied: refusal.may_be_applied(),
             problem: Problem::Refused(refusal),
         })?;
@@ -215,19 +217,20 @@ impl Connection {
         &self,
         body: &Body,
         timeouts: Timeouts,
-    ) -> Result<Response<(Answer, Bytes)>, Failed> {
+    ) -> Result<Response<(Answer, Bytes)>, RequestError> {
         self.call(None, body, &Bytes::new(), &timeouts).await.inspect_err(|failed| self.check_login(failed))
     }
 
     /// Waits for a free request slot. No attempt timeout is needed: if the connection stalls, the in-flight requests time
     /// out and release their slots.
-    async fn wait_for_slot(&self, timeouts: &Timeouts) -> Result<OwnedSemaphorePermit, Failed> {
+    async fn wait_for_slot(&self, timeouts: &Timeouts) -> Result<OwnedSemaphorePermit, RequestError> {
         let acquire = Arc::clone(&self.slots).acquire_owned();
         let slot = match timeouts.deadline {
             Some(deadline) => timeout_at(deadline, acquire).await,
             None => Ok(acquire.await),
         };
-        let slot = slot.map_err(|_elapsed| Failed::not_sent(Problem::NoReply(timeouts.attempt.length)))?;
+        let slot =
+            slot.map_err(|_elapsed| RequestError::not_sent(Problem::NoReply(timeouts.attempt.timeout)))?;
         Ok(slot.expect("the semaphore is never closed"))
     }
 }

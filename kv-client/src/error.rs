@@ -284,7 +284,7 @@ impl Problem {
     }
 
     /// Converts an I/O error. `UnexpectedEof` is how TLS and `read_exact` report that the node closed the connection.
-    pub(crate) fn broken(error: io::Error) -> Self {
+    pub(crate) fn from_io(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::UnexpectedEof => Self::Closed,
             _ => Self::Broken(Arc::new(error)),

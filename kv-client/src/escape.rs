@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_characters_that_act_on_the_output_are_escaped() {
+    fn only_control_characters_are_escaped() {
         let escaped = r"a\u{1b}[31m\n\r\0\u{9b}\u{202e}\u{2028}\u{feff}";
         assert_eq!(printable("a\x1b[31m\n\r\0\u{9b}\u{202e}\u{2028}\u{feff}"), escaped);
         for text in [escaped, "naïve 'a' \"b\" 日本 हिन्दी 👩\u{200d}💻"] {
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_that_starts_with_a_hyphen_is_no_option() {
+    fn leading_hyphen_is_not_mistaken_for_an_option() {
         assert_eq!(shell_option("--name", "a"), "--name a");
         assert_eq!(shell_option("--name", "-a b"), "--name='-a b'");
         assert_eq!(shell_operand("a", " --learner"), "a --learner");

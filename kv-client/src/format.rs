@@ -38,8 +38,8 @@ impl Format {
     /// Returns the requested format. The default is a table if standard output is a terminal, and
     /// raw bytes otherwise.
     #[must_use]
-    pub fn or_default(asked: Option<Self>) -> Self {
-        asked.unwrap_or_else(|| if io::stdout().is_terminal() { Self::Table } else { Self::Raw })
+    pub fn or_default(requested: Option<Self>) -> Self {
+        requested.unwrap_or_else(|| if io::stdout().is_terminal() { Self::Table } else { Self::Raw })
     }
 }
 
@@ -57,35 +57,35 @@ pub fn json(out: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
 pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
     let rows: Vec<_> = rows.into_iter().map(|row| row.map(|cell| printable(&cell).into_owned())).collect();
     match rustix::termios::tcgetwinsize(io::stdout()) {
-        Ok(size) => fitted(header, &rows, if size.ws_col == 0 { DEFAULT_WIDTH } else { size.ws_col }),
-        Err(_no_terminal) => with_columns(header, &rows, &Vec::from_iter(0..N)).trim_fmt(),
+        Ok(size) => fit_to_width(header, &rows, if size.ws_col == 0 { DEFAULT_WIDTH } else { size.ws_col }),
+        Err(_no_terminal) => build_table(header, &rows, &Vec::from_iter(0..N)).trim_fmt(),
     }
 }
 
 /// Fits a table to `width` by wrapping cells. Overflow columns go into further tables that repeat the first column.
-fn fitted<const N: usize>(header: [&str; N], rows: &[[String; N]], width: u16) -> String {
-    let widths = with_columns(header, rows, &Vec::from_iter(0..N)).column_max_content_widths();
-    let needed = |columns: &[usize]| {
+fn fit_to_width<const N: usize>(header: [&str; N], rows: &[[String; N]], width: u16) -> String {
+    let widths = build_table(header, rows, &Vec::from_iter(0..N)).column_max_content_widths();
+    let min_width = |columns: &[usize]| {
         columns.iter().map(|column| widths[*column].min(WRAPPED_COLUMN_CHARS) + PADDING).sum::<u16>()
     };
     let mut groups = vec![vec![0]];
     for column in 1..N {
         let group = groups.last_mut().expect("there is at least one group");
-        if group.len() > 1 && needed(group) + needed(&[column]) > width.saturating_add(PADDING) {
+        if group.len() > 1 && min_width(group) + min_width(&[column]) > width.saturating_add(PADDING) {
             groups.push(vec![0, column]);
         } else {
             group.push(column);
         }
     }
     let format = |columns: &Vec<usize>| {
-        let mut table = with_columns(header, rows, columns);
+        let mut table = build_table(header, rows, columns);
         table.set_content_arrangement(ContentArrangement::Dynamic).set_width(width.saturating_add(PADDING));
         table.trim_fmt()
     };
     groups.iter().map(format).collect::<Vec<_>>().join("\n\n")
 }
 
-fn with_columns<const N: usize>(header: [&str; N], rows: &[[String; N]], columns: &[usize]) -> Table {
+fn build_table<const N: usize>(header: [&str; N], rows: &[[String; N]], columns: &[usize]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_header(columns.iter().map(|column| header[*column]));
     table.add_rows(rows.iter().map(|row| columns.iter().map(|column| &row[*column])));

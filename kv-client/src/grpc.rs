@@ -40,7 +40,7 @@ pub enum GrpcError {
     Connection(Arc<dyn std::error::Error + Send + Sync>),
 }
 
-fn connection(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> GrpcError {
+fn connection_error(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> GrpcError {
     GrpcError::Connection(Arc::from(error.into()))
 }
 
@@ -59,17 +59,17 @@ struct Outgoing(mpsc::UnboundedReceiver<Bytes>);
 /// A streaming gRPC call, with requests of type `Q` and responses of type `A`.
 pub struct Call<Q, A> {
     requests: Option<mpsc::UnboundedSender<Bytes>>,
-    answers: Answers,
-    rest: BytesMut,
+    response: ResponseState,
+    buffer: BytesMut,
     trailers: HeaderMap,
     types: PhantomData<fn(Q) -> A>,
 }
 
-type Answering = Pin<Box<dyn Future<Output = hyper::Result<Response<Incoming>>> + Send>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = hyper::Result<Response<Incoming>>> + Send>>;
 
-enum Answers {
+enum ResponseState {
     /// The server has not answered yet.
-    Awaited(Answering),
+    AwaitingHeaders(ResponseFuture),
     Open(Incoming),
 }
 
@@ -79,12 +79,12 @@ impl Grpc {
     /// # Errors
     /// The server does not answer, or does not use HTTP/2.
     pub async fn connect(connector: &dyn Connector, address: &str) -> Result<Self, GrpcError> {
-        let stream = connector.connect(address).await.map_err(connection)?;
+        let stream = connector.connect(address).await.map_err(connection_error)?;
         let mut http = http2::Builder::new(TokioExecutor::new());
         http.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(2 * WINDOW_BYTES);
-        let (requests, connected) = http.handshake(TokioIo::new(stream)).await.map_err(connection)?;
+        let (requests, driver) = http.handshake(TokioIo::new(stream)).await.map_err(connection_error)?;
         // The task ends when all clones of the client are dropped, or when the connection fails.
-        tokio::spawn(connected);
+        tokio::spawn(driver);
         Ok(Self { requests, authority: address.to_owned(), headers: Vec::new() })
     }
 
@@ -107,7 +107,7 @@ impl Grpc {
         let mut call = self.open::<Q, A>(path)?;
         call.send(request);
         call.end();
-        call.next().await?.ok_or_else(|| connection("the server sent no response"))
+        call.next().await?.ok_or_else(|| connection_error("the server sent no response"))
     }
 
     /// Starts a bidirectional streaming call.
@@ -122,16 +122,16 @@ impl Grpc {
         for (name, value) in &self.headers {
             request = request.header(*name, value);
         }
-        let request = request.body(Outgoing(requests)).map_err(connection)?;
-        let mut connected = self.requests.clone();
-        let answering = async move {
-            connected.ready().await?;
-            connected.send_request(request).await
+        let request = request.body(Outgoing(requests)).map_err(connection_error)?;
+        let mut client = self.requests.clone();
+        let response_future = async move {
+            client.ready().await?;
+            client.send_request(request).await
         };
         Ok(Call {
             requests: Some(sender),
-            answers: Answers::Awaited(Box::pin(answering)),
-            rest: BytesMut::new(),
+            response: ResponseState::AwaitingHeaders(Box::pin(response_future)),
+            buffer: BytesMut::new(),
             trailers: HeaderMap::new(),
             types: PhantomData,
         })
@@ -167,13 +167,16 @@ impl<Q: Message, A: Message + Default> Call<Q, A> {
     /// # Errors
     /// The connection has failed.
     pub async fn begun(&mut self) -> Result<(), GrpcError> {
-        if let Answers::Awaited(answering) = &mut self.answers {
-            let (head, answers) = answering.await.map_err(connection)?.into_parts();
+        if let ResponseState::AwaitingHeaders(response_future) = &mut self.response {
+            let (head, body) = response_future.await.map_err(connection_error)?.into_parts();
             if !head.status.is_success() {
-                return Err(connection(format!("the server responded with HTTP status {}", head.status)));
+                return Err(connection_error(format!(
+                    "the server responded with HTTP status {}",
+                    head.status
+                )));
             }
             // If a call fails at once, gRPC puts its status in the headers instead of the trailers.
-            (self.trailers, self.answers) = (head.headers, Answers::Open(answers));
+            (self.trailers, self.response) = (head.headers, ResponseState::Open(body));
         }
         Ok(())
     }
@@ -185,21 +188,21 @@ impl<Q: Message, A: Message + Default> Call<Q, A> {
     pub async fn next(&mut self) -> Result<Option<A>, GrpcError> {
         self.begun().await?;
         loop {
-            if let Some(&[_, a, b, c, d]) = self.rest.first_chunk() {
+            if let Some(&[_, a, b, c, d]) = self.buffer.first_chunk() {
                 let length = PREFIX_BYTES + u32::from_be_bytes([a, b, c, d]) as usize;
-                if self.rest.len() >= length {
-                    let mut message = self.rest.split_to(length);
+                if self.buffer.len() >= length {
+                    let mut message = self.buffer.split_to(length);
                     message.advance(PREFIX_BYTES);
-                    return A::decode(message).map(Some).map_err(connection);
+                    return A::decode(message).map(Some).map_err(connection_error);
                 }
             }
-            let Answers::Open(answers) = &mut self.answers else {
+            let ResponseState::Open(body) = &mut self.response else {
                 unreachable!("the response stream must be open once its headers have arrived")
             };
-            match poll_fn(|context| Pin::new(&mut *answers).poll_frame(context)).await {
+            match poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await {
                 None => return self.result().map(|()| None),
-                Some(frame) => match frame.map_err(connection)?.into_data() {
-                    Ok(data) => self.rest.extend_from_slice(&data),
+                Some(frame) => match frame.map_err(connection_error)?.into_data() {
+                    Ok(data) => self.buffer.extend_from_slice(&data),
                     Err(frame) => self.trailers = frame.into_trailers().unwrap_or_default(),
                 },
             }
@@ -211,14 +214,14 @@ impl<Q: Message, A: Message + Default> Call<Q, A> {
         let text = |name| self.trailers.get(name).and_then(|value| value.to_str().ok()).unwrap_or("");
         match text("grpc-status").parse() {
             Ok(0) => Ok(()),
-            Ok(code) => Err(GrpcError::Status { code, text: unescaped(text("grpc-message")) }),
-            Err(_) => Err(connection(io::Error::from(io::ErrorKind::UnexpectedEof))),
+            Ok(code) => Err(GrpcError::Status { code, text: percent_decode(text("grpc-message")) }),
+            Err(_) => Err(connection_error(io::Error::from(io::ErrorKind::UnexpectedEof))),
         }
     }
 }
 
 /// Percent-decodes `text`.
-fn unescaped(text: &str) -> String {
+fn percent_decode(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let [first, following @ ..] = rest {
@@ -248,10 +251,10 @@ impl Body for Outgoing {
 
 #[cfg(test)]
 mod tests {
-    use super::unescaped;
+    use super::percent_decode;
 
     #[test]
     fn escaped_texts_are_decoded() {
-        assert_eq!(unescaped("a%20b%25 %zz%4"), "a b% %zz%4");
+        assert_eq!(percent_decode("a%20b%25 %zz%4"), "a b% %zz%4");
     }
 }

@@ -105,7 +105,7 @@ type KeyAndValue = (Vec<u8>, Vec<u8>);
 /// # Errors
 /// [`LineError`]: the line is not a key-value pair.
 pub fn parse(line: &[u8]) -> Result<(Vec<u8>, Vec<u8>), LineError> {
-    pair(serde_json::from_slice(without_mark(line))?)
+    decode_pair(serde_json::from_slice(without_mark(line))?)
 }
 
 /// Consumes the next key-value pair in `line`, and any trailing comma. Returns `None` if the rest is blank. A line can
@@ -117,16 +117,20 @@ pub fn parse_next(line: &mut &[u8]) -> Option<Result<KeyAndValue, LineError>> {
     let first = pairs.next()?;
     let rest = line[pairs.byte_offset()..].trim_ascii_start();
     *line = rest.strip_prefix(b",").unwrap_or(rest);
-    Some(first.map_err(LineError::Json).and_then(pair))
+    Some(first.map_err(LineError::Json).and_then(decode_pair))
 }
 
-fn pair(line: Line) -> Result<KeyAndValue, LineError> {
-    let key = bytes("key", line.key, line.key_b64)?;
-    let value = bytes("value", line.value, line.value_b64)?;
+fn decode_pair(line: Line) -> Result<KeyAndValue, LineError> {
+    let key = decode_field("key", line.key, line.key_b64)?;
+    let value = decode_field("value", line.value, line.value_b64)?;
     Ok((key, value))
 }
 
-fn bytes(field: &'static str, text: Option<String>, base64: Option<String>) -> Result<Vec<u8>, LineError> {
+fn decode_field(
+    field: &'static str,
+    text: Option<String>,
+    base64: Option<String>,
+) -> Result<Vec<u8>, LineError> {
     match (text, base64) {
         (Some(text), None) => Ok(text.into_bytes()),
         (None, Some(base64)) => {

@@ -12,9 +12,9 @@ use clap_complete::Shell;
 ///
 /// # Errors
 /// A file cannot be written.
-pub fn write(program: &Command, dir: &Path) -> io::Result<()> {
+pub fn write(command: &Command, dir: &Path) -> io::Result<()> {
     for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
-        clap_complete::generate_to(shell, &mut program.clone(), program.get_name(), dir)?;
+        clap_complete::generate_to(shell, &mut command.clone(), command.get_name(), dir)?;
     }
-    clap_mangen::generate_to(program.clone(), dir)
+    clap_mangen::generate_to(command.clone(), dir)
 }

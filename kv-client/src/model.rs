@@ -108,7 +108,7 @@ impl Model {
     pub fn apply(&mut self, tag: Option<SessionTag>, time: u64, command: &Command<'_>) -> Reply {
         self.applied += 1;
         self.time = self.time.max(time);
-        if let Some(reply) = tag.and_then(|tag| self.admit(tag)) {
+        if let Some(reply) = tag.and_then(|tag| self.check_session(tag)) {
             return reply;
         }
         let (outcome, results) = match command {
@@ -132,9 +132,9 @@ impl Model {
             // effect.
             Command::ExpireLeases { term: 1, leases } => {
                 let granted = |lease| self.leases.get(lease).map(|lease| lease.granted);
-                let same = leases.iter().filter(|(lease, entry)| granted(lease) == Some(*entry));
-                let same: Vec<_> = same.map(|(lease, _)| *lease).collect();
-                (self.end_leases(&same), Bytes::new())
+                let expired = leases.iter().filter(|(lease, entry)| granted(lease) == Some(*entry));
+                let expired: Vec<_> = expired.map(|(lease, _)| *lease).collect();
+                (self.end_leases(&expired), Bytes::new())
             }
             Command::SetDeadlines { term: 1, deadlines } => {
                 for deadline in deadlines {
@@ -160,14 +160,15 @@ impl Model {
         };
         let reply = Reply { outcome, results, revision: self.revision };
         if let Some(session) = tag.and_then(|tag| self.sessions.get_mut(&tag.session)) {
-            let mut kept = reply.clone();
-            let already: usize = session.replies.values().map(|reply| reply.results.len()).sum();
-            if (kept.results.len() > KEPT_RESULT_BYTES || already + kept.results.len() > KEPT_SESSION_BYTES)
-                && let Outcome::Ran { dropped, .. } = &mut kept.outcome
+            let mut cached = reply.clone();
+            let cached_bytes: usize = session.replies.values().map(|reply| reply.results.len()).sum();
+            if (cached.results.len() > KEPT_RESULT_BYTES
+                || cached_bytes + cached.results.len() > KEPT_SESSION_BYTES)
+                && let Outcome::Ran { dropped, .. } = &mut cached.outcome
             {
-                (*dropped, kept.results) = (true, Bytes::new());
+                (*dropped, cached.results) = (true, Bytes::new());
             }
-            session.replies.insert(tag.map_or(0, |tag| tag.sequence), kept);
+            session.replies.insert(tag.map_or(0, |tag| tag.sequence), cached);
         }
         reply
     }
@@ -182,7 +183,7 @@ impl Model {
                 None => (Answer::Value(None), Bytes::new()),
             },
             Query::Range(query) => {
-                let Page { records, count, more, total } = page(self.pairs(revision), query);
+                let Page { records, count, more, total } = build_page(self.pairs(revision), query);
                 (Answer::Page { count, more, total }, records.into())
             }
         }
@@ -190,7 +191,7 @@ impl Model {
 
     /// Checks a request against its session. Returns the cached reply for a duplicate, a refusal
     /// for a stale request or an unknown session, and `None` if the request must be applied.
-    fn admit(&mut self, tag: SessionTag) -> Option<Reply> {
+    fn check_session(&mut self, tag: SessionTag) -> Option<Reply> {
         let revision = self.revision;
         let refused = |outcome| Some(Reply { outcome, results: Bytes::new(), revision });
         let Some(session) = self.sessions.get_mut(&tag.session) else {
@@ -238,10 +239,11 @@ impl Model {
     fn run(&mut self, transaction: &Transaction<'_>) -> (Outcome, Bytes) {
         let mut results = ResultWriter::default();
         self.copied = 0;
-        let done = self.branch(transaction, &mut results);
-        let next = self.revision + 1;
-        let has_changed = |versions: &Vec<(u64, _)>| versions.last().is_some_and(|(at, _)| *at == next);
-        match done {
+        let result = self.run_branch(transaction, &mut results);
+        let next_revision = self.revision + 1;
+        let has_changed =
+            |versions: &Vec<(u64, _)>| versions.last().is_some_and(|(at, _)| *at == next_revision);
+        match result {
             Ok(succeeded) => {
                 self.revision += u64::from(self.versions.values().any(has_changed));
                 let results = results.into_bytes();
@@ -250,29 +252,39 @@ impl Model {
                 (Outcome::Ran { succeeded, dropped }, results)
             }
             Err(outcome) => {
-                self.versions.values_mut().for_each(|versions| versions.retain(|(at, _)| *at < next));
+                self.versions
+                    .values_mut()
+                    .for_each(|versions| versions.retain(|(at, _)| *at < next_revision));
                 (outcome, Bytes::new())
             }
         }
     }
 
-    fn branch(&mut self, transaction: &Transaction<'_>, results: &mut ResultWriter) -> Result<bool, Outcome> {
+    fn run_branch(
+        &mut self,
+        transaction: &Transaction<'_>,
+        results: &mut ResultWriter,
+    ) -> Result<bool, Outcome> {
         let succeeded = transaction.compare.iter().all(|comparison| self.holds(comparison));
         for operation in transaction.branch(succeeded) {
-            self.operate(operation, results)?;
+            self.run_operation(operation, results)?;
         }
         Ok(succeeded)
     }
 
     /// Runs one operation. An operation sees the changes of earlier operations. Comparisons see
     /// only the state before the transaction.
-    fn operate(&mut self, operation: &Operation<'_>, results: &mut ResultWriter) -> Result<(), Outcome> {
-        let next = self.revision + 1;
+    fn run_operation(
+        &mut self,
+        operation: &Operation<'_>,
+        results: &mut ResultWriter,
+    ) -> Result<(), Outcome> {
+        let next_revision = self.revision + 1;
         match operation {
             Operation::Put(put) => self.put(put, results)?,
             Operation::Delete(Delete { keys, previous }) => {
                 let (mut deleted, mut records) = (Vec::new(), Vec::new());
-                for (key, (meta, value)) in self.pairs(next).filter(|(key, _)| keys.contains(key)) {
+                for (key, (meta, value)) in self.pairs(next_revision).filter(|(key, _)| keys.contains(key)) {
                     KeyValue { meta: *meta, key, value }.encode(&mut records);
                     deleted.push(key.to_vec());
                 }
@@ -283,17 +295,17 @@ impl Model {
                 deleted.iter().for_each(|key| self.set(key, None));
             }
             Operation::Append { key, value } => {
-                let new = [self.draft(key).unwrap_or_default(), value].concat();
+                let new = [self.pending_value(key).unwrap_or_default(), value].concat();
                 let (length, most) = (new.len() as u64, MAX_VALUE_BYTES as u64);
                 if length > most {
                     return Err(Outcome::ValueTooLong { length, most });
                 }
-                self.copy(length - value.len() as u64)?;
+                self.charge_copy(length - value.len() as u64)?;
                 self.write(key, new, None);
                 results.number(length);
             }
             Operation::Increment { key, delta } => {
-                let text = str::from_utf8(self.draft(key).unwrap_or(b"0")).unwrap_or_default();
+                let text = str::from_utf8(self.pending_value(key).unwrap_or(b"0")).unwrap_or_default();
                 let number = text.parse::<i64>().ok().filter(|number| number.to_string() == text);
                 let sum = number.ok_or(Outcome::NotANumber)?.checked_add(*delta).ok_or(Outcome::Overflow)?;
                 self.write(key, sum.to_string().into_bytes(), None);
@@ -302,7 +314,7 @@ impl Model {
             Operation::Read(query) => self.read_into(query, results)?,
             Operation::Transaction(nested) => {
                 let mut inner = ResultWriter::default();
-                let succeeded = self.branch(nested, &mut inner)?;
+                let succeeded = self.run_branch(nested, &mut inner)?;
                 results.succeeded(succeeded);
                 results.append(inner);
             }
@@ -322,17 +334,17 @@ impl Model {
             return Err(Outcome::KeyMissing);
         }
         if value.is_none() {
-            self.copy(old.as_ref().map_or(0, |(_, value)| value.len() as u64))?;
+            self.charge_copy(old.as_ref().map_or(0, |(_, value)| value.len() as u64))?;
         }
         if previous {
             results.one(old.as_ref().map(|(meta, value)| KeyValue { meta: *meta, key, value }));
         }
-        let kept = old.map(|(_, value)| value).unwrap_or_default();
-        self.write(key, value.map_or(kept, <[u8]>::to_vec), lease);
+        let old_value = old.map(|(_, value)| value).unwrap_or_default();
+        self.write(key, value.map_or(old_value, <[u8]>::to_vec), lease);
         Ok(())
     }
 
-    fn copy(&mut self, bytes: u64) -> Result<(), Outcome> {
+    fn charge_copy(&mut self, bytes: u64) -> Result<(), Outcome> {
         self.copied += bytes;
         let (length, most) = (self.copied, MAX_COPIED_BYTES);
         if length > most { Err(Outcome::CopiesTooMuch { bytes: length, most }) } else { Ok(()) }
@@ -353,7 +365,7 @@ impl Model {
                 results.one(found.map(|(meta, value)| KeyValue { meta: *meta, key, value }));
             }
             Query::Range(query) => {
-                let page = page(self.pairs(revision), query);
+                let page = build_page(self.pairs(revision), query);
                 results.page(page.total, page.more);
                 results.many(&page.records);
             }
@@ -362,16 +374,16 @@ impl Model {
     }
 
     fn holds(&self, comparison: &Comparison<'_>) -> bool {
-        let found: Vec<_> =
+        let matching: Vec<_> =
             self.pairs(self.revision).filter(|(key, _)| comparison.keys.contains(key)).collect();
-        if found.is_empty() {
+        if matching.is_empty() {
             return comparison.holds(None);
         }
-        found.iter().all(|(_, (meta, value))| comparison.holds(Some((*meta, value))))
+        matching.iter().all(|(_, (meta, value))| comparison.holds(Some((*meta, value))))
     }
 
     /// Returns the value of a key, including the changes of the current transaction.
-    fn draft(&self, key: &[u8]) -> Option<&[u8]> {
+    fn pending_value(&self, key: &[u8]) -> Option<&[u8]> {
         self.get(key, self.revision + 1).map(|(_, value)| &value[..])
     }
 
@@ -397,14 +409,14 @@ struct Page {
     total: u64,
 }
 
-fn page<'a>(pairs: impl Iterator<Item = (&'a [u8], &'a Versioned)>, query: &RangeQuery) -> Page {
+fn build_page<'a>(pairs: impl Iterator<Item = (&'a [u8], &'a Versioned)>, query: &RangeQuery) -> Page {
     let range = KeyRange { start: &query.start, end: &query.end };
-    let is_sorted = query.order == Order::default();
-    let follows = |key: &[u8]| !is_sorted || key > &query.after[..];
-    let all: Vec<_> = pairs.filter(|(key, _)| range.contains(key) && follows(key)).collect();
+    let is_default_order = query.order == Order::default();
+    let is_after_cursor = |key: &[u8]| !is_default_order || key > &query.after[..];
+    let all: Vec<_> = pairs.filter(|(key, _)| range.contains(key) && is_after_cursor(key)).collect();
     let total = if query.total { all.len() as u64 } else { 0 };
-    let mut found: Vec<_> = all.into_iter().filter(|(_, (meta, _))| query.bounds.admit(meta)).collect();
-    let property = |(key, (meta, value)): &(&[u8], &Versioned)| match query.order.by {
+    let mut matching: Vec<_> = all.into_iter().filter(|(_, (meta, _))| query.bounds.admit(meta)).collect();
+    let sort_key = |(key, (meta, value)): &(&[u8], &Versioned)| match query.order.by {
         SortBy::Key => key.to_vec(),
         SortBy::Version => meta.version.to_be_bytes().to_vec(),
         SortBy::CreateRevision => meta.create_revision.to_be_bytes().to_vec(),
@@ -412,21 +424,21 @@ fn page<'a>(pairs: impl Iterator<Item = (&'a [u8], &'a Versioned)>, query: &Rang
         SortBy::Value => value.clone(),
     };
     if query.order.descending {
-        found.sort_by_key(|pair| Reverse(property(pair)));
+        matching.sort_by_key(|pair| Reverse(sort_key(pair)));
     } else {
-        found.sort_by_key(property);
+        matching.sort_by_key(sort_key);
     }
-    if !is_sorted && !query.after.is_empty() {
+    if !is_default_order && !query.after.is_empty() {
         if query.order.by == SortBy::Key {
-            found.retain(|(key, _)| *key < &query.after[..]);
+            matching.retain(|(key, _)| *key < &query.after[..]);
         } else {
-            let last = found.iter().position(|(key, _)| *key == &query.after[..]);
-            found.drain(..last.map_or(found.len(), |last| last + 1));
+            let last = matching.iter().position(|(key, _)| *key == &query.after[..]);
+            matching.drain(..last.map_or(matching.len(), |last| last + 1));
         }
     }
     let limit = if query.limit == 0 { MAX_PAGE_KEYS } else { query.limit.min(MAX_PAGE_KEYS) };
     let mut page = Page { records: Vec::new(), count: 0, more: false, total };
-    for (key, (meta, value)) in found {
+    for (key, (meta, value)) in matching {
         let value = if query.keys_only { &[][..] } else { value };
         let record = KeyValue { meta: *meta, key, value };
         let is_full = page.records.len() + record.encoded_len() > MAX_PAGE_BYTES;

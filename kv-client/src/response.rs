@@ -21,9 +21,9 @@ pub struct Response<T> {
 }
 
 impl<T> Response<T> {
-    pub(crate) fn try_map<U, E>(self, view: impl FnOnce(T) -> Result<U, E>) -> Result<Response<U>, E> {
+    pub(crate) fn try_map<U, E>(self, f: impl FnOnce(T) -> Result<U, E>) -> Result<Response<U>, E> {
         let Self { value, revision, term, index } = self;
-        Ok(Response { value: view(value)?, revision, term, index })
+        Ok(Response { value: f(value)?, revision, term, index })
     }
 }
 

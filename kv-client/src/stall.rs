@@ -48,15 +48,15 @@ impl StallRule {
 
     /// When the request stalls, if the last activity was at `active_at`.
     pub(crate) fn expires_at(self, active_at: Instant) -> Instant {
-        self.capped(active_at, self.idle_timeout)
+        self.capped_deadline(active_at, self.idle_timeout)
     }
 
-    fn capped(self, start: Instant, wait: Duration) -> Instant {
+    fn capped_deadline(self, start: Instant, wait: Duration) -> Instant {
         let end = start + wait.min(MAX_TIMEOUT);
         self.deadline.map_or(end, |deadline| deadline.min(end))
     }
 
-    /// Waits for `request`. Meanwhile, alternates between sleeping for `pause` and awaiting `next_activity`.
+    /// Waits for `request`. Meanwhile, alternates between sleeping for `probe_interval` and awaiting `next_activity`.
     /// The pauses do not count as idle time.
     ///
     /// # Errors
@@ -64,13 +64,13 @@ impl StallRule {
     pub async fn wait<T, A: Future>(
         self,
         request: impl Future<Output = T>,
-        pause: Duration,
+        probe_interval: Duration,
         mut next_activity: impl FnMut() -> A,
     ) -> Result<T, Stalled> {
         let stall = async {
             loop {
-                if !pause.is_zero() {
-                    sleep_until(self.capped(Instant::now(), pause)).await;
+                if !probe_interval.is_zero() {
+                    sleep_until(self.capped_deadline(Instant::now(), probe_interval)).await;
                 }
                 let is_idle = timeout_at(self.expires_at(Instant::now()), next_activity()).await.is_err();
                 if self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
@@ -99,7 +99,7 @@ mod tests {
     async fn activity_extends_a_request_until_its_deadline() {
         let seconds = Duration::from_secs;
         let idle_timeout = seconds(5);
-        for (case, response_after, activity_after, pause, deadline, expected, ends_after) in [
+        for (case, response_after, activity_after, probe_interval, deadline, expected, ends_after) in [
             ("fast", 1, 999, 0, None, Ok(()), 1),
             ("slow", 100, 4, 0, None, Ok(()), 100),
             ("hung", 100, 6, 0, None, Err(Stalled::Idle(idle_timeout)), 5),
@@ -108,11 +108,11 @@ mod tests {
             ("active for too long", 100, 0, 7, Some(60), Err(Stalled::Deadline), 60),
             ("short deadline", 100, 999, 0, Some(3), Err(Stalled::Deadline), 3),
         ] {
-            let began = Instant::now();
-            let rule = StallRule { idle_timeout, deadline: deadline.map(|after| began + seconds(after)) };
+            let start = Instant::now();
+            let rule = StallRule { idle_timeout, deadline: deadline.map(|after| start + seconds(after)) };
             let request = sleep(seconds(response_after));
-            let result = rule.wait(request, seconds(pause), || sleep(seconds(activity_after))).await;
-            assert_eq!((result, began.elapsed().as_secs()), (expected, ends_after), "{case}");
+            let result = rule.wait(request, seconds(probe_interval), || sleep(seconds(activity_after))).await;
+            assert_eq!((result, start.elapsed().as_secs()), (expected, ends_after), "{case}");
         }
     }
 }

@@ -15,20 +15,20 @@ pub fn limit() -> Option<u64> {
 
 /// Like [`limit`], but reuses the result of [`Cgroup::find`].
 pub fn limit_in(cgroup: Option<&Cgroup>) -> Option<u64> {
-    limit_below("/".as_ref(), cgroup)
+    limit_with_root("/".as_ref(), cgroup)
 }
 
 /// `root` contains the directories `proc` and `sys`.
-fn limit_below(root: &Path, cgroup: Option<&Cgroup>) -> Option<u64> {
+fn limit_with_root(root: &Path, cgroup: Option<&Cgroup>) -> Option<u64> {
     match cgroup {
         Some(cgroup) => Some(cgroup.limit),
-        None => machine_bytes(&read(root.join("proc/meminfo"))),
+        None => total_ram(&read(root.join("proc/meminfo"))),
     }
 }
 
 /// Returns total RAM, rounded down because identical machines report slightly different sizes.
-fn machine_bytes(meminfo: &str) -> Option<u64> {
-    let bytes = kibibytes(meminfo, "MemTotal:").filter(|bytes| *bytes >= MIB)?;
+fn total_ram(meminfo: &str) -> Option<u64> {
+    let bytes = parse_kib_field(meminfo, "MemTotal:").filter(|bytes| *bytes >= MIB)?;
     Some(bytes - bytes % (1 << (bytes.ilog2() - 4)))
 }
 
@@ -63,32 +63,32 @@ impl Cgroup {
     /// Like [`find`](Self::find), where `root` contains the directories `proc` and `sys`.
     pub fn below(root: &Path) -> Option<Self> {
         let meminfo = read(root.join("proc/meminfo"));
-        let machine = machine_bytes(&meminfo).unwrap_or(u64::MAX);
-        let free_swap = kibibytes(&meminfo, "SwapFree:").unwrap_or(0);
+        let machine = total_ram(&meminfo).unwrap_or(u64::MAX);
+        let free_swap = parse_kib_field(&meminfo, "SwapFree:").unwrap_or(0);
         let mut groups = Vec::new();
         for line in read(root.join("proc/self/cgroup")).lines() {
-            let (mount, own) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
-                [_, "", own] => ("sys/fs/cgroup", own),
-                [_, kinds, own] if kinds.split(',').any(|kind| kind == "memory") => {
-                    ("sys/fs/cgroup/memory", own)
+            let (mount, path) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+                [_, "", path] => ("sys/fs/cgroup", path),
+                [_, controllers, path] if controllers.split(',').any(|controller| controller == "memory") => {
+                    ("sys/fs/cgroup/memory", path)
                 }
                 _ => continue,
             };
             // Check every ancestor: a container may see only its own cgroup, mounted as the root.
-            for group in Path::new(own.trim_start_matches('/')).ancestors() {
-                groups.extend(Self::at(root.join(mount).join(group), free_swap));
+            for group in Path::new(path.trim_start_matches('/')).ancestors() {
+                groups.extend(Self::from_dir(root.join(mount).join(group), free_swap));
             }
         }
         groups.into_iter().filter(|group| group.limit < machine).min_by_key(|group| group.limit)
     }
 
-    fn at(dir: PathBuf, free_swap: u64) -> Option<Self> {
-        let setting = |name| number(&read(dir.join(name)), "");
-        let (limit, swap) = if let Some(own) = setting("memory.limit_in_bytes") {
+    fn from_dir(dir: PathBuf, free_swap: u64) -> Option<Self> {
+        let setting = |name| parse_field(&read(dir.join(name)), "");
+        let (limit, swap) = if let Some(local_limit) = setting("memory.limit_in_bytes") {
             // In cgroup v1, `memory.stat` reports the limit inherited from parents that are not visible here.
-            let inherited = number(&read(dir.join("memory.stat")), "hierarchical_memory_limit ");
-            let limit = own.min(inherited.unwrap_or(own));
-            (limit, setting("memory.memsw.limit_in_bytes").map(|both| both.saturating_sub(limit)))
+            let inherited = parse_field(&read(dir.join("memory.stat")), "hierarchical_memory_limit ");
+            let limit = local_limit.min(inherited.unwrap_or(local_limit));
+            (limit, setting("memory.memsw.limit_in_bytes").map(|with_swap| with_swap.saturating_sub(limit)))
         } else {
             // Treat `memory.high` as a limit too: without swap, a process above it is throttled to a standstill.
             let limit = ["memory.max", "memory.high"].into_iter().filter_map(setting).min()?;
@@ -111,7 +111,8 @@ impl Cgroup {
     /// Reads the current charges.
     pub fn charges(&self) -> Charges {
         let statistics = read(self.dir.join("memory.stat"));
-        let first_of = |names: &[&str]| names.iter().find_map(|name| number(&statistics, name)).unwrap_or(0);
+        let first_of =
+            |names: &[&str]| names.iter().find_map(|name| parse_field(&statistics, name)).unwrap_or(0);
         Charges {
             anonymous: first_of(&["anon ", "total_rss "]),
             tmpfs: first_of(&["total_shmem ", "shmem "]),
@@ -122,7 +123,7 @@ impl Cgroup {
 
 /// The memory that the machine can provide without swapping.
 pub fn available() -> Option<u64> {
-    kibibytes(&read("/proc/meminfo".into()), "MemAvailable:")
+    parse_kib_field(&read("/proc/meminfo".into()), "MemAvailable:")
 }
 
 /// Whether files at this path are kept in memory. The path need not exist yet.
@@ -140,7 +141,7 @@ pub fn resident() -> Option<u64> {
         _ = STATUS.set(File::open("/proc/self/status").ok()?);
     }
     let status = read_at_once(STATUS.get()?).ok()?;
-    Some(kibibytes(&status, "RssAnon:")? + kibibytes(&status, "VmPTE:").unwrap_or(0))
+    Some(parse_kib_field(&status, "RssAnon:")? + parse_kib_field(&status, "VmPTE:").unwrap_or(0))
 }
 
 fn read(path: PathBuf) -> String {
@@ -160,12 +161,12 @@ fn read_at_once(file: &File) -> io::Result<String> {
     }
 }
 
-fn number(text: &str, name: &str) -> Option<u64> {
+fn parse_field(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
 }
 
-fn kibibytes(text: &str, name: &str) -> Option<u64> {
-    number(text, name).map(|count| count << 10)
+fn parse_kib_field(text: &str, name: &str) -> Option<u64> {
+    parse_field(text, name).map(|count| count << 10)
 }
 
 #[cfg(test)]
@@ -184,12 +185,12 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_limit_of_all_groups_and_of_the_machine_counts() {
+    fn limit_is_the_minimum_of_cgroup_limits_and_ram() {
         let root = tempfile::tempdir().unwrap();
         let write = |path: &str, text: &str| {
             fs::create_dir_all(root.path().join(path).parent().unwrap()).unwrap();
             fs::write(root.path().join(path), text).unwrap();
-            limit_below(root.path(), Cgroup::below(root.path()).as_ref()).map(|bytes| bytes / MIB)
+            limit_with_root(root.path(), Cgroup::below(root.path()).as_ref()).map(|bytes| bytes / MIB)
         };
         assert_eq!(write("proc/self/cgroup", "0::/pods/one\n4:cpu,memory:/hidden\n"), None);
         assert_eq!(write("proc/meminfo", "MemTotal:  8140000 kB\nMemFree: 1 kB\n"), Some(7936));

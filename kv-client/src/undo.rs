@@ -19,10 +19,10 @@ pub fn command(key: &[u8], is_prefix: bool, revision: u64) -> Option<String> {
     }
     let prefix = if is_prefix { " --prefix" } else { "" };
     let options = format!("{prefix} --rev {} --as-of {revision}", revision.checked_sub(1)?);
-    let word = shell_bytes(key);
+    let quoted_key = shell_bytes(key);
     Some(match key.starts_with(b"-") {
-        true => format!("kvctl undo{options} -- {word}"),
-        false => format!("kvctl undo {word}{options}"),
+        true => format!("kvctl undo{options} -- {quoted_key}"),
+        false => format!("kvctl undo {quoted_key}{options}"),
     })
 }
 

@@ -25,7 +25,7 @@ use raft_core::rng::Rng;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use crate::record::{Call, Outcome, Page, Protocol, Record, Source, Watched};
+use crate::record::{Call, HealthEndpoint, Outcome, Protocol, Record, Source, WatchLog};
 use crate::testkit::production::{Production, User};
 use crate::testkit::tls::Connectors;
 pub(crate) use burst::Burst;
@@ -36,17 +36,17 @@ pub(crate) use probers::metric;
 /// The name of the lock that the contenders take.
 pub(crate) const LOCK: &str = "lock";
 /// The key that only the holder of the lock sets.
-pub(crate) const GUARDED: &[u8] = b"guarded";
+pub(crate) const GUARDED_KEY: &[u8] = b"guarded";
 /// The prefixes that the restricted user may write. It may read all keys, because the judge checks full ranges too.
 pub(crate) const WRITABLE: [&str; 7] = ["a", "c", "guarded", "key", "l", "o/", "r"];
 const OWNERS: usize = 4;
 const CONTENDERS: usize = 3;
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// A short time limit, so that many writes have an unknown outcome.
-const SHORT_PATIENCE: Duration = Duration::from_millis(400);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
 /// The time limit of a serializable read. This limit is short, because only one node can answer the
 /// read, and this node may be stopped.
-const ONE_NODE_PATIENCE: Duration = Duration::from_millis(300);
+const SERIALIZABLE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The state that the clients share with the rest of the program.
 pub(crate) struct Shared {
@@ -54,28 +54,28 @@ pub(crate) struct Shared {
     /// The client addresses of all nodes.
     addresses: Vec<String>,
     /// The addresses at which the nodes serve probes and metrics in plaintext.
-    probed: Vec<String>,
+    probe_addresses: Vec<String>,
     /// The connections of the workload, which runs as the restricted user.
     app: Connectors,
     pub(crate) root: Connectors,
     /// The password of the restricted user, if the cluster requires authentication.
-    login: Option<Credentials>,
+    credentials: Option<Credentials>,
     /// How many times each node has been started. Serializable reads record this count, so that the checks
     /// can distinguish reads before a restart from reads after it.
     pub(crate) starts: Vec<AtomicU64>,
     pub(crate) changes: AtomicU64,
     /// How many writes each node has completed for the client that uses only this node.
-    pub(crate) served: Vec<AtomicU64>,
+    pub(crate) completed_writes: Vec<AtomicU64>,
     /// The highest revision that any client has seen in an answer.
     pub(crate) revision: AtomicU64,
     /// The revision through which each watcher has received all changes. The native watchers come first.
-    watched: Vec<AtomicU64>,
+    watched_revisions: Vec<AtomicU64>,
     /// The last revision of the run, which all watchers must receive. The value is 0 until the last
     /// write of the run has ended.
-    last: AtomicU64,
+    final_revision: AtomicU64,
     next_id: AtomicU64,
     /// The number of clients created so far, which selects the options of the next client.
-    clients: AtomicU64,
+    client_count: AtomicU64,
     stopped: AtomicBool,
     /// The wrong answers that the record cannot represent.
     violations: Mutex<Vec<String>>,
@@ -84,7 +84,7 @@ pub(crate) struct Shared {
 impl Shared {
     pub(crate) fn new(
         addresses: Vec<String>,
-        probed: Vec<String>,
+        probe_addresses: Vec<String>,
         production: Option<&Production>,
     ) -> Result<Self> {
         let connectors = |user| match production {
@@ -95,18 +95,18 @@ impl Shared {
         Ok(Self {
             app: connectors(User::App)?,
             root: connectors(User::Root)?,
-            login: production.map(|_| User::App.credentials()),
+            credentials: production.map(|_| User::App.credentials()),
             began: Instant::now(),
             starts: zeros(addresses.len()),
-            served: zeros(addresses.len()),
-            watched: zeros(addresses.len() + grpc::WATCHERS),
+            completed_writes: zeros(addresses.len()),
+            watched_revisions: zeros(addresses.len() + grpc::WATCHERS),
             addresses,
-            probed,
+            probe_addresses,
             changes: AtomicU64::new(0),
             revision: AtomicU64::new(1),
-            last: AtomicU64::new(0),
+            final_revision: AtomicU64::new(0),
             next_id: AtomicU64::new(1),
-            clients: AtomicU64::new(0),
+            client_count: AtomicU64::new(0),
             stopped: AtomicBool::new(false),
             violations: Mutex::default(),
         })
@@ -126,12 +126,12 @@ impl Shared {
     }
 
     /// Returns the revision through which all watchers have received all changes.
-    pub(crate) fn watched(&self) -> u64 {
-        self.watched.iter().map(|seen| seen.load(SeqCst)).min().unwrap_or(u64::MAX)
+    pub(crate) fn min_watched_revision(&self) -> u64 {
+        self.watched_revisions.iter().map(|seen| seen.load(SeqCst)).min().unwrap_or(u64::MAX)
     }
 
-    fn violation(&self, what: String) {
-        self.violations.lock().expect("no client panics with this lock").push(what);
+    fn record_violation(&self, message: String) {
+        self.violations.lock().expect("no client panics with this lock").push(message);
     }
 
     /// Returns the violations that the clients have noticed by themselves.
@@ -148,11 +148,11 @@ impl Shared {
     /// for the leader, so the node to which it connects forwards the client's writes to the leader.
     /// Half of each kind log in with the password, and the others rely on their certificate.
     pub(crate) fn client(&self, first: usize, deadline: Duration) -> Client {
-        let number = self.clients.fetch_add(1, SeqCst);
+        let number = self.client_count.fetch_add(1, SeqCst);
         let options = Options {
             deadline,
             endpoints_only: number % 2 == 1,
-            credentials: self.login.clone().filter(|_| number % 4 < 2),
+            credentials: self.credentials.clone().filter(|_| number % 4 < 2),
             ..Options::default()
         };
         self.connect(first, options, &self.app)
@@ -175,7 +175,7 @@ impl Shared {
 pub(crate) struct Clients {
     /// The tasks of all clients except the watchers. These tasks end after `Shared::stop`.
     active: Vec<JoinHandle<Record>>,
-    watchers: Vec<JoinHandle<Watched>>,
+    watchers: Vec<JoinHandle<WatchLog>>,
     shared: Arc<Shared>,
 }
 
@@ -186,12 +186,12 @@ impl Clients {
         let rng = |number: usize| Rng::new(seed ^ ((number as u64 + 1) << 32));
         let mut active = Vec::new();
         for number in 0..callers {
-            let patience = if number % 4 == 3 { SHORT_PATIENCE } else { PATIENCE };
-            let recorder = Recorder::new(number, patience, shared);
+            let timeout = if number % 4 == 3 { SHORT_TIMEOUT } else { REQUEST_TIMEOUT };
+            let recorder = Recorder::new(number, timeout, shared);
             active.push(runtime.spawn(Caller::new(recorder, rng(number)).run()));
         }
         for number in callers..callers + OWNERS {
-            let recorder = Recorder::new(number, PATIENCE, shared);
+            let recorder = Recorder::new(number, REQUEST_TIMEOUT, shared);
             active.push(runtime.spawn(Owner::new(recorder, rng(number)).run()));
         }
         for number in callers + OWNERS..callers + OWNERS + CONTENDERS {
@@ -204,14 +204,14 @@ impl Clients {
         clients.start_grpc(runtime, seed);
         for node in 0..shared.addresses.len() {
             let probe = |page| runtime.spawn(probers::probe(node, page, Arc::clone(shared)));
-            clients.active.extend(Page::ALL.map(probe));
-            clients.active.push(runtime.spawn(probers::read(node, Arc::clone(shared))));
+            clients.active.extend(HealthEndpoint::ALL.map(probe));
+            clients.active.push(runtime.spawn(probers::poll_status(node, Arc::clone(shared))));
         }
         clients
     }
 
     /// Waits until all clients except the watchers have ended. Returns their records.
-    pub(crate) async fn stopped(&mut self) -> Result<Record> {
+    pub(crate) async fn join(&mut self) -> Result<Record> {
         let mut record = Record::default();
         for client in self.active.drain(..) {
             let Record { calls, leases, holds, probes, readings, writes, .. } = client.await?;
@@ -227,12 +227,12 @@ impl Clients {
 
     /// Makes one final write, and waits until all watchers have received it.
     pub(crate) async fn finish(self, record: &mut Record) -> Result<()> {
-        let mut recorder = Recorder::new(0, PATIENCE, &self.shared);
+        let mut recorder = Recorder::new(0, REQUEST_TIMEOUT, &self.shared);
         let value = self.shared.next_id().to_string();
         let puts = watchers::LAST_KEYS.map(|key| Operation::put(key, value.as_bytes()));
         recorder.transact(Transaction { then: puts.to_vec(), ..Transaction::default() }).await;
         record.calls.extend(recorder.calls);
-        self.shared.last.store(self.shared.revision.load(SeqCst), SeqCst);
+        self.shared.final_revision.store(self.shared.revision.load(SeqCst), SeqCst);
         for watcher in self.watchers {
             record.watched.push(watcher.await?);
         }
@@ -251,9 +251,9 @@ struct Recorder {
 }
 
 impl Recorder {
-    fn new(number: usize, patience: Duration, shared: &Arc<Shared>) -> Self {
+    fn new(number: usize, timeout: Duration, shared: &Arc<Shared>) -> Self {
         let home = number % shared.addresses.len();
-        let client = shared.client(home, patience);
+        let client = shared.client(home, timeout);
         Self { number, home, client, shared: Arc::clone(shared), calls: Vec::new() }
     }
 
@@ -262,27 +262,27 @@ impl Recorder {
         self.call(encode(transaction), None).await
     }
 
-    /// Sends a command: as a read if `reads` is `Some`, and as a transaction if it is `None`. Returns the
+    /// Sends a command: as a read if `read_options` is `Some`, and as a transaction if it is `None`. Returns the
     /// revision and the result if the call was successful.
     async fn call(
         &mut self,
         command: Vec<u8>,
-        reads: Option<ReadOptions>,
+        read_options: Option<ReadOptions>,
     ) -> Option<(u64, &TransactionResult)> {
-        let options = reads.unwrap_or_default();
+        let options = read_options.unwrap_or_default();
         let process =
             || Source::Process { node: self.home, start: self.shared.starts[self.home].load(SeqCst) };
         let is_serializable = options.consistency == Consistency::Serializable;
         let source = if is_serializable { process() } else { Source::Cluster };
         let began = self.shared.now();
-        let done = perform(&self.client, &command, reads).await;
+        let response = perform(&self.client, &command, read_options).await;
         let ended = self.shared.now();
         if is_serializable && source != process() {
             // The node restarted during the read, so either its old or its new process may have answered. The
             // read cannot be checked, and is not recorded.
             return None;
         }
-        let outcome = match done {
+        let outcome = match response {
             Ok(Response { value: result, revision, term, .. }) => {
                 Outcome::Answered { revision, term, result }
             }
@@ -303,7 +303,7 @@ impl Recorder {
     /// Closes the session of the client.
     async fn close(self) -> Vec<Call> {
         // Errors are ignored, because the cluster removes idle sessions automatically.
-        _ = self.client.with_deadline(SHORT_PATIENCE).close().await;
+        _ = self.client.with_deadline(SHORT_TIMEOUT).close().await;
         self.calls
     }
 }
@@ -311,17 +311,17 @@ impl Recorder {
 async fn perform(
     client: &Client,
     command: &[u8],
-    reads: Option<ReadOptions>,
+    read_options: Option<ReadOptions>,
 ) -> Result<Response<TransactionResult>, Error> {
     let Ok(Command::Transaction(transaction)) = Command::parse(command) else {
         unreachable!("clients encode only transactions")
     };
-    let (Some(options), [Operation::Read(query)]) = (reads, &transaction.then[..]) else {
+    let (Some(options), [Operation::Read(query)]) = (read_options, &transaction.then[..]) else {
         return client.transaction(transaction).await;
     };
     let mut client = client.clone().with_reads(options);
     if options.consistency == Consistency::Serializable {
-        client = client.with_deadline(ONE_NODE_PATIENCE);
+        client = client.with_deadline(SERIALIZABLE_TIMEOUT);
     }
     let (result, revision, term, index) = match query {
         Query::Get { key, .. } => {
@@ -346,7 +346,7 @@ fn encode(transaction: Transaction<'_>) -> Vec<u8> {
 }
 
 /// Returns the oldest available revision, if a call has failed because its revision was compacted.
-pub(crate) const fn compacted(error: &Error) -> Option<u64> {
+pub(crate) const fn oldest_if_compacted(error: &Error) -> Option<u64> {
     let Error::NotApplied(Cause::Refused(refused)) = error else { return None };
     match refused.problem {
         Problem::Refused(Refusal::Compacted { oldest, .. }) => Some(oldest),

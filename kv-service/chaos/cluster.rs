@@ -30,29 +30,29 @@ use crate::testkit::waiting::POLL;
 
 /// The initial members are the nodes 0 to 2. All other nodes are spare nodes, which the test can add to the
 /// cluster later.
-const FIRST_MEMBERS: usize = 3;
+const INITIAL_MEMBERS: usize = 3;
 /// Flags of `kvd` for frequent snapshots and small log files, so that even a short run creates many of both.
 pub(crate) const SMALL_FILES: &str =
     "--snapshot-bytes 256KiB --snapshot-every 64 --log-retain 256 --log-segment 1MiB --lease-drift 10";
 const CLIENT_PORT: u16 = 7101;
 const PEER_PORT: u16 = 7201;
 /// How long a node may take to exit after SIGTERM.
-const STOP_LIMIT: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time limit for the election of a leader, and for all members to reach the same state.
-const SETTLE_LIMIT: Duration = Duration::from_secs(60);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-const STATUS_LIMIT: Duration = Duration::from_millis(500);
+const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time limit for all leases to expire after the clients have stopped renewing them.
-const LEASE_LIMIT: Duration = Duration::from_secs(20);
+const LEASE_EXPIRY_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout of an etcd API request.
-const CALL_LIMIT: Duration = Duration::from_secs(5);
+const ETCD_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The exit code of `kvctl` for a denied request.
 const NOT_PERMITTED: i32 = 7;
 
 pub(crate) struct Cluster {
     processes: Processes,
     /// The directory with `kvd` and `kvctl`.
-    programs: PathBuf,
+    bin_dir: PathBuf,
     /// `None` for a plaintext cluster without authentication.
     production: Option<Production>,
     pub(crate) runtime: Handle,
@@ -83,48 +83,48 @@ impl Cluster {
         seed: u64,
         runtime: Handle,
     ) -> Result<Self> {
-        let programs = programs()?;
+        let bin_dir = bin_dir()?;
         let is_etcd = commands.etcd_nodes(seed);
-        let mut processes = plan(&programs.join("kvd"), &dir, network);
+        let mut processes = prepare_processes(&bin_dir.join("kvd"), &dir, network);
         fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
-        let mut probed = Vec::new();
+        let mut probe_addresses = Vec::new();
         let mut outputs = Vec::new();
         for (node, is_etcd) in processes.nodes.iter_mut().zip(is_etcd) {
             commands.configure(node, is_etcd, flags);
-            probed.push(match &production {
+            probe_addresses.push(match &production {
                 Some(production) => configure_production(node, is_etcd, production)?,
                 None => node.client.clone(),
             });
             outputs.push(Output::create(&node.log_file)?);
         }
         let addresses = processes.nodes.iter().map(|node| node.client.clone()).collect();
-        let shared = Arc::new(Shared::new(addresses, probed, production.as_ref())?);
+        let shared = Arc::new(Shared::new(addresses, probe_addresses, production.as_ref())?);
         let mut cluster = Self {
             processes,
-            programs,
+            bin_dir,
             production,
-            client: shared.root_client(0, STATUS_LIMIT),
+            client: shared.root_client(0, STATUS_TIMEOUT),
             runtime,
             shared,
-            is_new: std::array::from_fn(|node| node >= FIRST_MEMBERS),
+            is_new: std::array::from_fn(|node| node >= INITIAL_MEMBERS),
             is_etcd,
             outputs,
             may_exit: None,
             has_failed: [false; NODES],
-            members: (0..FIRST_MEMBERS).collect(),
+            members: (0..INITIAL_MEMBERS).collect(),
             events: Vec::new(),
             violations: Vec::new(),
         };
         let etcd_nodes: Vec<_> = (0..NODES).filter(|node| is_etcd[*node]).collect();
         if !etcd_nodes.is_empty() {
-            cluster.say(format!("{} run as kvd etcd", names(&etcd_nodes)));
+            cluster.log_event(format!("{} run as kvd etcd", names(&etcd_nodes)));
         }
         Ok(cluster)
     }
 
     /// Starts the initial members, waits for a leader, and enables authentication in the production configuration.
-    pub(crate) fn started(mut self) -> Result<Self> {
-        (0..FIRST_MEMBERS).try_for_each(|node| self.start(node))?;
+    pub(crate) fn bootstrap(mut self) -> Result<Self> {
+        (0..INITIAL_MEMBERS).try_for_each(|node| self.start(node))?;
         self.leader()?;
         if let Some(production) = &self.production {
             let endpoints = self.endpoints();
@@ -132,13 +132,13 @@ impl Cluster {
             production.allow(&endpoints, "read", "")?;
             clients::WRITABLE.iter().try_for_each(|prefix| production.allow(&endpoints, "write", prefix))?;
             self.settle()?;
-            self.say("mutual TLS, authentication, continuous backup and a memory limit are on");
+            self.log_event("mutual TLS, authentication, continuous backup and a memory limit are on");
         }
         Ok(self)
     }
 
     /// Records a violation unless every member denies the restricted user a write outside its prefixes.
-    pub(crate) fn require_restriction(&mut self) -> Result<()> {
+    pub(crate) fn check_write_denied(&mut self) -> Result<()> {
         if self.production.is_none() {
             return Ok(());
         }
@@ -147,34 +147,34 @@ impl Cluster {
             let output =
                 self.spawn_kvctl(User::App, &[self.client_address(node)], &put)?.wait_with_output()?;
             if output.status.code() != Some(NOT_PERMITTED) {
-                self.violation(&format!("{} did not deny a forbidden write: {output:?}", name(node)))?;
+                self.record_violation(&format!("{} did not deny a forbidden write: {output:?}", name(node)))?;
             }
         }
         Ok(())
     }
 
     /// The command lines and environments of all nodes, before the subcommand.
-    pub(crate) fn programs_mut(&mut self) -> impl Iterator<Item = &mut Command> {
+    pub(crate) fn base_commands_mut(&mut self) -> impl Iterator<Item = &mut Command> {
         self.processes.nodes.iter_mut().map(|node| &mut node.program)
     }
 
-    pub(crate) fn say(&mut self, text: impl Into<String>) {
+    pub(crate) fn log_event(&mut self, text: impl Into<String>) {
         let (time, text) = (self.shared.now(), text.into());
         eprintln!("{:9.3} {text}", time.as_secs_f64());
         self.events.push((time, text));
     }
 
     /// Records a violation together with the current status of all nodes.
-    pub(crate) fn violation(&mut self, what: &str) -> Result<()> {
-        let status = self.begin_kvctl(&["status", "-o", "table"])?.wait_with_output()?;
+    pub(crate) fn record_violation(&mut self, message: &str) -> Result<()> {
+        let status = self.start_kvctl(&["status", "-o", "table"])?.wait_with_output()?;
         let text = [&status.stdout[..], &status.stderr].concat();
-        self.violations.push(format!("{what}\n{}", String::from_utf8_lossy(&text)));
-        self.say(format!("VIOLATION: {what}"));
+        self.violations.push(format!("{message}\n{}", String::from_utf8_lossy(&text)));
+        self.log_event(format!("VIOLATION: {message}"));
         Ok(())
     }
 
     pub(crate) fn kvd(&self) -> PathBuf {
-        self.programs.join("kvd")
+        self.bin_dir.join("kvd")
     }
 
     pub(crate) fn directory(&self, node: usize) -> PathBuf {
@@ -217,7 +217,7 @@ impl Cluster {
     fn command(&self, node: usize) -> Command {
         let nodes = &self.processes.nodes;
         if self.is_etcd[node] {
-            let listed: Vec<_> = self.members_and(node).map(|other| &nodes[other]).collect();
+            let listed: Vec<_> = self.members_including(node).map(|other| &nodes[other]).collect();
             return etcd_command(&nodes[node], &listed, self.scheme(), self.is_new[node]);
         }
         let mut command = nodes[node].command();
@@ -225,7 +225,7 @@ impl Cluster {
         command
     }
 
-    fn members_and(&self, node: usize) -> impl Iterator<Item = usize> {
+    fn members_including(&self, node: usize) -> impl Iterator<Item = usize> {
         (0..NODES).filter(move |other| *other == node || self.members.contains(other))
     }
 
@@ -242,13 +242,13 @@ impl Cluster {
     fn record_exit(&mut self, node: usize, status: ExitStatus) {
         let log = self.log(node);
         let last = log.lines().next_back().unwrap_or_default();
-        let what = format!("{} exited unexpectedly, {status}: {last}", name(node));
+        let message = format!("{} exited unexpectedly, {status}: {last}", name(node));
         if self.may_exit != Some(node) && !self.has_failed[node] {
             self.has_failed[node] = true;
             self.violations
-                .push(format!("false alarm: at {:.3?}, no fault explains why {what}", self.shared.now()));
+                .push(format!("false alarm: at {:.3?}, no fault explains why {message}", self.shared.now()));
         }
-        self.say(what);
+        self.log_event(message);
     }
 
     /// Returns whether a node has exited by itself since the last check, and records that.
@@ -266,13 +266,13 @@ impl Cluster {
             self.processes.nodes[node].peer = format!("{host}:{port}");
         }
         for node in 0..NODES {
-            let listed = self.members_and(node);
+            let listed = self.members_including(node);
             self.processes.nodes[node].join =
                 listed.map(|other| self.peer_address(other)).collect::<Vec<_>>().join(",");
         }
     }
 
-    pub(crate) fn process(&self, node: usize) -> Option<Pid> {
+    pub(crate) fn pid(&self, node: usize) -> Option<Pid> {
         self.processes.nodes[node].process()
     }
 
@@ -293,11 +293,11 @@ impl Cluster {
     pub(crate) fn stop(&mut self, node: usize) -> Result<()> {
         self.reap(node);
         self.signal(node, Signal::TERM);
-        self.await_end(node)
+        self.wait_for_exit(node)
     }
 
     /// Waits for a node to exit after SIGTERM.
-    pub(crate) fn await_end(&mut self, node: usize) -> Result<()> {
+    pub(crate) fn wait_for_exit(&mut self, node: usize) -> Result<()> {
         let began = Instant::now();
         while self.processes.nodes[node].is_running() {
             if let Some(status) = self.processes.nodes[node].reap() {
@@ -305,8 +305,11 @@ impl Cluster {
                 if !status.success() && status.signal() != Some(Signal::TERM.as_raw()) {
                     self.record_exit(node, status);
                 }
-            } else if began.elapsed() > STOP_LIMIT {
-                self.violation(&format!("{} did not exit within {STOP_LIMIT:?} of SIGTERM", name(node)))?;
+            } else if began.elapsed() > STOP_TIMEOUT {
+                self.record_violation(&format!(
+                    "{} did not exit within {STOP_TIMEOUT:?} of SIGTERM",
+                    name(node)
+                ))?;
                 self.kill(&[node]);
             }
             sleep(POLL);
@@ -330,18 +333,18 @@ impl Cluster {
     pub(crate) fn restore(&mut self, node: usize, source: &str) -> Result<std::process::Output> {
         self.is_new[node] = false;
         // A client stays bound to the first cluster that it connected to.
-        self.client = self.shared.root_client(0, STATUS_LIMIT);
+        self.client = self.shared.root_client(0, STATUS_TIMEOUT);
         // This makes each node list the current members.
         self.move_peers(&[], 0);
         let nodes = &self.processes.nodes;
-        let own = &nodes[node];
-        let nested = own.dir.join("member/kvd");
-        let data = if nested.is_dir() { nested } else { own.dir.clone() };
+        let member = &nodes[node];
+        let nested = member.dir.join("member/kvd");
+        let data = if nested.is_dir() { nested } else { member.dir.clone() };
         for name in ["log", "snap"] {
             fs::remove_dir_all(data.join(name)).with_context(|| data.display().to_string())?;
         }
-        let listed: Vec<_> = self.members_and(node).map(|other| &nodes[other]).collect();
-        restore_command(own, &listed, self.scheme(), source).output().context("cannot start kvd")
+        let listed: Vec<_> = self.members_including(node).map(|other| &nodes[other]).collect();
+        restore_command(member, &listed, self.scheme(), source).output().context("cannot start kvd")
     }
 
     /// Runs `kvd` with the environment of the nodes.
@@ -371,14 +374,14 @@ impl Cluster {
     /// Requests the status of all nodes. The result contains `None` for each node that does not
     /// answer.
     pub(crate) fn statuses(&self) -> Vec<Option<NodeStatus>> {
-        let ask = |node| {
+        let request_status = |node| {
             let (client, address) = (self.client.clone(), self.client_address(node));
             self.runtime.spawn(async move { client.status(&address).await.ok() })
         };
-        let asked: Vec<_> = (0..NODES).map(ask).collect();
+        let requests: Vec<_> = (0..NODES).map(request_status).collect();
         self.runtime.block_on(async {
             let mut statuses = Vec::new();
-            for status in asked {
+            for status in requests {
                 statuses.push(status.await.ok().flatten());
             }
             statuses
@@ -397,22 +400,22 @@ impl Cluster {
         request: &impl Message,
     ) -> Result<A> {
         let endpoint = Endpoint::new(Arc::clone(&self.shared.root.grpc), self.client_address(node))
-            .with_connect_timeout(CALL_LIMIT);
-        let attempt = Attempt { endpoint: &endpoint, needs_leader: false, patience: CALL_LIMIT };
+            .with_connect_timeout(ETCD_REQUEST_TIMEOUT);
+        let attempt = Attempt { endpoint: &endpoint, needs_leader: false, timeout: ETCD_REQUEST_TIMEOUT };
         Ok(self.runtime.block_on(attempt.call(path, request))?)
     }
 
-    /// Waits for a leader. If there is no leader within [`SETTLE_LIMIT`], records a violation and
+    /// Waits for a leader. If there is no leader within [`SETTLE_TIMEOUT`], records a violation and
     /// returns any member.
     pub(crate) fn leader(&mut self) -> Result<usize> {
         let began = Instant::now();
-        while began.elapsed() < SETTLE_LIMIT {
+        while began.elapsed() < SETTLE_TIMEOUT {
             if let Some(leader) = latest_leader(&self.statuses()) {
                 return Ok(leader);
             }
             self.wait(POLL)?;
         }
-        self.violation(&format!("no leader for {SETTLE_LIMIT:?}"))?;
+        self.record_violation(&format!("no leader for {SETTLE_TIMEOUT:?}"))?;
         Ok(self.members[0])
     }
 
@@ -420,28 +423,33 @@ impl Cluster {
     /// differ.
     pub(crate) fn settle(&mut self) -> Result<()> {
         let began = Instant::now();
-        while began.elapsed() < SETTLE_LIMIT {
+        while began.elapsed() < SETTLE_TIMEOUT {
             self.wait(POLL)?;
             let statuses = self.statuses();
             let hash = |node: &usize| Some(statuses[*node].as_ref()?.store.state_hash.clone());
             let hashes: Option<Vec<_>> = self.members.iter().map(hash).collect();
             if let Some(is_equal) = hashes.as_deref().and_then(compare_states) {
-                return if is_equal { Ok(()) } else { self.violation("the members have different states") };
+                return if is_equal {
+                    Ok(())
+                } else {
+                    self.record_violation("the members have different states")
+                };
             }
         }
-        self.violation(&format!("the members did not reach the same state within {SETTLE_LIMIT:?}"))
+        self.record_violation(&format!("the members did not reach the same state within {SETTLE_TIMEOUT:?}"))
     }
 
     /// Waits until all leases have expired. The clients have stopped renewing them by now.
-    pub(crate) fn end_leases(&mut self) -> Result<()> {
+    pub(crate) fn wait_for_lease_expiry(&mut self) -> Result<()> {
         let began = Instant::now();
         loop {
             let leases = self.runtime.block_on(self.client.leases());
             match leases {
                 Ok(leases) if leases.is_empty() => return Ok(()),
-                leases if began.elapsed() > LEASE_LIMIT => {
-                    let what = format!("abandoned leases still exist after {LEASE_LIMIT:?}: {leases:?}");
-                    return self.violation(&what);
+                leases if began.elapsed() > LEASE_EXPIRY_TIMEOUT => {
+                    let message =
+                        format!("abandoned leases still exist after {LEASE_EXPIRY_TIMEOUT:?}: {leases:?}");
+                    return self.record_violation(&message);
                 }
                 _ => self.wait(POLL)?,
             }
@@ -450,33 +458,37 @@ impl Cluster {
 
     /// Runs `kvctl` and returns its exit code.
     pub(crate) fn kvctl(&mut self, arguments: &[&str]) -> Result<Option<i32>> {
-        let output = self.begin_kvctl(arguments)?.wait_with_output()?;
-        Ok(self.report(arguments, &output))
+        let output = self.start_kvctl(arguments)?.wait_with_output()?;
+        Ok(self.log_kvctl_output(arguments, &output))
     }
 
     /// Starts `kvctl` as root, and returns without waiting for its end.
-    pub(crate) fn begin_kvctl(&self, arguments: &[&str]) -> Result<Child> {
-        self.begin_kvctl_as(User::Root, arguments)
+    pub(crate) fn start_kvctl(&self, arguments: &[&str]) -> Result<Child> {
+        self.start_kvctl_as(User::Root, arguments)
     }
 
-    pub(crate) fn begin_kvctl_as(&self, user: User, arguments: &[&str]) -> Result<Child> {
+    pub(crate) fn start_kvctl_as(&self, user: User, arguments: &[&str]) -> Result<Child> {
         self.spawn_kvctl(user, &self.endpoints(), arguments)
     }
 
     fn spawn_kvctl(&self, user: User, endpoints: &[String], arguments: &[&str]) -> Result<Child> {
         let mut command = match &self.production {
             Some(production) => production.kvctl(user),
-            None => Command::new(self.programs.join("kvctl")),
+            None => Command::new(self.bin_dir.join("kvctl")),
         };
         command.args(["-e", &endpoints.join(",")]).args(arguments).stdin(Stdio::null());
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().context("cannot start kvctl")
     }
 
     /// Records the output of `kvctl`. Returns its exit code.
-    pub(crate) fn report(&mut self, arguments: &[&str], output: &std::process::Output) -> Option<i32> {
+    pub(crate) fn log_kvctl_output(
+        &mut self,
+        arguments: &[&str],
+        output: &std::process::Output,
+    ) -> Option<i32> {
         let text = [&output.stdout[..], &output.stderr].concat();
         let text = String::from_utf8_lossy(&text).trim().replace('\n', "; ");
-        self.say(format!("kvctl {}: {text}", arguments.join(" ")));
+        self.log_event(format!("kvctl {}: {text}", arguments.join(" ")));
         output.status.code()
     }
 
@@ -493,7 +505,7 @@ impl Cluster {
 }
 
 /// Prepares all nodes, each on its own host of `network`.
-fn plan(kvd: &Path, dir: &Path, network: &str) -> Processes {
+fn prepare_processes(kvd: &Path, dir: &Path, network: &str) -> Processes {
     // With `--pdeathsig`, the kernel kills the node when this program ends for any reason.
     let mut program = Command::new("setpriv");
     program.args(["--pdeathsig", "KILL"]).arg(kvd);
@@ -502,10 +514,10 @@ fn plan(kvd: &Path, dir: &Path, network: &str) -> Processes {
     let mut processes = Processes::new(&program, dir, &addresses, &[]);
     for (at, node) in processes.nodes.iter_mut().enumerate() {
         node.dir.push("data");
-        node.join = addresses[NODES..][..FIRST_MEMBERS].join(",");
+        node.join = addresses[NODES..][..INITIAL_MEMBERS].join(",");
         if network == sandbox::NETWORK {
             let mut nsenter = Command::new("nsenter");
-            nsenter.args([&sandbox::network_of(at), "--"]);
+            nsenter.args([&sandbox::netns_option(at), "--"]);
             node.program = wrap(nsenter, &program);
         }
         if at.is_multiple_of(2) {
@@ -520,12 +532,12 @@ fn plan(kvd: &Path, dir: &Path, network: &str) -> Processes {
 
 /// Returns the directory that contains `kvd` and `kvctl`: the directory of `$KVD` if that is set, and otherwise the
 /// parent of this binary's directory.
-pub(crate) fn programs() -> Result<PathBuf> {
-    let own = std::env::current_exe()?;
+pub(crate) fn bin_dir() -> Result<PathBuf> {
+    let current_exe = std::env::current_exe()?;
     let kvd = std::env::var_os("KVD").map(PathBuf::from);
     let directory = kvd
         .as_deref()
-        .map_or(own.ancestors().nth(2), Path::parent)
+        .map_or(current_exe.ancestors().nth(2), Path::parent)
         .context("the path of kvd has no parent directory")?;
     let is_built = directory.join("kvd").exists() && directory.join("kvctl").exists();
     ensure!(

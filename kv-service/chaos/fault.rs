@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use crate::nemesis::{Fault, LONG, Nemesis, RESUME_LIMIT, Target};
+use crate::nemesis::{Fault, LONG_FAULT_DURATION, Nemesis, RESUME_TIMEOUT, Target};
 use crate::sandbox;
 use crate::testkit::programs;
 
@@ -21,16 +21,16 @@ struct Group {
 }
 
 const fn fault(name: &'static str, help: &'static str, inject: fn(&mut Nemesis) -> Result<()>) -> Fault {
-    Fault { name, help, inject, reserved: Duration::ZERO }
+    Fault { name, help, inject, min_time_left: Duration::ZERO }
 }
 
 const fn long(fault: Fault) -> Fault {
-    Fault { reserved: LONG, ..fault }
+    Fault { min_time_left: LONG_FAULT_DURATION, ..fault }
 }
 
 /// A fault that lasts until writes resume.
-const fn lasting(fault: Fault) -> Fault {
-    Fault { reserved: RESUME_LIMIT, ..fault }
+const fn until_writes_resume(fault: Fault) -> Fault {
+    Fault { min_time_left: RESUME_TIMEOUT, ..fault }
 }
 
 static GROUPS: [Group; 6] = [
@@ -38,24 +38,24 @@ static GROUPS: [Group; 6] = [
         title: "processes",
         tools: &[],
         faults: &[
-            fault("kill-leader", "Kill the leader", |all| all.kill(Target::Leader)),
-            fault("kill-random", "Kill a member", |all| all.kill(Target::Any)),
+            fault("kill-leader", "Kill the leader", |n| n.kill(Target::Leader)),
+            fault("kill-random", "Kill a member", |n| n.kill(Target::Any)),
             fault("kill-all", "Kill all members at once", Nemesis::kill_all),
             fault("term", "Stop a member with SIGTERM", Nemesis::stop),
-            fault("pause-leader", "Freeze the leader for up to 5 s", |all| all.pause(Target::Leader)),
-            fault("pause-follower", "Freeze a follower for up to 5 s", |all| all.pause(Target::Follower)),
-            fault("flicker", "Freeze a member many times", Nemesis::flicker),
-            fault("calm", "Inject no fault for 5 s", Nemesis::rest),
+            fault("pause-leader", "Freeze the leader for up to 5 s", |n| n.pause(Target::Leader)),
+            fault("pause-follower", "Freeze a follower for up to 5 s", |n| n.pause(Target::Follower)),
+            fault("flicker", "Freeze a member many times", Nemesis::freeze_repeatedly),
+            fault("calm", "Inject no fault for 5 s", Nemesis::idle),
         ],
     },
     Group {
         title: "log output, each with an election and a restart",
         tools: &[],
         faults: &[
-            fault("log-blocked", "A member logs to a full pipe", |all| all.block_logs(false)),
-            fault("log-blocked-all", "All members log to full pipes", |all| all.block_logs(true)),
-            fault("log-full", "A member logs to a full device", |all| all.fill_logs(false)),
-            fault("log-full-all", "All members log to a full device", |all| all.fill_logs(true)),
+            fault("log-blocked", "A member logs to a full pipe", |n| n.block_logs(false)),
+            fault("log-blocked-all", "All members log to full pipes", |n| n.block_logs(true)),
+            fault("log-full", "A member logs to a full device", |n| n.fill_logs(false)),
+            fault("log-full-all", "All members log to a full device", |n| n.fill_logs(true)),
         ],
     },
     Group {
@@ -63,11 +63,11 @@ static GROUPS: [Group; 6] = [
         tools: &[],
         faults: &[
             fault("transfer", "Move leadership", Nemesis::transfer),
-            fault("late-transfer", "Move leadership to a frozen member", Nemesis::transfer_late),
-            fault("members", "Add a member, and remove one", |all| all.change_members(false)),
-            fault("members-kill", "Kill a member during a membership change", |all| all.change_members(true)),
-            fault("move", "Restart a member with another peer address", |all| all.move_members(false)),
-            fault("move-all", "Restart all members with other peer addresses", |all| all.move_members(true)),
+            fault("late-transfer", "Move leadership to a frozen member", Nemesis::transfer_to_frozen),
+            fault("members", "Add a member, and remove one", |n| n.change_members(false)),
+            fault("members-kill", "Kill a member during a membership change", |n| n.change_members(true)),
+            fault("move", "Restart a member with another peer address", |n| n.move_members(false)),
+            fault("move-all", "Restart all members with other peer addresses", |n| n.move_members(true)),
             fault("replace", "Delete the data of a member, and replace it", Nemesis::lose_data),
             fault("rot", "Flip a bit in a file of a stopped member", Nemesis::flip_bit),
         ],
@@ -76,19 +76,33 @@ static GROUPS: [Group; 6] = [
         title: "networks",
         tools: &[("ip", "iproute2"), ("nft", "nftables")],
         faults: &[
-            fault("part-leader", "Partition the leader from the other nodes", |all| all.part(Target::Leader)),
-            fault("part-random", "Partition a member from the other nodes", |all| all.part(Target::Any)),
-            fault("part-oneway", "Cut one direction between a member and the others", Nemesis::part_one_way),
+            fault("part-leader", "Partition the leader from the other nodes", |n| {
+                n.partition(Target::Leader)
+            }),
+            fault("part-random", "Partition a member from the other nodes", |n| n.partition(Target::Any)),
+            fault(
+                "part-oneway",
+                "Cut one direction between a member and the others",
+                Nemesis::partition_one_way,
+            ),
             fault("part-bridge", "Cut the link between two members", Nemesis::cut_one_link),
             fault("unplug", "Partition a member from all nodes and clients", Nemesis::unplug),
             fault("lossy", "Drop some of the packets that a member receives", Nemesis::lose_packets),
             long(fault(
                 "narrow",
                 "Limit the links between nodes to 8 Mbit/s, and write 7 MB at once",
-                Nemesis::narrow_links,
+                Nemesis::throttle_links,
             )),
-            lasting(fault("proxy", "A TCP proxy between the members forgets flows", Nemesis::forget_flows)),
-            lasting(fault("mtu", "A member loses its large peer packets", Nemesis::drop_large_packets)),
+            until_writes_resume(fault(
+                "proxy",
+                "A TCP proxy between the members forgets flows",
+                Nemesis::forget_flows,
+            )),
+            until_writes_resume(fault(
+                "mtu",
+                "A member loses its large peer packets",
+                Nemesis::drop_large_packets,
+            )),
             fault("compound", "Two faults that overlap", Nemesis::overlap),
         ],
     },
@@ -105,8 +119,8 @@ static GROUPS: [Group; 6] = [
         title: "disks",
         tools: &[("mkfs.ext4", "e2fsprogs")],
         faults: &[
-            fault("full", "Fill the disk of a member", |all| all.fill_disks(false)),
-            fault("full-all", "Fill the disks of all members", |all| all.fill_disks(true)),
+            fault("full", "Fill the disk of a member", |n| n.fill_disks(false)),
+            fault("full-all", "Fill the disks of all members", |n| n.fill_disks(true)),
             fault("power", "Kill members and discard their unsynced writes", Nemesis::cut_power),
         ],
     },
@@ -117,8 +131,8 @@ impl Group {
     /// missing.
     fn missing(&self) -> String {
         let absent = self.tools.iter().filter(|(program, _)| programs::find(program).is_none());
-        let root =
-            (!self.tools.is_empty() && !may_isolate()).then_some("root, with the right to create namespaces");
+        let root = (!self.tools.is_empty() && !can_create_namespaces())
+            .then_some("root, with the right to create namespaces");
         root.into_iter().chain(absent.map(|(_, package)| *package)).collect::<Vec<_>>().join(", ")
     }
 }
@@ -149,24 +163,24 @@ impl Fault {
 ///
 /// # Errors
 /// The machine lacks a program or a privilege that a requested fault needs.
-pub(crate) fn choose(wished: &[&'static Fault]) -> Result<Vec<&'static Fault>> {
-    for fault in wished {
+pub(crate) fn choose(requested: &[&'static Fault]) -> Result<Vec<&'static Fault>> {
+    for fault in requested {
         let missing = fault.group().missing();
         ensure!(missing.is_empty(), "--kinds {} needs {missing}", fault.name);
     }
-    let mut chosen = wished.to_vec();
-    for group in GROUPS.iter().filter(|_| wished.is_empty()) {
+    let mut chosen = requested.to_vec();
+    for group in GROUPS.iter().filter(|_| requested.is_empty()) {
         match group.missing().as_str() {
             "" => chosen.extend(group.faults),
-            missing if may_isolate() => {
+            missing if can_create_namespaces() => {
                 eprintln!("SKIPPED: missing program: {missing} [faults of {}]", group.title)
             }
             missing => eprintln!("SKIPPED: this machine lacks {missing} [faults of {}]", group.title),
         }
     }
-    if wished.is_empty() {
-        skip_unless(may_limit_bandwidth, "narrow", "sch_htb, sch_tbf or cls_u32", &mut chosen);
-        skip_unless(may_divert, "proxy", "nft_nat or nft_reject", &mut chosen);
+    if requested.is_empty() {
+        skip_unless(can_limit_bandwidth, "narrow", "sch_htb, sch_tbf or cls_u32", &mut chosen);
+        skip_unless(can_redirect, "proxy", "nft_nat or nft_reject", &mut chosen);
     }
     Ok(chosen)
 }
@@ -190,19 +204,19 @@ pub(crate) fn help() -> String {
     text
 }
 
-fn may_limit_bandwidth() -> bool {
+fn can_limit_bandwidth() -> bool {
     succeeds_in_sandbox(
         "tc qdisc add dev lo root tbf rate 1mbit burst 16k latency 1s && tc qdisc replace dev lo root handle 1: htb \
          && tc filter add dev lo parent 1: u32 match u32 0 0 flowid 1:0",
     )
 }
 
-fn may_divert() -> bool {
+fn can_redirect() -> bool {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
-    succeeds_in_sandbox(&format!("nft '{}'", sandbox::diversion(&[(address, address)])))
+    succeeds_in_sandbox(&format!("nft '{}'", sandbox::diversion_rules(&[(address, address)])))
 }
 
-fn may_isolate() -> bool {
+fn can_create_namespaces() -> bool {
     succeeds_in_sandbox("true")
 }
 

@@ -9,17 +9,17 @@ use std::time::Duration;
 use kv_client::command::RangeQuery;
 use kv_client::{Client, Error};
 
-use crate::clients::{Shared, compacted};
-use crate::record::{Changes, History, Pairs, Record, difference, patch};
+use crate::clients::{Shared, oldest_if_compacted};
+use crate::record::{Changes, History, Pairs, Record, apply_changes, difference};
 
 /// The maximum number of revisions that are read at the same time.
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT_READS: usize = 32;
 /// Once the store holds this many revisions, the test compacts about half of them.
 const MAX_REVISIONS: usize = 2000;
-const PATIENCE: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(20);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-pub(crate) struct Historian {
+pub(crate) struct HistoryReader {
     shared: Arc<Shared>,
     client: Client,
     history: History,
@@ -29,9 +29,9 @@ pub(crate) struct Historian {
     oldest: usize,
 }
 
-impl Historian {
+impl HistoryReader {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        let client = shared.root_client(0, PATIENCE);
+        let client = shared.root_client(0, READ_TIMEOUT);
         Self { shared, client, history: vec![Changes::new()], keys: Pairs::new(), oldest: 1 }
     }
 
@@ -42,14 +42,14 @@ impl Historian {
             // revision.
             _ = self.read_to(self.shared.revision.load(SeqCst)).await;
             // The compaction keeps all revisions that a watcher has not received yet.
-            let watched = usize::try_from(self.shared.watched()).unwrap_or(usize::MAX);
-            let kept = watched.min(self.history.len().saturating_sub(MAX_REVISIONS / 2));
-            if self.history.len() >= self.oldest + MAX_REVISIONS && kept > self.oldest {
-                self.oldest = kept;
+            let watched = usize::try_from(self.shared.min_watched_revision()).unwrap_or(usize::MAX);
+            let compact_to = watched.min(self.history.len().saturating_sub(MAX_REVISIONS / 2));
+            if self.history.len() >= self.oldest + MAX_REVISIONS && compact_to > self.oldest {
+                self.oldest = compact_to;
                 // Errors are ignored, because the next compaction also covers these revisions.
                 _ = self.client.compact(self.oldest as u64).await;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         self
     }
@@ -59,11 +59,11 @@ impl Historian {
         // While disks are full, the cluster compacts its history by itself. So the oldest readable revision
         // may be later than `self.oldest`.
         if let Err(error) = keys_at(self.client.clone(), self.oldest as u64).await {
-            self.oldest = compacted(&error).ok_or(error)? as usize;
+            self.oldest = oldest_if_compacted(&error).ok_or(error)? as usize;
         }
         self.history.truncate(self.oldest);
         self.keys.clear();
-        self.history.iter().for_each(|changes| patch(&mut self.keys, changes));
+        self.history.iter().for_each(|changes| apply_changes(&mut self.keys, changes));
         let newest = self.client.get("r0").await?.revision;
         self.read_to(newest).await?;
         (record.history, record.oldest) = (self.history, self.oldest as u64);
@@ -75,8 +75,8 @@ impl Historian {
         while (self.history.len() as u64) < newest {
             let next = self.history.len() as u64 + 1;
             let read = |revision| tokio::spawn(keys_at(self.client.clone(), revision));
-            let reading: Vec<_> = (next..=newest).take(AT_ONCE).map(read).collect();
-            for keys in reading {
+            let reads: Vec<_> = (next..=newest).take(MAX_CONCURRENT_READS).map(read).collect();
+            for keys in reads {
                 let keys = keys.await.expect("reading does not panic")?;
                 let before = mem::replace(&mut self.keys, keys);
                 self.history.push(difference(&before, &self.keys));

@@ -26,9 +26,9 @@ use crate::launch::Commands;
 use crate::nodes::name;
 use crate::phase::{MIB, Memory, Phase};
 use crate::testkit::noise::{Noise, raise_descriptor_limit};
-use kinds::{Scale, Stage};
+use kinds::{NoiseGenerator, Scale};
 use memory::Sampler;
-use quiet::Quiet;
+use quiet::QuietClients;
 
 pub(crate) struct Plan {
     /// The kinds to run, or none for all kinds.
@@ -63,14 +63,14 @@ impl Plan {
                 self.seed,
                 runtime.clone(),
             )?
-            .started()?;
+            .bootstrap()?;
             // Four rounds send the noise to a leader and to a follower, each with and without client threads.
             let target = (self.seed % 2 + number / 2) as usize % 2;
             let leader = if number.is_multiple_of(2) { target } else { 2 };
             let mut round = Round::new(cluster, runtime, scale, target, leader)?;
             for kind in Kind::all().filter(|kind| self.kinds.is_empty() || self.kinds.contains(kind)) {
                 let phase = round.run(kind)?;
-                round.cluster.say(format!("noise {phase}"));
+                round.cluster.log_event(format!("noise {phase}"));
                 violations.extend(judge_noise(&phase));
                 phases.push(phase);
                 if round.has_lost_node {
@@ -86,7 +86,7 @@ impl Plan {
 struct Round<'a> {
     cluster: Cluster,
     runtime: &'a Handle,
-    stage: Stage,
+    stage: NoiseGenerator,
     /// The node that receives the noise.
     target: usize,
     /// The highest term at the end of the previous phase.
@@ -104,21 +104,21 @@ impl<'a> Round<'a> {
         leader: usize,
     ) -> Result<Self> {
         cluster.settle()?;
-        let client = cluster.shared.client(0, quiet::PATIENCE);
+        let client = cluster.shared.client(0, quiet::REQUEST_TIMEOUT);
         let term = runtime.block_on(async {
             let address = cluster.client_address(leader);
-            Noise::new(&address, quiet::PATIENCE).put_large().await?;
+            Noise::new(&address, quiet::REQUEST_TIMEOUT).put_large().await?;
             let id = u64::from_str_radix(&client.status(&address).await?.node_id, 16)?;
             client.move_leader(Some(id)).await?;
             anyhow::Ok(client.put(quiet::KEY, "").await?.term)
         });
         let term = term.context("cannot prepare the cluster for the noise")?;
         let memory = cluster.members.iter().map(|node| Memory {
-            idle: cluster.process(*node).and_then(memory::resident).unwrap_or(0),
+            idle: cluster.pid(*node).and_then(memory::resident).unwrap_or(0),
             budget: scale.budget_mib() as u64 * MIB,
             ..Memory::default()
         });
-        let (memory, stage) = (memory.collect(), Stage::new(scale));
+        let (memory, stage) = (memory.collect(), NoiseGenerator::new(scale));
         Ok(Self { cluster, runtime, stage, target, term, memory, has_lost_node: false })
     }
 
@@ -126,36 +126,37 @@ impl<'a> Round<'a> {
         let role = if self.cluster.leader()? == self.target { "leader" } else { "follower" };
         let target = format!("{} ({role})", name(self.target));
         let mut phase = Phase { kind: kind.name(), target, transfers: kind.transfers(), ..Phase::default() };
-        let processes = self.cluster.members.iter().filter_map(|node| self.cluster.process(*node));
+        let processes = self.cluster.members.iter().filter_map(|node| self.cluster.pid(*node));
         let (began, sampler) = (Instant::now(), Sampler::start(processes.collect()));
         if let Err(error) = self.observe(kind, &mut phase) {
             phase.failures.push(format!("{error:#}"));
         }
         for (node, sample) in sampler.stop().into_iter().enumerate() {
             self.memory[node].peak = sample.peak;
-            if let Some(end) = sample.end {
+            if let Some(end) = sample.exit_reason {
                 phase.failures.push(format!("{} {end}", name(node)));
                 self.has_lost_node = true;
             }
         }
-        Ok(Phase { length: began.elapsed(), memory: self.memory.clone(), ..phase })
+        Ok(Phase { duration: began.elapsed(), memory: self.memory.clone(), ..phase })
     }
 
     /// Sends the noise while the quiet clients run.
     fn observe(&mut self, kind: Kind, phase: &mut Phase) -> Result<()> {
         let addresses: Vec<_> =
             self.cluster.members.iter().map(|node| self.cluster.client_address(*node)).collect();
-        let login = (kind == Kind::WrongPasswords).then(|| self.require_login()).transpose()?;
-        let quiet = self.runtime.block_on(Quiet::start(&addresses, login.as_ref(), kind.lease_ttl()))?;
+        let credentials = (kind == Kind::WrongPasswords).then(|| self.enable_authentication()).transpose()?;
+        let quiet =
+            self.runtime.block_on(QuietClients::start(&addresses, credentials.as_ref(), kind.lease_ttl()))?;
 
         // The noise has its own runtime on this thread, so that it cannot delay the tasks of the quiet clients.
-        let own_runtime = Builder::new_current_thread().enable_all().build()?;
-        let noise = Noise::new(&addresses[self.target], self.stage.scale.limit(kind));
-        let made = own_runtime.block_on(self.stage.make(kind, &noise, &quiet.client));
+        let noise_runtime = Builder::new_current_thread().enable_all().build()?;
+        let noise = Noise::new(&addresses[self.target], self.stage.scale.timeout_for(kind));
+        let result = noise_runtime.block_on(self.stage.generate(kind, &noise, &quiet.client));
         phase.sent = noise.sent();
         let connections = &mut self.memory[self.target].connections;
         *connections = (noise.connections() as u64).max(*connections);
-        drop((noise, own_runtime));
+        drop((noise, noise_runtime));
 
         let before = self.term;
         for (memory, seen) in self.memory.iter_mut().zip(self.runtime.block_on(quiet.stop(phase))?) {
@@ -163,16 +164,17 @@ impl<'a> Round<'a> {
             self.term = self.term.max(seen.term);
         }
         phase.terms = self.term - before;
-        if login.is_some() {
-            let client = quiet::client(&addresses[self.target], login.as_ref())?;
+        if credentials.is_some() {
+            let client = quiet::client(&addresses[self.target], credentials.as_ref())?;
             self.runtime.block_on(client.change_access(AccessChange::Disable))?;
         }
-        made
+        result
     }
 
     /// Enables authentication, and returns the credentials of `root`.
-    fn require_login(&self) -> Result<Credentials> {
-        let (client, password) = (self.cluster.shared.client(0, quiet::PATIENCE), Secret("right".to_owned()));
+    fn enable_authentication(&self) -> Result<Credentials> {
+        let (client, password) =
+            (self.cluster.shared.client(0, quiet::REQUEST_TIMEOUT), Secret("right".to_owned()));
         let add = AccessChange::AddUser { name: ROOT.to_owned(), password: Some(password.clone()) };
         let grant = AccessChange::GrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() };
         for change in [add, grant, AccessChange::Enable] {

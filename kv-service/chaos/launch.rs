@@ -82,31 +82,31 @@ pub(crate) fn url(scheme: &str, address: &str) -> String {
     format!("{scheme}://{address}")
 }
 
-/// Returns the command `kvd etcd` of a node. `listed` are the nodes of `--initial-cluster`.
-pub(crate) fn etcd_command(node: &Node, listed: &[&Node], scheme: &str, is_new: bool) -> Command {
+/// Returns the command `kvd etcd` of a node. `initial_members` are the nodes of `--initial-cluster`.
+pub(crate) fn etcd_command(node: &Node, initial_members: &[&Node], scheme: &str, is_new: bool) -> Command {
     let client = url(scheme, &node.client);
     let peer = url(scheme, &node.peer);
     let mut command = wrap(Command::new("env"), &node.program);
     command.args(["etcd", "--name", &node.name, "--data-dir"]).arg(&node.dir);
     command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
     command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
-    command.args(["--initial-cluster", &initial_cluster(listed, scheme)]);
+    command.args(["--initial-cluster", &initial_cluster(initial_members, scheme)]);
     command.args(["--initial-cluster-state", if is_new { "existing" } else { "new" }]).args(&node.flags);
     command
 }
 
-/// Returns the command with which each of the `listed` nodes restores the same backup.
-pub(crate) fn restore_command(node: &Node, listed: &[&Node], scheme: &str, source: &str) -> Command {
+/// Returns the command with which each of the `initial_members` nodes restores the same backup.
+pub(crate) fn restore_command(node: &Node, initial_members: &[&Node], scheme: &str, source: &str) -> Command {
     let mut command = wrap(Command::new("env"), &node.program);
     command.args(["snapshot", "restore", source, "--name", &node.name, "--data-dir"]).arg(&node.dir);
     command.args(["--initial-advertise-peer-urls", &url(scheme, &node.peer)]);
-    command.args(["--initial-cluster", &initial_cluster(listed, scheme)]);
+    command.args(["--initial-cluster", &initial_cluster(initial_members, scheme)]);
     command.args(["--bump-revision", "1000000000", "--mark-compacted"]);
     command
 }
 
-fn initial_cluster(listed: &[&Node], scheme: &str) -> String {
+fn initial_cluster(initial_members: &[&Node], scheme: &str) -> String {
     let members: Vec<_> =
-        listed.iter().map(|node| format!("{}={}", node.name, url(scheme, &node.peer))).collect();
+        initial_members.iter().map(|node| format!("{}={}", node.name, url(scheme, &node.peer))).collect();
     members.join(",")
 }

@@ -43,7 +43,7 @@ use tokio::runtime::Runtime;
 
 use clients::Clients;
 use cluster::Cluster;
-use history::Historian;
+use history::HistoryReader;
 use isolation::{Kind, Plan};
 use judge::{GrpcCounts, ProbeCounts};
 use launch::Commands;
@@ -129,7 +129,7 @@ fn main() -> ExitCode {
 
 /// Runs the program. Returns `true` if there was no violation.
 fn run(mut args: Args) -> Result<bool> {
-    let plan = args.plan();
+    let plan = args.noise_plan();
     args.kinds = if args.seconds == 0 || args.silent { Vec::new() } else { fault::choose(&args.kinds)? };
     let has_network = args.kinds.iter().any(|fault| fault.needs("ip"));
     if !args.isolated && args.kinds.iter().any(|fault| fault.needs_root()) {
@@ -147,14 +147,14 @@ fn run(mut args: Args) -> Result<bool> {
         (0..NODES).try_for_each(|node| sandbox::create_disk(&nodes.join(name(node)), args.disk))?;
     }
     let network = if has_network {
-        sandbox::connect()?;
+        sandbox::create_network()?;
         sandbox::NETWORK.to_owned()
     } else {
-        testkit::addresses::own_network()
+        testkit::addresses::reserve_network()
     };
     let runtime = Runtime::new()?;
     if args.silent {
-        let cluster = args.cluster(nodes, &network, silence::FLAGS, silence::TARGET, &runtime)?;
+        let cluster = args.prepare_cluster(nodes, &network, silence::FLAGS, silence::TARGET, &runtime)?;
         return routine::run(cluster, args.seed, Duration::from_secs(args.seconds));
     }
     let (noise, violations) = plan.run(&nodes, &network, runtime.handle())?;
@@ -163,10 +163,10 @@ fn run(mut args: Args) -> Result<bool> {
         let target = nodes.join("backup");
         let flags: Vec<_> = cluster::SMALL_FILES.split(' ').collect();
         let backup_target = target.to_str().context("--dir is not UTF-8")?;
-        let cluster = args.cluster(nodes, &network, &flags, backup_target, &runtime)?.started()?;
+        let cluster = args.prepare_cluster(nodes, &network, &flags, backup_target, &runtime)?.bootstrap()?;
         let began = SystemTime::now() - cluster.shared.now();
         let restorer = Restorer { kvd: cluster.kvd(), target, began };
-        report = torment(&args, &runtime, cluster, &restorer, report)?;
+        report = run_faults(&args, &runtime, cluster, &restorer, report)?;
     }
     report.write(&dir)?;
     Ok(report.violations.is_empty())
@@ -174,7 +174,7 @@ fn run(mut args: Args) -> Result<bool> {
 
 /// Injects faults while the clients run. Then checks the answers that the clients have received, and
 /// completes `report`.
-fn torment(
+fn run_faults(
     args: &Args,
     runtime: &Runtime,
     cluster: Cluster,
@@ -183,7 +183,7 @@ fn torment(
 ) -> Result<Report> {
     let shared = Arc::clone(&cluster.shared);
     let mut clients = Clients::start(runtime.handle(), args.callers, args.seed, &shared);
-    let historian = runtime.spawn(Historian::new(Arc::clone(&shared)).run());
+    let history_reader = runtime.spawn(HistoryReader::new(Arc::clone(&shared)).run());
 
     let mut nemesis = Nemesis::new(cluster, args.seed);
     let waited = nemesis.cluster.wait(Duration::from_secs(1));
@@ -192,10 +192,10 @@ fn torment(
     // The runtime waits for the threads of the clients, so they must stop after an error too.
     shared.stop();
     let faults = faults?;
-    let mut record = runtime.block_on(clients.stopped())?;
-    record.calms = nemesis.calms;
+    let mut record = runtime.block_on(clients.join())?;
+    record.calm_periods = nemesis.calm_periods;
     record.calls.extend(nemesis.calls);
-    let historian = runtime.block_on(historian)?;
+    let history_reader = runtime.block_on(history_reader)?;
 
     // The next steps check that the cluster keeps its state after a crash of all nodes.
     let mut cluster = nemesis.cluster;
@@ -203,28 +203,30 @@ fn torment(
     let members = cluster.members.clone();
     cluster.kill(&members);
     members.iter().try_for_each(|node| cluster.start(*node))?;
-    cluster.end_leases()?;
-    cluster.require_restriction()?;
+    cluster.wait_for_lease_expiry()?;
+    cluster.check_write_denied()?;
     runtime.block_on(clients.finish(&mut record))?;
     cluster.settle()?;
-    match runtime.block_on(historian.finish(&mut record)) {
+    match runtime.block_on(history_reader.finish(&mut record)) {
         Ok(()) => {
             match restorer.run(record.history.len() as u64, length, &mut Rng::new(args.seed)) {
                 Ok(restores) => record.restores = restores,
-                Err(error) => cluster.violation(&format!("the continuous backup is unusable: {error:#}"))?,
+                Err(error) => {
+                    cluster.record_violation(&format!("the continuous backup is unusable: {error:#}"))?
+                }
             }
-            cluster.say(format!(
+            cluster.log_event(format!(
                 "checking {} calls and {} revisions",
                 record.calls.len(),
                 record.history.len()
             ));
             cluster.violations.extend(judge::judge(&record));
         }
-        Err(error) => cluster.violation(&format!("cannot read the history after the run: {error}"))?,
+        Err(error) => cluster.record_violation(&format!("cannot read the history after the run: {error}"))?,
     }
     cluster.violations.extend(shared.violations());
-    cluster.violations.extend(GrpcCounts::of(&record).violations());
-    cluster.violations.extend(ProbeCounts::of(&record).violations());
+    cluster.violations.extend(GrpcCounts::from_record(&record).violations());
+    cluster.violations.extend(ProbeCounts::from_record(&record).violations());
     cluster.finish()?;
     report.violations.extend(cluster.violations);
     Ok(Report { length, record, faults, events: cluster.events, ..report })
@@ -232,7 +234,7 @@ fn torment(
 
 impl Args {
     /// Prepares the nodes. `tuning` has flags of `kvd run`, each with a value.
-    fn cluster(
+    fn prepare_cluster(
         &self,
         dir: PathBuf,
         network: &str,
@@ -245,15 +247,15 @@ impl Args {
             let flags = [tuning, &["--backup-to", backup_target]].concat();
             return Cluster::prepare(dir, network, &flags, None, self.nodes, self.seed, runtime);
         }
-        let mut production = Production::create(&cluster::programs()?.join("kvctl"), &dir, backup_target)?;
+        let mut production = Production::create(&cluster::bin_dir()?.join("kvctl"), &dir, backup_target)?;
         if network == sandbox::NETWORK {
             // The proxy runs on the host of the clients.
-            production.source_host = format!("{network}.{}", sandbox::CLIENTS);
+            production.source_host = format!("{network}.{}", sandbox::CLIENT_HOST);
         }
         Cluster::prepare(dir, network, tuning, Some(production), self.nodes, self.seed, runtime)
     }
 
-    fn plan(&self) -> Plan {
+    fn noise_plan(&self) -> Plan {
         let has_noise = self.kinds.is_empty() || !self.noise.is_empty();
         let rounds = if has_noise { (self.seconds / 300).max(1) } else { 0 };
         Plan {

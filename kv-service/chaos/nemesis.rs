@@ -20,19 +20,19 @@ use rustix::process::Signal;
 
 use crate::cluster::Cluster;
 use crate::nodes::{name, names};
-use crate::record::{Call, Calm};
+use crate::record::{Call, CalmPeriod};
 use crate::testkit::waiting::POLL;
 
-/// The time limit for [`WRITES`] successful writes after the end of a fault.
-const SERVE_LIMIT: Duration = Duration::from_secs(10);
-/// The run ends early if fewer than [`WRITES`] writes succeed within this time after a fault.
-const GIVE_UP: Duration = Duration::from_secs(60);
+/// The time limit for [`RECOVERY_WRITES`] successful writes after the end of a fault.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The run ends early if fewer than [`RECOVERY_WRITES`] writes succeed within this time after a fault.
+const GIVE_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of successful writes after which the cluster counts as available again.
-const WRITES: u64 = 20;
+const RECOVERY_WRITES: u64 = 20;
 /// The length of a long fault.
-pub(crate) const LONG: Duration = Duration::from_secs(14);
+pub(crate) const LONG_FAULT_DURATION: Duration = Duration::from_secs(14);
 /// The time within which writes must resume during a fault that does not end by itself.
-pub(crate) const RESUME_LIMIT: Duration = Duration::from_secs(30);
+pub(crate) const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A kind of fault. The module `fault` lists them.
 #[derive(Debug)]
@@ -42,12 +42,12 @@ pub(crate) struct Fault {
     /// The function that starts the fault and ends it.
     pub(crate) inject: fn(&mut Nemesis) -> Result<()>,
     /// The time that must be left of the run for the fault to start. It is zero for a short fault.
-    pub(crate) reserved: Duration,
+    pub(crate) min_time_left: Duration,
 }
 
 /// A fault that was injected, with its start and its end.
 pub(crate) struct Injected {
-    pub(crate) what: String,
+    pub(crate) description: String,
     pub(crate) time: Range<Duration>,
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct Nemesis {
     pub(crate) cluster: Cluster,
     rng: Rng,
     /// The times between the faults.
-    pub(crate) calms: Vec<Calm>,
+    pub(crate) calm_periods: Vec<CalmPeriod>,
     /// The requests that were sent as part of a fault.
     pub(crate) calls: Vec<Call>,
 }
@@ -70,28 +70,31 @@ pub(crate) enum Target {
 
 impl Nemesis {
     pub(crate) const fn new(cluster: Cluster, seed: u64) -> Self {
-        Self { cluster, rng: Rng::new(seed), calms: Vec::new(), calls: Vec::new() }
+        Self { cluster, rng: Rng::new(seed), calm_periods: Vec::new(), calls: Vec::new() }
     }
 
     /// Injects each of `faults` once, in random order, and repeats this until `time` has passed.
     pub(crate) fn run(&mut self, faults: &[&'static Fault], time: Duration) -> Result<Vec<Injected>> {
-        let (end, mut next, mut injected) = (Instant::now() + time, Vec::new(), Vec::new());
+        let (end, mut remaining, mut injected) = (Instant::now() + time, Vec::new(), Vec::new());
         // The first fault is not to blame for the time that all clients need to connect and log in.
         let members = self.cluster.members.clone();
-        self.require_service_within(&members, Instant::now(), GIVE_UP, "before the first fault")?;
+        self.require_writes_within(&members, Instant::now(), GIVE_UP_TIMEOUT, "before the first fault")?;
         while Instant::now() < end {
-            if next.is_empty() {
-                next = faults.to_vec();
+            if remaining.is_empty() {
+                remaining = faults.to_vec();
             }
-            let fault = next.swap_remove(self.below(next.len()));
+            let fault = remaining.swap_remove(self.random_index(remaining.len()));
             // A long fault near the end would make the run longer.
-            if Instant::now() + fault.reserved > end && faults.iter().any(|other| other.reserved.is_zero()) {
+            if Instant::now() + fault.min_time_left > end
+                && faults.iter().any(|other| other.min_time_left.is_zero())
+            {
                 continue;
             }
             let (began, first) = (self.cluster.shared.now(), self.cluster.events.len());
             (fault.inject)(self)?;
-            let what = self.cluster.events.get(first).map_or_else(String::new, |(_, event)| event.clone());
-            injected.push(Injected { what, time: began..self.cluster.shared.now() });
+            let description =
+                self.cluster.events.get(first).map_or_else(String::new, |(_, event)| event.clone());
+            injected.push(Injected { description, time: began..self.cluster.shared.now() });
             let ended = self.cluster.shared.now();
             if !self.wait_for_writes(fault)? {
                 break;
@@ -104,9 +107,9 @@ impl Nemesis {
     }
 
     /// Leaves the cluster alone, so that all probes of all members must pass.
-    pub(crate) fn rest(&mut self) -> Result<()> {
-        self.cluster.say("no fault");
-        let began = self.calms.last().map_or(Duration::ZERO, |calm| calm.time.start);
+    pub(crate) fn idle(&mut self) -> Result<()> {
+        self.cluster.log_event("no fault");
+        let began = self.calm_periods.last().map_or(Duration::ZERO, |calm| calm.time.start);
         self.cluster.wait(Duration::from_secs(5))?;
         self.record_calm(began);
         Ok(())
@@ -115,24 +118,29 @@ impl Nemesis {
     /// Records that there was no fault since `began`. Extends the last calm period if it has the same start.
     fn record_calm(&mut self, began: Duration) {
         let now = self.cluster.shared.now();
-        match self.calms.last_mut() {
+        match self.calm_periods.last_mut() {
             Some(last) if last.time.start == began => last.time.end = now,
-            _ => self.calms.push(Calm { time: began..now, members: self.cluster.members.clone() }),
+            _ => {
+                self.calm_periods.push(CalmPeriod { time: began..now, members: self.cluster.members.clone() })
+            }
         }
     }
 
-    /// Waits until writes succeed again. Returns `false` if they still fail after [`GIVE_UP`].
+    /// Waits until writes succeed again. Returns `false` if they still fail after [`GIVE_UP_TIMEOUT`].
     fn wait_for_writes(&mut self, fault: &Fault) -> Result<bool> {
         let changes = |nemesis: &Self| nemesis.cluster.shared.changes.load(SeqCst);
         let (before, began, mut is_late) = (changes(self), Instant::now(), false);
-        while changes(self) < before + WRITES {
+        while changes(self) < before + RECOVERY_WRITES {
             self.cluster.wait(Duration::from_millis(20))?;
-            if began.elapsed() > SERVE_LIMIT && !is_late {
+            if began.elapsed() > RECOVERY_TIMEOUT && !is_late {
                 is_late = true;
-                let what = format!("fewer than {WRITES} writes within {SERVE_LIMIT:?} after {}", fault.name);
-                self.cluster.violation(&what)?;
+                let description = format!(
+                    "fewer than {RECOVERY_WRITES} writes within {RECOVERY_TIMEOUT:?} after {}",
+                    fault.name
+                );
+                self.cluster.record_violation(&description)?;
             }
-            if began.elapsed() > GIVE_UP {
+            if began.elapsed() > GIVE_UP_TIMEOUT {
                 return Ok(false);
             }
         }
@@ -140,21 +148,21 @@ impl Nemesis {
     }
 
     /// Waits until each of `nodes` has completed a new write. Records a violation and returns `false` if one has not.
-    fn require_service(&mut self, nodes: &[usize], when: &str) -> Result<bool> {
-        self.require_service_within(nodes, Instant::now(), SERVE_LIMIT, when)
+    fn require_writes(&mut self, nodes: &[usize], when: &str) -> Result<bool> {
+        self.require_writes_within(nodes, Instant::now(), RECOVERY_TIMEOUT, when)
     }
 
-    fn require_service_within(
+    fn require_writes_within(
         &mut self,
         nodes: &[usize],
         began: Instant,
-        limit: Duration,
+        timeout: Duration,
         when: &str,
     ) -> Result<bool> {
-        let served = |nemesis: &Self, node: usize| nemesis.cluster.shared.served[node].load(SeqCst);
+        let served = |nemesis: &Self, node: usize| nemesis.cluster.shared.completed_writes[node].load(SeqCst);
         // The first answer can belong to a write that began earlier.
         let mut goals: Vec<_> = nodes.iter().map(|node| (*node, served(self, *node) + 2)).collect();
-        while began.elapsed() < limit {
+        while began.elapsed() < timeout {
             self.cluster.wait(Duration::from_millis(20))?;
             goals.retain(|(node, goal)| served(self, *node) < *goal);
             if goals.is_empty() {
@@ -162,8 +170,8 @@ impl Nemesis {
             }
         }
         let late: Vec<_> = goals.iter().map(|(node, _)| *node).collect();
-        let what = format!("no write succeeded on {} for {limit:?} {when}", names(&late));
-        self.cluster.violation(&what)?;
+        let description = format!("no write succeeded on {} for {timeout:?} {when}", names(&late));
+        self.cluster.record_violation(&description)?;
         Ok(false)
     }
 
@@ -177,25 +185,25 @@ impl Nemesis {
     }
 
     /// Returns a random position in a list of `length` elements.
-    fn below(&mut self, length: usize) -> usize {
+    fn random_index(&mut self, length: usize) -> usize {
         self.rng.below(length as u64) as usize
     }
 
     fn pick<T: Copy>(&mut self, from: &[T]) -> T {
-        from[self.below(from.len())]
+        from[self.random_index(from.len())]
     }
 
-    fn is_heads(&mut self) -> bool {
+    fn coin_flip(&mut self) -> bool {
         self.rng.below(2) == 0
     }
 
     /// Returns a random time, between two limits in milliseconds.
-    fn between(&mut self, least: u64, most: u64) -> Duration {
-        Duration::from_millis(least + self.rng.below(most - least))
+    fn random_duration(&mut self, min_ms: u64, max_ms: u64) -> Duration {
+        Duration::from_millis(min_ms + self.rng.below(max_ms - min_ms))
     }
 
-    fn wait_between(&mut self, least: u64, most: u64) -> Result<()> {
-        let time = self.between(least, most);
+    fn wait_between(&mut self, min_ms: u64, max_ms: u64) -> Result<()> {
+        let time = self.random_duration(min_ms, max_ms);
         self.cluster.wait(time)
     }
 
@@ -206,7 +214,7 @@ impl Nemesis {
         let node = match target {
             Target::Leader => leader,
             Target::Follower => self.other_member(leader),
-            Target::Any if self.is_heads() => leader,
+            Target::Any if self.coin_flip() => leader,
             Target::Any => self.pick(&self.cluster.members.clone()),
         };
         let role = if node == leader { " (leader)" } else { "" };
@@ -218,8 +226,8 @@ impl Nemesis {
         if all { Ok(self.cluster.members.clone()) } else { Ok(vec![self.choose(Target::Any)?.0]) }
     }
 
-    fn other_member(&mut self, than: usize) -> usize {
-        let others: Vec<_> = self.cluster.members.iter().copied().filter(|node| *node != than).collect();
+    fn other_member(&mut self, except: usize) -> usize {
+        let others: Vec<_> = self.cluster.members.iter().copied().filter(|node| *node != except).collect();
         self.pick(&others)
     }
 

@@ -25,7 +25,7 @@ pub(crate) struct Output {
 
 struct Pipe {
     /// Open for reading and writing. No call blocks.
-    ends: File,
+    fifo: File,
     log: File,
     is_blocked: bool,
 }
@@ -34,11 +34,11 @@ impl Output {
     pub(crate) fn create(log_file: &Path) -> Result<Self> {
         let path = log_file.with_extension("pipe");
         sandbox::run("mkfifo", [&path])?;
-        let ends = rustix::fs::open(&path, OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty());
-        let ends = ends.with_context(|| path.display().to_string())?.into();
+        let fifo = rustix::fs::open(&path, OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty());
+        let fifo = fifo.with_context(|| path.display().to_string())?.into();
         let log = OpenOptions::new().create(true).append(true).open(log_file);
         let log = log.with_context(|| log_file.display().to_string())?;
-        let pipe = Arc::new(Mutex::new(Pipe { ends, log, is_blocked: false }));
+        let pipe = Arc::new(Mutex::new(Pipe { fifo, log, is_blocked: false }));
         let weak = Arc::downgrade(&pipe);
         spawn(move || {
             while let Some(pipe) = weak.upgrade() {
@@ -65,7 +65,7 @@ impl Output {
         pipe.copy();
         pipe.is_blocked = true;
         for size in [4096, 1] {
-            while pipe.ends.write(&[FILLER; 4096][..size]).is_ok() {}
+            while pipe.fifo.write(&[FILLER; 4096][..size]).is_ok() {}
         }
     }
 
@@ -81,7 +81,7 @@ impl Pipe {
         }
         let mut bytes = Vec::new();
         // The read ends with an error when the pipe is empty.
-        _ = self.ends.read_to_end(&mut bytes);
+        _ = self.fifo.read_to_end(&mut bytes);
         bytes.retain(|byte| *byte != FILLER);
         self.log.write_all(&bytes).expect("the directory of the run has space for the logs");
     }

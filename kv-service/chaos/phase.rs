@@ -11,7 +11,7 @@ pub(crate) struct Phase {
     pub(crate) kind: String,
     /// The name and the role of the node that receives the noise.
     pub(crate) target: String,
-    pub(crate) length: Duration,
+    pub(crate) duration: Duration,
     /// The number of requests that the noisy client has begun.
     pub(crate) sent: usize,
     /// The number of terms that have begun during the phase.
@@ -53,10 +53,10 @@ impl Memory {
 
 impl fmt::Display for Phase {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { kind, target, length, sent, longest_put, .. } = self;
+        let Self { kind, target, duration, sent, longest_put, .. } = self;
         let fullest = self.memory.iter().max_by_key(|memory| memory.peak * 1000 / memory.allowed());
         let (peak, allowed) = fullest.map_or((0, 0), |memory| (memory.peak / MIB, memory.allowed() / MIB));
-        write!(out, "{kind} at {target}: {sent} requests in {:.1} s, ", length.as_secs_f64())?;
+        write!(out, "{kind} at {target}: {sent} requests in {:.1} s, ", duration.as_secs_f64())?;
         write!(out, "{peak} of {allowed} MiB, longest quiet put {} ms", longest_put.as_millis())
     }
 }

@@ -30,21 +30,21 @@ pub(crate) type History = Vec<Changes>;
 pub(crate) struct Record {
     pub(crate) calls: Vec<Call>,
     pub(crate) leases: Vec<Lease>,
-    pub(crate) holds: Vec<Hold>,
-    pub(crate) watched: Vec<Watched>,
+    pub(crate) holds: Vec<LockHold>,
+    pub(crate) watched: Vec<WatchLog>,
     pub(crate) restores: Vec<Restore>,
     pub(crate) probes: Vec<Probe>,
     pub(crate) readings: Vec<Reading>,
     /// The writes of each node are in the order of their times.
     pub(crate) writes: Vec<Write>,
-    pub(crate) calms: Vec<Calm>,
+    pub(crate) calm_periods: Vec<CalmPeriod>,
     pub(crate) history: History,
     /// The oldest revision that the store contains at the end of the run.
     pub(crate) oldest: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Page {
+pub(crate) enum HealthEndpoint {
     Readyz,
     Health,
     Livez,
@@ -54,7 +54,7 @@ pub(crate) enum Page {
 #[derive(Clone, Debug)]
 pub(crate) struct Probe {
     pub(crate) node: usize,
-    pub(crate) page: Page,
+    pub(crate) page: HealthEndpoint,
     pub(crate) time: Range<Duration>,
     /// The HTTP status, or `None` if the node has not answered.
     pub(crate) status: Option<u16>,
@@ -78,11 +78,11 @@ pub(crate) struct Reading {
 pub(crate) struct Write {
     pub(crate) node: usize,
     pub(crate) time: Range<Duration>,
-    pub(crate) ending: Ending,
+    pub(crate) outcome: WriteOutcome,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ending {
+pub(crate) enum WriteOutcome {
     /// `start` is the number of times that the node has been started.
     Completed {
         term: u64,
@@ -95,7 +95,7 @@ pub(crate) enum Ending {
 
 /// A time without a fault.
 #[derive(Clone, Debug)]
-pub(crate) struct Calm {
+pub(crate) struct CalmPeriod {
     pub(crate) time: Range<Duration>,
     pub(crate) members: Vec<usize>,
 }
@@ -103,7 +103,7 @@ pub(crate) struct Calm {
 /// A restore from the continuous backup.
 #[derive(Clone, Debug)]
 pub(crate) struct Restore {
-    pub(crate) moment: Moment,
+    pub(crate) point: RestorePoint,
     /// Whether the target lists the moment.
     pub(crate) is_listed: bool,
     /// The revision with its keys, or the error.
@@ -111,7 +111,7 @@ pub(crate) struct Restore {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Moment {
+pub(crate) enum RestorePoint {
     Revision(u64),
     /// Measured from the start of the run.
     Time(Duration),
@@ -172,36 +172,36 @@ pub(crate) struct Lease {
     pub(crate) id: u64,
     pub(crate) ttl: Duration,
     /// The time at which the owner requested the lease, or began the last successful renewal.
-    pub(crate) renewed: Duration,
+    pub(crate) renewed_at: Duration,
     /// The number of successful renewals.
     pub(crate) renewals: usize,
     /// The time at which the owner began to revoke the lease, if it did so.
-    pub(crate) revoked: Option<Duration>,
+    pub(crate) revoked_at: Option<Duration>,
     /// The time at which the store answered that the lease does not exist, if it did so.
-    pub(crate) missing: Option<Duration>,
+    pub(crate) not_found_at: Option<Duration>,
     /// The time at which the owner stopped using the lease.
-    pub(crate) left: Duration,
+    pub(crate) abandoned_at: Duration,
 }
 
 /// A successful call of `Lock` or `Campaign` over gRPC, and the release of the lock.
 #[derive(Clone, Debug)]
-pub(crate) struct Hold {
+pub(crate) struct LockHold {
     pub(crate) holder: usize,
     pub(crate) is_campaign: bool,
     pub(crate) key: Bytes,
     /// The time at which the successful call began.
     pub(crate) began: Duration,
     /// The revision in the answer.
-    pub(crate) won: u64,
+    pub(crate) acquired_revision: u64,
     /// The time at which the holder began to call `Unlock`, if it did so.
-    pub(crate) unlocking: Option<Duration>,
+    pub(crate) unlock_began: Option<Duration>,
     /// The revision in the answer to `Unlock`, if there was one.
-    pub(crate) unlocked: Option<u64>,
+    pub(crate) unlock_revision: Option<u64>,
 }
 
 /// All updates and errors that a watcher has received.
 #[derive(Clone, Debug)]
-pub(crate) struct Watched {
+pub(crate) struct WatchLog {
     pub(crate) protocol: Protocol,
     /// The node to which the watcher connects first.
     pub(crate) home: usize,
@@ -225,7 +225,7 @@ pub(crate) enum Received {
     Error(String),
 }
 
-impl Page {
+impl HealthEndpoint {
     pub(crate) const ALL: [Self; 3] = [Self::Readyz, Self::Health, Self::Livez];
 
     pub(crate) const fn path(self) -> &'static str {
@@ -245,7 +245,7 @@ impl Probe {
 
 impl Write {
     pub(crate) const fn is_completed(&self) -> bool {
-        matches!(self.ending, Ending::Completed { .. })
+        matches!(self.outcome, WriteOutcome::Completed { .. })
     }
 }
 
@@ -276,7 +276,7 @@ impl Call {
     }
 
     /// Returns the revision that a read requests, or 0 if the read requests the newest revision.
-    pub(crate) fn wanted_revision(&self) -> u64 {
+    pub(crate) fn requested_revision(&self) -> u64 {
         match &self.transaction().then[..] {
             [Operation::Read(query)] => query.revision(),
             _ => 0,
@@ -295,7 +295,7 @@ pub(crate) fn difference(before: &Pairs, after: &Pairs) -> Changes {
 }
 
 /// Applies the changes of one revision to `pairs`.
-pub(crate) fn patch(pairs: &mut Pairs, changes: &Changes) {
+pub(crate) fn apply_changes(pairs: &mut Pairs, changes: &Changes) {
     for (key, version) in changes {
         match version {
             Some(version) => drop(pairs.insert(key.clone(), version.clone())),
@@ -331,7 +331,7 @@ impl Display for Call {
             write!(f, "from n{}: ", node + 1)?;
         }
         let transaction = self.transaction();
-        let conditions: Vec<_> = transaction.compare.iter().map(condition).collect();
+        let conditions: Vec<_> = transaction.compare.iter().map(describe_comparison).collect();
         if !conditions.is_empty() {
             write!(f, "if {}: ", conditions.join(" and "))?;
         }
@@ -358,7 +358,17 @@ impl Display for Probe {
 
 impl Display for Lease {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { owner, protocol, id, ttl, renewed, revoked, missing, left, .. } = self;
+        let Self {
+            owner,
+            protocol,
+            id,
+            ttl,
+            renewed_at: renewed,
+            revoked_at: revoked,
+            not_found_at: missing,
+            abandoned_at: left,
+            ..
+        } = self;
         write!(f, "lease {id:x} of {protocol} client {owner}, TTL {ttl:?}, last renewed at {renewed:.4?}")?;
         for (what, time) in [("revoked", revoked), ("missing", missing)] {
             if let Some(time) = time {
@@ -370,11 +380,11 @@ impl Display for Lease {
 }
 
 fn operations(operations: &[Operation<'_>]) -> String {
-    operations.iter().map(operation).collect::<Vec<_>>().join(", ")
+    operations.iter().map(describe_operation).collect::<Vec<_>>().join(", ")
 }
 
-fn operation(operation: &Operation<'_>) -> String {
-    match operation {
+fn describe_operation(describe_operation: &Operation<'_>) -> String {
+    match describe_operation {
         Operation::Put(Put { key, value: Some(value), .. }) if value.len() > MAX_SHOWN_BYTES => {
             format!("put {} ({} bytes)", text(key), value.len())
         }
@@ -390,7 +400,7 @@ fn operation(operation: &Operation<'_>) -> String {
     }
 }
 
-fn condition(comparison: &Comparison<'_>) -> String {
+fn describe_comparison(comparison: &Comparison<'_>) -> String {
     match comparison {
         Comparison { keys: Keys::One(key), relation, target: Target::Value(value) } => {
             format!("{} {relation:?} {}", text(key), text(value))

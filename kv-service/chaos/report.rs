@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use crate::clients::GUARDED;
+use crate::clients::GUARDED_KEY;
 use crate::judge::{GrpcCounts, ProbeCounts};
 use crate::nemesis::Injected;
 use crate::phase::Phase;
@@ -24,7 +24,7 @@ table{border-collapse:collapse} td,th{border-bottom:1px solid var(--line);paddin
 vertical-align:top} td.n{text-align:right} pre,code{white-space:pre-wrap;overflow-wrap:anywhere;font-size:13px}";
 
 /// The width and the height of the chart, in units of its SVG image.
-const CHART: (f64, f64) = (900.0, 160.0);
+const CHART_SIZE: (f64, f64) = (900.0, 160.0);
 const SHOWN_OUTAGES: usize = 10;
 
 #[derive(Default)]
@@ -52,10 +52,10 @@ impl Report {
             let probes: String = self.record.probes.iter().map(|probe| format!("{probe}\n")).collect();
             fs::write(dir.join("probes.txt"), probes).context("probes.txt")?;
         }
-        println!("{}\n{}\n{}", self.verdict(), self.figures(), GrpcCounts::of(&self.record));
-        println!("{}\n{}", ProbeCounts::of(&self.record), self.kinds_of_noise());
+        println!("{}\n{}\n{}", self.verdict(), self.summary(), GrpcCounts::from_record(&self.record));
+        println!("{}\n{}", ProbeCounts::from_record(&self.record), self.noise_summary());
         for (outage, fault) in self.outages().iter().take(3) {
-            println!("  {} ms without a write: {}", outage.as_millis(), fault.what);
+            println!("  {} ms without a write: {}", outage.as_millis(), fault.description);
         }
         self.violations.iter().for_each(|violation| println!("\n{violation}"));
         println!("{}", path.display());
@@ -70,12 +70,12 @@ impl Report {
         }
     }
 
-    fn figures(&self) -> String {
+    fn summary(&self) -> String {
         let (answered, seconds) = (self.answered().count(), self.length.as_secs_f64());
         let Record { calls, leases, watched, history, restores, .. } = &self.record;
         let received = watched.iter().flat_map(|watched| &watched.received);
         let received = received.filter(|(_, received)| matches!(received, Received::Update(_))).count();
-        let guarded = history.iter().filter(|changes| changes.contains_key(GUARDED)).count();
+        let guarded = history.iter().filter(|changes| changes.contains_key(GUARDED_KEY)).count();
         format!(
             "{} faults in {seconds:.0} s; {} calls, {answered} of them successful, {:.0} a second; \
              {received} updates on {} watches; {} leases; {guarded} writes by lock holders; \
@@ -90,7 +90,7 @@ impl Report {
         )
     }
 
-    fn kinds_of_noise(&self) -> String {
+    fn noise_summary(&self) -> String {
         let mut counts = BTreeMap::<_, u32>::new();
         self.noise.iter().for_each(|phase| *counts.entry(&phase.kind).or_default() += 1);
         let kinds: Vec<_> = counts.iter().map(|(kind, count)| format!("{count} × {kind}")).collect();
@@ -108,9 +108,9 @@ impl Report {
             "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><meta name=\"viewport\" content=\"width=device-width\">\
              <title>{verdict}</title><style>{STYLE}</style><h1 class=\"{class}\">{verdict}</h1><p>{}</p>\
              <p>{}</p><p>{}</p><p><code>{}</code></p>",
-            self.figures(),
-            GrpcCounts::of(&self.record),
-            ProbeCounts::of(&self.record),
+            self.summary(),
+            GrpcCounts::from_record(&self.record),
+            ProbeCounts::from_record(&self.record),
             self.command
         );
         for violation in &self.violations {
@@ -122,13 +122,13 @@ impl Report {
             [
                 outage.as_millis().to_string(),
                 format!("{:.1}", fault.time.start.as_secs_f64()),
-                fault.what.clone(),
+                fault.description.clone(),
             ]
         });
         table(&mut page, "Longest times without a successful write", ["ms", "Fault at s", "Fault"], outages);
         table(&mut page, "Errors", ["Count", "First at s", "Error"], self.errors().into_iter());
         let phases: String = self.noise.iter().map(|phase| format!("<li>{phase}")).collect();
-        _ = write!(page, "<h2>Noisy client</h2><p>{}</p><ol>{phases}</ol>", self.kinds_of_noise());
+        _ = write!(page, "<h2>Noisy client</h2><p>{}</p><ol>{phases}</ol>", self.noise_summary());
         page.push_str("<details><summary>All events</summary><pre>");
         for (time, event) in &self.events {
             _ = writeln!(page, "{:9.3} {}", time.as_secs_f64(), escape(event));
@@ -139,19 +139,20 @@ impl Report {
 
     /// Draws the number of successful calls in each second, and the times of the faults.
     fn chart(&self) -> String {
-        let mut seconds = vec![0_u32; self.length.as_secs() as usize + 1];
+        let mut calls_per_second = vec![0_u32; self.length.as_secs() as usize + 1];
         for call in self.answered() {
-            if let Some(count) = seconds.get_mut(call.ended.as_secs() as usize) {
+            if let Some(count) = calls_per_second.get_mut(call.ended.as_secs() as usize) {
                 *count += 1;
             }
         }
-        let ((width, height), most) = (CHART, seconds.iter().copied().max().unwrap_or(0).max(1));
-        let scale = width / seconds.len() as f64;
+        let ((width, height), peak) =
+            (CHART_SIZE, calls_per_second.iter().copied().max().unwrap_or(0).max(1));
+        let scale = width / calls_per_second.len() as f64;
         let mut chart = format!(
-            "<svg viewBox=\"0 -14 {width} {}\" role=\"img\"><text y=\"-3\">{most}</text>",
+            "<svg viewBox=\"0 -14 {width} {}\" role=\"img\"><text y=\"-3\">{peak}</text>",
             height + 32.0
         );
-        for Injected { what, time, .. } in &self.faults {
+        for Injected { description: what, time, .. } in &self.faults {
             let (x, length) =
                 (time.start.as_secs_f64() * scale, (time.end - time.start).as_secs_f64() * scale);
             _ = write!(
@@ -161,15 +162,15 @@ impl Report {
                 escape(what)
             );
         }
-        for (second, count) in seconds.iter().enumerate() {
-            let (x, bar) = (second as f64 * scale, f64::from(*count) / f64::from(most) * height);
+        for (second, count) in calls_per_second.iter().enumerate() {
+            let (x, bar) = (second as f64 * scale, f64::from(*count) / f64::from(peak) * height);
             let (y, width) = (height - bar, scale * 0.8);
             _ = write!(
                 chart,
                 "<rect x=\"{x:.1}\" y=\"{y:.1}\" width=\"{width:.2}\" height=\"{bar:.1}\" fill=\"var(--good)\"/>"
             );
         }
-        for second in (0..seconds.len()).step_by(seconds.len().div_ceil(12)) {
+        for second in (0..calls_per_second.len()).step_by(calls_per_second.len().div_ceil(12)) {
             _ = write!(
                 chart,
                 "<text x=\"{:.1}\" y=\"{}\">{second} s</text>",

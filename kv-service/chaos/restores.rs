@@ -9,13 +9,13 @@ use anyhow::{Context, Result, ensure};
 use kv_service::backup::Backup;
 use raft_core::rng::Rng;
 
-use crate::record::{Moment, Pairs, Restore};
+use crate::record::{Pairs, Restore, RestorePoint};
 
 /// How many revisions, and how many times, to restore. Half are drawn from ranges that the target lists as restorable.
 const COUNT: usize = 8;
 
 /// The time limit for the last revision to reach the target.
-const STORE_LIMIT: Duration = Duration::from_secs(40);
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub(crate) struct Restorer {
     pub(crate) kvd: PathBuf,
@@ -25,34 +25,42 @@ pub(crate) struct Restorer {
 }
 
 /// A revision, and the time since the start of the run.
-type Listed = (u64, Duration);
+type ListedPoint = (u64, Duration);
 
 impl Restorer {
-    /// Waits until revision `last` is backed up, verifies the backup, and restores random points in time before
-    /// `length`.
-    pub(crate) fn run(&self, last: u64, length: Duration, rng: &mut Rng) -> Result<Vec<Restore>> {
-        let waiting = Instant::now();
-        while !self.ranges("list").is_ok_and(|ranges| ranges.last().is_some_and(|(_, end)| end.0 >= last)) {
+    /// Waits until revision `last_revision` is backed up, verifies the backup, and restores random points in time before
+    /// `run_duration`.
+    pub(crate) fn run(
+        &self,
+        last_revision: u64,
+        run_duration: Duration,
+        rng: &mut Rng,
+    ) -> Result<Vec<Restore>> {
+        let wait_start = Instant::now();
+        while !self
+            .restorable_ranges("list")
+            .is_ok_and(|ranges| ranges.last().is_some_and(|(_, end)| end.0 >= last_revision))
+        {
             ensure!(
-                waiting.elapsed() < STORE_LIMIT,
-                "revision {last} was not backed up in time: {:?}",
-                self.ranges("list")
+                wait_start.elapsed() < BACKUP_TIMEOUT,
+                "revision {last_revision} was not backed up in time: {:?}",
+                self.restorable_ranges("list")
             );
             sleep(Duration::from_millis(200));
         }
-        let ranges = self.ranges("verify")?;
-        let whole = ((1, Duration::ZERO), (last, length));
+        let ranges = self.restorable_ranges("verify")?;
+        let full_range = ((1, Duration::ZERO), (last_revision, run_duration));
         let mut restores = Vec::new();
         for number in 0..COUNT {
             let (first, end) =
-                if number % 2 == 0 { ranges[rng.below(ranges.len() as u64) as usize] } else { whole };
-            let revision = first.0 + rng.below(end.0.min(last).saturating_sub(first.0) + 1);
+                if number % 2 == 0 { ranges[rng.below(ranges.len() as u64) as usize] } else { full_range };
+            let revision = first.0 + rng.below(end.0.min(last_revision).saturating_sub(first.0) + 1);
             let is_listed = ranges.iter().any(|(first, end)| (first.0..=end.0).contains(&revision));
-            restores.push(self.restore(Moment::Revision(revision), is_listed)?);
+            restores.push(self.restore(RestorePoint::Revision(revision), is_listed)?);
             let time = first.1
                 + Duration::from_millis(rng.below(end.1.saturating_sub(first.1).as_millis() as u64 + 1));
             let is_listed = ranges.iter().any(|(first, end)| (first.1..end.1).contains(&time));
-            restores.push(self.restore(Moment::Time(time), is_listed)?);
+            restores.push(self.restore(RestorePoint::Time(time), is_listed)?);
         }
         Ok(restores)
     }
@@ -65,7 +73,7 @@ impl Restorer {
         Ok(if output.status.success() { Ok(text) } else { Err(text) })
     }
 
-    fn ranges(&self, subcommand: &str) -> Result<Vec<(Listed, Listed)>> {
+    fn restorable_ranges(&self, subcommand: &str) -> Result<Vec<(ListedPoint, ListedPoint)>> {
         let text = self.snapshot(subcommand, &[])?.or_else(|text| {
             // A leader that was killed before its first full backup leaves log entries with no full backup to apply
             // them to.
@@ -83,31 +91,31 @@ impl Restorer {
         let range = |line: &str| {
             let words: Vec<_> = line.trim().strip_prefix("can be restored from ")?.split(' ').collect();
             let since = |time: SystemTime| time.duration_since(self.began).unwrap_or_default();
-            let listed = |at: usize| {
+            let parse_point = |at: usize| {
                 Some((words[at].parse().ok()?, since(humantime::parse_rfc3339(words[at + 2]).ok()?)))
             };
-            listed(1).zip(listed(6))
+            parse_point(1).zip(parse_point(6))
         };
         Ok(text.lines().filter_map(range).collect())
     }
 
-    fn restore(&self, moment: Moment, is_listed: bool) -> Result<Restore> {
+    fn restore(&self, moment: ListedPoint, is_listed: bool) -> Result<Restore> {
         let option = match moment {
-            Moment::Revision(revision) => format!("--to-revision={revision}"),
-            Moment::Time(time) => {
+            RestorePoint::Revision(revision) => format!("--to-revision={revision}"),
+            RestorePoint::Time(time) => {
                 format!("--to-time={}", humantime::format_rfc3339_millis(self.began + time))
             }
         };
         let file = self.target.with_extension("restored");
         let result = match self.snapshot("convert", &[&file.to_string_lossy(), "--to=kvd", &option])? {
-            Ok(_) => Ok(read(&file)?),
+            Ok(_) => Ok(read_backup(&file)?),
             Err(text) => Err(text),
         };
-        Ok(Restore { moment, is_listed, result })
+        Ok(Restore { point: moment, is_listed, result })
     }
 }
 
-fn read(file: &Path) -> Result<(u64, Pairs)> {
+fn read_backup(file: &Path) -> Result<(u64, Pairs)> {
     let backup = Backup::read(file)?;
     let pairs = backup.store().keys().map(|pair| (pair.key.to_vec(), (pair.meta, pair.value.to_vec())));
     Ok((backup.store().stats().revision, pairs.collect()))

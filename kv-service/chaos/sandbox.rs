@@ -19,7 +19,7 @@ use crate::nodes::NODES;
 /// The first three bytes of all IP addresses. Node 1 has the address 10.77.0.1.
 pub(crate) const NETWORK: &str = "10.77.0";
 /// The last byte of the IP address from which the clients connect.
-pub(crate) const CLIENTS: usize = 100;
+pub(crate) const CLIENT_HOST: usize = 100;
 
 /// The nftables rules of each node. They drop packets from the addresses in the set `cut`, and
 /// packets that match a rule in the chain `loss`.
@@ -27,7 +27,7 @@ const RULES: &str = "table inet chaos { set cut { type ipv4_addr; }; chain loss 
     chain in { type filter hook input priority 0; policy accept; ip saddr @cut drop; jump loss; }; }";
 
 /// The chains for [`divert`]. The second sees packets after their addresses are translated.
-const DIVERSION: &str = "table ip diversion { chain translate { type nat hook output priority -100; }; \
+const DIVERSION_CHAINS: &str = "table ip diversion { chain translate { type nat hook output priority -100; }; \
     chain direct { type filter hook output priority 0; }; }";
 
 /// Starts this program again in new namespaces. Returns only if the start fails.
@@ -40,12 +40,12 @@ pub(crate) fn enter(with_network: bool) -> io::Error {
 
 /// Creates a network namespace for each node. A bridge connects these namespaces with each other
 /// and with the clients.
-pub(crate) fn connect() -> Result<()> {
+pub(crate) fn create_network() -> Result<()> {
     fs::create_dir_all("/run/netns").context("/run/netns")?;
     run("mount", ["-t", "tmpfs", "tmpfs", "/run/netns"])?;
     ip("link set lo up")?;
     ip("link add br0 type bridge")?;
-    ip(&format!("addr add {NETWORK}.{CLIENTS}/24 dev br0"))?;
+    ip(&format!("addr add {NETWORK}.{CLIENT_HOST}/24 dev br0"))?;
     ip("link set br0 up")?;
     for node in 1..=NODES {
         ip(&format!("netns add n{node}"))?;
@@ -54,27 +54,28 @@ pub(crate) fn connect() -> Result<()> {
         ip(&format!("-n n{node} addr add {NETWORK}.{node}/24 dev eth0"))?;
         ip(&format!("-n n{node} link set eth0 up"))?;
         ip(&format!("-n n{node} link set lo up"))?;
-        filter(node - 1, RULES)?;
+        run_nft(node - 1, RULES)?;
     }
     Ok(())
 }
 
 /// Returns the option with which `nsenter` enters the network namespace of a node.
-pub(crate) fn network_of(node: usize) -> String {
+pub(crate) fn netns_option(node: usize) -> String {
     format!("--net=/run/netns/n{}", node + 1)
 }
 
-pub(crate) fn filter(node: usize, rule: &str) -> Result<()> {
-    run("nsenter", [&network_of(node), "--", "nft", rule])
+pub(crate) fn run_nft(node: usize, rule: &str) -> Result<()> {
+    run("nsenter", [&netns_option(node), "--", "nft", rule])
 }
 
 /// Sends a node's connections for the first address of each route to the second. Resets its direct connections.
 pub(crate) fn divert(node: usize, routes: &[(SocketAddr, SocketAddr)]) -> Result<()> {
-    filter(node, &diversion(routes)).context("the `proxy` fault needs a kernel with nft_nat and nft_reject")
+    run_nft(node, &diversion_rules(routes))
+        .context("the `proxy` fault needs a kernel with nft_nat and nft_reject")
 }
 
-pub(crate) fn diversion(routes: &[(SocketAddr, SocketAddr)]) -> String {
-    let mut rules = vec![DIVERSION.to_owned()];
+pub(crate) fn diversion_rules(routes: &[(SocketAddr, SocketAddr)]) -> String {
+    let mut rules = vec![DIVERSION_CHAINS.to_owned()];
     for (from, to) in routes {
         let packets = format!("ip daddr {} tcp dport {}", from.ip(), from.port());
         rules.push(format!("add rule ip diversion translate {packets} dnat to {to}"));
@@ -84,7 +85,7 @@ pub(crate) fn diversion(routes: &[(SocketAddr, SocketAddr)]) -> String {
 }
 
 pub(crate) fn stop_diverting(node: usize) -> Result<()> {
-    filter(node, "delete table ip diversion")
+    run_nft(node, "delete table ip diversion")
 }
 
 /// Limits the rate at which a node receives from the other nodes, like a router with a 100 ms queue. Client
@@ -95,7 +96,9 @@ pub(crate) fn limit_bandwidth(node: usize, bytes_per_second: usize) -> Result<()
     tc(&format!("qdisc add {port} root handle 1: htb default 1"))?;
     tc(&format!("class add {port} parent 1: classid 1:1 htb rate 1gbit quantum 1514"))?;
     tc(&format!("qdisc add {port} parent 1:1 tbf rate {bytes_per_second}bps burst 16k latency 100ms"))?;
-    tc(&format!("filter add {port} parent 1: protocol ip u32 match ip src {NETWORK}.{CLIENTS} flowid 1:0"))
+    tc(&format!(
+        "filter add {port} parent 1: protocol ip u32 match ip src {NETWORK}.{CLIENT_HOST} flowid 1:0"
+    ))
 }
 
 pub(crate) fn restore_bandwidth(node: usize) -> Result<()> {

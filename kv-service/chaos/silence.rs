@@ -15,7 +15,7 @@ pub(crate) const FLAGS: &[&str] = &["--backup-retention", "20s"];
 
 /// Notices about a step may last this long.
 const SETTLE_TIME: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const ALERTS: &str = include_str!("../deploy/alerts.yaml");
 
@@ -32,45 +32,47 @@ pub(crate) fn settle(cluster: &mut Cluster, checks_age: bool) -> Result<()> {
     cluster.settle()?;
     let began = Instant::now();
     loop {
-        let mut complaint = complaint_of_members(cluster);
-        if complaint.is_none() {
-            complaint = complaint_of_verify(cluster, checks_age)?;
+        let mut problem = member_problem(cluster);
+        if problem.is_none() {
+            problem = backup_problem(cluster, checks_age)?;
         }
-        if complaint.is_none() {
-            complaint =
-                failure("doctor", &cluster.begin_kvctl(&["doctor", "--seconds", "1"])?.wait_with_output()?);
+        if problem.is_none() {
+            problem = failure_message(
+                "doctor",
+                &cluster.start_kvctl(&["doctor", "--seconds", "1"])?.wait_with_output()?,
+            );
         }
-        match complaint {
+        match problem {
             None => return Ok(()),
             Some(text) if began.elapsed() > SETTLE_TIME => {
-                return cluster.violation(&format!("{SETTLE_TIME:?} after the step, {text}"));
+                return cluster.record_violation(&format!("{SETTLE_TIME:?} after the step, {text}"));
             }
-            Some(text) => cluster.say(format!("notice: {text}")),
+            Some(text) => cluster.log_event(format!("notice: {text}")),
         }
-        cluster.wait(2 * POLL)?;
+        cluster.wait(2 * POLL_INTERVAL)?;
     }
 }
 
 /// Watches a settled cluster for some time.
-pub(crate) fn stay_silent(cluster: &mut Cluster, time: Duration, checks_age: bool) -> Result<()> {
+pub(crate) fn require_no_alarms(cluster: &mut Cluster, time: Duration, checks_age: bool) -> Result<()> {
     let began = Instant::now();
     while began.elapsed() < time {
-        if let Some(text) = complaint_of_members(cluster) {
-            return cluster.violation(&format!("false alarm: {text}"));
+        if let Some(text) = member_problem(cluster) {
+            return cluster.record_violation(&format!("false alarm: {text}"));
         }
-        cluster.wait(POLL)?;
+        cluster.wait(POLL_INTERVAL)?;
     }
     require_intact_backup(cluster, checks_age)
 }
 
 pub(crate) fn require_intact_backup(cluster: &mut Cluster, checks_age: bool) -> Result<()> {
-    match complaint_of_verify(cluster, checks_age)? {
-        Some(text) => cluster.violation(&format!("false alarm: {text}")),
+    match backup_problem(cluster, checks_age)? {
+        Some(text) => cluster.record_violation(&format!("false alarm: {text}")),
         None => Ok(()),
     }
 }
 
-fn complaint_of_members(cluster: &Cluster) -> Option<String> {
+fn member_problem(cluster: &Cluster) -> Option<String> {
     let statuses = cluster.statuses();
     cluster.members.iter().find_map(|&node| {
         let Some(status) = &statuses[node] else { return Some(format!("{} does not respond", name(node))) };
@@ -83,13 +85,13 @@ fn complaint_of_members(cluster: &Cluster) -> Option<String> {
     })
 }
 
-fn complaint_of_verify(cluster: &Cluster, checks_age: bool) -> Result<Option<String>> {
+fn backup_problem(cluster: &Cluster, checks_age: bool) -> Result<Option<String>> {
     let mut arguments = vec!["snapshot", "verify", TARGET];
     arguments.extend(checks_age.then_some("--max-age=30s"));
-    Ok(failure("verify", &cluster.run_kvd(&arguments)?))
+    Ok(failure_message("verify", &cluster.run_kvd(&arguments)?))
 }
 
-pub(crate) fn failure(command: &str, output: &Output) -> Option<String> {
+pub(crate) fn failure_message(command: &str, output: &Output) -> Option<String> {
     let text = [&output.stdout[..], &output.stderr].concat();
     let text = String::from_utf8_lossy(&text);
     (!output.status.success()).then(|| format!("{command} failed with {}: {}", output.status, text.trim()))
@@ -98,7 +100,7 @@ pub(crate) fn failure(command: &str, output: &Output) -> Option<String> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_alerts_of_the_guards_are_checked() {
+    fn alarm_gauges_include_the_safety_alerts() {
         let gauges: Vec<_> = super::alarm_gauges().collect();
         for gauge in ["kv_state_diverged", "kv_refused_copies", "kv_recovered_learner", "kv_backup_warning"] {
             assert!(gauges.contains(&gauge), "{gauges:?}");

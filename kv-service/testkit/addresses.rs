@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 const PORTS: Range<usize> = 18_300..19_000;
 
 /// Reserves a loopback network until this process ends, and returns its first three bytes.
-pub(crate) fn own_network() -> String {
+pub(crate) fn reserve_network() -> String {
     // The network is derived from a port number, which is unique because the kernel binds each port only once.
     let claim = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
     let [high, low] = claim.local_addr().expect("it is bound").port().to_be_bytes();
@@ -20,11 +20,11 @@ pub(crate) fn own_network() -> String {
 }
 
 /// Returns a new IP address on each call.
-pub(crate) fn own_host() -> String {
+pub(crate) fn unique_host() -> String {
     static UNUSED: Mutex<Vec<String>> = Mutex::new(Vec::new());
     let mut unused = UNUSED.lock().expect("no code panics with this lock");
     if unused.is_empty() {
-        let network = own_network();
+        let network = reserve_network();
         unused.extend((1..255).rev().map(|host| format!("{network}.{host}")));
     }
     unused.pop().expect("a network has hosts")
@@ -33,7 +33,7 @@ pub(crate) fn own_host() -> String {
 /// Returns ports on a new host. They are free, because only the caller knows the host.
 pub(crate) fn free_addresses(count: usize) -> Vec<String> {
     static USED: AtomicUsize = AtomicUsize::new(0);
-    let host = own_host();
+    let host = unique_host();
     let ports = PORTS.cycle().skip(USED.fetch_add(count, Ordering::Relaxed));
     ports.take(count).map(|port| format!("{host}:{port}")).collect()
 }

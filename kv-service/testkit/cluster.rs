@@ -15,7 +15,7 @@ pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     dir: PathBuf,
     /// A directory that the cluster removes after its nodes have ended.
-    pub(crate) temporary: Option<TempDir>,
+    pub(crate) temp_dir: Option<TempDir>,
 }
 
 impl Cluster {
@@ -29,7 +29,7 @@ impl Cluster {
             node.add_flags(flags);
             node
         });
-        Self { nodes: nodes.collect(), dir: dir.to_owned(), temporary: None }
+        Self { nodes: nodes.collect(), dir: dir.to_owned(), temp_dir: None }
     }
 
     /// Returns the directory that contains the nodes' directories and logs.
@@ -45,7 +45,7 @@ impl Cluster {
                 statuses.push(node.status().await);
             }
             let at = latest_leader(&statuses)?;
-            self.nodes[at].own_client().get(b"?").await.is_ok().then_some(at)
+            self.nodes[at].direct_client().get(b"?").await.is_ok().then_some(at)
         })
         .await
     }
@@ -76,7 +76,7 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         self.nodes.iter_mut().for_each(Node::kill_if_running);
         if std::thread::panicking() {
-            self.nodes.iter().for_each(Node::show_log);
+            self.nodes.iter().for_each(Node::print_log_tail);
         }
     }
 }
@@ -88,8 +88,8 @@ pub(crate) fn name(node: usize) -> String {
 
 /// Returns the position of the leader with the highest term.
 pub(crate) fn latest_leader(statuses: &[Option<NodeStatus>]) -> Option<usize> {
-    let answers = statuses.iter().enumerate().filter_map(|(at, status)| Some((at, status.as_ref()?)));
-    let leaders = answers.filter(|(_, status)| status.role == Role::Leader);
+    let responses = statuses.iter().enumerate().filter_map(|(at, status)| Some((at, status.as_ref()?)));
+    let leaders = responses.filter(|(_, status)| status.role == Role::Leader);
     leaders.max_by_key(|(_, status)| status.term).map(|(at, _)| at)
 }
 

@@ -16,11 +16,11 @@ use prost::Message;
 use raft_core::rng::Rng;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-const CONNECT_LIMIT: Duration = Duration::from_millis(300);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// The time for which [`choose`] prefers other nodes after a failure.
-const AVOID: Duration = Duration::from_secs(1);
+const AVOID_DURATION: Duration = Duration::from_secs(1);
 /// The pause after all nodes have failed.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A status code of gRPC.
 pub(crate) type Code = u16;
@@ -85,14 +85,14 @@ pub(crate) async fn choose(endpoints: &[Endpoint], rng: &mut Rng) -> Option<usiz
             return Some(node);
         }
     }
-    sleep(PAUSE).await;
+    sleep(RETRY_DELAY).await;
     endpoints.iter().for_each(|endpoint| endpoint.state().avoided_until = None);
     None
 }
 
 impl Endpoint {
     pub(crate) fn new(connector: Arc<dyn Connector>, address: String) -> Self {
-        Self { connector, address, connect_timeout: CONNECT_LIMIT, state: Arc::default() }
+        Self { connector, address, connect_timeout: CONNECT_TIMEOUT, state: Arc::default() }
     }
 
     pub(crate) fn with_connect_timeout(self, connect_timeout: Duration) -> Self {
@@ -110,8 +110,8 @@ impl Endpoint {
         // The box keeps the handshake out of the future of each call.
         match timeout(self.connect_timeout, Box::pin(Grpc::connect(&*self.connector, &self.address))).await {
             Ok(Ok(grpc)) => Ok(self.state().connection.insert(grpc).clone()),
-            Ok(Err(error)) => Err(self.failed(error.into())),
-            Err(_elapsed) => Err(self.failed(Failure::Timeout)),
+            Ok(Err(error)) => Err(self.record_failure(error.into())),
+            Err(_elapsed) => Err(self.record_failure(Failure::Timeout)),
         }
     }
 
@@ -119,16 +119,19 @@ impl Endpoint {
     async fn open<Q, A>(&self, path: &str, needs_leader: bool) -> Result<Stream<Q, A>, Failure> {
         let grpc = self.connect().await?;
         let grpc = if needs_leader { grpc.with_header("hasleader", "true".to_owned()) } else { grpc };
-        Ok(Stream { call: grpc.open(path).expect("the path and the header are valid"), from: self.clone() })
+        Ok(Stream {
+            call: grpc.open(path).expect("the path and the header are valid"),
+            endpoint: self.clone(),
+        })
     }
 
-    fn failed(&self, failure: Failure) -> Failure {
+    fn record_failure(&self, failure: Failure) -> Failure {
         if let Failure::Grpc(error) = &failure {
             tracing::debug!(address = self.address, %error, "a call failed");
             self.state().connection.take_if(|_| matches!(error, GrpcError::Connection(_)));
         }
         if !failure.is_refusal() {
-            self.state().avoided_until = Some(Instant::now() + AVOID);
+            self.state().avoided_until = Some(Instant::now() + AVOID_DURATION);
         }
         failure
     }
@@ -137,17 +140,17 @@ impl Endpoint {
 /// A call in progress.
 pub(crate) struct Stream<Q, A> {
     call: Call<Q, A>,
-    from: Endpoint,
+    endpoint: Endpoint,
 }
 
 impl<Q: Message, A: Message + Default> Stream<Q, A> {
     /// Waits for the next answer. Returns `None` at the deadline, after which the stream is still usable.
     pub(crate) async fn next(&mut self, deadline: Instant) -> Result<Option<A>, Failure> {
-        let Ok(answer) = timeout_at(deadline, self.call.next()).await else {
-            self.from.failed(Failure::Timeout);
+        let Ok(response) = timeout_at(deadline, self.call.next()).await else {
+            self.endpoint.record_failure(Failure::Timeout);
             return Ok(None);
         };
-        let answer = answer.map_err(|error| self.from.failed(error.into()))?;
-        answer.map(Some).ok_or_else(|| self.from.failed(Failure::Ended))
+        let response = response.map_err(|error| self.endpoint.record_failure(error.into()))?;
+        response.map(Some).ok_or_else(|| self.endpoint.record_failure(Failure::Ended))
     }
 }

@@ -18,7 +18,7 @@ use super::frames::{
     INITIAL_WINDOW_SIZE, MAX_CONCURRENT_STREAMS, PADDED, PING, PREFACE, PREFIX_BYTES, RST_STREAM, SETTINGS,
     WINDOW_UPDATE, frame, grpc,
 };
-use super::socket::{STALL, Socket};
+use super::socket::{STALL_TIMEOUT, Socket};
 
 const FRAME_BYTES: usize = 16 << 10;
 const BUFFER_BYTES: usize = 64 << 10;
@@ -65,7 +65,7 @@ pub(crate) struct Connection<T = ()> {
     next_id: u32,
     /// The ids and the bytes of the requests that wait for a window.
     unsent: VecDeque<(u32, Bytes)>,
-    answers: VecDeque<(T, Option<Bytes>)>,
+    responses: VecDeque<(T, Option<Bytes>)>,
     flow: Flow,
     /// The node's initial window for each call.
     call_window: u32,
@@ -102,7 +102,7 @@ impl<T: Copy> Connection<T> {
     }
 
     /// Opens a connection that many clients share, as a proxy does.
-    pub(crate) async fn shared(address: &str) -> Result<Self> {
+    pub(crate) async fn open_as_proxy(address: &str) -> Result<Self> {
         Self::start(Socket::connect(&TcpConnector, address).await?, Mode::Proxy).await
     }
 
@@ -135,7 +135,7 @@ impl<T: Copy> Connection<T> {
             calls: HashMap::default(),
             next_id: 1,
             unsent: VecDeque::new(),
-            answers: VecDeque::new(),
+            responses: VecDeque::new(),
             flow: Flow::default(),
             call_window: DEFAULT_WINDOW,
             max_calls: usize::MAX,
@@ -166,8 +166,8 @@ impl<T: Copy> Connection<T> {
     /// kvd sends such a message with an error. A streaming call fails when it ends.
     pub(crate) async fn next(&mut self) -> Result<(T, Option<Bytes>)> {
         loop {
-            match self.answers.pop_front() {
-                Some(answer) => return Ok(answer),
+            match self.responses.pop_front() {
+                Some(response) => return Ok(response),
                 None => self.exchange().await?,
             }
         }
@@ -256,7 +256,7 @@ impl<T: Copy> Connection<T> {
             }
             match self.mode {
                 _ if is_done(self) => return Ok(()),
-                Mode::Unread => timeout(STALL, self.read()).await??,
+                Mode::Unread => timeout(STALL_TIMEOUT, self.read()).await??,
                 Mode::Fast | Mode::Plain | Mode::Proxy => self.read().await?,
             }
         }
@@ -314,16 +314,16 @@ impl<T: Copy> Connection<T> {
                 call.flow.consume(self.mode, id, payload.len(), &mut self.output);
                 call.received.put_slice(payload);
                 while !call.unary
-                    && let Some(message) = call.message()
+                    && let Some(message) = call.take_message()
                 {
-                    self.answers.push_back((call.tag, Some(message)));
+                    self.responses.push_back((call.tag, Some(message)));
                 }
             }
             DATA | HEADERS if flags & END_STREAM == 0 => {}
             DATA | HEADERS | RST_STREAM => {
                 let Some(mut call) = self.calls.remove(&id) else { return Ok(()) };
-                let message = call.message().filter(|_| kind == HEADERS && call.received.is_empty());
-                self.answers.push_back((call.tag, message));
+                let message = call.take_message().filter(|_| kind == HEADERS && call.received.is_empty());
+                self.responses.push_back((call.tag, message));
             }
             SETTINGS if flags & ACK == 0 => {
                 while !payload.is_empty() {
@@ -384,7 +384,7 @@ impl Connection {
     }
 
     /// Waits for the next answer of any call. A failed call is an error.
-    pub(crate) async fn answer(&mut self) -> Result<Bytes> {
+    pub(crate) async fn next_response(&mut self) -> Result<Bytes> {
         self.next().await?.1.ok_or_else(|| Error::other("the node ended a call without a response"))
     }
 
@@ -400,7 +400,7 @@ impl Connection {
 
 impl<T> Call<T> {
     /// Takes the next message, if it is complete.
-    fn message(&mut self) -> Option<Bytes> {
+    fn take_message(&mut self) -> Option<Bytes> {
         let &[_, length @ ..] = self.received.first_chunk::<PREFIX_BYTES>()?;
         let length = u32::from_be_bytes(length) as usize;
         (self.received.len() >= PREFIX_BYTES + length).then(|| {
@@ -418,8 +418,8 @@ impl Flow {
 
     fn consume(&mut self, mode: Mode, id: u32, bytes: usize, output: &mut BytesMut) {
         self.received += bytes as u32;
-        let least = if mode == Mode::Fast { mode.window() / 4 } else { 1 };
-        if self.received >= least {
+        let threshold = if mode == Mode::Fast { mode.window() / 4 } else { 1 };
+        if self.received >= threshold {
             frame(output, WINDOW_UPDATE, 0, id, &self.received.to_be_bytes());
             self.received = 0;
         }

@@ -15,17 +15,17 @@ pub(crate) struct Request {
     pub(crate) head: String,
 }
 
-pub(crate) enum Answer {
-    Usual,
+pub(crate) enum Behavior {
+    Normal,
     /// A status and a body.
     Refusal(u16, String),
     /// The connection ends after the first byte of the body.
-    Break,
+    Truncated,
     /// The usual response, after this time.
-    Late(Duration),
+    Delayed(Duration),
 }
 
-type Rule = Box<dyn FnMut(&Request) -> Answer + Send>;
+type Rule = Box<dyn FnMut(&Request) -> Behavior + Send>;
 
 #[derive(Default)]
 pub(crate) struct State {
@@ -76,15 +76,15 @@ pub(crate) fn proxy() -> (String, Arc<Mutex<Vec<String>>>) {
 }
 
 /// Sets the endpoint and the keys. Without them, the program would ask the metadata address of a cloud.
-pub(crate) fn set_account(program: &mut Command, endpoint: &str) {
+pub(crate) fn set_s3_env(command: &mut Command, endpoint: &str) {
     for (name, _) in
         env::vars().filter(|(name, _)| name.starts_with("AWS_") || name.to_uppercase().ends_with("_PROXY"))
     {
-        program.env_remove(name);
+        command.env_remove(name);
     }
-    program.env("AWS_ENDPOINT_URL", endpoint);
+    command.env("AWS_ENDPOINT_URL", endpoint);
     // A key from a file often ends with a line break.
-    program.env("AWS_ACCESS_KEY_ID", "key\n").env("AWS_SECRET_ACCESS_KEY", "secret\n");
+    command.env("AWS_ACCESS_KEY_ID", "key\n").env("AWS_SECRET_ACCESS_KEY", "secret\n");
 }
 
 impl MockBucket {
@@ -98,12 +98,12 @@ impl MockBucket {
         self.state.lock().expect("no panic")
     }
 
-    pub(crate) fn set_rule(&self, rule: impl FnMut(&Request) -> Answer + Send + 'static) {
+    pub(crate) fn set_rule(&self, rule: impl FnMut(&Request) -> Behavior + Send + 'static) {
         self.state().rule = Some(Box::new(rule));
     }
 
-    pub(crate) fn admit(&self, program: &mut Command) {
-        set_account(program, &format!("http://{}", self.address));
+    pub(crate) fn configure_env(&self, command: &mut Command) {
+        set_s3_env(command, &format!("http://{}", self.address));
     }
 }
 
@@ -115,25 +115,25 @@ fn serve(state: &Mutex<State>, mut stream: &TcpStream) -> io::Result<()> {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let key = path.strip_prefix("/bucket/").unwrap_or_default().to_owned();
     let request = Request { method: method.to_owned(), key, head: head.to_ascii_lowercase() };
-    let number = |start: &str| {
+    let number_after = |start: &str| {
         let digits =
             request.head.split_once(start)?.1.split(|letter: char| !letter.is_ascii_digit()).next()?;
         digits.parse::<usize>().ok()
     };
-    let mut sent = vec![0; number("content-length: ").unwrap_or(0)];
-    reader.read_exact(&mut sent)?;
+    let mut request_body = vec![0; number_after("content-length: ").unwrap_or(0)];
+    reader.read_exact(&mut request_body)?;
     let mut state = state.lock().expect("no panic");
     state.requests.push((request.method.clone(), request.key.clone()));
-    let answer = state.rule.as_mut().map_or(Answer::Usual, |rule| rule(&request));
+    let behavior = state.rule.as_mut().map_or(Behavior::Normal, |rule| rule(&request));
     let mut headers = "etag: \"1\"\r\nlast-modified: Thu, 01 Jan 2026 00:00:00 GMT\r\n".to_owned();
-    let (status, body) = match (&answer, method) {
-        (Answer::Refusal(status, body), _) => (*status, body.clone().into_bytes()),
+    let (status, body) = match (&behavior, method) {
+        (Behavior::Refusal(status, body), _) => (*status, body.clone().into_bytes()),
         (_, "PUT") => {
-            (200, state.objects.insert(request.key.clone(), sent).map_or(Vec::new(), |_| Vec::new()))
+            (200, state.objects.insert(request.key.clone(), request_body).map_or(Vec::new(), |_| Vec::new()))
         }
         (_, "DELETE") => (204, state.objects.remove(&request.key).map_or(Vec::new(), |_| Vec::new())),
         _ if request.key.is_empty() => (200, list(&state.objects, query).into_bytes()),
-        _ => match (state.objects.get(&request.key), number("range: bytes=")) {
+        _ => match (state.objects.get(&request.key), number_after("range: bytes=")) {
             (None, _) => (404, Vec::new()),
             (Some(object), None) => (200, object.clone()),
             (Some(object), Some(first)) => {
@@ -143,13 +143,13 @@ fn serve(state: &Mutex<State>, mut stream: &TcpStream) -> io::Result<()> {
         },
     };
     drop(state);
-    if let Answer::Late(time) = answer {
+    if let Behavior::Delayed(time) = behavior {
         thread::sleep(time);
     }
     write!(stream, "HTTP/1.1 {status} X\r\n{headers}content-length: {}\r\n\r\n", body.len())?;
-    match answer {
+    match behavior {
         _ if method == "HEAD" => Ok(()),
-        Answer::Break => stream.write_all(&body[..1]),
+        Behavior::Truncated => stream.write_all(&body[..1]),
         _ => stream.write_all(&body),
     }
 }
@@ -158,10 +158,10 @@ fn list(objects: &BTreeMap<String, Vec<u8>>, query: &str) -> String {
     let value = |name: &str| {
         query.split('&').find_map(|pair| pair.strip_prefix(name)).unwrap_or_default().replace("%2F", "/")
     };
-    let found =
+    let matching =
         objects.iter().filter(|(key, _)| key.starts_with(&value("prefix=")) && **key > value("start-after="));
     let time = "<LastModified>2026-01-01T00:00:00Z</LastModified>";
-    let contents = found.map(|(key, object)| {
+    let contents = matching.map(|(key, object)| {
         format!("<Contents><Key>{key}</Key><Size>{}</Size>{time}</Contents>", object.len())
     });
     format!("<ListBucketResult>{}</ListBucketResult>", contents.collect::<String>())

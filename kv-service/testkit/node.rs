@@ -30,7 +30,7 @@ impl Node {
     /// Prepares a sole member, with its data directory and its log in `directory`.
     pub(crate) fn new(program: &Command, directory: &Path, name: String, client: &str, peer: &str) -> Self {
         Self {
-            program: copy(program),
+            program: clone_command(program),
             client: client.to_owned(),
             peer: peer.to_owned(),
             dir: directory.join(&name),
@@ -48,7 +48,7 @@ impl Node {
 
     /// Returns the command `kvd run` of this node.
     pub(crate) fn command(&self) -> Command {
-        let mut command = copy(&self.program);
+        let mut command = clone_command(&self.program);
         command.args(["run", "--name", &self.name, "--client", &self.client, "--peer", &self.peer]);
         command.args(["--join", &self.join, "--dir"]).arg(&self.dir).args(&self.flags);
         command
@@ -74,12 +74,12 @@ impl Node {
     }
 
     /// Returns the process of a node that must be running.
-    pub(crate) fn running(&self) -> Pid {
+    pub(crate) fn expect_process(&self) -> Pid {
         self.process().unwrap_or_else(|| panic!("{} is not running", self.name))
     }
 
     pub(crate) fn pid(&self) -> u32 {
-        self.running().as_raw_nonzero().get().cast_unsigned()
+        self.expect_process().as_raw_nonzero().get().cast_unsigned()
     }
 
     /// Sends a signal without waiting for its effect. Returns `false` if there is no process.
@@ -112,20 +112,20 @@ impl Node {
     }
 
     /// Creates a client whose only endpoint is this node.
-    pub(crate) fn own_client(&self) -> Client {
+    pub(crate) fn direct_client(&self) -> Client {
         client([self.client.as_str()])
     }
 
     /// Returns the status of the node, or `None` if it does not answer.
     pub(crate) async fn status(&self) -> Option<NodeStatus> {
-        self.own_client().status(&self.client).await.ok()
+        self.direct_client().status(&self.client).await.ok()
     }
 
-    pub(super) fn show_log(&self) {
+    pub(super) fn print_log_tail(&self) {
         let log = self.log();
         let lines: Vec<_> = log.lines().collect();
-        let shown = &lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..];
-        eprintln!("--- last lines of {}:\n{}", self.log_file.display(), shown.join("\n"));
+        let tail = &lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..];
+        eprintln!("--- last lines of {}:\n{}", self.log_file.display(), tail.join("\n"));
     }
 }
 
@@ -154,7 +154,7 @@ pub(crate) fn wrap(mut outer: Command, inner: &Command) -> Command {
     extend(outer, inner)
 }
 
-fn copy(command: &Command) -> Command {
+fn clone_command(command: &Command) -> Command {
     extend(Command::new(command.get_program()), command)
 }
 

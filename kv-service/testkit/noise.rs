@@ -22,7 +22,7 @@ use super::http2::{Connection, Mode};
 use super::socket::Socket;
 
 /// The number of connections that open at the same time. More could overflow the node's listen queue.
-const CONNECTING: usize = 64;
+const MAX_CONCURRENT_CONNECTS: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Protocol {
@@ -36,7 +36,7 @@ pub(crate) enum Protocol {
 pub(crate) struct Noise {
     address: String,
     /// The timeout of each method.
-    limit: Duration,
+    timeout: Duration,
     sent: AtomicUsize,
     connecting: Semaphore,
     sockets: Mutex<Vec<Socket>>,
@@ -44,12 +44,12 @@ pub(crate) struct Noise {
 }
 
 impl Noise {
-    pub(crate) fn new(address: &str, limit: Duration) -> Self {
+    pub(crate) fn new(address: &str, timeout: Duration) -> Self {
         Self {
             address: address.to_owned(),
-            limit,
+            timeout,
             sent: AtomicUsize::new(0),
-            connecting: Semaphore::new(CONNECTING),
+            connecting: Semaphore::new(MAX_CONCURRENT_CONNECTS),
             sockets: Mutex::default(),
             readers: Mutex::default(),
         }
@@ -65,18 +65,18 @@ impl Noise {
         self.sockets.lock().expect("no code panics with this lock").len()
     }
 
-    fn count(&self) {
+    fn count_request(&self) {
         self.sent.fetch_add(1, Relaxed);
     }
 
     async fn connect(&self) -> io::Result<Socket> {
-        let _turn = self.connecting.acquire().await;
-        Ok(self.hold(Socket::without_linger(&self.address).await?))
+        let _permit = self.connecting.acquire().await;
+        Ok(self.hold(Socket::connect_without_linger(&self.address).await?))
     }
 
     async fn connect_http2(&self, mode: Mode) -> io::Result<Connection> {
-        let _turn = self.connecting.acquire().await;
-        Connection::start(self.hold(Socket::without_linger(&self.address).await?), mode).await
+        let _permit = self.connecting.acquire().await;
+        Connection::start(self.hold(Socket::connect_without_linger(&self.address).await?), mode).await
     }
 
     fn hold(&self, socket: Socket) -> Socket {
@@ -91,8 +91,8 @@ impl Noise {
 
     /// Runs all connections until the timeout, and returns the results of those that succeed. Failures are expected,
     /// because the node may stall or close an abusive connection.
-    async fn together<T>(&self, all: impl Iterator<Item = impl Future<Output = io::Result<T>>>) -> Vec<T> {
-        let results = join_all(all.map(|connection| timeout(self.limit, connection))).await;
+    async fn run_all<T>(&self, all: impl Iterator<Item = impl Future<Output = io::Result<T>>>) -> Vec<T> {
+        let results = join_all(all.map(|connection| timeout(self.timeout, connection))).await;
         results.into_iter().flatten().flatten().collect()
     }
 }

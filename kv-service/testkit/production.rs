@@ -72,7 +72,7 @@ impl Production {
     /// Issues a certificate for a node that runs as `kvd run`, and adds the node's flags.
     pub(crate) fn configure(&self, node: &mut Node) -> Result<()> {
         let files = self.prepare(node)?;
-        add_files(node, ["--tls-ca", "--tls-cert", "--tls-key"], &files);
+        add_tls_flags(node, ["--tls-ca", "--tls-cert", "--tls-key"], &files);
         node.add_flags(&["--client-cert-users"]);
         Ok(())
     }
@@ -80,8 +80,8 @@ impl Production {
     /// Like [`Self::configure`], for `kvd etcd`, whose URLs must then use `https`.
     pub(crate) fn configure_etcd(&self, node: &mut Node) -> Result<()> {
         let files = self.prepare(node)?;
-        add_files(node, ["--trusted-ca-file", "--cert-file", "--key-file"], &files);
-        add_files(node, ["--peer-trusted-ca-file", "--peer-cert-file", "--peer-key-file"], &files);
+        add_tls_flags(node, ["--trusted-ca-file", "--cert-file", "--key-file"], &files);
+        add_tls_flags(node, ["--peer-trusted-ca-file", "--peer-cert-file", "--peer-key-file"], &files);
         node.add_flags(&["--client-cert-auth", "--peer-client-cert-auth"]);
         // Both ports share a CA, so the peer port has to tell nodes from clients.
         node.add_flags(&["--peer-cert-allowed-hostname", NODE_NAME]);
@@ -90,18 +90,25 @@ impl Production {
 
     /// Adds the users to a running cluster, and enables authentication. [`User::App`] has no permissions yet.
     pub(crate) fn enable_authentication(&self, endpoints: &[String]) -> Result<()> {
-        run(self.administer(endpoints).args(["role", "add", User::App.name()]))?;
+        run(self.admin_command(endpoints).args(["role", "add", User::App.name()]))?;
         for user in [User::Root, User::App] {
             let password = File::open(self.password_file(user))?;
             let add = ["user", "add", user.name(), "--role", user.name()];
-            run(self.administer(endpoints).args(add).stdin(password))?;
+            run(self.admin_command(endpoints).args(add).stdin(password))?;
         }
-        run(self.administer(endpoints).args(["auth", "enable"]))
+        run(self.admin_command(endpoints).args(["auth", "enable"]))
     }
 
     /// Gives [`User::App`] access to a prefix. `rights` is `read`, `write` or `read-write`.
     pub(crate) fn allow(&self, endpoints: &[String], rights: &str, prefix: &str) -> Result<()> {
-        run(self.administer(endpoints).args(["role", "allow", User::App.name(), rights, prefix, "--prefix"]))
+        run(self.admin_command(endpoints).args([
+            "role",
+            "allow",
+            User::App.name(),
+            rights,
+            prefix,
+            "--prefix",
+        ]))
     }
 
     /// Returns a `kvctl` command that presents the user's certificate.
@@ -131,7 +138,7 @@ impl Production {
         Ok(self.files(&node.name))
     }
 
-    fn administer(&self, endpoints: &[String]) -> Command {
+    fn admin_command(&self, endpoints: &[String]) -> Command {
         let mut command = self.kvctl(User::Root);
         command.args(["--endpoints", &endpoints.join(","), "--timeout", "30s"]);
         command
@@ -155,7 +162,7 @@ impl Production {
 }
 
 /// `flags` are those for the CA, the certificate and the key.
-fn add_files(node: &mut Node, flags: [&str; 3], files: &PemFiles) {
+fn add_tls_flags(node: &mut Node, flags: [&str; 3], files: &PemFiles) {
     for (flag, file) in flags.into_iter().zip([&files.ca, &files.certificate, &files.key]) {
         node.add_flags(&[flag, &file.to_string_lossy()]);
     }

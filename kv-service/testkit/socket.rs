@@ -15,7 +15,7 @@ use tokio::task::yield_now;
 use tokio::time::timeout;
 
 /// A write gives up when the node accepts no data for this long.
-pub(super) const STALL: Duration = Duration::from_secs(1);
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub(super) struct Socket(Arc<Mutex<BoxStream>>);
@@ -27,7 +27,7 @@ impl Socket {
     }
 
     /// Opens a connection that ends with a reset. Thousands of connections in TIME_WAIT would use up the ports.
-    pub(super) async fn without_linger(address: &str) -> io::Result<Self> {
+    pub(super) async fn connect_without_linger(address: &str) -> io::Result<Self> {
         let stream = TcpStream::connect(address).await.map_err(|error| cannot_connect(address, &error))?;
         stream.set_nodelay(true)?;
         stream.set_zero_linger()?;
@@ -39,13 +39,13 @@ impl Socket {
         poll_fn(|context| self.poll_read(context, buffer)).await
     }
 
-    /// Reads between 1 and `most` bytes. The end of the connection is an error.
-    pub(super) async fn read(&self, most: usize) -> io::Result<Vec<u8>> {
+    /// Reads between 1 and `max_bytes` bytes. The end of the connection is an error.
+    pub(super) async fn read(&self, max_bytes: usize) -> io::Result<Vec<u8>> {
         // A connection that always has data must not starve the others, or its own timeout.
         yield_now().await;
         poll_fn(|context| {
             // An idle connection holds no buffer.
-            let mut bytes = Vec::with_capacity(most);
+            let mut bytes = Vec::with_capacity(max_bytes);
             self.poll_read(context, &mut bytes).map_ok(|()| bytes)
         })
         .await
@@ -64,13 +64,13 @@ impl Socket {
         }
     }
 
-    /// Writes all bytes. Fails if the node accepts none for [`STALL`].
+    /// Writes all bytes. Fails if the node accepts none for [`STALL_TIMEOUT`].
     pub(super) async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            let length = timeout(STALL, self.write(bytes)).await??;
+            let length = timeout(STALL_TIMEOUT, self.write(bytes)).await??;
             bytes = &bytes[length..];
         }
-        timeout(STALL, self.flush()).await?
+        timeout(STALL_TIMEOUT, self.flush()).await?
     }
 
     pub(super) async fn flush(&self) -> io::Result<()> {

@@ -4,19 +4,19 @@ use std::time::{Duration, Instant};
 
 /// The maximum time that a test waits for an event. This time is long enough even for a machine
 /// under high load.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) const POLL: Duration = Duration::from_millis(20);
 
-/// Calls `attempt` repeatedly until it returns a value. Panics after [`PATIENCE`]. `what` describes
+/// Calls `attempt` repeatedly until it returns a value. Panics after [`WAIT_TIMEOUT`]. `what` describes
 /// the expected event in the message.
 pub(crate) async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
-    let end = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
-        if let Some(found) = attempt().await {
-            return found;
+        if let Some(value) = attempt().await {
+            return value;
         }
-        assert!(Instant::now() < end, "timed out waiting for {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
         tokio::time::sleep(POLL).await;
     }
 }

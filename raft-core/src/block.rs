@@ -196,12 +196,12 @@ impl Block {
     pub fn from_parts(header: BlockHeader, table: Bytes, payload: Bytes) -> Result<Self, BlockError> {
         header.check()?;
         let first = header.first;
-        let length = |part, found: usize, expected: usize| match found == expected {
+        let check_length = |part, found: usize, expected: usize| match found == expected {
             true => Ok(()),
             false => Err(BlockError::Length { first, part, found: found as u64, expected: expected as u64 }),
         };
-        length("table", table.len(), header.table_bytes())?;
-        length("payload", payload.len(), header.payload_bytes as usize)?;
+        check_length("table", table.len(), header.table_bytes())?;
+        check_length("payload", payload.len(), header.payload_bytes as usize)?;
         let mut sum = 0u64;
         for (row, index) in table.chunks_exact(ROW_BYTES).zip(first.0..) {
             let row = Row::read(row);
@@ -244,7 +244,7 @@ impl Block {
     /// The size of header, table and payload in bytes.
     #[must_use]
     pub fn encoded_bytes(&self) -> usize {
-        BlockHeader::len_with(self.0.runs.len()) + self.0.table.len() + self.0.payload.len()
+        BlockHeader::len_for_runs(self.0.runs.len()) + self.0.table.len() + self.0.payload.len()
     }
 
     /// The term runs in ascending order of their first index. There is at least one run.
@@ -318,10 +318,10 @@ impl Block {
         let start = bytes_of(&self.0.table[..rows.start * ROW_BYTES]);
         let table = self.0.table.slice(rows.start * ROW_BYTES..rows.end * ROW_BYTES);
         let payload = self.0.payload.slice(start..start + bytes_of(&table));
-        let started = self.0.runs.iter().take_while(|run| run.first <= from).count();
+        let next_run = self.0.runs.iter().take_while(|run| run.first <= from).count();
         let mut runs = TermRuns::new();
-        runs.push(TermRun { first: from, term: self.0.runs[started - 1].term });
-        runs.extend(self.0.runs[started..].iter().take_while(|run| run.first <= through).copied());
+        runs.push(TermRun { first: from, term: self.0.runs[next_run - 1].term });
+        runs.extend(self.0.runs[next_run..].iter().take_while(|run| run.first <= through).copied());
         Self::new(runs, table, payload)
     }
 

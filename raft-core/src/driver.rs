@@ -38,11 +38,11 @@ use crate::transport::{Transport, TransportEvent};
 use crate::types::{ClusterId, EntryId, LogIndex, NodeId};
 use applier::Applier;
 use effects::Observers;
-use effects::refused;
+use effects::failed_proposal;
 use proposals::Proposals;
 use schedule::Schedule;
-use turns::Turns;
-use unreadable::Unreadable;
+use turns::SnapshotStagger;
+use unreadable::ReadErrorFlag;
 
 #[doc(hidden)]
 pub use state_job::{StateJob as RestoreJob, StateJobDone as Restored};
@@ -171,11 +171,11 @@ const MAX_WAITING_READS: usize = 1 << 16;
 
 /// The minimum interval, in election timeouts, between attempts to repair corrupt log entries or an unreadable snapshot
 /// by taking a new snapshot. It is short because the cluster may have no leader until the node is repaired.
-const REPAIR_PAUSE: u32 = 4;
+const REPAIR_INTERVAL: u32 = 4;
 
 /// The initial capacity of the buffer that collects the proposals of a batch, in entries and in bytes.
-const GATHERED_ENTRIES: usize = 1 << 10;
-const GATHERED_BYTES: usize = 64 << 10;
+const BATCH_CAPACITY_ENTRIES: usize = 1 << 10;
+const BATCH_CAPACITY_BYTES: usize = 64 << 10;
 
 /// Carries out the effects of [`Raft`]. See the module documentation.
 #[derive(Debug)]
@@ -190,8 +190,8 @@ pub struct Driver<L, T, S, M: StateMachine> {
     base_at_start: LogIndex,
     proposals: Proposals,
     /// The proposals of the current batch.
-    gathering: BlockBuilder,
-    /// The ticket of each proposal in `gathering`, in the same order.
+    batch: BlockBuilder,
+    /// The ticket of each proposal in `batch`, in the same order.
     tickets: Vec<Ticket>,
     /// Reads waiting for their read index to be applied, sorted by that index.
     reads: VecDeque<(LogIndex, Ticket)>,
@@ -202,31 +202,31 @@ pub struct Driver<L, T, S, M: StateMachine> {
     outcomes: Vec<Outcome<M::Reply>>,
     observers: Observers<M::Reply>,
     effects: Vec<Effect>,
-    batch_bytes: usize,
+    max_batch_bytes: usize,
     max_entry_bytes: usize,
-    told_configuration: Option<Arc<Configuration>>,
-    told_cluster: Option<ClusterId>,
+    transport_configuration: Option<Arc<Configuration>>,
+    transport_cluster_id: Option<ClusterId>,
     /// The last indexes of the two newest snapshots, newest first.
     newest_snapshots: [LogIndex; 2],
     /// Whether reading the newest snapshot failed while the transport was sending it to a peer.
-    unreadable: Unreadable,
+    snapshot_unreadable: ReadErrorFlag,
     /// A peer needs a snapshot that covers this entry, see [`Effect::CreateSnapshot`].
-    peer_needs: LogIndex,
-    turns: Turns,
+    peer_needs_snapshot_at: LogIndex,
+    snapshot_stagger: SnapshotStagger,
     /// `Raft` allows the log to be compacted through this index.
-    unneeded: LogIndex,
+    compactable_through: LogIndex,
     /// Whether the log store has reported a full disk.
     log_is_full: bool,
     /// Whether the application has reported that the disk is low on free space.
-    is_low_on_room: bool,
+    is_low_on_space: bool,
     /// The last index and byte size of a snapshot that this node failed to receive. Cleared by a successful transfer.
     missed_snapshot: Option<(LogIndex, u64)>,
     snapshot_failure: Option<StoreError>,
-    log_damage: Option<StoreError>,
+    log_corruption: Option<StoreError>,
     peer_losses: BTreeMap<NodeId, LogIndex>,
     /// The earliest time at which `repair_by_snapshot` may request another snapshot.
     next_repair_at: Time,
-    repair_pause: Duration,
+    repair_interval: Duration,
     /// Whether the driver has just reported a failed send to `Raft`. The report can cause new effects, so
     /// `flush` must drain `Raft` again.
     has_new_input: bool,
@@ -261,8 +261,8 @@ where
         }
         let snapshot_bytes = snapshots.latest().map_or(0, |info| info.length);
         let schedule = Schedule::new(policy, snapshot_bytes, recovered.last.index);
-        let repair_pause = options.election_timeout.saturating_mul(REPAIR_PAUSE);
-        let (batch_bytes, max_entry_bytes) = (options.max_message_bytes, options.max_entry_bytes);
+        let repair_interval = options.election_timeout.saturating_mul(REPAIR_INTERVAL);
+        let (max_batch_bytes, max_entry_bytes) = (options.max_message_bytes, options.max_entry_bytes);
         let base_at_start = recovered.base.index;
         let mut raft = Raft::new(id, options, seed, now, recovered, snapshot)?;
         resumed.map_or(Ok(()), |applied| raft.resume_after(applied))?;
@@ -277,7 +277,7 @@ where
             snapshots,
             applier: Applier::new(state_machine, last, resumed.or(on_disk.and(Some(last))), schedule),
             proposals: Proposals::default(),
-            gathering: BlockBuilder::with_capacity(GATHERED_ENTRIES, GATHERED_BYTES),
+            batch: BlockBuilder::with_capacity(BATCH_CAPACITY_ENTRIES, BATCH_CAPACITY_BYTES),
             tickets: Vec::new(),
             reads: VecDeque::new(),
             tickets_ahead: BTreeSet::new(),
@@ -285,23 +285,23 @@ where
             outcomes: Vec::new(),
             observers: Observers { applied: None, unclaimed: None, discarded: None },
             effects: Vec::new(),
-            batch_bytes,
+            max_batch_bytes,
             max_entry_bytes,
-            told_configuration: None,
-            told_cluster: None,
+            transport_configuration: None,
+            transport_cluster_id: None,
             newest_snapshots: [last.index, LogIndex::ZERO],
-            unreadable: Unreadable::default(),
-            peer_needs: LogIndex::ZERO,
-            turns: Turns::default(),
-            unneeded: LogIndex::ZERO,
+            snapshot_unreadable: ReadErrorFlag::default(),
+            peer_needs_snapshot_at: LogIndex::ZERO,
+            snapshot_stagger: SnapshotStagger::default(),
+            compactable_through: LogIndex::ZERO,
             log_is_full: false,
-            is_low_on_room: false,
+            is_low_on_space: false,
             missed_snapshot: None,
             snapshot_failure: None,
-            log_damage: None,
+            log_corruption: None,
             peer_losses: BTreeMap::new(),
             next_repair_at: Time::ZERO,
-            repair_pause,
+            repair_interval,
             has_new_input: false,
             halt: None,
         })
@@ -328,9 +328,9 @@ where
             let result = Err(ProposeError::TooLarge { found, limit });
             return self.outcomes.push(Outcome::Proposal { ticket, result });
         }
-        self.gathering.push(EntryKind::Normal, parts);
+        self.batch.push(EntryKind::Normal, parts);
         self.tickets.push(ticket);
-        if self.gathering.encoded_bytes() >= self.batch_bytes {
+        if self.batch.encoded_bytes() >= self.max_batch_bytes {
             self.submit_batch(now);
         }
     }
@@ -352,7 +352,7 @@ where
     pub fn initialize(&mut self, now: Time, ticket: Ticket, configuration: Configuration) {
         self.submit_batch(now);
         let outcome = self.raft.initialize(now, configuration);
-        self.proposed(outcome, [ticket]);
+        self.track_proposals(outcome, [ticket]);
     }
 
     /// Starts a membership change. The [`Outcome`] for `ticket` reports the first configuration entry that the change
@@ -371,7 +371,7 @@ where
     ) {
         self.submit_batch(now);
         let outcome = self.raft.change_members_with(now, changes, extra);
-        self.proposed(outcome, [ticket]);
+        self.track_proposals(outcome, [ticket]);
     }
 
     /// Transfers leadership to `to` or, if that is `None`, to the voter with the most up-to-date log. `ticket` identifies
@@ -384,12 +384,13 @@ where
 
     /// Takes a snapshot if an applied entry is corrupt in the log. The entry can then be compacted away, and peers that
     /// need it receive the snapshot instead. Also takes a snapshot if the transport failed to read the current one, or if
-    /// a peer needs a newer one. A failed snapshot is retried after `REPAIR_PAUSE`.
+    /// a peer needs a newer one. A failed snapshot is retried after `REPAIR_INTERVAL`.
     fn repair_by_snapshot(&mut self, now: Time) {
         let is_applied = |hole| hole <= self.applier.applied().index;
-        let is_damaged = self.raft.first_hole().is_some_and(is_applied) || self.unreadable.is_set();
-        if now >= self.next_repair_at && (is_damaged || self.applier.could_cover(self.peer_needs)) {
-            (self.next_repair_at, self.peer_needs) = (now + self.repair_pause, LogIndex::ZERO);
+        let is_corrupt = self.raft.first_hole().is_some_and(is_applied) || self.snapshot_unreadable.is_set();
+        if now >= self.next_repair_at && (is_corrupt || self.applier.could_cover(self.peer_needs_snapshot_at))
+        {
+            (self.next_repair_at, self.peer_needs_snapshot_at) = (now + self.repair_interval, LogIndex::ZERO);
             self.applier.want_snapshot();
         }
     }
@@ -397,8 +398,8 @@ where
     /// Tells the driver whether the disk is low on free space, for example too low for the next snapshot. A
     /// leader that is low on space transfers leadership to a voter that is not.
     pub fn set_low_on_room(&mut self, now: Time, is_low: bool) {
-        self.is_low_on_room = is_low;
-        self.report_room(now);
+        self.is_low_on_space = is_low;
+        self.report_disk_space(now);
     }
 
     /// The size of the newest snapshot in bytes, or 0 if there is none.
@@ -431,7 +432,7 @@ where
             return;
         }
         self.submit_batch(now);
-        self.applier.grant_budget();
+        self.applier.reset_budget();
         // One pass is not always enough. `Raft` limits the unapplied bytes in flight, so it may return more entries once
         // the driver has applied some. Reporting a failed send to `Raft` can also cause new effects.
         loop {
@@ -439,13 +440,13 @@ where
             let mut effects = std::mem::take(&mut self.effects);
             self.raft.drain(&mut effects);
             // The transport must know new members before the driver sends messages to them.
-            let a_member_leaves = self.introduce_members();
+            let has_removed_members = self.update_transport();
             for effect in effects.drain(..) {
                 self.perform(now, effect);
             }
             self.effects = effects;
-            if a_member_leaves {
-                self.tell_members();
+            if has_removed_members {
+                self.set_transport_members();
             }
             let applied = self.apply(now);
             let more = applied && (self.raft.has_more_to_apply() || self.applier.has_work());
@@ -465,24 +466,24 @@ where
     }
 
     fn submit_batch(&mut self, now: Time) {
-        if self.gathering.is_empty() {
+        if self.batch.is_empty() {
             return;
         }
-        let outcome = self.raft.propose(now, self.gathering.split());
+        let outcome = self.raft.propose(now, self.batch.split());
         let mut tickets = std::mem::take(&mut self.tickets);
-        self.proposed(outcome, tickets.drain(..));
+        self.track_proposals(outcome, tickets.drain(..));
         self.tickets = tickets;
     }
 
-    fn proposed(
+    fn track_proposals(
         &mut self,
         outcome: Result<EntryId, ProposeError>,
         tickets: impl IntoIterator<Item = Ticket>,
     ) {
         match outcome {
-            Ok(first) => self.proposals.appended(first, tickets.into_iter()),
+            Ok(first) => self.proposals.push_batch(first, tickets.into_iter()),
             Err(error) => {
-                self.outcomes.extend(tickets.into_iter().map(|ticket| refused(ticket, error)));
+                self.outcomes.extend(tickets.into_iter().map(|ticket| failed_proposal(ticket, error)));
             }
         }
     }
@@ -558,7 +559,7 @@ where
     /// Returns and clears the most recent error from reading a corrupt log entry. The node repairs the entry
     /// automatically with a copy from another member.
     pub const fn take_log_damage(&mut self) -> Option<StoreError> {
-        self.log_damage.take()
+        self.log_corruption.take()
     }
 
     /// Takes the next [`Effect::PeerLostEntries`] report: the peer's id and the index of an entry that it lost.

@@ -19,7 +19,7 @@ use crate::types::{EntryId, HardState, LogIndex, NodeId, Term};
 
 /// Renames nodes and requests before their ids are hashed (symmetry reduction). Two states that differ only
 /// in these ids are equivalent, so an exploration gives both states the same hash.
-pub(crate) trait Naming {
+pub(crate) trait IdMapping {
     /// Returns the number to hash in place of the node's id.
     fn node(&self, id: NodeId) -> u64 {
         id.get()
@@ -31,21 +31,21 @@ pub(crate) trait Naming {
     }
 }
 
-/// The identity [`Naming`], which leaves all ids unchanged.
-pub(crate) struct AsNamed;
+/// The identity [`IdMapping`], which leaves all ids unchanged.
+pub(crate) struct IdentityMapping;
 
-impl Naming for AsNamed {}
+impl IdMapping for IdentityMapping {}
 
 /// The current time and the timeouts, for converting each stored time to a flag such as "has expired".
 #[derive(Clone, Copy)]
-pub(crate) struct Moment {
+pub(crate) struct TimeContext {
     pub(crate) now: Time,
     pub(crate) election_timeout: Duration,
     /// The duration of a lease.
     pub(crate) lease: Duration,
 }
 
-impl Moment {
+impl TimeContext {
     /// Whether the time `at` has been reached.
     pub(crate) fn is_past(&self, at: Time) -> bool {
         self.now >= at
@@ -62,12 +62,12 @@ impl Moment {
 #[derive(Clone)]
 pub(crate) struct Mixer<'a> {
     lanes: [u64; 2],
-    naming: &'a dyn Naming,
+    id_mapping: &'a dyn IdMapping,
 }
 
 impl<'a> Mixer<'a> {
-    pub(crate) const fn new(naming: &'a dyn Naming) -> Self {
-        Self { lanes: [0x243F_6A88_85A3_08D3, 0x1319_8A2E_0370_7344], naming }
+    pub(crate) const fn new(id_mapping: &'a dyn IdMapping) -> Self {
+        Self { lanes: [0x243F_6A88_85A3_08D3, 0x1319_8A2E_0370_7344], id_mapping }
     }
 
     /// Mixes a number into both 64-bit halves (`lanes`) of the hash, with a different odd multiplier for
@@ -76,8 +76,8 @@ impl<'a> Mixer<'a> {
         const FACTORS: [u64; 2] = [0x9E37_79B9_7F4A_7C15, 0xD1B5_4A32_D192_ED03];
         let [first, second] = self.lanes;
         self.lanes = [
-            folded(first.rotate_left(23) ^ value, FACTORS[0]) ^ first,
-            folded(second.rotate_left(41) ^ value ^ FACTORS[0], FACTORS[1]) ^ second,
+            folded_multiply(first.rotate_left(23) ^ value, FACTORS[0]) ^ first,
+            folded_multiply(second.rotate_left(41) ^ value ^ FACTORS[0], FACTORS[1]) ^ second,
         ];
     }
 
@@ -103,11 +103,11 @@ impl<'a> Mixer<'a> {
     }
 
     pub(crate) fn node(&mut self, id: NodeId) {
-        self.add(self.naming.node(id));
+        self.add(self.id_mapping.node(id));
     }
 
     pub(crate) fn request(&mut self, request: u64) {
-        self.add(self.naming.request(request));
+        self.add(self.id_mapping.request(request));
     }
 
     pub(crate) fn hard_state(&mut self, hard_state: HardState) {
@@ -139,13 +139,13 @@ impl<'a> Mixer<'a> {
     }
 
     /// Adds values as an unordered set. Use this method for lists that are sorted by node id, because
-    /// renaming the nodes (see `Naming`) would change their order.
+    /// renaming the nodes (see `IdMapping`) would change their order.
     pub(crate) fn set<T>(&mut self, values: impl IntoIterator<Item = T>, mut mix: impl FnMut(&mut Self, T)) {
         let (mut count, mut sum) = (0, 0u128);
         for value in values {
-            let mut one = Self::new(self.naming);
-            mix(&mut one, value);
-            sum = sum.wrapping_add(one.finish());
+            let mut element = Self::new(self.id_mapping);
+            mix(&mut element, value);
+            sum = sum.wrapping_add(element.finish());
             count += 1;
         }
         self.add(count);
@@ -162,7 +162,7 @@ impl<'a> Mixer<'a> {
 }
 
 /// Multiplies, and combines the two halves of the product, so that all bits of `value` influence the result.
-const fn folded(value: u64, factor: u64) -> u64 {
+const fn folded_multiply(value: u64, factor: u64) -> u64 {
     let product = (value as u128) * (factor as u128);
     (product as u64) ^ ((product >> 64) as u64)
 }

@@ -116,8 +116,8 @@ pub fn is_full(error: &io::Error) -> bool {
 /// Returns the directory that contains `path`, or `None` for the root directory.
 #[must_use]
 pub fn folder_above(path: &Path) -> Option<&Path> {
-    let above = path.parent()?;
-    Some(if above.as_os_str().is_empty() { Path::new(".") } else { above })
+    let parent = path.parent()?;
+    Some(if parent.as_os_str().is_empty() { Path::new(".") } else { parent })
 }
 
 /// An open file with positional reads and writes.

@@ -37,9 +37,10 @@ impl Recovery {
     pub fn keep_note(&mut self, cluster_version: u32, note: Vec<u8>) {
         let survivor = self.report.survivor.clone();
         let notes = [(survivor.id, note)].into();
-        let alone = Configuration::new(cluster_version, vec![survivor])
+        let single_voter = Configuration::new(cluster_version, vec![survivor])
             .expect("a single voter from a valid configuration is valid");
-        self.write.append = configuration_block(&alone.with_notes(notes), self.report.configuration).into();
+        self.write.append =
+            configuration_block(&single_voter.with_notes(notes), self.report.configuration).into();
     }
 }
 
@@ -154,20 +155,21 @@ pub fn force_new_cluster(
         return Err(RecoveryError::Damaged { index: snapshot.last.index.next() });
     }
     let newest_first: Vec<_> = configurations(recovered, snapshot).collect();
-    let &(newest, _) = newest_first.first().ok_or(RecoveryError::NoCluster { id })?;
+    let &(newest_index, _) = newest_first.first().ok_or(RecoveryError::NoCluster { id })?;
     // Finds the newest configuration that lists the survivor. If a later entry removes the survivor, the
     // recovery ignores that entry, because no other member is left to confirm that it was committed.
     let is_member = |(_, configuration): &(_, &Configuration)| configuration.member(id).is_some();
-    let listed = newest_first.iter().position(is_member);
-    let oldest = newest_first.last().map_or(newest, |(index, _)| *index);
-    let listed = listed.ok_or(RecoveryError::NoMember { id, index: oldest })?;
-    let (_, configuration) = newest_first[listed];
-    let own = configuration.member(id).expect("this configuration was selected because it lists the node");
-    if let Some(index) = first_damaged(recovered) {
+    let member_position = newest_first.iter().position(is_member);
+    let oldest_index = newest_first.last().map_or(newest_index, |(index, _)| *index);
+    let member_position = member_position.ok_or(RecoveryError::NoMember { id, index: oldest_index })?;
+    let (_, configuration) = newest_first[member_position];
+    let local_member =
+        configuration.member(id).expect("this configuration was selected because it lists the node");
+    if let Some(index) = first_corrupt(recovered) {
         return Err(RecoveryError::Damaged { index });
     }
-    let survivor = Member { role: MemberRole::Voter, ..own.clone() };
-    let alone = Configuration::new(configuration.cluster_version(), vec![survivor.clone()])
+    let survivor = Member { role: MemberRole::Voter, ..local_member.clone() };
+    let single_voter = Configuration::new(configuration.cluster_version(), vec![survivor.clone()])
         .expect("a single voter from a valid configuration is valid");
     let last = recovered.last;
     let term = recovered.hard_state.current_term.max(last.term).next();
@@ -179,25 +181,25 @@ pub fn force_new_cluster(
             current_term: term,
             voted_for: Some(id),
         }),
-        append: configuration_block(&alone, entry).into(),
+        append: configuration_block(&single_voter, entry).into(),
         ..Write::default()
     };
     let report = Report {
         survivor,
-        dropped: others(id, newest_first.iter().take(listed + 2)),
+        dropped: other_members(id, newest_first.iter().take(member_position + 2)),
         old_cluster: recovered.hard_state.cluster_id,
         new_cluster,
         known_committed: snapshot.last,
         last,
         configuration: entry,
-        removed_by: (listed > 0).then(|| newest_first[listed - 1].0),
+        removed_by: (member_position > 0).then(|| newest_first[member_position - 1].0),
     };
     Ok(Recovery { write, report })
 }
 
 /// Returns the members of all given configurations, except `id`. A member that is in several configurations
 /// appears once, with its role and addresses from the newest one.
-fn others<'a>(
+fn other_members<'a>(
     id: NodeId,
     newest_first: impl Iterator<Item = &'a (LogIndex, &'a Configuration)>,
 ) -> Vec<Member> {
@@ -221,7 +223,7 @@ fn configurations<'a>(
 }
 
 /// Returns the first corrupt or missing entry.
-fn first_damaged(recovered: &Recovered) -> Option<LogIndex> {
+fn first_corrupt(recovered: &Recovered) -> Option<LogIndex> {
     let after_last = recovered.last.index.next();
     recovered.damaged.first().copied().or(match recovered.floor {
         VoteFloor::LastEntry => None,

@@ -21,17 +21,17 @@ impl Counter {
 }
 
 /// The number of [`Histogram`] buckets, excluding the overflow bucket.
-const BOUNDED: usize = 21;
+const BOUNDED_BUCKETS: usize = 21;
 
 /// The upper bound of the first bucket in microseconds. The bound of each bucket is twice the previous one,
 /// so the last bound is about 16.8 seconds.
-const FIRST_BOUND: u64 = 16;
+const FIRST_BOUND_MICROS: u64 = 16;
 
 /// Counts durations in buckets. The upper bound of each bucket is twice the bound of the previous one.
 #[derive(Debug, Default)]
 pub struct Histogram {
     /// The number of durations in each bucket. The last bucket counts all durations above the largest bound.
-    buckets: [AtomicU64; BOUNDED + 1],
+    buckets: [AtomicU64; BOUNDED_BUCKETS + 1],
     total_nanos: AtomicU64,
 }
 
@@ -59,14 +59,14 @@ impl Histogram {
 
 /// Returns the first bucket whose bound is at least this duration.
 fn bucket(nanos: u64) -> usize {
-    let first_bounds = nanos.div_ceil(1000).div_ceil(FIRST_BOUND).max(1);
-    (first_bounds.next_power_of_two().trailing_zeros() as usize).min(BOUNDED)
+    let multiple = nanos.div_ceil(1000).div_ceil(FIRST_BOUND_MICROS).max(1);
+    (multiple.next_power_of_two().trailing_zeros() as usize).min(BOUNDED_BUCKETS)
 }
 
 /// A point-in-time copy of a [`Histogram`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Durations {
-    counts: [u64; BOUNDED + 1],
+    counts: [u64; BOUNDED_BUCKETS + 1],
     /// The sum of all durations.
     pub total: Duration,
 }
@@ -81,7 +81,7 @@ impl Durations {
     /// Returns each bucket: its inclusive upper bound, and the number of durations in it. The last bucket has
     /// no bound.
     pub fn buckets(&self) -> impl Iterator<Item = (Option<Duration>, u64)> {
-        let bound = |at| (at < BOUNDED).then(|| Duration::from_micros(FIRST_BOUND << at));
+        let bound = |at| (at < BOUNDED_BUCKETS).then(|| Duration::from_micros(FIRST_BOUND_MICROS << at));
         self.counts.iter().enumerate().map(move |(at, count)| (bound(at), *count))
     }
 }
@@ -97,7 +97,7 @@ mod tests {
             assert_eq!(bucket(bound * 1000 + 1), at + 1);
         }
         assert_eq!(bucket(0), 0);
-        assert_eq!(bucket(u64::MAX), BOUNDED);
+        assert_eq!(bucket(u64::MAX), BOUNDED_BUCKETS);
     }
 
     #[test]

@@ -132,11 +132,11 @@ pub struct ExtraParts<M: StateMachine> {
     pub drops_in_background: bool,
     /// A read like [`NodeHandle::read_in_background`] that is registered before the node applies any entry.
     #[doc(hidden)]
-    pub first_look: Option<FirstLook<M>>,
+    pub first_look: Option<InitialRead<M>>,
 }
 
 /// The closure must be `Sync` to keep [`ExtraParts`] `Sync`.
-type FirstLook<M> = (LogIndex, Box<dyn FnOnce(&M, EntryId) + Send + Sync>);
+type InitialRead<M> = (LogIndex, Box<dyn FnOnce(&M, EntryId) + Send + Sync>);
 
 impl<M: StateMachine> Default for ExtraParts<M> {
     fn default() -> Self {

@@ -66,7 +66,7 @@ pub struct Lease {
 
 impl Lease {
     /// The lease duration, measured from the send time of the newest message that a quorum acknowledged.
-    pub(crate) fn lasts(self, election_timeout: Duration) -> Duration {
+    pub(crate) fn duration(self, election_timeout: Duration) -> Duration {
         election_timeout * 1000u32.saturating_sub(self.max_drift_permille) / 1000
     }
 }

@@ -75,27 +75,27 @@ impl Raft {
         if !self.advance_to(now) {
             return;
         }
-        let before = Indexes::of(&self.server);
+        let before = Indexes::from_server(&self.server);
         match input {
             Input::Tick => self.on_tick(),
             Input::Message { from, message } => self.on_message(from, message),
             Input::Read { ticket, proof } => self.read(ticket, proof),
-            Input::Greeted(cluster_id) => self.on_greeted(cluster_id),
+            Input::Greeted(cluster_id) => self.adopt_cluster_id(cluster_id),
             Input::Durable(id) => self.on_durable(id),
             Input::DiskFull(is_full) => self.on_disk_full(is_full),
             Input::LogRead { id, answer } => self.on_log_read(id, answer),
-            Input::Applied(index) => self.server.applying.applied(index),
+            Input::Applied(index) => self.server.applying.mark_applied(index),
             Input::Unreachable(peer) => {
                 if let Role::Leader(leader) = &mut self.role {
                     leader.on_connection_failure(&self.server, peer);
                     leader.on_unreachable(&self.server, peer);
                 }
             }
-            Input::Gone(peer) => self.on_gone(peer),
+            Input::Gone(peer) => self.on_peer_gone(peer),
             Input::SnapshotCreated(meta) => self.on_snapshot_created(meta),
             Input::SnapshotOutdated(is_outdated) => self.server.snapshot_is_outdated = is_outdated,
             Input::SnapshotOffered { from, transfer, offer } => {
-                if self.is_plausible(offer.term) && offer.info.meta.is_valid(offer.term) {
+                if self.is_plausible_term(offer.term) && offer.info.meta.is_valid(offer.term) {
                     self.on_snapshot_offered(from, transfer, offer);
                 } else {
                     self.server.effects.push(Effect::RefuseSnapshot { transfer });
@@ -111,7 +111,7 @@ impl Raft {
                 }
             }
         }
-        Indexes::of(&self.server).assert_follow(before);
+        Indexes::from_server(&self.server).assert_valid_after(before);
     }
 
     /// Handles a message that the transport refused to queue. Unlike [`Input::Unreachable`], this does not count as a
@@ -191,9 +191,9 @@ impl Raft {
     /// `effects` in order. All entries of a batch go to the disk in one write.
     pub fn drain(&mut self, effects: &mut Vec<Effect>) {
         if !self.server.halted {
-            let before = Indexes::of(&self.server);
-            self.settle();
-            Indexes::of(&self.server).assert_follow(before);
+            let before = Indexes::from_server(&self.server);
+            self.finish_batch();
+            Indexes::from_server(&self.server).assert_valid_after(before);
         }
         if effects.is_empty() {
             std::mem::swap(effects, &mut self.server.effects);
@@ -202,7 +202,7 @@ impl Raft {
         }
     }
 
-    fn settle(&mut self) {
+    fn finish_batch(&mut self) {
         let Self { server, role } = self;
         if let Role::Leader(leader) = role {
             leader.advance_commit(server);
@@ -214,7 +214,7 @@ impl Raft {
             server.effects.push(Effect::Write(write));
         }
         match role {
-            Role::Leader(leader) => leader.settle(server),
+            Role::Leader(leader) => leader.finish_batch(server),
             Role::Follower(follower) => {
                 follower.acknowledge(server);
                 follower.forward_reads(server);
@@ -222,11 +222,11 @@ impl Raft {
             Role::PreCandidate(_) | Role::Candidate(_) => {}
         }
         server.emit_applies();
-        self.evict();
+        self.evict_cache();
     }
 
     /// Removes old entries from the cache, so that the node can reuse their memory.
-    fn evict(&mut self) {
+    fn evict_cache(&mut self) {
         let Server { cache, options, writes, applying, .. } = &mut self.server;
         let (durable, mut unneeded) = (writes.durable_last(), applying.emitted());
         if let Role::Leader(leader) = &self.role {
@@ -243,12 +243,12 @@ impl Raft {
         match &self.role {
             Role::Leader(leader) => leader.next_deadline(self.server.now),
             Role::Follower(follower) => {
-                let forwarded =
-                    follower.forwarded.oldest().map(|at| at + self.server.options.election_timeout);
-                forwarded.map_or(campaign_at, |at| at.min(campaign_at))
+                let read_deadline =
+                    follower.forwarded.oldest_sent_at().map(|at| at + self.server.options.election_timeout);
+                read_deadline.map_or(campaign_at, |at| at.min(campaign_at))
             }
             Role::PreCandidate(_) | Role::Candidate(_) => {
-                self.role.campaign().map_or(campaign_at, |campaign| campaign_at.min(campaign.ask_again_at()))
+                self.role.campaign().map_or(campaign_at, |campaign| campaign_at.min(campaign.retry_at()))
             }
         }
     }
@@ -269,8 +269,8 @@ impl Raft {
             Role::PreCandidate(_) | Role::Candidate(_) => {}
         }
         let Server { now, options, election_timer, .. } = &mut self.server;
-        if election_timer.has_expired(*now, options.heartbeat_interval) {
-            self.election_timeout();
+        if election_timer.poll_expired(*now, options.heartbeat_interval) {
+            self.on_election_timeout();
         }
         if let Some(campaign) = self.role.campaign_mut() {
             campaign.tick(&mut self.server);
@@ -280,13 +280,16 @@ impl Raft {
     fn on_message(&mut self, from: NodeId, message: Message) {
         let term = message.term();
         // Ignore the message if this node has no cluster yet, is itself the sender, or finds the term implausible.
-        if self.server.hard_state.cluster_id.is_none() || from == self.server.id || !self.is_plausible(term) {
+        if self.server.hard_state.cluster_id.is_none()
+            || from == self.server.id
+            || !self.is_plausible_term(term)
+        {
             return;
         }
         match message {
             Message::RequestVote(request) => {
                 self.on_request_vote(from, request);
-                self.server.request_repair_from_stranger(from);
+                self.server.request_repair_from_non_member(from);
             }
             Message::RequestVoteResponse(response) => self.on_request_vote_response(from, response),
             Message::AppendEntries(request) => self.on_append_entries(from, request),
@@ -304,14 +307,14 @@ impl Raft {
                 if term > self.server.hard_state.current_term {
                     self.become_follower(term, None);
                 }
-                self.on_answer(from, message);
+                self.on_response(from, message);
             }
         }
     }
 
     /// Handles a response, or a follower's request for a read index. Ignores responses of earlier terms,
     /// because their log indexes and sequence numbers have no meaning in the current term.
-    fn on_answer(&mut self, from: NodeId, message: Message) {
+    fn on_response(&mut self, from: NodeId, message: Message) {
         let Self { server, role } = self;
         let is_current = message.term() == server.hard_state.current_term;
         match (message, role) {
@@ -331,13 +334,13 @@ impl Raft {
 
     /// Whether `term` is plausible, see [`Term::LIMIT`] and [`Term::MAX_LEAP`]. The node ignores a message
     /// with an implausibly high term, because the message is corrupt or its sender is faulty.
-    fn is_plausible(&self, term: Term) -> bool {
+    fn is_plausible_term(&self, term: Term) -> bool {
         let current = self.server.hard_state.current_term;
-        let is_blank = current == Term(0);
-        term < Term::LIMIT && (is_blank || term.0.saturating_sub(current.0) <= Term::MAX_LEAP)
+        let is_new_node = current == Term(0);
+        term < Term::LIMIT && (is_new_node || term.0.saturating_sub(current.0) <= Term::MAX_LEAP)
     }
 
-    fn on_greeted(&mut self, cluster_id: ClusterId) {
+    fn adopt_cluster_id(&mut self, cluster_id: ClusterId) {
         let hard_state = self.server.hard_state;
         if hard_state.cluster_id.is_none() {
             self.server.set_hard_state(HardState { cluster_id: Some(cluster_id), ..hard_state });
@@ -349,7 +352,7 @@ impl Raft {
         if !server.writes.complete(id, server.now) {
             return;
         }
-        if server.damage.filled(|id| server.writes.is_durable(id)) {
+        if server.corruption.complete_fills(|id| server.writes.is_durable(id)) {
             self.report_hole();
         }
         let server = &mut self.server;
@@ -408,7 +411,7 @@ impl Raft {
     /// removed stays in the result until its removal is committed.
     #[must_use]
     pub fn configuration_to_reach(&self) -> Option<&Arc<Configuration>> {
-        self.server.history.to_reach(self.server.commit_index)
+        self.server.history.replication_targets(self.server.commit_index)
     }
 
     /// Returns the metadata for a snapshot whose last entry is `applied`. That entry must not be before the

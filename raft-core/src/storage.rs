@@ -206,9 +206,10 @@ impl Recovered {
     /// Whether the node was just restored from a backup: the snapshot bootstraps a single-member cluster and the log is
     /// empty. Any on-disk state machine then predates this cluster, regardless of its applied index.
     pub(crate) fn is_just_restored(&self, snapshot: &SnapshotMeta) -> bool {
-        let is_alone = snapshot.configuration.as_ref().is_some_and(|members| members.members().len() == 1);
+        let is_single_member =
+            snapshot.configuration.as_ref().is_some_and(|members| members.members().len() == 1);
         let is_empty = self.base == snapshot.last && self.last == snapshot.last;
-        is_alone
+        is_single_member
             && is_empty
             && snapshot.configuration_index == snapshot.last.index
             && self.floor == VoteFloor::LastEntry

@@ -54,7 +54,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn block_of_one(id: EntryId, kind: EntryKind, payload: &[u8]) -> Block {
+fn single_entry_block(id: EntryId, kind: EntryKind, payload: &[u8]) -> Block {
     let mut builder = BlockBuilder::new();
     builder.push(kind, &[payload]);
     builder.finish(id.index, id.term).expect("one entry")

@@ -53,8 +53,8 @@ impl FromStr for NodeId {
     type Err = ParseNodeIdError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let hex = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let bits = if hex { u64::from_str_radix(text, 16).ok() } else { None };
+        let is_hex = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let bits = if is_hex { u64::from_str_radix(text, 16).ok() } else { None };
         bits.and_then(Self::new).ok_or_else(|| ParseNodeIdError { found: text.to_owned() })
     }
 }

@@ -21,9 +21,9 @@ use raft_log::{LogOptions, LogThread, SegmentedLog, create, open};
 
 const ENTRY_BYTES: usize = 256;
 const ROUNDS: usize = 15;
-const ROUND: Duration = Duration::from_millis(300);
+const ROUND_DURATION: Duration = Duration::from_millis(300);
 const IN_FLIGHT: u64 = 64;
-const SEGMENT: u64 = 64 << 20;
+const SEGMENT_BYTES: u64 = 64 << 20;
 
 /// The throughput measured in one benchmark round.
 #[derive(Clone, Copy)]
@@ -33,7 +33,7 @@ struct Rate {
 }
 
 impl Rate {
-    fn of(count: u64, syncs: u64, since: Instant) -> Self {
+    fn new(count: u64, syncs: u64, since: Instant) -> Self {
         let seconds = since.elapsed().as_secs_f64();
         Self { per_second: count as f64 / seconds, syncs_per_second: syncs as f64 / seconds }
     }
@@ -67,7 +67,7 @@ struct Bench {
 fn new_log(directory: &Path) -> Bench {
     let dir = tempfile::tempdir_in(directory).expect("a directory to write to");
     let (path, options) =
-        (dir.path().join("log"), LogOptions { segment_bytes: SEGMENT, ..LogOptions::default() });
+        (dir.path().join("log"), LogOptions { segment_bytes: SEGMENT_BYTES, ..LogOptions::default() });
     let (sender, events) = channel();
     // Ignore send errors: they only mean that the benchmark has dropped the receiver.
     let sink: Sink<LogEvent> = Arc::new(move |event| drop(sender.send(event)));
@@ -76,75 +76,75 @@ fn new_log(directory: &Path) -> Bench {
     Bench { log, events, dir }
 }
 
-fn durable(events: &Receiver<LogEvent>) -> WriteId {
+fn wait_durable(events: &Receiver<LogEvent>) -> WriteId {
     match events.recv().expect("the log reports every write") {
         LogEvent::Durable(id) => id,
         event => panic!("{event:?}"),
     }
 }
 
-/// One benchmark variant. Each call of `round` writes for the duration [`ROUND`] and returns the rate.
-struct Arm {
+/// One benchmark variant. Each call of `round` writes for the duration [`ROUND_DURATION`] and returns the rate.
+struct Variant {
     name: String,
     round: Box<dyn FnMut() -> Rate>,
     rates: Vec<Rate>,
 }
 
-impl Arm {
+impl Variant {
     fn new(name: String, round: impl FnMut() -> Rate + 'static) -> Self {
         Self { name, round: Box::new(round), rates: Vec::new() }
     }
 }
 
 /// Measures the maximum write rate of the disk, without the log.
-fn floor(directory: &Path, bytes: usize) -> Arm {
+fn raw_disk(directory: &Path, bytes: usize) -> Variant {
     let dir = tempfile::tempdir_in(directory).expect("a directory to write to");
     let file = File::create_new(dir.path().join("floor")).expect("a fresh file");
-    for at in (0..SEGMENT).step_by(1 << 20) {
-        file.write_all_at(&vec![0; 1 << 20], at).expect("room on the disk");
+    for offset in (0..SEGMENT_BYTES).step_by(1 << 20) {
+        file.write_all_at(&vec![0; 1 << 20], offset).expect("room on the disk");
     }
     file.sync_all().expect("a disk that works");
     let pages = vec![0x5A; bytes];
-    let mut at = 0;
-    Arm::new(format!("floor: write and fdatasync of {bytes} bytes"), move || {
+    let mut offset = 0;
+    Variant::new(format!("floor: write and fdatasync of {bytes} bytes"), move || {
         let _keep = &dir;
         let (started, mut writes) = (Instant::now(), 0);
-        while started.elapsed() < ROUND {
-            at = if at + 2 * bytes as u64 > SEGMENT { 0 } else { at + bytes as u64 };
-            file.write_all_at(&pages, at).expect("room in the file");
+        while started.elapsed() < ROUND_DURATION {
+            offset = if offset + 2 * bytes as u64 > SEGMENT_BYTES { 0 } else { offset + bytes as u64 };
+            file.write_all_at(&pages, offset).expect("room in the file");
             file.sync_data().expect("a disk that works");
             writes += 1;
         }
-        Rate::of(writes, writes, started)
+        Rate::new(writes, writes, started)
     })
 }
 
 /// Measures the log without threads, with one write at a time. This shows the cost of the log itself.
-fn stepped(directory: &Path, entries: u64) -> Arm {
+fn single_threaded(directory: &Path, entries: u64) -> Variant {
     let Bench { mut log, events, dir } = new_log(directory);
     let mut blocks = Blocks { entries, next: LogIndex(1) };
     let mut id = WriteId(0);
-    Arm::new(format!("log: batches of {entries}, one at a time"), move || {
+    Variant::new(format!("log: batches of {entries}, one at a time"), move || {
         let _keep = &dir;
         let (started, syncs, first) = (Instant::now(), log.stats().syncs.read().count(), id);
-        while started.elapsed() < ROUND {
+        while started.elapsed() < ROUND_DURATION {
             id = id.next();
             log.submit(Write { id, append: vec![blocks.next()].into(), ..Write::default() });
             log.step();
-            assert_eq!(durable(&events), id);
+            assert_eq!(wait_durable(&events), id);
         }
-        Rate::of((id.0 - first.0) * entries, log.stats().syncs.read().count() - syncs, started)
+        Rate::new((id.0 - first.0) * entries, log.stats().syncs.read().count() - syncs, started)
     })
 }
 
 /// Measures the log on its threads, with many writes in flight. Several writes share each sync (group
 /// commit).
-fn pipelined(directory: &Path, entries: u64) -> Arm {
+fn pipelined(directory: &Path, entries: u64) -> Variant {
     let Bench { log, events, dir } = new_log(directory);
     let mut log = LogThread::spawn(log).expect("a thread");
     let mut blocks = Blocks { entries, next: LogIndex(1) };
     let (mut id, mut done) = (WriteId(0), WriteId(0));
-    Arm::new(format!("log thread: batches of {entries}, {IN_FLIGHT} in flight"), move || {
+    Variant::new(format!("log thread: batches of {entries}, {IN_FLIGHT} in flight"), move || {
         let _keep = &dir;
         let (started, syncs, first) = (Instant::now(), log.stats().syncs.read().count(), done);
         let mut submitting = true;
@@ -153,24 +153,24 @@ fn pipelined(directory: &Path, entries: u64) -> Arm {
                 id = id.next();
                 log.submit(Write { id, append: vec![blocks.next()].into(), ..Write::default() });
             }
-            done = durable(&events);
-            submitting = started.elapsed() < ROUND;
+            done = wait_durable(&events);
+            submitting = started.elapsed() < ROUND_DURATION;
         }
-        Rate::of((done.0 - first.0) * entries, log.stats().syncs.read().count() - syncs, started)
+        Rate::new((done.0 - first.0) * entries, log.stats().syncs.read().count() - syncs, started)
     })
 }
 
 /// Median, lower quartile and upper quartile.
-fn spread(mut values: Vec<f64>) -> [f64; 3] {
+fn quartiles(mut values: Vec<f64>) -> [f64; 3] {
     values.sort_by(f64::total_cmp);
     [values.len() / 2, values.len() / 4, 3 * values.len() / 4].map(|at| values[at])
 }
 
-fn report(arm: &Arm) {
-    let [median, low, high] = spread(arm.rates.iter().map(|rate| rate.per_second).collect());
-    let [syncs, ..] = spread(arm.rates.iter().map(|rate| rate.syncs_per_second).collect());
+fn report(variant: &Variant) {
+    let [median, low, high] = quartiles(variant.rates.iter().map(|rate| rate.per_second).collect());
+    let [syncs, ..] = quartiles(variant.rates.iter().map(|rate| rate.syncs_per_second).collect());
     let per_sync = median / syncs;
-    let name = &arm.name;
+    let name = &variant.name;
     println!("{name:<44} {median:>9.0}/s ({low:.0}..{high:.0}), {syncs:.0} syncs/s, {per_sync:.1} per sync");
 }
 
@@ -185,16 +185,19 @@ fn main() {
         let batch = 72 + 36 + entries * (12 + ENTRY_BYTES);
         let bytes = batch.next_multiple_of(4096);
         let entries = entries as u64;
-        let mut arms =
-            [floor(&directory, bytes), stepped(&directory, entries), pipelined(&directory, entries)];
+        let mut variants = [
+            raw_disk(&directory, bytes),
+            single_threaded(&directory, entries),
+            pipelined(&directory, entries),
+        ];
         for round in 0..ROUNDS {
             // Rotate the order of the measurements, so that a temporarily busy disk affects all of them.
-            for at in 0..arms.len() {
-                let arm = &mut arms[(at + round) % 3];
-                let rate = (arm.round)();
-                arm.rates.push(rate);
+            for at in 0..variants.len() {
+                let variant = &mut variants[(at + round) % 3];
+                let rate = (variant.round)();
+                variant.rates.push(rate);
             }
         }
-        arms.iter().for_each(report);
+        variants.iter().for_each(report);
     }
 }

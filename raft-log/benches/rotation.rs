@@ -17,11 +17,11 @@ use raft_core::{LogIndex, NodeId, Term, WriteId};
 use raft_log::{LogOptions, LogThread, create, open};
 
 /// Entry sizes in bytes, each with the number of appends that fill eight segments.
-const ENTRY_BYTES: [(usize, u64); 2] = [(30 << 10, 16 << 10), (250 << 10, 2 << 10)];
+const WORKLOADS: [(usize, u64); 2] = [(30 << 10, 16 << 10), (250 << 10, 2 << 10)];
 const ROUNDS: usize = 3;
 
 /// Appends `count` entries one at a time, and returns the duration of each append.
-fn appends(directory: &PathBuf, entry_bytes: usize, count: u64) -> Vec<Duration> {
+fn time_appends(directory: &PathBuf, entry_bytes: usize, count: u64) -> Vec<Duration> {
     let dir = tempfile::tempdir_in(directory).expect("a directory to write to");
     let (path, options) = (dir.path().join("log"), LogOptions::default());
     let (sender, events) = channel();
@@ -48,18 +48,19 @@ fn appends(directory: &PathBuf, entry_bytes: usize, count: u64) -> Vec<Duration>
 fn main() {
     let directory = std::env::args().skip(1).find(|argument| !argument.starts_with('-'));
     let directory = directory.map_or_else(std::env::temp_dir, PathBuf::from);
-    for (entry_bytes, count) in ENTRY_BYTES {
+    for (entry_bytes, count) in WORKLOADS {
         println!(
             "{count} appends of {entry_bytes} bytes, one at a time, 8 segments; in {}",
             directory.display()
         );
         for _ in 0..ROUNDS {
             let started = Instant::now();
-            let mut took = appends(&directory, entry_bytes, count);
+            let mut latencies = time_appends(&directory, entry_bytes, count);
             let rate = count as f64 / started.elapsed().as_secs_f64();
-            took.sort();
-            let at = |share: f64| took[((count as f64 * share) as usize).min(took.len() - 1)];
-            let [p50, p99, p999, max] = [0.5, 0.99, 0.999, 1.0].map(at);
+            latencies.sort();
+            let quantile =
+                |fraction: f64| latencies[((count as f64 * fraction) as usize).min(latencies.len() - 1)];
+            let [p50, p99, p999, max] = [0.5, 0.99, 0.999, 1.0].map(quantile);
             println!(
                 "  {rate:>6.0}/s  p50 {p50:>9.1?}  p99 {p99:>9.1?}  p99.9 {p999:>9.1?}  max {max:>9.1?}"
             );

@@ -37,10 +37,10 @@ impl AlignedBuffer {
         result
     }
 
-    /// Empties the buffer. Frees its memory if that exceeds `kept_bytes`, rounded up to a power of two.
-    pub(crate) fn clear(&mut self, kept_bytes: usize) {
+    /// Empties the buffer. Frees its memory if that exceeds `max_retained_bytes`, rounded up to a power of two.
+    pub(crate) fn clear(&mut self, max_retained_bytes: usize) {
         self.bytes.truncate(self.padding);
-        if self.bytes.capacity() / 2 >= kept_bytes {
+        if self.bytes.capacity() / 2 >= max_retained_bytes {
             *self = Self::default();
         }
     }
@@ -61,7 +61,7 @@ mod tests {
     #[test]
     fn the_contents_stay_aligned_when_the_buffer_grows_and_is_reused() {
         let mut buffer = AlignedBuffer::default();
-        for kept_bytes in [usize::MAX, 0, PAGE] {
+        for max_retained_bytes in [usize::MAX, 0, PAGE] {
             let mut expected = Vec::new();
             for pages in 1..20 {
                 let added = vec![pages; usize::from(pages) * PAGE];
@@ -70,8 +70,8 @@ mod tests {
                 assert_eq!(buffer.as_ptr().addr() % PAGE, 0);
                 assert!(*buffer == *expected);
             }
-            buffer.clear(kept_bytes);
-            assert!(buffer.is_empty() && buffer.bytes.capacity() <= kept_bytes);
+            buffer.clear(max_retained_bytes);
+            assert!(buffer.is_empty() && buffer.bytes.capacity() <= max_retained_bytes);
         }
     }
 }

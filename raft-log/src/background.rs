@@ -28,7 +28,7 @@ use raft_core::NodeId;
 use raft_core::fs::{Fs, is_full};
 use raft_core::storage::{LogEvent, Sink};
 
-use crate::directory::{Created, Directory};
+use crate::directory::{Directory, TempFile};
 use crate::error::{Action, IoFailure};
 use crate::free_space::FreeSpace;
 use crate::page::page_multiple;
@@ -38,7 +38,7 @@ use crate::spare::Spare;
 use crate::stats::LogStats;
 
 /// The pause between two attempts to write to a full disk.
-pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(250);
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The maximum number of compacted segment files that the log keeps for reuse.
 const MAX_RECYCLED: usize = 8;
@@ -60,7 +60,7 @@ struct Shared<F: Fs> {
     directory: Directory<F>,
     node_id: NodeId,
     /// The normal length of a segment in bytes. A batch that exceeds this length gets a longer segment.
-    usual: u64,
+    normal_length: u64,
     stats: Arc<LogStats>,
     sink: Sink<LogEvent>,
     reserve: Reserve,
@@ -78,8 +78,8 @@ struct Shared<F: Fs> {
 /// disk I/O, so the writer can always add work without waiting for the disk.
 struct PendingWork<F: Fs> {
     /// Segments to remove, oldest first.
-    unneeded: VecDeque<Arc<Segment<F>>>,
-    spare: Need,
+    to_remove: VecDeque<Arc<Segment<F>>>,
+    spare: NextAttempt,
     /// Whether the reserve was set since the last `free_reserve`. Compaction does not set this flag, because a snapshot
     /// is deleted at the same time, and its space briefly shows as neither reusable nor free.
     has_new_reserve: bool,
@@ -89,14 +89,14 @@ struct PendingWork<F: Fs> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Need {
+enum NextAttempt {
     /// The spare file is missing or too short.
     Now,
     /// The disk is full, so the next attempt to create the spare file comes after a pause.
-    AfterPause,
+    AfterDelay,
     /// No attempt is scheduled: the spare file is complete, or creating it failed with an error other than a
     /// full disk.
-    Nothing,
+    Unscheduled,
 }
 
 struct Files<F: Fs> {
@@ -104,7 +104,7 @@ struct Files<F: Fs> {
     /// The files of removed segments. They become the next spare files.
     recycled: Vec<Spare<F>>,
     /// Length of the next segment in bytes. A large batch needs a longer segment than usual.
-    wanted: u64,
+    target_length: u64,
 }
 
 /// The operations that have failed because the disk is full. The log reports a full disk while any field is
@@ -120,14 +120,14 @@ struct DiskFullFlags {
 }
 
 impl DiskFullFlags {
-    const fn is_any(self) -> bool {
+    const fn any(self) -> bool {
         self.spare || self.segment || self.write
     }
 }
 
 impl<F: Fs> Files<F> {
     fn has_spare(&self) -> bool {
-        self.has_spare_of(self.wanted)
+        self.has_spare_of(self.target_length)
     }
 
     fn has_spare_of(&self, length: u64) -> bool {
@@ -145,14 +145,14 @@ impl<F: Fs> Background<F> {
     pub(crate) fn new(
         directory: Directory<F>,
         node_id: NodeId,
-        usual: u64,
+        normal_length: u64,
         stats: Arc<LogStats>,
         sink: Sink<LogEvent>,
         lock: Arc<F::Lock>,
     ) -> Self {
         let pending = PendingWork {
-            unneeded: VecDeque::new(),
-            spare: Need::Now,
+            to_remove: VecDeque::new(),
+            spare: NextAttempt::Now,
             has_new_reserve: false,
             failure: None,
             is_closed: false,
@@ -160,13 +160,13 @@ impl<F: Fs> Background<F> {
         Self(Arc::new_cyclic(|shared| Shared {
             directory,
             node_id,
-            usual,
+            normal_length,
             reserve: Self::new_reserve(shared.clone(), stats.clone()),
             stats,
             sink,
             pending: Mutex::new(pending),
             work_added: Condvar::new(),
-            files: Mutex::new(Files { spare: None, recycled: Vec::new(), wanted: usual }),
+            files: Mutex::new(Files { spare: None, recycled: Vec::new(), target_length: normal_length }),
             full: Mutex::default(),
             _lock: lock,
         }))
@@ -183,7 +183,7 @@ impl<F: Fs> Background<F> {
     }
 
     fn request_spare(&self) {
-        lock(&self.0.pending).spare = Need::Now;
+        lock(&self.0.pending).spare = NextAttempt::Now;
         self.0.work_added.notify_all();
     }
 
@@ -191,50 +191,53 @@ impl<F: Fs> Background<F> {
     /// preallocated file for the next segment). Returns `false` if nothing is left to do for now.
     pub(crate) fn step(&self) -> bool {
         let files = &mut *lock(&self.0.files);
-        let (unneeded, need) = {
+        let (to_remove, next_attempt) = {
             let pending = &mut *lock(&self.0.pending);
-            let need = mem::replace(&mut pending.spare, Need::Nothing);
+            let next_attempt = mem::replace(&mut pending.spare, NextAttempt::Unscheduled);
             if pending.failure.is_some() {
-                pending.unneeded.clear();
+                pending.to_remove.clear();
             }
-            (pending.unneeded.pop_front(), if pending.is_closed { Need::Nothing } else { need })
+            (
+                pending.to_remove.pop_front(),
+                if pending.is_closed { NextAttempt::Unscheduled } else { next_attempt },
+            )
         };
-        if let Some(segment) = unneeded {
+        if let Some(segment) = to_remove {
             return self.remove(files, segment);
         }
-        if need == Need::Nothing {
+        if next_attempt == NextAttempt::Unscheduled {
             return false;
         }
         let has_new_reserve = mem::take(&mut lock(&self.0.pending).has_new_reserve);
-        let reserve = self.0.reserve.with_margin(self.0.usual);
+        let reserve = self.0.reserve.with_margin(self.0.normal_length);
         let freed = if has_new_reserve {
             self.free_reserve(files, reserve)
         } else {
             self.trim_recycled(files, reserve)
         };
         let spare = freed.and_then(|()| self.extend_spare(files, reserve));
-        let need = spare.unwrap_or_else(|error| {
+        let next_attempt = spare.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot preallocate the next log segment; will retry");
             self.0.stats.failed_preparations.add(1);
-            Need::Nothing
+            NextAttempt::Unscheduled
         });
         let pending = &mut *lock(&self.0.pending);
         // Keep a request that arrived during this step, because the reserve may have changed.
-        if pending.spare == Need::Nothing {
-            pending.spare = need;
+        if pending.spare == NextAttempt::Unscheduled {
+            pending.spare = next_attempt;
         }
-        pending.spare == Need::Now
+        pending.spare == NextAttempt::Now
     }
 
     fn remove(&self, files: &mut Files<F>, segment: Arc<Segment<F>>) -> bool {
         let (path, length) = (segment.path.clone(), segment.capacity);
-        let is_useful = files.recycled.len() < MAX_RECYCLED && length == self.0.usual;
-        let file = if is_useful { segment.into_unused_file() } else { None };
+        let should_recycle = files.recycled.len() < MAX_RECYCLED && length == self.0.normal_length;
+        let file = if should_recycle { segment.into_unused_file() } else { None };
         let removed = self.remove_file(files, path, file, length);
         let is_removed = removed.is_ok();
         self.0.stats.segments_removed.add(u64::from(is_removed));
         let pending = &mut *lock(&self.0.pending);
-        (pending.failure, pending.spare) = (removed.err(), Need::Now);
+        (pending.failure, pending.spare) = (removed.err(), NextAttempt::Now);
         is_removed
     }
 
@@ -255,8 +258,8 @@ impl<F: Fs> Background<F> {
             // The recycled file gets a temporary name. If the file still has this name after a restart,
             // `open` removes it.
             Some(file) => {
-                let name = Directory::<F>::unfinished_path(&path);
-                match Spare::recycle(directory, Created { path: path.clone(), file }, name, length) {
+                let name = Directory::<F>::temp_path(&path);
+                match Spare::recycle(directory, TempFile { path: path.clone(), file }, name, length) {
                     // Even a rename can need disk space, for the new directory entry. On a full disk, remove
                     // the file instead.
                     Err(error) if is_full(&error.source) => {
@@ -290,7 +293,7 @@ impl<F: Fs> Background<F> {
     /// `RECYCLE_HEADROOM * reserve`, and also at least the size of n - 1 segments.
     fn trim_recycled(&self, files: &mut Files<F>, reserve: u64) -> Result<(), IoFailure> {
         while let Some(others) = files.recycled.len().checked_sub(1) {
-            let others_bytes = others as u64 * files.wanted;
+            let others_bytes = others as u64 * files.target_length;
             if self.has_free_space(reserve, |reserve| {
                 reserve.saturating_mul(RECYCLE_HEADROOM).max(others_bytes)
             })? {
@@ -305,25 +308,25 @@ impl<F: Fs> Background<F> {
     fn free_reserve(&self, files: &mut Files<F>, reserve: u64) -> Result<(), IoFailure> {
         self.trim_recycled(files, reserve)?;
         match &mut files.spare {
-            Some(spare) if !self.has_free_space(reserve, |reserve| reserve)? => spare.shorten(0),
+            Some(spare) if !self.has_free_space(reserve, |reserve| reserve)? => spare.truncate(0),
             _ => Ok(()),
         }
     }
 
     /// Writes the next piece of the spare file, if the disk has space for the rest of the file and `reserve`
     /// more bytes. Returns whether another call is needed, and when.
-    fn extend_spare(&self, files: &mut Files<F>, reserve: u64) -> Result<Need, IoFailure> {
-        let need = match self.try_piece(files, files.wanted, reserve)? {
-            false => Need::AfterPause,
-            true if files.has_spare() => Need::Nothing,
-            true => return Ok(Need::Now),
+    fn extend_spare(&self, files: &mut Files<F>, reserve: u64) -> Result<NextAttempt, IoFailure> {
+        let next_attempt = match self.try_write_piece(files, files.target_length, reserve)? {
+            false => NextAttempt::AfterDelay,
+            true if files.has_spare() => NextAttempt::Unscheduled,
+            true => return Ok(NextAttempt::Now),
         };
-        self.report(|full| full.spare = need == Need::AfterPause);
-        Ok(need)
+        self.update_disk_full(|full| full.spare = next_attempt == NextAttempt::AfterDelay);
+        Ok(next_attempt)
     }
 
     /// Writes the next piece of a spare file of `length` bytes. Returns `false` if the disk is full.
-    fn try_piece(&self, files: &mut Files<F>, length: u64, reserve: u64) -> Result<bool, IoFailure> {
+    fn try_write_piece(&self, files: &mut Files<F>, length: u64, reserve: u64) -> Result<bool, IoFailure> {
         let Err(error) = self.write_piece(files, length, reserve) else { return Ok(true) };
         self.truncate_spare(files);
         if !is_full(&error.source) {
@@ -338,7 +341,7 @@ impl<F: Fs> Background<F> {
         let spare = match (recycled, files.spare.take()) {
             (Some(recycled), _) => recycled.promote(directory)?,
             (None, Some(spare)) => spare,
-            (None, None) => Spare::open(directory, files.wanted)?,
+            (None, None) => Spare::open(directory, files.target_length)?,
         };
         let spare = files.spare.insert(spare);
         if spare.length() >= length {
@@ -348,7 +351,9 @@ impl<F: Fs> Background<F> {
         // the next snapshot needs.
         let missing = length - spare.length();
         if !self.has_free_space(reserve, |reserve| reserve.saturating_add(missing))? {
-            return Err(IoFailure::on(Action::Write, &directory.spare_path())(ErrorKind::StorageFull.into()));
+            return Err(IoFailure::context(Action::Write, &directory.spare_path())(
+                ErrorKind::StorageFull.into(),
+            ));
         }
         spare.extend(length)
     }
@@ -357,8 +362,8 @@ impl<F: Fs> Background<F> {
     /// it is at least that long, and otherwise to 0.
     fn truncate_spare(&self, files: &mut Files<F>) {
         let Some(spare) = &mut files.spare else { return };
-        let length = if spare.length() < self.0.usual { 0 } else { self.0.usual };
-        if let Err(error) = spare.shorten(length) {
+        let length = if spare.length() < self.0.normal_length { 0 } else { self.0.normal_length };
+        if let Err(error) = spare.truncate(length) {
             tracing::warn!(%error, "cannot truncate a partly preallocated log segment");
             self.0.stats.failed_preparations.add(1);
             files.spare = None;
@@ -367,18 +372,18 @@ impl<F: Fs> Background<F> {
 
     /// Returns `Ok(None)` if `written` is a disk-full error. In that case, the caller must keep the data and
     /// write all of it again later, because the kernel does not write the data again after a failed fsync.
-    pub(crate) fn unless_full<T>(&self, written: Result<T, IoFailure>) -> Result<Option<T>, IoFailure> {
+    pub(crate) fn check_disk_full<T>(&self, written: Result<T, IoFailure>) -> Result<Option<T>, IoFailure> {
         let written = none_if_full(written)?;
-        self.report(|full| full.write = written.is_none());
+        self.update_disk_full(|full| full.write = written.is_none());
         Ok(written)
     }
 
     /// Updates the flags, and sends an event if the disk has become full or has free space again.
-    fn report(&self, change: impl FnOnce(&mut DiskFullFlags)) {
+    fn update_disk_full(&self, change: impl FnOnce(&mut DiskFullFlags)) {
         let full = &mut *lock(&self.0.full);
-        let was_full = full.is_any();
+        let was_full = full.any();
         change(full);
-        if full.is_any() != was_full {
+        if full.any() != was_full {
             let dir = self.0.directory.path.display();
             if was_full {
                 tracing::info!(%dir, "the disk has space for the log again");
@@ -389,56 +394,61 @@ impl<F: Fs> Background<F> {
         }
     }
 
-    /// Extends the spare file to at least `least` bytes for a blocked write. Returns `false` if even a short segment does
+    /// Extends the spare file to at least `min_length` bytes for a blocked write. Returns `false` if even a short segment does
     /// not fit.
-    fn complete_spare(&self, files: &mut Files<F>, least: u64) -> Result<bool, IoFailure> {
-        let Shared { usual, reserve, .. } = &*self.0;
-        let kept_free = reserve.with_margin(*usual);
+    fn complete_spare(&self, files: &mut Files<F>, min_length: u64) -> Result<bool, IoFailure> {
+        let Shared { normal_length, reserve, .. } = &*self.0;
+        let headroom = reserve.with_margin(*normal_length);
         // On a copy-on-write file system, even freeing space can fail because the disk is full.
-        if let Err(error) = self.free_reserve(files, kept_free)
+        if let Err(error) = self.free_reserve(files, headroom)
             && !is_full(&error.source)
         {
             return Err(error);
         }
-        while self.extend_spare(files, kept_free)? == Need::Now {}
+        while self.extend_spare(files, headroom)? == NextAttempt::Now {}
         if files.has_spare() {
             return Ok(true);
         }
         // Fall back to a short segment. The disk is still reported as full.
         reserve.record_shortage();
-        let short = page_multiple((usual / SHORT_PER_SEGMENT).max(reserve.bytes() / SHORT_PER_RESERVE));
-        let short = short.min(*usual).max(least);
-        let kept_free = reserve.use_permit(short);
-        while !files.has_spare_of(short) {
-            if !self.try_piece(files, short, kept_free)? {
+        let short_length =
+            page_multiple((normal_length / SHORT_PER_SEGMENT).max(reserve.bytes() / SHORT_PER_RESERVE));
+        let short_length = short_length.min(*normal_length).max(min_length);
+        let headroom = reserve.use_permit(short_length);
+        while !files.has_spare_of(short_length) {
+            if !self.try_write_piece(files, short_length, headroom)? {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    /// Turns the spare file into the segment `sequence`, with a length of at least `least` bytes. The name
+    /// Turns the spare file into the segment `sequence`, with a length of at least `min_length` bytes. The name
     /// of the segment file is durable when this method returns. Returns `None` if the disk has no space for
     /// such a file.
-    pub(crate) fn take(&self, sequence: u64, least: u64) -> Result<Option<Segment<F>>, IoFailure> {
+    pub(crate) fn next_segment(
+        &self,
+        sequence: u64,
+        min_length: u64,
+    ) -> Result<Option<Segment<F>>, IoFailure> {
         // If the background thread is writing a piece of the spare file, this call waits until the piece is
         // written.
         let files = &mut *lock(&self.0.files);
-        files.wanted = least.max(self.0.usual);
+        files.target_length = min_length.max(self.0.normal_length);
         let was_prepared = files.has_spare();
-        if !was_prepared && !self.complete_spare(files, least)? {
-            lock(&self.0.pending).spare = Need::AfterPause;
+        if !was_prepared && !self.complete_spare(files, min_length)? {
+            lock(&self.0.pending).spare = NextAttempt::AfterDelay;
             return Ok(None);
         }
         let spare = files.spare.take().expect("the spare file is complete");
         // Writing the header or renaming the file can fail on a full disk. The file then stays on disk, and
         // the next attempt reopens it.
         let segment = none_if_full(spare.into_segment(&self.0.directory, self.0.node_id, sequence))?;
-        self.report(|full| full.segment = segment.is_none());
+        self.update_disk_full(|full| full.segment = segment.is_none());
         let Some(segment) = segment else { return Ok(None) };
         self.0.directory.sync()?;
         self.0.stats.unprepared_segments.add(u64::from(!was_prepared));
-        files.wanted = self.0.usual;
+        files.target_length = self.0.normal_length;
         self.request_spare();
         Ok(Some(segment))
     }
@@ -449,7 +459,7 @@ impl<F: Fs> Background<F> {
 
     /// Removes a segment in the background. The caller must pass segments in order, oldest first.
     pub(crate) fn discard(&self, segment: Arc<Segment<F>>) {
-        lock(&self.0.pending).unneeded.push_back(segment);
+        lock(&self.0.pending).to_remove.push_back(segment);
         self.0.work_added.notify_all();
     }
 
@@ -459,24 +469,24 @@ impl<F: Fs> Background<F> {
         let Some(failure) = pending.failure.take() else { return Ok(()) };
         // Cancel the pending removals. The segment whose removal failed may still exist, so removing a later
         // segment would leave a gap in the log.
-        pending.unneeded.clear();
+        pending.to_remove.clear();
         Err(failure)
     }
 
-    /// Blocks until there is work. If the disk is full, blocks for at most `RETRY_PAUSE`. Returns `false`
+    /// Blocks until there is work. If the disk is full, blocks for at most `RETRY_DELAY`. Returns `false`
     /// once the log is closed and no segment is left to remove.
     pub(crate) fn wait(&self) -> bool {
         let is_idle = |pending: &mut PendingWork<F>| {
-            !pending.is_closed && pending.unneeded.is_empty() && pending.spare != Need::Now
+            !pending.is_closed && pending.to_remove.is_empty() && pending.spare != NextAttempt::Now
         };
         let pending = lock(&self.0.pending);
-        let pending = if pending.spare == Need::AfterPause {
-            let woken = self.0.work_added.wait_timeout_while(pending, RETRY_PAUSE, is_idle);
+        let pending = if pending.spare == NextAttempt::AfterDelay {
+            let woken = self.0.work_added.wait_timeout_while(pending, RETRY_DELAY, is_idle);
             woken.unwrap_or_else(PoisonError::into_inner).0
         } else {
             self.0.work_added.wait_while(pending, is_idle).unwrap_or_else(PoisonError::into_inner)
         };
-        !pending.is_closed || !pending.unneeded.is_empty()
+        !pending.is_closed || !pending.to_remove.is_empty()
     }
 
     /// Stops creating segments, because the log is closed. Segments already passed to `discard` are still
@@ -488,7 +498,7 @@ impl<F: Fs> Background<F> {
 
     /// Ends all work, because the log has failed.
     pub(crate) fn abandon(&self) {
-        lock(&self.0.pending).unneeded.clear();
+        lock(&self.0.pending).to_remove.clear();
         self.close();
     }
 }

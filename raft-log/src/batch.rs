@@ -45,12 +45,12 @@ use raft_core::{EntryId, EntryKind, LogIndex, NodeId, Term};
 use crate::page::page_multiple;
 
 /// Length of a batch header in bytes. The table section follows the header.
-pub(crate) const HEADER: usize = 72;
+pub(crate) const HEADER_BYTES: usize = 72;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"RLB1");
 const SEALED: u8 = 1;
 /// Offset of the entry's kind in a table row.
-const ROW_KIND_AT: usize = 8;
+const ROW_KIND_OFFSET: usize = 8;
 
 /// How a batch changes the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -190,7 +190,7 @@ impl BatchFault {
 
 /// The node, segment and offset at which a batch is stored. The header checksum covers these values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct Location {
     pub(crate) node_id: NodeId,
     pub(crate) segment: u64,
     pub(crate) offset: u64,
@@ -198,13 +198,13 @@ pub(crate) struct Place {
     pub(crate) salt: u32,
 }
 
-impl Place {
+impl Location {
     fn header_crc(self, header: &[u8]) -> u32 {
         let mut crc = crc32fast::Hasher::new();
         for part in [self.node_id.get(), self.segment, self.offset] {
             crc.update(&part.to_le_bytes());
         }
-        crc.update(&header[8..HEADER]);
+        crc.update(&header[8..HEADER_BYTES]);
         crc.finalize() ^ self.salt
     }
 }
@@ -215,12 +215,12 @@ pub(crate) struct Link {
     /// Sequence number of the next batch.
     pub(crate) sequence: u64,
     /// Header checksum of the last batch.
-    pub(crate) previous: u32,
+    pub(crate) previous_crc: u32,
 }
 
 impl Link {
     /// The values that the first batch of a log contains.
-    pub(crate) const FIRST: Self = Self { sequence: 1, previous: 0 };
+    pub(crate) const FIRST: Self = Self { sequence: 1, previous_crc: 0 };
 }
 
 /// A batch that is being built: contiguous blocks that share one header.
@@ -230,7 +230,7 @@ pub(crate) struct Draft {
     pub(crate) sealed: bool,
     pub(crate) base: EntryId,
     /// The last entry whose term is lower than the term of `base`, or `None` if that entry was compacted.
-    pub(crate) before_term: Option<EntryId>,
+    pub(crate) prev_term_end: Option<EntryId>,
     pub(crate) blocks: Vec<Block>,
 }
 
@@ -250,9 +250,9 @@ impl Draft {
     }
 
     /// The last entry whose term is lower than the term of [`last`](Self::last).
-    pub(crate) fn before_last_term(&self) -> Option<EntryId> {
+    pub(crate) fn prev_term_end_after_batch(&self) -> Option<EntryId> {
         let appended = self.blocks.iter().filter(|_| self.kind != BatchKind::Fill).flat_map(Block::runs);
-        let (mut term, mut before) = (self.base.term, self.before_term);
+        let (mut term, mut before) = (self.base.term, self.prev_term_end);
         for run in appended {
             if run.term != term {
                 (term, before) = (run.term, Some(EntryId::new(term, run.first.prev())));
@@ -263,13 +263,19 @@ impl Draft {
 
     /// Bytes on disk, in whole pages.
     pub(crate) fn disk_bytes(&self) -> u64 {
-        page_multiple((HEADER + self.table_bytes() + self.payload_bytes()) as u64)
+        page_multiple((HEADER_BYTES + self.table_bytes() + self.payload_bytes()) as u64)
     }
 
     /// Appends the batch to `out`, in whole pages, and returns its header.
-    pub(crate) fn encode(&self, place: Place, link: Link, durable: u64, out: &mut Vec<u8>) -> BatchHeader {
+    pub(crate) fn encode(
+        &self,
+        location: Location,
+        link: Link,
+        durable: u64,
+        out: &mut Vec<u8>,
+    ) -> BatchHeader {
         let start = out.len();
-        out.resize(start + HEADER, 0);
+        out.resize(start + HEADER_BYTES, 0);
         for block in &self.blocks {
             block.header().encode(out);
             out.extend_from_slice(block.table());
@@ -279,15 +285,18 @@ impl Draft {
             sequence: link.sequence,
             durable,
             base: self.base,
-            before_term: self.before_term.and_then(|before| distance(before, self.base)).unwrap_or_default(),
-            table_bytes: (out.len() - start - HEADER) as u64,
+            prev_term_distance: self
+                .prev_term_end
+                .and_then(|before| distance(before, self.base))
+                .unwrap_or_default(),
+            table_bytes: (out.len() - start - HEADER_BYTES) as u64,
             payload_bytes: self.payload_bytes() as u64,
-            table_crc: crc32fast::hash(&out[start + HEADER..]),
-            previous: link.previous,
+            table_crc: crc32fast::hash(&out[start + HEADER_BYTES..]),
+            previous_crc: link.previous_crc,
             kind: self.kind,
             sealed: self.sealed,
         };
-        header.crc = header.write(place, &mut out[start..start + HEADER]);
+        header.crc = header.write(location, &mut out[start..start + HEADER_BYTES]);
         for block in &self.blocks {
             out.extend_from_slice(block.payload());
         }
@@ -296,7 +305,7 @@ impl Draft {
     }
 }
 
-/// The first [`HEADER`] bytes of a batch.
+/// The first [`HEADER_BYTES`] bytes of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BatchHeader {
     pub(crate) crc: u32,
@@ -305,11 +314,11 @@ pub(crate) struct BatchHeader {
     pub(crate) base: EntryId,
     /// Identifies the last entry whose term is lower than `base.term`. The value is the [`distance`] from
     /// that entry to `base`: the difference in term, and the difference in index. `(0, 0)` if unknown.
-    before_term: (u16, u32),
+    prev_term_distance: (u16, u32),
     pub(crate) table_bytes: u64,
     pub(crate) payload_bytes: u64,
     pub(crate) table_crc: u32,
-    pub(crate) previous: u32,
+    pub(crate) previous_crc: u32,
     pub(crate) kind: BatchKind,
     pub(crate) sealed: bool,
 }
@@ -326,10 +335,10 @@ impl BatchHeader {
     /// Recovery uses this method to find the terms of corrupt entries.
     pub(crate) fn has_one_term_after(&self, entry: EntryId) -> bool {
         entry.index < self.base.index
-            && (entry.term == self.base.term || distance(entry, self.base) == Some(self.before_term))
+            && (entry.term == self.base.term || distance(entry, self.base) == Some(self.prev_term_distance))
     }
 
-    fn write(&self, place: Place, out: &mut [u8]) -> u32 {
+    fn write(&self, location: Location, out: &mut [u8]) -> u32 {
         put_u32(out, 0, MAGIC);
         put_u64(out, 8, self.sequence);
         put_u64(out, 16, self.durable);
@@ -338,46 +347,51 @@ impl BatchHeader {
         put_u64(out, 40, self.table_bytes);
         put_u64(out, 48, self.payload_bytes);
         put_u32(out, 56, self.table_crc);
-        put_u32(out, 60, self.previous);
+        put_u32(out, 60, self.previous_crc);
         out[64] = self.kind as u8;
         out[65] = u8::from(self.sealed) * SEALED;
-        out[66..68].copy_from_slice(&self.before_term.0.to_le_bytes());
-        put_u32(out, 68, self.before_term.1);
-        let crc = place.header_crc(out);
+        out[66..68].copy_from_slice(&self.prev_term_distance.0.to_le_bytes());
+        put_u32(out, 68, self.prev_term_distance.1);
+        let crc = location.header_crc(out);
         put_u32(out, 4, crc);
         crc
     }
 
-    /// Reads the header of the batch at `place`. `room` is the number of bytes from the start of the batch to
+    /// Reads the header of the batch at `location`. `remaining` is the number of bytes from the start of the batch to
     /// the end of the segment.
-    pub(crate) fn read(bytes: &[u8; HEADER], place: Place, room: u64) -> Result<Self, BatchFault> {
+    pub(crate) fn read(
+        bytes: &[u8; HEADER_BYTES],
+        location: Location,
+        remaining: u64,
+    ) -> Result<Self, BatchFault> {
         match u32_at(bytes, 0) {
             MAGIC => {}
             0 if bytes.iter().all(|&byte| byte == 0) => return Err(BatchFault::Blank),
             found => return Err(BatchFault::Magic { found, expected: MAGIC }),
         }
-        let (found, expected) = (place.header_crc(bytes), u32_at(bytes, 4));
+        let (found, expected) = (location.header_crc(bytes), u32_at(bytes, 4));
         if found != expected {
             return Err(BatchFault::HeaderChecksum { found, expected });
         }
         let (kind, flags) = (bytes[64], bytes[65]);
-        let known = BatchKind::from_byte(kind).filter(|_| flags & !SEALED == 0);
+        let known_kind = BatchKind::from_byte(kind).filter(|_| flags & !SEALED == 0);
         let header = Self {
             crc: expected,
             sequence: u64_at(bytes, 8),
             durable: u64_at(bytes, 16),
             base: EntryId::new(Term(u64_at(bytes, 24)), LogIndex(u64_at(bytes, 32))),
-            before_term: (u16::from_le_bytes(bytes_at(bytes, 66)), u32_at(bytes, 68)),
+            prev_term_distance: (u16::from_le_bytes(bytes_at(bytes, 66)), u32_at(bytes, 68)),
             table_bytes: u64_at(bytes, 40),
             payload_bytes: u64_at(bytes, 48),
             table_crc: u32_at(bytes, 56),
-            previous: u32_at(bytes, 60),
-            kind: known.ok_or(BatchFault::Kind { kind, flags })?,
+            previous_crc: u32_at(bytes, 60),
+            kind: known_kind.ok_or(BatchFault::Kind { kind, flags })?,
             sealed: flags & SEALED != 0,
         };
-        let found = header.table_bytes.saturating_add(header.payload_bytes).saturating_add(HEADER as u64);
-        if found > room {
-            return Err(BatchFault::Length { found, room });
+        let found =
+            header.table_bytes.saturating_add(header.payload_bytes).saturating_add(HEADER_BYTES as u64);
+        if found > remaining {
+            return Err(BatchFault::Length { found, room: remaining });
         }
         Ok(header)
     }
@@ -388,30 +402,30 @@ impl BatchHeader {
         if self.sequence != link.sequence {
             return Err(BatchFault::Sequence { found: self.sequence, expected: link.sequence });
         }
-        if self.previous != link.previous {
-            return Err(BatchFault::Previous { found: self.previous, expected: link.previous });
+        if self.previous_crc != link.previous_crc {
+            return Err(BatchFault::Previous { found: self.previous_crc, expected: link.previous_crc });
         }
         Ok(())
     }
 
     /// The values that the batch after this one must contain.
     pub(crate) const fn next_link(&self) -> Link {
-        Link { sequence: self.sequence + 1, previous: self.crc }
+        Link { sequence: self.sequence + 1, previous_crc: self.crc }
     }
 
     /// Whether this batch is a mark (an empty batch) that records all earlier batches as durable.
-    pub(crate) fn is_fresh_mark(&self) -> bool {
+    pub(crate) fn marks_all_durable(&self) -> bool {
         self.kind == BatchKind::Mark && self.durable + 1 == self.sequence
     }
 
     /// Bytes on disk, in whole pages.
     pub(crate) const fn disk_bytes(&self) -> u64 {
-        page_multiple(HEADER as u64 + self.table_bytes + self.payload_bytes)
+        page_multiple(HEADER_BYTES as u64 + self.table_bytes + self.payload_bytes)
     }
 
     /// Offset of the payload section from the start of the batch.
     pub(crate) const fn payload_offset(&self) -> u64 {
-        HEADER as u64 + self.table_bytes
+        HEADER_BYTES as u64 + self.table_bytes
     }
 
     /// Finds the blocks of this batch in its table section.
@@ -423,8 +437,8 @@ impl BatchHeader {
         let mut blocks = Vec::new();
         let (mut at, mut payload) = (0, 0);
         while at < table.len() {
-            let (header, taken) = BlockHeader::decode(&table[at..])?;
-            let rows = at + taken..at + taken + header.table_bytes();
+            let (header, header_len) = BlockHeader::decode(&table[at..])?;
+            let rows = at + header_len..at + header_len + header.table_bytes();
             if rows.end > table.len() {
                 let (found, expected) = ((table.len() - rows.start) as u64, header.table_bytes() as u64);
                 return Err(BlockError::Length { first: header.first, part: "table", found, expected }.into());
@@ -463,6 +477,6 @@ impl BatchBlock {
     /// Whether the block contains a configuration entry. `table` is the table section.
     pub(crate) fn has_configuration(&self, table: &[u8]) -> bool {
         let mut rows = table[self.table.clone()].chunks_exact(ROW_BYTES);
-        rows.any(|row| row[ROW_KIND_AT] == EntryKind::Configuration as u8)
+        rows.any(|row| row[ROW_KIND_OFFSET] == EntryKind::Configuration as u8)
     }
 }

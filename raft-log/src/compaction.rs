@@ -15,8 +15,8 @@ impl<F: Fs> Writer<F> {
             // unmarked and became corrupt, recovery would discard it, and the log would start after an uncommitted entry.
             // If the disk is too full for the mark, remove the segment anyway to free space.
             self.tail.commit_mark()?;
-            let base = self.durable.forget_oldest();
-            self.forget_through(base);
+            let base = self.durable.remove_oldest();
+            self.remove_through(base);
             self.tail.background().discard(segment);
         }
         Ok(())

@@ -7,8 +7,8 @@ use std::time::Duration;
 use crate::stats::LogStats;
 
 /// Counts one fsync. Only the writer of the log calls this function.
-pub(crate) fn count_sync(stats: &LogStats, sync: Duration) {
-    let micros = u64::try_from(sync.as_micros()).unwrap_or(u64::MAX);
+pub(crate) fn count_sync(stats: &LogStats, latency: Duration) {
+    let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
     stats.log_syncs.add(1);
     stats.total_sync_micros.add(micros);
     // Counters only support wrapping addition, so set the value by adding the difference.

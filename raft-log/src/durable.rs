@@ -11,7 +11,7 @@ use crate::segment::{FIRST_BATCH, Segment};
 
 /// The segments and the [`Index`] of their batches, which the writer and the readers share. The writer
 /// updates the index after each fsync. A reader holds the lock only for a lookup.
-pub(crate) struct Durable<F: Fs>(RwLock<State<F>>);
+pub(crate) struct DurableLog<F: Fs>(RwLock<State<F>>);
 
 struct State<F: Fs> {
     index: Index,
@@ -21,35 +21,35 @@ struct State<F: Fs> {
 }
 
 /// The result of a search for an entry.
-pub(crate) enum Found<F: Fs> {
+pub(crate) enum Lookup<F: Fs> {
     /// The entry is in this segment, in the batch at this position.
-    At(Arc<Segment<F>>, Position),
+    InBatch(Arc<Segment<F>>, Position),
     /// The entry is before the start of the log.
     Compacted { first: LogIndex },
     /// The entry is after the last durable entry.
-    Nothing,
+    PastEnd,
 }
 
-impl<F: Fs> Durable<F> {
+impl<F: Fs> DurableLog<F> {
     pub(crate) const fn new(index: Index, segments: VecDeque<Arc<Segment<F>>>) -> Self {
         Self(RwLock::new(State { index, segments }))
     }
 
-    pub(crate) fn find(&self, index: LogIndex) -> Found<F> {
+    pub(crate) fn find(&self, index: LogIndex) -> Lookup<F> {
         let state = self.state();
         if index <= state.index.base() {
-            return Found::Compacted { first: state.index.base().next() };
+            return Lookup::Compacted { first: state.index.base().next() };
         }
-        let Some(position) = state.index.find(index) else { return Found::Nothing };
+        let Some(position) = state.index.find(index) else { return Lookup::PastEnd };
         let oldest = state.segments.front().expect("a log has a segment").sequence;
         let segment = &state.segments[(position.segment - oldest) as usize];
-        Found::At(segment.clone(), position)
+        Lookup::InBatch(segment.clone(), position)
     }
 
     /// The total size in bytes of the batch that first contained entry `index`, and of all later batches.
     pub(crate) fn bytes_from(&self, index: LogIndex) -> u64 {
         let state = self.state();
-        let Some(first) = state.index.original(index) else { return 0 };
+        let Some(first) = state.index.original_position(index) else { return 0 };
         let segments = state.segments.iter().filter(|segment| segment.sequence >= first.segment);
         let bytes: u64 = segments.map(|segment| segment.durable_end() - FIRST_BATCH).sum();
         bytes - (first.offset - FIRST_BATCH)
@@ -77,10 +77,10 @@ impl<F: Fs> Durable<F> {
 
     /// Removes the oldest segment from the list. Returns the index before the first entry that is left in the
     /// log.
-    pub(crate) fn forget_oldest(&self) -> LogIndex {
+    pub(crate) fn remove_oldest(&self) -> LogIndex {
         let state = &mut *self.state_mut();
         let oldest = state.segments.pop_front().expect("a log has a segment");
-        state.index.forget_oldest(oldest.sequence)
+        state.index.remove_oldest(oldest.sequence)
     }
 
     /// Ignores lock poisoning: only a broken invariant of the index can cause a panic under the lock. Even

@@ -15,7 +15,7 @@ use crate::page::PageFault;
 ///
 /// Restoring an older copy of the directory is unsafe. A node that has lost its vote may vote twice in one term.
 /// If a node has lost acknowledged entries, the cluster may lose committed entries.
-pub(crate) const ADVICE: &str = "restore this directory to its exact latest state. Never restore an older copy, which would be missing votes \
+pub(crate) const RECOVERY_ADVICE: &str = "restore this directory to its exact latest state. Never restore an older copy, which would be missing votes \
      and acknowledged entries. If the latest state is unavailable, use a membership change to replace this node \
      with a new node that has an empty directory and a new id";
 
@@ -82,7 +82,7 @@ pub struct IoFailure {
 
 impl IoFailure {
     /// Adds the action and path to an OS error.
-    pub(crate) fn on(action: Action, path: &Path) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn context(action: Action, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self { action, path: path.to_owned(), source }
     }
 }
@@ -144,7 +144,7 @@ pub enum OpenError {
     },
     /// The directory has segments but no metadata, so term and vote are lost.
     #[error(
-        "{}: found {segments} segment files but no file \"meta\", so term and vote are lost; {ADVICE}",
+        "{}: found {segments} segment files but no file \"meta\", so term and vote are lost; {RECOVERY_ADVICE}",
         dir.display()
     )]
     MetadataMissing {
@@ -157,7 +157,7 @@ pub enum OpenError {
     /// can interrupt the write of at most one copy. The copies may have contained the newest term and vote.
     #[error(
         "{}: the metadata copies in slots {} and {} are both corrupt (first copy: {first}; second copy: \
-         {second}), so the newest term and vote may be lost; {ADVICE}",
+         {second}), so the newest term and vote may be lost; {RECOVERY_ADVICE}",
         path.display(), slots[0], slots[1]
     )]
     MetadataDamaged {
@@ -171,7 +171,7 @@ pub enum OpenError {
         second: PageFault,
     },
     /// The file holds valid metadata from two different nodes, so their directories were mixed up.
-    #[error("{}: contains metadata from two different nodes, {first} and {second}; {ADVICE}", path.display())]
+    #[error("{}: contains metadata from two different nodes, {first} and {second}; {RECOVERY_ADVICE}", path.display())]
     MetadataMixed {
         /// The metadata file.
         path: PathBuf,
@@ -195,7 +195,7 @@ pub enum OpenError {
         newest: u32,
     },
     /// The length of a file has changed since it was created. The log itself never changes this length.
-    #[error("{}: file length is {found} bytes (expected {expected}); {ADVICE}", path.display())]
+    #[error("{}: file length is {found} bytes (expected {expected}); {RECOVERY_ADVICE}", path.display())]
     FileLength {
         /// The file.
         path: PathBuf,
@@ -205,7 +205,7 @@ pub enum OpenError {
         expected: u64,
     },
     /// The first page of a segment is corrupt.
-    #[error("{}, offset 0: corrupt segment header: {fault}; {ADVICE}", path.display())]
+    #[error("{}, offset 0: corrupt segment header: {fault}; {RECOVERY_ADVICE}", path.display())]
     SegmentHeader {
         /// The segment file.
         path: PathBuf,
@@ -213,7 +213,7 @@ pub enum OpenError {
         fault: PageFault,
     },
     /// The directory contains a segment of another node.
-    #[error("{}: this segment belongs to node {found:016x}, not to node {expected}; {ADVICE}", path.display())]
+    #[error("{}: this segment belongs to node {found:016x}, not to node {expected}; {RECOVERY_ADVICE}", path.display())]
     Foreign {
         /// The segment file.
         path: PathBuf,
@@ -223,19 +223,19 @@ pub enum OpenError {
         expected: NodeId,
     },
     /// The directory has metadata but no segment. A log always has at least one segment.
-    #[error("{}: all segment files are missing, so the log is lost; {ADVICE}", dir.display())]
+    #[error("{}: all segment files are missing, so the log is lost; {RECOVERY_ADVICE}", dir.display())]
     NoSegment {
         /// The directory.
         dir: PathBuf,
     },
     /// A segment file is missing between two others, or after the last one.
-    #[error("{}: this log segment is missing, so its entries are lost; {ADVICE}", path.display())]
+    #[error("{}: this log segment is missing, so its entries are lost; {RECOVERY_ADVICE}", path.display())]
     MissingSegment {
         /// The missing file.
         path: PathBuf,
     },
     /// Acknowledged entries are corrupt.
-    #[error("{0}; these entries were acknowledged; {ADVICE}")]
+    #[error("{0}; these entries were acknowledged; {RECOVERY_ADVICE}")]
     Damaged(Damage),
     /// A configuration entry has a valid checksum but cannot be decoded. Either a newer release wrote it, or there is a
     /// bug.
@@ -258,7 +258,7 @@ pub enum OpenError {
     /// snapshot.
     #[error(
         "{}: the stored term, {current_term}, is lower than the term of entry {last}, so the newest term and \
-         vote are lost; {ADVICE}",
+         vote are lost; {RECOVERY_ADVICE}",
         path.display()
     )]
     LostMetadata {
@@ -277,7 +277,7 @@ pub enum OpenError {
     #[error(
         "{}: the log starts after entry {base}, but the newest intact snapshot ends at entry {floor}, so the \
          entries between them are lost. Restore a snapshot that ends at entry {base} or later, or pass {base} as \
-         the `floor` argument of `open` to fetch a snapshot from the leader. If neither is possible, {ADVICE}",
+         the `floor` argument of `open` to fetch a snapshot from the leader. If neither is possible, {RECOVERY_ADVICE}",
         dir.display()
     )]
     EntriesLost {

@@ -98,7 +98,7 @@ impl Index {
     }
 
     /// Finds the batch that first contained entry `index`, even if a fill has replaced the entry since.
-    pub(crate) fn original(&self, index: LogIndex) -> Option<&Position> {
+    pub(crate) fn original_position(&self, index: LogIndex) -> Option<&Position> {
         let at = self.positions.partition_point(|position| position.last < index);
         self.positions.get(at).filter(|position| position.first <= index)
     }
@@ -107,9 +107,9 @@ impl Index {
     /// to read from this batch. `last` is before the end of the batch if a repair (one of `fills`) has
     /// replaced the next entry. Returns `None` if the entry is not in the log.
     pub(crate) fn find(&self, index: LogIndex) -> Option<Position> {
-        let original = self.original(index)?;
+        let original_position = self.original_position(index)?;
         let fill = self.fills.iter().rev().find(|fill| (fill.first..=fill.last).contains(&index));
-        let found = fill.unwrap_or(original);
+        let found = fill.unwrap_or(original_position);
         let next_fill = self.fills.iter().map(|fill| fill.first).filter(|first| *first > index).min();
         Some(Position { last: next_fill.map_or(found.last, |next| found.last.min(next.prev())), ..*found })
     }
@@ -129,7 +129,7 @@ impl Index {
 
     /// Removes the entries of the oldest segment, whose number is `segment`. Returns the new base, the index
     /// before the first remaining entry.
-    pub(crate) fn forget_oldest(&mut self, segment: u64) -> LogIndex {
+    pub(crate) fn remove_oldest(&mut self, segment: u64) -> LogIndex {
         let end = self.positions.partition_point(|position| position.segment <= segment);
         if let Some(last) = self.positions.drain(..end).next_back() {
             self.base = last.last;

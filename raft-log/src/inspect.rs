@@ -23,7 +23,7 @@ use raft_core::storage::{ReadFailure, ReadRequest, StoreError};
 use raft_core::{EntryId, HardState, LogIndex, NodeId};
 
 use crate::directory::Directory;
-use crate::durable::Durable;
+use crate::durable::DurableLog;
 use crate::error::{IoFailure, OpenError};
 use crate::metadata::{Metadata, select_newest};
 use crate::options::Verify;
@@ -145,14 +145,17 @@ pub fn inspect<F: Fs>(dir: &Path, fs: F) -> Result<Inspection<F>, OpenError> {
             }
             // The process that uses the log has removed this segment since the directory was listed.
             Err(OpenError::Io(failure)) if failure.source.kind() == ErrorKind::NotFound => {}
-            Err(refusal) => refusals.push(refusal),
+            Err(error) => refusals.push(error),
         }
     }
     let Some(node_id) = node_id else {
         let dir = dir.to_owned();
-        let none =
-            if listing.metadata { OpenError::NoSegment { dir } } else { OpenError::NotInitialised { dir } };
-        return Err(refusals.into_iter().next().unwrap_or(none));
+        let no_segment_error = if listing.has_metadata {
+            OpenError::NoSegment { dir }
+        } else {
+            OpenError::NotInitialised { dir }
+        };
+        return Err(refusals.into_iter().next().unwrap_or(no_segment_error));
     };
     read_segments(&directory, node_id, &segments, sequences.last().copied(), refusals)
 }
@@ -181,39 +184,39 @@ fn read_segments<F: Fs>(
         parts: Vec::new(),
     };
     for contiguous in segments.chunk_by(|before, segment| before.sequence + 1 == segment.sequence) {
-        let is_end = contiguous.last().map(|segment| segment.sequence) == newest;
-        inspection.read(directory, contiguous.iter().cloned().collect(), is_end)?;
+        let includes_last_segment = contiguous.last().map(|segment| segment.sequence) == newest;
+        inspection.read(directory, contiguous.iter().cloned().collect(), includes_last_segment)?;
     }
     Ok(inspection)
 }
 
 impl<F: Fs> Inspection<F> {
-    /// Reads contiguous segments. `is_end` is true if they are the last segments of the log.
+    /// Reads contiguous segments. `includes_last_segment` is true if they are the last segments of the log.
     fn read(
         &mut self,
         directory: &Directory<ReadOnly<F>>,
         mut segments: VecDeque<Arc<Segment<ReadOnly<F>>>>,
-        is_end: bool,
+        includes_last_segment: bool,
     ) -> Result<(), IoFailure> {
         let mut offset = FIRST_BATCH;
         while !segments.is_empty() {
             let mut recovery = Recovery::new(Verify::All, segments.clone(), offset);
-            let refusal = recovery.walk(directory).err();
-            self.add(recovery, is_end && refusal.is_none());
-            offset = skip_damage(&mut segments, refusal.as_ref())?;
-            let is_new = |refusal: &OpenError| match refusal {
+            let error = recovery.walk(directory).err();
+            self.add_pass(recovery, includes_last_segment && error.is_none());
+            offset = skip_corruption(&mut segments, error.as_ref())?;
+            let is_new = |error: &OpenError| match error {
                 // `inspect` has already reported the segments that are missing between two others. If the
                 // last segment seems to be missing, check again: another process may have just created it.
-                OpenError::MissingSegment { path } => is_end && directory.open(path).is_err(),
+                OpenError::MissingSegment { path } => includes_last_segment && directory.open(path).is_err(),
                 _ => true,
             };
-            self.refusals.extend(refusal.filter(is_new));
+            self.refusals.extend(error.filter(is_new));
         }
         Ok(())
     }
 
     /// Adds the results of one recovery pass to the inspection.
-    fn add(&mut self, mut recovery: Recovery<ReadOnly<F>>, reaches_end: bool) {
+    fn add_pass(&mut self, mut recovery: Recovery<ReadOnly<F>>, reaches_end: bool) {
         for segment in &mut self.segments {
             if let Some((first, last)) = recovery.index.entries_in(segment.sequence) {
                 let ids = recovery.span.entry(first).zip(recovery.span.entry(last));
@@ -223,14 +226,14 @@ impl<F: Fs> Inspection<F> {
         self.refusals.extend(recovery.check_start().err());
         match recovery.configurations() {
             Ok(mut configurations) => self.configuration = configurations.pop().or(self.configuration.take()),
-            Err(refusal) => self.refusals.push(refusal),
+            Err(error) => self.refusals.push(error),
         }
         self.torn_tail = recovery.report.torn_tail.take().or(self.torn_tail.take());
-        let damaged = damaged_ranges(&recovery);
-        let durable = Arc::new(Durable::new(recovery.index, recovery.segments));
+        let corrupt = corrupt_ranges(&recovery);
+        let durable = Arc::new(DurableLog::new(recovery.index, recovery.segments));
         let reader = LogReader::new(durable, Arc::default());
         let part = Part { span: recovery.span, reaches_end, reader };
-        self.damage.extend(damaged.into_iter().filter_map(|(first, last)| match part.read(first, last) {
+        self.damage.extend(corrupt.into_iter().filter_map(|(first, last)| match part.read(first, last) {
             Err(ReadFailure::Damaged { reason, .. }) => Some(DamagedEntries { first, last, reason }),
             _ => None,
         }));
@@ -256,26 +259,26 @@ impl<F: Fs> Part<F> {
     ) -> impl Iterator<Item = Result<Vec<Block>, ReadFailure>> {
         let mut next = from;
         iter::from_fn(move || {
-            let answer = (next <= through).then(|| self.read(next, through))?;
-            let read_through = match &answer {
+            let result = (next <= through).then(|| self.read(next, through))?;
+            let read_through = match &result {
                 Ok(blocks) => blocks.last().map(Block::last_index),
                 Err(ReadFailure::Damaged { index, .. }) => Some(*index),
                 Err(_) => None,
             };
             next = read_through.unwrap_or(through).next();
-            Some(answer)
+            Some(result)
         })
     }
 }
 
-/// Skips past the corruption in `refusal`, to the next intact batch header or the next segment. Pops the skipped segments
-/// and returns the offset at which to resume. Unless `refusal` is `OpenError::Damaged`, reading cannot resume and
+/// Skips past the corruption in `error`, to the next intact batch header or the next segment. Pops the skipped segments
+/// and returns the offset at which to resume. Unless `error` is `OpenError::Damaged`, reading cannot resume and
 /// `segments` is emptied.
-fn skip_damage<F: Fs>(
+fn skip_corruption<F: Fs>(
     segments: &mut VecDeque<Arc<Segment<F>>>,
-    refusal: Option<&OpenError>,
+    error: Option<&OpenError>,
 ) -> Result<u64, IoFailure> {
-    let damage = match refusal {
+    let damage = match error {
         Some(OpenError::Damaged(damage)) => Some(damage),
         _ => None,
     };
@@ -293,9 +296,9 @@ fn skip_damage<F: Fs>(
 }
 
 /// The first and the last entry of each range of corrupt entries that are in the same batch.
-fn damaged_ranges<F: Fs>(recovery: &Recovery<F>) -> Vec<(LogIndex, LogIndex)> {
+fn corrupt_ranges<F: Fs>(recovery: &Recovery<F>) -> Vec<(LogIndex, LogIndex)> {
     let batch = |index| recovery.index.find(index).map(|position| (position.segment, position.offset));
-    let damaged: Vec<_> = recovery.damaged.iter().copied().collect();
-    let ranges = damaged.chunk_by(|&before, &index| before.next() == index && batch(before) == batch(index));
+    let corrupt: Vec<_> = recovery.corrupt.iter().copied().collect();
+    let ranges = corrupt.chunk_by(|&before, &index| before.next() == index && batch(before) == batch(index));
     ranges.map(|range| (range[0], range[range.len() - 1])).collect()
 }

@@ -55,12 +55,12 @@ impl<F: Fs> SegmentedLog<F> {
             let answer = self.reader.read(request);
             (self.sink)(LogEvent::Read { id: request.id, answer });
         }
-        !self.writes.is_empty() && !self.is_waiting()
+        !self.writes.is_empty() && !self.is_waiting_for_space()
     }
 
     /// Whether writes are waiting for disk space.
-    pub(crate) fn is_waiting(&self) -> bool {
-        !self.poisoned && self.writer.is_waiting()
+    pub(crate) fn is_waiting_for_space(&self) -> bool {
+        !self.poisoned && self.writer.is_waiting_for_space()
     }
 
     /// Writes a *mark*: an empty batch that records that all earlier batches are durable. Once the mark is
@@ -72,11 +72,11 @@ impl<F: Fs> SegmentedLog<F> {
         if self.is_marked() {
             return;
         }
-        self.writer.tail.frame_mark();
+        self.writer.tail.buffer_mark();
         match self.writer.commit() {
             Ok(last) => {
-                self.writer.stats.marks.add(u64::from(!self.writer.is_waiting()));
-                self.report(last);
+                self.writer.stats.marks.add(u64::from(!self.writer.is_waiting_for_space()));
+                self.report_durable(last);
             }
             Err(error) => self.poison(error.into()),
         }
@@ -136,17 +136,17 @@ impl<F: Fs> SegmentedLog<F> {
         }
         self.writer.tail.background().check()?;
         self.writer.compact(self.compact_through)?;
-        if !self.writer.is_waiting() {
+        if !self.writer.is_waiting_for_space() {
             while let Some(write) = self.writes.pop_front_if(|write| !self.writer.must_commit_before(write)) {
                 self.writer.add(write)?;
             }
         }
         let last = self.writer.commit()?;
-        self.report(last);
+        self.report_durable(last);
         Ok(())
     }
 
-    fn report(&self, durable: Option<WriteId>) {
+    fn report_durable(&self, durable: Option<WriteId>) {
         if let Some(id) = durable {
             (self.sink)(LogEvent::Durable(id));
         }

@@ -25,13 +25,13 @@ use memmap2::{MmapOptions, MmapRaw, UncheckedAdvice};
 const WINDOW_BYTES: usize = 4 << 20;
 
 /// Upper bound on the aligned range of cached pages that the kernel maps around a page fault.
-const NEIGHBOURS_BYTES: usize = 2 << 20;
+const FAULT_AROUND_BYTES: usize = 2 << 20;
 
 /// A memory map of a whole segment file.
 #[derive(Debug)]
 pub(crate) struct Map {
     raw: Arc<MmapRaw>,
-    newest: Mutex<Weak<Window>>,
+    last_window: Mutex<Weak<Window>>,
 }
 
 /// A range of the map shared by consecutive views. When the last view is dropped, the pages leave the process's
@@ -45,8 +45,8 @@ struct Window {
 
 impl Drop for Window {
     fn drop(&mut self) {
-        let start = self.start.saturating_sub(NEIGHBOURS_BYTES);
-        let end = (*self.end.get_mut() + NEIGHBOURS_BYTES).min(self.map.len());
+        let start = self.start.saturating_sub(FAULT_AROUND_BYTES);
+        let end = (*self.end.get_mut() + FAULT_AROUND_BYTES).min(self.map.len());
         // SAFETY: this is a shared file mapping, so the next access to these pages, even through another view, finds
         // the same bytes.
         _ = unsafe { self.map.unchecked_advise_range(UncheckedAdvice::DontNeed, start, end - start) };
@@ -56,7 +56,10 @@ impl Drop for Window {
 impl Map {
     /// Maps the file. If this fails, the caller reads from the file itself.
     pub(crate) fn new(file: BorrowedFd<'_>) -> io::Result<Self> {
-        Ok(Self { raw: Arc::new(MmapOptions::new().map_raw_read_only(&file)?), newest: Mutex::default() })
+        Ok(Self {
+            raw: Arc::new(MmapOptions::new().map_raw_read_only(&file)?),
+            last_window: Mutex::default(),
+        })
     }
 
     /// Drops the map. Returns `false` if a view still uses it.
@@ -85,13 +88,14 @@ impl Map {
     }
 
     fn window(&self, start: usize, end: usize) -> Arc<Window> {
-        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
-        let open =
-            newest.upgrade().filter(|window| window.start <= start && end <= window.start + WINDOW_BYTES);
-        let window =
-            open.unwrap_or_else(|| Arc::new(Window { map: Arc::clone(&self.raw), start, end: end.into() }));
+        let mut last_window = self.last_window.lock().unwrap_or_else(PoisonError::into_inner);
+        let reusable = last_window
+            .upgrade()
+            .filter(|window| window.start <= start && end <= window.start + WINDOW_BYTES);
+        let window = reusable
+            .unwrap_or_else(|| Arc::new(Window { map: Arc::clone(&self.raw), start, end: end.into() }));
         window.end.fetch_max(end, Relaxed);
-        *newest = Arc::downgrade(&window);
+        *last_window = Arc::downgrade(&window);
         window
     }
 }
@@ -131,7 +135,7 @@ pub fn release_free_memory() {
     {
         // SAFETY: this is the signature in glibc. Any thread may call the function, and it touches only free memory.
         unsafe extern "C" {
-            safe fn malloc_trim(kept: usize) -> std::ffi::c_int;
+            safe fn malloc_trim(pad: usize) -> std::ffi::c_int;
         }
         malloc_trim(0);
     }

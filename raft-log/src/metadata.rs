@@ -43,7 +43,7 @@ type Slots = Vec<Result<Slot, PageFault>>;
 
 impl Slot {
     /// The two slots that store this update, in write order.
-    const fn numbers(&self) -> [usize; 2] {
+    const fn slot_numbers(&self) -> [usize; 2] {
         let first = (self.generation % 2) as usize;
         [first, first + 2]
     }
@@ -62,7 +62,7 @@ impl Slot {
         page.put_u64(40, state.voted_for.map_or(0, NodeId::get));
         page.put_u64(48, u64::from(state.cluster_id.is_some()));
         page.put_u128(56, state.cluster_id.map_or(0, |id| id.0));
-        page.stamp()
+        page.finish()
     }
 
     fn decode(bytes: [u8; PAGE], number: usize) -> Result<Self, PageFault> {
@@ -101,7 +101,7 @@ impl<F: Fs> Metadata<F> {
         };
         let bytes: Vec<u8> = (0..SLOTS).flat_map(slot).collect();
         let path = directory.metadata_path();
-        let file = directory.create(Directory::<F>::unfinished_path(&path))?;
+        let file = directory.create(Directory::<F>::temp_path(&path))?;
         file.write(&bytes, 0)?;
         file.sync()?;
         directory.rename(file, &path)?;
@@ -122,9 +122,9 @@ impl<F: Fs> Metadata<F> {
     pub(crate) fn read(directory: &Directory<F>) -> Result<(F::File, Slots), OpenError> {
         let path = directory.metadata_path();
         let file = directory.open(&path)?;
-        file.sync_data().map_err(IoFailure::on(Action::Sync, &path))?;
-        file.drop_cache().map_err(IoFailure::on(Action::DropCache, &path))?;
-        let found = file.len().map_err(IoFailure::on(Action::Read, &path))?;
+        file.sync_data().map_err(IoFailure::context(Action::Sync, &path))?;
+        file.drop_cache().map_err(IoFailure::context(Action::DropCache, &path))?;
+        let found = file.len().map_err(IoFailure::context(Action::Read, &path))?;
         if found != (SLOTS * PAGE) as u64 {
             return Err(OpenError::FileLength { path, found, expected: (SLOTS * PAGE) as u64 });
         }
@@ -132,7 +132,7 @@ impl<F: Fs> Metadata<F> {
         for number in 0..SLOTS {
             let mut bytes = [0; PAGE];
             let offset = (number * PAGE) as u64;
-            file.read_exact_at(&mut bytes, offset).map_err(IoFailure::on(Action::Read, &path))?;
+            file.read_exact_at(&mut bytes, offset).map_err(IoFailure::context(Action::Read, &path))?;
             match Slot::decode(bytes, number) {
                 Err(PageFault::NewerFormat { found, newest }) => {
                     return Err(OpenError::NewerFormat { path, found, newest });
@@ -163,7 +163,7 @@ impl<F: Fs> Metadata<F> {
     /// Makes `hard_state` durable. Each call takes [`SYNCS_PER_STORE`] syncs.
     pub(crate) fn store(&mut self, hard_state: HardState) -> Result<(), IoFailure> {
         let next = Slot { generation: self.newest.generation + 1, hard_state, ..self.newest };
-        let [first, second] = next.numbers();
+        let [first, second] = next.slot_numbers();
         self.write(first, &next)?;
         self.write(second, &next)?;
         self.newest = next;
@@ -173,8 +173,8 @@ impl<F: Fs> Metadata<F> {
     #[track_caller]
     fn write(&self, number: usize, slot: &Slot) -> Result<(), IoFailure> {
         let written = self.file.write_all_at(&slot.encode(number), (number * PAGE) as u64);
-        written.map_err(IoFailure::on(Action::Write, &self.path))?;
-        self.file.sync_data().map_err(IoFailure::on(Action::Sync, &self.path))
+        written.map_err(IoFailure::context(Action::Write, &self.path))?;
+        self.file.sync_data().map_err(IoFailure::context(Action::Sync, &self.path))
     }
 }
 
@@ -191,7 +191,7 @@ pub(crate) fn select_newest(
     slots: &[Result<Slot, PageFault>],
     path: &Path,
 ) -> Result<(Slot, Repairs), OpenError> {
-    let mut better = Vec::with_capacity(2);
+    let mut newest_per_pair = Vec::with_capacity(2);
     let mut repairs = Repairs::default();
     for pair in [[0, 2], [1, 3]] {
         let slot = match pair.map(|number| &slots[number]) {
@@ -203,11 +203,11 @@ pub(crate) fn select_newest(
                 return Err(OpenError::MetadataDamaged { path, slots: pair, first, second });
             }
         };
-        better.push(*slot);
-        let worse = pair.into_iter().filter(|&number| slots[number] != Ok(*slot));
-        repairs.0.extend(worse.map(|number| (number, *slot)));
+        newest_per_pair.push(*slot);
+        let stale = pair.into_iter().filter(|&number| slots[number] != Ok(*slot));
+        repairs.0.extend(stale.map(|number| (number, *slot)));
     }
-    let (first, second) = (better[0], better[1]);
+    let (first, second) = (newest_per_pair[0], newest_per_pair[1]);
     if first.node_id != second.node_id {
         let (first, second) = (first.node_id, second.node_id);
         return Err(OpenError::MetadataMixed { path: path.to_owned(), first, second });

@@ -17,7 +17,7 @@ use raft_core::{EntryId, HardState, NodeId};
 use crate::aligned::AlignedBuffer;
 use crate::background::Background;
 use crate::directory::{Directory, Listing};
-use crate::durable::Durable;
+use crate::durable::DurableLog;
 use crate::error::{Action, IoFailure, OpenError};
 use crate::log::SegmentedLog;
 use crate::metadata::{Metadata, Repairs};
@@ -44,18 +44,18 @@ use crate::writer::{Group, Writer};
 /// * [`OpenError::Io`]: the operating system reported another error.
 pub fn create<F: Fs>(dir: &Path, fs: F, options: &LogOptions, node_id: NodeId) -> Result<(), OpenError> {
     let directory = Directory::new(fs, dir);
-    directory.fs.create_dir_all(dir).map_err(IoFailure::on(Action::CreateFolder, dir))?;
+    directory.fs.create_dir_all(dir).map_err(IoFailure::context(Action::CreateFolder, dir))?;
     directory.sync_parent()?;
     let _lock = directory.lock()?;
     let listing = directory.list()?.unwrap_or_default();
-    if listing.metadata {
+    if listing.has_metadata {
         return Err(OpenError::AlreadyInitialised { dir: dir.to_owned() });
     }
-    refuse_orphans(&directory, &listing)?;
-    for path in &listing.unfinished {
+    check_no_orphan_segments(&directory, &listing)?;
+    for path in &listing.temp_files {
         directory.remove(path)?;
     }
-    let needed = options.usual_capacity();
+    let needed = options.normal_segment_length();
     create_files(&directory, node_id, needed).map_err(|error| {
         if !is_full(&error.source) {
             return error.into();
@@ -86,7 +86,7 @@ fn create_files<F: Fs>(directory: &Directory<F>, node_id: NodeId, length: u64) -
 /// The errors of [`open`] that concern the metadata.
 pub fn identify<F: Fs>(dir: &Path, fs: F) -> Result<Option<(NodeId, HardState)>, OpenError> {
     let directory = Directory::new(fs, dir);
-    if !directory.list()?.is_some_and(|listing| listing.metadata) {
+    if !directory.list()?.is_some_and(|listing| listing.has_metadata) {
         return Ok(None);
     }
     let (metadata, _repairs) = Metadata::load(&directory)?;
@@ -114,8 +114,8 @@ pub fn open<F: Fs>(
     // unchanged.
     let not_initialised = || OpenError::NotInitialised { dir: dir.to_owned() };
     let listing = directory.list()?.ok_or_else(not_initialised)?;
-    if !listing.metadata {
-        refuse_orphans(&directory, &listing)?;
+    if !listing.has_metadata {
+        check_no_orphan_segments(&directory, &listing)?;
         return Err(not_initialised());
     }
     let lock = Arc::new(directory.lock()?);
@@ -128,13 +128,13 @@ pub fn open<F: Fs>(
     let reset_to = check_consistency(&directory, &recovery, &metadata, floor)?;
     let (configurations, damaged) = match reset_to {
         Some(_) => (Vec::new(), Vec::new()),
-        None => (recovery.configurations()?, recovery.damaged.iter().copied().collect()),
+        None => (recovery.configurations()?, recovery.corrupt.iter().copied().collect()),
     };
 
     // All checks have passed. From here on, this function may modify the files.
-    let unfinished = listing.unfinished;
-    let changes = Changes { directory, lock, options, repairs, unfinished, reset_to, sink: sink.clone() };
-    let (writer, report) = changes.make(metadata, recovery)?;
+    let temp_files = listing.temp_files;
+    let changes = Changes { directory, lock, options, repairs, temp_files, reset_to, sink: sink.clone() };
+    let (writer, report) = changes.apply(metadata, recovery)?;
     let recovered = Recovered {
         hard_state: writer.metadata.hard_state(),
         base: writer.span.base(),
@@ -152,7 +152,7 @@ pub fn open<F: Fs>(
 
 /// Fails if there are segments without metadata, which means that this node has lost its term and vote. A
 /// single segment without a batch is allowed, because a crash during [`create`] can leave one.
-fn refuse_orphans<F: Fs>(directory: &Directory<F>, listing: &Listing) -> Result<(), OpenError> {
+fn check_no_orphan_segments<F: Fs>(directory: &Directory<F>, listing: &Listing) -> Result<(), OpenError> {
     let blank = match listing.segments[..] {
         [] => true,
         [only] => only == 1 && is_blank(directory, &directory.segment_path(only))?,
@@ -191,13 +191,13 @@ struct Changes<'a, F: Fs> {
     lock: Arc<F::Lock>,
     options: &'a LogOptions,
     repairs: Repairs,
-    unfinished: Vec<PathBuf>,
+    temp_files: Vec<PathBuf>,
     reset_to: Option<EntryId>,
     sink: Sink<LogEvent>,
 }
 
 impl<F: Fs> Changes<'_, F> {
-    fn make(
+    fn apply(
         self,
         metadata: Metadata<F>,
         mut recovery: Recovery<F>,
@@ -206,7 +206,7 @@ impl<F: Fs> Changes<'_, F> {
         report.metadata_repaired = metadata.repair(&self.repairs)?;
         report.reset_to = self.reset_to;
         self.remove_leftovers(&recovery)?;
-        report.removed = self.unfinished.clone();
+        report.removed = self.temp_files.clone();
         if let Some(torn) = &report.torn_tail {
             let (path, offset, last, fault) = (torn.path.display(), torn.offset, torn.after, &torn.fault);
             tracing::warn!(%path, offset, %last, %fault, "removed an incomplete write at the end of the log");
@@ -215,20 +215,20 @@ impl<F: Fs> Changes<'_, F> {
             let (dir, damaged) = (self.directory.path.display(), report.damaged);
             tracing::warn!(%dir, damaged, "found corrupt log entries; the node will fetch them from its peers; check the disk");
         }
-        let dirty_pages = std::mem::take(&mut recovery.dirty_pages);
+        let dirty_pages = std::mem::take(&mut recovery.torn_headers);
         let segment = recovery.segments[recovery.segments.len() - 1].clone();
-        let mut writer = self.writer(metadata, recovery);
+        let mut writer = self.build_writer(metadata, recovery);
         if let Some(base) = self.reset_to {
             writer.reset(base);
         } else if !dirty_pages.is_empty() || !writer.tail.is_marked() {
-            writer.tail.frame_mark();
+            writer.tail.buffer_mark();
         }
         writer.commit()?;
-        if writer.is_waiting() {
-            let needed = self.options.usual_capacity();
+        if writer.is_waiting_for_space() {
+            let needed = self.options.normal_segment_length();
             return Err(OpenError::NoRoom { dir: self.directory.path, needed });
         }
-        wipe(&segment, &dirty_pages)?;
+        zero_torn_batches(&segment, &dirty_pages)?;
         Ok((writer, report))
     }
 
@@ -236,30 +236,30 @@ impl<F: Fs> Changes<'_, F> {
     /// preallocated file for the next segment). The log cannot keep that segment as it is: if an earlier fsync
     /// of the directory failed, the segment's name may not be durable.
     fn remove_leftovers(&self, recovery: &Recovery<F>) -> Result<(), IoFailure> {
-        if let Some(unused) = &recovery.unused {
+        if let Some(unused) = &recovery.unused_segment {
             let unused = self.directory.open_or_create(unused.path.clone())?;
             self.directory.rename(unused, &self.directory.spare_path())?;
             // Make the rename durable before the header is overwritten, so a crash cannot leave a segment with a torn
             // header.
             self.directory.sync()?;
         }
-        self.unfinished.iter().try_for_each(|path| self.directory.remove(path))
+        self.temp_files.iter().try_for_each(|path| self.directory.remove(path))
     }
 
-    fn writer(&self, metadata: Metadata<F>, recovery: Recovery<F>) -> Writer<F> {
+    fn build_writer(&self, metadata: Metadata<F>, recovery: Recovery<F>) -> Writer<F> {
         let link = recovery.link.expect("a log without a batch has its first segment");
         let segment = recovery.segments[recovery.segments.len() - 1].clone();
-        let marked = recovery.newest.is_none_or(|newest| newest.is_fresh_mark());
+        let marked = recovery.last_header.is_none_or(|newest| newest.marks_all_durable());
         let last = recovery.span.last();
-        let before_term = recovery.span.before_term(last);
-        let end = End { segment, offset: recovery.offset, link, last, before_term, marked };
-        let durable = Arc::new(Durable::new(recovery.index, recovery.segments));
+        let before_term = recovery.span.prev_term_end(last);
+        let end = End { segment, offset: recovery.offset, link, last, prev_term_end: before_term, marked };
+        let durable = Arc::new(DurableLog::new(recovery.index, recovery.segments));
         let stats = Arc::new(LogStats::default());
         let node_id = metadata.node_id();
         let background = Background::new(
             self.directory.clone(),
             node_id,
-            self.options.usual_capacity(),
+            self.options.normal_segment_length(),
             stats.clone(),
             self.sink.clone(),
             self.lock.clone(),
@@ -279,7 +279,7 @@ impl<F: Fs> Changes<'_, F> {
 /// Zeroes the first page of each batch that recovery discarded as an incomplete write. A discarded header may
 /// be the only evidence that an earlier, corrupt batch was durable. To preserve that evidence, the caller
 /// must first write a mark: an empty batch that records all earlier batches as durable.
-fn wipe<F: Fs>(segment: &Segment<F>, dirty_pages: &[u64]) -> Result<(), IoFailure> {
+fn zero_torn_batches<F: Fs>(segment: &Segment<F>, dirty_pages: &[u64]) -> Result<(), IoFailure> {
     let mut wiped = false;
     for &page in dirty_pages.iter().filter(|&&page| page >= segment.durable_end()) {
         segment.write(None, &AlignedBuffer::zeros(PAGE), page)?;

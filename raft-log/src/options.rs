@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::page::{PAGE, page_multiple};
 use crate::segment::min_capacity;
 
-const IDLE_MARK: Duration = Duration::from_millis(20);
+const DEFAULT_IDLE_MARK: Duration = Duration::from_millis(20);
 
 /// How much of the log is verified when it is opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl Default for LogOptions {
             segment_bytes: 64 << 20,
             group_bytes: 4 << 20,
             verify: Verify::Tail,
-            idle_mark: IDLE_MARK,
+            idle_mark: DEFAULT_IDLE_MARK,
             page_cache: false,
         }
     }
@@ -62,7 +62,7 @@ impl Default for LogOptions {
 
 impl LogOptions {
     /// The normal length of a segment in bytes.
-    pub(crate) fn usual_capacity(&self) -> u64 {
+    pub(crate) fn normal_segment_length(&self) -> u64 {
         page_multiple(self.segment_bytes).max(min_capacity(PAGE as u64))
     }
 }

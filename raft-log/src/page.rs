@@ -19,8 +19,8 @@ pub(crate) const PAGE: usize = 4096;
 /// The format version written by this release, and the newest it can read.
 pub(crate) const FORMAT_VERSION: u32 = 1;
 
-const VERSION_AT: usize = 8;
-const CRC_AT: usize = PAGE - 4;
+const VERSION_OFFSET: usize = 8;
+const CRC_OFFSET: usize = PAGE - 4;
 
 /// `bytes` rounded up to whole pages.
 pub(crate) const fn page_multiple(bytes: u64) -> u64 {
@@ -91,8 +91,8 @@ impl Page {
     /// Creates an empty page of the kind `magic`.
     pub(crate) fn new(magic: Magic) -> Self {
         let mut page = Self([0; PAGE]);
-        page.0[..VERSION_AT].copy_from_slice(&magic.0);
-        page.put_u32(VERSION_AT, FORMAT_VERSION);
+        page.0[..VERSION_OFFSET].copy_from_slice(&magic.0);
+        page.put_u32(VERSION_OFFSET, FORMAT_VERSION);
         page
     }
 
@@ -103,18 +103,18 @@ impl Page {
         if found != magic {
             return Err(PageFault::Magic { found, expected: magic });
         }
-        if let Err(WrongChecksum { found, expected }) = check_checksum(&page.0, CRC_AT) {
+        if let Err(WrongChecksum { found, expected }) = check_checksum(&page.0, CRC_OFFSET) {
             return Err(PageFault::Checksum { found, expected });
         }
-        match page.u32(VERSION_AT) {
+        match page.u32(VERSION_OFFSET) {
             FORMAT_VERSION => Ok(page),
             found => Err(PageFault::NewerFormat { found, newest: FORMAT_VERSION }),
         }
     }
 
     /// The bytes to write, with the checksum.
-    pub(crate) fn stamp(mut self) -> [u8; PAGE] {
-        put_checksum(&mut self.0, CRC_AT);
+    pub(crate) fn finish(mut self) -> [u8; PAGE] {
+        put_checksum(&mut self.0, CRC_OFFSET);
         self.0
     }
 

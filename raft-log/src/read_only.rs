@@ -12,7 +12,7 @@ use raft_core::fs::{File, Fs};
 #[derive(Clone)]
 pub(crate) struct ReadOnly<F>(pub(crate) F);
 
-fn refused<T>() -> io::Result<T> {
+fn read_only_error<T>() -> io::Result<T> {
     Err(ErrorKind::ReadOnlyFilesystem.into())
 }
 
@@ -21,7 +21,7 @@ impl<F: Fs> Fs for ReadOnly<F> {
     type Lock = ();
 
     fn create_dir_all(&self, _path: &Path) -> io::Result<()> {
-        refused()
+        read_only_error()
     }
 
     fn read_dir(&self, path: &Path) -> io::Result<Vec<String>> {
@@ -29,7 +29,7 @@ impl<F: Fs> Fs for ReadOnly<F> {
     }
 
     fn create_new(&self, _path: &Path) -> io::Result<Self::File> {
-        refused()
+        read_only_error()
     }
 
     fn open(&self, path: &Path, _writable: bool) -> io::Result<Self::File> {
@@ -37,11 +37,11 @@ impl<F: Fs> Fs for ReadOnly<F> {
     }
 
     fn rename(&self, _from: &Path, _to: &Path) -> io::Result<()> {
-        refused()
+        read_only_error()
     }
 
     fn remove_file(&self, _path: &Path) -> io::Result<()> {
-        refused()
+        read_only_error()
     }
 
     fn sync_dir(&self, _path: &Path) -> io::Result<()> {
@@ -49,7 +49,7 @@ impl<F: Fs> Fs for ReadOnly<F> {
     }
 
     fn lock(&self, _path: &Path) -> io::Result<()> {
-        refused()
+        read_only_error()
     }
 }
 
@@ -67,11 +67,11 @@ impl<F: File> File for ReadOnly<F> {
     }
 
     fn write_all_at(&self, _bytes: &[u8], _offset: u64) -> io::Result<()> {
-        refused()
+        read_only_error()
     }
 
     fn set_len(&self, _length: u64) -> io::Result<()> {
-        refused()
+        read_only_error()
     }
 
     fn sync_data(&self) -> io::Result<()> {

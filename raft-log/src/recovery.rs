@@ -15,7 +15,7 @@
 //!
 //! Corrupt entries keep their indexes and terms, and the node fetches them again from other nodes. If the
 //! header or table of a batch is corrupt, the next intact header shows which entries the batch had, see
-//! [`Recovery::bridge`]. If that header does not determine the terms of these entries, recovery refuses the
+//! [`Recovery::infer_lost_entries`]. If that header does not determine the terms of these entries, recovery refuses the
 //! log, unless a snapshot covers them.
 //!
 //! An unreadable page is treated as corrupt. If it lies after the last valid batch, recovery fails instead, because the
@@ -50,7 +50,7 @@ use crate::options::Verify;
 use crate::page::PAGE;
 use crate::reader::assemble;
 use crate::report::{RecoveryReport, TornTail};
-use crate::scan::{Scanned, Window, survey};
+use crate::scan::{ScannedBatch, Window, scan_headers};
 use crate::segment::{FIRST_BATCH, Segment};
 use crate::span::Span;
 
@@ -58,21 +58,21 @@ use crate::span::Span;
 pub(crate) struct Recovery<F: Fs> {
     verify: Verify,
     /// The last entry that a verified snapshot covers.
-    covered: EntryId,
+    snapshot_last: EntryId,
     pub(crate) segments: VecDeque<Arc<Segment<F>>>,
     pub(crate) span: Span,
     pub(crate) index: Index,
     /// The indexes of the entries that are in the log but cannot be read.
-    pub(crate) damaged: BTreeSet<LogIndex>,
+    pub(crate) corrupt: BTreeSet<LogIndex>,
     /// All readable configuration entries in the log.
     configurations: BTreeMap<LogIndex, ConfigurationEntry>,
     watermark: u64,
     /// The sequence number and the checksum that the next batch must contain. `None` if the first segments
     /// were compacted and recovery has found no batch yet.
     pub(crate) link: Option<Link>,
-    /// The first corrupt batch whose entries are still unknown. [`Recovery::bridge`] infers their indexes and
+    /// The first corrupt batch whose entries are still unknown. [`Recovery::infer_lost_entries`] infers their indexes and
     /// terms from the next intact header.
-    lost: Option<Damage>,
+    unresolved_corruption: Option<Damage>,
     /// Set if the oldest batch is corrupt and recovery had to start the log after it.
     ///
     /// Invariant (lost-is-not-compacted): if this is set, recovery must end with no gap between the snapshot and the log
@@ -80,15 +80,15 @@ pub(crate) struct Recovery<F: Fs> {
     /// not be.
     lost_start: Option<Damage>,
     /// Header of the last batch.
-    pub(crate) newest: Option<BatchHeader>,
+    pub(crate) last_header: Option<BatchHeader>,
     /// Offset of the next batch in the segment that recovery is reading. After recovery, the offset is in the
     /// last segment.
     pub(crate) offset: u64,
     /// Offsets of the intact batch headers in the incomplete write at the end of the log. `open` overwrites
     /// these headers, so that no later recovery accepts them.
-    pub(crate) dirty_pages: Vec<u64>,
+    pub(crate) torn_headers: Vec<u64>,
     /// The last segment file, if the log has created it but has never written a batch to it.
-    pub(crate) unused: Option<Arc<Segment<F>>>,
+    pub(crate) unused_segment: Option<Arc<Segment<F>>>,
     pub(crate) report: RecoveryReport,
 }
 
@@ -104,11 +104,11 @@ struct ConfigurationEntry {
 #[derive(Default)]
 struct Payloads {
     configurations: Vec<(LogIndex, Bytes)>,
-    damaged: Vec<(LogIndex, BlockError)>,
+    corrupt: Vec<(LogIndex, BlockError)>,
 }
 
 /// Where the log ends, and why there is no valid batch at this offset.
-struct Stop {
+struct LogEnd {
     offset: u64,
     fault: BatchFault,
 }
@@ -127,9 +127,9 @@ pub(crate) fn open_segments<F: Fs>(
     if let Some(pair) = sequences.windows(2).find(|pair| pair[0] + 1 != pair[1]) {
         return Err(OpenError::MissingSegment { path: directory.segment_path(pair[0] + 1) });
     }
-    let settled_from = sequences.len().saturating_sub(2);
+    let sync_from = sequences.len().saturating_sub(2);
     let open = |(at, &sequence)| {
-        let opened = Segment::open(directory, Some(node_id), sequence, at >= settled_from);
+        let opened = Segment::open(directory, Some(node_id), sequence, at >= sync_from);
         opened.map(Arc::new)
     };
     sequences.iter().enumerate().map(open).collect()
@@ -141,13 +141,13 @@ impl<F: Fs> Recovery<F> {
         directory: &Directory<F>,
         verify: Verify,
         segments: VecDeque<Arc<Segment<F>>>,
-        covered: EntryId,
+        snapshot_last: EntryId,
     ) -> Result<Self, OpenError> {
-        let mut recovery = Self { covered, ..Self::new(verify, segments, FIRST_BATCH) };
+        let mut recovery = Self { snapshot_last, ..Self::new(verify, segments, FIRST_BATCH) };
         recovery.walk(directory)?;
         recovery.check_start()?;
         recovery.report.segments = recovery.segments.len();
-        recovery.report.damaged = recovery.damaged.len();
+        recovery.report.damaged = recovery.corrupt.len();
         Ok(recovery)
     }
 
@@ -156,20 +156,20 @@ impl<F: Fs> Recovery<F> {
         let link = (segments[0].sequence == 1 && offset == FIRST_BATCH).then_some(Link::FIRST);
         Self {
             verify,
-            covered: EntryId::ZERO,
+            snapshot_last: EntryId::ZERO,
             segments,
             span: Span::new(EntryId::ZERO),
             index: Index::new(LogIndex::ZERO),
-            damaged: BTreeSet::new(),
+            corrupt: BTreeSet::new(),
             configurations: BTreeMap::new(),
             watermark: 0,
             link,
-            lost: None,
+            unresolved_corruption: None,
             lost_start: None,
-            newest: None,
+            last_header: None,
             offset,
-            dirty_pages: Vec::new(),
-            unused: None,
+            torn_headers: Vec::new(),
+            unused_segment: None,
             report: RecoveryReport::default(),
         }
     }
@@ -177,7 +177,7 @@ impl<F: Fs> Recovery<F> {
     /// Enforces invariant `lost-is-not-compacted`: fails if corruption leaves a gap between the snapshot and the log.
     pub(crate) fn check_start(&mut self) -> Result<(), OpenError> {
         match self.lost_start.take() {
-            Some(lost) if self.span.base().index > self.covered.index => Err(OpenError::Damaged(lost)),
+            Some(lost) if self.span.base().index > self.snapshot_last.index => Err(OpenError::Damaged(lost)),
             _ => Ok(()),
         }
     }
@@ -201,33 +201,33 @@ impl<F: Fs> Recovery<F> {
         let last = self.segments.len() - 1;
         for at in 0..last {
             let segment = self.segments[at].clone();
-            self.read(&segment, u64::MAX, self.verify == Verify::All)?;
+            self.read_segment(&segment, u64::MAX, self.verify == Verify::All)?;
             segment.publish(segment.capacity);
             self.offset = FIRST_BATCH;
         }
         let segment = self.segments[last].clone();
-        let summary = survey(&segment, FIRST_BATCH)?;
+        let summary = scan_headers(&segment, FIRST_BATCH)?;
         self.watermark = self.watermark.max(summary.watermark);
-        let stop = self.read(&segment, self.watermark, true)?;
-        if let Some(lost) = self.lost.take() {
+        let end = self.read_segment(&segment, self.watermark, true)?;
+        if let Some(lost) = self.unresolved_corruption.take() {
             return Err(OpenError::Damaged(lost));
         }
-        let Some(stop) = stop else {
+        let Some(end) = end else {
             return Err(OpenError::MissingSegment { path: directory.segment_path(segment.sequence + 1) });
         };
-        segment.check_read_from(stop.offset)?;
-        segment.publish(stop.offset);
-        self.offset = stop.offset;
+        segment.check_readable_from(end.offset)?;
+        segment.publish(end.offset);
+        self.offset = end.offset;
         self.report.watermark = self.watermark;
-        self.dirty_pages = summary.headers;
-        self.dirty_pages.retain(|&page| page >= stop.offset);
-        if !self.dirty_pages.is_empty() {
+        self.torn_headers = summary.headers;
+        self.torn_headers.retain(|&page| page >= end.offset);
+        if !self.torn_headers.is_empty() {
             self.report.torn_tail = Some(TornTail {
                 path: segment.path.clone(),
-                offset: stop.offset,
-                pages: self.dirty_pages.len(),
+                offset: end.offset,
+                pages: self.torn_headers.len(),
                 after: self.span.last(),
-                fault: stop.fault,
+                fault: end.fault,
             });
         }
         Ok(())
@@ -240,11 +240,11 @@ impl<F: Fs> Recovery<F> {
         let Some(before_last) = self.segments.len().checked_sub(2) else { return Ok(()) };
         let last = &self.segments[before_last + 1];
         let is_used = Window::new(last).header(FIRST_BATCH)?.is_ok()
-            || !survey(last, FIRST_BATCH)?.headers.is_empty()
-            || survey(&self.segments[before_last], FIRST_BATCH)?.is_sealed;
+            || !scan_headers(last, FIRST_BATCH)?.headers.is_empty()
+            || scan_headers(&self.segments[before_last], FIRST_BATCH)?.is_sealed;
         if !is_used {
-            last.check_read_from(FIRST_BATCH)?;
-            self.unused = self.segments.pop_back();
+            last.check_readable_from(FIRST_BATCH)?;
+            self.unused_segment = self.segments.pop_back();
         }
         Ok(())
     }
@@ -252,13 +252,18 @@ impl<F: Fs> Recovery<F> {
     /// Reads the batches of a segment from `self.offset` on. Batches with sequence numbers up to `durable`
     /// are known to have been durable. Returns where the log ends, or `None` if the log continues in the next
     /// segment.
-    fn read(&mut self, segment: &Segment<F>, durable: u64, check: bool) -> Result<Option<Stop>, OpenError> {
+    fn read_segment(
+        &mut self,
+        segment: &Segment<F>,
+        durable: u64,
+        verify_payloads: bool,
+    ) -> Result<Option<LogEnd>, OpenError> {
         let mut window = Window::new(segment);
         let mut offset = self.offset;
         loop {
             let header = window.header(offset)?.and_then(|header| self.check_link(header));
             if let Ok(header) = &header {
-                self.bridge(header)?;
+                self.infer_lost_entries(header)?;
             }
             let sequence = header.as_ref().ok().map(|header| header.sequence);
             let sequence = sequence.or(self.link.map(|link| link.sequence));
@@ -268,9 +273,9 @@ impl<F: Fs> Recovery<F> {
                 Ok(header) => match window.batch(offset, header)? {
                     Err(fault) => fault,
                     Ok(batch) => {
-                        let payloads = self.payloads(segment, &batch, check)?;
-                        if let Some((_, error)) = payloads.damaged.first().filter(|_| !was_durable) {
-                            return Ok(Some(Stop { offset, fault: error.clone().into() }));
+                        let payloads = self.read_payloads(segment, &batch, verify_payloads)?;
+                        if let Some((_, error)) = payloads.corrupt.first().filter(|_| !was_durable) {
+                            return Ok(Some(LogEnd { offset, fault: error.clone().into() }));
                         }
                         self.accept(segment, &batch, payloads)?;
                         if header.sealed {
@@ -282,12 +287,12 @@ impl<F: Fs> Recovery<F> {
                 },
             };
             if fault.has_valid_checksums() {
-                return Err(OpenError::Damaged(self.damage(segment, offset, fault)));
+                return Err(OpenError::Damaged(self.corruption_at(segment, offset, fault)));
             }
             if !was_durable {
-                return Ok(Some(Stop { offset, fault }));
+                return Ok(Some(LogEnd { offset, fault }));
             }
-            self.lose(segment, offset, header.ok(), fault)?;
+            self.skip_corrupt_batch(segment, offset, header.ok(), fault)?;
             match window.next_header(offset + PAGE as u64)? {
                 Some(next) => offset = next,
                 None => return Ok(None),
@@ -298,7 +303,7 @@ impl<F: Fs> Recovery<F> {
     /// Checks that a batch follows the last readable one. If there are corrupt batches between them, the
     /// sequence number may skip some values.
     fn check_link(&self, header: BatchHeader) -> Result<BatchHeader, BatchFault> {
-        match (self.link, &self.lost) {
+        match (self.link, &self.unresolved_corruption) {
             (Some(link), None) => header.check_link(link)?,
             (Some(link), Some(_)) if header.sequence < link.sequence => {
                 return Err(BatchFault::Sequence { found: header.sequence, expected: link.sequence });
@@ -309,7 +314,7 @@ impl<F: Fs> Recovery<F> {
     }
 
     /// Skips a durable batch whose table, and perhaps also its header, cannot be read.
-    fn lose(
+    fn skip_corrupt_batch(
         &mut self,
         segment: &Segment<F>,
         offset: u64,
@@ -318,13 +323,13 @@ impl<F: Fs> Recovery<F> {
     ) -> Result<(), OpenError> {
         if let Some(header) = header {
             self.move_to_base(&header)
-                .map_err(|fault| OpenError::Damaged(self.damage(segment, offset, fault)))?;
-            (self.link, self.newest) = (Some(header.next_link()), Some(header));
+                .map_err(|fault| OpenError::Damaged(self.corruption_at(segment, offset, fault)))?;
+            (self.link, self.last_header) = (Some(header.next_link()), Some(header));
         } else if let Some(link) = &mut self.link {
             link.sequence += 1;
         }
-        if self.lost.is_none() {
-            self.lost = Some(self.damage(segment, offset, fault));
+        if self.unresolved_corruption.is_none() {
+            self.unresolved_corruption = Some(self.corruption_at(segment, offset, fault));
         }
         Ok(())
     }
@@ -345,18 +350,18 @@ impl<F: Fs> Recovery<F> {
     ///
     /// If the oldest batch is corrupt, the last entry of the snapshot takes the place of the last recovered entry.
     /// If the terms after that entry are unknown, the log starts at `next`, see `lost_start`.
-    fn bridge(&mut self, next: &BatchHeader) -> Result<(), OpenError> {
-        let Some(lost) = self.lost.take() else { return Ok(()) };
+    fn infer_lost_entries(&mut self, next: &BatchHeader) -> Result<(), OpenError> {
+        let Some(lost) = self.unresolved_corruption.take() else { return Ok(()) };
         if next.kind == BatchKind::Reset {
             return Ok(());
         }
         if self.link.is_none() {
-            if !next.has_one_term_after(self.covered) {
+            if !next.has_one_term_after(self.snapshot_last) {
                 self.lost_start = Some(lost);
                 return Ok(());
             }
-            self.start_at(self.covered);
-            self.link = Some(Link { sequence: next.sequence, previous: next.previous });
+            self.start_at(self.snapshot_last);
+            self.link = Some(Link { sequence: next.sequence, previous_crc: next.previous_crc });
         }
         let (last, base) = (self.span.last(), next.base);
         if self.span.entry(base.index) == Some(base) {
@@ -365,14 +370,14 @@ impl<F: Fs> Recovery<F> {
         }
         let first = last.index.next();
         if !next.has_one_term_after(last) {
-            if base.index > self.covered.index {
+            if base.index > self.snapshot_last.index {
                 return Err(OpenError::Damaged(lost));
             }
             self.start_at(base);
             return Ok(());
         }
         self.span.append(&[TermRun { first, term: base.term }], base);
-        self.damaged.extend((first.0..=base.index.0).map(LogIndex));
+        self.corrupt.extend((first.0..=base.index.0).map(LogIndex));
         let segment = self.segments.iter().find(|segment| segment.path == lost.path);
         let segment = segment.expect("the damage is in one of these segments").sequence;
         // Point the index at the corrupt batch, so that a read of these entries reports the corruption.
@@ -382,21 +387,27 @@ impl<F: Fs> Recovery<F> {
         Ok(())
     }
 
-    /// Reads the payloads of a batch. If `check` is false, reads only blocks that contain a configuration.
-    fn payloads(&self, segment: &Segment<F>, batch: &Scanned, check: bool) -> Result<Payloads, OpenError> {
+    /// Reads the payloads of a batch. If `verify_payloads` is false, reads only blocks that contain a configuration.
+    fn read_payloads(
+        &self,
+        segment: &Segment<F>,
+        batch: &ScannedBatch,
+        verify_payloads: bool,
+    ) -> Result<Payloads, OpenError> {
         let mut payloads = Payloads::default();
         for block in &batch.blocks {
-            if !check && !block.has_configuration(&batch.table) {
+            if !verify_payloads && !block.has_configuration(&batch.table) {
                 continue;
             }
             let offset = batch.offset + batch.header.payload_offset() + block.payload.start;
-            let payload = segment.salvage(offset, block.header.payload_bytes as usize)?;
-            let block = assemble(block, &batch.table, payload.into())
-                .map_err(|error| OpenError::Damaged(self.damage(segment, batch.offset, error.into())))?;
+            let payload = segment.load_lossy(offset, block.header.payload_bytes as usize)?;
+            let block = assemble(block, &batch.table, payload.into()).map_err(|error| {
+                OpenError::Damaged(self.corruption_at(segment, batch.offset, error.into()))
+            })?;
             for entry in block.entries() {
                 let (id, found, expected) = (entry.id, crc32fast::hash(entry.payload), entry.crc);
                 if found != expected {
-                    payloads.damaged.push((id.index, BlockError::PayloadChecksum { id, found, expected }));
+                    payloads.corrupt.push((id.index, BlockError::PayloadChecksum { id, found, expected }));
                 } else if entry.kind == EntryKind::Configuration {
                     payloads.configurations.push((id.index, Bytes::copy_from_slice(entry.payload)));
                 }
@@ -406,10 +417,15 @@ impl<F: Fs> Recovery<F> {
     }
 
     /// Adds a valid batch to the recovered log.
-    fn accept(&mut self, segment: &Segment<F>, batch: &Scanned, payloads: Payloads) -> Result<(), OpenError> {
+    fn accept(
+        &mut self,
+        segment: &Segment<F>,
+        batch: &ScannedBatch,
+        payloads: Payloads,
+    ) -> Result<(), OpenError> {
         let (offset, header) = (batch.offset, &batch.header);
         let added = self.move_to_base(header).and_then(|()| self.add_entries(batch));
-        added.map_err(|fault| OpenError::Damaged(self.damage(segment, offset, fault)))?;
+        added.map_err(|fault| OpenError::Damaged(self.corruption_at(segment, offset, fault)))?;
         let position = batch.blocks.first().zip(batch.blocks.last()).map(|(first, last)| Position {
             first: first.header.first,
             last: last.last_index(),
@@ -418,24 +434,24 @@ impl<F: Fs> Recovery<F> {
             table_bytes: header.table_bytes,
         });
         self.index.apply(Change { kind: header.kind, base: header.base.index, position });
-        if let Some(position) = position.filter(|_| !self.damaged.is_empty()) {
-            self.damaged.retain(|index| !(position.first..=position.last).contains(index));
+        if let Some(position) = position.filter(|_| !self.corrupt.is_empty()) {
+            self.corrupt.retain(|index| !(position.first..=position.last).contains(index));
         }
         let base = self.span.base().index;
-        self.damaged.extend(payloads.damaged.iter().map(|(index, _)| *index).filter(|index| *index > base));
+        self.corrupt.extend(payloads.corrupt.iter().map(|(index, _)| *index).filter(|index| *index > base));
         for (index, payload) in payloads.configurations.into_iter().filter(|(index, _)| *index > base) {
             let segment = segment.sequence;
             self.configurations.insert(index, ConfigurationEntry { payload, segment, offset });
         }
         self.watermark = self.watermark.max(header.durable);
-        (self.link, self.newest) = (Some(header.next_link()), Some(*header));
+        (self.link, self.last_header) = (Some(header.next_link()), Some(*header));
         self.report.batches += 1;
         Ok(())
     }
 
     /// Appends the entries of a batch. A fill (a batch that repairs entries) appends nothing, because its
     /// entries are in the log already, or were compacted.
-    fn add_entries(&mut self, batch: &Scanned) -> Result<(), BatchFault> {
+    fn add_entries(&mut self, batch: &ScannedBatch) -> Result<(), BatchFault> {
         for block in &batch.blocks {
             if batch.header.kind == BatchKind::Fill {
                 let ids = block.header.runs.iter().map(|run| EntryId::new(run.term, run.first));
@@ -490,7 +506,7 @@ impl<F: Fs> Recovery<F> {
         self.span = Span::new(base);
         self.index = Index::new(base.index);
         self.configurations.clear();
-        self.damaged.clear();
+        self.corrupt.clear();
     }
 
     /// Removes the entries after `base`, which is in the log.
@@ -498,11 +514,11 @@ impl<F: Fs> Recovery<F> {
         self.index.apply(Change { kind: BatchKind::Truncate, base: base.index, position: None });
         self.span.truncate_after(base);
         self.configurations.split_off(&base.index.next());
-        self.damaged.split_off(&base.index.next());
+        self.corrupt.split_off(&base.index.next());
     }
 
     /// Describes corruption that starts after the last readable batch.
-    fn damage(&self, segment: &Segment<F>, offset: u64, fault: BatchFault) -> Damage {
+    fn corruption_at(&self, segment: &Segment<F>, offset: u64, fault: BatchFault) -> Damage {
         Damage { path: segment.path.clone(), offset, index: self.span.last().index.next(), fault }
     }
 }

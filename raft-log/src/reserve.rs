@@ -24,7 +24,7 @@ pub struct Reserve(Arc<State>);
 struct State {
     bytes: AtomicU64,
     /// The value of `stats.bytes_written` at the last call of [`Reserve::set`], or `u64::MAX` before the first.
-    written: AtomicU64,
+    written_at_last_set: AtomicU64,
     stats: Arc<LogStats>,
     permits: AtomicU64,
     has_shortage: AtomicBool,
@@ -37,7 +37,7 @@ impl Reserve {
     pub(crate) fn new(stats: Arc<LogStats>, recheck: impl Fn() + Send + Sync + 'static) -> Self {
         Self(Arc::new(State {
             bytes: AtomicU64::new(0),
-            written: AtomicU64::new(u64::MAX),
+            written_at_last_set: AtomicU64::new(u64::MAX),
             stats,
             permits: AtomicU64::new(u64::MAX),
             has_shortage: AtomicBool::new(false),
@@ -53,7 +53,7 @@ impl Reserve {
     /// entries can enlarge the snapshot.
     pub fn set(&self, bytes: u64) {
         self.0.bytes.store(bytes, Ordering::Relaxed);
-        self.0.written.store(self.0.stats.bytes_written.get(), Ordering::Relaxed);
+        self.0.written_at_last_set.store(self.0.stats.bytes_written.get(), Ordering::Relaxed);
         (self.0.recheck)();
     }
 
@@ -87,7 +87,12 @@ impl Reserve {
     }
 
     pub(crate) fn bytes(&self) -> u64 {
-        let growth = self.0.stats.bytes_written.get().saturating_sub(self.0.written.load(Ordering::Relaxed));
+        let growth = self
+            .0
+            .stats
+            .bytes_written
+            .get()
+            .saturating_sub(self.0.written_at_last_set.load(Ordering::Relaxed));
         self.0.bytes.load(Ordering::Relaxed).saturating_add(growth)
     }
 

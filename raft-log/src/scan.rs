@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use raft_core::fs::Fs;
 
-use crate::batch::{BatchBlock, BatchFault, BatchHeader, HEADER};
+use crate::batch::{BatchBlock, BatchFault, BatchHeader, HEADER_BYTES};
 use crate::error::IoFailure;
 use crate::page::PAGE;
 use crate::segment::Segment;
@@ -13,7 +13,7 @@ const WINDOW_BYTES: u64 = 256 << 10;
 
 /// A batch that has an intact header and table. Its payloads are not checked.
 #[derive(Debug)]
-pub(crate) struct Scanned {
+pub(crate) struct ScannedBatch {
     pub(crate) offset: u64,
     pub(crate) header: BatchHeader,
     pub(crate) table: Bytes,
@@ -33,7 +33,7 @@ pub(crate) struct HeaderSummary {
 }
 
 /// Looks for a batch header at the start of every page from `offset` to the end of the segment.
-pub(crate) fn survey<F: Fs>(segment: &Segment<F>, offset: u64) -> Result<HeaderSummary, IoFailure> {
+pub(crate) fn scan_headers<F: Fs>(segment: &Segment<F>, offset: u64) -> Result<HeaderSummary, IoFailure> {
     let mut window = Window::new(segment);
     let mut summary = HeaderSummary::default();
     for offset in (offset..segment.capacity).step_by(PAGE) {
@@ -62,8 +62,8 @@ impl<'a, F: Fs> Window<'a, F> {
     fn get(&mut self, offset: u64, length: usize) -> Result<&[u8], IoFailure> {
         let end = offset + length as u64;
         if offset < self.start || end > self.start + self.bytes.len() as u64 {
-            let ahead = WINDOW_BYTES.min(self.segment.capacity - offset) as usize;
-            self.bytes = self.segment.salvage(offset, ahead.max(length))?;
+            let readahead = WINDOW_BYTES.min(self.segment.capacity - offset) as usize;
+            self.bytes = self.segment.load_lossy(offset, readahead.max(length))?;
             self.start = offset;
         }
         let at = (offset - self.start) as usize;
@@ -72,13 +72,17 @@ impl<'a, F: Fs> Window<'a, F> {
 
     /// Reads the header of the batch at `offset`.
     pub(crate) fn header(&mut self, offset: u64) -> Result<Result<BatchHeader, BatchFault>, IoFailure> {
-        let place = self.segment.place(offset);
-        let room = self.segment.capacity.saturating_sub(offset);
-        if room < PAGE as u64 {
-            return Ok(Err(BatchFault::Length { found: PAGE as u64, room }));
+        let location = self.segment.location(offset);
+        let remaining = self.segment.capacity.saturating_sub(offset);
+        if remaining < PAGE as u64 {
+            return Ok(Err(BatchFault::Length { found: PAGE as u64, room: remaining }));
         }
-        let bytes = self.get(offset, HEADER)?;
-        Ok(BatchHeader::read(bytes.first_chunk().expect("`get` returns the requested length"), place, room))
+        let bytes = self.get(offset, HEADER_BYTES)?;
+        Ok(BatchHeader::read(
+            bytes.first_chunk().expect("`get` returns the requested length"),
+            location,
+            remaining,
+        ))
     }
 
     /// The first page at or after `offset` that starts with an intact header.
@@ -96,9 +100,9 @@ impl<'a, F: Fs> Window<'a, F> {
         &mut self,
         offset: u64,
         header: BatchHeader,
-    ) -> Result<Result<Scanned, BatchFault>, IoFailure> {
-        let table = self.get(offset + HEADER as u64, header.table_bytes as usize)?;
+    ) -> Result<Result<ScannedBatch, BatchFault>, IoFailure> {
+        let table = self.get(offset + HEADER_BYTES as u64, header.table_bytes as usize)?;
         let table = Bytes::copy_from_slice(table);
-        Ok(header.blocks(&table).map(|blocks| Scanned { offset, header, table, blocks }))
+        Ok(header.blocks(&table).map(|blocks| ScannedBatch { offset, header, table, blocks }))
     }
 }

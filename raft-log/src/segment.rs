@@ -26,7 +26,7 @@ use bytes::Bytes;
 use raft_core::NodeId;
 use raft_core::fs::{File, Fs};
 
-use crate::batch::Place;
+use crate::batch::Location;
 use crate::directory::Directory;
 use crate::error::{Action, IoFailure, OpenError};
 use crate::map::Map;
@@ -68,7 +68,7 @@ impl Header {
         page.put_u64(24, self.owner.get());
         page.put_u64(32, self.capacity);
         page.put_u32(40, self.salt);
-        page.stamp()
+        page.finish()
     }
 }
 
@@ -84,7 +84,7 @@ pub(crate) struct Segment<F: Fs> {
     file: F::File,
     /// End of the durable batches. The bytes before this offset never change: see [`crate::map`].
     durable_end: AtomicU64,
-    /// End of the last bytes that [`salvage`](Self::salvage) could not read, or 0.
+    /// End of the last bytes that [`load_lossy`](Self::salvage) could not read, or 0.
     unreadable_end: AtomicU64,
     /// The memory map, which is created at the first read. `None` if the file cannot be mapped.
     map: OnceLock<Option<Map>>,
@@ -111,34 +111,34 @@ impl<F: Fs> Segment<F> {
         }
     }
 
-    pub(crate) const fn place(&self, offset: u64) -> Place {
-        Place { node_id: self.owner, segment: self.sequence, offset, salt: self.salt }
+    pub(crate) const fn location(&self, offset: u64) -> Location {
+        Location { node_id: self.owner, segment: self.sequence, offset, salt: self.salt }
     }
 
     /// Opens a segment of this directory and checks its header. Does not change its contents. If `node_id` is
     /// given, fails if another node created the segment.
     ///
-    /// If `settle` is true, this function first syncs the file and then reads from the disk instead of the
+    /// If `sync_first` is true, this function first syncs the file and then reads from the disk instead of the
     /// page cache. The page cache may contain bytes that an earlier process wrote but never synced. After a
     /// failed fsync, the cache may also contain bytes that the kernel will never write to the disk.
     pub(crate) fn open(
         directory: &Directory<F>,
         node_id: Option<NodeId>,
         sequence: u64,
-        settle: bool,
+        sync_first: bool,
     ) -> Result<Self, OpenError> {
         let path = directory.segment_path(sequence);
         let file = directory.open(&path)?;
-        if settle {
-            file.sync_data().map_err(IoFailure::on(Action::Sync, &path))?;
-            file.drop_cache().map_err(IoFailure::on(Action::DropCache, &path))?;
+        if sync_first {
+            file.sync_data().map_err(IoFailure::context(Action::Sync, &path))?;
+            file.drop_cache().map_err(IoFailure::context(Action::DropCache, &path))?;
         }
-        let found = file.len().map_err(IoFailure::on(Action::Read, &path))?;
+        let found = file.len().map_err(IoFailure::context(Action::Read, &path))?;
         if found < FIRST_BATCH {
             return Err(OpenError::FileLength { path, found, expected: FIRST_BATCH });
         }
         let mut bytes = [0; PAGE];
-        file.read_exact_at(&mut bytes, 0).map_err(IoFailure::on(Action::Read, &path))?;
+        file.read_exact_at(&mut bytes, 0).map_err(IoFailure::context(Action::Read, &path))?;
         let header = match Page::check(bytes, MAGIC) {
             Ok(header) => header,
             Err(PageFault::NewerFormat { found, newest }) => {
@@ -146,7 +146,7 @@ impl<F: Fs> Segment<F> {
             }
             Err(fault) => return Err(OpenError::SegmentHeader { path, fault }),
         };
-        let (named, owner, capacity) = (header.u64(16), header.u64(24), header.u64(32));
+        let (stored_sequence, owner, capacity) = (header.u64(16), header.u64(24), header.u64(32));
         if let Some(expected) = node_id.filter(|node_id| node_id.get() != owner) {
             return Err(OpenError::Foreign { path, found: owner, expected });
         }
@@ -154,8 +154,9 @@ impl<F: Fs> Segment<F> {
             let fault = PageFault::Field { field: "node id", found: 0, expected: 1 };
             return Err(OpenError::SegmentHeader { path, fault });
         };
-        if named != sequence {
-            let fault = PageFault::Field { field: "sequence number", found: named, expected: sequence };
+        if stored_sequence != sequence {
+            let fault =
+                PageFault::Field { field: "sequence number", found: stored_sequence, expected: sequence };
             return Err(OpenError::SegmentHeader { path, fault });
         }
         if found != capacity {
@@ -166,7 +167,7 @@ impl<F: Fs> Segment<F> {
 
     /// Returns the file of a removed segment, or `None` if a reader still uses it or a page was unreadable.
     pub(crate) fn into_unused_file(self: Arc<Self>) -> Option<F::File> {
-        self.check_read_from(0).ok()?;
+        self.check_readable_from(0).ok()?;
         let Self { file, map, .. } = Arc::into_inner(self)?;
         map.into_inner().flatten().is_none_or(Map::release).then_some(file)
     }
@@ -197,7 +198,7 @@ impl<F: Fs> Segment<F> {
             },
             false => self.file.write_all_at(pages, offset),
         };
-        written.map_err(IoFailure::on(Action::Write, &self.path))
+        written.map_err(IoFailure::context(Action::Write, &self.path))
     }
 
     /// Makes all later writes use the page cache. Waits for a write that has already started.
@@ -207,7 +208,7 @@ impl<F: Fs> Segment<F> {
 
     #[track_caller]
     pub(crate) fn sync(&self) -> Result<(), IoFailure> {
-        self.file.sync_data().map_err(IoFailure::on(Action::Sync, &self.path))
+        self.file.sync_data().map_err(IoFailure::context(Action::Sync, &self.path))
     }
 
     /// Records that the bytes before `end` are durable. They never change after this call.
@@ -223,24 +224,24 @@ impl<F: Fs> Segment<F> {
     /// Reads any range of the file into memory.
     fn load(&self, offset: u64, length: usize) -> Result<Vec<u8>, IoFailure> {
         let mut bytes = vec![0; length];
-        self.file.read_exact_at(&mut bytes, offset).map_err(IoFailure::on(Action::Read, &self.path))?;
+        self.file.read_exact_at(&mut bytes, offset).map_err(IoFailure::context(Action::Read, &self.path))?;
         Ok(bytes)
     }
 
     /// Like [`load`](Self::load), but returns zeros for the pages that the disk cannot read. The checksums then
     /// report these pages as corrupt.
-    pub(crate) fn salvage(&self, offset: u64, length: usize) -> Result<Vec<u8>, IoFailure> {
+    pub(crate) fn load_lossy(&self, offset: u64, length: usize) -> Result<Vec<u8>, IoFailure> {
         if let Some(bytes) = self.load_if_readable(offset, length)? {
             return Ok(bytes);
         }
         let mut bytes = Vec::with_capacity(length);
         while bytes.len() < length {
             let offset = offset + bytes.len() as u64;
-            let part = (PAGE - (offset % PAGE as u64) as usize).min(length - bytes.len());
-            bytes.extend(self.load_if_readable(offset, part)?.unwrap_or_else(|| {
+            let part_len = (PAGE - (offset % PAGE as u64) as usize).min(length - bytes.len());
+            bytes.extend(self.load_if_readable(offset, part_len)?.unwrap_or_else(|| {
                 tracing::warn!(path = %self.path.display(), offset, "cannot read a page from disk; check the disk");
-                self.unreadable_end.fetch_max(offset + part as u64, Ordering::Relaxed);
-                vec![0; part]
+                self.unreadable_end.fetch_max(offset + part_len as u64, Ordering::Relaxed);
+                vec![0; part_len]
             }));
         }
         Ok(bytes)
@@ -253,10 +254,10 @@ impl<F: Fs> Segment<F> {
         }
     }
 
-    /// Fails if [`salvage`](Self::salvage) hit an unreadable page at or after `offset`.
-    pub(crate) fn check_read_from(&self, offset: u64) -> Result<(), IoFailure> {
+    /// Fails if [`load_lossy`](Self::salvage) hit an unreadable page at or after `offset`.
+    pub(crate) fn check_readable_from(&self, offset: u64) -> Result<(), IoFailure> {
         if self.unreadable_end.load(Ordering::Relaxed) > offset {
-            return Err(IoFailure::on(Action::Read, &self.path)(io::Error::from_raw_os_error(EIO)));
+            return Err(IoFailure::context(Action::Read, &self.path)(io::Error::from_raw_os_error(EIO)));
         }
         Ok(())
     }
@@ -267,7 +268,7 @@ impl<F: Fs> Segment<F> {
     /// If the range reaches past `durable_end`. Only durable bytes are safe to map, see [`crate::map`].
     pub(crate) fn view(&self, offset: u64, length: u64) -> Result<Bytes, IoFailure> {
         assert!(offset + length <= self.durable_end(), "cannot read bytes that are not yet durable");
-        let failure = IoFailure::on(Action::Read, &self.path);
+        let failure = IoFailure::context(Action::Read, &self.path);
         let (Ok(start), Ok(length)) = (usize::try_from(offset), usize::try_from(length)) else {
             return Err(failure(io::ErrorKind::FileTooLarge.into()));
         };
@@ -288,11 +289,11 @@ impl<F: Fs> Segment<F> {
 pub(crate) fn is_blank<F: Fs>(directory: &Directory<F>, path: &Path) -> Result<bool, IoFailure> {
     let file = directory.open(path)?;
     let mut bytes = vec![0; WINDOW_BYTES];
-    let end = file.len().map_err(IoFailure::on(Action::Read, path))?;
+    let end = file.len().map_err(IoFailure::context(Action::Read, path))?;
     let mut at = FIRST_BATCH;
     while at < end {
         let piece = &mut bytes[..(end - at).min(WINDOW_BYTES as u64) as usize];
-        file.read_exact_at(piece, at).map_err(IoFailure::on(Action::Read, path))?;
+        file.read_exact_at(piece, at).map_err(IoFailure::context(Action::Read, path))?;
         if piece.iter().any(|&byte| byte != 0) {
             return Ok(false);
         }

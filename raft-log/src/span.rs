@@ -50,7 +50,7 @@ impl Span {
 
     /// The last entry whose term is lower than `entry.term`, or `None` if no such entry exists at or after
     /// `base`.
-    pub(crate) fn before_term(&self, entry: EntryId) -> Option<EntryId> {
+    pub(crate) fn prev_term_end(&self, entry: EntryId) -> Option<EntryId> {
         let run = self.runs.partition_point(|run| run.first <= entry.index).checked_sub(1)?;
         self.entry(self.runs[run].first.prev()).filter(|before| before.term < entry.term)
     }
@@ -60,7 +60,7 @@ impl Span {
     /// all entries match. This method checks only the first entry of each term and the last entry. These
     /// checks are enough, because two logs that share an entry are identical up to that entry.
     /// `[Raft §5.3, Log Matching]`
-    pub(crate) fn first_other(&self, runs: &[TermRun], last: EntryId) -> Option<EntryId> {
+    pub(crate) fn first_mismatch(&self, runs: &[TermRun], last: EntryId) -> Option<EntryId> {
         let starts = runs.iter().map(|run| EntryId::new(run.term, run.first));
         starts.chain([last]).find(|&id| id.index <= self.base.index || self.entry(id.index) != Some(id))
     }
@@ -88,10 +88,10 @@ impl Span {
     }
 
     /// Removes all entries through the new `base`, which must be the current base or in the span.
-    pub(crate) fn forget_through(&mut self, base: EntryId) {
-        let gone = self.runs.partition_point(|run| run.first <= base.index);
-        if let Some(partly) = gone.checked_sub(1) {
-            self.runs.drain(..partly);
+    pub(crate) fn remove_through(&mut self, base: EntryId) {
+        let started = self.runs.partition_point(|run| run.first <= base.index);
+        if let Some(base_run) = started.checked_sub(1) {
+            self.runs.drain(..base_run);
             self.runs[0].first = base.index.next();
         }
         if base == self.last {

@@ -17,7 +17,7 @@ use raft_core::NodeId;
 use raft_core::fs::Fs;
 
 use crate::aligned::AlignedBuffer;
-use crate::directory::{Created, Directory};
+use crate::directory::{Directory, TempFile};
 use crate::error::IoFailure;
 use crate::page::PAGE;
 use crate::segment::{Header, Segment};
@@ -29,7 +29,7 @@ static ZEROS: LazyLock<AlignedBuffer> = LazyLock::new(|| AlignedBuffer::zeros(PI
 
 /// The file that becomes the next segment.
 pub(crate) struct Spare<F: Fs> {
-    file: Created<F>,
+    file: TempFile<F>,
     /// Length of the file in bytes.
     length: u64,
 }
@@ -39,10 +39,10 @@ impl<F: Fs> Spare<F> {
     /// earlier process may have used larger segments, and on tmpfs the excess takes memory.
     pub(crate) fn open(directory: &Directory<F>, max_length: u64) -> Result<Self, IoFailure> {
         let file = directory.open_or_create(directory.spare_path())?;
-        let found = file.len()?;
-        let mut spare = Self { file, length: found.min(max_length) / PAGE as u64 * PAGE as u64 };
-        if spare.length != found {
-            spare.shorten(spare.length)?;
+        let file_length = file.len()?;
+        let mut spare = Self { file, length: file_length.min(max_length) / PAGE as u64 * PAGE as u64 };
+        if spare.length != file_length {
+            spare.truncate(spare.length)?;
         }
         Ok(spare)
     }
@@ -50,12 +50,12 @@ impl<F: Fs> Spare<F> {
     /// Renames a removed segment to `path`, so that it can become the spare file.
     pub(crate) fn recycle(
         directory: &Directory<F>,
-        removed: Created<F>,
+        removed: TempFile<F>,
         path: PathBuf,
         length: u64,
     ) -> Result<Self, IoFailure> {
         let file = directory.rename(removed, &path)?;
-        Ok(Self { file: Created { path, file }, length })
+        Ok(Self { file: TempFile { path, file }, length })
     }
 
     /// Renames this recycled segment file to `spare`. Replaces any existing file with that name.
@@ -82,7 +82,7 @@ impl<F: Fs> Spare<F> {
     }
 
     /// Frees the disk space after the first `length` bytes.
-    pub(crate) fn shorten(&mut self, length: u64) -> Result<(), IoFailure> {
+    pub(crate) fn truncate(&mut self, length: u64) -> Result<(), IoFailure> {
         self.file.set_len(length)?;
         self.length = length;
         Ok(())

@@ -19,7 +19,7 @@ use raft_core::fs::Fs;
 use crate::aligned::AlignedBuffer;
 use crate::background::Background;
 use crate::batch::{BatchKind, Draft, Link};
-use crate::durable::Durable;
+use crate::durable::DurableLog;
 use crate::error::IoFailure;
 use crate::index::{Change, Position};
 use crate::options::LogOptions;
@@ -28,7 +28,7 @@ use crate::segment::{FIRST_BATCH, RESERVED_PAGES, Segment, min_capacity};
 use crate::stats::LogStats;
 
 /// The log warns about an fsync that takes at least this long.
-const LONG_SYNC: Duration = Duration::from_millis(500);
+const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(500);
 
 /// The end of the log, as recovery found it.
 pub(crate) struct End<F: Fs> {
@@ -38,7 +38,7 @@ pub(crate) struct End<F: Fs> {
     pub(crate) link: Link,
     pub(crate) last: EntryId,
     /// The last entry with an earlier term than `last`.
-    pub(crate) before_term: Option<EntryId>,
+    pub(crate) prev_term_end: Option<EntryId>,
     /// Whether the newest batch is a mark that records all earlier batches as durable.
     pub(crate) marked: bool,
 }
@@ -47,7 +47,7 @@ pub(crate) struct End<F: Fs> {
 pub(crate) struct Tail<F: Fs> {
     background: Background<F>,
     options: LogOptions,
-    durable: Arc<Durable<F>>,
+    durable: Arc<DurableLog<F>>,
     stats: Arc<LogStats>,
     segment: Arc<Segment<F>>,
     /// The handle of `segment` for direct writes.
@@ -61,7 +61,7 @@ pub(crate) struct Tail<F: Fs> {
     /// The last entry of the log, including the entries in the buffer.
     last: EntryId,
     /// The last entry with an earlier term than `last`.
-    before_term: Option<EntryId>,
+    prev_term_end: Option<EntryId>,
     /// Whether the newest batch is a mark that records all earlier batches as durable.
     marked: bool,
     /// The encoded batches that are not durable yet.
@@ -69,18 +69,18 @@ pub(crate) struct Tail<F: Fs> {
     changes: Vec<Change>,
     /// The next segment. Set while the batch that closes the current segment (the seal) is encoded but not
     /// durable yet.
-    next: Option<Segment<F>>,
+    next_segment: Option<Segment<F>>,
 }
 
 impl<F: Fs> Tail<F> {
     pub(crate) fn new(
         background: Background<F>,
         options: LogOptions,
-        durable: Arc<Durable<F>>,
+        durable: Arc<DurableLog<F>>,
         stats: Arc<LogStats>,
         end: End<F>,
     ) -> Self {
-        let End { segment, offset, link, last, before_term, marked } = end;
+        let End { segment, offset, link, last, prev_term_end, marked } = end;
         let (watermark, buffer, changes) = (link.sequence - 1, AlignedBuffer::default(), Vec::new());
         Self {
             background,
@@ -93,17 +93,17 @@ impl<F: Fs> Tail<F> {
             link,
             watermark,
             last,
-            before_term,
+            prev_term_end,
             marked,
             buffer,
             changes,
-            next: None,
+            next_segment: None,
         }
     }
 
     /// Encodes a batch into the buffer. Writes to the disk only if the segment is full. Returns `false` if
     /// the disk is full and the batch must wait.
-    pub(crate) fn frame(&mut self, draft: &Draft) -> Result<bool, IoFailure> {
+    pub(crate) fn buffer_batch(&mut self, draft: &Draft) -> Result<bool, IoFailure> {
         let bytes = draft.disk_bytes();
         // `open` may have to reset the log on a full disk, so an empty reset batch may use the reserved pages, leaving
         // one for the seal.
@@ -119,10 +119,10 @@ impl<F: Fs> Tail<F> {
     /// Buffers a mark, an empty batch that records all earlier batches as durable. If `needs_mark` is true, the mark may
     /// use the reserved pages, leaving one for the seal; otherwise it may use only the first reserved page. Does nothing
     /// if the mark does not fit.
-    pub(crate) fn frame_mark(&mut self) {
+    pub(crate) fn buffer_mark(&mut self) {
         let reserved = if self.needs_mark() { 1 } else { RESERVED_PAGES - 1 };
         if self.fits(PAGE as u64, reserved) {
-            self.encode(&self.mark(false));
+            self.encode(&self.mark_draft(false));
         }
     }
 
@@ -130,7 +130,7 @@ impl<F: Fs> Tail<F> {
     /// If the disk is full, the mark stays in the buffer.
     pub(crate) fn commit_mark(&mut self) -> Result<(), IoFailure> {
         if self.needs_mark() {
-            self.frame_mark();
+            self.buffer_mark();
             self.commit()?;
         }
         Ok(())
@@ -142,8 +142,8 @@ impl<F: Fs> Tail<F> {
         if self.buffer.is_empty() {
             return Ok(true);
         }
-        let Some(sync) = self.background.unless_full(self.write())? else { return Ok(false) };
-        self.count(sync);
+        let Some(latency) = self.background.check_disk_full(self.write())? else { return Ok(false) };
+        self.record_stats(latency);
         self.offset += self.buffer.len() as u64;
         self.watermark = self.link.sequence - 1;
         self.segment.publish(self.offset);
@@ -178,13 +178,13 @@ impl<F: Fs> Tail<F> {
         &self.background
     }
 
-    fn count(&self, sync: Duration) {
-        if sync >= LONG_SYNC {
+    fn record_stats(&self, latency: Duration) {
+        if latency >= SLOW_SYNC_THRESHOLD {
             let segment = self.segment.path.display();
-            tracing::warn!("{segment}: an fsync took {sync:.0?} and delayed writes; check the disk");
+            tracing::warn!("{segment}: an fsync took {latency:.0?} and delayed writes; check the disk");
         }
-        self.stats.syncs.record(sync);
-        crate::compat::count_sync(&self.stats, sync);
+        self.stats.syncs.record(latency);
+        crate::compat::count_sync(&self.stats, latency);
         self.stats.bytes_written.add(self.buffer.len() as u64);
         self.stats.batches.add(self.link.sequence - 1 - self.watermark);
         self.stats.entries.add(self.changes.iter().filter_map(Change::entries).sum());
@@ -213,23 +213,23 @@ impl<F: Fs> Tail<F> {
     /// Ends the current segment with a closing batch (the seal), and switches to a new segment that has space
     /// for a batch of `bytes`. Returns `false` if the disk is full.
     fn rotate(&mut self, bytes: u64) -> Result<bool, IoFailure> {
-        if self.next.is_none() {
+        if self.next_segment.is_none() {
             if !self.commit()? {
                 return Ok(false);
             }
             let (sequence, capacity) = (self.segment.sequence + 1, min_capacity(bytes));
-            let Some(next) = self.background.take(sequence, capacity)? else {
+            let Some(next) = self.background.next_segment(sequence, capacity)? else {
                 // The disk may stay full for a long time, so mark the last batch as durable now.
                 self.commit_mark()?;
                 return Ok(false);
             };
-            self.next = Some(next);
-            self.encode(&self.mark(true));
+            self.next_segment = Some(next);
+            self.encode(&self.mark_draft(true));
         }
         if !self.commit()? {
             return Ok(false);
         }
-        if let Some(next) = self.next.take() {
+        if let Some(next) = self.next_segment.take() {
             self.stats.segments_created.add(1);
             (self.direct, self.segment) = (next.open_direct(), Arc::new(next));
             self.offset = FIRST_BATCH;
@@ -238,16 +238,16 @@ impl<F: Fs> Tail<F> {
         Ok(true)
     }
 
-    const fn mark(&self, sealed: bool) -> Draft {
-        let (base, before_term) = (self.last, self.before_term);
-        Draft { kind: BatchKind::Mark, sealed, base, before_term, blocks: Vec::new() }
+    const fn mark_draft(&self, sealed: bool) -> Draft {
+        let (base, prev_term_end) = (self.last, self.prev_term_end);
+        Draft { kind: BatchKind::Mark, sealed, base, prev_term_end, blocks: Vec::new() }
     }
 
     fn encode(&mut self, draft: &Draft) {
         let offset = self.end();
-        let place = self.segment.place(offset);
+        let location = self.segment.location(offset);
         let length = draft.disk_bytes() as usize;
-        let header = self.buffer.append(length, |out| draft.encode(place, self.link, self.watermark, out));
+        let header = self.buffer.append(length, |out| draft.encode(location, self.link, self.watermark, out));
         let position = draft.blocks.first().zip(draft.blocks.last()).map(|(first, last)| Position {
             first: first.first_index(),
             last: last.last_index(),
@@ -257,7 +257,7 @@ impl<F: Fs> Tail<F> {
         });
         self.changes.push(Change { kind: draft.kind, base: draft.base.index, position });
         self.link = header.next_link();
-        self.marked = header.is_fresh_mark();
-        (self.last, self.before_term) = (draft.last(), draft.before_last_term());
+        self.marked = header.marks_all_durable();
+        (self.last, self.prev_term_end) = (draft.last(), draft.prev_term_end_after_batch());
     }
 }

@@ -15,7 +15,7 @@ use raft_core::LogIndex;
 use raft_core::fs::Fs;
 use raft_core::storage::{LogEvent, LogStore, ReadRequest, Sink, Write};
 
-use crate::background::{Background, RETRY_PAUSE};
+use crate::background::{Background, RETRY_DELAY};
 use crate::error::WriteError;
 use crate::log::SegmentedLog;
 use crate::reader::LogReader;
@@ -62,9 +62,9 @@ impl LogThread {
         let (reads, requests) = channel();
         let mut this =
             Self { commands: Some(commands), reads: Some(reads), threads: Vec::new(), stats, reserve };
-        this.start(WRITER, sink.clone(), move || write_all(log, &queue))?;
-        this.start(BACKGROUND, sink.clone(), move || work(&background))?;
-        this.start(READER, sink.clone(), move || read_all(&reader, &requests, &sink))?;
+        this.start(WRITER, sink.clone(), move || run_writer(log, &queue))?;
+        this.start(BACKGROUND, sink.clone(), move || run_background(&background))?;
+        this.start(READER, sink.clone(), move || run_reader(&reader, &requests, &sink))?;
         Ok(this)
     }
 
@@ -142,10 +142,10 @@ impl Drop for LogThread {
 }
 
 /// The loop of the writer thread: runs group commits until the channel is closed and empty.
-fn write_all<F: Fs>(mut log: SegmentedLog<F>, queue: &Receiver<Command>) {
-    while wait(&mut log, queue) {
+fn run_writer<F: Fs>(mut log: SegmentedLog<F>, queue: &Receiver<Command>) {
+    while wait_for_command(&mut log, queue) {
         loop {
-            queue.try_iter().for_each(|command| take(&mut log, command));
+            queue.try_iter().for_each(|command| dispatch(&mut log, command));
             if !log.step() {
                 break;
             }
@@ -154,20 +154,20 @@ fn write_all<F: Fs>(mut log: SegmentedLog<F>, queue: &Receiver<Command>) {
     log.mark();
 }
 
-/// Waits for the next command. If the disk is full, waits at most [`RETRY_PAUSE`]. Returns `false` once the
+/// Waits for the next command. If the disk is full, waits at most [`RETRY_DELAY`]. Returns `false` once the
 /// channel is closed. If no command arrives within [`LogOptions::idle_mark`](crate::LogOptions::idle_mark),
 /// calls `SegmentedLog::mark` to record that all batches are durable, and returns `true`.
-fn wait<F: Fs>(log: &mut SegmentedLog<F>, queue: &Receiver<Command>) -> bool {
-    if log.is_waiting() {
-        let command = queue.recv_timeout(RETRY_PAUSE);
+fn wait_for_command<F: Fs>(log: &mut SegmentedLog<F>, queue: &Receiver<Command>) -> bool {
+    if log.is_waiting_for_space() {
+        let command = queue.recv_timeout(RETRY_DELAY);
         let is_closed = matches!(command, Err(RecvTimeoutError::Disconnected));
-        command.into_iter().for_each(|command| take(log, command));
+        command.into_iter().for_each(|command| dispatch(log, command));
         return !is_closed;
     }
     if !log.is_marked() {
         match queue.recv_timeout(log.options().idle_mark) {
             Ok(command) => {
-                take(log, command);
+                dispatch(log, command);
                 return true;
             }
             Err(RecvTimeoutError::Disconnected) => return false,
@@ -179,17 +179,17 @@ fn wait<F: Fs>(log: &mut SegmentedLog<F>, queue: &Receiver<Command>) -> bool {
             }
         }
     }
-    queue.recv().map(|command| take(log, command)).is_ok()
+    queue.recv().map(|command| dispatch(log, command)).is_ok()
 }
 
-fn take<F: Fs>(log: &mut SegmentedLog<F>, command: Command) {
+fn dispatch<F: Fs>(log: &mut SegmentedLog<F>, command: Command) {
     match command {
         Command::Submit(write) => log.submit(write),
         Command::Compact(through) => log.compact(through),
     }
 }
 
-fn read_all<F: Fs>(reader: &LogReader<F>, requests: &Receiver<ReadRequest>, sink: &Sink<LogEvent>) {
+fn run_reader<F: Fs>(reader: &LogReader<F>, requests: &Receiver<ReadRequest>, sink: &Sink<LogEvent>) {
     for request in requests {
         let answer = reader.read(request);
         sink(LogEvent::Read { id: request.id, answer });
@@ -197,7 +197,7 @@ fn read_all<F: Fs>(reader: &LogReader<F>, requests: &Receiver<ReadRequest>, sink
 }
 
 /// Creates and removes segments until the log is closed.
-fn work<F: Fs>(background: &Background<F>) {
+fn run_background<F: Fs>(background: &Background<F>) {
     while background.wait() {
         while background.step() {}
     }

@@ -21,7 +21,7 @@ use raft_core::storage::Write;
 use raft_core::{EntryId, HardState, LogIndex, WriteId};
 
 use crate::batch::{BatchKind, Draft};
-use crate::durable::Durable;
+use crate::durable::DurableLog;
 use crate::error::{IoFailure, WriteError};
 use crate::metadata::{Metadata, SYNCS_PER_STORE};
 use crate::page::PAGE;
@@ -31,7 +31,7 @@ use crate::tail::Tail;
 
 /// Stores hard states in the metadata, and turns entries into batches.
 pub(crate) struct Writer<F: Fs> {
-    pub(crate) durable: Arc<Durable<F>>,
+    pub(crate) durable: Arc<DurableLog<F>>,
     pub(crate) stats: Arc<LogStats>,
     pub(crate) metadata: Metadata<F>,
     pub(crate) tail: Tail<F>,
@@ -49,11 +49,11 @@ pub(crate) struct Group {
     drafts: VecDeque<Draft>,
     /// The group's size, to compare with `group_bytes`: the bytes of all entries, plus one page per batch.
     bytes: usize,
-    /// The writes in the group, each paired with the number of its last batch, as counted by `written`. A write is
+    /// The writes in the group, each paired with the number of its last batch, as counted by `encoded_batches`. A write is
     /// complete once that batch is synced.
     writes: VecDeque<(WriteId, u64)>,
     /// Total number of batches taken from `drafts` and encoded since the log was opened.
-    written: u64,
+    encoded_batches: u64,
 }
 
 impl<F: Fs> Writer<F> {
@@ -75,7 +75,7 @@ impl<F: Fs> Writer<F> {
         if let Some(from) = write.truncate_from.filter(|&from| from <= self.span.last().index) {
             let base = self.span.entry(from.prev());
             let base = base.ok_or(WriteError::TruncatesBase { from, base: self.span.base() })?;
-            self.begin(BatchKind::Truncate, base);
+            self.begin_batch(BatchKind::Truncate, base);
             self.span.truncate_after(base);
         }
         for block in write.append {
@@ -84,7 +84,7 @@ impl<F: Fs> Writer<F> {
         for block in write.fill {
             self.fill(block)?;
         }
-        let batches = self.group.written + self.group.drafts.len() as u64;
+        let batches = self.group.encoded_batches + self.group.drafts.len() as u64;
         self.group.writes.push_back((write.id, batches));
         Ok(())
     }
@@ -94,30 +94,32 @@ impl<F: Fs> Writer<F> {
     pub(crate) fn commit(&mut self) -> Result<Option<WriteId>, IoFailure> {
         if let Some(state) = self.group.hard_state {
             let stored = self.metadata.store(state);
-            if self.tail.background().unless_full(stored)?.is_none() {
+            if self.tail.background().check_disk_full(stored)?.is_none() {
                 return Ok(None);
             }
             self.group.hard_state = None;
             self.stats.metadata_syncs.add(SYNCS_PER_STORE);
         }
         while let Some(draft) = self.group.drafts.front() {
-            if !self.tail.frame(draft)? {
+            if !self.tail.buffer_batch(draft)? {
                 if !self.tail.is_durable() {
                     return Ok(None);
                 }
                 break;
             }
             self.group.drafts.pop_front();
-            self.group.written += 1;
+            self.group.encoded_batches += 1;
         }
         if !self.tail.commit()? {
             return Ok(None);
         }
-        if !self.is_waiting() {
+        if !self.is_waiting_for_space() {
             self.group.bytes = 0;
         }
         let mut last = None;
-        while let Some((id, _)) = self.group.writes.pop_front_if(|(_, needs)| *needs <= self.group.written) {
+        while let Some((id, _)) =
+            self.group.writes.pop_front_if(|(_, last_batch)| *last_batch <= self.group.encoded_batches)
+        {
             last = Some(id);
             self.stats.writes.add(1);
         }
@@ -125,7 +127,7 @@ impl<F: Fs> Writer<F> {
     }
 
     /// Whether the group is waiting for disk space, in which case it accepts no more writes.
-    pub(crate) fn is_waiting(&self) -> bool {
+    pub(crate) fn is_waiting_for_space(&self) -> bool {
         self.group.hard_state.is_some() || !self.group.drafts.is_empty() || !self.tail.is_durable()
     }
 
@@ -141,7 +143,7 @@ impl<F: Fs> Writer<F> {
             return Err(WriteError::NotContiguous { found, last });
         }
         if self.group.drafts.back().is_none_or(|draft| draft.kind == BatchKind::Fill) {
-            self.begin(BatchKind::Append, last);
+            self.begin_batch(BatchKind::Append, last);
         }
         self.span.append(block.runs(), block.last_id());
         self.push(block);
@@ -156,10 +158,10 @@ impl<F: Fs> Writer<F> {
             return Ok(());
         }
         let block = block.slice(first, block.last_index());
-        if let Some(found) = self.span.first_other(block.runs(), block.last_id()) {
+        if let Some(found) = self.span.first_mismatch(block.runs(), block.last_id()) {
             return Err(WriteError::FillsOther { found, expected: self.span.entry(found.index) });
         }
-        self.begin(BatchKind::Fill, self.span.last());
+        self.begin_batch(BatchKind::Fill, self.span.last());
         self.push(block);
         Ok(())
     }
@@ -172,20 +174,20 @@ impl<F: Fs> Writer<F> {
     /// Removes all entries. The log then starts after `base`.
     pub(crate) fn reset(&mut self, base: EntryId) {
         self.span = Span::new(base);
-        self.begin(BatchKind::Reset, base);
+        self.begin_batch(BatchKind::Reset, base);
     }
 
     /// Starts a new batch.
-    fn begin(&mut self, kind: BatchKind, base: EntryId) {
+    fn begin_batch(&mut self, kind: BatchKind, base: EntryId) {
         self.group.bytes += PAGE;
-        let before_term = self.span.before_term(base);
-        self.group.drafts.push_back(Draft { kind, sealed: false, base, before_term, blocks: Vec::new() });
+        let prev_term_end = self.span.prev_term_end(base);
+        self.group.drafts.push_back(Draft { kind, sealed: false, base, prev_term_end, blocks: Vec::new() });
     }
 
     /// Removes the entries up to and including `base` from the span.
-    pub(crate) fn forget_through(&mut self, base: LogIndex) {
+    pub(crate) fn remove_through(&mut self, base: LogIndex) {
         if let Some(base) = self.span.entry(base) {
-            self.span.forget_through(base);
+            self.span.remove_through(base);
         }
     }
 }

@@ -96,16 +96,16 @@ impl Accepted {
 /// certificate, the TLS handshake decides it. The handshake runs during the first read, so check access only
 /// after reading from the stream.
 #[derive(Clone, Debug, Default)]
-pub struct Access(Option<Arc<Caller>>);
+pub struct Access(Option<Arc<AccessState>>);
 
 #[derive(Debug, Default)]
-struct Caller {
+struct AccessState {
     is_granted: AtomicBool,
     is_encrypted: AtomicBool,
     common_name: OnceLock<Option<String>>,
     /// The listener's refusal log and the remote address.
     #[cfg(feature = "tls")]
-    refusals: Option<(Arc<RefusalLog>, String)>,
+    refusal_log: Option<(Arc<RefusalLog>, String)>,
 }
 
 impl Access {
@@ -117,27 +117,27 @@ impl Access {
 
     /// Grants access to the remote end. All clones of this value see the change.
     pub fn grant(&self) {
-        if let Some(caller) = &self.0 {
-            caller.is_granted.store(true, Ordering::Relaxed);
+        if let Some(state) = &self.0 {
+            state.is_granted.store(true, Ordering::Relaxed);
         }
     }
 
     /// Whether the remote end is authorized to use this node.
     #[must_use]
     pub fn is_granted(&self) -> bool {
-        self.0.as_ref().is_none_or(|caller| caller.is_granted.load(Ordering::Relaxed))
+        self.0.as_ref().is_none_or(|state| state.is_granted.load(Ordering::Relaxed))
     }
 
     /// Whether the stream uses TLS.
     #[must_use]
     pub fn is_encrypted(&self) -> bool {
-        self.0.as_ref().is_some_and(|caller| caller.is_encrypted.load(Ordering::Relaxed))
+        self.0.as_ref().is_some_and(|state| state.is_encrypted.load(Ordering::Relaxed))
     }
 
     /// Whether the remote end presented a valid certificate.
     #[must_use]
     pub fn has_certificate(&self) -> bool {
-        self.0.as_ref().is_some_and(|caller| caller.common_name.get().is_some())
+        self.0.as_ref().is_some_and(|state| state.common_name.get().is_some())
     }
 
     /// The common name in the verified certificate of the remote end.
@@ -159,31 +159,31 @@ impl Access {
     }
 
     pub(crate) fn log_refusal(&self, subject: &str, reason: &dyn std::fmt::Display) {
-        if let Some((log, remote)) = self.0.as_ref().and_then(|caller| caller.refusals.as_ref()) {
+        if let Some((log, remote)) = self.0.as_ref().and_then(|state| state.refusal_log.as_ref()) {
             log.write(remote, subject, reason);
         }
     }
 
     pub(crate) fn encrypted(is_granted: bool, log: &Arc<RefusalLog>, remote: &str) -> Self {
-        Self(Some(Arc::new(Caller {
+        Self(Some(Arc::new(AccessState {
             is_granted: is_granted.into(),
             is_encrypted: true.into(),
-            refusals: Some((Arc::clone(log), remote.to_owned())),
-            ..Caller::default()
+            refusal_log: Some((Arc::clone(log), remote.to_owned())),
+            ..AccessState::default()
         })))
     }
 
     /// Grants access and marks the connection as plaintext.
     pub(crate) fn grant_without_tls(&self) {
-        if let Some(caller) = &self.0 {
-            caller.is_encrypted.store(false, Ordering::Relaxed);
+        if let Some(state) = &self.0 {
+            state.is_encrypted.store(false, Ordering::Relaxed);
         }
         self.grant();
     }
 
-    pub(crate) fn grant_to(&self, common_name: Option<String>) {
-        if let Some(caller) = &self.0 {
-            caller.common_name.get_or_init(|| common_name);
+    pub(crate) fn grant_with_certificate(&self, common_name: Option<String>) {
+        if let Some(state) = &self.0 {
+            state.common_name.get_or_init(|| common_name);
         }
         self.grant();
     }

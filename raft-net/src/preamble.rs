@@ -12,7 +12,7 @@ use std::fmt;
 pub const PREAMBLE_BYTES: usize = 4;
 
 /// The position of the version in a preamble.
-const VERSION_AT: usize = 3;
+const VERSION_OFFSET: usize = 3;
 
 /// A protocol whose messages are sent in [frames](crate::frame).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -84,11 +84,11 @@ impl PreambleError {
     /// Whether the stream has the expected protocol, but another version of the frame layout.
     #[must_use]
     pub fn is_other_version(&self) -> bool {
-        self.found[..VERSION_AT] == self.expected.bytes()[..VERSION_AT]
+        self.found[..VERSION_OFFSET] == self.expected.bytes()[..VERSION_OFFSET]
     }
 
     fn advice(&self) -> &'static str {
-        match self.found[VERSION_AT] > self.expected.bytes()[VERSION_AT] {
+        match self.found[VERSION_OFFSET] > self.expected.bytes()[VERSION_OFFSET] {
             _ if !self.is_other_version() => "check the port in the address",
             true => "the remote binary is newer: upgrade the local binary",
             false => "the remote binary is older: upgrade it",
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_for_another_version_says_which_program_to_upgrade() {
+    fn a_version_mismatch_says_which_binary_to_upgrade() {
         let advice = |found| Preamble::Peer.check(found).unwrap_err().to_string();
         assert!(advice(*b"RFT\x02").ends_with("newer: upgrade the local binary"));
         assert!(advice(*b"RFT\x00").ends_with("older: upgrade it"));

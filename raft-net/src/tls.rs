@@ -53,7 +53,7 @@ pub use paths::unusual_paths;
 pub use pem::read_pem;
 
 use crate::connector::{Accepted, Access, BoxStream, Connector, Listener, RefusalLog, UNIX_PREFIX};
-use accepting::{Accepting, Handshaker};
+use accepting::{Handshaker, LazyTlsStream};
 use caller_address::AddressCheck;
 use x509::Certificate;
 
@@ -98,7 +98,7 @@ impl<C: Connector> Connector for TlsConnector<C> {
 
 impl<C: Connector> TlsConnector<C> {
     async fn encrypt(&self, stream: BoxStream, address: &str) -> io::Result<BoxStream> {
-        let ((mut config, verifier), mut name) = (self.tls.for_connecting(), self.tls.server_name(address));
+        let ((mut config, verifier), mut name) = (self.tls.client_config(), self.tls.server_name(address));
         if self.is_http2 {
             (config.alpn_protocols, name) = (vec![b"h2".to_vec()], host(address));
         }
@@ -148,8 +148,8 @@ pub struct TlsListener {
     tls: Arc<Tls>,
     callers: Callers,
     accepts_plain: bool,
-    addresses: AddressCheck,
-    refusals: Arc<RefusalLog>,
+    address_check: AddressCheck,
+    refusal_log: Arc<RefusalLog>,
 }
 
 impl TlsListener {
@@ -161,8 +161,8 @@ impl TlsListener {
             tls,
             callers,
             accepts_plain: false,
-            addresses: AddressCheck::default(),
-            refusals: Arc::default(),
+            address_check: AddressCheck::default(),
+            refusal_log: Arc::default(),
         }
     }
 
@@ -177,13 +177,14 @@ impl TlsListener {
 impl Listener for TlsListener {
     async fn accept(&mut self) -> io::Result<Accepted> {
         let Accepted { stream, remote, .. } = self.inner.accept().await?;
-        let source = remote.parse().ok().map(|address: SocketAddr| (address.ip(), self.addresses.clone()));
-        let access = Access::encrypted(self.callers != Callers::Certified, &self.refusals, &remote);
+        let source =
+            remote.parse().ok().map(|address: SocketAddr| (address.ip(), self.address_check.clone()));
+        let access = Access::encrypted(self.callers != Callers::Certified, &self.refusal_log, &remote);
         // The first read or write performs the TLS handshake, so that a slow client does not block the next
         // `accept`.
         let handshake =
             Handshaker { source, tls: Arc::clone(&self.tls), callers: self.callers, access: access.clone() };
-        let stream = Box::new(Accepting::new(stream, handshake, self.accepts_plain));
+        let stream = Box::new(LazyTlsStream::new(stream, handshake, self.accepts_plain));
         Ok(Accepted { stream, remote, access })
     }
 }

@@ -31,16 +31,16 @@ impl<F: Fs> Directory<F> {
     /// The fsyncs are needed because an earlier process that was killed may have created or renamed files
     /// without syncing the directory.
     pub(crate) fn open(fs: F, path: &Path) -> Result<Self, OpenError> {
-        fs.create_dir_all(path).map_err(failed("create the directory", path))?;
-        if let Some(above) = folder_above(path) {
-            fs.sync_dir(above).map_err(failed("sync the directory", above))?;
+        fs.create_dir_all(path).map_err(fs_error("create the directory", path))?;
+        if let Some(parent) = folder_above(path) {
+            fs.sync_dir(parent).map_err(fs_error("sync the directory", parent))?;
         }
         let lock_path = path.join(LOCK_FILE);
         let lock = match fs.lock(&lock_path) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 return Err(OpenError::Locked { path: lock_path });
             }
-            lock => lock.map_err(failed("lock this file", &lock_path))?,
+            lock => lock.map_err(fs_error("lock this file", &lock_path))?,
         };
         let directory = Self { fs, path: path.to_owned(), sync_error: OnceLock::new(), _lock: lock };
         directory.sync()?;
@@ -54,36 +54,36 @@ impl<F: Fs> Directory<F> {
 
     /// The names of the snapshot files in the directory, in any order. Ignores other files.
     pub(crate) fn names(&self) -> Result<Vec<Name>, FsError> {
-        let names = self.fs.read_dir(&self.path).map_err(failed("list the directory", &self.path))?;
+        let names = self.fs.read_dir(&self.path).map_err(fs_error("list the directory", &self.path))?;
         Ok(names.iter().filter_map(|name| name.parse().ok()).collect())
     }
 
     pub(crate) fn create_new(&self, path: &Path) -> Result<F::File, FsError> {
-        self.fs.create_new(path).map_err(failed("create the file", path))
+        self.fs.create_new(path).map_err(fs_error("create the file", path))
     }
 
     /// Opens a file for reading.
     pub(crate) fn open_file(&self, path: &Path) -> Result<F::File, FsError> {
-        self.fs.open(path, false).map_err(failed("open the file", path))
+        self.fs.open(path, false).map_err(fs_error("open the file", path))
     }
 
     /// Opens a file for reading and writing. Creates it if it does not exist.
     pub(crate) fn open_or_create(&self, path: &Path) -> Result<F::File, FsError> {
         match self.fs.open(path, true) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => self.create_new(path),
-            file => file.map_err(failed("open the file for writing", path)),
+            file => file.map_err(fs_error("open the file for writing", path)),
         }
     }
 
     pub(crate) fn rename(&self, from: &Path, to: &Path) -> Result<(), FsError> {
-        self.fs.rename(from, to).map_err(failed("rename the file", from))
+        self.fs.rename(from, to).map_err(fs_error("rename the file", from))
     }
 
     /// Removes a file. Does nothing if it does not exist.
     pub(crate) fn remove(&self, path: &Path) -> Result<(), FsError> {
         match self.fs.remove_file(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.map_err(failed("remove the file", path)),
+            removed => removed.map_err(fs_error("remove the file", path)),
         }
     }
 
@@ -97,13 +97,13 @@ impl<F: Fs> Directory<F> {
 
     /// The free space for new files in bytes.
     pub(crate) fn available(&self) -> Result<u64, FsError> {
-        self.fs.available(&self.path).map_err(failed("measure the free space of the directory", &self.path))
+        self.fs.available(&self.path).map_err(fs_error("measure the free space of the directory", &self.path))
     }
 
     /// Makes the file names in the directory durable.
     #[track_caller]
     pub(crate) fn sync(&self) -> Result<(), FsError> {
-        let describe = |error| failed("sync the directory", &self.path)(error);
+        let describe = |error| fs_error("sync the directory", &self.path)(error);
         if self.sync_error.get().is_some() {
             return Err(describe(io::Error::other(SyncFailedBefore)));
         }
@@ -124,15 +124,15 @@ impl<F: Fs> Directory<F> {
 #[track_caller]
 pub(crate) fn sync_file(file: &impl File, path: &Path) -> Result<(), FsError> {
     let synced = file.sync_data();
-    synced.map_err(failed("sync the file", path))
+    synced.map_err(fs_error("sync the file", path))
 }
 
 /// Drops the cached pages of a file, so that the next read comes from the disk.
 pub(crate) fn drop_cache(file: &impl File, path: &Path) -> Result<(), FsError> {
-    file.drop_cache().map_err(failed("drop the cached pages of the file", path))
+    file.drop_cache().map_err(fs_error("drop the cached pages of the file", path))
 }
 
 /// Adds the operation and path to an I/O error.
-pub(crate) fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FsError {
+pub(crate) fn fs_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FsError {
     move |source| FsError { doing, path: path.to_owned(), source }
 }

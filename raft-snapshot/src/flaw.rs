@@ -133,11 +133,11 @@ pub enum Flaw {
 
 impl Flaw {
     /// Whether the file is corrupt, as opposed to unreadable or written in a newer format.
-    pub(crate) const fn is_damage(&self) -> bool {
+    pub(crate) const fn is_corruption(&self) -> bool {
         !matches!(self, Self::Read { .. } | Self::Unsupported { .. } | Self::Configuration { .. })
     }
 
-    pub(crate) fn of(self, path: impl Into<PathBuf>) -> FileError {
+    pub(crate) fn with_path(self, path: impl Into<PathBuf>) -> FileError {
         FileError { path: path.into(), flaw: self }
     }
 }

@@ -53,14 +53,14 @@ impl Preamble {
         put_checksum(&mut out[start..], 44);
     }
 
-    /// Decodes a preamble. `newest_state` is the newest state version that this program supports.
-    pub(crate) fn decode(bytes: &[u8; PREAMBLE_BYTES], newest_state: u32) -> Result<Self, Flaw> {
+    /// Decodes a preamble. `max_state_version` is the newest state version that this program supports.
+    pub(crate) fn decode(bytes: &[u8; PREAMBLE_BYTES], max_state_version: u32) -> Result<Self, Flaw> {
         check_magic(bytes, 0, 0, MAGIC)?;
-        check_checksum(bytes, 44).map_err(damaged(Part::Preamble, 0))?;
+        check_checksum(bytes, 44).map_err(checksum_error(Part::Preamble, 0))?;
         for (field, at, supported) in [
             ("snapshot format version", 8, FORMAT_VERSION),
             ("snapshot feature set", 12, FEATURES),
-            ("state version", 40, newest_state),
+            ("state version", 40, max_state_version),
         ] {
             let found = u32_at(bytes, at);
             if found > supported {
@@ -137,7 +137,7 @@ impl Trailer {
     pub(crate) fn decode(bytes: &[u8; TRAILER_BYTES], pages: &Pages) -> Result<Self, Flaw> {
         let offset = pages.end();
         check_magic(bytes, 52, offset, END_MAGIC)?;
-        check_checksum(bytes, 48).map_err(damaged(Part::Trailer, offset))?;
+        check_checksum(bytes, 48).map_err(checksum_error(Part::Trailer, offset))?;
         let trailer =
             Self { body_bytes: u64_at(bytes, 0), pages: u64_at(bytes, 8), digest: bytes_at(bytes, 16) };
         check("page count", offset + 8, trailer.pages, pages.count())?;
@@ -157,6 +157,6 @@ fn check_magic(bytes: &[u8], at: usize, offset: u64, expected: [u8; 8]) -> Resul
 }
 
 /// Adds the location in the file to a checksum error.
-fn damaged(part: Part, offset: u64) -> impl FnOnce(WrongChecksum) -> Flaw {
+fn checksum_error(part: Part, offset: u64) -> impl FnOnce(WrongChecksum) -> Flaw {
     move |WrongChecksum { found, expected }| Flaw::Checksum { part, offset, found, expected }
 }

@@ -22,7 +22,7 @@ pub(crate) struct Inbox<F> {
     /// first ticket is 1.
     owner: u64,
     /// A weak reference to the writing sink's ticket, which shows whether that sink still exists.
-    held: Weak<u64>,
+    owner_ref: Weak<u64>,
     /// A verified, durable file that is waiting to be published.
     pub(crate) finished: Option<Received<F>>,
 }
@@ -36,7 +36,7 @@ pub(crate) struct Received<F> {
 
 impl<F> Default for Inbox<F> {
     fn default() -> Self {
-        Self { owner: 0, held: Weak::new(), finished: None }
+        Self { owner: 0, owner_ref: Weak::new(), finished: None }
     }
 }
 
@@ -44,14 +44,14 @@ impl<F> Inbox<F> {
     /// Lets the sink with `ticket` write, unless a newer sink has already replaced it.
     pub(crate) fn take_over(&mut self, ticket: &Arc<u64>, last: EntryId) -> Result<(), TransferError> {
         if **ticket > self.owner {
-            (self.owner, self.held) = (**ticket, Arc::downgrade(ticket));
+            (self.owner, self.owner_ref) = (**ticket, Arc::downgrade(ticket));
         }
         self.check_owner(**ticket, last)
     }
 
     /// Whether there is neither an active sink nor a file waiting to be published.
     pub(crate) fn is_idle(&self) -> bool {
-        self.held.strong_count() == 0 && self.finished.is_none()
+        self.owner_ref.strong_count() == 0 && self.finished.is_none()
     }
 
     /// Checks that the sink with `ticket` may write.

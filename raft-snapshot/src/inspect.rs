@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use raft_core::fs::{File, Fs};
 use raft_core::snapshot::SnapshotInfo;
 
-use crate::directory::failed;
+use crate::directory::fs_error;
 use crate::error::FsError;
 use crate::flaw::FileError;
 use crate::name::Name;
@@ -32,13 +32,13 @@ pub struct Inspected {
 pub fn inspect<F: Fs>(dir: &Path, fs: &F, options: Options) -> Result<Vec<Inspected>, FsError> {
     let names = match fs.read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        names => names.map_err(failed("list the directory", dir))?,
+        names => names.map_err(fs_error("list the directory", dir))?,
     };
-    let published = |name: &String| match name.parse() {
+    let parse_published = |name: &String| match name.parse() {
         Ok(Name::Snapshot(last)) => Some(last),
         _ => None,
     };
-    let mut published: Vec<_> = names.iter().filter_map(published).collect();
+    let mut published: Vec<_> = names.iter().filter_map(parse_published).collect();
     published.sort_unstable_by_key(|last| last.index);
     let mut inspected = Vec::new();
     for last in published {
@@ -46,7 +46,7 @@ pub fn inspect<F: Fs>(dir: &Path, fs: &F, options: Options) -> Result<Vec<Inspec
         let file = match fs.open(&path, false) {
             // A running node has replaced this snapshot since the directory was listed.
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            file => file.map_err(failed("open the file", &path))?,
+            file => file.map_err(fs_error("open the file", &path))?,
         };
         let read = Verified::read(file, &options);
         let contents = read.and_then(|snapshot| snapshot.check_name(last)).map(|snapshot| {
@@ -54,7 +54,7 @@ pub fn inspect<F: Fs>(dir: &Path, fs: &F, options: Options) -> Result<Vec<Inspec
             let reader = BodyReader::new(path.clone(), &snapshot, options.state_version);
             (info, Box::new(reader) as Box<dyn Read + Send>)
         });
-        let contents = contents.map_err(|flaw| flaw.of(&path));
+        let contents = contents.map_err(|flaw| flaw.with_path(&path));
         inspected.push(Inspected { path, contents });
     }
     Ok(inspected)
@@ -69,7 +69,7 @@ pub fn reusable_bytes<F: Fs>(dir: &Path, fs: &F) -> u64 {
         Name::Snapshot(last) => {
             names.iter().any(|other| matches!(other, Name::Snapshot(newer) if newer > last))
         }
-        Name::Creating(_) | Name::Receiving(..) | Name::Damaged(_) => true,
+        Name::Creating(_) | Name::Receiving(..) | Name::Corrupt(_) => true,
     };
     let bytes = |name: &Name| fs.open(&dir.join(name.to_string()), false).ok()?.allocated().ok();
     names.iter().filter(is_reusable).filter_map(bytes).sum()

@@ -18,14 +18,14 @@ pub(crate) struct Layout {
 
 impl Layout {
     /// Reads the layout of a file of `length` bytes from its preamble.
-    pub(crate) fn read(file: &impl File, length: u64, newest_state: u32) -> Result<Self, Flaw> {
-        let least = (PREAMBLE_BYTES + page::CHECKSUM_BYTES + TRAILER_BYTES) as u64;
-        if length < least {
-            return Err(Flaw::Length { found: length, expected: least });
+    pub(crate) fn read(file: &impl File, length: u64, max_state_version: u32) -> Result<Self, Flaw> {
+        let min_length = (PREAMBLE_BYTES + page::CHECKSUM_BYTES + TRAILER_BYTES) as u64;
+        if length < min_length {
+            return Err(Flaw::Length { found: length, expected: min_length });
         }
         let mut preamble = [0; PREAMBLE_BYTES];
         page::read(file, &mut preamble, 0)?;
-        let Preamble { page_bytes, header_bytes, last, .. } = Preamble::decode(&preamble, newest_state)?;
+        let Preamble { page_bytes, header_bytes, last, .. } = Preamble::decode(&preamble, max_state_version)?;
         let pages = Pages::new(last, page_bytes, length - TRAILER_BYTES as u64)?;
         if pages.content_bytes() < u64::from(header_bytes) {
             let missing = u64::from(header_bytes) - pages.content_bytes();
@@ -55,17 +55,17 @@ pub(crate) const fn file_bytes(pages: &Pages) -> u64 {
 /// Reads and verifies every page that overlaps the range, and the trailer if it overlaps the range.
 pub(crate) fn read_range(file: &impl File, pages: &Pages, offset: u64, length: usize) -> Result<Bytes, Flaw> {
     let end = offset + length as u64;
-    let touched = pages.touched(offset, end);
+    let overlapping = pages.overlapping(offset, end);
     let start_of = |number| pages.range(number).map_or(pages.end(), |(start, _)| start);
-    let start = start_of(touched.start);
-    let stop = if end > pages.end() { file_bytes(pages) } else { start_of(touched.end) };
+    let start = start_of(overlapping.start);
+    let stop = if end > pages.end() { file_bytes(pages) } else { start_of(overlapping.end) };
     let mut bytes = vec![0; usize::try_from(stop - start).expect("chunks fit into memory")];
     page::read(file, &mut bytes, start)?;
     let mut rest = &bytes[..];
-    for number in touched {
+    for number in overlapping {
         let (_, length) = pages.range(number).expect("a page of this file");
         let (page, after) = rest.split_at(length);
-        pages.open(number, page)?;
+        pages.verify(number, page)?;
         rest = after;
     }
     if let Some(trailer) = rest.first_chunk() {

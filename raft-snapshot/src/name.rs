@@ -19,7 +19,7 @@ pub(crate) enum Name {
     /// A published snapshot.
     Snapshot(EntryId),
     /// A published snapshot that has failed verification.
-    Damaged(EntryId),
+    Corrupt(EntryId),
     /// A snapshot that is being created.
     Creating(EntryId),
     /// A snapshot that is being received. The name includes the file's digest, because two different files
@@ -29,12 +29,12 @@ pub(crate) enum Name {
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Snapshot(last) | Self::Damaged(last) | Self::Creating(last) | Self::Receiving(last, _)) =
+        let (Self::Snapshot(last) | Self::Corrupt(last) | Self::Creating(last) | Self::Receiving(last, _)) =
             self;
         write!(f, "{:016x}-{:016x}", last.index.0, last.term.0)?;
         match self {
             Self::Snapshot(_) => f.write_str(".snap"),
-            Self::Damaged(_) => f.write_str(".snap.damaged"),
+            Self::Corrupt(_) => f.write_str(".snap.damaged"),
             Self::Creating(_) => f.write_str(".part"),
             Self::Receiving(_, digest) => write!(f, "-{}.part", blake3::Hash::from_bytes(*digest)),
         }
@@ -43,33 +43,33 @@ impl fmt::Display for Name {
 
 /// The file is neither a snapshot nor a partial file of this store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Foreign;
+pub(crate) struct UnknownName;
 
 impl FromStr for Name {
-    type Err = Foreign;
+    type Err = UnknownName;
 
-    fn from_str(text: &str) -> Result<Self, Foreign> {
-        let (stem, kind) = text.split_once('.').ok_or(Foreign)?;
+    fn from_str(text: &str) -> Result<Self, UnknownName> {
+        let (stem, kind) = text.split_once('.').ok_or(UnknownName)?;
         let mut numbers = stem.splitn(3, '-');
         let mut number = || {
-            let digits = numbers.next().ok_or(Foreign)?;
-            u64::from_str_radix(digits, 16).map_err(|_| Foreign)
+            let digits = numbers.next().ok_or(UnknownName)?;
+            u64::from_str_radix(digits, 16).map_err(|_| UnknownName)
         };
         let (index, term) = (number()?, number()?);
         let last = EntryId::new(Term(term), LogIndex(index));
         let name = match (kind, numbers.next()) {
             ("snap", None) => Self::Snapshot(last),
-            ("snap.damaged", None) => Self::Damaged(last),
+            ("snap.damaged", None) => Self::Corrupt(last),
             ("part", None) => Self::Creating(last),
             ("part", Some(digest)) => {
-                let digest = blake3::Hash::from_hex(digest).map_err(|_| Foreign)?;
+                let digest = blake3::Hash::from_hex(digest).map_err(|_| UnknownName)?;
                 Self::Receiving(last, *digest.as_bytes())
             }
-            _ => return Err(Foreign),
+            _ => return Err(UnknownName),
         };
         // The code above also accepts `+`, capital letters and missing leading zeros. Reject such names,
         // because this store never writes them.
-        if name.to_string() == text { Ok(name) } else { Err(Foreign) }
+        if name.to_string() == text { Ok(name) } else { Err(UnknownName) }
     }
 }
 
@@ -82,7 +82,7 @@ mod tests {
         let last = |index, term| EntryId::new(Term(term), LogIndex(index));
         let names = [Name::Snapshot(last(9, 7)), Name::Snapshot(last(0x10, 2)), Name::Creating(last(3, 1))];
         for name in
-            names.into_iter().chain([Name::Receiving(last(3, 1), [0xab; 32]), Name::Damaged(last(3, 1))])
+            names.into_iter().chain([Name::Receiving(last(3, 1), [0xab; 32]), Name::Corrupt(last(3, 1))])
         {
             assert_eq!(name.to_string().parse(), Ok(name));
         }
@@ -108,7 +108,7 @@ mod tests {
             "-.part",
         ];
         for text in foreign {
-            assert_eq!(text.parse::<Name>(), Err(Foreign), "{text}");
+            assert_eq!(text.parse::<Name>(), Err(UnknownName), "{text}");
         }
     }
 }

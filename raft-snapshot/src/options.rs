@@ -33,11 +33,11 @@ impl Default for Options {
 
 impl Options {
     pub(crate) fn check(&self) -> Result<(), OptionsError> {
-        let within = |field, found, least, greatest| match (least..=greatest).contains(&found) {
+        let check_range = |field, found, least, greatest| match (least..=greatest).contains(&found) {
             true => Ok(()),
             false => Err(OptionsError { field, found, least, greatest }),
         };
-        within("page_bytes", self.page_bytes, MIN_PAGE_BYTES, MAX_PAGE_BYTES)?;
-        within("chunk_bytes", self.chunk_bytes, 1, MAX_CHUNK_BYTES)
+        check_range("page_bytes", self.page_bytes, MIN_PAGE_BYTES, MAX_PAGE_BYTES)?;
+        check_range("chunk_bytes", self.chunk_bytes, 1, MAX_CHUNK_BYTES)
     }
 }

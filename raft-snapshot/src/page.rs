@@ -69,13 +69,13 @@ impl Pages {
     }
 
     /// Numbers of the pages that overlap the bytes `offset..end`.
-    pub(crate) fn touched(&self, offset: u64, end: u64) -> Range<u64> {
+    pub(crate) fn overlapping(&self, offset: u64, end: u64) -> Range<u64> {
         let page_bytes = u64::from(self.page_bytes);
         (offset / page_bytes).min(self.count())..end.min(self.end).div_ceil(page_bytes)
     }
 
     /// Verifies page `number` and returns its content.
-    pub(crate) fn open<'a>(&self, number: u64, page: &'a [u8]) -> Result<&'a [u8], Flaw> {
+    pub(crate) fn verify<'a>(&self, number: u64, page: &'a [u8]) -> Result<&'a [u8], Flaw> {
         let (content, stored) = page.split_last_chunk::<CHECKSUM_BYTES>().expect("pages hold a checksum");
         let (found, expected) = (checksum(self.last, number, content), u32::from_le_bytes(*stored));
         if found != expected {
@@ -87,7 +87,7 @@ impl Pages {
 }
 
 /// Appends the checksum to the content of page `number`, for the snapshot that ends at entry `last`.
-pub(crate) fn seal(last: EntryId, number: u64, page: &mut Vec<u8>) {
+pub(crate) fn append_checksum(last: EntryId, number: u64, page: &mut Vec<u8>) {
     let checksum = checksum(last, number, page);
     page.extend_from_slice(&checksum.to_le_bytes());
 }

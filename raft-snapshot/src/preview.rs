@@ -23,7 +23,7 @@ use crate::reader::BodyReader;
 pub fn preview<F: Fs>(dir: &Path, fs: &F, options: Options) -> Option<(EntryId, Box<dyn Read + Send>)> {
     let (last, path) = newest(dir, fs)?;
     let file = Arc::new(fs.open(&path, false).ok()?);
-    let body = BodyReader::of_file(path, file, options.state_version);
+    let body = BodyReader::from_file(path, file, options.state_version);
     Some((last, Box::new(ReadAhead::new(Box::new(body)))))
 }
 
@@ -44,7 +44,7 @@ fn newest(dir: &Path, fs: &impl Fs) -> Option<(EntryId, PathBuf)> {
     let names = fs.read_dir(dir).ok()?;
     let published = names.iter().filter_map(|name| match name.parse().ok()? {
         Name::Snapshot(last) => Some((last, dir.join(name))),
-        Name::Damaged(_) | Name::Creating(_) | Name::Receiving(..) => None,
+        Name::Corrupt(_) | Name::Creating(_) | Name::Receiving(..) => None,
     });
     published.max_by_key(|(last, _)| last.index)
 }
@@ -64,7 +64,7 @@ impl<F: File> PageReader<F> {
         let Some((offset, length)) = self.pages.range(self.next_page) else { return Ok(()) };
         self.page.resize(length, 0);
         page::read(&self.file, &mut self.page, offset)?;
-        self.unread = 0..self.pages.open(self.next_page, &self.page)?.len();
+        self.unread = 0..self.pages.verify(self.next_page, &self.page)?.len();
         self.next_page += 1;
         Ok(())
     }
@@ -73,7 +73,7 @@ impl<F: File> PageReader<F> {
 impl<F: File> Read for PageReader<F> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.unread.is_empty() {
-            self.load_next_page().map_err(|flaw| io::Error::from(flaw.of(&self.path)))?;
+            self.load_next_page().map_err(|flaw| io::Error::from(flaw.with_path(&self.path)))?;
         }
         let mut unread = &self.page[self.unread.clone()];
         let taken = unread.read(buffer)?;

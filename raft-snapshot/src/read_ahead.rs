@@ -5,7 +5,7 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread;
 
 const PART_BYTES: usize = 256 << 10;
-const WAITING_PARTS: usize = 8;
+const MAX_QUEUED_PARTS: usize = 8;
 
 /// A prefetching reader. Its thread starts on the first read and exits soon after the reader is dropped.
 pub(crate) struct ReadAhead {
@@ -23,13 +23,13 @@ impl ReadAhead {
 
     fn next_part(&mut self) -> io::Result<Vec<u8>> {
         if let Some(mut source) = self.source.take() {
-            let (sender, parts) = sync_channel(WAITING_PARTS);
+            let (sender, parts) = sync_channel(MAX_QUEUED_PARTS);
             thread::Builder::new().name("raft-snap-read".into()).spawn(move || {
                 loop {
                     let mut part = Vec::with_capacity(PART_BYTES);
                     let read = source.by_ref().take(PART_BYTES as u64).read_to_end(&mut part);
-                    let goes_on = matches!(read, Ok(1..));
-                    if sender.send(read.map(|_| part)).is_err() || !goes_on {
+                    let has_more = matches!(read, Ok(1..));
+                    if sender.send(read.map(|_| part)).is_err() || !has_more {
                         break;
                     }
                 }

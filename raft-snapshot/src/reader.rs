@@ -18,24 +18,24 @@ pub(crate) struct BodyReader<F> {
     file: Arc<F>,
     /// The expected digest, if the file was verified earlier.
     digest: Option<[u8; 32]>,
-    newest_state: u32,
+    max_state_version: u32,
     scan: Option<Scan<F>>,
 }
 
 impl<F: File> BodyReader<F> {
-    pub(crate) fn new(path: PathBuf, snapshot: &Verified<F>, newest_state: u32) -> Self {
+    pub(crate) fn new(path: PathBuf, snapshot: &Verified<F>, max_state_version: u32) -> Self {
         let digest = Some(snapshot.info.digest);
-        Self { digest, ..Self::of_file(path, Arc::clone(&snapshot.file), newest_state) }
+        Self { digest, ..Self::from_file(path, Arc::clone(&snapshot.file), max_state_version) }
     }
 
-    pub(crate) const fn of_file(path: PathBuf, file: Arc<F>, newest_state: u32) -> Self {
-        Self { path, file, digest: None, newest_state, scan: None }
+    pub(crate) const fn from_file(path: PathBuf, file: Arc<F>, max_state_version: u32) -> Self {
+        Self { path, file, digest: None, max_state_version, scan: None }
     }
 
     fn read_body(&mut self, buffer: &mut [u8]) -> Result<usize, Flaw> {
         let scan = match &mut self.scan {
             Some(scan) => scan,
-            none => none.insert(Scan::begin(Arc::clone(&self.file), self.newest_state)?),
+            none => none.insert(Scan::begin(Arc::clone(&self.file), self.max_state_version)?),
         };
         let body = scan.fill()?;
         if body.is_empty() {
@@ -53,6 +53,6 @@ impl<F: File> BodyReader<F> {
 impl<F: File> Read for BodyReader<F> {
     /// The returned error contains a [`FileError`].
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.read_body(buffer).map_err(|flaw| FileError::into(flaw.of(&self.path)))
+        self.read_body(buffer).map_err(|flaw| FileError::into(flaw.with_path(&self.path)))
     }
 }

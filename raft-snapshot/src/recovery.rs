@@ -54,7 +54,7 @@ impl<F: Fs> SnapshotFiles<F> {
     /// # Errors
     /// See [`OpenError`].
     pub fn look(dir: &Path, fs: F, options: Options) -> Result<Findings<F>, OpenError> {
-        Findings::of(dir, fs, options)
+        Findings::scan(dir, fs, options)
     }
 }
 
@@ -125,15 +125,15 @@ pub struct Findings<F: Fs> {
 
 impl<F: Fs> Findings<F> {
     /// Examines `dir`. Creates the directory if it does not exist.
-    pub(crate) fn of(dir: &Path, fs: F, options: Options) -> Result<Self, OpenError> {
+    pub(crate) fn scan(dir: &Path, fs: F, options: Options) -> Result<Self, OpenError> {
         options.check()?;
         let directory = Directory::open(fs, dir)?;
         let names = directory.names()?;
-        let mut published: Vec<_> = names.iter().filter_map(snapshot).collect();
+        let mut published: Vec<_> = names.iter().filter_map(published_entry).collect();
         published.sort_unstable_by_key(|last| last.index);
         let (mut latest, mut damaged) = (None, Vec::new());
         while let Some(&last) = published.last() {
-            match examine(&directory, last, &options)? {
+            match verify_snapshot(&directory, last, &options)? {
                 Ok(snapshot) => {
                     latest = Some(snapshot);
                     break;
@@ -171,9 +171,9 @@ impl<F: Fs> Findings<F> {
     /// files that could not be renamed or removed.
     pub fn repair(self, events: Sink<SnapshotEvent>) -> (SnapshotFiles<F>, OpenReport) {
         let Self { directory, options, names, latest, published, damaged } = self;
-        let found = latest.as_ref().map(|snapshot| snapshot.info.clone());
-        let mut report = OpenReport { latest: found, ..OpenReport::default() };
-        report.set_aside(&directory, damaged);
+        let info = latest.as_ref().map(|snapshot| snapshot.info.clone());
+        let mut report = OpenReport { latest: info, ..OpenReport::default() };
+        report.rename_corrupt(&directory, damaged);
         report.remove_leftovers(&directory, &names, published.last().copied().unwrap_or_default());
         (SnapshotFiles::new(directory, options, latest, published, events), report)
     }
@@ -189,15 +189,15 @@ impl<F: Fs> fmt::Debug for Findings<F> {
     }
 }
 
-const fn snapshot(name: &Name) -> Option<EntryId> {
+const fn published_entry(name: &Name) -> Option<EntryId> {
     match name {
         Name::Snapshot(last) => Some(*last),
-        Name::Damaged(_) | Name::Creating(_) | Name::Receiving(..) => None,
+        Name::Corrupt(_) | Name::Creating(_) | Name::Receiving(..) => None,
     }
 }
 
 /// Reads and verifies one published snapshot. The inner error means that the file is corrupt.
-fn examine<F: Fs>(
+fn verify_snapshot<F: Fs>(
     directory: &Directory<F>,
     last: EntryId,
     options: &Options,
@@ -209,22 +209,22 @@ fn examine<F: Fs>(
     let read = Verified::read(file, options);
     match read.and_then(|snapshot| snapshot.check_name(last)) {
         Ok(snapshot) => Ok(Ok(snapshot)),
-        Err(flaw) if flaw.is_damage() => Ok(Err(flaw.of(path))),
-        Err(flaw) => Err(OpenError::File(flaw.of(path))),
+        Err(flaw) if flaw.is_corruption() => Ok(Err(flaw.with_path(path))),
+        Err(flaw) => Err(OpenError::File(flaw.with_path(path))),
     }
 }
 
 impl OpenReport {
     /// Renames corrupt snapshots. This method does not sync the directory, so a crash may undo the renames. That
     /// is harmless: the store detects the corruption again when it is next opened.
-    fn set_aside<F: Fs>(&mut self, directory: &Directory<F>, damaged: Vec<Damaged>) {
-        for mut found in damaged {
-            let aside = directory.path_of(Name::Damaged(found.last));
-            match directory.rename(&found.reason.path, &aside) {
-                Ok(()) => found.set_aside = Some(aside),
+    fn rename_corrupt<F: Fs>(&mut self, directory: &Directory<F>, damaged: Vec<Damaged>) {
+        for mut corrupt in damaged {
+            let new_path = directory.path_of(Name::Corrupt(corrupt.last));
+            match directory.rename(&corrupt.reason.path, &new_path) {
+                Ok(()) => corrupt.set_aside = Some(new_path),
                 Err(error) => self.refused.push(error),
             }
-            self.damaged.push(found);
+            self.damaged.push(corrupt);
         }
     }
 
@@ -234,7 +234,7 @@ impl OpenReport {
         for name in names {
             let path = directory.path_of(*name);
             match name {
-                Name::Snapshot(_) | Name::Damaged(_) => {}
+                Name::Snapshot(_) | Name::Corrupt(_) => {}
                 Name::Receiving(last, _) if last.index > latest.index => self.resumable.push(path),
                 Name::Creating(_) | Name::Receiving(..) => match directory.remove(&path) {
                     Ok(()) => self.removed.push(path),

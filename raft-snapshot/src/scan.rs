@@ -33,9 +33,9 @@ pub(crate) struct Scan<F> {
 }
 
 impl<F: File> Scan<F> {
-    pub(crate) fn begin(file: Arc<F>, newest_state: u32) -> Result<Self, Flaw> {
+    pub(crate) fn begin(file: Arc<F>, max_state_version: u32) -> Result<Self, Flaw> {
         let length = file.len().map_err(|source| Flaw::Read { offset: 0, length: 0, source })?;
-        let layout = Layout::read(&*file, length, newest_state)?;
+        let layout = Layout::read(&*file, length, max_state_version)?;
         let trailer = layout.read_trailer(&*file)?;
         let (page, hasher) = (Vec::new(), blake3::Hasher::new());
         let meta = SnapshotMeta::NONE;
@@ -58,7 +58,7 @@ impl<F: File> Scan<F> {
 
     /// Returns the next slice of the body. An empty slice means EOF, and that the whole file has been verified.
     pub(crate) fn fill(&mut self) -> Result<&[u8], Flaw> {
-        if self.unread.is_empty() && !self.load()? {
+        if self.unread.is_empty() && !self.load_next_page()? {
             let (found, expected) = (self.hasher.finalize(), self.trailer.0.digest);
             if *found.as_bytes() != expected {
                 return Err(Flaw::Digest { found: found.into(), expected });
@@ -73,13 +73,13 @@ impl<F: File> Scan<F> {
     }
 
     /// Reads and verifies the next page. Returns `false` after the last one.
-    fn load(&mut self) -> Result<bool, Flaw> {
+    fn load_next_page(&mut self) -> Result<bool, Flaw> {
         let Some((offset, length)) = self.layout.pages.range(self.next_page) else {
             return Ok(false);
         };
         self.page.resize(length, 0);
         page::read(&*self.file, &mut self.page, offset)?;
-        self.unread = 0..self.layout.pages.open(self.next_page, &self.page)?.len();
+        self.unread = 0..self.layout.pages.verify(self.next_page, &self.page)?.len();
         self.hasher.update(&self.page);
         self.next_page += 1;
         Ok(true)

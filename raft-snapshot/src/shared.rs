@@ -22,7 +22,7 @@ use crate::source::Sources;
 
 /// Bytes read between page cache evictions while verifying a new file. Evicting the file keeps a large snapshot from
 /// pushing other data out of the cache.
-const CACHED_BYTES: usize = 32 << 20;
+const EVICT_INTERVAL_BYTES: usize = 32 << 20;
 
 /// The state of one store. Only the worker publishes snapshots.
 pub(crate) struct Shared<F: Fs> {
@@ -31,13 +31,13 @@ pub(crate) struct Shared<F: Fs> {
     latest: Mutex<Option<Arc<Verified<F::File>>>>,
     inbox: Mutex<Inbox<F::File>>,
     pub(crate) sources: Sources<F::File>,
-    sinks: AtomicU64,
+    last_ticket: AtomicU64,
 }
 
 impl<F: Fs> Shared<F> {
     pub(crate) fn new(directory: Directory<F>, options: Options, latest: Option<Verified<F::File>>) -> Self {
         let (latest, inbox) = (Mutex::new(latest.map(Arc::new)), Mutex::new(Inbox::default()));
-        Self { directory, options, latest, inbox, sources: Sources::new(), sinks: AtomicU64::new(0) }
+        Self { directory, options, latest, inbox, sources: Sources::new(), last_ticket: AtomicU64::new(0) }
     }
 
     /// The newest published snapshot. Never waits for the disk.
@@ -72,14 +72,14 @@ impl<F: Fs> Shared<F> {
         let mut cached = 0;
         let read = Verified::read_with(file, &self.options, |file, length| {
             cached += length;
-            if cached >= CACHED_BYTES {
+            if cached >= EVICT_INTERVAL_BYTES {
                 cached = 0;
                 // A failure is harmless: the pages just stay in the cache.
                 _ = file.drop_cache();
             }
             if closing.load(Ordering::Relaxed) { Err(io::Error::other(Closing)) } else { Ok(()) }
         });
-        read.map_err(|flaw| flaw.of(path).into())
+        read.map_err(|flaw| flaw.with_path(path).into())
     }
 
     /// Locks the state of incoming transfers. Blocks while a `ChunkSink` method runs, or while the worker
@@ -103,7 +103,7 @@ impl<F: Fs> Shared<F> {
     /// Frees space on a full disk: removes corrupt snapshots and all snapshots except the newest. Also ends
     /// transfers of older snapshots, which keep their files open, see [`Sources`]. Returns whether it
     /// removed a snapshot or ended a transfer.
-    pub(crate) fn make_room(&self) -> Result<bool, FsError> {
+    pub(crate) fn reclaim_space(&self) -> Result<bool, FsError> {
         let has_freed = self.sources.close_older(self.last()) | self.remove_spare_snapshots()?;
         // Sync now, because journaling file systems reuse a removed file's space only once the removal is durable.
         self.directory.sync()?;
@@ -116,7 +116,7 @@ impl<F: Fs> Shared<F> {
         let mut names = self.directory.names()?;
         names.retain(|name| match name {
             Name::Snapshot(last) => *last < newest,
-            Name::Damaged(_) => true,
+            Name::Corrupt(_) => true,
             Name::Creating(_) | Name::Receiving(..) => false,
         });
         names.iter().try_for_each(|name| self.directory.remove(&self.directory.path_of(*name)))?;
@@ -132,7 +132,7 @@ impl<F: Fs> Shared<F> {
 
     /// Returns the next sink sequence number.
     pub(crate) fn next_ticket(&self) -> u64 {
-        self.sinks.fetch_add(1, Ordering::Relaxed) + 1
+        self.last_ticket.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     fn path_of(&self, snapshot: &Verified<F::File>) -> PathBuf {

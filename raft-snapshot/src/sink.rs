@@ -17,7 +17,7 @@ use raft_core::fs::{File, Fs, is_full};
 use raft_core::snapshot::{ChunkSet, ChunkSink, SnapshotInfo};
 use raft_core::types::EntryId;
 
-use crate::directory::{drop_cache, failed, sync_file};
+use crate::directory::{drop_cache, fs_error, sync_file};
 use crate::error::{FsError, TransferError};
 use crate::flaw::Flaw;
 use crate::format::{TRAILER_BYTES, check};
@@ -28,7 +28,7 @@ use crate::options::{MAX_CHUNK_BYTES, Options};
 use crate::page::Pages;
 use crate::scan::Verified;
 use crate::shared::Shared;
-use crate::writer::PIECE_BYTES;
+use crate::writer::SYNC_INTERVAL_BYTES;
 
 /// The maximum number of chunks in an accepted snapshot. With this limit, the bitmap of a `ChunkSet` needs at
 /// most 2 MiB.
@@ -49,7 +49,7 @@ enum Stage<F> {
     /// The transfer has not started: `ChunkSink::have` has not been called yet.
     Offered,
     /// Receives chunks.
-    Receiving { file: F, held: ChunkSet },
+    Receiving { file: F, present: ChunkSet },
     /// The file is complete, verified and durable.
     Finished,
     /// An error occurred, and the file was removed.
@@ -66,14 +66,14 @@ impl<F: Fs> FileSink<F> {
         self.info.meta.last
     }
 
-    fn part(&self) -> PathBuf {
+    fn part_path(&self) -> PathBuf {
         self.shared.directory.path_of(Name::Receiving(self.last(), self.info.digest))
     }
 
     /// Removes the file after an error. If the disk is full, also frees disk space for the next attempt.
     fn abandon(&mut self, inbox: &mut Inbox<F::File>, error: &io::Error) {
         self.stage = Stage::Failed;
-        self.shared.directory.discard(&self.part());
+        self.shared.directory.discard(&self.part_path());
         if !is_full(error) {
             return;
         }
@@ -82,7 +82,7 @@ impl<F: Fs> FileSink<F> {
         if let Some(Received { part, .. }) = inbox.finished.take() {
             self.shared.directory.discard(&part);
         }
-        if let Err(error) = self.shared.make_room() {
+        if let Err(error) = self.shared.reclaim_space() {
             tracing::warn!(%error, "cannot remove an old snapshot to free space for an incoming snapshot");
         }
     }
@@ -92,7 +92,7 @@ impl<F: Fs> FileSink<F> {
     fn remove_other_parts(&self, finished: Option<&Path>) -> Result<(), FsError> {
         for name in self.shared.directory.names()? {
             let path = self.shared.directory.path_of(name);
-            if matches!(name, Name::Receiving(..)) && path != self.part() && Some(&*path) != finished {
+            if matches!(name, Name::Receiving(..)) && path != self.part_path() && Some(&*path) != finished {
                 self.shared.directory.remove(&path)?;
             }
         }
@@ -104,22 +104,23 @@ impl<F: Fs> FileSink<F> {
         let file = self.shared.directory.open_or_create(part)?;
         // Check free space first: `set_len` allocates nothing, so each attempt would otherwise fill the disk before
         // failing.
-        let found = file.allocated().map_err(failed("read the size of the file", part))?;
-        let (needed, free) = (self.info.length.saturating_sub(found), self.shared.directory.available()?);
+        let allocated = file.allocated().map_err(fs_error("read the size of the file", part))?;
+        let (needed, free) = (self.info.length.saturating_sub(allocated), self.shared.directory.available()?);
         if free < needed {
             return Err(TransferError::NoRoom { last: self.last(), free, needed }.into());
         }
-        file.set_len(self.info.length).map_err(failed("set the length of the file", part))?;
+        file.set_len(self.info.length).map_err(fs_error("set the length of the file", part))?;
         drop_cache(&file, part)?;
-        let held = held_chunks(&file, &self.info, &self.shared.options).map_err(|flaw| flaw.of(part))?;
-        Ok((file, held))
+        let present =
+            present_chunks(&file, &self.info, &self.shared.options).map_err(|flaw| flaw.with_path(part))?;
+        Ok((file, present))
     }
 
     /// Syncs the file, reads it back from the disk, and verifies it.
     fn sync_and_verify(&self, file: &F::File, part: &Path) -> io::Result<Verified<F::File>> {
         sync_file(file, part)?;
         let snapshot: Verified<_> = self.shared.read_back::<io::Error>(part, &AtomicBool::new(false))?;
-        check_offered(&self.info, &snapshot.info).map_err(|flaw| flaw.of(part))?;
+        check_matches_offer(&self.info, &snapshot.info).map_err(|flaw| flaw.with_path(part))?;
         self.shared.directory.sync()?;
         Ok(Verified { info: self.info.clone(), ..snapshot })
     }
@@ -127,7 +128,7 @@ impl<F: Fs> FileSink<F> {
 
 impl<F: Fs> ChunkSink for FileSink<F> {
     fn have(&mut self) -> io::Result<ChunkSet> {
-        check_numbers(&self.info)?;
+        check_offer_limits(&self.info)?;
         let shared = Arc::clone(&self.shared);
         let mut inbox = shared.inbox();
         // Check this before `take_over`, so that an outdated offer does not abort a transfer in progress.
@@ -138,16 +139,16 @@ impl<F: Fs> ChunkSink for FileSink<F> {
         if let Some(Received { part, snapshot }) = &mut inbox.finished
             && snapshot.info.digest == self.info.digest
         {
-            check_offered(&self.info, &snapshot.info).map_err(|flaw| flaw.of(&*part))?;
+            check_matches_offer(&self.info, &snapshot.info).map_err(|flaw| flaw.with_path(&*part))?;
             snapshot.info.chunk_bytes = self.info.chunk_bytes;
             self.stage = Stage::Finished;
             return Ok(all_chunks(&self.info));
         }
         self.remove_other_parts(inbox.finished.as_ref().map(|received| &*received.part))?;
-        let (file, held) =
-            self.open_part(&self.part()).inspect_err(|error| self.abandon(&mut inbox, error))?;
-        self.stage = Stage::Receiving { file, held: held.clone() };
-        Ok(held)
+        let (file, present) =
+            self.open_part(&self.part_path()).inspect_err(|error| self.abandon(&mut inbox, error))?;
+        self.stage = Stage::Receiving { file, present: present.clone() };
+        Ok(present)
     }
 
     fn write_chunk(&mut self, number: u64, bytes: &[u8]) -> io::Result<()> {
@@ -155,7 +156,7 @@ impl<F: Fs> ChunkSink for FileSink<F> {
         let shared = Arc::clone(&self.shared);
         let mut inbox = shared.inbox();
         inbox.check_owner(*self.ticket, last)?;
-        let Stage::Receiving { file, held } = &mut self.stage else {
+        let Stage::Receiving { file, present } = &mut self.stage else {
             return Err(TransferError::OutOfOrder { last, called: "write_chunk" }.into());
         };
         let (offset, expected) = self.info.chunk_range(number).unwrap_or_default();
@@ -164,12 +165,12 @@ impl<F: Fs> ChunkSink for FileSink<F> {
             return Err(TransferError::Chunk { number, found, expected, chunks }.into());
         }
         let mut written = file.write_all_at(bytes, offset);
-        // Sync every `PIECE_BYTES`. One large fsync at the end would stall the log, which uses the same disk.
-        if offset % PIECE_BYTES + bytes.len() as u64 >= PIECE_BYTES {
+        // Sync every `SYNC_INTERVAL_BYTES`. One large fsync at the end would stall the log, which uses the same disk.
+        if offset % SYNC_INTERVAL_BYTES + bytes.len() as u64 >= SYNC_INTERVAL_BYTES {
             written = written.and_then(|()| file.sync_data());
         }
-        held.insert(number);
-        let written = written.map_err(failed("write to the file", &self.part()));
+        present.insert(number);
+        let written = written.map_err(fs_error("write to the file", &self.part_path()));
         Ok(written.inspect_err(|error| self.abandon(&mut inbox, &error.source))?)
     }
 
@@ -180,13 +181,13 @@ impl<F: Fs> ChunkSink for FileSink<F> {
         inbox.check_owner(*self.ticket, last)?;
         let file = match &self.stage {
             Stage::Finished => return Ok(()),
-            Stage::Receiving { file, held } => {
-                check_complete(&self.info, held)?;
+            Stage::Receiving { file, present } => {
+                check_complete(&self.info, present)?;
                 file
             }
             _ => return Err(TransferError::OutOfOrder { last, called: "finish" }.into()),
         };
-        let part = self.part();
+        let part = self.part_path();
         let snapshot =
             self.sync_and_verify(file, &part).inspect_err(|error| self.abandon(&mut inbox, error))?;
         inbox.finished = Some(Received { part, snapshot });
@@ -201,23 +202,23 @@ impl<F: Fs> ChunkSink for FileSink<F> {
 /// A chunk of zeros is always requested again, because unwritten parts of the file are zeros. The checksum
 /// alone is not enough: with a probability of 1 in 2³², a page of zeros has a valid checksum. If the sink
 /// accepted such a page, it would never request the missing chunk.
-fn held_chunks(file: &impl File, info: &SnapshotInfo, options: &Options) -> Result<ChunkSet, Flaw> {
-    let mut held = ChunkSet::default();
-    let Some(pages) = unless_damaged(pages_of(file, info, options))? else { return Ok(held) };
+fn present_chunks(file: &impl File, info: &SnapshotInfo, options: &Options) -> Result<ChunkSet, Flaw> {
+    let mut present = ChunkSet::default();
+    let Some(pages) = none_if_corrupt(pages_of(file, info, options))? else { return Ok(present) };
     for number in 0..info.chunk_count() {
         let (offset, length) = info.chunk_range(number).expect("a chunk of this file");
-        let chunk = unless_damaged(read_range(file, &pages, offset, length))?;
+        let chunk = none_if_corrupt(read_range(file, &pages, offset, length))?;
         if chunk.is_some_and(|chunk| chunk.iter().any(|&byte| byte != 0)) {
-            held.insert(number);
+            present.insert(number);
         }
     }
-    Ok(held)
+    Ok(present)
 }
 
 /// The page layout of a partial file, according to its preamble. Falls back to this node's page size if the preamble is
 /// invalid.
 fn pages_of(file: &impl File, info: &SnapshotInfo, options: &Options) -> Result<Pages, Flaw> {
-    match unless_damaged(Layout::read(file, info.length, options.state_version))? {
+    match none_if_corrupt(Layout::read(file, info.length, options.state_version))? {
         Some(layout) => Ok(layout.pages),
         None => {
             let end = info.length.saturating_sub(TRAILER_BYTES as u64);
@@ -227,9 +228,9 @@ fn pages_of(file: &impl File, info: &SnapshotInfo, options: &Options) -> Result<
 }
 
 /// Returns `None` if the bytes are corrupt or were not written yet.
-fn unless_damaged<T>(read: Result<T, Flaw>) -> Result<Option<T>, Flaw> {
+fn none_if_corrupt<T>(read: Result<T, Flaw>) -> Result<Option<T>, Flaw> {
     match read {
-        Err(flaw) if flaw.is_damage() => Ok(None),
+        Err(flaw) if flaw.is_corruption() => Ok(None),
         read => read.map(Some),
     }
 }
@@ -241,25 +242,26 @@ fn all_chunks(info: &SnapshotInfo) -> ChunkSet {
 }
 
 /// Checks that an offer's chunk size and chunk count are in range.
-fn check_numbers(info: &SnapshotInfo) -> Result<(), TransferError> {
-    let within = |field, found: u64, least: u64, greatest: u64| match (least..=greatest).contains(&found) {
+fn check_offer_limits(info: &SnapshotInfo) -> Result<(), TransferError> {
+    let check_range = |field, found: u64, least: u64, greatest: u64| match (least..=greatest).contains(&found)
+    {
         true => Ok(()),
         false => Err(TransferError::Offer { last: info.meta.last, field, found, least, greatest }),
     };
-    within("chunk size", info.chunk_bytes.into(), 1, MAX_CHUNK_BYTES.into())?;
-    within("chunk count", info.chunk_count(), 1, MAX_CHUNKS)
+    check_range("chunk size", info.chunk_bytes.into(), 1, MAX_CHUNK_BYTES.into())?;
+    check_range("chunk count", info.chunk_count(), 1, MAX_CHUNKS)
 }
 
-fn check_complete(info: &SnapshotInfo, held: &ChunkSet) -> Result<(), TransferError> {
+fn check_complete(info: &SnapshotInfo, present: &ChunkSet) -> Result<(), TransferError> {
     let chunks = info.chunk_count();
-    match (0..chunks).find(|&number| !held.contains(number)) {
+    match (0..chunks).find(|&number| !present.contains(number)) {
         None => Ok(()),
         Some(number) => Err(TransferError::Missing { last: info.meta.last, number, chunks }),
     }
 }
 
 /// Checks that the received file and its metadata match the offer.
-fn check_offered(offered: &SnapshotInfo, found: &SnapshotInfo) -> Result<(), Flaw> {
+fn check_matches_offer(offered: &SnapshotInfo, found: &SnapshotInfo) -> Result<(), Flaw> {
     if found.digest != offered.digest {
         return Err(Flaw::Digest { found: found.digest, expected: offered.digest });
     }

@@ -86,7 +86,7 @@ impl<F: File> ChunkSource for FileSource<F> {
         };
         read_range(&**file, pages, offset, length).map_err(|flaw| {
             is_unreadable.store(true, Ordering::Relaxed);
-            flaw.of(&self.path).into()
+            flaw.with_path(&self.path).into()
         })
     }
 }

@@ -63,9 +63,9 @@ impl<F: Fs> SnapshotFiles<F> {
     /// Runs the oldest queued job and reports its result. Returns `false` if the queue is empty.
     pub fn step(&mut self) -> bool {
         let job = self.jobs.pop_front();
-        let found = job.is_some();
+        let had_job = job.is_some();
         job.into_iter().for_each(|job| self.worker.run(job));
-        found
+        had_job
     }
 
     fn queue(&mut self, job: Job) {

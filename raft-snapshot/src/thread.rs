@@ -36,12 +36,12 @@ impl<F: Fs> SnapshotThread<F> {
     /// # Errors
     /// The operating system cannot start a thread.
     pub fn spawn(files: SnapshotFiles<F>) -> io::Result<Self> {
-        let SnapshotFiles { shared, mut worker, jobs: first } = files;
+        let SnapshotFiles { shared, mut worker, jobs: initial_jobs } = files;
         let (events, closing) = (Arc::clone(&worker.events), Arc::clone(&worker.closing));
         let (jobs, queue) = mpsc::sync_channel(MAX_WAITING);
         let thread = thread::Builder::new().name("raft-snapshot".into()).spawn(move || {
             lower_priority();
-            first.into_iter().chain(queue).for_each(|job| worker.run(job));
+            initial_jobs.into_iter().chain(queue).for_each(|job| worker.run(job));
         })?;
         Ok(Self { shared, events, closing, jobs: Some(jobs), thread: Some(thread) })
     }

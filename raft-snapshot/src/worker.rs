@@ -36,7 +36,7 @@ use crate::shared::Shared;
 use crate::writer::FileWriter;
 
 /// Number of published snapshots that the store keeps.
-const KEPT: usize = 2;
+const RETAINED_SNAPSHOTS: usize = 2;
 
 /// A job for the worker.
 pub(crate) enum Job {
@@ -79,14 +79,14 @@ impl<F: Fs> Worker<F> {
     pub(crate) fn run(&mut self, job: Job) {
         let (last, failure) = (job.last(), job.failure());
         let event = catch_unwind(AssertUnwindSafe(|| self.execute(job)))
-            .unwrap_or_else(|panic| Err(JobError::Panicked { last, message: message_of(&*panic) }))
+            .unwrap_or_else(|panic| Err(JobError::Panicked { last, message: panic_message(&*panic) }))
             .unwrap_or_else(failure);
         if matches!(event, SnapshotEvent::Failed { received: false, .. }) {
             let directory = &self.shared.directory;
             directory.discard(&directory.path_of(Name::Creating(last)));
         }
         (self.events)(event);
-        self.retire();
+        self.remove_obsolete_files();
     }
 
     fn execute(&mut self, job: Job) -> Result<SnapshotEvent, JobError> {
@@ -113,13 +113,13 @@ impl<F: Fs> Worker<F> {
         }
         let part = self.shared.directory.path_of(Name::Creating(meta.last));
         self.shared.directory.remove(&part)?;
-        self.retire();
+        self.remove_obsolete_files();
         let had_parts = self.remove_parts_through(meta.last);
         let mut written = self.write(&part, meta, &*view);
         if written.as_ref().is_err_and(JobError::is_full) {
             self.shared.directory.remove(&part)?;
             let had_abandoned = self.remove_abandoned_parts();
-            if self.shared.make_room()? || had_parts || had_abandoned {
+            if self.shared.reclaim_space()? || had_parts || had_abandoned {
                 written = self.write(&part, meta, &*view);
             }
         }
@@ -129,12 +129,12 @@ impl<F: Fs> Worker<F> {
         let snapshot: Verified<_> = self.shared.read_back::<JobError>(&part, &self.closing)?;
         let found = snapshot.info.digest;
         if found != expected {
-            return Err(Flaw::Digest { found, expected }.of(part).into());
+            return Err(Flaw::Digest { found, expected }.with_path(part).into());
         }
         let snapshot = Arc::new(snapshot);
         if let Some(check) = check {
             let body = BodyReader::new(part.clone(), &snapshot, self.shared.options.state_version);
-            check(&mut UntilClosing { body, closing: &self.closing })
+            check(&mut CancellableReader { body, closing: &self.closing })
                 .map_err(|source| JobError::Unloadable { last: meta.last, source })?;
         }
         drop_cache(&*snapshot.file, &part)?;
@@ -191,14 +191,17 @@ impl<F: Fs> Worker<F> {
     /// Removes old snapshots, and partial files that no transfer can resume. Normally keeps the newest two snapshots, but
     /// only the newest if free space is less than twice its size. Keeping both could then leave so little space that the
     /// server refuses writes permanently.
-    fn retire(&mut self) {
+    fn remove_obsolete_files(&mut self) {
         // If the newest snapshot is corrupt, keep the older one, which a restart would need. It is removed only when a
         // write runs out of space, because no new snapshot could be written otherwise.
         let intact = self.shared.latest().filter(|newest| !newest.is_unreadable.load(Ordering::Relaxed));
         let needed = intact.map_or(0, |newest| newest.info.length * 2);
-        let lacks_room = self.shared.directory.available().is_ok_and(|available| available < needed);
-        let removed =
-            if lacks_room { self.shared.remove_spare_snapshots().map(drop) } else { self.keep(KEPT) };
+        let is_space_low = self.shared.directory.available().is_ok_and(|available| available < needed);
+        let removed = if is_space_low {
+            self.shared.remove_spare_snapshots().map(drop)
+        } else {
+            self.retain_newest(RETAINED_SNAPSHOTS)
+        };
         if let Err(error) = removed {
             tracing::warn!(%error, "cannot remove an old snapshot; the next snapshot job will retry");
         }
@@ -208,10 +211,10 @@ impl<F: Fs> Worker<F> {
     /// Removes unpublished received files, partial or complete, whose last entry is not newer than `covered`. Returns
     /// whether any were found.
     fn remove_parts_through(&self, covered: EntryId) -> bool {
-        let is_useless = |last: EntryId| last.index <= covered.index || last.term < covered.term;
+        let is_obsolete = |last: EntryId| last.index <= covered.index || last.term < covered.term;
         // Close the received file first, because a removed file occupies disk space until it is closed.
-        drop(self.shared.inbox().finished.take_if(|received| is_useless(received.snapshot.info.meta.last)));
-        self.remove_parts(is_useless)
+        drop(self.shared.inbox().finished.take_if(|received| is_obsolete(received.snapshot.info.meta.last)));
+        self.remove_parts(is_obsolete)
     }
 
     /// Removes the files of interrupted transfers, and returns whether any were found. These transfers may never resume,
@@ -222,16 +225,16 @@ impl<F: Fs> Worker<F> {
         inbox.is_idle() && self.remove_parts(|_| true)
     }
 
-    fn remove_parts(&self, is_useless: impl Fn(EntryId) -> bool) -> bool {
+    fn remove_parts(&self, is_obsolete: impl Fn(EntryId) -> bool) -> bool {
         let directory = &self.shared.directory;
         let mut names = directory.names().unwrap_or_default();
-        names.retain(|name| matches!(name, Name::Receiving(last, _) if is_useless(*last)));
+        names.retain(|name| matches!(name, Name::Receiving(last, _) if is_obsolete(*last)));
         names.iter().for_each(|name| directory.discard(&directory.path_of(*name)));
         !names.is_empty()
     }
 
     /// Removes all snapshots except the newest `count`.
-    fn keep(&mut self, count: usize) -> Result<(), FsError> {
+    fn retain_newest(&mut self, count: usize) -> Result<(), FsError> {
         while self.published.len() > count {
             let directory = &self.shared.directory;
             directory.remove(&directory.path_of(Name::Snapshot(self.published[0])))?;
@@ -242,12 +245,12 @@ impl<F: Fs> Worker<F> {
 }
 
 /// A reader that fails once the store is closing, to abort a long-running snapshot check.
-struct UntilClosing<'a, R> {
+struct CancellableReader<'a, R> {
     body: R,
     closing: &'a AtomicBool,
 }
 
-impl<R: Read> Read for UntilClosing<'_, R> {
+impl<R: Read> Read for CancellableReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.closing.load(Ordering::Relaxed) {
             Err(io::Error::other(Closing))
@@ -257,7 +260,7 @@ impl<R: Read> Read for UntilClosing<'_, R> {
     }
 }
 
-fn message_of(panic: &(dyn Any + Send)) -> String {
+fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().copied();
     let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
     text.unwrap_or("(no message)").to_owned()

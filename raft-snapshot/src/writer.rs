@@ -5,7 +5,7 @@
 //! splits its writes.
 //!
 //! Writing a large file must not delay the log's fsyncs on the same disk. The writer therefore syncs every
-//! [`PIECE_BYTES`], then pauses for as long as that write took, up to [`MAX_PAUSE`]. Urgent snapshots skip the pauses.
+//! [`SYNC_INTERVAL_BYTES`], then pauses for as long as that write took, up to [`MAX_PAUSE`]. Urgent snapshots skip the pauses.
 //! Disabling throttling skips both the pauses and the periodic fsyncs.
 
 use std::io::{self, Write};
@@ -22,7 +22,7 @@ use crate::format::Trailer;
 use crate::page;
 
 /// Bytes written between fsyncs.
-pub(crate) const PIECE_BYTES: u64 = 4 << 20;
+pub(crate) const SYNC_INTERVAL_BYTES: u64 = 4 << 20;
 
 /// The maximum pause after each fsync.
 const MAX_PAUSE: Duration = Duration::from_millis(100);
@@ -42,7 +42,7 @@ pub(crate) struct FileWriter<'a, F> {
     /// Offset of the current page.
     offset: u64,
     /// Offset and time at which writing started or resumed after the last fsync.
-    piece: (u64, Instant),
+    interval_start: (u64, Instant),
     header_bytes: u64,
     hasher: blake3::Hasher,
     /// Set when a write fails. All later writes then fail too. So the snapshot fails even if the view ignores
@@ -53,7 +53,7 @@ pub(crate) struct FileWriter<'a, F> {
 /// The error for a snapshot whose `SnapshotView` has ignored an earlier write error.
 #[derive(Debug, thiserror::Error)]
 #[error("an earlier write failed, but the state machine's `SnapshotView` ignored the error")]
-struct Ignored;
+struct IgnoredWriteError;
 
 impl<'a, F: File> FileWriter<'a, F> {
     /// Starts the file of the snapshot that ends at entry `last`. The caller passes both header and body to
@@ -77,7 +77,7 @@ impl<'a, F: File> FileWriter<'a, F> {
             page: Vec::with_capacity(page_bytes),
             pages: 0,
             offset: 0,
-            piece: (0, Instant::now()),
+            interval_start: (0, Instant::now()),
             header_bytes: header_bytes as u64,
             hasher: blake3::Hasher::new(),
             failed: false,
@@ -108,7 +108,7 @@ impl<'a, F: File> FileWriter<'a, F> {
 
     fn check_writable(&self) -> io::Result<()> {
         if self.failed {
-            return Err(io::Error::other(Ignored));
+            return Err(io::Error::other(IgnoredWriteError));
         }
         if self.closing.load(Ordering::Relaxed) {
             return Err(io::Error::other(Closing));
@@ -116,13 +116,13 @@ impl<'a, F: File> FileWriter<'a, F> {
         Ok(())
     }
 
-    const fn room(&self) -> usize {
+    const fn page_space_left(&self) -> usize {
         self.page_bytes - page::CHECKSUM_BYTES - self.page.len()
     }
 
     /// Writes the current page and starts the next one.
     fn write_page(&mut self) -> io::Result<()> {
-        page::seal(self.last, self.pages, &mut self.page);
+        page::append_checksum(self.last, self.pages, &mut self.page);
         self.failed = true;
         self.file.write_all_at(&self.page, self.offset)?;
         self.failed = false;
@@ -130,11 +130,15 @@ impl<'a, F: File> FileWriter<'a, F> {
         self.offset += self.page.len() as u64;
         self.pages += 1;
         self.page.clear();
-        if self.offset >= self.piece.0 + PIECE_BYTES { self.end_piece() } else { Ok(()) }
+        if self.offset >= self.interval_start.0 + SYNC_INTERVAL_BYTES {
+            self.sync_and_throttle()
+        } else {
+            Ok(())
+        }
     }
 
     /// Syncs the written bytes, removes them from the page cache, and pauses.
-    fn end_piece(&mut self) -> io::Result<()> {
+    fn sync_and_throttle(&mut self) -> io::Result<()> {
         self.failed = true;
         if self.is_throttled {
             self.file.sync_data()?;
@@ -142,16 +146,16 @@ impl<'a, F: File> FileWriter<'a, F> {
         // On Linux, this also starts writeback of dirty pages, so disk I/O overlaps with encoding the next piece.
         self.file.drop_cache()?;
         self.failed = false;
-        let end = Instant::now() + self.piece.1.elapsed().min(MAX_PAUSE);
+        let end = Instant::now() + self.interval_start.1.elapsed().min(MAX_PAUSE);
         // When the store closes, it unparks this thread, which ends the pause early.
         while self.is_throttled
             && !self.view.is_some_and(SnapshotView::is_urgent)
             && !self.closing.load(Ordering::Relaxed)
-            && let Some(rest) = end.checked_duration_since(Instant::now())
+            && let Some(remaining) = end.checked_duration_since(Instant::now())
         {
-            thread::park_timeout(rest);
+            thread::park_timeout(remaining);
         }
-        self.piece = (self.offset, Instant::now());
+        self.interval_start = (self.offset, Instant::now());
         Ok(())
     }
 }
@@ -159,10 +163,10 @@ impl<'a, F: File> FileWriter<'a, F> {
 impl<F: File> Write for FileWriter<'_, F> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.check_writable()?;
-        if self.room() == 0 {
+        if self.page_space_left() == 0 {
             self.write_page()?;
         }
-        let taken = bytes.len().min(self.room());
+        let taken = bytes.len().min(self.page_space_left());
         self.page.extend_from_slice(&bytes[..taken]);
         Ok(taken)
     }

@@ -12,18 +12,18 @@ use anyhow::{Context, Result};
 use crate::{command, workspace};
 
 /// The targets of the install command in README.md.
-pub(crate) const PROGRAMS: [&str; 4] = ["--bin", "kvd", "--bin", "kvctl"];
+pub(crate) const BIN_ARGS: [&str; 4] = ["--bin", "kvd", "--bin", "kvctl"];
 
 /// Builds kvd and kvctl as shipped to users, and returns their directory. `profile` is `debug` or `release`.
 ///
 /// # Errors
 /// The build fails.
-pub(crate) fn programs(profile: &str) -> Result<PathBuf> {
+pub(crate) fn binaries(profile: &str) -> Result<PathBuf> {
     let mut build = workspace::cargo(["build"]);
     if profile != "debug" {
         build.args(["--profile", profile]);
     }
-    command::run(build.args(PROGRAMS))?;
+    command::run(build.args(BIN_ARGS))?;
     Ok(workspace::target()?.join(profile))
 }
 
@@ -31,14 +31,14 @@ pub(crate) fn programs(profile: &str) -> Result<PathBuf> {
 ///
 /// # Errors
 /// The build fails.
-pub(crate) fn static_programs() -> Result<PathBuf> {
+pub(crate) fn static_binaries() -> Result<PathBuf> {
     let host = workspace::host()?;
     let names = workspace::root().join("xtask/static-names.c");
     // Pass `--target` so that the flags do not apply to build scripts and proc macros, which cannot be static.
     let mut build = workspace::cargo(["build", "--release", "--locked", "--target", &host]);
     let flags = format!("-Ctarget-feature=+crt-static\x1f-Clink-arg={}", names.display());
     build.env("CARGO_ENCODED_RUSTFLAGS", flags).env("CARGO_PROFILE_RELEASE_DEBUG", "false");
-    command::run(build.args(PROGRAMS))
+    command::run(build.args(BIN_ARGS))
         .context("the static build failed; it needs libc6-dev on Debian, or glibc-static on Fedora")?;
     Ok(workspace::target()?.join(host).join("release"))
 }
@@ -97,7 +97,7 @@ impl TestBuild {
 ///
 /// # Errors
 /// The build fails.
-pub(crate) fn tested_programs(build: TestBuild) -> Result<PathBuf> {
+pub(crate) fn test_binaries(build: TestBuild) -> Result<PathBuf> {
     // Include a small example, because that makes cargo enable the dev-dependency features.
     command::run(build.cargo("build").args(["--bins", "--example", "wal"]))?;
     build.bin_dir()
@@ -107,7 +107,7 @@ pub(crate) fn tested_programs(build: TestBuild) -> Result<PathBuf> {
 ///
 /// # Errors
 /// The example cannot be built.
-pub(crate) fn tested_example(name: &str) -> Result<Command> {
+pub(crate) fn example_command(name: &str) -> Result<Command> {
     command::run(TestBuild::Optimised.cargo("build").args(["--example", name]))?;
     Ok(Command::new(TestBuild::Optimised.bin_dir()?.join("examples").join(name)))
 }
@@ -117,11 +117,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_manual_and_the_container_build_the_same_programs_as_xtask() {
+    fn docs_and_dockerfile_build_the_same_binaries_as_xtask() {
         for file in ["README.md", "docs/install.md", "docs/tutorial.md", "kv-service/deploy/Dockerfile"] {
             let text =
                 std::fs::read_to_string(workspace::root().join(file)).unwrap().replace(" --locked", "");
-            assert!(text.contains(&format!("cargo build --release {}\n", PROGRAMS.join(" "))), "{file}");
+            assert!(text.contains(&format!("cargo build --release {}\n", BIN_ARGS.join(" "))), "{file}");
         }
     }
 }

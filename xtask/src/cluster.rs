@@ -18,15 +18,15 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::kvctl::{ClusterStatus, Kvctl, NodeStatus};
 pub(crate) use self::launch::{Failure, Goal, Launch};
-pub(crate) use self::node::{Node, PEER_PORT_OFFSET, Started};
+pub(crate) use self::node::{Node, PEER_PORT_OFFSET, StartedProcess};
 pub(crate) use self::table::{columns, render};
-use crate::command::{quoted, shown};
+use crate::command::{display_path, quoted};
 use crate::workspace;
 
 /// Timeout of one status request.
 pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Grace period between SIGTERM and SIGKILL.
-pub(crate) const STOP_LIMIT: Duration = Duration::from_secs(10);
+pub(crate) const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The directory option that all cluster commands share.
 #[derive(Debug, clap::Args)]
@@ -53,7 +53,7 @@ impl Location {
 
     /// Returns ` --dir DIR` if the user gave this option. xtask appends the result to the commands that it
     /// suggests to the user.
-    pub(crate) fn flag(&self) -> String {
+    pub(crate) fn dir_flag(&self) -> String {
         self.dir.as_ref().map_or_else(String::new, |dir| format!(" --dir {}", quoted(&dir.to_string_lossy())))
     }
 
@@ -65,7 +65,11 @@ impl Location {
         let dir = self.path()?;
         let cluster = Cluster::load(&dir)?;
         cluster.with_context(|| {
-            format!("no cluster in {}: start one with cargo xtask cluster-up{}", shown(&dir), self.flag())
+            format!(
+                "no cluster in {}: start one with cargo xtask cluster-up{}",
+                display_path(&dir),
+                self.dir_flag()
+            )
         })
     }
 
@@ -73,7 +77,7 @@ impl Location {
     ///
     /// # Errors
     /// The same as for [`cluster`](Self::cluster) and [`lock`](Self::lock).
-    pub(crate) fn change(&self) -> Result<(Lock, Cluster)> {
+    pub(crate) fn lock_and_load(&self) -> Result<(Lock, Cluster)> {
         // Check first that the cluster exists, because `lock` creates the directory.
         self.cluster()?;
         let lock = self.lock()?;
@@ -92,7 +96,10 @@ impl Location {
         match file.try_lock() {
             Ok(()) => Ok(Lock { dir, file }),
             Err(TryLockError::WouldBlock) => {
-                bail!("another xtask is changing the cluster in {}: wait for it to finish", shown(&dir))
+                bail!(
+                    "another xtask is changing the cluster in {}: wait for it to finish",
+                    display_path(&dir)
+                )
             }
             Err(TryLockError::Error(error)) => {
                 Err(error).with_context(|| format!("cannot lock {}", path.display()))
@@ -193,9 +200,9 @@ impl Cluster {
     /// The file cannot be written.
     pub(crate) fn save(&self, lock: &Lock) -> Result<()> {
         let path = Self::path(&lock.dir);
-        let next = path.with_extension("json.partial");
+        let temp_path = path.with_extension("json.partial");
         let text = serde_json::to_string_pretty(self).context("cluster file")? + "\n";
-        let written = fs::write(&next, text).and_then(|()| fs::rename(&next, &path));
+        let written = fs::write(&temp_path, text).and_then(|()| fs::rename(&temp_path, &path));
         written.with_context(|| format!("cannot write {}", path.display()))
     }
 
@@ -221,12 +228,12 @@ impl Cluster {
 
     /// The client addresses of all nodes, in the format of KV_ENDPOINTS.
     pub(crate) fn endpoints(&self) -> String {
-        join(&self.nodes, |node| &node.client_address)
+        join_addresses(&self.nodes, |node| &node.client_address)
     }
 
     /// The peer addresses of all nodes, in the format of `--join`.
     pub(crate) fn peers(&self) -> String {
-        join(&self.nodes, |node| &node.peer_address)
+        join_addresses(&self.nodes, |node| &node.peer_address)
     }
 
     /// Whether the process of any node is running.
@@ -240,7 +247,7 @@ impl Cluster {
     }
 }
 
-fn join<'a>(nodes: &'a [Node], address: impl Fn(&'a Node) -> &'a String) -> String {
+fn join_addresses<'a>(nodes: &'a [Node], address: impl Fn(&'a Node) -> &'a String) -> String {
     let addresses: Vec<_> = nodes.iter().map(|node| address(node).as_str()).collect();
     addresses.join(",")
 }

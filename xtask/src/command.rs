@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 /// Prints a command as it would be typed in a shell.
 pub(crate) fn echo(command: &Command) {
-    eprintln!("$ {}", typed(command));
+    eprintln!("$ {}", shell_line(command));
 }
 
 /// Prints and runs a command.
@@ -18,9 +18,9 @@ pub(crate) fn echo(command: &Command) {
 /// The command cannot be started, or its exit status is not 0.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
     echo(command);
-    let status = command.status().with_context(|| format!("cannot start `{}`", typed(command)))?;
+    let status = command.status().with_context(|| format!("cannot start `{}`", shell_line(command)))?;
     if !status.success() {
-        bail!("`{}` failed: {status}", typed(command));
+        bail!("`{}` failed: {status}", shell_line(command));
     }
     Ok(())
 }
@@ -29,8 +29,8 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
 ///
 /// # Errors
 /// The command cannot be started, or its exit status is not 0. The error contains the output.
-pub(crate) fn captured(command: &mut Command) -> Result<String> {
-    let line = typed(command);
+pub(crate) fn run_captured(command: &mut Command) -> Result<String> {
+    let line = shell_line(command);
     let Output { status, stdout, stderr } =
         command.output().with_context(|| format!("cannot start `{line}`"))?;
     let text = String::from_utf8_lossy(&[stderr, stdout].concat()).into_owned();
@@ -56,11 +56,11 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
 ///
 /// # Errors
 /// The command cannot be started.
-pub(crate) fn lines(mut command: Command, mut on_line: impl FnMut(&str)) -> Result<bool> {
+pub(crate) fn stream_lines(mut command: Command, mut on_line: impl FnMut(&str)) -> Result<bool> {
     echo(&command);
     let (output, writer) = io::pipe()?;
     let child = command.stdout(writer.try_clone()?).stderr(writer).spawn();
-    let mut child = child.with_context(|| format!("cannot start `{}`", typed(&command)))?;
+    let mut child = child.with_context(|| format!("cannot start `{}`", shell_line(&command)))?;
     // `command` holds the pipe's write end, so drop it or the loop below would never see EOF.
     drop(command);
     for line in BufReader::new(output).split(b'\n') {
@@ -75,14 +75,14 @@ pub(crate) fn lines(mut command: Command, mut on_line: impl FnMut(&str)) -> Resu
 /// The command cannot be started, or a signal killed it.
 pub(crate) fn status(command: &mut Command) -> Result<ExitCode> {
     echo(command);
-    let status = command.status().with_context(|| format!("cannot start `{}`", typed(command)))?;
-    let Some(code) = status.code() else { bail!("`{}` was killed: {status}", typed(command)) };
+    let status = command.status().with_context(|| format!("cannot start `{}`", shell_line(command)))?;
+    let Some(code) = status.code() else { bail!("`{}` was killed: {status}", shell_line(command)) };
     Ok(u8::try_from(code).map_or(ExitCode::FAILURE, ExitCode::from))
 }
 
 /// Formats a command as a shell line: its environment variables (except the one for cargo's target directory),
 /// the program and the arguments.
-pub(crate) fn typed(command: &Command) -> String {
+pub(crate) fn shell_line(command: &Command) -> String {
     let mut words = Vec::new();
     for (name, value) in command.get_envs() {
         if let Some(value) = value
@@ -91,16 +91,16 @@ pub(crate) fn typed(command: &Command) -> String {
             words.push(format!("{}={}", name.to_string_lossy(), quoted(&value.to_string_lossy())));
         }
     }
-    words.push(quoted(&program(command.get_program())));
+    words.push(quoted(&display_binary(command.get_program())));
     words.extend(command.get_args().map(|word| quoted(&word.to_string_lossy())));
     words.join(" ")
 }
 
 /// Returns `cargo` for any path to cargo, and the shortest path for other programs.
-fn program(path: &OsStr) -> String {
+fn display_binary(path: &OsStr) -> String {
     let path = Path::new(path);
     let cargo = path.file_name().is_some_and(|name| name == "cargo");
-    if cargo { "cargo".to_owned() } else { shown(path) }
+    if cargo { "cargo".to_owned() } else { display_path(path) }
 }
 
 /// Quotes a word for a POSIX shell, if necessary.
@@ -114,9 +114,9 @@ pub(crate) fn quoted(word: &str) -> String {
 
 /// Returns the path relative to the current directory if it is inside that directory. Otherwise returns
 /// it unchanged.
-pub(crate) fn shown(path: &Path) -> String {
-    let here = std::env::current_dir().unwrap_or_else(|_| PathBuf::from("/"));
-    path.strip_prefix(&here).unwrap_or(path).display().to_string()
+pub(crate) fn display_path(path: &Path) -> String {
+    let cwd = std::env::current_dir().unwrap_or_else(|_| PathBuf::from("/"));
+    path.strip_prefix(&cwd).unwrap_or(path).display().to_string()
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 
 use crate::{command, workspace};
 
-pub(crate) const DOCUMENTS: &str = "share/doc/kvd";
+pub(crate) const DOC_DIR: &str = "share/doc/kvd";
 
 /// Repository files to install, and their names in the documentation directory.
 const FILES: [(&str, &str); 4] = [
@@ -20,25 +20,25 @@ const FILES: [(&str, &str); 4] = [
     ("LICENSE-APACHE", "LICENSE-APACHE"),
 ];
 
-/// Installs kvd and kvctl from `programs` under `prefix`, along with man pages, completions and docs.
-pub(crate) fn install(programs: &Path, prefix: &Path) -> Result<()> {
+/// Installs kvd and kvctl from `bin_dir` under `prefix`, along with man pages, completions and docs.
+pub(crate) fn install(bin_dir: &Path, prefix: &Path) -> Result<()> {
     let manual = prefix.join("manual");
     fs::create_dir_all(&manual).with_context(|| format!("cannot create {}", manual.display()))?;
     for name in ["kvd", "kvctl"] {
-        let program = prefix.join("bin").join(name);
-        copy(&programs.join(name), &program)?;
-        command::run(Command::new("strip").arg(&program))?;
-        command::run(Command::new(&program).arg("manual").arg(&manual))?;
+        let binary = prefix.join("bin").join(name);
+        copy(&bin_dir.join(name), &binary)?;
+        command::run(Command::new("strip").arg(&binary))?;
+        command::run(Command::new(&binary).arg("manual").arg(&manual))?;
     }
     for file in fs::read_dir(&manual)? {
         let file = file?;
-        copy(&file.path(), &prefix.join(place_of_manual(&file.file_name().to_string_lossy())))?;
+        copy(&file.path(), &prefix.join(install_path(&file.file_name().to_string_lossy())))?;
     }
     fs::remove_dir_all(&manual)?;
     command::run(
         Command::new("gzip").args(["-9", "--no-name", "--recursive"]).arg(prefix.join("share/man")),
     )?;
-    install_documents(&prefix.join(DOCUMENTS))
+    install_documents(&prefix.join(DOC_DIR))
 }
 
 fn install_documents(directory: &Path) -> Result<()> {
@@ -55,7 +55,7 @@ fn install_documents(directory: &Path) -> Result<()> {
         if page.path().extension().is_some_and(|extension| extension == "md") {
             fs::write(
                 directory.join(page.file_name()),
-                without_outside_links(&fs::read_to_string(page.path())?),
+                strip_unpackaged_links(&fs::read_to_string(page.path())?),
             )?;
         }
     }
@@ -63,7 +63,7 @@ fn install_documents(directory: &Path) -> Result<()> {
 }
 
 /// Creates an empty directory, replacing any existing one.
-pub(crate) fn fresh(directory: &Path) -> Result<()> {
+pub(crate) fn recreate_dir(directory: &Path) -> Result<()> {
     if directory.exists() {
         fs::remove_dir_all(directory).with_context(|| format!("cannot remove {}", directory.display()))?;
     }
@@ -76,7 +76,7 @@ pub(crate) fn set_modes(tree: &Path) -> Result<()> {
 }
 
 /// Replaces links to unpackaged files with plain text giving their path in the source tree.
-fn without_outside_links(page: &str) -> String {
+fn strip_unpackaged_links(page: &str) -> String {
     let mut parts = page.split("](");
     let mut text = parts.next().unwrap_or_default().to_owned();
     for part in parts {
@@ -104,10 +104,10 @@ pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// Returns the standard install path for a man page or shell completion file.
-fn place_of_manual(name: &str) -> String {
+fn install_path(name: &str) -> String {
     match name.rsplit_once('.') {
         Some((_, "1")) => format!("share/man/man1/{name}"),
-        Some((program, "bash")) => format!("share/bash-completion/completions/{program}"),
+        Some((binary, "bash")) => format!("share/bash-completion/completions/{binary}"),
         Some((_, "fish")) => format!("share/fish/vendor_completions.d/{name}"),
         _ => format!("share/zsh/vendor-completions/{name}"),
     }
@@ -118,9 +118,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_pages_of_the_package_link_only_to_its_files() {
+    fn packaged_docs_link_only_to_packaged_files() {
         let page = "[a](backup.md#x) [b](#y), [c](../CHANGELOG.md) (and [d](adr/1.md#z)).";
         let shipped = "[a](backup.md#x) [b](#y), c (`CHANGELOG.md` in the source) (and d (`docs/adr/1.md` in the source)).";
-        assert_eq!(without_outside_links(page), shipped);
+        assert_eq!(strip_unpackaged_links(page), shipped);
     }
 }

@@ -17,7 +17,7 @@ pub(crate) struct Machine {
 
 impl Machine {
     /// Describes this machine. A value that cannot be read becomes `unknown` or 0.
-    pub(crate) fn here() -> Self {
+    pub(crate) fn detect() -> Self {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let unknown = || "unknown".to_owned();
         let kilobytes = field(&read("/proc/meminfo"), "MemTotal")
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn this_machine_has_cores_and_memory() {
-        let machine = Machine::here();
+        let machine = Machine::detect();
         assert!(machine.cores > 0 && machine.memory_bytes > 0, "{machine}");
     }
 }

@@ -37,7 +37,7 @@ pub(crate) fn write(prefix: &Path) -> Result<()> {
     let metadata = command::output(&mut workspace::cargo(["metadata", "--locked", "--format-version", "1"]))?;
     let metadata: Metadata = serde_json::from_str(&metadata).context("cargo metadata")?;
     let mut text = format!("{PREFACE}\n");
-    let mut users = BTreeMap::<String, Vec<&str>>::new();
+    let mut crates_by_notice = BTreeMap::<String, Vec<&str>>::new();
     for Package { name, version, license, source, manifest_path } in &metadata.packages {
         if source.is_none() || !used.contains(&vec![name.as_str(), &format!("v{version}")]) {
             continue;
@@ -49,15 +49,15 @@ pub(crate) fn write(prefix: &Path) -> Result<()> {
             let file_name = file.file_name().to_string_lossy().to_uppercase();
             let is_notice = ["LICEN", "COPY", "NOTICE"].iter().any(|start| file_name.starts_with(start));
             if is_notice && file.path().is_file() {
-                users
+                crates_by_notice
                     .entry(String::from_utf8_lossy(&fs::read(file.path())?).into_owned())
                     .or_default()
                     .push(name);
             }
         }
     }
-    for (notice, names) in users {
+    for (notice, names) in crates_by_notice {
         text += &format!("\n======== {}\n\n{notice}", names.join(", "));
     }
-    Ok(fs::write(prefix.join(installation::DOCUMENTS).join("THIRD-PARTY"), text)?)
+    Ok(fs::write(prefix.join(installation::DOC_DIR).join("THIRD-PARTY"), text)?)
 }

@@ -16,7 +16,7 @@ pub(crate) fn map<T: Sync, R: Send>(
     let next = AtomicUsize::new(0);
     let work = &|worker| -> Vec<_> {
         let positions = iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-        positions.map_while(|at| Some((at, job(worker, items.get(at)?)))).collect()
+        positions.map_while(|index| Some((index, job(worker, items.get(index)?)))).collect()
     };
     let mut results: Vec<_> = thread::scope(|scope| {
         let threads: Vec<_> = (0..workers).map(|worker| scope.spawn(move || work(worker))).collect();
@@ -25,7 +25,7 @@ pub(crate) fn map<T: Sync, R: Send>(
             .flat_map(|thread| thread.join().unwrap_or_else(|panic| panic::resume_unwind(panic)))
             .collect()
     });
-    results.sort_by_key(|(at, _)| *at);
+    results.sort_by_key(|(index, _)| *index);
     results.into_iter().map(|(_, result)| result).collect()
 }
 
@@ -36,10 +36,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn jobs_run_at_once_and_their_results_keep_the_order() {
-        let all_three = Barrier::new(3);
+    fn jobs_run_concurrently_and_results_keep_input_order() {
+        let barrier = Barrier::new(3);
         let doubled = map(&[1, 2, 3, 4, 5, 6], 3, |_, number| {
-            all_three.wait();
+            barrier.wait();
             2 * number
         });
         assert_eq!(doubled, [2, 4, 6, 8, 10, 12]);

@@ -6,13 +6,13 @@ use std::path::Path;
 
 /// A process that listens on a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Holder {
+pub(crate) struct PortOwner {
     pub(crate) pid: u32,
     /// The name of the program, from `/proc/PID/comm`.
     pub(crate) name: String,
 }
 
-impl fmt::Display for Holder {
+impl fmt::Display for PortOwner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "pid {} ({})", self.pid, self.name)
     }
@@ -26,7 +26,7 @@ pub(crate) enum Listener {
     /// A process is listening, but the current user has no permission to identify it.
     Hidden,
     /// This process is listening.
-    Known(Holder),
+    Known(PortOwner),
 }
 
 /// Finds the listener of a port, on any address of this machine.
@@ -35,7 +35,7 @@ pub(crate) fn listener(port: u16) -> Listener {
     let inode = tables.iter().find_map(|table| listening_inode(&fs::read_to_string(table).ok()?, port));
     match inode {
         None => Listener::None,
-        Some(inode) => holder(inode).map_or(Listener::Hidden, Listener::Known),
+        Some(inode) => socket_owner(inode).map_or(Listener::Hidden, Listener::Known),
     }
 }
 
@@ -51,18 +51,20 @@ fn listening_inode(table: &str, port: u16) -> Option<u64> {
 }
 
 /// Returns the process that has the socket among its open files.
-fn holder(inode: u64) -> Option<Holder> {
+fn socket_owner(inode: u64) -> Option<PortOwner> {
     let socket = format!("socket:[{inode}]");
     let pids = fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-    pids.into_iter().find(|pid| holds(*pid, Path::new(&socket))).map(|pid| Holder { pid, name: name(pid) })
+    pids.into_iter()
+        .find(|pid| has_open_socket(*pid, Path::new(&socket)))
+        .map(|pid| PortOwner { pid, name: process_name(pid) })
 }
 
-fn holds(pid: u32, socket: &Path) -> bool {
+fn has_open_socket(pid: u32, socket: &Path) -> bool {
     let Ok(files) = fs::read_dir(format!("/proc/{pid}/fd")) else { return false };
     files.flatten().any(|file| fs::read_link(file.path()).is_ok_and(|target| target == socket))
 }
 
-fn name(pid: u32) -> String {
+fn process_name(pid: u32) -> String {
     fs::read_to_string(format!("/proc/{pid}/comm"))
         .map_or_else(|_| "?".to_owned(), |name| name.trim().to_owned())
 }
@@ -89,7 +91,7 @@ mod tests {
     fn the_process_that_listens_on_a_port_is_found() {
         let socket = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = socket.local_addr().unwrap().port();
-        let Listener::Known(holder) = listener(port) else { panic!("this process listens on {port}") };
-        assert_eq!(holder.pid, std::process::id());
+        let Listener::Known(owner) = listener(port) else { panic!("this process listens on {port}") };
+        assert_eq!(owner.pid, std::process::id());
     }
 }

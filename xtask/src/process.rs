@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
 /// Polling interval.
-pub(crate) const POLL: Duration = Duration::from_millis(50);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// One process. The start time distinguishes it from later processes with the same pid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,9 +35,9 @@ struct Stat {
 
 /// The result of [`Process::end`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ending {
+pub(crate) enum StopOutcome {
     /// The process was not running.
-    AlreadyGone,
+    NotRunning,
     /// The process exited after SIGTERM.
     Terminated,
     /// The process did not exit in time and was sent SIGKILL.
@@ -49,7 +49,7 @@ impl Process {
     ///
     /// # Errors
     /// No process has this pid.
-    pub(crate) fn of(pid: u32) -> Result<Self> {
+    pub(crate) fn from_pid(pid: u32) -> Result<Self> {
         let stat = Stat::read(pid).with_context(|| format!("no process has pid {pid}"))?;
         Ok(Self { pid, start_time: stat.start_time })
     }
@@ -89,14 +89,14 @@ impl Process {
         }
     }
 
-    /// Waits up to `limit` for the process to exit. Returns whether it did.
-    pub(crate) fn wait_gone(self, limit: Duration) -> bool {
-        let end = Instant::now() + limit;
+    /// Waits up to `timeout` for the process to exit. Returns whether it did.
+    pub(crate) fn wait_for_exit(self, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
         while self.is_running() {
-            if Instant::now() >= end {
+            if Instant::now() >= deadline {
                 return false;
             }
-            thread::sleep(POLL.min(limit));
+            thread::sleep(POLL_INTERVAL.min(timeout));
         }
         true
     }
@@ -105,17 +105,17 @@ impl Process {
     ///
     /// # Errors
     /// The same as for [`signal`](Self::signal).
-    pub(crate) fn end(self, grace: Duration) -> Result<Ending> {
+    pub(crate) fn terminate(self, grace: Duration) -> Result<StopOutcome> {
         if !self.signal(Signal::TERM)? {
-            return Ok(Ending::AlreadyGone);
+            return Ok(StopOutcome::NotRunning);
         }
         // A frozen process handles SIGTERM only after it is resumed.
         self.signal(Signal::CONT)?;
-        if self.wait_gone(grace) {
-            return Ok(Ending::Terminated);
+        if self.wait_for_exit(grace) {
+            return Ok(StopOutcome::Terminated);
         }
         self.kill()?;
-        Ok(Ending::Killed)
+        Ok(StopOutcome::Killed)
     }
 
     /// Sends SIGKILL and waits until the process has ended. Returns `false` if it was not running.
@@ -125,7 +125,7 @@ impl Process {
     pub(crate) fn kill(self) -> Result<bool> {
         let sent = self.signal(Signal::KILL)?;
         anyhow::ensure!(
-            self.wait_gone(Duration::from_secs(5)),
+            self.wait_for_exit(Duration::from_secs(5)),
             "pid {} is still running 5 s after SIGKILL",
             self.pid
         );

@@ -13,10 +13,11 @@ use rustix::net::{self, AddressFamily, SocketType};
 pub(crate) struct TemporaryDirectory(PathBuf);
 
 impl TemporaryDirectory {
-    /// Creates the directory, with an empty subdirectory named by `inside`.
-    pub(crate) fn new(name: &str, inside: &str) -> Result<Self> {
+    /// Creates the directory, with an empty subdirectory named by `subdirectory`.
+    pub(crate) fn new(name: &str, subdirectory: &str) -> Result<Self> {
         let new = Self(env::temp_dir().join(format!("kvd-{name}-{}", process::id())));
-        fs::create_dir_all(new.join(inside)).with_context(|| format!("cannot create {}", new.display()))?;
+        fs::create_dir_all(new.join(subdirectory))
+            .with_context(|| format!("cannot create {}", new.display()))?;
         Ok(new)
     }
 }

@@ -1,7 +1,7 @@
 //! Reads the catalogues of seeded bugs: deliberate bugs that test the simulator's checks. Each bug breaks one
 //! rule, and a check must detect it.
 //!
-//! Each crate in [`CRATES`] and [`SERVICE`] has a catalogue. `raft-core/tests/seeded-bugs.txt` describes the format. [`copy`]
+//! Each crate in [`RAFT_CRATES`] and [`SERVICE_CRATES`] has a catalogue. `raft-core/tests/seeded-bugs.txt` describes the format. [`copy`]
 //! builds a copy of these crates that contains all bugs. An environment variable enables one of these bugs.
 
 pub(crate) mod copy;
@@ -12,13 +12,13 @@ use std::str::Lines;
 pub(crate) use planting::plant;
 
 /// The crates that have seeded bugs.
-pub(crate) const CRATES: [&str; 3] = ["raft-core", "raft-log", "raft-snapshot"];
+pub(crate) const RAFT_CRATES: [&str; 3] = ["raft-core", "raft-log", "raft-snapshot"];
 
 /// The crates whose seeded bugs must be detected by the full-node simulation.
-pub(crate) const SERVICE: [&str; 2] = ["kv-service", "raft-net"];
+pub(crate) const SERVICE_CRATES: [&str; 2] = ["kv-service", "raft-net"];
 
 /// Path of a crate's catalogue, relative to the workspace root.
-pub(crate) fn catalogue(name: &str) -> String {
+pub(crate) fn catalogue_path(name: &str) -> String {
     format!("{name}/tests/seeded-bugs.txt")
 }
 
@@ -31,7 +31,7 @@ pub(crate) struct Bug {
     /// The description of the rule that the bug breaks.
     pub(crate) rule: String,
     /// The arguments with which `explore` finds the bug. `None` if `explore` cannot find it.
-    pub(crate) bounds: Option<Vec<String>>,
+    pub(crate) explore_args: Option<Vec<String>>,
     /// Limits the full-node simulation to scenarios whose name contains this string. Empty means all.
     pub(crate) scenario: String,
     pub(crate) edits: Vec<Edit>,
@@ -53,15 +53,15 @@ pub(crate) struct Edit {
 
 /// Why the catalogue cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Fault {
+pub(crate) struct CatalogueError {
     /// Line of the catalogue, counted from 1.
     pub(crate) line: usize,
-    pub(crate) what: String,
+    pub(crate) message: String,
 }
 
-impl Fault {
-    fn new(line: usize, what: impl Into<String>) -> Self {
-        Self { line, what: what.into() }
+impl CatalogueError {
+    fn new(line: usize, message: impl Into<String>) -> Self {
+        Self { line, message: message.into() }
     }
 }
 
@@ -69,7 +69,7 @@ impl Fault {
 ///
 /// # Errors
 /// A line does not follow the format. The error names the first such line.
-pub(crate) fn parse(text: &str) -> Result<Vec<Bug>, Fault> {
+pub(crate) fn parse(text: &str) -> Result<Vec<Bug>, CatalogueError> {
     Parser { lines: text.lines(), line: 0, bugs: Vec::new() }.run()
 }
 
@@ -80,16 +80,16 @@ struct Parser<'a> {
 }
 
 impl Parser<'_> {
-    fn run(mut self) -> Result<Vec<Bug>, Fault> {
+    fn run(mut self) -> Result<Vec<Bug>, CatalogueError> {
         while let Some(line) = self.lines.next() {
             self.line += 1;
             if !line.is_empty() && !line.starts_with('#') {
-                self.take(line).map_err(|what| Fault::new(self.line, what))?;
+                self.parse_line(line).map_err(|message| CatalogueError::new(self.line, message))?;
             }
         }
         let incomplete = self.bugs.iter().find(|bug| bug.rule.is_empty() || bug.edits.is_empty());
         match incomplete {
-            Some(bug) => Err(Fault::new(
+            Some(bug) => Err(CatalogueError::new(
                 bug.line,
                 format!("seeded bug {} is incomplete: it needs a rule and at least one edit", bug.name),
             )),
@@ -97,7 +97,7 @@ impl Parser<'_> {
         }
     }
 
-    fn take(&mut self, line: &str) -> Result<(), String> {
+    fn parse_line(&mut self, line: &str) -> Result<(), String> {
         if let Some(name) = line.strip_prefix("== ") {
             if self.bugs.iter().any(|bug| bug.name == name) {
                 return Err(format!("{name} is defined twice; choose another name"));
@@ -109,12 +109,12 @@ impl Parser<'_> {
         if let Some(file) = line.strip_prefix("@@ ") {
             bug.edits.push(Edit { line: self.line, file: file.to_owned(), ..Edit::default() });
         } else if let Some(edit) = bug.edits.last_mut() {
-            let (mark, code) = line.split_at_checked(2).ok_or("expected `- OLD`, `+ NEW` or context")?;
-            let is_past = !edit.old.is_empty() || !edit.new.is_empty();
-            let part = match mark {
+            let (prefix, code) = line.split_at_checked(2).ok_or("expected `- OLD`, `+ NEW` or context")?;
+            let is_after_change = !edit.old.is_empty() || !edit.new.is_empty();
+            let part = match prefix {
                 "- " => &mut edit.old,
                 "+ " => &mut edit.new,
-                "  " if is_past => &mut edit.after,
+                "  " if is_after_change => &mut edit.after,
                 "  " => &mut edit.before,
                 _ => return Err(
                     "invalid line in an edit: expected `- OLD`, `+ NEW`, or a context line indented by two \
@@ -124,8 +124,8 @@ impl Parser<'_> {
             };
             part.push_str(code);
             part.push('\n');
-        } else if let Some(bounds) = line.strip_prefix("explore ") {
-            bug.bounds = Some(bounds.split_whitespace().map(str::to_owned).collect());
+        } else if let Some(explore_args) = line.strip_prefix("explore ") {
+            bug.explore_args = Some(explore_args.split_whitespace().map(str::to_owned).collect());
         } else if let Some(scenario) = line.strip_prefix("scenario ") {
             scenario.clone_into(&mut bug.scenario);
         } else {

@@ -18,8 +18,8 @@ impl Client {
     pub async fn change_access(&self, change: AccessChange) -> Result<(), Error> {
         change.check().map_err(|error| Error::NotApplied(Cause::Invalid(error)))?;
         let mut attempts = self.attempts();
-        attempts.once = true;
-        self.perform(&mut attempts, &Body::ChangeAccess(change), &Bytes::new(), decode::outcome).await?;
+        attempts.at_most_once = true;
+        self.call(&mut attempts, &Body::ChangeAccess(change), &Bytes::new(), decode::outcome).await?;
         Ok(())
     }
 
@@ -28,6 +28,6 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn access(&self) -> Result<AccessList, Error> {
-        Ok(self.perform(&mut self.attempts(), &Body::Access, &Bytes::new(), decode::access).await?.value)
+        Ok(self.call(&mut self.attempts(), &Body::Access, &Bytes::new(), decode::access).await?.value)
     }
 }

@@ -16,14 +16,14 @@ const COPY_BELOW: usize = 4096;
 
 pub(super) fn outcome(answer: Answer, tail: Bytes) -> Result<(Outcome, Bytes), Problem> {
     match answer {
-        Answer::Applied(outcome) => Ok((outcome, own(tail))),
+        Answer::Applied(outcome) => Ok((outcome, copy_if_small(tail))),
         _ => Err(Problem::Unexpected { expected: "outcome of a command" }),
     }
 }
 
 pub(super) fn value(answer: Answer, tail: Bytes) -> Result<Option<Versioned>, Problem> {
     match answer {
-        Answer::Value(meta) => Ok(meta.map(|meta| Versioned { bytes: own(tail), meta })),
+        Answer::Value(meta) => Ok(meta.map(|meta| Versioned { bytes: copy_if_small(tail), meta })),
         _ => Err(Problem::Unexpected { expected: "value" }),
     }
 }
@@ -32,8 +32,8 @@ pub(super) fn page(answer: Answer, tail: Bytes) -> Result<Page, Problem> {
     let Answer::Page { count, more, total } = answer else {
         return Err(Problem::Unexpected { expected: "page" });
     };
-    let tail = own(tail);
-    let records = KeyValues::new(&tail).map(|pair| pair.map(|pair| Record::of(pair, &tail)));
+    let tail = copy_if_small(tail);
+    let records = KeyValues::new(&tail).map(|pair| pair.map(|pair| Record::from_pair(pair, &tail)));
     let records = records.collect::<Result<Vec<_>, _>>().map_err(Problem::Page)?;
     if records.len() != count as usize || (more && records.is_empty()) {
         return Err(Problem::Unexpected { expected: "page with the stated number of records" });
@@ -76,6 +76,6 @@ pub(super) fn access(answer: Answer, tail: Bytes) -> Result<AccessList, Problem>
     }
 }
 
-fn own(tail: Bytes) -> Bytes {
+fn copy_if_small(tail: Bytes) -> Bytes {
     if tail.len() < COPY_BELOW { Bytes::copy_from_slice(&tail) } else { tail }
 }

@@ -26,8 +26,8 @@ impl Client {
     ) -> Result<Response<(Answer, Bytes)>, Error> {
         let mut attempts = self.attempts();
         attempts.user = Some(user);
-        attempts.once = matches!(body, Body::Write { tag: None } | Body::ChangeAccess(_));
-        let response = self.perform(&mut attempts, body, tail, |answer, tail| Ok((answer, tail))).await?;
+        attempts.at_most_once = matches!(body, Body::Write { tag: None } | Body::ChangeAccess(_));
+        let response = self.call(&mut attempts, body, tail, |answer, tail| Ok((answer, tail))).await?;
         match response.value.0 {
             // An earlier attempt may have been applied. Passing on `SessionUnknown` would make the original
             // client repeat the write in a new session, which could apply it twice. So the call fails

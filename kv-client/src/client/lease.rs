@@ -15,7 +15,7 @@ use crate::error::{Cause, Error, Rejection};
 use crate::response::Response;
 
 /// The pause after a failed renewal.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A guard that renews a lease in the background, created by [`Client::lease`]. Dropping the guard revokes the lease and
 /// deletes its keys.
@@ -29,8 +29,8 @@ pub struct Lease {
     id: u64,
     client: Client,
     /// Countdown to the earliest possible expiry. The channel closes when the renewal task stops.
-    end: watch::Receiver<Countdown>,
-    renewing: AbortHandle,
+    expiry: watch::Receiver<Countdown>,
+    renewal_task: AbortHandle,
     is_released: bool,
 }
 
@@ -44,55 +44,61 @@ impl Client {
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
         let mut countdown = Countdown::start(ttl);
         let id = self.grant_lease(0, ttl).await?.value;
-        if countdown.is_over() {
+        if countdown.is_expired() {
             // The grant took longer than `ttl`, for example because of an election, so the lease may already
             // have expired. A renewal shows whether it still exists.
             countdown = Countdown::start(ttl);
             match self.renew_lease(id).await {
-                Ok(_) if !countdown.is_over() => {}
+                Ok(_) if !countdown.is_expired() => {}
                 Ok(_) | Err(Error::Rejected(Rejection::LeaseUnknown { .. })) => {
                     return Err(Error::NotApplied(Cause::LeaseLost { lease: id }));
                 }
                 Err(error) => return Err(error),
             }
         }
-        let (renewed, end) = watch::channel(countdown);
-        let renewing = tokio::spawn(renew(self.clone(), id, renewed));
-        Ok(Lease { id, client: self.clone(), end, renewing: renewing.abort_handle(), is_released: false })
+        let (expiry_tx, expiry) = watch::channel(countdown);
+        let renewal_task = tokio::spawn(keep_alive(self.clone(), id, expiry_tx));
+        Ok(Lease {
+            id,
+            client: self.clone(),
+            expiry,
+            renewal_task: renewal_task.abort_handle(),
+            is_released: false,
+        })
     }
 }
 
 /// Renews a lease until it is revoked or a renewal fails to complete within the TTL.
-async fn renew(client: Client, id: u64, ends: watch::Sender<Countdown>) {
+async fn keep_alive(client: Client, id: u64, expiry_tx: watch::Sender<Countdown>) {
     loop {
-        let current = *ends.borrow();
+        let current = *expiry_tx.borrow();
         // The renewal starts at a random time, so that leases granted together are not renewed together.
-        let left = crate::jitter::within(current.ttl * 2 / 3..=current.ttl * 3 / 4);
-        current.reaches(left).await;
+        let margin = crate::jitter::within(current.ttl * 2 / 3..=current.ttl * 3 / 4);
+        current.wait_until_within(margin).await;
         let renewed = tokio::select! {
             biased;
-            () = current.reaches(Duration::ZERO) => None,
-            renewed = renewal(&client, id, current) => renewed,
+            () = current.wait_until_within(Duration::ZERO) => None,
+            renewed = renew_with_retry(&client, id, current) => renewed,
         };
         // A renewal that completes after `current` has run out is treated as failed, because `Lease::is_lost`
         // may already have returned true.
-        let Some(renewed) = renewed.filter(|_| !current.is_over()) else { return };
-        ends.send_replace(renewed);
+        let Some(renewed) = renewed.filter(|_| !current.is_expired()) else { return };
+        expiry_tx.send_replace(renewed);
     }
 }
 
 /// Renews the lease, and retries on errors. Returns a countdown from the send time of the successful
 /// request, or `None` if the lease has ended.
-async fn renewal(client: &Client, id: u64, current: Countdown) -> Option<Countdown> {
+async fn renew_with_retry(client: &Client, id: u64, current: Countdown) -> Option<Countdown> {
     loop {
         let mut next = Countdown::start(current.ttl);
-        match client.clone().with_deadline(current.left()).renew_lease(id).await {
+        match client.clone().with_deadline(current.remaining()).renew_lease(id).await {
             Ok(ttl) => {
                 next.ttl = ttl;
                 return Some(next);
             }
             Err(Error::Rejected(Rejection::LeaseUnknown { .. })) => return None,
-            Err(_) => sleep(PAUSE).await,
+            Err(_) => sleep(RETRY_DELAY).await,
         }
     }
 }
@@ -111,14 +117,14 @@ impl Lease {
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Response<()>, Error> {
         let (key, value) = (key.as_ref(), Some(value.as_ref()));
         let put = Put { key, value, lease: Some(self.id), previous: false };
-        let done = self.client.transaction(Transaction::of(Operation::Put(put))).await?;
-        done.try_map(|_result| Ok(()))
+        let response = self.client.transaction(Transaction::of(Operation::Put(put))).await?;
+        response.try_map(|_result| Ok(()))
     }
 
     /// Whether the lease has ended, or may have ended.
     #[must_use]
     pub fn is_lost(&self) -> bool {
-        self.end.has_changed().is_err() || self.end.borrow().is_over()
+        self.expiry.has_changed().is_err() || self.expiry.borrow().is_expired()
     }
 
     /// Waits until the lease has ended, or may have ended.
@@ -130,19 +136,19 @@ impl Lease {
     /// work. Keep `margin` well below two thirds of the TTL. A renewal may not start until only two thirds remain, so a
     /// larger margin can trigger even on a healthy lease.
     pub async fn lost_within(&self, margin: Duration) {
-        let mut end = self.end.clone();
+        let mut expiry = self.expiry.clone();
         loop {
-            let current = *end.borrow_and_update();
+            let current = *expiry.borrow_and_update();
             tokio::select! {
                 biased;
-                renewed = end.changed() => if renewed.is_err() { return },
-                () = current.reaches(margin) => return,
+                renewed = expiry.changed() => if renewed.is_err() { return },
+                () = current.wait_until_within(margin) => return,
             }
         }
     }
 
     /// The error that operations return once the lease is lost.
-    pub(crate) const fn error(&self) -> Error {
+    pub(crate) const fn lost_error(&self) -> Error {
         Error::NotApplied(Cause::LeaseLost { lease: self.id })
     }
 
@@ -156,7 +162,7 @@ impl Lease {
     /// See [`Error`]. After an error, the client tries once more in the background. If this also fails, the lease
     /// expires when its TTL has passed.
     pub async fn release(mut self) -> Result<(), Error> {
-        self.renewing.abort();
+        self.renewal_task.abort();
         match self.client.revoke_lease(self.id).await {
             Ok(_) | Err(Error::Rejected(Rejection::LeaseUnknown { .. })) => {
                 self.is_released = true;
@@ -170,9 +176,9 @@ impl Lease {
 impl Drop for Lease {
     /// Revokes the lease in the background. If the request fails, the lease expires after its TTL.
     fn drop(&mut self) {
-        self.renewing.abort();
+        self.renewal_task.abort();
         if !self.is_released {
-            self.client.revoke_soon(self.id);
+            self.client.spawn_revoke(self.id);
         }
     }
 }

@@ -36,13 +36,13 @@ impl Client {
     /// [`Rejection::LeaseUnknown`](crate::Rejection::LeaseUnknown) if the lease has ended. For
     /// other errors, see [`Error`].
     pub async fn renew_lease(&self, lease: u64) -> Result<Duration, Error> {
-        let view = |answer, _tail| match answer {
+        let decode = |answer, _tail| match answer {
             Answer::LeaseRenewed { ttl_ms } => Ok(Some(Duration::from_millis(ttl_ms))),
             Answer::Applied(Outcome::LeaseUnknown { .. }) => Ok(None),
             _ => Err(Problem::Unexpected { expected: "renewed lease" }),
         };
         let renewed =
-            self.perform(&mut self.attempts(), &Body::RenewLease { lease }, &Bytes::new(), view).await?;
+            self.call(&mut self.attempts(), &Body::RenewLease { lease }, &Bytes::new(), decode).await?;
         renewed.value.ok_or(rejected(Outcome::LeaseUnknown { lease }))
     }
 
@@ -59,7 +59,7 @@ impl Client {
     }
 
     /// Revokes a lease in the background. [`close`](Self::close) waits for the result.
-    pub(crate) fn revoke_soon(&self, lease: u64) {
+    pub(crate) fn spawn_revoke(&self, lease: u64) {
         let (client, revoking) = (self.clone(), self.revoking.subscribe());
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move { drop((client.revoke_lease(lease).await, revoking)) });
@@ -71,14 +71,14 @@ impl Client {
     /// # Errors
     /// [`Error::NotApplied`]: no leader answered in time.
     pub async fn leases(&self) -> Result<Vec<LeaseStatus>, Error> {
-        let view = |answer, tail: Bytes| match answer {
+        let decode = |answer, tail: Bytes| match answer {
             Answer::Leases => decode_head::<Vec<LeaseStatus>>(&tail).map_err(Problem::Head),
             _ => Err(Problem::Unexpected { expected: "leases" }),
         };
         let mut all: Vec<LeaseStatus> = Vec::new();
         loop {
             let body = Body::Leases { after: all.last().map_or(0, |last| last.lease) };
-            let page = self.perform(&mut self.attempts(), &body, &Bytes::new(), view).await?.value;
+            let page = self.call(&mut self.attempts(), &body, &Bytes::new(), decode).await?.value;
             if page.is_empty() {
                 return Ok(all);
             }
@@ -92,7 +92,7 @@ impl Client {
     /// [`Rejection::LeaseUnknown`](crate::Rejection::LeaseUnknown) if the lease has ended. For
     /// other errors, see [`Error`].
     pub async fn show_lease(&self, lease: u64) -> Result<(LeaseStatus, Vec<Bytes>), Error> {
-        let view = |answer, tail: Bytes| match answer {
+        let decode = |answer, tail: Bytes| match answer {
             Answer::Lease { status, more } => Ok(Some((status, more, tail))),
             Answer::Applied(Outcome::LeaseUnknown { .. }) => Ok(None),
             _ => Err(Problem::Unexpected { expected: "lease" }),
@@ -100,8 +100,8 @@ impl Client {
         let (mut keys, mut after) = (Vec::new(), Vec::new());
         loop {
             let body = Body::Lease { lease, after };
-            let shown = self.perform(&mut self.attempts(), &body, &Bytes::new(), view).await?.value;
-            let (status, more, tail) = shown.ok_or(rejected(Outcome::LeaseUnknown { lease }))?;
+            let page = self.call(&mut self.attempts(), &body, &Bytes::new(), decode).await?.value;
+            let (status, more, tail) = page.ok_or(rejected(Outcome::LeaseUnknown { lease }))?;
             let mut reader = Reader::new(&tail);
             while let Some(key) = reader.bytes_u16() {
                 keys.push(tail.slice_ref(key));

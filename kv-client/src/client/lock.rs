@@ -26,11 +26,11 @@ use crate::error::{Cause, Error, Rejection};
 use crate::response::{ReadOptions, Response};
 
 /// The pause before a candidate retries, and before a holder starts to watch its key.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The maximum number of attempts to take a lock, if the candidate's lease keeps expiring. Once the process
 /// has had to wait for another candidate, it retries without a limit.
-const ATTEMPTS: u64 = 3;
+const MAX_ATTEMPTS: u64 = 3;
 
 /// A lock that this process holds, or an election that it has won. [`Client::lock`] and
 /// [`Client::campaign`] create it.
@@ -44,7 +44,7 @@ pub struct Lock {
     key: Vec<u8>,
     token: u64,
     /// This channel closes when the key is deleted or loses its lease.
-    exists: watch::Receiver<()>,
+    held_rx: watch::Receiver<()>,
 }
 
 impl Client {
@@ -71,14 +71,14 @@ impl Client {
         wait: Duration,
     ) -> Result<Option<Lock>, Error> {
         let (has_waited, mut waiting) = watch::channel(false);
-        let limit = async {
+        let timed_out = async {
             sleep(wait).await;
             _ = waiting.changed().await;
         };
         tokio::select! {
             biased;
-            lock = self.compete(name.as_ref(), &[], ttl, &has_waited) => lock.map(Some),
-            () = limit => Ok(None),
+            lock = self.acquire(name.as_ref(), &[], ttl, &has_waited) => lock.map(Some),
+            () = timed_out => Ok(None),
         }
     }
 
@@ -96,13 +96,13 @@ impl Client {
         value: impl AsRef<[u8]>,
         ttl: Duration,
     ) -> Result<Lock, Error> {
-        self.compete(name.as_ref(), value.as_ref(), ttl, &watch::Sender::new(false)).await
+        self.acquire(name.as_ref(), value.as_ref(), ttl, &watch::Sender::new(false)).await
     }
 
     /// Queues for the lock until this process gets it. Sets `has_waited` once another candidate is found
     /// ahead in the queue. From then on, the method retries instead of failing when the cluster is
     /// unavailable.
-    async fn compete(
+    async fn acquire(
         &self,
         name: &[u8],
         value: &[u8],
@@ -112,22 +112,22 @@ impl Client {
         let mut attempts = 0;
         loop {
             attempts += 1;
-            match self.queue(name, value, ttl, has_waited).await {
+            match self.acquire_once(name, value, ttl, has_waited).await {
                 Err(
                     Error::NotApplied(Cause::LeaseLost { .. })
                     | Error::Rejected(Rejection::LeaseUnknown { .. }),
-                ) if *has_waited.borrow() || attempts < ATTEMPTS => {}
+                ) if *has_waited.borrow() || attempts < MAX_ATTEMPTS => {}
                 // Retrying is safe: any key left by the failed attempt is deleted along with that attempt's lease.
                 Err(Error::NotApplied(Cause::DeadlinePassed { .. }) | Error::Unknown(_))
                     if *has_waited.borrow() => {}
-                done => return done,
+                result => return result,
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// Creates a candidate with a new lease, and waits until it holds the lock.
-    async fn queue(
+    async fn acquire_once(
         &self,
         name: &[u8],
         value: &[u8],
@@ -138,21 +138,21 @@ impl Client {
         let key = candidate_key(name, lease.id());
         let put = Put { key: &key, value: Some(value), lease: Some(lease.id()), previous: false };
         let token = self.transaction(Transaction::of(Operation::Put(put))).await?.revision;
-        let (existing, exists) = watch::channel(());
-        let lock = Lock { lease, key, token, exists };
+        let (held_tx, held_rx) = watch::channel(());
+        let lock = Lock { lease, key, token, held_rx };
         tokio::select! {
             waited = lock.wait_for_turn(name, has_waited) => waited?,
-            () = lock.lease.lost() => return Err(lock.lease.error()),
+            () = lock.lease.lost() => return Err(lock.lease.lost_error()),
         }
         if lock.is_lost() {
-            return Err(lock.lease.error());
+            return Err(lock.lease.lost_error());
         }
         let client = self.clone().with_reads(ReadOptions::default());
-        let lost = loss(client, lock.key.clone(), token, lock.lease.id());
+        let lost = watch_for_loss(client, lock.key.clone(), token, lock.lease.id());
         tokio::spawn(async move {
             tokio::select! {
                 () = lost => {}
-                () = existing.closed() => {}
+                () = held_tx.closed() => {}
             }
         });
         Ok(lock)
@@ -165,8 +165,8 @@ impl Client {
     /// See [`Error`].
     pub async fn winner(&self, name: impl AsRef<[u8]>) -> Result<Option<Record>, Error> {
         let (name, client) = (name.as_ref(), self.clone().with_reads(ReadOptions::default()));
-        let (_, mut found) = candidates(&client, name, Search::Oldest, 1).await?;
-        Ok(found.pop())
+        let (_, mut oldest) = candidates(&client, name, Search::Oldest, 1).await?;
+        Ok(oldest.pop())
     }
 }
 
@@ -175,14 +175,14 @@ fn candidate_key(name: &[u8], lease: u64) -> Vec<u8> {
     [name, format!("/{lease:x}").as_bytes()].concat()
 }
 
-/// Waits until the key with the create revision `created` is deleted or loses its lease.
-async fn loss(client: Client, key: Vec<u8>, created: u64, lease: u64) {
-    let is_held = |meta: KeyMeta| meta.create_revision == created && meta.lease == lease;
-    let mut seen = created;
+/// Waits until the key with the create revision `create_revision` is deleted or loses its lease.
+async fn watch_for_loss(client: Client, key: Vec<u8>, create_revision: u64, lease: u64) {
+    let is_held = |meta: KeyMeta| meta.create_revision == create_revision && meta.lease == lease;
+    let mut checked_revision = create_revision;
     loop {
         // Delay the watch, which may have to open a connection, so that briefly held locks avoid that cost.
-        sleep(PAUSE).await;
-        let mut watch = client.watch(&key).since(seen + 1);
+        sleep(RETRY_DELAY).await;
+        let mut watch = client.watch(&key).since(checked_revision + 1);
         while let Ok(update) = watch.next().await {
             if update.changes.into_iter().any(|change| change.new.is_none_or(|new| !is_held(new.meta))) {
                 return;
@@ -190,10 +190,10 @@ async fn loss(client: Client, key: Vec<u8>, created: u64, lease: u64) {
         }
         // The watch failed, for example after a compaction. Read the key to check that the lock is still held.
         if let Ok(Response { value, revision, .. }) = client.get(&key).await {
-            if value.is_none_or(|found| !is_held(found.meta)) {
+            if value.is_none_or(|current| !is_held(current.meta)) {
                 return;
             }
-            seen = revision;
+            checked_revision = revision;
         }
     }
 }
@@ -204,7 +204,7 @@ enum Search {
     /// Starts with the oldest candidate.
     Oldest,
     /// Starts with the candidate that was created at this revision, and continues with older ones.
-    Before(u64),
+    AtOrBefore(u64),
 }
 
 /// Returns the first `count` candidates, and a revision at which they existed. Ignores keys that
@@ -217,26 +217,26 @@ async fn candidates(
 ) -> Result<(u64, Vec<Record>), Error> {
     let start = [name, b"/"].concat();
     let mut query = RangeQuery { end: prefix_end(&start), start, ..RangeQuery::default() };
-    query.order = Order { by: SortBy::CreateRevision, descending: matches!(search, Search::Before(_)) };
-    if let Search::Before(revision) = search {
+    query.order = Order { by: SortBy::CreateRevision, descending: matches!(search, Search::AtOrBefore(_)) };
+    if let Search::AtOrBefore(revision) = search {
         query.bounds.most_create = revision;
     }
-    let mut found = Vec::new();
+    let mut records = Vec::new();
     loop {
         let Response { value: page, revision, .. } = client.range(query.clone()).await?;
         let last = page.records.last().map(|record| record.meta.create_revision);
         let is_candidate = |record: &Record| record.key == candidate_key(name, record.meta.lease);
-        found.extend(page.records.into_iter().filter(is_candidate).take(count - found.len()));
+        records.extend(page.records.into_iter().filter(is_candidate).take(count - records.len()));
         // Each candidate has its own create revision, so the next page can start after the last
         // revision of this page.
         match (last, search) {
-            (Some(last), Search::Oldest) if page.more && found.len() < count => {
+            (Some(last), Search::Oldest) if page.more && records.len() < count => {
                 query.bounds.least_create = last + 1;
             }
-            (Some(last @ 2..), Search::Before(_)) if page.more && found.len() < count => {
+            (Some(last @ 2..), Search::AtOrBefore(_)) if page.more && records.len() < count => {
                 query.bounds.most_create = last - 1;
             }
-            _ => return Ok((revision, found)),
+            _ => return Ok((revision, records)),
         }
     }
 }
@@ -246,21 +246,22 @@ impl Lock {
     async fn wait_for_turn(&self, name: &[u8], has_waited: &watch::Sender<bool>) -> Result<(), Error> {
         let client = self.lease.client().clone().with_reads(ReadOptions::default());
         loop {
-            let (revision, found) = match candidates(&client, name, Search::Before(self.token), 2).await {
-                // Retries during an outage, because the candidate keeps its place in the queue for as long as
-                // its lease exists.
-                Err(error) if error.is_retryable() && *has_waited.borrow() => continue,
-                read => read?,
+            let (revision, newest_first) =
+                match candidates(&client, name, Search::AtOrBefore(self.token), 2).await {
+                    // Retries during an outage, because the candidate keeps its place in the queue for as long as
+                    // its lease exists.
+                    Err(error) if error.is_retryable() && *has_waited.borrow() => continue,
+                    read => read?,
+                };
+            let predecessor = match &newest_first[..] {
+                [ours, earlier @ ..] if ours.key == self.key => earlier.first(),
+                _ => return Err(self.lease.lost_error()),
             };
-            let before = match &found[..] {
-                [own, before @ ..] if own.key == self.key => before.first(),
-                _ => return Err(self.lease.error()),
-            };
-            let Some(before) = before else { return Ok(()) };
+            let Some(predecessor) = predecessor else { return Ok(()) };
             has_waited.send_replace(true);
             // Waits for any change of the preceding candidate's key, not only for its deletion. A put can
             // detach that key from its lease, which also takes the candidate out of the queue.
-            match client.watch(&before.key).since(revision + 1).next().await {
+            match client.watch(&predecessor.key).since(revision + 1).next().await {
                 Ok(_) => {}
                 // The revision to watch was compacted, so the loop reads the candidates again.
                 Err(Error::NotApplied(Cause::Refused(failure))) if failure.problem.is_compacted() => {}
@@ -300,14 +301,14 @@ impl Lock {
     pub async fn proclaim(&self, value: impl AsRef<[u8]>) -> Result<Response<()>, Error> {
         let put = Put { key: &self.key, value: Some(value.as_ref()), lease: None, previous: false };
         let fenced = Transaction::of(Operation::Put(put)).when(self.fence());
-        let done = self.lease.client().transaction(fenced).await?;
-        done.try_map(|result| if result.succeeded { Ok(()) } else { Err(self.lease.error()) })
+        let response = self.lease.client().transaction(fenced).await?;
+        response.try_map(|result| if result.succeeded { Ok(()) } else { Err(self.lease.lost_error()) })
     }
 
     /// Whether the lock is lost, or may be lost.
     #[must_use]
     pub fn is_lost(&self) -> bool {
-        self.lease.is_lost() || self.exists.has_changed().is_err()
+        self.lease.is_lost() || self.held_rx.has_changed().is_err()
     }
 
     /// Waits until the lock is lost, or may be lost. The caller must then stop the work that the
@@ -318,10 +319,10 @@ impl Lock {
 
     /// Waits until the lock is lost, or can be lost within `margin`. See [`Lease::lost_within`].
     pub async fn lost_within(&self, margin: Duration) {
-        let mut exists = self.exists.clone();
+        let mut held_rx = self.held_rx.clone();
         tokio::select! {
             () = self.lease.lost_within(margin) => {}
-            _ = exists.changed() => {}
+            _ = held_rx.changed() => {}
         }
     }
 

@@ -25,8 +25,8 @@ impl Client {
     ) -> Result<Option<u64>, Error> {
         let mut attempts = self.attempts();
         let body = Body::ChangeMembers { changes, force };
-        let done = self.perform(&mut attempts, &body, &Bytes::new(), decode::members_changed).await;
-        let error = match done {
+        let result = self.call(&mut attempts, &body, &Bytes::new(), decode::members_changed).await;
+        let error = match result {
             Ok(response) => return Ok(Some(response.index)),
             Err(error) => error,
         };
@@ -53,8 +53,8 @@ impl Client {
     pub async fn move_leader(&self, to: Option<u64>) -> Result<u64, Error> {
         let mut attempts = self.attempts();
         let body = Body::MoveLeader { to };
-        let moved = self.perform(&mut attempts, &body, &Bytes::new(), decode::leader_moved).await;
-        match moved {
+        let result = self.call(&mut attempts, &body, &Bytes::new(), decode::leader_moved).await;
+        match result {
             Err(error) => match refusal(&error) {
                 Some(&Refusal::LeaderNotMoved(MoveRefusal::LeadsAlready { id })) => Ok(id),
                 _ => Err(error),

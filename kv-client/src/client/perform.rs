@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::Client;
 use crate::connection::deadline::Deadline;
 use crate::connection::timeouts::Timeouts;
-use crate::connection::{Connection, Failed};
+use crate::connection::{Connection, RequestError};
 use crate::error::{Error, NodeError, Problem};
 use crate::protocol::{Answer, Body, ChangeRefusal, HelloRefusal, Reason, Refusal};
 use crate::response::Response;
@@ -29,43 +29,45 @@ const LARGE_WRITE_BYTES: usize = 64 * 1024;
 struct Attempt {
     node: Arc<Node>,
     /// True if `node` is already serving this client's requests, false if the leader search is only trying it.
-    is_known: bool,
-    limit: Deadline,
-    began: Instant,
+    is_serving: bool,
+    deadline: Deadline,
+    started_at: Instant,
 }
 
 impl Client {
-    /// Tries nodes in turn until one serves the request. `view` decodes the response and its tail (the raw payload).
+    /// Tries nodes in turn until one serves the request. `decode_response` decodes the response and its tail (the raw payload).
     ///
     /// Most calls find an open connection, and succeed at once. The futures of all other paths are boxed, so
     /// that they do not enlarge the future of every call.
-    pub(super) async fn perform<T>(
+    pub(super) async fn call<T>(
         &self,
         attempts: &mut Attempts,
         body: &Body,
         tail: &Bytes,
-        view: impl Fn(Answer, Bytes) -> Result<T, Problem>,
+        decode_response: impl Fn(Answer, Bytes) -> Result<T, Problem>,
     ) -> Result<Response<T>, Error> {
         loop {
-            let (mut attempt, connection) = match self.known_node(attempts) {
+            let (mut attempt, connection) = match self.try_serving_node(attempts) {
                 Some(known) => known,
                 None => Box::pin(self.search(attempts, body, tail.len())).await?,
             };
-            if self.stays(attempts, body) {
-                attempt.limit = attempts.limit;
+            if self.uses_full_timeout(attempts, body) {
+                attempt.deadline = attempts.deadline;
             }
             let timeouts = self.timeouts(attempts, body, tail.len(), &attempt, &connection);
             let failed = match connection.call(attempts.user, body, tail, &timeouts).await {
                 Ok(response) => {
                     let is_write = attempts.is_write(body);
-                    attempt.node.has_served();
-                    if !attempt.is_known {
-                        self.cluster.serves(&attempt.node, is_write);
+                    attempt.node.record_success();
+                    if !attempt.is_serving {
+                        self.cluster.record_success(&attempt.node, is_write);
                     }
-                    return response.try_map(|(answer, tail)| view(answer, tail)).map_err(|problem| {
-                        attempts.maybe_applied |= is_write;
-                        attempts.refused(attempt.node.failure(problem))
-                    });
+                    return response.try_map(|(answer, tail)| decode_response(answer, tail)).map_err(
+                        |problem| {
+                            attempts.maybe_applied |= is_write;
+                            attempts.refusal_error(attempt.node.failure(problem))
+                        },
+                    );
                 }
                 Err(failed) => failed,
             };
@@ -77,7 +79,8 @@ impl Client {
             if self.is_bulk && !has_stalled(&failed.problem, &timeouts) {
                 // Extend the deadline to exclude transfer time. Each attempt is still charged up to `attempt_timeout`, so
                 // retries remain bounded.
-                attempts.limit.ends_at += attempt.began.elapsed().saturating_sub(attempts.attempt_timeout);
+                attempts.deadline.ends_at +=
+                    attempt.started_at.elapsed().saturating_sub(attempts.attempt_timeout);
             }
             Box::pin(self.prepare_retry(attempts, body, &attempt, failed)).await?;
         }
@@ -94,23 +97,30 @@ impl Client {
         let is_proposal = matches!(body, Body::Write { .. }) && !attempts.is_read_only;
         // A leaderless follower blocks a forwarded write until it times out, so start with a short timeout. Large writes
         // are too costly to resend, so for those the driver polls the follower for leader changes instead.
-        let is_short = connection.forwards() && (attempts.once || payload_bytes < LARGE_WRITE_BYTES);
-        let may_wait = !is_short || attempts.is_commit_slow || self.stays(attempts, body);
+        let uses_short_timeout =
+            connection.forwards() && (attempts.at_most_once || payload_bytes < LARGE_WRITE_BYTES);
+        let may_wait =
+            !uses_short_timeout || attempts.is_commit_slow || self.uses_full_timeout(attempts, body);
         Timeouts {
-            attempt: attempt.limit,
-            inactivity: attempt.limit.ends_at - attempt.began,
-            deadline: (!self.is_bulk).then_some(attempts.limit.ends_at),
+            attempt: attempt.deadline,
+            inactivity: attempt.deadline.ends_at - attempt.started_at,
+            deadline: (!self.is_bulk).then_some(attempts.deadline.ends_at),
             awaits_commit: is_proposal && may_wait,
-            follows_leader: is_proposal && !attempts.once && (!is_short || self.is_bulk),
+            retries_on_new_leader: is_proposal
+                && !attempts.at_most_once
+                && (!uses_short_timeout || self.is_bulk),
         }
     }
 
     /// Fast path: starts an attempt on the node that is currently serving requests, if its connection is open.
-    fn known_node(&self, attempts: &mut Attempts) -> Option<(Attempt, Arc<Connection>)> {
-        let began = Instant::now();
+    fn try_serving_node(&self, attempts: &mut Attempts) -> Option<(Attempt, Arc<Connection>)> {
+        let started_at = Instant::now();
         let (node, connection) =
-            self.cluster.serving(&mut attempts.round).filter(|_| began < attempts.limit.ends_at)?;
-        Some((Attempt { node, is_known: true, limit: attempts.attempt(began), began }, connection))
+            self.cluster.serving(&mut attempts.round).filter(|_| started_at < attempts.deadline.ends_at)?;
+        Some((
+            Attempt { node, is_serving: true, deadline: attempts.attempt_deadline(started_at), started_at },
+            connection,
+        ))
     }
 
     /// Handles a failed attempt. Returns an error if the call must not be retried.
@@ -118,8 +128,8 @@ impl Client {
         &self,
         attempts: &mut Attempts,
         body: &Body,
-        Attempt { node, is_known, limit, began }: &Attempt,
-        Failed { may_be_applied, problem }: Failed,
+        Attempt { node, is_serving, deadline, started_at }: &Attempt,
+        RequestError { may_be_applied, problem }: RequestError,
     ) -> Result<(), Error> {
         let is_write = attempts.is_write(body);
         attempts.maybe_applied |= is_write && may_be_applied;
@@ -127,32 +137,32 @@ impl Client {
             matches!(problem, Problem::Refused(Refusal::Unknown(Reason::DeadlinePassed)));
         let failure = node.failure(problem);
         if attempts.user.is_none()
-            && self.cluster.logs_in_again(&failure.problem, &mut attempts.has_logged_in)
+            && self.cluster.should_reauthenticate(&failure.problem, &mut attempts.has_reauthenticated)
         {
             return Ok(());
         }
         if is_final(&failure.problem) {
-            if !is_known && ends_search(&failure.problem) {
-                self.cluster.serves(node, false);
+            if !is_serving && ends_search(&failure.problem) {
+                self.cluster.record_success(node, false);
             }
-            return Err(attempts.refused(failure));
+            return Err(attempts.refusal_error(failure));
         }
         // The attempt may have been extended up to the call's deadline. If that has passed, use it as the limit.
-        let limit = if attempts.limit.is_over() { attempts.limit } else { *limit };
-        let error = attempts.failed(&failure, limit).then(|| self.overdue(attempts));
-        if error.is_none() && attempts.maybe_applied && (attempts.once || !may_be_repeated(body)) {
-            return Err(attempts.refused(failure));
+        let deadline = if attempts.deadline.is_expired() { attempts.deadline } else { *deadline };
+        let error = attempts.record_failure(&failure, deadline).then(|| self.deadline_error(attempts));
+        if error.is_none() && attempts.maybe_applied && (attempts.at_most_once || !is_repeatable(body)) {
+            return Err(attempts.refusal_error(failure));
         }
-        self.leave_if_failed(node, &failure.problem, *began);
+        self.abandon_if_failed(node, &failure.problem, *started_at);
         if let Some(error) = error {
             return Err(error);
         }
         // A retry restarts a read from scratch. The timeout doubles after a slow attempt, because a slow
         // read would otherwise time out on every attempt.
-        if !is_write && began.elapsed() >= attempts.attempt_timeout / 2 {
+        if !is_write && started_at.elapsed() >= attempts.attempt_timeout / 2 {
             attempts.attempt_timeout = attempts.attempt_timeout.saturating_mul(2);
         }
-        self.turn(attempts, node, failure, *is_known).await;
+        self.plan_next_attempt(attempts, node, failure, *is_serving).await;
         Ok(())
     }
 
@@ -164,27 +174,27 @@ impl Client {
         payload_bytes: usize,
     ) -> Result<(Attempt, Arc<Connection>), Error> {
         loop {
-            let choice = self.cluster.choose(&mut attempts.round, attempts.limit).await;
-            let (node, is_known) = choice.ok_or_else(|| self.overdue(attempts))?;
-            let limit = attempts.attempt(Instant::now());
+            let choice = self.cluster.choose(&mut attempts.round, attempts.deadline).await;
+            let (node, is_serving) = choice.ok_or_else(|| self.deadline_error(attempts))?;
+            let deadline = attempts.attempt_deadline(Instant::now());
             let connected = tokio::select! {
                 biased;
-                connected = self.connect(&node, limit) => connected,
+                connected = self.connect(&node, deadline) => connected,
                 // Another caller found a working node, so switch to it.
-                () = self.cluster.found(&attempts.round), if !is_known => continue,
+                () = self.cluster.wait_for_serving_node(&attempts.round), if !is_serving => continue,
                 // Connecting is slow, so the caller tries the next node. The slow attempt continues
                 // in the background, and a later search round can use its connection.
-                () = sleep(HEDGE_DELAY), if !is_known => {
-                    let allowed = self.cluster.options().connect_timeout.min(attempts.limit.length);
-                    self.cluster.failed(node.failure(Problem::ConnectTimeout(allowed)));
+                () = sleep(HEDGE_DELAY), if !is_serving => {
+                    let connect_timeout = self.cluster.options().connect_timeout.min(attempts.deadline.timeout);
+                    self.cluster.record_failure(node.failure(Problem::ConnectTimeout(connect_timeout)));
                     continue;
                 }
             };
-            let attempt = Attempt { node, is_known, limit, began: Instant::now() };
-            let is_costly = payload_bytes >= LARGE_WRITE_BYTES && attempts.is_write(body);
+            let attempt = Attempt { node, is_serving, deadline, started_at: Instant::now() };
+            let is_large_write = payload_bytes >= LARGE_WRITE_BYTES && attempts.is_write(body);
             let checked = match connected {
-                Ok(connection) if is_costly && !is_known && !connection.forwards() => {
-                    unless_follower(connection, limit).await
+                Ok(connection) if is_large_write && !is_serving && !connection.forwards() => {
+                    redirect_if_follower(connection, deadline).await
                 }
                 other => other,
             };
@@ -201,20 +211,21 @@ impl Client {
     /// With `endpoints_only`, followers forward writes, and a leaderless follower blocks until the attempt times out
     /// before responding "not applied". In that mode, attempts stay short to leave time for another endpoint. If there is
     /// only one endpoint, every write uses the whole timeout.
-    fn stays(&self, attempts: &Attempts, body: &Body) -> bool {
+    fn uses_full_timeout(&self, attempts: &Attempts, body: &Body) -> bool {
         if self.cluster.options().endpoints_only {
             return attempts.is_write(body) && self.cluster.has_one_endpoint();
         }
-        attempts.once || !may_be_repeated(body)
+        attempts.at_most_once || !is_repeatable(body)
     }
 
-    /// Stops using a node after a failed attempt that started at `began`, unless the node is only busy.
-    fn leave_if_failed(&self, node: &Arc<Node>, problem: &Problem, began: Instant) {
+    /// Stops using a node after a failed attempt that started at `started_at`, unless the node is only busy.
+    fn abandon_if_failed(&self, node: &Arc<Node>, problem: &Problem, started_at: Instant) {
         // A single slow request can time out at a healthy node. After a timeout, the client therefore
         // keeps using the node, unless the node has served no request for `attempt_timeout`.
-        let record_unanswered = || node.record_unanswered(began) >= self.cluster.options().attempt_timeout;
+        let record_unanswered =
+            || node.record_unanswered(started_at) >= self.cluster.options().attempt_timeout;
         if !is_transient(problem) && (!problem.is_timeout() || record_unanswered()) {
-            self.cluster.leave(node);
+            self.cluster.stop_using(node);
         }
     }
 
@@ -223,58 +234,71 @@ impl Client {
         &self,
         node: &Arc<Node>,
         body: &Body,
-        limit: Deadline,
-    ) -> Result<Response<(Answer, Bytes)>, Failed> {
-        let connection = self.connect(node, limit).await?;
-        connection.query(body, Timeouts::fixed(limit)).await
+        deadline: Deadline,
+    ) -> Result<Response<(Answer, Bytes)>, RequestError> {
+        let connection = self.connect(node, deadline).await?;
+        connection.query(body, Timeouts::fixed(deadline)).await
     }
 
-    pub(super) async fn connect(&self, node: &Arc<Node>, limit: Deadline) -> Result<Arc<Connection>, Failed> {
-        match timeout_at(limit.ends_at, node.connection(&self.cluster)).await {
-            Ok(dialed) => dialed.map_err(Failed::not_sent),
-            Err(_elapsed) => Err(Failed::not_sent(Problem::NoReply(limit.length))),
+    pub(super) async fn connect(
+        &self,
+        node: &Arc<Node>,
+        deadline: Deadline,
+    ) -> Result<Arc<Connection>, RequestError> {
+        match timeout_at(deadline.ends_at, node.connection(&self.cluster)).await {
+            Ok(dialed) => dialed.map_err(RequestError::not_sent),
+            Err(_elapsed) => Err(RequestError::not_sent(Problem::NoReply(deadline.timeout))),
         }
     }
 
     /// Prepares the next attempt after a failed one. Pauses if the node is busy, or if this request
     /// has failed repeatedly.
-    async fn turn(&self, attempts: &mut Attempts, node: &Arc<Node>, failure: NodeError, is_known: bool) {
+    async fn plan_next_attempt(
+        &self,
+        attempts: &mut Attempts,
+        node: &Arc<Node>,
+        failure: NodeError,
+        is_serving: bool,
+    ) {
         match &failure.problem {
             problem if is_transient(problem) => {
-                self.cluster.serves(node, false);
-                return attempts.pause().await;
+                self.cluster.record_success(node, false);
+                return attempts.back_off().await;
             }
             Problem::Refused(Refusal::NotLeader { leader: Some(leader) })
                 if !self.cluster.options().endpoints_only =>
             {
-                let next = self.route_to(leader, node, attempts.limit).await;
-                attempts.round.hint(next);
+                let next = self.route_to(leader, node, attempts.deadline).await;
+                attempts.round.set_leader_hint(next);
             }
             Problem::Refused(Refusal::NotLeader { .. }) if self.cluster.options().endpoints_only => {
-                attempts.round.leave(node)
+                attempts.round.record_timeout(node)
             }
-            problem if problem.is_timeout() => attempts.round.leave(node),
+            problem if problem.is_timeout() => attempts.round.record_timeout(node),
             _ => {}
         }
-        self.cluster.failed(failure);
+        self.cluster.record_failure(failure);
         // The node serves other requests, but this request has failed repeatedly. The request
         // itself may be the cause, so the client pauses before the next attempt.
-        if is_known && mem::replace(&mut attempts.failed_before, true) {
-            attempts.pause().await;
+        if is_serving && mem::replace(&mut attempts.failed_before, true) {
+            attempts.back_off().await;
         }
     }
 
     /// Returns the error for a call that has reached its deadline.
-    pub(super) fn overdue(&self, attempts: &Attempts) -> Error {
-        attempts.overdue(self.cluster.trouble())
+    pub(super) fn deadline_error(&self, attempts: &Attempts) -> Error {
+        attempts.deadline_error(self.cluster.search_error())
     }
 }
 
 /// Fails with a redirect if the node names another node as the leader.
-async fn unless_follower(connection: Arc<Connection>, limit: Deadline) -> Result<Arc<Connection>, Failed> {
-    match leader_known_to(&connection, limit).await {
+async fn redirect_if_follower(
+    connection: Arc<Connection>,
+    deadline: Deadline,
+) -> Result<Arc<Connection>, RequestError> {
+    match leader_known_to(&connection, deadline).await {
         Some(leader) if leader.id != connection.welcome().node_id => {
-            Err(Failed::not_sent(Problem::Refused(Refusal::NotLeader { leader: Some(leader) })))
+            Err(RequestError::not_sent(Problem::Refused(Refusal::NotLeader { leader: Some(leader) })))
         }
         _ => Ok(connection),
     }
@@ -286,13 +310,13 @@ const fn has_stalled(problem: &Problem, timeouts: &Timeouts) -> bool {
 }
 
 /// Whether the client may repeat a request that may already have taken effect.
-const fn may_be_repeated(body: &Body) -> bool {
+const fn is_repeatable(body: &Body) -> bool {
     // Retrying a leadership transfer that names no target could move leadership a second time.
     !matches!(body, Body::MoveLeader { to: None })
 }
 
 /// Whether retrying is useless, because every node would refuse the request. Serializable reads are an
-/// exception: `ask_endpoints` retries them after `RevisionNotReached`, because another node may be more up to
+/// exception: `hedged_read` retries them after `RevisionNotReached`, because another node may be more up to
 /// date.
 pub(super) const fn is_final(problem: &Problem) -> bool {
     match problem {

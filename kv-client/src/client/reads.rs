@@ -18,7 +18,7 @@ impl Client {
     /// [`Error::NotApplied`]: no node served the request in time, the key is invalid, or the
     /// revision was compacted.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Response<Option<Versioned>>, Error> {
-        let query = Query::Get { key: key.as_ref().to_vec(), revision: self.reading.revision };
+        let query = Query::Get { key: key.as_ref().to_vec(), revision: self.read_options.revision };
         self.read(query, decode::value).await
     }
 
@@ -33,7 +33,7 @@ impl Client {
     /// and not to the whole scan.
     #[must_use]
     pub fn scan(&self, query: RangeQuery) -> Scan {
-        Scan::of(self.clone(), self.pinned(query))
+        Scan::pinned(self.clone(), self.with_default_revision(query))
     }
 
     /// Creates a watch for the changes of a key.
@@ -63,7 +63,7 @@ impl Client {
     /// [`Error::NotApplied`]: no node served the request in time, a key in the query is invalid, or
     /// the revision was compacted.
     pub async fn range(&self, query: RangeQuery) -> Result<Response<Page>, Error> {
-        self.read(Query::Range(self.pinned(query)), decode::page).await
+        self.read(Query::Range(self.with_default_revision(query)), decode::page).await
     }
 
     /// Counts the keys that start with `prefix`, without reading them. Counting takes O(log n) at
@@ -79,9 +79,9 @@ impl Client {
     }
 
     /// Defaults the query's revision to the one in [`ReadOptions`].
-    const fn pinned(&self, mut query: RangeQuery) -> RangeQuery {
+    const fn with_default_revision(&self, mut query: RangeQuery) -> RangeQuery {
         if query.revision == 0 {
-            query.revision = self.reading.revision;
+            query.revision = self.read_options.revision;
         }
         query
     }
@@ -89,16 +89,16 @@ impl Client {
     async fn read<T>(
         &self,
         query: Query,
-        view: impl Fn(Answer, Bytes) -> Result<T, Problem>,
+        decode_response: impl Fn(Answer, Bytes) -> Result<T, Problem>,
     ) -> Result<Response<T>, Error> {
         Limits::READS.check_query(&query).map_err(|error| Error::NotApplied(Cause::Invalid(error)))?;
-        let ReadOptions { consistency, min_revision, .. } = self.reading;
+        let ReadOptions { consistency, min_revision, .. } = self.read_options;
         let body = Body::Read { consistency, min_revision, query };
         match consistency {
             Consistency::Linearizable | Consistency::Lease => {
-                self.perform(&mut self.attempts(), &body, &Bytes::new(), view).await
+                self.call(&mut self.attempts(), &body, &Bytes::new(), decode_response).await
             }
-            Consistency::Serializable => Box::pin(self.ask_endpoints(&body, view)).await,
+            Consistency::Serializable => Box::pin(self.hedged_read(&body, decode_response)).await,
         }
     }
 }

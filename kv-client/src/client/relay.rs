@@ -17,11 +17,11 @@ use crate::protocol::{Body, Leader, NodeStatus};
 use crate::routing::node::Node;
 
 /// How long to wait for a direct connection to the leader before trying a relay, excluding round-trip time.
-const DIRECT_WITHIN: Duration = Duration::from_millis(300);
+const DIRECT_CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Minimum timeout for confirming that a follower can reach its leader. The timeout is otherwise a fifth of the call's
 /// deadline, which leaves time for other nodes if this follower is partitioned.
-const MIN_CONFIRM_TIME: Duration = Duration::from_secs(1);
+const MIN_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Round trips needed for the first request on a connection: TCP, TLS, the handshake and the request itself.
 const FIRST_REQUEST_ROUND_TRIPS: u32 = 4;
@@ -34,36 +34,37 @@ impl Client {
     }
 
     /// Returns the node for the next attempt, after `follower` has redirected a call to `leader`.
-    pub(super) async fn route_to(&self, leader: &Leader, follower: &Node, limit: Deadline) -> Arc<Node> {
-        let direct = self.cluster.named(leader);
+    pub(super) async fn route_to(&self, leader: &Leader, follower: &Node, deadline: Deadline) -> Arc<Node> {
+        let direct = self.cluster.redirect_target(leader);
         if !self.cluster.allows_relays() {
             return direct;
         }
         let round_trip = follower.open_connection().map_or(Duration::ZERO, |open| open.round_trip());
-        let patience =
-            limit.ends_at.min(Instant::now() + DIRECT_WITHIN + FIRST_REQUEST_ROUND_TRIPS * round_trip);
+        let connect_deadline = deadline
+            .ends_at
+            .min(Instant::now() + DIRECT_CONNECT_TIMEOUT + FIRST_REQUEST_ROUND_TRIPS * round_trip);
         // Check the node ID, because another node may be listening at the leader's address.
-        drop(timeout_at(patience, direct.connection(&self.cluster)).await);
+        drop(timeout_at(connect_deadline, direct.connection(&self.cluster)).await);
         if direct.has_id(leader.id) {
             return direct;
         }
         let relay = follower.relay();
-        let time = MIN_CONFIRM_TIME.max(limit.length / 5) + FIRST_REQUEST_ROUND_TRIPS * round_trip;
-        let confirmed = timeout_at(limit.ends_at, self.confirm(&relay, time)).await;
-        let working_leader = confirmed.ok().flatten().and_then(|status| status.leader_id);
+        let timeout = MIN_CONFIRM_TIMEOUT.max(deadline.timeout / 5) + FIRST_REQUEST_ROUND_TRIPS * round_trip;
+        let confirmed = timeout_at(deadline.ends_at, self.confirm_leader(&relay, timeout)).await;
+        let confirmed_leader = confirmed.ok().flatten().and_then(|status| status.leader_id);
         // Recheck the direct connection, which may have opened in the meantime.
-        if working_leader != Some(format!("{:016x}", leader.id)) || direct.has_id(leader.id) {
+        if confirmed_leader != Some(format!("{:016x}", leader.id)) || direct.has_id(leader.id) {
             return direct;
         }
-        self.cluster.serves(&relay, true);
+        self.cluster.record_success(&relay, true);
         relay
     }
 
-    /// Sends a linearizable read to `node`, and then requests its status. Each request takes at most `time`.
-    async fn confirm(&self, node: &Arc<Node>, time: Duration) -> Option<NodeStatus> {
+    /// Sends a linearizable read to `node`, and then requests its status. Each request takes at most `timeout`.
+    async fn confirm_leader(&self, node: &Arc<Node>, timeout: Duration) -> Option<NodeStatus> {
         // Use `Access` as the read: any user may list their own roles, whereas reading a key requires a permission.
-        self.send(node, &Body::Access, Deadline::of(time)).await.ok()?;
-        let response = self.send(node, &Body::Status, Deadline::of(time)).await.ok()?;
+        self.send(node, &Body::Access, Deadline::after(timeout)).await.ok()?;
+        let response = self.send(node, &Body::Status, Deadline::after(timeout)).await.ok()?;
         let (answer, tail) = response.value;
         decode::status(answer, tail).ok().map(|report| report.status)
     }

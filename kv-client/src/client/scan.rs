@@ -25,13 +25,13 @@ pub struct Scan {
 }
 
 impl Scan {
-    pub(crate) fn of(client: Client, query: RangeQuery) -> Self {
+    pub(crate) fn pinned(client: Client, query: RangeQuery) -> Self {
         Self { client, query, unpinned: None, more: true, records: Vec::new().into_iter() }
     }
 
     /// Creates a scan that reads each page at the latest revision, so it is unaffected by compaction.
     pub(crate) fn unpinned(client: Client, query: RangeQuery, options: ReadOptions) -> Self {
-        Self { unpinned: Some(options), ..Self::of(client.with_reads(options), query) }
+        Self { unpinned: Some(options), ..Self::pinned(client.with_reads(options), query) }
     }
 
     /// Returns the next key, or `None` after the last one.

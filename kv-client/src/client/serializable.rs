@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::Client;
 use super::perform::{HEDGE_DELAY, is_final};
-use crate::connection::Failed;
+use crate::connection::RequestError;
 use crate::connection::deadline::Deadline;
 use crate::connection::timeouts::Timeouts;
 use crate::error::{Error, Problem};
@@ -24,71 +24,75 @@ impl Client {
     /// [`Options::serializable_anywhere`](crate::Options::serializable_anywhere), the client also
     /// sends it to the next endpoint after an error, or if a connection or a response is [`HEDGE_DELAY`] late.
     /// Returns the first answer.
-    pub(super) async fn ask_endpoints<T>(
+    pub(super) async fn hedged_read<T>(
         &self,
         body: &Body,
-        view: impl Fn(Answer, Bytes) -> Result<T, Problem>,
+        decode_response: impl Fn(Answer, Bytes) -> Result<T, Problem>,
     ) -> Result<Response<T>, Error> {
         let mut attempts = self.attempts();
-        let limit = attempts.limit;
-        let turn = Mutex::new(());
-        let ask = async |node: Arc<Node>| (self.ask_in_turn(&node, body, limit, &turn).await, node);
-        while !limit.is_over() {
+        let deadline = attempts.deadline;
+        let transfer_lock = Mutex::new(());
+        let read_from =
+            async |node: Arc<Node>| (self.read_from_node(&node, body, deadline, &transfer_lock).await, node);
+        while !deadline.is_expired() {
             let count = if self.cluster.options().serializable_anywhere { usize::MAX } else { 1 };
-            let mut unasked = self.cluster.endpoints().into_iter().take(count);
-            let mut asked = Vec::new();
+            let mut untried = self.cluster.endpoints().into_iter().take(count);
+            let mut in_flight = Vec::new();
             loop {
-                let patience = match unasked.next() {
+                let max_wait = match untried.next() {
                     Some(node) => {
-                        asked.push(Box::pin(ask(node)));
+                        in_flight.push(Box::pin(read_from(node)));
                         HEDGE_DELAY
                     }
-                    None if asked.is_empty() => break,
-                    None => limit.length,
+                    None if in_flight.is_empty() => break,
+                    None => deadline.timeout,
                 };
-                let Ok((answered, node)) = timeout(patience, first(&mut asked)).await else { continue };
-                let problem = match answered {
+                let Ok((result, node)) = timeout(max_wait, next_completed(&mut in_flight)).await else {
+                    continue;
+                };
+                let problem = match result {
                     Ok(response) => {
-                        let viewed = response.try_map(|(answer, tail)| view(answer, tail));
-                        return viewed.map_err(|problem| attempts.refused(node.failure(problem)));
+                        let decoded = response.try_map(|(answer, tail)| decode_response(answer, tail));
+                        return decoded.map_err(|problem| attempts.refusal_error(node.failure(problem)));
                     }
                     Err(failed) => failed.problem,
                 };
                 // `RevisionNotReached` is not final here, because another node may already have the revision.
                 let is_behind = matches!(problem, Problem::Refused(Refusal::RevisionNotReached { .. }));
-                let logs_in = self.cluster.logs_in_again(&problem, &mut attempts.has_logged_in);
-                if is_final(&problem) && !is_behind && !logs_in {
-                    return Err(attempts.refused(node.failure(problem)));
+                let retries_login =
+                    self.cluster.should_reauthenticate(&problem, &mut attempts.has_reauthenticated);
+                if is_final(&problem) && !is_behind && !retries_login {
+                    return Err(attempts.refusal_error(node.failure(problem)));
                 }
-                attempts.failed(&node.failure(problem), limit);
+                attempts.record_failure(&node.failure(problem), deadline);
             }
-            attempts.pause().await;
+            attempts.back_off().await;
         }
-        Err(attempts.overdue(None))
+        Err(attempts.deadline_error(None))
     }
 
-    /// Connects immediately, but sends the read only after locking `turn`. The lock is held while the response may be in
+    /// Connects immediately, but sends the read only after locking `transfer_lock`. The lock is held while the response may be in
     /// transit, so that a hedged read does not compete with it for bandwidth.
-    async fn ask_in_turn(
+    async fn read_from_node(
         &self,
         node: &Arc<Node>,
         body: &Body,
-        limit: Deadline,
-        turn: &Mutex<()>,
-    ) -> Result<Response<(Answer, Bytes)>, Failed> {
-        let connection = self.connect(node, limit).await?;
-        let turn = turn.lock().await;
+        deadline: Deadline,
+        transfer_lock: &Mutex<()>,
+    ) -> Result<Response<(Answer, Bytes)>, RequestError> {
+        let connection = self.connect(node, deadline).await?;
+        let guard = transfer_lock.lock().await;
         if self.is_bulk {
             // Bulk transfers favor throughput over latency, so hold the lock until the read completes or fails.
-            return connection.query(body, Timeouts::extensible(Deadline::of(limit.length))).await;
+            return connection.query(body, Timeouts::extensible(Deadline::after(deadline.timeout))).await;
         }
-        let mut response = pin!(connection.query(body, Timeouts::fixed(limit)));
+        let mut response = pin!(connection.query(body, Timeouts::fixed(deadline)));
         loop {
             if let Ok(result) = timeout(HEDGE_DELAY + connection.round_trip(), &mut response).await {
                 return result;
             }
             if !connection.is_receiving() {
-                drop(turn);
+                drop(guard);
                 return response.await;
             }
         }
@@ -97,14 +101,14 @@ impl Client {
 
 /// Waits for the first future that completes. Removes this future from the list and returns its
 /// output.
-async fn first<F: Future + Unpin>(futures: &mut Vec<F>) -> F::Output {
+async fn next_completed<F: Future + Unpin>(futures: &mut Vec<F>) -> F::Output {
     poll_fn(|context| {
-        let ended =
+        let completed =
             futures.iter_mut().enumerate().find_map(|(at, future)| match Pin::new(future).poll(context) {
                 Poll::Ready(output) => Some((at, output)),
                 Poll::Pending => None,
             });
-        ended.map_or(Poll::Pending, |(at, output)| {
+        completed.map_or(Poll::Pending, |(at, output)| {
             drop(futures.swap_remove(at));
             Poll::Ready(output)
         })

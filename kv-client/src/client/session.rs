@@ -18,9 +18,9 @@ use crate::command::SessionTag;
 pub(super) struct Session {
     id: u64,
     /// The window size: how many consecutive sequence numbers can be in use at the same time.
-    most: usize,
+    window_size: usize,
     window: Mutex<Window>,
-    moved: Notify,
+    window_advanced: Notify,
 }
 
 /// Tracks the writes from the oldest one still in flight through the newest one.
@@ -41,10 +41,10 @@ pub(super) struct SessionWrite {
 }
 
 impl Session {
-    /// Creates the session with this id and a window of `most` sequence numbers.
-    pub(super) fn new(id: u64, most: u64) -> Arc<Self> {
-        let most = usize::try_from(most).unwrap_or(usize::MAX);
-        Arc::new(Self { id, most, window: Mutex::default(), moved: Notify::new() })
+    /// Creates the session with this id and a window of `window_size` sequence numbers.
+    pub(super) fn new(id: u64, window_size: u64) -> Arc<Self> {
+        let window_size = usize::try_from(window_size).unwrap_or(usize::MAX);
+        Arc::new(Self { id, window_size, window: Mutex::default(), window_advanced: Notify::new() })
     }
 
     pub(super) const fn id(&self) -> u64 {
@@ -55,7 +55,7 @@ impl Session {
     pub(super) fn try_begin(self: Arc<Self>) -> Option<SessionWrite> {
         let (sequence, lowest_unacknowledged) = {
             let mut window = self.window();
-            (window.ended.len() < self.most).then(|| window.begin())?
+            (window.ended.len() < self.window_size).then(|| window.begin())?
         };
         let tag = SessionTag { session: self.id, sequence, lowest_unacknowledged };
         Some(SessionWrite { session: self, tag })
@@ -64,22 +64,22 @@ impl Session {
     /// Waits until the next sequence number fits into the window, and starts a write. This method is
     /// cancel-safe.
     pub(super) async fn begin(self: &Arc<Self>) -> SessionWrite {
-        self.when(|| Arc::clone(self).try_begin()).await
+        self.wait_for(|| Arc::clone(self).try_begin()).await
     }
 
     /// Waits until all writes have ended.
-    pub(super) async fn idle(&self) {
-        self.when(|| self.window().ended.is_empty().then_some(())).await;
+    pub(super) async fn wait_until_idle(&self) {
+        self.wait_for(|| self.window().ended.is_empty().then_some(())).await;
     }
 
-    /// Waits until `look` returns a value.
-    async fn when<T>(&self, look: impl Fn() -> Option<T>) -> T {
+    /// Waits until `check` returns a value.
+    async fn wait_for<T>(&self, check: impl Fn() -> Option<T>) -> T {
         loop {
-            // Subscribes before calling `look`, so that a notification in between is not lost.
-            let moved = self.moved.notified();
-            match look() {
-                Some(found) => return found,
-                None => moved.await,
+            // Subscribes before calling `check`, so that a notification in between is not lost.
+            let window_advanced = self.window_advanced.notified();
+            match check() {
+                Some(value) => return value,
+                None => window_advanced.await,
             }
         }
     }
@@ -122,7 +122,7 @@ impl SessionWrite {
 impl Drop for SessionWrite {
     fn drop(&mut self) {
         if self.session.window().end(self.tag.sequence) {
-            self.session.moved.notify_waiters();
+            self.session.window_advanced.notify_waiters();
         }
     }
 }

@@ -21,9 +21,9 @@ const UNTAGGED: Body = Body::Write { tag: None };
 /// The current session of a client.
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
-    present: Mutex<SessionState>,
+    state: Mutex<SessionState>,
     /// A call holds this lock while it opens or closes the session.
-    changing: tokio::sync::Mutex<()>,
+    lifecycle_lock: tokio::sync::Mutex<()>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -37,14 +37,14 @@ enum SessionState {
 }
 
 impl Sessions {
-    fn present(&self) -> MutexGuard<'_, SessionState> {
-        self.present.lock().expect("no thread panics while it holds the lock")
+    fn state(&self) -> MutexGuard<'_, SessionState> {
+        self.state.lock().expect("no thread panics while it holds the lock")
     }
 
     /// Returns the open session, or `None` if the next write must open a session. Fails if the
     /// client is closed.
-    fn open(&self) -> Result<Option<Arc<Session>>, Error> {
-        match &*self.present() {
+    fn current(&self) -> Result<Option<Arc<Session>>, Error> {
+        match &*self.state() {
             SessionState::None => Ok(None),
             SessionState::Open(session) => Ok(Some(Arc::clone(session))),
             SessionState::Closed(_) => Err(Error::NotApplied(Cause::Closed)),
@@ -53,21 +53,21 @@ impl Sessions {
 
     /// Makes the client refuse all later writes. Returns the session that the store must close.
     fn close(&self) -> Option<Arc<Session>> {
-        let mut present = self.present();
-        let left = match mem::take(&mut *present) {
+        let mut state = self.state();
+        let unclosed = match mem::take(&mut *state) {
             SessionState::None => None,
             SessionState::Open(session) => Some(session),
-            SessionState::Closed(left) => left,
+            SessionState::Closed(unclosed) => unclosed,
         };
-        *present = SessionState::Closed(left.clone());
-        left
+        *state = SessionState::Closed(unclosed.clone());
+        unclosed
     }
 
     /// Discards a session that the cluster has removed. The next write opens a new session.
     fn forget(&self, lost: &Arc<Session>) {
-        let mut present = self.present();
-        if matches!(&*present, SessionState::Open(session) if Arc::ptr_eq(session, lost)) {
-            *present = SessionState::None;
+        let mut state = self.state();
+        if matches!(&*state, SessionState::Open(session) if Arc::ptr_eq(session, lost)) {
+            *state = SessionState::None;
         }
     }
 }
@@ -93,19 +93,19 @@ impl Client {
         attempts.is_read_only =
             matches!(command, Command::Transaction(transaction) if transaction.is_read_only());
         if attempts.is_read_only || !self.cluster.options().exactly_once {
-            attempts.once = !attempts.is_read_only;
-            return self.perform(&mut attempts, &UNTAGGED, &bytes, decode::outcome).await;
+            attempts.at_most_once = !attempts.is_read_only;
+            return self.call(&mut attempts, &UNTAGGED, &bytes, decode::outcome).await;
         }
         loop {
             // Most writes start without waiting, so box the slow path to keep this future small. Binding `begun`
             // separately also keeps its temporaries out of the future.
-            let begun = self.sessions.open()?.and_then(Session::try_begin);
+            let begun = self.sessions.current()?.and_then(Session::try_begin);
             let write = match begun {
                 Some(write) => write,
                 None => Box::pin(self.begin_write(&attempts)).await?,
             };
             let body = Body::Write { tag: Some(write.tag()) };
-            let response = self.perform(&mut attempts, &body, &bytes, decode::outcome).await?;
+            let response = self.call(&mut attempts, &body, &bytes, decode::outcome).await?;
             match response.value.0 {
                 // No attempt has been applied, so the write can be repeated in a new session.
                 Outcome::SessionUnknown { .. } if !attempts.maybe_applied => {
@@ -126,27 +126,30 @@ impl Client {
     /// Waits for a session and a free slot in its window, then starts a write.
     async fn begin_write(&self, attempts: &Attempts) -> Result<SessionWrite, Error> {
         let session = self.session(attempts).await?;
-        timeout_at(attempts.limit.ends_at, session.begin()).await.map_err(|_elapsed| self.overdue(attempts))
+        timeout_at(attempts.deadline.ends_at, session.begin())
+            .await
+            .map_err(|_elapsed| self.deadline_error(attempts))
     }
 
     /// Returns the current session, opening one if needed.
-    async fn session(&self, write: &Attempts) -> Result<Arc<Session>, Error> {
-        if let Some(session) = self.sessions.open()? {
+    async fn session(&self, write_attempts: &Attempts) -> Result<Arc<Session>, Error> {
+        if let Some(session) = self.sessions.current()? {
             return Ok(session);
         }
-        let changing = timeout_at(write.limit.ends_at, self.sessions.changing.lock()).await;
-        let _changing = changing.map_err(|_elapsed| self.overdue(write))?;
-        if let Some(session) = self.sessions.open()? {
+        let lifecycle_lock =
+            timeout_at(write_attempts.deadline.ends_at, self.sessions.lifecycle_lock.lock()).await;
+        let _guard = lifecycle_lock.map_err(|_elapsed| self.deadline_error(write_attempts))?;
+        if let Some(session) = self.sessions.current()? {
             return Ok(session);
         }
         // The caller's write has not been sent yet. So the error is always "not applied", even if the outcome
         // of the `OpenSession` command is unknown.
-        let attempts = Attempts::new(write.limit, write.attempt_timeout);
+        let attempts = Attempts::new(write_attempts.deadline, write_attempts.attempt_timeout);
         let opened = self.open_session(attempts).await.map_err(|error| match error {
-            Error::NotApplied(cause) | Error::Unknown(cause) => write.fail(cause),
+            Error::NotApplied(cause) | Error::Unknown(cause) => write_attempts.fail(cause),
             other => other,
         })?;
-        *self.sessions.present() = SessionState::Open(Arc::clone(&opened));
+        *self.sessions.state() = SessionState::Open(Arc::clone(&opened));
         Ok(opened)
     }
 
@@ -154,7 +157,7 @@ impl Client {
     /// removes such sessions later.
     async fn open_session(&self, mut attempts: Attempts) -> Result<Arc<Session>, Error> {
         let command = encode(&Command::OpenSession).expect("session commands have no size limits");
-        match self.perform(&mut attempts, &UNTAGGED, &command, decode::outcome).await?.value.0 {
+        match self.call(&mut attempts, &UNTAGGED, &command, decode::outcome).await?.value.0 {
             Outcome::SessionOpened { session } => {
                 let window = self.cluster.options().writes_in_flight.clamp(1, SESSION_WINDOW);
                 Ok(Session::new(session, window))
@@ -165,17 +168,17 @@ impl Client {
 
     /// Refuses new writes, waits for the writes in flight, and closes the session.
     pub(super) async fn close_session(&self, mut attempts: Attempts) -> Result<(), Error> {
-        let changing = timeout_at(attempts.limit.ends_at, self.sessions.changing.lock()).await;
-        let _changing = changing.map_err(|_elapsed| self.overdue(&attempts))?;
+        let lifecycle_lock = timeout_at(attempts.deadline.ends_at, self.sessions.lifecycle_lock.lock()).await;
+        let _guard = lifecycle_lock.map_err(|_elapsed| self.deadline_error(&attempts))?;
         let Some(session) = self.sessions.close() else { return Ok(()) };
-        timeout_at(attempts.limit.ends_at, session.idle())
+        timeout_at(attempts.deadline.ends_at, session.wait_until_idle())
             .await
-            .map_err(|_elapsed| self.overdue(&attempts))?;
+            .map_err(|_elapsed| self.deadline_error(&attempts))?;
         let command = encode(&Command::CloseSession { session: session.id() })
             .expect("session commands have no size limits");
-        match self.perform(&mut attempts, &UNTAGGED, &command, decode::outcome).await?.value.0 {
+        match self.call(&mut attempts, &UNTAGGED, &command, decode::outcome).await?.value.0 {
             Outcome::Done | Outcome::SessionUnknown { .. } => {
-                *self.sessions.present() = SessionState::Closed(None);
+                *self.sessions.state() = SessionState::Closed(None);
                 Ok(())
             }
             found => Err(attempts.fail(Cause::UnexpectedOutcome { found })),

@@ -49,7 +49,7 @@ pub struct Watch {
     /// Complete updates that `next` has not returned yet.
     ready: VecDeque<Update>,
     /// A partially received update, to be completed by later responses.
-    begun: Option<Update>,
+    partial: Option<Update>,
     reports_progress: bool,
 }
 
@@ -59,7 +59,7 @@ impl Watch {
             watcher: Watcher::new(client),
             query,
             ready: VecDeque::new(),
-            begun: None,
+            partial: None,
             reports_progress: false,
         }
     }
@@ -132,7 +132,7 @@ impl Watch {
                 return Ok(update);
             }
             self.poll().await?;
-            if self.reports_progress && self.ready.is_empty() && self.begun.is_none() {
+            if self.reports_progress && self.ready.is_empty() && self.partial.is_none() {
                 return Ok(Update { revision: self.seen(), changes: Vec::new() });
             }
         }
@@ -142,7 +142,7 @@ impl Watch {
     /// [`next`](Self::next) waits, this revision increases every few seconds, even if no watched key changes.
     #[must_use]
     pub fn seen(&self) -> u64 {
-        let next = self.ready.front().or(self.begun.as_ref()).map(|update| update.revision);
+        let next = self.ready.front().or(self.partial.as_ref()).map(|update| update.revision);
         next.unwrap_or(self.query.revision).saturating_sub(1)
     }
 
@@ -171,21 +171,23 @@ impl Watch {
 
     /// Sends one watch request and queues any changes in the response for [`next`](Self::next).
     pub(crate) async fn poll(&mut self) -> Result<(), Error> {
-        let Response { value: (answer, tail), .. } = self.watcher.ask(&self.query).await?;
+        let Response { value: (answer, tail), .. } = self.watcher.long_poll(&self.query).await?;
         let unexpected = || Problem::Unexpected { expected: "changes" };
-        let Answer::Changes { count, next, after } = answer else { return Err(invalid(unexpected())) };
+        let Answer::Changes { count, next, after } = answer else {
+            return Err(invalid_response(unexpected()));
+        };
         let changes = ChangeRecords::new(&tail).collect::<Result<Vec<_>, _>>();
-        let changes = changes.map_err(|error| invalid(Problem::Page(error)))?;
+        let changes = changes.map_err(|error| invalid_response(Problem::Page(error)))?;
         if changes.len() != count as usize || next < self.query.revision {
-            return Err(invalid(unexpected()));
+            return Err(invalid_response(unexpected()));
         }
         (self.query.revision, self.query.after) = (next, after);
         for change in changes {
             self.add(change, &tail);
         }
-        // The update in `begun` is complete if the next query starts at a later revision.
-        if self.begun.as_ref().is_some_and(|begun| begun.revision < next) {
-            self.ready.extend(self.begun.take());
+        // The update in `partial` is complete if the next query starts at a later revision.
+        if self.partial.as_ref().is_some_and(|partial| partial.revision < next) {
+            self.ready.extend(self.partial.take());
         }
         Ok(())
     }
@@ -198,16 +200,16 @@ impl Watch {
             new: (!record.is_deletion()).then(|| version(record.new)),
             previous: record.previous.map(version),
         };
-        match &mut self.begun {
-            Some(begun) if begun.revision == revision => begun.changes.push(change),
-            begun => {
-                let earlier = begun.replace(Update { revision, changes: vec![change] });
+        match &mut self.partial {
+            Some(partial) if partial.revision == revision => partial.changes.push(change),
+            partial => {
+                let earlier = partial.replace(Update { revision, changes: vec![change] });
                 self.ready.extend(earlier);
             }
         }
     }
 }
 
-const fn invalid(problem: Problem) -> Error {
+const fn invalid_response(problem: Problem) -> Error {
     Error::NotApplied(Cause::InvalidAnswer(problem))
 }

@@ -31,7 +31,7 @@ impl Client {
         transaction: Transaction<'_>,
     ) -> Result<Response<TransactionResult>, Error> {
         let command = Command::Transaction(transaction);
-        results(&command, self.write(&command).await?)
+        decode_results(&command, self.write(&command).await?)
     }
 
     /// Like [`transaction`](Self::transaction), but falls back to a [wide transaction](Transaction::encode_wide), which
@@ -51,7 +51,7 @@ impl Client {
             }
             _ => command.encode_wide(&mut bytes),
         };
-        results(&command, self.write_encoded(&command, encoded.map(|()| bytes.into())).await?)
+        decode_results(&command, self.write_encoded(&command, encoded.map(|()| bytes.into())).await?)
     }
 
     /// Sets a key. If the key had a lease, it is detached from that lease.
@@ -78,8 +78,8 @@ impl Client {
         expect: Expect,
     ) -> Result<Response<()>, Error> {
         let key = key.as_ref();
-        let done = self.change_if(key, expect.comparison(key), Operation::put(key, value.as_ref())).await?;
-        done.try_map(|_result| Ok(()))
+        let response = self.run_if(key, expect.comparison(key), Operation::put(key, value.as_ref())).await?;
+        response.try_map(|_result| Ok(()))
     }
 
     /// Sets a key if it has the expected value. If `expected` is `None`, the key must not exist. An
@@ -99,7 +99,7 @@ impl Client {
             None => (Comparison::absent(key), Some(0)),
         };
         let put = Operation::Put(Put { key, value: Some(value.as_ref()), lease, previous: false });
-        self.change_if(key, Some(comparison), put).await?.try_map(|_result| Ok(()))
+        self.run_if(key, Some(comparison), put).await?.try_map(|_result| Ok(()))
     }
 
     /// Deletes a key. Returns whether the key existed.
@@ -116,10 +116,10 @@ impl Client {
     /// [`Rejection::ConditionFailed`] if the condition is not met. For other errors, see [`Error`].
     pub async fn delete_if(&self, key: impl AsRef<[u8]>, expect: Expect) -> Result<Response<bool>, Error> {
         let key = key.as_ref();
-        let done = self.change_if(key, expect.comparison(key), Operation::delete(key)).await?;
-        done.try_map(|result| match result {
+        let response = self.run_if(key, expect.comparison(key), Operation::delete(key)).await?;
+        response.try_map(|result| match result {
             OperationResult::Deleted { count, .. } => Ok(count > 0),
-            _ => Err(unexpected()),
+            _ => Err(result_mismatch()),
         })
     }
 
@@ -129,9 +129,9 @@ impl Client {
     /// See [`Error`].
     pub async fn delete_range(&self, keys: Keys<'_>) -> Result<Response<u64>, Error> {
         let delete = Operation::Delete(Delete { keys, previous: false });
-        self.one(delete).await?.try_map(|result| match result {
+        self.run_single(delete).await?.try_map(|result| match result {
             OperationResult::Deleted { count, .. } => Ok(count),
-            _ => Err(unexpected()),
+            _ => Err(result_mismatch()),
         })
     }
 
@@ -147,9 +147,9 @@ impl Client {
         value: impl AsRef<[u8]>,
     ) -> Result<Response<u64>, Error> {
         let append = Operation::Append { key: key.as_ref(), value: value.as_ref() };
-        self.one(append).await?.try_map(|result| match result {
+        self.run_single(append).await?.try_map(|result| match result {
             OperationResult::Appended { length } => Ok(length),
-            _ => Err(unexpected()),
+            _ => Err(result_mismatch()),
         })
     }
 
@@ -160,9 +160,9 @@ impl Client {
     /// [`Rejection::NotANumber`] or [`Rejection::Overflow`]. For other errors, see [`Error`].
     pub async fn increment(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<Response<i64>, Error> {
         let increment = Operation::Increment { key: key.as_ref(), delta };
-        self.one(increment).await?.try_map(|result| match result {
+        self.run_single(increment).await?.try_map(|result| match result {
             OperationResult::Incremented { value } => Ok(value),
-            _ => Err(unexpected()),
+            _ => Err(result_mismatch()),
         })
     }
 
@@ -193,35 +193,35 @@ impl Client {
 
     /// Runs one operation if the comparison holds. If the comparison does not hold, returns an
     /// error with the current revision of the key.
-    async fn change_if(
+    async fn run_if(
         &self,
         key: &[u8],
         comparison: Option<Comparison<'_>>,
         operation: Operation<'_>,
     ) -> Result<Response<OperationResult>, Error> {
-        let Some(comparison) = comparison else { return self.one(operation).await };
+        let Some(comparison) = comparison else { return self.run_single(operation).await };
         let end = [key, &[0]].concat();
         let current = RangeQuery { start: key.to_vec(), end, keys_only: true, ..RangeQuery::default() };
         let read = Operation::Read(Query::Range(current));
         let transaction = Transaction::of(operation).when(comparison).or_else(read);
-        self.transaction(transaction).await?.try_map(|mut done| match done.results.pop() {
-            Some(result) if done.succeeded => Ok(result),
+        self.transaction(transaction).await?.try_map(|mut txn| match txn.results.pop() {
+            Some(result) if txn.succeeded => Ok(result),
             Some(OperationResult::Page(page)) => {
                 let mod_revision = page.records.first().map_or(0, |record| record.meta.mod_revision);
                 Err(Error::Rejected(Rejection::ConditionFailed { mod_revision }))
             }
-            _ => Err(unexpected()),
+            _ => Err(result_mismatch()),
         })
     }
 
-    async fn one(&self, operation: Operation<'_>) -> Result<Response<OperationResult>, Error> {
-        let done = self.transaction(Transaction::of(operation)).await?;
-        done.try_map(|mut done| done.results.pop().ok_or_else(unexpected))
+    async fn run_single(&self, operation: Operation<'_>) -> Result<Response<OperationResult>, Error> {
+        let response = self.transaction(Transaction::of(operation)).await?;
+        response.try_map(|mut txn| txn.results.pop().ok_or_else(result_mismatch))
     }
 }
 
 /// Decodes the results of a transaction.
-fn results(
+fn decode_results(
     command: &Command<'_>,
     response: Response<(Outcome, Bytes)>,
 ) -> Result<Response<TransactionResult>, Error> {
@@ -241,7 +241,7 @@ fn results(
 
 /// Returns the error for a result that does not match its operation. [`TransactionResult::decode`]
 /// never returns such a result.
-const fn unexpected() -> Error {
+const fn result_mismatch() -> Error {
     Error::Unknown(Cause::Results(crate::command::ResultsError))
 }
 

@@ -7,7 +7,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::codec::limit;
+use super::codec::check_limit;
 use super::{CommandError, Field, KeyRange, MAX_KEY_BYTES};
 
 /// The name of the role that permits everything. It is also the user name of the administrator.
@@ -199,13 +199,13 @@ impl AccessChange {
             Self::Forbid { role, start, end } => ([Some(role), None], None, Some([start, end])),
         };
         for name in names.into_iter().flatten() {
-            limit(Field::Name, name.len(), 1, MAX_NAME_BYTES)?;
+            check_limit(Field::Name, name.len(), 1, MAX_NAME_BYTES)?;
         }
         if let Some(Secret(password)) = password {
-            limit(Field::Password, password.len(), 1, MAX_PASSWORD_BYTES)?;
+            check_limit(Field::Password, password.len(), 1, MAX_PASSWORD_BYTES)?;
         }
         for (field, key) in [Field::Start, Field::End].into_iter().zip(keys.into_iter().flatten()) {
-            limit(field, key.len(), 0, MAX_KEY_BYTES + 1)?;
+            check_limit(field, key.len(), 0, MAX_KEY_BYTES + 1)?;
         }
         Ok(())
     }
@@ -308,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_number_of_an_error_is_its_position() {
+    fn error_discriminants_match_their_index_in_all() {
         for (number, error) in AccessError::ALL.into_iter().enumerate() {
             assert_eq!(error as usize, number);
         }

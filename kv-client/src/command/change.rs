@@ -12,7 +12,7 @@ use super::key_value::next_record;
 use super::{KeyMeta, KeyValue, PageError};
 use crate::layout::Reader;
 
-const PREVIOUS: u8 = 1;
+const HAS_PREVIOUS: u8 = 1;
 
 /// One change of a key. The revision of the change is `new.meta.mod_revision`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ impl<'a> ChangeRecord<'a> {
 
     /// Appends the encoded record to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.push(if self.previous.is_some() { PREVIOUS } else { 0 });
+        out.push(if self.previous.is_some() { HAS_PREVIOUS } else { 0 });
         self.new.encode(out);
         if let Some(previous) = &self.previous {
             previous.encode(out);
@@ -47,9 +47,9 @@ impl<'a> ChangeRecord<'a> {
     }
 
     fn read(reader: &mut Reader<'a>) -> Option<Self> {
-        let flags = reader.u8().filter(|flags| *flags <= PREVIOUS)?;
+        let flags = reader.u8().filter(|flags| *flags <= HAS_PREVIOUS)?;
         let new = KeyValue::read(reader)?;
-        let previous = if flags == PREVIOUS { Some(KeyValue::read(reader)?) } else { None };
+        let previous = if flags == HAS_PREVIOUS { Some(KeyValue::read(reader)?) } else { None };
         Some(Self { new, previous })
     }
 }

@@ -1,9 +1,9 @@
 //! Encodes and parses commands, and checks their limits. The module `command` documents the format.
 
-use super::fields::{Fields, Width, put_key, put_keys, put_value};
+use super::fields::{Encoding, FieldReader, put_key, put_keys, put_value};
 use super::{
     Command, CommandError, Comparison, Deadline, Delete, Field, LEASE_TTL_MS, Limits, MAX_COMMAND_BYTES,
-    MAX_DEPTH, MAX_RANGES, MAX_SKIPPED, Operation, Put, Query, Relation, Target, Transaction,
+    MAX_DEPTH, MAX_RANGES, MAX_SKIP_TARGET, Operation, Put, Query, Relation, Target, Transaction,
 };
 use crate::layout::Reader;
 
@@ -114,8 +114,8 @@ impl<'a> Command<'a> {
                 out.extend(postcard::to_stdvec(change).expect("serializing to memory cannot fail"));
             }
         }
-        let length = limit(Field::Command, out.len() - start, 0, MAX_COMMAND_BYTES);
-        length.inspect_err(|_too_long| out.truncate(start))
+        let size_check = check_limit(Field::Command, out.len() - start, 0, MAX_COMMAND_BYTES);
+        size_check.inspect_err(|_too_long| out.truncate(start))
     }
 
     /// Parses a command without checking its limits. `bytes` must contain only the command.
@@ -166,7 +166,7 @@ impl<'a> Command<'a> {
     #[inline]
     pub fn validate_wide(bytes: &'a [u8], limits: &Limits) -> Result<Self, CommandError> {
         let [VERSION, WIDE, body @ ..] = bytes else { return Self::validate(bytes) };
-        limit(Field::Command, bytes.len(), 0, limits.command_bytes)?;
+        check_limit(Field::Command, bytes.len(), 0, limits.command_bytes)?;
         let transaction = Transaction::parse_wide(body)?;
         limits.check_transaction(&transaction)?;
         Ok(Self::Transaction(transaction))
@@ -178,7 +178,7 @@ impl<'a> Command<'a> {
 
     /// Parses a command without checking whether its transaction changes a key twice.
     fn parse_unchecked(bytes: &'a [u8]) -> Result<Self, CommandError> {
-        let mut reader = Fields(Reader::new(bytes), Width::Plain);
+        let mut reader = FieldReader(Reader::new(bytes), Encoding::Plain);
         match reader.u8(Field::Version)? {
             VERSION => {}
             found => return Err(CommandError::Newer { field: Field::Version, found }),
@@ -241,7 +241,7 @@ impl<'a> Command<'a> {
         }
         // `check_limits` comes first, because `check_changes` is expensive for many operations.
         command.check_limits()?;
-        limit(Field::Command, bytes.len(), 0, MAX_COMMAND_BYTES)?;
+        check_limit(Field::Command, bytes.len(), 0, MAX_COMMAND_BYTES)?;
         command.check_changes()?;
         Ok(command)
     }
@@ -262,11 +262,14 @@ impl<'a> Command<'a> {
         match self {
             Self::Transaction(transaction) => {
                 Limits::PLAIN.check_transaction(transaction)?;
-                limit(Field::Ranges, transaction.ranges().len(), 0, MAX_RANGES)
+                check_limit(Field::Ranges, transaction.ranges().len(), 0, MAX_RANGES)
             }
-            Self::SkipRevisions { to } if *to > MAX_SKIPPED => {
-                Err(CommandError::Limit { field: Field::Revision, found: *to, least: 0, most: MAX_SKIPPED })
-            }
+            Self::SkipRevisions { to } if *to > MAX_SKIP_TARGET => Err(CommandError::Limit {
+                field: Field::Revision,
+                found: *to,
+                least: 0,
+                most: MAX_SKIP_TARGET,
+            }),
             Self::GrantLease { ttl_ms, .. } => match LEASE_TTL_MS.contains(ttl_ms) {
                 true => Ok(()),
                 false => {
@@ -293,12 +296,12 @@ impl<'a> Transaction<'a> {
         let start = out.len();
         out.extend_from_slice(&[VERSION, WIDE]);
         self.encode(out);
-        let length = limit(Field::Command, out.len() - start, 0, Limits::WIDE.command_bytes);
-        length.inspect_err(|_too_long| out.truncate(start))
+        let size_check = check_limit(Field::Command, out.len() - start, 0, Limits::WIDE.command_bytes);
+        size_check.inspect_err(|_too_long| out.truncate(start))
     }
 
     fn parse_wide(body: &'a [u8]) -> Result<Self, CommandError> {
-        let mut reader = Fields(Reader::new(body), Width::Wide { parts: 0 });
+        let mut reader = FieldReader(Reader::new(body), Encoding::Wide { parts: 0 });
         let transaction = Self::parse(&mut reader, 1)?;
         match reader.0.rest().len() as u64 {
             0 => Ok(transaction),
@@ -315,10 +318,15 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    fn parse(reader: &mut Fields<'a>, depth: usize) -> Result<Self, CommandError> {
+    fn parse(reader: &mut FieldReader<'a>, depth: usize) -> Result<Self, CommandError> {
         // The parser checks the depth, because deeply nested transactions could overflow the stack.
-        limit(Field::Depth, depth, 1, if reader.1 == Width::Plain { MAX_DEPTH } else { Limits::WIDE.depth })?;
-        let count = Fields::count;
+        check_limit(
+            Field::Depth,
+            depth,
+            1,
+            if reader.1 == Encoding::Plain { MAX_DEPTH } else { Limits::WIDE.depth },
+        )?;
+        let count = FieldReader::count;
         let compare = (0..count(reader)?).map(|_| Comparison::parse(reader)).collect::<Result<_, _>>()?;
         let then = (0..count(reader)?).map(|_| Operation::parse(reader, depth)).collect::<Result<_, _>>()?;
         let or_else =
@@ -358,7 +366,7 @@ impl<'a> Operation<'a> {
     }
 
     /// Parses one operation. `depth` is the nesting depth of the enclosing transaction.
-    fn parse(reader: &mut Fields<'a>, depth: usize) -> Result<Self, CommandError> {
+    fn parse(reader: &mut FieldReader<'a>, depth: usize) -> Result<Self, CommandError> {
         Ok(match reader.u8(Field::Operation)? {
             PUT => Self::Put(Put::parse(reader)?),
             DELETE => {
@@ -403,7 +411,7 @@ impl<'a> Put<'a> {
         }
     }
 
-    fn parse(reader: &mut Fields<'a>) -> Result<Self, CommandError> {
+    fn parse(reader: &mut FieldReader<'a>) -> Result<Self, CommandError> {
         let flags = reader.u8(Field::Flags)?;
         let lease = match flags & (KEEP_LEASE | WITH_LEASE) {
             0 => Some(0),
@@ -443,7 +451,7 @@ impl<'a> Comparison<'a> {
         out.extend_from_slice(&number.to_le_bytes());
     }
 
-    fn parse(reader: &mut Fields<'a>) -> Result<Self, CommandError> {
+    fn parse(reader: &mut FieldReader<'a>) -> Result<Self, CommandError> {
         let keys = reader.keys()?;
         let relation = match reader.u8(Field::Relation)? {
             0 => Relation::Equal,
@@ -469,9 +477,14 @@ fn put_count(out: &mut Vec<u8>, count: usize) {
     out.extend_from_slice(&count.to_le_bytes());
 }
 
-pub(super) const fn limit(field: Field, found: usize, least: usize, most: usize) -> Result<(), CommandError> {
-    if least <= found && found <= most {
+pub(super) const fn check_limit(
+    field: Field,
+    found: usize,
+    min: usize,
+    max: usize,
+) -> Result<(), CommandError> {
+    if min <= found && found <= max {
         return Ok(());
     }
-    Err(CommandError::Limit { field, found: found as u64, least: least as u64, most: most as u64 })
+    Err(CommandError::Limit { field, found: found as u64, least: min as u64, most: max as u64 })
 }

@@ -40,8 +40,8 @@ impl SessionTag {
     /// [`CommandError::SessionTag`]: the server must refuse the request.
     pub const fn check(self) -> Result<Self, CommandError> {
         let Self { session, sequence, lowest_unacknowledged } = self;
-        let ahead = sequence.checked_sub(lowest_unacknowledged);
-        match ahead {
+        let distance = sequence.checked_sub(lowest_unacknowledged);
+        match distance {
             Some(0..SESSION_WINDOW) if session != 0 => Ok(self),
             _ => Err(CommandError::SessionTag { session, sequence, lowest_unacknowledged }),
         }
@@ -66,7 +66,7 @@ impl Envelope {
     /// Encodes the envelope.
     #[must_use]
     pub fn to_bytes(&self) -> [u8; ENVELOPE_BYTES] {
-        let (session, sequence, before) = self.tag.map_or((0, 0, 0), |tag| {
+        let (session, sequence, distance) = self.tag.map_or((0, 0, 0), |tag| {
             // A valid tag is within the session window, so the difference fits into 16 bits.
             (tag.session, tag.sequence, tag.sequence.wrapping_sub(tag.lowest_unacknowledged) as u16)
         });
@@ -74,7 +74,7 @@ impl Envelope {
         bytes[0] = VERSION;
         bytes[2..10].copy_from_slice(&session.to_le_bytes());
         bytes[10..18].copy_from_slice(&sequence.to_le_bytes());
-        bytes[18..20].copy_from_slice(&before.to_le_bytes());
+        bytes[18..20].copy_from_slice(&distance.to_le_bytes());
         bytes[20..28].copy_from_slice(&self.user.0.to_le_bytes());
         bytes[28..].copy_from_slice(&self.cluster_time_micros.to_le_bytes());
         bytes
@@ -98,15 +98,15 @@ impl Envelope {
             Some(found) => return Err(CommandError::Newer { field: Field::EnvelopeFlags, found }),
             None => return Err(truncated),
         }
-        let mut numbers = || {
-            let (session, sequence, before) = (reader.u64()?, reader.u64()?, reader.u16()?);
-            Some((session, sequence, before, UserId(reader.u64()?), reader.u64()?))
+        let mut read_fields = || {
+            let (session, sequence, distance) = (reader.u64()?, reader.u64()?, reader.u16()?);
+            Some((session, sequence, distance, UserId(reader.u64()?), reader.u64()?))
         };
-        let (session, sequence, before, user, cluster_time_micros) = numbers().ok_or(truncated)?;
-        let tag = match (session, sequence, before) {
+        let (session, sequence, distance, user, cluster_time_micros) = read_fields().ok_or(truncated)?;
+        let tag = match (session, sequence, distance) {
             (0, 0, 0) => None,
             _ => {
-                let lowest_unacknowledged = sequence.wrapping_sub(before.into());
+                let lowest_unacknowledged = sequence.wrapping_sub(distance.into());
                 Some(SessionTag { session, sequence, lowest_unacknowledged }.check()?)
             }
         };

@@ -1,15 +1,15 @@
 //! Reads and writes the fields of commands.
 
-use super::codec::limit;
+use super::codec::check_limit;
 use super::{CommandError, Field, KeyRange, Keys, Limits};
 use crate::layout::Reader;
 
 /// A reader whose errors contain the field that could not be read.
-pub(super) struct Fields<'a>(pub(super) Reader<'a>, pub(super) Width);
+pub(super) struct FieldReader<'a>(pub(super) Reader<'a>, pub(super) Encoding);
 
 /// Whether the transaction uses the normal encoding or that of `Transaction::encode_wide`.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Width {
+pub(super) enum Encoding {
     Plain,
     /// `parts` is the number of comparisons and operations so far.
     Wide {
@@ -17,7 +17,7 @@ pub(super) enum Width {
     },
 }
 
-impl<'a> Fields<'a> {
+impl<'a> FieldReader<'a> {
     pub(super) fn u8(&mut self, field: Field) -> Result<u8, CommandError> {
         self.0.u8().ok_or(CommandError::Truncated { field })
     }
@@ -26,9 +26,9 @@ impl<'a> Fields<'a> {
     /// because they take far more memory once parsed.
     pub(super) fn count(&mut self) -> Result<u16, CommandError> {
         let count = self.0.u16().ok_or(CommandError::Truncated { field: Field::Operations })?;
-        if let Width::Wide { parts } = &mut self.1 {
+        if let Encoding::Wide { parts } = &mut self.1 {
             *parts += usize::from(count);
-            limit(Field::Operations, *parts, 0, Limits::WIDE.operations)?;
+            check_limit(Field::Operations, *parts, 0, Limits::WIDE.operations)?;
         }
         Ok(count)
     }
@@ -53,7 +53,7 @@ impl<'a> Fields<'a> {
         match self.u8(Field::Keys)? {
             0 => Ok(Keys::One(self.key(Field::Key)?)),
             1 => Ok(Keys::Range(KeyRange { start: self.key(Field::Start)?, end: self.key(Field::End)? })),
-            2 if self.1 != Width::Plain => {
+            2 if self.1 != Encoding::Plain => {
                 Ok(Keys::Range(KeyRange { start: self.value(Field::Start)?, end: self.value(Field::End)? }))
             }
             found => Err(CommandError::Newer { field: Field::Keys, found }),

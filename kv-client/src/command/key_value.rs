@@ -99,13 +99,13 @@ pub(super) fn next_record<'a, T>(
     reader: &mut Reader<'a>,
     read: impl FnOnce(&mut Reader<'a>) -> Option<T>,
 ) -> Option<Result<T, PageError>> {
-    let left = reader.rest().len();
-    if left == 0 {
+    let remaining = reader.rest().len();
+    if remaining == 0 {
         return None;
     }
     Some(read(reader).ok_or_else(|| {
         *reader = Reader::new(&[]);
-        PageError { left }
+        PageError { left: remaining }
     }))
 }
 

@@ -1,6 +1,6 @@
 //! The limits of keys, values and transactions.
 
-use super::codec::limit;
+use super::codec::check_limit;
 use super::{
     CommandError, Field, Keys, MAX_COMMAND_BYTES, MAX_DEPTH, MAX_KEY_BYTES, MAX_OPERATIONS, MAX_VALUE_BYTES,
     Operation, Query, RangeQuery, Target, Transaction,
@@ -68,27 +68,27 @@ impl Limits {
     pub fn check_range(&self, start: &[u8], end: &[u8], after: &[u8]) -> Result<(), CommandError> {
         // `start` and `end` may be one byte longer than a key, because the bound directly after a key is that key
         // plus a zero byte.
-        limit(Field::Start, start.len(), 0, self.key_bytes + 1)?;
-        limit(Field::End, end.len(), 0, self.key_bytes + 1)?;
-        limit(Field::After, after.len(), 0, self.after_bytes)
+        check_limit(Field::Start, start.len(), 0, self.key_bytes + 1)?;
+        check_limit(Field::End, end.len(), 0, self.key_bytes + 1)?;
+        check_limit(Field::After, after.len(), 0, self.after_bytes)
     }
 
     pub(super) fn check_transaction(&self, transaction: &Transaction<'_>) -> Result<(), CommandError> {
-        limit(Field::Operations, self.check_fields(transaction, 1)?, 0, self.operations)
+        check_limit(Field::Operations, self.check_fields(transaction, 1)?, 0, self.operations)
     }
 
     /// Checks the nesting depth and all key and value lengths. Returns the number of comparisons and operations.
     fn check_fields(&self, transaction: &Transaction<'_>, depth: usize) -> Result<usize, CommandError> {
-        limit(Field::Depth, depth, 1, self.depth)?;
+        check_limit(Field::Depth, depth, 1, self.depth)?;
         let Transaction { compare, then, or_else } = transaction;
         let mut count = compare.len() + then.len() + or_else.len();
         if compare.len().max(then.len()).max(or_else.len()) > u16::MAX.into() {
-            limit(Field::Operations, count, 0, self.operations.min(u16::MAX.into()))?;
+            check_limit(Field::Operations, count, 0, self.operations.min(u16::MAX.into()))?;
         }
         for comparison in compare {
             self.check_keys(&comparison.keys)?;
             if let Target::Value(value) = comparison.target {
-                limit(Field::Expected, value.len(), 0, self.value_bytes)?;
+                check_limit(Field::Expected, value.len(), 0, self.value_bytes)?;
             }
         }
         for operation in then.iter().chain(or_else) {
@@ -98,7 +98,7 @@ impl Limits {
                 self.check_query(query)?;
             } else if let Some(write) = operation.properties() {
                 self.check_keys(&write.keys)?;
-                limit(Field::Value, write.value.len(), 0, self.value_bytes)?;
+                check_limit(Field::Value, write.value.len(), 0, self.value_bytes)?;
             }
         }
         Ok(count)
@@ -106,7 +106,7 @@ impl Limits {
 
     fn check_keys(&self, keys: &Keys<'_>) -> Result<(), CommandError> {
         match keys {
-            Keys::One(key) => limit(Field::Key, key.len(), 1, self.key_bytes),
+            Keys::One(key) => check_limit(Field::Key, key.len(), 1, self.key_bytes),
             Keys::Range(range) => self.check_range(range.start, range.end, &[]),
         }
     }

@@ -102,12 +102,12 @@ impl Query {
 }
 
 impl<'a> Transaction<'a> {
-    /// Whether any operation, including those in nested transactions, satisfies `wanted`.
+    /// Whether any operation, including those in nested transactions, satisfies `predicate`.
     #[doc(hidden)]
-    pub fn any(&self, wanted: &impl Fn(&Operation<'_>) -> bool) -> bool {
+    pub fn any(&self, predicate: &impl Fn(&Operation<'_>) -> bool) -> bool {
         self.then.iter().chain(&self.or_else).any(|operation| match operation {
-            Operation::Transaction(nested) => nested.any(wanted),
-            other => wanted(other),
+            Operation::Transaction(nested) => nested.any(predicate),
+            other => predicate(other),
         })
     }
 
@@ -123,13 +123,13 @@ impl<'a> Transaction<'a> {
     }
 
     const fn needed_version(&self) -> u32 {
-        version_of(self.then.as_slice(), version_of(self.or_else.as_slice(), 1))
+        max_needed_version(self.then.as_slice(), max_needed_version(self.or_else.as_slice(), 1))
     }
 }
 
 /// Returns the cluster version that `operations` require, but at least `version`. Loops by hand because a `const fn`
 /// cannot use iterators.
-const fn version_of(mut operations: &[Operation<'_>], mut version: u32) -> u32 {
+const fn max_needed_version(mut operations: &[Operation<'_>], mut version: u32) -> u32 {
     while let [operation, rest @ ..] = operations {
         let needed = match operation {
             Operation::Transaction(nested) => nested.needed_version(),

@@ -107,7 +107,7 @@ impl RevisionBounds {
     /// Whether a key with this metadata is within the bounds.
     #[must_use]
     pub fn admit(&self, meta: &KeyMeta) -> bool {
-        let within = |found: u64, least: u64, most: u64| least <= found && (most == 0 || found <= most);
+        let within = |revision: u64, min: u64, max: u64| min <= revision && (max == 0 || revision <= max);
         within(meta.mod_revision, self.least_mod, self.most_mod)
             && within(meta.create_revision, self.least_create, self.most_create)
     }

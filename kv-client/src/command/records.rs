@@ -17,7 +17,7 @@ pub struct Record {
 
 impl Record {
     /// Creates a record whose key and value are zero-copy slices of `bytes`.
-    pub(crate) fn of(pair: KeyValue<'_>, bytes: &Bytes) -> Self {
+    pub(crate) fn from_pair(pair: KeyValue<'_>, bytes: &Bytes) -> Self {
         Self { key: bytes.slice_ref(pair.key), value: bytes.slice_ref(pair.value), meta: pair.meta }
     }
 }

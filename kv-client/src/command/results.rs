@@ -109,18 +109,18 @@ impl OperationResult {
             Operation::Increment { .. } => Self::Incremented { value: reader.i64()? },
             Operation::Read(Query::Get { .. }) => Self::Found(read_one(reader, bytes)?),
             Operation::Read(Query::Range(_)) => {
-                let (total, more) = (reader.u64()?, flag(reader)?);
+                let (total, more) = (reader.u64()?, read_bool(reader)?);
                 Self::Page(Page { records: read_many(reader, bytes)?, more, total })
             }
             Operation::Transaction(nested) => {
-                let succeeded = flag(reader)?;
+                let succeeded = read_bool(reader)?;
                 Self::Transaction(TransactionResult::read(nested, succeeded, reader, bytes)?)
             }
         })
     }
 }
 
-fn flag(reader: &mut Reader<'_>) -> Option<bool> {
+fn read_bool(reader: &mut Reader<'_>) -> Option<bool> {
     match reader.u8()? {
         0 => Some(false),
         1 => Some(true),
@@ -129,14 +129,14 @@ fn flag(reader: &mut Reader<'_>) -> Option<bool> {
 }
 
 fn read_one(reader: &mut Reader<'_>, bytes: &Bytes) -> Option<Option<Record>> {
-    match flag(reader)? {
+    match read_bool(reader)? {
         false => Some(None),
-        true => Some(Some(Record::of(KeyValue::read(reader)?, bytes))),
+        true => Some(Some(Record::from_pair(KeyValue::read(reader)?, bytes))),
     }
 }
 
 fn read_many(reader: &mut Reader<'_>, bytes: &Bytes) -> Option<Vec<Record>> {
-    KeyValues::new(reader.bytes_u32()?).map(|pair| Some(Record::of(pair.ok()?, bytes))).collect()
+    KeyValues::new(reader.bytes_u32()?).map(|pair| Some(Record::from_pair(pair.ok()?, bytes))).collect()
 }
 
 /// Encodes the results of a transaction while the store runs it.
@@ -145,7 +145,7 @@ pub struct ResultWriter {
     bytes: Vec<u8>,
     limit: usize,
     /// Buffer size limit. Values beyond it are skipped, but still count toward the total length.
-    kept: usize,
+    max_buffered: usize,
     /// The total length of the skipped values.
     skipped: usize,
 }
@@ -160,14 +160,14 @@ impl ResultWriter {
     /// Creates a writer that adds no more values once the results are longer than `limit` bytes.
     #[must_use]
     pub const fn with_limit(limit: usize) -> Self {
-        Self { bytes: Vec::new(), limit, kept: usize::MAX, skipped: 0 }
+        Self { bytes: Vec::new(), limit, max_buffered: usize::MAX, skipped: 0 }
     }
 
-    /// Caps the buffer at `kept` bytes. Values that do not fit are skipped, but still count toward the total length.
+    /// Caps the buffer at `max_buffered` bytes. Values that do not fit are skipped, but still count toward the total length.
     #[doc(hidden)]
     #[must_use]
-    pub fn keeping(self, kept: usize) -> Self {
-        Self { kept, ..self }
+    pub fn keeping(self, max_buffered: usize) -> Self {
+        Self { max_buffered, ..self }
     }
 
     /// The total length of the results, including skipped values.
@@ -181,7 +181,7 @@ impl ResultWriter {
     #[doc(hidden)]
     #[must_use]
     pub const fn keeps(&self, bytes: usize) -> bool {
-        self.skipped == 0 && self.bytes.len().saturating_add(bytes) <= self.kept
+        self.skipped == 0 && self.bytes.len().saturating_add(bytes) <= self.max_buffered
     }
 
     /// Whether no value was skipped.
@@ -234,14 +234,14 @@ impl ResultWriter {
     }
 
     /// Adds one key with its value. `None` means that the key does not exist.
-    pub fn one(&mut self, found: Option<KeyValue<'_>>) {
+    pub fn one(&mut self, record: Option<KeyValue<'_>>) {
         if self.is_too_long() {
             return;
         }
-        self.bytes.push(u8::from(found.is_some()));
-        match found {
-            Some(found) if self.keeps(found.encoded_len()) => found.encode(&mut self.bytes),
-            Some(found) => self.skipped += found.encoded_len(),
+        self.bytes.push(u8::from(record.is_some()));
+        match record {
+            Some(record) if self.keeps(record.encoded_len()) => record.encode(&mut self.bytes),
+            Some(record) => self.skipped += record.encoded_len(),
             None => {}
         }
     }

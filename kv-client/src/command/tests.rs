@@ -18,7 +18,7 @@ fn encoded(command: &Command<'_>) -> Vec<u8> {
 
 /// Commands with their encoded bytes, for each kind that a client can send.
 fn samples() -> Vec<(Command<'static>, String)> {
-    let one = |operation| Command::Transaction(Transaction::of(operation));
+    let single = |operation| Command::Transaction(Transaction::of(operation));
     let range = Keys::Range(KeyRange { start: b"a", end: b"b" });
     let keep = Put { key: b"k", value: None, lease: None, previous: true };
     let lease = Put { key: b"k", value: Some(b""), lease: Some(7), previous: false };
@@ -34,28 +34,31 @@ fn samples() -> Vec<(Command<'static>, String)> {
         .or_else(Operation::Transaction(nested));
     let absent = Transaction::of(Operation::put(b"k", b"v")).when(Comparison::absent(b"k"));
     let grant = Command::GrantLease { lease: 3, ttl_ms: 1000 };
-    let with = |parts: &[&str]| parts.concat();
+    let join = |parts: &[&str]| parts.concat();
     vec![
-        (one(Operation::put(b"k", b"val")), with(&["0101", "01", "00", "01006b", "0300000076616c"])),
-        (one(Operation::Put(keep)), with(&["0101", "01", "07", "01006b"])),
-        (one(Operation::Put(lease)), with(&["0101", "01", "08", "0700000000000000", "01006b", "00000000"])),
-        (one(Operation::delete(b"k")), with(&["0101", "02", "00", "00", "01006b"])),
+        (single(Operation::put(b"k", b"val")), join(&["0101", "01", "00", "01006b", "0300000076616c"])),
+        (single(Operation::Put(keep)), join(&["0101", "01", "07", "01006b"])),
         (
-            one(Operation::Delete(Delete { keys: range, previous: true })),
-            with(&["0101", "02", "01", "01", "010061", "010062"]),
+            single(Operation::Put(lease)),
+            join(&["0101", "01", "08", "0700000000000000", "01006b", "00000000"]),
+        ),
+        (single(Operation::delete(b"k")), join(&["0101", "02", "00", "00", "01006b"])),
+        (
+            single(Operation::Delete(Delete { keys: range, previous: true })),
+            join(&["0101", "02", "01", "01", "010061", "010062"]),
         ),
         (
-            one(Operation::Append { key: b"k", value: b"more" }),
-            with(&["0101", "03", "01006b", "040000006d6f7265"]),
+            single(Operation::Append { key: b"k", value: b"more" }),
+            join(&["0101", "03", "01006b", "040000006d6f7265"]),
         ),
         (
-            one(Operation::Increment { key: b"k", delta: -2 }),
-            with(&["0101", "04", "feffffffffffffff", "01006b"]),
+            single(Operation::Increment { key: b"k", delta: -2 }),
+            join(&["0101", "04", "feffffffffffffff", "01006b"]),
         ),
-        (one(Operation::get(b"k")), with(&["0101", "05", "04000000", "00016b00"])),
+        (single(Operation::get(b"k")), join(&["0101", "05", "04000000", "00016b00"])),
         (
             Command::Transaction(absent),
-            with(&[
+            join(&[
                 "0102",
                 "0100",
                 concat!("00", "01006b", "00", "00", "0000000000000000"),
@@ -66,7 +69,7 @@ fn samples() -> Vec<(Command<'static>, String)> {
         ),
         (
             Command::Transaction(transaction),
-            with(&[
+            join(&[
                 "0102",
                 "0200",
                 concat!("00", "01006b", "00", "04", "030000006f6c64"),
@@ -78,12 +81,12 @@ fn samples() -> Vec<(Command<'static>, String)> {
                 concat!("0100", "02", "00", "00", "01006e", "0000"),
             ]),
         ),
-        (Command::Compact { revision: 12 }, with(&["0103", "0c00000000000000"])),
+        (Command::Compact { revision: 12 }, join(&["0103", "0c00000000000000"])),
         (Command::OpenSession, "0104".to_owned()),
-        (Command::CloseSession { session: 12 }, with(&["0105", "0c00000000000000"])),
-        (grant, with(&["0106", "0300000000000000", "e803000000000000"])),
-        (Command::RevokeLease { lease: 3 }, with(&["0107", "0300000000000000"])),
-        (Command::SkipRevisions { to: 9 }, with(&["010c", "0900000000000000"])),
+        (Command::CloseSession { session: 12 }, join(&["0105", "0c00000000000000"])),
+        (grant, join(&["0106", "0300000000000000", "e803000000000000"])),
+        (Command::RevokeLease { lease: 3 }, join(&["0107", "0300000000000000"])),
+        (Command::SkipRevisions { to: 9 }, join(&["010c", "0900000000000000"])),
     ]
 }
 
@@ -154,17 +157,17 @@ fn an_encoded_command_is_parsed_and_a_truncated_one_is_refused() {
 
 #[test]
 fn only_unknown_versions_kinds_and_tags_count_as_newer() {
-    let newer = |bytes: &[u8], field, found| {
+    let assert_newer = |bytes: &[u8], field, found| {
         assert_eq!(Command::parse(bytes), Err(CommandError::Newer { field, found }));
     };
-    newer(&[2, 1], Field::Version, 2);
-    newer(&[1, 13], Field::Kind, 13);
-    newer(&[1, 1, 7], Field::Operation, 7);
-    newer(&[1, 1, 1, 16], Field::Flags, 16);
-    newer(&[1, 1, 2, 2], Field::Flags, 2);
-    newer(&[1, 1, 2, 0, 2], Field::Keys, 2);
-    newer(&[1, 2, 1, 0, 0, 1, 0, b'k', 4], Field::Relation, 4);
-    newer(&[1, 2, 1, 0, 0, 1, 0, b'k', 0, 5], Field::Target, 5);
+    assert_newer(&[2, 1], Field::Version, 2);
+    assert_newer(&[1, 13], Field::Kind, 13);
+    assert_newer(&[1, 1, 7], Field::Operation, 7);
+    assert_newer(&[1, 1, 1, 16], Field::Flags, 16);
+    assert_newer(&[1, 1, 2, 2], Field::Flags, 2);
+    assert_newer(&[1, 1, 2, 0, 2], Field::Keys, 2);
+    assert_newer(&[1, 2, 1, 0, 0, 1, 0, b'k', 4], Field::Relation, 4);
+    assert_newer(&[1, 2, 1, 0, 0, 1, 0, b'k', 0, 5], Field::Target, 5);
     assert!(CommandError::Newer { field: Field::Kind, found: 9 }.is_newer());
     assert!(!CommandError::Truncated { field: Field::Kind }.is_newer());
 }
@@ -279,8 +282,8 @@ fn results_are_decoded_with_the_operations_that_ran() {
     let second = Transaction::of(Operation::Put(Put { key: b"a", value: None, lease: None, previous: true }))
         .then(Operation::Delete(Delete { keys: Keys::One(b"b"), previous: true }))
         .then(Operation::Transaction(nested));
-    let kept = Record { meta: KeyMeta { mod_revision: 3, version: 2, ..meta }, ..record(b"a", b"1") };
-    let page = Page { records: vec![kept], more: true, total: 2 };
+    let rewritten = Record { meta: KeyMeta { mod_revision: 3, version: 2, ..meta }, ..record(b"a", b"1") };
+    let page = Page { records: vec![rewritten], more: true, total: 2 };
     let inner = TransactionResult { succeeded: false, results: vec![OperationResult::Page(page)] };
     let results = vec![
         OperationResult::Put { previous: Some(record(b"a", b"1")) },
@@ -288,10 +291,10 @@ fn results_are_decoded_with_the_operations_that_ran() {
         OperationResult::Transaction(inner),
     ];
     assert_eq!(run(second), Ok(TransactionResult { succeeded: true, results }));
-    let number = Transaction::of(Operation::Increment { key: b"n", delta: 1 });
+    let increment = Transaction::of(Operation::Increment { key: b"n", delta: 1 });
     for length in [0, 7, 9] {
         let bytes = Bytes::from(vec![0; length]);
-        assert_eq!(TransactionResult::decode(&number, true, &bytes), Err(ResultsError));
+        assert_eq!(TransactionResult::decode(&increment, true, &bytes), Err(ResultsError));
     }
 }
 

@@ -185,7 +185,7 @@ impl<'a> Transaction<'a> {
         for operations in [&self.then, &self.or_else] {
             // A single operation changes each key at most once, so it needs no check.
             if operations.len() > 1 || matches!(operations[..], [Operation::Transaction(_)]) {
-                Changes::of(operations)?;
+                Changes::collect(operations)?;
             }
         }
         Ok(())
@@ -229,14 +229,14 @@ impl<'a> Comparison<'a> {
     /// key does not exist, or that the range contains no keys.
     #[must_use]
     pub fn holds(&self, found: Option<(KeyMeta, &[u8])>) -> bool {
-        let number = |of: fn(KeyMeta) -> u64| found.map_or(0, |(meta, _)| of(meta));
+        let number = |field: fn(KeyMeta) -> u64| found.map_or(0, |(meta, _)| field(meta));
         let order = match self.target {
-            Target::Version(wanted) => number(|meta| meta.version).cmp(&wanted),
-            Target::CreateRevision(wanted) => number(|meta| meta.create_revision).cmp(&wanted),
-            Target::ModRevision(wanted) => number(|meta| meta.mod_revision).cmp(&wanted),
-            Target::Lease(wanted) => number(|meta| meta.lease).cmp(&wanted),
-            Target::Value(wanted) => match found {
-                Some((_, value)) => value.cmp(wanted),
+            Target::Version(expected) => number(|meta| meta.version).cmp(&expected),
+            Target::CreateRevision(expected) => number(|meta| meta.create_revision).cmp(&expected),
+            Target::ModRevision(expected) => number(|meta| meta.mod_revision).cmp(&expected),
+            Target::Lease(expected) => number(|meta| meta.lease).cmp(&expected),
+            Target::Value(expected) => match found {
+                Some((_, value)) => value.cmp(expected),
                 None => return false,
             },
         };
@@ -258,26 +258,26 @@ struct Changes<'a> {
 
 impl<'a> Changes<'a> {
     /// Collects the keys that `operations` change. Fails if a key is changed twice.
-    fn of(operations: &[Operation<'a>]) -> Result<Self, CommandError> {
+    fn collect(operations: &[Operation<'a>]) -> Result<Self, CommandError> {
         let mut all = Self::default();
         for operation in operations {
-            let mut own = Self::default();
+            let mut current = Self::default();
             match operation {
                 Operation::Put(Put { key, .. })
                 | Operation::Append { key, .. }
-                | Operation::Increment { key, .. } => drop(own.written.insert(key)),
-                Operation::Delete(delete) => own.deleted.push(delete.keys),
+                | Operation::Increment { key, .. } => drop(current.written.insert(key)),
+                Operation::Delete(delete) => current.deleted.push(delete.keys),
                 Operation::Read(_) => continue,
                 Operation::Transaction(nested) => {
                     // Either `then` or `or_else` runs, so the two branches may change the same key.
-                    own = Self::of(&nested.then)?;
-                    own.add(Self::of(&nested.or_else)?);
+                    current = Self::collect(&nested.then)?;
+                    current.add(Self::collect(&nested.or_else)?);
                 }
             }
-            if let Some(key) = all.conflict(&own) {
+            if let Some(key) = all.conflict(&current) {
                 return Err(CommandError::ChangedTwice { key: key.escape_ascii().to_string() });
             }
-            all.add(own);
+            all.add(current);
         }
         Ok(all)
     }
@@ -287,17 +287,17 @@ impl<'a> Changes<'a> {
         self.deleted.extend(other.deleted);
     }
 
-    /// Returns a key that would change twice: either `self` and `more` both write it, or one of them writes
-    /// it and the other deletes it. The cost depends mainly on the size of `more`.
-    fn conflict(&self, more: &Self) -> Option<&'a [u8]> {
+    /// Returns a key that would change twice: either `self` and `other` both write it, or one of them writes
+    /// it and the other deletes it. The cost depends mainly on the size of `other`.
+    fn conflict(&self, other: &Self) -> Option<&'a [u8]> {
         let is_changed =
             |key: &&[u8]| self.written.contains(key) || self.deleted.iter().any(|keys| keys.contains(key));
-        let is_deleted = |keys: &Keys<'a>| match *keys {
+        let find_written = |keys: &Keys<'a>| match *keys {
             Keys::One(key) => self.written.get(key).copied(),
             Keys::Range(range) => {
                 self.written.range(range.start..).next().copied().filter(|key| range.contains(key))
             }
         };
-        more.written.iter().copied().find(is_changed).or_else(|| more.deleted.iter().find_map(is_deleted))
+        other.written.iter().copied().find(is_changed).or_else(|| other.deleted.iter().find_map(find_written))
     }
 }

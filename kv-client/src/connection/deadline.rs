@@ -6,25 +6,25 @@ use tokio::time::Instant;
 
 use crate::stall::MAX_TIMEOUT;
 
-/// The end of a timeout. `length` is the original duration, kept for error messages.
+/// The end of a timeout. `timeout` is the original duration, kept for error messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Deadline {
     pub(crate) ends_at: Instant,
-    pub(crate) length: Duration,
+    pub(crate) timeout: Duration,
 }
 
 impl Deadline {
     /// Starts a timeout now.
-    pub(crate) fn of(length: Duration) -> Self {
-        Self::starting_at(Instant::now(), length)
+    pub(crate) fn after(timeout: Duration) -> Self {
+        Self::starting_at(Instant::now(), timeout)
     }
 
-    pub(crate) fn starting_at(start: Instant, length: Duration) -> Self {
+    pub(crate) fn starting_at(start: Instant, timeout: Duration) -> Self {
         // The cap prevents the addition from overflowing `Instant`.
-        Self { ends_at: start + length.min(MAX_TIMEOUT), length }
+        Self { ends_at: start + timeout.min(MAX_TIMEOUT), timeout }
     }
 
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_expired(&self) -> bool {
         self.ends_at <= Instant::now()
     }
 }

@@ -16,7 +16,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::leader_check::LeaderCheck;
 use super::timeouts::{MIN_TRANSFER_BYTES, Traffic};
-use super::{Answered, Call, Caller, Failed, Path, SLOTS, frame_limits};
+use super::{Call, Caller, LinkStats, MAX_IN_FLIGHT, ReplyFrame, RequestError, frame_limits};
 use crate::command::Limits;
 use crate::error::Problem;
 use crate::protocol::{Refusal, Reply, Request, SIGN_OF_LIFE, decode_head};
@@ -54,7 +54,7 @@ impl Incoming {
     }
 
     /// Grows the buffer if it has no capacity left for the next read.
-    pub(super) fn make_room(&mut self) {
+    pub(super) fn reserve_if_full(&mut self) {
         if self.buffer.capacity() == self.buffer.len() {
             self.buffer.reserve(READ_BYTES);
         }
@@ -73,7 +73,7 @@ pub(super) struct Driver {
     head: Vec<u8>,
     queue: mpsc::UnboundedReceiver<Call>,
     /// Requests that were not sent yet.
-    waiting: VecDeque<Call>,
+    unsent: VecDeque<Call>,
     /// Requests that were sent, by their id.
     sent: HashMap<u64, Caller>,
     /// Payload sizes of abandoned requests, by id. They count as in transit until the node responds.
@@ -82,17 +82,17 @@ pub(super) struct Driver {
     unanswered_bytes: usize,
     /// See [`Traffic::replied_at`].
     replied_at: Instant,
-    path: Arc<Path>,
+    link: Arc<LinkStats>,
     leader_check: LeaderCheck,
     next_id: u64,
     /// The maximum time without any bytes from the node while a reply is outstanding.
     keepalive_timeout: Duration,
     /// The deadline for the next bytes from the node, used to detect a hung node. `None` while no reply is
     /// outstanding.
-    silent_until: Option<Instant>,
-    /// How many consecutive times the node has missed `silent_until`.
+    keepalive_deadline: Option<Instant>,
+    /// How many consecutive times the node has missed `keepalive_deadline`.
     grace_periods: u32,
-    /// Expires at the earliest timeout of a request, or at `silent_until` if that is earlier. The timer runs while
+    /// Expires at the earliest timeout of a request, or at `keepalive_deadline` if that is earlier. The timer runs while
     /// `armed` is set.
     timer: Pin<Box<Sleep>>,
     armed: bool,
@@ -103,7 +103,7 @@ impl Driver {
         stream: BoxStream,
         incoming: Incoming,
         queue: mpsc::UnboundedReceiver<Call>,
-        path: Arc<Path>,
+        link: Arc<LinkStats>,
         leader_check: LeaderCheck,
         protocol: u16,
     ) -> Self {
@@ -117,16 +117,16 @@ impl Driver {
             unflushed: false,
             head: Vec::new(),
             queue,
-            waiting: VecDeque::new(),
+            unsent: VecDeque::new(),
             sent: HashMap::default(),
             next_id: 0,
             abandoned: HashMap::default(),
             unanswered_bytes: 0,
             replied_at: Instant::now(),
-            keepalive_timeout: KEEPALIVE_TIMEOUT + path.round_trip,
-            path,
+            keepalive_timeout: KEEPALIVE_TIMEOUT + link.round_trip,
+            link,
             leader_check,
-            silent_until: None,
+            keepalive_deadline: None,
             grace_periods: 0,
             timer: Box::pin(sleep(Duration::ZERO)),
             armed: false,
@@ -142,29 +142,29 @@ impl Driver {
     /// Serves the connection until it fails. Each iteration handles timeouts first. It also collects all new
     /// requests before it writes, so that they are batched into one write.
     async fn serve(&mut self) -> Result<(), Problem> {
-        let mut handed_over = Vec::new();
+        let mut new_calls = Vec::new();
         loop {
-            self.encode_waiting();
-            self.incoming.make_room();
+            self.encode_unsent();
+            self.incoming.reserve_if_full();
             tokio::select! {
                 biased;
                 () = &mut self.timer, if self.armed => self.expire()?,
-                count = self.queue.recv_many(&mut handed_over, SLOTS) => {
+                count = self.queue.recv_many(&mut new_calls, MAX_IN_FLIGHT) => {
                     if count == 0 {
                         return Ok(());
                     }
-                    self.accept(&mut handed_over);
+                    self.accept(&mut new_calls);
                 }
                 written = write_some(&mut self.writer, &mut self.out), if self.unflushed => {
-                    self.unflushed = written.map_err(Problem::broken)?;
+                    self.unflushed = written.map_err(Problem::from_io)?;
                 }
                 read = self.reader.read_buf(&mut self.incoming.buffer) => {
-                    if read.map_err(Problem::broken)? == 0 {
+                    if read.map_err(Problem::from_io)? == 0 {
                         return Err(Problem::Closed);
                     }
                     self.deliver()?;
                 }
-                refusal = self.leader_check.refusal() => self.redirect(refusal),
+                refusal = self.leader_check.leader_lost() => self.redirect(refusal),
             }
         }
     }
@@ -173,7 +173,7 @@ impl Driver {
         if let Some(earliest) = calls.iter().map(|call| call.caller.timeouts.attempt.ends_at).min() {
             self.wake_by(earliest);
         }
-        self.waiting.extend(calls.drain(..));
+        self.unsent.extend(calls.drain(..));
     }
 
     fn wake_by(&mut self, deadline: Instant) {
@@ -183,11 +183,11 @@ impl Driver {
         }
     }
 
-    fn encode_waiting(&mut self) {
+    fn encode_unsent(&mut self) {
         let mut now = None;
         while self.out.remaining() < WRITE_AHEAD_BYTES {
-            let Some(call) = self.waiting.pop_front() else { return };
-            if !call.caller.end.is_closed() {
+            let Some(call) = self.unsent.pop_front() else { return };
+            if !call.caller.result_tx.is_closed() {
                 self.encode(call, *now.get_or_insert_with(Instant::now));
             }
         }
@@ -195,34 +195,35 @@ impl Driver {
 
     fn encode(&mut self, Call { user, body, tail, caller }: Call, now: Instant) {
         if caller.has_expired(now, self.traffic()) {
-            return caller.give_up(false);
+            return caller.time_out(false);
         }
-        let request = Request { id: self.next_id, deadline_ms: caller.timeouts.node_millis(now), user, body };
+        let request =
+            Request { id: self.next_id, deadline_ms: caller.timeouts.server_timeout_ms(now), user, body };
         self.head.clear();
         self.head = postcard::to_extend(&request, mem::take(&mut self.head))
             .expect("serializing to memory cannot fail");
         if let Err(too_long) = self.out.push(&self.head, [&tail]) {
-            return caller.end(Err(Failed::not_sent(Problem::TooLong(too_long))));
+            return caller.end(Err(RequestError::not_sent(Problem::TooLong(too_long))));
         }
         self.unflushed = true;
         self.unanswered_bytes += caller.payload_bytes;
         self.sent.insert(self.next_id, caller);
         self.next_id += 1;
-        if self.silent_until.is_none() {
+        if self.keepalive_deadline.is_none() {
             self.expect_keepalive(now);
         }
     }
 
-    /// Sets `silent_until`, the time by which a node with outstanding replies must send something.
+    /// Sets `keepalive_deadline`, the time by which a node with outstanding replies must send something.
     fn expect_keepalive(&mut self, now: Instant) {
         let until = now + self.keepalive_timeout;
-        self.silent_until = Some(until);
+        self.keepalive_deadline = Some(until);
         self.wake_by(until);
     }
 
     fn deliver(&mut self) -> Result<(), Problem> {
         let now = Instant::now();
-        self.silent_until = None;
+        self.keepalive_deadline = None;
         self.grace_periods = 0;
         while let Some(Frame { head, tail }) = self.incoming.next_frame()? {
             if head.is_empty() {
@@ -233,7 +234,7 @@ impl Driver {
             self.leader_check.term = self.leader_check.term.max(reply.term);
             if let Some(caller) = self.sent.remove(&reply.id) {
                 self.unanswered_bytes -= caller.payload_bytes;
-                caller.end(Ok(Answered { reply, tail }));
+                caller.end(Ok(ReplyFrame { reply, tail }));
             } else if reply.id < self.next_id {
                 self.unanswered_bytes -= self.abandoned.remove(&reply.id).unwrap_or(0);
             } else {
@@ -242,7 +243,7 @@ impl Driver {
         }
         // A keep-alive is only a header, so any more buffered data must be a partial reply.
         let is_receiving = self.incoming.buffer.len() > HEADER_BYTES;
-        self.path.is_receiving.store(is_receiving, Ordering::Relaxed);
+        self.link.is_receiving.store(is_receiving, Ordering::Relaxed);
         if is_receiving {
             self.replied_at = now;
         }
@@ -256,26 +257,26 @@ impl Driver {
         Traffic {
             replied_at: self.replied_at,
             unanswered_bytes: self.unanswered_bytes,
-            round_trip: self.path.round_trip,
+            round_trip: self.link.round_trip,
         }
     }
 
     fn callers(&self) -> impl Iterator<Item = &Caller> {
-        self.sent.values().chain(self.waiting.iter().map(|call| &call.caller))
+        self.sent.values().chain(self.unsent.iter().map(|call| &call.caller))
     }
 
-    /// Calls `end` on each request that matches `selects`, passing whether the request was already sent.
-    fn abandon(&mut self, selects: impl Fn(&Caller) -> bool, end: impl Fn(Caller, bool)) {
-        for call in mem::take(&mut self.waiting) {
-            if selects(&call.caller) {
-                end(call.caller, false);
+    /// Calls `fail` on each request that matches `predicate`, passing whether the request was already sent.
+    fn abandon(&mut self, predicate: impl Fn(&Caller) -> bool, fail: impl Fn(Caller, bool)) {
+        for call in mem::take(&mut self.unsent) {
+            if predicate(&call.caller) {
+                fail(call.caller, false);
             } else {
-                self.waiting.push_back(call);
+                self.unsent.push_back(call);
             }
         }
-        for (id, caller) in self.sent.extract_if(|_, caller| selects(caller)) {
+        for (id, caller) in self.sent.extract_if(|_, caller| predicate(caller)) {
             self.abandoned.insert(id, caller.payload_bytes);
-            end(caller, true);
+            fail(caller, true);
         }
     }
 
@@ -287,8 +288,10 @@ impl Driver {
         }
         let problem = Problem::Refused(refusal);
         self.abandon(
-            |caller| caller.timeouts.follows_leader,
-            |caller, may_be_applied| caller.end(Err(Failed { may_be_applied, problem: problem.clone() })),
+            |caller| caller.timeouts.retries_on_new_leader,
+            |caller, may_be_applied| {
+                caller.end(Err(RequestError { may_be_applied, problem: problem.clone() }))
+            },
         );
     }
 
@@ -297,13 +300,13 @@ impl Driver {
     fn expire(&mut self) -> Result<(), Problem> {
         let now = Instant::now();
         let traffic = self.traffic();
-        self.abandon(|caller| caller.has_expired(now, traffic), Caller::give_up);
+        self.abandon(|caller| caller.has_expired(now, traffic), Caller::time_out);
         self.check_keepalive(now)?;
-        if self.callers().any(|caller| caller.timeouts.follows_leader && caller.is_late(now)) {
+        if self.callers().any(|caller| caller.timeouts.retries_on_new_leader && caller.is_overdue(now)) {
             self.leader_check.start(now, RECHECK_INTERVAL, self.grace_periods > 0);
         }
         let checks = self.callers().map(|caller| caller.next_check(now, traffic));
-        let earliest = checks.chain(self.silent_until).min();
+        let earliest = checks.chain(self.keepalive_deadline).min();
         self.armed = false;
         if let Some(earliest) = earliest {
             self.wake_by(earliest);
@@ -316,22 +319,22 @@ impl Driver {
     /// acknowledges TCP segments. The driver keeps expecting bytes from the node even after all unanswered
     /// requests have timed out.
     fn check_keepalive(&mut self, now: Instant) -> Result<(), Problem> {
-        if self.silent_until.is_none_or(|until| now < until) {
+        if self.keepalive_deadline.is_none_or(|until| now < until) {
             return Ok(());
         }
         let is_transferring =
-            self.unanswered_bytes >= MIN_TRANSFER_BYTES || self.path.is_receiving.load(Ordering::Relaxed);
+            self.unanswered_bytes >= MIN_TRANSFER_BYTES || self.link.is_receiving.load(Ordering::Relaxed);
         // The silence may only mean that the client's own process was suspended, so every node gets one grace
         // period.
-        let allowed = if is_transferring { TRANSFER_GRACE_PERIODS } else { 1 };
-        if self.grace_periods >= allowed {
+        let max_grace_periods = if is_transferring { TRANSFER_GRACE_PERIODS } else { 1 };
+        if self.grace_periods >= max_grace_periods {
             return Err(Problem::Silent(self.keepalive_timeout));
         }
         if is_transferring {
             self.leader_check.start(now, SIGN_OF_LIFE, true);
         }
         self.grace_periods += 1;
-        self.silent_until = Some(now + SIGN_OF_LIFE);
+        self.keepalive_deadline = Some(now + SIGN_OF_LIFE);
         Ok(())
     }
 
@@ -339,44 +342,44 @@ impl Driver {
         // Closing the queue rejects new requests, but another thread may be in the middle of a
         // `send`. `recv` waits for that request, whereas `try_recv` would miss it.
         self.queue.close();
-        let mut queued = mem::take(&mut self.waiting);
+        let mut queued = mem::take(&mut self.unsent);
         while let Some(call) = self.queue.recv().await {
             queued.push_back(call);
         }
         for call in queued {
-            call.caller.end(Err(Failed::not_sent(problem.clone())));
+            call.caller.end(Err(RequestError::not_sent(problem.clone())));
         }
         for (_, caller) in self.sent.drain() {
-            caller.end(Err(Failed { may_be_applied: true, problem: problem.clone() }));
+            caller.end(Err(RequestError { may_be_applied: true, problem: problem.clone() }));
         }
     }
 }
 
 impl Caller {
-    fn is_late(&self, now: Instant) -> bool {
+    fn is_overdue(&self, now: Instant) -> bool {
         self.timeouts.attempt.ends_at <= now
     }
 
     fn has_expired(&self, now: Instant, traffic: Traffic) -> bool {
-        self.is_late(now) && self.timeouts.expires_at(traffic) <= now
+        self.is_overdue(now) && self.timeouts.expires_at(traffic) <= now
     }
 
     /// When to check this request next. Overdue requests are polled, because their extended timeout shrinks as other
     /// requests complete.
     fn next_check(&self, now: Instant, traffic: Traffic) -> Instant {
-        if self.is_late(now) {
+        if self.is_overdue(now) {
             return self.timeouts.expires_at(traffic).min(now + RECHECK_INTERVAL);
         }
         self.timeouts.attempt.ends_at
     }
 
-    fn give_up(self, may_be_applied: bool) {
-        let problem = Problem::NoReply(self.timeouts.attempt.length);
-        self.end(Err(Failed { may_be_applied, problem }));
+    fn time_out(self, may_be_applied: bool) {
+        let problem = Problem::NoReply(self.timeouts.attempt.timeout);
+        self.end(Err(RequestError { may_be_applied, problem }));
     }
 
-    fn end(self, end: Result<Answered, Failed>) {
+    fn end(self, end: Result<ReplyFrame, RequestError>) {
         // The send fails if the caller has stopped waiting and does not need the result.
-        drop(self.end.send(end));
+        drop(self.result_tx.send(end));
     }
 }

@@ -15,18 +15,18 @@ use crate::protocol::{
 use raft_net::connector::BoxStream;
 
 /// Sends the client's hello. Returns the node's hello and the bytes that were read after it.
-pub(super) async fn greet(
+pub(super) async fn exchange_hellos(
     stream: &mut BoxStream,
     hello: &(impl Serialize + Sync),
 ) -> Result<(Welcome, Incoming), Problem> {
     let mut out = WriteBuffer::new(FRAME_LIMITS);
     out.push_raw(&PREAMBLE);
     out.push(&encode_head(hello), []).expect("a hello is far below the limits");
-    stream.write_all_buf(&mut out).await.map_err(Problem::broken)?;
-    stream.flush().await.map_err(Problem::broken)?;
+    stream.write_all_buf(&mut out).await.map_err(Problem::from_io)?;
+    stream.flush().await.map_err(Problem::from_io)?;
 
     let mut preamble = [0; PREAMBLE_BYTES];
-    stream.read_exact(&mut preamble).await.map_err(Problem::broken)?;
+    stream.read_exact(&mut preamble).await.map_err(Problem::from_io)?;
     // These bytes start a TLS alert, which a TLS server sends to a plaintext client. `[RFC 8446 §5.1]`
     if let [0x15, 0x03, ..] = preamble {
         return Err(Problem::NeedsTls);
@@ -43,8 +43,8 @@ pub(super) async fn greet(
                 ServerHello::Refused(refusal) => Err(Problem::HelloRefused(refusal)),
             };
         }
-        incoming.make_room();
-        if stream.read_buf(&mut incoming.buffer).await.map_err(Problem::broken)? == 0 {
+        incoming.reserve_if_full();
+        if stream.read_buf(&mut incoming.buffer).await.map_err(Problem::from_io)? == 0 {
             return Err(Problem::Closed);
         }
     }
@@ -52,7 +52,7 @@ pub(super) async fn greet(
 
 /// Detects a node that is too old for this client. Old nodes silently close the connection on the current hello, so this
 /// tries the format 0 hello on a fresh `stream`.
-pub(crate) async fn refusal_of_old_node(mut stream: BoxStream) -> Option<HelloRefusal> {
-    let (Welcome { name, .. }, _) = greet(&mut stream, &FORMAT_0_HELLO).await.ok()?;
+pub(crate) async fn probe_old_node(mut stream: BoxStream) -> Option<HelloRefusal> {
+    let (Welcome { name, .. }, _) = exchange_hellos(&mut stream, &FORMAT_0_HELLO).await.ok()?;
     Some(HelloRefusal::Protocol { name, client: ProtocolRange::OURS, node: ProtocolRange::FORMAT_0 })
 }

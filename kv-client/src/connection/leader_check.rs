@@ -31,30 +31,31 @@ pub(crate) type StartLeaderQuery = Box<dyn Fn(Suspect) -> LeaderQuery + Send>;
 pub(super) struct LeaderCheck {
     node_id: u64,
     pub(super) term: u64,
-    find: StartLeaderQuery,
+    start_query: StartLeaderQuery,
     query: Option<LeaderQuery>,
     started_at: Option<Instant>,
 }
 
 impl LeaderCheck {
-    pub(super) fn new(node_id: u64, find: StartLeaderQuery) -> Self {
-        Self { node_id, term: 0, find, query: None, started_at: None }
+    pub(super) fn new(node_id: u64, start_query: StartLeaderQuery) -> Self {
+        Self { node_id, term: 0, start_query, query: None, started_at: None }
     }
 
     /// Starts a query, unless one is running or the last one started less than `interval` ago.
     pub(super) fn start(&mut self, now: Instant, interval: Duration, is_silent: bool) {
         if self.query.is_none() && self.started_at.is_none_or(|at| at + interval <= now) {
-            self.query = Some((self.find)(Suspect { node_id: self.node_id, term: self.term, is_silent }));
+            self.query =
+                Some((self.start_query)(Suspect { node_id: self.node_id, term: self.term, is_silent }));
             self.started_at = Some(now);
         }
     }
 
     /// Completes only if the running query finds that the node has been replaced or has lost its leader. Cancel-safe.
-    pub(super) async fn refusal(&mut self) -> Refusal {
+    pub(super) async fn leader_lost(&mut self) -> Refusal {
         if let Some(query) = &mut self.query {
-            let found = query.await;
+            let result = query.await;
             self.query = None;
-            if let Some(refusal) = found {
+            if let Some(refusal) = result {
                 return refusal;
             }
         }

@@ -35,7 +35,7 @@ pub(crate) struct Timeouts {
     /// Whether the node may wait for the commit until `deadline`, instead of for one attempt.
     pub(crate) awaits_commit: bool,
     /// Whether to retry the request as soon as another node is known to be the leader.
-    pub(crate) follows_leader: bool,
+    pub(crate) retries_on_new_leader: bool,
 }
 
 /// A snapshot of connection activity, used to extend timeouts.
@@ -48,19 +48,19 @@ pub(super) struct Traffic {
 }
 
 impl Timeouts {
-    /// Times out at `limit`, regardless of progress.
-    pub(crate) const fn fixed(limit: Deadline) -> Self {
-        Self { deadline: Some(limit.ends_at), ..Self::extensible(limit) }
+    /// Times out at `expiry`, regardless of progress.
+    pub(crate) const fn fixed(expiry: Deadline) -> Self {
+        Self { deadline: Some(expiry.ends_at), ..Self::extensible(expiry) }
     }
 
-    /// Times out at `limit`, or later if the connection is still making progress.
-    pub(crate) const fn extensible(limit: Deadline) -> Self {
+    /// Times out at `expiry`, or later if the connection is still making progress.
+    pub(crate) const fn extensible(expiry: Deadline) -> Self {
         Self {
-            attempt: limit,
-            inactivity: limit.length,
+            attempt: expiry,
+            inactivity: expiry.timeout,
             deadline: None,
             awaits_commit: false,
-            follows_leader: false,
+            retries_on_new_leader: false,
         }
     }
 
@@ -74,15 +74,15 @@ impl Timeouts {
     }
 
     /// The server-side timeout, measured from the request's arrival. Never 0, which would select the node's default.
-    pub(super) fn node_millis(&self, now: Instant) -> u32 {
-        let mut time = match self.deadline {
+    pub(super) fn server_timeout_ms(&self, now: Instant) -> u32 {
+        let mut timeout = match self.deadline {
             Some(deadline) => deadline - now,
             None => self.inactivity.max(MAX_TRANSFER_TIME),
         };
         if !self.awaits_commit {
-            time = time.min(self.inactivity);
+            timeout = timeout.min(self.inactivity);
         }
-        time -= (time / 10).min(MAX_MARGIN);
-        u32::try_from(time.as_millis()).unwrap_or(u32::MAX).max(1)
+        timeout -= (timeout / 10).min(MAX_MARGIN);
+        u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1)
     }
 }

@@ -19,11 +19,11 @@ fn a_table_fits_a_terminal_without_losing_a_cell() {
     let rows = [["n1", "10.0.0.1:7101", "10.0.0.1:7201", "7"].map(str::to_owned)];
     let header = ["NODE", "CLIENT", "PEER", "TERM"];
     assert_eq!(
-        fitted(header, &rows, 40),
+        fit_to_width(header, &rows, 40),
         "NODE  CLIENT         PEER           TERM\nn1    10.0.0.1:7101  10.0.0.1:7201  7"
     );
     let split = "NODE  CLIENT         PEER\nn1    10.0.0.1:7101  10.0.0.1:7201\n\nNODE  TERM\nn1    7";
-    assert_eq!(fitted(header, &rows, 39), split);
-    let wrapped = fitted(["KEY", "VALUE"], &[["k".repeat(60), "v".repeat(60)]], 80);
+    assert_eq!(fit_to_width(header, &rows, 39), split);
+    let wrapped = fit_to_width(["KEY", "VALUE"], &[["k".repeat(60), "v".repeat(60)]], 80);
     assert!(wrapped.lines().all(|line| line.len() <= 80) && wrapped.matches(['k', 'v']).count() == 120);
 }

@@ -18,9 +18,9 @@ use crate::escape::printable;
 pub fn lenient(command: Command) -> Command {
     let adapt = |argument: Arg| {
         if argument.get_value_parser().type_id() == TypeId::of::<PathBuf>() {
-            argument.value_parser(PathBufValueParser::new().try_map(|written| path(&written)))
+            argument.value_parser(PathBufValueParser::new().try_map(|literal| path(&literal)))
         } else if matches!(argument.get_action(), ArgAction::SetTrue) && argument.get_env().is_some() {
-            argument.value_parser(boolean)
+            argument.value_parser(parse_bool)
         } else {
             argument
         }
@@ -109,7 +109,7 @@ impl<P: TypedValueParser> TypedValueParser for Trimmed<P> {
     }
 }
 
-fn boolean(text: &str) -> Result<bool, &'static str> {
+fn parse_bool(text: &str) -> Result<bool, &'static str> {
     match &*trim(text).to_ascii_lowercase() {
         "1" | "true" | "yes" | "on" => Ok(true),
         "0" | "false" | "no" | "off" | "" => Ok(false),
@@ -134,10 +134,10 @@ pub enum PathError {
 ///
 /// # Errors
 /// [`PathError`]: the home directory is unknown.
-pub fn path(written: &Path) -> Result<PathBuf, PathError> {
-    let bytes = written.as_os_str().as_bytes();
-    if written.exists() {
-        return Ok(written.to_owned());
+pub fn path(literal: &Path) -> Result<PathBuf, PathError> {
+    let bytes = literal.as_os_str().as_bytes();
+    if literal.exists() {
+        return Ok(literal.to_owned());
     }
     let home = || env::home_dir().filter(|home| home.is_absolute()).ok_or(PathError::NoHome);
     let bytes = bytes.strip_suffix(b"\r").unwrap_or(bytes);

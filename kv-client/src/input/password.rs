@@ -41,23 +41,23 @@ pub fn new(user: &str) -> io::Result<Secret> {
 ///
 /// # Errors
 /// See [`line()`].
-pub fn ask(mut terminal: &File, question: &str) -> io::Result<Secret> {
-    let shown = tcgetattr(terminal)?;
-    let mut hidden = shown.clone();
-    hidden.local_modes.remove(LocalModes::ECHO);
-    write!(terminal, "{}", printable(question))?;
-    tcsetattr(terminal, OptionalActions::Flush, &hidden)?;
-    let _restored = Restored { terminal, modes: shown };
+pub fn ask(mut terminal: &File, prompt: &str) -> io::Result<Secret> {
+    let original = tcgetattr(terminal)?;
+    let mut no_echo = original.clone();
+    no_echo.local_modes.remove(LocalModes::ECHO);
+    write!(terminal, "{}", printable(prompt))?;
+    tcsetattr(terminal, OptionalActions::Flush, &no_echo)?;
+    let _guard = EchoGuard { terminal, modes: original };
     line(BufReader::new(terminal))
 }
 
 /// A guard that turns the terminal's echo back on when the guard is dropped.
-struct Restored<'a> {
+struct EchoGuard<'a> {
     terminal: &'a File,
     modes: Termios,
 }
 
-impl Drop for Restored<'_> {
+impl Drop for EchoGuard<'_> {
     fn drop(&mut self) {
         // Errors are ignored, because the program has no other way to restore the terminal.
         tcsetattr(self.terminal, OptionalActions::Now, &self.modes).ok();

@@ -33,7 +33,7 @@ enum Encoding {
 impl Encoding {
     /// Detects the encoding from the first two bytes. Without a byte order mark, the zero byte of a Latin character
     /// indicates UTF-16.
-    const fn of(start: &[u8]) -> Option<Self> {
+    const fn detect(start: &[u8]) -> Option<Self> {
         match start {
             [] | [_] => None,
             [0xfe, 0xff, ..] | [0, _, ..] => Some(Self::Utf16Big),
@@ -46,7 +46,7 @@ impl Encoding {
 /// Whether the first bytes indicate UTF-16.
 #[must_use]
 pub const fn is_utf16(text: &[u8]) -> bool {
-    matches!(Encoding::of(text), Some(Encoding::Utf16Little | Encoding::Utf16Big))
+    matches!(Encoding::detect(text), Some(Encoding::Utf16Little | Encoding::Utf16Big))
 }
 
 /// A streaming UTF-16 to UTF-8 converter. Input in any other encoding passes through unchanged. A byte order mark becomes
@@ -64,11 +64,11 @@ impl Decoder {
     ///
     /// # Errors
     /// [`TextError::Utf16`]: the input is not valid UTF-16.
-    pub fn push(&mut self, piece: &[u8], text: &mut Vec<u8>) -> Result<(), TextError> {
-        self.pending.extend_from_slice(piece);
-        self.encoding = self.encoding.or(Encoding::of(&self.pending));
-        let unit = match self.encoding {
-            None if !piece.is_empty() => return Ok(()),
+    pub fn push(&mut self, chunk: &[u8], text: &mut Vec<u8>) -> Result<(), TextError> {
+        self.pending.extend_from_slice(chunk);
+        self.encoding = self.encoding.or(Encoding::detect(&self.pending));
+        let decode_unit = match self.encoding {
+            None if !chunk.is_empty() => return Ok(()),
             None | Some(Encoding::Utf8) => {
                 text.append(&mut self.pending);
                 return Ok(());
@@ -76,12 +76,12 @@ impl Decoder {
             Some(Encoding::Utf16Little) => u16::from_le_bytes,
             Some(Encoding::Utf16Big) => u16::from_be_bytes,
         };
-        let mut units: Vec<_> = self.pending.as_chunks().0.iter().map(|pair| unit(*pair)).collect();
+        let mut units: Vec<_> = self.pending.as_chunks().0.iter().map(|pair| decode_unit(*pair)).collect();
         // Keep a trailing high surrogate buffered until the rest of the pair arrives.
         units.pop_if(|last| (0xd800..0xdc00).contains(last));
         self.pending.drain(..2 * units.len());
         // Reject NUL characters, which suggest that the input is really UTF-32.
-        if units.contains(&0) || (piece.is_empty() && !self.pending.is_empty()) {
+        if units.contains(&0) || (chunk.is_empty() && !self.pending.is_empty()) {
             return Err(TextError::Utf16);
         }
         text.extend(String::from_utf16(&units).map_err(|_unpaired| TextError::Utf16)?.bytes());
@@ -125,13 +125,13 @@ pub fn decode(file: &[u8]) -> Result<String, TextError> {
 pub fn first_line(mut input: impl BufRead) -> io::Result<String> {
     let (mut decoder, mut text) = (Decoder::default(), Vec::new());
     while !text.contains(&b'\n') {
-        let piece = input.fill_buf()?;
+        let chunk = input.fill_buf()?;
         // A lone newline from a terminal is too short to detect the encoding, so do not wait for more.
-        if piece == b"\n" && decoder.encoding.is_none() && decoder.pending.is_empty() {
+        if chunk == b"\n" && decoder.encoding.is_none() && decoder.pending.is_empty() {
             break;
         }
-        let length = piece.iter().position(|byte| *byte == b'\n').map_or(piece.len(), |at| at + 1);
-        decoder.push(&piece[..length], &mut text)?;
+        let length = chunk.iter().position(|byte| *byte == b'\n').map_or(chunk.len(), |at| at + 1);
+        decoder.push(&chunk[..length], &mut text)?;
         if length == 0 {
             break;
         }
@@ -167,11 +167,11 @@ mod tests {
     }
 
     #[test]
-    fn other_encodings_are_named() {
+    fn unsupported_encodings_are_rejected() {
         assert_eq!(decode(b"caf\xe9"), Err(TextError::NotUtf8));
         assert_eq!(decode(b"a\nb\0\n\0"), Err(TextError::NotUtf8));
-        for damaged in [&b"\xff\xfea\0b"[..], b"\xff\xfe\0\0a\0\0\0", b"a\0\x00\xd8", b"a\0\x00\xdc"] {
-            assert_eq!(decode(damaged), Err(TextError::Utf16));
+        for invalid in [&b"\xff\xfea\0b"[..], b"\xff\xfe\0\0a\0\0\0", b"a\0\x00\xd8", b"a\0\x00\xdc"] {
+            assert_eq!(decode(invalid), Err(TextError::Utf16));
         }
     }
 }

@@ -27,9 +27,9 @@ pub fn size_warning(
     if bytes == 0 || plausible.contains(&bytes) {
         return None;
     }
-    let how = if bytes < *plausible.start() { "small" } else { "large" };
-    let question = suggestion(split(text).0, &SIZES, bytes as f64, usual as f64);
-    Some(format!("{name} {} means {bytes} bytes, which is unusually {how}{question}", trim(text)))
+    let adjective = if bytes < *plausible.start() { "small" } else { "large" };
+    let hint = suggestion(split_number(text).0, &SIZES, bytes as f64, usual as f64);
+    Some(format!("{name} {} means {bytes} bytes, which is unusually {adjective}{hint}", trim(text)))
 }
 
 /// Like [`size_warning`], for a duration. Always warns about the unit `M`, which means months.
@@ -40,30 +40,32 @@ pub fn time_warning(
     plausible: RangeInclusive<Duration>,
     usual: Duration,
 ) -> Option<String> {
-    let (text, (number, unit)) = (trim(text), split(text));
-    let question = || suggestion(number, &TIMES, time.as_secs_f64(), usual.as_secs_f64());
+    let (text, (number, unit)) = (trim(text), split_number(text));
+    let hint = || suggestion(number, &TIMES, time.as_secs_f64(), usual.as_secs_f64());
     if unit.contains('M') {
-        let minutes = number.parse().is_ok_and(|count: f64| count * 60.0 <= plausible.end().as_secs_f64());
-        let question = match minutes || unit != "M" {
+        let minutes_are_plausible =
+            number.parse().is_ok_and(|count: f64| count * 60.0 <= plausible.end().as_secs_f64());
+        let hint = match minutes_are_plausible || unit != "M" {
             true => format!(": did you mean {} (minutes)?", text.replace('M', "m")),
-            false => question(),
+            false => hint(),
         };
-        return Some(format!("{name} {text} uses the unit M, which means months{question}"));
+        return Some(format!("{name} {text} uses the unit M, which means months{hint}"));
     }
     // Where long durations are plausible, hours and days are probably intended.
     let is_intended = *plausible.end() >= HOUR && unit.starts_with(['h', 'd', 'w', 'y']);
     if time.is_zero() || plausible.contains(&time) || is_intended {
         return None;
     }
-    let how = if time < *plausible.start() { "short" } else { "long" };
-    let means = TIMES.iter().find(|(symbol, ..)| *symbol == if unit.is_empty() { "s" } else { unit });
-    let means = means.map_or_else(String::new, |(_, name, _)| format!(" means {number} {name}, which"));
-    let question = if unit.contains(|c: char| c.is_ascii_digit()) { String::new() } else { question() };
-    Some(format!("{name} {text}{means} is unusually {how}{question}"))
+    let adjective = if time < *plausible.start() { "short" } else { "long" };
+    let known_unit = TIMES.iter().find(|(symbol, ..)| *symbol == if unit.is_empty() { "s" } else { unit });
+    let explanation =
+        known_unit.map_or_else(String::new, |(_, name, _)| format!(" means {number} {name}, which"));
+    let hint = if unit.contains(|c: char| c.is_ascii_digit()) { String::new() } else { hint() };
+    Some(format!("{name} {text}{explanation} is unusually {adjective}{hint}"))
 }
 
 /// Splits `text` into its leading number and the rest.
-fn split(text: &str) -> (&str, &str) {
+fn split_number(text: &str) -> (&str, &str) {
     let text = trim(text);
     let (number, unit) =
         text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
@@ -71,11 +73,11 @@ fn split(text: &str) -> (&str, &str) {
 }
 
 /// Returns a "did you mean" suffix, or an empty string if no unit brings the number closer to `usual`.
-fn suggestion(number: &str, units: &[Unit], found: f64, usual: f64) -> String {
+fn suggestion(number: &str, units: &[Unit], actual: f64, usual: f64) -> String {
     let Ok(count) = number.parse::<f64>() else { return String::new() };
     let distance = |value: f64| (value / usual).ln().abs();
     let best = units.iter().min_by(|a, b| distance(count * a.2).total_cmp(&distance(count * b.2)));
     // Require a margin, so that rounding errors never suggest the unit the user already wrote.
-    let better = best.filter(|(.., factor)| distance(count * factor) + 0.1 < distance(found));
+    let better = best.filter(|(.., factor)| distance(count * factor) + 0.1 < distance(actual));
     better.map_or_else(String::new, |(symbol, name, _)| format!(": did you mean {number}{symbol} ({name})?"))
 }

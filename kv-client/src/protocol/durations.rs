@@ -38,13 +38,13 @@ impl Durations {
     #[must_use]
     pub fn quantile(&self, quantile: f64) -> Option<Duration> {
         let rank = (self.count() as f64 * quantile).ceil().max(1.0) as u64;
-        let mut seen = 0;
-        let at = self.counts.iter().position(|count| {
-            seen += count;
-            seen >= rank
+        let mut cumulative = 0;
+        let bucket = self.counts.iter().position(|count| {
+            cumulative += count;
+            cumulative >= rank
         })?;
-        let bounds = self.counts.len().saturating_sub(2).min(at);
-        Some(Duration::from_micros(FIRST_BOUND_MICROS << bounds))
+        let bounded_bucket = self.counts.len().saturating_sub(2).min(bucket);
+        Some(Duration::from_micros(FIRST_BOUND_MICROS << bounded_bucket))
     }
 }
 
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quantile_is_the_bound_of_its_range() {
+    fn quantile_returns_its_bucket_bound() {
         let durations = |counts: &[u64]| Durations { counts: counts.to_vec() };
         assert_eq!(durations(&[0, 0, 0]).quantile(0.5), None);
         let (before, after) = (durations(&[5, 0, 0]), durations(&[5, 99, 1]));

@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_released_client_gets_the_note_and_a_new_one_the_values() {
+    fn old_clients_get_the_note_and_new_clients_get_structured_problems() {
         let json = serde_json::to_vec(&report()).unwrap();
         let note = NodeStatus::decode(&json).unwrap().note.unwrap();
         assert_eq!(note, "a\\nb\nthe backup to b fails\nwarning: c expires");
@@ -141,11 +141,11 @@ mod tests {
     }
 
     #[test]
-    fn the_note_of_a_released_node_gives_the_same_severities_and_messages() {
+    fn problems_are_recovered_from_an_old_nodes_note() {
         let old: NodeReport = serde_json::from_slice(&report().status.encode()).unwrap();
-        let essence = |report: NodeReport| -> Vec<_> {
+        let summarize = |report: NodeReport| -> Vec<_> {
             report.problems.into_iter().map(|problem| (problem.severity, problem.message)).collect()
         };
-        assert_eq!(essence(old), essence(report()));
+        assert_eq!(summarize(old), summarize(report()));
     }
 }

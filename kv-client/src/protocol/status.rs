@@ -86,8 +86,8 @@ impl NodeStatus {
     ///
     /// # Errors
     /// The bytes are not valid JSON, or a field has an unexpected type.
-    pub fn decode(tail: &[u8]) -> Result<Self, serde_json::Error> {
-        serde_json::from_slice(tail)
+    pub fn decode(json: &[u8]) -> Result<Self, serde_json::Error> {
+        serde_json::from_slice(json)
     }
 }
 

@@ -12,7 +12,7 @@ fn hex(bytes: &[u8]) -> String {
 /// Checks that a message encodes to the hex string `golden`, and decodes back to itself. Decoding
 /// must fail if bytes are missing or added at the end.
 #[track_caller]
-fn check<T>(message: &T, golden: &str)
+fn assert_golden<T>(message: &T, golden: &str)
 where
     T: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug,
 {
@@ -33,8 +33,8 @@ fn name() -> String {
 #[test]
 fn the_format_of_the_handshake_has_not_changed() {
     let protocol = ProtocolRange { oldest: 1, newest: 2 };
-    check(&ClientHello { protocol, credentials: None, forward: false }, "01020000");
-    check(
+    assert_golden(&ClientHello { protocol, credentials: None, forward: false }, "01020000");
+    assert_golden(
         &ClientHello {
             protocol,
             credentials: Some(Credentials::Token(Secret("ab".to_owned()))),
@@ -43,8 +43,8 @@ fn the_format_of_the_handshake_has_not_changed() {
         "0102010102616201",
     );
     let welcome = |cluster_id| Welcome { protocol: 1, cluster_id, node_id: 128, name: name() };
-    check(&ServerHello::Welcome(welcome(None)), "0001008001026e31");
-    check(&ServerHello::Welcome(welcome(Some(5))), "000101058001026e31");
+    assert_golden(&ServerHello::Welcome(welcome(None)), "0001008001026e31");
+    assert_golden(&ServerHello::Welcome(welcome(Some(5))), "000101058001026e31");
     let refusals = [
         (HelloRefusal::Protocol { name: name(), client: protocol, node: protocol }, "0100026e3101020102"),
         (HelloRefusal::Credentials { name: name(), reason: "r".to_owned() }, "0101026e310172"),
@@ -52,7 +52,7 @@ fn the_format_of_the_handshake_has_not_changed() {
         (HelloRefusal::NotReady { name: name(), reason: "r".to_owned() }, "0103026e310172"),
     ];
     for (refusal, golden) in refusals {
-        check(&ServerHello::Refused(refusal), golden);
+        assert_golden(&ServerHello::Refused(refusal), golden);
     }
 }
 
@@ -73,22 +73,22 @@ fn the_format_of_requests_has_not_changed() {
         bounds: RevisionBounds { least_mod: 4, most_mod: 5, least_create: 6, most_create: 7 },
     };
     let read = |consistency, query| Body::Read { consistency, min_revision: 1, query };
-    check(&request(Body::Write { tag: None }), "07f403000000");
-    check(&request(Body::Write { tag: Some(tag) }), "07f403000001040302");
-    check(&request(read(Consistency::Linearizable, get)), "07f4030001000100036b657900");
-    check(
+    assert_golden(&request(Body::Write { tag: None }), "07f403000000");
+    assert_golden(&request(Body::Write { tag: Some(tag) }), "07f403000001040302");
+    assert_golden(&request(read(Consistency::Linearizable, get)), "07f4030001000100036b657900");
+    assert_golden(
         &request(read(Consistency::Serializable, Query::Range(range))),
         "07f40300010101010161016200030a0401010004050607",
     );
     let (start, end) = (b"a".to_vec(), b"b".to_vec());
     let watch = WatchQuery { start, end, revision: 3, previous: true, ..WatchQuery::default() };
-    check(&request(Body::Watch(watch)), "07f4030002016101620300010000");
-    check(&request(Body::RenewLease { lease: 9 }), "07f403000309");
-    check(&request(Body::Leases { after: 0 }), "07f403000400");
-    check(&request(Body::Status), "07f4030005");
-    check(&request(Body::Members), "07f4030006");
+    assert_golden(&request(Body::Watch(watch)), "07f4030002016101620300010000");
+    assert_golden(&request(Body::RenewLease { lease: 9 }), "07f403000309");
+    assert_golden(&request(Body::Leases { after: 0 }), "07f403000400");
+    assert_golden(&request(Body::Status), "07f4030005");
+    assert_golden(&request(Body::Members), "07f4030006");
     let get = Query::Get { key: b"key".to_vec(), revision: 0 };
-    check(&request(read(Consistency::Lease, get)), "07f4030001020100036b657900");
+    assert_golden(&request(read(Consistency::Lease, get)), "07f4030001020100036b657900");
     let put = |role| {
         let (peer_address, client_address) = ("p".to_owned(), "c".to_owned());
         MemberChange::Put(WishedMember {
@@ -102,23 +102,23 @@ fn the_format_of_requests_has_not_changed() {
     };
     let upgrade = MemberChange::Upgrade { id: 8, newest_version: 2 };
     let changes = vec![put(WishedRole::Promotable), MemberChange::Remove { id: 8 }, upgrade];
-    check(
+    assert_golden(
         &request(Body::ChangeMembers { changes, force: true }),
         "07f4030007030009026e31017001630102010802080201",
     );
-    check(
+    assert_golden(
         &request(Body::ChangeMembers { changes: vec![put(WishedRole::Learner)], force: false }),
         "07f4030007010009026e3101700163010100",
     );
-    check(&request(Body::MoveLeader { to: None }), "07f403000800");
-    check(&request(Body::MoveLeader { to: Some(3) }), "07f40300080103");
+    assert_golden(&request(Body::MoveLeader { to: None }), "07f403000800");
+    assert_golden(&request(Body::MoveLeader { to: Some(3) }), "07f40300080103");
     let change = AccessChange::AddRole { name: "r".to_owned() };
-    check(&request(Body::ChangeAccess(change)), "07f403000b070172");
-    check(&request(Body::Access), "07f403000c");
+    assert_golden(&request(Body::ChangeAccess(change)), "07f403000b070172");
+    assert_golden(&request(Body::Access), "07f403000c");
     let forwarded = Request { user: Some(UserId(5)), ..request(Body::Access) };
-    check(&forwarded, "07f40301050c");
-    check(&request(Body::Lease { lease: 9, after: b"k".to_vec() }), "07f403000909016b");
-    check(&request(Body::Hash { revision: 9 }), "07f403000a09");
+    assert_golden(&forwarded, "07f40301050c");
+    assert_golden(&request(Body::Lease { lease: 9, after: b"k".to_vec() }), "07f403000909016b");
+    assert_golden(&request(Body::Hash { revision: 9 }), "07f403000a09");
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn the_format_of_replies_has_not_changed() {
         (Err(Refusal::Access(AccessError::LoggedOut)), "010c01"),
     ];
     for (result, golden) in results {
-        check(&reply(result), &format!("07060504{golden}"));
+        assert_golden(&reply(result), &format!("07060504{golden}"));
     }
 }
 
@@ -202,7 +202,7 @@ fn the_format_of_refused_membership_changes_has_not_changed() {
         (ChangeRefusal::TooLarge { found: 9, limit: 8 }, "0c0908"),
     ];
     for (refusal, golden) in refusals {
-        check(&reply(Err(Refusal::MembersUnchanged(refusal))), &format!("070605040108{golden}"));
+        assert_golden(&reply(Err(Refusal::MembersUnchanged(refusal))), &format!("070605040108{golden}"));
     }
     let refusals = [
         (MoveRefusal::LeadsAlready { id: 9 }, "0009"),
@@ -213,7 +213,7 @@ fn the_format_of_refused_membership_changes_has_not_changed() {
         (MoveRefusal::OnlyVoter, "05"),
     ];
     for (refusal, golden) in refusals {
-        check(&reply(Err(Refusal::LeaderNotMoved(refusal))), &format!("070605040109{golden}"));
+        assert_golden(&reply(Err(Refusal::LeaderNotMoved(refusal))), &format!("070605040109{golden}"));
     }
 }
 
@@ -236,7 +236,7 @@ fn the_newest_common_protocol_is_chosen() {
 }
 
 #[test]
-fn a_token_is_never_shown() {
+fn debug_output_redacts_the_token() {
     let hello = ClientHello {
         protocol: ProtocolRange { oldest: 1, newest: 1 },
         credentials: Some(Credentials::Token(Secret("hunter2".to_owned()))),
@@ -246,7 +246,7 @@ fn a_token_is_never_shown() {
 }
 
 #[test]
-fn keys_in_queries_have_the_limits_of_keys() {
+fn queries_enforce_key_length_limits() {
     assert!(Query::Get { key: vec![0; MAX_KEY_BYTES], revision: 0 }.check().is_ok());
     let error = Query::Get { key: Vec::new(), revision: 0 }.check().unwrap_err();
     assert_eq!(error, CommandError::Limit { field: Field::Key, found: 0, least: 1, most: 4096 });
@@ -294,6 +294,6 @@ fn a_status_with_unknown_and_missing_fields_is_read() {
     let text = NodeStatus { role: Role::PreCandidate, ..status.clone() }.encode();
     let text = String::from_utf8(text).unwrap();
     assert!(text.contains(r#""role":"pre-candidate""#), "{text}");
-    let again = NodeStatus::decode(text.as_bytes()).unwrap();
-    assert_eq!(again, NodeStatus { role: Role::PreCandidate, ..status });
+    let decoded = NodeStatus::decode(text.as_bytes()).unwrap();
+    assert_eq!(decoded, NodeStatus { role: Role::PreCandidate, ..status });
 }

@@ -15,14 +15,14 @@ use crate::error::{Cause, Error, NodeError};
 use crate::protocol::Body;
 
 /// The initial backoff between two attempts, before jitter. The backoff doubles with each pause.
-const MIN_PAUSE: Duration = Duration::from_millis(20);
+const MIN_BACKOFF: Duration = Duration::from_millis(20);
 
 /// The maximum backoff between two attempts, before jitter.
-const MAX_PAUSE: Duration = Duration::from_millis(200);
+const MAX_BACKOFF: Duration = Duration::from_millis(200);
 
 #[derive(Debug)]
 pub(crate) struct Attempts {
-    pub(crate) limit: Deadline,
+    pub(crate) deadline: Deadline,
     /// The timeout of the next attempt.
     pub(crate) attempt_timeout: Duration,
     /// The user on whose behalf a node forwards the request. `None` for the client's own requests.
@@ -30,7 +30,7 @@ pub(crate) struct Attempts {
     /// The state of the search for a node that serves this call.
     pub(crate) round: Round,
     /// Whether retries must stop once an attempt may have been applied, as for a write without a session.
-    pub(crate) once: bool,
+    pub(crate) at_most_once: bool,
     /// Whether the request is a read-only transaction.
     pub(crate) is_read_only: bool,
     /// Whether an attempt may have been applied.
@@ -41,27 +41,27 @@ pub(crate) struct Attempts {
     /// The client retries at once after the first failure there, and backs off after later failures.
     pub(crate) failed_before: bool,
     /// Whether the call has logged in again, because its first login was no longer valid.
-    pub(crate) has_logged_in: bool,
+    pub(crate) has_reauthenticated: bool,
     /// The error of the last attempt.
-    pub(crate) last: Option<Box<NodeError>>,
-    pauses: u32,
+    pub(crate) last_error: Option<Box<NodeError>>,
+    backoff_count: u32,
 }
 
 impl Attempts {
-    pub(crate) fn new(limit: Deadline, attempt_timeout: Duration) -> Self {
+    pub(crate) fn new(deadline: Deadline, attempt_timeout: Duration) -> Self {
         Self {
-            limit,
+            deadline,
             attempt_timeout,
             user: None,
             round: Round::default(),
-            once: false,
+            at_most_once: false,
             is_read_only: false,
             maybe_applied: false,
             is_commit_slow: false,
             failed_before: false,
-            has_logged_in: false,
-            last: None,
-            pauses: 0,
+            has_reauthenticated: false,
+            last_error: None,
+            backoff_count: 0,
         }
     }
 
@@ -71,38 +71,38 @@ impl Attempts {
     }
 
     /// Returns the timeout of an attempt that starts at `now`. The attempt ends no later than the call.
-    pub(crate) fn attempt(&self, now: Instant) -> Deadline {
+    pub(crate) fn attempt_deadline(&self, now: Instant) -> Deadline {
         let attempt = Deadline::starting_at(now, self.attempt_timeout);
-        if attempt.ends_at < self.limit.ends_at { attempt } else { self.limit }
+        if attempt.ends_at < self.deadline.ends_at { attempt } else { self.deadline }
     }
 
     /// Records the error of an attempt. Returns true if the attempt timed out because the whole call ran out
     /// of time. Such a timeout does not replace an earlier error, which is more informative.
-    pub(crate) fn failed(&mut self, failure: &NodeError, attempt: Deadline) -> bool {
-        let is_cut_short = attempt == self.limit && failure.problem.is_timeout();
-        if !is_cut_short || self.last.is_none() {
-            self.last = Some(Box::new(failure.clone()));
+    pub(crate) fn record_failure(&mut self, failure: &NodeError, attempt: Deadline) -> bool {
+        let is_cut_short = attempt == self.deadline && failure.problem.is_timeout();
+        if !is_cut_short || self.last_error.is_none() {
+            self.last_error = Some(Box::new(failure.clone()));
         }
         is_cut_short
     }
 
     /// Sleeps before the next attempt, with exponential backoff. Random jitter keeps callers from retrying at
     /// the same time.
-    pub(crate) async fn pause(&mut self) {
-        let nominal = MIN_PAUSE.saturating_mul(1 << self.pauses.min(8)).min(MAX_PAUSE);
-        self.pauses += 1;
-        let pause = crate::jitter::within(nominal / 2..=nominal);
-        sleep_until(self.limit.ends_at.min(Instant::now() + pause)).await;
+    pub(crate) async fn back_off(&mut self) {
+        let nominal = MIN_BACKOFF.saturating_mul(1 << self.backoff_count.min(8)).min(MAX_BACKOFF);
+        self.backoff_count += 1;
+        let delay = crate::jitter::within(nominal / 2..=nominal);
+        sleep_until(self.deadline.ends_at.min(Instant::now() + delay)).await;
     }
 
-    /// Returns the error for a call that reached its deadline. `trouble` explains why no node is available, if known.
-    pub(crate) fn overdue(&self, trouble: Option<NodeError>) -> Error {
-        let last = trouble.map(Box::new).or_else(|| self.last.clone());
-        self.fail(Cause::DeadlinePassed { deadline: self.limit.length, last })
+    /// Returns the error for a call that reached its deadline. `search_error` explains why no node is available, if known.
+    pub(crate) fn deadline_error(&self, search_error: Option<NodeError>) -> Error {
+        let last_error = search_error.map(Box::new).or_else(|| self.last_error.clone());
+        self.fail(Cause::DeadlinePassed { deadline: self.deadline.timeout, last: last_error })
     }
 
     /// Returns the error for a call that a node has refused permanently.
-    pub(crate) fn refused(&self, failure: NodeError) -> Error {
+    pub(crate) fn refusal_error(&self, failure: NodeError) -> Error {
         self.fail(Cause::Refused(Box::new(failure)))
     }
 

@@ -28,7 +28,7 @@ pub(crate) struct Cluster {
     connector: Arc<dyn Connector>,
     view: Mutex<View>,
     /// Notifies the waiting callers when the client has found a node that serves requests.
-    found: Notify,
+    node_found: Notify,
     /// Whether the client may reach the leader through a follower. See `client::relay`.
     allows_relays: AtomicBool,
 }
@@ -37,7 +37,7 @@ pub(crate) struct Cluster {
 struct View {
     /// The endpoints, followed by the other known nodes.
     nodes: Vec<Arc<Node>>,
-    endpoints: usize,
+    endpoint_count: usize,
     /// The node that requests are routed to: the leader, or a follower that has served a read. `None` during a search.
     serving: Option<Arc<Node>>,
     search: Search,
@@ -55,17 +55,17 @@ impl Cluster {
         if nodes.is_empty() {
             return Err(NoEndpoints);
         }
-        Ok(Self::of(nodes, options, Arc::new(connector)))
+        Ok(Self::from_nodes(nodes, options, Arc::new(connector)))
     }
 
-    fn of(nodes: Vec<Arc<Node>>, options: Options, connector: Arc<dyn Connector>) -> Self {
-        let endpoints = nodes.len();
-        let view = View { nodes, endpoints, serving: None, search: Search::default(), cluster_id: None };
+    fn from_nodes(nodes: Vec<Arc<Node>>, options: Options, connector: Arc<dyn Connector>) -> Self {
+        let endpoint_count = nodes.len();
+        let view = View { nodes, endpoint_count, serving: None, search: Search::default(), cluster_id: None };
         Self {
             options,
             connector,
             view: Mutex::new(view),
-            found: Notify::new(),
+            node_found: Notify::new(),
             allows_relays: AtomicBool::new(false),
         }
     }
@@ -73,9 +73,9 @@ impl Cluster {
     /// Returns a new `Cluster` with the same endpoints and options, which opens its own connections.
     pub(crate) fn with_own_connections(&self) -> Self {
         let nodes = self.endpoints().iter().map(|node| Node::new(node.address())).collect();
-        let own = Self::of(nodes, self.options.clone(), Arc::clone(&self.connector));
-        own.view().cluster_id = self.view().cluster_id;
-        own
+        let cluster = Self::from_nodes(nodes, self.options.clone(), Arc::clone(&self.connector));
+        cluster.view().cluster_id = self.view().cluster_id;
+        cluster
     }
 
     /// Adds the nodes of `other` that are missing from this list. Only their addresses are copied, not their
@@ -84,7 +84,7 @@ impl Cluster {
         let nodes = other.nodes();
         let mut view = self.view();
         for node in nodes {
-            if !view.lists(&node) {
+            if !view.contains(&node) {
                 view.nodes.push(Node::new(node.address()));
             }
         }
@@ -118,11 +118,11 @@ impl Cluster {
 
     /// Chooses the node for the next attempt, or returns `None` on timeout. The flag is true for the current serving node
     /// (`View::serving`), and false for a candidate picked by the search.
-    pub(crate) async fn choose(&self, round: &mut Round, limit: Deadline) -> Option<(Arc<Node>, bool)> {
+    pub(crate) async fn choose(&self, round: &mut Round, deadline: Deadline) -> Option<(Arc<Node>, bool)> {
         loop {
             // Subscribes before checking the view, so that a notification in between is not lost.
-            let found = self.found.notified();
-            if limit.is_over() {
+            let notified = self.node_found.notified();
+            if deadline.is_expired() {
                 return None;
             }
             let next_round = match self.view().choose(round) {
@@ -130,29 +130,29 @@ impl Cluster {
                 Err(begins_at) => begins_at,
             };
             // Waits until another caller finds a node, or until the next search round may start.
-            drop(timeout_at(next_round.min(limit.ends_at), found).await);
+            drop(timeout_at(next_round.min(deadline.ends_at), notified).await);
         }
     }
 
     /// Whether to reauthenticate and retry a refused request. This also applies to client certificates. A call
-    /// reauthenticates at most once, which `has_logged_in` tracks.
-    pub(crate) fn logs_in_again(&self, problem: &Problem, has_logged_in: &mut bool) -> bool {
-        problem.needs_login() && !mem::replace(has_logged_in, true)
+    /// reauthenticates at most once, which `has_reauthenticated` tracks.
+    pub(crate) fn should_reauthenticate(&self, problem: &Problem, has_reauthenticated: &mut bool) -> bool {
+        problem.needs_login() && !mem::replace(has_reauthenticated, true)
     }
 
     /// Returns the endpoints in their original order.
     pub(crate) fn endpoints(&self) -> Vec<Arc<Node>> {
         let view = self.view();
-        view.nodes[..view.endpoints].to_vec()
+        view.nodes[..view.endpoint_count].to_vec()
     }
 
     pub(crate) fn has_one_endpoint(&self) -> bool {
-        self.view().endpoints == 1
+        self.view().endpoint_count == 1
     }
 
     /// Returns the node with this address. If the list contains no such node, creates one without
     /// adding it to the list.
-    pub(crate) fn at(&self, address: &str) -> Arc<Node> {
+    pub(crate) fn node_at(&self, address: &str) -> Arc<Node> {
         let view = self.view();
         view.nodes
             .iter()
@@ -162,51 +162,51 @@ impl Cluster {
 
     /// Records that `node` has served a request, and sends future requests to `node`. A read has
     /// this effect only if no node is chosen yet, because serving a read does not prove leadership.
-    pub(crate) fn serves(&self, node: &Arc<Node>, is_write: bool) {
+    pub(crate) fn record_success(&self, node: &Arc<Node>, is_write: bool) {
         let mut view = self.view();
         if is_write || view.serving.is_none() {
             view.serving = Some(Arc::clone(node));
             view.search = Search::default();
-            self.found.notify_waiters();
+            self.node_found.notify_waiters();
         }
     }
 
     /// Waits until any caller has found a node that serves requests. Keeps waiting if this caller's own
     /// request has already timed out on that node, as recorded in `round`.
-    pub(crate) async fn found(&self, round: &Round) {
+    pub(crate) async fn wait_for_serving_node(&self, round: &Round) {
         loop {
             // Subscribes before checking the view, so that a notification in between is not lost.
-            let found = self.found.notified();
-            if self.view().serving.as_ref().is_some_and(|node| !round.has_left(node)) {
+            let notified = self.node_found.notified();
+            if self.view().serving.as_ref().is_some_and(|node| !round.has_timed_out_on(node)) {
                 return;
             }
-            found.await;
+            notified.await;
         }
     }
 
     /// If requests are currently routed to `node`, stops using it and starts a search for another node.
-    pub(crate) fn leave(&self, node: &Arc<Node>) {
+    pub(crate) fn stop_using(&self, node: &Arc<Node>) {
         let mut view = self.view();
         if view.serving.as_ref().is_some_and(|it| Arc::ptr_eq(it, node)) {
-            view.search_on();
+            view.start_search();
         }
     }
 
     /// Records why a node did not serve a request.
-    pub(crate) fn failed(&self, failure: NodeError) {
-        self.view().search.failed(failure);
+    pub(crate) fn record_failure(&self, failure: NodeError) {
+        self.view().search.record_failure(failure);
     }
 
     /// Returns the error that best explains why the search has found no node yet. Returns `None` if no search
     /// is in progress.
-    pub(crate) fn trouble(&self) -> Option<NodeError> {
+    pub(crate) fn search_error(&self) -> Option<NodeError> {
         let view = self.view();
         if view.serving.is_some() { None } else { view.search.cause().cloned() }
     }
 
     /// Returns the node for the leader named in a redirect, and adds the node to the list if needed. Matches
     /// by node id before address, because the client may be connected to the leader under another address.
-    pub(crate) fn named(&self, leader: &Leader) -> Arc<Node> {
+    pub(crate) fn redirect_target(&self, leader: &Leader) -> Arc<Node> {
         let mut view = self.view();
         let by_id = view.nodes.iter().find(|node| node.has_id(leader.id));
         let by_address = || view.nodes.iter().find(|node| node.address() == leader.client_address);
@@ -219,7 +219,7 @@ impl Cluster {
     }
 
     /// Checks that a node belongs to the same cluster as the client.
-    pub(crate) fn admit(&self, node: &Node, welcome: &Welcome) -> Result<(), Problem> {
+    pub(crate) fn check_cluster_id(&self, node: &Node, welcome: &Welcome) -> Result<(), Problem> {
         let mut view = self.view();
         match (view.cluster_id, welcome.cluster_id) {
             (Some(expected), Some(found)) if found != expected => {
@@ -227,7 +227,7 @@ impl Cluster {
             }
             // The client adopts the cluster id only from a node in its list. `Client::status` can
             // also connect to any other address, which may belong to another cluster.
-            (None, found) if view.lists(node) => view.cluster_id = found,
+            (None, found) if view.contains(node) => view.cluster_id = found,
             _ => {}
         }
         Ok(())
@@ -235,30 +235,30 @@ impl Cluster {
 
     /// Whether the node is in the client's list of nodes. The client contacts an unlisted node only for
     /// `Client::status`.
-    pub(crate) fn lists(&self, node: &Node) -> bool {
-        self.view().lists(node)
+    pub(crate) fn contains(&self, node: &Node) -> bool {
+        self.view().contains(node)
     }
 
     /// Requests the members of the cluster and adds them to the list of nodes. If this request
     /// fails, the client repeats it on the next new connection.
     pub(crate) async fn discover(&self, connection: &Connection) {
-        let timeouts = Timeouts::extensible(Deadline::of(self.options.attempt_timeout));
-        let answered = connection.call(None, &Body::Members, &Bytes::new(), &timeouts).await;
-        if let Ok((Answer::Members(members), _)) = answered.map(|response| response.value) {
-            self.learn(&members);
+        let timeouts = Timeouts::extensible(Deadline::after(self.options.attempt_timeout));
+        let result = connection.call(None, &Body::Members, &Bytes::new(), &timeouts).await;
+        if let Ok((Answer::Members(members), _)) = result.map(|response| response.value) {
+            self.update_nodes(&members);
         }
     }
 
     /// Adds new members to the list of nodes, and removes nodes that are not members. Never removes
     /// an endpoint or the node that currently serves requests.
-    fn learn(&self, members: &[Member]) {
+    fn update_nodes(&self, members: &[Member]) {
         let mut view = self.view();
-        let View { nodes, endpoints, serving, .. } = &mut *view;
+        let View { nodes, endpoint_count: endpoints, serving, .. } = &mut *view;
         let is_member = |node: &Node| members.iter().any(|member| member.client_address == node.address());
-        let mut at = 0;
+        let mut position = 0;
         nodes.retain(|node| {
-            at += 1;
-            at <= *endpoints
+            position += 1;
+            position <= *endpoints
                 || is_member(node)
                 || serving.as_ref().is_some_and(|serving| Arc::ptr_eq(serving, node))
         });
@@ -275,7 +275,7 @@ impl Cluster {
 }
 
 impl View {
-    fn lists(&self, node: &Node) -> bool {
+    fn contains(&self, node: &Node) -> bool {
         self.nodes.iter().any(|known| known.address() == node.address())
     }
 
@@ -290,10 +290,10 @@ impl View {
     fn serving(&mut self, round: &mut Round) -> Option<(Arc<Node>, Arc<Connection>)> {
         let node = self.serving.as_ref()?;
         let Some(connection) = node.open_connection() else {
-            self.search_on();
+            self.start_search();
             return None;
         };
-        (!round.has_left(node)).then(|| {
+        (!round.has_timed_out_on(node)).then(|| {
             round.end();
             (Arc::clone(node), connection)
         })
@@ -301,7 +301,7 @@ impl View {
 
     /// Starts a search for a node that serves requests. The search starts with the node that
     /// follows the previous serving node in the list.
-    fn search_on(&mut self) {
+    fn start_search(&mut self) {
         let lost = self.serving.take();
         let at = self.nodes.iter().position(|node| lost.as_ref().is_some_and(|lost| Arc::ptr_eq(lost, node)));
         self.search = Search::beginning_with(at.map_or(0, |at| at + 1));

@@ -19,19 +19,19 @@ const CONNECT_WAIT: Duration = Duration::from_millis(300);
 
 /// Builds the callback that starts a leader query. It is stored in a connection that `cluster` owns, so it holds a weak
 /// reference to avoid a cycle.
-pub(super) fn finder(cluster: &Arc<Cluster>, forwards: bool) -> StartLeaderQuery {
+pub(super) fn query_callback(cluster: &Arc<Cluster>, forwards: bool) -> StartLeaderQuery {
     let cluster = Arc::downgrade(cluster);
-    Box::new(move |suspect| Box::pin(check(Weak::clone(&cluster), suspect, forwards)))
+    Box::new(move |suspect| Box::pin(check_suspect(Weak::clone(&cluster), suspect, forwards)))
 }
 
 /// Returns the reason why writes cannot commit through the suspect, if a node reports one.
-async fn check(cluster: Weak<Cluster>, suspect: Suspect, forwards: bool) -> Option<Refusal> {
+async fn check_suspect(cluster: Weak<Cluster>, suspect: Suspect, forwards: bool) -> Option<Refusal> {
     let cluster = cluster.upgrade()?;
     if forwards && !suspect.is_silent {
         let connection =
             cluster.nodes().iter().find(|node| node.has_id(suspect.node_id))?.open_connection()?;
-        let own = status(&connection, Deadline::of(cluster.options().attempt_timeout)).await?;
-        return own.leader_id.is_none().then_some(Refusal::NotLeader { leader: None });
+        let suspect_status = status(&connection, Deadline::after(cluster.options().attempt_timeout)).await?;
+        return suspect_status.leader_id.is_none().then_some(Refusal::NotLeader { leader: None });
     }
     let leader = other_leader(cluster, suspect).await?;
     Some(Refusal::NotLeader { leader: Some(leader) })
@@ -47,8 +47,8 @@ async fn other_leader(cluster: Arc<Cluster>, Suspect { node_id, term, .. }: Susp
         let cluster = Arc::clone(&cluster);
         queries.spawn(async move {
             let connection = timeout(CONNECT_WAIT, node.connection(&cluster)).await.ok()?.ok()?;
-            let limit = Deadline::of(cluster.options().attempt_timeout);
-            leader_in(status(&connection, limit).await.filter(|status| status.term >= term)?)
+            let deadline = Deadline::after(cluster.options().attempt_timeout);
+            leader_from_status(status(&connection, deadline).await.filter(|status| status.term >= term)?)
         });
     }
     while let Some(joined) = queries.join_next().await {
@@ -62,16 +62,16 @@ async fn other_leader(cluster: Arc<Cluster>, Suspect { node_id, term, .. }: Susp
 }
 
 /// Asks a node who the leader is. Returns `None` if it does not know or does not respond in time.
-pub(crate) async fn leader_known_to(connection: &Connection, limit: Deadline) -> Option<Leader> {
-    leader_in(status(connection, limit).await?)
+pub(crate) async fn leader_known_to(connection: &Connection, deadline: Deadline) -> Option<Leader> {
+    leader_from_status(status(connection, deadline).await?)
 }
 
-async fn status(connection: &Connection, limit: Deadline) -> Option<NodeStatus> {
-    let response = connection.query(&Body::Status, Timeouts::fixed(limit)).await.ok()?;
+async fn status(connection: &Connection, deadline: Deadline) -> Option<NodeStatus> {
+    let response = connection.query(&Body::Status, Timeouts::fixed(deadline)).await.ok()?;
     NodeStatus::decode(&response.value.1).ok()
 }
 
-fn leader_in(status: NodeStatus) -> Option<Leader> {
+fn leader_from_status(status: NodeStatus) -> Option<Leader> {
     let id = if status.role == Role::Leader { status.node_id } else { status.leader_id? };
     let member = status.members.into_iter().find(|member| member.node_id == id)?;
     Some(Leader { id: u64::from_str_radix(&id, 16).ok()?, client_address: member.client_address })

@@ -8,7 +8,7 @@ use tokio::time::{Instant, timeout};
 
 use super::cluster::Cluster;
 use super::leadership;
-use crate::connection::{Connection, refusal_of_old_node};
+use crate::connection::{Connection, probe_old_node};
 use crate::error::{NodeError, Problem};
 use crate::protocol::{ClientHello, ProtocolRange};
 
@@ -25,14 +25,14 @@ pub(crate) struct Node {
     relay: OnceLock<Arc<Self>>,
 }
 
-type Dialed = Result<Arc<Connection>, Problem>;
+type DialResult = Result<Arc<Connection>, Problem>;
 
 #[derive(Debug)]
 enum Link {
     Idle,
     /// The client is opening a connection. All callers that need the connection wait for this
     /// attempt.
-    Dialing(watch::Receiver<Option<Dialed>>),
+    Dialing(watch::Receiver<Option<DialResult>>),
     /// The client has opened the connection, which may have failed since then.
     Open(Arc<Connection>),
 }
@@ -67,14 +67,14 @@ impl Node {
     }
 
     /// Records that the node has served a request.
-    pub(crate) fn has_served(&self) {
+    pub(crate) fn record_success(&self) {
         *self.unanswered_since() = None;
     }
 
-    /// Records that a request sent at `began` got no answer. Returns how long requests to this node
+    /// Records that a request sent at `sent_at` got no answer. Returns how long requests to this node
     /// have gone unanswered, counted from `unanswered_since`.
-    pub(crate) fn record_unanswered(&self, began: Instant) -> Duration {
-        self.unanswered_since().get_or_insert(began).elapsed()
+    pub(crate) fn record_unanswered(&self, sent_at: Instant) -> Duration {
+        self.unanswered_since().get_or_insert(sent_at).elapsed()
     }
 
     fn unanswered_since(&self) -> MutexGuard<'_, Option<Instant>> {
@@ -97,7 +97,7 @@ impl Node {
     /// Returns the open connection, or opens a connection within the connect timeout. If the caller
     /// stops waiting, the attempt to connect continues, because other callers can use the
     /// connection.
-    pub(crate) async fn connection(self: &Arc<Self>, cluster: &Arc<Cluster>) -> Dialed {
+    pub(crate) async fn connection(self: &Arc<Self>, cluster: &Arc<Cluster>) -> DialResult {
         let mut dialing = match &mut *self.link() {
             Link::Open(open) if open.is_open() => return Ok(Arc::clone(open)),
             // Another caller is already connecting, so this caller waits for that result. A closed channel
@@ -122,7 +122,7 @@ impl Node {
 
 /// Opens a connection and passes the result to the waiting callers. Then requests the members from
 /// the node.
-async fn dial(node: Arc<Node>, cluster: Arc<Cluster>, result: watch::Sender<Option<Dialed>>) {
+async fn dial(node: Arc<Node>, cluster: Arc<Cluster>, result: watch::Sender<Option<DialResult>>) {
     let dialed = connect(&node, &cluster).await;
     *node.link() = match &dialed {
         Ok(connection) => Link::Open(Arc::clone(connection)),
@@ -131,33 +131,35 @@ async fn dial(node: Arc<Node>, cluster: Arc<Cluster>, result: watch::Sender<Opti
     result.send_replace(Some(dialed.clone()));
     if let Ok(connection) = dialed
         && !cluster.options().endpoints_only
-        && cluster.lists(&node)
+        && cluster.contains(&node)
     {
         cluster.discover(&connection).await;
     }
 }
 
-async fn connect(node: &Node, cluster: &Arc<Cluster>) -> Dialed {
+async fn connect(node: &Node, cluster: &Arc<Cluster>) -> DialResult {
     let options = cluster.options();
-    let limit = options.connect_timeout;
+    let connect_timeout = options.connect_timeout;
     let open = async {
         let stream = cluster.connector().connect(node.address()).await;
         let stream = stream.map_err(|error| Problem::Unreachable(Arc::new(error)))?;
         let credentials = options.credentials.clone();
         let forward = options.endpoints_only || node.is_relay;
         let hello = ClientHello { protocol: ProtocolRange::OURS, credentials, forward };
-        match Connection::open(stream, &hello, leadership::finder(cluster, forward)).await {
-            Err(Problem::Closed) => Err(why_closed(node, cluster).await),
+        match Connection::open(stream, &hello, leadership::query_callback(cluster, forward)).await {
+            Err(Problem::Closed) => Err(diagnose_close(node, cluster).await),
             opened => opened,
         }
     };
-    let connection = timeout(limit, open).await.map_err(|_elapsed| Problem::ConnectTimeout(limit))??;
-    cluster.admit(node, connection.welcome())?;
+    let connection = timeout(connect_timeout, open)
+        .await
+        .map_err(|_elapsed| Problem::ConnectTimeout(connect_timeout))??;
+    cluster.check_cluster_id(node, connection.welcome())?;
     Ok(Arc::new(connection))
 }
 
 /// Diagnoses why a node closed the connection during the handshake.
-async fn why_closed(node: &Node, cluster: &Cluster) -> Problem {
+async fn diagnose_close(node: &Node, cluster: &Cluster) -> Problem {
     let Ok(stream) = cluster.connector().connect(node.address()).await else { return Problem::Closed };
-    refusal_of_old_node(stream).await.map_or(Problem::Closed, Problem::HelloRefused)
+    probe_old_node(stream).await.map_or(Problem::Closed, Problem::HelloRefused)
 }

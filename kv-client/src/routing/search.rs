@@ -18,17 +18,17 @@ use crate::protocol::Refusal;
 
 /// The initial backoff between two search rounds, measured from start to start and before jitter. The backoff
 /// doubles with each round.
-const MIN_PAUSE: Duration = Duration::from_millis(2);
+const MIN_BACKOFF: Duration = Duration::from_millis(2);
 
 /// The maximum backoff between two search rounds, before jitter.
-const MAX_PAUSE: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The state of the search, which all callers of a client share.
 #[derive(Debug, Default)]
 pub(crate) struct Search {
     rounds: u32,
     /// The earliest start of the next round, or `None` if the round can start at once.
-    begins_at: Option<Instant>,
+    next_round_at: Option<Instant>,
     /// The index of the node that the next round tries first. The index wraps around at the end of the node
     /// list.
     first: usize,
@@ -40,11 +40,11 @@ pub(crate) struct Search {
 #[derive(Debug, Default)]
 pub(crate) struct Round {
     /// The nodes that the caller has tried in its current round. `None` while it is not running a round.
-    asked: Option<Vec<Arc<Node>>>,
+    tried: Option<Vec<Arc<Node>>>,
     /// The leader according to the latest redirect.
-    hinted: Option<Arc<Node>>,
+    leader_hint: Option<Arc<Node>>,
     /// A node that did not answer this call in time. Other callers may still use it.
-    left: Option<Arc<Node>>,
+    timed_out: Option<Arc<Node>>,
 }
 
 impl Search {
@@ -63,19 +63,19 @@ impl Search {
             return Ok(node);
         }
         let now = Instant::now();
-        if let Some(begins_at) = self.begins_at.filter(|begins_at| *begins_at > now) {
-            return Err(begins_at);
+        if let Some(next_round_at) = self.next_round_at.filter(|next_round_at| *next_round_at > now) {
+            return Err(next_round_at);
         }
-        let nominal = MIN_PAUSE.saturating_mul(1 << self.rounds.min(8)).min(MAX_PAUSE);
-        self.begins_at = Some(now + crate::jitter::within(nominal / 2..=nominal));
+        let nominal = MIN_BACKOFF.saturating_mul(1 << self.rounds.min(8)).min(MAX_BACKOFF);
+        self.next_round_at = Some(now + crate::jitter::within(nominal / 2..=nominal));
         self.rounds += 1;
         self.first += usize::from(self.rounds > 1);
-        round.asked = Some(Vec::new());
+        round.tried = Some(Vec::new());
         Ok(round.next(nodes, self.first).expect("a client has at least one node"))
     }
 
     /// Records the error of a node.
-    pub(crate) fn failed(&mut self, failure: NodeError) {
+    pub(crate) fn record_failure(&mut self, failure: NodeError) {
         self.failures.retain(|earlier| earlier.address != failure.address);
         self.failures.push(failure);
     }
@@ -94,42 +94,42 @@ impl Search {
 
 impl Round {
     /// Records that a redirect has named `node` as the leader.
-    pub(crate) fn hint(&mut self, node: Arc<Node>) {
-        self.hinted = Some(node);
+    pub(crate) fn set_leader_hint(&mut self, node: Arc<Node>) {
+        self.leader_hint = Some(node);
     }
 
     /// Records that `node` did not answer this call in time. The call then tries other nodes before
     /// `node`. Other calls can still use `node`.
-    pub(crate) fn leave(&mut self, node: &Arc<Node>) {
-        self.left = Some(Arc::clone(node));
+    pub(crate) fn record_timeout(&mut self, node: &Arc<Node>) {
+        self.timed_out = Some(Arc::clone(node));
     }
 
     /// Ends the round. The caller now knows a node that serves requests, and no longer needs to search.
     pub(crate) fn end(&mut self) {
-        (self.asked, self.hinted) = (None, None);
+        (self.tried, self.leader_hint) = (None, None);
     }
 
-    pub(crate) fn has_left(&self, node: &Arc<Node>) -> bool {
-        self.left.as_ref().is_some_and(|left| Arc::ptr_eq(left, node))
+    pub(crate) fn has_timed_out_on(&self, node: &Arc<Node>) -> bool {
+        self.timed_out.as_ref().is_some_and(|timed_out| Arc::ptr_eq(timed_out, node))
     }
 
     /// Returns the next node that the caller has not tried in this round, or `None` if the round has ended.
-    /// The target of a redirect (`hinted`) comes first. The node on which this call has timed out (`left`)
+    /// The target of a redirect (`leader_hint`) comes first. The node on which this call has timed out (`timed_out`)
     /// comes last.
     fn next(&mut self, nodes: &[Arc<Node>], first: usize) -> Option<Arc<Node>> {
-        let asked = self.asked.take()?;
-        let was_asked = |node: &Arc<Node>| asked.iter().any(|asked| Arc::ptr_eq(asked, node));
+        let tried = self.tried.take()?;
+        let was_tried = |node: &Arc<Node>| tried.iter().any(|tried| Arc::ptr_eq(tried, node));
         // A redirect may name a node that the caller has already tried in this round, because the node has
         // won an election since then. In that case, the round ends early, so that the next round tries that
         // node first.
-        if self.hinted.as_ref().is_some_and(|node| was_asked(node) && node.open_connection().is_some()) {
+        if self.leader_hint.as_ref().is_some_and(|node| was_tried(node) && node.open_connection().is_some()) {
             return None;
         }
-        let hinted = self.hinted.take();
-        let in_turn = (first..first + nodes.len()).map(|at| &nodes[at % nodes.len()]);
-        let unasked = hinted.iter().chain(in_turn).filter(|node| !was_asked(node));
-        let next = unasked.min_by_key(|node| self.has_left(node)).map(Arc::clone)?;
-        self.asked = Some(asked.into_iter().chain([Arc::clone(&next)]).collect());
+        let leader_hint = self.leader_hint.take();
+        let rotated = (first..first + nodes.len()).map(|at| &nodes[at % nodes.len()]);
+        let untried = leader_hint.iter().chain(rotated).filter(|node| !was_tried(node));
+        let next = untried.min_by_key(|node| self.has_timed_out_on(node)).map(Arc::clone)?;
+        self.tried = Some(tried.into_iter().chain([Arc::clone(&next)]).collect());
         Some(next)
     }
 }

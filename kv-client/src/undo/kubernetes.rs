@@ -49,7 +49,7 @@ impl Namespace {
         let path = key.strip_prefix(&self.prefix[..])?;
         let segments: Vec<_> = path.splitn(5, |byte| *byte == b'/').collect();
         let has_subdirectory = segments[0] == b"services" || segments[0].contains(&b'.');
-        let (resource_bytes, namespace) = match segments[..] {
+        let (resource_len, namespace) = match segments[..] {
             [resource @ b"namespaces", name] => (resource.len(), name),
             [resource, namespace, _] if !has_subdirectory => (resource.len(), namespace),
             [group, resource, namespace, _] if has_subdirectory => {
@@ -57,7 +57,7 @@ impl Namespace {
             }
             _ => return None,
         };
-        (namespace == self.name.as_bytes()).then(|| &path[..resource_bytes])
+        (namespace == self.name.as_bytes()).then(|| &path[..resource_len])
     }
 }
 

@@ -7,7 +7,7 @@ use kv_client::protocol::{KeyMeta, MoveRefusal, RangeQuery, Reason};
 use kv_client::{Error, KvStore, ReadOptions, Rejection, Scan};
 
 use crate::fake::Fake;
-use crate::kvctl::Bed;
+use crate::kvctl::TestBed;
 
 #[tokio::test(start_paused = true)]
 async fn the_client_is_a_kv_store() {
@@ -52,7 +52,7 @@ fn old_variants_work_as_patterns() {
 
 #[test]
 fn only_get_takes_its_key_from_the_prefix_option() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     let run = |line: &str| bed.run_with(&line.split(' ').collect::<Vec<_>>(), b"");
     for line in ["put hello 1", "put help 2", "put -- --prefix=x 3"] {
         run(line).exits_with(0);
@@ -72,7 +72,7 @@ fn only_get_takes_its_key_from_the_prefix_option() {
 
 #[test]
 fn the_list_of_endpoints_may_have_empty_entries() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     bed.run_with(&["-e", &format!("{},", bed.addresses[0]), "put", "k", "v"], b"").exits_with(0);
-    bed.run_with(&["-e", ",", "get", "k"], b"").exits_with(2).says("HOST:PORT");
+    bed.run_with(&["-e", ",", "get", "k"], b"").exits_with(2).stderr_contains("HOST:PORT");
 }

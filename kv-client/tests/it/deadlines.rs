@@ -8,11 +8,11 @@ use kv_client::{Cause, Client, Error, Options, Response};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-use crate::fake::{Action, Fake, Reachability, Seen};
+use crate::fake::{Action, Fake, Reachability, SeenRequest};
 
 /// Returns the error of a put in an open session, and the duration of the call. `script` determines
 /// how the nodes handle the put.
-async fn put_under(script: impl FnMut(&Seen) -> Action + Send + 'static) -> (Error, Duration) {
+async fn failing_put(script: impl FnMut(&SeenRequest) -> Action + Send + 'static) -> (Error, Duration) {
     let fake = Fake::three();
     let client = fake.client(&["n0", "n1", "n2"]);
     client.put(b"k", b"v").await.unwrap();
@@ -30,7 +30,7 @@ async fn a_write_that_every_node_refused_is_not_applied() {
         Refusal::Busy,
         Refusal::NotApplied(Reason::LeadershipLost),
     ] {
-        let (error, took) = put_under(move |_| Action::Refuse(refusal.clone())).await;
+        let (error, took) = failing_put(move |_| Action::Refuse(refusal.clone())).await;
         let Error::NotApplied(Cause::DeadlinePassed { deadline, last }) = error else { panic!("{error}") };
         assert_eq!((deadline, took), (Duration::from_secs(5), Duration::from_secs(5)));
         assert!(last.is_some());
@@ -53,13 +53,13 @@ async fn a_write_that_was_never_sent_is_not_applied() {
 
 #[tokio::test(start_paused = true)]
 async fn a_write_that_was_sent_and_never_answered_has_an_unknown_outcome() {
-    let (error, took) = put_under(|_| Action::Ignore).await;
+    let (error, took) = failing_put(|_| Action::Ignore).await;
     assert!(matches!(error, Error::Unknown(Cause::DeadlinePassed { .. })), "{error}");
     assert_eq!(took, Duration::from_secs(5));
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_error_contains_the_time_limit_and_the_last_useful_reason() {
+async fn an_error_contains_the_timeout_and_the_last_useful_reason() {
     let fake = Fake::new(["n0"]);
     let client = fake.client(&["n0"]).with_deadline(Duration::from_millis(300));
     fake.script(|_| Action::Ignore);
@@ -80,7 +80,7 @@ async fn an_error_contains_the_time_limit_and_the_last_useful_reason() {
 #[tokio::test(start_paused = true)]
 async fn an_unknown_outcome_stays_unknown_after_later_refusals() {
     let mut first = true;
-    let (error, _) = put_under(move |_| match std::mem::replace(&mut first, false) {
+    let (error, _) = failing_put(move |_| match std::mem::replace(&mut first, false) {
         true => Action::Refuse(Refusal::Unknown(Reason::LeadershipLost)),
         false => Action::Refuse(Refusal::NoLeader),
     })
@@ -106,11 +106,11 @@ async fn a_session_that_could_not_be_opened_leaves_the_write_not_applied() {
 
 /// Returns a client whose send buffer is full, so that the client cannot send its next write. Also
 /// returns the large write that fills the buffer.
-async fn stalled(fake: &Fake) -> (Client, JoinHandle<Result<Response<()>, Error>>) {
+async fn stalled_client(fake: &Fake) -> (Client, JoinHandle<Result<Response<()>, Error>>) {
     let options = Options { attempt_timeout: Duration::from_secs(60), ..Options::default() };
     let client = fake.client_with(&["n0"], options).with_deadline(Duration::from_secs(20));
     client.put(b"k", b"v").await.unwrap();
-    fake.deaf(true);
+    fake.hang(true);
     let big = tokio::spawn({
         let client = client.clone();
         async move { client.put(b"big", &vec![0; 1 << 20]).await }
@@ -122,11 +122,11 @@ async fn stalled(fake: &Fake) -> (Client, JoinHandle<Result<Response<()>, Error>
 #[tokio::test(start_paused = true)]
 async fn a_write_that_expired_before_it_was_sent_is_never_sent() {
     let fake = Fake::new(["n0"]);
-    let (client, big) = stalled(&fake).await;
+    let (client, big) = stalled_client(&fake).await;
     let error = client.clone().with_deadline(Duration::from_secs(1)).put(b"k", b"late").await.unwrap_err();
     assert!(matches!(error, Error::NotApplied(Cause::DeadlinePassed { .. })), "{error}");
     timeout(Duration::from_secs(1), client.put(b"k", b"dropped")).await.unwrap_err();
-    fake.deaf(false);
+    fake.hang(false);
     big.await.unwrap().unwrap();
     client.put(b"k", b"after").await.unwrap();
     let written = fake.seen().iter().filter(|seen| seen.is_tagged()).count();
@@ -136,11 +136,11 @@ async fn a_write_that_expired_before_it_was_sent_is_never_sent() {
 #[tokio::test(start_paused = true)]
 async fn unsent_writes_on_a_broken_connection_are_not_applied() {
     let fake = Fake::new(["n0"]);
-    let (client, big) = stalled(&fake).await;
+    let (client, big) = stalled_client(&fake).await;
     let unsent = tokio::spawn(async move { client.put(b"k", b"unsent").await });
     tokio::task::yield_now().await;
     fake.state().nodes[0].reachability = Reachability::Down;
-    fake.hang_up();
+    fake.close_connections();
     let error = unsent.await.unwrap().unwrap_err();
     assert!(matches!(error, Error::NotApplied(Cause::DeadlinePassed { .. })), "{error}");
     let error = big.await.unwrap().unwrap_err();
@@ -148,7 +148,7 @@ async fn unsent_writes_on_a_broken_connection_are_not_applied() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_has_a_slightly_shorter_time_limit_than_its_caller() {
+async fn a_request_has_a_slightly_shorter_deadline_than_its_caller() {
     let fake = Fake::three();
     let client = fake.client(&["n0"]);
     for (deadline, sent) in [(5000, 1900), (300, 270), (10, 9), (1, 1)] {
@@ -180,15 +180,15 @@ async fn all_callers_leave_a_hung_node_after_one_attempt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_node_without_signs_of_life_loses_its_connection() {
+async fn the_client_reconnects_only_if_the_node_is_hung() {
     for hangs in [true, false] {
         let fake = Fake::new(["n0"]);
         let client = fake.client(&["n0"]);
         client.get(b"k").await.unwrap();
-        fake.deaf(hangs);
+        fake.hang(hangs);
         fake.script(|_| Action::Ignore);
         client.clone().with_deadline(Duration::from_millis(1500)).get(b"k").await.unwrap_err();
-        fake.deaf(false);
+        fake.hang(false);
         fake.script(|_| Action::Serve);
         client.get(b"k").await.unwrap();
         assert_eq!(fake.state().dials.len() > 1, hangs, "{:?}", fake.state().dials);

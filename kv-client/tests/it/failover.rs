@@ -36,7 +36,7 @@ async fn all_succeed(mut writers: JoinSet<Result<Response<i64>, Error>>) {
 /// Ends the process of the leader `n0`.
 fn kill_the_leader(fake: &Fake) {
     fake.state().nodes[0].reachability = Reachability::Down;
-    fake.hang_up();
+    fake.close_connections();
 }
 
 #[tokio::test(start_paused = true)]
@@ -71,8 +71,8 @@ async fn without_a_leader_many_callers_send_as_few_requests_as_one() {
     let began = Instant::now();
     kill_the_leader(&fake);
     all_succeed(writers).await;
-    let asked = fake.seen().len() - before - refusals;
-    assert!((CALLERS..CALLERS + 4).contains(&asked), "{asked} requests after the election");
+    let requests = fake.seen().len() - before - refusals;
+    assert!((CALLERS..CALLERS + 4).contains(&requests), "{requests} requests after the election");
     // The client searches for the leader in rounds. Each round asks both nodes, so 10 refusals take five
     // rounds, and the sixth round succeeds. The pauses between the rounds add up to at most 2 + 4 + 8 + 16 +
     // 32 = 62 ms.
@@ -88,35 +88,35 @@ async fn after_a_transfer_one_caller_tries_the_new_leader_before_the_others() {
     let before = fake.seen().len();
     fake.state().leader = Some(1);
     // `n1` refuses two requests, because it does not know yet that it is the leader.
-    let mut early = 2;
-    fake.script(move |seen| match (seen.node, early) {
+    let mut refusals_left = 2;
+    fake.script(move |seen| match (seen.node, refusals_left) {
         (1, 1..) => {
-            early -= 1;
+            refusals_left -= 1;
             Action::Refuse(Refusal::NoLeader)
         }
         _ => Action::Serve,
     });
     fake.release();
     all_succeed(writers).await;
-    let asked = fake.seen().len() - before;
-    assert!((CALLERS..CALLERS + 10).contains(&asked), "{asked} requests");
+    let requests = fake.seen().len() - before;
+    assert!((CALLERS..CALLERS + 10).contains(&requests), "{requests} requests");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_that_was_too_short_does_not_make_others_leave_the_node() {
+async fn a_call_with_a_short_deadline_does_not_trigger_failover() {
     let fake = Fake::three();
     let client = fake.client(&["n0", "n1", "n2"]);
     client.increment(b"n", 1).await.unwrap();
     fake.script(|_| Action::Ignore);
-    let hasty = client.clone().with_deadline(Duration::from_millis(10));
-    hasty.increment(b"n", 1).await.unwrap_err();
+    let short_deadline = client.clone().with_deadline(Duration::from_millis(10));
+    short_deadline.increment(b"n", 1).await.unwrap_err();
     fake.script(|_| Action::Serve);
     client.increment(b"n", 1).await.unwrap();
     assert!(fake.seen().iter().all(|seen| seen.node == 0));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_accepts_no_connection_does_not_use_up_the_time_of_a_call() {
+async fn a_blackholed_node_does_not_use_up_the_deadline() {
     let fake = Fake::three();
     fake.state().nodes[1].reachability = Reachability::BlackHole;
     let client = fake.client(&["n1", "n0"]).with_deadline(Duration::from_millis(1500));

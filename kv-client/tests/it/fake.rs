@@ -45,20 +45,20 @@ pub(crate) enum Action {
     /// Serves the request after the test has called [`release`](Fake::release).
     Hold,
     /// Sends this reply without serving the request.
-    Say(Answer),
+    Respond(Answer),
     /// Sends a reply with this payload without serving the request.
-    Send(Bytes),
+    RespondWithPayload(Bytes),
 }
 
 /// A request that a node has received.
 #[derive(Clone, Debug)]
-pub(crate) struct Seen {
+pub(crate) struct SeenRequest {
     pub(crate) node: usize,
     pub(crate) request: Request,
     pub(crate) command: Bytes,
 }
 
-impl Seen {
+impl SeenRequest {
     pub(crate) fn tag(&self) -> Option<SessionTag> {
         match self.request.body {
             Body::Write { tag } => tag,
@@ -77,7 +77,7 @@ impl Seen {
     }
 }
 
-type Script = Box<dyn FnMut(&Seen) -> Action + Send>;
+type Script = Box<dyn FnMut(&SeenRequest) -> Action + Send>;
 
 /// A fake cluster. Clones refer to the same cluster.
 #[derive(Clone)]
@@ -87,10 +87,10 @@ pub(crate) struct Fake {
 
 struct Shared {
     state: Mutex<State>,
-    seen: watch::Sender<Vec<Seen>>,
-    deaf: watch::Sender<bool>,
-    read_pause: AtomicU64,
-    hung_up: watch::Sender<()>,
+    seen: watch::Sender<Vec<SeenRequest>>,
+    hung: watch::Sender<bool>,
+    read_delay_ms: AtomicU64,
+    disconnect: watch::Sender<()>,
 }
 
 pub(crate) struct State {
@@ -148,8 +148,8 @@ impl Fake {
             script: Box::new(|_| Action::Serve),
             held: Vec::new(),
         };
-        let (seen, deaf, read_pause, hung_up) = Default::default();
-        Self { shared: Arc::new(Shared { state: Mutex::new(state), seen, deaf, read_pause, hung_up }) }
+        let (seen, hung, read_delay_ms, disconnect) = Default::default();
+        Self { shared: Arc::new(Shared { state: Mutex::new(state), seen, hung, read_delay_ms, disconnect }) }
     }
 
     /// Creates three nodes in memory: the leader `n0`, and the followers `n1` and `n2`.
@@ -170,32 +170,32 @@ impl Fake {
     }
 
     /// Uses `script` for all further requests. `Body::Members` requests bypass it and are always served.
-    pub(crate) fn script(&self, script: impl FnMut(&Seen) -> Action + Send + 'static) {
+    pub(crate) fn script(&self, script: impl FnMut(&SeenRequest) -> Action + Send + 'static) {
         self.state().script = Box::new(script);
     }
 
     /// Makes the nodes pause before each read from their streams, to simulate a slow connection.
-    pub(crate) fn pauses_before_reads(&self, milliseconds: u64) {
-        self.shared.read_pause.store(milliseconds, Relaxed);
+    pub(crate) fn set_read_delay(&self, milliseconds: u64) {
+        self.shared.read_delay_ms.store(milliseconds, Relaxed);
     }
 
-    /// Makes node `n0` hang if `deaf` is true, and resume otherwise. A hung node reads and sends nothing.
-    pub(crate) fn deaf(&self, deaf: bool) {
-        self.shared.deaf.send_replace(deaf);
+    /// Makes node `n0` hang if `hang` is true, and resume otherwise. A hung node reads and sends nothing.
+    pub(crate) fn hang(&self, hang: bool) {
+        self.shared.hung.send_replace(hang);
     }
 
     /// Closes all connections.
-    pub(crate) fn hang_up(&self) {
-        self.shared.hung_up.send_replace(());
+    pub(crate) fn close_connections(&self) {
+        self.shared.disconnect.send_replace(());
     }
 
-    pub(crate) fn seen(&self) -> Vec<Seen> {
+    pub(crate) fn seen(&self) -> Vec<SeenRequest> {
         self.shared.seen.borrow().clone()
     }
 
     /// Returns the session tags of all writes that the nodes have received.
     pub(crate) fn tags(&self) -> Vec<SessionTag> {
-        self.seen().iter().filter_map(Seen::tag).collect()
+        self.seen().iter().filter_map(SeenRequest::tag).collect()
     }
 
     /// Waits until the nodes have received this many requests.
@@ -217,48 +217,48 @@ impl Fake {
             sleep(handshake_time).await;
         }
         let (mut reader, mut writer) = split(stream);
-        if !is_native(&mut reader).await || writer.write_all(&PREAMBLE).await.is_err() {
+        if !read_preamble(&mut reader).await || writer.write_all(&PREAMBLE).await.is_err() {
             return;
         }
         let (mut decoder, mut buffer) = (FrameDecoder::new(FRAME_LIMITS), BytesMut::new());
         let mut out = WriteBuffer::new(FRAME_LIMITS);
-        let (replies, mut replied) = mpsc::unbounded_channel();
-        let mut deaf = self.shared.deaf.subscribe();
-        let mut hung_up = self.shared.hung_up.subscribe();
-        let mut greeted = false;
-        let (mut owed, mut owes) = (0_u32, false);
-        let mut signs = interval_at(Instant::now() + SIGN_OF_LIFE, SIGN_OF_LIFE);
+        let (replies, mut reply_rx) = mpsc::unbounded_channel();
+        let mut hung = self.shared.hung.subscribe();
+        let mut disconnect = self.shared.disconnect.subscribe();
+        let mut hello_received = false;
+        let (mut pending_replies, mut needs_keepalive) = (0_u32, false);
+        let mut keepalives = interval_at(Instant::now() + SIGN_OF_LIFE, SIGN_OF_LIFE);
         loop {
-            let is_deaf = *deaf.borrow() && node == 0;
+            let is_hung = *hung.borrow() && node == 0;
             // Like a real node, the fake node sends keepalives (empty frames) only while a reply is
             // outstanding, or while it has read only a part of a request.
-            if owes != (greeted && (owed > 0 || !buffer.is_empty())) {
-                owes = !owes;
-                signs.reset();
+            if needs_keepalive != (hello_received && (pending_replies > 0 || !buffer.is_empty())) {
+                needs_keepalive = !needs_keepalive;
+                keepalives.reset();
             }
             tokio::select! {
-                _ = signs.tick(), if owes && !is_deaf => {
+                _ = keepalives.tick(), if needs_keepalive && !is_hung => {
                     out.push(&[], []).unwrap();
                     if writer.write_all_buf(&mut out).await.is_err() {
                         return;
                     }
                     continue;
                 }
-                Some((head, tail)) = replied.recv() => {
+                Some((head, tail)) = reply_rx.recv() => {
                     let (head, tail): (Vec<u8>, Bytes) = (head, tail);
                     if head.is_empty() {
                         return;
                     }
-                    owed = owed.saturating_sub(1);
+                    pending_replies = pending_replies.saturating_sub(1);
                     out.push(&head, [&tail]).unwrap();
                     if writer.write_all_buf(&mut out).await.is_err() {
                         return;
                     }
                     continue;
                 }
-                _ = hung_up.changed() => return,
+                _ = disconnect.changed() => return,
                 read = async {
-                    deaf.wait_for(|deaf| !deaf || node != 0).await.unwrap();
+                    hung.wait_for(|hung| !hung || node != 0).await.unwrap();
                     self.pause_before_read().await;
                     reader.read_buf(&mut buffer).await
                 } => {
@@ -268,12 +268,12 @@ impl Fake {
                 }
             }
             while let Some(frame) = decoder.decode(&mut buffer).unwrap() {
-                if greeted {
-                    owed += 1;
+                if hello_received {
+                    pending_replies += 1;
                     let request = decode_head(&frame.head).unwrap();
-                    self.receive(Seen { node, request, command: frame.tail }, &replies);
+                    self.receive(SeenRequest { node, request, command: frame.tail }, &replies);
                 } else {
-                    greeted = true;
+                    hello_received = true;
                     replies.send((encode_head(&self.hello(node)), Bytes::new())).unwrap();
                 }
             }
@@ -281,9 +281,9 @@ impl Fake {
     }
 
     async fn pause_before_read(&self) {
-        let pause = self.shared.read_pause.load(Relaxed);
-        if pause > 0 {
-            sleep(Duration::from_millis(pause)).await;
+        let delay_ms = self.shared.read_delay_ms.load(Relaxed);
+        if delay_ms > 0 {
+            sleep(Duration::from_millis(delay_ms)).await;
         }
     }
 
@@ -301,7 +301,7 @@ impl Fake {
         }
     }
 
-    fn receive(&self, seen: Seen, replies: &mpsc::UnboundedSender<(Vec<u8>, Bytes)>) {
+    fn receive(&self, seen: SeenRequest, replies: &mpsc::UnboundedSender<(Vec<u8>, Bytes)>) {
         if seen.request.body == Body::Members {
             let reply = self.state().reply(&seen);
             return replies.send(reply).unwrap_or_default();
@@ -313,8 +313,10 @@ impl Fake {
         match action {
             Action::Serve => replies.send(self.state().reply(&seen)).unwrap(),
             Action::Refuse(refusal) => replies.send((reply(id, 0, 0, Err(refusal)), Bytes::new())).unwrap(),
-            Action::Say(answer) => replies.send((reply(id, 0, 0, Ok(answer)), Bytes::new())).unwrap(),
-            Action::Send(tail) => replies.send((reply(id, 0, 0, Ok(Answer::Value(None))), tail)).unwrap(),
+            Action::Respond(answer) => replies.send((reply(id, 0, 0, Ok(answer)), Bytes::new())).unwrap(),
+            Action::RespondWithPayload(tail) => {
+                replies.send((reply(id, 0, 0, Ok(Answer::Value(None))), tail)).unwrap()
+            }
             Action::ServeSilently => drop(self.state().reply(&seen)),
             Action::ServeAndClose => {
                 self.state().reply(&seen);
@@ -341,20 +343,20 @@ fn reply(id: u64, revision: u64, index: u64, result: Result<Answer, Refusal>) ->
 
 impl State {
     /// Returns the reply of a node that works correctly.
-    fn reply(&mut self, seen: &Seen) -> (Vec<u8>, Bytes) {
-        let leads = self.leader == Some(seen.node);
+    fn reply(&mut self, seen: &SeenRequest) -> (Vec<u8>, Bytes) {
+        let is_leader = self.leader == Some(seen.node);
         let served = match &seen.request.body {
             Body::Read { consistency: Consistency::Serializable, query, .. } => Ok(self.store.read(query)),
             Body::Status => Ok((Answer::Status, self.status(seen.node).encode().into())),
             Body::Members => Ok((Answer::Members(self.members()), Bytes::new())),
-            Body::Write { tag } if leads => {
+            Body::Write { tag } if is_leader => {
                 let window = tag.map_or(0, |tag| tag.sequence - tag.lowest_unacknowledged);
                 assert!(window < SESSION_WINDOW, "{tag:?}");
                 let done = self.store.apply(*tag, 0, &Command::validate(&seen.command).unwrap());
                 Ok((Answer::Applied(done.outcome), done.results))
             }
-            Body::Read { query, .. } if leads => Ok(self.store.read(query)),
-            Body::ChangeMembers { .. } if leads => Ok((Answer::MembersChanged, Bytes::new())),
+            Body::Read { query, .. } if is_leader => Ok(self.store.read(query)),
+            Body::ChangeMembers { .. } if is_leader => Ok((Answer::MembersChanged, Bytes::new())),
             _ => Err(self.not_leader()),
         };
         let (result, tail) = match served {
@@ -437,22 +439,22 @@ impl Connector for Fake {
             state.dials.push(at);
             (at, state.nodes[at].reachability)
         };
-        let (near, mut far) = tokio::io::duplex(STREAM_BYTES);
+        let (client_end, mut server_end) = tokio::io::duplex(STREAM_BYTES);
         match reachability {
-            Reachability::Up => drop(tokio::spawn(self.clone().serve(at, far))),
+            Reachability::Up => drop(tokio::spawn(self.clone().serve(at, server_end))),
             Reachability::Down => return Err(io::ErrorKind::ConnectionRefused.into()),
             Reachability::BlackHole => std::future::pending().await,
             Reachability::WebServer => {
-                far.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await?;
-                tokio::spawn(async move { far.read_to_end(&mut Vec::new()).await });
+                server_end.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await?;
+                tokio::spawn(async move { server_end.read_to_end(&mut Vec::new()).await });
             }
         }
-        Ok(Box::new(near))
+        Ok(Box::new(client_end))
     }
 }
 
 /// Reads the first bytes of a connection. kvctl asks for a page instead if it reaches only some members.
-async fn is_native(reader: &mut (impl AsyncReadExt + Unpin)) -> bool {
+async fn read_preamble(reader: &mut (impl AsyncReadExt + Unpin)) -> bool {
     let mut preamble = [0; PREAMBLE.len()];
     if reader.read_exact(&mut preamble).await.is_err() || preamble == *b"GET " {
         return false;

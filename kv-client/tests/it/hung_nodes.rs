@@ -25,15 +25,15 @@ async fn failures_before_success(client: &Client) -> usize {
 /// Some of these calls time out before the client can detect that the leader hangs. The client must
 /// nevertheless switch to another node after a few calls.
 #[tokio::test(start_paused = true)]
-async fn callers_with_short_time_limits_leave_a_hung_leader_too() {
-    for (limit, most) in [(100, 10), (300, 4), (600, 2), (1500, 0)] {
+async fn callers_with_short_deadlines_leave_a_hung_leader() {
+    for (deadline_ms, max_failures) in [(100, 10), (300, 4), (600, 2), (1500, 0)] {
         let fake = Fake::three();
-        let client = fake.client(&["n0", "n1", "n2"]).with_deadline(Duration::from_millis(limit));
+        let client = fake.client(&["n0", "n1", "n2"]).with_deadline(Duration::from_millis(deadline_ms));
         client.put(b"k", b"v").await.unwrap();
         fake.state().leader = Some(1);
-        fake.deaf(true);
+        fake.hang(true);
         let failures = failures_before_success(&client).await;
-        assert!(failures <= most, "{failures} calls of {limit} ms failed");
+        assert!(failures <= max_failures, "{failures} calls of {deadline_ms} ms failed");
     }
 }
 
@@ -41,15 +41,15 @@ async fn callers_with_short_time_limits_leave_a_hung_leader_too() {
 /// keep-alive frame every [`SIGN_OF_LIFE`](kv_client::protocol::SIGN_OF_LIFE). The client must switch to
 /// another node despite these frames.
 #[tokio::test(start_paused = true)]
-async fn a_client_leaves_a_node_that_only_sends_signs_of_life() {
-    for (limit, most) in [(500, 4), (1000, 2), (5000, 0)] {
+async fn a_client_leaves_a_node_that_only_sends_keepalives() {
+    for (deadline_ms, max_failures) in [(500, 4), (1000, 2), (5000, 0)] {
         let fake = Fake::three();
-        let client = fake.client(&["n0", "n1", "n2"]).with_deadline(Duration::from_millis(limit));
+        let client = fake.client(&["n0", "n1", "n2"]).with_deadline(Duration::from_millis(deadline_ms));
         client.put(b"k", b"v").await.unwrap();
         fake.state().leader = Some(1);
         fake.script(|seen| if seen.node == 0 { Action::Ignore } else { Action::Serve });
         let failures = failures_before_success(&client).await;
-        assert!(failures <= most, "{failures} calls of {limit} ms failed");
+        assert!(failures <= max_failures, "{failures} calls of {deadline_ms} ms failed");
         let began = Instant::now();
         client.get(b"k").await.unwrap();
         assert_eq!(began.elapsed(), Duration::ZERO, "the client remembers the node that has served it");
@@ -63,7 +63,7 @@ async fn a_large_value_over_a_slow_link_is_sent_once() {
     let fake = Fake::three();
     let client = fake.client(&["n0", "n1", "n2"]).with_deadline(Duration::from_secs(20));
     client.put(b"k", b"v").await.unwrap();
-    fake.pauses_before_reads(4);
+    fake.set_read_delay(4);
     let began = Instant::now();
     client.put(b"large", &vec![0; 1 << 20]).await.unwrap();
     assert!(began.elapsed() > Duration::from_secs(1), "{:?}", began.elapsed());
@@ -74,7 +74,7 @@ async fn a_large_value_over_a_slow_link_is_sent_once() {
 /// interval `SIGN_OF_LIFE`. The client must not close the connection during that time.
 #[tokio::test(start_paused = true)]
 async fn a_distant_node_is_not_taken_for_a_hung_one() {
-    for travel in [1, 250, 400, 1000].map(Duration::from_millis) {
+    for latency in [1, 250, 400, 1000].map(Duration::from_millis) {
         let fake = Fake::three();
         let options = Options {
             deadline: Duration::from_secs(60),
@@ -82,7 +82,7 @@ async fn a_distant_node_is_not_taken_for_a_hung_one() {
             connect_timeout: Duration::from_secs(10),
             ..Options::default()
         };
-        let link = Link { fake: fake.clone(), travel, byte_time: Duration::ZERO };
+        let link = Link { fake: fake.clone(), latency, byte_time: Duration::ZERO };
         let client = Client::with_connector(["n0"], options, link).unwrap();
         for _ in 0..10 {
             client.put(b"k", b"v").await.unwrap();
@@ -100,7 +100,7 @@ async fn callers_that_connect_to_a_lost_node_learn_of_the_next_leader() {
         let client = fake.client(&["n0", "n1", "n2"]);
         client.increment(b"n", 1).await.unwrap();
         fake.state().nodes[0].reachability = Reachability::BlackHole;
-        fake.hang_up();
+        fake.close_connections();
         let began = Instant::now();
         let mut writers = JoinSet::new();
         for _ in 0..callers {
@@ -112,8 +112,8 @@ async fn callers_that_connect_to_a_lost_node_learn_of_the_next_leader() {
         while let Some(joined) = writers.join_next().await {
             joined.unwrap().unwrap();
         }
-        let most = if callers == 1 { 2100 } else { 1200 };
-        assert!(began.elapsed() < Duration::from_millis(most), "{callers} callers: {:?}", began.elapsed());
+        let max_ms = if callers == 1 { 2100 } else { 1200 };
+        assert!(began.elapsed() < Duration::from_millis(max_ms), "{callers} callers: {:?}", began.elapsed());
     }
 }
 
@@ -126,12 +126,12 @@ async fn a_node_that_was_named_as_leader_is_tried_again_before_a_failed_one() {
     client.increment(b"n", 1).await.unwrap();
     fake.state().nodes[0].reachability = Reachability::BlackHole;
     fake.state().leader = Some(1);
-    let mut knows = false;
-    fake.script(move |seen| match std::mem::replace(&mut knows, true) {
+    let mut knows_it_leads = false;
+    fake.script(move |seen| match std::mem::replace(&mut knows_it_leads, true) {
         false if seen.node == 1 => Action::Refuse(Refusal::NoLeader),
         _ => Action::Serve,
     });
-    fake.hang_up();
+    fake.close_connections();
     let began = Instant::now();
     client.increment(b"n", 1).await.unwrap();
     assert!(began.elapsed() < Duration::from_millis(10), "{:?}", began.elapsed());

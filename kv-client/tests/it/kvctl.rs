@@ -17,7 +17,7 @@ use tokio::runtime::Runtime;
 use crate::fake::{Action, Fake};
 
 /// A test bed: three fake nodes on loopback, and a temporary directory.
-pub(crate) struct Bed {
+pub(crate) struct TestBed {
     pub(crate) fake: Fake,
     pub(crate) addresses: Vec<String>,
     directory: TempDir,
@@ -33,7 +33,7 @@ pub(crate) struct Run {
     pub(crate) stderr: String,
 }
 
-impl Bed {
+impl TestBed {
     pub(crate) fn new() -> Self {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
@@ -75,7 +75,7 @@ impl Bed {
     }
 
     /// Returns the number of keys in the store.
-    fn keys(&self) -> usize {
+    fn key_count(&self) -> usize {
         let store = &self.fake.state().store;
         store.pairs(store.revision).count()
     }
@@ -108,7 +108,7 @@ impl Run {
     }
 
     #[track_caller]
-    pub(crate) fn says(self, text: &str) -> Self {
+    pub(crate) fn stderr_contains(self, text: &str) -> Self {
         assert!(self.stderr.contains(text), "{self:?}");
         self
     }
@@ -130,7 +130,7 @@ fn refusing_address() -> String {
 
 #[test]
 fn a_value_is_read_back_unchanged_and_the_session_is_closed() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     bed.run(&["put", "hello", "world"]).prints("");
     bed.run(&["get", "hello"]).prints("world");
     let binary: Vec<u8> = (0..=255).collect();
@@ -148,7 +148,7 @@ fn a_value_is_read_back_unchanged_and_the_session_is_closed() {
 
 #[test]
 fn writes_print_their_result() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     bed.run(&["incr", "n"]).prints("1\n");
     bed.run(&["incr", "n", "41"]).prints("42\n");
     bed.run(&["incr", "n", "-2"]).prints("40\n");
@@ -165,7 +165,7 @@ fn writes_print_their_result() {
 
 #[test]
 fn an_increment_that_was_sent_twice_counts_once() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     let mut first = Some(Action::ServeAndClose);
     bed.fake.script(move |seen| match seen.is_tagged() {
         true => first.take().unwrap_or(Action::Serve),
@@ -178,17 +178,19 @@ fn an_increment_that_was_sent_twice_counts_once() {
 
 #[test]
 fn the_exit_code_shows_why_a_command_failed() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     bed.run(&["put", "k", "v"]).exits_with(0);
     bed.run(&["incr", "k"])
         .exits_with(1)
-        .says("error: cannot increment: the value is not a signed 64-bit decimal integer");
-    bed.run(&["put", "", "v"]).exits_with(1).says("error: not applied: key is 0 bytes (expected 1 to 4096)");
+        .stderr_contains("error: cannot increment: the value is not a signed 64-bit decimal integer");
+    bed.run(&["put", "", "v"])
+        .exits_with(1)
+        .stderr_contains("error: not applied: key is 0 bytes (expected 1 to 4096)");
     bed.run(&["put", "k"]).exits_with(2);
     bed.run(&["get", "--nonsense"]).exits_with(2);
     bed.run(&["cas", "k", "v"]).exits_with(2);
     bed.run(&["cas", "--absent", "k", "v", "w"]).exits_with(2);
-    bed.run(&["get", "missing"]).exits_with(3).says("error: key \"missing\" does not exist");
+    bed.run(&["get", "missing"]).exits_with(3).stderr_contains("error: key \"missing\" does not exist");
     bed.run(&["del", "missing"]).exits_with(3);
     let failed = ["error: condition failed: the key was last changed at revision 2", "hint: "];
     for arguments in [
@@ -197,7 +199,7 @@ fn the_exit_code_shows_why_a_command_failed() {
         &["del", "k", "--if-revision", "7"],
         &["cas", "k", "other", "w"],
     ] {
-        failed.iter().fold(bed.run(arguments).exits_with(4), |run, text| run.says(text));
+        failed.iter().fold(bed.run(arguments).exits_with(4), |run, text| run.stderr_contains(text));
     }
     bed.run(&["put", "k", "w", "--if-revision", "2"]).exits_with(0);
     bed.fake.script(|_| Action::Refuse(Refusal::NoLeader));
@@ -205,45 +207,46 @@ fn the_exit_code_shows_why_a_command_failed() {
     bed.fake.script(|seen| if seen.is_write() { Action::ServeSilently } else { Action::Serve });
     bed.run(&["--timeout", "1s", "put", "k", "v"])
         .exits_with(6)
-        .says("error: outcome unknown: no answer within 1s: ")
-        .says("hint: n0 is the leader: try again")
-        .says("hint: before you repeat the command, check with kvctl get");
+        .stderr_contains("error: outcome unknown: no answer within 1s: ")
+        .stderr_contains("hint: n0 is the leader: try again")
+        .stderr_contains("hint: before you repeat the command, check with kvctl get");
     let help = bed.run(&["--help"]).exits_with(0);
     assert!(String::from_utf8(help.stdout).unwrap().contains("6    outcome unknown"));
 }
 
 #[test]
 fn a_command_that_no_node_serves_prints_the_reason_and_a_hint() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     bed.fake.state().leader = None;
     // A put would rightly exit with 6 if the timeout met a retry in flight. `deadlines` tests it on a simulated clock.
     let get = || bed.run(&["--timeout", "300ms", "get", "k"]).exits_with(5);
-    let said = get();
+    let failed = get();
     let error = "error: not applied: no answer within 300ms: ";
-    assert!(said.stderr.starts_with(error) && said.stderr.lines().count() == 2, "{said:?}");
-    said.says("this node knows of no leader")
-        .says("hint: a quorum of voters is running, but there is no leader");
+    assert!(failed.stderr.starts_with(error) && failed.stderr.lines().count() == 2, "{failed:?}");
+    failed
+        .stderr_contains("this node knows of no leader")
+        .stderr_contains("hint: a quorum of voters is running, but there is no leader");
     bed.fake.state().nodes[1].note = Some("its disk is full".to_owned());
-    get().says("hint: n1: its disk is full");
+    get().stderr_contains("hint: n1: its disk is full");
     for node in 1..3 {
-        let gone = refusing_address();
-        bed.fake.state().nodes[node].address = gone;
+        let dead_address = refusing_address();
+        bed.fake.state().nodes[node].address = dead_address;
     }
     let majority_lost =
         "hint: a majority of the 3 voters must be running, but there is no response from n1, n2: ";
     for command in [&["get", "k"][..], &["member", "list"], &["member", "remove", "n1"], &["status"]] {
         let arguments = [&["--timeout", "300ms", "-e", &bed.addresses[0]], command].concat();
-        bed.run(&arguments).exits_with(5).says(majority_lost);
+        bed.run(&arguments).exits_with(5).stderr_contains(majority_lost);
     }
-    let gone = bed.fake.state().nodes[1].address.clone();
-    let run = bed.run(&["--timeout", "300ms", "-e", &gone, "put", "k", "v"]).exits_with(5);
-    run.says(&format!("no answer within 300ms: {gone}: cannot connect: "))
-        .says("hint: check that kvd is running");
+    let dead_address = bed.fake.state().nodes[1].address.clone();
+    let run = bed.run(&["--timeout", "300ms", "-e", &dead_address, "put", "k", "v"]).exits_with(5);
+    run.stderr_contains(&format!("no answer within 300ms: {dead_address}: cannot connect: "))
+        .stderr_contains("hint: check that kvd is running");
 }
 
 #[test]
 fn a_flag_wins_over_the_environment() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     let mut kvctl = Command::new(env!("CARGO_BIN_EXE_kvctl"));
     kvctl.env("KV_ENDPOINTS", "127.0.0.1:1").args(["-e", &bed.addresses[2], "put", "k", "v"]);
     run(&mut kvctl, b"").exits_with(0);
@@ -251,19 +254,19 @@ fn a_flag_wins_over_the_environment() {
 
 #[test]
 fn an_endpoint_can_be_a_url_but_only_without_encryption() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     let plain = format!("http://{}/", bed.addresses[2]);
     bed.run(&["-e", &plain, "put", "k", "v"]).exits_with(0);
     for refused in [&plain.replace("http", "https"), "127.0.0.1", "n1:port", ":7101", "127.0.0.1:0"] {
         bed.run(&["-e", refused, "get", "k"])
             .exits_with(2)
-            .says("expected HOST:PORT. To connect with TLS, use --tls-ca");
+            .stderr_contains("expected HOST:PORT. To connect with TLS, use --tls-ca");
     }
 }
 
 #[test]
 fn a_prefix_lists_its_keys_in_order_with_limit_and_after() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     for key in ["a/2", "a/1", "a/3", "b"] {
         bed.run(&["put", key, &key.to_uppercase()]).exits_with(0);
     }
@@ -281,7 +284,7 @@ fn a_prefix_lists_its_keys_in_order_with_limit_and_after() {
 
 #[test]
 fn status_shows_the_whole_cluster_from_one_endpoint() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     bed.run(&["put", "k", "v"]).exits_with(0);
     let [n0, n1, n2] = &bed.addresses[..] else { panic!() };
     let status = bed.run(&["-o", "json", "-e", n1, "status"]).exits_with(0).json();
@@ -311,42 +314,46 @@ fn status_shows_the_whole_cluster_from_one_endpoint() {
 
 #[test]
 fn status_shows_why_a_node_does_not_answer_and_fails_if_none_does() {
-    let bed = Bed::new();
-    let gone = refusing_address();
-    bed.fake.state().nodes[2].address.clone_from(&gone);
+    let bed = TestBed::new();
+    let dead_address = refusing_address();
+    bed.fake.state().nodes[2].address.clone_from(&dead_address);
     let status = bed.run(&["-o", "json", "-e", &bed.addresses[0], "status"]).exits_with(0).json();
     let down = &status["nodes"][2];
     assert_eq!(
         (&down["name"], &down["client_address"], &down["reachable"]),
-        (&"n2".into(), &gone.as_str().into(), &false.into())
+        (&"n2".into(), &dead_address.as_str().into(), &false.into())
     );
     assert!(down["error"].as_str().unwrap().contains("cannot connect"), "{down}");
-    let run = bed.run(&["-e", &gone, "status"]).exits_with(5).says("error: no node answers");
+    let run =
+        bed.run(&["-e", &dead_address, "status"]).exits_with(5).stderr_contains("error: no node answers");
     assert!(String::from_utf8(run.stdout).unwrap().contains("unreachable"));
 }
 
 #[test]
 fn status_fails_without_a_leader_and_still_shows_the_nodes() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     bed.fake.state().leader = None;
-    let run = bed.run(&["status"]).exits_with(5).says("error: no leader");
+    let run = bed.run(&["status"]).exits_with(5).stderr_contains("error: no leader");
     let table = String::from_utf8(run.stdout).unwrap();
     assert!(table.starts_with("NODE  ROLE") && table.lines().count() == 4, "{table}");
 }
 
 #[test]
 fn status_reports_different_states_at_the_same_index() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     bed.fake.state().nodes[1].state_hash = "cd".repeat(16);
     let run = bed.run(&["status"]).exits_with(8);
-    run.says("ALARM: states differ at index 1").says("abab").says("cdcd").says(" on n1");
+    run.stderr_contains("ALARM: states differ at index 1")
+        .stderr_contains("abab")
+        .stderr_contains("cdcd")
+        .stderr_contains(" on n1");
     let json = bed.run(&["-o", "json", "status"]).exits_with(8).json();
     assert_eq!(json["hash_mismatches"][0]["index"], 1);
 }
 
 #[test]
 fn an_import_is_exported_unchanged_in_the_order_of_keys() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     let text = concat!(
         r#"{"key":"zebra","value":"line\nbreak \"quoted\" \u0000 é"}"#,
         "\n\n",
@@ -376,10 +383,10 @@ fn an_import_is_exported_unchanged_in_the_order_of_keys() {
     bed.run(&["export", out.to_str().unwrap()]).prints("");
     assert_eq!(fs::read_to_string(&out).unwrap(), sorted);
     assert_eq!(fs::read_dir(bed.directory.path()).unwrap().count(), 2, "no temporary file is left");
-    let pairs = bed.keys();
+    let pairs = bed.key_count();
     bed.fake.state().store.versions.clear();
     bed.run_with(&["import", "-"], &fs::read(&out).unwrap()).exits_with(0);
-    assert_eq!(bed.keys(), pairs);
+    assert_eq!(bed.key_count(), pairs);
     bed.run(&["export", "--prefix", "m"]).prints("{\"key\":\"mix\",\"value\":\"ed\"}\n");
     for address in &bed.addresses {
         bed.run(&["-e", address, "export", "--consistency", "serializable"]).prints(sorted);
@@ -389,7 +396,7 @@ fn an_import_is_exported_unchanged_in_the_order_of_keys() {
 
 #[test]
 fn the_last_line_of_each_key_wins_in_a_large_import() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     let mut lines = String::new();
     for number in 0..5000 {
         lines += &format!("{{\"key\":\"k{:04}\",\"value\":\"{number}\"}}\n", number % 1700);
@@ -404,7 +411,7 @@ fn the_last_line_of_each_key_wins_in_a_large_import() {
 
 #[test]
 fn a_line_waits_for_earlier_lines_of_the_same_key() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     let mut puts = 0;
     bed.fake.script(move |seen| {
         puts += u32::from(seen.is_tagged());
@@ -418,7 +425,7 @@ fn a_line_waits_for_earlier_lines_of_the_same_key() {
 
 #[test]
 fn a_line_that_cannot_be_imported_is_reported_with_its_number_and_the_reason() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     let good = r#"{"key":"k","value":"v"}"#;
     let long = format!(r#"{{"key":"k","value":"{}"}}"#, "x".repeat((10 << 20) + 1));
     for (bad, error) in [
@@ -431,24 +438,29 @@ fn a_line_that_cannot_be_imported_is_reported_with_its_number_and_the_reason() {
         (&long, "line 2: not applied: value is 10485761 bytes (expected 0 to 10485760)"),
     ] {
         let run = bed.run_with(&["import", "-"], format!("{good}\n{bad}\n{good}\n").as_bytes());
-        run.exits_with(1).says(error).says("imported ").says("run it again to continue");
+        run.exits_with(1)
+            .stderr_contains(error)
+            .stderr_contains("imported ")
+            .stderr_contains("run it again to continue");
     }
-    bed.run(&["import", "/nonexistent/file"]).exits_with(1).says("error: /nonexistent/file: No such file");
+    bed.run(&["import", "/nonexistent/file"])
+        .exits_with(1)
+        .stderr_contains("error: /nonexistent/file: No such file");
 }
 
 #[test]
 fn an_import_in_the_wrong_format_does_not_suggest_a_rerun() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     for (format, input) in [("jsonl", "k,v\n"), ("jsonl", "{\"header\":{}}\n"), ("etcdctl", "k,v\n")] {
         let run = bed.run(&["import", "--format", format, &bed.file("input", input)]);
         assert!(!run.stderr.contains("run it again"), "{run:?}");
-        run.exits_with(1).says("nothing was imported");
+        run.exits_with(1).stderr_contains("nothing was imported");
     }
 }
 
 #[test]
 fn an_export_that_fails_does_not_change_the_older_file() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     bed.run(&["put", "k", "v"]).exits_with(0);
     let out = bed.file("out.jsonl", "older");
     bed.fake.script(|_| Action::Refuse(Refusal::NoLeader));
@@ -459,7 +471,7 @@ fn an_export_that_fails_does_not_change_the_older_file() {
 
 #[test]
 fn bench_reports_rates_and_latencies() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     for op in ["put", "get"] {
         let arguments = ["-o", "json", "bench", "--op", op, "--callers", "8", "--connections", "2"];
         let more = ["--seconds", "0.2", "--value-bytes", "16", "--keys", "10"];
@@ -474,14 +486,14 @@ fn bench_reports_rates_and_latencies() {
         assert_eq!(number("ops_per_second"), number("operations") / 0.2);
         assert!(number("p50_us") <= number("p99_us") && number("p999_us") <= number("max_us"));
     }
-    assert_eq!(bed.keys(), 10);
+    assert_eq!(bed.key_count(), 10);
     assert!(bed.fake.state().store.sessions.is_empty());
 }
 
 #[test]
 fn a_signal_closes_the_session() {
-    for (signal, code, said) in [("-INT", 130, "interrupted"), ("-TERM", 143, "terminated")] {
-        let bed = Bed::new();
+    for (signal, code, message) in [("-INT", 130, "interrupted"), ("-TERM", 143, "terminated")] {
+        let bed = TestBed::new();
         let mut kvctl = Command::new(env!("CARGO_BIN_EXE_kvctl"));
         kvctl.args(["-e", &bed.addresses[0], "import", "-"]);
         let mut child = kvctl.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -492,7 +504,7 @@ fn a_signal_closes_the_session() {
         kill(&child, signal);
         let output = child.wait_with_output().unwrap();
         assert_eq!(output.status.code(), Some(code), "{output:?}");
-        assert!(String::from_utf8_lossy(&output.stderr).contains(said), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(message), "{output:?}");
         assert!(bed.fake.state().store.sessions.is_empty());
         drop(stdin);
     }
@@ -500,7 +512,7 @@ fn a_signal_closes_the_session() {
 
 #[test]
 fn a_signal_ends_a_put_that_waits_for_its_value() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     let mut kvctl = Command::new(env!("CARGO_BIN_EXE_kvctl"));
     let fifo = bed.path("fifo");
     assert!(Command::new("mkfifo").arg(&fifo).status().unwrap().success());
@@ -517,7 +529,7 @@ fn a_signal_ends_a_put_that_waits_for_its_value() {
 
 #[test]
 fn a_signal_closes_every_session_of_a_benchmark() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     let mut kvctl = Command::new(env!("CARGO_BIN_EXE_kvctl"));
     kvctl.args([
         "-e",

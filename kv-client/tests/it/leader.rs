@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::fake::{Action, Fake, Reachability};
 
 /// Returns the node that has received each request, in the order of the requests.
-fn asked(fake: &Fake) -> Vec<usize> {
+fn contacted_nodes(fake: &Fake) -> Vec<usize> {
     fake.seen().iter().map(|seen| seen.node).collect()
 }
 
@@ -21,7 +21,11 @@ async fn one_endpoint_is_enough_to_find_the_leader_and_the_client_stays_with_it(
     let written = client.put(b"k", b"v").await.unwrap();
     assert_eq!((written.revision, written.term, written.index), (2, 1, 3));
     assert_eq!(client.get(b"k").await.unwrap().value.unwrap().bytes, "v");
-    assert_eq!(asked(&fake), [1, 2, 2, 2], "a redirect, then the session, the put and the get at the leader");
+    assert_eq!(
+        contacted_nodes(&fake),
+        [1, 2, 2, 2],
+        "a redirect, then the session, the put and the get at the leader"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -36,17 +40,17 @@ async fn a_hint_is_followed_at_once() {
 async fn without_a_hint_each_round_tries_every_node_once() {
     let fake = Fake::three();
     fake.state().leader = Some(2);
-    let mut early = 2;
-    fake.script(move |seen| match (seen.node, early) {
+    let mut refusals_left = 2;
+    fake.script(move |seen| match (seen.node, refusals_left) {
         (2, 0) => Action::Serve,
         (node, _) => {
-            early -= i32::from(node == 2);
+            refusals_left -= i32::from(node == 2);
             Action::Refuse(Refusal::NotLeader { leader: None })
         }
     });
     let started = Instant::now();
     fake.client(&["n0", "n1", "n2"]).get(b"k").await.unwrap();
-    assert_eq!(asked(&fake), [0, 1, 2, 1, 2, 0, 2]);
+    assert_eq!(contacted_nodes(&fake), [0, 1, 2, 1, 2, 0, 2]);
     let pauses = started.elapsed();
     assert!((Duration::from_millis(3)..=Duration::from_millis(7)).contains(&pauses), "{pauses:?}");
 }
@@ -60,7 +64,7 @@ async fn the_next_leader_is_found_even_if_it_is_not_an_endpoint() {
     fake.state().leader = Some(2);
     fake.state().nodes[0].reachability = Reachability::Down;
     assert_eq!(client.increment(b"n", 1).await.unwrap().value, 2);
-    assert_eq!(*asked(&fake).last().unwrap(), 2);
+    assert_eq!(*contacted_nodes(&fake).last().unwrap(), 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -87,7 +91,7 @@ async fn a_node_with_two_addresses_gets_only_one_connection() {
         }
     });
     client.get(b"k").await.unwrap();
-    assert_eq!(asked(&fake), [0, 0, 1, 0]);
+    assert_eq!(contacted_nodes(&fake), [0, 0, 1, 0]);
     assert_eq!(fake.state().dials, [0, 1]);
 }
 
@@ -101,7 +105,7 @@ async fn nodes_that_name_each_other_as_leader_get_few_requests() {
     });
     let error = fake.client(&["n0"]).get(b"k").await.unwrap_err();
     assert!(matches!(error, Error::NotApplied(Cause::DeadlinePassed { .. })), "{error}");
-    let requests = asked(&fake).len();
+    let requests = contacted_nodes(&fake).len();
     assert!((150..=330).contains(&requests), "{requests} requests in 5 s");
 }
 
@@ -119,11 +123,11 @@ async fn a_busy_leader_gets_the_request_again() {
         }
     });
     fake.client(&["n0"]).get(b"k").await.unwrap();
-    assert_eq!(asked(&fake), [0, 0, 0, 0]);
+    assert_eq!(contacted_nodes(&fake), [0, 0, 0, 0]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_accepts_no_connection_delays_no_caller() {
+async fn a_blackholed_node_delays_no_caller() {
     let fake = Fake::three();
     fake.state().nodes[1].reachability = Reachability::BlackHole;
     let client = fake.client(&["n1", "n0"]);
@@ -150,7 +154,7 @@ async fn a_node_of_another_cluster_is_ignored() {
     client.get(b"k").await.unwrap_err();
     let error = client.status("n1").await.unwrap_err().to_string();
     assert!(error.contains("n1: the node belongs to cluster 00000000000000000000000000000bad"), "{error}");
-    assert!(asked(&fake).iter().all(|&node| node != 1));
+    assert!(contacted_nodes(&fake).iter().all(|&node| node != 1));
 }
 
 #[tokio::test(start_paused = true)]
@@ -165,7 +169,7 @@ async fn a_status_request_to_another_cluster_does_not_redirect_writes() {
     let client = fake.client(&["n1"]).with_deadline(Duration::from_millis(250));
     client.status("n2").await.unwrap();
     client.put(b"k", b"v").await.unwrap_err();
-    assert_eq!(asked(&fake), [2], "only the request for the status");
+    assert_eq!(contacted_nodes(&fake), [2], "only the request for the status");
 }
 
 #[tokio::test(start_paused = true)]
@@ -195,13 +199,13 @@ async fn another_service_behind_an_address_is_reported_and_skipped() {
 #[tokio::test(start_paused = true)]
 async fn an_answer_of_the_wrong_kind_ends_the_call() {
     let fake = Fake::three();
-    fake.script(|_| Action::Say(Answer::Members(Vec::new())));
+    fake.script(|_| Action::Respond(Answer::Members(Vec::new())));
     let client = fake.client(&["n0"]);
     let error = client.get(b"k").await.unwrap_err();
     let Error::NotApplied(Cause::Refused(refused)) = &error else { panic!("{error}") };
     assert!(matches!(refused.problem, Problem::Unexpected { expected: "value" }));
     fake.script(|seen| match seen.is_tagged() {
-        true => Action::Say(Answer::Members(Vec::new())),
+        true => Action::Respond(Answer::Members(Vec::new())),
         false => Action::Serve,
     });
     let error = client.put(b"k", b"v").await.unwrap_err();
@@ -227,7 +231,7 @@ fn a_client_without_endpoints_is_an_error() {
 
 /// Otherwise each put would wait for its own round of the search.
 #[tokio::test(start_paused = true)]
-async fn a_leader_without_room_ends_the_search() {
+async fn a_no_space_refusal_ends_the_leader_search() {
     let fake = Fake::three();
     fake.script(|_| Action::Refuse(Refusal::NoRoom));
     let (client, began) = (fake.client(&["n0"]), Instant::now());
@@ -238,7 +242,7 @@ async fn a_leader_without_room_ends_the_search() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_read_ends_the_search() {
+async fn a_refused_read_ends_the_leader_search() {
     let fake = Fake::three();
     fake.script(|_| Action::Refuse(Refusal::RevisionNotReached { wanted: 9, found: 4 }));
     let (client, began) = (fake.client(&["n0"]), Instant::now());
@@ -250,7 +254,7 @@ async fn a_refused_read_ends_the_search() {
 
 /// An isolated node does not learn that the cluster version has changed.
 #[tokio::test(start_paused = true)]
-async fn a_refusal_that_can_be_outdated_does_not_end_the_search() {
+async fn a_possibly_stale_refusal_does_not_end_the_leader_search() {
     let fake = Fake::three();
     fake.state().leader = Some(1);
     fake.script(|seen| match seen.node {

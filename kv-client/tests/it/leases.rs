@@ -12,7 +12,7 @@ use crate::fake::{Action, Fake};
 /// The first request to grant the lease gets no answer, so the client retries. The store may have applied the
 /// first attempt, so `Lease` must measure the time to live from the start of that first attempt.
 #[tokio::test(start_paused = true)]
-async fn the_loss_of_a_lease_is_reported_before_the_store_ends_it() {
+async fn lease_loss_is_reported_before_the_store_expires_the_lease() {
     let fake = Fake::three();
     let mut grants = 0;
     fake.script(move |seen| match (&seen.request.body, Command::validate(&seen.command)) {
@@ -21,7 +21,7 @@ async fn the_loss_of_a_lease_is_reported_before_the_store_ends_it() {
             grants += 1;
             match grants {
                 1 => Action::Ignore,
-                _ => Action::Say(Answer::Applied(Outcome::LeaseGranted { lease: 5 })),
+                _ => Action::Respond(Answer::Applied(Outcome::LeaseGranted { lease: 5 })),
             }
         }
         _ => Action::Serve,

@@ -17,7 +17,7 @@ use crate::fake::Fake;
 pub(crate) struct Link {
     pub(crate) fake: Fake,
     /// The one-way delay.
-    pub(crate) travel: Duration,
+    pub(crate) latency: Duration,
     /// The transmission time of one byte, in each direction.
     pub(crate) byte_time: Duration,
 }
@@ -28,28 +28,28 @@ impl Connector for Link {
         let (near_reader, near_writer) = split(self.fake.connect(address).await?);
         let (stream, far) = duplex(1 << 16);
         let (far_reader, far_writer) = split(far);
-        tokio::spawn(self.clone().carry(near_reader, far_writer));
-        tokio::spawn(self.clone().carry(far_reader, near_writer));
+        tokio::spawn(self.clone().forward(near_reader, far_writer));
+        tokio::spawn(self.clone().forward(far_reader, near_writer));
         Ok(Box::new(stream))
     }
 }
 
 impl Link {
-    async fn carry(
+    async fn forward(
         self,
         mut from: impl AsyncRead + Unpin + Send + 'static,
         mut to: impl AsyncWrite + Unpin + Send + 'static,
     ) {
-        let (sender, mut on_the_way) = mpsc::unbounded_channel();
+        let (sender, mut in_flight) = mpsc::unbounded_channel();
         tokio::spawn(async move {
             let mut bytes = vec![0; 4096];
             let mut free_at = Instant::now();
             while let Ok(count @ 1..) = from.read(&mut bytes).await {
                 free_at = free_at.max(Instant::now()) + self.byte_time * u32::try_from(count).unwrap();
-                sender.send((free_at + self.travel, bytes[..count].to_vec())).unwrap_or_default();
+                sender.send((free_at + self.latency, bytes[..count].to_vec())).unwrap_or_default();
             }
         });
-        while let Some((arrival, bytes)) = on_the_way.recv().await {
+        while let Some((arrival, bytes)) = in_flight.recv().await {
             sleep_until(arrival).await;
             if to.write_all(&bytes).await.is_err() {
                 return;

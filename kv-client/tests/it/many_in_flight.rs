@@ -19,8 +19,8 @@ async fn replies_in_any_order_reach_their_callers() {
     for number in 0..200_u32 {
         let client = client.clone();
         callers.spawn(async move {
-            let found = client.get(&number.to_be_bytes()).await.unwrap();
-            assert_eq!(found.value.unwrap().bytes, number.to_string());
+            let response = client.get(&number.to_be_bytes()).await.unwrap();
+            assert_eq!(response.value.unwrap().bytes, number.to_string());
         });
     }
     fake.wait_for(before + 200).await;
@@ -63,8 +63,8 @@ async fn large_values_and_small_requests_share_a_connection() {
         callers.spawn(async move {
             let value = vec![number; if number % 2 == 0 { 1 << 20 } else { 10 }];
             client.put(&[b'k', number], &value).await.unwrap();
-            let found = client.get(&[b'k', number]).await.unwrap();
-            assert!(found.value.unwrap().bytes == value);
+            let response = client.get(&[b'k', number]).await.unwrap();
+            assert!(response.value.unwrap().bytes == value);
         });
     }
     while let Some(joined) = callers.join_next().await {

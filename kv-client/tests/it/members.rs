@@ -6,15 +6,15 @@ use kv_client::protocol::{
 };
 use kv_client::{Cause, Error};
 
-use crate::fake::{Action, Fake, Seen};
+use crate::fake::{Action, Fake, SeenRequest};
 
-fn is_change(seen: &Seen) -> bool {
+fn is_change(seen: &SeenRequest) -> bool {
     matches!(seen.request.body, Body::ChangeMembers { .. } | Body::MoveLeader { .. })
 }
 
 /// Makes the nodes handle each membership change or leadership transfer with the next of `actions`.
 /// The nodes serve all other requests.
-fn one_by_one(fake: &Fake, actions: impl IntoIterator<Item = Action> + Send) {
+fn script_changes(fake: &Fake, actions: impl IntoIterator<Item = Action> + Send) {
     let mut actions: Vec<_> = actions.into_iter().collect();
     actions.reverse();
     fake.script(move |seen| match is_change(seen) {
@@ -23,7 +23,7 @@ fn one_by_one(fake: &Fake, actions: impl IntoIterator<Item = Action> + Send) {
     });
 }
 
-const fn unchanged(refusal: ChangeRefusal) -> Action {
+const fn refuse_change(refusal: ChangeRefusal) -> Action {
     Action::Refuse(Refusal::MembersUnchanged(refusal))
 }
 
@@ -33,17 +33,17 @@ fn remove() -> Vec<MemberChange> {
 
 #[tokio::test(start_paused = true)]
 async fn a_change_whose_answer_is_lost_is_recognised_as_done_by_the_next_attempt() {
-    for found in [ChangeRefusal::Unchanged, ChangeRefusal::UnknownMember { id: 3 }] {
+    for refusal in [ChangeRefusal::Unchanged, ChangeRefusal::UnknownMember { id: 3 }] {
         let fake = Fake::three();
-        let in_progress = unchanged(ChangeRefusal::InProgress { index: 9 });
-        one_by_one(&fake, [Action::ServeAndClose, in_progress, unchanged(found)]);
+        let in_progress = refuse_change(ChangeRefusal::InProgress { index: 9 });
+        script_changes(&fake, [Action::ServeAndClose, in_progress, refuse_change(refusal)]);
         assert_eq!(fake.client(&["n0"]).change_members(remove(), false).await.unwrap(), None);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_learner_that_became_a_voter_before_the_next_attempt_counts_as_added() {
-    let wished = WishedMember {
+    let learner = WishedMember {
         id: 4,
         name: "n4".to_owned(),
         peer_address: "n4".to_owned(),
@@ -51,12 +51,12 @@ async fn a_learner_that_became_a_voter_before_the_next_attempt_counts_as_added()
         newest_version: 1,
         role: WishedRole::Promotable,
     };
-    let votes_already = || unchanged(ChangeRefusal::VotesAlready { id: 4 });
+    let votes_already = || refuse_change(ChangeRefusal::VotesAlready { id: 4 });
     let fake = Fake::three();
-    one_by_one(&fake, [Action::ServeAndClose, votes_already()]);
-    let put = || vec![MemberChange::Put(wished.clone())];
+    script_changes(&fake, [Action::ServeAndClose, votes_already()]);
+    let put = || vec![MemberChange::Put(learner.clone())];
     assert_eq!(fake.client(&["n0"]).change_members(put(), false).await.unwrap(), None);
-    one_by_one(&fake, [votes_already()]);
+    script_changes(&fake, [votes_already()]);
     let error = fake.client(&["n0"]).change_members(put(), false).await.unwrap_err();
     assert!(matches!(error, Error::NotApplied(_)), "{error}");
 }
@@ -65,7 +65,7 @@ async fn a_learner_that_became_a_voter_before_the_next_attempt_counts_as_added()
 async fn a_change_that_is_refused_at_once_is_not_tried_again() {
     for refusal in [ChangeRefusal::Unchanged, ChangeRefusal::NoVoter] {
         let fake = Fake::three();
-        one_by_one(&fake, [unchanged(refusal.clone())]);
+        script_changes(&fake, [refuse_change(refusal.clone())]);
         let error = fake.client(&["n0"]).change_members(remove(), false).await.unwrap_err();
         let Error::NotApplied(Cause::Refused(refused)) = &error else { panic!("{error:?}") };
         assert!(refused.to_string().contains(&refusal.to_string()), "{error}");
@@ -77,26 +77,26 @@ async fn a_change_that_is_refused_at_once_is_not_tried_again() {
 async fn a_change_waits_for_an_earlier_one_and_for_a_leader() {
     let fake = Fake::three();
     let transferring = Action::Refuse(Refusal::NotApplied(Reason::Transferring));
-    let in_progress = unchanged(ChangeRefusal::InProgress { index: 9 });
-    one_by_one(&fake, [in_progress, unchanged(ChangeRefusal::TooEarly), transferring]);
+    let in_progress = refuse_change(ChangeRefusal::InProgress { index: 9 });
+    script_changes(&fake, [in_progress, refuse_change(ChangeRefusal::TooEarly), transferring]);
     assert!(fake.client(&["n0"]).change_members(remove(), false).await.unwrap().is_some());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_transfer_is_repeated_only_if_it_names_the_successor() {
     let fake = Fake::three();
-    one_by_one(&fake, [Action::Close, Action::Say(Answer::LeaderMoved { to: 2 })]);
+    script_changes(&fake, [Action::Close, Action::Respond(Answer::LeaderMoved { to: 2 })]);
     let error = fake.client(&["n0"]).move_leader(None).await.unwrap_err();
     assert!(matches!(error, Error::Unknown(_)), "{error}");
-    let leads = Refusal::LeaderNotMoved(MoveRefusal::LeadsAlready { id: 2 });
-    one_by_one(&fake, [Action::Close, Action::Refuse(leads)]);
+    let already_leader = Refusal::LeaderNotMoved(MoveRefusal::LeadsAlready { id: 2 });
+    script_changes(&fake, [Action::Close, Action::Refuse(already_leader)]);
     assert_eq!(fake.client(&["n0"]).move_leader(Some(2)).await.unwrap(), 2);
 }
 
 /// A member announces its new addresses itself, so the leader can have them before `kvctl` sends its change.
 #[test]
 fn kvctl_succeeds_if_the_members_have_changed_as_requested_meanwhile() {
-    let bed = crate::kvctl::Bed::new();
+    let bed = crate::kvctl::TestBed::new();
     let node = bed.fake.state().members().remove(1);
     let add = [
         "member",
@@ -108,7 +108,10 @@ fn kvctl_succeeds_if_the_members_have_changed_as_requested_meanwhile() {
         &node.client_address,
         "--learner",
     ];
-    one_by_one(&bed.fake, [unchanged(ChangeRefusal::Unchanged), unchanged(ChangeRefusal::NoVoter)]);
+    script_changes(
+        &bed.fake,
+        [refuse_change(ChangeRefusal::Unchanged), refuse_change(ChangeRefusal::NoVoter)],
+    );
     bed.run(&add).exits_with(0).prints(format!("{} ({:016x}) is a learner\n", node.name, node.id));
     bed.run(&add).exits_with(4);
 }

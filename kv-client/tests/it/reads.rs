@@ -14,7 +14,7 @@ fn serializable() -> ReadOptions {
 }
 
 /// Creates a client that may send serializable reads to any endpoint.
-fn any(fake: &Fake, endpoints: &[&str]) -> Client {
+fn read_anywhere_client(fake: &Fake, endpoints: &[&str]) -> Client {
     fake.client_with(endpoints, Options { serializable_anywhere: true, ..Options::default() })
 }
 
@@ -31,13 +31,13 @@ async fn a_serializable_read_is_answered_by_the_first_endpoint_if_it_answers() {
 
 #[tokio::test(start_paused = true)]
 async fn a_serializable_read_continues_with_the_next_endpoint() {
-    for (reachability, most) in [(Reachability::Down, 0), (Reachability::BlackHole, 100)] {
+    for (reachability, max_ms) in [(Reachability::Down, 0), (Reachability::BlackHole, 100)] {
         let fake = Fake::three();
         fake.state().nodes[2].reachability = reachability;
         let began = Instant::now();
-        any(&fake, &["n2", "n0", "n1"]).with_reads(serializable()).get(b"k").await.unwrap();
+        read_anywhere_client(&fake, &["n2", "n0", "n1"]).with_reads(serializable()).get(b"k").await.unwrap();
         assert_eq!(fake.state().dials, [2, 0]);
-        assert!(began.elapsed() <= Duration::from_millis(most + 1), "{:?}", began.elapsed());
+        assert!(began.elapsed() <= Duration::from_millis(max_ms + 1), "{:?}", began.elapsed());
     }
 }
 
@@ -53,7 +53,7 @@ async fn only_the_first_endpoint_answers_serializable_reads_by_default() {
 async fn a_slow_endpoint_may_still_answer_after_the_next_one_was_tried() {
     let fake = Fake::three();
     fake.script(|seen| if seen.node == 0 { Action::Hold } else { Action::Ignore });
-    let client = any(&fake, &["n0", "n1"]);
+    let client = read_anywhere_client(&fake, &["n0", "n1"]);
     let reading = tokio::spawn(async move { client.clone().with_reads(serializable()).get(b"k").await });
     fake.wait_for(2).await;
     fake.release();
@@ -63,10 +63,10 @@ async fn a_slow_endpoint_may_still_answer_after_the_next_one_was_tried() {
 #[tokio::test(start_paused = true)]
 async fn a_serializable_read_uses_only_the_endpoints() {
     let fake = Fake::three();
-    let client = any(&fake, &["n1"]);
+    let client = read_anywhere_client(&fake, &["n1"]);
     client.put(b"k", b"v").await.unwrap();
     fake.state().nodes[1].reachability = Reachability::Down;
-    fake.hang_up();
+    fake.close_connections();
     let error = client.clone().with_reads(serializable()).get(b"k").await.unwrap_err();
     assert_eq!(error.to_string(), "not applied: no answer within 5s: n1: cannot connect: connection refused");
 }

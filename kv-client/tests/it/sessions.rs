@@ -8,18 +8,18 @@ use kv_client::{Cause, Client, Error, Expect, Options, Rejection};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::fake::{Action, Fake, Seen};
+use crate::fake::{Action, Fake, SeenRequest};
 
 /// Returns a script that uses `action` for the first write in a session, and serves all other
 /// requests.
-fn first_write(action: Action) -> impl FnMut(&Seen) -> Action + Send {
+fn on_first_write(action: Action) -> impl FnMut(&SeenRequest) -> Action + Send {
     let mut first = Some(action);
     move |seen| if seen.is_tagged() { first.take().unwrap_or(Action::Serve) } else { Action::Serve }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_write_whose_reply_is_lost_is_sent_again_with_the_same_tag_and_applied_once() {
-    for lost in [
+    for fault in [
         Action::ServeAndClose,
         Action::ServeSilently,
         Action::Ignore,
@@ -28,7 +28,7 @@ async fn a_write_whose_reply_is_lost_is_sent_again_with_the_same_tag_and_applied
         Action::Refuse(Refusal::Busy),
     ] {
         let fake = Fake::three();
-        fake.script(first_write(lost));
+        fake.script(on_first_write(fault));
         assert_eq!(fake.client(&["n0"]).increment(b"n", 1).await.unwrap().value, 1);
         let tags = fake.tags();
         assert!(tags.len() >= 2 && tags.iter().all(|tag| *tag == tags[0]), "{tags:?}");
@@ -41,7 +41,7 @@ async fn a_retry_at_the_next_leader_gets_the_outcome_of_the_first_copy() {
     let fake = Fake::three();
     let client = fake.client(&["n0"]);
     client.put(b"k", b"").await.unwrap();
-    let moved = fake.clone();
+    let cluster = fake.clone();
     fake.script({
         let mut first = true;
         move |_| match std::mem::replace(&mut first, false) {
@@ -50,10 +50,10 @@ async fn a_retry_at_the_next_leader_gets_the_outcome_of_the_first_copy() {
         }
     });
     let writing = tokio::spawn(async move { client.append(b"k", b"x").await });
-    moved.wait_for(3).await;
-    moved.state().leader = Some(2);
+    cluster.wait_for(3).await;
+    cluster.state().leader = Some(2);
     assert_eq!(writing.await.unwrap().unwrap().value, 1);
-    assert_eq!(moved.state().store.value(b"k"), Some(&b"x"[..]));
+    assert_eq!(cluster.state().store.value(b"k"), Some(&b"x"[..]));
 }
 
 #[tokio::test(start_paused = true)]
@@ -63,7 +63,7 @@ async fn the_lowest_unacknowledged_sequence_follows_the_completed_writes() {
     for _ in 0..2 {
         client.increment(b"n", 1).await.unwrap();
     }
-    fake.script(first_write(Action::Hold));
+    fake.script(on_first_write(Action::Hold));
     let held = tokio::spawn({
         let client = client.clone();
         async move { client.increment(b"n", 1).await }
@@ -83,7 +83,7 @@ async fn a_cancelled_write_does_not_block_the_window() {
     let fake = Fake::three();
     let client = fake.client(&["n0"]);
     client.put(b"k", b"v").await.unwrap();
-    fake.script(first_write(Action::Ignore));
+    fake.script(on_first_write(Action::Ignore));
     let dropped = timeout(Duration::from_millis(10), client.put(b"k", b"w")).await;
     assert!(dropped.is_err());
     client.put(b"k", b"x").await.unwrap();
@@ -142,7 +142,7 @@ async fn concurrent_first_writes_share_one_session_and_close_ends_it() {
 async fn close_waits_for_the_writes_in_flight() {
     let fake = Fake::three();
     let client = fake.client(&["n0"]);
-    fake.script(first_write(Action::Hold));
+    fake.script(on_first_write(Action::Hold));
     let writing = tokio::spawn({
         let client = client.clone();
         async move { client.increment(b"n", 1).await }
@@ -200,7 +200,7 @@ async fn a_write_without_a_session_gets_a_new_one_if_no_copy_was_sent_before() {
 async fn a_write_that_lost_its_session_after_a_copy_was_sent_has_an_unknown_outcome() {
     let fake = Fake::three();
     let client = client_without_session(&fake).await;
-    fake.script(first_write(Action::Close));
+    fake.script(on_first_write(Action::Close));
     let error = client.increment(b"n", 1).await.unwrap_err();
     assert!(matches!(error, Error::Unknown(Cause::SessionLost { session: 2 })), "{error}");
     assert_eq!(client.increment(b"n", 1).await.unwrap().value, 2, "in a new session");
@@ -212,16 +212,16 @@ async fn a_rejected_condition_is_a_separate_error() {
     let client = fake.client(&["n0"]);
     client.put_if(b"k", b"v", Expect::Absent).await.unwrap();
     let failed = Rejection::ConditionFailed { mod_revision: 2 };
-    let no = |error| match error {
+    let rejection_of = |error| match error {
         Error::Rejected(rejection) => rejection,
         other => panic!("{other}"),
     };
-    assert_eq!(no(client.put_if(b"k", b"w", Expect::Absent).await.unwrap_err()), failed);
-    assert_eq!(no(client.delete_if(b"k", Expect::ModRevision(9)).await.unwrap_err()), failed);
-    assert_eq!(no(client.compare_and_swap(b"k", None, b"w").await.unwrap_err()), failed);
-    assert_eq!(no(client.increment(b"k", 1).await.unwrap_err()), Rejection::NotANumber);
+    assert_eq!(rejection_of(client.put_if(b"k", b"w", Expect::Absent).await.unwrap_err()), failed);
+    assert_eq!(rejection_of(client.delete_if(b"k", Expect::ModRevision(9)).await.unwrap_err()), failed);
+    assert_eq!(rejection_of(client.compare_and_swap(b"k", None, b"w").await.unwrap_err()), failed);
+    assert_eq!(rejection_of(client.increment(b"k", 1).await.unwrap_err()), Rejection::NotANumber);
     client.put(b"k", i64::MAX.to_string().as_bytes()).await.unwrap();
-    assert_eq!(no(client.increment(b"k", 1).await.unwrap_err()), Rejection::Overflow);
+    assert_eq!(rejection_of(client.increment(b"k", 1).await.unwrap_err()), Rejection::Overflow);
     client.compare_and_swap(b"k", Some(i64::MAX.to_string().as_bytes()), b"x").await.unwrap();
     assert_eq!(client.append(b"k", b"yz").await.unwrap().value, 3);
     assert!(client.delete(b"k").await.unwrap().value);

@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 
 use kv_client::protocol::{Body, Consistency};
 
-use crate::kvctl::{Bed, Run};
+use crate::kvctl::{Run, TestBed};
 
 /// Runs a script with these options of the shell.
-fn shell(bed: &Bed, options: &[&str], script: &str) -> Run {
+fn shell(bed: &TestBed, options: &[&str], script: &str) -> Run {
     bed.run_with(&[&["shell"], options].concat(), script.as_bytes())
 }
 
 #[test]
 fn a_script_runs_all_its_commands_in_one_session() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     let script = r#"
 # Each line is a command.
 put a 1
@@ -32,7 +32,7 @@ get n"#;
 
 #[test]
 fn the_options_of_the_shell_apply_to_its_lines() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     let script = "incr n\n-o raw incr n\nget n -o raw\nget n -o raw --consistency linearizable";
     let run = shell(&bed, &["-o", "json", "--consistency", "serializable"], script).exits_with(0);
     let output = String::from_utf8(run.stdout).unwrap();
@@ -45,27 +45,27 @@ fn the_options_of_the_shell_apply_to_its_lines() {
 }
 
 #[test]
-fn a_script_stops_at_the_first_failure_unless_it_is_to_keep_going() {
-    let bed = Bed::new();
+fn a_script_stops_at_the_first_failure_without_keep_going() {
+    let bed = TestBed::new();
     let script = "put a 1\nget missing\nput a 2\nnonsense\nput a 3";
     let run = shell(&bed, &[], script).exits_with(3);
-    run.says("error: key \"missing\" does not exist\nerror: line 2 failed with exit code 3\n");
+    run.stderr_contains("error: key \"missing\" does not exist\nerror: line 2 failed with exit code 3\n");
     assert_eq!(bed.value(b"a").unwrap(), b"1");
     let run = shell(&bed, &["--keep-going"], script).exits_with(2);
-    run.says("line 2 failed with exit code 3").says("line 4 failed with exit code 2");
+    run.stderr_contains("line 2 failed with exit code 3").stderr_contains("line 4 failed with exit code 2");
     assert_eq!(bed.value(b"a").unwrap(), b"3");
     shell(&bed, &[], "put a 4\nexit\nput a 5").exits_with(0);
     assert_eq!(bed.value(b"a").unwrap(), b"4");
-    shell(&bed, &[], "put a 5\nput a 'six\n").exits_with(2).says("the last command is incomplete");
+    shell(&bed, &[], "put a 5\nput a 'six\n").exits_with(2).stderr_contains("the last command is incomplete");
     assert_eq!(bed.value(b"a").unwrap(), b"5");
 }
 
 #[test]
 fn no_command_of_a_script_reads_standard_input() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     for command in ["put a -", "append a -", "import -", "cas a - b"] {
         let run = shell(&bed, &[], &format!("{command}\nput b 1")).exits_with(2);
-        run.says("standard input, because the shell reads its commands from there");
+        run.stderr_contains("standard input, because the shell reads its commands from there");
     }
     assert_eq!(bed.value(b"b"), None);
 }

@@ -4,16 +4,16 @@ use std::fs::File;
 use std::io::Seek;
 use std::process::Command;
 
-use crate::kvctl::Bed;
+use crate::kvctl::TestBed;
 
-const TAKE: &str = "create(\"lock\") = \"0\"\n\nput lock \"worker 1\"\n\nget lock\n\n";
+const ACQUIRE_LOCK: &str = "create(\"lock\") = \"0\"\n\nput lock \"worker 1\"\n\nget lock\n\n";
 
 #[test]
 fn a_transaction_on_standard_input_runs_however_it_is_saved() {
-    let windows = format!("\u{feff}{}", TAKE.trim_end().replace('\n', "\r\n"));
+    let windows = format!("\u{feff}{}", ACQUIRE_LOCK.trim_end().replace('\n', "\r\n"));
     let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    for input in [TAKE.as_bytes(), windows.as_bytes(), utf16.as_slice()] {
-        let bed = Bed::new();
+    for input in [ACQUIRE_LOCK.as_bytes(), windows.as_bytes(), utf16.as_slice()] {
+        let bed = TestBed::new();
         bed.run_with(&["txn"], input).prints("");
         bed.run_with(&["txn"], input).prints("lock\tworker 1\n");
         bed.run_with(&["txn"], b"value(\"lock\") = \"other\"\n\ndel lock\n").exits_with(4);
@@ -23,18 +23,20 @@ fn a_transaction_on_standard_input_runs_however_it_is_saved() {
 
 #[test]
 fn an_empty_or_invalid_transaction_changes_nothing() {
-    let bed = Bed::new();
-    bed.run(&["txn"]).exits_with(2).says("line 1 of standard input: there is no transaction");
-    bed.run_with(&["txn"], b"\nput a 1\nput b\n").exits_with(2).says("line 3 of standard input");
-    bed.run_with(&["txn"], b"\nput a 1\nput b \xe9\n").exits_with(2).says("line 3 of standard input");
-    bed.run_with(&["shell"], b"txn\nput a 1\n").exits_with(2).says("--then");
+    let bed = TestBed::new();
+    bed.run(&["txn"]).exits_with(2).stderr_contains("line 1 of standard input: there is no transaction");
+    bed.run_with(&["txn"], b"\nput a 1\nput b\n").exits_with(2).stderr_contains("line 3 of standard input");
+    bed.run_with(&["txn"], b"\nput a 1\nput b \xe9\n")
+        .exits_with(2)
+        .stderr_contains("line 3 of standard input");
+    bed.run_with(&["shell"], b"txn\nput a 1\n").exits_with(2).stderr_contains("--then");
     assert_eq!(bed.value(b"a"), None);
 }
 
 #[test]
-fn other_commands_leave_standard_input_to_the_loop_around_them() {
-    let bed = Bed::new();
-    let mut input = File::open(bed.file("input", TAKE)).unwrap();
+fn other_commands_do_not_consume_standard_input() {
+    let bed = TestBed::new();
+    let mut input = File::open(bed.file("input", ACQUIRE_LOCK)).unwrap();
     for line in ["txn,--then,put a 1", "txn,--if,exists a", "put,b,2", "get,b", "del,b", "export", "status"] {
         let mut kvctl = Command::new(env!("CARGO_BIN_EXE_kvctl"));
         kvctl.args(["-e", bed.addresses[0].as_str()]).args(line.split(','));
@@ -46,7 +48,7 @@ fn other_commands_leave_standard_input_to_the_loop_around_them() {
 
 #[test]
 fn only_an_option_without_an_effect_gets_a_warning() {
-    let bed = Bed::new();
+    let bed = TestBed::new();
     // The address makes the command end after the warning, before it sends a request.
     let stderr = |line: &str| {
         bed.run(&["-e", ","].into_iter().chain(line.split(' ')).collect::<Vec<_>>()).exits_with(2).stderr
@@ -74,5 +76,5 @@ fn only_an_option_without_an_effect_gets_a_warning() {
     }
     bed.run_with(&["shell"], b"txn --then 'put a 1' --else 'del a'")
         .exits_with(0)
-        .says("--else has no effect");
+        .stderr_contains("--else has no effect");
 }

@@ -14,11 +14,11 @@ use crate::record::Record;
 
 /// The number of keys of each type. A key's first letter is its type: `r` for a register (overwritten by
 /// puts), `l` for a list (appended to), `c` for a counter, and `a` for an account (used in transfers).
-pub(super) const KEYS_OF_A_TYPE: u64 = 5;
+pub(super) const KEYS_PER_TYPE: u64 = 5;
 /// The number of changes after which a list is deleted.
 const MAX_LIST_CHANGES: u64 = 40;
 /// The longest pause between two calls, in microseconds.
-pub(super) const MAX_PAUSE: u64 = 10_000;
+pub(super) const MAX_PAUSE_US: u64 = 10_000;
 
 /// A client that makes random calls.
 pub(super) struct Caller {
@@ -39,8 +39,9 @@ impl Caller {
     /// Makes calls until the run is stopped. Returns their record.
     pub(super) async fn run(mut self) -> Record {
         while !self.recorder.shared.is_stopped() {
-            let (command, reads) = if self.rng.below(2) == 0 { (self.write(), None) } else { self.read() };
-            if let Some((revision, result)) = self.recorder.call(command, reads).await {
+            let (command, read_options) =
+                if self.rng.below(2) == 0 { (self.write(), None) } else { self.read() };
+            if let Some((revision, result)) = self.recorder.call(command, read_options).await {
                 self.revision = self.revision.max(revision);
                 if let Some(OperationResult::Found(Some(record))) = result.results.first()
                     && record.key.starts_with(b"r")
@@ -48,13 +49,13 @@ impl Caller {
                     self.register = Some(record.clone());
                 }
             }
-            tokio::time::sleep(Duration::from_micros(self.rng.below(MAX_PAUSE))).await;
+            tokio::time::sleep(Duration::from_micros(self.rng.below(MAX_PAUSE_US))).await;
         }
         Record { calls: self.recorder.close().await, ..Record::default() }
     }
 
     fn key(&mut self, kind: char) -> String {
-        format!("{kind}{}", self.rng.below(KEYS_OF_A_TYPE))
+        format!("{kind}{}", self.rng.below(KEYS_PER_TYPE))
     }
 
     /// Returns a random write. Its values contain a unique number, so the checker (module `judge`) can tell
@@ -70,7 +71,7 @@ impl Caller {
             0 | 1 => Transaction::of(put),
             2 => Transaction::of(append),
             3 | 4 => Transaction::of(increment(counter.as_bytes(), delta)),
-            5 | 6 => return self.swap(&value),
+            5 | 6 => return self.compare_and_swap(&value),
             // Tests atomicity. The increment fails if the list contains items, because a list is not a
             // number. The store must then also discard the put in the same transaction.
             7 => Transaction::of(put).then(increment(list.as_bytes(), delta)),
@@ -94,7 +95,7 @@ impl Caller {
 
     /// Returns a compare-and-swap on the key in `self.register`. The swap succeeds if the key still has the
     /// value that this caller last read.
-    fn swap(&self, value: &str) -> Vec<u8> {
+    fn compare_and_swap(&self, value: &str) -> Vec<u8> {
         let (key, comparison) = match &self.register {
             Some(Register { key, value, .. }) => (&key[..], Comparison::equal(key, Target::Value(value))),
             None => (&b"r0"[..], Comparison::absent(b"r0")),

@@ -13,15 +13,15 @@ use kv_client::command::{Comparison, Operation, Target, Transaction};
 use raft_core::rng::Rng;
 use tokio::time::{sleep, timeout};
 
-use super::{GUARDED, LOCK, PATIENCE, Recorder, Shared};
+use super::{GUARDED_KEY, LOCK, REQUEST_TIMEOUT, Recorder, Shared};
 use crate::record::{Call, Record};
 
 const TTL: Duration = Duration::from_secs(1);
 /// The time for which a contender waits for the lock.
-const WAIT: Duration = Duration::from_secs(20);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const MAX_WRITES: u64 = 8;
 /// The longest pause between two writes of a holder, in milliseconds.
-pub(super) const MAX_PAUSE: u64 = 100;
+pub(super) const MAX_PAUSE_MS: u64 = 100;
 
 /// Takes the lock repeatedly until the run is stopped.
 pub(super) fn run(number: usize, mut rng: Rng, shared: &Arc<Shared>) -> Record {
@@ -29,8 +29,8 @@ pub(super) fn run(number: usize, mut rng: Rng, shared: &Arc<Shared>) -> Record {
     while !shared.is_stopped() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.expect("the system has threads and files for a runtime");
-        let recorder = Recorder::new(number, PATIENCE, shared);
-        record.calls.extend(runtime.block_on(live(recorder, &mut rng)));
+        let recorder = Recorder::new(number, REQUEST_TIMEOUT, shared);
+        record.calls.extend(runtime.block_on(contend(recorder, &mut rng)));
         // Dropping the runtime here ends all tasks of the client, as a crash of its process would.
     }
     record
@@ -38,15 +38,15 @@ pub(super) fn run(number: usize, mut rng: Rng, shared: &Arc<Shared>) -> Record {
 
 /// Takes the lock several times. The function can return while the contender still holds the lock,
 /// which simulates a crash of the holder.
-async fn live(mut recorder: Recorder, rng: &mut Rng) -> Vec<Call> {
+async fn contend(mut recorder: Recorder, rng: &mut Rng) -> Vec<Call> {
     while !recorder.shared.is_stopped() {
-        let Ok(Ok(lock)) = timeout(WAIT, recorder.client.lock(LOCK, TTL)).await else { continue };
+        let Ok(Ok(lock)) = timeout(LOCK_TIMEOUT, recorder.client.lock(LOCK, TTL)).await else { continue };
         for _ in 0..=rng.below(MAX_WRITES) {
-            write(&mut recorder, lock.fence()).await;
+            fenced_write(&mut recorder, lock.fence()).await;
             if rng.below(8) == 0 {
                 thread::sleep(TTL * rng.below(30) as u32 / 10);
             } else {
-                sleep(Duration::from_millis(rng.below(MAX_PAUSE))).await;
+                sleep(Duration::from_millis(rng.below(MAX_PAUSE_MS))).await;
             }
         }
         if rng.below(4) == 0 {
@@ -58,14 +58,14 @@ async fn live(mut recorder: Recorder, rng: &mut Rng) -> Vec<Call> {
         let Target::Lease(lease) = lock.fence().target else { unreachable!("a fence compares the lease") };
         // Errors are ignored, because the lock is also freed when its lease expires.
         _ = lock.release().await;
-        write(&mut recorder, Comparison::equal(&key, Target::Lease(lease))).await;
+        fenced_write(&mut recorder, Comparison::equal(&key, Target::Lease(lease))).await;
     }
     recorder.close().await
 }
 
 /// Writes on the condition that the caller still holds the lock.
-async fn write(recorder: &mut Recorder, fence: Comparison<'_>) {
+async fn fenced_write(recorder: &mut Recorder, fence: Comparison<'_>) {
     let value = recorder.shared.next_id().to_string();
-    let put = Transaction::of(Operation::put(GUARDED, value.as_bytes()));
-    recorder.transact(put.when(fence).or_else(Operation::get(GUARDED))).await;
+    let put = Transaction::of(Operation::put(GUARDED_KEY, value.as_bytes()));
+    recorder.transact(put.when(fence).or_else(Operation::get(GUARDED_KEY))).await;
 }

@@ -20,7 +20,7 @@ use kv_client::etcd::etcdserverpb::ResponseHeader;
 use raft_core::rng::Rng;
 use tokio::runtime::Handle;
 
-use super::{Clients, ONE_NODE_PATIENCE, PATIENCE, SHORT_PATIENCE, Shared, encode};
+use super::{Clients, REQUEST_TIMEOUT, SERIALIZABLE_TIMEOUT, SHORT_TIMEOUT, Shared, encode};
 use crate::record::{Call, Outcome, Protocol, Source};
 use crate::testkit::etcd_client::{Endpoint, calls::Attempt, choose};
 
@@ -35,18 +35,18 @@ impl Clients {
     /// Starts the gRPC clients. Their numbers follow those of the clients that already run.
     pub(super) fn start_grpc(&mut self, runtime: &Handle, seed: u64) {
         let mut seeds = Rng::new(seed);
-        for at in 0..CALLERS + OWNERS + CONTENDERS {
+        for index in 0..CALLERS + OWNERS + CONTENDERS {
             let client = Client {
                 number: self.active.len(),
-                patience: if at < CALLERS && at % 3 == 2 { SHORT_PATIENCE } else { PATIENCE },
+                timeout: if index < CALLERS && index % 3 == 2 { SHORT_TIMEOUT } else { REQUEST_TIMEOUT },
                 endpoints: endpoints(&self.shared),
                 rng: Rng::new(seeds.next_u64()),
                 shared: Arc::clone(&self.shared),
                 calls: Vec::new(),
             };
-            self.active.push(match at {
+            self.active.push(match index {
                 ..CALLERS => runtime.spawn(callers::run(client)),
-                _ if at < CALLERS + OWNERS => runtime.spawn(owners::run(client)),
+                _ if index < CALLERS + OWNERS => runtime.spawn(owners::run(client)),
                 _ => runtime.spawn(contenders::run(client)),
             });
         }
@@ -57,7 +57,7 @@ impl Clients {
         for (node, endpoint) in endpoints(&self.shared).into_iter().enumerate() {
             let client = Client {
                 number: self.active.len(),
-                patience: writers::PATIENCE,
+                timeout: writers::WRITE_TIMEOUT,
                 endpoints: vec![endpoint],
                 rng: Rng::new(seeds.next_u64()),
                 shared: Arc::clone(&self.shared),
@@ -81,7 +81,7 @@ fn endpoints(shared: &Shared) -> Vec<Endpoint> {
 /// A client that makes one call at a time, and records each transaction with its outcome.
 struct Client {
     number: usize,
-    patience: Duration,
+    timeout: Duration,
     endpoints: Vec<Endpoint>,
     rng: Rng,
     shared: Arc<Shared>,
@@ -106,15 +106,15 @@ impl Client {
             false => Source::Cluster,
         };
         let (source, began) = (source_now(&self.shared), self.shared.now());
-        let patience = if is_serializable { ONE_NODE_PATIENCE } else { self.patience };
-        let answer =
-            self.at(node, patience).transact(&messages::request(&transaction, is_serializable)).await;
+        let timeout = if is_serializable { SERIALIZABLE_TIMEOUT } else { self.timeout };
+        let reply =
+            self.attempt_at(node, timeout).transact(&messages::request(&transaction, is_serializable)).await;
         let ended = self.shared.now();
         if source != source_now(&self.shared) {
             // The node restarted during the read, so the process that has answered is not known.
             return None;
         }
-        let outcome = match answer {
+        let outcome = match reply {
             Ok(response) => {
                 let ResponseHeader { revision, raft_term: term, .. } = response.header.unwrap_or_default();
                 self.shared.revision.fetch_max(revision.cast_unsigned(), SeqCst);
@@ -132,12 +132,12 @@ impl Client {
         Some(result)
     }
 
-    fn at(&mut self, node: usize, patience: Duration) -> Attempt<'_> {
-        Attempt { endpoint: &self.endpoints[node], needs_leader: self.rng.below(3) == 0, patience }
+    fn attempt_at(&mut self, node: usize, timeout: Duration) -> Attempt<'_> {
+        Attempt { endpoint: &self.endpoints[node], needs_leader: self.rng.below(3) == 0, timeout }
     }
 
-    async fn at_any(&mut self, patience: Duration) -> Option<Attempt<'_>> {
+    async fn attempt_at_any(&mut self, timeout: Duration) -> Option<Attempt<'_>> {
         let node = choose(&self.endpoints, &mut self.rng).await?;
-        Some(self.at(node, patience))
+        Some(self.attempt_at(node, timeout))
     }
 }

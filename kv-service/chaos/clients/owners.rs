@@ -12,11 +12,11 @@ use super::Recorder;
 use crate::record::{Lease, Protocol, Record};
 
 /// Each lease gets one of these values as its time to live (TTL), in milliseconds.
-const TTLS: [u64; 3] = [1000, 2000, 4000];
+const TTLS_MS: [u64; 3] = [1000, 2000, 4000];
 /// An owner renews each lease a random number of times, which is less than this limit.
 const MAX_RENEWALS: u64 = 8;
 /// The pause after a failed attempt to create a lease.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 pub(super) struct Owner {
     recorder: Recorder,
@@ -32,9 +32,9 @@ impl Owner {
     pub(super) async fn run(mut self) -> Record {
         let mut leases = Vec::new();
         while !self.recorder.shared.is_stopped() {
-            match self.own().await {
+            match self.hold_lease().await {
                 Some(lease) => leases.push(lease),
-                None => sleep(PAUSE).await,
+                None => sleep(RETRY_DELAY).await,
             }
         }
         Record { calls: self.recorder.close().await, leases, ..Record::default() }
@@ -42,8 +42,8 @@ impl Owner {
 
     /// Creates a lease, renews it for some time, and returns its record. Returns `None` if the
     /// request for the lease has failed.
-    async fn own(&mut self) -> Option<Lease> {
-        let ttl = Duration::from_millis(TTLS[self.rng.below(3) as usize]);
+    async fn hold_lease(&mut self) -> Option<Lease> {
+        let ttl = Duration::from_millis(TTLS_MS[self.rng.below(3) as usize]);
         let renewed = self.recorder.shared.now();
         let id = self.recorder.client.grant_lease(0, ttl).await.ok()?.value;
         let mut lease = Lease {
@@ -51,11 +51,11 @@ impl Owner {
             protocol: Protocol::Native,
             id,
             ttl,
-            renewed,
+            renewed_at: renewed,
             renewals: 0,
-            left: renewed,
-            revoked: None,
-            missing: None,
+            abandoned_at: renewed,
+            revoked_at: None,
+            not_found_at: None,
         };
         self.set_keys(id).await;
         for _ in 0..self.rng.below(MAX_RENEWALS) {
@@ -63,17 +63,17 @@ impl Owner {
             // the lease's deadline to the log. The longer pauses test renewals that arrive later.
             sleep(ttl * (2 + self.rng.below(5) as u32) / 10).await;
             self.renew(&mut lease).await;
-            if lease.missing.is_some() || self.recorder.shared.is_stopped() {
+            if lease.not_found_at.is_some() || self.recorder.shared.is_stopped() {
                 break;
             }
             self.set_keys(id).await;
         }
         if self.rng.below(3) == 0 {
-            lease.revoked = Some(self.recorder.shared.now());
+            lease.revoked_at = Some(self.recorder.shared.now());
             // Errors are ignored, because a lease that is not revoked expires by itself.
             _ = self.recorder.client.revoke_lease(id).await;
         }
-        lease.left = self.recorder.shared.now();
+        lease.abandoned_at = self.recorder.shared.now();
         Some(lease)
     }
 
@@ -81,8 +81,8 @@ impl Owner {
         let began = self.recorder.shared.now();
         let client = self.recorder.client.clone().with_deadline(lease.ttl);
         match client.renew_lease(lease.id).await {
-            Ok(_ttl) => (lease.renewed, lease.renewals) = (began, lease.renewals + 1),
-            Err(Error::Rejected(_)) => lease.missing = Some(self.recorder.shared.now()),
+            Ok(_ttl) => (lease.renewed_at, lease.renewals) = (began, lease.renewals + 1),
+            Err(Error::Rejected(_)) => lease.not_found_at = Some(self.recorder.shared.now()),
             // After any other error, the lease may still exist, so the next renewal may succeed.
             Err(_) => {}
         }

@@ -9,15 +9,15 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use super::Shared;
-use crate::record::{Page, Probe, Reading, Record};
+use crate::record::{HealthEndpoint, Probe, Reading, Record};
 
-const PROBE_PAUSE: Duration = Duration::from_millis(300);
-const READING_PAUSE: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_millis(300);
+const READING_INTERVAL: Duration = Duration::from_secs(1);
 /// The time limit of a request. It covers several lost packets in a row.
-const LIMIT: Duration = Duration::from_secs(8);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Requests one page of a node until the run is stopped.
-pub(super) async fn probe(node: usize, page: Page, shared: Arc<Shared>) -> Record {
+pub(super) async fn probe(node: usize, page: HealthEndpoint, shared: Arc<Shared>) -> Record {
     let mut probes = Vec::new();
     let polling = async {
         loop {
@@ -27,7 +27,7 @@ pub(super) async fn probe(node: usize, page: Page, shared: Arc<Shared>) -> Recor
                 Err(error) => (None, error.to_string()),
             };
             probes.push(Probe { node, page, time: began..shared.now(), status, text });
-            sleep(PROBE_PAUSE).await;
+            sleep(PROBE_INTERVAL).await;
         }
     };
     until_stopped(&shared, polling).await;
@@ -35,8 +35,8 @@ pub(super) async fn probe(node: usize, page: Page, shared: Arc<Shared>) -> Recor
 }
 
 /// Reads the metrics and the status of a node until the run is stopped.
-pub(super) async fn read(node: usize, shared: Arc<Shared>) -> Record {
-    let client = shared.client(node, LIMIT);
+pub(super) async fn poll_status(node: usize, shared: Arc<Shared>) -> Record {
+    let client = shared.client(node, PROBE_TIMEOUT);
     let address = &shared.addresses[node];
     let mut readings = Vec::new();
     let polling = async {
@@ -44,7 +44,7 @@ pub(super) async fn read(node: usize, shared: Arc<Shared>) -> Record {
             let diverged = metric(&shared, node, "kv_state_diverged").await;
             let note = client.status(address).await.ok().and_then(|status| status.note);
             readings.push(Reading { node, time: shared.now(), diverged, note });
-            sleep(READING_PAUSE).await;
+            sleep(READING_INTERVAL).await;
         }
     };
     until_stopped(&shared, polling).await;
@@ -61,7 +61,7 @@ pub(crate) async fn metric(shared: &Shared, node: usize, name: &str) -> Option<u
 async fn until_stopped(shared: &Shared, polling: impl Future<Output = ()>) {
     let stopped = async {
         while !shared.is_stopped() {
-            sleep(PROBE_PAUSE).await;
+            sleep(PROBE_INTERVAL).await;
         }
     };
     tokio::select! {
@@ -72,19 +72,20 @@ async fn until_stopped(shared: &Shared, polling: impl Future<Output = ()>) {
 
 /// Requests a page on a new connection, as a load balancer does. Returns the status and the body.
 async fn get(shared: &Shared, node: usize, path: &str) -> io::Result<(u16, String)> {
-    let address = &shared.probed[node];
+    let address = &shared.probe_addresses[node];
     let exchange = async {
         let mut stream = TcpStream::connect(address).await?;
         // With HTTP/1.0, the body has no chunks, and ends with the connection.
         stream.write_all(format!("GET {path} HTTP/1.0\r\nhost: {address}\r\n\r\n").as_bytes()).await?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await?;
-        parse(&answer).ok_or_else(|| io::Error::other(format!("expected an HTTP answer, found {answer:?}")))
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        parse(&response)
+            .ok_or_else(|| io::Error::other(format!("expected an HTTP answer, found {response:?}")))
     };
-    timeout(LIMIT, exchange).await?
+    timeout(PROBE_TIMEOUT, exchange).await?
 }
 
-fn parse(answer: &str) -> Option<(u16, String)> {
-    let (head, body) = answer.split_once("\r\n\r\n")?;
+fn parse(response: &str) -> Option<(u16, String)> {
+    let (head, body) = response.split_once("\r\n\r\n")?;
     Some((head.split(' ').nth(1)?.parse().ok()?, body.trim().to_owned()))
 }

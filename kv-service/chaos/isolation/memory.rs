@@ -16,7 +16,7 @@ const MAX_BYTES: u64 = 2_000_000_000;
 pub(super) struct Sample {
     pub(super) peak: u64,
     /// How the process exited, or `None` if it is still running.
-    pub(super) end: Option<&'static str>,
+    pub(super) exit_reason: Option<&'static str>,
 }
 
 pub(super) struct Sampler {
@@ -50,12 +50,12 @@ impl Sampler {
 impl Sample {
     fn update(&mut self, process: Pid) {
         let Some(bytes) = resident(process) else {
-            self.end.get_or_insert("exited unexpectedly");
+            self.exit_reason.get_or_insert("exited unexpectedly");
             return;
         };
         self.peak = self.peak.max(bytes);
         if bytes > MAX_BYTES && kill_process(process, Signal::KILL).is_ok() {
-            self.end = Some("was killed, because it used more than 2 GB");
+            self.exit_reason = Some("was killed, because it used more than 2 GB");
         }
     }
 }

@@ -18,34 +18,34 @@ use crate::phase::Phase;
 use crate::testkit::requests::KEEP_ALIVE;
 
 pub(super) const KEY: &str = "quiet";
-pub(super) const PATIENCE: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(50);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The highest values that the writer at one node has seen.
 #[derive(Default)]
-pub(super) struct Seen {
+pub(super) struct WriterStats {
     pub(super) term: u64,
     pub(super) data: u64,
     longest_put: Duration,
     failure: Option<anyhow::Error>,
 }
 
-pub(super) struct Quiet {
+pub(super) struct QuietClients {
     /// A client of the first node.
     pub(super) client: Client,
     running: watch::Sender<()>,
-    writers: Vec<JoinHandle<Seen>>,
+    writers: Vec<JoinHandle<WriterStats>>,
     /// Each lease owner's name and task. The task returns whether the lease survived.
     owners: Vec<(String, JoinHandle<Result<bool>>)>,
 }
 
 /// Paces a client. The client takes a last step after the noise, which shows any late damage.
-struct Pace(Option<watch::Receiver<()>>);
+struct Pacer(Option<watch::Receiver<()>>);
 
-impl Pace {
-    async fn has_step(&mut self) -> bool {
+impl Pacer {
+    async fn tick(&mut self) -> bool {
         let Some(running) = &mut self.0 else { return false };
-        if timeout(PAUSE, running.changed()).await.is_ok() {
+        if timeout(REQUEST_INTERVAL, running.changed()).await.is_ok() {
             self.0 = None;
         }
         true
@@ -53,35 +53,36 @@ impl Pace {
 }
 
 /// Creates a client that uses only one node.
-pub(super) fn client(address: &str, login: Option<&Credentials>) -> Result<Client> {
+pub(super) fn client(address: &str, credentials: Option<&Credentials>) -> Result<Client> {
     let options = Options {
-        deadline: PATIENCE,
+        deadline: REQUEST_TIMEOUT,
         endpoints_only: true,
-        credentials: login.cloned(),
+        credentials: credentials.cloned(),
         ..Options::default()
     };
     Ok(Client::new([address], options)?)
 }
 
-impl Quiet {
+impl QuietClients {
     pub(super) async fn start(
         addresses: &[String],
-        login: Option<&Credentials>,
+        credentials: Option<&Credentials>,
         ttl: Duration,
     ) -> Result<Self> {
-        let clients = addresses.iter().map(|address| client(address, login)).collect::<Result<Vec<_>>>()?;
+        let clients =
+            addresses.iter().map(|address| client(address, credentials)).collect::<Result<Vec<_>>>()?;
         try_join_all(clients.iter().map(|client| client.put(KEY, ""))).await?;
         let (running, mut writers, mut owners) = (watch::Sender::new(()), Vec::new(), Vec::new());
-        let pace = || Pace(Some(running.subscribe()));
+        let pacer = || Pacer(Some(running.subscribe()));
         for (node, (address, client)) in addresses.iter().zip(&clients).enumerate() {
-            writers.push(tokio::spawn(write(client.clone(), address.clone(), pace())));
+            writers.push(tokio::spawn(write(client.clone(), address.clone(), pacer())));
             let lease = client.grant_lease(0, ttl).await?.value;
-            let owner = tokio::spawn(renew(client.clone(), lease, pace()));
+            let owner = tokio::spawn(renew(client.clone(), lease, pacer()));
             owners.push((format!("the native client of {}", name(node)), owner));
-            if login.is_none() {
+            if credentials.is_none() {
                 let grpc = Grpc::connect(&TcpConnector, address).await?;
                 let lease = client.grant_lease(0, ttl).await?.value;
-                let owner = tokio::spawn(keep_alive(grpc, lease, pace()));
+                let owner = tokio::spawn(keep_alive(grpc, lease, pacer()));
                 owners.push((format!("the gRPC client of {}", name(node)), owner));
             }
         }
@@ -89,7 +90,7 @@ impl Quiet {
     }
 
     /// Stops the clients, and adds their observations to `phase`. Returns what the writers have seen.
-    pub(super) async fn stop(self, phase: &mut Phase) -> Result<Vec<Seen>> {
+    pub(super) async fn stop(self, phase: &mut Phase) -> Result<Vec<WriterStats>> {
         drop(self.running);
         for (owner, task) in self.owners {
             match task.await? {
@@ -99,9 +100,9 @@ impl Quiet {
             }
         }
         let all = try_join_all(self.writers).await?;
-        for (node, seen) in all.iter().enumerate() {
-            phase.longest_put = phase.longest_put.max(seen.longest_put);
-            if let Some(error) = &seen.failure {
+        for (node, stats) in all.iter().enumerate() {
+            phase.longest_put = phase.longest_put.max(stats.longest_put);
+            if let Some(error) = &stats.failure {
                 phase
                     .failures
                     .push(format!("{} failed to serve a well-behaved client: {error:#}", name(node)));
@@ -111,26 +112,26 @@ impl Quiet {
     }
 }
 
-async fn write(client: Client, address: String, mut pace: Pace) -> Seen {
-    let mut seen = Seen::default();
-    while seen.failure.is_none() && pace.has_step().await {
+async fn write(client: Client, address: String, mut pacer: Pacer) -> WriterStats {
+    let mut stats = WriterStats::default();
+    while stats.failure.is_none() && pacer.tick().await {
         let began = Instant::now();
         match client.put(KEY, "").await {
-            Ok(answer) => seen.term = seen.term.max(answer.term),
-            Err(error) => seen.failure = Some(error.into()),
+            Ok(response) => stats.term = stats.term.max(response.term),
+            Err(error) => stats.failure = Some(error.into()),
         }
-        seen.longest_put = seen.longest_put.max(began.elapsed());
+        stats.longest_put = stats.longest_put.max(began.elapsed());
         // The client does not retry this request, so a busy node can refuse it.
         if let Ok(status) = client.status(&address).await {
-            seen.term = seen.term.max(status.term);
-            seen.data = seen.data.max(status.store.quota_used + status.store.history_bytes);
+            stats.term = stats.term.max(status.term);
+            stats.data = stats.data.max(status.store.quota_used + status.store.history_bytes);
         }
     }
-    seen
+    stats
 }
 
-async fn renew(client: Client, lease: u64, mut pace: Pace) -> Result<bool> {
-    while pace.has_step().await {
+async fn renew(client: Client, lease: u64, mut pacer: Pacer) -> Result<bool> {
+    while pacer.tick().await {
         match client.renew_lease(lease).await {
             Err(Error::Rejected(Rejection::LeaseUnknown { .. })) => return Ok(false),
             result => _ = result?,
@@ -140,21 +141,21 @@ async fn renew(client: Client, lease: u64, mut pace: Pace) -> Result<bool> {
 }
 
 /// Renews a lease on a stream. Opens a new stream after a refusal, as etcd's clients do.
-async fn keep_alive(grpc: Grpc, lease: u64, mut pace: Pace) -> Result<bool> {
+async fn keep_alive(grpc: Grpc, lease: u64, mut pacer: Pacer) -> Result<bool> {
     let mut stream = grpc.open::<_, LeaseKeepAliveResponse>(KEEP_ALIVE)?;
-    while pace.has_step().await {
+    while pacer.tick().await {
         let renewing = async {
             loop {
                 stream.send(&LeaseKeepAliveRequest { id: lease.cast_signed() });
                 match stream.next().await {
-                    Ok(Some(answer)) => return Ok(answer.ttl),
+                    Ok(Some(response)) => return Ok(response.ttl),
                     Ok(None) | Err(GrpcError::Status { .. }) => stream = grpc.open(KEEP_ALIVE)?,
                     Err(error) => return Err(error),
                 }
-                sleep(PAUSE).await;
+                sleep(REQUEST_INTERVAL).await;
             }
         };
-        if timeout(PATIENCE, renewing).await.context("no answer")?? <= 0 {
+        if timeout(REQUEST_TIMEOUT, renewing).await.context("no answer")?? <= 0 {
             return Ok(false);
         }
     }

@@ -37,9 +37,11 @@ use kv_client::model::{Lease, Model, Versioned};
 
 use super::MAX_VIOLATIONS;
 use crate::clients::LOCK;
-use crate::record::{Call, Changes, Outcome, Pairs, Protocol, Record, Source, describe, pairs, patch};
+use crate::record::{
+    Call, Changes, Outcome, Pairs, Protocol, Record, Source, apply_changes, describe, pairs,
+};
 
-const EXISTING: Lease = Lease { ttl_ms: 0, granted: 0, deadline: 0 };
+const PLACEHOLDER_LEASE: Lease = Lease { ttl_ms: 0, granted: 0, deadline: 0 };
 
 /// Returns the violations. The check takes about 10 µs per recorded call.
 pub(super) fn judge(record: &Record) -> Vec<String> {
@@ -49,20 +51,20 @@ pub(super) fn judge(record: &Record) -> Vec<String> {
     }
     let mut violations = Vec::new();
     for calls in sources.values() {
-        let returned = Returned::of(calls);
-        violations.extend(calls.iter().filter_map(|call| returned.contradiction(call)));
+        let returned = ReturnedRevisions::from_calls(calls);
+        violations.extend(calls.iter().filter_map(|call| returned.real_time_violation(call)));
     }
     let linearizable = sources.remove(&Source::Cluster).unwrap_or_default();
-    violations.extend(replay(record, Returned::of(&linearizable)));
+    violations.extend(replay(record, ReturnedRevisions::from_calls(&linearizable)));
     violations
 }
 
 /// The highest revision returned to any client, as a function of time. Each element holds the end time of a
 /// call, the highest revision returned by then, and the call that returned it.
-pub(super) struct Returned<'a>(Vec<(Duration, u64, &'a Call)>);
+pub(super) struct ReturnedRevisions<'a>(Vec<(Duration, u64, &'a Call)>);
 
-impl<'a> Returned<'a> {
-    pub(super) fn of(calls: &[&'a Call]) -> Self {
+impl<'a> ReturnedRevisions<'a> {
+    pub(super) fn from_calls(calls: &[&'a Call]) -> Self {
         let answered = calls.iter().filter_map(|call| Some((call.ended, call.revision()?, *call)));
         let mut all: Vec<_> = answered.collect();
         all.sort_by_key(|(ended, revision, _)| (*ended, *revision));
@@ -81,10 +83,10 @@ impl<'a> Returned<'a> {
         Some((self.0[at].1, self.0[at].2))
     }
 
-    fn contradiction(&self, call: &Call) -> Option<String> {
+    fn real_time_violation(&self, call: &Call) -> Option<String> {
         let (highest, earlier) = self.before(call.began)?;
-        let least = if call.has_changed() { highest + 1 } else { highest };
-        let is_older = call.revision()? < least;
+        let min_revision = if call.has_changed() { highest + 1 } else { highest };
+        let is_older = call.revision()? < min_revision;
         is_older.then(|| {
             format!(
                 "real-time order violated: a call returned an older revision than an earlier, completed call:\n{earlier}\n{call}"
@@ -94,11 +96,11 @@ impl<'a> Returned<'a> {
 }
 
 /// Executes the calls in the order of their revisions.
-fn replay(Record { calls, leases, history, .. }: &Record, returned: Returned<'_>) -> Vec<String> {
+fn replay(Record { calls, leases, history, .. }: &Record, returned: ReturnedRevisions<'_>) -> Vec<String> {
     let (mut writers, mut readers) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
     for call in calls {
         let Some(revision) = call.revision() else { continue };
-        match (call.has_changed(), call.wanted_revision()) {
+        match (call.has_changed(), call.requested_revision()) {
             (true, _) => writers.entry(revision).or_default().push(call),
             (false, 0) => readers.entry(revision).or_default().push(call),
             (false, wanted) => readers.entry(wanted).or_default().push(call),
@@ -117,7 +119,7 @@ fn replay(Record { calls, leases, history, .. }: &Record, returned: Returned<'_>
             violations.extend(replay.advance(revision, changes, &writers).err());
         }
         for call in readers.remove(&revision).unwrap_or_default() {
-            violations.extend(replay.answer(revision, call).err());
+            violations.extend(replay.check_read(revision, call).err());
         }
         if violations.len() >= MAX_VIOLATIONS {
             return violations;
@@ -135,7 +137,7 @@ struct Replay<'a> {
     /// The keys at the current revision of the history.
     keys: Pairs,
     calls: &'a [Call],
-    returned: Returned<'a>,
+    returned: ReturnedRevisions<'a>,
     /// The writes with an unknown outcome that the judge has not yet matched to a revision, in the order in
     /// which they began. The search for a match starts with the latest one, which is the most likely.
     unknown: Vec<&'a Call>,
@@ -147,7 +149,7 @@ impl Replay<'_> {
     /// report that they have created this revision.
     fn advance(&mut self, revision: u64, changes: &Changes, writers: &[&Call]) -> Result<(), String> {
         let before = self.keys.clone();
-        patch(&mut self.keys, changes);
+        apply_changes(&mut self.keys, changes);
         match writers {
             [] => self.explain(revision, &before, changes),
             [writer] => {
@@ -158,7 +160,7 @@ impl Replay<'_> {
                         "the store made other changes ({changes}) than this call requested:\n{writer}"
                     ));
                 }
-                compare(writer, result.as_ref())
+                check_result(writer, result.as_ref())
             }
             [first, second, ..] => Err(format!("two changes have the same revision:\n{first}\n{second}")),
         }
@@ -168,8 +170,8 @@ impl Replay<'_> {
     /// lease, the key of a client that queues for the lock, and a write with an unknown outcome.
     fn explain(&mut self, revision: u64, before: &Pairs, changes: &Changes) -> Result<(), String> {
         if leases_have_ended(before, changes)
-            || is_candidate(changes)
-            || self.is_grpc_candidate(revision, before, changes)
+            || creates_lock_key(changes)
+            || self.updates_grpc_lock_key(revision, before, changes)
         {
             return Ok(());
         }
@@ -189,7 +191,7 @@ impl Replay<'_> {
 
     /// Whether the only change deletes the key with which a gRPC client queues for the lock, or writes that
     /// key again. The key must keep its lease and its place in the queue.
-    fn is_grpc_candidate(&self, revision: u64, before: &Pairs, changes: &Changes) -> bool {
+    fn updates_grpc_lock_key(&self, revision: u64, before: &Pairs, changes: &Changes) -> bool {
         let Some((key, new)) = changes.first_key_value().filter(|_| changes.len() == 1) else { return false };
         let Some((old, _)) = before.get(key) else { return false };
         let rewritten = KeyMeta { mod_revision: revision, version: old.version + 1, ..*old };
@@ -199,7 +201,7 @@ impl Replay<'_> {
     }
 
     /// Verifies the answer to a call that has changed nothing.
-    fn answer(&mut self, revision: u64, call: &Call) -> Result<(), String> {
+    fn check_read(&mut self, revision: u64, call: &Call) -> Result<(), String> {
         if call.revision() < Some(call.min_revision.max(revision)) {
             return Err(format!(
                 "an answer is older than revision {}:\n{call}",
@@ -210,7 +212,7 @@ impl Replay<'_> {
         if keys != self.keys {
             return Err(format!("a call should have changed something at revision {revision}:\n{call}"));
         }
-        compare(call, result.as_ref())
+        check_result(call, result.as_ref())
     }
 }
 
@@ -224,7 +226,7 @@ fn leases_have_ended(before: &Pairs, changes: &Changes) -> bool {
 
 /// Whether the only change creates the key with which a client queues for the lock. The name of that key
 /// contains the id of its lease.
-fn is_candidate(changes: &Changes) -> bool {
+fn creates_lock_key(changes: &Changes) -> bool {
     let Some((key, Some((KeyMeta { version: 1, lease, .. }, _)))) = changes.first_key_value() else {
         return false;
     };
@@ -241,7 +243,7 @@ fn execute(revision: u64, keys: &Pairs, call: &Call) -> (Option<TransactionResul
     let mut model = Model { revision, versions: keys.iter().map(versions).collect(), ..Model::default() };
     // The history contains no leases, so the model assumes that all leases exist. The module
     // `leases` checks when each lease existed.
-    model.leases = leases(&transaction).map(|lease| (lease, EXISTING)).collect();
+    model.leases = leases(&transaction).map(|lease| (lease, PLACEHOLDER_LEASE)).collect();
     let reply = model.apply(None, 0, &Command::Transaction(transaction.clone()));
     let result = match reply.outcome {
         Executed::Ran { succeeded, .. } => {
@@ -260,7 +262,7 @@ fn leases(transaction: &Transaction<'_>) -> impl Iterator<Item = u64> {
     })
 }
 
-fn compare(call: &Call, expected: Option<&TransactionResult>) -> Result<(), String> {
+fn check_result(call: &Call, expected: Option<&TransactionResult>) -> Result<(), String> {
     match &call.outcome {
         Outcome::Answered { result, .. } if Some(result) == expected => Ok(()),
         _ => Err(format!("a call received a wrong answer:\n{call}\nexpected: {expected:?}")),

@@ -18,7 +18,7 @@ pub(crate) struct GrpcCounts {
 }
 
 impl GrpcCounts {
-    pub(crate) fn of(record: &Record) -> Self {
+    pub(crate) fn from_record(record: &Record) -> Self {
         let calls = || record.calls.iter().filter(|call| call.protocol == Protocol::Grpc);
         let leases = || record.leases.iter().filter(|lease| lease.protocol == Protocol::Grpc);
         let watched = || record.watched.iter().filter(|watched| watched.protocol == Protocol::Grpc);

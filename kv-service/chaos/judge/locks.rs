@@ -10,9 +10,9 @@
 
 use kv_client::command::{Keys, Transaction};
 
-use super::calls::Returned;
+use super::calls::ReturnedRevisions;
 use crate::clients::LOCK;
-use crate::record::{Call, History, Hold, Outcome, Record, Source, text};
+use crate::record::{Call, History, LockHold, Outcome, Record, Source, text};
 
 /// A candidate for the lock, with the revisions between which its key existed.
 struct Candidate<'a> {
@@ -26,22 +26,22 @@ struct Candidate<'a> {
 pub(super) fn judge(record: &Record) -> Vec<String> {
     let candidates = candidates(&record.history);
     let calls: Vec<_> = record.calls.iter().filter(|call| call.source == Source::Cluster).collect();
-    let returned = Returned::of(&calls);
+    let returned = ReturnedRevisions::from_calls(&calls);
     let holds = record.holds.iter().filter_map(|hold| {
-        let what = check_hold(hold, &candidates, &record.history, &returned).err()?;
+        let violation = check_hold(hold, &candidates, &record.history, &returned).err()?;
         let call = if hold.is_campaign { "Campaign" } else { "Lock" };
-        Some(format!("{what}\n{call} of gRPC client {}: {hold:?}", hold.holder))
+        Some(format!("{violation}\n{call} of gRPC client {}: {hold:?}", hold.holder))
     });
-    holds.chain(record.calls.iter().filter_map(|call| check(call, &candidates).err())).collect()
+    holds.chain(record.calls.iter().filter_map(|call| check_fenced_write(call, &candidates).err())).collect()
 }
 
 fn check_hold(
-    hold: &Hold,
+    hold: &LockHold,
     candidates: &[Candidate<'_>],
     history: &History,
-    returned: &Returned<'_>,
+    returned: &ReturnedRevisions<'_>,
 ) -> Result<(), String> {
-    let Hold { won, .. } = *hold;
+    let LockHold { acquired_revision: won, .. } = *hold;
     let known_at = |time| returned.before(time).map_or(0, |(revision, _)| revision);
     if won < known_at(hold.began) {
         return Err(format!("a client got the lock at revision {won}, which was old when its call began"));
@@ -51,12 +51,12 @@ fn check_hold(
         let holder = holder.map_or_else(|| "no client".to_owned(), |holder| text(holder.key));
         return Err(format!("a client got the lock at revision {won}, but the holder was {holder}"));
     };
-    if hold.unlocked.is_some_and(|unlocked| unlocked < end) {
+    if hold.unlock_revision.is_some_and(|unlocked| unlocked < end) {
         return Err("the key of a holder still existed after its Unlock".to_owned());
     }
     // The lease of a gRPC contender has a second key, so its end deletes more than one key.
     let is_deleted_alone = history.get(end as usize - 1).is_some_and(|changes| changes.len() == 1);
-    if is_deleted_alone && hold.unlocking.is_none_or(|unlocking| end <= known_at(unlocking)) {
+    if is_deleted_alone && hold.unlock_began.is_none_or(|unlocking| end <= known_at(unlocking)) {
         return Err(format!("revision {end} deletes the key of a holder that had not released the lock"));
     }
     Ok(())
@@ -89,20 +89,21 @@ fn is_candidate(key: &[u8]) -> bool {
 
 /// If the transaction is conditional on the key of a lock candidate, returns that key. The key identifies the
 /// candidate uniquely.
-fn fence<'a>(transaction: &Transaction<'a>) -> Option<&'a [u8]> {
+fn fence_key<'a>(transaction: &Transaction<'a>) -> Option<&'a [u8]> {
     transaction.compare.iter().find_map(|comparison| match comparison.keys {
         Keys::One(key) if is_candidate(key) => Some(key),
         _ => None,
     })
 }
 
-fn check(call: &Call, candidates: &[Candidate<'_>]) -> Result<(), String> {
+fn check_fenced_write(call: &Call, candidates: &[Candidate<'_>]) -> Result<(), String> {
     let Outcome::Answered { revision, result, .. } = &call.outcome else { return Ok(()) };
     let transaction = call.transaction();
-    let Some(key) = fence(&transaction).filter(|_| result.succeeded) else { return Ok(()) };
+    let Some(key) = fence_key(&transaction).filter(|_| result.succeeded) else { return Ok(()) };
     // A write that creates revision `r` evaluates its conditions at revision `r - 1`.
-    let seen = revision - u64::from(call.has_changed());
-    let mut present = candidates.iter().filter(|candidate| candidate.token <= seen && seen < candidate.end);
+    let evaluated_at = revision - u64::from(call.has_changed());
+    let mut present =
+        candidates.iter().filter(|candidate| candidate.token <= evaluated_at && evaluated_at < candidate.end);
     let holder = present.next();
     if holder.is_some_and(|holder| holder.key == key) {
         return Ok(());
@@ -111,13 +112,13 @@ fn check(call: &Call, candidates: &[Candidate<'_>]) -> Result<(), String> {
         || "no client".to_owned(),
         |Candidate { key, token, .. }| format!("{} with token {token}", text(key)),
     );
-    let what = if present.any(|candidate| candidate.key == key) {
+    let violation = if present.any(|candidate| candidate.key == key) {
         "the lock had two holders"
     } else {
         "a call with a stale fencing token succeeded"
     };
     Err(format!(
-        "{what}: at revision {seen}, the holder was {holder}, but the fencing check passed for {}:\n{call}",
+        "{violation}: at revision {evaluated_at}, the holder was {holder}, but the fencing check passed for {}:\n{call}",
         text(key)
     ))
 }

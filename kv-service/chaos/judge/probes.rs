@@ -13,23 +13,23 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::nodes::{NODES, name};
-use crate::record::{Calm, Ending, Page, Probe, Record, Write};
+use crate::record::{CalmPeriod, HealthEndpoint, Probe, Record, Write, WriteOutcome};
 
 /// A node must report itself unready after 5 s without progress, and detects that within 6 s. The rest is a margin.
-const STALL: Duration = Duration::from_secs(8);
+const STALL_DETECTION_TIME: Duration = Duration::from_secs(8);
 /// The time before the end of a stall in which the node may already apply entries.
-const RECOVERY: Duration = Duration::from_secs(2);
+const RECOVERY_WINDOW: Duration = Duration::from_secs(2);
 /// The longest pause between two writes of a stall. In a longer pause, the client has no connection.
-const PAUSE: Duration = Duration::from_secs(1);
+const MAX_WRITE_GAP: Duration = Duration::from_secs(1);
 /// The longest time between two answers of a steady node. It is shorter than an election timeout, so the node has
 /// a leader all the time.
 const STEADY_GAP: Duration = Duration::from_millis(400);
 /// The time for which a node must complete writes before and after a probe that has to pass.
 const MARGIN: Duration = Duration::from_secs(1);
 /// The time for which the probes of a node may fail while it completes all writes, but slowly.
-const SLOW_LIMIT: Duration = Duration::from_secs(3);
+const SLOW_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// The time after a fault from which all members must be ready, even if one has completed no write.
-const CALM_LIMIT: Duration = Duration::from_secs(10);
+const CALM_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 type Period = Range<Duration>;
 
@@ -48,7 +48,7 @@ pub(crate) struct ProbeCounts {
 }
 
 impl ProbeCounts {
-    pub(crate) fn of(record: &Record) -> Self {
+    pub(crate) fn from_record(record: &Record) -> Self {
         let changes = record.calls.iter().filter(|call| call.has_changed());
         let mut completions: Vec<_> = changes.map(|call| call.ended).collect();
         completions.sort_unstable();
@@ -58,8 +58,8 @@ impl ProbeCounts {
             ..Self::default()
         };
         for node in 0..NODES {
-            let periods = Periods::of(record, node, &completions);
-            for page in Page::ALL {
+            let periods = Periods::for_node(record, node, &completions);
+            for page in HealthEndpoint::ALL {
                 let is_selected = |probe: &&Probe| probe.node == node && probe.page == page;
                 let probes: Vec<_> = record.probes.iter().filter(is_selected).collect();
                 (0..probes.len()).for_each(|at| counts.compare(&periods, probes[at], &probes[at + 1..]));
@@ -115,27 +115,28 @@ impl Display for ProbeCounts {
 }
 
 pub(super) fn false_greens(record: &Record) -> Vec<String> {
-    ProbeCounts::of(record).false_greens
+    ProbeCounts::from_record(record).false_greens
 }
 
 pub(super) fn false_alarms(record: &Record) -> Vec<String> {
-    ProbeCounts::of(record).false_alarms
+    ProbeCounts::from_record(record).false_alarms
 }
 
 /// Finds reports of diverged state and of cloned members.
 pub(super) fn false_reports(record: &Record) -> Vec<String> {
     let corrupt = record.probes.iter().filter(|probe| probe.text.contains("CORRUPT"));
-    let mut found: Vec<_> = corrupt.map(|probe| format!("false alarm: CORRUPT is active\n{probe}")).collect();
+    let mut violations: Vec<_> =
+        corrupt.map(|probe| format!("false alarm: CORRUPT is active\n{probe}")).collect();
     for reading in &record.readings {
-        let place = format!("{} at {:.3?}", name(reading.node), reading.time);
+        let location = format!("{} at {:.3?}", name(reading.node), reading.time);
         if reading.diverged.is_some_and(|value| value > 0) {
-            found.push(format!("false alarm: kv_state_diverged is set on {place}"));
+            violations.push(format!("false alarm: kv_state_diverged is set on {location}"));
         }
         if let Some(note) = reading.note.as_ref().filter(|note| note.contains("a copy of")) {
-            found.push(format!("false alarm: {place} reports a copy: {note}"));
+            violations.push(format!("false alarm: {location} reports a copy: {note}"));
         }
     }
-    found
+    violations
 }
 
 /// The periods in which the writes determine the probes of one node.
@@ -151,29 +152,31 @@ struct Periods {
 }
 
 impl Periods {
-    fn of(record: &Record, node: usize, completions: &[Duration]) -> Self {
+    fn for_node(record: &Record, node: usize, completions: &[Duration]) -> Self {
         let writes: Vec<_> = record.writes.iter().filter(|write| write.node == node).collect();
-        let follows = |one: &Write, next: &Write| next.time.start.saturating_sub(one.time.end) <= PAUSE;
-        let pending = series(&writes, |write| write.ending == Ending::Unknown, follows);
-        let is_steady = |one: &Write, next: &Write| {
-            one.ending == next.ending && next.time.end.saturating_sub(one.time.end) <= STEADY_GAP
+        let follows = |previous: &Write, next: &Write| {
+            next.time.start.saturating_sub(previous.time.end) <= MAX_WRITE_GAP
+        };
+        let pending = series(&writes, |write| write.outcome == WriteOutcome::Unknown, follows);
+        let is_steady = |previous: &Write, next: &Write| {
+            previous.outcome == next.outcome && next.time.end.saturating_sub(previous.time.end) <= STEADY_GAP
         };
         let is_quick =
             |write: &Write| write.is_completed() && write.time.end - write.time.start <= STEADY_GAP;
         let steady = series(&writes, is_quick, is_steady);
-        let calms = record.calms.iter().filter(|calm| calm.members.contains(&node));
+        let calms = record.calm_periods.iter().filter(|calm| calm.members.contains(&node));
         Self {
             stalls: pending.iter().flat_map(|pending| stalls(pending, completions)).collect(),
             steady: steady.iter().map(|all| all.start + MARGIN..all.end.saturating_sub(MARGIN)).collect(),
             serving: series(&writes, Write::is_completed, follows),
-            calm: calms.map(|calm| recovered(calm, &record.writes)..calm.time.end).collect(),
+            calm: calms.map(|calm| recovered_at(calm, &record.writes)..calm.time.end).collect(),
         }
     }
 
     /// Returns the stall in whose late part a probe of readiness was in progress.
     fn stall_at(&self, probe: &Probe) -> Option<&Period> {
         let overlaps = |late: Period| probe.time.start < late.end && late.start < probe.time.end;
-        self.stalls.iter().find(|stall| probe.page != Page::Livez && overlaps(late_part(stall)))
+        self.stalls.iter().find(|stall| probe.page != HealthEndpoint::Livez && overlaps(late_part(stall)))
     }
 
     /// Returns why a probe has to pass, or `None` if it may fail.
@@ -185,7 +188,10 @@ impl Periods {
         if is_in(&self.calm) && !is_brief_election {
             return Some("in a calm period");
         }
-        if probe.page == Page::Livez && is_in(&self.stalls) && !probe.text.contains("no longer a member") {
+        if probe.page == HealthEndpoint::Livez
+            && is_in(&self.stalls)
+            && !probe.text.contains("no longer a member")
+        {
             return Some("in a stall, which a restart would not fix");
         }
         if is_only_learner(probe) {
@@ -201,14 +207,14 @@ impl Periods {
         None
     }
 
-    /// Whether the node answers all probes with a failure for [`SLOW_LIMIT`], and completes all writes in that time.
+    /// Whether the node answers all probes with a failure for [`SLOW_GRACE_PERIOD`], and completes all writes in that time.
     fn keeps_failing(&self, probe: &Probe, later: &[&Probe]) -> bool {
         let is_failure = |probe: &Probe| probe.status.is_some() && !probe.is_green();
         if !is_failure(probe) {
             return false;
         }
         let mut failures = later.iter().take_while(|next| is_failure(next));
-        let Some(last) = failures.find(|next| next.time.start >= probe.time.end + SLOW_LIMIT) else {
+        let Some(last) = failures.find(|next| next.time.start >= probe.time.end + SLOW_GRACE_PERIOD) else {
             return false;
         };
         self.serving.iter().any(|period| contains(period, &(probe.time.start..last.time.end)))
@@ -222,7 +228,8 @@ fn series(
     selected: impl Fn(&Write) -> bool,
     continues: impl Fn(&Write, &Write) -> bool,
 ) -> Vec<Period> {
-    let all = writes.chunk_by(|one, next| selected(one) && selected(next) && continues(one, next));
+    let all =
+        writes.chunk_by(|previous, next| selected(previous) && selected(next) && continues(previous, next));
     let all = all.filter(|series| selected(series[0]));
     all.map(|series| series[0].time.start..series[series.len() - 1].time.end).collect()
 }
@@ -231,18 +238,18 @@ fn series(
 fn stalls(pending: &Period, completions: &[Duration]) -> Vec<Period> {
     let first = completions.partition_point(|time| *time <= pending.start);
     let inside = completions[first..].iter().copied().take_while(|time| *time < pending.end);
-    let limits: Vec<_> = [pending.start].into_iter().chain(inside).chain([pending.end]).collect();
-    limits.windows(2).map(|pair| pair[0]..pair[1]).filter(|stall| !late_part(stall).is_empty()).collect()
+    let boundaries: Vec<_> = [pending.start].into_iter().chain(inside).chain([pending.end]).collect();
+    boundaries.windows(2).map(|pair| pair[0]..pair[1]).filter(|stall| !late_part(stall).is_empty()).collect()
 }
 
 /// Returns the part of a stall in which the node must not be ready.
 fn late_part(stall: &Period) -> Period {
-    stall.start + STALL..stall.end.saturating_sub(RECOVERY)
+    stall.start + STALL_DETECTION_TIME..stall.end.saturating_sub(RECOVERY_WINDOW)
 }
 
 /// Returns the time from which all members must be ready: soon after each has completed a write.
-fn recovered(calm: &Calm, writes: &[Write]) -> Duration {
-    let limit = calm.time.start + CALM_LIMIT;
+fn recovered_at(calm: &CalmPeriod, writes: &[Write]) -> Duration {
+    let limit = calm.time.start + CALM_GRACE_PERIOD;
     let first_write = |node: &usize| {
         let is_new = |write: &&Write| write.node == *node && write.time.start >= calm.time.start;
         writes.iter().filter(is_new).find(|write| write.is_completed()).map_or(limit, |write| write.time.end)

@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
-use crate::record::{Moment, Pairs, Record, Restore, describe, difference, patch};
+use crate::record::{Pairs, Record, Restore, RestorePoint, apply_changes, describe, difference};
 
 /// Times have whole milliseconds, and the run compares two clocks.
-const PRECISION: Duration = Duration::from_millis(5);
+const CLOCK_TOLERANCE: Duration = Duration::from_millis(5);
 
 pub(super) fn judge(record: &Record) -> Vec<String> {
     let violation = |restore: &Restore| {
-        Some(format!("the restore of {:?} {}", restore.moment, check(restore, record).err()?))
+        Some(format!("the restore of {:?} {}", restore.point, check(restore, record).err()?))
     };
     record.restores.iter().filter_map(violation).collect()
 }
@@ -28,21 +28,21 @@ fn check(restore: &Restore, record: &Record) -> Result<(), String> {
     let history =
         record.history.get(..revision as usize).ok_or(format!("produced the unknown revision {revision}"))?;
     let mut expected = Pairs::new();
-    history.iter().for_each(|changes| patch(&mut expected, changes));
+    history.iter().for_each(|changes| apply_changes(&mut expected, changes));
     if *pairs != expected {
         return Err(format!("differs from revision {revision}: {}", describe(&difference(&expected, pairs))));
     }
-    let time = match restore.moment {
-        Moment::Revision(wanted) if wanted == revision => return Ok(()),
-        Moment::Revision(_) => return Err(format!("has revision {revision}")),
-        Moment::Time(time) => time,
+    let time = match restore.point {
+        RestorePoint::Revision(wanted) if wanted == revision => return Ok(()),
+        RestorePoint::Revision(_) => return Err(format!("has revision {revision}")),
+        RestorePoint::Time(time) => time,
     };
     for call in &record.calls {
         let Some(seen) = call.revision() else { continue };
-        if call.ended + PRECISION < time && seen > revision {
+        if call.ended + CLOCK_TOLERANCE < time && seen > revision {
             return Err(format!("ends with revision {revision}, and lacks {call}"));
         }
-        if call.began > time + PRECISION && call.has_changed() && seen <= revision {
+        if call.began > time + CLOCK_TOLERANCE && call.has_changed() && seen <= revision {
             return Err(format!("ends with revision {revision}, and includes the later write {call}"));
         }
     }

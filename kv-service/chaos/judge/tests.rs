@@ -74,7 +74,7 @@ impl Run {
 }
 
 /// Sets a key that belongs to a lease.
-fn leased<'a>(key: &'a [u8], value: &'a [u8], lease: u64) -> Transaction<'a> {
+fn leased_put<'a>(key: &'a [u8], value: &'a [u8], lease: u64) -> Transaction<'a> {
     Transaction::of(Operation::Put(Put { key, value: Some(value), lease: Some(lease), previous: false }))
 }
 
@@ -86,9 +86,9 @@ type Case = (&'static str, fn(&mut Run), &'static str);
 /// `cases`, and checks that `judge` reports the expected violation.
 fn check(correct: fn() -> Run, cases: &[Case]) {
     assert_eq!(judge(&correct().record), [""; 0]);
-    for (name, damage, expected) in cases {
+    for (name, corrupt, expected) in cases {
         let mut run = correct();
-        damage(&mut run);
+        corrupt(&mut run);
         let violations = judge(&run.record);
         assert!(violations.iter().any(|found| found.contains(expected)), "{name}: {violations:#?}");
     }

@@ -12,15 +12,15 @@ use kv_client::command::{Delete, Operation};
 use kv_client::{Change, Update};
 
 use crate::nodes::name;
-use crate::record::{Call, Changes, Outcome, Protocol, Received, Record, Watched, describe};
+use crate::record::{Call, Changes, Outcome, Protocol, Received, Record, WatchLog, describe};
 
 pub(super) fn judge(record: &Record) -> Vec<String> {
     let writes = record.calls.iter().filter(|call| call.has_changed());
     let writes = writes.filter_map(|call| Some((call.revision()?, call))).collect();
-    let violation = |watched: &Watched| {
-        let (revision, what) = check(watched, &writes, record).err()?;
-        let Watched { protocol, home, prefix, .. } = watched;
-        let title = format!("the {protocol} watch of {prefix:?} that began at {} {what}", name(*home));
+    let violation = |watched: &WatchLog| {
+        let (revision, problem) = check(watched, &writes, record).err()?;
+        let WatchLog { protocol, home, prefix, .. } = watched;
+        let title = format!("the {protocol} watch of {prefix:?} that began at {} {problem}", name(*home));
         Some(format!("{title}\n{}", evidence(revision, record)))
     };
     record.watched.iter().filter_map(violation).collect()
@@ -28,10 +28,10 @@ pub(super) fn judge(record: &Record) -> Vec<String> {
 
 /// Compares the updates of a watcher with the history. An error contains the revision and the
 /// description of the first violation.
-fn check(watched: &Watched, writes: &HashMap<u64, &Call>, record: &Record) -> Result<(), (u64, String)> {
+fn check(watched: &WatchLog, writes: &HashMap<u64, &Call>, record: &Record) -> Result<(), (u64, String)> {
     let mut expected = (1..).zip(&record.history).filter_map(|(revision, changes)| {
-        let own = with_prefix(changes, watched.prefix);
-        (!own.is_empty()).then_some((revision, own))
+        let matching = with_prefix(changes, watched.prefix);
+        (!matching.is_empty()).then_some((revision, matching))
     });
     let mut expected = std::iter::from_fn(|| expected.next()).peekable();
     let mut last = 0;
@@ -40,13 +40,13 @@ fn check(watched: &Watched, writes: &HashMap<u64, &Call>, record: &Record) -> Re
             Received::Update(update) => update,
             Received::Progress { revision } => {
                 let missed = expected.peek().map(|(next, _)| *next).filter(|next| next <= revision);
-                let told = format!("was told of progress to revision {revision} {}", at(*time));
+                let progress = format!("was told of progress to revision {revision} {}", display_time(*time));
                 if let Some(missed) = missed {
-                    return Err((missed, format!("missed revision {missed}: it {told}")));
+                    return Err((missed, format!("missed revision {missed}: it {progress}")));
                 }
                 let newest = record.history.len() as u64;
                 if !(last..=newest).contains(revision) {
-                    return Err((*revision, format!("{told} (expected {last} to {newest})")));
+                    return Err((*revision, format!("{progress} (expected {last} to {newest})")));
                 }
                 last = *revision;
                 continue;
@@ -55,24 +55,29 @@ fn check(watched: &Watched, writes: &HashMap<u64, &Call>, record: &Record) -> Re
                 if *first > record.oldest + 1 {
                     return Err((
                         *first,
-                        format!("was refused {}, although its changes were not compacted", at(*time)),
+                        format!(
+                            "was refused {}, although its changes were not compacted",
+                            display_time(*time)
+                        ),
                     ));
                 }
                 while expected.next_if(|(revision, _)| revision < first).is_some() {}
                 continue;
             }
-            Received::Error(error) => return Err((last + 1, format!("failed {}: {error}", at(*time)))),
+            Received::Error(error) => {
+                return Err((last + 1, format!("failed {}: {error}", display_time(*time))));
+            }
         };
-        let found = update.revision;
-        let what = match expected.next() {
-            _ if found <= last => format!("returned revision {found} after revision {last}"),
-            Some((revision, _)) if revision < found => {
+        let actual = update.revision;
+        let problem = match expected.next() {
+            _ if actual <= last => format!("returned revision {actual} after revision {last}"),
+            Some((revision, _)) if revision < actual => {
                 return Err((
                     revision,
-                    format!("missed revision {revision}: it returned {found} {}", at(*time)),
+                    format!("missed revision {revision}: it returned {actual} {}", display_time(*time)),
                 ));
             }
-            Some((revision, changes)) if revision == found => {
+            Some((revision, changes)) if revision == actual => {
                 last = revision;
                 let is_ordered = match watched.protocol {
                     Protocol::Native => is_sorted(update),
@@ -83,9 +88,9 @@ fn check(watched: &Watched, writes: &HashMap<u64, &Call>, record: &Record) -> Re
                 }
                 format!("returned wrong changes at revision {revision}")
             }
-            _ => format!("returned revision {found}, which changed none of its keys"),
+            _ => format!("returned revision {actual}, which changed none of its keys"),
         };
-        return Err((found, format!("{what} {}", at(*time))));
+        return Err((actual, format!("{problem} {}", display_time(*time))));
     }
     match expected.next() {
         Some((revision, _)) => Err((revision, format!("never returned revision {revision}"))),
@@ -98,26 +103,26 @@ fn check(watched: &Watched, writes: &HashMap<u64, &Call>, record: &Record) -> Re
 fn evidence(revision: u64, record: &Record) -> String {
     let changes = usize::try_from(revision).ok().and_then(|at| record.history.get(at.checked_sub(1)?));
     let mut text = format!("history: {}", changes.map_or_else(|| "no such revision".to_owned(), describe));
-    for Watched { protocol, home, prefix, received } in &record.watched {
+    for WatchLog { protocol, home, prefix, received } in &record.watched {
         let updates = received.iter().filter_map(|(time, received)| match received {
             Received::Update(update) if update.revision == revision => Some((time, update)),
             _ => None,
         });
-        let updates =
-            updates.map(|(time, update)| format!("{} {}", describe(&changes_of(update)), at(*time)));
+        let updates = updates
+            .map(|(time, update)| format!("{} {}", describe(&changes_of(update)), display_time(*time)));
         let updates = updates.collect::<Vec<_>>().join("; ");
         text += &format!("\n{protocol} watch of {prefix:?} from {}: {updates}", name(*home));
     }
     text
 }
 
-fn at(time: Duration) -> String {
+fn display_time(time: Duration) -> String {
     format!("at {:.4} s", time.as_secs_f64())
 }
 
 fn with_prefix(changes: &Changes, prefix: &str) -> Changes {
-    let own = changes.iter().filter(|(key, _)| key.starts_with(prefix.as_bytes()));
-    own.map(|(key, version)| (key.clone(), version.clone())).collect()
+    let matching = changes.iter().filter(|(key, _)| key.starts_with(prefix.as_bytes()));
+    matching.map(|(key, version)| (key.clone(), version.clone())).collect()
 }
 
 fn changes_of(update: &Update) -> Changes {

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use super::{Nemesis, RESUME_LIMIT, Target};
+use super::{Nemesis, RESUME_TIMEOUT, Target};
 use crate::clients::Burst;
 use crate::nodes::{NODES, name};
 use crate::proxy::Proxy;
 use crate::record::Call;
-use crate::sandbox::{self, CLIENTS, NETWORK};
+use crate::sandbox::{self, CLIENT_HOST, NETWORK};
 
 /// The longest packet that passes an MTU blackhole.
 const PATH_MTU: usize = 1400;
@@ -23,9 +23,9 @@ impl Nemesis {
     /// Routes all peer connections through a proxy, which forgets some flows, and then all flows. The proxy is in the
     /// path only during this fault, because it hides the refused connections that reveal a killed leader.
     pub(crate) fn forget_flows(&mut self) -> Result<()> {
-        self.cluster.say("connect the members through a proxy that forgets flows");
+        self.cluster.log_event("connect the members through a proxy that forgets flows");
         let proxy = Proxy::start()?;
-        let host = format!("{NETWORK}.{CLIENTS}");
+        let host = format!("{NETWORK}.{CLIENT_HOST}");
         let members = self.cluster.members.clone();
         let mut routes = Vec::new();
         for &node in &members {
@@ -34,16 +34,16 @@ impl Nemesis {
             routes.push((from, proxy.listen(&host, target)?));
         }
         members.iter().try_for_each(|node| sandbox::divert(*node, &routes))?;
-        if self.require_service(&members, "through a proxy")? {
-            self.forget_twice(&proxy, &members)?;
+        if self.require_writes(&members, "through a proxy")? {
+            self.forget_some_then_all(&proxy, &members)?;
         }
         members.into_iter().try_for_each(sandbox::stop_diverting)
     }
 
-    fn forget_twice(&mut self, proxy: &Proxy, members: &[usize]) -> Result<()> {
+    fn forget_some_then_all(&mut self, proxy: &Proxy, members: &[usize]) -> Result<()> {
         self.wait_between(500, 1500)?;
         // Heartbeats may still get through, so a leader can keep its role while its entries are dropped.
-        let count = proxy.forget(|| self.is_heads());
+        let count = proxy.forget(|| self.coin_flip());
         if self.require_resumption(members, &format!("after the proxy forgot {count} random flows"))? {
             let count = proxy.forget(|| true);
             ensure!(count > 0, "the members bypass the proxy: check the nftables rules in chaos/sandbox.rs");
@@ -55,7 +55,7 @@ impl Nemesis {
     /// Drops the large packets between one member and the other nodes. Heartbeats and client traffic still pass.
     pub(crate) fn drop_large_packets(&mut self) -> Result<()> {
         let (victim, label) = self.choose(Target::Any)?;
-        self.cluster.say(format!("{label} loses peer packets above {PATH_MTU} bytes"));
+        self.cluster.log_event(format!("{label} loses peer packets above {PATH_MTU} bytes"));
         for other in (0..NODES).filter(|other| *other != victim) {
             drop_large(victim, other)?;
             drop_large(other, victim)?;
@@ -71,7 +71,7 @@ impl Nemesis {
     }
 
     /// Waits for a large write, and for new writes at each of `nodes`. Records a violation and returns `false` if they
-    /// take longer than [`RESUME_LIMIT`].
+    /// take longer than [`RESUME_TIMEOUT`].
     fn require_resumption(&mut self, nodes: &[usize], when: &str) -> Result<bool> {
         let began = Instant::now();
         loop {
@@ -82,14 +82,15 @@ impl Nemesis {
             if has_succeeded {
                 break;
             }
-            if began.elapsed() > RESUME_LIMIT {
-                self.cluster.violation(&format!("no large write succeeded for {RESUME_LIMIT:?} {when}"))?;
+            if began.elapsed() > RESUME_TIMEOUT {
+                self.cluster
+                    .record_violation(&format!("no large write succeeded for {RESUME_TIMEOUT:?} {when}"))?;
                 return Ok(false);
             }
         }
-        let has_resumed = self.require_service_within(nodes, began, RESUME_LIMIT, when)?;
+        let has_resumed = self.require_writes_within(nodes, began, RESUME_TIMEOUT, when)?;
         if has_resumed {
-            self.cluster.say(format!("writes resumed within {:.1?} {when}", began.elapsed()));
+            self.cluster.log_event(format!("writes resumed within {:.1?} {when}", began.elapsed()));
         }
         Ok(has_resumed)
     }
@@ -97,5 +98,5 @@ impl Nemesis {
 
 fn drop_large(sender: usize, receiver: usize) -> Result<()> {
     let rule = format!("ip saddr {NETWORK}.{} meta length > {PATH_MTU} drop", sender + 1);
-    sandbox::filter(receiver, &format!("add rule inet chaos loss {rule}"))
+    sandbox::run_nft(receiver, &format!("add rule inet chaos loss {rule}"))
 }

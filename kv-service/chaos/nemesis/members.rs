@@ -11,11 +11,11 @@ use crate::nodes::{NODES, name};
 
 /// The maximum number of attempts for a command. The cluster refuses some changes until the effects
 /// of a fault have ended.
-pub(super) const ATTEMPTS: usize = 8;
+pub(super) const MAX_ATTEMPTS: usize = 8;
 
 impl Nemesis {
     pub(crate) fn transfer(&mut self) -> Result<()> {
-        for _ in 0..=self.below(3) {
+        for _ in 0..=self.random_index(3) {
             let to = self.pick(&self.cluster.members.clone());
             self.cluster.kvctl(&["leader", "move", &name(to)])?;
         }
@@ -23,9 +23,9 @@ impl Nemesis {
     }
 
     /// Transfers leadership to a suspended member. The member is resumed only after `kvctl` has exited.
-    pub(crate) fn transfer_late(&mut self) -> Result<()> {
+    pub(crate) fn transfer_to_frozen(&mut self) -> Result<()> {
         let (target, name) = self.choose(Target::Follower)?;
-        self.cluster.say(format!("move leadership to {name}, which is frozen"));
+        self.cluster.log_event(format!("move leadership to {name}, which is frozen"));
         self.cluster.signal(target, Signal::STOP);
         self.cluster.kvctl(&["--timeout", "3s", "leader", "move", &name])?;
         self.wait_between(0, 600)?;
@@ -33,25 +33,25 @@ impl Nemesis {
         Ok(())
     }
 
-    /// Adds a spare node, and then removes a member, which becomes a spare node. If `kills` is
+    /// Adds a spare node, and then removes a member, which becomes a spare node. If `with_kill` is
     /// true, kills a member during each change.
-    pub(crate) fn change_members(&mut self, kills: bool) -> Result<()> {
+    pub(crate) fn change_members(&mut self, with_kill: bool) -> Result<()> {
         let members = &self.cluster.members;
         let spares: Vec<_> = (0..NODES).filter(|node| !members.contains(node)).collect();
         let spare = self.pick(&spares);
         self.cluster.kill(&[spare]);
         // In half of the cases, the spare node keeps its old data, like a removed member that
         // returns.
-        if self.is_heads() {
+        if self.coin_flip() {
             self.cluster.wipe(spare)?;
         }
-        self.add(spare, kills)?;
+        self.add(spare, with_kill)?;
         self.cluster.members.push(spare);
 
         let (node, _) = self.choose(Target::Any)?;
-        if self.change(&["member", "remove", &name(node)], kills)? {
+        if self.retry_kvctl(&["member", "remove", &name(node)], with_kill)? {
             self.cluster.members.retain(|member| *member != node);
-            if self.is_heads() {
+            if self.coin_flip() {
                 self.cluster.kill(&[node]);
             }
         }
@@ -59,16 +59,16 @@ impl Nemesis {
     }
 
     /// Starts a stopped node, and makes it a member.
-    fn add(&mut self, node: usize, kills: bool) -> Result<()> {
+    fn add(&mut self, node: usize, with_kill: bool) -> Result<()> {
         // `kvd etcd` exits if it has no data and the cluster does not expect it.
         if self.cluster.is_etcd[node] && !self.cluster.has_data(node) {
-            return self.add_before_start(node, kills);
+            return self.add_before_start(node, with_kill);
         }
         self.cluster.start(node)?;
         let peer = self.cluster.peer_address(node);
         let client = self.cluster.client_address(node);
         let add = ["member", "add", &name(node), "--peer", &peer, "--client", &client, "--wait", "15s"];
-        self.change(&add, kills).map(drop)
+        self.retry_kvctl(&add, with_kill).map(drop)
     }
 
     /// Restarts one member, or all at once, with other peer addresses. The members must find each other without a
@@ -77,13 +77,13 @@ impl Nemesis {
         let (node, name) = self.choose(Target::Any)?;
         let (movers, name) =
             if all { (self.cluster.members.clone(), "all members".to_owned()) } else { (vec![node], name) };
-        self.cluster.say(format!("move {name} to other peer addresses"));
+        self.cluster.log_event(format!("move {name} to other peer addresses"));
         self.cluster.kill(&movers);
         self.cluster.move_peers(&movers, 1);
         self.wait_between(0, 1500)?;
         movers.iter().try_for_each(|node| self.cluster.start(*node))?;
         for node in movers {
-            if self.cluster.is_etcd[node] && self.require_service(&[node], "after a move")? {
+            if self.cluster.is_etcd[node] && self.require_writes(&[node], "after a move")? {
                 self.update_peer_url(node)?;
             }
         }
@@ -92,7 +92,7 @@ impl Nemesis {
 
     pub(crate) fn lose_data(&mut self) -> Result<()> {
         let (node, name) = self.choose(Target::Any)?;
-        self.cluster.say(format!("delete the data of {name}"));
+        self.cluster.log_event(format!("delete the data of {name}"));
         self.replace(node)
     }
 
@@ -101,20 +101,20 @@ impl Nemesis {
         self.cluster.kill(&[node]);
         self.cluster.wipe(node)?;
         if self.cluster.is_etcd[node] {
-            self.change(&["member", "remove", &name(node)], false)?;
+            self.retry_kvctl(&["member", "remove", &name(node)], false)?;
             return self.add_before_start(node, false);
         }
         self.cluster.start(node)?;
-        self.change(&["member", "replace", &name(node), "--wait", "15s"], false).map(drop)
+        self.retry_kvctl(&["member", "replace", &name(node), "--wait", "15s"], false).map(drop)
     }
 
-    /// Repeats a `kvctl` command until it succeeds. Returns `false` if all [`ATTEMPTS`] have
+    /// Repeats a `kvctl` command until it succeeds. Returns `false` if all [`MAX_ATTEMPTS`] have
     /// failed.
-    fn change(&mut self, arguments: &[&str], kills: bool) -> Result<bool> {
-        if kills {
+    fn retry_kvctl(&mut self, arguments: &[&str], with_kill: bool) -> Result<bool> {
+        if with_kill {
             self.kill_during(arguments)?;
         }
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             // Exit code 3 (no such member) also counts as success: an earlier attempt has already removed the
             // member.
             if matches!(self.cluster.kvctl(arguments)?, Some(0 | 3)) {
@@ -122,20 +122,21 @@ impl Nemesis {
             }
             self.cluster.wait(Duration::from_millis(500))?;
         }
-        self.cluster.violation(&format!("kvctl {} failed {ATTEMPTS} times", arguments.join(" ")))?;
+        self.cluster
+            .record_violation(&format!("kvctl {} failed {MAX_ATTEMPTS} times", arguments.join(" ")))?;
         Ok(false)
     }
 
     /// Starts a `kvctl` command, and kills a member while the command may still run.
     fn kill_during(&mut self, arguments: &[&str]) -> Result<()> {
         let (victim, name) = self.choose(Target::Any)?;
-        let command = self.cluster.begin_kvctl(arguments)?;
+        let command = self.cluster.start_kvctl(arguments)?;
         sleep(Duration::from_micros(self.rng.below(60_000)));
-        self.cluster.say(format!("kill {name} during kvctl {}", arguments[..3].join(" ")));
+        self.cluster.log_event(format!("kill {name} during kvctl {}", arguments[..3].join(" ")));
         self.cluster.kill(&[victim]);
         self.wait_between(0, 1500)?;
         self.cluster.start(victim)?;
-        self.cluster.report(arguments, &command.wait_with_output()?);
+        self.cluster.log_kvctl_output(arguments, &command.wait_with_output()?);
         Ok(())
     }
 }

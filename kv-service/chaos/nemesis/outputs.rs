@@ -6,13 +6,13 @@ use super::{Nemesis, Target};
 use crate::nodes::names;
 
 /// The metric that counts the lines that a node could not write.
-const DROPPED: &str = "kv_log_lines_dropped_total";
+const DROPPED_LINES_METRIC: &str = "kv_log_lines_dropped_total";
 
 impl Nemesis {
     /// Stops reading the pipe of one member, or the pipes of all members.
     pub(crate) fn block_logs(&mut self, all: bool) -> Result<()> {
         let nodes = self.one_or_all(all)?;
-        self.cluster.say(format!("block the log output of {}", names(&nodes)));
+        self.cluster.log_event(format!("block the log output of {}", names(&nodes)));
         nodes.iter().for_each(|node| self.cluster.outputs[*node].block());
         self.cause_log_lines(&nodes, "while log output is blocked")?;
         nodes.iter().for_each(|node| self.cluster.outputs[*node].unblock());
@@ -22,15 +22,17 @@ impl Nemesis {
     /// Runs one member, or all members, with an output that has no space.
     pub(crate) fn fill_logs(&mut self, all: bool) -> Result<()> {
         let nodes = self.one_or_all(all)?;
-        self.cluster.say(format!("send the log output of {} to a full device", names(&nodes)));
+        self.cluster.log_event(format!("send the log output of {} to a full device", names(&nodes)));
         self.restart_with_output(&nodes, true)?;
         let when = "while the log device is full";
-        if self.require_service(&nodes, when)? && self.cause_log_lines(&nodes, when)? {
-            let mut silent = nodes.clone();
-            silent.retain(|node| self.cluster.metric(*node, DROPPED).unwrap_or(0) == 0);
-            if !silent.is_empty() {
-                self.cluster
-                    .violation(&format!("{DROPPED} counted no dropped log lines on {}", names(&silent)))?;
+        if self.require_writes(&nodes, when)? && self.cause_log_lines(&nodes, when)? {
+            let mut without_drops = nodes.clone();
+            without_drops.retain(|node| self.cluster.metric(*node, DROPPED_LINES_METRIC).unwrap_or(0) == 0);
+            if !without_drops.is_empty() {
+                self.cluster.record_violation(&format!(
+                    "{DROPPED_LINES_METRIC} counted no dropped log lines on {}",
+                    names(&without_drops)
+                ))?;
             }
         }
         self.restart_with_output(&nodes, false)
@@ -48,17 +50,17 @@ impl Nemesis {
     /// Causes an election, and then restarts one of `nodes`. Returns whether `nodes` serve after both steps.
     fn cause_log_lines(&mut self, nodes: &[usize], when: &str) -> Result<bool> {
         let (leader, name) = self.choose(Target::Leader)?;
-        self.cluster.say(format!("kill {name}"));
+        self.cluster.log_event(format!("kill {name}"));
         self.cluster.kill(&[leader]);
         self.wait_between(300, 1000)?;
         self.cluster.start(leader)?;
-        if !self.require_service(nodes, when)? {
+        if !self.require_writes(nodes, when)? {
             return Ok(false);
         }
         let node = self.pick(nodes);
-        self.cluster.say(format!("SIGTERM to {}", names(&[node])));
+        self.cluster.log_event(format!("SIGTERM to {}", names(&[node])));
         self.cluster.stop(node)?;
         self.cluster.start(node)?;
-        self.require_service(nodes, when)
+        self.require_writes(nodes, when)
     }
 }

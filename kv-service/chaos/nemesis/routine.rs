@@ -10,7 +10,7 @@ use super::{Nemesis, Target};
 use crate::cluster::Cluster;
 use crate::nodes::{name, names};
 use crate::silence::{self, TARGET};
-use crate::testkit::mock_bucket::{Answer, MockBucket};
+use crate::testkit::mock_bucket::{Behavior, MockBucket};
 use crate::testkit::production::User;
 
 /// The maximum gap between two stops or starts, in milliseconds. The values range from signalling all nodes at once to
@@ -20,7 +20,7 @@ const SPACINGS: [u64; 4] = [1, 100, 600, 3000];
 /// Longer than both the backup retention and the backup lag that raises an alarm.
 const IDLE_TIME: Duration = Duration::from_secs(40);
 
-const TRIAL: &str = "KV_UPGRADE_TRIAL";
+const UPGRADE_TRIAL_ENV: &str = "KV_UPGRADE_TRIAL";
 
 type Step = fn(&mut Routine) -> Result<()>;
 
@@ -49,19 +49,19 @@ struct Routine {
 /// violation.
 pub(crate) fn run(mut cluster: Cluster, seed: u64, time: Duration) -> Result<bool> {
     let bucket = MockBucket::start();
-    cluster.programs_mut().for_each(|program| bucket.admit(program));
-    let nemesis = Nemesis::new(cluster.started()?, seed);
+    cluster.base_commands_mut().for_each(|program| bucket.configure_env(program));
+    let nemesis = Nemesis::new(cluster.bootstrap()?, seed);
     let mut routine = Routine { nemesis, bucket, keys: 0, have_moved: false, is_on_trial: false };
     let end = Instant::now() + time;
-    let mut next = Vec::new();
+    let mut remaining = Vec::new();
     let mut steps = 0;
     routine.settle()?;
     while Instant::now() < end && routine.nemesis.cluster.violations.is_empty() {
-        if next.is_empty() {
-            next = STEPS.to_vec();
+        if remaining.is_empty() {
+            remaining = STEPS.to_vec();
         }
-        let step = next.swap_remove(routine.nemesis.below(next.len()));
-        routine.choose_bucket();
+        let step = remaining.swap_remove(routine.nemesis.random_index(remaining.len()));
+        routine.randomize_bucket_latency();
         step(&mut routine)?;
         routine.settle()?;
         steps += 1;
@@ -84,10 +84,10 @@ impl Routine {
         self.nemesis.cluster.members.clone()
     }
 
-    fn require(&mut self, arguments: &[&str]) -> Result<String> {
-        let output = self.cluster().begin_kvctl_as(User::App, arguments)?.wait_with_output()?;
-        if let Some(text) = silence::failure(&format!("kvctl {}", arguments.join(" ")), &output) {
-            self.cluster().violation(&text)?;
+    fn checked_kvctl(&mut self, arguments: &[&str]) -> Result<String> {
+        let output = self.cluster().start_kvctl_as(User::App, arguments)?.wait_with_output()?;
+        if let Some(text) = silence::failure_message(&format!("kvctl {}", arguments.join(" ")), &output) {
+            self.cluster().record_violation(&text)?;
         }
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
@@ -95,45 +95,45 @@ impl Routine {
     /// Writes a key, checks the earlier keys, and waits until no alarm is active.
     fn settle(&mut self) -> Result<()> {
         self.cluster().leader()?;
-        self.require(&["put", &format!("key{}", self.keys), "value"])?;
+        self.checked_kvctl(&["put", &format!("key{}", self.keys), "value"])?;
         self.keys += 1;
-        let found = self.require(&["export", "--prefix", "key"])?.lines().count();
+        let found = self.checked_kvctl(&["export", "--prefix", "key"])?.lines().count();
         if found != self.keys {
             let what = format!("the cluster has {found} of {} acknowledged keys", self.keys);
-            self.cluster().violation(&what)?;
+            self.cluster().record_violation(&what)?;
         }
-        self.cluster().require_restriction()?;
+        self.cluster().check_write_denied()?;
         let checks_age = !self.is_on_trial;
         silence::settle(self.cluster(), checks_age)?;
         // The time is long enough for the last write to reach the bucket, and often for a mark.
-        let time = self.nemesis.between(6000, 11_000);
-        silence::stay_silent(self.cluster(), time, checks_age)
+        let time = self.nemesis.random_duration(6000, 11_000);
+        silence::require_no_alarms(self.cluster(), time, checks_age)
     }
 
-    fn choose_bucket(&mut self) {
+    fn randomize_bucket_latency(&mut self) {
         let latency = Duration::from_millis(self.nemesis.pick(&[0, 50, 100]));
-        self.cluster().say(format!("the bucket responds after {latency:?}"));
-        self.bucket.set_rule(move |_| Answer::Late(latency));
+        self.cluster().log_event(format!("the bucket responds after {latency:?}"));
+        self.bucket.set_rule(move |_| Behavior::Delayed(latency));
     }
 
     fn shuffled(&mut self, nodes: &[usize]) -> Vec<usize> {
         let mut left = nodes.to_vec();
-        (0..nodes.len()).map(|_| left.swap_remove(self.nemesis.below(left.len()))).collect()
+        (0..nodes.len()).map(|_| left.swap_remove(self.nemesis.random_index(left.len()))).collect()
     }
 
     fn shut_down(&mut self, nodes: &[usize]) -> Result<()> {
         let mut order = self.shuffled(nodes);
-        if self.nemesis.is_heads() {
+        if self.nemesis.coin_flip() {
             let leader = self.cluster().leader()?;
             order.sort_by_key(|node| *node != leader);
         }
         let spacing = self.nemesis.pick(&SPACINGS);
-        self.cluster().say(format!("shut down {}, up to {spacing} ms apart", names(&order)));
+        self.cluster().log_event(format!("shut down {}, up to {spacing} ms apart", names(&order)));
         for &node in &order {
             self.cluster().signal(node, Signal::TERM);
-            sleep(self.nemesis.between(0, spacing));
+            sleep(self.nemesis.random_duration(0, spacing));
         }
-        order.into_iter().try_for_each(|node| self.cluster().await_end(node))
+        order.into_iter().try_for_each(|node| self.cluster().wait_for_exit(node))
     }
 
     fn start(&mut self, nodes: &[usize]) -> Result<()> {
@@ -163,7 +163,7 @@ impl Routine {
         self.shut_down(&members)?;
         let step = if self.have_moved { -1 } else { 1 };
         self.have_moved = !self.have_moved;
-        self.cluster().say(format!("move the peer ports by {step}"));
+        self.cluster().log_event(format!("move the peer ports by {step}"));
         self.cluster().move_peers(&members, step);
         self.start(&members)?;
         for node in members {
@@ -177,7 +177,7 @@ impl Routine {
     fn replace(&mut self) -> Result<()> {
         let (node, _) = self.nemesis.choose(Target::Any)?;
         self.shut_down(&[node])?;
-        self.cluster().say(format!("replace {}", name(node)));
+        self.cluster().log_event(format!("replace {}", name(node)));
         self.nemesis.replace(node)
     }
 
@@ -185,10 +185,10 @@ impl Routine {
     fn restore(&mut self) -> Result<()> {
         let members = self.members();
         self.shut_down(&members)?;
-        self.cluster().say("restore all members");
+        self.cluster().log_event("restore all members");
         for &node in &members {
-            if let Some(text) = silence::failure("restore", &self.cluster().restore(node, TARGET)?) {
-                self.cluster().violation(&text)?;
+            if let Some(text) = silence::failure_message("restore", &self.cluster().restore(node, TARGET)?) {
+                self.cluster().record_violation(&text)?;
             }
         }
         self.start(&members)
@@ -196,15 +196,15 @@ impl Routine {
 
     /// A restored cluster has the cluster version of an earlier release, which the trial holds.
     fn upgrade_on_trial(&mut self) -> Result<()> {
-        self.cluster().say("begin a trial upgrade");
-        self.cluster().programs_mut().for_each(|program| _ = program.env(TRIAL, "true"));
+        self.cluster().log_event("begin a trial upgrade");
+        self.cluster().base_commands_mut().for_each(|program| _ = program.env(UPGRADE_TRIAL_ENV, "true"));
         self.is_on_trial = true;
         self.restore()?;
         self.settle()?;
         self.restart_one()?;
         self.settle()?;
-        self.cluster().say("finish the trial upgrade");
-        self.cluster().programs_mut().for_each(|program| _ = program.env_remove(TRIAL));
+        self.cluster().log_event("finish the trial upgrade");
+        self.cluster().base_commands_mut().for_each(|program| _ = program.env_remove(UPGRADE_TRIAL_ENV));
         for node in self.members() {
             self.shut_down(&[node])?;
             self.start(&[node])?;
@@ -215,7 +215,7 @@ impl Routine {
     }
 
     fn idle(&mut self) -> Result<()> {
-        self.cluster().say("leave the cluster idle");
-        silence::stay_silent(self.cluster(), IDLE_TIME, true)
+        self.cluster().log_event("leave the cluster idle");
+        silence::require_no_alarms(self.cluster(), IDLE_TIME, true)
     }
 }

@@ -13,7 +13,7 @@ use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::endpoint::Endpoint;
-use crate::testkit::addresses::{free_addresses, own_host};
+use crate::testkit::addresses::{free_addresses, unique_host};
 use crate::testkit::cluster::{Cluster as Processes, name};
 use crate::testkit::node::Node;
 use crate::testkit::requests::{RANGE, get};
@@ -195,7 +195,7 @@ pub(crate) async fn connect(address: &str) -> Result<Grpc> {
 async fn relays(targets: Vec<String>, delay: Duration) -> Result<Vec<String>> {
     let mut addresses = Vec::new();
     for target in targets {
-        let relay = TcpListener::bind((own_host(), 0)).await?;
+        let relay = TcpListener::bind((unique_host(), 0)).await?;
         addresses.push(relay.local_addr()?.to_string());
         tokio::spawn(delay::relay(relay, target, delay));
     }

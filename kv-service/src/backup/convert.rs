@@ -58,11 +58,11 @@ pub fn convert(
     path: &Path,
     conversion: &Conversion,
 ) -> Result<impl fmt::Display + use<>, BackupError> {
-    let failed = |source| BackupError::Output { path: path.to_owned(), source };
+    let output_error = |source| BackupError::Output { path: path.to_owned(), source };
     let directory = checked_directory(backup.path(), path)?;
     let too_large = |source| BackupError::Read { path: backup.path().to_owned(), source };
     let contents = match conversion {
-        Conversion::ToKvd => Contents::of(backup.store.freeze()).map_err(failed)?,
+        Conversion::ToKvd => Contents::measure(backup.store.freeze()).map_err(output_error)?,
         Conversion::ToEtcd { root_password } => etcd_contents(backup, root_password.as_ref(), path)?,
     };
     Allowance::reserve_files(directory, contents.length()).map_err(too_large)?;
@@ -72,7 +72,7 @@ pub fn convert(
         Conversion::ToKvd => format!("{name}: written as a kvd backup, with {length} bytes"),
         Conversion::ToEtcd { root_password } => format!(
             "{name}: written as an etcd snapshot, with {length} bytes\n\n{}",
-            advice(backup, length, root_password.is_some())
+            restore_instructions(backup, length, root_password.is_some())
         ),
     })
 }
@@ -84,35 +84,35 @@ pub(crate) fn etcd_contents(
     path: &Path,
 ) -> Result<Contents, BackupError> {
     // etcd's format needs the keys sorted by revision.
-    let order_bytes = backup.store.stats().keys * size_of::<usize>() as u64;
+    let sort_bytes = backup.store.stats().keys * size_of::<usize>() as u64;
     let too_large = |source| BackupError::Read { path: backup.path().to_owned(), source };
-    Allowance::new(0).consume(order_bytes).map_err(too_large)?;
-    etcd::contents(&backup.store, root_hash(backup, root_password)?)
+    Allowance::new(0).consume(sort_bytes).map_err(too_large)?;
+    etcd::contents(&backup.store, root_password_hash(backup, root_password)?)
         .map_err(|source| BackupError::Output { path: path.to_owned(), source })
 }
 
 /// Checks the path of an output file, and returns its directory.
 pub(crate) fn checked_directory<'a>(source: &Path, path: &'a Path) -> Result<&'a Path, BackupError> {
-    let failed = |source| BackupError::Output { path: path.to_owned(), source };
+    let output_error = |source| BackupError::Output { path: path.to_owned(), source };
     let directory =
         path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    check_path(source, path, &directory.canonicalize().map_err(failed)?)?;
+    check_path(source, path, &directory.canonicalize().map_err(output_error)?)?;
     Ok(directory)
 }
 
 /// Rejects an output path that is inside the source, or that names a pipe, device or symlink, which the final rename
 /// would replace.
 fn check_path(source: &Path, path: &Path, directory: &Path) -> Result<(), BackupError> {
-    let whole = directory.join(path.file_name().unwrap_or_default());
+    let full_path = directory.join(path.file_name().unwrap_or_default());
     // Allow output next to `member`, because the data directory may be a container's only persistent storage.
     let member = source.join(MEMBER);
-    let source = if matches!(layout::Contents::of(source), layout::Contents::Nested | layout::Contents::Etcd)
-    {
-        &member
-    } else {
-        source
-    };
-    let problem = if source.canonicalize().is_ok_and(|source| whole.starts_with(source)) {
+    let source =
+        if matches!(layout::Contents::detect(source), layout::Contents::Nested | layout::Contents::Etcd) {
+            &member
+        } else {
+            source
+        };
+    let problem = if source.canonicalize().is_ok_and(|source| full_path.starts_with(source)) {
         "is the source, or is inside the source directory"
     } else if path.symlink_metadata().is_ok_and(|found| !found.is_file()) {
         "exists, but is not a regular file"
@@ -122,18 +122,21 @@ fn check_path(source: &Path, path: &Path, directory: &Path) -> Result<(), Backup
     Err(BackupError::Options { reason: format!("{}: {problem}: choose another path", path.display()) })
 }
 
-fn root_hash(backup: &Backup, password: Option<&Secret>) -> Result<Option<PasswordHash>, BackupError> {
+fn root_password_hash(
+    backup: &Backup,
+    password: Option<&Secret>,
+) -> Result<Option<PasswordHash>, BackupError> {
     let reason = match password {
         None if backup.needs_root_password() => {
             "etcd cannot verify root's password hash: provide a new password".to_owned()
         }
         None => return Ok(None),
-        Some(Secret(password)) => match bcrypt::hash(password, bcrypt::USUAL_COST) {
+        Some(Secret(password)) => match bcrypt::hash(password, bcrypt::DEFAULT_COST) {
             None => format!(
                 "invalid new root password ({} bytes): it must be 1 to {} bytes long and must not contain a NUL \
                  byte",
                 password.len(),
-                bcrypt::PASSWORD_BYTES
+                bcrypt::MAX_PASSWORD_BYTES
             ),
             hash => return Ok(hash),
         },
@@ -147,19 +150,23 @@ pub(crate) fn write_file(
     directory: &Path,
     write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
 ) -> Result<(), BackupError> {
-    let failed = |source| BackupError::Output { path: path.to_owned(), source };
+    let output_error = |source| BackupError::Output { path: path.to_owned(), source };
     // Use a fixed temporary name, so that the next run cleans up after an interrupted one.
-    let unfinished = path.with_added_extension("kvd-unfinished");
-    _ = fs::remove_file(&unfinished);
-    let file =
-        File::options().write(true).create_new(true).mode(FILE_MODE).open(&unfinished).map_err(failed)?;
+    let temp_path = path.with_added_extension("kvd-unfinished");
+    _ = fs::remove_file(&temp_path);
+    let file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(FILE_MODE)
+        .open(&temp_path)
+        .map_err(output_error)?;
     write(&mut BufWriter::with_capacity(BUFFER_BYTES, &file))
         .and_then(|()| file.sync_all())
-        .and_then(|()| fs::rename(&unfinished, path))
+        .and_then(|()| fs::rename(&temp_path, path))
         // Ignore cleanup errors, so that the original error is reported.
-        .inspect_err(|_| drop(fs::remove_file(&unfinished)))
+        .inspect_err(|_| drop(fs::remove_file(&temp_path)))
         .and_then(|()| File::open(directory)?.sync_all())
-        .map_err(failed)
+        .map_err(output_error)
 }
 
 /// The `--quota-backend-bytes` that etcd needs for a snapshot of `length` bytes.
@@ -174,7 +181,7 @@ pub(crate) fn lost_passwords(backup: &Backup, has_root_password: bool) -> Vec<St
 }
 
 /// Explains how to restore a snapshot of `length` bytes in etcd, and what is lost in the conversion.
-fn advice(backup: &Backup, length: u64, has_root_password: bool) -> String {
+fn restore_instructions(backup: &Backup, length: u64, has_root_password: bool) -> String {
     let quota = etcd_quota(length);
     let mut text = format!(
         "Restore it with etcdutl snapshot restore, and start etcd 3.5.18 or newer with --quota-backend-bytes={quota} or more.\n\
@@ -190,7 +197,7 @@ fn advice(backup: &Backup, length: u64, has_root_password: bool) -> String {
     }
     let revision = backup.store.stats().revision;
     if let Some(used) =
-        backup.origin.as_ref().map(|origin| origin.floor.after).filter(|used| *used > revision)
+        backup.origin.as_ref().map(|origin| origin.floor.highest_used).filter(|used| *used > revision)
     {
         text += &format!(
             "\n\nwarning: the cluster has used revisions up to {used}. To keep etcd from reusing them, restore with \

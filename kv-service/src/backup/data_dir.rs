@@ -21,7 +21,7 @@ use raft_snapshot::FileError;
 
 use super::{Backup, BackupError};
 use crate::memory::Allowance;
-use crate::node::data_dir::{LOCK, LOG, SNAPSHOTS, lock_shared, stated_formats};
+use crate::node::data_dir::{LOCK, LOG, SNAPSHOTS, lock_shared, recorded_formats};
 use crate::node::layout::Contents;
 use crate::store::Store;
 
@@ -47,21 +47,23 @@ pub(super) fn read(dir: &Path) -> Result<(Store, Vec<String>), BackupError> {
 
 pub(crate) fn read_with_end(dir: &Path) -> Result<(Backup, LogEnd), BackupError> {
     let _lock = lock(dir)?;
-    stated_formats(&StdFs, dir)?;
+    recorded_formats(&StdFs, dir)?;
     let log = raft_log::inspect(&dir.join(LOG), StdFs).map_err(|error| match error {
-        OpenError::NotInitialised { .. } if Contents::of(dir) == Contents::Flat && stored_bytes(dir) > 0 => {
-            damaged(dir, "the log is missing")
+        OpenError::NotInitialised { .. }
+            if Contents::detect(dir) == Contents::Flat && stored_bytes(dir) > 0 =>
+        {
+            corrupt(dir, "the log is missing")
         }
-        OpenError::NotInitialised { .. } => unusable(dir, "contains no kvd log", NAME_A_SOURCE),
-        OpenError::Io(failure) => unusable(dir, failure, CHECK_ACCESS),
-        error => damaged(dir, error),
+        OpenError::NotInitialised { .. } => unusable(dir, "contains no kvd log", SOURCE_HINT),
+        OpenError::Io(failure) => unusable(dir, failure, ACCESS_HINT),
+        error => corrupt(dir, error),
     })?;
     if let Some(refusal) = log.refusals.first() {
-        return Err(damaged(dir, refusal));
+        return Err(corrupt(dir, refusal));
     }
     let allowance = Allowance::new(stored_bytes(dir));
     let loaded = load(dir, &log, &allowance);
-    allowance.verdict().map_err(|source| BackupError::Read { path: dir.to_owned(), source })?;
+    allowance.check().map_err(|source| BackupError::Read { path: dir.to_owned(), source })?;
     loaded.map(|(store, end)| (Backup::new(dir, store, Vec::new()), end))
 }
 
@@ -75,12 +77,12 @@ pub(super) fn stored_bytes(dir: &Path) -> u64 {
 }
 
 fn load(dir: &Path, log: &Inspection<StdFs>, allowance: &Allowance) -> Result<(Store, LogEnd), BackupError> {
-    let (mut store, snapshot, newer_damage) = newest_snapshot(dir, allowance)?;
+    let (mut store, snapshot, newer_errors) = newest_snapshot(dir, allowance)?;
     let last =
-        replay(&mut store, snapshot.last, log, Some(allowance)).map_err(|reason| damaged(dir, reason))?;
+        replay(&mut store, snapshot.last, log, Some(allowance)).map_err(|reason| corrupt(dir, reason))?;
     // A corrupt newer snapshot can be skipped only if the log continues from the older snapshot.
-    if let Some(reason) = newer_damage.first().filter(|_| last == snapshot.last) {
-        return Err(damaged(dir, reason));
+    if let Some(reason) = newer_errors.first().filter(|_| last == snapshot.last) {
+        return Err(corrupt(dir, reason));
     }
     if last == EntryId::ZERO {
         return Err(unusable(
@@ -99,24 +101,24 @@ fn load(dir: &Path, log: &Inspection<StdFs>, allowance: &Allowance) -> Result<(S
 }
 
 /// Applies the entries after `applied` in the log of a running node. Also returns the last entry.
-pub(crate) fn continue_with_log(
+pub(crate) fn apply_remaining_log(
     dir: &Path,
     mut store: Store,
     applied: EntryId,
 ) -> Result<(Store, EntryId), BackupError> {
-    let log = raft_log::inspect(&dir.join(LOG), StdFs).map_err(|error| damaged(dir, error))?;
+    let log = raft_log::inspect(&dir.join(LOG), StdFs).map_err(|error| corrupt(dir, error))?;
     if let Some(refusal) = log.refusals.first() {
-        return Err(damaged(dir, refusal));
+        return Err(corrupt(dir, refusal));
     }
-    match replay(&mut store, applied, &log, None).map_err(|reason| damaged(dir, reason))? {
+    match replay(&mut store, applied, &log, None).map_err(|reason| corrupt(dir, reason))? {
         EntryId::ZERO => Err(unusable(dir, "has neither a snapshot nor entries", "use another member")),
         last => Ok((store, last)),
     }
 }
 
-const NAME_A_SOURCE: &str = "specify a backup, an etcd snapshot, a continuous backup target, or the data directory of a stopped kvd \
+const SOURCE_HINT: &str = "specify a backup, an etcd snapshot, a continuous backup target, or the data directory of a stopped kvd \
      node";
-pub(super) const CHECK_ACCESS: &str = "check that this user can read the directory";
+pub(super) const ACCESS_HINT: &str = "check that this user can read the directory";
 
 pub(super) fn lock(dir: &Path) -> Result<Option<File>, BackupError> {
     let path = dir.join(LOCK);
@@ -135,18 +137,18 @@ pub(super) fn newest_snapshot(
 ) -> Result<(Store, SnapshotMeta, Vec<FileError>), BackupError> {
     let snapshots = raft_snapshot::inspect(&dir.join(SNAPSHOTS), &StdFs, raft_snapshot::Options::default());
     let mut store = Store::new();
-    let mut damage = Vec::new();
-    for snapshot in snapshots.map_err(|error| unusable(dir, error, CHECK_ACCESS))?.into_iter().rev() {
+    let mut errors = Vec::new();
+    for snapshot in snapshots.map_err(|error| unusable(dir, error, ACCESS_HINT))?.into_iter().rev() {
         match snapshot.contents {
             Ok((info, state)) => {
-                let failed = |error| damaged(dir, format!("{}: {error}", snapshot.path.display()));
+                let failed = |error| corrupt(dir, format!("{}: {error}", snapshot.path.display()));
                 store.restore(&mut allowance.meter(state)).map_err(failed)?;
-                return Ok((store, info.meta, damage));
+                return Ok((store, info.meta, errors));
             }
-            Err(error) => damage.push(error),
+            Err(error) => errors.push(error),
         }
     }
-    Ok((store, SnapshotMeta::NONE, damage))
+    Ok((store, SnapshotMeta::NONE, errors))
 }
 
 /// Applies the entries after `snapshot`, and returns the last one.
@@ -192,7 +194,7 @@ fn replay(
     Ok(last)
 }
 
-pub(super) fn damaged(dir: &Path, reason: impl Display) -> BackupError {
+pub(super) fn corrupt(dir: &Path, reason: impl Display) -> BackupError {
     BackupError::Damaged { path: dir.to_owned(), reason: reason.to_string() }
 }
 
@@ -241,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_log_that_agrees_with_the_snapshot_continues_it() {
+    fn log_is_replayed_only_if_it_matches_the_snapshot() {
         for (term, applied) in [(1, 3), (2, 2)] {
             let (store, warnings) = read(directory(term).path()).unwrap();
             assert_eq!((store.stats().applied_index, warnings.len()), (LogIndex(applied), 0));

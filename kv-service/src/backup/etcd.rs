@@ -31,7 +31,7 @@ use prost::Message;
 pub(crate) use write::contents;
 
 /// The bucket with the supplement.
-const SUPPLEMENT: &str = "kvd";
+const SUPPLEMENT_BUCKET: &str = "kvd";
 
 /// A value of the bucket `lease`.
 #[derive(Message)]

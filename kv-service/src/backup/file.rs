@@ -15,7 +15,7 @@ use crate::backup::format::{self, ReadError};
 use crate::config::time;
 use crate::memory::{self, Allowance, Shortage};
 use crate::node::layout::{self, Contents};
-use crate::store::journal::Moment;
+use crate::store::journal::HistoryPoint;
 use crate::store::{Keep, Loaded, SNAPSHOT_FORMAT, Store, Summary};
 use crate::tasks::retention;
 
@@ -25,7 +25,7 @@ pub struct Backup {
     path: PathBuf,
     pub(super) store: Store,
     pub(super) summary: Summary,
-    pub(super) is_of_etcd: bool,
+    pub(super) is_from_etcd: bool,
     /// Warnings about data that is, or may be, missing from the store.
     pub(super) warnings: Vec<String>,
     pub(super) origin: Option<Origin>,
@@ -35,25 +35,30 @@ pub struct Backup {
 #[derive(Clone, Debug)]
 pub(super) struct Origin {
     pub(super) cluster: String,
-    pub(super) moment: Moment,
+    pub(super) restore_point: HistoryPoint,
     /// Lower bounds for the new cluster's first revision.
     pub(super) floor: RevisionFloor,
 }
 
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} of the cluster {}", time::shown(self.moment), printable(&self.cluster))
+        write!(
+            f,
+            "{} of the cluster {}",
+            time::display_restore_point(self.restore_point),
+            printable(&self.cluster)
+        )
     }
 }
 
 impl Backup {
     pub(super) fn new(path: &Path, loaded: impl Into<Loaded>, warnings: Vec<String>) -> Self {
         let Loaded { store, summary } = loaded.into();
-        Self { path: path.to_owned(), store, summary, is_of_etcd: false, warnings, origin: None }
+        Self { path: path.to_owned(), store, summary, is_from_etcd: false, warnings, origin: None }
     }
 
-    pub(crate) fn of_etcd(path: &Path, loaded: Loaded, warnings: Vec<String>) -> Self {
-        Self { is_of_etcd: true, ..Self::new(path, loaded, warnings) }
+    pub(crate) fn from_etcd(path: &Path, loaded: Loaded, warnings: Vec<String>) -> Self {
+        Self { is_from_etcd: true, ..Self::new(path, loaded, warnings) }
     }
 
     /// Reads a backup, an etcd snapshot, or the data directory of a stopped node, and verifies all of it. Needs as
@@ -75,12 +80,12 @@ impl Backup {
     }
 
     /// Like [`read`](Self::read), but does not load history that a [restore](super::restore_with) with these options
-    /// would drop. Without `checks_hash`, it is like [`read_without_hash`](Self::read_without_hash).
+    /// would drop. Without `verify_hash`, it is like [`read_without_hash`](Self::read_without_hash).
     ///
     /// # Errors
     /// See [`read`](Self::read).
-    pub fn read_for(path: &Path, options: &RestoreOptions, checks_hash: bool) -> Result<Self, BackupError> {
-        Self::load_or_estimate_memory(path, checks_hash, Some(options))
+    pub fn read_for(path: &Path, options: &RestoreOptions, verify_hash: bool) -> Result<Self, BackupError> {
+        Self::load_or_estimate_memory(path, verify_hash, Some(options))
     }
 
     /// Runs the same checks as [`read`](Self::read) and returns a report. When verifying a file, it keeps only the keys
@@ -88,33 +93,38 @@ impl Backup {
     ///
     /// # Errors
     /// See [`read`](Self::read).
-    pub fn verify(path: &Path, checks_hash: bool) -> Result<impl fmt::Display + use<>, BackupError> {
-        Self::load(path, checks_hash, &|_| Keep::Summary)
+    pub fn verify(path: &Path, verify_hash: bool) -> Result<impl fmt::Display + use<>, BackupError> {
+        Self::load(path, verify_hash, &|_| Keep::Summary)
     }
 
     /// Loads the backup. If memory runs out, rereads it without values to report how much is needed.
     fn load_or_estimate_memory(
         path: &Path,
-        checks_hash: bool,
+        verify_hash: bool,
         restore: Option<&RestoreOptions>,
     ) -> Result<Self, BackupError> {
-        let keep = |is_of_etcd| match restore {
-            Some(options) if !options.keeps_history(is_of_etcd) => Keep::NewestRevision,
+        let keep = |is_from_etcd| match restore {
+            Some(options) if !options.keeps_history(is_from_etcd) => Keep::NewestRevision,
             _ => Keep::Everything,
         };
-        let mut shortage = match Self::load(path, checks_hash, &keep) {
-            Err(BackupError::Read { source, .. }) if let Some(shortage) = Shortage::of(&source) => shortage,
+        let mut shortage = match Self::load(path, verify_hash, &keep) {
+            Err(BackupError::Read { source, .. })
+                if let Some(shortage) = Shortage::from_io_error(&source) =>
+            {
+                shortage
+            }
             result => return result,
         };
         let mut advice = String::new();
-        if let Ok(Self { summary, is_of_etcd, .. }) = Self::load(path, checks_hash, &|_| Keep::Summary) {
-            let whole = memory::allocated(summary.footprint.size());
-            let newest = memory::allocated(summary.peak_live);
-            shortage.needed = if keep(is_of_etcd) == Keep::Everything { whole } else { newest };
-            if restore.is_some() && newest < shortage.needed {
+        if let Ok(Self { summary, is_from_etcd, .. }) = Self::load(path, verify_hash, &|_| Keep::Summary) {
+            let with_history = memory::allocated(summary.footprint.size());
+            let without_history = memory::allocated(summary.peak_live);
+            shortage.needed =
+                if keep(is_from_etcd) == Keep::Everything { with_history } else { without_history };
+            if restore.is_some() && without_history < shortage.needed {
                 advice = format!(
                     ". With --without-history, the restore needs {} MiB less",
-                    (whole - newest) >> 20
+                    (with_history - without_history) >> 20
                 );
             }
         }
@@ -123,48 +133,48 @@ impl Backup {
     }
 
     /// Chooses the reader for the kind of source. The argument of `keep` is whether etcd wrote the source.
-    fn load(path: &Path, checks_hash: bool, keep: &dyn Fn(bool) -> Keep) -> Result<Self, BackupError> {
-        if Contents::of(path) == Contents::Etcd {
+    fn load(path: &Path, verify_hash: bool, keep: &dyn Fn(bool) -> Keep) -> Result<Self, BackupError> {
+        if Contents::detect(path) == Contents::Etcd {
             let directory = EtcdDirectory::open(path, None)?;
             let mut backup = directory.read(keep(true))?;
-            backup.warnings.extend(directory.position_among_others());
+            backup.warnings.extend(directory.newest_member_advice());
             return Ok(backup);
         }
         if path.is_dir() {
-            let (store, warnings) = data_dir::read(&layout::data(path))?;
+            let (store, warnings) = data_dir::read(&layout::storage_dir(path))?;
             return Ok(Self::new(path, store, warnings));
         }
-        Self::load_file(path, checks_hash, keep)
+        Self::load_file(path, verify_hash, keep)
     }
 
-    fn load_file(path: &Path, checks_hash: bool, keep: &dyn Fn(bool) -> Keep) -> Result<Self, BackupError> {
+    fn load_file(path: &Path, verify_hash: bool, keep: &dyn Fn(bool) -> Keep) -> Result<Self, BackupError> {
         let failed = |source| BackupError::Read { path: path.to_owned(), source };
         let file = File::open(path).map_err(failed)?;
         let metadata = file.metadata().map_err(failed)?;
         if !metadata.is_file() {
             return Err(failed(io::Error::other("not a regular file; save the backup to a file first")));
         }
-        let found = metadata.len();
+        let length = metadata.len();
         let is_database = etcd::is_database(&file);
-        let is_of_etcd = is_database && !etcd::is_backup(&file, found);
-        let checks_hash = checks_hash || etcd::needs_hash_check(&file, found);
-        let keep = keep(is_of_etcd);
-        let read = match is_of_etcd {
-            true => etcd::read(&file, found, checks_hash, keep),
-            false if is_database => etcd::read_backup(&file, found, keep).map(|loaded| (loaded, Vec::new())),
+        let is_from_etcd = is_database && !etcd::is_backup(&file, length);
+        let verify_hash = verify_hash || etcd::needs_hash_check(&file, length);
+        let keep = keep(is_from_etcd);
+        let read = match is_from_etcd {
+            true => etcd::read(&file, length, verify_hash, keep),
+            false if is_database => etcd::read_backup(&file, length, keep).map(|loaded| (loaded, Vec::new())),
             false => {
-                format::read(file, found, keep, &Allowance::new(found)).map(|loaded| (loaded, Vec::new()))
+                format::read(file, length, keep, &Allowance::new(length)).map(|loaded| (loaded, Vec::new()))
             }
         };
-        let (loaded, mut warnings) = read.map_err(|error| read_error(path, found, error))?;
-        if is_of_etcd && !checks_hash {
+        let (loaded, mut warnings) = read.map_err(|error| read_error(path, length, error))?;
+        if is_from_etcd && !verify_hash {
             warnings.push(
                 "the hash was not checked, so corrupt values go undetected. If this file is a copy of \
                  member/snap/db, it may also lack the most recent writes"
                     .to_owned(),
             );
         }
-        Ok(Self { is_of_etcd, ..Self::new(path, loaded, warnings) })
+        Ok(Self { is_from_etcd, ..Self::new(path, loaded, warnings) })
     }
 
     /// The file or directory that the backup was read from.
@@ -180,13 +190,13 @@ impl Backup {
     }
 }
 
-/// `found` is the length of the file.
-pub(super) fn read_error(path: &Path, found: u64, error: ReadError) -> BackupError {
+/// `length` is the length of the file.
+pub(super) fn read_error(path: &Path, length: u64, error: ReadError) -> BackupError {
     let path = path.to_owned();
     match error {
         ReadError::Io(source) => BackupError::Read { path, source },
-        ReadError::Length => BackupError::Length { path, found },
-        ReadError::Damaged(reason) => BackupError::Damaged { path, reason },
+        ReadError::Length => BackupError::Length { path, found: length },
+        ReadError::Corrupt(reason) => BackupError::Damaged { path, reason },
         ReadError::Newer(format) => {
             BackupError::Newer { path, found: format.into(), newest: SNAPSHOT_FORMAT.into() }
         }
@@ -196,7 +206,7 @@ pub(super) fn read_error(path: &Path, found: u64, error: ReadError) -> BackupErr
 impl fmt::Display for Backup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Summary { stats, footprint, users, .. } = self.summary;
-        let kind = match self.is_of_etcd {
+        let kind = match self.is_from_etcd {
             true if self.path.is_dir() => "data directory of etcd",
             true => "snapshot of etcd",
             false if self.path.is_dir() && self.origin.is_none() => "data directory",
@@ -218,7 +228,7 @@ impl fmt::Display for Backup {
         )?;
         writeln!(f, "  revisions  {} to {}", stats.oldest_revision, stats.revision)?;
         writeln!(f, "  leases     {}", stats.leases)?;
-        match self.is_of_etcd {
+        match self.is_from_etcd {
             true => write!(f, "  users      {users}")?,
             false => write!(f, "  sessions   {}", stats.sessions)?,
         }
@@ -236,8 +246,8 @@ mod tests {
     use super::*;
     use crate::backup::format::{Contents, HASH_BYTES, write};
 
-    fn saved() -> Vec<u8> {
-        let contents = Contents::of(Store::new().freeze()).unwrap();
+    fn backup_bytes() -> Vec<u8> {
+        let contents = Contents::measure(Store::new().freeze()).unwrap();
         let mut bytes = Vec::new();
         write(&contents, &mut bytes).unwrap();
         assert_eq!(bytes.len() as u64, contents.length());
@@ -253,12 +263,12 @@ mod tests {
 
     #[test]
     fn a_backup_contains_the_state() {
-        assert_eq!(read(&saved()).unwrap().store().checkpoint(), Store::new().checkpoint());
+        assert_eq!(read(&backup_bytes()).unwrap().store().checkpoint(), Store::new().checkpoint());
     }
 
     #[test]
-    fn a_backup_of_a_newer_program_is_not_called_damaged() {
-        let mut bytes = saved();
+    fn a_newer_format_is_not_reported_as_corrupt() {
+        let mut bytes = backup_bytes();
         bytes.truncate(bytes.len() - HASH_BYTES as usize);
         assert_eq!(bytes[1], 1);
         bytes[1] = 9;
@@ -270,14 +280,16 @@ mod tests {
 
     #[test]
     fn each_changed_byte_is_detected() {
-        let bytes = saved();
+        let bytes = backup_bytes();
         for at in 0..bytes.len() {
             let mut changed = bytes.clone();
             changed[at] ^= 1;
             assert!(matches!(read(&changed), Err(BackupError::Damaged { .. })), "byte {at}");
         }
-        let cut = &bytes[..bytes.len() - 1];
-        assert!(matches!(read(cut), Err(BackupError::Length { found, .. }) if found == cut.len() as u64));
+        let truncated = &bytes[..bytes.len() - 1];
+        assert!(
+            matches!(read(truncated), Err(BackupError::Length { found, .. }) if found == truncated.len() as u64)
+        );
         assert!(matches!(read(&bytes[512..]), Err(BackupError::Damaged { .. })));
     }
 }

@@ -32,13 +32,13 @@ impl Contents {
     ///
     /// # Errors
     /// Fails only because of a bug, since the measurement performs no I/O.
-    pub(crate) fn of(state: Box<dyn SnapshotView>) -> io::Result<Self> {
-        let mut length = Length(0);
+    pub(crate) fn measure(state: Box<dyn SnapshotView>) -> io::Result<Self> {
+        let mut length = ByteCounter(0);
         state.write_to(&mut length)?;
         Ok(Self { state, state_bytes: length.0 })
     }
 
-    /// Like [`of`](Self::of), for a state whose encoded length is known.
+    /// Like [`measure`](Self::of), for a state whose encoded length is known.
     pub(super) fn with_length(state: Box<dyn SnapshotView>, state_bytes: u64) -> Self {
         Self { state, state_bytes }
     }
@@ -69,7 +69,7 @@ pub(crate) enum ReadError {
     Io(io::Error),
     /// The file length is not valid for a backup.
     Length,
-    Damaged(String),
+    Corrupt(String),
     /// The backup is intact, but uses this newer format version.
     Newer(u8),
 }
@@ -80,35 +80,35 @@ impl From<RestoreError> for ReadError {
             RestoreError::Newer { number: 0, version, .. } if version > SNAPSHOT_FORMAT => {
                 Self::Newer(version)
             }
-            error => Self::Damaged(error.to_string()),
+            error => Self::Corrupt(error.to_string()),
         }
     }
 }
 
 /// Passes the state in a backup of `length` bytes to `consume`, and then checks the hash of the file.
-fn verified<T>(
+fn read_verified<T>(
     mut file: impl Read,
     length: u64,
     consume: impl FnOnce(&mut dyn Read) -> T,
 ) -> Result<T, ReadError> {
-    let hashed = length.checked_sub(HASH_BYTES).filter(|hashed| hashed % BLOCK_BYTES == 0);
+    let data_length = length.checked_sub(HASH_BYTES).filter(|data_length| data_length % BLOCK_BYTES == 0);
     let mut state =
-        Hashing { inner: (&mut file).take(hashed.ok_or(ReadError::Length)?), hash: Sha256::new() };
+        Hashing { inner: (&mut file).take(data_length.ok_or(ReadError::Length)?), hash: Sha256::new() };
     let consumed = consume(&mut state);
     // `consume` can leave bytes unread. The hash covers all bytes, so the rest is read here.
     io::copy(&mut state, &mut io::sink()).map_err(ReadError::Io)?;
-    let found = state.hash.finalize();
+    let actual = state.hash.finalize();
     let mut expected = [0; HASH_BYTES as usize];
     file.read_exact(&mut expected).map_err(ReadError::Io)?;
-    if *found != expected {
-        return Err(ReadError::Damaged("its contents do not match its SHA-256 hash".to_owned()));
+    if *actual != expected {
+        return Err(ReadError::Corrupt("its contents do not match its SHA-256 hash".to_owned()));
     }
     Ok(consumed)
 }
 
 /// Verifies the hash of a backup of `length` bytes without loading it into memory.
 pub(crate) fn check(file: impl Read, length: u64) -> Result<(), ReadError> {
-    verified(file, length, |_| ())
+    read_verified(file, length, |_| ())
 }
 
 /// Reads a backup of `length` bytes, and verifies all of it.
@@ -118,15 +118,15 @@ pub(crate) fn read(
     keep: Keep,
     allowance: &Allowance,
 ) -> Result<Loaded, ReadError> {
-    let loaded = verified(allowance.meter(file), length, |state| Loaded::read(state, keep));
-    allowance.verdict().map_err(ReadError::Io)?;
+    let loaded = read_verified(allowance.meter(file), length, |state| Loaded::read(state, keep));
+    allowance.check().map_err(ReadError::Io)?;
     Ok(loaded??)
 }
 
 /// A writer that counts the bytes and discards them.
-struct Length(u64);
+struct ByteCounter(u64);
 
-impl Write for Length {
+impl Write for ByteCounter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0 += bytes.len() as u64;
         Ok(bytes.len())

@@ -33,7 +33,7 @@ pub(crate) use restore::LONG_REVISION_ADVICE;
 #[cfg(all(test, tokio_unstable, feature = "slow-tests"))]
 pub(crate) use restore::restored_state;
 pub use restore::{NewNode, Restored, restore, restore_with};
-pub(crate) use revision_floor::warning_of_clock;
+pub(crate) use revision_floor::clock_behind_warning;
 
 /// Why a backup cannot be used.
 #[derive(Debug, thiserror::Error)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::store::MAX_COUNTED;
+use crate::store::MAX_REVISION_OR_INDEX;
 
 /// The options of [`restore_with`](super::restore_with).
 #[derive(Clone, Debug, Default)]
@@ -27,19 +27,19 @@ pub struct RestoreOptions {
 
 impl RestoreOptions {
     /// Whether the revisions depend only on the file and the options, as with `etcdutl`.
-    pub(super) const fn keeps_revisions(&self, is_of_etcd: bool) -> bool {
-        is_of_etcd || !self.initial_cluster.is_empty() || self.bump_revision > 0
+    pub(super) const fn keeps_revisions(&self, is_from_etcd: bool) -> bool {
+        is_from_etcd || !self.initial_cluster.is_empty() || self.bump_revision > 0
     }
 
-    pub(super) const fn keeps_history(&self, is_of_etcd: bool) -> bool {
-        self.keeps_revisions(is_of_etcd) && self.bump_revision == 0 && !self.without_history
+    pub(super) const fn keeps_history(&self, is_from_etcd: bool) -> bool {
+        self.keeps_revisions(is_from_etcd) && self.bump_revision == 0 && !self.without_history
     }
 
     /// Validates the options against the node's name and address and the backup's revision.
     pub(super) fn check(&self, name: &str, peer_address: &str, revision: u64) -> Result<(), String> {
-        let most = MAX_COUNTED.saturating_sub(revision);
-        if self.bump_revision > most {
-            return Err(format!("--bump-revision is {} (expected at most {most})", self.bump_revision));
+        let max_bump = MAX_REVISION_OR_INDEX.saturating_sub(revision);
+        if self.bump_revision > max_bump {
+            return Err(format!("--bump-revision is {} (expected at most {max_bump})", self.bump_revision));
         }
         let (mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new());
         for (name, address) in &self.initial_cluster {

@@ -9,19 +9,19 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::{ClusterId, EntryId, LogIndex, Term};
 use raft_log::LogOptions;
 
-use super::revision_floor::{RevisionFloor, warning_of_clock};
+use super::revision_floor::{RevisionFloor, clock_behind_warning};
 use super::{Backup, BackupError, RestoreOptions};
 use crate::INITIAL_CLUSTER_VERSION;
 use crate::membership::restored::{Seed, write_state};
 use crate::memory::Allowance;
 use crate::node::data_dir::DataDirectory;
-use crate::node::data_dir::founding::{FoundingError, fill, write_alone};
+use crate::node::data_dir::founding::{PopulateError, populate, write_single_node_cluster};
 use crate::node::layout::{self, Contents};
 use crate::store::wall_clock::system_ms;
-use crate::store::{MIN_SKIPPED, Stats, Store, VERSION_5};
+use crate::store::{MIN_BUMP, Stats, Store, VERSION_5};
 use crate::tasks::retention::used_bytes;
 
-pub(super) const OLD_CLUSTER: &str =
+pub(super) const OLD_CLUSTER_WARNING: &str =
     "Make sure that no node of the old cluster is still running, or clients could still connect to it.";
 
 /// The smallest revision that Lua, which prints only 14 significant digits, cannot format exactly.
@@ -64,9 +64,9 @@ pub struct Restored {
 /// # Errors
 /// [`BackupError`]: the node was not created. Remove any files that this call has left before you retry.
 pub fn restore(backup: Backup, node: &NewNode) -> Result<Restored, BackupError> {
-    let store = start_new(backup);
+    let store = with_fresh_revision(backup);
     reserve_memory(&store, &node.dir)?;
-    create(&node.dir, false, |_, unfinished| write(&store, node, unfinished))
+    create(&node.dir, false, |_, staging| write(&store, node, staging))
 }
 
 /// Like [`restore`], with options. An etcd snapshot keeps its revisions and its history.
@@ -79,21 +79,27 @@ pub fn restore_with(
     node: &NewNode,
     options: &RestoreOptions,
 ) -> Result<impl fmt::Display + use<>, BackupError> {
-    let clock = time_for_revision(&backup, options).and_then(|needed| warning_of_clock(system_ms(), needed));
-    let clock =
-        clock.map(|text| format!("{text}. Correct the clock, remove the new directory, and restore again"));
-    let options = &after_used_revisions(&backup, options);
+    let clock_warning =
+        min_clock_ms(&backup, options).and_then(|needed| clock_behind_warning(system_ms(), needed));
+    let clock_warning = clock_warning
+        .map(|text| format!("{text}. Correct the clock, remove the new directory, and restore again"));
+    let options = &bump_past_used_revisions(&backup, options);
     let checked = options.check(&node.name, &node.peer_address, backup.store.stats().revision);
     checked.map_err(|reason| BackupError::Options { reason })?;
-    let mut text: String =
-        backup.warnings.iter().chain(&clock).map(|text| format!("warning: {}\n", printable(text))).collect();
+    let mut text: String = backup
+        .warnings
+        .iter()
+        .chain(&clock_warning)
+        .map(|text| format!("warning: {}\n", printable(text)))
+        .collect();
     if let Some(origin) = &backup.origin {
         text += &format!("The restored data is {origin}.\n");
     }
-    let keeps_revisions = options.keeps_revisions(backup.is_of_etcd);
+    let keeps_revisions = options.keeps_revisions(backup.is_from_etcd);
     // With an older cluster version, an upgrade may still be on trial, so keep a layout that the previous release can
     // open.
-    let nests = options.nests && (backup.is_of_etcd || backup.store.cluster_version() >= VERSION_5);
+    let use_member_dir =
+        options.nests && (backup.is_from_etcd || backup.store.cluster_version() >= VERSION_5);
     let saved_revision = backup.store.stats().revision;
     let store = prepare(backup, options);
     reserve_memory(&store, &node.dir)?;
@@ -110,20 +116,20 @@ pub fn restore_with(
              directory\n"
         );
     }
-    let next = if options.initial_cluster.len() > 1 {
+    let next_step = if options.initial_cluster.len() > 1 {
         let seed = Seed {
             digest: format!("{:032x}", store.checkpoint().hash),
             token: Some(options.token.clone()).filter(|token| !token.is_empty()),
             peer_address: node.peer_address.clone(),
             join: options.initial_cluster.iter().map(|(_, address)| address.clone()).collect(),
         };
-        create(&node.dir, nests, |directory, unfinished| {
-            write_state(&DataDirectory::lock(unfinished)?, &log_options(), applied_index, store.freeze())?;
+        create(&node.dir, use_member_dir, |directory, staging| {
+            write_state(&DataDirectory::lock(staging)?, &log_options(), applied_index, store.freeze())?;
             Ok(seed.write(directory)?)
         })?;
         "Restore the same file with the same options on every other member. The cluster forms once all of them are running."
     } else {
-        let restored = create(&node.dir, nests, |_, unfinished| write(&store, node, unfinished))?;
+        let restored = create(&node.dir, use_member_dir, |_, staging| write(&store, node, staging))?;
         if !keeps_revisions {
             return Ok(text + &restored.to_string());
         }
@@ -131,7 +137,7 @@ pub fn restore_with(
     };
     text += &format!(
         "{} is restored in {}.\n\n  keys       {keys}\n  revisions  {oldest_revision} to {revision}\n  \
-         leases     {leases}\n\n{next}\n{OLD_CLUSTER}",
+         leases     {leases}\n\n{next_step}\n{OLD_CLUSTER_WARNING}",
         printable(&node.name),
         printable(&node.dir.to_string_lossy())
     );
@@ -139,15 +145,15 @@ pub fn restore_with(
 }
 
 /// For a point-in-time restore with `etcdutl` flags, bumps the revision past every revision in the backup target.
-fn after_used_revisions(backup: &Backup, options: &RestoreOptions) -> RestoreOptions {
+fn bump_past_used_revisions(backup: &Backup, options: &RestoreOptions) -> RestoreOptions {
     let mut options = options.clone();
     let floor = backup.origin.as_ref().map(|origin| origin.floor);
-    if let Some(RevisionFloor { after, unique, .. }) =
-        floor.filter(|_| options.keeps_revisions(backup.is_of_etcd))
+    if let Some(RevisionFloor { highest_used: after, unique, .. }) =
+        floor.filter(|_| options.keeps_revisions(backup.is_from_etcd))
     {
         let first = match options.bump_revision {
             // All members must choose the same revision, even if the target grows between their restores.
-            0 if options.initial_cluster.len() > 1 => after.next_multiple_of(MIN_SKIPPED) + MIN_SKIPPED,
+            0 if options.initial_cluster.len() > 1 => after.next_multiple_of(MIN_BUMP) + MIN_BUMP,
             0 => unique,
             bump => after.saturating_add(bump),
         };
@@ -157,11 +163,11 @@ fn after_used_revisions(backup: &Backup, options: &RestoreOptions) -> RestoreOpt
 }
 
 /// The earliest plausible current time, or `None` if the new revision does not depend on the clock.
-fn time_for_revision(backup: &Backup, options: &RestoreOptions) -> Option<u64> {
+fn min_clock_ms(backup: &Backup, options: &RestoreOptions) -> Option<u64> {
     match &backup.origin {
         _ if options.bump_revision > 0 || options.initial_cluster.len() > 1 => None,
         Some(origin) => Some(origin.floor.newest_ms),
-        None if options.keeps_revisions(backup.is_of_etcd) => None,
+        None if options.keeps_revisions(backup.is_from_etcd) => None,
         None => Some(backup.store.stats().revision / 1000),
     }
 }
@@ -171,25 +177,25 @@ fn prepare(mut backup: Backup, options: &RestoreOptions) -> Store {
     if options.without_history {
         backup.store.compact_to_newest();
     }
-    let mut store = if options.keeps_revisions(backup.is_of_etcd) {
+    let mut store = if options.keeps_revisions(backup.is_from_etcd) {
         backup.store.continue_in_new_cluster(INITIAL_CLUSTER_VERSION, options.bump_revision);
         backup.store
     } else {
-        start_new(backup)
+        with_fresh_revision(backup)
     };
-    store.hold_leases(options.hold_leases);
+    store.extend_leases(options.hold_leases);
     store
 }
 
 /// Returns the state that [`restore_with`] writes.
 #[cfg(all(test, tokio_unstable, feature = "slow-tests"))]
 pub(crate) fn restored_state(backup: Backup, options: &RestoreOptions) -> Store {
-    let options = after_used_revisions(&backup, options);
+    let options = bump_past_used_revisions(&backup, options);
     prepare(backup, &options)
 }
 
 /// Returns the state with a revision that no other cluster has used.
-fn start_new(Backup { mut store, origin, .. }: Backup) -> Store {
+fn with_fresh_revision(Backup { mut store, origin, .. }: Backup) -> Store {
     let bump = origin.map(|origin| origin.floor.unique - store.stats().revision);
     store.start_new_cluster(INITIAL_CLUSTER_VERSION, bump);
     store
@@ -209,21 +215,21 @@ pub(super) fn reserve_memory(store: &Store, dir: &Path) -> Result<(), BackupErro
 /// Creates the data directory `dir`, and calls `write` with it and a staging directory for the log and snapshot.
 pub(super) fn create<T>(
     dir: &Path,
-    nests: bool,
+    use_member_dir: bool,
     write: impl FnOnce(&DataDirectory, &Path) -> Result<T, BackupError>,
 ) -> Result<T, BackupError> {
     let failed = |doing| move |source| BackupError::Write { doing, path: dir.to_owned(), source };
-    let contents = Contents::of(dir);
-    if let Some(reason) = contents.objection(dir) {
+    let contents = Contents::detect(dir);
+    if let Some(reason) = contents.unusable_reason(dir) {
         return Err(BackupError::Options { reason });
     }
-    if nests && contents == Contents::Nothing {
-        layout::nest(dir).map_err(failed("create the member directory"))?;
+    if use_member_dir && contents == Contents::Nothing {
+        layout::create_nested(dir).map_err(failed("create the member directory"))?;
     }
-    let data = layout::data(dir);
-    let restored = fill(&data, write)?;
+    let data = layout::storage_dir(dir);
+    let restored = populate(&data, write)?;
     if data != dir {
-        layout::mark(dir).map_err(failed("complete the member directory"))?;
+        layout::write_markers(dir).map_err(failed("complete the member directory"))?;
     }
     Ok(restored)
 }
@@ -239,18 +245,24 @@ pub(super) fn write(store: &Store, node: &NewNode, dir: &Path) -> Result<Restore
         client_address: node.client_address.clone(),
     };
     let last = EntryId::new(TERM, stats.applied_index);
-    let (member, cluster) =
-        write_alone(dir, &log_options(), |id| (member(id), Vec::new()), last, last.term, store.freeze())?;
+    let (member, cluster) = write_single_node_cluster(
+        dir,
+        &log_options(),
+        |id| (member(id), Vec::new()),
+        last,
+        last.term,
+        store.freeze(),
+    )?;
     Ok(Restored { member, cluster, stats })
 }
 
-impl From<FoundingError> for BackupError {
-    fn from(error: FoundingError) -> Self {
+impl From<PopulateError> for BackupError {
+    fn from(error: PopulateError) -> Self {
         match error {
-            FoundingError::Folder(error) => error.into(),
-            FoundingError::NotEmpty { path } => Self::NotEmpty { path },
-            FoundingError::Write { doing, path, source } => Self::Write { doing, path, source },
-            FoundingError::Store { path, reason } => Self::Store { path, reason },
+            PopulateError::Folder(error) => error.into(),
+            PopulateError::NotEmpty { path } => Self::NotEmpty { path },
+            PopulateError::Write { doing, path, source } => Self::Write { doing, path, source },
+            PopulateError::Store { path, reason } => Self::Store { path, reason },
         }
     }
 }
@@ -258,7 +270,7 @@ impl From<FoundingError> for BackupError {
 impl fmt::Display for Restored {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { member: Member { name, peer_address, client_address, .. }, cluster, stats } = self;
-        let (join, to) = (shell_option("--join", peer_address), shell_option("-e", client_address));
+        let (join, endpoint) = (shell_option("--join", peer_address), shell_option("-e", client_address));
         let name = printable(name);
         let LogIndex(last) = stats.applied_index;
         writeln!(
@@ -270,9 +282,9 @@ impl fmt::Display for Restored {
              Start it with kvd run and the same settings. Then add the other nodes, one at a time, with an empty data \
              directory each:\n\n  \
              kvd run --name NAME --dir DIR --client HOST:PORT --peer HOST:PORT {join} --join-existing\n  \
-             kvctl {to} member add NAME --peer HOST:PORT --client HOST:PORT\n",
+             kvctl {endpoint} member add NAME --peer HOST:PORT --client HOST:PORT\n",
             stats.keys, stats.revision
         )?;
-        f.write_str(OLD_CLUSTER)
+        f.write_str(OLD_CLUSTER_WARNING)
     }
 }

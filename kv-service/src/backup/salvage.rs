@@ -19,23 +19,25 @@ use raft_core::types::{EntryId, LogIndex, NodeId};
 use raft_snapshot::Flaw;
 use rustix::io::Errno;
 
-use super::data_dir::{CHECK_ACCESS, damaged, lock, newest_snapshot, stored_bytes, unusable};
-use super::restore::{LONG_REVISION, LONG_REVISION_ADVICE, OLD_CLUSTER, create, reserve_memory, write};
-use super::{BackupError, NewNode, RestoreOptions, warning_of_clock};
+use super::data_dir::{ACCESS_HINT, corrupt, lock, newest_snapshot, stored_bytes, unusable};
+use super::restore::{
+    LONG_REVISION, LONG_REVISION_ADVICE, OLD_CLUSTER_WARNING, create, reserve_memory, write,
+};
+use super::{BackupError, NewNode, RestoreOptions, clock_behind_warning};
 use crate::INITIAL_CLUSTER_VERSION;
 use crate::memory::Allowance;
-use crate::node::data_dir::{LOG, SNAPSHOTS, SideFiles, SmallFile, stated_formats};
+use crate::node::data_dir::{LOG, SNAPSHOTS, SideFiles, SmallFile, recorded_formats};
 use crate::node::layout::{self, Contents};
 use crate::store::wall_clock::system_ms;
-use crate::store::{Access, Entry, MIN_SKIPPED, Store, VERSION_5};
+use crate::store::{Access, Entry, MIN_BUMP, Store, VERSION_5};
 
 /// Caps the report, since a failing disk can corrupt thousands of batches.
 const MAX_LISTED_PROBLEMS: usize = 10;
 
 /// What to do about the corrupt data directory `dir`. The text ends with a shell command.
 pub(crate) fn advice(dir: &Path) -> String {
-    let data = layout::data(&resolved(dir));
-    let root = layout::root(&data);
+    let data = layout::storage_dir(&resolved(dir));
+    let root = layout::configured_dir(&data);
     let flag = if root == data { "--dir" } else { "--data-dir" };
     format!(
         "If other members are healthy, replace this member or recover from one of them. Otherwise, restore a \
@@ -49,7 +51,7 @@ pub(crate) fn advice(dir: &Path) -> String {
 
 /// Whether `dir` contains a snapshot, which distinguishes a directory that lost its log from a new one.
 pub(crate) fn has_snapshot(dir: &Path) -> bool {
-    newest_snapshot_name(&layout::data(dir)) > LogIndex::ZERO
+    newest_snapshot_index(&layout::storage_dir(dir)) > LogIndex::ZERO
 }
 
 fn quoted(path: &Path) -> String {
@@ -60,9 +62,9 @@ fn quoted(path: &Path) -> String {
 fn resolved(path: &Path) -> PathBuf {
     let path = absolute(path).unwrap_or_else(|_| path.to_owned());
     let resolve = |existing: &Path| {
-        let mut whole = existing.canonicalize().ok()?;
-        whole.extend(path.strip_prefix(existing).ok()?);
-        Some(whole)
+        let mut canonical = existing.canonicalize().ok()?;
+        canonical.extend(path.strip_prefix(existing).ok()?);
+        Some(canonical)
     };
     path.ancestors().find_map(resolve).unwrap_or_else(|| path.clone())
 }
@@ -94,8 +96,8 @@ struct Report {
 impl Salvaged {
     /// Reads `source` for a restore into `destination`.
     pub(crate) fn read(source: &Path, destination: &Path) -> Result<Self, BackupError> {
-        if !matches!(Contents::of(source), Contents::Flat | Contents::Nested) {
-            source.metadata().map_err(|error| unusable(source, error, CHECK_ACCESS))?;
+        if !matches!(Contents::detect(source), Contents::Flat | Contents::Nested) {
+            source.metadata().map_err(|error| unusable(source, error, ACCESS_HINT))?;
             let problem = "is not a readable kvd data directory";
             return Err(unusable(source, problem, "--salvage works only on a data directory"));
         }
@@ -103,12 +105,12 @@ impl Salvaged {
             let reason = format!("--salvage never writes to {}: choose a --dir outside it", source.display());
             return Err(BackupError::Options { reason });
         }
-        let dir = &layout::data(source);
+        let dir = &layout::storage_dir(source);
         let _lock = lock(dir)?;
-        stated_formats(&StdFs, dir)?;
+        recorded_formats(&StdFs, dir)?;
         let allowance = Allowance::new(stored_bytes(dir));
         let loaded = Self::load(dir, &allowance);
-        allowance.verdict().map_err(|source| BackupError::Read { path: dir.to_owned(), source })?;
+        allowance.check().map_err(|source| BackupError::Read { path: dir.to_owned(), source })?;
         loaded
     }
 
@@ -125,39 +127,39 @@ impl Salvaged {
             }
         }
         problems.extend_from_slice(&log.problems);
-        let mut kept = snapshot.last;
+        let mut last_kept = snapshot.last;
         for block in log.continuation(snapshot.last) {
             allowance.admit(&store, &block).map_err(|error| failed(&error))?;
-            kept = block.last_id();
+            last_kept = block.last_id();
             store.apply(&[block], &mut Vec::new()).map_err(|error| failed(&error))?;
         }
-        if kept == EntryId::ZERO {
+        if last_kept == EntryId::ZERO {
             problems.truncate(MAX_LISTED_PROBLEMS);
             problems.push(
                 "nothing can be salvaged without an intact snapshot or the start of the log".to_owned(),
             );
-            return Err(damaged(dir, problems.join("; ")));
+            return Err(corrupt(dir, problems.join("; ")));
         }
         let access_index = keep_newest_access(dir, &mut store, &mut problems)?;
         // Ignore a log that ends in an earlier term than the snapshot: it was about to be replaced.
-        let in_log = log.last().max(kept).index.max(kept.index);
-        let written_through = in_log.max(newest_snapshot_name(dir)).max(access_index.unwrap_or(in_log));
+        let log_end = log.last().max(last_kept).index.max(last_kept.index);
+        let written_through = log_end.max(newest_snapshot_index(dir)).max(access_index.unwrap_or(log_end));
         let kept_revision = store.stats().revision;
-        let skips = log.readable_after(kept.index).filter_map(|block| highest_skip(&block));
+        let skips = log.readable_after(last_kept.index).filter_map(|block| max_skip_target(&block));
         let highest_revision = skips.fold(kept_revision, u64::max);
         let members = log.configuration().or(snapshot.configuration.as_deref());
         let report = Report {
-            source: layout::root(&resolved(dir)).to_owned(),
+            source: layout::configured_dir(&resolved(dir)).to_owned(),
             problems,
             snapshot: snapshot.last.index,
-            kept_through: kept.index,
+            kept_through: last_kept.index,
             kept_revision,
             written_through,
             has_lost_end: log.has_lost_end || written_through > log.last().index,
             access_index,
             had_other_members: members.is_some_and(|members| members.members().len() > 1),
         };
-        let member = members.and_then(|members| own_member(members, log.node_id)).cloned();
+        let member = members.and_then(|members| local_member(members, log.node_id)).cloned();
         Ok(Self { store, member, highest_revision, report })
     }
 
@@ -165,13 +167,13 @@ impl Salvaged {
     pub(crate) fn restore(self, node: &NewNode, options: &RestoreOptions) -> Result<String, BackupError> {
         let Self { mut store, highest_revision, report, .. } = self;
         // The margin covers entries that were lost without a trace, and entries that created several revisions.
-        let margin = options.bump_revision.max(MIN_SKIPPED);
+        let margin = options.bump_revision.max(MIN_BUMP);
         let lost = report.written_through.since(report.kept_through);
         let mut revision = highest_revision.saturating_add(lost).saturating_add(margin);
         let mut warnings = Vec::new();
         if options.bump_revision == 0 {
             revision = revision.max(system_ms() * 1000);
-            warnings.extend(warning_of_clock(system_ms(), 0));
+            warnings.extend(clock_behind_warning(system_ms(), 0));
             if highest_revision < LONG_REVISION && revision >= LONG_REVISION {
                 warnings.push(format!("{LONG_REVISION_ADVICE} --mark-compacted"));
             }
@@ -180,18 +182,18 @@ impl Salvaged {
         RestoreOptions { bump_revision, ..RestoreOptions::default() }
             .check(&node.name, &node.peer_address, report.kept_revision)
             .map_err(|reason| BackupError::Options { reason })?;
-        let nests = options.nests && store.cluster_version() >= VERSION_5;
+        let use_member_dir = options.nests && store.cluster_version() >= VERSION_5;
         store.start_new_cluster(INITIAL_CLUSTER_VERSION, Some(bump_revision));
-        store.hold_leases(options.hold_leases);
+        store.extend_leases(options.hold_leases);
         reserve_memory(&store, &node.dir)?;
-        let restored = create(&node.dir, nests, |_, unfinished| write(&store, node, unfinished))?;
+        let restored = create(&node.dir, use_member_dir, |_, staging| write(&store, node, staging))?;
         let warnings: String = warnings.iter().map(|warning| format!("warning: {warning}\n")).collect();
         Ok(format!(
             "{report}{warnings}\n{} is the only member of the new cluster {}.\n\n  \
              keys            {}\n  \
              revision        {revision}\n  \
              authentication  {}\n\n\
-             Start the node with its usual settings and the data directory {}.\n{OLD_CLUSTER}",
+             Start the node with its usual settings and the data directory {}.\n{OLD_CLUSTER_WARNING}",
             printable(&node.name),
             restored.cluster,
             restored.stats.keys,
@@ -212,7 +214,7 @@ fn keep_newest_access(
     store: &mut Store,
     problems: &mut Vec<String>,
 ) -> Result<Option<LogIndex>, BackupError> {
-    let files = SideFiles::at(dir);
+    let files = SideFiles::unlocked(dir);
     let path = files.path(SmallFile::Access);
     match files.try_load::<(LogIndex, Access)>(SmallFile::Access) {
         Ok(Some((index, access))) if index > store.stats().applied_index => {
@@ -226,12 +228,12 @@ fn keep_newest_access(
             problems.insert(0, format!("{}: {error}: {advice}", path.display()));
             Ok(None)
         }
-        Err(error) => Err(unusable(&path, error, CHECK_ACCESS)),
+        Err(error) => Err(unusable(&path, error, ACCESS_HINT)),
     }
 }
 
 /// The newest snapshot index, parsed from the file names so that it is available even if the contents are corrupt.
-fn newest_snapshot_name(dir: &Path) -> LogIndex {
+fn newest_snapshot_index(dir: &Path) -> LogIndex {
     let files = dir.join(SNAPSHOTS).read_dir().into_iter().flatten().flatten();
     let names = files.filter_map(|file| file.file_name().into_string().ok());
     let published = names.filter(|name| name.ends_with(".snap") || name.ends_with(".snap.damaged"));
@@ -239,7 +241,7 @@ fn newest_snapshot_name(dir: &Path) -> LogIndex {
     LogIndex(indexes.max().unwrap_or(0))
 }
 
-fn highest_skip(block: &Block) -> Option<u64> {
+fn max_skip_target(block: &Block) -> Option<u64> {
     let commands = block.entries().filter(|entry| entry.kind == EntryKind::Normal);
     let targets = commands.filter_map(|entry| match Entry::parse(entry.payload).ok()?.command {
         Command::SkipRevisions { to } => Some(to),
@@ -248,7 +250,7 @@ fn highest_skip(block: &Block) -> Option<u64> {
     targets.max()
 }
 
-fn own_member(members: &Configuration, id: Option<NodeId>) -> Option<&Member> {
+fn local_member(members: &Configuration, id: Option<NodeId>) -> Option<&Member> {
     match (id, members.members()) {
         (Some(id), _) => members.member(id),
         (None, [only]) => Some(only),

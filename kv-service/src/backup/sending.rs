@@ -18,21 +18,21 @@ use tokio::time::timeout;
 
 use crate::backup::format::{self, Contents};
 use crate::limits::{COPY_CHECK_INTERVAL, MIN_BACKUP_PART_BYTES};
-use crate::store::Held;
+use crate::store::CopyGuard;
 
 /// Disk space that a spool must leave free for the next snapshot and the log, as a multiple of the backup size.
-const SPARE_LENGTHS: u64 = 3;
+const HEADROOM_FACTOR: u64 = 3;
 
 /// Bytes between spool fsyncs. Regular fsyncs keep the spool from delaying the log or filling the page cache.
-const SYNCED_BYTES: u64 = 4 << 20;
+const FSYNC_INTERVAL_BYTES: u64 = 4 << 20;
 
 const READER_TOO_SLOW: &str = "the backup is being read too slowly, and the node lacks the memory and disk space to \
     buffer it: read faster, or free four times the backup's size on the node's disk";
 
-pub(crate) struct Sending<'a> {
-    part: Vec<u8>,
+pub(crate) struct BackupSender<'a> {
+    chunk: Vec<u8>,
     sender: Sender<Vec<u8>>,
-    copy: Held,
+    view: CopyGuard,
     dir: &'a Path,
     length: u64,
     spool: Option<Spool>,
@@ -42,7 +42,7 @@ pub(crate) struct Sending<'a> {
 struct Spool {
     file: File,
     /// Lengths of the chunks that are spooled but not yet sent.
-    parts: VecDeque<usize>,
+    chunk_lengths: VecDeque<usize>,
     sent: u64,
     written: u64,
 }
@@ -51,53 +51,53 @@ fn cancelled<E>(_receiver_is_gone: E) -> io::Error {
     io::ErrorKind::BrokenPipe.into()
 }
 
-impl<'a> Sending<'a> {
+impl<'a> BackupSender<'a> {
     /// Blocks until the reader has taken every chunk. Must run on a tokio blocking thread.
     pub(crate) fn run(
         contents: Contents,
-        copy: Held,
+        view: CopyGuard,
         dir: &'a Path,
         sender: Sender<Vec<u8>>,
     ) -> io::Result<()> {
-        let mut sending = Self {
-            part: Vec::new(),
+        let mut writer = Self {
+            chunk: Vec::new(),
             sender,
-            copy,
+            view,
             dir,
             length: contents.length(),
             spool: None,
             has_failed_spool: false,
         };
-        format::write(&contents, &mut sending)?;
-        let Self { sender, copy, spool, .. } = sending;
-        drop((contents, copy));
-        spool.map_or(Ok(()), |spool| spool.drain(|part| sender.blocking_send(part).map_err(cancelled)))
+        format::write(&contents, &mut writer)?;
+        let Self { sender, view, spool, .. } = writer;
+        drop((contents, view));
+        spool.map_or(Ok(()), |spool| spool.drain(|chunk| sender.blocking_send(chunk).map_err(cancelled)))
     }
 
     fn send(&mut self) -> io::Result<()> {
-        let part = mem::take(&mut self.part);
+        let chunk = mem::take(&mut self.chunk);
         loop {
-            if self.spool.is_none() && !self.has_failed_spool && self.copy.is_large() {
+            if self.spool.is_none() && !self.has_failed_spool && self.view.is_large() {
                 self.spool = Spool::create(self.dir, self.length);
             }
             if let Some(mut spool) = self.spool.take() {
-                if let Err(error) = spool.push(&part) {
+                if let Err(error) = spool.push(&chunk) {
                     tracing::warn!(%error, "cannot spool the backup to disk; keeping it in memory");
                     self.has_failed_spool = true;
                     // `deliver` keeps checking memory use, so a stalled reader cannot pin an oversized view.
-                    spool.drain(|part| self.deliver(part))?;
+                    spool.drain(|chunk| self.deliver(chunk))?;
                     continue;
                 }
-                if let Ok(place) = self.sender.try_reserve()
-                    && let Some(part) = spool.pop()
+                if let Ok(permit) = self.sender.try_reserve()
+                    && let Some(chunk) = spool.pop()
                 {
-                    place.send(part?);
+                    permit.send(chunk?);
                 }
                 self.spool = Some(spool);
                 return if self.sender.is_closed() { Err(cancelled(())) } else { Ok(()) };
             }
-            if let Some(place) = self.reserve()? {
-                place.send(part);
+            if let Some(permit) = self.reserve()? {
+                permit.send(chunk);
                 return Ok(());
             }
         }
@@ -105,7 +105,7 @@ impl<'a> Sending<'a> {
 
     /// Waits briefly for channel capacity. Fails if the pinned view is using too much memory.
     fn reserve(&self) -> io::Result<Option<Permit<'_, Vec<u8>>>> {
-        if self.copy.is_too_large() {
+        if self.view.is_over_budget() {
             tracing::warn!("{READER_TOO_SLOW}");
             return Err(io::Error::new(io::ErrorKind::OutOfMemory, READER_TOO_SLOW));
         }
@@ -113,10 +113,10 @@ impl<'a> Sending<'a> {
         Handle::current().block_on(reserved).ok().transpose().map_err(cancelled)
     }
 
-    fn deliver(&self, part: Vec<u8>) -> io::Result<()> {
+    fn deliver(&self, chunk: Vec<u8>) -> io::Result<()> {
         loop {
-            if let Some(place) = self.reserve()? {
-                place.send(part);
+            if let Some(permit) = self.reserve()? {
+                permit.send(chunk);
                 return Ok(());
             }
         }
@@ -126,49 +126,49 @@ impl<'a> Sending<'a> {
 impl Spool {
     /// Returns `None` if there is not enough free disk space.
     fn create(dir: &Path, length: u64) -> Option<Self> {
-        StdFs.available(dir).ok().filter(|free| *free / (1 + SPARE_LENGTHS) >= length)?;
+        StdFs.available(dir).ok().filter(|free| *free / (1 + HEADROOM_FACTOR) >= length)?;
         let path = dir.join(format!("backup-{:016x}.tmp", rand::random::<u64>()));
         let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path).ok()?;
         fs::remove_file(path).ok()?;
         tracing::info!(bytes = length, "a backup is being read slowly; spooling the rest to disk");
-        Some(Self { file, parts: VecDeque::new(), sent: 0, written: 0 })
+        Some(Self { file, chunk_lengths: VecDeque::new(), sent: 0, written: 0 })
     }
 
-    fn push(&mut self, part: &[u8]) -> io::Result<()> {
-        self.file.write_all_at(part, self.written)?;
-        let end = self.written + part.len() as u64;
-        if end % SYNCED_BYTES < part.len() as u64 {
+    fn push(&mut self, chunk: &[u8]) -> io::Result<()> {
+        self.file.write_all_at(chunk, self.written)?;
+        let end = self.written + chunk.len() as u64;
+        if end % FSYNC_INTERVAL_BYTES < chunk.len() as u64 {
             self.file.sync_data().and_then(|()| self.file.drop_cache())?;
         }
-        self.parts.push_back(part.len());
+        self.chunk_lengths.push_back(chunk.len());
         self.written = end;
         Ok(())
     }
 
     fn drain(mut self, send: impl Fn(Vec<u8>) -> io::Result<()>) -> io::Result<()> {
-        std::iter::from_fn(|| self.pop()).try_for_each(|part| send(part?))
+        std::iter::from_fn(|| self.pop()).try_for_each(|chunk| send(chunk?))
     }
 
     fn pop(&mut self) -> Option<io::Result<Vec<u8>>> {
-        let mut part = vec![0; self.parts.pop_front()?];
-        let read = self.file.read_exact_at(&mut part, self.sent);
-        self.sent += part.len() as u64;
-        Some(read.map(|()| part))
+        let mut chunk = vec![0; self.chunk_lengths.pop_front()?];
+        let read = self.file.read_exact_at(&mut chunk, self.sent);
+        self.sent += chunk.len() as u64;
+        Some(read.map(|()| chunk))
     }
 }
 
-impl Write for Sending<'_> {
+impl Write for BackupSender<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         // Split large values across chunks, because clients limit the message size.
         let bytes = &bytes[..bytes.len().min(MIN_BACKUP_PART_BYTES)];
-        self.part.extend_from_slice(bytes);
-        if self.part.len() >= MIN_BACKUP_PART_BYTES {
+        self.chunk.extend_from_slice(bytes);
+        if self.chunk.len() >= MIN_BACKUP_PART_BYTES {
             self.send()?;
         }
         Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        if self.part.is_empty() { Ok(()) } else { self.send() }
+        if self.chunk.is_empty() { Ok(()) } else { self.send() }
     }
 }

@@ -16,20 +16,20 @@ use crate::store::{Store, bcrypt};
 
 const PAGE_BYTES: usize = 4096;
 
-fn saved(store: &Store) -> Vec<u8> {
+fn backup_bytes(store: &Store) -> Vec<u8> {
     let (contents, mut bytes) = (etcd::contents(store, None).unwrap(), Vec::new());
     write(&contents, &mut bytes).unwrap();
     assert_eq!(bytes.len() as u64, contents.length());
     bytes
 }
 
-fn load(bytes: &[u8], checks_hash: bool) -> Result<Backup, BackupError> {
+fn load(bytes: &[u8], verify_hash: bool) -> Result<Backup, BackupError> {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), bytes).unwrap();
-    if checks_hash { Backup::read(file.path()) } else { Backup::read_without_hash(file.path()) }
+    if verify_hash { Backup::read(file.path()) } else { Backup::read_without_hash(file.path()) }
 }
 
-fn seal(bytes: &mut [u8]) {
+fn fix_hash(bytes: &mut [u8]) {
     let (contents, hash) = bytes.split_last_chunk_mut::<32>().unwrap();
     hash.copy_from_slice(&Sha256::digest(contents));
 }
@@ -39,7 +39,7 @@ fn changed_by_etcd(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes[64] = 2;
     let sum = checksum(&bytes[16..72]);
     bytes[72..80].copy_from_slice(&sum.to_le_bytes());
-    seal(&mut bytes);
+    fix_hash(&mut bytes);
     bytes
 }
 
@@ -54,38 +54,38 @@ fn with_keys(count: u32, value: &[u8]) -> Store {
 
 proptest! {
     #[test]
-    fn kvd_reads_the_state_that_it_has_saved(store in stores()) {
-        let backup = load(&saved(&store), true).unwrap();
-        prop_assert!(!backup.is_of_etcd && backup.warnings.is_empty());
+    fn a_backup_round_trips(store in stores()) {
+        let backup = load(&backup_bytes(&store), true).unwrap();
+        prop_assert!(!backup.is_from_etcd && backup.warnings.is_empty());
         prop_assert_eq!(backup.store.checkpoint(), store.checkpoint());
         prop_assert!(snapshot(&backup.store) == snapshot(&store));
     }
 
     #[test]
-    fn loads_without_values_or_history_agree_with_a_whole_load_in_each_format(store in stores()) {
+    fn partial_loads_match_a_full_load_in_each_format(store in stores()) {
         let mut native = Vec::new();
-        write(&format::Contents::of(store.freeze()).unwrap(), &mut native).unwrap();
+        write(&format::Contents::measure(store.freeze()).unwrap(), &mut native).unwrap();
         let options = RestoreOptions { without_history: true, ..RestoreOptions::default() };
-        for bytes in [native, saved(&store), changed_by_etcd(saved(&store))] {
+        for bytes in [native, backup_bytes(&store), changed_by_etcd(backup_bytes(&store))] {
             let file = tempfile::NamedTempFile::new().unwrap();
             fs::write(file.path(), bytes).unwrap();
-            let mut whole = Backup::read(file.path()).unwrap();
-            prop_assert_eq!(Backup::verify(file.path(), true).unwrap().to_string(), whole.to_string());
+            let mut full = Backup::read(file.path()).unwrap();
+            prop_assert_eq!(Backup::verify(file.path(), true).unwrap().to_string(), full.to_string());
             let newest = Backup::read_for(file.path(), &options, true).unwrap();
-            prop_assert_eq!(newest.summary.stats.history_bytes, whole.store.stats().history_bytes);
-            whole.store.compact_to_newest();
-            prop_assert!(snapshot(&newest.store) == snapshot(&whole.store));
+            prop_assert_eq!(newest.summary.stats.history_bytes, full.store.stats().history_bytes);
+            full.store.compact_to_newest();
+            prop_assert!(snapshot(&newest.store) == snapshot(&full.store));
         }
     }
 
     #[test]
-    fn the_buckets_of_etcd_alone_have_the_history_leases_and_users(store in stores()) {
-        let backup = load(&changed_by_etcd(saved(&store)), true).unwrap();
-        let (copy, ours, theirs) = (&backup.store, store.stats(), backup.store.stats());
-        prop_assert!(backup.is_of_etcd && backup.warnings.is_empty());
-        prop_assert_eq!((theirs.oldest_revision, theirs.revision), (ours.oldest_revision, ours.revision));
-        prop_assert_eq!((theirs.sessions, copy.access().secret()), (0, None));
-        for revision in ours.oldest_revision..=ours.revision {
+    fn etcd_buckets_suffice_to_restore_history_leases_and_users(store in stores()) {
+        let backup = load(&changed_by_etcd(backup_bytes(&store)), true).unwrap();
+        let (copy, expected, actual) = (&backup.store, store.stats(), backup.store.stats());
+        prop_assert!(backup.is_from_etcd && backup.warnings.is_empty());
+        prop_assert_eq!((actual.oldest_revision, actual.revision), (expected.oldest_revision, expected.revision));
+        prop_assert_eq!((actual.sessions, copy.access().secret()), (0, None));
+        for revision in expected.oldest_revision..=expected.revision {
             let query = RangeQuery { revision, ..RangeQuery::default() };
             prop_assert_eq!(copy.range(&query).records, store.range(&query).records);
         }
@@ -101,12 +101,12 @@ proptest! {
 fn a_tree_with_three_levels_is_read_back() {
     let mut store = with_keys(8000, b"value");
     apply_at(&mut store, 0, &Command::Compact { revision: 5000 });
-    assert!(snapshot(&load(&saved(&store), true).unwrap().store) == snapshot(&store));
+    assert!(snapshot(&load(&backup_bytes(&store), true).unwrap().store) == snapshot(&store));
 }
 
 #[test]
-fn damage_is_detected_even_by_a_read_without_the_hash() {
-    let bytes = saved(&with_keys(3, b"value"));
+fn corruption_is_detected_even_with_skip_hash_check() {
+    let bytes = backup_bytes(&with_keys(3, b"value"));
     assert!(load(&bytes, false).unwrap().warnings.is_empty());
     for at in (0..bytes.len()).step_by(PAGE_BYTES).map(|page| page + 24) {
         let mut changed = bytes.clone();
@@ -119,8 +119,8 @@ fn damage_is_detected_even_by_a_read_without_the_hash() {
 }
 
 #[test]
-fn a_damaged_marker_does_not_turn_a_backup_into_a_snapshot_of_etcd() {
-    let bytes = saved(&with_keys(3, b"value"));
+fn a_backup_with_a_corrupt_marker_is_not_read_as_an_etcd_snapshot() {
+    let bytes = backup_bytes(&with_keys(3, b"value"));
     for at in (0..bytes.len() - 3).filter(|at| bytes[*at..].starts_with(b"kvd")) {
         let mut changed = bytes.clone();
         changed[at] ^= 1;
@@ -129,13 +129,13 @@ fn a_damaged_marker_does_not_turn_a_backup_into_a_snapshot_of_etcd() {
 }
 
 #[test]
-fn a_correct_hash_hides_neither_a_changed_value_nor_a_newer_format() {
+fn a_changed_value_or_newer_format_is_detected_despite_a_valid_hash() {
     let store = with_keys(3, b"value");
     let changed = |part: &[u8]| {
-        let mut bytes = saved(&store);
+        let mut bytes = backup_bytes(&store);
         let at = bytes.windows(part.len()).position(|found| found == part).unwrap();
         bytes[at + 1] = 9;
-        seal(&mut bytes);
+        fix_hash(&mut bytes);
         load(&bytes, true).unwrap_err()
     };
     assert!(changed(b"value").to_string().contains("state hash"));
@@ -143,7 +143,7 @@ fn a_correct_hash_hides_neither_a_changed_value_nor_a_newer_format() {
 }
 
 #[test]
-fn snapshots_of_etcd_convert_to_both_formats() {
+fn etcd_snapshots_convert_to_both_formats() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("converted");
     for version in ["3.4", "3.5", "3.6"] {
@@ -165,7 +165,7 @@ fn snapshots_of_etcd_convert_to_both_formats() {
 
 #[test]
 fn a_restore_warns_of_revisions_that_repeat_or_are_long() {
-    let bytes = saved(&with_keys(3, b"value"));
+    let bytes = backup_bytes(&with_keys(3, b"value"));
     let warnings = |initial_cluster: &[&str], bump_revision| {
         let dir = tempfile::tempdir().unwrap();
         let [name, peer_address, client_address] = ["a", "a:1", "a:2"].map(str::to_owned);
@@ -185,11 +185,11 @@ fn a_restore_warns_of_revisions_that_repeat_or_are_long() {
 }
 
 #[test]
-fn a_verification_notices_a_value_that_was_corrupt_before_the_file_got_its_hash() {
-    let mut bytes = saved(&with_keys(3, b"a value"));
+fn verify_detects_a_value_corrupted_before_hashing() {
+    let mut bytes = backup_bytes(&with_keys(3, b"a value"));
     let at = bytes.windows(7).position(|found| found == b"a value").unwrap();
     bytes[at] ^= 1;
-    seal(&mut bytes);
+    fix_hash(&mut bytes);
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), bytes).unwrap();
     let error = Backup::verify(file.path(), true).err().unwrap();

@@ -39,7 +39,7 @@ const EXIT_BUG: i32 = 101;
 /// The exit code if the operator does not confirm the recovery.
 const EXIT_NOT_CONFIRMED: u8 = 4;
 /// The exit code of an inspection that finds corrupt files. `kvctl` uses the same code for corrupt data.
-const EXIT_DAMAGED: u8 = 8;
+const EXIT_CORRUPT: u8 = 8;
 /// The exit code if the latest restore point of a continuous backup is older than `--max-age`.
 const EXIT_TOO_OLD: u8 = 9;
 /// The exit code if a check of a continuous backup or a migration is inconclusive.
@@ -50,28 +50,28 @@ type Outcome = Result<ExitCode, Box<dyn Error>>;
 /// The `main` function of `kvd`. It owns the process: it sets the panic hook and the umask, and may exit.
 #[must_use]
 pub fn kvd_main() -> ExitCode {
-    end_on_panic();
-    let words: Vec<_> = env::args_os().collect();
-    let CommandLine { action, sources } = match CommandLine::parse(words.clone()) {
+    exit_on_panic();
+    let args: Vec<_> = env::args_os().collect();
+    let CommandLine { action, sources } = match CommandLine::parse(args.clone()) {
         Ok(parsed) => parsed,
-        Err(error) if error.use_stderr() && CommandLine::is_preflight(&words) => {
-            return preflight::refuse(&error);
+        Err(error) if error.use_stderr() && CommandLine::is_preflight(&args) => {
+            return preflight::report_parse_error(&error);
         }
         Err(error) => error.exit(),
     };
-    perform(&action, &sources).unwrap_or_else(|error| {
-        let words = action.node().map_or(RemedyTexts::KVD, NodeArgs::words);
-        report(&daemon::explain(&*error, words, action.intact_input()));
+    execute(&action, &sources).unwrap_or_else(|error| {
+        let remedies = action.node().map_or(RemedyTexts::KVD, NodeArgs::remedy_texts);
+        print_error(&daemon::explain(&*error, remedies, action.intact_input()));
         match error.downcast_ref() {
             Some(
                 BackupError::Damaged { .. } | BackupError::Length { .. } | BackupError::Incomplete { .. },
-            ) => EXIT_DAMAGED.into(),
+            ) => EXIT_CORRUPT.into(),
             _ => ExitCode::FAILURE,
         }
     })
 }
 
-fn perform(action: &Action, sources: &Sources) -> Outcome {
+fn execute(action: &Action, sources: &Sources) -> Outcome {
     // The node's files contain all values and the key that signs tokens, so only their owner may read them.
     let inherited_umask = umask(Mode::RWXG | Mode::RWXO);
     if may_load_a_second_store(action) {
@@ -87,12 +87,12 @@ fn perform(action: &Action, sources: &Sources) -> Outcome {
         Action::Verify { source, max_age } => snapshot::verify(source, *max_age),
         Action::ListBackups { target, max_age } => snapshot::list(target, *max_age),
         Action::Convert { source, args } => snapshot::convert(source, args),
-        Action::PlanUndo { target, moment, args } => snapshot::plan_undo(target, moment, args),
+        Action::PlanUndo { target, restore_point: moment, args } => snapshot::plan_undo(target, moment, args),
         Action::Restore { source, node, args } => snapshot::restore(source, node, args, sources),
         Action::Recover { args, bump_revision, etcd_node } => {
             recover(args, *bump_revision, etcd_node.as_deref(), sources)
         }
-        Action::Rollback { step, settings } => rollback::perform(step, settings),
+        Action::Rollback { step, settings } => rollback::execute(step, settings),
         Action::WriteManual { dir } => {
             // Man pages should be readable by all users.
             umask(inherited_umask);
@@ -114,7 +114,7 @@ fn run(node: &NodeArgs, sources: &Sources, inherited_umask: Mode) -> ExitCode {
     let unusable_outputs = logging::write_to(log.outputs);
     let start_log = if sources.is_etcd() { logging::start_as_etcd } else { logging::start };
     if let Err(error) = start_log(log.filter, log.format) {
-        usage(&format!("--log: {error}"));
+        exit_with_usage(&format!("--log: {error}"));
     }
     for warning in node.warnings(sources).into_iter().chain(unusable_outputs) {
         if tracing::enabled!(target: LOG_TARGET, Level::WARN) || log.format == LogFormat::Json {
@@ -123,16 +123,16 @@ fn run(node: &NodeArgs, sources: &Sources, inherited_umask: Mode) -> ExitCode {
             warn(&warning);
         }
     }
-    let mut config = node.resolve(sources).unwrap_or_else(|error| usage(&error));
+    let mut config = node.resolve(sources).unwrap_or_else(|error| exit_with_usage(&error));
     // As in etcd, the inherited umask determines who may connect to a Unix socket.
     let permitted = (Mode::RWXU | Mode::RWXG | Mode::RWXO).difference(inherited_umask);
     config.network.socket_mode = Some(permitted.bits() as _);
     let Err(error) = daemon::run_node(config) else { return ExitCode::SUCCESS };
-    let error = daemon::explain(&error, node.words(), Some(node.dir()));
+    let error = daemon::explain(&error, node.remedy_texts(), Some(node.dir()));
     if tracing::enabled!(target: LOG_TARGET, Level::ERROR) {
         tracing::error!(name: logging::FATAL, target: LOG_TARGET, "{error}");
     } else {
-        report(&error);
+        print_error(&error);
     }
     ExitCode::FAILURE
 }
@@ -143,13 +143,13 @@ fn show_config(node: &NodeArgs, sources: &Sources) -> Outcome {
         warn(&warning);
     }
     let config = node.resolve(sources);
-    io::stdout().write_all(node.effective(sources, config.as_ref().ok()).as_bytes())?;
-    let config = config.unwrap_or_else(|error| usage(&error));
-    let findings = CertificateFindings::examine(&config.network);
+    io::stdout().write_all(node.render_effective(sources, config.as_ref().ok()).as_bytes())?;
+    let config = config.unwrap_or_else(|error| exit_with_usage(&error));
+    let findings = CertificateFindings::check(&config.network);
     for warning in &findings.warnings {
         warn(warning);
     }
-    findings.errors.iter().for_each(report);
+    findings.errors.iter().for_each(print_error);
     if let Some(line) = daemon::check_takeover(&config)? {
         progress(&line);
     }
@@ -179,12 +179,12 @@ fn inspect(command: &InspectCommand) -> Outcome {
     };
     match inspected.and_then(|is_intact| Ok(out.flush().map(|()| is_intact)?)) {
         Ok(true) => Ok(ExitCode::SUCCESS),
-        Ok(false) => Ok(found_corruption(dir)),
+        Ok(false) => Ok(report_corruption(dir)),
         // The reader of the output (`head`, for example) has exited, which is not an error.
         Err(InspectError::Output(error)) if error.kind() == ErrorKind::BrokenPipe => Ok(ExitCode::SUCCESS),
         Err(error) if error.is_damage() => {
             _ = writeln!(io::stderr(), "error: {}", printable(&error.to_string()));
-            Ok(found_corruption(dir))
+            Ok(report_corruption(dir))
         }
         Err(error @ InspectError::Log(OpenError::NotInitialised { .. })) if salvage::has_snapshot(dir) => {
             Err(format!("{error}. {}", salvage::advice(dir)).into())
@@ -193,12 +193,12 @@ fn inspect(command: &InspectCommand) -> Outcome {
     }
 }
 
-fn found_corruption(dir: &Path) -> ExitCode {
+fn report_corruption(dir: &Path) -> ExitCode {
     progress(&format!(
         "note: a node repairs some corruption itself, so act only if it cannot start. {}",
         salvage::advice(dir)
     ));
-    EXIT_DAMAGED.into()
+    EXIT_CORRUPT.into()
 }
 
 fn recover(
@@ -207,7 +207,8 @@ fn recover(
     etcd_node: Option<&NodeArgs>,
     sources: &Sources,
 ) -> Outcome {
-    let etcd_config = etcd_node.map(|node| node.resolve(sources).unwrap_or_else(|error| usage(&error)));
+    let etcd_config =
+        etcd_node.map(|node| node.resolve(sources).unwrap_or_else(|error| exit_with_usage(&error)));
     let mut survivor = Survivor::examine(&args.folder.dir)?;
     if let Some(count) = bump_revision.and_then(NonZero::new) {
         survivor.bump_revision(count);
@@ -216,11 +217,11 @@ fn recover(
     writeln!(out, "{}", Prospect(&survivor))?;
     if !args.others_are_lost {
         match &etcd_config {
-            Some(config) => survivor.ask_others_over(&config.network)?,
+            Some(config) => survivor.query_peers_over(&config.network)?,
             None => survivor.ask_others(args.tls.encryption()?.as_ref())?,
         }
     }
-    if !args.yes && !is_confirmed(&mut out)? {
+    if !args.yes && !confirm(&mut out)? {
         writeln!(out, "Not confirmed: nothing was changed.")?;
         return Ok(EXIT_NOT_CONFIRMED.into());
     }
@@ -232,7 +233,7 @@ fn recover(
     Ok(ExitCode::SUCCESS)
 }
 
-fn is_confirmed(out: &mut impl Write) -> io::Result<bool> {
+fn confirm(out: &mut impl Write) -> io::Result<bool> {
     write!(out, "Type yes to continue: ")?;
     out.flush()?;
     Ok(first_line(io::stdin().lock())?.trim() == "yes")
@@ -246,18 +247,18 @@ fn warn(warning: &str) {
     logging::write_line(&format!("warning: {}", printable(warning)));
 }
 
-fn report(error: &impl Display) {
+fn print_error(error: &impl Display) {
     logging::write_line(&format!("kvd: {}", printable(&error.to_string())));
 }
 
 /// Prints a clap-style usage error and exits.
-fn usage(message: &str) -> ! {
+fn exit_with_usage(message: &str) -> ! {
     usage_error(message).exit()
 }
 
 /// Ends the process when a task or thread panics. Without this hook, the node would continue
 /// without the task or thread that panicked.
-fn end_on_panic() {
+fn exit_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         // Bypass the default hook, which would hang if stderr is blocked and keep the process from exiting.
         let thread = std::thread::current();

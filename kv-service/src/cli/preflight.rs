@@ -7,31 +7,31 @@ use std::process::ExitCode;
 use super::{EXIT_INCONCLUSIVE, progress, warn};
 use crate::config::{NodeArgs, Sources};
 use crate::daemon;
-use crate::takeover::preflight::Objection;
+use crate::takeover::preflight::PreflightError;
 
 pub(super) fn run(node: &NodeArgs, sources: &Sources) -> ExitCode {
     for warning in node.warnings(sources) {
         warn(&warning);
     }
-    let config = node.resolve(sources).map_err(Objection::NotReady);
-    conclude(config.and_then(|config| daemon::preflight(&config, &progress)))
+    let config = node.resolve(sources).map_err(PreflightError::NotReady);
+    print_verdict(config.and_then(|config| daemon::preflight(&config, &progress)))
 }
 
 /// Reports a parse error as "not ready", since a node would not start with these settings.
-pub(super) fn refuse(error: &clap::Error) -> ExitCode {
+pub(super) fn report_parse_error(error: &clap::Error) -> ExitCode {
     let text = error.to_string();
     let reason = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
-    conclude(Err(Objection::NotReady(reason.to_owned())))
+    print_verdict(Err(PreflightError::NotReady(reason.to_owned())))
 }
 
-fn conclude(verdict: Result<(), Objection>) -> ExitCode {
-    let Err(objection) = verdict else {
+fn print_verdict(verdict: Result<(), PreflightError>) -> ExitCode {
+    let Err(failure) = verdict else {
         _ = writeln!(io::stdout(), "ready");
         return ExitCode::SUCCESS;
     };
-    _ = writeln!(io::stdout(), "{objection}");
-    match objection {
-        Objection::NotReady(_) => ExitCode::FAILURE,
-        Objection::NotChecked(_) | Objection::Outdated(_) => EXIT_INCONCLUSIVE.into(),
+    _ = writeln!(io::stdout(), "{failure}");
+    match failure {
+        PreflightError::NotReady(_) => ExitCode::FAILURE,
+        PreflightError::NotChecked(_) | PreflightError::Outdated(_) => EXIT_INCONCLUSIVE.into(),
     }
 }

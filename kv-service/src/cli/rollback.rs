@@ -11,12 +11,12 @@ use super::{Outcome, progress, warn};
 use crate::config::{RollbackConfig, RollbackStep};
 use crate::rollback;
 
-pub(super) fn perform(step: &RollbackStep, settings: &RollbackConfig) -> Outcome {
+pub(super) fn execute(step: &RollbackStep, settings: &RollbackConfig) -> Outcome {
     for warning in &settings.warnings {
         warn(warning);
     }
     let report = match step {
-        RollbackStep::Export(file) => rollback::export(settings, file, ask_root_password)?,
+        RollbackStep::Export(file) => rollback::export(settings, file, prompt_root_password)?,
         RollbackStep::Install(files) => rollback::install(settings, files)?,
     };
     for line in report {
@@ -25,7 +25,7 @@ pub(super) fn perform(step: &RollbackStep, settings: &RollbackConfig) -> Outcome
     Ok(ExitCode::SUCCESS)
 }
 
-fn ask_root_password() -> io::Result<Secret> {
+fn prompt_root_password() -> io::Result<Secret> {
     progress(
         "etcd cannot verify root's password hash, so root needs a new password. Enter the same password on every \
          member.",

@@ -9,7 +9,7 @@ use std::time::Duration;
 use kv_client::command::ROOT;
 use kv_client::input::password;
 
-use super::{EXIT_DAMAGED, EXIT_INCONCLUSIVE, EXIT_TOO_OLD, Outcome, progress, usage, warn};
+use super::{EXIT_CORRUPT, EXIT_INCONCLUSIVE, EXIT_TOO_OLD, Outcome, exit_with_usage, progress, warn};
 use crate::backup::salvage::Salvaged;
 use crate::backup::{self, Backup, ContinuousBackup, Conversion, Listing, NewNode, RestoreOptions, UndoArgs};
 use crate::config::{
@@ -18,15 +18,19 @@ use crate::config::{
 
 pub(super) fn verify(source: &BackupSource, max_age: Option<Duration>) -> Outcome {
     if max_age.is_some() {
-        if source.has_moment() {
-            usage("--max-age applies only to the latest restore point: remove --to-revision and --to-time");
+        if source.has_restore_point() {
+            exit_with_usage(
+                "--max-age applies only to the latest restore point: remove --to-revision and --to-time",
+            );
         }
         return report(&require_target(&source.path)?, Listing::Contents, max_age);
     }
     let summary = match open_source(source)? {
-        Some(target) if !source.has_moment() => return report(&target, Listing::Contents, None),
-        Some(target) => target.read_for(&source.moment, &RestoreOptions::default(), &progress)?.to_string(),
-        None => Backup::verify(&source.path, source.checks_hash)?.to_string(),
+        Some(target) if !source.has_restore_point() => return report(&target, Listing::Contents, None),
+        Some(target) => {
+            target.read_for(&source.restore_point, &RestoreOptions::default(), &progress)?.to_string()
+        }
+        None => Backup::verify(&source.path, source.verify_hash)?.to_string(),
     };
     writeln!(io::stdout(), "{summary}")?;
     Ok(ExitCode::SUCCESS)
@@ -36,15 +40,20 @@ pub(super) fn list(target: &Path, max_age: Option<Duration>) -> Outcome {
     report(&require_target(target)?, Listing::Names, max_age)
 }
 
-pub(super) fn plan_undo(target: &Path, moment: &MomentArgs, args: &UndoArgs) -> Outcome {
-    require_target(target)?.plan_undo(moment, args, &progress, &mut BufWriter::new(io::stdout().lock()))?;
+pub(super) fn plan_undo(target: &Path, restore_point: &MomentArgs, args: &UndoArgs) -> Outcome {
+    require_target(target)?.plan_undo(
+        restore_point,
+        args,
+        &progress,
+        &mut BufWriter::new(io::stdout().lock()),
+    )?;
     Ok(ExitCode::SUCCESS)
 }
 
 pub(super) fn convert(source: &BackupSource, args: &ConvertArgs) -> Outcome {
     let backup = match open_source(source)? {
-        Some(target) => target.read_for(&source.moment, &RestoreOptions::default(), &progress)?,
-        None if source.checks_hash => Backup::read(&source.path)?,
+        Some(target) => target.read_for(&source.restore_point, &RestoreOptions::default(), &progress)?,
+        None if source.verify_hash => Backup::read(&source.path)?,
         None => Backup::read_without_hash(&source.path)?,
     };
     writeln!(io::stdout(), "{backup}")?;
@@ -86,10 +95,10 @@ pub(super) fn restore(
     if args.salvage {
         return salvage(&source.path, node, &options, sources);
     }
-    let config = node.resolve(sources).unwrap_or_else(|error| usage(&error));
+    let config = node.resolve(sources).unwrap_or_else(|error| exit_with_usage(&error));
     let backup = match open_source(source)? {
-        Some(target) => target.read_for(&source.moment, &options, &progress)?,
-        None => Backup::read_for(&source.path, &options, source.checks_hash)?,
+        Some(target) => target.read_for(&source.restore_point, &options, &progress)?,
+        None => Backup::read_for(&source.path, &options, source.verify_hash)?,
     };
     let node = NewNode {
         peer_address: config.network.peer_address.to_string(),
@@ -104,14 +113,14 @@ pub(super) fn restore(
 
 fn salvage(source: &Path, node: &NodeArgs, options: &RestoreOptions, sources: &Sources) -> Outcome {
     if options.initial_cluster.len() > 1 {
-        usage(
+        exit_with_usage(
             "--salvage creates a single member: remove --initial-cluster, and add the other members afterwards",
         );
     }
     let salvaged = Salvaged::read(source, node.dir())?;
     let identity = node.identity(sources, salvaged.member.as_ref());
     if identity.name.is_empty() {
-        usage(&ConfigError::EmptyName.to_string());
+        exit_with_usage(&ConfigError::EmptyName.to_string());
     }
     let node = NewNode {
         dir: node.dir().to_owned(),
@@ -144,8 +153,10 @@ fn require_target(path: &Path) -> Result<ContinuousBackup, Box<dyn Error>> {
 /// Like [`open_target`], but rejects `--to-revision` and `--to-time` unless the source is a continuous backup.
 fn open_source(source: &BackupSource) -> Result<Option<ContinuousBackup>, Box<dyn Error>> {
     let target = open_target(&source.path)?;
-    if target.is_none() && source.has_moment() && source.path.exists() {
-        usage("point-in-time restore needs a continuous backup: remove --to-revision and --to-time");
+    if target.is_none() && source.has_restore_point() && source.path.exists() {
+        exit_with_usage(
+            "point-in-time restore needs a continuous backup: remove --to-revision and --to-time",
+        );
     }
     Ok(target)
 }
@@ -156,7 +167,7 @@ fn report(target: &ContinuousBackup, listing: Listing, max_age: Option<Duration>
     Ok(if findings.is_inconclusive {
         EXIT_INCONCLUSIVE.into()
     } else if !findings.is_intact {
-        EXIT_DAMAGED.into()
+        EXIT_CORRUPT.into()
     } else if !findings.is_recent {
         EXIT_TOO_OLD.into()
     } else {

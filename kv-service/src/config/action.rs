@@ -41,7 +41,7 @@ pub(crate) enum Action {
     },
     PlanUndo {
         target: PathBuf,
-        moment: MomentArgs,
+        restore_point: MomentArgs,
         args: UndoArgs,
     },
     Restore {
@@ -69,18 +69,18 @@ pub(crate) enum Action {
 pub(crate) struct BackupSource {
     /// A file, a continuous backup target or a data directory.
     pub(crate) path: PathBuf,
-    pub(crate) moment: MomentArgs,
-    pub(crate) checks_hash: bool,
+    pub(crate) restore_point: MomentArgs,
+    pub(crate) verify_hash: bool,
 }
 
 impl BackupSource {
     fn parse(path: PathBuf, flags: &ArgMatches) -> Result<Self, clap::Error> {
-        let checks_hash = !VerifyArgs::from_arg_matches(flags)?.skip_hash_check;
-        Ok(Self { path, moment: MomentArgs::from_arg_matches(flags)?, checks_hash })
+        let verify_hash = !VerifyArgs::from_arg_matches(flags)?.skip_hash_check;
+        Ok(Self { path, restore_point: MomentArgs::from_arg_matches(flags)?, verify_hash })
     }
 
-    pub(crate) const fn has_moment(&self) -> bool {
-        self.moment.to_revision.is_some() || self.moment.to_time.is_some()
+    pub(crate) const fn has_restore_point(&self) -> bool {
+        self.restore_point.to_revision.is_some() || self.restore_point.to_time.is_some()
     }
 }
 
@@ -104,20 +104,24 @@ impl Action {
             }
             Some(PLAN_UNDO) => {
                 let PlanUndoCommand { target, args } = PlanUndoCommand::from_arg_matches(flags)?;
-                return Ok(Self::PlanUndo { target, moment: MomentArgs::from_arg_matches(flags)?, args });
+                return Ok(Self::PlanUndo {
+                    target,
+                    restore_point: MomentArgs::from_arg_matches(flags)?,
+                    args,
+                });
             }
             _ => {}
         }
         Ok(match Cli::from_arg_matches(&sources.matches)?.command {
-            Command::Run(args) => Self::Run(node(args, Purpose::Run, sources)?),
-            Command::Config(args) => Self::ShowConfig(node(args, Purpose::Show, sources)?),
+            Command::Run(args) => Self::Run(parse_node_args(args, Purpose::Run, sources)?),
+            Command::Config(args) => Self::ShowConfig(parse_node_args(args, Purpose::Show, sources)?),
             Command::Inspect(command) => Self::Inspect(command),
             Command::Snapshot(SnapshotCommand::Verify { file }) => {
                 Self::Verify { source: BackupSource::parse(file, flags)?, max_age: max_age()? }
             }
-            Command::Snapshot(SnapshotCommand::Restore { file, args }) => restore(file, args, sources)?,
+            Command::Snapshot(SnapshotCommand::Restore { file, args }) => parse_restore(file, args, sources)?,
             Command::Recover(args) => {
-                etcd::directory::refuse_other_data(&args.folder.dir).map_err(usage_error)?;
+                etcd::directory::reject_foreign_data(&args.folder.dir).map_err(usage_error)?;
                 let bump_revision = ExtraRecoverArgs::from_arg_matches(flags)?.bump_revision;
                 Self::Recover { args, bump_revision, etcd_node: None }
             }
@@ -154,25 +158,29 @@ pub(crate) fn usage_error(message: impl AsRef<str>) -> clap::Error {
     Cli::command().error(ErrorKind::ValueValidation, printable(message.as_ref()))
 }
 
-fn node(mut run: Box<RunArgs>, purpose: Purpose, sources: &Sources) -> Result<Box<NodeArgs>, clap::Error> {
+fn parse_node_args(
+    mut run: Box<RunArgs>,
+    purpose: Purpose,
+    sources: &Sources,
+) -> Result<Box<NodeArgs>, clap::Error> {
     remove_blank_items(&mut run.settings.join)?;
     let flags = innermost(&sources.matches);
-    let mut extra = ExtraSettings::from_arg_matches(flags)?.checked().map_err(usage_error)?;
+    let mut extra = ExtraSettings::from_arg_matches(flags)?.validated().map_err(usage_error)?;
     if extra.alone_without_join {
-        run.settings.default_to_alone();
+        run.settings.default_to_standalone();
     }
     extra.has_history_size = sources.is_set("history_size");
     let memory_warning = memory::find_limit(&mut extra);
     Ok(Box::new(NodeArgs { run, extra, purpose, memory_warning }))
 }
 
-fn restore(file: PathBuf, mut run: Box<RunArgs>, sources: &Sources) -> Result<Action, clap::Error> {
+fn parse_restore(file: PathBuf, mut run: Box<RunArgs>, sources: &Sources) -> Result<Action, clap::Error> {
     remove_blank_items(&mut run.settings.join)?;
     let flags = innermost(&sources.matches);
     let mut args = Box::new(RestoreArgs::from_arg_matches(flags)?);
     args.apply(&mut run.settings, |id| sources.is_set(id)).map_err(usage_error)?;
     args.nests &= !flags.get_flag("upgrade_trial");
-    check_shared_time(&args, flags).map_err(usage_error)?;
+    check_absolute_time(&args, flags).map_err(usage_error)?;
     // A restore opens no port and starts no node, so the other settings have no effect.
     let extra = ExtraSettings::default();
     let node = Box::new(NodeArgs { run, extra, purpose: Purpose::Repair, memory_warning: None });
@@ -190,18 +198,18 @@ fn remove_blank_items(join: &mut Vec<Address>) -> Result<(), clap::Error> {
 }
 
 /// Rejects a relative time such as "20m ago" in a multi-member restore, because each member would resolve it differently.
-fn check_shared_time(restore: &RestoreArgs, flags: &ArgMatches) -> Result<(), String> {
+fn check_absolute_time(restore: &RestoreArgs, flags: &ArgMatches) -> Result<(), String> {
     let is_relative = flags
         .get_raw("to_time")
         .into_iter()
         .flatten()
-        .any(|text| time::age(&text.to_string_lossy()).is_some());
+        .any(|text| time::parse_age(&text.to_string_lossy()).is_some());
     match restore.moment.to_time.filter(|_| is_relative && restore.members.len() > 1) {
         None => Ok(()),
         Some(time) => Err(format!(
             "--to-time is relative to the current time, so each member would restore a different point in time: use --to-time {} on all \
              members",
-            Time::of(time)
+            Time::from_system_time(time)
         )),
     }
 }

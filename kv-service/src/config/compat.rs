@@ -53,13 +53,13 @@ impl Invocation {
     /// # Errors
     /// The command line or the file is invalid, or the user has requested help. The error contains
     /// the text that the program prints for the user.
-    pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Self, clap::Error> {
-        CommandLine::parse(words).and_then(Self::of)
+    pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Self, clap::Error> {
+        CommandLine::parse(args).and_then(Self::from_command_line)
     }
 
     /// Maps an action onto the released fields. Subcommands with no [`SnapshotCommand`] variant are represented as a
     /// `Verify` with additional options.
-    fn of(CommandLine { action, sources }: CommandLine) -> Result<Self, clap::Error> {
+    fn from_command_line(CommandLine { action, sources }: CommandLine) -> Result<Self, clap::Error> {
         let extra = action.node().map(|node| node.extra.clone()).unwrap_or_default();
         let mut restore = RestoreArgs::default();
         let mut convert = None;
@@ -67,8 +67,8 @@ impl Invocation {
         let mut recover = ExtraRecoverArgs::default();
         let mut memory_warning = None;
         let mut verify = |source: BackupSource| {
-            restore.verify.skip_hash_check = !source.checks_hash;
-            restore.moment = source.moment;
+            restore.verify.skip_hash_check = !source.verify_hash;
+            restore.moment = source.restore_point;
             Command::Snapshot(SnapshotCommand::Verify { file: source.path })
         };
         let command = match action {
@@ -94,9 +94,9 @@ impl Invocation {
                 convert = Some(args);
                 verify(source)
             }
-            Action::PlanUndo { target, moment, args } => {
+            Action::PlanUndo { target, restore_point: moment, args } => {
                 listing.undo = Some(args);
-                verify(BackupSource { path: target, moment, checks_hash: true })
+                verify(BackupSource { path: target, restore_point: moment, verify_hash: true })
             }
             Action::Restore { source, node, args } => {
                 restore = *args;

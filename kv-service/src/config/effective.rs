@@ -14,22 +14,30 @@ use crate::memory::Limit;
 const ORIGIN_COLUMN: usize = 40;
 
 pub(super) fn render(sources: &Sources, extra: &ExtraSettings, config: Option<&NodeConfig>) -> String {
-    Settings::definitions().get_arguments().map(|setting| line(setting, sources, extra, config)).collect()
+    Settings::definitions()
+        .get_arguments()
+        .map(|setting| render_setting(setting, sources, extra, config))
+        .collect()
 }
 
 /// An unset setting is commented out, so that it stays unset when the output is used as a config file.
-fn line(setting: &Arg, sources: &Sources, extra: &ExtraSettings, config: Option<&NodeConfig>) -> String {
+fn render_setting(
+    setting: &Arg,
+    sources: &Sources,
+    extra: &ExtraSettings,
+    config: Option<&NodeConfig>,
+) -> String {
     let name = setting.get_long().expect("each setting is a flag");
-    let toml = |values| one_line(&Kind::of(setting).toml(values));
+    let toml = |values| one_line(&Kind::for_setting(setting).toml(values));
     let with_origin = |text: String, origin: &str| format!("{text:<ORIGIN_COLUMN$}  # {origin}\n");
     if name == "discard-v2-keys" && !sources.is_set("discard_v2_keys") {
         // This flag confirms a one-time data loss, so do not suggest it for a config file.
         String::new()
-    } else if let ("memory-limit", Some(Limit::OfSystem(bytes))) = (name, extra.memory) {
+    } else if let ("memory-limit", Some(Limit::Detected(bytes))) = (name, extra.memory) {
         with_origin(format!("# {name} = {bytes}"), "the cgroup's memory limit or the machine's memory")
-    } else if let Some(values) = values::clean(innermost(&sources.matches), setting) {
+    } else if let Some(values) = values::normalised(innermost(&sources.matches), setting) {
         with_origin(format!("{name} = {}", toml(values)), &sources.origin(setting))
-    } else if let Some(values) = config.and_then(|config| derived(name, config)) {
+    } else if let Some(values) = config.and_then(|config| derived_values(name, config)) {
         with_origin(format!("# {name} = {}", toml(values)), "derived from other settings")
     } else if let Some(value) = implicit_default(name) {
         with_origin(format!("# {name} = {}", toml(vec![value])), "default")
@@ -47,13 +55,13 @@ fn line(setting: &Arg, sources: &Sources, extra: &ExtraSettings, config: Option<
 }
 
 /// Returns the effective values of an unset setting that is derived from other settings.
-fn derived(name: &str, config: &NodeConfig) -> Option<Vec<String>> {
+fn derived_values(name: &str, config: &NodeConfig) -> Option<Vec<String>> {
     let NodeConfig { network, startup, .. } = config;
     match name {
         "advertise-client" => Some(vec![network.client_address.to_string()]),
         "advertise-peer" => Some(vec![network.peer_address.to_string()]),
         "join" => Some(network.join.iter().map(Address::to_string).collect()),
-        "etcd-wal-dir" if startup.etcd_folder => Some(vec![startup.etcd_wal_dir.display().to_string()]),
+        "etcd-wal-dir" if startup.etcd_layout => Some(vec![startup.etcd_wal_dir.display().to_string()]),
         _ => None,
     }
 }

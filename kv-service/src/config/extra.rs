@@ -15,7 +15,7 @@ use super::{Address, ByteSize, ListenSettings, Location, RequestLimits};
 use crate::limits::top::DEFAULT_SLOW_REQUEST_TIME;
 use crate::limits::{DEFAULT_CALLS_PER_CONNECTION, DEFAULT_PROGRESS_INTERVAL};
 use crate::memory::Limit;
-use crate::store::bcrypt::{MAX_COST, MIN_COST, nearest_cost};
+use crate::store::bcrypt::{MAX_COST, MIN_COST, clamp_cost};
 
 const MAX_THREADS: u64 = 1024;
 
@@ -138,7 +138,7 @@ const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
 /// The minimum, typical and maximum plausible value of each size setting, in bytes.
-pub(super) const SIZES: &[(&str, u64, u64, u64)] = &[
+pub(super) const PLAUSIBLE_SIZES: &[(&str, u64, u64, u64)] = &[
     ("memory_limit", 128 * MIB, 16 * GIB, 16384 * GIB),
     ("max_request_bytes", KIB, 2 * MIB, 10 * MIB),
     ("quota", MIB, 8 * GIB, 2048 * GIB),
@@ -149,7 +149,7 @@ pub(super) const SIZES: &[(&str, u64, u64, u64)] = &[
 ];
 
 /// The minimum, typical and maximum plausible value of each duration setting.
-pub(super) const TIMES: &[(&str, Duration, Duration, Duration)] = &[
+pub(super) const PLAUSIBLE_DURATIONS: &[(&str, Duration, Duration, Duration)] = &[
     ("backup_retention", Duration::from_mins(10), Duration::from_hours(72), Duration::MAX),
     ("token_ttl", Duration::from_secs(1), Duration::from_mins(5), Duration::from_hours(30 * 24)),
     ("watch_progress_interval", Duration::from_millis(100), Duration::from_mins(1), Duration::from_hours(24)),
@@ -224,17 +224,17 @@ impl ExtraSettings {
     }
 
     /// Validates each value in isolation and removes blank list items.
-    pub(super) fn checked(mut self) -> Result<Self, String> {
-        let most_bytes = RequestLimits::MAX_REQUEST_BYTES as u64;
-        for (flag, value, most) in [
+    pub(super) fn validated(mut self) -> Result<Self, String> {
+        let max_bytes = RequestLimits::MAX_REQUEST_BYTES as u64;
+        for (flag, value, max) in [
             ("client-threads", self.client_threads.map(u64::from), MAX_THREADS),
-            ("max-request-bytes", self.max_request_bytes.map(ByteSize::bytes), most_bytes),
+            ("max-request-bytes", self.max_request_bytes.map(ByteSize::bytes), max_bytes),
         ] {
-            if let Some(value) = value.filter(|value| !(1..=most).contains(value)) {
-                return Err(format!("--{flag} is {value} (expected 1 to {most})"));
+            if let Some(value) = value.filter(|value| !(1..=max).contains(value)) {
+                return Err(format!("--{flag} is {value} (expected 1 to {max})"));
             }
         }
-        if let Some(cost) = self.bcrypt_cost.filter(|cost| *cost != u32::from(nearest_cost(*cost))) {
+        if let Some(cost) = self.bcrypt_cost.filter(|cost| *cost != u32::from(clamp_cost(*cost))) {
             return Err(format!("--bcrypt-cost is {cost} (expected {MIN_COST} to {MAX_COST})"));
         }
         let zeros = [

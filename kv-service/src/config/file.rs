@@ -23,11 +23,11 @@ use super::values::lenient;
 use super::{ByteSize, Settings};
 
 #[derive(Debug)]
-pub(super) struct SettingsFile(Vec<Entry>);
+pub(super) struct ConfigFile(Vec<Entry>);
 
 #[derive(Debug)]
 struct Entry {
-    place: Place,
+    location: Place,
     name: String,
     /// The values of the setting, in the string form that they would have on the command line.
     values: Vec<String>,
@@ -127,7 +127,7 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    pub(super) fn of(setting: &Arg) -> Self {
+    pub(super) fn for_setting(setting: &Arg) -> Self {
         let parsed = setting.get_value_parser().type_id();
         if matches!(setting.get_action(), ArgAction::SetTrue) {
             Self::Boolean
@@ -186,7 +186,7 @@ impl Kind {
     }
 }
 
-impl SettingsFile {
+impl ConfigFile {
     pub(super) fn read(path: &Path) -> Result<Self, FileError> {
         let read = fs::read(path).and_then(|file| Ok(decode(&file)?));
         let text = read.map_err(|source| FileError::Read { path: path.to_owned(), source })?;
@@ -194,21 +194,21 @@ impl SettingsFile {
     }
 
     pub(super) fn parse(path: &Path, text: &str) -> Result<Self, FileError> {
-        let place = |at: usize| {
+        let locate = |at: usize| {
             let line = 1 + text.bytes().take(at).filter(|byte| *byte == b'\n').count();
             Place { path: path.to_owned(), line }
         };
         let table = DeTable::parse(text).map_err(|error| {
-            let place = place(error.span().map_or(0, |span| span.start));
-            let hint = lookalike(text.lines().nth(place.line - 1).unwrap_or_default());
+            let place = locate(error.span().map_or(0, |span| span.start));
+            let hint = lookalike_hint(text.lines().nth(place.line - 1).unwrap_or_default());
             FileError::Syntax { place, reason: format!("{}{hint}", error.message()) }
         })?;
         let definitions = lenient(Settings::definitions());
-        let mut found: Vec<_> = table.get_ref().iter().collect();
-        found.sort_by_key(|(name, _)| name.span().start);
+        let mut pairs: Vec<_> = table.get_ref().iter().collect();
+        pairs.sort_by_key(|(name, _)| name.span().start);
         let mut entries = Vec::new();
-        for (name, value) in found {
-            let place = place(name.span().start);
+        for (name, value) in pairs {
+            let place = locate(name.span().start);
             entries.push(Entry::check(&definitions, place, name.get_ref(), value.get_ref())?);
         }
         Ok(Self(entries))
@@ -231,8 +231,8 @@ impl SettingsFile {
     }
 
     /// Returns the line of the file that contains a setting.
-    pub(super) fn place(&self, setting: &Arg) -> Option<&Place> {
-        self.entry(setting).map(|entry| &entry.place)
+    pub(super) fn location(&self, setting: &Arg) -> Option<&Place> {
+        self.entry(setting).map(|entry| &entry.location)
     }
 }
 
@@ -247,9 +247,13 @@ impl Entry {
     ) -> Result<Self, FileError> {
         let name = name.to_owned();
         let Some(flag) = definitions.get_arguments().find(|flag| flag.get_long() == Some(&name)) else {
-            return Err(FileError::Unknown { place, similar: similar(definitions, &name), found: name });
+            return Err(FileError::Unknown {
+                place,
+                similar: closest_setting(definitions, &name),
+                found: name,
+            });
         };
-        let kind = Kind::of(flag);
+        let kind = Kind::for_setting(flag);
         let Some(values) = kind.values(value) else {
             return Err(FileError::Type { place, name, found: value.type_str(), expected: kind.name() });
         };
@@ -260,12 +264,12 @@ impl Entry {
                 return Err(FileError::Value { place, name, found, reason: reason(&error) });
             }
         }
-        Ok(Self { place, name, values })
+        Ok(Self { location: place, name, values })
     }
 }
 
 /// Returns a hint if a line has Unicode lookalikes of TOML syntax, as pasted from a web page or word processor.
-fn lookalike(line: &str) -> &'static str {
+fn lookalike_hint(line: &str) -> &'static str {
     if line.contains(|character: char| character.is_whitespace() && !character.is_ascii()) {
         "; the line contains a no-break space: replace it with a normal space"
     } else if line.contains(['“', '”', '„', '‘', '’']) {
@@ -285,7 +289,7 @@ fn reason(error: &clap::Error) -> String {
 }
 
 /// Returns the setting that `name` is most likely a typo of, if any is close enough.
-fn similar(definitions: &clap::Command, name: &str) -> Option<String> {
+fn closest_setting(definitions: &clap::Command, name: &str) -> Option<String> {
     let parser = definitions.clone().no_binary_name(true).disable_help_flag(true);
     let error = parser.try_get_matches_from([format!("--{name}")]).err()?;
     let flag = error.get(ContextKind::SuggestedArg)?.to_string();

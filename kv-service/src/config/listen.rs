@@ -8,7 +8,7 @@ use raft_net::tls::{Callers, Identity, Servers, TlsOptions, TlsVersion};
 
 use super::NetworkConfig;
 use super::headings::{AUTH, CLIENT_TLS, CLUSTER, ETCD, NETWORK, PEER_TLS, TLS};
-use super::url::{Advertised, Dials, Url, Urls};
+use super::url::{Advertised, DialSchemes, Url, Urls};
 use crate::node::address::Address;
 
 /// Listener settings: multiple URLs per port, and per-port TLS.
@@ -130,19 +130,19 @@ pub struct ListenError {
     pub needed: String,
 }
 
-fn needs<T>(found: impl ToString, needed: impl ToString) -> Result<T, ListenError> {
-    Err(ListenError { found: found.to_string(), needed: needed.to_string() })
+fn unmet_requirement<T>(setting: impl ToString, needed: impl ToString) -> Result<T, ListenError> {
+    Err(ListenError { found: setting.to_string(), needed: needed.to_string() })
 }
 
 /// The checked settings of all ports.
-pub(crate) struct Plan {
+pub(crate) struct ListenPlan {
     pub(crate) client: Port,
     pub(crate) peer: Port,
     pub(crate) metrics: Vec<Url>,
     /// The URL at which other nodes reach this one.
-    pub(crate) own: Url,
-    pub(crate) listed: Vec<Url>,
-    pub(crate) dials: Dials,
+    pub(crate) peer_url: Url,
+    pub(crate) join_urls: Vec<Url>,
+    pub(crate) dials: DialSchemes,
 }
 
 /// The checked settings of one port.
@@ -151,7 +151,7 @@ pub(crate) struct Port {
     pub(crate) name: &'static str,
     pub(crate) urls: Vec<Url>,
     /// Whether the listen URLs were set explicitly. If so, their hosts are interpreted as in etcd.
-    pub(crate) has_own_urls: bool,
+    pub(crate) has_explicit_urls: bool,
     /// If no identity is set, a self-signed certificate is generated.
     pub(crate) tls: TlsOptions,
     /// Whether any connection on this port uses TLS.
@@ -160,35 +160,36 @@ pub(crate) struct Port {
 }
 
 impl NetworkConfig {
-    pub(crate) fn plan(&self) -> Result<Plan, ListenError> {
-        let Advertised { peer: Urls(mut own), dials, .. } = self.advertised();
+    pub(crate) fn plan(&self) -> Result<ListenPlan, ListenError> {
+        let Advertised { peer: Urls(mut peer_urls), dial_schemes: dials, .. } = self.advertised();
         if let Some((url, needed)) =
-            self.listen.join_urls.iter().find_map(|url| Some(url).zip(dials.lacks(url)))
+            self.listen.join_urls.iter().find_map(|url| Some(url).zip(dials.unmet_requirement(url)))
         {
-            return needs(format!("the member at {url}"), needed);
+            return unmet_requirement(format!("the member at {url}"), needed);
         }
-        Ok(Plan {
+        Ok(ListenPlan {
             client: self.client_port()?,
             peer: self.peer_port()?,
             metrics: self.listen.listen_metrics.clone(),
-            own: own.remove(0),
-            listed: self.listen.join_urls.clone(),
+            peer_url: peer_urls.remove(0),
+            join_urls: self.listen.join_urls.clone(),
             dials,
         })
     }
 
     pub(crate) fn advertised(&self) -> Advertised {
-        let client = advertised(&self.listen.client_urls, &self.client_address, &self.client_listeners());
-        let peer = advertised(&self.listen.peer_urls, &self.peer_address, &self.peer_listeners());
+        let client =
+            advertised_urls(&self.listen.client_urls, &self.client_address, &self.client_listeners());
+        let peer = advertised_urls(&self.listen.peer_urls, &self.peer_address, &self.peer_listeners());
         // --tls-ca with a plaintext advertised URL means that the cluster is still migrating to TLS, so allow both.
         let dials = if self.listen.peer_tls_only || (self.encryption.is_some() && peer.is_encrypted()) {
-            Dials::Tls
+            DialSchemes::Tls
         } else if self.has_peer_certificate() {
-            Dials::Both
+            DialSchemes::Both
         } else {
-            Dials::Plain
+            DialSchemes::Plain
         };
-        Advertised { client, peer, dials }
+        Advertised { client, peer, dial_schemes: dials }
     }
 
     pub(crate) fn has_certificate_users(&self) -> bool {
@@ -202,11 +203,14 @@ impl NetworkConfig {
     fn client_listeners(&self) -> Vec<Url> {
         let has_tls =
             self.encryption.is_some() || self.listen.client_cert.is_some() || self.listen.client_self_signed;
-        listeners(&self.listen.listen_client, Url::new(self.client_listen.clone(), has_tls))
+        urls_or_default(&self.listen.listen_client, Url::new(self.client_listen.clone(), has_tls))
     }
 
     fn peer_listeners(&self) -> Vec<Url> {
-        listeners(&self.listen.listen_peer, Url::new(self.peer_listen.clone(), self.has_peer_certificate()))
+        urls_or_default(
+            &self.listen.listen_peer,
+            Url::new(self.peer_listen.clone(), self.has_peer_certificate()),
+        )
     }
 
     fn client_port(&self) -> Result<Port, ListenError> {
@@ -225,16 +229,19 @@ impl NetworkConfig {
             None => Callers::All,
         };
         if self.encryption.is_some() && callers == Callers::All && !tls.allowed_hosts.is_empty() {
-            return needs("--client-allowed-host", "a certificate from each client: remove --tls-any-client");
+            return unmet_requirement(
+                "--client-allowed-host",
+                "a certificate from each client: remove --tls-any-client",
+            );
         }
         let urls = self.client_listeners();
         let uses_tls = urls.iter().chain(&self.listen.listen_metrics).any(Url::is_encrypted);
         if uses_tls && self.listen.client_cert_users && tls.authority.is_none() {
-            return needs("--client-cert-users", "a CA for the client port: add --client-ca");
+            return unmet_requirement("--client-cert-users", "a CA for the client port: add --client-ca");
         }
-        let has_own_urls = !self.listen.listen_client.is_empty();
-        Port { name: "client", urls, has_own_urls, tls, uses_tls, callers }
-            .checked(self.listen.client_self_signed)
+        let has_explicit_urls = !self.listen.listen_client.is_empty();
+        Port { name: "client", urls, has_explicit_urls, tls, uses_tls, callers }
+            .validated(self.listen.client_self_signed)
     }
 
     fn peer_port(&self) -> Result<Port, ListenError> {
@@ -252,7 +259,7 @@ impl NetworkConfig {
             tls.checks_caller_address = !self.listen.peer_any_address;
         } else if tls.identity.is_none() && self.listen.peer_self_signed {
             if tls.authority.is_some() {
-                return needs(
+                return unmet_requirement(
                     "--peer-ca",
                     "--peer-cert, because a self-signed certificate cannot be verified against a CA",
                 );
@@ -261,13 +268,16 @@ impl NetworkConfig {
         }
         let callers = if tls.authority.is_some() { Callers::Nodes } else { Callers::All };
         let urls = self.peer_listeners();
-        let has_own_urls = !self.listen.listen_peer.is_empty();
+        let has_explicit_urls = !self.listen.listen_peer.is_empty();
         if self.listen.peer_tls_only && !urls.iter().all(Url::is_encrypted) {
-            return needs("--peer-tls-only", "--peer-cert, and every URL in --listen-peer must use TLS");
+            return unmet_requirement(
+                "--peer-tls-only",
+                "--peer-cert, and every URL in --listen-peer must use TLS",
+            );
         }
         let uses_tls = urls.iter().any(Url::is_encrypted) || self.advertised().peer.is_encrypted();
-        Port { name: "peer", urls, has_own_urls, tls, uses_tls, callers }
-            .checked(self.listen.peer_self_signed)
+        Port { name: "peer", urls, has_explicit_urls, tls, uses_tls, callers }
+            .validated(self.listen.peer_self_signed)
     }
 
     fn shared_tls(&self) -> TlsOptions {
@@ -287,7 +297,9 @@ impl Port {
         for url in &self.urls {
             // In etcd, `localhost` means the IPv4 address, even if the resolver lists IPv6 first.
             let address = match url.address().as_str().strip_prefix("localhost:").map(str::parse) {
-                Some(Ok(number)) if self.has_own_urls => SocketAddr::from(([127, 0, 0, 1], number)).into(),
+                Some(Ok(number)) if self.has_explicit_urls => {
+                    SocketAddr::from(([127, 0, 0, 1], number)).into()
+                }
                 _ => url.address().clone(),
             };
             match sockets.iter_mut().find(|(known, _)| *known == address) {
@@ -310,17 +322,20 @@ impl Port {
         !(self.tls.allowed_hosts.is_empty() && self.tls.allowed_common_names.is_empty())
     }
 
-    fn checked(self, is_self_signed: bool) -> Result<Self, ListenError> {
+    fn validated(self, is_self_signed: bool) -> Result<Self, ListenError> {
         let name = self.name;
         // Like etcd, allow certificates to be configured with plaintext URLs. This only causes a warning.
-        let wants_tls = self.uses_tls || (self.tls.authority.is_some() && !self.has_own_urls);
+        let wants_tls = self.uses_tls || (self.tls.authority.is_some() && !self.has_explicit_urls);
         if wants_tls && self.tls.identity.is_none() && !is_self_signed {
             let needed = format!("a certificate: add --{name}-cert and --{name}-key");
-            return needs(format!("TLS on the {name} port"), needed);
+            return unmet_requirement(format!("TLS on the {name} port"), needed);
         }
         if self.is_restricted() && !(self.uses_tls && self.tls.authority.is_some()) {
-            let found = format!("a name allowlist or CRL for the {name} port");
-            return needs(found, format!("a listen URL that uses TLS and a CA certificate in --{name}-ca"));
+            let setting = format!("a name allowlist or CRL for the {name} port");
+            return unmet_requirement(
+                setting,
+                format!("a listen URL that uses TLS and a CA certificate in --{name}-ca"),
+            );
         }
         Ok(self)
     }
@@ -333,28 +348,32 @@ fn identity(
 ) -> Result<Option<Identity>, ListenError> {
     match (certificate.clone(), key.clone()) {
         (Some(certificate), Some(key)) => Ok(Some(Identity::from_files(certificate, key))),
-        (Some(_), None) => needs(format!("--{prefix}-cert"), format!("--{prefix}-key")),
-        (None, Some(_)) => needs(format!("--{prefix}-key"), format!("--{prefix}-cert")),
+        (Some(_), None) => unmet_requirement(format!("--{prefix}-cert"), format!("--{prefix}-key")),
+        (None, Some(_)) => unmet_requirement(format!("--{prefix}-key"), format!("--{prefix}-cert")),
         (None, None) => Ok(None),
     }
 }
 
-fn listeners(given: &[Url], default: Url) -> Vec<Url> {
-    if given.is_empty() { vec![default] } else { given.to_vec() }
+fn urls_or_default(configured: &[Url], default: Url) -> Vec<Url> {
+    if configured.is_empty() { vec![default] } else { configured.to_vec() }
 }
 
-fn check_advertised(port: &str, given: &[Url], stored: &Address) -> Result<(), ListenError> {
-    if given.is_empty() || given.iter().any(|url| url.address() == stored) {
+fn check_advertised(port: &str, configured: &[Url], address: &Address) -> Result<(), ListenError> {
+    if configured.is_empty() || configured.iter().any(|url| url.address() == address) {
         return Ok(());
     }
-    needs(format!("--{port}-urls"), format!("a URL with the address {stored}, to match --advertise-{port}"))
+    unmet_requirement(
+        format!("--{port}-urls"),
+        format!("a URL with the address {address}, to match --advertise-{port}"),
+    )
 }
 
-/// Returns the URLs to advertise, with `stored` first. The default is `stored`, with the scheme of the matching listener
+/// Returns the URLs to advertise, with `address` first. The default is `address`, with the scheme of the matching listener
 /// or, failing that, the first listener.
-fn advertised(given: &[Url], stored: &Address, listening: &[Url]) -> Urls {
-    let listener = listening.iter().find(|url| url.address() == stored).or(listening.first());
-    let mut urls = listeners(given, Url::new(stored.clone(), listener.is_some_and(Url::is_encrypted)));
-    urls.sort_by_key(|url| url.address() != stored);
+fn advertised_urls(configured: &[Url], address: &Address, listening: &[Url]) -> Urls {
+    let listener = listening.iter().find(|url| url.address() == address).or(listening.first());
+    let mut urls =
+        urls_or_default(configured, Url::new(address.clone(), listener.is_some_and(Url::is_encrypted)));
+    urls.sort_by_key(|url| url.address() != address);
     Urls(urls)
 }

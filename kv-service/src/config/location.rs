@@ -28,11 +28,11 @@ impl Location {
             };
         };
         let (name, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-        let is_plain =
+        let has_valid_chars =
             |text: &str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._=".contains(&byte));
         let parts: Vec<_> = prefix.split('/').filter(|part| !part.is_empty()).collect();
         if name.is_empty()
-            || !parts.iter().chain([&name]).all(|part| is_plain(part) && ![".", ".."].contains(part))
+            || !parts.iter().chain([&name]).all(|part| has_valid_chars(part) && ![".", ".."].contains(part))
         {
             return Err(
                 "has an invalid bucket or prefix: use only letters, digits and the characters \"-._=\". Set the \

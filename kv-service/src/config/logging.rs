@@ -88,13 +88,13 @@ fn start_with(filter: &str, format: LogFormat, is_etcd: bool) -> Result<(), Pars
     match format {
         LogFormat::Human => builder
             .fmt_fields(PrintableFields)
-            .with_writer(|| Queued)
-            .with_ansi(stderr().is_terminal() && !log_queue::has_own_outputs())
+            .with_writer(|| QueueWriter)
+            .with_ansi(stderr().is_terminal() && !log_queue::has_custom_outputs())
             .init(),
         LogFormat::Json => {
             let builder = builder.json().flatten_event(true).with_writer(|| PrintableJson);
             match is_etcd {
-                true => builder.map_event_format(|own| EtcdFields(own.with_level(false))).init(),
+                true => builder.map_event_format(|inner| EtcdFields(inner.with_level(false))).init(),
                 false => builder.init(),
             }
         }
@@ -118,14 +118,14 @@ where
     ) -> fmt::Result {
         let mut line = String::new();
         self.0.format_event(context, Writer::new(&mut line), event)?;
-        let own: Value = serde_json::from_str(&line).map_err(|_invalid| fmt::Error)?;
-        let (source, message) = (event.metadata(), own["message"].as_str().unwrap_or_default());
-        let level = if source.name() == FATAL { FATAL } else { etcd_level(*source.level()) };
-        write!(out, r#"{{"level":"{level}","ts":{},"#, own["timestamp"])?;
+        let fields: Value = serde_json::from_str(&line).map_err(|_invalid| fmt::Error)?;
+        let (metadata, message) = (event.metadata(), fields["message"].as_str().unwrap_or_default());
+        let level = if metadata.name() == FATAL { FATAL } else { etcd_level(*metadata.level()) };
+        write!(out, r#"{{"level":"{level}","ts":{},"#, fields["timestamp"])?;
         // Avoid a duplicate key: some events already use `caller` to identify another node.
-        if own.get("caller").is_none() {
-            let file = source.file().unwrap_or_else(|| source.target());
-            write!(out, r#""caller":{},"#, json!(format!("{file}:{}", source.line().unwrap_or(0))))?;
+        if fields.get("caller").is_none() {
+            let file = metadata.file().unwrap_or_else(|| metadata.target());
+            write!(out, r#""caller":{},"#, json!(format!("{file}:{}", metadata.line().unwrap_or(0))))?;
         }
         write!(out, r#""msg":{},{}"#, json!(message), line.strip_prefix('{').ok_or(fmt::Error)?)
     }
@@ -179,7 +179,7 @@ const MOVED_TARGETS: &[(&str, &str)] = &[
 
 /// Rewrites the log targets of earlier releases in a filter.
 fn with_current_targets(filter: &str) -> String {
-    let current = |part: &str| {
+    let rewrite = |part: &str| {
         let (target, rest) = part.split_at(part.find(['=', '[']).unwrap_or(part.len()));
         let module = target.strip_prefix("kv_service::")?;
         let is_inside =
@@ -191,7 +191,7 @@ fn with_current_targets(filter: &str) -> String {
     };
     filter
         .split(',')
-        .map(|part| current(part).unwrap_or_else(|| part.to_owned()))
+        .map(|part| rewrite(part).unwrap_or_else(|| part.to_owned()))
         .collect::<Vec<_>>()
         .join(",")
 }
@@ -209,9 +209,9 @@ impl<'a> FormatFields<'a> for PrintableFields {
 }
 
 /// Passes lines to the queue. The subscriber writes each event with one call.
-struct Queued;
+struct QueueWriter;
 
-impl Write for Queued {
+impl Write for QueueWriter {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         log_queue::push(event.to_vec());
         Ok(event.len())
@@ -222,18 +222,18 @@ impl Write for Queued {
     }
 }
 
-/// Like [`Queued`], but also escapes the control characters that JSON leaves unescaped.
+/// Like [`QueueWriter`], but also escapes the control characters that JSON leaves unescaped.
 struct PrintableJson;
 
 impl Write for PrintableJson {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(event);
         let lines: Vec<_> = text.split('\n').map(printable_json).collect();
-        Queued.write_all(lines.join("\n").as_bytes()).map(|()| event.len())
+        QueueWriter.write_all(lines.join("\n").as_bytes()).map(|()| event.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        Queued.flush()
+        QueueWriter.flush()
     }
 }
 
@@ -249,7 +249,7 @@ pub(crate) fn check_filter(filter: &str) -> Result<String, String> {
 
 /// Whether a filter directive names one of our crates, a module or a span. A bare target enables all levels.
 fn is_target(part: &str) -> bool {
-    ["raft", "kv"].iter().any(|ours| part.starts_with(ours)) || part.contains("::") || part.contains('[')
+    ["raft", "kv"].iter().any(|prefix| part.starts_with(prefix)) || part.contains("::") || part.contains('[')
 }
 
 #[cfg(test)]
@@ -257,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_filter_with_released_targets_selects_the_moved_modules() {
+    fn old_log_targets_map_to_current_modules() {
         let filter = "info,kv_service::room=debug,kv_service::etcd::watch,kv_service::service::watch=off";
         let current =
             "info,kv_service::node::disk_space=debug,kv_service::server,kv_service::service::watch=off";

@@ -72,7 +72,7 @@ pub use url::{Url, UrlError};
 pub(crate) use action::{Action, BackupSource, usage_error};
 pub(crate) use location::Location;
 pub(crate) use node::{
-    BackupConfig, ListenUrls, NetworkConfig, NodeConfig, PolicyConfig, Profile, ServiceConfig,
+    BackupConfig, ListenUrls, MembershipConfig, NetworkConfig, NodeConfig, PolicyConfig, ServiceConfig,
     TakeoverConfig, ThreadsConfig,
 };
 pub(crate) use node_args::NodeArgs;
@@ -290,23 +290,23 @@ impl TryFrom<Settings> for Config {
     type Error = ConfigError;
 
     fn try_from(settings: Settings) -> Result<Self, ConfigError> {
-        Self::checked(settings, false)
+        Self::validated(settings, false)
     }
 }
 
 impl Config {
     /// If `allows_port_0`, an advertised port 0 is a placeholder for the port that the OS assigns at startup.
-    fn checked(settings: Settings, allows_port_0: bool) -> Result<Self, ConfigError> {
+    fn validated(settings: Settings, allows_port_0: bool) -> Result<Self, ConfigError> {
         if settings.name.is_empty() {
             return Err(ConfigError::EmptyName);
         }
-        let positive = [
+        let zero_checks = [
             ("--snapshot-every", settings.snapshot_every == 0),
             ("--log-segment", settings.log_segment.bytes() == 0),
             ("--request-timeout", settings.request_timeout.is_zero()),
             ("--max-clients", settings.max_clients == 0),
         ];
-        if let Some(&(flag, _)) = positive.iter().find(|(_, zero)| *zero) {
+        if let Some(&(flag, _)) = zero_checks.iter().find(|(_, zero)| *zero) {
             return Err(ConfigError::Zero { flag });
         }
         if settings.request_memory.bytes() < MAX_REQUEST_FRAME_BYTES as u64 {
@@ -317,8 +317,8 @@ impl Config {
         let mut config = Self { encryption, ..Self::unchecked(settings) };
         check_reachable("client", &config.client_address, allows_port_0)?;
         // Allow peer port 0 only for a single node, because other members could not discover the assigned port.
-        let is_alone = config.join.iter().all(|address| *address == config.peer_address);
-        check_reachable("peer", &config.peer_address, allows_port_0 && is_alone)?;
+        let is_single_node = config.join.iter().all(|address| *address == config.peer_address);
+        check_reachable("peer", &config.peer_address, allows_port_0 && is_single_node)?;
         config.join = join_list(config.join, &config.peer_address, joins_existing)?;
         config.raft.validate()?;
         Ok(config)
@@ -327,7 +327,7 @@ impl Config {
 
 /// Checks that other machines can connect to an advertised address.
 fn check_reachable(port: &'static str, address: &Address, allows_port_0: bool) -> Result<(), ConfigError> {
-    let with_a_port = port_zero::replaced(address, 1).filter(|_| allows_port_0);
+    let with_a_port = port_zero::with_port(address, 1).filter(|_| allows_port_0);
     if with_a_port.as_ref().unwrap_or(address).is_unspecified() {
         let advertised = if port == "client" { "the client address" } else { "the peer address" };
         return Err(ConfigError::Unreachable { advertised, port, address: address.clone() });
@@ -335,28 +335,32 @@ fn check_reachable(port: &'static str, address: &Address, allows_port_0: bool) -
     Ok(())
 }
 
-fn join_list(mut join: Vec<Address>, own: &Address, is_existing: bool) -> Result<Vec<Address>, ConfigError> {
+fn join_list(
+    mut join: Vec<Address>,
+    local: &Address,
+    joins_existing: bool,
+) -> Result<Vec<Address>, ConfigError> {
     if join.is_empty() {
         // Without a `--join` list, nodes on several machines would each create a separate cluster.
-        if !own.is_loopback() {
-            return Err(ConfigError::NoJoinList { own: own.clone() });
+        if !local.is_loopback() {
+            return Err(ConfigError::NoJoinList { own: local.clone() });
         }
-        join.push(own.clone());
+        join.push(local.clone());
     }
     join.sort();
     if let Some(pair) = join.windows(2).find(|pair| pair[0] == pair[1]) {
         return Err(ConfigError::JoinedTwice { address: pair[0].clone() });
     }
-    if is_existing {
-        join.retain(|address| address != own);
+    if joins_existing {
+        join.retain(|address| address != local);
         return if join.is_empty() {
-            Err(ConfigError::JoinListsOnlyThisNode { own: own.clone() })
+            Err(ConfigError::JoinListsOnlyThisNode { own: local.clone() })
         } else {
             Ok(join)
         };
     }
-    if !join.contains(own) {
-        return Err(ConfigError::NotInJoinList { join, own: own.clone() });
+    if !join.contains(local) {
+        return Err(ConfigError::NotInJoinList { join, own: local.clone() });
     }
     Ok(join)
 }

@@ -22,19 +22,19 @@ use crate::limits::{
 use crate::memory::{Limit, needed_limit};
 use crate::node::layout;
 use crate::store::{Footprint, bcrypt};
-use crate::tasks::deletions::{UNDO_STAY, WATCH_STAY};
+use crate::tasks::deletions::{UNDO_RETENTION, WATCH_RETENTION};
 use crate::tasks::retention::Limits;
 
 /// Up to this many cores, the consensus thread also serves clients, because waking a worker costs more than a small
 /// request.
-const FEW_CORES: usize = 2;
+const MAX_SHARED_THREAD_CORES: usize = 2;
 
 #[derive(Clone, Debug)]
 pub(crate) struct NodeConfig {
     pub(crate) name: String,
     pub(crate) dir: PathBuf,
     pub(crate) network: NetworkConfig,
-    pub(crate) membership: Profile,
+    pub(crate) membership: MembershipConfig,
     pub(crate) startup: StartupConfig,
     pub(crate) threads: ThreadsConfig,
     pub(crate) memory: MemoryConfig,
@@ -63,7 +63,7 @@ impl NodeConfig {
             policy: PolicyConfig::resolve(extra),
             backup: backup(&config, extra),
             network,
-            raft: fit_raft(config.raft, extra.memory),
+            raft: cap_raft_buffers(config.raft, extra.memory),
             snapshots: config.snapshots,
             log: config.log,
             name: config.name,
@@ -73,23 +73,23 @@ impl NodeConfig {
 
     /// For a data directory on tmpfs, lowers the log limits so that a small store's log fits in an eighth of the memory
     /// limit.
-    pub(crate) fn fit_log(&mut self) {
+    pub(crate) fn cap_log_for_tmpfs(&mut self) {
         let limit = self.memory.limit;
-        let fit = |bytes: u64, parts| Limit::fit(limit, bytes as usize, parts) as u64;
+        let fit = |bytes: u64, divisor| Limit::cap_buffer(limit, bytes as usize, divisor) as u64;
         self.log.segment_bytes = self.tmpfs_segment_bytes();
         self.raft.max_lag_bytes = fit(self.raft.max_lag_bytes, 32);
-        self.snapshots.every_bytes = Limit::fit(limit, self.snapshots.every_bytes, 32);
+        self.snapshots.every_bytes = Limit::cap_buffer(limit, self.snapshots.every_bytes, 32);
         // Disable snapshot alignment, because the log could grow by any amount before the next aligned index.
         self.snapshots.alignment = 1;
     }
 
     fn tmpfs_segment_bytes(&self) -> u64 {
-        Limit::fit(self.memory.limit, self.log.segment_bytes as usize, 64) as u64
+        Limit::cap_buffer(self.memory.limit, self.log.segment_bytes as usize, 64) as u64
     }
 
     /// Settings for an etcd takeover. `--upgrade-trial` keeps the flat layout, so that the previous release can open it.
     pub(crate) fn takeover(&self) -> TakeoverConfig {
-        let is_on_tmpfs = self.memory.limit.is_some_and(|limit| limit.includes(&self.dir));
+        let is_on_tmpfs = self.memory.limit.is_some_and(|limit| limit.counts_files_in(&self.dir));
         TakeoverConfig {
             dir: self.dir.clone(),
             wal_dir: self.startup.etcd_wal_dir.clone(),
@@ -100,8 +100,8 @@ impl NodeConfig {
             peer_urls: self.network.advertised().peer.0,
             log_segment_bytes: if is_on_tmpfs { self.tmpfs_segment_bytes() } else { self.log.segment_bytes },
             discards_v2_keys: self.startup.discards_v2_keys,
-            nests: !self.membership.is_on_trial,
-            is_alone: self.startup.force_new_cluster,
+            use_member_dir: !self.membership.upgrade_trial,
+            force_new_cluster: self.startup.force_new_cluster,
         }
     }
 
@@ -119,7 +119,7 @@ impl NodeConfig {
             ("snapshot-bytes", format!("{} B", self.snapshots.every_bytes)),
             ("token-ttl", or_none(self.policy.token_ttl.map(time))),
             ("token-ttl-from-login", self.policy.token_ttl_from_login.to_string()),
-            ("upgrade-trial", self.membership.is_on_trial.to_string()),
+            ("upgrade-trial", self.membership.upgrade_trial.to_string()),
             ("backup-to", or_none(self.backup.as_ref().map(|backup| backup.target.display().to_string()))),
         ];
         if let Some(backup) = &self.backup {
@@ -195,7 +195,7 @@ impl NetworkConfig {
 #[derive(Clone, Debug)]
 pub(crate) struct StartupConfig {
     /// Whether the node uses etcd's directory layout, and takes over etcd's data.
-    pub(crate) etcd_folder: bool,
+    pub(crate) etcd_layout: bool,
     pub(crate) etcd_wal_dir: PathBuf,
     discards_v2_keys: bool,
     pub(crate) force_new_cluster: bool,
@@ -205,8 +205,8 @@ pub(crate) struct StartupConfig {
 impl StartupConfig {
     fn resolve(config: &Config, extra: &ExtraSettings) -> Self {
         Self {
-            etcd_folder: extra.etcd_folder,
-            etcd_wal_dir: extra.etcd_wal_dir.clone().unwrap_or_else(|| layout::usual_wal_dir(&config.dir)),
+            etcd_layout: extra.etcd_folder,
+            etcd_wal_dir: extra.etcd_wal_dir.clone().unwrap_or_else(|| layout::default_wal_dir(&config.dir)),
             discards_v2_keys: extra.discard_v2_keys,
             force_new_cluster: extra.force_new_cluster,
             others_are_lost: extra.others_are_lost,
@@ -225,9 +225,9 @@ pub(crate) struct TakeoverConfig {
     pub(crate) peer_urls: Vec<Url>,
     pub(crate) log_segment_bytes: u64,
     pub(crate) discards_v2_keys: bool,
-    pub(crate) nests: bool,
+    pub(crate) use_member_dir: bool,
     /// Whether to drop all other members, as etcd's `--force-new-cluster` does.
-    pub(crate) is_alone: bool,
+    pub(crate) force_new_cluster: bool,
 }
 
 /// The threads that serve clients.
@@ -243,12 +243,12 @@ pub(crate) struct ThreadsConfig {
 impl ThreadsConfig {
     pub(super) fn resolve(extra: &ExtraSettings) -> Self {
         let cores = available_parallelism().map_or(1, NonZero::get);
-        let affordable = extra.memory.map_or(usize::MAX, |limit| affordable_workers(limit.bytes()));
-        let workers = extra.client_threads.map_or(cores.min(affordable), |count| count.max(1) as usize);
+        let max_workers = extra.memory.map_or(usize::MAX, |limit| affordable_workers(limit.bytes()));
+        let workers = extra.client_threads.map_or(cores.min(max_workers), |count| count.max(1) as usize);
         Self {
             workers,
-            trims_idle_workers: workers > affordable,
-            shares_consensus_thread: extra.client_threads.is_none() && cores <= FEW_CORES,
+            trims_idle_workers: workers > max_workers,
+            shares_consensus_thread: extra.client_threads.is_none() && cores <= MAX_SHARED_THREAD_CORES,
         }
     }
 }
@@ -261,7 +261,7 @@ pub(crate) struct MemoryConfig {
     pub(crate) request_bytes: usize,
 }
 
-/// How the node executes requests. Every handler in `service` and `server` can read it as `parts().config`.
+/// How the node executes requests. Every handler in `service` and `server` can read it as `divisor().config`.
 #[derive(Clone, Debug)]
 pub(crate) struct ServiceConfig {
     /// Default timeout for requests that do not specify one.
@@ -276,7 +276,7 @@ pub(crate) struct ServiceConfig {
     /// The number of earlier revisions that periodic compaction keeps.
     pub(crate) history_revisions: Option<u64>,
     /// How long the history retains values removed by a large delete.
-    pub(crate) deleted_stay: Duration,
+    pub(crate) deleted_retention: Duration,
     /// Whether the `Snapshot` RPC sends etcd's format.
     pub(crate) etcd_snapshots: bool,
     /// The bcrypt cost for new passwords. `None` selects PBKDF2.
@@ -300,9 +300,9 @@ impl ServiceConfig {
             },
             retention: config.limits,
             history_revisions: extra.history_revisions,
-            deleted_stay: if has_history_size { WATCH_STAY } else { UNDO_STAY },
+            deleted_retention: if has_history_size { WATCH_RETENTION } else { UNDO_RETENTION },
             etcd_snapshots: extra.etcd_snapshots,
-            bcrypt_cost: extra.bcrypt_cost.map(bcrypt::nearest_cost),
+            bcrypt_cost: extra.bcrypt_cost.map(bcrypt::clamp_cost),
             has_certificate_users: network.has_certificate_users(),
         }
     }
@@ -323,11 +323,11 @@ pub(crate) struct PolicyConfig {
     /// Whether a client certificate's common name (CN) is accepted as a user name.
     pub(crate) has_certificate_users: bool,
     pub(crate) has_json_gateway: bool,
-    pub(crate) has_open_metrics: bool,
+    pub(crate) metrics_without_login: bool,
     /// An empty list allows all hosts.
-    pub(crate) hosts: Vec<String>,
+    pub(crate) allowed_hosts: Vec<String>,
     /// An empty list allows no origin.
-    pub(crate) origins: Vec<String>,
+    pub(crate) allowed_origins: Vec<String>,
 }
 
 impl PolicyConfig {
@@ -337,19 +337,19 @@ impl PolicyConfig {
             token_ttl_from_login: extra.token_ttl_from_login,
             has_certificate_users: extra.listen.client_cert_users,
             has_json_gateway: !extra.listen.no_json_gateway,
-            has_open_metrics: extra.listen.metrics_without_login,
-            hosts: extra.listen.allowed_hosts.clone(),
-            origins: extra.listen.allowed_origins.clone(),
+            metrics_without_login: extra.listen.metrics_without_login,
+            allowed_hosts: extra.listen.allowed_hosts.clone(),
+            allowed_origins: extra.listen.allowed_origins.clone(),
         }
     }
 }
 
 /// How a node joins its cluster, and what it publishes there.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Profile {
+pub(crate) struct MembershipConfig {
     /// Whether to follow etcd's rules: join only with a reserved ID, and publish the name and client address at every
     /// startup.
-    pub(crate) is_like_etcd: bool,
+    pub(crate) follows_etcd_rules: bool,
     /// Nodes must share this token to bootstrap a cluster together.
     pub(crate) token: Option<String>,
     /// The advertised URLs, if the settings contain any.
@@ -358,19 +358,19 @@ pub(crate) struct Profile {
     /// Maximum number of learners that the etcd `MemberAdd` RPC allows.
     pub(crate) max_learners: Option<usize>,
     /// Whether a single node bootstraps immediately, even if another cluster expects a member at its address.
-    pub(crate) creates_at_once: bool,
+    pub(crate) bootstraps_immediately: bool,
     /// Whether the configured addresses differ from those recorded in the data directory.
     pub(crate) has_moved: bool,
     /// Whether `--upgrade-trial` is set, which holds back the cluster version.
-    pub(crate) is_on_trial: bool,
+    pub(crate) upgrade_trial: bool,
 }
 
-fn membership(extra: &ExtraSettings) -> Profile {
-    Profile {
-        is_like_etcd: extra.etcd_membership,
-        creates_at_once: extra.create_at_once,
+fn membership(extra: &ExtraSettings) -> MembershipConfig {
+    MembershipConfig {
+        follows_etcd_rules: extra.etcd_membership,
+        bootstraps_immediately: extra.create_at_once,
         has_moved: false,
-        is_on_trial: extra.upgrade_trial,
+        upgrade_trial: extra.upgrade_trial,
         token: extra.cluster_token.clone(),
         max_learners: extra.max_learners.map(|count| count as usize),
         peer_urls: extra.listen.peer_urls.iter().map(Url::to_string).collect(),
@@ -395,9 +395,9 @@ fn backup(config: &Config, extra: &ExtraSettings) -> Option<BackupConfig> {
 }
 
 /// Caps Raft's buffers at a fraction of the memory limit.
-fn fit_raft(mut raft: raft_core::Options, limit: Option<Limit>) -> raft_core::Options {
-    raft.cache_bytes = Limit::fit(limit, raft.cache_bytes, 32);
-    raft.max_inflight_bytes = Limit::fit(limit, raft.max_inflight_bytes, 64);
-    raft.max_applying_bytes = Limit::fit(limit, raft.max_applying_bytes, 64);
+fn cap_raft_buffers(mut raft: raft_core::Options, limit: Option<Limit>) -> raft_core::Options {
+    raft.cache_bytes = Limit::cap_buffer(limit, raft.cache_bytes, 32);
+    raft.max_inflight_bytes = Limit::cap_buffer(limit, raft.max_inflight_bytes, 64);
+    raft.max_applying_bytes = Limit::cap_buffer(limit, raft.max_applying_bytes, 64);
     raft
 }

@@ -50,8 +50,8 @@ impl NodeArgs {
         &self.run.settings.folder.dir
     }
 
-    /// Returns the node's name and advertised addresses. Values not set explicitly come from `earlier`, if given.
-    pub(crate) fn identity(&self, sources: &Sources, earlier: Option<&Member>) -> Identity {
+    /// Returns the node's name and advertised addresses. Values not set explicitly come from `previous`, if given.
+    pub(crate) fn identity(&self, sources: &Sources, previous: Option<&Member>) -> Identity {
         let settings = &self.run.settings;
         let flags = innermost(&sources.matches);
         let mut identity = Identity {
@@ -64,18 +64,18 @@ impl NodeArgs {
                 .reachable()
                 .to_string(),
         };
-        let Some(earlier) = earlier else { return identity };
+        let Some(previous) = previous else { return identity };
         let is_set = |id: &str| flags.contains_id(id) && sources.is_set(id);
         if !is_set("name") {
-            identity.name.clone_from(&earlier.name);
+            identity.name.clone_from(&previous.name);
         }
         let has_peer = is_set("peer") && !settings.peer.is_unspecified();
         if !has_peer && !is_set("advertise_peer") && !is_set("initial_advertise_peer_urls") {
-            identity.peer_address.clone_from(&earlier.peer_address);
+            identity.peer_address.clone_from(&previous.peer_address);
         }
         let has_client = is_set("client") && !settings.client.is_unspecified();
         if !has_client && !is_set("advertise_client") {
-            identity.client_address.clone_from(&earlier.client_address);
+            identity.client_address.clone_from(&previous.client_address);
         }
         identity
     }
@@ -92,7 +92,7 @@ impl NodeArgs {
     }
 
     /// Selects kvd or etcd command names for the advice in error messages.
-    pub(crate) const fn words(&self) -> &'static RemedyTexts {
+    pub(crate) const fn remedy_texts(&self) -> &'static RemedyTexts {
         if self.extra.etcd_membership { RemedyTexts::ETCD } else { RemedyTexts::KVD }
     }
 
@@ -103,7 +103,7 @@ impl NodeArgs {
     }
 
     /// The output of `kvd config`. `config` is `None` if the settings are invalid.
-    pub(crate) fn effective(&self, sources: &Sources, config: Option<&NodeConfig>) -> String {
+    pub(crate) fn render_effective(&self, sources: &Sources, config: Option<&NodeConfig>) -> String {
         effective::render(sources, &self.extra, config)
     }
 }
@@ -116,9 +116,9 @@ pub(super) fn check(
 ) -> Result<Config, String> {
     // Skip the check for `kvd config`, which is run while etcd is still up, and for `--etcd-folder`, which has its own.
     if purpose != Purpose::Show && !extra.etcd_folder {
-        etcd::directory::refuse_other_data(&settings.folder.dir)?;
+        etcd::directory::reject_foreign_data(&settings.folder.dir)?;
     }
-    combine(settings, extra).map_err(|error| match purpose {
+    cross_validate(settings, extra).map_err(|error| match purpose {
         Purpose::Run if sources.is_etcd() => {
             format!("{error}; kvd etcd --help shows the etcd flag for each setting")
         }
@@ -129,7 +129,7 @@ pub(super) fn check(
 
 /// Cross-validates the settings. The minimum quota is enforced here, not in `Config`, so that embedded tests can go below
 /// it.
-fn combine(settings: Settings, extra: &ExtraSettings) -> Result<Config, String> {
+fn cross_validate(settings: Settings, extra: &ExtraSettings) -> Result<Config, String> {
     let quota = settings.quota.bytes();
     if quota < MIN_QUOTA {
         let example = if quota == 0 { 8 } else { quota };
@@ -143,7 +143,7 @@ fn combine(settings: Settings, extra: &ExtraSettings) -> Result<Config, String> 
     if extra.max_request_bytes.is_some() && found.bytes() < least as u64 {
         return Err(ConfigError::RequestMemory { found, least }.to_string());
     }
-    let config = Config::checked(settings, extra.etcd_membership).map_err(|error| error.to_string())?;
+    let config = Config::validated(settings, extra.etcd_membership).map_err(|error| error.to_string())?;
     NetworkConfig::resolve(&config, &extra.listen).plan().map_err(|error| error.to_string())?;
     Ok(config)
 }

@@ -6,21 +6,21 @@ use clap::ArgMatches;
 use kv_client::input::units::{size_warning, time_warning};
 
 use super::ByteSize;
-use super::extra::{SIZES, TIMES};
+use super::extra::{PLAUSIBLE_DURATIONS, PLAUSIBLE_SIZES};
 
-/// Returns a warning for each implausible value. `is_checked` selects the settings to check, by name.
-pub(super) fn warnings(settings: &ArgMatches, is_checked: impl Fn(&str) -> bool) -> Vec<String> {
+/// Returns a warning for each implausible value. `should_check` selects the settings to check, by name.
+pub(super) fn warnings(settings: &ArgMatches, should_check: impl Fn(&str) -> bool) -> Vec<String> {
     let flag = |id: &str| format!("--{}", id.replace('_', "-"));
-    let sizes = SIZES.iter().filter(|size| is_checked(&size.0.replace('_', "-"))).filter_map(
-        |&(id, least, usual, most)| {
-            let (text, size) = written::<ByteSize>(settings, id)?;
-            size_warning(&flag(id), (text, size.bytes()), least..=most, usual)
+    let sizes = PLAUSIBLE_SIZES.iter().filter(|size| should_check(&size.0.replace('_', "-"))).filter_map(
+        |&(id, min, typical, max)| {
+            let (text, size) = raw_and_parsed::<ByteSize>(settings, id)?;
+            size_warning(&flag(id), (text, size.bytes()), min..=max, typical)
         },
     );
-    let times = TIMES.iter().filter(|time| is_checked(&time.0.replace('_', "-"))).filter_map(
-        |&(id, least, usual, most)| time_warning(&flag(id), written(settings, id)?, least..=most, usual),
+    let times = PLAUSIBLE_DURATIONS.iter().filter(|time| should_check(&time.0.replace('_', "-"))).filter_map(
+        |&(id, min, typical, max)| time_warning(&flag(id), raw_and_parsed(settings, id)?, min..=max, typical),
     );
-    let dir = written::<PathBuf>(settings, "dir").filter(|(_, dir)| dir.starts_with("~"));
+    let dir = raw_and_parsed::<PathBuf>(settings, "dir").filter(|(_, dir)| dir.starts_with("~"));
     let dir = dir.map(|(_, dir)| {
         format!(
             "--dir {} exists under a directory literally named ~ in the working directory, so the node keeps its \
@@ -32,7 +32,10 @@ pub(super) fn warnings(settings: &ArgMatches, is_checked: impl Fn(&str) -> bool)
 }
 
 /// Returns a setting's raw text and parsed value, or `None` if it is unset or unknown to the subcommand.
-fn written<'a, T: Clone + Send + Sync + 'static>(settings: &'a ArgMatches, id: &str) -> Option<(&'a str, T)> {
+fn raw_and_parsed<'a, T: Clone + Send + Sync + 'static>(
+    settings: &'a ArgMatches,
+    id: &str,
+) -> Option<(&'a str, T)> {
     let value = settings.try_get_one::<T>(id).ok()??.clone();
     Some((settings.get_raw(id)?.next()?.to_str()?, value))
 }
@@ -47,7 +50,11 @@ mod tests {
 
     #[test]
     fn each_size_and_each_time_has_a_plausible_range() {
-        let ids = SIZES.iter().map(|size| size.0).chain(TIMES.iter().map(|time| time.0)).collect::<Vec<_>>();
+        let ids = PLAUSIBLE_SIZES
+            .iter()
+            .map(|size| size.0)
+            .chain(PLAUSIBLE_DURATIONS.iter().map(|time| time.0))
+            .collect::<Vec<_>>();
         for setting in Settings::definitions().get_arguments() {
             let parsed = setting.get_value_parser().type_id();
             let has_unit = parsed == TypeId::of::<ByteSize>() || parsed == TypeId::of::<Duration>();

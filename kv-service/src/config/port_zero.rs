@@ -16,7 +16,7 @@ pub(crate) struct Socket {
 }
 
 /// Returns `address` with the port `number`, or `None` if its port is not 0.
-pub(super) fn replaced(address: &Address, number: u16) -> Option<Address> {
+pub(super) fn with_port(address: &Address, number: u16) -> Option<Address> {
     let (host, port) = address.as_str().rsplit_once(':').filter(|_| address.socket_path().is_none())?;
     (port.parse() == Ok(0_u16)).then(|| Address(format!("{host}:{number}")))
 }
@@ -26,18 +26,18 @@ pub(crate) fn resolve(config: &mut NodeConfig, sockets: &[Socket]) {
     let network = &mut config.network;
     let listen = &mut network.listen;
     // Resolve an address through its matching URL, so that both end up with the same port.
-    let stored = |port, address: &Address, urls: &[Url]| {
+    let resolve_address = |port, address: &Address, urls: &[Url]| {
         let url = urls.iter().find(|url| url.address() == address).cloned();
-        resolved(sockets, port, &url.unwrap_or_else(|| Url::new(address.clone(), false))).address().clone()
+        resolve_url(sockets, port, &url.unwrap_or_else(|| Url::new(address.clone(), false))).address().clone()
     };
-    let peer = stored("peer", &network.peer_address, &listen.peer_urls);
-    for own in network.join.iter_mut().filter(|address| **address == network.peer_address) {
-        own.clone_from(&peer);
+    let peer = resolve_address("peer", &network.peer_address, &listen.peer_urls);
+    for entry in network.join.iter_mut().filter(|address| **address == network.peer_address) {
+        entry.clone_from(&peer);
     }
     network.peer_address = peer;
-    network.peer_listen = stored("peer", &network.peer_listen, &listen.listen_peer);
-    network.client_address = stored("client", &network.client_address, &listen.client_urls);
-    network.client_listen = stored("client", &network.client_listen, &listen.listen_client);
+    network.peer_listen = resolve_address("peer", &network.peer_listen, &listen.listen_peer);
+    network.client_address = resolve_address("client", &network.client_address, &listen.client_urls);
+    network.client_listen = resolve_address("client", &network.client_listen, &listen.listen_client);
     for (port, urls) in [
         ("client", &mut listen.listen_client),
         ("client", &mut listen.client_urls),
@@ -46,7 +46,7 @@ pub(crate) fn resolve(config: &mut NodeConfig, sockets: &[Socket]) {
         ("metrics", &mut listen.listen_metrics),
     ] {
         for url in urls {
-            *url = resolved(sockets, port, url);
+            *url = resolve_url(sockets, port, url);
         }
     }
     config.membership.peer_urls = listen.peer_urls.iter().map(Url::to_string).collect();
@@ -54,14 +54,14 @@ pub(crate) fn resolve(config: &mut NodeConfig, sockets: &[Socket]) {
 }
 
 /// Resolves port 0 in `url`. Prefers a socket with the same URL, then the same scheme, then one configured with port 0.
-pub(crate) fn resolved(sockets: &[Socket], port: &str, url: &Url) -> Url {
+pub(crate) fn resolve_url(sockets: &[Socket], port: &str, url: &Url) -> Url {
     let distance = |socket: &&Socket| {
-        let has_fixed_port = replaced(socket.url.address(), 0).is_none();
+        let has_fixed_port = with_port(socket.url.address(), 0).is_none();
         (socket.url != *url, socket.url.is_encrypted() != url.is_encrypted(), has_fixed_port)
     };
     let best =
         sockets.iter().filter(|socket| socket.port == port && socket.local.is_some()).min_by_key(distance);
-    let address = best.and_then(|socket| replaced(url.address(), socket.local?.port()));
+    let address = best.and_then(|socket| with_port(url.address(), socket.local?.port()));
     address.map_or_else(|| url.clone(), |address| Url::new(address, url.is_encrypted()))
 }
 
@@ -83,14 +83,14 @@ mod tests {
             socket("client", "http://0.0.0.0:0", 4),
             socket("client", "http://[::1]:0", 5),
         ];
-        for (given, expected) in [
+        for (input, expected) in [
             ("http://a:0", "http://a:4"),
             ("https://b:00", "https://b:3"),
             ("http://[::1]:0", "http://[::1]:5"),
             ("http://a:10", "http://a:10"),
             ("unix://a:0", "unix://a:0"),
         ] {
-            assert_eq!(resolved(&sockets, "client", &given.parse().unwrap()).to_string(), expected);
+            assert_eq!(resolve_url(&sockets, "client", &input.parse().unwrap()).to_string(), expected);
         }
     }
 }

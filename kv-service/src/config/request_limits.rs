@@ -16,7 +16,7 @@ impl RequestLimits {
     pub(crate) const MAX_TXN_OPS: usize = u16::MAX as usize;
 
     /// Maximum log entry size. It is not configurable, so any leader can accept whatever a follower forwards.
-    pub(crate) const MAX_ENTRY_BYTES: usize = Limits::WIDE.command_bytes + crate::store::MAX_HEAD_BYTES;
+    pub(crate) const MAX_ENTRY_BYTES: usize = Limits::WIDE.command_bytes + crate::store::MAX_HEADER_BYTES;
 
     /// How far etcd's message size limit exceeds its request size limit.
     pub(crate) const SLACK_BYTES: usize = 512 << 10;

@@ -150,7 +150,7 @@ pub struct TlsSettings {
 
 impl Settings {
     /// Makes a standalone node advertise loopback addresses instead of wildcards.
-    pub(super) fn default_to_alone(&mut self) {
+    pub(super) fn default_to_standalone(&mut self) {
         if self.join.is_empty() && self.advertise_peer.is_none() {
             self.advertise_peer = Some(self.peer.reachable());
             self.advertise_client.get_or_insert_with(|| self.client.reachable());

@@ -14,7 +14,7 @@ use kv_client::input::arguments::{innermost, printable_error, with_hint};
 
 use super::etcd::{self, Translation};
 use super::extra::TUNING;
-use super::file::SettingsFile;
+use super::file::ConfigFile;
 use super::node_args::Purpose;
 use super::{Action, Cli, plausibility, values};
 
@@ -30,34 +30,35 @@ pub(crate) struct CommandLine {
 #[derive(Debug)]
 pub(crate) struct Sources {
     pub(super) matches: ArgMatches,
-    file: Option<SettingsFile>,
+    file: Option<ConfigFile>,
     etcd: Option<Translation>,
 }
 
 impl CommandLine {
     /// Parses the arguments, environment and config file. As in `clap`, `--help` is returned as an error.
-    pub(crate) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Self, clap::Error> {
-        let mut words: Vec<_> = words.into_iter().collect();
+    pub(crate) fn parse(argv: impl IntoIterator<Item = OsString>) -> Result<Self, clap::Error> {
+        let mut argv: Vec<_> = argv.into_iter().collect();
         let variables: Vec<_> = env::vars_os().collect();
-        if Self::is_preflight(&words) {
-            words.retain(|word| word != PREFLIGHT);
-            let Self { action, sources } = Self::parse(words)?;
+        if Self::is_preflight(&argv) {
+            argv.retain(|arg| arg != PREFLIGHT);
+            let Self { action, sources } = Self::parse(argv)?;
             let Action::ShowConfig(node) = action else { unreachable!("the subcommand is config") };
             return Ok(Self { action: Action::Preflight(node), sources });
         }
-        if let Some((subcommand, flags)) = etcd::recognise(&words) {
-            return Self::translated(subcommand, etcd::translate(flags, &variables)?);
+        if let Some((subcommand, flags)) = etcd::recognise(&argv) {
+            return Self::from_translation(subcommand, etcd::translate(flags, &variables)?);
         }
-        if let Some([own, flags]) = etcd::recover::split(&words, &variables) {
-            return Self::translated("run", etcd::translate(&flags, &variables)?)?.recovering(own);
+        if let Some([recover_args, flags]) = etcd::recover::split(&argv, &variables) {
+            return Self::from_translation("run", etcd::translate(&flags, &variables)?)?
+                .into_recover(recover_args);
         }
         // Default to `run`, because `docker run IMAGE FLAGS` replaces the image's default subcommand.
-        if words.get(1).is_some_and(|first| is_setting(first)) {
-            words.insert(1, "run".into());
+        if argv.get(1).is_some_and(|first| is_setting(first)) {
+            argv.insert(1, "run".into());
         }
         let mut cli = values::lenient(Cli::command());
         let explain = |error| with_hint(printable_error(error), etcd::hint);
-        let mut matches = cli.clone().try_get_matches_from(&words).map_err(explain)?;
+        let mut matches = cli.clone().try_get_matches_from(&argv).map_err(explain)?;
         let mut file = None;
         let mut names = Vec::new();
         let mut args = &matches;
@@ -66,42 +67,42 @@ impl CommandLine {
             args = inner;
         }
         if let Ok(Some(path)) = args.try_get_one::<PathBuf>("config") {
-            let read = SettingsFile::read(path);
-            let read =
-                read.map_err(|error| cli.error(ErrorKind::ValueValidation, printable(&error.to_string())))?;
-            cli = with_defaults(cli, &names, &read);
-            matches = cli.try_get_matches_from(&words).map_err(printable_error)?;
-            file = Some(read);
+            let config_file = ConfigFile::read(path);
+            let config_file = config_file
+                .map_err(|error| cli.error(ErrorKind::ValueValidation, printable(&error.to_string())))?;
+            cli = with_defaults(cli, &names, &config_file);
+            matches = cli.try_get_matches_from(&argv).map_err(printable_error)?;
+            file = Some(config_file);
         }
         Self::new(matches, file, None)
     }
 
     /// Whether the command is `kvd config etcd --preflight`, even if its settings are invalid.
-    pub(crate) fn is_preflight(words: &[OsString]) -> bool {
-        matches!(etcd::recognise(words), Some(("config", flags)) if flags.iter().any(|flag| flag == PREFLIGHT))
+    pub(crate) fn is_preflight(argv: &[OsString]) -> bool {
+        matches!(etcd::recognise(argv), Some(("config", flags)) if flags.iter().any(|flag| flag == PREFLIGHT))
     }
 
     /// Parses translated etcd settings as flags of `subcommand`.
-    pub(super) fn translated(subcommand: &str, translation: Translation) -> Result<Self, clap::Error> {
-        let restrict = |setting: Arg| match setting.get_long() {
+    pub(super) fn from_translation(subcommand: &str, translation: Translation) -> Result<Self, clap::Error> {
+        let restrict_env = |setting: Arg| match setting.get_long() {
             Some(name) if TUNING.contains(&name) => setting,
             _ => setting.env(None::<&'static str>),
         };
         let cli =
-            values::lenient(Cli::command()).mut_subcommand(subcommand, |inner| inner.mut_args(restrict));
-        let words = ["kvd", subcommand].into_iter().chain(translation.words());
-        let matches = cli.try_get_matches_from(words).map_err(printable_error)?;
+            values::lenient(Cli::command()).mut_subcommand(subcommand, |inner| inner.mut_args(restrict_env));
+        let argv = ["kvd", subcommand].into_iter().chain(translation.args());
+        let matches = cli.try_get_matches_from(argv).map_err(printable_error)?;
         Self::new(matches, None, Some(translation))
     }
 
     /// Converts a parsed `kvd etcd` command into `kvd recover` for the same node, with the additional `flags`.
-    fn recovering(self, flags: Vec<OsString>) -> Result<Self, clap::Error> {
+    fn into_recover(self, flags: Vec<OsString>) -> Result<Self, clap::Error> {
         let Action::Run(mut node) = self.action else { unreachable!("the translation is for kvd run") };
         node.purpose = Purpose::Repair;
         let mut dir = OsString::from("--dir=");
         dir.push(&node.run.settings.folder.dir);
-        let words = ["kvd".into(), "recover".into(), dir].into_iter().chain(flags);
-        let matches = Cli::command().try_get_matches_from(words).map_err(printable_error)?;
+        let argv = ["kvd".into(), "recover".into(), dir].into_iter().chain(flags);
+        let matches = Cli::command().try_get_matches_from(argv).map_err(printable_error)?;
         let mut recovery = Self::new(matches, None, self.sources.etcd)?;
         if let Action::Recover { etcd_node, .. } = &mut recovery.action {
             *etcd_node = Some(node);
@@ -111,7 +112,7 @@ impl CommandLine {
 
     fn new(
         matches: ArgMatches,
-        file: Option<SettingsFile>,
+        file: Option<ConfigFile>,
         etcd: Option<Translation>,
     ) -> Result<Self, clap::Error> {
         let sources = Sources { matches, file, etcd };
@@ -138,9 +139,9 @@ impl Sources {
     /// Warns of ignored etcd flags, and of values that are probably mistakes, such as a size without a unit.
     pub(super) fn warnings(&self) -> Vec<String> {
         // Skip translated settings: etcd flags have fixed units, so a unit cannot be forgotten.
-        let is_own = |name: &str| self.translated_from(name).is_none();
-        let mut warnings = plausibility::warnings(innermost(&self.matches), is_own);
-        warnings.extend(self.etcd.iter().flat_map(|etcd| etcd.notes.clone()));
+        let is_native = |name: &str| self.translated_from(name).is_none();
+        let mut warnings = plausibility::warnings(innermost(&self.matches), is_native);
+        warnings.extend(self.etcd.iter().flat_map(|etcd| etcd.warnings.clone()));
         warnings
     }
 
@@ -155,8 +156,8 @@ impl Sources {
                 let variable = setting.get_env().unwrap_or_default();
                 format!("environment variable {}", variable.display())
             }
-            _ => match self.file.as_ref().and_then(|file| file.place(setting)) {
-                Some(place) => printable(&place.to_string()).into_owned(),
+            _ => match self.file.as_ref().and_then(|file| file.location(setting)) {
+                Some(location) => printable(&location.to_string()).into_owned(),
                 None => "default".to_owned(),
             },
         }
@@ -167,14 +168,14 @@ impl Sources {
     }
 }
 
-fn is_setting(word: &OsStr) -> bool {
-    let name = word.as_encoded_bytes().strip_prefix(b"--");
+fn is_setting(arg: &OsStr) -> bool {
+    let name = arg.as_encoded_bytes().strip_prefix(b"--");
     name.is_some_and(|name| !matches!(name, b"" | b"help" | b"version"))
 }
 
 /// Installs the config file's values as a subcommand's defaults. `names` is the subcommand path, for example
 /// `["snapshot", "restore"]`.
-fn with_defaults(command: clap::Command, names: &[&str], file: &SettingsFile) -> clap::Command {
+fn with_defaults(command: clap::Command, names: &[&str], file: &ConfigFile) -> clap::Command {
     match names {
         [] => command.mut_args(|flag| file.replace_default(flag)),
         [name, rest @ ..] => command.mut_subcommand(name, |inner| with_defaults(inner, rest, file)),

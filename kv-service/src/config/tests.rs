@@ -2,23 +2,23 @@ use std::path::Path;
 
 use clap::CommandFactory;
 
-use super::file::SettingsFile;
+use super::file::ConfigFile;
 use super::*;
 
 fn parse(flags: &[&str]) -> Result<Config, String> {
-    let words = ["kvd", "run"].iter().chain(flags).map(Into::into);
-    let invocation = Invocation::parse(words).map_err(|error| error.to_string())?;
+    let argv = ["kvd", "run"].iter().chain(flags).map(Into::into);
+    let invocation = Invocation::parse(argv).map_err(|error| error.to_string())?;
     let Command::Run(args) = invocation.command else { panic!("another command") };
     Config::try_from(args.settings).map_err(|error| error.to_string())
 }
 
-fn refused(flags: &[&str]) -> String {
+fn parse_error(flags: &[&str]) -> String {
     parse(flags).expect_err("the options must be refused")
 }
 
 const ADDRESSES: [&str; 4] = ["--client", "127.0.0.1:7101", "--peer", "127.0.0.1:7201"];
 
-fn with(flags: &[&'static str]) -> Vec<&'static str> {
+fn with_addresses(flags: &[&'static str]) -> Vec<&'static str> {
     ADDRESSES.iter().chain(flags).copied().collect()
 }
 
@@ -29,7 +29,7 @@ fn the_command_line_is_consistent() {
 
 #[test]
 fn a_join_list_is_sorted_and_the_advertised_addresses_default_to_the_ports() {
-    let config = parse(&with(&["--join", "127.0.0.1:7203,127.0.0.1:7201,127.0.0.1:7202"])).unwrap();
+    let config = parse(&with_addresses(&["--join", "127.0.0.1:7203,127.0.0.1:7201,127.0.0.1:7202"])).unwrap();
     let join: Vec<_> = config.join.iter().map(Address::as_str).collect();
     assert_eq!(join, ["127.0.0.1:7201", "127.0.0.1:7202", "127.0.0.1:7203"]);
     assert_eq!(config.client_address, config.client_listen);
@@ -44,7 +44,7 @@ fn without_flags_a_node_forms_a_cluster_alone_on_this_machine() {
     assert_eq!((&*config.name, config.client_listen.as_str()), ("n1", "127.0.0.1:7101"));
     assert_eq!(config.join, [config.peer_address]);
     assert!(config.dir.is_absolute() && config.dir.ends_with("kvd"), "{}", config.dir.display());
-    let text = refused(&["--peer", "10.0.0.1:7201"]);
+    let text = parse_error(&["--peer", "10.0.0.1:7201"]);
     assert!(text.contains("--join 10.0.0.1:7201"), "other machines may reach the node: {text}");
 }
 
@@ -53,28 +53,28 @@ fn every_command_for_a_data_directory_finds_it_in_the_settings_file() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("kvd.toml");
     std::fs::write(&file, "dir = \"data of n1\"\nquota = \"1GiB\"\n").unwrap();
-    let words = ["kvd".as_ref(), "recover".as_ref(), "--config".as_ref(), file.as_os_str()];
-    let invocation = Invocation::parse(words.map(Into::into)).unwrap();
+    let argv = ["kvd".as_ref(), "recover".as_ref(), "--config".as_ref(), file.as_os_str()];
+    let invocation = Invocation::parse(argv.map(Into::into)).unwrap();
     let Command::Recover(args) = invocation.command else { panic!("another command") };
     assert_eq!(args.folder.dir, Path::new("data of n1"));
 }
 
 #[test]
 fn a_setting_that_does_not_exist_is_refused_with_its_line_and_a_suggestion() {
-    for (text, words) in [
+    for (text, expected) in [
         ("name = \"n1\"\n\nelection_timeout = \"1s\"", &["kvd.toml:3", "did you mean election-timeout?"][..]),
         ("hartbeat = \"1s\"", &["kvd.toml:1", "hartbeat", "did you mean heartbeat?"]),
         ("config = \"other.toml\"", &["kvd.toml:1", "no setting config"]),
         ("zzz = 1", &["no setting zzz: run kvd config to list all settings"]),
         ("name = \"n1\"\n[raft]\nheartbeat = \"1s\"", &["kvd.toml:2", "raft"]),
     ] {
-        file_refused(text, words);
+        assert_file_rejected(text, expected);
     }
 }
 
 #[test]
 fn a_wrong_type_or_value_in_the_file_is_refused_with_its_line() {
-    for (text, words) in [
+    for (text, expected) in [
         ("\nmax-clients = \"many\"", &["kvd.toml:2", "max-clients", "string", "expected integer"][..]),
         ("name = 1", &["kvd.toml:1", "name is of type integer", "expected string"]),
         ("join-existing = \"yes\"", &["kvd.toml:1", "expected boolean"]),
@@ -90,52 +90,52 @@ fn a_wrong_type_or_value_in_the_file_is_refused_with_its_line() {
         ("name =\u{a0}\"a\"", &["kvd.toml:1", "no-break space"]),
         ("name = “a”", &["kvd.toml:1", "typographic quotes"]),
     ] {
-        file_refused(text, words);
+        assert_file_rejected(text, expected);
     }
 }
 
 #[track_caller]
-fn file_refused(text: &str, words: &[&str]) {
-    let error = SettingsFile::parse(Path::new("kvd.toml"), text).expect_err(text).to_string();
-    for word in words {
-        assert!(error.contains(word), "{word:?} is missing in: {error}");
+fn assert_file_rejected(text: &str, expected: &[&str]) {
+    let error = ConfigFile::parse(Path::new("kvd.toml"), text).expect_err(text).to_string();
+    for fragment in expected {
+        assert!(error.contains(fragment), "{fragment:?} is missing in: {error}");
     }
 }
 
 #[test]
 fn a_list_without_the_node_itself_or_with_duplicates_is_refused() {
-    let text = refused(&with(&["--join", "127.0.0.1:7202"]));
+    let text = parse_error(&with_addresses(&["--join", "127.0.0.1:7202"]));
     assert!(text.contains("127.0.0.1:7202") && text.contains("127.0.0.1:7201"), "{text}");
-    let text = refused(&with(&["--join", "127.0.0.1:7201,127.0.0.1:7202,127.0.0.1:7202"]));
+    let text = parse_error(&with_addresses(&["--join", "127.0.0.1:7201,127.0.0.1:7202,127.0.0.1:7202"]));
     assert!(text.contains("127.0.0.1:7202 twice"), "{text}");
 }
 
 #[test]
 fn the_list_of_a_node_that_joins_a_cluster_contains_only_other_nodes() {
-    let (own, other) = ("127.0.0.1:7201", "127.0.0.1:7202");
-    for list in [other.to_owned(), format!("{own},{other}")] {
+    let (local, other) = ("127.0.0.1:7201", "127.0.0.1:7202");
+    for list in [other.to_owned(), format!("{local},{other}")] {
         let base = [&ADDRESSES[..], &["--join", &list, "--join-existing"]].concat();
         let join: Vec<_> = parse(&base).unwrap().join;
         assert_eq!(join.iter().map(Address::as_str).collect::<Vec<_>>(), [other]);
     }
-    let text = refused(&with(&["--join", own, "--join-existing"]));
-    assert!(text.contains(own) && text.contains("only"), "{text}");
+    let text = parse_error(&with_addresses(&["--join", local, "--join-existing"]));
+    assert!(text.contains(local) && text.contains("only"), "{text}");
 }
 
 #[test]
 fn an_unreachable_address_requires_an_advertised_one() {
-    let any = ["--client", "0.0.0.0:7101", "--peer", "127.0.0.1:7201", "--join", "127.0.0.1:7201"];
-    let text = refused(&any);
+    let wildcard = ["--client", "0.0.0.0:7101", "--peer", "127.0.0.1:7201", "--join", "127.0.0.1:7201"];
+    let text = parse_error(&wildcard);
     assert!(text.contains("--advertise-client"), "{text}");
-    let config = parse(&[&any[..], &["--advertise-client", "node1:7101"]].concat()).unwrap();
+    let config = parse(&[&wildcard[..], &["--advertise-client", "node1:7101"]].concat()).unwrap();
     assert_eq!(config.client_address.as_str(), "node1:7101");
     assert_eq!(config.client_listen.as_str(), "0.0.0.0:7101");
 }
 
 #[test]
 fn the_error_for_an_invalid_value_contains_its_option() {
-    let own = ["--join", "127.0.0.1:7201"];
-    for (flags, names) in [
+    let join = ["--join", "127.0.0.1:7201"];
+    for (flags, expected) in [
         (["--heartbeat", "400ms"], "heartbeat"),
         (["--snapshot-every", "0"], "--snapshot-every"),
         (["--snapshot-bytes", "64 parsecs"], "64 parsecs"),
@@ -143,8 +143,8 @@ fn the_error_for_an_invalid_value_contains_its_option() {
         (["--request-memory", "1MiB"], "--request-memory"),
         (["--advertise-client", "nowhere"], "nowhere"),
     ] {
-        let text = refused(&with(&[&own[..], &flags].concat()));
-        assert!(text.contains(names), "{flags:?}: {text}");
+        let text = parse_error(&with_addresses(&[&join[..], &flags].concat()));
+        assert!(text.contains(expected), "{flags:?}: {text}");
     }
 }
 

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::store::journal::Moment;
+use crate::store::journal::HistoryPoint;
 
 /// The last time that RFC 3339 can express, in milliseconds since 1970.
 const MAX_TIME_MS: u64 = 253_402_300_799_999;
@@ -55,61 +55,61 @@ impl fmt::Display for Time {
 }
 
 impl Time {
-    pub(crate) fn of(time: SystemTime) -> Self {
+    pub(crate) fn from_system_time(time: SystemTime) -> Self {
         Self(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64)
     }
 
     /// Formats the time for a file name, without the colons that some file servers reject.
-    pub(crate) fn in_name(&self) -> String {
+    pub(crate) fn to_file_name(&self) -> String {
         self.to_string().replace(':', "")
     }
 
-    pub(crate) fn of_name(text: &str) -> Option<u64> {
+    pub(crate) fn parse_file_name(text: &str) -> Option<u64> {
         let text = format!("{}:{}:{}", text.get(..13)?, text.get(13..15)?, text.get(15..)?);
-        Some(Self::of(humantime::parse_rfc3339(&text).ok()?).0)
+        Some(Self::from_system_time(humantime::parse_rfc3339(&text).ok()?).0)
     }
 }
 
-pub(crate) fn shown(moment: Moment) -> String {
-    format!("revision {} at {}", moment.revision, Time(moment.time_ms))
+pub(crate) fn display_restore_point(point: HistoryPoint) -> String {
+    format!("revision {} at {}", point.revision, Time(point.time_ms))
 }
 
 /// Parses a relative time such as "20m ago".
-pub(crate) fn age(text: &str) -> Option<Duration> {
+pub(crate) fn parse_age(text: &str) -> Option<Duration> {
     let text = text.trim().to_ascii_lowercase();
-    let distance =
+    let duration =
         text.strip_suffix("ago").or_else(|| text.strip_prefix("now-")).or_else(|| text.strip_prefix('-'))?;
-    let distance = distance.trim();
-    match distance.strip_prefix("an ").or_else(|| distance.strip_prefix("a ")) {
+    let duration = duration.trim();
+    match duration.strip_prefix("an ").or_else(|| duration.strip_prefix("a ")) {
         Some(unit) => humantime::parse_duration(&format!("1 {unit}")).ok(),
-        None => humantime::parse_duration(distance).ok(),
+        None => humantime::parse_duration(duration).ok(),
     }
 }
 
 /// Parses a restore time. Dates require a time zone, because a wrong guess could restore to after the mistake being
 /// undone.
 pub(crate) fn parse(text: &str, now: SystemTime) -> Result<SystemTime, &'static str> {
-    let time = match age(text) {
+    let time = match parse_age(text) {
         Some(age) => now.checked_sub(age),
-        None => since_1970(text.trim()).or_else(|| with_zone(&text.trim().to_ascii_lowercase())),
+        None => parse_unix_time(text.trim()).or_else(|| parse_zoned(&text.trim().to_ascii_lowercase())),
     };
     time.ok_or(EXPECTED)
 }
 
 /// Parses Unix time in seconds (as in `date +%s` and the metrics) or milliseconds.
-fn since_1970(text: &str) -> Option<SystemTime> {
+fn parse_unix_time(text: &str) -> Option<SystemTime> {
     let text = text.strip_prefix('@').unwrap_or(text);
-    let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
-    let number = digits(whole)?;
-    let nanos = digits(format!("{fraction:0<9}").get(..9)?)?;
-    match whole.len() {
+    let (integer, fraction) = text.split_once('.').unwrap_or((text, "0"));
+    let number = parse_digits(integer)?;
+    let nanos = parse_digits(format!("{fraction:0<9}").get(..9)?)?;
+    match integer.len() {
         10 => Some(UNIX_EPOCH + Duration::new(number, nanos as u32)),
         13 => Some(UNIX_EPOCH + Duration::from_millis(number)),
         _ => None,
     }
 }
 
-fn digits(text: &str) -> Option<u64> {
+fn parse_digits(text: &str) -> Option<u64> {
     text.parse().ok().filter(|_| text.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
@@ -125,17 +125,17 @@ struct Parts {
     /// Numeric UTC offset in minutes. Overrides `named_offset`.
     offset: Option<i64>,
     named_offset: Option<i64>,
-    has_other_name: bool,
+    has_unknown_zone: bool,
 }
 
-fn with_zone(text: &str) -> Option<SystemTime> {
+fn parse_zoned(text: &str) -> Option<SystemTime> {
     let mut parts = Parts::default();
     for word in text.split_whitespace() {
         parts.add(word.trim_matches([',', '(', ')']))?;
     }
-    let offset = parts.offset.or(parts.named_offset.filter(|_| !parts.has_other_name))?;
+    let offset = parts.offset.or(parts.named_offset.filter(|_| !parts.has_unknown_zone))?;
     let (hour, rest) = parts.clock.as_ref()?.split_once(':')?;
-    let hour = match (digits(hour)?, parts.is_afternoon) {
+    let hour = match (parse_digits(hour)?, parts.is_afternoon) {
         (hour, None) => hour,
         (hour @ 1..=12, Some(is_afternoon)) => hour % 12 + 12 * u64::from(is_afternoon),
         _ => return None,
@@ -144,25 +144,25 @@ fn with_zone(text: &str) -> Option<SystemTime> {
     let local =
         format!("{:04}-{:02}-{:02}T{hour:02}:{rest}{seconds}Z", parts.year?, parts.month?, parts.day?);
     let local = humantime::parse_rfc3339(&local).ok()?;
-    let distance = Duration::from_mins(offset.unsigned_abs());
-    if offset >= 0 { local.checked_sub(distance) } else { local.checked_add(distance) }
+    let duration = Duration::from_mins(offset.unsigned_abs());
+    if offset >= 0 { local.checked_sub(duration) } else { local.checked_add(duration) }
 }
 
-fn set<T>(part: &mut Option<T>, value: T) -> Option<()> {
+fn set_once<T>(part: &mut Option<T>, value: T) -> Option<()> {
     part.replace(value).is_none().then_some(())
 }
 
 impl Parts {
     fn add(&mut self, word: &str) -> Option<()> {
-        let is_named = |name: &&str| word.len() >= 3 && name.starts_with(word);
-        if let Some(month) = MONTHS.iter().position(is_named) {
-            return set(&mut self.month, month as u64 + 1);
+        let matches_name = |name: &&str| word.len() >= 3 && name.starts_with(word);
+        if let Some(month) = MONTHS.iter().position(matches_name) {
+            return set_once(&mut self.month, month as u64 + 1);
         }
-        if DAYS.iter().any(is_named) {
+        if DAYS.iter().any(matches_name) {
             return Some(());
         }
         if word == "am" || word == "pm" {
-            return set(&mut self.is_afternoon, word == "pm");
+            return set_once(&mut self.is_afternoon, word == "pm");
         }
         if !word.starts_with(|first: char| first.is_ascii_digit()) {
             return self.add_zone(word);
@@ -171,9 +171,9 @@ impl Parts {
             self.add_date(date)?;
             return self.add_clock(clock);
         }
-        match (digits(word), word.len()) {
-            (Some(day), 1 | 2) => set(&mut self.day, day),
-            (Some(year), 4) => set(&mut self.year, year),
+        match (parse_digits(word), word.len()) {
+            (Some(day), 1 | 2) => set_once(&mut self.day, day),
+            (Some(year), 4) => set_once(&mut self.year, year),
             _ if word.contains(':') => self.add_clock(word),
             _ => self.add_date(word),
         }
@@ -181,24 +181,24 @@ impl Parts {
 
     /// Accepts only year-month-day, the one unambiguous order.
     fn add_date(&mut self, date: &str) -> Option<()> {
-        let plain = date.replace(['-', '/'], "");
-        if plain.len() != 8 || digits(date.get(..4)?).is_none() {
+        let compact = date.replace(['-', '/'], "");
+        if compact.len() != 8 || parse_digits(date.get(..4)?).is_none() {
             return None;
         }
-        set(&mut self.year, digits(plain.get(..4)?)?)?;
-        set(&mut self.month, digits(plain.get(4..6)?)?)?;
-        set(&mut self.day, digits(plain.get(6..)?)?)
+        set_once(&mut self.year, parse_digits(compact.get(..4)?)?)?;
+        set_once(&mut self.month, parse_digits(compact.get(4..6)?)?)?;
+        set_once(&mut self.day, parse_digits(compact.get(6..)?)?)
     }
 
     fn add_clock(&mut self, word: &str) -> Option<()> {
-        let is_of_clock = |letter: char| letter.is_ascii_digit() || ":.,".contains(letter);
-        let (clock, zone) = word.split_at(word.find(|letter| !is_of_clock(letter)).unwrap_or(word.len()));
+        let is_clock_char = |letter: char| letter.is_ascii_digit() || ":.,".contains(letter);
+        let (clock, zone) = word.split_at(word.find(|letter| !is_clock_char(letter)).unwrap_or(word.len()));
         let clock = match clock.replace(',', ".") {
             clock if clock.contains(':') => clock,
             clock if clock.len() == 4 => format!("{}:{}", &clock[..2], &clock[2..]),
             clock => format!("{}:{}:{}", clock.get(..2)?, clock.get(2..4)?, clock.get(4..)?),
         };
-        set(&mut self.clock, clock)?;
+        set_once(&mut self.clock, clock)?;
         if zone.is_empty() { Some(()) } else { self.add(zone) }
     }
 
@@ -206,21 +206,21 @@ impl Parts {
         let (name, number) = word.split_at(word.find(['+', '-']).unwrap_or(word.len()));
         let named = ZONES.iter().find(|(known, _)| *known == name).map(|(_, offset)| *offset);
         if number.is_empty() {
-            self.has_other_name |= named.is_none();
+            self.has_unknown_zone |= named.is_none();
             let is_name = (3..=5).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_lowercase());
-            return named.map_or(is_name.then_some(()), |offset| set(&mut self.named_offset, offset));
+            return named.map_or(is_name.then_some(()), |offset| set_once(&mut self.named_offset, offset));
         }
         if !name.is_empty() && named != Some(0) {
             return None;
         }
-        let plain = number[1..].replacen(':', "", 1);
-        let (hours, minutes) = match plain.len() {
-            1 | 2 => (digits(&plain)?, 0),
-            4 => (digits(plain.get(..2)?)?, digits(plain.get(2..)?)?),
+        let compact = number[1..].replacen(':', "", 1);
+        let (hours, minutes) = match compact.len() {
+            1 | 2 => (parse_digits(&compact)?, 0),
+            4 => (parse_digits(compact.get(..2)?)?, parse_digits(compact.get(2..)?)?),
             _ => return None,
         };
         let offset = (hours < 24 && minutes < 60).then(|| (hours * 60 + minutes).cast_signed())?;
-        set(&mut self.offset, if number.starts_with('+') { offset } else { -offset })
+        set_once(&mut self.offset, if number.starts_with('+') { offset } else { -offset })
     }
 }
 

@@ -55,17 +55,17 @@ impl FromStr for Url {
     type Err = UrlError;
 
     fn from_str(text: &str) -> Result<Self, UrlError> {
-        let wrong = || UrlError { found: text.to_owned() };
-        let (scheme, rest) = text.trim().split_once("://").ok_or_else(wrong)?;
+        let invalid = || UrlError { found: text.to_owned() };
+        let (scheme, rest) = text.trim().split_once("://").ok_or_else(invalid)?;
         let (scheme, rest) = (scheme.to_ascii_lowercase(), rest.trim_end_matches('/'));
         let address = match scheme.as_str() {
             "unix" | "unixs" => format!("{UNIX_PREFIX}{rest}"),
-            _ if rest.contains(['/', '@', '?', '#']) => return Err(wrong()),
+            _ if rest.contains(['/', '@', '?', '#']) => return Err(invalid()),
             "http" | "https" if rest.starts_with(':') => format!("0.0.0.0{rest}"),
             "http" | "https" => rest.to_owned(),
-            _ => return Err(wrong()),
+            _ => return Err(invalid()),
         };
-        Ok(Self::new(address.parse().map_err(|_address| wrong())?, scheme.ends_with('s')))
+        Ok(Self::new(address.parse().map_err(|_address| invalid())?, scheme.ends_with('s')))
     }
 }
 
@@ -74,12 +74,12 @@ impl FromStr for Url {
 pub(crate) struct Advertised {
     pub(crate) client: Urls,
     pub(crate) peer: Urls,
-    pub(crate) dials: Dials,
+    pub(crate) dial_schemes: DialSchemes,
 }
 
 /// The schemes with which a node can connect to other nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Dials {
+pub(crate) enum DialSchemes {
     /// Plaintext only, because the peer port has no certificate.
     #[default]
     Plain,
@@ -89,9 +89,9 @@ pub(crate) enum Dials {
     Tls,
 }
 
-impl Dials {
+impl DialSchemes {
     /// If this node cannot dial `url`'s scheme, describes the missing requirement for an error message.
-    pub(crate) const fn lacks(self, url: &Url) -> Option<&'static str> {
+    pub(crate) const fn unmet_requirement(self, url: &Url) -> Option<&'static str> {
         match (self, url.is_encrypted()) {
             (Self::Plain, true) => Some(
                 "a certificate on each member: first start all members with --peer-cert (etcd's --peer-cert-file)",
@@ -116,10 +116,10 @@ impl Urls {
     }
 
     /// The URLs of the member at `address`: the full list for this node, or a single inferred URL for any other member.
-    pub(crate) fn of(&self, address: &str) -> Vec<String> {
+    pub(crate) fn for_member(&self, address: &str) -> Vec<String> {
         match self.0.first() {
             _ if address.is_empty() => Vec::new(),
-            Some(own) if own.address.as_str() == address => self.0.iter().map(Url::to_string).collect(),
+            Some(local) if local.address.as_str() == address => self.0.iter().map(Url::to_string).collect(),
             _ => vec![Url::new(Address(address.to_owned()), self.is_encrypted()).to_string()],
         }
     }
@@ -135,8 +135,8 @@ mod tests {
             assert_eq!(text.parse::<Url>().unwrap().to_string(), text);
         }
         assert_eq!(" HTTPS://:1/".parse::<Url>().unwrap().to_string(), "https://0.0.0.0:1");
-        for wrong in ["", "a:1", "http://a", "http://a:1/b", "http://::1:1", "unix://", "ftps://a:1"] {
-            assert!(wrong.parse::<Url>().is_err(), "{wrong}");
+        for invalid in ["", "a:1", "http://a", "http://a:1/b", "http://::1:1", "unix://", "ftps://a:1"] {
+            assert!(invalid.parse::<Url>().is_err(), "{invalid}");
         }
     }
 }

@@ -15,31 +15,31 @@ use super::{Address, AddressError, ByteSize, LogFormat, Url, UrlError};
 /// Applies the lenient parsing shared with `kvctl` to a command and its subcommands, and also trims whitespace around
 /// values. An empty list item becomes [`Address::BLANK`].
 pub(super) fn lenient(command: Command) -> Command {
-    fn trimming(command: Command) -> Command {
-        command.mut_args(trim_value).mut_subcommands(trimming)
+    fn trim_recursively(command: Command) -> Command {
+        command.mut_args(trim_value).mut_subcommands(trim_recursively)
     }
-    trimming(arguments::lenient(command))
+    trim_recursively(arguments::lenient(command))
 }
 
 fn trim_value(setting: Arg) -> Arg {
-    let parsed = setting.get_value_parser().type_id();
-    if parsed == TypeId::of::<Address>() && setting.get_value_delimiter().is_some() {
-        setting.value_parser(trimmed(item))
-    } else if parsed == TypeId::of::<Address>() {
+    let value_type = setting.get_value_parser().type_id();
+    if value_type == TypeId::of::<Address>() && setting.get_value_delimiter().is_some() {
+        setting.value_parser(trimmed(parse_address_item))
+    } else if value_type == TypeId::of::<Address>() {
         setting.value_parser(trimmed(Address::from_str))
-    } else if parsed == TypeId::of::<Url>() {
-        setting.value_parser(trimmed(url))
-    } else if parsed == TypeId::of::<String>() && setting.get_value_delimiter().is_some() {
+    } else if value_type == TypeId::of::<Url>() {
+        setting.value_parser(trimmed(parse_url_item))
+    } else if value_type == TypeId::of::<String>() && setting.get_value_delimiter().is_some() {
         setting.value_parser(trimmed(String::from_str))
-    } else if parsed == TypeId::of::<TlsVersion>() {
+    } else if value_type == TypeId::of::<TlsVersion>() {
         setting.value_parser(trimmed(TlsVersion::from_str))
-    } else if parsed == TypeId::of::<ByteSize>() {
+    } else if value_type == TypeId::of::<ByteSize>() {
         setting.value_parser(trimmed(ByteSize::from_str))
-    } else if parsed == TypeId::of::<u32>() {
+    } else if value_type == TypeId::of::<u32>() {
         setting.value_parser(trimmed(value_parser!(u32)))
-    } else if parsed == TypeId::of::<u64>() {
+    } else if value_type == TypeId::of::<u64>() {
         setting.value_parser(trimmed(value_parser!(u64)))
-    } else if parsed == TypeId::of::<LogFormat>() {
+    } else if value_type == TypeId::of::<LogFormat>() {
         setting.value_parser(trimmed(EnumValueParser::<LogFormat>::new()))
     } else if setting.get_id() == "name" || setting.get_id() == "cluster_token" {
         setting.value_parser(|text: &str| Ok::<_, Infallible>(without_return(text)))
@@ -48,20 +48,20 @@ fn trim_value(setting: Arg) -> Arg {
     }
 }
 
-fn item(text: &str) -> Result<Address, AddressError> {
+fn parse_address_item(text: &str) -> Result<Address, AddressError> {
     if text.is_empty() { Ok(Address::BLANK) } else { text.parse() }
 }
 
-fn url(text: &str) -> Result<Url, UrlError> {
+fn parse_url_item(text: &str) -> Result<Url, UrlError> {
     if text.is_empty() { Ok(Url::new(Address::BLANK, false)) } else { text.parse() }
 }
 
 /// Returns a setting's normalised values, or `None` if it is unset.
-pub(super) fn clean(settings: &ArgMatches, setting: &Arg) -> Option<Vec<String>> {
+pub(super) fn normalised(settings: &ArgMatches, setting: &Arg) -> Option<Vec<String>> {
     let id = setting.get_id().as_str();
-    let written = settings.get_raw(id)?.map(|value| value.to_string_lossy());
-    Some(if let Ok(Some(switch)) = settings.try_get_one::<bool>(id) {
-        vec![switch.to_string()]
+    let raw = settings.get_raw(id)?.map(|value| value.to_string_lossy());
+    Some(if let Ok(Some(flag)) = settings.try_get_one::<bool>(id) {
+        vec![flag.to_string()]
     } else if let Ok(Some(path)) = settings.try_get_one::<PathBuf>(id) {
         vec![path.display().to_string()]
     } else if let Ok(Some(text)) = settings.try_get_one::<String>(id)
@@ -69,6 +69,6 @@ pub(super) fn clean(settings: &ArgMatches, setting: &Arg) -> Option<Vec<String>>
     {
         vec![text.clone()]
     } else {
-        items(written)
+        items(raw)
     })
 }

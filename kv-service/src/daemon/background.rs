@@ -10,7 +10,7 @@ use futures_util::{FutureExt, StreamExt};
 use raft_core::fs::Fs;
 use raft_log::Reserve;
 
-use crate::node::bootstrap::{Ended, Newcomer, Note, SurvivorSearch, join_cluster};
+use crate::node::bootstrap::{Newcomer, Superseded, SurvivorSearch, WaitReasonSender, join_cluster};
 use crate::node::data_dir::format::follow_cluster_version;
 use crate::node::disk_space;
 use crate::service::{Parts, Service, Shared, removal, upgrade};
@@ -18,7 +18,12 @@ use crate::tasks::clock;
 use crate::tasks::workers::Workers;
 
 /// Runs all tasks. Returns only if the cluster was recovered without this node.
-pub(super) async fn run(service: Arc<Service>, fs: impl Fs, log_reserve: Reserve, note: Note) -> Ended {
+pub(super) async fn run(
+    service: Arc<Service>,
+    fs: impl Fs,
+    log_reserve: Reserve,
+    note: WaitReasonSender,
+) -> Superseded {
     let Parts { local, connector, forwarder, profile, files, shared, .. } = service.parts();
     let search = SurvivorSearch {
         connector: Arc::clone(connector),
@@ -27,17 +32,22 @@ pub(super) async fn run(service: Arc<Service>, fs: impl Fs, log_reserve: Reserve
         observed: service.observe(),
         election_timeout: forwarder.election_timeout,
         files: files.clone(),
-        words: profile.words(),
+        remedies: profile.remedies(),
         learner: shared.recovered_learner.clone(),
     };
     tokio::select! {
         biased;
         ended = search.run() => ended,
-        never = tasks(service, fs, log_reserve, note) => match never {},
+        never = run_tasks(service, fs, log_reserve, note) => match never {},
     }
 }
 
-async fn tasks(service: Arc<Service>, fs: impl Fs, log_reserve: Reserve, note: Note) -> Infallible {
+async fn run_tasks(
+    service: Arc<Service>,
+    fs: impl Fs,
+    log_reserve: Reserve,
+    note: WaitReasonSender,
+) -> Infallible {
     let Parts { node, local, connector, dir, shared, election_timeout, budget, profile, forwarder, .. } =
         service.parts();
     let Shared { clock, leases, watches, health, workers, .. } = shared.clone();
@@ -45,12 +55,12 @@ async fn tasks(service: Arc<Service>, fs: impl Fs, log_reserve: Reserve, note: N
         if local.cluster_id.is_none() {
             let newcomer = Newcomer {
                 rules: profile.rules(),
-                words: profile.words(),
+                remedies: profile.remedies(),
                 local: local.clone(),
                 connector: Arc::clone(connector),
                 peers: forwarder.calls.peers().clone(),
-                creates_at_once: profile.creates_at_once,
-                newest_version: profile.founding_version(),
+                creates_at_once: profile.bootstraps_immediately,
+                newest_version: profile.bootstrap_version(),
             };
             join_cluster(newcomer, node.clone(), &note).await;
         }
@@ -73,9 +83,9 @@ async fn tasks(service: Arc<Service>, fs: impl Fs, log_reserve: Reserve, note: N
         boxed(service.publish_profile()),
         boxed(service.measure_round_trips()),
         boxed(service.detect_divergence()),
-        boxed(service.follow_memory()),
+        boxed(service.run_memory_control()),
         boxed(service.log_guards()),
-        boxed(service.run_access_saving()),
+        boxed(service.snapshot_on_access_changes()),
     ]);
     while loops.next().await.is_some() {}
     pending().await

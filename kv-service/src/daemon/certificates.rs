@@ -5,8 +5,8 @@ use std::sync::Arc;
 use raft_net::tls::{Identity, Tls, TlsError};
 
 use crate::config::NetworkConfig;
-use crate::config::listen::{Plan, Port};
-use crate::config::url::Dials;
+use crate::config::listen::{ListenPlan, Port};
+use crate::config::url::DialSchemes;
 
 /// Problems with a node's certificates. Each message names the file and the remedy.
 #[doc(hidden)]
@@ -22,7 +22,7 @@ pub struct CertificateFindings {
 impl CertificateFindings {
     /// Checks the certificate files of all TLS ports. An unreadable file is only a warning, because the settings may be
     /// intended for another machine or user.
-    pub(crate) fn examine(network: &NetworkConfig) -> Self {
+    pub(crate) fn check(network: &NetworkConfig) -> Self {
         let mut findings = Self::default();
         let plan = match network.plan() {
             Ok(plan) => plan,
@@ -33,44 +33,47 @@ impl CertificateFindings {
                 Ok(tls) => return Some(tls),
                 Err(error) => error,
             };
-            let is_absent =
+            let is_unreadable =
                 matches!(&error, TlsError::File { path, .. } if std::fs::File::open(path).is_err());
-            add(if is_absent { &mut findings.warnings } else { &mut findings.errors }, [error]);
+            add_unique(if is_unreadable { &mut findings.warnings } else { &mut findings.errors }, [error]);
             None
         });
         findings.verify(&plan, client.as_deref(), peer.as_deref());
-        add(&mut findings.warnings, client.iter().chain(&peer).flat_map(|tls| tls.risks()));
+        add_unique(&mut findings.warnings, client.iter().chain(&peer).flat_map(|tls| tls.risks()));
         // With a plaintext peer port, certificates are only needed to dial members that use TLS.
-        if plan.dials == Dials::Both && !plan.peer.uses_tls {
-            let flaws = load(&plan.peer)
-                .map_or_else(|error| vec![error], |tls| tls.flaws_as_node(plan.own.address().as_str()));
-            add(&mut findings.warnings, flaws);
+        if plan.dials == DialSchemes::Both && !plan.peer.uses_tls {
+            let problems = load(&plan.peer)
+                .map_or_else(|error| vec![error], |tls| tls.flaws_as_node(plan.peer_url.address().as_str()));
+            add_unique(&mut findings.warnings, problems);
         }
         findings
     }
 
-    fn verify(&mut self, plan: &Plan, client: Option<&Tls>, peer: Option<&Tls>) {
-        add(&mut self.errors, peer.iter().flat_map(|tls| tls.flaws_as_node(plan.own.address().as_str())));
-        add(&mut self.errors, client.and_then(Tls::flaw_as_server));
-        add(&mut self.warnings, peer.into_iter().chain(client).flat_map(Tls::flaws_of_authorities));
+    fn verify(&mut self, plan: &ListenPlan, client: Option<&Tls>, peer: Option<&Tls>) {
+        add_unique(
+            &mut self.errors,
+            peer.iter().flat_map(|tls| tls.flaws_as_node(plan.peer_url.address().as_str())),
+        );
+        add_unique(&mut self.errors, client.and_then(Tls::flaw_as_server));
+        add_unique(&mut self.warnings, peer.into_iter().chain(client).flat_map(Tls::flaws_of_authorities));
     }
 }
 
 /// Skips duplicates: both ports can use the same file, and a problem can affect both accepting and dialling.
-fn add(texts: &mut Vec<String>, errors: impl IntoIterator<Item = impl ToString>) {
-    for text in errors.into_iter().map(|error| error.to_string()) {
-        if !texts.contains(&text) {
-            texts.push(text);
+fn add_unique(messages: &mut Vec<String>, errors: impl IntoIterator<Item = impl ToString>) {
+    for message in errors.into_iter().map(|error| error.to_string()) {
+        if !messages.contains(&message) {
+            messages.push(message);
         }
     }
 }
 
 /// Only warns, because a problem may affect just some connections, and the node reloads a corrected file automatically.
-pub(super) fn warn_of_certificate_problems(plan: &Plan, client: Option<&Tls>, peer: Option<&Tls>) {
+pub(super) fn warn_of_certificate_problems(plan: &ListenPlan, client: Option<&Tls>, peer: Option<&Tls>) {
     let mut findings = CertificateFindings::default();
     findings.verify(plan, client, peer);
-    for text in findings.errors.iter().chain(&findings.warnings) {
-        tracing::warn!("{text}");
+    for message in findings.errors.iter().chain(&findings.warnings) {
+        tracing::warn!("{message}");
     }
 }
 

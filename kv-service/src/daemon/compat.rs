@@ -24,6 +24,6 @@ impl CertificateFindings {
     /// Checks the certificates of all ports with TLS.
     #[must_use]
     pub fn of(config: &Config, extra: &ExtraSettings) -> Self {
-        Self::examine(&NodeConfig::resolve(config.clone(), extra).network)
+        Self::check(&NodeConfig::resolve(config.clone(), extra).network)
     }
 }

@@ -7,28 +7,28 @@ use crate::config::ListenUrls;
 
 /// Descriptors reserved for the log, snapshots, runtimes and outgoing peer connections. Memory-mapped log segments do not
 /// hold a descriptor.
-const OWN: u64 = 192;
+const RESERVED: u64 = 192;
 
 /// The maximum number of connections to the peer port.
-const PEERS: u64 = 256;
+const MAX_PEERS: u64 = 256;
 
 /// The maximum number of connections beyond the client limit, accepted only to send an error or answer a probe.
-const TURNED_AWAY: u64 = 64;
+const MAX_OVERFLOW: u64 = 64;
 
 /// The maximum number of connections to the port for metrics and probes.
-const MONITORS: u64 = 64;
+const MAX_MONITORS: u64 = 64;
 
 /// The maximum number of accepted connections of each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Connections {
+pub(super) struct ConnectionLimits {
     pub(super) peers: usize,
     pub(super) clients: u32,
-    pub(super) turned_away: usize,
+    pub(super) overflow: usize,
     pub(super) monitors: usize,
 }
 
-impl Connections {
-    pub(super) fn of_process(max_clients: u32, listen: &ListenUrls<'_>) -> Self {
+impl ConnectionLimits {
+    pub(super) fn from_rlimit(max_clients: u32, listen: &ListenUrls<'_>) -> Self {
         let open_files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let limits = Self::within(open_files, max_clients, listen);
         if limits.clients < max_clients {
@@ -42,17 +42,17 @@ impl Connections {
     }
 
     fn within(open_files: u64, max_clients: u32, listen: &ListenUrls<'_>) -> Self {
-        let (own, peers) = (OWN.min(open_files / 2), PEERS.min(open_files / 4));
-        let turned_away = TURNED_AWAY.min(open_files / 16);
-        let monitors = if listen.metrics.is_empty() { 0 } else { MONITORS.min(open_files / 16) };
+        let (reserved, peers) = (RESERVED.min(open_files / 2), MAX_PEERS.min(open_files / 4));
+        let overflow = MAX_OVERFLOW.min(open_files / 16);
+        let monitors = if listen.metrics.is_empty() { 0 } else { MAX_MONITORS.min(open_files / 16) };
         let sockets = listen.client.len() + listen.peer.len() + listen.metrics.len();
         let clients = open_files
-            .saturating_sub(own + peers + turned_away + monitors + sockets as u64)
+            .saturating_sub(reserved + peers + overflow + monitors + sockets as u64)
             .min(max_clients.into());
         Self {
             peers: peers as usize,
             clients: clients as u32,
-            turned_away: turned_away as usize,
+            overflow: overflow as usize,
             monitors: monitors as usize,
         }
     }
@@ -74,18 +74,18 @@ mod tests {
     #[test]
     fn clients_get_the_descriptors_that_remain() {
         let mut listen = ListenUrls::default();
-        let few = Connections { peers: 64, clients: 48, turned_away: 16, monitors: 0 };
-        assert_eq!(Connections::within(256, 65_536, &listen), few);
-        assert_eq!(Connections::within(65_536, 65_536, &listen).clients, 65_024);
+        let few = ConnectionLimits { peers: 64, clients: 48, overflow: 16, monitors: 0 };
+        assert_eq!(ConnectionLimits::within(256, 65_536, &listen), few);
+        assert_eq!(ConnectionLimits::within(65_536, 65_536, &listen).clients, 65_024);
         assert_eq!(
-            Connections::within(u64::MAX, 7, &listen),
-            Connections { peers: 256, clients: 7, turned_away: 64, monitors: 0 }
+            ConnectionLimits::within(u64::MAX, 7, &listen),
+            ConnectionLimits { peers: 256, clients: 7, overflow: 64, monitors: 0 }
         );
         let metrics = ["http://localhost:2381".parse().unwrap()];
         listen.metrics = &metrics;
         assert_eq!(
-            Connections::within(256, 65_536, &listen),
-            Connections { clients: 31, monitors: 16, ..few }
+            ConnectionLimits::within(256, 65_536, &listen),
+            ConnectionLimits { clients: 31, monitors: 16, ..few }
         );
     }
 }

@@ -20,7 +20,7 @@ use crate::node::Os;
 use crate::node::network::Network;
 
 /// The name of a node that [`Node::alone`] starts.
-const ALONE: &str = "embedded";
+const STANDALONE_NAME: &str = "embedded";
 
 /// Buffer size of an in-memory client connection, per direction.
 const STREAM_BYTES: usize = 64 << 10;
@@ -48,7 +48,7 @@ pub struct Node {
     /// Connects to the other members.
     connector: Arc<dyn Connector>,
     stop: oneshot::Sender<()>,
-    ended: oneshot::Receiver<Result<(), RunError>>,
+    exit_rx: oneshot::Receiver<Result<(), RunError>>,
 }
 
 impl Node {
@@ -57,9 +57,10 @@ impl Node {
     /// # Errors
     /// [`StartError`]: the directory cannot be used, for example because another node uses it.
     pub async fn alone(dir: impl Into<PathBuf>) -> Result<Self, StartError> {
-        let [client, peer] = ["client", "peer"]
-            .map(|port| format!("{ALONE}-{port}:1").parse::<Address>().expect("the address is valid"));
-        let config = Config::new(ALONE, dir, client, peer.clone(), [peer]);
+        let [client, peer] = ["client", "peer"].map(|port| {
+            format!("{STANDALONE_NAME}-{port}:1").parse::<Address>().expect("the address is valid")
+        });
+        let config = Config::new(STANDALONE_NAME, dir, client, peer.clone(), [peer]);
         Self::run(config, false).await
     }
 
@@ -75,16 +76,16 @@ impl Node {
     async fn run(config: Config, has_ports: bool) -> Result<Self, StartError> {
         let mut config = NodeConfig::resolve(config, &ExtraSettings::default());
         // No existing cluster can contact a node without ports, so there is no need to wait for one.
-        config.membership.creates_at_once = !has_ports;
+        config.membership.bootstraps_immediately = !has_ports;
         let threads = config.threads;
         let network = Network::new(config.network.encryption.as_ref())?;
         let connector = network.connector();
         let plan = config.network.plan().map_err(|error| TlsError::Options { reason: error.to_string() })?;
         let address = config.network.client_address.clone();
-        let (clients, arriving) = mpsc::channel(1);
-        let (started, is_started) = oneshot::channel();
+        let (clients, incoming) = mpsc::channel(1);
+        let (started_tx, started_rx) = oneshot::channel();
         let (stop, stopped) = oneshot::channel::<()>();
-        let (end, ended) = oneshot::channel();
+        let (exit_tx, exit_rx) = oneshot::channel();
         let serve = async move |workers| {
             let started_daemon = async {
                 let bound = match has_ports {
@@ -93,26 +94,26 @@ impl Node {
                 };
                 let (client, peer) =
                     bound.map_or((None, None), |ports| (Some(ports.client), Some(ports.peer)));
-                let client = Box::new(EmbeddedListener { port: client, arriving: Some(arriving) });
-                let peer = Box::new(EmbeddedListener { port: peer, arriving: None });
+                let client = Box::new(EmbeddedListener { port: client, incoming: Some(incoming) });
+                let peer = Box::new(EmbeddedListener { port: peer, incoming: None });
                 Daemon::start(&Os, config, Ports { client, peer, network }, None, workers).await
             };
             match started_daemon.await {
-                Err(error) => drop(started.send(Err(error))),
+                Err(error) => drop(started_tx.send(Err(error))),
                 Ok(daemon) => {
-                    drop(started.send(Ok(())));
+                    drop(started_tx.send(Ok(())));
                     // `stopped` completes when its sender is dropped: by `Node::stop`, or together
                     // with the `Node`.
-                    let ended = daemon.serve(async { drop(stopped.await) }).await;
-                    drop(end.send(ended));
+                    let result = daemon.serve(async { drop(stopped.await) }).await;
+                    drop(exit_tx.send(result));
                 }
             }
             Ok(())
         };
         let thread = thread::Builder::new().name("kv-node".to_owned());
         thread.spawn(move || threads::block_on(threads, serve)).map_err(StartError::Threads)?;
-        is_started.await.unwrap_or_else(|_| Err(StartError::Runtime(io::ErrorKind::Other.into())))?;
-        Ok(Self { address, clients, connector, stop, ended })
+        started_rx.await.unwrap_or_else(|_| Err(StartError::Runtime(io::ErrorKind::Other.into())))?;
+        Ok(Self { address, clients, connector, stop, exit_rx })
     }
 
     /// Creates a client that reaches this node through an in-memory stream, and other members over the
@@ -122,7 +123,7 @@ impl Node {
         let dialer = Dialer {
             address: self.address.clone(),
             clients: self.clients.clone(),
-            others: Arc::clone(&self.connector),
+            remote: Arc::clone(&self.connector),
         };
         let client = Client::with_connector([self.address.as_str()], Options::default(), dialer);
         client.expect("there is an endpoint")
@@ -134,7 +135,7 @@ impl Node {
     /// [`RunError`]: the node had already stopped because of an error.
     pub async fn stop(self) -> Result<(), RunError> {
         drop(self.stop);
-        self.ended.await.unwrap_or(Err(RunError::Ended))
+        self.exit_rx.await.unwrap_or(Err(RunError::Ended))
     }
 }
 
@@ -149,14 +150,14 @@ impl fmt::Debug for Node {
 struct Dialer {
     address: Address,
     clients: mpsc::Sender<DuplexStream>,
-    others: Arc<dyn Connector>,
+    remote: Arc<dyn Connector>,
 }
 
 #[async_trait]
 impl Connector for Dialer {
     async fn connect(&self, address: &str) -> io::Result<BoxStream> {
         if address != self.address.as_str() {
-            return self.others.connect(address).await;
+            return self.remote.connect(address).await;
         }
         let (client, node) = duplex(STREAM_BYTES);
         self.clients.send(node).await.map_err(|_stopped| io::ErrorKind::ConnectionRefused)?;
@@ -167,15 +168,15 @@ impl Connector for Dialer {
 /// A listener that accepts both in-memory streams from this program and connections to a network port.
 struct EmbeddedListener {
     port: Option<Box<dyn Listener>>,
-    arriving: Option<mpsc::Receiver<DuplexStream>>,
+    incoming: Option<mpsc::Receiver<DuplexStream>>,
 }
 
 #[async_trait]
 impl Listener for EmbeddedListener {
     async fn accept(&mut self) -> io::Result<Accepted> {
-        let from_inside = async {
-            match &mut self.arriving {
-                Some(arriving) => arriving.recv().await,
+        let in_memory = async {
+            match &mut self.incoming {
+                Some(incoming) => incoming.recv().await,
                 None => None,
             }
         };
@@ -186,7 +187,7 @@ impl Listener for EmbeddedListener {
             }
         };
         tokio::select! {
-            Some(stream) = from_inside => Ok(Accepted::new(stream, "this program".to_owned())),
+            Some(stream) = in_memory => Ok(Accepted::new(stream, "this program".to_owned())),
             accepted = from_port => accepted,
         }
     }

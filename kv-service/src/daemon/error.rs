@@ -49,7 +49,7 @@ pub(crate) fn explain(
     input: Option<&Path>,
 ) -> String {
     let message = with_remedies(error, remedies);
-    match input.filter(|path| matches!(Contents::of(path), Contents::Flat | Contents::Nested)) {
+    match input.filter(|path| matches!(Contents::detect(path), Contents::Flat | Contents::Nested)) {
         Some(dir) if is_corruption(error) => format!("{message}. {}", salvage::advice(dir)),
         _ => message,
     }
@@ -59,7 +59,7 @@ fn is_corruption(error: &(dyn Error + 'static)) -> bool {
     use raft_core::StartError::{DamagedAlone, SnapshotNotInLog, TermLost};
     if let Some(RunError::Start(start)) = error.downcast_ref() {
         return match &**start {
-            StartError::Folder(directory) => directory.is_corruption(),
+            StartError::Folder(dir_error) => dir_error.is_corruption(),
             StartError::Node(DamagedAlone { .. } | SnapshotNotInLog { .. } | TermLost { .. }) => true,
             _ => false,
         };
@@ -71,15 +71,15 @@ fn is_corruption(error: &(dyn Error + 'static)) -> bool {
 
 fn with_remedies(error: &(dyn Error + 'static), remedies: &'static RemedyTexts) -> String {
     if let Some(RunError::Start(start)) = error.downcast_ref()
-        && let StartError::Folder(directory) = &**start
+        && let StartError::Folder(dir_error) = &**start
     {
-        return format!("cannot start: {}", directory.explain(remedies));
+        return format!("cannot start: {}", dir_error.explain(remedies));
     }
-    if let Some(RecoverError::Folder(directory)) = error.downcast_ref() {
-        return directory.explain(remedies);
+    if let Some(RecoverError::Folder(dir_error)) = error.downcast_ref() {
+        return dir_error.explain(remedies);
     }
-    if let Some(BackupError::Folder(directory)) = error.downcast_ref() {
-        return directory.explain(remedies);
+    if let Some(BackupError::Folder(dir_error)) = error.downcast_ref() {
+        return dir_error.explain(remedies);
     }
     error.to_string()
 }
@@ -92,8 +92,8 @@ impl From<StartError> for RunError {
 
 impl RunError {
     /// Returns the error for a node that has stopped unexpectedly.
-    pub(super) fn of(ended: Result<Result<(), Halt>, JoinError>) -> Self {
-        match ended {
+    pub(super) fn from_exit(exit: Result<Result<(), Halt>, JoinError>) -> Self {
+        match exit {
             Ok(Ok(())) => Self::Ended,
             Ok(Err(halt)) => Self::Halted(halt),
             Err(panicked) => Self::Panicked(panicked),

@@ -12,10 +12,10 @@ use tokio::sync::watch;
 use super::probes::ProbeResponder;
 use super::{CertificateFindings, Ports, StartError, certificates};
 use crate::config::NodeConfig;
-use crate::config::listen::Plan;
+use crate::config::listen::ListenPlan;
 use crate::node::layout::{self, Contents};
 use crate::takeover;
-use crate::takeover::preflight::{Objection, Preflight};
+use crate::takeover::preflight::{Preflight, PreflightError};
 
 /// Checks whether a node with these settings could take over etcd's data. etcd may still be running. Returns a message
 /// for the operator, or `None` if there is no etcd data.
@@ -23,7 +23,7 @@ use crate::takeover::preflight::{Objection, Preflight};
 /// # Errors
 /// Fails if the takeover would be refused.
 pub(crate) fn check_takeover(config: &NodeConfig) -> Result<Option<String>, String> {
-    if !config.startup.etcd_folder || Contents::of(&config.dir) != Contents::Etcd {
+    if !config.startup.etcd_layout || Contents::detect(&config.dir) != Contents::Etcd {
         return Ok(None);
     }
     let dir = config.dir.display();
@@ -33,8 +33,8 @@ pub(crate) fn check_takeover(config: &NodeConfig) -> Result<Option<String>, Stri
              were skipped. Add --preflight to also test the WAL replay and verify that the other members are \
              reachable and have the same data"
         ))),
-        Err(Objection::NotReady(reason)) => Err(reason),
-        Err(Objection::NotChecked(reason) | Objection::Outdated(reason)) => Ok(Some(format!(
+        Err(PreflightError::NotReady(reason)) => Err(reason),
+        Err(PreflightError::NotChecked(reason) | PreflightError::Outdated(reason)) => Ok(Some(format!(
             "warning: {dir}: etcd's data cannot be checked now: {reason}. Add --preflight, which checks a \
              consistent copy of the data and also checks the other members"
         ))),
@@ -42,29 +42,32 @@ pub(crate) fn check_takeover(config: &NodeConfig) -> Result<Option<String>, Stri
 }
 
 /// Performs a dry run of the takeover with these settings.
-pub(crate) fn preflight(config: &NodeConfig, progress: &dyn Fn(&str)) -> Result<(), Objection> {
+pub(crate) fn preflight(config: &NodeConfig, progress: &dyn Fn(&str)) -> Result<(), PreflightError> {
     let dir = &config.dir;
-    match Contents::of(dir) {
+    match Contents::detect(dir) {
         Contents::Etcd => {}
         Contents::Nothing => {
             let advice = "pass this member's settings, and run as root or as etcd's user";
-            return Err(Objection::NotChecked(format!("found no etcd data in {}: {advice}", dir.display())));
+            return Err(PreflightError::NotChecked(format!(
+                "found no etcd data in {}: {advice}",
+                dir.display()
+            )));
         }
         other => {
-            let migrated = || Objection::NotChecked(format!("{} already belongs to kvd", dir.display()));
-            return Err(other.objection(dir).map_or_else(migrated, Objection::NotReady));
+            let migrated = || PreflightError::NotChecked(format!("{} already belongs to kvd", dir.display()));
+            return Err(other.unusable_reason(dir).map_or_else(migrated, PreflightError::NotReady));
         }
     }
-    let findings = CertificateFindings::examine(&config.network);
+    let findings = CertificateFindings::check(&config.network);
     for warning in &findings.warnings {
         progress(&format!("warning: {warning}"));
     }
     if !findings.errors.is_empty() {
-        return Err(Objection::NotReady(findings.errors.join("; ")));
+        return Err(PreflightError::NotReady(findings.errors.join("; ")));
     }
-    let unchecked = |error: &dyn Display| Objection::NotChecked(error.to_string());
+    let unchecked = |error: &dyn Display| PreflightError::NotChecked(error.to_string());
     let mut plan = config.network.plan().map_err(|error| unchecked(&error))?;
-    correct_schemes(&mut plan, config);
+    use_recorded_urls(&mut plan, config);
     if plan.client.uses_tls {
         certificates::load(&plan.client).map_err(|error| unchecked(&error))?;
     }
@@ -81,11 +84,11 @@ pub(crate) fn preflight(config: &NodeConfig, progress: &dyn Fn(&str)) -> Result<
 }
 
 /// etcd ignores `--initial-cluster` after its first start, so only the recorded URLs say which members use TLS.
-pub(super) fn correct_schemes(plan: &mut Plan, config: &NodeConfig) {
-    if config.startup.etcd_folder
+pub(super) fn use_recorded_urls(plan: &mut ListenPlan, config: &NodeConfig) {
+    if config.startup.etcd_layout
         && let Some(recorded) = takeover::recorded_urls(&config.takeover())
     {
-        plan.listed = recorded;
+        plan.join_urls = recorded;
     }
 }
 
@@ -100,25 +103,30 @@ pub(super) async fn prepare(
         let note = watch::Sender::new(None);
         let connector = ports.network.connector();
         let client = &mut *ports.client;
-        let mut probes =
-            ProbeResponder { name: &config.name, client, metrics, note: &note, refuses_channels: true };
-        let taken = probes.during(takeover::run(&settings, (&*connector, &mut *ports.peer), &note)).await;
-        taken.map_err(|reason| StartError::EtcdFolder { reason })?;
+        let mut probes = ProbeResponder {
+            name: &config.name,
+            client,
+            metrics,
+            wait_reason: &note,
+            refuses_channels: true,
+        };
+        let result = probes.during(takeover::run(&settings, (&*connector, &mut *ports.peer), &note)).await;
+        result.map_err(|reason| StartError::EtcdFolder { reason })?;
     } else {
-        choose_layout(&config.dir, settings.nests)?;
+        choose_layout(&config.dir, settings.use_member_dir)?;
     }
     takeover::seal_old_wal(&settings);
     Ok(())
 }
 
-fn choose_layout(dir: &Path, nests: bool) -> Result<(), StartError> {
+fn choose_layout(dir: &Path, nested: bool) -> Result<(), StartError> {
     let refused = |reason: String| StartError::EtcdFolder { reason };
-    let contents = Contents::of(dir);
-    if let Some(objection) = contents.objection(dir) {
+    let contents = Contents::detect(dir);
+    if let Some(objection) = contents.unusable_reason(dir) {
         return Err(refused(objection));
     }
-    if contents == Contents::Nothing && nests {
-        layout::nest(dir).map_err(|error| {
+    if contents == Contents::Nothing && nested {
+        layout::create_nested(dir).map_err(|error| {
             refused(format!(
                 "{}: cannot write the member subdirectory: {error}; give this user read and write access to the whole \
                  data directory",
@@ -131,8 +139,8 @@ fn choose_layout(dir: &Path, nests: bool) -> Result<(), StartError> {
 
 /// Creates the files by which etcd's scripts recognise an initialised member. This happens only after a successful
 /// startup, so that after a failure a script still runs `member add`.
-pub(super) fn mark(dir: &Path) {
-    if let Err(error) = layout::mark(dir) {
+pub(super) fn mark_initialised(dir: &Path) {
+    if let Err(error) = layout::write_markers(dir) {
         tracing::warn!(
             %error,
             "cannot mark {} as a kvd data directory, so etcd could start there with an empty store: check the \

@@ -8,7 +8,7 @@ use raft_core::node::Consistency;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::config::port_zero::{Socket, resolved};
+use crate::config::port_zero::{Socket, resolve_url};
 use crate::limits::FAILED_STEP_BACKOFF;
 use crate::node::bootstrap::GREETING_TIMEOUT;
 use crate::service::Service;
@@ -17,12 +17,12 @@ use crate::service::Service;
 const MISMATCH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Logs the peer and metrics sockets, which are served even before the node joins a cluster.
-pub(super) fn listening(sockets: &[Socket]) {
+pub(super) fn log_listening(sockets: &[Socket]) {
     for socket in sockets {
         match socket.port {
             "peer" => tracing::info!(address = %address(socket), "serving peer traffic"),
             "metrics" => {
-                tracing::info!(address = %resolved(sockets, socket.port, &socket.url), "serving metrics")
+                tracing::info!(address = %resolve_url(sockets, socket.port, &socket.url), "serving metrics")
             }
             _ => {}
         }
@@ -34,7 +34,7 @@ pub(super) fn listening(sockets: &[Socket]) {
 /// Bitnami's startup script runs a node until the log shows whether it is still a member, and deletes its data if not, so
 /// these lines must only be logged when certain. The script also matches one line each from `service::members` and
 /// `service::removal`.
-pub(super) async fn until_ready(service: &Arc<Service>, sockets: &[Socket]) {
+pub(super) async fn log_when_ready(service: &Arc<Service>, sockets: &[Socket]) {
     let caught_up = async {
         while service.parts().node.read(Consistency::Linearizable, |_| ()).await.is_err() {
             sleep(FAILED_STEP_BACKOFF).await;
@@ -44,7 +44,7 @@ pub(super) async fn until_ready(service: &Arc<Service>, sockets: &[Socket]) {
         () = caught_up => {}
         never = report_mismatch(service) => match never {},
     }
-    ready(sockets);
+    log_ready(sockets);
 }
 
 /// Logs a warning while another cluster occupies so many member addresses that the rest cannot form a quorum.
@@ -52,7 +52,7 @@ async fn report_mismatch(service: &Arc<Service>) -> Infallible {
     loop {
         sleep(MISMATCH_CHECK_INTERVAL).await;
         let mut greetings = JoinSet::new();
-        let addresses = addresses_of_others(service);
+        let addresses = peer_addresses(service);
         let members = addresses.len() + 1;
         for address in addresses {
             let service = Arc::clone(service);
@@ -62,20 +62,20 @@ async fn report_mismatch(service: &Arc<Service>) -> Infallible {
                 greeting.ok()?.hello.body.cluster_id
             });
         }
-        let found: Vec<_> = greetings.join_all().await.into_iter().flatten().collect();
-        let Some((own, other)) = service.cluster_id().zip(found.first()) else { continue };
-        if !found.contains(&own) && 2 * found.len() >= members {
+        let cluster_ids: Vec<_> = greetings.join_all().await.into_iter().flatten().collect();
+        let Some((local, other)) = service.cluster_id().zip(cluster_ids.first()) else { continue };
+        if !cluster_ids.contains(&local) && 2 * cluster_ids.len() >= members {
             tracing::warn!(
                 error = "cluster ID mismatch",
-                "this node has the data of cluster {own}, but the nodes at its peers' addresses belong to cluster \
+                "this node has the data of cluster {local}, but the nodes at its peers' addresses belong to cluster \
                  {other}. To join them, {}",
-                service.parts().profile.words().replace
+                service.parts().profile.remedies().replace
             );
         }
     }
 }
 
-fn addresses_of_others(service: &Service) -> Vec<String> {
+fn peer_addresses(service: &Service) -> Vec<String> {
     let configuration = service.observe().borrow().configuration.clone();
     let members = configuration.iter().flat_map(|all| all.members());
     let others = members.filter(|member| member.id != service.local().node_id);
@@ -83,7 +83,7 @@ fn addresses_of_others(service: &Service) -> Vec<String> {
 }
 
 /// Logs that the node is ready, and lists its client sockets.
-fn ready(sockets: &[Socket]) {
+fn log_ready(sockets: &[Socket]) {
     tracing::info!("ready to serve client requests");
     for socket in sockets.iter().filter(|socket| socket.port == "client") {
         let manner = match socket.url.is_encrypted() {

@@ -30,10 +30,10 @@ pub(super) struct Migration {
 
 impl Migration {
     /// Examines the directory without changing it.
-    pub(super) fn examine<F: Fs>(directory: &DataDirectory<F>) -> Result<Self, FolderError> {
-        let stated = directory.formats()?;
-        let is_complete = stated.contains(&FORMAT_AT_START);
-        let has_format_0 = stated.contains(&0) || stated.is_empty() && contains_format_0(directory);
+    pub(super) fn detect<F: Fs>(directory: &DataDirectory<F>) -> Result<Self, FolderError> {
+        let markers = directory.formats()?;
+        let is_complete = markers.contains(&FORMAT_AT_START);
+        let has_format_0 = markers.contains(&0) || markers.is_empty() && contains_format_0(directory);
         Ok(Self { has_format_0, is_complete })
     }
 
@@ -54,7 +54,7 @@ impl Migration {
 
     /// Returns transport options that reject older releases if the log may mix both formats, because they would halt on
     /// it.
-    pub(super) fn transport(self) -> raft_net::ExtraOptions {
+    pub(super) fn transport_options(self) -> raft_net::ExtraOptions {
         let mut options = raft_net::ExtraOptions::default();
         if self.has_format_0 {
             options.oldest_protocol = READS_BOTH_FORMATS;

@@ -51,9 +51,9 @@ use crate::backup::continuous::{Archiver, BackupHost};
 use crate::config::{BackupConfig, NodeConfig, port_zero};
 use crate::limits::QUIET_START_TIME;
 use crate::memory::{Limit, Memory};
-use crate::node::bootstrap::{Ended, Introduction, LONE_FOUNDER_WAIT};
+use crate::node::bootstrap::{Introduction, LONE_FOUNDER_WAIT, Superseded};
 use crate::node::data_dir::DataDirectory;
-use crate::node::wiring::{Connected, Wired, transfer_leadership};
+use crate::node::wiring::{NodeParts, RunningNode, transfer_leadership};
 use crate::node::{Os, calls, places};
 use crate::server::{Monitoring, Policy, Server, ServerContext};
 use crate::service::{self, Budget, Service, Shared};
@@ -63,9 +63,9 @@ use crate::store::{SharedAccess, Store};
 use crate::tasks::clock::ClusterClock;
 use crate::tasks::retention::Quota;
 use crate::tasks::workers::Workers;
-use descriptors::Connections;
+use descriptors::ConnectionLimits;
 use notify::{State, Supervisor};
-use opening::Opening;
+use opening::PreparedNode;
 pub(crate) use ports::Ports;
 use signals::Signals;
 
@@ -76,17 +76,17 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs a node until the process receives SIGTERM or SIGINT.
 pub(crate) fn run_node(mut config: NodeConfig) -> Result<(), RunError> {
-    let is_like_etcd = config.membership.is_like_etcd;
-    let has_etcd_directory = config.startup.etcd_folder;
+    let etcd_mode = config.membership.follows_etcd_rules;
+    let has_etcd_directory = config.startup.etcd_layout;
     threads::block_on(config.threads, async |workers| {
         let mut signals = Signals::new().map_err(StartError::Signals)?;
         descriptors::raise_limit();
         let mut plan = config.network.plan()?;
-        etcd_dir::correct_schemes(&mut plan, &config);
+        etcd_dir::use_recorded_urls(&mut plan, &config);
         let (mut ports, mut metrics, sockets) = Ports::bind(plan, config.network.socket_mode).await?;
         port_zero::resolve(&mut config, &sockets);
-        if is_like_etcd {
-            etcd_lines::listening(&sockets);
+        if etcd_mode {
+            etcd_lines::log_listening(&sockets);
         }
         let dir = config.dir.clone();
         let start = async {
@@ -104,7 +104,7 @@ pub(crate) fn run_node(mut config: NodeConfig) -> Result<(), RunError> {
             }
         };
         if has_etcd_directory {
-            etcd_dir::mark(&dir);
+            etcd_dir::mark_initialised(&dir);
         }
         let (supervisor, node) = (Supervisor::from_environment(), daemon.node.clone());
         let service = Arc::clone(&daemon.service);
@@ -117,15 +117,15 @@ pub(crate) fn run_node(mut config: NodeConfig) -> Result<(), RunError> {
             tracing::info!("{signal}: stopping; send a second signal to exit immediately");
         };
         let supervised = async {
-            if is_like_etcd {
+            if etcd_mode {
                 // As with etcd, a rolling restart continues only after this member has caught up.
-                etcd_lines::until_ready(&service, &sockets).await;
+                etcd_lines::log_when_ready(&service, &sockets).await;
             }
             supervisor.report(State::Ready);
             supervisor.run_watchdog(async || node.status().await.is_some()).await
         };
         tokio::select! {
-            ended = daemon.serve(stop) => ended,
+            result = daemon.serve(stop) => result,
             never = supervised => match never {},
         }
     })
@@ -147,7 +147,7 @@ pub(crate) struct Daemon<F: Fs = StdFs> {
     stopping: watch::Sender<bool>,
     service: Arc<Service>,
     /// The background tasks, which run while [`serve`](Self::serve) polls them.
-    background: Pin<Box<dyn Future<Output = Ended> + Send>>,
+    background: Pin<Box<dyn Future<Output = Superseded> + Send>>,
     peers: calls::Server,
     archiver: Option<Archiver>,
     /// Holds the data directory lock. Declared last so that it is dropped last.
@@ -161,7 +161,7 @@ fn shared_state(
     (access, memory): (SharedAccess, &Memory),
     workers: Workers,
 ) -> Shared {
-    let clock = ClusterClock::on(host.clock(), journal.map(|journal| journal.clock().clone()));
+    let clock = ClusterClock::new(host.clock(), journal.map(|journal| journal.clock().clone()));
     let quota = Quota::new(config.service.retention.quota);
     let activity = Arc::clone(memory.activity());
     Shared { clock, quota, access, activity, workers, ..Shared::default() }
@@ -169,7 +169,7 @@ fn shared_state(
 
 fn new_journal(host: &impl BackupHost, config: &NodeConfig) -> Journal {
     let clock = WallClock::new(host.system_clock(), host.clock());
-    Journal::new(clock).limited_to(Limit::fit(config.memory.limit, MAX_JOURNAL_BYTES, 8))
+    Journal::new(clock).with_max_bytes(Limit::cap_buffer(config.memory.limit, MAX_JOURNAL_BYTES, 8))
 }
 
 /// Starts memory monitoring. Call this before loading the store.
@@ -179,12 +179,12 @@ fn start_memory(
     workers: &Workers,
 ) -> Result<(Arc<Budget>, Arc<Memory>), StartError> {
     let budget = Budget::new(config.memory.request_bytes);
-    let is_on_tmpfs = config.memory.limit.is_some_and(|limit| limit.includes(data_dir));
+    let is_on_tmpfs = config.memory.limit.is_some_and(|limit| limit.counts_files_in(data_dir));
     if is_on_tmpfs {
         tracing::info!(
             "the data directory is on tmpfs, so its log and snapshots count towards the memory limit"
         );
-        config.fit_log();
+        config.cap_log_for_tmpfs();
     }
     let memory =
         Memory::new(config.memory.limit, workers.count(), is_on_tmpfs, Arc::<Budget>::clone(&budget));
@@ -209,11 +209,11 @@ fn new_server(
     context: ServerContext,
     client: Box<dyn Listener>,
     metrics: Option<Box<dyn Listener>>,
-    limits: Connections,
+    limits: ConnectionLimits,
     policy: Policy,
 ) -> Server {
     let monitoring = metrics.map(|listener| Monitoring::new(listener, limits.monitors));
-    Server::new(context, client, limits.clients, limits.turned_away, policy, monitoring)
+    Server::new(context, client, limits.clients, limits.overflow, policy, monitoring)
 }
 
 impl<F: Fs> Daemon<F> {
@@ -229,13 +229,20 @@ impl<F: Fs> Daemon<F> {
         let note = watch::Sender::new(None);
         let shared_settings = config.shared_settings();
         let (budget, memory) = start_memory(&mut config, &dir, &workers)?;
-        let Opening { directory, opened, local, profile, transport, ancestors, access, preloaded } =
-            Opening::of(host, &config, &dir, (&mut ports, &mut metrics), &channels.0, (&note, &memory))
-                .await?;
-        let limits = Connections::of_process(config.network.max_clients, &config.network.listen_urls());
+        let PreparedNode { directory, opened, local, profile, transport, ancestors, access, preloaded } =
+            PreparedNode::prepare(
+                host,
+                &config,
+                &dir,
+                (&mut ports, &mut metrics),
+                &channels.0,
+                (&note, &memory),
+            )
+            .await?;
+        let limits = ConnectionLimits::from_rlimit(config.network.max_clients, &config.network.listen_urls());
         let journal = config.backup.is_some().then(|| new_journal(host, &config));
         let shared = shared_state(host, &config, journal.as_ref(), (access, &memory), workers);
-        let connected = Connected {
+        let connected = NodeParts {
             opened,
             files: directory.side_files(),
             local: local.clone(),
@@ -248,7 +255,7 @@ impl<F: Fs> Daemon<F> {
             snapshots: config.snapshots,
         };
         let store = shared_store(&shared).with_journal(journal.clone()).with_preloaded(preloaded);
-        let Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
+        let RunningNode { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
             connected.start(host, store, node::ExtraParts::default())?;
         let archiver = start_archiver(host, &directory, config.backup.zip(journal), &node, &shared);
 
@@ -269,7 +276,7 @@ impl<F: Fs> Daemon<F> {
             dir,
             files: directory.side_files(),
             ancestors,
-            note: note.subscribe(),
+            unavailable_reason: note.subscribe(),
             shared,
             budget,
             memory,
@@ -291,15 +298,15 @@ impl<F: Fs> Daemon<F> {
     /// errors.
     async fn await_bootstrap(mut self) -> Result<Self, StartError> {
         let service::Parts { local, profile, .. } = self.service.parts();
-        if local.cluster_id.is_some() || !Introduction::of(local).lists_only_itself() {
+        if local.cluster_id.is_some() || !Introduction::from_local(local).lists_only_itself() {
             return Ok(self);
         }
         let mut observed = self.node.observe();
-        let committed = observed.wait_for(|seen| seen.own_term_committed);
+        let committed = observed.wait_for(|state| state.own_term_committed);
         tokio::select! {
             _ = timeout(LONE_FOUNDER_WAIT + QUIET_START_TIME, committed) => {}
-            ended = &mut self.background => {
-                let reason = ended.record(&self.directory, profile.words());
+            superseded = &mut self.background => {
+                let reason = superseded.record(&self.directory, profile.remedies());
                 return Err(StartError::Superseded { dir: self.directory.path().to_owned(), reason });
             }
         }
@@ -310,13 +317,13 @@ impl<F: Fs> Daemon<F> {
     pub(crate) async fn serve(mut self, stop: impl Future<Output = ()>) -> Result<(), RunError> {
         let accepting = self.server.start();
         tokio::select! {
-            ended = &mut self.task => return Err(RunError::of(ended)),
+            exit = &mut self.task => return Err(RunError::from_exit(exit)),
             () = stop => {}
-            ended = self.background => {
+            superseded = self.background => {
                 // Abort at once so that this node stops voting and acknowledging entries: the other members may not know
                 // that their cluster has been superseded.
                 self.task.abort();
-                return Err(RunError::Superseded { reason: ended.record(&self.directory, self.service.parts().profile.words()) });
+                return Err(RunError::Superseded { reason: superseded.record(&self.directory, self.service.parts().profile.remedies()) });
             }
         }
         if let Some(archiver) = &self.archiver {
@@ -329,18 +336,18 @@ impl<F: Fs> Daemon<F> {
         clients.drain(DRAIN_TIMEOUT).await;
         self.peers.close().await;
         self.node.shutdown().await;
-        let ended = self.task.await;
+        let exit = self.task.await;
         clients.drain(CLOSE_TIMEOUT).await;
         if let Some(archiver) = self.archiver {
             archiver.stop().await;
         }
-        match ended {
+        match exit {
             Ok(Ok(())) => {
                 places::record_clean_stop(&self.directory.side_files()).await;
                 tracing::info!("stopped");
                 Ok(())
             }
-            failed => Err(RunError::of(failed)),
+            failed => Err(RunError::from_exit(failed)),
         }
     }
 }

@@ -19,8 +19,8 @@ use std::time::Duration;
 use tokio::time::{MissedTickBehavior, interval};
 
 /// Retry count and delay for sending a message. The total delay is far below an election timeout.
-const ATTEMPTS: usize = 10;
-const PAUSE: Duration = Duration::from_millis(5);
+const MAX_RETRIES: usize = 10;
+const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// A change of the node's state that is reported to systemd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,8 +48,8 @@ impl Supervisor {
             let opened = open(&name);
             opened.inspect_err(|error| tracing::warn!(?name, %error, "cannot use NOTIFY_SOCKET")).ok()
         });
-        let [time, pid] = ["WATCHDOG_USEC", "WATCHDOG_PID"].map(|name| env::var(name).ok());
-        Self { socket, watchdog: watchdog_interval(time.as_deref(), pid.as_deref()) }
+        let [usec, pid] = ["WATCHDOG_USEC", "WATCHDOG_PID"].map(|name| env::var(name).ok());
+        Self { socket, watchdog: watchdog_interval(usec.as_deref(), pid.as_deref()) }
     }
 
     pub(super) fn report(&self, state: State) {
@@ -59,15 +59,15 @@ impl Supervisor {
         });
     }
 
-    /// Sends `WATCHDOG=1` periodically, provided that `answers` returns `true`. That callback should wait for a response
+    /// Sends `WATCHDOG=1` periodically, provided that `is_responsive` returns `true`. That callback should wait for a response
     /// from the consensus loop, and return `false` if the node has stopped.
-    pub(super) async fn run_watchdog(&self, answers: impl AsyncFn() -> bool) -> Infallible {
+    pub(super) async fn run_watchdog(&self, is_responsive: impl AsyncFn() -> bool) -> Infallible {
         let Some(watchdog) = self.watchdog else { return pending().await };
         let mut ticks = interval(watchdog);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            if answers().await {
+            if is_responsive().await {
                 self.send("WATCHDOG=1");
             }
         }
@@ -77,9 +77,9 @@ impl Supervisor {
         let Some((socket, receiver)) = &self.socket else { return };
         let mut sent = socket.send_to_addr(message.as_bytes(), receiver);
         // Retry, because systemd's socket queue can be briefly full just after boot.
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_RETRIES {
             if sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
-                std::thread::sleep(PAUSE);
+                std::thread::sleep(RETRY_DELAY);
                 sent = socket.send_to_addr(message.as_bytes(), receiver);
             }
         }
@@ -108,8 +108,8 @@ fn address(name: &OsStr) -> io::Result<SocketAddr> {
 
 /// Returns half of the timeout in `WATCHDOG_USEC`, as `sd_watchdog_enabled(3)` recommends. If `WATCHDOG_PID` is set,
 /// the limit applies only to that process.
-fn watchdog_interval(time: Option<&str>, pid: Option<&str>) -> Option<Duration> {
-    let limit = time?.parse().ok().filter(|micros| *micros > 1)?;
+fn watchdog_interval(usec: Option<&str>, pid: Option<&str>) -> Option<Duration> {
+    let limit = usec?.parse().ok().filter(|micros| *micros > 1)?;
     let applies = pid.is_none_or(|pid| pid.parse() == Ok(process::id()));
     applies.then(|| Duration::from_micros(limit) / 2)
 }
@@ -151,13 +151,13 @@ mod tests {
 
     #[test]
     fn the_watchdog_gets_messages_at_half_of_its_limit() {
-        let own = process::id().to_string();
+        let local_pid = process::id().to_string();
         let half = Some(Duration::from_secs(15));
         assert_eq!(watchdog_interval(Some("30000000"), None), half);
-        assert_eq!(watchdog_interval(Some("30000000"), Some(&own)), half);
+        assert_eq!(watchdog_interval(Some("30000000"), Some(&local_pid)), half);
         let limit = Some("30000000");
-        for (time, pid) in [(None, None), (Some("0"), None), (Some("x"), None), (limit, Some("1"))] {
-            assert_eq!(watchdog_interval(time, pid), None, "{time:?} {pid:?}");
+        for (usec, pid) in [(None, None), (Some("0"), None), (Some("x"), None), (limit, Some("1"))] {
+            assert_eq!(watchdog_interval(usec, pid), None, "{usec:?} {pid:?}");
         }
     }
 
@@ -165,13 +165,13 @@ mod tests {
     async fn the_watchdog_gets_no_message_while_the_loop_hangs() {
         let name = format!("@kvd-test-hang-{}", process::id());
         let (receiver, supervisor) = supervised(OsStr::new(&name), Some(Duration::from_secs(15)));
-        let asked = Cell::new(0);
-        let answers = async || {
-            asked.set(asked.get() + 1);
+        let checks = Cell::new(0);
+        let is_responsive = async || {
+            checks.set(checks.get() + 1);
             // The loop hangs after two answers.
-            if asked.get() > 2 { pending().await } else { true }
+            if checks.get() > 2 { pending().await } else { true }
         };
-        let watched = timeout(Duration::from_secs(100), supervisor.run_watchdog(answers)).await;
+        let watched = timeout(Duration::from_secs(100), supervisor.run_watchdog(is_responsive)).await;
         assert!(watched.is_err());
         let messages: Vec<_> = std::iter::from_fn(|| received(&receiver)).collect();
         assert_eq!(messages, ["WATCHDOG=1", "WATCHDOG=1"]);

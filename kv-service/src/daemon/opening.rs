@@ -20,26 +20,26 @@ use raft_net::Local;
 use raft_net::connector::{Connector, Listener};
 
 use super::migration::Migration;
-use super::plan::{Facts, Flag, Load, Plan};
+use super::plan::{Flag, Load, Plan, PlanInputs};
 use super::preload::Preload;
 use super::probes::ProbeResponder;
 use super::{Ports, StartError, access_file, recovery};
-use crate::config::{NodeConfig, Profile, Url};
-use crate::membership::newcomer::Start;
+use crate::config::{MembershipConfig, NodeConfig, Url};
+use crate::membership::newcomer::StartingNode;
 use crate::membership::roster::{self, Details};
 use crate::memory::Memory;
-use crate::node::bootstrap::{self, Note};
-use crate::node::data_dir::{DataDirectory, FolderError, Mark, Opened, Peers};
+use crate::node::bootstrap::{self, WaitReasonSender};
+use crate::node::data_dir::{DataDirectory, FlagMarker, FolderError, Opened, Peers};
 use crate::node::network::Network;
 use crate::node::{Host, promise};
 use crate::store::{Preloaded, SharedAccess};
 
 /// The open data directory and the final identity of a node that is ready to start.
-pub(super) struct Opening<F: Fs> {
+pub(super) struct PreparedNode<F: Fs> {
     pub(super) directory: DataDirectory<F>,
     pub(super) opened: Opened<F>,
     pub(super) local: Local,
-    pub(super) profile: Profile,
+    pub(super) profile: MembershipConfig,
     pub(super) transport: raft_net::ExtraOptions,
     /// The clusters that the node belonged to before its recoveries.
     pub(super) ancestors: Vec<ClusterId>,
@@ -48,20 +48,20 @@ pub(super) struct Opening<F: Fs> {
     pub(super) preloaded: Option<Preloaded>,
 }
 
-impl<F: Fs> Opening<F> {
+impl<F: Fs> PreparedNode<F> {
     /// May wait indefinitely for other nodes or for memory, and answers health probes meanwhile.
-    pub(super) async fn of(
+    pub(super) async fn prepare(
         host: &impl Host<Fs = F>,
         config: &NodeConfig,
         data_dir: &Path,
         (ports, metrics): (&mut Ports, &mut Option<Box<dyn Listener>>),
         sinks: &Sinks,
-        (note, memory): (&Note, &Memory),
+        (note, memory): (&WaitReasonSender, &Memory),
     ) -> Result<Self, StartError> {
         let directory = host.lock(data_dir)?;
         if !config.startup.others_are_lost {
             // Starting without `--others-are-lost` re-arms that flag, even if `inspect` fails below.
-            directory.set_mark(Mark::Overridden, false)?;
+            directory.set_marker(FlagMarker::Overridden, false)?;
         }
         let plan = Plan::new(inspect(&directory, config)?);
 
@@ -70,29 +70,46 @@ impl<F: Fs> Opening<F> {
         recovery::force_once(plan, &directory, config, connector, new_cluster).await?;
 
         let NodeConfig { name, log, membership: profile, .. } = config;
-        let mut probes =
-            ProbeResponder { name, client: &mut *ports.client, metrics, note, refuses_channels: false };
-        let start =
-            Start { directory: &directory, log, profile, connector, listener: &mut *ports.peer, note };
-        probes.during(start.prepare(|id| local(config, id, None))).await?;
+        let mut probes = ProbeResponder {
+            name,
+            client: &mut *ports.client,
+            metrics,
+            wait_reason: note,
+            refuses_channels: false,
+        };
+        let start = StartingNode {
+            directory: &directory,
+            log,
+            profile,
+            connector,
+            listener: &mut *ports.peer,
+            wait_reason: note,
+        };
+        probes.during(start.prepare(|id| local_identity(config, id, None))).await?;
 
-        look_ahead(&directory, config, profile, connector).await?;
-        let migration = Migration::examine(&directory)?;
+        reject_foreign_directory(&directory, config, profile, connector).await?;
+        let migration = Migration::detect(&directory)?;
         let preload = match plan.load {
             Load::Early => Preload::start(&directory, memory),
             Load::AfterRecovery => None,
         };
-        let peers = Peers::among(&config.network.join, config.network.peer_address.as_str());
+        let peers = Peers::from_join_list(&config.network.join, config.network.peer_address.as_str());
         let mut opened = directory.open(log, sinks, peers)?;
-        let mut local = profile.introduce(local(config, opened.node_id, opened.cluster_id()));
+        let mut local = profile.add_token(local_identity(config, opened.node_id, opened.cluster_id()));
         let members = opened.configuration().cloned();
         let members = members.as_ref();
         if let Some((connectors, members)) = ports.network.per_member.as_ref().zip(members) {
             connectors.follow(&Arc::new(members.clone()));
         }
-        let ancestors =
-            bootstrap::resume(&directory, members, &mut local, profile.rules(), profile.words(), connector)
-                .await?;
+        let ancestors = bootstrap::resume(
+            &directory,
+            members,
+            &mut local,
+            profile.rules(),
+            profile.remedies(),
+            connector,
+        )
+        .await?;
 
         migration.complete(&directory)?;
         if plan.load == Load::AfterRecovery {
@@ -102,12 +119,12 @@ impl<F: Fs> Opening<F> {
             opened = directory.open(log, sinks, peers)?;
         }
 
-        announce(config, data_dir, &opened, &local);
-        promise::outlast_earlier(&directory.side_files(), &config.raft).await;
+        log_startup(config, data_dir, &opened, &local);
+        promise::wait_out_previous_lease(&directory.side_files(), &config.raft).await;
         let mut profile = profile.clone();
         profile.has_moved = has_moved(&opened, &local, &profile);
         let transport = transport_options(config, migration, &ports.network);
-        warn_of_other_scheme(members, local.node_id, transport.addresses_need_certificate);
+        warn_of_scheme_mismatch(members, local.node_id, transport.addresses_need_certificate);
         let access = access_file::load(directory.side_files(), &opened.recovered);
         let preloaded = match preload {
             Some(preload) => preload.finish(&opened, memory, &mut probes).await,
@@ -118,21 +135,25 @@ impl<F: Fs> Opening<F> {
 }
 
 /// Collects the facts for the plan, without changing the directory.
-fn inspect(directory: &DataDirectory<impl Fs>, config: &NodeConfig) -> Result<Facts, FolderError> {
-    let force_new_cluster = Flag::of(config.startup.force_new_cluster, directory.has_mark(Mark::Forced)?);
+fn inspect(directory: &DataDirectory<impl Fs>, config: &NodeConfig) -> Result<PlanInputs, FolderError> {
+    let force_new_cluster =
+        Flag::new(config.startup.force_new_cluster, directory.has_marker(FlagMarker::Forced)?);
     let has_cluster = force_new_cluster == Flag::New
         && matches!(DataDirectory::identify(directory.fs(), directory.path())?, Some((_, Some(_))));
-    Ok(Facts {
+    Ok(PlanInputs {
         force_new_cluster,
-        others_are_lost: Flag::of(config.startup.others_are_lost, directory.has_mark(Mark::Overridden)?),
+        others_are_lost: Flag::new(
+            config.startup.others_are_lost,
+            directory.has_marker(FlagMarker::Overridden)?,
+        ),
         has_cluster,
-        was_refused: directory.has_mark(Mark::Refused)?,
-        has_pending_recovery: !directory.recoveries()?.is_empty(),
+        was_refused: directory.has_marker(FlagMarker::Refused)?,
+        has_pending_recovery: !directory.pending_recoveries()?.is_empty(),
     })
 }
 
 fn transport_options(config: &NodeConfig, migration: Migration, network: &Network) -> raft_net::ExtraOptions {
-    let mut options = migration.transport();
+    let mut options = migration.transport_options();
     options.addresses_need_certificate = config.network.advertised().peer.is_encrypted();
     options.connectors.clone_from(&network.per_member);
     options.further_addresses = roster::peer_addresses;
@@ -140,46 +161,48 @@ fn transport_options(config: &NodeConfig, migration: Migration, network: &Networ
 }
 
 /// Rejects another cluster's data directory (usually a mistyped path) before opening it.
-async fn look_ahead(
+async fn reject_foreign_directory(
     directory: &DataDirectory<impl Fs>,
     config: &NodeConfig,
-    profile: &Profile,
+    profile: &MembershipConfig,
     connector: &Arc<dyn Connector>,
 ) -> Result<(), StartError> {
-    if !profile.rules().list_names_cluster {
+    if !profile.rules().checks_listed_cluster {
         return Ok(());
     }
     let Some((id, cluster_id)) = DataDirectory::identify(directory.fs(), directory.path())? else {
         return Ok(());
     };
-    bootstrap::look_ahead(
+    bootstrap::precheck(
         directory,
-        local(config, id, cluster_id),
+        local_identity(config, id, cluster_id),
         profile.rules(),
-        profile.words(),
+        profile.remedies(),
         connector,
     )
     .await
 }
 
 /// Whether this member's recorded addresses differ from its configured ones.
-fn has_moved(opened: &Opened<impl Fs>, local: &Local, profile: &Profile) -> bool {
-    let own = opened.configuration().and_then(|members| members.member(local.node_id));
+fn has_moved(opened: &Opened<impl Fs>, local: &Local, profile: &MembershipConfig) -> bool {
+    let recorded = opened.configuration().and_then(|members| members.member(local.node_id));
     // A new member may not have received the entry that records its client address yet.
-    let Some(own) = own.filter(|own| !own.client_address.is_empty()) else { return false };
-    if own.peer_address != local.peer_address && profile.is_like_etcd {
+    let Some(recorded) = recorded.filter(|recorded| !recorded.client_address.is_empty()) else {
+        return false;
+    };
+    if recorded.peer_address != local.peer_address && profile.follows_etcd_rules {
         tracing::warn!(
             "the cluster records the peer address {} for this node, but its flags specify {}: if the node moved, run \
              etcdctl member update so that new members can find it",
-            own.peer_address,
+            recorded.peer_address,
             local.peer_address
         );
     }
-    (&own.peer_address, &own.client_address) != (&local.peer_address, &local.client_address)
+    (&recorded.peer_address, &recorded.client_address) != (&local.peer_address, &local.client_address)
 }
 
-fn warn_of_other_scheme(members: Option<&Configuration>, id: NodeId, is_encrypted: bool) {
-    let Some(recorded) = members.map(|all| Details::of(all, id).peer) else { return };
+fn warn_of_scheme_mismatch(members: Option<&Configuration>, id: NodeId, is_encrypted: bool) {
+    let Some(recorded) = members.map(|all| Details::for_member(all, id).peer) else { return };
     if recorded.is_encrypted() == Some(!is_encrypted) {
         tracing::warn!(
             "the cluster records the peer URLs {} for this node, but its settings use a different URL scheme: run etcdctl \
@@ -189,7 +212,7 @@ fn warn_of_other_scheme(members: Option<&Configuration>, id: NodeId, is_encrypte
     }
 }
 
-fn local(config: &NodeConfig, node_id: NodeId, cluster_id: Option<ClusterId>) -> Local {
+fn local_identity(config: &NodeConfig, node_id: NodeId, cluster_id: Option<ClusterId>) -> Local {
     Local {
         node_id,
         name: config.name.clone(),
@@ -200,7 +223,7 @@ fn local(config: &NodeConfig, node_id: NodeId, cluster_id: Option<ClusterId>) ->
     }
 }
 
-fn announce(config: &NodeConfig, data_dir: &Path, opened: &Opened<impl Fs>, local: &Local) {
+fn log_startup(config: &NodeConfig, data_dir: &Path, opened: &Opened<impl Fs>, local: &Local) {
     opened.findings.trace();
     let state = opened.recovered.hard_state;
     let cluster_id =
@@ -223,7 +246,7 @@ fn announce(config: &NodeConfig, data_dir: &Path, opened: &Opened<impl Fs>, loca
         "node starting, with its data in {}",
         absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned()).display()
     );
-    let urls = config.network.advertised().client.of(&local.client_address);
+    let urls = config.network.advertised().client.for_member(&local.client_address);
     if let Some(url) = urls.iter().find(|url| url.starts_with("http")) {
         tracing::info!("the dashboard and the key browser are at {url}/ui");
     }

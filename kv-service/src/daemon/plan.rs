@@ -19,7 +19,7 @@ pub(super) enum Flag {
 }
 
 impl Flag {
-    pub(super) const fn of(is_set: bool, was_set: bool) -> Self {
+    pub(super) const fn new(is_set: bool, was_set: bool) -> Self {
         match (is_set, was_set) {
             (false, _) => Self::Absent,
             (true, false) => Self::New,
@@ -30,7 +30,7 @@ impl Flag {
 
 /// Everything that the plan depends on.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Facts {
+pub(super) struct PlanInputs {
     pub(super) force_new_cluster: Flag,
     pub(super) others_are_lost: Flag,
     /// Whether the log belongs to a cluster. Inspected only if `--force-new-cluster` is new.
@@ -70,23 +70,23 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    pub(super) fn new(facts: Facts) -> Self {
-        let force = match facts.force_new_cluster {
+    pub(super) fn new(inputs: PlanInputs) -> Self {
+        let force = match inputs.force_new_cluster {
             Flag::Absent => Force::NotRequested,
             Flag::Repeated => Force::IgnoreRepeated,
-            Flag::New if !facts.has_cluster => Force::IgnoreWithoutCluster,
-            Flag::New if facts.others_are_lost == Flag::New => Force::RecoverUnchecked,
+            Flag::New if !inputs.has_cluster => Force::IgnoreWithoutCluster,
+            Flag::New if inputs.others_are_lost == Flag::New => Force::RecoverUnchecked,
             // Enforces invariant `a refusal lasts`.
-            Flag::New if facts.was_refused => Force::Refuse,
+            Flag::New if inputs.was_refused => Force::Refuse,
             Flag::New => Force::RecoverIfLost,
         };
-        let ignores_others_are_lost = match facts.others_are_lost {
+        let ignores_others_are_lost = match inputs.others_are_lost {
             Flag::Absent => false,
             Flag::New => force == Force::NotRequested,
             Flag::Repeated => true,
         };
         let recovers = matches!(force, Force::RecoverIfLost | Force::RecoverUnchecked);
-        let load = if recovers || facts.has_pending_recovery { Load::AfterRecovery } else { Load::Early };
+        let load = if recovers || inputs.has_pending_recovery { Load::AfterRecovery } else { Load::Early };
         Self { force, ignores_others_are_lost, load }
     }
 }
@@ -98,16 +98,16 @@ mod tests {
 
     #[test]
     fn the_flags_and_the_directory_determine_the_plan() {
-        let member = Facts {
+        let member = PlanInputs {
             force_new_cluster: Absent,
             others_are_lost: Absent,
             has_cluster: true,
             was_refused: false,
             has_pending_recovery: false,
         };
-        let empty = Facts { has_cluster: false, ..member };
-        let refused = Facts { was_refused: true, ..member };
-        let recovered = Facts { has_pending_recovery: true, ..member };
+        let empty = PlanInputs { has_cluster: false, ..member };
+        let refused = PlanInputs { was_refused: true, ..member };
+        let recovered = PlanInputs { has_pending_recovery: true, ..member };
         for (directory, force_new_cluster, others_are_lost, force, ignores_others_are_lost, load) in [
             (member, Absent, Absent, Force::NotRequested, false, Load::Early),
             (member, Absent, New, Force::NotRequested, true, Load::Early),
@@ -123,8 +123,8 @@ mod tests {
             (recovered, Absent, Absent, Force::NotRequested, false, Load::AfterRecovery),
             (recovered, Repeated, Absent, Force::IgnoreRepeated, false, Load::AfterRecovery),
         ] {
-            let facts = Facts { force_new_cluster, others_are_lost, ..directory };
-            assert_eq!(Plan::new(facts), Plan { force, ignores_others_are_lost, load }, "{facts:?}");
+            let inputs = PlanInputs { force_new_cluster, others_are_lost, ..directory };
+            assert_eq!(Plan::new(inputs), Plan { force, ignores_others_are_lost, load }, "{inputs:?}");
         }
     }
 }

@@ -15,9 +15,9 @@ use raft_net::tls::{Servers, Tls, TlsConnector, TlsError, TlsListener};
 
 use super::StartError;
 use super::certificates::{load, warn_of_certificate_problems};
-use crate::config::listen::{Plan, Port};
+use crate::config::listen::{ListenPlan, Port};
 use crate::config::port_zero::Socket;
-use crate::config::url::{Dials, Url};
+use crate::config::url::{DialSchemes, Url};
 use crate::membership::schemes::Schemes;
 use crate::node::address::Address;
 use crate::node::network::Network;
@@ -33,15 +33,15 @@ pub(crate) struct Ports {
 impl Ports {
     /// Binds all ports. Also returns the metrics listener, if configured, and the addresses of all sockets.
     pub(super) async fn bind(
-        plan: Plan,
+        plan: ListenPlan,
         socket_mode: Option<u32>,
     ) -> Result<(Self, Option<Box<dyn Listener>>, Vec<Socket>), StartError> {
         let mut sockets = Vec::new();
         let load_if_used = |port: &Port| port.uses_tls.then(|| load(port)).transpose();
         let (client_tls, peer_tls) = (load_if_used(&plan.client)?, load_if_used(&plan.peer)?);
         warn_of_certificate_problems(&plan, client_tls.as_deref(), peer_tls.as_deref());
-        let network = network(&plan, peer_tls.clone(), client_tls.clone());
-        let Plan { client, peer, metrics, .. } = plan;
+        let network = build_network(&plan, peer_tls.clone(), client_tls.clone());
+        let ListenPlan { client, peer, metrics, .. } = plan;
         warn_of_plain_urls(&client);
         warn_of_plain_urls(&peer);
         warn_of_open_client_port(&client);
@@ -59,33 +59,34 @@ impl Ports {
         if metrics.is_empty() {
             return Ok((ports, None, sockets));
         }
-        let metrics = Port { name: "metrics", urls: metrics, has_own_urls: true, ..client };
+        let metrics = Port { name: "metrics", urls: metrics, has_explicit_urls: true, ..client };
         Ok((ports, Some(listen(&metrics, client_tls.as_ref(), socket_mode, &mut sockets).await?), sockets))
     }
 
     /// Builds the connector for dialling peers, without binding any port.
-    pub(crate) fn connector(plan: &Plan) -> Result<Arc<dyn Connector>, TlsError> {
+    pub(crate) fn connector(plan: &ListenPlan) -> Result<Arc<dyn Connector>, TlsError> {
         let tls = plan.peer.uses_tls.then(|| load(&plan.peer)).transpose()?;
-        Ok(network(plan, tls, None).connector())
+        Ok(build_network(plan, tls, None).connector())
     }
 }
 
 /// `peer_tls` and `client_tls` are `None` for a port without TLS.
-fn network(plan: &Plan, peer_tls: Option<Arc<Tls>>, client_tls: Option<Arc<Tls>>) -> Network {
+fn build_network(plan: &ListenPlan, peer_tls: Option<Arc<Tls>>, client_tls: Option<Arc<Tls>>) -> Network {
     // With a plaintext peer port, certificates are only needed to dial members that use TLS, so they are optional.
-    let spare = || {
+    let dial_only_tls = || {
         let unusable =
             |error: &TlsError| tracing::warn!("{error}; this node cannot reach a member that uses TLS");
-        (plan.dials == Dials::Both).then(|| load(&plan.peer).inspect_err(unusable).ok())?
+        (plan.dials == DialSchemes::Both).then(|| load(&plan.peer).inspect_err(unusable).ok())?
     };
-    let (connector, schemes): (Arc<dyn Connector>, _) = match (peer_tls.clone().or_else(spare), plan.dials) {
-        (None, Dials::Plain) => (Arc::new(PeerConnector), None),
-        (Some(tls), Dials::Tls) => (Arc::new(TlsConnector::new(PeerConnector, tls)), None),
-        (tls, _) => {
-            let schemes = Schemes::new(tls, plan.listed.clone(), plan.own.is_encrypted());
-            (Arc::clone(&schemes).for_any_node(), Some(schemes as _))
-        }
-    };
+    let (connector, schemes): (Arc<dyn Connector>, _) =
+        match (peer_tls.clone().or_else(dial_only_tls), plan.dials) {
+            (None, DialSchemes::Plain) => (Arc::new(PeerConnector), None),
+            (Some(tls), DialSchemes::Tls) => (Arc::new(TlsConnector::new(PeerConnector, tls)), None),
+            (tls, _) => {
+                let schemes = Schemes::new(tls, plan.join_urls.clone(), plan.peer_url.is_encrypted());
+                (Arc::clone(&schemes).for_any_node(), Some(schemes as _))
+            }
+        };
     let mut network = Network::with_certificates(connector, peer_tls, client_tls);
     network.per_member = schemes;
     network
@@ -93,7 +94,7 @@ fn network(plan: &Plan, peer_tls: Option<Arc<Tls>>, client_tls: Option<Arc<Tls>>
 
 fn warn_of_plain_urls(port: &Port) {
     let name = port.name;
-    let remedy = match port.has_own_urls {
+    let remedy = match port.has_explicit_urls {
         true => "use an https URL and configure certificates",
         false => "create certificates with kvctl cert, and set --tls-ca, --tls-cert and --tls-key",
     };
@@ -131,7 +132,7 @@ fn warn_of_open_peer_port(peer: &Port, trusts_clients: bool) {
              --peer-trusted-ca-file)"
         );
     } else if trusts_clients && peer.tls.servers != Servers::Node && !peer.has_allowed_names() {
-        if peer.has_own_urls && peer.tls.dial_identity.is_none() {
+        if peer.has_explicit_urls && peer.tls.dial_identity.is_none() {
             // This is how kubeadm sets up etcd. Its clients have client-only certificates, which the peer port rejects.
             tracing::info!(
                 "clients and members share a CA, so the peer port accepts any server certificate from that CA. \
@@ -140,9 +141,9 @@ fn warn_of_open_peer_port(peer: &Port, trusts_clients: bool) {
             );
             return;
         }
-        let which = if peer.tls.dial_identity.is_some() { "" } else { " that is also valid for servers" };
+        let qualifier = if peer.tls.dial_identity.is_some() { "" } else { " that is also valid for servers" };
         tracing::warn!(
-            "clients and nodes share a CA, so the peer port accepts any client certificate{which}: use separate \
+            "clients and nodes share a CA, so the peer port accepts any client certificate{qualifier}: use separate \
              CAs, or set --peer-allowed-cn (etcd's --peer-cert-allowed-cn)"
         );
     }
@@ -184,8 +185,8 @@ async fn bind(
         return Ok((Box::new(listener), None));
     }
     let listener = match address.as_str().parse::<SocketAddr>() {
-        Ok(any) if any.ip().is_unspecified() && port.has_own_urls => {
-            TcpListener::bind_all(any.port()).await?
+        Ok(wildcard) if wildcard.ip().is_unspecified() && port.has_explicit_urls => {
+            TcpListener::bind_all(wildcard.port()).await?
         }
         _ => TcpListener::bind(address.as_str()).await?,
     };
@@ -201,9 +202,9 @@ impl Listener for Listeners {
     async fn accept(&mut self) -> io::Result<Accepted> {
         // Rotate the polling order so that a busy socket cannot starve the others.
         self.0.rotate_left(1);
-        let mut waiting: Vec<_> = self.0.iter_mut().map(|listener| listener.accept()).collect();
+        let mut accepts: Vec<_> = self.0.iter_mut().map(|listener| listener.accept()).collect();
         poll_fn(|context| {
-            let mut polled = waiting.iter_mut().map(|accept| accept.as_mut().poll(context));
+            let mut polled = accepts.iter_mut().map(|accept| accept.as_mut().poll(context));
             polled.find(Poll::is_ready).unwrap_or(Poll::Pending)
         })
         .await

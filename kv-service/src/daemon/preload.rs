@@ -17,7 +17,7 @@ use crate::node::data_dir::{DataDirectory, Opened, SNAPSHOTS};
 use crate::store::Preloaded;
 
 /// How often to check whether the load is waiting for memory.
-const PAUSE: Duration = Duration::from_secs(1);
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A running load of the newest snapshot.
 pub(super) struct Preload {
@@ -49,22 +49,22 @@ impl Preload {
         probes: &mut ProbeResponder<'_>,
     ) -> Option<Preloaded> {
         let verified = opened.newest_snapshot.last;
-        let stored = opened.replay_bytes();
-        let note = probes.note;
-        let explain = async {
+        let total_bytes = opened.replay_bytes();
+        let note = probes.wait_reason;
+        let report_shortage = async {
             while !memory.activity().memory.is_waiting() {
-                sleep(PAUSE).await;
+                sleep(MEMORY_POLL_INTERVAL).await;
             }
             let loaded = memory.activity().memory.loaded_bytes();
-            memory.estimate_need(loaded, stored.saturating_sub(loaded));
-            tracing::error!("{}", memory.shortage());
-            note.send_replace(Some(memory.shortage()));
+            memory.estimate_need(loaded, total_bytes.saturating_sub(loaded));
+            tracing::error!("{}", memory.shortage_message());
+            note.send_replace(Some(memory.shortage_message()));
             probes.run().await
         };
         let state = tokio::select! {
             biased;
             state = self.state => state,
-            never = explain => match never {},
+            never = report_shortage => match never {},
         };
         note.send_replace(None);
         state.ok()?.filter(|_| self.last == verified)

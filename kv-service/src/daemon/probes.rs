@@ -6,7 +6,7 @@ use std::future::pending;
 
 use raft_net::connector::Listener;
 
-use crate::node::bootstrap::Note;
+use crate::node::bootstrap::WaitReasonSender;
 use crate::server::waiting;
 
 /// Borrows the client and metrics ports until the server starts.
@@ -15,7 +15,7 @@ pub(super) struct ProbeResponder<'a> {
     pub(super) client: &'a mut dyn Listener,
     pub(super) metrics: &'a mut Option<Box<dyn Listener>>,
     /// The reason for the wait, which the responses include.
-    pub(super) note: &'a Note,
+    pub(super) wait_reason: &'a WaitReasonSender,
     /// Keeps gRPC channels from becoming ready, so that clients stay with the members that still run etcd.
     pub(super) refuses_channels: bool,
 }
@@ -34,14 +34,15 @@ impl ProbeResponder<'_> {
     pub(super) async fn run(&mut self) -> Infallible {
         let client = async {
             if self.refuses_channels {
-                waiting::answer_without_channels(&mut *self.client, self.name, self.note.subscribe()).await
+                waiting::serve_without_channels(&mut *self.client, self.name, self.wait_reason.subscribe())
+                    .await
             } else {
-                waiting::answer(&mut *self.client, self.name, self.note.subscribe()).await
+                waiting::serve_not_ready(&mut *self.client, self.name, self.wait_reason.subscribe()).await
             }
         };
         let metrics = async {
             let Some(listener) = self.metrics.as_mut() else { return pending().await };
-            waiting::answer(&mut **listener, self.name, self.note.subscribe()).await
+            waiting::serve_not_ready(&mut **listener, self.name, self.wait_reason.subscribe()).await
         };
         tokio::select! {
             biased;

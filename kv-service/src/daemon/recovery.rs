@@ -1,7 +1,7 @@
 //! Recovers from quorum loss by making one surviving node the only voter of a new cluster. Used by `kvd recover` and
 //! `--force-new-cluster`.
 //!
-//! [`others`] checks that the cluster no longer works. [`Examined`] changes the directory. [`advance`] completes the
+//! [`others`] checks that the cluster no longer works. [`PreparedRecovery`] changes the directory. [`advance`] completes the
 //! recovery when the node starts. [`force`] runs the recovery for `--force-new-cluster`.
 
 mod advance;
@@ -98,15 +98,15 @@ fn open_verified<F: Fs>(
 }
 
 /// The open directory of a node that can be recovered.
-pub(crate) struct Examined<F: Fs> {
+pub(crate) struct PreparedRecovery<F: Fs> {
     opened: Opened<F>,
     errors: Receiver<StoreError>,
     recovery: Recovery,
 }
 
-impl<F: Fs> Examined<F> {
+impl<F: Fs> PreparedRecovery<F> {
     /// Opens the directory and plans the recovery. Fails if the node is already the only voter, unless `is_forced`.
-    pub(crate) fn of(
+    pub(crate) fn prepare(
         directory: &DataDirectory<F>,
         log: &LogOptions,
         new_cluster: ClusterId,
@@ -126,9 +126,9 @@ impl<F: Fs> Examined<F> {
 
     /// The role of the node in the old cluster.
     pub(crate) fn role(&self) -> MemberRole {
-        let own =
+        let local =
             self.opened.configuration().and_then(|configuration| configuration.member(self.opened.node_id));
-        own.map_or(self.report().survivor.role, |member| member.role)
+        local.map_or(self.report().survivor.role, |member| member.role)
     }
 
     /// Fails if the cluster may still be working, or if another member was already recovered.
@@ -138,12 +138,14 @@ impl<F: Fs> Examined<F> {
         listed: &[Address],
         connector: &Arc<dyn Connector>,
     ) -> Result<(), RecoverError> {
-        if let Some(own) = self.report().old_cluster
-            && directory.is_superseded(own)?
+        if let Some(old_cluster) = self.report().old_cluster
+            && directory.is_superseded(old_cluster)?
         {
-            return Err(Alive::Superseded { file: directory.path().join(superseded_file(own)) }.into());
+            return Err(
+                Alive::Superseded { file: directory.path().join(superseded_file(old_cluster)) }.into()
+            );
         }
-        Ok(others::ask_others(self.report(), self.opened.configuration(), listed, connector).await?)
+        Ok(others::check_members(self.report(), self.opened.configuration(), listed, connector).await?)
     }
 
     /// Durably makes the node the only member of a new cluster.

@@ -10,7 +10,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use crate::config::logging::log_queue;
 
 /// The exit code after a second signal. The immediate exit loses no acknowledged write.
-const EXIT_AT_ONCE: i32 = 1;
+const FORCED_EXIT_CODE: i32 = 1;
 
 pub(super) struct Signals {
     terminate: Signal,
@@ -46,7 +46,7 @@ pub(super) fn exit_on_next() -> io::Result<()> {
         let signal = runtime.block_on(signals.next());
         tracing::warn!("{signal} while stopping: exiting immediately; acknowledged writes are safe");
         log_queue::flush();
-        process::exit(EXIT_AT_ONCE)
+        process::exit(FORCED_EXIT_CODE)
     };
     thread::Builder::new().name("signals".to_owned()).spawn(wait).map(drop)
 }

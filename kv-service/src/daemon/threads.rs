@@ -11,17 +11,17 @@ use crate::memory::trim_idle_workers;
 use crate::tasks::workers::Workers;
 
 /// The maximum time to wait for background threads after the node has stopped.
-const THREADS_TIMEOUT: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Workers poll for I/O events after this many tasks, so that a new request waits behind only a few expensive ones.
-const TASKS_BETWEEN_CHECKS: u32 = 15;
+const EVENT_INTERVAL: u32 = 15;
 
 /// Runs a node. This thread becomes its consensus thread.
 pub(super) fn block_on(
     config: ThreadsConfig,
     node: impl AsyncFnOnce(Workers) -> Result<(), RunError>,
 ) -> Result<(), RunError> {
-    let _until_stopped = RunningNode::new();
+    let _running = RunningNode::new();
     let consensus = Builder::new_current_thread().enable_all().build().map_err(StartError::Runtime)?;
     let mut builder = Builder::new_multi_thread();
     if config.trims_idle_workers {
@@ -30,14 +30,14 @@ pub(super) fn block_on(
     let workers = builder
         .worker_threads(config.workers)
         .thread_name("kv-client")
-        .event_interval(TASKS_BETWEEN_CHECKS)
+        .event_interval(EVENT_INTERVAL)
         .enable_all()
         .build()
         .map_err(StartError::Runtime)?;
     let shared_thread = config.shares_consensus_thread.then(|| consensus.handle().clone());
     let result = consensus.block_on(node(Workers::new(workers.handle().clone(), shared_thread)));
     // Stop the workers first, because their tasks may hold timers that belong to the consensus runtime.
-    workers.shutdown_timeout(THREADS_TIMEOUT);
-    consensus.shutdown_timeout(THREADS_TIMEOUT);
+    workers.shutdown_timeout(SHUTDOWN_TIMEOUT);
+    consensus.shutdown_timeout(SHUTDOWN_TIMEOUT);
     result
 }

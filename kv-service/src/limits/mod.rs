@@ -334,10 +334,10 @@ pub(crate) const MAX_VISITS_PER_WRITE: u64 = 2_000_000;
 pub(crate) const MAX_SHORT_WRITE_BYTES: usize = 4 << 10;
 
 /// Initial size limit for unpaginated results. A read that exceeds it is retried with a higher limit.
-pub(crate) const INITIAL_WHOLE_RESULT_BYTES: usize = 4 << 20;
+pub(crate) const INITIAL_UNPAGED_RESULT_BYTES: usize = 4 << 20;
 
 /// Hard size limit for unpaginated results, regardless of the budget.
-pub(crate) const MAX_WHOLE_RESULT_BYTES: usize = 1 << 30;
+pub(crate) const MAX_UNPAGED_RESULT_BYTES: usize = 1 << 30;
 
 /// The maximum number of keys per page when streaming a large range.
 pub(crate) const MAX_RANGE_KEYS_PER_TURN: u32 = 500;
@@ -356,7 +356,7 @@ pub(crate) const MAX_BACKUPS_PER_NODE: usize = 2;
 pub(crate) const MIN_BACKUP_PART_BYTES: usize = 64 << 10;
 
 // Unpaginated results may use a quarter of the budget, and the first attempt must fit even the smallest budget.
-const _: () = assert!(INITIAL_WHOLE_RESULT_BYTES <= BUDGET_RESERVE_BYTES / 4);
+const _: () = assert!(INITIAL_UNPAGED_RESULT_BYTES <= BUDGET_RESERVE_BYTES / 4);
 
 // --- Expensive work ---
 
@@ -458,7 +458,7 @@ const _: () = assert!(MIN_PROGRESS_BACKOFF.as_nanos() <= MAX_PROGRESS_BACKOFF.as
 // --- Leases ---
 
 /// Generated lease IDs have 14 digits, because some JSON libraries, such as Lua's, preserve no more.
-pub(crate) const MIN_CHOSEN_LEASE_ID: u64 = 10_u64.pow(13);
+pub(crate) const MIN_GENERATED_LEASE_ID: u64 = 10_u64.pow(13);
 
 /// The minimum lease TTL in the etcd API. Shorter TTLs are raised to this value.
 pub(crate) const MIN_LEASE_TTL_SECONDS: i64 = 1;
@@ -504,14 +504,14 @@ pub(crate) const PASSWORD_HASH_ITERATIONS: u32 = 600_000;
 pub(crate) const MAX_WAITING_LOGINS: usize = 64;
 
 /// How many recently served logins the login queue tracks when deciding who goes next.
-pub(crate) const MAX_REMEMBERED_LOGIN_TURNS: usize = 256;
+pub(crate) const MAX_RECENT_LOGINS: usize = 256;
 
 /// The maximum number of cached logins.
-pub(crate) const MAX_REMEMBERED_LOGINS: usize = 10_000;
+pub(crate) const MAX_CACHED_LOGINS: usize = 10_000;
 
 /// The maximum number of tokens whose last use is tracked (about 5 MiB). Untracked tokens expire based on their login
 /// time. A user's logins within the same second share a token.
-pub(crate) const MAX_REMEMBERED_TOKENS: usize = 65_536;
+pub(crate) const MAX_TRACKED_TOKENS: usize = 65_536;
 
 /// How many tracked tokens are checked for expiry each time a token is added.
 pub(crate) const MAX_TOKENS_PER_SWEEP: usize = 4;
@@ -558,7 +558,7 @@ pub(crate) const PEER_PING_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The number of election timeouts without a leader after which the node requests the status of the other
 /// members.
-pub(crate) const MAX_SILENT_ELECTION_TIMEOUTS: u32 = 3;
+pub(crate) const MAX_LEADERLESS_ELECTION_TIMEOUTS: u32 = 3;
 
 /// The minimum time between two requests for the status of the other members.
 pub(crate) const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(3);

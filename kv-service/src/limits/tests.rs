@@ -29,7 +29,7 @@ fn sizing_page() -> String {
 }
 
 #[test]
-fn each_row_of_the_table_in_the_manual_has_the_value_of_its_limit() {
+fn sizing_table_matches_the_limits() {
     let expected = [
         ("unread responses per stream", size(MAX_UNREAD_BYTES)),
         ("expected results of in-flight writes per connection", size(MAX_EXPECTED_RESULT_BYTES)),
@@ -45,17 +45,17 @@ fn each_row_of_the_table_in_the_manual_has_the_value_of_its_limit() {
     ];
     let page = sizing_page();
     let rows = page.lines().skip_while(|line| !line.starts_with("| limit | value |")).skip(2);
-    let found: Vec<_> = rows
+    let documented: Vec<_> = rows
         .map_while(|row| {
             let mut cells = row.strip_prefix("| ")?.split(" | ");
             Some((cells.next()?, cells.next()?.to_owned()))
         })
         .collect();
-    assert_eq!(found, expected, "update the table of fixed limits in docs/sizing.md");
+    assert_eq!(documented, expected, "update the table of fixed limits in docs/sizing.md");
 }
 
 #[test]
-fn the_text_of_the_manual_has_the_values_of_the_limits() {
+fn sizing_text_matches_the_limits() {
     let page = sizing_page().replace('\n', " ");
     for phrase in [
         format!("--request-memory + {}", size(BUDGET_RESERVE_BYTES)),

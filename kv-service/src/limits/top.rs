@@ -45,7 +45,7 @@ pub(crate) const MAX_SCANNED_KEYS_PER_TURN: usize = 20_000;
 pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A scan is cached for this multiple of its duration, so open dashboards use at most 5% of one core.
-pub(crate) const PAUSES_PER_SCAN: u32 = 20;
+pub(crate) const SCAN_CACHE_FACTOR: u32 = 20;
 
 /// The slow request threshold. The leader also uses it when logging the stages of slow writes.
 pub(crate) const DEFAULT_SLOW_REQUEST_TIME: Duration = Duration::from_millis(500);

@@ -19,13 +19,13 @@ pub(super) async fn claim(
     let request =
         Message { head: postcard::to_stdvec(&(CLAIM_TAG, applicant)).ok()?.into(), tail: Bytes::new() };
     let stream = Dialer::new(connector, local, GREETING_TIMEOUT).open_stream(address).await.ok()??;
-    let answer = call_once(stream, &request, GREETING_TIMEOUT).await?;
-    Some(match postcard::from_bytes(&answer.tail).ok()? {
+    let response = call_once(stream, &request, GREETING_TIMEOUT).await?;
+    Some(match postcard::from_bytes(&response.tail).ok()? {
         ClaimAnswer::Decided(Ok(id)) => Reservation::Granted(id),
         ClaimAnswer::Decided(Err(Denial::NotFound)) => Reservation::Missing,
         ClaimAnswer::Decided(Err(Denial::AddressTaken { id, name })) => Reservation::Taken { id, name },
         ClaimAnswer::Decided(Err(denial)) => Reservation::Denied(denial.to_string()),
-        ClaimAnswer::Open { is_reserved } => Reservation::Open { is_reserved },
+        ClaimAnswer::Open { is_reserved } => Reservation::Undecided { is_reserved },
         ClaimAnswer::NoCluster => return None,
     })
 }

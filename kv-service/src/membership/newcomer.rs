@@ -12,54 +12,54 @@ use raft_net::{Local, answer_greetings};
 
 use super::claim::claim;
 use super::restored::Seed;
-use crate::config::Profile;
+use crate::config::MembershipConfig;
 use crate::node::StartError;
 use crate::node::bootstrap::{
-    Contacts, Decision, Directory, Facts, Introduction, Note, Origin, WaitLogger, decide,
+    Contacts, Decision, Directory, Facts, Introduction, Origin, WaitLogger, WaitReasonSender, decide,
 };
 use crate::node::data_dir::{DataDirectory, Peers, error_sinks};
 
 /// A starting node, with its peer port.
-pub(crate) struct Start<'a, F: Fs> {
+pub(crate) struct StartingNode<'a, F: Fs> {
     pub(crate) directory: &'a DataDirectory<F>,
     pub(crate) log: &'a LogOptions,
-    pub(crate) profile: &'a Profile,
+    pub(crate) profile: &'a MembershipConfig,
     pub(crate) connector: &'a Arc<dyn Connector>,
     pub(crate) listener: &'a mut dyn Listener,
-    pub(crate) note: &'a Note,
+    pub(crate) wait_reason: &'a WaitReasonSender,
 }
 
-impl<F: Fs> Start<'_, F> {
+impl<F: Fs> StartingNode<'_, F> {
     /// Establishes the identity of a new or restored node, which may mean waiting indefinitely for other nodes. Does
     /// nothing for an existing member. `local` builds this node's description from an id. Cancel-safe.
     pub(crate) async fn prepare(mut self, local: impl Fn(NodeId) -> Local) -> Result<(), StartError> {
         let (directory, profile) = (self.directory, self.profile);
         directory.complete_adoption(self.log)?;
-        let found = DataDirectory::identify(directory.fs(), directory.path())?;
+        let identity = DataDirectory::identify(directory.fs(), directory.path())?;
         if let Some(seed) = Seed::read(directory)? {
             let incomplete = || StartError::Join {
                 dir: directory.path().to_owned(),
                 reason: "the restore was interrupted: empty the directory, and restore again".to_owned(),
             };
-            let (id, _) = found.ok_or_else(incomplete)?;
+            let (id, _) = identity.ok_or_else(incomplete)?;
             return seed.form_cluster(self, local(id)).await;
         }
-        let id = match found {
+        let id = match identity {
             Some((_, Some(_))) => return Ok(()),
             // Opening the log persists its random node id, so a claim that is retried after a crash presents the same id.
             _ => directory.open(self.log, &error_sinks().0, Peers::Listed)?.node_id,
         };
-        let local = profile.introduce(local(id));
+        let local = profile.add_token(local(id));
         let claimant = Arc::new((Arc::clone(self.connector), local.clone(), profile.applicant(&local)));
-        let ask = move |address: String| {
+        let send_claim = move |address: String| {
             let claimant = Arc::clone(&claimant);
             async move { claim(&*claimant.0, &claimant.1, &claimant.2, &address).await }
         };
-        let contacts = Contacts::claiming(
+        let contacts = Contacts::with_claim(
             self.connector,
             &local,
-            Introduction::of(&local).others().cloned().collect(),
-            ask,
+            Introduction::from_local(&local).others().cloned().collect(),
+            send_claim,
         );
         if let Decision::Run(reserved) = self.decide(&local, Directory::Empty, contacts).await?
             && reserved != id
@@ -78,22 +78,22 @@ impl<F: Fs> Start<'_, F> {
         mut contacts: Contacts,
     ) -> Result<Decision, StartError> {
         let rules = self.profile.rules();
-        let words = self.profile.words();
-        let own = &Introduction::of(local);
+        let words = self.profile.remedies();
+        let introduction = &Introduction::from_local(local);
         let dir = self.directory.path();
         let origin = match directory {
-            Directory::Restored { .. } if own.has_takeover_token() => Origin::Takeover,
+            Directory::Restored { .. } if introduction.has_takeover_token() => Origin::Takeover,
             Directory::Restored { .. } => Origin::Restore,
             _ => Origin::Flags,
         };
-        let mut wait_logger = WaitLogger::new(self.note, words, origin);
+        let mut wait_logger = WaitLogger::new(self.wait_reason, words, origin);
         let decided = async {
             loop {
                 match decide(Facts {
                     rules,
-                    own,
+                    local: introduction,
                     directory,
-                    answers: &contacts.answers,
+                    responses: &contacts.responses,
                     waited: Duration::ZERO,
                 }) {
                     Decision::Wait(reason) => wait_logger.log(reason),

@@ -1,9 +1,9 @@
-//! Derives a node's handshake data and bootstrap rules from its membership settings ([`Profile`]).
+//! Derives a node's handshake data and bootstrap rules from its membership settings ([`MembershipConfig`]).
 
 use raft_net::Local;
 
 use super::roster::{Applicant, Port};
-use crate::config::Profile;
+use crate::config::MembershipConfig;
 use crate::node::bootstrap::{Rules, Statement};
 use crate::node::remedies::RemedyTexts;
 use crate::{CLUSTER_VERSION, INITIAL_CLUSTER_VERSION};
@@ -11,7 +11,7 @@ use crate::{CLUSTER_VERSION, INITIAL_CLUSTER_VERSION};
 /// etcd's default for `--initial-cluster-token`.
 const DEFAULT_TOKEN: &str = "etcd-cluster";
 
-impl Profile {
+impl MembershipConfig {
     pub(crate) fn applicant(&self, local: &Local) -> Applicant {
         Applicant {
             id: local.node_id,
@@ -23,20 +23,20 @@ impl Profile {
     }
 
     /// The highest cluster version at which this node may create a cluster.
-    pub(crate) const fn founding_version(&self) -> u32 {
-        if self.is_on_trial { INITIAL_CLUSTER_VERSION } else { CLUSTER_VERSION }
+    pub(crate) const fn bootstrap_version(&self) -> u32 {
+        if self.upgrade_trial { INITIAL_CLUSTER_VERSION } else { CLUSTER_VERSION }
     }
 
     pub(crate) const fn rules(&self) -> Rules {
-        if self.is_like_etcd { Rules::ETCD } else { Rules::KVD }
+        if self.follows_etcd_rules { Rules::ETCD } else { Rules::KVD }
     }
 
-    pub(crate) const fn words(&self) -> &'static RemedyTexts {
-        if self.is_like_etcd { RemedyTexts::ETCD } else { RemedyTexts::KVD }
+    pub(crate) const fn remedies(&self) -> &'static RemedyTexts {
+        if self.follows_etcd_rules { RemedyTexts::ETCD } else { RemedyTexts::KVD }
     }
 
     /// Adds the cluster token to this node's handshake.
-    pub(crate) fn introduce(&self, mut local: Local) -> Local {
+    pub(crate) fn add_token(&self, mut local: Local) -> Local {
         Statement::add_all(&mut local, token_statement(self.token.as_deref()));
         local
     }

@@ -18,12 +18,12 @@ use raft_log::LogOptions;
 use raft_net::Local;
 use serde::{Deserialize, Serialize};
 
-use super::newcomer::Start;
+use super::newcomer::StartingNode;
 use super::profile::token_statement;
 use crate::INITIAL_CLUSTER_VERSION;
 use crate::node::StartError;
 use crate::node::bootstrap::{Contacts, Decision, Directory, Introduction, Statement};
-use crate::node::data_dir::founding::{FoundingError, write_first_snapshot};
+use crate::node::data_dir::founding::{PopulateError, write_first_snapshot};
 use crate::node::data_dir::{DataDirectory, FolderError, Peers, error_sinks};
 
 /// The term of the snapshot and the initial configuration. This term never has a leader.
@@ -46,9 +46,9 @@ pub(crate) fn write_state<F: Fs>(
     log: &LogOptions,
     index: LogIndex,
     state: Box<dyn SnapshotView>,
-) -> Result<(), FoundingError> {
+) -> Result<(), PopulateError> {
     // A snapshot needs a configuration, so use a placeholder. Its only voter does not exist, so no election can start.
-    let absent = Member {
+    let placeholder = Member {
         id: NodeId::new(u64::MAX).expect("not zero"),
         role: MemberRole::Voter,
         newest_version: INITIAL_CLUSTER_VERSION,
@@ -56,7 +56,8 @@ pub(crate) fn write_state<F: Fs>(
         peer_address: String::new(),
         client_address: String::new(),
     };
-    let configuration = Configuration::new(INITIAL_CLUSTER_VERSION, vec![absent]).expect("it has one voter");
+    let configuration =
+        Configuration::new(INITIAL_CLUSTER_VERSION, vec![placeholder]).expect("it has one voter");
     let meta = SnapshotMeta {
         last: EntryId::new(TERM, index),
         configuration_index: index,
@@ -66,7 +67,7 @@ pub(crate) fn write_state<F: Fs>(
     write_first_snapshot(directory, log, hard_state, meta, state)
 }
 
-fn join_cluster(cluster_id: ClusterId) -> Write {
+fn cluster_id_write(cluster_id: ClusterId) -> Write {
     let hard_state = Some(HardState { cluster_id: Some(cluster_id), current_term: TERM, voted_for: None });
     Write { id: WriteId::default().next(), hard_state, ..Write::default() }
 }
@@ -84,7 +85,7 @@ impl Seed {
     /// the cluster id is not announced until the seed file is removed.
     pub(super) async fn form_cluster<F: Fs>(
         self,
-        mut start: Start<'_, F>,
+        mut start: StartingNode<'_, F>,
         local: Local,
     ) -> Result<(), StartError> {
         let directory = start.directory;
@@ -99,11 +100,14 @@ impl Seed {
             let mut local = Local { peer_address, join, ..local };
             let snapshot = Statement::Snapshot(format!("{digest} of version {version}"));
             Statement::add_all(&mut local, [snapshot].into_iter().chain(token_statement(token.as_deref())));
-            let contacts =
-                Contacts::new(start.connector, &local, Introduction::of(&local).others().cloned().collect());
+            let contacts = Contacts::new(
+                start.connector,
+                &local,
+                Introduction::from_local(&local).others().cloned().collect(),
+            );
             let write = match start.decide(&local, Directory::Restored { version }, contacts).await? {
-                Decision::Found(configuration) => first_entry(&configuration, last.index.next()),
-                Decision::Join(cluster_id) => join_cluster(cluster_id),
+                Decision::Create(configuration) => first_entry_write(&configuration, last.index.next()),
+                Decision::Join(cluster_id) => cluster_id_write(cluster_id),
                 other => {
                     unreachable!("a restored node runs only in a cluster, but the decision is {other:?}")
                 }
@@ -117,13 +121,13 @@ impl Seed {
     }
 }
 
-fn first_entry(configuration: &Configuration, index: LogIndex) -> Write {
+fn first_entry_write(configuration: &Configuration, index: LogIndex) -> Write {
     tracing::info!(members = configuration.members().len(), "creating a cluster from the restored snapshot");
     let (mut payload, mut block) = (Vec::new(), BlockBuilder::new());
     configuration.encode(&mut payload);
     block.push(EntryKind::Configuration, &[&payload]);
     Write {
         append: block.finish(index, TERM).into_iter().collect(),
-        ..join_cluster(configuration.cluster_id())
+        ..cluster_id_write(configuration.cluster_id())
     }
 }

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::url::Url;
 
 /// The first cluster version whose configurations contain notes.
-pub(crate) const HAS_NOTES: u32 = 3;
+pub(crate) const NOTES_MIN_VERSION: u32 = 3;
 
 /// The address of a port, and all URLs under which it is advertised.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,7 +63,7 @@ pub(crate) struct Details {
 }
 
 impl Details {
-    pub(crate) fn of(members: &Configuration, id: NodeId) -> Self {
+    pub(crate) fn for_member(members: &Configuration, id: NodeId) -> Self {
         postcard::from_bytes(members.note(id)).unwrap_or_default()
     }
 
@@ -74,7 +74,7 @@ impl Details {
 
 /// The addresses of all peer URLs of a member.
 pub(crate) fn peer_addresses(members: &Configuration, id: NodeId) -> Vec<String> {
-    let port = Details::of(members, id).peer;
+    let port = Details::for_member(members, id).peer;
     let urls = members.member(id).and_then(|member| port.urls_at(&member.peer_address)).unwrap_or_default();
     urls.iter().filter_map(|url| Some(url.parse::<Url>().ok()?.address().reachable().to_string())).collect()
 }
@@ -83,7 +83,7 @@ pub(crate) fn peer_addresses(members: &Configuration, id: NodeId) -> Vec<String>
 /// although it votes only after it has caught up.
 pub(crate) fn is_learner(members: &Configuration, member: &Member) -> bool {
     match member.role {
-        MemberRole::Promotable => Details::of(members, member.id).source == IdSource::Node,
+        MemberRole::Promotable => Details::for_member(members, member.id).source == IdSource::Node,
         _ => !members.quorum().contains(member.id),
     }
 }
@@ -163,7 +163,7 @@ pub(crate) enum Denial {
     #[error("cannot add a voter: too few voters have started to form a quorum in the enlarged cluster")]
     TooFewStarted,
     #[error(
-        "this membership change needs cluster version {HAS_NOTES}: upgrade all members first, or use kvctl \
+        "this membership change needs cluster version {NOTES_MIN_VERSION}: upgrade all members first, or use kvctl \
          member"
     )]
     OldCluster,
@@ -172,7 +172,7 @@ pub(crate) enum Denial {
 }
 
 /// The id of the member affected by an [`Edit`], or why the edit was refused.
-pub(crate) type Edited = Result<NodeId, Denial>;
+pub(crate) type EditResult = Result<NodeId, Denial>;
 
 /// The peer request tag that identifies a claim. Decoded by `service::peers`.
 pub(crate) const CLAIM_TAG: u32 = 3;
@@ -180,7 +180,7 @@ pub(crate) const CLAIM_TAG: u32 = 3;
 /// The response to a claim, sent in the message's tail.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ClaimAnswer {
-    Decided(Edited),
+    Decided(EditResult),
     /// The responding node has no member list.
     NoCluster,
     /// No leader has ruled on the claim. `is_reserved` is based on the responding node's own member list.
@@ -197,9 +197,11 @@ impl Edit {
         max_learners: Option<usize>,
     ) -> Result<(Member, Details), Denial> {
         let existing =
-            |id| Ok((members.member(id).ok_or(Denial::NotFound)?.clone(), Details::of(members, id)));
+            |id| Ok((members.member(id).ok_or(Denial::NotFound)?.clone(), Details::for_member(members, id)));
         let (member, details) = match self {
-            Self::Reserve { .. } if members.cluster_version() < HAS_NOTES => return Err(Denial::OldCluster),
+            Self::Reserve { .. } if members.cluster_version() < NOTES_MIN_VERSION => {
+                return Err(Denial::OldCluster);
+            }
             Self::Reserve { id, peer, is_learner } => {
                 let member = Member {
                     id: *id,
@@ -223,9 +225,9 @@ impl Edit {
                     member = node.member(member.id, member.role, &member.peer_address);
                 }
                 // As in etcd, only an operator may change recorded peer URLs or downgrade them from TLS.
-                let lowers =
+                let downgrades_tls =
                     details.peer.is_encrypted() == Some(true) && node.peer.is_encrypted() != Some(true);
-                if details.peer.urls_at(&member.peer_address).is_none() && !lowers {
+                if details.peer.urls_at(&member.peer_address).is_none() && !downgrades_tls {
                     details.peer = node.peer.clone();
                 }
                 (member, Details { client: node.client.clone(), ..details })
@@ -260,11 +262,11 @@ impl Edit {
 
 fn claim(members: &Configuration, node: &Applicant) -> Result<(Member, Details), Denial> {
     let claimed = IdSource::Claimed { ticket: node.id };
-    let with_details = |member: &Member| (member.clone(), Details::of(members, member.id));
+    let with_details = |member: &Member| (member.clone(), Details::for_member(members, member.id));
     let mut all = members.members().iter().map(with_details);
     // Claims are idempotent, because the node may have missed the response to an earlier attempt.
-    if let Some(own) = all.find(|(member, details)| member.id == node.id || details.source == claimed) {
-        return Ok(own);
+    if let Some(existing) = all.find(|(member, details)| member.id == node.id || details.source == claimed) {
+        return Ok(existing);
     }
     let (member, details) =
         members_at(members, &node.peer).map(with_details).next().ok_or(Denial::NotFound)?;
@@ -286,8 +288,10 @@ fn new_role(
 ) -> Result<MemberRole, Denial> {
     let (learners, voters): (Vec<_>, Vec<_>) =
         members.members().iter().partition(|member| is_learner(members, member));
-    let started =
-        voters.iter().filter(|voter| Details::of(members, voter.id).source != IdSource::Reserved).count();
+    let started = voters
+        .iter()
+        .filter(|voter| Details::for_member(members, voter.id).source != IdSource::Reserved)
+        .count();
     // As in etcd, the started voters must be a majority afterwards, unless the cluster grows from one voter to two.
     if !wants_learner && voters.len() > 1 && 2 * started <= voters.len() + 1 {
         return Err(Denial::TooFewStarted);
@@ -308,8 +312,8 @@ fn new_role(
 /// The members that have the address or one of the URLs of `peer`.
 fn members_at<'a>(members: &'a Configuration, peer: &'a Port) -> impl Iterator<Item = &'a Member> {
     members.members().iter().filter(move |member| {
-        let known = Details::of(members, member.id).peer;
-        let urls = known.urls_at(&member.peer_address).unwrap_or_default();
+        let recorded = Details::for_member(members, member.id).peer;
+        let urls = recorded.urls_at(&member.peer_address).unwrap_or_default();
         member.peer_address == peer.address || urls.iter().any(|url| peer.urls.contains(url))
     })
 }

@@ -17,7 +17,7 @@ use super::roster::Details;
 use crate::config::url::Url;
 
 /// Prefixes a resolved address that is retried with TLS after a plaintext attempt.
-const WITH_TLS: &str = "tls+";
+const TLS_PREFIX: &str = "tls+";
 
 /// Tracks which peers require TLS. Used by nodes that are configured with certificates.
 #[derive(Debug)]
@@ -45,17 +45,17 @@ impl Schemes {
         let listed = |address: &str| {
             self.listed.iter().find(|url| url.address().as_str() == address).map(Url::is_encrypted)
         };
-        let of_member = self.members().as_ref().and_then(|all| {
-            let is_meant =
+        let member_uses_tls = self.members().as_ref().and_then(|configuration| {
+            let is_target =
                 |member: &&Member| peer.map_or(member.peer_address == address, |id| member.id == id);
-            let member = all.members().iter().find(is_meant)?;
-            Details::of(all, member.id)
+            let member = configuration.members().iter().find(is_target)?;
+            Details::for_member(configuration, member.id)
                 .peer
                 .is_encrypted()
                 .or_else(|| listed(&member.peer_address))
                 .or(Some(self.is_encrypted))
         });
-        of_member.or_else(|| listed(address)).unwrap_or(self.is_encrypted)
+        member_uses_tls.or_else(|| listed(address)).unwrap_or(self.is_encrypted)
     }
 
     fn members(&self) -> MutexGuard<'_, Option<Arc<Configuration>>> {
@@ -88,15 +88,15 @@ impl Connector for Route {
     /// Falls back to TLS for a plaintext URL. Otherwise, a node that missed the leader's move to TLS could not respond
     /// to that leader, and would never learn the new URL.
     async fn resolve(&self, address: &str) -> io::Result<Vec<String>> {
-        let mut found = PeerConnector.resolve(address).await?;
+        let mut addresses = PeerConnector.resolve(address).await?;
         if self.schemes.tls.is_some() && !self.schemes.needs_tls(self.peer, address) {
-            found.extend(found.clone().iter().map(|resolved| format!("{WITH_TLS}{resolved}")));
+            addresses.extend(addresses.clone().iter().map(|resolved| format!("{TLS_PREFIX}{resolved}")));
         }
-        Ok(found)
+        Ok(addresses)
     }
 
     async fn connect_resolved(&self, address: &str, resolved: &str) -> io::Result<BoxStream> {
-        let resolved = match resolved.strip_prefix(WITH_TLS) {
+        let resolved = match resolved.strip_prefix(TLS_PREFIX) {
             Some(resolved) => resolved,
             // Enforces invariant `never lowered`.
             None if self.schemes.needs_tls(self.peer, address) => resolved,

@@ -34,30 +34,30 @@ pub(crate) fn trim_idle_workers(workers: &mut Builder) {
 
 pub(super) struct Allocator {
     has_huge_pages: bool,
-    purges_at_once: bool,
-    usual_purge_kibibytes: c_long,
+    purges_immediately: bool,
+    default_purge_kibibytes: c_long,
 }
 
 impl Allocator {
     pub(super) fn new() -> Self {
-        let usual_purge_kibibytes = mimalloc::option_get(IMMEDIATE_PURGE_SIZE);
-        Self { has_huge_pages: true, purges_at_once: false, usual_purge_kibibytes }
+        let default_purge_kibibytes = mimalloc::option_get(IMMEDIATE_PURGE_SIZE);
+        Self { has_huge_pages: true, purges_immediately: false, default_purge_kibibytes }
     }
 
-    pub(super) fn follow(&mut self, plan: &MemoryPlan) {
+    pub(super) fn apply(&mut self, plan: &MemoryPlan) {
         if self.has_huge_pages && !plan.allows_huge_pages {
             self.has_huge_pages = false;
             system::disable_huge_pages();
         }
-        if plan.purges_at_once == self.purges_at_once {
+        if plan.purges_immediately == self.purges_immediately {
             return;
         }
-        self.purges_at_once = plan.purges_at_once;
-        if plan.purges_at_once {
+        self.purges_immediately = plan.purges_immediately;
+        if plan.purges_immediately {
             mimalloc::option_set(IMMEDIATE_PURGE_SIZE, PAGE_KIBIBYTES);
             mimalloc::collect(true);
         } else {
-            mimalloc::option_set(IMMEDIATE_PURGE_SIZE, self.usual_purge_kibibytes);
+            mimalloc::option_set(IMMEDIATE_PURGE_SIZE, self.default_purge_kibibytes);
         }
     }
 }

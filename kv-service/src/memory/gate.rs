@@ -26,13 +26,13 @@ pub(super) struct Gate {
 
 /// Counts a write as in flight until this guard is dropped.
 #[derive(Debug)]
-pub(crate) struct Growth(Option<(Arc<Gate>, u64)>);
+pub(crate) struct GrowthPermit(Option<(Arc<Gate>, u64)>);
 
-impl Growth {
+impl GrowthPermit {
     pub(crate) const NONE: Self = Self(None);
 }
 
-impl Drop for Growth {
+impl Drop for GrowthPermit {
     fn drop(&mut self) {
         if let Some((gate, bytes)) = &self.0 {
             gate.finished.fetch_add(*bytes, Relaxed);
@@ -57,8 +57,8 @@ impl Gate {
     /// Sets a new budget and wakes waiting writes. `measure` returns how many more bytes the store may grow.
     pub(super) fn refill(&self, measure: impl FnOnce() -> u64) {
         let finished = self.finished.load(Relaxed);
-        let left = measure();
-        self.allowed.store(if left >= AMPLE_BYTES { u64::MAX } else { finished + left }, Relaxed);
+        let headroom = measure();
+        self.allowed.store(if headroom >= AMPLE_BYTES { u64::MAX } else { finished + headroom }, Relaxed);
         self.measured.notify_waiters();
     }
 
@@ -67,26 +67,30 @@ impl Gate {
         self.has_waiters.swap(false, Relaxed)
     }
 
-    pub(super) fn try_admit(self: &Arc<Self>, bytes: u64) -> Option<Growth> {
+    pub(super) fn try_admit(self: &Arc<Self>, bytes: u64) -> Option<GrowthPermit> {
         let allowed = self.allowed.load(Relaxed);
         if allowed == u64::MAX {
-            return Some(Growth::NONE);
+            return Some(GrowthPermit::NONE);
         }
         let add = |admitted| (admitted < allowed).then_some(admitted + bytes);
         self.admitted.fetch_update(Relaxed, Relaxed, add).ok()?;
-        Some(Growth(Some((Arc::clone(self), bytes))))
+        Some(GrowthPermit(Some((Arc::clone(self), bytes))))
     }
 
     /// Waits until the write may start. Returns `None` as soon as `must_wait` returns false.
-    pub(super) async fn admit(self: &Arc<Self>, bytes: u64, must_wait: impl Fn() -> bool) -> Option<Growth> {
+    pub(super) async fn admit(
+        self: &Arc<Self>,
+        bytes: u64,
+        must_wait: impl Fn() -> bool,
+    ) -> Option<GrowthPermit> {
         let _turn = self.queue.lock().await;
         loop {
             let measured = self.measured.notified();
             if !must_wait() {
                 return None;
             }
-            if let Some(growth) = self.try_admit(bytes) {
-                return Some(growth);
+            if let Some(permit) = self.try_admit(bytes) {
+                return Some(permit);
             }
             self.has_waiters.store(true, Relaxed);
             measured.await;

@@ -41,7 +41,7 @@ impl Reports {
     }
 
     /// The largest store that a majority of the voters can hold.
-    fn of_majority(&self, members: &Configuration) -> u64 {
+    fn majority_capacity(&self, members: &Configuration) -> u64 {
         let quorum = members.quorum();
         let capacities = quorum.voters().into_iter().map(|id| self.capacity(id));
         capacities.filter(|size| quorum.agrees(|id| self.capacity(id) >= *size)).max().unwrap_or(u64::MAX)
@@ -50,27 +50,27 @@ impl Reports {
     /// The maximum store size including history, given `live` bytes of keys and leases.
     pub(crate) fn ceiling(&self, members: &Configuration, live: u64) -> u64 {
         let capacities = members.quorum().voters().into_iter().map(|id| self.capacity(id));
-        let for_history =
+        let history_limits =
             capacities.filter(|size| *size > live).map(|size| size.max(live + MIN_HISTORY_BYTES));
-        for_history.fold(self.of_majority(members), u64::min)
+        history_limits.fold(self.majority_capacity(members), u64::min)
     }
 
     /// Returns a voter to transfer leadership to, if the cluster could then hold significantly more data.
-    pub(crate) fn successor(&self, members: &Configuration, own: Report) -> Option<NodeId> {
-        let clearly_more = |bytes: u64| bytes.saturating_add(bytes / 8);
+    pub(crate) fn successor(&self, members: &Configuration, local: Report) -> Option<NodeId> {
+        let with_margin = |bytes: u64| bytes.saturating_add(bytes / 8);
         let voters = self.reachable.iter().filter(|id| members.quorum().contains(**id));
         let best = voters.map(|id| self.last[id]).max_by_key(|report| report.capacity)?;
         // A leader uses more memory than a follower, so comparing capacities alone would make equal members trade
         // leadership forever. A leader that cannot apply entries (capacity 0) stalls the cluster, so any working voter is
         // better.
-        let gains = match own.capacity {
+        let is_worthwhile = match local.capacity {
             0 => best.capacity > 0,
             _ => {
-                best.limit >= clearly_more(own.limit)
-                    && self.of_majority(members) >= clearly_more(own.capacity)
+                best.limit >= with_margin(local.limit)
+                    && self.majority_capacity(members) >= with_margin(local.capacity)
             }
         };
-        (gains && best.id != own.id).then_some(best.id)
+        (is_worthwhile && best.id != local.id).then_some(best.id)
     }
 }
 
@@ -82,7 +82,7 @@ mod tests {
 
     /// Each node has a limit and a capacity in MiB. The first one leads, and the fourth is a learner. Returns the
     /// ceiling and the successor.
-    fn judge(nodes: &[(u64, u64)], live: u64) -> (u64, Option<u64>) {
+    fn ceiling_and_successor(nodes: &[(u64, u64)], live: u64) -> (u64, Option<u64>) {
         let id = |number| NodeId::new(number).unwrap();
         let member = |number: u64| Member {
             id: id(number),
@@ -105,23 +105,27 @@ mod tests {
     }
 
     #[test]
-    fn the_majority_limits_the_keys_and_each_voter_that_can_hold_them_limits_the_history() {
+    fn the_majority_limits_live_data_and_small_voters_limit_history() {
         let (small, large) = ((128, 50), (512, 300));
-        assert_eq!(judge(&[large, small, small], 60), (50, None));
-        assert_eq!(judge(&[large, large, small], 10), (50, None));
-        assert_eq!(judge(&[large, large, small], 45), (61, None));
-        assert_eq!(judge(&[large, large, small], 60), (300, None));
-        assert_eq!(judge(&[large, large, large, small], 10), (300, None));
-        assert_eq!(judge(&[large, small], 60), (300, None), "a member without a report limits nothing");
+        assert_eq!(ceiling_and_successor(&[large, small, small], 60), (50, None));
+        assert_eq!(ceiling_and_successor(&[large, large, small], 10), (50, None));
+        assert_eq!(ceiling_and_successor(&[large, large, small], 45), (61, None));
+        assert_eq!(ceiling_and_successor(&[large, large, small], 60), (300, None));
+        assert_eq!(ceiling_and_successor(&[large, large, large, small], 10), (300, None));
+        assert_eq!(
+            ceiling_and_successor(&[large, small], 60),
+            (300, None),
+            "a member without a report limits nothing"
+        );
     }
 
     #[test]
     fn a_leader_hands_over_only_if_the_cluster_can_then_hold_clearly_more() {
         let (small, large) = ((128, 50), (512, 300));
-        assert_eq!(judge(&[small, large, (512, 301)], 45).1, Some(3));
-        assert_eq!(judge(&[small, large, small], 45).1, None);
-        assert_eq!(judge(&[(128, 30), small, small], 25).1, None);
-        assert_eq!(judge(&[(128, 0), small, (128, 0)], 25).1, Some(2));
-        assert_eq!(judge(&[(128, 0), (128, 0), (128, 0), large], 25).1, None);
+        assert_eq!(ceiling_and_successor(&[small, large, (512, 301)], 45).1, Some(3));
+        assert_eq!(ceiling_and_successor(&[small, large, small], 45).1, None);
+        assert_eq!(ceiling_and_successor(&[(128, 30), small, small], 25).1, None);
+        assert_eq!(ceiling_and_successor(&[(128, 0), small, (128, 0)], 25).1, Some(2));
+        assert_eq!(ceiling_and_successor(&[(128, 0), (128, 0), (128, 0), large], 25).1, None);
     }
 }

@@ -44,10 +44,10 @@ use tokio::sync::Mutex;
 
 pub(crate) use allocator::trim_idle_workers;
 use gate::Gate;
-pub(crate) use gate::Growth;
+pub(crate) use gate::GrowthPermit;
 pub(crate) use members::{Report, Reports};
 pub(crate) use offline::{Allowance, Shortage};
-use plan::{Connections, MemoryPlan};
+use plan::{ConnectionPolicy, MemoryPlan};
 use pressure::Reading;
 pub(crate) use pressure::{allocated, can_serve, needed_limit};
 use system::{Cgroup, Charges};
@@ -67,28 +67,28 @@ const NEED_STEP_BYTES: u64 = 64 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Limit {
     /// Set by the operator.
-    Given(u64),
+    Configured(u64),
     /// Detected from the system, and reread while the node runs.
-    OfSystem(u64),
+    Detected(u64),
 }
 
 impl Limit {
     pub(crate) const fn bytes(self) -> u64 {
         // Cap the limit so that the watermarks, which are signed, cannot overflow.
         const MAX_BYTES: u64 = 1 << 56;
-        let (Self::Given(bytes) | Self::OfSystem(bytes)) = self;
+        let (Self::Configured(bytes) | Self::Detected(bytes)) = self;
         if bytes < MAX_BYTES { bytes } else { MAX_BYTES }
     }
 
     /// Whether files in `dir` count towards this limit: they are on tmpfs, and the cgroup allows less than twice the limit.
-    pub(crate) fn includes(self, dir: &Path) -> bool {
+    pub(crate) fn counts_files_in(self, dir: &Path) -> bool {
         system::is_on_tmpfs(dir) && Cgroup::find().is_some_and(|cgroup| cgroup.capacity() < 2 * self.bytes())
     }
 
-    /// Caps a buffer's usual size at 1/`parts` of the limit, but not below 1 MiB.
-    pub(crate) fn fit(limit: Option<Self>, usual_bytes: usize, parts: u64) -> usize {
-        let part = limit.and_then(|limit| usize::try_from(limit.bytes() / parts).ok());
-        part.map_or(usual_bytes, |part| part.max(1 << 20).min(usual_bytes))
+    /// Caps a buffer's usual size at 1/`divisor` of the limit, but not below 1 MiB.
+    pub(crate) fn cap_buffer(limit: Option<Self>, usual_bytes: usize, divisor: u64) -> usize {
+        let share = limit.and_then(|limit| usize::try_from(limit.bytes() / divisor).ok());
+        share.map_or(usual_bytes, |share| share.max(1 << 20).min(usual_bytes))
     }
 }
 
@@ -109,7 +109,7 @@ pub(crate) trait Clients: Debug + Send + Sync {
     fn limit_to(&self, available: u64, is_exhausted: bool);
 
     /// Cancels the requests of stalled clients, because writes are waiting for that memory.
-    fn release_hoarded(&self);
+    fn evict_stalled(&self);
 }
 
 /// A node's memory controller. Without a limit, it measures nothing and allows everything.
@@ -126,10 +126,10 @@ pub(crate) struct Memory {
     /// and the atomic flags below.
     plan: RwLock<Option<MemoryPlan>>,
     /// The cgroup's memory use outside this process, to the extent that it counts towards the limit.
-    beside: RwLock<Charges>,
+    external: RwLock<Charges>,
     has_data_on_tmpfs: bool,
     /// The estimated limit that an undersized node needs.
-    needed: AtomicU64,
+    needed_limit: AtomicU64,
     /// The size of the store that this node can hold, measured after it has freed what it can.
     capacity: AtomicU64,
     /// The largest store that the voters can hold. Only applies while this node is the leader.
@@ -137,7 +137,7 @@ pub(crate) struct Memory {
     is_under_pressure: AtomicBool,
     is_full: AtomicBool,
     /// Whether this node is the leader, and transferring leadership would not relieve a shortage.
-    decides: AtomicBool,
+    may_refuse_writes: AtomicBool,
     is_too_small: AtomicBool,
     defragmenting: Mutex<()>,
     pub(crate) delayed_writes: Counter,
@@ -162,14 +162,14 @@ impl Memory {
             gate: Arc::default(),
             monitor: OnceLock::new(),
             plan: RwLock::default(),
-            beside: RwLock::default(),
+            external: RwLock::default(),
             has_data_on_tmpfs,
-            needed: 0.into(),
+            needed_limit: 0.into(),
             capacity: u64::MAX.into(),
             cluster_ceiling: u64::MAX.into(),
             is_under_pressure: false.into(),
             is_full: false.into(),
-            decides: false.into(),
+            may_refuse_writes: false.into(),
             is_too_small: false.into(),
             defragmenting: Mutex::default(),
             delayed_writes: Counter::default(),
@@ -192,23 +192,25 @@ impl Memory {
 
     fn read(&self) -> Option<Reading> {
         let limit = self.limit()?;
-        let beside = *self.beside.read().unwrap_or_else(PoisonError::into_inner);
+        let external = *self.external.read().unwrap_or_else(PoisonError::into_inner);
         let connections = self.clients.connections();
         Some(Reading {
             limit,
             workers: self.workers,
-            resident: system::resident()? + beside.sockets + beside.tmpfs + connections * SOCKET_BYTES,
-            transient: self.clients.transient_bytes() + self.activity.copies.kept() + beside.sockets,
+            resident: system::resident()? + external.sockets + external.tmpfs + connections * SOCKET_BYTES,
+            transient: self.clients.transient_bytes()
+                + self.activity.copies.pinned_bytes()
+                + external.sockets,
             connections: connections * CONNECTION_BYTES + self.clients.stream_bytes(),
-            files: beside.tmpfs,
+            files: external.tmpfs,
             has_data_on_tmpfs: self.has_data_on_tmpfs,
-            other_processes: beside.anonymous,
+            other_processes: external.anonymous,
             store: self.activity.memory.footprint(),
         })
     }
 
     /// Names the significant consumers of memory other than the keys.
-    pub(crate) fn competitors(&self) -> Vec<&'static str> {
+    pub(crate) fn other_consumers(&self) -> Vec<&'static str> {
         let reading = self.read().unwrap_or_default();
         let all = [(reading.connections, "open connections"), (reading.files, "files on tmpfs")];
         let large = all.into_iter().filter(|(bytes, _)| bytes.cast_signed() > reading.headroom() / 8);
@@ -220,7 +222,7 @@ impl Memory {
     }
 
     pub(crate) fn admits_connections(&self) -> bool {
-        self.plan().is_none_or(|plan| plan.connections == Connections::Accept)
+        self.plan().is_none_or(|plan| plan.connections == ConnectionPolicy::Accept)
     }
 
     /// The memory available for another large response.
@@ -231,7 +233,8 @@ impl Memory {
     /// Whether a delete could need more memory than is available. This only happens if the limit was lowered or an older
     /// release filled the store.
     pub(crate) fn lacks_deletion_reserve(&self) -> bool {
-        self.spare() == 0 && self.activity.memory.footprint().deletion > self.activity.memory.for_deletion()
+        self.spare() == 0
+            && self.activity.memory.footprint().deletion > self.activity.memory.deletion_budget()
     }
 
     /// The maximum store size including history, measured the same way as the quota.
@@ -240,12 +243,12 @@ impl Memory {
     }
 
     /// Whether the keys alone reach the ceiling. Writes then wait, or are refused.
-    pub(crate) fn lacks_room(&self) -> bool {
+    pub(crate) fn is_at_ceiling(&self) -> bool {
         self.ceiling() <= self.activity.memory.footprint().live || self.is_full.load(Relaxed)
     }
 
     pub(crate) fn refuses_writes(&self) -> bool {
-        self.is_full.load(Relaxed) && self.decides.load(Relaxed)
+        self.is_full.load(Relaxed) && self.may_refuse_writes.load(Relaxed)
     }
 
     pub(crate) fn is_under_pressure(&self) -> bool {
@@ -261,14 +264,14 @@ impl Memory {
     /// `remaining` bytes to go.
     pub(crate) fn estimate_need(&self, loaded: u64, remaining: u64) {
         if let Some(reading) = self.read() {
-            self.needed.store(reading.needed_limit(loaded, remaining), Relaxed);
+            self.needed_limit.store(reading.needed_limit(loaded, remaining), Relaxed);
         }
     }
 
     /// The message shown to the operator when the node [is too small](Self::is_too_small).
-    pub(crate) fn shortage(&self) -> String {
+    pub(crate) fn shortage_message(&self) -> String {
         let limit = self.limit.load(Relaxed);
-        let steps = self.needed.load(Relaxed).max(limit) / NEED_STEP_BYTES + 1;
+        let steps = self.needed_limit.load(Relaxed).max(limit) / NEED_STEP_BYTES + 1;
         format!(
             "the data does not fit into this node's {} MiB of memory: it needs about {} MiB to apply its log, \
              including history. The node serves no keys, and nothing is lost. Raise --memory-limit or the cgroup's memory \
@@ -285,18 +288,18 @@ impl Memory {
 
     /// Sets the [cluster-wide ceiling](Reports::ceiling), and whether this node should refuse writes once the store is
     /// full.
-    pub(crate) fn follow_members(&self, ceiling: u64, decides: bool) {
+    pub(crate) fn set_cluster_ceiling(&self, ceiling: u64, may_refuse_writes: bool) {
         self.cluster_ceiling.store(ceiling, Relaxed);
-        self.decides.store(decides, Relaxed);
+        self.may_refuse_writes.store(may_refuse_writes, Relaxed);
     }
 
     /// Admits a write that grows the store by `bytes`, unless it would have to wait.
-    pub(crate) fn try_grow(&self, bytes: u64) -> Option<Growth> {
+    pub(crate) fn try_grow(&self, bytes: u64) -> Option<GrowthPermit> {
         self.gate.try_admit(bytes)
     }
 
     /// Like [`try_grow`](Self::try_grow), but waits. Returns `None` as soon as `must_wait` returns false.
-    pub(crate) async fn grow(&self, bytes: u64, must_wait: impl Fn() -> bool) -> Option<Growth> {
+    pub(crate) async fn grow(&self, bytes: u64, must_wait: impl Fn() -> bool) -> Option<GrowthPermit> {
         self.delayed_writes.add(1);
         if let Some(monitor) = self.monitor.get() {
             monitor.unpark();

@@ -8,23 +8,23 @@ use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use super::allocator::Allocator;
-use super::plan::{Connections, Demand, MemoryPlan};
+use super::plan::{ConnectionPolicy, Demand, MemoryPlan};
 use super::pressure::MemoryLevel;
 use super::system::{Cgroup, Charges};
 use super::{Limit, Memory, system};
 
 /// The longest and the shortest time between two measurements.
-const MAX_PAUSE: Duration = Duration::from_secs(1);
-const MIN_PAUSE: Duration = Duration::from_millis(2);
+const MAX_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_INTERVAL: Duration = Duration::from_millis(2);
 
 /// An upper bound on the allocation rate, used to schedule the next measurement before free memory can run out.
 const MAX_BYTES_PER_MICROSECOND: u64 = 2000;
 
 /// How often to reread the memory limit.
-const LIMIT_PAUSE: Duration = Duration::from_secs(1);
+const LIMIT_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// While connections exceed their share of memory, a batch of them is closed at this interval.
-const CLOSE_PAUSE: Duration = Duration::from_millis(100);
+const SHED_INTERVAL: Duration = Duration::from_millis(100);
 
 struct Monitor {
     cgroup: Option<Cgroup>,
@@ -50,11 +50,11 @@ impl Memory {
         monitor.step(self);
         let memory = Arc::downgrade(self);
         let thread = thread::Builder::new().name("kv-memory".into()).spawn(move || {
-            while let Some(pause) = memory.upgrade().map(|memory| monitor.step(&memory)) {
+            while let Some(interval) = memory.upgrade().map(|memory| monitor.step(&memory)) {
                 // A waiting write ends the pause early.
                 let parked_at = Instant::now();
-                thread::park_timeout(pause);
-                sleep(MIN_PAUSE.saturating_sub(parked_at.elapsed()));
+                thread::park_timeout(interval);
+                sleep(MIN_INTERVAL.saturating_sub(parked_at.elapsed()));
             }
         })?;
         self.monitor.get_or_init(|| thread.thread().clone());
@@ -65,15 +65,15 @@ impl Memory {
 impl Monitor {
     /// Measures, plans and acts. Returns the time until the next step.
     fn step(&mut self, memory: &Memory) -> Duration {
-        self.follow_limit(memory);
-        self.follow_charges(memory);
+        self.refresh_limit(memory);
+        self.refresh_charges(memory);
         let has_waiting_writes = memory.gate.take_has_waiters();
         let mut planned = None;
         memory.gate.refill(|| {
             let Some(reading) = memory.read() else { return 0 };
             let demand = Demand {
                 cluster_ceiling: memory.cluster_ceiling.load(Relaxed),
-                pinned_by_copies: memory.activity.copies.kept(),
+                pinned_by_copies: memory.activity.copies.pinned_bytes(),
                 has_waiting_writes,
             };
             let plan = MemoryPlan::new(&reading, demand);
@@ -81,39 +81,39 @@ impl Monitor {
             plan.for_writes
         });
         // After a failed measurement, writes wait and the rest of the previous plan stays in force.
-        let Some((reading, plan)) = planned else { return MAX_PAUSE / 10 };
-        self.carry_out(memory, plan);
+        let Some((reading, plan)) = planned else { return MAX_INTERVAL / 10 };
+        self.apply(memory, plan);
         if has_waiting_writes {
-            return 2 * MIN_PAUSE;
+            return 2 * MIN_INTERVAL;
         }
-        let left = reading.limit.saturating_sub(reading.resident + reading.other_processes);
-        Duration::from_micros(left / MAX_BYTES_PER_MICROSECOND).clamp(2 * MIN_PAUSE, MAX_PAUSE)
+        let free = reading.limit.saturating_sub(reading.resident + reading.other_processes);
+        Duration::from_micros(free / MAX_BYTES_PER_MICROSECOND).clamp(2 * MIN_INTERVAL, MAX_INTERVAL)
     }
 
-    fn carry_out(&mut self, memory: &Memory, plan: MemoryPlan) {
+    fn apply(&mut self, memory: &Memory, plan: MemoryPlan) {
         memory.activity.copies.set_available(plan.for_copies);
         memory.activity.memory.set_free(plan.for_entries);
         *memory.plan.write().unwrap_or_else(PoisonError::into_inner) = Some(plan);
         memory.clients.limit_to(plan.for_clients, plan.level == MemoryLevel::Exhausted);
         if plan.evicts_stalled_clients {
-            memory.clients.release_hoarded();
+            memory.clients.evict_stalled();
         }
-        if plan.connections != Connections::Shed {
+        if plan.connections != ConnectionPolicy::Shed {
             self.relieved_at = Instant::now();
-        } else if self.relieved_at.elapsed() >= CLOSE_PAUSE {
+        } else if self.relieved_at.elapsed() >= SHED_INTERVAL {
             memory.clients.close_some();
             self.relieved_at = Instant::now();
         }
-        self.allocator.follow(&plan);
+        self.allocator.apply(&plan);
     }
 
-    fn follow_limit(&mut self, memory: &Memory) {
-        if self.limit_read_at.elapsed() < LIMIT_PAUSE {
+    fn refresh_limit(&mut self, memory: &Memory) {
+        if self.limit_read_at.elapsed() < LIMIT_REFRESH_INTERVAL {
             return;
         }
         self.limit_read_at = Instant::now();
         self.cgroup = Cgroup::find();
-        if matches!(memory.source, Some(Limit::OfSystem(_)))
+        if matches!(memory.source, Some(Limit::Detected(_)))
             && let Some(limit) = system::limit_in(self.cgroup.as_ref())
             && memory.limit.swap(limit, Relaxed) != limit
         {
@@ -123,18 +123,18 @@ impl Monitor {
 
     /// Records the cgroup's memory use outside this process. If the cgroup allows more than the node's limit (because of
     /// swap or a lower `--memory-limit`), only usage beyond that difference is recorded.
-    fn follow_charges(&self, memory: &Memory) {
-        let mut beside = Charges::default();
+    fn refresh_charges(&self, memory: &Memory) {
+        let mut external = Charges::default();
         if let Some(cgroup) = &self.cgroup {
-            beside = cgroup.charges();
-            beside.anonymous = beside.anonymous.saturating_sub(system::resident().unwrap_or(0));
-            let mut outside = cgroup.capacity().saturating_sub(memory.limit.load(Relaxed));
-            for bytes in [&mut beside.tmpfs, &mut beside.sockets, &mut beside.anonymous] {
-                let covered = outside.min(*bytes);
+            external = cgroup.charges();
+            external.anonymous = external.anonymous.saturating_sub(system::resident().unwrap_or(0));
+            let mut slack = cgroup.capacity().saturating_sub(memory.limit.load(Relaxed));
+            for bytes in [&mut external.tmpfs, &mut external.sockets, &mut external.anonymous] {
+                let covered = slack.min(*bytes);
                 *bytes -= covered;
-                outside -= covered;
+                slack -= covered;
             }
         }
-        *memory.beside.write().unwrap_or_else(PoisonError::into_inner) = beside;
+        *memory.external.write().unwrap_or_else(PoisonError::into_inner) = external;
     }
 }

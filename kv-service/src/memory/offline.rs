@@ -18,7 +18,7 @@ use crate::store::Store;
 const MIB: u64 = 1 << 20;
 
 /// Memory kept free for the page cache and the command's output buffers.
-const OWN_RESERVE_BYTES: u64 = 12 * MIB;
+const COMMAND_RESERVE_BYTES: u64 = 12 * MIB;
 
 /// Cap on the memory reserved for the container's other processes, which are otherwise allowed to double in size.
 const MAX_OTHERS_RESERVE_BYTES: u64 = 24 * MIB;
@@ -38,19 +38,19 @@ const MIN_INCREASE_BYTES: u64 = 8 * MIB;
 /// A command ran out of memory in its container.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub(crate) struct Shortage {
-    /// The estimated memory of the whole process. Like `left`, it excludes the reserve.
+    /// The estimated memory of the whole process. Like `available`, it excludes the reserve.
     pub(crate) needed: u64,
     /// The additional memory for the [log](Allowance::expect_log), if none of it is ever compacted.
     log_growth: u64,
-    left: u64,
+    available: u64,
     reserve: u64,
 }
 
 impl fmt::Display for Shortage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let with_reserve = |bytes: u64| (bytes + OWN_RESERVE_BYTES + MAX_OTHERS_RESERVE_BYTES) / MIB;
-        // Always recommend more than `left`, which proved too little, even if the estimate is lower.
-        let minimum = self.left + (self.left / 8).max(MIN_INCREASE_BYTES);
+        let with_reserve = |bytes: u64| (bytes + COMMAND_RESERVE_BYTES + MAX_OTHERS_RESERVE_BYTES) / MIB;
+        // Always recommend more than `available`, which proved too little, even if the estimate is lower.
+        let minimum = self.available + (self.available / 8).max(MIN_INCREASE_BYTES);
         let needed = with_reserve(self.needed.max(minimum));
         let worst_case = with_reserve(self.needed + self.log_growth);
         write!(f, "this command needs about {needed} MiB of memory")?;
@@ -61,13 +61,13 @@ impl fmt::Display for Shortage {
             f,
             ", but its container has {} MiB left; nothing was changed. Raise the memory limit, or run the \
              command in another container",
-            (self.left + self.reserve) / MIB
+            (self.available + self.reserve) / MIB
         )
     }
 }
 
 impl Shortage {
-    pub(crate) fn of(error: &io::Error) -> Option<Self> {
+    pub(crate) fn from_io_error(error: &io::Error) -> Option<Self> {
         error.get_ref()?.downcast_ref().copied()
     }
 }
@@ -94,10 +94,10 @@ pub(crate) struct Allowance {
 impl Allowance {
     /// Outside a cgroup with a limit, the allowance is unlimited.
     pub(crate) fn new(input_bytes: u64) -> Self {
-        Self::within(Cgroup::find(), input_bytes)
+        Self::with_cgroup(Cgroup::find(), input_bytes)
     }
 
-    fn within(cgroup: Option<Cgroup>, input_bytes: u64) -> Self {
+    fn with_cgroup(cgroup: Option<Cgroup>, input_bytes: u64) -> Self {
         Self {
             baseline: cgroup.as_ref().and_then(|_| system::resident()).unwrap_or(0),
             cgroup,
@@ -125,7 +125,7 @@ impl Allowance {
 
     /// Call this before loading another `bytes` of input into the store.
     pub(crate) fn consume(&self, bytes: u64) -> io::Result<()> {
-        self.verdict()?;
+        self.check()?;
         let consumed = self.consumed.get() + bytes;
         if consumed >= self.measure_at.get() {
             let step = self.reserve(bytes)? / MAX_MEMORY_PER_BYTE;
@@ -140,7 +140,7 @@ impl Allowance {
         if self.cgroup.is_none() {
             return Ok(());
         }
-        let tombstones = store.deletion_bytes_of(block);
+        let tombstones = store.block_deletion_bytes(block);
         if tombstones >= MIN_STEP_BYTES {
             self.reserve(tombstones)?;
         }
@@ -167,18 +167,18 @@ impl Allowance {
 
     fn measure(&self, bytes: u64) -> Result<u64, Shortage> {
         let Some(cgroup) = &self.cgroup else { return Ok(u64::MAX) };
-        let Some(own) = system::resident() else { return Ok(u64::MAX) };
+        let Some(resident) = system::resident() else { return Ok(u64::MAX) };
         let charges = cgroup.charges();
-        let others = charges.anonymous.saturating_sub(own);
+        let others = charges.anonymous.saturating_sub(resident);
         let unused = cgroup.capacity().saturating_sub(others + charges.tmpfs + charges.sockets);
-        let reserve = unused.min(OWN_RESERVE_BYTES + others.min(MAX_OTHERS_RESERVE_BYTES));
-        let left = unused - reserve;
-        if left < own + system::HUGE_PAGE_BYTES {
+        let reserve = unused.min(COMMAND_RESERVE_BYTES + others.min(MAX_OTHERS_RESERVE_BYTES));
+        let available = unused - reserve;
+        if available < resident + system::HUGE_PAGE_BYTES {
             system::disable_huge_pages();
         }
-        left.checked_sub(own + bytes).ok_or_else(|| {
-            let (needed, log_growth) = self.estimate(own);
-            Shortage { needed: needed + bytes, log_growth, left, reserve }
+        available.checked_sub(resident + bytes).ok_or_else(|| {
+            let (needed, log_growth) = self.estimate(resident);
+            Shortage { needed: needed + bytes, log_growth, available, reserve }
         })
     }
 
@@ -186,13 +186,14 @@ impl Allowance {
     fn estimate(&self, resident: u64) -> (u64, u64) {
         let consumed = self.consumed.get();
         let used = resident.saturating_sub(self.baseline);
-        let after = |total: u64| self.baseline + extrapolate(used, consumed, total.saturating_sub(consumed));
-        let needed = after(self.input.get());
-        (needed, after(self.input.get() + self.log.get()) - needed)
+        let memory_after =
+            |total: u64| self.baseline + extrapolate(used, consumed, total.saturating_sub(consumed));
+        let needed = memory_after(self.input.get());
+        (needed, memory_after(self.input.get() + self.log.get()) - needed)
     }
 
     /// Fails if the load ran out of memory. Check this first, so that the loader's error is not mistaken for corruption.
-    pub(crate) fn verdict(&self) -> io::Result<()> {
+    pub(crate) fn check(&self) -> io::Result<()> {
         self.shortage.get().map_or(Ok(()), |shortage| Err(shortage.into()))
     }
 
@@ -223,21 +224,22 @@ mod tests {
 
     #[test]
     fn a_shortage_always_asks_for_more_than_is_left() {
-        for (estimate, shown) in [(20, 79), (35, 79), (36, 79), (100, 136)] {
+        for (estimate, displayed) in [(20, 79), (35, 79), (36, 79), (100, 136)] {
             let shortage =
-                Shortage { needed: estimate * MIB, log_growth: 0, left: 35 * MIB, reserve: 36 * MIB };
-            let expected = format!("needs about {shown} MiB of memory, but its container has 71 MiB left");
+                Shortage { needed: estimate * MIB, log_growth: 0, available: 35 * MIB, reserve: 36 * MIB };
+            let expected =
+                format!("needs about {displayed} MiB of memory, but its container has 71 MiB left");
             assert!(shortage.to_string().contains(&expected), "{shortage}");
         }
     }
 
     #[test]
     fn neither_the_log_nor_the_idle_process_inflates_the_estimate() {
-        let allowance = Allowance { baseline: 10 * MIB, ..Allowance::within(None, 45 * MIB) };
+        let allowance = Allowance { baseline: 10 * MIB, ..Allowance::with_cgroup(None, 45 * MIB) };
         allowance.expect_log(200 * MIB);
         allowance.consume(20 * MIB).unwrap();
         let (needed, log_growth) = allowance.estimate(35 * MIB);
-        let message = Shortage { needed, log_growth, left: 34 * MIB, reserve: 36 * MIB }.to_string();
+        let message = Shortage { needed, log_growth, available: 34 * MIB, reserve: 36 * MIB }.to_string();
         assert!(message.contains("needs about 102 MiB of memory (up to 352 MiB if"), "{message}");
     }
 
@@ -252,13 +254,13 @@ mod tests {
         write("proc/self/cgroup", "0::/\n".into());
         write("sys/fs/cgroup/memory.max", limit.to_string());
         write("sys/fs/cgroup/memory.stat", format!("anon 0\nfile {limit}\n"));
-        let allowance = Allowance::within(Cgroup::below(root.path()), 1 << 36);
+        let allowance = Allowance::with_cgroup(Cgroup::below(root.path()), 1 << 36);
         let read = || io::copy(&mut allowance.meter(io::repeat(0).take(8 * MIB)), &mut io::sink());
         read().expect("the kernel reclaims the page cache");
         write("sys/fs/cgroup/memory.stat", format!("anon 0\nshmem {}\n", limit - 5 * MIB));
         let error = read().unwrap_err();
         assert!(error.to_string().contains("has 5 MiB left"), "{error}");
-        assert!(Shortage::of(&error).unwrap().needed > 1 << 36);
-        assert!(allowance.verdict().is_err());
+        assert!(Shortage::from_io_error(&error).unwrap().needed > 1 << 36);
+        assert!(allowance.check().is_err());
     }
 }

@@ -18,7 +18,7 @@ pub(super) struct Demand {
 
 /// What to do about client connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Connections {
+pub(super) enum ConnectionPolicy {
     Accept,
     RefuseNew,
     /// Refuse new connections, and close some open ones if the shortage persists.
@@ -35,12 +35,12 @@ pub(super) struct MemoryPlan {
     pub(super) for_copies: u64,
     pub(super) for_clients: u64,
     pub(super) for_entries: i64,
-    pub(super) connections: Connections,
+    pub(super) connections: ConnectionPolicy,
     /// Whether to cancel the requests of stalled clients, because writes are waiting for that memory.
     pub(super) evicts_stalled_clients: bool,
     pub(super) allows_huge_pages: bool,
     /// Whether the allocator returns freed memory to the kernel without its usual delay.
-    pub(super) purges_at_once: bool,
+    pub(super) purges_immediately: bool,
 }
 
 impl MemoryPlan {
@@ -50,11 +50,11 @@ impl MemoryPlan {
         // Hysteresis: without a margin, the node would close connections that it just accepted.
         let accept_margin = reading.headroom().cast_unsigned() / 8;
         let connections = if reading.fits_connections(accept_margin) {
-            Connections::Accept
+            ConnectionPolicy::Accept
         } else if reading.fits_connections(0) {
-            Connections::RefuseNew
+            ConnectionPolicy::RefuseNew
         } else {
-            Connections::Shed
+            ConnectionPolicy::Shed
         };
         Self {
             level,
@@ -66,7 +66,7 @@ impl MemoryPlan {
             connections,
             evicts_stalled_clients: demand.has_waiting_writes && level >= MemoryLevel::Scarce,
             allows_huge_pages: spare >= HUGE_PAGE_BYTES,
-            purges_at_once: level >= MemoryLevel::Pressure
+            purges_immediately: level >= MemoryLevel::Pressure
                 || reading.workers > affordable_workers(reading.limit),
         }
     }
@@ -74,7 +74,7 @@ impl MemoryPlan {
 
 #[cfg(test)]
 mod tests {
-    use super::Connections::{Accept, RefuseNew, Shed};
+    use super::ConnectionPolicy::{Accept, RefuseNew, Shed};
     use super::MemoryLevel::{Exhausted, Normal, Pressure, Scarce};
     use super::*;
     use crate::store::Footprint;
@@ -111,7 +111,7 @@ mod tests {
                 (resident, plan.level, budgets, entries, plan.connections, plan.evicts_stalled_clients),
                 row
             );
-            assert_eq!(plan.purges_at_once, level != Normal, "{row:?}");
+            assert_eq!(plan.purges_immediately, level != Normal, "{row:?}");
             assert!(!MemoryPlan::new(&reading, IDLE).evicts_stalled_clients, "{row:?}");
         }
     }

@@ -142,14 +142,14 @@ impl Reading {
     }
 
     /// The store's memory, including fragmentation.
-    const fn of_store(&self) -> u64 {
+    const fn store_memory(&self) -> u64 {
         self.resident.saturating_sub(self.transient + self.connections + self.files + BASE_BYTES)
     }
 
     /// The maximum store size, measured the same way as the quota. The estimate becomes exact as the store fills up.
     pub(super) fn capacity(&self) -> u64 {
         let size = self.store.size();
-        let measured = 100 * (self.of_store() + self.store.deletion) / size.max(BASE_BYTES);
+        let measured = 100 * (self.store_memory() + self.store.deletion) / size.max(BASE_BYTES);
         let mut percent = measured.clamp(MIN_COST_PERCENT, MAX_COST_PERCENT);
         if self.has_data_on_tmpfs {
             percent += 100 * COPIES_ON_DISK;
@@ -169,7 +169,7 @@ impl Reading {
 
     /// The memory that the size of the store does not explain.
     pub(super) const fn unexplained(&self) -> u64 {
-        self.of_store().saturating_sub(allocated(self.store.size()))
+        self.store_memory().saturating_sub(allocated(self.store.size()))
     }
 
     /// The budget for requests and responses. It never drops to zero, so reads and deletes keep working.
@@ -182,8 +182,8 @@ impl Reading {
     /// below the headroom, so a small store stays writable even if connections cost many times their estimate.
     pub(super) fn fits_connections(&self, growth: u64) -> bool {
         let usable = self.limit - headroom(self.limit);
-        let are_few = self.connections <= (self.store.size() / 2).clamp(usable / 16, usable / 3);
-        !self.is_exhausted() && (are_few || self.capacity() > self.store.live + growth)
+        let within_share = self.connections <= (self.store.size() / 2).clamp(usable / 16, usable / 3);
+        !self.is_exhausted() && (within_share || self.capacity() > self.store.live + growth)
     }
 
     fn is_exhausted(&self) -> bool {
@@ -210,9 +210,9 @@ impl Reading {
 
     /// How many bytes new writes may add to the store, given a maximum size of `ceiling`.
     pub(super) fn for_writes(&self, ceiling: u64) -> u64 {
-        let in_store = ceiling.min(self.capacity()).saturating_sub(self.store.size());
+        let store_headroom = ceiling.min(self.capacity()).saturating_sub(self.store.size());
         // Divide by three, because an in-flight write is also held in the log and in the peers' send buffers.
-        in_store.min(self.spare().max(0).cast_unsigned() / 3)
+        store_headroom.min(self.spare().max(0).cast_unsigned() / 3)
     }
 }
 
@@ -241,9 +241,9 @@ mod tests {
     }
 
     #[test]
-    fn the_calls_of_clients_delay_writes_and_take_no_room_from_the_store() {
-        let (calm, busy) = (reading(200, 0, 140, 0), reading(472, 272, 140, 0));
-        assert_eq!(busy.capacity(), calm.capacity());
+    fn request_memory_delays_writes_without_reducing_capacity() {
+        let (idle, busy) = (reading(200, 0, 140, 0), reading(472, 272, 140, 0));
+        assert_eq!(busy.capacity(), idle.capacity());
         assert_eq!((busy.for_writes(u64::MAX), busy.for_clients()), (0, 20 * MIB));
         assert!(busy.is_under_pressure() && busy.free() > 0);
     }
@@ -258,35 +258,38 @@ mod tests {
 
     #[test]
     fn many_connections_yield_to_the_keys_and_a_full_store_keeps_a_few() {
-        let with = |connections, live| Reading {
+        let reading_with = |connections, live| Reading {
             connections: connections * MIB,
             ..reading(32 + connections + live, 0, live, 0)
         };
-        assert!(with(400, 1).fits_connections(10 * MIB));
-        assert!(!with(410, 1).fits_connections(10 * MIB) && with(410, 1).fits_connections(0));
-        assert!(!Reading { connections: 41 * MIB, ..with(410, 11) }.fits_connections(0));
-        assert!(!with(410, 11).fits_connections(0));
-        assert!(with(100, 320).fits_connections(10 * MIB) && with(100, 320).for_writes(u64::MAX) == 0);
+        assert!(reading_with(400, 1).fits_connections(10 * MIB));
+        assert!(!reading_with(410, 1).fits_connections(10 * MIB) && reading_with(410, 1).fits_connections(0));
+        assert!(!Reading { connections: 41 * MIB, ..reading_with(410, 11) }.fits_connections(0));
+        assert!(!reading_with(410, 11).fits_connections(0));
+        assert!(
+            reading_with(100, 320).fits_connections(10 * MIB)
+                && reading_with(100, 320).for_writes(u64::MAX) == 0
+        );
     }
 
     #[test]
     fn a_data_directory_on_tmpfs_counts_before_its_snapshots_exist() {
-        let with =
+        let reading_with =
             |files| Reading { files: files * MIB, has_data_on_tmpfs: true, ..reading(82 + files, 0, 40, 0) };
-        assert_eq!(with(0).capacity(), with(180).capacity());
-        assert_eq!([0, 300].map(|files| with(files).capacity() / MIB), [63, 41]);
+        assert_eq!(reading_with(0).capacity(), reading_with(180).capacity());
+        assert_eq!([0, 300].map(|files| reading_with(files).capacity() / MIB), [63, 41]);
     }
 
     #[test]
-    fn another_process_delays_long_requests_and_no_write() {
+    fn another_process_delays_large_requests_but_not_writes() {
         let alone = reading(64, 0, 40, 2);
-        let beside = Reading { other_processes: 400 * MIB, ..alone };
-        assert_eq!(beside.for_clients(), 20 * MIB);
-        assert_eq!(beside.for_writes(u64::MAX), alone.for_writes(u64::MAX));
+        let shared = Reading { other_processes: 400 * MIB, ..alone };
+        assert_eq!(shared.for_clients(), 20 * MIB);
+        assert_eq!(shared.for_writes(u64::MAX), alone.for_writes(u64::MAX));
     }
 
     #[test]
-    fn only_a_store_that_a_compaction_can_shrink_borrows_memory_for_entries() {
+    fn entries_get_extra_memory_only_if_history_can_be_compacted() {
         let mut full = reading(495, 0, 400, 0);
         assert!(full.for_entries(0) < 0);
         full.store = Footprint { live: MIB, history: 400 * MIB, deletion: 0 };
@@ -294,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn the_estimated_limit_has_room_for_its_store() {
+    fn the_store_fits_within_its_estimated_limit() {
         let store = Footprint { live: 1000 * MIB, history: 200 * MIB, deletion: 70 * MIB };
         let limit = needed_limit(store);
         assert!(

@@ -20,13 +20,13 @@ use crate::store::{Relocation, Store};
 const MIB: u64 = 1 << 20;
 
 /// The time between two rounds.
-const PAUSE: Duration = Duration::from_millis(100);
+const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The retry interval while the store is busy with a slow entry.
-const BUSY_PAUSE: Duration = Duration::from_millis(5);
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// Once the store has freed nothing for this long, free memory goes back to the kernel even without pressure.
-const QUIET: Duration = Duration::from_secs(2);
+const QUIET_PERIOD: Duration = Duration::from_secs(2);
 
 /// Client buffers also leave free memory behind. Without pressure, it is returned after resident memory grows this much.
 const BUFFER_BYTES: u64 = 16 * MIB;
@@ -38,7 +38,7 @@ const FULL_AFTER: Duration = Duration::from_secs(1);
 const TOO_SMALL_AFTER: Duration = Duration::from_secs(2);
 
 /// State carried between rounds. Each `…_freed` field is the total that the store had freed when that action last ran.
-struct Rounds {
+struct Reclaimer {
     checked_at: Instant,
     checked_freed: u64,
     collected_freed: u64,
@@ -49,8 +49,8 @@ struct Rounds {
     /// The size of the store in the last round, and its largest size since this task last requested a snapshot.
     size: u64,
     peak: u64,
-    had_room_at: Instant,
-    applied_at: Instant,
+    below_ceiling_at: Instant,
+    unblocked_at: Instant,
 }
 
 impl Memory {
@@ -60,7 +60,7 @@ impl Memory {
             return std::future::pending().await;
         }
         let now = Instant::now();
-        let mut rounds = Rounds {
+        let mut reclaimer = Reclaimer {
             checked_at: now,
             checked_freed: 0,
             collected_freed: 0,
@@ -70,18 +70,18 @@ impl Memory {
             defragmentation_time: Duration::ZERO,
             size: 0,
             peak: 0,
-            had_room_at: now,
-            applied_at: now,
+            below_ceiling_at: now,
+            unblocked_at: now,
         };
         let mut poller = Poller::new(node);
         loop {
-            if let Some(reading) = rounds.free(self, node).await {
-                rounds.publish(self, &reading);
-                if rounds.has_shrunk(&reading) {
+            if let Some(reading) = reclaimer.free(self, node).await {
+                reclaimer.publish(self, &reading);
+                if reclaimer.has_shrunk(&reading) {
                     node.trigger_snapshot().await;
                 }
             }
-            poller.wait(PAUSE, self.is_under_pressure() || self.lacks_room()).await;
+            poller.wait(ROUND_INTERVAL, self.is_under_pressure() || self.is_at_ceiling()).await;
         }
     }
 
@@ -92,12 +92,12 @@ impl Memory {
 
     /// Moves values only if the sparse pages have at least `min_gain` bytes free.
     async fn move_values(&self, node: &NodeHandle<Store>, min_gain: u64) -> Option<()> {
-        let _alone = self.defragmenting.lock().await;
+        let _guard = self.defragmenting.lock().await;
         release_compacted(node).await;
         let store = node.read(Consistency::Serializable, Store::clone).await.ok()?;
         let plan = spawn_blocking(move || store.plan_relocation()).await.ok()?;
         if plan.gap_bytes >= min_gain {
-            self.carry_out(node, plan).await?;
+            self.run_relocation(node, plan).await?;
         } else {
             spawn_blocking(move || drop(plan)).await.ok()?;
         }
@@ -105,7 +105,7 @@ impl Memory {
         Some(())
     }
 
-    async fn carry_out(&self, node: &NodeHandle<Store>, plan: Relocation) -> Option<()> {
+    async fn run_relocation(&self, node: &NodeHandle<Store>, plan: Relocation) -> Option<()> {
         // Share the plan instead of moving it into the closure, which the node drops if the store is busy with a slow
         // entry.
         let plan = Arc::new(Mutex::new(plan));
@@ -124,7 +124,7 @@ impl Memory {
                 // Give up, because the plan pins old values that must be freed before a snapshot loads.
                 return None;
             } else {
-                sleep(BUSY_PAUSE).await;
+                sleep(BUSY_RETRY_DELAY).await;
             }
         }
     }
@@ -141,7 +141,7 @@ async fn collect(node: &NodeHandle<Store>) {
     drop(spawn_blocking(|| mimalloc::collect(true)).await);
 }
 
-impl Rounds {
+impl Reclaimer {
     /// Frees memory if necessary, and returns an up-to-date measurement.
     async fn free(&mut self, memory: &Memory, node: &NodeHandle<Store>) -> Option<Reading> {
         let mut reading = memory.read()?;
@@ -159,7 +159,7 @@ impl Rounds {
             reading = memory.read()?;
             // Only mark the collection as done once it stops releasing memory and no copy of the store still pins freed
             // data.
-            if copies.kept() == 0 && reading.resident + MIB > resident_before {
+            if copies.pinned_bytes() == 0 && reading.resident + MIB > resident_before {
                 self.collected_freed = self.checked_freed;
                 self.collected_resident = resident_before;
             }
@@ -179,7 +179,7 @@ impl Rounds {
     }
 
     fn is_quiet_after_change(&mut self, freed: u64, reading: &Reading) -> bool {
-        if self.checked_at.elapsed() < QUIET {
+        if self.checked_at.elapsed() < QUIET_PERIOD {
             return false;
         }
         self.checked_at = Instant::now();
@@ -193,17 +193,18 @@ impl Rounds {
     /// pages sparse. Scans take at most 2% of the time, or more under pressure.
     fn min_gain(&self, freed: u64, reading: &Reading) -> Option<u64> {
         let size = reading.store.size();
-        let (gain, rest) = if reading.capacity() <= reading.store.live || reading.free() < 0 {
+        let (gain, cooldown) = if reading.capacity() <= reading.store.live || reading.free() < 0 {
             (size / 64, Duration::ZERO)
         } else if reading.is_under_pressure() {
             (size / 16, 10 * self.defragmentation_time)
         } else if reading.unexplained() > size / 4 {
-            (size / 4, QUIET.max(50 * self.defragmentation_time))
+            (size / 4, QUIET_PERIOD.max(50 * self.defragmentation_time))
         } else {
             return None;
         };
         let gain = gain.max(MIB);
-        (freed - self.defragmented_freed >= gain && self.defragmented_at.elapsed() >= rest).then_some(gain)
+        (freed - self.defragmented_freed >= gain && self.defragmented_at.elapsed() >= cooldown)
+            .then_some(gain)
     }
 
     /// Whether the store has shrunk enough to need a new snapshot. Otherwise a restart would replay the log through the
@@ -212,8 +213,9 @@ impl Rounds {
         let size = reading.store.size();
         let is_shrinking = size < std::mem::replace(&mut self.size, size);
         self.peak = self.peak.max(size);
-        let fitting = (2 * size).min(reading.capacity().max(size) + reading.headroom().cast_unsigned() / 4);
-        let has_shrunk = !is_shrinking && self.peak > fitting.max(size + BUFFER_BYTES);
+        let tolerable_peak =
+            (2 * size).min(reading.capacity().max(size) + reading.headroom().cast_unsigned() / 4);
+        let has_shrunk = !is_shrinking && self.peak > tolerable_peak.max(size + BUFFER_BYTES);
         if has_shrunk {
             self.peak = size;
         }
@@ -223,22 +225,22 @@ impl Rounds {
     fn publish(&mut self, memory: &Memory, reading: &Reading) {
         let now = Instant::now();
         // Ignore a stall while copies of the store pin memory, because they will be dropped.
-        if !memory.activity.memory.is_waiting() || memory.activity.copies.kept() > MIB {
-            self.applied_at = now;
+        if !memory.activity.memory.is_waiting() || memory.activity.copies.pinned_bytes() > MIB {
+            self.unblocked_at = now;
         }
-        memory.is_too_small.store(now >= self.applied_at + TOO_SMALL_AFTER, Relaxed);
+        memory.is_too_small.store(now >= self.unblocked_at + TOO_SMALL_AFTER, Relaxed);
         memory.is_under_pressure.store(reading.is_under_pressure(), Relaxed);
         // While a snapshot loads, the published store size does not match the memory in use.
         if memory.activity.is_restoring.load(Relaxed) {
-            self.had_room_at = now;
+            self.below_ceiling_at = now;
             return;
         }
         memory.capacity.store(reading.capacity(), Relaxed);
         // Hysteresis keeps a full store from flapping between accepting and refusing writes.
         let margin = if memory.is_full.load(Relaxed) { reading.headroom().cast_unsigned() / 32 } else { 0 };
         if memory.ceiling() > reading.store.live + margin {
-            self.had_room_at = now;
+            self.below_ceiling_at = now;
         }
-        memory.is_full.store(now >= self.had_room_at + FULL_AFTER, Relaxed);
+        memory.is_full.store(now >= self.below_ceiling_at + FULL_AFTER, Relaxed);
     }
 }

@@ -16,8 +16,8 @@ const FIXED_HEADROOM_BYTES: u64 = 48 << 20;
 
 /// A fixed amount plus a sixteenth of the limit, because Raft's buffers and heap fragmentation grow with the limit.
 pub(super) const fn headroom(limit: u64) -> u64 {
-    let usual = FIXED_HEADROOM_BYTES + limit / 16;
-    if usual < limit / 2 { usual } else { limit / 2 }
+    let uncapped = FIXED_HEADROOM_BYTES + limit / 16;
+    if uncapped < limit / 2 { uncapped } else { limit / 2 }
 }
 
 /// The limit that leaves a full [`headroom`] above `used`.

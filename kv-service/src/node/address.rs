@@ -50,8 +50,12 @@ impl Address {
     #[cfg(feature = "server")]
     pub(crate) fn reachable(&self) -> Self {
         match self.0.parse::<SocketAddr>() {
-            Ok(SocketAddr::V4(any)) if any.ip().is_unspecified() => Self(format!("127.0.0.1:{}", any.port())),
-            Ok(SocketAddr::V6(any)) if any.ip().is_unspecified() => Self(format!("[::1]:{}", any.port())),
+            Ok(SocketAddr::V4(socket)) if socket.ip().is_unspecified() => {
+                Self(format!("127.0.0.1:{}", socket.port()))
+            }
+            Ok(SocketAddr::V6(socket)) if socket.ip().is_unspecified() => {
+                Self(format!("[::1]:{}", socket.port()))
+            }
             _ => self.clone(),
         }
     }
@@ -87,13 +91,13 @@ impl FromStr for Address {
         if text.strip_prefix(UNIX_PREFIX).is_some_and(|path| !path.is_empty()) {
             return Ok(Self(text.to_owned()));
         }
-        let wrong = || AddressError { found: text.to_owned() };
-        let (host, port) = text.rsplit_once(':').ok_or_else(wrong)?;
+        let invalid = || AddressError { found: text.to_owned() };
+        let (host, port) = text.rsplit_once(':').ok_or_else(invalid)?;
         let bare_v6 = host.contains(':') && !(host.starts_with('[') && host.ends_with(']'));
         let blank = host.is_empty() || text.contains(char::is_whitespace);
         match port.parse::<u16>() {
             Ok(_) if !bare_v6 && !blank && !port.starts_with('+') => Ok(Self(text.to_owned())),
-            _ => Err(wrong()),
+            _ => Err(invalid()),
         }
     }
 }

@@ -33,26 +33,26 @@ use super::remedies::RemedyTexts;
 pub(crate) use contacts::{Contacts, GREETING_TIMEOUT, Reservation};
 pub(crate) use decision::{Decision, Directory, Facts, LONE_FOUNDER_WAIT, decide};
 pub(crate) use introduction::{Introduction, Statement};
-pub(crate) use member::{look_ahead, resume};
+pub(crate) use member::{precheck, resume};
 pub(crate) use reason::Origin;
 use reason::Reason;
 pub(crate) use rules::Rules;
-pub(crate) use survivors::{Ended, RecoveredLearner, SurvivorSearch};
+pub(crate) use survivors::{RecoveredLearner, Superseded, SurvivorSearch};
 
 /// How often a waiting node repeats the reason in its log.
-const REMINDER: Duration = Duration::from_secs(5);
+const REMINDER_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Grace period before reporting an unresponsive peer during a takeover, when members drop connections while they finish
 /// converting and load the store.
 const TAKEOVER_GRACE: Duration = Duration::from_secs(15);
 
 /// Publishes why this node is not serving requests, for display in its status. `None` while it is serving.
-pub(crate) type Note = watch::Sender<Option<String>>;
+pub(crate) type WaitReasonSender = watch::Sender<Option<String>>;
 
 /// A running node without a cluster.
 pub(crate) struct Newcomer {
     pub(crate) rules: Rules,
-    pub(crate) words: &'static RemedyTexts,
+    pub(crate) remedies: &'static RemedyTexts,
     pub(crate) local: Local,
     pub(crate) connector: Arc<dyn Connector>,
     pub(crate) peers: Peers,
@@ -64,22 +64,32 @@ pub(crate) struct Newcomer {
 
 /// Contacts the listed nodes, and creates a cluster if the decision says so. Returns when this node has created a
 /// cluster, has been contacted by one that lists it, or has stopped.
-pub(crate) async fn join_cluster<M: StateMachine>(newcomer: Newcomer, node: NodeHandle<M>, note: &Note) {
-    let Newcomer { rules, words, local, connector, peers, creates_at_once, newest_version } = newcomer;
-    let own = &Introduction { newest_version, ..Introduction::of(&local) };
+pub(crate) async fn join_cluster<M: StateMachine>(
+    newcomer: Newcomer,
+    node: NodeHandle<M>,
+    wait_reason: &WaitReasonSender,
+) {
+    let Newcomer { rules, remedies, local, connector, peers, creates_at_once, newest_version } = newcomer;
+    let introduction = &Introduction { newest_version, ..Introduction::from_local(&local) };
     let began = Instant::now();
-    let mut contacts = Contacts::new(&connector, &local, own.others().cloned().collect());
+    let mut contacts = Contacts::new(&connector, &local, introduction.others().cloned().collect());
     let mut observed = node.observe();
-    let mut wait_logger = WaitLogger::new(note, words, Origin::Flags);
+    let mut wait_logger = WaitLogger::new(wait_reason, remedies, Origin::Flags);
     let mut first_caller = None;
     loop {
         // Remember the first peer that dialled us even if it stops: its cluster may merely have removed the old member.
         first_caller = first_caller.or_else(|| peers.foreign_caller());
         let caller = first_caller.as_ref().map(|first| (&first.caller, first.cluster_id, first.expected));
         let directory = Directory::Identified { creates_at_once, caller };
-        match decide(Facts { rules, own, directory, answers: &contacts.answers, waited: began.elapsed() }) {
+        match decide(Facts {
+            rules,
+            local: introduction,
+            directory,
+            responses: &contacts.responses,
+            waited: began.elapsed(),
+        }) {
             Decision::Wait(reason) => wait_logger.log(reason),
-            Decision::Found(configuration) => found(&node, configuration).await,
+            Decision::Create(configuration) => create_cluster(&node, configuration).await,
             Decision::Run(_) | Decision::Join(_) | Decision::Refuse(_) => {
                 unreachable!("the node is already running")
             }
@@ -98,11 +108,11 @@ pub(crate) async fn join_cluster<M: StateMachine>(newcomer: Newcomer, node: Node
 
 /// Writes the first configuration of a new cluster. Returns when this node belongs to a cluster,
 /// even if the configuration is not committed yet.
-async fn found<M: StateMachine>(node: &NodeHandle<M>, configuration: Configuration) {
+async fn create_cluster<M: StateMachine>(node: &NodeHandle<M>, configuration: Configuration) {
     tracing::info!(members = configuration.members().len(), "creating a cluster");
     let mut observed = node.observe();
     tokio::select! {
-        founded = node.initialize(configuration) => match founded {
+        result = node.initialize(configuration) => match result {
             // `AlreadyInitialized` means that an existing cluster contacted this node first, and the node has joined it.
             Ok(_) | Err(ProposeError::AlreadyInitialized { .. }) => {}
             Err(error) => tracing::warn!(%error, "cannot create a cluster"),
@@ -113,42 +123,42 @@ async fn found<M: StateMachine>(node: &NodeHandle<M>, configuration: Configurati
 
 /// Logs why this node waits: each time the reason changes, and again at intervals. Dropping it clears the note.
 pub(crate) struct WaitLogger<'a> {
-    note: &'a Note,
-    words: &'a RemedyTexts,
+    wait_reason: &'a WaitReasonSender,
+    remedies: &'a RemedyTexts,
     origin: Origin,
     began: Instant,
     last: Option<(Reason, Instant)>,
 }
 
 impl<'a> WaitLogger<'a> {
-    pub(crate) fn new(note: &'a Note, words: &'a RemedyTexts, origin: Origin) -> Self {
-        Self { note, words, origin, began: Instant::now(), last: None }
+    pub(crate) fn new(wait_reason: &'a WaitReasonSender, remedies: &'a RemedyTexts, origin: Origin) -> Self {
+        Self { wait_reason, remedies, origin, began: Instant::now(), last: None }
     }
 
     pub(crate) fn log(&mut self, reason: Reason) {
-        let is_switching = self.origin == Origin::Takeover && self.began.elapsed() < TAKEOVER_GRACE;
+        let in_takeover_grace = self.origin == Origin::Takeover && self.began.elapsed() < TAKEOVER_GRACE;
         let reason = match reason {
-            Reason::Silent { address, .. } if is_switching => Reason::Asking { address },
+            Reason::Unreachable { address, .. } if in_takeover_grace => Reason::Dialing { address },
             reason => reason,
         };
         let is_repeated = match &self.last {
-            Some((last, at)) if *last == reason && at.elapsed() < REMINDER => return,
+            Some((last, at)) if *last == reason && at.elapsed() < REMINDER_INTERVAL => return,
             last => last.as_ref().is_some_and(|(last, _)| *last == reason),
         };
-        let text = reason.explain(self.words, self.origin);
+        let text = reason.explain(self.remedies, self.origin);
         let still = if is_repeated { "still " } else { "" };
         // Do not warn about an unresponsive peer the first time, because nodes rarely start simultaneously.
-        match reason.is_usual() || !is_repeated && matches!(reason, Reason::Silent { .. }) {
+        match reason.is_transient() || !is_repeated && matches!(reason, Reason::Unreachable { .. }) {
             true => tracing::info!("{still}waiting: {text}"),
             false => tracing::warn!("{still}waiting: {text}"),
         }
-        self.note.send_replace(Some(text));
+        self.wait_reason.send_replace(Some(text));
         self.last = Some((reason, Instant::now()));
     }
 }
 
 impl Drop for WaitLogger<'_> {
     fn drop(&mut self) {
-        self.note.send_replace(None);
+        self.wait_reason.send_replace(None);
     }
 }

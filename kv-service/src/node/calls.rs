@@ -1,4 +1,4 @@
-//! RPC between nodes, over the peer port. A *call* is a request and its response ([`Answer`]). Each is one frame, with
+//! RPC between nodes, over the peer port. A *call* is a request and its response ([`CallResponse`]). Each is one frame, with
 //! a small *head* and a payload, the *tail*. The limits of the client port do not apply.
 //!
 //! ```text
@@ -32,12 +32,12 @@ pub(crate) use server::{Handler, Origin, Responder, Server};
 const PING: u64 = 0;
 
 /// Marks the last frame of a stream. Older releases ignore it as a ping response.
-const GOODBYE: AnswerStart = (PING, Verdict::Unknown);
+const GOODBYE: ResponsePrefix = (PING, Verdict::Unknown);
 
 /// Marks a keepalive frame, which tells the caller that its data is arriving. It is also sent first on each peer stream
 /// to advertise bypass support. Releases up to 0.1.4 treat it as a ping response and never send it; they would close the
 /// main stream if a second one opened.
-const PROGRESS: AnswerStart = (PING, Verdict::Done { committed: None });
+const PROGRESS: ResponsePrefix = (PING, Verdict::Done { committed: None });
 
 /// A main stream has a backlog when more than this many payload bytes await a response. Sending them takes half a
 /// second at 1 Mbit/s.
@@ -51,10 +51,10 @@ pub(crate) struct Message {
 }
 
 /// The prefix of a request's head: the call id and the caller's cluster.
-type RequestStart = (u64, Option<ClusterId>);
+type RequestPrefix = (u64, Option<ClusterId>);
 
 /// The prefix of a response's head: the call id and the verdict.
-type AnswerStart = (u64, Verdict);
+type ResponsePrefix = (u64, Verdict);
 
 /// The outcome of a request. The variant order is part of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,7 +69,7 @@ pub(crate) enum Verdict {
 
 /// The response to a call.
 #[derive(Clone, Debug)]
-pub(crate) struct Answer {
+pub(crate) struct CallResponse {
     pub(crate) verdict: Verdict,
     pub(crate) message: Message,
 }

@@ -54,9 +54,9 @@ use rand::rngs::SysRng;
 use super::remedies::AWAIT_SNAPSHOT;
 
 pub use error::FolderError;
-pub(crate) use error::is_loss;
-pub(crate) use format::{FORMAT, stated_formats};
-pub(crate) use recoveries::{Mark, superseded_file};
+pub(crate) use error::is_data_loss;
+pub(crate) use format::{FORMAT, recorded_formats};
+pub(crate) use recoveries::{FlagMarker, superseded_file};
 pub(crate) use side_files::SideFiles;
 pub(crate) use small_files::{SmallFile, Transition};
 
@@ -64,11 +64,11 @@ pub(crate) const LOCK: &str = "LOCK";
 pub(crate) const LOG: &str = "log";
 pub(crate) const SNAPSHOTS: &str = "snap";
 
-const ALLOW_ACCESS: &str =
+const ACCESS_ADVICE: &str =
     "allow this user to read and write the directory, and check that its disk is not full";
 
 /// The pause before the second attempt to lock a directory.
-const LOCK_PAUSE: Duration = Duration::from_millis(50);
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A locked data directory.
 #[derive(Debug)]
@@ -89,9 +89,13 @@ pub(crate) enum Peers {
 }
 
 impl Peers {
-    /// Returns `Listed` if the `--join` list contains any address other than this node's `own`.
-    pub(crate) fn among(join: &[impl ToString], own: &str) -> Self {
-        if join.iter().any(|address| address.to_string() != own) { Self::Listed } else { Self::Unknown }
+    /// Returns `Listed` if the `--join` list contains any address other than this node's `local_address`.
+    pub(crate) fn from_join_list(join: &[impl ToString], local_address: &str) -> Self {
+        if join.iter().any(|address| address.to_string() != local_address) {
+            Self::Listed
+        } else {
+            Self::Unknown
+        }
     }
 }
 
@@ -136,9 +140,9 @@ impl DataDirectory {
         fs: &impl Fs,
         path: &Path,
     ) -> Result<Option<(NodeId, Option<ClusterId>)>, FolderError> {
-        stated_formats(fs, path)?;
-        let found = raft_log::identify(&path.join(LOG), fs.clone())?;
-        Ok(found.map(|(node_id, hard_state)| (node_id, hard_state.cluster_id)))
+        recorded_formats(fs, path)?;
+        let identity = raft_log::identify(&path.join(LOG), fs.clone())?;
+        Ok(identity.map(|(node_id, hard_state)| (node_id, hard_state.cluster_id)))
     }
 }
 
@@ -163,20 +167,20 @@ pub(crate) fn is_locked(path: &Path) -> io::Result<bool> {
 impl<F: Fs> DataDirectory<F> {
     /// Like [`lock`](DataDirectory::lock), on any file system. Refuses a directory written by a newer release.
     pub(crate) fn lock_on(fs: F, path: &Path) -> Result<Self, FolderError> {
-        stated_formats(&fs, path)?;
+        recorded_formats(&fs, path)?;
         make_directory(&fs, path)?;
         let file = path.join(LOCK);
         let lock = fs.lock(&file).or_else(|error| match error.kind() {
             // Retry once, because another process may be briefly holding the lock in `is_in_use`.
             io::ErrorKind::WouldBlock => {
-                thread::sleep(LOCK_PAUSE);
+                thread::sleep(LOCK_RETRY_DELAY);
                 fs.lock(&file)
             }
             _ => Err(error),
         });
         let lock = lock.map_err(|source| match source.kind() {
             io::ErrorKind::WouldBlock => FolderError::InUse { path: path.to_owned() },
-            _ => failed("open the lock file", &file, "choose a --dir that this user can write")(source),
+            _ => io_error("open the lock file", &file, "choose a --dir that this user can write")(source),
         })?;
         Ok(Self { fs, path: path.to_owned(), _lock: lock })
     }
@@ -194,9 +198,9 @@ impl<F: Fs> DataDirectory<F> {
         let path = self.path.join(name);
         match self.fs.create_new(&path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            created => drop(created.map_err(failed("create the file", &path, ALLOW_ACCESS))?),
+            created => drop(created.map_err(io_error("create the file", &path, ACCESS_ADVICE))?),
         }
-        self.fs.sync_dir(&self.path).map_err(failed("sync the directory", &self.path, ALLOW_ACCESS))
+        self.fs.sync_dir(&self.path).map_err(io_error("sync the directory", &self.path, ACCESS_ADVICE))
     }
 
     /// Opens the contents of the directory. A new directory gets a node id and an empty log.
@@ -206,69 +210,69 @@ impl<F: Fs> DataDirectory<F> {
         sinks: &Sinks,
         peers: Peers,
     ) -> Result<Opened<F>, FolderError> {
-        let options_of_snapshots = raft_snapshot::Options::default();
-        let looked = SnapshotFiles::look(&self.path.join(SNAPSHOTS), self.fs.clone(), options_of_snapshots)?;
-        let newest = looked.latest().map_or(SnapshotMeta::NONE, |info| info.meta.clone());
+        let snapshot_options = raft_snapshot::Options::default();
+        let scan = SnapshotFiles::look(&self.path.join(SNAPSHOTS), self.fs.clone(), snapshot_options)?;
+        let newest = scan.latest().map_or(SnapshotMeta::NONE, |info| info.meta.clone());
         let log_path = self.path.join(LOG);
-        let options = &self.fitted(options);
+        let options = &self.fit_to_disk(options);
         let open = |floor| raft_log::open(&log_path, self.fs.clone(), options, floor, sinks.log.clone());
         let opened = match open(newest.last) {
             Err(raft_log::OpenError::NotInitialised { .. }) => {
-                if newest.last != EntryId::ZERO || !looked.damaged().is_empty() {
-                    return Err(self.log_missing(looked));
+                if newest.last != EntryId::ZERO || !scan.damaged().is_empty() {
+                    return Err(self.log_missing(scan));
                 }
                 self.clear_for(Transition::NewNode)?;
-                raft_log::create(&log_path, self.fs.clone(), options, mint_node_id()?)?;
+                raft_log::create(&log_path, self.fs.clone(), options, generate_node_id()?)?;
                 open(newest.last)
             }
             Err(raft_log::OpenError::EntriesLost { base, .. }) => match peers {
                 Peers::Listed => open(base),
-                Peers::Unknown => return Err(self.snapshot_lost(base, looked)),
+                Peers::Unknown => return Err(self.snapshot_lost(base, scan)),
             },
             opened => opened,
         };
         let (log, raft_log::Opened { node_id, recovered, report, .. }) = match opened {
             Ok(opened) => opened,
             Err(source) => {
-                let (source, damaged) = (Box::new(source), damaged_files(looked));
+                let (source, damaged) = (Box::new(source), corrupt_snapshots(scan));
                 return Err(FolderError::Log { source, damaged });
             }
         };
         let lost_through = recovered.starts_after(newest.last).then_some(recovered.base);
-        let (snapshots, found) = looked.repair(sinks.snapshots.clone());
+        let (snapshots, snapshot_report) = scan.repair(sinks.snapshots.clone());
         let snapshot_dir = self.path.join(SNAPSHOTS);
         let fs = self.fs.clone();
         log.reserve().count_reusable(move || raft_snapshot::reusable_bytes(&snapshot_dir, &fs));
-        let findings = Findings { log: report, snapshots: found, lost_through };
+        let findings = Findings { log: report, snapshots: snapshot_report, lost_through };
         Ok(Opened { node_id, recovered, findings, newest_snapshot: newest, log, snapshots })
     }
 
-    fn fitted(&self, options: &LogOptions) -> LogOptions {
-        LogOptions { segment_bytes: options.segment_bytes.min(self.longest_segment()), ..*options }
+    fn fit_to_disk(&self, options: &LogOptions) -> LogOptions {
+        LogOptions { segment_bytes: options.segment_bytes.min(self.max_segment_bytes()), ..*options }
     }
 
     /// The maximum length of a log segment on this disk, in bytes. The log needs two segments, and
     /// most of a small disk must remain for the snapshots.
-    fn longest_segment(&self) -> u64 {
+    fn max_segment_bytes(&self) -> u64 {
         const SEGMENTS_PER_DISK: u64 = 8;
         // A size of zero means that the file system has no limit.
         let disk = rustix::fs::statvfs(&self.path).ok().filter(|disk| disk.f_blocks > 0);
         disk.map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize) / SEGMENTS_PER_DISK)
     }
 
-    fn snapshot_lost(&self, base: EntryId, looked: raft_snapshot::Findings<F>) -> FolderError {
-        let whole = looked.latest().map_or(EntryId::ZERO, |info| info.meta.last);
-        FolderError::SnapshotLost { path: self.path.clone(), base, whole, damaged: damaged_files(looked) }
+    fn snapshot_lost(&self, base: EntryId, scan: raft_snapshot::Findings<F>) -> FolderError {
+        let whole = scan.latest().map_or(EntryId::ZERO, |info| info.meta.last);
+        FolderError::SnapshotLost { path: self.path.clone(), base, whole, damaged: corrupt_snapshots(scan) }
     }
 
-    fn log_missing(&self, looked: raft_snapshot::Findings<F>) -> FolderError {
-        let whole = looked.latest().map(|info| info.meta.last);
-        FolderError::LogMissing { path: self.path.clone(), whole, damaged: damaged_files(looked) }
+    fn log_missing(&self, scan: raft_snapshot::Findings<F>) -> FolderError {
+        let whole = scan.latest().map(|info| info.meta.last);
+        FolderError::LogMissing { path: self.path.clone(), whole, damaged: corrupt_snapshots(scan) }
     }
 }
 
-fn damaged_files<F: Fs>(looked: raft_snapshot::Findings<F>) -> Vec<raft_snapshot::FileError> {
-    looked.into_damaged().into_iter().map(|damaged| damaged.reason).collect()
+fn corrupt_snapshots<F: Fs>(scan: raft_snapshot::Findings<F>) -> Vec<raft_snapshot::FileError> {
+    scan.into_damaged().into_iter().map(|damaged| damaged.reason).collect()
 }
 
 impl<F: Fs> Opened<F> {
@@ -372,15 +376,15 @@ impl fmt::Display for Findings {
 /// that created them may have been killed before its fsync.
 fn make_directory<F: Fs>(fs: &F, path: &Path) -> Result<(), FolderError> {
     const REMEDY: &str = "choose a --dir that this user can create or write to";
-    fs.create_dir_all(path).map_err(failed("create the directory", path, REMEDY))?;
-    for above in path.ancestors().skip(1) {
-        let above = if above.as_os_str().is_empty() { Path::new(".") } else { above };
-        match fs.sync_dir(above) {
+    fs.create_dir_all(path).map_err(io_error("create the directory", path, REMEDY))?;
+    for ancestor in path.ancestors().skip(1) {
+        let ancestor = if ancestor.as_os_str().is_empty() { Path::new(".") } else { ancestor };
+        match fs.sync_dir(ancestor) {
             // Two errors are harmless. `PermissionDenied` means that this user cannot read the
             // parent directory, so the node has created nothing in it. `InvalidInput` means that the
             // file system is read-only, so it has no changes to sync.
             Err(error) if matches!(error.kind(), PermissionDenied | InvalidInput) => {}
-            synced => synced.map_err(failed("sync the directory", above, REMEDY))?,
+            synced => synced.map_err(io_error("sync the directory", ancestor, REMEDY))?,
         }
     }
     Ok(())
@@ -409,7 +413,7 @@ pub(crate) fn error_sinks() -> (Sinks, Receiver<StoreError>) {
     (sinks, errors)
 }
 
-fn mint_node_id() -> Result<NodeId, FolderError> {
+fn generate_node_id() -> Result<NodeId, FolderError> {
     loop {
         if let Some(id) = NodeId::new(SysRng.try_next_u64()?) {
             return Ok(id);
@@ -421,11 +425,11 @@ fn mint_node_id() -> Result<NodeId, FolderError> {
 ///
 /// # Errors
 /// The operating system cannot provide random numbers.
-pub(crate) fn mint_cluster_id() -> Result<ClusterId, FolderError> {
+pub(crate) fn generate_cluster_id() -> Result<ClusterId, FolderError> {
     let (high, low) = (SysRng.try_next_u64()?, SysRng.try_next_u64()?);
     Ok(ClusterId(u128::from(high) << 64 | u128::from(low)))
 }
 
-fn failed(doing: &'static str, path: &Path, advice: &'static str) -> impl FnOnce(io::Error) -> FolderError {
+fn io_error(doing: &'static str, path: &Path, advice: &'static str) -> impl FnOnce(io::Error) -> FolderError {
     move |source| FolderError::Io { doing, path: path.to_owned(), source, advice }
 }

@@ -25,16 +25,16 @@ use super::data_dir::SNAPSHOTS;
 use super::poller::Poller;
 
 /// The interval between measurements while the node is busy.
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The time between two measurements while space [is ample](is_ample).
-const AMPLE_PAUSE: Duration = Duration::from_millis(500);
+const CACHE_TTL: Duration = Duration::from_millis(500);
 
-/// Upper bound on how much a node can write in [`AMPLE_PAUSE`].
-const AMPLE_BYTES: u64 = 4 << 30;
+/// Upper bound on how much a node can write in [`CACHE_TTL`].
+const MAX_BYTES_PER_TTL: u64 = 4 << 30;
 
 /// The interval between snapshots taken to free space, unless the log needs space urgently.
-const SNAPSHOT_PAUSE: Duration = Duration::from_secs(5);
+const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long snapshot transfers may postpone a snapshot that would free space.
 const MAX_DELAY: Duration = Duration::from_secs(600);
@@ -65,11 +65,12 @@ pub(crate) async fn run<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeHa
                     true => RESERVE_FOR_REPLACEMENT,
                     false => status.next_snapshot_bytes,
                 });
-                let sizes = Sizes { newest: status.snapshot_bytes, needed: status.next_snapshot_bytes };
+                let sizes =
+                    SnapshotSizes { newest: status.snapshot_bytes, needed: status.next_snapshot_bytes };
                 if space.is_tight_at_halfway(available, sizes) {
                     node.trigger_snapshot().await;
                 }
-                space.measured(available, sizes);
+                space.update(available, sizes);
                 fits = available >= sizes.needed;
             }
             Err(error) => tracing::debug!(%error, "cannot measure the free space of the data directory"),
@@ -80,24 +81,24 @@ pub(crate) async fn run<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeHa
         }
         // Make the log wait only if a snapshot could free space. Otherwise, allow it one more segment at a time, since
         // new entries may make a snapshot worthwhile.
-        let (applied, covered) = (status.applied.index, status.raft.snapshot.index);
-        let has_new_entries = applied > covered;
-        let is_restoring = applied < covered && covered <= status.raft.durable_index;
-        let waits = is_restoring || (has_new_entries && may_succeed(status.failed_snapshots, fits));
-        log.set_permits(if waits { 0 } else { 1 });
-        let demand = Demand {
+        let (applied, snapshot_index) = (status.applied.index, status.raft.snapshot.index);
+        let has_new_entries = applied > snapshot_index;
+        let is_restoring = applied < snapshot_index && snapshot_index <= status.raft.durable_index;
+        let log_must_wait = is_restoring || (has_new_entries && may_succeed(status.failed_snapshots, fits));
+        log.set_permits(if log_must_wait { 0 } else { 1 });
+        let input = PacerInput {
             is_full: space.is_low() || status.raft.disk_is_full,
             is_urgent: has_new_entries && log.take_shortage(),
             has_failed: status.failed_snapshots > 0,
             is_sending: status.raft.peers.iter().any(|peer| peer.is_getting_snapshot),
             is_receiving: status.raft.is_receiving_snapshot,
         };
-        if pacer.is_due(Instant::now(), demand) {
+        if pacer.is_due(Instant::now(), input) {
             node.trigger_snapshot().await;
         }
         let is_writing =
-            status.is_creating_snapshot || demand.is_receiving || status.raft.last.index > applied;
-        poller.wait(PAUSE, demand.is_full || is_writing).await;
+            status.is_creating_snapshot || input.is_receiving || status.raft.last.index > applied;
+        poller.wait(POLL_INTERVAL, input.is_full || is_writing).await;
     }
 }
 
@@ -116,7 +117,7 @@ const fn may_succeed(failures: u64, fits: bool) -> bool {
 
 /// Inputs for deciding whether to take a snapshot to free space.
 #[derive(Clone, Copy, Debug, Default)]
-struct Demand {
+struct PacerInput {
     is_full: bool,
     /// Whether the log has run out of segments.
     is_urgent: bool,
@@ -136,7 +137,7 @@ struct SnapshotPacer {
     /// The earliest time for the next non-urgent snapshot.
     next_at: Instant,
     /// End of the grace period after an outgoing transfer, which lets the peer catch up on later entries.
-    quiet_at: Instant,
+    grace_ends_at: Instant,
     /// When an interrupted incoming transfer is considered abandoned. The leader should resume it before then, unless
     /// repeated failures have lengthened its backoff.
     abandoned_at: Instant,
@@ -144,38 +145,38 @@ struct SnapshotPacer {
 
 impl SnapshotPacer {
     const fn new(now: Instant) -> Self {
-        Self { next_at: now, quiet_at: now, abandoned_at: now }
+        Self { next_at: now, grace_ends_at: now, abandoned_at: now }
     }
 
-    fn is_due(&mut self, now: Instant, demand: Demand) -> bool {
-        if demand.is_sending {
-            self.quiet_at = now + SNAPSHOT_PAUSE;
+    fn is_due(&mut self, now: Instant, input: PacerInput) -> bool {
+        if input.is_sending {
+            self.grace_ends_at = now + SNAPSHOT_INTERVAL;
         }
-        if demand.is_receiving {
-            self.abandoned_at = now + SNAPSHOT_PAUSE;
+        if input.is_receiving {
+            self.abandoned_at = now + SNAPSHOT_INTERVAL;
         }
-        let latest = self.next_at + MAX_DELAY;
-        let due_at = match demand {
-            Demand { is_full: false, is_urgent: false, .. } => {
+        let deadline = self.next_at + MAX_DELAY;
+        let due_at = match input {
+            PacerInput { is_full: false, is_urgent: false, .. } => {
                 self.next_at = self.next_at.max(now);
                 return false;
             }
             // Wait for any incoming transfer, because another attempt would fill the disk and force that transfer to
             // restart.
-            Demand { has_failed: true, .. } => self.abandoned_at.clamp(self.next_at, latest),
-            Demand { is_urgent: true, .. } => now,
-            _ => self.quiet_at.clamp(self.next_at, latest),
+            PacerInput { has_failed: true, .. } => self.abandoned_at.clamp(self.next_at, deadline),
+            PacerInput { is_urgent: true, .. } => now,
+            _ => self.grace_ends_at.clamp(self.next_at, deadline),
         };
         if now >= due_at {
-            self.next_at = now + SNAPSHOT_PAUSE;
+            self.next_at = now + SNAPSHOT_INTERVAL;
         }
         now >= due_at
     }
 }
 
-/// Whether the node's own writes cannot bring the free space near any threshold within [`AMPLE_PAUSE`].
+/// Whether the node's own writes cannot bring the free space near any threshold within [`CACHE_TTL`].
 const fn is_ample(free: u64, needed: u64) -> bool {
-    free.saturating_sub(AMPLE_BYTES) / 4 > needed
+    free.saturating_sub(MAX_BYTES_PER_TTL) / 4 > needed
 }
 
 /// Reuses a recent measurement while space is ample.
@@ -193,7 +194,7 @@ impl SpaceCache {
     async fn read(&mut self, fs: &impl Fs, dir: &Path, needed: u64) -> io::Result<FreeSpace> {
         let now = Instant::now();
         if let Some((measured_at, space)) = self.last
-            && now < measured_at + AMPLE_PAUSE
+            && now < measured_at + CACHE_TTL
             && is_ample(space.max_free, needed)
         {
             return Ok(space);
@@ -215,7 +216,7 @@ async fn measure(fs: impl Fs, dir: PathBuf) -> io::Result<FreeSpace> {
 
 /// The sizes of a node's snapshots, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
-struct Sizes {
+struct SnapshotSizes {
     newest: u64,
     /// The expected size of the next snapshot.
     needed: u64,
@@ -225,7 +226,7 @@ struct Sizes {
 #[derive(Debug, Default)]
 struct DiskSpace {
     /// The sizes at the last measurement.
-    last: Sizes,
+    last: SnapshotSizes,
     /// While disk space is low: the safety margin that must be free in addition to `needed`, in
     /// bytes. `None` while there is enough space.
     margin: Option<u64>,
@@ -241,7 +242,7 @@ impl DiskSpace {
     /// In a large store, a regular snapshot is due once the log has grown by `newest` bytes. This check fires once per
     /// snapshot, halfway to that point. From there, the log can use up to `newest` more bytes and `needed` grows to twice
     /// `newest`, hence the factor of three.
-    const fn is_tight_at_halfway(&self, free: u64, Sizes { newest, needed }: Sizes) -> bool {
+    const fn is_tight_at_halfway(&self, free: u64, SnapshotSizes { newest, needed }: SnapshotSizes) -> bool {
         let halfway = newest + newest / 2;
         // Under heavy load, the log can be past halfway when the newest snapshot is published.
         let was_before = self.last.needed < halfway || self.last.newest != newest;
@@ -254,11 +255,11 @@ impl DiskSpace {
     /// A safety margin allows for in-flight writes and for growth before the next measurement. It is four times the
     /// growth of `needed` since the last measurement, capped at half of `needed` because log replay grows the store much
     /// faster than clients can. The margin is frozen while space is low, so that `is_low` does not flap.
-    fn measured(&mut self, free: u64, sizes @ Sizes { needed, .. }: Sizes) {
+    fn update(&mut self, free: u64, sizes @ SnapshotSizes { needed, .. }: SnapshotSizes) {
         let growth = needed.saturating_sub(self.last.needed);
         let margin = self.margin.unwrap_or((growth * 4).min(needed / 2));
-        let enough = needed + margin + if self.is_low() { needed / 8 } else { 0 };
-        self.margin = (free < enough).then_some(margin);
+        let threshold = needed + margin + if self.is_low() { needed / 8 } else { 0 };
+        self.margin = (free < threshold).then_some(margin);
         self.last = sizes;
     }
 }
@@ -274,7 +275,9 @@ fn report(dir: &Path, is_low: bool) {
 
 #[cfg(test)]
 mod tests {
-    use super::{Demand, DiskSpace, Duration, FreeSpace, Instant, Sizes, SnapshotPacer, SpaceCache};
+    use super::{
+        DiskSpace, Duration, FreeSpace, Instant, PacerInput, SnapshotPacer, SnapshotSizes, SpaceCache,
+    };
 
     #[tokio::test(start_paused = true)]
     async fn only_a_recent_measurement_of_ample_space_is_reused() {
@@ -291,44 +294,50 @@ mod tests {
         assert!(!is_reused(3 << 30, 0, 0).await);
     }
 
-    /// Returns the seconds of the first two snapshots. `demand` gets the second.
-    fn snapshots(demand: impl Fn(u64) -> Demand) -> Vec<u64> {
+    /// Returns the seconds of the first two snapshots. `input` gets the second.
+    fn snapshot_times(input: impl Fn(u64) -> PacerInput) -> Vec<u64> {
         let start = Instant::now();
         let mut pacer = SnapshotPacer::new(start);
-        (0..9999).filter(|at| pacer.is_due(start + Duration::from_secs(*at), demand(*at))).take(2).collect()
+        (0..9999).filter(|at| pacer.is_due(start + Duration::from_secs(*at), input(*at))).take(2).collect()
     }
 
     #[test]
     fn a_transfer_delays_snapshots_on_a_full_disk_unless_the_log_needs_them() {
-        let sending = Demand { is_full: true, is_sending: true, ..Demand::default() };
-        assert_eq!(snapshots(|at| Demand { is_sending: at <= 30, ..sending }), [35, 40]);
-        assert_eq!(snapshots(|at| Demand { is_full: at > 1000, ..sending }), [1600, 2205]);
-        assert_eq!(snapshots(|_| Demand { is_urgent: true, ..sending }), [0, 1]);
-        assert_eq!(snapshots(|_| Demand { is_urgent: true, has_failed: true, ..sending }), [0, 5]);
+        let sending = PacerInput { is_full: true, is_sending: true, ..PacerInput::default() };
+        assert_eq!(snapshot_times(|at| PacerInput { is_sending: at <= 30, ..sending }), [35, 40]);
+        assert_eq!(snapshot_times(|at| PacerInput { is_full: at > 1000, ..sending }), [1600, 2205]);
+        assert_eq!(snapshot_times(|_| PacerInput { is_urgent: true, ..sending }), [0, 1]);
+        assert_eq!(snapshot_times(|_| PacerInput { is_urgent: true, has_failed: true, ..sending }), [0, 5]);
     }
 
     #[test]
     fn a_failed_snapshot_is_not_repeated_while_another_one_arrives() {
-        let failed = Demand { is_full: true, has_failed: true, ..Demand::default() };
-        assert_eq!(snapshots(|at| Demand { is_receiving: at <= 30, ..failed }), [35, 40]);
-        let with_interruptions = |at| Demand { is_receiving: at <= 30 && at % 3 == 0, ..failed };
-        assert_eq!(snapshots(with_interruptions), [35, 40]);
+        let failed = PacerInput { is_full: true, has_failed: true, ..PacerInput::default() };
+        assert_eq!(snapshot_times(|at| PacerInput { is_receiving: at <= 30, ..failed }), [35, 40]);
+        let with_interruptions = |at| PacerInput { is_receiving: at <= 30 && at % 3 == 0, ..failed };
+        assert_eq!(snapshot_times(with_interruptions), [35, 40]);
     }
 
     /// Returns whether disk space is low after each `(free, needed)` measurement.
-    fn lows(measurements: &[(u64, u64)]) -> Vec<bool> {
+    fn is_low_after_each(measurements: &[(u64, u64)]) -> Vec<bool> {
         let mut space = DiskSpace::default();
         let low = |(free, needed): &(u64, u64)| {
-            space.measured(*free, Sizes { newest: 0, needed: *needed });
+            space.update(*free, SnapshotSizes { newest: 0, needed: *needed });
             space.is_low()
         };
         measurements.iter().map(low).collect()
     }
 
     #[test]
-    fn a_node_is_low_before_the_next_snapshot_does_not_fit() {
-        assert_eq!(lows(&[(900, 400), (800, 400), (400, 400), (399, 400)]), [false, false, false, true]);
-        assert_eq!(lows(&[(900, 400), (800, 440), (700, 480), (600, 520)]), [false, false, false, true]);
+    fn low_space_is_reported_earlier_while_the_store_grows() {
+        assert_eq!(
+            is_low_after_each(&[(900, 400), (800, 400), (400, 400), (399, 400)]),
+            [false, false, false, true]
+        );
+        assert_eq!(
+            is_low_after_each(&[(900, 400), (800, 440), (700, 480), (600, 520)]),
+            [false, false, false, true]
+        );
     }
 
     #[test]
@@ -336,13 +345,13 @@ mod tests {
         for (free, expected) in [(1100, [false, true, false]), (1300, [false; 3])] {
             let mut space = DiskSpace::default();
             let early = [590, 610, 630].map(|needed| {
-                let sizes = Sizes { newest: 400, needed };
+                let sizes = SnapshotSizes { newest: 400, needed };
                 let is_tight = space.is_tight_at_halfway(free, sizes);
-                space.measured(free, sizes);
+                space.update(free, sizes);
                 is_tight
             });
             assert_eq!((early, space.is_low()), (expected, false));
-            let after_a_slow_snapshot = Sizes { newest: 401, needed: 620 };
+            let after_a_slow_snapshot = SnapshotSizes { newest: 401, needed: 620 };
             assert_eq!(space.is_tight_at_halfway(free, after_a_slow_snapshot), expected[1]);
         }
     }
@@ -374,6 +383,9 @@ mod tests {
 
     #[test]
     fn a_node_that_was_low_needs_more_space_to_recover() {
-        assert_eq!(lows(&[(900, 400), (399, 400), (440, 400), (450, 400)]), [false, true, true, false]);
+        assert_eq!(
+            is_low_after_each(&[(900, 400), (399, 400), (440, 400), (450, 400)]),
+            [false, true, true, false]
+        );
     }
 }

@@ -7,7 +7,7 @@ use raft_core::types::{ClusterId, NodeId};
 
 use super::address::Address;
 use crate::node::data_dir::FolderError;
-use crate::node::remedies::LEFT_BEHIND;
+use crate::node::remedies::REJOIN_AFTER_RECOVERY;
 
 /// The reason why a node cannot start. A failed start can create or repair the data directory, but
 /// changes nothing else in it.
@@ -104,7 +104,7 @@ pub enum StartError {
     /// The data directory belongs to another cluster.
     #[error(
         "data directory {}: belongs to cluster {found}, but {peer} at {address}, listed in --join, belongs to cluster \
-         {expected}: correct --dir or --join. After kvd recover, {LEFT_BEHIND}",
+         {expected}: correct --dir or --join. After kvd recover, {REJOIN_AFTER_RECOVERY}",
         dir.display()
     )]
     OtherCluster {

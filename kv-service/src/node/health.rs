@@ -8,7 +8,7 @@ use raft_core::types::{LogIndex, NodeId};
 
 /// Replication is considered stalled after this long without progress, or five election timeouts if that is longer. By
 /// then, a client with the default timeout has given up.
-pub(crate) const STALL_TIME: Duration = Duration::from_secs(5);
+pub(crate) const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Problem {
@@ -46,7 +46,7 @@ pub(crate) enum ProblemKind {
 }
 
 impl ProblemKind {
-    pub(crate) fn with(self, message: impl Into<String>) -> Problem {
+    pub(crate) fn with_message(self, message: impl Into<String>) -> Problem {
         Problem { kind: self, message: message.into() }
     }
 
@@ -78,7 +78,7 @@ impl ProblemKind {
 }
 
 pub(crate) fn stall_timeout(election_timeout: Duration) -> Duration {
-    STALL_TIME.max(5 * election_timeout)
+    MIN_STALL_TIMEOUT.max(5 * election_timeout)
 }
 
 /// Evidence that the network passes heartbeats but not log entries.
@@ -89,13 +89,13 @@ pub(crate) enum NetworkFault {
 }
 
 impl NetworkFault {
-    /// Looks for a fault in the Raft status. A failing connection is reported after [`STALL_TIME`], or at once if writes
+    /// Looks for a fault in the Raft status. A failing connection is reported after [`MIN_STALL_TIMEOUT`], or at once if writes
     /// are stalled.
-    pub(crate) fn of(raft: &raft_core::Status, is_stalled: bool) -> Option<Self> {
+    pub(crate) fn detect(raft: &raft_core::Status, is_stalled: bool) -> Option<Self> {
         if raft.failed_to_replicate {
             return Some(Self::SteppedDown);
         }
-        let threshold = if is_stalled { Duration::ZERO } else { STALL_TIME };
+        let threshold = if is_stalled { Duration::ZERO } else { MIN_STALL_TIMEOUT };
         let peer = raft.peers.iter().find(|peer| peer.connection_fails_for >= Some(threshold))?;
         Some(Self::ConnectionFails(peer.id))
     }
@@ -125,26 +125,26 @@ impl NetworkFault {
 pub(crate) struct StallDetector {
     interval: Duration,
     timeout: Duration,
-    waiting_at: Option<LogIndex>,
-    waited: Duration,
+    stuck_at: Option<LogIndex>,
+    stuck_for: Duration,
 }
 
 impl StallDetector {
     /// `interval` is how long the caller sleeps between checks.
     pub(crate) fn new(interval: Duration, election_timeout: Duration) -> Self {
-        Self { interval, timeout: stall_timeout(election_timeout), waiting_at: None, waited: Duration::ZERO }
+        Self { interval, timeout: stall_timeout(election_timeout), stuck_at: None, stuck_for: Duration::ZERO }
     }
 
-    /// Returns whether `position` has been stuck below `goal` for too long.
-    pub(crate) fn check(&mut self, position: LogIndex, goal: LogIndex) -> bool {
-        let waiting_at = (position < goal).then_some(position);
-        if waiting_at.is_some() && waiting_at == self.waiting_at {
-            self.waited += self.interval;
+    /// Returns whether `position` has been stuck below `target` for too long.
+    pub(crate) fn check(&mut self, position: LogIndex, target: LogIndex) -> bool {
+        let stuck_at = (position < target).then_some(position);
+        if stuck_at.is_some() && stuck_at == self.stuck_at {
+            self.stuck_for += self.interval;
         } else {
-            self.waited = Duration::ZERO;
+            self.stuck_for = Duration::ZERO;
         }
-        self.waiting_at = waiting_at;
-        self.waited >= self.timeout
+        self.stuck_at = stuck_at;
+        self.stuck_for >= self.timeout
     }
 }
 
@@ -153,9 +153,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_position_that_stands_still_before_its_goal_is_stalled() {
-        let mut detector = StallDetector::new(STALL_TIME / 2, Duration::ZERO);
-        let mut check = |position, goal| detector.check(LogIndex(position), LogIndex(goal));
+    fn only_an_index_stuck_below_its_target_is_stalled() {
+        let mut detector = StallDetector::new(MIN_STALL_TIMEOUT / 2, Duration::ZERO);
+        let mut check = |position, target| detector.check(LogIndex(position), LogIndex(target));
         assert_eq!([check(1, 1), check(1, 1), check(1, 1), check(1, 1)], [false; 4]);
         assert_eq!([check(1, 9), check(2, 9), check(3, 9), check(4, 9)], [false; 4]);
         assert_eq!([check(4, 9), check(4, 10), check(4, 10), check(5, 10)], [false, true, true, false]);

@@ -26,7 +26,7 @@ pub(crate) trait Host {
     fn lock(&self, dir: &Path) -> Result<DataDirectory<Self::Fs>, FolderError>;
 
     /// Runs the log and the snapshot store in the background.
-    fn run(
+    fn spawn_stores(
         &self,
         log: SegmentedLog<Self::Fs>,
         snapshots: SnapshotFiles<Self::Fs>,
@@ -48,14 +48,14 @@ impl Host for Os {
 
     #[cfg(feature = "server")]
     fn locate_data(&self, dir: &Path) -> PathBuf {
-        super::layout::data(dir)
+        super::layout::storage_dir(dir)
     }
 
     fn lock(&self, dir: &Path) -> Result<DataDirectory, FolderError> {
         DataDirectory::lock(dir)
     }
 
-    fn run(
+    fn spawn_stores(
         &self,
         log: SegmentedLog<StdFs>,
         snapshots: SnapshotFiles<StdFs>,

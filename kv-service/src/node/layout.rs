@@ -25,13 +25,13 @@ pub(crate) const MEMBER: &str = "member";
 
 /// Paths of etcd's database and WAL, relative to [`MEMBER`].
 pub(crate) const ETCD_DATABASE: &str = "snap/db";
-pub(crate) const ETCD_LOG: &str = "wal";
+pub(crate) const ETCD_WAL: &str = "wal";
 
 /// Staging directory for a takeover (the in-place migration of etcd's data).
-pub(crate) const UNFINISHED: &str = "takeover.part";
+pub(crate) const TAKEOVER_STAGING: &str = "takeover.part";
 
 /// What etcd's `member` directory is renamed to after a takeover.
-pub(crate) const ASIDE: &str = "etcd.old";
+pub(crate) const OLD_ETCD_DIR: &str = "etcd.old";
 
 const ETCD_SNAPSHOTS: &str = "snap";
 const FIRST_ETCD_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
@@ -40,33 +40,33 @@ const NESTED: &str = "kvd";
 const NOTICE: &str = "This directory contains kvd data. This file keeps etcd from starting here with an empty store.\n\
     To move the data to etcd, see \"Go back to etcd\" in the kvd manual.\n";
 
-pub(crate) fn usual_wal_dir(dir: &Path) -> PathBuf {
-    dir.join(MEMBER).join(ETCD_LOG)
+pub(crate) fn default_wal_dir(dir: &Path) -> PathBuf {
+    dir.join(MEMBER).join(ETCD_WAL)
 }
 
 /// Whether the directory has etcd's data, or an interrupted takeover.
 pub(crate) fn needs_takeover(dir: &Path) -> bool {
-    displaced_member(dir).is_some() || Contents::of(dir) == Contents::Etcd
+    displaced_member(dir).is_some() || Contents::detect(dir) == Contents::Etcd
 }
 
-/// Like [`unfinished_switch`], but `None` if etcd's database is back in place, which means a rollback followed.
+/// Like [`staged_etcd_member`], but `None` if etcd's database is back in place, which means a rollback followed.
 pub(crate) fn displaced_member(dir: &Path) -> Option<PathBuf> {
-    unfinished_switch(dir).filter(|_| !dir.join(MEMBER).join(ETCD_DATABASE).exists())
+    staged_etcd_member(dir).filter(|_| !dir.join(MEMBER).join(ETCD_DATABASE).exists())
 }
 
-/// Finds etcd's `member` directory if an interrupted takeover left it in [`UNFINISHED`].
-pub(crate) fn unfinished_switch(dir: &Path) -> Option<PathBuf> {
-    let unfinished = dir.join(UNFINISHED);
-    let exchanged = unfinished.join(MEMBER);
+/// Finds etcd's `member` directory if an interrupted takeover left it in [`TAKEOVER_STAGING`].
+pub(crate) fn staged_etcd_member(dir: &Path) -> Option<PathBuf> {
+    let staging = dir.join(TAKEOVER_STAGING);
+    let exchanged = staging.join(MEMBER);
     if exchanged.join(ETCD_DATABASE).exists() {
         return Some(exchanged);
     }
-    [true, false].into_iter().map(|nests| aside(&unfinished, nests)).find(|path| path.exists())
+    [true, false].into_iter().map(|use_nested| old_etcd_path(&staging, use_nested)).find(|path| path.exists())
 }
 
 /// Where a takeover leaves etcd's files.
-pub(crate) fn aside(dir: &Path, nests: bool) -> PathBuf {
-    if nests { dir.join(MEMBER).join(ASIDE) } else { dir.join(ASIDE) }
+pub(crate) fn old_etcd_path(dir: &Path, use_nested: bool) -> PathBuf {
+    if use_nested { dir.join(MEMBER).join(OLD_ETCD_DIR) } else { dir.join(OLD_ETCD_DIR) }
 }
 
 /// Returns the first unused path of the form `dir/NAME.old-N`, for moving files aside.
@@ -83,38 +83,38 @@ pub(crate) enum Contents {
     Nested,
     Etcd,
     /// `kvd` data alongside a second data set, from `kvd` or etcd.
-    Several,
+    Mixed,
     /// The path is the `member` subdirectory of a data directory.
     Member,
 }
 
 impl Contents {
-    pub(crate) fn of(dir: &Path) -> Self {
+    pub(crate) fn detect(dir: &Path) -> Self {
         let member = dir.join(MEMBER);
         if dir.join(ETCD_DATABASE).exists() || dir.join(ETCD_SNAPSHOTS).is_file() {
             return Self::Member;
         }
         let has_nested = is_nested(&member);
         let has_etcd =
-            member.join(ETCD_SNAPSHOTS).is_dir() || (!has_nested && member.join(ETCD_LOG).exists());
+            member.join(ETCD_SNAPSHOTS).is_dir() || (!has_nested && member.join(ETCD_WAL).exists());
         match (is_flat(dir), has_nested, has_etcd) {
             (false, false, false) => Self::Nothing,
             (true, false, false) => Self::Flat,
             (false, true, false) => Self::Nested,
             (false, false, true) => Self::Etcd,
-            _ => Self::Several,
+            _ => Self::Mixed,
         }
     }
 
     /// Returns an error message if these contents make `dir` unusable for a node.
-    pub(crate) fn objection(self, dir: &Path) -> Option<String> {
+    pub(crate) fn unusable_reason(self, dir: &Path) -> Option<String> {
         let problem = match self {
             Self::Nothing | Self::Flat | Self::Nested => return None,
             Self::Etcd => {
                 "contains etcd data. To take it over, start kvd etcd with the same flags as etcd. Otherwise, \
                  choose another directory, or move the member subdirectory aside"
             }
-            Self::Several => {
+            Self::Mixed => {
                 "contains kvd data, but its member subdirectory also holds etcd data or another node's data. If \
                  you restored a snapshot there with etcdutl, move aside member/kvd and everything outside \
                  member/. Otherwise, move aside every directory in member/ except member/kvd"
@@ -139,32 +139,32 @@ fn is_flat(dir: &Path) -> bool {
 }
 
 /// The directory with the log and the snapshots of the node in `dir`.
-pub(crate) fn data(dir: &Path) -> PathBuf {
+pub(crate) fn storage_dir(dir: &Path) -> PathBuf {
     let member = dir.join(MEMBER);
     if is_nested(&member) && !is_flat(dir) { member.join(NESTED) } else { dir.to_owned() }
 }
 
-/// The inverse of [`data`]: returns the data directory as the operator configured it.
-pub(crate) fn root(data: &Path) -> &Path {
-    let above = data.ancestors().nth(2).filter(|dir| self::data(dir) == data);
-    above.unwrap_or(data)
+/// The inverse of [`storage`]: returns the data directory as the operator configured it.
+pub(crate) fn configured_dir(storage: &Path) -> &Path {
+    let grandparent = storage.ancestors().nth(2).filter(|dir| storage_dir(dir) == storage);
+    grandparent.unwrap_or(storage)
 }
 
 /// Sets up the nested layout in an unused directory. The new directories are fsynced later, when the lock is taken.
-pub(crate) fn nest(dir: &Path) -> io::Result<()> {
+pub(crate) fn create_nested(dir: &Path) -> io::Result<()> {
     let member = dir.join(MEMBER);
     fs::create_dir_all(&member)?;
     add_notice(&member.join(ETCD_SNAPSHOTS))
 }
 
 /// Creates the marker files that enforce invariant `etcd fails here` and tell scripts that the node has data.
-pub(crate) fn mark(dir: &Path) -> io::Result<()> {
+pub(crate) fn write_markers(dir: &Path) -> io::Result<()> {
     let member = dir.join(MEMBER);
-    if data(dir) == dir {
+    if storage_dir(dir) == dir {
         return add_notice(&member);
     }
-    fs::create_dir_all(member.join(ETCD_LOG))?;
-    add_notice(&member.join(ETCD_LOG).join(FIRST_ETCD_SEGMENT))?;
+    fs::create_dir_all(member.join(ETCD_WAL))?;
+    add_notice(&member.join(ETCD_WAL).join(FIRST_ETCD_SEGMENT))?;
     add_notice(&member.join(ETCD_SNAPSHOTS))?;
     File::open(member)?.sync_all()
 }
@@ -185,20 +185,24 @@ mod tests {
     use super::*;
 
     /// Paths that end with a slash are directories.
-    fn found(paths: &str) -> (Contents, String) {
+    fn inspect(paths: &str) -> (Contents, String) {
         let dir = tempfile::tempdir().unwrap();
         for path in paths.split_whitespace() {
-            let whole = dir.path().join(path);
-            fs::create_dir_all(if path.ends_with('/') { &whole } else { whole.parent().unwrap() }).unwrap();
+            let full_path = dir.path().join(path);
+            fs::create_dir_all(if path.ends_with('/') { &full_path } else { full_path.parent().unwrap() })
+                .unwrap();
             if !path.ends_with('/') {
-                File::create(whole).unwrap();
+                File::create(full_path).unwrap();
             }
         }
-        (Contents::of(dir.path()), data(dir.path()).strip_prefix(&dir).unwrap().display().to_string())
+        (
+            Contents::detect(dir.path()),
+            storage_dir(dir.path()).strip_prefix(&dir).unwrap().display().to_string(),
+        )
     }
 
     #[test]
-    fn each_directory_has_one_meaning() {
+    fn layout_is_detected_from_the_files_present() {
         for (paths, contents, data) in [
             ("", Contents::Nothing, ""),
             ("lost+found/ member/", Contents::Nothing, ""),
@@ -210,12 +214,12 @@ mod tests {
             ("member/kvd/ log/", Contents::Nested, "member/kvd"),
             ("member/snap/db", Contents::Etcd, ""),
             ("member/wal/ log/", Contents::Etcd, ""),
-            ("LOCK log/ member/snap/db", Contents::Several, ""),
-            ("member/kvd/ member/snap/db", Contents::Several, "member/kvd"),
+            ("LOCK log/ member/snap/db", Contents::Mixed, ""),
+            ("member/kvd/ member/snap/db", Contents::Mixed, "member/kvd"),
             ("snap/db", Contents::Member, ""),
             ("snap kvd/", Contents::Member, ""),
         ] {
-            assert_eq!(found(paths), (contents, data.to_owned()), "{paths}");
+            assert_eq!(inspect(paths), (contents, data.to_owned()), "{paths}");
         }
     }
 }

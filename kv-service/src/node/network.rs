@@ -44,11 +44,11 @@ pub(crate) struct Network {
 impl Network {
     /// Uses TCP without encryption.
     pub(crate) fn plain() -> Self {
-        Self::over(Arc::new(PeerConnector))
+        Self::from_connector(Arc::new(PeerConnector))
     }
 
     /// Opens connections with `connector`, without encryption.
-    pub(crate) const fn over(connector: Arc<dyn Connector>) -> Self {
+    pub(crate) const fn from_connector(connector: Arc<dyn Connector>) -> Self {
         Self {
             connector,
             per_member: None,
@@ -66,12 +66,12 @@ impl Network {
 
     /// Listens for other nodes only.
     pub(crate) async fn listen_for_peers(&self, address: &Address) -> io::Result<Box<dyn Listener>> {
-        Ok(self.for_accepted_peers(Box::new(TcpListener::bind_for_peers(address.as_str()).await?)))
+        Ok(self.wrap_peer_listener(Box::new(TcpListener::bind_for_peers(address.as_str()).await?)))
     }
 
     /// Adds TLS to a listener, if the node uses it.
     #[cfg_attr(not(feature = "tls"), expect(clippy::unused_self, reason = "only TLS changes the listener"))]
-    pub(crate) fn for_accepted_peers(&self, listener: Box<dyn Listener>) -> Box<dyn Listener> {
+    pub(crate) fn wrap_peer_listener(&self, listener: Box<dyn Listener>) -> Box<dyn Listener> {
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.peer_tls {
             return Box::new(TlsListener::new(listener, Arc::clone(tls), Callers::Nodes));
@@ -80,7 +80,7 @@ impl Network {
     }
 
     /// Replaces TCP with `connector` for outgoing connections. TLS, if enabled, is layered on top.
-    pub(crate) fn dialing(mut self, connector: Arc<dyn Connector>) -> Self {
+    pub(crate) fn with_connector(mut self, connector: Arc<dyn Connector>) -> Self {
         self.connector = connector;
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.peer_tls {
@@ -121,29 +121,29 @@ impl Network {
 
 /// A placeholder identity for tools that query nodes. A tool cannot use the node id in its data directory, which may have
 /// been copied from a running node.
-pub(crate) fn anonymous(name: &str) -> Local {
+pub(crate) fn anonymous_identity(name: &str) -> Local {
     let node_id = NodeId::new(u64::MAX).expect("not zero");
     let (peer_address, client_address, cluster_id, join) = Default::default();
     Local { node_id, name: name.to_owned(), peer_address, client_address, cluster_id, join }
 }
 
 /// Whether nothing responds at a node's address.
-pub(crate) fn is_unanswered(error: &ConnectionError) -> bool {
+pub(crate) fn is_unreachable(error: &ConnectionError) -> bool {
     match error {
         ConnectionError::HandshakeTimeout(_) | ConnectionError::Stalled(_) => true,
-        ConnectionError::Connect { source, .. } => !has_answered(source),
+        ConnectionError::Connect { source, .. } => !is_tls_handshake_error(source),
         _ => false,
     }
 }
 
 /// A TLS handshake error proves that something is listening.
-pub(crate) fn has_answered(error: &io::Error) -> bool {
+pub(crate) fn is_tls_handshake_error(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }
 
 /// Detects a proxy whose backend node is down: it accepts a connection and closes it before any data is sent. A running
 /// node always waits for the caller to send first.
-pub(crate) async fn is_idle_proxy(connector: &dyn Connector, address: &str) -> bool {
+pub(crate) async fn is_proxy_without_backend(connector: &dyn Connector, address: &str) -> bool {
     let read = async {
         let mut stream = match connector.connect(address).await {
             // A plaintext node also aborts a TLS handshake. To rule that out, reconnect and send nothing.
@@ -166,17 +166,17 @@ mod tests {
     use std::io::{Read, Write};
     use std::net::{TcpListener, TcpStream};
 
-    use super::{PeerConnector, is_idle_proxy};
+    use super::{PeerConnector, is_proxy_without_backend};
 
     async fn counts_as_proxy(serve: fn(TcpStream)) -> bool {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         std::thread::spawn(move || serve(listener.accept().unwrap().0));
-        is_idle_proxy(&PeerConnector, &address).await
+        is_proxy_without_backend(&PeerConnector, &address).await
     }
 
     #[tokio::test]
-    async fn only_a_close_without_any_byte_is_a_proxy_whose_node_is_down() {
+    async fn only_a_close_without_data_indicates_a_proxy_without_backend() {
         assert!(counts_as_proxy(drop).await);
         assert!(!counts_as_proxy(|mut caller| drop(caller.read_exact(&mut [0]))).await);
         assert!(!counts_as_proxy(|mut caller| drop(caller.write_all(b"no"))).await);

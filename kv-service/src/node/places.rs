@@ -16,7 +16,7 @@ use super::data_dir::{SideFiles, SmallFile};
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Loads `file` into a watch channel, and writes every update back until the transport drops the sender.
-pub(super) fn keep<T>(files: SideFiles, file: SmallFile) -> watch::Sender<T>
+pub(super) fn load_and_persist<T>(files: SideFiles, file: SmallFile) -> watch::Sender<T>
 where
     T: Clone + Default + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static,
 {

@@ -13,16 +13,16 @@ use super::data_dir::{SideFiles, SmallFile};
 
 /// Waits out the previous run's election timeout if necessary, and records the current one. Call it before the node
 /// starts.
-pub(crate) async fn outlast_earlier(files: &SideFiles, options: &Options) {
-    let earlier: Option<Duration> = files.load(SmallFile::Promise);
+pub(crate) async fn wait_out_previous_lease(files: &SideFiles, options: &Options) {
+    let previous: Option<Duration> = files.load(SmallFile::Promise);
     let current = options.lease.map(|_| options.election_timeout);
-    if let Some(earlier) = earlier.filter(|earlier| Some(*earlier) > current) {
+    if let Some(previous) = previous.filter(|previous| Some(*previous) > current) {
         tracing::info!(
-            "waiting for {earlier:?}, because a leader may still hold a lease granted before this node restarted"
+            "waiting for {previous:?}, because a leader may still hold a lease granted before this node restarted"
         );
-        sleep(earlier).await;
+        sleep(previous).await;
     }
-    if earlier != current {
+    if previous != current {
         files.update(SmallFile::Promise, current).await;
     }
 }

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 /// Why a membership change failed or has an unknown outcome. `D` is the error type of the caller's `plan`.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Unchanged<D = Infallible> {
+pub(crate) enum ReconfigError<D = Infallible> {
     #[error("{0}")]
     Denied(D),
     #[error(
@@ -33,58 +33,61 @@ pub(crate) enum Unchanged<D = Infallible> {
 pub(crate) type Plan = (Vec<MemberChange>, BTreeMap<NodeId, Vec<u8>>);
 
 /// Retry delay while an earlier change is in progress or the leader has only just been elected.
-const PAUSE: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Calls `plan` with the committed configuration and proposes the resulting changes. Retries until `deadline` while an
 /// earlier change is in progress.
 ///
-/// A voter is considered reachable if it responded within the last `silence`. `None` skips the quorum check.
+/// A voter is considered reachable if it responded within the last `liveness_window`. `None` skips the quorum check.
 pub(crate) async fn change_members<M: StateMachine, D>(
     node: &NodeHandle<M>,
-    silence: Option<Duration>,
+    liveness_window: Option<Duration>,
     deadline: Instant,
     mut plan: impl FnMut(&Configuration) -> Result<Plan, D>,
-) -> Result<EntryId, Unchanged<D>> {
+) -> Result<EntryId, ReconfigError<D>> {
     loop {
-        match attempt(node, silence, &mut plan).await {
-            Err(Unchanged::Propose(ProposeError::Change(error)))
-                if is_early(&error) && Instant::now() < deadline => {}
+        match try_change(node, liveness_window, &mut plan).await {
+            Err(ReconfigError::Propose(ProposeError::Change(error)))
+                if is_retryable(&error) && Instant::now() < deadline => {}
             done => return done,
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
 /// Whether the error is transient, so that the change is worth retrying.
-pub(crate) const fn is_early(error: &ChangeError) -> bool {
+pub(crate) const fn is_retryable(error: &ChangeError) -> bool {
     matches!(error, ChangeError::InProgress { .. } | ChangeError::TooEarly | ChangeError::Outdated)
 }
 
-async fn attempt<M: StateMachine, D>(
+async fn try_change<M: StateMachine, D>(
     node: &NodeHandle<M>,
-    silence: Option<Duration>,
+    liveness_window: Option<Duration>,
     plan: &mut impl FnMut(&Configuration) -> Result<Plan, D>,
-) -> Result<EntryId, Unchanged<D>> {
+) -> Result<EntryId, ReconfigError<D>> {
     let status = node.status().await.ok_or(ProposeError::Stopped)?.raft;
     if status.role != RoleName::Leader {
         return Err(ProposeError::NotLeader { leader: status.leader }.into());
     }
-    let (seen, too_early) = (node.observe().borrow().clone(), ProposeError::Change(ChangeError::TooEarly));
-    let Some(members) = seen.configuration.filter(|_| seen.own_term_committed) else {
+    let (observation, too_early) =
+        (node.observe().borrow().clone(), ProposeError::Change(ChangeError::TooEarly));
+    let Some(members) = observation.configuration.filter(|_| observation.own_term_committed) else {
         return Err(too_early.into());
     };
-    if !seen.configuration_committed || members.is_joint() {
-        return Err(ProposeError::Change(ChangeError::InProgress { index: seen.configuration_index }).into());
+    if !observation.configuration_committed || members.is_joint() {
+        return Err(
+            ProposeError::Change(ChangeError::InProgress { index: observation.configuration_index }).into()
+        );
     }
-    let (changes, notes) = plan(&members).map_err(Unchanged::Denied)?;
+    let (changes, notes) = plan(&members).map_err(ReconfigError::Denied)?;
     // Skip the quorum check for an invalid change, which the consensus module will reject anyway.
-    if let Some((silence, next)) = silence.zip(members.changed(&changes).ok()) {
+    if let Some((liveness_window, next)) = liveness_window.zip(members.changed(&changes).ok()) {
         // New members have not sent anything yet, so they count as unreachable.
-        let recent = || status.peers.iter().filter(|peer| peer.silent_for < silence);
+        let recent = || status.peers.iter().filter(|peer| peer.silent_for < liveness_window);
         let reachable =
             recent().filter(|peer| peer.was_heard).map(|peer| peer.id).chain([status.id]).collect();
-        let halves = [&next.quorum().incoming, &next.quorum().outgoing];
-        let checked = halves.into_iter().try_for_each(|voters| check_quorum(&next, voters, &reachable));
+        let voter_sets = [&next.quorum().incoming, &next.quorum().outgoing];
+        let checked = voter_sets.into_iter().try_for_each(|voters| check_quorum(&next, voters, &reachable));
         // A new leader does not know yet which peers are up, so return a retryable error.
         checked.map_err(
             |at_risk| if recent().any(|peer| !peer.was_heard) { too_early.into() } else { at_risk },
@@ -107,23 +110,23 @@ fn check_quorum<D>(
     next: &Configuration,
     voters: &[NodeId],
     reachable: &BTreeSet<NodeId>,
-) -> Result<(), Unchanged<D>> {
+) -> Result<(), ReconfigError<D>> {
     let name = |id: &NodeId| next.member(*id).map_or_else(|| id.to_string(), |member| member.name.clone());
     let silent: Vec<_> = voters.iter().filter(|voter| !reachable.contains(voter)).map(name).collect();
     let (reachable, needed) = (voters.len() - silent.len(), voters.len() / 2 + 1);
     match voters.is_empty() || reachable >= needed {
         true => Ok(()),
-        false => Err(Unchanged::QuorumAtRisk { voters: voters.len(), needed, reachable, silent }),
+        false => Err(ReconfigError::QuorumAtRisk { voters: voters.len(), needed, reachable, silent }),
     }
 }
 
 /// If this node is the leader but no longer a voter, waits until it has transferred leadership and stepped down.
 /// Responding earlier would let the operator stop the node before the transfer, forcing an election.
 async fn await_step_down_if_removed<M: StateMachine>(node: &NodeHandle<M>, id: NodeId) {
-    let has_left = |seen: &Observation| {
-        seen.role != RoleName::Leader
-            || seen.configuration.as_ref().is_none_or(|members| members.quorum().contains(id))
+    let can_respond = |observation: &Observation| {
+        observation.role != RoleName::Leader
+            || observation.configuration.as_ref().is_none_or(|members| members.quorum().contains(id))
     };
     // The wait fails only if the node has stopped.
-    drop(node.observe().wait_for(has_left).await);
+    drop(node.observe().wait_for(can_respond).await);
 }

@@ -4,7 +4,7 @@
 /// The remedy for a missing data directory. Restoring an older copy of the directory is dangerous: the
 /// node could vote twice in one term, and would lack entries that it has acknowledged. The error
 /// messages of `raft-log` contain the same warning for a corrupt log.
-pub(crate) const PUT_BACK: &str = "\
+pub(crate) const PUT_BACK_DIRECTORY: &str = "\
     put back this directory in its latest state, never an older copy, which lacks votes and acknowledged writes. \
     Otherwise,";
 
@@ -19,18 +19,18 @@ pub(crate) const AWAIT_SNAPSHOT: &str = "the node serves no data until the leade
 
 /// The remedy for a node of the old cluster after `kvd recover` has created a new cluster from another node.
 /// Error messages append this text to their description of the problem.
-pub(crate) const LEFT_BEHIND: &str = "\
+pub(crate) const REJOIN_AFTER_RECOVERY: &str = "\
     a node of the old cluster can rejoin: move its data aside, start it with --join-existing and with the recovered \
     node in --join, and add it with kvctl member add";
 
 /// The setting names, commands and recovery steps to quote in error messages.
 pub(crate) struct RemedyTexts {
-    pub(crate) list: &'static str,
+    pub(crate) list_setting: &'static str,
     pub(crate) list_noun: &'static str,
-    pub(crate) address: &'static str,
-    pub(crate) name: &'static str,
-    pub(crate) only_joins: &'static str,
-    pub(crate) add: &'static str,
+    pub(crate) address_setting: &'static str,
+    pub(crate) name_setting: &'static str,
+    pub(crate) join_only_reason: &'static str,
+    pub(crate) add_command: &'static str,
     /// The steps for a new node.
     pub(crate) add_new: &'static str,
     /// The steps for a member that has lost its directory.
@@ -40,36 +40,36 @@ pub(crate) struct RemedyTexts {
     /// The steps for a node that was removed.
     pub(crate) add_again: &'static str,
     /// The command that records the peer address of a member.
-    pub(crate) update: &'static str,
+    pub(crate) update_command: &'static str,
     pub(crate) create_at_once: &'static str,
 }
 
 impl RemedyTexts {
     /// `kvd run` and `kvctl`.
     pub(crate) const KVD: &Self = &Self {
-        list: "--join",
+        list_setting: "--join",
         list_noun: "--join list",
-        address: "--peer or --advertise-peer",
-        name: "--name",
-        only_joins: "was started with --join-existing",
-        add: "kvctl member add",
+        address_setting: "--peer or --advertise-peer",
+        name_setting: "--name",
+        join_only_reason: "was started with --join-existing",
+        add_command: "kvctl member add",
         add_new: "run kvctl member add",
         replace: REPLACE,
         rejoin: "move the data aside, start the node with --join-existing and with the recovered node in \
                  --join, and add it with kvctl member add",
         add_again: "add it again with kvctl member add (you can keep or empty its data directory)",
-        update: "kvctl member add",
+        update_command: "kvctl member add",
         create_at_once: "start this node once with --create-at-once",
     };
 
     /// `kvd etcd` and `etcdctl`.
     pub(crate) const ETCD: &Self = &Self {
-        list: "--initial-cluster",
+        list_setting: "--initial-cluster",
         list_noun: "--initial-cluster",
-        address: "--initial-advertise-peer-urls",
-        name: "--name",
-        only_joins: "was started with --initial-cluster-state existing",
-        add: "etcdctl member add",
+        address_setting: "--initial-advertise-peer-urls",
+        name_setting: "--name",
+        join_only_reason: "was started with --initial-cluster-state existing",
+        add_command: "etcdctl member add",
         add_new: "run etcdctl member add, and restart the node with the printed environment variables",
         replace: "if a majority of the members is up, move the data aside, run etcdctl member remove and etcdctl \
              member add, and start this node with the printed environment variables. If a majority is permanently \
@@ -78,24 +78,24 @@ impl RemedyTexts {
              environment variables and an empty data directory",
         add_again: "run etcdctl member add, and start the node with the printed environment variables and an empty data \
              directory",
-        update: "etcdctl member update",
+        update_command: "etcdctl member update",
         create_at_once: "start this node once with the environment variable KV_CREATE_AT_ONCE=true",
     };
 
     /// The `Replica` API.
     pub(crate) const LIBRARY: &Self = &Self {
-        list: "the list of replicas",
+        list_setting: "the list of replicas",
         list_noun: "list of replicas",
-        address: "address",
-        name: "names",
-        only_joins: "is not in its own list of replicas",
-        add: "add_member",
+        address_setting: "address",
+        name_setting: "names",
+        join_only_reason: "is not in its own list of replicas",
+        add_command: "add_member",
         add_new: "call add_member",
         replace: "call replace_member on a member",
         rejoin: "start the replica with an empty directory and with only the recovered replica in its list, and \
                  call add_member",
         add_again: "call add_member on a member",
-        update: "add_member",
+        update_command: "add_member",
         create_at_once: "set ExtraOptions::create_at_once",
     };
 }

@@ -22,7 +22,7 @@ use super::host::Host;
 use super::places;
 
 /// The parts of a node before its threads and tasks start.
-pub(crate) struct Connected<F: Fs> {
+pub(crate) struct NodeParts<F: Fs> {
     pub(crate) opened: Opened<F>,
     pub(crate) files: SideFiles,
     pub(crate) local: Local,
@@ -37,7 +37,7 @@ pub(crate) struct Connected<F: Fs> {
 }
 
 /// A running node.
-pub(crate) struct Wired<M: StateMachine> {
+pub(crate) struct RunningNode<M: StateMachine> {
     pub(crate) node: NodeHandle<M>,
     pub(crate) task: NodeTask,
     pub(crate) log_stats: Arc<LogStats>,
@@ -49,9 +49,9 @@ pub(crate) struct Wired<M: StateMachine> {
 }
 
 /// The maximum number of accepted streams queued for `calls::Server`.
-const WAITING_STREAMS: usize = 64;
+const STREAM_BACKLOG: usize = 64;
 
-impl<F: Fs> Connected<F> {
+impl<F: Fs> NodeParts<F> {
     /// Starts the log and the snapshot store, then the transport and the node's task. Overwrites `extra.clock` with the
     /// host's clock.
     pub(crate) fn start<M: StateMachine>(
@@ -59,7 +59,7 @@ impl<F: Fs> Connected<F> {
         host: &impl Host<Fs = F>,
         state_machine: M,
         mut extra: ExtraParts<M>,
-    ) -> Result<Wired<M>, StartError> {
+    ) -> Result<RunningNode<M>, StartError> {
         let Self {
             opened,
             files,
@@ -75,12 +75,12 @@ impl<F: Fs> Connected<F> {
         let ((sinks, events), id, election_timeout) = (channels, opened.node_id, raft.election_timeout);
         let (recovered, log, snapshots) = opened.into_stores();
         let (log_stats, log_reserve) = (log.stats(), log.reserve());
-        let (log, snapshots) = host.run(log, snapshots).map_err(StartError::Threads)?;
+        let (log, snapshots) = host.spawn_stores(log, snapshots).map_err(StartError::Threads)?;
         let inbox = sinks.transport.clone();
-        let (accepted, streams) = mpsc::channel(WAITING_STREAMS);
+        let (accepted, streams) = mpsc::channel(STREAM_BACKLOG);
         transport.streams = Some(accepted);
-        transport.places = Some(places::keep(files.clone(), SmallFile::Addresses));
-        transport.lineage = Some(places::keep(files, SmallFile::Lineage));
+        transport.places = Some(places::load_and_persist(files.clone(), SmallFile::Addresses));
+        transport.lineage = Some(places::load_and_persist(files, SmallFile::Lineage));
         // Cap pending handshakes, so that stalled connections cannot crowd out members.
         let max_pending_handshakes = max_incoming.div_ceil(4);
         // Size the snapshot window from the in-flight limit for log entries, which scales with the node's memory.
@@ -102,7 +102,7 @@ impl<F: Fs> Connected<F> {
         extra.clock = host.clock();
         let (node, task) = node::start_with(parts, extra, events)?;
         let forwarder = Forwarder { id, calls, peers, observed: node.observe(), inbox, election_timeout };
-        Ok(Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams })
+        Ok(RunningNode { node, task, log_stats, log_reserve, traffic, forwarder, streams })
     }
 }
 
@@ -112,9 +112,9 @@ pub(crate) async fn transfer_leadership<M: StateMachine>(node: &NodeHandle<M>, l
     if node.observe().borrow().role != RoleName::Leader {
         return;
     }
-    let began = Instant::now();
+    let start = Instant::now();
     match timeout(limit, node.transfer_leadership(None)).await {
-        Ok(Ok(to)) => tracing::info!(%to, took = ?began.elapsed(), "leadership transferred"),
+        Ok(Ok(to)) => tracing::info!(%to, took = ?start.elapsed(), "leadership transferred"),
         Ok(Err(error)) => {
             tracing::info!(%error, "leadership was not transferred; the other members will elect a leader")
         }

@@ -12,12 +12,12 @@ use raft_core::state_machine::{ApplyError, Digester, StateMachine};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::commands::{self, Codec, undecodable};
+use super::commands::{self, Codec, decode_error};
 use super::copies::StateCopy;
-use super::digest::variants;
+use super::digest::variant_checksum;
 use super::encoding::{SKIPPED_VARIANT, UNSUPPORTED};
-use super::ending::panic_text;
-use super::old_version::{OldVersion, Own, StateForm};
+use super::ending::panic_message;
+use super::old_version::{Native, OldVersion, StateCodec};
 use super::schemas::Reflection;
 use super::shape::Shapes;
 use super::state_stream::StateReader;
@@ -73,7 +73,7 @@ pub trait Application: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// The default converts the state to its type for that version and calls [`digest_of`](super::digest_of), which
     /// ignores element order in all collections, even a `Vec`. A reordered byte string only logs a warning.
     fn state_digest(&self, version: u32) -> Option<u64> {
-        state_form::<Self>(version).ok()?.digest(self)
+        state_codec::<Self>(version).ok()?.digest(self)
     }
 }
 
@@ -93,7 +93,7 @@ impl<A: Application> StateMachine for Simple<A> {
             let reply = (entry.kind == EntryKind::Normal).then(|| {
                 // Unwind safety: the error halts the node, so partially updated state is never read.
                 catch_unwind(AssertUnwindSafe(apply))
-                    .unwrap_or_else(|panic| Err(format!("causes a panic: {}", panic_text(&*panic))))
+                    .unwrap_or_else(|panic| Err(format!("causes a panic: {}", panic_message(&*panic))))
             });
             replies.push(
                 reply
@@ -114,12 +114,12 @@ impl<A: Application> StateMachine for Simple<A> {
     }
 
     fn freeze(&self) -> Box<dyn SnapshotView> {
-        frozen(self.0.clone(), A::VERSION)
+        snapshot_view(self.0.clone(), A::VERSION)
     }
 
     /// Uses the format of the cluster's version, so that members on the old binary can load the snapshot.
     fn freeze_for(&self, members: &Configuration) -> Box<dyn SnapshotView> {
-        frozen(self.0.clone(), versions::of(members).unwrap_or(A::VERSION))
+        snapshot_view(self.0.clone(), versions::application_version(members).unwrap_or(A::VERSION))
     }
 
     fn prepare_digest(&self, version: u32) -> Option<Digester> {
@@ -141,48 +141,48 @@ fn conversions<A: Application>(version: u32) -> Result<Option<OldVersion<A>>, St
     commands::conversions(version, A::VERSION, A::old_version)
 }
 
-fn state_form<A: Application>(version: u32) -> Result<Box<dyn StateForm<A>>, String> {
-    Ok(conversions(version)?.map_or(Box::new(Own), |old| old.form))
+fn state_codec<A: Application>(version: u32) -> Result<Box<dyn StateCodec<A>>, String> {
+    Ok(conversions(version)?.map_or(Box::new(Native), |old| old.state_codec))
 }
 
 /// Returns `None` if the binary does not support this version.
 pub(super) fn shapes<A: Application>(version: u32) -> Option<Shapes> {
-    Some(Shapes { command: codec::<A>().shape(version)?, state: state_form::<A>(version).ok()?.shape() })
+    Some(Shapes { command: codec::<A>().shape(version)?, state: state_codec::<A>(version).ok()?.shape() })
 }
 
 fn read_state<A: Application>(reader: &mut dyn Read) -> Result<A, ApplyError> {
-    let mut from = StateReader::new(reader);
-    let version = from.version;
-    let state = state_form(version)
-        .and_then(|form| form.read(&mut from).map_err(|reason| undecodable(version, &reason)));
-    from.error.map_or(Ok(()), Err)?;
+    let mut input = StateReader::new(reader);
+    let version = input.version;
+    let state = state_codec(version)
+        .and_then(|form| form.read(&mut input).map_err(|reason| decode_error(version, &reason)));
+    input.error.map_or(Ok(()), Err)?;
     Ok(state.map_err(|reason| format!("the state in the snapshot {reason}"))?)
 }
 
 /// Returns a view that serializes `state` in the format of `version`.
-pub(super) fn frozen<A: Application>(state: A, version: u32) -> Box<dyn SnapshotView> {
-    Box::new(Frozen { state: StateCopy::new(state), version })
+pub(super) fn snapshot_view<A: Application>(state: A, version: u32) -> Box<dyn SnapshotView> {
+    Box::new(FrozenState { state: StateCopy::new(state), version })
 }
 
 /// A copy of the state for a snapshot. Every snapshot is test-decoded, because an undecodable snapshot would stop the
 /// replica permanently once the log is compacted.
-struct Frozen<A> {
+struct FrozenState<A> {
     state: StateCopy<A>,
     version: u32,
 }
 
-/// Checks that a snapshot decodes. `expected` is the original state's checksum from `digest::variants`.
-fn check<A: Application>(written: &mut dyn Read, expected: Option<u64>) -> io::Result<()> {
+/// Checks that a snapshot decodes. `expected` is the original state's checksum from `digest::variant_checksum`.
+fn verify_snapshot<A: Application>(written: &mut dyn Read, expected: Option<u64>) -> io::Result<()> {
     let state =
         read_state::<A>(written).map_err(|error| io::Error::other(format!("{error}. {UNSUPPORTED}")))?;
     let state = StateCopy::new(state);
-    if expected.is_some() && variants(&*state) != expected {
+    if expected.is_some() && variant_checksum(&*state) != expected {
         return Err(io::Error::other(format!("in the state, {SKIPPED_VARIANT}")));
     }
     Ok(())
 }
 
-impl<A: Application> SnapshotView for Frozen<A> {
+impl<A: Application> SnapshotView for FrozenState<A> {
     fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut bytes = Vec::new();
         if let Some(check) = self.write_unchecked(&mut bytes)? {
@@ -194,11 +194,13 @@ impl<A: Application> SnapshotView for Frozen<A> {
     fn write_unchecked(&self, out: &mut dyn Write) -> io::Result<Option<SnapshotCheck>> {
         let expected = match conversions::<A>(self.version) {
             // Skip the variant checksum, because the old type may have different enum variants.
-            Ok(Some(old)) => old.form.write(&*self.state, self.version, out).map(|()| None)?,
+            Ok(Some(old)) => old.state_codec.write(&*self.state, self.version, out).map(|()| None)?,
             // Use the current format on error too: a new cluster starts at version 1 even if that is unsupported.
-            Ok(None) | Err(_) => Own.write(&*self.state, A::VERSION, out).map(|()| variants(&*self.state))?,
+            Ok(None) | Err(_) => {
+                Native.write(&*self.state, A::VERSION, out).map(|()| variant_checksum(&*self.state))?
+            }
         };
-        Ok(Some(Box::new(move |written| check::<A>(written, expected))))
+        Ok(Some(Box::new(move |written| verify_snapshot::<A>(written, expected))))
     }
 }
 
@@ -233,7 +235,7 @@ mod tests {
             fn apply(&mut self, _: Vec<u8>) {}
         }
         let mut command = vec![1];
-        super::super::encoding::seal_entry(&mut command, 9, [3; 16]);
+        super::super::encoding::append_trailer(&mut command, 9, [3; 16]);
         assert_eq!(codec::<Sink>().decode(&encode(&command).unwrap()), Ok((1, command)));
     }
 

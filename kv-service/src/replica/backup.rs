@@ -14,7 +14,7 @@ use raft_core::types::{EntryId, Term};
 
 use super::versions::{self, FIRST_CLUSTER_VERSION, VERSIONED_CLUSTER_VERSION};
 use super::{ExtraOptions, Options, Replica, recovery, run_blocking, schemas};
-use crate::node::data_dir::founding::{FoundingError, fill, write_alone};
+use crate::node::data_dir::founding::{PopulateError, populate, write_single_node_cluster};
 use file::Head;
 
 /// A restore advances the term by a random amount in this range, so its entry ids differ from those of the original
@@ -52,8 +52,8 @@ pub enum BackupError {
     Refused(String),
 }
 
-impl From<FoundingError> for BackupError {
-    fn from(error: FoundingError) -> Self {
+impl From<PopulateError> for BackupError {
+    fn from(error: PopulateError) -> Self {
         Self::Refused(error.to_string())
     }
 }
@@ -66,8 +66,8 @@ impl<M: StateMachine> Replica<M> {
     /// [`BackupError`]. If this replica's state is suspected to be wrong, overwriting an existing file is an error.
     pub async fn save_backup(&self, path: impl AsRef<Path>) -> Result<Backup, BackupError> {
         self.proposer.read(Consistency::Linearizable, |_, _| ()).await.map_err(BackupError::Unavailable)?;
-        self.comparison.replay_check.checked().await;
-        if let Some(problem) = self.wrong_state() {
+        self.comparison.replay_check.wait_checked().await;
+        if let Some(problem) = self.state_problem() {
             if path.as_ref().exists() {
                 return Err(BackupError::Refused(format!(
                     "refusing to overwrite the existing backup with state that may be incorrect; choose a new \
@@ -77,15 +77,15 @@ impl<M: StateMachine> Replica<M> {
             tracing::warn!("this backup may contain incorrect state, so keep the earlier backups: {problem}");
         }
         let observed = self.node().observe();
-        let program = self.versions.program;
+        let binary = self.versions.supported;
         let freeze = move |state: &M, last| {
             let members = observed.borrow().configuration.clone()?;
-            Some((Backup { last, version: program.version_in(&members) }, state.freeze_for(&members)))
+            Some((Backup { last, version: binary.version_in(&members) }, state.freeze_for(&members)))
         };
         let frozen = self.node().read_in_background(Default::default(), freeze).await;
         let (backup, view) =
             frozen.and_then(|frozen| frozen.ok_or(ReadError::StateLost)).map_err(BackupError::Unavailable)?;
-        let shapes = self.schemas.of_versions([backup.version]);
+        let shapes = self.schemas.local_shapes_for([backup.version]);
         let head = Head { last: backup.last, version: backup.version, shapes };
         let path = path.as_ref().to_owned();
         blocking(move || {
@@ -117,7 +117,8 @@ pub async fn restore_backup(
              with an empty directory, and call add_member on the restored replica"
         )));
     }
-    let running = recovery::running(options.replicas.iter(), extra).await.map_err(BackupError::Refused)?;
+    let running =
+        recovery::running_replicas(options.replicas.iter(), extra).await.map_err(BackupError::Refused)?;
     if let Some((address, _)) = running.iter().find(|(_, other)| other.cluster_id.is_some()) {
         return Err(BackupError::Refused(format!(
             "cannot restore while the replica at {address} belongs to a cluster: stop that replica and move its \
@@ -140,10 +141,10 @@ pub async fn restore_backup(
             client_address: address,
         };
         let term = Term(last.term.0 + rand::random_range(SKIPPED_TERMS));
-        fill(&dir, |directory, unfinished| {
-            schemas::record_in(&directory.side_files(), shapes);
-            write_alone(
-                unfinished,
+        populate(&dir, |directory, staging| {
+            schemas::record_restored(&directory.side_files(), shapes);
+            write_single_node_cluster(
+                staging,
                 &log,
                 |id| (member(id), versions::note(version)),
                 last,

@@ -13,18 +13,22 @@ use tokio::time::Instant;
 use super::old_entries::OldEntries;
 use super::protocol::{Change, NewMember};
 use super::versions;
-use crate::node::reconfiguration::{Unchanged, change_members, is_early};
+use crate::node::reconfiguration::{ReconfigError, change_members, is_retryable};
 
-pub(super) struct Changer<M: StateMachine> {
+pub(super) struct MembershipChanger<M: StateMachine> {
     pub(super) node: NodeHandle<M>,
     pub(super) election_timeout: Duration,
     pub(super) old_entries: Arc<OldEntries>,
 }
 
-impl<M: StateMachine> Changer<M> {
-    /// Performs the remaining steps of the change. `goal` is the new member's final role. Returns `None` if the caller
+impl<M: StateMachine> MembershipChanger<M> {
+    /// Performs the remaining steps of the change. `target_role` is the new member's final role. Returns `None` if the caller
     /// must retry, and `Some(Err(reason))` if the change is rejected.
-    pub(super) async fn perform(&self, change: &Change, goal: MemberRole) -> Option<Result<(), String>> {
+    pub(super) async fn perform(
+        &self,
+        change: &Change,
+        target_role: MemberRole,
+    ) -> Option<Result<(), String>> {
         let Self { node, election_timeout, old_entries } = self;
         let election_timeout = *election_timeout;
         // Wait until entries from earlier application versions are compacted: the new member may not decode them.
@@ -32,29 +36,33 @@ impl<M: StateMachine> Changer<M> {
             return None;
         }
         let notes = |members: &Configuration| {
-            versions::notes(versions::of(members).unwrap_or(1), change.add.iter().map(|new| new.id))
+            versions::notes(
+                versions::application_version(members).unwrap_or(1),
+                change.add.iter().map(|new| new.id),
+            )
         };
-        let plan =
-            |members: &Configuration| Ok::<_, Infallible>((change.left_of(members, goal), notes(members)));
+        let plan = |members: &Configuration| {
+            Ok::<_, Infallible>((change.remaining_steps(members, target_role), notes(members)))
+        };
         match change_members(node, Some(election_timeout), Instant::now() + election_timeout, plan).await {
-            Ok(_) | Err(Unchanged::Propose(ProposeError::Change(ChangeError::Unchanged))) => Some(Ok(())),
-            Err(Unchanged::Propose(ProposeError::Change(error))) if !is_early(&error) => {
+            Ok(_) | Err(ReconfigError::Propose(ProposeError::Change(ChangeError::Unchanged))) => Some(Ok(())),
+            Err(ReconfigError::Propose(ProposeError::Change(error))) if !is_retryable(&error) => {
                 Some(Err(error.to_string()))
             }
-            Err(Unchanged::Propose(_)) => None,
+            Err(ReconfigError::Propose(_)) => None,
             Err(refusal) => Some(Err(refusal.to_string())),
         }
     }
 }
 
 impl Change {
-    fn left_of(&self, members: &Configuration, goal: MemberRole) -> Vec<MemberChange> {
+    fn remaining_steps(&self, members: &Configuration, target_role: MemberRole) -> Vec<MemberChange> {
         let remove = self.remove.filter(|id| members.member(*id).is_some()).map(MemberChange::Remove);
         let add = self.add.clone().map(|NewMember { id, name, address, newest_version }| {
             // A new member votes only after it has caught up, so it never delays a commit. `[Ongaro §4.2.1]`
-            let role = match goal {
+            let role = match target_role {
                 MemberRole::Voter if !members.quorum().contains(id) => MemberRole::Promotable,
-                goal => goal,
+                target_role => target_role,
             };
             let (peer_address, client_address) = (address.clone(), address);
             MemberChange::Put(Member { id, role, newest_version, name, peer_address, client_address })

@@ -7,10 +7,10 @@ use raft_core::error::ProposeError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::encoding::{Stored, Unencodable, encode};
+use super::encoding::{StoredCommand, Unencodable, encode};
 use super::shape::Shape;
 
-type Decode<C> = Box<dyn Fn(Stored<'_>) -> Result<C, String>>;
+type Decode<C> = Box<dyn Fn(StoredCommand<'_>) -> Result<C, String>>;
 type Encode<C> = Box<dyn Fn(&C) -> Option<Result<Vec<u8>, Unencodable>>>;
 
 /// Converts between the current command type and that of an earlier version. See
@@ -61,7 +61,7 @@ pub(super) fn conversions<T>(
     }
 }
 
-pub(super) fn undecodable(version: u32, reason: &str) -> String {
+pub(super) fn decode_error(version: u32, reason: &str) -> String {
     format!(
         "does not decode as version {version} ({reason}): if its type has changed, raise `VERSION`, and convert the old \
          type in `old_version`"
@@ -85,17 +85,18 @@ impl<C: Serialize + DeserializeOwned> Codec<C> {
 
     /// Returns an entry's version and command.
     pub(super) fn decode(&self, payload: &[u8]) -> Result<(u32, C), String> {
-        let read = |stored: Stored<'_>| {
+        let read = |stored: StoredCommand<'_>| {
             let command = match self.conversions(stored.version)? {
                 Some(old) => (old.decode)(stored),
                 None => stored.decode(),
             };
             command
                 .map(|command| (stored.version, command))
-                .map_err(|reason| undecodable(stored.version, &reason))
+                .map_err(|reason| decode_error(stored.version, &reason))
         };
-        let stored = Stored::entry(payload);
-        read(stored).or_else(|reason| stored.whole().and_then(|whole| read(whole).ok()).ok_or(reason))
+        let stored = StoredCommand::from_entry(payload);
+        read(stored)
+            .or_else(|reason| stored.as_raw_command().and_then(|whole| read(whole).ok()).ok_or(reason))
     }
 
     pub(super) fn encode(&self, command: &C, version: u32) -> Result<Vec<u8>, ProposeError> {

@@ -7,7 +7,7 @@ use std::ops::Deref;
 use std::time::{Duration, Instant};
 
 /// Memory is released only after a drop that takes at least this long, which indicates a large state.
-const LARGE: Duration = Duration::from_millis(2);
+const SLOW_DROP_THRESHOLD: Duration = Duration::from_millis(2);
 
 pub(super) struct StateCopy<A>(Option<A>);
 
@@ -27,9 +27,9 @@ impl<A> Deref for StateCopy<A> {
 
 impl<A> Drop for StateCopy<A> {
     fn drop(&mut self) {
-        let began = Instant::now();
+        let start = Instant::now();
         self.0 = None;
-        if began.elapsed() >= LARGE {
+        if start.elapsed() >= SLOW_DROP_THRESHOLD {
             raft_log::release_free_memory();
         }
     }

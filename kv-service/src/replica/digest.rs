@@ -16,30 +16,30 @@ use serde::ser::{self, Serialize, SerializeSeq, Serializer};
 /// Hashes a value, ignoring element order in sequences and maps. Returns `None` if serialization fails. See
 /// [`Application::state_digest`](super::Application::state_digest).
 pub fn digest_of<T: Serialize + ?Sized>(value: &T) -> Option<u64> {
-    read::<UNORDERED, T>(value).map(|digest| digest.value)
+    hash::<UNORDERED, T>(value).map(|digest| digest.value)
 }
 
 /// Returns the result of [`digest_of`], and the number of byte strings in the value.
 pub(super) fn unordered<T: Serialize>(value: &T) -> Option<(u64, u64)> {
-    read::<UNORDERED, T>(value).map(|digest| (digest.value, digest.byte_strings))
+    hash::<UNORDERED, T>(value).map(|digest| (digest.value, digest.byte_strings))
 }
 
 /// Like [`digest_of`], but hashes byte strings the same way as a `String`, so byte order matters.
 pub(super) fn with_byte_order<T: Serialize>(value: &T) -> Option<u64> {
-    read::<BYTE_ORDER, T>(value).map(|digest| digest.value)
+    hash::<BYTE_ORDER, T>(value).map(|digest| digest.value)
 }
 
 /// Sums the indexes of all enum variants in the value. Variants declared after a `#[serde(skip)]` variant decode as the
 /// wrong variant, which comparing the sums before and after a round trip detects.
-pub(super) fn variants<T: Serialize>(value: &T) -> Option<u64> {
-    read::<VARIANTS, T>(value).map(|digest| digest.value)
+pub(super) fn variant_checksum<T: Serialize>(value: &T) -> Option<u64> {
+    hash::<VARIANTS, T>(value).map(|digest| digest.value)
 }
 
 const UNORDERED: u8 = 0;
 const BYTE_ORDER: u8 = 1;
 const VARIANTS: u8 = 2;
 
-fn read<const READING: u8, T: Serialize + ?Sized>(value: &T) -> Option<Digest<READING>> {
+fn hash<const MODE: u8, T: Serialize + ?Sized>(value: &T) -> Option<Digest<MODE>> {
     let mut digest = Digest::default();
     value.serialize(&mut digest).ok().map(|()| digest)
 }
@@ -50,15 +50,15 @@ fn is_byte_string<I>() -> bool {
 }
 
 #[derive(Default)]
-struct Digest<const READING: u8> {
+struct Digest<const MODE: u8> {
     value: u64,
     byte_strings: u64,
 }
 
-impl<const READING: u8> Digest<READING> {
+impl<const MODE: u8> Digest<MODE> {
     /// One step of SplitMix64.
     const fn add(&mut self, word: u64) -> &mut Self {
-        if READING != VARIANTS {
+        if MODE != VARIANTS {
             let mut mixed = (self.value ^ word).wrapping_add(0x9e37_79b9_7f4a_7c15);
             mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
             mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -87,7 +87,7 @@ impl<const READING: u8> Digest<READING> {
     }
 
     fn add_variant(&mut self, position: u32) -> &mut Self {
-        if READING == VARIANTS {
+        if MODE == VARIANTS {
             self.value += u64::from(position);
         }
         self.add(position.into())
@@ -95,14 +95,14 @@ impl<const READING: u8> Digest<READING> {
 }
 
 /// Hashes a collection independently of order, using the element count and the sum of the element digests.
-struct Unordered<'a, const READING: u8> {
-    whole: &'a mut Digest<READING>,
-    element: Digest<READING>,
+struct Unordered<'a, const MODE: u8> {
+    parent: &'a mut Digest<MODE>,
+    element: Digest<MODE>,
     sum: u64,
     count: u64,
 }
 
-impl<const READING: u8> Unordered<'_, READING> {
+impl<const MODE: u8> Unordered<'_, MODE> {
     fn end_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
         value.serialize(&mut self.element)?;
         self.sum = self.sum.wrapping_add(std::mem::take(&mut self.element.value));
@@ -111,7 +111,7 @@ impl<const READING: u8> Unordered<'_, READING> {
     }
 }
 
-impl<const READING: u8> SerializeSeq for Unordered<'_, READING> {
+impl<const MODE: u8> SerializeSeq for Unordered<'_, MODE> {
     type Ok = ();
     type Error = Error;
 
@@ -120,16 +120,16 @@ impl<const READING: u8> SerializeSeq for Unordered<'_, READING> {
     }
 
     fn end(self) -> Result<(), Error> {
-        self.whole.byte_strings += self.element.byte_strings;
-        if READING == VARIANTS {
-            self.whole.value += self.sum;
+        self.parent.byte_strings += self.element.byte_strings;
+        if MODE == VARIANTS {
+            self.parent.value += self.sum;
         }
-        self.whole.add(self.count).add(self.sum);
+        self.parent.add(self.count).add(self.sum);
         Ok(())
     }
 }
 
-impl<const READING: u8> ser::SerializeMap for Unordered<'_, READING> {
+impl<const MODE: u8> ser::SerializeMap for Unordered<'_, MODE> {
     type Ok = ();
     type Error = Error;
 
@@ -181,11 +181,11 @@ macro_rules! widened {
     )*};
 }
 
-impl<'a, const READING: u8> Serializer for &'a mut Digest<READING> {
+impl<'a, const MODE: u8> Serializer for &'a mut Digest<MODE> {
     type Ok = ();
     type Error = Error;
-    type SerializeSeq = Unordered<'a, READING>;
-    type SerializeMap = Unordered<'a, READING>;
+    type SerializeSeq = Unordered<'a, MODE>;
+    type SerializeMap = Unordered<'a, MODE>;
     type SerializeTuple = Self;
     type SerializeTupleStruct = Self;
     type SerializeTupleVariant = Self;
@@ -274,14 +274,14 @@ impl<'a, const READING: u8> Serializer for &'a mut Digest<READING> {
         value.serialize(self.add_variant(variant))
     }
 
-    fn serialize_seq(self, _: Option<usize>) -> Result<Unordered<'a, READING>, Error> {
-        Ok(Unordered { whole: self, element: Digest::default(), sum: 0, count: 0 })
+    fn serialize_seq(self, _: Option<usize>) -> Result<Unordered<'a, MODE>, Error> {
+        Ok(Unordered { parent: self, element: Digest::default(), sum: 0, count: 0 })
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<(), Error> {
         if is_byte_string::<I>() {
             self.byte_strings += 1;
-            match READING {
+            match MODE {
                 BYTE_ORDER => return self.add_as_text(items.into_iter()),
                 VARIANTS => return Ok(()),
                 _ => {}
@@ -292,7 +292,7 @@ impl<'a, const READING: u8> Serializer for &'a mut Digest<READING> {
         sequence.end()
     }
 
-    fn serialize_map(self, length: Option<usize>) -> Result<Unordered<'a, READING>, Error> {
+    fn serialize_map(self, length: Option<usize>) -> Result<Unordered<'a, MODE>, Error> {
         self.serialize_seq(length)
     }
 
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn the_order_of_bytes_counts_only_outside_sets() {
+    fn byte_order_matters_in_byte_strings_but_not_in_sets() {
         let text = |bytes: &[u8]| with_byte_order(&BTreeMap::from([(1, bytes)]));
         assert_ne!(text(b"19"), text(b"91"));
         for length in 0..20 {

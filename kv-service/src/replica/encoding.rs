@@ -14,11 +14,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::digest::variants;
+use super::digest::variant_checksum;
 use super::tags::TAG_BYTES;
 
 /// Magic number that identifies a format 1 trailer.
-pub(super) const MARK: u64 = u64::from_le_bytes(*b"\xf7kv-app1");
+pub(super) const MAGIC: u64 = u64::from_le_bytes(*b"\xf7kv-app1");
 
 /// The trailer length, including the tag.
 pub(super) const TRAILER_BYTES: usize = 12 + TAG_BYTES;
@@ -44,7 +44,11 @@ pub(super) const SKIPPED_VARIANT: &str = "an enum variant decodes as a different
 pub(super) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, Unencodable> {
     let bytes = postcard::to_stdvec(value)?;
     match postcard::take_from_bytes::<T>(&bytes)? {
-        (decoded, []) if variants(&decoded) == variants(value) || is_normal_form(&decoded) => Ok(bytes),
+        (decoded, [])
+            if variant_checksum(&decoded) == variant_checksum(value) || is_normal_form(&decoded) =>
+        {
+            Ok(bytes)
+        }
         (_, []) => Err(Unencodable::OtherVariant),
         _ => Err(postcard::Error::DeserializeBadEncoding.into()),
     }
@@ -54,83 +58,86 @@ pub(super) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u
 /// variant shifts the variants after it on every round trip.
 fn is_normal_form<T: Serialize + DeserializeOwned>(value: &T) -> bool {
     let Ok(bytes) = postcard::to_stdvec(value) else { return false };
-    matches!(postcard::take_from_bytes::<T>(&bytes), Ok((again, [])) if variants(&again) == variants(value))
+    matches!(postcard::take_from_bytes::<T>(&bytes), Ok((again, [])) if variant_checksum(&again) == variant_checksum(value))
 }
 
-pub(super) fn seal_entry(command: &mut Vec<u8>, version: u32, tag: [u8; TAG_BYTES]) {
+pub(super) fn append_trailer(command: &mut Vec<u8>, version: u32, tag: [u8; TAG_BYTES]) {
     command.extend(version.to_le_bytes());
-    command.extend((MARK ^ process(&tag)).to_le_bytes());
+    command.extend((MAGIC ^ process_id(&tag)).to_le_bytes());
     command.extend(tag);
 }
 
 /// The process id in the tag. It is random and unknown to clients, so they cannot forge a trailer inside a command.
-fn process(tag: &[u8; TAG_BYTES]) -> u64 {
+fn process_id(tag: &[u8; TAG_BYTES]) -> u64 {
     u64::from_le_bytes(*tag.first_chunk().expect("a tag consists of two u64 values"))
 }
 
 /// A command as stored in the log.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Stored<'a> {
+pub(super) struct StoredCommand<'a> {
     pub(super) version: u32,
     bytes: &'a [u8],
-    end: End,
+    suffix: Suffix,
 }
 
 /// What follows the command in an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
+enum Suffix {
     /// A trailer of this length follows the value.
     Trailer(usize),
     /// A tag can follow the value.
-    Tag,
+    OptionalTag,
 }
 
-impl<'a> Stored<'a> {
-    pub(super) fn entry(bytes: &'a [u8]) -> Self {
-        let sealed = || {
+impl<'a> StoredCommand<'a> {
+    pub(super) fn from_entry(bytes: &'a [u8]) -> Self {
+        let parse_trailer = || {
             let (rest, tag) = bytes.split_last_chunk()?;
-            let (rest, mark) = rest.split_last_chunk()?;
+            let (rest, magic) = rest.split_last_chunk()?;
             let version = u32::from_le_bytes(*rest.last_chunk()?);
-            (u64::from_le_bytes(*mark) == MARK ^ process(tag))
-                .then_some((version, End::Trailer(TRAILER_BYTES)))
+            (u64::from_le_bytes(*magic) == MAGIC ^ process_id(tag))
+                .then_some((version, Suffix::Trailer(TRAILER_BYTES)))
         };
-        let (version, end) = sealed().unwrap_or((1, End::Tag));
-        Self { version, bytes, end }
+        let (version, suffix) = parse_trailer().unwrap_or((1, Suffix::OptionalTag));
+        Self { version, bytes, suffix }
     }
 
     /// Whether the entry has a trailer.
-    pub(super) fn is_sealed(self) -> bool {
-        self.end != End::Tag
+    pub(super) fn has_trailer(self) -> bool {
+        self.suffix != Suffix::OptionalTag
     }
 
     /// Reinterprets the whole entry as a command, in case a raw `Replica::propose` payload only appears to end in a
     /// trailer.
-    pub(super) fn whole(self) -> Option<Self> {
-        self.is_sealed().then_some(Self { version: 1, bytes: self.bytes, end: End::Trailer(0) })
+    pub(super) fn as_raw_command(self) -> Option<Self> {
+        self.has_trailer().then_some(Self { version: 1, bytes: self.bytes, suffix: Suffix::Trailer(0) })
     }
 
     pub(super) fn decode<T: DeserializeOwned>(self) -> Result<T, String> {
-        let length =
-            if let End::Trailer(bytes) = self.end { self.bytes.len() - bytes } else { self.bytes.len() };
+        let length = if let Suffix::Trailer(bytes) = self.suffix {
+            self.bytes.len() - bytes
+        } else {
+            self.bytes.len()
+        };
         let (value, rest) =
             postcard::take_from_bytes(&self.bytes[..length]).map_err(|error| error.to_string())?;
-        match (self.end, rest.len()) {
-            (_, 0) | (End::Tag, TAG_BYTES) => {}
-            (End::Trailer(_), left) => return Err(format!("{left} of its {length} bytes are left over")),
-            (End::Tag, left @ ..TAG_BYTES) => {
+        match (self.suffix, rest.len()) {
+            (_, 0) | (Suffix::OptionalTag, TAG_BYTES) => {}
+            (Suffix::Trailer(_), left) => return Err(format!("{left} of its {length} bytes are left over")),
+            (Suffix::OptionalTag, left @ ..TAG_BYTES) => {
                 return Err(format!(
                     "decoding reads {} bytes beyond the end of the stored value",
                     TAG_BYTES - left
                 ));
             }
-            (End::Tag, left) => warn_of_remainder(left as u64),
+            (Suffix::OptionalTag, left) => warn_trailing_bytes(left as u64),
         }
         Ok(value)
     }
 }
 
 /// Warns about trailing bytes, which earlier releases accepted. Rate-limited, since every entry may be affected.
-pub(super) fn warn_of_remainder(bytes: u64) {
+pub(super) fn warn_trailing_bytes(bytes: u64) {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed) + 1;
     if count.is_power_of_two() {
@@ -151,9 +158,9 @@ mod tests {
     #[test]
     fn format_1_decodes_exactly_and_earlier_releases_read_it() {
         let mut entry = vec![5, 6];
-        seal_entry(&mut entry, 2, TAG);
+        append_trailer(&mut entry, 2, TAG);
         assert_eq!(entry, ENTRY);
-        let stored = Stored::entry(ENTRY);
+        let stored = StoredCommand::from_entry(ENTRY);
         assert_eq!((stored.version, stored.decode()), (2, Ok((5_u8, 6_u8))));
         assert_eq!(stored.decode::<u8>().unwrap_err(), "1 of its 2 bytes are left over");
         assert!(stored.decode::<[u8; 3]>().is_err());
@@ -161,13 +168,13 @@ mod tests {
     }
 
     #[test]
-    fn released_data_is_refused_only_if_the_type_reads_the_tag() {
+    fn legacy_entry_is_rejected_only_if_decoding_overruns_the_command() {
         let tagged = [&[5, 6][..], &TAG].concat();
-        for stored in [Stored::entry(&tagged), Stored::entry(&[5, 6])] {
+        for stored in [StoredCommand::from_entry(&tagged), StoredCommand::from_entry(&[5, 6])] {
             assert_eq!((stored.version, stored.decode()), (1, Ok((5_u8, 6_u8))));
             assert!(stored.decode::<[u8; 3]>().is_err());
         }
-        assert_eq!(Stored::entry(&tagged).decode(), Ok(5_u8));
+        assert_eq!(StoredCommand::from_entry(&tagged).decode(), Ok(5_u8));
     }
 
     #[test]

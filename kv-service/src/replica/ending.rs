@@ -28,7 +28,7 @@ pub struct Stopped {
     pub halt: Option<Halt>,
 }
 
-pub(super) fn panic_text(panic: &(dyn Any + Send)) -> &str {
+pub(super) fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
 }
@@ -38,35 +38,35 @@ pub(super) struct ExitWatcher {
     watcher: JoinHandle<Result<Result<(), Halt>, Box<dyn Any + Send>>>,
     stopped: watch::Receiver<Option<Stopped>>,
     /// Completes when the listener is dropped.
-    port: oneshot::Receiver<()>,
+    port_closed: oneshot::Receiver<()>,
 }
 
 impl ExitWatcher {
-    /// `applied` returns the last applied index. `note` returns the reason if the replica initiated its own shutdown.
+    /// `applied` returns the last applied index. `shutdown_reason` returns the reason if the replica initiated its own shutdown.
     pub(super) fn watch(
         task: NodeTask,
-        port: oneshot::Receiver<()>,
+        port_closed: oneshot::Receiver<()>,
         applied: impl FnOnce() -> LogIndex + Send + 'static,
-        note: impl FnOnce() -> Option<String> + Send + 'static,
+        shutdown_reason: impl FnOnce() -> Option<String> + Send + 'static,
     ) -> Self {
         let (node, (sender, stopped)) = (task.abort_handle(), watch::channel(None));
         let watcher = tokio::spawn(async move {
-            let (ended, panic) = match task.await.map_err(JoinError::try_into_panic) {
-                Ok(ended) => (ended, None),
+            let (result, panic) = match task.await.map_err(JoinError::try_into_panic) {
+                Ok(result) => (result, None),
                 Err(Ok(panic)) => (Ok(()), Some(panic)),
                 Err(Err(_dropped)) => return Ok(Ok(())),
             };
-            let halt = ended.clone().err();
-            let of_panic = panic
+            let halt = result.clone().err();
+            let panic_reason = panic
                 .as_deref()
-                .map(|panic| format!("a panic after entry {}: {}", applied(), panic_text(panic)));
-            let reason = halt.as_ref().map(Halt::to_string).or(of_panic).or_else(note);
+                .map(|panic| format!("a panic after entry {}: {}", applied(), panic_message(panic)));
+            let reason = halt.as_ref().map(Halt::to_string).or(panic_reason).or_else(shutdown_reason);
             reason.iter().for_each(|reason| tracing::error!("the replica has stopped: {reason}"));
             let reason = reason.unwrap_or_else(|| "the application shut the node down".to_owned());
             sender.send_replace(Some(Stopped { reason, halt }));
-            panic.map_or(Ok(ended), Err)
+            panic.map_or(Ok(result), Err)
         });
-        Self { node, watcher, stopped, port }
+        Self { node, watcher, stopped, port_closed }
     }
 
     pub(super) fn kill(&self) {
@@ -85,17 +85,17 @@ impl ExitWatcher {
 
     /// Waits for the node to exit, and for the transport to release the port and the snapshots in `dir`.
     pub(super) async fn finish(&mut self, dir: &Path) -> Result<(), Halt> {
-        let ended = (&mut self.watcher).await;
-        _ = (&mut self.port).await;
+        let result = (&mut self.watcher).await;
+        _ = (&mut self.port_closed).await;
         while is_locked(&dir.join(SNAPSHOTS).join(LOCK_FILE)).unwrap_or(false) {
             sleep(Duration::from_millis(1)).await;
         }
-        ended.unwrap_or(Ok(Ok(()))).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        result.unwrap_or(Ok(Ok(()))).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 }
 
 /// Wraps the listener, and returns a receiver that completes once its port is closed.
-pub(super) fn report_closing(inner: Box<dyn Listener>) -> (Box<dyn Listener>, oneshot::Receiver<()>) {
+pub(super) fn notify_on_close(inner: Box<dyn Listener>) -> (Box<dyn Listener>, oneshot::Receiver<()>) {
     let (_open, closed) = oneshot::channel();
     (Box::new(NotifyingListener { inner, _open }), closed)
 }

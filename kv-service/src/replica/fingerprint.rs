@@ -34,26 +34,26 @@ pub(super) const BYTE_ORDER_ADVICE: &str = "That is harmless if `Serialize` buil
 thread_local! {
     /// Passes the full fingerprint from the default `Application::state_digest` to `Fingerprint::compute`, because that
     /// overridable method can return only a `u64`.
-    static DEFAULT: Cell<Option<Fingerprint>> = const { Cell::new(None) };
+    static LAST_FINGERPRINT: Cell<Option<Fingerprint>> = const { Cell::new(None) };
 }
 
 impl Fingerprint {
-    /// Returns the state's default digest, and saves the full fingerprint in `DEFAULT`.
-    pub(super) fn note(state: &impl Serialize) -> Option<u64> {
+    /// Returns the state's default digest, and saves the full fingerprint in `LAST_FINGERPRINT`.
+    pub(super) fn default_digest(state: &impl Serialize) -> Option<u64> {
         let (digest, strings) = digest::unordered(state)?;
         let byte_order = match strings {
             0 => ByteOrder { strings, digest },
             _ => ByteOrder { strings: strings | HASHED_AS_TEXT, digest: digest::with_byte_order(state)? },
         };
-        DEFAULT.set(Some(Self { digest, byte_order: Some(byte_order) }));
+        LAST_FINGERPRINT.set(Some(Self { digest, byte_order: Some(byte_order) }));
         Some(digest)
     }
 
     pub(super) fn compute(digester: Digester) -> Option<Self> {
-        DEFAULT.set(None);
+        LAST_FINGERPRINT.set(None);
         let digest = digester()?;
-        let default = DEFAULT.take().filter(|default| default.digest == digest);
-        Some(default.unwrap_or(Self { digest, byte_order: None }))
+        let stashed = LAST_FINGERPRINT.take().filter(|stashed| stashed.digest == digest);
+        Some(stashed.unwrap_or(Self { digest, byte_order: None }))
     }
 
     /// Whether the states diverge. Swapping `String` and `Bytes` is not divergence, since they encode identically.
@@ -82,34 +82,35 @@ mod tests {
 
     use super::*;
 
-    fn default(state: impl Serialize + Send + 'static) -> Fingerprint {
-        Fingerprint::compute(Box::new(move || Fingerprint::note(&state))).expect("the state is plain data")
+    fn fingerprint_of(state: impl Serialize + Send + 'static) -> Fingerprint {
+        Fingerprint::compute(Box::new(move || Fingerprint::default_digest(&state)))
+            .expect("the state is plain data")
     }
 
     #[test]
-    fn text_equals_only_the_same_bytes() {
-        let text = default(("page", b"key".to_vec()));
-        assert!(!text.differs_from(default((b"page".to_vec(), b"key".to_vec()))));
-        assert!(!text.differs_from(default(("page", "key"))));
-        assert!(text.differs_from(default((b"gape".to_vec(), b"key".to_vec()))));
+    fn string_matches_only_an_identical_byte_string() {
+        let text = fingerprint_of(("page", b"key".to_vec()));
+        assert!(!text.differs_from(fingerprint_of((b"page".to_vec(), b"key".to_vec()))));
+        assert!(!text.differs_from(fingerprint_of(("page", "key"))));
+        assert!(text.differs_from(fingerprint_of((b"gape".to_vec(), b"key".to_vec()))));
     }
 
     #[test]
     fn the_byte_order_digest_of_an_earlier_release_causes_no_warning() {
-        let current = default(vec![(1, b"19".to_vec())]);
+        let current = fingerprint_of(vec![(1, b"19".to_vec())]);
         let byte_order = Some(ByteOrder { strings: 1, digest: 9_088_135_982_433_089_781 });
-        let released = Fingerprint { byte_order, ..current };
-        assert!(!current.differs_from(released) && !current.differs_only_in_byte_order(released));
-        assert!(released.is_text_sensitive() && !current.is_text_sensitive());
+        let legacy = Fingerprint { byte_order, ..current };
+        assert!(!current.differs_from(legacy) && !current.differs_only_in_byte_order(legacy));
+        assert!(legacy.is_text_sensitive() && !current.is_text_sensitive());
     }
 
     #[test]
-    fn the_order_of_bytes_is_compared_only_if_both_sides_see_it() {
-        let reversed = default(b"91".to_vec());
-        assert!(reversed.differs_only_in_byte_order(default(b"19".to_vec())));
-        assert!(!reversed.differs_from(default(b"19".to_vec())));
-        assert!(!reversed.differs_only_in_byte_order(default(BTreeSet::from(*b"19"))));
-        let own = Fingerprint::compute(Box::new(|| digest::digest_of(&b"19".to_vec()))).unwrap();
-        assert!(!reversed.differs_only_in_byte_order(own) && own.byte_order.is_none());
+    fn byte_order_is_compared_only_if_both_fingerprints_record_it() {
+        let reversed = fingerprint_of(b"91".to_vec());
+        assert!(reversed.differs_only_in_byte_order(fingerprint_of(b"19".to_vec())));
+        assert!(!reversed.differs_from(fingerprint_of(b"19".to_vec())));
+        assert!(!reversed.differs_only_in_byte_order(fingerprint_of(BTreeSet::from(*b"19"))));
+        let custom = Fingerprint::compute(Box::new(|| digest::digest_of(&b"19".to_vec()))).unwrap();
+        assert!(!reversed.differs_only_in_byte_order(custom) && custom.byte_order.is_none());
     }
 }

@@ -37,16 +37,16 @@ pub enum CompareError {
 /// The results of the last check.
 #[derive(Default)]
 pub(super) struct Health {
-    own: Mutex<Option<Problem>>,
+    local: Mutex<Option<Problem>>,
     /// The cluster-wide problem reported by the leader.
     cluster: Mutex<Option<String>>,
     /// Set on split brain: another survivor of the same cluster was recovered too.
-    pub(super) twin: Mutex<Option<String>>,
+    pub(super) split_brain: Mutex<Option<String>>,
     pub(super) learner: RecoveredLearner,
 }
 
 impl Health {
-    pub(super) fn of_cluster(&self) -> Option<String> {
+    pub(super) fn cluster_problem(&self) -> Option<String> {
         lock(&self.cluster).clone()
     }
 
@@ -62,65 +62,65 @@ impl Health {
         loop {
             let Ok(status) = timeout(limit, node.status()).await else {
                 let problem = "this replica has been unresponsive for several seconds: `apply` or a read closure is hung";
-                *lock(&self.own) = Some(ProblemKind::WritesStalled.with(problem));
+                *lock(&self.local) = Some(ProblemKind::WritesStalled.with_message(problem));
                 continue;
             };
             let Some(status) = status else { return };
             let raft = &status.raft;
             let is_applying_stuck = applies.check(status.applied.index, raft.commit_index);
-            *lock(&self.own) = of_replica(&status, is_applying_stuck);
+            *lock(&self.local) = local_problem(&status, is_applying_stuck);
             let is_commit_stuck = commits.check(raft.commit_index, raft.last.index);
             let members = forwarder.observed.borrow().configuration.clone();
-            let of_cluster = match (raft.leader, members) {
-                (_, Some(members)) if raft.role == RoleName::Leader => {
-                    is_commit_stuck.then(|| uncommitted(&status, &members)).or_else(|| versions.obstacle())
-                }
+            let cluster_problem = match (raft.leader, members) {
+                (_, Some(members)) if raft.role == RoleName::Leader => is_commit_stuck
+                    .then(|| explain_commit_stall(&status, &members))
+                    .or_else(|| versions.obstacle()),
                 (Some(leader), _) => {
-                    let head = Request::Stuck.ask(forwarder.clone(), leader, 2 * CHECK_INTERVAL).await;
+                    let head = Request::Stuck.query(forwarder.clone(), leader, 2 * CHECK_INTERVAL).await;
                     head.and_then(|head| postcard::from_bytes(&head).ok())
                 }
                 (None, _) => None,
             };
-            *lock(&self.cluster) = of_cluster;
+            *lock(&self.cluster) = cluster_problem;
             sleep(CHECK_INTERVAL).await;
         }
     }
 }
 
-fn of_replica(status: &NodeStatus, is_applying_stuck: bool) -> Option<Problem> {
+fn local_problem(status: &NodeStatus, is_applying_stuck: bool) -> Option<Problem> {
     let raft = &status.raft;
     let problem = if raft.has_lost_snapshot() {
-        ProblemKind::CorruptStorage.with(
+        ProblemKind::CorruptStorage.with_message(
             "this replica lost its snapshot and cannot serve requests until the leader sends a new one: check its \
              disk",
         )
     } else if !raft.may_vote {
-        ProblemKind::CorruptStorage.with(
+        ProblemKind::CorruptStorage.with_message(
             "this replica lost log entries and can no longer vote: restart it with an empty data directory, and \
              call replace_member",
         )
     } else if let Some(index) = raft.first_hole {
-        ProblemKind::CorruptStorage.with(format!(
+        ProblemKind::CorruptStorage.with_message(format!(
             "log entry {index} is corrupt, and this replica is waiting for an intact copy: check its disk, and start \
              the other members"
         ))
     } else if raft.disk_hangs {
-        ProblemKind::DiskStuck.with(
+        ProblemKind::DiskStuck.with_message(
             "disk writes are stalled on this replica: free some space, repair the disk, or replace the member",
         )
     } else if let Some(reason) = &status.snapshot_failure {
-        ProblemKind::SnapshotFails.with(format!(
+        ProblemKind::SnapshotFails.with_message(format!(
             "this replica cannot take a snapshot, so its log grows until the disk is full: {reason}"
         ))
     } else if raft.disk_is_full {
-        ProblemKind::DiskStuck.with(
+        ProblemKind::DiskStuck.with_message(
             "this replica has too little disk space for its log and its next snapshot: free some space, or enlarge \
              the disk",
         )
     } else if raft.failed_to_replicate {
-        ProblemKind::PeerNetwork.with(NetworkFault::SteppedDown.describe(None))
+        ProblemKind::PeerNetwork.with_message(NetworkFault::SteppedDown.describe(None))
     } else if is_applying_stuck {
-        ProblemKind::WritesStalled.with(format!(
+        ProblemKind::WritesStalled.with_message(format!(
             "this replica has been stuck at entry {} for several seconds: `apply`, `restore` or a background read is slow \
              or hung",
             status.applied.index
@@ -132,17 +132,17 @@ fn of_replica(status: &NodeStatus, is_applying_stuck: bool) -> Option<Problem> {
 }
 
 /// Explains why the leader cannot commit entries.
-fn uncommitted(status: &NodeStatus, members: &Configuration) -> String {
+fn explain_commit_stall(status: &NodeStatus, members: &Configuration) -> String {
     let raft = &status.raft;
-    if let Some(fault) = NetworkFault::of(raft, true) {
+    if let Some(fault) = NetworkFault::detect(raft, true) {
         return format!("commands cannot commit, because {}", fault.describe(Some(members)));
     }
     let peers = raft.peers.iter().map(|peer| (peer.id, peer.match_index));
-    let lacking = peers.chain([(raft.id, raft.durable_index)]);
-    let lacking =
-        lacking.filter(|(id, stored)| *stored <= raft.commit_index && members.quorum().contains(*id));
+    let lagging = peers.chain([(raft.id, raft.durable_index)]);
+    let lagging =
+        lagging.filter(|(id, stored)| *stored <= raft.commit_index && members.quorum().contains(*id));
     let names: Vec<_> =
-        lacking.filter_map(|(id, _)| members.member(id)).map(|member| &*member.name).collect();
+        lagging.filter_map(|(id, _)| members.member(id)).map(|member| &*member.name).collect();
     format!(
         "commands cannot commit, because log entry {} is not stored on {}: check those members for full or \
          stalled disks, and see what `problem()` reports on them",
@@ -165,46 +165,47 @@ impl<M: StateMachine> Replica<M> {
         if observed.has_changed().is_err() {
             let stopping = || "the replica is stopping: `stopped` returns the reason".to_owned();
             let reason = self.exit.reason().map_or_else(stopping, |stopped| stopped.to_string());
-            return vec![ProblemKind::Stopped.with(reason)];
+            return vec![ProblemKind::Stopped.with_message(reason)];
         }
-        let seen = observed.borrow().clone();
-        let of_cluster = if seen.leader.is_some() { self.health.of_cluster() } else { None };
+        let observation = observed.borrow().clone();
+        let cluster_problem = if observation.leader.is_some() { self.health.cluster_problem() } else { None };
         let problems = [
-            self.without_leader(&seen),
-            self.wrong_state().map(|text| ProblemKind::Diverged.with(text)),
-            lock(&self.health.own).clone(),
-            of_cluster.map(|text| ProblemKind::ClusterStuck.with(text)),
-            self.versions.refusal().map(|text| ProblemKind::CommandTooNew.with(text)),
-            self.health.learner.report().map(|text| ProblemKind::RecoveredLearner.with(text)),
-            lock(&self.health.twin).as_ref().map(|text| ProblemKind::SecondCluster.with(text)),
+            self.leader_or_membership_problem(&observation),
+            self.state_problem().map(|text| ProblemKind::Diverged.with_message(text)),
+            lock(&self.health.local).clone(),
+            cluster_problem.map(|text| ProblemKind::ClusterStuck.with_message(text)),
+            self.versions.refusal().map(|text| ProblemKind::CommandTooNew.with_message(text)),
+            self.health.learner.warning().map(|text| ProblemKind::RecoveredLearner.with_message(text)),
+            lock(&self.health.split_brain).as_ref().map(|text| ProblemKind::SecondCluster.with_message(text)),
         ];
         problems.into_iter().flatten().collect()
     }
 
-    pub(super) fn wrong_state(&self) -> Option<String> {
+    pub(super) fn state_problem(&self) -> Option<String> {
         self.schemas.problem().or_else(|| self.comparison.problem())
     }
 
-    fn without_leader(&self, seen: &Observation) -> Option<Problem> {
-        let Some(members) = &seen.configuration else {
-            let reason = self.waiting.borrow().clone().unwrap_or_else(|| "waiting for a leader".to_owned());
-            return Some(ProblemKind::NotMember.with(format!("the replica has no cluster yet: {reason}")));
-        };
-        let Some(own) = members.member(self.local.node_id) else {
+    fn leader_or_membership_problem(&self, observation: &Observation) -> Option<Problem> {
+        let Some(members) = &observation.configuration else {
+            let reason =
+                self.wait_reason.borrow().clone().unwrap_or_else(|| "waiting for a leader".to_owned());
             return Some(
-                ProblemKind::NotMember.with(
-                    "the replica is not a member of the cluster: call add_member on an existing member",
-                ),
+                ProblemKind::NotMember.with_message(format!("the replica has no cluster yet: {reason}")),
             );
         };
-        if seen.leader.is_some() {
+        let Some(local_member) = members.member(self.local.node_id) else {
+            return Some(ProblemKind::NotMember.with_message(
+                "the replica is not a member of the cluster: call add_member on an existing member",
+            ));
+        };
+        if observation.leader.is_some() {
             return None;
         }
-        if own.peer_address != self.local.peer_address {
-            return Some(ProblemKind::NoLeader.with(format!(
+        if local_member.peer_address != self.local.peer_address {
+            return Some(ProblemKind::NoLeader.with_message(format!(
                 "no leader, and this replica's address has changed: its data directory belongs to the member at \
                  {}. Use that address, or list the current addresses of the other replicas",
-                own.peer_address
+                local_member.peer_address
             )));
         }
         let addresses: Vec<_> = members.members().iter().map(|member| &*member.peer_address).collect();
@@ -214,13 +215,15 @@ impl<M: StateMachine> Replica<M> {
             addresses.join(", ")
         );
         let peers = self.proposer.forwarder.calls.peers();
-        let absent =
-            members.members().iter().filter(|member| member.id != own.id && !peers.is_connected(member.id));
-        let absent: Vec<_> = absent.map(|member| &*member.name).collect();
-        if !absent.is_empty() {
-            text += &format!(". This replica has no connection to {}", absent.join(", "));
+        let disconnected = members
+            .members()
+            .iter()
+            .filter(|member| member.id != local_member.id && !peers.is_connected(member.id));
+        let disconnected: Vec<_> = disconnected.map(|member| &*member.name).collect();
+        if !disconnected.is_empty() {
+            text += &format!(". This replica has no connection to {}", disconnected.join(", "));
         }
-        Some(ProblemKind::NoLeader.with(text))
+        Some(ProblemKind::NoLeader.with_message(text))
     }
 
     /// Returns the members whose states differ, according to their [digests](super::Application::state_digest).
@@ -239,12 +242,12 @@ impl<M: StateMachine> Replica<M> {
     pub async fn compared(&self) -> Result<(), CompareError> {
         let deadline = self.proposer.deadline();
         self.proposer.read(Consistency::Linearizable, |_, _| ()).await.map_err(CompareError::Unavailable)?;
-        self.comparison.replay_check.checked().await;
-        _ = timeout_at(deadline, self.schemas.exchanged()).await;
+        self.comparison.replay_check.wait_checked().await;
+        _ = timeout_at(deadline, self.schemas.wait_exchanged()).await;
         loop {
             let round =
                 self.comparison.compare().await.ok_or(CompareError::Unavailable(ReadError::Stopped))?;
-            if let Some(problem) = self.wrong_state() {
+            if let Some(problem) = self.state_problem() {
                 return Err(CompareError::Different(problem));
             }
             if round.agreed().is_some() && round.has_digest_of(self.local.node_id) {
@@ -261,7 +264,7 @@ impl<M: StateMachine> Replica<M> {
                     missing.join(", ")
                 )));
             }
-            self.proposer.pause().await;
+            self.proposer.wait_to_retry().await;
         }
     }
 }

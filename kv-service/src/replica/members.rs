@@ -81,8 +81,8 @@ impl<M: StateMachine> Replica<M> {
         let members = self.configuration().await?;
         let old = id_of(&members, name)?;
         let is_learner = members.member(old).is_some_and(|member| member.role == MemberRole::Learner);
-        let goal = if is_learner { MemberRole::Learner } else { MemberRole::Voter };
-        self.put_member(&members, Some(old), address, goal).await
+        let target_role = if is_learner { MemberRole::Learner } else { MemberRole::Voter };
+        self.put_member(&members, Some(old), address, target_role).await
     }
 
     /// Removes the member `name` (by default, its address). The leader rejects the removal unless it has heard from a
@@ -106,17 +106,17 @@ impl<M: StateMachine> Replica<M> {
         members: &Configuration,
         old: Option<NodeId>,
         address: &str,
-        goal: MemberRole,
+        target_role: MemberRole,
     ) -> Result<(), MemberError> {
-        let mut new = self.new_member(address).await?;
+        let mut new = self.identify_new_member(address).await?;
         // Reread the configuration: the version may have been raised while the new replica was starting.
-        let now = self.configuration().await?;
-        if versions::of(&now) != Some(1) {
-            self.check_program(address, &now).await?;
+        let current = self.configuration().await?;
+        if versions::application_version(&current) != Some(1) {
+            self.check_version(address, &current).await?;
             // The peer handshake reports at most cluster version 3, so use the cluster's current version instead.
-            new.newest_version = now.cluster_version();
+            new.newest_version = current.cluster_version();
         }
-        self.check_types(address, &now).await?;
+        self.check_types(address, &current).await?;
         let (id, name) = (new.id, new.name.clone());
         if members.member_named(&name).is_some_and(|member| member.id != id && Some(member.id) != old) {
             let reason = format!(
@@ -125,39 +125,43 @@ impl<M: StateMachine> Replica<M> {
             );
             return Err(MemberError::Refused(reason));
         }
-        if goal == MemberRole::Learner && now.quorum().contains(id) {
+        if target_role == MemberRole::Learner && current.quorum().contains(id) {
             return Err(MemberError::Refused(format!(
                 "cannot add a learner: {name} is a voter; remove it first"
             )));
         }
-        self.change(Change { remove: old.filter(|old| *old != id), add: Some(new) }, goal).await?;
-        if goal == MemberRole::Learner {
+        self.change(Change { remove: old.filter(|old| *old != id), add: Some(new) }, target_role).await?;
+        if target_role == MemberRole::Learner {
             return Ok(());
         }
-        let votes = |seen: &Observation| {
-            let member = seen.configuration.as_ref().and_then(|members| members.member(id));
-            seen.configuration_committed && member.is_some_and(|member| member.role == MemberRole::Voter)
+        let is_promoted = |observation: &Observation| {
+            let member = observation.configuration.as_ref().and_then(|members| members.member(id));
+            observation.configuration_committed
+                && member.is_some_and(|member| member.role == MemberRole::Voter)
         };
         let mut observed = self.node().observe();
         // Do not wait if this replica replaced itself, because a removed member receives no more updates.
         let is_voter = old == Some(self.local.node_id)
-            || matches!(timeout_at(self.proposer.deadline(), observed.wait_for(votes)).await, Ok(Ok(_)));
+            || matches!(
+                timeout_at(self.proposer.deadline(), observed.wait_for(is_promoted)).await,
+                Ok(Ok(_))
+            );
         is_voter.then_some(()).ok_or(MemberError::CatchingUp(name))
     }
 
     /// Sends a request to a replica that is not a member yet. Earlier releases of this crate send an empty response.
-    async fn ask_newcomer(&self, address: &str, request: Message) -> Result<Message, MemberError> {
+    async fn call_new_replica(&self, address: &str, request: Message) -> Result<Message, MemberError> {
         let stream = Dialer::new(&*self.connector, &self.local, GREETING_TIMEOUT).open_stream(address).await;
-        let stream =
-            stream.map_err(|why| MemberError::Refused(format!("no replica answers at {address} ({why})")))?;
+        let stream = stream
+            .map_err(|cause| MemberError::Refused(format!("no replica answers at {address} ({cause})")))?;
         let Some(stream) = stream else { return Ok(Message::default()) };
         Ok(call_once(stream, &request, GREETING_TIMEOUT).await.unwrap_or_default())
     }
 
     /// Rejects the replica at `address` if its application version is older than the cluster's.
-    async fn check_program(&self, address: &str, members: &Configuration) -> Result<(), MemberError> {
-        let answer = self.ask_newcomer(address, Request::Version.encode(Bytes::new())).await?;
-        let refusal = SupportedVersions::answered(&answer.head).too_old_for(members);
+    async fn check_version(&self, address: &str, members: &Configuration) -> Result<(), MemberError> {
+        let response = self.call_new_replica(address, Request::Version.encode(Bytes::new())).await?;
+        let refusal = SupportedVersions::from_response(&response.head).too_old_for(members);
         refusal.map_or(Ok(()), |reason| Err(MemberError::Refused(format!("at {address}, {reason}"))))
     }
 
@@ -167,22 +171,23 @@ impl<M: StateMachine> Replica<M> {
             return Ok(());
         }
         let request = Request::Shapes(self.local.node_id).encode(self.schemas.offer(Some(members)));
-        let refusal = self.schemas.objection(&self.ask_newcomer(address, request).await?.tail, members);
+        let refusal =
+            self.schemas.join_rejection(&self.call_new_replica(address, request).await?.tail, members);
         refusal.map_or(Ok(()), |reason| Err(MemberError::Refused(format!("at {address}, {reason}"))))
     }
 
     /// Asks the replica at `address` for its identity. Waits for a replica that is still starting.
-    async fn new_member(&self, address: &str) -> Result<NewMember, MemberError> {
+    async fn identify_new_member(&self, address: &str) -> Result<NewMember, MemberError> {
         address.parse::<Address>().map_err(|error| MemberError::Refused(error.to_string()))?;
         let cluster_id = self.node().observe().borrow().cluster_id;
         let (local, deadline) = (Local { cluster_id, ..self.local.clone() }, self.proposer.deadline());
         let new = loop {
             match Dialer::new(&*self.connector, &local, GREETING_TIMEOUT).greet(address).await {
-                Ok(greeting) => break Introduction::said(&greeting.hello),
-                Err(_) if Instant::now() < deadline => self.proposer.pause().await,
-                Err(why) => {
+                Ok(greeting) => break Introduction::from_hello(&greeting.hello),
+                Err(_) if Instant::now() < deadline => self.proposer.wait_to_retry().await,
+                Err(cause) => {
                     return Err(MemberError::Refused(format!(
-                        "no replica answers at {address} ({why}); start the new replica first"
+                        "no replica answers at {address} ({cause}); start the new replica first"
                     )));
                 }
             }
@@ -202,41 +207,41 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Detects a leader on release 0.1.3, which responds to every unknown request with `Retry`.
-    async fn check_leader(&self) -> Result<(), MemberError> {
+    async fn check_leader_supports_learners(&self) -> Result<(), MemberError> {
         let forwarder = &self.proposer.forwarder;
         let leader = forwarder.observed.borrow().leader.filter(|leader| *leader != forwarder.id);
         let Some(leader) = leader else { return Ok(()) };
-        let answer = Request::Stuck.send(Bytes::new(), forwarder.clone(), leader, GREETING_TIMEOUT).await;
-        match answer.map(|answer| answer.verdict) {
+        let response = Request::Stuck.send(Bytes::new(), forwarder.clone(), leader, GREETING_TIMEOUT).await;
+        match response.map(|response| response.verdict) {
             Some(Verdict::Retry) => Err(MemberError::Refused(OLD_LEADER.to_owned())),
             _ => Ok(()),
         }
     }
 
-    async fn change(&self, change: Change, goal: MemberRole) -> Result<(), MemberError> {
+    async fn change(&self, change: Change, target_role: MemberRole) -> Result<(), MemberError> {
         let (forwarder, deadline) = (&self.proposer.forwarder, self.proposer.deadline());
-        let request = match goal {
+        let request = match target_role {
             MemberRole::Learner => {
-                self.check_leader().await?;
+                self.check_leader_supports_learners().await?;
                 Request::ChangeLearner(change.clone())
             }
             _ => Request::ChangeMembers(change.clone()),
         };
         let request = request.encode(Bytes::new());
         loop {
-            match forwarder.forward(request.clone(), Repeat::IsHarmless, deadline).await {
-                Forwarded::Done(answer, _) if answer.head.is_empty() => return Ok(()),
-                Forwarded::Done(answer, _) => {
-                    return Err(MemberError::Refused(String::from_utf8_lossy(&answer.head).into_owned()));
+            match forwarder.forward(request.clone(), Repeat::Allowed, deadline).await {
+                Forwarded::Done(response, _) if response.head.is_empty() => return Ok(()),
+                Forwarded::Done(response, _) => {
+                    return Err(MemberError::Refused(String::from_utf8_lossy(&response.head).into_owned()));
                 }
-                Forwarded::Leads => {
-                    let performed = self.changer.perform(&change, goal);
+                Forwarded::BecameLeader => {
+                    let performed = self.changer.perform(&change, target_role);
                     if let Ok(Some(result)) = timeout_at(deadline, performed).await {
                         return result.map_err(MemberError::Refused);
                     }
-                    self.proposer.pause().await;
+                    self.proposer.wait_to_retry().await;
                 }
-                Forwarded::OldLeader => {
+                Forwarded::LeaderTooOld => {
                     return Err(MemberError::Refused(OLD_LEADER.to_owned()));
                 }
                 Forwarded::NotApplied | Forwarded::Unknown => {

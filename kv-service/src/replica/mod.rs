@@ -108,7 +108,7 @@ pub use streams::{Event, Events, Leaders, Leadership};
 
 use crate::node::data_dir::DataDirectory;
 use crate::node::{calls, places, wiring};
-use changes::Changer;
+use changes::MembershipChanger;
 use commands::Codec;
 use comparison::Comparison;
 use ending::ExitWatcher;
@@ -128,16 +128,16 @@ pub struct Replica<M: StateMachine> {
     comparison: Arc<Comparison<M>>,
     schemas: Arc<Schemas>,
     health: Arc<Health>,
-    changer: Arc<Changer<M>>,
+    changer: Arc<MembershipChanger<M>>,
     local: Local,
     connector: Arc<dyn Connector>,
     applied: broadcast::Sender<Block>,
     /// Why the replica has not joined a cluster yet, or had to leave it.
-    waiting: watch::Receiver<Option<String>>,
+    wait_reason: watch::Receiver<Option<String>>,
     log_stats: Arc<LogStats>,
     traffic: Arc<Statistics>,
     /// Serves RPCs from other replicas.
-    callers: calls::Server,
+    rpc_server: calls::Server,
     /// Background tasks for cluster bootstrap, disk checks and state comparison. Aborted on drop.
     tasks: JoinSet<()>,
     /// Holds the data directory lock. Declared last so that it is dropped last.
@@ -185,8 +185,8 @@ impl<A: Application> Replica<Simple<A>> {
         Ok(reply.expect("each command has a reply"))
     }
 
-    /// Calls `look` with the state and returns its result. A linearizable read sees all commands that completed on any
-    /// replica before the read began. Works on any replica, and retries across leader changes. `look` must be fast,
+    /// Calls `query` with the state and returns its result. A linearizable read sees all commands that completed on any
+    /// replica before the read began. Works on any replica, and retries across leader changes. `query` must be fast,
     /// because it blocks heartbeats. For slow reads, such as cloning a large state, use
     /// [`read_state_in_background`](Self::read_state_in_background).
     ///
@@ -194,13 +194,13 @@ impl<A: Application> Replica<Simple<A>> {
     /// [`ReadError`] if no leader has confirmed the read within [`ExtraOptions::timeout`].
     ///
     /// # Panics
-    /// If `look` panics. The replica keeps running.
+    /// If `query` panics. The replica keeps running.
     pub async fn read<R: Send + 'static>(
         &self,
         consistency: Consistency,
-        look: impl FnOnce(&A) -> R + Send + 'static,
+        query: impl FnOnce(&A) -> R + Send + 'static,
     ) -> Result<R, ReadError> {
-        self.read_state(consistency, |state| look(&state.0)).await
+        self.read_state(consistency, |state| query(&state.0)).await
     }
 
     /// Returns a stream that yields the current state, then each command that this replica applies.
@@ -266,7 +266,8 @@ impl<M: StateMachine> Replica<M> {
                     let applied = self.proposer.execute(bytes, version, deadline).await?;
                     return Ok(applied.reply);
                 }
-                Err(ProposeError::TooNew { .. }) if self.versions.rises(version, deadline).await => {}
+                Err(ProposeError::TooNew { .. })
+                    if self.versions.wait_for_required_upgrade(version, deadline).await => {}
                 Err(refusal) => return Err(refusal),
             }
         }
@@ -289,12 +290,12 @@ impl<M: StateMachine> Replica<M> {
     pub async fn read_state<R: Send + 'static>(
         &self,
         consistency: Consistency,
-        look: impl FnOnce(&M) -> R + Send + 'static,
+        query: impl FnOnce(&M) -> R + Send + 'static,
     ) -> Result<R, ReadError> {
-        self.proposer.read(consistency, |state, _| look(state)).await
+        self.proposer.read(consistency, |state, _| query(state)).await
     }
 
-    /// Like [`read_state`](Self::read_state), but `look` runs on a background thread and may take long. Commands and other
+    /// Like [`read_state`](Self::read_state), but `query` runs on a background thread and may take long. Commands and other
     /// reads on this replica wait for it, but heartbeats do not.
     ///
     /// # Errors
@@ -302,10 +303,10 @@ impl<M: StateMachine> Replica<M> {
     pub async fn read_state_in_background<R: Send + 'static>(
         &self,
         consistency: Consistency,
-        look: impl FnOnce(&M) -> R + Send + 'static,
+        query: impl FnOnce(&M) -> R + Send + 'static,
     ) -> Result<R, ReadError> {
         self.read_state(consistency, |_| ()).await?;
-        self.node().read_in_background(LogIndex::ZERO, |state, _| look(state)).await
+        self.node().read_in_background(LogIndex::ZERO, |state, _| query(state)).await
     }
 
     /// Whether this replica is the leader. Waits until a leader has confirmed its leadership. The result may be stale by
@@ -360,7 +361,7 @@ impl<M: StateMachine> Replica<M> {
     pub async fn stop(mut self) -> Result<(), Halt> {
         self.comparison.before_stop().await;
         wiring::transfer_leadership(self.node(), self.proposer.forwarder.election_timeout).await;
-        self.callers.close().await;
+        self.rpc_server.close().await;
         self.node().shutdown().await;
         self.tasks.shutdown().await;
         self.comparison.finish().await;

@@ -12,19 +12,19 @@ use super::shape::Shape;
 use super::state_stream::{self, StateReader};
 
 /// The state's serialized format in one application version.
-pub(super) trait StateForm<A> {
-    fn read(&self, from: &mut StateReader<'_>) -> Result<A, String>;
+pub(super) trait StateCodec<A> {
+    fn read(&self, reader: &mut StateReader<'_>) -> Result<A, String>;
     fn write(&self, state: &A, version: u32, out: &mut dyn io::Write) -> io::Result<()>;
     fn digest(&self, state: &A) -> Option<u64>;
     fn shape(&self) -> Shape;
 }
 
 /// The current format, which needs no conversion.
-pub(super) struct Own;
+pub(super) struct Native;
 
-impl<A: Application> StateForm<A> for Own {
-    fn read(&self, from: &mut StateReader<'_>) -> Result<A, String> {
-        from.decode()
+impl<A: Application> StateCodec<A> for Native {
+    fn read(&self, reader: &mut StateReader<'_>) -> Result<A, String> {
+        reader.decode()
     }
 
     fn write(&self, state: &A, version: u32, out: &mut dyn io::Write) -> io::Result<()> {
@@ -32,7 +32,7 @@ impl<A: Application> StateForm<A> for Own {
     }
 
     fn digest(&self, state: &A) -> Option<u64> {
-        Fingerprint::note(state)
+        Fingerprint::default_digest(state)
     }
 
     fn shape(&self) -> Shape {
@@ -45,11 +45,11 @@ struct Converted<From, To> {
     to_old: To,
 }
 
-impl<A, Old: Serialize + DeserializeOwned, From: Fn(Old) -> A, To: Fn(&A) -> Old> StateForm<A>
+impl<A, Old: Serialize + DeserializeOwned, From: Fn(Old) -> A, To: Fn(&A) -> Old> StateCodec<A>
     for Converted<From, To>
 {
-    fn read(&self, from: &mut StateReader<'_>) -> Result<A, String> {
-        from.decode().map(&self.from_old)
+    fn read(&self, reader: &mut StateReader<'_>) -> Result<A, String> {
+        reader.decode().map(&self.from_old)
     }
 
     fn write(&self, state: &A, version: u32, out: &mut dyn io::Write) -> io::Result<()> {
@@ -57,7 +57,7 @@ impl<A, Old: Serialize + DeserializeOwned, From: Fn(Old) -> A, To: Fn(&A) -> Old
     }
 
     fn digest(&self, state: &A) -> Option<u64> {
-        Fingerprint::note(&(self.to_old)(state))
+        Fingerprint::default_digest(&(self.to_old)(state))
     }
 
     fn shape(&self) -> Shape {
@@ -71,7 +71,7 @@ impl<A, Old: Serialize + DeserializeOwned, From: Fn(Old) -> A, To: Fn(&A) -> Old
 #[must_use]
 pub struct OldVersion<A: Application> {
     pub(super) commands: OldCommands<A::Command>,
-    pub(super) form: Box<dyn StateForm<A>>,
+    pub(super) state_codec: Box<dyn StateCodec<A>>,
 }
 
 impl<A: Application> OldVersion<A> {
@@ -82,7 +82,7 @@ impl<A: Application> OldVersion<A> {
         from_old: impl Fn(Old) -> A::Command + 'static,
         to_old: impl Fn(&A::Command) -> Option<Old> + 'static,
     ) -> Self {
-        Self { commands: OldCommands::new(from_old, to_old), form: Box::new(Own) }
+        Self { commands: OldCommands::new(from_old, to_old), state_codec: Box::new(Native) }
     }
 
     /// Sets the conversions between the current and old state types. The round trip must be lossless for every state
@@ -92,7 +92,7 @@ impl<A: Application> OldVersion<A> {
         from_old: impl Fn(Old) -> A + 'static,
         to_old: impl Fn(&A) -> Old + 'static,
     ) -> Self {
-        Self { form: Box::new(Converted { from_old, to_old }), ..self }
+        Self { state_codec: Box::new(Converted { from_old, to_old }), ..self }
     }
 }
 

@@ -111,17 +111,17 @@ pub struct ExtraOptions {
     /// command's and state's `Deserialize` implementations, catching any panics. Enabled by default unless built with
     /// `panic = "abort"`, in which case enable it only if those implementations cannot panic.
     pub check_types: bool,
-    pub(super) connector: Option<OwnConnector>,
+    pub(super) connector: Option<CustomConnector>,
 }
 
 #[derive(Clone)]
-pub(super) struct OwnConnector(Arc<dyn Connector>);
+pub(super) struct CustomConnector(Arc<dyn Connector>);
 
 // Keeps `ExtraOptions` unwind-safe, as in earlier releases. It only stores the connector and never calls it.
-impl UnwindSafe for OwnConnector {}
-impl RefUnwindSafe for OwnConnector {}
+impl UnwindSafe for CustomConnector {}
+impl RefUnwindSafe for CustomConnector {}
 
-impl fmt::Debug for OwnConnector {
+impl fmt::Debug for CustomConnector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Connector")
     }
@@ -149,7 +149,7 @@ impl ExtraOptions {
     /// must connect to the listener that the peer passed to [`start_on`](super::Replica::start_on).
     #[must_use]
     pub fn with_connector(mut self, connector: impl Connector) -> Self {
-        self.connector = Some(OwnConnector(Arc::new(connector)));
+        self.connector = Some(CustomConnector(Arc::new(connector)));
         self
     }
 
@@ -160,7 +160,7 @@ impl ExtraOptions {
         #[cfg(not(feature = "tls"))]
         let network = Network::plain();
         Ok(match &self.connector {
-            Some(OwnConnector(connector)) => network.dialing(Arc::clone(connector)),
+            Some(CustomConnector(connector)) => network.with_connector(Arc::clone(connector)),
             None => network,
         })
     }

@@ -100,13 +100,13 @@ impl<M: StateMachine> Replica<M> {
         page.gauge(
             "kv_state_diverged",
             "1 if replicas differ in state or types",
-            self.wrong_state().is_some(),
+            self.state_problem().is_some(),
         );
         let members = self.node().observe().borrow().configuration.clone();
         let status = timeout(STATUS_TIMEOUT, self.node().status()).await.unwrap_or(None);
         if let Some((status, members)) = status.zip(members) {
             page.status(&status);
-            let version = self.versions.program.version_in(&members);
+            let version = self.versions.supported.version_in(&members);
             page.gauge("kv_replica_version", "Cluster-wide application version", version);
             page.describe("kv_peer_lag_entries", "gauge", "Replication lag, in log entries");
             for peer in &status.raft.peers {

@@ -64,16 +64,16 @@ impl ReplayCheck {
     /// Registers a hook that captures the state at the stored digest's index. `version` is the cluster's version.
     pub(super) fn prepare<M: StateMachine>(&self, version: u32, parts: &mut ExtraParts<M>) -> Replay {
         let (sender, replay) = oneshot::channel();
-        let question = lock(&self.agreed).map(|agreed| agreed.question);
-        if let Some(DigestRequest { at, .. }) = question.filter(|question| question.version == version) {
-            let look = move |state: &M, applied: EntryId| {
+        let request = lock(&self.agreed).map(|agreed| agreed.question);
+        if let Some(DigestRequest { at, .. }) = request.filter(|request| request.version == version) {
+            let hook = move |state: &M, applied: EntryId| {
                 if applied.index == at
                     && let Some(digester) = state.prepare_digest(version)
                 {
                     drop(sender.send(digester));
                 }
             };
-            parts.first_look = Some((at, Box::new(look)));
+            parts.first_look = Some((at, Box::new(hook)));
         }
         replay
     }
@@ -97,7 +97,7 @@ impl ReplayCheck {
         self.is_checked.send_replace(true);
     }
 
-    pub(super) async fn checked(&self) {
+    pub(super) async fn wait_checked(&self) {
         drop(self.is_checked.subscribe().wait_for(|is_checked| *is_checked).await);
     }
 
@@ -107,14 +107,14 @@ impl ReplayCheck {
     }
 
     /// The log index at which the stored digest was computed.
-    pub(super) fn covers(&self) -> LogIndex {
+    pub(super) fn digest_index(&self) -> LogIndex {
         lock(&self.agreed).map_or(LogIndex::ZERO, |agreed| agreed.question.at)
     }
 
     /// Stores an agreed digest. Clears an alarm only if `is_trusted`, meaning that an alarm-free majority agreed on it.
     pub(super) async fn record(&self, question: DigestRequest, fingerprint: Fingerprint, is_trusted: bool) {
-        self.checked().await;
-        if (is_trusted || self.has_passed()) && question.at >= self.covers() {
+        self.wait_checked().await;
+        if (is_trusted || self.has_passed()) && question.at >= self.digest_index() {
             self.replace(Agreed { node: self.node, question, fingerprint, replay_differs: false }).await;
         }
     }

@@ -16,14 +16,14 @@ use raft_core::types::{EntryId, LogIndex, Term};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::encoding::{TRAILER_BYTES, seal_entry};
+use super::encoding::{TRAILER_BYTES, append_trailer};
 use super::protocol::Request;
 use super::replies::Replies;
 use super::tags::{TAG_BYTES, Tag, Tags};
 use crate::node::calls::forward::{Forwarded, Forwarder, Repeat};
 
 /// The maximum delay between attempts. A leader change triggers an immediate retry.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Caps timeouts so that deadlines cannot overflow.
 const MAX_TIMEOUT: Duration = Duration::from_hours(24 * 365);
@@ -91,7 +91,7 @@ impl<M: StateMachine> Proposer<M> {
         match free {
             ..TAG_BYTES if version == 1 => return self.propose(command.into(), None, deadline).await,
             ..TRAILER_BYTES if version == 1 => command.extend(tag.bytes()),
-            _ => seal_entry(&mut command, version, tag.bytes()),
+            _ => append_trailer(&mut command, version, tag.bytes()),
         }
         self.propose(command.into(), Some(&tag), deadline).await
     }
@@ -107,57 +107,59 @@ impl<M: StateMachine> Proposer<M> {
             return Err(ProposeError::TooLarge { found: command.len(), limit: self.max_entry_bytes });
         }
         let (_hold, observed) = (self.replies.hold(), self.node.observe());
-        let (mut doubt, mut refusal) = (None::<InDoubtAttempt>, ProposeError::NotLeader { leader: None });
+        let (mut in_doubt, mut last_error) =
+            (None::<InDoubtAttempt>, ProposeError::NotLeader { leader: None });
         loop {
             if let Some(id) = tag.and_then(Tag::entry) {
                 return self.reply(id, deadline).await;
             }
             if observed.has_changed().is_err() {
-                refusal = ProposeError::Stopped;
+                last_error = ProposeError::Stopped;
             }
-            if !is_temporary(&refusal) || Instant::now() >= deadline {
-                return Err(doubt.map_or(refusal, |_| ProposeError::Unknown));
+            if !is_temporary(&last_error) || Instant::now() >= deadline {
+                return Err(in_doubt.map_or(last_error, |_| ProposeError::Unknown));
             }
             let (term, leader) = {
-                let seen = observed.borrow();
-                (seen.term, seen.leader)
+                let observation = observed.borrow();
+                (observation.term, observation.leader)
             };
-            if let Some(earlier) = doubt.filter(|doubt| doubt.term < term) {
+            if let Some(earlier) = in_doubt.filter(|in_doubt| in_doubt.term < term) {
                 if let Some(applied) = self.applied_after(earlier.term, deadline).await {
                     if tag.and_then(Tag::entry).is_none() {
                         if !self.tags.has_seen(earlier.after, applied) {
                             return Err(ProposeError::Unknown);
                         }
-                        doubt = None;
+                        in_doubt = None;
                     }
                     continue;
                 }
             } else if let Some(leader) = leader
-                && doubt.is_none_or(InDoubtAttempt::may_resend)
+                && in_doubt.is_none_or(InDoubtAttempt::may_resend)
             {
                 let after = self.tags.last_seen();
-                let attempted = match leader == self.forwarder.id {
+                let outcome = match leader == self.forwarder.id {
                     true => timeout_at(deadline, self.submit(command.clone(), term))
                         .await
                         .unwrap_or(AttemptOutcome::Unknown),
                     false => self.forward(command.clone(), tag, term, deadline).await,
                 };
-                match attempted {
+                match outcome {
                     AttemptOutcome::Applied(applied) => return Ok(applied),
                     AttemptOutcome::Committed(id) => return self.reply(id, deadline).await,
-                    AttemptOutcome::Refused(error) => refusal = error,
+                    AttemptOutcome::Refused(error) => last_error = error,
                     AttemptOutcome::OldLeader => {
-                        return Err(doubt.map_or(ProposeError::NotLeader { leader: Some(leader) }, |_| {
-                            ProposeError::Unknown
-                        }));
+                        return Err(in_doubt
+                            .map_or(ProposeError::NotLeader { leader: Some(leader) }, |_| {
+                                ProposeError::Unknown
+                            }));
                     }
                     AttemptOutcome::Unknown if tag.is_none() => return Err(ProposeError::Unknown),
                     AttemptOutcome::Unknown => {
-                        doubt.get_or_insert(InDoubtAttempt::new(term, after)).back_off()
+                        in_doubt.get_or_insert(InDoubtAttempt::new(term, after)).back_off()
                     }
                 }
             }
-            self.pause().await;
+            self.wait_to_retry().await;
         }
     }
 
@@ -184,13 +186,13 @@ impl<M: StateMachine> Proposer<M> {
             biased;
             forwarded = self.forwarder.forward(request, Repeat::Never, deadline) => forwarded,
             // Stop waiting when the term changes: new leaders reject this attempt, and the log reveals its outcome.
-            _ = observed.wait_for(|seen| seen.term != term), if tag.is_some() => Forwarded::Unknown,
+            _ = observed.wait_for(|observation| observation.term != term), if tag.is_some() => Forwarded::Unknown,
         };
         match forwarded {
             Forwarded::Done(_, Some(id)) => AttemptOutcome::Committed(id),
             Forwarded::Done(_, None) | Forwarded::Unknown => AttemptOutcome::Unknown,
-            Forwarded::OldLeader => AttemptOutcome::OldLeader,
-            Forwarded::Leads | Forwarded::NotApplied => {
+            Forwarded::LeaderTooOld => AttemptOutcome::OldLeader,
+            Forwarded::BecameLeader | Forwarded::NotApplied => {
                 AttemptOutcome::Refused(ProposeError::NotLeader { leader: observed.borrow().leader })
             }
         }
@@ -209,55 +211,55 @@ impl<M: StateMachine> Proposer<M> {
         self.replies.take(id).ok_or(ProposeError::Unknown)
     }
 
-    /// Calls `look` with the state and the last applied entry id. Retries until the timeout.
+    /// Calls `query` with the state and the last applied entry id. Retries until the timeout.
     pub(super) async fn read<R: Send + 'static, F: FnOnce(&M, EntryId) -> R + Send + 'static>(
         &self,
         consistency: Consistency,
-        mut look: F,
+        mut query: F,
     ) -> Result<R, ReadError> {
         let deadline = self.deadline();
         loop {
-            let Ok(tried) = timeout_at(deadline, try_read(&self.node, consistency, look)).await else {
+            let Ok(outcome) = timeout_at(deadline, try_read(&self.node, consistency, query)).await else {
                 let leader = self.node.observe().borrow().leader;
                 return Err(leader
                     .map_or(ReadError::NotLeader { leader }, |leader| ReadError::Unconfirmed { leader }));
             };
-            match tried {
+            match outcome {
                 Ok(result) => return Ok(result),
                 Err((error, Some(unused))) if error != ReadError::Stopped && Instant::now() < deadline => {
-                    look = unused
+                    query = unused
                 }
                 Err((error, _)) => return Err(error),
             }
-            self.pause().await;
+            self.wait_to_retry().await;
         }
     }
 
-    pub(super) async fn pause(&self) {
+    pub(super) async fn wait_to_retry(&self) {
         let mut observed = self.node.observe();
         observed.mark_unchanged();
-        if let Ok(Err(_stopped)) = timeout(PAUSE, observed.changed()).await {
-            sleep(PAUSE).await;
+        if let Ok(Err(_stopped)) = timeout(RETRY_DELAY, observed.changed()).await {
+            sleep(RETRY_DELAY).await;
         }
     }
 }
 
-/// Attempts one read, handing `look` back on failure for a retry. A panic in `look` propagates to the caller.
+/// Attempts one read, handing `query` back on failure for a retry. A panic in `query` propagates to the caller.
 async fn try_read<M: StateMachine, R: Send + 'static, F: FnOnce(&M, EntryId) -> R + Send + 'static>(
     node: &NodeHandle<M>,
     consistency: Consistency,
-    look: F,
+    query: F,
 ) -> Result<R, (ReadError, Option<F>)> {
     let (done, outcome) = oneshot::channel();
-    let answer = move |state: Result<(&M, EntryId), ReadError>| {
+    let callback = move |state: Result<(&M, EntryId), ReadError>| {
         drop(done.send(match state {
-            Ok((state, applied)) => Ok(catch_unwind(AssertUnwindSafe(|| look(state, applied)))),
-            Err(error) => Err((error, Some(look))),
+            Ok((state, applied)) => Ok(catch_unwind(AssertUnwindSafe(|| query(state, applied)))),
+            Err(error) => Err((error, Some(query))),
         }));
     };
-    node.submit_read(consistency, answer).await;
-    let looked = outcome.await.unwrap_or(Err((ReadError::Stopped, None)))?;
-    Ok(looked.unwrap_or_else(|panic| resume_unwind(panic)))
+    node.submit_read(consistency, callback).await;
+    let result = outcome.await.unwrap_or(Err((ReadError::Stopped, None)))?;
+    Ok(result.unwrap_or_else(|panic| resume_unwind(panic)))
 }
 
 const fn is_temporary(error: &ProposeError) -> bool {
@@ -275,15 +277,15 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_command_in_doubt_is_resent_at_once_and_then_ever_more_rarely() {
-        let mut doubt = InDoubtAttempt::new(Term(1), LogIndex::ZERO);
-        doubt.back_off();
+    async fn in_doubt_command_is_resent_with_exponential_backoff() {
+        let mut in_doubt = InDoubtAttempt::new(Term(1), LogIndex::ZERO);
+        in_doubt.back_off();
         let mut resent = Vec::new();
-        for pauses in 1..100 {
-            sleep(PAUSE).await;
-            if doubt.may_resend() {
-                resent.push(pauses);
-                doubt.back_off();
+        for tick in 1..100 {
+            sleep(RETRY_DELAY).await;
+            if in_doubt.may_resend() {
+                resent.push(tick);
+                in_doubt.back_off();
             }
         }
         assert_eq!(resent, [1, 2, 4, 8, 16, 32, 64]);

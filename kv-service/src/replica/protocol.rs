@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::fingerprint::Fingerprint;
 use super::tags::Attempt;
 use crate::node::calls::forward::Forwarder;
-use crate::node::calls::{Answer, Message, Verdict};
+use crate::node::calls::{CallResponse, Message, Verdict};
 
 /// The head of a request. The order of the variants is part of the protocol.
 #[derive(Debug, Serialize, Deserialize)]
@@ -23,7 +23,7 @@ pub(super) enum Request {
     ChangeMembers(Change),
     /// The response head is a [`SupportedVersions`]. Also served before the replica is a member.
     Version,
-    /// The response head is empty, or a `comparison::Answer`.
+    /// The response head is empty, or a `comparison::CallResponse`.
     Digest(DigestRequest),
     /// Announces the result of a comparison round.
     Compared(Option<Difference>),
@@ -50,16 +50,16 @@ impl Request {
         forwarder: Forwarder,
         to: NodeId,
         limit: Duration,
-    ) -> Option<Answer> {
+    ) -> Option<CallResponse> {
         let cluster = forwarder.observed.borrow().cluster_id;
-        let limit = forwarder.allowing_for_distance(limit);
+        let limit = forwarder.extend_for_latency(limit);
         forwarder.calls.call(to, cluster, self.encode(tail), sleep(limit)).await.ok()
     }
 
     /// Sends the request without a tail, and returns the response head if the verdict is `Done`.
-    pub(super) async fn ask(self, forwarder: Forwarder, to: NodeId, limit: Duration) -> Option<Bytes> {
-        let answer = self.send(Bytes::new(), forwarder, to, limit).await?;
-        matches!(answer.verdict, Verdict::Done { .. }).then_some(answer.message.head)
+    pub(super) async fn query(self, forwarder: Forwarder, to: NodeId, limit: Duration) -> Option<Bytes> {
+        let response = self.send(Bytes::new(), forwarder, to, limit).await?;
+        matches!(response.verdict, Verdict::Done { .. }).then_some(response.message.head)
     }
 }
 
@@ -101,7 +101,7 @@ pub struct Difference {
 
 impl Difference {
     /// Formats the groups as "a, b; another at c", to follow the words "one state at" in a message.
-    pub(super) fn places(&self) -> String {
+    pub(super) fn format_groups(&self) -> String {
         let groups: Vec<_> = self.groups.iter().map(|names| names.join(", ")).collect();
         groups.join("; another at ")
     }
@@ -115,7 +115,7 @@ impl fmt::Display for Difference {
              or has changed without a version check. To repair the replicas, see \"Different states\" in \
              docs/library.md",
             self.index,
-            self.places()
+            self.format_groups()
         )
     }
 }

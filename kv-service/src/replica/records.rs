@@ -31,15 +31,15 @@ impl RecordFile {
         self.files.load(self.name)
     }
 
-    /// Writes the value from `newest`, which is called under the lock so that a stale value never overwrites a newer one.
-    pub(super) async fn store<T: Serialize + Send + 'static>(&self, newest: impl FnOnce() -> T) {
+    /// Writes the value from `current_value`, which is called under the lock so that a stale value never overwrites a newer one.
+    pub(super) async fn store<T: Serialize + Send + 'static>(&self, current_value: impl FnOnce() -> T) {
         let is_open = Arc::clone(&self.is_open).lock_owned().await;
         if !*is_open {
             return;
         }
         let files = self.files.clone();
         let name = self.name;
-        let value = newest();
+        let value = current_value();
         // The task fails only if the runtime stops.
         _ = spawn_blocking(move || {
             files.store(name, &value);

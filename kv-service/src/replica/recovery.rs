@@ -18,9 +18,9 @@ use super::health::Health;
 use super::{ExtraOptions, FolderError, Options, lock};
 use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction, Statement};
 use crate::node::data_dir::{
-    DataDirectory, Opened, Peers, Transition, error_sinks, mint_cluster_id, superseded_file,
+    DataDirectory, Opened, Peers, Transition, error_sinks, generate_cluster_id, superseded_file,
 };
-use crate::node::network::{anonymous, is_idle_proxy, is_unanswered};
+use crate::node::network::{anonymous_identity, is_proxy_without_backend, is_unreachable};
 
 const SPLIT_BRAIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -64,9 +64,13 @@ impl Survivor {
         let directory = DataDirectory::lock(&options.dir)?;
         let (sinks, errors) = error_sinks();
         let opened = directory.open(&extra.log, &sinks, Peers::Unknown)?;
-        let mut recovery =
-            recover_alone(opened.node_id, &opened.recovered, opened.newest_snapshot(), mint_cluster_id()?)
-                .map_err(|reason| RecoverError::Refused(format!("{dir}: {reason}")))?;
+        let mut recovery = recover_alone(
+            opened.node_id,
+            &opened.recovered,
+            opened.newest_snapshot(),
+            generate_cluster_id()?,
+        )
+        .map_err(|reason| RecoverError::Refused(format!("{dir}: {reason}")))?;
         // Preserve the member's note, which stores the application version.
         if let Some(members) =
             opened.configuration().filter(|members| !members.note(opened.node_id).is_empty())
@@ -84,7 +88,7 @@ impl Survivor {
             )));
         }
         let addresses = dropped.iter().map(|member| &member.peer_address).chain(&options.replicas);
-        for (address, other) in running(addresses, extra).await.map_err(RecoverError::Refused)? {
+        for (address, other) in running_replicas(addresses, extra).await.map_err(RecoverError::Refused)? {
             if old_cluster.is_some_and(|old| other.statements.contains(&Statement::Ancestor(old))) {
                 return Err(RecoverError::Refused(format!(
                     "the replica at {address} was already recovered as a new cluster: move this replica's data \
@@ -133,17 +137,17 @@ impl fmt::Debug for Survivor {
 }
 
 /// Asks the process at this address for its identity.
-async fn greet(
+async fn identify(
     connector: &dyn Connector,
     name: &str,
     address: &str,
 ) -> Result<Introduction, ConnectionError> {
-    let greeting = Dialer::new(connector, &anonymous(name), GREETING_TIMEOUT).greet(address).await?;
-    Ok(Introduction::said(&greeting.hello))
+    let greeting = Dialer::new(connector, &anonymous_identity(name), GREETING_TIMEOUT).greet(address).await?;
+    Ok(Introduction::from_hello(&greeting.hello))
 }
 
 /// Returns the replicas running at these addresses. Fails if a process responds without identifying itself.
-pub(super) async fn running(
+pub(super) async fn running_replicas(
     addresses: impl Iterator<Item = &String>,
     extra: &ExtraOptions,
 ) -> Result<Vec<(String, Introduction)>, String> {
@@ -152,16 +156,20 @@ pub(super) async fn running(
     for address in addresses.cloned() {
         let connector = network.connector();
         greetings.spawn(async move {
-            match greet(&*connector, "recovery", &address).await {
-                Err(error) if is_unanswered(&error) || is_idle_proxy(&*connector, &address).await => None,
-                answer => Some((address, answer)),
+            match identify(&*connector, "recovery", &address).await {
+                Err(error)
+                    if is_unreachable(&error) || is_proxy_without_backend(&*connector, &address).await =>
+                {
+                    None
+                }
+                result => Some((address, result)),
             }
         });
     }
-    let mut found = Vec::new();
+    let mut replicas = Vec::new();
     for (address, greeting) in greetings.join_all().await.into_iter().flatten() {
         match greeting {
-            Ok(other) => found.push((address, other)),
+            Ok(other) => replicas.push((address, other)),
             Err(error) => {
                 return Err(format!(
                     "cannot identify the process listening at {address} ({error}). Stop that process or, if it \
@@ -170,30 +178,30 @@ pub(super) async fn running(
             }
         }
     }
-    Ok(found)
+    Ok(replicas)
 }
 
 /// Periodically checks for split brain: another listed replica recovered separately from the same original cluster.
 pub(super) async fn watch_for_split_brain(connector: Arc<dyn Connector>, local: Local, health: Arc<Health>) {
-    let own = Introduction::of(&local);
-    let is_ancestor = |statement: &Statement| {
-        matches!(statement, Statement::Ancestor(_)) && own.statements.contains(statement)
+    let identity = Introduction::from_local(&local);
+    let is_shared_ancestor = |statement: &Statement| {
+        matches!(statement, Statement::Ancestor(_)) && identity.statements.contains(statement)
     };
-    while own.statements.iter().any(is_ancestor) {
-        let mut found = None;
-        for address in own.others() {
-            let other = greet(&*connector, &local.name, address).await;
+    while identity.statements.iter().any(is_shared_ancestor) {
+        let mut problem = None;
+        for address in identity.others() {
+            let other = identify(&*connector, &local.name, address).await;
             if other.is_ok_and(|other| {
-                other.cluster_id != own.cluster_id && other.statements.iter().any(is_ancestor)
+                other.cluster_id != identity.cluster_id && other.statements.iter().any(is_shared_ancestor)
             }) {
-                found = Some(format!(
+                problem = Some(format!(
                     "the replica at {address} was recovered too, so two clusters accept commands (split brain). \
                      Stop one of the two recovered replicas, move its data directory aside, and add that replica \
                      to the remaining cluster"
                 ));
             }
         }
-        *lock(&health.twin) = found;
+        *lock(&health.split_brain) = problem;
         sleep(SPLIT_BRAIN_CHECK_INTERVAL).await;
     }
 }

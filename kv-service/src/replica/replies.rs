@@ -18,7 +18,7 @@ struct State<R> {
     /// The total number of replies buffered so far.
     count: u64,
     /// Buffered replies in log order. `None` marks a reply that was already collected.
-    kept: VecDeque<(EntryId, Option<R>)>,
+    buffered: VecDeque<(EntryId, Option<R>)>,
     /// The number of pending commands, keyed by the value of `count` when they started.
     waiting: BTreeMap<u64, usize>,
 }
@@ -26,12 +26,12 @@ struct State<R> {
 /// A guard that retains every reply produced during its lifetime.
 pub(super) struct Hold<'a, R> {
     replies: &'a Replies<R>,
-    from: u64,
+    start_count: u64,
 }
 
 impl<R> Replies<R> {
     pub(super) const fn new() -> Self {
-        Self(Mutex::new(State { count: 0, kept: VecDeque::new(), waiting: BTreeMap::new() }))
+        Self(Mutex::new(State { count: 0, buffered: VecDeque::new(), waiting: BTreeMap::new() }))
     }
 
     /// Buffers a reply if any command is pending.
@@ -39,31 +39,31 @@ impl<R> Replies<R> {
         let mut state = lock(&self.0);
         if !state.waiting.is_empty() {
             state.count += 1;
-            state.kept.push_back((id, Some(reply)));
+            state.buffered.push_back((id, Some(reply)));
         }
     }
 
     pub(super) fn hold(&self) -> Hold<'_, R> {
         let mut state = lock(&self.0);
-        let from = state.count;
-        *state.waiting.entry(from).or_default() += 1;
-        Hold { replies: self, from }
+        let start_count = state.count;
+        *state.waiting.entry(start_count).or_default() += 1;
+        Hold { replies: self, start_count }
     }
 
     pub(super) fn take(&self, id: EntryId) -> Option<Applied<R>> {
         let mut state = lock(&self.0);
-        let at = state.kept.binary_search_by_key(&id.index, |(kept, _)| kept.index).ok()?;
-        state.kept[at].1.take().map(|reply| Applied { id, reply })
+        let at = state.buffered.binary_search_by_key(&id.index, |(entry, _)| entry.index).ok()?;
+        state.buffered[at].1.take().map(|reply| Applied { id, reply })
     }
 }
 
 impl<R> Drop for Hold<'_, R> {
     fn drop(&mut self) {
-        let State { count, kept, waiting } = &mut *lock(&self.replies.0);
-        if let Some(others @ 1..) = waiting.remove(&self.from).map(|holds| holds - 1) {
-            waiting.insert(self.from, others);
+        let State { count, buffered, waiting } = &mut *lock(&self.replies.0);
+        if let Some(others @ 1..) = waiting.remove(&self.start_count).map(|holds| holds - 1) {
+            waiting.insert(self.start_count, others);
         }
-        let needed = waiting.first_key_value().map_or(0, |(from, _)| *count - from);
-        kept.drain(..kept.len() - needed as usize);
+        let needed = waiting.first_key_value().map_or(0, |(start_count, _)| *count - start_count);
+        buffered.drain(..buffered.len() - needed as usize);
     }
 }

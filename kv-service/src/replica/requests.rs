@@ -10,7 +10,7 @@ use raft_core::node::{NodeHandle, Submitted};
 use raft_core::state_machine::StateMachine;
 use serde::Serialize;
 
-use super::changes::Changer;
+use super::changes::MembershipChanger;
 use super::comparison::Comparison;
 use super::health::Health;
 use super::old_entries::OldEntries;
@@ -21,36 +21,39 @@ use super::versions::Versions;
 use crate::node::calls::forward::Forwarder;
 use crate::node::calls::{Handler, Message, Origin, Responder, Verdict};
 
-pub(super) struct Requests<M: StateMachine> {
+pub(super) struct RequestHandler<M: StateMachine> {
     node: NodeHandle<M>,
     forwarder: Forwarder,
     admissions: Admissions,
-    pub(super) changer: Arc<Changer<M>>,
+    pub(super) changer: Arc<MembershipChanger<M>>,
     pub(super) versions: Arc<Versions<M>>,
     pub(super) comparison: Arc<Comparison<M>>,
     pub(super) schemas: Arc<Schemas>,
     pub(super) health: Arc<Health>,
 }
 
-impl<M: StateMachine> Requests<M> {
+impl<M: StateMachine> RequestHandler<M> {
     pub(super) fn new(
         node: &NodeHandle<M>,
         forwarder: &Forwarder,
-        program: SupportedVersions,
+        supported: SupportedVersions,
         comparison: Comparison<M>,
         schemas: Arc<Schemas>,
         old_entries: Arc<OldEntries>,
     ) -> Self {
         let comparison = Arc::new(comparison);
         let versions = Versions::new(
-            program,
+            supported,
             node.clone(),
             forwarder.clone(),
             Arc::clone(&comparison),
             Arc::clone(&schemas),
         );
-        let changer =
-            Changer { node: node.clone(), election_timeout: forwarder.election_timeout, old_entries };
+        let changer = MembershipChanger {
+            node: node.clone(),
+            election_timeout: forwarder.election_timeout,
+            old_entries,
+        };
         Self {
             node: node.clone(),
             forwarder: forwarder.clone(),
@@ -72,7 +75,7 @@ impl<M: StateMachine> Requests<M> {
     }
 }
 
-impl<M: StateMachine> Handler for Requests<M> {
+impl<M: StateMachine> Handler for RequestHandler<M> {
     fn call(self: &Arc<Self>, origin: Origin, request: Message, responder: Responder) -> Submitted {
         let is_member = origin.is_member(&self.node.observe().borrow());
         let this = Arc::clone(self);
@@ -82,25 +85,29 @@ impl<M: StateMachine> Handler for Requests<M> {
         {
             None => responder.send(Verdict::Retry, Message::default()),
             Some(Request::Version) => {
-                drop(tokio::spawn(async move { answer(responder, Some(this.versions.stated().await)) }));
+                drop(tokio::spawn(async move { respond(responder, Some(this.versions.advertised().await)) }));
             }
             Some(Request::Shapes(from)) => drop(tokio::spawn(async move {
-                let tail =
-                    this.schemas.answer(is_member.then_some(from), &request.tail, &this.forwarder).await;
+                let tail = this
+                    .schemas
+                    .handle_offer(is_member.then_some(from), &request.tail, &this.forwarder)
+                    .await;
                 responder.send(Verdict::Done { committed: None }, Message { head: Bytes::new(), tail });
             })),
-            Some(Request::Digest(question)) => {
-                drop(tokio::spawn(async move { answer(responder, this.comparison.answer(question).await) }));
+            Some(Request::Digest(digest_request)) => {
+                drop(tokio::spawn(async move {
+                    respond(responder, this.comparison.serve_digest(digest_request).await)
+                }));
             }
-            Some(Request::Compared(found)) => {
-                self.comparison.record(found);
-                answer(responder, None::<()>);
+            Some(Request::Compared(difference)) => {
+                self.comparison.record(difference);
+                respond(responder, None::<()>);
             }
-            Some(Request::Agreed(question, agreed)) => drop(tokio::spawn(async move {
-                this.comparison.record_agreement(question, agreed, false).await;
-                answer(responder, None::<()>);
+            Some(Request::Agreed(digest_request, agreed)) => drop(tokio::spawn(async move {
+                this.comparison.record_agreement(digest_request, agreed, false).await;
+                respond(responder, None::<()>);
             })),
-            Some(Request::Stuck) => answer(responder, self.health.of_cluster()),
+            Some(Request::Stuck) => respond(responder, self.health.cluster_problem()),
             Some(Request::Propose(None)) => {
                 let done = move |outcome| responder.send(verdict(&outcome), Message::default());
                 return self.node.submit(request.tail.into(), done);
@@ -127,7 +134,7 @@ impl<M: StateMachine> Handler for Requests<M> {
 }
 
 /// Sends a `Done` response with `value` as its head.
-fn answer(responder: Responder, value: Option<impl Serialize>) {
+fn respond(responder: Responder, value: Option<impl Serialize>) {
     let head = value.map(|value| postcard::to_stdvec(&value).expect("serializing to memory cannot fail"));
     responder.send(
         Verdict::Done { committed: None },

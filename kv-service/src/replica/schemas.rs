@@ -29,19 +29,19 @@ use crate::node::calls::forward::Forwarder;
 use crate::node::data_dir::{SideFiles, SmallFile};
 
 /// Base timeout for exchanging shapes with a member. The first command after startup waits for this exchange.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+const EXCHANGE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The delay before asking an unresponsive member again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-const CONVERT: &str = "raise `VERSION`, and convert the earlier types in `old_version`";
+const UPGRADE_ADVICE: &str = "raise `VERSION`, and convert the earlier types in `old_version`";
 
 /// Returns the shapes of a version, if the binary supports it.
 #[derive(Clone, Copy)]
 pub(super) struct Reflection(pub(super) fn(u32) -> Option<Shapes>);
 
 impl Reflection {
-    pub(super) fn of(state_machine: &impl StateMachine, check_types: bool) -> Option<Self> {
+    pub(super) fn from_state_machine(state_machine: &impl StateMachine, check_types: bool) -> Option<Self> {
         let reflection = *state_machine.reflection()?.downcast_ref::<Self>()?;
         if check_types {
             return Some(reflection);
@@ -63,7 +63,7 @@ struct Recorded {
 }
 
 /// Records the shapes of the data in a restored directory.
-pub(super) fn record_in(files: &SideFiles, own: ByVersion) {
+pub(super) fn record_restored(files: &SideFiles, own: ByVersion) {
     files.store(SmallFile::Types, &Recorded { own, members: BTreeMap::new() });
 }
 
@@ -81,7 +81,7 @@ struct State {
     recorded: Recorded,
     /// This binary's shapes by version, traced on demand.
     traced: BTreeMap<u32, Option<Arc<Shapes>>>,
-    others: Vec<DifferingMember>,
+    differing: Vec<DifferingMember>,
     /// The cluster's application version.
     current: u32,
     /// Whether the members with types compatible with this binary's are too few for a quorum.
@@ -92,22 +92,22 @@ struct State {
 
 pub(super) struct Schemas {
     reflection: Option<Reflection>,
-    newest: u32,
+    binary_version: u32,
     file: RecordFile,
     state: Mutex<State>,
     /// Whether each member has been asked once.
     is_exchanged: watch::Sender<bool>,
-    /// Whether `others` is empty.
+    /// Whether `differing` is empty.
     is_uniform: AtomicBool,
 }
 
 impl Schemas {
-    pub(super) fn load(files: SideFiles, reflection: Option<Reflection>, newest: u32) -> Self {
+    pub(super) fn load(files: SideFiles, reflection: Option<Reflection>, binary_version: u32) -> Self {
         let file = RecordFile::new(files, SmallFile::Types);
         let state = Mutex::new(State { recorded: file.load().unwrap_or_default(), ..State::default() });
         Self {
             reflection,
-            newest,
+            binary_version,
             file,
             state,
             is_exchanged: watch::Sender::new(reflection.is_none()),
@@ -115,14 +115,14 @@ impl Schemas {
         }
     }
 
-    fn own(&self, state: &mut State, version: u32) -> Option<Arc<Shapes>> {
+    fn local_shapes(&self, state: &mut State, version: u32) -> Option<Arc<Shapes>> {
         let Reflection(trace) = self.reflection?;
         state.traced.entry(version).or_insert_with(|| trace(version).map(Arc::new)).clone()
     }
 
-    pub(super) fn of_versions(&self, versions: impl IntoIterator<Item = u32>) -> ByVersion {
+    pub(super) fn local_shapes_for(&self, versions: impl IntoIterator<Item = u32>) -> ByVersion {
         let state = &mut lock(&self.state);
-        let shapes = |version| Some((version, Shapes::clone(&*self.own(state, version)?)));
+        let shapes = |version| Some((version, Shapes::clone(&*self.local_shapes(state, version)?)));
         versions.into_iter().filter_map(shapes).collect()
     }
 
@@ -133,45 +133,45 @@ impl Schemas {
         snapshot: Option<&Configuration>,
         members: Option<&Configuration>,
     ) -> Result<(), String> {
-        for field in self.of_versions([self.newest]).values().flat_map(Shapes::unknown_fields) {
+        for field in self.local_shapes_for([self.binary_version]).values().flat_map(Shapes::unknown_fields) {
             tracing::warn!(
                 "the type check cannot inspect `{field}`, so it cannot detect new variants or other changes in or after \
                  that field: raise `VERSION` with each change"
             );
         }
-        let mut has_data_of_newest = false;
+        let mut has_current_data = false;
         if let Some(members) = members {
             let recorded = lock(&self.state).recorded.own.clone();
-            let highest = recorded.keys().next_back().copied().unwrap_or(self.newest);
-            let first = snapshot.map_or(Some(1), versions::of).unwrap_or(highest);
-            let last = versions::of(members).unwrap_or(highest);
+            let highest = recorded.keys().next_back().copied().unwrap_or(self.binary_version);
+            let first = snapshot.map_or(Some(1), versions::application_version).unwrap_or(highest);
+            let last = versions::application_version(members).unwrap_or(highest);
             for (version, written) in recorded.iter().filter(|(version, _)| (first..=last).contains(version))
             {
                 self.check_version(*version, written, members)?;
             }
-            has_data_of_newest = last >= self.newest;
+            has_current_data = last >= self.binary_version;
         }
         // If data of this version exists, `run` records the shapes later, once the log has applied successfully.
-        if !has_data_of_newest {
-            self.record_own().await;
+        if !has_current_data {
+            self.record_local_shapes().await;
         }
         Ok(())
     }
 
     /// Whether a state field changed between `String` and a byte string since the previous run.
     pub(super) fn has_retyped_text(&self) -> bool {
-        let written = lock(&self.state).recorded.own.get(&self.newest).cloned();
-        let own = self.of_versions([self.newest]).remove(&self.newest);
-        written.zip(own).is_some_and(|(written, own)| written.state_changes(&own).has_retyped_text)
+        let written = lock(&self.state).recorded.own.get(&self.binary_version).cloned();
+        let local = self.local_shapes_for([self.binary_version]).remove(&self.binary_version);
+        written.zip(local).is_some_and(|(written, local)| written.state_changes(&local).has_retyped_text)
     }
 
     fn check_version(&self, version: u32, written: &Shapes, members: &Configuration) -> Result<(), String> {
         let state = &mut lock(&self.state);
-        let Some(own) = self.own(state, version) else { return Ok(()) };
-        let changes = written.changes(&own);
+        let Some(local) = self.local_shapes(state, version) else { return Ok(()) };
+        let changes = written.changes(&local);
         if let Some(misread) = changes.misread() {
-            let remedy = if version == self.newest {
-                CONVERT
+            let remedy = if version == self.binary_version {
+                UPGRADE_ADVICE
             } else {
                 "use that version's original types in `old_version`"
             };
@@ -182,10 +182,10 @@ impl Schemas {
                 self.file.path().display()
             ));
         }
-        if let Some(doubtful) = changes.doubtful() {
+        if let Some(doubtful) = changes.warnings() {
             tracing::warn!("the types of version {version} have changed since the last start: {doubtful}");
         }
-        if *written == *own {
+        if *written == *local {
             return Ok(());
         }
         // Assume that members whose shapes are unknown still run this replica's previous binary.
@@ -201,74 +201,82 @@ impl Schemas {
         Ok(())
     }
 
-    async fn record_own(&self) {
-        let Some(own) = self.of_versions([self.newest]).remove(&self.newest) else { return };
-        let before = lock(&self.state).recorded.own.insert(self.newest, own.clone());
-        if before != Some(own) {
+    async fn record_local_shapes(&self) {
+        let Some(local) = self.local_shapes_for([self.binary_version]).remove(&self.binary_version) else {
+            return;
+        };
+        let before = lock(&self.state).recorded.own.insert(self.binary_version, local.clone());
+        if before != Some(local) {
             self.file.store(|| lock(&self.state).recorded.clone()).await;
         }
     }
 
     /// Encodes the shapes to send to peers (the *offer*), for the cluster's version and this binary's.
     pub(super) fn offer(&self, members: Option<&Configuration>) -> Bytes {
-        let current = members.and_then(versions::of).unwrap_or(self.newest);
-        encode(&self.of_versions([current, self.newest]))
+        let current = members.and_then(versions::application_version).unwrap_or(self.binary_version);
+        encode(&self.local_shapes_for([current, self.binary_version]))
     }
 
     /// Responds to a peer's offer with the local shapes. `from` is the peer's id, if it is a member.
-    pub(super) async fn answer(&self, from: Option<NodeId>, offer: &[u8], forwarder: &Forwarder) -> Bytes {
+    pub(super) async fn handle_offer(
+        &self,
+        from: Option<NodeId>,
+        offer: &[u8],
+        forwarder: &Forwarder,
+    ) -> Bytes {
         let theirs: ByVersion = postcard::from_bytes(offer).unwrap_or_default();
-        let answer = encode(&self.of_versions(theirs.keys().copied()));
+        let response = encode(&self.local_shapes_for(theirs.keys().copied()));
         if let Some(from) = from {
-            self.learn(from, theirs, forwarder).await;
+            self.record_member(from, theirs, forwarder).await;
         }
-        answer
+        response
     }
 
     /// Checks the shapes that a joining replica returned, and gives the reason to reject it, if any.
-    pub(super) fn objection(&self, answer: &[u8], members: &Configuration) -> Option<String> {
-        let version = versions::of(members).unwrap_or(self.newest);
-        let theirs = postcard::from_bytes::<ByVersion>(answer).ok()?.remove(&version)?;
+    pub(super) fn join_rejection(&self, response: &[u8], members: &Configuration) -> Option<String> {
+        let version = versions::application_version(members).unwrap_or(self.binary_version);
+        let theirs = postcard::from_bytes::<ByVersion>(response).ok()?.remove(&version)?;
         let state = &mut lock(&self.state);
-        let changes = self.own(state, version)?.changes(&theirs);
+        let changes = self.local_shapes(state, version)?.changes(&theirs);
         let misread = changes
             .misread()
             .map(|misread| format!("would misread the data of version {version}: {misread}"));
         // Allow missing variants only if an existing member has the same shapes. Otherwise the log may use them.
-        let removed = changes.removed().filter(|_| state.others.iter().all(|other| other.shapes != theirs));
+        let removed =
+            changes.removed().filter(|_| state.differing.iter().all(|other| other.shapes != theirs));
         let removed = removed.map(|removed| format!("is older than the binary on every member: {removed}"));
         misread.or(removed).map(|reason| format!("the binary {reason}"))
     }
 
-    async fn learn(&self, from: NodeId, theirs: ByVersion, forwarder: &Forwarder) {
+    async fn record_member(&self, from: NodeId, theirs: ByVersion, forwarder: &Forwarder) {
         let before = lock(&self.state).recorded.members.insert(from, theirs.clone());
-        self.judge(forwarder);
+        self.recompute_differences(forwarder);
         if before != Some(theirs) {
             self.file.store(|| lock(&self.state).recorded.clone()).await;
         }
     }
 
-    /// Recomputes `others` from the current members' recorded shapes.
-    fn judge(&self, forwarder: &Forwarder) {
+    /// Recomputes `differing` from the current members' recorded shapes.
+    fn recompute_differences(&self, forwarder: &Forwarder) {
         let state = &mut *lock(&self.state);
         let Some(members) = forwarder.observed.borrow().configuration.clone() else { return };
-        let current = versions::of(&members).unwrap_or(self.newest);
+        let current = versions::application_version(&members).unwrap_or(self.binary_version);
         state.recorded.members.retain(|id, _| *id != forwarder.id && members.member(*id).is_some());
         let had_conflict = conflict(state, current).is_some();
-        state.others.clear();
+        state.differing.clear();
         state.current = current;
         for (id, by_version) in state.recorded.members.clone() {
             for (version, shapes) in by_version.into_iter().filter(|(version, _)| *version >= current) {
-                if let Some(own) = self.own(state, version).filter(|own| **own != shapes) {
+                if let Some(local) = self.local_shapes(state, version).filter(|local| **local != shapes) {
                     let name = members.member(id).map(|member| member.name.clone()).unwrap_or_default();
-                    let misread = own.changes(&shapes).misread();
-                    state.others.push(DifferingMember { id, name, version, shapes, misread });
+                    let misread = local.changes(&shapes).misread();
+                    state.differing.push(DifferingMember { id, name, version, shapes, misread });
                 }
             }
         }
         let misreads = |id| {
             state
-                .others
+                .differing
                 .iter()
                 .any(|other| other.id == id && other.version == current && other.misread.is_some())
         };
@@ -276,16 +284,17 @@ impl Schemas {
         if let Some(conflict) = conflict(state, current).filter(|_| !had_conflict) {
             tracing::error!("{conflict}");
         }
-        self.is_uniform.store(state.others.is_empty(), Ordering::Relaxed);
+        self.is_uniform.store(state.differing.is_empty(), Ordering::Relaxed);
     }
 
     /// Swaps shapes with a member and returns its id if it responds. Earlier releases send none, so their record is kept.
     async fn exchange(self: Arc<Self>, forwarder: Forwarder, id: NodeId) -> Option<NodeId> {
         let members = forwarder.observed.borrow().configuration.clone();
         let offer = self.offer(members.as_deref());
-        let answer = Request::Shapes(forwarder.id).send(offer, forwarder.clone(), id, ANSWER_TIMEOUT).await?;
-        if let Ok(theirs) = postcard::from_bytes(&answer.message.tail) {
-            self.learn(id, theirs, &forwarder).await;
+        let response =
+            Request::Shapes(forwarder.id).send(offer, forwarder.clone(), id, EXCHANGE_TIMEOUT).await?;
+        if let Ok(theirs) = postcard::from_bytes(&response.message.tail) {
+            self.record_member(id, theirs, &forwarder).await;
         }
         Some(id)
     }
@@ -300,9 +309,9 @@ impl Schemas {
                 }
                 // Check against the other members before recording: the startup check finds nothing if the directory had
                 // no recorded shapes.
-                self.exchanged().await;
+                self.wait_exchanged().await;
                 if self.problem().is_none() {
-                    self.record_own().await;
+                    self.record_local_shapes().await;
                 }
                 Some(())
             };
@@ -312,34 +321,37 @@ impl Schemas {
 
     async fn exchange_with_all(self: &Arc<Self>, forwarder: &Forwarder) {
         let mut observed = forwarder.observed.clone();
-        let mut answered = BTreeSet::new();
+        let mut responded = BTreeSet::new();
         loop {
-            let members =
-                observed.wait_for(|seen| seen.leader.is_some() && seen.configuration.is_some()).await;
-            let Some(members) = members.ok().and_then(|seen| seen.configuration.clone()) else { break };
-            let version = versions::of(&members);
+            let members = observed
+                .wait_for(|observation| observation.leader.is_some() && observation.configuration.is_some())
+                .await;
+            let Some(members) = members.ok().and_then(|observation| observation.configuration.clone()) else {
+                break;
+            };
+            let version = versions::application_version(&members);
             let ids = members.members().iter().map(|member| member.id).filter(|id| *id != forwarder.id);
-            let asked = ids.filter(|id| !answered.contains(&(*id, version)));
-            let mut asked: JoinSet<_> =
-                asked.map(|id| Arc::clone(self).exchange(forwarder.clone(), id)).collect();
+            let pending = ids.filter(|id| !responded.contains(&(*id, version)));
+            let mut exchanges: JoinSet<_> =
+                pending.map(|id| Arc::clone(self).exchange(forwarder.clone(), id)).collect();
             let mut is_complete = true;
-            while let Some(id) = asked.join_next().await {
+            while let Some(id) = exchanges.join_next().await {
                 match id {
-                    Ok(Some(id)) => _ = answered.insert((id, version)),
+                    Ok(Some(id)) => _ = responded.insert((id, version)),
                     _ => is_complete = false,
                 }
             }
-            self.judge(forwarder);
+            self.recompute_differences(forwarder);
             self.is_exchanged.send_replace(true);
-            let pause = if is_complete { Duration::from_hours(1) } else { RETRY_DELAY };
-            if let Ok(Err(_stopped)) = timeout(pause, observed.changed()).await {
+            let delay = if is_complete { Duration::from_hours(1) } else { RETRY_DELAY };
+            if let Ok(Err(_stopped)) = timeout(delay, observed.changed()).await {
                 break;
             }
         }
         self.is_exchanged.send_replace(true);
     }
 
-    pub(super) async fn exchanged(&self) {
+    pub(super) async fn wait_exchanged(&self) {
         drop(self.is_exchanged.subscribe().wait_for(|is_exchanged| *is_exchanged).await);
     }
 
@@ -352,16 +364,16 @@ impl Schemas {
         deadline: Instant,
     ) -> Result<(), ProposeError> {
         if !*self.is_exchanged.borrow() {
-            _ = timeout_at(deadline, self.exchanged()).await;
+            _ = timeout_at(deadline, self.wait_exchanged()).await;
         }
         if self.is_uniform.load(Ordering::Relaxed) {
             return Ok(());
         }
         // Refresh a member's shapes once before rejecting the command, in case it was just upgraded.
-        let mut asked = BTreeSet::new();
+        let mut refreshed = BTreeSet::new();
         while let Some((id, refusal)) = self.refusal(command, version) {
-            if !asked.insert(id) {
-                self.report(id);
+            if !refreshed.insert(id) {
+                self.warn_unsupported(id);
                 return Err(refusal);
             }
             Arc::clone(self).exchange(forwarder.clone(), id).await;
@@ -371,18 +383,20 @@ impl Schemas {
 
     fn refusal(&self, command: &[u8], version: u32) -> Option<(NodeId, ProposeError)> {
         let state = &mut *lock(&self.state);
-        let own = self.own(state, version)?;
-        state.others.iter().filter(|other| other.version == version).find_map(|other| match other.misread {
-            Some(_) => state.is_outvoted.then_some((other.id, ProposeError::Misread)),
-            // Ignore a mismatch that the local shape shares: a hand-written `Deserialize` can make shapes inexact.
-            None => (other.shapes.command.lacks(command) && !own.command.lacks(command))
-                .then_some((other.id, ProposeError::TooNew { version })),
+        let local = self.local_shapes(state, version)?;
+        state.differing.iter().filter(|other| other.version == version).find_map(|other| {
+            match other.misread {
+                Some(_) => state.is_outvoted.then_some((other.id, ProposeError::Misread)),
+                // Ignore a mismatch that the local shape shares: a hand-written `Deserialize` can make shapes inexact.
+                None => (other.shapes.command.rejects(command) && !local.command.rejects(command))
+                    .then_some((other.id, ProposeError::TooNew { version })),
+            }
         })
     }
 
-    fn report(&self, id: NodeId) {
+    fn warn_unsupported(&self, id: NodeId) {
         let state = &mut *lock(&self.state);
-        let other = state.others.iter().find(|other| other.id == id && other.misread.is_none());
+        let other = state.differing.iter().find(|other| other.id == id && other.misread.is_none());
         if let Some(DifferingMember { name, .. }) = other.filter(|_| state.reported.insert(id)) {
             tracing::warn!(
                 "refused a command that the binary on {name} does not support: upgrade or remove that member"
@@ -407,11 +421,11 @@ impl Schemas {
 
 fn conflict(state: &State, version: u32) -> Option<String> {
     let DifferingMember { name, misread, .. } =
-        state.others.iter().find(|other| other.version == version && other.misread.is_some())?;
+        state.differing.iter().find(|other| other.version == version && other.misread.is_some())?;
     Some(format!(
         "the binary on {name} uses different types for version {version} than this replica, so the two replicas \
          misread each other's data (on that member, {}). Run the same binary on both. If data was written with \
-         the earlier types, {CONVERT}",
+         the earlier types, {UPGRADE_ADVICE}",
         misread.as_ref()?
     ))
 }

@@ -61,13 +61,13 @@ struct Variant {
 }
 
 /// Separates the aliases in a name.
-const ALIAS: &str = "|";
+const ALIAS_SEPARATOR: &str = "|";
 
 const BYTE: Kind = Kind::Integer { is_signed: false, bits: 8 };
 
 impl Shape {
     pub(super) fn of<T: DeserializeOwned>() -> Self {
-        trace::shape_of(probe::look::<T>)
+        trace::shape_of(probe::expected_at::<T>)
     }
 
     /// Returns an empty record for an out-of-range index, which a shape from a file or peer may contain.
@@ -79,22 +79,22 @@ impl Shape {
     fn unknown_fields(&self, root: &str) -> Vec<String> {
         let mut unknown = Vec::new();
         let mut visited = BTreeSet::new();
-        let mut waiting = VecDeque::from([(root.to_owned(), 0)]);
-        while let Some((place, record)) = waiting.pop_front() {
+        let mut queue = VecDeque::from([(root.to_owned(), 0)]);
+        while let Some((path, record)) = queue.pop_front() {
             if !visited.insert(record) {
                 continue;
             }
             for field in self.record(record) {
-                let place = joined(&place, &field.path);
+                let path = join_path(&path, &field.path);
                 match &field.kind {
                     Kind::Unknown => {
-                        unknown.push(place);
+                        unknown.push(path);
                         break;
                     }
-                    Kind::Sequence(element) => waiting.push_back((format!("{place}[]"), *element)),
+                    Kind::Sequence(element) => queue.push_back((format!("{path}[]"), *element)),
                     Kind::Choice(variants) => {
                         for variant in variants {
-                            waiting.push_back((format!("{place}::{}", variant.name), variant.record));
+                            queue.push_back((format!("{path}::{}", variant.name), variant.record));
                         }
                     }
                     Kind::Integer { .. } | Kind::Float { .. } | Kind::Text => {}
@@ -128,15 +128,15 @@ impl Shapes {
     /// How `reader` would interpret data written with these shapes.
     pub(super) fn changes(&self, reader: &Self) -> Changes {
         let mut changes = self.command_changes(reader);
-        let of_state = self.state_changes(reader);
-        changes.misread.extend(of_state.misread);
-        changes.doubtful.extend(of_state.doubtful);
-        changes.removed.extend(of_state.removed);
+        let state_changes = self.state_changes(reader);
+        changes.misread.extend(state_changes.misread);
+        changes.warnings.extend(state_changes.warnings);
+        changes.removed.extend(state_changes.removed);
         changes
     }
 }
 
 /// Appends a field or a position to a path.
-fn joined(path: &str, next: &str) -> String {
+fn join_path(path: &str, next: &str) -> String {
     if path.is_empty() || next.is_empty() { format!("{path}{next}") } else { format!("{path}.{next}") }
 }

@@ -53,17 +53,17 @@ pub use raft_core::testing::dice::Dice;
 use raft_core::testing::world::{Plan, RecordedRun, record_seed};
 
 use super::Application;
-use compatibility::Pair;
+use compatibility::ProgramPair;
 use history::{Comparable, Finding, Subject};
 use node::Nodes;
 pub use upgrade::Upgrade;
 use witness::{OldProgram, Witness};
 
 /// How many runs are replayed at the end to check determinism. Limited because each keeps all its states in memory.
-const REPEATED_RUNS: usize = 20;
+const MAX_REPLAYED_RUNS: usize = 20;
 
 /// Minimum delay before a replay, long enough to expose a dependency on a clock with one-second resolution.
-const CLOCK_STEP: Duration = Duration::from_millis(1100);
+const MIN_REPLAY_DELAY: Duration = Duration::from_millis(1100);
 
 /// A simulation test for an application. The state is cloned and compared after every command, so generate commands that
 /// keep it small. Using only a few keys also makes commands conflict more often.
@@ -201,23 +201,23 @@ impl<A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialE
     /// # Errors
     /// The first run that fails.
     pub fn run(self) -> Result<Report, Failure> {
-        self.run_after::<A>(None)
+        self.run_seeds::<A>(None)
     }
 
     /// Runs each seed, and starts the nodes with the old program if there is one.
-    fn run_after<Old: Comparable>(self, old: Option<&OldProgram<Old, A>>) -> Result<Report, Failure> {
+    fn run_seeds<Old: Comparable>(self, old: Option<&OldProgram<Old, A>>) -> Result<Report, Failure> {
         let (subject, mut report, mut passed) = (Arc::new(self.subject), Report::default(), Vec::new());
         for seed in self.seeds {
             let witness = Arc::new(Witness::new(Arc::clone(&subject), old, seed));
             let mut plan = plan(seed);
             plan.setup.application = Some(Arc::new(Nodes::checked_by(Arc::clone(&witness))));
             let RecordedRun { outcome, recording } = record_seed(seed, &plan);
-            let changed_type = old.and_then(|_| Pair::<Old, A>::check_shapes().err());
-            let found = match (changed_type, witness.finding()) {
+            let changed_type = old.and_then(|_| ProgramPair::<Old, A>::check_shapes().err());
+            let app_finding = match (changed_type, witness.finding()) {
                 (Some(changed), Some(effect)) => Some(changed.with_effect(&effect)),
                 (changed, effect) => changed.or(effect),
             };
-            let finding = match (found, outcome) {
+            let finding = match (app_finding, outcome) {
                 (Some(finding), _) => finding,
                 (None, Err(violation)) if violation.rule == Rule::NoPanic => Finding::panic(&violation.what),
                 (None, Err(violation)) => {
@@ -227,7 +227,7 @@ impl<A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialE
                     report.elections += run.tally.elections;
                     report.crashes += run.tally.crashes;
                     witness.add_to(&mut report);
-                    if passed.len() < REPEATED_RUNS {
+                    if passed.len() < MAX_REPLAYED_RUNS {
                         passed.push((seed, witness, recording, Instant::now()));
                     }
                     continue;
@@ -236,8 +236,10 @@ impl<A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialE
             return Err(failure(seed, finding, &recording, self.chart.as_deref()));
         }
         for (seed, witness, recording, ended) in passed {
-            thread::sleep(CLOCK_STEP.saturating_sub(ended.elapsed()));
-            witness.repeat().map_err(|finding| failure(seed, finding, &recording, self.chart.as_deref()))?;
+            thread::sleep(MIN_REPLAY_DELAY.saturating_sub(ended.elapsed()));
+            witness
+                .check_replay()
+                .map_err(|finding| failure(seed, finding, &recording, self.chart.as_deref()))?;
         }
         Ok(report)
     }

@@ -18,14 +18,14 @@ use super::proof::{Replay, ReplayCheck};
 use super::proposals::Proposer;
 use super::protocol::SupportedVersions;
 use super::replies::Replies;
-use super::requests::Requests;
+use super::requests::RequestHandler;
 use super::schemas::{Reflection, Schemas};
 use super::tags::Tags;
 use super::{ExtraOptions, Options, Replica, recovery, run_blocking, streams, versions};
 use crate::node::bootstrap::{self, Newcomer, Rules, SurvivorSearch};
 use crate::node::data_dir::{DataDirectory, FORMAT, Peers};
 use crate::node::remedies::RemedyTexts;
-use crate::node::wiring::{Connected, Wired};
+use crate::node::wiring::{NodeParts, RunningNode};
 use crate::node::{Host, Os, StartError, calls, disk_space, promise};
 
 /// A hook that initializes the state machine. Runs on a blocking thread, after the data directory is locked.
@@ -39,12 +39,12 @@ pub(super) async fn start<M: StateMachine>(
     attach: Attach<M>,
 ) -> Result<Replica<M>, StartError> {
     let newest = state_machine.application_version();
-    let program = SupportedVersions { newest, allowed: newest.min(extra.hold_version.unwrap_or(newest)) };
-    let reflection = Reflection::of(&state_machine, extra.check_types);
-    let prepared = prepare(options, &extra, listener, program, reflection).await;
+    let supported = SupportedVersions { newest, allowed: newest.min(extra.hold_version.unwrap_or(newest)) };
+    let reflection = Reflection::from_state_machine(&state_machine, extra.check_types);
+    let prepared = prepare(options, &extra, listener, supported, reflection).await;
     // Use a blocking thread, because loading a snapshot or closing a database after an error can block. If this future is
     // cancelled, that thread drops the replica, which stops it.
-    let launched = run_blocking(move || launch(prepared?, &extra, program, state_machine, attach)).await;
+    let launched = run_blocking(move || launch(prepared?, &extra, supported, state_machine, attach)).await;
     let replica = launched.map_err(|cancelled| StartError::Threads(cancelled.into()))??;
     if let Some(status) = replica.node().status().await {
         replica.proposer.tags.start_after(status.applied.index);
@@ -53,33 +53,34 @@ pub(super) async fn start<M: StateMachine>(
 }
 
 fn launch<M: StateMachine>(
-    Prepared { connected, directory, port, schemas }: Prepared,
+    Prepared { connected, directory, port_closed, schemas }: Prepared,
     extra: &ExtraOptions,
-    program: SupportedVersions,
+    supported: SupportedVersions,
     mut state_machine: M,
     attach: Attach<M>,
 ) -> Result<Replica<M>, StartError> {
     let max_entry_bytes = connected.raft.max_entry_bytes;
     let (local, connector) = (connected.local.clone(), Arc::clone(&connected.connector));
-    let in_snapshot = connected.opened.newest_snapshot().configuration.as_deref();
-    let snapshot_version = in_snapshot.and_then(versions::of).unwrap_or(1);
-    let version = connected.opened.configuration().map_or(1, |members| program.version_in(members));
-    let observers = Observers::new(program.newest);
+    let snapshot_configuration = connected.opened.newest_snapshot().configuration.as_deref();
+    let snapshot_version = snapshot_configuration.and_then(versions::application_version).unwrap_or(1);
+    let version = connected.opened.configuration().map_or(1, |members| supported.version_in(members));
+    let observers = Observers::new(supported.newest);
     let mut parts = observers.parts();
     attach(&mut state_machine, &mut parts)?;
     let replay_check = ReplayCheck::load(directory.side_files(), local.node_id);
     let replay = replay_check.prepare(version, &mut parts);
-    let Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
+    let RunningNode { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
         connected.start(&Os, state_machine, parts)?;
 
     let Observers { replies, tags, old_entries, applied } = observers;
     let comparison = Comparison::new(node.clone(), forwarder.clone(), extra.compare_interval, replay_check);
-    let requests = Arc::new(Requests::new(&node, &forwarder, program, comparison, schemas, old_entries));
-    let (note, waiting) = watch::channel(None);
-    let (seen, noted, observed) = (Arc::clone(&tags), waiting.clone(), node.observe());
-    let ended = move || noted.borrow().clone().filter(|_| observed.borrow().cluster_id.is_some());
+    let requests =
+        Arc::new(RequestHandler::new(&node, &forwarder, supported, comparison, schemas, old_entries));
+    let (wait_reason_tx, waiting) = watch::channel(None);
+    let (exit_tags, wait_reason, observed) = (Arc::clone(&tags), waiting.clone(), node.observe());
+    let stop_reason = move || wait_reason.borrow().clone().filter(|_| observed.borrow().cluster_id.is_some());
     let mut replica = Replica {
-        exit: ExitWatcher::watch(task, port, move || seen.last_seen(), ended),
+        exit: ExitWatcher::watch(task, port_closed, move || exit_tags.last_seen(), stop_reason),
         proposer: Proposer { node, forwarder, replies, tags, max_entry_bytes, timeout: extra.timeout },
         versions: Arc::clone(&requests.versions),
         comparison: Arc::clone(&requests.comparison),
@@ -89,28 +90,28 @@ fn launch<M: StateMachine>(
         local,
         connector,
         applied,
-        waiting,
+        wait_reason: waiting,
         log_stats,
         traffic,
-        callers: calls::Server::start(streams, requests),
+        rpc_server: calls::Server::start(streams, requests),
         tasks: JoinSet::new(),
         directory: Arc::new(directory),
     };
     let dir = replica.directory.path().to_owned();
     replica.tasks.spawn(disk_space::run(StdFs, dir, replica.node().clone(), log_reserve));
-    replica.start_checks(replay, snapshot_version);
-    replica.start_following(extra.create_at_once, note);
+    replica.spawn_checks(replay, snapshot_version);
+    replica.spawn_lifecycle_task(extra.create_at_once, wait_reason_tx);
     Ok(replica)
 }
 
 impl<M: StateMachine> Replica<M> {
-    fn start_checks(&mut self, replay: Replay, snapshot_version: u32) {
+    fn spawn_checks(&mut self, replay: Replay, snapshot_version: u32) {
         let Proposer { node, forwarder, .. } = &self.proposer;
-        let comparing = Arc::clone(&self.comparison).run(replay);
-        self.tasks.spawn(async move { _ = comparing.await });
+        let comparison_task = Arc::clone(&self.comparison).run(replay);
+        self.tasks.spawn(async move { _ = comparison_task.await });
         let old_entries = Arc::clone(&self.changer.old_entries);
-        let covering = old_entries.run(snapshot_version, node.clone(), Arc::clone(&self.comparison));
-        self.tasks.spawn(async move { _ = covering.await });
+        let old_entries_task = old_entries.run(snapshot_version, node.clone(), Arc::clone(&self.comparison));
+        self.tasks.spawn(async move { _ = old_entries_task.await });
         self.tasks.spawn(Arc::clone(&self.schemas).run(node.clone(), forwarder.clone()));
         let connector = Arc::clone(&self.connector);
         self.tasks.spawn(recovery::watch_for_split_brain(
@@ -124,11 +125,11 @@ impl<M: StateMachine> Replica<M> {
 
     /// Spawns the task that joins the cluster and drives version upgrades. The task stops the replica if the cluster is
     /// recovered without it, or moves to a version that this binary does not support.
-    fn start_following(&mut self, creates_at_once: bool, note: bootstrap::Note) {
+    fn spawn_lifecycle_task(&mut self, creates_at_once: bool, wait_reason_tx: bootstrap::WaitReasonSender) {
         let Proposer { node, forwarder, .. } = &self.proposer;
         let newcomer = Newcomer {
             rules: Rules::LIBRARY,
-            words: RemedyTexts::LIBRARY,
+            remedies: RemedyTexts::LIBRARY,
             local: self.local.clone(),
             connector: Arc::clone(&self.connector),
             peers: forwarder.calls.peers().clone(),
@@ -142,7 +143,7 @@ impl<M: StateMachine> Replica<M> {
             observed: node.observe(),
             election_timeout: forwarder.election_timeout,
             files: self.directory.side_files(),
-            words: RemedyTexts::LIBRARY,
+            remedies: RemedyTexts::LIBRARY,
             learner: self.health.learner.clone(),
         };
         let node = node.clone();
@@ -150,11 +151,11 @@ impl<M: StateMachine> Replica<M> {
         let directory = Arc::downgrade(&self.directory);
         self.tasks.spawn(async move {
             if newcomer.local.cluster_id.is_none() {
-                bootstrap::join_cluster(newcomer, node.clone(), &note).await;
+                bootstrap::join_cluster(newcomer, node.clone(), &wait_reason_tx).await;
             }
-            note.send_replace(tokio::select! {
+            wait_reason_tx.send_replace(tokio::select! {
                 ended = search.run() => directory.upgrade().map(|directory| ended.record(&directory, RemedyTexts::LIBRARY)),
-                reason = versions.follow() => reason,
+                reason = versions.run() => reason,
             });
             node.shutdown().await;
         });
@@ -170,12 +171,12 @@ struct Observers<R> {
 }
 
 impl<R: Send + 'static> Observers<R> {
-    fn new(newest: u32) -> Self {
+    fn new(newest_version: u32) -> Self {
         Self {
             replies: Arc::new(Replies::new()),
             tags: Arc::new(Tags::new(Os.seed())),
-            old_entries: Arc::new(OldEntries::new(newest)),
-            applied: broadcast::Sender::new(streams::KEPT_BLOCKS),
+            old_entries: Arc::new(OldEntries::new(newest_version)),
+            applied: broadcast::Sender::new(streams::BUFFERED_BLOCKS),
         }
     }
 
@@ -199,10 +200,10 @@ impl<R: Send + 'static> Observers<R> {
 }
 
 struct Prepared {
-    connected: Connected<StdFs>,
+    connected: NodeParts<StdFs>,
     directory: DataDirectory,
     /// Completes when the port is closed again.
-    port: oneshot::Receiver<()>,
+    port_closed: oneshot::Receiver<()>,
     schemas: Arc<Schemas>,
 }
 
@@ -211,21 +212,22 @@ async fn prepare(
     options: Options,
     extra: &ExtraOptions,
     listener: Option<Box<dyn Listener>>,
-    program: SupportedVersions,
+    supported: SupportedVersions,
     reflection: Option<Reflection>,
 ) -> Result<Prepared, StartError> {
     let Options { dir, name, address, replicas, raft, snapshots } = options;
     let network = extra.network()?;
     let listen = extra.listen.as_ref().unwrap_or(&address);
     let listener = match listener {
-        Some(own) => Ok(network.for_accepted_peers(own)),
+        Some(custom) => Ok(network.wrap_peer_listener(custom)),
         None => network.listen_for_peers(listen).await,
     };
     let listener =
         listener.map_err(|source| StartError::Listen { port: "peer", address: listen.clone(), source })?;
-    let (listener, port) = ending::report_closing(listener);
+    let (listener, port_closed) = ending::notify_on_close(listener);
     let (directory, channels) = (DataDirectory::lock(&dir)?, node::channels());
-    let opened = directory.open(&extra.log, &channels.0, Peers::among(&replicas, address.as_str()))?;
+    let opened =
+        directory.open(&extra.log, &channels.0, Peers::from_join_list(&replicas, address.as_str()))?;
     let mut local = Local {
         node_id: opened.node_id,
         name,
@@ -236,10 +238,10 @@ async fn prepare(
     };
     let (connector, transport) = (network.connector(), raft_net::ExtraOptions::default());
     let members = opened.configuration().cloned();
-    if let Some(reason) = members.as_ref().and_then(|members| program.too_old_for(members)) {
+    if let Some(reason) = members.as_ref().and_then(|members| supported.too_old_for(members)) {
         return Err(StartError::OldApplication { dir, reason });
     }
-    let schemas = Arc::new(Schemas::load(directory.side_files(), reflection, program.newest));
+    let schemas = Arc::new(Schemas::load(directory.side_files(), reflection, supported.newest));
     let has_retyped_text = schemas.has_retyped_text();
     let checked =
         schemas.check_directory(opened.newest_snapshot().configuration.as_deref(), members.as_ref());
@@ -257,8 +259,8 @@ async fn prepare(
     )
     .await?;
     directory.add_format(FORMAT)?;
-    promise::outlast_earlier(&directory.side_files(), &raft).await;
-    let connected = Connected {
+    promise::wait_out_previous_lease(&directory.side_files(), &raft).await;
+    let connected = NodeParts {
         max_incoming: raft_net::Options::default().max_incoming,
         opened,
         files: directory.side_files(),
@@ -270,5 +272,5 @@ async fn prepare(
         raft,
         snapshots,
     };
-    Ok(Prepared { connected, directory, port, schemas })
+    Ok(Prepared { connected, directory, port_closed, schemas })
 }

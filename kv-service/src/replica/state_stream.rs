@@ -14,18 +14,18 @@ use postcard::de_flavors::Flavor;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::encoding::{MARK, UNSUPPORTED, warn_of_remainder};
+use super::encoding::{MAGIC, UNSUPPORTED, warn_trailing_bytes};
 
 const BUFFER_BYTES: usize = 64 << 10;
 const HEADER_BYTES: usize = 32;
 const TRAILER_BYTES: usize = 16;
 
 fn header(version: u32) -> Vec<u8> {
-    [&[0xff; 20][..], &MARK.to_le_bytes(), &version.to_le_bytes()].concat()
+    [&[0xff; 20][..], &MAGIC.to_le_bytes(), &version.to_le_bytes()].concat()
 }
 
 fn trailer(length: u64) -> Vec<u8> {
-    [length.to_le_bytes(), MARK.to_le_bytes()].concat()
+    [length.to_le_bytes(), MAGIC.to_le_bytes()].concat()
 }
 
 pub(super) fn write(state: &impl Serialize, version: u32, out: &mut dyn Write) -> io::Result<()> {
@@ -64,9 +64,9 @@ impl Write for CountingWriter<'_> {
 pub(super) struct StateReader<'a> {
     pub(super) version: u32,
     reader: &'a mut dyn Read,
-    /// Unread data starts at `at`. The preceding `TRAILER_BYTES` are retained, so the trailer can be checked at EOF.
+    /// Unread data starts at `cursor`. The preceding `TRAILER_BYTES` are retained, so the trailer can be checked at EOF.
     buffer: Vec<u8>,
-    at: usize,
+    cursor: usize,
     /// The offset of `buffer[0]` within the encoded state.
     offset: u64,
     /// The first I/O error from `reader`. Takes precedence over the decoding error that it causes.
@@ -75,14 +75,14 @@ pub(super) struct StateReader<'a> {
 
 impl<'a> StateReader<'a> {
     pub(super) fn new(reader: &'a mut dyn Read) -> Self {
-        let mut state = Self { version: 1, reader, buffer: Vec::new(), at: 0, offset: 0, error: None };
+        let mut state = Self { version: 1, reader, buffer: Vec::new(), cursor: 0, offset: 0, error: None };
         state.refill();
-        let found = state
+        let header_version = state
             .buffer
             .get(..HEADER_BYTES)
             .and_then(<[u8]>::last_chunk)
             .map(|last| u32::from_le_bytes(*last));
-        if let Some(version) = found.filter(|version| state.buffer.starts_with(&header(*version))) {
+        if let Some(version) = header_version.filter(|version| state.buffer.starts_with(&header(*version))) {
             state.version = version;
             state.buffer.drain(..HEADER_BYTES);
         }
@@ -92,38 +92,38 @@ impl<'a> StateReader<'a> {
     /// Reads more data into the buffer. Returns `false` on EOF or error.
     #[cold]
     fn refill(&mut self) -> bool {
-        let done = self.at.saturating_sub(TRAILER_BYTES);
-        self.buffer.drain(..done);
-        (self.at, self.offset) = (self.at - done, self.offset + done as u64);
+        let consumed = self.cursor.saturating_sub(TRAILER_BYTES);
+        self.buffer.drain(..consumed);
+        (self.cursor, self.offset) = (self.cursor - consumed, self.offset + consumed as u64);
         let read = (&mut self.reader).take(BUFFER_BYTES as u64).read_to_end(&mut self.buffer);
         read.map_err(|error| self.error.get_or_insert(error).kind()).is_ok_and(|bytes| bytes > 0)
     }
 
     #[inline]
     fn take(&mut self, count: usize) -> postcard::Result<&[u8]> {
-        while self.buffer.len() - self.at < count {
+        while self.buffer.len() - self.cursor < count {
             if !self.refill() {
                 return Err(postcard::Error::DeserializeUnexpectedEnd);
             }
         }
-        self.at += count;
-        Ok(&self.buffer[self.at - count..self.at])
+        self.cursor += count;
+        Ok(&self.buffer[self.cursor - count..self.cursor])
     }
 
     const fn position(&self) -> u64 {
-        self.offset + self.at as u64
+        self.offset + self.cursor as u64
     }
 
     /// Decodes the state, and reads to the end of the snapshot.
     pub(super) fn decode<T: DeserializeOwned>(&mut self) -> Result<T, String> {
-        let lent = BorrowArena::default();
-        let source = Source { state: self, lent: &lent };
+        let arena = BorrowArena::default();
+        let source = Source { state: self, arena: &arena };
         let value = T::deserialize(&mut postcard::Deserializer::from_flavor(source))
             .map_err(|error| error.to_string())?;
         let used = self.position();
-        self.at = self.buffer.len();
+        self.cursor = self.buffer.len();
         while self.refill() {
-            self.at = self.buffer.len();
+            self.cursor = self.buffer.len();
         }
         let length = self.position().saturating_sub(TRAILER_BYTES as u64);
         if self.buffer.ends_with(&trailer(length)) {
@@ -136,7 +136,7 @@ impl<'a> StateReader<'a> {
                 ));
             }
         } else if used < self.position() {
-            warn_of_remainder(self.position() - used);
+            warn_trailing_bytes(self.position() - used);
         }
         Ok(value)
     }
@@ -145,7 +145,7 @@ impl<'a> StateReader<'a> {
 struct Source<'de, 'a> {
     state: &'de mut StateReader<'a>,
     /// The arena's last node, where new buffers are appended.
-    lent: &'de BorrowArena,
+    arena: &'de BorrowArena,
 }
 
 /// A linked list of buffers that keeps borrowed bytes alive until the whole state is decoded. Owned types such as
@@ -176,8 +176,8 @@ impl<'de> Flavor<'de> for Source<'de, '_> {
 
     fn try_take_n(&mut self, count: usize) -> postcard::Result<&'de [u8]> {
         let bytes = self.state.take(count)?.into();
-        self.lent = self.lent.next.get_or_init(|| Box::new(BorrowArena { bytes, next: OnceCell::new() }));
-        Ok(&self.lent.bytes)
+        self.arena = self.arena.next.get_or_init(|| Box::new(BorrowArena { bytes, next: OnceCell::new() }));
+        Ok(&self.arena.bytes)
     }
 
     fn try_take_n_temp<'a>(&'a mut self, count: usize) -> postcard::Result<&'a [u8]>
@@ -200,7 +200,7 @@ mod tests {
 
     const TRAILER: &[u8] = b"\x02\0\0\0\0\0\0\0\xf7kv-app1";
 
-    fn written(state: &impl Serialize, version: u32) -> Vec<u8> {
+    fn encode(state: &impl Serialize, version: u32) -> Vec<u8> {
         let mut bytes = Vec::new();
         write(state, version, &mut bytes).expect("the state is plain data");
         bytes
@@ -217,7 +217,7 @@ mod tests {
         let second = [&[0xff; 20][..], b"\xf7kv-app1\x02\0\0\0", &first].concat();
         assert_eq!(postcard::from_bytes(&first), Ok((5_u8, 6_u8)));
         for (version, bytes) in [(1, first), (2, second)] {
-            assert_eq!(written(&(5_u8, 6_u8), version), bytes);
+            assert_eq!(encode(&(5_u8, 6_u8), version), bytes);
             assert_eq!(read(&bytes), Ok((version, (5_u8, 6_u8))));
             assert_eq!(read::<u8>(&bytes).unwrap_err(), "1 of its 2 bytes are left over");
             assert_eq!(
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_released_snapshot_can_have_a_remainder() {
+    fn snapshot_without_trailer_may_have_leftover_bytes() {
         assert_eq!(
             (read(&[5, 6]), read(&[5, 6]), read(&[])),
             (Ok((1, (5_u8, 6_u8))), Ok((1, 5_u8)), Ok((1, ())))
@@ -244,7 +244,7 @@ mod tests {
     fn values_and_the_trailer_can_cross_the_end_of_the_buffer() {
         for length in (BUFFER_BYTES - 24..BUFFER_BYTES + 4).chain([5 * BUFFER_BYTES]) {
             let state = ("x".repeat(length), 1.5_f64, 7_u8);
-            let bytes = written(&state, 1);
+            let bytes = encode(&state, 1);
             assert_eq!(read(&bytes), Ok((1, state)));
             assert!(
                 read::<(String, f64)>(&bytes).is_err() && read::<(String, f64, [u8; 9])>(&bytes).is_err()
@@ -261,12 +261,12 @@ mod tests {
                 <&str>::deserialize(from)?.parse().map(Self).map_err(serde::de::Error::custom)
             }
         }
-        let bytes = written(&(0..200_000).map(|number| number.to_string()).collect::<Vec<_>>(), 1);
+        let bytes = encode(&(0..200_000).map(|number| number.to_string()).collect::<Vec<_>>(), 1);
         assert!(read(&bytes) == Ok((1, (0..200_000).map(Parsed).collect::<Vec<_>>())));
     }
 
     #[test]
-    fn the_error_of_the_disk_reaches_the_store() {
+    fn write_preserves_the_io_error_kind() {
         let error = write(&vec![0_u8; 200_000], 1, &mut &mut [0; 9][..]).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::WriteZero);
     }

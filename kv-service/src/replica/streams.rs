@@ -14,7 +14,7 @@ use tokio::task::{JoinError, JoinHandle};
 use super::application::{Application, Simple, codec};
 
 /// The number of applied blocks buffered for slow subscribers.
-pub(super) const KEPT_BLOCKS: usize = 1024;
+pub(super) const BUFFERED_BLOCKS: usize = 1024;
 
 /// An item in an [`Events`] stream.
 #[non_exhaustive]
@@ -43,25 +43,25 @@ pub struct Events<A: Application> {
     /// The newest block that the stream has received.
     block: Option<Block>,
     /// The last index delivered to the consumer. `None` if the full state must be sent next.
-    known: Option<LogIndex>,
+    delivered: Option<LogIndex>,
     /// The task cloning the state. Stored here so that the next call can resume after a cancellation.
-    copying: Option<JoinHandle<Result<(LogIndex, A), ReadError>>>,
+    clone_task: Option<JoinHandle<Result<(LogIndex, A), ReadError>>>,
 }
 
 impl<A: Application> Events<A> {
     pub(super) const fn new(node: NodeHandle<Simple<A>>, blocks: broadcast::Receiver<Block>) -> Self {
-        Self { node, blocks, block: None, known: None, copying: None }
+        Self { node, blocks, block: None, delivered: None, clone_task: None }
     }
 
     /// Waits for the next event. Returns `None` once the replica has stopped. Cancel-safe.
     pub async fn next(&mut self) -> Option<Event<A>> {
         loop {
-            let Some(known) = self.known else { return self.state().await };
+            let Some(delivered) = self.delivered else { return self.full_state_event().await };
             match &self.block {
-                Some(block) if block.first_index() > known.next() => self.known = None,
-                Some(block) if block.last_index() > known => {
-                    let entry = block.slice(known.next(), known.next());
-                    self.known = Some(known.next());
+                Some(block) if block.first_index() > delivered.next() => self.delivered = None,
+                Some(block) if block.last_index() > delivered => {
+                    let entry = block.slice(delivered.next(), delivered.next());
+                    self.delivered = Some(delivered.next());
                     if let Some(entry) = entry.entries().find(|entry| entry.kind == EntryKind::Normal) {
                         let (_, command) = codec::<A>()
                             .decode(entry.payload)
@@ -72,31 +72,31 @@ impl<A: Application> Events<A> {
                 _ => {
                     // Blocks are sent before the applied index advances, so an empty channel after this wait means that a
                     // snapshot was installed.
-                    let is_stopped = self.node.wait_applied(known.next()).await.is_err();
+                    let is_stopped = self.node.wait_applied(delivered.next()).await.is_err();
                     match self.blocks.try_recv() {
                         Ok(block) => self.block = Some(block),
                         Err(_) if is_stopped => return None,
                         Err(broadcast::error::TryRecvError::Lagged(_)) => {}
-                        Err(_empty) => self.known = None,
+                        Err(_empty) => self.delivered = None,
                     }
                 }
             }
         }
     }
 
-    async fn state(&mut self) -> Option<Event<A>> {
+    async fn full_state_event(&mut self) -> Option<Event<A>> {
         loop {
             let copy = |state: &Simple<A>, applied: EntryId| (applied.index, state.0.clone());
             let node = self.node.clone();
             let read = async move { node.read_in_background(LogIndex::ZERO, copy).await };
-            let copied = self.copying.get_or_insert_with(|| tokio::spawn(read)).await;
-            self.copying = None;
+            let copied = self.clone_task.get_or_insert_with(|| tokio::spawn(read)).await;
+            self.clone_task = None;
             let copied = copied.map_err(JoinError::try_into_panic);
             match copied
                 .unwrap_or_else(|panic| panic.map_or(Err(ReadError::Stopped), |panic| resume_unwind(panic)))
             {
                 Ok((index, state)) => {
-                    self.known = Some(index);
+                    self.delivered = Some(index);
                     return Some(Event::State(index, state));
                 }
                 Err(ReadError::Stopped) => return None,
@@ -138,18 +138,19 @@ impl Leaders {
     pub async fn next(&mut self) -> Option<Leadership> {
         // Check for shutdown first, because a stopped replica's last observation may still show it as leader.
         self.observed.has_changed().ok()?;
-        let key = |seen: &Observation| leader(seen).map(|leader| (seen.term, leader.id));
-        let seen = self.observed.wait_for(|seen| self.reported != Some(key(seen))).await.ok()?;
-        self.reported = Some(key(&seen));
-        let leader = leader(&seen).cloned();
+        let key = |observation: &Observation| leader(observation).map(|leader| (observation.term, leader.id));
+        let observation =
+            self.observed.wait_for(|observation| self.reported != Some(key(observation))).await.ok()?;
+        self.reported = Some(key(&observation));
+        let leader = leader(&observation).cloned();
         Some(Leadership {
-            term: seen.term,
+            term: observation.term,
             is_leader: leader.as_ref().is_some_and(|leader| leader.id == self.id),
             leader,
         })
     }
 }
 
-fn leader(seen: &Observation) -> Option<&Member> {
-    seen.configuration.as_ref()?.member(seen.leader?)
+fn leader(observation: &Observation) -> Option<&Member> {
+    observation.configuration.as_ref()?.member(observation.leader?)
 }

@@ -37,7 +37,7 @@ pub(super) struct Tags {
 struct State {
     last_sequence: u64,
     /// Maps each pending command's sequence number to its entry id, or to `None` until it is applied.
-    waiting: BTreeMap<u64, Option<EntryId>>,
+    pending: BTreeMap<u64, Option<EntryId>>,
     /// All entries in `(gap_end, last]` have been scanned. Installing a snapshot skips entries, and advances `gap_end`.
     gap_end: LogIndex,
     last: LogIndex,
@@ -68,7 +68,7 @@ impl Tags {
         let mut state = lock(&self.state);
         state.last_sequence += 1;
         let sequence = state.last_sequence;
-        state.waiting.insert(sequence, None);
+        state.pending.insert(sequence, None);
         Tag { tags: self, sequence }
     }
 
@@ -87,15 +87,15 @@ impl Tags {
             state.gap_end = block.first_index().prev();
         }
         state.last = block.last_index();
-        if state.waiting.is_empty() {
+        if state.pending.is_empty() {
             return;
         }
         for entry in block.entries() {
             if let Some((rest, sequence)) = entry.payload.split_last_chunk()
                 && rest.ends_with(&self.process.to_le_bytes())
-                && let Some(found) = state.waiting.get_mut(&u64::from_le_bytes(*sequence))
+                && let Some(entry_id) = state.pending.get_mut(&u64::from_le_bytes(*sequence))
             {
-                *found = Some(entry.id);
+                *entry_id = Some(entry.id);
             }
         }
     }
@@ -118,18 +118,18 @@ impl Tag<'_> {
 
     /// The entry of the command, if this replica has applied it.
     pub(super) fn entry(&self) -> Option<EntryId> {
-        lock(&self.tags.state).waiting.get(&self.sequence).copied().flatten()
+        lock(&self.tags.state).pending.get(&self.sequence).copied().flatten()
     }
 
     pub(super) fn attempt(&self, term: Term) -> Attempt {
-        let floor = lock(&self.tags.state).waiting.keys().next().copied().unwrap_or(self.sequence);
+        let floor = lock(&self.tags.state).pending.keys().next().copied().unwrap_or(self.sequence);
         Attempt { term, process: self.tags.process, sequence: self.sequence, floor }
     }
 }
 
 impl Drop for Tag<'_> {
     fn drop(&mut self) {
-        lock(&self.tags.state).waiting.remove(&self.sequence);
+        lock(&self.tags.state).pending.remove(&self.sequence);
     }
 }
 
@@ -186,12 +186,12 @@ mod tests {
 
     #[test]
     fn a_tag_follows_the_command_and_is_found_only_by_its_process() {
-        let (own, other) = (Tags::new(7), Tags::new(8));
-        let (tag, foreign, mut command) = (own.next(), other.next(), vec![5]);
+        let (local, other) = (Tags::new(7), Tags::new(8));
+        let (tag, foreign, mut command) = (local.next(), other.next(), vec![5]);
         command.extend(tag.bytes());
         assert_eq!(command, [5, 7, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(postcard::from_bytes::<u8>(&command), Ok(5));
-        own.observe(&block(1, &command));
+        local.observe(&block(1, &command));
         other.observe(&block(1, &command));
         assert_eq!((tag.entry().map(|id| id.index), foreign.entry()), (Some(LogIndex(1)), None));
     }
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn the_snapshot_of_the_start_is_no_gap() {
+    fn startup_snapshot_is_not_a_gap() {
         let tags = Tags::new(7);
         tags.start_after(LogIndex(8));
         let after = tags.last_seen();

@@ -39,17 +39,17 @@ pub(super) const VERSIONED_CLUSTER_VERSION: u32 = 4;
 /// The interval between the leader's attempts to raise the version.
 const RAISE_INTERVAL: Duration = Duration::from_millis(500);
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a member may be unresponsive before it is reported as blocking the upgrade. Longer than a typical restart.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);
 
 /// How long a refused command is reported as a problem. Holding back the version is not a problem in itself.
-const REFUSAL_REPORT: Duration = Duration::from_secs(10);
+const REPORT_REFUSAL_FOR: Duration = Duration::from_secs(10);
 
 /// Returns the application version, or `None` if it was raised but the notes were lost, as after `kvd recover`. Each
 /// replica then assumes its binary's version, because an earlier version could drop fields from the state.
-pub(super) fn of(members: &Configuration) -> Option<u32> {
+pub(super) fn application_version(members: &Configuration) -> Option<u32> {
     let noted =
         members.members().iter().filter_map(|member| postcard::from_bytes(members.note(member.id)).ok());
     noted.max().or((members.cluster_version() < VERSIONED_CLUSTER_VERSION).then_some(1))
@@ -69,25 +69,25 @@ pub(super) fn note(version: u32) -> Vec<u8> {
     }
 }
 
-pub(super) fn committed(seen: &Observation) -> Option<&Configuration> {
-    seen.configuration.as_deref().filter(|_| seen.configuration_committed)
+pub(super) fn committed_configuration(observation: &Observation) -> Option<&Configuration> {
+    observation.configuration.as_deref().filter(|_| observation.configuration_committed)
 }
 
 impl SupportedVersions {
     /// Parses a version response. Earlier releases of this crate send an empty head, which means version 1.
-    pub(super) fn answered(head: &[u8]) -> Self {
+    pub(super) fn from_response(head: &[u8]) -> Self {
         postcard::from_bytes(head).unwrap_or(Self { newest: 1, allowed: 1 })
     }
 
     pub(super) fn version_in(self, members: &Configuration) -> u32 {
-        of(members).unwrap_or(self.newest)
+        application_version(members).unwrap_or(self.newest)
     }
 
     pub(super) fn too_old_for(self, members: &Configuration) -> Option<String> {
-        let (version, own) = (self.version_in(members), self.newest);
-        (own < version).then(|| {
+        let (version, binary_version) = (self.version_in(members), self.newest);
+        (binary_version < version).then(|| {
             format!(
-                "the cluster uses application version {version}, but this binary is at version {own}: start the \
+                "the cluster uses application version {version}, but this binary is at version {binary_version}: start the \
                  newer binary, as on the other replicas"
             )
         })
@@ -95,12 +95,12 @@ impl SupportedVersions {
 }
 
 /// The result of asking the members which version they allow.
-struct Poll {
+struct VersionPoll {
     /// The highest version that all responding members allow, but at least the current version.
     allowed: u32,
     /// The first member found to be blocking the upgrade.
-    holder: Option<String>,
-    silent: Vec<String>,
+    blocker: Option<String>,
+    unresponsive: Vec<String>,
 }
 
 /// The last command that was refused, because a member keeps the cluster at `version`.
@@ -112,27 +112,27 @@ struct Refusal {
 
 /// Why the leader does not raise the version, although the binaries allow it.
 enum Obstacle {
-    Silent {
+    Unresponsive {
         members: Vec<String>,
         since: Instant,
     },
     /// The replicas' states or types would differ in the next version. The text is printed after "because".
-    Different(String),
+    Diverged(String),
 }
 
-fn differing(difference: &Difference) -> String {
+fn describe_divergence(difference: &Difference) -> String {
     format!(
         "the replicas would have different states after entry {} (one state at {}). \
          Commands of the old version change a new field. Change that field only when \
          `apply_at` is called with the new version. You can still roll back to the old binary",
         difference.index,
-        difference.places()
+        difference.format_groups()
     )
 }
 
 /// Raises the application version, and determines the version for this replica's commands.
 pub(super) struct Versions<M: StateMachine> {
-    pub(super) program: SupportedVersions,
+    pub(super) supported: SupportedVersions,
     node: NodeHandle<M>,
     forwarder: Forwarder,
     comparison: Arc<Comparison<M>>,
@@ -140,7 +140,7 @@ pub(super) struct Versions<M: StateMachine> {
     /// Whether the cluster has reached this binary's version.
     is_newest: AtomicBool,
     /// Set once the first request has waited for a pending version increase.
-    first_look: OnceCell<()>,
+    initial_wait: OnceCell<()>,
     refusal: Mutex<Option<Refusal>>,
     /// The term in which this replica, as leader, found the obstacle, the blocked version, and the obstacle itself.
     obstacle: Mutex<Option<(Term, u32, Obstacle)>>,
@@ -148,21 +148,21 @@ pub(super) struct Versions<M: StateMachine> {
 
 impl<M: StateMachine> Versions<M> {
     pub(super) fn new(
-        program: SupportedVersions,
+        supported: SupportedVersions,
         node: NodeHandle<M>,
         forwarder: Forwarder,
         comparison: Arc<Comparison<M>>,
         schemas: Arc<Schemas>,
     ) -> Self {
-        let is_newest = AtomicBool::new(program.newest == 1);
+        let is_newest = AtomicBool::new(supported.newest == 1);
         Self {
-            program,
+            supported,
             node,
             forwarder,
             comparison,
             schemas,
             is_newest,
-            first_look: OnceCell::new(),
+            initial_wait: OnceCell::new(),
             refusal: Mutex::default(),
             obstacle: Mutex::default(),
         }
@@ -170,104 +170,116 @@ impl<M: StateMachine> Versions<M> {
 
     /// A replica allows a newer version only after replaying the log, and while its state and types match the others'.
     /// A faulty binary is thus caught while rollback is still possible.
-    async fn allowed_here(&self) -> u32 {
+    async fn locally_allowed_version(&self) -> u32 {
         let checked = async {
             self.node.read_index().await.ok()?;
-            self.comparison.replay_check.checked().await;
-            self.schemas.exchanged().await;
+            self.comparison.replay_check.wait_checked().await;
+            self.schemas.wait_exchanged().await;
             Some(())
         };
-        let is_checked = matches!(timeout(ANSWER_TIMEOUT / 2, checked).await, Ok(Some(())));
+        let is_checked = matches!(timeout(RESPONSE_TIMEOUT / 2, checked).await, Ok(Some(())));
         let problem = self.comparison.problem().or_else(|| self.schemas.problem());
-        if is_checked && problem.is_none() { self.program.allowed } else { 1 }
+        if is_checked && problem.is_none() { self.supported.allowed } else { 1 }
     }
 
     /// This replica's response to a version request. A leader that found divergence tells callers not to wait for an
     /// upgrade.
-    pub(super) async fn stated(&self) -> SupportedVersions {
+    pub(super) async fn advertised(&self) -> SupportedVersions {
         let term = self.forwarder.observed.borrow().term;
-        let is_held = matches!(&*lock(&self.obstacle), Some((at, _, Obstacle::Different(_))) if *at == term);
-        SupportedVersions { allowed: if is_held { 1 } else { self.allowed_here().await }, ..self.program }
+        let is_blocked =
+            matches!(&*lock(&self.obstacle), Some((at, _, Obstacle::Diverged(_))) if *at == term);
+        SupportedVersions {
+            allowed: if is_blocked { 1 } else { self.locally_allowed_version().await },
+            ..self.supported
+        }
     }
 
-    /// `own` is the version that this replica allows.
-    async fn poll(&self, own: u32, members: &Configuration) -> Poll {
-        let current = self.program.version_in(members);
-        let mut poll = Poll { allowed: own.max(current), holder: None, silent: Vec::new() };
+    /// `locally_allowed` is the version that this replica allows.
+    async fn poll(&self, locally_allowed: u32, members: &Configuration) -> VersionPoll {
+        let current = self.supported.version_in(members);
+        let mut poll =
+            VersionPoll { allowed: locally_allowed.max(current), blocker: None, unresponsive: Vec::new() };
         let mut last_asked = members.member(self.forwarder.id);
         for member in members.members().iter().filter(|member| member.id != self.forwarder.id) {
             if poll.allowed == current {
                 break;
             }
             last_asked = Some(member);
-            let answer =
-                Request::Version.send(Default::default(), self.forwarder.clone(), member.id, ANSWER_TIMEOUT);
-            match answer.await {
-                Some(answer) => {
+            let response = Request::Version.send(
+                Default::default(),
+                self.forwarder.clone(),
+                member.id,
+                RESPONSE_TIMEOUT,
+            );
+            match response.await {
+                Some(response) => {
                     poll.allowed = poll
                         .allowed
-                        .min(SupportedVersions::answered(&answer.message.head).allowed)
+                        .min(SupportedVersions::from_response(&response.message.head).allowed)
                         .max(current);
                 }
-                None => poll.silent.push(member.name.clone()),
+                None => poll.unresponsive.push(member.name.clone()),
             }
         }
         if poll.allowed == current {
-            poll.holder = last_asked.map(|member| member.name.clone());
+            poll.blocker = last_asked.map(|member| member.name.clone());
         }
         poll
     }
 
     /// Raises the version whenever possible while this replica is the leader. Returns an error message if the cluster
     /// becomes too new for this binary.
-    pub(super) async fn follow(&self) -> Option<String> {
-        let (program, mut observed) = (self.program, self.node.observe());
-        let is_due = |seen: &Observation| {
-            let can_rise =
-                |members| of(members).map_or(program.newest > 1, |version| version < program.allowed);
-            committed(seen).is_some_and(|members| {
-                program.version_in(members) > program.newest
-                    || seen.role == RoleName::Leader && can_rise(members)
+    pub(super) async fn run(&self) -> Option<String> {
+        let (supported, mut observed) = (self.supported, self.node.observe());
+        let is_due = |observation: &Observation| {
+            let can_raise = |members| {
+                application_version(members)
+                    .map_or(supported.newest > 1, |version| version < supported.allowed)
+            };
+            committed_configuration(observation).is_some_and(|members| {
+                supported.version_in(members) > supported.newest
+                    || observation.role == RoleName::Leader && can_raise(members)
             })
         };
         loop {
-            let seen = observed.wait_for(is_due).await.ok()?.clone();
-            let members = seen.configuration?;
-            if let Some(reason) = program.too_old_for(&members) {
+            let observation = observed.wait_for(is_due).await.ok()?.clone();
+            let members = observation.configuration?;
+            if let Some(reason) = supported.too_old_for(&members) {
                 return Some(reason);
             }
-            sleep(self.try_to_raise(&members, seen.term).await).await;
+            sleep(self.try_to_raise(&members, observation.term).await).await;
         }
     }
 
     /// Returns the pause until the next attempt.
     async fn try_to_raise(&self, members: &Configuration, term: Term) -> Duration {
-        let Poll { allowed: version, mut silent, .. } = self.poll(self.allowed_here().await, members).await;
-        if Some(version) <= of(members) {
+        let VersionPoll { allowed: version, mut unresponsive, .. } =
+            self.poll(self.locally_allowed_version().await, members).await;
+        if Some(version) <= application_version(members) {
             *lock(&self.obstacle) = None;
             return RAISE_INTERVAL;
         }
         if let Some(conflict) = self.schemas.conflict(version) {
-            self.hold(term, version, conflict);
+            self.block_upgrade(term, version, conflict);
             return RAISE_INTERVAL;
         }
         // Compare states in the new format: if old commands modify a new field, the old format hides the divergence.
-        if silent.is_empty() && self.comparison.is_enabled() {
+        if unresponsive.is_empty() && self.comparison.is_enabled() {
             let Some(round) = self.comparison.round(Some(version)).await else { return RAISE_INTERVAL };
             if let Some(difference) = round.difference() {
-                self.hold(term, version, differing(&difference));
-                return self.comparison.pause_after(&round).max(RAISE_INTERVAL);
+                self.block_upgrade(term, version, describe_divergence(&difference));
+                return self.comparison.delay_after(&round).max(RAISE_INTERVAL);
             }
-            silent = round.missing();
+            unresponsive = round.missing();
         }
-        if !silent.is_empty() {
+        if !unresponsive.is_empty() {
             let obstacle = &mut *lock(&self.obstacle);
             let since = match obstacle {
-                Some((at, _, Obstacle::Different(_))) if *at == term => return RAISE_INTERVAL,
-                Some((at, _, Obstacle::Silent { since, .. })) if *at == term => *since,
+                Some((at, _, Obstacle::Diverged(_))) if *at == term => return RAISE_INTERVAL,
+                Some((at, _, Obstacle::Unresponsive { since, .. })) if *at == term => *since,
                 _ => Instant::now(),
             };
-            *obstacle = Some((term, version, Obstacle::Silent { members: silent, since }));
+            *obstacle = Some((term, version, Obstacle::Unresponsive { members: unresponsive, since }));
             return RAISE_INTERVAL / 5;
         }
         let ids = || members.members().iter().map(|member| member.id);
@@ -283,9 +295,9 @@ impl<M: StateMachine> Versions<M> {
         RAISE_INTERVAL
     }
 
-    fn hold(&self, term: Term, version: u32, reason: String) {
-        let before = lock(&self.obstacle).replace((term, version, Obstacle::Different(reason)));
-        if !matches!(before, Some((_, _, Obstacle::Different(_)))) {
+    fn block_upgrade(&self, term: Term, version: u32, reason: String) {
+        let before = lock(&self.obstacle).replace((term, version, Obstacle::Diverged(reason)));
+        if !matches!(before, Some((_, _, Obstacle::Diverged(_)))) {
             self.obstacle().iter().for_each(|text| tracing::error!("{text}"));
         }
     }
@@ -294,13 +306,13 @@ impl<M: StateMachine> Versions<M> {
     pub(super) fn obstacle(&self) -> Option<String> {
         let term = self.forwarder.observed.borrow().term;
         match lock(&self.obstacle).as_ref().filter(|(at, ..)| *at == term)? {
-            (_, version, Obstacle::Silent { members, since }) => (since.elapsed() >= UNRESPONSIVE_AFTER)
+            (_, version, Obstacle::Unresponsive { members, since }) => (since.elapsed() >= UNRESPONSIVE_AFTER)
                 .then(|| {
                     let members = members.join(", ");
                     format!("the upgrade to version {version} is waiting for a response from {members}: start or remove \
                          that member")
                 }),
-            (_, version, Obstacle::Different(reason)) => {
+            (_, version, Obstacle::Diverged(reason)) => {
                 Some(format!("cannot upgrade to version {version}, because {reason}"))
             }
         }
@@ -309,24 +321,24 @@ impl<M: StateMachine> Versions<M> {
     /// Reads the version linearizably. Needs no round trip once the cluster is at this binary's version.
     pub(super) async fn current(&self, proposer: &Proposer<M>, deadline: Instant) -> Result<u32, ReadError> {
         if self.is_newest.load(Ordering::Relaxed) {
-            return Ok(self.program.newest);
+            return Ok(self.supported.newest);
         }
         proposer.read(Consistency::Linearizable, |_, _| ()).await?;
-        let before = self.at_least(1, deadline).await?;
+        let before = self.wait_for_version(1, deadline).await?;
         // Wait for a pending upgrade, so that a new cluster's first commands do not run under the old version. Hashing a
         // large state delays the upgrade, so wait for at most half of the command's timeout.
         let halfway = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
-        self.first_look.get_or_init(|| async { drop(self.wait_for_rise(before, halfway).await) }).await;
-        let version = self.at_least(1, deadline).await?.min(self.program.newest);
-        self.is_newest.fetch_or(version == self.program.newest, Ordering::Relaxed);
+        self.initial_wait.get_or_init(|| async { drop(self.wait_for_upgrade(before, halfway).await) }).await;
+        let version = self.wait_for_version(1, deadline).await?.min(self.supported.newest);
+        self.is_newest.fetch_or(version == self.supported.newest, Ordering::Relaxed);
         Ok(version)
     }
 
     /// Waits for an upgrade past `version` on behalf of a command that needs it. Returns whether the upgrade happened.
-    pub(super) async fn rises(&self, version: u32, deadline: Instant) -> bool {
-        let Err(holder) = self.wait_for_rise(version, deadline).await else { return true };
+    pub(super) async fn wait_for_required_upgrade(&self, version: u32, deadline: Instant) -> bool {
+        let Err(blocker) = self.wait_for_upgrade(version, deadline).await else { return true };
         let before = self.refusal();
-        *lock(&self.refusal) = holder.map(|member| Refusal { version, member, at: Instant::now() });
+        *lock(&self.refusal) = blocker.map(|member| Refusal { version, member, at: Instant::now() });
         if let Some(report) = self.refusal()
             && before.as_ref() != Some(&report)
         {
@@ -337,10 +349,10 @@ impl<M: StateMachine> Versions<M> {
 
     /// Reports which member caused a recent `TooNew` error, because the error itself cannot carry the name.
     pub(super) fn refusal(&self) -> Option<String> {
-        let current = self.program.version_in(self.forwarder.observed.borrow().configuration.as_deref()?);
+        let current = self.supported.version_in(self.forwarder.observed.borrow().configuration.as_deref()?);
         let refusal = lock(&self.refusal);
         let Refusal { version, member, at } = refusal.as_ref()?;
-        if *version != current || at.elapsed() >= REFUSAL_REPORT {
+        if *version != current || at.elapsed() >= REPORT_REFUSAL_FOR {
             return None;
         }
         Some(format!(
@@ -351,8 +363,8 @@ impl<M: StateMachine> Versions<M> {
 
     /// Waits for an upgrade past `version`, as long as all members allow it. The error names the blocking member, if
     /// known.
-    async fn wait_for_rise(&self, version: u32, deadline: Instant) -> Result<(), Option<String>> {
-        if version >= self.program.newest {
+    async fn wait_for_upgrade(&self, version: u32, deadline: Instant) -> Result<(), Option<String>> {
+        if version >= self.supported.newest {
             return Err(None);
         }
         let waiting = async {
@@ -360,11 +372,11 @@ impl<M: StateMachine> Versions<M> {
                 let Some(members) = self.node.observe().borrow().configuration.clone() else {
                     return Err(None);
                 };
-                let mut poll = self.poll(self.stated().await.allowed, &members).await;
-                if poll.allowed <= version || !poll.silent.is_empty() {
-                    return Err(poll.holder.or(poll.silent.pop()));
+                let mut poll = self.poll(self.advertised().await.allowed, &members).await;
+                if poll.allowed <= version || !poll.unresponsive.is_empty() {
+                    return Err(poll.blocker.or(poll.unresponsive.pop()));
                 }
-                match self.at_least(version + 1, Instant::now() + RAISE_INTERVAL).await {
+                match self.wait_for_version(version + 1, Instant::now() + RAISE_INTERVAL).await {
                     Ok(_) => return Ok(()),
                     Err(ReadError::NotLeader { .. }) => {}
                     Err(_) => return Err(None),
@@ -374,12 +386,18 @@ impl<M: StateMachine> Versions<M> {
         timeout_at(deadline, waiting).await.unwrap_or(Err(None))
     }
 
-    /// Waits for a committed configuration with version `least` or later.
-    async fn at_least(&self, least: u32, deadline: Instant) -> Result<u32, ReadError> {
-        let version = |seen: &Observation| committed(seen).map(|members| self.program.version_in(members));
+    /// Waits for a committed configuration with version `min_version` or later.
+    async fn wait_for_version(&self, min_version: u32, deadline: Instant) -> Result<u32, ReadError> {
+        let version = |observation: &Observation| {
+            committed_configuration(observation).map(|members| self.supported.version_in(members))
+        };
         let mut observed = self.node.observe();
-        match timeout_at(deadline, observed.wait_for(|seen| version(seen) >= Some(least))).await {
-            Ok(seen) => seen.ok().and_then(|seen| version(&seen)).ok_or(ReadError::Stopped),
+        match timeout_at(deadline, observed.wait_for(|observation| version(observation) >= Some(min_version)))
+            .await
+        {
+            Ok(observation) => {
+                observation.ok().and_then(|observation| version(&observation)).ok_or(ReadError::Stopped)
+            }
             Err(_elapsed) => Err(ReadError::NotLeader { leader: None }),
         }
     }
@@ -399,7 +417,7 @@ mod tests {
             let member = Member { id, role, newest_version, name, peer_address, client_address };
             Configuration::new(newest_version, vec![member]).unwrap()
         };
-        let program = SupportedVersions { newest: 2, allowed: 1 };
-        assert_eq!([3, 4].map(|version| program.version_in(&alone(version))), [1, 2]);
+        let supported = SupportedVersions { newest: 2, allowed: 1 };
+        assert_eq!([3, 4].map(|version| supported.version_in(&alone(version))), [1, 2]);
     }
 }

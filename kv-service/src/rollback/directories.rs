@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf, absolute};
 use super::{Outcome, swap};
 use crate::config::RollbackConfig;
 use crate::node::data_dir::{LOCK, lock_shared};
-use crate::node::layout::{self, ETCD_DATABASE, ETCD_LOG, MEMBER};
+use crate::node::layout::{self, ETCD_DATABASE, ETCD_WAL, MEMBER};
 use crate::takeover::fence::Fence;
 use crate::takeover::switch;
 
@@ -34,9 +34,9 @@ impl Directories {
         })?;
         directories.lock_directory()?;
         directories.lock_files()?;
-        swap::settle(&directories)?;
+        swap::complete_or_undo(&directories)?;
         let data = &directories.data;
-        if switch::is_decided(data) {
+        if switch::is_committed(data) {
             switch::complete(data)
                 .map_err(|error| format!("{}: cannot complete the takeover: {error}", data.display()))?;
         }
@@ -51,7 +51,7 @@ impl Directories {
         let member = data.join(MEMBER);
         let wal = match &settings.wal_dir {
             Some(path) => resolve(&absolute(path)?),
-            None => PathBuf::from(ETCD_LOG),
+            None => PathBuf::from(ETCD_WAL),
         };
         let wal = wal.strip_prefix(&member).unwrap_or(&wal).to_owned();
         Ok(Self { owner: owner(&data)?, data, wal, locks: Vec::new() })
@@ -67,7 +67,7 @@ impl Directories {
     }
 
     fn lock_files(&mut self) -> Outcome<()> {
-        for path in [layout::data(&self.data).join(LOCK), self.member().join(ETCD_DATABASE)] {
+        for path in [layout::storage_dir(&self.data).join(LOCK), self.member().join(ETCD_DATABASE)] {
             if path.exists() {
                 self.locks.extend(lock_shared(&path).map_err(|error| lock_error(&path, error))?);
             }
@@ -83,9 +83,9 @@ impl Directories {
     }
 
     /// The path to which the takeover moved etcd's `member` directory.
-    pub(super) fn aside(&self) -> PathBuf {
-        let nested = layout::aside(&self.data, true);
-        if nested.exists() { nested } else { layout::aside(&self.data, false) }
+    pub(super) fn original_member(&self) -> PathBuf {
+        let nested = layout::old_etcd_path(&self.data, true);
+        if nested.exists() { nested } else { layout::old_etcd_path(&self.data, false) }
     }
 
     /// The WAL directory that belongs to a `member` directory at this path.
@@ -98,19 +98,19 @@ impl Directories {
     }
 
     pub(super) fn fence(&self) -> Fence {
-        Fence::of(&self.wal())
+        Fence::new(&self.wal())
     }
 
     /// Recursively chowns a new file or directory to the node's user, and fsyncs it.
-    pub(super) fn hand_over(&self, path: &Path) -> io::Result<()> {
+    pub(super) fn chown_and_sync(&self, path: &Path) -> io::Result<()> {
         let (user, group) = self.owner;
-        let found = path.symlink_metadata()?;
-        if found.is_dir() {
+        let metadata = path.symlink_metadata()?;
+        if metadata.is_dir() {
             for entry in path.read_dir()? {
-                self.hand_over(&entry?.path())?;
+                self.chown_and_sync(&entry?.path())?;
             }
         }
-        if found.uid() != user {
+        if metadata.uid() != user {
             lchown(path, Some(user), Some(group))?;
         }
         File::open(path)?.sync_all()
@@ -119,8 +119,8 @@ impl Directories {
 
 /// Prefers the owner of `member`, because the data directory may be a root-owned mount point.
 fn owner(data: &Path) -> io::Result<(u32, u32)> {
-    let found = data.join(MEMBER).metadata().or_else(|_| data.metadata())?;
-    Ok((found.uid(), found.gid()))
+    let metadata = data.join(MEMBER).metadata().or_else(|_| data.metadata())?;
+    Ok((metadata.uid(), metadata.gid()))
 }
 
 /// Follows the symlinks in the part of the path that exists.

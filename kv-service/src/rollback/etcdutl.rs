@@ -12,11 +12,11 @@ use super::position::Member;
 use crate::node::layout::{ETCD_DATABASE, MEMBER};
 
 /// etcd 3.4 has no `etcdutl`, and the `etcdctl` of 3.6 cannot restore.
-const PROGRAMS: [&str; 2] = ["etcdutl", "etcdctl"];
+const RESTORE_TOOLS: [&str; 2] = ["etcdutl", "etcdctl"];
 
 /// Lock file that the tool inherits as stdin. If the rollback is killed, the lock shows whether the tool is still
 /// running.
-const RUNNING: &str = "running";
+const LOCK_FILE: &str = "running";
 
 /// Returns the new `member` directory, which is below `scratch`.
 pub(super) fn restore(
@@ -28,9 +28,9 @@ pub(super) fn restore(
     let snapshot = scratch.join("snapshot.db");
     let output_dir = scratch.join("data");
     export.copy_snapshot(&snapshot)?;
-    let lock = File::create_new(scratch.join(RUNNING))?;
+    let lock = File::create_new(scratch.join(LOCK_FILE))?;
     lock.lock()?;
-    for program in PROGRAMS {
+    for program in RESTORE_TOOLS {
         let mut command = Command::new(program);
         command.args(["snapshot", "restore"]).arg(&snapshot).arg("--data-dir").arg(&output_dir);
         command.args(["--name", &member.etcd_name()]);
@@ -64,7 +64,7 @@ pub(super) fn restore(
 
 /// Waits for any restore tool that is still writing to `scratch` to exit.
 pub(super) fn await_exit(scratch: &Path) -> io::Result<()> {
-    match File::open(scratch.join(RUNNING)) {
+    match File::open(scratch.join(LOCK_FILE)) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         opened => opened?.lock_shared(),
     }

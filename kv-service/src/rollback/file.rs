@@ -49,9 +49,9 @@ pub(super) struct Export {
 
 impl Export {
     pub(super) fn open(path: &Path) -> Outcome<Self> {
-        let failed = |error| format!("{}: {error}", path.display());
-        let file = File::open(path).map_err(failed)?;
-        let (header, snapshot_offset) = read(BufReader::new(&file)).map_err(failed)?;
+        let with_path = |error| format!("{}: {error}", path.display());
+        let file = File::open(path).map_err(with_path)?;
+        let (header, snapshot_offset) = read(BufReader::new(&file)).map_err(with_path)?;
         Ok(Self { header, file, snapshot_offset })
     }
 
@@ -146,11 +146,11 @@ mod tests {
     }
 
     #[test]
-    fn an_export_has_fixed_bytes() {
+    fn export_format_is_stable() {
         let (header, offset) = read(Cursor::new(example())).unwrap();
         assert_eq!(offset, HEAD.len() as u64);
         let mut written = Vec::new();
-        write(&header, Some(&Contents::of(Box::new(Database)).unwrap()), &mut written).unwrap();
+        write(&header, Some(&Contents::measure(Box::new(Database)).unwrap()), &mut written).unwrap();
         assert_eq!(written, example());
     }
 

@@ -18,7 +18,7 @@ use crate::config::{RollbackConfig, Url};
 use crate::membership::restored::{self, Seed};
 use crate::membership::roster::Details;
 use crate::node::data_dir::{DataDirectory, SmallFile, superseded_file};
-use crate::node::layout::{self, Contents, ETCD_DATABASE, ETCD_LOG};
+use crate::node::layout::{self, Contents, ETCD_DATABASE, ETCD_WAL};
 use crate::takeover::fence::Fence;
 
 /// Returns the local member's state and, if it has migrated, its kvd data.
@@ -27,17 +27,17 @@ pub(super) fn examine(
     settings: &RollbackConfig,
 ) -> Outcome<(LocalMember, Option<Backup>)> {
     let dir = &directories.data;
-    match Contents::of(dir) {
+    match Contents::detect(dir) {
         Contents::Etcd => Ok((examine_etcd(directories)?, None)),
         Contents::Flat | Contents::Nested => {
             let (position, backup) = examine_kvd(directories, settings)?;
             Ok((LocalMember { position, receipt: None, is_unused: false, wal: Wal::Outdated }, Some(backup)))
         }
-        other => Err(other.objection(dir).unwrap_or_else(|| no_data(dir)).into()),
+        other => Err(other.unusable_reason(dir).unwrap_or_else(|| no_data_message(dir)).into()),
     }
 }
 
-fn no_data(dir: &Path) -> String {
+fn no_data_message(dir: &Path) -> String {
     format!(
         "{} contains no member data: check --data-dir. If the data is lost, roll back the other members, then \
          replace this member once etcd is running",
@@ -56,24 +56,27 @@ fn examine_etcd(directories: &Directories) -> Outcome<LocalMember> {
         Wal::Open
     };
     // If `install` ran without `--wal-dir`, the new WAL is in the default location.
-    let usual = member.join(ETCD_LOG);
-    let wal_dir =
-        if wal == Wal::Outdated && Fence::of(&usual).has_segments() { usual } else { directories.wal() };
-    if !Fence::of(&wal_dir).has_segments() {
+    let default_wal_dir = member.join(ETCD_WAL);
+    let wal_dir = if wal == Wal::Outdated && Fence::new(&default_wal_dir).has_segments() {
+        default_wal_dir
+    } else {
+        directories.wal()
+    };
+    if !Fence::new(&wal_dir).has_segments() {
         return Err(format!("{} has no WAL: pass etcd's --wal-dir", wal_dir.display()).into());
     }
     let directory = EtcdDirectory::peek_member(&member, &wal_dir)?;
     let log = etcd_log(&directory);
     // Without a readable receipt, etcd's data is never replaced.
     let receipt = fs::read(member.join(RECEIPT)).ok().and_then(|json| serde_json::from_slice(&json).ok());
-    let position = Position { name: name(&log), etcd: Some(log), kvd: None };
+    let position = Position { name: local_member_name(&log), etcd: Some(log), kvd: None };
     Ok(LocalMember { position, receipt, is_unused: directory.log.is_restored(), wal })
 }
 
 fn examine_kvd(directories: &Directories, settings: &RollbackConfig) -> Outcome<(Position, Backup)> {
-    let aside = directories.aside();
+    let aside = directories.original_member();
     let had_separate_wal =
-        aside.join(ETCD_DATABASE).exists() && !Fence::of(&aside.join(ETCD_LOG)).has_segments();
+        aside.join(ETCD_DATABASE).exists() && !Fence::new(&aside.join(ETCD_WAL)).has_segments();
     if had_separate_wal && settings.wal_dir.is_none() {
         return Err(format!(
             "etcd had a separate WAL directory on this member: pass the same --wal-dir that etcd used. If etcd \
@@ -87,9 +90,9 @@ fn examine_kvd(directories: &Directories, settings: &RollbackConfig) -> Outcome<
         .ok()
         .map(|directory| etcd_log(&directory));
 
-    let data = layout::data(&directories.data);
+    let data = layout::storage_dir(&directories.data);
     let (node, cluster) =
-        DataDirectory::identify(&StdFs, &data)?.ok_or_else(|| no_data(&directories.data))?;
+        DataDirectory::identify(&StdFs, &data)?.ok_or_else(|| no_data_message(&directories.data))?;
     let (backup, end) = data_dir::read_with_end(&data)?;
     let members = match &end.configuration {
         Some(configuration) => kvd_members(configuration, original.as_ref(), settings)?,
@@ -97,7 +100,8 @@ fn examine_kvd(directories: &Directories, settings: &RollbackConfig) -> Outcome<
     };
     // Assume that a sole member has served requests: it commits alone, and may come from `--force-new-cluster`.
     let may_have_served = end.last.term > restored::TERM || members.len() == 1;
-    let etcd = original.filter(|original| !may_have_served && !is_restored_from_other(&data, original));
+    let etcd =
+        original.filter(|original| !may_have_served && !is_restored_from_other_cluster(&data, original));
     let log = Log {
         cluster: cluster.map_or(NO_CLUSTER, |id| id.0),
         member: node.get(),
@@ -105,17 +109,17 @@ fn examine_kvd(directories: &Directories, settings: &RollbackConfig) -> Outcome<
         index: end.last.index.0,
         members,
     };
-    Ok((Position { name: name(etcd.as_ref().unwrap_or(&log)), etcd, kvd: Some(log) }, backup))
+    Ok((Position { name: local_member_name(etcd.as_ref().unwrap_or(&log)), etcd, kvd: Some(log) }, backup))
 }
 
 /// Whether a backup was restored beside the etcd files of an earlier takeover.
-fn is_restored_from_other(data: &Path, original: &Log) -> bool {
+fn is_restored_from_other_cluster(data: &Path, original: &Log) -> bool {
     let Ok(bytes) = fs::read(data.join(SmallFile::Restored.name())) else { return false };
     let token = postcard::from_bytes::<Seed>(&bytes).ok().and_then(|seed| seed.token);
     !token.is_some_and(|token| token.starts_with(&format!("etcd {:x}", original.cluster)))
 }
 
-fn name(log: &Log) -> String {
+fn local_member_name(log: &Log) -> String {
     log.find(log.member).map_or_else(|| format!("{:x}", log.member), Member::etcd_name)
 }
 
@@ -142,15 +146,15 @@ fn kvd_members(
     settings: &RollbackConfig,
 ) -> Outcome<Vec<Member>> {
     // A node records its URLs only shortly after its first start, so fall back to the URLs from etcd and the flags.
-    let earlier = original.iter().flat_map(|log| &log.members).flat_map(|member| &member.peer_urls);
-    let known: Vec<Url> =
-        earlier.filter_map(|url| url.parse().ok()).chain(settings.peer_urls.clone()).collect();
+    let etcd_urls = original.iter().flat_map(|log| &log.members).flat_map(|member| &member.peer_urls);
+    let known_urls: Vec<Url> =
+        etcd_urls.filter_map(|url| url.parse().ok()).chain(settings.peer_urls.clone()).collect();
     let mut members = Vec::new();
     // Skip the member without an address that a restored snapshot's configuration contains.
     for member in configuration.members().iter().filter(|member| !member.peer_address.is_empty()) {
         let address = &member.peer_address;
-        let port = Details::of(configuration, member.id).peer;
-        let listed = known.iter().find(|url| url.address().reachable().as_str() == address);
+        let port = Details::for_member(configuration, member.id).peer;
+        let listed = known_urls.iter().find(|url| url.address().reachable().as_str() == address);
         let is_voter = member.role.is_incoming_voter();
         let peer_urls = match (port.urls_at(address), port.is_encrypted().or(listed.map(Url::is_encrypted))) {
             (Some(urls), _) => urls.to_vec(),
@@ -197,7 +201,7 @@ pub(super) fn check_exportable(directories: &Directories, position: &Position) -
             "its recovery is incomplete: start the node once to finish the recovery",
         ),
     ] {
-        if layout::data(&directories.data).join(file).exists() {
+        if layout::storage_dir(&directories.data).join(file).exists() {
             return Err(format!("cannot export {}, because {problem}", position.name).into());
         }
     }

@@ -33,13 +33,13 @@ type Outcome<T> = Result<T, Box<dyn Error>>;
 pub(crate) fn export(
     settings: &RollbackConfig,
     path: &Path,
-    ask_root_password: impl FnOnce() -> io::Result<Secret>,
+    prompt_root_password: impl FnOnce() -> io::Result<Secret>,
 ) -> Outcome<Vec<String>> {
     let directories = Directories::lock(settings)?;
-    let (own, backup) = local::examine(&directories, settings)?;
-    local::check_exportable(&directories, &own.position)?;
+    let (local_member, backup) = local::examine(&directories, settings)?;
+    local::check_exportable(&directories, &local_member.position)?;
     let parent = convert::checked_directory(&directories.data, path)?;
-    if let Some(receipt) = &own.receipt
+    if let Some(receipt) = &local_member.receipt
         && Export::open(path).is_ok_and(|earlier| earlier.header.position == receipt.replaced)
     {
         return Err(format!(
@@ -49,10 +49,10 @@ pub(crate) fn export(
         )
         .into());
     }
-    let mut header = Header { position: own.position, snapshot: None };
+    let mut header = Header { position: local_member.position, snapshot: None };
     let mut contents = None;
     if let Some(backup) = &backup {
-        let password = backup.needs_root_password().then(ask_root_password).transpose()?;
+        let password = backup.needs_root_password().then(prompt_root_password).transpose()?;
         let converted = convert::etcd_contents(backup, password.as_ref(), path)?;
         Allowance::reserve_files(parent, converted.length())?;
         header.snapshot = Some(SnapshotInfo {
@@ -88,13 +88,13 @@ pub(crate) fn install(settings: &RollbackConfig, paths: &[PathBuf]) -> Outcome<V
     let directories = Directories::lock(settings)?;
     let exports = paths.iter().map(|path| Export::open(path)).collect::<Outcome<Vec<_>>>()?;
     let headers: Vec<_> = exports.iter().map(|export| export.header.clone()).collect();
-    let (own, backup) = local::examine(&directories, settings)?;
+    let (local_member, backup) = local::examine(&directories, settings)?;
     // Free the memory for etcdutl.
     drop(backup);
     mimalloc::collect(true);
 
     let target = plan::choose(&headers)?;
-    let done = match plan::action(&target, &headers, &own)? {
+    let summary = match plan::action(&target, &headers, &local_member)? {
         Action::Nothing => "this state is already installed",
         Action::LiftFence => {
             swap::lift_fence(&directories)?;
@@ -111,7 +111,7 @@ pub(crate) fn install(settings: &RollbackConfig, paths: &[PathBuf]) -> Outcome<V
             "installed the newest state"
         }
     };
-    let mut lines = vec![format!("{}: {done}", directories.data.display())];
+    let mut lines = vec![format!("{}: {summary}", directories.data.display())];
     lines.extend(describe(&target));
     Ok(lines)
 }

@@ -63,9 +63,9 @@ pub(super) enum Action<'a> {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Refusal {
     #[error("{0} and {1} belong to different clusters or migrations: use only the exports of this rollback")]
-    Foreign(String, String),
+    DifferentCluster(String, String),
     #[error("{0} has two different exports: use only its latest one")]
-    TwoExports(String),
+    ConflictingExports(String),
     #[error(
         "the exports cover {found} of {voters} voters, but a majority is required: add exports from {missing}"
     )]
@@ -81,7 +81,7 @@ pub(super) enum Refusal {
          members, and install the new exports everywhere. If etcd is already serving, replace this member \
          instead, with etcdctl member remove and member add"
     )]
-    Newer(String),
+    NewerThanExports(String),
     #[error(
         "{0} is not a voter, so it cannot be rolled back. Roll back the other members, then add this member with \
          etcdctl member add and start it with empty data and WAL directories"
@@ -100,9 +100,9 @@ pub(super) enum Refusal {
 }
 
 /// Selects one of a position's two logs.
-type Side = fn(&Position) -> Option<&Log>;
-const ETCD: Side = |position| position.etcd.as_ref();
-const KVD: Side = |position| position.kvd.as_ref();
+type LogSelector = fn(&Position) -> Option<&Log>;
+const ETCD: LogSelector = |position| position.etcd.as_ref();
+const KVD: LogSelector = |position| position.kvd.as_ref();
 
 /// Chooses the state to roll back to. The result is the same on every member, and for any order of the exports.
 pub(super) fn choose(exports: &[Header]) -> Result<Target<'_>, Refusal> {
@@ -117,28 +117,31 @@ pub(super) fn choose(exports: &[Header]) -> Result<Target<'_>, Refusal> {
     Ok(Target::Converted(State { source, log, snapshot, token: format!("kvd-{:032x}", xxh3_128(&identity)) }))
 }
 
-fn newest_of_quorum(exports: &[Header], side: Side) -> Result<(usize, &Log), Refusal> {
+fn newest_of_quorum(exports: &[Header], select_log: LogSelector) -> Result<(usize, &Log), Refusal> {
     let (source, newest) = exports
         .iter()
         .enumerate()
-        .filter_map(|(at, export)| Some((at, side(&export.position)?)))
+        .filter_map(|(at, export)| Some((at, select_log(&export.position)?)))
         .filter(|(_, log)| !log.members.is_empty())
         .max_by_key(|(_, log)| (log.end(), log.member))
         .ok_or(Refusal::NoCluster)?;
     let mut present = Vec::new();
     for export in exports {
         let position = &export.position;
-        let Some(log) = side(position).filter(|log| log.is_in_cluster_of(newest)) else {
-            return Err(Refusal::Foreign(position.to_string(), exports[source].position.to_string()));
+        let Some(log) = select_log(position).filter(|log| log.is_in_cluster_of(newest)) else {
+            return Err(Refusal::DifferentCluster(
+                position.to_string(),
+                exports[source].position.to_string(),
+            ));
         };
         if present.iter().any(|(member, earlier)| *member == log.member && *earlier != export) {
-            return Err(Refusal::TwoExports(position.name.clone()));
+            return Err(Refusal::ConflictingExports(position.name.clone()));
         }
         present.push((log.member, export));
     }
-    let halves: [fn(&&Member) -> bool; 2] = [|member| member.is_voter, |member| member.was_voter];
-    for votes in halves {
-        let voters = newest.members.iter().filter(votes);
+    let joint_halves: [fn(&&Member) -> bool; 2] = [|member| member.is_voter, |member| member.was_voter];
+    for is_voter in joint_halves {
+        let voters = newest.members.iter().filter(is_voter);
         let (found, missing): (Vec<_>, Vec<_>) =
             voters.partition(|voter| present.iter().any(|(id, _)| *id == voter.id));
         if found.len() <= missing.len() {
@@ -156,51 +159,56 @@ fn newest_of_quorum(exports: &[Header], side: Side) -> Result<(usize, &Log), Ref
 pub(super) fn action<'a>(
     target: &'a Target<'a>,
     exports: &[Header],
-    own: &'a LocalMember,
+    local: &'a LocalMember,
 ) -> Result<Action<'a>, Refusal> {
     match target {
-        Target::Original(newest) => return_to_original(newest, exports, own),
-        Target::Converted(state) => restore(state, exports, own),
+        Target::Original(newest) => plan_return_to_original(newest, exports, local),
+        Target::Converted(state) => plan_restore(state, exports, local),
     }
 }
 
-fn return_to_original(
+fn plan_return_to_original(
     newest: &Log,
     exports: &[Header],
-    own: &LocalMember,
+    local: &LocalMember,
 ) -> Result<Action<'static>, Refusal> {
-    let position = &own.position;
-    let Some(log) = &position.etcd else { return Err(Refusal::Newer(position.to_string())) };
+    let position = &local.position;
+    let Some(log) = &position.etcd else { return Err(Refusal::NewerThanExports(position.to_string())) };
     if !log.is_in_cluster_of(newest) {
-        return Err(Refusal::Foreign(position.to_string(), "the exports".to_owned()));
+        return Err(Refusal::DifferentCluster(position.to_string(), "the exports".to_owned()));
     }
     let has_swapped = position.kvd.is_some();
     // If the WAL is already unfenced, reinstalling is a no-op, so accept a log that etcd has extended since the export.
-    if (has_swapped || own.wal != Wal::Open) && differs_from_export(log, exports, ETCD) {
-        return Err(Refusal::Newer(position.to_string()));
+    if (has_swapped || local.wal != Wal::Open) && differs_from_export(log, exports, ETCD) {
+        return Err(Refusal::NewerThanExports(position.to_string()));
     }
     if has_swapped {
         return Ok(Action::MoveBack);
     }
-    if own.wal == Wal::Outdated { Err(Refusal::OutdatedWal) } else { Ok(Action::LiftFence) }
+    if local.wal == Wal::Outdated { Err(Refusal::OutdatedWal) } else { Ok(Action::LiftFence) }
 }
 
-fn restore<'a>(
+fn plan_restore<'a>(
     state: &'a State<'a>,
     exports: &[Header],
-    own: &'a LocalMember,
+    local: &'a LocalMember,
 ) -> Result<Action<'a>, Refusal> {
-    let replaced = match &own.receipt {
-        Some(receipt) if receipt.token == state.token && own.wal == Wal::Open => return Ok(Action::Nothing),
-        Some(receipt) if own.is_unused => &receipt.replaced,
-        _ => &own.position,
+    let replaced = match &local.receipt {
+        Some(receipt) if receipt.token == state.token && local.wal == Wal::Open => {
+            return Ok(Action::Nothing);
+        }
+        Some(receipt) if local.is_unused => &receipt.replaced,
+        _ => &local.position,
     };
     let log = replaced.kvd.as_ref().ok_or(Refusal::UsedByEtcd)?;
     if !log.is_in_cluster_of(state.log) {
-        return Err(Refusal::Foreign(replaced.to_string(), exports[state.source].position.to_string()));
+        return Err(Refusal::DifferentCluster(
+            replaced.to_string(),
+            exports[state.source].position.to_string(),
+        ));
     }
     if log.end() > state.log.end() || differs_from_export(log, exports, KVD) {
-        return Err(Refusal::Newer(replaced.to_string()));
+        return Err(Refusal::NewerThanExports(replaced.to_string()));
     }
     match state.log.find(log.member) {
         Some(member) if member.is_voter => Ok(Action::Restore { state, member, replaced }),
@@ -208,9 +216,9 @@ fn restore<'a>(
     }
 }
 
-fn differs_from_export(own: &Log, exports: &[Header], side: Side) -> bool {
-    let mut logs = exports.iter().filter_map(|export| side(&export.position));
-    logs.any(|log| log.member == own.member && log.end() != own.end())
+fn differs_from_export(local: &Log, exports: &[Header], select_log: LogSelector) -> bool {
+    let mut logs = exports.iter().filter_map(|export| select_log(&export.position));
+    logs.any(|log| log.member == local.member && log.end() != local.end())
 }
 
 impl State<'_> {

@@ -8,7 +8,7 @@
 //! kvd.old-N                 the final name of rollback.part
 //! ```
 //! Invariant (one exchange): the incoming directory carries a marker, and one rename exchanges it with `member`.
-//! [`settle`] undoes an attempt that ended before that rename, and completes one that ended after it.
+//! [`complete_or_undo`] undoes an attempt that ended before that rename, and completes one that ended after it.
 //!
 //! Invariant (fenced until complete): the incoming directory's WAL is blocked by a sealed [`Fence`] until all files are
 //! in place, so neither etcd nor a new takeover starts on a mix of old and new files.
@@ -24,10 +24,10 @@ use super::directories::Directories;
 use super::position::Receipt;
 use super::{Outcome, etcdutl};
 use crate::node::data_dir::{LOCK, LOG, SNAPSHOTS, SmallFile};
-use crate::node::layout::{self, ASIDE, ETCD_LOG, MEMBER, UNFINISHED};
+use crate::node::layout::{self, ETCD_WAL, MEMBER, OLD_ETCD_DIR, TAKEOVER_STAGING};
 use crate::takeover::fence::Fence;
 
-const PART: &str = "rollback.part";
+const STAGING_DIR: &str = "rollback.part";
 const SCRATCH: &str = "scratch";
 const RESTORED: &str = "restored";
 
@@ -39,8 +39,8 @@ const NEW_WAL: &str = "rollback.wal";
 
 /// Unblocks etcd's WAL without creating any file, because the takeover's copy may have filled the disk.
 pub(super) fn lift_fence(directories: &Directories) -> Outcome<()> {
-    let failed = |error| failure(directories, &error);
-    let copy = directories.data.join(UNFINISHED);
+    let failed = |error| failure_message(directories, &error);
+    let copy = directories.data.join(TAKEOVER_STAGING);
     if copy.exists() {
         rename(&copy, &layout::unused_old_path(&directories.data, "kvd")).map_err(failed)?;
     }
@@ -49,9 +49,9 @@ pub(super) fn lift_fence(directories: &Directories) -> Outcome<()> {
 
 /// Restores the etcd files that the takeover moved aside.
 pub(super) fn move_back(directories: &Directories) -> Outcome<()> {
-    attempt(directories, |part| {
-        rename(&directories.aside(), &part.join(ASIDE))?;
-        exchange(directories, &part.join(ASIDE))
+    run_staged(directories, |staging| {
+        rename(&directories.original_member(), &staging.join(OLD_ETCD_DIR))?;
+        exchange(directories, &staging.join(OLD_ETCD_DIR))
     })
 }
 
@@ -61,27 +61,27 @@ pub(super) fn replace(
     receipt: &Receipt,
     restore: impl FnOnce(&Path) -> io::Result<PathBuf>,
 ) -> Outcome<()> {
-    attempt(directories, |part| {
-        fs::create_dir(part.join(SCRATCH))?;
-        let restored = restore(&part.join(SCRATCH))?;
-        fs::rename(restored.join(ETCD_LOG), restored.join(NEW_WAL))?;
+    run_staged(directories, |staging| {
+        fs::create_dir(staging.join(SCRATCH))?;
+        let restored = restore(&staging.join(SCRATCH))?;
+        fs::rename(restored.join(ETCD_WAL), restored.join(NEW_WAL))?;
         fs::write(restored.join(RECEIPT), serde_json::to_vec(receipt)?)?;
-        directories.hand_over(&restored)?;
-        rename(&restored, &part.join(RESTORED))?;
-        exchange(directories, &part.join(RESTORED))
+        directories.chown_and_sync(&restored)?;
+        rename(&restored, &staging.join(RESTORED))?;
+        exchange(directories, &staging.join(RESTORED))
     })
 }
 
-/// Runs `steps` and then [`settle`], even after a failure, so that a full disk gets its space back.
-fn attempt(directories: &Directories, steps: impl FnOnce(&Path) -> io::Result<()>) -> Outcome<()> {
-    let part = directories.data.join(PART);
-    let attempted = create_directory(directories, &part).and_then(|()| steps(&part));
-    let settled = settle(directories);
-    attempted.map_err(|error| failure(directories, &error))?;
-    settled
+/// Runs `steps` and then [`complete_or_undo`], even after a failure, so that a full disk gets its space back.
+fn run_staged(directories: &Directories, steps: impl FnOnce(&Path) -> io::Result<()>) -> Outcome<()> {
+    let staging = directories.data.join(STAGING_DIR);
+    let attempted = create_directory(directories, &staging).and_then(|()| steps(&staging));
+    let recovered = complete_or_undo(directories);
+    attempted.map_err(|error| failure_message(directories, &error))?;
+    recovered
 }
 
-fn failure(directories: &Directories, error: &io::Error) -> String {
+fn failure_message(directories: &Directories, error: &io::Error) -> String {
     format!(
         "cannot install into {} and {}: {error}. No data is lost. Fix the error and run the command again",
         directories.data.display(),
@@ -93,14 +93,14 @@ fn exchange(directories: &Directories, incoming: &Path) -> io::Result<()> {
     let member = directories.member();
     let wal = directories.wal_of(incoming);
     create_directory(directories, &wal)?;
-    Fence::of(&wal).seal()?;
-    directories.hand_over(&Fence::of(&wal).path())?;
+    Fence::new(&wal).seal()?;
+    directories.chown_and_sync(&Fence::new(&wal).path())?;
     File::create(incoming.join(MARKER))?;
-    sync(incoming)?;
+    sync_dir(incoming)?;
     // The directory of a `kvd run` node has no `member`.
     if !member.exists() {
-        layout::mark(&directories.data)?;
-        directories.hand_over(&member)?;
+        layout::write_markers(&directories.data)?;
+        directories.chown_and_sync(&member)?;
     }
     match renameat_with(CWD, incoming, CWD, &member, RenameFlags::EXCHANGE) {
         Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
@@ -112,73 +112,73 @@ fn exchange(directories: &Directories, incoming: &Path) -> io::Result<()> {
 }
 
 /// Completes or undoes an installation attempt (invariant `one exchange`).
-pub(super) fn settle(directories: &Directories) -> Outcome<()> {
-    let part = directories.data.join(PART);
-    let settled = if directories.member().join(MARKER).exists() {
-        complete(directories, &part)
-    } else if part.exists() {
-        undo(directories, &part)
+pub(super) fn complete_or_undo(directories: &Directories) -> Outcome<()> {
+    let staging = directories.data.join(STAGING_DIR);
+    let recovered = if directories.member().join(MARKER).exists() {
+        complete(directories, &staging)
+    } else if staging.exists() {
+        undo(directories, &staging)
     } else {
         Ok(())
     };
-    Ok(settled.map_err(|error| failure(directories, &error))?)
+    Ok(recovered.map_err(|error| failure_message(directories, &error))?)
 }
 
-fn undo(directories: &Directories, part: &Path) -> io::Result<()> {
+fn undo(directories: &Directories, staging: &Path) -> io::Result<()> {
     let member = directories.member();
-    if !member.exists() && part.join(MEMBER).exists() {
-        rename(&part.join(MEMBER), &member)?;
+    if !member.exists() && staging.join(MEMBER).exists() {
+        rename(&staging.join(MEMBER), &member)?;
     }
-    let original = part.join(ASIDE);
+    let original = staging.join(OLD_ETCD_DIR);
     if original.exists() {
-        Fence::of(&original.join(ETCD_LOG)).remove()?;
-        rename(&original, &layout::aside(&directories.data, member.is_dir()))?;
+        Fence::new(&original.join(ETCD_WAL)).remove()?;
+        rename(&original, &layout::old_etcd_path(&directories.data, member.is_dir()))?;
     }
     // If it still contains `NEW_WAL`, the directory was never installed and can be discarded.
-    if part.join(RESTORED).join(NEW_WAL).exists() {
-        rename(&part.join(RESTORED), &part.join(SCRATCH).join(RESTORED))?;
+    if staging.join(RESTORED).join(NEW_WAL).exists() {
+        rename(&staging.join(RESTORED), &staging.join(SCRATCH).join(RESTORED))?;
     }
-    retire(directories, part)
+    clean_up_staging(directories, staging)
 }
 
-fn complete(directories: &Directories, part: &Path) -> io::Result<()> {
+fn complete(directories: &Directories, staging: &Path) -> io::Result<()> {
     let member = directories.member();
-    sync(&directories.data)?;
-    if part.exists() {
+    sync_dir(&directories.data)?;
+    if staging.exists() {
         if !directories.fence().is_sealed() {
             return Err(io::Error::other("the interrupted installation used a different --wal-dir"));
         }
-        collect_outgoing(directories, part)?;
+        collect_outgoing(directories, staging)?;
         if member.join(NEW_WAL).exists() {
             replace_wal(directories, &member.join(NEW_WAL))?;
-            rename(&member.join(NEW_WAL), &part.join(SCRATCH).join(NEW_WAL))?;
+            rename(&member.join(NEW_WAL), &staging.join(SCRATCH).join(NEW_WAL))?;
         }
-        retire(directories, part)?;
+        clean_up_staging(directories, staging)?;
     }
     if !directories.fence().has_segments() {
         return Err(io::Error::other("the interrupted installation used a different --wal-dir"));
     }
     directories.fence().remove()?;
     fs::remove_file(member.join(MARKER))?;
-    sync(&member)
+    sync_dir(&member)
 }
 
-/// Moves all of kvd's files into `part`, laid out as a data directory, so that a later takeover does not find them.
-fn collect_outgoing(directories: &Directories, part: &Path) -> io::Result<()> {
-    if !part.join(MEMBER).exists() {
-        let name = if part.join(RESTORED).exists() { RESTORED } else { ASIDE };
-        rename(&part.join(name), &part.join(MEMBER))?;
+/// Moves all of kvd's files into `staging`, laid out as a data directory, so that a later takeover does not find them.
+fn collect_outgoing(directories: &Directories, staging: &Path) -> io::Result<()> {
+    if !staging.join(MEMBER).exists() {
+        let name = if staging.join(RESTORED).exists() { RESTORED } else { OLD_ETCD_DIR };
+        rename(&staging.join(name), &staging.join(MEMBER))?;
     }
-    let is_flat = part.join(MEMBER).is_file() || directories.data.join(LOCK).exists();
+    let is_flat = staging.join(MEMBER).is_file() || directories.data.join(LOCK).exists();
     let mut names = Vec::new();
     for entry in directories.data.read_dir()? {
         names.extend(entry?.file_name().into_string());
     }
     names.sort_by_key(|name| name == LOCK);
     for name in names {
-        let is_of_node = [LOCK, LOG, SNAPSHOTS].contains(&&*name) || SmallFile::is_known(&name);
-        if name == UNFINISHED || name == ASIDE || (is_flat && is_of_node) {
-            rename(&directories.data.join(&name), &part.join(&name))?;
+        let is_node_file = [LOCK, LOG, SNAPSHOTS].contains(&&*name) || SmallFile::is_known(&name);
+        if name == TAKEOVER_STAGING || name == OLD_ETCD_DIR || (is_flat && is_node_file) {
+            rename(&directories.data.join(&name), &staging.join(&name))?;
         }
     }
     Ok(())
@@ -187,13 +187,13 @@ fn collect_outgoing(directories: &Directories, part: &Path) -> io::Result<()> {
 /// Moves the old segments to a subdirectory and copies the new ones in, because the WAL directory may be a mount point.
 fn replace_wal(directories: &Directories, new_wal: &Path) -> io::Result<()> {
     let wal = directories.wal();
-    let kept = layout::unused_old_path(&wal, "kvd");
+    let archive = layout::unused_old_path(&wal, "kvd");
     let outdated: Vec<_> = directories.fence().segments().collect();
     for segment in outdated {
-        create_directory(directories, &kept)?;
-        rename(&segment, &kept.join(segment.file_name().unwrap_or_default()))?;
+        create_directory(directories, &archive)?;
+        rename(&segment, &archive.join(segment.file_name().unwrap_or_default()))?;
     }
-    for segment in Fence::of(new_wal).segments() {
+    for segment in Fence::new(new_wal).segments() {
         let target = wal.join(segment.file_name().unwrap_or_default());
         if fs::hard_link(&segment, &target).is_err() {
             // Use a temporary file, so that a partial copy neither fills the disk nor is mistaken for an old segment.
@@ -201,22 +201,22 @@ fn replace_wal(directories: &Directories, new_wal: &Path) -> io::Result<()> {
             fs::copy(&segment, &partial).inspect_err(|_| drop(fs::remove_file(&partial)))?;
             fs::rename(partial, &target)?;
         }
-        directories.hand_over(&target)?;
+        directories.chown_and_sync(&target)?;
     }
-    sync(&wal)
+    sync_dir(&wal)
 }
 
 /// Removes the scratch files, and keeps all others.
-fn retire(directories: &Directories, part: &Path) -> io::Result<()> {
-    let scratch = part.join(SCRATCH);
+fn clean_up_staging(directories: &Directories, staging: &Path) -> io::Result<()> {
+    let scratch = staging.join(SCRATCH);
     if scratch.exists() {
         etcdutl::await_exit(&scratch)?;
         fs::remove_dir_all(scratch)?;
     }
-    if part.read_dir()?.next().is_none() {
-        return fs::remove_dir(part);
+    if staging.read_dir()?.next().is_none() {
+        return fs::remove_dir(staging);
     }
-    rename(part, &layout::unused_old_path(&directories.data, "kvd"))
+    rename(staging, &layout::unused_old_path(&directories.data, "kvd"))
 }
 
 /// Durably creates a directory and its parents for the node's user.
@@ -224,15 +224,15 @@ fn create_directory(directories: &Directories, path: &Path) -> io::Result<()> {
     let Some(parent) = path.parent().filter(|_| !path.exists()) else { return Ok(()) };
     create_directory(directories, parent)?;
     fs::create_dir(path)?;
-    directories.hand_over(path)?;
-    sync(parent)
+    directories.chown_and_sync(path)?;
+    sync_dir(parent)
 }
 
 fn rename(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
-    [to, from].into_iter().filter_map(Path::parent).try_for_each(sync)
+    [to, from].into_iter().filter_map(Path::parent).try_for_each(sync_dir)
 }
 
-fn sync(directory: &Path) -> io::Result<()> {
+fn sync_dir(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }

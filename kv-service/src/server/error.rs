@@ -16,13 +16,13 @@ pub(crate) enum ConnectionError {
          nor HTTP. Check that the client connects to the right port",
         .found.escape_ascii(), PREAMBLE.escape_ascii()
     )]
-    OtherProtocol { found: [u8; PREAMBLE.len()] },
+    UnknownProtocol { found: [u8; PREAMBLE.len()] },
     #[error(transparent)]
-    OtherVersion(#[from] PreambleError),
+    UnsupportedVersion(#[from] PreambleError),
     #[error("the client sent no handshake within {0:?}")]
-    NoHello(Duration),
+    HandshakeTimeout(Duration),
     #[error("the client disconnected during the handshake")]
-    Left,
+    Disconnected,
     /// The client was refused, and has received the reason.
     #[error("refused: {0}")]
     Refused(#[from] HelloRefusal),
@@ -43,10 +43,10 @@ pub(crate) enum ConnectionError {
     Frame(#[from] FrameError),
     /// The response is too long for a frame.
     #[error("cannot send a response: {0}")]
-    Answer(#[from] TooLong),
+    ResponseTooLong(#[from] TooLong),
     /// A response was too long for a frame, so the client would never receive it.
     #[error("a response exceeded the protocol's size limit")]
-    Unanswerable,
+    ResponseDropped,
     #[error(
         "the connection was evicted to free memory. If the client leaves responses unread, requests incomplete \
          or many streams open, fix the client. Otherwise raise --request-memory or give the node more memory"
@@ -72,15 +72,19 @@ impl ConnectionError {
             Self::NoMemory => false,
             // The listener logs a refused certificate.
             Self::Io(_) => false,
-            Self::NoHello(_) | Self::Left | Self::Stalled(_) | Self::TooSlow(_) | Self::Http(_) => false,
-            Self::OtherProtocol { .. }
-            | Self::OtherVersion(_)
+            Self::HandshakeTimeout(_)
+            | Self::Disconnected
+            | Self::Stalled(_)
+            | Self::TooSlow(_)
+            | Self::Http(_) => false,
+            Self::UnknownProtocol { .. }
+            | Self::UnsupportedVersion(_)
             | Self::Refused(_)
             | Self::Head(_)
             | Self::Frame(_)
-            | Self::Answer(_)
+            | Self::ResponseTooLong(_)
             | Self::Evicted
-            | Self::Unanswerable => true,
+            | Self::ResponseDropped => true,
         }
     }
 }

@@ -36,7 +36,7 @@ pub(super) enum Protocol {
 
 /// Detects the protocol of a connection by its first bytes. New protocols must be added to this
 /// function.
-pub(super) fn recognise(first: [u8; PREAMBLE.len()]) -> Option<Protocol> {
+pub(super) fn detect_protocol(first: [u8; PREAMBLE.len()]) -> Option<Protocol> {
     match &first {
         &PREAMBLE => Some(Protocol::Native),
         b"PRI " => Some(Protocol::Http(Version::Http2)),
@@ -48,9 +48,9 @@ pub(super) fn recognise(first: [u8; PREAMBLE.len()]) -> Option<Protocol> {
 }
 
 /// A client whose protocol is known.
-pub(crate) enum Caller {
+pub(crate) enum Negotiated {
     /// A client of the native protocol, after the handshake.
-    Native(Introduced),
+    Native(NativeConnection),
     /// An HTTP client. The stream starts with the bytes in `first`, which were already read.
     Http { version: Version, stream: BoxStream, first: BytesMut },
 }
@@ -59,19 +59,19 @@ pub(crate) enum Caller {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Capacity {
     /// The connection is accepted.
-    Free,
+    Available,
     /// The node has no memory for another client, but briefly serves operator requests that free memory.
     NoMemory,
     /// The connection is refused. An HTTP client can still check the health of the node.
-    Full { most: u32 },
+    Full { max_connections: u32 },
     /// The connection belongs to the port for metrics and probes, which has its own limit.
     Monitoring,
 }
 
 /// A connection, and the bytes that were already read from it.
-pub(crate) struct Introduced {
+pub(crate) struct NativeConnection {
     pub(crate) stream: BoxStream,
-    pub(crate) inbox: BytesMut,
+    pub(crate) read_buffer: BytesMut,
     pub(crate) decoder: FrameDecoder,
     pub(crate) caller: service::Caller,
     /// The version of the protocol.
@@ -86,40 +86,40 @@ pub(crate) struct Introduced {
 /// # Errors
 /// The reason why the connection is closed. If a hello message was refused, the client has received
 /// the reason.
-pub(crate) async fn introduce(
+pub(crate) async fn negotiate(
     stream: BoxStream,
     access: &Access,
     service: &Service,
     policy: &Policy,
     capacity: Capacity,
     source: Option<IpAddr>,
-) -> Result<Caller, ConnectionError> {
+) -> Result<Negotiated, ConnectionError> {
     let decoder = FrameDecoder::new(HELLO_FRAME_LIMITS);
-    let mut caller = Introduced {
+    let mut connection = NativeConnection {
         stream,
-        inbox: BytesMut::new(),
+        read_buffer: BytesMut::new(),
         decoder,
         caller: service::Caller::default(),
         protocol: ProtocolRange::OURS.oldest,
         secret: None,
     };
-    match timeout(HELLO_TIMEOUT, caller.exchange(access, service, policy, capacity, source)).await {
-        Ok(Ok(Protocol::Native)) => Ok(Caller::Native(caller)),
+    match timeout(HELLO_TIMEOUT, connection.handshake(access, service, policy, capacity, source)).await {
+        Ok(Ok(Protocol::Native)) => Ok(Negotiated::Native(connection)),
         Ok(Ok(Protocol::Http(version))) => {
-            Ok(Caller::Http { version, stream: caller.stream, first: caller.inbox })
+            Ok(Negotiated::Http { version, stream: connection.stream, first: connection.read_buffer })
         }
         Ok(Err(error)) => {
-            if let Err(error) = timeout(CLOSE_TIMEOUT, close_gracefully(caller.stream)).await {
+            if let Err(error) = timeout(CLOSE_TIMEOUT, close_gracefully(connection.stream)).await {
                 tracing::debug!(%error, "the client did not close the refused connection");
             }
             Err(error)
         }
-        Err(_) => Err(ConnectionError::NoHello(HELLO_TIMEOUT)),
+        Err(_) => Err(ConnectionError::HandshakeTimeout(HELLO_TIMEOUT)),
     }
 }
 
-impl Introduced {
-    async fn exchange(
+impl NativeConnection {
+    async fn handshake(
         &mut self,
         access: &Access,
         service: &Service,
@@ -128,37 +128,37 @@ impl Introduced {
         source: Option<IpAddr>,
     ) -> Result<Protocol, ConnectionError> {
         let first = self.first_bytes().await?;
-        match (recognise(first), capacity) {
-            (Some(Protocol::Native), _) => self.inbox.advance(PREAMBLE.len()),
+        match (detect_protocol(first), capacity) {
+            (Some(Protocol::Native), _) => self.read_buffer.advance(PREAMBLE.len()),
             // An HTTP client is accepted even above the connection limit, for health checks.
             (Some(http), _) => return Ok(http),
             (None, _) => return Err(self.refuse_preamble(first).await),
         }
-        let head = self.frame().await?.head;
+        let head = self.read_frame().await?.head;
         // The versions are compared first, because the rest of the hello depends on the version.
         let (client, node) =
             (ClientHello::versions(&head).unwrap_or(ProtocolRange::OURS), ProtocolRange::OURS);
-        let judged = match node.common(client) {
+        let admission = match node.common(client) {
             Some(protocol) => {
-                judge(&decode_head(&head)?, protocol, access, service, policy, capacity, source).await
+                admit(&decode_head(&head)?, protocol, access, service, policy, capacity, source).await
             }
             None => Err(HelloRefusal::Protocol { name: service.local().name.clone(), client, node }),
         };
         self.secret = service.access().secret().copied();
-        let answer = match &judged {
+        let response = match &admission {
             Ok((welcome, _)) => ServerHello::Welcome(welcome.clone()),
             Err(refusal) => ServerHello::Refused(refusal.clone()),
         };
         let mut out = WriteBuffer::new(FRAME_LIMITS);
         out.push_raw(&PREAMBLE);
-        out.push(&encode_head(&answer), [])?;
+        out.push(&encode_head(&response), [])?;
         self.stream.write_all_buf(&mut out).await?;
         self.stream.flush().await?;
         if !access.is_granted() {
             access.log_missing_certificate();
             return Err(ConnectionError::Io(ErrorKind::PermissionDenied.into()));
         }
-        let (welcome, caller) = judged?;
+        let (welcome, caller) = admission?;
         self.protocol = welcome.protocol;
         self.caller = caller;
         self.decoder.set_limits(REQUEST_FRAME_LIMITS);
@@ -170,23 +170,23 @@ impl Introduced {
     async fn refuse_preamble(&mut self, found: [u8; PREAMBLE.len()]) -> ConnectionError {
         let error = PreambleError { found, expected: Preamble::Client };
         if !error.is_other_version() {
-            return ConnectionError::OtherProtocol { found };
+            return ConnectionError::UnknownProtocol { found };
         }
         self.stream.write_all(&PREAMBLE).await.map_or_else(Into::into, |()| error.into())
     }
 
     async fn first_bytes(&mut self) -> Result<[u8; PREAMBLE.len()], ConnectionError> {
         loop {
-            if let Some(&first) = self.inbox.first_chunk() {
+            if let Some(&first) = self.read_buffer.first_chunk() {
                 return Ok(first);
             }
             self.read().await?;
         }
     }
 
-    async fn frame(&mut self) -> Result<Frame, ConnectionError> {
+    async fn read_frame(&mut self) -> Result<Frame, ConnectionError> {
         loop {
-            if let Some(frame) = self.decoder.decode(&mut self.inbox)? {
+            if let Some(frame) = self.decoder.decode(&mut self.read_buffer)? {
                 return Ok(frame);
             }
             self.read().await?;
@@ -194,16 +194,16 @@ impl Introduced {
     }
 
     async fn read(&mut self) -> Result<(), ConnectionError> {
-        self.inbox.reserve(IDLE_READ_BUFFER_BYTES);
-        match self.stream.read_buf(&mut self.inbox).await? {
-            0 => Err(ConnectionError::Left),
+        self.read_buffer.reserve(IDLE_READ_BUFFER_BYTES);
+        match self.stream.read_buf(&mut self.read_buffer).await? {
+            0 => Err(ConnectionError::Disconnected),
             _ => Ok(()),
         }
     }
 }
 
 /// Decides whether a client may use the node, and authenticates the client.
-async fn judge(
+async fn admit(
     hello: &ClientHello,
     protocol: u16,
     access: &Access,
@@ -222,13 +222,13 @@ async fn judge(
         let reason = "the client needs a certificate signed by the cluster's CA".to_owned();
         return Err(HelloRefusal::Credentials { name, reason });
     }
-    if let Capacity::Full { most } = capacity {
+    if let Capacity::Full { max_connections: most } = capacity {
         return Err(HelloRefusal::TooManyConnections { name, most });
     }
     let user = match &hello.credentials {
         None => match policy.certificate_user(access) {
             Some(user) => {
-                let users = service.sure_access().await.unwrap_or_else(|_unsure| service.access());
+                let users = service.confirmed_access().await.unwrap_or_else(|_unsure| service.access());
                 users.find(user).map_or(UserId::NONE, |(user, _)| user)
             }
             None => UserId::NONE,

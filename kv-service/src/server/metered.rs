@@ -36,12 +36,12 @@ impl AsyncRead for Metered {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
+        buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = into.filled().len();
+        let before = buf.filled().len();
         Pin::new(&mut self.stream)
-            .poll_read(context, into)
-            .map_ok(|()| self.count_received(into.filled().len() - before))
+            .poll_read(context, buf)
+            .map_ok(|()| self.count_received(buf.filled().len() - before))
     }
 }
 

@@ -40,7 +40,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
 use error::ConnectionError;
-use handshake::{Caller, Capacity, introduce};
+use handshake::{Capacity, Negotiated, negotiate};
 use native::Connection;
 pub(crate) use rpc::policy::Policy;
 use rpc::{Api, Scope};
@@ -77,13 +77,13 @@ pub(crate) struct Monitoring {
 }
 
 impl Monitoring {
-    pub(crate) fn new(listener: Box<dyn Listener>, most: usize) -> Self {
-        Self { listener, connections: NewestConnections { most, ..NewestConnections::default() } }
+    pub(crate) fn new(listener: Box<dyn Listener>, limit: usize) -> Self {
+        Self { listener, connections: NewestConnections { limit, ..NewestConnections::default() } }
     }
 
     async fn accept(port: Option<&mut Self>) -> io::Result<Accepted> {
         let Some(port) = port else { return pending().await };
-        port.connections.until_within_limit().await;
+        port.connections.wait_within_limit().await;
         port.listener.accept().await
     }
 }
@@ -92,7 +92,7 @@ impl Monitoring {
 /// Refused clients are replaced first: they reconnect immediately, and would displace an operator who is logging in.
 #[derive(Default)]
 struct NewestConnections {
-    most: usize,
+    limit: usize,
     tasks: JoinSet<()>,
     /// The tasks that are not aborted, from the oldest to the newest.
     order: VecDeque<Restricted>,
@@ -105,8 +105,8 @@ struct Restricted {
 
 impl NewestConnections {
     /// Waits for excess tasks to exit, because an aborted task holds its file descriptor until then.
-    async fn until_within_limit(&mut self) {
-        while self.tasks.len() > self.most {
+    async fn wait_within_limit(&mut self) {
+        while self.tasks.len() > self.limit {
             self.tasks.join_next().await;
         }
     }
@@ -115,7 +115,7 @@ impl NewestConnections {
         self.order.retain(|open| !open.task.is_finished());
         let refused = self.order.iter().position(|open| open.was_refused.load(Relaxed));
         self.order.push_back(Restricted { task: self.tasks.spawn(connection), was_refused });
-        if self.order.len() > self.most
+        if self.order.len() > self.limit
             && let Some(replaced) = self.order.remove(refused.unwrap_or(0))
         {
             replaced.task.abort();
@@ -128,7 +128,7 @@ impl NewestConnections {
 pub(crate) struct Clients {
     connections: JoinSet<()>,
     /// The connections beyond the limit, which serve only probes and operators.
-    turned_away: NewestConnections,
+    overflow: NewestConnections,
 }
 
 impl Server {
@@ -136,13 +136,13 @@ impl Server {
         context: ServerContext,
         listener: Box<dyn Listener>,
         max_clients: u32,
-        max_turned_away: usize,
+        max_overflow: usize,
         policy: Policy,
         monitoring: Option<Monitoring>,
     ) -> Self {
         let policy = Arc::new(policy);
         let mut clients = Clients::default();
-        clients.turned_away.most = max_turned_away;
+        clients.overflow.limit = max_overflow;
         Self { context, listener, max_clients, policy, monitoring, clients, warned_at: None }
     }
 
@@ -155,17 +155,17 @@ impl Server {
         let mut stopping = self.context.stopping.clone();
         let workers = self.context.service.workers().clone();
         loop {
-            self.clients.turned_away.until_within_limit().await;
+            self.clients.overflow.wait_within_limit().await;
             let shared = placement::shared_thread(&workers, self.clients.connections.len());
             tokio::select! {
                 _ = stopping.changed() => return self.clients,
                 accepted = placement::accept_for(shared, self.listener.accept()) => match accepted {
                     Ok(accepted) => self.admit(accepted, shared),
-                    Err(error) => pause_after(error).await,
+                    Err(error) => back_off(error).await,
                 },
                 accepted = Monitoring::accept(self.monitoring.as_mut()) => match accepted {
                     Ok(accepted) => self.admit_monitor(accepted),
-                    Err(error) => pause_after(error).await,
+                    Err(error) => back_off(error).await,
                 },
                 Some(_) = self.clients.connections.join_next() => {}
             }
@@ -175,10 +175,10 @@ impl Server {
     fn capacity(&mut self) -> Capacity {
         let open = self.clients.connections.len() as u32;
         if open >= self.max_clients {
-            return Capacity::Full { most: self.max_clients };
+            return Capacity::Full { max_connections: self.max_clients };
         }
         if open < MIN_CONNECTIONS_WITHOUT_MEMORY || self.context.service.parts().memory.admits_connections() {
-            return Capacity::Free;
+            return Capacity::Available;
         }
         if self.warned_at.is_none_or(|at| at.elapsed() >= GUARD_REMINDER) {
             self.warned_at = Some(Instant::now());
@@ -196,14 +196,14 @@ impl Server {
         let client = self.context.service.connect(accepted.remote.parse().ok());
         let was_refused = Arc::clone(&client.was_refused);
         let connection = self.connection(accepted, capacity, client);
-        if capacity == Capacity::Free {
+        if capacity == Capacity::Available {
             let (tasks, workers) = (&mut self.clients.connections, self.context.service.workers());
             match shared {
                 Some(thread) => tasks.spawn_on(placement::share_thread(workers.clone(), connection), thread),
                 None => tasks.spawn(connection),
             };
         } else {
-            self.clients.turned_away.admit(connection, was_refused);
+            self.clients.overflow.admit(connection, was_refused);
         }
     }
 
@@ -225,17 +225,17 @@ impl Server {
     ) -> Pin<Box<impl Future<Output = ()> + use<>>> {
         let Accepted { stream, remote, access } = accepted;
         let (context, policy) = (self.context.clone(), Arc::clone(&self.policy));
-        if capacity != Capacity::Free {
+        if capacity != Capacity::Available {
             client.memory.mark_restricted();
         }
         Box::pin(async move {
-            let ended = tokio::select! {
+            let result = tokio::select! {
                 biased;
-                ended = serve(stream, access, capacity, Arc::clone(&client), context, policy) => ended,
+                result = serve(stream, access, capacity, Arc::clone(&client), context, policy) => result,
                 () = operator_timeout(&client.was_refused), if capacity == Capacity::NoMemory => Ok(()),
                 () = client.memory.evicted() => Err(ConnectionError::Evicted),
             };
-            match ended {
+            match result {
                 Err(error) if error.needs_warning() => {
                     tracing::warn!(%remote, %error, "client's connection closed")
                 }
@@ -258,7 +258,7 @@ async fn operator_timeout(was_refused: &AtomicBool) {
     }
 }
 
-async fn pause_after(error: io::Error) {
+async fn back_off(error: io::Error) {
     tracing::warn!(%error, "cannot accept a client connection; retrying");
     sleep(ACCEPT_BACKOFF).await;
 }
@@ -267,8 +267,8 @@ impl Clients {
     /// Waits until all clients have received their responses, but at most for `limit`. The caller must first signal the
     /// shutdown through `ServerContext::stopping`.
     pub(crate) async fn drain(&mut self, limit: Duration) {
-        let all_left = async { while self.connections.join_next().await.is_some() {} };
-        if timeout(limit, all_left).await.is_err() {
+        let all_closed = async { while self.connections.join_next().await.is_some() {} };
+        if timeout(limit, all_closed).await.is_err() {
             tracing::debug!(
                 clients = self.connections.len(),
                 "shutting down while clients are still waiting for responses"
@@ -286,17 +286,17 @@ async fn serve(
     policy: Arc<Policy>,
 ) -> Result<(), ConnectionError> {
     let stream = Box::new(metered::Metered { stream, client: Arc::clone(&client) });
-    match introduce(stream, &access, &context.service, &policy, capacity, client.source).await? {
-        Caller::Native(introduced) => {
+    match negotiate(stream, &access, &context.service, &policy, capacity, client.source).await? {
+        Negotiated::Native(introduced) => {
             Connection::new(introduced, &context, client).run(context.stopping).await
         }
-        Caller::Http { version, stream, first } => {
+        Negotiated::Http { version, stream, first } => {
             let ServerContext { service, stopping } = context;
             let scope = match capacity {
                 _ if !access.is_granted() => Scope::NoCertificate,
                 Capacity::Full { .. } => Scope::Full,
                 Capacity::NoMemory => Scope::NoMemory,
-                Capacity::Free => Scope::All,
+                Capacity::Available => Scope::All,
                 Capacity::Monitoring => Scope::Monitoring,
             };
             let served = http::serve(
@@ -319,7 +319,7 @@ mod tests {
 
     #[tokio::test]
     async fn refused_clients_that_reconnect_do_not_displace_an_operator() {
-        let mut connections = NewestConnections { most: 4, ..NewestConnections::default() };
+        let mut connections = NewestConnections { limit: 4, ..NewestConnections::default() };
         connections.admit(pending(), Arc::default());
         let operator = connections.order[0].task.id();
         for _ in 0..10 {

@@ -25,9 +25,9 @@ use crate::tasks::workers::Workers;
 
 thread_local! {
     /// The time spent polling connections since the last reset, which happens at the end of a round.
-    static USED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    static ROUND_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     /// Set when the connection being polled is about to do slow work.
-    static LEAVES: Cell<bool> = const { Cell::new(false) };
+    static WANTS_WORKER: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Returns the consensus thread if a new connection should start there, given `open` existing connections.
@@ -50,64 +50,67 @@ pub(super) async fn share_thread(
     workers: Workers,
     mut connection: Pin<Box<impl Future<Output = ()> + Send + 'static>>,
 ) {
-    let mut measured = MAX_MEASURED_POLLS;
-    while poll_fn(|context| poll_here(connection.as_mut(), &mut measured, context)).await == End::Moves {
-        let away = workers.run(async move {
+    let mut polls_to_measure = MAX_MEASURED_POLLS;
+    while poll_fn(|context| poll_inline(connection.as_mut(), &mut polls_to_measure, context)).await
+        == Exit::Migrate
+    {
+        let on_worker = workers.run(async move {
             let mut stay = Box::pin(sleep(WORKER_STAY_TIME));
-            let end = poll_fn(|context| {
-                LEAVES.set(false);
+            let exit = poll_fn(|context| {
+                WANTS_WORKER.set(false);
                 match connection.as_mut().poll(context) {
-                    Poll::Ready(()) => Poll::Ready(End::Closed),
-                    Poll::Pending if LEAVES.get() => {
+                    Poll::Ready(()) => Poll::Ready(Exit::Closed),
+                    Poll::Pending if WANTS_WORKER.get() => {
                         stay.set(sleep(WORKER_STAY_TIME));
                         Poll::Pending
                     }
-                    Poll::Pending => stay.as_mut().poll(context).map(|()| End::Moves),
+                    Poll::Pending => stay.as_mut().poll(context).map(|()| Exit::Migrate),
                 }
             });
-            (end.await == End::Moves).then_some(connection)
+            (exit.await == Exit::Migrate).then_some(connection)
         });
-        let Some(returned) = away.await.flatten() else { return };
+        let Some(returned) = on_worker.await.flatten() else { return };
         connection = returned;
     }
 }
 
 /// Moves the calling connection off the consensus thread. Call this before slow work.
 pub(super) async fn leave_consensus_thread() {
-    LEAVES.set(true);
+    WANTS_WORKER.set(true);
     yield_now().await;
 }
 
 #[derive(PartialEq, Eq)]
-enum End {
+enum Exit {
     Closed,
-    Moves,
+    Migrate,
 }
 
-fn poll_here(
+fn poll_inline(
     connection: Pin<&mut impl Future<Output = ()>>,
-    measured: &mut u8,
+    polls_to_measure: &mut u8,
     context: &mut Context<'_>,
-) -> Poll<End> {
-    let used = USED.get();
+) -> Poll<Exit> {
+    let used = ROUND_TIME.get();
     if used >= MAX_INLINE_ROUND_TIME {
-        return Poll::Ready(End::Moves);
+        return Poll::Ready(Exit::Migrate);
     }
-    LEAVES.set(false);
-    let (began, worked) = (Instant::now(), (*measured > 0).then(cpu_time));
+    WANTS_WORKER.set(false);
+    let (began, cpu_before) = (Instant::now(), (*polls_to_measure > 0).then(cpu_time));
     let polled = connection.poll(context);
     let took = began.elapsed();
-    USED.set(used + took);
+    ROUND_TIME.set(used + took);
     if used < MAX_INLINE_POLL_TIME && used + took >= MAX_INLINE_POLL_TIME {
         // Reset the counter at the end of the round: a new task runs after all tasks that are already ready.
-        tokio::spawn(async { USED.set(Duration::ZERO) });
+        tokio::spawn(async { ROUND_TIME.set(Duration::ZERO) });
     }
-    *measured = if took >= MAX_INLINE_POLL_TIME { MAX_MEASURED_POLLS } else { measured.saturating_sub(1) };
+    *polls_to_measure =
+        if took >= MAX_INLINE_POLL_TIME { MAX_MEASURED_POLLS } else { polls_to_measure.saturating_sub(1) };
     let is_expensive = took >= MAX_INLINE_POLL_TIME
-        && worked.is_some_and(|before| cpu_time() >= before + MAX_INLINE_POLL_TIME);
+        && cpu_before.is_some_and(|before| cpu_time() >= before + MAX_INLINE_POLL_TIME);
     match polled {
-        Poll::Pending if is_expensive || LEAVES.get() => Poll::Ready(End::Moves),
-        polled => polled.map(|()| End::Closed),
+        Poll::Pending if is_expensive || WANTS_WORKER.get() => Poll::Ready(Exit::Migrate),
+        polled => polled.map(|()| Exit::Closed),
     }
 }
 
@@ -134,20 +137,20 @@ mod tests {
     fn a_busy_connection_moves_to_a_worker_and_returns() {
         let consensus = Builder::new_current_thread().enable_all().build().unwrap();
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let (home, (done, is_done)) = (thread::current().id(), std::sync::mpsc::channel());
-        let is_home = move || thread::current().id() == home;
+        let (consensus_thread, (done, is_done)) = (thread::current().id(), std::sync::mpsc::channel());
+        let on_consensus_thread = move || thread::current().id() == consensus_thread;
         consensus.block_on(share_thread(
             Workers::new(runtime.handle().clone(), None),
             Box::pin(async move {
-                let (at_first, began) = (is_home(), cpu_time());
+                let (at_first, began) = (on_consensus_thread(), cpu_time());
                 while cpu_time() - began < 2 * MAX_INLINE_POLL_TIME {}
                 yield_now().await;
-                let after_work = is_home();
-                while !is_home() {
+                let after_work = on_consensus_thread();
+                while !on_consensus_thread() {
                     sleep(WORKER_STAY_TIME / 10).await;
                 }
                 leave_consensus_thread().await;
-                done.send([at_first, after_work, is_home()]).unwrap();
+                done.send([at_first, after_work, on_consensus_thread()]).unwrap();
             }),
         ));
         assert_eq!(is_done.try_recv(), Ok([true, false, false]));

@@ -88,12 +88,12 @@ pub(crate) struct Api {
     /// The token-signing secret at login. Logging out all clients replaces it.
     secret: Option<[u8; 32]>,
     /// Whether the connection's last `Range` read the key that `etcdctl endpoint health` uses.
-    checks_health: Arc<AtomicBool>,
+    is_health_check: Arc<AtomicBool>,
     /// Keeps the token of the call from expiring.
     _token: Option<InUse>,
     pub(super) client: Arc<Client>,
     /// The memory category for a partially received request.
-    arriving: Use,
+    partial_request_use: Use,
     /// Limits concurrent retries of reads that were refused for lack of response memory.
     retries: Arc<Semaphore>,
     /// Becomes `true` when the node begins to stop.
@@ -117,23 +117,23 @@ impl Api {
             connection,
             is_guest: false,
             secret: None,
-            checks_health: Arc::default(),
+            is_health_check: Arc::default(),
             _token: None,
             client,
-            arriving: Use::Arriving,
+            partial_request_use: Use::Arriving,
             retries: Arc::new(Semaphore::new(MAX_READ_RETRIES_PER_CONNECTION)),
             stopping,
         }
     }
 
     pub(super) fn note_range(&self, key: &[u8]) {
-        self.checks_health.store(key == b"health", Ordering::Relaxed);
+        self.is_health_check.store(key == b"health", Ordering::Relaxed);
     }
 
     /// Returns and clears the flag that marks a health check. etcd's tools read the key `health`, then list the alarms on
     /// the same connection, and report the endpoint as unhealthy if there are any.
     pub(super) fn take_health_check(&self) -> bool {
-        self.checks_health.swap(false, Ordering::Relaxed)
+        self.is_health_check.swap(false, Ordering::Relaxed)
     }
 
     /// Reserves memory, or refuses the call.

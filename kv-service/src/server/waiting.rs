@@ -21,33 +21,33 @@ use tokio::time::{sleep, timeout};
 
 use super::close::close_gracefully;
 use super::error::ConnectionError;
-use super::handshake::{Protocol, recognise};
+use super::handshake::{Protocol, detect_protocol};
 use super::rpc::body::Incoming;
 use super::rpc::framing::Encoding;
 use super::rpc::responses::{Outgoing, text};
 use super::rpc::status::{Code, Status};
-use super::{http, pause_after};
+use super::{back_off, http};
 use crate::limits::{
     FIRST_REQUEST_TIMEOUT, MAX_CONNECTIONS_WHILE_WAITING, QUIET_START_TIME, RESTRICTED_CONNECTION_TIMEOUT,
 };
 use crate::service::Budget;
 
 /// Serves one port for the node `name`. Dropping the future closes the connections but keeps the listener open.
-pub(crate) async fn answer(
+pub(crate) async fn serve_not_ready(
     listener: &mut dyn Listener,
     name: &str,
-    note: watch::Receiver<Option<String>>,
+    wait_reason: watch::Receiver<Option<String>>,
 ) -> Infallible {
-    serve_port(listener, name, note, Channels::Accepted).await
+    serve_port(listener, name, wait_reason, Channels::Accepted).await
 }
 
 /// Like [`answer`], but never lets a gRPC channel become ready, so clients keep using other members.
-pub(crate) async fn answer_without_channels(
+pub(crate) async fn serve_without_channels(
     listener: &mut dyn Listener,
     name: &str,
-    note: watch::Receiver<Option<String>>,
+    wait_reason: watch::Receiver<Option<String>>,
 ) -> Infallible {
-    serve_port(listener, name, note, Channels::Refused).await
+    serve_port(listener, name, wait_reason, Channels::Refused).await
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -59,7 +59,7 @@ enum Channels {
 async fn serve_port(
     listener: &mut dyn Listener,
     name: &str,
-    note: watch::Receiver<Option<String>>,
+    wait_reason: watch::Receiver<Option<String>>,
     channels: Channels,
 ) -> Infallible {
     sleep(QUIET_START_TIME).await;
@@ -72,10 +72,11 @@ async fn serve_port(
         }
         match listener.accept().await {
             Ok(accepted) => {
-                let served = serve(accepted, Arc::clone(&budget), name.to_owned(), note.clone(), channels);
+                let served =
+                    serve(accepted, Arc::clone(&budget), name.to_owned(), wait_reason.clone(), channels);
                 tasks.spawn(timeout(RESTRICTED_CONNECTION_TIMEOUT, served));
             }
-            Err(error) => pause_after(error).await,
+            Err(error) => back_off(error).await,
         }
     }
 }
@@ -84,17 +85,17 @@ async fn serve(
     Accepted { mut stream, access, .. }: Accepted,
     budget: Arc<Budget>,
     name: String,
-    note: watch::Receiver<Option<String>>,
+    wait_reason: watch::Receiver<Option<String>>,
     channels: Channels,
 ) -> Result<(), ConnectionError> {
     let mut first = [0; PREAMBLE.len()];
     stream.read_exact(&mut first).await?;
-    let reason = move || match note.borrow().as_ref().filter(|_| access.is_granted()) {
+    let reason = move || match wait_reason.borrow().as_ref().filter(|_| access.is_granted()) {
         Some(reason) => format!("the node has not started yet: {reason}"),
         None => "the node has not started yet".to_owned(),
     };
     if let Protocol::Http(version) =
-        recognise(first).ok_or(ConnectionError::OtherProtocol { found: first })?
+        detect_protocol(first).ok_or(ConnectionError::UnknownProtocol { found: first })?
     {
         let mut first = BytesMut::from(&first[..]);
         if version == http::Version::Http2 && channels == Channels::Refused {
@@ -104,9 +105,9 @@ async fn serve(
             }
         }
         let (_running, stopping) = watch::channel(false);
-        let answer = move |request| ready(respond(&request, reason()));
-        let resources = http::Resources::of(budget.open_account());
-        return http::serve_with(stream, first, version, resources, stopping, answer).await;
+        let handler = move |request| ready(respond(&request, reason()));
+        let resources = http::Resources::with_defaults(budget.open_account());
+        return http::serve_with(stream, first, version, resources, stopping, handler).await;
     }
     let mut out = WriteBuffer::new(FRAME_LIMITS);
     out.push_raw(&PREAMBLE);
@@ -123,12 +124,12 @@ async fn await_request(stream: &mut BoxStream, bytes: &mut BytesMut) -> io::Resu
     const FRAME_HEAD_BYTES: usize = 9;
     const HEADERS: u8 = 1;
     const MAX_BYTES: usize = 4 << 10;
-    let mut frame = PREFACE_BYTES;
-    while frame < MAX_BYTES {
-        match bytes.get(frame..frame + FRAME_HEAD_BYTES) {
+    let mut frame_offset = PREFACE_BYTES;
+    while frame_offset < MAX_BYTES {
+        match bytes.get(frame_offset..frame_offset + FRAME_HEAD_BYTES) {
             Some([_, _, _, HEADERS, ..]) => return Ok(()),
             Some(head) => {
-                frame += FRAME_HEAD_BYTES + u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize
+                frame_offset += FRAME_HEAD_BYTES + u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize
             }
             None => {
                 if stream.read_buf(bytes).await? == 0 {
@@ -144,14 +145,18 @@ fn respond(request: &Request<Incoming>, reason: String) -> Response<Outgoing> {
     let is_serializable =
         request.uri().query().is_some_and(|query| query.split('&').any(|it| it == "serializable=true"));
     let health = |is_healthy: bool, reason: &str| {
-        Encoding::Json.whole(json!({ "health": is_healthy.to_string(), "reason": reason }).to_string().into())
+        Encoding::Json
+            .unary_response(json!({ "health": is_healthy.to_string(), "reason": reason }).to_string().into())
     };
     let mut response = match request.uri().path() {
         "/livez" | "/livez/serializable_read" => return text(StatusCode::OK, "ok\n"),
         "/health" if is_serializable => return health(true, ""),
         "/health" => health(false, &reason),
         _ if request.method() == Method::GET => Response::new(Outgoing::Text(format!("{reason}\n").into())),
-        _ => return Encoding::of(request.headers()).failed(&Status::new(Code::Unavailable, reason)),
+        _ => {
+            return Encoding::from_headers(request.headers())
+                .error_response(&Status::new(Code::Unavailable, reason));
+        }
     };
     *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
     response

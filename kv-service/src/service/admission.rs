@@ -22,8 +22,8 @@ use crate::limits::{
     LONG_RESULT_PERMITS, MAX_SHORT_WRITE_BYTES, MAX_VISITS_PER_WRITE, RESULT_COST_PER_BYTE,
     RESULT_RECORD_COST_BYTES,
 };
-use crate::memory::Growth;
-use crate::store::{MAX_WHOLE_BYTES, Store};
+use crate::memory::GrowthPermit;
+use crate::store::{MAX_UNPAGED_BYTES, Store};
 
 /// The memory and permits that a write holds until its response is sent.
 #[derive(Default)]
@@ -40,7 +40,7 @@ enum Rejected {
     /// The write needs more memory than the node has.
     TooLarge {
         bytes: u64,
-        most: u64,
+        limit_bytes: u64,
     },
 }
 
@@ -52,9 +52,9 @@ impl From<Refusal> for Rejected {
 
 /// The kinds and sizes of expensive work that are evident from the command alone.
 fn known_work(request: &Request) -> impl Iterator<Item = (Work, usize)> + use<> {
-    let long =
+    let long_write =
         Some((Work::LongWrite, request.command.len())).filter(|(_, bytes)| *bytes > MAX_SHORT_WRITE_BYTES);
-    (request.effect == Effect::Copies).then_some((Work::CopyingWrite, 1)).into_iter().chain(long)
+    (request.effect == Effect::Copies).then_some((Work::CopyingWrite, 1)).into_iter().chain(long_write)
 }
 
 /// Retries `try_reserve` until it succeeds or the client gives up.
@@ -72,19 +72,19 @@ impl Service {
     pub(super) fn admit_request(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
         let Some(bytes) = request.growth() else { return self.admit_work(request, reply) };
         if let Some(growth) = self.parts.memory.try_grow(bytes) {
-            return self.admit_work(request, reply.growing(growth));
+            return self.admit_work(request, reply.with_growth(growth));
         }
-        if self.follows() || self.lacks_room() {
+        if self.is_follower() || self.is_out_of_space() {
             return self.admit_work(request, reply);
         }
         let service = Arc::clone(self);
         self.workers().spawn(async move {
-            let must_wait = || reply.is_awaited() && !service.follows() && !service.lacks_room();
+            let must_wait = || reply.is_awaited() && !service.is_follower() && !service.is_out_of_space();
             let deadline = margin_before(request.context.deadline);
             match timeout_at(deadline, service.parts.memory.grow(bytes, must_wait)).await {
                 Ok(_) if !reply.is_awaited() => {}
                 Ok(growth) => {
-                    service.admit_work(request, reply.growing(growth.unwrap_or(Growth::NONE))).await
+                    service.admit_work(request, reply.with_growth(growth.unwrap_or(GrowthPermit::NONE))).await
                 }
                 Err(_elapsed) => reply.send(service.refused(Refusal::NotApplied(Reason::DeadlinePassed))),
             }
@@ -96,7 +96,7 @@ impl Service {
         let is_expensive = request.costs.returns_values
             || request.costs.reads_ranges
             || known_work(&request).next().is_some()
-            || self.may_not_fit(&request);
+            || self.deletion_may_not_fit(&request);
         if is_expensive && request.is_change() {
             self.admit_write(request, reply)
         } else {
@@ -104,28 +104,28 @@ impl Service {
         }
     }
 
-    fn may_not_fit(&self, request: &Request) -> bool {
+    fn deletion_may_not_fit(&self, request: &Request) -> bool {
         request.costs.deletes_many && self.parts.memory.lacks_deletion_reserve()
     }
 
     /// Executes an expensive write as soon as it is admitted.
     fn admit_write(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
         if let Some(admitted) = self.try_admit(&request, &reply) {
-            return self.execute(request, reply.holding(admitted));
+            return self.execute(request, reply.with_admission(admitted));
         }
         let service = Arc::clone(self);
         self.workers().spawn(async move {
-            let late = Err(Refusal::NotApplied(Reason::DeadlinePassed).into());
-            match timeout_at(request.context.deadline, service.admitted(&request, &reply))
+            let timed_out = Err(Refusal::NotApplied(Reason::DeadlinePassed).into());
+            match timeout_at(request.context.deadline, service.wait_for_admission(&request, &reply))
                 .await
-                .unwrap_or(late)
+                .unwrap_or(timed_out)
             {
                 Ok(_) if !reply.is_awaited() => {}
-                Ok(admitted) => service.execute(request, reply.holding(admitted)).await,
+                Ok(admitted) => service.execute(request, reply.with_admission(admitted)).await,
                 Err(Rejected::Refused(refusal)) => reply.send(service.refused(refusal)),
-                Err(Rejected::TooLarge { bytes, most }) => {
-                    let answer = Answer::Applied(Outcome::CopiesTooMuch { bytes, most });
-                    reply.send(service.answered(Ok(answer), Bytes::new()));
+                Err(Rejected::TooLarge { bytes, limit_bytes }) => {
+                    let answer = Answer::Applied(Outcome::CopiesTooMuch { bytes, most: limit_bytes });
+                    reply.send(service.response(Ok(answer), Bytes::new()));
                 }
             }
         });
@@ -134,13 +134,13 @@ impl Service {
 
     /// Whether to reserve memory for the write's results. For a forwarded write, the forwarding node has already done so.
     fn reserves_results(&self, request: &Request, reply: &Reply) -> bool {
-        request.costs.returns_values && !std::ptr::eq(reply.client(), &*self.peers)
+        request.costs.returns_values && !std::ptr::eq(reply.client(), &*self.peer_client)
     }
 
     fn try_admit(&self, request: &Request, reply: &Reply) -> Option<Admitted> {
         if request.costs.reads_ranges
             || request.context.caller.wants_whole_results
-            || self.may_not_fit(request)
+            || self.deletion_may_not_fit(request)
         {
             return None;
         }
@@ -154,9 +154,9 @@ impl Service {
         Some(admitted)
     }
 
-    async fn admitted(&self, request: &Request, reply: &Reply) -> Result<Admitted, Rejected> {
+    async fn wait_for_admission(&self, request: &Request, reply: &Reply) -> Result<Admitted, Rejected> {
         self.check(request)?;
-        if self.may_not_fit(request) {
+        if self.deletion_may_not_fit(request) {
             self.check_deletion(request).await?;
         }
         let (mut admitted, client, caller) = (Admitted::default(), reply.client(), request.context.caller);
@@ -170,13 +170,14 @@ impl Service {
             admitted.results = Some(wait_for_memory(reply, || client.try_reserve_results()).await?);
         }
         let scan = match request.costs.reads_ranges {
-            true => {
-                Some((Work::ScanningWrite, self.visits(&request.command, caller.user, reply).await? as usize))
-            }
+            true => Some((
+                Work::ScanningWrite,
+                self.count_visits(&request.command, caller.user, reply).await? as usize,
+            )),
             false => None,
         };
         if caller.wants_whole_results && request.costs.returns_values {
-            admitted.result_bytes = Some(self.result_bytes(request).await?);
+            admitted.result_bytes = Some(self.result_size_limit(request).await?);
         }
         for (work, size) in scan.into_iter().chain(known_work(request)) {
             admitted.permits.push(self.permits.acquire(&client.permits, work, size).await);
@@ -210,14 +211,14 @@ impl Service {
     }
 
     /// Returns the size limit for a write's whole results, or rejects the write if they would not fit in memory now.
-    async fn result_bytes(&self, request: &Request) -> Result<usize, Rejected> {
+    async fn result_size_limit(&self, request: &Request) -> Result<usize, Rejected> {
         let available = self.parts.memory.spare() / LONG_RESULT_PERMITS.per_node(0) as u64;
-        if available >= 2 * RESULT_COST_PER_BYTE * MAX_WHOLE_BYTES as u64 {
-            return Ok(MAX_WHOLE_BYTES);
+        if available >= 2 * RESULT_COST_PER_BYTE * MAX_UNPAGED_BYTES as u64 {
+            return Ok(MAX_UNPAGED_BYTES);
         }
         // Use all that fits in memory as the limit, because writes applied in the meantime can enlarge the results.
         let affordable = (available / RESULT_COST_PER_BYTE) as usize;
-        let store = self.copy().await?;
+        let store = self.clone_store().await?;
         let Ok(Command::Transaction(transaction)) = Command::parse_wide(&request.command) else {
             return Ok(0);
         };
@@ -240,26 +241,26 @@ impl Service {
         }
         Err(Rejected::TooLarge {
             bytes,
-            most: (available / cost.div_ceil(bytes)).max(MAX_RESULT_BYTES as u64),
+            limit_bytes: (available / cost.div_ceil(bytes)).max(MAX_RESULT_BYTES as u64),
         })
     }
 
     /// Rejects a deletion that would need too much memory to apply.
     async fn check_deletion(&self, request: &Request) -> Result<(), Rejected> {
-        let store = self.copy().await?;
+        let store = self.clone_store().await?;
         let Ok(command) = Command::parse_wide(&request.command) else { return Ok(()) };
         if store.can_delete(&command) {
             return Ok(());
         }
         let bytes = store.deletion_bytes(&command);
-        let most = self.parts.shared.activity.memory.for_deletion() / 2;
-        store.permits(request.context.caller.user, &command).map_err(Refusal::Access)?;
-        Err(Rejected::TooLarge { bytes, most })
+        let limit_bytes = self.parts.shared.activity.memory.deletion_budget() / 2;
+        store.check_permission(request.context.caller.user, &command).map_err(Refusal::Access)?;
+        Err(Rejected::TooLarge { bytes, limit_bytes })
     }
 
     /// Rejects a transaction that would copy more than both `MAX_COPIED_BYTES` and the remaining quota.
     async fn check_copies(&self, command: &Bytes) -> Result<(), Refusal> {
-        let store = self.copy().await?;
+        let store = self.clone_store().await?;
         let Ok(Command::Transaction(transaction)) = Command::parse_wide(command) else { return Ok(()) };
         let stats = store.stats();
         let free = self.parts.shared.quota.bytes().saturating_sub(stats.bytes + stats.history_bytes);
@@ -271,18 +272,20 @@ impl Service {
     }
 
     /// Counts the keys that a transaction would visit in the applied state, and rejects it if there are too many.
-    async fn visits(&self, command: &Bytes, user: UserId, reply: &Reply) -> Result<u64, Refusal> {
+    async fn count_visits(&self, command: &Bytes, user: UserId, reply: &Reply) -> Result<u64, Refusal> {
         let _permit = self.permit(reply.client(), Work::Read).await;
-        let store = self.copy().await?;
+        let store = self.clone_store().await?;
         let Ok(Command::Transaction(transaction)) = Command::parse_wide(command) else { return Ok(0) };
-        let own = if Command::is_wide(command) { Store::visits_of_own_keys(&transaction) } else { 0 };
-        let found = store.visits(&transaction) + own;
-        if found <= MAX_VISITS_PER_WRITE {
-            return Ok(found);
+        let written_key_visits =
+            if Command::is_wide(command) { Store::written_key_visits(&transaction) } else { 0 };
+        let total = store.visits(&transaction) + written_key_visits;
+        if total <= MAX_VISITS_PER_WRITE {
+            return Ok(total);
         }
         // Check read permission first, because the error reveals the number of keys.
         store.access().rights(user).and_then(|rights| rights.reads(&transaction)).map_err(Refusal::Access)?;
-        let limit = CommandError::Limit { field: Field::Query, found, least: 0, most: MAX_VISITS_PER_WRITE };
+        let limit =
+            CommandError::Limit { field: Field::Query, found: total, least: 0, most: MAX_VISITS_PER_WRITE };
         Err(Refusal::BadRequest(BadRequest::Command(limit)))
     }
 }

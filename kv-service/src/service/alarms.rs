@@ -15,22 +15,26 @@ use tokio::time::{sleep, timeout};
 
 use super::{Service, Shared};
 use crate::config::ServiceConfig;
-use crate::store::{Alarm, AlarmKind, ExtraCommand, VERSION_3};
-use crate::tasks::retention::{self, PAUSE};
+use crate::store::{Alarm, AlarmCommand, AlarmKind, VERSION_3};
+use crate::tasks::retention::{self, MAX_POLL_INTERVAL};
 
 /// An out-of-space condition that has no replicated alarm yet.
 #[derive(Debug, Default)]
 pub(super) struct Unreported {
     exists: AtomicBool,
-    found: Notify,
+    detected: Notify,
 }
 
 impl Service {
     /// Keeps the store within its limits, and maintains the `NOSPACE` alarm. Returns when the node stops.
     pub(crate) async fn run_retention(&self) {
         let Shared { quota, clock, .. } = self.parts.shared.clone();
-        let ServiceConfig { retention: limits, history_revisions: revisions, deleted_stay, .. } =
-            self.parts.config;
+        let ServiceConfig {
+            retention: limits,
+            history_revisions: revisions,
+            deleted_retention: deleted_stay,
+            ..
+        } = self.parts.config;
         tokio::select! {
             biased;
             () = retention::run(limits, revisions, deleted_stay, (quota, &self.parts.memory), clock, self.parts.node.clone()) => {}
@@ -42,16 +46,17 @@ impl Service {
     pub(crate) fn alarms(&self) -> Vec<Alarm> {
         let mut alarms = self.parts.shared.alarms.list();
         // Include an uncommitted alarm, because full disks or an old cluster version can prevent the commit.
-        let leads = self.observed.borrow().own_term_committed;
-        if (leads || !self.replicates_alarms())
-            && self.unreported.exists.load(Relaxed)
-            && !has_no_space(&alarms)
+        let is_leader = self.observed.borrow().own_term_committed;
+        if (is_leader || !self.replicates_alarms())
+            && self.unreported_alarms.exists.load(Relaxed)
+            && !has_no_space_alarm(&alarms)
         {
             alarms.push(self.no_space_alarm());
         }
-        for found in self.divergence_alarms() {
-            if !alarms.iter().any(|alarm| (alarm.kind, alarm.member) == (found.kind, found.member)) {
-                alarms.push(found);
+        for divergence in self.divergence_alarms() {
+            if !alarms.iter().any(|alarm| (alarm.kind, alarm.member) == (divergence.kind, divergence.member))
+            {
+                alarms.push(divergence);
             }
         }
         alarms
@@ -71,8 +76,8 @@ impl Service {
     /// Before `NOSPACE` is disarmed, waits for the leader to measure the store again, so that the next write can use
     /// the space that the operator just freed.
     pub(crate) async fn prepare_disarm(&self) {
-        sleep(2 * PAUSE).await;
-        self.unreported.exists.store(false, Relaxed);
+        sleep(2 * MAX_POLL_INTERVAL).await;
+        self.unreported_alarms.exists.store(false, Relaxed);
     }
 
     /// Whether the cluster ran out of space since the last call, in which case the leader compacted the history.
@@ -81,16 +86,16 @@ impl Service {
     }
 
     /// Whether this node, as leader, would reject writes that grow the store.
-    pub(super) fn lacks_room(&self) -> bool {
+    pub(super) fn is_out_of_space(&self) -> bool {
         self.is_full() || self.parts.shared.alarms.is_manual(AlarmKind::NoSpace)
     }
 
     /// Like [`lacks_room`](Self::lacks_room), but valid on any member. Only the leader's quota and memory matter.
-    pub(super) fn cluster_lacks_room(&self) -> bool {
-        if self.follows() && self.replicates_alarms() {
-            has_no_space(&self.parts.shared.alarms.list()) || self.observed.borrow().lacks_room
+    pub(super) fn is_cluster_out_of_space(&self) -> bool {
+        if self.is_follower() && self.replicates_alarms() {
+            has_no_space_alarm(&self.parts.shared.alarms.list()) || self.observed.borrow().lacks_room
         } else {
-            self.lacks_room()
+            self.is_out_of_space()
         }
     }
 
@@ -102,9 +107,11 @@ impl Service {
     }
 
     /// Makes the leader raise `NOSPACE`, unless that alarm is active.
-    pub(super) fn report_no_room(&self) {
-        if !has_no_space(&self.parts.shared.alarms.list()) && !self.unreported.exists.swap(true, Relaxed) {
-            self.unreported.found.notify_one();
+    pub(super) fn report_no_space(&self) {
+        if !has_no_space_alarm(&self.parts.shared.alarms.list())
+            && !self.unreported_alarms.exists.swap(true, Relaxed)
+        {
+            self.unreported_alarms.detected.notify_one();
         }
     }
 
@@ -115,34 +122,34 @@ impl Service {
     async fn maintain_no_space_alarm(&self) {
         let mut was_full = false;
         loop {
-            _ = timeout(PAUSE, self.unreported.found.notified()).await;
+            _ = timeout(MAX_POLL_INTERVAL, self.unreported_alarms.detected.notified()).await;
             // A new leader keeps an existing alarm until it has measured the store itself.
-            let Observation { own_term_committed: leads, term, .. } = *self.observed.borrow();
+            let Observation { own_term_committed: is_leader, term, .. } = *self.observed.borrow();
             let is_measured = self.parts.shared.quota.is_measured_in(term);
             let (is_full, alarms) = (self.is_full(), self.parts.shared.alarms.list());
             let has_changed = mem::replace(&mut was_full, is_full) != is_full;
-            if !is_full || has_no_space(&alarms) {
-                self.unreported.exists.store(false, Relaxed);
+            if !is_full || has_no_space_alarm(&alarms) {
+                self.unreported_alarms.exists.store(false, Relaxed);
             } else if has_changed {
-                self.unreported.exists.store(true, Relaxed);
+                self.unreported_alarms.exists.store(true, Relaxed);
             }
             let automatic = alarms.into_iter().find(|alarm| alarm.is_automatic);
             self.was_full.fetch_or(has_changed || is_full || automatic.is_some(), Relaxed);
             let command = match automatic {
-                Some(alarm) if is_measured && !is_full && !self.parts.memory.lacks_room() => {
-                    ExtraCommand::ClearAlarm(alarm)
+                Some(alarm) if is_measured && !is_full && !self.parts.memory.is_at_ceiling() => {
+                    AlarmCommand::ClearAlarm(alarm)
                 }
                 // Wait for the measurement, because the local store can be temporarily oversized during log replay.
-                None if is_measured && self.unreported.exists.load(Relaxed) => {
-                    ExtraCommand::RaiseAlarm(self.no_space_alarm())
+                None if is_measured && self.unreported_alarms.exists.load(Relaxed) => {
+                    AlarmCommand::RaiseAlarm(self.no_space_alarm())
                 }
                 _ => continue,
             };
-            if leads && self.replicates_alarms() {
+            if is_leader && self.replicates_alarms() {
                 let mut body = Vec::new();
                 command.encode(&mut body);
                 match self.parts.shared.clock.propose_encoded(&self.parts.node, term, body).await {
-                    Ok(_) => self.unreported.exists.store(false, Relaxed),
+                    Ok(_) => self.unreported_alarms.exists.store(false, Relaxed),
                     Err(error) => tracing::debug!(%error, "cannot update the NOSPACE alarm yet; retrying"),
                 }
             }
@@ -150,6 +157,6 @@ impl Service {
     }
 }
 
-fn has_no_space(alarms: &[Alarm]) -> bool {
+fn has_no_space_alarm(alarms: &[Alarm]) -> bool {
     alarms.iter().any(|alarm| alarm.kind == AlarmKind::NoSpace)
 }

@@ -21,7 +21,7 @@ use crate::tasks::notifier::Notifier;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Condition {
     /// The node has had no leader for two election timeouts.
-    pub(crate) misses_leader: bool,
+    pub(crate) is_leader_missing: bool,
     /// The node has had no leader for [`NO_LEADER_TIMEOUT`].
     pub(crate) has_lost_leader: bool,
     /// The node is serving watches but has not caught up with the leader for a long time, possibly due to a hung disk.
@@ -40,12 +40,12 @@ pub(crate) struct Condition {
 pub(crate) struct Health(Arc<watch::Sender<Condition>>);
 
 impl Health {
-    pub(crate) fn now(&self) -> Condition {
+    pub(crate) fn current(&self) -> Condition {
         *self.0.borrow()
     }
 
     /// Waits until the condition satisfies `is_bad`, and returns it.
-    pub(crate) async fn until(&self, is_bad: impl FnMut(&Condition) -> bool) -> Condition {
+    pub(crate) async fn wait_for(&self, is_bad: impl FnMut(&Condition) -> bool) -> Condition {
         *self.0.subscribe().wait_for(is_bad).await.expect("this value holds the sender")
     }
 
@@ -60,62 +60,64 @@ impl Health {
     /// Keeps the condition current. Returns when the node has stopped.
     pub(crate) async fn run(self, node: NodeHandle<Store>, watches: Notifier, election_timeout: Duration) {
         let timeout = NO_LEADER_TIMEOUT.max(3 * election_timeout);
-        let leader = self.follow_leader(&node, 2 * election_timeout, timeout);
-        let progress = self.follow_progress(&node, &watches, timeout.max(6 * election_timeout));
-        tokio::join!(leader, progress, self.follow_pending_entries(&node, election_timeout));
+        let leader = self.monitor_leader(&node, 2 * election_timeout, timeout);
+        let progress = self.monitor_progress(&node, &watches, timeout.max(6 * election_timeout));
+        tokio::join!(leader, progress, self.monitor_pending_entries(&node, election_timeout));
     }
 
     /// Detects entries that stay unapplied, the only sign that a majority's disks are hung: reads need no disk and still
     /// succeed.
-    async fn follow_pending_entries(&self, node: &NodeHandle<Store>, election_timeout: Duration) {
+    async fn monitor_pending_entries(&self, node: &NodeHandle<Store>, election_timeout: Duration) {
         let mut detector = StallDetector::new(APPLY_CHECK_INTERVAL, election_timeout);
         while let Some(status) = node.status().await {
             let applied = status.applied.index;
             let is_stalled = detector.check(applied, status.raft.last.index);
             self.update(|condition| {
                 condition.stalled_at = is_stalled.then_some(applied);
-                condition.network_fault = NetworkFault::of(&status.raft, is_stalled);
+                condition.network_fault = NetworkFault::detect(&status.raft, is_stalled);
             });
             sleep(APPLY_CHECK_INTERVAL).await;
         }
     }
 
-    async fn follow_leader(&self, node: &NodeHandle<Store>, missed_after: Duration, lost_after: Duration) {
+    async fn monitor_leader(&self, node: &NodeHandle<Store>, missed_after: Duration, lost_after: Duration) {
         let mut observed = node.observe();
-        while observed.wait_for(|seen| seen.leader.is_none()).await.is_ok() {
+        while observed.wait_for(|observation| observation.leader.is_none()).await.is_ok() {
             let reports = async {
                 sleep(missed_after).await;
-                self.update(|condition| condition.misses_leader = true);
+                self.update(|condition| condition.is_leader_missing = true);
                 sleep(lost_after - missed_after).await;
                 self.update(|condition| condition.has_lost_leader = true);
                 std::future::pending().await
             };
             tokio::select! {
                 biased;
-                is_running = async { observed.wait_for(|seen| seen.leader.is_some()).await.is_ok() } => if !is_running {
+                is_running = async { observed.wait_for(|observation| observation.leader.is_some()).await.is_ok() } => if !is_running {
                     return;
                 },
                 () = reports => {}
             }
-            self.update(|condition| (condition.misses_leader, condition.has_lost_leader) = (false, false));
+            self.update(|condition| {
+                (condition.is_leader_missing, condition.has_lost_leader) = (false, false)
+            });
         }
     }
 
-    async fn follow_progress(&self, node: &NodeHandle<Store>, watches: &Notifier, timeout: Duration) {
-        let (mut before, mut current_at) = (LogIndex::ZERO, Instant::now());
+    async fn monitor_progress(&self, node: &NodeHandle<Store>, watches: &Notifier, timeout: Duration) {
+        let (mut last_applied, mut caught_up_at) = (LogIndex::ZERO, Instant::now());
         while let Some(status) = node.status().await {
-            let has_applied = std::mem::replace(&mut before, status.applied.index) < before;
-            let is_needed = watches.count() > 0 || self.now().is_stuck;
-            // Without a leader, `follow_leader` reports the problem.
+            let has_applied = std::mem::replace(&mut last_applied, status.applied.index) < last_applied;
+            let is_needed = watches.count() > 0 || self.current().is_stuck;
+            // Without a leader, `monitor_leader` reports the problem.
             let is_leaderless = status.raft.leader.is_none();
             // If no entry was applied, either the cluster is idle or this node is stuck. A linearizable read
             // distinguishes the two, because it does not succeed on a stuck node.
-            let limit = (current_at + timeout).max(Instant::now() + APPLY_CHECK_INTERVAL);
-            let read = async { timeout_at(limit, node.read(Consistency::Linearizable, |_| ())).await };
+            let deadline = (caught_up_at + timeout).max(Instant::now() + APPLY_CHECK_INTERVAL);
+            let read = async { timeout_at(deadline, node.read(Consistency::Linearizable, |_| ())).await };
             if has_applied || is_leaderless || !is_needed || matches!(read.await, Ok(Ok(()))) {
-                current_at = Instant::now();
+                caught_up_at = Instant::now();
             }
-            self.update(|condition| condition.is_stuck = current_at.elapsed() >= timeout);
+            self.update(|condition| condition.is_stuck = caught_up_at.elapsed() >= timeout);
             sleep(APPLY_CHECK_INTERVAL).await;
         }
     }
@@ -128,7 +130,7 @@ impl Service {
 
     /// Whether a stall was detected and no entry has been applied since.
     pub(super) async fn is_stalled(&self) -> bool {
-        let Some(stalled_at) = self.health().now().stalled_at else { return false };
+        let Some(stalled_at) = self.health().current().stalled_at else { return false };
         self.parts.node.status().await.is_none_or(|status| status.applied.index == stalled_at)
     }
 }

@@ -21,7 +21,7 @@ pub(crate) struct Backpressure(Arc<Counter>);
 struct Counter {
     memory: Arc<Account>,
     bytes: AtomicUsize,
-    fewer: Notify,
+    drained: Notify,
 }
 
 /// A buffer whose length is included in `backpressure`. The counter decreases when the last slice of the buffer is
@@ -33,7 +33,7 @@ struct Counted {
 
 impl Backpressure {
     pub(crate) fn new(memory: Arc<Account>) -> Self {
-        Self(Arc::new(Counter { memory, bytes: AtomicUsize::new(0), fewer: Notify::new() }))
+        Self(Arc::new(Counter { memory, bytes: AtomicUsize::new(0), drained: Notify::new() }))
     }
 
     pub(crate) fn unread(&self) -> usize {
@@ -57,13 +57,13 @@ impl Backpressure {
 
     /// Waits until [`admits`](Self::admits) is true.
     pub(crate) async fn ready(&self, bytes: usize) {
-        let Counter { memory, fewer, .. } = &*self.0;
+        let Counter { memory, drained, .. } = &*self.0;
         while !self.admits(bytes) {
-            let fewer = fewer.notified();
+            let drained = drained.notified();
             if self.is_ready() {
                 memory.poll_until(|| memory.admits(Use::Unread, bytes).then_some(())).await;
             } else {
-                fewer.await;
+                drained.await;
             }
         }
     }
@@ -75,11 +75,11 @@ impl Backpressure {
             return data;
         }
         self.add(data.len());
-        self.counted(data)
+        self.release_on_drop(data)
     }
 
     /// Increases the counter by the `bytes` that the caller has appended to a buffer. To decrease
-    /// the counter again, the caller later passes the buffer to [`counted`](Self::counted), or
+    /// the counter again, the caller later passes the buffer to [`release_on_drop`](Self::counted), or
     /// calls [`remove`](Self::remove).
     pub(crate) fn add(&self, bytes: usize) {
         self.0.memory.add(Use::Unread, bytes);
@@ -91,13 +91,13 @@ impl Backpressure {
         self.0.memory.remove(Use::Unread, bytes);
         let before = self.0.bytes.fetch_sub(bytes, Ordering::SeqCst);
         if (before - bytes..before).contains(&MAX_UNREAD_BYTES) {
-            self.0.fewer.notify_waiters();
+            self.0.drained.notify_waiters();
         }
     }
 
     /// Wraps `data`, so that dropping it decreases the counter. The caller must already have
     /// counted `data` with [`add`](Self::add).
-    pub(crate) fn counted(&self, data: impl Into<Bytes>) -> Bytes {
+    pub(crate) fn release_on_drop(&self, data: impl Into<Bytes>) -> Bytes {
         Bytes::from_owner(Counted { data: data.into(), backpressure: self.clone() })
     }
 }

@@ -10,16 +10,16 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::Service;
-use crate::backup::data_dir::continue_with_log;
+use crate::backup::data_dir::apply_remaining_log;
 use crate::limits::FAILED_STEP_BACKOFF;
 use crate::store::Store;
 
 /// How a node without a leader handles a backup request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WithoutLeader {
-    Refuses,
+    Refuse,
     /// Builds the backup from every entry in the node's own log, as `kvd recover` would.
-    SavesOwnLog,
+    UseLocalLog,
 }
 
 impl Service {
@@ -34,11 +34,11 @@ impl Service {
         without_leader: WithoutLeader,
     ) -> Result<Store, Refusal> {
         let mut copy = match without_leader {
-            WithoutLeader::Refuses => self.current_copy(user).await?,
-            WithoutLeader::SavesOwnLog => tokio::select! {
+            WithoutLeader::Refuse => self.linearizable_copy(user).await?,
+            WithoutLeader::UseLocalLog => tokio::select! {
                 biased;
-                _ = self.health().until(|now| now.misses_leader) => self.copy_of_own_log(user).await?,
-                copy = self.current_copy_after_election(user) => copy?,
+                _ = self.health().wait_for(|condition| condition.is_leader_missing) => self.copy_from_local_log(user).await?,
+                copy = self.linearizable_copy_with_retries(user) => copy?,
             },
         };
         // Replace the signing secret, so that the backup cannot be used to forge tokens for this cluster. This runs on a
@@ -50,15 +50,15 @@ impl Service {
         copy.await.ok_or(Refusal::NotApplied(Reason::Stopping))
     }
 
-    async fn current_copy(&self, user: UserId) -> Result<Store, Refusal> {
+    async fn linearizable_copy(&self, user: UserId) -> Result<Store, Refusal> {
         let copy = move |store: &Store| store.access().rights(user)?.everything().map(|()| store.clone());
         let copied = self.parts.node.read(Consistency::Linearizable, copy).await;
         copied.map_err(|error| self.read_refusal(error))?.map_err(Refusal::Access)
     }
 
-    async fn current_copy_after_election(&self, user: UserId) -> Result<Store, Refusal> {
+    async fn linearizable_copy_with_retries(&self, user: UserId) -> Result<Store, Refusal> {
         loop {
-            match self.current_copy(user).await {
+            match self.linearizable_copy(user).await {
                 Err(
                     Refusal::NoLeader
                     | Refusal::NotLeader { .. }
@@ -73,15 +73,15 @@ impl Service {
 
     /// Copies the store and replays the rest of the log onto the copy. A node that restarted without a leader has applied
     /// only its snapshot, and a follower may have acknowledged entries that it has not applied.
-    async fn copy_of_own_log(&self, user: UserId) -> Result<Store, Refusal> {
+    async fn copy_from_local_log(&self, user: UserId) -> Result<Store, Refusal> {
         self.access().rights(user).and_then(|rights| rights.everything()).map_err(Refusal::Access)?;
         let copied =
             self.parts.node.read_in_background(LogIndex::ZERO, |store, applied| (store.detached(), applied));
         let (store, applied) = copied.await.map_err(|error| self.read_refusal(error))?;
         let dir = self.parts.dir.clone();
-        let continued = spawn_blocking(move || continue_with_log(&dir, store, applied)).await;
+        let replayed = spawn_blocking(move || apply_remaining_log(&dir, store, applied)).await;
         let (store, last) =
-            continued.map_err(|_stopping| Refusal::NotApplied(Reason::Stopping))?.map_err(|error| {
+            replayed.map_err(|_stopping| Refusal::NotApplied(Reason::Stopping))?.map_err(|error| {
                 tracing::error!("cannot save a backup without a leader: {error}");
                 Refusal::NoLeader
             })?;

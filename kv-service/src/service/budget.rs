@@ -23,7 +23,7 @@ use bytes::Bytes;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
 
-use eviction::{Shortfall, Stalled};
+use eviction::{EvictionState, Shortfall};
 use pressure::Pressure;
 pub(crate) use windows::WindowGrant;
 
@@ -131,7 +131,7 @@ pub(crate) struct Account {
     /// Lets only one task per connection poll for memory at a high rate. Other tasks queue here.
     polling: Semaphore,
     may_be_evicted: Notify,
-    stalled: Stalled,
+    stalled: EvictionState,
     /// See [`mark_restricted`](Self::mark_restricted).
     is_restricted: AtomicBool,
 }
@@ -209,7 +209,7 @@ impl Budget {
             retried_reads: AtomicUsize::new(0),
             polling: Semaphore::new(1),
             may_be_evicted: Notify::new(),
-            stalled: Stalled::default(),
+            stalled: EvictionState::default(),
             is_restricted: AtomicBool::new(false),
         });
         self.accounts().insert(account.id, Arc::downgrade(&account));
@@ -234,11 +234,11 @@ impl Account {
 
     /// Whether the account may hold `bytes` more.
     pub(crate) fn admits(&self, purpose: Use, bytes: usize) -> bool {
-        self.admits_part(purpose, bytes, bytes, OnShortage::Wait)
+        self.admits_growth(purpose, bytes, bytes, OnShortage::Wait)
     }
 
     /// Whether the account may grow a reservation by `bytes`, to a total of `length`.
-    fn admits_part(&self, purpose: Use, bytes: usize, length: usize, on_shortage: OnShortage) -> bool {
+    fn admits_growth(&self, purpose: Use, bytes: usize, length: usize, on_shortage: OnShortage) -> bool {
         let (Budget { used, request_bytes, shortage, .. }, total) = (&*self.budget, self.budget.total());
         let held = bytes
             + self.held(match purpose {
@@ -275,7 +275,7 @@ impl Account {
         let missing = missing.max(self.missing_under_pressure(purpose, bytes, on_shortage));
         let fits = fits_purpose && missing == 0;
         let shortfall = if purpose == Use::Open { &self.open_shortfall } else { &self.call_shortfall };
-        if !fits && shortfall.note((held - bytes).max(missing - missing / 5)) {
+        if !fits && shortfall.record((held - bytes).max(missing - missing / 5)) {
             shortage.notify_one();
         }
         fits
@@ -298,7 +298,7 @@ impl Account {
 
     /// Like [`try_take`](Self::try_take), for a call that fails instead of waiting.
     pub(crate) fn try_take_now(self: &Arc<Self>, purpose: Use, bytes: usize) -> Option<Share> {
-        self.admits_part(purpose, bytes, bytes, OnShortage::Fail).then(|| self.charge(purpose, bytes))
+        self.admits_growth(purpose, bytes, bytes, OnShortage::Fail).then(|| self.charge(purpose, bytes))
     }
 
     /// Waits until the account may hold `bytes` more, and reserves them.
@@ -313,7 +313,7 @@ impl Account {
             return done;
         }
         Box::pin(async {
-            let (mut polling, mut pause) = (None, INITIAL_MEMORY_BACKOFF);
+            let (mut polling, mut backoff) = (None, INITIAL_MEMORY_BACKOFF);
             loop {
                 if polling.is_none() {
                     // Time out, because the permit holder may be suspended or waiting for another kind of memory.
@@ -322,19 +322,19 @@ impl Account {
                 if let Some(done) = attempt() {
                     return done;
                 }
-                sleep(pause).await;
-                pause = MAX_MEMORY_BACKOFF.min(2 * pause);
+                sleep(backoff).await;
+                backoff = MAX_MEMORY_BACKOFF.min(2 * backoff);
             }
         })
         .await
     }
 
     /// Charges a response to this account until its last slice is dropped. Small responses are not charged.
-    pub(crate) fn unread(self: &Arc<Self>, answer: impl Into<Bytes>) -> Bytes {
-        let answer = answer.into();
-        match answer.len() {
-            ..MIN_CHARGED_RESPONSE_BYTES => answer,
-            bytes => self.charge(Use::Unread, bytes).attach(answer),
+    pub(crate) fn charge_response(self: &Arc<Self>, response: impl Into<Bytes>) -> Bytes {
+        let response = response.into();
+        match response.len() {
+            ..MIN_CHARGED_RESPONSE_BYTES => response,
+            bytes => self.charge(Use::Unread, bytes).attach(response),
         }
     }
 
@@ -379,11 +379,11 @@ impl Account {
 impl Drop for Account {
     fn drop(&mut self) {
         let was_evicted = self.budget.accounts().remove(&self.id).is_none();
-        for (left, shortfall) in
+        for (inherited, shortfall) in
             self.budget.closed_shortfalls.iter().zip([&self.call_shortfall, &self.open_shortfall])
         {
             if let Some(bytes) = shortfall.take().filter(|_| !was_evicted) {
-                left.note(bytes);
+                inherited.record(bytes);
             }
         }
     }
@@ -411,7 +411,7 @@ impl Share {
     /// Resizes the share if the budget allows it. Returns whether it did.
     pub(crate) fn try_resize(&mut self, bytes: usize) -> bool {
         let admits = |account: &Arc<Account>| {
-            account.admits_part(self.purpose, bytes - self.bytes, bytes, OnShortage::Fail)
+            account.admits_growth(self.purpose, bytes - self.bytes, bytes, OnShortage::Fail)
         };
         let fits = bytes <= self.bytes || self.account.as_ref().is_none_or(admits);
         if fits {
@@ -420,7 +420,7 @@ impl Share {
         fits
     }
 
-    pub(crate) fn use_for(&mut self, purpose: Use) {
+    pub(crate) fn set_purpose(&mut self, purpose: Use) {
         if let Some(account) = self.account.as_ref().filter(|_| purpose != self.purpose) {
             account.add(purpose, self.bytes);
             account.remove(self.purpose, self.bytes);

@@ -6,7 +6,7 @@ use kv_client::protocol::Refusal;
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
-use super::reply::{Answered, CallId, Reply, ReplySink};
+use super::reply::{CallId, Reply, ReplySink, ServiceResponse};
 use super::request::Request;
 use super::{Client, Service, Trace};
 
@@ -17,7 +17,7 @@ struct Call {
 }
 
 struct State {
-    answer: Option<oneshot::Sender<Answered>>,
+    sender: Option<oneshot::Sender<ServiceResponse>>,
     timeout_refusal: Refusal,
 }
 
@@ -34,14 +34,14 @@ impl ReplySink for Call {
     }
 
     fn is_awaited(&self, _call: CallId) -> bool {
-        self.state().answer.as_ref().is_some_and(|answer| !answer.is_closed())
+        self.state().sender.as_ref().is_some_and(|sender| !sender.is_closed())
     }
 
-    fn answer(&self, _call: CallId, mut answered: Answered) {
-        answered.data = self.client.memory.unread(answered.data);
-        if let Some(answer) = self.state().answer.take() {
+    fn respond(&self, _call: CallId, mut response: ServiceResponse) {
+        response.data = self.client.memory.charge_response(response.data);
+        if let Some(sender) = self.state().sender.take() {
             // The send fails if the caller has stopped waiting, which is harmless.
-            drop(answer.send(answered));
+            drop(sender.send(response));
         }
     }
 
@@ -58,22 +58,23 @@ impl Service {
         request: Request,
         client: &Arc<Client>,
         trace: Option<Trace>,
-    ) -> impl Future<Output = Answered> + use<> {
-        let (answer, answered) = oneshot::channel();
+    ) -> impl Future<Output = ServiceResponse> + use<> {
+        let (sender, receiver) = oneshot::channel();
         let (deadline, timeout_refusal) = (request.context.deadline, request.timeout_refusal());
         let call = Arc::new(Call {
-            state: Mutex::new(State { answer: Some(answer), timeout_refusal }),
+            state: Mutex::new(State { sender: Some(sender), timeout_refusal }),
             client: Arc::clone(client),
         });
-        let submitted = self.perform(request, Reply::new(Arc::clone(&call) as _, CallId(0)).traced(trace));
+        let submitted =
+            self.perform(request, Reply::new(Arc::clone(&call) as _, CallId(0)).with_trace(trace));
         let service = Arc::clone(self);
         async move {
-            let answered = async {
+            let response = async {
                 submitted.await;
-                answered.await
+                receiver.await
             };
-            match timeout_at(deadline, answered).await {
-                Ok(Ok(answered)) => answered,
+            match timeout_at(deadline, response).await {
+                Ok(Ok(response)) => response,
                 _ => service.refused(call.state().timeout_refusal.clone()),
             }
         }

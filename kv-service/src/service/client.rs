@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::budget::{Account, Budget, Share, Use};
 use super::fairness::Permits;
-use super::top::{Meter, Watching};
+use super::top::{Meter, WatchGuard};
 use crate::limits::{
     INITIAL_RESULT_RESERVATION_BYTES, MAX_EXPECTED_RESULT_BYTES, MAX_RESULT_RESERVATION_BYTES,
     MIN_RESULT_RESERVATION_BYTES,
@@ -41,7 +41,7 @@ impl Client {
         source: Option<IpAddr>,
         meter: Option<Arc<Meter>>,
     ) -> Arc<Self> {
-        let (memory, permits) = (budget.open_account(), Permits::of_connection());
+        let (memory, permits) = (budget.open_account(), Permits::for_connection());
         Arc::new(Self {
             source,
             memory,
@@ -60,8 +60,8 @@ impl Client {
     }
 
     /// Counts a watch as open until the returned guard is dropped.
-    pub(crate) fn watching(&self) -> Option<Watching> {
-        self.meter.as_ref().map(Meter::watching)
+    pub(crate) fn watching(&self) -> Option<WatchGuard> {
+        self.meter.as_ref().map(Meter::track_watch)
     }
 
     /// Reserves memory for the results of a write that returns values.
@@ -72,7 +72,7 @@ impl Client {
     }
 
     /// Updates the result size estimate with an observed size.
-    pub(super) fn note_results(&self, bytes: usize) {
+    pub(super) fn record_result_size(&self, bytes: usize) {
         let expected = bytes.max(self.expected_results.load(Ordering::Relaxed) / 4 * 3);
         self.expected_results.store(
             expected.clamp(MIN_RESULT_RESERVATION_BYTES, MAX_RESULT_RESERVATION_BYTES),

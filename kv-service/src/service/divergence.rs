@@ -26,17 +26,17 @@ use crate::store::{Alarm, AlarmKind};
 #[derive(Debug, Default)]
 pub(super) struct Divergence {
     findings: Mutex<Findings>,
-    is_due: Notify,
+    check_now: Notify,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Findings {
     /// The log index at which this node's data differs from the majority's.
-    own: Option<u64>,
+    diverged_at: Option<u64>,
     /// Whether any two members have different data.
     has_difference: bool,
     /// The other members that stopped serving keys because they diverged.
-    refusing: Vec<NodeId>,
+    diverged_peers: Vec<NodeId>,
     /// The voters in the majority that this node disagrees with.
     majority: Vec<NodeId>,
 }
@@ -45,11 +45,14 @@ impl Divergence {
     /// Loads the persisted finding, so that a diverged node does not serve wrong data after a restart.
     pub(super) fn load(parts: &Parts) -> Self {
         let stored: Option<(ClusterId, u64)> = parts.files.load(SmallFile::Diverged);
-        let own = stored
+        let diverged_at = stored
             .filter(|(cluster_id, _)| Some(*cluster_id) == parts.local.cluster_id)
             .map(|(_, index)| index);
-        parts.shared.health.update(|condition| condition.has_diverged = own.is_some());
-        Self { findings: Mutex::new(Findings { own, ..Findings::default() }), is_due: Notify::new() }
+        parts.shared.health.update(|condition| condition.has_diverged = diverged_at.is_some());
+        Self {
+            findings: Mutex::new(Findings { diverged_at, ..Findings::default() }),
+            check_now: Notify::new(),
+        }
     }
 
     fn findings(&self) -> MutexGuard<'_, Findings> {
@@ -61,7 +64,7 @@ impl Divergence {
 impl Service {
     /// Fails if this node must not serve keys. The refusal makes a client use another node.
     pub(crate) fn refuse_if_diverged(&self) -> Result<(), Refusal> {
-        if self.health().now().has_diverged {
+        if self.health().current().has_diverged {
             Err(Refusal::NotApplied(Reason::NothingApplied))
         } else {
             Ok(())
@@ -70,83 +73,85 @@ impl Service {
 
     pub(super) fn has_difference(&self) -> bool {
         let findings = self.divergence.findings();
-        findings.has_difference || findings.own.is_some() || !findings.refusing.is_empty()
+        findings.has_difference || findings.diverged_at.is_some() || !findings.diverged_peers.is_empty()
     }
 
     pub(super) fn divergence_alarms(&self) -> Vec<Alarm> {
         let findings = self.divergence.findings();
         let members = findings
-            .own
+            .diverged_at
             .map(|_| self.parts.local.node_id)
             .into_iter()
-            .chain(findings.refusing.iter().copied());
+            .chain(findings.diverged_peers.iter().copied());
         members.map(|id| Alarm { kind: AlarmKind::Corrupt, member: id.get(), is_automatic: true }).collect()
     }
 
-    pub(super) fn own_divergence(&self) -> Option<String> {
-        let index = self.divergence.findings().own?;
+    pub(super) fn local_divergence(&self) -> Option<String> {
+        let index = self.divergence.findings().diverged_at?;
         Some(format!(
             "this node and the majority have different data after entry {index}, so it serves no keys (alarm \
              CORRUPT). This node's data is kept, and may contain writes that the other members lack. To replace \
              the node, first stop it and keep a copy of its data directory. Then, {}",
-            self.parts.profile.words().replace
+            self.parts.profile.remedies().replace
         ))
     }
 
-    pub(super) fn divergence_of_others(&self) -> Option<String> {
+    pub(super) fn peer_divergence(&self) -> Option<String> {
         let text = "members have different data after the same log entry: kvctl status shows their hashes";
-        (self.has_difference() && !self.health().now().has_diverged).then(|| text.to_owned())
+        (self.has_difference() && !self.health().current().has_diverged).then(|| text.to_owned())
     }
 
     pub(super) fn compare_soon(&self) {
-        self.divergence.is_due.notify_one();
+        self.divergence.check_now.notify_one();
     }
 
     pub(crate) async fn detect_divergence(&self) -> Infallible {
         tokio::select! {
             biased;
             never = self.compare_at_intervals() => never,
-            never = self.hand_over_while_diverged() => never,
+            never = self.step_down_while_diverged() => never,
         }
     }
 
     async fn compare_at_intervals(&self) -> Infallible {
-        drop(self.observe().wait_for(|seen| seen.leader.is_some()).await);
+        drop(self.observe().wait_for(|observation| observation.leader.is_some()).await);
         sleep(FIRST_HASH_CHECK_DELAY).await;
         loop {
             self.compare().await;
             sleep(DIVERGENCE_BACKOFF).await;
-            _ = timeout(HASH_CHECK_INTERVAL, self.divergence.is_due.notified()).await;
+            _ = timeout(HASH_CHECK_INTERVAL, self.divergence.check_now.notified()).await;
         }
     }
 
     async fn compare(&self) -> Option<()> {
         let members = self.observed.borrow().configuration.clone()?;
-        let (own, others) = tokio::join!(self.status_message(), self.ask_members());
-        let own = own?.report.status;
-        let hashes = Hashes::of(others.iter().map(|message| &message.report.status).chain([&own]));
+        let (local, others) = tokio::join!(self.status_message(), self.query_members());
+        let local = local?.report.status;
+        let hashes =
+            Hashes::from_statuses(others.iter().map(|message| &message.report.status).chain([&local]));
         let before = self.divergence.findings().clone();
-        let refusing =
+        let diverged_peers =
             others.iter().filter(|message| message.fitness.as_ref().is_some_and(|it| it.has_diverged));
-        let mut refusing: Vec<_> = refusing.filter_map(StatusMessage::id).collect();
-        refusing.sort_unstable();
-        let mut findings = Findings { has_difference: hashes.have_difference(), refusing, ..before.clone() };
+        let mut diverged_peers: Vec<_> = diverged_peers.filter_map(StatusMessage::id).collect();
+        diverged_peers.sort_unstable();
+        let mut findings =
+            Findings { has_difference: hashes.have_difference(), diverged_peers, ..before.clone() };
         match hashes.verdict(self.parts.local.node_id, &members) {
             Some(Verdict::Differs { index, majority }) => {
-                findings.own = before.own.or(Some(index));
+                findings.diverged_at = before.diverged_at.or(Some(index));
                 findings.majority = majority;
             }
             // Only a later index clears the finding, because a restarted node replays entries from before it diverged.
-            Some(Verdict::Agrees { index }) if before.own.is_some_and(|since| index > since) => {
+            Some(Verdict::Agrees { index }) if before.diverged_at.is_some_and(|since| index > since) => {
                 tracing::info!(index, "this node's data matches the majority again");
-                findings.own = None;
+                findings.diverged_at = None;
             }
             Some(Verdict::Agrees { .. }) | None => {}
         }
         *self.divergence.findings() = findings.clone();
-        self.health().update(|condition| condition.has_diverged = findings.own.is_some());
-        if findings.own != before.own {
-            self.parts.files.update(SmallFile::Diverged, self.cluster_id().zip(findings.own)).await;
+        self.health().update(|condition| condition.has_diverged = findings.diverged_at.is_some());
+        if findings.diverged_at != before.diverged_at {
+            self.parts.files.update(SmallFile::Diverged, self.cluster_id().zip(findings.diverged_at)).await;
         }
         if findings != before {
             self.call_members(&PeerRequest::Compare).await;
@@ -155,10 +160,10 @@ impl Service {
     }
 
     /// A diverged node must not lead, because the leader computes write results and sends snapshots for all members.
-    async fn hand_over_while_diverged(&self) -> Infallible {
+    async fn step_down_while_diverged(&self) -> Infallible {
         let mut attempts = 0_usize;
         loop {
-            self.health().until(|now| now.has_diverged).await;
+            self.health().wait_for(|condition| condition.has_diverged).await;
             if self.observed.borrow().role == RoleName::Leader {
                 let majority = self.divergence.findings().majority.clone();
                 let successor = attempts.checked_rem(majority.len()).map(|at| majority[at]);
@@ -182,13 +187,15 @@ enum Verdict {
 }
 
 impl<'a> Hashes<'a> {
-    fn of(statuses: impl Iterator<Item = &'a NodeStatus>) -> Self {
+    fn from_statuses(statuses: impl Iterator<Item = &'a NodeStatus>) -> Self {
         let mut hashes = BTreeMap::<_, BTreeMap<_, _>>::new();
         for NodeStatus { node_id, store, .. } in statuses {
             let Some(id) = super::status::parse_id(node_id) else { continue };
             // Include the current hash: an idle cluster reaches no checkpoint, but all members are at the same index.
-            for known in store.checkpoints.iter().chain([&store.state_hash]).filter(|known| known.index > 0) {
-                hashes.entry(known.index).or_default().insert(id, known.hash.as_str());
+            for checkpoint in
+                store.checkpoints.iter().chain([&store.state_hash]).filter(|checkpoint| checkpoint.index > 0)
+            {
+                hashes.entry(checkpoint.index).or_default().insert(id, checkpoint.hash.as_str());
             }
         }
         Self(hashes)
@@ -196,13 +203,13 @@ impl<'a> Hashes<'a> {
 
     /// Whether any hashes differ. Each member is checked at the latest index that it shares with another member.
     fn have_difference(&self) -> bool {
-        let mut judged = Vec::new();
+        let mut checked = Vec::new();
         for members in self.0.values().rev().filter(|members| members.len() > 1) {
-            let is_news = members.keys().any(|id| !judged.contains(id));
-            if is_news && members.values().min() != members.values().max() {
+            let has_unchecked_member = members.keys().any(|id| !checked.contains(id));
+            if has_unchecked_member && members.values().min() != members.values().max() {
                 return true;
             }
-            judged.extend(members.keys().copied());
+            checked.extend(members.keys().copied());
         }
         false
     }
@@ -210,10 +217,10 @@ impl<'a> Hashes<'a> {
     /// Compares a member with the majority, at the newest entry for which both have a hash.
     fn verdict(&self, member: NodeId, members: &Configuration) -> Option<Verdict> {
         self.0.iter().rev().find_map(|(&index, hashes)| {
-            let own = hashes.get(&member)?;
+            let member_hash = hashes.get(&member)?;
             let agreed =
                 hashes.values().find(|hash| members.quorum().agrees(|id| hashes.get(&id) == Some(hash)))?;
-            if own == agreed {
+            if member_hash == agreed {
                 return Some(Verdict::Agrees { index });
             }
             let mut majority = members.quorum().voters();
@@ -254,7 +261,7 @@ mod tests {
         };
         let members = Configuration::new(1, (1..=4).map(member).collect()).unwrap();
         let statuses: Vec<_> = nodes.iter().zip(1..).map(status).collect();
-        let hashes = Hashes::of(statuses.iter());
+        let hashes = Hashes::from_statuses(statuses.iter());
         let differs =
             |number: &u64| matches!(hashes.verdict(id(*number), &members), Some(Verdict::Differs { .. }));
         (hashes.have_difference(), (1..=4).filter(differs).collect())

@@ -82,30 +82,30 @@ pub(crate) struct Permit {
 }
 
 impl Permits {
-    pub(super) fn of_node(workers: usize, memory_limit: Option<u64>) -> Self {
+    pub(super) fn for_node(workers: usize, memory_limit: Option<u64>) -> Self {
         let workers = workers.min(memory_limit.map_or(usize::MAX, affordable_workers));
         Self(Work::ALL.map(|work| Arc::new(Semaphore::new(work.limits().per_node(workers)))))
     }
 
-    pub(super) fn of_connection() -> Self {
+    pub(super) fn for_connection() -> Self {
         Self(Work::ALL.map(|work| Arc::new(Semaphore::new(work.limits().per_connection))))
     }
 
-    fn of(&self, work: Work) -> Arc<Semaphore> {
+    fn semaphore(&self, work: Work) -> Arc<Semaphore> {
         Arc::clone(&self.0[work as usize])
     }
 
     /// Acquires permits from `connection`, and then from the node (`self`).
     pub(super) async fn acquire(&self, connection: &Self, work: Work, size: usize) -> Permit {
         let _connection = connection
-            .of(work)
+            .semaphore(work)
             .acquire_many_owned(work.permits(size))
             .await
             .expect("the semaphore is never closed");
         Permit {
             _connection,
             _node: self
-                .of(work)
+                .semaphore(work)
                 .acquire_many_owned(work.permits(size))
                 .await
                 .expect("the semaphore is never closed"),
@@ -113,8 +113,11 @@ impl Permits {
     }
 
     pub(super) fn try_acquire(&self, connection: &Self, work: Work, size: usize) -> Option<Permit> {
-        let _connection = connection.of(work).try_acquire_many_owned(work.permits(size)).ok()?;
-        Some(Permit { _connection, _node: self.of(work).try_acquire_many_owned(work.permits(size)).ok()? })
+        let _connection = connection.semaphore(work).try_acquire_many_owned(work.permits(size)).ok()?;
+        Some(Permit {
+            _connection,
+            _node: self.semaphore(work).try_acquire_many_owned(work.permits(size)).ok()?,
+        })
     }
 }
 
@@ -128,7 +131,7 @@ mod tests {
     fn a_request_does_not_wait_behind_the_queue_of_another_connection() {
         for work in Work::ALL {
             let (node, noisy, quiet) =
-                (Permits::of_node(1, None), Permits::of_connection(), Permits::of_connection());
+                (Permits::for_node(1, None), Permits::for_connection(), Permits::for_connection());
             let size = work.limits().per_connection.div_ceil(100);
             let mut queue: Vec<_> = (0..2000).map(|_| Box::pin(node.acquire(&noisy, work, size))).collect();
             let running: Vec<_> = queue.iter_mut().filter_map(FutureExt::now_or_never).collect();

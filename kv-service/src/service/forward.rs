@@ -19,8 +19,8 @@ use tokio::time::{Instant, timeout_at};
 
 pub(super) use old_leader::OldLeader;
 
-use super::peers::{PeerRequest, decode_answer, has_entry};
-use super::reply::{Answered, Reply};
+use super::peers::{PeerRequest, appends_entry, decode_response};
+use super::reply::{Reply, ServiceResponse};
 use super::request::{Caller, Request, margin_before};
 use super::{AFTER_ALL_KEYS, Service, Stage, Work};
 use crate::node::calls::Message;
@@ -30,9 +30,9 @@ use crate::tasks::workers::spawn;
 /// The outcome of trying to forward a request to the leader.
 pub(super) enum Route {
     /// The leader responded, or the request failed.
-    Answered(Answered),
+    Answered(ServiceResponse),
     /// This node has become the leader.
-    Here,
+    Local,
     /// The leader runs a release that supports only peer protocol 1.
     OldLeader,
 }
@@ -48,7 +48,7 @@ pub(crate) enum WriteCheckError {
 
 impl Service {
     /// Whether this node is not the leader, in which case another node must serve writes.
-    pub(super) fn follows(&self) -> bool {
+    pub(super) fn is_follower(&self) -> bool {
         self.observed.borrow().role != RoleName::Leader
     }
 
@@ -71,28 +71,30 @@ impl Service {
                 (request.context.caller, request.body.clone());
             let deadline = margin_before(request.context.deadline);
             let is_change = body.is_write() && !matches!(body, Body::RenewLease { .. });
-            let repeat = if is_change { Repeat::Never } else { Repeat::IsHarmless };
+            let repeat = if is_change { Repeat::Never } else { Repeat::Allowed };
             let head =
                 PeerRequest::Forward { deadline_ms: millis_until(deadline), user, wants_whole_results, body };
-            let answered =
-                match service.ask_leader(head.encode(request.command.clone()), repeat, deadline).await {
-                    Route::Answered(answered) => answered,
+            let response =
+                match service.send_to_leader(head.encode(request.command.clone()), repeat, deadline).await {
+                    Route::Answered(response) => response,
                     Route::OldLeader => {
                         service.forward_to_old_leader(user, &request.body, &request.command, deadline).await
                     }
-                    Route::Here if !reply.is_awaited() => return,
-                    Route::Here => return service.execute(request, reply).await,
+                    Route::Local if !reply.is_awaited() => return,
+                    Route::Local => return service.execute(request, reply).await,
                 };
-            let waits = has_entry(&request.body) && answered.result.is_ok();
+            let must_wait_for_apply = appends_entry(&request.body) && response.result.is_ok();
             drop((head, request));
             reply.enter(Stage::Apply);
             // If the node stops or does not catch up in time, the client gets the response anyway, because the leader
             // has applied the write.
-            let index = LogIndex(answered.index);
-            if waits && let Ok(Ok(())) = timeout_at(deadline, service.parts.node.wait_applied(index)).await {
-                service.seen.note(answered.revision, index);
+            let index = LogIndex(response.index);
+            if must_wait_for_apply
+                && let Ok(Ok(())) = timeout_at(deadline, service.parts.node.wait_applied(index)).await
+            {
+                service.last_reported.record(response.revision, index);
             }
-            reply.send(answered);
+            reply.send(response);
         });
     }
 
@@ -102,28 +104,28 @@ impl Service {
             return Err(WriteCheckError::Stalled);
         }
         let request = PeerRequest::Progress.encode(Bytes::new());
-        let Route::Answered(answered) = self.ask_leader(request, Repeat::IsHarmless, deadline).await else {
+        let Route::Answered(response) = self.send_to_leader(request, Repeat::Allowed, deadline).await else {
             return Ok(());
         };
-        match answered.result {
-            Ok(_) if matches!(decode_head(&answered.data), Ok(true)) => Err(WriteCheckError::Stalled),
+        match response.result {
+            Ok(_) if matches!(decode_head(&response.data), Ok(true)) => Err(WriteCheckError::Stalled),
             // An older leader rejects this request as unknown, which proves that it is reachable.
             Ok(_) | Err(Refusal::BadRequest(_)) => Ok(()),
             Err(refusal) => Err(WriteCheckError::Unreachable(refusal)),
         }
     }
 
-    pub(super) async fn ask_leader(&self, request: Message, repeat: Repeat, deadline: Instant) -> Route {
-        if self.health().now().is_removed {
+    pub(super) async fn send_to_leader(&self, request: Message, repeat: Repeat, deadline: Instant) -> Route {
+        if self.health().current().is_removed {
             return Route::Answered(self.refused(Refusal::NotApplied(Reason::NoMember)));
         }
         let forwarded = self.parts.forwarder.forward(request, repeat, deadline).await;
         let reason = if Instant::now() < deadline { Reason::LeadershipLost } else { Reason::DeadlinePassed };
         let unknown = || self.refused(Refusal::Unknown(reason));
         Route::Answered(match forwarded {
-            Forwarded::Done(answer, _) => decode_answer(answer).unwrap_or_else(unknown),
-            Forwarded::Leads => return Route::Here,
-            Forwarded::OldLeader => return Route::OldLeader,
+            Forwarded::Done(answer, _) => decode_response(answer).unwrap_or_else(unknown),
+            Forwarded::BecameLeader => return Route::Local,
+            Forwarded::LeaderTooOld => return Route::OldLeader,
             Forwarded::NotApplied if Instant::now() < deadline => {
                 self.refused(Refusal::NotApplied(Reason::Stopping))
             }

@@ -24,23 +24,24 @@ impl Service {
     pub(super) fn guard_problems(&self) -> Vec<Problem> {
         let shortage = self.memory_shortage();
         // A memory shortage also causes a stall. Suppress the stall message, which would wrongly blame the disks.
-        let stall = if shortage.is_some() { None } else { self.stall() };
-        let single = [
-            (ProblemKind::Diverged, self.own_divergence()),
+        let stall = if shortage.is_some() { None } else { self.stall_message() };
+        let checks = [
+            (ProblemKind::Diverged, self.local_divergence()),
             (ProblemKind::MemoryTooSmall, shortage),
             (ProblemKind::WritesStalled, stall),
             (ProblemKind::PeerNetwork, self.network_fault()),
             (ProblemKind::SecondCluster, self.foreign_callers()),
             (ProblemKind::Backup, self.parts.backup.as_ref().and_then(|backup| backup.report().note())),
-            (ProblemKind::RecoveredLearner, self.parts.shared.recovered_learner.report()),
-            (ProblemKind::OthersDiverged, self.divergence_of_others()),
-            (ProblemKind::MemoryFull, self.full_memory()),
+            (ProblemKind::RecoveredLearner, self.parts.shared.recovered_learner.warning()),
+            (ProblemKind::OthersDiverged, self.peer_divergence()),
+            (ProblemKind::MemoryFull, self.memory_full_message()),
         ];
         let mut problems: Vec<_> =
-            single.into_iter().filter_map(|(kind, text)| Some(kind.with(text?))).collect();
-        problems.extend(self.refused_copies().iter().map(|text| ProblemKind::CopyRefused.with(text)));
-        problems
-            .extend(self.warnings_of_credentials().iter().map(|text| ProblemKind::Credentials.with(text)));
+            checks.into_iter().filter_map(|(kind, text)| Some(kind.with_message(text?))).collect();
+        problems.extend(self.refused_copies().iter().map(|text| ProblemKind::CopyRefused.with_message(text)));
+        problems.extend(
+            self.credential_warnings().iter().map(|text| ProblemKind::Credentials.with_message(text)),
+        );
         problems
     }
 
@@ -51,7 +52,7 @@ impl Service {
             let now = Instant::now();
             reminders.retain(|_, due| *due > now);
             for problem in self.guard_problems() {
-                let pause = match problem.kind {
+                let interval = match problem.kind {
                     _ if reminders.contains_key(&problem) => continue,
                     // These are logged by the tasks that detect them.
                     ProblemKind::Backup | ProblemKind::RecoveredLearner | ProblemKind::MemoryFull => continue,
@@ -64,13 +65,13 @@ impl Service {
                         GUARD_REMINDER
                     }
                 };
-                reminders.insert(problem, now + pause);
+                reminders.insert(problem, now + interval);
             }
             sleep(GUARD_CHECK_INTERVAL).await;
         }
     }
 
-    fn warnings_of_credentials(&self) -> Vec<String> {
+    fn credential_warnings(&self) -> Vec<String> {
         let mut warnings = self.expiring_certificates();
         // Deduplicate, because the client and peer ports can use the same TLS files.
         warnings.extend(self.parts.tls.iter().flat_map(|tls| tls.risks()).collect::<BTreeSet<_>>());
@@ -87,8 +88,8 @@ impl Service {
         is_locked_out.then(|| text.to_owned())
     }
 
-    fn stall(&self) -> Option<String> {
-        let condition = self.health().now();
+    fn stall_message(&self) -> Option<String> {
+        let condition = self.health().current();
         let suspect = match condition.network_fault {
             Some(_) => "the network between the voters",
             None => "the disks of the voters, the network between them, and that a quorum is running",
@@ -102,7 +103,7 @@ impl Service {
     }
 
     fn network_fault(&self) -> Option<String> {
-        let fault = self.health().now().network_fault?;
+        let fault = self.health().current().network_fault?;
         Some(fault.describe(self.observed.borrow().configuration.as_deref()))
     }
 
@@ -112,14 +113,15 @@ impl Service {
     fn foreign_callers(&self) -> Option<String> {
         let ForeignCaller { caller, cluster_id, expected, at, .. } =
             self.parts.forwarder.calls.peers().foreign_caller()?;
-        let own =
-            self.cluster_id().filter(|own| *own != cluster_id && at.elapsed() < FOREIGN_CALLER_TIMEOUT)?;
+        let local_cluster = self
+            .cluster_id()
+            .filter(|local_cluster| *local_cluster != cluster_id && at.elapsed() < FOREIGN_CALLER_TIMEOUT)?;
         Some(format!(
-            "this node serves cluster {own}, but {caller} of cluster {cluster_id} expects its member {expected} \
+            "this node serves cluster {local_cluster}, but {caller} of cluster {cluster_id} expects its member {expected} \
              at this address. If this node was that member and has lost its data directory, its clients now use a \
              second cluster. In that case, stop this node and replace the member: {}. If this node was never that \
              member, stop the other cluster or correct its member list",
-            self.parts.profile.words().replace
+            self.parts.profile.remedies().replace
         ))
     }
 
@@ -138,7 +140,7 @@ impl Service {
                  member's data directory. If the copy is already up to date, stop the original process instead \
                  and run {} with the new address. If the cluster has no leader, stop the node that reports this \
                  warning, remove {}, and start that node again",
-                self.parts.profile.words().update,
+                self.parts.profile.remedies().update_command,
                 self.parts.files.path(SmallFile::Addresses).display()
             )
         };

@@ -10,13 +10,13 @@ use bytes::Bytes;
 use kv_client::command::Command;
 use raft_core::rng::Rng;
 
-use crate::limits::MIN_CHOSEN_LEASE_ID;
+use crate::limits::MIN_GENERATED_LEASE_ID;
 
 pub(super) struct LeaseIds(AtomicU64);
 
 impl LeaseIds {
     pub(super) fn new(seed: u64) -> Self {
-        Self(AtomicU64::new(MIN_CHOSEN_LEASE_ID + Rng::new(!seed).below(8 * MIN_CHOSEN_LEASE_ID)))
+        Self(AtomicU64::new(MIN_GENERATED_LEASE_ID + Rng::new(!seed).below(8 * MIN_GENERATED_LEASE_ID)))
     }
 
     /// Encodes a `GrantLease` command with the next ID.

@@ -31,11 +31,11 @@ impl Service {
     ) {
         let service = Arc::clone(self);
         spawn(async move {
-            let answered = match service.lease(lease, after, user, deadline, &reply).await {
-                Ok((answer, keys)) => service.answered(Ok(answer), keys.into()),
+            let response = match service.lease(lease, after, user, deadline, &reply).await {
+                Ok((answer, keys)) => service.response(Ok(answer), keys.into()),
                 Err(refusal) => service.refused(refusal),
             };
-            reply.send(answered);
+            reply.send(response);
         });
     }
 
@@ -47,8 +47,8 @@ impl Service {
         deadline: Instant,
         reply: &Reply,
     ) -> Result<(Answer, Vec<u8>), Refusal> {
-        let has_keys = after != AFTER_ALL_KEYS;
-        let size = move |store: &Store| if has_keys { store.count_keys_of_lease(id) } else { 0 };
+        let wants_keys = after != AFTER_ALL_KEYS;
+        let size = move |store: &Store| if wants_keys { store.count_keys_of_lease(id) } else { 0 };
         let times = self.parts.shared.leases.clone();
         let show = move |store: &Store, now| {
             let rights = store.access().rights(user)?;
@@ -56,7 +56,7 @@ impl Service {
                 return Ok((Answer::Applied(Outcome::LeaseUnknown { lease: id }), Vec::new()));
             };
             let (mut page, mut more) = (Vec::new(), false);
-            for key in store.keys_of_lease_after(id, &after).take_while(|_| has_keys) {
+            for key in store.keys_of_lease_after(id, &after).take_while(|_| wants_keys) {
                 if page.len() >= MAX_LEASE_PAGE_BYTES {
                     more = true;
                     break;
@@ -76,11 +76,11 @@ impl Service {
     pub(super) fn list_leases(self: &Arc<Self>, after: u64, user: UserId, deadline: Instant, reply: Reply) {
         let service = Arc::clone(self);
         spawn(async move {
-            let answered = match service.leases(after, user, deadline, &reply).await {
-                Ok(leases) => service.answered(Ok(Answer::Leases), encode_head(&leases).into()),
+            let response = match service.leases(after, user, deadline, &reply).await {
+                Ok(leases) => service.response(Ok(Answer::Leases), encode_head(&leases).into()),
                 Err(refusal) => service.refused(refusal),
             };
-            reply.send(answered);
+            reply.send(response);
         });
     }
 
@@ -95,9 +95,9 @@ impl Service {
         let list = move |store: &Store, now| {
             store.access().rights(user)?;
             let following = store.leases_from(after).skip_while(|lease| after != 0 && lease.id <= after);
-            let listed =
+            let to_status =
                 |lease: Lease| store.may_list(user, lease.id).map(|()| status(store, &times, now, lease));
-            following.take(MAX_LEASES_PER_PAGE).map(listed).collect::<Result<Vec<_>, _>>()
+            following.take(MAX_LEASES_PER_PAGE).map(to_status).collect::<Result<Vec<_>, _>>()
         };
         self.read_leases(reply, deadline, |store| store.stats().leases, list).await
     }
@@ -112,28 +112,28 @@ impl Service {
         size: impl FnOnce(&Store) -> u64 + Send + 'static,
         read: impl FnOnce(&Store, u64) -> Result<T, AccessError> + Send + 'static,
     ) -> Result<T, Refusal> {
-        let (term, clock) = (self.own_term()?, self.parts.shared.clock.clone());
+        let (term, clock) = (self.leader_term()?, self.parts.shared.clock.clone());
         let read = move |store: &Store| (read(store, clock.micros(term)), store.stats());
         let read_if_short = move |store: &Store| {
             if size(store) <= MAX_INLINE_LEASE_ITEMS { Ok(read(store)) } else { Err(read) }
         };
         let result = self.parts.node.read(Consistency::Linearizable, read_if_short).await;
-        let (found, stats) = match result.map_err(|error| self.read_refusal(error))? {
+        let (outcome, stats) = match result.map_err(|error| self.read_refusal(error))? {
             Ok(result) => result,
             Err(read) => {
                 let permit = self.permit_for_read(reply, Work::LongRead, deadline).await?;
                 // Copy after the wait, so that queued requests do not pin old state in memory.
-                let store = self.copy().await?;
+                let store = self.clone_store().await?;
                 let result = tokio::task::spawn_blocking(move || (read(&store), permit));
                 result.await.map_err(|_stopping| Refusal::Busy)?.0
             }
         };
-        self.seen.note(stats.revision, stats.applied_index);
-        found.map_err(Refusal::Access)
+        self.last_reported.record(stats.revision, stats.applied_index);
+        outcome.map_err(Refusal::Access)
     }
 
     /// Returns the term in which this node leads, or a refusal that names the leader.
-    pub(super) fn own_term(&self) -> Result<Term, Refusal> {
+    pub(super) fn leader_term(&self) -> Result<Term, Refusal> {
         let observation = self.observed.borrow();
         if observation.role == RoleName::Leader {
             return Ok(observation.term);
@@ -145,7 +145,7 @@ impl Service {
 }
 
 fn status(store: &Store, times: &LeaseTimes, now: u64, Lease { id, ttl_ms, .. }: Lease) -> LeaseStatus {
-    let left = times.end(id).map(|end| end.saturating_sub(now) / 1000);
+    let remaining_ms = times.expiry(id).map(|end| end.saturating_sub(now) / 1000);
     let keys = store.count_keys_of_lease(id);
-    LeaseStatus { lease: id, ttl_ms, left_ms: left.unwrap_or(ttl_ms), keys }
+    LeaseStatus { lease: id, ttl_ms, left_ms: remaining_ms.unwrap_or(ttl_ms), keys }
 }

@@ -24,26 +24,26 @@ use super::reply::Reply;
 use super::{Caller, Service, Work};
 use crate::limits::{
     ACCESS_CATCH_UP_TIMEOUT, ACCESS_CHECK_INTERVAL, ACCESS_SAVE_INTERVAL, LOGIN_WARNING_INTERVAL,
-    MAX_REMEMBERED_LOGINS,
+    MAX_CACHED_LOGINS,
 };
 use crate::node::poller::Poller;
 use crate::store::token::{token, user_of};
 use crate::store::{Access, SharedAccess, VERSION_3};
 use crate::tasks::workers::spawn;
-use password::{Expected, hash, hash_of, verify};
+use password::{ExpectedHash, hash, lookup_hash, verify};
 use queue::{Client, Queue};
 
 /// A cache of checked passwords, so that a client that reconnects does not cause another slow PBKDF2 run.
 #[derive(Debug, Default)]
 pub(super) struct Logins {
-    right: LoginCache,
+    valid: LoginCache,
     /// The failed logins. They are cached so that clients that keep sending an old password do not
     /// fill the queue for password checks.
-    wrong: LoginCache,
+    invalid: LoginCache,
     /// Serializes password hashing, so that a flood of wrong passwords cannot overload the node.
     queue: Queue,
     /// A second queue only for existing users, see [`Logins::check`].
-    early: Queue,
+    fast_queue: Queue,
     /// One lock per login being verified. Identical logins wait on it instead of occupying queue slots.
     running: Mutex<HashMap<Login, Weak<tokio::sync::Mutex<()>>>>,
     failures: Mutex<Failures>,
@@ -85,7 +85,7 @@ impl Service {
     }
 
     /// Whether this node has applied enough entries since its start to know if authentication is enabled.
-    pub(crate) fn knows_access(&self) -> bool {
+    pub(crate) fn knows_auth_state(&self) -> bool {
         self.logins.is_up_to_date.load(Ordering::Relaxed)
             || (self.access().is_enabled() && !self.state_is_lost())
     }
@@ -95,18 +95,18 @@ impl Service {
     ///
     /// # Errors
     /// There is no leader, or this node does not catch up within [`ACCESS_CATCH_UP_TIMEOUT`].
-    pub(crate) async fn sure_access(&self) -> Result<Arc<Access>, Refusal> {
-        if !self.knows_access() {
-            let late = |_elapsed| Refusal::NotApplied(Reason::DeadlinePassed);
-            let limit = self.parts.forwarder.allowing_for_distance(ACCESS_CATCH_UP_TIMEOUT);
-            timeout(limit, self.catch_up()).await.map_err(late)??;
+    pub(crate) async fn confirmed_access(&self) -> Result<Arc<Access>, Refusal> {
+        if !self.knows_auth_state() {
+            let timed_out = |_elapsed| Refusal::NotApplied(Reason::DeadlinePassed);
+            let limit = self.parts.forwarder.extend_for_latency(ACCESS_CATCH_UP_TIMEOUT);
+            timeout(limit, self.catch_up()).await.map_err(timed_out)??;
         }
         Ok(self.access())
     }
 
     /// Takes a snapshot whenever users or roles change. Until it has a leader, a restarted node has only its snapshot's
     /// state, and older releases enforce the permissions found there. Returns when the node stops.
-    pub(crate) async fn run_access_saving(&self) {
+    pub(crate) async fn snapshot_on_access_changes(&self) {
         let (node, mut was_enabled) = (&self.parts.node, self.access().is_enabled());
         let mut poller = Poller::new(node);
         loop {
@@ -128,7 +128,7 @@ impl Service {
 
     /// On the leader, proposes a token-signing secret for a restored cluster.
     async fn propose_secret(&self) {
-        let (Ok(term), clock) = (self.own_term(), &self.parts.shared.clock) else { return };
+        let (Ok(term), clock) = (self.leader_term(), &self.parts.shared.clock) else { return };
         // Once the clock is anchored in this term, the node has applied any secret that an earlier leader set.
         if clock.is_anchored(term) && self.access().awaits_secret() {
             let command = Command::ChangeAccess {
@@ -145,7 +145,7 @@ impl Service {
     async fn wait_for_secret(&self) -> Result<(), Refusal> {
         let began = Instant::now();
         while self.access().awaits_secret() {
-            if began.elapsed() >= self.parts.forwarder.allowing_for_distance(ACCESS_CATCH_UP_TIMEOUT) {
+            if began.elapsed() >= self.parts.forwarder.extend_for_latency(ACCESS_CATCH_UP_TIMEOUT) {
                 return Err(Refusal::NotApplied(Reason::DeadlinePassed));
             }
             sleep(ACCESS_CHECK_INTERVAL).await;
@@ -156,7 +156,7 @@ impl Service {
     /// Converts etcd's `hashedPassword` field to the internal form of a new password.
     pub(crate) async fn hashed_password(&self, hashed: &str) -> Result<Secret, &'static str> {
         // A node that has just started may not know the cluster version yet.
-        drop(self.sure_access().await);
+        drop(self.confirmed_access().await);
         if self.cluster_version() < Some(VERSION_3) {
             return Err("a hashed password needs cluster version 3: upgrade all members");
         }
@@ -188,7 +188,7 @@ impl Service {
     ) -> Result<UserId, Refusal> {
         // If catching up fails, fall back to the local, possibly stale user list, so that an operator can log in even
         // while the cluster has no leader.
-        drop(self.sure_access().await);
+        drop(self.confirmed_access().await);
         self.wait_for_secret().await?;
         let access = self.access();
         if let Some(user) = self.identify(&access, credentials, source).await? {
@@ -231,14 +231,14 @@ impl Service {
             }
             Credentials::Password { user, password } => (user, password),
         };
-        let (user, hash) = hash_of(access, name);
+        let (user, hash) = lookup_hash(access, name);
         let login = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), &encode_head(&(name, password)));
         let login = (user, login.as_ref().try_into().expect("SHA-256 has 32 bytes"));
-        let is_right = match self.logins.is_right(&login) {
-            Some(is_right) => is_right,
+        let is_valid = match self.logins.cached_result(&login) {
+            Some(is_valid) => is_valid,
             None => self.logins.check(Client::new(source, name), login, &hash, password).await?,
         };
-        Ok(is_right.then_some(user))
+        Ok(is_valid.then_some(user))
     }
 
     /// Refuses a request if it is already certain that the user may not send it. Permissions for
@@ -269,8 +269,8 @@ impl Service {
     pub(super) fn change_access(self: &Arc<Self>, change: AccessChange, user: UserId, reply: Reply) {
         let service = Arc::clone(self);
         spawn(async move {
-            let is_stored = service.cluster_version() >= Some(VERSION_3);
-            let bcrypt_cost = service.parts.config.bcrypt_cost.filter(|_| is_stored);
+            let supports_bcrypt = service.cluster_version() >= Some(VERSION_3);
+            let bcrypt_cost = service.parts.config.bcrypt_cost.filter(|_| supports_bcrypt);
             let Some(change) = service.logins.hash_password(change, bcrypt_cost).await else {
                 return reply.send(service.refused(Refusal::Busy));
             };
@@ -301,7 +301,7 @@ impl Service {
                 return reply.send(service.refused(Refusal::Busy));
             }
             reply.send(match service.access().list(user) {
-                Ok(list) => service.answered(Ok(Answer::Access), encode_head(&list).into()),
+                Ok(list) => service.response(Ok(Answer::Access), encode_head(&list).into()),
                 Err(error) => service.refused(Refusal::Access(error)),
             });
         });
@@ -326,35 +326,35 @@ impl Logins {
         &self,
         client: Client,
         login: Login,
-        hash: &Expected,
+        hash: &ExpectedHash,
         password: &Secret,
     ) -> Result<bool, Refusal> {
-        let _only = self.lock_of(login).lock_owned().await;
-        if let Some(is_right) = self.is_right(&login) {
-            return Ok(is_right);
+        let _guard = self.lock_for(login).lock_owned().await;
+        if let Some(is_valid) = self.cached_result(&login) {
+            return Ok(is_valid);
         }
         if login.0 == UserId::NONE || !self.queue.delays_newcomer(client) {
-            return self.check_in_turn(client, login, hash, password).await;
+            return self.check_in_main_queue(client, login, hash, password).await;
         }
-        let (turn, right, copies) =
-            (self.early.join(client), self.right.clone(), (hash.clone(), password.clone()));
+        let (turn, valid, copies) =
+            (self.fast_queue.join(client), self.valid.clone(), (hash.clone(), password.clone()));
         // Spawn a task, so that a success is cached for the client's retry even if the main queue rejects this attempt.
-        let early = tokio::spawn(async move {
+        let fast_check = tokio::spawn(async move {
             let turn = turn.await.ok()?;
             let check = move || {
                 let _turn = turn;
-                (right.contains(&login) || verify(&copies.0, &copies.1)).then(|| right.insert(login))
+                (valid.contains(&login) || verify(&copies.0, &copies.1)).then(|| valid.insert(login))
             };
             tokio::task::spawn_blocking(check).await.ok()?
         });
         tokio::select! {
             biased;
-            result = self.check_in_turn(client, login, hash, password) => result,
-            Ok(Some(())) = early => Ok(true),
+            result = self.check_in_main_queue(client, login, hash, password) => result,
+            Ok(Some(())) = fast_check => Ok(true),
         }
     }
 
-    fn lock_of(&self, login: Login) -> Arc<tokio::sync::Mutex<()>> {
+    fn lock_for(&self, login: Login) -> Arc<tokio::sync::Mutex<()>> {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         running.retain(|_, lock| lock.strong_count() > 0);
         if let Some(lock) = running.get(&login).and_then(Weak::upgrade) {
@@ -365,25 +365,25 @@ impl Logins {
         lock
     }
 
-    async fn check_in_turn(
+    async fn check_in_main_queue(
         &self,
         client: Client,
         login: Login,
-        hash: &Expected,
+        hash: &ExpectedHash,
         password: &Secret,
     ) -> Result<bool, Refusal> {
         let turn = self.queue.join(client).await.map_err(|_evicted| Refusal::Busy)?;
         // Checks the cache again, because another client may have sent the same login during the wait.
-        if let Some(is_right) = self.is_right(&login) {
-            return Ok(is_right);
+        if let Some(is_valid) = self.cached_result(&login) {
+            return Ok(is_valid);
         }
-        let (hash, password, right, wrong) =
-            (hash.clone(), password.clone(), self.right.clone(), self.wrong.clone());
+        let (hash, password, valid, invalid) =
+            (hash.clone(), password.clone(), self.valid.clone(), self.invalid.clone());
         // The closure owns the turn and saves the result, because it keeps running if the client cancels the call.
         let check = move || {
-            let (_turn, is_right) = (turn, verify(&hash, &password));
-            (if is_right { right } else { wrong }).insert(login);
-            is_right
+            let (_turn, is_valid) = (turn, verify(&hash, &password));
+            (if is_valid { valid } else { invalid }).insert(login);
+            is_valid
         };
         tokio::task::spawn_blocking(check).await.map_err(|_stopping| Refusal::Busy)
     }
@@ -419,9 +419,9 @@ impl Logins {
     }
 
     /// Returns the cached result of a password check, or `None` if this login is not in the cache.
-    fn is_right(&self, login: &Login) -> Option<bool> {
-        let is_right = self.right.contains(login);
-        (is_right || self.wrong.contains(login)).then_some(is_right)
+    fn cached_result(&self, login: &Login) -> Option<bool> {
+        let is_valid = self.valid.contains(login);
+        (is_valid || self.invalid.contains(login)).then_some(is_valid)
     }
 }
 
@@ -432,7 +432,7 @@ impl LoginCache {
 
     fn insert(&self, login: Login) {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.len() >= MAX_REMEMBERED_LOGINS {
+        if known.len() >= MAX_CACHED_LOGINS {
             known.clear();
         }
         known.insert(login);
@@ -441,7 +441,7 @@ impl LoginCache {
 
 /// The credentials for connecting to the client port of a node that runs an older release, or `None` if the cluster never
 /// had users.
-pub(super) fn own_credentials(access: &SharedAccess) -> Option<Credentials> {
+pub(super) fn cluster_credentials(access: &SharedAccess) -> Option<Credentials> {
     token(&access.get(), UserId::CLUSTER).map(Credentials::Token)
 }
 
@@ -453,22 +453,22 @@ mod tests {
     use futures_util::FutureExt;
     use ring::pbkdf2;
 
-    use super::password::NO_PASSWORD;
+    use super::password::DUMMY_HASH;
     use super::*;
     use crate::store::tests::access_with_user;
 
     #[tokio::test]
-    async fn only_a_right_password_is_answered_before_the_guesses_with_unknown_names() {
-        let (logins, mut hash) = (Logins::default(), PasswordHash { iterations: 1, ..NO_PASSWORD });
+    async fn only_a_valid_login_overtakes_guesses_with_unknown_names() {
+        let (logins, mut hash) = (Logins::default(), PasswordHash { iterations: 1, ..DUMMY_HASH });
         pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, NonZeroU32::MIN, &hash.salt, b"right", &mut hash.hash);
-        let hash = Expected { hash, decoy: None };
+        let hash = ExpectedHash { hash, decoy: None };
         let guesses: Vec<_> =
             (0..40).map(|name| logins.queue.join(Client::new(None, &name.to_string()))).collect();
-        let [right, wrong] = ["right", "wrong"].map(|text| Secret(text.to_owned()));
+        let [valid, invalid] = ["right", "wrong"].map(|text| Secret(text.to_owned()));
         let mut refused =
-            Box::pin(logins.check(Client::new(None, "bob"), (UserId(1), [1; 32]), &hash, &wrong));
+            Box::pin(logins.check(Client::new(None, "bob"), (UserId(1), [1; 32]), &hash, &invalid));
         assert!(refused.as_mut().now_or_never().is_none());
-        let accepted = logins.check(Client::new(None, "ann"), (UserId(2), [2; 32]), &hash, &right);
+        let accepted = logins.check(Client::new(None, "ann"), (UserId(2), [2; 32]), &hash, &valid);
         assert_eq!(timeout(Duration::from_secs(60), accepted).await, Ok(Ok(true)));
         assert!(
             refused.as_mut().now_or_never().is_none(),
@@ -479,11 +479,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn equal_logins_of_a_fleet_share_one_check() {
+    async fn identical_concurrent_logins_share_one_check() {
         let logins = Logins::default();
-        let mut hash = PasswordHash { iterations: 1, ..NO_PASSWORD };
+        let mut hash = PasswordHash { iterations: 1, ..DUMMY_HASH };
         pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, NonZeroU32::MIN, &hash.salt, b"right", &mut hash.hash);
-        let hash = Expected { hash, decoy: None };
+        let hash = ExpectedHash { hash, decoy: None };
         let password = Secret("right".to_owned());
         let turn = logins.queue.join(Client::ADMINISTRATOR);
         let host = |number: u8| Client::new(Some([192, 0, 2, number].into()), "app");
@@ -498,7 +498,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_change_with_a_password_needs_a_turn() {
+    async fn only_changes_with_a_password_are_queued() {
         let logins = Logins::default();
         let _waiting: Vec<_> = (0..100).map(|_| logins.queue.join(Client::ADMINISTRATOR)).collect();
         let change = AccessChange::SetPassword { name: "ann".to_owned(), password: Secret(String::new()) };
@@ -519,9 +519,9 @@ mod tests {
     fn a_name_without_a_password_needs_as_much_work_as_a_wrong_password() {
         let (access, password) = (access_with_user("ann").0, Secret(String::new()));
         for name in ["ann", "unknown"] {
-            let (user, found) = hash_of(&access, name);
-            assert_eq!((user, found.hash.iterations), (UserId::NONE, hash(&password, None).iterations));
-            assert!(!verify(&found, &password));
+            let (user, expected) = lookup_hash(&access, name);
+            assert_eq!((user, expected.hash.iterations), (UserId::NONE, hash(&password, None).iterations));
+            assert!(!verify(&expected, &password));
         }
     }
 }

@@ -19,9 +19,9 @@ use raft_core::types::{EntryId, NodeId};
 use tokio::time::{Instant, timeout_at};
 
 use super::Service;
-use super::reply::{Answered, Reply};
-use super::upgrade::without_raise;
-use crate::node::reconfiguration::{self, Unchanged};
+use super::reply::{Reply, ServiceResponse};
+use super::upgrade::cap_version;
+use crate::node::reconfiguration::{self, ReconfigError};
 use crate::store::Rights;
 use crate::tasks::workers::spawn;
 
@@ -34,7 +34,7 @@ pub(super) enum MemberRequest {
 impl Service {
     /// Executes the request in its own task. If the request is not complete at `deadline`, the
     /// client gets an error.
-    pub(super) fn administer(
+    pub(super) fn spawn_member_request(
         self: &Arc<Self>,
         request: MemberRequest,
         user: UserId,
@@ -43,32 +43,32 @@ impl Service {
     ) {
         let service = Arc::clone(self);
         spawn(async move {
-            if let Ok(answered) = timeout_at(deadline, service.perform_member_request(request, user)).await {
-                reply.send(answered);
+            if let Ok(response) = timeout_at(deadline, service.perform_member_request(request, user)).await {
+                reply.send(response);
             }
         });
     }
 
-    async fn perform_member_request(&self, request: MemberRequest, user: UserId) -> Answered {
+    async fn perform_member_request(&self, request: MemberRequest, user: UserId) -> ServiceResponse {
         if let Err(refusal) = self.check_operator(user).await {
             return self.refused(refusal);
         }
         match request {
             MemberRequest::Members { changes, force } => match self.change_members(changes, force).await {
                 Ok(EntryId { term, index }) => {
-                    let done = self.answered(Ok(Answer::MembersChanged), Bytes::new());
-                    Answered { term: term.0, index: index.0, ..done }
+                    let done = self.response(Ok(Answer::MembersChanged), Bytes::new());
+                    ServiceResponse { term: term.0, index: index.0, ..done }
                 }
                 Err(refusal) => self.refused(refusal),
             },
-            MemberRequest::Leader { to } => self.answered(self.move_leader(to).await, Bytes::new()),
+            MemberRequest::Leader { to } => self.response(self.move_leader(to).await, Bytes::new()),
         }
     }
 
     /// Checks that a user has all permissions. A new leader first applies all entries of earlier terms,
     /// because they can change the user's permissions.
     async fn check_operator(&self, user: UserId) -> Result<(), Refusal> {
-        if !self.parts.shared.clock.is_anchored(self.own_term()?) {
+        if !self.parts.shared.clock.is_anchored(self.leader_term()?) {
             let caught_up = self.parts.node.read(Consistency::Linearizable, |_store| ()).await;
             caught_up.map_err(|error| self.read_refusal(error))?;
         }
@@ -90,27 +90,30 @@ impl Service {
         let changes: Result<Vec<_>, _> = changes.into_iter().map(core_change).collect();
         let changes = changes.map_err(Refusal::MembersUnchanged)?;
         tracing::info!(?changes, force, "membership change requested");
-        let silence = (!force).then_some(self.parts.election_timeout);
+        let max_silence = (!force).then_some(self.parts.election_timeout);
         let plan = |members: &_| {
-            let changes = changes.iter().map(|change| without_raise(members, change.clone()));
+            let changes = changes.iter().map(|change| cap_version(members, change.clone()));
             Ok::<_, Infallible>((changes.collect(), BTreeMap::new()))
         };
         // If the leader is not ready, the client retries. Waiting here could time out with an unknown outcome.
-        let changed = reconfiguration::change_members(&self.parts.node, silence, Instant::now(), plan).await;
+        let changed =
+            reconfiguration::change_members(&self.parts.node, max_silence, Instant::now(), plan).await;
         let id = changed.map_err(|error| self.change_refusal(error))?;
         tracing::info!(entry = %id, "membership changed");
         Ok(id)
     }
 
-    fn change_refusal<D>(&self, error: Unchanged<D>) -> Refusal {
+    fn change_refusal<D>(&self, error: ReconfigError<D>) -> Refusal {
         match error {
-            Unchanged::QuorumAtRisk { voters, needed, reachable, silent } => {
+            ReconfigError::QuorumAtRisk { voters, needed, reachable, silent } => {
                 let (voters, needed, reachable) = (count(voters), count(needed), count(reachable));
                 Refusal::MembersUnchanged(ChangeRefusal::QuorumAtRisk { voters, needed, reachable, silent })
             }
-            Unchanged::Propose(ProposeError::Change(error)) => Refusal::MembersUnchanged(unchanged(error)),
-            Unchanged::Propose(error) => self.write_refusal(error),
-            Unchanged::Denied(_) => Refusal::MembersUnchanged(ChangeRefusal::Unchanged),
+            ReconfigError::Propose(ProposeError::Change(error)) => {
+                Refusal::MembersUnchanged(wire_refusal(error))
+            }
+            ReconfigError::Propose(error) => self.write_refusal(error),
+            ReconfigError::Denied(_) => Refusal::MembersUnchanged(ChangeRefusal::Unchanged),
         }
     }
 
@@ -126,7 +129,7 @@ impl Service {
                 TransferError::NotVoter { to } => MoveRefusal::NotVoter { id: to.get() },
                 TransferError::LeadsAlready { id } => MoveRefusal::LeadsAlready { id: id.get() },
                 TransferError::InProgress { to } => MoveRefusal::InProgress { to: to.get() },
-                _ if self.votes_alone() => MoveRefusal::OnlyVoter,
+                _ if self.is_only_voter() => MoveRefusal::OnlyVoter,
                 _ => MoveRefusal::NoSuccessor,
             },
             Err(TransferLeadershipError::NotElected { to, .. }) => MoveRefusal::NotTaken { to: to.get() },
@@ -136,7 +139,7 @@ impl Service {
     }
 
     /// Whether this node is the only voter.
-    fn votes_alone(&self) -> bool {
+    fn is_only_voter(&self) -> bool {
         let observation = self.observed.borrow();
         observation.configuration.as_ref().is_some_and(|members| members.quorum().incoming.len() == 1)
     }
@@ -159,8 +162,8 @@ fn core_change(change: protocol::MemberChange) -> Result<MemberChange, ChangeRef
         protocol::MemberChange::Upgrade { id, newest_version } => {
             MemberChange::Upgrade { id: node(id)?, newest_version }
         }
-        protocol::MemberChange::Put(wished) => {
-            let WishedMember { id, name, peer_address, client_address, newest_version, role } = wished;
+        protocol::MemberChange::Put(requested) => {
+            let WishedMember { id, name, peer_address, client_address, newest_version, role } = requested;
             if peer_address.is_empty() || client_address.is_empty() {
                 return Err(ChangeRefusal::BadText);
             }
@@ -176,7 +179,7 @@ fn core_change(change: protocol::MemberChange) -> Result<MemberChange, ChangeRef
 }
 
 /// Converts a Raft core error to its wire type.
-const fn unchanged(error: ChangeError) -> ChangeRefusal {
+const fn wire_refusal(error: ChangeError) -> ChangeRefusal {
     match error {
         ChangeError::Unchanged => ChangeRefusal::Unchanged,
         ChangeError::UnknownMember { id } => ChangeRefusal::UnknownMember { id: id.get() },

@@ -8,72 +8,76 @@ use kv_client::protocol::decode_head;
 use tokio::time::{Instant, sleep};
 
 use super::Service;
-use super::peers::{PeerRequest, decode_answer};
+use super::peers::{PeerRequest, decode_response};
 use crate::memory::Reports;
 use crate::node::poller::Poller;
 
 /// The bounds of the polling interval.
-const MIN_PAUSE: Duration = Duration::from_millis(100);
-const MAX_PAUSE: Duration = Duration::from_secs(1);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An upper bound on the store's growth rate.
 const MAX_BYTES_PER_MICROSECOND: u64 = 500;
 
 /// The delay before retrying a leadership transfer.
-const HAND_OVER_BACKOFF: Duration = Duration::from_secs(5);
+const TRANSFER_BACKOFF: Duration = Duration::from_secs(5);
 
 impl Service {
-    pub(crate) async fn follow_memory(&self) -> Infallible {
+    pub(crate) async fn run_memory_control(&self) -> Infallible {
         tokio::select! {
             biased;
             never = self.parts.memory.reclaim(&self.parts.node) => never,
-            never = self.follow_voters() => never,
+            never = self.poll_members() => never,
         }
     }
 
-    async fn follow_voters(&self) -> Infallible {
+    async fn poll_members(&self) -> Infallible {
         let (memory, id) = (&self.parts.memory, self.parts.local.node_id);
         if memory.limit().is_none() {
             return std::future::pending().await;
         }
         let mut reports = Reports::default();
-        let mut hand_over_from = Instant::now();
+        let mut next_transfer_at = Instant::now();
         let mut was_refusing = false;
         let mut poller = Poller::new(&self.parts.node);
         loop {
             if memory.activity().memory.is_waiting() {
                 self.estimate_need().await;
             }
-            if self.follows() {
-                memory.follow_members(u64::MAX, false);
-                poller.wait(MIN_PAUSE, false).await;
+            if self.is_follower() {
+                memory.set_cluster_ceiling(u64::MAX, false);
+                poller.wait(MIN_POLL_INTERVAL, false).await;
                 continue;
             }
-            let answers = self.call_members(&PeerRequest::Memory).await.into_iter();
-            let others = answers.filter_map(|answer| decode_head(&decode_answer(answer)?.data).ok());
+            let responses = self.call_members(&PeerRequest::Memory).await.into_iter();
+            let others = responses.filter_map(|response| decode_head(&decode_response(response)?.data).ok());
             reports.update(others.chain([memory.report(id)]));
             let members = self.observed.borrow().configuration.clone();
             let store = memory.activity().memory.footprint();
             if let Some(members) = members {
-                let is_due = memory.is_under_pressure() && Instant::now() >= hand_over_from;
+                let is_due = memory.is_under_pressure() && Instant::now() >= next_transfer_at;
                 if let Some(successor) = reports.successor(&members, memory.report(id)).filter(|_| is_due) {
                     tracing::warn!(to = %successor, "transferring leadership, because this node is short of memory");
                     if let Err(error) = self.parts.node.transfer_leadership(Some(successor)).await {
                         tracing::debug!(%error, "cannot transfer leadership yet; retrying");
-                        hand_over_from = Instant::now() + HAND_OVER_BACKOFF;
+                        next_transfer_at = Instant::now() + TRANSFER_BACKOFF;
                     }
                 }
-                memory.follow_members(reports.ceiling(&members, store.live), !self.follows());
+                memory.set_cluster_ceiling(reports.ceiling(&members, store.live), !self.is_follower());
             }
             if was_refusing != memory.refuses_writes() {
                 was_refusing = !was_refusing;
-                match self.full_memory() {
+                match self.memory_full_message() {
                     Some(text) => tracing::warn!("{text}"),
                     None => tracing::info!("this node no longer refuses writes for lack of memory"),
                 }
             }
-            let left = memory.ceiling().saturating_sub(store.size());
-            sleep(Duration::from_micros(left / MAX_BYTES_PER_MICROSECOND).clamp(MIN_PAUSE, MAX_PAUSE)).await;
+            let headroom = memory.ceiling().saturating_sub(store.size());
+            sleep(
+                Duration::from_micros(headroom / MAX_BYTES_PER_MICROSECOND)
+                    .clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL),
+            )
+            .await;
         }
     }
 
@@ -85,16 +89,16 @@ impl Service {
         let entries = last.saturating_sub(snapshot.0).max(self.parts.log.entries.get());
         let log_bytes = self.parts.log.bytes_recovered.get() + self.parts.log.bytes_written.get();
         let unapplied = last.saturating_sub(status.applied.index.max(snapshot).0);
-        let in_log = unapplied * (log_bytes / entries.max(1));
+        let unapplied_bytes = unapplied * (log_bytes / entries.max(1));
         if status.applied.index < snapshot {
             let loaded = memory.activity().memory.loaded_bytes();
-            memory.estimate_need(loaded, status.snapshot_bytes.saturating_sub(loaded) + in_log);
+            memory.estimate_need(loaded, status.snapshot_bytes.saturating_sub(loaded) + unapplied_bytes);
         } else {
-            memory.estimate_need(status.next_snapshot_bytes, in_log);
+            memory.estimate_need(status.next_snapshot_bytes, unapplied_bytes);
         }
     }
 
-    pub(super) fn full_memory(&self) -> Option<String> {
+    pub(super) fn memory_full_message(&self) -> Option<String> {
         let memory = &self.parts.memory;
         if !memory.refuses_writes() {
             return None;
@@ -102,7 +106,7 @@ impl Service {
         let mut text = "the keys fill the memory on this leader or on a majority of members, so the cluster refuses writes \
              that make the store larger: delete keys, or give the members more memory"
             .to_owned();
-        let competitors = memory.competitors().join(" and ");
+        let competitors = memory.other_consumers().join(" and ");
         if !competitors.is_empty() {
             text +=
                 &format!(". On this leader, {competitors} leave less memory for keys: reduce those first");
@@ -112,6 +116,6 @@ impl Service {
 
     /// The error message to return if the store does not fit in this node's memory.
     pub(crate) fn memory_shortage(&self) -> Option<String> {
-        self.parts.memory.is_too_small().then(|| self.parts.memory.shortage())
+        self.parts.memory.is_too_small().then(|| self.parts.memory.shortage_message())
     }
 }

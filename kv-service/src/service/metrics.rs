@@ -45,7 +45,7 @@ impl Kind {
         (Self::Watch, "watch"),
     ];
 
-    pub(crate) const fn of(body: &Body) -> Self {
+    pub(crate) const fn from_body(body: &Body) -> Self {
         match body {
             Body::Read { .. } | Body::Hash { .. } => Self::Read,
             Body::Write { .. } => Self::Write,
@@ -97,11 +97,11 @@ impl Requests {
     }
 
     /// Records a completed request that started at `began`.
-    pub(crate) fn answered(&self, kind: Kind, began: Instant, refusal: Option<&Refusal>) {
+    pub(crate) fn record(&self, kind: Kind, began: Instant, refusal: Option<&Refusal>) {
         let duration = if kind == Kind::Watch { Duration::ZERO } else { began.elapsed() };
         self.durations[kind as usize].record(duration);
         if let Some(refusal) = refusal {
-            self.refused[reason(refusal)].add(1);
+            self.refused[reason_index(refusal)].add(1);
             let lacks_leader =
                 matches!(refusal, Refusal::NoLeader | Refusal::NotApplied(_) | Refusal::Unknown(_));
             match kind {
@@ -121,7 +121,7 @@ impl Service {
 }
 
 /// The position of a refusal's label in [`REASONS`].
-const fn reason(refusal: &Refusal) -> usize {
+const fn reason_index(refusal: &Refusal) -> usize {
     match refusal {
         Refusal::NotLeader { .. } => 0,
         Refusal::NoLeader => 1,
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_has_its_own_place() {
+    fn all_kinds_are_listed_in_discriminant_order() {
         for (at, (kind, _)) in Kind::ALL.into_iter().enumerate() {
             assert_eq!(kind as usize, at);
         }

@@ -74,30 +74,30 @@ pub(crate) use forward::WriteCheckError;
 use lease_ids::LeaseIds;
 pub(crate) use leases::AFTER_ALL_KEYS;
 use login::Logins;
-use login::own_credentials;
+use login::cluster_credentials;
 use members::MemberRequest;
 pub(crate) use metrics::{GrpcCall, GrpcCalls};
-pub(crate) use peers::ask_status;
-use reads::{Read, Subject};
+pub(crate) use peers::query_status;
+use reads::{Read, ReadTarget};
 pub(crate) use renewals::Renewed;
-pub(crate) use reply::{Answered, CallId, Reply, ReplySink};
+pub(crate) use reply::{CallId, Reply, ReplySink, ServiceResponse};
 use request::Effect;
 pub(crate) use request::{Caller, Request, RequestContext};
 #[cfg(test)]
 pub(crate) use status::Fitness;
 pub(crate) use status::{StatusMessage, member_status};
 use top::{LastScan, Load, SlowLog, Stage};
-pub(crate) use top::{Meter, Trace, Watching};
+pub(crate) use top::{Meter, Trace, WatchGuard};
 
 use crate::backup::continuous;
 use crate::config::url::Advertised;
-use crate::config::{Profile, RequestLimits, ServiceConfig};
+use crate::config::{MembershipConfig, RequestLimits, ServiceConfig};
 use crate::limits::{MAX_BACKUPS_PER_NODE, MAX_REQUEST_TIMEOUT};
 use crate::memory::Memory;
 use crate::node::bootstrap::RecoveredLearner;
 use crate::node::calls::forward::Forwarder;
 use crate::node::data_dir::SideFiles;
-use crate::store::{self, Awaited, SharedAccess, SharedAlarms, Store, VERSION_2};
+use crate::store::{self, AwaitedResult, SharedAccess, SharedAlarms, Store, VERSION_2};
 use crate::tasks::clock::ClusterClock;
 use crate::tasks::lease_expiry::LeaseTimes;
 use crate::tasks::notifier::Notifier;
@@ -110,12 +110,12 @@ pub(crate) struct Service {
     parts: Parts,
     observed: Receiver<Observation>,
     started: Instant,
-    seen: Seen,
+    last_reported: LastReported,
     requests: Arc<Requests>,
     grpc_calls: Arc<GrpcCalls>,
     load: Arc<Load>,
     last_scan: LastScan,
-    unreported: alarms::Unreported,
+    unreported_alarms: alarms::Unreported,
     old_leader: OldLeader,
     /// The random number generator for jitter and new member ids.
     rng: Mutex<Rng>,
@@ -126,16 +126,16 @@ pub(crate) struct Service {
     was_full: AtomicBool,
     permits: Permits,
     /// The single client to which all requests from other nodes are charged.
-    peers: Arc<Client>,
+    peer_client: Arc<Client>,
     /// Limits the number of backups that the node sends at the same time.
-    pub(crate) downloads: Arc<Semaphore>,
+    pub(crate) backup_downloads: Arc<Semaphore>,
 }
 
 /// The parts of a node that a [`Service`] uses.
 pub(crate) struct Parts {
     pub(crate) node: NodeHandle<Store>,
     pub(crate) local: Local,
-    pub(crate) profile: Profile,
+    pub(crate) profile: MembershipConfig,
     pub(crate) advertised: Advertised,
     pub(crate) forwarder: Forwarder,
     /// The seed for jitter and generated ids.
@@ -150,7 +150,7 @@ pub(crate) struct Parts {
     /// The ids of the clusters to which this node belonged before `kvd recover`.
     pub(crate) ancestors: Vec<ClusterId>,
     /// The reason why this node does not serve requests, or `None` while it serves them.
-    pub(crate) note: Receiver<Option<String>>,
+    pub(crate) unavailable_reason: Receiver<Option<String>>,
     pub(crate) shared: Shared,
     pub(crate) budget: Arc<Budget>,
     pub(crate) memory: Arc<Memory>,
@@ -185,7 +185,7 @@ pub(crate) struct Shared {
 /// The newest revision and log index that this node has reported in a response. The node repeats these values in
 /// responses to requests that do not access the store.
 #[derive(Debug, Default)]
-struct Seen {
+struct LastReported {
     revision: AtomicU64,
     index: AtomicU64,
 }
@@ -196,21 +196,21 @@ impl Service {
             observed: parts.node.observe(),
             rng: Mutex::new(Rng::new(parts.seed)),
             lease_ids: LeaseIds::new(parts.seed),
-            peers: Client::new(&parts.budget, None),
-            permits: Permits::of_node(parts.shared.workers.count(), parts.memory.limit()),
+            peer_client: Client::new(&parts.budget, None),
+            permits: Permits::for_node(parts.shared.workers.count(), parts.memory.limit()),
             load: Arc::new(Load::new(SlowLog::new(&parts.config, parts.shared.access.clone()))),
             last_scan: LastScan::default(),
             divergence: divergence::Divergence::load(&parts),
             parts,
             started: Instant::now(),
-            seen: Seen::default(),
+            last_reported: LastReported::default(),
             requests: Arc::default(),
             grpc_calls: Arc::default(),
-            unreported: alarms::Unreported::default(),
+            unreported_alarms: alarms::Unreported::default(),
             old_leader: OldLeader::default(),
             logins: Logins::default(),
             was_full: AtomicBool::new(false),
-            downloads: Arc::new(Semaphore::new(MAX_BACKUPS_PER_NODE)),
+            backup_downloads: Arc::new(Semaphore::new(MAX_BACKUPS_PER_NODE)),
         }
     }
 
@@ -266,7 +266,7 @@ impl Service {
         let mut observed = self.observe();
         tokio::select! {
             biased;
-            _ = self.health().until(|now| now.misses_leader) => {}
+            _ = self.health().wait_for(|now| now.is_leader_missing) => {}
             _ = timeout_at(deadline, observed.wait_for(|seen| seen.leader.is_some())) => {}
         }
         self.has_leader()
@@ -278,7 +278,7 @@ impl Service {
         observation
             .configuration
             .as_ref()
-            .is_some_and(|all| all.member(id).is_some() && !all.quorum().contains(id))
+            .is_some_and(|config| config.member(id).is_some() && !config.quorum().contains(id))
     }
 
     pub(crate) fn term(&self) -> u64 {
@@ -296,10 +296,10 @@ impl Service {
 
     /// Returns the timeout of a request whose client waits for `millis` milliseconds. If `millis` is 0, returns the
     /// default timeout.
-    pub(crate) fn time_limit(&self, millis: u32) -> Duration {
-        let usual = self.parts.config.request_timeout;
-        let wait = if millis == 0 { usual } else { Duration::from_millis(millis.into()) };
-        wait.min(usual.max(MAX_REQUEST_TIMEOUT))
+    pub(crate) fn request_timeout(&self, millis: u32) -> Duration {
+        let default_timeout = self.parts.config.request_timeout;
+        let wait = if millis == 0 { default_timeout } else { Duration::from_millis(millis.into()) };
+        wait.min(default_timeout.max(MAX_REQUEST_TIMEOUT))
     }
 
     /// Executes one request. The returned future completes when the node has accepted the request. The service sends
@@ -316,7 +316,7 @@ impl Service {
             reply.send(self.refused(refusal));
             return Submitted::done();
         }
-        if request.context.caller.forwards && request.needs_leader() && self.follows() {
+        if request.context.caller.forwards && request.needs_leader() && self.is_follower() {
             self.forward(request, reply);
             return Submitted::done();
         }
@@ -324,14 +324,15 @@ impl Service {
             body,
             command,
             effect,
-            unnamed_lease_ms,
+            auto_id_lease_ttl_ms: unnamed_lease_ms,
             context: RequestContext { deadline, share, caller, .. },
             ..
         } = request;
         match body {
             Body::Write { .. } if effect == Effect::None => {
                 return self.read(
-                    Read::new(Subject::Transaction(command), user, deadline, share, reply).for_caller(caller),
+                    Read::new(ReadTarget::Transaction(command), user, deadline, share, reply)
+                        .for_caller(caller),
                 );
             }
             Body::Write { tag } => {
@@ -339,9 +340,9 @@ impl Service {
                 return self.write(tag, caller, command, share, reply);
             }
             Body::Read { consistency, min_revision, query } => {
-                let read = Read::new(Subject::Query(query), user, deadline, share, reply);
-                let waits = !caller.needs_revision_now;
-                return self.read(read.with(consistency, min_revision).waiting(waits));
+                let read = Read::new(ReadTarget::Query(query), user, deadline, share, reply);
+                let waits = !caller.no_revision_wait;
+                return self.read(read.with_consistency(consistency, min_revision).wait_for_revision(waits));
             }
             Body::Watch(query) => self.watch(query, user, deadline, share, reply),
             Body::RenewLease { lease } => self.renew_lease(lease, user, deadline, reply.in_task(share)),
@@ -350,15 +351,15 @@ impl Service {
             }
             Body::Leases { after } => self.list_leases(after, user, deadline, reply.in_task(share)),
             Body::Hash { revision } => {
-                let read = Read::new(Subject::Hash(revision), user, deadline, share, reply);
-                return self.read(read.with(Consistency::Serializable, 0));
+                let read = Read::new(ReadTarget::Hash(revision), user, deadline, share, reply);
+                return self.read(read.with_consistency(Consistency::Serializable, 0));
             }
             Body::Status => {
                 let (service, reply) = (Arc::clone(self), reply.in_task(share));
-                spawn(async move { reply.send(service.answer_status().await) });
+                spawn(async move { reply.send(service.status_response().await) });
             }
             Body::ChangeMembers { changes, force } => {
-                self.administer(
+                self.spawn_member_request(
                     MemberRequest::Members { changes, force },
                     user,
                     deadline,
@@ -368,11 +369,11 @@ impl Service {
             Body::ChangeAccess(change) => self.change_access(change, user, reply.in_task(share)),
             Body::Access => self.show_access(user, deadline, reply.in_task(share)),
             Body::MoveLeader { to } => {
-                self.administer(MemberRequest::Leader { to }, user, deadline, reply.in_task(share))
+                self.spawn_member_request(MemberRequest::Leader { to }, user, deadline, reply.in_task(share))
             }
             Body::Members => {
                 let members = Answer::Members(self.members());
-                reply.send(self.answered(Ok(members), Bytes::new()));
+                reply.send(self.response(Ok(members), Bytes::new()));
             }
         }
         Submitted::done()
@@ -401,8 +402,8 @@ impl Service {
         }
         self.admit(request.context.caller.user, &request.body).map_err(Refusal::Access)?;
         let grows = matches!(request.effect, Effect::Grows | Effect::Copies);
-        if grows && role == RoleName::Leader && self.lacks_room() {
-            self.report_no_room();
+        if grows && role == RoleName::Leader && self.is_out_of_space() {
+            self.report_no_space();
             return Err(Refusal::NoRoom);
         }
         // Refuses a request that needs a newer cluster version, see `crate::service::upgrade`. A node
@@ -434,13 +435,14 @@ impl Service {
     ) -> Submitted {
         reply.enter(Stage::Consensus);
         let envelope = Envelope { tag, user: caller.user, cluster_time_micros: self.cluster_time() };
-        let is_whole = caller.wants_whole_results && self.cluster_version() >= Some(VERSION_2);
+        let full_results = caller.wants_whole_results && self.cluster_version() >= Some(VERSION_2);
         let wall_ms = self.parts.shared.clock.wall_ms(|| self.cluster_version());
-        let command = node::Command { head: store::encode_head(&envelope, is_whole, wall_ms), body };
+        let command = node::Command { head: store::encode_header(&envelope, full_results, wall_ms), body };
         let service = Arc::clone(self);
-        let awaited = reply.result_bytes().map(|bytes| Awaited::new(&self.parts.shared.activity, bytes));
+        let awaited =
+            reply.result_bytes().map(|bytes| AwaitedResult::new(&self.parts.shared.activity, bytes));
         let done = move |result: Result<_, _>| {
-            reply.send(service.written(result));
+            reply.send(service.write_response(result));
             drop((share, awaited));
         };
         self.parts.node.submit(command, done)
@@ -455,11 +457,11 @@ impl Service {
         }
     }
 
-    fn written(&self, result: Result<Applied<store::Applied>, ProposeError>) -> Answered {
+    fn write_response(&self, result: Result<Applied<store::Applied>, ProposeError>) -> ServiceResponse {
         match result {
             Ok(Applied { id, reply }) => {
-                self.seen.note(reply.revision, id.index);
-                Answered {
+                self.last_reported.record(reply.revision, id.index);
+                ServiceResponse {
                     revision: reply.revision,
                     term: id.term.0,
                     index: id.index.0,
@@ -472,16 +474,16 @@ impl Service {
     }
 
     /// Creates the response to a refused request.
-    pub(crate) fn refused(&self, refusal: Refusal) -> Answered {
-        self.answered(Err(refusal), Bytes::new())
+    pub(crate) fn refused(&self, refusal: Refusal) -> ServiceResponse {
+        self.response(Err(refusal), Bytes::new())
     }
 
     /// Creates the response to a request that neither reads nor changes the store.
-    fn answered(&self, result: Result<Answer, Refusal>, data: Bytes) -> Answered {
-        Answered {
-            revision: self.seen.revision.load(Ordering::Relaxed),
+    fn response(&self, result: Result<Answer, Refusal>, data: Bytes) -> ServiceResponse {
+        ServiceResponse {
+            revision: self.last_reported.revision.load(Ordering::Relaxed),
             term: self.term(),
-            index: self.seen.index.load(Ordering::Relaxed),
+            index: self.last_reported.index.load(Ordering::Relaxed),
             result,
             data,
         }
@@ -540,8 +542,8 @@ impl Service {
     }
 }
 
-impl Seen {
-    fn note(&self, revision: u64, index: LogIndex) {
+impl LastReported {
+    fn record(&self, revision: u64, index: LogIndex) {
         self.revision.fetch_max(revision, Ordering::Relaxed);
         self.index.fetch_max(index.0, Ordering::Relaxed);
     }

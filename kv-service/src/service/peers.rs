@@ -21,8 +21,8 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::reply::{Answered, CallId, Reply, ReplySink};
-use super::{Caller, Request, RequestContext, Service, StatusMessage, Use, own_credentials};
+use super::reply::{CallId, Reply, ReplySink, ServiceResponse};
+use super::{Caller, Request, RequestContext, Service, StatusMessage, Use, cluster_credentials};
 use crate::limits::top::PEER_COUNTS_TIMEOUT;
 use crate::limits::{CLAIM_TIMEOUT, PEER_PING_INTERVAL, PEER_STATUS_TIMEOUT};
 use crate::membership::roster::{Applicant, Edit};
@@ -45,7 +45,7 @@ pub(super) enum PeerRequest {
     Renew { deadline_ms: u32, user: UserId, leases: Vec<u64> },
     /// A joining node claims the member id reserved for it. The sender encodes this variant by its tag, `CLAIM_TAG`.
     Claim(Applicant),
-    /// Changes a member. The tail of the response is an [`Edited`](crate::membership::roster::Edited).
+    /// Changes a member. The tail of the response is an [`EditResult`](crate::membership::roster::Edited).
     Edit { deadline_ms: u32, user: UserId, edit: Edit },
     /// Measures the round-trip time. Every release replies with a refusal, which is enough for timing.
     Ping,
@@ -70,22 +70,22 @@ impl PeerRequest {
 }
 
 /// Decodes the response of another node.
-pub(super) fn decode_answer(Message { head, tail }: Message) -> Option<Answered> {
+pub(super) fn decode_response(Message { head, tail }: Message) -> Option<ServiceResponse> {
     let protocol::Reply { revision, term, index, result, .. } = decode_head(&head).ok()?;
-    Some(Answered { revision, term, index, result, data: tail })
+    Some(ServiceResponse { revision, term, index, result, data: tail })
 }
 
-fn decode_status(answer: Message) -> Option<StatusMessage> {
-    serde_json::from_slice(&decode_answer(answer)?.data).ok()
+fn decode_status(response: Message) -> Option<StatusMessage> {
+    serde_json::from_slice(&decode_response(response)?.data).ok()
 }
 
 /// Requests the status of any node, over its peer port.
-pub(crate) async fn ask_status(stream: PeerStream) -> Option<StatusMessage> {
+pub(crate) async fn query_status(stream: PeerStream) -> Option<StatusMessage> {
     decode_status(call_once(stream, &PeerRequest::Status.encode(Bytes::new()), PEER_STATUS_TIMEOUT).await?)
 }
 
 /// The [`ReplySink`] for a single peer request.
-struct Peer {
+struct PeerSink {
     client: Arc<super::Client>,
     responder: Responder,
     deadline: Instant,
@@ -93,7 +93,7 @@ struct Peer {
     has_entry: bool,
 }
 
-impl ReplySink for Peer {
+impl ReplySink for PeerSink {
     fn client(&self) -> &super::Client {
         &self.client
     }
@@ -102,7 +102,7 @@ impl ReplySink for Peer {
         !self.responder.is_closed() && Instant::now() < self.deadline
     }
 
-    fn answer(&self, _: CallId, Answered { revision, term, index, result, data }: Answered) {
+    fn respond(&self, _: CallId, ServiceResponse { revision, term, index, result, data }: ServiceResponse) {
         let verdict = match &result {
             Ok(_) if self.has_entry => {
                 Verdict::Done { committed: Some(EntryId::new(Term(term), LogIndex(index))) }
@@ -142,20 +142,24 @@ impl Handler for Service {
         let is_member = origin.is_member(&self.observed.borrow());
         let reply = |deadline, has_entry| {
             Reply::new(
-                Arc::new(Peer { client: Arc::clone(&self.peers), responder, deadline, has_entry }),
+                Arc::new(PeerSink { client: Arc::clone(&self.peer_client), responder, deadline, has_entry }),
                 CallId(0),
             )
         };
         match decode_head(&request.head) {
             Ok(PeerRequest::Status) => {
                 let reply = reply(began + PEER_STATUS_TIMEOUT, false);
-                spawn(async move { reply.send(service.answer_status().await) });
+                spawn(async move { reply.send(service.status_response().await) });
             }
             Ok(PeerRequest::Forward { deadline_ms, user, wants_whole_results, body }) if is_member => {
-                let (deadline, has_entry) = (began + self.time_limit(deadline_ms), has_entry(&body));
+                let (deadline, has_entry) = (began + self.request_timeout(deadline_ms), appends_entry(&body));
                 let caller = Caller { user, wants_whole_results, ..Caller::default() };
-                let share = self.peers.memory.charge(Use::Running, request.tail.len());
-                match Request::new(body, request.tail, RequestContext { began, deadline, caller, share }) {
+                let share = self.peer_client.memory.charge(Use::Running, request.tail.len());
+                match Request::new(
+                    body,
+                    request.tail,
+                    RequestContext { started_at: began, deadline, caller, share },
+                ) {
                     Ok(request) => {
                         let reply = reply(deadline, has_entry && request.needs_leader());
                         return self.perform(request, reply);
@@ -165,38 +169,38 @@ impl Handler for Service {
                 }
             }
             Ok(PeerRequest::Renew { deadline_ms, user, leases }) if is_member => {
-                let deadline = began + self.time_limit(deadline_ms);
+                let deadline = began + self.request_timeout(deadline_ms);
                 let reply = reply(deadline, false);
-                spawn(async move { reply.send(service.answer_renewals(&leases, user, deadline).await) });
+                spawn(async move { reply.send(service.serve_renewals(&leases, user, deadline).await) });
             }
             Ok(PeerRequest::Claim(node)) => {
                 let reply = reply(began + CLAIM_TIMEOUT, false);
-                spawn(async move { reply.send(service.answer_claim(node, began + CLAIM_TIMEOUT).await) });
+                spawn(async move { reply.send(service.handle_claim(node, began + CLAIM_TIMEOUT).await) });
             }
             Ok(PeerRequest::Edit { deadline_ms, user, edit }) if is_member => {
-                let deadline = began + self.time_limit(deadline_ms);
+                let deadline = began + self.request_timeout(deadline_ms);
                 let reply = reply(deadline, false);
-                spawn(async move { reply.send(service.answer_edit(&edit, user, deadline).await) });
+                spawn(async move { reply.send(service.handle_edit(&edit, user, deadline).await) });
             }
             Ok(PeerRequest::Counts) if is_member => {
                 let reply = reply(began + PEER_COUNTS_TIMEOUT, false);
-                self.workers().spawn(async move { reply.send(service.answer_counts()) });
+                self.workers().spawn(async move { reply.send(service.counts_response()) });
             }
             Ok(PeerRequest::Progress) if is_member => {
                 let reply = reply(began + PEER_STATUS_TIMEOUT, false);
-                spawn(async move { reply.send(service.answer_with(&service.is_stalled().await)) });
+                spawn(async move { reply.send(service.response_with(&service.is_stalled().await)) });
             }
             Ok(PeerRequest::Compare) if is_member => {
                 self.compare_soon();
-                reply(began, false).send(self.answer_with(&()));
+                reply(began, false).send(self.response_with(&()));
             }
             Ok(PeerRequest::AdmitRecorded(member)) if is_member => {
                 self.parts.forwarder.calls.peers().admit_recorded_address(member);
-                reply(began, false).send(self.answer_with(&()));
+                reply(began, false).send(self.response_with(&()));
             }
             Ok(PeerRequest::Memory) if is_member => {
                 reply(began, false)
-                    .send(self.answer_with(&self.parts.memory.report(self.parts.local.node_id)));
+                    .send(self.response_with(&self.parts.memory.report(self.parts.local.node_id)));
             }
             Ok(_) => reply(began, false).send(self.refused(Refusal::NotApplied(Reason::NoMember))),
             Err(_) => {
@@ -209,7 +213,7 @@ impl Handler for Service {
 }
 
 /// Whether the leader appends a log entry for this request and returns its index.
-pub(super) const fn has_entry(body: &Body) -> bool {
+pub(super) const fn appends_entry(body: &Body) -> bool {
     matches!(body, Body::Write { .. } | Body::ChangeAccess(_))
 }
 
@@ -241,30 +245,30 @@ impl Service {
     }
 
     /// Creates a response that carries `tail`. The receiver ignores the `Answer` variant.
-    pub(super) fn answer_with(&self, tail: &impl Serialize) -> Answered {
-        self.answered(Ok(Answer::MembersChanged), encode_head(tail).into())
+    pub(super) fn response_with(&self, tail: &impl Serialize) -> ServiceResponse {
+        self.response(Ok(Answer::MembersChanged), encode_head(tail).into())
     }
 
     fn status_timeout(&self) -> Duration {
-        self.parts.forwarder.allowing_for_distance(PEER_STATUS_TIMEOUT)
+        self.parts.forwarder.extend_for_latency(PEER_STATUS_TIMEOUT)
     }
 
     /// Sends a request to all other members. Returns the responses that arrive in time.
     pub(super) async fn call_members(&self, request: &PeerRequest) -> Vec<Message> {
-        let seen = self.observed.borrow().clone();
-        let members = seen.configuration.iter().flat_map(|members| members.members());
-        let limit = self.status_timeout();
-        let mut calling = JoinSet::new();
+        let observation = self.observed.borrow().clone();
+        let members = observation.configuration.iter().flat_map(|members| members.members());
+        let timeout = self.status_timeout();
+        let mut tasks = JoinSet::new();
         for id in members.map(|member| member.id).filter(|id| *id != self.parts.local.node_id) {
             let calls = self.parts.forwarder.calls.clone();
             let request = request.encode(Bytes::new());
-            calling.spawn(async move { calls.call(id, seen.cluster_id, request, sleep(limit)).await });
+            tasks.spawn(async move { calls.call(id, observation.cluster_id, request, sleep(timeout)).await });
         }
-        calling.join_all().await.into_iter().flatten().map(|answer| answer.message).collect()
+        tasks.join_all().await.into_iter().flatten().map(|response| response.message).collect()
     }
 
     /// Returns the status of every other member that responds in time.
-    pub(super) async fn ask_members(&self) -> Vec<StatusMessage> {
+    pub(super) async fn query_members(&self) -> Vec<StatusMessage> {
         self.call_members(&PeerRequest::Status).await.into_iter().filter_map(decode_status).collect()
     }
 
@@ -277,30 +281,30 @@ impl Service {
     }
 
     /// Requests the status of a member. Returns `None` if the member does not answer in time.
-    pub(crate) async fn report_of(&self, id: NodeId, client_address: &str) -> Option<NodeReport> {
+    pub(crate) async fn member_report(&self, id: NodeId, client_address: &str) -> Option<NodeReport> {
         let request = PeerRequest::Status.encode(Bytes::new());
         match self.parts.forwarder.calls.call(id, None, request, sleep(self.status_timeout())).await {
             Err(CallError::OldPeer) => self
-                .ask_old_peer(client_address, own_credentials(&self.parts.shared.access))
+                .query_old_peer(client_address, cluster_credentials(&self.parts.shared.access))
                 .await
                 .map(NodeReport::from),
-            answer => decode_status(answer.ok()?.message).map(|message| message.report),
+            response => decode_status(response.ok()?.message).map(|message| message.report),
         }
     }
 
     /// Requests the status of a node that is not a member yet. Returns `None` if no node answers at this address.
-    pub(crate) async fn ask_newcomer(&self, peer_address: &str) -> Option<NodeStatus> {
+    pub(crate) async fn query_non_member(&self, peer_address: &str) -> Option<NodeStatus> {
         let (connector, local) = (&*self.parts.connector, self.local());
         if let Some(stream) = open_stream(connector, peer_address, local, GREETING_TIMEOUT).await.ok()? {
-            return ask_status(stream).await.map(|message| message.report.status);
+            return query_status(stream).await.map(|message| message.report.status);
         }
         let greeting = raft_net::greet(connector, peer_address, local, GREETING_TIMEOUT).await.ok()?;
         // The request has no credentials, because a non-member must not learn this node's token.
-        self.ask_old_peer(&greeting.hello.body.client_address, None).await
+        self.query_old_peer(&greeting.hello.body.client_address, None).await
     }
 
     /// Requests the status on the client port, for releases that support only peer protocol 1.
-    async fn ask_old_peer(
+    async fn query_old_peer(
         &self,
         address: &str,
         credentials: Option<protocol::Credentials>,

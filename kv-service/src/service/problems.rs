@@ -7,20 +7,26 @@ use crate::node::health::{Problem, ProblemKind};
 use crate::node::remedies::{AWAIT_SNAPSHOT, RemedyTexts};
 
 /// Released binaries use this prefix for the status note of a node that can never vote again.
-pub(super) const LOST_LOG_END: &str = "the end of its log is lost";
+pub(super) const LOST_LOG_TAIL: &str = "the end of its log is lost";
 
 impl Service {
     /// All problems, the most serious first.
     pub(super) fn problems(&self, raft: &raft_core::Status, is_loading: bool) -> Vec<NodeProblem> {
-        let membership = self.parts.note.borrow().as_deref().map(|text| ProblemKind::NotMember.with(text));
-        let storage = storage_problem(raft, self.parts.profile.words());
-        let loading = is_loading.then(|| ProblemKind::LoadingSnapshot.with("a snapshot is being loaded"));
+        let membership = self
+            .parts
+            .unavailable_reason
+            .borrow()
+            .as_deref()
+            .map(|text| ProblemKind::NotMember.with_message(text));
+        let storage = storage_problem(raft, self.parts.profile.remedies());
+        let loading =
+            is_loading.then(|| ProblemKind::LoadingSnapshot.with_message("a snapshot is being loaded"));
         let first = membership.or(storage).or(loading);
-        first.into_iter().chain(self.guard_problems()).map(publish).collect()
+        first.into_iter().chain(self.guard_problems()).map(to_node_problem).collect()
     }
 }
 
-fn publish(Problem { kind, message }: Problem) -> NodeProblem {
+fn to_node_problem(Problem { kind, message }: Problem) -> NodeProblem {
     let (severity, anchor) = classify(kind);
     NodeProblem::new(kind.code(), severity, &message, &format!("troubleshooting.md#{anchor}"))
 }
@@ -54,10 +60,10 @@ const fn classify(kind: ProblemKind) -> (Severity, &'static str) {
 }
 
 /// Returns why this running node cannot lead or cannot vote, or `None` if it can do both.
-fn storage_problem(raft: &raft_core::Status, words: &RemedyTexts) -> Option<Problem> {
-    let corrupt = |text: String| Some(ProblemKind::CorruptStorage.with(text));
+fn storage_problem(raft: &raft_core::Status, remedies: &RemedyTexts) -> Option<Problem> {
+    let corrupt = |text: String| Some(ProblemKind::CorruptStorage.with_message(text));
     if !raft.may_vote {
-        return corrupt(format!("{LOST_LOG_END}, so the node can never vote again: {}", words.replace));
+        return corrupt(format!("{LOST_LOG_TAIL}, so the node can never vote again: {}", remedies.replace));
     }
     if raft.has_lost_snapshot() {
         return corrupt(format!("its snapshot is corrupt or missing: {AWAIT_SNAPSHOT}"));
@@ -69,7 +75,7 @@ fn storage_problem(raft: &raft_core::Status, words: &RemedyTexts) -> Option<Prob
     }
     let stuck = "its disk is full, or has not responded for an election timeout: the node cannot lead until the disk \
         works. Run df -h on its data directory, and add space or check the disk";
-    (raft.disk_is_full || raft.disk_hangs).then(|| ProblemKind::DiskStuck.with(stuck))
+    (raft.disk_is_full || raft.disk_hangs).then(|| ProblemKind::DiskStuck.with_message(stuck))
 }
 
 #[cfg(test)]
@@ -80,7 +86,7 @@ mod tests {
 
     use super::{RemedyTexts, storage_problem};
 
-    fn ailment(raft: &raft_core::Status) -> Option<String> {
+    fn problem_message(raft: &raft_core::Status) -> Option<String> {
         storage_problem(raft, RemedyTexts::KVD).map(|problem| problem.message)
     }
 
@@ -89,12 +95,12 @@ mod tests {
         let id = NodeId::new(1).expect("1 is not 0");
         let raft = Raft::new(id, Options::default(), 1, Time::ZERO, Recovered::default(), SnapshotMeta::NONE);
         let mut status = raft.expect("nothing is amiss").status();
-        assert_eq!(ailment(&status), None);
+        assert_eq!(problem_message(&status), None);
         status.disk_hangs = true;
-        assert!(ailment(&status).unwrap().contains("disk is full"));
+        assert!(problem_message(&status).unwrap().contains("disk is full"));
         status.first_hole = Some(LogIndex(7));
-        assert!(ailment(&status).unwrap().starts_with("entry 7 of its log"));
+        assert!(problem_message(&status).unwrap().starts_with("entry 7 of its log"));
         status.may_vote = false;
-        assert!(ailment(&status).unwrap().contains("kvctl member replace"));
+        assert!(problem_message(&status).unwrap().contains("kvctl member replace"));
     }
 }

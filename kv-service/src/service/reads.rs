@@ -18,25 +18,25 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::budget::{Share, Use};
 use super::fairness::{Permit, Work};
-use super::reply::{Answered, Reply};
+use super::reply::{Reply, ServiceResponse};
 use super::request::Caller;
 use super::{Service, Stage};
 use crate::limits::{
-    INITIAL_WHOLE_RESULT_BYTES, MAX_INLINE_COMMAND_BYTES, MAX_VISITS_PER_WRITE, MAX_WHOLE_RESULT_BYTES,
+    INITIAL_UNPAGED_RESULT_BYTES, MAX_INLINE_COMMAND_BYTES, MAX_UNPAGED_RESULT_BYTES, MAX_VISITS_PER_WRITE,
 };
 use crate::store::{self, Rights, Store};
 
 /// A read of the store.
 pub(super) struct Read {
-    subject: Subject,
+    target: ReadTarget,
     user: UserId,
     consistency: Consistency,
     /// The lowest revision that the node must have applied.
     min_revision: u64,
     /// Whether a serializable read waits until the node has applied the requested revision.
-    waits: bool,
+    waits_for_revision: bool,
     /// Whether a transaction's ranges are returned unpaginated.
-    is_whole: bool,
+    full_results: bool,
     deadline: Instant,
     /// The memory reserved for the request, which is released after the read.
     _share: Share,
@@ -44,11 +44,11 @@ pub(super) struct Read {
     /// The permit for work on another thread, or `None` if the read has no permit yet.
     permit: Option<(Work, Permit)>,
     /// The pause before the next attempt, if the node has not applied the revision yet.
-    pause: Duration,
+    retry_delay: Duration,
 }
 
 /// What a read asks for.
-pub(super) enum Subject {
+pub(super) enum ReadTarget {
     Query(Query),
     /// An encoded transaction that changes nothing, and therefore needs no log entry.
     Transaction(Bytes),
@@ -58,51 +58,51 @@ pub(super) enum Subject {
 
 impl Read {
     pub(super) const fn new(
-        subject: Subject,
+        target: ReadTarget,
         user: UserId,
         deadline: Instant,
         share: Share,
         reply: Reply,
     ) -> Self {
-        let (consistency, min_revision, waits) = (Consistency::Linearizable, 0, true);
-        let (permit, pause) = (None, Duration::ZERO);
+        let (consistency, min_revision, waits_for_revision) = (Consistency::Linearizable, 0, true);
+        let (permit, retry_delay) = (None, Duration::ZERO);
         Self {
-            subject,
+            target,
             user,
             consistency,
             min_revision,
-            waits,
-            is_whole: false,
+            waits_for_revision,
+            full_results: false,
             deadline,
             _share: share,
             reply,
             permit,
-            pause,
+            retry_delay,
         }
     }
 
     /// Returns this read with the given consistency and minimum revision.
-    pub(super) fn with(self, consistency: Consistency, min_revision: u64) -> Self {
+    pub(super) fn with_consistency(self, consistency: Consistency, min_revision: u64) -> Self {
         Self { consistency, min_revision, ..self }
     }
 
     /// Applies the caller's transaction options.
     pub(super) fn for_caller(self, caller: Caller) -> Self {
         let consistency = if caller.is_serializable { Consistency::Serializable } else { self.consistency };
-        Self { consistency, is_whole: caller.wants_whole_results, ..self }
+        Self { consistency, full_results: caller.wants_whole_results, ..self }
     }
 
-    fn check(&self, store: &Store) -> Result<(), Refusal> {
+    fn check_access(&self, store: &Store) -> Result<(), Refusal> {
         store
             .access_for_reads()
             .rights(self.user)
-            .and_then(|rights| self.subject.check(rights))
+            .and_then(|rights| self.target.check_access(rights))
             .map_err(Refusal::Access)
     }
 
     /// Sets whether this read waits until the node has applied its revision.
-    pub(super) fn waiting(self, waits: bool) -> Self {
-        Self { waits, ..self }
+    pub(super) fn wait_for_revision(self, waits_for_revision: bool) -> Self {
+        Self { waits_for_revision, ..self }
     }
 }
 
@@ -120,15 +120,15 @@ impl Service {
 
     /// Executes a small read inline on the node's task, and hands any other read to another thread.
     fn dispatch_read(self: &Arc<Self>, mut read: Read, state: Result<(&Store, EntryId), ReadError>) {
-        let Some((store, applied)) = self.readable(&read.reply, state) else { return };
+        let Some((store, applied)) = self.state_or_refuse(&read.reply, state) else { return };
         read.reply.enter(Stage::Execute);
-        if !read.subject.is_long()
-            && let Err(refusal) = read.check(store)
+        if !read.target.is_slow_to_parse()
+            && let Err(refusal) = read.check_access(store)
         {
             return read.reply.send(self.refused(refusal));
         }
         let store::Stats { revision, oldest_revision: oldest, .. } = store.stats();
-        let wanted = read.subject.revision();
+        let wanted = read.target.revision();
         if wanted != 0 && wanted < oldest {
             return read.reply.send(self.refused(Refusal::Compacted { wanted, oldest }));
         }
@@ -139,24 +139,26 @@ impl Service {
                 // A linearizable or lease read already sees all acknowledged writes. So this node is not
                 // lagging: the requested revision does not exist yet. The read fails without waiting.
                 Consistency::Linearizable | Consistency::Lease => read.reply.send(self.refused(refusal)),
-                Consistency::Serializable if !read.waits => read.reply.send(self.refused(refusal)),
+                Consistency::Serializable if !read.waits_for_revision => {
+                    read.reply.send(self.refused(refusal))
+                }
                 Consistency::Serializable => {
                     read.reply.exclude_from_slow_log();
                     read.reply.set_timeout_refusal(refusal);
-                    self.read_later(read, applied.index);
+                    self.retry_read_later(read, applied.index);
                 }
             };
         }
-        let answered = move |(answer, data)| {
+        let to_response = move |(answer, data)| {
             let (term, index) = (applied.term.0, applied.index.0);
-            Answered { revision, term, index, result: Ok(answer), data }
+            ServiceResponse { revision, term, index, result: Ok(answer), data }
         };
         if read.permit.is_none() {
-            if read.user != UserId::CLUSTER && matches!(read.subject, Subject::Query(_)) {
+            if read.user != UserId::CLUSTER && matches!(read.target, ReadTarget::Query(_)) {
                 self.parts.shared.activity.ranges.add(1);
             }
-            if let Some(found) = read.subject.look_up(store, None) {
-                return read.reply.send(answered(found));
+            if let Some(found) = read.target.look_up(store, None) {
+                return read.reply.send(to_response(found));
             }
             read.permit = self.try_permit(read.reply.client(), Work::Read).map(|permit| (Work::Read, permit));
         }
@@ -164,9 +166,9 @@ impl Service {
         let (service, store) = (Arc::clone(self), store.clone());
         let run = move || {
             match service.look_up_copy(&read, &store, work) {
-                Ok(Some(found)) => read.reply.send(answered(found)),
+                Ok(Some(found)) => read.reply.send(to_response(found)),
                 Ok(None) => {
-                    let work = read.subject.long_work(&store);
+                    let work = read.target.long_read_queue(&store);
                     service.read_with_permit(read, work);
                 }
                 Err(refusal) => read.reply.send(service.refused(refusal)),
@@ -186,15 +188,15 @@ impl Service {
         store: &Store,
         work: Work,
     ) -> Result<Option<(Answer, Bytes)>, Refusal> {
-        if read.subject.is_long() {
-            read.check(store)?;
+        if read.target.is_slow_to_parse() {
+            read.check_access(store)?;
         }
-        if let (Subject::Transaction(command), Work::LongRead | Work::VeryLongRead) = (&read.subject, work)
+        if let (ReadTarget::Transaction(command), Work::LongRead | Work::VeryLongRead) = (&read.target, work)
             && let Ok(Command::Transaction(transaction)) = Command::parse_wide(command)
         {
-            return self.long_transaction(read, store, &transaction).map(applied).map(Some);
+            return self.long_transaction(read, store, &transaction).map(transaction_response).map(Some);
         }
-        Ok(read.subject.look_up(store, Some(work)))
+        Ok(read.target.look_up(store, Some(work)))
     }
 
     /// Runs a long read-only transaction, aborting if the client stops waiting.
@@ -206,40 +208,40 @@ impl Service {
     ) -> Result<store::Applied, Refusal> {
         let is_wanted = || read.reply.is_awaited();
         let run = |limit| {
-            let done = store.read_while(transaction, limit, &is_wanted);
-            is_wanted().then_some(done).ok_or(Refusal::NotApplied(Reason::DeadlinePassed))
+            let result = store.read_while(transaction, limit, &is_wanted);
+            is_wanted().then_some(result).ok_or(Refusal::NotApplied(Reason::DeadlinePassed))
         };
-        if !read.is_whole {
+        if !read.full_results {
             return run(None);
         }
         let budget = &self.parts.budget;
         // Cap results at a quarter of the budget: a connection may use half, and converting them needs two copies.
-        let (mut limit, most) = (
-            INITIAL_WHOLE_RESULT_BYTES,
-            MAX_WHOLE_RESULT_BYTES.min(budget.total() / 4).min(budget.available() / 2),
+        let (mut limit, max_limit) = (
+            INITIAL_UNPAGED_RESULT_BYTES,
+            MAX_UNPAGED_RESULT_BYTES.min(budget.total() / 4).min(budget.available() / 2),
         );
         loop {
             let _memory =
                 read.reply.client().memory.try_take(Use::Results, 2 * limit).ok_or(Refusal::Busy)?;
-            let done = run(Some(limit))?;
-            if limit == most || !matches!(done.outcome, Outcome::CopiesTooMuch { .. }) {
-                return Ok(done);
+            let result = run(Some(limit))?;
+            if limit == max_limit || !matches!(result.outcome, Outcome::CopiesTooMuch { .. }) {
+                return Ok(result);
             }
-            limit = most.min(4 * limit);
+            limit = max_limit.min(4 * limit);
         }
     }
 
-    /// Repeats a read when the node has applied an entry after `seen`. The pauses between the
+    /// Repeats a read when the node has applied an entry after `applied_index`. The pauses between the
     /// attempts increase, so that many reads of a future revision cannot overload the node.
-    fn read_later(self: &Arc<Self>, mut read: Read, seen: LogIndex) {
+    fn retry_read_later(self: &Arc<Self>, mut read: Read, applied_index: LogIndex) {
         let service = Arc::clone(self);
         self.workers().spawn(async move {
             let applied = async {
-                sleep(read.pause).await;
-                service.parts.node.wait_applied(seen.next()).await
+                sleep(read.retry_delay).await;
+                service.parts.node.wait_applied(applied_index.next()).await
             };
             if let Ok(Ok(())) = timeout_at(read.deadline, applied).await {
-                read.pause = read.pause * 5 / 4 + Duration::from_millis(1);
+                read.retry_delay = read.retry_delay * 5 / 4 + Duration::from_millis(1);
                 service.read(read).await;
             }
         });
@@ -263,24 +265,24 @@ impl Service {
     }
 
     /// Returns a point-in-time copy of the store, in constant time.
-    pub(crate) async fn copy(&self) -> Result<Store, Refusal> {
+    pub(crate) async fn clone_store(&self) -> Result<Store, Refusal> {
         let copied = self.parts.node.read(node::Consistency::Serializable, Store::clone).await;
         copied.map_err(|error| self.read_refusal(error))
     }
 
     /// Returns the state for a read, or refuses the read.
-    fn readable<'a>(
+    fn state_or_refuse<'a>(
         &self,
         reply: &Reply,
         state: Result<(&'a Store, EntryId), ReadError>,
     ) -> Option<(&'a Store, EntryId)> {
         let refusal = match state {
             Err(error) => self.read_refusal(error),
-            Ok((store, applied)) => match self.nothing_to_read(applied.index) {
+            Ok((store, applied)) => match self.unreadable_reason(applied.index) {
                 Some(reason) => Refusal::NotApplied(reason),
                 None if !reply.is_awaited() => return None,
                 None => {
-                    self.seen.note(store.stats().revision, applied.index);
+                    self.last_reported.record(store.stats().revision, applied.index);
                     return Some((store, applied));
                 }
             },
@@ -291,26 +293,29 @@ impl Service {
 
     /// Returns why clients must not read the store, or `None` if they may. A node that has never applied an entry, or was
     /// removed from the cluster, could wrongly report that a key does not exist.
-    pub(super) fn nothing_to_read(&self, applied: LogIndex) -> Option<Reason> {
+    pub(super) fn unreadable_reason(&self, applied: LogIndex) -> Option<Reason> {
         let observation = self.observed.borrow();
-        let own = |members: &Arc<Configuration>| members.member(self.parts.local.node_id).is_some();
+        let lists_this_node =
+            |members: &Arc<Configuration>| members.member(self.parts.local.node_id).is_some();
         match applied == LogIndex::ZERO {
             true if observation.cluster_id.is_none() => Some(Reason::NoCluster),
             true => Some(Reason::NothingApplied),
-            false if self.health().now().is_removed => Some(Reason::NoMember),
-            false => (!observation.configuration.as_ref().is_some_and(own)).then_some(Reason::NoMember),
+            false if self.health().current().is_removed => Some(Reason::NoMember),
+            false => {
+                (!observation.configuration.as_ref().is_some_and(lists_this_node)).then_some(Reason::NoMember)
+            }
         }
     }
 }
 
-impl Subject {
+impl ReadTarget {
     /// Whether even parsing the subject is too much work for the consensus thread.
-    const fn is_long(&self) -> bool {
+    const fn is_slow_to_parse(&self) -> bool {
         matches!(self, Self::Transaction(command) if command.len() > MAX_INLINE_COMMAND_BYTES)
     }
 
     /// Chooses the queue for a read that is too large for [`Work::Read`].
-    fn long_work(&self, store: &Store) -> Work {
+    fn long_read_queue(&self, store: &Store) -> Work {
         if let Self::Transaction(command) = self
             && let Ok(Command::Transaction(transaction)) = Command::parse_wide(command)
             && store.visits(&transaction) > MAX_VISITS_PER_WRITE
@@ -321,7 +326,7 @@ impl Subject {
     }
 
     /// Checks whether a user with these rights may make the read.
-    fn check(&self, rights: Rights<'_>) -> Result<(), AccessError> {
+    fn check_access(&self, rights: Rights<'_>) -> Result<(), AccessError> {
         match self {
             _ if rights.everything().is_ok() => Ok(()),
             Self::Query(query) => rights.query(query),
@@ -356,28 +361,28 @@ impl Subject {
                 Some(Work::LongRead) => Some(page(store.range(range))),
                 Some(_) => store.quick_range(range).map(page),
             },
-            Self::Transaction(_) if work.is_none() && self.is_long() => None,
+            Self::Transaction(_) if work.is_none() && self.is_slow_to_parse() => None,
             Self::Transaction(command) => {
                 let Ok(Command::Transaction(transaction)) = Command::parse_wide(command) else {
                     return Some((Answer::Applied(Outcome::Malformed), Bytes::new()));
                 };
                 match work {
-                    None => store.tiny_read(&transaction).map(applied),
-                    Some(_) => store.quick_read(&transaction).map(applied),
+                    None => store.tiny_read(&transaction).map(transaction_response),
+                    Some(_) => store.quick_read(&transaction).map(transaction_response),
                 }
             }
             Self::Hash(revision) => {
-                (*revision == 0 || work == Some(Work::LongRead)).then(|| hash(store, *revision))
+                (*revision == 0 || work == Some(Work::LongRead)).then(|| hash_response(store, *revision))
             }
         }
     }
 }
 
-fn applied(done: store::Applied) -> (Answer, Bytes) {
-    (Answer::Applied(done.outcome), done.results)
+fn transaction_response(result: store::Applied) -> (Answer, Bytes) {
+    (Answer::Applied(result.outcome), result.results)
 }
 
-fn hash(store: &Store, revision: u64) -> (Answer, Bytes) {
+fn hash_response(store: &Store, revision: u64) -> (Answer, Bytes) {
     let store::Stats { revision: newest, oldest_revision: oldest, .. } = store.stats();
     let (hash, revision) = (store.hash_at(revision), if revision == 0 { newest } else { revision });
     (Answer::Hash { hash, revision, oldest }, Bytes::new())

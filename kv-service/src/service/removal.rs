@@ -24,8 +24,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::Service;
-use crate::limits::{MAX_SILENT_ELECTION_TIMEOUTS, REMOVAL_CHECK_INTERVAL};
-use crate::node::bootstrap::Note;
+use crate::limits::{MAX_LEADERLESS_ELECTION_TIMEOUTS, REMOVAL_CHECK_INTERVAL};
+use crate::node::bootstrap::WaitReasonSender;
 use crate::store::Store;
 
 /// Why this node is not a member.
@@ -53,11 +53,11 @@ enum Verdict {
 pub(crate) async fn run(
     node: NodeHandle<Store>,
     service: Arc<Service>,
-    note: Note,
+    note: WaitReasonSender,
     election_timeout: Duration,
 ) {
     let mut detector =
-        Detector { node, service, election_timeout, contacted_at: Instant::now(), asked_at: None };
+        Detector { node, service, election_timeout, contacted_at: Instant::now(), queried_at: None };
     let mut observed = detector.node.observe();
     let mut ticks = interval(election_timeout);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -69,16 +69,18 @@ pub(crate) async fn run(
             members.clone_from(&observation.configuration);
             log_members(members.as_deref());
         }
-        let found = detector.check(&observation, removal.clone()).await;
-        if found != removal {
+        let current = detector.check(&observation, removal.clone()).await;
+        if current != removal {
             let profile = &detector.service.parts.profile;
-            let remedy = profile.words().add_again;
-            let text = found
+            let remedy = profile.remedies().add_again;
+            let text = current
                 .as_ref()
                 .map(|why| format!("{why}. This node does not vote or serve reads. Stop it, or {remedy}"));
             match &text {
                 // The start script of Bitnami's image waits for the words in parentheses.
-                Some(text) if profile.is_like_etcd && matches!(found, Some(Removal::Reported { .. })) => {
+                Some(text)
+                    if profile.follows_etcd_rules && matches!(current, Some(Removal::Reported { .. })) =>
+                {
                     tracing::warn!(
                         "{text} (for scripts: the member has been permanently removed from the cluster)"
                     );
@@ -87,8 +89,8 @@ pub(crate) async fn run(
                 None => tracing::info!("this node is a member of its cluster again"),
             }
             note.send_replace(text);
-            detector.service.health().update(|condition| condition.is_removed = found.is_some());
-            removal = found;
+            detector.service.health().update(|condition| condition.is_removed = current.is_some());
+            removal = current;
         }
         tokio::select! {
             changed = observed.changed() => if changed.is_err() { return },
@@ -104,7 +106,7 @@ struct Detector {
     /// When a leader last contacted this node. Initially, when this task started.
     contacted_at: Instant,
     /// The time of the last request to the other members.
-    asked_at: Option<Instant>,
+    queried_at: Option<Instant>,
 }
 
 impl Detector {
@@ -121,7 +123,7 @@ impl Detector {
         {
             self.contacted_at = Instant::now();
         }
-        self.contacted_at.elapsed() < self.election_timeout * MAX_SILENT_ELECTION_TIMEOUTS
+        self.contacted_at.elapsed() < self.election_timeout * MAX_LEADERLESS_ELECTION_TIMEOUTS
     }
 
     /// Returns the reason why this node is not a member, or `None` if it is a member. `previous` is
@@ -129,21 +131,23 @@ impl Detector {
     async fn check(&mut self, observation: &Observation, previous: Option<Removal>) -> Option<Removal> {
         let has_leader_contact = self.has_leader_contact(observation).await;
         let configuration = observation.configuration.as_deref();
-        let listed = configuration.filter(|all| all.member(self.service.local().node_id).is_some());
+        let listed = configuration.filter(|config| config.member(self.service.local().node_id).is_some());
         match (has_leader_contact, listed, &previous) {
             (true, _, None) | (true, Some(_), Some(Removal::Unlisted)) => None,
             // A leader is in contact, but the configuration does not list this node. Either the node is still
             // removed, or the entry that adds it again has not arrived. So the result stays the same.
             (true, None, Some(_)) => previous,
             // With etcd flags, ask a peer to confirm the removal, because scripts wipe a removed member's data directory.
-            (false, None, _) => match configuration.filter(|_| self.service.parts.profile.is_like_etcd) {
-                Some(configuration) => match self.inquire(configuration, observation).await {
+            (false, None, _) => match configuration.filter(|_| self.service.parts.profile.follows_etcd_rules)
+            {
+                Some(configuration) => match self.query_peers_throttled(configuration, observation).await {
                     Some(Verdict::Removal(removal)) => Some(removal),
                     Some(Verdict::Member) | None => previous.or(Some(Removal::Unlisted)),
                 },
                 None => Some(Removal::Unlisted),
             },
-            (_, Some(configuration), _) => match self.inquire(configuration, observation).await {
+            (_, Some(configuration), _) => match self.query_peers_throttled(configuration, observation).await
+            {
                 Some(Verdict::Removal(removal)) => Some(removal),
                 Some(Verdict::Member) if has_leader_contact => None,
                 Some(Verdict::Member) | None => previous,
@@ -153,27 +157,35 @@ impl Detector {
 
     /// Requests the status of the other members, unless the last request was less than
     /// [`REMOVAL_CHECK_INTERVAL`] ago.
-    async fn inquire(&mut self, configuration: &Configuration, observation: &Observation) -> Option<Verdict> {
-        if self.asked_at.is_some_and(|at| at.elapsed() < REMOVAL_CHECK_INTERVAL) {
+    async fn query_peers_throttled(
+        &mut self,
+        configuration: &Configuration,
+        observation: &Observation,
+    ) -> Option<Verdict> {
+        if self.queried_at.is_some_and(|at| at.elapsed() < REMOVAL_CHECK_INTERVAL) {
             return None;
         }
-        self.asked_at = Some(Instant::now());
-        self.ask(configuration, observation).await
+        self.queried_at = Some(Instant::now());
+        self.query_peers(configuration, observation).await
     }
 
     /// Requests the status of the other members of `configuration`, to find out whether this node
     /// is a member.
-    async fn ask(&self, configuration: &Configuration, observation: &Observation) -> Option<Verdict> {
+    async fn query_peers(&self, configuration: &Configuration, observation: &Observation) -> Option<Verdict> {
         let others =
             configuration.members().iter().filter(|member| member.id != self.service.local().node_id);
-        let ask = |member: &Member| {
+        let query = |member: &Member| {
             let (service, member) = (Arc::clone(&self.service), member.clone());
-            async move { service.report_of(member.id, &member.client_address).await }
+            async move { service.member_report(member.id, &member.client_address).await }
         };
-        let mut asking: JoinSet<_> = others.map(ask).collect();
+        let mut queries: JoinSet<_> = others.map(query).collect();
         let mut verdict = None;
-        while let Some(answered) = asking.join_next().await {
-            match answered.ok().flatten().and_then(|report| self.judge(&report.status, observation)) {
+        while let Some(joined) = queries.join_next().await {
+            match joined
+                .ok()
+                .flatten()
+                .and_then(|report| self.verdict_from_status(&report.status, observation))
+            {
                 Some(Verdict::Removal(removal)) => return Some(Verdict::Removal(removal)),
                 reported => verdict = verdict.or(reported),
             }
@@ -183,34 +195,33 @@ impl Detector {
 
     /// Checks whether the status of another node lists this node as a member. Returns `None` if the
     /// status is inconclusive.
-    fn judge(&self, reported: &NodeStatus, observation: &Observation) -> Option<Verdict> {
-        let (own, cluster_id) =
+    fn verdict_from_status(&self, reported: &NodeStatus, observation: &Observation) -> Option<Verdict> {
+        let (local_id, cluster_id) =
             (self.service.local().node_id.to_string(), observation.cluster_id?.to_string());
         let by = || format!("node {} ({})", reported.name, reported.node_id);
-        let theirs = reported.cluster_id.clone()?;
-        let knows =
-            theirs == cluster_id && reported.leader_id.is_some() && reported.term >= observation.term.0;
-        let lists_it = reported.members.iter().any(|member| member.node_id == own);
-        knows.then(
-            || {
-                if lists_it { Verdict::Member } else { Verdict::Removal(Removal::Reported { by: by() }) }
-            },
-        )
+        let peer_cluster_id = reported.cluster_id.clone()?;
+        let is_current = peer_cluster_id == cluster_id
+            && reported.leader_id.is_some()
+            && reported.term >= observation.term.0;
+        let lists_this_node = reported.members.iter().any(|member| member.node_id == local_id);
+        is_current.then(|| {
+            if lists_this_node { Verdict::Member } else { Verdict::Removal(Removal::Reported { by: by() }) }
+        })
     }
 }
 
 fn log_members(configuration: Option<&Configuration>) {
     if let Some(configuration) = configuration {
-        tracing::info!(members = %Members(configuration), "current configuration");
+        tracing::info!(members = %DisplayMembers(configuration), "current configuration");
     }
 }
 
-struct Members<'a>(&'a Configuration);
+struct DisplayMembers<'a>(&'a Configuration);
 
-impl fmt::Display for Members<'_> {
+impl fmt::Display for DisplayMembers<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, member) in self.0.members().iter().enumerate() {
-            let separator = if at == 0 { "" } else { ", " };
+        for (i, member) in self.0.members().iter().enumerate() {
+            let separator = if i == 0 { "" } else { ", " };
             write!(f, "{separator}{} ({}", member.name, member.id)?;
             match member.role {
                 MemberRole::Voter => f.write_str(")")?,

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::forward::{Route, millis_until};
 use super::peers::{PeerRequest, is_temporary};
-use super::reply::{Answered, Reply};
+use super::reply::{Reply, ServiceResponse};
 use super::{Service, Shared};
 use crate::limits::RENEWAL_BACKOFF;
 use crate::node::calls::forward::Repeat;
@@ -59,20 +59,20 @@ impl Service {
     ) -> Result<Renewals, Refusal> {
         let began = Instant::now();
         loop {
-            let route = match self.follows() {
+            let route = match self.is_follower() {
                 true => {
                     let request = PeerRequest::Renew {
                         deadline_ms: millis_until(deadline),
                         user,
                         leases: leases.to_vec(),
                     };
-                    self.ask_leader(request.encode(Bytes::new()), Repeat::IsHarmless, deadline).await
+                    self.send_to_leader(request.encode(Bytes::new()), Repeat::Allowed, deadline).await
                 }
-                false => Route::Here,
+                false => Route::Local,
             };
-            let Answered { revision, term, result, data, .. } = match route {
-                Route::Answered(answered) => answered,
-                Route::Here => self.answer_renewals(leases, user, deadline).await,
+            let ServiceResponse { revision, term, result, data, .. } = match route {
+                Route::Answered(response) => response,
+                Route::Local => self.serve_renewals(leases, user, deadline).await,
                 Route::OldLeader => self.renew_at_old_leader(leases, user, deadline).await,
             };
             match result {
@@ -84,7 +84,7 @@ impl Service {
                 result => {
                     leases
                         .iter()
-                        .for_each(|_| self.requests.answered(Kind::RenewLease, began, result.as_ref().err()));
+                        .for_each(|_| self.requests.record(Kind::RenewLease, began, result.as_ref().err()));
                     result?;
                     let results =
                         decode_head(&data).ok().filter(|results: &Vec<_>| results.len() == leases.len());
@@ -100,39 +100,44 @@ impl Service {
         let service = Arc::clone(self);
         spawn(async move {
             let answer =
-                service.renew_here(&[lease], user, deadline).await.and_then(|results| match results[0] {
+                service.renew_locally(&[lease], user, deadline).await.and_then(|results| match results[0] {
                     Renewed::Done { ttl_ms } => Ok(Answer::LeaseRenewed { ttl_ms }),
                     Renewed::Unknown => Ok(Answer::Applied(Outcome::LeaseUnknown { lease })),
                     Renewed::Denied(error) => Err(Refusal::Access(error)),
                 });
-            reply.send(service.answered(answer, Bytes::new()));
+            reply.send(service.response(answer, Bytes::new()));
         });
     }
 
     /// Serves a batch of renewals on the leader.
-    pub(super) async fn answer_renewals(&self, leases: &[u64], user: UserId, deadline: Instant) -> Answered {
-        self.encode_renewals(self.renew_here(leases, user, deadline).await)
+    pub(super) async fn serve_renewals(
+        &self,
+        leases: &[u64],
+        user: UserId,
+        deadline: Instant,
+    ) -> ServiceResponse {
+        self.encode_renewals(self.renew_locally(leases, user, deadline).await)
     }
 
-    fn encode_renewals(&self, results: Result<Vec<Renewed>, Refusal>) -> Answered {
+    fn encode_renewals(&self, results: Result<Vec<Renewed>, Refusal>) -> ServiceResponse {
         match results {
-            Ok(results) => self.answered(Ok(Answer::Leases), encode_head(&results).into()),
+            Ok(results) => self.response(Ok(Answer::Leases), encode_head(&results).into()),
             Err(refusal) => self.refused(refusal),
         }
     }
 
-    async fn renew_here(
+    async fn renew_locally(
         &self,
         leases: &[u64],
         user: UserId,
         deadline: Instant,
     ) -> Result<Vec<Renewed>, Refusal> {
         let mut results = vec![Renewed::Unknown; leases.len()];
-        let mut left: Vec<_> = leases.iter().copied().enumerate().collect();
+        let mut pending: Vec<_> = leases.iter().copied().enumerate().collect();
         let mut attempts = 0;
-        while !left.is_empty() {
-            let attempt = self.try_renewals(left, user, attempts == 0, &mut results);
-            left = timeout_at(deadline, attempt)
+        while !pending.is_empty() {
+            let attempt = self.try_renewals(pending, user, attempts == 0, &mut results);
+            pending = timeout_at(deadline, attempt)
                 .await
                 .map_err(|_elapsed| Refusal::Unknown(Reason::DeadlinePassed))??;
             attempts += 1;
@@ -141,7 +146,7 @@ impl Service {
         self.parts.shared.activity.renewed_leases.add(renewed.count() as u64);
         // Extend the leases again: the batch waited for its slowest lease, and the client could not renew meanwhile.
         if attempts > 1
-            && let Ok(term) = self.own_term()
+            && let Ok(term) = self.leader_term()
         {
             let now = self.parts.shared.clock.micros(term);
             let renewed =
@@ -156,33 +161,33 @@ impl Service {
         &self,
         leases: Vec<(usize, u64)>,
         user: UserId,
-        is_first: bool,
+        is_first_attempt: bool,
         results: &mut [Renewed],
     ) -> Result<Vec<(usize, u64)>, Refusal> {
-        let term = self.own_term()?;
-        let (Shared { clock, leases: times, .. }, asked) = (self.parts.shared.clone(), leases.clone());
-        let renew = move |store: &Store, following: &[Block]| {
-            let ids = asked.iter().map(|(_, lease)| *lease);
-            (times.renew((term, clock.micros(term)), user, ids, store, following), store.stats())
+        let term = self.leader_term()?;
+        let (Shared { clock, leases: times, .. }, requested) = (self.parts.shared.clone(), leases.clone());
+        let renew = move |store: &Store, unapplied: &[Block]| {
+            let ids = requested.iter().map(|(_, lease)| *lease);
+            (times.renew((term, clock.micros(term)), user, ids, store, unapplied), store.stats())
         };
-        let renewed = match is_first {
+        let renewed = match is_first_attempt {
             true => self.parts.node.read_ahead(renew).await,
             false => self.parts.node.read(Consistency::Linearizable, move |store| renew(store, &[])).await,
         };
         let (renewals, stats) = renewed.map_err(|error| self.read_refusal(error))?;
-        self.seen.note(stats.revision, stats.applied_index);
-        if self.own_term()? != term {
+        self.last_reported.record(stats.revision, stats.applied_index);
+        if self.leader_term()? != term {
             return Ok(leases);
         }
-        let (mut left, mut deadlines) = (leases[renewals.len()..].to_vec(), Vec::new());
-        for ((at, lease), renewal) in leases.into_iter().zip(renewals) {
+        let (mut pending, mut deadlines) = (leases[renewals.len()..].to_vec(), Vec::new());
+        for ((index, lease), renewal) in leases.into_iter().zip(renewals) {
             match renewal {
-                Ok(Renewal::Done { ttl_ms }) => results[at] = Renewed::Done { ttl_ms },
-                Ok(Renewal::Unknown) => results[at] = Renewed::Unknown,
-                Err(error) => results[at] = Renewed::Denied(error),
-                Ok(Renewal::Waits) => left.push((at, lease)),
-                Ok(Renewal::IsRecorded(removal)) => {
-                    left.push((at, lease));
+                Ok(Renewal::Done { ttl_ms }) => results[index] = Renewed::Done { ttl_ms },
+                Ok(Renewal::Unknown) => results[index] = Renewed::Unknown,
+                Err(error) => results[index] = Renewed::Denied(error),
+                Ok(Renewal::RetryLater) => pending.push((index, lease)),
+                Ok(Renewal::HasDeadline(removal)) => {
+                    pending.push((index, lease));
                     deadlines.push(removal);
                 }
             }
@@ -191,10 +196,10 @@ impl Service {
             let removal = Command::SetDeadlines { term: term.0, deadlines };
             let removed = self.parts.shared.clock.propose(&self.parts.node, term, &removal).await;
             removed.map_err(|error| self.write_refusal(error))?;
-        } else if !left.is_empty() {
+        } else if !pending.is_empty() {
             sleep(RENEWAL_BACKOFF).await;
         }
-        Ok(left)
+        Ok(pending)
     }
 
     /// Sends one request per lease, concurrently, because the leader's release does not support batches.
@@ -203,26 +208,26 @@ impl Service {
         leases: &[u64],
         user: UserId,
         deadline: Instant,
-    ) -> Answered {
-        let renew = |(at, &lease): (usize, &u64)| {
+    ) -> ServiceResponse {
+        let renew = |(index, &lease): (usize, &u64)| {
             let service = Arc::clone(self);
             async move {
                 (
-                    at,
+                    index,
                     service
                         .forward_to_old_leader(user, &Body::RenewLease { lease }, &Bytes::new(), deadline)
                         .await,
                 )
             }
         };
-        let mut answers = leases.iter().enumerate().map(renew).collect::<JoinSet<_>>().join_all().await;
-        answers.sort_by_key(|(at, _)| *at);
-        let result = |(_, answered): (_, Answered)| match answered.result {
+        let mut responses = leases.iter().enumerate().map(renew).collect::<JoinSet<_>>().join_all().await;
+        responses.sort_by_key(|(index, _)| *index);
+        let result = |(_, response): (_, ServiceResponse)| match response.result {
             Ok(Answer::LeaseRenewed { ttl_ms }) => Ok(Renewed::Done { ttl_ms }),
             Ok(_) => Ok(Renewed::Unknown),
             Err(Refusal::Access(error)) => Ok(Renewed::Denied(error)),
             Err(refusal) => Err(refusal),
         };
-        self.encode_renewals(answers.into_iter().map(result).collect())
+        self.encode_renewals(responses.into_iter().map(result).collect())
     }
 }

@@ -11,14 +11,14 @@ use super::admission::Admitted;
 use super::budget::{Share, Use};
 use super::client::Client;
 use super::request::Request;
-use super::top::{Stage, Trace, Watching};
+use super::top::{Stage, Trace, WatchGuard};
 use crate::limits::TASK_COST_BYTES;
-use crate::memory::Growth;
+use crate::memory::GrowthPermit;
 use crate::service::metrics::{Kind, Requests};
 
 /// The response to a request.
 #[derive(Clone, Debug)]
-pub(crate) struct Answered {
+pub(crate) struct ServiceResponse {
     /// The revision of the store after the write, or at the time of the read.
     pub(crate) revision: u64,
     /// The term of the entry at `index`, or the node's current term if the response refers to no entry.
@@ -30,7 +30,7 @@ pub(crate) struct Answered {
     pub(crate) data: Bytes,
 }
 
-impl Answered {
+impl ServiceResponse {
     /// Whether the request had no effect and the node should retry it. etcd clients do not retry writes, because no
     /// error tells them that a write had no effect. A retried write waits for the next leader.
     pub(crate) const fn must_retry(&self, is_change: bool) -> bool {
@@ -59,7 +59,7 @@ pub(crate) trait ReplySink: Send + Sync + 'static {
     fn is_awaited(&self, call: CallId) -> bool;
 
     /// Sends a response. Does nothing if one was already sent or the deadline has passed.
-    fn answer(&self, call: CallId, answered: Answered);
+    fn respond(&self, call: CallId, response: ServiceResponse);
 
     /// Sets the refusal that the client receives if the request times out.
     fn set_timeout_refusal(&self, call: CallId, refusal: Refusal);
@@ -69,15 +69,15 @@ pub(crate) trait ReplySink: Send + Sync + 'static {
 pub(crate) struct Reply {
     sink: Arc<dyn ReplySink>,
     call: CallId,
-    measured: Option<(Arc<Requests>, Kind, Instant)>,
+    metrics: Option<(Arc<Requests>, Kind, Instant)>,
     /// Whether the request is read-only, and therefore safe to retry.
     is_read: bool,
     admitted: Option<Arc<Admitted>>,
-    _growth: Growth,
+    _growth: GrowthPermit,
     /// See [`in_task`](Self::in_task).
     _memory: Option<Arc<Share>>,
     trace: Option<Trace>,
-    _watching: Option<Watching>,
+    _watching: Option<WatchGuard>,
 }
 
 impl Reply {
@@ -85,10 +85,10 @@ impl Reply {
         Self {
             sink,
             call,
-            measured: None,
+            metrics: None,
             is_read: false,
             admitted: None,
-            _growth: Growth::NONE,
+            _growth: GrowthPermit::NONE,
             _memory: None,
             trace: None,
             _watching: None,
@@ -96,7 +96,7 @@ impl Reply {
     }
 
     /// Attaches a trace for the slow request log.
-    pub(crate) fn traced(self, trace: Option<Trace>) -> Self {
+    pub(crate) fn with_trace(self, trace: Option<Trace>) -> Self {
         Self { trace, ..self }
     }
 
@@ -113,16 +113,17 @@ impl Reply {
 
     /// Measures the time until the response to `request`.
     pub(super) fn for_request(self, requests: &Arc<Requests>, request: &Request) -> Self {
-        let measured = Some((Arc::clone(requests), Kind::of(&request.body), request.context.began));
+        let metrics =
+            Some((Arc::clone(requests), Kind::from_body(&request.body), request.context.started_at));
         let _watching = if matches!(request.body, Body::Watch(_)) { self.client().watching() } else { None };
-        Self { measured, is_read: !request.is_change(), _watching, ..self }
+        Self { metrics, is_read: !request.is_change(), _watching, ..self }
     }
 
-    pub(super) fn holding(self, admitted: Admitted) -> Self {
+    pub(super) fn with_admission(self, admitted: Admitted) -> Self {
         Self { admitted: Some(Arc::new(admitted)), ..self }
     }
 
-    pub(super) fn growing(self, growth: Growth) -> Self {
+    pub(super) fn with_growth(self, growth: GrowthPermit) -> Self {
         Self { _growth: growth, ..self }
     }
 
@@ -156,36 +157,36 @@ impl Reply {
     }
 
     /// Drops response data that does not fit in the client's memory budget.
-    fn fit(&self, answered: &mut Answered) {
-        let (client, bytes) = (self.client(), answered.data.len());
+    fn fit_to_budget(&self, response: &mut ServiceResponse) {
+        let (client, bytes) = (self.client(), response.data.len());
         if self.is_read && self.is_awaited() && !self.has_memory(bytes) {
-            (answered.result, answered.data) = (Err(Refusal::Busy), Bytes::new());
+            (response.result, response.data) = (Err(Refusal::Busy), Bytes::new());
         }
         let Some(reserved) = self.admitted.as_ref().and_then(|admitted| admitted.results.as_ref()) else {
             return;
         };
-        client.note_results(bytes);
+        client.record_result_size(bytes);
         // If the client is not reading its responses, send a write's outcome without the results. Returning `Busy` would
         // wrongly imply that the write was not applied.
         if bytes > reserved.bytes()
             && client.memory.is_overdrawn()
             && client.memory.held(&[Use::Unread]) > MAX_RESULT_BYTES
-            && let Ok(Answer::Applied(Outcome::Ran { dropped, .. })) = &mut answered.result
+            && let Ok(Answer::Applied(Outcome::Ran { dropped, .. })) = &mut response.result
         {
-            (*dropped, answered.data) = (true, Bytes::new());
+            (*dropped, response.data) = (true, Bytes::new());
         }
     }
 
-    /// See [`ReplySink::answer`].
-    pub(super) fn send(&self, mut answered: Answered) {
-        self.fit(&mut answered);
-        if let Some((requests, kind, began)) = &self.measured {
-            requests.answered(*kind, *began, answered.result.as_ref().err());
+    /// See [`ReplySink::respond`].
+    pub(super) fn send(&self, mut response: ServiceResponse) {
+        self.fit_to_budget(&mut response);
+        if let Some((requests, kind, began)) = &self.metrics {
+            requests.record(*kind, *began, response.result.as_ref().err());
         }
         if let Some(trace) = &self.trace {
-            trace.answered(&answered, || self.is_awaited());
+            trace.response(&response, || self.is_awaited());
         }
-        self.sink.answer(self.call, answered);
+        self.sink.respond(self.call, response);
     }
 
     /// See [`ReplySink::set_timeout_refusal`].

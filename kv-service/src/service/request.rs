@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::budget::Share;
 use super::top::RequestKeys;
 use crate::limits::{CHANGE_COST_BYTES, MAX_FORWARD_MARGIN_TIME};
-use crate::store::{ExtraCommand, VERSION_3};
+use crate::store::{AlarmCommand, VERSION_3};
 
 /// A request with a valid command, session tag or query.
 pub(crate) struct Request {
@@ -24,15 +24,15 @@ pub(crate) struct Request {
     /// The lowest cluster version that supports the request.
     pub(super) needed_version: u32,
     /// The TTL, if the request grants a lease without specifying an id.
-    pub(super) unnamed_lease_ms: Option<u64>,
-    pub(super) touched: Option<RequestKeys>,
+    pub(super) auto_id_lease_ttl_ms: Option<u64>,
+    pub(super) keys: Option<RequestKeys>,
     pub(super) context: RequestContext,
 }
 
 /// A request's deadline, caller and reserved memory.
 pub(crate) struct RequestContext {
     /// When the node began to work on the request. The metrics measure from this time.
-    pub(crate) began: Instant,
+    pub(crate) started_at: Instant,
     /// The time at which the client stops waiting for the response.
     pub(crate) deadline: Instant,
     pub(crate) caller: Caller,
@@ -49,7 +49,7 @@ pub(crate) struct Caller {
     pub(crate) forwards: bool,
     /// Whether a serializable read fails if the node has not applied the requested revision.
     /// Otherwise, the read waits for the revision.
-    pub(crate) needs_revision_now: bool,
+    pub(crate) no_revision_wait: bool,
     /// Whether the client needs a transaction's ranges unpaginated, and accepts large results.
     pub(crate) wants_whole_results: bool,
     /// Whether a read-only transaction may read this node's possibly stale state.
@@ -62,7 +62,7 @@ pub(super) enum Effect {
     /// The request does not change the store.
     None,
     /// The request does not make the store larger.
-    Shrinks,
+    NoGrowth,
     /// The request can make the store larger.
     Grows,
     /// The request copies values, so it can make the store larger by much more than its own length.
@@ -107,21 +107,21 @@ impl Request {
     /// # Errors
     /// The reason why the request is invalid.
     pub(crate) fn new(body: Body, command: Bytes, context: RequestContext) -> Result<Self, CommandError> {
-        Self::within(&Limits::WIDE, &Limits::WIDE, body, command, context)
+        Self::with_limits(&Limits::WIDE, &Limits::WIDE, body, command, context)
     }
 
     /// Like [`new`](Self::new), with explicit limits for reads and for wide transactions.
-    pub(crate) fn within(
-        reads: &Limits,
-        wide: &Limits,
+    pub(crate) fn with_limits(
+        read_limits: &Limits,
+        wide_limits: &Limits,
         body: Body,
         command: Bytes,
         context: RequestContext,
     ) -> Result<Self, CommandError> {
-        let (mut unnamed_lease_ms, mut touched) = (None, None);
+        let (mut auto_id_lease_ttl_ms, mut keys) = (None, None);
         let (effect, costs, needed_version) =
-            check(reads, wide, &body, &command, &mut unnamed_lease_ms, &mut touched)?;
-        Ok(Self { body, command, effect, costs, needed_version, unnamed_lease_ms, touched, context })
+            classify(read_limits, wide_limits, &body, &command, &mut auto_id_lease_ttl_ms, &mut keys)?;
+        Ok(Self { body, command, effect, costs, needed_version, auto_id_lease_ttl_ms, keys, context })
     }
 
     /// Gives a native client's wide transaction the etcd API's limit on copied bytes. This also raises the result limit
@@ -138,20 +138,20 @@ impl Request {
 
     /// Estimates how many bytes the request adds to the store. Returns `None` if it cannot grow the store.
     pub(crate) fn growth(&self) -> Option<u64> {
-        let own = self.command.len() as u64 + self.costs.operations.max(1) * CHANGE_COST_BYTES;
+        let base = self.command.len() as u64 + self.costs.operations.max(1) * CHANGE_COST_BYTES;
         match self.effect {
-            Effect::None | Effect::Shrinks => None,
-            Effect::Grows => Some(own),
+            Effect::None | Effect::NoGrowth => None,
+            Effect::Grows => Some(base),
             Effect::Copies => {
-                Some(own + MAX_COPIED_BYTES.min(self.costs.operations * MAX_VALUE_BYTES as u64))
+                Some(base + MAX_COPIED_BYTES.min(self.costs.operations * MAX_VALUE_BYTES as u64))
             }
         }
     }
 
     /// The refusal that the client receives if the request times out.
     pub(crate) fn timeout_refusal(&self) -> Refusal {
-        let late = Reason::DeadlinePassed;
-        if self.is_change() { Refusal::Unknown(late) } else { Refusal::NotApplied(late) }
+        let reason = Reason::DeadlinePassed;
+        if self.is_change() { Refusal::Unknown(reason) } else { Refusal::NotApplied(reason) }
     }
 
     /// Whether only the leader can serve the request.
@@ -170,21 +170,22 @@ pub(super) fn margin_before(deadline: Instant) -> Instant {
 }
 
 /// Returns the effect and the costs of a request, and the cluster version that it needs.
-fn check(
-    reads: &Limits,
-    wide: &Limits,
+fn classify(
+    read_limits: &Limits,
+    wide_limits: &Limits,
     body: &Body,
     command: &[u8],
-    unnamed_lease_ms: &mut Option<u64>,
-    touched: &mut Option<RequestKeys>,
+    auto_id_lease_ttl_ms: &mut Option<u64>,
+    keys: &mut Option<RequestKeys>,
 ) -> Result<(Effect, Costs, u32), CommandError> {
     let mut costs = Costs::default();
     let effect = match body {
-        Body::Write { tag: None } if ExtraCommand::parse(command).is_some() => {
-            return Ok((Effect::Shrinks, costs, VERSION_3));
+        Body::Write { tag: None } if AlarmCommand::parse(command).is_some() => {
+            return Ok((Effect::NoGrowth, costs, VERSION_3));
         }
         Body::Write { tag } => {
-            let (is_wide, command) = (Command::is_wide(command), Command::validate_wide(command, wide)?);
+            let (is_wide, command) =
+                (Command::is_wide(command), Command::validate_wide(command, wide_limits)?);
             if let Some(tag) = tag {
                 tag.check()?;
             }
@@ -192,14 +193,14 @@ fn check(
                 Command::Transaction(transaction) if transaction.is_read_only() => Effect::None,
                 command if command.copies_values() => Effect::Copies,
                 command if command.needs_room() => Effect::Grows,
-                _ => Effect::Shrinks,
+                _ => Effect::NoGrowth,
             };
             match &command {
                 Command::Transaction(transaction) => {
                     costs.add(transaction);
-                    *touched = RequestKeys::of_transaction(transaction);
+                    *keys = RequestKeys::from_transaction(transaction);
                 }
-                Command::GrantLease { lease: 0, ttl_ms } => *unnamed_lease_ms = Some(*ttl_ms),
+                Command::GrantLease { lease: 0, ttl_ms } => *auto_id_lease_ttl_ms = Some(*ttl_ms),
                 Command::RevokeLease { .. } => costs.deletes_many = true,
                 _ => {}
             }
@@ -211,14 +212,14 @@ fn check(
             return Err(CommandError::TrailingBytes { found: command.len() as u64 });
         }
         Body::Read { query, .. } => {
-            *touched = Some(RequestKeys::of_keys(query.keys()));
-            reads.check_query(query).map(|()| Effect::None)?
+            *keys = Some(RequestKeys::from_keys(query.keys()));
+            read_limits.check_query(query).map(|()| Effect::None)?
         }
         Body::Watch(query) => {
-            reads.check_range(&query.start, &query.end, &query.after).map(|()| Effect::None)?
+            read_limits.check_range(&query.start, &query.end, &query.after).map(|()| Effect::None)?
         }
-        Body::ChangeAccess(change) => change.check().map(|()| Effect::Shrinks)?,
-        _ => Effect::Shrinks,
+        Body::ChangeAccess(change) => change.check().map(|()| Effect::NoGrowth)?,
+        _ => Effect::NoGrowth,
     };
     Ok((effect, costs, 0))
 }

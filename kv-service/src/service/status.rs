@@ -20,8 +20,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::Service;
-use super::problems::LOST_LOG_END;
-use super::reply::Answered;
+use super::problems::LOST_LOG_TAIL;
+use super::reply::ServiceResponse;
 use crate::CLUSTER_VERSION;
 use crate::limits::STORE_STATUS_TIMEOUT;
 use crate::node::health::ProblemKind;
@@ -56,7 +56,7 @@ impl StatusMessage {
     pub(crate) fn can_vote(&self) -> bool {
         match &self.fitness {
             Some(fitness) => fitness.can_vote,
-            None => !self.report.status.notes().any(|note| note.starts_with(LOST_LOG_END)),
+            None => !self.report.status.notes().any(|note| note.starts_with(LOST_LOG_TAIL)),
         }
     }
 }
@@ -67,11 +67,11 @@ pub(super) fn parse_id(text: &str) -> Option<NodeId> {
 
 impl Service {
     /// Returns the response to a request for the node's status.
-    pub(super) async fn answer_status(&self) -> Answered {
+    pub(super) async fn status_response(&self) -> ServiceResponse {
         match self.status_message().await {
             Some(message) => {
                 let json = serde_json::to_vec(&message).expect("strings and numbers always serialize");
-                self.answered(Ok(Answer::Status), Bytes::from(json))
+                self.response(Ok(Answer::Status), Bytes::from(json))
             }
             None => self.refused(Refusal::NotApplied(Reason::Stopping)),
         }
@@ -87,7 +87,7 @@ impl Service {
             etcd_version,
             connected: peers.iter().map(|(id, _)| *id).filter(|id| links.is_connected(*id)).collect(),
             activity: Arc::clone(&self.parts.shared.activity),
-            access_revision: self.access().etcd_revision(),
+            auth_revision: self.access().etcd_revision(),
             status,
             node: self.parts.node.clone(),
             requests: Arc::clone(&self.requests),
@@ -98,7 +98,7 @@ impl Service {
             memory: Arc::clone(&self.parts.memory),
             traffic: Arc::clone(&self.parts.traffic),
             peers,
-            certificate_ends: self.certificates().iter().map(|expiry| expiry.at).min(),
+            certificate_expiry: self.certificates().iter().map(|expiry| expiry.at).min(),
             refused_copies: count(ProblemKind::CopyRefused),
             has_recovered_learner: count(ProblemKind::RecoveredLearner) > 0,
             is_stalled: self.is_stalled().await,
@@ -121,53 +121,57 @@ impl Service {
 
     /// Returns each member's status in member order, with `None` for members that do not respond in time. Returns `None`
     /// if this node has stopped.
-    async fn reports(self: &Arc<Self>) -> Option<Vec<Option<NodeReport>>> {
+    async fn member_reports(self: &Arc<Self>) -> Option<Vec<Option<NodeReport>>> {
         let report = self.status_message().await?.report;
-        let own = &report.status;
-        let mut asking = JoinSet::new();
-        let mut statuses = vec![None; own.members.len()];
-        for (at, member) in own.members.iter().enumerate() {
-            if member.node_id == own.node_id {
-                statuses[at] = Some(report.clone());
+        let local_status = &report.status;
+        let mut queries = JoinSet::new();
+        let mut statuses = vec![None; local_status.members.len()];
+        for (index, member) in local_status.members.iter().enumerate() {
+            if member.node_id == local_status.node_id {
+                statuses[index] = Some(report.clone());
             } else {
                 let (service, member) = (Arc::clone(self), member.clone());
-                asking.spawn(async move {
+                queries.spawn(async move {
                     let id = parse_id(&member.node_id)?;
-                    Some((at, service.report_of(id, &member.client_address).await))
+                    Some((index, service.member_report(id, &member.client_address).await))
                 });
             }
         }
-        while let Some(answered) = asking.join_next().await {
-            if let Ok(Some((at, status))) = answered {
-                statuses[at] = status;
+        while let Some(joined) = queries.join_next().await {
+            if let Ok(Some((index, status))) = joined {
+                statuses[index] = status;
             }
         }
         // If this node is not a member, its status comes last in the list.
-        if !own.members.iter().any(|member| member.node_id == own.node_id) {
+        if !local_status.members.iter().any(|member| member.node_id == local_status.node_id) {
             statuses.push(Some(report));
         }
         Some(statuses)
     }
 
     /// Returns the status of all members as JSON for the `/ui` page.
-    pub(crate) async fn cluster(self: &Arc<Self>) -> Option<Value> {
-        let statuses = self.reports().await?;
+    pub(crate) async fn cluster_json(self: &Arc<Self>) -> Option<Value> {
+        let statuses = self.member_reports().await?;
         let id = self.parts.local.node_id.to_string();
-        let own = statuses.iter().flatten().find(|report| report.status.node_id == id)?.status.clone();
-        let place = |at: usize| own.members.get(at).map(|member| (&member.name, &member.client_address));
-        let member = |(at, status): (usize, Option<NodeReport>)| {
-            let (name, address) = place(at).unwrap_or((&own.name, &own.client_address));
+        let local_status =
+            statuses.iter().flatten().find(|report| report.status.node_id == id)?.status.clone();
+        let name_and_address = |index: usize| {
+            local_status.members.get(index).map(|member| (&member.name, &member.client_address))
+        };
+        let member = |(index, status): (usize, Option<NodeReport>)| {
+            let (name, address) =
+                name_and_address(index).unwrap_or((&local_status.name, &local_status.client_address));
             json!({ "name": name, "client_address": address, "status": status })
         };
         let members: Vec<_> = statuses.into_iter().enumerate().map(member).collect();
-        Some(json!({ "node": own.name, "now_ms": own.clock_ms, "members": members }))
+        Some(json!({ "node": local_status.name, "now_ms": local_status.clock_ms, "members": members }))
     }
 
     /// Returns the status of the node, or `None` if the node has stopped.
     pub(crate) async fn status_message(&self) -> Option<StatusMessage> {
         let status = self.parts.node.status().await?;
-        let look = self.parts.node.read(Consistency::Serializable, store_status);
-        let store = match timeout(STORE_STATUS_TIMEOUT, look).await {
+        let store_read = self.parts.node.read(Consistency::Serializable, store_status);
+        let store = match timeout(STORE_STATUS_TIMEOUT, store_read).await {
             Ok(Ok(store)) => Some(store),
             Ok(Err(ReadError::Stopped)) => return None,
             Ok(Err(_)) | Err(_) => None,
@@ -176,14 +180,14 @@ impl Service {
         let store = store.unwrap_or_default();
         let fitness = Some(self.fitness(&status.raft));
         let observation = self.observed.borrow().clone();
-        let (lacks_room, quota) = (self.cluster_lacks_room(), self.parts.shared.quota.bytes());
+        let (lacks_room, quota) = (self.is_cluster_out_of_space(), self.parts.shared.quota.bytes());
         let store = StoreStatus { lacks_room, quota, watches: self.parts.shared.watches.count(), ..store };
-        let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let status = NodeStatus {
             store,
-            disk: disk(&self.parts.dir),
+            disk: disk_status(&self.parts.dir),
             memory_bytes: Usage::resident_bytes(),
-            clock_ms: u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX),
+            clock_ms: u64::try_from(unix_time.as_millis()).unwrap_or(u64::MAX),
             durations: self.durations(),
             shared_settings: self.parts.shared_settings.clone(),
             ..self.node_status(&status, &observation)
@@ -194,12 +198,12 @@ impl Service {
     fn fitness(&self, raft: &raft_core::Status) -> Fitness {
         // Votes must be persisted, so a node with a hung disk cannot vote.
         let can_vote = raft.may_vote && !raft.disk_hangs;
-        let is_whole = raft.first_hole.is_none() && !raft.has_lost_snapshot();
-        let has_diverged = self.health().now().has_diverged;
+        let is_intact = raft.first_hole.is_none() && !raft.has_lost_snapshot();
+        let has_diverged = self.health().current().has_diverged;
         Fitness {
             last_term: raft.last.term.0,
             can_vote,
-            is_usable: can_vote && is_whole && !has_diverged,
+            is_usable: can_vote && is_intact && !has_diverged,
             has_diverged,
         }
     }
@@ -275,8 +279,8 @@ pub(crate) fn member_status(configuration: &Configuration, member: &Member) -> M
 fn member_statuses(configuration: &Configuration, raft: &raft_core::Status) -> Vec<MemberStatus> {
     let status = |member: &Member| {
         let peer = raft.peers.iter().find(|peer| peer.id == member.id);
-        let leads = raft.role == RoleName::Leader && raft.id == member.id;
-        let match_index = peer.map(|peer| peer.match_index).or(leads.then_some(raft.durable_index));
+        let is_leader = raft.role == RoleName::Leader && raft.id == member.id;
+        let match_index = peer.map(|peer| peer.match_index).or(is_leader.then_some(raft.durable_index));
         MemberStatus {
             match_index: match_index.map(|index| index.0),
             lag: match_index.map(|index| raft.last.index.since(index)),
@@ -306,7 +310,7 @@ const fn member_role(role: configuration::MemberRole) -> MemberRole {
 }
 
 /// Returns the size and the free space of the file system that contains the data directory.
-fn disk(dir: &Path) -> DiskStatus {
+fn disk_status(dir: &Path) -> DiskStatus {
     let measured = rustix::fs::statvfs(dir);
     measured.map_or(DiskStatus::default(), |disk| DiskStatus {
         free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
@@ -335,12 +339,12 @@ fn store_status(store: &Store) -> StoreStatus {
         sessions: stats.sessions,
         quota_used: live_bytes(&stats),
         cluster_time_micros: stats.cluster_time_micros,
-        state_hash: hash(store.checkpoint()),
-        checkpoints: store.checkpoints().map(hash).collect(),
+        state_hash: state_hash(store.checkpoint()),
+        checkpoints: store.checkpoints().map(state_hash).collect(),
         ..StoreStatus::default()
     }
 }
 
-fn hash(checkpoint: Checkpoint) -> StateHash {
+fn state_hash(checkpoint: Checkpoint) -> StateHash {
     StateHash { index: checkpoint.index.0, hash: format!("{:032x}", checkpoint.hash) }
 }

@@ -30,21 +30,21 @@ use tokio::time::{sleep, timeout};
 pub(super) use counts::Load;
 use counts::NodeCounts;
 pub(super) use keys::RequestKeys;
-pub(crate) use meter::{Meter, Watching};
-use report::Missing;
+pub(crate) use meter::{Meter, WatchGuard};
+use report::MissingReason;
 pub(super) use slow::SlowLog;
 pub(crate) use slow::{Stage, Trace};
 pub(super) use stored::LastScan;
 
-use super::peers::{PeerRequest, decode_answer};
-use super::{Answered, Client, Request, Service, Work};
+use super::peers::{PeerRequest, decode_response};
+use super::{Client, Request, Service, ServiceResponse, Work};
 use crate::limits::top::{PEER_COUNTS_TIMEOUT, SCAN_TIMEOUT};
 use crate::node::calls::CallError;
 
 impl Service {
     /// Records the keys that a request accesses, unless the client will be redirected to the leader.
     pub(crate) fn count_keys(&self, client: &Client, request: &Request) {
-        let is_redirected = !request.context.caller.forwards && request.is_change() && self.follows();
+        let is_redirected = !request.context.caller.forwards && request.is_change() && self.is_follower();
         if let Some(meter) = client.meter.as_ref().filter(|_| !is_redirected) {
             meter.count_keys(request);
         }
@@ -54,18 +54,18 @@ impl Service {
     /// checked that the user may read all keys.
     pub(crate) async fn top(self: &Arc<Self>, client: &Arc<Client>, rows: usize) -> Value {
         let local = self.local();
-        let mut asking = JoinSet::new();
+        let mut queries = JoinSet::new();
         let configuration = self.observed.borrow().configuration.clone();
         for member in configuration.iter().flat_map(|configuration| configuration.members()) {
             if member.id != local.node_id {
                 let (service, id, name) = (Arc::clone(self), member.id, member.name.clone());
-                asking.spawn(async move { (name, service.counts_of(id).await) });
+                queries.spawn(async move { (name, service.fetch_counts(id).await) });
             }
         }
         let mut nodes = vec![(local.name.clone(), Ok(self.load.counts()))];
-        let stored = timeout(SCAN_TIMEOUT, self.stored(client)).await.ok().flatten();
-        while let Some(answered) = asking.join_next().await {
-            nodes.extend(answered);
+        let stored = timeout(SCAN_TIMEOUT, self.scan_prefixes(client)).await.ok().flatten();
+        while let Some(joined) = queries.join_next().await {
+            nodes.extend(joined);
         }
         nodes.sort_by(|left, right| left.0.cmp(&right.0));
         let _permit = self.permit(client, Work::Read).await;
@@ -73,24 +73,29 @@ impl Service {
     }
 
     /// Returns this node's load counters to another member.
-    pub(super) fn answer_counts(&self) -> Answered {
+    pub(super) fn counts_response(&self) -> ServiceResponse {
         // Take no permit: the work is bounded, and on a busy member it would queue behind client reads.
-        self.answered(Ok(Answer::Status), encode_head(&self.load.counts()).into())
+        self.response(Ok(Answer::Status), encode_head(&self.load.counts()).into())
     }
 
-    async fn counts_of(&self, member: NodeId) -> Result<NodeCounts, Missing> {
+    async fn fetch_counts(&self, member: NodeId) -> Result<NodeCounts, MissingReason> {
         let (calls, request) = (&self.parts.forwarder.calls, PeerRequest::Counts.encode(Bytes::new()));
-        let answer = calls.call(member, self.cluster_id(), request, sleep(PEER_COUNTS_TIMEOUT)).await;
-        decode_counts(answer.map(|answer| decode_answer(answer.message)))
+        let response = calls.call(member, self.cluster_id(), request, sleep(PEER_COUNTS_TIMEOUT)).await;
+        decode_counts(response.map(|response| decode_response(response.message)))
     }
 }
 
-fn decode_counts(answer: Result<Option<Answered>, CallError>) -> Result<NodeCounts, Missing> {
-    match answer {
-        Ok(Some(Answered { result: Ok(_), data, .. })) => decode_head(&data).map_err(|_| Missing::Silent),
-        Ok(Some(Answered { result: Err(Refusal::BadRequest(BadRequest::Undecodable { .. })), .. }))
-        | Err(CallError::OldPeer) => Err(Missing::OldRelease),
-        _ => Err(Missing::Silent),
+fn decode_counts(response: Result<Option<ServiceResponse>, CallError>) -> Result<NodeCounts, MissingReason> {
+    match response {
+        Ok(Some(ServiceResponse { result: Ok(_), data, .. })) => {
+            decode_head(&data).map_err(|_| MissingReason::NoResponse)
+        }
+        Ok(Some(ServiceResponse {
+            result: Err(Refusal::BadRequest(BadRequest::Undecodable { .. })),
+            ..
+        }))
+        | Err(CallError::OldPeer) => Err(MissingReason::OldRelease),
+        _ => Err(MissingReason::NoResponse),
     }
 }
 
@@ -103,13 +108,19 @@ mod tests {
     #[test]
     fn a_member_that_does_not_know_the_request_has_an_old_release() {
         let refused = |refusal| {
-            Ok(Some(Answered { revision: 0, term: 0, index: 0, result: Err(refusal), data: Bytes::new() }))
+            Ok(Some(ServiceResponse {
+                revision: 0,
+                term: 0,
+                index: 0,
+                result: Err(refusal),
+                data: Bytes::new(),
+            }))
         };
         let unknown = Refusal::BadRequest(BadRequest::Undecodable { protocol: ProtocolRange::OURS });
-        assert_eq!(decode_counts(refused(unknown)), Err(Missing::OldRelease));
-        assert_eq!(decode_counts(Err(CallError::OldPeer)), Err(Missing::OldRelease));
-        assert_eq!(decode_counts(refused(Refusal::Busy)), Err(Missing::Silent));
-        assert_eq!(decode_counts(Err(CallError::NotSent)), Err(Missing::Silent));
+        assert_eq!(decode_counts(refused(unknown)), Err(MissingReason::OldRelease));
+        assert_eq!(decode_counts(Err(CallError::OldPeer)), Err(MissingReason::OldRelease));
+        assert_eq!(decode_counts(refused(Refusal::Busy)), Err(MissingReason::NoResponse));
+        assert_eq!(decode_counts(Err(CallError::NotSent)), Err(MissingReason::NoResponse));
         assert_eq!(encode_head(&PeerRequest::Counts), [6]);
     }
 }

@@ -27,14 +27,16 @@ use crate::limits::{MEMBER_CHANGE_BACKOFF, VERSION_REPORT_BACKOFF};
 
 /// Keeps this member's version in the configuration up to date until the node stops.
 pub(crate) async fn run(service: Arc<Service>) {
-    let (id, is_on_trial) = (service.local().node_id, service.parts.profile.is_on_trial);
-    let correction = |seen: &Observation| {
-        let members =
-            seen.configuration.as_ref().filter(|_| seen.leader.is_some() && seen.configuration_committed)?;
+    let (id, is_on_trial) = (service.local().node_id, service.parts.profile.upgrade_trial);
+    let version_to_report = |observation: &Observation| {
+        let members = observation
+            .configuration
+            .as_ref()
+            .filter(|_| observation.leader.is_some() && observation.configuration_committed)?;
         let allowed = if is_on_trial { members.cluster_version() } else { CLUSTER_VERSION };
         (members.member(id)?.newest_version != allowed).then_some(allowed)
     };
-    let (mut observed, mut pause) = (service.observe(), MEMBER_CHANGE_BACKOFF);
+    let (mut observed, mut backoff) = (service.observe(), MEMBER_CHANGE_BACKOFF);
     let stored = observed.borrow().configuration.as_ref().map(|members| members.cluster_version());
     if let Some(version) = stored.filter(|version| is_on_trial && *version < CLUSTER_VERSION) {
         tracing::warn!(
@@ -42,43 +44,54 @@ pub(crate) async fn run(service: Arc<Service>) {
              finish to complete the upgrade"
         );
     }
-    while let Some(version) =
-        observed.wait_for(|seen| correction(seen).is_some()).await.ok().and_then(|seen| correction(&seen))
+    while let Some(version) = observed
+        .wait_for(|observation| version_to_report(observation).is_some())
+        .await
+        .ok()
+        .and_then(|observation| version_to_report(&observation))
     {
-        match report(&service, id, version).await {
+        match report_version(&service, id, version).await {
             Ok(()) => {
                 tracing::info!(version, is_on_trial, "reported the cluster version that this node allows")
             }
             Err(refusal) => tracing::debug!(%refusal, "cannot report this node's version yet; retrying"),
         }
         // Back off: all members of a new cluster report at once, but the leader accepts one change at a time.
-        sleep(pause).await;
-        pause = VERSION_REPORT_BACKOFF.min(2 * pause);
+        sleep(backoff).await;
+        backoff = VERSION_REPORT_BACKOFF.min(2 * backoff);
     }
 }
 
 /// Asks the leader to record `newest_version` for a member.
-pub(crate) async fn report(service: &Arc<Service>, id: NodeId, newest_version: u32) -> Result<(), Refusal> {
+pub(crate) async fn report_version(
+    service: &Arc<Service>,
+    id: NodeId,
+    newest_version: u32,
+) -> Result<(), Refusal> {
     let changes = vec![MemberChange::Upgrade { id: id.get(), newest_version }];
     // `force` skips the check that enough voters are reachable. That is safe: the voters stay the same.
     let body = Body::ChangeMembers { changes, force: true };
     let began = Instant::now();
     let context = RequestContext {
-        began,
-        deadline: began + service.time_limit(0),
+        started_at: began,
+        deadline: began + service.request_timeout(0),
         caller: Caller { user: UserId::CLUSTER, forwards: true, ..Caller::default() },
         share: Share::none(),
     };
     let request = Request::new(body, Bytes::new(), context).expect("a membership change has no command");
-    service.call(request, &service.peers, None).await.result.map(drop)
+    service.call(request, &service.peer_client, None).await.result.map(drop)
 }
 
 /// Caps the version in a change that adds or edits a member. Enforces invariant `raised on request`.
-pub(super) fn without_raise(
+pub(super) fn cap_version(
     members: &Configuration,
     change: configuration::MemberChange,
 ) -> configuration::MemberChange {
     let configuration::MemberChange::Put(member) = change else { return change };
-    let most = members.member(member.id).map_or(members.cluster_version(), |known| known.newest_version);
-    configuration::MemberChange::Put(Member { newest_version: member.newest_version.min(most), ..member })
+    let max_version =
+        members.member(member.id).map_or(members.cluster_version(), |known| known.newest_version);
+    configuration::MemberChange::Put(Member {
+        newest_version: member.newest_version.min(max_version),
+        ..member
+    })
 }

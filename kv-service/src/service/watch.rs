@@ -13,7 +13,7 @@ use super::Service;
 use super::availability::Condition;
 use super::budget::{Share, Use};
 use super::fairness::Work;
-use super::reply::{Answered, Reply};
+use super::reply::{Reply, ServiceResponse};
 use crate::limits::{MAX_WATCH_BACKOFF, MAX_WATCH_POLL_TIMEOUT, MIN_WATCH_BACKOFF, WATCH_POLL_COST_BYTES};
 use crate::store::{Changed, Feed, Position, Store};
 use crate::tasks::notifier::{Inbox, Notifier, Registration};
@@ -53,22 +53,22 @@ impl Service {
         let login = Login { user, secret: self.access().secret().copied() };
         let service = Arc::clone(self);
         self.workers().spawn(async move {
-            let _until_answered = share;
+            let _reservation = share;
             let now = Instant::now();
-            let longest = deadline.saturating_duration_since(now).min(MAX_WATCH_POLL_TIMEOUT);
+            let max_wait = deadline.saturating_duration_since(now).min(MAX_WATCH_POLL_TIMEOUT);
             // Add jitter to the timeout. Otherwise, watches that start together would keep timing out together, and each
             // burst of responses would delay all other requests.
             let percent = 50 + service.rng.lock().unwrap_or_else(PoisonError::into_inner).below(41);
-            let until = now + longest * percent as u32 / 100;
+            let until = now + max_wait * percent as u32 / 100;
             let mut stopping = service.parts.stopping.clone();
             // On shutdown, refuse the request so that the client resumes the watch on another node.
-            let answered = tokio::select! {
+            let response = tokio::select! {
                 biased;
-                answered = service.next_changes(query, login, until, &reply) => answered,
+                response = service.next_changes(query, login, until, &reply) => response,
                 _ = stopping.wait_for(|stops| *stops) => Some(service.refused(Refusal::NotApplied(Reason::Stopping))),
             };
-            if let Some(answered) = answered {
-                reply.send(answered);
+            if let Some(response) = response {
+                reply.send(response);
             }
         });
     }
@@ -87,8 +87,8 @@ impl Service {
         let copy = move |store: &Store| (watches.follow(store), store.stats().applied_index);
         let copied = self.parts.node.read(Consistency::Serializable, copy).await;
         let (feed, applied) = copied.map_err(|error| self.read_refusal(error))?;
-        self.seen.note(feed.revision(), applied);
-        self.nothing_to_read(applied)
+        self.last_reported.record(feed.revision(), applied);
+        self.unreadable_reason(applied)
             .map_or_else(|| Ok(read(&feed)), |reason| Err(Refusal::NotApplied(reason)))
     }
 
@@ -100,23 +100,23 @@ impl Service {
         login: Login,
         until: Instant,
         reply: &Reply,
-    ) -> Option<Answered> {
+    ) -> Option<ServiceResponse> {
         if self.state_is_lost() {
             return Some(self.refused(self.read_refusal(ReadError::StateLost)));
         }
         // A non-empty `after` means that the query resumes in the middle of a revision. The client
         // library buffers that revision's changes until it learns that the revision is complete. So
         // the node must answer at the end of the revision, even if no more changes match.
-        let continues = !query.after.is_empty();
-        let (mut pause, inbox) = (MIN_WATCH_BACKOFF, Arc::<Inbox>::default());
+        let resumes_mid_revision = !query.after.is_empty();
+        let (mut backoff, inbox) = (MIN_WATCH_BACKOFF, Arc::<Inbox>::default());
         let mut has_caught_up = false;
         loop {
-            let starts = query.revision == 0;
+            let is_new_watch = query.revision == 0;
             let registration = match self.poll_changes(&query, login, &inbox, reply).await {
                 Ok(PollOutcome::Finished) => return None,
                 Ok(PollOutcome::NoMemory) => {
-                    sleep(pause).await;
-                    pause = MAX_WATCH_BACKOFF.min(2 * pause);
+                    sleep(backoff).await;
+                    backoff = MAX_WATCH_BACKOFF.min(2 * backoff);
                     continue;
                 }
                 Ok(PollOutcome::NoChanges(Position { revision, after }, registration)) => {
@@ -131,23 +131,24 @@ impl Service {
                 }
                 Err(refusal) => return Some(self.refused(refusal)),
             };
-            let is_complete = starts || (continues && query.after.is_empty());
-            if let Some(registration) = registration.filter(|_| !is_complete) {
-                let may_miss_changes =
-                    |now: &Condition| now.misses_leader || now.is_stuck || now.is_removed || now.has_diverged;
+            let must_respond = is_new_watch || (resumes_mid_revision && query.after.is_empty());
+            if let Some(registration) = registration.filter(|_| !must_respond) {
+                let may_miss_changes = |now: &Condition| {
+                    now.is_leader_missing || now.is_stuck || now.is_removed || now.has_diverged
+                };
                 tokio::select! {
                     biased;
-                    _ = timeout_at(until, inbox.filled()) => inbox.take(usize::MAX),
-                    _ = self.health().until(may_miss_changes) => return Some(self.refused(Refusal::NoLeader)),
+                    _ = timeout_at(until, inbox.not_empty()) => inbox.take(usize::MAX),
+                    _ = self.health().wait_for(may_miss_changes) => return Some(self.refused(Refusal::NoLeader)),
                 };
                 let revision = registration.skip_quiet(query.revision);
                 if revision > query.revision {
                     (query.revision, query.after) = (revision, Vec::new());
                 }
             }
-            if is_complete || Instant::now() >= until {
+            if must_respond || Instant::now() >= until {
                 let (next, after) = (query.revision, query.after);
-                return Some(self.answered(Ok(Answer::Changes { count: 0, next, after }), Bytes::new()));
+                return Some(self.response(Ok(Answer::Changes { count: 0, next, after }), Bytes::new()));
             }
         }
     }
@@ -202,7 +203,7 @@ impl Service {
             return Ok(PollOutcome::NoMemory);
         }
         let Position { revision: next, after } = next;
-        reply.send(self.answered(Ok(Answer::Changes { count, next, after }), records.into()));
+        reply.send(self.response(Ok(Answer::Changes { count, next, after }), records.into()));
         Ok(PollOutcome::Finished)
     }
 }

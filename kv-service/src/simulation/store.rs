@@ -31,55 +31,52 @@ use raft_core::testing::world::{Plan, run_seed};
 
 use crate::store::{Applied, Store};
 use server::Server;
-use witness::Witness;
+use witness::Oracle;
 
 /// The reply to a command that opens a session.
 const SESSION_OPENED: u64 = 1;
 
 /// The application that all nodes of one simulated cluster run.
 #[derive(Debug)]
-struct Simulated {
-    witness: Arc<Mutex<Witness>>,
+struct SimulatedApp {
+    oracle: Arc<Mutex<Oracle>>,
     election_timeout: Duration,
 }
 
-impl Simulated {
+impl SimulatedApp {
     fn new(options: &Options) -> Self {
         // `drift` is `None` if lease reads are disabled. The simulator then lets clocks jump and
         // drift without limit.
         let drift = options.lease.map(|lease| lease.max_drift_permille);
-        Self {
-            witness: Arc::new(Mutex::new(Witness::new(drift))),
-            election_timeout: options.election_timeout,
-        }
+        Self { oracle: Arc::new(Mutex::new(Oracle::new(drift))), election_timeout: options.election_timeout }
     }
 }
 
-impl Application for Simulated {
+impl Application for SimulatedApp {
     fn start(&self) -> Started {
         let store = Arc::default();
-        let machine = Machine { store: Arc::clone(&store), witness: Arc::clone(&self.witness) };
-        let server = Server::new(store, Arc::clone(&self.witness), self.election_timeout);
-        Started::new(machine, hash, Box::new(server))
+        let machine = CheckedStore { store: Arc::clone(&store), oracle: Arc::clone(&self.oracle) };
+        let server = Server::new(store, Arc::clone(&self.oracle), self.election_timeout);
+        Started::new(machine, reply_hash, Box::new(server))
     }
 }
 
 /// A simulated process's store, shared with its service. The witness checks each reply.
-struct Machine {
+struct CheckedStore {
     store: Arc<Mutex<Store>>,
-    witness: Arc<Mutex<Witness>>,
+    oracle: Arc<Mutex<Oracle>>,
 }
 
-impl StateMachine for Machine {
+impl StateMachine for CheckedStore {
     type Reply = Applied;
 
     fn apply(&mut self, batch: &[Block], replies: &mut Vec<Applied>) -> Result<(), ApplyError> {
         let mut applied = Vec::new();
         lock(&self.store).apply(batch, &mut applied)?;
         for (entry, applied) in batch.iter().flat_map(Block::entries).zip(&applied) {
-            lock(&self.witness).check_reply(&entry, applied)?;
+            lock(&self.oracle).check_reply(&entry, applied)?;
         }
-        lock(&self.witness).check_hash(lock(&self.store).checkpoint())?;
+        lock(&self.oracle).check_hash(lock(&self.store).checkpoint())?;
         replies.append(&mut applied);
         Ok(())
     }
@@ -103,7 +100,7 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
     shared.try_lock().expect("one part runs at a time")
 }
 
-fn hash(applied: &Applied) -> u64 {
+fn reply_hash(applied: &Applied) -> u64 {
     match applied.outcome {
         Outcome::SessionOpened { .. } => SESSION_OPENED,
         Outcome::SequenceStale { .. } | Outcome::SessionUnknown { .. } | Outcome::Malformed => REFUSED,
@@ -149,10 +146,10 @@ pub(crate) fn on_all_cores(seeds: Range<u64>, run: impl Fn(u64) -> ControlFlow<(
 fn run(seed: u64) -> u64 {
     let plan = Plan::draw(seed);
     let mut plan = if seed.is_multiple_of(2) { plan } else { plan.small() };
-    let application = Arc::new(Simulated::new(&plan.setup.options));
+    let application = Arc::new(SimulatedApp::new(&plan.setup.options));
     plan.setup.application = Some(Arc::clone(&application) as _);
     run_seed(seed, &plan).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
-    lock(&application.witness).lock.refused
+    lock(&application.oracle).lock.refused
 }
 
 #[test]

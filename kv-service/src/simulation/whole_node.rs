@@ -37,10 +37,10 @@ use world::World;
 use super::store::{on_all_cores, seeds};
 
 /// The number of seeds in an ordinary test run.
-const SLICE: u64 = 10 * SCENARIOS.len() as u64;
+const DEFAULT_SEEDS: u64 = 10 * SCENARIOS.len() as u64;
 
 /// The default number of seeds for the fault-free scenarios.
-const SILENT_SLICE: u64 = 8 * SILENT_SCENARIOS.len() as u64;
+const DEFAULT_SILENT_SEEDS: u64 = 8 * SILENT_SCENARIOS.len() as u64;
 
 thread_local! {
     /// The first panic of the current run. Recorded by a panic hook, because tokio catches panics in tasks.
@@ -60,18 +60,21 @@ fn run(seed: u64, scenario: &'static Scenario) -> Result<Summary, Violation> {
     PANIC.take().map_or_else(|| result.unwrap(), |detail| Err(Violation { rule: "Panic", detail }))
 }
 
-/// Runs the seeds whose scenario name contains `text` on all cores, until one fails. Returns the results by seed.
+/// Runs the seeds whose scenario name contains `name_filter` on all cores, until one fails. Returns the results by seed.
 fn run_all(
     scenarios: &'static [Scenario],
     seeds: Range<u64>,
-    text: &str,
+    name_filter: &str,
 ) -> BTreeMap<u64, Result<Summary, Violation>> {
     let mut known = [SCENARIOS, SLOW_LINK_SCENARIOS, SILENT_SCENARIOS, IDLE_SCENARIOS].into_iter().flatten();
-    assert!(known.any(|scenario| scenario.name.contains(text)), "no scenario name contains `{text}`");
+    assert!(
+        known.any(|scenario| scenario.name.contains(name_filter)),
+        "no scenario name contains `{name_filter}`"
+    );
     let results = Mutex::new(BTreeMap::new());
     on_all_cores(seeds, |seed| {
-        let scenario = Scenario::of(seed, scenarios);
-        if !scenario.name.contains(text) {
+        let scenario = Scenario::for_seed(seed, scenarios);
+        if !scenario.name.contains(name_filter) {
             return ControlFlow::Continue(());
         }
         let result = run(seed, scenario);
@@ -97,7 +100,7 @@ fn check(scenarios: &'static [Scenario], seeds: Range<u64>) -> BTreeMap<&'static
             println!("\n{rule} after {} seeds", seed - seeds.start + 1);
             panic!(
                 "{}: {detail}\nrepeat it with KV_SEEDS={seed}..{}",
-                Scenario::of(seed, scenarios).name,
+                Scenario::for_seed(seed, scenarios).name,
                 seed + 1
             );
         });
@@ -119,9 +122,9 @@ fn whole_nodes_keep_writing_on_slow_links() {
 
 #[test]
 fn whole_nodes_keep_silent_in_correct_operation() {
-    let seeds = seeds(SILENT_SLICE);
+    let seeds = seeds(DEFAULT_SILENT_SEEDS);
     let counts = check(SILENT_SCENARIOS, seeds.clone());
-    if std::env::var("KV_SCENARIO").is_err() && seeds.end - seeds.start >= SILENT_SLICE {
+    if std::env::var("KV_SCENARIO").is_err() && seeds.end - seeds.start >= DEFAULT_SILENT_SEEDS {
         let expected = [
             "clean shutdowns of all",
             "days without a node",
@@ -145,10 +148,10 @@ fn a_whole_node_stays_silent_for_idle_days() {
 
 #[test]
 fn whole_nodes_keep_the_guarantees_of_etcd_under_faults() {
-    let seeds = seeds(SLICE);
+    let seeds = seeds(DEFAULT_SEEDS);
     let counts = check(SCENARIOS, seeds.clone());
     let scenario = std::env::var("KV_SCENARIO").unwrap_or_default();
-    if scenario.is_empty() && seeds.end - seeds.start >= SLICE {
+    if scenario.is_empty() && seeds.end - seeds.start >= DEFAULT_SEEDS {
         let expected = [
             "writes",
             "reads",

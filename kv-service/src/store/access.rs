@@ -49,7 +49,7 @@ pub struct Rights<'a>(Option<(&'a Access, &'a User)>);
 
 /// How a request uses keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Use {
+enum AccessMode {
     Read,
     Write,
 }
@@ -93,7 +93,7 @@ impl Access {
     }
 
     /// Returns how many roles and permissions must be scanned to check this user's access to one key.
-    pub(super) fn check_steps(&self, user: UserId) -> u64 {
+    pub(super) fn check_cost(&self, user: UserId) -> u64 {
         let Ok(Rights(Some((_, user)))) = self.rights(user) else { return 0 };
         user.roles.iter().map(|role| 1 + self.roles.get(role).map_or(0, Vec::len) as u64).sum()
     }
@@ -132,12 +132,13 @@ impl Access {
     /// # Errors
     /// See [`rights`](Self::rights).
     pub fn list(&self, user: UserId) -> Result<AccessList, AccessError> {
-        let own = self.rights(user)?.0.map(|(_, user)| user);
-        let users = self.users.values().filter(|user| own.is_none_or(|own| own.name == user.name));
+        let viewer = self.rights(user)?.0.map(|(_, user)| user);
+        let users = self.users.values().filter(|user| viewer.is_none_or(|viewer| viewer.name == user.name));
         let mut users: Vec<_> =
             users.map(|user| (user.name.clone(), user.roles.iter().cloned().collect())).collect();
         users.sort_unstable();
-        let roles = self.roles.iter().filter(|(role, _)| own.is_none_or(|own| own.roles.contains(*role)));
+        let roles =
+            self.roles.iter().filter(|(role, _)| viewer.is_none_or(|viewer| viewer.roles.contains(*role)));
         let roles = roles.map(|(role, permissions)| (role.clone(), permissions.clone())).collect();
         Ok(AccessList { enabled: self.enabled, revision: self.revision, users, roles })
     }
@@ -170,7 +171,7 @@ impl Access {
             }
             AccessChange::RemoveUser { name } => {
                 let (id, _) = self.find(name).ok_or(AccessError::UserUnknown)?;
-                self.keep_root(name, ROOT)?;
+                self.protect_root(name, ROOT)?;
                 self.users.remove(&id);
             }
             AccessChange::GrantRole { user, role } => {
@@ -178,11 +179,11 @@ impl Access {
                 if role != ROOT && !self.roles.contains_key(role) {
                     return Err(AccessError::RoleUnknown);
                 }
-                self.user(user)?.roles.insert(role.clone());
+                self.user_mut(user)?.roles.insert(role.clone());
             }
             AccessChange::RevokeRole { user, role } => {
-                self.keep_root(user, role)?;
-                if !self.user(user)?.roles.remove(role) {
+                self.protect_root(user, role)?;
+                if !self.user_mut(user)?.roles.remove(role) {
                     return Err(AccessError::RoleNotGranted);
                 }
             }
@@ -193,14 +194,14 @@ impl Access {
                 self.roles.insert(name.clone(), Vec::new());
             }
             AccessChange::RemoveRole { name } => {
-                self.keep_root(ROOT, name)?;
+                self.protect_root(ROOT, name)?;
                 self.roles.remove(name).ok_or(AccessError::RoleUnknown)?;
                 for user in self.users.values_mut() {
                     user.roles.remove(name);
                 }
             }
             AccessChange::Permit { role, permission } => {
-                permit(self.roles.get_mut(role).ok_or(AccessError::RoleUnknown)?, permission);
+                insert_permission(self.roles.get_mut(role).ok_or(AccessError::RoleUnknown)?, permission);
             }
             AccessChange::Forbid { role, start, end } => {
                 let permissions = self.roles.get_mut(role).ok_or(AccessError::RoleUnknown)?;
@@ -217,11 +218,11 @@ impl Access {
     /// Whether the change enables authentication while the user `root` has the root role but no password. That is refused
     /// before cluster version 5.
     pub(super) fn enables_root_without_password(&self, change: &AccessChange<PasswordHash>) -> bool {
-        let is_such_a_root =
+        let is_passwordless_root =
             |user: &User| user.name == ROOT && user.roles.contains(ROOT) && user.password.is_none();
         matches!(change, AccessChange::Enable)
             && !self.awaits_secret()
-            && self.users.values().any(is_such_a_root)
+            && self.users.values().any(is_passwordless_root)
     }
 
     /// Whether users with the role `root` can authenticate only with a client certificate.
@@ -230,7 +231,7 @@ impl Access {
     }
 
     fn enable(&mut self, secret: &[u8; 32]) -> Result<(), AccessError> {
-        let root = self.user(ROOT).map_err(|_unknown| AccessError::NoRootUser)?;
+        let root = self.user_mut(ROOT).map_err(|_unknown| AccessError::NoRootUser)?;
         if !root.roles.contains(ROOT) {
             return Err(AccessError::NoRootRole);
         }
@@ -239,19 +240,19 @@ impl Access {
         Ok(())
     }
 
-    fn user(&mut self, name: &str) -> Result<&mut User, AccessError> {
+    fn user_mut(&mut self, name: &str) -> Result<&mut User, AccessError> {
         self.users.values_mut().find(|user| user.name == name).ok_or(AccessError::UserUnknown)
     }
 
     /// Refuses to revoke the role `root` from the user `root` while authentication is enabled.
     /// Otherwise, no user could change the users and roles any more.
-    fn keep_root(&self, user: &str, role: &str) -> Result<(), AccessError> {
+    fn protect_root(&self, user: &str, role: &str) -> Result<(), AccessError> {
         if self.enabled && user == ROOT && role == ROOT { Err(AccessError::RootNeeded) } else { Ok(()) }
     }
 }
 
 /// Inserts a permission, keeping the list sorted by key range. Replaces any permission for the same range.
-fn permit(permissions: &mut Vec<Permission>, added: &Permission) {
+fn insert_permission(permissions: &mut Vec<Permission>, added: &Permission) {
     permissions.retain(|known| known.keys() != added.keys());
     let at = permissions.partition_point(|known| (&known.start, &known.end) < (&added.start, &added.end));
     permissions.insert(at, added.clone());
@@ -282,7 +283,7 @@ impl Rights<'_> {
     /// # Errors
     /// [`AccessError::Denied`]: the user may not read all of them.
     pub fn read(self, keys: Keys<'_>) -> Result<(), AccessError> {
-        self.check(Use::Read, keys)
+        self.check(AccessMode::Read, keys)
     }
 
     /// Whether the user may renew a lease with these keys. Without this check, any user could keep
@@ -291,7 +292,7 @@ impl Rights<'_> {
     /// # Errors
     /// [`AccessError::Denied`]: the user may not write all of them.
     pub fn renew<'k>(self, mut keys: impl Iterator<Item = &'k [u8]>) -> Result<(), AccessError> {
-        self.everything().or_else(|_| keys.try_for_each(|key| self.check(Use::Write, Keys::One(key))))
+        self.everything().or_else(|_| keys.try_for_each(|key| self.check(AccessMode::Write, Keys::One(key))))
     }
 
     /// Whether the user may run this query.
@@ -311,22 +312,22 @@ impl Rights<'_> {
     }
 
     /// Whether the user may run this transaction. The user needs the permissions for both branches.
-    /// `lease` checks whether the user may change the keys of a lease.
+    /// `check_lease` checks whether the user may change the keys of a lease.
     fn transaction(
         self,
         transaction: &Transaction<'_>,
-        lease: &dyn Fn(u64) -> Result<(), AccessError>,
+        check_lease: &dyn Fn(u64) -> Result<(), AccessError>,
     ) -> Result<(), AccessError> {
         transaction.compare.iter().try_for_each(|comparison| self.read(comparison.keys))?;
         transaction.then.iter().chain(&transaction.or_else).try_for_each(|operation| {
             if let Operation::Transaction(nested) = operation {
-                return self.transaction(nested, lease);
+                return self.transaction(nested, check_lease);
             }
             let used = operation.properties().expect("only a transaction has no properties");
             // Without this check, a user could attach a key to another user's lease. If the lease's owner
             // may not write that key, the owner could no longer renew or revoke the lease.
-            used.lease.map_or(Ok(()), lease)?;
-            if used.writes { self.write(used.keys, used.returns_values) } else { self.read(used.keys) }
+            used.lease.map_or(Ok(()), check_lease)?;
+            if used.writes { self.check_write(used.keys, used.returns_values) } else { self.read(used.keys) }
         })
     }
 
@@ -338,13 +339,13 @@ impl Rights<'_> {
         // Each lease is checked only once, because many puts can use the same lease.
         let checked = RefCell::new(BTreeSet::new());
         let lease = |lease| match checked.borrow_mut().insert(lease) {
-            true => self.check_lease(Use::Write, leases, lease),
+            true => self.check_lease(AccessMode::Write, leases, lease),
             false => Ok(()),
         };
         match command {
             Command::Transaction(transaction) => self.transaction(transaction, &lease),
             // A compaction removes history of all keys, so it needs write permission for all keys.
-            Command::Compact { .. } => self.check(Use::Write, Keys::Range(KeyRange::default())),
+            Command::Compact { .. } => self.check(AccessMode::Write, Keys::Range(KeyRange::default())),
             Command::OpenSession | Command::CloseSession { .. } | Command::GrantLease { .. } => Ok(()),
             Command::RevokeLease { lease: id } => lease(*id),
             Command::SkipRevisions { .. }
@@ -357,27 +358,27 @@ impl Rights<'_> {
 
     /// Checks a write. If its result contains the previous values, the user must also be allowed to
     /// read them.
-    fn write(self, keys: Keys<'_>, reads: bool) -> Result<(), AccessError> {
-        self.check(Use::Write, keys)?;
-        if reads { self.read(keys) } else { Ok(()) }
+    fn check_write(self, keys: Keys<'_>, returns_values: bool) -> Result<(), AccessError> {
+        self.check(AccessMode::Write, keys)?;
+        if returns_values { self.read(keys) } else { Ok(()) }
     }
 
-    fn check(self, wanted: Use, keys: Keys<'_>) -> Result<(), AccessError> {
+    fn check(self, wanted: AccessMode, keys: Keys<'_>) -> Result<(), AccessError> {
         let Some((access, user)) = self.0 else { return Ok(()) };
-        let may = match keys {
-            Keys::One(key) => granted(access, user, wanted).any(|range| range.contains(key)),
-            Keys::Range(range) => covers(|| granted(access, user, wanted), range),
+        let allowed = match keys {
+            Keys::One(key) => granted_ranges(access, user, wanted).any(|range| range.contains(key)),
+            Keys::Range(range) => covers(|| granted_ranges(access, user, wanted), range),
         };
-        if may { Ok(()) } else { Err(AccessError::Denied) }
+        if allowed { Ok(()) } else { Err(AccessError::Denied) }
     }
 
     /// Checks access to all keys attached to a lease. Keys covered by the same permission are skipped, so the cost
     /// depends on the number of permissions rather than the number of keys.
-    fn check_lease(self, wanted: Use, leases: &Leases, lease: u64) -> Result<(), AccessError> {
+    fn check_lease(self, wanted: AccessMode, leases: &Leases, lease: u64) -> Result<(), AccessError> {
         let Some((access, user)) = self.0 else { return Ok(()) };
         let mut from: &[u8] = &[];
         while let Some(key) = leases.keys_from(lease, from).next() {
-            from = furthest_end(granted(access, user, wanted), key).ok_or(AccessError::Denied)?;
+            from = furthest_end(granted_ranges(access, user, wanted), key).ok_or(AccessError::Denied)?;
             if from.is_empty() {
                 break;
             }
@@ -389,21 +390,25 @@ impl Rights<'_> {
 impl Store {
     /// Whether the user may write all keys of a lease, and therefore renew it.
     pub(crate) fn may_renew(&self, user: UserId, lease: u64) -> Result<(), AccessError> {
-        self.access().rights(user)?.check_lease(Use::Write, &self.state.keys.leases, lease)
+        self.access().rights(user)?.check_lease(AccessMode::Write, &self.state.keys.leases, lease)
     }
 
     /// Whether the user may read all keys of a lease, and therefore see it in a list.
     pub(crate) fn may_list(&self, user: UserId, lease: u64) -> Result<(), AccessError> {
-        self.access().rights(user)?.check_lease(Use::Read, &self.state.keys.leases, lease)
+        self.access().rights(user)?.check_lease(AccessMode::Read, &self.state.keys.leases, lease)
     }
 }
 
 /// The key ranges to which the user has `wanted` access.
-fn granted<'a>(access: &'a Access, user: &'a User, wanted: Use) -> impl Iterator<Item = KeyRange<'a>> {
+fn granted_ranges<'a>(
+    access: &'a Access,
+    user: &'a User,
+    wanted: AccessMode,
+) -> impl Iterator<Item = KeyRange<'a>> {
     let roles = user.roles.iter().filter_map(|role| access.roles.get(role)).flatten();
     let permits = move |known: &&Permission| match wanted {
-        Use::Read => known.read,
-        Use::Write => known.write,
+        AccessMode::Read => known.read,
+        AccessMode::Write => known.write,
     };
     roles.filter(permits).map(Permission::keys)
 }
@@ -483,8 +488,8 @@ mod tests {
             (range("", ""), false, false),
             (range("d", "d"), true, true),
         ] {
-            assert_eq!(rights.check(Use::Read, keys).is_ok(), read, "{keys:?}");
-            assert_eq!(rights.check(Use::Write, keys).is_ok(), write, "{keys:?}");
+            assert_eq!(rights.check(AccessMode::Read, keys).is_ok(), read, "{keys:?}");
+            assert_eq!(rights.check(AccessMode::Write, keys).is_ok(), write, "{keys:?}");
         }
     }
 
@@ -496,9 +501,10 @@ mod tests {
         let command = Command::Transaction(Transaction { then, ..Transaction::default() });
         let mut keys = crate::store::keys::Keys::default();
         let mut draft = keys.draft();
-        for (key, lease, may) in [(b"a4", 7, true), (b"b1", 8, true), (b"a5", 7, true), (b"b2", 7, false)] {
+        for (key, lease, allowed) in [(b"a4", 7, true), (b"b1", 8, true), (b"a5", 7, true), (b"b2", 7, false)]
+        {
             keys.put(&mut draft, key, Some(b""), Some(lease));
-            assert_eq!(access.rights(ann).unwrap().command(&command, &keys.leases).is_ok(), may);
+            assert_eq!(access.rights(ann).unwrap().command(&command, &keys.leases).is_ok(), allowed);
         }
     }
 
@@ -506,16 +512,19 @@ mod tests {
     fn a_transaction_needs_the_permissions_for_all_its_parts() {
         let (access, ann) = access(&[("a", "b", "r"), ("b", "c", "w"), ("c", "d", "rw")]);
         let rights = access.rights(ann).unwrap();
-        let may = |transaction: Transaction<'_>| rights.reads(&transaction).is_ok();
+        let allowed = |transaction: Transaction<'_>| rights.reads(&transaction).is_ok();
         let put = |key, previous| {
             Transaction::of(Operation::Put(Put { key, value: Some(b""), lease: Some(0), previous }))
         };
-        assert!(may(put(b"b", false)) && may(put(b"c", true)));
-        assert!(!may(put(b"a", false)) && !may(put(b"b", true)), "the previous value must be readable");
-        assert!(!may(Transaction::of(Operation::Increment { key: b"b", delta: 1 })));
+        assert!(allowed(put(b"b", false)) && allowed(put(b"c", true)));
+        assert!(
+            !allowed(put(b"a", false)) && !allowed(put(b"b", true)),
+            "the previous value must be readable"
+        );
+        assert!(!allowed(Transaction::of(Operation::Increment { key: b"b", delta: 1 })));
         let nested = Operation::Transaction(put(b"a", false));
-        assert!(!may(put(b"c", false).or_else(nested)), "the branch that may run later");
-        assert!(!may(put(b"c", false).when(Comparison::equal(b"b", Target::Value(b"1")))));
+        assert!(!allowed(put(b"c", false).or_else(nested)), "the branch that may run later");
+        assert!(!allowed(put(b"c", false).when(Comparison::equal(b"b", Target::Value(b"1")))));
     }
 
     #[test]
@@ -531,7 +540,7 @@ mod tests {
     }
 
     #[test]
-    fn at_least_one_user_can_always_change_the_others() {
+    fn root_cannot_be_removed_while_auth_is_enabled() {
         let (mut access, ann) = access(&[]);
         let root = || ROOT.to_owned();
         for change in [
@@ -552,9 +561,9 @@ mod tests {
     #[test]
     fn a_user_sees_only_itself() {
         let (access, ann) = access(&[("a", "b", "r")]);
-        let own = access.list(ann).unwrap();
-        assert_eq!(own.users, [("ann".to_owned(), vec!["role".to_owned()])]);
-        assert_eq!(own.roles, [("role".to_owned(), vec![permission("a", "b", "r")])]);
+        let list = access.list(ann).unwrap();
+        assert_eq!(list.users, [("ann".to_owned(), vec!["role".to_owned()])]);
+        assert_eq!(list.roles, [("role".to_owned(), vec![permission("a", "b", "r")])]);
         assert_eq!(access.list(UserId::CLUSTER).unwrap().users.len(), 2);
         assert!(access.list(UserId::NONE).is_err());
     }

@@ -39,9 +39,9 @@ impl Backlog {
     /// Starts retaining changes from `revision` on. Returns `false` if already started.
     pub(crate) fn start(&self, revision: u64) -> bool {
         let mut state = self.state();
-        let starts = state.needed_from.is_none();
+        let was_idle = state.needed_from.is_none();
         state.needed_from.get_or_insert(revision);
-        starts
+        was_idle
     }
 
     pub(crate) fn stop(&self) {
@@ -50,21 +50,21 @@ impl Backlog {
     }
 
     /// Tells the notifier to release the old history, because the store is loading a snapshot.
-    pub(super) fn replace(&self) {
+    pub(super) fn notify_replaced(&self) {
         self.replaced.notify_one();
     }
 
-    /// Waits for [`replace`](Self::replace).
+    /// Waits for [`notify_replaced`](Self::replace).
     pub(crate) async fn replaced(&self) {
         self.replaced.notified().await;
     }
 
     /// Asks the notifier to refresh its copy of the history, which pins memory that the store freed between entries.
-    pub(super) fn refresh(&self) {
+    pub(super) fn notify_outdated(&self) {
         self.outdated.notify_one();
     }
 
-    /// Waits for [`refresh`](Self::refresh).
+    /// Waits for [`notify_outdated`](Self::refresh).
     pub(crate) async fn outdated(&self) {
         self.outdated.notified().await;
     }
@@ -73,9 +73,9 @@ impl Backlog {
     pub(super) fn compacted(&self, before: Keys, after: &Keys) {
         let mut state = self.state();
         let is_needed = |from| from < after.oldest_watchable() && from <= before.revision();
-        let removes = before.history_start() < after.history_start();
-        if removes && state.needed_from.is_some_and(is_needed) && state.copies.len() < MAX_COPIES {
-            state.copies.push_back(before.only_history());
+        let removed_changes = before.history_start() < after.history_start();
+        if removed_changes && state.needed_from.is_some_and(is_needed) && state.copies.len() < MAX_COPIES {
+            state.copies.push_back(before.clone_history());
         }
     }
 
@@ -96,8 +96,8 @@ impl Backlog {
             state.copies.front().filter(|_| next.revision < feed.oldest_watchable()).cloned()
         };
         let (keys, mut changes) = (copy.as_ref().unwrap_or(&feed.keys), Vec::new());
-        let lost = Some(next.revision).filter(|revision| *revision < keys.oldest_watchable());
-        *next = match lost {
+        let first_lost = Some(next.revision).filter(|revision| *revision < keys.oldest_watchable());
+        *next = match first_lost {
             Some(_) => Position { revision: feed.revision() + 1, after: Vec::new() },
             None => keys.visit_changes(next, |revision, key| changes.push((key, revision))),
         };
@@ -107,6 +107,6 @@ impl Backlog {
         let finished: Vec<_> = state.copies.drain(..finished).collect();
         state.needed_from = Some(next.revision);
         drop((state, finished));
-        lost
+        first_lost
     }
 }

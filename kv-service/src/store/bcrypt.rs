@@ -14,56 +14,56 @@ pub(crate) const MAX_COST: u8 = 16;
 pub(crate) const MIN_COST: u8 = 4;
 
 /// etcd's default cost.
-pub(crate) const USUAL_COST: u8 = 10;
+pub(crate) const DEFAULT_COST: u8 = 10;
 
-const RESULT_BYTES: usize = 23;
+const DIGEST_BYTES: usize = 23;
 
 /// bcrypt truncates passwords to this length.
-pub(crate) const PASSWORD_BYTES: usize = 72;
+pub(crate) const MAX_PASSWORD_BYTES: usize = 72;
 
 const BASE64: GeneralPurpose = GeneralPurpose::new(&BCRYPT, NO_PAD.with_decode_allow_trailing_bits(true));
 
 /// Decodes a hash such as `$2a$10$…`.
 pub(crate) fn parse(text: &[u8]) -> Option<PasswordHash> {
     let [b'$', b'2', b'a' | b'b' | b'y', b'$', tens, ones, b'$', rest @ ..] = text else { return None };
-    let (salt, result) = rest.split_at_checked(22)?;
-    let result: [u8; RESULT_BYTES] = BASE64.decode(result).ok()?.try_into().ok()?;
+    let (salt, digest) = rest.split_at_checked(22)?;
+    let digest: [u8; DIGEST_BYTES] = BASE64.decode(digest).ok()?.try_into().ok()?;
     let mut hash = [0; 32];
-    hash[..RESULT_BYTES].copy_from_slice(&result);
-    hash[RESULT_BYTES] = str::from_utf8(&[*tens, *ones]).ok()?.parse().ok()?;
+    hash[..DIGEST_BYTES].copy_from_slice(&digest);
+    hash[DIGEST_BYTES] = str::from_utf8(&[*tens, *ones]).ok()?.parse().ok()?;
     Some(PasswordHash { iterations: 0, salt: BASE64.decode(salt).ok()?.try_into().ok()?, hash })
         .filter(is_bcrypt)
 }
 
 /// Clamps `cost` to the supported range.
-pub(crate) fn nearest_cost(cost: u32) -> u8 {
+pub(crate) fn clamp_cost(cost: u32) -> u8 {
     cost.clamp(MIN_COST.into(), MAX_COST.into()) as u8
 }
 
 /// The inverse of [`parse`].
-pub(crate) fn text(hash: &PasswordHash) -> String {
-    let [salt, result] = [&hash.salt, &hash.hash[..RESULT_BYTES]].map(|bytes| BASE64.encode(bytes));
-    format!("$2a${:02}${salt}{result}", hash.hash[RESULT_BYTES])
+pub(crate) fn encode(hash: &PasswordHash) -> String {
+    let [salt, digest] = [&hash.salt, &hash.hash[..DIGEST_BYTES]].map(|bytes| BASE64.encode(bytes));
+    format!("$2a${:02}${salt}{digest}", hash.hash[DIGEST_BYTES])
 }
 
 /// Hashes a password with a new salt. Returns `None` if the password is empty, too long for bcrypt, or contains a NUL
 /// byte. bcrypt cycles through the NUL-terminated password, so `"a\0a"` would collide with `"a"`.
 pub(crate) fn hash(password: &str, cost: u8) -> Option<PasswordHash> {
-    ((1..=PASSWORD_BYTES).contains(&password.len()) && !password.contains('\0')).then(|| {
+    ((1..=MAX_PASSWORD_BYTES).contains(&password.len()) && !password.contains('\0')).then(|| {
         let (salt, mut hash) = (rand::random(), [0; 32]);
-        hash[..RESULT_BYTES].copy_from_slice(&calculate(password, cost, salt)[..RESULT_BYTES]);
-        hash[RESULT_BYTES] = cost;
+        hash[..DIGEST_BYTES].copy_from_slice(&calculate(password, cost, salt)[..DIGEST_BYTES]);
+        hash[DIGEST_BYTES] = cost;
         PasswordHash { iterations: 0, salt, hash }
     })
 }
 
 fn calculate(password: &str, cost: u8, salt: [u8; 16]) -> [u8; 24] {
-    let key: Vec<_> = password.bytes().chain([0]).take(PASSWORD_BYTES).collect();
+    let key: Vec<_> = password.bytes().chain([0]).take(MAX_PASSWORD_BYTES).collect();
     bcrypt::bcrypt(cost.into(), salt, &key)
 }
 
 pub(crate) const fn is_bcrypt(hash: &PasswordHash) -> bool {
-    hash.iterations == 0 && matches!(hash.hash[RESULT_BYTES], MIN_COST..=MAX_COST)
+    hash.iterations == 0 && matches!(hash.hash[DIGEST_BYTES], MIN_COST..=MAX_COST)
 }
 
 /// Whether `hash` is the bcrypt hash of this password.
@@ -71,8 +71,8 @@ pub(crate) fn verify(hash: &PasswordHash, password: &str) -> bool {
     if !is_bcrypt(hash) {
         return false;
     }
-    let found = calculate(password, hash.hash[RESULT_BYTES], hash.salt);
-    found[..RESULT_BYTES].ct_eq(&hash.hash[..RESULT_BYTES]).into()
+    let digest = calculate(password, hash.hash[DIGEST_BYTES], hash.salt);
+    digest[..DIGEST_BYTES].ct_eq(&hash.hash[..DIGEST_BYTES]).into()
 }
 
 #[cfg(test)]
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_and_extreme_costs_are_refused() {
+    fn malformed_hashes_and_unsupported_costs_are_refused() {
         for text in
             ["", &HASH[..59], &HASH.replace("05", "03"), &HASH.replace("05", "17"), &HASH.replace("2a", "2x")]
         {

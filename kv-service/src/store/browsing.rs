@@ -14,32 +14,34 @@ pub(crate) struct View<'a> {
 
 impl Store {
     pub(crate) fn view(&self, user: UserId) -> Result<View<'_>, AccessError> {
-        Ok(View { store: self, user, readable: self.access_for_reads().rights(user)?.readable() })
+        Ok(View { store: self, user, readable: self.access_for_reads().rights(user)?.readable_ranges() })
     }
 }
 
 impl View<'_> {
-    pub(crate) fn level(&self, prefix: &[u8], from: &[u8], limit: usize) -> Level {
-        self.within(prefix, |ranges| self.store.state.keys.level(prefix, ranges, from, limit))
+    pub(crate) fn list_level(&self, prefix: &[u8], from: &[u8], limit: usize) -> Level {
+        self.with_readable_ranges(prefix, |ranges| {
+            self.store.state.keys.list_level(prefix, ranges, from, limit)
+        })
     }
 
     pub(crate) fn changes_of_prefix(&self, prefix: &[u8], filter: ChangeFilter) -> Changes {
-        self.within(prefix, |ranges| self.store.state.keys.recent(ranges, filter))
+        self.with_readable_ranges(prefix, |ranges| self.store.state.keys.recent_changes(ranges, filter))
     }
 
     pub(crate) fn changes_of_key(&self, key: &[u8], filter: ChangeFilter) -> Result<Changes, AccessError> {
-        self.check(key)?;
+        self.check_readable(key)?;
         Ok(self.store.state.keys.versions_of(key, filter))
     }
 
     /// Whether the user may read any key with this prefix, even if none exists.
     pub(crate) fn can_read_within(&self, prefix: &[u8]) -> bool {
-        self.within(prefix, |ranges| !ranges.is_empty())
+        self.with_readable_ranges(prefix, |ranges| !ranges.is_empty())
     }
 
     /// Returns the version of `key` written at `revision`, if the store still has it.
     pub(crate) fn version(&self, key: &[u8], revision: u64) -> Result<Option<Found>, AccessError> {
-        self.check(key)?;
+        self.check_readable(key)?;
         let keys = &self.store.state.keys;
         let found = self.store.get_at(key, revision.clamp(keys.oldest_revision(), keys.revision()));
         Ok(found.filter(|found| found.meta.mod_revision == revision))
@@ -53,11 +55,11 @@ impl View<'_> {
             && intersections(&self.readable, wanted).eq([wanted])
     }
 
-    fn check(&self, key: &[u8]) -> Result<(), AccessError> {
+    fn check_readable(&self, key: &[u8]) -> Result<(), AccessError> {
         self.store.access_for_reads().rights(self.user)?.read(Selection::One(key))
     }
 
-    fn within<T>(&self, prefix: &[u8], read: impl FnOnce(&[KeyRange<'_>]) -> T) -> T {
+    fn with_readable_ranges<T>(&self, prefix: &[u8], read: impl FnOnce(&[KeyRange<'_>]) -> T) -> T {
         let end = prefix_end(prefix);
         let ranges: Vec<_> = intersections(&self.readable, KeyRange { start: prefix, end: &end }).collect();
         read(&ranges)

@@ -19,7 +19,7 @@ pub(crate) struct Builder {
     /// The changes in the revision being built.
     draft: Draft,
     /// The revision of the last change.
-    last: u64,
+    last_revision: u64,
 }
 
 /// Why an imported change is invalid.
@@ -43,15 +43,18 @@ impl Builder {
             state.keys = Keys::starting_at(oldest - 1);
             state.keys.compact_before(oldest);
         }
-        Self { draft: state.draft(), state, loading: Loading::new(keep), last: 0 }
+        Self { draft: state.draft(), state, loading: Loading::new(keep), last_revision: 0 }
     }
 
     pub(crate) fn put(&mut self, pair: KeyValue<'_>) -> Result<(), BuildError> {
         let revision = pair.meta.mod_revision;
-        if !Version::fits(pair.meta) || pair.meta.version == 0 || pair.meta.create_revision > revision {
+        if !Version::is_valid_meta(pair.meta)
+            || pair.meta.version == 0
+            || pair.meta.create_revision > revision
+        {
             return Err(BuildError::Metadata { revision });
         }
-        if self.enter(revision, pair.key)? {
+        if self.begin_change(revision, pair.key)? {
             self.state.keys.set(&mut self.draft, pair.key, |_| Version::new(self.loading.reduce(pair)));
             return Ok(());
         }
@@ -60,7 +63,7 @@ impl Builder {
     }
 
     pub(crate) fn delete(&mut self, revision: u64, key: &[u8]) -> Result<(), BuildError> {
-        if self.enter(revision, key)? {
+        if self.begin_change(revision, key)? {
             return self
                 .state
                 .keys
@@ -71,16 +74,21 @@ impl Builder {
         Ok(())
     }
 
-    /// Adds a lease that expires after `left_ms`, or after its full TTL if `left_ms` is 0.
-    pub(crate) fn lease(&mut self, id: u64, ttl_ms: u64, left_ms: u64) {
+    /// Adds a lease that expires after `remaining_ms`, or after its full TTL if `remaining_ms` is 0.
+    pub(crate) fn add_lease(&mut self, id: u64, ttl_ms: u64, remaining_ms: u64) {
         // The new store's cluster time starts at 0, so the remaining time is also the deadline.
-        self.state.keys.leases.add(Lease { id, ttl_ms, granted: 0, deadline: left_ms.saturating_mul(1000) });
+        self.state.keys.leases.add(Lease {
+            id,
+            ttl_ms,
+            granted: 0,
+            deadline: remaining_ms.saturating_mul(1000),
+        });
     }
 
-    pub(crate) fn access(&mut self, access: Access) {
+    pub(crate) fn set_access(&mut self, set_access: Access) {
         // Skip users and roles at revision 0, as snapshots do.
-        if access.revision() > 0 {
-            self.state.set_access(access);
+        if set_access.revision() > 0 {
+            self.state.set_access(set_access);
         }
     }
 
@@ -92,14 +100,14 @@ impl Builder {
     }
 
     /// Validates a change and advances to its revision. Returns `false` if the change predates the retained history.
-    fn enter(&mut self, revision: u64, key: &[u8]) -> Result<bool, BuildError> {
+    fn begin_change(&mut self, revision: u64, key: &[u8]) -> Result<bool, BuildError> {
         if !(1..=Limits::WIDE.key_bytes).contains(&key.len()) {
             return Err(BuildError::KeyLength { revision, found: key.len() });
         }
         if revision > self.draft.revision {
             self.commit();
         }
-        let last = mem::replace(&mut self.last, revision);
+        let last = mem::replace(&mut self.last_revision, revision);
         if !(last..=self.draft.revision).contains(&revision) {
             return Err(BuildError::Order { found: revision, last });
         }
@@ -109,7 +117,7 @@ impl Builder {
     fn commit(&mut self) {
         let keys = &mut self.state.keys;
         keys.commit(mem::take(&mut self.draft));
-        self.loading.committed(keys);
+        self.loading.after_commit(keys);
         // Skip ahead if etcd's compaction left no changes at the compacted revision itself.
         let horizon @ Horizon { oldest, .. } = keys.horizon;
         if keys.revision() < oldest {

@@ -23,13 +23,13 @@ pub(crate) struct Copies {
     /// The bytes that the store has replaced or deleted, whether freed or still in the history.
     changed: AtomicU64,
     /// The part of `freed` that a copy may still pin.
-    left: AtomicU64,
+    maybe_pinned: AtomicU64,
     /// The oldest and newest revisions held by any copy, or 0 if there are no copies.
     oldest: AtomicU64,
     newest: AtomicU64,
     /// The share of the quota allotted to copies.
-    share: AtomicU64,
-    /// The memory budget for copies. `u64::MAX` means that there is no memory limit, and `share` applies instead.
+    quota_share: AtomicU64,
+    /// The memory budget for copies. `u64::MAX` means that there is no memory limit, and `quota_share` applies instead.
     available: AtomicU64,
     state: Mutex<State>,
 }
@@ -37,18 +37,18 @@ pub(crate) struct Copies {
 #[derive(Debug, Default)]
 struct State {
     last_id: u64,
-    all: BTreeSet<Key>,
+    registered: BTreeSet<Key>,
     /// `(revision, copy id)` for the first and last revision of each copy.
     revisions: BTreeSet<(u64, u64)>,
-    sum: u64,
+    total_bytes: u64,
 }
 
-/// The value of `Copies::left` when a copy was made, and the copy's id.
+/// The value of `Copies::maybe_pinned` when a copy was made, and the copy's id.
 type Key = (u64, u64);
 
 /// Keeps a copy registered until this guard is dropped.
 #[derive(Debug)]
-pub(crate) struct Held {
+pub(crate) struct CopyGuard {
     copies: Arc<Copies>,
     key: Key,
     revisions: [u64; 2],
@@ -62,10 +62,10 @@ impl Default for Copies {
         Self {
             freed: 0.into(),
             changed: 0.into(),
-            left: 0.into(),
+            maybe_pinned: 0.into(),
             oldest: 0.into(),
             newest: 0.into(),
-            share: u64::MAX.into(),
+            quota_share: u64::MAX.into(),
             available: u64::MAX.into(),
             state: Mutex::default(),
         }
@@ -78,8 +78,8 @@ impl Copies {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn set_share(&self, bytes: u64) {
-        self.share.store(bytes, Relaxed);
+    pub(crate) fn set_quota_share(&self, bytes: u64) {
+        self.quota_share.store(bytes, Relaxed);
     }
 
     pub(crate) fn set_available(&self, bytes: u64) {
@@ -88,13 +88,13 @@ impl Copies {
 
     fn limit(&self) -> u64 {
         match self.available.load(Relaxed) {
-            u64::MAX => self.share.load(Relaxed),
+            u64::MAX => self.quota_share.load(Relaxed),
             available => available,
         }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.state().all.is_empty()
+        self.state().registered.is_empty()
     }
 
     /// The range of revisions spanned by all copies.
@@ -102,16 +102,16 @@ impl Copies {
         self.oldest.load(Relaxed)..=self.newest.load(Relaxed)
     }
 
-    /// Records that the store freed `all` bytes, of which `old` were current at one of the copies'
+    /// Records that the store freed `total` bytes, of which `pinned` were current at one of the copies'
     /// [`revisions`](Self::revisions). `history` is the size of the remaining history.
-    pub(super) fn add_freed(&self, (all, old): (u64, u64), history: u64) {
-        let freed = self.freed.fetch_add(all, Relaxed) + all;
+    pub(super) fn add_freed(&self, (total, pinned): (u64, u64), history: u64) {
+        let freed = self.freed.fetch_add(total, Relaxed) + total;
         self.changed.store(freed + history, Relaxed);
-        self.left.fetch_add(old, Relaxed);
+        self.maybe_pinned.fetch_add(pinned, Relaxed);
     }
 
-    fn left(&self) -> u64 {
-        self.left.load(Relaxed)
+    fn maybe_pinned(&self) -> u64 {
+        self.maybe_pinned.load(Relaxed)
     }
 
     pub(crate) fn freed(&self) -> u64 {
@@ -119,56 +119,61 @@ impl Copies {
     }
 
     /// Registers a new copy of this size.
-    pub(super) fn hold(self: &Arc<Self>, revisions: RangeInclusive<u64>, bytes: u64) -> Held {
+    pub(super) fn register(self: &Arc<Self>, revisions: RangeInclusive<u64>, bytes: u64) -> CopyGuard {
         let revisions = [*revisions.start(), *revisions.end()];
         let mut state = self.state();
-        (state.last_id, state.sum) = (state.last_id + 1, state.sum + bytes);
-        let key = (self.left(), state.last_id);
-        state.all.insert(key);
+        (state.last_id, state.total_bytes) = (state.last_id + 1, state.total_bytes + bytes);
+        let key = (self.maybe_pinned(), state.last_id);
+        state.registered.insert(key);
         state.revisions.extend(revisions.map(|revision| (revision, key.1)));
-        self.update(&state);
+        self.update_revision_range(&state);
         let changed_before = if revisions[0] == revisions[1] { self.changed.load(Relaxed) } else { 0 };
-        Held { copies: Arc::clone(self), key, revisions, changed_before, bytes }
+        CopyGuard { copies: Arc::clone(self), key, revisions, changed_before, bytes }
     }
 
     /// An upper bound on the bytes that copies pin.
-    pub(crate) fn kept(&self) -> u64 {
+    pub(crate) fn pinned_bytes(&self) -> u64 {
         let state = self.state();
-        state.all.first().map_or(0, |(oldest, _)| (self.left() - oldest).min(state.sum))
+        state
+            .registered
+            .first()
+            .map_or(0, |(oldest, _)| (self.maybe_pinned() - oldest).min(state.total_bytes))
     }
 
-    fn update(&self, state: &State) {
+    fn update_revision_range(&self, state: &State) {
         self.oldest.store(state.revisions.first().map_or(0, |(revision, _)| *revision), Relaxed);
         self.newest.store(state.revisions.last().map_or(0, |(revision, _)| *revision), Relaxed);
     }
 }
 
-impl Held {
+impl CopyGuard {
     /// Whether the pinned total is *large* (see the module docs), and this copy is old enough to be the cause.
     pub(crate) fn is_large(&self) -> bool {
-        self.exceeds(self.copies.limit().min(self.copies.share.load(Relaxed)) / 2)
+        self.exceeds(self.copies.limit().min(self.copies.quota_share.load(Relaxed)) / 2)
     }
 
     /// Like [`is_large`](Self::is_large), but compares with the whole budget.
-    pub(crate) fn is_too_large(&self) -> bool {
+    pub(crate) fn is_over_budget(&self) -> bool {
         self.exceeds(self.copies.limit())
     }
 
     fn exceeds(&self, bytes: u64) -> bool {
         let changed = self.copies.changed.load(Relaxed).saturating_sub(self.changed_before);
-        changed > bytes && self.copies.left() - self.key.0 > bytes && self.copies.kept() > bytes
+        changed > bytes
+            && self.copies.maybe_pinned() - self.key.0 > bytes
+            && self.copies.pinned_bytes() > bytes
     }
 }
 
-impl Drop for Held {
+impl Drop for CopyGuard {
     fn drop(&mut self) {
         let mut state = self.copies.state();
-        state.all.remove(&self.key);
-        state.sum -= self.bytes;
+        state.registered.remove(&self.key);
+        state.total_bytes -= self.bytes;
         for revision in self.revisions {
             state.revisions.remove(&(revision, self.key.1));
         }
-        self.copies.update(&state);
+        self.copies.update_revision_range(&state);
     }
 }
 
@@ -177,37 +182,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_does_not_end_for_the_history_that_a_snapshot_keeps() {
+    fn history_pinned_by_a_snapshot_does_not_count_against_a_range_read() {
         let copies = Arc::<Copies>::default();
         copies.set_available(100);
         copies.add_freed((0, 0), 1000);
-        let snapshot = copies.hold(1..=9, 1500);
-        let list = copies.hold(9..=9, 500);
+        let snapshot = copies.register(1..=9, 1500);
+        let list = copies.register(9..=9, 500);
         copies.add_freed((1000, 1000), 0);
-        assert!(snapshot.is_too_large() && !list.is_too_large());
+        assert!(snapshot.is_over_budget() && !list.is_over_budget());
     }
 
     #[test]
-    fn only_old_copies_of_a_large_store_count_and_none_is_too_large_while_memory_is_available() {
+    fn only_old_large_copies_can_exceed_the_budget() {
         let copies = Arc::<Copies>::default();
-        copies.set_share(100);
-        let small = copies.hold(1..=1, 40);
+        copies.set_quota_share(100);
+        let small = copies.register(1..=1, 40);
         copies.add_freed((2000, 1000), 0);
-        assert_eq!((copies.kept(), small.is_large()), (40, false));
+        assert_eq!((copies.pinned_bytes(), small.is_large()), (40, false));
         drop(small);
-        let old = copies.hold(1..=2, 500);
+        let old = copies.register(1..=2, 500);
         copies.add_freed((2000, 60), 0);
-        let young = copies.hold(2..=3, 500);
-        assert_eq!((old.is_large(), old.is_too_large()), (true, false));
+        let young = copies.register(2..=3, 500);
+        assert_eq!((old.is_large(), old.is_over_budget()), (true, false));
         copies.add_freed((2000, 45), 0);
-        assert_eq!((copies.kept(), old.is_too_large(), young.is_large()), (105, true, false));
+        assert_eq!((copies.pinned_bytes(), old.is_over_budget(), young.is_large()), (105, true, false));
         copies.set_available(1000);
-        assert_eq!((old.is_large(), old.is_too_large()), (true, false));
+        assert_eq!((old.is_large(), old.is_over_budget()), (true, false));
         copies.set_available(80);
-        assert_eq!((old.is_too_large(), young.is_large(), young.is_too_large()), (true, true, false));
+        assert_eq!((old.is_over_budget(), young.is_large(), young.is_over_budget()), (true, true, false));
         drop(old);
-        assert_eq!((copies.kept(), copies.revisions()), (45, 2..=3));
+        assert_eq!((copies.pinned_bytes(), copies.revisions()), (45, 2..=3));
         drop(young);
-        assert_eq!((copies.revisions(), copies.kept()), (0..=0, 0));
+        assert_eq!((copies.revisions(), copies.pinned_bytes()), (0..=0, 0));
     }
 }

@@ -21,11 +21,11 @@ use super::{MAX_SESSIONS, Store, entry, transaction};
 const BYTES_PER_COST: u64 = 1024;
 
 /// Hashing a value is this many times as fast as copying it.
-const HASH_SPEED: u64 = 8;
+const HASH_SPEEDUP: u64 = 8;
 
 /// A write hashes the value that it replaces. While large values total no more than this, the estimate ignores that cost,
 /// which saves a lookup per put.
-const IGNORED_LONG_BYTES: u64 = 16 << 20;
+const HASH_COST_THRESHOLD_BYTES: u64 = 16 << 20;
 
 /// Comparing this many permissions or sessions costs as much as visiting one key.
 const COMPARISONS_PER_COST: u64 = 64;
@@ -34,7 +34,7 @@ const COMPARISONS_PER_COST: u64 = 64;
 const SESSION_COST: u64 = 8;
 
 /// A [wide transaction](Transaction::encode_wide) above this size is assumed slow, since parsing alone may take long.
-const WIDE_BYTES: usize = 16 << 10;
+const SLOW_WIDE_BYTES: usize = 16 << 10;
 
 /// An upper bound on the sessions opened, or leases granted, in one batch.
 const MAX_IN_BATCH: u64 = 2048;
@@ -43,23 +43,25 @@ const MAX_IN_BATCH: u64 = 2048;
 pub(super) const RELEASED_ON_LOOP: usize = 1024;
 pub(super) const RELEASED_IN_BACKGROUND: usize = 8192;
 
-pub(super) fn of_entry(state: &State, entry: &EntryRef<'_>, saves_access: bool) -> u64 {
+pub(super) fn entry_cost(state: &State, entry: &EntryRef<'_>, saves_access: bool) -> u64 {
     let Ok((envelope, _, command)) = entry::split(entry.payload) else { return 1 };
-    let check_steps = state.access.check_steps(envelope.user);
+    let check_steps = state.access.check_cost(envelope.user);
     let mut estimate = Estimate { check_steps, ..Estimate::new(&state.keys, LONG_COST) };
     let depends_on_keys = Command::may_take_long(command);
     if entry::is_transaction(command) && !depends_on_keys && !estimate.counts_hashes() {
         return 1 + check_steps / COMPARISONS_PER_COST;
     }
-    if Command::is_wide(command) && command.len() > WIDE_BYTES {
+    if Command::is_wide(command) && command.len() > SLOW_WIDE_BYTES {
         return LONG_COST;
     }
     let Ok(command) = Command::parse_wide(command) else { return 1 };
     let (keys, sessions) = (&state.keys, state.sessions.len());
     let cost = match &command {
         Command::Transaction(transaction) => estimate.transaction(transaction).cost(),
-        Command::RevokeLease { lease } => estimate.end_leases([*lease]).cost(),
-        Command::ExpireLeases { leases, .. } => estimate.end_leases(leases.iter().map(|(id, _)| *id)).cost(),
+        Command::RevokeLease { lease } => estimate.revoke_leases([*lease]).cost(),
+        Command::ExpireLeases { leases, .. } => {
+            estimate.revoke_leases(leases.iter().map(|(id, _)| *id)).cost()
+        }
         Command::SetDeadlines { deadlines, .. } => deadlines.len() as u64,
         // The store scans for a free id, starting at the log index. Earlier entries in the batch may take free ids.
         Command::GrantLease { lease: 0, .. } => {
@@ -82,15 +84,14 @@ pub(super) fn of_entry(state: &State, entry: &EntryRef<'_>, saves_access: bool) 
 
 /// Whether a read-only transaction costs less than [`LONG_COST`].
 pub(super) fn is_quick(keys: &Keys, transaction: &Transaction<'_>) -> bool {
-    Estimate { only_reads: true, ..Estimate::new(keys, LONG_COST) }.transaction(transaction).cost()
-        < LONG_COST
+    Estimate { read_only: true, ..Estimate::new(keys, LONG_COST) }.transaction(transaction).cost() < LONG_COST
 }
 
 /// Whether a read-only transaction stays within [`TINY_KEYS`] and [`TINY_BYTES`].
 pub(super) fn is_tiny(keys: &Keys, transaction: &Transaction<'_>) -> bool {
-    let mut estimate = Estimate { only_reads: true, ..Estimate::new(keys, TINY_KEYS as u64 + 1) };
+    let mut estimate = Estimate { read_only: true, ..Estimate::new(keys, TINY_KEYS as u64 + 1) };
     estimate.transaction(transaction);
-    !estimate.has_stopped() && estimate.bytes <= TINY_BYTES as u64
+    !estimate.is_at_limit() && estimate.bytes <= TINY_BYTES as u64
 }
 
 impl Store {
@@ -103,7 +104,7 @@ impl Store {
             let bytes = if let Target::Value(value) = comparison.target { value.len() as u64 } else { 0 };
             count(keys, comparison.keys) * (1 + bytes / BYTES_PER_COST)
         });
-        let of_operation = |operation: &Operation<'_>| match operation {
+        let operation_visits = |operation: &Operation<'_>| match operation {
             Operation::Read(Query::Get { .. }) => 1,
             Operation::Read(Query::Range(query)) if query.order.by == SortBy::Value => {
                 let bytes = keys.mean_value_bytes(range_of(query), query.revision);
@@ -113,17 +114,18 @@ impl Store {
             Operation::Transaction(nested) => self.visits(nested),
             _ => 0,
         };
-        let of_branch = |operations: &[Operation<'_>]| operations.iter().map(of_operation).sum::<u64>();
-        compared.sum::<u64>() + of_branch(&transaction.then).max(of_branch(&transaction.or_else))
+        let branch_visits =
+            |operations: &[Operation<'_>]| operations.iter().map(operation_visits).sum::<u64>();
+        compared.sum::<u64>() + branch_visits(&transaction.then).max(branch_visits(&transaction.or_else))
     }
 
     /// Like [`visits`](Self::visits), but for reads of keys that the transaction itself writes. Includes both branches.
-    pub(crate) fn visits_of_own_keys(transaction: &Transaction<'_>) -> u64 {
-        let (mut written, mut reads, mut open) = (Vec::new(), Vec::new(), vec![transaction]);
-        while let Some(Transaction { then, or_else, .. }) = open.pop() {
+    pub(crate) fn written_key_visits(transaction: &Transaction<'_>) -> u64 {
+        let (mut written, mut reads, mut stack) = (Vec::new(), Vec::new(), vec![transaction]);
+        while let Some(Transaction { then, or_else, .. }) = stack.pop() {
             for operation in then.iter().chain(or_else) {
                 match (operation, operation.properties()) {
-                    (Operation::Transaction(nested), _) => open.push(nested),
+                    (Operation::Transaction(nested), _) => stack.push(nested),
                     (Operation::Read(Query::Range(query)), _) => reads.push(query),
                     (_, Some(Properties { grows: true, keys: Selection::One(key), value, .. })) => {
                         written.push((key, 1 + value.len() as u64 / BYTES_PER_COST));
@@ -133,23 +135,23 @@ impl Store {
             }
         }
         written.sort_unstable();
-        let longest = written.iter().map(|(_, cost)| *cost).max().unwrap_or(1);
+        let max_cost = written.iter().map(|(_, cost)| *cost).max().unwrap_or(1);
         let visits = |query: &RangeQuery| {
             let from_start = &written[written.partition_point(|(key, _)| **key < *query.start)..];
             let count = from_start.partition_point(|(key, _)| range_of(query).contains(key)) as u64;
-            let each = if query.order.by == SortBy::Value { longest } else { 1 };
-            stops_after(query).map_or(count, |limit| limit.min(count)) * each
+            let cost_per_key = if query.order.by == SortBy::Value { max_cost } else { 1 };
+            stops_after(query).map_or(count, |limit| limit.min(count)) * cost_per_key
         };
         reads.into_iter().map(visits).sum()
     }
 
     /// Returns an upper bound on the value bytes that a transaction copies. Includes both branches.
     pub(crate) fn copied_bytes(&self, transaction: &Transaction<'_>) -> u64 {
-        let (mut by_key, mut open) = (BTreeMap::<&[u8], (u64, u64)>::new(), vec![transaction]);
-        while let Some(Transaction { then, or_else, .. }) = open.pop() {
+        let (mut by_key, mut stack) = (BTreeMap::<&[u8], (u64, u64)>::new(), vec![transaction]);
+        while let Some(Transaction { then, or_else, .. }) = stack.pop() {
             for operation in then.iter().chain(or_else) {
                 if let Operation::Transaction(nested) = operation {
-                    open.push(nested);
+                    stack.push(nested);
                 } else if let Some(Properties { keys: Selection::One(key), copies_value, value, .. }) =
                     operation.properties()
                 {
@@ -161,7 +163,7 @@ impl Store {
         }
         by_key
             .into_iter()
-            .map(|(key, (copies, written))| copies * (written + bytes(self.state.keys.get(key))))
+            .map(|(key, (copies, written))| copies * (written + total_bytes(self.state.keys.get(key))))
             .sum()
     }
 
@@ -177,7 +179,7 @@ impl Store {
 
     /// Returns the cost of renewing a lease, including the permission check.
     pub(crate) fn renewal_cost(&self, user: UserId, lease: u64) -> u64 {
-        1 + lease_check_cost(&self.state.keys, self.access().check_steps(user), lease)
+        1 + lease_check_cost(&self.state.keys, self.access().check_cost(user), lease)
     }
 }
 
@@ -204,19 +206,19 @@ fn stops_after(query: &RangeQuery) -> Option<u64> {
 
 /// Returns the maximum number of keys that a query visits, if it stops after `limit` existing keys.
 fn range_visits(keys: &Keys, query: &RangeQuery, limit: Option<u64>) -> u64 {
-    let (live, gone) = keys.count_visited(range_of(query), query.revision);
+    let (live, deleted) = keys.count_visited(range_of(query), query.revision);
     // At an earlier revision, the query also visits the keys that did not exist then.
-    let later = if query.revision == 0 { 0 } else { keys.count_changes_after(query.revision) as u64 };
-    let counted = if query.total { later.min(live + gone) } else { 0 };
-    limit.map_or(live, |limit| live.min(limit + later)) + gone + counted
+    let later_changes = if query.revision == 0 { 0 } else { keys.count_changes_after(query.revision) as u64 };
+    let visits_for_total = if query.total { later_changes.min(live + deleted) } else { 0 };
+    limit.map_or(live, |limit| live.min(limit + later_changes)) + deleted + visits_for_total
 }
 
 struct Estimate<'a> {
     keys: &'a Keys,
     /// The estimate stops at this number of visits.
-    max: u64,
+    max_visits: u64,
     /// Whether the transaction is read-only. If not, writes may change which keys fall within a range's limit.
-    only_reads: bool,
+    read_only: bool,
     /// See [`Access::check_steps`](super::Access::check_steps).
     check_steps: u64,
     visits: u64,
@@ -230,8 +232,8 @@ impl<'a> Estimate<'a> {
     const fn new(keys: &'a Keys, max: u64) -> Self {
         Self {
             keys,
-            max,
-            only_reads: false,
+            max_visits: max,
+            read_only: false,
             check_steps: 0,
             visits: 0,
             bytes: 0,
@@ -244,18 +246,18 @@ impl<'a> Estimate<'a> {
         self.visits + self.bytes / BYTES_PER_COST
     }
 
-    const fn has_stopped(&self) -> bool {
-        self.visits >= self.max
+    const fn is_at_limit(&self) -> bool {
+        self.visits >= self.max_visits
     }
 
     const fn counts_hashes(&self) -> bool {
-        self.keys.long_bytes > IGNORED_LONG_BYTES
+        self.keys.long_bytes > HASH_COST_THRESHOLD_BYTES
     }
 
     /// Adds an operation that visits `count` keys. Returns `false` once `max` is reached.
     fn visit(&mut self, count: u64) -> bool {
         self.visits += count.max(1) + self.check_steps / COMPARISONS_PER_COST;
-        !self.has_stopped()
+        !self.is_at_limit()
     }
 
     /// Adds the cost of both branches, `then` and `or_else`. Which branch runs is not known yet,
@@ -264,15 +266,15 @@ impl<'a> Estimate<'a> {
         for comparison in &transaction.compare {
             if self.visit(count(self.keys, comparison.keys)) && matches!(comparison.target, Target::Value(_))
             {
-                self.bytes += bytes(self.keys.select(&comparison.keys));
+                self.bytes += total_bytes(self.keys.select(&comparison.keys));
             }
         }
         for operation in transaction.then.iter().chain(&transaction.or_else) {
             match operation {
-                _ if self.has_stopped() => break,
+                _ if self.is_at_limit() => break,
                 Operation::Read(Query::Get { key, revision }) => {
                     self.visit(1);
-                    self.bytes += self.written_bytes + bytes(self.keys.get_at(key, *revision));
+                    self.bytes += self.written_bytes + total_bytes(self.keys.get_at(key, *revision));
                 }
                 Operation::Read(Query::Range(query)) => self.range(query),
                 Operation::Transaction(nested) => _ = self.transaction(nested),
@@ -284,15 +286,17 @@ impl<'a> Estimate<'a> {
 
     fn range(&mut self, query: &RangeQuery) {
         let (keys, range, limit) =
-            (self.keys, range_of(query), stops_after(query).filter(|_| self.only_reads));
+            (self.keys, range_of(query), stops_after(query).filter(|_| self.read_only));
         if !self.visit(range_visits(keys, query, limit) + self.written_keys) {
             return;
         }
         let reads_values = !query.keys_only || query.order.by == SortBy::Value;
-        let length = |found: &Version| if reads_values { bytes([found]) } else { found.key().len() as u64 };
+        let length = |version: &Version| {
+            if reads_values { total_bytes([version]) } else { version.key().len() as u64 }
+        };
         let read: u64 = match limit.map(|limit| limit as usize) {
             None => keys.range(range, &[], query.revision).map(length).sum(),
-            Some(limit) => keys.by_key(query).flatten().take(limit).map(length).sum(),
+            Some(limit) => keys.scan_by_key(query).flatten().take(limit).map(length).sum(),
         };
         self.bytes += self.written_bytes + read;
     }
@@ -302,16 +306,16 @@ impl<'a> Estimate<'a> {
             return;
         }
         if write.returns_values || write.copies_value {
-            self.bytes += bytes(self.keys.select(&write.keys));
+            self.bytes += total_bytes(self.keys.select(&write.keys));
         } else if self.counts_hashes() {
-            self.bytes += bytes(self.keys.select(&write.keys)) / HASH_SPEED;
+            self.bytes += total_bytes(self.keys.select(&write.keys)) / HASH_SPEEDUP;
         }
         self.written_keys += u64::from(write.grows);
         self.written_bytes += write.value.len() as u64;
         self.visits += write.lease.map_or(0, |lease| lease_check_cost(self.keys, self.check_steps, lease));
     }
 
-    fn end_leases(&mut self, ids: impl IntoIterator<Item = u64>) -> &Self {
+    fn revoke_leases(&mut self, ids: impl IntoIterator<Item = u64>) -> &Self {
         let keys = self.keys;
         for id in ids {
             if !self
@@ -320,13 +324,14 @@ impl<'a> Estimate<'a> {
                 break;
             }
             if self.counts_hashes() {
-                self.bytes += bytes(keys.leases.keys_of(id).filter_map(|key| keys.get(key))) / HASH_SPEED;
+                self.bytes +=
+                    total_bytes(keys.leases.keys_of(id).filter_map(|key| keys.get(key))) / HASH_SPEEDUP;
             }
         }
         self
     }
 }
 
-fn bytes<'a>(versions: impl IntoIterator<Item = &'a Version>) -> u64 {
+fn total_bytes<'a>(versions: impl IntoIterator<Item = &'a Version>) -> u64 {
     versions.into_iter().map(|version| (version.key().len() + version.value().len()) as u64).sum()
 }

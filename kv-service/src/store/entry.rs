@@ -11,7 +11,7 @@ use raft_core::block::{EntryKind, EntryRef};
 use smallvec::SmallVec;
 
 /// The position of the flags in an encoded envelope.
-const FLAGS_AT: usize = 1;
+const FLAGS_OFFSET: usize = 1;
 
 /// Flag: the client accepts large results, and needs each range in the transaction returned in full.
 const WHOLE_RESULTS: u8 = 1;
@@ -20,7 +20,7 @@ const WHOLE_RESULTS: u8 = 1;
 const WALL_TIME: u8 = 2;
 
 /// The maximum size of the payload header that precedes the command.
-pub(crate) const MAX_HEAD_BYTES: usize = ENVELOPE_BYTES + size_of::<u64>();
+pub(crate) const MAX_HEADER_BYTES: usize = ENVELOPE_BYTES + size_of::<u64>();
 
 /// The first cluster version that supports envelope flags.
 pub(crate) const VERSION_2: u32 = 2;
@@ -54,12 +54,12 @@ impl<'a> Entry<'a> {
 /// Returns the envelope, whether it has the flag `WHOLE_RESULTS`, and the encoded command.
 pub(super) fn split(payload: &[u8]) -> Result<(Envelope, bool, &[u8]), CommandError> {
     match payload.split_first_chunk::<ENVELOPE_BYTES>() {
-        Some((flagged, _)) if (1..=WHOLE_RESULTS | WALL_TIME).contains(&flagged[FLAGS_AT]) => {
+        Some((flagged, _)) if (1..=WHOLE_RESULTS | WALL_TIME).contains(&flagged[FLAGS_OFFSET]) => {
             let mut plain = *flagged;
-            plain[FLAGS_AT] = 0;
+            plain[FLAGS_OFFSET] = 0;
             let (envelope, _) = Envelope::split(&plain)?;
             let command = command_of(payload).ok_or(CommandError::Truncated { field: Field::Envelope })?;
-            Ok((envelope, flagged[FLAGS_AT] & WHOLE_RESULTS != 0, command))
+            Ok((envelope, flagged[FLAGS_OFFSET] & WHOLE_RESULTS != 0, command))
         }
         _ => Envelope::split(payload).map(|(envelope, command)| (envelope, false, command)),
     }
@@ -67,21 +67,21 @@ pub(super) fn split(payload: &[u8]) -> Result<(Envelope, bool, &[u8]), CommandEr
 
 /// Returns the encoded command. Unlike [`split`], it does not decode the envelope.
 pub(super) fn command_of(payload: &[u8]) -> Option<&[u8]> {
-    payload.get(if payload.get(FLAGS_AT)? & WALL_TIME == 0 { ENVELOPE_BYTES } else { MAX_HEAD_BYTES }..)
+    payload.get(if payload.get(FLAGS_OFFSET)? & WALL_TIME == 0 { ENVELOPE_BYTES } else { MAX_HEADER_BYTES }..)
 }
 
 /// Encodes the payload header that precedes the command.
-pub(crate) fn encode_head(
+pub(crate) fn encode_header(
     envelope: &Envelope,
     wants_whole_results: bool,
     wall_ms: Option<u64>,
 ) -> SmallVec<[u8; 48]> {
     let mut bytes = SmallVec::from_slice(&envelope.to_bytes());
     if wants_whole_results {
-        bytes[FLAGS_AT] |= WHOLE_RESULTS;
+        bytes[FLAGS_OFFSET] |= WHOLE_RESULTS;
     }
     if let Some(wall_ms) = wall_ms {
-        bytes[FLAGS_AT] |= WALL_TIME;
+        bytes[FLAGS_OFFSET] |= WALL_TIME;
         bytes.extend_from_slice(&wall_ms.to_le_bytes());
     }
     bytes
@@ -89,19 +89,20 @@ pub(crate) fn encode_head(
 
 /// An entry's timestamps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Stamps {
+pub(crate) struct Timestamps {
     /// The cluster time, or 0 if the entry has none.
     pub(crate) cluster_micros: u64,
     pub(crate) wall_ms: Option<u64>,
 }
 
-pub(crate) fn stamps_of(entry: &EntryRef<'_>) -> Stamps {
+pub(crate) fn timestamps_of(entry: &EntryRef<'_>) -> Timestamps {
     let Some((envelope, _, _)) = split(entry.payload).ok().filter(|_| entry.kind == EntryKind::Normal) else {
-        return Stamps::default();
+        return Timestamps::default();
     };
-    let time =
-        entry.payload[ENVELOPE_BYTES..].first_chunk().filter(|_| entry.payload[FLAGS_AT] & WALL_TIME != 0);
-    Stamps {
+    let time = entry.payload[ENVELOPE_BYTES..]
+        .first_chunk()
+        .filter(|_| entry.payload[FLAGS_OFFSET] & WALL_TIME != 0);
+    Timestamps {
         cluster_micros: envelope.cluster_time_micros,
         wall_ms: time.map(|bytes| u64::from_le_bytes(*bytes)),
     }
@@ -114,7 +115,7 @@ pub(super) const fn is_transaction(command: &[u8]) -> bool {
 }
 
 /// Returns the command of an entry, unless it is a transaction.
-pub(crate) fn other_command(payload: &[u8]) -> Option<Command<'_>> {
+pub(crate) fn non_transaction_command(payload: &[u8]) -> Option<Command<'_>> {
     let (_, _, command) = split(payload).ok()?;
     if is_transaction(command) { None } else { Command::parse(command).ok() }
 }

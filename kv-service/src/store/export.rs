@@ -7,12 +7,12 @@ use std::time::Duration;
 use kv_client::command::KeyValue;
 
 use super::keys::{Keys, Version, prefetch};
-use super::snapshot::{self, Records, Restored};
-use super::{KEY_BYTES, Keep, Loaded, RestoreError, Store};
+use super::snapshot::{self, Records, Restorer};
+use super::{KEY_OVERHEAD_BYTES, Keep, Loaded, RestoreError, Store};
 
 /// The lowest cluster version at which a node sends backups in etcd's format. Older binaries would mistake such a file for
 /// etcd's own snapshot, and restore it without sessions or a revision bump.
-const SENDS_ETCD_FORMAT: u32 = 4;
+const ETCD_FORMAT_MIN_VERSION: u32 = 4;
 
 /// A version of a key.
 #[derive(Clone, Copy)]
@@ -22,7 +22,7 @@ pub(crate) enum Record<'a> {
 }
 
 impl<'a> Record<'a> {
-    pub(super) fn of(version: &'a Version) -> Self {
+    pub(super) fn from_version(version: &'a Version) -> Self {
         match version.is_tombstone() {
             true => Self::Delete { revision: version.revision(), key: version.key() },
             false => Self::Put(version.pair()),
@@ -51,8 +51,8 @@ pub(crate) struct Export {
 }
 
 impl Export {
-    pub(crate) fn of(store: &Store) -> Self {
-        Self { base: base(&store.state.keys), store: store.clone() }
+    pub(crate) fn new(store: &Store) -> Self {
+        Self { base: base_versions(&store.state.keys), store: store.clone() }
     }
 
     pub(crate) const fn store(&self) -> &Store {
@@ -65,7 +65,7 @@ impl Export {
         prefetch::in_groups(self.base.iter().chain(history), |group| {
             prefetch::metadata(group.iter().copied());
             prefetch::values(group.iter().copied());
-            group.iter().try_for_each(|version| visit(Record::of(version)))
+            group.iter().try_for_each(|version| visit(Record::from_version(version)))
         })
     }
 
@@ -83,7 +83,7 @@ impl Export {
 }
 
 /// Returns the versions that were current when the history starts, sorted by revision. Uses 8 bytes per key.
-fn base(keys: &Keys) -> Vec<Version> {
+fn base_versions(keys: &Keys) -> Vec<Version> {
     let start = keys.history_start();
     let mut base = Vec::with_capacity(keys.len() as usize + keys.count_changes_after(start));
     base.extend(keys.current().filter(|version| version.revision() <= start).cloned());
@@ -95,15 +95,15 @@ fn base(keys: &Keys) -> Vec<Version> {
 
 /// Rebuilds a store from an [`Export`]'s key records and its keyless snapshot.
 pub(crate) struct Import<'a> {
-    restored: Restored,
-    rest: Records<'a>,
+    restored: Restorer,
+    remaining_records: Records<'a>,
 }
 
 impl<'a> Import<'a> {
     /// `without_keys` must supply the output of [`Export::write_without_keys`].
     pub(crate) fn new(without_keys: &'a mut dyn io::Read, keep: Keep) -> Result<Self, RestoreError> {
-        let mut rest = Records::new(without_keys);
-        Ok(Self { restored: Restored::new(&rest.next()?, keep)?, rest })
+        let mut remaining_records = Records::new(without_keys);
+        Ok(Self { restored: Restorer::new(&remaining_records.next()?, keep)?, remaining_records })
     }
 
     /// Adds the next record. Returns `None` if it is inconsistent with the history so far.
@@ -115,7 +115,7 @@ impl<'a> Import<'a> {
     }
 
     pub(crate) fn finish(self) -> Result<Loaded, RestoreError> {
-        self.restored.finish(self.rest)
+        self.restored.finish(self.remaining_records)
     }
 }
 
@@ -123,15 +123,15 @@ impl Store {
     /// The changes in the newest revision, if they are still in the history.
     pub(crate) fn newest_changes(&self) -> impl Iterator<Item = Record<'_>> {
         let keys = &self.state.keys;
-        keys.changes_as_made(keys.revision().max(keys.history_start() + 1), 0)
-            .map(|change| Record::of(&change.new))
+        keys.changes_in_write_order(keys.revision().max(keys.history_start() + 1), 0)
+            .map(|change| Record::from_version(&change.new))
     }
 
     /// The largest peak-to-trough drop in live data size within the history, measured as for the quota.
-    pub(crate) fn largest_fall(&self) -> u64 {
+    pub(crate) fn largest_size_drop(&self) -> u64 {
         let size = |version: &Version| match version.is_tombstone() {
             true => 0,
-            false => (version.key().len() + version.value().len()) as u64 + KEY_BYTES,
+            false => (version.key().len() + version.value().len()) as u64 + KEY_OVERHEAD_BYTES,
         };
         let mut below_peak = 0_u64;
         let mut largest = 0;
@@ -144,19 +144,19 @@ impl Store {
 
     /// Whether both stores have the same users, roles and leases.
     pub(crate) fn has_same_users_and_leases(&self, other: &Self) -> bool {
-        let lasting = |lease: super::Lease| (lease.id, lease.granted);
+        let identity = |lease: super::Lease| (lease.id, lease.granted);
         self.state.access_sum.get() == other.state.access_sum.get()
-            && self.leases().map(lasting).eq(other.leases().map(lasting))
+            && self.leases().map(identity).eq(other.leases().map(identity))
     }
 
     /// Reads the cluster time from the first bytes of a snapshot.
     pub(crate) fn cluster_time_of_snapshot(mut head: &[u8]) -> Option<u64> {
-        let restored = Restored::new(&Records::new(&mut head).next().ok()?, Keep::Summary).ok()?;
+        let restored = Restorer::new(&Records::new(&mut head).next().ok()?, Keep::Summary).ok()?;
         Some(restored.cluster_time())
     }
 
     /// Whether every member can restore an etcd-format backup without losing information.
     pub(crate) const fn allows_etcd_format(&self) -> bool {
-        self.state.cluster_version >= SENDS_ETCD_FORMAT
+        self.state.cluster_version >= ETCD_FORMAT_MIN_VERSION
     }
 }

@@ -19,14 +19,14 @@ const CLEAR_ALARM: u8 = 15;
 
 /// An alarm command, added in cluster version 3. It requires root permissions, and is not part of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ExtraCommand {
+pub(crate) enum AlarmCommand {
     /// An operator's alarm replaces an automatic one, but not the reverse.
     RaiseAlarm(Alarm),
     /// With `is_automatic` set, this does not clear an alarm raised by an operator.
     ClearAlarm(Alarm),
 }
 
-impl ExtraCommand {
+impl AlarmCommand {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let (kind, alarm) = match self {
             Self::RaiseAlarm(alarm) => (RAISE_ALARM, alarm),
@@ -45,7 +45,7 @@ impl ExtraCommand {
     }
 
     /// Decodes the payload of a log entry.
-    pub(crate) fn of_entry(payload: &[u8]) -> Option<(Envelope, Self)> {
+    pub(crate) fn parse_entry(payload: &[u8]) -> Option<(Envelope, Self)> {
         let command = Self::parse(entry::command_of(payload)?)?;
         Some((entry::split(payload).ok()?.0, command))
     }

@@ -20,7 +20,7 @@ use super::{Activity, Content, Entry, Store, parse};
 const SMALL_DELETION_BYTES: u64 = 256 << 10;
 
 /// The polling interval while a snapshot load is waiting for memory.
-const LOAD_PAUSE: Duration = Duration::from_millis(10);
+const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A store's size in bytes, measured as for the quota.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -93,7 +93,7 @@ impl MemoryState {
     }
 
     /// The memory budget for a single deletion.
-    pub(crate) fn for_deletion(&self) -> u64 {
+    pub(crate) fn deletion_budget(&self) -> u64 {
         self.free.load(Relaxed).max(0).cast_unsigned().max(SMALL_DELETION_BYTES)
     }
 
@@ -126,31 +126,31 @@ impl MemoryState {
 
 /// A guard that tells the store that a local client is waiting for a result of up to `bytes` bytes.
 #[derive(Debug)]
-pub(crate) struct Awaited {
+pub(crate) struct AwaitedResult {
     activity: Arc<Activity>,
     bytes: usize,
 }
 
-impl Awaited {
+impl AwaitedResult {
     pub(crate) fn new(activity: &Arc<Activity>, bytes: usize) -> Self {
         activity.memory.awaited.fetch_add(bytes, Relaxed);
         Self { activity: Arc::clone(activity), bytes }
     }
 }
 
-impl Drop for Awaited {
+impl Drop for AwaitedResult {
     fn drop(&mut self) {
         self.activity.memory.awaited.fetch_sub(self.bytes, Relaxed);
     }
 }
 
 /// A snapshot reader that blocks while the node is out of memory.
-pub(super) struct Paced<'a> {
+pub(super) struct ThrottledReader<'a> {
     reader: &'a mut dyn Read,
     memory: &'a MemoryState,
 }
 
-impl<'a> Paced<'a> {
+impl<'a> ThrottledReader<'a> {
     pub(super) fn new(reader: &'a mut dyn Read, memory: &'a MemoryState) -> Self {
         memory.loaded.store(0, Relaxed);
         // Report no history, because compaction cannot shrink a store that is still loading.
@@ -159,10 +159,10 @@ impl<'a> Paced<'a> {
     }
 }
 
-impl Read for Paced<'_> {
+impl Read for ThrottledReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.memory.set_waiting(self.memory.free.load(Relaxed) < 0) {
-            std::thread::sleep(LOAD_PAUSE);
+            std::thread::sleep(LOAD_POLL_INTERVAL);
         }
         let count = self.reader.read(buffer)?;
         self.memory.loaded.fetch_add(count as u64, Relaxed);
@@ -172,12 +172,12 @@ impl Read for Paced<'_> {
 
 impl Store {
     /// Like [`deletion_bytes`](Self::deletion_bytes), for all commands of a block.
-    pub(crate) fn deletion_bytes_of(&self, block: &Block) -> u64 {
-        let of_entry = |entry| match parse(&entry) {
+    pub(crate) fn block_deletion_bytes(&self, block: &Block) -> u64 {
+        let entry_bytes = |entry| match parse(&entry) {
             Content::Command(Ok(Entry { command, .. })) => self.deletion_bytes(&command),
             _ => 0,
         };
-        block.entries().map(of_entry).sum::<u64>().min(self.state.keys.deletion_bytes())
+        block.entries().map(entry_bytes).sum::<u64>().min(self.state.keys.deletion_bytes())
     }
 
     /// Whether the entry must wait for memory.
@@ -187,36 +187,38 @@ impl Store {
         if free >= self.state.keys.deletion_bytes().cast_signed() {
             return memory.set_waiting(false);
         }
-        let lacks = match parse(entry) {
+        let must_wait = match parse(entry) {
             Content::Command(Ok(Entry { command, .. })) => {
-                (free < 0 && command.needs_room()) || self.deletion_bytes(&command) > memory.for_deletion()
+                (free < 0 && command.needs_room()) || self.deletion_bytes(&command) > memory.deletion_budget()
             }
             Content::Format0(_) => free < 0,
             _ => false,
         };
-        memory.set_waiting(lacks)
+        memory.set_waiting(must_wait)
     }
 
     /// Whether the user may run the command now.
-    pub(crate) fn permits(&self, user: UserId, command: &Command<'_>) -> Result<(), AccessError> {
+    pub(crate) fn check_permission(&self, user: UserId, command: &Command<'_>) -> Result<(), AccessError> {
         self.state.access.rights(user)?.command(command, &self.state.keys.leases)
     }
 
     /// Whether the leader has enough memory to propose the command's deletions. Leaves headroom, because free memory may
     /// shrink before they are applied.
     pub(crate) fn can_delete(&self, command: &Command<'_>) -> bool {
-        let available = self.state.activity.memory.for_deletion();
+        let available = self.state.activity.memory.deletion_budget();
         self.state.keys.deletion_bytes() <= available || self.deletion_bytes(command) <= available / 2
     }
 
     /// Estimates the extra memory that a command's deletions use until they are compacted.
     pub(crate) fn deletion_bytes(&self, command: &Command<'_>) -> u64 {
         let keys = &self.state.keys;
-        let of_lease = |lease: u64| keys.leases.key_count(lease) as u64;
+        let lease_key_count = |lease: u64| keys.leases.key_count(lease) as u64;
         let count = match command {
-            Command::Transaction(transaction) => deleted_by(keys, transaction),
-            Command::RevokeLease { lease } => of_lease(*lease),
-            Command::ExpireLeases { leases, .. } => leases.iter().map(|(lease, _)| of_lease(*lease)).sum(),
+            Command::Transaction(transaction) => count_range_deleted_keys(keys, transaction),
+            Command::RevokeLease { lease } => lease_key_count(*lease),
+            Command::ExpireLeases { leases, .. } => {
+                leases.iter().map(|(lease, _)| lease_key_count(*lease)).sum()
+            }
             _ => 0,
         };
         count.min(keys.len()) * (keys.deletion_bytes() / keys.len().max(1))
@@ -224,10 +226,10 @@ impl Store {
 }
 
 /// Counts the keys covered by range deletes in both branches.
-fn deleted_by(keys: &Keys, transaction: &Transaction<'_>) -> u64 {
+fn count_range_deleted_keys(keys: &Keys, transaction: &Transaction<'_>) -> u64 {
     let count = |operation: &Operation<'_>| match operation {
         Operation::Delete(Delete { keys: Selection::Range(range), .. }) => keys.count_visited(*range, 0).0,
-        Operation::Transaction(nested) => deleted_by(keys, nested),
+        Operation::Transaction(nested) => count_range_deleted_keys(keys, nested),
         _ => 0,
     };
     transaction.then.iter().chain(&transaction.or_else).map(count).sum()

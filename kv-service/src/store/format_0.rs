@@ -43,13 +43,13 @@ use raft_core::types::{EntryId, LogIndex};
 use super::hash::HashSum;
 use super::keys::Keys;
 use super::sessions::Admission;
-use super::snapshot::{Record, Records, RestoreError, are_reachable, numbers, pair};
+use super::snapshot::{Record, Records, RestoreError, are_plausible, decode_numbers, decode_pair};
 use super::state::State;
 use super::transaction::{LongResults, Rules};
 use super::{Applied, record};
 
 /// The position of a command's version and kind in an entry.
-const COMMAND_AT: usize = 34;
+const COMMAND_OFFSET: usize = 34;
 
 /// The size of a snapshot header's body.
 const HEADER_BYTES: usize = 24;
@@ -70,14 +70,14 @@ impl<'a> Entry<'a> {
     /// Decodes an entry. Returns `None` if it is not in format 0.
     #[inline]
     pub(crate) fn parse(payload: &'a [u8]) -> Option<Self> {
-        match payload.split_at_checked(COMMAND_AT)? {
+        match payload.split_at_checked(COMMAND_OFFSET)? {
             ([1, 0, envelope @ ..], [1, kind @ 1..=8, body @ ..]) => Self::decode(envelope, *kind, body),
             _ => None,
         }
     }
 
     fn decode(envelope: &[u8], kind: u8, body: &'a [u8]) -> Option<Self> {
-        let [session, sequence, lowest_unacknowledged, cluster_time_micros] = numbers(envelope)?;
+        let [session, sequence, lowest_unacknowledged, cluster_time_micros] = decode_numbers(envelope)?;
         let tag = match session {
             0 => None,
             _ => Some(SessionTag { session, sequence, lowest_unacknowledged }.check().ok()?),
@@ -87,7 +87,7 @@ impl<'a> Entry<'a> {
         let command = match kind {
             7 => Command::OpenSession,
             8 => Command::CloseSession { session: body.u64()? },
-            _ => Command::Transaction(transaction(kind, &mut body)?),
+            _ => Command::Transaction(decode_transaction(kind, &mut body)?),
         };
         let envelope = Envelope { tag, user: UserId::NONE, cluster_time_micros };
         body.rest().is_empty().then_some(Self { envelope, command, limit })
@@ -105,7 +105,7 @@ impl<'a> Entry<'a> {
         state.keys.compact_through(state.keys.revision());
         let applied = state.reply(Outcome::Done);
         if let Some(tag) = tag {
-            state.sessions.remember(tag, &applied);
+            state.sessions.store_reply(tag, &applied);
         }
         applied
     }
@@ -132,7 +132,7 @@ impl<'a> Entry<'a> {
             }
             _ => {
                 if self.command == Command::OpenSession {
-                    state.sessions.evict_at(MAX_SESSIONS);
+                    state.sessions.evict_if_full(MAX_SESSIONS);
                 }
                 state.execute(id, UserId::NONE, &self.command, &Rules::new(LongResults::Dropped));
             }
@@ -140,15 +140,15 @@ impl<'a> Entry<'a> {
     }
 }
 
-fn transaction<'a>(kind: u8, body: &mut Reader<'a>) -> Option<Transaction<'a>> {
+fn decode_transaction<'a>(kind: u8, body: &mut Reader<'a>) -> Option<Transaction<'a>> {
     let (conditions, operation, key) = match kind {
         1 => {
-            let (lease, conditions) = (Some(body.u64()?), expectation(body)?);
+            let (lease, conditions) = (Some(body.u64()?), decode_expect(body)?);
             let (key, value) = (body.bytes_u16()?, Some(body.bytes_u32()?));
             (conditions, Operation::Put(Put { key, value, lease, previous: false }), key)
         }
         2 => {
-            let (conditions, key) = (expectation(body)?, body.bytes_u16()?);
+            let (conditions, key) = (decode_expect(body)?, body.bytes_u16()?);
             (conditions, Operation::delete(key), key)
         }
         3 => {
@@ -181,7 +181,7 @@ fn transaction<'a>(kind: u8, body: &mut Reader<'a>) -> Option<Transaction<'a>> {
 }
 
 /// Decodes the field `expect` as the conditions that the key must meet.
-fn expectation(body: &mut Reader<'_>) -> Option<Vec<(Relation, Target<'static>)>> {
+fn decode_expect(body: &mut Reader<'_>) -> Option<Vec<(Relation, Target<'static>)>> {
     Some(match body.u8()? {
         0 => Vec::new(),
         1 => vec![(Relation::Equal, Target::Version(0))],
@@ -209,37 +209,37 @@ pub(crate) fn is_snapshot(reader: &mut dyn std::io::Read) -> bool {
 
 /// Reads a snapshot from its header, `first`, and the remaining `records`.
 pub(super) fn read(first: &Record, mut records: Records<'_>) -> Result<State, RestoreError> {
-    let header = numbers(&first.body).filter(|all: &[u64; 3]| are_reachable(&all[..2]));
-    let [applied, revision, cluster_time] = header.ok_or_else(|| first.unfit("the header"))?;
+    let header = decode_numbers(&first.body).filter(|all: &[u64; 3]| are_plausible(&all[..2]));
+    let [applied, revision, cluster_time] = header.ok_or_else(|| first.malformed("the header"))?;
     let keys = Keys::starting_at(revision);
     let mut state = State { applied: LogIndex(applied), cluster_time, keys, ..State::default() };
-    let mut sum = HashSum::of(&first.to_bytes());
+    let mut sum = HashSum::from_record(&first.to_bytes());
     loop {
         let record = records.next()?;
         if record.kind != record::END {
             let expected =
                 "keys, then sessions with their replies, each in ascending order, then the end record";
-            add(&mut state, &record).ok_or_else(|| record.unfit(expected))?;
+            add_record(&mut state, &record).ok_or_else(|| record.malformed(expected))?;
             sum.add(&record.to_bytes());
             continue;
         }
         // The hash covers every record, so the counts need no check of their own.
-        let [_, _, _, low, high] = numbers(&record.body).ok_or_else(|| record.unfit("the end"))?;
+        let [_, _, _, low, high] = decode_numbers(&record.body).ok_or_else(|| record.malformed("the end"))?;
         let (found, expected) = (sum.get(), u128::from(high) << 64 | u128::from(low));
         if found != expected {
             return Err(RestoreError::Hash { index: state.applied, found, expected });
         }
-        records.check_no_more(state.applied)?;
+        records.check_only_padding_remains(state.applied)?;
         return Ok(state);
     }
 }
 
 /// Adds one record of a snapshot. Returns `None` if the record is invalid.
-fn add(state: &mut State, record: &Record) -> Option<()> {
+fn add_record(state: &mut State, record: &Record) -> Option<()> {
     match record.kind {
-        record::KEY => state.keys.load(pair(&record.body)?),
+        record::KEY => state.keys.load(decode_pair(&record.body)?),
         record::SESSION => {
-            let [id, lowest, last_active] = numbers(&record.body)?;
+            let [id, lowest, last_active] = decode_numbers(&record.body)?;
             state.sessions.push(id, UserId::NONE, lowest, last_active)
         }
         record::REPLY => {

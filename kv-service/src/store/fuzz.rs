@@ -29,8 +29,8 @@ pub(crate) fn block(first: u64, payloads: &[impl AsRef<[u8]>]) -> Block {
 }
 
 /// Returns the payloads of three sample logs, which exercise keys, leases and users. Every put writes `value`.
-pub(crate) fn logs(value: &[u8]) -> [Vec<Vec<u8>>; 3] {
-    let (one, keys) =
+pub(crate) fn sample_logs(value: &[u8]) -> [Vec<Vec<u8>>; 3] {
+    let (single_op, keys) =
         (|operation| Command::Transaction(Transaction::of(operation)), Keys::Range(KeyRange::default()));
     let transaction = Transaction {
         compare: vec![Comparison { keys, relation: Relation::Less, target: Target::Version(9) }],
@@ -41,15 +41,15 @@ pub(crate) fn logs(value: &[u8]) -> [Vec<Vec<u8>>; 3] {
         or_else: vec![Operation::Append { key: b"a", value: b"more" }],
     };
     let with_keys = [
-        one(Operation::put(b"a", value)),
-        one(Operation::put(b"b", value)),
+        single_op(Operation::put(b"a", value)),
+        single_op(Operation::put(b"b", value)),
         Command::Transaction(transaction),
-        one(Operation::Delete(Delete { keys: Keys::One(b"a"), previous: true })),
+        single_op(Operation::Delete(Delete { keys: Keys::One(b"a"), previous: true })),
         Command::Compact { revision: 3 },
     ];
     let with_leases = [
         Command::GrantLease { lease: 7, ttl_ms: 1000 },
-        one(Operation::Put(Put { key: b"a", value: Some(value), lease: Some(7), previous: true })),
+        single_op(Operation::Put(Put { key: b"a", value: Some(value), lease: Some(7), previous: true })),
         Command::SetDeadlines { term: 1, deadlines: vec![Deadline { lease: 7, granted: 2, at: 5 }] },
         Command::ExpireLeases { term: 1, leases: vec![(7, 1)] },
         Command::SkipRevisions { to: 9 },
@@ -69,7 +69,7 @@ pub(crate) fn logs(value: &[u8]) -> [Vec<Vec<u8>>; 3] {
         let tag =
             (sequence % 2 == 1).then_some(SessionTag { session: 1, sequence, lowest_unacknowledged: 1 });
         let mut payload = Envelope { tag, ..Envelope::default() }.to_bytes().to_vec();
-        let is_wide = matches!(&command, Command::Transaction(all) if all.then.len() > 1);
+        let is_wide = matches!(&command, Command::Transaction(txn) if txn.then.len() > 1);
         let encoded = if is_wide { command.encode_wide(&mut payload) } else { command.encode(&mut payload) };
         encoded.expect("the samples are valid");
         payload

@@ -14,7 +14,7 @@ pub(super) struct HashSum(u128);
 
 impl HashSum {
     /// The hash of a set with one record.
-    pub(super) fn of(record: &[u8]) -> Self {
+    pub(super) fn from_record(record: &[u8]) -> Self {
         Self(xxh3_128(record))
     }
 

@@ -23,7 +23,7 @@ use raft_core::block::{Block, BlockBuilder, BlockHeader, EntryKind, EntryRef};
 use raft_core::types::LogIndex;
 
 use super::hash::HashSum;
-use super::{Access, State, Store, VERSION_5, other_command, record};
+use super::{Access, State, Store, VERSION_5, non_transaction_command, record};
 use crate::store::wall_clock::WallClock;
 
 /// The default size limit of a journal, which determines how long a target outage can last without a gap in the backup.
@@ -32,13 +32,13 @@ pub(crate) const MAX_JOURNAL_BYTES: usize = 64 << 20;
 /// The size at which a segment is closed. This keeps its buffer within 8 MiB, unless the last batch exceeds 1 MiB.
 const MAX_SEGMENT_BYTES: usize = 7 << 20;
 
-const LATE: u64 = 1 << 63;
+const LATE_FLAG: u64 = 1 << 63;
 
-const BLANK: [u8; 32] = [0; 32];
+const ZERO_SECRET: [u8; 32] = [0; 32];
 
 /// A point in the history of a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Moment {
+pub(crate) struct HistoryPoint {
     /// The last applied entry.
     pub(crate) index: u64,
     pub(crate) revision: u64,
@@ -46,8 +46,8 @@ pub(crate) struct Moment {
     pub(crate) time_ms: u64,
 }
 
-impl Moment {
-    pub(crate) fn of(store: &Store, time_ms: u64) -> Self {
+impl HistoryPoint {
+    pub(crate) fn from_store(store: &Store, time_ms: u64) -> Self {
         Self { index: store.state.applied.0, revision: store.state.keys.revision(), time_ms }
     }
 }
@@ -64,20 +64,21 @@ pub(crate) struct Record {
 /// on demand.
 #[derive(Clone, Debug)]
 struct LazyHash {
-    other_hash: u128,
+    hash_without_access: u128,
     access_sum: HashSum,
     access: Arc<Access>,
 }
 
 impl LazyHash {
-    fn of(state: &State) -> Self {
-        let other_hash = state.hash().wrapping_sub(state.access_sum.get());
-        Self { other_hash, access_sum: state.access_sum, access: Arc::clone(&state.access) }
+    fn new(state: &State) -> Self {
+        let hash_without_access = state.hash().wrapping_sub(state.access_sum.get());
+        Self { hash_without_access, access_sum: state.access_sum, access: Arc::clone(&state.access) }
     }
 
     fn get(&self) -> u128 {
-        let blank = without_secret(&self.access).map(|access| HashSum::of(&record::access(&access)));
-        self.other_hash.wrapping_add(blank.unwrap_or(self.access_sum).get())
+        let redacted_sum =
+            without_secret(&self.access).map(|access| HashSum::from_record(&record::access(&access)));
+        self.hash_without_access.wrapping_add(redacted_sum.unwrap_or(self.access_sum).get())
     }
 }
 
@@ -109,7 +110,7 @@ impl Segment {
         for Record { time_ms, is_late, block } in decode(self.records).unwrap_or_default() {
             if block.last_index().0 >= first {
                 let rest = block.slice(block.first_index().max(LogIndex(first)), block.last_index());
-                append(&mut records, if is_late { time_ms | LATE } else { time_ms }, &rest);
+                append(&mut records, if is_late { time_ms | LATE_FLAG } else { time_ms }, &rest);
             }
         }
         Self { first, records: records.into(), ..self }
@@ -169,7 +170,7 @@ impl Journal {
         Self { segments: Arc::default(), clock, max_bytes: MAX_JOURNAL_BYTES }
     }
 
-    pub(crate) fn limited_to(self, max_bytes: usize) -> Self {
+    pub(crate) fn with_max_bytes(self, max_bytes: usize) -> Self {
         Self { max_bytes, ..self }
     }
 
@@ -187,7 +188,7 @@ impl Journal {
         let mut segments = self.segments();
         if segments.start.is_none() || segments.last != state.applied.0 {
             *segments = Segments {
-                start: Some((state.applied.0, LazyHash::of(state))),
+                start: Some((state.applied.0, LazyHash::new(state))),
                 last: state.applied.0,
                 revision: state.keys.revision(),
                 cluster_version: state.cluster_version,
@@ -205,14 +206,14 @@ impl Journal {
         let now_ms = self.clock.now_ms();
         let mut segments = self.segments();
         let is_exact = segments.has_caught_up && segments.cluster_version < VERSION_5;
-        let time = now_ms.map_or(LATE, |now_ms| if is_exact { now_ms } else { now_ms | LATE });
+        let time = now_ms.map_or(LATE_FLAG, |now_ms| if is_exact { now_ms } else { now_ms | LATE_FLAG });
         let (first, mut records) = match segments.open.take() {
             Some(open) => (open.first, open.records),
             None => (segments.last + 1, Vec::new()),
         };
         for block in batch {
             match block.entries().any(|entry| secret_of(&entry).is_some()) {
-                true => block.entries().for_each(|entry| append(&mut records, time, &blanked(&entry))),
+                true => block.entries().for_each(|entry| append(&mut records, time, &redacted_block(&entry))),
                 false => append(&mut records, time, block),
             }
         }
@@ -229,7 +230,7 @@ impl Journal {
             revision: segments.revision,
             cluster_version: state.cluster_version,
             records,
-            hash: LazyHash::of(state),
+            hash: LazyHash::new(state),
         });
         if is_full {
             segments.close(self.max_bytes);
@@ -242,12 +243,12 @@ impl Journal {
     }
 
     /// The index of the oldest entry in the journal, or of the next entry if the journal is empty.
-    pub(crate) fn first(&self) -> u64 {
+    pub(crate) fn first_index(&self) -> u64 {
         self.segments().start.as_ref().map_or(0, |(index, _)| *index) + 1
     }
 
     /// The index of the last applied entry, or 0 before the first one.
-    pub(crate) fn last(&self) -> u64 {
+    pub(crate) fn last_index(&self) -> u64 {
         self.segments().last
     }
 
@@ -267,7 +268,7 @@ impl Journal {
     }
 
     /// Returns the last index of the newest closed segment, if that segment is full and ends at or after `index`.
-    pub(crate) fn full_until(&self, index: u64) -> Option<u64> {
+    pub(crate) fn full_segment_end(&self, index: u64) -> Option<u64> {
         let segments = self.segments();
         let is_full = |segment: &Segment| index <= segment.last && segment.records.len() >= MAX_SEGMENT_BYTES;
         segments.closed.back().filter(|(segment, _)| is_full(segment)).map(|(segment, _)| segment.last)
@@ -311,14 +312,14 @@ pub(crate) fn decode(mut bytes: Bytes) -> Result<Vec<Record>, Box<dyn Error + Se
         let (table, payload) = (take(header.table_bytes()), take(header.payload_bytes as usize));
         let block = Block::from_parts(header, table, payload)?;
         block.entries().try_for_each(|entry| check_skip(&entry))?;
-        records.push(Record { time_ms: time & !LATE, is_late: time & LATE != 0, block });
+        records.push(Record { time_ms: time & !LATE_FLAG, is_late: time & LATE_FLAG != 0, block });
     }
     Ok(records)
 }
 
 /// Rejects a `SkipRevisions` that risks revision overflow. The store has no such check, as no leader proposes one.
 fn check_skip(entry: &EntryRef<'_>) -> Result<(), String> {
-    match (entry.kind, other_command(entry.payload)) {
+    match (entry.kind, non_transaction_command(entry.payload)) {
         (EntryKind::Normal, Some(Command::SkipRevisions { to })) if i64::try_from(to).is_err() => {
             Err(format!(
                 "log entry {} skips to revision {to}, which exceeds the maximum revision {}",
@@ -331,18 +332,19 @@ fn check_skip(entry: &EntryRef<'_>) -> Result<(), String> {
 }
 
 fn secret_of(entry: &EntryRef<'_>) -> Option<[u8; 32]> {
-    match (entry.kind, other_command(entry.payload)?) {
+    match (entry.kind, non_transaction_command(entry.payload)?) {
         (EntryKind::Normal, Command::ChangeAccess { secret, .. }) => Some(*secret),
         _ => None,
     }
 }
 
 /// Returns a block containing only this entry, with its secret zeroed.
-fn blanked(entry: &EntryRef<'_>) -> Block {
+fn redacted_block(entry: &EntryRef<'_>) -> Block {
     let mut payload = entry.payload.to_vec();
-    let place = |secret: [u8; 32]| entry.payload.windows(secret.len()).position(|bytes| bytes == secret);
-    if let Some(at) = secret_of(entry).and_then(place) {
-        payload[at..at + BLANK.len()].copy_from_slice(&BLANK);
+    let find_offset =
+        |secret: [u8; 32]| entry.payload.windows(secret.len()).position(|bytes| bytes == secret);
+    if let Some(at) = secret_of(entry).and_then(find_offset) {
+        payload[at..at + ZERO_SECRET.len()].copy_from_slice(&ZERO_SECRET);
     }
     let mut block = BlockBuilder::new();
     block.push(entry.kind, &[&payload]);
@@ -353,7 +355,7 @@ fn blanked(entry: &EntryRef<'_>) -> Block {
 fn without_secret(access: &Access) -> Option<Access> {
     access.secret()?;
     let mut access = access.clone();
-    access.replace_secret(BLANK);
+    access.replace_secret(ZERO_SECRET);
     Some(access)
 }
 

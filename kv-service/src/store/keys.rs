@@ -41,7 +41,7 @@ pub(super) use version::Version;
 const FIRST_REVISION: u64 = 1;
 
 /// The estimated memory overhead of each key and each lease, in bytes.
-pub(crate) const KEY_BYTES: u64 = 100;
+pub(crate) const KEY_OVERHEAD_BYTES: u64 = 100;
 
 /// The memory overhead of a deleted key: its tombstone, history entry and tree slot, excluding the key bytes.
 const DELETED_KEY_BYTES: u64 = 144;
@@ -50,20 +50,20 @@ const DELETED_KEY_BYTES: u64 = 144;
 const LONG_BYTES: u64 = 16 << 10;
 
 /// The sample size for estimating the mean value length in a range.
-const SAMPLED: usize = 32;
+const SAMPLE_SIZE: usize = 32;
 
 /// All keys with their versions, history and leases. A clone takes constant time: both copies share
 /// their memory until one of them changes.
 ///
 /// Invariant (sums): `sum`, `bytes`, `key_bytes` and `long_bytes` are calculated from exactly the versions in `live`.
 ///
-/// Invariant (gone): `gone` contains all keys that do not exist now, but were deleted after the
+/// Invariant (gone): `tombstones` contains all keys that do not exist now, but were deleted after the
 /// start of the history.
 #[derive(Clone, Debug)]
 pub(super) struct Keys {
     live: Tree,
     /// The tombstones of the keys that were deleted.
-    gone: Tree,
+    tombstones: Tree,
     changes: History,
     pub(super) horizon: Horizon,
     pub(super) leases: Leases,
@@ -85,9 +85,9 @@ impl Keys {
     pub(super) fn starting_at(revision: u64) -> Self {
         Self {
             live: Tree::default(),
-            gone: Tree::default(),
+            tombstones: Tree::default(),
             changes: History::new(revision),
-            horizon: Horizon::of_version_1(revision),
+            horizon: Horizon::for_version_1(revision),
             leases: Leases::default(),
             bytes: 0,
             key_bytes: 0,
@@ -104,7 +104,7 @@ impl Keys {
     pub(super) fn get_at(&self, key: &[u8], revision: u64) -> Option<&Version> {
         match revision {
             0 => self.get(key),
-            _ => self.changes.version_at(self.get(key).or_else(|| self.gone.get(key))?, revision),
+            _ => self.changes.version_at(self.get(key).or_else(|| self.tombstones.get(key))?, revision),
         }
     }
 
@@ -124,12 +124,12 @@ impl Keys {
         after: &[u8],
         revision: u64,
     ) -> impl Iterator<Item = &'a Version> {
-        self.visited(range, after, revision).flatten()
+        self.scan(range, after, revision).flatten()
     }
 
     /// Like [`range`](Self::range), but the result also contains `None` for each visited key that
     /// did not exist at `revision`.
-    pub(super) fn visited<'a>(
+    pub(super) fn scan<'a>(
         &'a self,
         range: KeyRange<'_>,
         after: &[u8],
@@ -138,13 +138,13 @@ impl Keys {
         let bounds = bounds(range, after);
         let revision = if revision == 0 { u64::MAX } else { revision };
         // Reads of the newest revision do not need the deleted keys.
-        let gone = (revision < self.revision()).then(|| self.gone.range(bounds));
-        let newest = merged(self.live.range(bounds), gone.into_iter().flatten(), Ordering::Less);
+        let tombstones = (revision < self.revision()).then(|| self.tombstones.range(bounds));
+        let newest = merged(self.live.range(bounds), tombstones.into_iter().flatten(), Ordering::Less);
         newest.map(move |newest| self.changes.version_at(newest, revision))
     }
 
-    /// Like [`visited`](Self::visited), but in descending order, for the keys that are less than `before`.
-    pub(super) fn descending<'a>(
+    /// Like [`scan`](Self::visited), but in descending order, for the keys that are less than `before`.
+    pub(super) fn scan_descending<'a>(
         &'a self,
         range: KeyRange<'_>,
         before: &[u8],
@@ -153,8 +153,9 @@ impl Keys {
         let end = [range.end, before].into_iter().filter(|end| !end.is_empty()).min().unwrap_or_default();
         let bounds = bounds(KeyRange { end, ..range }, &[]);
         let revision = if revision == 0 { u64::MAX } else { revision };
-        let gone = (revision < self.revision()).then(|| self.gone.descending(bounds));
-        let newest = merged(self.live.descending(bounds), gone.into_iter().flatten(), Ordering::Greater);
+        let tombstones = (revision < self.revision()).then(|| self.tombstones.descending(bounds));
+        let newest =
+            merged(self.live.descending(bounds), tombstones.into_iter().flatten(), Ordering::Greater);
         newest.map(move |newest| self.changes.version_at(newest, revision))
     }
 
@@ -167,7 +168,7 @@ impl Keys {
         if revision == 0 {
             return Some(live as u64);
         }
-        let (keys, changes) = (live + self.gone.count(bounds), self.changes.count_after(revision));
+        let (keys, changes) = (live + self.tombstones.count(bounds), self.changes.count_after(revision));
         if keys.min(changes) >= max {
             return None;
         }
@@ -192,22 +193,22 @@ impl Keys {
         one.into_iter().chain(range.into_iter().flatten())
     }
 
-    /// Returns upper bounds on the number of live and deleted keys that [`visited`](Self::visited) yields.
+    /// Returns upper bounds on the number of live and deleted keys that [`scan`](Self::visited) yields.
     pub(super) fn count_visited(&self, range: KeyRange<'_>, revision: u64) -> (u64, u64) {
         let bounds = bounds(range, &[]);
-        (self.live.count(bounds) as u64, if revision == 0 { 0 } else { self.gone.count(bounds) as u64 })
+        (self.live.count(bounds) as u64, if revision == 0 { 0 } else { self.tombstones.count(bounds) as u64 })
     }
 
     /// Estimates the mean length of the values in a range, from a sample.
     pub(super) fn mean_value_bytes(&self, range: KeyRange<'_>, revision: u64) -> u64 {
         let mean = |tree: &Tree| {
-            let sample = tree.sample(bounds(range, &[]), SAMPLED);
+            let sample = tree.sample(bounds(range, &[]), SAMPLE_SIZE);
             let lengths =
                 sample.filter_map(|newest| Some(self.get_at(newest.key(), revision)?.value().len()));
             let (count, sum) = lengths.fold((0, 0), |(count, sum), length| (count + 1, sum + length as u64));
             sum / u64::max(count, 1)
         };
-        mean(&self.live).max(mean(&self.gone))
+        mean(&self.live).max(mean(&self.tombstones))
     }
 
     /// Returns the number of readable changes after `revision`.
@@ -223,14 +224,14 @@ impl Keys {
     /// Returns the maximum number of keys that a range read visits, in O(log n). Includes deleted keys, because reads at
     /// earlier revisions visit them too.
     pub(super) fn count_with_deleted(&self, range: KeyRange<'_>) -> usize {
-        self.live.count(bounds(range, &[])) + self.gone.count(bounds(range, &[]))
+        self.live.count(bounds(range, &[])) + self.tombstones.count(bounds(range, &[]))
     }
 
     /// Returns the last revision that changed a key in `range`, or 0 if there is none. May ignore deletions at compacted
     /// revisions. Scans the whole range.
     pub(super) fn last_change(&self, range: KeyRange<'_>) -> u64 {
         let bounds = bounds(range, &[]);
-        self.live.range(bounds).chain(self.gone.range(bounds)).map(Version::revision).max().unwrap_or(0)
+        self.live.range(bounds).chain(self.tombstones.range(bounds)).map(Version::revision).max().unwrap_or(0)
     }
 
     /// Starts the next revision. Reads see the changes of this revision immediately.
@@ -274,10 +275,10 @@ impl Keys {
         create: impl FnOnce(Option<&Version>) -> Version,
     ) -> Option<&'d Version> {
         let (old, new) = self.live.set(key, create);
-        self.replaced(key, old.as_ref(), Some(&new));
+        self.account_for_change(key, old.as_ref(), Some(&new));
         let changed_at = match &old {
             Some(old) => old.revision(),
-            None => self.gone.remove(key).map_or(0, |tombstone| tombstone.revision()),
+            None => self.tombstones.remove(key).map_or(0, |tombstone| tombstone.revision()),
         };
         draft.add(old, new, changed_at)
     }
@@ -285,8 +286,8 @@ impl Keys {
     /// Deletes a key. Returns its last version, or `None` if it does not exist.
     pub(super) fn delete<'d>(&mut self, draft: &'d mut Draft, key: &[u8]) -> Option<&'d Version> {
         let old = self.live.remove(key)?;
-        self.replaced(key, Some(&old), None);
-        let (_, tombstone) = self.gone.set(key, |_| Version::tombstone(key, draft.revision));
+        self.account_for_change(key, Some(&old), None);
+        let (_, tombstone) = self.tombstones.set(key, |_| Version::tombstone(key, draft.revision));
         let changed_at = old.revision();
         draft.add(Some(old), tombstone, changed_at)
     }
@@ -297,9 +298,9 @@ impl Keys {
         if self.delete(draft, key).is_some() {
             return Some(());
         }
-        let is_possible = draft.revision == self.oldest_revision() && u16::try_from(key.len()).is_ok();
-        (is_possible && self.gone.get(key).is_none()).then(|| {
-            let (_, tombstone) = self.gone.set(key, |_| Version::tombstone(key, draft.revision));
+        let may_be_missing = draft.revision == self.oldest_revision() && u16::try_from(key.len()).is_ok();
+        (may_be_missing && self.tombstones.get(key).is_none()).then(|| {
+            let (_, tombstone) = self.tombstones.set(key, |_| Version::tombstone(key, draft.revision));
             draft.add(None, tombstone, 0);
         })
     }
@@ -307,7 +308,7 @@ impl Keys {
     /// Removes a key added by [`load`](Self::load), without recording a change in the history.
     pub(super) fn unload(&mut self, key: &[u8]) {
         if let Some(old) = self.live.remove(key) {
-            self.replaced(key, Some(&old), None);
+            self.account_for_change(key, Some(&old), None);
         }
     }
 
@@ -316,8 +317,8 @@ impl Keys {
     /// After such a failure, `self` is inconsistent, and the caller must discard it.
     pub(super) fn load(&mut self, pair: KeyValue<'_>) -> Option<()> {
         let (old, new) = self.live.set(pair.key, |_| Version::new(pair));
-        self.replaced(pair.key, old.as_ref(), Some(&new));
-        let is_first = old.is_none() && self.gone.get(pair.key).is_none();
+        self.account_for_change(pair.key, old.as_ref(), Some(&new));
+        let is_first = old.is_none() && self.tombstones.get(pair.key).is_none();
         (is_first && new.revision() <= self.history_start()).then_some(())
     }
 
@@ -330,20 +331,26 @@ impl Keys {
     /// versions that were current at a revision in `copied`.
     pub(super) fn release(&mut self, max: usize, copied: RangeInclusive<u64>) -> (u64, u64) {
         self.changes.release(max, copied, |Change { new, .. }| {
-            if new.is_tombstone() && self.gone.get(new.key()).map(Version::revision) == Some(new.revision()) {
-                self.gone.remove(new.key());
+            if new.is_tombstone()
+                && self.tombstones.get(new.key()).map(Version::revision) == Some(new.revision())
+            {
+                self.tombstones.remove(new.key());
             }
         })
     }
 
     /// Returns all changes of the history, in the order in which they were made.
     pub(super) fn history(&self) -> impl Iterator<Item = &Change> {
-        self.changes_as_made(self.history_start() + 1, 0)
+        self.changes_in_write_order(self.history_start() + 1, 0)
     }
 
     /// Returns the changes from `revision` on in their original order, skipping the first `skipped` changes.
-    pub(super) fn changes_as_made(&self, revision: u64, skipped: u64) -> impl Iterator<Item = &Change> {
-        self.changes.as_made(revision, skipped)
+    pub(super) fn changes_in_write_order(
+        &self,
+        revision: u64,
+        skipped: u64,
+    ) -> impl Iterator<Item = &Change> {
+        self.changes.in_write_order(revision, skipped)
     }
 
     /// Returns the changes at `revision` and at later revisions. Of the changes at `revision`, returns
@@ -353,7 +360,7 @@ impl Keys {
         revision: u64,
         after: &[u8],
     ) -> impl Iterator<Item = &'a Change> + use<'a> {
-        self.changes.from(revision, after)
+        self.changes.iter_from(revision, after)
     }
 
     pub(super) fn revision(&self) -> u64 {
@@ -377,7 +384,7 @@ impl Keys {
 
     pub(super) fn footprint(&self) -> Footprint {
         Footprint {
-            live: self.bytes + (self.len() + self.leases.len()) * KEY_BYTES,
+            live: self.bytes + (self.len() + self.leases.len()) * KEY_OVERHEAD_BYTES,
             history: self.changes.bytes(),
             deletion: self.deletion_bytes(),
         }
@@ -424,7 +431,7 @@ impl Keys {
     }
 
     /// Updates the sums and the leases after the current version of a key has changed.
-    fn replaced(&mut self, key: &[u8], old: Option<&Version>, new: Option<&Version>) {
+    fn account_for_change(&mut self, key: &[u8], old: Option<&Version>, new: Option<&Version>) {
         if let Some(old) = old {
             self.subtract(old);
         }
@@ -435,7 +442,7 @@ impl Keys {
             self.long_bytes += long_bytes(new);
         }
         let [from, to] = [old, new].map(|version| version.map_or(0, |version| version.meta().lease));
-        self.leases.moved(key, from, to);
+        self.leases.move_key(key, from, to);
     }
 
     /// Removes a version from the sums.

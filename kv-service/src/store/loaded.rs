@@ -5,7 +5,7 @@ use std::io::Read;
 use kv_client::command::UserId;
 
 use super::keys::{Keep, Loading};
-use super::snapshot::{Records, Restored};
+use super::snapshot::{Records, Restorer};
 use super::{Footprint, RestoreError, State, Stats, Store, format_0};
 
 /// Statistics for a stored state and its full history, including data discarded while loading.
@@ -26,7 +26,7 @@ pub(crate) struct Loaded {
 }
 
 impl Summary {
-    fn of(state: &State) -> Self {
+    fn from_state(state: &State) -> Self {
         let footprint = state.keys.footprint();
         Self { stats: state.stats(), footprint, users: state.access.user_count(), peak_live: footprint.live }
     }
@@ -34,7 +34,7 @@ impl Summary {
 
 impl From<Store> for Loaded {
     fn from(store: Store) -> Self {
-        Self { summary: Summary::of(&store.state), store }
+        Self { summary: Summary::from_state(&store.state), store }
     }
 }
 
@@ -46,12 +46,12 @@ impl Loaded {
         if format_0::is_header(&first) {
             return Ok(Store::with_state(format_0::read(&first, records)?).into());
         }
-        Restored::new(&first, keep)?.finish(records)
+        Restorer::new(&first, keep)?.finish(records)
     }
 
     /// `history_bytes` is the result of [`Loading::finish`].
     pub(super) fn new(state: State, loading: &Loading, history_bytes: u64) -> Self {
-        let mut summary = Summary::of(&state);
+        let mut summary = Summary::from_state(&state);
         summary.stats.history_bytes = history_bytes;
         summary.footprint.history = history_bytes;
         summary.peak_live += loading.below_peak;

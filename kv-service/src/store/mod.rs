@@ -94,24 +94,27 @@ pub(crate) use alarms::{Alarm, AlarmKind, SharedAlarms};
 pub(crate) use backlog::Backlog;
 pub(crate) use browsing::View;
 pub(crate) use builder::Builder;
-pub(crate) use copies::{Copies, Held};
+pub(crate) use copies::{Copies, CopyGuard};
 pub(crate) use entry::{
-    Entry, MAX_HEAD_BYTES, VERSION_2, VERSION_3, VERSION_5, encode_head, other_command, stamps_of,
+    Entry, MAX_HEADER_BYTES, VERSION_2, VERSION_3, VERSION_5, encode_header, non_transaction_command,
+    timestamps_of,
 };
-pub(crate) use extra::ExtraCommand;
-pub(crate) use footprint::{Awaited, Footprint};
-pub(crate) use keys::{ChangeFilter, Changes, KEY_BYTES, Keep, Level, LevelEntry, Relocation, Revision};
+pub(crate) use extra::AlarmCommand;
+pub(crate) use footprint::{AwaitedResult, Footprint};
+pub(crate) use keys::{
+    ChangeFilter, Changes, KEY_OVERHEAD_BYTES, Keep, Level, LevelEntry, Relocation, Revision,
+};
 pub use keys::{Lease, LeaseList};
 use keys::{Version, prefetch};
 pub(crate) use loaded::{Loaded, Summary};
-pub(crate) use new_cluster::EARLIEST_MS;
+pub(crate) use new_cluster::MIN_PLAUSIBLE_TIME_MS;
 pub(crate) use query::Sorted;
 pub use query::{Found, Page};
 pub(crate) use record::SNAPSHOT_FORMAT;
 pub use sessions::MAX_SESSIONS;
 pub use snapshot::RestoreError;
 use state::{Parsed, State};
-pub(crate) use transaction::MAX_WHOLE_BYTES;
+pub(crate) use transaction::MAX_UNPAGED_BYTES;
 use transaction::{LongResults, Rules};
 pub(crate) use upkeep::Preloaded;
 pub use watch::{Changed, Position};
@@ -124,10 +127,10 @@ pub const CHECKPOINT_INTERVAL: u64 = 256;
 pub const CHECKPOINTS_KEPT: usize = 64;
 
 /// The minimum jump in revision and log index when a new cluster starts from existing data.
-pub(crate) const MIN_SKIPPED: u64 = 1_000_000_000;
+pub(crate) const MIN_BUMP: u64 = 1_000_000_000;
 
 /// The highest revision or log index that a restore or a recovery accepts. Clients store these numbers as `i64`.
-pub(crate) const MAX_COUNTED: u64 = 1 << 62;
+pub(crate) const MAX_REVISION_OR_INDEX: u64 = 1 << 62;
 
 /// The result of applying one entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -210,7 +213,7 @@ pub struct Store {
     checkpoints: Arc<VecDeque<Checkpoint>>,
     /// The store publishes its users and roles here, so that the service can check permissions
     /// without reading the store.
-    shared: SharedAccess,
+    shared_access: SharedAccess,
     backlog: Backlog,
     alarms: SharedAlarms,
     journal: Option<journal::Journal>,
@@ -227,12 +230,12 @@ impl Store {
     /// Creates an empty store that publishes its users and roles in `shared`.
     #[must_use]
     pub fn sharing(shared: SharedAccess) -> Self {
-        Self { shared, ..Self::default() }
+        Self { shared_access: shared, ..Self::default() }
     }
 
     fn with_state(state: State) -> Self {
         let store = Self { state, ..Self::default() };
-        store.shared.set(store.state.applied, &store.state.access);
+        store.shared_access.set(store.state.applied, &store.state.access);
         store.alarms.set(&store.state.alarms);
         store
     }
@@ -259,8 +262,8 @@ impl Store {
     }
 
     /// Accounts for the memory that this clone pins, until the guard is dropped.
-    pub(crate) fn hold(&self) -> Held {
-        self.state.activity.copies.hold(self.state.keys.revisions_in_memory(), self.state.keys.memory())
+    pub(crate) fn register_copy(&self) -> CopyGuard {
+        self.state.activity.copies.register(self.state.keys.revisions_in_memory(), self.state.keys.memory())
     }
 
     pub(crate) const fn cluster_version(&self) -> u32 {
@@ -275,7 +278,7 @@ impl Store {
 
     /// The users and roles that authorize reads. After a restart, they can be newer than the applied state.
     pub(crate) fn access_for_reads(&self) -> &Arc<Access> {
-        self.shared.newer_than(self.state.applied).unwrap_or(&self.state.access)
+        self.shared_access.newer_than(self.state.applied).unwrap_or(&self.state.access)
     }
 
     /// The statistics of the store, in constant time.
@@ -325,13 +328,13 @@ impl Store {
     }
 
     /// The number of lease changes since the store was created or restored.
-    pub(crate) const fn lease_changes(&self) -> u64 {
+    pub(crate) const fn lease_change_count(&self) -> u64 {
         self.state.keys.leases.change_count()
     }
 
     /// Returns the id of the lease affected by change `number`. Only recent changes are retained.
     pub(crate) fn changed_lease(&self, number: u64) -> Option<u64> {
-        self.state.keys.leases.changed(number)
+        self.state.keys.leases.journal_entry(number)
     }
 
     /// Returns the list of all leases, in constant time.
@@ -397,16 +400,18 @@ impl Store {
         self.read_while(transaction, None, &|| true)
     }
 
-    /// Like [`read`](Self::read), but aborts with a meaningless result when `is_wanted` returns false. If `whole_bytes`
+    /// Like [`read`](Self::read), but aborts with a meaningless result when `is_wanted` returns false. If `unpaged_limit`
     /// is set, ranges are not paginated and the results may total up to that many bytes.
     pub(crate) fn read_while(
         &self,
         transaction: &Transaction<'_>,
-        whole_bytes: Option<usize>,
+        unpaged_limit: Option<usize>,
         is_wanted: &dyn Fn() -> bool,
     ) -> Applied {
-        let rules =
-            Rules { is_wanted, ..Rules::new(whole_bytes.map_or(LongResults::Dropped, LongResults::Whole)) };
+        let rules = Rules {
+            is_wanted,
+            ..Rules::new(unpaged_limit.map_or(LongResults::Dropped, LongResults::Unpaged))
+        };
         debug_assert!(transaction.is_read_only(), "a change needs a log entry");
         let (outcome, results) =
             transaction::run(&mut self.state.keys.clone(), transaction, &rules, &self.state.activity);
@@ -418,15 +423,15 @@ impl Store {
         if index != applied.next() {
             return Err(StoreError::OutOfOrder { applied, found: index });
         }
-        let access = self.state.access.revision();
+        let access_revision = self.state.access.revision();
         let before = compacts(content).then(|| self.state.keys.clone());
         let reply = match content {
             Content::Command(parsed) => self
                 .state
                 .apply_command(id, parsed)
                 .map_err(|source| StoreError::NewerCommand { index, source })?,
-            Content::Extra(envelope, command) => {
-                let reply = self.state.apply_extra(envelope, *command);
+            Content::AlarmChange(envelope, command) => {
+                let reply = self.state.apply_alarm(envelope, *command);
                 self.alarms.set(&self.state.alarms);
                 reply
             }
@@ -441,8 +446,8 @@ impl Store {
             self.backlog.compacted(before, &self.state.keys);
         }
         self.state.applied = index;
-        if self.state.access.revision() != access || self.shared.was_saved_at(index) {
-            self.shared.set(index, &self.state.access);
+        if self.state.access.revision() != access_revision || self.shared_access.was_saved_at(index) {
+            self.shared_access.set(index, &self.state.access);
         }
         if index.0 % CHECKPOINT_INTERVAL == 0 {
             let (checkpoint, checkpoints) = (self.checkpoint(), Arc::make_mut(&mut self.checkpoints));
@@ -458,7 +463,7 @@ impl Store {
 /// The decoded payload of a log entry.
 enum Content<'a> {
     Command(Parsed<'a>),
-    Extra(Envelope, ExtraCommand),
+    AlarmChange(Envelope, AlarmCommand),
     Format0(Box<format_0::Entry<'a>>),
     /// The cluster version from a configuration entry.
     ClusterVersion(u32),
@@ -469,9 +474,9 @@ enum Content<'a> {
 fn parse<'a>(entry: &EntryRef<'a>) -> Content<'a> {
     match entry.kind {
         EntryKind::Normal => match format_0::Entry::parse(entry.payload) {
-            None => match ExtraCommand::of_entry(entry.payload) {
+            None => match AlarmCommand::parse_entry(entry.payload) {
                 None => Content::Command(Entry::parse(entry.payload)),
-                Some((envelope, command)) => Content::Extra(envelope, command),
+                Some((envelope, command)) => Content::AlarmChange(envelope, command),
             },
             Some(entry) => Content::Format0(Box::new(entry)),
         },
@@ -491,13 +496,13 @@ const fn compacts(content: &Content<'_>) -> bool {
 
 /// Returns how many compacted changes to free after an entry. `compacted` is the number that were waiting to be freed
 /// before the batch, which is what the entry's cost estimate was based on.
-const fn released_by(content: &Content<'_>, compacted: usize) -> usize {
+const fn changes_to_release(content: &Content<'_>, compacted: usize) -> usize {
     match content {
         Content::Command(Ok(Entry { command: Command::Compact { .. }, .. })) => match compacted {
             cost::RELEASED_IN_BACKGROUND.. => cost::RELEASED_IN_BACKGROUND,
             _ => cost::RELEASED_ON_LOOP,
         },
-        Content::Command(_) | Content::Extra(..) => 1,
+        Content::Command(_) | Content::AlarmChange(..) => 1,
         // An entry of format 0 compacts its own changes.
         Content::Format0(_) => 4,
         Content::ClusterVersion(_) | Content::None => cost::RELEASED_ON_LOOP,
@@ -514,7 +519,7 @@ fn key_of_put<'a>(content: &Content<'a>) -> Option<&'a [u8]> {
 
 /// Reads a snapshot of any format.
 fn read_state(reader: &mut dyn io::Read, activity: &Activity) -> Result<State, ApplyError> {
-    let mut reader = footprint::Paced::new(reader, &activity.memory);
+    let mut reader = footprint::ThrottledReader::new(reader, &activity.memory);
     Ok(Loaded::read(&mut reader, Keep::Everything)?.store.state)
 }
 
@@ -526,7 +531,7 @@ impl StateMachine for Store {
             journal.prepare(&self.state);
         }
         let (before, compacted) = (self.state.keys.revision(), self.state.keys.count_compacted());
-        let mut released = 0;
+        let mut to_release = 0;
         let entries = batch.iter().flat_map(Block::entries).map(|entry| (entry.id, parse(&entry)));
         prefetch::in_groups(entries, |group| -> Result<(), StoreError> {
             if group.len() > 1 {
@@ -534,14 +539,14 @@ impl StateMachine for Store {
             }
             for (id, content) in group {
                 replies.push(self.apply_entry(*id, content)?);
-                released += released_by(content, compacted);
+                to_release += changes_to_release(content, compacted);
             }
             Ok(())
         })?;
         // Free two compacted changes per put: one for the put and one for the key's eventual deletion. This keeps
         // compacted changes from piling up, even though a large deletion frees only a few.
         let added = self.state.keys.count_changes_after(before).min(cost::RELEASED_IN_BACKGROUND);
-        self.release(released + 2 * added);
+        self.release(to_release + 2 * added);
         if let Some(journal) = &self.journal {
             journal.record(batch, &self.state);
         }
@@ -549,7 +554,7 @@ impl StateMachine for Store {
     }
 
     fn cost(&self, entry: &EntryRef<'_>) -> u64 {
-        cost::of_entry(&self.state, entry, self.shared.is_durable())
+        cost::entry_cost(&self.state, entry, self.shared_access.is_durable())
     }
 
     fn defers(&self, entry: &EntryRef<'_>) -> bool {
@@ -565,7 +570,7 @@ impl StateMachine for Store {
     }
 
     fn freeze_for(&self, _members: &Configuration) -> Box<dyn SnapshotView> {
-        Box::new(snapshot::View(self.state.clone(), Some(self.hold())))
+        Box::new(snapshot::View(self.state.clone(), Some(self.register_copy())))
     }
 
     fn restore(&mut self, reader: &mut dyn io::Read) -> Result<(), ApplyError> {
@@ -574,12 +579,12 @@ impl StateMachine for Store {
         activity.copies.add_freed((self.state.keys.memory(), self.state.keys.memory()), 0);
         let preloaded = self.preloaded.take();
         // The old state is released first, so that memory never contains both states.
-        *self = Self::sharing(self.shared.clone())
+        *self = Self::sharing(self.shared_access.clone())
             .with_backlog(self.backlog.clone())
             .with_alarms(self.alarms.clone())
             .with_journal(self.journal.clone())
             .with_activity(Arc::clone(&activity));
-        self.backlog.replace();
+        self.backlog.notify_replaced();
         let restored = preloaded.map_or_else(|| read_state(reader, &activity), |state| Ok(*state.0));
         if let Ok(state) = &restored {
             activity.memory.publish(&state.keys);
@@ -587,7 +592,7 @@ impl StateMachine for Store {
         activity.is_restoring.store(false, Ordering::Relaxed);
         self.state = State { activity, ..restored? };
         self.alarms.set(&self.state.alarms);
-        self.shared.set(self.state.applied, &self.state.access);
+        self.shared_access.set(self.state.applied, &self.state.access);
         Ok(())
     }
 }

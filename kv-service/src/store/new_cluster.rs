@@ -7,23 +7,23 @@ use kv_client::command::{Command, MAX_RESULT_BYTES, Outcome, UserId};
 use raft_core::types::{EntryId, LogIndex, Term};
 
 use super::alarms::Alarms;
-use super::transaction::{LongResults, MAX_WHOLE_BYTES, Rules};
-use super::{Access, Lease, MIN_SKIPPED, Store};
+use super::transaction::{LongResults, MAX_UNPAGED_BYTES, Rules};
+use super::{Access, Lease, MIN_BUMP, Store};
 
 /// The start of 2026. This code was written later, so a clock that shows an earlier time is wrong.
-pub(crate) const EARLIEST_MS: u64 = 1_767_225_600_000;
+pub(crate) const MIN_PLAUSIBLE_TIME_MS: u64 = 1_767_225_600_000;
 
-fn system_us() -> u64 {
+fn unix_time_us() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64)
 }
 
 /// Returns the bump that raises `revision` to the Unix time in microseconds. With a fixed bump, two clusters restored from
 /// the same data would reuse revisions. No cluster creates a revision every microsecond, so a later cluster starts above
 /// all revisions of an earlier one. A fixed minimum applies only if the clock is evidently wrong.
-fn distance_to_clock(revision: u64, now_us: u64) -> u64 {
+fn clock_based_bump(revision: u64, now_us: u64) -> u64 {
     let distance = now_us.saturating_sub(revision);
-    let is_wrong = distance == 0 || now_us < EARLIEST_MS * 1000;
-    if is_wrong { distance.max(MIN_SKIPPED) } else { distance }
+    let is_clock_wrong = distance == 0 || now_us < MIN_PLAUSIBLE_TIME_MS * 1000;
+    if is_clock_wrong { distance.max(MIN_BUMP) } else { distance }
 }
 
 impl Store {
@@ -47,13 +47,14 @@ impl Store {
     /// log in again. `bump` is the operator's override for the revision increase.
     pub(crate) fn start_new_cluster(&mut self, cluster_version: u32, bump: Option<u64>) {
         let revision = self.state.keys.revision();
-        let count = bump.unwrap_or_else(|| distance_to_clock(revision, system_us()));
-        let skipped_indexes = if bump.is_some() { count.max(MIN_SKIPPED) } else { count + MIN_SKIPPED };
+        let revision_bump = bump.unwrap_or_else(|| clock_based_bump(revision, unix_time_us()));
+        let skipped_indexes =
+            if bump.is_some() { revision_bump.max(MIN_BUMP) } else { revision_bump + MIN_BUMP };
         self.replace_secret();
         self.state.alarms = Alarms::default();
         self.state.cluster_version = cluster_version;
         self.state.applied = LogIndex(self.state.applied.0 + skipped_indexes);
-        self.state.skip_to(revision + count);
+        self.state.skip_to(revision + revision_bump);
         self.checkpoints = Arc::default();
     }
 
@@ -68,7 +69,7 @@ impl Store {
         self.state.alarms = Alarms::default();
         self.state.cluster_version = cluster_version;
         // Lease and session ids are log indexes, so skip ahead to avoid reusing them.
-        self.state.applied.0 += MIN_SKIPPED;
+        self.state.applied.0 += MIN_BUMP;
         if skipped > 0 {
             self.state.skip_to(self.state.keys.revision() + skipped);
         }
@@ -81,23 +82,23 @@ impl Store {
         if let Err(error) = rights.and_then(|rights| rights.command(command, &state.keys.leases)) {
             return Outcome::Access(error);
         }
-        let mut rules = Rules::new(LongResults::Whole(MAX_WHOLE_BYTES));
+        let mut rules = Rules::new(LongResults::Unpaged(MAX_UNPAGED_BYTES));
         rules.is_wide = true;
         rules.is_version_3 = true;
-        rules.built_bytes = MAX_RESULT_BYTES;
+        rules.max_built_bytes = MAX_RESULT_BYTES;
         state.applied = state.applied.next();
         state.execute(EntryId::new(Term(1), state.applied), UserId::NONE, command, &rules).outcome
     }
 
     /// Extends every lease so that at least `time` remains. The next renewal restores its normal TTL.
-    pub(crate) fn hold_leases(&mut self, time: Duration) {
+    pub(crate) fn extend_leases(&mut self, time: Duration) {
         let micros = time.as_micros().min(1 << 62) as u64;
-        let end = self.state.cluster_time + micros;
+        let new_deadline = self.state.cluster_time + micros;
         for Lease { id, ttl_ms, granted, deadline } in self.state.keys.leases.clone().iter() {
-            let left =
+            let remaining =
                 if deadline == 0 { ttl_ms * 1000 } else { deadline.saturating_sub(self.state.cluster_time) };
-            if left < micros {
-                self.state.keys.leases.set_deadline(id, granted, end);
+            if remaining < micros {
+                self.state.keys.leases.set_deadline(id, granted, new_deadline);
             }
         }
     }
@@ -109,9 +110,9 @@ mod tests {
 
     #[test]
     fn two_restores_soon_after_an_earlier_one_get_different_revisions() {
-        let restored = EARLIEST_MS * 1000;
-        assert_eq!([5, 6].map(|later| distance_to_clock(restored, restored + later)), [5, 6]);
-        assert_eq!(distance_to_clock(restored + 1, restored), MIN_SKIPPED);
-        assert_eq!(distance_to_clock(7, 8), MIN_SKIPPED);
+        let restored = MIN_PLAUSIBLE_TIME_MS * 1000;
+        assert_eq!([5, 6].map(|later| clock_based_bump(restored, restored + later)), [5, 6]);
+        assert_eq!(clock_based_bump(restored + 1, restored), MIN_BUMP);
+        assert_eq!(clock_based_bump(7, 8), MIN_BUMP);
     }
 }

@@ -27,7 +27,7 @@ struct PageSize {
     /// Whether the page includes the record that exceeds `bytes`.
     overshoots: bool,
     /// The read returns `None` if the page would exceed this many bytes.
-    refused_above: usize,
+    hard_limit_bytes: usize,
     /// The bytes to allocate in advance.
     capacity: usize,
 }
@@ -38,11 +38,11 @@ impl PageSize {
     }
 }
 
-const PAGE: PageSize = PageSize {
+const DEFAULT_PAGE_SIZE: PageSize = PageSize {
     keys: MAX_PAGE_KEYS,
     bytes: MAX_PAGE_BYTES,
     overshoots: false,
-    refused_above: usize::MAX,
+    hard_limit_bytes: usize::MAX,
     capacity: 0,
 };
 
@@ -79,7 +79,7 @@ pub(crate) struct Length {
 
 impl Length {
     /// Measures `records`, stopping once the total exceeds `max` bytes.
-    pub(super) fn of<'a>(records: impl IntoIterator<Item = KeyValue<'a>>, max: usize) -> Self {
+    pub(super) fn measure<'a>(records: impl IntoIterator<Item = KeyValue<'a>>, max: usize) -> Self {
         let mut length = Self::default();
         for record in records {
             if length.bytes > max {
@@ -106,7 +106,7 @@ impl Sorted {
     }
 
     /// Whether more keys match the query.
-    pub(crate) const fn more(&self) -> bool {
+    pub(crate) const fn has_more(&self) -> bool {
         self.more
     }
 
@@ -143,9 +143,14 @@ impl Store {
 
     /// Like [`range`](Self::range), but limits the page to `bytes`. If `is_quick` is set, gives up after visiting as many
     /// keys as [`quick_range`](Self::quick_range) allows.
-    pub(crate) fn short_range(&self, query: &RangeQuery, bytes: usize, is_quick: bool) -> Option<Page> {
+    pub(crate) fn range_with_byte_limit(
+        &self,
+        query: &RangeQuery,
+        bytes: usize,
+        is_quick: bool,
+    ) -> Option<Page> {
         let max = if is_quick { QUICK_KEYS } else { usize::MAX };
-        self.state.keys.page_within(query, max, PageSize { bytes, capacity: bytes, ..PAGE })
+        self.state.keys.page_within(query, max, PageSize { bytes, capacity: bytes, ..DEFAULT_PAGE_SIZE })
     }
 
     /// Returns the keys of a query in the requested order. Ignores `query.limit` and the size
@@ -170,7 +175,11 @@ impl Store {
             return None;
         }
         // Allow for the one-key lookahead at the end of a page.
-        self.state.keys.page_within(query, TINY_KEYS + 2, PageSize { refused_above: TINY_BYTES, ..PAGE })
+        self.state.keys.page_within(
+            query,
+            TINY_KEYS + 2,
+            PageSize { hard_limit_bytes: TINY_BYTES, ..DEFAULT_PAGE_SIZE },
+        )
     }
 
     /// Like [`range`](Self::range), but returns `None` if the query must visit a thousand keys or
@@ -181,29 +190,34 @@ impl Store {
         if query.order.by == SortBy::Value {
             return None;
         }
-        self.state.keys.page_within(query, QUICK_KEYS, PAGE)
+        self.state.keys.page_within(query, QUICK_KEYS, DEFAULT_PAGE_SIZE)
     }
 }
 
 impl Keys {
     pub(super) fn page(&self, query: &RangeQuery) -> Page {
-        self.page_within(query, usize::MAX, PAGE).expect("the number of keys is less than the limit")
+        self.page_within(query, usize::MAX, DEFAULT_PAGE_SIZE)
+            .expect("the number of keys is less than the limit")
     }
 
     /// Like [`page`](Self::page), but with no cap on the key count. The page is truncated only after it exceeds `bytes`.
-    pub(super) fn whole_range(&self, query: &RangeQuery, bytes: usize) -> Page {
-        let size = PageSize { keys: u32::MAX, bytes, overshoots: true, ..PAGE };
+    pub(super) fn unpaged_range(&self, query: &RangeQuery, bytes: usize) -> Page {
+        let size = PageSize { keys: u32::MAX, bytes, overshoots: true, ..DEFAULT_PAGE_SIZE };
         self.page_within(query, usize::MAX, size).expect("the number of keys is less than the limit")
     }
 
-    /// Measures the result of [`whole_range`](Self::whole_range) without building it.
-    pub(super) fn whole_length(&self, query: &RangeQuery, bytes: usize) -> Length {
+    /// Measures the result of [`unpaged_range`](Self::whole_range) without building it.
+    pub(super) fn unpaged_length(&self, query: &RangeQuery, bytes: usize) -> Length {
         let limit = if query.limit == 0 { u32::MAX } else { query.limit } as usize;
         if query.order.by == SortBy::Key {
-            let matching = self.by_key(query).flatten().filter(|version| query.bounds.admit(&version.meta()));
-            return Length::of(matching.take(limit).map(|version| record(version, query)), bytes);
+            let matching =
+                self.scan_by_key(query).flatten().filter(|version| query.bounds.admit(&version.meta()));
+            return Length::measure(matching.take(limit).map(|version| record(version, query)), bytes);
         }
-        Length::of(self.first_in_order(query, limit).into_iter().map(|version| record(version, query)), bytes)
+        Length::measure(
+            self.first_in_order(query, limit).into_iter().map(|version| record(version, query)),
+            bytes,
+        )
     }
 
     /// Reads one page. Returns `None` if the query must visit `max` keys or more.
@@ -212,30 +226,33 @@ impl Keys {
         let after = if query.order == Order::default() { &query.after[..] } else { &[] };
         let total = if query.total { self.count(range, after, query.revision, max)? } else { 0 };
         let page = if query.order.by == SortBy::Key {
-            let left = Cell::new(max);
+            let visits_left = Cell::new(max);
             let may_visit = |_: &Option<&Version>| {
-                left.set(left.get().saturating_sub(1));
-                left.get() > 0
+                visits_left.set(visits_left.get().saturating_sub(1));
+                visits_left.get() > 0
             };
-            let existing = self.by_key(query).take_while(may_visit).flatten();
+            let existing = self.scan_by_key(query).take_while(may_visit).flatten();
             let matching = existing.filter(|version| query.bounds.admit(&version.meta()));
-            fill(matching, query, size).filter(|_| left.get() > 0)
+            fill_page(matching, query, size).filter(|_| visits_left.get() > 0)
         } else {
-            let (live, gone) = self.count_visited(range, query.revision);
-            if live + gone >= max as u64 {
+            let (live, deleted) = self.count_visited(range, query.revision);
+            if live + deleted >= max as u64 {
                 return None;
             }
             let count = (size.limit(query) as usize).saturating_add(1);
-            fill(self.first_in_order(query, count).into_iter(), query, size)
+            fill_page(self.first_in_order(query, count).into_iter(), query, size)
         };
         Some(Page { total, ..page? })
     }
 
-    /// Scans the query's range in ascending or descending key order. See [`visited`](Self::visited).
-    pub(super) fn by_key<'a>(&'a self, query: &'a RangeQuery) -> impl Iterator<Item = Option<&'a Version>> {
+    /// Scans the query's range in ascending or descending key order. See [`scan`](Self::visited).
+    pub(super) fn scan_by_key<'a>(
+        &'a self,
+        query: &'a RangeQuery,
+    ) -> impl Iterator<Item = Option<&'a Version>> {
         let (range, RangeQuery { after, revision, order, .. }) = (range_of(query), query);
-        let mut ascending = (!order.descending).then(|| self.visited(range, after, *revision));
-        let mut descending = order.descending.then(|| self.descending(range, after, *revision));
+        let mut ascending = (!order.descending).then(|| self.scan(range, after, *revision));
+        let mut descending = order.descending.then(|| self.scan_descending(range, after, *revision));
         std::iter::from_fn(move || match &mut ascending {
             Some(ascending) => ascending.next(),
             None => descending.as_mut()?.next(),
@@ -246,16 +263,16 @@ impl Keys {
     fn first_in_order<'a>(&'a self, query: &'a RangeQuery, count: usize) -> Vec<&'a Version> {
         let matches = |version: &&Version| query.bounds.admit(&version.meta());
         if query.order.by == SortBy::Key {
-            return self.by_key(query).flatten().filter(matches).take(count).collect();
+            return self.scan_by_key(query).flatten().filter(matches).take(count).collect();
         }
         let order = |left: &&Version, right: &&Version| compare(left, right, query.order);
         let matching = self.range(range_of(query), &[], query.revision).filter(matches);
         if query.after.is_empty() {
-            return least(matching, count, order);
+            return k_smallest(matching, count, order);
         }
         let last = self.get_at(&query.after, query.revision).filter(matches);
         match last.filter(|last| range_of(query).contains(last.key())) {
-            Some(last) => least(matching.filter(|version| order(version, &last).is_gt()), count, order),
+            Some(last) => k_smallest(matching.filter(|version| order(version, &last).is_gt()), count, order),
             None => Vec::new(),
         }
     }
@@ -271,7 +288,11 @@ fn record<'a>(version: &'a Version, query: &RangeQuery) -> KeyValue<'a> {
 }
 
 /// Fills a page from `keys`, up to the key count and byte limits.
-fn fill<'a>(keys: impl Iterator<Item = &'a Version>, query: &RangeQuery, size: PageSize) -> Option<Page> {
+fn fill_page<'a>(
+    keys: impl Iterator<Item = &'a Version>,
+    query: &RangeQuery,
+    size: PageSize,
+) -> Option<Page> {
     let mut page = Page { records: Vec::with_capacity(size.capacity), ..Page::default() };
     let limit = size.limit(query);
     for version in keys {
@@ -282,7 +303,7 @@ fn fill<'a>(keys: impl Iterator<Item = &'a Version>, query: &RangeQuery, size: P
             page.more = true;
             break;
         }
-        if bytes > size.refused_above {
+        if bytes > size.hard_limit_bytes {
             return None;
         }
         record.encode(&mut page.records);
@@ -305,24 +326,24 @@ fn compare(left: &Version, right: &Version, order: Order) -> Ordering {
 
 /// Returns the `count` smallest of n items in ascending order. `count` must be at least 1. Takes O(n + `count` log
 /// `count`) and buffers at most 2 * `count` items.
-fn least<T: Copy>(
+fn k_smallest<T: Copy>(
     items: impl Iterator<Item = T>,
     count: usize,
     order: impl Fn(&T, &T) -> Ordering,
 ) -> Vec<T> {
-    let (mut kept, mut greatest) = (Vec::new(), None);
+    let (mut candidates, mut cutoff) = (Vec::new(), None);
     for item in items {
-        if greatest.is_none_or(|greatest| order(&item, &greatest).is_lt()) {
-            kept.push(item);
+        if cutoff.is_none_or(|cutoff| order(&item, &cutoff).is_lt()) {
+            candidates.push(item);
         }
-        if kept.len() / 2 == count {
-            greatest = Some(*kept.select_nth_unstable_by(count - 1, &order).1);
-            kept.truncate(count);
+        if candidates.len() / 2 == count {
+            cutoff = Some(*candidates.select_nth_unstable_by(count - 1, &order).1);
+            candidates.truncate(count);
         }
     }
-    kept.sort_unstable_by(order);
-    kept.truncate(count);
-    kept
+    candidates.sort_unstable_by(order);
+    candidates.truncate(count);
+    candidates
 }
 
 #[cfg(test)]
@@ -330,9 +351,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_least_items_need_few_comparisons_and_little_memory() {
+    fn k_smallest_needs_few_comparisons_and_little_memory() {
         let comparisons = Cell::new(0);
-        let found = least((1..=10_000).map(|number| number * 7919 % 10_000), 3, |left: &u32, right| {
+        let found = k_smallest((1..=10_000).map(|number| number * 7919 % 10_000), 3, |left: &u32, right| {
             comparisons.set(comparisons.get() + 1);
             left.cmp(right)
         });

@@ -60,7 +60,7 @@ pub(super) fn head(kind: u8, body_bytes: usize) -> [u8; HEAD_BYTES] {
 /// Creates a short record. This is a hot path: each write in a session creates two records.
 /// Inlining makes the lengths of the parts constants, so each record takes only a few instructions.
 #[inline(always)]
-fn small<const N: usize>(kind: u8, body: [&[u8]; N]) -> SmallRecord {
+fn small_record<const N: usize>(kind: u8, body: [&[u8]; N]) -> SmallRecord {
     let length = HEAD_BYTES + body.iter().map(|part| part.len()).sum::<usize>();
     let mut record = SmallRecord::from_elem(0, length);
     let bytes = &mut record[..];
@@ -75,43 +75,43 @@ fn small<const N: usize>(kind: u8, body: [&[u8]; N]) -> SmallRecord {
 
 pub(super) fn header(numbers: [u64; 4]) -> SmallRecord {
     let [applied, revision, oldest, cluster_time] = numbers.map(u64::to_le_bytes);
-    small(HEADER, [&applied, &revision, &oldest, &cluster_time])
+    small_record(HEADER, [&applied, &revision, &oldest, &cluster_time])
 }
 
 /// Creates a header of version 2 or 3. Version 2 has no alarms.
 pub(super) fn header_v2_or_v3(version: u8, numbers: [u64; 7], alarms: &[u8]) -> SmallRecord {
-    let mut record = small(HEADER, [numbers.map(u64::to_le_bytes).as_flattened(), alarms]);
+    let mut record = small_record(HEADER, [numbers.map(u64::to_le_bytes).as_flattened(), alarms]);
     record[1] = version;
     record
 }
 
 pub(super) fn session(id: u64, UserId(user): UserId, lowest: u64, last_active: u64) -> SmallRecord {
     let [id, user, lowest, last_active] = [id, user, lowest, last_active].map(u64::to_le_bytes);
-    small(SESSION, [&id, &user, &lowest, &last_active])
+    small_record(SESSION, [&id, &user, &lowest, &last_active])
 }
 
 pub(super) fn reply(session: u64, sequence: u64, applied: &Applied) -> SmallRecord {
     let [session, sequence, revision] = [session, sequence, applied.revision].map(u64::to_le_bytes);
-    small(REPLY, [&session, &sequence, &revision, &applied.outcome.to_bytes(), &applied.results])
+    small_record(REPLY, [&session, &sequence, &revision, &applied.outcome.to_bytes(), &applied.results])
 }
 
 /// Creates the record of a deletion in the history.
 pub(super) fn delete(revision: u64, key: &[u8]) -> SmallRecord {
-    small(DELETE, [&revision.to_le_bytes(), key])
+    small_record(DELETE, [&revision.to_le_bytes(), key])
 }
 
 pub(super) fn lease(Lease { id, ttl_ms, granted, deadline }: Lease) -> SmallRecord {
     let [id, ttl_ms, granted, deadline] = [id, ttl_ms, granted, deadline].map(u64::to_le_bytes);
-    small(LEASE, [&id, &ttl_ms, &granted, &deadline])
+    small_record(LEASE, [&id, &ttl_ms, &granted, &deadline])
 }
 
 pub(super) fn access(access: &impl serde::Serialize) -> SmallRecord {
-    small(ACCESS, [&postcard::to_stdvec(access).expect("plain data written to memory cannot fail")])
+    small_record(ACCESS, [&postcard::to_stdvec(access).expect("plain data written to memory cannot fail")])
 }
 
 pub(super) fn end(counts: [u64; 5], hash: u128) -> SmallRecord {
     let [keys, changes, leases, sessions, replies] = counts.map(u64::to_le_bytes);
-    small(END, [&keys, &changes, &leases, &sessions, &replies, &hash.to_le_bytes()])
+    small_record(END, [&keys, &changes, &leases, &sessions, &replies, &hash.to_le_bytes()])
 }
 
 /// Writes a record that contains a key with its value.

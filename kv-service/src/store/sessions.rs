@@ -80,7 +80,7 @@ impl Session {
 
 /// How the store handles a request with a session tag.
 pub(super) enum Admission {
-    /// Apply the request, and store its reply with [`Sessions::remember`].
+    /// Apply the request, and store its reply with [`Sessions::store_reply`].
     New,
     /// The request was already applied. Return the stored reply again.
     Applied(Applied),
@@ -101,24 +101,24 @@ impl Sessions {
     /// Opens the session `id`, which is the index of the entry that opens it. Takes constant time,
     /// or O(sessions) if the maximum number of sessions is reached.
     pub(super) fn open(&mut self, id: u64, user: UserId, now: u64) -> Outcome {
-        self.evict_at(MAX_SESSIONS);
+        self.evict_if_full(MAX_SESSIONS);
         self.insert(id, user, 0, now);
         Outcome::SessionOpened { session: id }
     }
 
     /// Evicts the least recently used session if at least `max` sessions are open.
-    pub(super) fn evict_at(&mut self, max: u64) {
+    pub(super) fn evict_if_full(&mut self, max: u64) {
         if self.len() >= max
-            && let Some(idlest) = self.idlest()
+            && let Some(id) = self.least_recently_used()
         {
-            self.remove(idlest);
+            self.remove(id);
         }
     }
 
     /// Returns the id of the least recently used session. Ties go to the lowest id.
-    fn idlest(&self) -> Option<u64> {
-        let idlest = self.map.iter().min_by_key(|(id, session)| (session.last_active, **id));
-        idlest.map(|(&id, _)| id)
+    fn least_recently_used(&self) -> Option<u64> {
+        let oldest = self.map.iter().min_by_key(|(id, session)| (session.last_active, **id));
+        oldest.map(|(&id, _)| id)
     }
 
     /// Closes a session. `user` must be the user who opened the session, or `None` to skip this
@@ -182,7 +182,7 @@ impl Sessions {
     }
 
     /// Stores the reply to a new request, unless the request has closed its own session.
-    pub(super) fn remember(&mut self, tag: SessionTag, applied: &Applied) {
+    pub(super) fn store_reply(&mut self, tag: SessionTag, applied: &Applied) {
         let mut applied = applied.clone();
         if let Some(session) = self.map.get_mut(&tag.session).map(Arc::make_mut) {
             let length = applied.results.len();

@@ -28,28 +28,28 @@ use raft_core::snapshot::SnapshotView;
 use raft_core::types::LogIndex;
 
 use super::alarms::Alarms;
-use super::keys::prefetch::{self, AT_ONCE};
+use super::keys::prefetch::{self, PREFETCH_BATCH};
 use super::keys::{Draft, Horizon, Keep, Keys, Loading, Version};
 use super::state::State;
-use super::{Applied, Held, Lease, Loaded, VERSION_3, record};
+use super::{Applied, CopyGuard, Lease, Loaded, VERSION_3, record};
 
 /// The size of the buffers for reading and writing, in bytes. The buffers reduce the number of
 /// system calls for small records.
 const BUFFER_BYTES: usize = 64 * 1024;
 
 /// An immutable copy of the state that can be written as a snapshot.
-pub(super) struct View(pub(super) State, pub(super) Option<Held>);
+pub(super) struct View(pub(super) State, pub(super) Option<CopyGuard>);
 
 impl SnapshotView for View {
     fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
-        let (state, began) = (&self.0, Instant::now());
+        let (state, started) = (&self.0, Instant::now());
         let mut out = BufWriter::with_capacity(BUFFER_BYTES, out);
         write(state, &mut out, |out| write_keys(&state.keys, out))?;
-        out.flush().inspect(|()| state.activity.saves.record(began.elapsed()))
+        out.flush().inspect(|()| state.activity.saves.record(started.elapsed()))
     }
 
     fn is_urgent(&self) -> bool {
-        self.1.as_ref().is_some_and(Held::is_large)
+        self.1.as_ref().is_some_and(CopyGuard::is_large)
     }
 }
 
@@ -86,7 +86,7 @@ fn write_keys(keys: &Keys, out: &mut impl Write) -> io::Result<(u64, u64)> {
     let is_before_history = |version: &&Version| version.revision() <= keys.history_start();
     prefetch::in_groups(keys.current(), |group| -> io::Result<()> {
         prefetch::metadata(group.iter().copied());
-        let versions: ArrayVec<_, AT_ONCE> = group.iter().copied().filter(is_before_history).collect();
+        let versions: ArrayVec<_, PREFETCH_BATCH> = group.iter().copied().filter(is_before_history).collect();
         prefetch::values(versions.iter().copied());
         for version in versions {
             record::write_pair(out, record::KEY, &version.pair())?;
@@ -190,32 +190,33 @@ pub enum RestoreError {
 /// checks.
 ///
 /// An import and a revision bump each add at most 2^62, and no cluster will ever apply 2^61 entries.
-pub(super) fn are_reachable(counters: &[u64]) -> bool {
+pub(super) fn are_plausible(counters: &[u64]) -> bool {
     counters.iter().all(|counter| *counter < (1 << 63) + (1 << 61))
 }
 
 /// Decodes the header. Returns a state without keys, and the revision expected once the restore completes.
-fn header(record: &Record) -> Option<(State, u64)> {
-    let (common, more) = record.body.split_at_checked(32).filter(|_| record.kind == record::HEADER)?;
+fn decode_header(record: &Record) -> Option<(State, u64)> {
+    let (common, rest) = record.body.split_at_checked(32).filter(|_| record.kind == record::HEADER)?;
     let [applied, revision, oldest, cluster_time] =
-        numbers(common).filter(|all: &[u64; 4]| are_reachable(&all[..3]))?;
+        decode_numbers(common).filter(|all: &[u64; 4]| are_plausible(&all[..3]))?;
     let mut state = State { applied: LogIndex(applied), cluster_time, ..State::default() };
     if record.version == record::VERSION {
         state.keys = Keys::starting_at(oldest);
-        return more.is_empty().then_some((state, revision));
+        return rest.is_empty().then_some((state, revision));
     }
-    let (more, alarms) = more.split_at_checked(24)?;
+    let (rest, alarms) = rest.split_at_checked(24)?;
     state.alarms = Alarms::decode(alarms)?;
-    let [start, forgotten, cluster_version] = numbers(more).filter(|all: &[u64; 3]| are_reachable(all))?;
+    let [start, unwatchable_through, cluster_version] =
+        decode_numbers(rest).filter(|all: &[u64; 3]| are_plausible(all))?;
     state.keys = Keys::starting_at(start);
-    state.keys.horizon = Horizon { oldest, forgotten };
+    state.keys.horizon = Horizon { oldest, unwatchable_through };
     state.cluster_version = cluster_version.try_into().ok()?;
-    let has_its_version = u32::from(record.version) == state.cluster_version.min(VERSION_3);
-    (has_its_version && start <= oldest && oldest <= revision).then_some((state, revision))
+    let version_matches = u32::from(record.version) == state.cluster_version.min(VERSION_3);
+    (version_matches && start <= oldest && oldest <= revision).then_some((state, revision))
 }
 
 /// A restore in progress.
-pub(super) struct Restored {
+pub(super) struct Restorer {
     state: State,
     loading: Loading,
     /// The snapshot's history starts after this revision.
@@ -228,9 +229,9 @@ pub(super) struct Restored {
     counts: [u64; 5],
 }
 
-impl Restored {
+impl Restorer {
     pub(super) fn new(first: &Record, keep: Keep) -> Result<Self, RestoreError> {
-        let (state, revision) = header(first).ok_or_else(|| first.unfit("the header"))?;
+        let (state, revision) = decode_header(first).ok_or_else(|| first.malformed("the header"))?;
         Ok(Self {
             draft: state.draft(),
             loading: Loading::new(keep),
@@ -251,17 +252,17 @@ impl Restored {
             let record = records.next()?;
             if record.kind != record::END {
                 self.add(&record).ok_or_else(|| {
-                    record.unfit(
+                    record.malformed(
                         "users, keys, changes, leases, then sessions with their replies, each in ascending \
                          order, then the end record",
                     )
                 })?;
                 continue;
             }
-            let (expected, hash) = end(&record.body).ok_or_else(|| record.unfit("the end"))?;
+            let (expected, hash) = decode_end(&record.body).ok_or_else(|| record.malformed("the end"))?;
             let Self { draft, mut state, mut loading, history_start, revision, counts } = self;
             state.keys.commit(draft);
-            loading.committed(&mut state.keys);
+            loading.after_commit(&mut state.keys);
             let history_bytes = loading.finish(&mut state.keys);
             if counts != expected {
                 return Err(RestoreError::Counts { found: counts, expected });
@@ -270,7 +271,7 @@ impl Restored {
             if found != hash || state.keys.revision() != revision {
                 return Err(RestoreError::Hash { index: state.applied, found, expected: hash });
             }
-            records.check_no_more(state.applied)?;
+            records.check_only_padding_remains(state.applied)?;
             return Ok(Loaded::new(state, &loading, history_bytes));
         }
     }
@@ -280,7 +281,7 @@ impl Restored {
         let is_change = pair.meta.mod_revision > self.history_start;
         self.counts[usize::from(is_change)] += 1;
         match is_change {
-            _ if !Version::fits(pair.meta) => None,
+            _ if !Version::is_valid_meta(pair.meta) => None,
             true => self.put(pair),
             false => self.load(pair),
         }
@@ -294,11 +295,11 @@ impl Restored {
 
     /// Adds one record. Returns `None` if it is invalid or in the wrong order.
     fn add(&mut self, record: &Record) -> Option<()> {
-        let position = match record.kind {
+        let section = match record.kind {
             record::ACCESS => {
                 let is_second = record.number == 1;
                 self.state.set_access(postcard::from_bytes(&record.body).ok()?);
-                return (is_second && are_reachable(&[self.state.access.revision()])).then_some(());
+                return (is_second && are_plausible(&[self.state.access.revision()])).then_some(());
             }
             record::KEY => 0,
             record::REPLACED | record::PUT | record::DELETE => 1,
@@ -309,28 +310,28 @@ impl Restored {
         };
         // The kinds of records must appear in the order above. Sessions and replies (3 and 4) are
         // exempt, because each session is followed by its own replies.
-        let is_late = self.counts[(position + 1).min(4)..].iter().any(|later| *later > 0);
-        if position < 3 && is_late {
+        let later_section_started = self.counts[(section + 1).min(4)..].iter().any(|later| *later > 0);
+        if section < 3 && later_section_started {
             return None;
         }
-        self.counts[if record.kind == record::REPLACED { 0 } else { position }] += 1;
+        self.counts[if record.kind == record::REPLACED { 0 } else { section }] += 1;
         let mut reader = Reader::new(&record.body);
         match record.kind {
             record::KEY => {
-                let pair = pair(&record.body)?;
-                let follows = self.state.keys.last_key().is_none_or(|last| last < pair.key);
-                self.load(pair).filter(|()| follows)
+                let pair = decode_pair(&record.body)?;
+                let is_in_order = self.state.keys.last_key().is_none_or(|last| last < pair.key);
+                self.load(pair).filter(|()| is_in_order)
             }
-            record::REPLACED => self.load(pair(&record.body)?),
-            record::PUT => self.put(pair(&record.body)?),
+            record::REPLACED => self.load(decode_pair(&record.body)?),
+            record::PUT => self.put(decode_pair(&record.body)?),
             record::DELETE => self.delete(reader.u64()?, reader.rest()),
             record::LEASE => {
-                let [id, ttl_ms, granted, deadline] = numbers(&record.body)?;
-                let follows = self.state.keys.leases.last().is_none_or(|last| last < id);
-                self.state.keys.leases.add(Lease { id, ttl_ms, granted, deadline }).filter(|()| follows)
+                let [id, ttl_ms, granted, deadline] = decode_numbers(&record.body)?;
+                let is_in_order = self.state.keys.leases.max_id().is_none_or(|last| last < id);
+                self.state.keys.leases.add(Lease { id, ttl_ms, granted, deadline }).filter(|()| is_in_order)
             }
             record::SESSION => {
-                let [id, user, lowest, last_active] = numbers(&record.body)?;
+                let [id, user, lowest, last_active] = decode_numbers(&record.body)?;
                 self.state.sessions.push(id, UserId(user), lowest, last_active)
             }
             _reply => {
@@ -351,37 +352,37 @@ impl Restored {
     }
 
     fn put(&mut self, pair: KeyValue<'_>) -> Option<()> {
-        self.begin(pair.meta.mod_revision, pair.key)?;
+        self.begin_change(pair.meta.mod_revision, pair.key)?;
         self.state.keys.set(&mut self.draft, pair.key, |_| Version::new(self.loading.reduce(pair)));
         Some(())
     }
 
     fn delete(&mut self, revision: u64, key: &[u8]) -> Option<()> {
-        self.begin(revision, key)?;
+        self.begin_change(revision, key)?;
         self.state.keys.load_deletion(&mut self.draft, key)
     }
 
     /// Prepares `self.draft` (the changes of one revision) for a change of `key` at `revision`. Returns
     /// `None` if the change is out of order. Changes must be sorted by revision, and before format 3 also by key.
-    fn begin(&mut self, revision: u64, key: &[u8]) -> Option<()> {
+    fn begin_change(&mut self, revision: u64, key: &[u8]) -> Option<()> {
         if revision == self.draft.revision + 1 && !self.draft.is_empty() {
             let next = Draft::after(&self.draft);
             self.state.keys.commit(mem::replace(&mut self.draft, next));
-            self.loading.committed(&mut self.state.keys);
+            self.loading.after_commit(&mut self.state.keys);
         }
-        let follows = self.draft.keeps_order || self.draft.last_key().is_none_or(|last| last < key);
-        (revision == self.draft.revision && follows).then_some(())
+        let is_in_order = self.draft.keeps_order || self.draft.last_key().is_none_or(|last| last < key);
+        (revision == self.draft.revision && is_in_order).then_some(())
     }
 }
 
 /// Decodes a body that consists of exactly one key with its value.
-pub(super) fn pair(body: &[u8]) -> Option<KeyValue<'_>> {
+pub(super) fn decode_pair(body: &[u8]) -> Option<KeyValue<'_>> {
     let mut reader = Reader::new(body);
-    KeyValue::read(&mut reader).filter(|pair| reader.rest().is_empty() && Version::fits(pair.meta))
+    KeyValue::read(&mut reader).filter(|pair| reader.rest().is_empty() && Version::is_valid_meta(pair.meta))
 }
 
 /// Decodes a body that consists of exactly `N` numbers.
-pub(super) fn numbers<const N: usize>(body: &[u8]) -> Option<[u64; N]> {
+pub(super) fn decode_numbers<const N: usize>(body: &[u8]) -> Option<[u64; N]> {
     let mut reader = Reader::new(body);
     let mut numbers = [0; N];
     for number in &mut numbers {
@@ -391,9 +392,9 @@ pub(super) fn numbers<const N: usize>(body: &[u8]) -> Option<[u64; N]> {
 }
 
 /// Decodes the counts and the state hash of an end record.
-fn end(body: &[u8]) -> Option<([u64; 5], u128)> {
+fn decode_end(body: &[u8]) -> Option<([u64; 5], u128)> {
     let (counts, hash) = body.split_at_checked(40)?;
-    Some((numbers(counts)?, u128::from_le_bytes(hash.try_into().ok()?)))
+    Some((decode_numbers(counts)?, u128::from_le_bytes(hash.try_into().ok()?)))
 }
 
 /// A record with a known kind and version.
@@ -410,7 +411,7 @@ impl Record {
         [&record::head(self.kind, self.body.len()), &self.body[..]].concat()
     }
 
-    pub(super) const fn unfit(&self, expected: &'static str) -> RestoreError {
+    pub(super) const fn malformed(&self, expected: &'static str) -> RestoreError {
         RestoreError::Unfit { number: self.number, kind: self.kind, expected }
     }
 }
@@ -429,9 +430,9 @@ impl<'a> Records<'a> {
 
     pub(super) fn next(&mut self) -> Result<Record, RestoreError> {
         let number = self.number;
-        let read = |source| RestoreError::Read { number, source };
+        let read_error = |source| RestoreError::Read { number, source };
         let mut head = [0; record::HEAD_BYTES];
-        self.reader.read_exact(&mut head).map_err(read)?;
+        self.reader.read_exact(&mut head).map_err(read_error)?;
         let [kind, version, length @ ..] = head;
         let known = matches!(kind, record::HEADER..=record::REPLACED | record::END);
         let newest = if kind == record::HEADER { record::SNAPSHOT_FORMAT } else { record::VERSION };
@@ -442,15 +443,15 @@ impl<'a> Records<'a> {
         // memory.
         let length = u64::from(u32::from_le_bytes(length));
         let mut body = Vec::with_capacity(BUFFER_BYTES.min(length as usize));
-        self.reader.by_ref().take(length).read_to_end(&mut body).map_err(read)?;
+        self.reader.by_ref().take(length).read_to_end(&mut body).map_err(read_error)?;
         if body.len() as u64 != length {
-            return Err(read(io::ErrorKind::UnexpectedEof.into()));
+            return Err(read_error(io::ErrorKind::UnexpectedEof.into()));
         }
         self.number += 1;
         Ok(Record { number, kind, version, body })
     }
 
-    pub(super) fn check_no_more(&mut self, index: LogIndex) -> Result<(), RestoreError> {
+    pub(super) fn check_only_padding_remains(&mut self, index: LogIndex) -> Result<(), RestoreError> {
         loop {
             match self.reader.fill_buf() {
                 Ok([]) => return Ok(()),

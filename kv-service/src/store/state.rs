@@ -16,8 +16,8 @@ use super::entry::{Entry, VERSION_2, VERSION_3, VERSION_5};
 use super::hash::HashSum;
 use super::keys::{Draft, Horizon, Keys};
 use super::sessions::{Admission, Sessions};
-use super::transaction::{LongResults, MAX_WHOLE_BYTES, Rules};
-use super::{Activity, Applied, ExtraCommand, Lease, Stats, record, transaction};
+use super::transaction::{LongResults, MAX_UNPAGED_BYTES, Rules};
+use super::{Activity, AlarmCommand, Applied, Lease, Stats, record, transaction};
 
 // Nodes may skip building large results. Sessions never cache results that large, so their replies match on all nodes.
 const _: () = assert!(KEPT_RESULT_BYTES < MAX_RESULT_BYTES);
@@ -71,40 +71,40 @@ impl State {
         if let Err(error) = self.access.rights(user).and_then(|rights| rights.command(command, leases)) {
             return Ok(self.reply(Outcome::Access(error)));
         }
-        let long = match wants_whole_results {
-            true => LongResults::Whole(MAX_WHOLE_BYTES),
+        let long_results = match wants_whole_results {
+            true => LongResults::Unpaged(MAX_UNPAGED_BYTES),
             false if self.cluster_version >= VERSION_2 => LongResults::Refused,
             false => LongResults::Dropped,
         };
-        let mut rules = Rules::new(long);
+        let mut rules = Rules::new(long_results);
         rules.is_wide = *is_wide;
         rules.is_version_3 = self.cluster_version >= VERSION_3;
         if *wants_whole_results {
-            rules.built_bytes = self.activity.memory.awaited_bytes().max(MAX_RESULT_BYTES);
+            rules.max_built_bytes = self.activity.memory.awaited_bytes().max(MAX_RESULT_BYTES);
         }
         let Some(tag) = envelope.tag else {
             return Ok(self.execute(id, user, command, &rules));
         };
-        Ok(match self.sessions.admit(tag, self.owner(user), self.cluster_time) {
+        Ok(match self.sessions.admit(tag, self.required_session_owner(user), self.cluster_time) {
             Admission::Applied(applied) => applied,
             Admission::Refused(outcome) => self.reply(outcome),
             Admission::New => {
                 let applied = self.execute(id, user, command, &rules);
-                self.sessions.remember(tag, &applied);
+                self.sessions.store_reply(tag, &applied);
                 applied
             }
         })
     }
 
-    pub(super) fn apply_extra(&mut self, envelope: &Envelope, command: ExtraCommand) -> Applied {
+    pub(super) fn apply_alarm(&mut self, envelope: &Envelope, command: AlarmCommand) -> Applied {
         self.cluster_time = self.cluster_time.max(envelope.cluster_time_micros);
         if let Err(error) = self.access.rights(envelope.user).and_then(Rights::everything) {
             return self.reply(Outcome::Access(error));
         }
         match command {
             _ if self.cluster_version < VERSION_3 => return self.reply(Outcome::Malformed),
-            ExtraCommand::RaiseAlarm(alarm) => self.alarms.raise(alarm),
-            ExtraCommand::ClearAlarm(alarm) => self.alarms.clear(alarm),
+            AlarmCommand::RaiseAlarm(alarm) => self.alarms.raise(alarm),
+            AlarmCommand::ClearAlarm(alarm) => self.alarms.clear(alarm),
         }
         self.reply(Outcome::Done)
     }
@@ -130,27 +130,29 @@ impl State {
             }
             Command::Compact { revision } => self.compact(*revision, user),
             Command::OpenSession => self.sessions.open(index.0, user, self.cluster_time),
-            Command::CloseSession { session } => self.sessions.close(*session, self.owner(user)),
+            Command::CloseSession { session } => {
+                self.sessions.close(*session, self.required_session_owner(user))
+            }
             Command::GrantLease { lease, ttl_ms } => self.grant_lease(index, *lease, *ttl_ms),
             Command::RevokeLease { lease } if !self.keys.leases.contains(*lease) => {
                 Outcome::LeaseUnknown { lease: *lease }
             }
             Command::RevokeLease { lease } => {
-                self.end_leases(&[*lease]);
+                self.revoke_leases(&[*lease]);
                 Outcome::Done
             }
-            Command::ExpireLeases { term: decided, leases } => {
-                if *decided == term.0 {
+            Command::ExpireLeases { term: proposed_term, leases } => {
+                if *proposed_term == term.0 {
                     let granted = |id| self.keys.leases.get(id).map(|lease| lease.granted);
-                    let same = leases.iter().filter(|(lease, entry)| granted(*lease) == Some(*entry));
-                    let same: Vec<_> = same.map(|(lease, _)| *lease).collect();
-                    let expired = self.end_leases(&same);
+                    let matching = leases.iter().filter(|(lease, entry)| granted(*lease) == Some(*entry));
+                    let matching: Vec<_> = matching.map(|(lease, _)| *lease).collect();
+                    let expired = self.revoke_leases(&matching);
                     self.activity.expired_leases.add(expired);
                 }
                 Outcome::Done
             }
-            Command::SetDeadlines { term: decided, deadlines } => {
-                if *decided == term.0 {
+            Command::SetDeadlines { term: proposed_term, deadlines } => {
+                if *proposed_term == term.0 {
                     self.set_deadlines(deadlines);
                 }
                 Outcome::Done
@@ -187,14 +189,14 @@ impl State {
     /// Returns the user whose sessions a request can use, or `None` if it can use all sessions.
     /// While authentication is disabled, ownership is not checked. Logins are optional then, so the
     /// same client can be logged in at one node and anonymous at another.
-    fn owner(&self, user: UserId) -> Option<UserId> {
+    fn required_session_owner(&self, user: UserId) -> Option<UserId> {
         self.access.is_enabled().then_some(user)
     }
 
     /// Ends the given leases and returns how many existed.
-    fn end_leases(&mut self, leases: &[u64]) -> u64 {
+    fn revoke_leases(&mut self, leases: &[u64]) -> u64 {
         let (keys_before, leases_before) = (self.keys.len(), self.keys.leases.len());
-        self.keys.end_leases(leases);
+        self.keys.revoke_leases(leases);
         let ended = leases_before - self.keys.leases.len();
         self.activity.deletes.add(keys_before - self.keys.len());
         self.activity.ended_leases.add(ended);
@@ -209,10 +211,10 @@ impl State {
 
     /// Creates a lease. If the client chooses no id, the id is the index of the entry, or the next
     /// free number after it.
-    fn grant_lease(&mut self, index: LogIndex, wanted: u64, ttl_ms: u64) -> Outcome {
-        let mut lease = if wanted == 0 { index.0 } else { wanted };
+    fn grant_lease(&mut self, index: LogIndex, requested_id: u64, ttl_ms: u64) -> Outcome {
+        let mut lease = if requested_id == 0 { index.0 } else { requested_id };
         while self.keys.leases.add(Lease { id: lease, ttl_ms, granted: index.0, deadline: 0 }).is_none() {
-            if wanted != 0 {
+            if requested_id != 0 {
                 return Outcome::LeaseExists { lease };
             }
             let taken =
@@ -243,8 +245,8 @@ impl State {
     /// Advances to a later revision, and removes the whole history.
     pub(super) fn skip_to(&mut self, revision: u64) {
         self.keys.skip_to(match self.cluster_version >= VERSION_2 {
-            true => Horizon { oldest: revision, forgotten: revision - 1 },
-            false => Horizon::of_version_1(revision),
+            true => Horizon { oldest: revision, unwatchable_through: revision - 1 },
+            false => Horizon::for_version_1(revision),
         });
     }
 
@@ -254,7 +256,7 @@ impl State {
     }
 
     pub(super) fn set_access(&mut self, access: Access) {
-        self.access_sum = HashSum::of(&record::access(&access));
+        self.access_sum = HashSum::from_record(&record::access(&access));
         self.access = Arc::new(access);
     }
 
@@ -267,8 +269,12 @@ impl State {
     /// The hash that the state would have if its history began after `start`.
     pub(super) fn hash_with_history_from(&self, start: u64) -> u128 {
         let (keys, leases, sessions) = (self.keys.sum(), self.keys.leases.sum(), self.sessions.sum());
-        (keys + leases + sessions + self.access_sum + HashSum::of(&self.header_with_history_from(start)))
-            .get()
+        (keys
+            + leases
+            + sessions
+            + self.access_sum
+            + HashSum::from_record(&self.header_with_history_from(start)))
+        .get()
     }
 
     pub(super) fn header(&self) -> record::SmallRecord {
@@ -277,7 +283,8 @@ impl State {
 
     fn header_with_history_from(&self, start: u64) -> record::SmallRecord {
         let Self { applied: LogIndex(applied), cluster_time: time, cluster_version: version, .. } = *self;
-        let (revision, Horizon { oldest, forgotten }) = (self.keys.revision(), self.keys.horizon);
+        let (revision, Horizon { oldest, unwatchable_through: forgotten }) =
+            (self.keys.revision(), self.keys.horizon);
         if version < VERSION_2 {
             return record::header([applied, revision, oldest, time]);
         }

@@ -95,12 +95,12 @@ pub(crate) fn access_with_user(name: &str) -> (Access, UserId) {
     (access, UserId(5))
 }
 
-fn one(operation: Operation<'_>) -> Command<'_> {
+fn single_op(operation: Operation<'_>) -> Command<'_> {
     Command::Transaction(Transaction::of(operation))
 }
 
 fn put<'a>(key: &'a [u8], value: &'a [u8]) -> Command<'a> {
-    one(Operation::put(key, value))
+    single_op(Operation::put(key, value))
 }
 
 fn value(store: &Store, key: &[u8]) -> Option<Vec<u8>> {
@@ -134,7 +134,7 @@ fn a_large_store_applies_a_batch_like_single_entries() {
 }
 
 #[test]
-fn an_entry_that_does_not_follow_the_last_one_stops_the_node() {
+fn an_out_of_order_entry_stops_the_node() {
     let mut store = Store::new();
     apply_all(&mut store, &[Entry::no_op(), Entry::no_op()]);
     for found in [2, 4] {
@@ -190,26 +190,26 @@ fn entries_without_a_command_change_only_the_applied_index() {
 #[test]
 fn cluster_time_is_the_greatest_time_of_all_entries() {
     let mut store = Store::new();
-    for (carried, expected) in [(5, 5), (3, 5), (8, 8), (0, 8)] {
-        apply_entry(&mut store, Entry::command(None, carried, &put(b"k", b"v")));
+    for (entry_time, expected) in [(5, 5), (3, 5), (8, 8), (0, 8)] {
+        apply_entry(&mut store, Entry::command(None, entry_time, &put(b"k", b"v")));
         assert_eq!(store.stats().cluster_time_micros, expected);
     }
 }
 
 #[test]
-fn the_newest_hashes_at_aligned_indexes_are_saved() {
+fn the_newest_checkpoints_are_kept() {
     let mut store = Store::new();
-    let mut noted = Vec::new();
-    let aligned = CHECKPOINTS_KEPT as u64 + 2;
-    for number in 0..aligned {
+    let mut checkpoints = Vec::new();
+    let checkpoint_count = CHECKPOINTS_KEPT as u64 + 2;
+    for number in 0..checkpoint_count {
         let value = number.to_le_bytes();
         let mut entries = vec![Entry::no_op(); CHECKPOINT_INTERVAL as usize - 1];
         entries.push(Entry::command(None, 0, &put(b"k", &value)));
         apply_all(&mut store, &entries);
-        noted.push(store.checkpoint());
+        checkpoints.push(store.checkpoint());
     }
-    assert_eq!(noted[0].index, LogIndex(CHECKPOINT_INTERVAL));
-    assert_eq!(store.checkpoints().collect::<Vec<_>>(), noted[2..]);
+    assert_eq!(checkpoints[0].index, LogIndex(CHECKPOINT_INTERVAL));
+    assert_eq!(store.checkpoints().collect::<Vec<_>>(), checkpoints[2..]);
     let frozen = snapshot(&store);
     store.restore(&mut frozen.as_slice()).unwrap();
     assert_eq!(store.checkpoints().len(), 0, "hashes from before a restore do not belong to the new state");

@@ -8,13 +8,13 @@ use super::Access;
 
 /// Creates a token for a user. The token is valid on all nodes until the user's password changes.
 pub(crate) fn token(access: &Access, user: UserId) -> Option<Secret> {
-    dated_token(access, user, None)
+    timestamped_token(access, user, None)
 }
 
 /// Like [`token`], but embeds the login time `issued` (Unix seconds), if given, so that the token can expire.
-pub(crate) fn dated_token(access: &Access, user: UserId, issued: Option<u64>) -> Option<Secret> {
+pub(crate) fn timestamped_token(access: &Access, user: UserId, issued: Option<u64>) -> Option<Secret> {
     let key = hmac::Key::new(hmac::HMAC_SHA256, access.secret()?);
-    let signature = hmac::sign(&key, &signed(access, user, issued)?);
+    let signature = hmac::sign(&key, &signing_input(access, user, issued)?);
     let signature: String = signature.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
     let issued = issued.map(|issued| format!("-{issued:x}")).unwrap_or_default();
     Some(Secret(format!("{:x}{issued}.{signature}", user.0)))
@@ -40,13 +40,13 @@ pub(crate) fn verify(access: &Access, text: &str) -> Option<(UserId, Option<u64>
         .map(|digits| u8::from_str_radix(str::from_utf8(digits).ok()?, 16).ok())
         .collect();
     // The comparison takes constant time, to prevent timing attacks.
-    hmac::verify(&key, &signed(access, user, issued)?, &signature?).ok()?;
+    hmac::verify(&key, &signing_input(access, user, issued)?, &signature?).ok()?;
     Some((user, issued))
 }
 
 /// Returns the bytes to sign: user id, user name and login time. The name is included because the id may be reassigned to
 /// another user after `kvd recover`.
-fn signed(access: &Access, user: UserId, issued: Option<u64>) -> Option<Vec<u8>> {
+fn signing_input(access: &Access, user: UserId, issued: Option<u64>) -> Option<Vec<u8>> {
     let name = if user == UserId::CLUSTER { "" } else { access.name(user)? };
     Some(issued.map_or_else(|| encode_head(&(user, name)), |issued| encode_head(&(user, name, issued))))
 }
@@ -59,7 +59,7 @@ mod tests {
     #[test]
     fn the_time_of_a_token_can_be_neither_changed_nor_removed() {
         let (access, ann) = access_with_user("ann");
-        let Secret(token) = dated_token(&access, ann, Some(7)).unwrap();
+        let Secret(token) = timestamped_token(&access, ann, Some(7)).unwrap();
         assert_eq!(verify(&access, &token), Some((ann, Some(7))));
         for time in ["-8", "-", ""] {
             assert_eq!(verify(&access, &token.replace("-7", time)), None, "{time}");
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_valid_until_its_user_is_removed() {
+    fn foreign_forged_and_malformed_tokens_are_rejected() {
         let (access, ann) = access_with_user("ann");
         let Secret(token) = token(&access, ann).unwrap();
         assert_eq!(user_of(&access, &token), Some(ann));

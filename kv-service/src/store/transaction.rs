@@ -21,8 +21,8 @@ use super::Activity;
 use super::keys::{Draft, Keys, Version};
 use super::query::Length;
 
-/// Result size limit for a write under [`LongResults::Whole`], in bytes.
-pub(crate) const MAX_WHOLE_BYTES: usize = 256 << 20;
+/// Result size limit for a write under [`LongResults::Unpaged`], in bytes.
+pub(crate) const MAX_UNPAGED_BYTES: usize = 256 << 20;
 
 /// What happens if the results of a transaction are longer than [`MAX_RESULT_BYTES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,36 +32,42 @@ pub(super) enum LongResults {
     /// The transaction is rejected and changes nothing.
     Refused,
     /// Results are returned in full, without pagination, up to this many bytes. Beyond that, the transaction is rejected.
-    Whole(usize),
+    Unpaged(usize),
 }
 
 impl LongResults {
     const fn max_bytes(self) -> usize {
-        if let Self::Whole(bytes) = self { bytes } else { MAX_RESULT_BYTES }
+        if let Self::Unpaged(bytes) = self { bytes } else { MAX_RESULT_BYTES }
     }
 }
 
 /// How a transaction runs.
 pub(super) struct Rules<'a> {
-    pub(super) long: LongResults,
+    pub(super) long_results: LongResults,
     /// See [`Transaction::encode_wide`].
     pub(super) is_wide: bool,
     /// Whether the cluster version is at least 3.
     pub(super) is_version_3: bool,
     /// Results above this size are measured but not built or returned. The effect of the transaction is the same.
-    pub(super) built_bytes: usize,
+    pub(super) max_built_bytes: usize,
     /// Returns false to cancel a read-only transaction.
     pub(super) is_wanted: &'a dyn Fn() -> bool,
 }
 
 impl Rules<'_> {
-    pub(super) const fn new(long: LongResults) -> Self {
-        Self { long, is_wide: false, is_version_3: false, built_bytes: usize::MAX, is_wanted: &|| true }
+    pub(super) const fn new(long_results: LongResults) -> Self {
+        Self {
+            long_results,
+            is_wide: false,
+            is_version_3: false,
+            max_built_bytes: usize::MAX,
+            is_wanted: &|| true,
+        }
     }
 
     const fn max_copied(&self) -> u64 {
-        match self.long {
-            LongResults::Whole(bytes) if self.is_version_3 => bytes as u64,
+        match self.long_results {
+            LongResults::Unpaged(bytes) if self.is_version_3 => bytes as u64,
             _ => MAX_COPIED_BYTES,
         }
     }
@@ -71,7 +77,7 @@ impl Rules<'_> {
 enum Step<'t> {
     Run(&'t Operation<'t>),
     /// A nested transaction starts. The flag is true if its comparisons hold.
-    Enter(bool),
+    EnterNested(bool),
 }
 
 type Plan<'t> = SmallVec<[Step<'t>; 2]>;
@@ -83,13 +89,14 @@ pub(super) fn run(
     rules: &Rules<'_>,
     activity: &Activity,
 ) -> (Outcome, Vec<u8>) {
-    let (mut steps, long, mut copied) = (Plan::new(), rules.long, 0);
+    let (mut steps, long_results, mut copied) = (Plan::new(), rules.long_results, 0);
     let succeeded = plan(keys, transaction, rules, &mut steps);
     let mut check = |keys: &Keys, operation: &Operation<'_>| {
-        failure(keys, operation).or_else(|| excess(keys, operation, &mut copied, rules.max_copied()))
+        check_operation(keys, operation)
+            .or_else(|| check_copy_limit(keys, operation, &mut copied, rules.max_copied()))
     };
     let failure = match rules.is_wide {
-        true => failure_as_in_etcd(keys, &steps),
+        true => first_failure_in_etcd_order(keys, &steps),
         false => operations(&steps).find_map(|operation| check(keys, operation)),
     };
     if let Some(failure) = failure {
@@ -100,10 +107,10 @@ pub(super) fn run(
     let reads_past =
         |step: &Step<'_>| matches!(step, Step::Run(Operation::Read(query)) if query.revision() != 0);
     let past = steps.iter().any(reads_past).then(|| keys.clone());
-    let before =
-        (rules.is_wide || long != LongResults::Dropped && may_be_long(keys, &steps)).then(|| keys.clone());
+    let rollback_copy = (rules.is_wide || long_results != LongResults::Dropped && may_be_long(keys, &steps))
+        .then(|| keys.clone());
     let mut draft = keys.draft();
-    let mut results = ResultWriter::with_limit(long.max_bytes()).keeping(rules.built_bytes);
+    let mut results = ResultWriter::with_limit(long_results.max_bytes()).keeping(rules.max_built_bytes);
     draft.keeps_order = rules.is_version_3;
     for step in &steps {
         match step {
@@ -111,27 +118,27 @@ pub(super) fn run(
             Step::Run(Operation::Read(_)) if results.is_too_long() || !(rules.is_wanted)() => {}
             Step::Run(Operation::Read(query)) => {
                 let past = past.as_ref().filter(|_| query.revision() != 0);
-                read(past.unwrap_or(keys), query, long, &mut results);
+                read(past.unwrap_or(keys), query, long_results, &mut results);
             }
             Step::Run(operation) => {
                 if rules.is_wide
                     && let Some(failure) = check(keys, operation)
                 {
-                    *keys = before.expect("a wide transaction keeps a copy");
+                    *keys = rollback_copy.expect("a wide transaction keeps a copy");
                     return (failure, Vec::new());
                 }
                 perform(keys, &mut draft, operation, &mut results);
             }
-            Step::Enter(succeeded) => results.succeeded(*succeeded),
+            Step::EnterNested(succeeded) => results.succeeded(*succeeded),
         }
     }
     keys.commit(draft);
     if results.is_too_long()
-        && let Some(before) = before
+        && let Some(rollback_copy) = rollback_copy
     {
-        *keys = before;
+        *keys = rollback_copy;
         let outcome =
-            Outcome::CopiesTooMuch { bytes: results.length() as u64, most: long.max_bytes() as u64 };
+            Outcome::CopiesTooMuch { bytes: results.length() as u64, most: long_results.max_bytes() as u64 };
         return (outcome, Vec::new());
     }
     activity.count(transaction.compare.len(), operations(&steps));
@@ -145,18 +152,18 @@ pub(super) fn result_length(keys: &Keys, transaction: &Transaction<'_>) -> Lengt
     plan(keys, transaction, &Rules::new(LongResults::Dropped), &mut steps);
     let mut sum = Length::default();
     for operation in operations(&steps) {
-        let most = MAX_WHOLE_BYTES.saturating_sub(sum.bytes);
+        let max = MAX_UNPAGED_BYTES.saturating_sub(sum.bytes);
         let length = match operation {
-            Operation::Read(query) if unreadable(keys, query.revision()).is_some() => continue,
-            Operation::Read(Query::Range(query)) => keys.whole_length(query, most),
+            Operation::Read(query) if check_revision(keys, query.revision()).is_some() => continue,
+            Operation::Read(Query::Range(query)) => keys.unpaged_length(query, max),
             Operation::Read(Query::Get { key, revision }) => {
-                Length::of(keys.get_at(key, *revision).map(Version::pair), most)
+                Length::measure(keys.get_at(key, *revision).map(Version::pair), max)
             }
             Operation::Put(Put { key, previous: true, .. }) => {
-                Length::of(keys.get(key).map(Version::pair), most)
+                Length::measure(keys.get(key).map(Version::pair), max)
             }
             Operation::Delete(Delete { keys: selection, previous: true }) => {
-                Length::of(keys.select(selection).map(Version::pair), most)
+                Length::measure(keys.select(selection).map(Version::pair), max)
             }
             _ => continue,
         };
@@ -173,35 +180,35 @@ fn operations<'t>(steps: &Plan<'t>) -> impl Iterator<Item = &'t Operation<'t>> {
 /// Whether the results might exceed the size limit. That requires either several values or one larger than
 /// [`MAX_VALUE_BYTES`].
 fn may_be_long(keys: &Keys, steps: &Plan<'_>) -> bool {
-    let one = |key: &[u8], revision| {
+    let key_weight = |key: &[u8], revision| {
         let may_exist = revision != 0 || keys.long_bytes > MAX_VALUE_BYTES as u64;
         let is_long = |found: &Version| found.value().len() > MAX_VALUE_BYTES;
         1 + usize::from(may_exist && keys.get_at(key, revision).is_some_and(is_long))
     };
-    let values = |operation: &Operation<'_>| match operation {
+    let weight = |operation: &Operation<'_>| match operation {
         Operation::Read(Query::Range(_))
         | Operation::Delete(Delete { keys: Selection::Range(_), previous: true }) => 2,
-        Operation::Read(Query::Get { key, revision }) => one(key, *revision),
+        Operation::Read(Query::Get { key, revision }) => key_weight(key, *revision),
         Operation::Put(Put { key, previous: true, .. })
-        | Operation::Delete(Delete { keys: Selection::One(key), previous: true }) => one(key, 0),
+        | Operation::Delete(Delete { keys: Selection::One(key), previous: true }) => key_weight(key, 0),
         Operation::Put(_)
         | Operation::Delete(_)
         | Operation::Append { .. }
         | Operation::Increment { .. }
         | Operation::Transaction(_) => 0,
     };
-    operations(steps).map(values).sum::<usize>() > 1
+    operations(steps).map(weight).sum::<usize>() > 1
 }
 
 /// Returns the failure that etcd 3.5 reports: it checks all puts before the reads, and a key before its lease.
-fn failure_as_in_etcd(keys: &Keys, steps: &Plan<'_>) -> Option<Outcome> {
-    let of_put = |operation: &Operation<'_>| match operation {
+fn first_failure_in_etcd_order(keys: &Keys, steps: &Plan<'_>) -> Option<Outcome> {
+    let put_failure = |operation: &Operation<'_>| match operation {
         Operation::Put(Put { key, value: None, .. }) if keys.get(key).is_none() => Some(Outcome::KeyMissing),
-        Operation::Put(_) => failure(keys, operation),
+        Operation::Put(_) => check_operation(keys, operation),
         _ => None,
     };
     let mut reads = operations(steps).filter(|operation| matches!(operation, Operation::Read(_)));
-    operations(steps).find_map(of_put).or_else(|| reads.find_map(|read| failure(keys, read)))
+    operations(steps).find_map(put_failure).or_else(|| reads.find_map(|read| check_operation(keys, read)))
 }
 
 /// Adds the steps of a transaction to the plan. Returns whether its comparisons hold.
@@ -211,8 +218,8 @@ fn plan<'t>(keys: &Keys, transaction: &'t Transaction<'_>, rules: &Rules<'_>, st
     for operation in transaction.branch(succeeded) {
         if let Operation::Transaction(nested) = operation {
             let at = steps.len();
-            steps.push(Step::Enter(false));
-            steps[at] = Step::Enter(plan(keys, nested, rules, steps));
+            steps.push(Step::EnterNested(false));
+            steps[at] = Step::EnterNested(plan(keys, nested, rules, steps));
         } else {
             steps.push(Step::Run(operation));
         }
@@ -229,7 +236,7 @@ fn holds(keys: &Keys, comparison: &Comparison<'_>) -> bool {
 }
 
 /// Returns the reason why an operation cannot succeed, or `None` if it can succeed.
-fn failure(keys: &Keys, operation: &Operation<'_>) -> Option<Outcome> {
+fn check_operation(keys: &Keys, operation: &Operation<'_>) -> Option<Outcome> {
     match operation {
         Operation::Put(Put { key, value, lease, .. }) => match lease {
             Some(lease @ 1..) if !keys.leases.contains(*lease) => {
@@ -240,11 +247,11 @@ fn failure(keys: &Keys, operation: &Operation<'_>) -> Option<Outcome> {
         },
         Operation::Append { key, value } => {
             let length = keys.get(key).map_or(0, |old| old.value().len()) + value.len();
-            let (length, most) = (length as u64, MAX_VALUE_BYTES as u64);
-            (length > most).then_some(Outcome::ValueTooLong { length, most })
+            let (length, max) = (length as u64, MAX_VALUE_BYTES as u64);
+            (length > max).then_some(Outcome::ValueTooLong { length, most: max })
         }
-        Operation::Increment { key, delta } => sum(keys.get(key), *delta).err(),
-        Operation::Read(query) => unreadable(keys, query.revision()),
+        Operation::Increment { key, delta } => incremented_value(keys.get(key), *delta).err(),
+        Operation::Read(query) => check_revision(keys, query.revision()),
         Operation::Delete(_) | Operation::Transaction(_) => None,
     }
 }
@@ -256,15 +263,15 @@ fn copied_by(keys: &Keys, operation: &Operation<'_>) -> u64 {
 }
 
 /// Adds the length of the existing value that an operation copies to `copied`. Returns an error if
-/// the sum is greater than `most`.
-fn excess(keys: &Keys, operation: &Operation<'_>, copied: &mut u64, most: u64) -> Option<Outcome> {
+/// the sum is greater than `max`.
+fn check_copy_limit(keys: &Keys, operation: &Operation<'_>, copied: &mut u64, max: u64) -> Option<Outcome> {
     *copied += copied_by(keys, operation);
-    (*copied > most).then_some(Outcome::CopiesTooMuch { bytes: *copied, most })
+    (*copied > max).then_some(Outcome::CopiesTooMuch { bytes: *copied, most: max })
 }
 
 /// Returns the reason why a revision cannot be read, or `None` if it can be read. The revision 0
 /// means the newest revision.
-pub(super) fn unreadable(keys: &Keys, revision: u64) -> Option<Outcome> {
+pub(super) fn check_revision(keys: &Keys, revision: u64) -> Option<Outcome> {
     let (oldest, newest) = (keys.oldest_revision(), keys.revision());
     match revision {
         0 => None,
@@ -274,7 +281,7 @@ pub(super) fn unreadable(keys: &Keys, revision: u64) -> Option<Outcome> {
     }
 }
 
-/// Performs an operation that has passed the checks in `failure` and `excess`, and encodes its result.
+/// Performs an operation that has passed the checks in `failure` and `check_copy_limit`, and encodes its result.
 fn perform(keys: &mut Keys, draft: &mut Draft, operation: &Operation<'_>, results: &mut ResultWriter) {
     match operation {
         Operation::Put(Put { key, value, lease, previous }) => {
@@ -290,7 +297,8 @@ fn perform(keys: &mut Keys, draft: &mut Draft, operation: &Operation<'_>, result
             results.number(value.len() as u64);
         }
         Operation::Increment { key, delta } => {
-            let sum = sum(keys.get(key), *delta).expect("the check has calculated the same sum");
+            let sum =
+                incremented_value(keys.get(key), *delta).expect("the check has calculated the same sum");
             keys.put(draft, key, Some(sum.to_string().as_bytes()), None);
             results.number(sum.cast_unsigned());
         }
@@ -298,24 +306,24 @@ fn perform(keys: &mut Keys, draft: &mut Draft, operation: &Operation<'_>, result
     }
 }
 
-fn read(keys: &Keys, query: &Query, long: LongResults, results: &mut ResultWriter) {
+fn read(keys: &Keys, query: &Query, long_results: LongResults, results: &mut ResultWriter) {
     match query {
         Query::Get { key, revision } => {
             results.one(keys.get_at(key, *revision).map(Version::pair));
         }
         Query::Range(query) => {
-            if let LongResults::Whole(most) = long
+            if let LongResults::Unpaged(max) = long_results
                 && !results.keeps(usize::MAX)
-                && let Length { bytes, .. } = keys.whole_length(query, most)
+                && let Length { bytes, .. } = keys.unpaged_length(query, max)
                 && !results.keeps(bytes)
             {
                 results.page(0, false);
                 return results.skip_many(bytes);
             }
-            let page = match long {
+            let page = match long_results {
                 // Truncation is harmless here: a truncated page already exceeds the result limit, so it is never
                 // returned.
-                LongResults::Whole(bytes) => keys.whole_range(query, bytes),
+                LongResults::Unpaged(bytes) => keys.unpaged_range(query, bytes),
                 LongResults::Dropped | LongResults::Refused => keys.page(query),
             };
             results.page(page.total, page.more);
@@ -327,7 +335,8 @@ fn read(keys: &Keys, query: &Query, long: LongResults, results: &mut ResultWrite
 fn perform_delete(keys: &mut Keys, draft: &mut Draft, delete: &Delete<'_>, results: &mut ResultWriter) {
     let previous = || keys.select(&delete.keys).map(Version::pair);
     // Stop measuring past the limit, because oversized results are never returned.
-    let length = if delete.previous { Length::of(previous(), results.limit()) } else { Length::default() };
+    let length =
+        if delete.previous { Length::measure(previous(), results.limit()) } else { Length::default() };
     let records = (delete.previous && results.keeps(length.bytes)).then(|| {
         let mut records = Vec::with_capacity(length.bytes);
         previous().take(length.records).for_each(|old| old.encode(&mut records));
@@ -345,14 +354,14 @@ fn perform_delete(keys: &mut Keys, draft: &mut Draft, delete: &Delete<'_>, resul
 }
 
 /// Returns the sum of a value and `delta`. A missing key counts as 0.
-fn sum(old: Option<&Version>, delta: i64) -> Result<i64, Outcome> {
-    let number = old.map_or(Some(0), |old| decimal(old.value())).ok_or(Outcome::NotANumber)?;
+fn incremented_value(old: Option<&Version>, delta: i64) -> Result<i64, Outcome> {
+    let number = old.map_or(Some(0), |old| parse_decimal(old.value())).ok_or(Outcome::NotANumber)?;
     number.checked_add(delta).ok_or(Outcome::Overflow)
 }
 
 /// Parses a number in exactly the format in which [`i64`] is printed, without a plus sign or
 /// leading zeros.
-fn decimal(text: &[u8]) -> Option<i64> {
+fn parse_decimal(text: &[u8]) -> Option<i64> {
     let text = str::from_utf8(text).ok()?;
     text.parse().ok().filter(|number: &i64| number.to_string() == text)
 }

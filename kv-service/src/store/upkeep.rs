@@ -33,7 +33,7 @@ impl Store {
     pub(crate) fn release_compacted(&mut self) -> bool {
         if self.state.keys.count_compacted() > 0 {
             self.release(cost::RELEASED_ON_LOOP);
-            self.backlog.refresh();
+            self.backlog.notify_outdated();
         }
         self.state.keys.count_compacted() > 0
     }
@@ -50,7 +50,7 @@ impl Store {
     }
 
     pub(crate) fn relocate(&mut self, plan: &mut Relocation) -> u64 {
-        self.backlog.refresh();
+        self.backlog.notify_outdated();
         self.state.keys.relocate(plan)
     }
 }

@@ -31,7 +31,7 @@ pub(crate) fn system_ms() -> u64 {
 #[derive(Clone)]
 pub(crate) struct WallClock {
     system: SystemClock,
-    steady: Clock,
+    monotonic: Clock,
     state: Arc<Mutex<State>>,
 }
 
@@ -69,10 +69,10 @@ fn millis(time: Time) -> i64 {
 }
 
 impl WallClock {
-    pub(crate) fn new(system: SystemClock, steady: Clock) -> Self {
-        let offset = system().cast_signed() - millis(steady.now());
+    pub(crate) fn new(system: SystemClock, monotonic: Clock) -> Self {
+        let offset = system().cast_signed() - millis(monotonic.now());
         let state = State { offset, step: None, verdict: Verdict::Unchecked, last_ms: 0 };
-        Self { system, steady, state: Arc::new(Mutex::new(state)) }
+        Self { system, monotonic, state: Arc::new(Mutex::new(state)) }
     }
 
     /// The raw system time. Never base an irreversible decision on it.
@@ -91,7 +91,7 @@ impl WallClock {
     }
 
     /// Like [`now_ms`](Self::now_ms), but ignores a step that is not accepted yet.
-    pub(crate) fn steady_ms(&self) -> Option<u64> {
+    pub(crate) fn ms_ignoring_step(&self) -> Option<u64> {
         let (state, now) = self.read();
         state.accepted_ms(now)
     }
@@ -106,9 +106,9 @@ impl WallClock {
         self.read().0.verdict == Verdict::Skewed
     }
 
-    /// Records whether the target's clock agrees with the system clock. `is_known` means that skew should be accepted at
+    /// Records whether the target's clock agrees with the system clock. `accept_skew` means that skew should be accepted at
     /// once, because the clocks already differed before this process started or had never been compared.
-    pub(crate) fn compare(&self, agrees: bool, is_known: bool) {
+    pub(crate) fn record_comparison(&self, agrees: bool, accept_skew: bool) {
         let (mut state, now) = self.read();
         match (state.step, agrees, state.verdict) {
             // The clocks disagreed before the step and agree now, so the step was a correction. Agreement alone would
@@ -118,7 +118,7 @@ impl WallClock {
             }
             (Some(_), _, _) => {}
             (None, true, _) => state.verdict = Verdict::Confirmed,
-            (None, false, Verdict::Unchecked) if is_known => state.verdict = Verdict::Skewed,
+            (None, false, Verdict::Unchecked) if accept_skew => state.verdict = Verdict::Skewed,
             (None, false, Verdict::Unchecked) => state.verdict = Verdict::Contradicted { since: now },
             // The system clock did not step, so the target's clock must have.
             (None, false, _) => {}
@@ -130,12 +130,12 @@ impl WallClock {
         // A panic leaves no incomplete state, so a poisoned lock is safe to use.
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
-            let before = self.steady.now();
+            let before = self.monotonic.now();
             let system = (self.system)().cast_signed();
-            let now = self.steady.now();
+            let now = self.monotonic.now();
             // Retry if the thread was suspended between the readings, which would look like a clock step.
             if millis(now).abs_diff(millis(before)) <= STEP_MS / 10 {
-                state.follow(system - millis(now), now);
+                state.observe_offset(system - millis(now), now);
                 return (state, now);
             }
         }
@@ -143,7 +143,7 @@ impl WallClock {
 }
 
 impl State {
-    fn follow(&mut self, offset: i64, now: Time) {
+    fn observe_offset(&mut self, offset: i64, now: Time) {
         let is_near = |other: i64| offset.abs_diff(other) <= STEP_MS;
         let has_lasted = |since: Time| now.saturating_since(since) >= ACCEPT_AFTER;
         match self.step {
@@ -192,12 +192,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_step_gives_no_time_until_it_ends_or_has_lasted() {
+    async fn a_step_suspends_timestamps_until_reverted_or_accepted() {
         let (clock, start) = clock(HOUR);
         start.store(2 * HOUR, Ordering::Relaxed);
         // A local directory agrees with each step.
-        clock.compare(true, false);
-        assert_eq!((clock.now_ms(), clock.steady_ms()), (None, Some(HOUR)));
+        clock.record_comparison(true, false);
+        assert_eq!((clock.now_ms(), clock.ms_ignoring_step()), (None, Some(HOUR)));
         start.store(HOUR, Ordering::Relaxed);
         assert_eq!(clock.now_ms(), Some(HOUR));
 
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_small_correction_never_takes_the_time_back() {
+    async fn timestamps_stay_monotonic_across_a_small_correction() {
         let (clock, start) = clock(HOUR);
         assert_eq!(clock.now_ms(), Some(HOUR));
         start.store(HOUR - 300, Ordering::Relaxed);
@@ -218,23 +218,23 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_clock_that_is_wrong_from_the_start_counts_when_it_is_corrected() {
+    async fn a_clock_wrong_at_startup_is_trusted_once_corrected() {
         let (clock, start) = clock(9 * HOUR);
-        clock.compare(false, false);
-        assert_eq!((clock.now_ms(), clock.steady_ms()), (None, None));
+        clock.record_comparison(false, false);
+        assert_eq!((clock.now_ms(), clock.ms_ignoring_step()), (None, None));
         start.store(HOUR, Ordering::Relaxed);
-        clock.compare(true, false);
+        clock.record_comparison(true, false);
         assert_eq!(clock.now_ms(), Some(HOUR));
         assert!(clock.is_confirmed());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_target_with_a_wrong_clock_stops_the_times_for_at_most_a_minute() {
+    async fn target_skew_suspends_timestamps_for_at_most_a_minute() {
         let [new, known, running] = [0; 3].map(|_| clock(HOUR).0);
-        running.compare(true, false);
-        running.compare(false, false);
-        known.compare(false, true);
-        new.compare(false, false);
+        running.record_comparison(true, false);
+        running.record_comparison(false, false);
+        known.record_comparison(false, true);
+        new.record_comparison(false, false);
         assert_eq!([&new, &known, &running].map(WallClock::now_ms), [None, Some(HOUR), Some(HOUR)]);
         advance(ACCEPT_AFTER).await;
         assert_eq!([&new, &known, &running].map(WallClock::is_skewed), [true, true, false]);

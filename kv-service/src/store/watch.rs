@@ -8,14 +8,14 @@ use kv_client::command::{AccessError, ChangeRecord, KeyRange, Keys as Selection,
 use kv_client::protocol::WatchQuery;
 
 use super::keys::{Change, Keys, Version};
-use super::{Access, Copies, Held, Store};
+use super::{Access, Copies, CopyGuard, Store};
 
 /// The maximum number of changes that one read visits, so that the read is quick.
-const QUICK_CHANGES: usize = 1000;
+const MAX_CHANGES_PER_READ: usize = 1000;
 
 /// If the watched range has at most this many keys, a read first checks the last revision of each key.
 /// If none has changed since the watch's position, the read does not search the history.
-const QUICK_KEYS: usize = 100;
+const MAX_PRECHECK_KEYS: usize = 100;
 
 /// Size limit for the records in a response, in bytes. Kept small because a stalled client can leave responses for many
 /// watches buffered in memory. A response with a single change may exceed it.
@@ -71,18 +71,18 @@ impl Store {
 
     /// Returns a feed that can serve every watch, in constant time.
     pub(crate) fn feed(&self) -> Feed {
-        self.feed_of(self.state.keys.clone(), true)
+        self.make_feed(self.state.keys.clone(), true)
     }
 
     /// Returns a history-only feed for watches that have caught up. It is cheap to keep alive, unlike a clone of the key
     /// tree, which forces each write to copy a tree path.
     pub(crate) fn history_feed(&self) -> Feed {
-        self.feed_of(self.state.keys.only_history(), false)
+        self.make_feed(self.state.keys.clone_history(), false)
     }
 
-    fn feed_of(&self, keys: Keys, has_keys: bool) -> Feed {
+    fn make_feed(&self, keys: Keys, has_keys: bool) -> Feed {
         let (access, copies) = (Arc::clone(self.access_for_reads()), Arc::clone(&self.state.activity.copies));
-        Feed { keys, has_keys, access, freed: copies.freed(), copies, encoded: Arc::default() }
+        Feed { keys, has_keys, access, freed: copies.freed(), copies, cache: Arc::default() }
     }
 }
 
@@ -95,12 +95,12 @@ pub(crate) struct Feed {
     copies: Arc<Copies>,
     /// Total bytes that the store had freed when this feed was created.
     freed: u64,
-    /// Recent responses cached by [`remember`](Self::remember).
-    encoded: Arc<Mutex<Vec<(WatchQuery, Encoded)>>>,
+    /// Recent responses cached by [`cache_events`](Self::remember).
+    cache: Arc<Mutex<Vec<(WatchQuery, Encoded)>>>,
 }
 
 /// Capacity of a feed's response cache.
-const REMEMBERED: usize = 16;
+const CACHE_CAPACITY: usize = 16;
 
 /// [`Events`] for complete revisions in wire format, shared by all watches with the same query.
 #[derive(Clone, Debug)]
@@ -133,10 +133,12 @@ impl Feed {
     }
 
     /// Accounts for the memory that this feed pins, until the guard is dropped.
-    pub(crate) fn hold(&self) -> Held {
+    pub(crate) fn hold(&self) -> CopyGuard {
         let history = self.keys.history_bytes() + self.keys.compacted_bytes();
-        self.copies
-            .hold(self.keys.revisions_in_memory(), if self.has_keys { self.keys.memory() } else { history })
+        self.copies.register(
+            self.keys.revisions_in_memory(),
+            if self.has_keys { self.keys.memory() } else { history },
+        )
     }
 
     /// The oldest revision from which every watch can start.
@@ -149,20 +151,20 @@ impl Feed {
         self.keys.oldest_revision()
     }
 
-    /// Caches a query's events for [`recall`](Self::recall), unless they are too large.
-    pub(crate) fn remember(&self, query: &WatchQuery, events: &Encoded) {
+    /// Caches a query's events for [`cached_events`](Self::recall), unless they are too large.
+    pub(crate) fn cache_events(&self, query: &WatchQuery, events: &Encoded) {
         if events.bytes.len() <= 2 * MAX_RECORD_BYTES {
-            let mut encoded = self.encoded.lock().unwrap_or_else(PoisonError::into_inner);
-            if encoded.len() == REMEMBERED {
-                encoded.remove(0);
+            let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+            if cache.len() == CACHE_CAPACITY {
+                cache.remove(0);
             }
-            encoded.push((query.clone(), events.clone()));
+            cache.push((query.clone(), events.clone()));
         }
     }
 
-    pub(crate) fn recall(&self, query: &WatchQuery) -> Option<Encoded> {
-        let encoded = self.encoded.lock().unwrap_or_else(PoisonError::into_inner);
-        encoded.iter().rev().find(|(known, _)| known == query).map(|(_, events)| events.clone())
+    pub(crate) fn cached_events(&self, query: &WatchQuery) -> Option<Encoded> {
+        let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        cache.iter().rev().find(|(known, _)| known == query).map(|(_, events)| events.clone())
     }
 
     /// Whether the user may read the watched keys.
@@ -182,12 +184,13 @@ impl Feed {
     /// Like [`changes`](Self::changes), but resumes by offset instead of by key, skipping `visited` changes of the first
     /// revision. Events at revision `compacted` omit the previous version.
     pub(crate) fn events(&self, query: &WatchQuery, visited: u64, compacted: u64) -> Option<Events> {
-        let is_quiet = match self.has_keys {
-            true => self.keys.is_quiet(query)?,
+        let is_known_unchanged = match self.has_keys {
+            true => self.keys.is_known_unchanged(query)?,
             false => (query.revision >= self.oldest_watchable()).then_some(false)?,
         };
         let mut events = Events { records: Vec::new(), next: query.revision, visited };
-        let changes = self.keys.changes_as_made(query.revision, visited).take_while(|_| !is_quiet);
+        let changes =
+            self.keys.changes_in_write_order(query.revision, visited).take_while(|_| !is_known_unchanged);
         for (number, Change { new, old, .. }) in changes.enumerate() {
             if new.revision() != events.next {
                 (events.next, events.visited) = (new.revision(), 0);
@@ -195,7 +198,7 @@ impl Feed {
             // As in etcd, omit the previous version if the key was deleted and recreated in the same revision.
             let old =
                 old.as_ref().filter(|_| ![compacted, new.meta().create_revision].contains(&events.next));
-            if number == QUICK_CHANGES || add_record(&mut events.records, query, new, old).is_break() {
+            if number == MAX_CHANGES_PER_READ || add_record(&mut events.records, query, new, old).is_break() {
                 return Some(events);
             }
             events.visited += 1;
@@ -228,17 +231,17 @@ fn add_record(
 impl Keys {
     /// Returns true if the watched keys' revisions alone prove that no change matches, or `None` if the changes were
     /// compacted.
-    fn is_quiet(&self, query: &WatchQuery) -> Option<bool> {
+    fn is_known_unchanged(&self, query: &WatchQuery) -> Option<bool> {
         let range = KeyRange { start: &query.start, end: &query.end };
         self.has_changes_from(query.revision, range).then(|| {
-            self.revision().saturating_sub(query.revision) > QUICK_KEYS as u64
-                && self.count_with_deleted(range) <= QUICK_KEYS
+            self.revision().saturating_sub(query.revision) > MAX_PRECHECK_KEYS as u64
+                && self.count_with_deleted(range) <= MAX_PRECHECK_KEYS
                 && self.last_change(range) < query.revision
         })
     }
 
     fn changes(&self, query: &WatchQuery) -> Option<Changed> {
-        if self.is_quiet(query)? {
+        if self.is_known_unchanged(query)? {
             let next = Position { revision: self.revision() + 1, after: Vec::new() };
             return Some(Changed { next, ..Changed::default() });
         }
@@ -275,7 +278,7 @@ impl Keys {
         let changes = self.changes_from(from.revision, &from.after);
         for (number, change) in changes.enumerate() {
             let revision = change.new.revision();
-            if number == QUICK_CHANGES || visit(change).is_break() {
+            if number == MAX_CHANGES_PER_READ || visit(change).is_break() {
                 let after = last.filter(|(at, _)| *at == revision).map(|(_, key): (u64, &[u8])| key.to_vec());
                 return Position { revision, after: after.unwrap_or_default() };
             }

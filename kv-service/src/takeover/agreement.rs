@@ -13,25 +13,25 @@ use tokio::time::{Instant, timeout};
 use super::comparison::{self, Digest};
 use super::copy::{self, NewCluster};
 use super::peers::{self, Server};
-use super::plan::{Action, Answer, Plan, Position, Report, next_action};
+use super::plan::{Action, PeerStatus, Plan, Position, Report, next_action};
 use super::source::Source;
-use super::{checks, on_own_thread};
+use super::{checks, on_dedicated_thread};
 use crate::backup::etcd::directory::Member;
 use crate::config::TakeoverConfig;
-use crate::node::bootstrap::Note;
+use crate::node::bootstrap::WaitReasonSender;
 
 /// Members notify each other of progress, so polling matters only if a notification is lost.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often to log the reason for waiting while it stays the same.
-const REMINDER: Duration = Duration::from_secs(30);
+const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
 
 struct Agreement<'a> {
     settings: &'a Arc<TakeoverConfig>,
     source: &'a Arc<Source>,
     connector: &'a dyn Connector,
-    note: &'a Note,
-    own: watch::Sender<Report>,
+    status_note: &'a WaitReasonSender,
+    local_report: watch::Sender<Report>,
     prepared: Option<Plan>,
     /// The most advanced position seen so far, which holds the newest member list.
     newest: Position,
@@ -46,7 +46,7 @@ pub(super) async fn reach(
     source: &Arc<Source>,
     prepared: Option<Plan>,
     (connector, listener): (&dyn Connector, &mut dyn Listener),
-    note: &Note,
+    status_note: &WaitReasonSender,
 ) -> Result<(), String> {
     let report = Report {
         position: source.position.clone(),
@@ -54,8 +54,8 @@ pub(super) async fn reach(
         prepared: prepared.as_ref().map(Plan::token),
         is_fenced: settings.fence().is_set(),
     };
-    let own = watch::Sender::new(report);
-    let server = Server::new(Arc::clone(source), own.subscribe());
+    let local_report = watch::Sender::new(report);
+    let server = Server::new(Arc::clone(source), local_report.subscribe());
     let known = prepared.iter().flat_map(|plan| &plan.positions).chain([&source.position]);
     let newest =
         known.max_by_key(|position| position.progress()).expect("the list includes this member").clone();
@@ -63,8 +63,8 @@ pub(super) async fn reach(
         settings,
         source,
         connector,
-        note,
-        own,
+        status_note,
+        local_report,
         prepared,
         newest,
         digest: None,
@@ -80,73 +80,75 @@ pub(super) async fn reach(
 impl Agreement<'_> {
     async fn run(&mut self, server: &Server) -> Result<(), String> {
         loop {
-            let own = self.own.borrow().clone();
-            let (voters, answers) = self.ask_voters(&own).await?;
-            let reason = match next_action(&own, self.prepared.as_ref(), &answers)? {
+            let local = self.local_report.borrow().clone();
+            let (voters, responses) = self.poll_voters(&local).await?;
+            let reason = match next_action(&local, self.prepared.as_ref(), &responses)? {
                 Action::Switch => return Ok(()),
-                Action::Wait => Some(self.describe(&own, &voters, &answers)),
-                Action::Prepare(plan) => self.prepare(plan, &answers).await?,
+                Action::Wait => Some(self.describe_awaited(&local, &voters, &responses)),
+                Action::Prepare(plan) => self.prepare(plan, &responses).await?,
                 Action::Fence => self.fence().map(|()| None)?,
                 Action::Abandon => self.abandon().map(|()| None)?,
             };
             if let Some(reason) = reason {
-                self.tell(reason);
-                _ = timeout(POLL_INTERVAL, server.news.notified()).await;
+                self.report_waiting(reason);
+                _ = timeout(POLL_INTERVAL, server.report_changed.notified()).await;
             }
         }
     }
 
     /// Polls the other voters and returns them with their responses. Starts over if a voter reports a newer member list.
-    async fn ask_voters(&mut self, own: &Report) -> Result<(Vec<Member>, Vec<Answer>), String> {
+    async fn poll_voters(&mut self, local: &Report) -> Result<(Vec<Member>, Vec<PeerStatus>), String> {
         loop {
             let members = self.newest.members.clone();
             checks::check_voters(&members)?;
             let mut voters = members.clone();
-            voters.retain(|member| member.id != own.position.member_id);
+            voters.retain(|member| member.id != local.position.member_id);
             if voters.len() == members.len() {
                 return Err(format!(
                     "{} reports that this member was removed from the cluster",
                     self.newest.name
                 ));
             }
-            let answers = join_all(voters.iter().map(|voter| peers::ask(self.connector, voter, own))).await;
-            for answer in &answers {
-                if let Answer::Report(Report { position, .. }) = answer
+            let responses =
+                join_all(voters.iter().map(|voter| peers::exchange_reports(self.connector, voter, local)))
+                    .await;
+            for response in &responses {
+                if let PeerStatus::Report(Report { position, .. }) = response
                     && position.progress() > self.newest.progress()
                 {
                     self.newest = position.clone();
                 }
             }
             if self.newest.members == members {
-                return Ok((voters, answers));
+                return Ok((voters, responses));
             }
         }
     }
 
     /// Converts or fetches the agreed state and stages it on disk. If the transfer fails, returns a description of what
     /// to wait for.
-    async fn prepare(&mut self, plan: Plan, answers: &[Answer]) -> Result<Option<String>, String> {
-        let own_id = self.source.position.member_id;
+    async fn prepare(&mut self, plan: Plan, responses: &[PeerStatus]) -> Result<Option<String>, String> {
+        let local_id = self.source.position.member_id;
         let origin = printable(&plan.source().name).into_owned();
         tracing::info!(
             "takeover: all voters are running kvd and will start from the data at log index {} on member \
              {origin}",
             plan.through
         );
-        self.note.send_replace(Some("it is converting etcd's data".to_owned()));
-        let store = if plan.source().member_id == own_id {
+        self.status_note.send_replace(Some("it is converting etcd's data".to_owned()));
+        let store = if plan.source().member_id == local_id {
             self.source.check_members(plan.through, plan.members())?;
             let source = Arc::clone(self.source);
             let through = plan.through;
-            on_own_thread(move || source.convert(through)).await?
+            on_dedicated_thread(move || source.convert(through)).await?
         } else {
-            let own = self.own_digest(&plan, answers).await;
+            let local_digest = self.local_digest(&plan, responses).await;
             let store = match peers::fetch_state(self.connector, &plan, self.settings).await? {
                 Ok(store) => store,
                 Err(error) => return Ok(Some(format!("the data of {origin} ({})", printable(&error)))),
             };
-            let received = Digest::of(&store);
-            match own {
+            let received = Digest::from_store(&store);
+            match local_digest {
                 Some(own) if own != received => {
                     return Err(format!(
                         "etcd's members have diverged. After entry {}, this member has {own}, but {origin} has \
@@ -165,31 +167,31 @@ impl Agreement<'_> {
         };
         let settings = Arc::clone(self.settings);
         let store_copy = move || {
-            copy::write(store, NewCluster::of_plan(&plan, own_id), &settings)?;
+            copy::write(store, NewCluster::from_plan(&plan, local_id), &settings)?;
             copy::record_plan(&plan, &settings)
                 .map_err(|error| format!("cannot save the takeover plan: {error}"))?;
             Ok::<_, String>(plan)
         };
-        let plan = on_own_thread(store_copy).await?;
+        let plan = on_dedicated_thread(store_copy).await?;
         tracing::info!("takeover: this member has stored the data, and can serve it");
-        self.own.send_modify(|report| report.prepared = Some(plan.token()));
+        self.local_report.send_modify(|report| report.prepared = Some(plan.token()));
         self.prepared = Some(plan);
         Ok(None)
     }
 
     /// Computes the digest of this member's data at the plan's log index, or `None` if its WAL cannot be replayed to that
     /// index.
-    async fn own_digest(&mut self, plan: &Plan, answers: &[Answer]) -> Option<Digest> {
+    async fn local_digest(&mut self, plan: &Plan, responses: &[PeerStatus]) -> Option<Digest> {
         let through = plan.through;
-        if !plan.is_reachable_from(&self.source.position, answers) {
+        if !plan.is_reachable_from(&self.source.position, responses) {
             return None;
         }
         if let Some((_, digest)) = self.digest.filter(|(entry, _)| *entry == through) {
             return digest;
         }
         let source = Arc::clone(self.source);
-        let replayed = on_own_thread(move || {
-            let digest = source.replay(through).map(|store| Digest::of(&store));
+        let replayed = on_dedicated_thread(move || {
+            let digest = source.replay(through).map(|store| Digest::from_store(&store));
             // Release the memory now, because the incoming state needs just as much.
             mimalloc::collect(true);
             digest
@@ -204,12 +206,12 @@ impl Agreement<'_> {
         tracing::info!(
             "takeover: all voters can serve, so etcd is now fenced on this member (blocked from starting)"
         );
-        self.own.send_modify(|report| report.is_fenced = true);
+        self.local_report.send_modify(|report| report.is_fenced = true);
         Ok(())
     }
 
     fn abandon(&mut self) -> Result<(), String> {
-        self.own.send_modify(|report| {
+        self.local_report.send_modify(|report| {
             report.prepared = None;
             report.is_fenced = false;
         });
@@ -223,16 +225,18 @@ impl Agreement<'_> {
     }
 
     /// Lists the voters that this member is waiting for, and why.
-    fn describe(&self, own: &Report, voters: &[Member], answers: &[Answer]) -> String {
+    fn describe_awaited(&self, local: &Report, voters: &[Member], responses: &[PeerStatus]) -> String {
         let mut awaited = Vec::new();
-        for (voter, answer) in voters.iter().zip(answers) {
-            let why = match answer {
-                Answer::Absent(why) => why,
-                Answer::Report(report) if own.prepared.is_some() && report.prepared != own.prepared => {
+        for (voter, response) in voters.iter().zip(responses) {
+            let why = match response {
+                PeerStatus::Absent(why) => why,
+                PeerStatus::Report(report)
+                    if local.prepared.is_some() && report.prepared != local.prepared =>
+                {
                     "still storing the data"
                 }
-                Answer::Report(report) if own.is_fenced && !report.is_fenced => "still fencing etcd",
-                Answer::Report(_) | Answer::Switched => continue,
+                PeerStatus::Report(report) if local.is_fenced && !report.is_fenced => "still fencing etcd",
+                PeerStatus::Report(_) | PeerStatus::Switched => continue,
             };
             let name = voter.label();
             awaited.push(format!("{name} at {} ({why})", voter.address().unwrap_or_default()));
@@ -240,11 +244,13 @@ impl Agreement<'_> {
         printable(&awaited.join(", ")).into_owned()
     }
 
-    fn tell(&mut self, awaited: String) {
-        let text =
-            format!("the takeover of etcd's data is waiting for {awaited}. {}", self.settings.rollback());
-        let earlier = self.note.send_replace(Some(text.clone()));
-        if earlier.as_ref() != Some(&text) || self.logged_at.elapsed() >= REMINDER {
+    fn report_waiting(&mut self, awaited: String) {
+        let text = format!(
+            "the takeover of etcd's data is waiting for {awaited}. {}",
+            self.settings.rollback_hint()
+        );
+        let earlier = self.status_note.send_replace(Some(text.clone()));
+        if earlier.as_ref() != Some(&text) || self.logged_at.elapsed() >= REMINDER_INTERVAL {
             tracing::info!("{text}");
             self.logged_at = Instant::now();
         }

@@ -12,7 +12,7 @@ use crate::backup::etcd::directory::{EtcdDirectory, Member};
 use crate::config::TakeoverConfig;
 use crate::config::url::Url;
 use crate::memory;
-use crate::node::layout::{ASIDE, ETCD_LOG, MEMBER};
+use crate::node::layout::{ETCD_WAL, MEMBER, OLD_ETCD_DIR};
 use crate::store::Footprint;
 
 const MIB: u64 = 1 << 20;
@@ -23,12 +23,12 @@ const SMALL_FILES_BYTES: u64 = 4 * MIB;
 /// Validates etcd's files and membership, and returns the members that must take part. Resources are checked separately.
 pub(super) fn members(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<Vec<Member>, String> {
     check_files(directory, settings)?;
-    let own = directory.own().ok_or(
+    let local = directory.local_member().ok_or(
         "etcd's database does not list this member. If etcd was killed during its first start, run etcd once \
          more. If the member was removed, or was restored by etcd 3.4, restore a snapshot with kvd snapshot \
          restore",
     )?;
-    let members = if settings.is_alone { vec![own.clone()] } else { directory.members.clone() };
+    let members = if settings.force_new_cluster { vec![local.clone()] } else { directory.members.clone() };
     check_voters(&members)?;
     if members.len() > 1 && directory.alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt) {
         return Err(
@@ -36,7 +36,7 @@ pub(super) fn members(directory: &EtcdDirectory, settings: &TakeoverConfig) -> R
         );
     }
     match directory.log.gap() {
-        Some(gap) if members.len() == 1 => Err(directory.explain(&gap)),
+        Some(gap) if members.len() == 1 => Err(directory.with_remedies(&gap)),
         _ => Ok(members),
     }
 }
@@ -64,19 +64,19 @@ fn check_files(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(
             "the directory {MEMBER} is a mount point and cannot be moved: mount its parent directory instead"
         ));
     }
-    if !settings.nests && dir.join(ASIDE).exists() {
+    if !settings.use_member_dir && dir.join(OLD_ETCD_DIR).exists() {
         return Err(format!(
-            "{ASIDE} already exists, and kvd needs that path for etcd's files: move {ASIDE} out of the data \
+            "{OLD_ETCD_DIR} already exists, and kvd needs that path for etcd's files: move {OLD_ETCD_DIR} out of the data \
              directory"
         ));
     }
     let fence = settings.fence();
     let has_two_logs =
-        settings.has_separate_wal() && Fence::of(&dir.join(MEMBER).join(ETCD_LOG)).has_segments();
-    if fence.is_sealed() || (has_two_logs && directory.log.doubt().is_some()) {
+        settings.has_separate_wal() && Fence::new(&dir.join(MEMBER).join(ETCD_WAL)).has_segments();
+    if fence.is_sealed() || (has_two_logs && directory.log.missing_writes_reason().is_some()) {
         return Err(format!(
             "the WAL in {} may belong to earlier data. If you have just restored a snapshot, empty that \
-             directory and restore again with --wal-dir. Otherwise, move {MEMBER}/{ETCD_LOG} out of the data \
+             directory and restore again with --wal-dir. Otherwise, move {MEMBER}/{ETCD_WAL} out of the data \
              directory",
             settings.wal_dir.display()
         ));
@@ -101,8 +101,10 @@ pub(super) fn flags(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Res
 /// Checks that an advertised peer URL matches the URL recorded by etcd in scheme or address. The node publishes the
 /// recorded address with the advertised scheme, which would otherwise be wrong for that port.
 fn peer_scheme(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(), String> {
-    let has_peers = directory.members.len() > 1 && !settings.is_alone;
-    let Some(recorded) = directory.own().and_then(Member::url).filter(|_| has_peers) else { return Ok(()) };
+    let has_peers = directory.members.len() > 1 && !settings.force_new_cluster;
+    let Some(recorded) = directory.local_member().and_then(Member::url).filter(|_| has_peers) else {
+        return Ok(());
+    };
     let fits =
         |url: &Url| url.is_encrypted() == recorded.is_encrypted() || url.address() == recorded.address();
     if settings.peer_urls.iter().any(fits) {

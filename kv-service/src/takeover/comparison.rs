@@ -18,7 +18,7 @@ pub(super) struct Digest {
 }
 
 impl Digest {
-    pub(super) fn of(store: &Store) -> Self {
+    pub(super) fn from_store(store: &Store) -> Self {
         let stats = store.stats();
         Self { revision: stats.revision, keys: stats.keys, hash: store.hash_at(0) }
     }

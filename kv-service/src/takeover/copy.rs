@@ -6,12 +6,12 @@ use std::path::Path;
 
 use super::checks;
 use super::plan::Plan;
-use super::source::reason;
+use super::source::error_cause;
 use super::switch::PLAN;
 use crate::backup::etcd::directory::Member;
 use crate::backup::{Backup, NewNode, RestoreOptions, restore_with};
 use crate::config::TakeoverConfig;
-use crate::node::layout::{self, UNFINISHED};
+use crate::node::layout::{self, TAKEOVER_STAGING};
 use crate::store::{Loaded, Store};
 
 /// The cluster that the copy belongs to.
@@ -25,20 +25,20 @@ impl NewCluster {
     /// `name_of` returns the name that a member will use in the new cluster.
     pub(super) fn new(
         members: &[Member],
-        own: u64,
+        local_id: u64,
         token: String,
         name_of: impl Fn(&Member) -> String,
     ) -> Self {
         let mut members: Vec<_> = members.iter().collect();
-        members.sort_by_key(|member| member.id != own);
+        members.sort_by_key(|member| member.id != local_id);
         let describe = |member: &Member| (name_of(member), member.address().expect("the URLs were checked"));
         Self { members: members.into_iter().map(describe).collect(), token }
     }
 
-    pub(super) fn of_plan(plan: &Plan, own: u64) -> Self {
+    pub(super) fn from_plan(plan: &Plan, local_id: u64) -> Self {
         let name_of =
             |member: &Member| plan.position_of(member.id).expect("each voter has reported").name.clone();
-        Self::new(plan.members(), own, plan.token(), name_of)
+        Self::new(plan.members(), local_id, plan.token(), name_of)
     }
 }
 
@@ -48,26 +48,27 @@ pub(super) fn write(store: Store, cluster: NewCluster, settings: &TakeoverConfig
     checks::resources(loaded.summary.footprint, settings)?;
     let NewCluster { mut members, token } = cluster;
     let (name, peer_address) = members[0].clone();
-    let unfinished = settings.dir.join(UNFINISHED);
+    let staging_dir = settings.dir.join(TAKEOVER_STAGING);
     let node = NewNode {
-        dir: unfinished.clone(),
+        dir: staging_dir.clone(),
         name,
         peer_address,
         client_address: settings.client_address.clone(),
     };
-    let mut options = RestoreOptions { token, nests: settings.nests, ..RestoreOptions::default() };
+    let mut options = RestoreOptions { token, nests: settings.use_member_dir, ..RestoreOptions::default() };
     if members.len() > 1 {
         members.sort();
         options.initial_cluster = members;
     }
-    let restored = restore_with(Backup::of_etcd(&settings.dir, loaded, Vec::new()), &node, &options);
-    let marked =
-        restored.map_err(reason).and_then(|_| layout::mark(&unfinished).map_err(|error| error.to_string()));
+    let restored = restore_with(Backup::from_etcd(&settings.dir, loaded, Vec::new()), &node, &options);
+    let marked = restored
+        .map_err(error_cause)
+        .and_then(|_| layout::write_markers(&staging_dir).map_err(|error| error.to_string()));
     marked.map_err(|cause| {
         // The partial copy may have filled the disk, so remove it to let etcd run again.
-        _ = fs::remove_dir_all(&unfinished);
+        _ = fs::remove_dir_all(&staging_dir);
         format!(
-            "cannot write the converted data to {UNFINISHED}: {cause}. Check that this user can write to the \
+            "cannot write the converted data to {TAKEOVER_STAGING}: {cause}. Check that this user can write to the \
              directory, and that the disk has space for a copy of the data"
         )
     })
@@ -75,41 +76,41 @@ pub(super) fn write(store: Store, cluster: NewCluster, settings: &TakeoverConfig
 
 /// Saves the plan, which marks the copy as complete.
 pub(super) fn record_plan(plan: &Plan, settings: &TakeoverConfig) -> io::Result<()> {
-    let unfinished = settings.dir.join(UNFINISHED);
-    let mut file = File::create(unfinished.join(PLAN))?;
+    let staging_dir = settings.dir.join(TAKEOVER_STAGING);
+    let mut file = File::create(staging_dir.join(PLAN))?;
     file.write_all(&serde_json::to_vec(plan)?)?;
     file.sync_all()?;
-    File::open(unfinished)?.sync_all()?;
+    File::open(staging_dir)?.sync_all()?;
     File::open(&settings.dir)?.sync_all()
 }
 
 /// Reads the saved plan, if a previous run left a complete copy.
 pub(super) fn recorded_plan(settings: &TakeoverConfig) -> Option<Plan> {
-    serde_json::from_slice(&fs::read(settings.dir.join(UNFINISHED).join(PLAN)).ok()?).ok()
+    serde_json::from_slice(&fs::read(settings.dir.join(TAKEOVER_STAGING).join(PLAN)).ok()?).ok()
 }
 
 /// Moves aside the remains of an interrupted takeover that the operator rolled back. They include etcd's earlier files.
-pub(super) fn keep_earlier_switch(dir: &Path) -> io::Result<()> {
-    if layout::unfinished_switch(dir).is_none() {
+pub(super) fn archive_interrupted_switch(dir: &Path) -> io::Result<()> {
+    if layout::staged_etcd_member(dir).is_none() {
         return Ok(());
     }
-    let kept = layout::unused_old_path(dir, "takeover");
-    fs::rename(dir.join(UNFINISHED), &kept)?;
-    tracing::info!("takeover: moved the files of an earlier migration to {}", kept.display());
+    let archive_dir = layout::unused_old_path(dir, "takeover");
+    fs::rename(dir.join(TAKEOVER_STAGING), &archive_dir)?;
+    tracing::info!("takeover: moved the files of an earlier migration to {}", archive_dir.display());
     File::open(dir)?.sync_all()
 }
 
 /// Lifts the fence, and removes the copy.
 pub(super) fn abandon(settings: &TakeoverConfig) -> io::Result<()> {
     settings.fence().lift()?;
-    let unfinished = settings.dir.join(UNFINISHED);
+    let staging_dir = settings.dir.join(TAKEOVER_STAGING);
     // Delete the plan first, so that a partially deleted copy never looks complete.
-    match fs::remove_file(unfinished.join(PLAN)) {
-        Ok(()) => File::open(&unfinished)?.sync_all()?,
+    match fs::remove_file(staging_dir.join(PLAN)) {
+        Ok(()) => File::open(&staging_dir)?.sync_all()?,
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
-    match fs::remove_dir_all(unfinished) {
+    match fs::remove_dir_all(staging_dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         removed => removed,
     }

@@ -23,7 +23,7 @@ pub(crate) struct Fence {
 }
 
 impl Fence {
-    pub(crate) fn of(wal_dir: &Path) -> Self {
+    pub(crate) fn new(wal_dir: &Path) -> Self {
         Self { wal_dir: wal_dir.to_owned() }
     }
 
@@ -89,7 +89,7 @@ mod tests {
     #[test]
     fn only_a_fence_without_a_seal_can_be_lifted() {
         let dir = tempfile::tempdir().unwrap();
-        let fence = Fence::of(dir.path());
+        let fence = Fence::new(dir.path());
         fence.lift().unwrap();
         fence.set().unwrap();
         assert!(fence.is_set() && !fence.is_sealed() && !fence.has_segments());

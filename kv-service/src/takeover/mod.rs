@@ -37,16 +37,16 @@ use tokio::sync::oneshot;
 use crate::backup::etcd::directory::{EtcdDirectory, Member};
 use crate::config::TakeoverConfig;
 use crate::config::url::Url;
-use crate::node::bootstrap::Note;
-use crate::node::layout::{MEMBER, UNFINISHED};
+use crate::node::bootstrap::WaitReasonSender;
+use crate::node::layout::{MEMBER, TAKEOVER_STAGING};
 use copy::NewCluster;
 use fence::Fence;
-use preflight::Objection;
-use source::{Source, reason};
+use preflight::PreflightError;
+use source::{Source, error_cause};
 
 impl TakeoverConfig {
     fn fence(&self) -> Fence {
-        Fence::of(&self.wal_dir)
+        Fence::new(&self.wal_dir)
     }
 
     fn set_fence(&self) -> Result<(), String> {
@@ -60,7 +60,7 @@ impl TakeoverConfig {
     }
 
     /// Rollback instructions for the operator, valid until the switch.
-    fn rollback(&self) -> String {
+    fn rollback_hint(&self) -> String {
         let fence = self.fence();
         if fence.is_sealed() {
             return format!(
@@ -79,8 +79,12 @@ impl TakeoverConfig {
         )
     }
 
-    fn refusal(&self, reason: &str) -> String {
-        format!("{}: kvd cannot take over the etcd data ({}): {reason}", self.dir.display(), self.rollback())
+    fn refusal_message(&self, reason: &str) -> String {
+        format!(
+            "{}: kvd cannot take over the etcd data ({}): {reason}",
+            self.dir.display(),
+            self.rollback_hint()
+        )
     }
 }
 
@@ -89,34 +93,36 @@ impl TakeoverConfig {
 pub(crate) async fn run(
     settings: &TakeoverConfig,
     peers: (&dyn Connector, &mut dyn Listener),
-    note: &Note,
+    status_note: &WaitReasonSender,
 ) -> Result<(), String> {
     let dir = &settings.dir;
     let _lock = lock(dir).map_err(|error| {
         format!("{}: cannot lock the data directory: {error}; stop the other node", dir.display())
     })?;
-    if !switch::is_decided(dir) {
-        let source = prepare(&Arc::new(settings.clone()), peers, note).await;
-        let source = source.map_err(|reason| settings.refusal(&reason))?;
-        let decided = switch::decide(dir);
-        decided.map_err(|error| settings.refusal(&format!("cannot move the {MEMBER} directory: {error}")))?;
+    if !switch::is_committed(dir) {
+        let source = prepare(&Arc::new(settings.clone()), peers, status_note).await;
+        let source = source.map_err(|reason| settings.refusal_message(&reason))?;
+        let decided = switch::commit(dir);
+        decided.map_err(|error| {
+            settings.refusal_message(&format!("cannot move the {MEMBER} directory: {error}"))
+        })?;
         // Free the converted store before the node loads it again from disk.
         drop(source);
         mimalloc::collect(true);
     }
-    let kept = switch::complete(dir).map_err(|error| {
+    let etcd_archive = switch::complete(dir).map_err(|error| {
         format!(
             "{}: cannot move the files of {} into the data directory: {error}. No data is lost: fix the cause and start \
              the node again",
             dir.display(),
-            UNFINISHED
+            TAKEOVER_STAGING
         )
     })?;
     tracing::info!(
         "took over etcd's data in {}. etcd's original files are unchanged in {}, and will not be updated: remove \
          them once the node is healthy",
         dir.display(),
-        kept.display()
+        etcd_archive.display()
     );
     Ok(())
 }
@@ -125,50 +131,50 @@ pub(crate) async fn run(
 async fn prepare(
     settings: &Arc<TakeoverConfig>,
     peers: (&dyn Connector, &mut dyn Listener),
-    note: &Note,
+    status_note: &WaitReasonSender,
 ) -> Result<Arc<Source>, String> {
-    note.send_replace(Some("it is checking etcd's data".to_owned()));
-    let own = Arc::clone(settings);
-    let (source, prepared) = on_own_thread(move || examine(&own)).await?;
+    status_note.send_replace(Some("it is checking etcd's data".to_owned()));
+    let job_settings = Arc::clone(settings);
+    let (source, prepared) = on_dedicated_thread(move || open_source(&job_settings)).await?;
     let source = Arc::new(source);
     if !source.directory.log.is_restored() {
-        agreement::reach(settings, &source, prepared, peers, note).await?;
+        agreement::reach(settings, &source, prepared, peers, status_note).await?;
         return Ok(source);
     }
     // No agreement is needed: `etcdutl snapshot restore` gave all members the same state, and etcd has not served it
     // since.
-    let own = Arc::clone(settings);
-    on_own_thread(move || {
+    let job_settings = Arc::clone(settings);
+    on_dedicated_thread(move || {
         let position = &source.position;
         let token = format!("etcd {:x}", position.cluster_id);
         let is_alone = position.members.len() == 1;
         let cluster = NewCluster::new(&position.members, position.member_id, token, |member| {
-            if is_alone { own.name.clone() } else { member.name.clone() }
+            if is_alone { job_settings.name.clone() } else { member.name.clone() }
         });
-        copy::write(source.convert(position.applied)?, cluster, &own)?;
-        own.set_fence()?;
+        copy::write(source.convert(position.applied)?, cluster, &job_settings)?;
+        job_settings.set_fence()?;
         Ok(source)
     })
     .await
 }
 
 /// Locks and checks etcd's data. If a previous run left a copy that is still valid, also returns its plan.
-fn examine(settings: &TakeoverConfig) -> Result<(Source, Option<plan::Plan>), String> {
-    let directory = EtcdDirectory::open(&settings.dir, Some(&settings.wal_dir)).map_err(reason)?;
+fn open_source(settings: &TakeoverConfig) -> Result<(Source, Option<plan::Plan>), String> {
+    let directory = EtcdDirectory::open(&settings.dir, Some(&settings.wal_dir)).map_err(error_cause)?;
     let mut source = Source::new(directory, settings)?;
-    let earlier_attempt = |error| format!("cannot remove the files of an earlier attempt: {error}");
-    copy::keep_earlier_switch(&settings.dir).map_err(earlier_attempt)?;
+    let cleanup_error = |error| format!("cannot remove the files of an earlier attempt: {error}");
+    copy::archive_interrupted_switch(&settings.dir).map_err(cleanup_error)?;
     // A fenced member is committed to its plan. An unfenced member repeats the checks with the current settings.
     if let Some(plan) = copy::recorded_plan(settings).filter(|_| settings.fence().is_set())
-        && let Some(promised) = plan.position_of(source.position.member_id)
-        && promised.has_same_files(&source.position)
+        && let Some(planned) = plan.position_of(source.position.member_id)
+        && planned.has_same_files(&source.position)
     {
-        source.position = promised.clone();
+        source.position = planned.clone();
         return Ok((source, Some(plan)));
     }
-    copy::abandon(settings).map_err(earlier_attempt)?;
+    copy::abandon(settings).map_err(cleanup_error)?;
     checks::flags(&source.directory, settings)?;
-    let (footprint, warnings) = source.measure().map_err(reason)?;
+    let (footprint, warnings) = source.measure().map_err(error_cause)?;
     for warning in warnings {
         tracing::warn!("{warning}");
     }
@@ -177,21 +183,22 @@ fn examine(settings: &TakeoverConfig) -> Result<(Source, Option<plan::Plan>), St
 }
 
 /// Runs the checks that need neither a lock nor credentials. Safe while etcd is running.
-pub(crate) fn preview(settings: &TakeoverConfig) -> Result<(), Objection> {
-    let refuse = |reason: String| Objection::NotReady(settings.refusal(&reason));
-    let unreadable = |error| Objection::NotChecked(reason(error));
+pub(crate) fn preview(settings: &TakeoverConfig) -> Result<(), PreflightError> {
+    let refuse = |reason: String| PreflightError::NotReady(settings.refusal_message(&reason));
+    let unreadable = |error| PreflightError::NotChecked(error_cause(error));
     let directory = EtcdDirectory::peek(&settings.dir, Some(&settings.wal_dir)).map_err(unreadable)?;
     if directory.log.gap().is_some() {
-        return Err(Objection::NotChecked(
+        return Err(PreflightError::NotChecked(
             "etcd's WAL and database do not match, which can happen while etcd is writing".to_owned(),
         ));
     }
     let source = Source::new(directory, settings).map_err(refuse)?;
     checks::flags(&source.directory, settings).map_err(refuse)?;
-    let (footprint, _warnings) = source.measure().map_err(|error| match Objection::of_read(error) {
-        Objection::NotReady(reason) => refuse(reason),
-        unproven => unproven,
-    })?;
+    let (footprint, _warnings) =
+        source.measure().map_err(|error| match PreflightError::from_read_error(error) {
+            PreflightError::NotReady(reason) => refuse(reason),
+            not_checked => not_checked,
+        })?;
     checks::resources(footprint, settings).map_err(refuse)
 }
 
@@ -235,7 +242,7 @@ fn lock(dir: &Path) -> std::io::Result<File> {
 }
 
 /// Runs a memory-heavy job on a dedicated thread. The thread then exits, which lets the allocator reuse its memory.
-async fn on_own_thread<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> T {
+async fn on_dedicated_thread<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> T {
     let (sender, result) = oneshot::channel();
     std::thread::spawn(move || _ = sender.send(job()));
     result.await.expect("a job of the takeover does not panic")

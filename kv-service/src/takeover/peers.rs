@@ -13,20 +13,20 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::plan::{Answer, Plan, Position, Report};
+use super::plan::{PeerStatus, Plan, Position, Report};
 use super::source::Source;
 use super::wire::{self, MAX_FRAME_BYTES, StateStream};
-use super::{checks, on_own_thread};
+use super::{checks, on_dedicated_thread};
 use crate::backup::etcd::directory::Member;
 use crate::config::TakeoverConfig;
 use crate::membership::token_statement;
 use crate::memory::Allowance;
 use crate::node::bootstrap::Introduction;
-use crate::node::network::anonymous;
+use crate::node::network::anonymous_identity;
 use crate::store::{Footprint, Keep, Loaded, Store};
 
 /// Timeout for resolving the address, connecting and exchanging the first messages.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long to wait for the source member to convert its database.
 const CONVERSION_TIMEOUT: Duration = Duration::from_mins(15);
@@ -50,16 +50,16 @@ type Offer = Result<Footprint, String>;
 /// Serves the peer port.
 pub(super) struct Server {
     source: Arc<Source>,
-    own: watch::Receiver<Report>,
+    local_report: watch::Receiver<Report>,
     /// The latest report received from each member.
-    heard: Mutex<BTreeMap<u64, Report>>,
+    peer_reports: Mutex<BTreeMap<u64, Report>>,
     /// Notified when a member sends a new or changed report.
-    pub(super) news: Notify,
+    pub(super) report_changed: Notify,
 }
 
 impl Server {
-    pub(super) fn new(source: Arc<Source>, own: watch::Receiver<Report>) -> Arc<Self> {
-        Arc::new(Self { source, own, heard: Mutex::default(), news: Notify::new() })
+    pub(super) fn new(source: Arc<Source>, local_report: watch::Receiver<Report>) -> Arc<Self> {
+        Arc::new(Self { source, local_report, peer_reports: Mutex::default(), report_changed: Notify::new() })
     }
 
     pub(super) async fn run(self: Arc<Self>, listener: &mut dyn Listener) -> Infallible {
@@ -73,7 +73,7 @@ impl Server {
                 Ok(Accepted { stream, access, remote, .. }) if access.is_granted() => {
                     connections.spawn(Arc::clone(&self).serve(stream, remote));
                 }
-                Ok(_stranger) => {}
+                Ok(_unauthorized) => {}
                 Err(_) => sleep(ACCEPT_BACKOFF).await,
             }
         }
@@ -81,11 +81,11 @@ impl Server {
 
     /// Handles one connection. Connections from etcd, or from members that have already switched, are closed.
     async fn serve(self: Arc<Self>, mut stream: BoxStream, remote: String) -> io::Result<()> {
-        match timeout(CALL_TIMEOUT, wire::accept(&mut stream)).await?? {
+        match timeout(REQUEST_TIMEOUT, wire::receive_first(&mut stream)).await?? {
             Request::Report(report) => {
-                self.hear(report);
-                let own = self.own.borrow().clone();
-                timeout(CALL_TIMEOUT, wire::open(&mut stream, &own)).await?
+                self.record_report(report);
+                let local = self.local_report.borrow().clone();
+                timeout(REQUEST_TIMEOUT, wire::send_first(&mut stream, &local)).await?
             }
             Request::State { source, through } if source == self.source.position => {
                 tracing::info!("takeover: sending the data to {remote}");
@@ -95,23 +95,25 @@ impl Server {
         }
     }
 
-    fn hear(&self, report: Report) {
-        let own = &self.source.position;
+    fn record_report(&self, report: Report) {
+        let local = &self.source.position;
         let id = report.position.member_id;
-        if report.position.cluster_id != own.cluster_id || own.members.iter().all(|member| member.id != id) {
+        if report.position.cluster_id != local.cluster_id
+            || local.members.iter().all(|member| member.id != id)
+        {
             return;
         }
-        let mut heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
-        if heard.insert(id, report.clone()) != Some(report) {
-            self.news.notify_one();
+        let mut peer_reports = self.peer_reports.lock().unwrap_or_else(PoisonError::into_inner);
+        if peer_reports.insert(id, report.clone()) != Some(report) {
+            self.report_changed.notify_one();
         }
     }
 
     async fn send_state(&self, mut stream: BoxStream, through: u64) -> io::Result<()> {
         let source = Arc::clone(&self.source);
-        let converted = on_own_thread(move || source.convert(through).map(Loaded::from)).await;
+        let converted = on_dedicated_thread(move || source.convert(through).map(Loaded::from)).await;
         let offer: Offer = converted.as_ref().map(|loaded| loaded.summary.footprint).map_err(String::clone);
-        timeout(CALL_TIMEOUT, wire::open(&mut stream, &offer)).await??;
+        timeout(REQUEST_TIMEOUT, wire::send_first(&mut stream, &offer)).await??;
         let Ok(Loaded { store, .. }) = converted else { return Ok(()) };
         let stream = StateStream::new(stream);
         let send = move || {
@@ -120,47 +122,55 @@ impl Server {
             out.flush()?;
             out.get_mut().finish()
         };
-        on_own_thread(send).await
+        on_dedicated_thread(send).await
     }
 }
 
 /// Sends this member's report to a voter, and returns the response.
-pub(super) async fn ask(connector: &dyn Connector, member: &Member, own: &Report) -> Answer {
+pub(super) async fn exchange_reports(
+    connector: &dyn Connector,
+    member: &Member,
+    local: &Report,
+) -> PeerStatus {
     let Some(address) = member.address() else {
-        return Answer::Absent("it has no valid peer URL".to_owned());
+        return PeerStatus::Absent("it has no valid peer URL".to_owned());
     };
     let exchange = async {
         let mut stream = connector.connect(&address).await?;
         let exchanged = async {
-            wire::open(&mut stream, &Request::Report(own.clone())).await?;
-            wire::accept::<Report>(&mut stream).await
+            wire::send_first(&mut stream, &Request::Report(local.clone())).await?;
+            wire::receive_first::<Report>(&mut stream).await
         };
         io::Result::Ok(exchanged.await.ok())
     };
-    match timeout(CALL_TIMEOUT, exchange).await.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
+    match timeout(REQUEST_TIMEOUT, exchange).await.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
         Ok(Some(report)) => {
             let Position { cluster_id, member_id, .. } = report.position;
-            if (cluster_id, member_id) == (own.position.cluster_id, member.id) {
-                return Answer::Report(report);
+            if (cluster_id, member_id) == (local.position.cluster_id, member.id) {
+                return PeerStatus::Report(report);
             }
-            Answer::Absent(format!(
+            PeerStatus::Absent(format!(
                 "member {member_id:x} of cluster {cluster_id:x} is listening at that address"
             ))
         }
-        Ok(None) => greet(connector, &address, own).await,
-        Err(error) => Answer::Absent(error.to_string()),
+        Ok(None) => probe(connector, &address, local).await,
+        Err(error) => PeerStatus::Absent(error.to_string()),
     }
 }
 
 /// Probes a peer that does not speak the takeover protocol. A member that has already switched to kvd includes its
 /// plan's token in the ordinary peer handshake.
-async fn greet(connector: &dyn Connector, address: &str, own: &Report) -> Answer {
-    let token = token_statement(own.prepared.as_deref());
-    let has_token = |said: Introduction| token.as_ref().is_some_and(|token| said.statements.contains(token));
-    match raft_net::greet(connector, address, &anonymous(&own.position.name), CALL_TIMEOUT).await {
-        Ok(greeting) if has_token(Introduction::said(&greeting.hello)) => Answer::Switched,
-        Ok(_) => Answer::Absent("kvd is running there with different data".to_owned()),
-        Err(_) => Answer::Absent(
+async fn probe(connector: &dyn Connector, address: &str, local: &Report) -> PeerStatus {
+    let token = token_statement(local.prepared.as_deref());
+    let has_token = |introduction: Introduction| {
+        token.as_ref().is_some_and(|token| introduction.statements.contains(token))
+    };
+    match raft_net::greet(connector, address, &anonymous_identity(&local.position.name), REQUEST_TIMEOUT)
+        .await
+    {
+        Ok(greeting) if has_token(Introduction::from_hello(&greeting.hello)) => PeerStatus::Switched,
+        Ok(_) => PeerStatus::Absent("kvd is running there with different data".to_owned()),
+        Err(_) => PeerStatus::Absent(
             "etcd still runs there, or another process at that address rejects this member's connections"
                 .to_owned(),
         ),
@@ -178,9 +188,10 @@ pub(super) async fn fetch_state(
     let member = plan.members().iter().find(|member| member.id == source.member_id);
     let address = member.and_then(Member::address).unwrap_or_default();
     let request = async {
-        let mut stream = timeout(CALL_TIMEOUT, connector.connect(&address)).await??;
-        wire::open(&mut stream, &Request::State { source: source.clone(), through: plan.through }).await?;
-        let offer: Offer = timeout(CONVERSION_TIMEOUT, wire::accept(&mut stream)).await??;
+        let mut stream = timeout(REQUEST_TIMEOUT, connector.connect(&address)).await??;
+        wire::send_first(&mut stream, &Request::State { source: source.clone(), through: plan.through })
+            .await?;
+        let offer: Offer = timeout(CONVERSION_TIMEOUT, wire::receive_first(&mut stream)).await??;
         io::Result::Ok((offer.map_err(io::Error::other)?, stream))
     };
     let (footprint, stream) = match request.await {
@@ -192,8 +203,8 @@ pub(super) async fn fetch_state(
     let receive = move || {
         let allowance = Allowance::new(footprint.size());
         let loaded = Loaded::read(&mut allowance.meter(stream), Keep::Everything);
-        allowance.verdict().map_err(|shortage| shortage.to_string())?;
+        allowance.check().map_err(|shortage| shortage.to_string())?;
         Ok(loaded.map(|loaded| loaded.store).map_err(|error| error.to_string()))
     };
-    on_own_thread(receive).await
+    on_dedicated_thread(receive).await
 }

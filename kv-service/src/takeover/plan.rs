@@ -40,7 +40,7 @@ struct Run {
 }
 
 impl Position {
-    pub(super) fn of(directory: &EtcdDirectory, name: &str, members: Vec<Member>) -> Self {
+    pub(super) fn from_directory(directory: &EtcdDirectory, name: &str, members: Vec<Member>) -> Self {
         let log = &directory.log;
         let mut tail: Vec<Run> = Vec::new();
         for entry in &log.unapplied {
@@ -104,12 +104,12 @@ impl Plan {
         };
         let runs = positions.iter().flat_map(|position| &position.tail);
         let last = runs.filter(is_on_majority).max_by_key(|run| run.last);
-        let has_all = |position: &&Position| match last {
+        let has_last_entry = |position: &&Position| match last {
             Some(run) => position.holds(run.last, run.term),
             None => position.applied == applied,
         };
         let through = last.map_or(applied, |run| run.last);
-        let candidates = positions.iter().filter(has_all).filter(|position| position.is_contiguous);
+        let candidates = positions.iter().filter(has_last_entry).filter(|position| position.is_contiguous);
         let Some(source) = candidates.max_by_key(|position| position.progress()) else {
             return Err(format!(
                 "no member can replay its WAL up to entry {through}: start etcd once more on all members, and let them \
@@ -133,13 +133,13 @@ impl Plan {
     }
 
     /// Whether a member can reach entry `through` from its own files, in which case its data must equal the source's.
-    pub(super) fn is_reachable_from(&self, position: &Position, others: &[Answer]) -> bool {
-        let reported = others.iter().find_map(|answer| match answer {
-            Answer::Report(report) if report.position.applied == self.through => report.applied_term,
+    pub(super) fn is_reachable_from(&self, position: &Position, others: &[PeerStatus]) -> bool {
+        let reported_term = others.iter().find_map(|status| match status {
+            PeerStatus::Report(report) if report.position.applied == self.through => report.applied_term,
             _ => None,
         });
         // Two logs are known to match only if both the index and the term match [Raft §5.3].
-        let term = self.source().term_of(self.through).or(reported);
+        let term = self.source().term_of(self.through).or(reported_term);
         let has_entry =
             position.applied == self.through || term.is_some_and(|term| position.holds(self.through, term));
         position.is_contiguous && has_entry
@@ -165,7 +165,7 @@ pub(super) struct Report {
 
 /// Another voter's response to the current poll. Older reports are never reused, because etcd may have run there since.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(super) enum PeerStatus {
     Report(Report),
     /// The voter has already switched, using the plan that this member prepared.
     Switched,
@@ -185,23 +185,23 @@ pub(super) enum Action {
 
 /// Decides this member's next step from the responses of all other voters.
 pub(super) fn next_action(
-    own: &Report,
+    local: &Report,
     prepared: Option<&Plan>,
-    others: &[Answer],
+    others: &[PeerStatus],
 ) -> Result<Action, String> {
-    let mut reports = vec![own];
-    for answer in others {
-        match answer {
-            Answer::Report(report) => reports.push(report),
-            Answer::Switched if prepared.is_some() => {
-                return Ok(if own.is_fenced { Action::Switch } else { Action::Fence });
+    let mut reports = vec![local];
+    for status in others {
+        match status {
+            PeerStatus::Report(report) => reports.push(report),
+            PeerStatus::Switched if prepared.is_some() => {
+                return Ok(if local.is_fenced { Action::Switch } else { Action::Fence });
             }
-            Answer::Switched | Answer::Absent(_) => {}
+            PeerStatus::Switched | PeerStatus::Absent(_) => {}
         }
     }
-    let is_complete = reports.len() == others.len() + 1;
+    let all_reported = reports.len() == others.len() + 1;
     let Some(plan) = prepared else {
-        if !is_complete {
+        if !all_reported {
             return Ok(Action::Wait);
         }
         return Plan::new(reports.iter().map(|report| report.position.clone()).collect())
@@ -212,10 +212,10 @@ pub(super) fn next_action(
     if reports.iter().any(|report| plan.position_of(report.position.member_id) != Some(&report.position)) {
         return Ok(Action::Abandon);
     }
-    if !is_complete || reports.iter().any(|report| report.prepared != own.prepared) {
+    if !all_reported || reports.iter().any(|report| report.prepared != local.prepared) {
         return Ok(Action::Wait);
     }
-    if !own.is_fenced {
+    if !local.is_fenced {
         return Ok(Action::Fence);
     }
     Ok(if reports.iter().all(|report| report.is_fenced) { Action::Switch } else { Action::Wait })
@@ -241,20 +241,20 @@ mod tests {
     }
 
     /// Returns the last entry and the source.
-    fn chosen(members: &[(u64, &[u64])]) -> (u64, u64) {
+    fn choose(members: &[(u64, &[u64])]) -> (u64, u64) {
         let positions = (1..).zip(members).map(|(id, (applied, terms))| position(id, *applied, terms));
         let plan = Plan::new(positions.collect()).unwrap();
         (plan.through, plan.source)
     }
 
     #[test]
-    fn an_entry_counts_if_a_database_or_the_logs_of_a_majority_have_it() {
-        assert_eq!(chosen(&[(8, &[2]), (9, &[2]), (7, &[2, 2, 2, 2])]), (10, 2));
-        assert_eq!(chosen(&[(5, &[]), (9, &[2, 2]), (9, &[])]), (9, 3));
-        assert_eq!(chosen(&[(9, &[]), (7, &[2, 2, 2]), (8, &[2, 2])]), (10, 3), "n1 lacks entry 10");
-        assert_eq!(chosen(&[(7, &[2, 2]), (7, &[3, 3]), (7, &[3])]), (8, 3), "the terms of entry 9 differ");
-        assert_eq!(chosen(&[(7, &[2]), (7, &[2]), (7, &[]), (7, &[])]), (7, 4), "half is no majority");
-        assert_eq!(chosen(&[(7, &[2, 3])]), (9, 1));
+    fn an_entry_is_kept_if_applied_anywhere_or_logged_by_a_majority() {
+        assert_eq!(choose(&[(8, &[2]), (9, &[2]), (7, &[2, 2, 2, 2])]), (10, 2));
+        assert_eq!(choose(&[(5, &[]), (9, &[2, 2]), (9, &[])]), (9, 3));
+        assert_eq!(choose(&[(9, &[]), (7, &[2, 2, 2]), (8, &[2, 2])]), (10, 3), "n1 lacks entry 10");
+        assert_eq!(choose(&[(7, &[2, 2]), (7, &[3, 3]), (7, &[3])]), (8, 3), "the terms of entry 9 differ");
+        assert_eq!(choose(&[(7, &[2]), (7, &[2]), (7, &[]), (7, &[])]), (7, 4), "half is no majority");
+        assert_eq!(choose(&[(7, &[2, 3])]), (9, 1));
     }
 
     #[test]
@@ -269,7 +269,7 @@ mod tests {
     fn a_member_is_compared_only_if_it_provably_has_the_last_entry() {
         let source = position(3, 9, &[]);
         let plan = Plan::new(vec![position(1, 7, &[]), position(2, 7, &[]), source.clone()]).unwrap();
-        for (own, applied_term, expected) in [
+        for (local, applied_term, expected) in [
             (position(1, 9, &[]), None, true),
             (position(1, 7, &[2, 3, 3]), Some(3), true),
             (position(1, 7, &[2, 2]), Some(3), false),
@@ -277,7 +277,7 @@ mod tests {
             (position(1, 7, &[2]), Some(3), false),
         ] {
             let report = Report { position: source.clone(), applied_term, prepared: None, is_fenced: false };
-            assert_eq!(plan.is_reachable_from(&own, &[Answer::Report(report)]), expected, "{own:?}");
+            assert_eq!(plan.is_reachable_from(&local, &[PeerStatus::Report(report)]), expected, "{local:?}");
         }
     }
 
@@ -290,20 +290,23 @@ mod tests {
             prepared: (step > 0).then(|| plan.token()),
             is_fenced: step > 1,
         };
-        let action = |own: u8, second: Answer, third: u8| {
-            let others = [second, Answer::Report(report(3, third))];
-            next_action(&report(1, own), (own > 0).then_some(&plan), &others).unwrap()
+        let action = |local: u8, second: PeerStatus, third: u8| {
+            let others = [second, PeerStatus::Report(report(3, third))];
+            next_action(&report(1, local), (local > 0).then_some(&plan), &others).unwrap()
         };
-        let at = |step| Answer::Report(report(2, step));
-        let absent = || Answer::Absent(String::new());
+        let at = |step| PeerStatus::Report(report(2, step));
+        let absent = || PeerStatus::Absent(String::new());
         assert_eq!(action(0, absent(), 0), Action::Wait);
         assert_eq!(action(0, at(0), 1), Action::Prepare(plan.clone()));
         assert_eq!([action(1, at(0), 1), action(1, absent(), 2)], [Action::Wait, Action::Wait]);
         assert_eq!(action(1, at(1), 2), Action::Fence);
         assert_eq!([action(2, at(1), 2), action(2, absent(), 2)], [Action::Wait, Action::Wait]);
-        assert_eq!([action(2, at(2), 2), action(2, Answer::Switched, 2)], [Action::Switch, Action::Switch]);
+        assert_eq!(
+            [action(2, at(2), 2), action(2, PeerStatus::Switched, 2)],
+            [Action::Switch, Action::Switch]
+        );
 
-        let has_run_etcd = Answer::Report(Report { position: position(2, 8, &[]), ..report(2, 0) });
+        let has_run_etcd = PeerStatus::Report(Report { position: position(2, 8, &[]), ..report(2, 0) });
         assert_eq!(action(2, has_run_etcd, 2), Action::Abandon);
     }
 }

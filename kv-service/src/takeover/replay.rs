@@ -74,12 +74,12 @@ pub(super) fn apply<'a>(
     let alarms = alarms.iter().map(|alarm| (alarm.alarm, alarm.member_id)).collect();
     let mut replay = Replay { store, alarms, auth_revision };
     for entry in entries {
-        replay.entry(entry).map_err(|what| uncertain(entry, what))?;
+        replay.apply_entry(entry).map_err(|what| uncertain_entry_error(entry, what))?;
     }
     Ok(())
 }
 
-pub(super) fn uncertain(entry: &Unapplied, what: Uncertain) -> String {
+pub(super) fn uncertain_entry_error(entry: &Unapplied, what: Uncertain) -> String {
     format!(
         "etcd's database lacks entry {} of its WAL, and kvd cannot replay that entry because it is {what}. To \
          make etcd apply the entry, start etcd on all members and write any key. Then stop etcd, using only \
@@ -93,12 +93,12 @@ impl Replay<'_> {
         self.alarms.iter().any(|(active, _)| *active == i32::from(kind))
     }
 
-    fn entry(&mut self, entry: &Unapplied) -> Result<(), Uncertain> {
-        let Some(bytes) = &entry.request else { return Ok(()) };
+    fn apply_entry(&mut self, apply_entry: &Unapplied) -> Result<(), Uncertain> {
+        let Some(bytes) = &apply_entry.request else { return Ok(()) };
         let request = Request::decode(bytes.clone());
-        if !entry.is_change() {
+        if !apply_entry.is_change() {
             if let Ok(Request { alarm: Some(alarm), .. }) = request {
-                self.alarm(&alarm);
+                self.apply_alarm(&alarm);
             }
             return Ok(());
         }
@@ -109,11 +109,11 @@ impl Replay<'_> {
         if self.has_alarm(AlarmType::Corrupt) {
             Err("a write made while the CORRUPT alarm was active")
         } else if let Some(put) = request.put {
-            self.transaction(&header, &single(Step::RequestPut(put)), false)
+            self.apply_transaction(&header, &single(Step::RequestPut(put)), false)
         } else if let Some(delete) = request.delete {
-            self.transaction(&header, &single(Step::RequestDeleteRange(delete)), false)
+            self.apply_transaction(&header, &single(Step::RequestDeleteRange(delete)), false)
         } else if let Some(transaction) = request.transaction {
-            self.transaction(&header, &transaction, true)
+            self.apply_transaction(&header, &transaction, true)
         } else if let Some(CompactionRequest { revision, .. }) = request.compaction {
             self.run(None, &Command::Compact { revision: u64::try_from(revision).unwrap_or(0) }).map(drop)
         } else if let Some(grant) = request.grant {
@@ -127,7 +127,7 @@ impl Replay<'_> {
         }
     }
 
-    fn alarm(&mut self, request: &AlarmRequest) {
+    fn apply_alarm(&mut self, request: &AlarmRequest) {
         let alarm = (request.alarm, request.member_id);
         match request.action() {
             AlarmAction::Activate => _ = self.alarms.insert(alarm),
@@ -146,7 +146,12 @@ impl Replay<'_> {
         (header.auth_revision >= self.auth_revision).then_some(user)
     }
 
-    fn transaction(&mut self, header: &Header, request: &TxnRequest, is_txn: bool) -> Result<(), Uncertain> {
+    fn apply_transaction(
+        &mut self,
+        header: &Header,
+        request: &TxnRequest,
+        is_txn: bool,
+    ) -> Result<(), Uncertain> {
         // Under NOSPACE, etcd refuses a put in either branch, but does not look into nested transactions.
         let mut steps = request.success.iter().chain(&request.failure);
         let has_put = steps.any(|step| matches!(step.request, Some(Step::RequestPut(_))));
@@ -154,7 +159,7 @@ impl Replay<'_> {
             return Ok(());
         }
         let transaction = admitted_transaction(request).ok_or("an invalid transaction")?;
-        let depends_on_release = is_txn && has_checks_of_newer_releases(&transaction);
+        let depends_on_release = is_txn && has_release_dependent_checks(&transaction);
         let outcome = match self.user(header) {
             Some(user) => self.run(Some(user), &Command::Transaction(transaction))?,
             None => return Ok(()),
@@ -210,7 +215,7 @@ impl Replay<'_> {
 
 /// Whether the permission check depends on the etcd release. Older releases do not check nested transactions, or the
 /// lease and previous-value options of a put inside a transaction.
-fn has_checks_of_newer_releases(transaction: &Transaction<'_>) -> bool {
+fn has_release_dependent_checks(transaction: &Transaction<'_>) -> bool {
     transaction.then.iter().chain(&transaction.or_else).any(|operation| match operation {
         Operation::Put(put) => put.previous || put.lease != Some(0),
         other => matches!(other, Operation::Transaction(_)),
@@ -231,7 +236,7 @@ mod tests {
         Request { alarm: Some(alarm), ..Request::default() }
     }
 
-    fn replayed(requests: Vec<Option<Vec<u8>>>) -> Result<Vec<Vec<u8>>, String> {
+    fn keys_after_replay(requests: Vec<Option<Vec<u8>>>) -> Result<Vec<Vec<u8>>, String> {
         let mut store = Builder::new(0, Keep::Everything).finish(raft_core::LogIndex(1)).store;
         let entry = |(index, request): (u64, Option<Vec<u8>>)| Unapplied {
             index,
@@ -244,10 +249,10 @@ mod tests {
     }
 
     #[test]
-    fn a_put_during_the_alarm_nospace_has_no_effect() {
+    fn a_put_under_a_nospace_alarm_has_no_effect() {
         let requests =
             [put("a"), nospace(AlarmAction::Activate), put("b"), nospace(AlarmAction::Deactivate), put("c")];
-        let keys = replayed(requests.iter().map(|request| Some(request.encode_to_vec())).collect());
+        let keys = keys_after_replay(requests.iter().map(|request| Some(request.encode_to_vec())).collect());
         assert_eq!(keys.unwrap(), [b"a", b"c"]);
     }
 
@@ -255,7 +260,9 @@ mod tests {
     fn a_change_of_users_stops_the_replay() {
         let add_user = b"\xe2\x44\x00".to_vec();
         assert!(
-            replayed(vec![None, Some(Vec::new()), Some(add_user)]).unwrap_err().contains("users or roles")
+            keys_after_replay(vec![None, Some(Vec::new()), Some(add_user)])
+                .unwrap_err()
+                .contains("users or roles")
         );
     }
 }

@@ -21,8 +21,8 @@ pub(super) struct Source {
 impl Source {
     pub(super) fn new(directory: EtcdDirectory, settings: &TakeoverConfig) -> Result<Self, String> {
         let members = checks::members(&directory, settings)?;
-        let position = Position::of(&directory, &settings.name, members);
-        Ok(Self { directory, position, is_alone: settings.is_alone, converted: Mutex::default() })
+        let position = Position::from_directory(&directory, &settings.name, members);
+        Ok(Self { directory, position, is_alone: settings.force_new_cluster, converted: Mutex::default() })
     }
 
     /// Measures the database without holding its values in memory. Also returns warnings about data that cannot be
@@ -36,7 +36,7 @@ impl Source {
     pub(super) fn check_members(&self, through: u64, voters: &[Member]) -> Result<(), String> {
         match self.directory.log.unapplied.iter().rfind(|entry| entry.request.is_none()) {
             Some(change) if !self.is_alone && !self.directory.has_voters(through, voters) => {
-                Err(replay::uncertain(change, "a membership change"))
+                Err(replay::uncertain_entry_error(change, "a membership change"))
             }
             _ => Ok(()),
         }
@@ -45,7 +45,7 @@ impl Source {
     /// Returns the state after the entry `through`.
     pub(super) fn replay(&self, through: u64) -> Result<Store, String> {
         let EtcdDirectory { log, alarms, auth_revision, .. } = &self.directory;
-        let (loaded, _warnings) = self.directory.read_database(Keep::Everything).map_err(reason)?;
+        let (loaded, _warnings) = self.directory.read_database(Keep::Everything).map_err(error_cause)?;
         let mut store = loaded.store;
         let entries = log.unapplied.iter().take_while(|entry| entry.index <= through);
         replay::apply(&mut store, alarms, *auth_revision, entries)?;
@@ -66,7 +66,7 @@ impl Source {
 }
 
 /// Extracts the cause from an error, without the path and advice that the takeover's own message supplies.
-pub(super) fn reason(error: BackupError) -> String {
+pub(super) fn error_cause(error: BackupError) -> String {
     if let BackupError::Read { source, .. } = &error
         && let Some(Unusable(reason)) = source.get_ref().and_then(|inner| inner.downcast_ref())
     {

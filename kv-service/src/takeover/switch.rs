@@ -17,22 +17,22 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
 use super::fence::Fence;
-use crate::node::layout::{self, ETCD_LOG, MEMBER, UNFINISHED, aside, displaced_member};
+use crate::node::layout::{self, ETCD_WAL, MEMBER, TAKEOVER_STAGING, displaced_member, old_etcd_path};
 
-/// The file in [`UNFINISHED`] that records the plan. Its presence marks the staged data as complete.
+/// The file in [`TAKEOVER_STAGING`] that records the plan. Its presence marks the staged data as complete.
 pub(super) const PLAN: &str = "plan.json";
 
-pub(crate) fn is_decided(dir: &Path) -> bool {
+pub(crate) fn is_committed(dir: &Path) -> bool {
     displaced_member(dir).is_some()
 }
 
 /// Commits the takeover by swapping the `member` entries. This is the point of no return.
-pub(super) fn decide(dir: &Path) -> io::Result<()> {
-    let unfinished = dir.join(UNFINISHED);
-    let prepared = unfinished.join(MEMBER);
-    match renameat_with(CWD, &prepared, CWD, dir.join(MEMBER), RenameFlags::EXCHANGE) {
+pub(super) fn commit(dir: &Path) -> io::Result<()> {
+    let staging_dir = dir.join(TAKEOVER_STAGING);
+    let staged_member = staging_dir.join(MEMBER);
+    match renameat_with(CWD, &staged_member, CWD, dir.join(MEMBER), RenameFlags::EXCHANGE) {
         Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
-            fs::rename(dir.join(MEMBER), aside(&unfinished, prepared.is_dir()))
+            fs::rename(dir.join(MEMBER), old_etcd_path(&staging_dir, staged_member.is_dir()))
         }
         exchanged => Ok(exchanged?),
     }
@@ -40,31 +40,31 @@ pub(super) fn decide(dir: &Path) -> io::Result<()> {
 
 /// Moves everything from the temporary directory into the data directory. Returns the new path of etcd's files.
 pub(crate) fn complete(dir: &Path) -> io::Result<PathBuf> {
-    let unfinished = dir.join(UNFINISHED);
-    let etcd = displaced_member(dir).ok_or(io::ErrorKind::NotFound)?;
-    File::open(&unfinished)?.sync_all()?;
+    let staging_dir = dir.join(TAKEOVER_STAGING);
+    let etcd_files = displaced_member(dir).ok_or(io::ErrorKind::NotFound)?;
+    File::open(&staging_dir)?.sync_all()?;
     File::open(dir)?.sync_all()?;
-    Fence::of(&etcd.join(ETCD_LOG)).lift()?;
+    Fence::new(&etcd_files.join(ETCD_WAL)).lift()?;
     let mut names = Vec::new();
-    for file in unfinished.read_dir()? {
+    for file in staging_dir.read_dir()? {
         names.push(file?.file_name());
     }
     // Move `member` first, because it keeps etcd from starting. Move etcd's files last, because their presence tells the
     // next startup to finish the moves (invariant `one owner`).
-    names.sort_by_key(|name| (unfinished.join(name) == etcd, name != MEMBER));
+    names.sort_by_key(|name| (staging_dir.join(name) == etcd_files, name != MEMBER));
     for name in names {
-        let path = unfinished.join(&name);
+        let path = staging_dir.join(&name);
         if name == PLAN {
             fs::remove_file(path)?;
-        } else if path == etcd {
-            fs::rename(path, aside(dir, dir.join(MEMBER).is_dir()))?;
+        } else if path == etcd_files {
+            fs::rename(path, old_etcd_path(dir, dir.join(MEMBER).is_dir()))?;
         } else {
             fs::rename(path, dir.join(&name))?;
         }
         File::open(dir)?.sync_all()?;
     }
-    fs::remove_dir_all(unfinished)?;
-    Ok(aside(dir, layout::data(dir) != dir))
+    fs::remove_dir_all(staging_dir)?;
+    Ok(old_etcd_path(dir, layout::storage_dir(dir) != dir))
 }
 
 #[cfg(test)]
@@ -73,60 +73,64 @@ mod tests {
     use crate::node::layout::{Contents, ETCD_DATABASE};
 
     /// Prepares a directory with etcd's data, and its copy.
-    fn prepared(nests: bool) -> tempfile::TempDir {
+    fn staged_takeover(is_nested: bool) -> tempfile::TempDir {
         let directory = tempfile::tempdir().unwrap();
         let member = directory.path().join(MEMBER);
         fs::create_dir_all(member.join("snap")).unwrap();
         fs::write(member.join(ETCD_DATABASE), "etcd").unwrap();
-        Fence::of(&member.join(ETCD_LOG)).set().unwrap();
-        let unfinished = directory.path().join(UNFINISHED);
-        if nests {
-            layout::nest(&unfinished).unwrap();
+        Fence::new(&member.join(ETCD_WAL)).set().unwrap();
+        let staging_dir = directory.path().join(TAKEOVER_STAGING);
+        if is_nested {
+            layout::create_nested(&staging_dir).unwrap();
         }
-        fs::create_dir_all(layout::data(&unfinished).join("log")).unwrap();
-        layout::mark(&unfinished).unwrap();
-        fs::write(unfinished.join(PLAN), "").unwrap();
+        fs::create_dir_all(layout::storage_dir(&staging_dir).join("log")).unwrap();
+        layout::write_markers(&staging_dir).unwrap();
+        fs::write(staging_dir.join(PLAN), "").unwrap();
         assert!(
-            !is_decided(directory.path()),
+            !is_committed(directory.path()),
             "without etcd's files, the temporary directory can be incomplete"
         );
         directory
     }
 
-    fn check_completion(dir: &Path, nests: bool) {
-        assert!(is_decided(dir));
-        let kept = complete(dir).unwrap();
-        assert_eq!(Contents::of(dir), if nests { Contents::Nested } else { Contents::Flat });
-        assert!(layout::data(dir).join("log").exists() && !dir.join(UNFINISHED).exists());
-        assert_eq!(kept, aside(dir, nests));
-        assert!(kept.join(ETCD_DATABASE).exists() && !Fence::of(&kept.join(ETCD_LOG)).is_set());
+    fn check_completion(dir: &Path, is_nested: bool) {
+        assert!(is_committed(dir));
+        let etcd_archive = complete(dir).unwrap();
+        assert_eq!(Contents::detect(dir), if is_nested { Contents::Nested } else { Contents::Flat });
+        assert!(layout::storage_dir(dir).join("log").exists() && !dir.join(TAKEOVER_STAGING).exists());
+        assert_eq!(etcd_archive, old_etcd_path(dir, is_nested));
+        assert!(
+            etcd_archive.join(ETCD_DATABASE).exists() && !Fence::new(&etcd_archive.join(ETCD_WAL)).is_set()
+        );
         assert!(!dir.join(PLAN).exists());
     }
 
     #[test]
     fn the_next_start_completes_an_interrupted_takeover() {
-        for (nests, moved) in [(true, &[][..]), (false, &[]), (false, &["log"])] {
-            let directory = prepared(nests);
+        for (is_nested, moved) in [(true, &[][..]), (false, &[]), (false, &["log"])] {
+            let directory = staged_takeover(is_nested);
             let dir = directory.path();
-            decide(dir).unwrap();
+            commit(dir).unwrap();
             for name in moved {
-                fs::rename(dir.join(UNFINISHED).join(name), dir.join(name)).unwrap();
+                fs::rename(dir.join(TAKEOVER_STAGING).join(name), dir.join(name)).unwrap();
             }
-            check_completion(dir, nests);
+            check_completion(dir, is_nested);
         }
     }
 
     #[test]
     fn startup_completes_a_two_rename_takeover_from_0_1_4() {
-        for (nests, moved) in [(true, &[][..]), (false, &[]), (false, &[MEMBER]), (false, &[MEMBER, "log"])] {
-            let directory = prepared(nests);
+        for (is_nested, moved) in
+            [(true, &[][..]), (false, &[]), (false, &[MEMBER]), (false, &[MEMBER, "log"])]
+        {
+            let directory = staged_takeover(is_nested);
             let dir = directory.path();
-            let unfinished = dir.join(UNFINISHED);
-            fs::rename(dir.join(MEMBER), aside(&unfinished, nests)).unwrap();
+            let staging_dir = dir.join(TAKEOVER_STAGING);
+            fs::rename(dir.join(MEMBER), old_etcd_path(&staging_dir, is_nested)).unwrap();
             for name in moved {
-                fs::rename(unfinished.join(name), dir.join(name)).unwrap();
+                fs::rename(staging_dir.join(name), dir.join(name)).unwrap();
             }
-            check_completion(dir, nests);
+            check_completion(dir, is_nested);
         }
     }
 }

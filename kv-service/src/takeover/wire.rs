@@ -26,13 +26,13 @@ pub(super) const MAX_FRAME_BYTES: usize = 256 << 10;
 const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends the first message of a connection.
-pub(super) async fn open(stream: &mut BoxStream, message: &impl Serialize) -> io::Result<()> {
+pub(super) async fn send_first(stream: &mut BoxStream, message: &impl Serialize) -> io::Result<()> {
     stream.write_all(PREAMBLE).await?;
     write_frame(stream, &serde_json::to_vec(message)?).await
 }
 
 /// Receives the first message of a connection.
-pub(super) async fn accept<T: DeserializeOwned>(stream: &mut BoxStream) -> io::Result<T> {
+pub(super) async fn receive_first<T: DeserializeOwned>(stream: &mut BoxStream) -> io::Result<T> {
     let mut preamble = [0; PREAMBLE.len()];
     stream.read_exact(&mut preamble).await?;
     if preamble != *PREAMBLE {

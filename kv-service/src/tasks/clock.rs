@@ -25,25 +25,25 @@ use raft_core::types::Term;
 use tokio::time::{sleep, timeout};
 
 use crate::store::wall_clock::WallClock;
-use crate::store::{self, Store, VERSION_5, encode_head};
+use crate::store::{self, Store, VERSION_5, encode_header};
 
 /// The pause before the next attempt to read the cluster time.
-const PAUSE: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The interval between two calls of [`ClusterTime::tick`].
-const TICK: Duration = Duration::from_millis(100);
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The cluster time, as a leader calculates it.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClusterTime {
     anchor: Option<Anchor>,
     /// How long the process had been running at the last tick, excluding long suspensions.
-    run: Duration,
+    uptime: Duration,
     /// The local time of the last tick.
     ticked_at: Time,
     /// The maximum that one tick adds to `run`. A longer gap between ticks is treated as a
     /// suspension of the process.
-    longest_step: Duration,
+    max_step: Duration,
 }
 
 /// The starting point from which the leader of `term` calculates the cluster time: the cluster time
@@ -52,31 +52,31 @@ pub struct ClusterTime {
 struct Anchor {
     term: Term,
     cluster_micros: u64,
-    run: Duration,
+    uptime: Duration,
 }
 
 impl ClusterTime {
     /// Creates a clock without an anchor. Between two calls of [`tick`](Self::tick), the clock
-    /// advances by at most `longest_step`.
+    /// advances by at most `max_step`.
     #[must_use]
-    pub fn new(longest_step: Duration, now: Time) -> Self {
-        Self { longest_step, ticked_at: now, ..Self::default() }
+    pub fn new(max_step: Duration, now: Time) -> Self {
+        Self { max_step, ticked_at: now, ..Self::default() }
     }
 
-    /// Advances the clock by the time since the last tick, but by at most `longest_step`.
+    /// Advances the clock by the time since the last tick, but by at most `max_step`.
     pub fn tick(&mut self, now: Time) {
-        (self.run, self.ticked_at) = (self.run_at(now), now);
+        (self.uptime, self.ticked_at) = (self.uptime_at(now), now);
     }
 
-    fn run_at(&self, now: Time) -> Duration {
-        self.run + now.saturating_since(self.ticked_at).min(self.longest_step)
+    fn uptime_at(&self, now: Time) -> Duration {
+        self.uptime + now.saturating_since(self.ticked_at).min(self.max_step)
     }
 
     /// Records that the cluster time was `cluster_micros` at the local time `at`. This pair is the anchor,
     /// from which all cluster times in `term` are calculated. Does nothing if `term` already has an anchor.
     pub fn anchor(&mut self, term: Term, cluster_micros: u64, at: Time) {
         if self.anchor.is_none_or(|anchor| anchor.term < term) {
-            self.anchor = Some(Anchor { term, cluster_micros, run: self.run_at(at) });
+            self.anchor = Some(Anchor { term, cluster_micros, uptime: self.uptime_at(at) });
         }
     }
 
@@ -90,7 +90,7 @@ impl ClusterTime {
     #[must_use]
     pub fn micros(&self, term: Term, now: Time) -> u64 {
         let Some(anchor) = self.anchor.filter(|anchor| anchor.term == term) else { return 0 };
-        let elapsed = self.run_at(now).saturating_sub(anchor.run).as_micros();
+        let elapsed = self.uptime_at(now).saturating_sub(anchor.uptime).as_micros();
         anchor.cluster_micros.saturating_add(u64::try_from(elapsed).unwrap_or(u64::MAX))
     }
 }
@@ -107,7 +107,7 @@ pub struct ClusterClock {
 
 impl ClusterClock {
     /// Creates a cluster clock that measures time with `clock`.
-    pub(crate) fn on(clock: Clock, wall: Option<WallClock>) -> Self {
+    pub(crate) fn new(clock: Clock, wall: Option<WallClock>) -> Self {
         Self { clock, wall, ..Self::default() }
     }
 
@@ -156,23 +156,23 @@ impl ClusterClock {
         let envelope = Envelope { tag: None, user: UserId::CLUSTER, cluster_time_micros: self.micros(term) };
         let version =
             || node.observe().borrow().configuration.as_ref().map(|members| members.cluster_version());
-        let head = encode_head(&envelope, false, self.wall_ms(version));
+        let head = encode_header(&envelope, false, self.wall_ms(version));
         node.propose(node::Command { head, body: body.into() }).await
     }
 }
 
 /// Ticks the clock. Each time this node becomes the leader, reads the cluster time from the store
 /// and continues from that time. Returns when the node has stopped.
-pub async fn run(clock: ClusterClock, node: NodeHandle<Store>, longest_step: Duration) {
-    *clock.time() = ClusterTime::new(longest_step, clock.clock.now());
+pub async fn run(clock: ClusterClock, node: NodeHandle<Store>, max_step: Duration) {
+    *clock.time() = ClusterTime::new(max_step, clock.clock.now());
     let mut observed = node.observe();
     loop {
-        let (term, leads) = {
+        let (term, is_leader) = {
             let observation = observed.borrow_and_update();
             (observation.term, observation.own_term_committed)
         };
         clock.time().tick(clock.clock.now());
-        if leads && !clock.time().is_anchored(term) {
+        if is_leader && !clock.time().is_anchored(term) {
             // This read waits until the no-op entry of the term is applied.
             match node.read(Consistency::Linearizable, |store| store.stats().cluster_time_micros).await {
                 Ok(micros) => clock.time().anchor(term, micros, clock.clock.now()),
@@ -180,19 +180,22 @@ pub async fn run(clock: ClusterClock, node: NodeHandle<Store>, longest_step: Dur
                 // The loop repeats the read until it succeeds or the term is over.
                 Err(error) => {
                     tracing::debug!(%term, %error, "cannot read the cluster time yet; retrying");
-                    sleep(PAUSE).await;
+                    sleep(RETRY_DELAY).await;
                     continue;
                 }
             }
         }
-        if leads && let Some(status) = node.status().await {
+        if is_leader && let Some(status) = node.status().await {
             // Wait for the entry being applied, so that a slow command delays the next tick and is treated as a
             // suspension.
             _ = node.wait_applied(status.applied.index.next().min(status.raft.commit_index)).await;
         }
         // Only a leader has a cluster time to advance.
-        let changed =
-            if leads { timeout(TICK, observed.changed()).await } else { Ok(observed.changed().await) };
+        let changed = if is_leader {
+            timeout(TICK_INTERVAL, observed.changed()).await
+        } else {
+            Ok(observed.changed().await)
+        };
         if let Ok(Err(_stopped)) = changed {
             return;
         }
@@ -202,8 +205,8 @@ pub async fn run(clock: ClusterClock, node: NodeHandle<Store>, longest_step: Dur
 /// The same as [`run`].
 #[doc(hidden)]
 #[deprecated(note = "use `clock::run`")]
-pub async fn keep(clock: ClusterClock, node: NodeHandle<Store>, longest_step: Duration) {
-    run(clock, node, longest_step).await;
+pub async fn keep(clock: ClusterClock, node: NodeHandle<Store>, max_step: Duration) {
+    run(clock, node, max_step).await;
 }
 
 #[cfg(test)]
@@ -246,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn time_in_which_the_process_was_suspended_counts_only_for_one_step() {
+    fn a_suspension_advances_the_time_by_at_most_one_step() {
         let mut time = ClusterTime::new(Duration::from_millis(500), at(0));
         time.anchor(Term(3), 0, at(0));
         for tick in 1..=10 {

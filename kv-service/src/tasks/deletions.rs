@@ -11,18 +11,18 @@ use tokio::time::Instant;
 
 /// How long deleted values are retained under the default history limit, so that an operator can notice and undo a
 /// mistake.
-pub(crate) const UNDO_STAY: Duration = Duration::from_secs(3600);
+pub(crate) const UNDO_RETENTION: Duration = Duration::from_secs(3600);
 
 /// How long deleted values are retained under an explicit history limit. Without this grace period, a large deletion
 /// would trigger a compaction that aborts all watches and scans.
-pub(crate) const WATCH_STAY: Duration = Duration::from_secs(30);
+pub(crate) const WATCH_RETENTION: Duration = Duration::from_secs(30);
 
 /// How long deleted values are retained after a compaction at the deletion's own revision. Watches can still read that
 /// revision.
-const COMPACTED_STAY: Duration = Duration::from_secs(10);
+const COMPACTED_RETENTION: Duration = Duration::from_secs(10);
 
 /// The minimum sampling interval while the store is shrinking.
-const SAMPLE_EVERY: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
 struct Sample {
@@ -35,7 +35,7 @@ struct Sample {
 /// later ones.
 #[derive(Debug)]
 pub(super) struct Deletions {
-    stay: Duration,
+    retention: Duration,
     started_at: Instant,
     sizes: VecDeque<Sample>,
     /// How far the size later fell below a sample in `sizes`, with that sample's time and revision.
@@ -44,23 +44,23 @@ pub(super) struct Deletions {
 }
 
 impl Deletions {
-    pub(super) const fn new(stay: Duration, now: Instant) -> Self {
-        Self { stay, started_at: now, sizes: VecDeque::new(), falls: VecDeque::new(), inherited: None }
+    pub(super) const fn new(retention: Duration, now: Instant) -> Self {
+        Self { retention, started_at: now, sizes: VecDeque::new(), falls: VecDeque::new(), inherited: None }
     }
 
     /// Records a sample. `live` is the total size of the current keys and values.
-    pub(super) fn measured(&mut self, now: Instant, live: u64, revision: u64, oldest_revision: u64) {
+    pub(super) fn record_size(&mut self, now: Instant, live: u64, revision: u64, oldest_revision: u64) {
         if let Some(inherited) = self.inherited.as_mut().filter(|fall| fall.revision < oldest_revision) {
             inherited.bytes = 0;
         }
-        let stay = self.stay;
-        let is_over = |sample: &mut Sample| {
-            sample.at + if sample.revision < oldest_revision { COMPACTED_STAY } else { stay } < now
+        let retention = self.retention;
+        let is_expired = |sample: &mut Sample| {
+            sample.at + if sample.revision < oldest_revision { COMPACTED_RETENTION } else { retention } < now
         };
-        while self.sizes.pop_front_if(is_over).is_some() {}
-        while self.falls.pop_front_if(is_over).is_some() {}
+        while self.sizes.pop_front_if(is_expired).is_some() {}
+        while self.falls.pop_front_if(is_expired).is_some() {}
         while self.sizes.pop_back_if(|sample| sample.bytes <= live).is_some() {}
-        if self.sizes.back().is_none_or(|last| now >= last.at + SAMPLE_EVERY) {
+        if self.sizes.back().is_none_or(|last| now >= last.at + SAMPLE_INTERVAL) {
             self.sizes.push_back(Sample { at: now, revision, bytes: live });
         }
         let fall = Sample { bytes: self.sizes[0].bytes - live, ..self.sizes[0] };
@@ -72,7 +72,9 @@ impl Deletions {
 
     /// Whether the history may contain a deletion from before startup that should still be kept.
     pub(super) fn may_inherit(&self) -> bool {
-        self.stay == UNDO_STAY && self.inherited.is_none() && self.started_at.elapsed() < self.stay
+        self.retention == UNDO_RETENTION
+            && self.inherited.is_none()
+            && self.started_at.elapsed() < self.retention
     }
 
     /// Records a fall that happened before startup, at or before `revision`. Its time is unknown, so retention is
@@ -84,7 +86,7 @@ impl Deletions {
     /// The bytes by which the history may exceed its limit.
     pub(super) fn allowance(&self, now: Instant) -> u64 {
         let seen = self.falls.front().map(|fall| fall.bytes);
-        let inherited = self.inherited.filter(|fall| now < fall.at + self.stay).map(|fall| fall.bytes);
+        let inherited = self.inherited.filter(|fall| now < fall.at + self.retention).map(|fall| fall.bytes);
         // A key takes up to a third more memory in the history than it did before its deletion.
         seen.max(inherited).unwrap_or(0) / 3 * 4
     }
@@ -95,12 +97,17 @@ mod tests {
     use super::*;
 
     /// Measures the size at each second, and returns the allowances. `compacted_at` is a second, and so is a revision.
-    fn allowances(stay: Duration, seconds: u64, compacted_at: u64, live: impl Fn(u64) -> u64) -> Vec<u64> {
+    fn allowances(
+        retention: Duration,
+        seconds: u64,
+        compacted_at: u64,
+        live: impl Fn(u64) -> u64,
+    ) -> Vec<u64> {
         let start = Instant::now();
-        let mut deletions = Deletions::new(stay, start);
+        let mut deletions = Deletions::new(retention, start);
         let measure = |second| {
             let now = start + Duration::from_secs(second);
-            deletions.measured(
+            deletions.record_size(
                 now,
                 live(second),
                 second,
@@ -113,34 +120,39 @@ mod tests {
 
     #[test]
     fn a_large_deletion_stays_for_an_hour_even_if_the_store_grows_again() {
-        let found =
-            allowances(UNDO_STAY, 4000, u64::MAX, |second| if (10..20).contains(&second) { 0 } else { 3000 });
-        assert_eq!([9, 10, 3609, 3610].map(|second| found[second]), [0, 4000, 4000, 0]);
+        let by_second =
+            allowances(
+                UNDO_RETENTION,
+                4000,
+                u64::MAX,
+                |second| if (10..20).contains(&second) { 0 } else { 3000 },
+            );
+        assert_eq!([9, 10, 3609, 3610].map(|second| by_second[second]), [0, 4000, 4000, 0]);
     }
 
     #[test]
-    fn an_own_limit_or_a_compaction_shortens_the_stay() {
+    fn an_explicit_limit_or_a_compaction_shortens_retention() {
         let live = |second| if second < 10 { 3000 } else { 0 };
-        let limited = allowances(WATCH_STAY, 100, u64::MAX, live);
-        let compacted = allowances(UNDO_STAY, 100, 10, live);
+        let limited = allowances(WATCH_RETENTION, 100, u64::MAX, live);
+        let compacted = allowances(UNDO_RETENTION, 100, 10, live);
         assert_eq!([limited[39], limited[40], compacted[19], compacted[20]], [4000, 0, 4000, 0]);
     }
 
     #[test]
     fn steady_churn_adds_nothing() {
-        let found = allowances(UNDO_STAY, 20_000, u64::MAX, |second| 1_000_000 + second % 7 * 50);
-        assert_eq!(found.into_iter().max(), Some(400));
+        let by_second = allowances(UNDO_RETENTION, 20_000, u64::MAX, |second| 1_000_000 + second % 7 * 50);
+        assert_eq!(by_second.into_iter().max(), Some(400));
     }
 
     #[test]
-    fn a_restart_keeps_what_the_earlier_leader_has_kept() {
+    fn a_deletion_from_before_a_restart_is_retained() {
         let start = Instant::now();
-        assert!(!Deletions::new(WATCH_STAY, start).may_inherit());
-        let mut deletions = Deletions::new(UNDO_STAY, start);
+        assert!(!Deletions::new(WATCH_RETENTION, start).may_inherit());
+        let mut deletions = Deletions::new(UNDO_RETENTION, start);
         deletions.inherit(300, 7);
         assert!(!deletions.may_inherit());
-        assert_eq!([start, start + UNDO_STAY].map(|now| deletions.allowance(now)), [400, 0]);
-        deletions.measured(start, 0, 9, 8);
+        assert_eq!([start, start + UNDO_RETENTION].map(|now| deletions.allowance(now)), [400, 0]);
+        deletions.record_size(start, 0, 9, 8);
         assert_eq!(deletions.allowance(start), 0, "a compaction has removed the deletion");
     }
 }

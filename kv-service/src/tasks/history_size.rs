@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::deletions::{Deletions, UNDO_STAY};
+use super::deletions::{Deletions, UNDO_RETENTION};
 use super::retention::{Limits, live_bytes};
 use crate::store::Stats;
 
@@ -23,13 +23,13 @@ use crate::store::Stats;
 const MIN_SHARE_BYTES: u64 = 24 << 20;
 
 /// How often to log that memory limits the history.
-const REMINDER: Duration = Duration::from_secs(24 * 3600);
+const REMINDER_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) struct HistorySize {
-    beyond_setting: Deletions,
-    beyond_share: Deletions,
+    setting_grace: Deletions,
+    share_grace: Deletions,
     /// The largest store that fits in the voters' memory.
-    ceiling: u64,
+    capacity: u64,
     now: Instant,
     remind_at: Instant,
 }
@@ -39,79 +39,79 @@ const fn seven_eighths(bytes: u64) -> u64 {
 }
 
 impl HistorySize {
-    /// `deleted_stay` is how long the history may exceed `--history-size` after a large deletion.
-    pub(super) const fn new(deleted_stay: Duration, now: Instant) -> Self {
+    /// `deletion_retention` is how long the history may exceed `--history-size` after a large deletion.
+    pub(super) const fn new(deletion_retention: Duration, now: Instant) -> Self {
         Self {
-            beyond_setting: Deletions::new(deleted_stay, now),
-            beyond_share: Deletions::new(UNDO_STAY, now),
-            ceiling: u64::MAX,
+            setting_grace: Deletions::new(deletion_retention, now),
+            share_grace: Deletions::new(UNDO_RETENTION, now),
+            capacity: u64::MAX,
             now,
             remind_at: now,
         }
     }
 
-    pub(super) fn measured(&mut self, now: Instant, stats: &Stats, ceiling: u64) {
+    pub(super) fn record_stats(&mut self, now: Instant, stats: &Stats, capacity: u64) {
         self.now = now;
-        self.ceiling = ceiling;
-        for deletions in [&mut self.beyond_setting, &mut self.beyond_share] {
-            deletions.measured(now, live_bytes(stats), stats.revision, stats.oldest_revision);
+        self.capacity = capacity;
+        for deletions in [&mut self.setting_grace, &mut self.share_grace] {
+            deletions.record_size(now, live_bytes(stats), stats.revision, stats.oldest_revision);
         }
     }
 
     /// Whether the next compaction could discard a deletion made before this process started.
     pub(super) fn must_inherit(&self, limits: &Limits, stats: &Stats) -> bool {
-        (self.beyond_setting.may_inherit() && stats.history_bytes > limits.history_bytes)
-            || (self.beyond_share.may_inherit() && stats.history_bytes > self.share(stats))
+        (self.setting_grace.may_inherit() && stats.history_bytes > limits.history_bytes)
+            || (self.share_grace.may_inherit() && stats.history_bytes > self.memory_share(stats))
     }
 
     /// See [`Deletions::inherit`].
     pub(super) fn inherit(&mut self, fall: u64, revision: u64) {
-        for deletions in [&mut self.beyond_setting, &mut self.beyond_share] {
+        for deletions in [&mut self.setting_grace, &mut self.share_grace] {
             if deletions.may_inherit() {
                 deletions.inherit(fall, revision);
             }
         }
     }
 
-    fn share(&self, stats: &Stats) -> u64 {
-        let least = MIN_SHARE_BYTES.min(self.ceiling / 2);
-        (self.ceiling.saturating_sub(live_bytes(stats)) / 8 * 3).max(least)
+    fn memory_share(&self, stats: &Stats) -> u64 {
+        let min = MIN_SHARE_BYTES.min(self.capacity / 2);
+        (self.capacity.saturating_sub(live_bytes(stats)) / 8 * 3).max(min)
     }
 
-    fn by_memory(&self, stats: &Stats) -> u64 {
-        let free = self.ceiling.saturating_sub(live_bytes(stats));
-        (self.share(stats) + self.beyond_share.allowance(self.now)).min(seven_eighths(free))
+    fn memory_bound(&self, stats: &Stats) -> u64 {
+        let free = self.capacity.saturating_sub(live_bytes(stats));
+        (self.memory_share(stats) + self.share_grace.allowance(self.now)).min(seven_eighths(free))
     }
 
-    fn by_settings(&self, limits: &Limits, stats: &Stats) -> u64 {
+    fn configured_bound(&self, limits: &Limits, stats: &Stats) -> u64 {
         let free = limits.quota.saturating_sub(live_bytes(stats));
-        limits.history_bytes.saturating_add(self.beyond_setting.allowance(self.now)).min(seven_eighths(free))
+        limits.history_bytes.saturating_add(self.setting_grace.allowance(self.now)).min(seven_eighths(free))
     }
 
     /// The size that the store should stay under until the next measurement. Even brief peaks matter, because log replay
     /// reproduces them after a restart.
-    pub(super) fn tolerated(&self, stats: &Stats) -> u64 {
-        live_bytes(stats) + self.by_memory(stats) / 7 * 8
+    pub(super) fn max_store_size(&self, stats: &Stats) -> u64 {
+        live_bytes(stats) + self.memory_bound(stats) / 7 * 8
     }
 
     /// If the history is too large, returns its target size. To keep compactions rare, the target is 25% below the limit;
     /// the allowance for deleted values is not reduced.
-    pub(super) fn shrinks_to(&mut self, limits: &Limits, stats: &Stats) -> Option<u64> {
-        let by_settings = self.by_settings(limits, stats);
-        let allowed = by_settings.min(self.by_memory(stats));
+    pub(super) fn compaction_target(&mut self, limits: &Limits, stats: &Stats) -> Option<u64> {
+        let configured_bound = self.configured_bound(limits, stats);
+        let allowed = configured_bound.min(self.memory_bound(stats));
         if stats.history_bytes <= allowed {
             return None;
         }
-        if allowed < by_settings && self.now >= self.remind_at {
-            self.remind_at = self.now + REMINDER;
+        if allowed < configured_bound && self.now >= self.remind_at {
+            self.remind_at = self.now + REMINDER_INTERVAL;
             tracing::info!(
                 "available memory limits the history to {} MiB, although the settings allow {} MiB: give the \
                  members more memory to retain more revisions",
                 allowed >> 20,
-                by_settings >> 20
+                configured_bound >> 20
             );
         }
-        Some(allowed - allowed.min(limits.history_bytes).min(self.share(stats)) / 4)
+        Some(allowed - allowed.min(limits.history_bytes).min(self.memory_share(stats)) / 4)
     }
 }
 
@@ -119,33 +119,33 @@ impl HistorySize {
 mod tests {
     use super::*;
     use crate::store::Store;
-    use crate::tasks::deletions::WATCH_STAY;
+    use crate::tasks::deletions::WATCH_RETENTION;
 
     /// Each step has a second, the live data and the history. Returns the decision after the last one. Sizes are in MiB.
-    fn shrinks_to(setting: u64, ceiling: u64, steps: &[(u64, u64, u64)]) -> Option<u64> {
+    fn compaction_target(setting: u64, capacity: u64, steps: &[(u64, u64, u64)]) -> Option<u64> {
         let limits = Limits { history_age: Duration::MAX, history_bytes: setting << 20, quota: 2 << 30 };
         let start = Instant::now();
-        let mut size = HistorySize::new(WATCH_STAY, start);
+        let mut size = HistorySize::new(WATCH_RETENTION, start);
         let mut stats = Store::new().stats();
         for (second, live, history) in steps {
             stats = Stats { bytes: live << 20, history_bytes: history << 20, ..stats };
-            size.measured(start + Duration::from_secs(*second), &stats, ceiling << 20);
+            size.record_stats(start + Duration::from_secs(*second), &stats, capacity << 20);
         }
-        size.shrinks_to(&limits, &stats).map(|bytes| bytes >> 20)
+        size.compaction_target(&limits, &stats).map(|bytes| bytes >> 20)
     }
 
     #[test]
     fn history_takes_a_share_of_the_free_memory_and_never_more_than_its_setting() {
-        assert_eq!(shrinks_to(2048, 160, &[(0, 0, 60)]), None);
-        assert_eq!(shrinks_to(2048, 160, &[(0, 0, 61)]), Some(45));
-        assert_eq!(shrinks_to(2048, 160, &[(0, 96, 25)]), Some(18));
-        assert_eq!(shrinks_to(16, 160, &[(0, 0, 17)]), Some(12));
-        assert_eq!(shrinks_to(256, 700, &[(0, 1, 256)]), None);
+        assert_eq!(compaction_target(2048, 160, &[(0, 0, 60)]), None);
+        assert_eq!(compaction_target(2048, 160, &[(0, 0, 61)]), Some(45));
+        assert_eq!(compaction_target(2048, 160, &[(0, 96, 25)]), Some(18));
+        assert_eq!(compaction_target(16, 160, &[(0, 0, 17)]), Some(12));
+        assert_eq!(compaction_target(256, 700, &[(0, 1, 256)]), None);
     }
 
     #[test]
-    fn a_large_deletion_exceeds_the_share_for_an_hour_with_the_defaults_of_etcd_too() {
-        let after = |seconds| shrinks_to(2048, 160, &[(0, 100, 20), (1, 0, 120), (seconds, 0, 120)]);
+    fn a_large_deletion_may_exceed_the_memory_share_for_an_hour() {
+        let after = |seconds| compaction_target(2048, 160, &[(0, 100, 20), (1, 0, 120), (seconds, 0, 120)]);
         assert_eq!([3600, 3601].map(after), [None, Some(45)]);
     }
 }

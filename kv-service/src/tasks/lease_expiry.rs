@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use super::clock::ClusterClock;
 use crate::node::poller::Poller;
 use crate::store::Store;
-pub(crate) use times::{Renewal, Times};
+pub(crate) use times::{ExpiryTracker, Renewal};
 use unapplied::Unapplied;
 
 /// The interval between checks for expired leases. Unless the leader changes, the expiry of a lease
@@ -32,7 +32,7 @@ const TICK: Duration = Duration::from_millis(100);
 const RECORDING_PAUSE: Duration = Duration::from_millis(2);
 
 /// The budget for permission checks in one call to [`LeaseTimes::renew`].
-const RENEWAL_COST: u64 = 4096;
+const RENEWAL_BUDGET: u64 = 4096;
 
 /// The times at which the leases expire. All clones share the same data.
 ///
@@ -40,17 +40,17 @@ const RENEWAL_COST: u64 = 4096;
 /// that task never sees an older state than before. So an outdated lease never replaces a newer one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LeaseTimes {
-    times: Arc<Mutex<Times>>,
+    times: Arc<Mutex<ExpiryTracker>>,
     unapplied: Arc<Mutex<Unapplied>>,
 }
 
 impl LeaseTimes {
-    fn times(&self) -> MutexGuard<'_, Times> {
+    fn times(&self) -> MutexGuard<'_, ExpiryTracker> {
         // A panic never leaves the times invalid, so a poisoned lock is safe to use.
         self.times.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Renews leases at cluster time `now`; see [`Times::renew`]. `store` plus the unapplied entries in `following` must
+    /// Renews leases at cluster time `now`; see [`ExpiryTracker::renew`]. `store` plus the unapplied entries in `unapplied_blocks` must
     /// cover everything committed when the renewals arrived. Must run on the task that applies log entries.
     ///
     /// Stops early once the permission checks use up their budget, so there may be fewer results than leases.
@@ -60,34 +60,34 @@ impl LeaseTimes {
         user: UserId,
         leases: impl IntoIterator<Item = u64>,
         store: &Store,
-        following: &[Block],
+        unapplied_blocks: &[Block],
     ) -> Vec<Result<Renewal, AccessError>> {
         let (mut times, mut cost) = (self.times(), 0);
         let mut unapplied = self.unapplied.lock().unwrap_or_else(PoisonError::into_inner);
-        unapplied.update(store, following);
-        let is_affordable = |lease: &u64| {
+        unapplied.update(store, unapplied_blocks);
+        let within_budget = |lease: &u64| {
             let before = cost;
             cost += store.renewal_cost(user, *lease);
-            before < RENEWAL_COST
+            before < RENEWAL_BUDGET
         };
         let renew = |lease| match store.may_renew(user, lease).map(|()| times.renew(term, now, lease, store))
         {
-            result if following.is_empty() => result,
-            Ok(renewal) if !unapplied.concerns(lease, store) => Ok(renewal),
-            _ => Ok(Renewal::Waits),
+            result if unapplied_blocks.is_empty() => result,
+            Ok(renewal) if !unapplied.affects(lease, store) => Ok(renewal),
+            _ => Ok(Renewal::RetryLater),
         };
-        leases.into_iter().take_while(is_affordable).map(renew).collect()
+        leases.into_iter().take_while(within_budget).map(renew).collect()
     }
 
-    /// See [`Times::postpone`].
+    /// See [`ExpiryTracker::postpone`].
     pub(crate) fn postpone(&self, term: Term, now: u64, lease: u64) {
         self.times().postpone(term, now, lease);
     }
 
     /// Returns the cluster time at which a lease ends, or `None` if this node does not know the
     /// time.
-    pub(crate) fn end(&self, lease: u64) -> Option<u64> {
-        self.times().end(lease)
+    pub(crate) fn expiry(&self, lease: u64) -> Option<u64> {
+        self.times().expiry(lease)
     }
 
     /// Expires unrenewed leases while this node is the leader. Returns when the node stops.
@@ -95,47 +95,47 @@ impl LeaseTimes {
         let observed = node.observe();
         let mut poller = Poller::new(&node);
         loop {
-            let (term, leads) = {
-                let seen = observed.borrow();
-                (seen.term, seen.own_term_committed)
+            let (term, is_leader) = {
+                let observation = observed.borrow();
+                (observation.term, observation.own_term_committed)
             };
-            if let Some(outdated) = self.times().take_outdated(leads.then_some(term)) {
+            if let Some(outdated) = self.times().take_outdated(is_leader.then_some(term)) {
                 // Freeing millions of leases is slow, so do it on a blocking thread.
                 tokio::task::spawn_blocking(move || drop(outdated));
             }
-            let (mut command, mut lags) = (None, false);
-            let mut has_leases = leads;
-            if leads {
-                if !self.times().lags() {
-                    wait_for_long_entries(&node).await;
+            let (mut command, mut has_more_work) = (None, false);
+            let mut has_leases = is_leader;
+            if is_leader {
+                if !self.times().has_more_work() {
+                    wait_for_apply(&node).await;
                 }
                 let (times, clock) = (self.clone(), clock.clone());
-                let look = move |store: &Store| {
+                let poll = move |store: &Store| {
                     let next = times.times().next_command(term, clock.micros(term), store);
                     (next.map(|command| (store.can_delete(&command), command)), store.stats().leases)
                 };
-                match node.read(Consistency::Serializable, look).await {
+                match node.read(Consistency::Serializable, poll).await {
                     Ok((next, leases)) => {
                         command = next;
-                        lags = self.times().lags();
+                        has_more_work = self.times().has_more_work();
                         has_leases = leases > 0;
                     }
                     Err(ReadError::Stopped) => return,
                     Err(_busy) => {}
                 }
             }
-            let Some((fits, command)) = command else {
-                if !lags {
+            let Some((fits_in_memory, command)) = command else {
+                if !has_more_work {
                     poller.wait(TICK, has_leases).await;
                 }
                 continue;
             };
-            if !fits && parts::shrink(&node, &clock, term, &command).await.is_none() {
+            if !fits_in_memory && parts::shrink(&node, &clock, term, &command).await.is_none() {
                 sleep(TICK).await;
             } else if let Err(error) = clock.propose(&node, term, &command).await {
                 tracing::debug!(%error, "cannot expire leases yet; retrying");
                 sleep(TICK).await;
-            } else if matches!(&command, Command::SetDeadlines { deadlines, .. } if deadlines.len() == times::RECORDED_AT_ONCE)
+            } else if matches!(&command, Command::SetDeadlines { deadlines, .. } if deadlines.len() == times::MAX_DEADLINES_PER_ENTRY)
             {
                 sleep(RECORDING_PAUSE).await;
             }
@@ -145,7 +145,7 @@ impl LeaseTimes {
 
 /// Waits until everything committed so far is applied. If that was slow, renewals were delayed too, so they get one more
 /// tick before the leader expires a lease.
-async fn wait_for_long_entries(node: &NodeHandle<Store>) {
+async fn wait_for_apply(node: &NodeHandle<Store>) {
     let Some(status) = node.status().await else { return };
     let began = Instant::now();
     if node.wait_applied(status.raft.commit_index).await.is_ok() && began.elapsed() >= TICK {

@@ -39,13 +39,13 @@ use crate::store::{Backlog, Feed, Position, Store};
 use ranges::Ranges;
 
 /// The notifier goes idle after this much time without a watch.
-const IDLE: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The retry delay after a failed read of the store.
-const PAUSE: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The maximum number of watches that the consensus thread matches itself.
-const FEW_WATCHES: u64 = 1024;
+const MAX_INLINE_WATCHES: u64 = 1024;
 
 /// The registered watches of a node. Clones share the same data.
 #[derive(Clone, Debug, Default)]
@@ -59,7 +59,7 @@ struct Shared {
     /// The number of registered watches.
     count: AtomicU64,
     /// Wakes the idle notifier when a watch has registered.
-    wanted: Notify,
+    wakeup: Notify,
     backlog: Backlog,
 }
 
@@ -91,13 +91,13 @@ struct Watch {
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
     labels: Mutex<VecDeque<i64>>,
-    filled: Notify,
+    not_empty: Notify,
 }
 
 /// A registered watch. Dropping this value removes the watch.
 #[derive(Debug)]
 pub(crate) struct Registration {
-    watches: Notifier,
+    notifier: Notifier,
     id: u64,
     /// The watched key, or `None` if the watch is for a range of keys.
     key: Option<Vec<u8>>,
@@ -111,13 +111,13 @@ impl Inbox {
 
     fn push(&self, label: i64) {
         self.labels().push_back(label);
-        self.filled.notify_one();
+        self.not_empty.notify_one();
     }
 
     /// Waits until the inbox has a label. Cancel-safe.
-    pub(crate) async fn filled(&self) {
+    pub(crate) async fn not_empty(&self) {
         while self.labels().is_empty() {
-            self.filled.notified().await;
+            self.not_empty.notified().await;
         }
     }
 
@@ -132,7 +132,7 @@ impl Inbox {
 impl Watch {
     /// Records that watched keys changed, most recently at revision `last`, and wakes the watch if needed.
     /// `first_from(r)` must return the revision of the first matching change at or after `r`.
-    fn changed(&mut self, last: u64, first_from: impl FnOnce(u64) -> u64) {
+    fn on_change(&mut self, last: u64, first_from: impl FnOnce(u64) -> u64) {
         self.quiet_from = self.quiet_from.max(last + 1);
         if let Some(from) = self.waits_from.take_if(|from| *from <= last) {
             self.woken_at = first_from(from);
@@ -168,7 +168,7 @@ impl Notifier {
     pub(crate) fn follow(&self, store: &Store) -> Feed {
         let feed = store.feed();
         if self.0.backlog.start(feed.revision() + 1) {
-            self.0.wanted.notify_one();
+            self.0.wakeup.notify_one();
         }
         feed
     }
@@ -193,27 +193,27 @@ impl Notifier {
             Some(key) => _ = by_key.entry(key.clone()).or_default().insert(id),
             None => ranges.add(query.start.clone(), query.end.clone(), id, |id| watches.contains_key(&id)),
         }
-        Registration { watches: self.clone(), id, key }
+        Registration { notifier: self.clone(), id, key }
     }
 
     /// Runs the notifier. Returns when the node has stopped.
     pub(crate) async fn run(self, node: NodeHandle<Store>, workers: Workers) {
         loop {
-            self.0.wanted.notified().await;
+            self.0.wakeup.notified().await;
             if self.notify_until_idle(&node, &workers).await.is_none() {
                 return;
             }
         }
     }
 
-    /// Matches changes against watches until there have been no watches for [`IDLE`]. Returns `None` if the node stops.
+    /// Matches changes against watches until there have been no watches for [`IDLE_TIMEOUT`]. Returns `None` if the node stops.
     async fn notify_until_idle(&self, node: &NodeHandle<Store>, workers: &Workers) -> Option<()> {
-        let (mut busy_at, mut processed, mut next_index) = (Instant::now(), None, LogIndex::ZERO);
+        let (mut last_active, mut processed, mut next_index) = (Instant::now(), None, LogIndex::ZERO);
         loop {
             let next = async {
                 tokio::select! {
                     biased;
-                    _ = timeout(IDLE, node.wait_applied(next_index)) => {}
+                    _ = timeout(IDLE_TIMEOUT, node.wait_applied(next_index)) => {}
                     () = self.0.backlog.outdated() => {}
                 }
                 let copy = |store: &Store| (store.history_feed(), store.stats().applied_index);
@@ -224,7 +224,7 @@ impl Notifier {
                 biased;
                 () = self.0.backlog.replaced() => {
                     processed = None;
-                    workers.run(self.clone().release()).await?;
+                    workers.run(self.clone().release_feed()).await?;
                     continue;
                 }
                 read = next => read,
@@ -233,7 +233,7 @@ impl Notifier {
                 Ok((feed, applied)) => {
                     let is_small =
                         processed.replace(feed.mark()).is_some_and(|before| feed.is_close_to(before));
-                    if is_small && self.count() <= FEW_WATCHES && workers.shared_thread().is_some() {
+                    if is_small && self.count() <= MAX_INLINE_WATCHES && workers.shared_thread().is_some() {
                         self.clone().process(feed).await;
                     } else {
                         workers.run(self.clone().process(feed)).await?;
@@ -243,19 +243,19 @@ impl Notifier {
                 Err(ReadError::Stopped) => return None,
                 Err(_unreadable) => {
                     next_index = LogIndex::ZERO;
-                    sleep(PAUSE).await;
+                    sleep(RETRY_DELAY).await;
                 }
             }
             if self.count() > 0 {
-                busy_at = Instant::now();
-            } else if busy_at.elapsed() >= IDLE && workers.run(self.clone().go_idle()).await? {
+                last_active = Instant::now();
+            } else if last_active.elapsed() >= IDLE_TIMEOUT && workers.run(self.clone().go_idle()).await? {
                 return Some(());
             }
         }
     }
 
     /// Drops the old history while the store is loading a snapshot, because the two may not fit in memory together.
-    async fn release(self) {
+    async fn release_feed(self) {
         let _feed = self.0.feed.write().await.take();
     }
 
@@ -271,14 +271,14 @@ impl Notifier {
 
     /// Matches all changes of `feed` against the watches.
     async fn process(self, feed: Feed) {
-        while !self.compare(self.0.feed.write().await.insert(feed.clone())) {
+        while !self.match_next_changes(self.0.feed.write().await.insert(feed.clone())) {
             yield_now().await;
         }
     }
 
     /// Wakes the watches that match the next changes. Returns whether all changes are processed. Visits each watch at
     /// most once, however many of the changes match it.
-    fn compare(&self, feed: &Feed) -> bool {
+    fn match_next_changes(&self, feed: &Feed) -> bool {
         let State { next, watches, by_key, ranges, .. } = &mut *self.state();
         let lost = self.0.backlog.visit(feed, next, |mut changes| {
             changes.sort_unstable();
@@ -288,35 +288,35 @@ impl Notifier {
                 else {
                     return;
                 };
-                watch.changed(last, |from| {
+                watch.on_change(last, |from| {
                     revisions.iter().copied().filter(|at| *at >= from).fold(last, u64::min)
                 });
             };
             let mut rest = &revisions[..];
-            for same in keys.chunk_by(PartialEq::eq) {
-                let revisions = rest.split_off(..same.len()).expect("each key has a revision");
-                by_key.get(same[0]).into_iter().flatten().for_each(|id| wake(*id, revisions));
+            for same_key in keys.chunk_by(PartialEq::eq) {
+                let revisions = rest.split_off(..same_key.len()).expect("each key has a revision");
+                by_key.get(same_key[0]).into_iter().flatten().for_each(|id| wake(*id, revisions));
             }
             ranges.find(&keys, |id, positions| wake(id, &revisions[positions]));
         });
         if let Some(first) = lost {
             // Some changes were lost before they could be matched, so wake every watch to check the store itself.
-            watches.values_mut().for_each(|watch| watch.changed(feed.revision(), |from| from.max(first)));
+            watches.values_mut().for_each(|watch| watch.on_change(feed.revision(), |from| from.max(first)));
         }
         next.revision > feed.revision()
     }
 }
 
 impl Registration {
-    fn with<R>(&self, look: impl FnOnce(&mut Watch, &Position) -> R) -> R {
-        let State { watches, next, .. } = &mut *self.watches.state();
-        look(watches.get_mut(&self.id).expect("only `drop` removes a watch"), next)
+    fn with_watch<R>(&self, f: impl FnOnce(&mut Watch, &Position) -> R) -> R {
+        let State { watches, next, .. } = &mut *self.notifier.state();
+        f(watches.get_mut(&self.id).expect("only `drop` removes a watch"), next)
     }
 
     /// Makes the watch wait for a change at or after `revision`. If one may already exist, queues the watch in its inbox
     /// instead and returns `false`.
     pub(crate) fn wait_from(&self, revision: u64) -> bool {
-        self.with(|watch, _| {
+        self.with_watch(|watch, _| {
             watch.waits_from = (revision >= watch.quiet_from).then_some(revision);
             if watch.waits_from.is_none() {
                 watch.inbox.push(watch.label);
@@ -327,7 +327,7 @@ impl Registration {
 
     /// Advances `revision`, which must be the watch's position, past revisions known not to affect the watched keys.
     pub(crate) fn skip_quiet(&self, revision: u64) -> u64 {
-        self.with(|watch, next| {
+        self.with_watch(|watch, next| {
             revision.max(if watch.waits_from.is_some() { next.revision } else { watch.woken_at })
         })
     }
@@ -335,9 +335,9 @@ impl Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        let mut state = self.watches.state();
+        let mut state = self.notifier.state();
         state.watches.remove(&self.id);
-        self.watches.0.count.fetch_sub(1, Ordering::Relaxed);
+        self.notifier.0.count.fetch_sub(1, Ordering::Relaxed);
         if let Some(key) = &self.key
             && let Some(ids) = state.by_key.get_mut(key)
         {

@@ -23,39 +23,39 @@ use super::clock::ClusterClock;
 use super::history_size::HistorySize;
 use crate::memory::Memory;
 use crate::node::poller::Poller;
-use crate::store::{KEY_BYTES, Stats, Store};
+use crate::store::{KEY_OVERHEAD_BYTES, Stats, Store};
 
 /// The longest and the shortest time between two measurements of the store.
-pub(crate) const PAUSE: Duration = Duration::from_millis(100);
-const MIN_PAUSE: Duration = Duration::from_millis(5);
+pub(crate) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// An upper bound on the store's growth rate, used to schedule the next measurement before it can far exceed its quota.
 const MAX_BYTES_PER_MICROSECOND: u64 = 500;
 
 /// With at least this much compacted history left to free, an idle store is polled at the shortest interval to free it
 /// sooner.
-const MUCH_COMPACTED_BYTES: u64 = 16 << 20;
+const FAST_RECLAIM_THRESHOLD: u64 = 16 << 20;
 
 /// The minimum memory budget for copies of the store, however small the quota.
 const MIN_COPY_BYTES: u64 = 16 << 20;
 
 /// The interval between compactions by revision count, as in etcd. With a low count, more frequent compactions would
 /// abort scans and watches on a busy store.
-const COUNT_EVERY: Duration = Duration::from_secs(300);
+const COUNT_COMPACTION_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The minimum time between two [`Mark`]s. A mark records the store's revision at a point in time,
 /// so that the history can be compacted by age.
-const MARK_EVERY: Duration = Duration::from_secs(1);
+const MARK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum size of the history while the disks are full, in bytes. Removing all history would
 /// cancel every watch that has not yet received the newest revision.
-const KEPT_ON_FULL_DISKS: u64 = 2 << 20;
+const FULL_DISK_HISTORY_BYTES: u64 = 2 << 20;
 
 /// The idle timeout of a session, which is longer than any request timeout.
-const SESSION_IDLE: Duration = Duration::from_secs(3600);
+const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The time between two searches for idle sessions.
-const CHECK_SESSIONS_EVERY: Duration = Duration::from_secs(60);
+const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The limits of the store.
 #[derive(Clone, Copy, Debug)]
@@ -70,7 +70,7 @@ pub struct Limits {
 
 impl Limits {
     fn on_full_disks(self, stats: &Stats) -> Self {
-        Self { quota: self.quota.min(live_bytes(stats) + KEPT_ON_FULL_DISKS), ..self }
+        Self { quota: self.quota.min(live_bytes(stats) + FULL_DISK_HISTORY_BYTES), ..self }
     }
 }
 
@@ -99,7 +99,7 @@ impl Quota {
 
     fn set_reached(&self, is_reached: bool, quota: u64) {
         if self.is_reached.swap(is_reached, Ordering::Relaxed) != is_reached {
-            report(is_reached, quota);
+            log_quota_change(is_reached, quota);
         }
     }
 
@@ -113,76 +113,78 @@ impl Quota {
 pub(crate) async fn run(
     limits: Limits,
     revisions: Option<u64>,
-    deleted_stay: Duration,
+    deletion_retention: Duration,
     (quota, memory): (Quota, &Memory),
     clock: ClusterClock,
     node: NodeHandle<Store>,
 ) {
     let mut history = History::default();
-    let mut size = HistorySize::new(deleted_stay, Instant::now());
+    let mut size = HistorySize::new(deletion_retention, Instant::now());
     let observed = node.observe();
     let mut poller = Poller::new(&node);
-    memory.activity().copies.set_share(MIN_COPY_BYTES.max(limits.quota / 4));
-    let (mut checked_at, mut revision) = (Instant::now(), 0);
+    memory.activity().copies.set_quota_share(MIN_COPY_BYTES.max(limits.quota / 4));
+    let (mut sessions_checked_at, mut revision) = (Instant::now(), 0);
     loop {
-        let (leads, term, lacks_room) = {
-            let seen = observed.borrow();
-            (seen.own_term_committed, seen.term, seen.lacks_room)
+        let (is_leader, term, is_disk_full) = {
+            let observation = observed.borrow();
+            (observation.own_term_committed, observation.term, observation.lacks_room)
         };
         // A measurement is authoritative only once this node is the leader and has applied all entries from earlier
         // terms.
-        let follows = !quota.is_measured_in(term);
-        let is_final =
-            follows && leads && node.status().await.is_some_and(|status| status.applied.term == term);
+        let is_unmeasured = !quota.is_measured_in(term);
+        let is_first_authoritative = is_unmeasured
+            && is_leader
+            && node.status().await.is_some_and(|status| status.applied.term == term);
         let stats = match node.read(Consistency::Serializable, Store::stats).await {
             Ok(stats) => stats,
             Err(ReadError::Stopped) => return,
             // The store is being restored from a snapshot.
             Err(_) => {
-                sleep(PAUSE).await;
+                sleep(MAX_POLL_INTERVAL).await;
                 continue;
             }
         };
         let now = Instant::now();
-        history.measured(now, &stats);
-        size.measured(now, &stats, memory.ceiling());
-        quota.set_reached(history.reaches(limits.quota, &stats), limits.quota);
+        history.record_stats(now, &stats);
+        size.record_stats(now, &stats, memory.ceiling());
+        quota.set_reached(history.check_full(limits.quota, &stats), limits.quota);
         quota.bytes.store(limits.quota.min(memory.ceiling()), Ordering::Relaxed);
-        if is_final {
+        if is_first_authoritative {
             quota.measured_in.store(term.0, Ordering::Release);
         }
         let is_changing = std::mem::replace(&mut revision, stats.revision) != stats.revision;
-        let pause = match leads && !lacks_room {
-            true if follows && !is_final => MIN_PAUSE,
-            true => pause(limits.quota.min(size.tolerated(&stats)), &stats, is_changing),
-            false => PAUSE,
+        let delay = match is_leader && !is_disk_full {
+            true if is_unmeasured && !is_first_authoritative => MIN_POLL_INTERVAL,
+            true => poll_interval(limits.quota.min(size.max_store_size(&stats)), &stats, is_changing),
+            false => MAX_POLL_INTERVAL,
         };
-        let limits = if lacks_room { limits.on_full_disks(&stats) } else { limits };
-        let by_count = revisions.and_then(|kept| history.surplus(kept, &stats, now));
-        if leads && (is_final || !follows) {
+        let limits = if is_disk_full { limits.on_full_disks(&stats) } else { limits };
+        let by_count = revisions.and_then(|kept| history.target_by_count(kept, &stats, now));
+        if is_leader && (is_first_authoritative || !is_unmeasured) {
             // The store frees the memory of compacted revisions only while it applies entries. An
             // idle cluster has no new entries, so the leader proposes the last compaction again
             // until the memory is free.
-            let repeated = (stats.compacted_bytes > 0 && !lacks_room).then_some(stats.oldest_revision);
-            let by_age = history.expired(limits.history_age, now).filter(|at| *at > stats.oldest_revision);
+            let repeated = (stats.compacted_bytes > 0 && !is_disk_full).then_some(stats.oldest_revision);
+            let by_age =
+                history.target_by_age(limits.history_age, now).filter(|at| *at > stats.oldest_revision);
             if size.must_inherit(&limits, &stats) {
                 size.inherit(largest_fall(&node).await, stats.revision);
             }
-            let bytes = size.shrinks_to(&limits, &stats);
+            let bytes = size.compaction_target(&limits, &stats);
             compact(&node, &clock, term, bytes, by_age.max(by_count).max(repeated)).await;
         }
-        if leads && checked_at.elapsed() >= CHECK_SESSIONS_EVERY {
-            checked_at = Instant::now();
+        if is_leader && sessions_checked_at.elapsed() >= SESSION_CHECK_INTERVAL {
+            sessions_checked_at = Instant::now();
             end_idle_sessions(&node, &clock, term).await;
         }
-        poller.wait(pause, quota.is_reached() || memory.is_under_pressure()).await;
+        poller.wait(delay, quota.is_reached() || memory.is_under_pressure()).await;
     }
 }
 
 /// Scans the whole history on a blocking thread to find the largest drop in live data size.
 async fn largest_fall(node: &NodeHandle<Store>) -> u64 {
     let Ok(store) = node.read(Consistency::Serializable, Store::clone).await else { return 0 };
-    spawn_blocking(move || store.largest_fall()).await.unwrap_or(0)
+    spawn_blocking(move || store.largest_size_drop()).await.unwrap_or(0)
 }
 
 /// Compacts the history at `revision`, or further if needed to shrink it to `bytes`.
@@ -207,20 +209,20 @@ async fn compact(
 }
 
 /// The time until the leader's next measurement.
-fn pause(quota: u64, stats: &Stats, is_changing: bool) -> Duration {
+fn poll_interval(quota: u64, stats: &Stats, is_changing: bool) -> Duration {
     match is_changing {
         true => Duration::from_micros(quota.saturating_sub(used_bytes(stats)) / MAX_BYTES_PER_MICROSECOND)
-            .clamp(MIN_PAUSE, PAUSE),
-        false if stats.compacted_bytes >= MUCH_COMPACTED_BYTES => MIN_PAUSE,
-        false => PAUSE,
+            .clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL),
+        false if stats.compacted_bytes >= FAST_RECLAIM_THRESHOLD => MIN_POLL_INTERVAL,
+        false => MAX_POLL_INTERVAL,
     }
 }
 
 /// Closes idle sessions, such as those of crashed clients. A live client opens a new session for its next request.
 async fn end_idle_sessions(node: &NodeHandle<Store>, clock: &ClusterClock, term: Term) {
-    let idle_since = clock.micros(term).saturating_sub(SESSION_IDLE.as_micros() as u64);
-    let look = move |store: &Store| store.has_idle_session(idle_since);
-    if let Ok(true) = node.read(Consistency::Serializable, look).await
+    let idle_since = clock.micros(term).saturating_sub(SESSION_IDLE_TIMEOUT.as_micros() as u64);
+    let has_idle = move |store: &Store| store.has_idle_session(idle_since);
+    if let Ok(true) = node.read(Consistency::Serializable, has_idle).await
         && let Err(error) = clock.propose(node, term, &Command::EndSessions { idle_since }).await
     {
         tracing::debug!(%error, "cannot end idle sessions yet; retrying");
@@ -229,7 +231,7 @@ async fn end_idle_sessions(node: &NodeHandle<Store>, clock: &ClusterClock, term:
 
 /// The estimated memory that all keys, values and leases use, in bytes.
 pub(crate) const fn live_bytes(stats: &Stats) -> u64 {
-    stats.bytes + (stats.keys + stats.leases) * KEY_BYTES
+    stats.bytes + (stats.keys + stats.leases) * KEY_OVERHEAD_BYTES
 }
 
 /// The bytes that count towards the quota.
@@ -237,7 +239,7 @@ pub(crate) const fn used_bytes(stats: &Stats) -> u64 {
     live_bytes(stats) + stats.history_bytes
 }
 
-fn report(is_reached: bool, quota: u64) {
+fn log_quota_change(is_reached: bool, quota: u64) {
     if is_reached {
         tracing::warn!(
             quota,
@@ -266,19 +268,19 @@ struct Mark {
 }
 
 impl History {
-    fn measured(&mut self, now: Instant, stats: &Stats) {
+    fn record_stats(&mut self, now: Instant, stats: &Stats) {
         let Stats { revision, oldest_revision, .. } = *stats;
         while self.marks.get(1).is_some_and(|mark| mark.revision <= oldest_revision) {
             self.marks.pop_front();
         }
-        let is_due = |last: &Mark| revision > last.revision && now >= last.at + MARK_EVERY;
+        let is_due = |last: &Mark| revision > last.revision && now >= last.at + MARK_INTERVAL;
         if self.marks.back().is_none_or(is_due) {
             self.marks.push_back(Mark { at: now, revision });
         }
     }
 
     /// Whether the store is full. History alone does not make it full while compaction is making progress.
-    fn reaches(&mut self, quota: u64, stats: &Stats) -> bool {
+    fn check_full(&mut self, quota: u64, stats: &Stats) -> bool {
         let exceeds = used_bytes(stats) >= quota;
         let is_stuck = exceeds && self.exceeded_from == Some(stats.oldest_revision);
         self.exceeded_from = exceeds.then_some(stats.oldest_revision);
@@ -286,8 +288,8 @@ impl History {
     }
 
     /// If a compaction by revision count is due, returns its target: the newest revision minus `kept`.
-    fn surplus(&mut self, kept: u64, stats: &Stats, now: Instant) -> Option<u64> {
-        if now < *self.counted_at.get_or_insert(now) + COUNT_EVERY {
+    fn target_by_count(&mut self, kept: u64, stats: &Stats, now: Instant) -> Option<u64> {
+        if now < *self.counted_at.get_or_insert(now) + COUNT_COMPACTION_INTERVAL {
             return None;
         }
         self.counted_at = Some(now);
@@ -296,7 +298,7 @@ impl History {
 
     /// Returns the newest revision that is older than `age`. To make compactions rare, returns
     /// `None` until the age of the oldest revision exceeds `age` by 12.5%.
-    fn expired(&self, age: Duration, now: Instant) -> Option<u64> {
+    fn target_by_age(&self, age: Duration, now: Instant) -> Option<u64> {
         let is_older = |age: Duration| move |mark: &&Mark| now.saturating_duration_since(mark.at) >= age;
         self.marks.front().filter(is_older(age.saturating_add(age / 8)))?;
         self.marks.iter().rev().find(is_older(age)).map(|mark| mark.revision)
@@ -313,21 +315,21 @@ mod tests {
         Stats { bytes, history_bytes, ..Store::new().stats() }
     }
 
-    fn shrinks_to(limits: &Limits, stats: &Stats, deleted: u64) -> Option<u64> {
-        let mut size = HistorySize::new(super::super::deletions::UNDO_STAY, Instant::now());
+    fn compaction_target(limits: &Limits, stats: &Stats, deleted: u64) -> Option<u64> {
+        let mut size = HistorySize::new(super::super::deletions::UNDO_RETENTION, Instant::now());
         size.inherit(deleted / 4 * 3, 1);
-        size.shrinks_to(limits, stats)
+        size.compaction_target(limits, stats)
     }
 
     #[test]
     fn history_fills_the_store_only_if_no_compaction_removes_it() {
         let mut history = History::default();
-        let found = [(90, 20, 1), (90, 20, 2), (90, 20, 2), (90, 0, 3), (100, 0, 3)].map(
+        let is_full = [(90, 20, 1), (90, 20, 2), (90, 20, 2), (90, 0, 3), (100, 0, 3)].map(
             |(live, old, oldest_revision)| {
-                history.reaches(100, &Stats { oldest_revision, ..stats(live, old) })
+                history.check_full(100, &Stats { oldest_revision, ..stats(live, old) })
             },
         );
-        assert_eq!(found, [false, false, true, false, true]);
+        assert_eq!(is_full, [false, false, true, false, true]);
     }
 
     #[test]
@@ -335,7 +337,7 @@ mod tests {
         let (mut history, start) = (History::default(), Instant::now());
         let compactions = (0..1000).filter_map(|second| {
             let stats = Stats { revision: second, ..stats(0, 0) };
-            Some((second, history.surplus(400, &stats, start + Duration::from_secs(second))?))
+            Some((second, history.target_by_count(400, &stats, start + Duration::from_secs(second))?))
         });
         assert_eq!(compactions.collect::<Vec<_>>(), [(600, 200), (900, 500)]);
     }
@@ -344,10 +346,10 @@ mod tests {
     fn history_is_removed_when_it_is_too_old() {
         let (mut history, start) = (History::default(), Instant::now());
         let first = (0..200).find_map(|second| {
-            let now = start + MARK_EVERY * second;
-            history.measured(now, &Stats { revision: 1 + u64::from(second), ..stats(0, 0) });
-            assert_eq!(history.expired(Duration::MAX, now), None);
-            history.expired(LIMITS.history_age, now).map(|revision| (second, revision))
+            let now = start + MARK_INTERVAL * second;
+            history.record_stats(now, &Stats { revision: 1 + u64::from(second), ..stats(0, 0) });
+            assert_eq!(history.target_by_age(Duration::MAX, now), None);
+            history.target_by_age(LIMITS.history_age, now).map(|revision| (second, revision))
         });
         assert_eq!(first, Some((90, 11)), "the history of the last 80 seconds stays");
     }
@@ -355,7 +357,7 @@ mod tests {
     #[test]
     fn history_shrinks_when_it_is_too_large_or_the_keys_need_the_quota() {
         for (bytes, history, expected) in [(0, 1000, None), (0, 1001, Some(750)), (8000, 1, Some(0))] {
-            assert_eq!(shrinks_to(&LIMITS, &stats(bytes, history), 0), expected);
+            assert_eq!(compaction_target(&LIMITS, &stats(bytes, history), 0), expected);
         }
     }
 
@@ -363,14 +365,14 @@ mod tests {
     fn the_newest_history_stays_on_full_disks() {
         let (limits, stats) =
             (Limits { history_bytes: 1 << 30, quota: 1 << 30, ..LIMITS }, stats(0, 1 << 25));
-        let kept = shrinks_to(&limits.on_full_disks(&stats), &stats, 1 << 25).unwrap();
-        assert!((KEPT_ON_FULL_DISKS / 2..KEPT_ON_FULL_DISKS).contains(&kept), "{kept}");
+        let kept = compaction_target(&limits.on_full_disks(&stats), &stats, 1 << 25).unwrap();
+        assert!((FULL_DISK_HISTORY_BYTES / 2..FULL_DISK_HISTORY_BYTES).contains(&kept), "{kept}");
     }
 
     #[test]
     fn deleted_values_yield_to_the_quota() {
         let limits = Limits { quota: 4000, ..LIMITS };
-        assert_eq!(shrinks_to(&LIMITS, &stats(0, 5050), 5000), None);
-        assert_eq!(shrinks_to(&limits, &stats(0, 5050), 5000), Some(3250));
+        assert_eq!(compaction_target(&LIMITS, &stats(0, 5050), 5000), None);
+        assert_eq!(compaction_target(&limits, &stats(0, 5050), 5000), Some(3250));
     }
 }

@@ -16,7 +16,7 @@ use kv_client::protocol::MemberStatus;
 use raft_core::configuration::Configuration;
 use raft_core::fs::StdFs;
 
-use crate::node::data_dir::{DataDirectory, FolderError, is_loss, stated_formats};
+use crate::node::data_dir::{DataDirectory, FolderError, is_data_loss, recorded_formats};
 use crate::node::layout;
 use crate::service::member_status;
 
@@ -49,7 +49,7 @@ impl InspectError {
     /// Whether corruption kept the inspection from reading the files.
     #[must_use]
     pub const fn is_damage(&self) -> bool {
-        matches!(self, Self::Log(error) if is_loss(error))
+        matches!(self, Self::Log(error) if is_data_loss(error))
     }
 }
 
@@ -58,13 +58,13 @@ impl InspectError {
 /// # Errors
 /// The lock file cannot be read, for example because the user has no permission.
 pub fn is_in_use(dir: &Path) -> io::Result<bool> {
-    DataDirectory::is_in_use(&layout::data(dir))
+    DataDirectory::is_in_use(&layout::storage_dir(dir))
 }
 
 /// Returns the path of subdirectory `name` in the data directory `dir`. Fails if `dir` has a newer format.
-fn readable(dir: &Path, name: &str) -> Result<PathBuf, InspectError> {
-    let data = layout::data(dir);
-    stated_formats(&StdFs, &data)?;
+fn checked_subdir(dir: &Path, name: &str) -> Result<PathBuf, InspectError> {
+    let data = layout::storage_dir(dir);
+    recorded_formats(&StdFs, &data)?;
     Ok(data.join(name))
 }
 

@@ -25,24 +25,24 @@ use raft_net::connector::Connector;
 use raft_net::tls::TlsError;
 use tokio::runtime::Builder;
 
-use crate::backup::{LONG_REVISION_ADVICE, warning_of_clock};
+use crate::backup::{LONG_REVISION_ADVICE, clock_behind_warning};
 use crate::config::{Address, Config, Encryption, ExtraSettings, NetworkConfig, NodeConfig};
 use crate::daemon::Ports;
-use crate::daemon::recovery::Examined;
+use crate::daemon::recovery::PreparedRecovery;
 pub use crate::daemon::recovery::{Alive, RecoverError};
-use crate::node::data_dir::{DataDirectory, LOG, mint_cluster_id};
+use crate::node::data_dir::{DataDirectory, LOG, generate_cluster_id};
 use crate::node::layout;
 use crate::node::network::Network;
-use crate::store::MAX_COUNTED;
+use crate::store::MAX_REVISION_OR_INDEX;
 use crate::store::wall_clock::system_ms;
 
 /// A node that can continue as the only member of a new cluster, with its locked data directory.
 pub struct Survivor {
-    examined: Examined<StdFs>,
+    examined: PreparedRecovery<StdFs>,
     directory: DataDirectory,
     bump: Option<u64>,
     /// The modification time of the log.
-    written_ms: u64,
+    log_modified_ms: u64,
 }
 
 /// Returns the latest modification time of the files in a directory, or 0.
@@ -60,15 +60,16 @@ impl Survivor {
     /// [`RecoverError`] if the node cannot be recovered. The directory is unchanged, except for
     /// repairs that a normal start would make too.
     pub fn examine(dir: &Path) -> Result<Self, RecoverError> {
-        let dir = &layout::data(dir);
+        let dir = &layout::storage_dir(dir);
         // Check before locking, to avoid creating a lock file in a directory that is not a data directory.
         if DataDirectory::identify(&StdFs, dir)?.is_none() {
             return Err(RecoverError::NoNode { path: dir.to_owned() });
         }
         let directory = DataDirectory::lock(dir)?;
-        let written_ms = last_write_ms(&dir.join(LOG));
-        let examined = Examined::of(&directory, &LogOptions::default(), mint_cluster_id()?, false)?;
-        Ok(Self { examined, directory, bump: None, written_ms })
+        let log_modified_ms = last_write_ms(&dir.join(LOG));
+        let examined =
+            PreparedRecovery::prepare(&directory, &LogOptions::default(), generate_cluster_id()?, false)?;
+        Ok(Self { examined, directory, bump: None, log_modified_ms })
     }
 
     /// Advances the revision by `count`, instead of to the current Unix time in microseconds.
@@ -89,7 +90,7 @@ impl Survivor {
     /// [`RecoverError::Alive`] if the cluster is, or may be, still available. [`RecoverError::Tls`] or
     /// [`RecoverError::Runtime`] if the requests cannot be sent.
     pub fn ask_others(&self, encryption: Option<&Encryption>) -> Result<(), RecoverError> {
-        self.ask(&Network::new(encryption)?.connector(), &[])
+        self.query_peers(&Network::new(encryption)?.connector(), &[])
     }
 
     /// Like [`ask_others`](Self::ask_others), but uses the certificates and peer addresses from the node's config.
@@ -97,17 +98,21 @@ impl Survivor {
     /// # Errors
     /// The errors of [`ask_others`](Self::ask_others).
     pub fn ask_others_with(&self, config: &Config, extra: &ExtraSettings) -> Result<(), RecoverError> {
-        self.ask_others_over(&NodeConfig::resolve(config.clone(), extra).network)
+        self.query_peers_over(&NodeConfig::resolve(config.clone(), extra).network)
     }
 
-    pub(crate) fn ask_others_over(&self, network: &NetworkConfig) -> Result<(), RecoverError> {
+    pub(crate) fn query_peers_over(&self, network: &NetworkConfig) -> Result<(), RecoverError> {
         let plan = network.plan().map_err(|error| TlsError::Options { reason: error.to_string() })?;
-        self.ask(&Ports::connector(&plan)?, &network.other_peers())
+        self.query_peers(&Ports::connector(&plan)?, &network.other_peers())
     }
 
-    fn ask(&self, connector: &Arc<dyn Connector>, listed: &[Address]) -> Result<(), RecoverError> {
+    fn query_peers(
+        &self,
+        connector: &Arc<dyn Connector>,
+        configured_peers: &[Address],
+    ) -> Result<(), RecoverError> {
         let runtime = Builder::new_current_thread().enable_all().build().map_err(RecoverError::Runtime)?;
-        runtime.block_on(self.examined.check_others(&self.directory, listed, connector))
+        runtime.block_on(self.examined.check_others(&self.directory, configured_peers, connector))
     }
 
     /// Durably makes this node the only member of a new cluster.
@@ -116,7 +121,7 @@ impl Survivor {
     /// [`RecoverError::Write`] or [`RecoverError::Folder`] if a write fails. The operator can then
     /// run the command again. [`RecoverError::Bump`] if the revision would overflow.
     pub fn go_on(self) -> Result<Report, RecoverError> {
-        if let Some(bump) = self.bump.filter(|bump| *bump > MAX_COUNTED) {
+        if let Some(bump) = self.bump.filter(|bump| *bump > MAX_REVISION_OR_INDEX) {
             return Err(RecoverError::Bump(bump));
         }
         self.examined.apply(&self.directory, self.bump)
@@ -164,7 +169,7 @@ impl fmt::Display for Prospect<'_> {
             )?,
             None => {
                 writeln!(f, "\nNote: {LONG_REVISION_ADVICE}.")?;
-                if let Some(warning) = warning_of_clock(system_ms(), self.0.written_ms) {
+                if let Some(warning) = clock_behind_warning(system_ms(), self.0.log_modified_ms) {
                     writeln!(f, "WARNING: {warning}. Correct the clock before the node starts.")?;
                 }
             }
@@ -215,26 +220,26 @@ impl fmt::Display for Outlook<'_> {
              cluster of their own.)",
             printable(&survivor.name)
         )?;
-        let (join, to) =
+        let (join, endpoint) =
             (shell_option("--join", &survivor.peer_address), shell_option("-e", &survivor.client_address));
         // If a member was being replaced, `dropped` lists the new member and then the old one, with
-        // the same address. Only the new member needs instructions, so `is_new` keeps the first
+        // the same address. Only the new member needs instructions, so `is_first_at_address` keeps the first
         // member with each address.
-        let is_new =
+        let is_first_at_address =
             |at: usize| dropped[..at].iter().all(|other| other.peer_address != dropped[at].peer_address);
-        let places = dropped.iter().enumerate().filter(|(at, _)| is_new(*at));
-        places.map(|(_, member)| member).try_for_each(|member| {
+        let members = dropped.iter().enumerate().filter(|(at, _)| is_first_at_address(*at));
+        members.map(|(_, member)| member).try_for_each(|member| {
             let Member { name, peer_address: peer, client_address: client, role, .. } = member;
-            let as_before = match role {
+            let learner_flag = match role {
                 MemberRole::Learner | MemberRole::Demoting | MemberRole::Leaving => " --learner",
                 _ => "",
             };
             let (peer, client) = (shell_option("--peer", peer), shell_option("--client", client));
             writeln!(
                 f,
-                "\n  kvd run {} --dir DIR {client} {peer} {join} --join-existing\n  kvctl {to} member add {}",
+                "\n  kvd run {} --dir DIR {client} {peer} {join} --join-existing\n  kvctl {endpoint} member add {}",
                 shell_option("--name", name),
-                shell_operand(name, &format!(" {peer} {client}{as_before}"))
+                shell_operand(name, &format!(" {peer} {client}{learner_flag}"))
             )
         })
     }
@@ -267,14 +272,14 @@ mod tests {
 
     use super::*;
 
-    fn member(id: u64, place: u64) -> Member {
+    fn member(id: u64, slot: u64) -> Member {
         Member {
             id: NodeId::new(id).expect("ids are not 0"),
             role: MemberRole::Voter,
             newest_version: 1,
-            name: format!("n{place}"),
-            peer_address: format!("host{place}:7201"),
-            client_address: format!("host{place}:7101"),
+            name: format!("n{slot}"),
+            peer_address: format!("host{slot}:7201"),
+            client_address: format!("host{slot}:7101"),
         }
     }
 
@@ -292,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn the_printed_commands_have_each_name_as_one_word() {
+    fn printed_commands_shell_quote_member_names() {
         let named = |id, name: &str| Member { name: name.to_owned(), ..member(id, id) };
         let text = Outlook(&report(vec![named(2, "it's $x"), named(3, "-a"), named(4, "a\nb")])).to_string();
         for part in [

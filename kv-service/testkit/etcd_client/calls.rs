@@ -19,7 +19,7 @@ pub(crate) const KEEP_ALIVE: &str = "etcdserverpb.Lease/LeaseKeepAlive";
 pub(crate) struct Attempt<'a> {
     pub(crate) endpoint: &'a Endpoint,
     pub(crate) needs_leader: bool,
-    pub(crate) patience: Duration,
+    pub(crate) timeout: Duration,
 }
 
 impl Attempt<'_> {
@@ -31,9 +31,9 @@ impl Attempt<'_> {
         let mut stream = self.endpoint.open(path, self.needs_leader).await?;
         stream.call.send(request);
         stream.call.end();
-        let answer = stream.next(Instant::now() + self.patience).await;
-        assert!(!matches!(answer, Err(Failure::Ended)), "{path} returned neither an error nor a response");
-        answer?.ok_or(Failure::Timeout)
+        let response = stream.next(Instant::now() + self.timeout).await;
+        assert!(!matches!(response, Err(Failure::Ended)), "{path} returned neither an error nor a response");
+        response?.ok_or(Failure::Timeout)
     }
 
     /// Sends a transaction. A single operation without a condition uses its own call instead of `Txn`.

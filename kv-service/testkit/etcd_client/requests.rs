@@ -10,7 +10,7 @@ pub(crate) fn bound(key: &[u8]) -> Bytes {
 }
 
 /// The end of the range of the keys that begin with `prefix`.
-pub(crate) fn end_of(prefix: &str) -> Bytes {
+pub(crate) fn prefix_range_end(prefix: &str) -> Bytes {
     bound(&kv_client::command::prefix_end(prefix.as_bytes()))
 }
 

@@ -107,7 +107,7 @@ impl WatchStream {
             let watch = self.open.get_mut(&id).expect("a node sends events only to open watches");
             Notice::Events(watch.resume_after(last), response.events)
         } else {
-            let watches = self.open.iter_mut().filter(|(own, _)| [-1, **own].contains(&id));
+            let watches = self.open.iter_mut().filter(|(watch_id, _)| [-1, **watch_id].contains(&id));
             Notice::Progress(watches.map(|(_, watch)| watch.resume_after(revision)).collect(), revision)
         }
     }

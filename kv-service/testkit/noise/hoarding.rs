@@ -14,7 +14,7 @@ use kv_client::etcd::etcdserverpb::{LeaseKeepAliveRequest, RangeResponse};
 use kv_client::protocol::{Body, Consistency, WatchQuery};
 use tokio::time::sleep;
 
-use super::requests::{LARGE, SMALL, end, hello, json, native, native_write, sorted, watch};
+use super::requests::{LARGE, SMALL, end, hello, json, native, native_write, sorted_range, watch};
 use super::{Noise, Protocol};
 use crate::testkit::frames::grpc;
 use crate::testkit::http2::{Connection, Mode};
@@ -24,7 +24,7 @@ use crate::testkit::socket::Socket;
 /// The number of calls on one gRPC connection, and on one native connection. A node allows a few more.
 const GRPC_CALLS: usize = 16_000;
 const NATIVE_CALLS: usize = 1000;
-const WATCHES_OF_STREAM: usize = 5000;
+const WATCHES_PER_STREAM: usize = 5000;
 const SHORT_BYTES: usize = 4000;
 /// A slow reader sends this many gets. Then it reads [`SLOW_BYTES`] after each [`SLOW_PAUSE`].
 const SLOW_GETS: usize = 8;
@@ -39,16 +39,16 @@ enum Reader {
 impl Noise {
     /// Sends transactions with a put and a get of the large value on one connection, and reads no answer.
     /// [`Self::put_large`] must run first.
-    pub(crate) async fn unread_answers(&self, protocol: Protocol, count: usize) {
-        let etcd = transaction([Step::RequestPut(put(SMALL, "1")), Step::RequestRange(get(LARGE))]);
-        let own =
+    pub(crate) async fn unread_responses(&self, protocol: Protocol, count: usize) {
+        let etcd_txn = transaction([Step::RequestPut(put(SMALL, "1")), Step::RequestRange(get(LARGE))]);
+        let native_txn =
             Transaction::of(Operation::put(SMALL.as_bytes(), b"1")).then(Operation::get(LARGE.as_bytes()));
         let encode = |number| match protocol {
-            Protocol::Grpc => grpc(&etcd),
-            Protocol::Native => native_write(number, own.clone()),
-            Protocol::Json => json("kv/txn", &etcd),
+            Protocol::Grpc => grpc(&etcd_txn),
+            Protocol::Native => native_write(number, native_txn.clone()),
+            Protocol::Json => json("kv/txn", &etcd_txn),
         };
-        self.together([self.send(protocol, TXN, (0..count).map(encode).collect())].into_iter()).await;
+        self.run_all([self.send(protocol, TXN, (0..count).map(encode).collect())].into_iter()).await;
     }
 
     /// Opens connections that each get the large value several times. Half of them read slowly, and the others
@@ -63,7 +63,7 @@ impl Noise {
         };
         let readers =
             (0..connections).map(|_| self.send(protocol, RANGE, (0..SLOW_GETS).map(encode).collect()));
-        for mut reader in self.together(readers).await.into_iter().step_by(2) {
+        for mut reader in self.run_all(readers).await.into_iter().step_by(2) {
             self.keep_reading(async move {
                 loop {
                     sleep(SLOW_PAUSE).await;
@@ -86,17 +86,19 @@ impl Noise {
         };
         request.pop();
         if protocol == Protocol::Grpc {
-            self.together(shares(count, GRPC_CALLS).map(|calls| self.leave_open(&[PUT], &request, calls)))
-                .await;
+            self.run_all(
+                chunk_sizes(count, GRPC_CALLS).map(|calls| self.leave_open(&[PUT], &request, calls)),
+            )
+            .await;
         } else {
-            self.together((0..count).map(|_| self.send(protocol, PUT, vec![request.clone()]))).await;
+            self.run_all((0..count).map(|_| self.send(protocol, PUT, vec![request.clone()]))).await;
         }
     }
 
     /// Opens gRPC streams for watches and for renewals, and sends nothing on them.
     pub(crate) async fn idle_streams(&self, count: usize) {
-        self.together(
-            shares(count, GRPC_CALLS).map(|calls| self.leave_open(&[WATCH, KEEP_ALIVE], &[], calls)),
+        self.run_all(
+            chunk_sizes(count, GRPC_CALLS).map(|calls| self.leave_open(&[WATCH, KEEP_ALIVE], &[], calls)),
         )
         .await;
     }
@@ -104,7 +106,7 @@ impl Noise {
     /// Opens gRPC streams that each send 2,000 renewals, and reads no answer.
     pub(crate) async fn unread_renewals(&self, streams: usize) {
         let renewals = grpc(&LeaseKeepAliveRequest { id: 1 }).repeat(2000);
-        self.together(shares(streams, 500).map(|calls| self.leave_open(&[KEEP_ALIVE], &renewals, calls)))
+        self.run_all(chunk_sizes(streams, 500).map(|calls| self.leave_open(&[KEEP_ALIVE], &renewals, calls)))
             .await;
     }
 
@@ -112,13 +114,13 @@ impl Noise {
     /// by value. Each has its own connection, and every third uses JSON.
     pub(crate) async fn unread_ranges(&self, prefix: &str, keys: usize, count: usize) {
         let ranges = (0..count).map(|number| {
-            let range = sorted(prefix, keys, [SortTarget::Key, SortTarget::Value][number % 2]);
+            let range = sorted_range(prefix, keys, [SortTarget::Key, SortTarget::Value][number % 2]);
             match number % 3 {
                 2 => self.send(Protocol::Json, RANGE, vec![json("kv/range", &range)]),
                 _ => self.send(Protocol::Grpc, RANGE, vec![grpc(&range)]),
             }
         });
-        self.together(ranges).await;
+        self.run_all(ranges).await;
     }
 
     /// Creates watches of one prefix, which a later [`Self::fill`] triggers. Half of the gRPC connections read
@@ -126,11 +128,12 @@ impl Noise {
     pub(crate) async fn many_watches(&self, protocol: Protocol, prefix: &str, count: usize) {
         match protocol {
             Protocol::Grpc => {
-                let streams = shares(count, WATCHES_OF_STREAM).map(|watches| self.watcher(prefix, watches));
-                for mut client in self.together(streams).await.into_iter().step_by(2) {
+                let streams =
+                    chunk_sizes(count, WATCHES_PER_STREAM).map(|watches| self.watcher(prefix, watches));
+                for mut client in self.run_all(streams).await.into_iter().step_by(2) {
                     self.keep_reading(async move {
                         loop {
-                            client.answer().await?;
+                            client.next_response().await?;
                         }
                     });
                 }
@@ -150,23 +153,23 @@ impl Noise {
                 };
                 let encode = |number| native(number, Body::Watch(query.clone()), Vec::new());
                 let send = |watches| self.send(protocol, WATCH, (0..watches).map(encode).collect());
-                self.together(shares(count, NATIVE_CALLS).map(send)).await;
+                self.run_all(chunk_sizes(count, NATIVE_CALLS).map(send)).await;
             }
             Protocol::Json => {
                 let requests = repeat_n(vec![json("watch", &watch(prefix))], count);
-                self.together(requests.map(|request| self.send(protocol, WATCH, request))).await;
+                self.run_all(requests.map(|request| self.send(protocol, WATCH, request))).await;
             }
         }
     }
 
     /// Opens gRPC connections with one watch each. Returns those whose watch the node has answered.
     pub(crate) async fn many_connections(&self, prefix: &str, count: usize) -> Vec<Connection> {
-        self.together((0..count).map(|_| self.watcher(prefix, 1))).await
+        self.run_all((0..count).map(|_| self.watcher(prefix, 1))).await
     }
 
     /// Opens connections that send `greeting`, which may be empty, and nothing else.
     pub(crate) async fn idle_connections(&self, greeting: &[u8], count: usize) {
-        self.together((0..count).map(|_| async move { self.connect().await?.write_all(greeting).await }))
+        self.run_all((0..count).map(|_| async move { self.connect().await?.write_all(greeting).await }))
             .await;
     }
 
@@ -182,7 +185,7 @@ impl Noise {
             for request in requests {
                 let stream = client.start_call(path, true).await?;
                 client.send(stream, &request).await?;
-                self.count();
+                self.count_request();
             }
             client.flush().await?;
             return Ok(Reader::Grpc(Box::new(client)));
@@ -193,7 +196,7 @@ impl Noise {
         }
         for request in requests {
             socket.write_all(&request).await?;
-            self.count();
+            self.count_request();
         }
         Ok(Reader::Plain(socket))
     }
@@ -204,7 +207,7 @@ impl Noise {
         for number in 0..calls {
             let stream = client.start_call(paths[number % paths.len()], false).await?;
             client.send(stream, bytes).await?;
-            self.count();
+            self.count_request();
         }
         client.flush().await
     }
@@ -215,14 +218,14 @@ impl Noise {
         let stream = client.start_call(WATCH, false).await?;
         client.send(stream, &grpc(&watch(prefix)).repeat(watches)).await?;
         for _ in 0..watches {
-            client.answer().await?;
-            self.count();
+            client.next_response().await?;
+            self.count_request();
         }
         Ok(client)
     }
 }
 
-/// Splits `count` into parts of at most `most`.
-fn shares(count: usize, most: usize) -> impl Iterator<Item = usize> {
-    (0..count).step_by(most).map(move |first| most.min(count - first))
+/// Splits `count` into parts of at most `max`.
+fn chunk_sizes(count: usize, max: usize) -> impl Iterator<Item = usize> {
+    (0..count).step_by(max).map(move |first| max.min(count - first))
 }

@@ -24,7 +24,7 @@ pub(super) fn end(prefix: &str) -> String {
 }
 
 /// Reads the first `keys` numbered keys in descending order of `target`.
-pub(crate) fn sorted(prefix: &str, keys: usize, target: SortTarget) -> RangeRequest {
+pub(crate) fn sorted_range(prefix: &str, keys: usize, target: SortTarget) -> RangeRequest {
     let (sort_order, sort_target) = (SortOrder::Descend.into(), target.into());
     RangeRequest { range_end: key(prefix, keys), sort_order, sort_target, ..get(prefix.to_owned()) }
 }

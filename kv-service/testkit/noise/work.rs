@@ -20,7 +20,7 @@ use kv_client::{Client, Options, TcpConnector};
 use prost::Message;
 use tokio::time::{sleep, timeout};
 
-use super::requests::{LARGE, LARGE_BYTES, SMALL, end, hello, json, sorted};
+use super::requests::{LARGE, LARGE_BYTES, SMALL, end, hello, json, sorted_range};
 use super::{Noise, Protocol};
 use crate::testkit::frames::grpc;
 use crate::testkit::http2::{Connection, Mode};
@@ -29,8 +29,8 @@ use crate::testkit::socket::Socket;
 
 const INVALID_ARGUMENT: u16 = 3;
 const RESOURCE_EXHAUSTED: u16 = 8;
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
-const PUTS_OF_TRANSACTION: usize = 1000;
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+const PUTS_PER_TRANSACTION: usize = 1000;
 const SORTED_RANGES: usize = 32;
 const GRANTS_IN_FLIGHT: usize = 512;
 const LONG_TTL: Duration = Duration::from_secs(3600);
@@ -54,9 +54,9 @@ impl Noise {
             let value = format!("{:0<bytes$x}", (number as u32).wrapping_mul(0x9e37_79b9));
             Step::RequestPut(PutRequest { lease, ..put(key(prefix, number), value) })
         };
-        self.in_time(async {
-            for first in keys.clone().step_by(PUTS_OF_TRANSACTION) {
-                let puts = transaction((first..keys.end).take(PUTS_OF_TRANSACTION).map(step));
+        self.with_timeout(async {
+            for first in keys.clone().step_by(PUTS_PER_TRANSACTION) {
+                let puts = transaction((first..keys.end).take(PUTS_PER_TRANSACTION).map(step));
                 self.call::<()>(TXN, &puts).await?;
             }
             Ok(())
@@ -67,7 +67,8 @@ impl Noise {
     /// Sends a transaction with a put and 32 ranges. Each range asks for the greatest value of the first `keys`
     /// numbered keys. Returns `false` if the node refuses to visit so many keys.
     pub(crate) async fn sorted_transaction(&self, prefix: &str, keys: usize) -> Result<bool> {
-        let range = Step::RequestRange(RangeRequest { limit: 1, ..sorted(prefix, keys, SortTarget::Value) });
+        let range =
+            Step::RequestRange(RangeRequest { limit: 1, ..sorted_range(prefix, keys, SortTarget::Value) });
         let steps = once(Step::RequestPut(put(SMALL, "1"))).chain(repeat_n(range, SORTED_RANGES));
         let Err(error) = self.call::<()>(TXN, &transaction(steps)).await else { return Ok(true) };
         match error.downcast_ref() {
@@ -85,8 +86,8 @@ impl Noise {
             range_end: end(prefix).into(),
             prev_kv: false,
         };
-        let answer: DeleteRangeResponse = self.call("etcdserverpb.KV/DeleteRange", &request).await?;
-        Ok(answer.deleted as usize)
+        let response: DeleteRangeResponse = self.call("etcdserverpb.KV/DeleteRange", &request).await?;
+        Ok(response.deleted as usize)
     }
 
     /// Attaches numbered keys to a new lease, and revokes it.
@@ -104,30 +105,33 @@ impl Noise {
 
     /// Grants leases for an hour. It uses the native protocol, which is the fastest.
     pub(crate) async fn many_leases(&self, count: usize) -> Result<()> {
-        let options = Options { deadline: self.limit, endpoints_only: true, ..Options::default() };
+        let options = Options { deadline: self.timeout, endpoints_only: true, ..Options::default() };
         let client = &Client::new([self.address.as_str()], options)?;
         let grant = |first| async move {
             for _ in (first..count).step_by(GRANTS_IN_FLIGHT) {
                 client.grant_lease(0, LONG_TTL).await?;
-                self.count();
+                self.count_request();
             }
             Ok(())
         };
-        self.in_time(try_join_all((0..GRANTS_IN_FLIGHT).map(grant))).await.map(drop)
+        self.with_timeout(try_join_all((0..GRANTS_IN_FLIGHT).map(grant))).await.map(drop)
     }
 
     /// Sends `request` many times at once on one stream, each time in its own frame. Fails unless the node
     /// answers all of them.
     pub(crate) async fn burst(&self, path: &'static str, request: &impl Message, count: usize) -> Result<()> {
-        self.in_time(async {
+        self.with_timeout(async {
             let mut client = self.connect_http2(Mode::Plain).await?;
             let (stream, request) = (client.start_call(path, false).await?, grpc(request));
             for _ in 0..count {
                 client.send(stream, &request).await?;
-                self.count();
+                self.count_request();
             }
             for answers in 0..count {
-                client.answer().await.with_context(|| format!("{path}: {answers} of {count} answers"))?;
+                client
+                    .next_response()
+                    .await
+                    .with_context(|| format!("{path}: {answers} of {count} answers"))?;
             }
             Ok(())
         })
@@ -144,19 +148,19 @@ impl Noise {
             }
             Ok(())
         };
-        self.together((0..clients).map(guess)).await;
+        self.run_all((0..clients).map(guess)).await;
     }
 
     /// Sends a password on a new connection, and waits for any answer.
     async fn log_in(&self, protocol: Protocol, name: String, password: String) -> io::Result<()> {
-        let socket = Socket::without_linger(&self.address).await?;
-        self.count();
+        let socket = Socket::connect_without_linger(&self.address).await?;
+        self.count_request();
         match protocol {
             Protocol::Grpc => {
                 let mut client = Connection::start(socket, Mode::Plain).await?;
                 let stream = client.start_call("etcdserverpb.Auth/Authenticate", true).await?;
                 client.send(stream, &grpc(&AuthenticateRequest { name, password })).await?;
-                client.answer().await.map(drop)
+                client.next_response().await.map(drop)
             }
             Protocol::Native => {
                 socket
@@ -179,16 +183,16 @@ impl Noise {
             loop {
                 let client = Grpc::connect(&TcpConnector, &self.address).await?;
                 match client.call(path, request).await {
-                    Err(GrpcError::Status { code: RESOURCE_EXHAUSTED, .. }) => sleep(RETRY_PAUSE).await,
+                    Err(GrpcError::Status { code: RESOURCE_EXHAUSTED, .. }) => sleep(RETRY_DELAY).await,
                     result => return Ok(result?),
                 }
             }
         };
-        self.count();
-        self.in_time(retrying).await.with_context(|| path.to_owned())
+        self.count_request();
+        self.with_timeout(retrying).await.with_context(|| path.to_owned())
     }
 
-    async fn in_time<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        timeout(self.limit, work).await.with_context(|| format!("no result within {:?}", self.limit))?
+    async fn with_timeout<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        timeout(self.timeout, work).await.with_context(|| format!("no result within {:?}", self.timeout))?
     }
 }

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::cluster::{Cluster, Node, eventually, free_addresses, kvctl, number};
+use crate::cluster::{Cluster, Node, env_number, eventually, free_addresses, kvctl};
 use crate::metrics::scrape;
-use crate::operator::Said;
+use crate::operator::CommandOutput;
 
 /// Restarts all members on these client and peer addresses, and waits until each one serves a put.
 async fn move_all(cluster: &mut Cluster, addresses: &[String]) {
@@ -54,25 +54,30 @@ async fn timed_a_second_cluster_that_dials_a_member_is_reported_and_disturbs_not
     cluster.nodes[0].peer.clone_from(&other.nodes[0].peer);
     let peers: Vec<_> = cluster.nodes.iter().map(|node| node.peer.clone()).collect();
     for node in &mut cluster.nodes {
-        node.join_instead(&peers.join(","));
+        node.set_join(&peers.join(","));
         node.start();
     }
-    let before = cluster.nodes[cluster.leader().await].serves().await;
-    let foreign = other.nodes[1].serves().await.cluster_id.unwrap();
-    cluster.nodes[0].says(&format!("of cluster {foreign} expects its member")).await;
-    let (end, client) =
-        (Instant::now() + Duration::from_secs(number("KV_FOREIGN_SECONDS", 3)), cluster.client_through(&[0]));
-    while Instant::now() < end {
+    let before = cluster.nodes[cluster.leader().await].wait_for_status().await;
+    let foreign_id = other.nodes[1].wait_for_status().await.cluster_id.unwrap();
+    cluster.nodes[0].wait_for_log(&format!("of cluster {foreign_id} expects its member")).await;
+    let (deadline, client) = (
+        Instant::now() + Duration::from_secs(env_number("KV_FOREIGN_SECONDS", 3)),
+        cluster.client_through(&[0]),
+    );
+    while Instant::now() < deadline {
         client.put("key", "value").await.unwrap();
         other.client().put("key", "other").await.unwrap();
     }
-    let after = cluster.nodes[cluster.leader().await].serves().await;
+    let after = cluster.nodes[cluster.leader().await].wait_for_status().await;
     assert_eq!((after.term, after.members.len()), (before.term, 3));
     assert_eq!(scrape(&cluster.nodes[0].client).await["kv_foreign_callers"], 1.0);
     let doctor = cluster.kvctl(&["doctor", "--seconds", "0"]).await;
-    assert!(doctor.out.contains(&foreign) && doctor.out.contains(&before.cluster_id.unwrap()), "{doctor:?}");
+    assert!(
+        doctor.out.contains(&foreign_id) && doctor.out.contains(&before.cluster_id.unwrap()),
+        "{doctor:?}"
+    );
     let both = format!("{},{}", other.nodes[1].client, cluster.nodes[1].client);
     let doctor = kvctl().args(["-e", &both, "doctor", "--seconds", "0"]).output().unwrap();
-    let doctor = Said::of(doctor, Duration::ZERO);
-    assert!(doctor.out.contains(&foreign) && doctor.out.contains("see different data"), "{doctor:?}");
+    let doctor = CommandOutput::new(doctor, Duration::ZERO);
+    assert!(doctor.out.contains(&foreign_id) && doctor.out.contains("see different data"), "{doctor:?}");
 }

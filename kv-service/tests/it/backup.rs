@@ -8,21 +8,21 @@ use std::time::{Duration, Instant};
 use kv_client::{Cause, Error};
 
 use crate::cluster::{Cluster, kvctl, kvd};
-use crate::operator::Said;
+use crate::operator::CommandOutput;
 use crate::users;
 
-fn run(mut command: Command) -> Said {
+fn run(mut command: Command) -> CommandOutput {
     let began = Instant::now();
-    Said::of(command.output().expect("the program starts"), began.elapsed())
+    CommandOutput::new(command.output().expect("the program starts"), began.elapsed())
 }
 
-fn save(cluster: &Cluster, file: &Path) -> Said {
+fn save(cluster: &Cluster, file: &Path) -> CommandOutput {
     let mut command = kvctl();
     command.args(["-e", &cluster.nodes[1].client, "snapshot", "save"]).arg(file);
     run(command)
 }
 
-fn snapshot(subcommand: &str, file: &Path, flags: &[&str]) -> Said {
+fn snapshot(subcommand: &str, file: &Path, flags: &[&str]) -> CommandOutput {
     let mut command = kvd();
     command.args(["snapshot", subcommand]).arg(file).args(flags);
     run(command)
@@ -41,16 +41,16 @@ async fn a_new_cluster_continues_from_a_backup() {
     save(&cluster, &file).succeeds();
     // This write happens after the backup, so the restore loses it. Even so, the restored cluster must not
     // reuse its revision.
-    let later = client.put("key/later", "lost").await.unwrap().revision;
+    let lost_revision = client.put("key/later", "lost").await.unwrap().revision;
 
     let verified = snapshot("verify", &file, &[]).succeeds();
     assert!(verified.out.contains("keys       300") && verified.out.contains("leases     1"), "{verified:?}");
-    let damaged = cluster.scratch().join("damaged");
+    let corrupt_file = cluster.scratch().join("damaged");
     let mut bytes = fs::read(&file).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
-    fs::write(&damaged, &bytes).unwrap();
-    snapshot("verify", &damaged, &[]).fails(8, &["damaged", "SHA-256"]);
+    fs::write(&corrupt_file, &bytes).unwrap();
+    snapshot("verify", &corrupt_file, &[]).fails(8, &["damaged", "SHA-256"]);
 
     // All nodes are lost. The first node is restored from the backup.
     cluster.nodes.iter_mut().for_each(|node| node.kill());
@@ -63,14 +63,14 @@ async fn a_new_cluster_continues_from_a_backup() {
     snapshot("restore", &file, &flags).succeeds();
     snapshot("restore", &file, &flags).fails(1, &["already contains a node"]);
     cluster.nodes[0].start();
-    let client = cluster.nodes[0].own_client();
-    let found = client.get("key/299").await.unwrap();
-    assert_eq!(found.value.unwrap().bytes, vec![7; 1000]);
-    assert!(found.revision > later, "{} {later}", found.revision);
+    let client = cluster.nodes[0].direct_client();
+    let response = client.get("key/299").await.unwrap();
+    assert_eq!(response.value.unwrap().bytes, vec![7; 1000]);
+    assert!(response.revision > lost_revision, "{} {lost_revision}", response.revision);
     assert_eq!(client.get("key/later").await.unwrap().value, None);
     client.show_lease(lease).await.unwrap();
     // A client that resumes a watch from the old cluster must learn that it has missed changes.
-    let missed = client.watch("key/later").since(later + 1).next().await;
+    let missed = client.watch("key/later").since(lost_revision + 1).next().await;
     assert!(matches!(missed, Err(Error::NotApplied(Cause::Refused(_)))), "{missed:?}");
     client.put("key/000", "new").await.unwrap();
 
@@ -79,7 +79,7 @@ async fn a_new_cluster_continues_from_a_backup() {
         fs::remove_dir_all(&cluster.nodes[at].dir).unwrap();
         cluster.nodes[at].start();
         let node = &cluster.nodes[at];
-        node.serves().await;
+        node.wait_for_status().await;
         let mut add = kvctl();
         add.args([
             "-e",
@@ -110,8 +110,8 @@ async fn a_second_restore_of_the_same_backup_uses_no_revision_of_the_first_one()
         let flags = ["--dir", dir, "--name", &node.name, "--client", &node.client, "--peer", &node.peer];
         assert!(!snapshot("restore", &file, &flags).succeeds().out.contains("this machine's clock"));
         node.start();
-        assert!(node.own_client().get("key").await.unwrap().revision > last);
-        last = node.own_client().put("key", "again").await.unwrap().revision;
+        assert!(node.direct_client().get("key").await.unwrap().revision > last);
+        last = node.direct_client().put("key", "again").await.unwrap().revision;
     }
 }
 
@@ -165,8 +165,8 @@ async fn a_backup_does_not_replace_a_link() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn users_can_be_removed_after_a_second_restore_even_if_the_earlier_rules_were_left_behind() {
     let mut cluster = Cluster::start_with(1, &["--bcrypt-cost=4"]);
-    cluster.led().await;
-    let login = users::protect(&cluster).await;
+    cluster.leader_status().await;
+    let login = users::enable_auth(&cluster).await;
     let root = login.each_ref().map(String::as_str);
     let file = cluster.scratch().join("backup");
     cluster.kvctl(&[&root[..], &["snapshot", "save", file.to_str().unwrap()]].concat()).await.succeeds();
@@ -178,10 +178,11 @@ async fn users_can_be_removed_after_a_second_restore_even_if_the_earlier_rules_w
         for name in ["log", "snap"] {
             fs::remove_dir_all(node.dir.join(name)).unwrap();
         }
-        let own = ["--dir", node.dir.to_str().unwrap(), "--name", &node.name, "--client", &node.client];
-        let more = ["--peer", &node.peer, "--join", &node.peer];
+        let node_flags =
+            ["--dir", node.dir.to_str().unwrap(), "--name", &node.name, "--client", &node.client];
+        let peer_flags = ["--peer", &node.peer, "--join", &node.peer];
         // Without a bump, the log continues at a far higher index.
-        snapshot("restore", &file, &[&own[..], &more, bump].concat()).succeeds();
+        snapshot("restore", &file, &[&node_flags[..], &peer_flags, bump].concat()).succeeds();
         assert!(!access.exists());
         fs::write(&access, earlier_rules).unwrap();
         node.start();

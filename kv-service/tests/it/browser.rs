@@ -9,7 +9,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
-use crate::cluster::{Cluster, PATIENCE, eventually};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, eventually};
 
 /// The names of the browser on Debian and on other systems.
 const BROWSERS: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
@@ -17,7 +17,7 @@ const BROWSERS: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
 /// Chromium, which receives the commands of its DevTools protocol through a pipe.
 pub(crate) struct Browser {
     process: Child,
-    answers: BufReader<ChildStdout>,
+    responses: BufReader<ChildStdout>,
     session: Option<Value>,
 }
 
@@ -41,8 +41,8 @@ impl Browser {
         command.args(rustix::process::geteuid().is_root().then_some("--no-sandbox")).arg("about:blank");
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut process = command.spawn().expect("the browser starts");
-        let answers = BufReader::new(process.stdout.take().expect("it is piped"));
-        let mut browser = Self { process, answers, session: None };
+        let responses = BufReader::new(process.stdout.take().expect("it is piped"));
+        let mut browser = Self { process, responses, session: None };
         let url = format!("http://{}/ui", cluster.nodes[at].client);
         let mut target = browser.call("Target.createTarget", json!({ "url": url })).await;
         target["flatten"] = true.into();
@@ -51,7 +51,7 @@ impl Browser {
     }
 
     /// Waits until the page shows all these texts. The page is not loaded again.
-    pub(crate) async fn shows(&mut self, texts: &[&str]) {
+    pub(crate) async fn wait_for_text(&mut self, texts: &[&str]) {
         eventually(&format!("{texts:?} on the page"), async || {
             let found = self.evaluate("document.body.innerText").await;
             let page = found.as_str()?;
@@ -84,17 +84,18 @@ impl Browser {
     }
 
     /// Checks that the page fits a narrow and a wide window. Saves pictures of both to `$KV_SCREENSHOTS`, if it is set.
-    pub(crate) async fn fits(&mut self, name: &str) {
+    pub(crate) async fn assert_fits_viewport(&mut self, name: &str) {
         for (width, height, scheme) in [(390, 800, "dark"), (1200, 640, "light")] {
             let size = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
             self.call("Emulation.setDeviceMetricsOverride", size).await;
             let media = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
             self.call("Emulation.setEmulatedMedia", media).await;
             if let Some(dir) = std::env::var_os("KV_SCREENSHOTS") {
-                let picture = self.call("Page.captureScreenshot", json!({})).await;
-                let picture =
-                    BASE64_STANDARD.decode(picture["data"].as_str().expect("it is base64")).expect("it is");
-                std::fs::write(Path::new(&dir).join(format!("{name}-{scheme}.png")), picture)
+                let screenshot = self.call("Page.captureScreenshot", json!({})).await;
+                let screenshot = BASE64_STANDARD
+                    .decode(screenshot["data"].as_str().expect("it is base64"))
+                    .expect("it is");
+                std::fs::write(Path::new(&dir).join(format!("{name}-{scheme}.png")), screenshot)
                     .expect("it is writable");
             }
             let fits = self.evaluate("document.documentElement.scrollWidth <= innerWidth").await;
@@ -116,7 +117,7 @@ impl Browser {
         commands.write_all(format!("{command}\0").as_bytes()).await.expect("the browser runs");
         loop {
             let mut text = Vec::new();
-            let read = timeout(2 * PATIENCE, self.answers.read_until(0, &mut text)).await;
+            let read = timeout(2 * WAIT_TIMEOUT, self.responses.read_until(0, &mut text)).await;
             assert!(read.is_ok() && text.pop() == Some(0), "the browser does not answer {method}");
             let mut message: Value = serde_json::from_slice(&text).expect("the browser sends JSON");
             if message["id"] == 1 {

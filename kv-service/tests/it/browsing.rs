@@ -9,7 +9,7 @@ use kv_client::command::{Operation, Transaction};
 use rustix::process::Signal;
 use tokio::io::AsyncReadExt;
 
-use crate::cluster::{Cluster, PATIENCE, eventually, free_addresses, kvctl};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, eventually, free_addresses, kvctl};
 use crate::http::exchange;
 use crate::terminal::on_terminal;
 use crate::users;
@@ -20,7 +20,7 @@ async fn output(cluster: &Cluster, line: &str) -> String {
 
 async fn get(address: &str, path: &str, headers: &str) -> String {
     let request = format!("GET {path} HTTP/1.1\r\nconnection: close\r\n{headers}\r\n\r\n");
-    exchange(&TcpConnector, address, request.as_bytes(), PATIENCE).await
+    exchange(&TcpConnector, address, request.as_bytes(), WAIT_TIMEOUT).await
 }
 
 #[tokio::test]
@@ -74,22 +74,22 @@ async fn a_restricted_user_gets_no_trace_of_other_keys() {
     ] {
         output(&cluster, line).await;
     }
-    users::protect(&cluster).await;
-    let ann = users::login(&cluster, "ann").join(" ");
+    users::enable_auth(&cluster).await;
+    let ann = users::login_args(&cluster, "ann").join(" ");
     assert_eq!(output(&cluster, &format!("ls {ann}")).await, "app/\nshared\n");
     let changes = "7\tput\t1\tshared\n6\tdelete\t1\tshared\n4\tput\t1\tshared\n";
     assert_eq!(output(&cluster, &format!("history --prefix s {ann}")).await, changes);
     cluster.kvctl(&format!("history secret {ann}").split(' ').collect::<Vec<_>>()).await.fails(7, &[]);
     cluster.kvctl(&["ls"]).await.fails(7, &[]);
 
-    let root = users::login(&cluster, "root").join(" ");
+    let root = users::login_args(&cluster, "root").join(" ");
     output(&cluster, &format!("del --prefix  {root}")).await;
     let deleted = output(&cluster, &format!("history --prefix  --limit 1 -o json {ann}")).await;
     assert!(deleted.contains(r#""count":2"#) && deleted.contains(r#""undo":null"#), "{deleted}");
 }
 
 #[tokio::test]
-async fn browsers_need_a_host_of_the_node_and_scripts_do_not() {
+async fn the_host_header_check_applies_to_browsers_but_not_scripts() {
     let metrics = free_addresses(1).remove(0);
     let mut cluster = Cluster::start_with(1, &["--listen-metrics", &format!("http://{metrics}")]);
     cluster.leader().await;
@@ -114,7 +114,7 @@ async fn browsers_need_a_host_of_the_node_and_scripts_do_not() {
     }
     assert!(get(&metrics, "/ui/keys/level", "host: localhost").await.starts_with("HTTP/1.1 404"));
     pasting::bash(&cluster, &format!("kvctl -e {metrics} --timeout 20s ls")).fails(7, &["only metrics"]);
-    cluster.nodes[0].says(&format!("http://{address}/ui")).await;
+    cluster.nodes[0].wait_for_log(&format!("http://{address}/ui")).await;
 
     cluster.nodes[0].restart_with(&["--allowed-hosts", "kv.example"]);
     cluster.leader().await;
@@ -175,13 +175,13 @@ async fn a_terminal_gets_narrow_tables_and_the_command_that_undoes_a_delete() {
         cluster.client().put(format!("a/{}", name.repeat(100)), "v".repeat(100)).await.unwrap();
     }
     for line in ["ls a/", "history a/ --prefix", "get a/ --prefix", "status", "member list", "top"] {
-        let shown = on_terminal(&cluster, &format!(r#""$KVCTL" {line} 2> /dev/null"#));
-        let mut tables = shown.lines().filter(|line| line.contains("  "));
-        assert!(tables.clone().count() > 1 && tables.all(|line| line.chars().count() <= 80), "{shown}");
+        let screen = on_terminal(&cluster, &format!(r#""$KVCTL" {line} 2> /dev/null"#));
+        let mut tables = screen.lines().filter(|line| line.contains("  "));
+        assert!(tables.clone().count() > 1 && tables.all(|line| line.chars().count() <= 80), "{screen}");
     }
-    let shown = on_terminal(&cluster, r#""$KVCTL" del --prefix a/"#);
+    let screen = on_terminal(&cluster, r#""$KVCTL" del --prefix a/"#);
     let undo = format!("kvctl --endpoints {} undo a/ --prefix --rev 3 --as-of 4", cluster.nodes[0].client);
-    assert_eq!(shown, format!("2\r\nto undo it: {undo}\r\n"));
+    assert_eq!(screen, format!("2\r\nto undo it: {undo}\r\n"));
     pasting::bash(&cluster, &format!("{undo} --yes")).succeeds();
     assert_eq!(output(&cluster, "ls a/").await.lines().count(), 2);
     output(&cluster, "put a/k v").await;

@@ -16,13 +16,13 @@ use raft_core::NodeId;
 use raft_net::{Local, greet};
 use rcgen::ExtendedKeyUsagePurpose::ServerAuth;
 
-use crate::cluster::{Cluster, Node, PATIENCE, eventually};
-use crate::listeners::{put, ready, require_logins, root_token, start, status, words};
-use crate::pki::{Authority, BOTH, Issued, connector, host, openssl};
+use crate::cluster::{Cluster, Node, WAIT_TIMEOUT, eventually};
+use crate::listeners::{enable_auth_via_http, put, root_token, start, status, wait_ready, words};
+use crate::pki::{IssuedCert, SERVER_AND_CLIENT, TestCa, connector, host, openssl};
 
-const SHARED: &str = "clients and nodes share a CA";
+const SHARED_CA_WARNING: &str = "clients and nodes share a CA";
 
-async fn opens_peer_port(connector: &dyn Connector, node: &Node) -> bool {
+async fn peer_port_accepts(connector: &dyn Connector, node: &Node) -> bool {
     let local = Local {
         node_id: NodeId::new(1).expect("it is not 0"),
         name: "caller".to_owned(),
@@ -31,39 +31,39 @@ async fn opens_peer_port(connector: &dyn Connector, node: &Node) -> bool {
         cluster_id: None,
         join: Vec::new(),
     };
-    greet(connector, &node.peer, &local, PATIENCE).await.is_ok()
+    greet(connector, &node.peer, &local, WAIT_TIMEOUT).await.is_ok()
 }
 
 #[tokio::test]
-async fn each_port_accepts_only_its_own_authority() {
-    let (mut cluster, clients, peers) = (Cluster::plan(3, &[]), Authority::new(), Authority::new());
-    let flags = [clients.flags("client", &cluster), peers.flags("peer", &cluster)].join(" ");
+async fn each_port_accepts_only_its_own_ca() {
+    let (mut cluster, client_ca, peer_ca) = (Cluster::plan(3, &[]), TestCa::new(), TestCa::new());
+    let flags = [client_ca.flags("client", &cluster), peer_ca.flags("peer", &cluster)].join(" ");
     start(&mut cluster, &flags).await;
-    let (client, peer, node) = (clients.node(&cluster), peers.node(&cluster), &cluster.nodes[0]);
-    let command = format!("put key value --tls-ca {} {}", clients.file(), client.flags("tls"));
+    let (client, peer, node) = (client_ca.node(&cluster), peer_ca.node(&cluster), &cluster.nodes[0]);
+    let command = format!("put key value --tls-ca {} {}", client_ca.file(), client.flags("tls"));
     cluster.kvctl(&words(&format!("{command} --tls-verify-host"))).await.succeeds();
-    let said = cluster.kvctl(&words(&format!("{command} --timeout 1s"))).await;
-    assert!(said.code != Some(0) && said.err.contains("--tls-verify-host"), "{said:?}");
+    let output = cluster.kvctl(&words(&format!("{command} --timeout 1s"))).await;
+    assert!(output.code != Some(0) && output.err.contains("--tls-verify-host"), "{output:?}");
 
     for (caller, code, is_node) in [(Some(&client), 200, false), (Some(&peer), 0, true), (None, 401, false)] {
-        assert_eq!(status(&clients.connector(caller), &node.client, "/version", "").await, code);
-        assert_eq!(opens_peer_port(&peers.connector(caller), node).await, is_node);
+        assert_eq!(status(&client_ca.connector(caller), &node.client, "/version", "").await, code);
+        assert_eq!(peer_port_accepts(&peer_ca.connector(caller), node).await, is_node);
     }
-    assert!(!opens_peer_port(&TcpConnector, node).await);
-    assert!(!node.log().contains(SHARED));
+    assert!(!peer_port_accepts(&TcpConnector, node).await);
+    assert!(!node.log().contains(SHARED_CA_WARNING));
 }
 
 #[tokio::test]
-async fn with_one_authority_the_peer_port_checks_purpose_address_and_names() {
-    let authority = Authority::new();
+async fn with_a_shared_ca_the_peer_port_checks_key_usage_address_and_names() {
+    let ca = TestCa::new();
     let callers = [
-        authority.client("app"),
-        authority.issue("app", &["localhost"], BOTH),
-        authority.issue("node", &["127.0.0.1"], BOTH),
-        authority.issue("node", &["127.255.255.254"], BOTH),
-        authority.issue("node", &["*.nodes.test"], BOTH),
+        ca.client("app"),
+        ca.issue("app", &["localhost"], SERVER_AND_CLIENT),
+        ca.issue("node", &["127.0.0.1"], SERVER_AND_CLIENT),
+        ca.issue("node", &["127.255.255.254"], SERVER_AND_CLIENT),
+        ca.issue("node", &["*.nodes.test"], SERVER_AND_CLIENT),
     ];
-    let revoked = format!("--peer-crl {}", authority.revoke(&[&callers[2]], false));
+    let revoked = format!("--peer-crl {}", ca.revoke(&[&callers[2]], false));
     for (rule, expected) in [
         ("", [false, true, true, false, false]),
         ("--peer-any-address", [false, true, true, true, true]),
@@ -74,47 +74,52 @@ async fn with_one_authority_the_peer_port_checks_purpose_address_and_names() {
         (&revoked, [false, true, false, false, false]),
     ] {
         let mut cluster = Cluster::plan(1, &[]);
-        let flags = ["client", "peer"].map(|port| authority.flags(port, &cluster)).join(" ");
+        let flags = ["client", "peer"].map(|port| ca.flags(port, &cluster)).join(" ");
         start(&mut cluster, &format!("{flags} {rule}")).await;
         for (at, caller) in callers.iter().enumerate() {
-            let opens = opens_peer_port(&authority.connector(Some(caller)), &cluster.nodes[0]).await;
-            assert_eq!(opens, expected[at], "caller {at} with {rule:?}");
+            let is_accepted = peer_port_accepts(&ca.connector(Some(caller)), &cluster.nodes[0]).await;
+            assert_eq!(is_accepted, expected[at], "caller {at} with {rule:?}");
         }
-        assert_eq!(cluster.nodes[0].log().contains(SHARED), !rule.contains("--peer-allowed"), "{rule}");
+        assert_eq!(
+            cluster.nodes[0].log().contains(SHARED_CA_WARNING),
+            !rule.contains("--peer-allowed"),
+            "{rule}"
+        );
     }
 }
 
 #[tokio::test]
 async fn nodes_dial_with_a_second_certificate_and_verify_the_host() {
-    let (mut cluster, authority) = (Cluster::plan(2, &[]), Authority::new());
-    let (wrong, dial) = (authority.issue("node", &["localhost"], &[ServerAuth]), authority.client("node"));
-    let flags = format!("--peer-ca {} {} {}", authority.file(), wrong.flags("peer"), dial.flags("peer-dial"));
+    let (mut cluster, ca) = (Cluster::plan(2, &[]), TestCa::new());
+    let (wrong, dial) = (ca.issue("node", &["localhost"], &[ServerAuth]), ca.client("node"));
+    let flags = format!("--peer-ca {} {} {}", ca.file(), wrong.flags("peer"), dial.flags("peer-dial"));
     start(&mut cluster, &flags).await;
-    cluster.nodes[0].says("not valid for name").await;
-    let right = authority.issue("node", &[host(&cluster)], &[ServerAuth]);
+    cluster.nodes[0].wait_for_log("not valid for name").await;
+    let right = ca.issue("node", &[host(&cluster)], &[ServerAuth]);
     fs::copy(&right.certificate, wrong.certificate).unwrap();
     fs::copy(&right.key, wrong.key).unwrap();
     cluster.client().put("key", "value").await.unwrap();
 
-    let mut options = authority.options(Some(&dial));
-    assert!(opens_peer_port(&connector(options.clone()), &cluster.nodes[0]).await);
-    options.revocations = Some(authority.revoke(&[&right], true).into());
-    assert!(!opens_peer_port(&connector(options), &cluster.nodes[0]).await, "the server is revoked");
+    let mut options = ca.options(Some(&dial));
+    assert!(peer_port_accepts(&connector(options.clone()), &cluster.nodes[0]).await);
+    options.revocations = Some(ca.revoke(&[&right], true).into());
+    assert!(!peer_port_accepts(&connector(options), &cluster.nodes[0]).await, "the server is revoked");
 }
 
 #[tokio::test]
 async fn a_client_needs_an_allowed_host_and_is_revoked_without_a_restart() {
-    let (mut cluster, authority) = (Cluster::plan(1, &[]), Authority::new());
-    let issued = ["a.app.test", "*.app.test", "b.app.test"].map(|host| authority.issue("app", &[host], BOTH));
-    let (port, list) = (authority.flags("client", &cluster), authority.revoke(&[], false));
-    start(&mut cluster, &format!("{port} --client-crl {list} --client-allowed-host a.app.test")).await;
-    let connectors = issued.each_ref().map(|own| authority.connector(Some(own)));
+    let (mut cluster, ca) = (Cluster::plan(1, &[]), TestCa::new());
+    let issued =
+        ["a.app.test", "*.app.test", "b.app.test"].map(|host| ca.issue("app", &[host], SERVER_AND_CLIENT));
+    let (port, crl) = (ca.flags("client", &cluster), ca.revoke(&[], false));
+    start(&mut cluster, &format!("{port} --client-crl {crl} --client-allowed-host a.app.test")).await;
+    let connectors = issued.each_ref().map(|cert| ca.connector(Some(cert)));
     let code = async |at: usize| status(&connectors[at], &cluster.nodes[0].client, "/version", "").await;
     assert_eq!([code(0).await, code(1).await, code(2).await], [200, 200, 0]);
-    authority.revoke(&[&issued[0]], true);
+    ca.revoke(&[&issued[0]], true);
     eventually("the revocation", async || (code(0).await == 0).then_some(())).await;
-    cluster.nodes[0].says("is revoked").await;
-    fs::write(list, "damaged").unwrap();
+    cluster.nodes[0].wait_for_log("is revoked").await;
+    fs::write(crl, "damaged").unwrap();
     eventually("the reload", async || {
         assert_eq!([code(0).await, code(1).await], [0, 200]);
         cluster.nodes[0].log().contains("the file contains no CRL").then_some(())
@@ -124,37 +129,39 @@ async fn a_client_needs_an_allowed_host_and_is_revoked_without_a_restart() {
 
 #[tokio::test]
 async fn the_common_name_is_the_user_of_a_client_without_a_token() {
-    let (mut cluster, authority) = (Cluster::plan(1, &[]), Authority::new());
-    let (flags, address) = (authority.flags("client", &cluster), cluster.nodes[0].client.clone());
+    let (mut cluster, ca) = (Cluster::plan(1, &[]), TestCa::new());
+    let (flags, address) = (ca.flags("client", &cluster), cluster.nodes[0].client.clone());
     start(&mut cluster, &flags).await;
-    let [root, ann, unknown, nameless] = ["root", "ann", "bob", ""].map(|name| authority.client(name));
-    let tls = |own: &Issued| authority.connector(Some(own));
-    let grpc = async |own: &Issued| Grpc::connect(&tls(own), &address).await.unwrap();
-    require_logins(&tls(&root), &address).await;
+    let [root, ann, unknown, nameless] = ["root", "ann", "bob", ""].map(|name| ca.client(name));
+    let tls = |cert: &IssuedCert| ca.connector(Some(cert));
+    let grpc = async |cert: &IssuedCert| Grpc::connect(&tls(cert), &address).await.unwrap();
+    enable_auth_via_http(&tls(&root), &address).await;
     assert_eq!(put(&grpc(&root).await).await, 3, "by default, a certificate is no login");
 
     cluster.nodes[0].restart_with(&["--client-cert-users"]);
-    ready(&tls(&root), &address).await;
-    for (own, code, page) in [(&root, 0, 200), (&ann, 7, 403), (&unknown, 7, 401), (&nameless, 7, 401)] {
-        let grpc = grpc(own).await;
+    wait_ready(&tls(&root), &address).await;
+    for (cert, code, http_status) in
+        [(&root, 0, 200), (&ann, 7, 403), (&unknown, 7, 401), (&nameless, 7, 401)]
+    {
+        let grpc = grpc(cert).await;
         assert_eq!(put(&grpc).await, code);
         grpc.call::<(), ()>("etcdserverpb.Cluster/MemberList", &()).await.unwrap();
         // All may list the alarms, and only root may raise and clear one.
         for action in 0..3 {
             let alarm = AlarmRequest { action, member_id: 1, alarm: 1 };
-            let answer = grpc.call::<_, ()>("etcdserverpb.Maintenance/Alarm", &alarm).await;
-            assert_eq!(answer.is_ok(), action == 0 || code == 0, "{answer:?}");
+            let response = grpc.call::<_, ()>("etcdserverpb.Maintenance/Alarm", &alarm).await;
+            assert_eq!(response.is_ok(), action == 0 || code == 0, "{response:?}");
         }
-        assert_eq!(status(&tls(own), &address, "/snapshot", "").await, page);
-        let command = format!("put a b --tls-verify-host --tls-ca {} {}", authority.file(), own.flags("tls"));
+        assert_eq!(status(&tls(cert), &address, "/snapshot", "").await, http_status);
+        let command = format!("put a b --tls-verify-host --tls-ca {} {}", ca.file(), cert.flags("tls"));
         assert_eq!(cluster.kvctl(&words(&command)).await.code == Some(0), code == 0);
     }
     let token = root_token(&grpc(&ann).await).await;
     assert_eq!(put(&grpc(&ann).await.with_header("token", token)).await, 0);
     assert_eq!(put(&grpc(&root).await.with_header("token", "wrong".to_owned())).await, 16);
-    for (own, code) in [(&root, 400), (&nameless, 200)] {
+    for (cert, code) in [(&root, 400), (&nameless, 200)] {
         let login = r#"{"name":"root","password":"secret"}"#;
-        assert_eq!(status(&tls(own), &address, "/v3/auth/authenticate", login).await, code);
+        assert_eq!(status(&tls(cert), &address, "/v3/auth/authenticate", login).await, code);
     }
 }
 
@@ -174,14 +181,14 @@ async fn only_the_permitted_versions_and_cipher_suites_connect() {
             let mut options = TlsOptions::default();
             (options.min_version, options.max_version) = (Some(version), Some(version));
             (options.servers, options.cipher_suites) = (Servers::Unverified, vec![suite.to_owned()]);
-            let found = status(&connector(options), &cluster.nodes[0].client, "/version", "").await;
-            assert_eq!(found, expected, "{rule}: {version:?} {suite}");
+            let code = status(&connector(options), &cluster.nodes[0].client, "/version", "").await;
+            assert_eq!(code, expected, "{rule}: {version:?} {suite}");
         }
     }
 }
 
 #[tokio::test]
-async fn self_signed_certificates_and_those_of_version_1_work() {
+async fn self_signed_and_x509_v1_certificates_work() {
     let mut cluster = Cluster::plan(2, &[]);
     let dir = cluster.scratch().display().to_string();
     let hosts = format!("-addext subjectAltName=IP:{},IP:127.0.0.1", host(&cluster));
@@ -207,10 +214,10 @@ async fn self_signed_certificates_and_those_of_version_1_work() {
             connector(options)
         };
         let code = async |name| status(&caller(name), &cluster.nodes[0].client, "/version", "").await;
-        ready(&caller("signed"), &cluster.nodes[0].client).await;
+        wait_ready(&caller("signed"), &cluster.nodes[0].client).await;
         assert_eq!([code("signed").await, code("foreign").await, code("other-ca").await], [200, 0, 0]);
         eventually("the expiry", async || (code("expired").await == 0).then_some(())).await;
-        assert!(!opens_peer_port(&caller("signed"), &cluster.nodes[0]).await);
+        assert!(!peer_port_accepts(&caller("signed"), &cluster.nodes[0]).await);
     }
 }
 
@@ -231,7 +238,7 @@ async fn a_restriction_that_cannot_take_effect_stops_the_start() {
     ] {
         let mut cluster = Cluster::start_with(1, &words(flags));
         let node = &mut cluster.nodes[0];
-        assert!(!node.ended().await.success() && node.log().contains(expected), "{flags}");
+        assert!(!node.wait_for_exit().await.success() && node.log().contains(expected), "{flags}");
         assert!(!node.dir.exists(), "{flags}");
     }
 }

@@ -15,7 +15,7 @@ use crate::testkit::cluster::name;
 pub(crate) use crate::testkit::node::{Node, client};
 use crate::testkit::node::{memory, wrap};
 use crate::testkit::waiting::POLL;
-pub(crate) use crate::testkit::waiting::{PATIENCE, eventually};
+pub(crate) use crate::testkit::waiting::{WAIT_TIMEOUT, eventually};
 
 impl Cluster {
     pub(crate) fn start(count: usize) -> Self {
@@ -34,7 +34,7 @@ impl Cluster {
         let dir = tempfile::tempdir().expect("a directory for the test");
         let mut cluster =
             Self::new(kvd().env("KV_LOG_SEGMENT", "1MiB"), dir.path(), &free_addresses(2 * count), flags);
-        cluster.temporary = Some(dir);
+        cluster.temp_dir = Some(dir);
         cluster
     }
 
@@ -58,28 +58,29 @@ impl Cluster {
     /// the client to the leader.
     pub(crate) fn client_through(&self, nodes: &[usize]) -> Client {
         let endpoints = nodes.iter().map(|at| self.nodes[*at].client.as_str());
-        let options = Options { deadline: PATIENCE, endpoints_only: true, ..Options::default() };
+        let options = Options { deadline: WAIT_TIMEOUT, endpoints_only: true, ..Options::default() };
         Client::new(endpoints, options).expect("at least one address")
     }
 }
 
 impl Node {
     /// Makes the next start of the node use the flags in `command_line`. The node keeps its own data directory.
-    pub(crate) fn run_instead(&mut self, command_line: &str) {
+    pub(crate) fn set_command_line(&mut self, command_line: &str) {
         let words: Vec<_> = command_line.split(' ').collect();
-        let told = |flag: &str| words[words.iter().position(|word| *word == flag).expect("the flag") + 1];
+        let flag_value =
+            |flag: &str| words[words.iter().position(|word| *word == flag).expect("the flag") + 1];
         assert_eq!(
-            (told("--name"), told("--client"), told("--peer")),
+            (flag_value("--name"), flag_value("--client"), flag_value("--peer")),
             (&*self.name, &*self.client, &*self.peer)
         );
-        self.join = told("--join").to_owned();
+        self.join = flag_value("--join").to_owned();
         self.flags
             .extend(words.iter().filter(|word| **word == "--join-existing").map(|&flag| flag.to_owned()));
     }
 
     /// Changes the addresses of the node to new addresses, which the `--join` list does not
     /// contain.
-    pub(crate) fn move_away(&mut self) {
+    pub(crate) fn change_addresses(&mut self) {
         [self.client, self.peer] = <[String; 2]>::try_from(free_addresses(2)).expect("as many as asked for");
         self.flags.push("--join-existing".to_owned());
     }
@@ -96,7 +97,7 @@ impl Node {
         self.start();
     }
 
-    pub(crate) fn join_instead(&mut self, join: &str) {
+    pub(crate) fn set_join(&mut self, join: &str) {
         self.join = join.to_owned();
     }
 
@@ -111,7 +112,7 @@ impl Node {
     }
 
     /// Starts the node with a hard limit of open files.
-    pub(crate) fn start_with_descriptors(&mut self, limit: usize) {
+    pub(crate) fn start_with_fd_limit(&mut self, limit: usize) {
         self.start_after(&format!("ulimit -n {limit}"));
     }
 
@@ -125,18 +126,18 @@ impl Node {
     /// Stops the node with SIGTERM and returns its exit status.
     pub(crate) async fn terminate(&mut self) -> ExitStatus {
         self.signal(Signal::TERM);
-        self.ended().await
+        self.wait_for_exit().await
     }
 
     /// Waits until the node ends, and returns its exit status.
-    pub(crate) async fn ended(&mut self) -> ExitStatus {
+    pub(crate) async fn wait_for_exit(&mut self) -> ExitStatus {
         assert!(self.is_running(), "{} does not run", self.name);
         eventually("its end", async || self.reap()).await
     }
 
     /// Returns the field `name` of `/proc/PID/status` in bytes: `VmRSS` is resident memory, `VmHWM` its peak.
     pub(crate) fn memory(&self, name: &str) -> u64 {
-        memory(self.running(), name).expect("the process runs, and the name exists")
+        memory(self.expect_process(), name).expect("the process runs, and the name exists")
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
@@ -144,41 +145,41 @@ impl Node {
         if signal == Signal::STOP {
             // Waits until the process has really stopped, because signals are delivered asynchronously.
             let stopped = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-            waitid(WaitId::Pid(self.running()), stopped).expect("a child of this test");
+            waitid(WaitId::Pid(self.expect_process()), stopped).expect("a child of this test");
         }
     }
 
     /// Waits until the node answers, and returns its status.
-    pub(crate) async fn serves(&self) -> NodeStatus {
+    pub(crate) async fn wait_for_status(&self) -> NodeStatus {
         eventually("its status", async || self.status().await).await
     }
 
     /// Returns the value of `key` in the state that this node has applied.
-    pub(crate) async fn applied(&self, key: &str) -> Option<Vec<u8>> {
+    pub(crate) async fn applied_value(&self, key: &str) -> Option<Vec<u8>> {
         let read = ReadOptions { consistency: Consistency::Serializable, ..ReadOptions::default() };
-        let found = self.own_client().with_reads(read).get(key).await.ok()?;
-        found.value.map(|value| value.bytes.to_vec())
+        let response = self.direct_client().with_reads(read).get(key).await.ok()?;
+        response.value.map(|value| value.bytes.to_vec())
     }
 
     /// Waits until this node has applied `value` for `key`.
-    pub(crate) async fn has_applied(&self, key: &str, value: &[u8]) {
+    pub(crate) async fn wait_for_value(&self, key: &str, value: &[u8]) {
         let what = format!("{key} applied on {}", self.name);
-        eventually(&what, async || (self.applied(key).await? == value).then_some(())).await;
+        eventually(&what, async || (self.applied_value(key).await? == value).then_some(())).await;
     }
 
     /// Waits until the node's log contains `text`.
-    pub(crate) async fn says(&self, text: &str) {
+    pub(crate) async fn wait_for_log(&self, text: &str) {
         eventually(&format!("{text:?} in the log of {}", self.name), async || {
             self.log().contains(text).then_some(())
         })
         .await;
     }
 
-    /// Fails if the node has a leader at any moment during the next `time`.
-    pub(crate) async fn stays_leaderless(&self, time: Duration) {
-        let end = Instant::now() + time;
-        while Instant::now() < end {
-            let status = self.serves().await;
+    /// Fails if the node has a leader at any moment during the next `duration`.
+    pub(crate) async fn assert_stays_leaderless(&self, duration: Duration) {
+        let deadline = Instant::now() + duration;
+        while Instant::now() < deadline {
+            let status = self.wait_for_status().await;
             assert_eq!(status.leader_id, None, "{} found a leader in term {}", self.name, status.term);
             tokio::time::sleep(POLL).await;
         }
@@ -199,19 +200,19 @@ pub(crate) fn kvd() -> Command {
 /// Creates the command `kvctl`. The program is in the same directory as `kvd`, or at the path in
 /// `KVCTL`.
 pub(crate) fn kvctl() -> Command {
-    let beside = || Path::new(env!("CARGO_BIN_EXE_kvd")).with_file_name("kvctl");
-    let kvctl = std::env::var_os("KVCTL").map_or_else(beside, PathBuf::from);
+    let default_path = || Path::new(env!("CARGO_BIN_EXE_kvd")).with_file_name("kvctl");
+    let kvctl = std::env::var_os("KVCTL").map_or_else(default_path, PathBuf::from);
     assert!(kvctl.exists(), "{} is not built: cargo build -p kv-client, or set KVCTL", kvctl.display());
     let mut command = Command::new(kvctl);
     command.env_remove("KV_ENDPOINTS");
     command
 }
 
-/// Returns the number in the environment variable, or `usual` if it is unset. Developers set such variables
+/// Returns the number in the environment variable, or `default` if it is unset. Developers set such variables
 /// to run a test for longer.
-pub(crate) fn number(variable: &str, usual: u64) -> u64 {
+pub(crate) fn env_number(variable: &str, default: u64) -> u64 {
     std::env::var(variable)
-        .map_or(usual, |text| text.parse().unwrap_or_else(|_| panic!("{variable} is a number")))
+        .map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{variable} is a number")))
 }
 
 pub(crate) fn touch(path: &Path) {

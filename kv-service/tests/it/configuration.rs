@@ -51,7 +51,7 @@ fn a_flag_has_priority_over_the_environment_the_file_and_the_default() {
 }
 
 #[test]
-fn the_output_of_kvd_config_is_a_settings_file() {
+fn the_output_of_kvd_config_is_a_valid_config_file() {
     let dir = tempfile::tempdir().unwrap();
     let (first, second) = (dir.path().join("1.toml"), dir.path().join("2.toml"));
     fs::write(&first, "name = \"with \\\"quotes\\\"\"\nlease-drift = 10\nlog-segment = 1048576\n").unwrap();
@@ -69,7 +69,7 @@ fn the_output_of_kvd_config_is_a_settings_file() {
 }
 
 #[test]
-fn invalid_settings_are_refused_with_their_place() {
+fn invalid_settings_are_reported_with_file_and_line() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("kvd.toml");
     fs::write(&file, "name = \"n1\"\nelection-timout = \"1s\"\n").unwrap();
@@ -114,12 +114,13 @@ async fn without_flags_a_node_serves_alone_and_says_where_its_data_is() {
 
 #[test]
 fn lists_of_urls_and_names_can_have_spaces_and_a_final_comma() {
-    let none = Path::new("/dev/null");
-    let (code, text) = config(none, &["--listen-client= http://a:1 ,"], &[("KV_ALLOWED_HOSTS", "a, b,\r")]);
+    let empty_file = Path::new("/dev/null");
+    let (code, text) =
+        config(empty_file, &["--listen-client= http://a:1 ,"], &[("KV_ALLOWED_HOSTS", "a, b,\r")]);
     assert_eq!(code, Some(0), "{text}");
     assert_setting(&text, "listen-client = [\"http://a:1\"]", "flag --listen-client");
     assert_setting(&text, "allowed-hosts = [\"a\", \"b\"]", "environment variable KV_ALLOWED_HOSTS");
-    let (code, text) = config(none, &["--allowed-hosts= ,"], &[]);
+    let (code, text) = config(empty_file, &["--allowed-hosts= ,"], &[]);
     assert!(code == Some(2) && text.contains("--allowed-hosts is empty"), "{text}");
 }
 
@@ -133,7 +134,7 @@ fn a_misspelt_log_level_is_refused() {
 
 /// A limit by age would cancel idle watches and waiting locks when their clients reconnect.
 #[test]
-fn by_default_only_its_size_limits_the_history() {
+fn by_default_history_is_limited_by_size_but_not_age() {
     let mut command = kvd();
     command.arg("config");
     let (code, text) = output(command);

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 /// Returns all files below `dir` with their contents. Directories have the value `None`.
 pub(crate) fn contents(dir: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
-    let mut found = BTreeMap::new();
+    let mut files = BTreeMap::new();
     let mut directories = vec![dir.to_owned()];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(&directory).expect("a directory of the test") {
@@ -15,8 +15,8 @@ pub(crate) fn contents(dir: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
             if bytes.is_none() {
                 directories.push(path.clone());
             }
-            found.insert(path, bytes);
+            files.insert(path, bytes);
         }
     }
-    found
+    files
 }

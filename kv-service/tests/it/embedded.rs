@@ -27,11 +27,13 @@ async fn an_embedded_node_keeps_its_data_and_its_directory_to_itself() {
 #[tokio::test]
 async fn an_embedded_node_can_be_a_member_of_a_cluster() {
     let mut cluster = Cluster::plan(3, &[]);
-    let (others, own) = cluster.nodes.split_at_mut(2);
+    let (others, embedded) = cluster.nodes.split_at_mut(2);
     others.iter_mut().for_each(crate::cluster::Node::start);
     let address = |text: &String| text.parse::<Address>().unwrap();
-    let join: Vec<_> = others.iter().map(|node| address(&node.peer)).chain([address(&own[0].peer)]).collect();
-    let config = Config::new("n3", &own[0].dir, address(&own[0].client), address(&own[0].peer), join);
+    let join: Vec<_> =
+        others.iter().map(|node| address(&node.peer)).chain([address(&embedded[0].peer)]).collect();
+    let config =
+        Config::new("n3", &embedded[0].dir, address(&embedded[0].client), address(&embedded[0].peer), join);
     let node = Node::start(config).await.unwrap();
     // Any node can be the leader, so the client of the embedded node also connects to the other
     // nodes.

@@ -13,9 +13,9 @@ use kv_client::{Client, Connector, Options, TcpConnector};
 use raft_core::NodeId;
 use raft_net::{Local, greet};
 
-use crate::cluster::{Cluster, PATIENCE, eventually, kvctl};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, eventually, kvctl};
 use crate::http::{PAGES, calls, exchange, request};
-use crate::operator::Said;
+use crate::operator::CommandOutput;
 
 /// A directory with a CA and the certificates that it signed.
 pub(crate) struct Certificates(PathBuf);
@@ -28,10 +28,10 @@ impl Certificates {
         new
     }
 
-    fn create(&self, arguments: &[&str]) -> Said {
+    fn create(&self, arguments: &[&str]) -> CommandOutput {
         let began = Instant::now();
         let output = kvctl().arg("cert").args(arguments).arg("--dir").arg(&self.0).output();
-        Said::of(output.expect("kvctl starts"), began.elapsed())
+        CommandOutput::new(output.expect("kvctl starts"), began.elapsed())
     }
 
     fn file(&self, name: &str) -> String {
@@ -53,7 +53,7 @@ impl Certificates {
     }
 
     fn client(&self, name: Option<&str>, address: &str) -> Client {
-        let options = Options { deadline: PATIENCE, ..Options::default() };
+        let options = Options { deadline: WAIT_TIMEOUT, ..Options::default() };
         Client::with_connector([address], options, self.connector(name)).expect("there is an endpoint")
     }
 }
@@ -65,7 +65,7 @@ pub(crate) fn start(certificates: &Certificates) -> Cluster {
 
 /// Returns the status code of the response to an HTTP request, or `None` if there is no response.
 async fn status(connector: &dyn Connector, address: &str, method: &str, path: &str) -> Option<u16> {
-    let response = exchange(connector, address, &request(method, path, &[], &[]), PATIENCE).await;
+    let response = exchange(connector, address, &request(method, path, &[], &[]), WAIT_TIMEOUT).await;
     response.strip_prefix("HTTP/1.1 ")?.get(..3)?.parse().ok()
 }
 
@@ -74,7 +74,7 @@ async fn put(client: &Client, key: &str) -> bool {
 }
 
 #[test]
-fn no_certificate_or_authority_is_replaced() {
+fn kvctl_cert_never_overwrites_a_certificate_or_ca() {
     let directory = tempfile::tempdir().unwrap();
     let certificates = Certificates::new(directory.path().to_owned());
     fs::remove_file(certificates.file("alice.pem")).unwrap();
@@ -89,19 +89,19 @@ fn no_certificate_or_authority_is_replaced() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_programs_with_a_certificate_can_use_a_cluster() {
     let scratch = tempfile::tempdir().unwrap();
-    let own = Certificates::new(scratch.path().join("own"));
+    let trusted = Certificates::new(scratch.path().join("own"));
     let other = Certificates::new(scratch.path().join("other"));
     // Makes the clients of `other` trust the nodes' CA, although a different CA has signed their own
     // certificates. So if a connection fails, the node has rejected the client, and not the reverse.
-    fs::copy(own.file("ca.pem"), other.file("ca.pem")).unwrap();
-    let cluster = start(&own);
+    fs::copy(trusted.file("ca.pem"), other.file("ca.pem")).unwrap();
+    let cluster = start(&trusted);
     let (address, peer) = (&cluster.nodes[0].client, &cluster.nodes[0].peer);
-    let alice = own.client(Some("alice"), address);
+    let alice = trusted.client(Some("alice"), address);
     eventually("a write", async || put(&alice, "key").await.then_some(())).await;
 
     // A client without a certificate can use only the health checks.
-    let anonymous = own.connector(None);
-    let (known, foreign) = (own.connector(Some("alice")), other.connector(Some("node1")));
+    let anonymous = trusted.connector(None);
+    let (known, foreign) = (trusted.connector(Some("alice")), other.connector(Some("node1")));
     for path in PAGES {
         let expected = if matches!(path, "/livez" | "/readyz") { 200 } else { 401 };
         assert_eq!(status(&anonymous, address, "GET", path).await, Some(expected), "{path}");
@@ -112,15 +112,15 @@ async fn only_programs_with_a_certificate_can_use_a_cluster() {
         assert_eq!(status(&anonymous, address, "POST", &json).await, Some(401), "{json}");
         assert_eq!(status(&foreign, address, "POST", &json).await, None, "{json}");
         assert_eq!(status(&known, peer, "POST", &json).await, None, "{json}");
-        let answer = Grpc::connect(&anonymous, address).await.unwrap().call::<(), ()>(path, &()).await;
-        assert!(matches!(answer, Err(GrpcError::Status { code: 16, .. })), "{path}: {answer:?}");
+        let response = Grpc::connect(&anonymous, address).await.unwrap().call::<(), ()>(path, &()).await;
+        assert!(matches!(response, Err(GrpcError::Status { code: 16, .. })), "{path}: {response:?}");
     }
     // Over HTTP and gRPC, the node refuses each request of a client without a certificate. Over kvd's own
     // protocol, it refuses the whole connection.
-    assert!(!put(&own.client(None, address), "key").await);
-    assert!(!put(&own.client(Some("alice"), peer), "key").await);
+    assert!(!put(&trusted.client(None, address), "key").await);
+    assert!(!put(&trusted.client(Some("alice"), peer), "key").await);
     assert!(!put(&other.client(Some("alice"), address), "key").await);
-    assert!(!put(&cluster.nodes[0].own_client(), "key").await);
+    assert!(!put(&cluster.nodes[0].direct_client(), "key").await);
 
     // The peer port accepts only nodes.
     let local = Local {
@@ -131,9 +131,9 @@ async fn only_programs_with_a_certificate_can_use_a_cluster() {
         cluster_id: None,
         join: Vec::new(),
     };
-    greet(&own.connector(Some("node1")), peer, &local, PATIENCE).await.unwrap();
+    greet(&trusted.connector(Some("node1")), peer, &local, WAIT_TIMEOUT).await.unwrap();
     for caller in [&anonymous as &dyn Connector, &known, &foreign, &TcpConnector] {
-        greet(caller, peer, &local, PATIENCE).await.unwrap_err();
+        greet(caller, peer, &local, WAIT_TIMEOUT).await.unwrap_err();
     }
 }
 
@@ -143,7 +143,7 @@ async fn a_port_without_encryption_is_reported_if_other_machines_can_reach_it() 
     let node = &mut cluster.nodes[0];
     node.client = "0.0.0.0:0".to_owned();
     node.start();
-    node.says("node starting").await;
+    node.wait_for_log("node starting").await;
     let log = node.log();
     assert!(
         log.contains("client port 0.0.0.0:0 is open to the network") && !log.contains("peer port"),
@@ -164,16 +164,16 @@ async fn timed_new_certificates_are_used_without_a_restart() {
     let old = Certificates::new(scratch.path().join("old"));
     let new = Certificates::new(scratch.path().join("new"));
     let cluster = start(&old);
-    let before = old.client(Some("alice"), &cluster.nodes[0].client);
-    eventually("a write", async || put(&before, "key").await.then_some(())).await;
+    let old_client = old.client(Some("alice"), &cluster.nodes[0].client);
+    eventually("a write", async || put(&old_client, "key").await.then_some(())).await;
     let saved = Certificates(scratch.path().join("saved"));
     fs::create_dir(&saved.0).unwrap();
     copy(&old.0, &saved.0);
     copy(&new.0, &old.0);
-    let after = new.client(Some("alice"), &cluster.nodes[0].client);
-    eventually("a write with a new certificate", async || put(&after, "key").await.then_some(())).await;
+    let new_client = new.client(Some("alice"), &cluster.nodes[0].client);
+    eventually("a write with a new certificate", async || put(&new_client, "key").await.then_some(())).await;
     // Existing connections continue, but new connections need a certificate from the new authority.
-    assert!(put(&before, "key").await);
+    assert!(put(&old_client, "key").await);
     eventually("a refusal", async || {
         let late = saved.client(Some("alice"), &cluster.nodes[0].client);
         (!put(&late, "key").await).then_some(())
@@ -182,15 +182,15 @@ async fn timed_new_certificates_are_used_without_a_restart() {
 }
 
 #[tokio::test]
-async fn a_node_keeps_its_certificate_if_the_new_one_is_of_another_authority() {
+async fn a_node_keeps_its_certificate_if_the_new_one_is_from_another_ca() {
     let scratch = tempfile::tempdir().unwrap();
-    let [own, other] = ["own", "other"].map(|name| Certificates::new(scratch.path().join(name)));
-    let cluster = start(&own);
+    let [trusted, other] = ["own", "other"].map(|name| Certificates::new(scratch.path().join(name)));
+    let cluster = start(&trusted);
     let connects =
-        async || put(&own.client(Some("alice"), &cluster.nodes[0].client), "key").await.then_some(());
+        async || put(&trusted.client(Some("alice"), &cluster.nodes[0].client), "key").await.then_some(());
     eventually("a write", connects).await;
     for file in ["node1.pem", "node1-key.pem"] {
-        fs::rename(other.file(file), own.file(file)).unwrap();
+        fs::rename(other.file(file), trusted.file(file)).unwrap();
     }
     eventually("a write after the refusal", async || {
         connects().await.filter(|()| cluster.nodes[0].log().contains("keep using the previous certificates"))

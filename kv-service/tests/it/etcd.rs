@@ -40,13 +40,13 @@ async fn start() -> (Cluster, Grpc) {
 }
 
 /// Starts a cluster of one node with additional flags. Returns it with a gRPC client.
-async fn start_alone(flags: &[&str]) -> (Cluster, Grpc) {
+async fn start_single_node(flags: &[&str]) -> (Cluster, Grpc) {
     let cluster = Cluster::start_with(1, flags);
     let grpc = Grpc::connect(&cluster.nodes[cluster.leader().await].client).await;
     (cluster, grpc)
 }
 
 /// Builds the expected error of a call from a gRPC status code and message.
-fn failed(code: u16, text: &str) -> Failed {
+fn grpc_error(code: u16, text: &str) -> Failed {
     Failed { code, text: text.to_owned() }
 }

@@ -18,7 +18,7 @@ async fn three_nodes_form_a_cluster_and_serve() {
     let found = client.get(b"greeting").await.unwrap();
     assert_eq!(found.value.unwrap().bytes, "hello");
     for node in &cluster.nodes {
-        node.has_applied("greeting", b"hello").await;
+        node.wait_for_value("greeting", b"hello").await;
     }
     cluster.settle().await;
 
@@ -28,10 +28,13 @@ async fn three_nodes_form_a_cluster_and_serve() {
         assert_eq!((&member.peer_address, &member.client_address), (&node.peer, &node.client));
         assert!(member.voter);
     }
-    let led = cluster.nodes[leader].serves().await;
+    let leader_status = cluster.nodes[leader].wait_for_status().await;
     for node in &cluster.nodes {
-        let status = node.serves().await;
-        assert_eq!((&status.cluster_id, &status.leader_id), (&led.cluster_id, &Some(led.node_id.clone())));
+        let status = node.wait_for_status().await;
+        assert_eq!(
+            (&status.cluster_id, &status.leader_id),
+            (&leader_status.cluster_id, &Some(leader_status.node_id.clone()))
+        );
         assert_eq!((status.note, status.members.len()), (None, 3));
     }
 }
@@ -41,14 +44,14 @@ async fn a_node_that_lists_only_itself_serves_alone_and_keeps_acknowledged_write
     let mut cluster = Cluster::start(1);
     let client = cluster.client();
     assert_eq!(client.increment(b"count", 7).await.unwrap().value, 7);
-    let before = cluster.nodes[0].serves().await;
+    let before = cluster.nodes[0].wait_for_status().await;
     assert!(cluster.nodes[0].terminate().await.success());
     cluster.nodes[0].start();
     assert_eq!(client.increment(b"count", 1).await.unwrap().value, 8);
     cluster.nodes[0].kill();
     cluster.nodes[0].start();
     assert_eq!(client.increment(b"count", 1).await.unwrap().value, 9);
-    let after = cluster.nodes[0].serves().await;
+    let after = cluster.nodes[0].wait_for_status().await;
     assert_eq!((before.node_id, before.cluster_id), (after.node_id, after.cluster_id));
 }
 
@@ -60,7 +63,7 @@ async fn no_cluster_is_created_before_every_listed_node_has_answered() {
     let missing = cluster.nodes[2].peer.clone();
     let founder = (0..2).min_by_key(|&at| cluster.nodes[at].peer.clone()).unwrap();
     if cluster.nodes[founder].peer < missing {
-        cluster.nodes[founder].says(&missing).await;
+        cluster.nodes[founder].wait_for_log(&missing).await;
     }
     for at in [0, 1] {
         let note = eventually("a note", async || cluster.nodes[at].status().await?.note).await;
@@ -81,11 +84,11 @@ async fn nodes_with_different_lists_create_no_cluster_and_report_it() {
     let third = &second.nodes[0].peer;
     let longer = format!("{},{},{third}", first.nodes[0].peer, first.nodes[1].peer);
     first.nodes[0].start();
-    first.nodes[1].join_instead(&longer);
+    first.nodes[1].set_join(&longer);
     first.nodes[1].start();
     for at in [0, 1] {
-        first.nodes[at].says("has a different --join list").await;
-        assert_eq!(first.nodes[at].serves().await.cluster_id, None);
+        first.nodes[at].wait_for_log("has a different --join list").await;
+        assert_eq!(first.nodes[at].wait_for_status().await.cluster_id, None);
     }
     second.nodes.clear();
 }

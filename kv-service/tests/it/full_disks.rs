@@ -11,7 +11,7 @@ use kv_service::replica::{Application, Options, Replica};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use crate::cluster::{Cluster, eventually, number};
+use crate::cluster::{Cluster, env_number, eventually};
 
 const FLAGS: [&str; 2] = ["--snapshot-bytes", "8MiB"];
 /// The default of `kvd`. Other tests use shorter segments.
@@ -19,10 +19,10 @@ const DEFAULT_SEGMENTS: [&str; 2] = ["--log-segment", "64MiB"];
 const VALUE_BYTES: usize = 60_000;
 
 /// The disks count as full if a put fails for this long. A snapshot can end a shorter refusal.
-const REFUSAL: Duration = Duration::from_secs(6);
+const DISK_FULL_AFTER: Duration = Duration::from_secs(6);
 
 /// The time limit for writes to succeed again after half of the keys are deleted.
-const RECOVERY: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A file system in memory with a limited size. Dropping this value unmounts the file system.
 pub(crate) struct SmallDisk(PathBuf);
@@ -61,16 +61,16 @@ fn key(number: usize) -> String {
     format!("key-{number}")
 }
 
-fn is_no_room(error: &Error) -> bool {
+fn is_disk_full(error: &Error) -> bool {
     ["no room", "delete keys"].iter().all(|words| error.to_string().contains(words))
 }
 
-/// Puts a value of `bytes`, and retries for the time `patience` while the cluster has no room.
-async fn put(client: Client, number: usize, bytes: usize, patience: Duration) -> Result<(), Error> {
+/// Puts a value of `bytes`, and retries for the time `timeout` while the cluster has no room.
+async fn put(client: Client, number: usize, bytes: usize, timeout: Duration) -> Result<(), Error> {
     let began = Instant::now();
     loop {
         match client.put(key(number), vec![number as u8; bytes]).await {
-            Err(error) if is_no_room(&error) && began.elapsed() < patience => {
+            Err(error) if is_disk_full(&error) && began.elapsed() < timeout => {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
             result => return result.map(drop),
@@ -80,13 +80,14 @@ async fn put(client: Client, number: usize, bytes: usize, patience: Duration) ->
 
 /// Puts values of `bytes` until a put is refused for lack of disk space. Returns the number of keys before it.
 async fn fill(client: &Client, mebibytes: u64, bytes: usize) -> usize {
-    let at_once = VALUE_BYTES / bytes;
+    let concurrency = VALUE_BYTES / bytes;
     // These puts are enough to fill a disk twice.
-    for written in (0..mebibytes as usize * 2 * (1 << 20) / bytes).step_by(at_once) {
-        let puts = (written..written + at_once).map(|number| put(client.clone(), number, bytes, REFUSAL));
+    for written in (0..mebibytes as usize * 2 * (1 << 20) / bytes).step_by(concurrency) {
+        let puts = (written..written + concurrency)
+            .map(|number| put(client.clone(), number, bytes, DISK_FULL_AFTER));
         let results = JoinSet::from_iter(puts).join_all().await;
         let errors: Vec<_> = results.into_iter().filter_map(Result::err).collect();
-        assert!(errors.iter().all(is_no_room), "put {written}: {errors:?}");
+        assert!(errors.iter().all(is_disk_full), "put {written}: {errors:?}");
         if let Some(error) = errors.first() {
             println!("{mebibytes} MiB: {written} puts, then: {error}");
             return written;
@@ -114,7 +115,9 @@ async fn fill_and_recover(mebibytes: u64, flags: &[&str], bytes: usize) {
         slowest = slowest.max(began.elapsed());
     }
     let began = Instant::now();
-    put(client.clone(), 0, bytes, RECOVERY).await.unwrap_or_else(|error| panic!("no put succeeds: {error}"));
+    put(client.clone(), 0, bytes, RECOVERY_TIMEOUT)
+        .await
+        .unwrap_or_else(|error| panic!("no put succeeds: {error}"));
     println!(
         "{mebibytes} MiB: puts work {:.1?} after the deletes; slowest delete: {slowest:.1?}",
         began.elapsed()
@@ -137,20 +140,20 @@ async fn small_disks_fill_up_and_recover() {
 /// The environment variable `FULL_DISK_MIB` changes the size of the disks, in MiB.
 #[tokio::test]
 async fn larger_disks_fill_up_and_recover() {
-    fill_and_recover(number("FULL_DISK_MIB", 220), &DEFAULT_SEGMENTS, VALUE_BYTES).await;
+    fill_and_recover(env_number("FULL_DISK_MIB", 220), &DEFAULT_SEGMENTS, VALUE_BYTES).await;
 }
 
 /// Each delete takes a page of the log, which is much more than it frees. So the deletes fill many segments,
 /// and those must not take the space of the next snapshot. `SMALL_VALUES_DISK_MIB` changes the size of the disks.
 #[tokio::test]
 async fn disks_that_are_full_of_small_values_recover_through_single_deletes() {
-    fill_and_recover(number("SMALL_VALUES_DISK_MIB", 24), &DEFAULT_SEGMENTS, 256).await;
+    fill_and_recover(env_number("SMALL_VALUES_DISK_MIB", 24), &DEFAULT_SEGMENTS, 256).await;
 }
 
 /// Only the leader has a small disk. When this disk is full, a node with enough space must take over as
 /// leader, and all writes must succeed. The node must catch up when its disk is large enough.
 #[tokio::test]
-async fn a_node_with_room_takes_over() {
+async fn a_node_with_free_space_takes_over() {
     let (mut cluster, leader) = (Cluster::plan(3, &FLAGS), 0);
     let Some(disk) = SmallDisk::mount(&cluster.nodes[leader].dir, 60) else {
         return eprintln!("SKIPPED: mounting a small file system needs root");
@@ -196,7 +199,10 @@ async fn a_replica_of_another_application_shortens_its_log_on_a_small_disk() {
     let (replica, text) = (Replica::start(options, Bytes(0)).await.unwrap(), "x".repeat(1 << 20));
     eventually("a leader", async || replica.execute(&text).await.ok()).await;
     for _ in 0..240 {
-        tokio::time::timeout(RECOVERY, replica.execute(&text)).await.expect("the log gets room").unwrap();
+        tokio::time::timeout(RECOVERY_TIMEOUT, replica.execute(&text))
+            .await
+            .expect("the log gets room")
+            .unwrap();
     }
     replica.stop().await.unwrap();
 }
@@ -204,7 +210,7 @@ async fn a_replica_of_another_application_shortens_its_log_on_a_small_disk() {
 /// The total size of the entries is far below `--snapshot-bytes`. They must still trigger a snapshot, because
 /// each write occupies a whole disk page in the log.
 #[tokio::test]
-async fn single_small_writes_cause_a_snapshot_by_the_room_that_they_take() {
+async fn small_writes_trigger_a_snapshot_by_their_disk_usage() {
     let cluster = Cluster::start_with(1, &["--snapshot-bytes", "1MiB", "--snapshot-every", "16"]);
     let client = cluster.client();
     for _ in 0..600 {
@@ -220,7 +226,7 @@ async fn single_small_writes_cause_a_snapshot_by_the_room_that_they_take() {
 /// Between two restarts, the node writes too few log pages to trigger a snapshot. So it must also count the
 /// pages that it wrote before a restart, for both the first and the second snapshot.
 #[tokio::test]
-async fn the_room_of_small_writes_adds_up_over_restarts() {
+async fn disk_usage_of_small_writes_accumulates_across_restarts() {
     let mut cluster = Cluster::start_with(1, &["--snapshot-bytes", "1MiB", "--snapshot-every", "16"]);
     for _ in 0..8 {
         let client = cluster.client();

@@ -15,28 +15,30 @@ use kv_client::protocol::{Body, ClientHello, PREAMBLE, ProtocolRange, Request, d
 use kv_service::config::{Command, Config, Invocation};
 use raft_core::rng::Rng;
 
-use crate::cluster::{Cluster, PATIENCE, number};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, env_number};
 use crate::http::{PAGES, calls, exchange, request};
-use crate::testkit::frames::{DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS, frame, text};
+use crate::testkit::frames::{
+    DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS, frame, hpack_string,
+};
 use crate::{raw, users};
 use inputs::Inputs;
 
 /// The time to wait for an answer. Without this limit, a watch, a lock or an incomplete request could block
 /// the test indefinitely.
-const MOMENT: Duration = Duration::from_millis(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// The number of connections that send inputs at the same time.
-const AT_ONCE: usize = 16;
+const CONCURRENT_CONNECTIONS: usize = 16;
 
 /// Returns the generator of random inputs, and the time at which the test ends.
 fn begin() -> (Inputs, Instant) {
-    let end = Instant::now() + Duration::from_secs(number("KV_FUZZ_SECONDS", 2));
-    (Inputs(Rng::new(number("KV_FUZZ_SEED", 0))), end)
+    let end = Instant::now() + Duration::from_secs(env_number("KV_FUZZ_SECONDS", 2));
+    (Inputs(Rng::new(env_number("KV_FUZZ_SEED", 0))), end)
 }
 
 /// Sends each input on its own connection. No answer may contain `forbidden`. Some answers must contain
 /// `success`, which shows that the inputs get past the first checks.
-async fn attack(
+async fn fuzz(
     cluster: &mut Cluster,
     success: &str,
     forbidden: &str,
@@ -45,46 +47,47 @@ async fn attack(
     let (node, (mut inputs, end)) = (&mut cluster.nodes[0], begin());
     let (mut sent, mut served) = (0, 0);
     while Instant::now() < end || served == 0 {
-        assert!(Instant::now() < end + PATIENCE, "none of {sent} answers contains {success:?}");
-        let batch: Vec<_> = (0..AT_ONCE).map(|_| next(&mut inputs)).collect();
+        assert!(Instant::now() < end + WAIT_TIMEOUT, "none of {sent} answers contains {success:?}");
+        let batch: Vec<_> = (0..CONCURRENT_CONNECTIONS).map(|_| next(&mut inputs)).collect();
         let send = |input: &Vec<u8>| {
             let (address, input) = (node.client.clone(), input.clone());
-            tokio::spawn(async move { exchange(&TcpConnector, &address, &input, MOMENT).await })
+            tokio::spawn(async move { exchange(&TcpConnector, &address, &input, RESPONSE_TIMEOUT).await })
         };
-        for (input, answer) in batch.iter().zip(batch.iter().map(send).collect::<Vec<_>>()) {
-            let answer = answer.await.expect("the task does not panic");
-            assert!(!answer.contains(forbidden), "{} returns {answer:?}", input.escape_ascii());
-            (sent, served) = (sent + 1, served + u64::from(answer.contains(success)));
+        for (input, response) in batch.iter().zip(batch.iter().map(send).collect::<Vec<_>>()) {
+            let response = response.await.expect("the task does not panic");
+            assert!(!response.contains(forbidden), "{} returns {response:?}", input.escape_ascii());
+            (sent, served) = (sent + 1, served + u64::from(response.contains(success)));
         }
         let alive =
-            exchange(&TcpConnector, &node.client, &request("GET", "/livez", &[], &[]), PATIENCE).await;
-        let shown = || batch.iter().map(|input| format!("{}\n", input.escape_ascii())).collect::<String>();
-        assert!(alive.contains("200 OK"), "the node fails after one of these inputs:\n{}", shown());
+            exchange(&TcpConnector, &node.client, &request("GET", "/livez", &[], &[]), WAIT_TIMEOUT).await;
+        let display_batch =
+            || batch.iter().map(|input| format!("{}\n", input.escape_ascii())).collect::<String>();
+        assert!(alive.contains("200 OK"), "the node fails after one of these inputs:\n{}", display_batch());
     }
     println!("{sent} inputs, {served} served");
 }
 
 /// Fuzzes a node without access control. Afterwards the node must still work, also after a replay of its log.
-async fn attack_open(success: &str, next: impl FnMut(&mut Inputs) -> Vec<u8>) {
+async fn fuzz_without_auth(success: &str, next: impl FnMut(&mut Inputs) -> Vec<u8>) {
     let mut cluster = Cluster::start(1);
     cluster.leader().await;
-    attack(&mut cluster, success, "this is a bug", next).await;
+    fuzz(&mut cluster, success, "this is a bug", next).await;
     disarm(&cluster.nodes[0].client).await;
     cluster.client().put("end", "").await.expect("the node works");
     assert!(cluster.nodes[0].terminate().await.success());
     cluster.nodes[0].start();
-    cluster.nodes[0].has_applied("end", b"").await;
+    cluster.nodes[0].wait_for_value("end", b"").await;
 }
 
 /// A random input can be a valid call that raises an alarm, and the node then rightly refuses writes.
 async fn disarm(address: &str) {
     let call = async |body: serde_json::Value| {
         let call = request("POST", "/v3/maintenance/alarm", &[], body.to_string().as_bytes());
-        exchange(&TcpConnector, address, &call, PATIENCE).await
+        exchange(&TcpConnector, address, &call, WAIT_TIMEOUT).await
     };
-    let answer = call(serde_json::json!({})).await;
-    let json = answer.find('{').zip(answer.rfind('}')).map(|(start, end)| &answer[start..=end]);
-    let listed: serde_json::Value = serde_json::from_str(json.expect(&answer)).expect(&answer);
+    let response = call(serde_json::json!({})).await;
+    let json = response.find('{').zip(response.rfind('}')).map(|(start, end)| &response[start..=end]);
+    let listed: serde_json::Value = serde_json::from_str(json.expect(&response)).expect(&response);
     for mut alarm in listed["alarms"].as_array().into_iter().flatten().cloned() {
         println!("disarming {alarm}");
         alarm["action"] = "DEACTIVATE".into();
@@ -96,7 +99,7 @@ async fn disarm(address: &str) {
 async fn native_frames() {
     let hello = ClientHello { protocol: ProtocolRange::OURS, credentials: None, forward: false };
     let requests = raw::every_request();
-    attack_open("a value", |inputs| {
+    fuzz_without_auth("a value", |inputs| {
         let mut bytes = [&PREAMBLE[..], &raw::frame(&encode_head(&hello), &[])].concat();
         for id in 1..10 {
             let (body, tail) = inputs.pick(&requests);
@@ -116,16 +119,17 @@ async fn native_frames() {
 async fn grpc_frames() {
     // The test omits the calls that manage users, because each new password takes long to hash.
     let calls: Vec<_> = calls().into_iter().filter(|(_, path)| !path.contains("Auth/User")).collect();
-    attack_open("app/", |inputs| {
+    fuzz_without_auth("app/", |inputs| {
         let mut bytes = BytesMut::new();
         frame(&mut bytes, SETTINGS, 0, 0, &[]);
         for stream in [1, 3, 5, 7] {
-            let among = inputs.pick(&[6, calls.len()]);
-            let path = format!("/{}", inputs.pick(&calls[..among]).1);
+            let pool_size = inputs.pick(&[6, calls.len()]);
+            let path = format!("/{}", inputs.pick(&calls[..pool_size]).1);
             let authority = inputs.pick(&["node", "#initially=[node:1]", ""]);
             // HPACK: `:method POST`, `:scheme http`, then path, authority and content type. [RFC 7541]
-            let headers = [&[0x83, 0x86, 0x04][..], &text(&path), &[0x41], &text(authority)].concat();
-            let headers = [headers, vec![0x5f], text("application/grpc")].concat();
+            let headers =
+                [&[0x83, 0x86, 0x04][..], &hpack_string(&path), &[0x41], &hpack_string(authority)].concat();
+            let headers = [headers, vec![0x5f], hpack_string("application/grpc")].concat();
             let message = inputs.protobuf(3);
             let message = inputs.mutate(message);
             let data = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
@@ -140,9 +144,9 @@ async fn grpc_frames() {
 #[tokio::test]
 async fn json() {
     let calls = calls();
-    attack_open("\"kvs\"", |inputs| {
-        let (among, body) = (inputs.pick(&[6, calls.len()]), inputs.json(2));
-        request("POST", &inputs.pick(&calls[..among]).0, &[], &inputs.mutate(body))
+    fuzz_without_auth("\"kvs\"", |inputs| {
+        let (pool_size, body) = (inputs.pick(&[6, calls.len()]), inputs.json(2));
+        request("POST", &inputs.pick(&calls[..pool_size]).0, &[], &inputs.mutate(body))
     })
     .await;
 }
@@ -152,7 +156,7 @@ async fn paths_and_headers() {
     let paths = calls().into_iter().flat_map(|(json, grpc)| [json, format!("/{grpc}")]);
     let paths: Vec<_> = paths.chain(PAGES.map(str::to_owned)).collect();
     let headers = ["grpc-timeout: 99999999H", "hasleader: true", "origin: x", "transfer-encoding: chunked"];
-    attack_open("200 OK", |inputs| {
+    fuzz_without_auth("200 OK", |inputs| {
         let (method, path) = (inputs.pick(&["GET", "POST", "POST", "HEAD"]), inputs.pick(&paths));
         let (path, header) = (inputs.mutate(path), format!("{}\r\n", inputs.pick(&headers)));
         let bytes = request(method, &String::from_utf8_lossy(&path), &inputs.mutate(header), b"{}");
@@ -167,20 +171,20 @@ async fn paths_and_headers() {
 async fn auth() {
     let mut cluster = Cluster::start(1);
     cluster.leader().await;
-    users::protect(&cluster).await;
+    users::enable_auth(&cluster).await;
     let root = users::client(&cluster, Some("root"));
     root.put("secret", "confidential").await.unwrap();
     let state = async || (root.get("secret").await.unwrap().value, root.access().await.unwrap());
     let (before, token, calls) = (state().await, users::token(&cluster, "ann").await, calls());
     let (_, signature) = token.split_once('.').unwrap();
-    attack(&mut cluster, "200 OK", &BASE64_STANDARD.encode("confidential"), |inputs| {
+    fuzz(&mut cluster, "200 OK", &BASE64_STANDARD.encode("confidential"), |inputs| {
         let forged = format!("{:x}.{signature}", inputs.below(20).wrapping_sub(1));
         let token = inputs.pick(&[&*token, &token, &forged, "Basic Ym9iOng="]);
         let header = [&b"authorization: "[..], &inputs.mutate(token), b"\r\n"].concat();
-        let among = inputs.pick(&[6, calls.len()]);
+        let pool_size = inputs.pick(&[6, calls.len()]);
         match inputs.below(10) {
             0 => request("GET", inputs.pick(&PAGES), &header, &[]),
-            _ => request("POST", &inputs.pick(&calls[..among]).0, &header, inputs.json(2).as_bytes()),
+            _ => request("POST", &inputs.pick(&calls[..pool_size]).0, &header, inputs.json(2).as_bytes()),
         }
     })
     .await;

@@ -4,11 +4,11 @@ use std::fs;
 use std::time::Duration;
 
 use crate::cluster::{Cluster, kvctl, kvd};
-use crate::operator::Said;
+use crate::operator::CommandOutput;
 
 #[test]
 fn an_option_or_command_of_etcd_is_translated_and_not_guessed() {
-    for (mut program, line, hint, guess) in [
+    for (mut command, line, hint, guess) in [
         (kvd(), "run --data-dir x", "kvd run flag is --dir", "wal-dir"),
         (kvd(), "--data-dir=x", "kvd run flag is --dir", "wal-dir"),
         (kvd(), "run --quota-backend-bytes 1", "use it with the kvd etcd command", "similar"),
@@ -16,9 +16,9 @@ fn an_option_or_command_of_etcd_is_translated_and_not_guessed() {
         (kvctl(), "endpoint health", "kvctl status or kvctl health", "undo"),
         (kvctl(), "lease keep-alive 1", "lease renew --keep", "similar"),
     ] {
-        let said = Said::of(program.args(line.split(' ')).output().unwrap(), Duration::ZERO);
-        assert!(!said.err.contains(guess), "{said:?}");
-        said.fails(2, &[hint]);
+        let output = CommandOutput::new(command.args(line.split(' ')).output().unwrap(), Duration::ZERO);
+        assert!(!output.err.contains(guess), "{output:?}");
+        output.fails(2, &[hint]);
     }
 }
 
@@ -54,7 +54,7 @@ async fn the_json_of_etcdctl_is_decoded_only_on_request() {
 }
 
 #[tokio::test]
-async fn an_etcdctl_dump_has_any_encoding_and_empties_no_value_by_accident() {
+async fn import_accepts_any_encoding_and_a_keys_only_dump_erases_no_value() {
     let cluster = Cluster::start(1);
     cluster.leader().await;
     let client = cluster.client();
@@ -72,8 +72,8 @@ async fn an_etcdctl_dump_has_any_encoding_and_empties_no_value_by_accident() {
         assert!(import(bytes).await.out.contains("imported 4 keys"));
         assert_eq!(value("a").await, "");
     }
-    let said = import(br#"{"header":{},"kvs":[{"key":"Yg=="},{"key":"Yw=="}]}"#.to_vec()).await;
-    assert!(said.err.contains("--keys-only") && said.out.contains("imported 1 keys"), "{said:?}");
+    let output = import(br#"{"header":{},"kvs":[{"key":"Yg=="},{"key":"Yw=="}]}"#.to_vec()).await;
+    assert!(output.err.contains("--keys-only") && output.out.contains("imported 1 keys"), "{output:?}");
     assert_eq!(value("b").await, "1");
     assert_eq!(value("c").await, "");
 }

@@ -46,18 +46,18 @@ pub(crate) fn request(method: &str, path: &str, headers: &[u8], body: &[u8]) -> 
     [head.as_bytes(), headers, b"\r\n", body].concat()
 }
 
-/// Sends bytes on a new connection. Returns what arrives until the connection ends, or `patience` has passed.
+/// Sends bytes on a new connection. Returns what arrives until the connection ends, or `read_timeout` has passed.
 pub(crate) async fn exchange(
     connector: &dyn Connector,
     address: &str,
     bytes: &[u8],
-    patience: Duration,
+    read_timeout: Duration,
 ) -> String {
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     if let Ok(mut stream) = connector.connect(address).await
         && stream.write_all(bytes).await.and(stream.flush().await).is_ok()
     {
-        drop(timeout(patience, stream.read_to_end(&mut answer)).await);
+        drop(timeout(read_timeout, stream.read_to_end(&mut response)).await);
     }
-    String::from_utf8_lossy(&answer).into_owned()
+    String::from_utf8_lossy(&response).into_owned()
 }

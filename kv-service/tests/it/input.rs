@@ -14,13 +14,13 @@ const NAME: &str = "a\x1b[31m\n\u{202e}\"b";
 const ESCAPED: &str = r#"a\u{1b}[31m\n\u{202e}"b"#;
 
 /// Returns a text as Windows saves it: in UTF-8 and in UTF-16.
-fn saved(text: &str) -> [Vec<u8>; 3] {
+fn windows_encodings(text: &str) -> [Vec<u8>; 3] {
     let windows = text.trim_end().replace('\n', "\r\n");
-    let marked = format!("\u{feff}{windows}");
+    let with_bom = format!("\u{feff}{windows}");
     [
-        marked.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        with_bom.encode_utf16().flat_map(u16::to_le_bytes).collect(),
         windows.encode_utf16().flat_map(u16::to_be_bytes).collect(),
-        marked.into(),
+        with_bom.into(),
     ]
 }
 
@@ -49,14 +49,14 @@ fn config(home: &Path) -> Command {
     command
 }
 
-fn at(cluster: &Cluster, arguments: &[&str]) -> Command {
+fn kvctl_for(cluster: &Cluster, arguments: &[&str]) -> Command {
     let mut command = kvctl();
     command.args(["-e", &cluster.nodes[0].client, "--timeout", "1m"]).args(arguments);
     command
 }
 
 #[test]
-fn a_settings_file_gives_the_same_settings_however_it_is_saved() {
+fn a_config_file_gives_the_same_settings_in_any_encoding() {
     let home = tempfile::tempdir().unwrap();
     let read = |file: &[u8], code| {
         fs::write(home.path().join("kvd.toml"), file).unwrap();
@@ -65,7 +65,7 @@ fn a_settings_file_gives_the_same_settings_however_it_is_saved() {
     let text = "name = \"é\"\nquota = \"1GiB\"\n";
     let clean = read(text.as_bytes(), 0);
     assert!(clean.0.starts_with("name = \"é\""), "{clean:?}");
-    for file in saved(text) {
+    for file in windows_encodings(text) {
         assert_eq!(read(&file, 0), clean);
     }
     assert!(read(b"name = \"\xe9\"", 2).1.contains("save it as UTF-8"));
@@ -131,7 +131,7 @@ fn a_tilde_means_the_home_directory_unless_the_path_exists() {
 #[test]
 fn a_value_with_an_unlikely_unit_gets_a_warning_that_names_the_likely_one() {
     let home = tempfile::tempdir().unwrap();
-    for (flag, meant, code) in [
+    for (flag, suggestion, code) in [
         ("--quota=8", "8GiB", 2),
         ("--quota=512", "512MiB", 0),
         ("--request-memory=256", "256MiB", 2),
@@ -145,7 +145,7 @@ fn a_value_with_an_unlikely_unit_gets_a_warning_that_names_the_likely_one() {
         ("--history-age=30M", "30m", 0),
     ] {
         let (_, warning) = run(config(home.path()).arg(flag), b"", code);
-        assert!(warning.contains(&format!("did you mean {meant} (")), "{flag}: {warning}");
+        assert!(warning.contains(&format!("did you mean {suggestion} (")), "{flag}: {warning}");
     }
     let plausible = ["--quota=8MiB", "--history-size=0", "--history-age=30d", "--election-timeout=5s"];
     assert_eq!(run(config(home.path()).args(plausible), b"", 0).1, "");
@@ -154,7 +154,7 @@ fn a_value_with_an_unlikely_unit_gets_a_warning_that_names_the_likely_one() {
 }
 
 #[tokio::test]
-async fn each_authority_of_a_bundle_is_trusted_however_the_files_are_saved() {
+async fn each_ca_in_a_bundle_is_trusted_in_any_encoding() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     let read = |name| fs::read_to_string(path(name)).unwrap();
@@ -165,12 +165,13 @@ async fn each_authority_of_a_bundle_is_trusted_however_the_files_are_saved() {
     };
     create("n", "old");
     create("first", "new");
-    fs::write(path("new/ca-key.pem"), &saved(&read("new/ca-key.pem"))[0]).unwrap();
+    fs::write(path("new/ca-key.pem"), &windows_encodings(&read("new/ca-key.pem"))[0]).unwrap();
     create("n", "new");
-    let ([utf16, ..], [.., marked]) = (saved(&read("old/ca.pem")), saved(&read("new/ca.pem")));
-    fs::write(path("bundle.pem"), [utf16, marked].concat()).unwrap();
+    let ([utf16, ..], [.., with_bom]) =
+        (windows_encodings(&read("old/ca.pem")), windows_encodings(&read("new/ca.pem")));
+    fs::write(path("bundle.pem"), [utf16, with_bom].concat()).unwrap();
     for name in ["new/n.pem", "new/n-key.pem"] {
-        fs::write(path(name), &saved(&read(name))[2]).unwrap();
+        fs::write(path(name), &windows_encodings(&read(name))[2]).unwrap();
     }
     let flags = |directory: &str| {
         let (certificate, key) =
@@ -183,7 +184,7 @@ async fn each_authority_of_a_bundle_is_trusted_however_the_files_are_saved() {
     };
     cluster.nodes[0].start_with(&flags("new").each_ref().map(String::as_str));
     for directory in ["old", "new"] {
-        run(at(&cluster, &["put", "a", "1"]).args(flags(directory)), b"", 0);
+        run(kvctl_for(&cluster, &["put", "a", "1"]).args(flags(directory)), b"", 0);
     }
     // A client of etcd checks the host, which follows a space in the list.
     let identity = Some((path("old/n.pem").into(), path("old/n-key.pem").into()));
@@ -193,15 +194,15 @@ async fn each_authority_of_a_bundle_is_trusted_however_the_files_are_saved() {
 }
 
 #[test]
-fn a_password_is_the_same_however_it_is_saved() {
+fn a_password_is_the_same_in_any_encoding() {
     let cluster = Cluster::start(1);
-    let [utf16, _, marked] = saved("pä ss\nnext line");
-    run(&mut at(&cluster, &["user", "add", "root", "--role", " root ,"]), &utf16, 0);
-    run(&mut at(&cluster, &["auth", "enable"]), b"", 0);
+    let [utf16, _, with_bom] = windows_encodings("pä ss\nnext line");
+    run(&mut kvctl_for(&cluster, &["user", "add", "root", "--role", " root ,"]), &utf16, 0);
+    run(&mut kvctl_for(&cluster, &["auth", "enable"]), b"", 0);
     let file = cluster.scratch().join("password");
-    for password in [marked, "pä ss".into()] {
+    for password in [with_bom, "pä ss".into()] {
         fs::write(&file, password).unwrap();
-        run(at(&cluster, &["--user", "root", "put", "a", "1"]).env("KV_PASSWORD_FILE", &file), b"", 0);
+        run(kvctl_for(&cluster, &["--user", "root", "put", "a", "1"]).env("KV_PASSWORD_FILE", &file), b"", 0);
     }
 }
 
@@ -212,11 +213,11 @@ async fn a_name_with_control_characters_is_escaped_in_each_output() {
     cluster.nodes[1].name = format!("{NAME}2");
     cluster.nodes[0].start();
     cluster.nodes[1].start_with(&["--log-format", "json"]);
-    run(&mut at(&cluster, &["role", "add", NAME]), b"", 0);
-    run(&mut at(&cluster, &["role", "add", " spaced"]), b"", 0);
-    run(&mut at(&cluster, &["user", "add", "bob", "--role", " spaced"]), b"secret", 0);
-    run(&mut at(&cluster, &["user", "add", NAME]), b"password", 0);
-    let table = |arguments: &[&str]| run(at(&cluster, arguments).args(["-o", "table"]), b"", 0).0;
+    run(&mut kvctl_for(&cluster, &["role", "add", NAME]), b"", 0);
+    run(&mut kvctl_for(&cluster, &["role", "add", " spaced"]), b"", 0);
+    run(&mut kvctl_for(&cluster, &["user", "add", "bob", "--role", " spaced"]), b"secret", 0);
+    run(&mut kvctl_for(&cluster, &["user", "add", NAME]), b"password", 0);
+    let table = |arguments: &[&str]| run(kvctl_for(&cluster, arguments).args(["-o", "table"]), b"", 0).0;
     let inspect =
         |arguments: &[&str]| run(kvd().arg("inspect").args(arguments).arg(&cluster.nodes[0].dir), b"", 0).0;
     let is_clean = |text: &str| !text.contains(['\x1b', '\u{202e}']);
@@ -226,7 +227,7 @@ async fn a_name_with_control_characters_is_escaped_in_each_output() {
         table(&["member", "list"]),
         table(&["status"]),
         table(&["leader", "move"]),
-        run(&mut at(&cluster, &["member", "remove", "nobody"]), b"", 3).1,
+        run(&mut kvctl_for(&cluster, &["member", "remove", "nobody"]), b"", 3).1,
         inspect(&["meta"]),
         inspect(&["log", "--entries"]),
     ] {
@@ -251,20 +252,20 @@ async fn a_name_with_control_characters_is_escaped_in_each_output() {
 #[test]
 fn a_command_gets_the_whole_key_even_if_it_has_a_0_byte() {
     let cluster = Cluster::start(1);
-    run(&mut at(&cluster, &["shell"]), b"put 'a\0b $c' 1", 0);
+    run(&mut kvctl_for(&cluster, &["shell"]), b"put 'a\0b $c' 1", 0);
     let print = r#"printf '%s|%s\n' "$KV_KEY" "$KV_KEY_B64""#;
-    let mut watch = at(&cluster, &["watch", "--prefix", "a", "--rev", "1", "--exec", print]);
-    let mut watch = Running(watch.stdout(Stdio::piped()).spawn().unwrap());
+    let mut watch = kvctl_for(&cluster, &["watch", "--prefix", "a", "--rev", "1", "--exec", print]);
+    let mut watch = KillOnDrop(watch.stdout(Stdio::piped()).spawn().unwrap());
     let line = BufReader::new(watch.0.stdout.take().unwrap()).lines().next().unwrap().unwrap();
     assert_eq!(line, r"a\0b $c|YQBiICRj");
-    let (key, _) = run(&mut at(&cluster, &["shell"]), b"lock 'l\0k' -- printenv KV_LOCK_KEY", 0);
+    let (key, _) = run(&mut kvctl_for(&cluster, &["shell"]), b"lock 'l\0k' -- printenv KV_LOCK_KEY", 0);
     assert!(key.starts_with(r"l\0k"), "{key}");
 }
 
 /// A process that is killed when the test ends.
-struct Running(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         self.0.kill().expect("a child can be killed");
         self.0.wait().expect("a killed child ends");

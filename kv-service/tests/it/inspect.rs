@@ -13,13 +13,13 @@ const FLAGS: [&str; 4] = ["--snapshot-bytes", "1KiB", "--snapshot-every", "16"];
 
 /// The exit code and the output of `kvd inspect`.
 #[derive(Debug)]
-struct Inspected {
+struct InspectOutput {
     code: Option<i32>,
     out: String,
     err: String,
 }
 
-impl Inspected {
+impl InspectOutput {
     /// Parses each line of the output as a JSON value.
     fn documents(&self) -> Vec<Value> {
         let parse = |line| serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {self:?}"));
@@ -33,11 +33,11 @@ impl Inspected {
 }
 
 /// Runs `kvd inspect` on the data directory of a node.
-fn inspect(node: &Node, what: &str, flags: &[&str]) -> Inspected {
-    let output = kvd().args(["inspect", what]).arg(&node.dir).args(flags).output();
+fn inspect(node: &Node, subcommand: &str, flags: &[&str]) -> InspectOutput {
+    let output = kvd().args(["inspect", subcommand]).arg(&node.dir).args(flags).output();
     let Output { status, stdout, stderr } = output.expect("kvd starts");
     let text = |bytes| String::from_utf8(bytes).expect("kvd prints UTF-8");
-    Inspected { code: status.code(), out: text(stdout), err: text(stderr) }
+    InspectOutput { code: status.code(), out: text(stdout), err: text(stderr) }
 }
 
 /// Starts a node, writes 40 keys, and waits for a snapshot.
@@ -60,7 +60,7 @@ async fn node_with_snapshot() -> Cluster {
 #[tokio::test]
 async fn the_files_of_a_stopped_node_show_its_last_state() {
     let mut cluster = node_with_snapshot().await;
-    let status = cluster.nodes[0].serves().await;
+    let status = cluster.nodes[0].wait_for_status().await;
     assert!(cluster.nodes[0].terminate().await.success());
     let node = &cluster.nodes[0];
     let before = contents(&node.dir);
@@ -94,14 +94,14 @@ async fn the_files_of_a_stopped_node_show_its_last_state() {
     assert_eq!(newest["keys"], keys.len());
     assert_eq!((&keys[7]["key"], &keys[7]["value"]), (&"key-07".into(), &"some value".into()));
 
-    for (what, flags, words) in [
+    for (subcommand, flags, words) in [
         ("meta", &[][..], &["cluster ", "term ", "n1", "voter"][..]),
         ("log", &[], &["0000000000000001.seg", "1048576", "ENTRIES"]),
         ("log", &["--entries"], &["INDEX", "configuration", "n1 (voter)", "put \"key-07\" \"some value\""]),
         ("snapshot", &[], &[".snap", "keys ", "digest", "voter"]),
         ("snapshot", &["--keys"], &["key-07", "some value"]),
     ] {
-        let text = inspect(node, what, flags);
+        let text = inspect(node, subcommand, flags);
         assert_eq!(text.code, Some(0), "{text:?}");
         words
             .iter()
@@ -109,15 +109,15 @@ async fn the_files_of_a_stopped_node_show_its_last_state() {
     }
     assert_eq!(contents(&node.dir), before, "an inspection changes nothing");
     cluster.nodes[0].start();
-    cluster.nodes[0].has_applied("key-39", b"some value").await;
+    cluster.nodes[0].wait_for_value("key-39", b"some value").await;
 }
 
 #[tokio::test]
 async fn the_files_of_a_running_node_can_be_inspected() {
     let cluster = node_with_snapshot().await;
     let node = &cluster.nodes[0];
-    for what in ["meta", "log", "snapshot"] {
-        let inspected = inspect(node, what, &["-o", "json"]);
+    for subcommand in ["meta", "log", "snapshot"] {
+        let inspected = inspect(node, subcommand, &["-o", "json"]);
         assert_eq!(inspected.code, Some(0), "{inspected:?}");
         assert!(inspected.err.contains("a running node is using"), "{inspected:?}");
     }
@@ -126,20 +126,20 @@ async fn the_files_of_a_running_node_can_be_inspected() {
 }
 
 #[tokio::test]
-async fn damaged_files_are_named_and_the_rest_is_still_shown() {
+async fn corrupt_files_are_reported_and_the_rest_is_still_shown() {
     let mut cluster = node_with_snapshot().await;
     assert!(cluster.nodes[0].terminate().await.success());
     let node = &cluster.nodes[0];
     let segment = node.dir.join("log/0000000000000001.seg");
-    let whole = fs::read(&segment).unwrap();
+    let intact = fs::read(&segment).unwrap();
     let count = inspect(node, "log", &["--entries", "-o", "json"]).documents().len();
 
     // Flips one bit of a value. This damage is repairable: a node would still start, and would fetch the
     // entry from another member.
-    let value = whole.windows(6).position(|window| window == b"key-20").unwrap();
-    let mut damaged = whole.clone();
-    damaged[value] ^= 1;
-    fs::write(&segment, &damaged).unwrap();
+    let value = intact.windows(6).position(|window| window == b"key-20").unwrap();
+    let mut corrupt = intact.clone();
+    corrupt[value] ^= 1;
+    fs::write(&segment, &corrupt).unwrap();
     let log = inspect(node, "log", &["-o", "json"]);
     assert_eq!(log.code, Some(8), "{log:?}");
     let reason = log.document()["damage"][0].as_str().unwrap().to_owned();
@@ -149,18 +149,18 @@ async fn damaged_files_are_named_and_the_rest_is_still_shown() {
     assert_eq!(entries.len(), count);
     assert_eq!(entries.iter().filter(|entry| entry["kind"] == "damaged").count(), 1);
 
-    let mut headless = whole.clone();
-    headless[..4096].fill(0xff);
-    fs::write(&segment, &headless).unwrap();
+    let mut bad_header = intact.clone();
+    bad_header[..4096].fill(0xff);
+    fs::write(&segment, &bad_header).unwrap();
     assert_eq!(inspect(node, "log", &[]).code, Some(8), "the header of the segment is damaged");
 
     // The test damages the headers of the first two batches, which have different terms. With this
     // damage, recovery cannot determine the terms of the lost entries, so a node refuses to open the log.
-    let mut damaged = whole;
+    let mut corrupt = intact;
     for batch in [4096, 8192] {
-        damaged[batch + 20] ^= 1;
+        corrupt[batch + 20] ^= 1;
     }
-    fs::write(&segment, &damaged).unwrap();
+    fs::write(&segment, &corrupt).unwrap();
     let log = inspect(node, "log", &[]);
     assert_eq!(log.code, Some(8), "{log:?}");
     assert!(log.out.contains("kvd run refuses this log") && log.out.contains("offset 4096"), "{}", log.out);
@@ -182,8 +182,8 @@ async fn damaged_files_are_named_and_the_rest_is_still_shown() {
 #[tokio::test]
 async fn a_directory_without_a_node_is_an_error() {
     let cluster = Cluster::plan(1, &[]);
-    for what in ["meta", "log"] {
-        let inspected = inspect(&cluster.nodes[0], what, &[]);
+    for subcommand in ["meta", "log"] {
+        let inspected = inspect(&cluster.nodes[0], subcommand, &[]);
         assert_eq!(inspected.code, Some(1), "{inspected:?}");
         assert!(inspected.err.contains("n1/log"), "{inspected:?}");
     }

@@ -12,7 +12,7 @@ use kv_client::grpc::{Call, Grpc, GrpcError};
 use prost::Message;
 use tokio::time::timeout;
 
-use crate::cluster::{Cluster, Node, PATIENCE, eventually};
+use crate::cluster::{Cluster, Node, WAIT_TIMEOUT, eventually};
 use crate::http;
 use crate::testkit::noise::requests::{LARGE, LARGE_BYTES, watch};
 use crate::testkit::noise::{self, Noise};
@@ -26,7 +26,7 @@ const SMALL_BUDGET: [&str; 2] = ["--request-memory", "16MiB"];
 async fn start(flags: &[&str]) -> (Cluster, Noise) {
     noise::raise_descriptor_limit().expect("the limit can be raised");
     let cluster = Cluster::start_with(1, flags);
-    let noise = Noise::new(&cluster.nodes[cluster.leader().await].client, 2 * PATIENCE);
+    let noise = Noise::new(&cluster.nodes[cluster.leader().await].client, 2 * WAIT_TIMEOUT);
     noise.put_large().await.expect("the node stores the value");
     (cluster, noise)
 }
@@ -37,14 +37,14 @@ async fn connect(node: &Node) -> Grpc {
 
 async fn metric(node: &Node, name: &str) -> f64 {
     let request = http::request("GET", "/metrics", b"", b"");
-    let page = http::exchange(&TcpConnector, &node.client, &request, PATIENCE).await;
+    let page = http::exchange(&TcpConnector, &node.client, &request, WAIT_TIMEOUT).await;
     let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
     value.unwrap_or_else(|| panic!("the node has no metric {name}"))
 }
 
 /// Returns `None` if the node asks a quiet client to retry. Panics on other errors, such as a closed connection.
 async fn unless_busy<T>(call: impl Future<Output = Result<T, GrpcError>>) -> Option<T> {
-    match timeout(PATIENCE, call).await.expect("the node answers a quiet client") {
+    match timeout(WAIT_TIMEOUT, call).await.expect("the node answers a quiet client") {
         Err(GrpcError::Status { code: RESOURCE_EXHAUSTED, .. }) => None,
         result => Some(result.expect("the node serves a quiet client")),
     }
@@ -64,19 +64,19 @@ async fn assert_serves(node: &Node) {
     let mut events = eventually("a watch", async || {
         let mut stream = grpc.open::<_, WatchResponse>(WATCH).expect("the stream opens");
         stream.send(&watch("quiet"));
-        let answer = unless_busy(stream.next()).await??;
-        (answer.created && !answer.canceled).then_some(stream)
+        let response = unless_busy(stream.next()).await??;
+        (response.created && !response.canceled).then_some(stream)
     })
     .await;
     for value in ["1", "2", "3"] {
         call::<()>(&grpc, PUT, &put("quiet", value)).await;
-        let answer = unless_busy(events.next()).await.flatten().expect("the watch continues");
-        assert_eq!(answer.events[0].kv.as_ref().expect("an event has a key").value, value);
+        let response = unless_busy(events.next()).await.flatten().expect("the watch continues");
+        assert_eq!(response.events[0].kv.as_ref().expect("an event has a key").value, value);
     }
     let large: RangeResponse = call(&grpc, RANGE, &get(LARGE)).await;
     assert_eq!(large.kvs[0].value.len(), LARGE_BYTES);
 
-    let native = node.own_client().with_deadline(PATIENCE);
+    let native = node.direct_client().with_deadline(WAIT_TIMEOUT);
     native.put("quiet", "4").await.expect("the node serves a put");
     assert_eq!(
         native.get(LARGE).await.expect("the node serves a get").value.expect("the key exists").bytes.len(),

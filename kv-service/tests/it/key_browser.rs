@@ -32,23 +32,23 @@ async fn text(page: &mut Browser) -> String {
 }
 
 /// Waits for the first undo command on the page.
-async fn command(page: &mut Browser) -> String {
+async fn undo_command(page: &mut Browser) -> String {
     let find = "document.querySelector('.command code')?.textContent";
     eventually("an undo command", async || page.evaluate(find).await.as_str().map(str::to_owned)).await
 }
 
 /// Runs an undo command in a shell whose default endpoint is wrong. Returns whether it has succeeded.
-fn paste(cluster: &Cluster, command: &str) -> bool {
+fn run_in_shell(cluster: &Cluster, command: &str) -> bool {
     let command = command.replacen(" undo ", " --timeout 20s undo --yes ", 1);
-    let program = kvctl();
-    let dir = Path::new(program.get_program()).parent().expect("the path is absolute");
+    let binary = kvctl();
+    let dir = Path::new(binary.get_program()).parent().expect("the path is absolute");
     let mut shell = Command::new("bash");
     shell.args(["-c", &format!("PATH={}:$PATH; {command}", dir.display())]);
     shell.env("KV_ENDPOINTS", &cluster.nodes[0].peer).env("HOME", cluster.scratch());
     shell.current_dir(cluster.scratch()).status().expect("bash starts").success()
 }
 
-async fn recovers(page: &mut Browser) {
+async fn wait_for_recovery(page: &mut Browser) {
     let is_hidden = "document.querySelector('#banner').hidden";
     eventually("no banner", async || (page.evaluate(is_hidden).await == true).then_some(())).await;
 }
@@ -63,7 +63,7 @@ async fn send_heartbeats(client: &Client, count: usize) {
 }
 
 #[tokio::test]
-async fn a_delete_is_found_behind_heartbeats_and_its_command_changes_no_other_cluster() {
+async fn a_delete_is_found_among_many_puts_and_its_undo_changes_no_other_cluster() {
     let Some((cluster, client, mut page)) = start(1).await else { return };
     let other = Cluster::start(1);
     other.leader().await;
@@ -73,23 +73,23 @@ async fn a_delete_is_found_behind_heartbeats_and_its_command_changes_no_other_cl
     }
     page.visit(&url(&cluster, ""), None).await;
     page.click("Undo…").await;
-    let offered = command(&mut page).await;
+    let undo = undo_command(&mut page).await;
     for _ in 0..10 {
         send_heartbeats(&client, 300).await;
     }
-    page.shows(&["Revision 3003", &offered]).await;
+    page.wait_for_text(&["Revision 3003", &undo]).await;
 
     page.evaluate("document.querySelector('.options input').click()").await;
     assert_eq!(page.evaluate("location.hash").await, "#prefix=&only=deletes");
     let rows = "[...document.querySelectorAll('.changes .revision')].map((it) => it.textContent).join()";
     eventually("only the delete", async || (page.evaluate(rows).await == "3").then_some(())).await;
 
-    assert!(!paste(&other, &offered.replace(&cluster.nodes[0].client, &other.nodes[0].client)));
+    assert!(!run_in_shell(&other, &undo.replace(&cluster.nodes[0].client, &other.nodes[0].client)));
     assert_eq!(other.client().count("lost").await.unwrap().value, 0);
-    assert!(paste(&cluster, &offered));
+    assert!(run_in_shell(&cluster, &undo));
     assert_eq!(client.count("lost").await.unwrap().value, 1);
     page.visit(&url(&cluster, "key=lost&only=deletes"), None).await;
-    page.shows(&["Versions", "deleted"]).await;
+    page.wait_for_text(&["Versions", "deleted"]).await;
     assert_eq!(page.evaluate(rows).await, "3");
 }
 
@@ -115,31 +115,31 @@ async fn a_user_walks_the_tree_compares_versions_and_sees_a_delete_as_it_happens
     page.click("app/").await;
     page.click("sessions/").await;
     page.click("Next page").await;
-    page.shows(&["120 keys", "First page"]).await;
+    page.wait_for_text(&["120 keys", "First page"]).await;
     assert_eq!(page.evaluate("document.querySelectorAll('.entries li').length").await, 20);
 
     page.click("app/").await;
-    page.shows(&["126 keys", "worker-2"]).await;
+    page.wait_for_text(&["126 keys", "worker-2"]).await;
     client
         .delete_range(Keys::Range(KeyRange { start: b"app/sessions/", end: b"app/sessions0" }))
         .await
         .unwrap();
-    page.shows(&["app/sessions/*", "app/sessions/ --prefix --rev 128 --as-of 129"]).await;
+    page.wait_for_text(&["app/sessions/*", "app/sessions/ --prefix --rev 128 --as-of 129"]).await;
     eventually("the list without the keys", async || {
         (!text(&mut page).await.contains("126 keys")).then_some(())
     })
     .await;
-    page.fits("keys").await;
+    page.assert_fits_viewport("keys").await;
 
     page.click("config").await;
-    page.shows(&["\"id\": 12345678901234567890,", "revision 128"]).await;
+    page.wait_for_text(&["\"id\": 12345678901234567890,", "revision 128"]).await;
     page.click("Diff").await;
-    page.shows(&["-   \"replicas\": 3,", "+   \"replicas\": 5,"]).await;
-    page.fits("diff").await;
+    page.wait_for_text(&["-   \"replicas\": 3,", "+   \"replicas\": 5,"]).await;
+    page.assert_fits_viewport("diff").await;
 
     let search = "{ const input = document.querySelector('#search input'); input.value = 'app/f'; input.form.requestSubmit() }";
     page.evaluate(search).await;
-    page.shows(&["2 keys", "flags/"]).await;
+    page.wait_for_text(&["2 keys", "flags/"]).await;
     assert_eq!(page.evaluate("location.hash").await, "#prefix=app/f");
 }
 
@@ -152,16 +152,16 @@ async fn markup_and_binary_bytes_stay_text_in_the_page_and_in_the_command() {
     client.put(key("b"), b"\xff\x00<b>").await.unwrap();
     page.visit(&url(&cluster, ""), None).await;
     page.click(r"-<img src=x onerror=alert(1)>'$(touch hacked)\xff\x0a&key=/").await;
-    page.shows(&[r"</script>\xe2\x80\xae", r"\xff\x00<b>"]).await;
-    page.fits("markup").await;
+    page.wait_for_text(&[r"</script>\xe2\x80\xae", r"\xff\x00<b>"]).await;
+    page.assert_fits_viewport("markup").await;
     page.click("b").await;
-    page.shows(&["ff 00 3c 62 3e"]).await;
+    page.wait_for_text(&["ff 00 3c 62 3e"]).await;
     assert_eq!(page.evaluate("document.querySelectorAll('main img, main script, pre b').length").await, 0);
 
     client.delete_range(Keys::Range(KeyRange { start: b"-", end: b"." })).await.unwrap();
     page.click("All keys").await;
-    let command = command(&mut page).await;
-    assert!(paste(&cluster, &command) && !cluster.scratch().join("hacked").exists());
+    let command = undo_command(&mut page).await;
+    assert!(run_in_shell(&cluster, &command) && !cluster.scratch().join("hacked").exists());
     assert_eq!(client.count(prefix).await.unwrap().value, 2);
 }
 
@@ -176,12 +176,12 @@ async fn a_long_value_and_a_compacted_history_are_shown() {
     client.put("long", &value).await.unwrap();
     client.compact(4).await.unwrap();
     page.visit(&url(&cluster, "key=long"), None).await;
-    page.shows(&["1.5 MiB", "Show all", "The history before revision 4 has been compacted."]).await;
-    page.fits("long").await;
+    page.wait_for_text(&["1.5 MiB", "Show all", "The history before revision 4 has been compacted."]).await;
+    page.assert_fits_viewport("long").await;
     page.click("Diff").await;
-    page.shows(&["+ the last line", "unchanged lines"]).await;
+    page.wait_for_text(&["+ the last line", "unchanged lines"]).await;
     page.visit(&url(&cluster, "key=long&revision=2"), None).await;
-    page.shows(&["Revision 2 has been compacted."]).await;
+    page.wait_for_text(&["Revision 2 has been compacted."]).await;
 }
 
 #[tokio::test]
@@ -190,30 +190,30 @@ async fn a_restricted_user_sees_only_readable_keys_can_undo_and_learns_of_lost_a
     for key in ["app/a", "secret/a", "shared", "shared-secret"] {
         client.put(key, "value").await.unwrap();
     }
-    let root = users::protect(&cluster).await;
+    let root = users::enable_auth(&cluster).await;
     page.visit(&url(&cluster, ""), Some(&format!("ann:{}", users::password("ann")))).await;
-    page.shows(&["2 keys", "app/a", "shared"]).await;
+    page.wait_for_text(&["2 keys", "app/a", "shared"]).await;
     assert!(!text(&mut page).await.contains("secret"));
     page.visit(&url(&cluster, "key=secret/a"), None).await;
-    page.shows(&["You do not have permission to read this key."]).await;
+    page.wait_for_text(&["You do not have permission to read this key."]).await;
 
     let ann = users::client(&cluster, Some("ann"));
     ann.delete("app/a").await.unwrap();
     page.visit(&url(&cluster, "prefix=app/"), None).await;
     page.click("Undo…").await;
-    page.shows(&["Add --user NAME after kvctl."]).await;
-    let login = format!("kvctl {}", users::login(&cluster, "ann").join(" "));
-    assert!(paste(&cluster, &command(&mut page).await.replacen("kvctl", &login, 1)));
+    page.wait_for_text(&["Add --user NAME after kvctl."]).await;
+    let login = format!("kvctl {}", users::login_args(&cluster, "ann").join(" "));
+    assert!(run_in_shell(&cluster, &undo_command(&mut page).await.replacen("kvctl", &login, 1)));
     assert_eq!(ann.count("app/").await.unwrap().value, 1);
 
     let root = root.each_ref().map(String::as_str);
     cluster.kvctl(&[["user", "revoke", "ann", "app"], root].concat()).await.succeeds();
-    page.shows(&["You do not have permission to read keys with this prefix."]).await;
-    page.fits("lost-access").await;
+    page.wait_for_text(&["You do not have permission to read keys with this prefix."]).await;
+    page.assert_fits_viewport("lost-access").await;
     cluster.kvctl(&[["user", "grant", "ann", "app"], root].concat()).await.succeeds();
-    recovers(&mut page).await;
+    wait_for_recovery(&mut page).await;
     cluster.kvctl(&[&["user", "del", "ann"][..], &root].concat()).await.succeeds();
-    page.shows(&["The node no longer accepts your login."]).await;
+    page.wait_for_text(&["The node no longer accepts your login."]).await;
 }
 
 #[tokio::test]
@@ -221,15 +221,15 @@ async fn without_a_quorum_the_page_says_that_its_data_can_be_outdated() {
     let Some((mut cluster, client, mut page)) = start(3).await else { return };
     client.put("key", "last value").await.unwrap();
     page.visit(&url(&cluster, ""), None).await;
-    page.shows(&["last value"]).await;
+    page.wait_for_text(&["last value"]).await;
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
-    page.shows(&["cannot reach a quorum"]).await;
+    page.wait_for_text(&["cannot reach a quorum"]).await;
     page.click("key").await;
-    page.shows(&["Current value", "last value", "cannot reach a quorum"]).await;
-    page.fits("no-quorum").await;
+    page.wait_for_text(&["Current value", "last value", "cannot reach a quorum"]).await;
+    page.assert_fits_viewport("no-quorum").await;
     cluster.kvctl(&["ls", "--timeout", "1s"]).await.fails(5, &[]);
     assert_eq!(cluster.kvctl(&["ls", "--consistency", "serializable"]).await.succeeds().out, "key\n");
     cluster.nodes[0].kill();
-    page.shows(&["The node is not responding."]).await;
+    page.wait_for_text(&["The node is not responding."]).await;
 }

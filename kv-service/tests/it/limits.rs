@@ -12,7 +12,7 @@ use kv_client::protocol::{
 use crate::cluster::{Cluster, eventually};
 use crate::raw::{Client, frame, put};
 
-async fn single() -> (Cluster, Client) {
+async fn start_single_node() -> (Cluster, Client) {
     let cluster = Cluster::start(1);
     cluster.leader().await;
     let client = Client::connect(&cluster.nodes[0].client);
@@ -20,7 +20,7 @@ async fn single() -> (Cluster, Client) {
 }
 
 #[track_caller]
-fn over_the_limit(refused: Refusal, expected: Field) {
+fn assert_over_limit(refused: Refusal, expected: Field) {
     let Refusal::BadRequest(BadRequest::Command(CommandError::Limit { field, .. })) = refused else {
         panic!("{refused:?}")
     };
@@ -43,41 +43,41 @@ fn long_put(key_bytes: usize, value_bytes: usize) -> Vec<u8> {
 
 #[tokio::test]
 async fn keys_and_values_over_the_limit_are_refused_and_the_connection_stays_open() {
-    let (_cluster, mut client) = single().await;
+    let (_cluster, mut client) = start_single_node().await;
     let write = || Body::Write { tag: None };
-    let refused = client.ask_with(write(), &long_put(MAX_KEY_BYTES + 1, 1), 5000).unwrap_err();
-    over_the_limit(refused, Field::Key);
-    let refused = client.ask_with(write(), &long_put(1, MAX_VALUE_BYTES + 1), 5000).unwrap_err();
-    over_the_limit(refused, Field::Value);
-    let refused = client.ask_with(write(), &long_put(1, 3 * MAX_VALUE_BYTES), 5000).unwrap_err();
-    over_the_limit(refused, Field::Value);
+    let refused = client.call_with_payload(write(), &long_put(MAX_KEY_BYTES + 1, 1), 5000).unwrap_err();
+    assert_over_limit(refused, Field::Key);
+    let refused = client.call_with_payload(write(), &long_put(1, MAX_VALUE_BYTES + 1), 5000).unwrap_err();
+    assert_over_limit(refused, Field::Value);
+    let refused = client.call_with_payload(write(), &long_put(1, 3 * MAX_VALUE_BYTES), 5000).unwrap_err();
+    assert_over_limit(refused, Field::Value);
     let query = Query::Get { key: vec![b'k'; MAX_KEY_BYTES + 1], revision: 0 };
     let read = Body::Read { consistency: Consistency::Linearizable, min_revision: 0, query };
-    over_the_limit(client.ask(read, 5000).unwrap_err(), Field::Key);
-    let written = client.ask_with(write(), &long_put(MAX_KEY_BYTES, MAX_VALUE_BYTES), 5000).unwrap();
+    assert_over_limit(client.call(read, 5000).unwrap_err(), Field::Key);
+    let written = client.call_with_payload(write(), &long_put(MAX_KEY_BYTES, MAX_VALUE_BYTES), 5000).unwrap();
     assert_eq!(written.0, Answer::Applied(Outcome::Ran { succeeded: true, dropped: false }));
 }
 
 #[tokio::test]
 async fn an_invalid_request_is_refused_and_the_connection_stays_open() {
-    let (_cluster, mut client) = single().await;
+    let (_cluster, mut client) = start_single_node().await;
     // This hand-encoded request contains the id 7, a deadline, and an unknown kind of request.
     client.send(&frame(&[7, 0, 200], &[]));
     let (reply, _) = client.reply();
     let protocol = ProtocolRange::OURS;
     assert_eq!((reply.id, reply.result), (7, Err(Refusal::BadRequest(BadRequest::Undecodable { protocol }))));
     let write = || Body::Write { tag: None };
-    let refused = client.ask_with(write(), b"\x01\xffno command", 5000).unwrap_err();
+    let refused = client.call_with_payload(write(), b"\x01\xffno command", 5000).unwrap_err();
     assert!(matches!(refused, Refusal::BadRequest(BadRequest::Command(_))), "{refused:?}");
     let tag = Some(SessionTag { session: 1, sequence: 5000, lowest_unacknowledged: 1 });
-    let refused = client.ask_with(Body::Write { tag }, &put(b"key", b"value"), 5000).unwrap_err();
+    let refused = client.call_with_payload(Body::Write { tag }, &put(b"key", b"value"), 5000).unwrap_err();
     assert!(matches!(refused, Refusal::BadRequest(BadRequest::Command(_))), "{refused:?}");
     client.put(b"key", b"value", 5000).unwrap();
 }
 
 #[tokio::test]
 async fn thousands_of_requests_in_flight_are_each_answered_once() {
-    let (_cluster, mut client) = single().await;
+    let (_cluster, mut client) = start_single_node().await;
     let mut writer = client.stream.try_clone().unwrap();
     let sender = std::thread::spawn(move || {
         use std::io::Write;
@@ -99,8 +99,8 @@ async fn thousands_of_requests_in_flight_are_each_answered_once() {
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_read_its_answers_does_not_delay_others() {
-    let (cluster, mut greedy) = single().await;
+async fn a_client_that_does_not_read_its_responses_does_not_delay_others() {
+    let (cluster, mut greedy) = start_single_node().await;
     greedy.put(b"key", &vec![b'v'; MAX_VALUE_BYTES], 5000).unwrap();
     let query = || Query::Range(RangeQuery::default());
     let read = || Body::Read { consistency: Consistency::Serializable, min_revision: 0, query: query() };
@@ -128,10 +128,10 @@ async fn a_client_that_does_not_read_its_answers_does_not_delay_others() {
 #[tokio::test]
 async fn a_client_above_the_limit_is_refused_and_the_others_stay() {
     let cluster = Cluster::start_with(1, &["--max-clients", "2"]);
-    cluster.nodes[0].says("role=leader").await;
+    cluster.nodes[0].wait_for_log("role=leader").await;
     let address = &cluster.nodes[0].client;
     let (mut first, second) = (Client::connect(address), Client::connect(address));
-    let (mut third, hello) = Client::introduce(address, ProtocolRange::OURS);
+    let (mut third, hello) = Client::handshake(address, ProtocolRange::OURS);
     assert!(
         matches!(hello, ServerHello::Refused(HelloRefusal::TooManyConnections { most: 2, .. })),
         "{hello:?}"
@@ -140,7 +140,7 @@ async fn a_client_above_the_limit_is_refused_and_the_others_stay() {
     first.put(b"key", b"value", 5000).unwrap();
     drop(second);
     eventually("a free place", async || {
-        let (_, hello) = Client::introduce(address, ProtocolRange::OURS);
+        let (_, hello) = Client::handshake(address, ProtocolRange::OURS);
         matches!(hello, ServerHello::Welcome(_)).then_some(())
     })
     .await;
@@ -148,9 +148,9 @@ async fn a_client_above_the_limit_is_refused_and_the_others_stay() {
 
 #[tokio::test]
 async fn a_client_of_another_protocol_version_gets_the_supported_versions() {
-    let (cluster, _client) = single().await;
+    let (cluster, _client) = start_single_node().await;
     let newer = ProtocolRange { oldest: 7, newest: 9 };
-    let (mut client, hello) = Client::introduce(&cluster.nodes[0].client, newer);
+    let (mut client, hello) = Client::handshake(&cluster.nodes[0].client, newer);
     let ServerHello::Refused(HelloRefusal::Protocol { client: theirs, node, .. }) = hello else {
         panic!("{hello:?}")
     };
@@ -163,7 +163,7 @@ async fn a_client_of_another_protocol_version_gets_the_supported_versions() {
 async fn short_appends_to_a_long_value_do_not_exhaust_the_memory() {
     let cluster = Cluster::start_with(1, &["--quota", "64MiB"]);
     let clients =
-        [cluster.client(), cluster.client()].map(|client| client.with_deadline(crate::cluster::PATIENCE));
+        [cluster.client(), cluster.client()].map(|client| client.with_deadline(crate::cluster::WAIT_TIMEOUT));
     clients[0].put("long", vec![0; 1_000_000]).await.unwrap();
     let append = |client: kv_client::Client| async move { client.append("long", "x").await };
     let appends: tokio::task::JoinSet<_> = clients.into_iter().cycle().take(2000).map(append).collect();

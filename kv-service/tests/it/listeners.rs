@@ -12,9 +12,9 @@ use kv_client::grpc::{Grpc, GrpcError};
 use kv_client::{Connector, TcpConnector};
 use tokio::time::sleep;
 
-use crate::cluster::{Cluster, PATIENCE, client, eventually, free_addresses};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, client, eventually, free_addresses};
 use crate::http::{calls, exchange, request};
-use crate::pki::Authority;
+use crate::pki::TestCa;
 
 pub(crate) fn words(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
@@ -24,18 +24,18 @@ pub(crate) fn words(line: &str) -> Vec<&str> {
 pub(crate) async fn start(cluster: &mut Cluster, flags: &str) {
     cluster.nodes.iter_mut().for_each(|node| node.start_with(&words(flags)));
     for node in &cluster.nodes {
-        node.says("node starting").await;
+        node.wait_for_log("node starting").await;
     }
 }
 
 /// Returns the status code of a request, or 0 if there is no response. A request with a body is a POST.
 pub(crate) async fn status(connector: &dyn Connector, address: &str, path: &str, body: &str) -> u16 {
     let request = request(if body.is_empty() { "GET" } else { "POST" }, path, &[], body.as_bytes());
-    let response = exchange(connector, address, &request, PATIENCE).await;
+    let response = exchange(connector, address, &request, WAIT_TIMEOUT).await;
     response.get(9..12).and_then(|code| code.parse().ok()).unwrap_or(0)
 }
 
-pub(crate) async fn ready(connector: &dyn Connector, address: &str) {
+pub(crate) async fn wait_ready(connector: &dyn Connector, address: &str) {
     eventually("a ready node", async || {
         (status(connector, address, "/readyz", "").await == 200).then_some(())
     })
@@ -43,8 +43,8 @@ pub(crate) async fn ready(connector: &dyn Connector, address: &str) {
 }
 
 /// Adds the users root and ann, and enables access control. Only root has a role.
-pub(crate) async fn require_logins(connector: &dyn Connector, address: &str) {
-    ready(connector, address).await;
+pub(crate) async fn enable_auth_via_http(connector: &dyn Connector, address: &str) {
+    wait_ready(connector, address).await;
     for (call, body) in [
         ("user/add", r#"{"name":"root","password":"secret"}"#),
         ("user/add", r#"{"name":"ann","options":{"no_password":true}}"#),
@@ -74,7 +74,7 @@ pub(crate) async fn put(grpc: &Grpc) -> u16 {
 
 #[tokio::test]
 async fn each_url_of_a_port_has_its_own_scheme() {
-    let (mut cluster, authority) = (Cluster::plan(1, &[]), Authority::new());
+    let (mut cluster, ca) = (Cluster::plan(1, &[]), TestCa::new());
     let (tcp, dir) = (cluster.nodes[0].client.clone(), cluster.scratch().display().to_string());
     // A bound socket reserves the port for a listener that asks for it by number.
     let reserved = tokio::net::TcpSocket::new_v6().and_then(|socket| {
@@ -87,11 +87,11 @@ async fn each_url_of_a_port_has_its_own_scheme() {
         Err(_no_ipv6) => free_addresses(1).remove(0),
     };
     let urls = format!("http://{tcp},https://{second},unix://{dir}/plain,unixs://{dir}/tls");
-    let flags = format!("--listen-client {urls} {}", authority.node(&cluster).flags("client"));
+    let flags = format!("--listen-client {urls} {}", ca.node(&cluster).flags("client"));
     start(&mut cluster, &flags).await;
     // The killed process leaves its sockets behind.
     cluster.nodes[0].restart_with(&[]);
-    let (tls, plain) = (authority.connector(None), format!("unix://{dir}/plain"));
+    let (tls, plain) = (ca.connector(None), format!("unix://{dir}/plain"));
     client([plain.as_str()]).put("key", "value").await.unwrap();
     for (address, expected) in
         [(tcp, [200, 0]), (second, [0, 200]), (plain, [200, 0]), (format!("unix://{dir}/tls"), [0, 200])]
@@ -107,7 +107,7 @@ async fn each_url_of_a_port_has_its_own_scheme() {
     assert!(!path.exists());
     fs::write(&path, "no socket").unwrap();
     node.start();
-    assert!(!node.ended().await.success());
+    assert!(!node.wait_for_exit().await.success());
     assert_eq!(fs::read(path).unwrap(), b"no socket");
 }
 
@@ -117,11 +117,11 @@ async fn nodes_form_a_cluster_over_unix_sockets_with_self_signed_certificates() 
     let peers = ["a", "b"].map(|name| format!("unix://{}/{name}", cluster.scratch().display()));
     for (node, peer) in cluster.nodes.iter_mut().zip(&peers) {
         node.peer.clone_from(peer);
-        node.join_instead(&peers.join(","));
+        node.set_join(&peers.join(","));
     }
     start(&mut cluster, "--peer-self-signed").await;
     cluster.client().put("key", "value").await.unwrap();
-    cluster.nodes[0].says("the peer port has no CA").await;
+    cluster.nodes[0].wait_for_log("the peer port has no CA").await;
 }
 
 #[tokio::test]
@@ -131,7 +131,7 @@ async fn the_inherited_umask_applies_to_a_unix_socket_but_not_to_the_data() {
     let mut cluster = Cluster::plan(1, &["--listen-client", &format!("unix://{}", socket.display())]);
     let node = &mut cluster.nodes[0];
     node.start_after("umask 007");
-    node.says("node starting").await;
+    node.wait_for_log("node starting").await;
     assert_eq!([&socket, &node.dir].map(|path| path.metadata().unwrap().mode() & 0o777), [0o770, 0o700]);
 }
 
@@ -139,8 +139,8 @@ async fn the_inherited_umask_applies_to_a_unix_socket_but_not_to_the_data() {
 async fn the_port_for_metrics_needs_no_login_serves_no_data_and_survives_idle_connections() {
     let metrics = free_addresses(1).remove(0);
     let mut cluster = Cluster::plan(1, &["--listen-metrics", &format!("http://{metrics}")]);
-    cluster.nodes[0].start_with_descriptors(128);
-    ready(&TcpConnector, &metrics).await;
+    cluster.nodes[0].start_with_fd_limit(128);
+    wait_ready(&TcpConnector, &metrics).await;
     assert!(client([metrics.as_str()]).get("key").await.unwrap_err().to_string().contains("only metrics"));
     for path in ["/snapshot", "/snapshot/locked-out-users", "/ui", "/ui/cluster"] {
         assert_eq!(status(&TcpConnector, &metrics, path, "").await, 404, "{path}");
@@ -150,7 +150,7 @@ async fn the_port_for_metrics_needs_no_login_serves_no_data_and_survives_idle_co
     }
     assert_eq!(put(&Grpc::connect(&TcpConnector, &metrics).await.unwrap()).await, 5);
 
-    require_logins(&TcpConnector, &cluster.nodes[0].client).await;
+    enable_auth_via_http(&TcpConnector, &cluster.nodes[0].client).await;
     let _idle: Vec<_> = (0..150).map(|_| std::net::TcpStream::connect(&metrics).unwrap()).collect();
     for path in ["/metrics", "/health?serializable=true", "/livez", "/readyz/linearizable_read"] {
         assert_eq!(status(&TcpConnector, &metrics, path, "").await, 200, "{path}");
@@ -159,7 +159,7 @@ async fn the_port_for_metrics_needs_no_login_serves_no_data_and_survives_idle_co
     assert!(!cluster.nodes[0].log().contains("cannot accept"));
 
     cluster.nodes[0].restart_with(&["--metrics-without-login", "--no-json-gateway"]);
-    ready(&TcpConnector, &metrics).await;
+    wait_ready(&TcpConnector, &metrics).await;
     for (path, body, code) in [("/metrics", "", 200), ("/snapshot", "", 401), ("/v3/kv/range", "{}", 404)] {
         assert_eq!(status(&TcpConnector, &cluster.nodes[0].client, path, body).await, code, "{path}");
     }
@@ -170,11 +170,11 @@ async fn only_the_allowed_hosts_and_origins_are_served() {
     let cluster =
         Cluster::start_with(1, &words("--allowed-hosts node,::1 --allowed-origins https://app.test"));
     let address = &cluster.nodes[0].client;
-    ready(&TcpConnector, address).await;
+    wait_ready(&TcpConnector, address).await;
     for (host, code) in [("node:1", "200"), ("[::1]", "200"), ("[::1]:1", "200"), ("node.test", "421")] {
         let request = format!("GET /version HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
         assert_eq!(
-            &exchange(&TcpConnector, address, request.as_bytes(), PATIENCE).await[9..12],
+            &exchange(&TcpConnector, address, request.as_bytes(), WAIT_TIMEOUT).await[9..12],
             code,
             "{host}"
         );
@@ -182,7 +182,7 @@ async fn only_the_allowed_hosts_and_origins_are_served() {
     for path in ["/livez", "/readyz", "/health"] {
         let probe = format!("GET {path} HTTP/1.0\r\nhost: {address}\r\n\r\n");
         assert_eq!(
-            &exchange(&TcpConnector, address, probe.as_bytes(), PATIENCE).await[9..12],
+            &exchange(&TcpConnector, address, probe.as_bytes(), WAIT_TIMEOUT).await[9..12],
             "200",
             "{path}"
         );
@@ -191,7 +191,7 @@ async fn only_the_allowed_hosts_and_origins_are_served() {
         for (origin, code) in [("https://app.test", "200"), ("https://other.test", "403")] {
             let request =
                 request(method, "/v3/maintenance/status", format!("origin: {origin}\r\n").as_bytes(), b"{}");
-            let response = exchange(&TcpConnector, address, &request, PATIENCE).await;
+            let response = exchange(&TcpConnector, address, &request, WAIT_TIMEOUT).await;
             assert_eq!(&response[9..12], code, "{response}");
             assert_eq!(response.contains(&format!("allow-origin: {origin}")), code == "200", "{response}");
         }
@@ -203,7 +203,7 @@ async fn timed_a_token_expires_only_when_it_is_not_in_use() {
     // The node rounds the time to live up by at most a second.
     const EXPIRY: Duration = Duration::from_millis(3100);
     let cluster = Cluster::start_with(1, &["--token-ttl", "2s"]);
-    require_logins(&TcpConnector, &cluster.nodes[0].client).await;
+    enable_auth_via_http(&TcpConnector, &cluster.nodes[0].client).await;
     let grpc = Grpc::connect(&TcpConnector, &cluster.nodes[0].client).await.unwrap();
     let first = root_token(&grpc).await;
     let watcher = grpc.clone().with_header("token", first.clone());
@@ -228,7 +228,7 @@ async fn timed_a_token_expires_only_when_it_is_not_in_use() {
 #[tokio::test]
 async fn a_token_in_constant_use_expires_if_the_time_counts_from_the_login() {
     let cluster = Cluster::start_with(1, &words("--token-ttl 2s --token-ttl-from-login"));
-    require_logins(&TcpConnector, &cluster.nodes[0].client).await;
+    enable_auth_via_http(&TcpConnector, &cluster.nodes[0].client).await;
     let grpc = Grpc::connect(&TcpConnector, &cluster.nodes[0].client).await.unwrap();
     let root = grpc.clone().with_header("token", root_token(&grpc).await);
     assert_eq!(put(&root).await, 0);

@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
-use crate::cluster::{Cluster, PATIENCE, eventually, kvctl};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, eventually, kvctl};
 
 /// Runs `kvctl lock` with a shell that starts a child. The shell and its child ignore SIGTERM.
 /// Returns `kvctl`, and a pipe that stays open while one of these processes runs.
@@ -27,8 +27,11 @@ async fn run(cluster: &Cluster, flags: &[&str], script: &str) -> (Child, ChildSt
     (holder, output)
 }
 
-async fn all_end(mut output: ChildStdout) {
-    timeout(PATIENCE, output.read_u8()).await.expect("all processes end").expect_err("the pipe is closed");
+async fn wait_for_all_to_exit(mut output: ChildStdout) {
+    timeout(WAIT_TIMEOUT, output.read_u8())
+        .await
+        .expect("all processes end")
+        .expect_err("the pipe is closed");
 }
 
 #[tokio::test]
@@ -39,7 +42,7 @@ async fn the_command_ends_when_kvctl_is_killed() {
     let candidates = cluster.kvctl(&["get", "--prefix", "job/", "--count-only"]).await.succeeds();
     assert_eq!(candidates.out, "1\n", "a candidate that gives up removes its key");
     holder.kill().await.unwrap();
-    all_end(output).await;
+    wait_for_all_to_exit(output).await;
 }
 
 #[tokio::test]
@@ -54,7 +57,7 @@ async fn the_watchdog_survives_a_sigterm_to_all_processes() {
         }
     }
     holder.kill().await.unwrap();
-    all_end(output).await;
+    wait_for_all_to_exit(output).await;
 }
 
 #[tokio::test]
@@ -62,7 +65,7 @@ async fn the_command_ends_when_an_operator_deletes_the_lock() {
     let cluster = Cluster::start(1);
     let (mut holder, output) = hold(&cluster, "1h").await;
     cluster.kvctl(&["del", "--prefix", "job/"]).await.succeeds();
-    all_end(output).await;
+    wait_for_all_to_exit(output).await;
     assert_eq!(holder.wait().await.unwrap().code(), Some(5));
 }
 
@@ -71,11 +74,11 @@ async fn the_command_ends_when_the_lock_cannot_be_renewed() {
     let cluster = Cluster::start(1);
     let (mut holder, output) = hold(&cluster, "3s").await;
     cluster.nodes[0].signal(Signal::STOP);
-    all_end(output).await;
+    wait_for_all_to_exit(output).await;
     assert_eq!(holder.wait().await.unwrap().code(), Some(5));
 }
 
-fn send(holder: &Child, signal: Signal) {
+fn send_signal(holder: &Child, signal: Signal) {
     let pid = holder.id().and_then(|id| Pid::from_raw(id.cast_signed())).expect("kvctl runs");
     kill_process(pid, signal).expect("a child can be signalled");
 }
@@ -88,14 +91,14 @@ async fn the_command_gets_the_first_signal_and_keeps_the_lock_until_it_exits_or_
         [(Signal::TERM, false, 9), (Signal::INT, false, 9), (Signal::TERM, true, 143)]
     {
         let (mut holder, mut output) = run(&cluster, &["--ttl", "1h"], script).await;
-        send(&holder, signal);
-        timeout(PATIENCE, output.read_u8()).await.unwrap().expect("the command handles the signal");
+        send_signal(&holder, signal);
+        timeout(WAIT_TIMEOUT, output.read_u8()).await.unwrap().expect("the command handles the signal");
         cluster.kvctl(&["lock", "job", "--wait", "0s"]).await.fails(4, &["another client holds the lock"]);
         match is_repeated {
-            true => send(&holder, signal),
+            true => send_signal(&holder, signal),
             false => holder.stdin.as_mut().unwrap().write_all(b"\n").await.unwrap(),
         }
-        all_end(output).await;
+        wait_for_all_to_exit(output).await;
         assert_eq!(holder.wait().await.unwrap().code(), Some(code));
         eventually("a free lock", async || {
             cluster.client().winner("job").await.ok()?.is_none().then_some(())
@@ -120,7 +123,7 @@ async fn a_descendant_without_an_environment_ends_although_its_parent_ends_first
     let script = r#"env -i /bin/sh -c "trap '' TERM; echo; sleep 60; true"; true"#;
     let (_holder, output) = run(&cluster, &["--ttl", "1h"], script).await;
     cluster.kvctl(&["del", "--prefix", "job/"]).await.succeeds();
-    all_end(output).await;
+    wait_for_all_to_exit(output).await;
 }
 
 #[tokio::test]
@@ -128,10 +131,7 @@ async fn a_free_lock_needs_no_wait_and_its_variables_fence_a_write() {
     let cluster = Cluster::start(1);
     cluster.leader().await;
     let script = r#""$0" -e "$1" txn --if "modified '$KV_LOCK_KEY' = $KV_LOCK_TOKEN" --then 'put result 42'"#;
-    let program = kvctl();
-    let (program, node) = (program.get_program().to_str().unwrap(), &cluster.nodes[0].client);
-    cluster
-        .kvctl(&["lock", "büro", "--wait", "0s", "--", "sh", "-c", script, program, node])
-        .await
-        .succeeds();
+    let binary = kvctl();
+    let (binary, node) = (binary.get_program().to_str().unwrap(), &cluster.nodes[0].client);
+    cluster.kvctl(&["lock", "büro", "--wait", "0s", "--", "sh", "-c", script, binary, node]).await.succeeds();
 }

@@ -5,19 +5,19 @@ use std::fs;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::bad_starts::{refused, says};
+use crate::bad_starts::{assert_contains, assert_start_fails};
 use crate::cluster::{Cluster, Node, kvd};
 use crate::load::Load;
-use crate::operator::Said;
+use crate::operator::CommandOutput;
 
 /// Runs `kvd recover` with an empty input, so that the command receives no confirmation.
-pub(crate) fn recover(node: &Node, flags: &[&str]) -> Said {
+pub(crate) fn recover(node: &Node, flags: &[&str]) -> CommandOutput {
     let began = Instant::now();
-    let mut command = recovering(node, flags);
-    Said::of(command.stdin(Stdio::null()).output().expect("kvd starts"), began.elapsed())
+    let mut command = recover_command(node, flags);
+    CommandOutput::new(command.stdin(Stdio::null()).output().expect("kvd starts"), began.elapsed())
 }
 
-fn recovering(node: &Node, flags: &[&str]) -> Command {
+fn recover_command(node: &Node, flags: &[&str]) -> Command {
     let mut command = kvd();
     command.args(["recover", "--dir"]).arg(&node.dir).args(flags);
     command
@@ -35,27 +35,27 @@ async fn one_survivor_continues_alone_and_the_others_return_with_empty_directori
     cluster.leader().await;
     // A client accepts only the first cluster id that it sees. The recovery changes the id, so the calls of
     // the writers in `load` fail afterwards.
-    let load = Load::with_patience(&cluster, Duration::from_secs(2));
-    load.more(500).await;
+    let load = Load::with_timeout(&cluster, Duration::from_secs(2));
+    load.wait_for_writes(500).await;
     // The test uses the leader as the survivor, because the leader has applied all acknowledged
     // writes.
     let survivor = cluster.leader().await;
     let others = [(survivor + 1) % 3, (survivor + 2) % 3];
-    let before = cluster.nodes[survivor].serves().await;
+    let before = cluster.nodes[survivor].wait_for_status().await;
     others.iter().for_each(|&at| cluster.nodes[at].kill());
     let began = Instant::now();
     recover(&cluster.nodes[survivor], &["--yes"]).fails(1, &["in use by another process"]);
     cluster.nodes[survivor].kill();
 
-    let asked = recover(&cluster.nodes[survivor], &[]);
-    assert_eq!(asked.code, Some(4), "{asked:?}");
-    let told = [&before.node_id, before.cluster_id.as_ref().unwrap(), "are lost", "nothing was changed"];
-    says(&asked.out, &told.map(|text| text as &str));
-    let done = recover(&cluster.nodes[survivor], &["--yes"]).succeeds();
+    let unconfirmed = recover(&cluster.nodes[survivor], &[]);
+    assert_eq!(unconfirmed.code, Some(4), "{unconfirmed:?}");
+    let phrases = [&before.node_id, before.cluster_id.as_ref().unwrap(), "are lost", "nothing was changed"];
+    assert_contains(&unconfirmed.out, &phrases.map(|text| text as &str));
+    let recovery = recover(&cluster.nodes[survivor], &["--yes"]).succeeds();
     for at in others {
         let Node { name, peer, client, .. } = &cluster.nodes[at];
-        says(
-            &done.out,
+        assert_contains(
+            &recovery.out,
             &[&format!(
                 "kvctl -e {} member add {name} --peer {peer} --client {client}",
                 before.client_address
@@ -66,15 +66,15 @@ async fn one_survivor_continues_alone_and_the_others_return_with_empty_directori
     // One lost node returns with its old data. The survivor must still be able to serve requests.
     let behind = others[1];
     cluster.nodes[behind].start();
-    cluster.nodes[behind].serves().await;
+    cluster.nodes[behind].wait_for_status().await;
     cluster.nodes[survivor].start();
-    cluster.nodes[survivor].says("the peer still belongs to the old cluster").await;
-    cluster.nodes[survivor].own_client().put(b"key", b"alone").await.unwrap();
+    cluster.nodes[survivor].wait_for_log("the peer still belongs to the old cluster").await;
+    cluster.nodes[survivor].direct_client().put(b"key", b"alone").await.unwrap();
     println!("alone again after {:.1?}", began.elapsed());
-    let after = cluster.nodes[survivor].serves().await;
+    let after = cluster.nodes[survivor].wait_for_status().await;
     assert!(after.cluster_id != before.cluster_id && after.term > before.term && after.members.len() == 1);
-    cluster.nodes[behind].says("this node's cluster was replaced").await;
-    assert_eq!(cluster.nodes[behind].ended().await.code(), Some(1));
+    cluster.nodes[behind].wait_for_log("this node's cluster was replaced").await;
+    assert_eq!(cluster.nodes[behind].wait_for_exit().await.code(), Some(1));
     let written = load.check(&cluster).await;
     println!("{written} tokens acknowledged");
 
@@ -83,17 +83,17 @@ async fn one_survivor_continues_alone_and_the_others_return_with_empty_directori
     let stale = &mut cluster.nodes[others[0]];
     let expected = entries(stale);
     stale.start();
-    assert_eq!((stale.ended().await.code(), entries(stale)), (Some(1), expected));
-    says(&refused(stale), &["this node's cluster was replaced"]);
-    let said = stale.log().lines().last().unwrap().to_owned();
-    says(
-        &said,
+    assert_eq!((stale.wait_for_exit().await.code(), entries(stale)), (Some(1), expected));
+    assert_contains(&assert_start_fails(stale), &["this node's cluster was replaced"]);
+    let last_line = stale.log().lines().last().unwrap().to_owned();
+    assert_contains(
+        &last_line,
         &[before.cluster_id.as_ref().unwrap(), after.cluster_id.as_ref().unwrap(), "kvctl member add"],
     );
     for at in others {
         fs::remove_dir_all(&cluster.nodes[at].dir).unwrap();
         cluster.nodes[at].start();
-        cluster.admit(at, &[]).await.succeeds();
+        cluster.add_member(at, &[]).await.succeeds();
     }
     assert_eq!(cluster.voters().await, ["n1", "n2", "n3"]);
     cluster.client().put(b"key", b"whole again").await.unwrap();
@@ -104,34 +104,34 @@ async fn one_survivor_continues_alone_and_the_others_return_with_empty_directori
 /// members. If those members restarted with empty directories and their old flags, they would form a separate
 /// cluster. The commands that `kvd recover` prints must add them to the survivor's cluster instead.
 #[tokio::test]
-async fn the_printed_commands_add_the_first_members_to_a_survivor_that_they_do_not_list() {
+async fn the_printed_commands_add_the_initial_members_to_a_survivor_that_joined_later() {
     let mut cluster = Cluster::start(2);
     cluster.client().put(b"key", b"value").await.unwrap();
     let survivor = cluster.add();
-    cluster.admit(survivor, &[]).await.succeeds();
-    cluster.nodes[survivor].has_applied("key", b"value").await;
+    cluster.add_member(survivor, &[]).await.succeeds();
+    cluster.nodes[survivor].wait_for_value("key", b"value").await;
     let learner = cluster.add();
-    cluster.admit(learner, &["--learner"]).await.succeeds();
+    cluster.add_member(learner, &["--learner"]).await.succeeds();
     cluster.nodes.iter_mut().for_each(Node::kill);
-    let done = recover(&cluster.nodes[survivor], &["--yes"]).succeeds();
-    let printed = |start: &str, name: &str| {
-        let has_it = |line: &&str| line.starts_with(start) && line.contains(&format!(" {name} "));
-        done.out.lines().map(str::trim).find(has_it).map(str::to_owned).expect("a command")
+    let recovery = recover(&cluster.nodes[survivor], &["--yes"]).succeeds();
+    let printed_command = |start: &str, name: &str| {
+        let is_match = |line: &&str| line.starts_with(start) && line.contains(&format!(" {name} "));
+        recovery.out.lines().map(str::trim).find(is_match).map(str::to_owned).expect("a command")
     };
     cluster.nodes[survivor].start();
-    let alone = cluster.nodes[survivor].serves().await;
+    let alone = cluster.nodes[survivor].wait_for_status().await;
     for at in [0, 1, learner] {
         let name = cluster.nodes[at].name.clone();
-        cluster.nodes[at].run_instead(&printed("kvd run", &name));
+        cluster.nodes[at].set_command_line(&printed_command("kvd run", &name));
         fs::remove_dir_all(&cluster.nodes[at].dir).unwrap();
         cluster.nodes[at].start();
     }
     for at in [0, 1, learner] {
-        cluster.nodes[at].says("unknown node").await;
-        let add = printed("kvctl", &cluster.nodes[at].name);
-        let words: Vec<_> = add.split(' ').skip_while(|word| *word != "member").collect();
-        cluster.kvctl(&words).await.succeeds();
-        assert_eq!(cluster.nodes[at].serves().await.cluster_id, alone.cluster_id);
+        cluster.nodes[at].wait_for_log("unknown node").await;
+        let add = printed_command("kvctl", &cluster.nodes[at].name);
+        let args: Vec<_> = add.split(' ').skip_while(|word| *word != "member").collect();
+        cluster.kvctl(&args).await.succeeds();
+        assert_eq!(cluster.nodes[at].wait_for_status().await.cluster_id, alone.cluster_id);
     }
     assert_eq!(cluster.voters().await, ["n1", "n2", "n3"], "the learner is a learner again");
     cluster.settle().await;
@@ -140,31 +140,31 @@ async fn the_printed_commands_add_the_first_members_to_a_survivor_that_they_do_n
 #[tokio::test]
 async fn a_recovery_is_refused_while_the_cluster_has_a_leader_unless_forced() {
     let mut cluster = Cluster::start(3);
-    let away = cluster.follower().await;
+    let stopped = cluster.follower().await;
     let learner = cluster.add();
-    cluster.admit(learner, &["--learner"]).await.succeeds();
+    cluster.add_member(learner, &["--learner"]).await.succeeds();
     cluster.client().put("key", "value").await.unwrap();
-    for at in [away, learner] {
+    for at in [stopped, learner] {
         // A node applies only durable entries, so its directory has all members.
-        cluster.nodes[at].has_applied("key", b"value").await;
+        cluster.nodes[at].wait_for_value("key", b"value").await;
         cluster.nodes[at].kill();
         let before = cluster.leader().await;
         let refused = recover(&cluster.nodes[at], &["--yes"]);
         let role = if at == learner { "learner. WARNING" } else { "voter\n" };
-        says(&refused.out, &[&format!("role               {role}")]);
+        assert_contains(&refused.out, &[&format!("role               {role}")]);
         refused.fails(1, &["is running and reports a leader", "nothing was changed", "--others-are-lost"]);
         assert!(cluster.nodes[before].is_running());
     }
-    let name = cluster.nodes[away].name.clone();
+    let name = cluster.nodes[stopped].name.clone();
     cluster.kvctl(&["member", "remove", &name]).await.succeeds();
-    recover(&cluster.nodes[away], &["--yes"]).fails(1, &["nothing was changed", "--others-are-lost"]);
-    says(&recover(&cluster.nodes[away], &["--others-are-lost"]).out, &["Not confirmed"]);
-    let done = recover(&cluster.nodes[away], &["--yes", "--others-are-lost"]).succeeds();
-    says(&done.out, &["is the only voter"]);
+    recover(&cluster.nodes[stopped], &["--yes"]).fails(1, &["nothing was changed", "--others-are-lost"]);
+    assert_contains(&recover(&cluster.nodes[stopped], &["--others-are-lost"]).out, &["Not confirmed"]);
+    let recovery = recover(&cluster.nodes[stopped], &["--yes", "--others-are-lost"]).succeeds();
+    assert_contains(&recovery.out, &["is the only voter"]);
     // `kvd recover` on a second survivor must report that the first survivor was already recovered.
-    cluster.nodes[away].start();
-    cluster.nodes[away].own_client().put(b"key", b"alone").await.unwrap();
-    (0..3).filter(|at| *at != away).for_each(|at| cluster.nodes[at].kill());
+    cluster.nodes[stopped].start();
+    cluster.nodes[stopped].direct_client().put(b"key", b"alone").await.unwrap();
+    (0..3).filter(|at| *at != stopped).for_each(|at| cluster.nodes[at].kill());
     recover(&cluster.nodes[learner], &["--yes"])
         .fails(1, &["nothing was changed", "was already recovered, as cluster"]);
 }
@@ -189,13 +189,13 @@ async fn a_recovery_needs_the_answer_yes() {
     let node = cluster.leader().await;
     cluster.nodes.iter_mut().for_each(Node::kill);
     for (answer, code) in [("y\n", 4), ("yes\n", 0)] {
-        let mut command = recovering(&cluster.nodes[node], &[]);
+        let mut command = recover_command(&cluster.nodes[node], &[]);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         std::io::Write::write_all(&mut child.stdin.take().unwrap(), answer.as_bytes()).unwrap();
-        assert_eq!(Said::of(child.wait_with_output().unwrap(), Duration::ZERO).code, Some(code));
+        assert_eq!(CommandOutput::new(child.wait_with_output().unwrap(), Duration::ZERO).code, Some(code));
     }
     cluster.nodes[node].start();
-    cluster.nodes[node].own_client().put(b"key", b"alone").await.unwrap();
+    cluster.nodes[node].direct_client().put(b"key", b"alone").await.unwrap();
 }
 
 #[tokio::test]

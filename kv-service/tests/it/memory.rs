@@ -27,7 +27,7 @@ fn exchange(address: &str, request: &str) -> String {
     text
 }
 
-fn page(address: &str, path: &str) -> String {
+fn http_get(address: &str, path: &str) -> String {
     exchange(address, &format!("GET {path} HTTP/1.0\r\n\r\n"))
 }
 
@@ -52,13 +52,13 @@ async fn fill(client: &Client) -> u64 {
     unreachable!("the memory ends")
 }
 
-fn limit(cluster: &mut Cluster, node: usize, mebibytes: u64) {
+fn restart_with_limit(cluster: &mut Cluster, node: usize, mebibytes: u64) {
     cluster.nodes[node].flags.retain(|flag| !flag.starts_with("--memory-limit"));
     cluster.nodes[node].restart_with(&[&format!("--memory-limit={mebibytes}MiB")]);
 }
 
 #[test]
-fn a_limit_changes_no_default_and_one_above_that_of_the_system_causes_a_warning() {
+fn a_memory_limit_changes_no_default_and_warns_if_it_exceeds_system_memory() {
     let (text, warnings) = settings(&["config"]);
     assert!(text.contains("quota = \"8GiB\"") && warnings.is_empty(), "{text}{warnings}");
     let (_, warnings) = settings(&["config", "--memory-limit=8000GiB"]);
@@ -68,10 +68,10 @@ fn a_limit_changes_no_default_and_one_above_that_of_the_system_causes_a_warning(
 #[tokio::test]
 async fn full_memory_refuses_writes_and_long_answers_until_a_delete_makes_room() {
     let mut cluster = Cluster::start_with(1, &["--memory-limit=160MiB"]);
-    cluster.led().await;
+    cluster.leader_status().await;
     let keys = fill(&cluster.client()).await;
     assert!((60..320).contains(&keys), "{keys}");
-    let status = cluster.led().await;
+    let status = cluster.leader_status().await;
     assert!(
         status.store.lacks_room && status.notes().any(|note| note.contains("fill the memory")),
         "{status:?}"
@@ -85,15 +85,15 @@ async fn full_memory_refuses_writes_and_long_answers_until_a_delete_makes_room()
     let client = cluster.client();
     eventually("a write", async || client.put(b"new", b"value").await.ok()).await;
     write(&client, 0..40, 1).await;
-    limit(&mut cluster, 0, 160);
-    cluster.nodes[0].has_applied("new", b"value").await;
+    restart_with_limit(&mut cluster, 0, 160);
+    cluster.nodes[0].wait_for_value("new", b"value").await;
 }
 
 #[tokio::test]
 async fn probes_and_operators_are_served_while_clients_are_refused_for_memory() {
     raise_descriptor_limit().unwrap();
     let cluster = Cluster::start_with(1, &["--memory-limit=96MiB"]);
-    cluster.led().await;
+    cluster.leader_status().await;
     let address = &cluster.nodes[0].client;
     let client = cluster.client();
     write(&client, 0..16, 0).await;
@@ -110,7 +110,7 @@ async fn probes_and_operators_are_served_while_clients_are_refused_for_memory() 
         watchers.push(watcher);
     }
     for path in ["/livez", "/readyz", "/health?exclude=NOSPACE", "/metrics"] {
-        assert!(page(address, path).starts_with("HTTP/1.0 200 "), "{path}");
+        assert!(http_get(address, path).starts_with("HTTP/1.0 200 "), "{path}");
     }
     assert!(post(address, "/v3/kv/deleterange", r#"{"key": "YQ=="}"#).contains(r#""deleted":"1""#));
     cluster.kvctl(&["del", "b"]).await.succeeds();
@@ -119,7 +119,7 @@ async fn probes_and_operators_are_served_while_clients_are_refused_for_memory() 
 #[tokio::test]
 async fn writes_that_return_ranges_do_not_wait_for_each_others_reservations() {
     let cluster = Cluster::start_with(1, &["--memory-limit=128MiB", "--request-timeout=30s"]);
-    cluster.led().await;
+    cluster.leader_status().await;
     let mut connections = Vec::new();
     for _ in 0..32 {
         connections.push(Grpc::connect(&TcpConnector, &cluster.nodes[0].client).await.unwrap());
@@ -139,7 +139,7 @@ async fn writes_that_return_ranges_do_not_wait_for_each_others_reservations() {
 #[tokio::test]
 async fn history_and_many_long_writes_cause_no_refusal() {
     let cluster = Cluster::start_with(1, &["--memory-limit=192MiB"]);
-    cluster.led().await;
+    cluster.leader_status().await;
     let grpc = Grpc::connect(&TcpConnector, &cluster.nodes[0].client).await.unwrap();
     let writer = async |number: usize| {
         for _ in 0..8 {
@@ -148,7 +148,7 @@ async fn history_and_many_long_writes_cause_no_refusal() {
         }
     };
     futures_util::future::join_all((0..32).map(writer)).await;
-    assert!(cluster.led().await.store.oldest_revision > 1);
+    assert!(cluster.leader_status().await.store.oldest_revision > 1);
 }
 
 #[tokio::test]
@@ -158,9 +158,9 @@ async fn an_aged_node_restarts_with_two_thirds_of_its_limit() {
     for round in 0..140 {
         write(&client, 0..4, round).await;
     }
-    cluster.nodes[0].says("memory limits the history").await;
-    limit(&mut cluster, 0, 256);
-    cluster.nodes[0].has_applied("3", &vec![139; 512 << 10]).await;
+    cluster.nodes[0].wait_for_log("memory limits the history").await;
+    restart_with_limit(&mut cluster, 0, 256);
+    cluster.nodes[0].wait_for_value("3", &vec![139; 512 << 10]).await;
     write(&client, 0..4, 0).await;
 }
 
@@ -168,8 +168,8 @@ async fn an_aged_node_restarts_with_two_thirds_of_its_limit() {
 async fn a_small_majority_limits_a_large_leader() {
     let mut cluster = Cluster::start_with(3, &["--memory-limit=160MiB"]);
     cluster.settle().await;
-    limit(&mut cluster, 0, 1024);
-    let id = u64::from_str_radix(&cluster.nodes[0].serves().await.node_id, 16).unwrap();
+    restart_with_limit(&mut cluster, 0, 1024);
+    let id = u64::from_str_radix(&cluster.nodes[0].wait_for_status().await.node_id, 16).unwrap();
     let client = cluster.client();
     eventually("the large leader", async || {
         drop(client.move_leader(Some(id)).await);
@@ -185,8 +185,8 @@ async fn a_small_majority_limits_a_large_leader() {
 async fn a_small_leader_hands_over_and_waits_without_an_alarm_until_it_has_more_memory() {
     let mut cluster = Cluster::start_with(3, &["--memory-limit=1GiB"]);
     cluster.settle().await;
-    limit(&mut cluster, 0, 128);
-    let id = u64::from_str_radix(&cluster.nodes[0].serves().await.node_id, 16).unwrap();
+    restart_with_limit(&mut cluster, 0, 128);
+    let id = u64::from_str_radix(&cluster.nodes[0].wait_for_status().await.node_id, 16).unwrap();
     let client = cluster.client();
     eventually("the small leader", async || {
         drop(client.move_leader(Some(id)).await);
@@ -194,12 +194,12 @@ async fn a_small_leader_hands_over_and_waits_without_an_alarm_until_it_has_more_
     })
     .await;
     write(&client, 0..260, 1).await;
-    cluster.nodes[0].says("does not fit into this node's 128 MiB").await;
-    assert!(page(&cluster.nodes[0].client, "/readyz").contains("does not fit"));
+    cluster.nodes[0].wait_for_log("does not fit into this node's 128 MiB").await;
+    assert!(http_get(&cluster.nodes[0].client, "/readyz").contains("does not fit"));
     for node in &cluster.nodes {
         assert!(!node.status().await.unwrap().store.lacks_room);
     }
-    limit(&mut cluster, 0, 1024);
+    restart_with_limit(&mut cluster, 0, 1024);
     cluster.settle().await;
 }
 
@@ -207,14 +207,15 @@ async fn a_small_leader_hands_over_and_waits_without_an_alarm_until_it_has_more_
 async fn a_snapshot_that_does_not_fit_keeps_the_node_alive_and_not_ready() {
     let mut cluster = Cluster::start_with(1, &["--snapshot-bytes=64MiB", "--snapshot-every=8"]);
     write(&cluster.client(), 0..200, 1).await;
-    eventually("a snapshot", async || (cluster.led().await.log.snapshot_index > 120).then_some(())).await;
-    limit(&mut cluster, 0, 48);
-    cluster.nodes[0].says("does not fit into this node's 48 MiB").await;
-    assert!(page(&cluster.nodes[0].client, "/readyz").contains("does not fit"));
-    assert!(page(&cluster.nodes[0].client, "/livez").contains(" 200 "));
-    let reason = page(&cluster.nodes[0].client, "/readyz");
+    eventually("a snapshot", async || (cluster.leader_status().await.log.snapshot_index > 120).then_some(()))
+        .await;
+    restart_with_limit(&mut cluster, 0, 48);
+    cluster.nodes[0].wait_for_log("does not fit into this node's 48 MiB").await;
+    assert!(http_get(&cluster.nodes[0].client, "/readyz").contains("does not fit"));
+    assert!(http_get(&cluster.nodes[0].client, "/livez").contains(" 200 "));
+    let reason = http_get(&cluster.nodes[0].client, "/readyz");
     let needed = reason.split("needs about ").nth(1).and_then(|rest| rest.split(' ').next()?.parse().ok());
-    limit(&mut cluster, 0, needed.expect("the node names the memory that it needs"));
+    restart_with_limit(&mut cluster, 0, needed.expect("the node names the memory that it needs"));
     assert_eq!(cluster.client().get(b"199").await.map(drop).ok(), Some(()));
 }
 
@@ -224,24 +225,24 @@ async fn a_restart_fits_where_the_compacted_store_fits() {
     for round in 0..45 {
         write(&cluster.client(), 0..4, round).await;
     }
-    let status = cluster.led().await;
+    let status = cluster.leader_status().await;
     post(
         &cluster.nodes[0].client,
         "/v3/kv/compaction",
         &format!(r#"{{"revision": {}}}"#, status.store.revision),
     );
     eventually("a snapshot", async || {
-        (cluster.led().await.log.snapshot_index > status.log.last_index).then_some(())
+        (cluster.leader_status().await.log.snapshot_index > status.log.last_index).then_some(())
     })
     .await;
-    limit(&mut cluster, 0, 96);
-    cluster.nodes[0].has_applied("3", &vec![44; 512 << 10]).await;
+    restart_with_limit(&mut cluster, 0, 96);
+    cluster.nodes[0].wait_for_value("3", &vec![44; 512 << 10]).await;
 }
 
 #[tokio::test]
 async fn defragment_moves_the_values_of_sparse_pages_and_changes_no_key() {
     let cluster = Cluster::start_with(1, &["--history-size=1MiB"]);
-    cluster.led().await;
+    cluster.leader_status().await;
     let (node, client) = (&cluster.nodes[0], cluster.client());
     let grpc = Grpc::connect(&TcpConnector, &node.client).await.unwrap();
     let key =
@@ -249,12 +250,12 @@ async fn defragment_moves_the_values_of_sparse_pages_and_changes_no_key() {
     requests::fill(&grpc, 5000, |number| requests::put(key(number), vec![1; 2000])).await.unwrap();
     post(&node.client, "/v3/kv/deleterange", r#"{"key": "Zw==", "range_end": "aA=="}"#);
     client.put(b"last", b"").await.unwrap();
-    let revision = cluster.led().await.store.revision;
+    let revision = cluster.leader_status().await.store.revision;
     post(&node.client, "/v3/kv/compaction", &format!(r#"{{"revision": {revision}}}"#));
     let hash = || post(&node.client, "/v3/maintenance/hashkv", &format!(r#"{{"revision": {revision}}}"#));
     let before = hash();
     assert!(post(&node.client, "/v3/maintenance/defragment", "{}").contains(" 200 "));
-    let metrics = page(&node.client, "/metrics");
+    let metrics = http_get(&node.client, "/metrics");
     let moved = metrics.lines().find_map(|line| line.strip_prefix("kv_memory_moved_bytes_total "));
     assert!(moved.unwrap().parse::<f64>().unwrap() > 500_000.0, "{moved:?}");
     assert_eq!(hash().lines().last(), before.lines().last());
@@ -272,9 +273,9 @@ async fn a_slow_backup_moves_to_the_disk_and_stays_intact() {
         download.by_ref().lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
     assert!(head[0].contains("200"), "{head:?}");
     write(&client, 0..60, 2).await;
-    node.says("spooling the rest to disk").await;
+    node.wait_for_log("spooling the rest to disk").await;
     eventually("the end of the copy", async || {
-        page(&node.client, "/metrics").contains("\nkv_store_copies_bytes 0.0\n").then_some(())
+        http_get(&node.client, "/metrics").contains("\nkv_store_copies_bytes 0.0\n").then_some(())
     })
     .await;
 

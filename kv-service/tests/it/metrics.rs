@@ -32,7 +32,7 @@ pub(crate) async fn scrape(address: &str) -> HashMap<String, f64> {
 }
 
 #[tokio::test]
-async fn each_node_reports_what_it_does() {
+async fn leader_and_follower_export_their_metrics() {
     let cluster = Cluster::start(3);
     let leader = cluster.leader().await;
     let client = cluster.client();
@@ -40,50 +40,56 @@ async fn each_node_reports_what_it_does() {
         client.put(format!("key{number}"), "value").await.unwrap();
     }
     cluster.settle().await;
-    let of_leader = scrape(&cluster.nodes[leader].client).await;
-    let of_follower = scrape(&cluster.nodes[cluster.follower().await].client).await;
+    let leader_metrics = scrape(&cluster.nodes[leader].client).await;
+    let follower_metrics = scrape(&cluster.nodes[cluster.follower().await].client).await;
     for (name, found, expected) in [
-        ("kv_raft_is_leader", [&of_leader, &of_follower], [1.0, 0.0]),
-        ("etcd_server_is_leader", [&of_leader, &of_follower], [1.0, 0.0]),
-        ("kv_raft_has_leader", [&of_leader, &of_follower], [1.0, 1.0]),
-        ("kv_store_keys", [&of_leader, &of_follower], [10.0, 10.0]),
+        ("kv_raft_is_leader", [&leader_metrics, &follower_metrics], [1.0, 0.0]),
+        ("etcd_server_is_leader", [&leader_metrics, &follower_metrics], [1.0, 0.0]),
+        ("kv_raft_has_leader", [&leader_metrics, &follower_metrics], [1.0, 1.0]),
+        ("kv_store_keys", [&leader_metrics, &follower_metrics], [10.0, 10.0]),
     ] {
         assert_eq!(found.map(|metrics| metrics[name]), expected, "{name}");
     }
-    assert!(of_leader["kv_request_seconds_count{kind=\"write\"}"] >= 10.0);
+    assert!(leader_metrics["kv_request_seconds_count{kind=\"write\"}"] >= 10.0);
     for stage in ["queue", "disk", "quorum", "apply"] {
-        let count = of_leader[&format!("kv_write_stage_seconds_count{{stage=\"{stage}\"}}")];
+        let count = leader_metrics[&format!("kv_write_stage_seconds_count{{stage=\"{stage}\"}}")];
         assert!(count >= 10.0, "{stage}: {count}");
     }
-    assert!(of_leader["kv_log_sync_seconds_count"] >= 10.0 && of_leader["kv_log_sync_seconds_sum"] > 0.0);
+    assert!(
+        leader_metrics["kv_log_sync_seconds_count"] >= 10.0
+            && leader_metrics["kv_log_sync_seconds_sum"] > 0.0
+    );
     for name in ["kv_peer_lag_entries", "kv_peer_silent_seconds", "kv_peer_round_trip_seconds"] {
-        let peers = of_leader.keys().filter(|metric| metric.starts_with(name)).count();
-        assert_eq!(peers, 2, "{name}: {of_leader:?}");
+        let peers = leader_metrics.keys().filter(|metric| metric.starts_with(name)).count();
+        assert_eq!(peers, 2, "{name}: {leader_metrics:?}");
     }
-    assert!(of_leader["process_resident_memory_bytes"] > 1e6);
+    assert!(leader_metrics["process_resident_memory_bytes"] > 1e6);
     // Prometheus buckets are cumulative, so the `+Inf` bucket must equal the total count.
-    assert_eq!(of_leader["kv_log_sync_seconds_bucket{le=\"+Inf\"}"], of_leader["kv_log_sync_seconds_count"]);
+    assert_eq!(
+        leader_metrics["kv_log_sync_seconds_bucket{le=\"+Inf\"}"],
+        leader_metrics["kv_log_sync_seconds_count"]
+    );
 }
 
 #[tokio::test]
 async fn the_page_shows_all_nodes_and_which_of_them_do_not_answer() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader().await;
-    let (killed, answering) = ((leader + 1) % 3, (leader + 2) % 3);
+    let (killed, live) = ((leader + 1) % 3, (leader + 2) % 3);
     for (path, kind, word) in [
         ("/ui", "text/html", "app.js"),
         ("/ui/app.js", "text/javascript", "/ui/cluster"),
         ("/ui/app.css", "text/css", "{"),
         ("/ui/icon.svg", "image/svg+xml", "<svg"),
     ] {
-        let (head, body) = fetch(&cluster.nodes[answering].client, path).await;
+        let (head, body) = fetch(&cluster.nodes[live].client, path).await;
         assert!(head.contains(kind) && head.contains("content-security-policy"), "{head}");
         assert!(body.contains(word), "{path}");
     }
     cluster.nodes[killed].kill();
-    let (_, body) = fetch(&cluster.nodes[answering].client, "/ui/cluster").await;
+    let (_, body) = fetch(&cluster.nodes[live].client, "/ui/cluster").await;
     let state: Value = serde_json::from_str(&body).unwrap();
-    assert_eq!(state["node"], cluster.nodes[answering].name);
+    assert_eq!(state["node"], cluster.nodes[live].name);
     for node in &cluster.nodes {
         let members = state["members"].as_array().unwrap();
         let member = members.iter().find(|member| member["name"] == node.name).unwrap();

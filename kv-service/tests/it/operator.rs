@@ -9,17 +9,17 @@ use crate::cluster::{Cluster, Node, eventually, kvctl};
 
 /// The exit code, the output and the duration of a command.
 #[derive(Debug)]
-pub(crate) struct Said {
+pub(crate) struct CommandOutput {
     pub(crate) code: Option<i32>,
     pub(crate) out: String,
     pub(crate) err: String,
-    pub(crate) took: Duration,
+    pub(crate) elapsed: Duration,
 }
 
-impl Said {
-    pub(crate) fn of(output: Output, took: Duration) -> Self {
+impl CommandOutput {
+    pub(crate) fn new(output: Output, elapsed: Duration) -> Self {
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("programs speak UTF-8");
-        Self { code: output.status.code(), out: text(output.stdout), err: text(output.stderr), took }
+        Self { code: output.status.code(), out: text(output.stdout), err: text(output.stderr), elapsed }
     }
 
     #[track_caller]
@@ -30,26 +30,26 @@ impl Said {
 
     /// Checks that the command failed with this exit code, and that its error contains these words.
     #[track_caller]
-    pub(crate) fn fails(self, code: i32, words: &[&str]) {
+    pub(crate) fn fails(self, code: i32, phrases: &[&str]) {
         assert_eq!(self.code, Some(code), "{self:?}");
-        for word in words {
-            assert!(self.err.contains(word), "{word:?} is missing: {self:?}");
+        for phrase in phrases {
+            assert!(self.err.contains(phrase), "{phrase:?} is missing: {self:?}");
         }
     }
 
     /// Checks that a write was retried until its timeout, and that its error contains these words. The outcome is
     /// unknown if the timeout met a retry in flight, which real clocks cannot rule out.
     #[track_caller]
-    pub(crate) fn times_out(self, words: &[&str]) {
+    pub(crate) fn times_out(self, phrases: &[&str]) {
         assert!(self.err.contains("no answer within"), "{self:?}");
         let code = if self.err.contains("outcome unknown: ") { 6 } else { 5 };
-        self.fails(code, words);
+        self.fails(code, phrases);
     }
 }
 
 impl Cluster {
     /// Runs `kvctl` with the running nodes as its endpoints.
-    pub(crate) async fn kvctl(&self, arguments: &[&str]) -> Said {
+    pub(crate) async fn kvctl(&self, arguments: &[&str]) -> CommandOutput {
         let running = self.nodes.iter().filter(|node| node.is_running());
         let endpoints: Vec<_> = running.map(|node| node.client.as_str()).collect();
         let mut command = kvctl();
@@ -59,20 +59,20 @@ impl Cluster {
         }
         let began = Instant::now();
         let output = tokio::task::spawn_blocking(move || command.output().expect("kvctl starts"));
-        Said::of(output.await.expect("it ends"), began.elapsed())
+        CommandOutput::new(output.await.expect("it ends"), began.elapsed())
     }
 
     /// Runs `kvctl member add` for a running node.
-    pub(crate) async fn admit(&self, at: usize, flags: &[&str]) -> Said {
+    pub(crate) async fn add_member(&self, at: usize, flags: &[&str]) -> CommandOutput {
         let Node { name, client, peer, .. } = &self.nodes[at];
         let arguments = ["member", "add", name, "--peer", peer, "--client", client];
         self.kvctl(&[&arguments, flags].concat()).await
     }
 
     /// Returns the status of the leader, which also contains all members.
-    pub(crate) async fn led(&self) -> NodeStatus {
+    pub(crate) async fn leader_status(&self) -> NodeStatus {
         let leader = self.leader().await;
-        self.nodes[leader].serves().await
+        self.nodes[leader].wait_for_status().await
     }
 
     /// Waits until no membership change is in progress, and returns the names of the voters in alphabetical
@@ -95,7 +95,7 @@ impl Cluster {
 }
 
 #[tokio::test]
-async fn the_doctor_names_unequal_lifetimes_of_tokens() {
+async fn doctor_reports_differing_token_ttls() {
     let mut cluster = Cluster::plan(2, &[]);
     cluster.nodes[1].add_flags(&["--token-ttl", "5m"]);
     cluster.nodes.iter_mut().for_each(Node::start);

@@ -17,24 +17,24 @@ async fn the_page_shows_nodes_that_fail() {
     let Some(mut page) = Browser::open(&cluster, leader).await else { return };
     let [first, second] = [(leader + 1) % 3, (leader + 2) % 3];
     let names: Vec<_> = cluster.nodes.iter().map(|node| node.name.clone()).collect();
-    page.shows(&["All 3 members are healthy", &format!("{} is the leader.", names[leader])]).await;
+    page.wait_for_text(&["All 3 members are healthy", &format!("{} is the leader.", names[leader])]).await;
     cluster.nodes[first].kill();
-    page.shows(&["with 1 problem", &format!("{} is not responding.", names[first])]).await;
+    page.wait_for_text(&["with 1 problem", &format!("{} is not responding.", names[first])]).await;
     cluster.nodes[second].kill();
-    page.shows(&["Writes have stopped: no quorum", "Start kvd on"]).await;
+    page.wait_for_text(&["Writes have stopped: no quorum", "Start kvd on"]).await;
 }
 
 /// Waits until `kvctl doctor` reports exactly this problem of the node `name`, and the page shows `on_page`.
-async fn diagnosed(cluster: &Cluster, name: &str, problem: &str, on_page: &str) {
+async fn wait_for_diagnosis(cluster: &Cluster, name: &str, problem: &str, on_page: &str) {
     let doctor = eventually(problem, async || {
-        let said = cluster.kvctl(&["doctor", "--seconds", "2"]).await.out;
-        println!("{said}");
-        let found: Vec<_> = said.lines().filter(|line| line.starts_with(name)).collect();
+        let output = cluster.kvctl(&["doctor", "--seconds", "2"]).await.out;
+        println!("{output}");
+        let found: Vec<_> = output.lines().filter(|line| line.starts_with(name)).collect();
         matches!(found[..], [only] if only.contains(problem)).then_some(())
     });
     let page = async {
         if let Some(mut page) = Browser::open(cluster, cluster.leader().await).await {
-            page.shows(&[on_page]).await;
+            page.wait_for_text(&[on_page]).await;
         }
     };
     let write = async {
@@ -60,15 +60,21 @@ async fn timed_a_slow_disk_is_named() {
     let cluster = Cluster::start(3);
     let node = &cluster.nodes[cluster.follower().await];
     let Some(_fault) = slow::disk(node, Duration::from_millis(150)).await else { return };
-    diagnosed(&cluster, &node.name, "the disk is slow", &format!("The disk on {} is slow.", node.name)).await;
+    wait_for_diagnosis(
+        &cluster,
+        &node.name,
+        "the disk is slow",
+        &format!("The disk on {} is slow.", node.name),
+    )
+    .await;
 }
 
 #[tokio::test]
 async fn timed_a_starved_process_is_named() {
     let cluster = Cluster::start(3);
     let node = &cluster.nodes[cluster.follower().await];
-    let _fault = slow::processor(node);
-    diagnosed(
+    let _fault = slow::cpu(node);
+    wait_for_diagnosis(
         &cluster,
         &node.name,
         "too little CPU time",
@@ -81,15 +87,15 @@ async fn timed_a_starved_process_is_named() {
 async fn timed_a_slow_network_is_named() {
     let mut cluster = Cluster::start(1);
     cluster.leader().await;
-    let far = cluster.add();
-    let (node, detour) = (&mut cluster.nodes[far], TcpListener::bind("127.0.0.1:0").await.unwrap());
-    let address = detour.local_addr().unwrap().to_string();
+    let remote = cluster.add();
+    let (node, proxy) = (&mut cluster.nodes[remote], TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let address = proxy.local_addr().unwrap().to_string();
     node.restart_with(&["--advertise-peer", &address, "--join-existing"]);
-    node.serves().await;
-    let _fault = slow::network(detour, node.peer.clone(), Duration::from_millis(300));
+    node.wait_for_status().await;
+    let _fault = slow::network(proxy, node.peer.clone(), Duration::from_millis(300));
     let add =
-        ["member", "add", "n2", "--learner", "--peer", &address, "--client", &cluster.nodes[far].client];
+        ["member", "add", "n2", "--learner", "--peer", &address, "--client", &cluster.nodes[remote].client];
     cluster.kvctl(&add).await.succeeds();
     let problem = "network between n1 and n2 is slow";
-    diagnosed(&cluster, "n2", problem, problem).await;
+    wait_for_diagnosis(&cluster, "n2", problem, problem).await;
 }

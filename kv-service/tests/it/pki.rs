@@ -17,30 +17,30 @@ use tempfile::TempDir;
 
 use crate::cluster::Cluster;
 
-pub(crate) const BOTH: &[ExtendedKeyUsagePurpose] = &[ServerAuth, ClientAuth];
+pub(crate) const SERVER_AND_CLIENT: &[ExtendedKeyUsagePurpose] = &[ServerAuth, ClientAuth];
 
-pub(crate) struct Authority {
+pub(crate) struct TestCa {
     dir: TempDir,
     issuer: Issuer<'static, KeyPair>,
     serial: Cell<u64>,
 }
 
 /// The files of a certificate.
-pub(crate) struct Issued {
+pub(crate) struct IssuedCert {
     pub(crate) certificate: String,
     pub(crate) key: String,
     serial: u64,
 }
 
-impl Authority {
+impl TestCa {
     pub(crate) fn new() -> Self {
         Self::with(|_| {})
     }
 
-    pub(crate) fn with(change: impl FnOnce(&mut CertificateParams)) -> Self {
+    pub(crate) fn with(customize: impl FnOnce(&mut CertificateParams)) -> Self {
         let (mut params, key) = (CertificateParams::default(), KeyPair::generate().expect("a key"));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        change(&mut params);
+        customize(&mut params);
         let certificate = params.self_signed(&key).expect("valid parameters");
         let dir = tempfile::tempdir().expect("a directory for the test");
         let new = Self { dir, issuer: Issuer::new(params, key), serial: Cell::new(0x80) };
@@ -58,7 +58,12 @@ impl Authority {
         path.display().to_string()
     }
 
-    pub(crate) fn issue(&self, name: &str, hosts: &[&str], purposes: &[ExtendedKeyUsagePurpose]) -> Issued {
+    pub(crate) fn issue(
+        &self,
+        name: &str,
+        hosts: &[&str],
+        purposes: &[ExtendedKeyUsagePurpose],
+    ) -> IssuedCert {
         self.issue_with(name, hosts, |params| params.extended_key_usages = purposes.to_vec())
     }
 
@@ -66,45 +71,45 @@ impl Authority {
         &self,
         name: &str,
         hosts: &[&str],
-        change: impl FnOnce(&mut CertificateParams),
-    ) -> Issued {
+        customize: impl FnOnce(&mut CertificateParams),
+    ) -> IssuedCert {
         let (serial, key) = (self.serial.replace(self.serial.get() + 1), KeyPair::generate().expect("a key"));
         let hosts: Vec<_> = hosts.iter().map(|&host| host.to_owned()).collect();
         let mut params = CertificateParams::new(hosts).expect("valid hosts");
         params.distinguished_name.push(DnType::CommonName, name);
         params.serial_number = Some(serial.into());
-        change(&mut params);
+        customize(&mut params);
         let certificate = params.signed_by(&key, &self.issuer).expect("valid parameters");
         let certificate = self.write(&format!("{serial}.crt"), certificate.pem());
-        Issued { certificate, key: self.write(&format!("{serial}.key"), key.serialize_pem()), serial }
+        IssuedCert { certificate, key: self.write(&format!("{serial}.key"), key.serialize_pem()), serial }
     }
 
     /// The authority's own certificate, as that of a caller.
-    pub(crate) fn itself(&self) -> Issued {
-        Issued {
+    pub(crate) fn as_client_cert(&self) -> IssuedCert {
+        IssuedCert {
             certificate: self.file(),
             key: self.write("ca.key", self.issuer.key().serialize_pem()),
             serial: 0,
         }
     }
 
-    pub(crate) fn client(&self, name: &str) -> Issued {
+    pub(crate) fn client(&self, name: &str) -> IssuedCert {
         self.issue(name, &[], &[ClientAuth])
     }
 
     /// One certificate for all nodes. Their connections come from 127.0.0.1.
-    pub(crate) fn node(&self, cluster: &Cluster) -> Issued {
-        self.issue("node", &[host(cluster), "127.0.0.1", "::1", "localhost"], BOTH)
+    pub(crate) fn node(&self, cluster: &Cluster) -> IssuedCert {
+        self.issue("node", &[host(cluster), "127.0.0.1", "::1", "localhost"], SERVER_AND_CLIENT)
     }
 
     /// Replaces the revocation list, and returns its path.
-    pub(crate) fn revoke(&self, revoked: &[&Issued], as_der: bool) -> String {
+    pub(crate) fn revoke(&self, revoked: &[&IssuedCert], as_der: bool) -> String {
         self.revoke_until(2999, revoked, as_der)
     }
 
     /// Like [`revoke`](Self::revoke), with the year of the next update.
-    pub(crate) fn revoke_until(&self, year: i32, revoked: &[&Issued], as_der: bool) -> String {
-        let entry = |issued: &&Issued| RevokedCertParams {
+    pub(crate) fn revoke_until(&self, year: i32, revoked: &[&IssuedCert], as_der: bool) -> String {
+        let entry = |issued: &&IssuedCert| RevokedCertParams {
             serial_number: issued.serial.into(),
             revocation_time: date_time_ymd(2020, 1, 1),
             reason_code: None,
@@ -123,15 +128,16 @@ impl Authority {
     }
 
     /// The options of a caller that trusts this authority.
-    pub(crate) fn options(&self, own: Option<&Issued>) -> TlsOptions {
+    pub(crate) fn options(&self, identity: Option<&IssuedCert>) -> TlsOptions {
         let mut options = TlsOptions::default();
         (options.authority, options.servers) = (Some(self.file().into()), Servers::Host);
-        options.identity = own.map(|own| Identity::from_files((&own.certificate).into(), (&own.key).into()));
+        options.identity = identity
+            .map(|identity| Identity::from_files((&identity.certificate).into(), (&identity.key).into()));
         options
     }
 
-    pub(crate) fn connector(&self, own: Option<&Issued>) -> TlsConnector<TcpConnector> {
-        connector(self.options(own))
+    pub(crate) fn connector(&self, identity: Option<&IssuedCert>) -> TlsConnector<TcpConnector> {
+        connector(self.options(identity))
     }
 
     /// The flags of a port with a certificate of this authority, which requires one from its callers too.
@@ -140,7 +146,7 @@ impl Authority {
     }
 }
 
-impl Issued {
+impl IssuedCert {
     pub(crate) fn flags(&self, prefix: &str) -> String {
         format!("--{prefix}-cert {} --{prefix}-key {}", self.certificate, self.key)
     }

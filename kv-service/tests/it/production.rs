@@ -9,9 +9,9 @@ use kv_client::etcd::etcdserverpb::{RangeResponse, WatchCreateRequest};
 use kv_client::{Client, Options, TcpConnector};
 use prost::Message;
 
-use crate::cluster::{Cluster, Node, PATIENCE, eventually, free_addresses, kvctl, kvd};
+use crate::cluster::{Cluster, Node, WAIT_TIMEOUT, eventually, free_addresses, kvctl, kvd};
 use crate::http::{exchange, request};
-use crate::operator::Said;
+use crate::operator::CommandOutput;
 use crate::testkit::etcd_client::Endpoint;
 use crate::testkit::etcd_client::watch::{Notice, WatchStream};
 use crate::testkit::http2::{Connection, encode};
@@ -60,19 +60,19 @@ impl Deployment {
         command
     }
 
-    fn run(&self, line: &str) -> Said {
+    fn run(&self, line: &str) -> CommandOutput {
         output(&mut self.command(line))
     }
 
     #[track_caller]
-    fn prints(&self, line: &str, expected: &str) {
+    fn assert_prints(&self, line: &str, expected: &str) {
         assert_eq!(self.run(line).succeeds().out.trim(), expected, "kvctl {line}");
     }
 }
 
-fn output(command: &mut Command) -> Said {
+fn output(command: &mut Command) -> CommandOutput {
     let began = Instant::now();
-    Said::of(command.output().expect("the binary starts"), began.elapsed())
+    CommandOutput::new(command.output().expect("the binary starts"), began.elapsed())
 }
 
 #[tokio::test]
@@ -89,30 +89,30 @@ async fn a_killed_leader_is_replaced_without_an_election_timeout() {
         .succeeds();
     deployment.run("put app/before kill").succeeds();
     for endpoint in deployment.endpoints() {
-        deployment.prints(&format!("--endpoints-only --endpoints {endpoint} get app/before"), "kill");
+        deployment.assert_prints(&format!("--endpoints-only --endpoints {endpoint} get app/before"), "kill");
     }
     deployment.cluster.nodes[0].kill();
-    deployment.prints("incr app/visits", "1");
-    deployment.prints("get app/before", "kill");
+    deployment.assert_prints("incr app/visits", "1");
+    deployment.assert_prints("get app/before", "kill");
 
     deployment.cluster.nodes[0].start();
-    deployment.prints(&format!("--endpoints-only --endpoints {address} get app/visits"), "1");
+    deployment.assert_prints(&format!("--endpoints-only --endpoints {address} get app/visits"), "1");
 }
 
 #[tokio::test]
-async fn the_restricted_user_can_take_the_tour_within_its_prefix() {
+async fn the_restricted_user_can_run_the_readme_commands_within_its_prefix() {
     let deployment = Deployment::start(Cluster::plan(1, &[]));
     deployment.run("put hello world").fails(7, &["none of the user's roles"]);
     deployment.run("put app/hello world").succeeds();
-    deployment.prints("incr app/visits", "1");
+    deployment.assert_prints("incr app/visits", "1");
     deployment.run("cas app/hello world there").succeeds();
     deployment.run("cas app/hello world there").fails(4, &[]);
     let page = deployment.run("get --prefix app/ --after app/hello --limit 100").succeeds().out;
     assert!(page.contains("app/visits") && !page.contains("app/hello"), "{page}");
-    deployment.prints("get app/hello --rev 2", "world");
+    deployment.assert_prints("get app/hello --rev 2", "world");
     let branches = ["--if", "absent app/job", "--then", "put app/job mine", "--else", "get app/job"];
     output(deployment.command("txn").args(branches)).succeeds();
-    deployment.prints("get app/job", "mine");
+    deployment.assert_prints("get app/job", "mine");
 
     // The holder's command ends when the test closes its input.
     let mut holder =
@@ -123,7 +123,7 @@ async fn the_restricted_user_can_take_the_tour_within_its_prefix() {
     .await;
     holder.kill().unwrap();
     holder.wait().unwrap();
-    deployment.prints("lock app/backup -- echo mine", "mine");
+    deployment.assert_prints("lock app/backup -- echo mine", "mine");
     assert!(deployment.run("status").succeeds().out.contains("LEADER"));
 }
 
@@ -137,9 +137,9 @@ async fn etcd_clients_and_the_status_page_see_only_the_keys_of_their_user() {
     let mut grpc = Connection::open_with(&*connectors.grpc, address).await.unwrap();
     let value = vec![b'x'; 1 << 20];
     grpc.call((), PUT, encode(&put("app/large", value.clone())));
-    grpc.answer().await.unwrap();
+    grpc.next_response().await.unwrap();
     grpc.call((), RANGE, encode(&get("app/large")));
-    assert!(RangeResponse::decode(grpc.answer().await.unwrap()).unwrap().kvs[0].value == value);
+    assert!(RangeResponse::decode(grpc.next_response().await.unwrap()).unwrap().kvs[0].value == value);
     grpc.call((), RANGE, encode(&get("secret")));
     assert_eq!(grpc.next().await.unwrap().1, None);
 
@@ -156,10 +156,10 @@ async fn etcd_clients_and_the_status_page_see_only_the_keys_of_their_user() {
     ];
     for (path, expected) in pages {
         let request = request("GET", path, login.as_bytes(), b"");
-        let page = exchange(&*connectors.native, address, &request, PATIENCE).await;
+        let page = exchange(&*connectors.native, address, &request, WAIT_TIMEOUT).await;
         assert!(page.starts_with("HTTP/1.1 200") && page.contains(expected), "{path}: {page}");
         assert!(!page.contains(&hidden), "{path}: {page}");
-        let plaintext = exchange(&TcpConnector, address, &request, PATIENCE).await;
+        let plaintext = exchange(&TcpConnector, address, &request, WAIT_TIMEOUT).await;
         assert!(!plaintext.starts_with("HTTP/1.1 200"), "{path}: {plaintext}");
     }
 }
@@ -170,13 +170,13 @@ async fn a_certificate_user_who_connects_before_the_node_knows_the_users_is_not_
     let deployment = Deployment::start_without_authentication(Cluster::plan(1, &[]));
     let endpoints = deployment.endpoints();
     let connectors = deployment.production.connectors(User::App).unwrap();
-    let options = Options { deadline: PATIENCE, connect_timeout: PATIENCE, ..Options::default() };
+    let options = Options { deadline: WAIT_TIMEOUT, connect_timeout: WAIT_TIMEOUT, ..Options::default() };
     let client = Client::with_connector(&endpoints, options, connectors.native).unwrap();
     client.put("app/key", "before").await.unwrap();
-    let endpoint = Endpoint::new(connectors.grpc, endpoints[0].clone()).with_connect_timeout(PATIENCE);
+    let endpoint = Endpoint::new(connectors.grpc, endpoints[0].clone()).with_connect_timeout(WAIT_TIMEOUT);
     let mut watches = WatchStream::open(&endpoint, false).await.unwrap();
     watches.create(WatchCreateRequest { key: "app/key".into(), ..Default::default() }, 0);
-    let deadline = || tokio::time::Instant::now() + PATIENCE;
+    let deadline = || tokio::time::Instant::now() + WAIT_TIMEOUT;
     assert!(matches!(watches.next(deadline()).await, Ok(Some(Notice::Created))));
 
     deployment.enable_authentication();
@@ -187,18 +187,18 @@ async fn a_certificate_user_who_connects_before_the_node_knows_the_users_is_not_
 #[tokio::test]
 async fn a_delete_is_reversed_by_undo_and_by_a_point_in_time_restore() {
     let mut deployment = Deployment::start(Cluster::plan(1, &[]));
-    deployment.cluster.nodes[0].says("stored a full backup").await;
+    deployment.cluster.nodes[0].wait_for_log("stored a full backup").await;
     deployment.run("put app/color blue").succeeds();
     deployment.run("del app/color").succeeds();
     deployment.run("undo app/ --prefix --rev 2 --as-of 3 --yes").succeeds();
-    deployment.prints("get app/color", "blue");
+    deployment.assert_prints("get app/color", "blue");
 
     deployment.run("del app/color").succeeds();
     // A clean shutdown flushes the backup, which otherwise lags by seconds.
     assert!(deployment.cluster.nodes[0].terminate().await.success());
     deployment.cluster.nodes[0].start();
     deployment.run("undo app/ --prefix --to-revision 4 --yes").succeeds();
-    deployment.prints("get app/color", "blue");
+    deployment.assert_prints("get app/color", "blue");
 
     deployment.run("put app/color red").succeeds();
     assert!(deployment.cluster.nodes[0].terminate().await.success());
@@ -214,6 +214,6 @@ async fn a_delete_is_reversed_by_undo_and_by_a_point_in_time_restore() {
     deployment.production.configure(&mut node).unwrap();
     node.start();
     cluster.nodes = vec![node];
-    deployment.prints("get app/color", "blue");
+    deployment.assert_prints("get app/color", "blue");
     deployment.run("put hello world").fails(7, &["none of the user's roles"]);
 }

@@ -19,7 +19,7 @@ use raft_net::frame::{Frame, FrameDecoder, FrameLimits, WriteBuffer};
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Limits that accept frames of any length.
-const ANY: FrameLimits = FrameLimits { head_bytes: u32::MAX, tail_bytes: u32::MAX };
+const NO_LIMITS: FrameLimits = FrameLimits { head_bytes: u32::MAX, tail_bytes: u32::MAX };
 
 /// A connection that the node has accepted.
 pub(crate) struct Client {
@@ -39,21 +39,21 @@ pub(crate) fn dial(address: &str) -> TcpStream {
 
 /// Encodes a frame of any length.
 pub(crate) fn frame(head: &[u8], tail: &[u8]) -> Vec<u8> {
-    let mut out = WriteBuffer::new(ANY);
+    let mut out = WriteBuffer::new(NO_LIMITS);
     out.push(head, [&Bytes::copy_from_slice(tail)]).expect("there is no limit");
     out.copy_to_bytes(out.remaining()).to_vec()
 }
 
 impl Client {
     pub(crate) fn connect(address: &str) -> Self {
-        let (client, hello) = Self::introduce(address, ProtocolRange::OURS);
+        let (client, hello) = Self::handshake(address, ProtocolRange::OURS);
         assert!(matches!(hello, ServerHello::Welcome(_)), "{hello:?}");
         client
     }
 
     /// Connects as a client that supports these protocol versions. Returns the client and the
     /// node's answer.
-    pub(crate) fn introduce(address: &str, protocol: ProtocolRange) -> (Self, ServerHello) {
+    pub(crate) fn handshake(address: &str, protocol: ProtocolRange) -> (Self, ServerHello) {
         let stream = dial(address);
         let mut client =
             Self { stream, decoder: FrameDecoder::new(FRAME_LIMITS), inbox: BytesMut::new(), last_id: 0 };
@@ -92,8 +92,8 @@ impl Client {
     pub(crate) fn reply(&mut self) -> (Reply, Bytes) {
         loop {
             let frame = self.next_frame().expect("a reply");
-            let is_sign_of_life = frame.head.is_empty();
-            if !is_sign_of_life {
+            let is_keepalive = frame.head.is_empty();
+            if !is_keepalive {
                 return (decode_head(&frame.head).expect("a reply"), frame.tail);
             }
         }
@@ -108,11 +108,11 @@ impl Client {
         id
     }
 
-    pub(crate) fn ask(&mut self, body: Body, deadline_ms: u32) -> Result<(Answer, Vec<u8>), Refusal> {
-        self.ask_with(body, &[], deadline_ms)
+    pub(crate) fn call(&mut self, body: Body, deadline_ms: u32) -> Result<(Answer, Vec<u8>), Refusal> {
+        self.call_with_payload(body, &[], deadline_ms)
     }
 
-    pub(crate) fn ask_with(
+    pub(crate) fn call_with_payload(
         &mut self,
         body: Body,
         tail: &[u8],
@@ -130,7 +130,7 @@ impl Client {
         value: &[u8],
         deadline_ms: u32,
     ) -> Result<(Answer, Vec<u8>), Refusal> {
-        self.ask_with(Body::Write { tag: None }, &put(key, value), deadline_ms)
+        self.call_with_payload(Body::Write { tag: None }, &put(key, value), deadline_ms)
     }
 }
 

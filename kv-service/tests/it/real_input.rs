@@ -30,13 +30,13 @@ async fn a_package_list_is_read_back_unchanged() {
 
     let leader = cluster.leader().await;
     cluster.nodes[leader].kill();
-    let next = cluster.leader().await;
-    let head = cluster.nodes[next].serves().await.log.applied_index;
+    let new_leader = cluster.leader().await;
+    let applied_index = cluster.nodes[new_leader].wait_for_status().await.log.applied_index;
     cluster.nodes[leader].start();
     for at in 0..cluster.nodes.len() {
         let node = &cluster.nodes[at];
         eventually("a node that has caught up", async || {
-            (node.status().await?.log.applied_index >= head).then_some(())
+            (node.status().await?.log.applied_index >= applied_index).then_some(())
         })
         .await;
         let from = ["--consistency", "serializable", "-e", &node.client];

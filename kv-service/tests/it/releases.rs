@@ -26,15 +26,15 @@ use raft_net::handshake::ProtocolRange;
 use tempfile::TempDir;
 use tokio::time::timeout;
 
-use crate::cluster::{Cluster, Node, PATIENCE, eventually, kvctl, kvd, touch};
-use crate::operator::Said;
+use crate::cluster::{Cluster, Node, WAIT_TIMEOUT, eventually, kvctl, kvd, touch};
+use crate::operator::CommandOutput;
 use crate::{directory, http, raw};
 
 /// The hello of the clients of cd7c1a0: protocol 1 to 1, and no token.
 const OLD_HELLO: [u8; 3] = [1, 1, 0];
 
-fn run(command: &mut Command) -> Said {
-    Said::of(command.output().expect("the program starts"), Duration::ZERO)
+fn run(command: &mut Command) -> CommandOutput {
+    CommandOutput::new(command.output().expect("the program starts"), Duration::ZERO)
 }
 
 fn fixtures() -> PathBuf {
@@ -111,7 +111,7 @@ impl Fixture {
                 let mut command = kvd_etcd(&node);
                 node.spawn(command.args(flags.split_whitespace())).expect("kvd starts");
             } else {
-                node.join_instead(&join.join(","));
+                node.set_join(&join.join(","));
                 node.start_with(&Vec::from_iter(flags.split_whitespace()));
             }
             self.nodes.push(node);
@@ -144,7 +144,7 @@ impl Fixture {
         if let Some(expected) = self.text("expected-members") {
             let list = http::request("POST", "/v3/cluster/member/list", b"", b"{}");
             let found =
-                http::exchange(&kv_client::TcpConnector, &self.address(1, 7101), &list, PATIENCE).await;
+                http::exchange(&kv_client::TcpConnector, &self.address(1, 7101), &list, WAIT_TIMEOUT).await;
             assert!(found.contains(expected.trim()), "{}: {found}", self.name);
         }
         if let Some(expected) = self.text("expected-access.jsonl") {
@@ -169,14 +169,17 @@ impl Fixture {
         };
         let options = Options {
             credentials: self.text("password").map(login),
-            deadline: PATIENCE,
-            connect_timeout: PATIENCE,
+            deadline: WAIT_TIMEOUT,
+            connect_timeout: WAIT_TIMEOUT,
             ..Options::default()
         };
         let client = Client::new([self.address(1, 7101)], options).expect("there is an endpoint");
         let first = async |since| {
             let mut watch = client.watch("history").since(since);
-            timeout(PATIENCE, watch.next()).await.expect("an answer in time").map(|update| update.revision)
+            timeout(WAIT_TIMEOUT, watch.next())
+                .await
+                .expect("an answer in time")
+                .map(|update| update.revision)
         };
         assert_eq!(first(revision).await.expect("the history has the revision"), revision, "{}", self.name);
         let earlier = first(revision - 1).await;
@@ -254,7 +257,8 @@ async fn the_data_of_each_release_opens_and_accepts_writes() {
             join: Vec::new(),
         };
         let peer = fixture.address(1, 7201);
-        let greeting = raft_net::greet(&raft_net::connector::TcpConnector, &peer, &stranger, PATIENCE).await;
+        let greeting =
+            raft_net::greet(&raft_net::connector::TcpConnector, &peer, &stranger, WAIT_TIMEOUT).await;
         let with_old_peer =
             greeting.unwrap().hello.opening.protocol.common(ProtocolRange { oldest: 1, newest: 1 });
         assert_eq!(with_old_peer.is_none(), is_format_0, "{name}");
@@ -265,7 +269,7 @@ async fn the_data_of_each_release_opens_and_accepts_writes() {
 #[tokio::test]
 async fn a_cluster_of_release_0_1_5_opens_with_its_keys() {
     let mut fixture = Fixture::unpack("ffbb4232-snapshot.tar.gz");
-    fs::write(fixture.path("net"), crate::testkit::addresses::own_network()).unwrap();
+    fs::write(fixture.path("net"), crate::testkit::addresses::reserve_network()).unwrap();
     fixture.start();
     assert!(Some(fixture.kvctl(1, "export").await) == fixture.text("expected.jsonl"));
     fixture.kvctl(1, "put new value").await;

@@ -24,7 +24,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use crate::cluster::{PATIENCE, eventually, free_addresses};
+use crate::cluster::{WAIT_TIMEOUT, eventually, free_addresses};
 use crate::encryption::Certificates;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -43,12 +43,12 @@ impl Application for Counter {
 type Node = Replica<Simple<Counter>>;
 
 /// The first three addresses create a cluster.
-struct Site {
+struct TestSite {
     dir: TempDir,
     addresses: Vec<String>,
 }
 
-impl Site {
+impl TestSite {
     fn new(count: usize) -> Self {
         Self { dir: tempfile::tempdir().expect("a temporary directory"), addresses: free_addresses(count) }
     }
@@ -62,7 +62,7 @@ impl Site {
         let (dir, address) = (self.dir.path().join(format!("{directory}{at}")), &self.addresses[at]);
         let mut options = Options::new(dir, address.parse().expect("an address"), &self.addresses[..3]);
         let mut extra = ExtraOptions::default();
-        (extra.timeout, extra.log.segment_bytes) = (PATIENCE, 1 << 20);
+        (extra.timeout, extra.log.segment_bytes) = (WAIT_TIMEOUT, 1 << 20);
         adjust(&mut options, &mut extra);
         Replica::start_with_extra(options, extra, Simple(Counter::default()))
             .await
@@ -87,8 +87,8 @@ async fn sum(replica: &Node) -> i64 {
 }
 
 #[tokio::test]
-async fn each_replica_executes_and_reads_from_its_start_on() {
-    let site = Site::new(3);
+async fn each_replica_serves_commands_and_reads_right_after_startup() {
+    let site = TestSite::new(3);
     let replicas = site.start_three().await;
     for (replica, (delta, expected)) in replicas.iter().zip([(5, 5), (-2, 3), (10, 13)]) {
         assert_eq!(replica.execute(&delta).await, Ok(expected));
@@ -116,7 +116,7 @@ async fn each_replica_executes_and_reads_from_its_start_on() {
 
 #[tokio::test]
 async fn a_cluster_of_replicas_has_the_version_of_the_previous_release() {
-    let site = Site::new(3);
+    let site = TestSite::new(3);
     let replica = site
         .start(0, "", |options, extra| {
             *options =
@@ -129,53 +129,53 @@ async fn a_cluster_of_replicas_has_the_version_of_the_previous_release() {
 }
 
 /// Passes connections to `to`, and ends all of them at each notification.
-async fn proxy(listener: TcpListener, to: String, cut: Arc<Notify>) {
+async fn proxy(listener: TcpListener, to: String, disconnect: Arc<Notify>) {
     while let Ok((mut client, _)) = listener.accept().await {
-        let (to, cut) = (to.clone(), Arc::clone(&cut));
+        let (to, disconnect) = (to.clone(), Arc::clone(&disconnect));
         tokio::spawn(async move {
             let Ok(mut server) = TcpStream::connect(to).await else { return };
             drop(client.set_nodelay(true).and(server.set_nodelay(true)));
             tokio::select! {
                 _ = copy_bidirectional(&mut client, &mut server) => {}
-                () = cut.notified() => {}
+                () = disconnect.notified() => {}
             }
         });
     }
 }
 
 #[tokio::test]
-async fn commands_apply_once_although_answers_are_lost_and_the_leader_dies() {
+async fn commands_apply_once_although_responses_are_lost_and_the_leader_dies() {
     const CALLERS: i64 = 16;
-    const EACH: i64 = 40;
-    let (site, cut, mut replicas) = (Site::new(6), Arc::new(Notify::new()), Vec::new());
+    const CALLS_PER_CALLER: i64 = 40;
+    let (site, disconnect, mut replicas) = (TestSite::new(6), Arc::new(Notify::new()), Vec::new());
     for at in 0..3 {
-        let (listener, hidden) =
+        let (listener, backend) =
             (TcpListener::bind(&site.addresses[at]).await.unwrap(), &site.addresses[3 + at]);
-        tokio::spawn(proxy(listener, hidden.clone(), Arc::clone(&cut)));
-        replicas.push(site.start(at, "", |_, extra| extra.listen = hidden.parse().ok()).await);
+        tokio::spawn(proxy(listener, backend.clone(), Arc::clone(&disconnect)));
+        replicas.push(site.start(at, "", |_, extra| extra.listen = backend.parse().ok()).await);
     }
     let old_leader = std::sync::Mutex::new(Some(replicas.remove(leader(&replicas).await)));
     let caller = async |number: i64| {
         let mut sums = Vec::new();
-        for _ in 0..EACH {
+        for _ in 0..CALLS_PER_CALLER {
             let sum = replicas[number as usize % 2].execute(&1).await.unwrap();
             if sum % 50 == 0 {
-                cut.notify_waiters();
+                disconnect.notify_waiters();
             }
-            drop(old_leader.lock().unwrap().take_if(|_| sum > CALLERS * EACH / 2));
+            drop(old_leader.lock().unwrap().take_if(|_| sum > CALLERS * CALLS_PER_CALLER / 2));
             sums.push(sum);
         }
         sums
     };
     let mut sums = join_all((0..CALLERS).map(caller)).await.concat();
     sums.sort_unstable();
-    assert_eq!(sums, Vec::from_iter(1..=CALLERS * EACH));
-    assert_eq!(sum(&replicas[0]).await, CALLERS * EACH);
+    assert_eq!(sums, Vec::from_iter(1..=CALLERS * CALLS_PER_CALLER));
+    assert_eq!(sum(&replicas[0]).await, CALLERS * CALLS_PER_CALLER);
 }
 
 #[tokio::test]
-async fn without_a_majority_a_command_ends_at_its_time_limit() {
-    let site = Site::new(3);
+async fn without_a_quorum_a_command_times_out() {
+    let site = TestSite::new(3);
     let alone = site.start(0, "", |_, extra| extra.timeout = Duration::from_millis(100)).await;
     assert_eq!(alone.execute(&1).await, Err(ProposeError::NotLeader { leader: None }));
     let silent = format!("the node listed as {}", site.addresses[1..3].iter().min().unwrap());
@@ -191,8 +191,8 @@ async fn without_a_majority_a_command_ends_at_its_time_limit() {
 }
 
 #[tokio::test]
-async fn timed_a_leader_without_followers_keeps_its_time_limit_and_does_not_lead_after_its_stop() {
-    let site = Site::new(3);
+async fn timed_an_isolated_leader_times_out_requests_and_stops_leading_at_shutdown() {
+    let site = TestSite::new(3);
     let slow = |options: &mut Options, extra: &mut ExtraOptions| {
         (options.raft.election_timeout, extra.timeout) = (Duration::from_secs(3), Duration::from_millis(100));
     };
@@ -209,8 +209,8 @@ async fn timed_a_leader_without_followers_keeps_its_time_limit_and_does_not_lead
 }
 
 #[tokio::test]
-async fn a_new_leader_does_not_count_on_its_dead_predecessor() {
-    let site = Site::new(3);
+async fn a_new_leader_does_not_count_its_dead_predecessor_as_reachable() {
+    let site = TestSite::new(3);
     let mut replicas = site.start_three().await;
     replicas[0].execute(&1).await.unwrap();
     let at = leader(&replicas).await;
@@ -222,7 +222,7 @@ async fn a_new_leader_does_not_count_on_its_dead_predecessor() {
 
 #[tokio::test]
 async fn a_follower_adds_replaces_and_removes_members() {
-    let site = Site::new(4);
+    let site = TestSite::new(4);
     let mut replicas = site.start_three().await;
     replicas[0].execute(&7).await.unwrap();
     let at = leader(&replicas).await;
@@ -231,11 +231,11 @@ async fn a_follower_adds_replaces_and_removes_members() {
     let (follower, address) = (replicas[follower].take().unwrap(), &site.addresses[lost]);
     replicas[lost].take().unwrap().stop().await.unwrap();
 
-    let emptied = site.start(lost, "empty", |_, _| {}).await;
+    let wiped = site.start(lost, "empty", |_, _| {}).await;
     let refused = follower.add_member(address).await.unwrap_err();
     assert!(refused.to_string().contains("use replace_member"), "{refused}");
     follower.replace_member(address, address).await.unwrap();
-    assert_eq!(sum(&emptied).await, 7);
+    assert_eq!(sum(&wiped).await, 7);
 
     let fourth = site.start(3, "", |_, _| {}).await;
     for _twice in 0..2 {
@@ -250,7 +250,7 @@ async fn a_follower_adds_replaces_and_removes_members() {
     );
     assert!(matches!(fourth.remove_member(&site.addresses[at]).await, Err(MemberError::Refused(_))));
 
-    emptied.stop().await.unwrap();
+    wiped.stop().await.unwrap();
     let silent = |status: raft_core::node::NodeStatus| {
         status.raft.peers.iter().any(|peer| peer.silent_for > Duration::from_secs(1))
     };
@@ -265,7 +265,7 @@ async fn a_follower_adds_replaces_and_removes_members() {
 
 #[tokio::test]
 async fn the_streams_show_each_command_and_each_leader() {
-    let site = Site::new(3);
+    let site = TestSite::new(3);
     let mut replicas = site.start_three().await;
     replicas[0].execute(&100).await.unwrap();
     let old = replicas.remove(leader(&replicas).await);
@@ -277,7 +277,7 @@ async fn the_streams_show_each_command_and_each_leader() {
     old.stop().await.unwrap();
     replicas[1].execute(&2).await.unwrap();
     for expected in [1, 2] {
-        let event = timeout(PATIENCE, events.next()).await.unwrap();
+        let event = timeout(WAIT_TIMEOUT, events.next()).await.unwrap();
         assert!(matches!(event, Some(Event::Command(_, delta)) if delta == expected), "{event:?}");
     }
     let second =
@@ -295,7 +295,7 @@ async fn the_streams_show_each_command_and_each_leader() {
 
 #[tokio::test]
 async fn replicas_with_certificates_refuse_one_without() {
-    let site = Site::new(4);
+    let site = TestSite::new(4);
     let directory = site.dir.path().join("certificates");
     Certificates::new(directory.clone());
     let identity = Some((directory.join("node1.pem"), directory.join("node1-key.pem")));
@@ -313,5 +313,7 @@ async fn replicas_with_certificates_refuse_one_without() {
         cluster_id: None,
         join: Vec::new(),
     };
-    assert!(raft_net::greet(&kv_client::TcpConnector, &site.addresses[0], &local, PATIENCE).await.is_err());
+    assert!(
+        raft_net::greet(&kv_client::TcpConnector, &site.addresses[0], &local, WAIT_TIMEOUT).await.is_err()
+    );
 }

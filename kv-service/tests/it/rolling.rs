@@ -9,22 +9,22 @@ async fn timed_a_leader_transfers_leadership_before_it_stops() {
     let mut cluster = Cluster::start_with(3, &["--election-timeout", "3s"]);
     cluster.leader().await;
     let load = Load::start(&cluster);
-    load.more(200).await;
+    load.wait_for_writes(200).await;
     load.outage();
     for _ in 0..3 {
         let leader = cluster.leader().await;
-        let term = cluster.nodes[leader].serves().await.term;
+        let term = cluster.nodes[leader].wait_for_status().await.term;
         assert!(cluster.nodes[leader].terminate().await.success());
-        load.more(100).await;
+        load.wait_for_writes(100).await;
         let outage = load.outage();
         println!("leader stopped: longest time without an acknowledged write {outage:.1?}");
-        cluster.nodes[leader].says("leadership transferred").await;
-        assert_eq!(cluster.led().await.term, term + 1, "there was only one election");
-        let head = cluster.led().await.log.applied_index;
+        cluster.nodes[leader].wait_for_log("leadership transferred").await;
+        assert_eq!(cluster.leader_status().await.term, term + 1, "there was only one election");
+        let applied_index = cluster.leader_status().await.log.applied_index;
         cluster.nodes[leader].start();
         let node = &cluster.nodes[leader];
         eventually("the stopped node to catch up", async || {
-            (node.status().await?.log.applied_index >= head).then_some(())
+            (node.status().await?.log.applied_index >= applied_index).then_some(())
         })
         .await;
         load.outage();

@@ -14,7 +14,7 @@ use raft_net::preamble::Preamble;
 use crate::cluster::Cluster;
 use crate::raw::{Client, dial, frame};
 
-fn noise(count: usize) -> Vec<u8> {
+fn random_bytes(count: usize) -> Vec<u8> {
     let mut state = 0x9E37_79B9_7F4A_7C15_u64;
     let mut next = || {
         state ^= state << 13;
@@ -27,15 +27,15 @@ fn noise(count: usize) -> Vec<u8> {
 
 /// Sends all chunks, and waits until the node closes the connection. Stops early if the node closes
 /// the connection before the last chunk.
-fn pour(mut stream: TcpStream, chunks: impl Iterator<Item = Vec<u8>>) {
+fn send_until_closed(mut stream: TcpStream, chunks: impl Iterator<Item = Vec<u8>>) {
     for chunk in chunks {
         if stream.write_all(&chunk).is_err() {
             return;
         }
     }
-    let mut answer = [0; 4096];
+    let mut buffer = [0; 4096];
     loop {
-        match stream.read(&mut answer) {
+        match stream.read(&mut buffer) {
             Ok(0) => return,
             Ok(_) => {}
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
@@ -46,7 +46,7 @@ fn pour(mut stream: TcpStream, chunks: impl Iterator<Item = Vec<u8>>) {
 }
 
 /// Returns the header of a frame whose length exceeds the limit.
-fn endless_header() -> Vec<u8> {
+fn oversized_frame_header() -> Vec<u8> {
     let mut header = frame(b"head", b"");
     header[4..8].copy_from_slice(&u32::MAX.to_le_bytes());
     header
@@ -58,20 +58,30 @@ async fn random_bytes_and_endless_frames_on_both_ports_do_not_disturb_the_cluste
     let leader = &cluster.nodes[cluster.leader().await];
     let client = cluster.client();
     for (port, preamble) in [(&leader.client, PREAMBLE), (&leader.peer, Preamble::Peer.bytes())] {
-        pour(dial(port), [noise(100_000)].into_iter());
-        pour(dial(port), [b"GET / HTTP/1.1\r\nHost: kvd\r\nConnection: close\r\n\r\n".to_vec()].into_iter());
-        pour(dial(port), [preamble.to_vec(), noise(100_000)].into_iter());
+        send_until_closed(dial(port), [random_bytes(100_000)].into_iter());
+        send_until_closed(
+            dial(port),
+            [b"GET / HTTP/1.1\r\nHost: kvd\r\nConnection: close\r\n\r\n".to_vec()].into_iter(),
+        );
+        send_until_closed(dial(port), [preamble.to_vec(), random_bytes(100_000)].into_iter());
         let endless = (0..1000).map(|_| vec![0; 64 << 10]);
-        pour(dial(port), [preamble.to_vec(), endless_header()].into_iter().chain(endless));
+        send_until_closed(
+            dial(port),
+            [preamble.to_vec(), oversized_frame_header()].into_iter().chain(endless),
+        );
         client.put(b"key", b"value").await.unwrap();
     }
-    let mut let_in = Client::connect(&leader.client);
-    let_in.send(&endless_header());
-    assert!(let_in.next_frame().is_none(), "the connection is closed");
+    let mut accepted = Client::connect(&leader.client);
+    accepted.send(&oversized_frame_header());
+    assert!(accepted.next_frame().is_none(), "the connection is closed");
     client.put(b"key", b"other").await.unwrap();
     let log = leader.log();
     assert!(log.contains("GET ") && log.contains("client's connection closed"), "{log}");
-    assert_eq!(leader.serves().await.role, kv_client::protocol::Role::Leader, "the leader stays the same");
+    assert_eq!(
+        leader.wait_for_status().await.role,
+        kv_client::protocol::Role::Leader,
+        "the leader stays the same"
+    );
 }
 
 #[tokio::test]
@@ -92,8 +102,8 @@ async fn a_peer_of_another_protocol_version_is_refused_and_logged() {
     let mut out = WriteBuffer::new(HELLO_LIMITS);
     out.push_raw(&Preamble::Peer.bytes());
     hello.encode(&mut out).unwrap();
-    pour(dial(&node.peer), std::iter::once(out.copy_to_bytes(out.remaining()).to_vec()));
-    node.says("newcomer").await;
-    node.says("peer protocol 8 to 9").await;
+    send_until_closed(dial(&node.peer), std::iter::once(out.copy_to_bytes(out.remaining()).to_vec()));
+    node.wait_for_log("newcomer").await;
+    node.wait_for_log("peer protocol 8 to 9").await;
     cluster.client().put(b"key", b"value").await.unwrap();
 }

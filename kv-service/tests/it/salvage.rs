@@ -8,27 +8,27 @@ use std::time::Duration;
 use kv_service::backup::Backup;
 use raft_net::connector::TcpConnector;
 
-use crate::bad_starts::says;
+use crate::bad_starts::assert_contains;
 use crate::cluster::{Cluster, Node, kvd};
 use crate::directory::contents;
-use crate::listeners::{ready, require_logins, status};
-use crate::lost_files::{damage, files, snapshots, stopped_with_snapshots};
-use crate::operator::Said;
+use crate::listeners::{enable_auth_via_http, status, wait_ready};
+use crate::lost_files::{files, flip_bit, snapshots, stopped_with_snapshots};
+use crate::operator::CommandOutput;
 
 const KEYS: u8 = 20;
 
-fn run(command: &mut Command) -> Said {
-    Said::of(command.output().expect("the command starts"), Duration::ZERO)
+fn run(command: &mut Command) -> CommandOutput {
+    CommandOutput::new(command.output().expect("the command starts"), Duration::ZERO)
 }
 
-fn salvage(source: &Path, destination: &Path) -> Said {
+fn salvage(source: &Path, destination: &Path) -> CommandOutput {
     run(kvd().args(["snapshot", "restore", "--salvage"]).arg(source).arg("--dir").arg(destination))
 }
 
 /// Writes values that fill three segments.
 async fn write_keys(node: &Node) {
-    ready(&TcpConnector, &node.client).await;
-    let client = node.own_client();
+    wait_ready(&TcpConnector, &node.client).await;
+    let client = node.direct_client();
     for key in 1..=KEYS {
         client.put([key], vec![key; 128 << 10]).await.expect("one node is a cluster");
     }
@@ -65,10 +65,10 @@ async fn each_corruption_of_the_log_keeps_exactly_the_earlier_writes() {
     salvage(&node.dir, &node.dir.with_extension("new")).fails(1, &["a node is using it"]);
     node.terminate().await;
     salvage(&node.dir, &node.dir.join("new")).fails(1, &["never writes"]);
-    let check = |kept: u8, lost: &str, corrupt: &dyn Fn(&Path)| {
+    let check = |last_kept_key: u8, loss_message: &str, corrupt: &dyn Fn(&Path)| {
         let (keys, report) = salvage_copy(&node.dir, corrupt);
-        assert_eq!(keys.concat(), Vec::from_iter(1..=kept), "{report}");
-        says(&report, &["  corrupt  ", lost]);
+        assert_eq!(keys.concat(), Vec::from_iter(1..=last_kept_key), "{report}");
+        assert_contains(&report, &["  corrupt  ", loss_message]);
     };
     let edit = |dir: &Path, key, change: fn(&mut Vec<u8>, usize)| {
         let (path, at) = locate(dir, key);
@@ -85,10 +85,10 @@ async fn each_corruption_of_the_log_keeps_exactly_the_earlier_writes() {
         fs::write(dir.join("snap/0000000000000005-0000000000000002.snap"), "corrupt").unwrap()
     });
     check(KEYS, "users and roles", &|dir| fs::write(dir.join("access"), "corrupt").unwrap());
-    for (key, lost) in [(10, "all writes after"), (KEYS, "unknown number")] {
+    for (key, loss_message) in [(10, "all writes after"), (KEYS, "unknown number")] {
         let segment = locate(&node.dir, key).0;
-        let kept = (1..key).rfind(|earlier| locate(&node.dir, *earlier).0 != segment).unwrap();
-        check(kept, lost, &|dir| fs::remove_file(locate(dir, key).0).unwrap());
+        let last_kept_key = (1..key).rfind(|earlier| locate(&node.dir, *earlier).0 != segment).unwrap();
+        check(last_kept_key, loss_message, &|dir| fs::remove_file(locate(dir, key).0).unwrap());
     }
 }
 
@@ -97,27 +97,27 @@ async fn an_older_snapshot_replaces_a_corrupt_one_and_without_any_the_salvage_fa
     let cluster = stopped_with_snapshots().await;
     let node = &cluster.nodes[0];
     let snapshots = snapshots(node);
-    let name = damage(snapshots.last().unwrap(), 1000);
+    let name = flip_bit(snapshots.last().unwrap(), 1000);
     let (keys, report) = salvage_copy(&node.dir, |_| {});
     assert_eq!(keys.len(), 401);
-    says(&report, &[&name, "no entry"]);
+    assert_contains(&report, &[&name, "no entry"]);
     let (keys, report) = salvage_copy(&node.dir, |dir| fs::remove_dir_all(dir.join("log")).unwrap());
     assert!(!keys.is_empty());
-    says(&report, &["the snapshot of entry", "all writes after", "unknown number"]);
+    assert_contains(&report, &["the snapshot of entry", "all writes after", "unknown number"]);
     for path in &snapshots {
-        damage(path, 2000);
+        flip_bit(path, 2000);
     }
     let destination = node.dir.with_extension("new");
     salvage(&node.dir, &destination).fails(8, &["nothing can be salvaged"]);
     assert!(!destination.exists());
     fs::remove_dir_all(node.dir.join("log")).unwrap();
     for command in [["recover", "--dir"], ["inspect", "log"], ["snapshot", "verify"]] {
-        says(&run(kvd().args(command).arg(&node.dir)).err, &["--salvage"]);
+        assert_contains(&run(kvd().args(command).arg(&node.dir)).err, &["--salvage"]);
     }
 }
 
 #[tokio::test]
-async fn each_refusal_prints_a_command_that_keeps_authentication_and_passes_all_revisions() {
+async fn each_refusal_prints_a_salvage_command_that_keeps_auth_and_reuses_no_revision() {
     const SEEN_REVISION: u64 = 1 << 55;
     for (flags, data) in [(&[][..], ""), (&["--etcd-folder"][..], "member/kvd")] {
         let mut cluster = Cluster::plan(1, flags);
@@ -126,11 +126,11 @@ async fn each_refusal_prints_a_command_that_keeps_authentication_and_passes_all_
         node.dir.set_file_name("it's data");
         node.start();
         write_keys(node).await;
-        node.own_client().skip_revisions(SEEN_REVISION).await.unwrap();
-        require_logins(&TcpConnector, &node.client).await;
+        node.direct_client().skip_revisions(SEEN_REVISION).await.unwrap();
+        enable_auth_via_http(&TcpConnector, &node.client).await;
         node.terminate().await;
         let (segment, at) = locate(&node.dir.join(data), 3);
-        damage(&segment, at);
+        flip_bit(&segment, at);
 
         let refusals = [
             run(&mut node.command()),
@@ -143,9 +143,9 @@ async fn each_refusal_prints_a_command_that_keeps_authentication_and_passes_all_
                 .arg("--dir")
                 .arg(node.dir.with_extension("new"))),
         ];
-        let commands = refusals.map(|said| {
-            says(&said.err, &["If other members are healthy", "restore a backup"]);
-            said.err.split_once("second volume): kvd ").unwrap().1.lines().next().unwrap().to_owned()
+        let commands = refusals.map(|output| {
+            assert_contains(&output.err, &["If other members are healthy", "restore a backup"]);
+            output.err.split_once("second volume): kvd ").unwrap().1.lines().next().unwrap().to_owned()
         });
         assert!(commands.iter().all(|command| *command == commands[0]), "{commands:?}");
         run(Command::new("sh").arg("-c").arg(format!("\"$0\" {}", commands[0])).arg(kvd().get_program()))
@@ -156,7 +156,7 @@ async fn each_refusal_prints_a_command_that_keeps_authentication_and_passes_all_
         let stats = Backup::read(&node.dir).unwrap().store().stats();
         assert!(stats.keys == 2 && stats.revision > SEEN_REVISION, "{stats:?}");
         node.start();
-        ready(&TcpConnector, &node.client).await;
+        wait_ready(&TcpConnector, &node.client).await;
         assert_eq!(status(&TcpConnector, &node.client, "/snapshot", "").await, 401);
         let login = r#"{"name":"root","password":"secret"}"#;
         assert_eq!(status(&TcpConnector, &node.client, "/v3/auth/authenticate", login).await, 200);

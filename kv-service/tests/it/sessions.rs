@@ -31,7 +31,7 @@ async fn abandoned_sessions_do_not_prevent_writes() {
     let early = cluster.client();
     early.append(b"list", b"a").await.unwrap();
     leak_sessions(&leader.client);
-    assert_eq!(leader.serves().await.store.sessions, MAX_SESSIONS);
+    assert_eq!(leader.wait_for_status().await.store.sessions, MAX_SESSIONS);
     // The session of `early` was idle the longest, so the cluster has evicted it. The client opens a new
     // session automatically.
     early.append(b"list", b"b").await.unwrap();
@@ -40,7 +40,7 @@ async fn abandoned_sessions_do_not_prevent_writes() {
     early.append(b"list", b"d").await.unwrap();
     let list = late.get(b"list").await.unwrap();
     assert_eq!(list.value.unwrap().bytes, "abcd");
-    assert_eq!(leader.serves().await.store.sessions, MAX_SESSIONS);
+    assert_eq!(leader.wait_for_status().await.store.sessions, MAX_SESSIONS);
     // `settle` compares the state hashes, which checks that all nodes have evicted the same sessions.
     cluster.settle().await;
 }

@@ -15,13 +15,13 @@ use crate::cluster::{Cluster, eventually, kvctl};
 struct Terminal {
     script: Child,
     output: Receiver<Vec<u8>>,
-    /// The terminal output that `shows` has not consumed yet.
+    /// The terminal output that `wait_for` has not consumed yet.
     unread: String,
 }
 
 impl Terminal {
-    /// Starts a shell that stores its history in the directory `state`.
-    fn open(cluster: &Cluster, state: &Path) -> Self {
+    /// Starts a shell that stores its history in the directory `state_dir`.
+    fn open(cluster: &Cluster, state_dir: &Path) -> Self {
         let kvctl = kvctl();
         // Without `exec`, `sh` would keep running as the parent of `kvctl`. It would also receive Ctrl-C, and
         // exit with code 130.
@@ -29,7 +29,7 @@ impl Terminal {
         let mut script = Command::new(crate::testkit::programs::require("script"));
         script.args(["--quiet", "--return", "--command", &command, "/dev/null"]);
         script.env("SHELL", "/bin/sh").env("TERM", "xterm");
-        script.env("XDG_STATE_HOME", state).env_remove("KV_ENDPOINTS");
+        script.env("XDG_STATE_HOME", state_dir).env_remove("KV_ENDPOINTS");
         let mut script =
             script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("util-linux is installed");
         let mut stdout = script.stdout.take().expect("it is piped");
@@ -43,13 +43,13 @@ impl Terminal {
         Self { script, output, unread: String::new() }
     }
 
-    fn enter(&mut self, keys: &str) {
+    fn send_keys(&mut self, keys: &str) {
         let stdin = self.script.stdin.as_mut().expect("it is piped");
         stdin.write_all(keys.as_bytes()).expect("the terminal is open");
     }
 
     /// Waits until the terminal shows `text`. Returns the output before `text`.
-    async fn shows(&mut self, text: &str) -> String {
+    async fn wait_for(&mut self, text: &str) -> String {
         let what = format!("{text:?} in the terminal");
         let before = eventually(&what, async || {
             self.unread
@@ -62,12 +62,12 @@ impl Terminal {
     }
 
     /// Waits until the terminal shows the prompt of the shell.
-    async fn is_ready(&mut self, cluster: &Cluster) {
-        self.shows(&format!("{}> ", cluster.nodes[0].client)).await;
+    async fn wait_for_prompt(&mut self, cluster: &Cluster) {
+        self.wait_for(&format!("{}> ", cluster.nodes[0].client)).await;
     }
 
     /// Waits until the shell ends, and returns its exit code.
-    async fn ended(mut self) -> Option<i32> {
+    async fn wait_for_exit(mut self) -> Option<i32> {
         eventually("its end", async || self.script.try_wait().expect("a child of this test")).await.code()
     }
 }
@@ -95,25 +95,25 @@ async fn tab_completes_keys_and_ctrl_c_ends_a_command_but_not_the_shell() {
     let client = cluster.client();
     client.put("greeting of today", "hello world").await.unwrap();
     let mut terminal = Terminal::open(&cluster, cluster.scratch());
-    terminal.is_ready(&cluster).await;
-    terminal.enter("ge\tgreet\t\r");
-    terminal.shows("\nhello world\r\n").await;
+    terminal.wait_for_prompt(&cluster).await;
+    terminal.send_keys("ge\tgreet\t\r");
+    terminal.wait_for("\nhello world\r\n").await;
 
-    terminal.enter("watch --prefix '' --rev 1\r");
-    terminal.shows("put     greeting of today  hello world\r\n").await;
+    terminal.send_keys("watch --prefix '' --rev 1\r");
+    terminal.wait_for("put     greeting of today  hello world\r\n").await;
     client.put("other", "news").await.unwrap();
-    terminal.shows("put     other  news\r\n").await;
-    terminal.enter("\x03");
-    terminal.shows(" [130]> ").await;
-    terminal.enter("not this line");
-    terminal.shows("not this line").await;
-    terminal.enter("\x03");
-    terminal.shows(" [130]> ").await;
-    terminal.enter("get other\r");
-    terminal.shows("\nnews\r\n").await;
-    terminal.is_ready(&cluster).await;
-    terminal.enter("\x04");
-    assert_eq!(terminal.ended().await, Some(0));
+    terminal.wait_for("put     other  news\r\n").await;
+    terminal.send_keys("\x03");
+    terminal.wait_for(" [130]> ").await;
+    terminal.send_keys("not this line");
+    terminal.wait_for("not this line").await;
+    terminal.send_keys("\x03");
+    terminal.wait_for(" [130]> ").await;
+    terminal.send_keys("get other\r");
+    terminal.wait_for("\nnews\r\n").await;
+    terminal.wait_for_prompt(&cluster).await;
+    terminal.send_keys("\x04");
+    assert_eq!(terminal.wait_for_exit().await, Some(0));
 }
 
 #[tokio::test]
@@ -122,11 +122,11 @@ async fn shells_share_a_history_that_only_the_user_can_read() {
     cluster.leader().await;
     let mut terminals = [(); 2].map(|()| Terminal::open(&cluster, cluster.scratch()));
     for terminal in &mut terminals {
-        terminal.is_ready(&cluster).await;
+        terminal.wait_for_prompt(&cluster).await;
     }
     for (number, terminal) in terminals.iter_mut().enumerate() {
-        terminal.enter(&format!("incr n # {number}\r put password secret\r"));
-        terminal.shows("\nrevision ").await;
+        terminal.send_keys(&format!("incr n # {number}\r put password secret\r"));
+        terminal.wait_for("\nrevision ").await;
     }
     let file = cluster.scratch().join("kvctl/history");
     let history = fs::read_to_string(&file).unwrap();
@@ -136,12 +136,12 @@ async fn shells_share_a_history_that_only_the_user_can_read() {
 
     // In a new shell, the Up key recalls the last command that the other shells have saved.
     let mut terminal = Terminal::open(&cluster, cluster.scratch());
-    terminal.is_ready(&cluster).await;
-    terminal.enter("\x1b[A\r");
-    terminal.shows("\n3\r\n").await;
+    terminal.wait_for_prompt(&cluster).await;
+    terminal.send_keys("\x1b[A\r");
+    terminal.wait_for("\n3\r\n").await;
     for mut terminal in terminals.into_iter().chain([terminal]) {
-        terminal.enter("exit\r");
-        assert_eq!(terminal.ended().await, Some(0));
+        terminal.send_keys("exit\r");
+        assert_eq!(terminal.wait_for_exit().await, Some(0));
     }
 }
 
@@ -150,12 +150,12 @@ async fn a_terminated_shell_restores_the_terminal() {
     let cluster = Cluster::start(1);
     cluster.leader().await;
     let mut terminal = Terminal::open(&cluster, cluster.scratch());
-    terminal.is_ready(&cluster).await;
-    terminal.enter("lock job -- sh -c 'echo I am $PPID.'\r");
-    terminal.shows("\nI am ").await;
-    let id = terminal.shows(".\r\n").await.parse().unwrap();
-    terminal.is_ready(&cluster).await;
-    kill_process(Pid::from_raw(id).unwrap(), Signal::TERM).unwrap();
-    terminal.shows("\x1b[?2004l").await;
-    assert_eq!(terminal.ended().await, Some(143));
+    terminal.wait_for_prompt(&cluster).await;
+    terminal.send_keys("lock job -- sh -c 'echo I am $PPID.'\r");
+    terminal.wait_for("\nI am ").await;
+    let pid = terminal.wait_for(".\r\n").await.parse().unwrap();
+    terminal.wait_for_prompt(&cluster).await;
+    kill_process(Pid::from_raw(pid).unwrap(), Signal::TERM).unwrap();
+    terminal.wait_for("\x1b[?2004l").await;
+    assert_eq!(terminal.wait_for_exit().await, Some(143));
 }

@@ -28,19 +28,19 @@ pub(crate) async fn disk(node: &Node, delay: Duration) -> Option<Child> {
     };
     let mut strace = Command::new(strace);
     strace.args(["-o", "/dev/null", "--trace=fdatasync", &inject, "-p"]).arg(thread);
-    let mut said = String::new();
+    let mut first_line = String::new();
     if let Ok(mut strace) = strace.stderr(Stdio::piped()).kill_on_drop(true).spawn()
-        && BufReader::new(strace.stderr.as_mut()?).read_line(&mut said).await.is_ok()
-        && said.contains("attached")
+        && BufReader::new(strace.stderr.as_mut()?).read_line(&mut first_line).await.is_ok()
+        && first_line.contains("attached")
     {
         return Some(strace);
     }
-    eprintln!("SKIPPED: a slow disk needs the permission to use strace. {said}");
+    eprintln!("SKIPPED: a slow disk needs the permission to use strace. {first_line}");
     None
 }
 
 /// Lets a node run for only a small part of the time, like a low CPU limit of a container.
-pub(crate) fn processor(node: &Node) -> JoinSet<()> {
+pub(crate) fn cpu(node: &Node) -> JoinSet<()> {
     let pid = Pid::from_raw(node.pid().cast_signed()).expect("pids are not 0");
     JoinSet::from_iter([async move {
         for (signal, millis) in [(Signal::STOP, 200), (Signal::CONT, 10)].into_iter().cycle() {
@@ -56,19 +56,19 @@ pub(crate) fn network(listener: TcpListener, target: String, delay: Duration) ->
         let mut tasks = JoinSet::new();
         while let Ok((caller, _)) = listener.accept().await {
             let Ok(node) = TcpStream::connect(&target).await else { continue };
-            let ((mut requests, mut caller), (mut answers, mut node)) =
+            let ((mut requests, mut caller), (mut responses, mut node)) =
                 (caller.into_split(), node.into_split());
-            let (line, mut arriving) = mpsc::unbounded_channel();
-            tasks.spawn(async move { drop(tokio::io::copy(&mut answers, &mut caller).await) });
+            let (delay_tx, mut delay_rx) = mpsc::unbounded_channel();
+            tasks.spawn(async move { drop(tokio::io::copy(&mut responses, &mut caller).await) });
             tasks.spawn(async move {
                 let mut bytes = [0; 4096];
                 while let Ok(length @ 1..) = requests.read(&mut bytes).await {
-                    drop(line.send((Instant::now() + delay, bytes[..length].to_vec())));
+                    drop(delay_tx.send((Instant::now() + delay, bytes[..length].to_vec())));
                 }
             });
             tasks.spawn(async move {
-                while let Some((at, bytes)) = arriving.recv().await {
-                    sleep_until(at).await;
+                while let Some((deliver_at, bytes)) = delay_rx.recv().await {
+                    sleep_until(deliver_at).await;
                     drop(node.write_all(&bytes).await);
                 }
             });

@@ -7,26 +7,26 @@ use std::time::{Duration, Instant};
 
 use kv_client::Client;
 
-use crate::cluster::{Cluster, PATIENCE, number};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, env_number};
 use crate::metrics::scrape;
 use crate::slow;
 
 const DELAY: Duration = Duration::from_millis(200);
 
-fn is_long_form() -> bool {
-    number("KV_SLOW_DISKS", 0) > 0
+fn is_long_run() -> bool {
+    env_number("KV_SLOW_DISKS", 0) > 0
 }
 
 /// Sends one put after the other for `time`. Returns the median time of a put, and the number of failures.
 async fn write_for(client: &Client, time: Duration) -> (Duration, usize) {
-    let (end, mut times, mut failures) = (Instant::now() + time, Vec::new(), 0);
-    while times.is_empty() || Instant::now() < end {
+    let (end, mut latencies, mut failures) = (Instant::now() + time, Vec::new(), 0);
+    while latencies.is_empty() || Instant::now() < end {
         let began = Instant::now();
         failures += usize::from(client.put("key", "value").await.is_err());
-        times.push(began.elapsed());
+        latencies.push(began.elapsed());
     }
-    times.sort_unstable();
-    (times[times.len() / 2], failures)
+    latencies.sort_unstable();
+    (latencies[latencies.len() / 2], failures)
 }
 
 async fn metric(cluster: &Cluster, node: usize, name: &str) -> f64 {
@@ -34,22 +34,22 @@ async fn metric(cluster: &Cluster, node: usize, name: &str) -> f64 {
 }
 
 /// Writes until the node `slow` follows another leader. The long form then checks the time of a put.
-async fn hands_over(cluster: &Cluster, client: &Client, slow: usize) {
+async fn assert_transfers_leadership(cluster: &Cluster, client: &Client, slow: usize) {
     let (began, mut failures) = (Instant::now(), 0);
     while metric(cluster, slow, "kv_raft_is_leader").await > 0.0 {
-        assert!(began.elapsed() < PATIENCE, "the slow node still leads");
+        assert!(began.elapsed() < WAIT_TIMEOUT, "the slow node still leads");
         failures += write_for(client, DELAY).await.1;
     }
     let left_after = began.elapsed();
     let (median, later_failures) = write_for(client, Duration::from_secs(1)).await;
-    let back_after = began.elapsed();
+    let recovered_after = began.elapsed();
     println!("left after {left_after:.1?}, {failures} puts failed, then a median of {median:.1?}");
     assert_ne!(cluster.leader().await, slow);
-    if is_long_form() {
+    if is_long_run() {
         assert_eq!(failures + later_failures, 0);
-        assert!(median < Duration::from_millis(20) && back_after < Duration::from_secs(10));
+        assert!(median < Duration::from_millis(20) && recovered_after < Duration::from_secs(10));
     }
-    cluster.nodes[slow].says("transferring leadership, because this node's disk").await;
+    cluster.nodes[slow].wait_for_log("transferring leadership, because this node's disk").await;
 }
 
 #[tokio::test]
@@ -64,7 +64,7 @@ async fn timed_a_slow_leader_hands_over_only_if_the_other_disks_are_fast() {
         faults.push(fault);
     }
     let before = metric(&cluster, 0, "kv_raft_leader_changes_total").await;
-    let (median, _) = write_for(&client, Duration::from_secs(if is_long_form() { 60 } else { 5 })).await;
+    let (median, _) = write_for(&client, Duration::from_secs(if is_long_run() { 60 } else { 5 })).await;
     let changes = metric(&cluster, 0, "kv_raft_leader_changes_total").await - before;
     println!("all disks slow: {changes} changes of the leader, a median of {median:.1?}");
     assert!(changes <= 1.0, "{changes} changes of the leader");
@@ -75,19 +75,19 @@ async fn timed_a_slow_leader_hands_over_only_if_the_other_disks_are_fast() {
     let leader = cluster.leader().await;
     let _fault = faults.swap_remove(leader);
     faults.clear();
-    hands_over(&cluster, &client, leader).await;
+    assert_transfers_leadership(&cluster, &client, leader).await;
     assert!(metric(&cluster, leader, "kv_raft_slow_disk_transfers_total").await >= 1.0);
-    if is_long_form() {
+    if is_long_run() {
         drop(cluster);
-        hands_over_with_very_slow_syncs().await;
+        assert_transfer_with_very_slow_fsyncs().await;
     }
 }
 
 /// Each sync is a little shorter than the election timeout of `kvd etcd`.
-async fn hands_over_with_very_slow_syncs() {
+async fn assert_transfer_with_very_slow_fsyncs() {
     let cluster = Cluster::start_with(3, &["--election-timeout", "1s"]);
     let (leader, client) = (cluster.leader().await, cluster.client());
     println!("no slow disk: a median of {:.1?}", write_for(&client, Duration::from_secs(1)).await.0);
     let Some(_fault) = slow::disk(&cluster.nodes[leader], Duration::from_millis(900)).await else { return };
-    hands_over(&cluster, &client, leader).await;
+    assert_transfers_leadership(&cluster, &client, leader).await;
 }

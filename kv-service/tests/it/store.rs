@@ -17,18 +17,19 @@ async fn a_follower_forwards_writes_and_serves_them_at_once() {
     let leader = cluster.leader().await;
     for at in (0..3).filter(|at| *at != leader) {
         let client = cluster.client_through(&[at]);
-        let here = ReadOptions { consistency: Consistency::Serializable, ..ReadOptions::default() };
-        let here = client.clone().with_reads(here);
+        let options = ReadOptions { consistency: Consistency::Serializable, ..ReadOptions::default() };
+        let local_reader = client.clone().with_reads(options);
         for number in 0..50 {
             let written = client.increment("counter", 1).await.unwrap();
-            let found = here.get("counter").await.unwrap();
+            let found = local_reader.get("counter").await.unwrap();
             assert!(
                 found.revision >= written.revision,
                 "write {number}: the follower has applied its own write"
             );
         }
-        let absent = Transaction::of(Operation::put(b"new", b"v")).when(Comparison::absent(b"counter"));
-        let done = client.transaction(absent.or_else(Operation::get(b"counter"))).await.unwrap().value;
+        let put_if_absent =
+            Transaction::of(Operation::put(b"new", b"v")).when(Comparison::absent(b"counter"));
+        let done = client.transaction(put_if_absent.or_else(Operation::get(b"counter"))).await.unwrap().value;
         let [OperationResult::Found(Some(found))] = &done.results[..] else { panic!("{done:?}") };
         assert!(!done.succeeded);
         assert!(found.value == "50" || found.value == "100", "{found:?}");
@@ -41,7 +42,7 @@ async fn a_follower_forwards_writes_and_serves_them_at_once() {
 }
 
 #[tokio::test]
-async fn the_past_can_be_read_on_every_node_until_it_is_compacted() {
+async fn old_revisions_are_readable_on_every_node_until_compacted() {
     let mut cluster = Cluster::start(3);
     let client = cluster.client();
     let mut revisions = Vec::new();
@@ -58,10 +59,10 @@ async fn the_past_can_be_read_on_every_node_until_it_is_compacted() {
             client.compact(compacted).await.unwrap();
         }
         for node in &cluster.nodes {
-            node.serves().await;
+            node.wait_for_status().await;
             for (number, revision) in revisions.iter().enumerate() {
                 let options = ReadOptions { revision: *revision, ..ReadOptions::default() };
-                let read = node.own_client().with_reads(options).get("key").await;
+                let read = node.direct_client().with_reads(options).get("key").await;
                 if is_compacted && *revision < compacted {
                     let Err(Error::NotApplied(Cause::Refused(failure))) = read else { panic!("{read:?}") };
                     assert!(matches!(failure.problem, Problem::Refused(_)), "{failure}");
@@ -75,16 +76,16 @@ async fn the_past_can_be_read_on_every_node_until_it_is_compacted() {
 }
 
 #[tokio::test]
-async fn old_history_is_removed_without_a_command() {
+async fn old_history_is_compacted_automatically() {
     let cluster = Cluster::start_with(3, &["--history-age", "2s"]);
     let client = cluster.client();
     let first = client.put("key", "first").await.unwrap().revision;
-    let read = client.clone().with_reads(ReadOptions { revision: first, ..ReadOptions::default() });
-    assert_eq!(read.get("key").await.unwrap().value.unwrap().bytes, "first");
+    let reader = client.clone().with_reads(ReadOptions { revision: first, ..ReadOptions::default() });
+    assert_eq!(reader.get("key").await.unwrap().value.unwrap().bytes, "first");
     eventually("the first revision to be removed", async || {
         client.put("key", "later").await.unwrap();
         sleep(Duration::from_millis(100)).await;
-        read.get("key").await.is_err().then_some(())
+        reader.get("key").await.is_err().then_some(())
     })
     .await;
     cluster.settle().await;
@@ -108,8 +109,8 @@ async fn a_store_at_its_quota_accepts_deletes_and_recovers() {
     assert!(error.to_string().contains("no room") && error.is_retryable(), "{error}");
     assert!(count > 100, "{count} puts of 50 kB");
     let mod_revision = client.get("key-0").await.unwrap().value.unwrap().meta.mod_revision;
-    let keep = Comparison::equal(b"key-0", Target::ModRevision(mod_revision));
-    client.transaction(Transaction::of(Operation::delete(b"key-0")).when(keep)).await.unwrap();
+    let unchanged = Comparison::equal(b"key-0", Target::ModRevision(mod_revision));
+    client.transaction(Transaction::of(Operation::delete(b"key-0")).when(unchanged)).await.unwrap();
     for number in 1..count / 2 {
         client.delete(format!("key-{number}")).await.unwrap();
     }
@@ -146,7 +147,7 @@ async fn a_range_of_several_pages_is_never_cut_or_reordered_silently() {
 }
 
 /// Starts one node with 20,000 keys.
-async fn with_many_keys() -> Cluster {
+async fn start_with_many_keys() -> Cluster {
     let cluster = Cluster::start(1);
     let client = cluster.client();
     let keys: Vec<_> = (0..20_000).map(|number| number.to_string()).collect();
@@ -159,20 +160,22 @@ async fn with_many_keys() -> Cluster {
 
 #[tokio::test]
 async fn an_idle_cluster_frees_the_memory_of_compacted_revisions() {
-    let cluster = with_many_keys().await;
-    let history_bytes = async || cluster.nodes[0].serves().await.store.history_bytes;
+    let cluster = start_with_many_keys().await;
+    let history_bytes = async || cluster.nodes[0].wait_for_status().await.store.history_bytes;
     // The changes of the compacted revision stay for watches, so that revision has only one short change.
     let before = history_bytes().await;
     let revision = cluster.client().put("last", "").await.unwrap().revision;
-    let last = history_bytes().await - before;
+    let last_change_bytes = history_bytes().await - before;
     cluster.client().compact(revision).await.unwrap();
-    eventually("a history with only the last change", async || (history_bytes().await == last).then_some(()))
-        .await;
+    eventually("a history with only the last change", async || {
+        (history_bytes().await == last_change_bytes).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn long_reads_wait_for_each_other_instead_of_starting_a_thread_each() {
-    let cluster = with_many_keys().await;
+    let cluster = start_with_many_keys().await;
     let threads = || std::fs::read_dir(format!("/proc/{}/task", cluster.nodes[0].pid())).unwrap().count();
     let (client, before) = (cluster.client(), threads());
     let order = Order { by: SortBy::ModRevision, descending: true };

@@ -25,7 +25,7 @@ async fn writes_resume_after_the_leader_was_killed_and_it_catches_up_after_its_r
     cluster.nodes[leader].start();
     let list: String = (0..100).map(|number| format!("{number},")).collect();
     for node in &cluster.nodes {
-        node.has_applied("list", list.as_bytes()).await;
+        node.wait_for_value("list", list.as_bytes()).await;
     }
     cluster.settle().await;
 }
@@ -40,10 +40,10 @@ async fn timed_with_two_of_three_down_calls_fail_within_their_deadline_and_repor
     for at in (0..3).filter(|&at| at != leader) {
         cluster.nodes[at].kill();
     }
-    let impatient = client.clone().with_deadline(Duration::from_secs(2));
+    let short_deadline_client = client.clone().with_deadline(Duration::from_secs(2));
     let began = tokio::time::Instant::now();
-    let written = impatient.put(b"key", b"after").await;
-    let read = impatient.get(b"key").await;
+    let written = short_deadline_client.put(b"key", b"after").await;
+    let read = short_deadline_client.get(b"key").await;
     assert!(began.elapsed() < Duration::from_secs(6), "{:?}", began.elapsed());
     assert!(matches!(written, Err(Error::Unknown(_))), "{written:?}");
     assert!(matches!(read, Err(Error::NotApplied(Cause::DeadlinePassed { .. }))), "{read:?}");
@@ -53,12 +53,12 @@ async fn timed_with_two_of_three_down_calls_fail_within_their_deadline_and_repor
         node.status().await?.leader_id.is_none().then_some(())
     })
     .await;
-    assert_eq!(node.applied("key").await.as_deref(), Some(&b"before"[..]), "what is applied is served");
+    assert_eq!(node.applied_value("key").await.as_deref(), Some(&b"before"[..]), "what is applied is served");
 
     let revived = (leader + 1) % 3;
     cluster.nodes[revived].start();
     client.put(b"key", b"again").await.unwrap();
-    cluster.nodes[revived].has_applied("key", b"again").await;
+    cluster.nodes[revived].wait_for_value("key", b"again").await;
 }
 
 #[tokio::test]
@@ -83,12 +83,12 @@ async fn a_write_that_was_never_proposed_is_reported_as_not_applied() {
 async fn a_follower_that_lacks_removed_entries_gets_a_snapshot() {
     let flags = ["--snapshot-bytes", "64KiB", "--snapshot-every", "16", "--log-retain", "16"];
     let mut cluster = Cluster::start_with(3, &flags);
-    let behind = cluster.follower().await;
+    let lagging = cluster.follower().await;
     let client = cluster.client();
     client.put(b"key-0", b"first").await.unwrap();
-    cluster.nodes[behind].has_applied("key-0", b"first").await;
-    let missed = cluster.nodes[behind].serves().await.log.last_index;
-    cluster.nodes[behind].kill();
+    cluster.nodes[lagging].wait_for_value("key-0", b"first").await;
+    let follower_last_index = cluster.nodes[lagging].wait_for_status().await.log.last_index;
+    cluster.nodes[lagging].kill();
 
     let value = vec![b'v'; 16 << 10];
     let leader = cluster.leader().await;
@@ -96,13 +96,13 @@ async fn a_follower_that_lacks_removed_entries_gets_a_snapshot() {
         for number in 0..32 {
             client.put(format!("key-{number}").as_bytes(), &value).await.unwrap();
         }
-        (cluster.nodes[leader].status().await?.log.first_index > missed + 1).then_some(())
+        (cluster.nodes[leader].status().await?.log.first_index > follower_last_index + 1).then_some(())
     })
     .await;
-    cluster.nodes[behind].start();
-    cluster.nodes[behind].has_applied("key-31", &value).await;
+    cluster.nodes[lagging].start();
+    cluster.nodes[lagging].wait_for_value("key-31", &value).await;
     cluster.settle().await;
-    assert!(cluster.nodes[behind].serves().await.log.snapshot_index > missed);
+    assert!(cluster.nodes[lagging].wait_for_status().await.log.snapshot_index > follower_last_index);
 }
 
 #[tokio::test]
@@ -122,7 +122,7 @@ async fn timed_a_stopping_node_answers_running_requests_and_exits_with_0() {
             })
         })
         .collect();
-    eventually("writes under way", async || cluster.nodes[0].applied("0-20").await).await;
+    eventually("writes under way", async || cluster.nodes[0].applied_value("0-20").await).await;
     assert!(cluster.nodes[0].terminate().await.success());
     let mut acknowledged = Vec::new();
     for writer in writers {
@@ -152,10 +152,10 @@ async fn a_second_signal_stops_a_node_at_once() {
     client.request(read, &[], 60_000);
     client.put(b"key", b"asked after it", 5000).unwrap();
     node.signal(Signal::TERM);
-    node.says("stopping").await;
+    node.wait_for_log("stopping").await;
     node.signal(Signal::INT);
-    assert_eq!(node.ended().await.code(), Some(1));
-    node.says("SIGINT while stopping: exiting immediately").await;
+    assert_eq!(node.wait_for_exit().await.code(), Some(1));
+    node.wait_for_log("SIGINT while stopping: exiting immediately").await;
 }
 
 #[tokio::test]
@@ -175,7 +175,7 @@ async fn all_nodes_killed_at_once_return_with_every_acknowledged_write() {
             acknowledged
         }
     });
-    eventually("writes under way", async || cluster.nodes[0].applied("key-20").await).await;
+    eventually("writes under way", async || cluster.nodes[0].applied_value("key-20").await).await;
     cluster.nodes.iter_mut().for_each(crate::cluster::Node::kill);
     cluster.nodes.iter_mut().for_each(crate::cluster::Node::start);
     let acknowledged = writer.await.unwrap();

@@ -15,7 +15,7 @@ pub(crate) fn on_terminal(cluster: &Cluster, command: &str) -> String {
     script.env("KVCTL", kvctl().get_program()).env("KV_ENDPOINTS", &cluster.nodes[0].client);
     let mut script =
         script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("util-linux is installed");
-    let _open = script.stdin.take();
+    let _stdin_guard = script.stdin.take();
     String::from_utf8(script.wait_with_output().expect("it ends").stdout).expect("kvctl prints UTF-8")
 }
 
@@ -23,17 +23,17 @@ pub(crate) fn on_terminal(cluster: &Cluster, command: &str) -> String {
 async fn no_format_passes_control_characters_to_a_terminal() {
     let cluster = Cluster::start(1);
     cluster.leader().await;
-    let ghost = free_addresses(2);
-    let member = format!(
+    let unused_addresses = free_addresses(2);
+    let add_member = format!(
         "member add {TEXT} --learner --id 00000000000000ab --peer {} --client {}",
-        ghost[0], ghost[1]
+        unused_addresses[0], unused_addresses[1]
     );
     for line in [
         "lease grant 10m --id 1".to_owned(),
         format!("put {TEXT} {TEXT} --lease 1"),
         format!("role add {TEXT}"),
         format!("role allow {TEXT} read {TEXT}"),
-        member,
+        add_member,
     ] {
         cluster.kvctl(&line.split(' ').collect::<Vec<_>>()).await.succeeds();
     }
@@ -56,9 +56,9 @@ async fn no_format_passes_control_characters_to_a_terminal() {
             "status",
         ] {
             let limit = if line.starts_with("watch") { "timeout --foreground 3" } else { "" };
-            let shown = on_terminal(&cluster, &format!(r#"{limit} "$KVCTL" {format} {line}"#));
-            let is_safe = !shown.contains(['\x1b', '\u{9b}', '\x7f', '\u{202e}']);
-            assert!(is_safe && shown.contains("mark"), "{format} {line}: {shown:?}");
+            let output = on_terminal(&cluster, &format!(r#"{limit} "$KVCTL" {format} {line}"#));
+            let is_safe = !output.contains(['\x1b', '\u{9b}', '\x7f', '\u{202e}']);
+            assert!(is_safe && output.contains("mark"), "{format} {line}: {output:?}");
         }
     }
     assert_eq!(cluster.kvctl(&["get", TEXT]).await.succeeds().out, TEXT);

@@ -18,9 +18,9 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::{sleep, timeout};
 
 use crate::browser::Browser;
-use crate::cluster::{Cluster, Node, PATIENCE, client, eventually, kvctl};
+use crate::cluster::{Cluster, Node, WAIT_TIMEOUT, client, eventually, kvctl};
 use crate::http::{exchange, request};
-use crate::operator::Said;
+use crate::operator::CommandOutput;
 use crate::testkit::requests::put;
 use crate::users;
 
@@ -39,14 +39,14 @@ impl Connector for Machine {
 }
 
 /// Creates a native client. Unless it uses only its endpoint, a follower redirects it to the leader.
-fn native(machine: u8, address: &str, endpoints_only: bool) -> Client {
-    let options = Options { deadline: PATIENCE, endpoints_only, ..Options::default() };
+fn native_client(machine: u8, address: &str, endpoints_only: bool) -> Client {
+    let options = Options { deadline: WAIT_TIMEOUT, endpoints_only, ..Options::default() };
     Client::with_connector([address], options, Machine(machine)).expect("there is an endpoint")
 }
 
 async fn top(cluster: &Cluster, flags: &[&str]) -> Value {
-    let said = cluster.kvctl(&[&["top", "-o", "json"], flags].concat()).await.succeeds();
-    serde_json::from_str(&said.out).expect("kvctl prints JSON")
+    let output = cluster.kvctl(&[&["top", "-o", "json"], flags].concat()).await.succeeds();
+    serde_json::from_str(&output.out).expect("kvctl prints JSON")
 }
 
 #[track_caller]
@@ -61,7 +61,7 @@ async fn make_noise(cluster: &Cluster, machine: u8) {
         let key = |protocol: &str, number: usize| format!("/registry/events/noisy/{protocol}-{at}-{number}");
         let grpc = Grpc::connect(&Machine(machine), &node.client).await.expect("the node runs");
         let (forwarded, redirected) =
-            (native(machine, &node.client, true), native(machine, &node.client, false));
+            (native_client(machine, &node.client, true), native_client(machine, &node.client, false));
         let (grpc, forwarded, redirected) = (&grpc, &forwarded, &redirected);
         join_all((0..30).map(|number| async move {
             let message = put(key("grpc", number), "value");
@@ -70,8 +70,8 @@ async fn make_noise(cluster: &Cluster, machine: u8) {
             redirected.put(key("redirected", number), "value").await.expect("a put");
             let body = json!({ "key": BASE64_STANDARD.encode(key("json", number)) }).to_string();
             let call = request("POST", "/v3/kv/put", b"", body.as_bytes());
-            let answer = exchange(&Machine(machine), &node.client, &call, PATIENCE).await;
-            assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+            let response = exchange(&Machine(machine), &node.client, &call, WAIT_TIMEOUT).await;
+            assert!(response.starts_with("HTTP/1.1 200"), "{response}");
         }))
         .await;
     });
@@ -85,17 +85,17 @@ async fn a_noisy_client_and_its_prefix_are_named_among_100_quiet_ones() {
     let follower = cluster.nodes[(leader + 1) % 3].client.clone();
     let nodes = &cluster.nodes;
     join_all((1..=100).map(|machine| async move {
-        let quiet = native(machine, &nodes[usize::from(machine) % 3].client, true);
+        let quiet = native_client(machine, &nodes[usize::from(machine) % 3].client, true);
         quiet.put(format!("/registry/pods/team-{machine}/web"), "value").await.unwrap();
     }))
     .await;
-    native(201, &follower, true).put("video17", vec![0; 500_000]).await.unwrap();
+    native_client(201, &follower, true).put("video17", vec![0; 500_000]).await.unwrap();
     let mut watches =
         Grpc::connect(&Machine(202), &follower).await.unwrap().open("etcdserverpb.Watch/Watch").unwrap();
     for _ in 0..7 {
         let create = WatchCreateRequest { key: "a".into(), ..Default::default() };
         watches.send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
-        assert!(watches.next().await.unwrap().is_some_and(|answer: WatchResponse| answer.created));
+        assert!(watches.next().await.unwrap().is_some_and(|response: WatchResponse| response.created));
     }
     make_noise(&cluster, 200).await;
     cluster.settle().await;
@@ -112,13 +112,13 @@ async fn a_noisy_client_and_its_prefix_are_named_among_100_quiet_ones() {
     assert_eq!(top(&cluster, &["--sort", "bytes"]).await["clients"][0]["address"], "127.0.1.201");
 
     cluster.nodes[(leader + 2) % 3].kill();
-    let said = cluster.kvctl(&["top"]).await.succeeds();
-    println!("{}", said.out);
-    let first = said.out.lines().skip_while(|line| !line.starts_with("CLIENT")).nth(1).unwrap();
-    assert!(first.starts_with("127.0.1.200 ") && first.ends_with(prefix), "{said:?}");
+    let output = cluster.kvctl(&["top"]).await.succeeds();
+    println!("{}", output.out);
+    let first = output.out.lines().skip_while(|line| !line.starts_with("CLIENT")).nth(1).unwrap();
+    assert!(first.starts_with("127.0.1.200 ") && first.ends_with(prefix), "{output:?}");
     assert!(
-        said.err.contains(&format!("{} is not responding", cluster.nodes[(leader + 2) % 3].name)),
-        "{said:?}"
+        output.err.contains(&format!("{} is not responding", cluster.nodes[(leader + 2) % 3].name)),
+        "{output:?}"
     );
 }
 
@@ -126,9 +126,9 @@ async fn a_noisy_client_and_its_prefix_are_named_among_100_quiet_ones() {
 async fn keys_stay_text_in_the_terminal_and_on_the_page() {
     let cluster = Cluster::start(1);
     cluster.leader().await;
-    let (prefix, shown) =
+    let (prefix, escaped) =
         (b"<img src=x>\x1b[m\n\xff\\\xe2\x80\xae/", r"<img src=x>\u{1b}[m\n\xff\\\u{202e}/");
-    let writer = native(9, &cluster.nodes[0].client, true);
+    let writer = native_client(9, &cluster.nodes[0].client, true);
     // The scan of the store needs two batches for these keys.
     let keys: Vec<_> = (0..21_000).map(|number| [prefix, number.to_string().as_bytes()].concat()).collect();
     for keys in keys.chunks(3000) {
@@ -136,14 +136,14 @@ async fn keys_stay_text_in_the_terminal_and_on_the_page() {
         writer.wide_transaction(Transaction { then, ..Transaction::default() }).await.unwrap();
     }
     let report = top(&cluster, &[]).await;
-    assert_eq!(row(&report["prefixes"], "prefix", shown)["writes"]["count"], 21_000);
-    let stored = row(&report["store"]["prefixes"], "prefix", shown);
+    assert_eq!(row(&report["prefixes"], "prefix", escaped)["writes"]["count"], 21_000);
+    let stored = row(&report["store"]["prefixes"], "prefix", escaped);
     assert_eq!(
         (&stored["keys"], &stored["prefix_base64"]),
         (&json!(21_000), &json!(BASE64_STANDARD.encode(prefix)))
     );
     let table = cluster.kvctl(&["top"]).await.succeeds().out;
-    assert!(table.matches(shown).count() >= 4 && !table.contains(['\x1b', '\u{202e}']), "{table}");
+    assert!(table.matches(escaped).count() >= 4 && !table.contains(['\x1b', '\u{202e}']), "{table}");
 
     let Some(mut page) = Browser::open(&cluster, 0).await else { return };
     let write = async {
@@ -152,9 +152,9 @@ async fn keys_stay_text_in_the_terminal_and_on_the_page() {
             sleep(Duration::from_millis(100)).await;
         }
     };
-    let texts = [shown, "21,000", "127.0.1.9", "Rates over the last"];
+    let texts = [escaped, "21,000", "127.0.1.9", "Rates over the last"];
     tokio::select! {
-        () = page.shows(&texts) => {}
+        () = page.wait_for_text(&texts) => {}
         () = write => {}
     }
     assert_eq!(page.evaluate("document.querySelectorAll('#top img').length").await, 0);
@@ -165,10 +165,10 @@ async fn keys_stay_text_in_the_terminal_and_on_the_page() {
 }
 
 #[tokio::test]
-async fn with_logins_only_root_sees_the_counts() {
+async fn with_auth_enabled_only_root_sees_the_counts() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]);
     cluster.leader().await;
-    let (root, ann) = (users::protect(&cluster).await, users::login(&cluster, "ann"));
+    let (root, ann) = (users::enable_auth(&cluster).await, users::login_args(&cluster, "ann"));
     let (root, ann) = (root.each_ref().map(String::as_str), ann.each_ref().map(String::as_str));
     let client = users::client(&cluster, Some("ann"));
     client.put("app/1", "x").await.unwrap();
@@ -206,7 +206,7 @@ async fn a_node_of_an_older_release_gets_a_clear_message() {
         }
     });
     let output = tokio::process::Command::from(kvctl()).args(["-e", &address, "top"]).output().await.unwrap();
-    Said::of(output, Duration::ZERO).fails(1, &[&address, "older release", "upgrade it"]);
+    CommandOutput::new(output, Duration::ZERO).fails(1, &[&address, "older release", "upgrade it"]);
 }
 
 #[tokio::test]
@@ -221,15 +221,15 @@ async fn timed_slow_requests_get_a_limited_number_of_lines_without_values() {
     assert!(timeout(Duration::from_millis(400), watch.next()).await.is_err());
     direct.put("watched", "").await.unwrap();
     watch.next().await.unwrap();
-    let lines = |log: String, text: &str| -> Vec<String> {
+    let slow_lines = |log: String, text: &str| -> Vec<String> {
         log.lines()
             .filter(|line| line.contains("slow request") && line.contains(text))
             .map(str::to_owned)
             .collect()
     };
     assert_eq!(
-        lines(leader.log(), "kind=\"write\"").len(),
-        lines(leader.log(), "").len(),
+        slow_lines(leader.log(), "kind=\"write\"").len(),
+        slow_lines(leader.log(), "").len(),
         "{}",
         leader.log()
     );
@@ -240,11 +240,11 @@ async fn timed_slow_requests_get_a_limited_number_of_lines_without_values() {
         node.signal(Signal::CONT);
     };
     let message = put(&b"jobs/\n\x1b\xff"[..], "secret value");
-    let ((), answer) =
+    let ((), response) =
         tokio::join!(biased; pause(leader), grpc.call::<_, PutResponse>("etcdserverpb.KV/Put", &message));
-    answer.unwrap();
-    follower.says("jobs/").await;
-    let [line] = &lines(follower.log(), "jobs/")[..] else { panic!("{}", follower.log()) };
+    response.unwrap();
+    follower.wait_for_log("jobs/").await;
+    let [line] = &slow_lines(follower.log(), "jobs/")[..] else { panic!("{}", follower.log()) };
     println!("{line}");
     for part in [
         "kind=\"write\"",
@@ -255,13 +255,13 @@ async fn timed_slow_requests_get_a_limited_number_of_lines_without_values() {
     ] {
         assert!(line.contains(part), "{part} is missing: {line}");
     }
-    assert!(lines(leader.log(), "jobs/").is_empty(), "{}", leader.log());
+    assert!(slow_lines(leader.log(), "jobs/").is_empty(), "{}", leader.log());
 
     let flood = join_all((0..200).map(|number| direct.put(format!("flood/{number}"), "secret value")));
-    let ((), answers) = tokio::join!(biased; pause(follower), flood);
-    assert!(answers.iter().all(Result::is_ok));
-    leader.says("flood/").await;
-    let logged = lines(leader.log(), "flood/");
+    let ((), responses) = tokio::join!(biased; pause(follower), flood);
+    assert!(responses.iter().all(Result::is_ok));
+    leader.wait_for_log("flood/").await;
+    let logged = slow_lines(leader.log(), "flood/");
     assert!((1..=20).contains(&logged.len()) && logged[0].contains("consensus "), "{logged:?}");
     assert!(!(leader.log() + &follower.log()).contains("secret value"));
 }

@@ -5,17 +5,17 @@ use std::fs;
 
 use kv_service::CLUSTER_VERSION;
 
-use crate::bad_starts::says;
-use crate::browsing::pasting::{after, bash};
+use crate::bad_starts::assert_contains;
+use crate::browsing::pasting::{bash, text_after};
 use crate::cluster::{Cluster, Node, eventually, kvd};
 use crate::lost_quorum::recover;
 
 const TRIAL: &str = "--upgrade-trial";
-const HELD: u32 = 3;
+const TRIAL_VERSION: u32 = 3;
 
 impl Cluster {
     /// Waits until all running nodes have this cluster version, and these versions of the members by name.
-    async fn has_versions(&self, cluster: u32, members: &[u32]) {
+    async fn wait_for_versions(&self, cluster: u32, members: &[u32]) {
         for node in self.nodes.iter().filter(|node| node.is_running()) {
             eventually(&format!("the versions {cluster} and {members:?} on {}", node.name), async || {
                 let mut status = node.status().await?;
@@ -28,35 +28,41 @@ impl Cluster {
     }
 }
 
-fn remove_setting(node: &mut Node) {
+fn remove_trial_flag(node: &mut Node) {
     node.flags.retain(|flag| flag != TRIAL);
 }
 
 #[tokio::test]
-async fn a_trial_ends_by_one_command_when_all_members_answer() {
+async fn upgrade_finish_ends_a_trial_only_when_all_members_respond() {
     let mut cluster = Cluster::start_with(3, &[TRIAL]);
-    cluster.has_versions(HELD, &[HELD; 3]).await;
+    cluster.wait_for_versions(TRIAL_VERSION, &[TRIAL_VERSION; 3]).await;
     cluster.leader().await;
-    let shown = ["not final yet", "n1, n2, n3", "kvctl upgrade finish"];
-    says(&cluster.kvctl(&["status"]).await.succeeds().out, &shown);
+    let expected = ["not final yet", "n1, n2, n3", "kvctl upgrade finish"];
+    assert_contains(&cluster.kvctl(&["status"]).await.succeeds().out, &expected);
     let advice = cluster.kvctl(&["doctor", "--seconds", "0"]).await.out;
-    says(&advice, &shown);
+    assert_contains(&advice, &expected);
 
     let down = cluster.follower().await;
     cluster.nodes[down].kill();
     cluster.kvctl(&["upgrade", "finish"]).await.fails(4, &[&cluster.nodes[down].name, "is not responding"]);
     cluster.nodes[down].start();
-    cluster.has_versions(HELD, &[HELD; 3]).await;
+    cluster.wait_for_versions(TRIAL_VERSION, &[TRIAL_VERSION; 3]).await;
 
-    says(&bash(&cluster, &after(&advice, ", run ")).succeeds().out, &["the upgrade is final"]);
-    cluster.has_versions(CLUSTER_VERSION, &[CLUSTER_VERSION; 3]).await;
+    assert_contains(
+        &bash(&cluster, &text_after(&advice, ", run ")).succeeds().out,
+        &["the upgrade is final"],
+    );
+    cluster.wait_for_versions(CLUSTER_VERSION, &[CLUSTER_VERSION; 3]).await;
     assert!(!cluster.kvctl(&["status"]).await.succeeds().out.contains("trial"));
-    says(&cluster.kvctl(&["upgrade", "finish"]).await.succeeds().out, &["there is no upgrade to finish"]);
+    assert_contains(
+        &cluster.kvctl(&["upgrade", "finish"]).await.succeeds().out,
+        &["there is no upgrade to finish"],
+    );
 
     // The setting can stay, also on new members.
     let new = cluster.add();
-    cluster.admit(new, &[]).await.succeeds();
-    cluster.has_versions(CLUSTER_VERSION, &[CLUSTER_VERSION; 4]).await;
+    cluster.add_member(new, &[]).await.succeeds();
+    cluster.wait_for_versions(CLUSTER_VERSION, &[CLUSTER_VERSION; 4]).await;
 }
 
 #[tokio::test]
@@ -64,16 +70,16 @@ async fn one_member_holds_the_version_until_its_setting_is_removed() {
     let mut cluster = Cluster::plan(3, &[]);
     cluster.nodes[2].add_flags(&[TRIAL]);
     cluster.nodes.iter_mut().for_each(Node::start);
-    cluster.has_versions(HELD, &[CLUSTER_VERSION, CLUSTER_VERSION, HELD]).await;
-    says(&cluster.kvctl(&["doctor", "--seconds", "0"]).await.out, &["--upgrade-trial differs"]);
+    cluster.wait_for_versions(TRIAL_VERSION, &[CLUSTER_VERSION, CLUSTER_VERSION, TRIAL_VERSION]).await;
+    assert_contains(&cluster.kvctl(&["doctor", "--seconds", "0"]).await.out, &["--upgrade-trial differs"]);
 
     cluster.nodes[0].restart_with(&[TRIAL]);
-    cluster.has_versions(HELD, &[HELD, CLUSTER_VERSION, HELD]).await;
+    cluster.wait_for_versions(TRIAL_VERSION, &[TRIAL_VERSION, CLUSTER_VERSION, TRIAL_VERSION]).await;
     for at in [2, 0] {
-        remove_setting(&mut cluster.nodes[at]);
+        remove_trial_flag(&mut cluster.nodes[at]);
         cluster.nodes[at].restart_with(&[]);
     }
-    cluster.has_versions(CLUSTER_VERSION, &[CLUSTER_VERSION; 3]).await;
+    cluster.wait_for_versions(CLUSTER_VERSION, &[CLUSTER_VERSION; 3]).await;
 }
 
 #[tokio::test]
@@ -88,7 +94,7 @@ async fn a_new_member_on_trial_holds_the_version_from_the_entry_that_adds_it() {
         .await
         .succeeds();
     cluster.nodes[0].kill();
-    stays_on_trial(&cluster).await;
+    assert_stays_on_trial(&cluster).await;
 }
 
 #[tokio::test]
@@ -96,14 +102,14 @@ async fn a_recovered_or_restored_cluster_stays_on_trial() {
     let (mut cluster, survivor) = (Cluster::plan(2, &[]), 0);
     cluster.nodes[survivor].start();
     cluster.nodes[1].start_with(&[TRIAL]);
-    cluster.has_versions(HELD, &[CLUSTER_VERSION, HELD]).await;
+    cluster.wait_for_versions(TRIAL_VERSION, &[CLUSTER_VERSION, TRIAL_VERSION]).await;
     cluster.leader().await;
     let file = cluster.scratch().join("backup");
     cluster.kvctl(&["snapshot", "save", file.to_str().unwrap()]).await.succeeds();
     cluster.nodes.iter_mut().for_each(Node::kill);
     recover(&cluster.nodes[survivor], &["--yes"]).succeeds();
     cluster.nodes[survivor].start_with(&[TRIAL]);
-    stays_on_trial(&cluster).await;
+    assert_stays_on_trial(&cluster).await;
     // Until such a report, any other change of the members would raise the cluster version.
     assert!(
         !cluster.nodes[survivor].log().contains("is_on_trial=true"),
@@ -111,7 +117,7 @@ async fn a_recovered_or_restored_cluster_stays_on_trial() {
     );
 
     cluster.nodes[survivor].restart_with(&["--force-new-cluster"]);
-    stays_on_trial(&cluster).await;
+    assert_stays_on_trial(&cluster).await;
 
     let node = &mut cluster.nodes[survivor];
     node.wipe();
@@ -121,26 +127,26 @@ async fn a_recovered_or_restored_cluster_stays_on_trial() {
     restore.args(["--name", &node.name, "--client", &node.client, "--peer", &node.peer]);
     assert!(restore.output().unwrap().status.success());
     node.start();
-    stays_on_trial(&cluster).await;
+    assert_stays_on_trial(&cluster).await;
 
-    remove_setting(&mut cluster.nodes[survivor]);
+    remove_trial_flag(&mut cluster.nodes[survivor]);
     cluster.nodes[survivor].restart_with(&[]);
-    cluster.has_versions(CLUSTER_VERSION, &[CLUSTER_VERSION]).await;
+    cluster.wait_for_versions(CLUSTER_VERSION, &[CLUSTER_VERSION]).await;
     let names = fs::read_dir(&cluster.nodes[survivor].dir).unwrap().map(|entry| entry.unwrap().file_name());
     assert_eq!(names.filter(|name| name.to_string_lossy().starts_with("format-")).max().unwrap(), "format-3");
 }
 
 /// A sole voter reports its version as soon as it leads, so the report would precede these writes.
-async fn stays_on_trial(cluster: &Cluster) {
-    let client = cluster.nodes[cluster.leader().await].own_client();
+async fn assert_stays_on_trial(cluster: &Cluster) {
+    let client = cluster.nodes[cluster.leader().await].direct_client();
     for _ in 0..20 {
         client.put(b"key", b"value").await.expect("the node leads");
     }
-    cluster.has_versions(HELD, &[HELD]).await;
+    cluster.wait_for_versions(TRIAL_VERSION, &[TRIAL_VERSION]).await;
 }
 
 #[tokio::test]
-async fn the_variable_holds_the_version_under_the_flags_of_etcd() {
+async fn the_environment_variable_enables_a_trial_in_etcd_mode() {
     let mut cluster = Cluster::plan(1, &[]);
     let node = &mut cluster.nodes[0];
     let (client, peer) = (format!("http://{}", node.client), format!("http://{}", node.peer));
@@ -148,8 +154,8 @@ async fn the_variable_holds_the_version_under_the_flags_of_etcd() {
     etcd.env("KV_UPGRADE_TRIAL", "true").args(["etcd", "--name", "n1", "--data-dir"]).arg(&node.dir);
     etcd.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
     node.spawn(etcd.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])).unwrap();
-    node.says("the leader has confirmed this member and its URLs").await;
-    stays_on_trial(&cluster).await;
+    node.wait_for_log("the leader has confirmed this member and its URLs").await;
+    assert_stays_on_trial(&cluster).await;
     cluster.kvctl(&["upgrade", "finish"]).await.succeeds();
-    cluster.has_versions(CLUSTER_VERSION, &[CLUSTER_VERSION]).await;
+    cluster.wait_for_versions(CLUSTER_VERSION, &[CLUSTER_VERSION]).await;
 }

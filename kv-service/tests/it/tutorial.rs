@@ -8,12 +8,12 @@ use std::process::Stdio;
 use tokio::process::Command;
 
 use crate::cluster::{kvctl, kvd};
-use crate::testkit::addresses::own_host;
+use crate::testkit::addresses::unique_host;
 
 const TUTORIAL: &str = include_str!("../../../docs/tutorial.md");
 
 /// Returns all code blocks of this language, in their order.
-fn blocks(language: &str) -> Vec<&'static str> {
+fn code_blocks(language: &str) -> Vec<&'static str> {
     let start = format!("\n```{language}\n");
     TUTORIAL.split(&*start).skip(1).filter_map(|rest| Some(rest.split_once("\n```")?.0)).collect()
 }
@@ -32,11 +32,11 @@ fn install(root: &Path) -> Vec<PathBuf> {
     vec![root.join("usr/bin")]
 }
 
-/// Returns the value of `PATH` with the directories `own` at its start.
-fn path(own: Vec<PathBuf>) -> OsString {
+/// Returns the value of `PATH` with the directories `dirs` at its start.
+fn prepend_to_path(dirs: Vec<PathBuf>) -> OsString {
     let others = env::var_os("PATH").unwrap_or_default();
     let others: Vec<_> = env::split_paths(&others).collect();
-    env::join_paths(own.into_iter().chain(others)).expect("the directories contain no colon")
+    env::join_paths(dirs.into_iter().chain(others)).expect("the directories contain no colon")
 }
 
 #[tokio::test]
@@ -44,23 +44,23 @@ async fn the_commands_of_the_tutorial_work() {
     crate::testkit::programs::require("curl");
     crate::testkit::programs::require("openssl");
     let directory = tempfile::tempdir().unwrap();
-    let path = path(install(&directory.path().join("package")));
+    let path = prepend_to_path(install(&directory.path().join("package")));
     // The tutorial uses fixed ports, so the test moves them to a loopback address that no other test uses.
-    let address = own_host();
-    let script: String = blocks("sh").into_iter().flat_map(|block| [block, "\n"]).collect();
+    let address = unique_host();
+    let script: String = code_blocks("sh").into_iter().flat_map(|block| [block, "\n"]).collect();
     // The trap kills the nodes when the script exits, even after a failed command.
-    let start = "set -euo pipefail\ntrap 'kill -9 $(cat *.pid) 2> /dev/null || true' EXIT\n";
-    let script = [start, &script].concat().replace("127.0.0.1", &address);
+    let preamble = "set -euo pipefail\ntrap 'kill -9 $(cat *.pid) 2> /dev/null || true' EXIT\n";
+    let script = [preamble, &script].concat().replace("127.0.0.1", &address);
     // If the script hangs, `timeout` stops both the script and the nodes that it has started.
     let mut shell = Command::new("timeout");
     shell.args(["120", "bash", "-c", &script]).current_dir(directory.path()).env("PATH", path);
-    let ran = shell.stdin(Stdio::null()).output().await.unwrap();
-    let [output, errors] = [ran.stdout, ran.stderr].map(|text| String::from_utf8(text).unwrap());
-    assert!(ran.status.success(), "{}\n{output}\n{errors}", ran.status);
+    let result = shell.stdin(Stdio::null()).output().await.unwrap();
+    let [output, errors] = [result.stdout, result.stderr].map(|text| String::from_utf8(text).unwrap());
+    assert!(result.status.success(), "{}\n{output}\n{errors}", result.status);
     // When its output is a pipe, kvctl prints no line break after a value. So the test searches for
     // substrings instead of whole lines.
     let mut rest = &*output;
-    for expected in blocks("output").into_iter().flat_map(str::lines) {
+    for expected in code_blocks("output").into_iter().flat_map(str::lines) {
         let found = rest.split_once(&expected.replace("127.0.0.1", &address));
         rest = found.unwrap_or_else(|| panic!("missing: {expected:?}\n{output}\n{errors}")).1;
     }

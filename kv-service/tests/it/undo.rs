@@ -16,7 +16,7 @@ use kv_client::Client;
 use kv_client::command::{KeyRange, Keys, MAX_VALUE_BYTES, Operation, Put, Transaction};
 
 use crate::cluster::{Cluster, eventually, kvctl};
-use crate::operator::Said;
+use crate::operator::CommandOutput;
 
 async fn start() -> (Cluster, Client) {
     let cluster = Cluster::start(1);
@@ -29,7 +29,7 @@ async fn start_with_backup() -> (Cluster, Client) {
     let mut cluster = Cluster::plan(1, &[]);
     let target = cluster.scratch().join("target").to_string_lossy().into_owned();
     cluster.nodes[0].start_with(&["--backup-to", &target]);
-    cluster.nodes[0].says("stored a full backup").await;
+    cluster.nodes[0].wait_for_log("stored a full backup").await;
     let client = cluster.client();
     (cluster, client)
 }
@@ -44,50 +44,50 @@ fn shell(cluster: &Cluster, line: &str) -> Command {
     command
 }
 
-async fn run(cluster: &Cluster, line: &str) -> Said {
+async fn run(cluster: &Cluster, line: &str) -> CommandOutput {
     let mut command = shell(cluster, line);
     let output = tokio::task::spawn_blocking(move || command.output().expect("bash starts"));
-    Said::of(output.await.expect("the command ends"), Duration::ZERO)
+    CommandOutput::new(output.await.expect("the command ends"), Duration::ZERO)
 }
 
-fn undo_line(cluster: &Cluster, words: &str) -> String {
-    format!("kvctl -e {} --timeout 20s undo {words}", cluster.nodes[0].client)
+fn undo_line(cluster: &Cluster, args: &str) -> String {
+    format!("kvctl -e {} --timeout 20s undo {args}", cluster.nodes[0].client)
 }
 
-async fn undo(cluster: &Cluster, words: &str) -> Said {
-    run(cluster, &undo_line(cluster, words)).await
+async fn undo(cluster: &Cluster, args: &str) -> CommandOutput {
+    run(cluster, &undo_line(cluster, args)).await
 }
 
-/// Pastes the command that follows `lead` and a colon.
-async fn follow(cluster: &Cluster, said: &Said, lead: &str) -> Said {
-    let found = said.err.lines().find_map(|line| line.split_once(&format!("{lead}: ")));
-    run(cluster, found.unwrap_or_else(|| panic!("no command after {lead:?}: {said:?}")).1).await
+/// Pastes the command that follows `label` and a colon.
+async fn run_suggested(cluster: &Cluster, output: &CommandOutput, label: &str) -> CommandOutput {
+    let found = output.err.lines().find_map(|line| line.split_once(&format!("{label}: ")));
+    run(cluster, found.unwrap_or_else(|| panic!("no command after {label:?}: {output:?}")).1).await
 }
 
-async fn apply(cluster: &Cluster, dry_run: &Said) -> Said {
-    follow(cluster, dry_run, "to apply this plan").await.succeeds()
+async fn apply(cluster: &Cluster, dry_run: &CommandOutput) -> CommandOutput {
+    run_suggested(cluster, dry_run, "to apply this plan").await.succeeds()
 }
 
-fn plans(cluster: &Cluster) -> Vec<PathBuf> {
+fn plan_files(cluster: &Cluster) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(cluster.scratch().join("kvctl")).into_iter().flatten();
     entries.map(|entry| entry.expect("the directory is readable").path()).collect()
 }
 
 /// Starts an undo whose output nobody reads, and waits until `keys` keys exist. With long keys, the full pipe stops
 /// the undo halfway.
-async fn stalled_undo(cluster: &Cluster, words: &str, keys: u64) -> Child {
-    let mut command = shell(cluster, &format!("exec {}", undo_line(cluster, words)));
+async fn stalled_undo(cluster: &Cluster, args: &str, keys: u64) -> Child {
+    let mut command = shell(cluster, &format!("exec {}", undo_line(cluster, args)));
     let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("bash starts");
     let client = cluster.client();
     eventually("the first writes", async || (client.count("").await.ok()?.value >= keys).then_some(())).await;
     child
 }
 
-fn finish(child: Child) -> Said {
-    Said::of(child.wait_with_output().expect("kvctl ends"), Duration::ZERO)
+fn finish(child: Child) -> CommandOutput {
+    CommandOutput::new(child.wait_with_output().expect("kvctl ends"), Duration::ZERO)
 }
 
-fn kill(mut child: Child) -> Said {
+fn kill(mut child: Child) -> CommandOutput {
     child.kill().expect("kvctl runs");
     assert_eq!(child.wait().expect("kvctl ends").signal(), Some(9));
     finish(child)
@@ -128,7 +128,7 @@ async fn delete_prefix(client: &Client) -> u64 {
 }
 
 #[tokio::test]
-async fn an_undo_shows_its_changes_and_makes_them_only_when_asked() {
+async fn an_undo_is_a_dry_run_without_yes() {
     let (cluster, client) = start().await;
     let lease = client.grant_lease(0, Duration::from_secs(600)).await.unwrap().value;
     for (key, lease) in [(&b"a/changed"[..], 0), (b"a/leased", lease), (b"a/same", 0), (b"a/\xff\x1b", 0)] {
@@ -140,22 +140,22 @@ async fn an_undo_shows_its_changes_and_makes_them_only_when_asked() {
     for (key, value) in [("a/changed", "new"), ("a/created", "new"), ("a/same", "old"), ("b", "new")] {
         put(&client, key, value, 0).await;
     }
-    let (wrong, words) = (state(&client).await, format!("a/ --prefix --rev {revision}"));
-    let shown = undo(&cluster, &words).await.succeeds();
-    let actions: Vec<_> = shown.out.lines().filter_map(|line| line.split(' ').next()).collect();
-    assert_eq!(actions, ["revert", "delete", "restore", "restore"], "{shown:?}");
+    let (before_undo, args) = (state(&client).await, format!("a/ --prefix --rev {revision}"));
+    let preview = undo(&cluster, &args).await.succeeds();
+    let actions: Vec<_> = preview.out.lines().filter_map(|line| line.split(' ').next()).collect();
+    assert_eq!(actions, ["revert", "delete", "restore", "restore"], "{preview:?}");
     assert!(
-        !shown.out.contains('\x1b') && shown.err.contains(&format!("--yes --as-of {}", revision + 5)),
-        "{shown:?}"
+        !preview.out.contains('\x1b') && preview.err.contains(&format!("--yes --as-of {}", revision + 5)),
+        "{preview:?}"
     );
-    assert_eq!(state(&client).await, wrong);
+    assert_eq!(state(&client).await, before_undo);
 
-    let done = undo(&cluster, &format!("{words} --yes -o json")).await.succeeds();
+    let done = undo(&cluster, &format!("{args} --yes -o json")).await.succeeds();
     assert_eq!(done.out.lines().next(), Some(r#"{"action":"revert","key":"a/changed"}"#));
     assert!(done.err.contains(&format!("--yes --as-of {}", revision + 5)), "{done:?}");
     expected.insert("b".into(), ("new".into(), 0));
     assert_eq!(state(&client).await, expected);
-    assert_eq!(undo(&cluster, &format!("{words} --yes")).await.succeeds().out, "");
+    assert_eq!(undo(&cluster, &format!("{args} --yes")).await.succeeds().out, "");
 
     put(&client, "b\0", "another key", 0).await;
     assert_eq!(undo(&cluster, &format!("b --rev {revision} --yes")).await.succeeds().out, "revert       b\n");
@@ -193,10 +193,10 @@ async fn a_large_undo_overwrites_no_write_of_a_running_client() {
     let value = |number: usize| vec![1; if number % 1000 < 2 { MAX_VALUE_BYTES } else { 10 }];
     let revisions = join_all((0..KEYS).map(|number| put(&client, key(number), value(number), 0))).await;
     let (revision, mut expected) = (revisions.into_iter().max().unwrap(), state(&client).await);
-    let (as_of, is_over) = (delete_prefix(&client).await, AtomicBool::new(false));
+    let (as_of, is_done) = (delete_prefix(&client).await, AtomicBool::new(false));
     let writer = async {
         for number in
-            (0..KEYS).step_by(7).filter(|number| number % 1000 >= 2).take_while(|_| !is_over.load(Relaxed))
+            (0..KEYS).step_by(7).filter(|number| number % 1000 >= 2).take_while(|_| !is_done.load(Relaxed))
         {
             put(&client, key(number), "later", 0).await;
             expected.insert(key(number).into(), ("later".into(), 0));
@@ -204,7 +204,7 @@ async fn a_large_undo_overwrites_no_write_of_a_running_client() {
     };
     let undoing = async {
         undo(&cluster, &format!("a/ --prefix --rev {revision} --as-of {as_of} --yes")).await.succeeds();
-        is_over.store(true, Relaxed);
+        is_done.store(true, Relaxed);
     };
     tokio::join!(writer, undoing);
     assert!(state(&client).await == expected);
@@ -235,15 +235,12 @@ async fn a_key_that_was_written_and_deleted_after_the_mistake_stays_deleted() {
     let as_of = delete_prefix(&client).await;
     put(&client, keys[0], "later", 0).await;
     client.delete(keys[0]).await.unwrap();
-    let words = format!("a/ --prefix --rev {revision} --as-of {as_of}");
-    let preview = undo(&cluster, &words).await;
+    let args = format!("a/ --prefix --rev {revision} --as-of {as_of}");
+    let preview = undo(&cluster, &args).await;
     assert!(preview.err.contains(&format!("1 keys were deleted after revision {as_of}")), "{preview:?}");
-    assert!(follow(&cluster, &preview, "to include them").await.err.contains("planned: restore 2"));
-    for words in [words.clone(), words + " --yes"] {
-        assert_eq!(
-            undo(&cluster, &words).await.succeeds().out,
-            "skip-changed a/again\nrestore      a/kept\n"
-        );
+    assert!(run_suggested(&cluster, &preview, "to include them").await.err.contains("planned: restore 2"));
+    for args in [args.clone(), args + " --yes"] {
+        assert_eq!(undo(&cluster, &args).await.succeeds().out, "skip-changed a/again\nrestore      a/kept\n");
     }
     assert_eq!(state(&client).await.into_keys().collect::<Vec<_>>(), [keys[1]]);
 }
@@ -256,10 +253,10 @@ async fn an_undo_revives_no_key_that_a_running_client_writes_and_deletes() {
     let revisions = join_all((0..KEYS).map(|number| put(&client, key(number), "old", 0))).await;
     let revision = revisions.into_iter().max().unwrap();
     let as_of = delete_prefix(&client).await;
-    let is_over = AtomicBool::new(false);
+    let is_done = AtomicBool::new(false);
     let mut deleted = Vec::new();
     let writer = async {
-        for number in (0..KEYS).map(|step| step * 101 % KEYS).take_while(|_| !is_over.load(Relaxed)) {
+        for number in (0..KEYS).map(|step| step * 101 % KEYS).take_while(|_| !is_done.load(Relaxed)) {
             put(&client, key(number), "later", 0).await;
             client.delete(key(number)).await.unwrap();
             deleted.push(Bytes::from(key(number)));
@@ -267,7 +264,7 @@ async fn an_undo_revives_no_key_that_a_running_client_writes_and_deletes() {
     };
     let undoing = async {
         undo(&cluster, &format!("a/ --prefix --rev {revision} --as-of {as_of} --yes")).await.succeeds();
-        is_over.store(true, Relaxed);
+        is_done.store(true, Relaxed);
     };
     tokio::join!(writer, undoing);
     let found = state(&client).await;
@@ -302,32 +299,36 @@ async fn the_continuous_backup_undoes_what_the_history_no_longer_has() {
     let (cluster, client) = start_with_backup().await;
     let target = cluster.scratch().join("target").to_string_lossy().into_owned();
     let lease = client.grant_lease(0, Duration::from_secs(600)).await.unwrap().value;
-    let ended = client.grant_lease(0, Duration::from_secs(600)).await.unwrap().value;
-    for (key, lease) in
-        [("a/again", 0), ("a/expired", ended), ("a/leased", lease), ("a/rewritten", 0), ("a/wrong", 0)]
-    {
+    let revoked_lease = client.grant_lease(0, Duration::from_secs(600)).await.unwrap().value;
+    for (key, lease) in [
+        ("a/again", 0),
+        ("a/expired", revoked_lease),
+        ("a/leased", lease),
+        ("a/rewritten", 0),
+        ("a/wrong", 0),
+    ] {
         put(&client, key, "old", lease).await;
     }
-    let moment = humantime::format_rfc3339_millis(SystemTime::now());
+    let restore_point = humantime::format_rfc3339_millis(SystemTime::now());
     tokio::time::sleep(Duration::from_millis(2)).await;
     delete_prefix(&client).await;
     let as_of = put(&client, "a/wrong", "wrong", 0).await;
-    client.revoke_lease(ended).await.unwrap();
+    client.revoke_lease(revoked_lease).await.unwrap();
     for key in ["a/again", "a/new", "a/rewritten"] {
         put(&client, key, "later", 0).await;
     }
     let last = client.delete("a/again").await.unwrap().revision;
     client.compact(last).await.unwrap();
     let mut expected = state(&client).await;
-    let words = format!("a/ --prefix --to-time {moment}");
-    let shown = undo(&cluster, &words).await.succeeds();
-    assert!(shown.err.contains("planned: restore 1, skip-expired 1, skip-changed 4"), "{shown:?}");
+    let args = format!("a/ --prefix --to-time {restore_point}");
+    let preview = undo(&cluster, &args).await.succeeds();
+    assert!(preview.err.contains("planned: restore 1, skip-expired 1, skip-changed 4"), "{preview:?}");
     assert_eq!(state(&client).await, expected);
 
-    apply(&cluster, &shown).await;
+    apply(&cluster, &preview).await;
     expected.insert("a/leased".into(), ("old".into(), lease));
     assert_eq!(state(&client).await, expected);
-    undo(&cluster, &format!("{words} --as-of {as_of} --yes --from {target}")).await.succeeds();
+    undo(&cluster, &format!("{args} --as-of {as_of} --yes --from {target}")).await.succeeds();
     expected.insert("a/wrong".into(), ("old".into(), 0));
     assert_eq!(state(&client).await, expected);
     undo(&cluster, "a/ --prefix --to-time 2001-01-01T00:00Z --yes")
@@ -343,7 +344,7 @@ async fn an_undo_on_older_disks_uses_their_history_and_keeps_the_writes_before_t
     let older = cluster.scratch().join("older");
     let dir = cluster.nodes[0].dir.clone();
     cluster.nodes[0].start_with(&["--backup-to", &target]);
-    cluster.nodes[0].says("stored a full backup").await;
+    cluster.nodes[0].wait_for_log("stored a full backup").await;
     put(&cluster.client(), "a/key", "first", 0).await;
     assert!(cluster.nodes[0].terminate().await.success());
     assert!(Command::new("cp").arg("-a").args([&dir, &older]).status().unwrap().success());
@@ -356,17 +357,17 @@ async fn an_undo_on_older_disks_uses_their_history_and_keeps_the_writes_before_t
     std::fs::rename(&older, &dir).unwrap();
 
     cluster.nodes[0].start();
-    cluster.nodes[0].says("another history of this cluster").await;
+    cluster.nodes[0].wait_for_log("another history of this cluster").await;
     let client = cluster.client();
-    let moment = put(&client, "b", "", 0).await;
+    let restore_point = put(&client, "b", "", 0).await;
     put(&client, "a/key", "last", 0).await;
     let expected = state(&client).await;
     let created = put(&client, "a/new", "", 0).await;
     delete_prefix(&client).await;
-    let planned = undo(&cluster, &format!("a/ --prefix --to-revision {moment}")).await;
-    let later = follow(&cluster, &planned, "to include the newer keys").await.succeeds();
+    let planned = undo(&cluster, &format!("a/ --prefix --to-revision {restore_point}")).await;
+    let later = run_suggested(&cluster, &planned, "to include the newer keys").await.succeeds();
     assert_eq!(later.out, "restore      a/key\nrestore      a/new\n");
-    let done = undo(&cluster, &format!("a/ --prefix --to-revision {moment} --yes")).await.succeeds();
+    let done = undo(&cluster, &format!("a/ --prefix --to-revision {restore_point} --yes")).await.succeeds();
     assert_eq!(state(&client).await, expected);
     assert!(done.err.contains(&format!("that it deleted, use --to-revision {created}")), "{done:?}");
 }
@@ -381,8 +382,10 @@ async fn the_printed_commands_lead_from_a_compacted_revision_to_the_restored_key
     compact(&client).await;
     let refused = undo(&cluster, &format!(r"--rev {revision} -- $'-it\'s \xff/'")).await;
     assert_eq!(refused.code, Some(3), "{refused:?}");
-    let without_prefix = follow(&cluster, &refused, "to undo from the continuous backup").await.succeeds();
-    apply(&cluster, &follow(&cluster, &without_prefix, "to include all keys with this prefix").await).await;
+    let without_prefix =
+        run_suggested(&cluster, &refused, "to undo from the continuous backup").await.succeeds();
+    apply(&cluster, &run_suggested(&cluster, &without_prefix, "to include all keys with this prefix").await)
+        .await;
     assert_eq!(state(&client).await, expected);
 }
 
@@ -391,10 +394,10 @@ async fn an_undo_refuses_another_cluster_and_warns_about_kubernetes_keys() {
     let (cluster, client) = start().await;
     let revision = put(&client, "a/pod", "k8s\0", 0).await;
     delete_prefix(&client).await;
-    let words = format!("a/ --prefix --rev {revision} --yes");
-    undo(&cluster, &format!("{words} --cluster-id 1234")).await.fails(4, &["expected 1234"]);
+    let args = format!("a/ --prefix --rev {revision} --yes");
+    undo(&cluster, &format!("{args} --cluster-id 1234")).await.fails(4, &["expected 1234"]);
     assert!(state(&client).await.is_empty());
-    let id = cluster.led().await.cluster_id.unwrap();
-    let done = undo(&cluster, &format!("{words} --yes --cluster-id {id}")).await.succeeds();
+    let id = cluster.leader_status().await.cluster_id.unwrap();
+    let done = undo(&cluster, &format!("{args} --yes --cluster-id {id}")).await.succeeds();
     assert!(done.err.contains("done: restore 1") && done.err.contains("--namespace NAME"), "{done:?}");
 }

@@ -12,7 +12,7 @@ use kv_client::grpc::{Grpc, GrpcError};
 use kv_client::protocol::{Credentials, Refusal};
 use kv_client::{Cause, Client, Error, Options, Problem, TcpConnector};
 
-use crate::cluster::{Cluster, PATIENCE, eventually, kvctl};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, eventually, kvctl};
 use crate::http::{calls, exchange, request};
 use crate::raw;
 
@@ -25,7 +25,7 @@ fn credentials(user: &str) -> Credentials {
 }
 
 /// The arguments with which `kvctl` logs in as this user.
-pub(crate) fn login(cluster: &Cluster, user: &str) -> [String; 4] {
+pub(crate) fn login_args(cluster: &Cluster, user: &str) -> [String; 4] {
     let file = cluster.scratch().join(format!("{user}.password"));
     fs::write(&file, password(user)).expect("the test owns the directory");
     ["--user".to_owned(), user.to_owned(), "--password-file".to_owned(), file.display().to_string()]
@@ -48,16 +48,16 @@ fn add_user(cluster: &Cluster, name: &str, roles: &str, login: &[String]) {
     if !roles.is_empty() {
         command.args(["--role", roles]);
     }
-    let mut added = command.stdin(Stdio::piped()).spawn().expect("kvctl starts");
-    let input = added.stdin.take().expect("it is piped");
+    let mut child = command.stdin(Stdio::piped()).spawn().expect("kvctl starts");
+    let input = child.stdin.take().expect("it is piped");
     writeln!(&input, "{}", password(name)).expect("kvctl reads the password");
     drop(input);
-    assert!(added.wait().expect("kvctl ends").success());
+    assert!(child.wait().expect("kvctl ends").success());
 }
 
 /// Enables access control, with the users `root` and `ann`. `ann` may use the keys that start with `app/`,
 /// and read the key `shared`.
-pub(crate) async fn protect(cluster: &Cluster) -> [String; 4] {
+pub(crate) async fn enable_auth(cluster: &Cluster) -> [String; 4] {
     add_user(cluster, "root", "root", &[]);
     for arguments in [
         &["role", "add", "app"][..],
@@ -67,13 +67,13 @@ pub(crate) async fn protect(cluster: &Cluster) -> [String; 4] {
     ] {
         cluster.kvctl(arguments).await.succeeds();
     }
-    let root = login(cluster, "root");
+    let root = login_args(cluster, "root");
     add_user(cluster, "ann", "app", &root);
     root
 }
 
 #[track_caller]
-fn refused<T: std::fmt::Debug>(result: Result<T, Error>, expected: AccessError) {
+fn assert_refused<T: std::fmt::Debug>(result: Result<T, Error>, expected: AccessError) {
     match &result {
         Err(Error::NotApplied(Cause::Refused(node))) => match node.problem {
             Problem::Refused(Refusal::Access(found)) => assert_eq!(found, expected),
@@ -87,34 +87,34 @@ fn refused<T: std::fmt::Debug>(result: Result<T, Error>, expected: AccessError) 
 async fn a_user_can_use_only_the_keys_of_its_roles() {
     let cluster = Cluster::start(3);
     cluster.leader().await;
-    let before = client(&cluster, None);
-    before.put("secret", "1").await.unwrap();
-    let root = protect(&cluster).await;
+    let anonymous = client(&cluster, None);
+    anonymous.put("secret", "1").await.unwrap();
+    let root = enable_auth(&cluster).await;
     // A connection that was opened before access control was enabled loses its rights, too.
-    refused(before.put("secret", "2").await, AccessError::NoUser);
-    refused(before.get("secret").await, AccessError::NoUser);
+    assert_refused(anonymous.put("secret", "2").await, AccessError::NoUser);
+    assert_refused(anonymous.get("secret").await, AccessError::NoUser);
 
     let ann = client(&cluster, Some("ann"));
     ann.put("app/1", "x").await.unwrap();
     assert_eq!(ann.get("app/1").await.unwrap().value.unwrap().bytes, "x");
     assert_eq!(ann.get("shared").await.unwrap().value, None);
-    refused(ann.get("secret").await, AccessError::Denied);
-    refused(ann.put("shared", "x").await, AccessError::Denied);
-    refused(ann.prefix("").next_page().await, AccessError::Denied);
-    let lease = client(&cluster, Some("root")).lease(PATIENCE).await.unwrap();
+    assert_refused(ann.get("secret").await, AccessError::Denied);
+    assert_refused(ann.put("shared", "x").await, AccessError::Denied);
+    assert_refused(ann.prefix("").next_page().await, AccessError::Denied);
+    let lease = client(&cluster, Some("root")).lease(WAIT_TIMEOUT).await.unwrap();
     lease.put("lock", "").await.unwrap();
-    refused(ann.renew_lease(lease.id()).await, AccessError::Denied);
-    refused(ann.compact(2).await, AccessError::Denied);
-    refused(ann.move_leader(None).await, AccessError::Denied);
-    refused(ann.watch("secret").next().await, AccessError::Denied);
+    assert_refused(ann.renew_lease(lease.id()).await, AccessError::Denied);
+    assert_refused(ann.compact(2).await, AccessError::Denied);
+    assert_refused(ann.move_leader(None).await, AccessError::Denied);
+    assert_refused(ann.watch("secret").next().await, AccessError::Denied);
     assert_eq!(ann.access().await.unwrap().users, [("ann".to_owned(), vec!["app".to_owned()])]);
 
     // A password change logs the user out. The client knows only the old password, so it cannot log in again.
     let mut command = kvctl();
     command.args(["-e", &cluster.nodes[1].client, "--timeout", "20s", "user", "passwd", "ann"]).args(&root);
-    let mut changed = command.stdin(Stdio::piped()).spawn().unwrap();
-    changed.stdin.take().unwrap().write_all(b"another\n").unwrap();
-    assert!(changed.wait().unwrap().success());
+    let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
+    child.stdin.take().unwrap().write_all(b"another\n").unwrap();
+    assert!(child.wait().unwrap().success());
     assert!(matches!(ann.put("app/1", "y").await, Err(Error::NotApplied(Cause::Refused(_)))));
 
     cluster.kvctl(&["get", "secret"]).await.fails(7, &["requires authentication", "--user NAME"]);
@@ -130,7 +130,7 @@ async fn users_survive_restarts_and_followers_forward_their_requests() {
     for flags in [&["--snapshot-every", "5"][..], &[]] {
         let mut cluster = Cluster::start_with(3, flags);
         cluster.leader().await;
-        protect(&cluster).await;
+        enable_auth(&cluster).await;
         for node in &mut cluster.nodes {
             node.kill();
             node.start();
@@ -145,7 +145,7 @@ async fn users_survive_restarts_and_followers_forward_their_requests() {
             };
             let ann = Client::new([&node.client], options).unwrap().with_deadline(Duration::from_secs(20));
             ann.put("app/2", "x").await.unwrap();
-            refused(ann.put("secret", "x").await, AccessError::Denied);
+            assert_refused(ann.put("secret", "x").await, AccessError::Denied);
         }
         // The nodes authenticate to each other, for example to collect the state of the cluster.
         let page = get(&cluster.nodes[0].client, "/ui/cluster", Some("ann")).await;
@@ -161,26 +161,26 @@ async fn users_survive_restarts_and_followers_forward_their_requests() {
 
 /// Requests a page with the name and the password of a user.
 async fn get(address: &str, path: &str, user: Option<&str>) -> String {
-    let login = user.map_or_else(String::new, |user| {
+    let auth_header = user.map_or_else(String::new, |user| {
         let text = BASE64_STANDARD.encode(format!("{user}:{}", password(user)));
         format!("authorization: Basic {text}\r\n")
     });
-    exchange(&TcpConnector, address, &request("GET", path, login.as_bytes(), &[]), PATIENCE).await
+    exchange(&TcpConnector, address, &request("GET", path, auth_header.as_bytes(), &[]), WAIT_TIMEOUT).await
 }
 
 /// Logs in with the etcd API.
 pub(crate) async fn token(cluster: &Cluster, user: &str) -> String {
     let body = serde_json::json!({ "name": user, "password": password(user) }).to_string();
     let login = request("POST", "/v3/auth/authenticate", &[], body.as_bytes());
-    let answer = exchange(&TcpConnector, &cluster.nodes[0].client, &login, PATIENCE).await;
-    answer.split('"').skip_while(|part| *part != "token").nth(2).expect("the password is right").to_owned()
+    let response = exchange(&TcpConnector, &cluster.nodes[0].client, &login, WAIT_TIMEOUT).await;
+    response.split('"').skip_while(|part| *part != "token").nth(2).expect("the password is right").to_owned()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pages_need_a_user_except_for_the_health_of_the_node() {
     let cluster = Cluster::start(1);
     cluster.leader().await;
-    let root = protect(&cluster).await;
+    let root = enable_auth(&cluster).await;
     let address = &cluster.nodes[0].client;
     for (path, user, status) in [
         ("/livez", None, 200),
@@ -213,7 +213,7 @@ async fn a_client_logs_in_again_after_access_control_was_enabled() {
     cluster.leader().await;
     let ann = client(&cluster, Some("ann"));
     ann.put("app/1", "before").await.unwrap();
-    protect(&cluster).await;
+    enable_auth(&cluster).await;
     // The client connected before the user `ann` existed, so it must now log in again by itself.
     let write = async || ann.put("app/1", "after").await.ok();
     eventually("that the client logs in", write).await;
@@ -223,12 +223,12 @@ async fn a_client_logs_in_again_after_access_control_was_enabled() {
 async fn every_kind_of_request_needs_a_login() {
     let cluster = Cluster::start(1);
     cluster.leader().await;
-    protect(&cluster).await;
+    enable_auth(&cluster).await;
     let address = &cluster.nodes[0].client;
     let mut native = raw::Client::connect(address);
     for (body, tail) in raw::every_request() {
         assert_eq!(
-            native.ask_with(body.clone(), &tail, 0),
+            native.call_with_payload(body.clone(), &tail, 0),
             Err(Refusal::Access(AccessError::NoUser)),
             "{body:?}"
         );
@@ -237,12 +237,13 @@ async fn every_kind_of_request_needs_a_login() {
     for (json, path) in calls() {
         let expected =
             if path.ends_with("/Authenticate") { "authentication failed" } else { "user name is empty" };
-        let answer = exchange(&TcpConnector, address, &request("POST", &json, &[], b"{}"), PATIENCE).await;
-        assert!(answer.contains(expected), "{json}: {answer}");
-        let answer = grpc.call::<(), ()>(path, &()).await;
+        let response =
+            exchange(&TcpConnector, address, &request("POST", &json, &[], b"{}"), WAIT_TIMEOUT).await;
+        assert!(response.contains(expected), "{json}: {response}");
+        let response = grpc.call::<(), ()>(path, &()).await;
         assert!(
-            matches!(&answer, Err(GrpcError::Status { text, .. }) if text.contains(expected)),
-            "{path}: {answer:?}"
+            matches!(&response, Err(GrpcError::Status { text, .. }) if text.contains(expected)),
+            "{path}: {response:?}"
         );
     }
 }
@@ -251,7 +252,7 @@ async fn every_kind_of_request_needs_a_login() {
 async fn enabling_access_control_again_ends_the_connections_with_stolen_tokens() {
     let cluster = Cluster::start(1);
     cluster.leader().await;
-    protect(&cluster).await;
+    enable_auth(&cluster).await;
     let credentials = Some(Credentials::Token(Secret(token(&cluster, "ann").await)));
     let thief =
         Client::new([&cluster.nodes[0].client], Options { credentials, ..Options::default() }).unwrap();
@@ -266,7 +267,7 @@ async fn enabling_access_control_again_ends_the_connections_with_stolen_tokens()
 async fn a_node_that_restarts_without_a_leader_still_requires_a_login() {
     let mut cluster = Cluster::start(3);
     cluster.leader().await;
-    protect(&cluster).await;
+    enable_auth(&cluster).await;
     let (root, address) = (client(&cluster, Some("root")), cluster.nodes[0].client.clone());
     let is_saved = async || (root.status(&address).await.ok()?.log.snapshot_index > 0).then_some(());
     eventually("a snapshot with the users", is_saved).await;
@@ -283,10 +284,10 @@ async fn a_node_that_restarts_without_a_leader_still_requires_a_login() {
 /// A backup must not contain the key that signs login tokens. To search for the key, the test tries to
 /// reproduce a real token's signature with each 32-byte window of the backup file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_cannot_create_tokens() {
+async fn a_backup_omits_the_token_signing_key() {
     let cluster = Cluster::start(1);
     cluster.leader().await;
-    let root = protect(&cluster).await;
+    let root = enable_auth(&cluster).await;
     let token = token(&cluster, "root").await;
     let (user, signature) = token.split_once('.').unwrap();
     let signed = kv_client::protocol::encode_head(&(u64::from_str_radix(user, 16).unwrap(), "root"));

@@ -9,14 +9,14 @@ use kv_client::{Cause, Client, Error, Problem, Update};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::{Cluster, PATIENCE, kvctl, number};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, env_number, kvctl};
 use crate::load::Load;
 use crate::slow;
 
-const SOON: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 async fn next(watch: &mut kv_client::Watch) -> Update {
-    timeout(SOON, watch.next()).await.expect("a change arrives soon").expect("the watch continues")
+    timeout(TIMEOUT, watch.next()).await.expect("a change arrives soon").expect("the watch continues")
 }
 
 /// Returns the keys of an update, with a minus sign before each deleted key.
@@ -33,11 +33,11 @@ async fn timed_a_watch_returns_past_and_new_changes_of_its_keys_only() {
     let client = cluster.client();
     let first = client.put("a/1", "old").await.unwrap().revision;
     client.put("b", "other").await.unwrap();
-    let many = Transaction::of(Operation::put(b"a/2", b"v")).then(Operation::delete(b"a/1"));
-    client.transaction(many.then(Operation::put(b"c", b"v"))).await.unwrap();
+    let transaction = Transaction::of(Operation::put(b"a/2", b"v")).then(Operation::delete(b"a/1"));
+    client.transaction(transaction.then(Operation::put(b"c", b"v"))).await.unwrap();
     for at in 0..3 {
-        let through = cluster.client_through(&[at]);
-        let mut watch = through.watch_prefix("a/").since(first).with_previous();
+        let node_client = cluster.client_through(&[at]);
+        let mut watch = node_client.watch_prefix("a/").since(first).with_previous();
         let update = next(&mut watch).await;
         assert_eq!((keys(&update), update.revision), (vec!["a/1".to_owned()], first));
         let update = next(&mut watch).await;
@@ -60,13 +60,13 @@ async fn timed_a_watch_returns_past_and_new_changes_of_its_keys_only() {
         assert_eq!((keys(&update), update.revision), (vec![key], revision));
         client.delete(format!("a/new{at}")).await.unwrap();
         client.delete_range(Keys::One(b"nothing")).await.unwrap();
-        let mut deletes = through.watch(format!("a/new{at}")).since(first).only_deletes();
+        let mut deletes = node_client.watch(format!("a/new{at}")).since(first).only_deletes();
         assert_eq!(next(&mut deletes).await.revision, revision + 1);
     }
 }
 
 #[tokio::test]
-async fn timed_a_revision_that_is_longer_than_an_answer_arrives_whole() {
+async fn timed_a_revision_larger_than_one_response_arrives_as_one_update() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
     let value = vec![b'x'; 1000];
@@ -91,7 +91,7 @@ async fn timed_a_watch_of_a_compacted_revision_fails_with_the_oldest_one() {
         client.put("k", "v").await.unwrap();
     }
     client.compact(4).await.unwrap();
-    let error = timeout(SOON, client.watch("k").since(3).next()).await.unwrap().unwrap_err();
+    let error = timeout(TIMEOUT, client.watch("k").since(3).next()).await.unwrap().unwrap_err();
     let Error::NotApplied(Cause::Refused(failure)) = &error else { panic!("{error}") };
     assert!(
         matches!(failure.problem, Problem::Refused(Refusal::Compacted { wanted: 3, oldest: 4 })),
@@ -107,7 +107,7 @@ async fn timed_a_started_watch_returns_later_changes_and_reports_its_progress() 
     client.put("k", "before").await.unwrap();
     let mut updates = client.watch("k").start().await.unwrap().into_stream();
     let revision = client.put("k", "after").await.unwrap().revision;
-    assert_eq!(timeout(SOON, updates.try_next()).await.unwrap().unwrap().unwrap().revision, revision);
+    assert_eq!(timeout(TIMEOUT, updates.try_next()).await.unwrap().unwrap().unwrap().revision, revision);
     assert_eq!(
         next(&mut client.watch("other").with_progress()).await,
         Update { revision, changes: Vec::new() }
@@ -122,13 +122,13 @@ async fn timed_a_watch_leaves_a_node_whose_disk_hangs() {
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     cluster.settle().await;
     let mut watch = cluster.client_through(&[follower, leader]).watch("k").start().await.unwrap();
-    let Some(_fault) = slow::disk(&cluster.nodes[follower], PATIENCE).await else { return };
+    let Some(_fault) = slow::disk(&cluster.nodes[follower], WAIT_TIMEOUT).await else { return };
     let revision = cluster.client().put("k", "v").await.unwrap().revision;
     assert_eq!(next(&mut watch).await.revision, revision);
 }
 
 #[tokio::test]
-async fn timed_the_command_of_a_watch_gets_values_of_any_length() {
+async fn timed_watch_exec_passes_values_of_any_length() {
     let cluster = Cluster::start(1);
     for length in [1_000_000, 2] {
         cluster.client().put("k", "x".repeat(length)).await.unwrap();
@@ -142,12 +142,12 @@ async fn timed_the_command_of_a_watch_gets_values_of_any_length() {
     let mut watch = watch.kill_on_drop(true).spawn().unwrap();
     let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
     for expected in ["1000000 unset", "2 xx"] {
-        assert_eq!(timeout(SOON, lines.next_line()).await.unwrap().unwrap().as_deref(), Some(expected));
+        assert_eq!(timeout(TIMEOUT, lines.next_line()).await.unwrap().unwrap().as_deref(), Some(expected));
     }
 }
 
 /// Watches all keys until the revision `last`. Returns the revisions of all updates.
-async fn follow(client: Client, last: tokio::sync::watch::Receiver<u64>) -> Vec<u64> {
+async fn collect_revisions(client: Client, last: tokio::sync::watch::Receiver<u64>) -> Vec<u64> {
     let mut watch = client.watch_prefix("").since(2);
     let mut revisions = Vec::new();
     while *last.borrow() == 0 || revisions.last() < Some(&*last.borrow()) {
@@ -160,29 +160,30 @@ async fn follow(client: Client, last: tokio::sync::watch::Receiver<u64>) -> Vec<
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watches_on_all_nodes_miss_nothing_while_leaders_are_killed() {
-    let kills = number("KV_KILLS", 4);
+    let kills = env_number("KV_KILLS", 4);
     let mut cluster = Cluster::start(3);
     cluster.leader().await;
     let (end, last) = tokio::sync::watch::channel(0);
     // Each watch connects first to a different node, and continues at another node if this node
     // fails.
-    let first = |at| (0..3).map(move |next: usize| (at + next) % 3).collect::<Vec<_>>();
-    let followers: Vec<_> =
-        (0..3).map(|at| tokio::spawn(follow(cluster.client_through(&first(at)), last.clone()))).collect();
+    let endpoints_from = |at| (0..3).map(move |next: usize| (at + next) % 3).collect::<Vec<_>>();
+    let watchers: Vec<_> = (0..3)
+        .map(|at| tokio::spawn(collect_revisions(cluster.client_through(&endpoints_from(at)), last.clone())))
+        .collect();
     let load = Load::start(&cluster);
     for _ in 0..kills {
-        load.more(200).await;
+        load.wait_for_writes(200).await;
         let leader = cluster.leader().await;
         cluster.nodes[leader].kill();
-        load.more(200).await;
+        load.wait_for_writes(200).await;
         cluster.nodes[leader].start();
-        cluster.nodes[leader].serves().await;
+        cluster.nodes[leader].wait_for_status().await;
     }
     load.check(&cluster).await;
     let revision = cluster.client().put("end", "").await.unwrap().revision;
     end.send_replace(revision);
-    for follower in followers {
-        let revisions = follower.await.unwrap();
+    for watcher in watchers {
+        let revisions = watcher.await.unwrap();
         assert_eq!(revisions, (2..=revision).collect::<Vec<_>>(), "each revision once and in order");
     }
 }
@@ -191,7 +192,7 @@ async fn watches_on_all_nodes_miss_nothing_while_leaders_are_killed() {
 async fn timed_watches_use_the_other_members_when_the_only_endpoint_has_died() {
     let mut cluster = Cluster::start(3);
     let follower = cluster.follower().await;
-    let client = cluster.nodes[follower].own_client();
+    let client = cluster.nodes[follower].direct_client();
     let early = client.watch("k");
     let revision = client.put("k", "v").await.unwrap().revision;
     cluster.nodes[follower].kill();
@@ -212,7 +213,7 @@ async fn timed_the_requests_of_dropped_watches_do_not_delay_other_watches() {
             tokio::task::yield_now().await;
         }
     }
-    assert_eq!(timeout(SOON / 2, live.next()).await.unwrap().unwrap().revision, revision);
+    assert_eq!(timeout(TIMEOUT / 2, live.next()).await.unwrap().unwrap().revision, revision);
 }
 
 #[tokio::test]

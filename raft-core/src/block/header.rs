@@ -29,11 +29,11 @@ impl BlockHeader {
     /// The number of bytes that [`encode`](Self::encode) appends.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
-        Self::len_with(self.runs.len())
+        Self::len_for_runs(self.runs.len())
     }
 
     /// The encoded length of a header with `runs` term runs.
-    pub(super) const fn len_with(runs: usize) -> usize {
+    pub(super) const fn len_for_runs(runs: usize) -> usize {
         FIXED_BYTES + runs * RUN_BYTES
     }
 
@@ -61,15 +61,15 @@ impl BlockHeader {
     /// # Errors
     /// [`BlockError`]: the header is truncated or violates the block invariant.
     pub fn decode(bytes: &[u8]) -> Result<(Self, usize), BlockError> {
-        let short = |expected| BlockError::TruncatedHeader { found: bytes.len(), expected };
-        let mut fixed = bytes.get(..FIXED_BYTES).ok_or_else(|| short(FIXED_BYTES))?;
+        let truncated = |expected| BlockError::TruncatedHeader { found: bytes.len(), expected };
+        let mut fixed = bytes.get(..FIXED_BYTES).ok_or_else(|| truncated(FIXED_BYTES))?;
         let first = LogIndex(fixed.get_u64_le());
         let (entries, payload_bytes, runs) = (fixed.get_u32_le(), fixed.get_u32_le(), fixed.get_u32_le());
         if runs == 0 || runs > entries {
             return Err(BlockError::Shape { first, entries, runs });
         }
         let len = FIXED_BYTES + runs as usize * RUN_BYTES;
-        let body = bytes.get(FIXED_BYTES..len).ok_or_else(|| short(len))?;
+        let body = bytes.get(FIXED_BYTES..len).ok_or_else(|| truncated(len))?;
         let runs = body
             .chunks_exact(RUN_BYTES)
             .map(|mut run| TermRun { first: LogIndex(run.get_u64_le()), term: Term(run.get_u64_le()) })

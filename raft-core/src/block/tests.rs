@@ -63,24 +63,24 @@ fn a_header_round_trips_and_every_truncation_is_refused() {
 }
 
 #[test]
-fn a_block_that_breaks_the_invariant_is_refused_with_the_place() {
+fn an_invalid_block_is_rejected_with_a_specific_error() {
     let block = two_terms();
     let rebuild = |header: BlockHeader, table: &[u8]| {
         Block::from_parts(header, Bytes::copy_from_slice(table), block.payload().clone())
     };
-    let with = |change: &dyn Fn(&mut BlockHeader)| {
+    let error_with = |change: &dyn Fn(&mut BlockHeader)| {
         let mut header = block.header();
         change(&mut header);
         rebuild(header, block.table()).unwrap_err()
     };
-    assert!(matches!(with(&|h| h.entries = 0), BlockError::Shape { .. }));
-    assert!(matches!(with(&|h| h.runs.clear()), BlockError::Shape { .. }));
-    assert!(matches!(with(&|h| h.first = LogIndex(u64::MAX)), BlockError::Shape { .. }));
-    assert!(matches!(with(&|h| h.runs[1].term = Term(3)), BlockError::Runs { .. }));
-    assert!(matches!(with(&|h| h.runs[1].first = LogIndex(14)), BlockError::Runs { .. }));
-    assert!(matches!(with(&|h| h.runs[0].first = LogIndex(9)), BlockError::Runs { .. }));
-    assert!(matches!(with(&|h| h.entries = 3), BlockError::Length { part: "table", .. }));
-    assert!(matches!(with(&|h| h.payload_bytes = 1), BlockError::Length { part: "payload", .. }));
+    assert!(matches!(error_with(&|h| h.entries = 0), BlockError::Shape { .. }));
+    assert!(matches!(error_with(&|h| h.runs.clear()), BlockError::Shape { .. }));
+    assert!(matches!(error_with(&|h| h.first = LogIndex(u64::MAX)), BlockError::Shape { .. }));
+    assert!(matches!(error_with(&|h| h.runs[1].term = Term(3)), BlockError::Runs { .. }));
+    assert!(matches!(error_with(&|h| h.runs[1].first = LogIndex(14)), BlockError::Runs { .. }));
+    assert!(matches!(error_with(&|h| h.runs[0].first = LogIndex(9)), BlockError::Runs { .. }));
+    assert!(matches!(error_with(&|h| h.entries = 3), BlockError::Length { part: "table", .. }));
+    assert!(matches!(error_with(&|h| h.payload_bytes = 1), BlockError::Length { part: "payload", .. }));
     let mut table = block.table().to_vec();
     table[ROW_BYTES] = 4;
     assert!(matches!(rebuild(block.header(), &table), Err(BlockError::Length { .. })));
@@ -90,11 +90,11 @@ fn a_block_that_breaks_the_invariant_is_refused_with_the_place() {
 }
 
 #[test]
-fn verify_names_the_entry_whose_payload_is_damaged() {
+fn verify_identifies_the_corrupt_entry() {
     let block = two_terms();
     let mut payload = block.payload().to_vec();
     payload[7] ^= 1;
-    let damaged = Block::from_parts(block.header(), block.table().clone(), payload.into()).unwrap();
-    let Err(BlockError::PayloadChecksum { id, .. }) = damaged.verify() else { panic!("damage not detected") };
+    let corrupt = Block::from_parts(block.header(), block.table().clone(), payload.into()).unwrap();
+    let Err(BlockError::PayloadChecksum { id, .. }) = corrupt.verify() else { panic!("damage not detected") };
     assert_eq!(id, EntryId::new(Term(5), LogIndex(12)));
 }

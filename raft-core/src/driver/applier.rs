@@ -20,7 +20,7 @@ const COST_PER_FLUSH: u64 = 1024;
 const BYTES_PER_FLUSH: usize = 1 << 20;
 
 /// Limit on a batch's hidden cost: the work that cost estimates miss when entries read earlier writes of the same batch.
-const HIDDEN_COST: u64 = 4096;
+const MAX_HIDDEN_COST: u64 = 4096;
 
 /// Bytes per cost unit, for reading data that an earlier entry wrote.
 const BYTES_PER_COST: usize = 1024;
@@ -31,21 +31,21 @@ pub(super) struct Applier<M: StateMachine> {
     state: Option<M>,
     /// While a [`StateJob`] is applying entries, holds a copy of the previous state together with those entries.
     copy: Option<(M, Blocks)>,
-    queue: VecDeque<Job>,
+    queue: VecDeque<QueueItem>,
     applied: EntryId,
     replies: Vec<M::Reply>,
     /// The last entry of the newest stored snapshot. A new snapshot is useful only once a later entry is
     /// applied.
-    covered: LogIndex,
+    snapshot_index: LogIndex,
     pub(super) schedule: Schedule,
     /// The bytes of entries that the current call of `Driver::flush` may still apply.
-    budget: usize,
+    bytes_left: usize,
     /// The total cost of entries that the current call of `Driver::flush` may still apply.
     cost_left: u64,
     /// Whether a snapshot was requested, so that it is due regardless of `schedule`.
-    wanted: bool,
+    snapshot_requested: bool,
     /// Whether the last applied entry is a [`EntryKind::SnapshotRequest`] that has no snapshot yet.
-    is_at_request: bool,
+    is_at_snapshot_request: bool,
     /// Whether all entries are applied in jobs, see [`StateMachine::durably_applied`].
     pub(super) is_on_disk: bool,
     /// Whether the on-disk state is ahead of the commit index, as after a restart. The membership at its last entry is
@@ -57,18 +57,18 @@ pub(super) struct Applier<M: StateMachine> {
     /// The view produced by the freeze job, with its last applied entry. The next flush consumes it.
     frozen: Option<(EntryId, Box<dyn SnapshotView>)>,
     /// Pending background reads, each with the entry that it waits for.
-    looks: Vec<(LogIndex, Look<M>)>,
+    background_reads: Vec<(LogIndex, Look<M>)>,
     /// Whether the last job ran background reads. If so, entries take priority next, so that reads cannot starve them.
-    has_looked: bool,
+    last_job_was_read: bool,
 }
 
-enum Job {
+enum QueueItem {
     Apply(Blocks),
     Restore(EntryId, Option<Box<dyn io::Read + Send>>),
 }
 
 /// Applied entries and their replies.
-type Replied<M> = (Blocks, Vec<<M as StateMachine>::Reply>);
+type AppliedBatch<M> = (Blocks, Vec<<M as StateMachine>::Reply>);
 
 impl<M: StateMachine> fmt::Debug for Applier<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -86,47 +86,47 @@ impl<M: StateMachine> Applier<M> {
             queue: VecDeque::new(),
             applied,
             replies: Vec::new(),
-            covered: snapshot.index,
+            snapshot_index: snapshot.index,
             schedule,
-            budget: 0,
+            bytes_left: 0,
             cost_left: 0,
-            wanted: false,
-            is_at_request: false,
+            snapshot_requested: false,
+            is_at_snapshot_request: false,
             is_on_disk: on_disk.is_some(),
             is_ahead_of_log: applied != snapshot,
             freezes_in_background: false,
             to_freeze: None,
             frozen: None,
-            looks: Vec::new(),
-            has_looked: false,
+            background_reads: Vec::new(),
+            last_job_was_read: false,
         }
     }
 
     pub(super) fn push(&mut self, blocks: Blocks) {
-        self.queue.push_back(Job::Apply(blocks));
+        self.queue.push_back(QueueItem::Apply(blocks));
     }
 
     /// Queues the loading of a snapshot, which replaces the state. The snapshot covers all entries that are
     /// still queued, so this method discards them.
     pub(super) fn push_restore(&mut self, at: EntryId, reader: Option<Box<dyn io::Read + Send>>) {
         self.queue.clear();
-        self.queue.push_back(Job::Restore(at, reader));
+        self.queue.push_back(QueueItem::Restore(at, reader));
     }
 
-    pub(super) fn push_look(&mut self, at: LogIndex, look: Look<M>) {
+    pub(super) fn push_read(&mut self, at: LogIndex, read: Look<M>) {
         // If `at` is already applied, store index 0 so that the read does not pause applying. Otherwise reads could
         // starve writes.
-        self.looks.push((if at > self.applied.index { at } else { LogIndex::ZERO }, look));
+        self.background_reads.push((if at > self.applied.index { at } else { LogIndex::ZERO }, read));
     }
 
     /// Sets the last entry of the newest stored snapshot.
-    pub(super) const fn covered_through(&mut self, index: LogIndex) {
-        self.covered = index;
+    pub(super) const fn set_snapshot_index(&mut self, index: LogIndex) {
+        self.snapshot_index = index;
     }
 
     /// Resets the *budget*: the bytes and the cost of the entries that one flush may apply.
-    pub(super) const fn grant_budget(&mut self) {
-        self.budget = BYTES_PER_FLUSH;
+    pub(super) const fn reset_budget(&mut self) {
+        self.bytes_left = BYTES_PER_FLUSH;
         self.cost_left = COST_PER_FLUSH;
     }
 
@@ -140,32 +140,34 @@ impl<M: StateMachine> Applier<M> {
         while !self.is_on_disk && self.has_work() && self.has_budget() && !self.must_pause() {
             let boundary = self.boundary();
             let Some(state) = &mut self.state else { break };
-            let Some(Job::Apply(blocks)) = self.queue.pop_front_if(|job| matches!(job, Job::Apply(_))) else {
+            let Some(QueueItem::Apply(blocks)) =
+                self.queue.pop_front_if(|job| matches!(job, QueueItem::Apply(_)))
+            else {
                 break;
             };
             let excluded = first_excluded(state, &blocks, boundary, &mut self.cost_left);
             let boundary = excluded.map_or(boundary, LogIndex::prev);
-            let (now, later) = match blocks.last() {
+            let (batch, rest) = match blocks.last() {
                 Some(block) if block.last_index() > boundary => split(blocks, boundary),
                 _ => (blocks, Blocks::new()),
             };
-            if !later.is_empty() {
-                self.queue.push_front(Job::Apply(later));
+            if !rest.is_empty() {
+                self.queue.push_front(QueueItem::Apply(rest));
             }
-            if now.is_empty() && excluded.is_some() {
+            if batch.is_empty() && excluded.is_some() {
                 break;
             }
-            let Some(last) = now.last().map(Block::last_id) else { continue };
-            let bytes = now.iter().map(Block::encoded_bytes).sum();
+            let Some(last) = batch.last().map(Block::last_id) else { continue };
+            let bytes = batch.iter().map(Block::encoded_bytes).sum();
             state
-                .apply(&now, &mut self.replies)
+                .apply(&batch, &mut self.replies)
                 .map_err(|reason| Halt::StateMachineFailed { id: last, reason: Arc::from(reason) })?;
-            let expected: usize = now.iter().map(Block::entry_count).sum();
-            check_count(last, expected, self.replies.len())?;
-            on_replies(&now, &mut self.replies);
+            let expected: usize = batch.iter().map(Block::entry_count).sum();
+            check_reply_count(last, expected, self.replies.len())?;
+            on_replies(&batch, &mut self.replies);
             self.advance_to(last);
-            self.record(&now);
-            self.budget = self.budget.saturating_sub(bytes);
+            self.record(&batch);
+            self.bytes_left = self.bytes_left.saturating_sub(bytes);
         }
         Ok((self.applied != before).then_some(self.applied.index))
     }
@@ -182,78 +184,79 @@ impl<M: StateMachine> Applier<M> {
 
     /// Updates the snapshot schedule after `blocks` were applied.
     fn record(&mut self, blocks: &[Block]) {
-        self.schedule.applied(payload_bytes(blocks));
-        self.is_at_request = blocks.last().is_some_and(Block::ends_with_snapshot_request);
+        self.schedule.on_applied(payload_bytes(blocks));
+        self.is_at_snapshot_request = blocks.last().is_some_and(Block::ends_with_snapshot_request);
     }
 
     fn has_budget(&self) -> bool {
-        self.budget > 0 && self.cost_left > 0
+        self.bytes_left > 0 && self.cost_left > 0
     }
 
     /// The last index that the next batch may apply. If a snapshot is about to become due, the batch stops at the next
     /// aligned index, where the snapshot can be taken. It also stops at the entry that a background read waits for.
     fn boundary(&self) -> LogIndex {
-        let blocks = if let Some(Job::Apply(blocks)) = self.queue.front() { &blocks[..] } else { &[] };
+        let blocks = if let Some(QueueItem::Apply(blocks)) = self.queue.front() { &blocks[..] } else { &[] };
         // An on-disk state pays one fsync per batch, so extend the batch over all blocks that cannot trigger a snapshot.
         let (mut parts, mut bytes) = (blocks.chunks(if self.is_on_disk { 1 } else { usize::MAX }), 0);
         let snapshot = parts.find_map(|part| {
             bytes += payload_bytes(part);
             self.schedule.next_stop(part[0].first_index().prev(), bytes)
         });
-        let looks = self.looks.iter().map(|(at, _)| *at).filter(|at| *at > self.applied.index);
-        looks.chain(snapshot).min().unwrap_or(LogIndex(u64::MAX))
+        let background_reads =
+            self.background_reads.iter().map(|(at, _)| *at).filter(|at| *at > self.applied.index);
+        background_reads.chain(snapshot).min().unwrap_or(LogIndex(u64::MAX))
     }
 
     /// Whether applying must pause because a snapshot or background read needs the state at the current index.
     fn must_pause(&self) -> bool {
         let is_here = |(at, _): &(LogIndex, _)| *at == self.applied.index && *at > LogIndex::ZERO;
-        self.is_snapshot_due() || self.looks.iter().any(is_here)
+        self.is_snapshot_due() || self.background_reads.iter().any(is_here)
     }
 
     fn is_snapshot_due(&self) -> bool {
-        let is_scheduled =
-            self.schedule.creating().is_none() && (self.wanted || self.schedule.is_due(self.applied.index));
+        let is_scheduled = self.schedule.creating().is_none()
+            && (self.snapshot_requested || self.schedule.is_due(self.applied.index));
         // Honor a leader's request even while an earlier snapshot is being written, because all members must take the
         // requested snapshot at the same entry.
-        (is_scheduled || self.is_at_request) && self.could_snapshot()
+        (is_scheduled || self.is_at_snapshot_request) && self.could_snapshot()
     }
 
     /// Whether a snapshot is possible and useful now. A new snapshot is not useful if a snapshot from a
     /// leader already covers the applied state.
     const fn could_snapshot(&self) -> bool {
-        self.state.is_some() && !self.is_ahead_of_log && self.applied.index.0 > self.covered.0
+        self.state.is_some() && !self.is_ahead_of_log && self.applied.index.0 > self.snapshot_index.0
     }
 
     /// Requests a snapshot at the next opportunity. Does nothing if the newest snapshot already covers the
     /// applied state.
     pub(super) const fn want_snapshot(&mut self) {
-        self.wanted |= self.could_cover(self.applied.index);
+        self.snapshot_requested |= self.could_cover(self.applied.index);
     }
 
     /// Whether a snapshot that starts now would be the first one to cover the entry at `index`.
     pub(super) const fn could_cover(&self, index: LogIndex) -> bool {
         let taken = match self.schedule.creating() {
             Some(last) => last,
-            None => self.covered,
+            None => self.snapshot_index,
         };
         taken.0 < index.0 && index.0 <= self.applied.index.0
     }
 
     /// Whether this node or a leader has requested a snapshot.
     pub(super) const fn wants_snapshot(&self) -> bool {
-        self.wanted || self.is_at_request
+        self.snapshot_requested || self.is_at_snapshot_request
     }
 
-    /// If a snapshot is due, returns its metadata and an immutable view of the state. `describe` builds the metadata from
+    /// If a snapshot is due, returns its metadata and an immutable view of the state. `make_meta` builds the metadata from
     /// the last applied entry. When freezing in the background, returns `None` until the freeze job finishes.
     pub(super) fn freeze_if_due(
         &mut self,
-        describe: impl FnOnce(EntryId) -> SnapshotMeta,
+        make_meta: impl FnOnce(EntryId) -> SnapshotMeta,
     ) -> Option<(SnapshotMeta, Box<dyn SnapshotView>)> {
         if !self.is_snapshot_due() {
             return None;
         }
-        let (state, meta) = (self.state.as_ref()?, describe(self.applied));
+        let (state, meta) = (self.state.as_ref()?, make_meta(self.applied));
         let view = match self.frozen.take_if(|(at, _)| *at == self.applied) {
             Some((_, view)) => view,
             None if self.freezes_in_background => {
@@ -262,13 +265,13 @@ impl<M: StateMachine> Applier<M> {
             }
             None => freeze(state, &meta),
         };
-        (self.wanted, self.is_at_request) = (false, false);
-        self.schedule.frozen(self.applied.index);
+        (self.snapshot_requested, self.is_at_snapshot_request) = (false, false);
+        self.schedule.on_frozen(self.applied.index);
         Some((meta, view))
     }
 
     /// Takes a frozen view that went unused because a snapshot from the leader superseded it.
-    pub(super) fn take_useless_view(&mut self) -> Option<Box<dyn SnapshotView>> {
+    pub(super) fn take_superseded_view(&mut self) -> Option<Box<dyn SnapshotView>> {
         self.frozen.take().map(|(_, view)| view)
     }
 
@@ -278,45 +281,45 @@ impl<M: StateMachine> Applier<M> {
         self.state.as_ref()?;
         let (at, work) = if self.is_snapshot_due() {
             (self.applied, Work::Freeze(to_freeze?))
-        } else if self.has_looked && !self.must_pause() {
-            self.next_change().or_else(|| self.due_looks())?
+        } else if self.last_job_was_read && !self.must_pause() {
+            self.take_slow_work().or_else(|| self.take_due_reads())?
         } else {
-            self.due_looks().or_else(|| self.next_change())?
+            self.take_due_reads().or_else(|| self.take_slow_work())?
         };
-        self.has_looked = matches!(work, Work::Look(_));
+        self.last_job_was_read = matches!(work, Work::Read(_));
         Some(StateJob { state: self.state.take()?, at, work })
     }
 
-    fn due_looks(&mut self) -> Option<(EntryId, Work<M>)> {
-        let due = self.looks.extract_if(.., |(at, _)| *at <= self.applied.index);
-        let looks: Vec<_> = due.map(|(_, look)| look).collect();
-        (!looks.is_empty()).then_some((self.applied, Work::Look(looks)))
+    fn take_due_reads(&mut self) -> Option<(EntryId, Work<M>)> {
+        let due = self.background_reads.extract_if(.., |(at, _)| *at <= self.applied.index);
+        let background_reads: Vec<_> = due.map(|(_, read)| read).collect();
+        (!background_reads.is_empty()).then_some((self.applied, Work::Read(background_reads)))
     }
 
     /// Dequeues the next item if it needs a job: a snapshot, an expensive entry, or any entries for an on-disk state.
-    fn next_change(&mut self) -> Option<(EntryId, Work<M>)> {
+    fn take_slow_work(&mut self) -> Option<(EntryId, Work<M>)> {
         if self.is_deferred() {
             return None;
         }
         let last = if self.is_on_disk { self.merge_batches() } else { self.applied.index.next() };
         let state = self.state.as_ref()?;
-        let takes_long = |job: &mut Job| match job {
-            Job::Restore(..) => true,
-            Job::Apply(blocks) => {
+        let takes_long = |job: &mut QueueItem| match job {
+            QueueItem::Restore(..) => true,
+            QueueItem::Apply(blocks) => {
                 let first = blocks.iter().flat_map(Block::entries).next();
                 self.is_on_disk || first.is_some_and(|first| state.cost(&first) >= LONG_COST)
             }
         };
         match self.queue.pop_front_if(takes_long)? {
-            Job::Restore(at, reader) => Some((at, Work::Restore(reader))),
-            Job::Apply(blocks) => {
-                let (now, later) = split(blocks, last);
-                if !later.is_empty() {
-                    self.queue.push_front(Job::Apply(later));
+            QueueItem::Restore(at, reader) => Some((at, Work::Restore(reader))),
+            QueueItem::Apply(blocks) => {
+                let (batch, rest) = split(blocks, last);
+                if !rest.is_empty() {
+                    self.queue.push_front(QueueItem::Apply(rest));
                 }
-                let at = now.last().map(Block::last_id)?;
-                self.copy = state.copy_for_reads().map(|copy| (copy, now.clone()));
-                Some((at, Work::Apply(now)))
+                let at = batch.last().map(Block::last_id)?;
+                self.copy = state.copy_for_reads().map(|copy| (copy, batch.clone()));
+                Some((at, Work::Apply(batch)))
             }
         }
     }
@@ -324,45 +327,49 @@ impl<M: StateMachine> Applier<M> {
     /// Merges the batches at the front of the queue into one transaction. Returns the last index that it may include.
     fn merge_batches(&mut self) -> LogIndex {
         let mut all = Blocks::new();
-        while let Some(Job::Apply(blocks)) = self.queue.pop_front_if(|job| matches!(job, Job::Apply(_))) {
+        while let Some(QueueItem::Apply(blocks)) =
+            self.queue.pop_front_if(|job| matches!(job, QueueItem::Apply(_)))
+        {
             all.extend(blocks);
         }
         let request =
             all.iter().flat_map(Block::entries).find(|entry| entry.kind == EntryKind::SnapshotRequest);
         let request = request.map_or(LogIndex(u64::MAX), |entry| entry.id.index);
         if !all.is_empty() {
-            self.queue.push_front(Job::Apply(all));
+            self.queue.push_front(QueueItem::Apply(all));
         }
         self.boundary().min(request)
     }
 
     /// Takes the state machine back after a job. If the job has applied entries, returns them and their replies.
-    pub(super) fn finished(&mut self, done: StateJobDone<M>) -> Result<Option<Replied<M>>, Halt> {
+    pub(super) fn finish_job(&mut self, done: StateJobDone<M>) -> Result<Option<AppliedBatch<M>>, Halt> {
         let StateJobDone { state, at, result } = done;
         let done = result.map_err(|reason| Halt::StateMachineFailed { id: at, reason })?;
         self.state = Some(state);
         self.advance_to(at);
         match done {
             Done::Applied(blocks, replies) => {
-                check_count(at, blocks.iter().map(Block::entry_count).sum(), replies.len())?;
+                check_reply_count(at, blocks.iter().map(Block::entry_count).sum(), replies.len())?;
                 self.record(&blocks);
                 return Ok(Some((blocks, replies)));
             }
             Done::Restored => self.schedule.reset_growth(),
             Done::Frozen(view) => self.frozen = view.into_inner().ok().map(|view| (at, view)),
-            Done::Looked => {}
+            Done::ReadsServed => {}
         }
         Ok(None)
     }
 
     /// Whether entries can be applied now.
     pub(super) fn has_work(&self) -> bool {
-        self.state.is_some() && matches!(self.queue.front(), Some(Job::Apply(_))) && !self.is_deferred()
+        self.state.is_some() && matches!(self.queue.front(), Some(QueueItem::Apply(_))) && !self.is_deferred()
     }
 
     /// Whether the state machine [defers](StateMachine::defers) the next entry.
     fn is_deferred(&self) -> bool {
-        let (Some(state), Some(Job::Apply(blocks))) = (&self.state, self.queue.front()) else { return false };
+        let (Some(state), Some(QueueItem::Apply(blocks))) = (&self.state, self.queue.front()) else {
+            return false;
+        };
         blocks.iter().flat_map(Block::entries).next().is_some_and(|first| state.defers(&first))
     }
 
@@ -384,10 +391,11 @@ impl<M: StateMachine> Applier<M> {
     /// queued snapshot has replaced some of the entries.
     pub(super) fn unapplied(&self) -> Option<impl DoubleEndedIterator<Item = &Block>> {
         let queued = self.queue.iter().flat_map(|job| match job {
-            Job::Apply(blocks) => &blocks[..],
-            Job::Restore(..) => &[],
+            QueueItem::Apply(blocks) => &blocks[..],
+            QueueItem::Restore(..) => &[],
         });
-        let is_complete = self.state().is_some() && !matches!(self.queue.front(), Some(Job::Restore(..)));
+        let is_complete =
+            self.state().is_some() && !matches!(self.queue.front(), Some(QueueItem::Restore(..)));
         is_complete.then(|| self.copy.iter().flat_map(|(_, entry)| entry).chain(queued))
     }
 
@@ -401,7 +409,7 @@ impl<M: StateMachine> Applier<M> {
 /// the remaining cost budget `left` is zero. Subtracts the cost of each included entry from `left`.
 ///
 /// Costs are estimated against the state before the batch, so they miss the work of reading what earlier entries in the
-/// batch wrote. The batch ends before that extra work could exceed [`HIDDEN_COST`].
+/// batch wrote. The batch ends before that extra work could exceed [`MAX_HIDDEN_COST`].
 fn first_excluded(
     state: &impl StateMachine,
     blocks: &[Block],
@@ -414,7 +422,7 @@ fn first_excluded(
         if cost > 1 {
             hidden = hidden.saturating_add(cost.saturating_mul(written));
         }
-        if *left == 0 || cost >= LONG_COST || hidden > HIDDEN_COST || state.defers(&entry) {
+        if *left == 0 || cost >= LONG_COST || hidden > MAX_HIDDEN_COST || state.defers(&entry) {
             return Some(entry.id.index);
         }
         written += cost + (entry.payload.len() / BYTES_PER_COST) as u64;
@@ -426,7 +434,7 @@ fn first_excluded(
     None
 }
 
-const fn check_count(id: EntryId, expected: usize, found: usize) -> Result<(), Halt> {
+const fn check_reply_count(id: EntryId, expected: usize, found: usize) -> Result<(), Halt> {
     if found == expected { Ok(()) } else { Err(Halt::RepliesMiscounted { id, found, expected }) }
 }
 
@@ -438,18 +446,18 @@ fn payload_bytes(blocks: &[Block]) -> u64 {
 
 /// Splits blocks into the entries through `boundary` and those after it.
 fn split(blocks: Blocks, boundary: LogIndex) -> (Blocks, Blocks) {
-    let (mut now, mut later) = (Blocks::new(), Blocks::new());
+    let (mut batch, mut rest) = (Blocks::new(), Blocks::new());
     for block in blocks {
         if block.last_index() <= boundary {
-            now.push(block);
+            batch.push(block);
         } else if block.first_index() > boundary {
-            later.push(block);
+            rest.push(block);
         } else {
-            now.push(block.slice(block.first_index(), boundary));
-            later.push(block.slice(boundary.next(), block.last_index()));
+            batch.push(block.slice(block.first_index(), boundary));
+            rest.push(block.slice(boundary.next(), block.last_index()));
         }
     }
-    (now, later)
+    (batch, rest)
 }
 
 #[cfg(test)]
@@ -487,24 +495,24 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_that_a_received_snapshot_has_overtaken_is_not_stored_under_a_later_entry() {
+    fn a_superseded_frozen_view_is_not_reused_for_a_later_snapshot() {
         let schedule = Schedule::new(SnapshotPolicy::default(), 0, LogIndex::ZERO);
         let mut applier = Applier::new(Count(0), EntryId::ZERO, None, schedule);
         applier.freezes_in_background = true;
-        let describe = |last| SnapshotMeta { last, ..SnapshotMeta::NONE };
+        let make_meta = |last| SnapshotMeta { last, ..SnapshotMeta::NONE };
         for index in 1..=2 {
             let mut block = BlockBuilder::new();
             block.push(EntryKind::Normal, &[]);
             applier.push(block.finish(LogIndex(index), Term(1)).into_iter().collect());
-            applier.covered_through(LogIndex(index - 1));
-            applier.grant_budget();
+            applier.set_snapshot_index(LogIndex(index - 1));
+            applier.reset_budget();
             applier.run(|_, replies| replies.clear()).unwrap();
             applier.want_snapshot();
-            assert!(applier.freeze_if_due(describe).is_none());
+            assert!(applier.freeze_if_due(make_meta).is_none());
             let done = applier.take_job().unwrap().run();
-            applier.finished(done).unwrap();
+            applier.finish_job(done).unwrap();
         }
-        let ((meta, view), mut bytes) = (applier.freeze_if_due(describe).unwrap(), Vec::new());
+        let ((meta, view), mut bytes) = (applier.freeze_if_due(make_meta).unwrap(), Vec::new());
         view.write_to(&mut bytes).unwrap();
         assert_eq!((meta.last.index, &bytes[..]), (LogIndex(2), &[2][..]));
     }

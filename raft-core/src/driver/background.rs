@@ -28,7 +28,7 @@ where
     /// Schedules the read `look` to run in a [`StateJob`] once entry `at` is applied. It sees the state as of exactly
     /// that entry, unless the entry was already applied or a snapshot skips over it.
     pub fn look_in_background(&mut self, at: LogIndex, look: Look<M>) {
-        self.applier.push_look(at, look);
+        self.applier.push_read(at, look);
     }
 
     /// Passes state copies that the driver no longer needs to `sink` instead of dropping them, because freeing a large

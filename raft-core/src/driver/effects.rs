@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::proposals::Decision;
-use super::unreadable::Unreadable;
+use super::unreadable::ReadErrorFlag;
 use super::{Applied, Driver, MAX_WAITING_READS, Outcome, StateJobDone};
 use crate::block::Block;
 use crate::error::{Halt, ProposeError, ReadError};
@@ -35,7 +35,7 @@ where
     /// their outcomes.
     fn fail_as_unknown_through(&mut self, index: LogIndex) {
         let lost = self.proposals.take_through(index);
-        self.outcomes.extend(lost.map(|ticket| refused(ticket, ProposeError::Unknown)));
+        self.outcomes.extend(lost.map(|ticket| failed_proposal(ticket, ProposeError::Unknown)));
     }
 
     pub(super) fn perform(&mut self, now: Time, effect: Effect) {
@@ -46,12 +46,12 @@ where
             Effect::Apply(blocks) => self.applier.push(blocks),
             Effect::Restore(at) => self.restore(at),
             Effect::Compact { through } => {
-                self.unneeded = through;
+                self.compactable_through = through;
                 self.compact_log();
             }
             Effect::ReadReady { ticket, outcome } => self.read_ready(ticket, outcome),
             Effect::SendSnapshot { to, term } => self.send_snapshot(now, to, term),
-            Effect::CreateSnapshot { through } => self.peer_needs = through,
+            Effect::CreateSnapshot { through } => self.peer_needs_snapshot_at = through,
             Effect::AcceptSnapshot { transfer, offer } => {
                 let sink = self.snapshots.sink(&offer);
                 self.transport.accept_snapshot(transfer, sink);
@@ -63,7 +63,7 @@ where
                 self.write_snapshot(now);
                 self.snapshots.publish(info);
             }
-            Effect::LogDamaged { reason, .. } => self.log_damage = Some(reason),
+            Effect::LogDamaged { reason, .. } => self.log_corruption = Some(reason),
             Effect::PeerLostEntries { peer, index } => _ = self.peer_losses.insert(peer, index),
             Effect::Halt(halt) => {
                 self.halt.get_or_insert(halt);
@@ -76,31 +76,31 @@ where
     /// snapshot instead.
     fn compact_log(&mut self) {
         let [newest, older] = self.newest_snapshots;
-        let has_room = !self.log_is_full && !self.is_low_on_room;
-        self.log.compact(self.unneeded.min(if has_room { older } else { newest }));
+        let has_free_space = !self.log_is_full && !self.is_low_on_space;
+        self.log.compact(self.compactable_through.min(if has_free_space { older } else { newest }));
     }
 
-    pub(super) fn report_room(&mut self, now: Time) {
-        self.raft.step(now, Input::DiskFull(self.log_is_full || self.is_low_on_room));
+    pub(super) fn report_disk_space(&mut self, now: Time) {
+        self.raft.step(now, Input::DiskFull(self.log_is_full || self.is_low_on_space));
         self.compact_log();
     }
 
     /// Tells `Raft` when the newest snapshot has become outdated, or is no longer outdated.
     pub(super) fn report_snapshot_age(&mut self, now: Time) {
         // Peers wait for an outdated snapshot to be replaced, so do not report it as outdated if the store seems hung.
-        let is_outdated = self.applier.schedule.is_outdated() && !self.turns.is_overdue(now);
+        let is_outdated = self.applier.schedule.is_outdated() && !self.snapshot_stagger.is_overdue(now);
         if self.raft.snapshot_is_outdated() != is_outdated {
             self.raft.step(now, Input::SnapshotOutdated(is_outdated));
         }
     }
 
-    fn has_published(&mut self, info: &SnapshotInfo) {
+    fn on_snapshot_published(&mut self, info: &SnapshotInfo) {
         let [newest, _] = self.newest_snapshots;
         if info.meta.last.index != newest {
             self.newest_snapshots = [info.meta.last.index, newest];
         }
-        self.unreadable = Unreadable::default();
-        self.applier.schedule.published(info.length);
+        self.snapshot_unreadable = ReadErrorFlag::default();
+        self.applier.schedule.on_published(info.length);
     }
 
     fn restore(&mut self, at: EntryId) {
@@ -111,16 +111,16 @@ where
         self.fail_as_unknown_through(at.index);
         // Every entry after the snapshot has a term of at least `at.term`, so pending proposals from earlier terms can
         // never be applied. Fail them now rather than when the next entry is applied, which may be much later.
-        while let Some(Decision::Displaced(id, ticket)) = self.proposals.decided_by(at) {
-            self.outcomes.push(refused(ticket, ProposeError::NotApplied { id }));
+        while let Some(Decision::Superseded(id, ticket)) = self.proposals.pop_decided_by(at) {
+            self.outcomes.push(failed_proposal(ticket, ProposeError::NotApplied { id }));
         }
     }
 
     fn send(&mut self, now: Time, to: NodeId, message: Message) {
         // The driver tells `Raft` only about dropped AppendEntries messages. `Raft` handles the loss of all
         // other messages with its timers.
-        let entries = matches!(message, Message::AppendEntries(_));
-        if self.transport.send(to, message).is_err() && entries {
+        let is_append = matches!(message, Message::AppendEntries(_));
+        if self.transport.send(to, message).is_err() && is_append {
             self.raft.on_send_refused(now, to);
             self.has_new_input = true;
         }
@@ -150,7 +150,7 @@ where
                 self.transport.send_snapshot(
                     to,
                     SnapshotOffer { term, info },
-                    self.unreadable.observe(source),
+                    self.snapshot_unreadable.observe(source),
                 );
             }
             None => {
@@ -162,10 +162,16 @@ where
 
     pub(super) fn on_job_done(&mut self, now: Time, done: StateJobDone<M>) {
         self.observers.discard(self.applier.take_copy());
-        match self.applier.finished(done) {
+        match self.applier.finish_job(done) {
             Ok(None) => {}
-            Ok(Some((entry, mut replies))) => {
-                answer(&mut self.proposals, &mut self.outcomes, &self.observers, &entry, &mut replies);
+            Ok(Some((blocks, mut replies))) => {
+                deliver_replies(
+                    &mut self.proposals,
+                    &mut self.outcomes,
+                    &self.observers,
+                    &blocks,
+                    &mut replies,
+                );
                 self.raft.step(now, Input::Applied(self.applier.applied().index));
             }
             Err(halt) => drop(self.halt.get_or_insert(halt)),
@@ -178,7 +184,7 @@ where
             LogEvent::Read { id, answer } => self.raft.step(now, Input::LogRead { id, answer }),
             LogEvent::Full(is_full) => {
                 self.log_is_full = is_full;
-                self.report_room(now);
+                self.report_disk_space(now);
             }
             LogEvent::Failed(reason) => {
                 self.halt.get_or_insert(Halt::LogFailed(reason));
@@ -189,14 +195,14 @@ where
     pub(super) fn on_snapshot(&mut self, now: Time, event: SnapshotEvent) {
         match event {
             SnapshotEvent::Created(info) => {
-                self.turns.done(now);
-                self.applier.schedule.finished(info.meta.last.index);
-                self.has_published(&info);
+                self.snapshot_stagger.on_published(now);
+                self.applier.schedule.on_write_finished(info.meta.last.index);
+                self.on_snapshot_published(&info);
                 self.raft.step(now, Input::SnapshotCreated(info.meta));
             }
             SnapshotEvent::Published(info) => {
                 self.missed_snapshot = None;
-                self.has_published(&info);
+                self.on_snapshot_published(&info);
                 self.raft.step(now, Input::SnapshotPublished(Some(info)));
             }
             SnapshotEvent::Failed { last, received, reason } => {
@@ -205,8 +211,8 @@ where
                 if received {
                     self.raft.step(now, Input::SnapshotPublished(None));
                 } else {
-                    self.turns.failed();
-                    self.applier.schedule.failed(last.index);
+                    self.snapshot_stagger.on_write_failed();
+                    self.applier.schedule.on_write_failed(last.index);
                 }
             }
         }
@@ -248,23 +254,25 @@ where
         // The applier takes a snapshot only if it has applied entries after `covered`. If the newest snapshot
         // is unreadable, subtracting 1 lets the applier replace it without waiting for new entries.
         let covered = self.raft.snapshot().last.index;
-        applier.covered_through(LogIndex(covered.0.saturating_sub(self.unreadable.is_set().into())));
-        applier.schedule.log_has_written(self.log.written_bytes(), self.raft.last_entry().index);
-        let known =
+        applier
+            .set_snapshot_index(LogIndex(covered.0.saturating_sub(self.snapshot_unreadable.is_set().into())));
+        applier.schedule.on_log_written(self.log.written_bytes(), self.raft.last_entry().index);
+        let intact_through =
             self.raft.first_hole().map_or(LogIndex(u64::MAX), LogIndex::prev).min(self.raft.commit_index());
-        applier.is_ahead_of_log &= known < applier.applied().index;
+        applier.is_ahead_of_log &= intact_through < applier.applied().index;
         let observers = &self.observers;
-        let applied = applier.run(|blocks, replies| answer(proposals, outcomes, observers, blocks, replies));
-        let is_urgent = self.applier.wants_snapshot() || self.log_is_full || self.is_low_on_room;
+        let applied =
+            applier.run(|blocks, replies| deliver_replies(proposals, outcomes, observers, blocks, replies));
+        let is_urgent = self.applier.wants_snapshot() || self.log_is_full || self.is_low_on_space;
         if let Some(frozen) = self.applier.freeze_if_due(|at| self.raft.snapshot_meta(at)) {
-            let replaced = self.turns.wait(now, self.raft.id(), frozen);
+            let replaced = self.snapshot_stagger.enqueue(now, self.raft.id(), frozen);
             self.observers.discard(replaced);
         }
-        self.observers.discard(self.applier.take_useless_view());
+        self.observers.discard(self.applier.take_superseded_view());
         if is_urgent {
-            self.turns.hurry();
+            self.snapshot_stagger.skip_delay();
         }
-        if self.turns.may_start(now) {
+        if self.snapshot_stagger.may_start(now) {
             self.write_snapshot(now);
         }
         match applied {
@@ -281,8 +289,8 @@ where
     }
 
     fn write_snapshot(&mut self, now: Time) {
-        if let Some((meta, view)) = self.turns.start(now) {
-            self.applier.schedule.writing();
+        if let Some((meta, view)) = self.snapshot_stagger.start(now) {
+            self.applier.schedule.on_write_started();
             self.snapshots.create(meta, view);
         }
     }
@@ -305,33 +313,33 @@ where
     /// Reports the cluster id, new members and new addresses to the transport.
     ///
     /// Returns true, without updating the member list, if a member was removed. The transport must still deliver the
-    /// final messages to that member, so the caller sends them and then calls [`tell_members`](Self::tell_members).
-    pub(super) fn introduce_members(&mut self) -> bool {
+    /// final messages to that member, so the caller sends them and then calls [`set_transport_members`](Self::tell_members).
+    pub(super) fn update_transport(&mut self) -> bool {
         // The transport learns the cluster id only when the id is durable on this node. Otherwise other nodes
         // could join the cluster, and this node could then forget the cluster in a crash.
         let cluster = self.raft.durable().0.cluster_id;
-        if let Some(cluster_id) = cluster.filter(|_| cluster != self.told_cluster) {
+        if let Some(cluster_id) = cluster.filter(|_| cluster != self.transport_cluster_id) {
             self.transport.set_cluster(cluster_id);
-            self.told_cluster = cluster;
+            self.transport_cluster_id = cluster;
         }
-        let stays = |told: &Configuration, now: &Configuration| {
-            told.members().iter().all(|member| now.member(member.id).is_some())
+        let keeps_all_members = |old: &Configuration, new: &Configuration| {
+            old.members().iter().all(|member| new.member(member.id).is_some())
         };
-        match (&self.told_configuration, self.raft.configuration_to_reach()) {
+        match (&self.transport_configuration, self.raft.configuration_to_reach()) {
             (_, None) => false,
-            (Some(told), Some(now)) if Arc::ptr_eq(told, now) => false,
-            (Some(told), Some(now)) if !stays(told, now) => true,
+            (Some(old), Some(new)) if Arc::ptr_eq(old, new) => false,
+            (Some(old), Some(new)) if !keeps_all_members(old, new) => true,
             (_, Some(_)) => {
-                self.tell_members();
+                self.set_transport_members();
                 false
             }
         }
     }
 
     /// Sets the members to which the transport must connect.
-    pub(super) fn tell_members(&mut self) {
-        self.told_configuration = self.raft.configuration_to_reach().cloned();
-        if let Some(configuration) = &self.told_configuration {
+    pub(super) fn set_transport_members(&mut self) {
+        self.transport_configuration = self.raft.configuration_to_reach().cloned();
+        if let Some(configuration) = &self.transport_configuration {
             self.transport.set_configuration(configuration);
         }
     }
@@ -361,12 +369,12 @@ impl<R> std::fmt::Debug for Observers<R> {
     }
 }
 
-pub(super) const fn refused<R>(ticket: Ticket, error: ProposeError) -> Outcome<R> {
+pub(super) const fn failed_proposal<R>(ticket: Ticket, error: ProposeError) -> Outcome<R> {
     Outcome::Proposal { ticket, result: Err(error) }
 }
 
 /// Completes each pending proposal whose entry is in the applied `blocks` or was superseded by them.
-fn answer<R>(
+fn deliver_replies<R>(
     proposals: &mut super::Proposals,
     outcomes: &mut Vec<Outcome<R>>,
     observers: &Observers<R>,
@@ -381,12 +389,12 @@ fn answer<R>(
         return replies.clear();
     }
     for (entry, reply) in blocks.iter().flat_map(Block::entries).zip(replies.drain(..)) {
-        decide(proposals, outcomes, unclaimed, entry.id, reply);
+        resolve_proposals(proposals, outcomes, unclaimed, entry.id, reply);
     }
 }
 
 /// Completes the proposal for the applied entry `id` with `reply`, and fails the proposals that `id` superseded.
-fn decide<R>(
+fn resolve_proposals<R>(
     proposals: &mut super::Proposals,
     outcomes: &mut Vec<Outcome<R>>,
     unclaimed: Option<&Sink<Applied<R>>>,
@@ -394,15 +402,15 @@ fn decide<R>(
     reply: R,
 ) {
     let mut reply = Some(reply);
-    while let Some(decision) = proposals.decided_by(id) {
+    while let Some(decision) = proposals.pop_decided_by(id) {
         match decision {
             Decision::Committed(ticket) => {
                 if let Some(reply) = reply.take() {
                     outcomes.push(Outcome::Proposal { ticket, result: Ok(Applied { id, reply }) });
                 }
             }
-            Decision::Displaced(id, ticket) => {
-                outcomes.push(refused(ticket, ProposeError::NotApplied { id }))
+            Decision::Superseded(id, ticket) => {
+                outcomes.push(failed_proposal(ticket, ProposeError::NotApplied { id }))
             }
         }
     }

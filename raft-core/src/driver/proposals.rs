@@ -27,7 +27,7 @@ pub(super) enum Decision {
     /// The entry of the proposal was committed.
     Committed(Ticket),
     /// The proposal will never be applied, because a later leader has replaced its entry.
-    Displaced(EntryId, Ticket),
+    Superseded(EntryId, Ticket),
 }
 
 impl Proposals {
@@ -36,7 +36,7 @@ impl Proposals {
     }
 
     /// Adds the proposals of a batch, whose first entry is `first`.
-    pub(super) fn appended(&mut self, first: EntryId, tickets: impl Iterator<Item = Ticket>) {
+    pub(super) fn push_batch(&mut self, first: EntryId, tickets: impl Iterator<Item = Ticket>) {
         // A re-elected leader may reuse indexes that still have pending proposals from its earlier term. The queue must
         // then be re-sorted after appending.
         let at = self.0.partition_point(|(id, _)| id.index < first.index);
@@ -52,16 +52,20 @@ impl Proposals {
 
     /// Pops the first pending proposal and returns its outcome, if the commit of entry `id` means that the proposal
     /// succeeded or can no longer succeed.
-    pub(super) fn decided_by(&mut self, id: EntryId) -> Option<Decision> {
+    pub(super) fn pop_decided_by(&mut self, id: EntryId) -> Option<Decision> {
         let (proposed, ticket) =
             self.0.pop_front_if(|(proposed, _)| proposed.index <= id.index || proposed.term < id.term)?;
-        Some(if proposed == id { Decision::Committed(ticket) } else { Decision::Displaced(proposed, ticket) })
+        Some(if proposed == id {
+            Decision::Committed(ticket)
+        } else {
+            Decision::Superseded(proposed, ticket)
+        })
     }
 
     /// Removes the proposals through `index`, and returns their tickets.
     pub(super) fn take_through(&mut self, index: LogIndex) -> impl Iterator<Item = Ticket> {
-        let hidden = self.0.partition_point(|(id, _)| id.index <= index);
-        self.0.drain(..hidden).map(|(_, ticket)| ticket)
+        let count = self.0.partition_point(|(id, _)| id.index <= index);
+        self.0.drain(..count).map(|(_, ticket)| ticket)
     }
 }
 
@@ -75,19 +79,19 @@ mod tests {
     }
 
     fn decisions(proposals: &mut Proposals, committed: EntryId) -> Vec<Decision> {
-        std::iter::from_fn(|| proposals.decided_by(committed)).collect()
+        std::iter::from_fn(|| proposals.pop_decided_by(committed)).collect()
     }
 
     #[test]
     fn a_committed_entry_decides_proposals_at_its_index_and_later_ones_of_earlier_terms() {
         let mut proposals = Proposals::default();
-        proposals.appended(id(3, 10), [Ticket(1), Ticket(2), Ticket(3)].into_iter());
-        proposals.appended(id(5, 9), [Ticket(4), Ticket(5)].into_iter());
-        let at_nine = [Decision::Committed(Ticket(4)), Decision::Displaced(id(3, 10), Ticket(1))];
+        proposals.push_batch(id(3, 10), [Ticket(1), Ticket(2), Ticket(3)].into_iter());
+        proposals.push_batch(id(5, 9), [Ticket(4), Ticket(5)].into_iter());
+        let at_nine = [Decision::Committed(Ticket(4)), Decision::Superseded(id(3, 10), Ticket(1))];
         assert_eq!(decisions(&mut proposals, id(5, 9)), at_nine);
         assert_eq!(proposals.take_through(LogIndex(10)).collect::<Vec<_>>(), [Ticket(5)]);
         assert_eq!(decisions(&mut proposals, id(3, 11)), [Decision::Committed(Ticket(2))]);
-        assert_eq!(decisions(&mut proposals, id(4, 11)), [Decision::Displaced(id(3, 12), Ticket(3))]);
+        assert_eq!(decisions(&mut proposals, id(4, 11)), [Decision::Superseded(id(3, 12), Ticket(3))]);
         assert!(proposals.is_empty());
     }
 }

@@ -4,7 +4,7 @@ use super::SnapshotPolicy;
 use crate::types::LogIndex;
 
 /// A snapshot is outdated once the log has grown by the snapshot size limit divided by this number.
-const OUTDATED_AFTER: u64 = 16;
+const OUTDATED_DIVISOR: u64 = 16;
 
 /// Tracks log growth since the last snapshot, and any pending snapshot write.
 pub(super) struct Schedule {
@@ -47,18 +47,18 @@ impl Schedule {
     }
 
     /// Records the total bytes that the log store has written, and the last entry of the log.
-    pub(super) fn log_has_written(&mut self, bytes: u64, last: LogIndex) {
+    pub(super) fn on_log_written(&mut self, bytes: u64, last: LogIndex) {
         self.written_bytes = bytes;
         self.last_recovered = self.last_recovered.min(last);
     }
 
     /// Records that the state machine has applied entries of this total size.
-    pub(super) const fn applied(&mut self, bytes: u64) {
+    pub(super) const fn on_applied(&mut self, bytes: u64) {
         self.applied_bytes += bytes;
     }
 
     /// Records that the node has taken a snapshot through `last`, which the store still has to write.
-    pub(super) const fn frozen(&mut self, last: LogIndex) {
+    pub(super) const fn on_frozen(&mut self, last: LogIndex) {
         self.creating = Some(last);
         self.unsaved_bytes += self.applied_bytes;
         self.reset_growth();
@@ -70,24 +70,24 @@ impl Schedule {
     }
 
     /// Records that the store has begun to write the snapshot that was frozen last.
-    pub(super) const fn writing(&mut self) {
+    pub(super) const fn on_write_started(&mut self) {
         self.saving_bytes = self.unsaved_bytes;
     }
 
     /// Records that the store has published a snapshot of this size.
-    pub(super) const fn published(&mut self, bytes: u64) {
+    pub(super) const fn on_published(&mut self, bytes: u64) {
         self.unsaved_bytes -= self.saving_bytes;
         (self.snapshot_bytes, self.saving_bytes, self.failures) = (bytes, 0, 0);
     }
 
     /// Records that the store has stopped writing this node's snapshot through `last`.
-    pub(super) fn finished(&mut self, last: LogIndex) {
+    pub(super) fn on_write_finished(&mut self, last: LogIndex) {
         self.creating.take_if(|newest| *newest == last);
     }
 
     /// Records that the store could not write this node's snapshot through `last`.
-    pub(super) fn failed(&mut self, last: LogIndex) {
-        self.finished(last);
+    pub(super) fn on_write_failed(&mut self, last: LogIndex) {
+        self.on_write_finished(last);
         self.failures += 1;
     }
 
@@ -99,19 +99,19 @@ impl Schedule {
     /// Whether a peer should wait for a new snapshot instead of receiving the newest one. False after a failed
     /// snapshot, because the next attempt can fail too.
     pub(super) fn is_outdated(&self) -> bool {
-        self.failures == 0 && self.unsaved_bytes + self.applied_bytes > self.limit() / OUTDATED_AFTER
+        self.failures == 0 && self.unsaved_bytes + self.applied_bytes > self.limit() / OUTDATED_DIVISOR
     }
 
     /// Whether a snapshot is due at the applied index `applied`.
     pub(super) fn is_due(&self, applied: LogIndex) -> bool {
-        applied.0.is_multiple_of(self.policy.alignment.max(1)) && self.has_grown(applied, 0)
+        applied.0.is_multiple_of(self.policy.alignment.max(1)) && self.reaches_limit(applied, 0)
     }
 
     /// If the next `bytes` of entries after `applied` make a snapshot due, returns the first index at which
     /// the node can take that snapshot. Returns `None` while the store still has to write a snapshot.
     pub(super) fn next_stop(&self, applied: LogIndex, bytes: u64) -> Option<LogIndex> {
         let alignment = self.policy.alignment.max(1);
-        (self.creating.is_none() && self.has_grown(applied, bytes))
+        (self.creating.is_none() && self.reaches_limit(applied, bytes))
             .then(|| LogIndex((applied.0 / alignment + 1) * alignment))
     }
 
@@ -120,13 +120,13 @@ impl Schedule {
         (self.policy.every_bytes as u64).max(self.snapshot_bytes)
     }
 
-    fn has_grown(&self, applied: LogIndex, more_bytes: u64) -> bool {
-        let enough = self.limit();
+    fn reaches_limit(&self, applied: LogIndex, more_bytes: u64) -> bool {
+        let threshold = self.limit();
         let written = self.written_bytes - self.written_before;
         // `written` includes the entries recovered at startup. Wait until they are replayed, or the snapshot cannot free
         // them.
         let has_replayed = applied >= self.last_recovered;
-        self.applied_bytes + more_bytes >= enough || (has_replayed && written / 2 >= enough)
+        self.applied_bytes + more_bytes >= threshold || (has_replayed && written / 2 >= threshold)
     }
 
     pub(super) const fn failures(&self) -> u64 {
@@ -151,7 +151,7 @@ mod tests {
     /// Returns the schedule of a node that has recovered 20 small entries, which occupy `bytes` on the disk.
     fn recovered(bytes: u64) -> Schedule {
         let mut schedule = Schedule::new(SnapshotPolicy { every_bytes: 100, alignment: 4 }, 0, LogIndex(20));
-        schedule.log_has_written(bytes, LogIndex(20));
+        schedule.on_log_written(bytes, LogIndex(20));
         schedule
     }
 
@@ -164,15 +164,15 @@ mod tests {
         assert_eq!(first_due(&recovered(199)), None);
         let mut schedule = recovered(200);
         assert_eq!(first_due(&schedule), Some(20));
-        schedule.frozen(LogIndex(20));
+        schedule.on_frozen(LogIndex(20));
         assert_eq!(first_due(&schedule), None);
     }
 
     #[test]
     fn a_snapshot_does_not_wait_for_recovered_entries_that_a_leader_has_replaced() {
         let mut schedule = recovered(200);
-        schedule.log_has_written(200, LogIndex(10));
-        schedule.log_has_written(200, LogIndex(30));
+        schedule.on_log_written(200, LogIndex(10));
+        schedule.on_log_written(200, LogIndex(30));
         assert_eq!(first_due(&schedule), Some(12));
     }
 }

@@ -26,7 +26,7 @@ pub(super) enum Work<M> {
     Restore(Option<Box<dyn io::Read + Send>>),
     Apply(Blocks),
     Freeze(SnapshotMeta),
-    Look(Vec<Look<M>>),
+    Read(Vec<Look<M>>),
 }
 
 /// The result of a [`StateJob`].
@@ -41,7 +41,7 @@ pub(super) enum Done<R> {
     Applied(Blocks, Vec<R>),
     /// The mutex exists only so that [`StateJobDone`] is `Sync`.
     Frozen(Mutex<Box<dyn SnapshotView>>),
-    Looked,
+    ReadsServed,
 }
 
 pub(super) fn freeze(state: &impl StateMachine, meta: &SnapshotMeta) -> Box<dyn SnapshotView> {
@@ -97,9 +97,9 @@ impl<M: StateMachine> Work<M> {
                 Ok(Done::Applied(blocks, replies))
             }
             Self::Freeze(meta) => Ok(Done::Frozen(freeze(state, &meta).into())),
-            Self::Look(looks) => {
-                looks.into_iter().for_each(|look| look(state, at));
-                Ok(Done::Looked)
+            Self::Read(reads) => {
+                reads.into_iter().for_each(|read| read(state, at));
+                Ok(Done::ReadsServed)
             }
         }
     }

@@ -22,7 +22,7 @@ type Frozen = (SnapshotMeta, Box<dyn SnapshotView>);
 /// Decides when this node starts writing a snapshot to disk. Writes normally run one at a time, but the driver starts a
 /// queued write immediately if it is about to publish a snapshot received from the leader.
 #[derive(Default)]
-pub(super) struct Turns {
+pub(super) struct SnapshotStagger {
     waiting: Option<Frozen>,
     frozen_at: Time,
     /// The planned start of the waiting snapshot.
@@ -30,24 +30,24 @@ pub(super) struct Turns {
     /// When the current snapshot write started.
     writing_since: Option<Time>,
     /// How long the store took to write the last snapshot.
-    took: Duration,
+    last_write_duration: Duration,
 }
 
-impl Turns {
+impl SnapshotStagger {
     /// Queues a snapshot write, and returns the previously queued snapshot that it replaces, if any. This node (`id`)
     /// waits one turn for each member with a lower id. If snapshots are frequent, turns are shortened so that the last
     /// member still finishes before the next snapshot is due. The members' writes then overlap.
-    pub(super) fn wait(&mut self, now: Time, id: NodeId, (meta, view): Frozen) -> Option<Frozen> {
+    pub(super) fn enqueue(&mut self, now: Time, id: NodeId, (meta, view): Frozen) -> Option<Frozen> {
         let members = meta.configuration.as_ref().map_or(&[][..], |configuration| configuration.members());
-        let before = members.iter().filter(|member| member.id < id).count() as u32;
-        let idle = now.saturating_since(self.frozen_at).saturating_sub(self.took);
-        let turn = self.took.min(idle / members.len().max(1) as u32);
-        (self.frozen_at, self.starts_at) = (now, now + turn * before);
+        let members_ahead = members.iter().filter(|member| member.id < id).count() as u32;
+        let idle = now.saturating_since(self.frozen_at).saturating_sub(self.last_write_duration);
+        let turn = self.last_write_duration.min(idle / members.len().max(1) as u32);
+        (self.frozen_at, self.starts_at) = (now, now + turn * members_ahead);
         self.waiting.replace((meta, view))
     }
 
     /// Lets the waiting snapshot start as soon as the store is idle.
-    pub(super) const fn hurry(&mut self) {
+    pub(super) const fn skip_delay(&mut self) {
         self.starts_at = Time::ZERO;
     }
 
@@ -59,7 +59,7 @@ impl Turns {
 
     /// Whether the current snapshot write has taken so long that the store may be hung.
     pub(super) fn is_overdue(&self, now: Time) -> bool {
-        self.writing_since.is_some_and(|since| now >= since + self.took * 2 + OVERDUE_AFTER)
+        self.writing_since.is_some_and(|since| now >= since + self.last_write_duration * 2 + OVERDUE_AFTER)
     }
 
     /// Returns the waiting snapshot. The caller passes it to the store.
@@ -70,17 +70,18 @@ impl Turns {
     }
 
     /// Records that the store has published the snapshot.
-    pub(super) fn done(&mut self, now: Time) {
-        self.took = self.writing_since.take().map_or(self.took, |since| now.saturating_since(since));
+    pub(super) fn on_published(&mut self, now: Time) {
+        self.last_write_duration =
+            self.writing_since.take().map_or(self.last_write_duration, |since| now.saturating_since(since));
     }
 
     /// Records that the store could not write the snapshot.
-    pub(super) const fn failed(&mut self) {
+    pub(super) const fn on_write_failed(&mut self) {
         self.writing_since = None;
     }
 }
 
-impl fmt::Debug for Turns {
+impl fmt::Debug for SnapshotStagger {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Turns").field("starts_at", &self.starts_at).finish_non_exhaustive()
     }

@@ -11,14 +11,14 @@ use crate::snapshot::ChunkSource;
 
 /// A shared flag that is set when a chunk of the snapshot file cannot be read.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Unreadable(Arc<AtomicBool>);
+pub(super) struct ReadErrorFlag(Arc<AtomicBool>);
 
-struct Observed(Box<dyn ChunkSource>, Unreadable);
+struct ObservedSource(Box<dyn ChunkSource>, ReadErrorFlag);
 
-impl Unreadable {
+impl ReadErrorFlag {
     /// Wraps `source`, so that each failed read sets this flag.
     pub(super) fn observe(&self, source: Box<dyn ChunkSource>) -> Box<dyn ChunkSource> {
-        Box::new(Observed(source, self.clone()))
+        Box::new(ObservedSource(source, self.clone()))
     }
 
     pub(super) fn is_set(&self) -> bool {
@@ -26,9 +26,9 @@ impl Unreadable {
     }
 }
 
-impl ChunkSource for Observed {
+impl ChunkSource for ObservedSource {
     fn read_chunk(&mut self, number: u64) -> io::Result<Bytes> {
-        let Self(source, Unreadable(flag)) = self;
+        let Self(source, ReadErrorFlag(flag)) = self;
         source.read_chunk(number).inspect_err(|_| flag.store(true, Ordering::Relaxed))
     }
 }

@@ -178,27 +178,30 @@ impl Configuration {
         let staying = members.iter().filter(|member| member.role.stays());
         let mut names: Vec<_> = staying.map(|member| member.name.as_str()).collect();
         names.sort_unstable();
-        let twice = |member: &Member| {
+        let has_duplicate_name = |member: &Member| {
             member.role.stays()
                 && names.windows(2).any(|pair| pair[0] == member.name && pair[1] == member.name)
         };
-        let texts = |member: &Member| {
+        let has_valid_strings = |member: &Member| {
             let lengths = [member.name.len(), member.peer_address.len(), member.client_address.len()];
             !member.name.is_empty() && lengths.iter().all(|&length| length <= usize::from(u16::MAX))
         };
-        if let Some(bad) = members.iter().find(|member| !texts(member) || twice(member)) {
+        if let Some(bad) =
+            members.iter().find(|member| !has_valid_strings(member) || has_duplicate_name(member))
+        {
             return Err(ConfigurationError::Name { id: bad.id, name: bad.name.clone() });
         }
-        let ids = |counts: fn(MemberRole) -> bool| {
-            members.iter().filter(|member| counts(member.role)).map(|member| member.id).collect::<Vec<_>>()
+        let ids = |include: fn(MemberRole) -> bool| {
+            members.iter().filter(|member| include(member.role)).map(|member| member.id).collect::<Vec<_>>()
         };
         let incoming = ids(MemberRole::is_incoming_voter);
         if incoming.is_empty() {
             return Err(ConfigurationError::NoVoter { members: members.len() });
         }
         let joint = members.iter().any(|member| member.role.is_joint());
-        let old = |role| matches!(role, MemberRole::Voter | MemberRole::Outgoing | MemberRole::Demoting);
-        let outgoing = if joint { ids(old) } else { Vec::new() };
+        let is_old_voter =
+            |role| matches!(role, MemberRole::Voter | MemberRole::Outgoing | MemberRole::Demoting);
+        let outgoing = if joint { ids(is_old_voter) } else { Vec::new() };
         if joint && outgoing.is_empty() {
             return Err(ConfigurationError::NoOldVoter { members: members.len() });
         }

@@ -35,18 +35,19 @@ impl ConfigurationHistory {
     /// Returns the configuration that lists every node the leader must reach. While the newest configuration is
     /// uncommitted, this is the larger of the last two. Members being removed must stay reachable, because the leader has
     /// to tell them when the removal commits, and they remain members if it is truncated.
-    pub(crate) fn to_reach(&self, commit_index: LogIndex) -> Option<&Arc<Configuration>> {
+    pub(crate) fn replication_targets(&self, commit_index: LogIndex) -> Option<&Arc<Configuration>> {
         let latest = self.latest()?;
-        let before = self.0.len().checked_sub(2).and_then(|at| self.0[at].1.as_ref());
-        let leaves = |before: &&Arc<Configuration>| before.members().len() > latest.members().len();
-        before.filter(|_| self.latest_index() > commit_index).filter(leaves).or(Some(latest))
+        let previous = self.0.len().checked_sub(2).and_then(|at| self.0[at].1.as_ref());
+        let has_more_members =
+            |previous: &&Arc<Configuration>| previous.members().len() > latest.members().len();
+        previous.filter(|_| self.latest_index() > commit_index).filter(has_more_members).or(Some(latest))
     }
 
     /// Returns the previous configuration, which would be in effect again if the newest one were truncated.
     /// Returns `None` if the newest configuration is committed.
     pub(crate) fn before_uncommitted(&self, commit_index: LogIndex) -> Option<&Arc<Configuration>> {
-        let before = self.0.len().checked_sub(2).and_then(|at| self.0[at].1.as_ref());
-        before.filter(|_| self.latest_index() > commit_index)
+        let previous = self.0.len().checked_sub(2).and_then(|at| self.0[at].1.as_ref());
+        previous.filter(|_| self.latest_index() > commit_index)
     }
 
     /// Returns the configuration that was in effect at `index`, and the index of its entry.

@@ -44,9 +44,9 @@ impl Quorum {
         all
     }
 
-    /// Whether the voters for which `holds` returns true form a quorum.
-    pub fn agrees(&self, mut holds: impl FnMut(NodeId) -> bool) -> bool {
-        self.vote(|voter| Some(holds(voter))) == VoteResult::Won
+    /// Whether the voters for which `predicate` returns true form a quorum.
+    pub fn agrees(&self, mut predicate: impl FnMut(NodeId) -> bool) -> bool {
+        self.vote(|voter| Some(predicate(voter))) == VoteResult::Won
     }
 
     /// Returns the highest `x` such that a quorum of voters has a value of at least `x`. `value` returns the
@@ -75,19 +75,19 @@ impl Quorum {
         }
     }
 
-    /// Tallies a vote. `answer` returns whether a voter granted its vote, or `None` if it has not responded.
-    pub fn vote(&self, mut answer: impl FnMut(NodeId) -> Option<bool>) -> VoteResult {
+    /// Tallies a vote. `vote_of` returns whether a voter granted its vote, or `None` if it has not responded.
+    pub fn vote(&self, mut vote_of: impl FnMut(NodeId) -> Option<bool>) -> VoteResult {
         let mut majority = |voters: &[NodeId]| {
-            let (mut granted, mut open) = (0, 0);
+            let (mut granted, mut pending) = (0, 0);
             for &voter in voters {
-                match answer(voter) {
+                match vote_of(voter) {
                     Some(true) => granted += 1,
                     Some(false) => {}
-                    None => open += 1,
+                    None => pending += 1,
                 }
             }
             let needed = voters.len() / 2 + 1;
-            match (voters.is_empty() || granted >= needed, granted + open >= needed) {
+            match (voters.is_empty() || granted >= needed, granted + pending >= needed) {
                 (true, _) => VoteResult::Won,
                 (false, true) => VoteResult::Pending,
                 (false, false) => VoteResult::Lost,

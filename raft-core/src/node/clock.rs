@@ -19,26 +19,26 @@ const SYSTEM_CLOCK: ClockId = ClockId::Monotonic;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clock {
     /// If set, the clock reports tokio time elapsed since this instant instead of reading the OS clock.
-    runtime_since: Option<Instant>,
+    tokio_epoch: Option<Instant>,
 }
 
 impl Clock {
     /// Creates the clock.
     #[must_use]
     pub const fn new() -> Self {
-        Self { runtime_since: None }
+        Self { tokio_epoch: None }
     }
 
     /// Creates a clock based on tokio's time, which a simulation can pause and advance. Do not use it with leases outside
     /// a simulation, because it stops while the machine is suspended.
     #[must_use]
     pub fn of_runtime() -> Self {
-        Self { runtime_since: Some(Instant::now()) }
+        Self { tokio_epoch: Some(Instant::now()) }
     }
 
     /// Returns the calling thread's CPU time, or zero in a simulation.
-    pub(super) fn thread_time(self) -> Duration {
-        match self.runtime_since {
+    pub(super) fn thread_cpu_time(self) -> Duration {
+        match self.tokio_epoch {
             Some(_) => Duration::ZERO,
             None => clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default(),
         }
@@ -47,7 +47,7 @@ impl Clock {
     /// Returns the current time.
     #[must_use]
     pub fn now(self) -> Time {
-        if let Some(since) = self.runtime_since {
+        if let Some(since) = self.tokio_epoch {
             return Time::ZERO + since.elapsed();
         }
         let now = clock_gettime(SYSTEM_CLOCK);

@@ -11,10 +11,10 @@ use tokio::task::{JoinHandle, yield_now};
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::handle::{
-    Consistency, NodeHandle, NodeStatus, Observation, ProposalDone, Request, answer, refuse,
+    Consistency, NodeHandle, NodeStatus, Observation, ProposalDone, Request, fail_stopped, respond,
 };
 use super::metrics::{Metrics, Positions, Stopwatch};
-use super::reads::{Reader, Reads};
+use super::reads::{ReadCallback, Reads};
 use super::turn_timer::TurnTimer;
 use super::{Clock, Events, ExtraParts};
 use crate::driver::{Driver, Event, Outcome, StateJob, StateJobDone};
@@ -39,7 +39,7 @@ const LONG_TURN: Duration = Duration::from_millis(250);
 const MAX_PROPOSED_BYTES: usize = 2 << 20;
 
 /// The input that starts a turn.
-enum First<M: StateMachine> {
+enum Wakeup<M: StateMachine> {
     Event(Event<M>),
     Request(Request<M>),
     Deadline,
@@ -50,8 +50,8 @@ pub(super) struct EventLoop<L, T, S, M: StateMachine> {
     clock: Clock,
     requests: mpsc::Receiver<Request<M>>,
     events: Events,
-    restored_sender: mpsc::Sender<StateJobDone<M>>,
-    restored: mpsc::Receiver<StateJobDone<M>>,
+    job_done_sender: mpsc::Sender<StateJobDone<M>>,
+    job_done: mpsc::Receiver<StateJobDone<M>>,
     /// The newest background job.
     job: Option<JoinHandle<()>>,
     last_ticket: u64,
@@ -65,7 +65,7 @@ pub(super) struct EventLoop<L, T, S, M: StateMachine> {
     observed: watch::Sender<Observation>,
     applied: watch::Sender<LogIndex>,
     /// The last automatic transfer that the node has logged.
-    reported_transfer: Option<AutomaticTransfer>,
+    logged_transfer: Option<AutomaticTransfer>,
     snapshot_failure: Option<String>,
     stopwatch: Stopwatch,
     metrics: Arc<Metrics>,
@@ -87,9 +87,9 @@ where
         events: Events,
     ) -> (Self, NodeHandle<M>) {
         let (observed, observations) = watch::channel(observe(&driver));
-        let (applied, applies) = watch::channel(driver.applied().index);
+        let (applied, applied_receiver) = watch::channel(driver.applied().index);
         // At most one background job uses the state machine at a time, so this channel needs only one slot.
-        let (restored_sender, restored) = mpsc::channel(1);
+        let (job_done_sender, job_done) = mpsc::channel(1);
         let metrics = Arc::<Metrics>::default();
         if let Some(sink) = unclaimed {
             driver.report_unclaimed(sink);
@@ -100,8 +100,8 @@ where
         if freezes_in_background {
             driver.freeze_in_background();
         }
-        if let Some((at, look)) = first_look {
-            driver.look_in_background(at, look);
+        if let Some((at, read)) = first_look {
+            driver.look_in_background(at, read);
         }
         driver.report_discarded(Arc::new(|copy| drop(tokio::task::spawn_blocking(move || drop(copy)))));
         let event_loop = Self {
@@ -109,8 +109,8 @@ where
             clock,
             requests,
             events,
-            restored_sender,
-            restored,
+            job_done_sender,
+            job_done,
             job: None,
             last_ticket: 0,
             outcomes: Vec::new(),
@@ -120,17 +120,17 @@ where
             transfers: HashMap::default(),
             observed,
             applied,
-            reported_transfer: None,
+            logged_transfer: None,
             snapshot_failure: None,
             stopwatch: Stopwatch::default(),
             metrics: Arc::clone(&metrics),
         };
-        (event_loop, NodeHandle::new(sender, observations, applies, metrics, clock))
+        (event_loop, NodeHandle::new(sender, observations, applied_receiver, metrics, clock))
     }
 
     pub(super) async fn run(&mut self) -> Result<(), Halt> {
         let result = self.run_until_stopped().await;
-        self.refuse_all().await;
+        self.fail_pending().await;
         // Wait for any running job to close the on-disk state's files, so that a restart can open them.
         if let Some(job) = self.job.take().filter(|_| self.driver.state_is_on_disk()) {
             drop(job.await);
@@ -142,33 +142,33 @@ where
         let timer = sleep_until(Instant::now());
         tokio::pin!(timer);
         let mut flow = ControlFlow::Continue(());
-        let mut is_due = false;
+        let mut has_work = false;
         let mut turns = TurnTimer::default();
         while flow.is_continue() {
-            let (mut first, mut has_paused) = (First::Deadline, false);
-            if !is_due {
+            let (mut wakeup, mut was_suspended) = (Wakeup::Deadline, false);
+            if !has_work {
                 let mut wait = std::pin::pin!(self.wait(timer.as_mut()));
-                first = poll_fn(|context| {
+                wakeup = poll_fn(|context| {
                     let poll = wait.as_mut().poll(context);
-                    has_paused |= poll.is_pending();
+                    was_suspended |= poll.is_pending();
                     poll
                 })
                 .await;
             }
-            if has_paused && timer.is_elapsed() {
+            if was_suspended && timer.is_elapsed() {
                 self.metrics.delay.record(timer.deadline().elapsed());
             }
             // The runtime polls sockets only while this task is suspended, and a busy task (during a long log replay, for
             // example) never suspends above. Yield explicitly so that heartbeats are not delayed.
-            if !has_paused {
+            if !was_suspended {
                 yield_now().await;
             }
-            let turn = turns.begin(self.clock.now(), || self.clock.thread_time());
-            flow = self.begin_turn(first);
+            let turn = turns.begin(self.clock.now(), || self.clock.thread_cpu_time());
+            flow = self.begin_turn(wakeup);
             let now = self.clock.now();
             let applied = self.driver.applied().index;
             if flow.is_continue() {
-                flow = self.take_more(now);
+                flow = self.drain_inputs(now);
             }
             if now >= self.driver.next_deadline() {
                 self.driver.handle(now, Event::Tick);
@@ -179,16 +179,16 @@ where
                 return Err(halt.clone());
             }
             let ended = self.clock.now();
-            self.measure(ended);
-            self.metrics.record_turn(turn.end(ended, || self.clock.thread_time()));
+            self.measure_writes(ended);
+            self.metrics.record_turn(turn.end(ended, || self.clock.thread_cpu_time()));
             self.warn_of_long_turn(ended.saturating_since(now), applied);
             let until_deadline = self.driver.next_deadline().saturating_since(ended);
-            is_due = has_reads || until_deadline.is_zero();
+            has_work = has_reads || until_deadline.is_zero();
             // Cap the wait at one hour, because the driver's deadline can exceed the timer's range.
             let deadline = Instant::now() + until_deadline.min(Duration::from_secs(3600));
             // Resetting the timer can cost a system call, so a running timer is reset only for an earlier
             // deadline. If the deadline is later, the timer fires early, which costs one idle iteration.
-            if !is_due && (deadline < timer.deadline() || timer.is_elapsed()) {
+            if !has_work && (deadline < timer.deadline() || timer.is_elapsed()) {
                 timer.as_mut().reset(deadline);
             }
         }
@@ -202,15 +202,15 @@ where
         (raft.role() == RoleName::Leader).then(|| raft.hard_state().current_term)
     }
 
-    fn measure(&mut self, now: Time) {
-        let (raft, leads) = (self.driver.raft(), self.leading_term());
+    fn measure_writes(&mut self, now: Time) {
+        let (raft, leading_term) = (self.driver.raft(), self.leading_term());
         let positions = Positions {
             last: raft.last_entry().index,
             durable: raft.durable().1,
             committed: raft.commit_index(),
             applied: self.driver.applied().index,
         };
-        self.stopwatch.turn(now, leads, positions, &self.metrics);
+        self.stopwatch.end_turn(now, leading_term, positions, &self.metrics);
     }
 
     fn warn_of_long_turn(&self, took: Duration, applied_before: LogIndex) {
@@ -224,30 +224,30 @@ where
     }
 
     /// Waits for one input of any kind.
-    async fn wait(&mut self, timer: std::pin::Pin<&mut Sleep>) -> First<M> {
+    async fn wait(&mut self, timer: std::pin::Pin<&mut Sleep>) -> Wakeup<M> {
         tokio::select! {
             biased;
-            Some(event) = self.events.log.recv() => First::Event(Event::Log(event)),
-            Some(event) = self.events.transport.recv() => First::Event(Event::Transport(event)),
-            Some(event) = self.events.snapshots.recv() => First::Event(Event::Snapshot(event)),
-            Some(restored) = self.restored.recv() => First::Event(Event::StateJobDone(restored)),
-            Some(request) = self.requests.recv() => First::Request(request),
-            () = timer => First::Deadline,
+            Some(event) = self.events.log.recv() => Wakeup::Event(Event::Log(event)),
+            Some(event) = self.events.transport.recv() => Wakeup::Event(Event::Transport(event)),
+            Some(event) = self.events.snapshots.recv() => Wakeup::Event(Event::Snapshot(event)),
+            Some(done) = self.job_done.recv() => Wakeup::Event(Event::StateJobDone(done)),
+            Some(request) = self.requests.recv() => Wakeup::Request(request),
+            () = timer => Wakeup::Deadline,
         }
     }
 
-    fn begin_turn(&mut self, first: First<M>) -> ControlFlow<()> {
+    fn begin_turn(&mut self, wakeup: Wakeup<M>) -> ControlFlow<()> {
         self.proposed_bytes = 0;
-        match first {
-            First::Event(event) => self.handle(event),
-            First::Request(request) => return self.request(self.clock.now(), request),
-            First::Deadline => {}
+        match wakeup {
+            Wakeup::Event(event) => self.handle(event),
+            Wakeup::Request(request) => return self.request(self.clock.now(), request),
+            Wakeup::Deadline => {}
         }
         ControlFlow::Continue(())
     }
 
     /// Handles the inputs that are already queued, so that they share one flush and one fsync.
-    fn take_more(&mut self, now: Time) -> ControlFlow<()> {
+    fn drain_inputs(&mut self, now: Time) -> ControlFlow<()> {
         for _ in 0..MAX_BATCH {
             let Ok(event) = self.events.log.try_recv() else { break };
             self.driver.handle(now, Event::Log(event));
@@ -263,8 +263,8 @@ where
         while let Ok(event) = self.events.snapshots.try_recv() {
             self.driver.handle(now, Event::Snapshot(event));
         }
-        while let Ok(restored) = self.restored.try_recv() {
-            self.driver.handle(now, Event::StateJobDone(restored));
+        while let Ok(done) = self.job_done.try_recv() {
+            self.driver.handle(now, Event::StateJobDone(done));
         }
         for _ in 0..MAX_BATCH {
             if self.proposed_bytes >= MAX_PROPOSED_BYTES {
@@ -288,17 +288,21 @@ where
                 done(Err(ProposeError::NotLeader { leader: self.observed.borrow().leader }));
             }
             Request::Propose(at, _, command, done) => {
-                self.stopwatch.requested(at);
+                self.stopwatch.record_proposal(at);
                 self.proposed_bytes += command.head.len() + command.body.len();
                 self.proposals.insert(ticket, done);
                 self.driver.propose(now, ticket, &[&command.head, &command.body]);
             }
-            Request::Read(consistency, done) => self.read(now, ticket, consistency, Reader::Applied(done)),
-            Request::ReadAhead(done) => {
-                self.read(now, ticket, Consistency::Linearizable, Reader::Ahead(done))
+            Request::Read(consistency, done) => {
+                self.read(now, ticket, consistency, ReadCallback::Applied(done))
             }
-            Request::Look(_, done) if self.driver.state_is_lost() => done(Err(ReadError::StateLost)),
-            Request::Look(at, done) => {
+            Request::ReadAhead(done) => {
+                self.read(now, ticket, Consistency::Linearizable, ReadCallback::Ahead(done))
+            }
+            Request::BackgroundRead(_, done) if self.driver.state_is_lost() => {
+                done(Err(ReadError::StateLost))
+            }
+            Request::BackgroundRead(at, done) => {
                 self.driver.look_in_background(at, Box::new(|state, applied| done(Ok((state, applied)))));
             }
             Request::Initialize(configuration, done) => {
@@ -309,11 +313,11 @@ where
                 self.proposals.insert(ticket, done);
                 self.driver.change_members_with(now, ticket, &changes, &extra);
             }
-            Request::Transfer(to, asker) => {
-                self.transfers.insert(ticket, asker);
+            Request::Transfer(to, reply) => {
+                self.transfers.insert(ticket, reply);
                 self.driver.transfer_leadership(now, ticket, to);
             }
-            Request::Status(asker) => {
+            Request::Status(reply) => {
                 let failed_snapshots = self.driver.failed_snapshots();
                 let status = NodeStatus {
                     raft: self.driver.raft().status(),
@@ -324,7 +328,7 @@ where
                     snapshot_failure: self.snapshot_failure.clone().filter(|_| failed_snapshots > 0),
                     is_creating_snapshot: self.driver.is_creating_snapshot(),
                 };
-                answer(asker, status);
+                respond(reply, status);
             }
             Request::Maintain(step) => {
                 if let Some(state) = self.driver.state_mut() {
@@ -332,13 +336,13 @@ where
                 }
             }
             Request::TriggerSnapshot => self.driver.trigger_snapshot(),
-            Request::SetLowOnRoom(is_low) => self.driver.set_low_on_room(now, is_low),
+            Request::SetLowOnSpace(is_low) => self.driver.set_low_on_room(now, is_low),
             Request::Shutdown => return ControlFlow::Break(()),
         }
         ControlFlow::Continue(())
     }
 
-    fn read(&mut self, now: Time, ticket: Ticket, consistency: Consistency, reader: Reader<M>) {
+    fn read(&mut self, now: Time, ticket: Ticket, consistency: Consistency, reader: ReadCallback<M>) {
         if self.driver.state_is_lost() {
             return reader.fail(ReadError::StateLost);
         }
@@ -346,7 +350,7 @@ where
             return reader.fail(error);
         }
         match (&reader, consistency) {
-            (Reader::Ahead(_), _) => self.driver.read_ahead(now, ticket),
+            (ReadCallback::Ahead(_), _) => self.driver.read_ahead(now, ticket),
             (_, Consistency::Linearizable) => self.driver.read(now, ticket, ReadProof::Quorum),
             // Read the clock again: if the process was suspended after `now`, the lease may have expired.
             (_, Consistency::Lease) => self.driver.read(self.clock.now(), ticket, ReadProof::Lease),
@@ -360,7 +364,7 @@ where
     fn finish_turn(&mut self) -> bool {
         // Publish before responding, or a caller could receive its response and then observe an older state.
         self.publish();
-        self.report_transfer();
+        self.log_transfer();
         let mut outcomes = std::mem::take(&mut self.outcomes);
         self.driver.drain_outcomes(&mut outcomes);
         for outcome in outcomes.drain(..) {
@@ -371,16 +375,16 @@ where
                     }
                 }
                 Outcome::Transfer { ticket, result } => {
-                    if let Some(asker) = self.transfers.remove(&ticket) {
-                        answer(asker, result);
+                    if let Some(reply) = self.transfers.remove(&ticket) {
+                        respond(reply, result);
                     }
                 }
-                Outcome::Read { ticket, result } => self.reads.decide(ticket, result.map(drop)),
+                Outcome::Read { ticket, result } => self.reads.resolve(ticket, result.map(drop)),
             }
         }
         self.outcomes = outcomes;
         // Serve no reads after a halt, because a failed apply can leave an entry partially applied.
-        let has_reads = self.driver.halt().is_none() && self.reads.answer(&self.driver, self.clock);
+        let has_reads = self.driver.halt().is_none() && self.reads.serve(&self.driver, self.clock);
         if let Some(job) = self.driver.take_state_job() {
             self.spawn_state_job(job);
         }
@@ -404,9 +408,9 @@ where
     }
 
     /// Logs the reason for a new automatic leadership transfer.
-    fn report_transfer(&mut self) {
+    fn log_transfer(&mut self) {
         let last = self.driver.raft().last_automatic_transfer();
-        if std::mem::replace(&mut self.reported_transfer, last) != last
+        if std::mem::replace(&mut self.logged_transfer, last) != last
             && let Some(AutomaticTransfer { to, cause, .. }) = last
         {
             let is_slow = matches!(cause, TransferCause::DiskIsSlow { .. });
@@ -420,7 +424,7 @@ where
     }
 
     fn spawn_state_job(&mut self, job: StateJob<M>) {
-        let sender = self.restored_sender.clone();
+        let sender = self.job_done_sender.clone();
         self.job = Some(tokio::task::spawn_blocking(move || {
             // The send fails only if the node has stopped. A stopped node does not need the result.
             drop(sender.blocking_send(job.run()));
@@ -451,16 +455,16 @@ where
     }
 
     /// Fails all pending requests.
-    async fn refuse_all(&mut self) {
+    async fn fail_pending(&mut self) {
         self.requests.close();
         // `recv` also waits for callers that have reserved a slot in the queue but not yet sent a request.
         while let Some(request) = self.requests.recv().await {
-            refuse(request);
+            fail_stopped(request);
         }
         for (_, done) in self.proposals.drain() {
             done(Err(ProposeError::Unknown));
         }
-        self.reads.refuse_all();
+        self.reads.fail_all();
     }
 }
 

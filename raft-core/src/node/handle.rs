@@ -22,11 +22,11 @@ use crate::time::Time;
 use crate::types::{ClusterId, EntryId, LogIndex, NodeId, Term};
 
 /// Catches a panic in a read closure. Reads cannot modify the state, so the node can safely continue.
-fn caught<R>(look: impl FnOnce() -> R) -> std::thread::Result<R> {
-    catch_unwind(AssertUnwindSafe(look))
+fn catch_panic<R>(read_fn: impl FnOnce() -> R) -> std::thread::Result<R> {
+    catch_unwind(AssertUnwindSafe(read_fn))
 }
 
-async fn looked<R>(
+async fn await_read<R>(
     outcome: oneshot::Receiver<Result<std::thread::Result<R>, ReadError>>,
 ) -> Result<R, ReadError> {
     Ok(outcome.await.unwrap_or(Err(ReadError::Stopped))?.unwrap_or_else(|panic| resume_unwind(panic)))
@@ -153,14 +153,14 @@ pub(super) enum Request<M: StateMachine> {
     Propose(Time, Option<Term>, Command, ProposalDone<M>),
     Read(Consistency, ReadDone<M>),
     ReadAhead(ReadAheadDone<M>),
-    Look(LogIndex, ReadDone<M>),
+    BackgroundRead(LogIndex, ReadDone<M>),
     Initialize(Configuration, ProposalDone<M>),
     ChangeMembers(Vec<MemberChange>, ExtraChange, ProposalDone<M>),
     Transfer(Option<NodeId>, oneshot::Sender<Result<NodeId, TransferError>>),
     Status(oneshot::Sender<NodeStatus>),
     Maintain(Box<dyn FnOnce(&mut M) + Send>),
     TriggerSnapshot,
-    SetLowOnRoom(bool),
+    SetLowOnSpace(bool),
     Shutdown,
 }
 
@@ -212,7 +212,7 @@ impl<M: StateMachine> NodeHandle<M> {
     /// * All other errors: the call has created no cluster.
     pub async fn initialize(&self, configuration: Configuration) -> Result<EntryId, ProposeError> {
         let (done, outcome) = oneshot::channel();
-        let done: ProposalDone<M> = Box::new(move |result| answer(done, result.map(|applied| applied.id)));
+        let done: ProposalDone<M> = Box::new(move |result| respond(done, result.map(|applied| applied.id)));
         self.requests
             .send(Request::Initialize(configuration, done))
             .await
@@ -244,12 +244,13 @@ impl<M: StateMachine> NodeHandle<M> {
         extra: ExtraChange,
     ) -> Result<EntryId, ProposeError> {
         let (done, outcome) = oneshot::channel();
-        let done: ProposalDone<M> = Box::new(move |result| answer(done, result.map(|applied| applied.id)));
+        let done: ProposalDone<M> = Box::new(move |result| respond(done, result.map(|applied| applied.id)));
         let request = Request::ChangeMembers(changes, extra, done);
         self.requests.send(request).await.map_err(|_| ProposeError::Stopped)?;
         let id = outcome.await.unwrap_or(Err(ProposeError::Unknown))?;
         let is_complete = |seen: &Observation| {
-            seen.configuration_committed && seen.configuration.as_ref().is_none_or(|now| !now.is_joint())
+            seen.configuration_committed
+                && seen.configuration.as_ref().is_none_or(|config| !config.is_joint())
         };
         self.observed.clone().wait_for(is_complete).await.map_err(|_| ProposeError::Unknown)?;
         Ok(id)
@@ -262,18 +263,19 @@ impl<M: StateMachine> NodeHandle<M> {
     /// [`TransferLeadershipError`]: the transfer failed. [`observe`](Self::observe) reports the current
     /// leader.
     pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, TransferLeadershipError> {
-        let (answer, begun) = oneshot::channel();
+        let (reply, started) = oneshot::channel();
         let mut observed = self.observed.clone();
         self.requests
-            .send(Request::Transfer(to, answer))
+            .send(Request::Transfer(to, reply))
             .await
             .map_err(|_| TransferLeadershipError::Stopped)?;
-        let to = begun.await.map_err(|_| TransferLeadershipError::Stopped)??;
-        let (role, term) = (RoleName::Leader, observed.borrow_and_update().term);
+        let to = started.await.map_err(|_| TransferLeadershipError::Stopped)??;
+        let (leader_role, term) = (RoleName::Leader, observed.borrow_and_update().term);
         let is_over = |seen: &Observation| {
-            let transferring = seen.role == role && seen.term == term && seen.transferring_to.is_some();
-            let follows = seen.leader.is_some() && (seen.role != role || seen.term != term);
-            follows || (seen.role == role && !transferring)
+            let transferring =
+                seen.role == leader_role && seen.term == term && seen.transferring_to.is_some();
+            let has_new_leader = seen.leader.is_some() && (seen.role != leader_role || seen.term != term);
+            has_new_leader || (seen.role == leader_role && !transferring)
         };
         let leader = observed.wait_for(is_over).await.map_err(|_| TransferLeadershipError::Stopped)?.leader;
         leader.filter(|leader| *leader == to).ok_or(TransferLeadershipError::NotElected { to, leader })
@@ -289,7 +291,7 @@ impl<M: StateMachine> NodeHandle<M> {
     /// [`ProposeError`]: each variant states whether the command may have been applied.
     pub async fn propose(&self, command: impl Into<Command>) -> Result<Applied<M::Reply>, ProposeError> {
         let (done, outcome) = oneshot::channel();
-        self.submit(command.into(), move |result| answer(done, result)).await;
+        self.submit(command.into(), move |result| respond(done, result)).await;
         outcome.await.unwrap_or(Err(ProposeError::Unknown))
     }
 
@@ -303,7 +305,7 @@ impl<M: StateMachine> NodeHandle<M> {
         let mut outcomes = Vec::with_capacity(commands.len());
         for command in commands {
             let (done, outcome) = oneshot::channel();
-            self.submit(command, move |result| answer(done, result)).await;
+            self.submit(command, move |result| respond(done, result)).await;
             outcomes.push(outcome);
         }
         let mut results = Vec::with_capacity(outcomes.len());
@@ -338,12 +340,12 @@ impl<M: StateMachine> NodeHandle<M> {
     fn send(&self, request: Request<M>) -> Submitted {
         match self.requests.try_send(request) {
             Ok(()) => {}
-            Err(TrySendError::Closed(request)) => refuse(request),
+            Err(TrySendError::Closed(request)) => fail_stopped(request),
             Err(TrySendError::Full(request)) => {
                 let requests = self.requests.clone();
                 return Submitted::waiting(async move {
                     if let Err(SendError(request)) = requests.send(request).await {
-                        refuse(request);
+                        fail_stopped(request);
                     }
                 });
             }
@@ -351,7 +353,7 @@ impl<M: StateMachine> NodeHandle<M> {
         Submitted::done()
     }
 
-    /// Calls `look` with the applied state and returns its result. `look` must be fast because it blocks the node's task.
+    /// Calls `read_fn` with the applied state and returns its result. `read_fn` must be fast because it blocks the node's task.
     /// If it panics, the panic propagates to the caller and the node keeps running.
     ///
     /// A linearizable read waits until this node has applied all entries that the read depends on. On a node
@@ -362,14 +364,14 @@ impl<M: StateMachine> NodeHandle<M> {
     pub async fn read<R: Send + 'static>(
         &self,
         consistency: Consistency,
-        look: impl FnOnce(&M) -> R + Send + 'static,
+        read_fn: impl FnOnce(&M) -> R + Send + 'static,
     ) -> Result<R, ReadError> {
         let (done, outcome) = oneshot::channel();
         self.submit_read(consistency, move |state| {
-            answer(done, state.map(|(state, _)| caught(|| look(state))))
+            respond(done, state.map(|(state, _)| catch_panic(|| read_fn(state))))
         })
         .await;
-        looked(outcome).await
+        await_read(outcome).await
     }
 
     /// Like [`read`](Self::read), but passes the state and the last applied entry to `done`, which is called exactly once
@@ -382,7 +384,7 @@ impl<M: StateMachine> NodeHandle<M> {
         self.send(Request::Read(consistency, Box::new(done)))
     }
 
-    /// Like a linearizable [`read`](Self::read), but does not wait for slow entries to be applied. `look` receives the
+    /// Like a linearizable [`read`](Self::read), but does not wait for slow entries to be applied. `read_fn` receives the
     /// applied state and the committed entries not yet applied, which together include every write committed before this
     /// call. Its result is linearizable if those entries cannot affect it.
     ///
@@ -393,20 +395,20 @@ impl<M: StateMachine> NodeHandle<M> {
     /// The errors of [`read`](Self::read).
     pub async fn read_ahead<R: Send + 'static>(
         &self,
-        look: impl FnOnce(&M, &[Block]) -> R + Send + 'static,
+        read_fn: impl FnOnce(&M, &[Block]) -> R + Send + 'static,
     ) -> Result<R, ReadError> {
         let (done, outcome) = oneshot::channel();
-        let done: ReadAheadDone<M> = Box::new(move |found| {
-            answer(done, found.map(|(state, unapplied)| caught(|| look(state, unapplied))))
+        let done: ReadAheadDone<M> = Box::new(move |result| {
+            respond(done, result.map(|(state, unapplied)| catch_panic(|| read_fn(state, unapplied))))
         });
         self.send(Request::ReadAhead(done)).await;
-        looked(outcome).await
+        await_read(outcome).await
     }
 
-    /// Calls `look` on a background thread with the state and its last applied entry. `look` may be slow: it delays
+    /// Calls `read_fn` on a background thread with the state and its last applied entry. `read_fn` may be slow: it delays
     /// entries and other reads, but not heartbeats. If it panics, the panic propagates to the caller.
     ///
-    /// Waits until entry `at` is applied, without contacting other nodes. `look` sees the state as of exactly that entry,
+    /// Waits until entry `at` is applied, without contacting other nodes. `read_fn` sees the state as of exactly that entry,
     /// unless the entry was already applied or a snapshot skips over it.
     ///
     /// # Errors
@@ -414,16 +416,16 @@ impl<M: StateMachine> NodeHandle<M> {
     pub async fn read_in_background<R: Send + 'static>(
         &self,
         at: LogIndex,
-        look: impl FnOnce(&M, EntryId) -> R + Send + 'static,
+        read_fn: impl FnOnce(&M, EntryId) -> R + Send + 'static,
     ) -> Result<R, ReadError> {
         let (done, outcome) = oneshot::channel();
-        let done: ReadDone<M> = Box::new(move |found| {
+        let done: ReadDone<M> = Box::new(move |result| {
             if !done.is_closed() {
-                answer(done, found.map(|(state, applied)| caught(|| look(state, applied))));
+                respond(done, result.map(|(state, applied)| catch_panic(|| read_fn(state, applied))));
             }
         });
-        self.send(Request::Look(at, done)).await;
-        looked(outcome).await
+        self.send(Request::BackgroundRead(at, done)).await;
+        await_read(outcome).await
     }
 
     /// Waits until this node has applied all entries committed before this call. Returns the applied index.
@@ -433,7 +435,7 @@ impl<M: StateMachine> NodeHandle<M> {
     pub async fn read_index(&self) -> Result<LogIndex, ReadError> {
         let (done, outcome) = oneshot::channel();
         self.submit_read(Consistency::Linearizable, move |state| {
-            answer(done, state.map(|(_, applied)| applied.index));
+            respond(done, state.map(|(_, applied)| applied.index));
         })
         .await;
         outcome.await.unwrap_or(Err(ReadError::Stopped))
@@ -469,8 +471,8 @@ impl<M: StateMachine> NodeHandle<M> {
 
     /// Returns the status of the node, or `None` if the node has stopped.
     pub async fn status(&self) -> Option<NodeStatus> {
-        let (answer, status) = oneshot::channel();
-        self.requests.send(Request::Status(answer)).await.ok()?;
+        let (reply, status) = oneshot::channel();
+        self.requests.send(Request::Status(reply)).await.ok()?;
         status.await.ok()
     }
 
@@ -483,7 +485,7 @@ impl<M: StateMachine> NodeHandle<M> {
         step: impl FnOnce(&mut M) -> R + Send + 'static,
     ) -> Option<R> {
         let (done, result) = oneshot::channel();
-        let request = Request::Maintain(Box::new(move |state| answer(done, step(state))));
+        let request = Request::Maintain(Box::new(move |state| respond(done, step(state))));
         self.requests.send(request).await.ok()?;
         result.await.ok()
     }
@@ -498,7 +500,7 @@ impl<M: StateMachine> NodeHandle<M> {
     /// A leader that is low on space transfers leadership to a voter with enough space, if there is one.
     pub async fn set_low_on_room(&self, is_low: bool) {
         // If the send fails, the node has stopped, and the request has no effect.
-        drop(self.requests.send(Request::SetLowOnRoom(is_low)).await);
+        drop(self.requests.send(Request::SetLowOnSpace(is_low)).await);
     }
 
     /// Stops the node. Waiting proposals and reads fail, and the task that [`start`](super::start) returned
@@ -510,19 +512,19 @@ impl<M: StateMachine> NodeHandle<M> {
 }
 
 /// Sends a result to a caller, unless the caller has stopped waiting.
-pub(super) fn answer<T>(asker: oneshot::Sender<T>, value: T) {
-    let _ = asker.send(value);
+pub(super) fn respond<T>(reply: oneshot::Sender<T>, value: T) {
+    let _ = reply.send(value);
 }
 
 /// Fails a request because the node has stopped.
-pub(super) fn refuse<M: StateMachine>(request: Request<M>) {
+pub(super) fn fail_stopped<M: StateMachine>(request: Request<M>) {
     match request {
         Request::Propose(_, _, _, done)
         | Request::Initialize(_, done)
         | Request::ChangeMembers(_, _, done) => {
             done(Err(ProposeError::Stopped));
         }
-        Request::Read(_, done) | Request::Look(_, done) => done(Err(ReadError::Stopped)),
+        Request::Read(_, done) | Request::BackgroundRead(_, done) => done(Err(ReadError::Stopped)),
         Request::ReadAhead(done) => done(Err(ReadError::Stopped)),
         // Dropping the request closes its reply channel, if it has one. The waiting `NodeHandle` method then
         // returns an error or `None`.
@@ -530,7 +532,7 @@ pub(super) fn refuse<M: StateMachine>(request: Request<M>) {
         | Request::Status(_)
         | Request::Maintain(_)
         | Request::TriggerSnapshot
-        | Request::SetLowOnRoom(_)
+        | Request::SetLowOnSpace(_)
         | Request::Shutdown => {}
     }
 }

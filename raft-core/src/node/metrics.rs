@@ -13,7 +13,7 @@ use crate::types::{LogIndex, Term};
 const SLOW_WRITE: Duration = Duration::from_millis(500);
 
 /// The minimum time between two logged warnings about slow writes.
-const QUIET: Duration = Duration::from_secs(5);
+const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A node's metrics since startup. `queue`, `disk`, `quorum` and `apply` measure four successive stages of each write
 /// that the node proposed as leader. Their sum is the write latency.
@@ -90,45 +90,57 @@ pub(super) struct Stopwatch {
     /// The last entry of the log at the end of the previous iteration of the event loop.
     last: LogIndex,
     /// The number of proposals in this iteration of the event loop, and when the earliest was submitted.
-    requested: Option<(u64, Time)>,
-    quiet_until: Time,
+    proposals: Option<(u64, Time)>,
+    next_warning_at: Time,
 }
 
 impl Stopwatch {
     /// Records that a caller submitted a proposal at the time `at`.
-    pub(super) fn requested(&mut self, at: Time) {
-        let (count, first) = self.requested.get_or_insert((0, at));
+    pub(super) fn record_proposal(&mut self, at: Time) {
+        let (count, first) = self.proposals.get_or_insert((0, at));
         *count += 1;
         *first = at.min(*first);
     }
 
-    /// Records which stages the pending writes have completed in this iteration of the event loop. `leads` is
+    /// Records which stages the pending writes have completed in this iteration of the event loop. `leading_term` is
     /// the current term if this node is the leader.
-    pub(super) fn turn(&mut self, now: Time, leads: Option<Term>, at: Positions, metrics: &Metrics) {
-        let has_appended = std::mem::replace(&mut self.last, at.last) < at.last;
-        let requested = self.requested.take().filter(|_| has_appended);
-        if leads != Some(self.term) {
+    pub(super) fn end_turn(
+        &mut self,
+        now: Time,
+        leading_term: Option<Term>,
+        positions: Positions,
+        metrics: &Metrics,
+    ) {
+        let has_appended = std::mem::replace(&mut self.last, positions.last) < positions.last;
+        let proposals = self.proposals.take().filter(|_| has_appended);
+        if leading_term != Some(self.term) {
             // After a change of leader, the pending entries may be replaced, so the node stops timing them.
             self.batches.clear();
-            self.term = leads.unwrap_or_default();
+            self.term = leading_term.unwrap_or_default();
         }
-        if leads.is_none() {
+        if leading_term.is_none() {
             return;
         }
-        if let Some((entries, requested)) = requested {
-            let batch =
-                Batch { last: at.last, entries, requested, appended: now, durable: None, committed: None };
+        if let Some((entries, requested)) = proposals {
+            let batch = Batch {
+                last: positions.last,
+                entries,
+                requested,
+                appended: now,
+                durable: None,
+                committed: None,
+            };
             self.batches.push_back(batch);
         }
         for batch in &mut self.batches {
-            if batch.durable.is_none() && batch.last <= at.durable.max(at.committed) {
+            if batch.durable.is_none() && batch.last <= positions.durable.max(positions.committed) {
                 batch.durable = Some(now);
             }
-            if batch.committed.is_none() && batch.last <= at.committed {
+            if batch.committed.is_none() && batch.last <= positions.committed {
                 batch.committed = Some(now);
             }
         }
-        while let Some(batch) = self.batches.pop_front_if(|batch| batch.last <= at.applied) {
+        while let Some(batch) = self.batches.pop_front_if(|batch| batch.last <= positions.applied) {
             self.record(now, &batch, metrics);
         }
     }
@@ -145,8 +157,8 @@ impl Stopwatch {
         metrics.quorum.record_many(quorum, batch.entries);
         metrics.apply.record_many(apply, batch.entries);
         let total = now.saturating_since(batch.requested);
-        if total >= SLOW_WRITE && now >= self.quiet_until {
-            self.quiet_until = now + QUIET;
+        if total >= SLOW_WRITE && now >= self.next_warning_at {
+            self.next_warning_at = now + WARNING_INTERVAL;
             tracing::warn!(
                 "a write took {total:.0?}: {queue:.0?} in this node's queue, {disk:.0?} for its disk, \
                  {quorum:.0?} until a majority had it, {apply:.0?} to apply it"
@@ -175,35 +187,35 @@ mod tests {
 
     #[test]
     fn each_stage_of_a_write_is_measured() {
-        let (mut watch, metrics, term) = (Stopwatch::default(), Metrics::default(), Some(Term(3)));
-        watch.turn(at(0), term, positions(5, 5, 5, 5), &metrics);
-        watch.requested(at(1));
-        watch.requested(at(2));
-        watch.turn(at(3), term, positions(7, 5, 5, 5), &metrics);
-        watch.turn(at(13), term, positions(7, 7, 5, 5), &metrics);
-        watch.turn(at(113), term, positions(7, 7, 7, 5), &metrics);
+        let (mut stopwatch, metrics, term) = (Stopwatch::default(), Metrics::default(), Some(Term(3)));
+        stopwatch.end_turn(at(0), term, positions(5, 5, 5, 5), &metrics);
+        stopwatch.record_proposal(at(1));
+        stopwatch.record_proposal(at(2));
+        stopwatch.end_turn(at(3), term, positions(7, 5, 5, 5), &metrics);
+        stopwatch.end_turn(at(13), term, positions(7, 7, 5, 5), &metrics);
+        stopwatch.end_turn(at(113), term, positions(7, 7, 7, 5), &metrics);
         assert_eq!(totals(&metrics), [(0, 0); 4]);
-        watch.turn(at(114), term, positions(7, 7, 7, 7), &metrics);
+        stopwatch.end_turn(at(114), term, positions(7, 7, 7, 7), &metrics);
         assert_eq!(totals(&metrics), [(2, 4), (2, 20), (2, 200), (2, 2)]);
     }
 
     #[test]
     fn an_entry_that_others_commit_does_not_wait_for_the_disk_of_the_leader() {
-        let (mut watch, metrics, term) = (Stopwatch::default(), Metrics::default(), Some(Term(3)));
-        watch.requested(at(0));
-        watch.turn(at(0), term, positions(1, 0, 0, 0), &metrics);
-        watch.turn(at(5), term, positions(1, 0, 1, 0), &metrics);
-        watch.turn(at(9), term, positions(1, 1, 1, 1), &metrics);
+        let (mut stopwatch, metrics, term) = (Stopwatch::default(), Metrics::default(), Some(Term(3)));
+        stopwatch.record_proposal(at(0));
+        stopwatch.end_turn(at(0), term, positions(1, 0, 0, 0), &metrics);
+        stopwatch.end_turn(at(5), term, positions(1, 0, 1, 0), &metrics);
+        stopwatch.end_turn(at(9), term, positions(1, 1, 1, 1), &metrics);
         assert_eq!(totals(&metrics), [(1, 0), (1, 5), (1, 0), (1, 4)]);
     }
 
     #[test]
     fn the_writes_of_a_former_leader_are_not_measured() {
-        let (mut watch, metrics) = (Stopwatch::default(), Metrics::default());
-        watch.requested(at(0));
-        watch.turn(at(0), Some(Term(3)), positions(1, 0, 0, 0), &metrics);
-        watch.turn(at(5), None, positions(1, 1, 0, 0), &metrics);
-        watch.turn(at(9), Some(Term(5)), positions(2, 2, 2, 2), &metrics);
+        let (mut stopwatch, metrics) = (Stopwatch::default(), Metrics::default());
+        stopwatch.record_proposal(at(0));
+        stopwatch.end_turn(at(0), Some(Term(3)), positions(1, 0, 0, 0), &metrics);
+        stopwatch.end_turn(at(5), None, positions(1, 1, 0, 0), &metrics);
+        stopwatch.end_turn(at(9), Some(Term(5)), positions(2, 2, 2, 2), &metrics);
         assert_eq!(totals(&metrics), [(0, 0); 4]);
     }
 }

@@ -25,12 +25,12 @@ const READS_PER_TURN: usize = 4096;
 const MAX_READY: usize = 1 << 16;
 
 /// A read's completion callback.
-pub(super) enum Reader<M> {
+pub(super) enum ReadCallback<M> {
     Applied(ReadDone<M>),
     Ahead(ReadAheadDone<M>),
 }
 
-impl<M> Reader<M> {
+impl<M> ReadCallback<M> {
     pub(super) fn fail(self, error: ReadError) {
         match self {
             Self::Applied(done) => done(Err(error)),
@@ -41,11 +41,11 @@ impl<M> Reader<M> {
 
 pub(super) struct Reads<M> {
     /// Reads waiting for the driver to confirm them.
-    unconfirmed: HashMap<Ticket, Reader<M>>,
+    unconfirmed: HashMap<Ticket, ReadCallback<M>>,
     /// Reads that can be served as soon as the state is available.
     ready: VecDeque<ReadDone<M>>,
     ready_ahead: VecDeque<ReadAheadDone<M>>,
-    failed: VecDeque<(Reader<M>, ReadError)>,
+    failed: VecDeque<(ReadCallback<M>, ReadError)>,
 }
 
 impl<M: StateMachine> Reads<M> {
@@ -59,70 +59,70 @@ impl<M: StateMachine> Reads<M> {
     }
 
     /// Rejects a new read if too many are already queued.
-    pub(super) fn admit(&self, reader: &Reader<M>) -> Result<(), ReadError> {
-        let ready = match reader {
-            Reader::Applied(_) => self.ready.len(),
-            Reader::Ahead(_) => self.ready_ahead.len(),
+    pub(super) fn admit(&self, callback: &ReadCallback<M>) -> Result<(), ReadError> {
+        let ready = match callback {
+            ReadCallback::Applied(_) => self.ready.len(),
+            ReadCallback::Ahead(_) => self.ready_ahead.len(),
         };
         let waiting = ready + self.failed.len();
         if waiting < MAX_READY { Ok(()) } else { Err(ReadError::Busy { waiting }) }
     }
 
-    pub(super) fn push_unconfirmed(&mut self, ticket: Ticket, reader: Reader<M>) {
-        self.unconfirmed.insert(ticket, reader);
+    pub(super) fn push_unconfirmed(&mut self, ticket: Ticket, callback: ReadCallback<M>) {
+        self.unconfirmed.insert(ticket, callback);
     }
 
-    pub(super) fn push_ready(&mut self, reader: Reader<M>) {
-        match reader {
-            Reader::Applied(done) => self.ready.push_back(done),
-            Reader::Ahead(done) => self.ready_ahead.push_back(done),
+    pub(super) fn push_ready(&mut self, callback: ReadCallback<M>) {
+        match callback {
+            ReadCallback::Applied(done) => self.ready.push_back(done),
+            ReadCallback::Ahead(done) => self.ready_ahead.push_back(done),
         }
     }
 
     /// Moves a read to the ready or failed queue, according to the driver's result.
-    pub(super) fn decide(&mut self, ticket: Ticket, result: Result<(), ReadError>) {
-        let Some(reader) = self.unconfirmed.remove(&ticket) else { return };
+    pub(super) fn resolve(&mut self, ticket: Ticket, result: Result<(), ReadError>) {
+        let Some(callback) = self.unconfirmed.remove(&ticket) else { return };
         match result {
-            Ok(()) => self.push_ready(reader),
-            Err(error) => self.failed.push_back((reader, error)),
+            Ok(()) => self.push_ready(callback),
+            Err(error) => self.failed.push_back((callback, error)),
         }
     }
 
     /// Serves reads up to the per-turn limits. Returns whether more are ready.
-    pub(super) fn answer(
+    pub(super) fn serve(
         &mut self,
         driver: &Driver<impl LogStore, impl Transport, impl SnapshotStore, M>,
         clock: Clock,
     ) -> bool {
-        let mut has_more = take_some(&mut self.failed, clock, |(reader, error)| reader.fail(error));
+        let mut has_more = drain_bounded(&mut self.failed, clock, |(callback, error)| callback.fail(error));
         let Some(state) = driver.state() else { return has_more };
         if !self.ready_ahead.is_empty()
             && let Some(unapplied) = driver.unapplied()
         {
             let unapplied: Vec<Block> = unapplied.cloned().collect();
-            has_more |= take_some(&mut self.ready_ahead, clock, |done| done(Ok((state, &unapplied))));
+            has_more |= drain_bounded(&mut self.ready_ahead, clock, |done| done(Ok((state, &unapplied))));
         }
-        has_more | take_some(&mut self.ready, clock, |done| done(Ok((state, driver.applied()))))
+        has_more | drain_bounded(&mut self.ready, clock, |done| done(Ok((state, driver.applied()))))
     }
 
     /// Fails all reads, because the node has stopped.
-    pub(super) fn refuse_all(&mut self) {
-        self.failed.drain(..).for_each(|(reader, error)| reader.fail(error));
-        self.unconfirmed.drain().for_each(|(_, reader)| reader.fail(ReadError::Stopped));
+    pub(super) fn fail_all(&mut self) {
+        self.failed.drain(..).for_each(|(callback, error)| callback.fail(error));
+        self.unconfirmed.drain().for_each(|(_, callback)| callback.fail(ReadError::Stopped));
         self.ready.drain(..).for_each(|done| done(Err(ReadError::Stopped)));
         self.ready_ahead.drain(..).for_each(|done| done(Err(ReadError::Stopped)));
     }
 }
 
-/// Passes queued items to `answer`, up to the per-turn limits. Returns whether any remain.
-fn take_some<T>(queue: &mut VecDeque<T>, clock: Clock, mut answer: impl FnMut(T)) -> bool {
+/// Passes queued items to `serve`, up to the per-turn limits. Returns whether any remain.
+fn drain_bounded<T>(queue: &mut VecDeque<T>, clock: Clock, mut serve: impl FnMut(T)) -> bool {
     if queue.is_empty() {
         return false;
     }
-    let end = clock.now() + TIME_PER_TURN;
+    let deadline = clock.now() + TIME_PER_TURN;
     for item in std::iter::from_fn(|| queue.pop_front()).take(READS_PER_TURN) {
-        answer(item);
-        if clock.now() >= end {
+        serve(item);
+        if clock.now() >= deadline {
             break;
         }
     }

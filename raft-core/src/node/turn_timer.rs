@@ -19,7 +19,7 @@ struct Reading {
     at: Time,
     /// Recorded because the runtime can move the node's task to another thread between turns.
     thread: ThreadId,
-    used: Duration,
+    cpu_time: Duration,
 }
 
 #[derive(Debug, Default)]
@@ -31,15 +31,15 @@ pub(super) struct TurnTimer {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Turn {
     began: Time,
-    used_before: Duration,
+    cpu_time_before: Duration,
 }
 
 impl TurnTimer {
     pub(super) fn begin(&mut self, now: Time, thread_time: impl FnOnce() -> Duration) -> Turn {
         let thread = thread::current().id();
         self.last.take_if(|last| last.thread != thread || now.saturating_since(last.at) >= PRECISION);
-        let reading = self.last.get_or_insert_with(|| Reading { at: now, thread, used: thread_time() });
-        Turn { began: now, used_before: reading.used }
+        let reading = self.last.get_or_insert_with(|| Reading { at: now, thread, cpu_time: thread_time() });
+        Turn { began: now, cpu_time_before: reading.cpu_time }
     }
 }
 
@@ -50,7 +50,7 @@ impl Turn {
         if elapsed <= PRECISION {
             elapsed
         } else {
-            elapsed.min(thread_time().saturating_sub(self.used_before))
+            elapsed.min(thread_time().saturating_sub(self.cpu_time_before))
         }
     }
 }
@@ -76,16 +76,16 @@ mod tests {
     }
 
     #[test]
-    fn a_result_exceeds_the_processor_time_of_a_turn_by_at_most_the_precision() {
-        let (mut timer, mut now, mut used) = (TurnTimer::default(), Time::ZERO, Duration::ZERO);
+    fn cpu_time_is_overstated_by_at_most_the_precision() {
+        let (mut timer, mut now, mut cpu_time) = (TurnTimer::default(), Time::ZERO, Duration::ZERO);
         let lengths = [0, 10, 400, 999, 1001, 50_000].map(micros);
         for other_work in lengths {
             for (work, preempted) in lengths.into_iter().flat_map(|work| lengths.map(|pause| (work, pause))) {
-                (now, used) = (now + other_work, used + other_work);
-                let turn = timer.begin(now, || used);
-                (now, used) = (now + work + preempted, used + work);
-                let found = turn.end(now, || used);
-                assert!((work..=work + PRECISION).contains(&found), "{found:?} for {work:?}");
+                (now, cpu_time) = (now + other_work, cpu_time + other_work);
+                let turn = timer.begin(now, || cpu_time);
+                (now, cpu_time) = (now + work + preempted, cpu_time + work);
+                let measured = turn.end(now, || cpu_time);
+                assert!((work..=work + PRECISION).contains(&measured), "{measured:?} for {work:?}");
             }
         }
     }

@@ -31,34 +31,34 @@ pub(super) struct Campaign {
     request: RequestVote,
     /// Whether each voter that has responded granted its vote. A refusal can later become a grant, but not the reverse,
     /// because votes are never retracted.
-    answers: Vec<(NodeId, bool)>,
+    votes: Vec<(NodeId, bool)>,
     /// When to repeat the request. `[Raft §5.1]`: "Servers retry RPCs if they do not receive a response in a
     /// timely manner".
-    ask_again_at: Time,
+    retry_at: Time,
 }
 
 impl Campaign {
     /// Starts a campaign, and sends `request` to all other voters.
     pub(super) fn begin(server: &mut Server, request: RequestVote) -> Self {
-        let ask_again_at = server.now + server.options.heartbeat_interval;
-        let campaign = Self { request, answers: Vec::new(), ask_again_at };
-        campaign.ask_all(server);
+        let retry_at = server.now + server.options.heartbeat_interval;
+        let campaign = Self { request, votes: Vec::new(), retry_at };
+        campaign.request_votes(server);
         campaign
     }
 
     /// Asks each other voter that has not granted its vote yet.
-    fn ask_all(&self, server: &mut Server) {
+    fn request_votes(&self, server: &mut Server) {
         let voters = server.configuration().map_or_else(Vec::new, |members| members.quorum().voters());
         for voter in voters {
-            if voter != server.id && self.answer_of(voter) != Some(true) {
-                self.ask(server, voter);
+            if voter != server.id && self.vote_of(voter) != Some(true) {
+                self.request_vote(server, voter);
             }
         }
     }
 
-    pub(super) fn ask(&self, server: &mut Server, voter: NodeId) {
+    pub(super) fn request_vote(&self, server: &mut Server, voter: NodeId) {
         let request = Message::RequestVote(self.request);
-        if self.is_pre() {
+        if self.is_pre_vote() {
             server.send(voter, request);
         } else {
             // Enforces invariant `vote-requests-are-durable`: the request waits until this node's vote for
@@ -69,44 +69,45 @@ impl Campaign {
 
     /// Repeats the request when it is due, to each voter that has not granted its vote yet.
     pub(super) fn tick(&mut self, server: &mut Server) {
-        if server.now < self.ask_again_at {
+        if server.now < self.retry_at {
             return;
         }
-        self.ask_again_at = server.now + server.options.heartbeat_interval;
+        self.retry_at = server.now + server.options.heartbeat_interval;
         // The initial requests are held until the candidate's own vote is durable, so there is nothing to retry before
         // then.
         if server.vote_is_durable() {
-            self.ask_all(server);
+            self.request_votes(server);
         }
     }
 
-    pub(super) const fn ask_again_at(&self) -> Time {
-        self.ask_again_at
+    pub(super) const fn retry_at(&self) -> Time {
+        self.retry_at
     }
 
-    pub(super) const fn is_pre(&self) -> bool {
+    pub(super) const fn is_pre_vote(&self) -> bool {
         self.request.pre
     }
 
     /// Whether a competing pre-candidate, which has sent `request`, could still vote for this node.
     pub(super) fn can_win_against(&self, request: RequestVote) -> bool {
-        request.term == self.request.term && (!self.is_pre() || request.last_entry < self.request.last_entry)
+        request.term == self.request.term
+            && (!self.is_pre_vote() || request.last_entry < self.request.last_entry)
     }
 
     pub(super) fn record(&mut self, voter: NodeId, granted: bool) {
-        match self.answers.iter_mut().find(|(id, _)| *id == voter) {
+        match self.votes.iter_mut().find(|(id, _)| *id == voter) {
             Some((_, earlier)) => *earlier |= granted,
-            None => self.answers.push((voter, granted)),
+            None => self.votes.push((voter, granted)),
         }
     }
 
-    fn answer_of(&self, voter: NodeId) -> Option<bool> {
-        self.answers.iter().find(|(id, _)| *id == voter).map(|(_, granted)| *granted)
+    fn vote_of(&self, voter: NodeId) -> Option<bool> {
+        self.votes.iter().find(|(id, _)| *id == voter).map(|(_, granted)| *granted)
     }
 
     /// Whether a quorum has granted its vote. Responses from non-voters are ignored.
     pub(super) fn has_won(&self, server: &Server) -> bool {
         let quorum = server.configuration().map(|members| members.quorum());
-        quorum.is_some_and(|quorum| quorum.vote(|voter| self.answer_of(voter)) == VoteResult::Won)
+        quorum.is_some_and(|quorum| quorum.vote(|voter| self.vote_of(voter)) == VoteResult::Won)
     }
 }

@@ -26,7 +26,7 @@ use crate::types::{EntryId, HardState, NodeId, Term};
 impl Raft {
     /// Handles an election timeout by starting a campaign. If the node is not allowed to campaign, it instead abandons
     /// any current campaign, or forgets its leader and fails the reads forwarded to that leader. `[Raft §5.2]`
-    pub(super) fn election_timeout(&mut self) {
+    pub(super) fn on_election_timeout(&mut self) {
         self.server.restart_election_timer();
         self.server.request_repair();
         // A candidate whose vote for itself is not durable yet does not start a new campaign. A new campaign
@@ -38,7 +38,7 @@ impl Raft {
             self.pre_campaign();
         } else if let Role::Follower(follower) = &mut self.role {
             follower.leader = None;
-            follower.refuse_reads(&mut self.server);
+            follower.fail_reads(&mut self.server);
         } else {
             // Abandon the campaign, or its retried requests would keep the other voters from campaigning.
             self.become_follower(self.server.hard_state.current_term, None);
@@ -82,11 +82,11 @@ impl Raft {
     }
 
     /// Handles `TimeoutNow`, with which the leader asks this node to campaign at once.
-    pub(super) fn on_timeout_now(&mut self, from: NodeId, order: TimeoutNow) {
-        let TimeoutNow { term, expires_at } = order;
-        let is_by_leader = term == self.server.hard_state.current_term && self.leader_id() == Some(from);
+    pub(super) fn on_timeout_now(&mut self, from: NodeId, request: TimeoutNow) {
+        let TimeoutNow { term, expires_at } = request;
+        let is_from_leader = term == self.server.hard_state.current_term && self.leader_id() == Some(from);
         // Enforces invariant `order-expires`: the node ignores an expired `TimeoutNow`.
-        if is_by_leader && self.server.now < expires_at && self.server.can_take_over() {
+        if is_from_leader && self.server.now < expires_at && self.server.can_take_over() {
             self.server.transfers.record(self.server.now);
             self.campaign(true);
         }
@@ -97,7 +97,7 @@ impl Raft {
         // `[Ongaro §4.2.3]`: a node that has heard from a leader within the election timeout neither grants a
         // vote nor adopts the term of the request. This rule does not apply to a `forced` request, which is
         // part of a leadership transfer.
-        let refuses_votes = !forced && self.hears_from_leader();
+        let refuses_votes = !forced && self.assumes_live_leader();
         if !refuses_votes && !pre && term > self.server.hard_state.current_term {
             if forced {
                 self.server.transfers.record(self.server.now);
@@ -107,14 +107,14 @@ impl Raft {
         let current_term = self.server.hard_state.current_term;
         let is_eligible = !refuses_votes && self.server.is_up_to_date(last_entry);
         if pre {
-            self.answer_pre_vote(from, request, is_eligible && term > current_term);
+            self.respond_to_pre_vote(from, request, is_eligible && term > current_term);
         } else {
             let granted = is_eligible && term == current_term && self.server.may_vote_for(from);
-            self.answer_vote(from, granted);
+            self.respond_to_vote(from, granted);
         }
     }
 
-    fn answer_pre_vote(&mut self, from: NodeId, request: RequestVote, granted: bool) {
+    fn respond_to_pre_vote(&mut self, from: NodeId, request: RequestVote, granted: bool) {
         if granted && self.yields_to(from, request.last_entry) {
             self.become_follower(self.server.hard_state.current_term, None);
         }
@@ -125,11 +125,11 @@ impl Raft {
         let response = RequestVoteResponse { term, granted, pre: true };
         self.server.send(from, Message::RequestVoteResponse(response));
         if !granted {
-            self.ask_rival(from, request);
+            self.request_vote_from_rival(from, request);
         }
     }
 
-    fn answer_vote(&mut self, from: NodeId, granted: bool) {
+    fn respond_to_vote(&mut self, from: NodeId, granted: bool) {
         let term = self.server.hard_state.current_term;
         let response = Message::RequestVoteResponse(RequestVoteResponse { term, granted, pre: false });
         if !granted {
@@ -151,19 +151,19 @@ impl Raft {
     /// split the vote. A node yields only once per failed leader, because yielding clears `follower.leader`. Otherwise a
     /// rival that can send but not receive could abort every campaign.
     fn yields_to(&self, rival: NodeId, last_entry: EntryId) -> bool {
-        let own = (self.server.terms.last(), self.server.id);
+        let local = (self.server.terms.last(), self.server.id);
         let Role::PreCandidate(candidate) = &self.role else { return false };
-        candidate.follower.leader.is_some() && (last_entry, rival) > own
+        candidate.follower.leader.is_some() && (last_entry, rival) > local
     }
 
     /// Sends this node's vote request to `rival` again, after this node has refused the rival's pre-vote. The
     /// rival may have refused the first request because it was still hearing from the leader. The rival's own
     /// campaign shows that it no longer hears from the leader, so it may now grant the request.
-    fn ask_rival(&mut self, rival: NodeId, request: RequestVote) {
+    fn request_vote_from_rival(&mut self, rival: NodeId, request: RequestVote) {
         if let Some(campaign) = self.role.campaign()
             && campaign.can_win_against(request)
         {
-            campaign.ask(&mut self.server, rival);
+            campaign.request_vote(&mut self.server, rival);
         }
     }
 
@@ -171,7 +171,7 @@ impl Raft {
     /// transfer. True if this node is the leader, or has heard from a leader within the election timeout.
     /// Also true before `refuses_votes_until`, because until then a leader's lease may depend on this
     /// node refusing to vote.
-    fn hears_from_leader(&self) -> bool {
+    fn assumes_live_leader(&self) -> bool {
         let Server { now, refuses_votes_until, leader_contact, options, .. } = &self.server;
         // Enforces invariant `lease`: a voter keeps its promise until `refuses_votes_until`.
         matches!(self.role, Role::Leader(_))
@@ -183,9 +183,9 @@ impl Raft {
     /// pre-votes without waiting for the election timeout. Other voters can grant them once their own transports report
     /// the leader gone. If the leader may still hold a lease, the campaign is delayed until the lease expires at
     /// `refuses_votes_until`.
-    pub(super) fn on_gone(&mut self, peer: NodeId) {
-        let follows = matches!(&self.role, Role::Follower(follower) if follower.leader == Some(peer));
-        if !follows {
+    pub(super) fn on_peer_gone(&mut self, peer: NodeId) {
+        let is_our_leader = matches!(&self.role, Role::Follower(follower) if follower.leader == Some(peer));
+        if !is_our_leader {
             return;
         }
         let server = &mut self.server;
@@ -197,7 +197,7 @@ impl Raft {
         let campaign_at = server.now.max(server.refuses_votes_until) + server.campaign_delay();
         server.election_timer = ElectionTimer::at(campaign_at);
         if server.now >= campaign_at {
-            self.election_timeout();
+            self.on_election_timeout();
         }
     }
 
@@ -220,7 +220,7 @@ impl Raft {
     /// Tallies a voter's response in the current campaign. `pre` marks a pre-vote response. A candidate counts only
     /// votes, and a pre-candidate only pre-votes.
     fn count_vote(&mut self, from: NodeId, pre: bool, granted: bool) {
-        let campaign = self.role.campaign_mut().filter(|campaign| campaign.is_pre() == pre);
+        let campaign = self.role.campaign_mut().filter(|campaign| campaign.is_pre_vote() == pre);
         let Some(campaign) = campaign else { return };
         campaign.record(from, granted);
         if !campaign.has_won(&self.server) {
@@ -256,9 +256,9 @@ impl Raft {
                 self.role = Role::Follower(Follower { leader, ..candidate.follower.clone() });
             }
             _ => {
-                let led = self.leave_role();
+                let was_leader = self.leave_role();
                 self.role = Role::Follower(Follower::new(leader));
-                if led {
+                if was_leader {
                     self.server.restart_election_timer();
                 }
             }
@@ -273,7 +273,7 @@ impl Raft {
                 true
             }
             Role::Follower(mut follower) => {
-                follower.refuse_reads(&mut self.server);
+                follower.fail_reads(&mut self.server);
                 false
             }
             Role::PreCandidate(_) | Role::Candidate(_) => false,
@@ -304,7 +304,7 @@ impl Server {
         let last = self.terms.last();
         // Enforces invariant `no-ack-over-hole`: the candidate is compared with `floor`, the last entry that
         // this node may have acknowledged, even if the disk has since lost that entry.
-        let is_up_to_date = self.damage.floor_above(last).is_some_and(|floor| last_entry >= floor);
+        let is_up_to_date = self.corruption.vote_floor(last).is_some_and(|floor| last_entry >= floor);
         if !is_up_to_date && last_entry >= last {
             mark!(VoteBelowFloorRefused);
         }

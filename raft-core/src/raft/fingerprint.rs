@@ -12,7 +12,7 @@ mod values;
 
 use std::time::Duration;
 
-use crate::fingerprint::{AsNamed, Mixer, Moment, Naming};
+use crate::fingerprint::{IdMapping, IdentityMapping, Mixer, TimeContext};
 use crate::raft::Raft;
 use crate::raft::candidate::PreCandidate;
 use crate::raft::follower::{Echo, Follower};
@@ -32,11 +32,11 @@ impl Raft {
     /// fingerprints.
     #[must_use]
     pub fn fingerprint(&self) -> u128 {
-        self.fingerprint_as(&AsNamed)
+        self.fingerprint_as(&IdentityMapping)
     }
 
     /// The fingerprint that this node would have if `naming` renamed all node ids and request ids.
-    pub(crate) fn fingerprint_as(&self, naming: &dyn Naming) -> u128 {
+    pub(crate) fn fingerprint_as(&self, naming: &dyn IdMapping) -> u128 {
         let mut mixer = Mixer::new(naming);
         self.mix(&mut mixer);
         mixer.finish()
@@ -64,7 +64,7 @@ impl Raft {
             cache,
             sizes: _,
             writes,
-            damage,
+            corruption,
             held,
             history,
             commit_index,
@@ -87,15 +87,15 @@ impl Raft {
             halted,
         } = &self.server;
         let election_timeout = options.election_timeout;
-        let lease = options.lease.map_or(Duration::ZERO, |lease| lease.lasts(election_timeout));
-        let moment = Moment { now: *now, election_timeout, lease };
+        let lease = options.lease.map_or(Duration::ZERO, |lease| lease.duration(election_timeout));
+        let moment = TimeContext { now: *now, election_timeout, lease };
         mixer.node(*id);
         mixer.hard_state(*hard_state);
         self.role.mix(mixer, moment);
         terms.mix(mixer);
         cache.mix(mixer);
         writes.mix(mixer, moment);
-        damage.mix(mixer, |write| writes.age(write));
+        corruption.mix(mixer, |write| writes.age(write));
         held.mix(mixer, |write| writes.age(write));
         history.mix(mixer);
         mixer.index(*commit_index);
@@ -106,9 +106,9 @@ impl Raft {
         snapshot.mix(mixer);
         mixer.flag(*snapshot_is_outdated);
         mixer.option(installing.as_ref(), |mixer, installing| installing.mix(mixer));
-        let leads = matches!(self.role, Role::Leader(_));
-        mixer.flag(!leads && moment.is_past(election_timer.expires_at()));
-        mixer.flag(!leads && election_timer.has_warned());
+        let is_leader = matches!(self.role, Role::Leader(_));
+        mixer.flag(!is_leader && moment.is_past(election_timer.expires_at()));
+        mixer.flag(!is_leader && election_timer.in_second_stage());
         mixer.flag(leader_contact.is_some_and(|at| moment.is_recent(at)));
         mixer.flag(!moment.is_past(*refuses_votes_until));
         mixer.flag(*halted);
@@ -125,20 +125,20 @@ impl Raft {
             }
             // Hashes whether the result of this log read will be used. Of the reads started for one peer, the
             // leader uses only the newest.
-            let counts = match (fetch, &self.role) {
+            let is_used = match (fetch, &self.role) {
                 (Fetch::Peer(peer), Role::Leader(leader)) => {
                     leader.progress.get(*peer).is_some_and(|progress| progress.fetching == Some(*id))
                 }
                 (Fetch::Peer(_), _) => false,
                 (Fetch::Apply | Fetch::Repair(..), _) => true,
             };
-            mixer.flag(counts);
+            mixer.flag(is_used);
         });
     }
 }
 
 impl Role {
-    fn mix(&self, mixer: &mut Mixer<'_>, moment: Moment) {
+    fn mix(&self, mixer: &mut Mixer<'_>, moment: TimeContext) {
         match self {
             Self::Follower(follower) => {
                 mixer.add(0);
@@ -162,21 +162,21 @@ impl Role {
 }
 
 impl Follower {
-    fn mix(&self, mixer: &mut Mixer<'_>, moment: Moment) {
-        let Self { leader, matched, leader_commit, acknowledged, unanswered, forwarded } = self;
+    fn mix(&self, mixer: &mut Mixer<'_>, moment: TimeContext) {
+        let Self { leader, matched, leader_commit, acknowledged, pending_ack, forwarded } = self;
         mixer.option(*leader, Mixer::node);
         mixer.index(*matched);
         // Values of `leader_commit` up to `matched` have already taken effect, so hash them all alike.
         mixer.index(*leader_commit.max(matched));
         mixer.index(*acknowledged);
         // The hash omits `sent_at`, because the follower only echoes this time to the leader.
-        mixer.option(*unanswered, |mixer, Echo { read_seq, sent_at: _ }| mixer.add(read_seq));
+        mixer.option(*pending_ack, |mixer, Echo { read_seq, sent_at: _ }| mixer.add(read_seq));
         forwarded.mix(mixer, moment);
     }
 }
 
 impl Leader {
-    fn mix(&self, mixer: &mut Mixer<'_>, moment: Moment) {
+    fn mix(&self, mixer: &mut Mixer<'_>, moment: TimeContext) {
         let Self {
             term_start,
             progress,
@@ -185,8 +185,8 @@ impl Leader {
             heartbeat_at,
             transfer,
             renewal,
-            lease_is_off,
-            asks_since,
+            lease_disabled,
+            final_heartbeat_at,
             disk_hung,
             announce_at,
             latency: _,
@@ -200,23 +200,23 @@ impl Leader {
         reads.mix(mixer, moment);
         admission.mix(mixer);
         mixer.flag(moment.is_past(*heartbeat_at));
-        mixer.option(*transfer, |mixer, Transfer { to, until, expires_at, ordered }| {
+        mixer.option(*transfer, |mixer, Transfer { to, deadline, expires_at, timeout_now_sent }| {
             mixer.node(to);
-            mixer.flag(moment.is_past(until));
+            mixer.flag(moment.is_past(deadline));
             mixer.flag(expires_at.is_some());
-            mixer.flag(ordered);
+            mixer.flag(timeout_now_sent);
         });
-        mixer.option(*renewal, |mixer, Renewal { entry, commit_by }| {
+        mixer.option(*renewal, |mixer, Renewal { entry, commit_deadline }| {
             mixer.index(entry);
-            mixer.flag(moment.is_past(commit_by));
+            mixer.flag(moment.is_past(commit_deadline));
         });
-        mixer.flag(*lease_is_off);
+        mixer.flag(*lease_disabled);
         mixer.flag(*disk_hung);
         mixer.flag(announce_at.is_some_and(|at| moment.is_past(at)));
-        mixer.option(*asks_since, |mixer, asked| {
+        mixer.option(*final_heartbeat_at, |mixer, sent_at| {
             mixer.set(progress.iter(), |mixer, (peer, progress)| {
                 mixer.node(peer);
-                mixer.flag(progress.heard_at < asked);
+                mixer.flag(progress.heard_at < sent_at);
             });
         });
     }

@@ -16,7 +16,7 @@ mod reads;
 
 use crate::block::Block;
 use crate::error::Halt;
-use crate::raft::follower::reads::Forwarded;
+use crate::raft::follower::reads::ForwardedReads;
 use crate::raft::message::{AppendEntries, AppendEntriesResponse, AppendOutcome, HeartbeatResponse, Message};
 use crate::raft::server::Server;
 use crate::time::Time;
@@ -35,9 +35,9 @@ pub(super) struct Follower {
     /// The match index in the last acknowledgement to the current leader.
     pub(super) acknowledged: LogIndex,
     /// The values that the next acknowledgement must echo to the leader. `None` if no acknowledgement is due.
-    pub(super) unanswered: Option<Echo>,
+    pub(super) pending_ack: Option<Echo>,
     /// Reads waiting for a read index from the leader.
-    pub(super) forwarded: Forwarded,
+    pub(super) forwarded: ForwardedReads,
 }
 
 /// The values that a follower copies from the leader's request into its response. The leader uses `read_seq` to confirm
@@ -60,19 +60,19 @@ impl Follower {
             matched: LogIndex::ZERO,
             leader_commit: LogIndex::ZERO,
             acknowledged: LogIndex::ZERO,
-            unanswered: None,
-            forwarded: Forwarded::default(),
+            pending_ack: None,
+            forwarded: ForwardedReads::default(),
         }
     }
 
     /// Copies the state of the follower without the waiting reads.
     pub(super) fn without_reads(&self) -> Self {
-        Self { forwarded: Forwarded::default(), ..*self }
+        Self { forwarded: ForwardedReads::default(), ..*self }
     }
 
     /// Schedules an `AppendEntriesResponse` for the next `Raft::drain`, even if no request awaits a response.
-    pub(super) fn answer_soon(&mut self) {
-        self.unanswered.get_or_insert(Echo::NONE);
+    pub(super) fn schedule_ack(&mut self) {
+        self.pending_ack.get_or_insert(Echo::NONE);
     }
 
     pub(super) fn on_append_entries(
@@ -85,7 +85,7 @@ impl Follower {
         // Enforces invariant `no-append-without-snapshot`: a node that has lost its snapshot ignores the
         // entries. Its response asks the leader for a snapshot.
         if server.lost_snapshot().is_some() {
-            self.unanswered = Some(echo);
+            self.pending_ack = Some(echo);
             return;
         }
         let prev = request.prev_entry;
@@ -96,10 +96,10 @@ impl Follower {
             // Receiver rule 2: "Reply false if log doesn't contain an entry at prevLogIndex whose term
             // matches prevLogTerm".
             if prev.index <= server.commit_index {
-                return server.halt(server.contradicted(from, prev));
+                return server.halt(server.conflict_error(from, prev));
             }
             let (prev_index, hint) = (prev.index, server.terms.last_not_after(prev));
-            return server.respond(from, AppendOutcome::Conflict { prev_index, hint }, echo);
+            return server.respond_to_append(from, AppendOutcome::Conflict { prev_index, hint }, echo);
         }
         let last_sent = request.last_index();
         for block in request.blocks {
@@ -108,7 +108,7 @@ impl Follower {
             }
         }
         self.matched = self.matched.max(last_sent);
-        self.unanswered = Some(echo);
+        self.pending_ack = Some(echo);
         self.follow_leader_commit(server, request.leader_commit);
     }
 
@@ -124,7 +124,7 @@ impl Follower {
     /// match through the commit index. `[Raft §5.4, Leader Completeness]`
     pub(super) fn acknowledge_committed(&mut self, server: &Server) {
         self.matched = self.matched.max(server.commit_index);
-        self.answer_soon();
+        self.schedule_ack();
     }
 
     /// Acknowledges entries to the leader, if an acknowledgement is due.
@@ -132,27 +132,27 @@ impl Follower {
     /// Invariant (ack-durable): a follower acknowledges entries only when they and the current term are durable.
     /// Acknowledgements are cumulative, so a single one after an fsync can cover several requests.
     pub(super) fn acknowledge(&mut self, server: &mut Server) {
-        let (Some(leader), Some(echo)) = (self.leader, self.unanswered) else { return };
+        let (Some(leader), Some(echo)) = (self.leader, self.pending_ack) else { return };
         // Enforces invariant `ack-durable`: the current term must be durable.
         if !server.term_is_durable() {
             return;
         }
         if let Some(base) = server.lost_snapshot() {
-            self.unanswered = None;
-            return server.respond(leader, AppendOutcome::SnapshotLost { base }, echo);
+            self.pending_ack = None;
+            return server.respond_to_append(leader, AppendOutcome::SnapshotLost { base }, echo);
         }
         // Enforces invariant `ack-durable`: `intact_through` is the last entry that is durable and undamaged.
         let match_index = self.matched.min(server.intact_through());
         // The request is complete only when all matched entries and all repairs of corrupt entries are durable. Until
         // then, respond only if the match index has advanced. Any other response would tell the leader nothing new, or
         // would report corruption that is already being repaired.
-        let is_complete = server.writes.durable_last() >= self.matched && !server.damage.is_filling();
+        let is_complete = server.writes.durable_last() >= self.matched && !server.corruption.is_filling();
         if is_complete || match_index > self.acknowledged {
             self.acknowledged = match_index;
             if is_complete {
-                self.unanswered = None;
+                self.pending_ack = None;
             }
-            server.respond(leader, AppendOutcome::Matched { match_index }, echo);
+            server.respond_to_append(leader, AppendOutcome::Matched { match_index }, echo);
         }
     }
 }
@@ -168,7 +168,7 @@ impl Server {
         // Enforces invariant `truncate-on-conflict`: the log has an entry with another term at `new_from`.
         if new_from <= self.terms.last().index {
             if new_from <= self.commit_index {
-                return Err(self.contradicted(from, EntryId::new(new.runs()[0].term, new_from)));
+                return Err(self.conflict_error(from, EntryId::new(new.runs()[0].term, new_from)));
             }
             self.truncate_log(new_from);
         }
@@ -183,7 +183,7 @@ impl Server {
         self.sizes.truncate(from);
         self.writes.truncate(from);
         self.history.truncate(from);
-        self.damage.truncate(from);
+        self.corruption.truncate(from);
     }
 
     /// Replaces corrupt entries with their copies in `block`. `mismatch` is the first entry in `block` that is not in the
@@ -194,7 +194,7 @@ impl Server {
             return Ok(());
         }
         let known = block.slice(block.first_index(), known_through);
-        for fill in self.damage.fill(&known, self.writes.open_id()) {
+        for fill in self.corruption.fill(&known, self.writes.open_id()) {
             self.adopt_configurations(&fill)?;
             self.writes.fill(fill);
         }
@@ -214,22 +214,30 @@ impl Server {
         // Enforces invariant `told-when-durable`: the response reveals the current term, which must be durable first.
         if self.term_is_durable() {
             // Enforces invariant `echo-in-term`: echo nothing from the stale message.
-            self.answer_heartbeat(from, Echo::NONE);
+            self.respond_to_heartbeat(from, Echo::NONE);
         }
     }
 
-    pub(super) fn answer_heartbeat(&mut self, to: NodeId, echo: Echo) {
-        let (answers, Echo { read_seq, sent_at }) = (echo.sent_at, self.promise(echo));
-        let sent_at = HeartbeatResponse::promise(sent_at, self.options.election_timeout);
+    pub(super) fn respond_to_heartbeat(&mut self, to: NodeId, echo: Echo) {
+        let (request_sent_at, Echo { read_seq, sent_at }) = (echo.sent_at, self.echo_with_promise(echo));
+        let sent_at = HeartbeatResponse::encode_promise(sent_at, self.options.election_timeout);
         let (term, clock, can_lead) = (self.hard_state.current_term, self.now, self.can_take_over());
-        let (disk_is_full, votes_from) = (self.disk_is_full, self.votes_from());
-        let response =
-            HeartbeatResponse { term, read_seq, sent_at, answers, clock, can_lead, disk_is_full, votes_from };
+        let (disk_is_full, votes_from) = (self.disk_is_full, self.vote_floor());
+        let response = HeartbeatResponse {
+            term,
+            read_seq,
+            sent_at,
+            answers: request_sent_at,
+            clock,
+            can_lead,
+            disk_is_full,
+            votes_from,
+        };
         self.send(to, Message::HeartbeatResponse(response));
     }
 
-    fn respond(&mut self, to: NodeId, outcome: AppendOutcome, echo: Echo) {
-        let Echo { read_seq, sent_at } = self.promise(echo);
+    fn respond_to_append(&mut self, to: NodeId, outcome: AppendOutcome, echo: Echo) {
+        let Echo { read_seq, sent_at } = self.echo_with_promise(echo);
         let (term, hole) = (self.hard_state.current_term, self.first_hole());
         let response = AppendEntriesResponse { term, outcome, hole, read_seq, sent_at };
         self.send(to, Message::AppendEntriesResponse(response));
@@ -244,10 +252,10 @@ impl Server {
     /// could return to an earlier term after a crash, and campaign because of a delayed `TimeoutNow` of that
     /// term. Second, leases must be enabled on the node. Otherwise the node campaigns as soon as the leader's
     /// process seems to have ended.
-    fn promise(&self, echo: Echo) -> Echo {
+    fn echo_with_promise(&self, echo: Echo) -> Echo {
         // Enforces invariant `promise-kept`: the node echoes `sent_at` only if its term is durable and leases
         // are enabled.
-        let keeps = self.term_is_durable() && self.options.lease.is_some();
-        if keeps { echo } else { Echo { sent_at: Time::ZERO, ..echo } }
+        let can_promise = self.term_is_durable() && self.options.lease.is_some();
+        if can_promise { echo } else { Echo { sent_at: Time::ZERO, ..echo } }
     }
 }

@@ -15,7 +15,7 @@ pub(super) struct Indexes {
 }
 
 impl Indexes {
-    pub(super) fn of(server: &Server) -> Self {
+    pub(super) fn from_server(server: &Server) -> Self {
         Self {
             commit: server.commit_index,
             applied: server.applying.emitted(),
@@ -23,7 +23,7 @@ impl Indexes {
         }
     }
 
-    pub(super) fn assert_follow(self, before: Self) {
+    pub(super) fn assert_valid_after(self, before: Self) {
         assert_eq!(self.violation(before), None, "{before:?}, then {self:?}");
     }
 
@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn no_index_may_fall_or_pass_the_log() {
+    fn no_index_may_decrease_or_pass_the_log_end() {
         for (after, expected) in [
             (indexes(5, 5, 5), None),
             (indexes(3, 4, 9), Some("the commit index decreased")),
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_that_starts_after_the_log_must_wait_for_the_log() {
+    fn a_state_machine_ahead_of_the_log_must_wait_for_it() {
         let before = indexes(12, 5, 9);
         assert_eq!(indexes(12, 6, 10).violation(before), None);
         assert_eq!(indexes(13, 6, 10).violation(before), Some("the applied index is past the log end"));

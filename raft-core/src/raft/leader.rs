@@ -33,9 +33,9 @@ use crate::raft::server::Server;
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId};
 
-/// After a commit, the leader waits `heartbeat_interval / ANNOUNCEMENTS` before it sends the new commit index
+/// After a commit, the leader waits `heartbeat_interval / ANNOUNCE_DELAY_DIVISOR` before it sends the new commit index
 /// in a separate `Committed` message. With default options, the delay is 2 ms.
-const ANNOUNCEMENTS: u32 = 50;
+const ANNOUNCE_DELAY_DIVISOR: u32 = 50;
 
 /// The state that only a leader has.
 #[derive(Clone, Debug)]
@@ -51,11 +51,11 @@ pub(super) struct Leader {
     pub(super) renewal: Option<Renewal>,
     /// Whether lease reads are disabled for the rest of this term. The leader disables them when it sends
     /// `TimeoutNow`, because voters may then elect the successor before the lease ends.
-    pub(super) lease_is_off: bool,
+    pub(super) lease_disabled: bool,
     /// When the leader sent its final round of heartbeats before stepping down. Set only when no quorum has
     /// responded for nearly an election timeout. The leader steps down at the next heartbeat unless a quorum
     /// has responded by then.
-    pub(super) asks_since: Option<Time>,
+    pub(super) final_heartbeat_at: Option<Time>,
     /// When to send the commit index to followers that do not know it yet.
     pub(super) announce_at: Option<Time>,
     /// Whether the disk was hanging at the last heartbeat.
@@ -84,17 +84,20 @@ impl Leader {
             heartbeat_at: server.now + server.options.heartbeat_interval,
             transfer: None,
             renewal: None,
-            lease_is_off: false,
-            asks_since: None,
+            lease_disabled: false,
+            final_heartbeat_at: None,
             announce_at: None,
             disk_hung: false,
             latency: Latency::UNKNOWN,
             measured_through: server.terms.last().index,
         };
         server.outcomes_expire_at = None;
-        leader.follow_configuration(server);
+        leader.sync_peers(server);
         // The previous leader may have begun to send the newest snapshot to any peer.
-        leader.progress.iter_mut().for_each(|(_, progress)| progress.offered = server.snapshot.last.index);
+        leader
+            .progress
+            .iter_mut()
+            .for_each(|(_, progress)| progress.offered_snapshot = server.snapshot.last.index);
         leader.append_one(server, EntryKind::NoOp, &[]);
         leader
     }
@@ -103,12 +106,12 @@ impl Leader {
     /// `Unknown`, see `Raft::outcomes_expire_at`. On a slow disk, that deadline is extended to cover the current fsync
     /// and the next.
     pub(super) fn step_down(self, server: &mut Server) {
-        let syncs = if server.transfers.was_slow(server.now) { 2 } else { 0 };
-        let wait = server.options.election_timeout + self.latency.last * syncs;
+        let fsyncs = if server.transfers.disk_was_slow(server.now) { 2 } else { 0 };
+        let wait = server.options.election_timeout + self.latency.last * fsyncs;
         server.outcomes_expire_at = Some(server.now + wait);
         server.forget_peer_fetches();
         for reader in self.reads.into_readers() {
-            server.answer_read(reader, Err(ReadError::NotLeader { leader: None }));
+            server.respond_to_read(reader, Err(ReadError::NotLeader { leader: None }));
         }
     }
 
@@ -148,7 +151,7 @@ impl Leader {
     }
 
     /// Runs after each batch of inputs: sends the new entries to the followers, and answers confirmed reads.
-    pub(super) fn settle(&mut self, server: &mut Server) {
+    pub(super) fn finish_batch(&mut self, server: &mut Server) {
         self.measure_latencies(server);
         if self.reads.begin_round(server.now, server.options.heartbeat_interval) {
             self.send_heartbeats(server);
@@ -162,7 +165,7 @@ impl Leader {
     /// Schedules a `Committed` message for followers that do not know the newest commit index.
     /// If no new entry follows, these followers would otherwise learn of the commit only at a heartbeat.
     fn schedule_announcement(&mut self, server: &Server) {
-        let at = server.now + server.options.heartbeat_interval / ANNOUNCEMENTS;
+        let at = server.now + server.options.heartbeat_interval / ANNOUNCE_DELAY_DIVISOR;
         match self.progress.iter().any(|(_, progress)| progress.lacks_commit()) {
             true => drop(self.announce_at.get_or_insert(at)),
             false => self.announce_at = None,
@@ -182,16 +185,17 @@ impl Leader {
     /// matchIndex\[i\] ≥ N, and log\[N\].term == currentTerm: set commitIndex = N". The leader counts its own
     /// copy of an entry only if the copy is durable and undamaged.
     pub(super) fn advance_commit(&mut self, server: &mut Server) {
-        let reached = self.reached(server, server.intact_through(), |progress| progress.match_index);
+        let quorum_index =
+            self.quorum_value(server, server.intact_through(), |progress| progress.match_index);
         // Enforces invariant `commit-own-term`: all entries from `term_start` on are of this term.
         // `[Raft Figure 8]`
-        if reached > server.commit_index && reached >= self.term_start {
-            self.reads.unpark(reached);
-            self.commit_through(server, reached);
+        if quorum_index > server.commit_index && quorum_index >= self.term_start {
+            self.reads.unpark(quorum_index);
+            self.commit_through(server, quorum_index);
         }
         // Followers can form a quorum before an entry is durable on the leader. Such a committed entry must
         // stay in the leader's memory, so it still counts towards `max_uncommitted_bytes`.
-        self.admission.committed(server.commit_index.min(server.writes.durable_last()));
+        self.admission.release_through(server.commit_index.min(server.writes.durable_last()));
     }
 
     /// Raises the commit index to `index`.
@@ -199,27 +203,32 @@ impl Leader {
         let before = std::mem::replace(&mut server.commit_index, index);
         self.progress.iter_mut().for_each(|(_, progress)| progress.knows_commit = false);
         if (before.next()..=index).contains(&server.history.latest_index()) {
-            self.configuration_is_committed(server);
+            self.on_configuration_committed(server);
         }
     }
 
-    /// The highest value (a match index, for example) that a quorum of voters has reached. `own` is this node's value,
-    /// and `of` extracts a peer's.
-    fn reached<T: Ord + Copy + Default>(&self, server: &Server, own: T, of: impl Fn(&Progress) -> T) -> T {
+    /// The highest value (a match index, for example) that a quorum of voters has reached. `local` is this node's value,
+    /// and `peer_value` extracts a peer's.
+    fn quorum_value<T: Ord + Copy + Default>(
+        &self,
+        server: &Server,
+        local: T,
+        peer_value: impl Fn(&Progress) -> T,
+    ) -> T {
         let value = |voter: NodeId| match self.progress.get(voter) {
-            Some(progress) => of(progress),
-            None if voter == server.id => own,
+            Some(progress) => peer_value(progress),
+            None if voter == server.id => local,
             None => T::default(),
         };
         server.configuration().map_or_else(T::default, |members| members.quorum().reached(value))
     }
 
     /// Whether a quorum of voters is reachable, but those with free disk space do not form a quorum.
-    pub(super) fn lacks_room(&self, server: &Server) -> bool {
+    pub(super) fn quorum_lacks_space(&self, server: &Server) -> bool {
         let Some(members) = server.configuration() else { return false };
-        let answers = |id| self.progress.get(id).map_or(id == server.id, |peer| peer.is_heard(server));
+        let is_active = |id| self.progress.get(id).map_or(id == server.id, |peer| peer.is_active(server));
         let is_full = |id| self.progress.get(id).map_or(server.disk_is_full, |peer| peer.disk_is_full);
-        members.quorum().agrees(answers) && !members.quorum().agrees(|id| answers(id) && !is_full(id))
+        members.quorum().agrees(is_active) && !members.quorum().agrees(|id| is_active(id) && !is_full(id))
     }
 
     /// When the next heartbeat, commit announcement or read round is due.
@@ -240,11 +249,11 @@ impl Leader {
         }
         self.heartbeat_at = now + server.options.heartbeat_interval;
         self.probe_stalled(now, server.options.election_timeout);
-        self.skip_own_holes(server);
-        if self.has_lost_its_quorum(server) {
+        self.skip_local_holes(server);
+        if self.has_lost_quorum(server) {
             return false;
         }
-        self.excuse_connection_failures(server);
+        self.expire_connection_failures(server);
         if self.cannot_replicate(server) {
             server.record_step_down();
             return false;
@@ -260,13 +269,13 @@ impl Leader {
     ///
     /// The leader sends one more round of heartbeats first, in case its own process was suspended and has simply not read
     /// the latest responses yet.
-    fn has_lost_its_quorum(&mut self, server: &Server) -> bool {
+    fn has_lost_quorum(&mut self, server: &Server) -> bool {
         let next_heartbeat = server.now + server.options.heartbeat_interval;
-        let heard_at = self.reached(server, server.now, |progress| progress.heard_at);
-        let is_missing = next_heartbeat >= heard_at + server.options.election_timeout;
-        let has_asked = self.asks_since.is_some_and(|asked| heard_at < asked);
-        self.asks_since = is_missing.then_some(server.now);
-        is_missing && has_asked
+        let heard_at = self.quorum_value(server, server.now, |progress| progress.heard_at);
+        let is_timing_out = next_heartbeat >= heard_at + server.options.election_timeout;
+        let final_round_failed = self.final_heartbeat_at.is_some_and(|sent_at| heard_at < sent_at);
+        self.final_heartbeat_at = is_timing_out.then_some(server.now);
+        is_timing_out && final_round_failed
     }
 
     /// Moves each follower whose response to an AppendEntries or a snapshot is overdue to the state `Probe`.
@@ -279,7 +288,7 @@ impl Leader {
                         progress.suspect_loss(now);
                     }
                 }
-                ProgressState::Snapshot { retry_at, .. } if now >= *retry_at => progress.probe(),
+                ProgressState::Snapshot { retry_at, .. } if now >= *retry_at => progress.become_probe(),
                 ProgressState::Snapshot { .. } | ProgressState::Probe(_) => {}
             }
         }
@@ -323,17 +332,17 @@ impl Leader {
         {
             progress.round_trip = Some(server.now.saturating_since(response.answers));
         }
-        self.note_readiness(server, from, &response);
+        self.record_readiness(server, from, &response);
     }
 
     /// Records a response in the current term, which shows that the peer still follows this leader. `read_seq` is the
     /// value that the peer echoed.
     fn heard_from(&mut self, server: &Server, from: NodeId, read_seq: u64) {
         let Some(progress) = self.progress.get_mut(from) else { return };
-        if !progress.is_heard(server) {
+        if !progress.is_active(server) {
             progress.end_snapshot_backoff(server.now);
         }
-        (progress.heard_at, progress.was_heard) = (server.now, true);
+        (progress.heard_at, progress.has_responded) = (server.now, true);
         // A correct peer never echoes a `read_seq` that the leader has not sent yet. The leader ignores such a value.
         if read_seq <= self.reads.round() {
             progress.read_seq = progress.read_seq.max(read_seq);

@@ -240,17 +240,17 @@ pub struct HeartbeatResponse {
 impl HeartbeatResponse {
     /// The message has no field for the promise's duration, so it is encoded by backdating `sent_at` by `duration /
     /// BACKDATING`. An earlier time is also safe for leaders that do not know this encoding.
-    const BACKDATING: u32 = 1000;
+    const BACKDATE_DIVISOR: u32 = 1000;
 
     /// Backdates `sent_at` to encode a promise of duration `length`.
-    pub(crate) fn promise(sent_at: Time, length: Duration) -> Time {
-        sent_at - length / Self::BACKDATING
+    pub(crate) fn encode_promise(sent_at: Time, length: Duration) -> Time {
+        sent_at - length / Self::BACKDATE_DIVISOR
     }
 
     /// The promise's start time, moved back if necessary so that the leader can treat it as lasting `expected`. Older
     /// releases encode no duration and require the same election timeout on all members.
     pub(crate) fn promised_at(&self, expected: Duration) -> Time {
-        let length = self.answers.saturating_since(self.sent_at) * Self::BACKDATING;
+        let length = self.answers.saturating_since(self.sent_at) * Self::BACKDATE_DIVISOR;
         if self.sent_at == Time::ZERO || length.is_zero() {
             return self.sent_at;
         }

@@ -20,15 +20,15 @@ impl Raft {
     pub(super) fn read(&mut self, ticket: Ticket, proof: ReadProof) {
         let reader = Reader::Local(ticket);
         match &mut self.role {
-            Role::Leader(leader) => leader.take_read(&mut self.server, reader, proof),
+            Role::Leader(leader) => leader.on_read(&mut self.server, reader, proof),
             Role::Follower(Follower { leader: Some(_), forwarded, .. }) => match forwarded.len() {
                 waiting @ MAX_WAITING_READS.. => {
-                    self.server.answer_read(reader, Err(ReadError::Busy { waiting }));
+                    self.server.respond_to_read(reader, Err(ReadError::Busy { waiting }));
                 }
-                _ => forwarded.gather(ticket, proof),
+                _ => forwarded.push(ticket, proof),
             },
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {
-                self.server.answer_read(reader, Err(ReadError::NotLeader { leader: None }));
+                self.server.respond_to_read(reader, Err(ReadError::NotLeader { leader: None }));
             }
         }
     }
@@ -38,9 +38,9 @@ impl Raft {
         let reader = Reader::Follower { id: from, request };
         match &mut self.role {
             Role::Leader(leader) if term == self.server.hard_state.current_term => {
-                leader.take_read(&mut self.server, reader, proof);
+                leader.on_read(&mut self.server, reader, proof);
             }
-            _ => self.server.answer_read(reader, Err(ReadError::NotLeader { leader: None })),
+            _ => self.server.respond_to_read(reader, Err(ReadError::NotLeader { leader: None })),
         }
     }
 }

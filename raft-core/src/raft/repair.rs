@@ -42,23 +42,24 @@ impl Server {
         let (Some(entry), Some(members)) = (self.next_to_repair(), self.configuration().cloned()) else {
             return;
         };
-        let (own, request) = (self.id, Repair { term: self.hard_state.current_term, entry });
-        for member in members.members().iter().filter(|member| member.id != own) {
+        let (local_id, request) = (self.id, Repair { term: self.hard_state.current_term, entry });
+        for member in members.members().iter().filter(|member| member.id != local_id) {
             self.send(member.id, Message::Repair(request));
         }
     }
 
     /// Requests a repair from an unknown `candidate`, since the corrupt entry may be the configuration that added it.
-    pub(super) fn request_repair_from_stranger(&mut self, candidate: NodeId) {
-        let is_stranger = self.configuration().is_none_or(|members| members.member(candidate).is_none());
-        if let Some(entry) = self.next_to_repair().filter(|_| is_stranger) {
+    pub(super) fn request_repair_from_non_member(&mut self, candidate: NodeId) {
+        let is_non_member = self.configuration().is_none_or(|members| members.member(candidate).is_none());
+        if let Some(entry) = self.next_to_repair().filter(|_| is_non_member) {
             self.send(candidate, Message::Repair(Repair { term: self.hard_state.current_term, entry }));
         }
     }
 
     /// The first corrupt entry with no repair pending. `None` if the snapshot is lost, which entries cannot fix.
     fn next_to_repair(&self) -> Option<EntryId> {
-        let index = self.damage.open_hole(LogIndex::ZERO).filter(|_| self.lost_snapshot().is_none())?;
+        let index =
+            self.corruption.next_unfilled_hole(LogIndex::ZERO).filter(|_| self.lost_snapshot().is_none())?;
         Some(EntryId::new(self.terms.term_at(index)?, index))
     }
 
@@ -77,9 +78,9 @@ impl Server {
         &mut self,
         peer: NodeId,
         from: LogIndex,
-        answer: Result<Vec<Block>, ReadFailure>,
+        result: Result<Vec<Block>, ReadFailure>,
     ) {
-        match answer {
+        match result {
             Ok(blocks) => {
                 let response = RepairResponse { term: self.hard_state.current_term, blocks: blocks.into() };
                 self.send(peer, Message::RepairResponse(response));
@@ -92,6 +93,6 @@ impl Server {
     }
 
     fn can_read(&self, index: LogIndex) -> bool {
-        self.terms.base().index < index && index <= self.readable_from(index)
+        self.terms.base().index < index && index <= self.last_readable(index)
     }
 }

@@ -40,9 +40,9 @@ impl Raft {
             // restart), so that the leader rechecks how far the logs match. Do the same if the log is corrupt, in case
             // the previous report was lost.
             if follower.matched < leader_commit || server.first_hole().is_some() {
-                follower.answer_soon();
+                follower.schedule_ack();
             }
-            server.answer_heartbeat(from, echo);
+            server.respond_to_heartbeat(from, echo);
         }
     }
 
@@ -58,7 +58,7 @@ impl Raft {
             && let Role::Follower(follower) = &self.role
             && let Some(leader) = follower.leader
         {
-            self.server.answer_heartbeat(leader, Echo::NONE);
+            self.server.respond_to_heartbeat(leader, Echo::NONE);
         }
     }
 
@@ -94,22 +94,22 @@ impl Raft {
     /// of `AppendEntriesResponse`, so the node sends that response even without new entries to acknowledge.
     pub(super) fn report_hole(&mut self) {
         if let Role::Follower(follower) = &mut self.role {
-            follower.answer_soon();
+            follower.schedule_ack();
         }
     }
 
-    pub(super) fn on_log_read(&mut self, id: u64, answer: Result<Vec<Block>, ReadFailure>) {
+    pub(super) fn on_log_read(&mut self, id: u64, result: Result<Vec<Block>, ReadFailure>) {
         match (self.server.fetches.remove(&id), &mut self.role) {
             (Some(Fetch::Apply), _) => {
-                let found_hole = self.server.on_apply_read(answer);
+                let found_hole = self.server.on_apply_read(result);
                 if found_hole {
                     self.report_hole();
                 }
             }
             (Some(Fetch::Peer(peer)), Role::Leader(leader)) => {
-                leader.on_fetched(&mut self.server, id, peer, answer);
+                leader.on_fetched(&mut self.server, id, peer, result);
             }
-            (Some(Fetch::Repair(peer, from)), _) => self.server.on_repair_read(peer, from, answer),
+            (Some(Fetch::Repair(peer, from)), _) => self.server.on_repair_read(peer, from, result),
             _ => {}
         }
     }

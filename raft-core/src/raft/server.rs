@@ -22,14 +22,14 @@ use crate::membership::history::ConfigurationHistory;
 use crate::options::Options;
 use crate::raft::effect::Effect;
 use crate::raft::log::cache::Cache;
-use crate::raft::log::damage::Damage;
+use crate::raft::log::damage::Corruption;
 use crate::raft::log::sizes::LogSizes;
 use crate::raft::log::terms::LogTerms;
 use crate::raft::log::writes::Writes;
 use crate::raft::message::Message;
 use crate::raft::server::apply::Applying;
 use crate::raft::server::fetch::Fetch;
-use crate::raft::server::held::Held;
+use crate::raft::server::held::HeldMessages;
 use crate::raft::server::snapshots::Installing;
 use crate::raft::server::step_down::StepDown;
 use crate::raft::server::timer::ElectionTimer;
@@ -54,9 +54,9 @@ pub(super) struct Server {
     pub(super) cache: Cache,
     pub(super) sizes: LogSizes,
     pub(super) writes: Writes,
-    pub(super) damage: Damage,
+    pub(super) corruption: Corruption,
     /// Messages that wait until a vote is durable.
-    pub(super) held: Held,
+    pub(super) held: HeldMessages,
     pub(super) history: ConfigurationHistory,
     /// The highest index that is known to be committed. It never decreases.
     pub(super) commit_index: LogIndex,
@@ -130,7 +130,7 @@ impl Server {
 
     /// Builds the error for a fatal conflict: `leader` has the entry `found` at an index where this node has
     /// committed a different entry.
-    pub(super) fn contradicted(&self, leader: NodeId, found: EntryId) -> Halt {
+    pub(super) fn conflict_error(&self, leader: NodeId, found: EntryId) -> Halt {
         let committed = EntryId::new(self.terms.term_at(found.index).unwrap_or_default(), found.index);
         let term = self.hard_state.current_term;
         Halt::CommittedEntryContradicted { leader, term, committed, found: found.term }
@@ -145,7 +145,7 @@ impl Server {
         self.history.latest()
     }
 
-    pub(super) fn is_lone_voter(&self) -> bool {
+    pub(super) fn is_sole_voter(&self) -> bool {
         self.configuration().is_some_and(|configuration| configuration.quorum().voters() == [self.id])
     }
 
@@ -161,16 +161,16 @@ impl Server {
     /// Restarts the election timer after a message from the leader. It expires shortly after the voters become willing to
     /// vote again. If several followers then campaign at once, `Raft::yields_to` breaks the tie.
     pub(super) fn await_next_heartbeat(&mut self) {
-        self.start_election_timer(self.follower_spread());
+        self.start_election_timer(self.follower_jitter());
     }
 
-    fn follower_spread(&self) -> Duration {
+    fn follower_jitter(&self) -> Duration {
         self.options.election_timeout / 10
     }
 
-    fn start_election_timer(&mut self, spread: Duration) {
+    fn start_election_timer(&mut self, max_jitter: Duration) {
         let start = self.now + self.campaign_delay();
-        self.election_timer = ElectionTimer::started(start, spread, &self.options, &mut self.rng);
+        self.election_timer = ElectionTimer::randomized(start, max_jitter, &self.options, &mut self.rng);
     }
 
     /// Extra delay before campaigning, so that a node with a better disk or network can win first. This node must still
@@ -178,9 +178,9 @@ impl Server {
     pub(super) fn campaign_delay(&self) -> Duration {
         if self.disk_is_full || self.failed_to_replicate() {
             self.options.election_timeout * 2
-        } else if self.transfers.was_slow(self.now) || self.disk_is_slow() {
+        } else if self.transfers.disk_was_slow(self.now) || self.disk_is_slow() {
             // Long enough for the other followers to send their vote requests and retry once.
-            self.follower_spread() + self.options.heartbeat_interval
+            self.follower_jitter() + self.options.heartbeat_interval
         } else {
             Duration::ZERO
         }
@@ -198,7 +198,7 @@ impl Server {
 
     /// The first corrupt or possibly lost entry.
     pub(super) fn first_hole(&self) -> Option<LogIndex> {
-        self.damage.first_hole(self.terms.last())
+        self.corruption.first_hole(self.terms.last())
     }
 
     /// The last entry that this node may acknowledge, count towards a commit quorum, or apply. All entries
@@ -211,16 +211,16 @@ impl Server {
 
     /// Whether the disk hangs: it has completed no write for an election timeout, although one was pending.
     pub(super) fn disk_hangs(&self) -> bool {
-        self.disk_lags(self.options.election_timeout)
+        self.disk_stalled_for(self.options.election_timeout)
     }
 
     /// Whether the last or current write has taken at least a heartbeat interval.
     fn disk_is_slow(&self) -> bool {
         let limit = self.options.heartbeat_interval;
-        self.writes.last_duration() >= limit || self.disk_lags(limit)
+        self.writes.last_duration() >= limit || self.disk_stalled_for(limit)
     }
 
-    fn disk_lags(&self, by: Duration) -> bool {
-        self.writes.stalled_since().is_some_and(|at| self.now >= at + by)
+    fn disk_stalled_for(&self, duration: Duration) -> bool {
+        self.writes.busy_since().is_some_and(|at| self.now >= at + duration)
     }
 }

@@ -19,7 +19,7 @@ impl Raft {
             && self.server.hard_state.cluster_id.is_some()
             && self.follow(from, offer.term).is_some();
         let last = offer.info.meta.last;
-        let is_needed = self.server.lacks(last.index);
+        let is_needed = self.server.needs_snapshot_through(last.index);
         if is_current && is_needed && self.server.installing.is_none() {
             self.server.installing = Some(Installing::Receiving(offer.info.clone()));
             return self.server.effects.push(Effect::AcceptSnapshot { transfer, offer });
@@ -30,7 +30,7 @@ impl Raft {
         }
         // The node has already committed all entries that this snapshot covers, so it acknowledges them.
         match self.server.terms.term_at(last.index) {
-            Some(term) if term != last.term => self.server.halt(self.server.contradicted(from, last)),
+            Some(term) if term != last.term => self.server.halt(self.server.conflict_error(from, last)),
             _ => self.acknowledge_committed(),
         }
     }
@@ -39,7 +39,7 @@ impl Raft {
     pub(super) fn on_snapshot_created(&mut self, meta: SnapshotMeta) {
         if meta.last.index > self.server.snapshot.last.index {
             let needed_after = match &self.role {
-                Role::Leader(leader) if !self.server.disk_is_full => leader.needed_after(&self.server),
+                Role::Leader(leader) if !self.server.disk_is_full => leader.compaction_limit(&self.server),
                 _ => None,
             };
             self.server.snapshot = meta;
@@ -62,7 +62,7 @@ impl Raft {
             }
             // Enforces invariant `publish-before-reset`: the log can be discarded, because the store has just
             // reported that the snapshot is durable.
-            self.server.restart_from(meta);
+            self.server.reset_to_snapshot(meta);
         }
         self.acknowledge_committed();
     }

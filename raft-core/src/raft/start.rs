@@ -11,14 +11,14 @@ use crate::options::Options;
 use crate::raft::Raft;
 use crate::raft::follower::Follower;
 use crate::raft::log::cache::Cache;
-use crate::raft::log::damage::Damage;
+use crate::raft::log::damage::Corruption;
 use crate::raft::log::sizes::LogSizes;
 use crate::raft::log::terms::LogTerms;
 use crate::raft::log::writes::Writes;
 use crate::raft::role::Role;
 use crate::raft::server::Server;
 use crate::raft::server::apply::Applying;
-use crate::raft::server::held::Held;
+use crate::raft::server::held::HeldMessages;
 use crate::raft::server::timer::ElectionTimer;
 use crate::raft::server::transfers::Transfers;
 use crate::rng::Rng;
@@ -53,9 +53,9 @@ impl Raft {
         let first_lost = recovered.starts_after(snapshot.last).then(|| snapshot.last.index.next());
         // If entries are missing between the snapshot and the log, they may have changed the configuration.
         // The node then ignores the snapshot's configuration, which may be outdated.
-        let known = if first_lost.is_some() { &SnapshotMeta::NONE } else { &snapshot };
+        let config_source = if first_lost.is_some() { &SnapshotMeta::NONE } else { &snapshot };
         let (is_partial, hard_state) = (recovered.is_partly_initialized(id, &snapshot), recovered.hard_state);
-        let history = configuration_history(known, recovered.configurations);
+        let history = configuration_history(config_source, recovered.configurations);
         let hard_state = if is_partial { HardState::default() } else { hard_state };
         // Enforces invariant `promise-kept`: before restarting, this node may have promised a leader to vote
         // for no other candidate. Promises are not stored, so it refuses votes for one election timeout.
@@ -72,13 +72,13 @@ impl Raft {
             now,
             hard_state,
             writes: Writes::new(hard_state, terms.last().index),
-            damage: Damage::new(first_lost.into_iter().chain(recovered.damaged), recovered.floor),
+            corruption: Corruption::new(first_lost.into_iter().chain(recovered.damaged), recovered.floor),
             // The entries through `base` are committed, because compaction removes only committed entries.
             commit_index: snapshot.last.index.max(terms.base().index),
             terms,
             cache: Cache::default(),
             sizes: LogSizes::default(),
-            held: Held::default(),
+            held: HeldMessages::default(),
             history,
             applying: Applying::new(snapshot.last.index),
             fetches: BTreeMap::new(),
@@ -100,15 +100,15 @@ impl Raft {
     }
 
     fn start_as_follower(mut server: Server) -> Result<Self, StartError> {
-        if server.damage.last_hole_through(server.snapshot.last.index).is_some() {
+        if server.corruption.last_hole_through(server.snapshot.last.index).is_some() {
             server.compact(None);
         }
         // The initial timer expires at once, so that a sole voter campaigns without delay. The node uses a
         // normal timeout if it is not the sole voter, or if a former leader may still hold a lease.
-        if !server.is_lone_voter() || server.may_have_followed() {
+        if !server.is_sole_voter() || server.old_lease_may_be_valid() {
             server.restart_election_timer();
         }
-        if server.is_lone_voter() && !server.damage.is_whole(server.terms.last()) {
+        if server.is_sole_voter() && !server.corruption.is_intact(server.terms.last()) {
             let index = server.first_hole().unwrap_or(server.terms.last().index.next());
             return Err(StartError::DamagedAlone { index });
         }
@@ -118,12 +118,12 @@ impl Raft {
     /// Resumes applying after `applied`, for a state machine that persists across restarts. Call before the first step.
     /// The commit index is unchanged, so it may trail `applied` until this node hears from a leader.
     pub(crate) fn resume_after(&mut self, applied: EntryId) -> Result<(), StartError> {
-        let is_before_damage = self.server.first_hole().is_none_or(|hole| applied.index < hole);
-        let Server { terms, damage, applying, .. } = &mut self.server;
+        let is_before_corruption = self.server.first_hole().is_none_or(|hole| applied.index < hole);
+        let Server { terms, corruption, applying, .. } = &mut self.server;
         // A corrupt log may be missing `applied`. That is not an error, because a peer will resend the entry.
-        let is_inside = (terms.base().index..=terms.last().index).contains(&applied.index);
-        let is_intact_there = damage.is_whole(terms.last()) || is_before_damage && is_inside;
-        if is_intact_there && !terms.contains(applied) {
+        let is_in_log_range = (terms.base().index..=terms.last().index).contains(&applied.index);
+        let can_verify = corruption.is_intact(terms.last()) || is_before_corruption && is_in_log_range;
+        if can_verify && !terms.contains(applied) {
             return Err(StartError::StateNotInLog { applied, last: terms.last() });
         }
         *applying = Applying::new(applied.index);
@@ -175,7 +175,7 @@ impl Server {
     /// is impossible if the cluster still has its first configuration (index 1) or does not use leases. Members can
     /// disagree on the lease option while an operator is changing it, so the node trusts its own setting only if it
     /// campaigned in the current term.
-    fn may_have_followed(&self) -> bool {
+    fn old_lease_may_be_valid(&self) -> bool {
         let has_no_leases = self.options.lease.is_none() && self.hard_state.voted_for == Some(self.id);
         self.now < self.refuses_votes_until && self.history.latest_index() > LogIndex(1) && !has_no_leases
     }
@@ -186,13 +186,13 @@ fn configuration_history(
     snapshot: &SnapshotMeta,
     in_log: Vec<(LogIndex, Configuration)>,
 ) -> ConfigurationHistory {
-    let mut all = ConfigurationHistory::new(snapshot.configuration_index, snapshot.configuration.clone());
+    let mut history = ConfigurationHistory::new(snapshot.configuration_index, snapshot.configuration.clone());
     for (index, configuration) in in_log {
         if index > snapshot.configuration_index {
-            all.push(index, Arc::new(configuration));
+            history.push(index, Arc::new(configuration));
         }
     }
-    all
+    history
 }
 
 /// Invariant (stores-agree): the log contains the snapshot's last entry or starts after it, and no entry has

@@ -129,7 +129,7 @@ impl Raft {
     /// disk space to form a quorum. Small entries, such as commands that delete data, may still be committed.
     #[must_use]
     pub fn lacks_room(&self) -> bool {
-        matches!(&self.role, Role::Leader(leader) if leader.lacks_room(&self.server))
+        matches!(&self.role, Role::Leader(leader) if leader.quorum_lacks_space(&self.server))
     }
 
     /// See [`Status::failed_to_replicate`].
@@ -156,7 +156,7 @@ impl Raft {
             snapshot: server.snapshot.last,
             is_receiving_snapshot: matches!(server.installing, Some(Installing::Receiving(_))),
             first_hole: server.first_hole(),
-            may_vote: server.damage.floor_above(last).is_some(),
+            may_vote: server.corruption.vote_floor(last).is_some(),
             disk_is_full: server.disk_is_full,
             disk_hangs: server.disk_hangs(),
             failed_to_replicate: server.failed_to_replicate(),
@@ -177,12 +177,12 @@ impl Raft {
                 ProgressState::Replicate(_) => "replicate",
                 ProgressState::Snapshot { .. } => "snapshot",
             },
-            is_getting_snapshot: progress.is_in_transfer()
-                || progress.received > progress.match_index && progress.is_heard(&self.server),
+            is_getting_snapshot: progress.is_sending_snapshot()
+                || progress.received_snapshot > progress.match_index && progress.is_active(&self.server),
             lost_acknowledged: progress.lost_through.is_some(),
             has_hole: progress.has_hole,
             silent_for: self.server.now.saturating_since(progress.heard_at),
-            was_heard: progress.was_heard,
+            was_heard: progress.has_responded,
             round_trip: progress.round_trip,
             connection_fails_for: progress.connection_failures.map(|failures| failures.duration()),
         };

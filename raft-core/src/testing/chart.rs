@@ -10,7 +10,7 @@ use std::fmt::Write as _;
 
 use super::cluster::{Cluster, Setup, Violation, summary};
 use super::replay::Player;
-use super::rules::guarded;
+use super::rules::catch_panic;
 use super::world::Recording;
 
 /// The maximum number of steps on the page. The page shows only the last steps of a longer run.
@@ -24,13 +24,13 @@ td,th{border:1px solid #d0d7de;padding:4px 8px;text-align:left;vertical-align:to
 /// Returns the HTML page for a recorded run. `violation` is the failure that ended the run, if any.
 #[must_use]
 pub fn draw(title: &str, setup: &Setup, recording: &Recording, violation: Option<&Violation>) -> String {
-    let (mut rows, mut before) = (String::new(), Vec::new());
+    let (mut rows, mut previous_states) = (String::new(), Vec::new());
     let hidden = recording.steps.len().saturating_sub(MAX_ROWS);
-    let mut player = guarded(|| Player::new(setup.clone())).ok();
+    let mut player = catch_panic(|| Player::new(setup.clone())).ok();
     for (number, step) in recording.steps.iter().enumerate() {
         let Some(player) = &mut player else { break };
         // Ignores a violation in the last step, so that the page also shows the state after that step.
-        drop(guarded(|| player.play(step)));
+        drop(catch_panic(|| player.play(step)));
         if number < hidden {
             continue;
         }
@@ -39,28 +39,28 @@ pub fn draw(title: &str, setup: &Setup, recording: &Recording, violation: Option
             player.delivered.as_ref().map_or_else(String::new, |message| format!(" ({})", summary(message)));
         _ = write!(rows, "<tr><td>{time:.3} ms</td><td>{}</td>", escape(&(step + &message)));
         let nodes = states(&player.cluster);
-        for (place, (role, state)) in nodes.iter().enumerate() {
-            let is_same = before.get(place).is_some_and(|(_, earlier)| earlier == state);
+        for (index, (role, state)) in nodes.iter().enumerate() {
+            let is_same = previous_states.get(index).is_some_and(|(_, earlier)| earlier == state);
             let text = if is_same { String::new() } else { escape(state) };
             _ = write!(rows, "<td class=\"{role}\">{text}</td>");
         }
-        before = nodes;
+        previous_states = nodes;
     }
     let title = escape(title);
-    let what = violation.map_or_else(String::new, |violation| {
+    let banner = violation.map_or_else(String::new, |violation| {
         let (what, rule) = (escape(&violation.to_string()), violation.rule);
         format!("<p class=\"violation\">{what}<br>Rule: {rule}</p>")
     });
-    let heads: String = (1..=before.len()).map(|node| format!("<th>Node {node}</th>")).collect();
+    let headers: String = (1..=previous_states.len()).map(|node| format!("<th>Node {node}</th>")).collect();
     format!(
-        "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>{title}</title><style>{STYLE}</style><h1>{title}</h1>{what}\
-         <table><tr><th>Time</th><th>Step</th>{heads}{rows}</table></html>\n"
+        "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>{title}</title><style>{STYLE}</style><h1>{title}</h1>{banner}\
+         <table><tr><th>Time</th><th>Step</th>{headers}{rows}</table></html>\n"
     )
 }
 
 fn states(cluster: &Cluster) -> Vec<(String, String)> {
-    let state = |place| {
-        let node = cluster.node(place);
+    let state = |index| {
+        let node = cluster.node(index);
         let role = node.raft().map_or_else(|| "down".to_owned(), |raft| raft.role().to_string());
         (role, node.describe())
     };

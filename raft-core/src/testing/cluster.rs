@@ -29,9 +29,9 @@ pub use messages::{kind, summary};
 pub use real::{Disks, OpenStores, OpenedStores, Stepped};
 pub(super) use transfers::TransferState;
 
-use super::block_of_one;
 use super::rules::quorum;
 pub use super::rules::{Rule, Violation};
+use super::single_entry_block;
 use crate::block::EntryKind;
 use crate::driver::{Driver, SnapshotPolicy};
 use crate::membership::configuration::{Configuration, Member, MemberRole};
@@ -54,7 +54,7 @@ use transport::NodeTransport;
 type SimDriver = Driver<SimLog, NodeTransport, NodeSnapshots, SimMachine>;
 
 /// The bit of a request id (`Ticket`) that is set for operator requests and clear for client requests.
-const OPERATOR: Ticket = Ticket(1 << 63);
+const OPERATOR_BIT: Ticket = Ticket(1 << 63);
 
 /// The parameters of a cluster.
 #[derive(Clone, Debug)]
@@ -93,7 +93,7 @@ pub(super) struct Sent {
 
 /// The result of a client's request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(super) enum Response {
     Done,
     /// The client must ask another node. Contains the leader, if the answering node knows it.
     NotLeader(Option<NodeId>),
@@ -132,13 +132,13 @@ pub(super) struct Output {
     pub(super) sent: Vec<Sent>,
     /// The (sender, receiver) node indexes of each newly started snapshot transfer.
     pub(super) offered: Vec<(usize, usize)>,
-    pub(super) ended: Vec<(Ticket, Answer)>,
+    pub(super) responses: Vec<(Ticket, Response)>,
 }
 
 pub(super) struct Cluster {
     setup: Setup,
     /// The first configuration of the cluster.
-    founder: Configuration,
+    initial_configuration: Configuration,
     /// The true time: the global time of the simulation. The clocks of the nodes can deviate from it.
     now: Time,
     nodes: Vec<SimNode>,
@@ -154,14 +154,18 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) fn new(setup: Setup) -> Result<Self, Violation> {
-        let founder = founder(setup.voters, setup.learners);
-        let cluster_id = Some(founder.cluster_id());
+        let initial_configuration = initial_configuration(setup.voters, setup.learners);
+        let cluster_id = Some(initial_configuration.cluster_id());
         let hard_state = HardState { cluster_id, current_term: Term(1), voted_for: None };
-        let image = if setup.founded { disk(hard_state, &founder, &[1]) } else { LogImage::default() };
-        let members = founder.members().iter();
+        let image = if setup.founded {
+            log_image(hard_state, &initial_configuration, &[1])
+        } else {
+            LogImage::default()
+        };
+        let members = initial_configuration.members().iter();
         let nodes = members.map(|member| SimNode::new(member.id, image.clone(), &setup)).collect();
         let mut cluster = Self {
-            founder,
+            initial_configuration,
             now: Time::ZERO,
             nodes,
             transfers: BTreeMap::new(),
@@ -194,23 +198,24 @@ impl Cluster {
         }
     }
 
-    pub(super) fn node(&self, place: usize) -> &SimNode {
-        &self.nodes[place]
+    pub(super) fn node(&self, node_index: usize) -> &SimNode {
+        &self.nodes[node_index]
     }
 
     /// The node indexes of the members of the newest committed configuration.
     pub(super) fn members(&self) -> Vec<usize> {
-        let members = self.checker.agreed().map_or(&self.founder, |agreed| agreed);
-        members.members().iter().map(|member| place_of(member.id)).collect()
+        let members =
+            self.checker.committed_configuration().map_or(&self.initial_configuration, |agreed| agreed);
+        members.members().iter().map(|member| index_of(member.id)).collect()
     }
 
     /// Whether the newest committed configuration is joint.
     pub(super) fn is_joint(&self) -> bool {
-        self.checker.agreed().is_some_and(|members| members.is_joint())
+        self.checker.committed_configuration().is_some_and(|members| members.is_joint())
     }
 
     /// Whether any leader is not a voter in its own configuration.
-    pub(super) fn is_led_from_outside(&self) -> bool {
+    pub(super) fn has_non_voter_leader(&self) -> bool {
         let mut leaders = self.nodes.iter().filter(|node| node.leads()).filter_map(SimNode::raft);
         leaders.any(|raft| raft.configuration().is_none_or(|members| !members.quorum().contains(raft.id())))
     }
@@ -222,15 +227,19 @@ impl Cluster {
 
     /// The `Promotable` learners in the latest committed configuration.
     pub(super) fn awaiting_promotion(&self) -> Vec<usize> {
-        promotable(self.checker.agreed().into_iter().flat_map(|members| members.members()))
+        promotable(self.checker.committed_configuration().into_iter().flat_map(|members| members.members()))
     }
 
     /// Whether the nodes that `is_in` selects form a quorum in the newest committed configuration, and in
     /// every later one that can still be committed.
     pub(super) fn is_quorum(&self, is_in: impl Fn(usize) -> bool) -> bool {
-        let wins = |members: &Configuration| quorum::is_quorum(members.quorum(), |id| is_in(place_of(id)));
+        let wins = |members: &Configuration| quorum::is_quorum(members.quorum(), |id| is_in(index_of(id)));
         let mut possible = self.checker.possible_configurations().peekable();
-        if possible.peek().is_none() { wins(&self.founder) } else { possible.all(|members| wins(members)) }
+        if possible.peek().is_none() {
+            wins(&self.initial_configuration)
+        } else {
+            possible.all(|members| wins(members))
+        }
     }
 
     /// Whether the nodes for which `is_in` is `true` can elect a leader among themselves. The candidate must
@@ -239,18 +248,21 @@ impl Cluster {
     ///
     /// If no configuration is committed yet, the function returns `true`.
     pub(super) fn could_elect(&self, is_in: impl Fn(usize) -> bool) -> bool {
-        let last = |place: usize| self.nodes[place].last_entry();
-        let grants = |id: NodeId, own: EntryId| is_in(place_of(id)) && last(place_of(id)) <= own;
-        let is_electable = |place: usize| {
-            let (id, own) = (node_id(place), last(place));
-            let mut in_log = self.checker.configurations_of(place).rev();
+        let last = |node_index: usize| self.nodes[node_index].last_entry();
+        let grants =
+            |id: NodeId, candidate_last: EntryId| is_in(index_of(id)) && last(index_of(id)) <= candidate_last;
+        let is_electable = |node_index: usize| {
+            let (id, candidate_last) = (node_id(node_index), last(node_index));
+            let mut in_log = self.checker.configurations_of(node_index).rev();
             let latest = in_log.next();
             let mut recent = latest.into_iter().chain(in_log.next());
             recent.any(|members| members.quorum().contains(id))
-                && latest.is_some_and(|members| quorum::is_quorum(members.quorum(), |id| grants(id, own)))
+                && latest.is_some_and(|members| {
+                    quorum::is_quorum(members.quorum(), |id| grants(id, candidate_last))
+                })
         };
-        self.checker.agreed().is_none()
-            || (0..self.nodes.len()).filter(|place| is_in(*place)).any(is_electable)
+        self.checker.committed_configuration().is_none()
+            || (0..self.nodes.len()).filter(|node_index| is_in(*node_index)).any(is_electable)
     }
 
     pub(super) fn transfer(&self, from: usize, to: usize) -> Option<&TransferState> {
@@ -266,50 +278,50 @@ impl Cluster {
     /// Checks that members with the same last applied entry have the same state.
     pub(super) fn check_states(&self) -> Result<(), Violation> {
         let mut states = BTreeMap::new();
-        for place in self.members() {
-            let machine = self.nodes[place].running.as_ref().and_then(|running| running.driver.state());
+        for node_index in self.members() {
+            let machine = self.nodes[node_index].running.as_ref().and_then(|running| running.driver.state());
             let Some(machine) = machine else { continue };
             let mut state = Vec::new();
             machine.freeze().write_to(&mut state).expect("writing to memory cannot fail");
-            let what = || {
+            let message = || {
                 format!(
                     "the state of node {} differs from that of another node at the same applied index",
-                    place + 1
+                    node_index + 1
                 )
             };
             let expected = states.entry(machine.applied).or_insert_with(|| state.clone());
-            Rule::StateMachineSafety.require(*expected == state, what)?;
+            Rule::StateMachineSafety.require(*expected == state, message)?;
         }
         Ok(())
     }
 }
 
-pub(super) fn node_id(place: usize) -> NodeId {
-    NodeId::new(place as u64 + 1).expect("ids start at 1")
+pub(super) fn node_id(node_index: usize) -> NodeId {
+    NodeId::new(node_index as u64 + 1).expect("ids start at 1")
 }
 
-pub(super) fn place_of(id: NodeId) -> usize {
+pub(super) fn index_of(id: NodeId) -> usize {
     usize::try_from(id.get() - 1).expect("simulated ids are small")
 }
 
 fn promotable<'a>(members: impl Iterator<Item = &'a Member>) -> Vec<usize> {
     let promotable = members.filter(|member| member.role == MemberRole::Promotable);
-    promotable.map(|member| place_of(member.id)).collect()
+    promotable.map(|member| index_of(member.id)).collect()
 }
 
 /// The first configuration of a cluster. The voters come before the learners.
-pub(super) fn founder(voters: usize, learners: usize) -> Configuration {
-    let role = |place| if place < voters { MemberRole::Voter } else { MemberRole::Learner };
-    let members = (0..voters + learners).map(|place| member(place, role(place)));
+pub(super) fn initial_configuration(voters: usize, learners: usize) -> Configuration {
+    let role = |node_index| if node_index < voters { MemberRole::Voter } else { MemberRole::Learner };
+    let members = (0..voters + learners).map(|node_index| member(node_index, role(node_index)));
     Configuration::new(1, members.collect()).expect("distinct ids and names, and at least one voter")
 }
 
-pub(super) fn member(place: usize, role: MemberRole) -> Member {
+pub(super) fn member(node_index: usize, role: MemberRole) -> Member {
     Member {
-        id: node_id(place),
+        id: node_id(node_index),
         role,
         newest_version: 1,
-        name: format!("n{}", place + 1),
+        name: format!("n{}", node_index + 1),
         peer_address: String::new(),
         client_address: String::new(),
     }
@@ -317,13 +329,13 @@ pub(super) fn member(place: usize, role: MemberRole) -> Member {
 
 /// Creates the log of a node. `terms` contains the term of each log entry. The first entry sets
 /// `configuration`, and all other entries are no-ops.
-pub(super) fn disk(hard_state: HardState, configuration: &Configuration, terms: &[u64]) -> LogImage {
+pub(super) fn log_image(hard_state: HardState, configuration: &Configuration, terms: &[u64]) -> LogImage {
     let (mut append, mut members) = (Vec::new(), Vec::new());
     configuration.encode(&mut members);
     for (index, &term) in (1..).zip(terms) {
         let (kind, payload) =
             if index == 1 { (EntryKind::Configuration, &members[..]) } else { (EntryKind::NoOp, &[][..]) };
-        append.push(block_of_one(EntryId::new(Term(term), LogIndex(index)), kind, payload));
+        append.push(single_entry_block(EntryId::new(Term(term), LogIndex(index)), kind, payload));
     }
     let mut image = LogImage::default();
     image.apply(&Write { hard_state: Some(hard_state), append: append.into(), ..Write::default() });

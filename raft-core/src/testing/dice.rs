@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seeds_streams_and_counters_do_not_repeat_each_other() {
+    fn distinct_inputs_give_distinct_numbers() {
         let triples = (0..16)
             .flat_map(|seed| (0..16).flat_map(move |stream| (0..16).map(move |at| (seed, stream, at))));
         let draws: BTreeSet<u64> = triples.map(|(seed, stream, at)| draw(seed, stream, at)).collect();
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn scaled_draws_reach_every_value_below_the_bound_and_no_other() {
+    fn draw_below_covers_exactly_its_range() {
         let drawn: BTreeSet<u64> = (0..1000).map(|at| draw_below(1, 2, at, 7)).collect();
         assert_eq!(drawn, (0..7).collect());
         assert_eq!(draw_below(1, 2, 3, 0), 0);

@@ -98,7 +98,7 @@ struct Search {
 /// A state that the search has not yet looked up in [`Seen`].
 struct Reached {
     state: State,
-    print: u64,
+    fingerprint: u64,
     edge: Edge,
 }
 
@@ -114,9 +114,9 @@ impl Search {
             for &action in &actions {
                 all_fit &= self.try_action(state, (number, action))?;
             }
-            let places = 0..u8::try_from(state.messages().len()).expect("few messages are in flight");
-            for place in places.filter(|_| !all_fit) {
-                self.try_action(state, (number, Action::Lose { place }))?;
+            let positions = 0..u8::try_from(state.messages().len()).expect("few messages are in flight");
+            for position in positions.filter(|_| !all_fit) {
+                self.try_action(state, (number, Action::Lose { position }))?;
             }
             if self.reached.len() >= BATCH {
                 self.keep_new_states();
@@ -142,15 +142,15 @@ impl Search {
             .map_err(|violation| Counterexample::new(&mut self.model, &self.trail, edge, violation))?;
         let Some(next) = next else { return Ok(false) };
         if next != *state {
-            self.reached.push(Reached { state: next, print: self.model.fingerprint(&next), edge });
+            self.reached.push(Reached { state: next, fingerprint: self.model.fingerprint(&next), edge });
         }
         Ok(true)
     }
 
     fn keep_new_states(&mut self) {
-        self.seen.prefetch(self.reached.iter().map(|reached| reached.print));
-        for Reached { state, print, edge } in self.reached.drain(..) {
-            if self.seen.insert(print) {
+        self.seen.prefetch(self.reached.iter().map(|reached| reached.fingerprint));
+        for Reached { state, fingerprint, edge } in self.reached.drain(..) {
+            if self.seen.insert(fingerprint) {
                 self.trail.push(edge);
                 self.level.push(state);
                 self.report.states += 1;

@@ -10,12 +10,12 @@ pub(super) struct Fuse(Arc<AtomicU32>);
 
 impl Default for Fuse {
     fn default() -> Self {
-        Self(Arc::new(AtomicU32::new(Self::WHOLE)))
+        Self(Arc::new(AtomicU32::new(Self::DISARMED)))
     }
 }
 
 impl Fuse {
-    const WHOLE: u32 = u32::MAX;
+    const DISARMED: u32 = u32::MAX;
 
     pub(super) fn arm(&self, effects: u32) {
         self.0.store(effects, Ordering::Relaxed);
@@ -27,9 +27,9 @@ impl Fuse {
     }
 
     /// Returns whether the next effect is allowed, and decrements the countdown if the fuse is armed.
-    pub(super) fn admits(&self) -> bool {
+    pub(super) fn try_consume(&self) -> bool {
         let left = self.0.load(Ordering::Relaxed);
-        if !matches!(left, 0 | Self::WHOLE) {
+        if !matches!(left, 0 | Self::DISARMED) {
             self.arm(left - 1);
         }
         left > 0

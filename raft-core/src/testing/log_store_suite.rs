@@ -95,19 +95,21 @@ sentences! {
     }
 }
 
-type Checked<T = ()> = Result<T, SuiteFailure<LogSentence>>;
+type CheckResult<T = ()> = Result<T, SuiteFailure<LogSentence>>;
 
-/// Runs the whole suite. `fresh` creates a harness with an empty medium.
+/// Runs the whole suite. `new_harness` creates a harness with an empty medium.
 ///
 /// # Errors
 /// The first violation that the suite finds.
-pub fn check_log_store<H: LogHarness>(mut fresh: impl FnMut() -> H) -> Checked<Passed<LogSentence>> {
-    recovery::check(&mut fresh)?;
-    reads::check(&mut fresh)?;
-    let mut skipped = faults::check(&mut fresh)?;
-    skipped.extend(full::check(&mut fresh)?);
-    let uncrashed = crashes::check(&mut fresh)?;
-    walk::check(&mut fresh, uncrashed.is_empty())?;
-    skipped.extend(uncrashed);
+pub fn check_log_store<H: LogHarness>(
+    mut new_harness: impl FnMut() -> H,
+) -> CheckResult<Passed<LogSentence>> {
+    recovery::check(&mut new_harness)?;
+    reads::check(&mut new_harness)?;
+    let mut skipped = faults::check(&mut new_harness)?;
+    skipped.extend(full::check(&mut new_harness)?);
+    let skipped_crash_checks = crashes::check(&mut new_harness)?;
+    walk::check(&mut new_harness, skipped_crash_checks.is_empty())?;
+    skipped.extend(skipped_crash_checks);
     Ok(Passed { skipped })
 }

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use super::cluster::{Action, Cluster, Delivery, Sent, Setup, Violation, kind};
-use super::rules::guarded;
+use super::rules::catch_panic;
 use super::world::{Recording, Step};
 use crate::raft::message::Message;
 
@@ -51,20 +51,20 @@ impl Player {
             return self.cluster.perform(step.at, step.node, &step.action);
         };
         let Some(link) = self.links.get_mut(&(delivery.from, step.node)) else { return Ok(false) };
-        let Some(place) = link.find(delivery) else { return Ok(false) };
-        self.delivered = Some(link.messages[place].message.clone());
-        let happened = self.cluster.deliver(step.at, link.messages[place].clone())?;
-        link.arrived[place] |= happened;
+        let Some(index) = link.find(delivery) else { return Ok(false) };
+        self.delivered = Some(link.messages[index].message.clone());
+        let happened = self.cluster.deliver(step.at, link.messages[index].clone())?;
+        link.arrived[index] |= happened;
         Ok(happened)
     }
 }
 
 impl Link {
     fn put(&mut self, sent: Sent) {
-        let place = self.messages.len();
-        let Delivery { kind, content, digest, .. } = Delivery::of(&sent);
-        self.by_digest.entry(digest).or_default().push(place);
-        self.by_content.entry((kind, content)).or_default().push(place);
+        let index = self.messages.len();
+        let Delivery { kind, content, digest, .. } = Delivery::from_sent(&sent);
+        self.by_digest.entry(digest).or_default().push(index);
+        self.by_content.entry((kind, content)).or_default().push(index);
         self.messages.push(sent);
         self.arrived.push(false);
     }
@@ -72,12 +72,12 @@ impl Link {
     fn find(&self, delivery: &Delivery) -> Option<usize> {
         let same = self.by_digest.get(&delivery.digest);
         let similar = || self.by_content.get(&(delivery.kind, delivery.content));
-        if let Some(places) = same.or_else(similar) {
-            let fresh = places.iter().find(|place| !self.arrived[**place]);
-            return fresh.or_else(|| places.last()).copied();
+        if let Some(indexes) = same.or_else(similar) {
+            let undelivered = indexes.iter().find(|index| !self.arrived[**index]);
+            return undelivered.or_else(|| indexes.last()).copied();
         }
         let is_waiting =
-            |place: &usize| !self.arrived[*place] && kind(&self.messages[*place].message) == delivery.kind;
+            |index: &usize| !self.arrived[*index] && kind(&self.messages[*index].message) == delivery.kind;
         (0..self.messages.len()).find(is_waiting)
     }
 }
@@ -97,16 +97,16 @@ pub struct Replayed {
 #[must_use]
 pub fn replay(setup: &Setup, steps: &[Step]) -> Replayed {
     let mut replayed = Replayed::default();
-    let mut player = match guarded(|| Player::new(setup.clone())) {
+    let mut player = match catch_panic(|| Player::new(setup.clone())) {
         Ok(player) => player,
         Err(violation) => return Replayed { violation: Some((0, violation)), ..replayed },
     };
-    for (place, step) in steps.iter().enumerate() {
-        let happened = guarded(|| player.play(step));
+    for (index, step) in steps.iter().enumerate() {
+        let happened = catch_panic(|| player.play(step));
         replayed.happened.push(happened.as_ref().copied().unwrap_or(true));
         replayed.traces.push(player.cluster.tally().trace_hash);
         if let Err(violation) = happened {
-            replayed.violation = Some((place, violation));
+            replayed.violation = Some((index, violation));
             break;
         }
     }
@@ -139,14 +139,14 @@ pub struct Diverged {
 /// [`Diverged`] describes the first difference.
 pub fn retrace(setup: &Setup, recording: &Recording) -> Result<Option<Violation>, Diverged> {
     let Replayed { violation, traces, .. } = replay(setup, &recording.steps);
-    let of = recording.steps.len();
-    for (place, &expected) in recording.traces.iter().enumerate() {
-        let found = traces.get(place).copied().unwrap_or_default();
+    let step_count = recording.steps.len();
+    for (index, &expected) in recording.traces.iter().enumerate() {
+        let found = traces.get(index).copied().unwrap_or_default();
         if found != expected {
             return Err(Diverged {
-                step: place + 1,
-                of,
-                action: recording.steps[place].clone(),
+                step: index + 1,
+                of: step_count,
+                action: recording.steps[index].clone(),
                 expected,
                 found,
             });

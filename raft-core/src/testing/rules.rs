@@ -48,9 +48,9 @@ sentences! {
 }
 
 impl Rule {
-    /// Fails with a violation of this rule unless `is_kept`. `what` describes the violation.
-    pub(super) fn require(self, is_kept: bool, what: impl FnOnce() -> String) -> Result<(), Violation> {
-        if is_kept { Ok(()) } else { Err(Violation::new(self, what())) }
+    /// Fails with a violation of this rule unless `holds`. `describe` describes the violation.
+    pub(super) fn require(self, holds: bool, describe: impl FnOnce() -> String) -> Result<(), Violation> {
+        if holds { Ok(()) } else { Err(Violation::new(self, describe())) }
     }
 
     /// Whether checking this rule needs the full simulator, rather than a replay. These rules apply only
@@ -83,7 +83,7 @@ pub(super) fn name(id: NodeId) -> String {
 }
 
 /// Converts a panic in the code under test into a violation.
-pub(super) fn guarded<T>(run: impl FnOnce() -> Result<T, Violation>) -> Result<T, Violation> {
+pub(super) fn catch_panic<T>(run: impl FnOnce() -> Result<T, Violation>) -> Result<T, Violation> {
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
@@ -100,26 +100,26 @@ pub(super) fn not_started(node: NodeId, reason: impl std::fmt::Display) -> Viola
 }
 
 pub(super) fn check_apply_order(last_applied: LogIndex, entry: EntryId) -> Result<(), Violation> {
-    let what =
+    let describe =
         || format!("a node applies entry {entry} out of order: its last applied index is {last_applied}");
-    Rule::StateMachineSafety.require(entry.index == last_applied.next(), what)
+    Rule::StateMachineSafety.require(entry.index == last_applied.next(), describe)
 }
 
-/// Checks a read that `node` serves at entry `index`. Entry `floor` was committed on some node before the
+/// Checks a read that `node` serves at entry `index`. Entry `commit_at_start` was committed on some node before the
 /// read began.
 ///
 /// Linearizability only requires a read to see the entries that were acknowledged before it began. This check
 /// is stricter: the read must see all entries that were committed by then. Raft guarantees this, because a
 /// deposed leader cannot confirm a read, and a new leader serves reads only after it has committed an entry
 /// of its own term.
-pub(super) fn check_read(node: NodeId, index: LogIndex, floor: LogIndex) -> Result<(), Violation> {
-    let what = || {
+pub(super) fn check_read(node: NodeId, index: LogIndex, commit_at_start: LogIndex) -> Result<(), Violation> {
+    let describe = || {
         format!(
-            "{} serves a read at index {index}, but index {floor} was committed before the read began",
+            "{} serves a read at index {index}, but index {commit_at_start} was committed before the read began",
             name(node)
         )
     };
-    Rule::LinearizableReads.require(index >= floor, what)
+    Rule::LinearizableReads.require(index >= commit_at_start, describe)
 }
 
 /// The properties that must be equal for all entries with the same index and term, in all logs. By induction,
@@ -139,12 +139,13 @@ pub(super) fn check_matching(
     found: Content,
     expected: Content,
 ) -> Result<(), Violation> {
-    let what = || format!("on {}, entry {entry} is {found:?}, but another log has {expected:?}", name(node));
-    Rule::LogMatching.require(found == expected, what)
+    let describe =
+        || format!("on {}, entry {entry} is {found:?}, but another log has {expected:?}", name(node));
+    Rule::LogMatching.require(found == expected, describe)
 }
 
 /// Creates the `Violation` for a node that has answered a request incorrectly.
-pub(super) fn wrong_answer(node: NodeId, ticket: Ticket, answer: &str, truth: &str) -> Violation {
-    let what = format!("{} responds to request {} with {answer}, but {truth}", name(node), ticket.0);
-    Violation::new(Rule::TruthfulAnswers, what)
+pub(super) fn wrong_response(node: NodeId, ticket: Ticket, response: &str, actual: &str) -> Violation {
+    let message = format!("{} responds to request {} with {response}, but {actual}", name(node), ticket.0);
+    Violation::new(Rule::TruthfulAnswers, message)
 }

@@ -54,7 +54,7 @@ pub fn shrink(
     loop {
         let before = shrinker.best.recording.steps.len();
         shrinker.drop_kinds();
-        shrinker.drop_parts();
+        shrinker.drop_ranges();
         if shrinker.best.recording.steps.len() == before || shrinker.budget == 0 {
             return Ok(Some(shrinker.best));
         }
@@ -74,7 +74,7 @@ pub fn search(
 ) -> Result<Option<Shrunk>, Diverged> {
     let mut shortest: Option<Shrunk> = None;
     for attempt in 0..attempts {
-        let seed = draw(seed, STREAM, attempt);
+        let seed = draw(seed, RNG_STREAM, attempt);
         let plan = Plan::draw(seed).tiny(60 + attempt % 8 * 40);
         let RecordedRun { outcome: Err(found), recording } = record_faults(seed, &plan) else { continue };
         if found.rule != violation.rule {
@@ -100,7 +100,7 @@ pub fn length(shrunk: Option<&Shrunk>) -> usize {
 /// The replay budget, in steps, for shrinking each run found by `search`.
 const SEARCH_BUDGET: u64 = 400_000;
 
-const STREAM: u64 = 4;
+const RNG_STREAM: u64 = 4;
 
 impl Shrinker {
     /// Replays `steps`. If they break the same rule, stores them in `best` and returns `true`. Drops the
@@ -142,7 +142,7 @@ impl Shrinker {
     }
 
     /// Tries to remove ranges of steps. The length of the ranges decreases from half the run to one step.
-    fn drop_parts(&mut self) {
+    fn drop_ranges(&mut self) {
         let mut length = self.best.recording.steps.len().div_ceil(2);
         while length > 0 && self.budget > 0 {
             let mut end = self.best.recording.steps.len();

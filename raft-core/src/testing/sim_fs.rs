@@ -43,7 +43,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use self::disk::Disk;
 use self::file_data::FileData;
-use self::names::{Entry, Node, absolute};
+use self::names::{Entry, Inode, absolute};
 use super::lock;
 use super::suite::SurvivingWrites;
 use crate::fs::{File, Fs};
@@ -68,10 +68,10 @@ impl SimFs {
     /// and failed writes.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        Self::over(Disk { seed, ..Disk::default() }, Arc::default())
+        Self::from_disk(Disk { seed, ..Disk::default() }, Arc::default())
     }
 
-    fn over(disk: Disk, sites: SyncSites) -> Self {
+    fn from_disk(disk: Disk, sites: SyncSites) -> Self {
         Self { disk: Arc::new(Mutex::new(disk)), sites }
     }
 
@@ -101,14 +101,14 @@ impl SimFs {
     /// [`Crashed`].
     pub fn crash_at(&self, number: u64) {
         let faults = &mut self.disk().faults;
-        (faults.crash_at, faults.cuts_write) = (Some(number), false);
+        (faults.crash_at, faults.tears_write) = (Some(number), false);
     }
 
     /// The same as [`crash_at`](Self::crash_at), but if the operation is a write, some of its bytes reach the
     /// cache before the crash.
     pub fn crash_during(&self, number: u64) {
         let faults = &mut self.disk().faults;
-        (faults.crash_at, faults.cuts_write) = (Some(number), true);
+        (faults.crash_at, faults.tears_write) = (Some(number), true);
     }
 
     /// The simulated crash, if it has happened.
@@ -149,7 +149,7 @@ impl SimFs {
     /// planned faults and no locks.
     #[must_use]
     pub fn power_loss(&self, choice: PowerLoss) -> Self {
-        Self::over(self.disk().after_power_cut(choice), self.sites.clone())
+        Self::from_disk(self.disk().after_power_cut(choice), self.sites.clone())
     }
 
     /// The [choices](PowerLoss::choices) that a test should try if the power fails now.
@@ -163,7 +163,7 @@ impl SimFs {
     /// ones are still not durable. The new disk has no planned faults and no locks.
     #[must_use]
     pub fn kill(&self) -> Self {
-        Self::over(self.disk().after_kill(), self.sites.clone())
+        Self::from_disk(self.disk().after_kill(), self.sites.clone())
     }
 
     /// Makes all data durable, as the operating system does after some time. This call does not count as an
@@ -171,7 +171,7 @@ impl SimFs {
     pub fn settle(&self) {
         let mut disk = self.disk();
         disk.files.values_mut().for_each(FileData::sync);
-        disk.names.settle();
+        disk.names.sync_all();
     }
 
     /// The `sync_data` and `sync_dir` call sites seen so far, on the original disk from [`new`](Self::new) and on all its
@@ -219,7 +219,7 @@ impl SimFs {
     /// Flips a bit in every copy of `pattern` in every file, both on disk and in the page cache. Returns the
     /// number of copies.
     pub fn damage(&self, pattern: &[u8]) -> usize {
-        self.disk().files.values_mut().map(|file| file.damage(pattern)).sum()
+        self.disk().files.values_mut().map(|file| file.corrupt(pattern)).sum()
     }
 
     /// The disk after a [`Crash`](super::suite::Crash) in a conformance suite.
@@ -241,7 +241,7 @@ impl SimFs {
         let bytes = |entry| {
             if let Entry::File(node) = entry { Some(disk.files[&node].cached().to_vec()) } else { None }
         };
-        let files = disk.names.below(&path)?;
+        let files = disk.names.descendants(&path)?;
         Ok(files.filter_map(|(path, entry)| Some((path.display().to_string(), bytes(entry)?))).collect())
     }
 }
@@ -279,7 +279,7 @@ impl Fs for SimFs {
     fn read_dir(&self, path: &Path) -> io::Result<Vec<String>> {
         let disk = self.live_disk()?;
         let path = absolute(path)?;
-        let names = disk.names.below(&path)?.filter(|(path, _)| path.components().count() == 1);
+        let names = disk.names.descendants(&path)?.filter(|(path, _)| path.components().count() == 1);
         Ok(names.map(|(path, _)| path.display().to_string()).collect())
     }
 
@@ -352,7 +352,7 @@ impl Fs for SimFs {
 #[derive(Debug)]
 pub struct SimFile {
     fs: SimFs,
-    node: Node,
+    node: Inode,
     path: Box<Path>,
     writable: bool,
 }
@@ -384,12 +384,12 @@ impl File for SimFile {
         let mut disk = self.fs.disk();
         let offset = usize::try_from(offset).map_err(|_| ErrorKind::FileTooLarge)?;
         let outcome = disk.faults.begin(OperationKind::Write, &self.path)?;
-        let kept =
-            if outcome.is_ok() { bytes.len() } else { disk.faults.broken_write(disk.seed, bytes.len()) };
-        let room = disk.room_for(self.node).saturating_sub(offset);
-        disk.file(self.node).write(&bytes[..kept.min(room)], offset);
+        let written =
+            if outcome.is_ok() { bytes.len() } else { disk.faults.partial_write_len(disk.seed, bytes.len()) };
+        let max_bytes = disk.max_file_len(self.node).saturating_sub(offset);
+        disk.file(self.node).write(&bytes[..written.min(max_bytes)], offset);
         outcome?;
-        if bytes.len() > room { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
+        if bytes.len() > max_bytes { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
     fn set_len(&self, length: u64) -> io::Result<()> {
@@ -397,7 +397,7 @@ impl File for SimFile {
         let mut disk = self.fs.disk();
         disk.begin(OperationKind::SetLen, &self.path)?;
         let length = usize::try_from(length).map_err(|_| ErrorKind::FileTooLarge)?;
-        if length > disk.room_for(self.node) {
+        if length > disk.max_file_len(self.node) {
             return Err(ErrorKind::StorageFull.into());
         }
         disk.file(self.node).set_len(length);
@@ -431,7 +431,7 @@ impl File for SimFile {
 #[derive(Debug)]
 pub struct SimLock {
     fs: SimFs,
-    node: Node,
+    node: Inode,
 }
 
 impl Drop for SimLock {

@@ -90,10 +90,10 @@ impl SimLog {
     /// them, and returns that write's id. On a full disk, stops before the first write that needs space.
     pub fn complete_writes(&self, count: usize) -> Option<WriteId> {
         let state = lock(&self.state);
-        let needs_room = |write: &Write| {
+        let needs_space = |write: &Write| {
             Write { id: write.id, hard_state: write.hard_state, ..Write::default() } != *write
         };
-        let can_complete = |write: &&Write| !(state.poisoned || (state.full && needs_room(write)));
+        let can_complete = |write: &&Write| !(state.poisoned || (state.full && needs_space(write)));
         let newest = state.writes.iter().take(count).take_while(can_complete).last()?.id;
         drop(state);
         self.report(LogEvent::Durable(newest));
@@ -174,29 +174,29 @@ impl SimLog {
     }
 
     /// Mirrors a real store's crash: crashes this store so that the same writes survive, and returns the resulting log.
-    /// `found` is what the real store recovered, and `floor` is the newest snapshot's last entry. If `found` violates the
+    /// `found` is what the real store recovered, and `snapshot_last` is the newest snapshot's last entry. If `found` violates the
     /// [`LogStore`] contract, only the durable writes survive.
     ///
     /// The store is unusable afterwards.
-    pub(in crate::testing) fn crash_as(&self, found: &Recovered, floor: EntryId) -> LogImage {
+    pub(in crate::testing) fn crash_to_match(&self, found: &Recovered, snapshot_last: EntryId) -> LogImage {
         let writes = lock(&self.state).writes.clone();
         let durable = self.crash(Survivors::default());
         let recovered = durable.crash_outcomes(&writes).find_map(|mut log| {
-            log.start_after(floor);
-            log.is_recovered_as(found).then_some(log)
+            log.start_after(snapshot_last);
+            log.matches_recovered(found).then_some(log)
         });
         recovered.unwrap_or(durable)
     }
 
-    /// Calls `look` with the waiting writes that were submitted after write `after`, oldest first.
-    pub(super) fn with_writes_after<T>(&self, after: WriteId, look: impl FnOnce(Iter<'_, Write>) -> T) -> T {
+    /// Calls `f` with the waiting writes that were submitted after write `after`, oldest first.
+    pub(super) fn with_writes_after<T>(&self, after: WriteId, f: impl FnOnce(Iter<'_, Write>) -> T) -> T {
         let writes = &lock(&self.state).writes;
-        look(writes.range(writes.partition_point(|write| write.id <= after)..))
+        f(writes.range(writes.partition_point(|write| write.id <= after)..))
     }
 
-    /// Calls `look` with the durable log.
-    pub fn with_durable<T>(&self, look: impl FnOnce(&LogImage) -> T) -> T {
-        look(&lock(&self.state).durable)
+    /// Calls `f` with the durable log.
+    pub fn with_durable<T>(&self, f: impl FnOnce(&LogImage) -> T) -> T {
+        f(&lock(&self.state).durable)
     }
 
     /// Corrupts a durable entry. See [`LogImage::damage`].
@@ -208,21 +208,21 @@ impl SimLog {
 impl LogStore for SimLog {
     fn submit(&mut self, write: Write) {
         let mut state = lock(&self.state);
-        if state.fuse.admits() && !state.poisoned {
+        if state.fuse.try_consume() && !state.poisoned {
             state.writes.push_back(write);
         }
     }
 
     fn read(&mut self, request: ReadRequest) {
         let mut state = lock(&self.state);
-        if state.fuse.admits() {
+        if state.fuse.try_consume() {
             state.reads.push_back(request);
         }
     }
 
     fn compact(&mut self, through: LogIndex) {
         let mut state = lock(&self.state);
-        if state.fuse.admits() {
+        if state.fuse.try_consume() {
             state.durable.compact(through);
         }
     }

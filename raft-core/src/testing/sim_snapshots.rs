@@ -49,22 +49,22 @@ pub(in crate::testing) enum Job {
 struct Received {
     info: SnapshotInfo,
     bytes: Vec<u8>,
-    have: ChunkSet,
+    chunks: ChunkSet,
     finished: bool,
 }
 
 impl Job {
-    fn carry_out(self, state: &mut State) -> SnapshotEvent {
-        let (last, received) = self.subject();
-        let done = match self {
+    fn execute(self, state: &mut State) -> SnapshotEvent {
+        let (last, received) = self.last_and_received();
+        let result = match self {
             Self::Create { meta, view } => SnapshotFile::create(meta, &*view),
             Self::Publish { info } => {
-                let whole = state.received.take_if(|received| received.finished && received.info == info);
-                let file = whole.map(|whole| SnapshotFile { info, bytes: whole.bytes.into() });
+                let complete = state.received.take_if(|received| received.finished && received.info == info);
+                let file = complete.map(|complete| SnapshotFile { info, bytes: complete.bytes.into() });
                 file.ok_or_else(|| io::Error::other("the simulated snapshot was not received completely"))
             }
         };
-        match done {
+        match result {
             Ok(file) => {
                 let info = file.info.clone();
                 state.image.publish(file);
@@ -74,7 +74,7 @@ impl Job {
         }
     }
 
-    const fn subject(&self) -> (EntryId, bool) {
+    const fn last_and_received(&self) -> (EntryId, bool) {
         match self {
             Self::Create { meta, .. } => (meta.last, false),
             Self::Publish { info } => (info.meta.last, true),
@@ -87,10 +87,10 @@ impl SimSnapshots {
     /// use. `sink` receives the events.
     #[must_use]
     pub fn open(mut image: SnapshotImage, sink: Sink<SnapshotEvent>) -> (Self, Vec<SnapshotInfo>) {
-        let set_aside = image.set_aside_damaged();
+        let corrupt = image.remove_corrupt();
         let (jobs, fuse) = (VecDeque::new(), Fuse::default());
         let state = State { image, jobs, received: None, sink, fuse };
-        (Self { state: Arc::new(Mutex::new(state)) }, set_aside)
+        (Self { state: Arc::new(Mutex::new(state)) }, corrupt)
     }
 
     /// Attaches `fuse`, so that the store ignores new jobs after the simulated power failure.
@@ -106,13 +106,13 @@ impl SimSnapshots {
 
     /// Completes the oldest job. Returns `false` if no job is waiting.
     pub fn complete_next(&self) -> bool {
-        self.run_next_with(|job| job.carry_out(&mut lock(&self.state)))
+        self.run_next_with(|job| job.execute(&mut lock(&self.state)))
     }
 
     /// Makes the oldest job fail. Returns `false` if no job is waiting.
     pub fn fail_next(&self, reason: StoreError) -> bool {
         self.run_next_with(|job| {
-            let (last, received) = job.subject();
+            let (last, received) = job.last_and_received();
             SnapshotEvent::Failed { last, received, reason }
         })
     }
@@ -137,7 +137,7 @@ impl SimSnapshots {
         let mut state = lock(&self.state);
         if let Some(job) = state.jobs.pop_front().filter(|_| completes) {
             // The job changes the image, but the crashed node never gets its event.
-            drop(job.carry_out(&mut state));
+            drop(job.execute(&mut state));
         }
         // From now on, chunk sinks fail and the store ignores new jobs.
         state.fuse.arm(0);
@@ -146,14 +146,14 @@ impl SimSnapshots {
         state.image.clone()
     }
 
-    /// Calls `look` with the published snapshots.
-    pub fn with_image<T>(&self, look: impl FnOnce(&mut SnapshotImage) -> T) -> T {
-        look(&mut lock(&self.state).image)
+    /// Calls `f` with the published snapshots.
+    pub fn with_image<T>(&self, f: impl FnOnce(&mut SnapshotImage) -> T) -> T {
+        f(&mut lock(&self.state).image)
     }
 
     fn submit(&self, job: Job) {
         let mut state = lock(&self.state);
-        if state.fuse.admits() {
+        if state.fuse.try_consume() {
             state.jobs.push_back(job);
         }
     }
@@ -234,10 +234,10 @@ impl ChunkSink for SimSink {
         let received = state.received.insert(same.unwrap_or_else(|| Received {
             info: self.info.clone(),
             bytes: vec![0; length],
-            have: ChunkSet::default(),
+            chunks: ChunkSet::default(),
             finished: false,
         }));
-        Ok(received.have.clone())
+        Ok(received.chunks.clone())
     }
 
     fn write_chunk(&mut self, number: u64, bytes: &[u8]) -> io::Result<()> {
@@ -246,20 +246,20 @@ impl ChunkSink for SimSink {
         self.with_received(|received| {
             let offset = usize::try_from(offset).expect("the whole file fits in memory");
             received.bytes[offset..offset + length].copy_from_slice(bytes);
-            received.have.insert(number);
+            received.chunks.insert(number);
             Ok(())
         })
     }
 
     fn finish(&mut self) -> io::Result<()> {
         self.with_received(|received| {
-            if (0..received.info.chunk_count()).any(|number| !received.have.contains(number)) {
+            if (0..received.info.chunk_count()).any(|number| !received.chunks.contains(number)) {
                 return Err(ErrorKind::InvalidData.into());
             }
             let file = SnapshotFile { info: received.info.clone(), bytes: received.bytes.clone().into() };
             if let Err(error) = file.verify() {
                 // The digest does not show which chunk is corrupt, so the next transfer must resend them all.
-                received.have = ChunkSet::default();
+                received.chunks = ChunkSet::default();
                 return Err(error);
             }
             received.finished = true;

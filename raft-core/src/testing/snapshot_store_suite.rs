@@ -89,9 +89,9 @@ sentences! {
     }
 }
 
-type Checked<T = ()> = Result<T, SuiteFailure<SnapshotSentence>>;
+type CheckResult<T = ()> = Result<T, SuiteFailure<SnapshotSentence>>;
 
-/// Runs the whole suite. `fresh` creates a harness with an empty medium.
+/// Runs the whole suite. `new_harness` creates a harness with an empty medium.
 ///
 /// # Errors
 /// The first violation that the suite finds.
@@ -99,14 +99,14 @@ type Checked<T = ()> = Result<T, SuiteFailure<SnapshotSentence>>;
 /// # Panics
 /// If the store uses chunks that are too large for the suite.
 pub fn check_snapshot_store<H: SnapshotHarness>(
-    mut fresh: impl FnMut() -> H,
-) -> Checked<Passed<SnapshotSentence>> {
-    creating::check(&mut fresh)?;
-    let mut leader = session::Session::open("creating a snapshot to send", fresh())?;
+    mut new_harness: impl FnMut() -> H,
+) -> CheckResult<Passed<SnapshotSentence>> {
+    creating::check(&mut new_harness)?;
+    let mut leader = session::Session::open("creating a snapshot to send", new_harness())?;
     leader.create(30)?;
-    let shipment = leader.shipment()?;
-    receiving::check(&mut fresh, &shipment)?;
-    let mut skipped = faults::check(&mut fresh)?;
-    skipped.extend(crashes::check(&mut fresh, &shipment)?);
+    let snapshot = leader.latest_chunked()?;
+    receiving::check(&mut new_harness, &snapshot)?;
+    let mut skipped = faults::check(&mut new_harness)?;
+    skipped.extend(crashes::check(&mut new_harness, &snapshot)?);
     Ok(Passed { skipped })
 }

@@ -31,23 +31,26 @@ sentences! {
     }
 }
 
-type Checked<T = ()> = Result<T, SuiteFailure<MachineSentence>>;
+type CheckResult<T = ()> = Result<T, SuiteFailure<MachineSentence>>;
 
-/// Runs the whole suite. `fresh` creates a machine in its initial state, and `command` creates the payload for the entry
+/// Runs the whole suite. `new_machine` creates a machine in its initial state, and `command` creates the payload for the entry
 /// at a given index. The commands should produce a variety of state changes and replies.
 ///
 /// # Errors
 /// The first violation that the suite finds.
-pub fn check_state_machine<M>(fresh: impl FnMut() -> M, command: impl FnMut(u64) -> Vec<u8>) -> Checked
+pub fn check_state_machine<M>(
+    new_machine: impl FnMut() -> M,
+    command: impl FnMut(u64) -> Vec<u8>,
+) -> CheckResult
 where
     M: StateMachine<Reply: fmt::Debug + PartialEq>,
 {
-    let mut suite = Suite { log: log(command), fresh };
-    let straight = suite.applied(&Check("one entry at a time".into()), |_| 1)?;
-    suite.deterministic(&straight)?;
-    suite.batches(&straight)?;
-    suite.frozen(&straight)?;
-    suite.restored(&straight)
+    let mut suite = Suite { log: log(command), new_machine };
+    let baseline = suite.apply_all(&Check("one entry at a time".into()), |_| 1)?;
+    suite.check_determinism(&baseline)?;
+    suite.check_batching(&baseline)?;
+    suite.check_freeze(&baseline)?;
+    suite.check_restore(&baseline)
 }
 
 /// The replies and the final state of one machine.
@@ -58,7 +61,7 @@ struct Run<M: StateMachine> {
 
 struct Suite<F> {
     log: Vec<Vec<u8>>,
-    fresh: F,
+    new_machine: F,
 }
 
 impl<M, F> Suite<F>
@@ -73,7 +76,7 @@ where
         machine: &mut M,
         (from, through): (u64, u64),
         size: impl Fn(u64) -> u64,
-    ) -> Checked<Vec<M::Reply>> {
+    ) -> CheckResult<Vec<M::Reply>> {
         let mut replies = Vec::new();
         let mut next = from;
         while next <= through {
@@ -95,46 +98,46 @@ where
     }
 
     /// Applies the whole log to a new machine.
-    fn applied(&mut self, check: &Check, size: impl Fn(u64) -> u64) -> Checked<Run<M>> {
-        let mut machine = (self.fresh)();
+    fn apply_all(&mut self, check: &Check, size: impl Fn(u64) -> u64) -> CheckResult<Run<M>> {
+        let mut machine = (self.new_machine)();
         let replies = self.apply(check, &mut machine, (1, ENTRIES), size)?;
-        Ok(Run { replies, state: written(check, &machine)? })
+        Ok(Run { replies, state: snapshot_bytes(check, &machine)? })
     }
 
-    fn deterministic(&mut self, straight: &Run<M>) -> Checked {
+    fn check_determinism(&mut self, baseline: &Run<M>) -> CheckResult {
         let check = Check("applying the same entries again".into());
         // Create an extra state machine first, to expose state that is shared between instances.
-        drop((self.fresh)());
-        let again = self.applied(&check, |_| 1)?;
-        compare(MachineSentence::Deterministic, &check, straight, &again)
+        drop((self.new_machine)());
+        let again = self.apply_all(&check, |_| 1)?;
+        compare(MachineSentence::Deterministic, &check, baseline, &again)
     }
 
-    fn batches(&mut self, straight: &Run<M>) -> Checked {
+    fn check_batching(&mut self, baseline: &Run<M>) -> CheckResult {
         for shape in 0..8 {
             let check = Check(format!("applying entries with batch size pattern {shape}"));
             let size = |first: u64| if shape == 0 { ENTRIES } else { 1 + draw_below(shape, 8, first, 40) };
-            let other = self.applied(&check, size)?;
-            compare(MachineSentence::BatchesDoNotMatter, &check, straight, &other)?;
+            let other = self.apply_all(&check, size)?;
+            compare(MachineSentence::BatchesDoNotMatter, &check, baseline, &other)?;
         }
         Ok(())
     }
 
     /// Checks that the view returned by `freeze` does not change when the machine applies more entries.
-    fn frozen(&mut self, straight: &Run<M>) -> Checked {
+    fn check_freeze(&mut self, baseline: &Run<M>) -> CheckResult {
         for at in [0, 1, ENTRIES / 3, ENTRIES - 1] {
             let check = Check(format!("freezing after entry {at}"));
-            let mut machine = (self.fresh)();
+            let mut machine = (self.new_machine)();
             self.apply(&check, &mut machine, (1, at), |_| 7)?;
-            let at_once = written(&check, &machine)?;
+            let expected = snapshot_bytes(&check, &machine)?;
             let view = machine.freeze();
             self.apply(&check, &mut machine, (at + 1, ENTRIES), |_| 11)?;
             for _ in 0..2 {
                 let mut later = Vec::new();
                 let is_written = view.write_to(&mut later).is_ok();
                 let found = "the frozen copy changed after later entries were applied";
-                check.require(is_written && later == at_once, MachineSentence::Frozen, found)?;
+                check.require(is_written && later == expected, MachineSentence::Frozen, found)?;
             }
-            let is_same = written(&check, &machine)? == straight.state;
+            let is_same = snapshot_bytes(&check, &machine)? == baseline.state;
             let found = "holding a frozen copy changed the result of applying the log";
             check.require(is_same, MachineSentence::Frozen, found)?;
         }
@@ -143,49 +146,49 @@ where
 
     /// Restores snapshots into empty and non-empty machines, applies the rest of the log, and compares
     /// results.
-    fn restored(&mut self, straight: &Run<M>) -> Checked {
+    fn check_restore(&mut self, baseline: &Run<M>) -> CheckResult {
         for at in [1, ENTRIES / 3, ENTRIES / 2, ENTRIES - 1] {
             let check = Check("a machine to freeze".into());
-            let mut origin = (self.fresh)();
+            let mut origin = (self.new_machine)();
             self.apply(&check, &mut origin, (1, at), |_| 5)?;
-            let snapshot = written(&check, &origin)?;
-            for used in [0, at / 2, ENTRIES] {
+            let snapshot = snapshot_bytes(&check, &origin)?;
+            for already_applied in [0, at / 2, ENTRIES] {
                 let check = Check(format!(
-                    "restoring a snapshot taken at index {at} into a state machine that has applied {used} \
+                    "restoring a snapshot taken at index {at} into a state machine that has applied {already_applied} \
                          entries"
                 ));
-                let mut machine = (self.fresh)();
-                self.apply(&check, &mut machine, (1, used), |_| 3)?;
+                let mut machine = (self.new_machine)();
+                self.apply(&check, &mut machine, (1, already_applied), |_| 3)?;
                 restore(&check, &mut machine, &snapshot)?;
-                let is_same = written(&check, &machine)? == snapshot;
+                let is_same = snapshot_bytes(&check, &machine)? == snapshot;
                 let found = "a snapshot of the restored state differs from the original";
                 check.require(is_same, MachineSentence::Restored, found)?;
                 let replies = self.apply(&check, &mut machine, (at + 1, ENTRIES), |first| 1 + first % 9)?;
-                let rest = Run { replies, state: written(&check, &machine)? };
-                compare(MachineSentence::GoesOn, &check, straight, &rest)?;
+                let rest = Run { replies, state: snapshot_bytes(&check, &machine)? };
+                compare(MachineSentence::GoesOn, &check, baseline, &rest)?;
             }
         }
         Ok(())
     }
 }
 
-/// Compares the final states and replies of two runs. `whole` covers the entire log, while `end` may cover only a suffix,
+/// Compares the final states and replies of two runs. `baseline` covers the entire log, while `run` may cover only a suffix,
 /// in which case only the replies for that suffix are compared.
-fn compare<M>(sentence: MachineSentence, check: &Check, whole: &Run<M>, end: &Run<M>) -> Checked
+fn compare<M>(requirement: MachineSentence, check: &Check, baseline: &Run<M>, run: &Run<M>) -> CheckResult
 where
     M: StateMachine<Reply: fmt::Debug + PartialEq>,
 {
-    let skipped = whole.replies.len() - end.replies.len();
-    let mut pairs = (skipped + 1..).zip(whole.replies[skipped..].iter().zip(&end.replies));
+    let skipped = baseline.replies.len() - run.replies.len();
+    let mut pairs = (skipped + 1..).zip(baseline.replies[skipped..].iter().zip(&run.replies));
     if let Some((index, (expected, found))) = pairs.find(|(_, (expected, found))| expected != found) {
         let found = format!("entry {index} got different replies: {expected:?} and {found:?}");
-        return Err(check.failure(sentence, found));
+        return Err(check.failure(requirement, found));
     }
-    check.require(whole.state == end.state, sentence, "all replies are the same, but the states differ")
+    check.require(baseline.state == run.state, requirement, "all replies are the same, but the states differ")
 }
 
 /// A snapshot of the machine.
-fn written(check: &Check, machine: &impl StateMachine) -> Checked<Vec<u8>> {
+fn snapshot_bytes(check: &Check, machine: &impl StateMachine) -> CheckResult<Vec<u8>> {
     let mut bytes = Vec::new();
     machine.freeze().write_to(&mut bytes).map_err(|error| {
         check.failure(MachineSentence::NoError, format!("writing the state to memory failed: {error}"))
@@ -194,8 +197,8 @@ fn written(check: &Check, machine: &impl StateMachine) -> Checked<Vec<u8>> {
 }
 
 /// Restores a snapshot from a reader that returns a few bytes at a time, as files and sockets can.
-fn restore(check: &Check, machine: &mut impl StateMachine, snapshot: &[u8]) -> Checked {
-    machine.restore(&mut Trickle(snapshot)).map_err(|error| {
+fn restore(check: &Check, machine: &mut impl StateMachine, snapshot: &[u8]) -> CheckResult {
+    machine.restore(&mut ShortReader(snapshot)).map_err(|error| {
         check.failure(
             MachineSentence::NoError,
             format!("`restore` rejected a snapshot that the state machine itself wrote: {error}"),
@@ -203,9 +206,9 @@ fn restore(check: &Check, machine: &mut impl StateMachine, snapshot: &[u8]) -> C
     })
 }
 
-struct Trickle<'a>(&'a [u8]);
+struct ShortReader<'a>(&'a [u8]);
 
-impl io::Read for Trickle<'_> {
+impl io::Read for ShortReader<'_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         let count = out.len().min(7);
         self.0.read(&mut out[..count])

@@ -47,17 +47,17 @@ impl SurvivingWrites {
 }
 
 /// Upper bound on the crash points per check, which is more operations than any store needs.
-const MAX_POINTS: u64 = 10_000;
+const MAX_CRASH_POINTS: u64 = 10_000;
 
 /// Calls `crash` for every crash point (after 0, 1, 2, … operations) and every kind of data loss in
 /// [`SurvivingWrites::all`], stopping once the store always finishes its work before the crash. `crash` returns whether
 /// the store finished, or `None` if the harness does not support crashes.
 ///
 /// Returns whether the harness supports crashes.
-pub(super) fn crash_everywhere<F>(
+pub(super) fn for_each_crash_point<F>(
     mut crash: impl FnMut(Crash) -> Result<Option<bool>, F>,
 ) -> Result<bool, F> {
-    for after in 0..MAX_POINTS {
+    for after in 0..MAX_CRASH_POINTS {
         let mut is_finished = true;
         for surviving in SurvivingWrites::all(after) {
             let Some(finishes) = crash(Crash { after, surviving })? else { return Ok(false) };
@@ -128,11 +128,11 @@ impl Check {
 
     pub(super) fn require<S>(
         &self,
-        is_kept: bool,
+        holds: bool,
         sentence: S,
         found: impl Into<String>,
     ) -> Result<(), SuiteFailure<S>> {
-        if is_kept { Ok(()) } else { Err(self.failure(sentence, found)) }
+        if holds { Ok(()) } else { Err(self.failure(sentence, found)) }
     }
 }
 

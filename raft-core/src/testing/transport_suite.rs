@@ -68,15 +68,15 @@ sentences! {
     }
 }
 
-type Checked<T = ()> = Result<T, SuiteFailure<TransportSentence>>;
+type CheckResult<T = ()> = Result<T, SuiteFailure<TransportSentence>>;
 
-/// Runs the whole suite. `fresh` creates a harness with an empty network.
+/// Runs the whole suite. `new_harness` creates a harness with an empty network.
 ///
 /// # Errors
 /// The first violation that the suite finds.
-pub fn check_transport<H: TransportHarness>(mut fresh: impl FnMut() -> H) -> Checked {
-    messages::check(&mut fresh)?;
-    snapshots::check(&mut fresh)
+pub fn check_transport<H: TransportHarness>(mut new_harness: impl FnMut() -> H) -> CheckResult {
+    messages::check(&mut new_harness)?;
+    snapshots::check(&mut new_harness)
 }
 
 const CLUSTER: ClusterId = ClusterId(0x5eed);
@@ -107,7 +107,7 @@ impl<H: TransportHarness> Session<H> {
         for number in 1..=count {
             session.configure(number, 1..=count);
         }
-        session.quiet();
+        session.run_and_discard_events();
         session
     }
 
@@ -126,7 +126,7 @@ impl<H: TransportHarness> Session<H> {
         self.harness.transport(from).send(id(to), message)
     }
 
-    fn must_send(&mut self, from: u64, to: u64, message: Message) -> Checked {
+    fn must_send(&mut self, from: u64, to: u64, message: Message) -> CheckResult {
         self.send(from, to, message).map_err(|error| {
             let found = format!("node {from} cannot send to node {to} over an idle connection: {error}");
             self.check.failure(TransportSentence::Arrives, found)
@@ -134,7 +134,7 @@ impl<H: TransportHarness> Session<H> {
     }
 
     /// Runs the network, and ignores all events.
-    fn quiet(&mut self) {
+    fn run_and_discard_events(&mut self) {
         self.harness.run();
         for number in 1..=3 {
             self.harness.events(number);
@@ -142,15 +142,15 @@ impl<H: TransportHarness> Session<H> {
     }
 
     /// Checks that a heartbeat, tagged with `number`, gets from node `from` to node `to`.
-    fn talks(&mut self, from: u64, to: u64, number: u64) -> Checked {
+    fn expect_delivery(&mut self, from: u64, to: u64, number: u64) -> CheckResult {
         self.must_send(from, to, heartbeat(number))?;
-        let got = messages(&self.told(to));
+        let got = messages(&self.run_and_take_events(to));
         let found = format!("node {to} got {got:?}, but not heartbeat {number} from node {from}");
         self.check.require(got.contains(&(from, heartbeat(number))), TransportSentence::Arrives, found)
     }
 
     /// Runs the network. Returns the events of node `number` since the last call.
-    fn told(&mut self, number: u64) -> Vec<TransportEvent> {
+    fn run_and_take_events(&mut self, number: u64) -> Vec<TransportEvent> {
         self.harness.run();
         self.harness.events(number)
     }

@@ -57,7 +57,7 @@ pub struct Report {
 
 /// The scheduling state of one node: its timer, its disk jobs and its faults.
 #[derive(Default)]
-struct Site {
+struct NodeSchedule {
     dice: Dice,
     incarnation: u64,
     /// The time of the node's scheduled timer event.
@@ -68,7 +68,7 @@ struct Site {
     is_restarting: bool,
     is_down: bool,
     /// Whether the node restarts soon after its next crash.
-    reboots: bool,
+    restarts_quickly: bool,
     /// No disk job starts before this time.
     stalled_until: Time,
     /// Whether the log disk is hung, so that no fsync starts.
@@ -77,7 +77,7 @@ struct Site {
     is_abandoned: bool,
 }
 
-const SITE_STREAM: u64 = 3 << 32;
+const NODE_STREAM: u64 = 3 << 32;
 const WORLD_STREAM: u64 = 2;
 
 /// A simulated cluster and its event queue.
@@ -91,14 +91,14 @@ pub(super) struct World {
     clients: Vec<Client>,
     /// The nodes to which the clients can send requests.
     endpoints: Vec<usize>,
-    sites: Vec<Site>,
+    schedules: Vec<NodeSchedule>,
     dice: Dice,
     /// The number of partitions so far, which identifies the current one.
     partitions: u32,
     /// No faults occur before this time.
     calm_until: Time,
     /// Whether a membership change found no leader and is scheduled for a retry.
-    has_operator: bool,
+    is_change_retry_pending: bool,
     /// Whether the run is ending. Clients then retry their open requests, but start no new ones.
     is_closing: bool,
     pub(super) recording: Option<Recording>,
@@ -115,11 +115,11 @@ impl World {
             network: Network::new(seed),
             clients: (1..=plan.clients.count).map(|number| Client::new(seed, number)).collect(),
             endpoints: Vec::new(),
-            sites: Vec::new(),
+            schedules: Vec::new(),
             dice: Dice::new(seed, WORLD_STREAM),
             partitions: 0,
             calm_until: Time::ZERO,
-            has_operator: false,
+            is_change_retry_pending: false,
             is_closing: false,
             recording: None,
             cluster,
@@ -127,7 +127,7 @@ impl World {
         };
         (0..count).for_each(|node| world.schedule_node(node));
         world.schedule_in(Duration::ZERO, Event::Initialize);
-        (0..world.clients.len()).for_each(|client| world.think(client));
+        (0..world.clients.len()).for_each(|client| world.schedule_next_request(client));
         for fault in 0..world.plan.faults.len() {
             let wait = world.plan.faults[fault].every.draw(&mut world.dice);
             world.schedule_in(wait, Event::Fault { fault });
@@ -151,7 +151,7 @@ impl World {
     fn deliver(&mut self, sent: Sent) -> Result<(), Violation> {
         let node = sent.to;
         if let Some(recording) = &mut self.recording {
-            let action = Action::Deliver(Delivery::of(&sent));
+            let action = Action::Deliver(Delivery::from_sent(&sent));
             recording.steps.push(Step { at: self.now, node, action });
         }
         self.cluster.deliver(self.now, sent)?;
@@ -172,16 +172,16 @@ impl World {
             }
             Event::Transfer { from, to } => self.continue_transfer(from, to),
             Event::Unreachable { node, peer } => self.act(node, Action::Unreachable(peer)),
-            Event::Gone { node, peer } => self.notice_end(node, peer),
+            Event::PeerExited { node, peer } => self.notify_peer_exit(node, peer),
             Event::Initialize => self.initialize(),
-            Event::Client { client } => self.request(client),
+            Event::Client { client } => self.send_request(client),
             Event::ClientTimeout(ticket) => {
                 self.time_out(ticket);
                 Ok(())
             }
-            Event::Fault { fault } => self.strike(fault),
+            Event::Fault { fault } => self.inject_fault(fault),
             Event::Restart { node, incarnation }
-                if self.sites[node].incarnation == incarnation && !self.cluster.node(node).is_up() =>
+                if self.schedules[node].incarnation == incarnation && !self.cluster.node(node).is_up() =>
             {
                 self.restart(node)
             }
@@ -191,7 +191,7 @@ impl World {
             Event::Job { .. } | Event::Restart { .. } | Event::EndFault { .. } => Ok(()),
             Event::Join => self.join(),
             Event::ChangeMembers => {
-                self.has_operator = false;
+                self.is_change_retry_pending = false;
                 self.change_members()
             }
             Event::Reconnect { partition } if partition != self.partitions => Ok(()),
@@ -204,15 +204,15 @@ impl World {
 
     /// Whether the node is up and has not restarted: its start count still equals `incarnation`.
     fn is_same_process(&self, node: usize, incarnation: u64) -> bool {
-        self.sites[node].incarnation == incarnation && self.cluster.node(node).is_up()
+        self.schedules[node].incarnation == incarnation && self.cluster.node(node).is_up()
     }
 
     fn fire_timer(&mut self, at: Time, node: usize, incarnation: u64) -> Result<(), Violation> {
-        let site = &mut self.sites[node];
-        if site.incarnation != incarnation || site.timer != Some(at) {
+        let schedule = &mut self.schedules[node];
+        if schedule.incarnation != incarnation || schedule.timer != Some(at) {
             return Ok(());
         }
-        site.timer = None;
+        schedule.timer = None;
         let view = self.cluster.node(node);
         if view.is_awake() && view.timer(at).is_some_and(|due| due <= at) {
             return self.act(node, Action::Tick);
@@ -222,12 +222,14 @@ impl World {
     }
 
     fn end_job(&mut self, node: usize, job: Job, writes: usize) -> Result<(), Violation> {
-        let site = &mut self.sites[node];
-        site.busy[job as usize] = false;
+        let schedule = &mut self.schedules[node];
+        schedule.busy[job as usize] = false;
         let action = match job {
             Job::Sync => Action::Sync(writes),
             Job::AnswerReads => Action::AnswerReads,
-            Job::Snapshot if site.dice.chance(self.plan.disk.snapshot_fails_permille) => Action::FailSnapshot,
+            Job::Snapshot if schedule.dice.chance(self.plan.disk.snapshot_fails_permille) => {
+                Action::FailSnapshot
+            }
             Job::Snapshot => Action::CompleteSnapshot,
             Job::Restore => Action::Restore,
         };
@@ -235,12 +237,12 @@ impl World {
     }
 
     fn restart(&mut self, node: usize) -> Result<(), Violation> {
-        let seed = self.sites[node].dice.next_u64();
+        let seed = self.schedules[node].dice.next_u64();
         self.act(node, Action::Restart(seed))
     }
 
     /// Notifies `node` that `peer`'s process has exited, provided that `peer`'s host is reachable.
-    fn notice_end(&mut self, node: usize, peer: usize) -> Result<(), Violation> {
+    fn notify_peer_exit(&mut self, node: usize, peer: usize) -> Result<(), Violation> {
         let is_cut = self.network.is_cut(node, peer) || self.network.is_cut(peer, node);
         if is_cut || self.cluster.node(peer).is_up() { Ok(()) } else { self.act(node, Action::Gone(peer)) }
     }
@@ -263,13 +265,13 @@ impl World {
 
     fn continue_transfer(&mut self, from: usize, to: usize) -> Result<(), Violation> {
         let Some(state) = self.cluster.transfer(from, to) else { return Ok(()) };
-        let lossy = self.plan.network.loss_permille * 3;
-        let is_broken = self.network.is_cut(from, to) || self.sites[to].dice.chance(lossy);
+        let break_permille = self.plan.network.loss_permille * 3;
+        let is_broken = self.network.is_cut(from, to) || self.schedules[to].dice.chance(break_permille);
         let step = match state {
             TransferState::Ended { .. } => return self.act(from, Action::EndTransfer(to)),
             _ if is_broken => TransferStep::Break,
             TransferState::Offered | TransferState::Deciding => TransferStep::Offer,
-            TransferState::Accepted(_) => TransferStep::Chunks(1 + self.sites[to].dice.below(4)),
+            TransferState::Accepted(_) => TransferStep::Chunks(1 + self.schedules[to].dice.below(4)),
         };
         self.act(to, Action::Transfer(from, step))?;
         if self.cluster.transfer(from, to).is_some() {
@@ -279,7 +281,7 @@ impl World {
     }
 
     fn schedule_transfer(&mut self, from: usize, to: usize) {
-        let wait = self.plan.network.delay.draw(&mut self.sites[to].dice);
+        let wait = self.plan.network.delay.draw(&mut self.schedules[to].dice);
         self.schedule_in(wait, Event::Transfer { from, to });
     }
 
@@ -292,7 +294,7 @@ impl World {
         for sent in output.sent {
             self.network.send(&self.plan.network, self.now, sent, &mut self.queue);
         }
-        for (ticket, answer) in output.ended {
+        for (ticket, answer) in output.responses {
             self.answer(ticket, answer);
         }
         for (from, to) in output.offered {
@@ -303,16 +305,16 @@ impl World {
 
     /// Schedules the next timer event and disk jobs of a node. If the node is down, schedules its restart.
     fn schedule_node(&mut self, node: usize) {
-        if node == self.sites.len() {
-            let dice = Dice::new(self.seed, SITE_STREAM + node as u64);
-            self.sites.push(Site { dice, ..Site::default() });
+        if node == self.schedules.len() {
+            let dice = Dice::new(self.seed, NODE_STREAM + node as u64);
+            self.schedules.push(NodeSchedule { dice, ..NodeSchedule::default() });
             self.endpoints.push(node);
         }
         let view = self.cluster.node(node);
-        let site = &mut self.sites[node];
+        let schedule = &mut self.schedules[node];
         let incarnation = view.incarnation;
-        if site.incarnation != incarnation {
-            site.start(incarnation);
+        if schedule.incarnation != incarnation {
+            schedule.start(incarnation);
         }
         if !view.is_up() {
             return self.schedule_restart(node);
@@ -320,52 +322,53 @@ impl World {
         let (writes, reads) = view.disk_queue();
         let (snapshots, is_restoring) = view.snapshot_queue();
         let jobs = [
-            (Job::Sync, writes > 0 && !view.waits_for_room() && !site.is_stuck, 1),
+            (Job::Sync, writes > 0 && !view.is_blocked_on_full_disk() && !schedule.is_stuck, 1),
             (Job::AnswerReads, reads > 0, 1),
             (Job::Snapshot, snapshots > 0, 4),
             (Job::Restore, is_restoring, 4),
         ];
-        let start = self.now.max(site.stalled_until);
-        for (job, _, duration) in jobs.into_iter().filter(|(_, is_needed, _)| *is_needed) {
-            if !std::mem::replace(&mut site.busy[job as usize], true) {
+        let start = self.now.max(schedule.stalled_until);
+        for (job, _, sync_multiple) in jobs.into_iter().filter(|(_, is_needed, _)| *is_needed) {
+            if !std::mem::replace(&mut schedule.busy[job as usize], true) {
                 let delay = self.plan.disk.delays.get(node).copied().unwrap_or_default();
-                let wait = site.sync_time(&self.plan.disk) * duration + delay;
+                let wait = schedule.sync_time(&self.plan.disk) * sync_multiple + delay;
                 self.queue.push(start + wait, Event::Job { node, incarnation, job, writes });
             }
         }
         if view.is_awake()
             && let Some(due) = view.timer(self.now)
-            && site.timer.is_none_or(|at| due < at)
+            && schedule.timer.is_none_or(|at| due < at)
         {
-            site.timer = Some(due);
+            schedule.timer = Some(due);
             self.queue.push(due, Event::Timer { node, incarnation });
         }
     }
 
     /// Schedules a restart for a crashed node, unless it must stay down. Half of the time, its peers detect the crash.
     fn schedule_restart(&mut self, node: usize) {
-        let site = &mut self.sites[node];
-        let ends = !std::mem::replace(&mut site.is_down, true);
+        let schedule = &mut self.schedules[node];
+        let just_crashed = !std::mem::replace(&mut schedule.is_down, true);
         // Half of the crashes model a killed process, which peers detect because its machine refuses
         // connections. The other half model a power failure, which peers do not detect.
-        if ends && site.dice.chance(500) {
+        if just_crashed && schedule.dice.chance(500) {
             for other in (0..self.cluster.node_count()).filter(|other| *other != node) {
-                let wait = self.plan.network.delay.draw(&mut site.dice);
-                self.queue.push(self.now + wait, Event::Gone { node: other, peer: node });
+                let wait = self.plan.network.delay.draw(&mut schedule.dice);
+                self.queue.push(self.now + wait, Event::PeerExited { node: other, peer: node });
             }
         }
-        if !site.is_restarting && !site.is_abandoned && !self.cluster.node(node).is_gone {
-            site.is_restarting = true;
+        if !schedule.is_restarting && !schedule.is_abandoned && !self.cluster.node(node).is_gone {
+            schedule.is_restarting = true;
             let timeout = self.plan.election_timeout();
-            let longest = if std::mem::take(&mut site.reboots) { timeout / 4 } else { timeout * 10 };
-            let wait = site.dice.span(timeout / 100, longest);
-            let incarnation = site.incarnation;
+            let max_wait =
+                if std::mem::take(&mut schedule.restarts_quickly) { timeout / 4 } else { timeout * 10 };
+            let wait = schedule.dice.span(timeout / 100, max_wait);
+            let incarnation = schedule.incarnation;
             self.queue.push(self.now + wait, Event::Restart { node, incarnation });
         }
     }
 }
 
-impl Site {
+impl NodeSchedule {
     /// Resets the timer, the jobs and the restart flags when the node has started again.
     const fn start(&mut self, incarnation: u64) {
         self.incarnation = incarnation;

@@ -12,16 +12,16 @@ use crate::support::ledger::Ledger;
 
 const SEEDS: std::ops::Range<u64> = 0..10;
 
-/// Runs a [`Ledger`]. `number` converts its replies for the checker.
+/// Runs a [`Ledger`]. `reply_to_u64` converts its replies for the checker.
 #[derive(Debug)]
-struct Ledgers {
-    number: fn(&usize) -> u64,
+struct LedgerApp {
+    reply_to_u64: fn(&usize) -> u64,
     is_on_disk: bool,
 }
 
-impl Application for Ledgers {
+impl Application for LedgerApp {
     fn start(&self) -> Started {
-        Started::new(Ledger::default(), self.number, Box::new(Passive))
+        Started::new(Ledger::default(), self.reply_to_u64, Box::new(Passive))
     }
 
     fn is_on_disk(&self) -> bool {
@@ -46,9 +46,9 @@ impl Service for Passive {
     }
 }
 
-fn run(seed: u64, number: fn(&usize) -> u64) -> Result<Report, Violation> {
+fn run(seed: u64, reply_to_u64: fn(&usize) -> u64) -> Result<Report, Violation> {
     let mut plan = Plan::draw(seed).small();
-    plan.setup.application = Some(Arc::new(Ledgers { number, is_on_disk: false }));
+    plan.setup.application = Some(Arc::new(LedgerApp { reply_to_u64, is_on_disk: false }));
     run_seed(seed, &plan)
 }
 
@@ -76,7 +76,7 @@ fn a_state_on_disk_gets_each_entry_once_under_all_faults() {
     let mut crashes = 0;
     for seed in 0..seeds {
         let mut plan = Plan::draw(seed);
-        plan.setup.application = Some(Arc::new(Ledgers { number: |_| REFUSED, is_on_disk: true }));
+        plan.setup.application = Some(Arc::new(LedgerApp { reply_to_u64: |_| REFUSED, is_on_disk: true }));
         crashes += run_seed(seed, &plan)
             .unwrap_or_else(|violation| panic!("seed {seed}: {violation}"))
             .tally

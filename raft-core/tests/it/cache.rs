@@ -11,8 +11,8 @@ use crate::support::{
 /// if they exceed the limit.
 #[test]
 fn the_cache_holds_only_the_newest_entries() {
-    let one = blocks(3, &[2])[0].encoded_bytes();
-    let mut node = leader(Options { cache_bytes: 3 * one, ..options() });
+    let entry_bytes = blocks(3, &[2])[0].encoded_bytes();
+    let mut node = leader(Options { cache_bytes: 3 * entry_bytes, ..options() });
     node.reads_stall();
     for _ in 0..8 {
         node.proposes("3@2").unwrap();
@@ -52,7 +52,7 @@ fn leader_with_long_entries(acknowledged: u64) -> Peer {
 fn the_cache_keeps_applied_entries_for_a_follower_that_lacks_them() {
     let mut node = leader_with_long_entries(2);
     node.time_passes(HEARTBEAT);
-    node.timer_looks();
+    node.ticks();
     node.sent();
     node.receives(3, conflict(2, 12, entry(2, 2)));
     assert_eq!(node.appends_to(3)[0].prev_entry.index, LogIndex(2));
@@ -60,11 +60,11 @@ fn the_cache_keeps_applied_entries_for_a_follower_that_lacks_them() {
 
 #[test]
 fn the_cache_keeps_only_the_newest_of_the_entries_that_all_followers_have() {
-    // The follower loses the entries after `has`, so the leader must send them again.
-    for (has, reads) in [(2, 1), (10, 0)] {
+    // The follower loses the entries after `last_kept`, so the leader must send them again.
+    for (last_kept, reads) in [(2, 1), (10, 0)] {
         let mut node = leader_with_long_entries(12);
-        node.receives(3, conflict(2, 12, entry(2, has)));
-        assert_eq!((node.pending_reads().len(), node.appends_to(3).len()), (reads, 1 - reads), "{has}");
+        node.receives(3, conflict(2, 12, entry(2, last_kept)));
+        assert_eq!((node.pending_reads().len(), node.appends_to(3).len()), (reads, 1 - reads), "{last_kept}");
     }
 }
 

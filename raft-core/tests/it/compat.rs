@@ -38,7 +38,7 @@ fn a_leader_names_the_node_that_it_hands_over_to() {
 fn a_full_disk_is_stuck() {
     let mut node = Peer::with_log(&[1]);
     assert!(!node.raft.status().disk_is_stuck);
-    node.takes(Input::DiskFull(true));
+    node.step_without_effects(Input::DiskFull(true));
     assert!(node.raft.status().disk_is_stuck);
 }
 
@@ -51,15 +51,15 @@ fn old_variants_work_as_patterns() {
 #[test]
 fn a_restore_job_loads_the_snapshot_of_the_leader() {
     let [mut other, mut cluster] = [(); 2].map(|()| cluster_with_an_outdated_node());
-    other.node(3).restoring_stalls = true;
+    other.node(3).state_jobs_stall = true;
     other.heartbeats(1, 4);
     // While the test node holds a job, it leaves the next one in the driver.
     cluster.node(3).job = other.node(3).job.take();
-    cluster.node(3).restoring_stalls = true;
+    cluster.node(3).state_jobs_stall = true;
     cluster.heartbeats(1, 4);
     let job: RestoreJob<_> = cluster.node(3).driver.take_restore_job().unwrap();
     let restored: Restored<_> = job.run();
-    cluster.node(3).takes(Event::Restored(restored));
+    cluster.node(3).handles(Event::Restored(restored));
     cluster.node(3).settles();
     assert_eq!(cluster.node(3).commands(), cluster.node(1).commands());
 }

@@ -11,7 +11,7 @@ const MINUTE: Duration = Duration::from_mins(1);
 
 /// Node 1 leads, and has one entry that it has not delivered yet.
 fn with_pending_entry(voters: usize) -> Network {
-    let mut net = Network::of(voters);
+    let mut net = Network::with_voters(voters);
     net.elect(1);
     net.node(1).proposes("large").unwrap();
     net
@@ -27,11 +27,11 @@ fn blackhole(net: &mut Network, failing: &[u64], limit: Duration) -> Option<Dura
         }
         elapsed += HEARTBEAT;
         net.time_passes(HEARTBEAT);
-        net.node(1).timer_looks();
+        net.node(1).ticks();
         loop {
             let mut sent = net.node(1).sent();
             sent.retain(|(_, message)| !matches!(message, Message::AppendEntries(_)));
-            net.node(1).puts_back(sent);
+            net.node(1).requeue(sent);
             if !net.deliver_one() {
                 break;
             }
@@ -47,9 +47,9 @@ fn blackhole(net: &mut Network, failing: &[u64], limit: Duration) -> Option<Dura
 fn a_leader_whose_connections_keep_failing_is_replaced_despite_its_longer_log() {
     let mut net = with_pending_entry(3);
     assert_eq!(blackhole(&mut net, &[2, 3], MINUTE), Some(5 * SECOND + HEARTBEAT));
-    let old = net.node(1);
-    assert!(old.raft.status().failed_to_replicate);
-    assert!(old.raft.next_deadline() > old.now + 2 * ELECTION_TIMEOUT);
+    let old_leader = net.node(1);
+    assert!(old_leader.raft.status().failed_to_replicate);
+    assert!(old_leader.raft.next_deadline() > old_leader.now + 2 * ELECTION_TIMEOUT);
     assert_ne!(net.run_until_a_leader_emerges(), 1);
     assert!(!net.node(1).raft.status().failed_to_replicate);
 }
@@ -72,7 +72,7 @@ fn a_long_stall_with_isolated_failures_keeps_the_leader() {
 }
 
 #[test]
-fn failures_between_which_entries_arrive_keep_the_leader() {
+fn a_leader_stays_if_entries_get_through_between_failures() {
     let mut net = with_pending_entry(3);
     for _ in 0..5 {
         assert_eq!(blackhole(&mut net, &[2, 3], 4 * SECOND), None);
@@ -90,7 +90,7 @@ fn failures_of_a_minority_or_without_pending_entries_keep_the_leader() {
 }
 
 #[test]
-fn a_leader_stays_if_the_other_voters_are_no_quorum() {
+fn a_leader_stays_if_the_other_voters_cannot_form_a_quorum() {
     assert_eq!(blackhole(&mut with_pending_entry(2), &[2], MINUTE), None);
     let mut net = with_pending_entry(3);
     net.crash(3);

@@ -10,14 +10,14 @@ use raft_core::{Effect, Input, LogIndex, Message, Options, Raft, RoleName, Start
 use std::sync::Arc;
 
 use crate::support::{
-    Disk, ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, acknowledged, append, append_blocks,
-    configuration_block, conflict, declining_answer, entry, heartbeat, id, matched, options, pre_vote,
-    pre_vote_answer, request_vote, timeout_now, vote, voters,
+    Disk, ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, append, append_blocks, configuration_block, conflict,
+    entry, heartbeat, id, last_ack, matched, options, pre_vote, pre_vote_response, request_vote, timeout_now,
+    unavailable_response, vote, voters,
 };
 
 /// Creates node 1 with a damaged entry at `index`. The node had acknowledged the entry before the damage, so
 /// the entry may be committed.
-fn damaged_at(terms: &[u64], index: u64) -> Peer {
+fn node_with_hole(terms: &[u64], index: u64) -> Peer {
     let mut node = Peer::with_log(terms);
     assert!(node.disk.log.damage(LogIndex(index)));
     node.restarts();
@@ -29,9 +29,9 @@ fn damaged_at(terms: &[u64], index: u64) -> Peer {
 /// the index of the damaged entry to the leader.
 #[test]
 fn nothing_after_a_damaged_entry_is_acknowledged_or_applied() {
-    let mut node = damaged_at(&[1, 1, 1, 1], 3).following_2_in(2);
+    let mut node = node_with_hole(&[1, 1, 1, 1], 3).following_2_in_term(2);
     node.receives(2, append(2, entry(1, 4), &[2], 5));
-    assert_eq!(acknowledged(&node.sent_to(2)), Some((2, Some(3))));
+    assert_eq!(last_ack(&node.sent_to(2)), Some((2, Some(3))));
     assert_eq!(node.raft.status().first_hole, Some(LogIndex(3)));
     assert_eq!((node.commit(), node.last_applied()), (5, LogIndex(2)));
 }
@@ -40,14 +40,14 @@ fn nothing_after_a_damaged_entry_is_acknowledged_or_applied() {
 /// entries after it.
 #[test]
 fn a_damaged_entry_is_repaired_when_it_arrives_again() {
-    let mut node = damaged_at(&[1, 1, 1, 1], 3).following_2_in(2);
+    let mut node = node_with_hole(&[1, 1, 1, 1], 3).following_2_in_term(2);
     node.receives(2, append(2, entry(1, 4), &[2], 5));
     node.sent();
     node.disk_stalls();
     node.receives(2, append(2, entry(1, 2), &[1, 1], 5));
-    assert_eq!(acknowledged(&node.sent_to(2)), None, "the repaired entry is not durable yet");
+    assert_eq!(last_ack(&node.sent_to(2)), None, "the repaired entry is not durable yet");
     node.disk_recovers();
-    assert_eq!(acknowledged(&node.sent_to(2)), Some((5, None)));
+    assert_eq!(last_ack(&node.sent_to(2)), Some((5, None)));
     assert_eq!((node.log_on_disk(), node.last_applied()), (vec![1, 1, 1, 1, 2], LogIndex(5)));
     assert_eq!(node.raft.status().first_hole, None);
     node.restarts();
@@ -58,7 +58,7 @@ fn a_damaged_entry_is_repaired_when_it_arrives_again() {
 /// votes, and includes the damaged and later entries when it compares logs with a candidate.
 #[test]
 fn a_node_with_a_damaged_entry_votes_but_does_not_campaign() {
-    let mut node = damaged_at(&[1, 1, 1, 1], 2);
+    let mut node = node_with_hole(&[1, 1, 1, 1], 2);
     node.times_out();
     assert_eq!(node.role(), RoleName::Follower);
     assert!(matches!(node.sent()[..], [(2, Message::Repair(_)), (3, Message::Repair(_))]));
@@ -86,11 +86,11 @@ fn a_node_with_a_lost_tail_votes_only_for_candidates_that_have_it() {
     assert_eq!((status.first_hole, status.may_vote), (Some(LogIndex(3)), true));
     node.receives(2, pre_vote(2, entry(1, 3)));
     node.receives(2, pre_vote(2, entry(1, 4)));
-    assert_eq!(node.sent_to(2), [pre_vote_answer(1, false), pre_vote_answer(2, true)]);
+    assert_eq!(node.sent_to(2), [pre_vote_response(1, false), pre_vote_response(2, true)]);
     node.receives(2, append(2, entry(1, 2), &[], 0));
-    assert_eq!(acknowledged(&node.sent_to(2)), Some((2, Some(3))), "the follower requests the lost entries");
+    assert_eq!(last_ack(&node.sent_to(2)), Some((2, Some(3))), "the follower requests the lost entries");
     node.receives(2, append(2, entry(1, 2), &[1, 1], 0));
-    assert_eq!(acknowledged(&node.sent_to(2)), Some((4, None)));
+    assert_eq!(last_ack(&node.sent_to(2)), Some((4, None)));
     node.time_passes(ELECTION_TIMEOUT);
     node.times_out();
     assert_eq!(node.role(), RoleName::PreCandidate);
@@ -105,7 +105,7 @@ fn a_node_that_does_not_know_what_it_acknowledged_does_not_vote() {
     node.boots_from(Recovered { floor: VoteFloor::Unknown, ..recovered });
     node.receives(2, pre_vote(9, entry(8, 99)));
     node.receives(2, request_vote(9, entry(8, 99)));
-    assert_eq!(node.sent_to(2), [pre_vote_answer(1, false), vote(9, false)]);
+    assert_eq!(node.sent_to(2), [pre_vote_response(1, false), vote(9, false)]);
     assert!(!node.raft.status().may_vote);
     node.times_out();
     assert_eq!(node.role(), RoleName::Follower);
@@ -114,7 +114,7 @@ fn a_node_that_does_not_know_what_it_acknowledged_does_not_vote() {
 /// The leader sends damaged entries again, even if the follower acknowledged them before.
 #[test]
 fn the_leader_repairs_damaged_entries_of_a_follower() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.node(1).proposes_all(&["a", "b", "c", "d"]).unwrap();
     net.deliver();
@@ -138,18 +138,22 @@ fn the_leader_repairs_damaged_entries_of_a_follower() {
 /// know how many entries it has lost.
 #[test]
 fn the_leader_sends_a_lost_tail_again() {
-    for known in [true, false] {
-        let mut net = Network::of(3);
+    for knows_last_entry in [true, false] {
+        let mut net = Network::with_voters(3);
         net.elect(1);
         net.node(1).proposes_all(&["a", "b", "c", "d"]).unwrap();
         net.deliver();
         let log = net.node(2).log_on_disk();
-        assert!(net.node(2).disk.log.lose_tail(3, known));
+        assert!(net.node(2).disk.log.lose_tail(3, knows_last_entry));
         net.restart(2);
         net.heartbeats(1, 3);
-        assert_eq!(net.node(2).log_on_disk(), log, "known: {known}");
-        assert_eq!(net.node(2).raft.status().may_vote, known);
-        assert_eq!(net.node(1).progress(2).has_hole, !known, "a node that cannot vote must not lead");
+        assert_eq!(net.node(2).log_on_disk(), log, "known: {knows_last_entry}");
+        assert_eq!(net.node(2).raft.status().may_vote, knows_last_entry);
+        assert_eq!(
+            net.node(1).progress(2).has_hole,
+            !knows_last_entry,
+            "a node that cannot vote must not lead"
+        );
     }
 }
 
@@ -157,7 +161,7 @@ fn the_leader_sends_a_lost_tail_again() {
 /// discards its term and cluster id only if a crash interrupted the creation of its cluster.
 #[test]
 fn a_node_that_has_lost_all_entries_keeps_its_term_and_cluster() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.node(2).receives(1, heartbeat(1, 0));
     let last = net.node(2).disk.log.last().index.0;
     assert!(net.node(2).disk.log.lose_tail(last, true));
@@ -170,13 +174,13 @@ fn a_node_that_has_lost_all_entries_keeps_its_term_and_cluster() {
 /// entry. The entries after the snapshot remain in the follower's log.
 #[test]
 fn a_snapshot_replaces_a_damaged_entry_that_the_leader_has_removed() {
-    let mut node = damaged_at(&[1, 1, 1, 1], 2).following_2_in(2);
+    let mut node = node_with_hole(&[1, 1, 1, 1], 2).following_2_in_term(2);
     node.receives(2, append(2, entry(1, 4), &[2], 4));
     node.sent();
-    let offer = crate::support::offer(2, node.snapshot_of(entry(1, 3)));
-    node.installs(2, &offer);
+    let offer = crate::support::offer(2, node.snapshot_meta_at(entry(1, 3)));
+    node.installs_snapshot(2, &offer);
     assert_eq!((node.log(), node.last_applied()), (vec![1, 2], LogIndex(4)));
-    assert_eq!(acknowledged(&node.sent_to(2)), Some((5, None)));
+    assert_eq!(last_ack(&node.sent_to(2)), Some((5, None)));
 }
 
 /// A follower installs a snapshot while conflicting entries are still on its disk, because their truncation
@@ -185,22 +189,22 @@ fn a_snapshot_replaces_a_damaged_entry_that_the_leader_has_removed() {
 #[test]
 fn a_snapshot_does_not_move_the_start_of_the_log_to_an_entry_that_will_be_truncated() {
     for power_fails in [false, true] {
-        let mut node = damaged_at(&[1, 1, 1, 1, 1], 3).following_2_in(2);
+        let mut node = node_with_hole(&[1, 1, 1, 1, 1], 3).following_2_in_term(2);
         node.disk_stalls();
         node.receives(2, append(2, entry(1, 3), &[2, 2, 2], 5));
-        let offer = crate::support::offer(2, node.snapshot_of(entry(2, 5)));
-        node.installs(2, &offer);
+        let offer = crate::support::offer(2, node.snapshot_meta_at(entry(2, 5)));
+        node.installs_snapshot(2, &offer);
         assert!(node.disk.log.base() < entry(1, 4), "{:?}", node.disk.log.base());
         if power_fails {
             node.restarts();
-            let mut node = node.following_2_in(2);
+            let mut node = node.following_2_in_term(2);
             node.receives(2, append(2, entry(2, 5), &[2], 6));
             assert_eq!((node.last(), node.last_applied()), (entry(2, 6), LogIndex(6)));
             continue;
         }
         node.disk_recovers();
         assert_eq!((node.last(), node.last_applied()), (entry(2, 6), LogIndex(5)));
-        assert_eq!(acknowledged(&node.sent_to(2)), Some((6, None)));
+        assert_eq!(last_ack(&node.sent_to(2)), Some((6, None)));
     }
 }
 
@@ -239,8 +243,8 @@ fn a_damaged_entry_of_the_leader_is_repaired_by_its_successor() {
     let leader = net.node(1).leader().expect("a successor");
     assert_eq!(leader, 2, "node 3 lacks entries");
     net.heartbeats(2, 5);
-    let whole = net.node(2).disk_ids();
-    assert_eq!([1, 3].map(|number| net.node(number).disk_ids()), [whole.clone(), whole]);
+    let intact = net.node(2).disk_ids();
+    assert_eq!([1, 3].map(|number| net.node(number).disk_ids()), [intact.clone(), intact]);
     net.restart(1);
     net.time_passes(ELECTION_TIMEOUT);
     net.node(1).times_out();
@@ -250,24 +254,24 @@ fn a_damaged_entry_of_the_leader_is_repaired_by_its_successor() {
 /// If a new leader overwrites a damaged entry, the follower no longer reports damage.
 #[test]
 fn an_overwritten_entry_is_not_damaged_any_more() {
-    let mut node = damaged_at(&[1, 1, 1, 1], 4).following_2_in(2);
+    let mut node = node_with_hole(&[1, 1, 1, 1], 4).following_2_in_term(2);
     node.receives(2, append(2, entry(1, 2), &[2, 2, 2], 0));
-    assert_eq!(acknowledged(&node.sent_to(2)), Some((5, None)));
+    assert_eq!(last_ack(&node.sent_to(2)), Some((5, None)));
     assert_eq!(node.log_on_disk(), [1, 1, 2, 2, 2]);
 }
 
 /// If a node crashes before a repaired entry is durable, the entry is still damaged after the restart.
 #[test]
 fn an_entry_stays_damaged_if_the_node_crashes_before_its_repair_is_durable() {
-    let mut node = damaged_at(&[1, 1, 1, 1], 3).following_2_in(2);
+    let mut node = node_with_hole(&[1, 1, 1, 1], 3).following_2_in_term(2);
     node.disk_stalls();
     node.receives(2, append(2, entry(1, 2), &[1, 1], 4));
     node.restarts();
-    let mut node = node.following_2_in(2);
+    let mut node = node.following_2_in_term(2);
     node.receives(2, append(2, entry(1, 4), &[], 4));
-    assert_eq!(acknowledged(&node.sent_to(2)), Some((2, Some(3))));
+    assert_eq!(last_ack(&node.sent_to(2)), Some((2, Some(3))));
     node.receives(2, append(2, entry(1, 2), &[1, 1], 4));
-    assert_eq!(acknowledged(&node.sent_to(2)), Some((4, None)));
+    assert_eq!(last_ack(&node.sent_to(2)), Some((4, None)));
 }
 
 /// If a damaged entry holds a new configuration, the node uses the previous configuration until the entry is
@@ -285,7 +289,7 @@ fn a_damaged_configuration_takes_effect_when_it_is_repaired() {
     node.times_out();
     assert_eq!(node.role(), RoleName::Follower, "a node does not campaign with outdated members");
     assert!(matches!(node.sent()[..], [(2, Message::Repair(_)), (3, Message::Repair(_))]));
-    let mut node = node.following_2_in(2);
+    let mut node = node.following_2_in_term(2);
     node.receives(2, append_blocks(2, entry(1, 1), vec![grown], 2));
     assert_eq!((node.voters(), node.commit()), (vec![1, 2, 3, 4, 5], 2));
     node.time_passes(ELECTION_TIMEOUT);
@@ -297,7 +301,7 @@ fn a_damaged_configuration_takes_effect_when_it_is_repaired() {
 /// repairs both logs.
 #[test]
 fn damaged_entries_on_two_nodes_are_repaired_by_the_third() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.node(1).proposes_all(&["a", "b", "c", "d"]).unwrap();
     net.heartbeats(1, 2);
@@ -308,9 +312,9 @@ fn damaged_entries_on_two_nodes_are_repaired_by_the_third() {
     net.restart(3);
     assert_eq!(net.run_until_a_leader_emerges(), 3, "nodes with damaged entries do not campaign");
     net.heartbeats(3, 6);
-    let whole = net.node(3).disk.log.clone();
+    let intact = net.node(3).disk.log.clone();
     for number in [1, 2] {
-        assert_eq!(net.node(number).disk.log.blocks().count(), whole.blocks().count());
+        assert_eq!(net.node(number).disk.log.blocks().count(), intact.blocks().count());
         assert_eq!(net.node(number).applied().len(), 7, "node {number}");
     }
 }
@@ -347,8 +351,8 @@ fn a_snapshot_that_repairs_the_log_does_not_reset_the_state() {
     node.effects();
     let applied = node.last_applied();
     assert_eq!(applied, LogIndex(21), "entries after a damaged one are not applied");
-    let offer = crate::support::offer(3, node.snapshot_of(entry(1, 10)));
-    node.installs(2, &offer);
+    let offer = crate::support::offer(3, node.snapshot_meta_at(entry(1, 10)));
+    node.installs_snapshot(2, &offer);
     assert!(!node.effects().iter().any(|effect| matches!(effect, Effect::Restore(_))));
     assert_eq!(node.last_applied(), LogIndex(22));
 }
@@ -367,7 +371,7 @@ fn damage_in_a_removed_entry_is_ignored() {
     node.takes_snapshot();
     node.step(Input::LogRead { id: read.id, answer });
     node.receives(2, append(3, entry(2, 21), &[3], 22));
-    assert_eq!(acknowledged(&node.sent_to(2)), Some((22, None)));
+    assert_eq!(last_ack(&node.sent_to(2)), Some((22, None)));
     assert_eq!(node.last_applied(), LogIndex(22));
 }
 
@@ -375,7 +379,7 @@ fn damage_in_a_removed_entry_is_ignored() {
 /// follower writes the entry only once.
 #[test]
 fn a_damaged_entry_is_written_only_once() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.node(1).proposes_all(&["a", "b", "c", "d"]).unwrap();
     net.deliver();
@@ -386,22 +390,22 @@ fn a_damaged_entry_is_written_only_once() {
     assert_eq!(net.node(2).pending_writes().iter().filter(|write| !write.fill.is_empty()).count(), 1);
     net.node(2).disk_recovers();
     net.heartbeats(1, 2);
-    let whole = net.node(3).disk.log.clone();
-    assert_eq!(net.node(2).disk.log, whole);
+    let intact = net.node(3).disk.log.clone();
+    assert_eq!(net.node(2).disk.log, intact);
 }
 
 /// One message repairs an entry, and the next message of the same batch truncates it. The resulting log write
 /// must not contain the repaired entry.
 #[test]
 fn a_truncated_entry_is_not_repaired() {
-    let mut node = damaged_at(&[1, 1, 1, 1], 3).following_2_in(2);
+    let mut node = node_with_hole(&[1, 1, 1, 1], 3).following_2_in_term(2);
     node.disk_stalls();
-    node.takes(Input::Message { from: id(2), message: append(2, entry(1, 2), &[1, 1], 1) });
-    node.takes(Input::Message { from: id(3), message: append(3, entry(1, 2), &[3], 1) });
+    node.step_without_effects(Input::Message { from: id(2), message: append(2, entry(1, 2), &[1, 1], 1) });
+    node.step_without_effects(Input::Message { from: id(3), message: append(3, entry(1, 2), &[3], 1) });
     node.settles();
     let writes = node.pending_writes();
-    let cut = writes.iter().find(|write| write.truncate_from.is_some()).expect("a truncation");
-    assert!(cut.fill.is_empty(), "{cut:?}");
+    let truncation = writes.iter().find(|write| write.truncate_from.is_some()).expect("a truncation");
+    assert!(truncation.fill.is_empty(), "{truncation:?}");
     node.disk_recovers();
     assert_eq!(node.log_on_disk(), [1, 1, 3]);
 }
@@ -409,7 +413,7 @@ fn a_truncated_entry_is_not_repaired() {
 /// A leader does not transfer leadership to a node with a damaged entry, because that node would not
 /// campaign.
 #[test]
-fn a_node_with_a_damaged_entry_is_no_successor() {
+fn leadership_is_not_transferred_to_a_node_with_a_hole() {
     let mut node = Peer::with_log(&[1, 1, 1, 1]).elected();
     node.receives(2, matched(2, 5));
     let outcome = AppendOutcome::Matched { match_index: LogIndex(5) };
@@ -420,7 +424,7 @@ fn a_node_with_a_damaged_entry_is_no_successor() {
         3,
         Message::AppendEntriesResponse(AppendEntriesResponse { term, outcome, hole, read_seq, sent_at }),
     );
-    node.receives(3, declining_answer(2));
+    node.receives(3, unavailable_response(2));
     assert_eq!(node.transfers_to(None), Ok(id(2)));
 }
 
@@ -437,8 +441,8 @@ fn a_node_that_has_lost_its_term_does_not_start() {
 /// Creates a network in which only node 1, the leader, has all committed entries. One of these entries is
 /// damaged on its disk. Node 2 lacks the damaged entry and all later ones. Node 3 is down.
 fn led_by_the_only_complete_log() -> Network {
-    let small = Options { cache_bytes: 0, ..options() };
-    let mut net = Network::with_options(&small, &[&[1], &[1], &[1]]);
+    let small_cache = Options { cache_bytes: 0, ..options() };
+    let mut net = Network::with_options(&small_cache, &[&[1], &[1], &[1]]);
     net.elect(1);
     net.heartbeats(1, 1);
     net.isolate(2);
@@ -467,13 +471,13 @@ fn an_operator_cannot_depose_the_only_node_that_can_lead() {
 /// and cannot win an election, so the leader keeps its leadership. The leader takes a snapshot, which
 /// replaces the damaged entry, and sends the snapshot to the follower.
 #[test]
-fn a_leader_with_a_damaged_applied_entry_leads_on_and_repairs_it_by_a_snapshot() {
+fn a_leader_stays_and_repairs_an_applied_entry_with_a_snapshot() {
     let mut net = led_by_the_only_complete_log();
     assert_eq!(net.node(1).raft.status().first_hole, Some(LogIndex(4)));
     assert_eq!((net.node(1).role(), net.node(1).raft.transferring_to()), (RoleName::Leader, None));
     net.node(1).takes_snapshot();
     net.heartbeats(1, 2);
-    assert_eq!(net.node(1).wants_to_send_snapshots_to(), [2]);
+    assert_eq!(net.node(1).take_snapshot_targets(), [2]);
     net.transfer_snapshot(1, 2);
     net.deliver();
     net.node(1).proposes("e").unwrap();
@@ -486,8 +490,8 @@ fn a_leader_with_a_damaged_applied_entry_leads_on_and_repairs_it_by_a_snapshot()
 /// The leader therefore keeps its leadership and serves reads.
 #[test]
 fn a_leader_whose_uncommitted_entries_are_damaged_stays_while_its_vote_is_needed() {
-    let small = Options { cache_bytes: 0, max_message_bytes: 1, ..options() };
-    let mut net = Network::with_options(&small, &[&[1], &[1], &[1]]);
+    let small_cache = Options { cache_bytes: 0, max_message_bytes: 1, ..options() };
+    let mut net = Network::with_options(&small_cache, &[&[1], &[1], &[1]]);
     net.elect(1);
     net.heartbeats(1, 2);
     net.crash(3);
@@ -512,8 +516,8 @@ fn a_leader_whose_uncommitted_entries_are_damaged_stays_while_its_vote_is_needed
 #[test]
 fn a_leader_finds_a_successor_that_has_the_damaged_entries() {
     for count in [1, 2, 3, 50] {
-        let small = Options { cache_bytes: 0, max_message_bytes: 1, ..options() };
-        let mut net = Network::with_options(&small, &[&[1], &[1], &[1]]);
+        let small_cache = Options { cache_bytes: 0, max_message_bytes: 1, ..options() };
+        let mut net = Network::with_options(&small_cache, &[&[1], &[1], &[1]]);
         net.elect(1);
         net.heartbeats(1, 1);
         net.cut(3, 1);
@@ -544,11 +548,11 @@ fn a_leader_finds_a_successor_that_has_the_damaged_entries() {
 /// Only the leader has the last entry, and the entry is damaged. The followers have all earlier entries. The
 /// leader can therefore transfer leadership, and the cluster still accepts writes.
 #[test]
-fn a_damaged_entry_that_only_the_leader_has_stops_no_writes() {
+fn losing_an_entry_that_only_the_leader_has_does_not_block_writes() {
     let mut net = Network::with_logs(&[&[1, 1, 1], &[1, 1], &[1, 1]]);
     assert!(net.node(1).disk.log.damage(LogIndex(3)));
     net.elect(1);
-    assert!(writes_within(&mut net, 10));
+    assert!(commits_within(&mut net, 10));
 }
 
 /// The leader cannot read entry 4, so it cannot replace the conflicting entries at the end of node 2's log.
@@ -558,11 +562,11 @@ fn a_successor_may_have_old_entries_after_the_damaged_one() {
     let mut net = Network::with_logs(&[&[1, 1, 1, 2, 2], &[1, 1, 1, 1, 1, 1, 1], &[1, 1, 1]]);
     assert!(net.node(1).disk.log.damage(LogIndex(4)));
     net.elect(1);
-    assert!(writes_within(&mut net, 10));
+    assert!(commits_within(&mut net, 10));
 }
 
 /// Proposes a command before each of `heartbeats` heartbeats. Returns whether the commit index advances.
-fn writes_within(net: &mut Network, heartbeats: usize) -> bool {
+fn commits_within(net: &mut Network, heartbeats: usize) -> bool {
     let before = net.commits().into_iter().max();
     for _ in 0..heartbeats {
         let leader = net.numbers().find(|&number| net.node(number).role() == RoleName::Leader);
@@ -577,9 +581,9 @@ fn writes_within(net: &mut Network, heartbeats: usize) -> bool {
 /// If the leader and its only running follower have lost the same entry, neither can repair it. The two nodes
 /// must not retry in a tight loop: they exchange only a few messages per heartbeat.
 #[test]
-fn two_nodes_that_have_lost_the_same_entry_do_not_keep_asking() {
-    let small = Options { cache_bytes: 0, ..options() };
-    let mut net = Network::with_options(&small, &[&[1; 8], &[1; 8], &[1; 8]]);
+fn two_nodes_that_have_lost_the_same_entry_do_not_busy_loop() {
+    let small_cache = Options { cache_bytes: 0, ..options() };
+    let mut net = Network::with_options(&small_cache, &[&[1; 8], &[1; 8], &[1; 8]]);
     net.elect(1);
     net.heartbeats(1, 2);
     net.crash(3);
@@ -590,6 +594,6 @@ fn two_nodes_that_have_lost_the_same_entry_do_not_keep_asking() {
     for _ in 0..20 {
         net.time_passes(HEARTBEAT);
         net.node(1).heartbeats();
-        assert!(net.converse(1, 2).len() <= 4);
+        assert!(net.deliver_between(1, 2).len() <= 4);
     }
 }

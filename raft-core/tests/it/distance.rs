@@ -6,12 +6,12 @@ use raft_core::{Input, LogIndex, Message, Term};
 
 use crate::paper_5_3_pace::leader;
 use crate::support::{
-    HEARTBEAT, Peer, append, commands, conflict, entry, heartbeat_answer, id, matched, members, options, put,
-    remove, voters,
+    HEARTBEAT, Peer, append, commands, conflict, entry, heartbeat_response, id, matched, members, options,
+    put, remove, voters,
 };
 
 /// Lets several election timeouts pass, in which node 2 sends `response` after each heartbeat. Returns what node 2 gets.
-fn waits(node: &mut Peer, response: &Message) -> Vec<AppendEntries> {
+fn run_heartbeats(node: &mut Peer, response: &Message) -> Vec<AppendEntries> {
     let mut sent = Vec::new();
     for _ in 0..30 {
         node.heartbeats();
@@ -28,17 +28,17 @@ fn payload(appends: &[AppendEntries]) -> Vec<String> {
 
 #[test]
 fn only_a_refusal_makes_the_leader_resend_entries() {
-    for is_reported in [false, true] {
+    for reports_unreachable in [false, true] {
         let mut node = leader(options());
         node.proposes("a").unwrap();
         node.proposes("b").unwrap();
         node.sent();
-        if is_reported {
+        if reports_unreachable {
             node.step(Input::Unreachable(id(2)));
         }
         // The second copy is slow too, and is then lost as well.
         for _ in 0..2 {
-            assert_eq!(payload(&waits(&mut node, &matched(2, 2))), [""; 0]);
+            assert_eq!(payload(&run_heartbeats(&mut node, &matched(2, 2))), [""; 0]);
             // The follower refuses each of the empty probes.
             (0..3).for_each(|_| node.receives(2, conflict(2, 4, entry(2, 2))));
             assert_eq!(payload(&node.appends_to(2)), ["a", "b"]);
@@ -49,8 +49,8 @@ fn only_a_refusal_makes_the_leader_resend_entries() {
 }
 
 #[test]
-fn a_hole_is_filled_again_only_if_it_outlasts_the_first_copy() {
-    let report = |read_seq| {
+fn a_repair_is_resent_only_if_a_later_probe_still_finds_the_hole() {
+    let hole_response = |read_seq| {
         let Message::AppendEntriesResponse(mut response) = matched(2, 2) else { unreachable!() };
         response.hole = Some(LogIndex(3));
         response.read_seq = read_seq;
@@ -60,11 +60,11 @@ fn a_hole_is_filled_again_only_if_it_outlasts_the_first_copy() {
     node.proposes("a").unwrap();
     node.receives(2, matched(2, 3));
     node.sent();
-    node.receives(2, report(0));
+    node.receives(2, hole_response(0));
     assert_eq!(payload(&node.appends_to(2)), ["a"]);
-    let probes = waits(&mut node, &report(0));
+    let probes = run_heartbeats(&mut node, &hole_response(0));
     assert_eq!(payload(&probes), [""; 0]);
-    probes.iter().for_each(|probe| node.receives(2, report(probe.read_seq)));
+    probes.iter().for_each(|probe| node.receives(2, hole_response(probe.read_seq)));
     assert_eq!(payload(&node.appends_to(2)), ["a"]);
 }
 
@@ -126,9 +126,9 @@ fn a_read_does_not_wait_for_the_end_of_a_slow_round() {
     node.time_passes(HEARTBEAT / 20);
     node.step(Input::Tick);
     assert!(matches!(node.sent_to(2)[..], [Message::Heartbeat(heartbeat)] if heartbeat.read_seq == 2));
-    node.receives(2, heartbeat_answer(2, 1));
+    node.receives(2, heartbeat_response(2, 1));
     assert_eq!((node.outcome(first), node.outcome(second)), (Some(Ok(LogIndex(2))), None));
-    node.receives(2, heartbeat_answer(2, 2));
+    node.receives(2, heartbeat_response(2, 2));
     assert_eq!(node.outcome(second), Some(Ok(LogIndex(2))));
 }
 

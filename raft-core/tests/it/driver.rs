@@ -15,7 +15,7 @@ use crate::support::{Disk, DriverNode, ELECTION_TIMEOUT, Network, Settings, entr
 /// The caller of a proposal gets the reply of the state machine once the entry is committed and applied.
 #[test]
 fn a_proposal_returns_the_reply_of_the_state_machine() {
-    let mut cluster = Network::of_driver_nodes(3);
+    let mut cluster = Network::with_driver_nodes(3);
     cluster.elect(1);
     let [a, b] = ["a", "b"].map(|command| cluster.node(1).proposes(command));
     cluster.node(1).settles();
@@ -34,8 +34,8 @@ fn a_proposal_returns_the_reply_of_the_state_machine() {
 
 /// Commands that arrive together become one block (a batch of consecutive log entries), in arrival order.
 #[test]
-fn commands_of_one_turn_are_one_block() {
-    let mut cluster = Network::alone(Settings::default());
+fn commands_that_arrive_together_form_one_block() {
+    let mut cluster = Network::single_node(Settings::default());
     let blocks_before = cluster.node(1).log.with_durable(|log| log.blocks().count());
     let tickets: Vec<_> = (0..100).map(|n| cluster.node(1).proposes(&n.to_string())).collect();
     cluster.deliver();
@@ -47,9 +47,9 @@ fn commands_of_one_turn_are_one_block() {
 
 /// A command above the size limit is refused. Other commands of the same batch are accepted.
 #[test]
-fn a_command_that_is_too_long_is_refused_alone() {
+fn an_oversized_command_is_refused_without_failing_its_batch() {
     let small = Options { max_entry_bytes: 10, ..options() };
-    let mut cluster = Network::alone(Settings { options: small, ..Settings::default() });
+    let mut cluster = Network::single_node(Settings { options: small, ..Settings::default() });
     let tickets = [10, 11, 3].map(|length| cluster.node(1).proposes(&"x".repeat(length)));
     cluster.deliver();
     let outcomes = tickets.map(|ticket| cluster.node(1).outcome(ticket));
@@ -61,7 +61,7 @@ fn a_command_that_is_too_long_is_refused_alone() {
 #[test]
 fn a_batch_is_cut_at_the_size_of_a_message() {
     let small = Options { max_message_bytes: 100, ..options() };
-    let mut cluster = Network::alone(Settings { options: small, ..Settings::default() });
+    let mut cluster = Network::single_node(Settings { options: small, ..Settings::default() });
     let tickets: Vec<_> = (0..10).map(|_| cluster.node(1).proposes(&"x".repeat(40))).collect();
     cluster.deliver();
     assert!(tickets.iter().all(|&ticket| matches!(cluster.node(1).outcome(ticket), Some(Ok(_)))));
@@ -73,14 +73,14 @@ fn a_batch_is_cut_at_the_size_of_a_message() {
 /// A follower refuses proposals, and names the leader if it knows one.
 #[test]
 fn a_proposal_that_reaches_a_follower_names_the_leader() {
-    let mut cluster = Network::of_driver_nodes(3);
+    let mut cluster = Network::with_driver_nodes(3);
     let early = cluster.node(2).proposes("early");
     cluster.deliver();
     assert_eq!(cluster.node(2).outcome(early), Some(Err(ProposeError::NotLeader { leader: None })));
     cluster.elect(1);
-    let [late, too] = ["late", "too"].map(|command| cluster.node(2).proposes(command));
+    let [late, also_late] = ["late", "too"].map(|command| cluster.node(2).proposes(command));
     cluster.deliver();
-    for ticket in [late, too] {
+    for ticket in [late, also_late] {
         let refused = Some(Err(ProposeError::NotLeader { leader: Some(id(1)) }));
         assert_eq!(cluster.node(2).outcome(ticket), refused, "each proposal of the batch is refused");
     }
@@ -112,7 +112,7 @@ fn proposals_beyond_the_limit_are_refused_as_busy() {
 /// never will be.
 #[test]
 fn an_overwritten_proposal_ends_as_not_applied() {
-    let mut cluster = Network::of_driver_nodes(3);
+    let mut cluster = Network::with_driver_nodes(3);
     cluster.elect(1);
     cluster.isolate(1);
     let lost: Vec<_> = ["lost", "lost too"].map(|command| cluster.node(1).proposes(command)).to_vec();
@@ -134,8 +134,8 @@ fn an_overwritten_proposal_ends_as_not_applied() {
 /// A proposal fails as "not applied" once an entry of a later term is committed at an index before the
 /// proposal's. Terms never decrease within a log, so the proposal can never follow that entry.
 #[test]
-fn an_overwritten_proposal_ends_also_if_the_new_log_is_shorter() {
-    let mut cluster = Network::of_driver_nodes(3);
+fn an_overwritten_proposal_fails_even_if_the_new_log_is_shorter() {
+    let mut cluster = Network::with_driver_nodes(3);
     cluster.elect(1);
     cluster.isolate(1);
     let lost: Vec<_> = (0..9).map(|_| cluster.node(1).proposes("lost")).collect();
@@ -153,14 +153,14 @@ fn an_overwritten_proposal_ends_also_if_the_new_log_is_shorter() {
 /// its reply.
 #[test]
 fn a_proposal_that_the_next_leader_commits_gets_its_reply() {
-    let mut cluster = Network::of_driver_nodes(3);
+    let mut cluster = Network::with_driver_nodes(3);
     cluster.elect(1);
     let ticket = cluster.node(1).proposes("kept");
     cluster.node(1).settles();
     let sent = cluster.node(1).sent();
     let to_2 = sent.into_iter().find_map(|(to, message)| (to == 2).then_some(message)).unwrap();
     cluster.isolate(1);
-    cluster.node(2).takes(Event::Transport(TransportEvent::Message { from: id(1), message: to_2 }));
+    cluster.node(2).handles(Event::Transport(TransportEvent::Message { from: id(1), message: to_2 }));
     cluster.deliver();
     cluster.elect(2);
     assert_eq!(cluster.node(1).outcome(ticket), None);
@@ -174,7 +174,7 @@ fn a_proposal_that_the_next_leader_commits_gets_its_reply() {
 /// proposal, it cannot tell whether the command was applied. The caller gets an unknown outcome.
 #[test]
 fn a_proposal_that_a_snapshot_covers_has_an_unknown_outcome() {
-    let mut cluster = Network::of_driver_nodes(3);
+    let mut cluster = Network::with_driver_nodes(3);
     cluster.elect(1);
     cluster.isolate(1);
     let ticket = cluster.node(1).proposes("lost");
@@ -207,8 +207,8 @@ fn a_proposal_that_a_snapshot_covers_has_an_unknown_outcome() {
 /// reply if and only if the state machine has applied the command.
 #[test]
 fn every_proposal_ends_exactly_once_with_its_true_outcome() {
-    let mut cluster = Network::of_driver_nodes(3);
-    let mut asked = Vec::new();
+    let mut cluster = Network::with_driver_nodes(3);
+    let mut proposals = Vec::new();
     cluster.elect(1);
     for round in 0..12_u64 {
         let leader = round % 3 + 1;
@@ -217,9 +217,9 @@ fn every_proposal_ends_exactly_once_with_its_true_outcome() {
                 cluster.isolate(leader);
             }
             for _ in 0..3 {
-                let command = format!("{}", asked.len());
+                let command = format!("{}", proposals.len());
                 let ticket = cluster.node(leader).proposes(&command);
-                asked.push((leader, ticket, command));
+                proposals.push((leader, ticket, command));
             }
             cluster.deliver();
         }
@@ -229,8 +229,8 @@ fn every_proposal_ends_exactly_once_with_its_true_outcome() {
         cluster.heartbeats(successor, 2);
     }
     let applied = cluster.node(1).commands();
-    let (mut committed, mut displaced) = (0, 0);
-    for (node, ticket, command) in asked {
+    let (mut committed, mut overwritten) = (0, 0);
+    for (node, ticket, command) in proposals {
         let position = applied.iter().position(|other| *other == command).map(|at| at + 1);
         match cluster.node(node).outcome(ticket) {
             Some(Ok(reply)) => {
@@ -239,12 +239,12 @@ fn every_proposal_ends_exactly_once_with_its_true_outcome() {
             }
             Some(Err(ProposeError::NotApplied { .. })) => {
                 assert_eq!(position, None, "{command}");
-                displaced += 1;
+                overwritten += 1;
             }
             other => panic!("{command} ended with {other:?}"),
         }
     }
-    assert_eq!((committed, displaced), (72, 72));
+    assert_eq!((committed, overwritten), (72, 72));
 }
 
 /// The caller that creates a cluster gets an answer once the first configuration is committed and applied.
@@ -253,17 +253,17 @@ fn creating_a_cluster_ends_when_the_configuration_is_applied() {
     let blank = Disk::blank();
     let mut node = DriverNode::start(1, &Settings::default(), blank.log, SnapshotImage::default());
     node.settles();
-    assert_eq!(node.told(), (None, None));
-    let founding = voters([1]);
-    let ticket = node.founds(founding.clone());
+    assert_eq!(node.transport_settings(), (None, None));
+    let initial = voters([1]);
+    let ticket = node.bootstraps(initial.clone());
     node.settles();
     assert_eq!(node.outcome(ticket), None, "there is no leader yet");
     node.timer_fires();
     assert_eq!((node.outcome(ticket), node.role()), (Some(Ok(0)), RoleName::Leader));
-    let (cluster, configuration) = node.told();
-    assert_eq!(cluster, Some(founding.cluster_id()), "the transport needs the cluster id for its handshake");
-    assert_eq!(configuration.as_deref(), Some(&founding), "the transport needs the addresses of the members");
-    let again = node.founds(founding);
+    let (cluster, configuration) = node.transport_settings();
+    assert_eq!(cluster, Some(initial.cluster_id()), "the transport needs the cluster id for its handshake");
+    assert_eq!(configuration.as_deref(), Some(&initial), "the transport needs the addresses of the members");
+    let again = node.bootstraps(initial);
     node.settles();
     assert!(matches!(node.outcome(again), Some(Err(ProposeError::AlreadyInitialized { .. }))));
 }
@@ -273,11 +273,11 @@ fn creating_a_cluster_ends_when_the_configuration_is_applied() {
 fn a_proposal_and_the_creation_of_a_cluster_in_one_batch_have_separate_outcomes() {
     let mut node = DriverNode::start(1, &Settings::default(), Disk::blank().log, SnapshotImage::default());
     let early = node.proposes("early");
-    let founding = node.founds(voters([1]));
+    let bootstrap = node.bootstraps(voters([1]));
     node.settles();
     node.timer_fires();
     assert_eq!(node.outcome(early), Some(Err(ProposeError::NotLeader { leader: None })));
-    assert_eq!(node.outcome(founding), Some(Ok(0)));
+    assert_eq!(node.outcome(bootstrap), Some(Ok(0)));
 }
 
 // The following tests check reads.
@@ -286,7 +286,7 @@ fn a_proposal_and_the_creation_of_a_cluster_in_one_batch_have_separate_outcomes(
 /// leader has applied all entries through the read index.
 #[test]
 fn a_read_is_served_only_after_its_index_is_applied() {
-    let mut cluster = Network::of_driver_nodes(3);
+    let mut cluster = Network::with_driver_nodes(3);
     cluster.elect(1);
     cluster.node(1).log_stalls = true;
     let write = cluster.node(1).proposes("x");
@@ -311,7 +311,7 @@ fn a_read_is_served_only_after_its_index_is_applied() {
 /// When all entries are applied, a read needs only one round trip to a quorum.
 #[test]
 fn a_read_on_an_idle_cluster_costs_one_round() {
-    let mut cluster = Network::of_driver_nodes(3);
+    let mut cluster = Network::with_driver_nodes(3);
     cluster.elect(1);
     let read = cluster.node(1).is_asked_to_read();
     cluster.node(1).settles();
@@ -323,7 +323,7 @@ fn a_read_on_an_idle_cluster_costs_one_round() {
 /// A node without a leader refuses reads. A deposed leader fails its pending reads.
 #[test]
 fn reads_are_refused_without_a_leader_and_after_the_leader_is_replaced() {
-    let mut cluster = Network::of_driver_nodes(3);
+    let mut cluster = Network::with_driver_nodes(3);
     let without_leader = cluster.node(2).is_asked_to_read();
     cluster.elect(1);
     cluster.isolate(1);
@@ -341,7 +341,7 @@ fn reads_are_refused_without_a_leader_and_after_the_leader_is_replaced() {
 /// through that index.
 #[test]
 fn a_follower_serves_a_read_after_it_has_applied_the_read_index() {
-    let mut cluster = Network::of_driver_nodes(3);
+    let mut cluster = Network::with_driver_nodes(3);
     cluster.elect(1);
     cluster.heartbeats(1, 1);
     cluster.isolate(2);
@@ -358,9 +358,9 @@ fn a_follower_serves_a_read_after_it_has_applied_the_read_index() {
 
 #[test]
 fn invalid_options_are_refused() {
-    let no_room = Options { max_message_bytes: 0, ..options() };
-    let too_slow = Options { heartbeat_interval: options().election_timeout, ..options() };
-    let refused = [no_room, too_slow].map(|options| {
+    let zero_message_size = Options { max_message_bytes: 0, ..options() };
+    let slow_heartbeat = Options { heartbeat_interval: options().election_timeout, ..options() };
+    let refused = [zero_message_size, slow_heartbeat].map(|options| {
         let settings = Settings { options, ..Settings::default() };
         let log = Disk::with_log(&voters([1]), &[1]).log;
         DriverNode::try_start(1, &settings, log, SnapshotImage::default()).err()
@@ -378,13 +378,13 @@ fn invalid_options_are_refused() {
 /// next heartbeats.
 #[test]
 fn entries_that_could_not_be_queued_are_sent_again() {
-    let mut cluster = Network::of_driver_nodes(3);
+    let mut cluster = Network::with_driver_nodes(3);
     cluster.elect(1);
-    cluster.node(1).cannot_queue_for([2, 3]);
+    cluster.node(1).set_full_queues([2, 3]);
     let ticket = cluster.node(1).proposes("x");
     cluster.deliver();
     assert_eq!(cluster.node(1).outcome(ticket), None);
-    cluster.node(1).cannot_queue_for([]);
+    cluster.node(1).set_full_queues([]);
     cluster.heartbeats(1, 2);
     assert_eq!(cluster.node(1).outcome(ticket), Some(Ok(1)));
 }
@@ -392,13 +392,13 @@ fn entries_that_could_not_be_queued_are_sent_again() {
 /// If the transport reports a broken connection, the leader sends the lost entries again.
 #[test]
 fn messages_lost_with_a_connection_are_sent_again() {
-    let mut cluster = Network::of_driver_nodes(3);
+    let mut cluster = Network::with_driver_nodes(3);
     cluster.elect(1);
     let ticket = cluster.node(1).proposes("x");
     cluster.node(1).settles();
     drop(cluster.node(1).sent());
     for peer in [2, 3] {
-        cluster.node(1).takes(Event::Transport(TransportEvent::Unreachable { peer: id(peer) }));
+        cluster.node(1).handles(Event::Transport(TransportEvent::Unreachable { peer: id(peer) }));
     }
     cluster.heartbeats(1, 2);
     assert_eq!(cluster.node(1).outcome(ticket), Some(Ok(1)));
@@ -410,17 +410,17 @@ fn messages_lost_with_a_connection_are_sent_again() {
 /// The driver continues with the next step without waiting for an event.
 #[test]
 fn a_long_replay_is_split_into_steps() {
-    let mut cluster = Network::alone(Settings::default());
+    let mut cluster = Network::single_node(Settings::default());
     for _ in 0..12 {
         cluster.node(1).proposes(&"x".repeat(1 << 20));
         cluster.deliver();
     }
     cluster.restart(1);
     let node = cluster.node(1);
-    node.takes(Event::Tick);
+    node.handles(Event::Tick);
     let (mut turns, mut before) = (0, node.applied());
     while node.applied() < 15 {
-        node.turns();
+        node.runs_once();
         node.log.run();
         let step = node.applied() - before;
         assert!(step <= 6, "{step} MiB in one turn");
@@ -434,18 +434,18 @@ fn a_long_replay_is_split_into_steps() {
 /// One step of the driver applies at most 1024 entries, because even small entries take time to apply.
 #[test]
 fn a_long_replay_of_small_entries_is_split_into_steps() {
-    let mut cluster = Network::alone(Settings::default());
+    let mut cluster = Network::single_node(Settings::default());
     for _ in 0..5_000 {
         cluster.node(1).proposes("x");
     }
     cluster.deliver();
     cluster.restart(1);
     let node = cluster.node(1);
-    node.takes(Event::Tick);
+    node.handles(Event::Tick);
     let mut steps = Vec::new();
     for _ in 0..100 {
         let before = node.applied();
-        node.turns();
+        node.runs_once();
         node.log.run();
         steps.push(node.applied() - before);
     }
@@ -454,13 +454,13 @@ fn a_long_replay_of_small_entries_is_split_into_steps() {
 
 #[test]
 fn one_step_applies_fewer_entries_if_they_cost_more() {
-    let mut cluster = Network::alone(Settings::default());
+    let mut cluster = Network::single_node(Settings::default());
     let node = cluster.node(1);
     let tickets = [COSTLY; 10].map(|command| node.proposes(command));
-    node.turns();
+    node.runs_once();
     node.log.run();
     for done in [4, 8, 10] {
-        node.turns();
+        node.runs_once();
         assert_eq!(tickets.iter().filter_map(|ticket| node.outcome(*ticket)).count(), done);
     }
 }
@@ -469,7 +469,7 @@ fn one_step_applies_fewer_entries_if_they_cost_more() {
 /// unknown outcome for its pending proposals, so that the callers can ask another node.
 #[test]
 fn proposals_of_a_leader_without_quorum_end_with_an_unknown_outcome() {
-    let mut cluster = Network::of_driver_nodes(3);
+    let mut cluster = Network::with_driver_nodes(3);
     cluster.elect(1);
     cluster.heartbeats(1, 1);
     cluster.isolate(1);
@@ -485,7 +485,7 @@ fn proposals_of_a_leader_without_quorum_end_with_an_unknown_outcome() {
 /// these proposals, so their callers get an unknown outcome after an election timeout.
 #[test]
 fn proposals_of_a_deposed_leader_whose_disk_hangs_end_with_an_unknown_outcome() {
-    let mut cluster = Network::of_driver_nodes(3);
+    let mut cluster = Network::with_driver_nodes(3);
     cluster.elect(1);
     cluster.heartbeats(1, 2);
     cluster.node(1).log_stalls = true;

@@ -9,19 +9,19 @@ use raft_core::storage::LogEvent;
 use raft_core::transport::TransportEvent;
 use raft_core::{LogIndex, Message};
 
-use crate::support::ledger::{MUTE, POISON};
+use crate::support::ledger::{NO_REPLY, POISON};
 use crate::support::{DriverNode, Network, Settings, append, entry, heartbeat, id};
 
-fn hears(node: &mut DriverNode, from: u64, message: Message) {
-    node.takes(Event::Transport(TransportEvent::Message { from: id(from), message }));
+fn receive(node: &mut DriverNode, from: u64, message: Message) {
+    node.handles(Event::Transport(TransportEvent::Message { from: id(from), message }));
 }
 
 /// Regression test for openraft#1816: a node must stop if its state machine returns too few replies for a
 /// batch. Otherwise each later caller would get the reply to another command.
 #[test]
 fn a_missing_reply_stops_the_node() {
-    let mut cluster = Network::alone(Settings::default());
-    let [mute, after] = [MUTE, "after"].map(|command| cluster.node(1).proposes(command));
+    let mut cluster = Network::single_node(Settings::default());
+    let [mute, after] = [NO_REPLY, "after"].map(|command| cluster.node(1).proposes(command));
     cluster.deliver();
     let node = cluster.node(1);
     let miscounted = matches!(node.driver.halt(), Some(Halt::RepliesMiscounted { found, expected, .. }) if found < expected);
@@ -33,7 +33,7 @@ fn a_missing_reply_stops_the_node() {
 /// sends nothing.
 #[test]
 fn an_entry_that_cannot_be_applied_stops_the_node() {
-    let mut cluster = Network::of_driver_nodes(3);
+    let mut cluster = Network::with_driver_nodes(3);
     cluster.elect(1);
     let before = cluster.node(1).proposes("before");
     cluster.deliver();
@@ -55,8 +55,8 @@ fn an_entry_that_cannot_be_applied_stops_the_node() {
     );
     drop(node.sent());
     let late = [node.proposes("late"), node.is_asked_to_read()];
-    hears(node, 2, append(9, entry(2, 3), &[9], 9));
-    hears(node, 2, heartbeat(9, 9));
+    receive(node, 2, append(9, entry(2, 3), &[9], 9));
+    receive(node, 2, heartbeat(9, 9));
     for _ in 0..3 {
         node.timer_fires();
     }
@@ -72,22 +72,22 @@ fn an_entry_that_cannot_be_applied_stops_the_node() {
 /// nothing to the log and acknowledges no entries.
 #[test]
 fn a_failed_log_stops_the_node() {
-    let mut cluster = Network::of_driver_nodes(3);
+    let mut cluster = Network::with_driver_nodes(3);
     cluster.elect(1);
     cluster.heartbeats(1, 1);
     let node = cluster.node(2);
     node.log_stalls = true;
-    hears(node, 1, append(2, entry(2, 2), &[2], 2));
+    receive(node, 1, append(2, entry(2, 2), &[2], 2));
     node.settles();
-    node.takes(Event::Log(LogEvent::Failed(Arc::new(io::Error::other("fdatasync: EIO")))));
+    node.handles(Event::Log(LogEvent::Failed(Arc::new(io::Error::other("fdatasync: EIO")))));
     node.settles();
     assert_eq!(
         node.driver.halt().map(ToString::to_string).as_deref(),
         Some("log store failed: fdatasync: EIO")
     );
     drop(node.sent());
-    hears(node, 1, append(2, entry(2, 3), &[2], 3));
-    hears(node, 1, heartbeat(2, 3));
+    receive(node, 1, append(2, entry(2, 3), &[2], 3));
+    receive(node, 1, heartbeat(2, 3));
     node.timer_fires();
     assert_eq!((node.sent(), node.log.pending_writes(), node.applied()), (vec![], 1, 2));
 }
@@ -95,11 +95,11 @@ fn a_failed_log_stops_the_node() {
 /// If `Raft` halts because a leader contradicts a committed entry, the driver stops too.
 #[test]
 fn a_halt_of_the_core_stops_the_driver() {
-    let mut cluster = Network::of_driver_nodes(3);
+    let mut cluster = Network::with_driver_nodes(3);
     cluster.elect(1);
     cluster.heartbeats(1, 1);
     let node = cluster.node(2);
-    hears(node, 3, append(9, entry(8, 2), &[9], 9));
+    receive(node, 3, append(9, entry(8, 2), &[9], 9));
     node.settles();
     assert!(matches!(node.driver.halt(), Some(Halt::CommittedEntryContradicted { .. })));
 }

@@ -48,8 +48,8 @@ fn snapshots_are_taken_at_aligned_indexes_and_are_the_same_everywhere() {
 /// Regression test for databend#10873: a node continues to apply entries while a snapshot is written. The
 /// node takes the next snapshot only after the current one is complete.
 #[test]
-fn applying_goes_on_while_a_snapshot_is_written() {
-    let mut cluster = Network::alone(snapshots_every(100, 4));
+fn entries_are_applied_while_a_snapshot_is_written() {
+    let mut cluster = Network::single_node(snapshots_every(100, 4));
     cluster.node(1).snapshots_stall = true;
     for n in 0..40 {
         cluster.node(1).proposes(&format!("command {n}"));
@@ -58,8 +58,11 @@ fn applying_goes_on_while_a_snapshot_is_written() {
     assert_eq!((cluster.node(1).applied(), cluster.node(1).snapshots.pending()), (42, 1));
     cluster.node(1).snapshots_stall = false;
     cluster.deliver();
-    let after_the_first = cluster.node(1).driver.raft().snapshot().last.index;
-    assert!(after_the_first.0.is_multiple_of(4) && after_the_first.0 < 20, "{after_the_first}");
+    let first_snapshot_index = cluster.node(1).driver.raft().snapshot().last.index;
+    assert!(
+        first_snapshot_index.0.is_multiple_of(4) && first_snapshot_index.0 < 20,
+        "{first_snapshot_index}"
+    );
     for _ in 0..4 {
         cluster.node(1).proposes("more");
         cluster.deliver();
@@ -71,7 +74,7 @@ fn applying_goes_on_while_a_snapshot_is_written() {
 /// the last snapshot.
 #[test]
 fn a_snapshot_can_be_triggered() {
-    let mut cluster = Network::alone(Settings::default());
+    let mut cluster = Network::single_node(Settings::default());
     cluster.node(1).proposes("x");
     cluster.deliver();
     cluster.node(1).driver.trigger_snapshot();
@@ -95,7 +98,7 @@ fn a_snapshot_can_be_triggered() {
 /// applied more entries since the first one.
 #[test]
 fn a_snapshot_that_is_triggered_while_another_is_written_is_not_forgotten() {
-    let mut cluster = Network::alone(Settings::default());
+    let mut cluster = Network::single_node(Settings::default());
     cluster.node(1).proposes("x");
     cluster.deliver();
     cluster.node(1).snapshots_stall = true;
@@ -122,7 +125,7 @@ fn a_snapshot_that_is_triggered_while_another_is_written_is_not_forgotten() {
 /// after it has applied another `every_bytes` bytes of entries.
 #[test]
 fn a_snapshot_that_fails_is_reported_and_tried_again() {
-    let mut cluster = Network::alone(snapshots_every(200, 4));
+    let mut cluster = Network::single_node(snapshots_every(200, 4));
     cluster.node(1).snapshots_stall = true;
     let propose = |cluster: &mut Network<DriverNode>| {
         for n in 0..20 {
@@ -145,8 +148,8 @@ fn a_snapshot_that_fails_is_reported_and_tried_again() {
 /// The driver estimates the size of the next snapshot: the size of the newest stored one, plus the bytes
 /// applied since. A failed snapshot stores nothing, so it does not reset the count of applied bytes.
 #[test]
-fn the_next_snapshot_includes_what_failed_ones_should_have_stored() {
-    let mut cluster = Network::alone(Settings::default());
+fn a_failed_snapshot_does_not_reset_the_size_estimate() {
+    let mut cluster = Network::single_node(Settings::default());
     let mut expected = 0;
     for _ in 0..3 {
         cluster.node(1).proposes(&"x".repeat(1000));
@@ -173,7 +176,7 @@ fn the_next_snapshot_includes_what_failed_ones_should_have_stored() {
 /// the entries after it.
 #[test]
 fn a_restart_loads_the_snapshot_and_applies_the_rest() {
-    let mut cluster = Network::alone(Settings::default());
+    let mut cluster = Network::single_node(Settings::default());
     for command in ["a", "b"] {
         cluster.node(1).proposes(command);
     }
@@ -194,7 +197,7 @@ fn a_restart_loads_the_snapshot_and_applies_the_rest() {
 /// Regression test for openraft#607: a node without a snapshot applies its whole log after each restart.
 #[test]
 fn a_restart_without_a_snapshot_applies_everything_again() {
-    let mut cluster = Network::alone(Settings::default());
+    let mut cluster = Network::single_node(Settings::default());
     for n in 0..50 {
         cluster.node(1).proposes(&n.to_string());
         cluster.deliver();
@@ -231,8 +234,8 @@ fn the_members_write_their_snapshots_one_after_the_other() {
 }
 
 #[test]
-fn a_large_state_gets_a_snapshot_after_entries_of_its_own_size() {
-    let mut cluster = Network::alone(snapshots_every(500, 1));
+fn the_snapshot_threshold_grows_to_the_size_of_the_state() {
+    let mut cluster = Network::single_node(snapshots_every(500, 1));
     for (bytes, covered) in [(10_000, 3), (9_000, 3), (1_200, 5)] {
         cluster.node(1).proposes(&"x".repeat(bytes));
         cluster.deliver();
@@ -241,8 +244,8 @@ fn a_large_state_gets_a_snapshot_after_entries_of_its_own_size() {
 }
 
 #[test]
-fn the_log_is_compacted_even_if_each_process_takes_only_one_snapshot() {
-    let mut cluster = Network::alone(Settings::default());
+fn the_log_is_compacted_even_if_the_node_restarts_after_each_snapshot() {
+    let mut cluster = Network::single_node(Settings::default());
     for _ in 0..3 {
         let previous = cluster.node(1).driver.raft().snapshot().last;
         cluster.node(1).driver.trigger_snapshot();
@@ -259,7 +262,7 @@ fn the_log_is_compacted_even_if_each_process_takes_only_one_snapshot() {
 
 /// Creates a cluster in which node 3 lacks entries that the leader has removed from its log.
 pub(crate) fn cluster_with_an_outdated_node() -> Network<DriverNode> {
-    let mut cluster = Network::of_driver_nodes(3);
+    let mut cluster = Network::with_driver_nodes(3);
     cluster.elect(1);
     cluster.isolate(3);
     for n in 0..40 {
@@ -293,16 +296,16 @@ fn an_outdated_follower_gets_a_snapshot_and_the_entries_after_it() {
 #[test]
 fn a_node_takes_part_in_consensus_while_it_loads_a_snapshot() {
     let mut cluster = cluster_with_an_outdated_node();
-    cluster.node(3).restoring_stalls = true;
+    cluster.node(3).state_jobs_stall = true;
     cluster.heartbeats(1, 4);
     assert!(cluster.node(3).driver.state().is_none());
     assert!(cluster.node(3).job.is_some(), "the driver returns the loading job once");
     cluster.node(1).proposes("meanwhile");
     cluster.deliver();
     cluster.heartbeats(1, 1);
-    let raft = cluster.node(3).driver.raft().status();
+    let status = cluster.node(3).driver.raft().status();
     assert_eq!(
-        (raft.commit_index, raft.last.index),
+        (status.commit_index, status.last.index),
         (LogIndex(44), LogIndex(44)),
         "the follower acknowledges and commits entries"
     );
@@ -315,7 +318,7 @@ fn a_node_takes_part_in_consensus_while_it_loads_a_snapshot() {
         None,
         "the read is confirmed, but the state is still being loaded"
     );
-    cluster.node(3).restores();
+    cluster.node(3).runs_state_job();
     cluster.deliver();
     assert_eq!(cluster.node(3).read_outcome(read), Some(Ok(LogIndex(45))));
     assert_eq!(cluster.node(3).commands().last().map(String::as_str), Some("meanwhile"));
@@ -343,7 +346,7 @@ fn a_snapshot_that_cannot_be_stored_is_sent_again() {
 /// entries without the state in the snapshot.
 #[test]
 fn a_snapshot_that_cannot_be_loaded_stops_the_node() {
-    let mut cluster = Network::of_driver_nodes(3);
+    let mut cluster = Network::with_driver_nodes(3);
     cluster.elect(1);
     cluster.isolate(3);
     cluster.node(1).proposes("unloadable");

@@ -12,8 +12,8 @@ use raft_core::{
 };
 
 use crate::support::{
-    Disk, ELECTION_TIMEOUT, Network, Peer, append, conflict, entry, heartbeat, heartbeat_answer, id, matched,
-    options, pre_vote, pre_vote_answer, request_vote, timeout_now, vote, voters,
+    Disk, ELECTION_TIMEOUT, Network, Peer, append, conflict, entry, heartbeat, heartbeat_response, id,
+    matched, options, pre_vote, pre_vote_response, request_vote, timeout_now, vote, voters,
 };
 
 // The following tests check votes.
@@ -58,7 +58,7 @@ fn a_cluster_whose_creation_was_interrupted_can_be_created_again() {
     disk.log.apply(&Write { hard_state, ..Write::default() });
     let mut node = Peer::start(1, options(), disk);
     assert_eq!((node.term(), node.raft.durable().0.cluster_id), (0, None));
-    assert_eq!(node.founds(configuration), Ok(entry(1, 1)));
+    assert_eq!(node.bootstraps(configuration), Ok(entry(1, 1)));
     node.restarts();
     assert_eq!(node.voters(), [1, 2, 3]);
 }
@@ -84,7 +84,7 @@ fn a_new_node_stores_its_cluster_and_its_vote_before_it_votes() {
     let cluster_id = voters(1..=3).cluster_id();
     let mut node = Peer::start(2, options(), Disk::blank());
     node.disk_stalls();
-    node.takes(Input::Greeted(cluster_id));
+    node.step_without_effects(Input::Greeted(cluster_id));
     node.receives(1, request_vote(2, entry(1, 1)));
     assert_eq!((node.sent(), node.disk.log.hard_state), (vec![], HardState::default()));
     node.disk_recovers();
@@ -106,7 +106,7 @@ fn a_candidate_sends_vote_requests_only_after_its_own_vote_is_durable() {
     node.times_out();
     node.sent();
     node.disk_stalls();
-    node.receives(2, pre_vote_answer(2, true));
+    node.receives(2, pre_vote_response(2, true));
     assert_eq!((node.role(), node.sent()), (RoleName::Candidate, vec![]));
     node.disk_recovers();
     let request = request_vote(2, entry(1, 1));
@@ -125,7 +125,7 @@ fn a_candidate_that_crashes_before_its_vote_is_durable_has_sent_no_requests() {
     node.times_out();
     node.sent();
     node.disk_stalls();
-    node.receives(2, pre_vote_answer(2, true));
+    node.receives(2, pre_vote_response(2, true));
     node.restarts();
     node.time_passes(ELECTION_TIMEOUT);
     node.receives(3, request_vote(2, entry(1, 1)));
@@ -146,11 +146,11 @@ fn a_candidates_own_vote_counts_only_when_it_is_durable() {
 /// Like `TestCandidateSelfVoteAfterLostElection` of etcd/raft: a candidate loses the election before its own
 /// vote is durable. When the write of that vote completes, the vote does not count.
 #[test]
-fn an_own_vote_that_becomes_durable_after_a_lost_election_does_not_count() {
+fn a_self_vote_that_becomes_durable_after_a_lost_election_does_not_count() {
     let mut node = Peer::member_of(&voters([1, 2]), &[1]);
     node.times_out();
     node.disk_stalls();
-    node.receives(2, pre_vote_answer(2, true));
+    node.receives(2, pre_vote_response(2, true));
     node.receives(2, heartbeat(3, 0));
     node.disk_completes_one();
     assert_eq!((node.role(), node.leader(), node.term()), (RoleName::Follower, Some(2), 3));
@@ -161,7 +161,7 @@ fn an_own_vote_that_becomes_durable_after_a_lost_election_does_not_count() {
 /// A node starts a second campaign before its vote for itself in the first one is durable. When that old vote
 /// becomes durable, it does not count in the second campaign.
 #[test]
-fn an_own_vote_of_an_earlier_campaign_does_not_count() {
+fn a_self_vote_from_an_earlier_campaign_does_not_count() {
     let mut node = Peer::member_of(&voters([1]), &[1]);
     node.disk_stalls();
     node.times_out();
@@ -182,7 +182,7 @@ fn a_candidate_whose_disk_is_slow_does_not_campaign_again() {
     let mut node = Peer::with_log(&[1]);
     node.times_out();
     node.disk_stalls();
-    node.receives(2, pre_vote_answer(2, true));
+    node.receives(2, pre_vote_response(2, true));
     node.sent();
     for _ in 0..5 {
         node.times_out();
@@ -211,7 +211,7 @@ fn a_waiting_message_is_dropped_when_the_term_changes() {
 /// only after they are durable, because the leader counts each acknowledgement as a stored copy.
 #[test]
 fn entries_are_acknowledged_only_when_they_are_durable() {
-    let mut node = Peer::with_log(&[1]).following_2_in(2);
+    let mut node = Peer::with_log(&[1]).following_2_in_term(2);
     node.receives(2, append(2, entry(1, 1), &[2], 0));
     node.sent();
     node.disk_stalls();
@@ -238,7 +238,7 @@ fn nothing_is_acknowledged_before_the_leaders_term_is_durable() {
 /// durable so far.
 #[test]
 fn an_acknowledgement_covers_only_durable_entries() {
-    let mut node = Peer::with_log(&[1]).following_2_in(2);
+    let mut node = Peer::with_log(&[1]).following_2_in_term(2);
     node.disk_stalls();
     for index in 2..=4 {
         node.receives(2, append(2, entry(if index == 2 { 1 } else { 2 }, index - 1), &[2], 0));
@@ -252,8 +252,8 @@ fn an_acknowledgement_covers_only_durable_entries() {
 
 /// If one sync stores several batches of entries, the follower acknowledges all of them with one message.
 #[test]
-fn one_sync_gives_one_acknowledgement() {
-    let mut node = Peer::with_log(&[1]).following_2_in(2);
+fn one_fsync_produces_one_acknowledgement() {
+    let mut node = Peer::with_log(&[1]).following_2_in_term(2);
     node.receives(2, append(2, entry(1, 1), &[2], 0));
     node.sent();
     node.disk_stalls();
@@ -274,26 +274,26 @@ fn refusals_heartbeats_and_pre_votes_are_answered_while_the_disk_is_stuck() {
     node.receives(2, request_vote(5, entry(0, 0)));
     node.receives(2, heartbeat(6, 0));
     node.receives(2, append(6, entry(6, 9), &[6], 0));
-    let answers = [
-        (2, pre_vote_answer(2, true)),
+    let responses = [
+        (2, pre_vote_response(2, true)),
         (2, vote(5, false)),
-        (2, heartbeat_answer(6, 0)),
+        (2, heartbeat_response(6, 0)),
         (2, conflict(6, 9, entry(1, 1))),
     ];
-    assert_eq!(node.said(), answers);
+    assert_eq!(node.sent_normalized(), responses);
     node.receives(3, append(3, entry(1, 1), &[3], 0));
-    assert_eq!(node.said(), [], "a term that is not durable yet must not depose a leader");
+    assert_eq!(node.sent_normalized(), [], "a term that is not durable yet must not depose a leader");
     node.disk_recovers();
-    node.said();
+    node.sent_normalized();
     node.receives(3, append(3, entry(1, 1), &[3], 0));
-    assert_eq!(node.said(), [(3, heartbeat_answer(6, 0))]);
+    assert_eq!(node.sent_normalized(), [(3, heartbeat_response(6, 0))]);
 }
 
 /// Regression test for etcd/raft#8: a follower overwrites entries whose write is still running. When that old
 /// write completes, the follower does not acknowledge the new entries, because they are not durable yet.
 #[test]
 fn the_write_of_overwritten_entries_does_not_acknowledge_the_new_ones() {
-    let mut node = Peer::with_log(&[1]).following_2_in(2);
+    let mut node = Peer::with_log(&[1]).following_2_in_term(2);
     node.disk_stalls();
     node.receives(2, append(2, entry(1, 1), &[2, 2, 2], 0));
     node.receives(3, append(3, entry(1, 1), &[3, 3, 3], 0));
@@ -309,7 +309,7 @@ fn the_write_of_overwritten_entries_does_not_acknowledge_the_new_ones() {
 /// writes.
 #[test]
 fn an_entry_that_is_written_twice_is_durable_after_its_last_write() {
-    let mut node = Peer::with_log(&[1]).following_2_in(2);
+    let mut node = Peer::with_log(&[1]).following_2_in_term(2);
     node.disk_stalls();
     node.receives(2, append(2, entry(1, 1), &[2, 2], 0));
     node.receives(3, append(3, entry(1, 1), &[3], 0));
@@ -326,7 +326,7 @@ fn an_entry_that_is_written_twice_is_durable_after_its_last_write() {
 /// node ignores a completion report for a write that is already complete or was never requested.
 #[test]
 fn completions_are_cumulative_and_never_go_back() {
-    let mut node = Peer::with_log(&[1]).following_2_in(2);
+    let mut node = Peer::with_log(&[1]).following_2_in_term(2);
     node.disk_stalls();
     for index in 2..=4 {
         node.receives(2, append(2, entry(if index == 2 { 1 } else { 2 }, index - 1), &[2], 0));
@@ -347,7 +347,7 @@ fn completions_are_cumulative_and_never_go_back() {
 /// term of a stored entry.
 #[test]
 fn a_write_never_contains_an_entry_of_a_term_that_is_not_stored() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     for number in 1..=3 {
         net.node(number).effects();
     }
@@ -379,17 +379,17 @@ fn a_write_never_contains_an_entry_of_a_term_that_is_not_stored() {
 /// from leaders of earlier terms.
 #[test]
 fn a_restart_in_a_later_term_refuses_the_leader_of_an_earlier_one() {
-    let mut node = Peer::with_log(&[1]).following_2_in(1);
+    let mut node = Peer::with_log(&[1]).following_2_in_term(1);
     node.disk_stalls();
     node.receives(3, append(5, entry(1, 1), &[5], 0));
     let [write] = &node.pending_writes()[..] else { panic!("one write holds both") };
     assert_eq!((write.hard_state.map(|stored| stored.current_term), write.append.len()), (Some(Term(5)), 1));
-    let mut half = node.disk.log.clone();
-    half.apply_part(write, Part::HardState);
-    node.disk.log = half;
+    let mut partial_image = node.disk.log.clone();
+    partial_image.apply_part(write, Part::HardState);
+    node.disk.log = partial_image;
     node.restarts();
     node.receives(2, append(1, entry(1, 1), &[1], 2));
-    assert_eq!((node.log(), node.said()), (vec![1], vec![(2, heartbeat_answer(5, 0))]));
+    assert_eq!((node.log(), node.sent_normalized()), (vec![1], vec![(2, heartbeat_response(5, 0))]));
 }
 
 // The following tests check when entries are committed and applied.
@@ -440,7 +440,7 @@ fn an_entry_is_applied_only_when_it_is_committed_and_durable_locally() {
 /// A follower applies a committed entry only after the entry is durable on its own disk.
 #[test]
 fn a_follower_applies_only_entries_that_are_durable_locally() {
-    let mut node = Peer::with_log(&[1]).following_2_in(2);
+    let mut node = Peer::with_log(&[1]).following_2_in_term(2);
     node.receives(2, append(2, entry(1, 1), &[], 1));
     node.disk_stalls();
     node.receives(2, append(2, entry(1, 1), &[2, 2], 3));
@@ -453,7 +453,7 @@ fn a_follower_applies_only_entries_that_are_durable_locally() {
 /// Log writes from its first term as leader complete late. These writes must not make the entries of the
 /// later term count as durable.
 #[test]
-fn a_completion_of_an_earlier_leadership_commits_nothing_in_a_later_one() {
+fn a_late_write_from_an_earlier_term_commits_nothing_in_a_later_one() {
     let mut node = Peer::with_log(&[1]).elected();
     node.receives(2, matched(2, 2));
     node.disk_stalls();
@@ -509,17 +509,17 @@ fn entries_that_are_not_durable_stay_in_memory() {
 /// acknowledgement that was already sent. So a message that precedes a write in the batch must not depend on
 /// that write.
 #[test]
-fn effects_of_a_batch_leave_in_a_safe_order() {
+fn effects_of_a_batch_are_emitted_in_a_safe_order() {
     let mut node = Peer::with_log(&[1, 1]).elected();
     node.receives(2, matched(2, 3));
     node.effects();
-    node.takes(Input::Read { ticket: Ticket(9), proof: ReadProof::Quorum });
+    node.step_without_effects(Input::Read { ticket: Ticket(9), proof: ReadProof::Quorum });
     node.proposes("x").unwrap();
-    let order: Vec<&str> = node.effects().iter().map(name).collect();
+    let order: Vec<&str> = node.effects().iter().map(effect_name).collect();
     assert_eq!(order, ["write", "heartbeat", "heartbeat", "append"], "the leader still probes one follower");
 }
 
-fn name(effect: &Effect) -> &'static str {
+fn effect_name(effect: &Effect) -> &'static str {
     match effect {
         Effect::Write(_) => "write",
         Effect::Send { message: Message::AppendEntries(_), .. } => "append",

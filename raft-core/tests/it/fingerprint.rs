@@ -9,12 +9,12 @@ use raft_core::transport::TransferId;
 use raft_core::{Input, LogIndex};
 
 use crate::support::{
-    ELECTION_TIMEOUT, HEARTBEAT, Peer, append, append_blocks, blocks, entry, heartbeat, heartbeat_answer, id,
-    matched, member, offer, request_vote, vote,
+    ELECTION_TIMEOUT, HEARTBEAT, Peer, append, append_blocks, blocks, entry, heartbeat, heartbeat_response,
+    id, matched, member, offer, request_vote, vote,
 };
 
 /// Tells `Raft` the current time, by passing an input that changes nothing else.
-fn notices(peer: &mut Peer) {
+fn sync_clock(peer: &mut Peer) {
     peer.step(Input::DiskFull(false));
 }
 
@@ -44,7 +44,7 @@ fn the_number_of_writes_and_elections_does_not_change_the_fingerprint() {
 
 #[test]
 fn a_message_without_new_information_does_not_change_the_fingerprint() {
-    let mut peer = Peer::with_log(&[1]).following_2_in(2);
+    let mut peer = Peer::with_log(&[1]).following_2_in_term(2);
     peer.receives(2, append(2, entry(1, 1), &[2], 1));
     let before = peer.raft.fingerprint();
     peer.time_passes(HEARTBEAT);
@@ -55,27 +55,27 @@ fn a_message_without_new_information_does_not_change_the_fingerprint() {
 
 #[test]
 fn the_fingerprint_changes_when_a_promise_expires_but_not_when_it_is_renewed() {
-    let mut peer = Peer::with_log(&[1]).following_2_in(2);
-    let bound = peer.raft.fingerprint();
+    let mut peer = Peer::with_log(&[1]).following_2_in_term(2);
+    let promised = peer.raft.fingerprint();
     peer.time_passes(ELECTION_TIMEOUT - HEARTBEAT);
-    notices(&mut peer);
-    assert_eq!(peer.raft.fingerprint(), bound);
+    sync_clock(&mut peer);
+    assert_eq!(peer.raft.fingerprint(), promised);
     peer.time_passes(HEARTBEAT);
-    notices(&mut peer);
-    assert_ne!(peer.raft.fingerprint(), bound, "the node may vote for others now");
+    sync_clock(&mut peer);
+    assert_ne!(peer.raft.fingerprint(), promised, "the node may vote for others now");
     peer.receives(2, heartbeat(2, 0));
-    assert_eq!(peer.raft.fingerprint(), bound);
+    assert_eq!(peer.raft.fingerprint(), promised);
 }
 
 #[test]
 fn the_fingerprint_changes_when_a_probe_may_be_repeated() {
     let mut peer = Peer::with_log(&[1]).elected();
     for follower in [2, 3] {
-        peer.receives(follower, heartbeat_answer(2, 0));
+        peer.receives(follower, heartbeat_response(2, 0));
     }
     let waiting = peer.raft.fingerprint();
     peer.time_passes(ELECTION_TIMEOUT);
-    peer.takes(Input::DiskFull(false));
+    peer.step_without_effects(Input::DiskFull(false));
     assert_ne!(peer.raft.fingerprint(), waiting);
 }
 
@@ -84,7 +84,7 @@ fn the_fingerprint_changes_when_a_probe_may_be_repeated() {
 type Case = (&'static str, fn() -> Peer);
 
 fn following() -> Peer {
-    Peer::with_log(&[1, 1]).following_2_in(2)
+    Peer::with_log(&[1, 1]).following_2_in_term(2)
 }
 
 fn leading() -> Peer {
@@ -130,7 +130,7 @@ const CASES: [Case; 24] = [
             peer.is_asked_to_read();
         })
     }),
-    ("is offered a snapshot", || with(following(), offered)),
+    ("is offered a snapshot", || with(following(), offer_snapshot)),
     ("has a full disk", || with(following(), |peer| peer.step(Input::DiskFull(true)))),
     ("requests pre-votes", || with(Peer::with_log(&[1, 1]), Peer::times_out)),
     ("campaigns", || Peer::with_log(&[1, 1]).campaigning()),
@@ -171,17 +171,21 @@ const CASES: [Case; 24] = [
 fn nodes_that_will_behave_differently_have_different_fingerprints() {
     let mut seen = BTreeMap::new();
     for (name, case) in CASES {
-        let print = case().raft.fingerprint();
-        assert_eq!(print, case().raft.fingerprint(), "{name}: equal nodes have equal fingerprints");
-        if let Some(other) = seen.insert(print, name) {
+        let fingerprint = case().raft.fingerprint();
+        assert_eq!(fingerprint, case().raft.fingerprint(), "{name}: equal nodes have equal fingerprints");
+        if let Some(other) = seen.insert(fingerprint, name) {
             panic!("a node that {name} has the same fingerprint as one that {other}");
         }
     }
 }
 
-fn offered(peer: &mut Peer) {
+fn offer_snapshot(peer: &mut Peer) {
     let configuration = peer.raft.configuration().cloned();
     let meta = SnapshotMeta { last: entry(2, 9), configuration_index: LogIndex(1), configuration };
-    peer.takes(Input::SnapshotOffered { from: id(2), transfer: TransferId(1), offer: offer(2, meta) });
+    peer.step_without_effects(Input::SnapshotOffered {
+        from: id(2),
+        transfer: TransferId(1),
+        offer: offer(2, meta),
+    });
     peer.raft.drain(&mut Vec::new());
 }

@@ -6,17 +6,17 @@ use raft_core::testing::sim_log::Part;
 use raft_core::{HardState, Input, LogIndex, Options, RoleName, Term};
 
 use crate::support::{
-    Disk, ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, append, entry, heartbeat_answer, id, matched, options,
-    request_vote, vote, voters,
+    Disk, ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, append, entry, heartbeat_response, id, matched,
+    options, request_vote, vote, voters,
 };
 
 /// Regression test for hashicorp#661: a node stores its term and its vote in one write. After a crash, the
 /// disk holds either the old pair or the new one.
 #[test]
 fn term_and_vote_are_stored_together_or_not_at_all() {
-    let before = |node: &Peer| node.disk.log.hard_state;
+    let stored_hard_state = |node: &Peer| node.disk.log.hard_state;
     let mut node = Peer::with_log(&[1]).in_term(3).having_voted_for(3);
-    let old = before(&node);
+    let old = stored_hard_state(&node);
     node.disk_stalls();
     node.receives(2, request_vote(7, entry(1, 1)));
     let new = HardState { current_term: Term(7), voted_for: Some(id(2)), ..old };
@@ -30,19 +30,19 @@ fn term_and_vote_are_stored_together_or_not_at_all() {
         }
     }
     node.disk_recovers();
-    assert_eq!(before(&node), new);
+    assert_eq!(stored_hard_state(&node), new);
 }
 
 /// Regression test for a hazard of etcd's asynchronous storage writes: a node must not vote for another
 /// candidate in a term that it has led, even after a crash. The test lets the node crash at each point of its
 /// campaign.
 #[test]
-fn a_candidate_that_crashes_does_not_give_its_term_to_another() {
+fn a_restarted_node_grants_no_vote_in_a_term_that_it_has_led() {
     for writes in 0..4 {
         let mut node = Peer::with_log(&[1]);
         node.disk_stalls();
         node.times_out();
-        node.receives(2, crate::support::pre_vote_answer(2, true));
+        node.receives(2, crate::support::pre_vote_response(2, true));
         node.receives(2, vote(2, true));
         for _ in 0..writes.min(node.pending_writes().len()) {
             node.disk_completes_one();
@@ -63,7 +63,7 @@ fn a_candidate_that_crashes_does_not_give_its_term_to_another() {
 /// delay commits. The leader repeats a failed offer only when the follower answers again.
 #[test]
 fn an_unreachable_follower_that_needs_a_snapshot_delays_no_commit() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.isolate(3);
     net.node(1).proposes_all(&["a", "b"]).unwrap();
@@ -78,7 +78,7 @@ fn an_unreachable_follower_that_needs_a_snapshot_delays_no_commit() {
         net.node(1).proposes("x").unwrap();
         net.heartbeats(1, 1);
         assert_eq!(net.node(1).commit(), 5 + round);
-        for to in net.node(1).wants_to_send_snapshots_to() {
+        for to in net.node(1).take_snapshot_targets() {
             offers += 1;
             net.node(1).step(Input::SnapshotSent { to: id(to), complete: false });
         }
@@ -86,7 +86,7 @@ fn an_unreachable_follower_that_needs_a_snapshot_delays_no_commit() {
     assert_eq!(offers, 1);
     net.heal();
     net.heartbeats(1, 1);
-    assert_eq!(net.node(1).wants_to_send_snapshots_to(), [3]);
+    assert_eq!(net.node(1).take_snapshot_targets(), [3]);
 }
 
 /// Regression test for openraft#1723: a follower was unreachable for a long time. After its first answer, the
@@ -101,7 +101,7 @@ fn a_follower_that_returns_gets_entries_at_full_speed() {
         node.step(Input::Unreachable(id(2)));
         node.time_passes(HEARTBEAT);
         node.heartbeats();
-        node.receives(3, heartbeat_answer(2, 0));
+        node.receives(3, heartbeat_response(2, 0));
     }
     for _ in 0..10 {
         node.proposes("x").unwrap();
@@ -120,14 +120,14 @@ fn a_follower_that_returns_gets_entries_at_full_speed() {
 /// was removed from its cluster does not lead again.
 #[test]
 fn a_single_node_leads_after_a_restart_and_a_removed_leader_does_not() {
-    let mut alone = Peer::member_of(&voters([1]), &[1]);
+    let mut sole_voter = Peer::member_of(&voters([1]), &[1]);
     for round in 0..3 {
-        alone.times_out();
-        alone.proposes("x").unwrap();
-        assert_eq!(alone.commit(), 3 + 2 * round);
-        alone.restarts();
+        sole_voter.times_out();
+        sole_voter.proposes("x").unwrap();
+        assert_eq!(sole_voter.commit(), 3 + 2 * round);
+        sole_voter.restarts();
     }
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.heartbeats(1, 1);
     net.node(1).changes_members(&[raft_core::configuration::MemberChange::Remove(id(1))]).unwrap();
@@ -148,7 +148,7 @@ fn a_proposal_keeps_its_term_if_a_later_term_arrives_in_the_same_batch() {
     let mut entries = raft_core::BlockBuilder::new();
     entries.push(raft_core::EntryKind::Normal, &[b"x"]);
     node.raft.propose(node.now, entries).unwrap();
-    node.takes(Input::Message { from: id(3), message: heartbeat_answer(9, 0) });
+    node.step_without_effects(Input::Message { from: id(3), message: heartbeat_response(9, 0) });
     node.settles();
     assert_eq!((node.role(), node.term(), node.log()), (RoleName::Follower, 9, vec![1, 2, 2]));
     assert_eq!(node.appends_to(2), [], "a node that no longer leads sends no entries");
@@ -161,8 +161,8 @@ fn a_snapshot_resets_the_size_of_uncommitted_entries() {
     let small = Options { max_uncommitted_bytes: 200, ..options() };
     let mut node = Peer::with_log(&[1]).with_options(small).elected();
     while node.proposes("some twenty bytes or so").is_ok() {}
-    let meta = node.snapshot_of(entry(3, 40));
-    node.installs(2, &crate::support::offer(3, meta));
+    let meta = node.snapshot_meta_at(entry(3, 40));
+    node.installs_snapshot(2, &crate::support::offer(3, meta));
     assert_eq!((node.role(), node.log()), (RoleName::Follower, vec![]));
     node.time_passes(ELECTION_TIMEOUT);
     let mut node = node.elected();
@@ -174,11 +174,11 @@ fn a_snapshot_resets_the_size_of_uncommitted_entries() {
 /// eventually: if all disks are full, clients need a leader to delete data.
 #[test]
 fn a_node_with_a_full_disk_campaigns_last() {
-    let mut node = Peer::with_log(&[1]).following_2_in(2);
+    let mut node = Peer::with_log(&[1]).following_2_in_term(2);
     node.step(Input::DiskFull(true));
     node.receives(2, append(2, entry(1, 1), &[], 0));
-    let waits = node.raft.next_deadline().saturating_since(node.now);
-    assert!(waits >= ELECTION_TIMEOUT * 2, "{waits:?}");
+    let delay = node.raft.next_deadline().saturating_since(node.now);
+    assert!(delay >= ELECTION_TIMEOUT * 2, "{delay:?}");
     node.times_out();
     assert_eq!(node.role(), RoleName::PreCandidate);
 }

@@ -10,25 +10,25 @@ use raft_core::storage::Write;
 use raft_core::{HardState, Lease, LogIndex, Message, Options, ReadError, ReadProof, RoleName, Term, Time};
 
 use crate::support::{
-    Disk, ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, append, entry, heartbeat, heartbeat_answer, id,
-    is_order, matched, member, options, put, voters,
+    Disk, ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, append, entry, heartbeat, heartbeat_response, id,
+    is_timeout_now, matched, member, options, put, voters,
 };
 
 /// The maximum difference between the rates of two clocks, in thousandths.
-const DRIFT: u32 = 100;
+const DRIFT_PERMILLE: u32 = 100;
 
 fn leader_with_lease() -> Peer {
-    let lease = Some(Lease { max_drift_permille: DRIFT });
+    let lease = Some(Lease { max_drift_permille: DRIFT_PERMILLE });
     let mut node = Peer::with_log(&[1]).with_options(Options { lease, ..options() }).elected();
     node.receives(2, matched(2, 2));
     node
 }
 
 /// Lets the leader send heartbeats, and delivers the answer of follower 2.
-fn hears_from_2(node: &mut Peer) {
+fn heartbeat_round(node: &mut Peer) {
     node.heartbeats();
     let sent_at = node.now;
-    answers(node, 2, sent_at);
+    ack_heartbeat(node, 2, sent_at);
     node.sent();
 }
 
@@ -37,8 +37,8 @@ fn hears_from_2(node: &mut Peer) {
 #[test]
 fn a_lease_ends_before_its_voters_may_elect_another_leader() {
     let mut node = leader_with_lease();
-    hears_from_2(&mut node);
-    let lease = ELECTION_TIMEOUT * (1000 - DRIFT) / 1000;
+    heartbeat_round(&mut node);
+    let lease = ELECTION_TIMEOUT * (1000 - DRIFT_PERMILLE) / 1000;
     node.time_passes(lease - Duration::from_nanos(1));
     let read = node.is_asked_to_read_by(ReadProof::Lease);
     assert_eq!(node.outcome(read), Some(Ok(LogIndex(2))), "the lease serves the read at once");
@@ -47,27 +47,29 @@ fn a_lease_ends_before_its_voters_may_elect_another_leader() {
     node.time_passes(Duration::from_nanos(1));
     let late = node.is_asked_to_read_by(ReadProof::Lease);
     assert_eq!(node.outcome(late), None);
-    node.receives(3, heartbeat_answer(2, 1));
+    node.receives(3, heartbeat_response(2, 1));
     assert_eq!(node.outcome(late), Some(Ok(LogIndex(2))), "a quorum round replaces the lease");
 }
 
 #[test]
-fn a_lease_ends_with_the_promise_of_a_voter_that_has_another_election_timeout() {
+fn a_lease_is_bounded_by_the_shorter_election_timeout_of_leader_and_voter() {
     for timeout in [ELECTION_TIMEOUT / 2, ELECTION_TIMEOUT, ELECTION_TIMEOUT * 3] {
-        let lease = Some(Lease { max_drift_permille: DRIFT });
-        let own = Options { lease, election_timeout: timeout, heartbeat_interval: timeout / 10, ..options() };
-        let mut follower = Peer::with_log(&[1]).with_options(own);
+        let lease = Some(Lease { max_drift_permille: DRIFT_PERMILLE });
+        let follower_options =
+            Options { lease, election_timeout: timeout, heartbeat_interval: timeout / 10, ..options() };
+        let mut follower = Peer::with_log(&[1]).with_options(follower_options);
         follower.receives(2, heartbeat(2, 0));
         follower.sent();
         let mut leader = leader_with_lease();
         leader.heartbeats();
         let beat = Heartbeat { term: Term(2), leader_commit: LogIndex(0), read_seq: 0, sent_at: leader.now };
         follower.receives(2, Message::Heartbeat(beat));
-        for (_, answer) in follower.sent() {
-            leader.receives(2, answer);
+        for (_, response) in follower.sent() {
+            leader.receives(2, response);
         }
-        let lasts = timeout.min(ELECTION_TIMEOUT).saturating_sub(ELECTION_TIMEOUT * DRIFT / 1000);
-        leader.time_passes(lasts.saturating_sub(Duration::from_nanos(1)));
+        let lease_duration =
+            timeout.min(ELECTION_TIMEOUT).saturating_sub(ELECTION_TIMEOUT * DRIFT_PERMILLE / 1000);
+        leader.time_passes(lease_duration.saturating_sub(Duration::from_nanos(1)));
         let read = leader.is_asked_to_read_by(ReadProof::Lease);
         assert_eq!(leader.outcome(read), Some(Ok(LogIndex(2))), "{timeout:?}");
         leader.time_passes(Duration::from_nanos(1));
@@ -80,17 +82,17 @@ fn a_lease_ends_with_the_promise_of_a_voter_that_has_another_election_timeout() 
 #[test]
 fn a_caller_can_request_a_quorum_round_despite_a_lease() {
     let mut node = leader_with_lease();
-    hears_from_2(&mut node);
+    heartbeat_round(&mut node);
     let read = node.is_asked_to_read();
     assert_eq!(node.outcome(read), None);
 }
 
 /// Leases are off by default, because they depend on the speed of clocks.
 #[test]
-fn without_the_option_there_is_no_lease() {
+fn leases_are_off_by_default() {
     let mut node = Peer::with_log(&[1]).elected();
     node.receives(2, matched(2, 2));
-    hears_from_2(&mut node);
+    heartbeat_round(&mut node);
     let read = node.is_asked_to_read_by(ReadProof::Lease);
     assert_eq!(node.outcome(read), None);
 }
@@ -101,14 +103,14 @@ fn without_the_option_there_is_no_lease() {
 #[test]
 fn a_lease_is_off_for_the_rest_of_the_term_after_a_transfer() {
     let mut node = leader_with_lease();
-    hears_from_2(&mut node);
+    heartbeat_round(&mut node);
     node.transfers_to(Some(2)).unwrap();
-    hears_from_2(&mut node);
+    heartbeat_round(&mut node);
     let read = node.is_asked_to_read_by(ReadProof::Lease);
     assert_eq!(node.outcome(read), None);
     for _ in 0..20 {
-        node.receives(3, heartbeat_answer(2, 1));
-        hears_from_2(&mut node);
+        node.receives(3, heartbeat_response(2, 1));
+        heartbeat_round(&mut node);
     }
     assert_eq!(node.raft.transferring_to(), None, "the leader has given up the transfer");
     let read = node.is_asked_to_read_by(ReadProof::Lease);
@@ -119,9 +121,9 @@ fn a_lease_is_off_for_the_rest_of_the_term_after_a_transfer() {
 /// of its own term. Before that commit, the new leader does not know which entries are committed.
 #[test]
 fn a_lease_serves_no_read_before_the_first_commit_of_the_term() {
-    let lease = Some(Lease { max_drift_permille: DRIFT });
+    let lease = Some(Lease { max_drift_permille: DRIFT_PERMILLE });
     let mut node = Peer::with_log(&[1]).with_options(Options { lease, ..options() }).elected();
-    hears_from_2(&mut node);
+    heartbeat_round(&mut node);
     let read = node.is_asked_to_read_by(ReadProof::Lease);
     assert_eq!(node.outcome(read), None);
 }
@@ -133,7 +135,7 @@ fn a_time_in_the_future_does_not_extend_a_lease() {
     let mut node = leader_with_lease();
     let sent_at = node.now + ELECTION_TIMEOUT * 10;
     node.time_passes(ELECTION_TIMEOUT);
-    answers(&mut node, 2, sent_at);
+    ack_heartbeat(&mut node, 2, sent_at);
     let read = node.is_asked_to_read_by(ReadProof::Lease);
     assert_eq!(node.outcome(read), None);
 }
@@ -144,20 +146,20 @@ fn a_time_in_the_future_does_not_extend_a_lease() {
 /// through that index.
 #[test]
 fn a_follower_asks_its_leader_for_a_read_index() {
-    let mut node = Peer::with_log(&[1]).following_2_in(2);
+    let mut node = Peer::with_log(&[1]).following_2_in_term(2);
     node.receives(2, append(2, entry(1, 1), &[2, 2], 1));
     node.sent();
     let reads = [(); 3].map(|()| node.is_asked_to_read());
-    let requests = requests(&node.sent_to(2));
+    let requests = read_index_requests(&node.sent_to(2));
     assert_eq!(requests.len(), 3, "one request per batch of inputs");
     for (read, request) in reads.into_iter().zip(&requests).rev() {
-        node.receives(2, answer(2, request, Some(3)));
+        node.receives(2, read_index_response(2, request, Some(3)));
         assert_eq!(node.outcome(read), Some(Ok(LogIndex(3))));
     }
     assert_eq!(node.commit(), 3, "an index that may be read is committed");
 }
 
-fn requests(messages: &[Message]) -> Vec<ReadIndex> {
+fn read_index_requests(messages: &[Message]) -> Vec<ReadIndex> {
     let requests = messages.iter().filter_map(|message| match message {
         Message::ReadIndex(request) => Some(*request),
         _ => None,
@@ -165,7 +167,7 @@ fn requests(messages: &[Message]) -> Vec<ReadIndex> {
     requests.collect()
 }
 
-fn answer(term: u64, request: &ReadIndex, index: Option<u64>) -> Message {
+fn read_index_response(term: u64, request: &ReadIndex, index: Option<u64>) -> Message {
     let response =
         ReadIndexResponse { term: Term(term), request: request.request, index: index.map(LogIndex) };
     Message::ReadIndexResponse(response)
@@ -174,22 +176,22 @@ fn answer(term: u64, request: &ReadIndex, index: Option<u64>) -> Message {
 /// A read that a follower forwards to its leader fails if the leader refuses it, if the leader does not
 /// answer, or if the leader changes. No read waits indefinitely.
 #[test]
-fn a_forwarded_read_ends_in_any_case() {
-    let mut node = Peer::with_log(&[1]).following_2_in(2);
+fn a_forwarded_read_never_hangs() {
+    let mut node = Peer::with_log(&[1]).following_2_in_term(2);
     let unconfirmed = Some(Err(ReadError::Unconfirmed { leader: id(2) }));
     let refused = node.is_asked_to_read();
-    let request = requests(&node.sent_to(2))[0];
-    node.receives(2, answer(2, &request, None));
+    let request = read_index_requests(&node.sent_to(2))[0];
+    node.receives(2, read_index_response(2, &request, None));
     assert_eq!(node.outcome(refused), unconfirmed);
     let unanswered = node.is_asked_to_read();
-    let request = requests(&node.sent_to(2))[0];
+    let request = read_index_requests(&node.sent_to(2))[0];
     for _ in 0..20 {
         node.time_passes(HEARTBEAT);
         node.receives(2, heartbeat(2, 0));
-        node.timer_looks();
+        node.ticks();
     }
     assert_eq!(node.outcome(unanswered), unconfirmed);
-    node.receives(2, answer(2, &request, Some(1)));
+    node.receives(2, read_index_response(2, &request, Some(1)));
     let without_leader = node.is_asked_to_read();
     node.receives(3, heartbeat(3, 0));
     assert_eq!(node.outcome(without_leader), Some(Err(ReadError::NotLeader { leader: None })));
@@ -200,19 +202,19 @@ fn a_forwarded_read_ends_in_any_case() {
 /// reuses, even after a restart.
 #[test]
 fn an_answer_serves_only_the_reads_of_its_request() {
-    let mut node = Peer::with_log(&[1]).following_2_in(2);
+    let mut node = Peer::with_log(&[1]).following_2_in_term(2);
     node.is_asked_to_read();
-    let old = requests(&node.sent_to(2))[0];
+    let old = read_index_requests(&node.sent_to(2))[0];
     node.restarts();
-    let mut node = node.following_2_in(2);
+    let mut node = node.following_2_in_term(2);
     let read = node.is_asked_to_read();
-    let new = requests(&node.sent_to(2))[0];
+    let new = read_index_requests(&node.sent_to(2))[0];
     assert_ne!(old.request, new.request);
-    node.receives(2, answer(2, &old, Some(1)));
-    node.receives(3, answer(2, &new, Some(1)));
-    node.receives(2, answer(1, &new, Some(1)));
+    node.receives(2, read_index_response(2, &old, Some(1)));
+    node.receives(3, read_index_response(2, &new, Some(1)));
+    node.receives(2, read_index_response(1, &new, Some(1)));
     assert_eq!(node.outcome(read), None);
-    node.receives(2, answer(2, &new, Some(1)));
+    node.receives(2, read_index_response(2, &new, Some(1)));
     assert_eq!(node.outcome(read), Some(Ok(LogIndex(1))));
 }
 
@@ -221,34 +223,34 @@ fn an_answer_serves_only_the_reads_of_its_request() {
 #[test]
 fn a_leader_handles_reads_of_followers_like_its_own() {
     let mut node = Peer::member_of(&voters(1..=5), &[1]).elected();
-    let ask = ReadIndex { term: Term(2), request: 7, proof: ReadProof::Quorum };
-    node.receives(2, Message::ReadIndex(ask));
+    let read_request = ReadIndex { term: Term(2), request: 7, proof: ReadProof::Quorum };
+    node.receives(2, Message::ReadIndex(read_request));
     assert_eq!(node.sent_to(2), [], "no entry of the term is committed yet");
     [3, 4].into_iter().for_each(|peer| node.receives(peer, matched(2, 2)));
-    [3, 4].into_iter().for_each(|peer| node.receives(peer, heartbeat_answer(2, 1)));
-    assert!(node.sent_to(2).contains(&answer(2, &ask, Some(2))));
-    let late = ReadIndex { request: 8, ..ask };
+    [3, 4].into_iter().for_each(|peer| node.receives(peer, heartbeat_response(2, 1)));
+    assert!(node.sent_to(2).contains(&read_index_response(2, &read_request, Some(2))));
+    let late = ReadIndex { request: 8, ..read_request };
     node.receives(2, Message::ReadIndex(late));
     node.receives(3, heartbeat(3, 0));
-    assert!(node.sent_to(2).contains(&answer(3, &late, None)), "the answer has the new term");
+    assert!(node.sent_to(2).contains(&read_index_response(3, &late, None)), "the answer has the new term");
     node.receives(2, Message::ReadIndex(late));
-    assert_eq!(node.sent_to(2), [answer(3, &late, None)]);
+    assert_eq!(node.sent_to(2), [read_index_response(3, &late, None)]);
 }
 
 /// Followers serve reads with a read index from their leader, before and after a leadership transfer.
 #[test]
 fn followers_serve_reads_before_and_after_a_transfer() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     for leader in [2, 3] {
         let read = net.node(leader).is_asked_to_read();
         net.deliver();
         assert!(matches!(net.node(leader).outcome(read), Some(Ok(_))));
         let previous = net.node(2).leader().expect("the cluster has a leader");
-        let now_leads = net.node(previous).transfers_to(Some(leader));
-        assert_eq!(now_leads, Ok(id(leader)));
+        let target = net.node(previous).transfers_to(Some(leader));
+        assert_eq!(target, Ok(id(leader)));
         net.deliver();
-        assert!(!net.node(previous).sent_to(leader).iter().any(is_order));
+        assert!(!net.node(previous).sent_to(leader).iter().any(is_timeout_now));
     }
 }
 
@@ -257,7 +259,7 @@ fn followers_serve_reads_before_and_after_a_transfer() {
 /// After a leadership transfer, the new leader gets its own lease.
 #[test]
 fn a_leader_elected_by_a_transfer_has_a_lease() {
-    let mut net = Network::with_options(&leased(), &[&[1], &[1], &[1]]);
+    let mut net = Network::with_options(&lease_options(), &[&[1], &[1], &[1]]);
     net.elect(1);
     net.heartbeats(1, 2);
     net.node(1).transfers_to(Some(2)).unwrap();
@@ -268,24 +270,24 @@ fn a_leader_elected_by_a_transfer_has_a_lease() {
     assert_eq!(net.node(2).outcome(read), Some(Ok(LogIndex(3))), "the lease serves the read at once");
 }
 
-fn leased() -> Options {
-    Options { lease: Some(Lease { max_drift_permille: DRIFT }), ..options() }
+fn lease_options() -> Options {
+    Options { lease: Some(Lease { max_drift_permille: DRIFT_PERMILLE }), ..options() }
 }
 
 /// A lease must not rely on the answer of a node that has not yet stored the leader's term. Such a node could
 /// crash, forget the term, and then campaign because of a delayed TimeoutNow from an earlier leader. Two
 /// leaders could then serve different data.
 #[test]
-fn an_order_of_an_earlier_term_cannot_make_a_lease_stale() {
-    let mut net = Network::with_options(&leased(), &[&[1], &[1], &[1]]);
+fn a_timeout_now_from_an_earlier_term_cannot_cause_a_stale_lease_read() {
+    let mut net = Network::with_options(&lease_options(), &[&[1], &[1], &[1]]);
     net.elect(1);
     net.heartbeats(1, 2);
     net.node(1).transfers_to(Some(3)).unwrap();
-    net.converse(1, 2);
+    net.deliver_between(1, 2);
     net.deliver_one();
     net.deliver_one();
     let late = net.node(1).sent_to(3);
-    assert!(late.iter().any(is_order));
+    assert!(late.iter().any(is_timeout_now));
     net.isolate(1);
     while net.node(1).role() == RoleName::Leader {
         net.heartbeats(1, 1);
@@ -319,7 +321,7 @@ fn an_order_of_an_earlier_term_cannot_make_a_lease_stale() {
 }
 
 /// Delivers the answer of node `from` to a heartbeat that the leader sent at `sent_at`.
-fn answers(node: &mut Peer, from: u64, sent_at: Time) {
+fn ack_heartbeat(node: &mut Peer, from: u64, sent_at: Time) {
     let (term, clock) = (Term(2), node.now);
     let response = HeartbeatResponse {
         term,
@@ -345,15 +347,15 @@ fn a_lease_in_a_joint_configuration_ends_with_the_first_of_its_two_majorities() 
     });
     node.changes_members(&changes).unwrap();
     let began = node.now;
-    answers(&mut node, 2, began);
+    ack_heartbeat(&mut node, 2, began);
     let only_old = node.is_asked_to_read_by(ReadProof::Lease);
     assert_eq!(node.outcome(only_old), None);
     node.time_passes(HEARTBEAT);
     let later = node.now;
-    answers(&mut node, 4, later);
+    ack_heartbeat(&mut node, 4, later);
     let both = node.is_asked_to_read_by(ReadProof::Lease);
     assert_eq!(node.outcome(both), Some(Ok(LogIndex(2))));
-    let lease = ELECTION_TIMEOUT * (1000 - DRIFT) / 1000;
+    let lease = ELECTION_TIMEOUT * (1000 - DRIFT_PERMILLE) / 1000;
     node.time_passes(lease - HEARTBEAT);
     assert_eq!(node.now, began + lease);
     let ended = node.is_asked_to_read_by(ReadProof::Lease);
@@ -366,10 +368,10 @@ fn a_lease_does_not_rely_on_removed_voters() {
     let mut node = leader_with_lease();
     node.changes_members(&[MemberChange::Remove(id(2))]).unwrap();
     let now = node.now;
-    answers(&mut node, 2, now);
+    ack_heartbeat(&mut node, 2, now);
     let read = node.is_asked_to_read_by(ReadProof::Lease);
     assert_eq!(node.outcome(read), None, "node 2 is no longer a voter");
-    answers(&mut node, 3, now);
+    ack_heartbeat(&mut node, 3, now);
     let read = node.is_asked_to_read_by(ReadProof::Lease);
     assert!(matches!(node.outcome(read), Some(Ok(_))));
 }
@@ -378,7 +380,7 @@ fn a_lease_does_not_rely_on_removed_voters() {
 /// timeout, so no other node can win before the lease ends.
 #[test]
 fn a_lease_stays_valid_when_a_voter_restarts() {
-    let lease = Some(Lease { max_drift_permille: DRIFT });
+    let lease = Some(Lease { max_drift_permille: DRIFT_PERMILLE });
     let mut net = Network::with_options(&Options { lease, ..options() }, &[&[1][..]; 3]);
     net.elect(1);
     net.heartbeats(1, 1);
@@ -403,12 +405,12 @@ fn a_follower_can_read_with_the_lease_of_its_leader() {
     // A voter would form a quorum with the leader, and need no lease.
     node.changes_members(&[put(3, MemberRole::Learner)]).unwrap();
     node.sent();
-    hears_from_2(&mut node);
-    let ask = ReadIndex { term: Term(2), request: 7, proof: ReadProof::Lease };
-    node.receives(3, Message::ReadIndex(ask));
-    assert_eq!(node.sent(), [(3, answer(2, &ask, Some(2)))]);
+    heartbeat_round(&mut node);
+    let read_request = ReadIndex { term: Term(2), request: 7, proof: ReadProof::Lease };
+    node.receives(3, Message::ReadIndex(read_request));
+    assert_eq!(node.sent(), [(3, read_index_response(2, &read_request, Some(2)))]);
     node.time_passes(ELECTION_TIMEOUT);
-    node.receives(3, Message::ReadIndex(ReadIndex { request: 8, ..ask }));
+    node.receives(3, Message::ReadIndex(ReadIndex { request: 8, ..read_request }));
     assert!(!node.sent().iter().any(|(_, message)| matches!(message, Message::ReadIndexResponse(_))));
 }
 
@@ -419,9 +421,9 @@ fn a_late_answer_gives_a_short_lease() {
     let mut node = leader_with_lease();
     node.heartbeats();
     let sent_at = node.now;
-    let lease = ELECTION_TIMEOUT * (1000 - DRIFT) / 1000;
+    let lease = ELECTION_TIMEOUT * (1000 - DRIFT_PERMILLE) / 1000;
     node.time_passes(lease - Duration::from_nanos(1));
-    answers(&mut node, 2, sent_at);
+    ack_heartbeat(&mut node, 2, sent_at);
     let read = node.is_asked_to_read_by(ReadProof::Lease);
     assert_eq!(node.outcome(read), Some(Ok(LogIndex(2))));
     node.time_passes(Duration::from_nanos(1));
@@ -433,7 +435,7 @@ fn a_late_answer_gives_a_short_lease() {
 /// leads, even after a restart. Until then, the old leader may still serve reads under its lease.
 #[test]
 fn the_last_voter_waits_for_the_lease_of_the_old_leader_after_a_restart() {
-    let lease = Some(Lease { max_drift_permille: DRIFT });
+    let lease = Some(Lease { max_drift_permille: DRIFT_PERMILLE });
     let mut net = Network::with_options(&Options { lease, ..options() }, &[&[1], &[1]]);
     net.elect(2);
     net.heartbeats(2, 2);
@@ -443,7 +445,7 @@ fn the_last_voter_waits_for_the_lease_of_the_old_leader_after_a_restart() {
     assert_eq!(net.node(1).voters(), [1]);
     net.time_passes(Duration::from_millis(10));
     net.node(1).restarts();
-    net.node(1).timer_looks();
+    net.node(1).ticks();
     assert_eq!(net.node(1).role(), RoleName::Follower);
     let read = net.node(2).is_asked_to_read_by(ReadProof::Lease);
     assert!(matches!(net.node(2).outcome(read), Some(Ok(_))));
@@ -462,7 +464,7 @@ fn a_node_extends_no_lease_before_its_first_term_is_durable() {
     let cluster_id = Some(voters(1..=3).cluster_id());
     let hard_state = Some(HardState { cluster_id, ..HardState::default() });
     disk.log.apply(&Write { hard_state, ..Write::default() });
-    let lease = Some(Lease { max_drift_permille: DRIFT });
+    let lease = Some(Lease { max_drift_permille: DRIFT_PERMILLE });
     let mut node = Peer::start(3, Options { lease, ..options() }, disk);
     node.disk_stalls();
     let sent_at = node.now;
@@ -470,7 +472,7 @@ fn a_node_extends_no_lease_before_its_first_term_is_durable() {
         Message::Heartbeat(Heartbeat { term: Term(2), leader_commit: LogIndex(2), read_seq: 0, sent_at });
     let promised_at = |messages: Vec<Message>| {
         messages.into_iter().find_map(|message| match message {
-            Message::HeartbeatResponse(answer) => Some(answer.sent_at),
+            Message::HeartbeatResponse(response) => Some(response.sent_at),
             _ => None,
         })
     };

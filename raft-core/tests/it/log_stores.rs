@@ -103,112 +103,112 @@ fn the_simulated_log_passes_the_suite() {
 }
 
 #[track_caller]
-fn rejected(bug: Bug, sentence: LogSentence) {
+fn assert_rejected(bug: Bug, violated_rule: LogSentence) {
     let failure = check_log_store(|| BrokenHarness::new(bug)).unwrap_err();
-    assert_eq!(failure.sentence, sentence, "{failure}");
+    assert_eq!(failure.sentence, violated_rule, "{failure}");
 }
 
 #[test]
 fn a_store_that_reports_durable_too_early_is_rejected() {
-    rejected(Bug::ReportsTooEarly, LogSentence::Durable);
+    assert_rejected(Bug::ReportsTooEarly, LogSentence::Durable);
 }
 
 #[test]
 fn a_store_that_reports_out_of_order_is_rejected() {
-    rejected(Bug::ReportsOutOfOrder, LogSentence::Cumulative);
+    assert_rejected(Bug::ReportsOutOfOrder, LogSentence::Cumulative);
 }
 
 #[test]
 fn a_store_that_never_reports_the_last_write_is_rejected() {
-    rejected(Bug::ForgetsToReport, LogSentence::Cumulative);
+    assert_rejected(Bug::ForgetsToReport, LogSentence::Cumulative);
 }
 
 #[test]
 fn a_store_that_ignores_a_truncation_is_rejected() {
-    rejected(Bug::IgnoresTruncation, LogSentence::Recovered);
+    assert_rejected(Bug::IgnoresTruncation, LogSentence::Recovered);
 }
 
 #[test]
 fn a_store_that_ignores_a_reset_is_rejected() {
-    rejected(Bug::IgnoresReset, LogSentence::Compacted);
+    assert_rejected(Bug::IgnoresReset, LogSentence::Compacted);
 }
 
 #[test]
 fn a_store_that_recovers_an_old_vote_is_rejected() {
-    rejected(Bug::RecoversOldVote, LogSentence::Recovered);
+    assert_rejected(Bug::RecoversOldVote, LogSentence::Recovered);
 }
 
 #[test]
 fn a_store_that_loses_the_last_vote_in_a_crash_is_rejected() {
-    rejected(Bug::LosesVoteInCrash, LogSentence::Durable);
+    assert_rejected(Bug::LosesVoteInCrash, LogSentence::Durable);
 }
 
 #[test]
 fn a_store_that_writes_entries_before_their_vote_is_rejected() {
-    rejected(Bug::WritesEntriesBeforeVote, LogSentence::HardStateFirst);
+    assert_rejected(Bug::WritesEntriesBeforeVote, LogSentence::HardStateFirst);
 }
 
 #[test]
 fn a_store_that_keeps_a_write_but_loses_an_earlier_one_is_rejected() {
-    rejected(Bug::SkipsAWriteInCrash, LogSentence::Prefix);
+    assert_rejected(Bug::SkipsAWriteInCrash, LogSentence::Prefix);
 }
 
 #[test]
 fn a_store_that_continues_after_a_failed_sync_is_rejected() {
-    rejected(Bug::GoesOnAfterFailure, LogSentence::Poisoned);
+    assert_rejected(Bug::ContinuesAfterFailure, LogSentence::Poisoned);
 }
 
 #[test]
 fn a_store_that_reads_more_than_the_requested_range_is_rejected() {
-    rejected(Bug::ReadsTooMuch, LogSentence::Reads);
+    assert_rejected(Bug::ReadsTooMuch, LogSentence::Reads);
 }
 
 #[test]
 fn a_store_that_ignores_the_byte_limit_is_rejected() {
-    rejected(Bug::IgnoresMaxBytes, LogSentence::MaxBytes);
+    assert_rejected(Bug::IgnoresMaxBytes, LogSentence::MaxBytes);
 }
 
 #[test]
-fn a_store_that_serves_damaged_payloads_is_rejected() {
-    rejected(Bug::IgnoresChecksums, LogSentence::Verified);
+fn a_store_that_serves_corrupt_payloads_is_rejected() {
+    assert_rejected(Bug::IgnoresChecksums, LogSentence::Verified);
 }
 
 #[test]
 fn a_store_that_compacts_one_entry_too_many_is_rejected() {
-    rejected(Bug::CompactsTooMuch, LogSentence::Compaction);
+    assert_rejected(Bug::CompactsTooMuch, LogSentence::Compaction);
 }
 
 #[test]
 fn a_store_that_keeps_a_log_without_the_end_of_the_newest_snapshot_is_rejected() {
-    rejected(Bug::IgnoresSnapshot, LogSentence::Recovered);
+    assert_rejected(Bug::IgnoresSnapshot, LogSentence::Recovered);
 }
 
 #[test]
 fn a_store_that_reports_a_repair_without_doing_it_is_rejected() {
-    rejected(Bug::IgnoresFills, LogSentence::Fills);
+    assert_rejected(Bug::IgnoresRepairs, LogSentence::Fills);
 }
 
 #[test]
-fn a_store_that_does_not_open_after_damage_is_rejected() {
-    rejected(Bug::RefusesDamage, LogSentence::Damage);
+fn a_store_that_does_not_open_after_corruption_is_rejected() {
+    assert_rejected(Bug::FailsToOpenIfCorrupt, LogSentence::Damage);
 }
 
 #[test]
-fn a_store_that_forgets_a_fill_at_a_restart_is_rejected() {
-    rejected(Bug::ForgetsFills, LogSentence::Recovered);
+fn a_store_that_forgets_a_repair_on_restart_is_rejected() {
+    assert_rejected(Bug::ForgetsRepairs, LogSentence::Recovered);
 }
 
 #[test]
 fn a_store_that_does_not_report_a_full_disk_is_rejected() {
-    rejected(Bug::HidesFullDisk, LogSentence::Full);
+    assert_rejected(Bug::HidesFullDisk, LogSentence::Full);
 }
 
 #[test]
 fn a_store_that_fails_on_a_full_disk_is_rejected() {
-    rejected(Bug::FailsOnFullDisk, LogSentence::Full);
+    assert_rejected(Bug::FailsOnFullDisk, LogSentence::Full);
 }
 
 #[test]
-fn a_store_that_loses_the_writes_that_wait_for_room_is_rejected() {
-    rejected(Bug::ForgetsWaitingWrites, LogSentence::Cumulative);
+fn a_store_that_loses_writes_waiting_for_free_space_is_rejected() {
+    assert_rejected(Bug::ForgetsWaitingWrites, LogSentence::Cumulative);
 }

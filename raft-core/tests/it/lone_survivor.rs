@@ -6,7 +6,7 @@ use raft_core::{ClusterId, RoleName};
 use crate::support::{Disk, Peer, entry, id, options, voters};
 
 /// The disk of node 1 after [`recover_alone`] has recovered it. `terms` has the terms of the old log entries.
-fn recovered(terms: &[u64]) -> Disk {
+fn recovered_disk(terms: &[u64]) -> Disk {
     let Disk { mut log, snapshot } = Disk::with_log(&voters(1..=3), terms);
     let recovery = recover_alone(id(1), &log.recovered(), &snapshot, ClusterId(99)).unwrap();
     log.apply(&recovery.write);
@@ -15,7 +15,7 @@ fn recovered(terms: &[u64]) -> Disk {
 
 #[test]
 fn the_survivor_leads_alone_and_commits_its_whole_log() {
-    let mut node = Peer::start(1, options(), recovered(&[1, 1, 2]));
+    let mut node = Peer::start(1, options(), recovered_disk(&[1, 1, 2]));
     assert_eq!(node.raft.hard_state().cluster_id, Some(ClusterId(99)));
     node.times_out();
     assert_eq!((node.role(), node.voters()), (RoleName::Leader, vec![1]));

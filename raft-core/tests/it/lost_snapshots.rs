@@ -5,7 +5,7 @@ use raft_core::message::AppendOutcome;
 use raft_core::{Effect, Input, LogIndex, Message, Options, RoleName};
 
 use crate::support::{
-    DriverNode, ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, Settings, append_answer, conflict, entry, id,
+    DriverNode, ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, Settings, append_response, conflict, entry, id,
     matched, offer, options,
 };
 
@@ -79,12 +79,12 @@ fn a_leader_asks_for_a_new_snapshot_while_it_offers_one_that_is_too_old() {
     node.takes_snapshot();
     node.proposes("a").unwrap();
     node.receives(2, matched(2, 3));
-    node.takes(Input::Unreachable(id(3)));
+    node.step_without_effects(Input::Unreachable(id(3)));
     node.time_passes(HEARTBEAT);
     node.heartbeats();
     node.receives(3, conflict(2, 2, entry(1, 1)));
     assert_eq!(node.progress(3).state, "snapshot");
-    node.receives(3, append_answer(2, AppendOutcome::SnapshotLost { base: entry(2, 3) }));
+    node.receives(3, append_response(2, AppendOutcome::SnapshotLost { base: entry(2, 3) }));
     let is_request = |effect: &Effect| matches!(effect, Effect::CreateSnapshot { through: LogIndex(3) });
     assert!(node.effects().iter().any(is_request));
 }
@@ -93,7 +93,7 @@ fn a_leader_asks_for_a_new_snapshot_while_it_offers_one_that_is_too_old() {
 /// has restarted. Until the repair, the leader can commit nothing, and does not know which entries are
 /// committed.
 #[test]
-fn the_repair_needs_no_quorum_without_the_damaged_node() {
+fn a_node_is_repaired_even_if_the_quorum_depends_on_it() {
     let mut cluster = with_snapshots_on_3();
     cluster.isolate(2);
     lose_snapshots(&mut cluster);
@@ -161,12 +161,12 @@ fn the_state_is_not_readable_until_the_new_snapshot_is_loaded() {
 fn a_snapshot_that_ends_before_the_log_is_refused() {
     let mut node = Peer::with_log(&[1, 1, 1, 1, 1]);
     let base = entry(1, 4);
-    let [too_old, enough] = [entry(1, 3), base].map(|last| offer(2, node.snapshot_of(last)));
+    let [too_old, recent_enough] = [entry(1, 3), base].map(|last| offer(2, node.snapshot_meta_at(last)));
     node.disk.log.compact(base.index);
     node.restarts();
-    assert!(!node.accepts(2, &too_old));
+    assert!(!node.accepts_snapshot(2, &too_old));
     let is_report = |message: &Message| matches!(message, Message::AppendEntriesResponse(response) if response.outcome == AppendOutcome::SnapshotLost { base });
     assert!(node.sent_to(2).iter().any(is_report));
-    node.installs(2, &enough);
+    node.installs_snapshot(2, &recent_enough);
     assert_eq!((node.last(), node.raft.status().first_hole), (entry(1, 5), None));
 }

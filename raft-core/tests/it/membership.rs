@@ -14,7 +14,7 @@ fn refused(error: ChangeError) -> Result<raft_core::EntryId, ProposeError> {
 /// overlaps each majority of the new ones.
 #[test]
 fn one_member_is_added_in_one_step() {
-    let mut net = Network::founded(3, 4);
+    let mut net = Network::bootstrapped(3, 4);
     assert_eq!(net.node(1).changes_members(&[put(4, Voter)]), Ok(entry(2, 3)));
     assert_eq!(net.node(1).voters(), [1, 2, 3, 4], "the new configuration is in effect at once");
     net.deliver();
@@ -28,7 +28,7 @@ fn one_member_is_added_in_one_step() {
 /// new configuration.
 #[test]
 fn several_members_change_through_a_joint_configuration() {
-    let mut net = Network::founded(3, 5);
+    let mut net = Network::bootstrapped(3, 5);
     let changes = [put(4, Voter), put(5, Voter), remove(2), remove(3)];
     net.node(1).changes_members(&changes).unwrap();
     assert!(net.node(1).raft.configuration().unwrap().is_joint());
@@ -54,8 +54,8 @@ fn several_members_change_through_a_joint_configuration() {
 /// membership changes until it has committed an entry of its own term. The leader also refuses a change while
 /// another change is in progress.
 #[test]
-fn a_change_waits_for_the_term_and_for_the_change_before_it() {
-    let mut net = Network::founded(3, 5);
+fn a_change_is_refused_before_the_first_commit_of_the_term_or_during_another_change() {
+    let mut net = Network::bootstrapped(3, 5);
     net.node(1).changes_members(&[put(4, Voter)]).unwrap();
     let index = raft_core::LogIndex(3);
     assert_eq!(net.node(1).changes_members(&[put(5, Voter)]), refused(ChangeError::InProgress { index }));
@@ -69,8 +69,8 @@ fn a_change_waits_for_the_term_and_for_the_change_before_it() {
 /// change its log.
 #[test]
 fn invalid_changes_are_refused() {
-    let mut net = Network::founded(3, 3);
-    let namesake = Member { name: "n1".to_owned(), ..member(4, Voter) };
+    let mut net = Network::bootstrapped(3, 3);
+    let duplicate_name = Member { name: "n1".to_owned(), ..member(4, Voter) };
     let cases = [
         (vec![put(2, Voter)], ChangeError::Unchanged),
         (vec![remove(9)], ChangeError::UnknownMember { id: id(9) }),
@@ -78,15 +78,15 @@ fn invalid_changes_are_refused() {
         (vec![put(4, MemberRole::Incoming)], ChangeError::Role { id: id(4), role: MemberRole::Incoming }),
         (vec![put(2, Promotable)], ChangeError::Role { id: id(2), role: Promotable }),
         (vec![remove(1), remove(2), remove(3)], ChangeError::NoVoter),
-        (vec![MemberChange::Put(namesake)], ChangeError::BadText { id: id(1) }),
+        (vec![MemberChange::Put(duplicate_name)], ChangeError::BadText { id: id(1) }),
     ];
     for (changes, error) in cases {
-        let answer = net.node(1).changes_members(&changes);
+        let result = net.node(1).changes_members(&changes);
         match error {
             ChangeError::BadText { .. } => {
-                assert!(matches!(answer, Err(ProposeError::Change(ChangeError::BadText { .. }))));
+                assert!(matches!(result, Err(ProposeError::Change(ChangeError::BadText { .. }))));
             }
-            _ => assert_eq!(answer, refused(error), "{changes:?}"),
+            _ => assert_eq!(result, refused(error), "{changes:?}"),
         }
     }
     let leader = net.node(1).raft.leader_id();
@@ -97,7 +97,7 @@ fn invalid_changes_are_refused() {
 /// A change that exceeds the maximum number of members is refused. The error contains the limit.
 #[test]
 fn a_change_that_makes_too_many_members_is_refused() {
-    let mut net = Network::founded(3, 3);
+    let mut net = Network::bootstrapped(3, 3);
     let limit = Configuration::MAX_MEMBERS;
     let joining = |count: usize| (10..).take(count).map(|number| put(number, Learner)).collect::<Vec<_>>();
     let too_many = |found| refused(ChangeError::TooManyMembers { found, limit });
@@ -114,9 +114,9 @@ fn a_change_whose_configuration_is_too_long_for_an_entry_is_refused() {
     let mut node = Peer::with_log(&[1]).with_options(small).elected();
     node.receives(2, matched(2, 2));
     let long_address = Member { peer_address: "a".repeat(101), ..member(4, Learner) };
-    let answer = node.changes_members(&[MemberChange::Put(long_address)]);
-    let Err(ProposeError::Change(ChangeError::TooLarge { found, limit: 100 })) = answer else {
-        panic!("{answer:?}")
+    let result = node.changes_members(&[MemberChange::Put(long_address)]);
+    let Err(ProposeError::Change(ChangeError::TooLarge { found, limit: 100 })) = result else {
+        panic!("{result:?}")
     };
     assert_eq!(found, 7 + 4 * 21 + 101);
     assert_eq!((node.last(), node.voters()), (entry(2, 2), vec![1, 2, 3]));
@@ -127,7 +127,7 @@ fn a_change_whose_configuration_is_too_long_for_an_entry_is_refused() {
 /// nearly caught up. Other learners stay learners.
 #[test]
 fn a_promotable_learner_becomes_a_voter_when_it_has_caught_up() {
-    let mut net = Network::founded(3, 5);
+    let mut net = Network::bootstrapped(3, 5);
     for _ in 0..20 {
         net.node(1).proposes("x").unwrap();
     }
@@ -146,7 +146,7 @@ fn a_promotable_learner_becomes_a_voter_when_it_has_caught_up() {
 /// steps down.
 #[test]
 fn a_leader_that_is_removed_transfers_leadership_and_steps_down() {
-    let mut net = Network::founded(3, 3);
+    let mut net = Network::bootstrapped(3, 3);
     net.node(1).changes_members(&[remove(1)]).unwrap();
     assert_eq!(net.node(1).role(), RoleName::Leader);
     net.isolate(3);
@@ -171,7 +171,7 @@ fn a_leader_that_is_removed_transfers_leadership_and_steps_down() {
 /// leader. A learner does not campaign, so it cannot find the next leader itself.
 #[test]
 fn a_learner_with_a_silent_leader_names_no_leader() {
-    let mut net = Network::founded(3, 4);
+    let mut net = Network::bootstrapped(3, 4);
     net.node(1).changes_members(&[put(4, Learner)]).unwrap();
     net.heartbeats(1, 2);
     assert_eq!(net.node(4).leader(), Some(1));

@@ -10,8 +10,8 @@ use raft_core::{Input, LogIndex, ProposeError, RoleName, Term, TransferError};
 
 use crate::support::{
     Disk, ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, append, append_blocks, configuration_block, entry,
-    forced_request_vote, heartbeat_answer, id, is_order, matched, member, members, offer, options,
-    pre_vote_answer, put, remove, timeout_now, vote, voters,
+    forced_request_vote, heartbeat_response, id, is_timeout_now, matched, member, members, offer, options,
+    pre_vote_response, put, remove, timeout_now, vote, voters,
 };
 
 /// Node 1 as the leader of nodes 1, 2 and 3. The leader has appended a joint configuration that replaces
@@ -26,9 +26,9 @@ fn leader_in_a_joint_configuration() -> Peer {
 
 // The following tests check changes that fail.
 
-/// Like [`Network::founded`], but all nodes know which entries are committed.
-fn cluster(founders: u64, count: u64) -> Network {
-    let mut net = Network::founded(founders, count);
+/// Like [`Network::bootstrapped`], but all nodes know which entries are committed.
+fn cluster(initial_members: u64, count: u64) -> Network {
+    let mut net = Network::bootstrapped(initial_members, count);
     net.heartbeats(1, 1);
     net
 }
@@ -158,7 +158,7 @@ fn the_next_leader_completes_a_joint_change() {
         if committed {
             // Node 1 commits the joint configuration. The entry that ends the joint configuration is not
             // delivered.
-            net.converse(1, 4);
+            net.deliver_between(1, 4);
             net.deliver_from(2, 1);
         }
         net.lose_messages();
@@ -201,7 +201,7 @@ fn one_majority_of_a_joint_configuration_elects_no_leader() {
         let mut node = Peer::member_of(&joint, &[1]);
         node.times_out();
         for &voter in &granting {
-            node.receives(voter, pre_vote_answer(2, true));
+            node.receives(voter, pre_vote_response(2, true));
         }
         let expected = if wins { RoleName::Candidate } else { RoleName::PreCandidate };
         assert_eq!(node.role(), expected, "{granting:?}");
@@ -257,11 +257,11 @@ fn a_leader_that_is_removed_by_a_joint_change_leads_until_the_commit() {
 fn a_read_in_a_joint_configuration_needs_both_majorities() {
     let mut node = leader_in_a_joint_configuration();
     let read = node.is_asked_to_read();
-    let round = |node: &mut Peer, from| node.receives(from, heartbeat_answer(2, 1));
-    round(&mut node, 4);
-    round(&mut node, 5);
+    let ack_heartbeat = |node: &mut Peer, from| node.receives(from, heartbeat_response(2, 1));
+    ack_heartbeat(&mut node, 4);
+    ack_heartbeat(&mut node, 5);
     assert_eq!(node.outcome(read), None, "only the new majority has answered");
-    round(&mut node, 2);
+    ack_heartbeat(&mut node, 2);
     assert_eq!(node.outcome(read), Some(Ok(LogIndex(2))));
 }
 
@@ -274,7 +274,7 @@ fn a_change_to_fewer_voters_can_complete_a_waiting_read() {
     node.receives(2, matched(2, 2));
     node.receives(3, matched(2, 2));
     let read = node.is_asked_to_read();
-    node.receives(2, heartbeat_answer(2, 1));
+    node.receives(2, heartbeat_response(2, 1));
     assert_eq!(node.outcome(read), None, "two of four are no majority");
     node.changes_members(&[remove(4)]).unwrap();
     assert_eq!(node.outcome(read), Some(Ok(LogIndex(2))), "two of three are a majority");
@@ -300,7 +300,7 @@ fn a_snapshot_can_contain_a_joint_configuration() {
     assert!(meta.configuration.as_ref().unwrap().is_joint());
     let mut other = Peer::start(5, options(), Disk::blank());
     other.step(Input::Greeted(voters(1..=3).cluster_id()));
-    other.installs(1, &offer(2, meta));
+    other.installs_snapshot(1, &offer(2, meta));
     assert_eq!(other.voters(), [1, 2, 3, 4, 5]);
     assert!(other.raft.configuration().unwrap().is_joint());
     other.restarts();
@@ -384,9 +384,9 @@ fn a_replacement_can_have_the_name_of_the_node_that_it_replaces() {
     net.heartbeats(1, 5);
     assert_eq!((net.node(1).voters(), net.node(4).voters()), (vec![1, 2, 4], vec![1, 2, 4]));
     assert_eq!(net.node(4).log(), net.node(1).log());
-    let namesake = Member { name: "n3".to_owned(), ..member(5, Voter) };
-    let taken = net.node(1).changes_members(&[MemberChange::Put(namesake)]);
-    assert!(matches!(taken, Err(ProposeError::Change(ChangeError::BadText { .. }))), "{taken:?}");
+    let duplicate_name = Member { name: "n3".to_owned(), ..member(5, Voter) };
+    let result = net.node(1).changes_members(&[MemberChange::Put(duplicate_name)]);
+    assert!(matches!(result, Err(ProposeError::Change(ChangeError::BadText { .. }))), "{result:?}");
 }
 
 /// Regression test for etcd#10166: if a member is removed and added again, the leader forgets which entries
@@ -450,7 +450,7 @@ fn a_snapshot_replaces_an_uncommitted_configuration() {
         configuration_index: LogIndex(1),
         configuration: Some(Arc::new(voters(1..=3))),
     };
-    node.installs(3, &offer(4, meta));
+    node.installs_snapshot(3, &offer(4, meta));
     assert_eq!((node.voters(), node.log()), (vec![1, 2, 3], vec![]));
 }
 
@@ -464,17 +464,17 @@ fn a_new_voter_becomes_leader_only_after_it_knows_of_its_promotion() {
     node.receives(2, matched(2, 2));
     node.changes_members(&[put(4, Voter)]).unwrap();
     assert_eq!(node.transfers_to(Some(4)), Ok(id(4)));
-    node.receives(4, heartbeat_answer(2, 0));
+    node.receives(4, heartbeat_response(2, 0));
     node.receives(4, matched(2, 2));
-    assert!(!node.sent_to(4).iter().any(is_order));
+    assert!(!node.sent_to(4).iter().any(is_timeout_now));
     node.receives(4, matched(2, 3));
-    assert!(node.sent_to(4).iter().any(is_order));
+    assert!(node.sent_to(4).iter().any(is_timeout_now));
 }
 
 /// Regression test for raft-rs#164 and consul#7031: a leader refuses to transfer leadership to a node that is
 /// being removed, or demoted to a learner.
 #[test]
-fn a_node_that_is_about_to_lose_its_vote_is_no_successor() {
+fn leadership_is_not_transferred_to_an_outgoing_voter() {
     let mut node = Peer::member_of(&voters(1..=4), &[1]).elected();
     for voter in [2, 3] {
         node.receives(voter, matched(2, 2));
@@ -490,12 +490,12 @@ fn a_node_that_is_about_to_lose_its_vote_is_no_successor() {
 /// newest configuration in its log, even if that configuration is not committed.
 #[test]
 fn a_successor_requests_votes_from_the_newest_configuration() {
-    let mut node = Peer::with_log(&[1]).following_2_in(2);
+    let mut node = Peer::with_log(&[1]).following_2_in_term(2);
     let grown = configuration_block(entry(2, 2), &voters(1..=5));
     node.receives(2, append_blocks(2, entry(1, 1), vec![grown], 0));
     node.sent();
     node.receives(2, timeout_now(2));
-    let asked: Vec<u64> = node
+    let recipients: Vec<u64> = node
         .sent()
         .into_iter()
         .map(|(to, message)| {
@@ -503,7 +503,7 @@ fn a_successor_requests_votes_from_the_newest_configuration() {
             to
         })
         .collect();
-    assert_eq!(asked, [2, 3, 4, 5]);
+    assert_eq!(recipients, [2, 3, 4, 5]);
     node.receives(2, vote(3, true));
     assert_eq!(node.role(), RoleName::Candidate, "two votes of five are no majority");
 }

@@ -13,8 +13,8 @@ use raft_core::{Effect, Input, LogIndex, Message, ReadError, ReadProof, RoleName
 
 use crate::support::{
     Disk, ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, append, entry, forced_request_vote, heartbeat,
-    heartbeat_answer, id, matched, members, options, pre_vote, pre_vote_answer, request_vote, timeout_now,
-    vote, voters,
+    heartbeat_response, id, matched, members, options, pre_vote, pre_vote_response, request_vote,
+    timeout_now, vote, voters,
 };
 
 // The following tests check pre-votes, §9.6.
@@ -27,8 +27,8 @@ fn a_pre_candidate_keeps_its_term_and_requests_pre_votes_for_the_next_one() {
     node.effects();
     node.times_out();
     assert_eq!((node.role(), node.term(), node.voted_for()), (RoleName::PreCandidate, 3, None));
-    let question = pre_vote(4, entry(3, 3));
-    assert_eq!(node.sent(), [(2, question.clone()), (3, question)]);
+    let request = pre_vote(4, entry(3, 3));
+    assert_eq!(node.sent(), [(2, request.clone()), (3, request)]);
     assert!(!node.effects().iter().any(|effect| matches!(effect, Effect::Write(_))));
 }
 
@@ -39,18 +39,14 @@ fn a_pre_candidate_campaigns_once_a_majority_would_vote_for_it() {
     let mut node = Peer::member_of(&voters(1..=5), &[1]);
     node.times_out();
     for (voter, granted) in [(2, false), (3, true), (3, true), (4, false), (5, false)] {
-        node.receives(voter, pre_vote_answer(if granted { 2 } else { 1 }, granted));
+        node.receives(voter, pre_vote_response(if granted { 2 } else { 1 }, granted));
         assert_eq!((node.role(), node.term()), (RoleName::PreCandidate, 1));
     }
     node.sent();
     node.timer_fires();
-    let question = pre_vote(2, entry(1, 1));
-    assert_eq!(
-        node.sent(),
-        [2, 4, 5].map(|voter| (voter, question.clone())),
-        "node 3 has granted it already"
-    );
-    node.receives(5, pre_vote_answer(2, true));
+    let request = pre_vote(2, entry(1, 1));
+    assert_eq!(node.sent(), [2, 4, 5].map(|voter| (voter, request.clone())), "node 3 has granted it already");
+    node.receives(5, pre_vote_response(2, true));
     assert_eq!((node.role(), node.term()), (RoleName::Candidate, 2));
 }
 
@@ -60,9 +56,9 @@ fn a_pre_candidate_campaigns_once_a_majority_would_vote_for_it() {
 fn granting_a_pre_vote_changes_nothing() {
     let mut node = Peer::with_log(&[1]).in_term(3);
     let (deadline, hard_state) = (node.raft.next_deadline(), node.raft.hard_state());
-    for asker in [2, 3] {
-        node.receives(asker, pre_vote(9, entry(1, 1)));
-        assert_eq!(node.sent(), [(asker, pre_vote_answer(9, true))]);
+    for candidate in [2, 3] {
+        node.receives(candidate, pre_vote(9, entry(1, 1)));
+        assert_eq!(node.sent(), [(candidate, pre_vote_response(9, true))]);
     }
     assert_eq!((node.raft.next_deadline(), node.raft.hard_state()), (deadline, hard_state));
 }
@@ -74,10 +70,10 @@ fn a_pre_vote_for_an_old_term_is_refused_with_the_current_term() {
     let mut node = Peer::with_log(&[1]).in_term(5).having_voted_for(3);
     for term in [3, 5] {
         node.receives(2, pre_vote(term, entry(1, 1)));
-        assert_eq!(node.sent(), [(2, pre_vote_answer(5, false))]);
+        assert_eq!(node.sent(), [(2, pre_vote_response(5, false))]);
     }
     node.receives(2, pre_vote(6, entry(1, 1)));
-    assert_eq!(node.sent(), [(2, pre_vote_answer(6, true))]);
+    assert_eq!(node.sent(), [(2, pre_vote_response(6, true))]);
 }
 
 /// Like `TestCandidateDeliversPreCandidateSelfVoteAfterBecomingCandidate` of etcd/raft: late answers to
@@ -86,8 +82,8 @@ fn a_pre_vote_for_an_old_term_is_refused_with_the_current_term() {
 fn pre_votes_are_not_counted_as_votes() {
     let mut node = Peer::member_of(&voters(1..=5), &[1]).campaigning();
     for voter in 2..=5 {
-        node.receives(voter, pre_vote_answer(2, true));
-        node.receives(voter, pre_vote_answer(3, true));
+        node.receives(voter, pre_vote_response(2, true));
+        node.receives(voter, pre_vote_response(3, true));
     }
     assert_eq!((node.role(), node.term()), (RoleName::Candidate, 2));
 }
@@ -98,7 +94,7 @@ fn a_pre_vote_for_another_term_does_not_count() {
     let mut node = Peer::with_log(&[1]).in_term(5);
     node.times_out();
     for term in [4, 5, 7] {
-        node.receives(2, pre_vote_answer(term, true));
+        node.receives(2, pre_vote_response(term, true));
     }
     assert_eq!((node.role(), node.term()), (RoleName::PreCandidate, 5));
 }
@@ -107,7 +103,7 @@ fn a_pre_vote_for_another_term_does_not_count() {
 /// answers. The node therefore does not depose the leader when it returns.
 #[test]
 fn a_partitioned_node_does_not_disturb_the_cluster_when_it_returns() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.isolate(3);
     for _ in 0..10 {
@@ -164,7 +160,7 @@ fn a_leader_emerges_between_long_logs_and_later_terms() {
 fn a_node_adopts_the_term_of_a_refused_pre_vote() {
     let mut node = Peer::with_log(&[1]);
     node.times_out();
-    node.receives(2, pre_vote_answer(9, false));
+    node.receives(2, pre_vote_response(9, false));
     assert_eq!((node.role(), node.term(), node.voted_for()), (RoleName::Follower, 9, None));
 }
 
@@ -174,14 +170,14 @@ fn a_node_adopts_the_term_of_a_refused_pre_vote() {
 /// requests, and does not adopt their term.
 #[test]
 fn a_node_that_hears_from_its_leader_refuses_all_votes() {
-    for claim in [heartbeat(2, 0), append(2, entry(1, 1), &[], 0)] {
+    for leader_message in [heartbeat(2, 0), append(2, entry(1, 1), &[], 0)] {
         let mut node = Peer::with_log(&[1]);
-        node.receives(2, claim);
+        node.receives(2, leader_message);
         node.sent();
         node.time_passes(ELECTION_TIMEOUT - Duration::from_nanos(1));
         node.receives(3, request_vote(7, entry(6, 9)));
         node.receives(3, pre_vote(7, entry(6, 9)));
-        assert_eq!(node.sent(), [(3, vote(2, false)), (3, pre_vote_answer(2, false))]);
+        assert_eq!(node.sent(), [(3, vote(2, false)), (3, pre_vote_response(2, false))]);
         assert_eq!((node.term(), node.leader()), (2, Some(2)));
         node.time_passes(Duration::from_nanos(1));
         node.receives(3, request_vote(7, entry(6, 9)));
@@ -195,7 +191,7 @@ fn a_leader_refuses_all_votes() {
     let mut node = Peer::with_log(&[1]).elected();
     node.receives(3, request_vote(7, entry(6, 9)));
     node.receives(3, pre_vote(7, entry(6, 9)));
-    assert_eq!(node.sent(), [(3, vote(2, false)), (3, pre_vote_answer(2, false))]);
+    assert_eq!(node.sent(), [(3, vote(2, false)), (3, pre_vote_response(2, false))]);
     assert_eq!((node.role(), node.term()), (RoleName::Leader, 2));
 }
 
@@ -204,12 +200,12 @@ fn a_leader_refuses_all_votes() {
 #[test]
 fn a_pre_candidate_may_vote_for_another_node() {
     for term in [2, 3] {
-        let mut node = Peer::with_log(&[1]).following_2_in(2);
+        let mut node = Peer::with_log(&[1]).following_2_in_term(2);
         node.times_out();
         node.sent();
         node.receives(3, pre_vote(3, entry(1, 1)));
         node.receives(3, request_vote(term, entry(1, 1)));
-        assert_eq!(node.sent(), [(3, pre_vote_answer(3, true)), (3, vote(term, true))]);
+        assert_eq!(node.sent(), [(3, pre_vote_response(3, true)), (3, vote(term, true))]);
         assert_eq!(node.role(), RoleName::Follower);
     }
 }
@@ -217,7 +213,7 @@ fn a_pre_candidate_may_vote_for_another_node() {
 /// A candidate can vote for a rival of a later term, even if a leadership transfer started its own campaign.
 #[test]
 fn a_candidate_may_vote_in_a_later_term() {
-    let mut node = Peer::with_log(&[1]).following_2_in(2);
+    let mut node = Peer::with_log(&[1]).following_2_in_term(2);
     node.receives(2, timeout_now(2));
     node.sent();
     node.receives(3, request_vote(4, entry(1, 1)));
@@ -228,11 +224,11 @@ fn a_candidate_may_vote_in_a_later_term() {
 /// just before the restart, and that leader may rely on the answer for its lease.
 #[test]
 fn a_restarted_node_refuses_votes_for_an_election_timeout() {
-    let mut node = Peer::with_log(&[1]).following_2_in(2);
+    let mut node = Peer::with_log(&[1]).following_2_in_term(2);
     node.restarts();
     node.receives(3, request_vote(3, entry(1, 1)));
     node.receives(3, pre_vote(3, entry(1, 1)));
-    assert_eq!(node.sent(), [(3, vote(2, false)), (3, pre_vote_answer(2, false))]);
+    assert_eq!(node.sent(), [(3, vote(2, false)), (3, pre_vote_response(2, false))]);
     node.time_passes(ELECTION_TIMEOUT);
     node.receives(3, request_vote(3, entry(1, 1)));
     assert_eq!(node.sent(), [(3, vote(3, true))]);
@@ -253,7 +249,7 @@ fn a_new_node_votes_at_once() {
 /// own messages still arrive.
 #[test]
 fn a_leader_without_a_quorum_steps_down_after_an_election_timeout() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     for voter in [2, 3] {
         net.cut(voter, 1);
@@ -269,20 +265,24 @@ fn a_leader_without_a_quorum_steps_down_after_an_election_timeout() {
 /// count.
 #[test]
 fn a_leader_with_a_quorum_continues() {
-    for answer in [heartbeat_answer(2, 0), matched(2, 2)] {
+    for response in [heartbeat_response(2, 0), matched(2, 2)] {
         let mut node = Peer::member_of(&voters(1..=5), &[1]).elected();
         for _ in 0..20 {
             node.heartbeats();
-            node.receives(2, answer.clone());
-            node.receives(3, answer.clone());
+            node.receives(2, response.clone());
+            node.receives(3, response.clone());
         }
-        assert_eq!(node.role(), RoleName::Leader, "{answer:?}");
+        assert_eq!(node.role(), RoleName::Leader, "{response:?}");
         for _ in 0..5 {
             node.heartbeats();
-            node.receives(2, answer.clone());
-            node.receives(7, answer.clone());
+            node.receives(2, response.clone());
+            node.receives(7, response.clone());
         }
-        assert_eq!(node.role(), RoleName::Follower, "two of five, and a node that is no member: {answer:?}");
+        assert_eq!(
+            node.role(),
+            RoleName::Follower,
+            "two of five, and a node that is no member: {response:?}"
+        );
     }
 }
 
@@ -315,14 +315,14 @@ fn a_lone_leader_never_steps_down() {
 /// messages are lost.
 #[test]
 fn a_node_whose_messages_are_lost_still_follows_its_leader() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     for other in [1, 2] {
         net.cut(3, other);
     }
     for _ in 0..20 {
         net.heartbeats(1, 1);
-        net.node(3).timer_looks();
+        net.node(3).ticks();
     }
     assert_eq!(
         (net.node(3).role(), net.node(3).term(), net.node(1).role()),
@@ -335,13 +335,13 @@ fn a_node_whose_messages_are_lost_still_follows_its_leader() {
 /// the leader carry the later term, so the leader steps down and a new election follows.
 #[test]
 fn a_candidate_with_a_later_term_makes_the_leader_step_down() {
-    for entries in [false, true] {
-        let mut net = Network::of(3);
+    for with_entries in [false, true] {
+        let mut net = Network::with_voters(3);
         net.elect(1);
         net.lose_messages();
         // Node 3 gets its pre-votes just before the other nodes hear from the leader.
         net.node(3).times_out();
-        net.node(3).receives(2, pre_vote_answer(3, true));
+        net.node(3).receives(2, pre_vote_response(3, true));
         net.deliver();
         assert_eq!(
             (net.node(3).role(), net.node(3).term()),
@@ -349,7 +349,7 @@ fn a_candidate_with_a_later_term_makes_the_leader_step_down() {
             "voters with a leader refuse their votes"
         );
         assert_eq!(net.node(1).role(), RoleName::Leader);
-        if entries {
+        if with_entries {
             net.node(1).proposes("x").unwrap();
             net.deliver();
         } else {
@@ -371,17 +371,17 @@ fn a_candidate_with_a_later_term_makes_the_leader_step_down() {
 /// reads that arrived before the round started.
 #[test]
 fn reads_that_arrive_together_share_a_round() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     let tickets: Vec<_> = (100..150).map(Ticket).collect();
     for &ticket in &tickets {
-        net.node(1).takes(Input::Read { ticket, proof: ReadProof::Quorum });
+        net.node(1).step_without_effects(Input::Read { ticket, proof: ReadProof::Quorum });
     }
     net.node(1).settles();
     let sent = net.node(1).sent();
     assert_eq!(sent.len(), 2, "one heartbeat for each follower");
     let Message::Heartbeat(beat) = &sent[0].1 else { panic!("{sent:?}") };
-    net.node(1).receives(2, heartbeat_answer(2, beat.read_seq));
+    net.node(1).receives(2, heartbeat_response(2, beat.read_seq));
     assert!(tickets.iter().all(|&ticket| net.node(1).outcome(ticket) == Some(Ok(LogIndex(2)))));
 }
 
@@ -393,15 +393,15 @@ fn the_next_round_starts_at_once() {
     node.receives(2, matched(2, 2));
     node.is_asked_to_read();
     let second = node.is_asked_to_read();
-    node.takes(Input::Message { from: id(3), message: heartbeat_answer(2, 1) });
+    node.step_without_effects(Input::Message { from: id(3), message: heartbeat_response(2, 1) });
     let mut effects = Vec::new();
     node.raft.drain(&mut effects);
     assert!(matches!(effects[..], [Effect::ReadReady { outcome: Ok(_), .. }]), "{effects:?}");
     assert_eq!(node.raft.next_deadline(), node.now);
     node.sent();
-    node.timer_looks();
+    node.ticks();
     assert_eq!(node.sent().len(), 2, "the round starts with a heartbeat for each follower");
-    node.receives(3, heartbeat_answer(2, 2));
+    node.receives(3, heartbeat_response(2, 2));
     assert_eq!(node.outcome(second), Some(Ok(LogIndex(2))));
 }
 
@@ -409,24 +409,24 @@ fn the_next_round_starts_at_once() {
 /// arrived can confirm that read. Another node may have become the leader between an earlier round and the
 /// read.
 #[test]
-fn a_read_is_not_confirmed_by_an_answer_to_an_earlier_round() {
+fn a_read_is_not_confirmed_by_an_earlier_round() {
     let mut node = Peer::with_log(&[1]).elected();
     node.receives(2, matched(2, 2));
     let first = node.is_asked_to_read();
     let second = node.is_asked_to_read();
     for _ in 0..3 {
-        node.receives(2, heartbeat_answer(2, 1));
-        node.receives(3, heartbeat_answer(2, 1));
+        node.receives(2, heartbeat_response(2, 1));
+        node.receives(3, heartbeat_response(2, 1));
     }
     assert_eq!((node.outcome(first), node.outcome(second)), (Some(Ok(LogIndex(2))), None));
-    node.receives(3, heartbeat_answer(2, 2));
+    node.receives(3, heartbeat_response(2, 2));
     assert_eq!(node.outcome(second), Some(Ok(LogIndex(2))));
 }
 
 /// The numbering of the heartbeat rounds that confirm reads restarts in each term. So an answer from an
 /// earlier term must not confirm a read in the current term.
 #[test]
-fn a_read_is_not_confirmed_by_an_answer_of_an_earlier_term() {
+fn a_read_is_not_confirmed_by_a_response_from_an_earlier_term() {
     let mut node = Peer::with_log(&[1]).elected();
     node.receives(2, matched(2, 2));
     node.is_asked_to_read();
@@ -435,10 +435,10 @@ fn a_read_is_not_confirmed_by_an_answer_of_an_earlier_term() {
     node = node.elected();
     node.receives(2, matched(4, 3));
     let read = node.is_asked_to_read();
-    node.receives(2, heartbeat_answer(2, 1));
-    node.receives(3, heartbeat_answer(3, 1));
+    node.receives(2, heartbeat_response(2, 1));
+    node.receives(3, heartbeat_response(3, 1));
     assert_eq!(node.outcome(read), None);
-    node.receives(3, heartbeat_answer(4, 1));
+    node.receives(3, heartbeat_response(4, 1));
     assert_eq!(node.outcome(read), Some(Ok(LogIndex(3))));
 }
 
@@ -446,20 +446,20 @@ fn a_read_is_not_confirmed_by_an_answer_of_an_earlier_term() {
 /// reads. Acknowledgements of entries therefore confirm reads, and a busy leader needs no extra messages.
 #[test]
 fn an_acknowledgement_of_entries_confirms_a_read() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     let read = net.node(1).is_asked_to_read();
     net.lose_messages();
     net.node(1).proposes("x").unwrap();
     assert_eq!(net.node(1).outcome(read), None);
-    net.converse(1, 2);
+    net.deliver_between(1, 2);
     assert_eq!(net.node(1).outcome(read), Some(Ok(LogIndex(2))));
 }
 
 /// If all heartbeats sent to confirm a read are lost, the next regular heartbeats confirm the read.
 #[test]
 fn a_lost_round_is_repeated_by_the_next_heartbeats() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     let read = net.node(1).is_asked_to_read();
     net.lose_messages();
@@ -475,7 +475,7 @@ fn only_voters_confirm_a_read() {
     node.receives(2, matched(2, 2));
     let read = node.is_asked_to_read();
     for other in [4, 9] {
-        node.receives(other, heartbeat_answer(2, 1));
+        node.receives(other, heartbeat_response(2, 1));
     }
     assert_eq!(node.outcome(read), None);
 }
@@ -484,7 +484,7 @@ fn only_voters_confirm_a_read() {
 /// read fails after an election timeout.
 #[test]
 fn a_read_without_a_quorum_fails_after_an_election_timeout() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.isolate(1);
     let waiting = net.node(1).is_asked_to_read();
@@ -508,12 +508,12 @@ fn a_waiting_read_fails_when_the_leader_steps_down() {
 fn reads_above_the_limit_are_refused() {
     let mut node = Peer::with_log(&[1]).elected();
     node.receives(2, matched(2, 2));
-    let most = 1 << 16;
-    for ticket in 0..most + 3 {
-        node.takes(Input::Read { ticket: Ticket(1_000 + ticket), proof: ReadProof::Quorum });
+    let limit = 1 << 16;
+    for ticket in 0..limit + 3 {
+        node.step_without_effects(Input::Read { ticket: Ticket(1_000 + ticket), proof: ReadProof::Quorum });
     }
     node.settles();
-    let refused: Vec<_> = (0..most + 3).filter_map(|ticket| node.outcome(Ticket(1_000 + ticket))).collect();
+    let refused: Vec<_> = (0..limit + 3).filter_map(|ticket| node.outcome(Ticket(1_000 + ticket))).collect();
     assert_eq!(refused, [Err(ReadError::Busy { waiting: 1 << 16 }); 3]);
 }
 
@@ -524,7 +524,7 @@ fn reads_above_the_limit_are_refused() {
 /// the leader is alive.
 #[test]
 fn a_node_campaigns_at_once_when_its_leader_orders_it_to() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     let order = timeout_now(2);
     net.node(2).receives(1, order);
@@ -539,8 +539,8 @@ fn a_node_campaigns_at_once_when_its_leader_orders_it_to() {
 /// Regression test for openraft commit 1e00adfe: voters refuse a candidate with a shorter log, even if the
 /// candidate is the target of a leadership transfer.
 #[test]
-fn a_campaign_on_order_still_needs_a_complete_log() {
-    let mut node = Peer::with_log(&[1, 1]).following_2_in(2);
+fn a_forced_campaign_still_needs_an_up_to_date_log() {
+    let mut node = Peer::with_log(&[1, 1]).following_2_in_term(2);
     node.receives(3, forced_request_vote(3, entry(1, 1)));
     assert_eq!(node.sent(), [(3, vote(3, false))]);
     node.receives(3, forced_request_vote(4, entry(1, 2)));
@@ -551,7 +551,7 @@ fn a_campaign_on_order_still_needs_a_complete_log() {
 /// current leader, or that has another term. Leaders and learners ignore every TimeoutNow.
 #[test]
 fn only_the_current_leader_can_order_a_campaign() {
-    let mut node = Peer::with_log(&[1]).following_2_in(2);
+    let mut node = Peer::with_log(&[1]).following_2_in_term(2);
     node.receives(3, timeout_now(2));
     node.receives(2, timeout_now(1));
     node.receives(2, timeout_now(3));
@@ -560,7 +560,7 @@ fn only_the_current_leader_can_order_a_campaign() {
     leader.receives(2, timeout_now(2));
     leader.receives(1, timeout_now(2));
     assert_eq!((leader.role(), leader.term()), (RoleName::Leader, 2));
-    let mut learner = Peer::member_of(&members(&[(1, Learner), (2, Voter)]), &[1]).following_2_in(2);
+    let mut learner = Peer::member_of(&members(&[(1, Learner), (2, Voter)]), &[1]).following_2_in_term(2);
     learner.receives(2, timeout_now(2));
     assert_eq!((learner.role(), learner.term()), (RoleName::Follower, 2), "a learner cannot win an election");
 }

@@ -25,12 +25,12 @@ fn cluster_with_entries_after_the_snapshot(bytes: usize) -> Network<DriverNode> 
         cluster.node(1).proposes(&"x".repeat(bytes));
         cluster.heartbeats(1, 6);
     }
-    assert_eq!(snapshots(&mut cluster), [3, 3, 0], "a silent peer causes no snapshot");
+    assert_eq!(snapshot_indexes(&mut cluster), [3, 3, 0], "a silent peer causes no snapshot");
     cluster
 }
 
 /// The last entry of each node's newest snapshot.
-fn snapshots(cluster: &mut Network<DriverNode>) -> [u64; 3] {
+fn snapshot_indexes(cluster: &mut Network<DriverNode>) -> [u64; 3] {
     [1, 2, 3].map(|number| cluster.node(number).driver.raft().snapshot().last.index.0)
 }
 
@@ -40,14 +40,14 @@ fn a_member_gets_a_new_snapshot_only_if_many_entries_follow_the_newest_one() {
         let mut cluster = cluster_with_entries_after_the_snapshot(bytes);
         cluster.heal();
         cluster.heartbeats(1, 4);
-        assert_eq!(snapshots(&mut cluster), [last; 3]);
+        assert_eq!(snapshot_indexes(&mut cluster), [last; 3]);
         assert_eq!(cluster.node(3).commands(), cluster.node(1).commands());
     }
 }
 
 /// The leader's log stalls, so the leader applies the request in one batch with the entries around it.
 #[test]
-fn all_members_write_the_same_file_at_the_request() {
+fn all_members_write_the_same_file_for_a_snapshot_request() {
     let mut cluster = cluster_with_entries_after_the_snapshot(2_000);
     cluster.node(1).snapshots_stall = true;
     cluster.node(1).log_stalls = true;
@@ -58,7 +58,7 @@ fn all_members_write_the_same_file_at_the_request() {
     cluster.deliver();
     (cluster.node(1).log_stalls, cluster.node(1).snapshots_stall) = (false, false);
     cluster.heartbeats(1, 4);
-    assert_eq!((snapshots(&mut cluster), cluster.node(3).applied()), ([6; 3], 7));
+    assert_eq!((snapshot_indexes(&mut cluster), cluster.node(3).applied()), ([6; 3], 7));
     let newest = |node: &DriverNode| node.snapshots.with_image(|image| image.files().last().cloned());
     assert_eq!(newest(cluster.node(1)), newest(cluster.node(2)));
 }
@@ -71,10 +71,10 @@ fn a_member_waits_for_one_slow_snapshot_even_if_that_is_outdated_too() {
     cluster.heartbeats(1, 20);
     cluster.node(1).proposes(&"x".repeat(4_000));
     cluster.heartbeats(1, 1);
-    assert_eq!(snapshots(&mut cluster), [3, 5, 0]);
+    assert_eq!(snapshot_indexes(&mut cluster), [3, 5, 0]);
     cluster.node(1).snapshots_stall = false;
     cluster.heartbeats(1, 4);
-    assert_eq!((snapshots(&mut cluster), cluster.node(3).applied()), ([5; 3], 6));
+    assert_eq!((snapshot_indexes(&mut cluster), cluster.node(3).applied()), ([5; 3], 6));
 }
 
 #[test]
@@ -115,14 +115,14 @@ fn a_member_that_is_writing_a_snapshot_also_takes_the_requested_one() {
     cluster.heartbeats(1, 2);
     cluster.node(1).proposes("after");
     cluster.heartbeats(1, 2);
-    assert_eq!((snapshots(&mut cluster), cluster.node(2).snapshots.pending()), ([7, 3, 7], 1));
+    assert_eq!((snapshot_indexes(&mut cluster), cluster.node(2).snapshots.pending()), ([7, 3, 7], 1));
     assert!(cluster.node(2).snapshots.complete_next());
     cluster.deliver();
     let unsaved = cluster.node(2).driver.next_snapshot_bytes() - cluster.node(2).driver.snapshot_bytes();
     assert_eq!(unsaved, 4_000 + "after".len() as u64 + 3 * ROW_BYTES as u64, "the entries 6 to 8");
     cluster.node(2).snapshots_stall = false;
     cluster.deliver();
-    assert_eq!(snapshots(&mut cluster), [7; 3]);
+    assert_eq!(snapshot_indexes(&mut cluster), [7; 3]);
 }
 
 /// Invariant `renewal-ends`: the leader stops waiting for its slow snapshot when node 2 fails.
@@ -135,7 +135,7 @@ fn a_member_that_the_quorum_needs_gets_the_outdated_snapshot() {
     cluster.isolate(2);
     cluster.node(1).proposes("needs node 3");
     cluster.heartbeats(1, 8);
-    assert_eq!((snapshots(&mut cluster)[0], cluster.node(1).applied()), (3, 6));
+    assert_eq!((snapshot_indexes(&mut cluster)[0], cluster.node(1).applied()), (3, 6));
 }
 
 /// Invariant `renewal-ends`: node 2 answers heartbeats, but cannot store the request.
@@ -156,10 +156,10 @@ fn the_next_leader_sends_the_requested_snapshot() {
     cluster.node(1).snapshots_stall = true;
     cluster.heal();
     cluster.heartbeats(1, 2);
-    assert_eq!(snapshots(&mut cluster), [3, 5, 0]);
+    assert_eq!(snapshot_indexes(&mut cluster), [3, 5, 0]);
     cluster.elect(2);
     cluster.heartbeats(2, 4);
-    assert_eq!((snapshots(&mut cluster), cluster.node(3).applied()), ([3, 5, 5], 6), "6 is the no-op");
+    assert_eq!((snapshot_indexes(&mut cluster), cluster.node(3).applied()), ([3, 5, 5], 6), "6 is the no-op");
 }
 
 #[test]
@@ -170,22 +170,22 @@ fn a_member_that_restarts_before_it_has_written_the_requested_snapshot_takes_it_
     cluster.heartbeats(1, 4);
     cluster.node(1).proposes("after");
     cluster.heartbeats(1, 2);
-    assert_eq!(snapshots(&mut cluster), [5, 3, 5]);
+    assert_eq!(snapshot_indexes(&mut cluster), [5, 3, 5]);
     cluster.restart(2);
     cluster.heartbeats(1, 4);
-    assert_eq!((snapshots(&mut cluster), cluster.node(2).applied()), ([5; 3], 6));
+    assert_eq!((snapshot_indexes(&mut cluster), cluster.node(2).applied()), ([5; 3], 6));
 }
 
 // The following tests have no driver, so a node takes a snapshot only when the test says so.
 
-/// The last `absent` of five nodes are cut off. The snapshots of the others end at entry 3, and are outdated.
-fn net_without(absent: u64) -> Network {
-    let mut net = Network::of(5);
+/// The last `isolated` of five nodes are cut off. The snapshots of the others end at entry 3, and are outdated.
+fn net_with_isolated_nodes(isolated: u64) -> Network {
+    let mut net = Network::with_voters(5);
     net.elect(1);
-    (6 - absent..=5).for_each(|number| net.isolate(number));
+    (6 - isolated..=5).for_each(|number| net.isolate(number));
     net.node(1).proposes("x").unwrap();
     net.heartbeats(1, 6);
-    for number in 1..=5 - absent {
+    for number in 1..=5 - isolated {
         net.node(number).takes_snapshot();
         net.node(number).step(Input::SnapshotOutdated(true));
     }
@@ -193,18 +193,18 @@ fn net_without(absent: u64) -> Network {
 }
 
 /// The index of the leader's last entry, and the peers to which the leader has offered its snapshot.
-fn last_and_offers(net: &mut Network, leader: u64) -> (u64, Vec<u64>) {
-    (net.node(leader).last().index.0, net.node(leader).wants_to_send_snapshots_to())
+fn last_index_and_offers(net: &mut Network, leader: u64) -> (u64, Vec<u64>) {
+    (net.node(leader).last().index.0, net.node(leader).take_snapshot_targets())
 }
 
 #[test]
-fn two_members_share_a_request_and_cause_no_other_until_they_advance() {
-    let mut net = net_without(2);
+fn two_members_share_one_snapshot_request_until_they_advance() {
+    let mut net = net_with_isolated_nodes(2);
     net.heal();
     net.heartbeats(1, 2);
-    assert_eq!(last_and_offers(&mut net, 1), (4, vec![]));
+    assert_eq!(last_index_and_offers(&mut net, 1), (4, vec![]));
     net.node(1).takes_snapshot();
-    assert_eq!(last_and_offers(&mut net, 1), (4, vec![4, 5]));
+    assert_eq!(last_index_and_offers(&mut net, 1), (4, vec![4, 5]));
     for to in [4, 5] {
         net.node(1).step(Input::SnapshotSent { to: id(to), complete: false });
     }
@@ -212,72 +212,76 @@ fn two_members_share_a_request_and_cause_no_other_until_they_advance() {
     net.deliver();
     net.node(1).takes_snapshot();
     net.heartbeats(1, 6);
-    assert_eq!(last_and_offers(&mut net, 1), (5, vec![4, 5]));
+    assert_eq!(last_index_and_offers(&mut net, 1), (5, vec![4, 5]));
 
     net.node(1).step(Input::SnapshotSent { to: id(5), complete: false });
     net.node(1).proposes("z").unwrap();
     net.deliver();
     net.node(1).takes_snapshot();
     net.node(1).receives(4, matched(2, 3));
-    assert_eq!(last_and_offers(&mut net, 1), (7, vec![]), "node 4 has advanced, but needs another snapshot");
+    assert_eq!(
+        last_index_and_offers(&mut net, 1),
+        (7, vec![]),
+        "node 4 has advanced, but needs another snapshot"
+    );
 }
 
 #[test]
 fn a_leader_requests_no_snapshot_while_it_sends_one() {
-    let mut net = net_without(2);
+    let mut net = net_with_isolated_nodes(2);
     net.heal();
     net.isolate(5);
     net.heartbeats(1, 2);
     net.node(1).takes_snapshot();
-    assert_eq!(last_and_offers(&mut net, 1), (4, vec![4]));
+    assert_eq!(last_index_and_offers(&mut net, 1), (4, vec![4]));
     net.heal();
     net.heartbeats(1, 2);
-    assert_eq!(last_and_offers(&mut net, 1), (4, vec![5]));
+    assert_eq!(last_index_and_offers(&mut net, 1), (4, vec![5]));
 }
 
 /// The peer may have a part of the snapshot, so the leader offers the same file again.
 #[test]
 fn a_snapshot_that_was_offered_is_not_replaced() {
-    let mut net = net_without(1);
+    let mut net = net_with_isolated_nodes(1);
     net.node(1).step(Input::SnapshotOutdated(false));
     net.heal();
     net.heartbeats(1, 2);
-    assert_eq!(last_and_offers(&mut net, 1), (3, vec![5]));
+    assert_eq!(last_index_and_offers(&mut net, 1), (3, vec![5]));
     net.node(1).step(Input::SnapshotOutdated(true));
     net.node(1).step(Input::SnapshotSent { to: id(5), complete: false });
     net.heartbeats(1, 6);
-    assert_eq!(last_and_offers(&mut net, 1), (3, vec![5]));
+    assert_eq!(last_index_and_offers(&mut net, 1), (3, vec![5]));
 }
 
 /// The previous leader may have sent a part of the snapshot. Entry 4 is the no-op of the new leader.
 #[test]
 fn a_new_leader_offers_its_snapshot_although_it_is_outdated() {
-    let mut net = net_without(1);
+    let mut net = net_with_isolated_nodes(1);
     net.heal();
     net.elect(2);
-    assert_eq!(last_and_offers(&mut net, 2), (4, vec![5]));
+    assert_eq!(last_index_and_offers(&mut net, 2), (4, vec![5]));
 }
 
 /// Node 5 needs the snapshot. Without the nodes 2 and 3, the others are not a quorum.
 #[test]
 fn full_disks_prevent_the_request() {
     for (full, expected) in [(&[2][..], (4, vec![])), (&[5], (3, vec![5])), (&[2, 3], (3, vec![5]))] {
-        let mut net = net_without(1);
+        let mut net = net_with_isolated_nodes(1);
         full.iter().for_each(|&number| net.node(number).step(Input::DiskFull(true)));
         net.heartbeats(1, 1);
         net.heal();
         net.heartbeats(1, 1);
-        assert_eq!(last_and_offers(&mut net, 1), expected);
+        assert_eq!(last_index_and_offers(&mut net, 1), expected);
     }
 }
 
 /// The leader cannot write the requested snapshot on a full disk.
 #[test]
 fn the_wait_ends_when_the_disk_of_the_leader_is_full() {
-    let mut net = net_without(1);
+    let mut net = net_with_isolated_nodes(1);
     net.heal();
     net.heartbeats(1, 2);
-    assert_eq!(last_and_offers(&mut net, 1), (4, vec![]));
+    assert_eq!(last_index_and_offers(&mut net, 1), (4, vec![]));
     net.node(1).step(Input::DiskFull(true));
-    assert_eq!(last_and_offers(&mut net, 1), (4, vec![5]));
+    assert_eq!(last_index_and_offers(&mut net, 1), (4, vec![5]));
 }

@@ -3,20 +3,20 @@
 use raft_core::{Input, Message, RoleName, Term};
 
 use crate::support::{
-    Disk, ELECTION_TIMEOUT, Network, Peer, append, conflict, entry, heartbeat, heartbeat_answer, matched,
-    options, pre_vote_answer, request_vote, vote, voters,
+    Disk, ELECTION_TIMEOUT, Network, Peer, append, conflict, entry, heartbeat, heartbeat_response, matched,
+    options, pre_vote_response, request_vote, vote, voters,
 };
 
 /// One message of each kind that a node in `term` can send.
-fn messages_of(term: u64) -> [Message; 7] {
+fn messages_in_term(term: u64) -> [Message; 7] {
     [
         request_vote(term, entry(term, 9)),
         vote(term, false),
-        pre_vote_answer(term, false),
+        pre_vote_response(term, false),
         append(term, entry(1, 1), &[], 0),
         matched(term, 1),
         heartbeat(term, 0),
-        heartbeat_answer(term, 0),
+        heartbeat_response(term, 0),
     ]
 }
 
@@ -45,8 +45,8 @@ fn a_leader_restarts_as_a_follower() {
 /// `[Raft §5.1]` A follower adopts a later term from a message of any kind.
 #[test]
 fn a_follower_adopts_a_later_term_from_any_message() {
-    for message in messages_of(7) {
-        let mut node = Peer::with_log(&[1, 1]).following_2_in(2);
+    for message in messages_in_term(7) {
+        let mut node = Peer::with_log(&[1, 1]).following_2_in_term(2);
         node.time_passes(ELECTION_TIMEOUT);
         node.receives(3, message.clone());
         assert_eq!((node.term(), node.role()), (7, RoleName::Follower), "{message:?}");
@@ -58,7 +58,7 @@ fn a_follower_adopts_a_later_term_from_any_message() {
 /// follower state."
 #[test]
 fn a_candidate_reverts_to_follower_when_it_sees_a_later_term() {
-    for message in messages_of(7) {
+    for message in messages_in_term(7) {
         let mut node = Peer::with_log(&[1, 1]).campaigning();
         node.receives(3, message.clone());
         assert_eq!((node.term(), node.role()), (7, RoleName::Follower), "{message:?}");
@@ -69,7 +69,9 @@ fn a_candidate_reverts_to_follower_when_it_sees_a_later_term() {
 /// exception, because a leader refuses them without adopting their term `[Ongaro §4.2.3]`.
 #[test]
 fn a_leader_reverts_to_follower_when_it_sees_a_later_term() {
-    for message in messages_of(7).into_iter().filter(|message| !matches!(message, Message::RequestVote(_))) {
+    for message in
+        messages_in_term(7).into_iter().filter(|message| !matches!(message, Message::RequestVote(_)))
+    {
         let mut node = Peer::with_log(&[1, 1]).elected();
         node.receives(3, message.clone());
         assert_eq!((node.term(), node.role()), (7, RoleName::Follower), "{message:?}");
@@ -83,9 +85,9 @@ fn a_leader_reverts_to_follower_when_it_sees_a_later_term() {
 fn a_request_of_a_past_term_is_refused_with_the_current_one() {
     let mut node = Peer::with_log(&[1, 1, 3]).in_term(5);
     node.receives(2, append(4, entry(1, 2), &[4], 2));
-    assert_eq!(node.said(), [(2, heartbeat_answer(5, 0))]);
+    assert_eq!(node.sent_normalized(), [(2, heartbeat_response(5, 0))]);
     node.receives(2, heartbeat(4, 3));
-    assert_eq!(node.said(), [(2, heartbeat_answer(5, 0))]);
+    assert_eq!(node.sent_normalized(), [(2, heartbeat_response(5, 0))]);
     node.receives(2, request_vote(4, entry(4, 9)));
     assert_eq!(node.sent_to(2), [vote(5, false)]);
     assert_eq!((node.log(), node.commit(), node.voted_for(), node.leader()), (vec![1, 1, 3], 0, None, None));
@@ -106,21 +108,21 @@ fn a_leader_of_a_past_term_does_not_restart_the_election_timer() {
 /// up all terms, and no further election would be possible.
 #[test]
 fn a_term_above_the_limit_is_ignored() {
-    let mut node = Peer::with_log(&[1, 1]).following_2_in(5);
+    let mut node = Peer::with_log(&[1, 1]).following_2_in_term(5);
     for term in [Term::LIMIT.0, u64::MAX] {
         node.receives(2, heartbeat(term, 0));
         node.receives(2, append(term, entry(1, 2), &[term], 0));
         node.receives(3, request_vote(term, entry(term, 9)));
-        node.receives(3, pre_vote_answer(term, false));
+        node.receives(3, pre_vote_response(term, false));
     }
     assert_eq!((node.term(), node.sent(), node.log()), (5, vec![], vec![1, 1]));
 }
 
 /// A node ignores a term that is far later than its own, because no cluster can have held so many elections.
 #[test]
-fn a_term_far_later_than_the_own_one_is_ignored() {
-    let mut node = Peer::with_log(&[1, 1]).following_2_in(5);
-    for message in messages_of(5 + Term::MAX_LEAP + 1) {
+fn a_term_far_ahead_of_the_current_term_is_ignored() {
+    let mut node = Peer::with_log(&[1, 1]).following_2_in_term(5);
+    for message in messages_in_term(5 + Term::MAX_LEAP + 1) {
         node.receives(3, message);
     }
     assert_eq!((node.term(), node.leader(), node.sent()), (5, Some(2), vec![]));
@@ -131,10 +133,10 @@ fn a_term_far_later_than_the_own_one_is_ignored() {
 /// A leader ignores an answer with a corrupt term just below `Term::LIMIT`. Later elections still work.
 #[test]
 fn a_corrupt_term_does_not_prevent_later_elections() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     let term = net.node(1).term();
-    net.node(1).receives(2, heartbeat_answer(Term::LIMIT.0 - 1, 0));
+    net.node(1).receives(2, heartbeat_response(Term::LIMIT.0 - 1, 0));
     assert_eq!((net.node(1).role(), net.node(1).term()), (RoleName::Leader, term));
     net.node(1).proposes("x").unwrap();
     net.heartbeats(1, 2);
@@ -159,15 +161,15 @@ fn a_new_node_accepts_every_term_below_the_limit() {
 
 /// A leader ignores answers from an earlier term.
 #[test]
-fn an_answer_of_a_past_term_is_ignored() {
+fn a_leader_ignores_responses_from_an_earlier_term() {
     let mut node = Peer::with_log(&[1, 1, 1]).in_term(4).elected();
     let before = node.raft.status();
     for message in [
         matched(4, 4),
         conflict(4, 3, entry(1, 1)),
-        heartbeat_answer(4, 9),
+        heartbeat_response(4, 9),
         vote(4, true),
-        pre_vote_answer(4, false),
+        pre_vote_response(4, false),
     ] {
         node.receives(2, message);
     }
@@ -215,7 +217,7 @@ fn a_vote_of_a_later_term_does_not_count() {
 /// old leader then follows the new leader.
 #[test]
 fn a_deposed_leader_follows_its_successor() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.isolate(1);
     net.elect(2);
@@ -229,7 +231,7 @@ fn a_deposed_leader_follows_its_successor() {
 /// A term has at most one leader. A node ignores a second node that claims to lead the same term.
 #[test]
 fn a_node_follows_only_one_leader_in_a_term() {
-    let mut node = Peer::with_log(&[1, 1]).following_2_in(3);
+    let mut node = Peer::with_log(&[1, 1]).following_2_in_term(3);
     node.receives(3, append(3, entry(1, 2), &[3], 2));
     node.receives(3, heartbeat(3, 2));
     assert_eq!((node.leader(), node.log(), node.commit()), (Some(2), vec![1, 1], 0));
@@ -253,7 +255,7 @@ fn a_leader_ignores_another_leader_of_its_own_term() {
 fn a_node_ignores_its_own_messages_and_those_of_unknown_clusters() {
     let mut node = Peer::with_log(&[1]);
     let mut blank = Peer::start(1, options(), Disk::blank());
-    for message in messages_of(9) {
+    for message in messages_in_term(9) {
         node.receives(1, message.clone());
         blank.receives(2, message);
     }

@@ -7,8 +7,8 @@ use raft_core::configuration::MemberRole;
 use raft_core::{EntryKind, Message, RoleName};
 
 use crate::support::{
-    Disk, ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, append, entry, heartbeat, heartbeat_answer, members,
-    options, pre_vote_answer, request_vote, vote, voters,
+    Disk, ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, append, entry, heartbeat, heartbeat_response, members,
+    options, pre_vote_response, request_vote, vote, voters,
 };
 
 /// `[Raft Figure 2, Candidates]` A candidate increments its term, votes for itself, restarts its timer, and
@@ -20,7 +20,7 @@ fn a_candidate_enters_a_new_term_votes_for_itself_and_requests_votes() {
     node.sent();
     let deadline = node.raft.next_deadline();
     node.time_passes(HEARTBEAT);
-    node.receives(2, pre_vote_answer(5, true));
+    node.receives(2, pre_vote_response(5, true));
     assert_eq!(
         (node.role(), node.term(), node.voted_for(), node.leader()),
         (RoleName::Candidate, 5, Some(1), None)
@@ -33,9 +33,9 @@ fn a_candidate_enters_a_new_term_votes_for_itself_and_requests_votes() {
 /// `[Raft §5.2]` A follower campaigns if it has not heard from a leader for an election timeout.
 #[test]
 fn a_follower_campaigns_when_its_timer_expires() {
-    let mut node = Peer::with_log(&[1]).following_2_in(1);
+    let mut node = Peer::with_log(&[1]).following_2_in_term(1);
     node.time_passes(ELECTION_TIMEOUT - HEARTBEAT);
-    node.timer_looks();
+    node.ticks();
     assert_eq!(node.role(), RoleName::Follower);
     node.times_out();
     assert_eq!(node.role(), RoleName::PreCandidate);
@@ -44,15 +44,15 @@ fn a_follower_campaigns_when_its_timer_expires() {
 /// If the clock runs backwards, a node continues with the latest time that it has seen.
 #[test]
 fn a_clock_that_runs_backwards_does_not_shorten_a_timeout() {
-    let mut node = Peer::with_log(&[1]).following_2_in(1);
+    let mut node = Peer::with_log(&[1]).following_2_in_term(1);
     node.time_passes(HEARTBEAT);
-    node.timer_looks();
+    node.ticks();
     let latest = node.now;
     node.now = latest - ELECTION_TIMEOUT;
     node.receives(2, heartbeat(1, 0));
     // The timer first fires one heartbeat interval before the campaign.
-    let until = node.raft.next_deadline().saturating_since(latest) + HEARTBEAT;
-    assert!((ELECTION_TIMEOUT..ELECTION_TIMEOUT * 11 / 10).contains(&until), "{until:?}");
+    let timeout = node.raft.next_deadline().saturating_since(latest) + HEARTBEAT;
+    assert!((ELECTION_TIMEOUT..ELECTION_TIMEOUT * 11 / 10).contains(&timeout), "{timeout:?}");
 }
 
 /// `[Raft §5.2]` A candidate wins with the votes of a majority of all voters. The candidate's own vote
@@ -93,14 +93,14 @@ fn a_candidate_counts_each_voter_once_and_only_voters() {
 /// any of these answers grants it.
 #[test]
 fn a_granted_vote_counts_before_and_after_a_refusal() {
-    for answers in [[true, false], [false, true]] {
+    for responses in [[true, false], [false, true]] {
         let mut node = Peer::member_of(&voters(1..=5), &[1]).campaigning();
-        for granted in answers {
+        for granted in responses {
             node.receives(2, vote(2, granted));
         }
         assert_eq!(node.role(), RoleName::Candidate);
         node.receives(3, vote(2, true));
-        assert_eq!(node.role(), RoleName::Leader, "{answers:?}");
+        assert_eq!(node.role(), RoleName::Leader, "{responses:?}");
     }
 }
 
@@ -157,10 +157,14 @@ fn a_candidate_refuses_its_rivals() {
 /// `[Raft §5.2]` A candidate becomes a follower when it hears from a leader of its own term.
 #[test]
 fn a_candidate_returns_to_follower_when_another_leads_its_term() {
-    for claim in [heartbeat(2, 0), append(2, entry(1, 1), &[2], 0)] {
+    for leader_message in [heartbeat(2, 0), append(2, entry(1, 1), &[2], 0)] {
         let mut node = Peer::with_log(&[1]).campaigning();
-        node.receives(3, claim.clone());
-        assert_eq!((node.role(), node.leader(), node.term()), (RoleName::Follower, Some(3), 2), "{claim:?}");
+        node.receives(3, leader_message.clone());
+        assert_eq!(
+            (node.role(), node.leader(), node.term()),
+            (RoleName::Follower, Some(3), 2),
+            "{leader_message:?}"
+        );
     }
 }
 
@@ -170,14 +174,14 @@ fn a_candidate_ignores_a_leader_of_an_earlier_term() {
     let mut node = Peer::with_log(&[1]).campaigning();
     node.receives(3, heartbeat(1, 0));
     assert_eq!(node.role(), RoleName::Candidate);
-    assert_eq!(node.said(), [(3, heartbeat_answer(2, 0))]);
+    assert_eq!(node.sent_normalized(), [(3, heartbeat_response(2, 0))]);
 }
 
 /// `[Raft §5.2]` If two candidates get half of the votes each, neither of them wins. After a timeout, the
 /// next election takes place in a later term.
 #[test]
 fn a_split_vote_is_followed_by_an_election_in_a_new_term() {
-    let mut net = Network::of(4);
+    let mut net = Network::with_voters(4);
     for candidate in [1, 2] {
         net.node(candidate).times_out();
         for voter in [3, 4] {
@@ -202,7 +206,7 @@ fn a_split_vote_is_followed_by_an_election_in_a_new_term() {
 /// votes again and again.
 #[test]
 fn each_campaign_draws_a_new_random_election_timeout() {
-    let mut drawn = BTreeSet::new();
+    let mut timeouts = BTreeSet::new();
     for number in 1..=3 {
         let configuration = voters(1..=3);
         let disk = Disk::with_log(&configuration, &[1]);
@@ -215,11 +219,11 @@ fn each_campaign_draws_a_new_random_election_timeout() {
             let timeout = node.raft.election_timer_expires_at().saturating_since(node.now) + HEARTBEAT;
             assert!((ELECTION_TIMEOUT..ELECTION_TIMEOUT * 2).contains(&timeout), "{timeout:?}");
             assert!(node.now > before);
-            drawn.insert(timeout);
+            timeouts.insert(timeout);
         }
     }
-    assert_eq!(drawn.len(), 60, "all timeouts differ");
-    let spread = *drawn.last().unwrap() - *drawn.first().unwrap();
+    assert_eq!(timeouts.len(), 60, "all timeouts differ");
+    let spread = *timeouts.last().unwrap() - *timeouts.first().unwrap();
     assert!(spread > ELECTION_TIMEOUT * 3 / 4, "the timeouts cover the interval: {spread:?}");
 }
 
@@ -227,17 +231,17 @@ fn each_campaign_draws_a_new_random_election_timeout() {
 /// when it grants a vote.
 #[test]
 fn the_leaders_messages_and_a_granted_vote_restart_the_timer() {
-    let soon = ELECTION_TIMEOUT * 11 / 10;
-    for (message, longest) in [
-        (heartbeat(1, 0), soon),
-        (append(1, entry(1, 1), &[], 0), soon),
+    let short_timeout = ELECTION_TIMEOUT * 11 / 10;
+    for (message, max_timeout) in [
+        (heartbeat(1, 0), short_timeout),
+        (append(1, entry(1, 1), &[], 0), short_timeout),
         (request_vote(2, entry(1, 1)), ELECTION_TIMEOUT * 2),
     ] {
         let mut node = Peer::with_log(&[1]);
         node.receives(2, message.clone());
         // The timer first fires one heartbeat interval before the campaign.
-        let until = node.raft.next_deadline().saturating_since(node.now) + HEARTBEAT;
-        assert!((ELECTION_TIMEOUT..longest).contains(&until), "{message:?}: {until:?}");
+        let timeout = node.raft.next_deadline().saturating_since(node.now) + HEARTBEAT;
+        assert!((ELECTION_TIMEOUT..max_timeout).contains(&timeout), "{message:?}: {timeout:?}");
     }
 }
 
@@ -279,7 +283,7 @@ fn a_leader_sends_heartbeats_in_each_interval() {
         assert_eq!(node.now.saturating_since(last_heartbeats), HEARTBEAT);
         let beats = node.sent().into_iter().filter(|(_, message)| matches!(message, Message::Heartbeat(_)));
         assert_eq!(beats.map(|(to, _)| to).collect::<Vec<_>>(), [2, 3]);
-        node.receives(2, heartbeat_answer(2, 0));
+        node.receives(2, heartbeat_response(2, 0));
     }
 }
 
@@ -287,7 +291,7 @@ fn a_leader_sends_heartbeats_in_each_interval() {
 /// before.
 #[test]
 fn every_node_can_be_elected() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     for (round, number) in [2, 1, 3, 2, 3, 1].into_iter().enumerate() {
         net.elect(number);
         assert_eq!(net.node(number).term(), round as u64 + 2);
@@ -303,12 +307,12 @@ fn every_node_can_be_elected() {
 /// Regression test for openraft#1839: a leader ignores late answers to its own campaign, and does not
 /// campaign again.
 #[test]
-fn answers_that_arrive_after_the_election_change_nothing() {
+fn votes_that_arrive_after_the_election_change_nothing() {
     let mut node = Peer::member_of(&voters(1..=5), &[1]).campaigning();
     node.receives(2, vote(2, true));
     node.receives(3, vote(2, true));
     node.sent();
-    for message in [pre_vote_answer(3, true), pre_vote_answer(2, true), vote(2, true), vote(2, false)] {
+    for message in [pre_vote_response(3, true), pre_vote_response(2, true), vote(2, true), vote(2, false)] {
         node.receives(4, message.clone());
         node.receives(5, message);
     }
@@ -325,8 +329,8 @@ fn a_pre_candidate_starts_without_leader_and_without_votes() {
     assert_eq!((node.role(), node.term(), node.leader()), (RoleName::PreCandidate, 2, None));
     node.receives(3, vote(2, true));
     assert_eq!(node.role(), RoleName::PreCandidate, "votes of the last campaign do not count");
-    node.receives(3, pre_vote_answer(3, true));
-    node.receives(4, pre_vote_answer(3, true));
+    node.receives(3, pre_vote_response(3, true));
+    node.receives(4, pre_vote_response(3, true));
     assert_eq!((node.role(), node.term()), (RoleName::Candidate, 3));
     node.receives(3, vote(3, true));
     assert_eq!(node.role(), RoleName::Candidate, "the vote of node 2 in term 2 does not count in term 3");
@@ -348,9 +352,9 @@ fn a_learner_never_campaigns() {
 fn a_lone_voter_elects_itself_at_once() {
     let mut node = Peer::member_of(&voters([1]), &[1, 1, 1]);
     node.restarts();
-    let restarted = node.now;
+    let restarted_at = node.now;
     node.times_out();
-    assert_eq!((node.role(), node.term(), node.now), (RoleName::Leader, 2, restarted));
+    assert_eq!((node.role(), node.term(), node.now), (RoleName::Leader, 2, restarted_at));
     assert_eq!(node.applied().len(), 4, "four entries with the no-op");
     assert_eq!(node.sent(), []);
 }

@@ -59,7 +59,7 @@ fn an_empty_proposal_is_refused() {
 /// know.
 #[test]
 fn a_node_that_is_not_leader_refuses_commands_and_names_the_leader() {
-    let mut node = Peer::with_log(&[1]).following_2_in(1);
+    let mut node = Peer::with_log(&[1]).following_2_in_term(1);
     assert_eq!(node.proposes("x"), Err(ProposeError::NotLeader { leader: node.raft.leader_id() }));
     assert_eq!(node.leader(), Some(2));
     node.times_out();
@@ -151,12 +151,12 @@ fn a_repeated_message_changes_nothing() {
 #[test]
 fn an_entry_commits_when_a_majority_has_it() {
     for (size, others_needed) in [(1, 0), (2, 1), (3, 1), (4, 2), (5, 2), (6, 3), (7, 3)] {
-        let mut net = Network::of(size);
+        let mut net = Network::with_voters(size);
         net.elect(1);
         net.node(1).proposes("x").unwrap();
         for follower in 2..2 + others_needed {
             assert_eq!(net.node(1).commit(), 2, "{} followers of {size} nodes have the entry", follower - 1);
-            net.converse(1, follower);
+            net.deliver_between(1, follower);
         }
         assert_eq!(net.node(1).commit(), 3, "{size} voters");
         assert_eq!(net.node(1).applied(), [entry(1, 1), entry(2, 2), entry(2, 3)]);
@@ -167,7 +167,7 @@ fn an_entry_commits_when_a_majority_has_it() {
 /// entries in log order.
 #[test]
 fn followers_learn_the_commit_index_soon() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.node(1).proposes("x").unwrap();
     net.deliver();
@@ -227,7 +227,7 @@ fn a_heartbeat_of_a_new_leader_commits_nothing_before_the_logs_are_compared() {
 /// to commit entries.
 #[test]
 fn a_follower_learns_the_commit_index_after_an_aborted_campaign_without_a_new_entry() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.node(1).proposes("x").unwrap();
     net.deliver();
@@ -292,7 +292,7 @@ fn a_new_leader_first_sends_the_entries_after_its_last_one() {
 /// are committed.
 #[test]
 fn entries_are_sent_again_until_every_follower_has_them() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.isolate(3);
     for command in ["a", "b", "c"] {
@@ -310,10 +310,10 @@ fn entries_are_sent_again_until_every_follower_has_them() {
 /// If a message is lost, the leader sends its entries again, even if the transport does not report the loss.
 #[test]
 fn a_lost_message_is_sent_again() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.node(1).proposes("lost").unwrap();
-    net.converse(1, 2);
+    net.deliver_between(1, 2);
     net.lose_messages();
     net.node(1).proposes("later").unwrap();
     net.deliver();
@@ -323,7 +323,7 @@ fn a_lost_message_is_sent_again() {
         "the follower refuses the next entries, so the leader reacts at once"
     );
     net.node(1).proposes("silent").unwrap();
-    net.converse(1, 2);
+    net.deliver_between(1, 2);
     net.lose_messages();
     net.heartbeats(1, 6);
     assert_eq!(
@@ -337,7 +337,7 @@ fn a_lost_message_is_sent_again() {
 /// index from the next message of its leader, even if there is no new entry.
 #[test]
 fn a_restarted_follower_catches_up_without_a_new_entry() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.node(1).proposes("x").unwrap();
     net.deliver();
@@ -352,12 +352,13 @@ fn a_restarted_follower_catches_up_without_a_new_entry() {
 /// terms, or a later term than the message. The follower sends no answer.
 #[test]
 fn a_malformed_message_is_ignored() {
-    let gap = append_blocks(4, entry(1, 1), blocks(3, &[4]), 0);
-    let hole = append_blocks(4, entry(1, 1), [blocks(2, &[4]), blocks(4, &[4])].concat(), 0);
-    let falling = append_blocks(4, entry(1, 1), [blocks(2, &[4]), blocks(3, &[3])].concat(), 0);
+    let gap_after_prev = append_blocks(4, entry(1, 1), blocks(3, &[4]), 0);
+    let gap_between_blocks = append_blocks(4, entry(1, 1), [blocks(2, &[4]), blocks(4, &[4])].concat(), 0);
+    let decreasing_terms = append_blocks(4, entry(1, 1), [blocks(2, &[4]), blocks(3, &[3])].concat(), 0);
     let later_term = append(4, entry(1, 1), &[5], 0);
     let term_before_predecessor = append(4, entry(3, 2), &[2], 0);
-    for message in [gap, hole, falling, later_term, term_before_predecessor] {
+    for message in [gap_after_prev, gap_between_blocks, decreasing_terms, later_term, term_before_predecessor]
+    {
         let mut node = Peer::with_log(&[1, 3]);
         node.receives(2, message.clone());
         assert_eq!((node.log(), node.leader(), node.sent()), (vec![1, 3], None, vec![]), "{message:?}");
@@ -373,11 +374,11 @@ fn a_node_stops_when_a_leader_contradicts_a_committed_entry() {
         node.receives(2, append(2, entry(1, 1), &[2, 2], 3));
         node.sent();
         node.receives(3, message.clone());
-        let found = match node.halt() {
+        let contradiction = match node.halt() {
             Some(Halt::CommittedEntryContradicted { committed, found, .. }) => (*committed, found.0),
             other => panic!("{other:?} after {message:?}"),
         };
-        assert_eq!(found, (entry(2, 2), 4));
+        assert_eq!(contradiction, (entry(2, 2), 4));
         assert_eq!(node.log(), [1, 2, 2]);
         node.receives(3, heartbeat(4, 9));
         node.times_out();
@@ -409,7 +410,7 @@ fn a_leader_never_removes_or_changes_an_entry_of_its_log() {
 /// All nodes have the commands in the order in which they were proposed, across batches and terms.
 #[test]
 fn commands_keep_their_order() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     for batch in [&["a", "b"][..], &["c"], &["d", "e", "f"]] {
         net.node(1).proposes_all(batch).unwrap();

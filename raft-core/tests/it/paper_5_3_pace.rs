@@ -14,7 +14,7 @@ use raft_core::{
 
 use crate::support::{
     Disk, ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, append, append_blocks, blocks, commands, conflict,
-    entry, heartbeat, heartbeat_answer, id, matched, options, request_vote, voters,
+    entry, heartbeat, heartbeat_response, id, matched, options, request_vote, voters,
 };
 
 /// A leader of term 2. The logs of both followers equal its own log through entry 2, its no-op.
@@ -26,7 +26,7 @@ pub(crate) fn leader(options: Options) -> Peer {
     node
 }
 
-fn bytes(appends: &[AppendEntries]) -> usize {
+fn total_bytes(appends: &[AppendEntries]) -> usize {
     appends.iter().flat_map(|append| &append.blocks).map(Block::encoded_bytes).sum()
 }
 
@@ -36,19 +36,20 @@ fn bytes(appends: &[AppendEntries]) -> usize {
 /// conflicting term, rather than one per entry `[Raft §5.3]`.
 #[test]
 fn conflicting_entries_need_one_message_for_each_term() {
-    let run = |term: u64| std::iter::repeat_n(term, 10_000);
-    let leaders: Vec<u64> = [1].into_iter().chain((1..=10).flat_map(|n| run(2 * n))).collect();
-    let followers: Vec<u64> = [1].into_iter().chain((1..=10).flat_map(|n| run(2 * n + 1))).collect();
+    let term_entries = |term: u64| std::iter::repeat_n(term, 10_000);
+    let leader_log: Vec<u64> = [1].into_iter().chain((1..=10).flat_map(|n| term_entries(2 * n))).collect();
+    let follower_log: Vec<u64> =
+        [1].into_iter().chain((1..=10).flat_map(|n| term_entries(2 * n + 1))).collect();
     // All entries fit into one message, so the test counts only the messages that search for the last common
     // entry.
-    let roomy = Options { max_message_bytes: 8 << 20, ..options() };
-    let mut net = Network::with_options(&roomy, &[&leaders, &followers, &leaders]);
+    let large_messages = Options { max_message_bytes: 8 << 20, ..options() };
+    let mut net = Network::with_options(&large_messages, &[&leader_log, &follower_log, &leader_log]);
     net.cut(1, 2);
     net.elect(1);
     net.heal();
     net.time_passes(HEARTBEAT);
-    net.node(1).timer_looks();
-    let messages = net.converse(1, 2);
+    net.node(1).ticks();
+    let messages = net.deliver_between(1, 2);
     let probes = messages.iter().filter(|message| matches!(message, Message::AppendEntries(_))).count();
     assert_eq!(net.node(2).log(), net.node(1).log());
     assert!(probes <= 12, "{probes} rounds for ten terms");
@@ -59,8 +60,8 @@ fn conflicting_entries_need_one_message_for_each_term() {
 #[test]
 fn conflicting_entries_are_overwritten_even_by_messages_of_one_entry() {
     let options = Options { max_message_bytes: 1, max_inflight_messages: 1, ..options() };
-    let tail: Vec<u64> = [1].into_iter().chain([2; 40]).collect();
-    let mut net = Network::with_options(&options, &[&[1, 3, 3, 3], &tail, &[1, 3, 3, 3]]);
+    let conflicting_log: Vec<u64> = [1].into_iter().chain([2; 40]).collect();
+    let mut net = Network::with_options(&options, &[&[1, 3, 3, 3], &conflicting_log, &[1, 3, 3, 3]]);
     net.elect(1);
     net.heartbeats(1, 1);
     assert_eq!(net.logs(), vec![vec![1, 3, 3, 3, 4]; 3]);
@@ -83,7 +84,7 @@ fn a_hint_is_not_a_match() {
 /// leader mistakes for the answer to its current probe (see `lost_entries.rs`). The next entry to send is
 /// always after the match index.
 #[test]
-fn late_answers_do_not_lower_the_match_index() {
+fn late_responses_do_not_lower_the_match_index() {
     let mut node = leader(options());
     node.proposes_all(&["a", "b", "c"]).unwrap();
     node.receives(2, matched(2, 5));
@@ -130,7 +131,7 @@ fn an_acknowledgement_beyond_the_leaders_log_is_ignored() {
 /// messages arrive in reverse order.
 #[test]
 fn a_follower_gets_all_entries_although_messages_are_reordered() {
-    let mut net = Network::of(2);
+    let mut net = Network::with_voters(2);
     net.elect(1);
     for command in ["a", "b", "c"] {
         net.node(1).proposes(command).unwrap();
@@ -149,8 +150,8 @@ fn a_follower_gets_all_entries_although_messages_are_reordered() {
 /// entry when an answer shows that the follower has all entries. The leader then sends new entries without
 /// waiting for answers.
 #[test]
-fn a_probe_of_a_complete_follower_ends_with_its_answer() {
-    let mut net = Network::of(3);
+fn probing_ends_when_an_up_to_date_follower_responds() {
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.node(1).step(Input::Unreachable(id(2)));
     assert_eq!(net.node(1).progress(2).state, "probe");
@@ -174,7 +175,7 @@ fn a_commit_index_after_the_end_of_the_log_is_harmless() {
 /// A leader sends several messages without waiting for answers. The window (`max_inflight_messages`) limits
 /// the number of unanswered messages.
 #[test]
-fn a_leader_sends_messages_without_answers_up_to_the_window() {
+fn a_leader_pipelines_messages_up_to_the_window() {
     let mut node = leader(Options { max_inflight_messages: 3, ..options() });
     for command in ["a", "b", "c", "d", "e"] {
         node.proposes(command).unwrap();
@@ -206,8 +207,8 @@ fn a_leader_sends_one_probe_at_a_time() {
 /// A message holds as many blocks (batches of entries) as fit into its size limit, but at least one.
 #[test]
 fn a_message_holds_as_many_blocks_as_its_limit_allows() {
-    let one = blocks(3, &[2])[0].encoded_bytes();
-    let mut node = leader(Options { max_message_bytes: 2 * one, ..options() });
+    let block_bytes = blocks(3, &[2])[0].encoded_bytes();
+    let mut node = leader(Options { max_message_bytes: 2 * block_bytes, ..options() });
     node.step(Input::Unreachable(id(2)));
     for _ in 0..5 {
         node.proposes("3@2").unwrap();
@@ -216,7 +217,7 @@ fn a_message_holds_as_many_blocks_as_its_limit_allows() {
     node.receives(2, matched(2, 2));
     let counts: Vec<_> = node.appends_to(2).iter().map(|append| append.blocks.len()).collect();
     assert_eq!(counts, [0, 2, 2, 1], "the empty probe, and the messages after its answer");
-    node.proposes(&"x".repeat(10 * one)).unwrap();
+    node.proposes(&"x".repeat(10 * block_bytes)).unwrap();
     assert_eq!(node.appends_to(2).len(), 1, "a message holds at least one block");
 }
 
@@ -224,9 +225,10 @@ fn a_message_holds_as_many_blocks_as_its_limit_allows() {
 /// limit. After that, the leader sends one message per election timeout.
 #[test]
 fn a_failed_follower_gets_one_message_per_election_timeout() {
-    let one = blocks(3, &[2])[0].encoded_bytes();
-    let window = 4 * one;
-    let mut node = leader(Options { max_message_bytes: one, max_inflight_bytes: window, ..options() });
+    let block_bytes = blocks(3, &[2])[0].encoded_bytes();
+    let window = 4 * block_bytes;
+    let mut node =
+        leader(Options { max_message_bytes: block_bytes, max_inflight_bytes: window, ..options() });
     let mut sent = Vec::new();
     for round in 0..50 {
         node.proposes("3@2").unwrap();
@@ -236,14 +238,18 @@ fn a_failed_follower_gets_one_message_per_election_timeout() {
         sent.extend(node.appends_to(2));
     }
     let after_the_window = &sent[4..];
-    assert_eq!(bytes(&sent[..4]), window);
-    let first: Vec<_> = after_the_window.iter().map(|append| append.prev_entry).collect();
+    assert_eq!(total_bytes(&sent[..4]), window);
+    let probed_entries: Vec<_> = after_the_window.iter().map(|append| append.prev_entry).collect();
     assert!(
-        first.iter().all(|prev| *prev == entry(2, 6)),
-        "each probe asks for the last entry in flight: {first:?}"
+        probed_entries.iter().all(|prev| *prev == entry(2, 6)),
+        "each probe asks for the last entry in flight: {probed_entries:?}"
     );
-    assert_eq!(bytes(after_the_window), 0);
-    assert!((7..=10).contains(&first.len()), "{} probes in ten election timeouts", first.len());
+    assert_eq!(total_bytes(after_the_window), 0);
+    assert!(
+        (7..=10).contains(&probed_entries.len()),
+        "{} probes in ten election timeouts",
+        probed_entries.len()
+    );
 }
 
 /// Regression test for etcd/raft#54: when the transport reports a follower as unreachable, the messages in
@@ -256,7 +262,7 @@ fn the_window_is_empty_after_a_follower_was_unreachable() {
         node.proposes("b").unwrap();
         node.step(Input::Unreachable(id(2)));
         node.heartbeats();
-        node.receives(3, heartbeat_answer(2, 0));
+        node.receives(3, heartbeat_response(2, 0));
         node.sent();
         node.receives(2, matched(2, node.last().index.0));
         for command in ["c", "d", "e"] {
@@ -315,7 +321,7 @@ fn a_leader_with_too_much_uncommitted_is_busy() {
 /// A leader without uncommitted entries accepts a batch of any size. Otherwise the leader could never accept
 /// a batch above the limit.
 #[test]
-fn a_batch_above_the_limit_is_accepted_when_nothing_waits() {
+fn a_batch_above_the_limit_is_accepted_when_all_entries_are_committed() {
     let mut node = leader(Options { max_uncommitted_bytes: 10, ..options() });
     assert_eq!(node.proposes(&"x".repeat(600)), Ok(entry(2, 3)));
     assert!(matches!(node.proposes("y"), Err(ProposeError::Busy { .. })));
@@ -375,7 +381,7 @@ fn older_entries_are_read_back_from_the_log() {
 
 /// A leader of term 3 with the log `[1, 2, 2, 2]` and no cache. The leader has started a disk read of the
 /// entries that follower 2 lacks, and the read is still pending.
-fn leader_that_reads() -> Peer {
+fn leader_with_pending_read() -> Peer {
     let mut node =
         Peer::with_log(&[1, 2, 2, 2]).with_options(Options { cache_bytes: 0, ..options() }).elected();
     node.reads_stall();
@@ -388,24 +394,26 @@ fn leader_that_reads() -> Peer {
 /// While a leader reads entries from disk for a follower, it starts no second read for the same follower.
 #[test]
 fn a_leader_runs_one_read_at_a_time_for_a_follower() {
-    let mut node = leader_that_reads();
+    let mut node = leader_with_pending_read();
     node.heartbeats();
     node.proposes("x").unwrap();
     assert_eq!(node.pending_reads().len(), 1);
-    node.read_is_answered(None);
+    node.log_read_completes(None);
     assert_eq!(node.appends_to(2).len(), 1);
 }
 
 /// Regression test for openraft#1795: if a disk read returns entries that are not in the leader's log, the
 /// leader sends none of them and repeats the read. The entries may have been overwritten during the read.
 #[test]
-fn a_read_that_answers_with_other_entries_is_repeated() {
-    for wrong in [blocks(2, &[3, 3, 3]), blocks(3, &[2, 2]), blocks(2, &[2, 2, 2, 2, 2, 2]), Vec::new()] {
-        let mut node = leader_that_reads();
-        node.read_is_answered(Some(wrong.clone()));
-        assert_eq!(node.appends_to(2), [], "{wrong:?}");
-        assert_eq!(node.pending_reads().len(), 1, "{wrong:?}");
-        node.read_is_answered(None);
+fn a_read_that_returns_the_wrong_entries_is_retried() {
+    for wrong_blocks in
+        [blocks(2, &[3, 3, 3]), blocks(3, &[2, 2]), blocks(2, &[2, 2, 2, 2, 2, 2]), Vec::new()]
+    {
+        let mut node = leader_with_pending_read();
+        node.log_read_completes(Some(wrong_blocks.clone()));
+        assert_eq!(node.appends_to(2), [], "{wrong_blocks:?}");
+        assert_eq!(node.pending_reads().len(), 1, "{wrong_blocks:?}");
+        node.log_read_completes(None);
         let [append] = &node.appends_to(2)[..] else { panic!("one message") };
         assert_eq!((append.prev_entry, append.last_index()), (entry(1, 1), LogIndex(5)));
     }
@@ -416,14 +424,14 @@ fn a_read_that_answers_with_other_entries_is_repeated() {
 /// have changed.
 #[test]
 fn a_read_from_an_earlier_term_is_ignored() {
-    let mut node = leader_that_reads();
+    let mut node = leader_with_pending_read();
     node.receives(3, append(4, entry(1, 1), &[4, 4, 4], 0));
     assert_eq!(node.log(), [1, 4, 4, 4]);
     node.time_passes(ELECTION_TIMEOUT);
     node = node.elected();
     node.receives(2, conflict(5, 4, entry(1, 1)));
     node.sent();
-    node.read_is_answered(Some(blocks(2, &[2, 2, 2])));
+    node.log_read_completes(Some(blocks(2, &[2, 2, 2])));
     assert_eq!(node.sent(), [], "entries of term 2 are no longer in the log");
     assert_eq!((node.role(), node.pending_reads().len()), (RoleName::Leader, 1));
 }
@@ -432,7 +440,7 @@ fn a_read_from_an_earlier_term_is_ignored() {
 /// other entry instead. The leader transfers leadership to another node.
 #[test]
 fn an_unreadable_entry_is_not_sent_and_the_leader_transfers_leadership() {
-    let mut node = leader_that_reads();
+    let mut node = leader_with_pending_read();
     let [request] = node.pending_reads()[..] else { panic!("one read") };
     let reason = Arc::new(io::Error::other("damaged"));
     let answer = Err(ReadFailure::Damaged { index: LogIndex(3), reason });
@@ -460,8 +468,9 @@ fn an_unreadable_entry_to_apply_stops_a_single_node() {
 /// If the state machine is slow, the node passes it only a limited number of entries at a time.
 #[test]
 fn a_slow_state_machine_gets_a_limited_number_of_entries() {
-    let one = blocks(3, &[2])[0].encoded_bytes();
-    let mut node = leader(Options { max_applying_bytes: 2 * one, max_message_bytes: one, ..options() });
+    let block_bytes = blocks(3, &[2])[0].encoded_bytes();
+    let mut node =
+        leader(Options { max_applying_bytes: 2 * block_bytes, max_message_bytes: block_bytes, ..options() });
     node.applying_stalls();
     for _ in 0..10 {
         node.proposes("3@2").unwrap();
@@ -504,13 +513,13 @@ fn a_node_that_returns_after_an_election_gets_what_it_lacks() {
     net.restart(3);
     net.time_passes(HEARTBEAT);
     net.node(2).heartbeats();
-    let said = net.converse(2, 3);
-    let appends = said.iter().filter_map(|message| match message {
+    let messages = net.deliver_between(2, 3);
+    let appends = messages.iter().filter_map(|message| match message {
         Message::AppendEntries(append) => Some((append.prev_entry.index, append.last_index())),
         _ => None,
     });
     assert!(appends.clone().all(|(prev, _)| prev >= LogIndex(101)), "{:?}", appends.collect::<Vec<_>>());
-    assert_eq!((net.node(3).last(), net.node(2).wants_to_send_snapshots_to()), (net.node(2).last(), vec![]));
+    assert_eq!((net.node(3).last(), net.node(2).take_snapshot_targets()), (net.node(2).last(), vec![]));
 }
 
 /// On a slow link, delivering all in-flight messages takes longer than an election timeout. The leader

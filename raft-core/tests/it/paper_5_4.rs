@@ -3,7 +3,7 @@
 use raft_core::{Options, RoleName};
 
 use crate::support::{
-    ELECTION_TIMEOUT, Network, Peer, append, entry, heartbeat, matched, options, pre_vote, pre_vote_answer,
+    ELECTION_TIMEOUT, Network, Peer, append, entry, heartbeat, matched, options, pre_vote, pre_vote_response,
     request_vote, vote,
 };
 
@@ -23,8 +23,8 @@ fn a_vote_needs_a_log_that_is_at_least_as_up_to_date() {
     ] {
         let mut node = Peer::with_log(&[1, 1, 3, 3]);
         node.receives(2, pre_vote(7, last));
-        let answered = if granted { 7 } else { 3 };
-        assert_eq!(node.sent(), [(2, pre_vote_answer(answered, granted))], "{last}");
+        let response_term = if granted { 7 } else { 3 };
+        assert_eq!(node.sent(), [(2, pre_vote_response(response_term, granted))], "{last}");
         node.receives(2, request_vote(7, last));
         assert_eq!(node.sent(), [(2, vote(7, granted))], "{last}");
         assert_eq!(node.voted_for(), granted.then_some(2), "{last}");
@@ -34,7 +34,7 @@ fn a_vote_needs_a_log_that_is_at_least_as_up_to_date() {
 /// When a voter compares logs with a candidate, it includes its own entries that are not durable yet.
 #[test]
 fn a_voter_counts_entries_that_are_not_durable() {
-    let mut node = Peer::with_log(&[1]).following_2_in(2);
+    let mut node = Peer::with_log(&[1]).following_2_in_term(2);
     node.disk_stalls();
     node.receives(2, append(2, entry(1, 1), &[2, 2], 0));
     node.time_passes(ELECTION_TIMEOUT);
@@ -45,7 +45,7 @@ fn a_voter_counts_entries_that_are_not_durable() {
 /// `[Raft Figure 3]` A node that lacks a committed entry cannot win an election.
 #[test]
 fn only_a_node_with_all_committed_entries_is_elected() {
-    let mut net = Network::of(5);
+    let mut net = Network::with_voters(5);
     net.elect(1);
     net.isolate(4);
     net.isolate(5);
@@ -86,8 +86,8 @@ fn figure_8_c() -> Network {
     assert_eq!(net.node(1).term(), 3, "S1 learns the term of S5 from S3 and S4");
     net.time_passes(ELECTION_TIMEOUT);
     net.node(1).times_out();
-    net.converse(1, 2);
-    net.converse(1, 4);
+    net.deliver_between(1, 2);
+    net.deliver_between(1, 4);
     net.deliver_from(1, 2);
     net.deliver_from(2, 1);
     assert_eq!((net.node(1).role(), net.node(1).term()), (RoleName::Leader, 4));
@@ -108,11 +108,11 @@ fn figure_8_c() -> Network {
 #[test]
 fn figure_8_an_entry_of_an_earlier_term_is_not_committed_by_a_majority_alone() {
     let mut net = figure_8_c();
-    for holder in [2, 3] {
+    for follower in [2, 3] {
         assert_eq!(
-            net.node(1).progress(holder).match_index.0,
+            net.node(1).progress(follower).match_index.0,
             2,
-            "S1 knows that S{holder} has the entry of term 2"
+            "S1 knows that S{follower} has the entry of term 2"
         );
     }
     assert_eq!(net.node(1).commit(), 0);
@@ -176,7 +176,7 @@ fn inherited_entries_commit_with_the_first_entry_of_the_new_term() {
 /// other entries.
 #[test]
 fn all_nodes_apply_the_same_entries() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.isolate(1);
     net.node(1).proposes_all(&["lost", "lost too"]).unwrap();
@@ -194,7 +194,7 @@ fn all_nodes_apply_the_same_entries() {
 /// `[Raft §5.4.3]` No leader overwrites an entry that an earlier leader has committed.
 #[test]
 fn committed_entries_survive_any_sequence_of_leaders() {
-    let mut net = Network::of(5);
+    let mut net = Network::with_voters(5);
     let mut committed = Vec::new();
     for (round, leader) in [1, 3, 2, 5, 4, 1].into_iter().enumerate() {
         net.elect(leader);

@@ -8,21 +8,21 @@ use raft_core::{
 
 use crate::support::{
     Disk, Network, Peer, append, append_blocks, blocks, configuration_block, entry, heartbeat, id, matched,
-    members, offer, options, pre_vote, pre_vote_answer, request_vote, vote, voters,
+    members, offer, options, pre_vote, pre_vote_response, request_vote, vote, voters,
 };
 
 /// Regression test for etcd#7280: a node uses the newest configuration in its log, even if that entry is not
 /// committed `[Raft §6]`.
 #[test]
 fn a_configuration_is_in_force_as_soon_as_it_is_appended() {
-    let mut node = Peer::with_log(&[1]).following_2_in(2);
-    let five = configuration_block(entry(2, 2), &voters(1..=5));
-    node.receives(2, append_blocks(2, entry(1, 1), vec![five], 0));
+    let mut node = Peer::with_log(&[1]).following_2_in_term(2);
+    let five_voters = configuration_block(entry(2, 2), &voters(1..=5));
+    node.receives(2, append_blocks(2, entry(1, 1), vec![five_voters], 0));
     assert_eq!((node.voters(), node.commit()), (vec![1, 2, 3, 4, 5], 0));
     node.sent();
     node.times_out();
-    let asked: Vec<u64> = node.sent().into_iter().map(|(to, _)| to).collect();
-    assert_eq!(asked, [2, 3, 4, 5]);
+    let recipients: Vec<u64> = node.sent().into_iter().map(|(to, _)| to).collect();
+    assert_eq!(recipients, [2, 3, 4, 5]);
 }
 
 /// If one message contains several configurations, the last one is in effect.
@@ -57,10 +57,10 @@ fn after_a_truncation_the_previous_configuration_is_in_force() {
 #[test]
 fn a_configuration_that_overwrites_another_is_in_force() {
     let mut node = Peer::with_log(&[1]);
-    let one = configuration_block(entry(2, 2), &voters(1..=5));
-    let other = configuration_block(entry(3, 2), &voters([1, 3, 4]));
-    node.receives(2, append_blocks(2, entry(1, 1), vec![one], 0));
-    node.receives(3, append_blocks(3, entry(1, 1), vec![other], 0));
+    let original = configuration_block(entry(2, 2), &voters(1..=5));
+    let replacement = configuration_block(entry(3, 2), &voters([1, 3, 4]));
+    node.receives(2, append_blocks(2, entry(1, 1), vec![original], 0));
+    node.receives(3, append_blocks(3, entry(1, 1), vec![replacement], 0));
     assert_eq!(node.voters(), [1, 3, 4]);
 }
 
@@ -68,8 +68,8 @@ fn a_configuration_that_overwrites_another_is_in_force() {
 #[test]
 fn a_restart_finds_the_newest_configuration_in_the_log() {
     let mut node = Peer::with_log(&[1]);
-    let five = configuration_block(entry(2, 2), &voters(1..=5));
-    node.receives(2, append_blocks(2, entry(1, 1), vec![five], 0));
+    let five_voters = configuration_block(entry(2, 2), &voters(1..=5));
+    node.receives(2, append_blocks(2, entry(1, 1), vec![five_voters], 0));
     node.restarts();
     assert_eq!(node.voters(), [1, 2, 3, 4, 5]);
     node.receives(3, append(3, entry(1, 1), &[3], 0));
@@ -82,8 +82,8 @@ fn a_restart_finds_the_newest_configuration_in_the_log() {
 fn a_node_uses_the_configuration_of_an_installed_snapshot() {
     let mut node = Peer::with_log(&[1]);
     let other = Peer::member_of(&voters([1, 4, 5, 6]), &[1]);
-    let meta = other.snapshot_of(entry(3, 20));
-    node.installs(4, &offer(4, meta));
+    let meta = other.snapshot_meta_at(entry(3, 20));
+    node.installs_snapshot(4, &offer(4, meta));
     assert_eq!(node.voters(), [1, 4, 5, 6]);
     node.restarts();
     assert_eq!(node.voters(), [1, 4, 5, 6], "the restarted node reads it from the snapshot");
@@ -94,8 +94,8 @@ fn a_node_uses_the_configuration_of_an_installed_snapshot() {
 #[test]
 fn a_snapshot_holds_the_configuration_at_its_last_entry() {
     let mut node = Peer::with_log(&[1]);
-    let five = configuration_block(entry(2, 4), &voters(1..=5));
-    let sent = [blocks(2, &[2, 2]), vec![five]].concat();
+    let five_voters = configuration_block(entry(2, 4), &voters(1..=5));
+    let sent = [blocks(2, &[2, 2]), vec![five_voters]].concat();
     node.receives(2, append_blocks(2, entry(1, 1), sent, 3));
     node.takes_snapshot();
     let meta = &node.disk.snapshot;
@@ -163,7 +163,7 @@ fn a_learner_answers_vote_requests() {
     let mut node = Peer::member_of(&configuration, &[1]);
     node.receives(2, pre_vote(2, entry(1, 1)));
     node.receives(2, request_vote(2, entry(1, 1)));
-    assert_eq!(node.sent(), [(2, pre_vote_answer(2, true)), (2, vote(2, true))]);
+    assert_eq!(node.sent(), [(2, pre_vote_response(2, true)), (2, vote(2, true))]);
 }
 
 /// Regression test for hashicorp#524: a node votes for candidates and follows leaders that are not in its
@@ -182,8 +182,8 @@ fn a_node_votes_for_and_follows_members_that_it_does_not_know_yet() {
 #[test]
 fn an_acknowledgement_of_an_unknown_node_does_not_count() {
     let mut node = Peer::with_log(&[1]).elected();
-    for stranger in [7, 8, 9] {
-        node.receives(stranger, matched(2, 2));
+    for non_member in [7, 8, 9] {
+        node.receives(non_member, matched(2, 2));
     }
     assert_eq!((node.commit(), node.raft.status().peers.len()), (0, 2));
 }
@@ -194,12 +194,15 @@ fn an_acknowledgement_of_an_unknown_node_does_not_count() {
 #[test]
 fn a_removed_voter_with_a_later_term_does_not_disturb_the_cluster() {
     let two_of_three = voters([1, 2]);
-    let first = voters(1..=3);
-    let log = vec![configuration_block(entry(1, 1), &first), configuration_block(entry(1, 2), &two_of_three)];
-    let new = Disk::with_blocks(&first, log);
-    let mut old = Disk::with_log(&first, &[1]);
-    old.log.hard_state.current_term = Term(40);
-    let mut net = Network::with_disks(&options(), [new.clone(), new, old]);
+    let initial_config = voters(1..=3);
+    let log = vec![
+        configuration_block(entry(1, 1), &initial_config),
+        configuration_block(entry(1, 2), &two_of_three),
+    ];
+    let member_disk = Disk::with_blocks(&initial_config, log);
+    let mut removed_disk = Disk::with_log(&initial_config, &[1]);
+    removed_disk.log.hard_state.current_term = Term(40);
+    let mut net = Network::with_disks(&options(), [member_disk.clone(), member_disk, removed_disk]);
     net.elect(1);
     let term = net.node(1).term();
     for _ in 0..5 {
@@ -241,15 +244,15 @@ fn a_joint_configuration_needs_two_majorities_to_keep_leading() {
 #[test]
 fn the_first_entry_of_a_new_cluster_is_its_configuration() {
     let mut node = Peer::start(1, options(), Disk::blank());
-    let founding = voters([1]);
-    assert_eq!(node.founds(founding.clone()), Ok(entry(1, 1)));
-    assert_eq!(node.disk.log.hard_state.cluster_id, Some(founding.cluster_id()));
+    let initial_config = voters([1]);
+    assert_eq!(node.bootstraps(initial_config.clone()), Ok(entry(1, 1)));
+    assert_eq!(node.disk.log.hard_state.cluster_id, Some(initial_config.cluster_id()));
     assert_eq!((node.log_on_disk(), node.voters()), (vec![1], vec![1]));
     node.times_out();
     assert_eq!((node.role(), node.term(), node.commit()), (RoleName::Leader, 2, 2));
-    let again = node.founds(voters([1, 2]));
-    let cluster_id = Some(founding.cluster_id());
-    assert_eq!(again, Err(ProposeError::AlreadyInitialized { cluster_id, last: entry(2, 2) }));
+    let second_attempt = node.bootstraps(voters([1, 2]));
+    let cluster_id = Some(initial_config.cluster_id());
+    assert_eq!(second_attempt, Err(ProposeError::AlreadyInitialized { cluster_id, last: entry(2, 2) }));
 }
 
 /// A node refuses to create a cluster in which it would not be a voter, because it could not become the first
@@ -257,10 +260,10 @@ fn the_first_entry_of_a_new_cluster_is_its_configuration() {
 #[test]
 fn a_node_cannot_create_a_cluster_that_it_cannot_lead() {
     let mut node = Peer::start(1, options(), Disk::blank());
-    let cannot = |joint| Err(ProposeError::InvalidFirstConfiguration { id: id(1), joint });
-    assert_eq!(node.founds(voters([2, 3])), cannot(false));
-    assert_eq!(node.founds(members(&[(1, Learner), (2, Voter)])), cannot(false));
-    assert_eq!(node.founds(members(&[(1, Voter), (2, Incoming)])), cannot(true));
+    let invalid_config = |joint| Err(ProposeError::InvalidFirstConfiguration { id: id(1), joint });
+    assert_eq!(node.bootstraps(voters([2, 3])), invalid_config(false));
+    assert_eq!(node.bootstraps(members(&[(1, Learner), (2, Voter)])), invalid_config(false));
+    assert_eq!(node.bootstraps(members(&[(1, Voter), (2, Incoming)])), invalid_config(true));
     assert_eq!((node.log(), node.term(), node.raft.hard_state().cluster_id), (vec![], 0, None));
 }
 
@@ -269,9 +272,9 @@ fn a_node_cannot_create_a_cluster_that_it_cannot_lead() {
 fn a_first_configuration_above_the_size_limit_is_refused() {
     let small = Options { max_entry_bytes: 48, ..options() };
     let mut node = Peer::start(1, small, Disk::blank());
-    assert_eq!(node.founds(voters(1..=2)), Err(ProposeError::TooLarge { found: 7 + 2 * 21, limit: 48 }));
+    assert_eq!(node.bootstraps(voters(1..=2)), Err(ProposeError::TooLarge { found: 7 + 2 * 21, limit: 48 }));
     assert_eq!((node.log(), node.raft.hard_state().cluster_id), (vec![], None));
-    assert_eq!(node.founds(voters([1])), Ok(entry(1, 1)));
+    assert_eq!(node.bootstraps(voters([1])), Ok(entry(1, 1)));
 }
 
 /// A node that belongs to a cluster cannot create another cluster, or join a second one.
@@ -279,7 +282,7 @@ fn a_first_configuration_above_the_size_limit_is_refused() {
 fn a_node_that_belongs_to_a_cluster_creates_no_other() {
     let mut node = Peer::start(1, options(), Disk::blank());
     node.step(Input::Greeted(voters(1..=3).cluster_id()));
-    assert!(matches!(node.founds(voters([1])), Err(ProposeError::AlreadyInitialized { .. })));
+    assert!(matches!(node.bootstraps(voters([1])), Err(ProposeError::AlreadyInitialized { .. })));
     assert_eq!(node.disk.log.hard_state.cluster_id, Some(voters(1..=3).cluster_id()));
     node.step(Input::Greeted(voters([7]).cluster_id()));
     assert_eq!(
@@ -293,7 +296,7 @@ fn a_node_that_belongs_to_a_cluster_creates_no_other() {
 #[test]
 fn new_nodes_get_the_configuration_from_the_first_leader() {
     let mut net = Network::with_disks(&options(), [Disk::blank(), Disk::blank(), Disk::blank()]);
-    net.node(1).founds(voters(1..=3)).unwrap();
+    net.node(1).bootstraps(voters(1..=3)).unwrap();
     net.node(1).times_out();
     net.deliver();
     assert_eq!(

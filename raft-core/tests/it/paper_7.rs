@@ -4,7 +4,7 @@
 use raft_core::{Effect, Halt, Input, LogIndex, Message, Options, Term};
 
 use crate::support::{
-    HEARTBEAT, Network, Peer, append, conflict, entry, heartbeat_answer, id, matched, options,
+    HEARTBEAT, Network, Peer, append, conflict, entry, heartbeat_response, id, matched, options,
 };
 
 /// A follower that has committed and applied its whole log, `[1, 2, 2, 2]`.
@@ -19,10 +19,10 @@ pub(crate) fn node_with_four_entries() -> Peer {
 /// Creates a network whose leader, node 1, has removed the log entries through 5. Follower 2 has all entries,
 /// and follower 3 has only entries 1 and 2.
 pub(crate) fn net_with_an_outdated_follower() -> Network {
-    outdated_follower_under(&options(), ["a", "b", "c"])
+    outdated_follower_with_options(&options(), ["a", "b", "c"])
 }
 
-fn outdated_follower_under(options: &Options, commands: [&str; 3]) -> Network {
+fn outdated_follower_with_options(options: &Options, commands: [&str; 3]) -> Network {
     let mut net = Network::with_options(options, &[&[1][..]; 3]);
     net.elect(1);
     net.isolate(3);
@@ -120,7 +120,7 @@ fn a_follower_that_needs_a_removed_entry_gets_a_snapshot() {
     let mut net = net_with_an_outdated_follower();
     net.node(1).proposes("d").unwrap();
     net.heartbeats(1, 1);
-    assert_eq!(net.node(1).wants_to_send_snapshots_to(), [3]);
+    assert_eq!(net.node(1).take_snapshot_targets(), [3]);
     assert_eq!(net.node(1).progress(3).state, "snapshot");
     net.transfer_snapshot(1, 3);
     net.deliver();
@@ -142,7 +142,7 @@ fn an_idle_leader_with_an_empty_log_sends_its_snapshot() {
     let mut net = net_with_an_outdated_follower();
     assert_eq!(net.node(1).log(), [0; 0]);
     net.heartbeats(1, 2);
-    assert_eq!(net.node(1).wants_to_send_snapshots_to(), [3]);
+    assert_eq!(net.node(1).take_snapshot_targets(), [3]);
     net.transfer_snapshot(1, 3);
     net.deliver();
     net.heartbeats(1, 1);
@@ -158,7 +158,7 @@ fn an_idle_leader_with_an_empty_log_sends_its_snapshot() {
 fn a_new_leader_finds_out_that_a_follower_needs_a_snapshot() {
     let mut net = net_with_an_outdated_follower();
     net.elect(2);
-    assert_eq!(net.node(2).wants_to_send_snapshots_to(), [3]);
+    assert_eq!(net.node(2).take_snapshot_targets(), [3]);
 }
 
 /// While a follower receives a snapshot, the leader sends it heartbeats, but no entries.
@@ -173,7 +173,7 @@ fn a_follower_that_receives_a_snapshot_gets_no_entries() {
     net.node(1).heartbeats();
     let sent = net.node(1).sent_to(3);
     assert!(matches!(sent[..], [Message::Heartbeat(_)]), "{sent:?}");
-    assert_eq!(net.node(1).wants_to_send_snapshots_to(), [3], "the leader sends the snapshot once");
+    assert_eq!(net.node(1).take_snapshot_targets(), [3], "the leader sends the snapshot once");
 }
 
 /// If the transfer of a snapshot fails, the leader repeats it after an election timeout.
@@ -181,14 +181,14 @@ fn a_follower_that_receives_a_snapshot_gets_no_entries() {
 fn a_failed_transfer_is_repeated_after_an_election_timeout() {
     let mut net = net_with_an_outdated_follower();
     net.heartbeats(1, 2);
-    net.node(1).wants_to_send_snapshots_to();
+    net.node(1).take_snapshot_targets();
     net.isolate(3);
     net.node(1).step(Input::SnapshotSent { to: id(3), complete: false });
     net.heartbeats(1, 3);
-    assert_eq!(net.node(1).wants_to_send_snapshots_to(), [0; 0]);
+    assert_eq!(net.node(1).take_snapshot_targets(), [0; 0]);
     net.heal();
     net.heartbeats(1, 6);
-    assert_eq!(net.node(1).wants_to_send_snapshots_to(), [3]);
+    assert_eq!(net.node(1).take_snapshot_targets(), [3]);
 }
 
 /// If a follower never acknowledges a transferred snapshot, the leader sends it again.
@@ -196,12 +196,12 @@ fn a_failed_transfer_is_repeated_after_an_election_timeout() {
 fn a_transfer_without_acknowledgement_is_repeated() {
     let mut net = net_with_an_outdated_follower();
     net.heartbeats(1, 2);
-    net.node(1).wants_to_send_snapshots_to();
+    net.node(1).take_snapshot_targets();
     net.node(1).step(Input::SnapshotSent { to: id(3), complete: true });
     net.heartbeats(1, 8);
-    assert_eq!(net.node(1).wants_to_send_snapshots_to(), [0; 0]);
+    assert_eq!(net.node(1).take_snapshot_targets(), [0; 0]);
     net.heartbeats(1, 4);
-    assert_eq!(net.node(1).wants_to_send_snapshots_to(), [3]);
+    assert_eq!(net.node(1).take_snapshot_targets(), [3]);
 }
 
 /// Like `snapshot_succeed_via_app_resp_behind.txt` of etcd/raft: a follower that waits for the leader's
@@ -226,16 +226,16 @@ fn an_acknowledgement_can_make_a_snapshot_unnecessary() {
 fn a_follower_that_still_lacks_removed_entries_gets_a_snapshot() {
     let mut net = net_with_an_outdated_follower();
     net.heartbeats(1, 2);
-    net.node(1).wants_to_send_snapshots_to();
+    net.node(1).take_snapshot_targets();
     net.node(1).receives(3, matched(2, 4));
-    assert_eq!(net.node(1).wants_to_send_snapshots_to(), [3]);
+    assert_eq!(net.node(1).take_snapshot_targets(), [3]);
     assert_eq!(net.node(1).progress(3).match_index, LogIndex(4));
 }
 
 /// If a leader removes entries from its log, followers that already have these entries need no snapshot.
 #[test]
-fn a_leader_that_compacts_its_log_sends_complete_followers_no_snapshot() {
-    let mut net = Network::of(3);
+fn up_to_date_followers_need_no_snapshot_after_compaction() {
+    let mut net = Network::with_voters(3);
     net.elect(1);
     for round in 0..5 {
         net.node(1).proposes("x").unwrap();
@@ -249,21 +249,21 @@ fn a_leader_that_compacts_its_log_sends_complete_followers_no_snapshot() {
     let sends =
         net.node(1).effects().into_iter().filter(|effect| matches!(effect, Effect::SendSnapshot { .. }));
     assert_eq!(sends.count(), 0);
-    net.node(1).receives(2, heartbeat_answer(2, 0));
+    net.node(1).receives(2, heartbeat_response(2, 0));
 }
 
 /// While a follower receives a snapshot, the leader keeps all log entries after that snapshot. The follower
 /// can then continue with these entries, and needs no second snapshot. `max_lag_bytes` limits the total size
 /// of the kept entries. Entries that the snapshot covers do not count towards this limit.
 #[test]
-fn a_peer_needs_one_snapshot_while_the_cluster_writes_on() {
+fn a_peer_needs_only_one_snapshot_while_writes_continue() {
     let options = Options { max_lag_bytes: 1 << 20, ..options() };
     for first in ["a", &"a".repeat(2 << 20)] {
-        let mut net = outdated_follower_under(&options, [first, "b", "c"]);
+        let mut net = outdated_follower_with_options(&options, [first, "b", "c"]);
         net.heartbeats(1, 2);
-        assert_eq!(net.node(1).wants_to_send_snapshots_to(), [3]);
-        let offer = net.node(1).offers();
-        assert!(net.node(3).accepts(1, &offer));
+        assert_eq!(net.node(1).take_snapshot_targets(), [3]);
+        let offer = net.node(1).snapshot_offer();
+        assert!(net.node(3).accepts_snapshot(1, &offer));
         for _ in 0..3 {
             net.node(1).proposes("more").unwrap();
             net.heartbeats(1, 1);
@@ -272,16 +272,16 @@ fn a_peer_needs_one_snapshot_while_the_cluster_writes_on() {
         net.node(3).transfer_ends(&offer, true);
         net.node(1).step(Input::SnapshotSent { to: id(3), complete: true });
         net.heartbeats(1, 2);
-        assert_eq!((net.node(1).wants_to_send_snapshots_to(), net.node(3).commit()), (vec![], 8));
+        assert_eq!((net.node(1).take_snapshot_targets(), net.node(3).commit()), (vec![], 8));
     }
 }
 
 /// Node 1 sends its snapshot to node 3, and keeps up to 1 MiB of later log entries for node 3.
 fn transfer_to_node_3() -> Network {
     let options = Options { max_lag_bytes: 1 << 20, ..options() };
-    let mut net = outdated_follower_under(&options, ["a", "b", "c"]);
+    let mut net = outdated_follower_with_options(&options, ["a", "b", "c"]);
     net.heartbeats(1, 2);
-    assert_eq!(net.node(1).wants_to_send_snapshots_to(), [3]);
+    assert_eq!(net.node(1).take_snapshot_targets(), [3]);
     net
 }
 
@@ -300,14 +300,14 @@ fn a_leader_keeps_at_most_max_lag_bytes_before_the_previous_snapshot() {
 
 #[test]
 fn the_status_shows_a_transfer_until_it_fails_or_the_peer_has_installed_the_snapshot() {
-    let is_shown = |net: &mut Network| net.node(1).progress(3).is_getting_snapshot;
+    let shows_transfer = |net: &mut Network| net.node(1).progress(3).is_getting_snapshot;
     for complete in [false, true] {
         let mut net = transfer_to_node_3();
-        assert!(is_shown(&mut net));
+        assert!(shows_transfer(&mut net));
         net.node(1).step(Input::SnapshotSent { to: id(3), complete });
-        assert_eq!(is_shown(&mut net), complete);
+        assert_eq!(shows_transfer(&mut net), complete);
         net.node(1).receives(3, matched(2, 5));
-        assert!(!is_shown(&mut net));
+        assert!(!shows_transfer(&mut net));
     }
 }
 
@@ -327,7 +327,7 @@ fn the_retained_entries_take_at_most_about_max_lag_bytes() {
 /// If a follower stops answering during a snapshot transfer, the leader keeps the entries after the snapshot
 /// until the transfer fails. The transport may still resume the transfer after a short outage.
 #[test]
-fn a_silent_peer_keeps_its_entries_until_its_transfer_fails() {
+fn a_leader_keeps_entries_for_a_silent_peer_until_its_transfer_fails() {
     let mut net = transfer_to_node_3();
     net.isolate(3);
     for (has_failed, base) in [(false, 5), (true, 7)] {
@@ -346,21 +346,21 @@ fn a_silent_peer_keeps_its_entries_until_its_transfer_fails() {
 #[test]
 fn a_peer_that_installs_a_snapshot_slowly_needs_no_other_one() {
     let options = Options { max_lag_bytes: 1 << 20, ..options() };
-    let mut net = outdated_follower_under(&options, ["a", "b", "c"]);
+    let mut net = outdated_follower_with_options(&options, ["a", "b", "c"]);
     net.heartbeats(1, 2);
-    net.node(1).wants_to_send_snapshots_to();
-    let offer = net.node(1).offers();
+    net.node(1).take_snapshot_targets();
+    let offer = net.node(1).snapshot_offer();
     net.node(3).publishing_stalls();
-    net.node(3).installs(1, &offer);
+    net.node(3).installs_snapshot(1, &offer);
     net.node(1).step(Input::SnapshotSent { to: id(3), complete: true });
     let mut refused = 0;
     for _ in 0..40 {
         net.node(1).proposes("more").unwrap();
         net.heartbeats(1, 1);
         net.node(1).takes_snapshot();
-        for _ in net.node(1).wants_to_send_snapshots_to() {
-            let newer = net.node(1).offers();
-            assert!(!net.node(3).accepts(1, &newer));
+        for _ in net.node(1).take_snapshot_targets() {
+            let newer = net.node(1).snapshot_offer();
+            assert!(!net.node(3).accepts_snapshot(1, &newer));
             net.node(1).step(Input::SnapshotSent { to: id(3), complete: false });
             refused += 1;
         }
@@ -368,18 +368,18 @@ fn a_peer_that_installs_a_snapshot_slowly_needs_no_other_one() {
     assert!(refused > 1, "the leader offers snapshots again");
     net.node(3).publishing_ends(true);
     net.heartbeats(1, 2);
-    assert_eq!((net.node(1).wants_to_send_snapshots_to(), net.node(3).commit()), (vec![], 45));
+    assert_eq!((net.node(1).take_snapshot_targets(), net.node(3).commit()), (vec![], 45));
 }
 
 /// If a follower refuses each snapshot, for example because its disk is full, the leader offers snapshots
 /// less and less often.
 #[test]
-fn offers_to_a_peer_that_refuses_them_become_rare() {
+fn a_leader_backs_off_when_a_peer_refuses_snapshots() {
     let mut net = net_with_an_outdated_follower();
     let mut offers = 0;
     for _ in 0..200 {
         net.heartbeats(1, 1);
-        if !net.node(1).wants_to_send_snapshots_to().is_empty() {
+        if !net.node(1).take_snapshot_targets().is_empty() {
             offers += 1;
             net.node(1).step(Input::SnapshotSent { to: id(3), complete: false });
         }
@@ -395,13 +395,13 @@ fn a_peer_that_returns_gets_a_snapshot_at_the_next_heartbeat() {
     net.heartbeats(1, 2);
     net.isolate(3);
     for _ in 0..100 {
-        if !net.node(1).wants_to_send_snapshots_to().is_empty() {
+        if !net.node(1).take_snapshot_targets().is_empty() {
             net.node(1).step(Input::SnapshotSent { to: id(3), complete: false });
         }
         net.heartbeats(1, 1);
     }
-    assert_eq!(net.node(1).wants_to_send_snapshots_to(), [0; 0]);
+    assert_eq!(net.node(1).take_snapshot_targets(), [0; 0]);
     net.heal();
     net.heartbeats(1, 2);
-    assert_eq!(net.node(1).wants_to_send_snapshots_to(), [3]);
+    assert_eq!(net.node(1).take_snapshot_targets(), [3]);
 }

@@ -4,13 +4,13 @@
 use raft_core::message::{AppendEntries, Heartbeat};
 use raft_core::{EntryKind, LogIndex, Message, ReadError, RoleName, Term, Time};
 
-use crate::support::{ELECTION_TIMEOUT, Network, Peer, append, entry, heartbeat_answer, matched, voters};
+use crate::support::{ELECTION_TIMEOUT, Network, Peer, append, entry, heartbeat_response, matched, voters};
 
 /// `[Raft §8]` A new leader does not know which entries are committed. The leader therefore starts its term
 /// with a no-op. When the no-op is committed, all earlier entries are committed too.
 #[test]
 fn each_term_starts_with_a_no_op() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     for leader in [1, 2, 1] {
         net.elect(leader);
         net.node(leader).proposes("x").unwrap();
@@ -45,12 +45,12 @@ fn a_read_waits_until_an_entry_of_the_leaders_term_is_committed() {
     let read = node.is_asked_to_read();
     node.heartbeats();
     for follower in [2, 3] {
-        node.receives(follower, heartbeat_answer(2, 0));
+        node.receives(follower, heartbeat_response(2, 0));
     }
     assert_eq!(node.outcome(read), None, "followers confirm the leader, but its no-op is not committed");
     node.receives(2, matched(2, 4));
     assert_eq!((node.commit(), node.outcome(read)), (4, None), "the round starts after the commit");
-    node.receives(2, heartbeat_answer(2, 1));
+    node.receives(2, heartbeat_response(2, 1));
     assert_eq!(node.outcome(read), Some(Ok(LogIndex(4))));
 }
 
@@ -75,12 +75,12 @@ fn a_lone_voter_serves_no_read_before_its_no_op_is_committed() {
 #[test]
 fn a_read_is_served_after_a_majority_has_answered() {
     for (size, others_needed) in [(3, 1), (4, 2), (5, 2)] {
-        let mut net = Network::of(size);
+        let mut net = Network::with_voters(size);
         net.elect(1);
         let read = net.node(1).is_asked_to_read();
         for follower in 2..2 + others_needed {
             assert_eq!(net.node(1).outcome(read), None, "{size} voters");
-            net.converse(1, follower);
+            net.deliver_between(1, follower);
         }
         assert_eq!(net.node(1).outcome(read), Some(Ok(LogIndex(2))), "{size} voters");
     }
@@ -90,7 +90,7 @@ fn a_read_is_served_after_a_majority_has_answered() {
 /// may be stale.
 #[test]
 fn a_deposed_leader_serves_no_read() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.isolate(1);
     net.elect(2);
@@ -110,27 +110,27 @@ fn a_deposed_leader_serves_no_read() {
 #[test]
 fn a_round_of_an_earlier_term_confirms_no_read_in_the_current_term() {
     let old = Heartbeat { term: Term(2), leader_commit: LogIndex(0), read_seq: 1, sent_at: Time::MAX };
-    let mut follower = Peer::with_log(&[1]).following_2_in(4);
+    let mut follower = Peer::with_log(&[1]).following_2_in_term(4);
     follower.receives(2, Message::Heartbeat(old));
     let Message::AppendEntries(entries) = append(2, entry(1, 1), &[2], 0) else { panic!("an append") };
     follower
         .receives(2, Message::AppendEntries(AppendEntries { read_seq: 1, sent_at: Time::MAX, ..entries }));
-    let answer = (2, heartbeat_answer(4, 0));
-    assert_eq!(follower.said(), [answer.clone(), answer], "the answers contain no old round");
+    let response = (2, heartbeat_response(4, 0));
+    assert_eq!(follower.sent_normalized(), [response.clone(), response], "the answers contain no old round");
 
     let mut leader = Peer::with_log(&[1, 1, 1]).in_term(3).elected();
     leader.receives(2, matched(4, 4));
     let read = leader.is_asked_to_read();
-    leader.receives(2, heartbeat_answer(4, 0));
+    leader.receives(2, heartbeat_response(4, 0));
     assert_eq!(leader.outcome(read), None);
-    leader.receives(2, heartbeat_answer(4, 1));
+    leader.receives(2, heartbeat_response(4, 1));
     assert_eq!(leader.outcome(read), Some(Ok(LogIndex(4))));
 }
 
 /// A read sees each write that was committed before the read started.
 #[test]
 fn a_read_sees_all_earlier_writes() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     for expected in 3..8 {
         net.node(1).proposes("x").unwrap();
@@ -145,7 +145,7 @@ fn a_read_sees_all_earlier_writes() {
 /// Later writes do not delay the read.
 #[test]
 fn later_writes_do_not_delay_a_read() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     let read = net.node(1).is_asked_to_read();
     net.node(1).proposes("later").unwrap();
@@ -155,7 +155,7 @@ fn later_writes_do_not_delay_a_read() {
 
 /// A waiting read fails when its leader steps down, even if the same node is elected again.
 #[test]
-fn a_read_fails_when_its_leader_loses_office() {
+fn a_read_fails_when_its_leader_steps_down() {
     let mut node = Peer::with_log(&[1]).elected();
     node.receives(2, matched(2, 2));
     let read = node.is_asked_to_read();
@@ -164,6 +164,6 @@ fn a_read_fails_when_its_leader_loses_office() {
     node.time_passes(ELECTION_TIMEOUT);
     node = node.elected();
     node.receives(2, matched(4, 4));
-    node.receives(2, heartbeat_answer(4, 5));
+    node.receives(2, heartbeat_response(4, 5));
     assert!(matches!(node.outcome(read), Some(Err(_))), "the outcome does not change");
 }

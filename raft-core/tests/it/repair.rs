@@ -3,19 +3,19 @@
 use raft_core::message::{Repair, RepairResponse};
 use raft_core::{LogIndex, Message, RoleName, Term};
 
-use crate::support::{Network, Peer, append, entry, pre_vote_answer};
+use crate::support::{Network, Peer, append, entry, pre_vote_response};
 
 /// Nodes 1 and 2 have the entries through 7, and node 3 those through 5. All nodes have restarted, and have found
-/// the `damaged` entries, which are pairs of a node and an index.
-fn after_a_power_failure(damaged: &[(u64, u64)]) -> Network {
-    let mut net = Network::of(3);
+/// the `corrupt` entries, which are pairs of a node and an index.
+fn after_a_power_failure(corrupt: &[(u64, u64)]) -> Network {
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.node(1).proposes_all(&["a", "b", "c"]).unwrap();
     net.heartbeats(1, 2);
     net.isolate(3);
     net.node(1).proposes_all(&["d", "e"]).unwrap();
     net.heartbeats(1, 2);
-    for &(number, index) in damaged {
+    for &(number, index) in corrupt {
         assert!(net.node(number).disk.log.damage(LogIndex(index)));
     }
     (1..=3).for_each(|number| net.restart(number));
@@ -24,7 +24,7 @@ fn after_a_power_failure(damaged: &[(u64, u64)]) -> Network {
 }
 
 #[test]
-fn two_damaged_logs_repair_each_other() {
+fn two_corrupt_logs_repair_each_other() {
     let mut net = after_a_power_failure(&[(1, 3), (2, 4), (1, 6), (2, 7)]);
     let leader = net.run_until_a_leader_emerges();
     net.heartbeats(leader, 6);
@@ -34,8 +34,8 @@ fn two_damaged_logs_repair_each_other() {
 /// Entry 1 is the only configuration. Without it, node 1 knows no member.
 #[test]
 fn a_short_log_repairs_the_only_log_that_can_win() {
-    for damaged in [4, 1] {
-        let mut net = after_a_power_failure(&[(1, damaged)]);
+    for corrupt in [4, 1] {
+        let mut net = after_a_power_failure(&[(1, corrupt)]);
         net.crash(2);
         assert_eq!(net.run_until_a_leader_emerges(), 1);
         net.heartbeats(1, 6);
@@ -46,14 +46,14 @@ fn a_short_log_repairs_the_only_log_that_can_win() {
 /// Node 1 finds damage during its campaign, and receives no more messages. Each of its vote requests restarts the
 /// election timers of the others, so they can elect a leader only after node 1 gives up.
 #[test]
-fn a_candidate_that_finds_damage_ends_its_campaign() {
+fn a_candidate_that_detects_corruption_ends_its_campaign() {
     let mut net = Network::with_logs(&[&[1, 1, 1], &[1, 1, 1], &[1, 1, 1]]);
     net.node(1).reads_stall();
     net.node(1).receives(2, append(1, entry(1, 3), &[], 3));
     net.node(1).times_out();
-    net.node(1).receives(2, pre_vote_answer(2, true));
+    net.node(1).receives(2, pre_vote_response(2, true));
     assert!(net.node(1).disk.log.damage(LogIndex(2)));
-    net.node(1).read_is_answered(None);
+    net.node(1).log_read_completes(None);
     let status = net.node(1).raft.status();
     assert_eq!((status.role, status.first_hole), (RoleName::Candidate, Some(LogIndex(2))));
     for number in [2, 3] {
@@ -82,17 +82,17 @@ fn a_repair_replaces_only_equal_entries_and_asks_once_for_the_rest() {
 
 #[test]
 fn a_member_answers_only_with_an_intact_copy() {
-    for knows_its_damage in [true, false] {
+    for corruption_detected in [true, false] {
         let mut node = Peer::with_log(&[1, 1, 1, 1]);
         assert!(node.disk.log.damage(LogIndex(3)));
-        if knows_its_damage {
+        if corruption_detected {
             node.restarts();
         }
-        let answers =
-            [entry(0, 0), entry(1, 2), entry(1, 3), entry(1, 4), entry(2, 4), entry(1, 5)].map(|entry| {
+        let last_indexes = [entry(0, 0), entry(1, 2), entry(1, 3), entry(1, 4), entry(2, 4), entry(1, 5)]
+            .map(|entry| {
                 node.receives(2, Message::Repair(Repair { term: Term(5), entry }));
-                node.sent_to(2).pop().map(|answer| answer.blocks().last().unwrap().last_index().0)
+                node.sent_to(2).pop().map(|response| response.blocks().last().unwrap().last_index().0)
             });
-        assert_eq!((answers, node.term()), ([None, Some(2), None, Some(4), None, None], 1));
+        assert_eq!((last_indexes, node.term()), ([None, Some(2), None, Some(4), None, None], 1));
     }
 }

@@ -25,17 +25,17 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use command::Command;
-use stage::Stage;
+use stage::Runner;
 
 /// Runs the commands of a script. Returns the script with the new output, and its picture.
 fn run(text: &str) -> Result<(String, Option<String>), String> {
-    let mut stage: Option<Stage> = None;
+    let mut runner: Option<Runner> = None;
     let mut output = Vec::new();
     for paragraph in text.trim_end().split("\n\n") {
         let commands: Vec<&str> = paragraph.lines().map_while(|line| line.strip_prefix("> ")).collect();
         if commands.is_empty() {
             if paragraph.starts_with("# ") {
-                stage.as_mut().ok_or_else(|| format!("{paragraph:?}: no nodes yet"))?.caption(paragraph);
+                runner.as_mut().ok_or_else(|| format!("{paragraph:?}: no nodes yet"))?.caption(paragraph);
             }
             output.push(paragraph.to_owned());
             continue;
@@ -43,17 +43,19 @@ fn run(text: &str) -> Result<(String, Option<String>), String> {
         let mut lines = Vec::new();
         for command in &commands {
             let parsed = Command::parse(command).ok_or_else(|| format!("cannot read {command:?}"))?;
-            lines.extend(stage::perform(&mut stage, parsed).map_err(|why| format!("{command:?}: {why}"))?);
+            lines.extend(
+                stage::perform(&mut runner, parsed).map_err(|reason| format!("{command:?}: {reason}"))?,
+            );
         }
-        lines.extend(stage.as_mut().map(Stage::changes).unwrap_or_default());
+        lines.extend(runner.as_mut().map(Runner::changes).unwrap_or_default());
         let commands = commands.into_iter().map(|command| format!("> {command}"));
         output.push(commands.chain(lines).collect::<Vec<_>>().join("\n"));
     }
-    let picture = stage.and_then(|stage| stage.picture).map(|picture| picture.finish(&output[0]));
+    let picture = runner.and_then(|runner| runner.picture).map(|picture| picture.finish(&output[0]));
     Ok((output.join("\n\n") + "\n", picture))
 }
 
-fn picture_of(script: &str) -> PathBuf {
+fn picture_path(script: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(script.replace('_', "-") + ".svg")
 }
 
@@ -67,42 +69,46 @@ fn scripts() -> Vec<PathBuf> {
 #[test]
 fn every_script_has_its_expected_output_and_picture() {
     let rewrite = std::env::var_os("RAFT_SCRIPTS").is_some_and(|value| value == "rewrite");
-    let (mut files, mut wrong) = (Vec::new(), Vec::new());
+    let (mut files, mut failures) = (Vec::new(), Vec::new());
     for path in scripts() {
         let name = path.file_stem().unwrap().to_string_lossy().into_owned();
         match run(&fs::read_to_string(&path).unwrap()) {
             Ok((output, picture)) => {
                 files.push((path, output));
-                files.extend(picture.map(|picture| (picture_of(&name), picture)));
+                files.extend(picture.map(|picture| (picture_path(&name), picture)));
             }
-            Err(why) => wrong.push(format!("{name}: {why}")),
+            Err(reason) => failures.push(format!("{name}: {reason}")),
         }
     }
-    for (path, now) in files {
-        let written = fs::read_to_string(&path).unwrap_or_default();
-        if now != written && rewrite {
-            fs::write(&path, now).unwrap();
-        } else if now != written {
-            wrong.push(format!("{} (- expected, + actual)\n{}", path.display(), diff::of(&written, &now)));
+    for (path, actual) in files {
+        let expected = fs::read_to_string(&path).unwrap_or_default();
+        if actual != expected && rewrite {
+            fs::write(&path, actual).unwrap();
+        } else if actual != expected {
+            failures.push(format!(
+                "{} (- expected, + actual)\n{}",
+                path.display(),
+                diff::by_line(&expected, &actual)
+            ));
         }
     }
     assert!(
-        wrong.is_empty(),
+        failures.is_empty(),
         "{}\n(RAFT_SCRIPTS=rewrite accepts the new output, and draws the pictures again)",
-        wrong.join("\n")
+        failures.join("\n")
     );
 }
 
 #[test]
-fn a_different_output_is_shown_as_a_difference_of_lines() {
-    let written = "> 1 node\nnode 1: leader of term 9, log | 1\n\nThe end.\n";
-    let now = run(written).unwrap().0;
-    assert_eq!(now, "> 1 node\nnode 1: follower in term 1, log | 1, voters 1\n\nThe end.\n");
-    let shown =
+fn a_mismatch_is_shown_as_a_line_diff() {
+    let expected = "> 1 node\nnode 1: leader of term 9, log | 1\n\nThe end.\n";
+    let actual = run(expected).unwrap().0;
+    assert_eq!(actual, "> 1 node\nnode 1: follower in term 1, log | 1, voters 1\n\nThe end.\n");
+    let expected_diff =
         "  > 1 node\n- node 1: leader of term 9, log | 1\n+ node 1: follower in term 1, log | 1, voters 1\n";
     assert_eq!(
-        diff::of(written, &now).lines().take(3).map(|line| format!("{line}\n")).collect::<String>(),
-        shown
+        diff::by_line(expected, &actual).lines().take(3).map(|line| format!("{line}\n")).collect::<String>(),
+        expected_diff
     );
 }
 

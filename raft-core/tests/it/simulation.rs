@@ -15,7 +15,7 @@ const SEEDS: std::ops::Range<u64> = 0..100;
 /// The environment variable with which a test asks a second process to print the trace hash of a seed.
 const PRINT_TRACE_OF: &str = "SIMULATION_PRINT_TRACE_OF";
 
-fn short(seed: u64) -> Plan {
+fn short_plan(seed: u64) -> Plan {
     let mut plan = Plan::draw(seed);
     plan.events /= 4;
     plan
@@ -26,7 +26,7 @@ fn no_seed_violates_a_safety_property() {
     let (mut elections, mut crashes, mut installs, mut reads, mut changes) = (0, 0, 0, 0, 0);
     for seed in SEEDS {
         let report =
-            run_seed(seed, &short(seed)).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
+            run_seed(seed, &short_plan(seed)).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
         elections += report.tally.elections;
         crashes += report.tally.crashes;
         installs += report.tally.installs;
@@ -42,9 +42,9 @@ fn no_seed_violates_a_safety_property() {
 #[test]
 fn a_seed_repeats_its_run() {
     for seed in 1_000..1_010 {
-        let [first, second] = [(), ()].map(|()| run_seed(seed, &short(seed)).unwrap());
+        let [first, second] = [(), ()].map(|()| run_seed(seed, &short_plan(seed)).unwrap());
         assert_eq!(first, second);
-        let other = run_seed(seed + 1, &short(seed + 1)).unwrap();
+        let other = run_seed(seed + 1, &short_plan(seed + 1)).unwrap();
         assert_ne!(first.tally.trace_hash, other.tally.trace_hash);
     }
 }
@@ -52,22 +52,22 @@ fn a_seed_repeats_its_run() {
 #[test]
 fn a_seed_repeats_its_run_in_another_process() {
     const SEED: u64 = 1_017;
-    let trace = run_seed(SEED, &short(SEED)).unwrap().tally.trace_hash;
+    let trace = run_seed(SEED, &short_plan(SEED)).unwrap().tally.trace_hash;
     if std::env::var(PRINT_TRACE_OF).is_ok_and(|seed| seed == SEED.to_string()) {
         println!("trace={trace}");
         return;
     }
     let name = "simulation::a_seed_repeats_its_run_in_another_process";
-    let mut again = Command::new(std::env::current_exe().unwrap());
-    again.args([name, "--exact", "--nocapture"]).env(PRINT_TRACE_OF, SEED.to_string());
-    let output = String::from_utf8(again.output().unwrap().stdout).unwrap();
+    let mut child = Command::new(std::env::current_exe().unwrap());
+    child.args([name, "--exact", "--nocapture"]).env(PRINT_TRACE_OF, SEED.to_string());
+    let output = String::from_utf8(child.output().unwrap().stdout).unwrap();
     assert!(output.contains(&format!("trace={trace}")), "{output}");
 }
 
 #[test]
 fn a_recorded_run_replays_to_the_last_message() {
     for seed in 1_020..1_024 {
-        let plan = short(seed);
+        let plan = short_plan(seed);
         let RecordedRun { outcome, recording } = record_seed(seed, &plan);
         let report = outcome.unwrap();
         assert_eq!(report, run_seed(seed, &plan).unwrap(), "to record it changes nothing");
@@ -79,8 +79,8 @@ fn a_recorded_run_replays_to_the_last_message() {
 /// Two heartbeats of one leader may be identical except for `read_seq` and the send time. If a replay
 /// delivers the wrong heartbeat, the replay must report that it differs from the recording.
 #[test]
-fn a_replay_detects_that_another_message_arrives() {
-    let (seed, plan) = (1_020, short(1_020));
+fn a_replay_detects_delivery_of_the_wrong_message() {
+    let (seed, plan) = (1_020, short_plan(1_020));
     let mut recording = record_seed(seed, &plan).recording;
     let delivery = |at: &usize| match recording.steps[*at].action {
         Action::Deliver(delivery) => Some((recording.steps[*at].node, delivery)),
@@ -90,14 +90,14 @@ fn a_replay_detects_that_another_message_arrives() {
     // ignores them.
     let happened = replay(&plan.setup, &recording.steps).happened;
     let arrives = |at: &usize| happened[*at] && delivery(at).is_some();
-    let all: Vec<usize> = (0..recording.steps.len()).filter(arrives).collect();
+    let deliveries: Vec<usize> = (0..recording.steps.len()).filter(arrives).collect();
     let looks_alike = |early: Delivery, late: Delivery| {
         early.kind == "Heartbeat" && early.content == late.content && early.digest != late.digest
     };
-    let (at, early) = all
+    let (at, early) = deliveries
         .windows(200)
-        .find_map(|near| {
-            let (late, earlier) = near.split_last()?;
+        .find_map(|window| {
+            let (late, earlier) = window.split_last()?;
             let early = earlier.iter().find(|early| {
                 let ((to, early), (late_to, late)) = (delivery(early).unwrap(), delivery(late).unwrap());
                 (early.from, to) == (late.from, late_to) && looks_alike(early, late)
@@ -112,7 +112,7 @@ fn a_replay_detects_that_another_message_arrives() {
 
 #[test]
 fn steps_that_a_replay_skips_have_no_effect() {
-    let (seed, plan) = (1_021, short(1_021));
+    let (seed, plan) = (1_021, short_plan(1_021));
     let recording = record_seed(seed, &plan).recording;
     let happened = replay(&plan.setup, &recording.steps).happened;
     let steps = recording.steps.iter().zip(&happened).filter(|(_, happened)| **happened);

@@ -61,7 +61,7 @@ impl SnapshotHarness for SimHarness {
         for _ in 0..crash.after {
             store.complete_next();
         }
-        self.image = store.crash(keeps_job(crash.surviving));
+        self.image = store.crash(pending_job_survives(crash.surviving));
         Some(self.take_events())
     }
 
@@ -76,7 +76,7 @@ impl SnapshotHarness for SimHarness {
 }
 
 /// Whether the oldest unfinished job takes effect before the crash.
-fn keeps_job(surviving: SurvivingWrites) -> bool {
+fn pending_job_survives(surviving: SurvivingWrites) -> bool {
     match surviving {
         SurvivingWrites::Cache | SurvivingWrites::Medium(PowerLoss::EverythingUnsynced) => true,
         SurvivingWrites::Medium(PowerLoss::Coin(seed) | PowerLoss::Torn(seed)) => seed & 1 == 1,
@@ -91,62 +91,62 @@ fn the_simulated_store_passes_the_suite() {
 }
 
 #[track_caller]
-fn rejected(bug: Bug, sentence: SnapshotSentence) {
+fn assert_rejected(bug: Bug, violated_rule: SnapshotSentence) {
     let failure = check_snapshot_store(|| BrokenHarness::new(bug)).unwrap_err();
-    assert_eq!(failure.sentence, sentence, "{failure}");
+    assert_eq!(failure.sentence, violated_rule, "{failure}");
 }
 
 #[test]
 fn a_store_that_finishes_without_verifying_is_rejected() {
-    rejected(Bug::FinishesUnverified, SnapshotSentence::FinishRefused);
+    assert_rejected(Bug::FinishesUnverified, SnapshotSentence::FinishRefused);
 }
 
 #[test]
 fn a_store_that_takes_chunks_of_any_length_is_rejected() {
-    rejected(Bug::TakesAnyChunk, SnapshotSentence::ChunkRefused);
+    assert_rejected(Bug::TakesAnyChunk, SnapshotSentence::ChunkRefused);
 }
 
 #[test]
 fn a_store_that_claims_chunks_it_does_not_have_is_rejected() {
-    rejected(Bug::ClaimsChunks, SnapshotSentence::Resumed);
+    assert_rejected(Bug::ClaimsMissingChunks, SnapshotSentence::Resumed);
 }
 
 #[test]
 fn a_store_that_restarts_transfers_is_rejected() {
-    rejected(Bug::StartsOver, SnapshotSentence::Resumed);
+    assert_rejected(Bug::RestartsTransfers, SnapshotSentence::Resumed);
 }
 
 #[test]
 fn a_store_that_serves_an_unpublished_snapshot_is_rejected() {
-    rejected(Bug::ServesUnpublished, SnapshotSentence::Ignored);
+    assert_rejected(Bug::ServesUnpublished, SnapshotSentence::Ignored);
 }
 
 #[test]
 fn a_store_that_reports_before_the_file_is_durable_is_rejected() {
-    rejected(Bug::ReportsTooEarly, SnapshotSentence::DurableFirst);
+    assert_rejected(Bug::ReportsTooEarly, SnapshotSentence::DurableFirst);
 }
 
 #[test]
 fn a_store_that_publishes_half_a_file_in_a_crash_is_rejected() {
-    rejected(Bug::PublishesHalf, SnapshotSentence::Atomic);
+    assert_rejected(Bug::PublishesHalf, SnapshotSentence::Atomic);
 }
 
 #[test]
 fn a_store_that_keeps_only_one_snapshot_is_rejected() {
-    rejected(Bug::KeepsOne, SnapshotSentence::Retention);
+    assert_rejected(Bug::KeepsOne, SnapshotSentence::Retention);
 }
 
 #[test]
 fn a_store_that_drops_the_newest_snapshot_is_rejected() {
-    rejected(Bug::DropsNewest, SnapshotSentence::Served);
+    assert_rejected(Bug::DropsNewest, SnapshotSentence::Served);
 }
 
 #[test]
 fn a_store_that_loses_the_old_snapshot_when_a_new_one_fails_is_rejected() {
-    rejected(Bug::FailureLosesOld, SnapshotSentence::NothingLost);
+    assert_rejected(Bug::FailureLosesOld, SnapshotSentence::NothingLost);
 }
 
 #[test]
-fn a_store_that_loads_a_damaged_snapshot_is_rejected() {
-    rejected(Bug::LoadsDamaged, SnapshotSentence::SetAside);
+fn a_store_that_loads_a_corrupt_snapshot_is_rejected() {
+    assert_rejected(Bug::LoadsCorrupt, SnapshotSentence::SetAside);
 }

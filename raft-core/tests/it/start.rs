@@ -15,10 +15,10 @@ fn start(terms: &[u64], current_term: u64, snapshot: SnapshotMeta) -> Result<Raf
     let mut log = Disk::with_log(&voters(1..=3), terms).log;
     log.hard_state.current_term = Term(current_term);
     let (_, recovered) = SimLog::open(log, Arc::new(|_| {}));
-    start_on(recovered, snapshot)
+    start_from(recovered, snapshot)
 }
 
-fn start_on(recovered: Recovered, snapshot: SnapshotMeta) -> Result<Raft, StartError> {
+fn start_from(recovered: Recovered, snapshot: SnapshotMeta) -> Result<Raft, StartError> {
     Raft::new(id(1), options(), 1, Time::ZERO, recovered, snapshot)
 }
 
@@ -40,26 +40,33 @@ fn a_log_with_the_last_entry_of_the_snapshot_is_accepted() {
 /// missing at the end of the log, or the log and the snapshot have different histories.
 #[test]
 fn a_log_without_the_last_entry_of_the_snapshot_is_refused() {
-    for (at, found) in [(entry(3, 5), None), (entry(2, 3), Some(Term(3))), (entry(3, 2), Some(Term(1)))] {
-        let refused =
-            start(&[1, 1, 3, 3], 3, snapshot(at.term.0, at.index.0)).expect_err("the log lacks the entry");
-        let StartError::SnapshotNotInLog { snapshot, found: seen, .. } = refused else { panic!("{refused}") };
-        assert_eq!((snapshot, seen), (at, found));
+    for (snapshot_last, expected_term) in
+        [(entry(3, 5), None), (entry(2, 3), Some(Term(3))), (entry(3, 2), Some(Term(1)))]
+    {
+        let error = start(&[1, 1, 3, 3], 3, snapshot(snapshot_last.term.0, snapshot_last.index.0))
+            .expect_err("the log lacks the entry");
+        let StartError::SnapshotNotInLog { snapshot, found: actual_term, .. } = error else {
+            panic!("{error}")
+        };
+        assert_eq!((snapshot, actual_term), (snapshot_last, expected_term));
     }
-    let after = Recovered { base: entry(2, 9), last: entry(2, 9), ..Recovered::default() };
-    assert!(matches!(start_on(after, snapshot(3, 7)), Err(StartError::SnapshotNotInLog { found: None, .. })));
+    let log_after_snapshot = Recovered { base: entry(2, 9), last: entry(2, 9), ..Recovered::default() };
+    assert!(matches!(
+        start_from(log_after_snapshot, snapshot(3, 7)),
+        Err(StartError::SnapshotNotInLog { found: None, .. })
+    ));
 }
 
 /// Regression test from openraft's document `io_ordering.md`: a node refuses to start if its stored term is
 /// earlier than the term of a log entry. Such a node has lost its term and its vote, so it could vote twice.
 #[test]
 fn a_stored_term_before_the_last_entry_is_refused() {
-    let refused = start(&[1, 1, 3, 3], 2, SnapshotMeta::NONE).expect_err("the term was lost");
-    let StartError::TermLost { current_term, entry: last } = refused else { panic!("{refused}") };
+    let error = start(&[1, 1, 3, 3], 2, SnapshotMeta::NONE).expect_err("the term was lost");
+    let StartError::TermLost { current_term, entry: last } = error else { panic!("{error}") };
     assert_eq!((current_term, last), (Term(2), entry(3, 4)));
     let empty = Recovered { base: entry(3, 7), last: entry(3, 7), ..Recovered::default() };
     assert!(
-        matches!(start_on(empty, snapshot(3, 7)), Err(StartError::TermLost { .. })),
+        matches!(start_from(empty, snapshot(3, 7)), Err(StartError::TermLost { .. })),
         "the same holds for the last entry of a snapshot"
     );
 }

@@ -26,19 +26,19 @@ enum Bug {
     SkipsNoOps,
     ClearsReplies,
     CountsBatches,
-    KnowsItsNumber,
-    FreezesNothing,
-    AddsToTheState,
-    ForgetsTheSum,
-    ReadsOnce,
+    DependsOnInstance,
+    SnapshotSharesState,
+    RestoreKeepsOldState,
+    RestoreDropsSum,
+    IgnoresShortReads,
     RefusesByError,
 }
 
 /// A state machine that counts commands and sums their bytes, with one deliberate bug.
 struct Broken {
     bug: Bug,
-    /// A number unique to this instance. `Bug::KnowsItsNumber` adds it to the sum, so that replicas diverge.
-    number: u64,
+    /// A number unique to this instance. `Bug::DependsOnInstance` adds it to the sum, so that replicas diverge.
+    instance_id: u64,
     state: Arc<Mutex<State>>,
 }
 
@@ -50,8 +50,8 @@ struct State {
 
 impl Broken {
     fn new(bug: Bug) -> Self {
-        static MADE: AtomicU64 = AtomicU64::new(0);
-        Self { bug, number: MADE.fetch_add(1, Ordering::Relaxed), state: Arc::default() }
+        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+        Self { bug, instance_id: NEXT_ID.fetch_add(1, Ordering::Relaxed), state: Arc::default() }
     }
 }
 
@@ -73,7 +73,7 @@ impl StateMachine for Broken {
             }
             state.count += 1;
             state.sum += entry.payload.iter().map(|byte| u64::from(*byte)).sum::<u64>();
-            state.sum += if self.bug == Bug::KnowsItsNumber { self.number } else { 0 };
+            state.sum += if self.bug == Bug::DependsOnInstance { self.instance_id } else { 0 };
             replies.push(state.sum);
         }
         Ok(())
@@ -81,7 +81,7 @@ impl StateMachine for Broken {
 
     fn freeze(&self) -> Box<dyn SnapshotView> {
         match self.bug {
-            Bug::FreezesNothing => Box::new(View(Arc::clone(&self.state))),
+            Bug::SnapshotSharesState => Box::new(View(Arc::clone(&self.state))),
             _ => Box::new(View(Arc::new(Mutex::new(*self.state.lock().unwrap())))),
         }
     }
@@ -89,13 +89,13 @@ impl StateMachine for Broken {
     fn restore(&mut self, reader: &mut dyn Read) -> Result<(), ApplyError> {
         let mut bytes = [0; 16];
         match self.bug {
-            Bug::ReadsOnce => drop(reader.read(&mut bytes)?),
+            Bug::IgnoresShortReads => drop(reader.read(&mut bytes)?),
             _ => reader.read_exact(&mut bytes)?,
         }
         let mut state = self.state.lock().unwrap();
-        let before = if self.bug == Bug::AddsToTheState { *state } else { State::default() };
+        let before = if self.bug == Bug::RestoreKeepsOldState { *state } else { State::default() };
         let [count, sum] = [0, 8].map(|at| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap()));
-        let sum = if self.bug == Bug::ForgetsTheSum { 0 } else { sum };
+        let sum = if self.bug == Bug::RestoreDropsSum { 0 } else { sum };
         *state = State { count: before.count + count, sum: before.sum + sum };
         Ok(())
     }
@@ -111,52 +111,52 @@ impl SnapshotView for View {
 }
 
 #[track_caller]
-fn rejected(bug: Bug, sentence: MachineSentence) {
+fn assert_rejected(bug: Bug, violated_rule: MachineSentence) {
     let failure = check_state_machine(|| Broken::new(bug), command).unwrap_err();
-    assert_eq!(failure.sentence, sentence, "{failure}");
+    assert_eq!(failure.sentence, violated_rule, "{failure}");
 }
 
 #[test]
 fn a_machine_without_replies_to_no_ops_is_rejected() {
-    rejected(Bug::SkipsNoOps, MachineSentence::OneReply);
+    assert_rejected(Bug::SkipsNoOps, MachineSentence::OneReply);
 }
 
 #[test]
 fn a_machine_that_removes_earlier_replies_is_rejected() {
-    rejected(Bug::ClearsReplies, MachineSentence::OneReply);
+    assert_rejected(Bug::ClearsReplies, MachineSentence::OneReply);
 }
 
 #[test]
 fn a_machine_whose_state_depends_on_batches_is_rejected() {
-    rejected(Bug::CountsBatches, MachineSentence::BatchesDoNotMatter);
+    assert_rejected(Bug::CountsBatches, MachineSentence::BatchesDoNotMatter);
 }
 
 #[test]
 fn a_machine_whose_state_depends_on_its_instance_is_rejected() {
-    rejected(Bug::KnowsItsNumber, MachineSentence::Deterministic);
+    assert_rejected(Bug::DependsOnInstance, MachineSentence::Deterministic);
 }
 
 #[test]
 fn a_machine_whose_frozen_copy_changes_is_rejected() {
-    rejected(Bug::FreezesNothing, MachineSentence::Frozen);
+    assert_rejected(Bug::SnapshotSharesState, MachineSentence::Frozen);
 }
 
 #[test]
 fn a_machine_that_keeps_old_state_in_a_restore_is_rejected() {
-    rejected(Bug::AddsToTheState, MachineSentence::Restored);
+    assert_rejected(Bug::RestoreKeepsOldState, MachineSentence::Restored);
 }
 
 #[test]
 fn a_machine_with_an_incomplete_snapshot_is_rejected() {
-    rejected(Bug::ForgetsTheSum, MachineSentence::Restored);
+    assert_rejected(Bug::RestoreDropsSum, MachineSentence::Restored);
 }
 
 #[test]
-fn a_machine_that_reads_its_snapshot_only_once_is_rejected() {
-    rejected(Bug::ReadsOnce, MachineSentence::Restored);
+fn a_machine_that_ignores_short_reads_is_rejected() {
+    assert_rejected(Bug::IgnoresShortReads, MachineSentence::Restored);
 }
 
 #[test]
 fn a_machine_that_refuses_a_command_with_an_error_is_rejected() {
-    rejected(Bug::RefusesByError, MachineSentence::NoError);
+    assert_rejected(Bug::RefusesByError, MachineSentence::NoError);
 }

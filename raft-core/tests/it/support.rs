@@ -148,7 +148,7 @@ pub(crate) const fn vote(term: u64, granted: bool) -> Message {
 }
 
 /// The answer to [`pre_vote`].
-pub(crate) const fn pre_vote_answer(term: u64, granted: bool) -> Message {
+pub(crate) const fn pre_vote_response(term: u64, granted: bool) -> Message {
     Message::RequestVoteResponse(RequestVoteResponse { term: Term(term), granted, pre: true })
 }
 
@@ -172,16 +172,16 @@ pub(crate) fn append_blocks(term: u64, prev_entry: EntryId, blocks: Vec<Block>, 
 
 /// A follower's answer to AppendEntries: its log equals the leader's log through `match_index` (inclusive).
 pub(crate) const fn matched(term: u64, match_index: u64) -> Message {
-    append_answer(term, AppendOutcome::Matched { match_index: LogIndex(match_index) })
+    append_response(term, AppendOutcome::Matched { match_index: LogIndex(match_index) })
 }
 
 /// A follower's answer to AppendEntries: the follower does not have the leader's entry at `prev_index`.
 /// `hint` is the last entry that both logs may have in common.
 pub(crate) const fn conflict(term: u64, prev_index: u64, hint: EntryId) -> Message {
-    append_answer(term, AppendOutcome::Conflict { prev_index: LogIndex(prev_index), hint })
+    append_response(term, AppendOutcome::Conflict { prev_index: LogIndex(prev_index), hint })
 }
 
-pub(crate) const fn append_answer(term: u64, outcome: AppendOutcome) -> Message {
+pub(crate) const fn append_response(term: u64, outcome: AppendOutcome) -> Message {
     Message::AppendEntriesResponse(AppendEntriesResponse {
         term: Term(term),
         outcome,
@@ -193,7 +193,7 @@ pub(crate) const fn append_answer(term: u64, outcome: AppendOutcome) -> Message 
 
 /// Finds the last acknowledgement in `messages`. Returns its match index, and the index of the follower's
 /// first damaged entry, if any.
-pub(crate) fn acknowledged(messages: &[Message]) -> Option<(u64, Option<u64>)> {
+pub(crate) fn last_ack(messages: &[Message]) -> Option<(u64, Option<u64>)> {
     messages.iter().rev().find_map(|message| match message {
         Message::AppendEntriesResponse(AppendEntriesResponse {
             outcome: AppendOutcome::Matched { match_index },
@@ -215,7 +215,7 @@ pub(crate) const fn heartbeat(term: u64, commit: u64) -> Message {
 }
 
 /// The answer to a heartbeat with the sequence number `read_seq`, from a node that can campaign.
-pub(crate) const fn heartbeat_answer(term: u64, read_seq: u64) -> Message {
+pub(crate) const fn heartbeat_response(term: u64, read_seq: u64) -> Message {
     let (sent_at, clock) = (Time::ZERO, Time::ZERO);
     Message::HeartbeatResponse(HeartbeatResponse {
         term: Term(term),
@@ -230,7 +230,7 @@ pub(crate) const fn heartbeat_answer(term: u64, read_seq: u64) -> Message {
 }
 
 /// The answer to a heartbeat from a node that can neither campaign nor vote.
-pub(crate) const fn declining_answer(term: u64) -> Message {
+pub(crate) const fn unavailable_response(term: u64) -> Message {
     let (sent_at, clock) = (Time::ZERO, Time::ZERO);
     Message::HeartbeatResponse(HeartbeatResponse {
         term: Term(term),
@@ -245,8 +245,8 @@ pub(crate) const fn declining_answer(term: u64) -> Message {
 }
 
 /// The answer to a heartbeat from a node that cannot campaign. The node votes only for candidates whose last
-/// entry is `least` or later.
-pub(crate) const fn voting_answer(term: u64, least: EntryId) -> Message {
+/// entry is `min_last_entry` or later.
+pub(crate) const fn vote_only_response(term: u64, min_last_entry: EntryId) -> Message {
     let (sent_at, clock) = (Time::ZERO, Time::ZERO);
     Message::HeartbeatResponse(HeartbeatResponse {
         term: Term(term),
@@ -256,7 +256,7 @@ pub(crate) const fn voting_answer(term: u64, least: EntryId) -> Message {
         clock,
         can_lead: false,
         disk_is_full: false,
-        votes_from: Some(least),
+        votes_from: Some(min_last_entry),
     })
 }
 
@@ -266,7 +266,7 @@ pub(crate) const fn timeout_now(term: u64) -> Message {
 }
 
 /// Whether `message` is a TimeoutNow.
-pub(crate) const fn is_order(message: &Message) -> bool {
+pub(crate) const fn is_timeout_now(message: &Message) -> bool {
     matches!(message, Message::TimeoutNow(_))
 }
 

@@ -4,15 +4,15 @@ use raft_core::configuration::MemberRole::{Learner, Voter};
 use raft_core::{EntryId, Input, LogIndex, NodeId, ProposeError, RoleName, TransferError};
 
 use crate::support::{
-    ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, declining_answer, entry, heartbeat_answer, id, is_order,
-    matched, members, voters, voting_answer,
+    ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, entry, heartbeat_response, id, is_timeout_now, matched,
+    members, unavailable_response, vote_only_response, voters,
 };
 
 /// The leader sends its successor all missing entries, and then sends it TimeoutNow. The successor wins
 /// without waiting for a timeout.
 #[test]
 fn the_chosen_node_becomes_leader_once_it_has_all_entries() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.node(1).proposes("x").unwrap();
     assert_eq!(net.node(1).transfers_to(Some(3)), Ok(id(3)));
@@ -24,15 +24,15 @@ fn the_chosen_node_becomes_leader_once_it_has_all_entries() {
 /// A leader sends TimeoutNow to its successor only after the successor has all entries. Without these
 /// entries, the successor could not win.
 #[test]
-fn a_successor_that_lacks_entries_is_not_ordered_yet() {
+fn a_successor_gets_timeout_now_only_once_it_has_all_entries() {
     let mut node = Peer::with_log(&[1]).elected();
     node.proposes("x").unwrap();
     node.transfers_to(Some(2)).unwrap();
-    node.receives(2, heartbeat_answer(2, 0));
+    node.receives(2, heartbeat_response(2, 0));
     node.receives(2, matched(2, 2));
-    assert!(!node.sent_to(2).iter().any(is_order));
+    assert!(!node.sent_to(2).iter().any(is_timeout_now));
     node.receives(2, matched(2, 3));
-    assert!(node.sent_to(2).iter().any(is_order));
+    assert!(node.sent_to(2).iter().any(is_timeout_now));
 }
 
 /// During a transfer the leader refuses proposals, so that the successor can catch up. If the successor does
@@ -42,17 +42,17 @@ fn a_transfer_that_fails_is_given_up_after_an_election_timeout() {
     let mut node = Peer::with_log(&[1]).elected();
     node.receives(2, matched(2, 2));
     node.transfers_to(Some(2)).unwrap();
-    node.receives(2, heartbeat_answer(2, 0));
+    node.receives(2, heartbeat_response(2, 0));
     assert_eq!(node.proposes("x"), Err(ProposeError::Transferring { to: id(2) }));
     assert_eq!(node.transfers_to(Some(3)), Err(TransferError::InProgress { to: id(2) }));
-    let mut orders = 0;
+    let mut timeout_now_count = 0;
     for _ in 0..ELECTION_TIMEOUT.as_millis() / HEARTBEAT.as_millis() + 1 {
         node.time_passes(HEARTBEAT);
         node.heartbeats();
-        node.receives(2, heartbeat_answer(2, 0));
-        orders += node.sent_to(2).iter().filter(|message| is_order(message)).count();
+        node.receives(2, heartbeat_response(2, 0));
+        timeout_now_count += node.sent_to(2).iter().filter(|message| is_timeout_now(message)).count();
     }
-    assert!(orders > 1, "the leader repeats an order that may be lost");
+    assert!(timeout_now_count > 1, "the leader repeats an order that may be lost");
     assert_eq!(node.role(), RoleName::Leader);
     assert!(node.proposes("x").is_ok());
 }
@@ -65,11 +65,11 @@ fn a_transfer_goes_to_another_voter_only() {
     assert_eq!(node.transfers_to(Some(3)), Err(TransferError::NotVoter { to: id(3) }));
     assert_eq!(node.transfers_to(Some(9)), Err(TransferError::NotVoter { to: id(9) }));
     assert_eq!(node.transfers_to(Some(1)), Err(TransferError::LeadsAlready { id: id(1) }));
-    let mut follower = Peer::with_log(&[1]).following_2_in(2);
+    let mut follower = Peer::with_log(&[1]).following_2_in_term(2);
     assert_eq!(follower.transfers_to(None), Err(TransferError::NotLeader { leader: Some(id(2)) }));
-    let mut alone = Peer::member_of(&voters([1]), &[1]);
-    alone.times_out();
-    assert_eq!(alone.transfers_to(None), Err(TransferError::NoSuccessor));
+    let mut single_node = Peer::member_of(&voters([1]), &[1]);
+    single_node.times_out();
+    assert_eq!(single_node.transfers_to(None), Err(TransferError::NoSuccessor));
 }
 
 /// If the operator chooses no successor, the leader selects the node with the most complete log among those
@@ -86,7 +86,7 @@ fn the_default_successor_is_reachable_and_has_the_longest_log() {
         node.time_passes(HEARTBEAT);
         node.heartbeats();
         node.receives(4, matched(2, 1));
-        node.receives(5, heartbeat_answer(2, 0));
+        node.receives(5, heartbeat_response(2, 0));
     }
     assert_eq!(node.transfers_to(None), Ok(id(4)), "node 3 has not answered recently");
 }
@@ -95,7 +95,7 @@ fn the_default_successor_is_reachable_and_has_the_longest_log() {
 /// Otherwise its heartbeats would keep all other nodes from campaigning.
 #[test]
 fn a_leader_whose_disk_hangs_transfers_leadership() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.node(1).disk_stalls();
     net.node(1).proposes("x").unwrap();
@@ -119,7 +119,7 @@ fn a_leader_whose_disk_hangs_transfers_leadership() {
 /// the disk reports the problem itself.
 #[test]
 fn a_leader_whose_disk_is_full_transfers_leadership_at_once() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.node(1).step(Input::DiskFull(true));
     assert!(net.node(1).raft.status().disk_is_full);
@@ -132,29 +132,29 @@ fn a_leader_whose_disk_is_full_transfers_leadership_at_once() {
 /// also lead again after a restart.
 #[test]
 fn a_single_node_stays_leader_while_its_disk_hangs() {
-    let mut alone = Peer::member_of(&voters([1]), &[1]);
-    alone.times_out();
-    alone.disk_stalls();
-    alone.proposes("x").unwrap();
+    let mut single_node = Peer::member_of(&voters([1]), &[1]);
+    single_node.times_out();
+    single_node.disk_stalls();
+    single_node.proposes("x").unwrap();
     for _ in 0..30 {
-        alone.heartbeats();
+        single_node.heartbeats();
     }
-    assert_eq!(alone.role(), RoleName::Leader);
-    alone.disk_recovers();
-    assert_eq!(alone.commit(), 3);
-    alone.restarts();
-    alone.disk_stalls();
-    alone.times_out();
-    alone.time_passes(ELECTION_TIMEOUT * 3);
-    alone.disk_recovers();
-    assert_eq!(alone.role(), RoleName::Leader);
+    assert_eq!(single_node.role(), RoleName::Leader);
+    single_node.disk_recovers();
+    assert_eq!(single_node.commit(), 3);
+    single_node.restarts();
+    single_node.disk_stalls();
+    single_node.times_out();
+    single_node.time_passes(ELECTION_TIMEOUT * 3);
+    single_node.disk_recovers();
+    assert_eq!(single_node.role(), RoleName::Leader);
 }
 
 /// If all disks are nearly full, the leader keeps its leadership as long as it can write to its log. When its
 /// writes stall, it transfers leadership, because it can no longer apply delete commands to free space.
 #[test]
-fn a_node_with_little_room_takes_over_only_from_a_leader_that_cannot_write() {
-    let mut net = Network::of(3);
+fn a_node_low_on_space_takes_over_only_from_a_leader_that_cannot_write() {
+    let mut net = Network::with_voters(3);
     net.elect(1);
     (2..=3).for_each(|number| net.node(number).step(Input::DiskFull(true)));
     net.heartbeats(1, 2);
@@ -171,7 +171,7 @@ fn a_node_with_little_room_takes_over_only_from_a_leader_that_cannot_write() {
 /// after an election timeout.
 #[test]
 fn a_transfer_to_a_node_that_crashes_is_given_up() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.heartbeats(1, 1);
     net.crash(3);
@@ -195,15 +195,15 @@ fn a_transfer_to_a_node_that_crashes_is_given_up() {
 /// Regression test for dragonboat#223: a TimeoutNow carries an expiry time, measured on the successor's
 /// clock. If the message arrives after the leader has given up the transfer, the successor ignores it.
 #[test]
-fn a_late_order_to_campaign_is_ignored() {
-    let mut net = Network::of(3);
+fn a_late_timeout_now_is_ignored() {
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.heartbeats(1, 1);
     net.node(1).transfers_to(Some(3)).unwrap();
     net.deliver_one();
     net.deliver_one();
     let late = net.node(1).sent_to(3);
-    assert!(late.iter().any(is_order));
+    assert!(late.iter().any(is_timeout_now));
     net.isolate(3);
     net.heartbeats(1, 6);
     net.node(1).proposes("x").unwrap();
@@ -222,7 +222,7 @@ fn a_late_order_to_campaign_is_ignored() {
 /// would be a better leader.
 #[test]
 fn a_leader_whose_disk_hangs_stays_while_all_disks_hang() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.heartbeats(1, 2);
     (1..=3).for_each(|number| net.node(number).disk_stalls());
@@ -249,7 +249,7 @@ fn a_leader_with_a_full_disk_tries_its_successors_in_turn() {
     let mut tried = Vec::new();
     for _ in 0..30 {
         for peer in [2, 3] {
-            node.receives(peer, heartbeat_answer(2, 0));
+            node.receives(peer, heartbeat_response(2, 0));
             node.receives(peer, matched(2, 2));
         }
         node.step(Input::DiskFull(true));
@@ -277,15 +277,15 @@ fn a_successor_that_would_lose_the_election_is_not_ordered_to_campaign() {
 }
 
 /// Stalls a leader's disk, and returns the nodes to which the leader tries to transfer leadership. Node 2 can
-/// lead. Node 3 cannot lead, and votes only for candidates whose last entry is `least` or later.
-fn successors_of_a_stuck_leader(least: EntryId) -> Vec<NodeId> {
+/// lead. Node 3 cannot lead, and votes only for candidates whose last entry is `min_last_entry` or later.
+fn successors_of_a_stuck_leader(min_last_entry: EntryId) -> Vec<NodeId> {
     let mut node = Peer::with_log(&[1]).elected();
     node.disk_stalls();
     node.proposes("x").unwrap();
     let mut tried = Vec::new();
     for _ in 0..12 {
-        node.receives(2, heartbeat_answer(2, 0));
-        node.receives(3, voting_answer(2, least));
+        node.receives(2, heartbeat_response(2, 0));
+        node.receives(3, vote_only_response(2, min_last_entry));
         (2..=3).for_each(|peer| node.receives(peer, matched(2, 3)));
         node.time_passes(HEARTBEAT);
         node.heartbeats();
@@ -303,14 +303,14 @@ fn proposals_are_accepted_until_the_successor_has_answered() {
     node.transfers_to(Some(3)).unwrap();
     assert_eq!(node.raft.transferring_to(), Some(id(3)));
     assert!(node.proposes("x").is_ok());
-    node.receives(3, heartbeat_answer(2, 0));
+    node.receives(3, heartbeat_response(2, 0));
     assert_eq!(node.proposes("y"), Err(ProposeError::Transferring { to: id(3) }));
 }
 
 /// After a failed transfer, a new transfer can select the same node again.
 #[test]
 fn a_failed_transfer_does_not_prevent_the_next_one() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.heartbeats(1, 2);
     net.isolate(3);
@@ -327,7 +327,7 @@ fn a_failed_transfer_does_not_prevent_the_next_one() {
 /// timeout of a transfer that makes no progress.
 #[test]
 fn reads_are_served_during_a_transfer_and_do_not_delay_its_end() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.heartbeats(1, 1);
     net.cut(1, 3);
@@ -348,20 +348,20 @@ fn a_transfer_ends_with_the_leadership() {
     let mut node = Peer::with_log(&[1]).elected();
     node.receives(2, matched(2, 1));
     node.transfers_to(Some(2)).unwrap();
-    node.receives(3, heartbeat_answer(3, 0));
+    node.receives(3, heartbeat_response(3, 0));
     assert_eq!((node.role(), node.raft.transferring_to()), (RoleName::Follower, None));
     node.time_passes(ELECTION_TIMEOUT);
     let mut node = node.elected();
     assert!(node.proposes("x").is_ok());
     node.receives(2, matched(4, 4));
-    assert!(!node.sent_to(2).iter().any(is_order));
+    assert!(!node.sent_to(2).iter().any(is_timeout_now));
 }
 
 /// Like `TestLeaderTransferAfterSnapshot` of etcd/raft: if the successor needs a snapshot, the leader sends
 /// TimeoutNow only after the successor has the snapshot and all later entries.
 #[test]
 fn a_successor_that_needs_a_snapshot_gets_it_first() {
-    let mut net = Network::of(3);
+    let mut net = Network::with_voters(3);
     net.elect(1);
     net.isolate(3);
     net.node(1).proposes_all(&["a", "b"]).unwrap();
@@ -369,7 +369,7 @@ fn a_successor_that_needs_a_snapshot_gets_it_first() {
     net.node(1).takes_snapshot();
     net.heal();
     net.heartbeats(1, 2);
-    assert_eq!(net.node(1).wants_to_send_snapshots_to(), [3]);
+    assert_eq!(net.node(1).take_snapshot_targets(), [3]);
     net.node(1).transfers_to(Some(3)).unwrap();
     net.deliver();
     assert_eq!(net.node(1).role(), RoleName::Leader);
@@ -382,12 +382,12 @@ fn a_successor_that_needs_a_snapshot_gets_it_first() {
 /// committed them.
 #[test]
 fn proposals_before_a_transfer_survive_it() {
-    let mut net = Network::of(5);
+    let mut net = Network::with_voters(5);
     net.elect(1);
     net.heartbeats(1, 1);
     net.node(1).proposes_all(&["a", "b", "c"]).unwrap();
     net.node(1).transfers_to(Some(4)).unwrap();
-    net.converse(1, 4);
+    net.deliver_between(1, 4);
     net.lose_messages();
     net.isolate(1);
     assert_eq!(net.node(4).log(), [1, 2, 2, 2, 2]);
@@ -405,6 +405,6 @@ fn proposals_are_accepted_after_a_successor_has_declined() {
     node.receives(2, matched(2, 2));
     node.receives(3, matched(2, 2));
     node.transfers_to(Some(3)).unwrap();
-    node.receives(3, declining_answer(2));
+    node.receives(3, unavailable_response(2));
     assert!(node.proposes("x").is_ok());
 }

@@ -42,7 +42,7 @@ impl TransportHarness for WireHarness {
 
     fn run(&mut self) {
         loop {
-            let events = self.connections.carry();
+            let events = self.connections.deliver_all();
             if events.is_empty() {
                 return;
             }
@@ -56,8 +56,8 @@ impl TransportHarness for WireHarness {
         self.events.remove(&number).unwrap_or_default()
     }
 
-    fn set_link(&mut self, one: u64, other: u64, whole: bool) {
-        self.connections.set_link(one, other, whole);
+    fn set_link(&mut self, one: u64, other: u64, connected: bool) {
+        self.connections.set_link(one, other, connected);
     }
 }
 
@@ -67,77 +67,77 @@ fn the_transport_in_memory_passes_the_suite() {
 }
 
 #[track_caller]
-fn rejected(bug: Bug, sentence: TransportSentence) {
+fn assert_rejected(bug: Bug, violated_rule: TransportSentence) {
     let failure = check_transport(|| BrokenHarness::new(bug)).unwrap_err();
-    assert_eq!(failure.sentence, sentence, "{failure}");
+    assert_eq!(failure.sentence, violated_rule, "{failure}");
 }
 
 #[test]
 fn a_transport_that_mixes_senders_up_is_rejected() {
-    rejected(Bug::WrongSender, TransportSentence::Sender);
+    assert_rejected(Bug::WrongSender, TransportSentence::Sender);
 }
 
 #[test]
 fn a_transport_that_drops_blocks_is_rejected() {
-    rejected(Bug::DropsBlocks, TransportSentence::Unaltered);
+    assert_rejected(Bug::DropsBlocks, TransportSentence::Unaltered);
 }
 
 #[test]
 fn a_transport_that_loses_entries_is_rejected() {
-    rejected(Bug::LosesBulk, TransportSentence::Arrives);
+    assert_rejected(Bug::LosesAppends, TransportSentence::Arrives);
 }
 
 #[test]
 fn a_transport_that_accepts_other_clusters_is_rejected() {
-    rejected(Bug::AnyCluster, TransportSentence::OtherCluster);
+    assert_rejected(Bug::AcceptsAnyCluster, TransportSentence::OtherCluster);
 }
 
 #[test]
 fn a_transport_that_greets_after_the_first_message_is_rejected() {
-    rejected(Bug::GreetsLate, TransportSentence::Greeted);
+    assert_rejected(Bug::GreetsLate, TransportSentence::Greeted);
 }
 
 #[test]
 fn a_transport_that_accepts_messages_to_unknown_nodes_is_rejected() {
-    rejected(Bug::KnowsEverybody, TransportSentence::UnknownPeer);
+    assert_rejected(Bug::AcceptsUnknownPeers, TransportSentence::UnknownPeer);
 }
 
 #[test]
 fn a_transport_with_unbounded_queues_is_rejected() {
-    rejected(Bug::NeverFull, TransportSentence::Bounded);
+    assert_rejected(Bug::NeverFull, TransportSentence::Bounded);
 }
 
 #[test]
 fn a_transport_with_one_queue_for_all_is_rejected() {
-    rejected(Bug::OneLane, TransportSentence::Lanes);
+    assert_rejected(Bug::SingleQueue, TransportSentence::Lanes);
 }
 
 #[test]
 fn a_transport_that_does_not_report_lost_messages_is_rejected() {
-    rejected(Bug::Silent, TransportSentence::Told);
+    assert_rejected(Bug::HidesLostMessages, TransportSentence::Told);
 }
 
 #[test]
-fn a_transport_that_reports_an_end_twice_is_rejected() {
-    rejected(Bug::EndsTwice, TransportSentence::EndsOnce);
+fn a_transport_that_reports_a_finished_transfer_twice_is_rejected() {
+    assert_rejected(Bug::ReportsTransferTwice, TransportSentence::EndsOnce);
 }
 
 #[test]
 fn a_transport_that_does_not_report_refusals_is_rejected() {
-    rejected(Bug::NeverFails, TransportSentence::EndsOnce);
+    assert_rejected(Bug::HidesFailedTransfers, TransportSentence::EndsOnce);
 }
 
 #[test]
 fn a_transport_that_reports_failed_transfers_as_complete_is_rejected() {
-    rejected(Bug::AlwaysComplete, TransportSentence::TruthfulEnd);
+    assert_rejected(Bug::AlwaysComplete, TransportSentence::TruthfulEnd);
 }
 
 #[test]
 fn a_transport_that_sends_existing_chunks_again_is_rejected() {
-    rejected(Bug::StartsOver, TransportSentence::FileArrives);
+    assert_rejected(Bug::ResendsChunks, TransportSentence::FileArrives);
 }
 
 #[test]
 fn a_transport_that_delays_a_second_transfer_is_rejected() {
-    rejected(Bug::SecondWaits, TransportSentence::OneAtATime);
+    assert_rejected(Bug::DelaysSecondTransfer, TransportSentence::OneAtATime);
 }

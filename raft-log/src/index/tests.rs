@@ -58,11 +58,11 @@ fn marks_change_nothing() {
 fn removing_the_oldest_segment_moves_the_base_to_its_last_entry() {
     let mut index = index();
     assert_eq!(index.last_in_oldest(1), Some(LogIndex(5)));
-    assert_eq!(index.forget_oldest(1), LogIndex(5));
+    assert_eq!(index.remove_oldest(1), LogIndex(5));
     assert_eq!(batches(&index), [0, 0, 0, 0, 0, 6, 6, 6, 6, 0, 0, 0]);
     index.apply(change(BatchKind::Reset, 20, Some(position(21, 22, 3))));
     assert_eq!(index.last_in_oldest(2), None);
-    assert_eq!(index.forget_oldest(2), LogIndex(20), "a segment without entries does not move the base");
+    assert_eq!(index.remove_oldest(2), LogIndex(20), "a segment without entries does not move the base");
 }
 
 /// For each of the entries 1..=9, the segment from which it is read.
@@ -95,8 +95,8 @@ fn a_segment_stays_until_its_filled_entries_are_compacted() {
     let mut index = index();
     index.apply(change(BatchKind::Fill, 9, Some(position(1, 6, 3))));
     assert_eq!(index.last_in_oldest(1), Some(LogIndex(5)), "the entries are still needed");
-    assert_eq!(index.forget_oldest(1), LogIndex(5));
+    assert_eq!(index.remove_oldest(1), LogIndex(5));
     assert_eq!(segments(&index), [0, 0, 0, 0, 0, 3, 2, 2, 2]);
-    assert_eq!(index.forget_oldest(2), LogIndex(9));
+    assert_eq!(index.remove_oldest(2), LogIndex(9));
     assert_eq!(segments(&index), [0; 9]);
 }

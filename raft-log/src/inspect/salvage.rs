@@ -14,14 +14,14 @@ use raft_core::{EntryId, LogIndex, NodeId};
 use super::{Inspection, Part, inspect_metadata, read_segments};
 use crate::batch::{BatchFault, BatchHeader};
 use crate::directory::Directory;
-use crate::error::{ADVICE, Action, IoFailure, OpenError};
+use crate::error::{Action, IoFailure, OpenError, RECOVERY_ADVICE};
 use crate::page::{PAGE, PageFault};
 use crate::read_only::ReadOnly;
 use crate::scan::Window;
 use crate::segment::{EIO, FIRST_BATCH, Header, Segment};
 
 /// Stands in for a lost node id. See [`open_without_header`].
-const ANY_NODE: NodeId = NodeId::new(1).expect("not zero");
+const PLACEHOLDER_NODE_ID: NodeId = NodeId::new(1).expect("not zero");
 
 /// The readable part of a log.
 #[non_exhaustive]
@@ -42,21 +42,21 @@ pub struct Salvage<F: Fs> {
 pub fn salvage<F: Fs>(dir: &Path, fs: F) -> Result<Salvage<F>, OpenError> {
     let directory = Directory::new(ReadOnly(fs.clone()), dir);
     let listing = directory.list()?.unwrap_or_default();
-    let mut refusals = Vec::new();
+    let mut errors = Vec::new();
     let mut node_id = None;
-    if listing.metadata {
+    if listing.has_metadata {
         match inspect_metadata(dir, fs).and_then(|metadata| metadata.newest) {
             Ok((id, _)) => node_id = Some(id),
-            Err(refusal) => refusals.push(refusal),
+            Err(error) => errors.push(error),
         }
     } else {
-        refusals.push(OpenError::MetadataMissing { dir: dir.to_owned(), segments: listing.segments.len() });
+        errors.push(OpenError::MetadataMissing { dir: dir.to_owned(), segments: listing.segments.len() });
     }
     if listing.segments.is_empty() {
-        refusals.push(OpenError::NoSegment { dir: dir.to_owned() });
+        errors.push(OpenError::NoSegment { dir: dir.to_owned() });
     }
     for pair in listing.segments.windows(2).filter(|pair| pair[0] + 1 != pair[1]) {
-        refusals.push(OpenError::MissingSegment { path: directory.segment_path(pair[0] + 1) });
+        errors.push(OpenError::MissingSegment { path: directory.segment_path(pair[0] + 1) });
     }
     let mut segments = Vec::new();
     let mut is_truncated = false;
@@ -69,18 +69,19 @@ pub fn salvage<F: Fs>(dir: &Path, fs: F) -> Result<Salvage<F>, OpenError> {
                 segments.push(Arc::new(segment));
             }
             // The header is intact but belongs to a different segment, so skip the file.
-            Err(refusal @ OpenError::SegmentHeader { fault: PageFault::Field { .. }, .. }) => {
-                refusals.push(refusal)
+            Err(error @ OpenError::SegmentHeader { fault: PageFault::Field { .. }, .. }) => {
+                errors.push(error)
             }
-            Err(refusal) => {
-                refusals.push(refusal);
+            Err(error) => {
+                errors.push(error);
                 segments.extend(open_without_header(&directory, sequence, &segments)?.map(Arc::new));
             }
         }
     }
     segments.iter().for_each(|segment| segment.publish(segment.capacity));
     let newest = listing.segments.last().copied();
-    let mut log = read_segments(&directory, node_id.unwrap_or(ANY_NODE), &segments, newest, refusals)?;
+    let mut log =
+        read_segments(&directory, node_id.unwrap_or(PLACEHOLDER_NODE_ID), &segments, newest, errors)?;
     let reaches_end = log.parts.last().is_some_and(|part| part.reaches_end);
     let has_lost_end = !reaches_end || is_truncated || log.torn_tail.is_some();
     log.parts.retain(|part| part.span.last() != EntryId::ZERO);
@@ -101,8 +102,8 @@ impl<F: Fs> Salvage<F> {
     /// The contiguous, intact entries that follow `snapshot`.
     pub fn continuation(&self, snapshot: EntryId) -> impl Iterator<Item = Block> {
         let parts = &self.log.parts;
-        let found = parts.iter().rposition(|part| part.span.entry(snapshot.index) == Some(snapshot));
-        let reads = found.into_iter().flat_map(move |at| {
+        let part_index = parts.iter().rposition(|part| part.span.entry(snapshot.index) == Some(snapshot));
+        let reads = part_index.into_iter().flat_map(move |at| {
             let limits = parts[at + 1..].iter().map(|later| parts[at].last_not_replaced_by(later));
             let through = limits.fold(parts[at].span.last().index, LogIndex::min);
             parts[at].entries(snapshot.index.next(), through)
@@ -123,7 +124,7 @@ impl<F: Fs> Part<F> {
     /// Upper bound on this part's valid entries. If `later` starts inside this part, the log was truncated there.
     fn last_not_replaced_by(&self, later: &Self) -> LogIndex {
         let base = later.span.base();
-        if self.span.entry(base.index).is_some_and(|own| own != base) {
+        if self.span.entry(base.index).is_some_and(|entry| entry != base) {
             base.index.prev()
         } else {
             base.index
@@ -134,7 +135,7 @@ impl<F: Fs> Part<F> {
 /// Opens a segment whose header is corrupt or whose length has changed.
 ///
 /// CRCs are linear, so the unknown salt and node id XOR every batch checksum in the segment with the same constant. The
-/// first batch therefore yields a salt that works with [`ANY_NODE`], and the second batch confirms it.
+/// first batch therefore yields a salt that works with [`PLACEHOLDER_NODE_ID`], and the second batch confirms it.
 fn open_without_header<F: Fs>(
     directory: &Directory<F>,
     sequence: u64,
@@ -143,8 +144,9 @@ fn open_without_header<F: Fs>(
     let path = directory.segment_path(sequence);
     let open = |salt| {
         let file = directory.open(&path)?;
-        let length = file.len().map_err(IoFailure::on(Action::Read, &path))?;
-        let header = Header { sequence, owner: ANY_NODE, capacity: length - length % PAGE as u64, salt };
+        let length = file.len().map_err(IoFailure::context(Action::Read, &path))?;
+        let header =
+            Header { sequence, owner: PLACEHOLDER_NODE_ID, capacity: length - length % PAGE as u64, salt };
         Ok::<_, IoFailure>(Segment::new(header, path.clone(), file))
     };
     let salt = match Window::new(&open(0)?).header(FIRST_BATCH)? {
@@ -173,13 +175,13 @@ fn header_at<F: Fs>(segment: &Segment<F>, offset: u64) -> Result<Option<BatchHea
 /// Describes the corruption that was found. Fails if an error has any other cause.
 fn take_problems<F: Fs>(log: &mut Inspection<F>) -> Result<Vec<String>, OpenError> {
     let mut problems = Vec::new();
-    for refusal in log.refusals.drain(..) {
-        match &refusal {
-            OpenError::Io(failure) if failure.source.raw_os_error() != Some(EIO) => return Err(refusal),
+    for error in log.refusals.drain(..) {
+        match &error {
+            OpenError::Io(failure) if failure.source.raw_os_error() != Some(EIO) => return Err(error),
             OpenError::NewerFormat { .. } | OpenError::Configuration { .. } | OpenError::Foreign { .. } => {
-                return Err(refusal);
+                return Err(error);
             }
-            _ => problems.push(refusal.to_string().replace(&format!("; {ADVICE}"), "")),
+            _ => problems.push(error.to_string().replace(&format!("; {RECOVERY_ADVICE}"), "")),
         }
     }
     problems.extend(log.damage.iter().map(|damage| damage.reason.to_string()));

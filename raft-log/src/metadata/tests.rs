@@ -10,7 +10,7 @@ fn slot(generation: u64, term: u64) -> Slot {
 const TORN: Result<Slot, PageFault> = Err(PageFault::Checksum { found: 1, expected: 2 });
 
 /// The newest term and the slots to rewrite, for the given contents of the four slots.
-fn verdict(slots: [Result<Slot, PageFault>; 4]) -> Result<(u64, Vec<usize>), [usize; 2]> {
+fn recover(slots: [Result<Slot, PageFault>; 4]) -> Result<(u64, Vec<usize>), [usize; 2]> {
     match select_newest(&slots, Path::new("meta")) {
         Ok((newest, repairs)) => {
             Ok((newest.hard_state.current_term.0, repairs.0.iter().map(|(number, _)| *number).collect()))
@@ -40,7 +40,7 @@ fn a_slot_is_read_back_with_and_without_vote_and_cluster() {
 }
 
 #[test]
-fn a_slot_at_another_place_or_with_a_flipped_bit_is_invalid() {
+fn a_misplaced_slot_or_a_flipped_bit_is_invalid() {
     let bytes = slot(6, 3).encode(2);
     for number in [0, 1, 3] {
         assert!(Slot::decode(bytes, number).is_err(), "{number}");
@@ -56,36 +56,36 @@ fn a_slot_at_another_place_or_with_a_flipped_bit_is_invalid() {
 #[test]
 fn a_crash_during_an_update_leaves_the_old_generation_or_the_new_one() {
     let (oldest, old, new) = (Ok(slot(4, 4)), Ok(slot(5, 5)), Ok(slot(6, 6)));
-    assert_eq!(verdict([oldest, old, oldest, old]), Ok((5, vec![])));
-    assert_eq!(verdict([TORN, old, oldest, old]), Ok((5, vec![0])));
-    assert_eq!(verdict([new, old, oldest, old]), Ok((6, vec![2])));
-    assert_eq!(verdict([new, old, TORN, old]), Ok((6, vec![2])));
-    assert_eq!(verdict([new, old, new, old]), Ok((6, vec![])));
+    assert_eq!(recover([oldest, old, oldest, old]), Ok((5, vec![])));
+    assert_eq!(recover([TORN, old, oldest, old]), Ok((5, vec![0])));
+    assert_eq!(recover([new, old, oldest, old]), Ok((6, vec![2])));
+    assert_eq!(recover([new, old, TORN, old]), Ok((6, vec![2])));
+    assert_eq!(recover([new, old, new, old]), Ok((6, vec![])));
 }
 
 #[test]
 fn a_durable_generation_survives_the_loss_of_one_copy_but_not_of_both() {
     let (old, new) = (Ok(slot(5, 5)), Ok(slot(6, 6)));
-    assert_eq!(verdict([TORN, old, new, old]), Ok((6, vec![0])));
-    assert_eq!(verdict([new, old, TORN, old]), Ok((6, vec![2])));
+    assert_eq!(recover([TORN, old, new, old]), Ok((6, vec![0])));
+    assert_eq!(recover([new, old, TORN, old]), Ok((6, vec![2])));
     assert_eq!(
-        verdict([Ok(slot(4, 4)), old, new, old]),
+        recover([Ok(slot(4, 4)), old, new, old]),
         Ok((6, vec![0])),
         "the disk lost the write to slot 0"
     );
-    assert_eq!(verdict([TORN, old, TORN, old]), Err([0, 2]));
+    assert_eq!(recover([TORN, old, TORN, old]), Err([0, 2]));
     assert_eq!(
-        verdict([new, TORN, new, TORN]),
+        recover([new, TORN, new, TORN]),
         Err([1, 3]),
         "the damaged pair may have held a newer generation"
     );
-    assert_eq!(verdict([new, TORN, TORN, old]), Ok((6, vec![2, 1])));
+    assert_eq!(recover([new, TORN, TORN, old]), Ok((6, vec![2, 1])));
 }
 
 #[test]
 fn metadata_of_two_nodes_in_one_file_is_refused() {
     let other = Slot { node_id: NodeId::new(2).unwrap(), ..slot(5, 5) };
-    let (mine, other) = (Ok(slot(6, 6)), Ok(other));
-    let error = select_newest(&[mine, other, mine, other], Path::new("meta")).map(drop).unwrap_err();
+    let (local, other) = (Ok(slot(6, 6)), Ok(other));
+    let error = select_newest(&[local, other, local, other], Path::new("meta")).map(drop).unwrap_err();
     assert!(matches!(error, OpenError::MetadataMixed { .. }), "{error}");
 }

@@ -27,10 +27,10 @@ fn consecutive_runs_of_one_term_are_joined() {
 
 #[test]
 fn every_entry_from_the_base_to_the_last_is_found_by_its_index() {
-    let found: Vec<_> =
+    let terms: Vec<_> =
         (8..18).map(|index| span().entry(LogIndex(index)).map(|entry| entry.term.0)).collect();
     let (none, two, three, five) = (None, Some(2), Some(3), Some(5));
-    assert_eq!(found, [none, none, two, three, three, five, five, five, none, none]);
+    assert_eq!(terms, [none, none, two, three, three, five, five, five, none, none]);
 }
 
 #[test]
@@ -46,13 +46,13 @@ fn truncation_and_compaction_at_any_index_keep_the_invariant() {
         let mut front = span();
         front.truncate_after(entry);
         let mut back = span();
-        back.forget_through(entry);
+        back.remove_through(entry);
         assert_eq!((front.base(), front.last()), (id(10, 2), entry));
         assert_eq!((back.base(), back.last()), (entry, id(15, 5)));
         for other in 10..=15 {
-            let whole = span().entry(LogIndex(other));
-            assert_eq!(front.entry(LogIndex(other)), whole.filter(|_| other <= index));
-            assert_eq!(back.entry(LogIndex(other)), whole.filter(|_| other >= index));
+            let original = span().entry(LogIndex(other));
+            assert_eq!(front.entry(LogIndex(other)), original.filter(|_| other <= index));
+            assert_eq!(back.entry(LogIndex(other)), original.filter(|_| other >= index));
         }
         for part in [front, back] {
             assert_eq!(part.runs().is_empty(), part.base() == part.last());

@@ -22,14 +22,14 @@ fn disk() -> SimFs {
     fs
 }
 
-fn refusal<F: Fs>(fs: &F, dir: &Path, floor: EntryId) -> OpenError {
-    open_log(fs, dir, &SMALL, &snapshot(floor)).map(drop).expect_err("opening must fail")
+fn open_error<F: Fs>(fs: &F, dir: &Path, snapshot_last: EntryId) -> OpenError {
+    open_log(fs, dir, &SMALL, &snapshot(snapshot_last)).map(drop).expect_err("opening must fail")
 }
 
 /// Checks that opening `DIR` fails and leaves the directory unchanged. Returns the error.
-fn refused(fs: &SimFs, floor: EntryId) -> OpenError {
+fn assert_refused(fs: &SimFs, snapshot_last: EntryId) -> OpenError {
     let before = fs.image("/data").unwrap();
-    let error = refusal(fs, Path::new(DIR), floor);
+    let error = open_error(fs, Path::new(DIR), snapshot_last);
     assert_eq!(fs.image("/data").unwrap(), before, "{error}");
     assert!(error.to_string().starts_with(DIR), "the text starts with the path: {error}");
     error
@@ -47,7 +47,7 @@ fn assert_advice(error: &OpenError) {
 }
 
 /// Runs `script` on a new log, and closes the log.
-fn after(script: &[Step]) -> World {
+fn closed_log_after(script: &[Step]) -> World {
     let mut world = World::new(SimFs::new(5));
     world.run(script).unwrap();
     world.close();
@@ -57,9 +57,9 @@ fn after(script: &[Step]) -> World {
 #[test]
 fn a_directory_without_a_log_is_not_initialised_and_gets_no_lock_file() {
     let fs = disk();
-    assert!(matches!(refused(&fs, EntryId::ZERO), OpenError::NotInitialised { .. }));
+    assert!(matches!(assert_refused(&fs, EntryId::ZERO), OpenError::NotInitialised { .. }));
     fs.create_dir_all(Path::new(DIR)).unwrap();
-    assert!(matches!(refused(&fs, EntryId::ZERO), OpenError::NotInitialised { .. }));
+    assert!(matches!(assert_refused(&fs, EntryId::ZERO), OpenError::NotInitialised { .. }));
 }
 
 #[test]
@@ -78,8 +78,8 @@ fn a_log_can_be_identified_without_opening_it() {
     assert_eq!(identify(Path::new(DIR), fs).unwrap(), None);
     let mut world = World::new(SimFs::new(5));
     world.run(&[Step::Vote]).unwrap();
-    let found = identify(Path::new(DIR), world.fs.clone()).unwrap();
-    assert_eq!(found, Some((node_id(), world.recovered().hard_state)), "this works while the log is open");
+    let identity = identify(Path::new(DIR), world.fs.clone()).unwrap();
+    assert_eq!(identity, Some((node_id(), world.recovered().hard_state)), "this works while the log is open");
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn an_open_log_cannot_be_opened_or_created_again() {
     let fs = disk();
     create(Path::new(DIR), fs.clone(), &SMALL, node_id()).unwrap();
     let opening = open_log(&fs, Path::new(DIR), &SMALL, &snapshot(EntryId::ZERO)).unwrap();
-    assert!(matches!(refused(&fs, EntryId::ZERO), OpenError::InUse { .. }));
+    assert!(matches!(assert_refused(&fs, EntryId::ZERO), OpenError::InUse { .. }));
     let created = create(Path::new(DIR), fs.clone(), &SMALL, node_id());
     assert!(matches!(created, Err(OpenError::InUse { .. })), "{created:?}");
     drop(opening);
@@ -100,7 +100,7 @@ fn a_log_on_a_real_disk_is_locked_too() {
     let path = dir.path().join("log");
     create(&path, StdFs, &SMALL, node_id()).unwrap();
     let _open = open_log(&StdFs, &path, &SMALL, &snapshot(EntryId::ZERO)).unwrap();
-    let error = refusal(&StdFs, &path, EntryId::ZERO);
+    let error = open_error(&StdFs, &path, EntryId::ZERO);
     assert!(matches!(error, OpenError::InUse { .. }), "{error}");
     assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
 }
@@ -111,9 +111,9 @@ fn a_directory_below_a_file_is_refused_with_its_path() {
     let file = dir.path().join("file");
     std::fs::write(&file, b"mine").unwrap();
     let below = file.join("log");
-    let opened = refusal(&StdFs, &below, EntryId::ZERO);
-    let created = create(&below, StdFs, &SMALL, node_id()).unwrap_err();
-    for error in [opened, created] {
+    let open_failure = open_error(&StdFs, &below, EntryId::ZERO);
+    let create_failure = create(&below, StdFs, &SMALL, node_id()).unwrap_err();
+    for error in [open_failure, create_failure] {
         let text = error.to_string();
         let OpenError::Io(IoFailure { source, path, .. }) = error else { panic!("{text}") };
         assert_eq!((source.kind(), path.as_path()), (ErrorKind::NotADirectory, below.as_path()), "{text}");
@@ -123,13 +123,13 @@ fn a_directory_below_a_file_is_refused_with_its_path() {
 
 #[test]
 fn a_directory_on_a_read_only_mount_is_refused() {
-    let world = after(&[Step::Vote, Step::Append(2, 30)]);
+    let world = closed_log_after(&[Step::Vote, Step::Append(2, 30)]);
     let fs = HookFs::new(world.fs.clone(), |call| match call {
         Call::Change | Call::Write | Call::Direct => Err(ErrorKind::ReadOnlyFilesystem.into()),
-        Call::Read { .. } | Call::Sync | Call::Measure => Ok(()),
+        Call::Read { .. } | Call::Sync | Call::FreeSpace => Ok(()),
     });
     let before = world.fs.image(DIR).unwrap();
-    let error = refusal(&fs, Path::new(DIR), EntryId::ZERO);
+    let error = open_error(&fs, Path::new(DIR), EntryId::ZERO);
     let OpenError::Io(IoFailure { action: Action::Lock, source, path }) = &error else { panic!("{error}") };
     assert_eq!((source.kind(), path.as_path()), (ErrorKind::ReadOnlyFilesystem, Path::new("/data/log/lock")));
     let error = create(Path::new("/data/other"), fs, &SMALL, node_id()).unwrap_err();
@@ -139,9 +139,9 @@ fn a_directory_on_a_read_only_mount_is_refused() {
 
 #[test]
 fn segments_without_metadata_are_refused_as_a_lost_vote() {
-    let world = after(&[Step::Vote, Step::Append(2, 30)]);
+    let world = closed_log_after(&[Step::Vote, Step::Append(2, 30)]);
     world.fs.remove_file(&Path::new(DIR).join("meta")).unwrap();
-    let error = refused(&world.fs, EntryId::ZERO);
+    let error = assert_refused(&world.fs, EntryId::ZERO);
     assert!(matches!(error, OpenError::MetadataMissing { segments: 1, .. }));
     assert_advice(&error);
     let created = create(Path::new(DIR), world.fs, &SMALL, node_id());
@@ -153,20 +153,20 @@ fn metadata_without_a_segment_is_refused_as_a_lost_log() {
     let fs = disk();
     create(Path::new(DIR), fs.clone(), &SMALL, node_id()).unwrap();
     fs.remove_file(Path::new("/data/log/0000000000000001.seg")).unwrap();
-    let error = refused(&fs, EntryId::ZERO);
+    let error = assert_refused(&fs, EntryId::ZERO);
     assert!(matches!(error, OpenError::NoSegment { .. }), "{error}");
     assert_advice(&error);
 }
 
 #[test]
-fn damage_to_both_copies_of_a_generation_is_refused_as_a_lost_vote() {
-    let world = after(&[Step::Vote, Step::Append(1, 30)]);
+fn corruption_of_both_metadata_copies_is_refused_as_a_lost_vote() {
+    let world = closed_log_after(&[Step::Vote, Step::Append(1, 30)]);
     for pair in [[0, 2], [1, 3]] {
         let fs = world.fs.kill();
         for slot in pair {
             fs.flip_bit("/data/log/meta", (slot * 4096 + 100) * 8).unwrap();
         }
-        let error = refused(&fs, EntryId::ZERO);
+        let error = assert_refused(&fs, EntryId::ZERO);
         assert!(matches!(error, OpenError::MetadataDamaged { slots, .. } if slots == pair), "{error}");
         assert_advice(&error);
     }
@@ -177,10 +177,10 @@ fn metadata_older_than_the_log_is_refused_as_a_lost_vote() {
     let mut world = World::new(SimFs::new(5));
     world.run(&[Step::Vote, Step::Append(1, 30)]).unwrap();
     let old = world.fs.contents("/data/log/meta").unwrap();
-    world.run_on(&[Step::Vote, Step::Append(1, 30), Step::Settle]).unwrap();
+    world.run_steps(&[Step::Vote, Step::Append(1, 30), Step::Settle]).unwrap();
     world.close();
     world.fs.set_contents("/data/log/meta", old).unwrap();
-    let error = refused(&world.fs, EntryId::ZERO);
+    let error = assert_refused(&world.fs, EntryId::ZERO);
     let last = EntryId::new(Term(2), LogIndex(2));
     assert!(
         matches!(error, OpenError::LostMetadata { last: found, current_term: Term(1), .. } if found == last),
@@ -192,8 +192,8 @@ fn metadata_older_than_the_log_is_refused_as_a_lost_vote() {
 
 #[test]
 fn a_snapshot_of_a_later_term_than_the_stored_one_is_refused_as_a_lost_vote() {
-    let world = after(&[Step::Vote, Step::Append(1, 30)]);
-    let error = refused(&world.fs, EntryId::new(Term(9), LogIndex(4)));
+    let world = closed_log_after(&[Step::Vote, Step::Append(1, 30)]);
+    let error = assert_refused(&world.fs, EntryId::new(Term(9), LogIndex(4)));
     assert!(matches!(error, OpenError::LostMetadata { current_term: Term(1), .. }), "{error}");
 }
 
@@ -203,33 +203,34 @@ fn a_gap_between_snapshot_and_log_is_refused() {
     let mut script = vec![Vote];
     script.extend([Append(2, 2000), Settle, Append(2, 2000), Settle].repeat(3));
     script.extend([Compact(1), Settle, Prepare(9), Append(1, 10)]);
-    let world = after(&script);
-    let error = refused(&world.fs, EntryId::new(Term(1), LogIndex(1)));
+    let world = closed_log_after(&script);
+    let error = assert_refused(&world.fs, EntryId::new(Term(1), LogIndex(1)));
     let OpenError::EntriesLost { dir, floor, base } = &error else { panic!("{error}") };
     assert_eq!((dir.as_path(), floor.index), (Path::new(DIR), LogIndex(1)));
     assert!(base.index > floor.index);
     assert!(error.to_string().contains("Restore a snapshot that ends at entry"), "{error}");
     assert_advice(&error);
-    let kept = open_log(&world.fs, Path::new(DIR), &SMALL, &snapshot(*base)).unwrap().opened.recovered;
-    let whole = open_log(&world.fs, Path::new(DIR), &SMALL, &snapshot(world.floor)).unwrap().opened.recovered;
-    assert_eq!(kept, whole, "with `base` as the floor, the log keeps its entries");
+    let from_base = open_log(&world.fs, Path::new(DIR), &SMALL, &snapshot(*base)).unwrap().opened.recovered;
+    let from_snapshot =
+        open_log(&world.fs, Path::new(DIR), &SMALL, &snapshot(world.floor)).unwrap().opened.recovered;
+    assert_eq!(from_base, from_snapshot, "with `base` as the floor, the log keeps its entries");
 }
 
 #[test]
 fn a_segment_of_another_node_is_refused() {
-    let world = after(&[Step::Vote]);
+    let world = closed_log_after(&[Step::Vote]);
     let fs = disk();
     create(Path::new(DIR), fs.clone(), &SMALL, NodeId::new(0xB0B).unwrap()).unwrap();
     let path = "/data/log/0000000000000001.seg";
     fs.set_contents(path, world.fs.contents(path).unwrap()).unwrap();
-    let error = refused(&fs, EntryId::ZERO);
+    let error = assert_refused(&fs, EntryId::ZERO);
     let text = "this segment belongs to node 00000000000a11ce, not to node 0000000000000b0b";
     assert!(error.to_string().contains(text), "{error}");
 }
 
 #[test]
 fn metadata_of_two_nodes_in_one_file_is_refused() {
-    let world = after(&[Step::Vote]);
+    let world = closed_log_after(&[Step::Vote]);
     let fs = disk();
     create(Path::new(DIR), fs.clone(), &SMALL, NodeId::new(0xB0B).unwrap()).unwrap();
     let mut mixed = world.fs.contents("/data/log/meta").unwrap();
@@ -238,13 +239,13 @@ fn metadata_of_two_nodes_in_one_file_is_refused() {
         mixed[slot * 4096..][..4096].copy_from_slice(&other[slot * 4096..][..4096]);
     }
     world.fs.set_contents("/data/log/meta", mixed).unwrap();
-    let error = refused(&world.fs, EntryId::ZERO);
+    let error = assert_refused(&world.fs, EntryId::ZERO);
     assert!(matches!(error, OpenError::MetadataMixed { .. }), "{error}");
     assert_advice(&error);
 }
 
 #[test]
-fn the_error_of_an_unreadable_configuration_names_its_place() {
+fn an_unreadable_configuration_is_reported_with_its_location() {
     let fs = disk();
     create(Path::new(DIR), fs.clone(), &SMALL, node_id()).unwrap();
     let mut opening = open_log(&fs, Path::new(DIR), &SMALL, &snapshot(EntryId::ZERO)).unwrap();
@@ -255,7 +256,7 @@ fn the_error_of_an_unreadable_configuration_names_its_place() {
     opening.log.submit(Write { id: WriteId(1), append: append.into(), ..Write::default() });
     opening.run();
     drop(opening);
-    let error = refused(&fs, EntryId::ZERO);
+    let error = assert_refused(&fs, EntryId::ZERO);
     assert!(matches!(error, OpenError::Configuration { offset: 4096, index: LogIndex(2), .. }), "{error}");
     let text = error.to_string();
     assert!(
@@ -277,30 +278,30 @@ fn a_file_whose_name_is_not_utf_8_is_ignored() {
 }
 
 /// Changes the format version in a segment header or metadata slot, and updates the page checksum.
-fn newer(fs: &SimFs, path: &str, page: usize) {
+fn bump_format_version(fs: &SimFs, path: &str, page: usize) {
     let mut bytes = fs.contents(path).unwrap();
-    let stamped = &mut bytes[page * 4096..(page + 1) * 4096];
-    stamped[8] = 2;
-    let crc = crc32fast::hash(&stamped[..4092]);
-    stamped[4092..].copy_from_slice(&crc.to_le_bytes());
+    let page_bytes = &mut bytes[page * 4096..(page + 1) * 4096];
+    page_bytes[8] = 2;
+    let crc = crc32fast::hash(&page_bytes[..4092]);
+    page_bytes[4092..].copy_from_slice(&crc.to_le_bytes());
     fs.set_contents(path, bytes).unwrap();
 }
 
 #[test]
 fn the_error_of_a_newer_file_names_the_format_versions() {
-    let world = after(&[Step::Vote]);
+    let world = closed_log_after(&[Step::Vote]);
     for (path, page) in [("/data/log/meta", 0), ("/data/log/meta", 3), ("/data/log/0000000000000001.seg", 0)]
     {
         let fs = world.fs.kill();
-        newer(&fs, path, page);
-        let error = refused(&fs, EntryId::ZERO);
+        bump_format_version(&fs, path, page);
+        let error = assert_refused(&fs, EntryId::ZERO);
         assert!(matches!(error, OpenError::NewerFormat { found: 2, newest: 1, .. }), "{path}: {error}");
     }
 }
 
 /// Changes one byte in the header of the batch at `offset` of the first segment, and updates the checksum of
 /// this header.
-fn forge(fs: &SimFs, offset: usize, at: usize, byte: u8) {
+fn patch_batch_header(fs: &SimFs, offset: usize, at: usize, byte: u8) {
     let path = "/data/log/0000000000000001.seg";
     let mut bytes = fs.contents(path).unwrap();
     bytes[offset + at] = byte;
@@ -313,34 +314,34 @@ fn forge(fs: &SimFs, offset: usize, at: usize, byte: u8) {
 
 #[test]
 fn an_unknown_kind_of_batch_is_refused_even_at_the_end_of_the_log() {
-    // `forge` keeps the checksum of the last batch valid, so `open` must not discard the batch as an
+    // `patch_batch_header` keeps the checksum of the last batch valid, so `open` must not discard the batch as an
     // incomplete write.
-    let world = after(&[Step::Vote, Step::Append(2, 30)]);
-    forge(&world.fs, 4096, 64, 77);
-    let error = refused(&world.fs, EntryId::ZERO);
+    let world = closed_log_after(&[Step::Vote, Step::Append(2, 30)]);
+    patch_batch_header(&world.fs, 4096, 64, 77);
+    let error = assert_refused(&world.fs, EntryId::ZERO);
     assert!(error.to_string().contains("does not support batch kind 77"), "{error}");
 }
 
 #[test]
-fn a_fill_of_entries_that_the_log_does_not_have_is_refused() {
-    let world = after(&[Step::Vote, Step::Append(2, 30)]);
-    forge(&world.fs, 4096, 64, BatchKind::Fill as u8);
-    let error = refused(&world.fs, EntryId::ZERO);
+fn a_fill_batch_for_entries_not_in_the_log_is_refused() {
+    let world = closed_log_after(&[Step::Vote, Step::Append(2, 30)]);
+    patch_batch_header(&world.fs, 4096, 64, BatchKind::Fill as u8);
+    let error = assert_refused(&world.fs, EntryId::ZERO);
     assert!(error.to_string().contains("entry 1@1, which is inconsistent with entry 0@0"), "{error}");
 }
 
 #[test]
 fn a_batch_that_does_not_follow_the_previous_one_is_refused_even_at_the_end_of_the_log() {
-    let world = after(&[Step::Vote, Step::Append(2, 30), Step::Settle, Step::Append(2, 30)]);
+    let world = closed_log_after(&[Step::Vote, Step::Append(2, 30), Step::Settle, Step::Append(2, 30)]);
     let base_index_at = 32;
-    forge(&world.fs, 8192, base_index_at, 1);
-    let error = refused(&world.fs, EntryId::ZERO);
+    patch_batch_header(&world.fs, 8192, base_index_at, 1);
+    let error = assert_refused(&world.fs, EntryId::ZERO);
     assert!(error.to_string().contains("entry 1@1, which is inconsistent with entry 2@1"), "{error}");
 }
 
 #[test]
 fn a_full_disk_prevents_creation_but_not_opening() {
-    let world = after(&[Step::Vote, Step::Append(2, 30)]);
+    let world = closed_log_after(&[Step::Vote, Step::Append(2, 30)]);
     let used = world.fs.image("/").unwrap().values().map(Vec::len).sum();
     world.fs.set_capacity(Some(used));
     // Nothing records the last batch as durable yet, so `open` has to write that record (a mark) on the full

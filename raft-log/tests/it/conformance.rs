@@ -22,13 +22,13 @@ fn simulated_disk() -> SimFs {
 }
 
 /// Runs the log on a simulated disk, which can crash, fail and damage data.
-struct Simulated {
+struct SimDiskHarness {
     fs: SimFs,
     options: LogOptions,
     events: Events,
 }
 
-impl LogHarness for Simulated {
+impl LogHarness for SimDiskHarness {
     type Store = SegmentedLog<SimFs>;
 
     fn open(&mut self, floor: &SnapshotMeta) -> Result<(Self::Store, Recovered), StoreError> {
@@ -80,11 +80,11 @@ impl LogHarness for Simulated {
         let mut copies = 0;
         let Ok(image) = self.fs.image(DIR) else { return Some(0) };
         for (name, mut bytes) in image {
-            let found: Vec<_> = (0..bytes.len()).filter(|&at| bytes[at..].starts_with(pattern)).collect();
-            for &at in &found {
+            let offsets: Vec<_> = (0..bytes.len()).filter(|&at| bytes[at..].starts_with(pattern)).collect();
+            for &at in &offsets {
                 bytes[at + pattern.len() / 2] ^= 1;
             }
-            copies += found.len();
+            copies += offsets.len();
             self.fs.set_contents(Path::new(DIR).join(name), bytes).unwrap();
         }
         Some(copies)
@@ -96,8 +96,8 @@ fn store_error(error: raft_log::OpenError) -> StoreError {
 }
 
 fn passes_on_a_simulated_disk(options: LogOptions) {
-    let fresh = || Simulated { fs: simulated_disk(), options, events: Events::default() };
-    let passed = check_log_store(fresh).unwrap_or_else(|failure| panic!("{failure}"));
+    let new_harness = || SimDiskHarness { fs: simulated_disk(), options, events: Events::default() };
+    let passed = check_log_store(new_harness).unwrap_or_else(|failure| panic!("{failure}"));
     assert_eq!(passed.skipped, []);
 }
 
@@ -112,35 +112,35 @@ fn the_log_meets_the_contract_with_small_segments_and_full_verification() {
 }
 
 /// Runs the log on a real disk.
-struct Real {
+struct RealDiskHarness {
     dir: tempfile::TempDir,
     /// Whether a small file system is mounted on the directory, so that the suite can test a full disk.
-    is_small: bool,
+    is_tmpfs: bool,
     events: Events,
 }
 
-impl Drop for Real {
+impl Drop for RealDiskHarness {
     fn drop(&mut self) {
-        if self.is_small {
+        if self.is_tmpfs {
             drop(Command::new("umount").arg("--lazy").arg(self.dir.path()).status());
         }
     }
 }
 
-impl Real {
+impl RealDiskHarness {
     fn new() -> Self {
-        Self { dir: tempfile::tempdir().unwrap(), is_small: false, events: Events::default() }
+        Self { dir: tempfile::tempdir().unwrap(), is_tmpfs: false, events: Events::default() }
     }
 
     /// Returns `None` if this process has no permission to mount file systems.
-    fn small() -> Option<Self> {
-        let mut real = Self::new();
+    fn on_small_tmpfs() -> Option<Self> {
+        let mut harness = Self::new();
         let mount = Command::new("mount")
             .args(["-t", "tmpfs", "-o", "size=32m", "tmpfs"])
-            .arg(real.dir.path())
+            .arg(harness.dir.path())
             .output();
-        real.is_small = mount.is_ok_and(|output| output.status.success());
-        real.is_small.then_some(real)
+        harness.is_tmpfs = mount.is_ok_and(|output| output.status.success());
+        harness.is_tmpfs.then_some(harness)
     }
 
     fn path(&self) -> PathBuf {
@@ -148,7 +148,7 @@ impl Real {
     }
 }
 
-impl LogHarness for Real {
+impl LogHarness for RealDiskHarness {
     type Store = SegmentedLog<StdFs>;
 
     fn open(&mut self, floor: &SnapshotMeta) -> Result<(Self::Store, Recovered), StoreError> {
@@ -163,12 +163,12 @@ impl LogHarness for Real {
     }
 
     fn set_full(&mut self, is_full: bool) -> bool {
-        if self.is_small {
+        if self.is_tmpfs {
             let written =
                 std::fs::write(self.dir.path().join("ballast"), vec![1; usize::from(is_full) * (33 << 20)]);
             assert_eq!(written.is_err(), is_full);
         }
-        self.is_small
+        self.is_tmpfs
     }
 
     fn damage(&mut self, pattern: &[u8]) -> Option<usize> {
@@ -176,11 +176,11 @@ impl LogHarness for Real {
         for entry in std::fs::read_dir(self.path()).into_iter().flatten() {
             let path = entry.unwrap().path();
             let mut bytes = std::fs::read(&path).unwrap();
-            let found: Vec<_> = (0..bytes.len()).filter(|&at| bytes[at..].starts_with(pattern)).collect();
-            for &at in &found {
+            let offsets: Vec<_> = (0..bytes.len()).filter(|&at| bytes[at..].starts_with(pattern)).collect();
+            for &at in &offsets {
                 bytes[at + pattern.len() / 2] ^= 1;
             }
-            copies += found.len();
+            copies += offsets.len();
             std::fs::write(&path, bytes).unwrap();
         }
         Some(copies)
@@ -189,7 +189,7 @@ impl LogHarness for Real {
 
 #[test]
 fn the_log_meets_the_contract_on_a_real_disk() {
-    let passed = check_log_store(Real::new).unwrap_or_else(|failure| panic!("{failure}"));
+    let passed = check_log_store(RealDiskHarness::new).unwrap_or_else(|failure| panic!("{failure}"));
     let skipped = [
         LogSentence::Poisoned,
         LogSentence::Full,
@@ -205,9 +205,10 @@ fn the_log_meets_the_contract_on_a_real_disk() {
 
 #[test]
 fn the_log_meets_the_contract_on_a_real_file_system_that_fills_up() {
-    if Real::small().is_none() {
+    if RealDiskHarness::on_small_tmpfs().is_none() {
         return eprintln!("SKIPPED: mounting a small file system needs root");
     }
-    let passed = check_log_store(|| Real::small().unwrap()).unwrap_or_else(|failure| panic!("{failure}"));
+    let passed = check_log_store(|| RealDiskHarness::on_small_tmpfs().unwrap())
+        .unwrap_or_else(|failure| panic!("{failure}"));
     assert!(!passed.skipped.contains(&LogSentence::Full));
 }

@@ -10,7 +10,7 @@ use raft_core::testing::sim_fs::{OperationKind, PowerLoss, SyncSite};
 use raft_log::OpenError;
 
 use crate::support::{DIR, open_log};
-use crate::world::{Checked, Step, Violation, World, contents, find, snapshot};
+use crate::world::{CheckResult, Step, Violation, World, contents, find, snapshot};
 
 /// Together, these scripts use all features of the log, most of them more than once. A segment has space for
 /// two small batches.
@@ -53,12 +53,12 @@ const SCRIPTS: [(&str, &[Step]); 17] = {
             Append(1, 30), Settle, Prepare(9), Append(2, 9000), Settle,
         ]),
         ("damaged payloads that are filled", &[
-            Vote, Append(3, 30), Settle, Append(2, 50), Settle, Rot(3), Repair, Append(1, 30), Settle, Rot(1),
-            Rot(5), Reopen, Vote, Append(1, 30),
+            Vote, Append(3, 30), Settle, Append(2, 50), Settle, CorruptPayload(3), Repair, Append(1, 30), Settle, CorruptPayload(1),
+            CorruptPayload(5), Reopen, Vote, Append(1, 30),
         ]),
         ("damaged batches that are filled", &[
-            Vote, Append(1, 30), Settle, Append(3, 30), Settle, Append(1, 30), Settle, RotBatch(3, false), Reopen,
-            Append(1, 30), Settle, RotBatch(1, true), Reopen, Append(1, 30),
+            Vote, Append(1, 30), Settle, Append(3, 30), Settle, Append(1, 30), Settle, CorruptBatch(3, false), Reopen,
+            Append(1, 30), Settle, CorruptBatch(1, true), Reopen, Append(1, 30),
         ]),
         ("fills, then truncations, compaction and a reset", &[
             Vote, Append(2, 2000), Settle, Append(2, 2000), Fill(3), Settle, Overwrite(2), Fill(2), Settle, Append(2, 2000),
@@ -70,11 +70,11 @@ const SCRIPTS: [(&str, &[Step]); 17] = {
         ]),
         ("a full disk without a spare", &[
             Vote, Append(2, 30), Settle, FillDisk, Prepare(2), Append(1, 30), Settle, Vote, Append(1, 30), Vote,
-            Append(1, 9000), Settle, MakeRoom, Settle, Append(1, 30),
+            Append(1, 9000), Settle, FreeDisk, Settle, Append(1, 30),
         ]),
         ("a full disk with a spare, and a large batch", &[
             Vote, Append(2, 30), Prepare(9), FillDisk, Append(1, 3000), Settle, Append(1, 9000), Vote, Settle, Prepare(9),
-            MakeRoom, Prepare(1), Settle,
+            FreeDisk, Prepare(1), Settle,
         ]),
         ("a full disk, compaction, and an opening", &[
             Vote, Append(2, 2000), Settle, Append(2, 2000), Settle, FillDisk, Append(2, 2000), Settle, Compact(1),
@@ -84,7 +84,7 @@ const SCRIPTS: [(&str, &[Step]); 17] = {
 };
 
 /// One possible state of the disk after a crash.
-struct Aftermath {
+struct CrashState {
     name: String,
     fs: SimFs,
     /// The metadata slots to damage, each on its own copy of the disk. After the process is killed, the test
@@ -95,25 +95,25 @@ struct Aftermath {
 
 /// Most sectors of a page contain only padding, so many power cuts leave the same files. All bytes are durable after a
 /// power cut, so such cuts count as one, with the slots of all of them.
-fn aftermaths(fs: &SimFs) -> Vec<Aftermath> {
+fn crash_states(fs: &SimFs) -> Vec<CrashState> {
     let mut cuts = BTreeMap::new();
     for (number, choice) in fs.power_losses().into_iter().enumerate() {
         let fs = fs.power_loss(choice);
         // Without the directory of the log, the cuts can still differ in its parent.
         let files = fs.image(DIR).map_err(|_| number);
-        let cut = || Aftermath { name: format!("{choice:?}"), fs, slots: BTreeSet::new() };
+        let cut = || CrashState { name: format!("{choice:?}"), fs, slots: BTreeSet::new() };
         cuts.entry(files).or_insert_with(cut).slots.insert(number % 4);
     }
-    let killed = Aftermath { name: "a kill".into(), fs: fs.kill(), slots: (0..4).collect() };
+    let killed = CrashState { name: "a kill".into(), fs: fs.kill(), slots: (0..4).collect() };
     cuts.into_values().chain([killed]).collect()
 }
 
-/// Runs `with` once for each operation of a script, each time with that operation's number and a new disk.
+/// Runs `run` once for each operation of a script, each time with that operation's number and a new disk.
 fn at_every_operation(
     script: &[Step],
     omitted: Option<SyncSite>,
-    mut with: impl FnMut(u64, World) -> Checked,
-) -> Checked {
+    mut run: impl FnMut(u64, World) -> CheckResult,
+) -> CheckResult {
     let fresh = || {
         let fs = SimFs::new(11);
         if let Some(site) = omitted {
@@ -121,10 +121,10 @@ fn at_every_operation(
         }
         World::new(fs)
     };
-    let mut whole = fresh();
-    let first = whole.fs.operations();
-    whole.run(script)?;
-    (first..whole.fs.operations()).try_for_each(|operation| with(operation, fresh()))
+    let mut dry_run = fresh();
+    let first = dry_run.fs.operations();
+    dry_run.run(script)?;
+    (first..dry_run.fs.operations()).try_for_each(|operation| run(operation, fresh()))
 }
 
 /// Runs the script many times, each time with a crash at a different point: before each file system
@@ -135,10 +135,10 @@ fn crash_everywhere(script: &[Step], omitted: Option<SyncSite>) -> Result<BTreeS
         world.fs.crash_during(operation);
         world.run(script)?;
         world.close();
-        aftermaths(&world.fs).into_iter().try_for_each(|left| {
-            let name = left.name.clone();
-            check(&world, left)
-                .map_err(|found| format!("crash at operation {operation}, then {name}: {found}"))
+        crash_states(&world.fs).into_iter().try_for_each(|crashed| {
+            let name = crashed.name.clone();
+            check(&world, crashed)
+                .map_err(|violation| format!("crash at operation {operation}, then {name}: {violation}"))
         })?;
         sites.extend(world.fs.sync_sites());
         Ok(())
@@ -146,14 +146,14 @@ fn crash_everywhere(script: &[Step], omitted: Option<SyncSite>) -> Result<BTreeS
     Ok(sites)
 }
 
-type Reached = BTreeMap<SyncSite, Vec<&'static [Step]>>;
+type ScriptsBySyncSite = BTreeMap<SyncSite, Vec<&'static [Step]>>;
 
 /// The result of `crash_everywhere` for all scripts, with every sync enabled. On success, lists the call
 /// sites of all syncs, each with the scripts that reach it.
-fn crash_with_every_sync() -> Result<Reached, Violation> {
-    let mut sites = Reached::new();
+fn crash_with_every_sync() -> Result<ScriptsBySyncSite, Violation> {
+    let mut sites = ScriptsBySyncSite::new();
     for (name, script) in SCRIPTS {
-        for site in crash_everywhere(script, None).map_err(|found| format!("{name}: {found}"))? {
+        for site in crash_everywhere(script, None).map_err(|violation| format!("{name}: {violation}"))? {
             sites.entry(site).or_default().push(script);
         }
     }
@@ -161,23 +161,23 @@ fn crash_with_every_sync() -> Result<Reached, Violation> {
 }
 
 /// Checks recovery after a crash, and all properties that a recovered log must have.
-fn check(world: &World, left: Aftermath) -> Checked {
-    let Aftermath { fs, slots, .. } = left;
-    slots.iter().try_for_each(|&slot| check_damage_to_one_copy(world, &fs, slot))?;
+fn check(world: &World, crashed: CrashState) -> CheckResult {
+    let CrashState { fs, slots, .. } = crashed;
+    slots.iter().try_for_each(|&slot| check_corrupt_metadata_slot(world, &fs, slot))?;
     let mut first = world.after_crash(fs);
     first.recover()?;
     let recovered = first.recovered().clone();
     first.close();
 
     // After opening, the contents of the log are durable, even if they were only in the page cache before.
-    let left = first.fs.power_loss(PowerLoss::NothingUnsynced);
-    slots.into_iter().try_for_each(|slot| check_damage_to_one_copy(&first, &left, slot))?;
-    check_damage_to_the_last_entry(&first, &left)?;
-    if last_segment(&left) != last_segment(&first.fs) {
+    let crashed = first.fs.power_loss(PowerLoss::NothingUnsynced);
+    slots.into_iter().try_for_each(|slot| check_corrupt_metadata_slot(&first, &crashed, slot))?;
+    check_corrupt_last_entry(&first, &crashed)?;
+    if last_segment(&crashed) != last_segment(&first.fs) {
         return Err("a power cut brings back an unused segment, whose file the log may have changed".into());
     }
-    let mut second = first.after_crash(left);
-    second.recover().map_err(|found| format!("power cut after recovery: {found}"))?;
+    let mut second = first.after_crash(crashed);
+    second.recover().map_err(|violation| format!("power cut after recovery: {violation}"))?;
     if *second.recovered() != recovered {
         return Err("the second opening finds another state".into());
     }
@@ -187,10 +187,10 @@ fn check(world: &World, left: Aftermath) -> Checked {
     }
 
     // The log accepts new writes, and these survive the next crash.
-    second.go_on()?;
+    second.write_more()?;
     second.close();
     let mut third = second.after_crash(second.fs.power_loss(PowerLoss::NothingUnsynced));
-    third.recover().map_err(|found| format!("power cut after new writes: {found}"))
+    third.recover().map_err(|violation| format!("power cut after new writes: {violation}"))
 }
 
 fn last_segment(fs: &SimFs) -> Option<String> {
@@ -199,8 +199,8 @@ fn last_segment(fs: &SimFs) -> Option<String> {
 
 /// Checks that a durable term and vote survive damage to one copy. If a crash also interrupted the next
 /// update of term and vote, the log may refuse to open.
-fn check_damage_to_one_copy(world: &World, left: &SimFs, slot: usize) -> Checked {
-    let fs = left.kill();
+fn check_corrupt_metadata_slot(world: &World, crashed: &SimFs, slot: usize) -> CheckResult {
+    let fs = crashed.kill();
     if fs.flip_bit(Path::new(DIR).join("meta"), (slot * 4096 + 33) * 8).is_err() {
         return Ok(()); // The file does not exist yet.
     }
@@ -209,17 +209,17 @@ fn check_damage_to_one_copy(world: &World, left: &SimFs, slot: usize) -> Checked
         Err(error) => Err(format!("slot {slot} is damaged: {error}")),
         Ok(mut opening) => {
             world.repair(&mut opening)?;
-            let found = contents(&opening.log, &opening.opened.recovered)?;
-            world.judge(found).map(drop).map_err(|found| format!("slot {slot} is damaged: {found}"))
+            let state = contents(&opening.log, &opening.opened.recovered)?;
+            world.check_state(state).map(drop).map_err(|found| format!("slot {slot} is damaged: {found}"))
         }
     }
 }
 
 /// Checks that once the log has been opened, a later recovery does not mistake damage to the last entry for
 /// an incomplete write.
-fn check_damage_to_the_last_entry(world: &World, left: &SimFs) -> Checked {
+fn check_corrupt_last_entry(world: &World, crashed: &SimFs) -> CheckResult {
     let Some(last) = world.recovered().entries.last() else { return Ok(()) };
-    let fs = left.kill();
+    let fs = crashed.kill();
     for (name, bytes) in fs.image(DIR).unwrap_or_default() {
         if let Some(at) = find(&bytes, &last.payload) {
             fs.flip_bit(Path::new(DIR).join(name), at * 8).map_err(|error| error.to_string())?;
@@ -235,13 +235,13 @@ fn check_damage_to_the_last_entry(world: &World, left: &SimFs) -> Checked {
 
 #[test]
 fn a_crash_loses_nothing_durable_and_leaves_a_prefix_of_the_writes_only_with_every_sync() {
-    let reached = crash_with_every_sync().unwrap_or_else(|found| panic!("{found}"));
+    let reached = crash_with_every_sync().unwrap_or_else(|violation| panic!("{violation}"));
     let sites = reached.iter().filter(|(site, _)| site.file().contains("raft-log/src"));
     let mut needed = 0;
     for (site, scripts) in sites {
-        let found = scripts.iter().find_map(|script| crash_everywhere(script, Some(site)).err());
-        let found = found.unwrap_or_else(|| panic!("no crash does harm without the sync at {site}"));
-        eprintln!("without the sync at {site}: {found}");
+        let violation = scripts.iter().find_map(|script| crash_everywhere(script, Some(site)).err());
+        let violation = violation.unwrap_or_else(|| panic!("no crash does harm without the sync at {site}"));
+        eprintln!("without the sync at {site}: {violation}");
         needed += 1;
     }
     assert!(needed >= 11, "only {needed} syncs were reached");
@@ -249,7 +249,7 @@ fn a_crash_loses_nothing_durable_and_leaves_a_prefix_of_the_writes_only_with_eve
 
 /// Simulates a crash at each operation of a script. For each of these crashes, also simulates a second crash
 /// at each operation of the recovery.
-fn crash_recovery_everywhere(script: &[Step]) -> Checked {
+fn crash_recovery_everywhere(script: &[Step]) -> CheckResult {
     at_every_operation(script, None, |operation, mut world| {
         world.fs.crash_during(operation);
         world.run(script)?;
@@ -259,18 +259,18 @@ fn crash_recovery_everywhere(script: &[Step]) -> Checked {
             ("half of the unsynced writes", world.fs.power_loss(PowerLoss::Coin(operation))),
             ("a kill", world.fs.kill()),
         ];
-        images.iter().try_for_each(|(name, left)| {
-            crash_recovery(&world, left)
-                .map_err(|found| format!("crash at operation {operation}, then {name}, then {found}"))
+        images.iter().try_for_each(|(name, crashed)| {
+            crash_recovery(&world, crashed)
+                .map_err(|violation| format!("crash at operation {operation}, then {name}, then {violation}"))
         })
     })
 }
 
-fn crash_recovery(world: &World, left: &SimFs) -> Checked {
-    let mut whole = world.after_crash(left.kill());
-    whole.recover()?;
-    for operation in 0..whole.fs.operations() {
-        let mut recovering = world.after_crash(left.kill());
+fn crash_recovery(world: &World, crashed: &SimFs) -> CheckResult {
+    let mut dry_run = world.after_crash(crashed.kill());
+    dry_run.recover()?;
+    for operation in 0..dry_run.fs.operations() {
+        let mut recovering = world.after_crash(crashed.kill());
         recovering.fs.crash_during(operation);
         recovering.recover()?;
         recovering.close();
@@ -282,8 +282,8 @@ fn crash_recovery(world: &World, left: &SimFs) -> Checked {
         ];
         for (number, image) in images.into_iter().enumerate() {
             let mut again = recovering.after_crash(image);
-            again.recover().and_then(|()| again.go_on()).map_err(|found| {
-                format!("crash of recovery at operation {operation}, disk state {number}: {found}")
+            again.recover().and_then(|()| again.write_more()).map_err(|violation| {
+                format!("crash of recovery at operation {operation}, disk state {number}: {violation}")
             })?;
         }
     }
@@ -293,7 +293,7 @@ fn crash_recovery(world: &World, left: &SimFs) -> Checked {
 #[test]
 fn a_crash_during_recovery_does_no_harm() {
     for (name, script) in SCRIPTS {
-        crash_recovery_everywhere(script).unwrap_or_else(|found| panic!("{name}: {found}"));
+        crash_recovery_everywhere(script).unwrap_or_else(|violation| panic!("{name}: {violation}"));
     }
 }
 
@@ -310,27 +310,29 @@ fn a_batch_that_was_removed_as_a_torn_tail_never_returns() {
     first.run(&[Vote, Append(2, 30), Reopen]).unwrap();
     let sync = first.fs.operations() + 1;
     first.fs.crash_at(sync);
-    first.run_or_go_on(&[Append(1, 30), Truncate(1), Append(2, 50), Step::Settle]).unwrap();
+    first.run_or_continue(&[Append(1, 30), Truncate(1), Append(2, 50), Step::Settle]).unwrap();
     assert_eq!(first.fs.crashed().map(|crashed| crashed.operation), Some(sync));
     first.close();
-    let mut cut = 0;
+    let mut torn_tails = 0;
     for choice in first.fs.power_losses() {
         let mut second = first.after_crash(first.fs.power_loss(choice));
         second.recover().unwrap();
         if second.recovered().entries.len() > 2 {
             continue; // The first batch has survived too.
         }
-        cut += usize::from(second.report().torn_tail.is_some());
+        torn_tails += usize::from(second.report().torn_tail.is_some());
         second.fs.crash_at(second.fs.operations() + 1);
-        second.run_or_go_on(&[Append(1, 30), Step::Settle]).unwrap();
+        second.run_or_continue(&[Append(1, 30), Step::Settle]).unwrap();
         assert!(second.fs.crashed().is_some());
         second.close();
-        for again in second.fs.power_losses() {
-            let mut third = second.after_crash(second.fs.power_loss(again));
-            third.recover().unwrap_or_else(|found| panic!("{choice:?}, then {again:?}: {found}"));
+        for second_choice in second.fs.power_losses() {
+            let mut third = second.after_crash(second.fs.power_loss(second_choice));
+            third
+                .recover()
+                .unwrap_or_else(|violation| panic!("{choice:?}, then {second_choice:?}: {violation}"));
         }
     }
-    assert!(cut > 0, "no power cut left only the second batch");
+    assert!(torn_tails > 0, "no power cut left only the second batch");
 }
 
 /// The log reuses the files of removed segments, so a segment can contain stale batches. Recovery must ignore
@@ -349,16 +351,16 @@ fn bytes_after_the_end_of_the_log_are_ignored() {
     let mut second = first.after_crash(first.fs.kill());
     second.recover().unwrap();
     assert_eq!(second.report().torn_tail, None);
-    second.go_on().unwrap();
+    second.write_more().unwrap();
 }
 
 /// Runs a script once for each of its operations, and makes this operation fail. The log must report the
 /// failure once and stop. Everything that it reported durable must survive.
-fn fail_everywhere(script: &[Step]) -> Checked {
+fn fail_everywhere(script: &[Step]) -> CheckResult {
     at_every_operation(script, None, |operation, mut world| {
         world.fs.fail_at(operation);
         match world.try_run(script) {
-            Ok(()) if world.gave_up_a_segment() => {}
+            Ok(()) if world.preallocation_failed() => {}
             Ok(()) => return Err(format!("operation {operation} fails, but the log reports no failure")),
             Err(failure) => {
                 let after = world.events_after_failure();
@@ -373,11 +375,12 @@ fn fail_everywhere(script: &[Step]) -> Checked {
         let failed = world.fs.operation_log()[operation as usize].kind;
         // After a failed sync of a directory, the page cache still contains the new file name. If the process is
         // then killed, the next process cannot detect that the name is not durable. Skip this case.
-        let undetectable = |left: &Aftermath| left.name == "a kill" && failed == OperationKind::SyncDir;
-        aftermaths(&world.fs).into_iter().filter(|left| !undetectable(left)).try_for_each(|left| {
-            let name = left.name.clone();
-            check(&world, left)
-                .map_err(|found| format!("failure of operation {operation}, then {name}: {found}"))
+        let undetectable =
+            |crashed: &CrashState| crashed.name == "a kill" && failed == OperationKind::SyncDir;
+        crash_states(&world.fs).into_iter().filter(|crashed| !undetectable(crashed)).try_for_each(|crashed| {
+            let name = crashed.name.clone();
+            check(&world, crashed)
+                .map_err(|violation| format!("failure of operation {operation}, then {name}: {violation}"))
         })
     })
 }
@@ -385,30 +388,31 @@ fn fail_everywhere(script: &[Step]) -> Checked {
 #[test]
 fn a_disk_error_stops_the_log_permanently_and_loses_nothing_durable() {
     for (name, script) in SCRIPTS {
-        fail_everywhere(script).unwrap_or_else(|found| panic!("{name}: {found}"));
+        fail_everywhere(script).unwrap_or_else(|violation| panic!("{name}: {violation}"));
     }
 }
 
 /// Like [`fail_everywhere`], but each operation fails because the disk is full. The log must resume writing
 /// without being reopened. The error may stop the log only during `open`, the removal of a file, or the sync
 /// of a directory. Everything that the log reported durable must survive.
-fn refuse_everywhere(script: &[Step]) -> Checked {
+fn disk_full_everywhere(script: &[Step]) -> CheckResult {
     at_every_operation(script, None, |operation, mut world| {
         world.fs.full_at(operation);
         let outcome = world.try_run(script);
-        let refused = world.fs.operation_log()[operation as usize].clone();
+        let failed = world.fs.operation_log()[operation as usize].clone();
         if let Err(failure) = outcome
             && world.is_open()
-            && !matches!(refused.kind, OperationKind::SyncDir | OperationKind::RemoveFile)
+            && !matches!(failed.kind, OperationKind::SyncDir | OperationKind::RemoveFile)
         {
-            return Err(format!("no room for operation {operation}, {refused:?}: {failure}"));
+            return Err(format!("no room for operation {operation}, {failed:?}: {failure}"));
         }
         world.close();
-        let undetectable = |left: &Aftermath| left.name == "a kill" && refused.kind == OperationKind::SyncDir;
-        aftermaths(&world.fs).into_iter().filter(|left| !undetectable(left)).try_for_each(|left| {
-            let name = left.name.clone();
-            check(&world, left)
-                .map_err(|found| format!("no room for operation {operation}, then {name}: {found}"))
+        let undetectable =
+            |crashed: &CrashState| crashed.name == "a kill" && failed.kind == OperationKind::SyncDir;
+        crash_states(&world.fs).into_iter().filter(|crashed| !undetectable(crashed)).try_for_each(|crashed| {
+            let name = crashed.name.clone();
+            check(&world, crashed)
+                .map_err(|violation| format!("no room for operation {operation}, then {name}: {violation}"))
         })
     })
 }
@@ -416,6 +420,6 @@ fn refuse_everywhere(script: &[Step]) -> Checked {
 #[test]
 fn a_disk_without_room_for_any_operation_stops_no_log_and_loses_nothing_durable() {
     for (name, script) in SCRIPTS {
-        refuse_everywhere(script).unwrap_or_else(|found| panic!("{name}: {found}"));
+        disk_full_everywhere(script).unwrap_or_else(|violation| panic!("{name}: {violation}"));
     }
 }

@@ -85,13 +85,13 @@ fn reused_files_return_the_new_entries_although_their_old_pages_were_cached() {
 #[test]
 fn the_first_read_waits_for_a_direct_write_and_later_writes_use_the_page_cache() {
     let shared = Arc::new((AtomicU64::new(0), AtomicBool::new(false)));
-    let ((direct_writes, pauses), of_hook) = (&*shared, shared.clone());
+    let ((direct_writes, pause_next_write), hook_shared) = (&*shared, shared.clone());
     let (report_pause, paused) = mpsc::channel();
     let (_dir, mut log) = new_log(
         &OPTIONS,
         &HookFs::new(StdFs, move |call| {
-            let (direct_writes, pauses) = &*of_hook;
-            if call == Call::Write && pauses.swap(false, SeqCst) {
+            let (direct_writes, pause_next_write) = &*hook_shared;
+            if call == Call::Write && pause_next_write.swap(false, SeqCst) {
                 report_pause.send(()).unwrap();
                 thread::sleep(Duration::from_millis(100));
             }
@@ -101,7 +101,7 @@ fn the_first_read_waits_for_a_direct_write_and_later_writes_use_the_page_cache()
     );
     append(&mut log, 1);
     direct_writes.store(0, SeqCst);
-    pauses.store(true, SeqCst);
+    pause_next_write.store(true, SeqCst);
     let reader = log.reader();
     thread::scope(|scope| {
         scope.spawn(|| append(&mut log, 2));

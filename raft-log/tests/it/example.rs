@@ -8,9 +8,9 @@ fn the_example_of_a_write_ahead_log_replays_its_records() {
     // `cargo test` builds the examples too, unless an option such as `--test` selects a single target.
     let example = env::current_exe().unwrap().parent().unwrap().with_file_name("examples").join("wal");
     assert!(example.is_file(), "build it first: cargo test -p raft-log --no-run");
-    let ran = Command::new(example).output().unwrap();
-    let output = String::from_utf8_lossy(&ran.stdout);
-    assert!(ran.status.success(), "{output}{}", String::from_utf8_lossy(&ran.stderr));
+    let result = Command::new(example).output().unwrap();
+    let output = String::from_utf8_lossy(&result.stdout);
+    assert!(result.status.success(), "{output}{}", String::from_utf8_lossy(&result.stderr));
     let expected = ["3 records are durable", "replayed 2: set b 2", "replayed 3: delete a"];
     assert_eq!(output.lines().collect::<Vec<_>>(), expected);
 }

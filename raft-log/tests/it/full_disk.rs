@@ -16,11 +16,11 @@ use raft_core::{EntryId, HardState, LogIndex, Term, WriteId};
 use raft_log::{LogOptions, LogThread, create, identify, open};
 
 use crate::hook_fs::{Call, HookFs};
-use crate::support::{DIR, Opening, SMALL, node_id, open_log};
+use crate::support::{DIR, SMALL, TestLog, node_id, open_log};
 use crate::world::block;
 
 /// The timeout when waiting for an event. Events normally arrive much sooner.
-const PATIENCE: Duration = Duration::from_secs(30);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn disk() -> SimFs {
     let fs = SimFs::new(1);
@@ -29,7 +29,7 @@ fn disk() -> SimFs {
     fs
 }
 
-fn log(fs: &SimFs) -> Opening<SimFs> {
+fn log(fs: &SimFs) -> TestLog<SimFs> {
     open_log(fs, Path::new(DIR), &SMALL, &SnapshotMeta::NONE).unwrap()
 }
 
@@ -46,14 +46,14 @@ fn vote(id: u64, term: u64) -> Write {
 
 /// Events as text: `D3` for a durable write, `full` for a full disk, and `room` when the disk has free space
 /// again.
-fn told(events: &[LogEvent]) -> String {
-    let words = events.iter().map(|event| match event {
+fn format_events(events: &[LogEvent]) -> String {
+    let labels = events.iter().map(|event| match event {
         LogEvent::Durable(id) => format!("D{}", id.0),
         LogEvent::Full(true) => "full".into(),
         LogEvent::Full(false) => "room".into(),
         event => panic!("{event:?}"),
     });
-    words.collect::<Vec<_>>().join(" ")
+    labels.collect::<Vec<_>>().join(" ")
 }
 
 #[test]
@@ -65,15 +65,15 @@ fn the_log_reports_a_full_disk_when_it_has_no_next_spare_and_uses_the_one_it_has
     let mut events = String::new();
     for id in 1..=6 {
         opening.log.submit(entry(id));
-        events += &format!("{} | ", told(&opening.run()));
+        events += &format!("{} | ", format_events(&opening.run()));
         while opening.log.prepare() {}
     }
     // Entries 3 and 4 become durable despite the full disk, because they fit into the preallocated segment.
     assert_eq!(events, "D1 | D2 | D3 | full D4 |  |  | ");
     opening.log.submit(vote(7, 1));
-    assert_eq!(told(&opening.run()), "", "a vote after entries that wait must wait as well");
+    assert_eq!(format_events(&opening.run()), "", "a vote after entries that wait must wait as well");
     fs.set_capacity(None);
-    assert_eq!(told(&opening.run()), "room D5 D6 D7");
+    assert_eq!(format_events(&opening.run()), "room D5 D6 D7");
 }
 
 #[test]
@@ -82,18 +82,18 @@ fn a_vote_is_durable_on_a_full_disk() {
     let mut opening = log(&fs);
     fs.fill_up();
     opening.log.submit(entry(1));
-    assert_eq!(told(&opening.run()), "D1");
+    assert_eq!(format_events(&opening.run()), "D1");
     opening.log.submit(entry(2));
     opening.log.submit(vote(3, 1));
-    assert_eq!(told(&opening.run()), "D2 D3");
+    assert_eq!(format_events(&opening.run()), "D2 D3");
     opening.log.submit(Write { id: WriteId(4), hard_state: vote(4, 2).hard_state, ..entry(3) });
-    assert_eq!(told(&opening.run()), "full");
+    assert_eq!(format_events(&opening.run()), "full");
     let (_, hard_state) = identify(Path::new(DIR), fs).unwrap().unwrap();
     assert_eq!(hard_state.current_term, Term(2), "only the entries wait");
 }
 
 #[test]
-fn compaction_gives_room_for_the_writes_that_wait() {
+fn compaction_frees_space_for_pending_writes() {
     let fs = disk();
     let mut opening = log(&fs);
     (1..=4).for_each(|id| {
@@ -102,11 +102,11 @@ fn compaction_gives_room_for_the_writes_that_wait() {
     });
     fs.fill_up();
     opening.log.submit(entry(5));
-    assert_eq!(told(&opening.run()), "full");
+    assert_eq!(format_events(&opening.run()), "full");
     opening.log.compact(LogIndex(2));
-    assert_eq!(told(&opening.run()), "");
+    assert_eq!(format_events(&opening.run()), "");
     while opening.log.prepare() {}
-    assert_eq!(told(&opening.run()), "room D5");
+    assert_eq!(format_events(&opening.run()), "room D5");
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn a_smaller_segment_size_shortens_the_existing_spare_file() {
     // The third entry turns the shortened file into a segment.
     for id in 1..=3 {
         opening.log.submit(entry(id));
-        assert_eq!(told(&opening.run()), format!("D{id}"));
+        assert_eq!(format_events(&opening.run()), format!("D{id}"));
     }
     drop(opening);
     assert_eq!(log(&fs).opened.recovered.last.index, LogIndex(3));
@@ -139,22 +139,22 @@ fn a_file_system_without_a_size_is_not_full() {
 
 /// An unfinished segment would fill the disk and use the space that the next snapshot needs.
 #[test]
-fn the_log_writes_no_part_of_a_spare_for_which_the_disk_has_no_room() {
+fn a_spare_that_does_not_fit_stays_empty() {
     let fs = disk();
-    let counted = HookFs::new(fs.clone(), |call| match call {
-        Call::Measure => Err(ErrorKind::StorageFull.into()),
+    let full_fs = HookFs::new(fs.clone(), |call| match call {
+        Call::FreeSpace => Err(ErrorKind::StorageFull.into()),
         _ => Ok(()),
     });
-    let mut opening = open_log(&counted, Path::new(DIR), &SMALL, &SnapshotMeta::NONE).unwrap();
+    let mut opening = open_log(&full_fs, Path::new(DIR), &SMALL, &SnapshotMeta::NONE).unwrap();
     assert!(!opening.log.prepare());
-    assert_eq!(told(&opening.run()), "full");
+    assert_eq!(format_events(&opening.run()), "full");
     assert_eq!(fs.image(DIR).unwrap()["spare"].len(), 0);
 }
 
 /// The log can remove old entries only after a snapshot. So on a small disk, a segment that is created in
 /// advance must not use the space for the snapshot.
 #[test]
-fn the_log_gives_back_the_spare_if_the_next_snapshot_needs_its_room() {
+fn the_spare_is_released_if_the_next_snapshot_needs_the_space() {
     let disk = disk();
     let fs = HookFs::new(disk.clone(), |_| Ok(()));
     let mut opening = open_log(&fs, Path::new(DIR), &SMALL, &SnapshotMeta::NONE).unwrap();
@@ -163,20 +163,20 @@ fn the_log_gives_back_the_spare_if_the_next_snapshot_needs_its_room() {
         fs.free.store(free, Ordering::SeqCst);
         reserve.set(needed);
         while opening.log.prepare() {}
-        (told(&opening.events.take()), disk.image(DIR).unwrap()["spare"].len() as u64)
+        (format_events(&opening.events.take()), disk.image(DIR).unwrap()["spare"].len() as u64)
     };
-    let whole = SMALL.segment_bytes;
+    let segment_bytes = SMALL.segment_bytes;
     // The margin doubles a reserve that is smaller than a segment.
-    assert_eq!(prepare(whole + 2 * 99, 100), ("full".into(), 0));
-    assert_eq!(prepare(whole + 2 * 99, 99), ("room".into(), whole));
-    assert_eq!(prepare(2 * 98, 98), (String::new(), whole));
+    assert_eq!(prepare(segment_bytes + 2 * 99, 100), ("full".into(), 0));
+    assert_eq!(prepare(segment_bytes + 2 * 99, 99), ("room".into(), segment_bytes));
+    assert_eq!(prepare(2 * 98, 98), (String::new(), segment_bytes));
     assert_eq!(prepare(2 * 98, 99), ("full".into(), 0));
     // When its segment is full, the log uses the space reserved for the snapshot. Otherwise the application
     // could not commit the commands that delete data.
-    fs.free.store(whole, Ordering::SeqCst);
+    fs.free.store(segment_bytes, Ordering::SeqCst);
     let events = (1..=3).map(|id| {
         opening.log.submit(entry(id));
-        told(&opening.run())
+        format_events(&opening.run())
     });
     assert_eq!(events.collect::<Vec<_>>(), ["D1", "D2", "D3"]);
 }
@@ -195,14 +195,14 @@ fn the_log_continues_with_short_segments_and_needs_a_permit_for_the_reserve() {
     reserve.set_permits(0);
     let events = [1, 2, 3, 4].map(|id| {
         opening.log.submit(entry(id));
-        format!("{} {}", told(&opening.run()), reserve.take_shortage())
+        format!("{} {}", format_events(&opening.run()), reserve.take_shortage())
     });
     assert_eq!(events, ["D1 false", "D2 false", "full D3 true", " true"]);
     assert_eq!(free(), reserved);
     reserve.set_permits(1);
-    assert_eq!((told(&opening.run()), free()), ("D4".into(), reserved - SHORT));
+    assert_eq!((format_events(&opening.run()), free()), ("D4".into(), reserved - SHORT));
     opening.log.submit(entry(5));
-    assert_eq!(told(&opening.run()), "", "the permit is used");
+    assert_eq!(format_events(&opening.run()), "", "the permit is used");
 }
 
 const SEGMENT: u64 = SMALL.segment_bytes;
@@ -210,7 +210,7 @@ const SNAPSHOT: u64 = 10 * SEGMENT;
 
 /// A log that must leave space for a snapshot of [`SNAPSHOT`] bytes.
 struct SharedDisk {
-    opening: Opening<HookFs<SimFs>>,
+    opening: TestLog<HookFs<SimFs>>,
     free: Arc<AtomicU64>,
     reusable: Arc<AtomicU64>,
 }
@@ -235,7 +235,7 @@ impl SharedDisk {
         let mut events = self.opening.run();
         while self.opening.log.prepare() {}
         events.extend(self.opening.events.take());
-        told(&events)
+        format_events(&events)
     }
 }
 
@@ -292,19 +292,19 @@ fn compaction_during_the_removal_of_a_snapshot_reports_no_full_disk() {
 /// needs new space on any file system. After a failed sync, the kernel does not write the bytes again, so the
 /// log must repeat the write.
 #[test]
-fn a_write_that_finds_no_room_in_an_existing_file_waits_and_is_written_again() {
-    for refused in 0..2 {
+fn a_write_to_an_existing_file_is_retried_after_enospc() {
+    for failing_operation in 0..2 {
         let fs = disk();
         fs.settle();
         let mut opening = log(&fs);
-        fs.full_at(fs.operations() + refused);
+        fs.full_at(fs.operations() + failing_operation);
         opening.log.submit(entry(1));
-        assert_eq!(told(&opening.run()), "full");
-        assert_eq!(told(&opening.run()), "room D1");
-        fs.full_at(fs.operations() + refused);
+        assert_eq!(format_events(&opening.run()), "full");
+        assert_eq!(format_events(&opening.run()), "room D1");
+        fs.full_at(fs.operations() + failing_operation);
         opening.log.submit(vote(2, 1));
-        assert_eq!(told(&opening.run()), "full");
-        assert_eq!(told(&opening.run()), "room D2");
+        assert_eq!(format_events(&opening.run()), "full");
+        assert_eq!(format_events(&opening.run()), "room D2");
         drop(opening);
         let recovered = log(&fs.power_loss(PowerLoss::NothingUnsynced)).opened.recovered;
         assert_eq!((recovered.last.index, recovered.hard_state.current_term), (LogIndex(1), Term(1)));
@@ -312,21 +312,21 @@ fn a_write_that_finds_no_room_in_an_existing_file_waits_and_is_written_again() {
 }
 
 #[test]
-fn the_threads_try_again_until_the_disk_has_room() {
+fn the_threads_retry_until_the_disk_has_free_space() {
     let is_full = Arc::new(AtomicBool::new(true));
     let full = is_full.clone();
     let fs = HookFs::new(disk(), move |call| match call {
-        Call::Measure if full.load(Ordering::SeqCst) => Err(ErrorKind::StorageFull.into()),
+        Call::FreeSpace if full.load(Ordering::SeqCst) => Err(ErrorKind::StorageFull.into()),
         _ => Ok(()),
     });
     let (sender, events) = channel();
     let sink = Arc::new(move |event| drop(sender.send(event)));
     let (log, _) = open(Path::new(DIR), fs, &SMALL, SnapshotMeta::NONE.last, sink).unwrap();
     let mut log = LogThread::spawn(log).unwrap();
-    let mut told = Vec::new();
+    let mut received = Vec::new();
     let mut wait_for = |expected: &str| {
-        while !told.iter().any(|event| event == expected) {
-            told.push(self::told(&[events.recv_timeout(PATIENCE).unwrap()]));
+        while !received.iter().any(|event| event == expected) {
+            received.push(format_events(&[events.recv_timeout(EVENT_TIMEOUT).unwrap()]));
         }
     };
     for id in 1..=2 {
@@ -341,13 +341,13 @@ fn the_threads_try_again_until_the_disk_has_room() {
 }
 
 /// Returns a full disk with a log whose entries 1 and 2 are durable. Entry 3 waits for a new segment.
-fn waiting_for_a_segment() -> (SimFs, Opening<SimFs>) {
+fn waiting_for_a_segment() -> (SimFs, TestLog<SimFs>) {
     let fs = disk();
     let mut opening = log(&fs);
     fs.fill_up();
     let events = [1, 2, 3].map(|id| {
         opening.log.submit(entry(id));
-        told(&opening.run())
+        format_events(&opening.run())
     });
     assert_eq!(events, ["D1", "D2", "full"]);
     (fs, opening)

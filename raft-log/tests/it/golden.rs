@@ -62,7 +62,7 @@ fn state() -> State {
 }
 
 /// Syncs each write separately, then calls `mark` to record all batches as durable. Returns the disk.
-fn written() -> SimFs {
+fn write_log() -> SimFs {
     let fs = SimFs::new(1);
     fs.create_dir_all(Path::new("/data")).unwrap();
     create(Path::new(DIR), fs.clone(), &OPTIONS, node_id()).unwrap();
@@ -92,7 +92,7 @@ fn dump(bytes: &[u8]) -> String {
     text
 }
 
-fn undump(text: &str) -> Vec<u8> {
+fn parse_dump(text: &str) -> Vec<u8> {
     let (length, rows) = text.split_once(" bytes\n").unwrap();
     let mut bytes = vec![0; length.parse().unwrap()];
     for row in rows.lines() {
@@ -108,15 +108,15 @@ fn undump(text: &str) -> Vec<u8> {
 
 #[test]
 fn the_bytes_of_metadata_and_segments_do_not_change() {
-    let fs = written();
+    let fs = write_log();
     for name in FILES {
-        let found = dump(&fs.contents(Path::new(DIR).join(name)).unwrap());
+        let actual = dump(&fs.contents(Path::new(DIR).join(name)).unwrap());
         let path = golden_path(name);
         if std::env::var_os("GOLDEN").is_some() {
-            std::fs::write(&path, &found).unwrap();
+            std::fs::write(&path, &actual).unwrap();
         }
         let expected = std::fs::read_to_string(&path).unwrap();
-        assert_eq!(found, expected, "{}", path.display());
+        assert_eq!(actual, expected, "{}", path.display());
     }
 }
 
@@ -127,7 +127,7 @@ fn the_golden_files_are_readable() {
     for name in FILES {
         let path = Path::new(DIR).join(name);
         fs.create_new(&path).unwrap();
-        fs.set_contents(&path, undump(&std::fs::read_to_string(golden_path(name)).unwrap())).unwrap();
+        fs.set_contents(&path, parse_dump(&std::fs::read_to_string(golden_path(name)).unwrap())).unwrap();
     }
     let floor = crate::world::snapshot(EntryId::new(Term(3), LogIndex(20)));
     let opening = open_log(&fs, Path::new(DIR), &OPTIONS, &floor).unwrap();

@@ -22,7 +22,7 @@ pub(crate) enum Call {
     /// Follows the `Write` of a write that bypasses the page cache.
     Direct,
     Sync,
-    Measure,
+    FreeSpace,
 }
 
 type Hook = Arc<dyn Fn(Call) -> io::Result<()> + Send + Sync>;
@@ -83,7 +83,7 @@ impl<F: Fs> Fs for HookFs<F> {
 
     fn available(&self, path: &Path) -> io::Result<u64> {
         // The hook simulates a full disk by returning an error.
-        let free = if (self.hook)(Call::Measure).is_err() { 0 } else { self.free.load(Ordering::SeqCst) };
+        let free = if (self.hook)(Call::FreeSpace).is_err() { 0 } else { self.free.load(Ordering::SeqCst) };
         Ok(free.min(self.inner.available(path)?))
     }
 

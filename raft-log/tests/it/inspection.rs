@@ -31,7 +31,7 @@ fn world() -> World {
 }
 
 #[test]
-fn an_inspection_returns_what_the_log_contains_while_it_is_open_and_after_it_was_closed() {
+fn inspect_reads_both_open_and_closed_logs() {
     let mut world = world();
     for is_open in [true, false] {
         if !is_open {
@@ -40,8 +40,8 @@ fn an_inspection_returns_what_the_log_contains_while_it_is_open_and_after_it_was
         let before = world.fs.image(DIR).unwrap();
         let log = inspect(Path::new(DIR), world.fs.clone()).unwrap();
         let state = world.recovered();
-        let found: Vec<_> = log.entries().flat_map(|blocks| entries_of(&blocks.unwrap())).collect();
-        assert_eq!(found, state.entries);
+        let actual: Vec<_> = log.entries().flat_map(|blocks| entries_of(&blocks.unwrap())).collect();
+        assert_eq!(actual, state.entries);
         assert_eq!(log.node_id, node_id());
         assert!(log.damage.is_empty() && log.refusals.is_empty() && log.torn_tail.is_none());
         let mut ranges: Vec<_> = log.segments.iter().flat_map(|segment| &segment.ranges).collect();
@@ -56,33 +56,33 @@ fn an_inspection_returns_what_the_log_contains_while_it_is_open_and_after_it_was
 }
 
 #[test]
-fn an_inspection_continues_after_damage_that_prevents_opening() {
+fn inspect_continues_past_corruption_that_prevents_opening() {
     let mut world = world();
     // Without the header of this batch, recovery cannot determine which entries the batch has overwritten.
-    world.run_on(&[Step::RotBatch(12, false)]).unwrap();
+    world.run_steps(&[Step::CorruptBatch(12, false)]).unwrap();
     let log = inspect(Path::new(DIR), world.fs.clone()).unwrap();
     assert!(matches!(&log.refusals[..], [OpenError::Damaged(_)]), "{:?}", log.refusals);
-    let found: Vec<_> = log.entries().flat_map(|blocks| entries_of(&blocks.unwrap())).collect();
+    let actual: Vec<_> = log.entries().flat_map(|blocks| entries_of(&blocks.unwrap())).collect();
     let entries = &world.recovered().entries;
-    assert_eq!(found[..2], entries[..2]);
-    assert_eq!(found[found.len() - 12..], entries[3..]);
+    assert_eq!(actual[..2], entries[..2]);
+    assert_eq!(actual[actual.len() - 12..], entries[3..]);
 }
 
 #[test]
-fn an_inspection_names_the_damaged_entries() {
+fn inspect_reports_corrupt_entries() {
     let mut world = world();
-    world.run_on(&[Step::Rot(1)]).unwrap();
+    world.run_steps(&[Step::CorruptPayload(1)]).unwrap();
     let last = world.recovered().last().index;
     let log = inspect(Path::new(DIR), world.fs.clone()).unwrap();
     let [damage] = &log.damage[..] else { panic!("{:?}", log.damage) };
     assert_eq!((damage.first, damage.last), (last.prev(), last.prev()));
     assert!(damage.reason.to_string().contains(".seg, offset "), "{}", damage.reason);
-    let answers: Vec<_> = log.entries().map(|answer| answer.is_ok()).collect();
-    assert_eq!(answers.iter().filter(|is_ok| !**is_ok).count(), 1);
+    let results: Vec<_> = log.entries().map(|result| result.is_ok()).collect();
+    assert_eq!(results.iter().filter(|is_ok| !**is_ok).count(), 1);
 }
 
 #[test]
-fn a_damaged_copy_of_the_vote_is_named_and_the_other_one_is_used() {
+fn inspect_reports_a_corrupt_metadata_slot_and_uses_its_copy() {
     let mut world = world();
     world.close();
     world.fs.flip_bit(Path::new(DIR).join("meta"), 40 * 8).unwrap();
@@ -111,10 +111,10 @@ fn a_salvage_after_a_flipped_bit_in_any_page_keeps_a_prefix_and_reports_the_rest
             let flip = || world.fs.flip_bit(&path, offset * 8).unwrap();
             flip();
             let log = salvage(dir, world.fs.clone()).unwrap();
-            let kept = entries_of(&log.continuation(EntryId::ZERO).collect::<Vec<_>>());
-            assert!(written.starts_with(&kept), "{name}, offset {offset}");
+            let salvaged = entries_of(&log.continuation(EntryId::ZERO).collect::<Vec<_>>());
+            assert!(written.starts_with(&salvaged), "{name}, offset {offset}");
             assert!(log.last() == last || log.has_lost_end, "{name}, offset {offset}");
-            if kept != written {
+            if salvaged != written {
                 assert!(offset >= 4096, "the header of {name} has cost entries");
                 assert!(!log.problems.is_empty(), "{name}, offset {offset}");
             }

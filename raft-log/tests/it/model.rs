@@ -11,7 +11,7 @@ use raft_core::{EntryId, LogIndex, Term, WriteId};
 use raft_log::create;
 
 use crate::support::{SMALL, node_id, open_log};
-use crate::world::{Checked, Step, World, block, entries_of};
+use crate::world::{CheckResult, Step, World, block, entries_of};
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
@@ -39,7 +39,7 @@ proptest! {
     fn the_log_matches_the_model(script in prop::collection::vec(step(), 1..60)) {
         let mut world = World::new(SimFs::new(1));
         world.run(&script).map_err(TestCaseError::fail)?;
-        world.run_on(&[Step::Reopen]).map_err(TestCaseError::fail)?;
+        world.run_steps(&[Step::Reopen]).map_err(TestCaseError::fail)?;
     }
 
     /// After each crash, the test compares the recovered log with the states that the model allows.
@@ -53,18 +53,18 @@ proptest! {
 }
 
 /// Each crash has the number of its operation in the script, and the seed for what the disk keeps.
-fn crash_repeatedly(script: &[Step], crashes: &[(u64, u64)]) -> Checked {
+fn crash_repeatedly(script: &[Step], crashes: &[(u64, u64)]) -> CheckResult {
     let mut world = World::new(SimFs::new(1));
     for &(operation, seed) in crashes {
         world.fs.crash_during(world.fs.operations() + operation);
-        world.run_or_go_on(script)?;
+        world.run_or_continue(script)?;
         world.close();
-        let left = match seed % 3 {
+        let crashed = match seed % 3 {
             0 => world.fs.kill(),
             1 => world.fs.power_loss(PowerLoss::Torn(seed)),
             _ => world.fs.power_loss(PowerLoss::Coin(seed)),
         };
-        world = world.after_crash(left);
+        world = world.after_crash(crashed);
         world.recover()?;
     }
     Ok(())
@@ -125,5 +125,5 @@ fn the_file_of_a_removed_segment_is_used_again_if_no_reader_needs_it() {
     }
     world.run(&script).unwrap();
     assert!(world.recycled_segments() >= 5, "{} segments were recycled", world.recycled_segments());
-    world.run_on(&[Step::Reopen, Step::Append(2, 2000), Step::Settle, Step::Reopen]).unwrap();
+    world.run_steps(&[Step::Reopen, Step::Append(2, 2000), Step::Settle, Step::Reopen]).unwrap();
 }

@@ -25,10 +25,10 @@ pub(crate) enum Step {
     Mark,
     /// Flips a bit in the payload of the entry that is `n` entries before the last entry. The batch of this
     /// entry and a later batch must be durable. Otherwise the damage looks like an incomplete write.
-    Rot(u64),
-    /// Like [`Rot`](Self::Rot), but damages the tables or the header of the entry's batch. The second field
+    CorruptPayload(u64),
+    /// Like [`CorruptPayload`](Self::Rot), but damages the tables or the header of the entry's batch. The second field
     /// is `true` for the tables, and `false` for the header.
-    RotBatch(u64, bool),
+    CorruptBatch(u64, bool),
     /// Reads all entries, and repairs the damaged ones with `Write::fill`.
     Repair,
     /// Rewrites the last `n` entries with `Write::fill`, whether they are damaged or not.
@@ -39,7 +39,7 @@ pub(crate) enum Step {
     /// Fills the disk. From then on, writes may have to wait for disk space.
     FillDisk,
     /// Frees disk space again.
-    MakeRoom,
+    FreeDisk,
     /// Closes the log and opens it again.
     Reopen,
 }

@@ -42,13 +42,13 @@ impl Events {
 }
 
 /// An open log, the result of opening it, and its events since then.
-pub(crate) struct Opening<F: Fs> {
+pub(crate) struct TestLog<F: Fs> {
     pub(crate) log: SegmentedLog<F>,
     pub(crate) opened: Opened,
     pub(crate) events: Events,
 }
 
-impl<F: Fs> Opening<F> {
+impl<F: Fs> TestLog<F> {
     /// Runs the log until it is idle, and returns its events.
     pub(crate) fn run(&mut self) -> Vec<LogEvent> {
         while self.log.step() {}
@@ -61,12 +61,12 @@ pub(crate) fn open_log<F: Fs>(
     dir: &Path,
     options: &LogOptions,
     floor: &SnapshotMeta,
-) -> Result<Opening<F>, OpenError> {
+) -> Result<TestLog<F>, OpenError> {
     let events = Events::default();
-    let keep = events.0.clone();
-    let sink = Arc::new(move |event| keep.lock().unwrap().push(event));
+    let recorded = events.0.clone();
+    let sink = Arc::new(move |event| recorded.lock().unwrap().push(event));
     let (log, opened) = open(dir, fs.clone(), options, floor.last, sink)?;
-    Ok(Opening { log, opened, events })
+    Ok(TestLog { log, opened, events })
 }
 
 /// Like [`open_log`], but creates a log first if there is none.
@@ -75,7 +75,7 @@ pub(crate) fn open_or_create<F: Fs>(
     dir: &Path,
     options: &LogOptions,
     floor: &SnapshotMeta,
-) -> Result<Opening<F>, OpenError> {
+) -> Result<TestLog<F>, OpenError> {
     match open_log(fs, dir, options, floor) {
         Err(OpenError::NotInitialised { .. }) => {
             create(dir, fs.clone(), options, node_id())?;

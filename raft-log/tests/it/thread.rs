@@ -20,13 +20,13 @@ use crate::support::{DIR, SMALL, node_id, open_log};
 use crate::world::{block, contents, entries_of};
 
 /// Segments that have space for all writes of a test.
-const ROOMY: LogOptions = LogOptions { segment_bytes: 64 << 10, ..SMALL };
+const LARGE_SEGMENTS: LogOptions = LogOptions { segment_bytes: 64 << 10, ..SMALL };
 
 /// The timeout when waiting for an event. Events normally arrive much sooner.
-const PATIENCE: Duration = Duration::from_secs(30);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn spawn<F: Fs>(fs: &F, dir: &Path, floor: &SnapshotMeta) -> (LogThread, Recovered, Receiver<LogEvent>) {
-    spawn_with(fs, dir, floor, &ROOMY)
+    spawn_with(fs, dir, floor, &LARGE_SEGMENTS)
 }
 
 fn spawn_with<F: Fs>(
@@ -60,7 +60,7 @@ fn request(id: u64, from: u64, through: u64) -> ReadRequest {
 fn dropping_the_thread_finishes_the_queued_work_and_marks_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");
-    create(&path, StdFs, &ROOMY, node_id()).unwrap();
+    create(&path, StdFs, &LARGE_SEGMENTS, node_id()).unwrap();
     let (mut log, _, events) = spawn(&StdFs, &path, &SnapshotMeta::NONE);
     for write in appends(300) {
         log.submit(write);
@@ -92,34 +92,34 @@ fn create_with_spare(fs: &SimFs, options: &LogOptions) {
 }
 
 /// A simulated disk with a log. The receiver gets a message at the start of each sync.
-fn telling_disk(options: &LogOptions) -> (SimFs, HookFs<SimFs>, Receiver<()>) {
+fn sync_reporting_disk(options: &LogOptions) -> (SimFs, HookFs<SimFs>, Receiver<()>) {
     let (sender, syncs) = channel();
     let fs = SimFs::new(1);
     create_with_spare(&fs, options);
     let sender = Mutex::new(sender);
-    let telling = HookFs::new(fs.clone(), move |call| {
+    let hooked = HookFs::new(fs.clone(), move |call| {
         if call == Call::Sync {
             _ = sender.lock().unwrap().send(());
         }
         Ok(())
     });
-    (fs, telling, syncs)
+    (fs, hooked, syncs)
 }
 
 #[test]
-fn damage_to_the_newest_batch_of_an_idle_log_is_not_mistaken_for_a_torn_tail() {
-    let options = LogOptions { idle_mark: Duration::from_millis(1), ..ROOMY };
-    let (fs, telling, syncs) = telling_disk(&options);
-    let (mut log, _, events) = spawn_with(&telling, Path::new(DIR), &SnapshotMeta::NONE, &options);
+fn a_corrupt_last_batch_of_an_idle_log_is_not_mistaken_for_a_torn_tail() {
+    let options = LogOptions { idle_mark: Duration::from_millis(1), ..LARGE_SEGMENTS };
+    let (fs, hooked, syncs) = sync_reporting_disk(&options);
+    let (mut log, _, events) = spawn_with(&hooked, Path::new(DIR), &SnapshotMeta::NONE, &options);
     let stats = log.stats();
     for (write, number) in appends(2).into_iter().zip(1..) {
         syncs.try_iter().for_each(drop);
         log.submit(write);
         assert!(
-            matches!(events.recv_timeout(PATIENCE).unwrap(), LogEvent::Durable(WriteId(id)) if id == number)
+            matches!(events.recv_timeout(EVENT_TIMEOUT).unwrap(), LogEvent::Durable(WriteId(id)) if id == number)
         );
         for what in ["the append", "the mark"] {
-            syncs.recv_timeout(PATIENCE).unwrap_or_else(|_| panic!("{what} was not synced"));
+            syncs.recv_timeout(EVENT_TIMEOUT).unwrap_or_else(|_| panic!("{what} was not synced"));
         }
         // Simulate killing the process while the log is idle, so that the log gets no clean shutdown.
         let corrupted = fs.kill();
@@ -139,13 +139,13 @@ fn damage_to_the_newest_batch_of_an_idle_log_is_not_mistaken_for_a_torn_tail() {
 
 #[test]
 fn a_failed_log_writes_no_mark() {
-    let options = LogOptions { idle_mark: Duration::from_millis(1), ..ROOMY };
-    let (fs, telling, syncs) = telling_disk(&options);
-    let (mut log, _, events) = spawn_with(&telling, Path::new(DIR), &SnapshotMeta::NONE, &options);
+    let options = LogOptions { idle_mark: Duration::from_millis(1), ..LARGE_SEGMENTS };
+    let (fs, hooked, syncs) = sync_reporting_disk(&options);
+    let (mut log, _, events) = spawn_with(&hooked, Path::new(DIR), &SnapshotMeta::NONE, &options);
     syncs.try_iter().for_each(drop);
     fs.fail_at(fs.operations() + 1);
     log.submit(appends(1).remove(0));
-    assert!(matches!(events.recv_timeout(PATIENCE).unwrap(), LogEvent::Failed(_)));
+    assert!(matches!(events.recv_timeout(EVENT_TIMEOUT).unwrap(), LogEvent::Failed(_)));
     drop(log);
     assert_eq!(syncs.try_iter().count(), 1, "a failed sync is never retried");
 }
@@ -154,14 +154,15 @@ fn a_failed_log_writes_no_mark() {
 fn the_next_segment_is_created_while_the_log_writes() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");
-    create(&path, StdFs, &ROOMY, node_id()).unwrap();
+    create(&path, StdFs, &LARGE_SEGMENTS, node_id()).unwrap();
     let (mut log, _, events) = spawn(&StdFs, &path, &SnapshotMeta::NONE);
     log.submit(appends(1).remove(0));
-    assert!(matches!(events.recv_timeout(PATIENCE).unwrap(), LogEvent::Durable(WriteId(1))));
+    assert!(matches!(events.recv_timeout(EVENT_TIMEOUT).unwrap(), LogEvent::Durable(WriteId(1))));
     let started = Instant::now();
-    let whole = || std::fs::metadata(path.join("spare")).is_ok_and(|file| file.len() == ROOMY.segment_bytes);
-    while !whole() {
-        assert!(started.elapsed() < PATIENCE, "no segment was created in advance");
+    let spare_is_complete =
+        || std::fs::metadata(path.join("spare")).is_ok_and(|file| file.len() == LARGE_SEGMENTS.segment_bytes);
+    while !spare_is_complete() {
+        assert!(started.elapsed() < EVENT_TIMEOUT, "no segment was created in advance");
         std::thread::yield_now();
     }
     drop(log);
@@ -169,23 +170,23 @@ fn the_next_segment_is_created_while_the_log_writes() {
         .unwrap()
         .filter(|file| file.as_ref().unwrap().path().extension().is_some_and(|extension| extension == "seg"));
     assert_eq!(segments.count(), 1, "the spare gets the name of a segment only when the log needs it");
-    drop(open_log(&StdFs, &path, &ROOMY, &SnapshotMeta::NONE).unwrap());
-    assert!(whole(), "the next process keeps the spare");
+    drop(open_log(&StdFs, &path, &LARGE_SEGMENTS, &SnapshotMeta::NONE).unwrap());
+    assert!(spare_is_complete(), "the next process keeps the spare");
 }
 
 /// The disk hangs while the log creates the next segment. The log must still write entries, and must still
 /// report a failure.
 #[test]
 fn creating_the_next_segment_delays_no_write_and_no_failure() {
-    let (begun, making) = channel();
+    let (notify_blocked, creating) = channel();
     let (release, gate) = channel::<()>();
-    let (begun, gate) = (Mutex::new(begun), Mutex::new(gate));
+    let (notify_blocked, gate) = (Mutex::new(notify_blocked), Mutex::new(gate));
     let fs = SimFs::new(1);
     fs.create_dir_all(Path::new("/data")).unwrap();
-    create(Path::new(DIR), fs.clone(), &ROOMY, node_id()).unwrap();
+    create(Path::new(DIR), fs.clone(), &LARGE_SEGMENTS, node_id()).unwrap();
     let hanging = HookFs::new(fs.clone(), move |call| {
         if call == Call::Write && std::thread::current().name() == Some("raft-log-files") {
-            _ = begun.lock().unwrap().send(());
+            _ = notify_blocked.lock().unwrap().send(());
             // This call blocks until the test drops the sender.
             _ = gate.lock().unwrap().recv();
         }
@@ -196,36 +197,37 @@ fn creating_the_next_segment_delays_no_write_and_no_failure() {
     let mut writes = appends(10).into_iter();
     for write in writes.by_ref().take(8) {
         log.submit(write);
-        assert!(matches!(events.recv_timeout(PATIENCE).unwrap(), LogEvent::Durable(_)));
+        assert!(matches!(events.recv_timeout(EVENT_TIMEOUT).unwrap(), LogEvent::Durable(_)));
     }
-    making.recv_timeout(PATIENCE).unwrap();
+    creating.recv_timeout(EVENT_TIMEOUT).unwrap();
     log.submit(writes.next().unwrap());
-    assert!(matches!(events.recv_timeout(PATIENCE).unwrap(), LogEvent::Durable(WriteId(9))));
+    assert!(matches!(events.recv_timeout(EVENT_TIMEOUT).unwrap(), LogEvent::Durable(WriteId(9))));
     fs.fail_at(fs.operations() + 1);
     log.submit(writes.next().unwrap());
-    assert!(matches!(events.recv_timeout(PATIENCE), Ok(LogEvent::Failed(_))));
+    assert!(matches!(events.recv_timeout(EVENT_TIMEOUT), Ok(LogEvent::Failed(_))));
     drop(release);
 }
 
 #[test]
 fn removing_a_segment_delays_no_write() {
-    let (begun, removing) = channel();
+    let (notify_blocked, removing) = channel();
     let (release, gate) = channel::<()>();
-    let (begun, gate, held) = (Mutex::new(begun), Mutex::new(gate), Arc::new(AtomicBool::new(false)));
+    let (notify_blocked, gate, blocking) =
+        (Mutex::new(notify_blocked), Mutex::new(gate), Arc::new(AtomicBool::new(false)));
     let fs = SimFs::new(1);
-    create_with_spare(&fs, &ROOMY);
+    create_with_spare(&fs, &LARGE_SEGMENTS);
     let mut writes = appends(21).into_iter();
-    let mut opening = open_log(&fs, Path::new(DIR), &ROOMY, &SnapshotMeta::NONE).unwrap();
+    let mut opening = open_log(&fs, Path::new(DIR), &LARGE_SEGMENTS, &SnapshotMeta::NONE).unwrap();
     for write in writes.by_ref().take(20) {
         opening.log.submit(write);
         opening.run();
     }
     while opening.log.prepare() {}
     drop(opening);
-    let hold = held.clone();
+    let hook_blocking = blocking.clone();
     let hanging = HookFs::new(fs, move |call| {
-        if call == Call::Change && hold.load(Ordering::SeqCst) {
-            _ = begun.lock().unwrap().send(());
+        if call == Call::Change && hook_blocking.load(Ordering::SeqCst) {
+            _ = notify_blocked.lock().unwrap().send(());
             // This call blocks until the test drops the sender.
             _ = gate.lock().unwrap().recv();
         }
@@ -234,25 +236,25 @@ fn removing_a_segment_delays_no_write() {
     let (mut log, _, events) = spawn(&hanging, Path::new(DIR), &SnapshotMeta::NONE);
     let release = release; // Drop this before the log, which waits for its threads.
     let stats = log.stats();
-    held.store(true, Ordering::SeqCst);
+    blocking.store(true, Ordering::SeqCst);
     log.compact(LogIndex(20));
-    removing.recv_timeout(PATIENCE).unwrap();
+    removing.recv_timeout(EVENT_TIMEOUT).unwrap();
     log.submit(writes.next().unwrap());
-    assert!(matches!(events.recv_timeout(PATIENCE).unwrap(), LogEvent::Durable(WriteId(21))));
+    assert!(matches!(events.recv_timeout(EVENT_TIMEOUT).unwrap(), LogEvent::Durable(WriteId(21))));
     drop((release, log));
     assert_eq!(stats.segments_removed.get(), 1);
 }
 
 #[test]
 fn a_slow_read_delays_no_write() {
-    let held = Arc::new(AtomicBool::new(false));
+    let blocking = Arc::new(AtomicBool::new(false));
     let (release, gate) = channel::<()>();
     let gate = Mutex::new(gate);
-    let hold = held.clone();
+    let hook_blocking = blocking.clone();
     let fs = SimFs::new(1);
     fs.create_dir_all(Path::new("/data")).unwrap();
     let fs = HookFs::new(fs, move |call| {
-        if matches!(call, Call::Read { .. }) && hold.load(Ordering::SeqCst) {
+        if matches!(call, Call::Read { .. }) && hook_blocking.load(Ordering::SeqCst) {
             // This call blocks until the test drops the sender.
             let _ = gate.lock().unwrap().recv();
         }
@@ -261,7 +263,7 @@ fn a_slow_read_delays_no_write() {
     create(Path::new(DIR), fs.clone(), &SMALL, node_id()).unwrap();
     let (mut log, _, events) = spawn(&fs, Path::new(DIR), &SnapshotMeta::NONE);
     let wait_durable = |id: u64| {
-        while !matches!(events.recv_timeout(PATIENCE).unwrap(), LogEvent::Durable(WriteId(up_to)) if up_to >= id)
+        while !matches!(events.recv_timeout(EVENT_TIMEOUT).unwrap(), LogEvent::Durable(WriteId(up_to)) if up_to >= id)
         {
         }
     };
@@ -269,14 +271,14 @@ fn a_slow_read_delays_no_write() {
     log.submit(writes.next().unwrap());
     wait_durable(1);
 
-    held.store(true, Ordering::SeqCst);
+    blocking.store(true, Ordering::SeqCst);
     log.read(request(7, 1, 1));
     for write in writes {
         log.submit(write);
     }
     wait_durable(20);
     drop(release);
-    let LogEvent::Read { id: 7, answer } = events.recv_timeout(PATIENCE).unwrap() else {
+    let LogEvent::Read { id: 7, answer } = events.recv_timeout(EVENT_TIMEOUT).unwrap() else {
         panic!("no answer")
     };
     assert_eq!(entries_of(&answer.unwrap()).len(), 1);
@@ -287,7 +289,7 @@ fn a_panic_of_a_thread_is_reported_as_a_failure() {
     let armed = Arc::new(AtomicBool::new(false));
     let trigger = armed.clone();
     let fs = SimFs::new(1);
-    create_with_spare(&fs, &ROOMY);
+    create_with_spare(&fs, &LARGE_SEGMENTS);
     let fs = HookFs::new(fs, move |call| {
         assert!(call != Call::Sync || !trigger.load(Ordering::SeqCst), "planned");
         Ok(())
@@ -297,23 +299,23 @@ fn a_panic_of_a_thread_is_reported_as_a_failure() {
     for write in appends(3) {
         log.submit(write);
     }
-    let LogEvent::Failed(reason) = events.recv_timeout(PATIENCE).unwrap() else { panic!("no failure") };
+    let LogEvent::Failed(reason) = events.recv_timeout(EVENT_TIMEOUT).unwrap() else { panic!("no failure") };
     assert_eq!(reason.to_string(), "thread raft-log panicked: planned; restart the node and report this bug");
     log.compact(LogIndex(1));
     drop(log);
-    assert_eq!(events.recv_timeout(PATIENCE).unwrap_err(), RecvTimeoutError::Disconnected);
+    assert_eq!(events.recv_timeout(EVENT_TIMEOUT).unwrap_err(), RecvTimeoutError::Disconnected);
 }
 
 #[test]
 fn a_disk_error_is_reported_once_and_names_the_file() {
     let fs = SimFs::new(1);
-    create_with_spare(&fs, &ROOMY);
+    create_with_spare(&fs, &LARGE_SEGMENTS);
     let (mut log, _, events) = spawn(&fs, Path::new(DIR), &SnapshotMeta::NONE);
     fs.fail_at(fs.operations() + 1);
     for write in appends(3) {
         log.submit(write);
     }
-    let LogEvent::Failed(reason) = events.recv_timeout(PATIENCE).unwrap() else { panic!("no failure") };
+    let LogEvent::Failed(reason) = events.recv_timeout(EVENT_TIMEOUT).unwrap() else { panic!("no failure") };
     let segment = "/data/log/0000000000000001.seg";
     let expected = format!("{segment}: cannot sync: {}; check", io::Error::from_raw_os_error(5));
     assert!(reason.to_string().starts_with(&expected), "{reason}");
@@ -331,8 +333,8 @@ struct Running {
     events: Receiver<LogEvent>,
     submitted: WriteId,
     durable: WriteId,
-    reads: usize,
-    compacts: bool,
+    pending_reads: usize,
+    compaction_pending: bool,
 }
 
 impl LogStore for Running {
@@ -342,12 +344,12 @@ impl LogStore for Running {
     }
 
     fn read(&mut self, request: ReadRequest) {
-        self.reads += 1;
+        self.pending_reads += 1;
         self.log.read(request);
     }
 
     fn compact(&mut self, through: LogIndex) {
-        self.compacts = true;
+        self.compaction_pending = true;
         self.log.compact(through);
     }
 }
@@ -363,27 +365,30 @@ impl LogHarness for Threaded {
         }
         let (log, recovered, events) = spawn(&StdFs, &path, floor);
         let (submitted, durable) = (WriteId(0), WriteId(0));
-        Ok((Running { log, events, submitted, durable, reads: 0, compacts: false }, recovered))
+        Ok((
+            Running { log, events, submitted, durable, pending_reads: 0, compaction_pending: false },
+            recovered,
+        ))
     }
 
     fn run(&mut self, store: &mut Self::Store) -> Vec<LogEvent> {
         let mut events = Vec::new();
         // Compaction sends no event. To know when it has finished, submit an empty write and wait until that
         // write is durable.
-        let idle = if store.compacts { store.submitted.next() } else { store.submitted };
-        if std::mem::take(&mut store.compacts) {
-            store.log.submit(Write { id: idle, ..Write::default() });
+        let last_write = if store.compaction_pending { store.submitted.next() } else { store.submitted };
+        if std::mem::take(&mut store.compaction_pending) {
+            store.log.submit(Write { id: last_write, ..Write::default() });
         }
-        while store.durable < idle || store.reads > 0 {
-            let event = store.events.recv_timeout(PATIENCE).unwrap();
+        while store.durable < last_write || store.pending_reads > 0 {
+            let event = store.events.recv_timeout(EVENT_TIMEOUT).unwrap();
             match event {
                 LogEvent::Durable(id) => {
-                    let news = store.durable < store.submitted;
+                    let is_new = store.durable < store.submitted;
                     store.durable = id;
-                    events.extend(news.then_some(LogEvent::Durable(id.min(store.submitted))));
+                    events.extend(is_new.then_some(LogEvent::Durable(id.min(store.submitted))));
                 }
                 LogEvent::Read { .. } => {
-                    store.reads -= 1;
+                    store.pending_reads -= 1;
                     events.push(event);
                 }
                 LogEvent::Failed(_) | LogEvent::Full(_) => events.push(event),

@@ -13,12 +13,12 @@ use raft_core::{ClusterId, EntryId, HardState, LogIndex, NodeId, Term, WriteId};
 use raft_log::{LogOptions, RecoveryReport, SegmentedLog, create};
 
 pub(crate) use crate::step::Step;
-use crate::support::{DIR, Opening, SMALL, node_id, open_log};
+use crate::support::{DIR, SMALL, TestLog, node_id, open_log};
 
 /// The reason why a check has failed, as text.
 pub(crate) type Violation = String;
 
-pub(crate) type Checked = Result<(), Violation>;
+pub(crate) type CheckResult = Result<(), Violation>;
 
 /// One entry of the model.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,7 +69,7 @@ impl State {
     }
 
     /// The state of the log after it was opened with a snapshot that ends at `floor`.
-    fn above(mut self, floor: EntryId) -> Self {
+    fn with_snapshot(mut self, floor: EntryId) -> Self {
         let contains = floor == self.base || self.entries.iter().any(|entry| entry.id == floor);
         if floor.index > self.base.index && !contains {
             (self.base, self.entries) = (floor, Vec::new());
@@ -96,13 +96,13 @@ impl State {
     pub(crate) fn matches(&self, recovered: &Recovered) -> bool {
         let mut runs = recovered.runs.iter().peekable();
         let mut term = self.base.term;
-        let runs_fit = self.entries.iter().all(|entry| {
+        let terms_match = self.entries.iter().all(|entry| {
             if let Some(run) = runs.next_if(|run| run.first == entry.id.index) {
                 term = run.term;
             }
             entry.id.term == term
         });
-        runs_fit
+        terms_match
             && runs.next().is_none()
             && (self.hard_state, self.base, self.last())
                 == (recovered.hard_state, recovered.base, recovered.last)
@@ -175,7 +175,7 @@ fn configuration_block(last: EntryId, term: Term) -> Block {
 pub(crate) struct World {
     pub(crate) fs: SimFs,
     pub(crate) options: LogOptions,
-    log: Option<Opening<SimFs>>,
+    log: Option<TestLog<SimFs>>,
     /// The expected contents of the log: first after the last durable write, then after each later write.
     states: Vec<State>,
     writes: Vec<Write>,
@@ -185,7 +185,7 @@ pub(crate) struct World {
     compacted: LogIndex,
     created: bool,
     /// Whether a step has damaged the disk.
-    is_damaged: bool,
+    is_corrupt: bool,
     is_full: bool,
     /// Whether the log has reported a full disk.
     reports_full: bool,
@@ -207,7 +207,7 @@ impl World {
             floor: EntryId::ZERO,
             compacted: LogIndex::ZERO,
             created: false,
-            is_damaged: false,
+            is_corrupt: false,
             is_full: false,
             reports_full: false,
             failed_preparations: 0,
@@ -215,7 +215,7 @@ impl World {
     }
 
     /// Runs a script until it ends or the disk crashes. Without a crash, everything must match the model.
-    pub(crate) fn run(&mut self, script: &[Step]) -> Checked {
+    pub(crate) fn run(&mut self, script: &[Step]) -> CheckResult {
         match self.try_run(script) {
             Err(_) if self.fs.crashed().is_some() => Ok(()),
             outcome => outcome,
@@ -223,46 +223,46 @@ impl World {
     }
 
     /// Like [`run`](Self::run), but uses the log that is open already, if there is one.
-    pub(crate) fn run_or_go_on(&mut self, script: &[Step]) -> Checked {
+    pub(crate) fn run_or_continue(&mut self, script: &[Step]) -> CheckResult {
         if self.log.is_none() {
             return self.run(script);
         }
-        match self.run_on(script) {
+        match self.run_steps(script) {
             Err(_) if self.fs.crashed().is_some() => Ok(()),
             outcome => outcome,
         }
     }
 
     /// Runs a script until it ends or fails.
-    pub(crate) fn try_run(&mut self, script: &[Step]) -> Checked {
-        create(Path::new(DIR), self.fs.clone(), &self.options, node_id()).map_err(show)?;
+    pub(crate) fn try_run(&mut self, script: &[Step]) -> CheckResult {
+        create(Path::new(DIR), self.fs.clone(), &self.options, node_id()).map_err(to_violation)?;
         self.created = true;
         self.open()?;
-        self.run_on(script)?;
+        self.run_steps(script)?;
         self.settle()
     }
 
     /// Runs a script on the open log.
-    pub(crate) fn run_on(&mut self, script: &[Step]) -> Checked {
+    pub(crate) fn run_steps(&mut self, script: &[Step]) -> CheckResult {
         script.iter().try_for_each(|&step| self.step(step))
     }
 
-    fn open(&mut self) -> Checked {
-        self.failed_preparations += self.failed_preparations_now();
+    fn open(&mut self) -> CheckResult {
+        self.failed_preparations += self.failed_preparations_since_open();
         (self.log, self.reports_full) = (None, false);
         let mut opening =
-            open_log(&self.fs, Path::new(DIR), &self.options, &snapshot(self.floor)).map_err(show)?;
+            open_log(&self.fs, Path::new(DIR), &self.options, &snapshot(self.floor)).map_err(to_violation)?;
         self.repair(&mut opening)?;
         let found = contents(&opening.log, &opening.opened.recovered)?;
         self.compacted = self.compacted.max(self.floor.index);
-        self.states = vec![self.judge(found)?];
+        self.states = vec![self.check_state(found)?];
         self.log = Some(opening);
         Ok(())
     }
 
     /// Replaces damaged entries by intact copies, as a Raft node does after it has received the copies from
     /// another node.
-    pub(crate) fn repair(&self, opening: &mut Opening<SimFs>) -> Checked {
+    pub(crate) fn repair(&self, opening: &mut TestLog<SimFs>) -> CheckResult {
         let known: Vec<_> = self.states.iter().flat_map(|state| &state.entries).collect();
         let last = known.iter().map(|entry| entry.id.index).max().unwrap_or_default();
         let mut from = LogIndex(1);
@@ -278,7 +278,7 @@ impl World {
                     from = block.last_index().next();
                     continue;
                 }
-                Err(ReadFailure::Damaged { index, .. }) if self.is_damaged => index,
+                Err(ReadFailure::Damaged { index, .. }) if self.is_corrupt => index,
                 Err(failure) => return Err(format!("{failure:?}")),
             };
             let is_repaired = known.iter().find(|entry| entry.id.index == index).is_some_and(|entry| {
@@ -292,27 +292,30 @@ impl World {
         Ok(())
     }
 
-    /// Flips a bit near the payload of an entry. `at` gets the offset of the payload in the file, and returns
+    /// Flips a bit near the payload of an entry. `target_offset` gets the offset of the payload in the file, and returns
     /// the offset of the byte to damage.
-    fn rot(&mut self, entry: &Entry, at: impl Fn(usize) -> usize) -> Checked {
-        self.is_damaged = true;
-        for (name, bytes) in self.fs.image(DIR).map_err(show)? {
+    fn corrupt_entry(&mut self, entry: &Entry, target_offset: impl Fn(usize) -> usize) -> CheckResult {
+        self.is_corrupt = true;
+        for (name, bytes) in self.fs.image(DIR).map_err(to_violation)? {
             if let Some(found) = find(&bytes, &entry.payload) {
-                return self.fs.flip_bit(Path::new(DIR).join(name), at(found) * 8).map_err(show);
+                return self
+                    .fs
+                    .flip_bit(Path::new(DIR).join(name), target_offset(found) * 8)
+                    .map_err(to_violation);
             }
         }
         Err(format!("entry {} is not on the disk", entry.id))
     }
 
     /// Runs the steps that damage, repair or fill the disk, and the steps for work in the background.
-    fn step_on_disk(&mut self, step: Step, state: &State) -> Checked {
+    fn step_on_disk(&mut self, step: Step, state: &State) -> CheckResult {
         match step {
-            Step::Rot(before) | Step::RotBatch(before, _) => {
+            Step::CorruptPayload(before) | Step::CorruptBatch(before, _) => {
                 self.settle()?;
                 let entry = &state.entries[state.entries.len() - 1 - before as usize];
-                self.rot(entry, |payload| match step {
+                self.corrupt_entry(entry, |payload| match step {
                     // Header and tables start on the same page as the batch's first payload.
-                    Step::RotBatch(_, tables) => payload / 4096 * 4096 + if tables { 73 } else { 9 },
+                    Step::CorruptBatch(_, tables) => payload / 4096 * 4096 + if tables { 73 } else { 9 },
                     _ => payload,
                 })?;
             }
@@ -331,17 +334,17 @@ impl World {
                 self.is_full = true;
                 self.fs.fill_up();
             }
-            Step::MakeRoom => {
+            Step::FreeDisk => {
                 self.is_full = false;
                 self.fs.set_capacity(None);
             }
-            Step::Prepare(pieces) => (0..pieces).for_each(|_| _ = self.opening().log.prepare()),
+            Step::Prepare(pieces) => (0..pieces).for_each(|_| _ = self.log_mut().log.prepare()),
             _ => unreachable!("the caller handles {step:?}"),
         }
         Ok(())
     }
 
-    fn step(&mut self, step: Step) -> Checked {
+    fn step(&mut self, step: Step) -> CheckResult {
         let state = self.states.last().expect("there is a newest state").clone();
         let (last, term) = (state.last(), state.hard_state.current_term);
         let next_term = HardState {
@@ -349,10 +352,10 @@ impl World {
             current_term: term.next(),
             voted_for: NodeId::new(term.0 + 1),
         };
-        // A Raft node never truncates entries that a snapshot covers, so truncation stops at `held`.
-        let held = state.base.index.max(self.floor.index);
+        // A Raft node never truncates entries that a snapshot covers, so truncation stops at `snapshot_index`.
+        let snapshot_index = state.base.index.max(self.floor.index);
         let entry_before_last = |count: u64| {
-            let index = LogIndex(last.index.0.saturating_sub(count)).max(held);
+            let index = LogIndex(last.index.0.saturating_sub(count)).max(snapshot_index);
             let entry = state.entries.iter().find(|entry| entry.id.index == index);
             entry.map_or(state.base, |entry| entry.id)
         };
@@ -394,12 +397,12 @@ impl World {
                 self.floor = entry_before_last(keep);
                 self.compacted = self.floor.index;
                 let through = self.floor.index;
-                self.opening().log.compact(through);
+                self.log_mut().log.compact(through);
             }
             Step::Settle => self.settle()?,
             Step::Mark => {
                 self.settle()?;
-                self.opening().log.mark();
+                self.log_mut().log.mark();
             }
             Step::Reopen => {
                 self.settle()?;
@@ -410,7 +413,7 @@ impl World {
         Ok(())
     }
 
-    fn opening(&mut self) -> &mut Opening<SimFs> {
+    fn log_mut(&mut self) -> &mut TestLog<SimFs> {
         self.log.as_mut().expect("open")
     }
 
@@ -420,11 +423,11 @@ impl World {
         state.apply(&write);
         self.states.push(state);
         self.writes.push(write.clone());
-        self.opening().log.submit(write);
+        self.log_mut().log.submit(write);
     }
 
     /// Runs the log until it is idle. Then drops the model's states before the newest durable one.
-    fn settle(&mut self) -> Checked {
+    fn settle(&mut self) -> CheckResult {
         self.run_until_idle()?;
         if self.reports_full && !self.is_full {
             // The disk has free space again, so a retry of the waiting writes succeeds.
@@ -437,8 +440,8 @@ impl World {
         }
     }
 
-    fn run_until_idle(&mut self) -> Checked {
-        for event in self.opening().run() {
+    fn run_until_idle(&mut self) -> CheckResult {
+        for event in self.log_mut().run() {
             match event {
                 LogEvent::Durable(id) => {
                     let pending = self.writes.len() - id.0 as usize;
@@ -452,18 +455,18 @@ impl World {
     }
 
     /// Checks that `found` is a valid state of the log after a crash at this point, and returns `found`.
-    pub(crate) fn judge(&self, found: State) -> Result<State, Violation> {
+    pub(crate) fn check_state(&self, found: State) -> Result<State, Violation> {
         let mut allowed = vec![self.states[0].clone()];
         let pending = &self.writes[self.writes.len() + 1 - self.states.len()..];
         for (state, write) in self.states.iter().zip(pending) {
             allowed.extend(state.stages(write));
         }
-        let fits = allowed.into_iter().any(|state| {
-            let state = state.above(self.floor);
+        let is_allowed = allowed.into_iter().any(|state| {
+            let state = state.with_snapshot(self.floor);
             let limit = self.compacted.max(state.base.index);
             found.base.index <= limit && state.compacted(found.base).as_ref() == Some(&found)
         });
-        if fits {
+        if is_allowed {
             return Ok(found);
         }
         let (durable, newest) = (&self.states[0], &self.states[self.states.len() - 1]);
@@ -487,7 +490,7 @@ impl World {
             floor: self.floor,
             compacted: self.compacted,
             created: self.created,
-            is_damaged: self.is_damaged,
+            is_corrupt: self.is_corrupt,
             is_full: self.is_full,
             reports_full: false,
             failed_preparations: 0,
@@ -496,17 +499,17 @@ impl World {
 
     /// Opens the log after a crash. The model then continues from the recovered contents. If the crash
     /// interrupted the creation of the log, this method creates the log again.
-    pub(crate) fn recover(&mut self) -> Checked {
+    pub(crate) fn recover(&mut self) -> CheckResult {
         match self.try_recover() {
             Err(_) if self.fs.crashed().is_some() => Ok(()),
             outcome => outcome,
         }
     }
 
-    fn try_recover(&mut self) -> Checked {
+    fn try_recover(&mut self) -> CheckResult {
         let dir = Path::new(DIR);
         if !self.created && self.fs.contents(dir.join("meta")).is_err() {
-            create(dir, self.fs.clone(), &self.options, node_id()).map_err(show)?;
+            create(dir, self.fs.clone(), &self.options, node_id()).map_err(to_violation)?;
             self.created = true;
         }
         self.open()?;
@@ -534,8 +537,8 @@ impl World {
     }
 
     /// Submits some more writes and makes them durable.
-    pub(crate) fn go_on(&mut self) -> Checked {
-        match self.run_on(&[Step::Append(2, 30), Step::Vote, Step::Append(1, 5000), Step::Settle]) {
+    pub(crate) fn write_more(&mut self) -> CheckResult {
+        match self.run_steps(&[Step::Append(2, 30), Step::Vote, Step::Append(1, 5000), Step::Settle]) {
             Err(_) if self.fs.crashed().is_some() => Ok(()),
             outcome => outcome,
         }
@@ -556,11 +559,11 @@ impl World {
     }
 
     /// Whether creating a segment in advance has failed, before or after the log was last opened.
-    pub(crate) fn gave_up_a_segment(&self) -> bool {
-        self.failed_preparations + self.failed_preparations_now() > 0
+    pub(crate) fn preallocation_failed(&self) -> bool {
+        self.failed_preparations + self.failed_preparations_since_open() > 0
     }
 
-    fn failed_preparations_now(&self) -> u64 {
+    fn failed_preparations_since_open(&self) -> u64 {
         self.log.as_ref().map_or(0, |opening| opening.log.stats().failed_preparations.get())
     }
 
@@ -579,6 +582,6 @@ fn summary(state: &State) -> String {
     format!("[term {current_term}, vote {voted_for:?}, {}..{}]", state.base, state.last())
 }
 
-fn show(error: impl std::error::Error) -> Violation {
+fn to_violation(error: impl std::error::Error) -> Violation {
     error.to_string()
 }

@@ -51,9 +51,9 @@ impl Connector for MemoryNetwork {
             let listeners = self.listeners.lock().expect("no thread panics while it holds the lock");
             listeners.get(address).cloned().ok_or_else(refused)?
         };
-        let (near, far) = duplex(STREAM_BYTES);
-        backlog.send(far).await.map_err(|_listener_gone| refused())?;
-        Ok(Box::new(near))
+        let (client, server) = duplex(STREAM_BYTES);
+        backlog.send(server).await.map_err(|_listener_gone| refused())?;
+        Ok(Box::new(client))
     }
 }
 

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_period_has_each_refusal_once_and_the_next_line_counts_the_others() {
+    fn duplicates_are_suppressed_and_counted_in_the_next_line() {
         let (mut period, now) = (Period::default(), Instant::now());
         let refusal = |number: usize| ["host".to_owned(), number.to_string(), "reason".to_owned()];
         assert_eq!(

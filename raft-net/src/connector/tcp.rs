@@ -69,15 +69,15 @@ async fn resolve(address: &str) -> io::Result<Vec<String>> {
     if address.starts_with(UNIX_PREFIX) {
         return Ok(vec![address.to_owned()]);
     }
-    Ok(lookup_host(address).await?.map(|found| found.to_string()).collect())
+    Ok(lookup_host(address).await?.map(|resolved| resolved.to_string()).collect())
 }
 
-async fn connect(address: &str, limit: Duration) -> io::Result<BoxStream> {
+async fn connect(address: &str, timeout: Duration) -> io::Result<BoxStream> {
     if let Some(path) = address.strip_prefix(UNIX_PREFIX) {
         return Ok(Box::new(UnixStream::connect(path).await?));
     }
     let stream = TcpStream::connect(address).await?;
-    tune(&stream, limit)?;
+    set_socket_options(&stream, timeout)?;
     Ok(Box::new(stream))
 }
 
@@ -85,7 +85,7 @@ async fn connect(address: &str, limit: Duration) -> io::Result<BoxStream> {
 #[derive(Debug)]
 pub struct TcpListener {
     listener: tokio::net::TcpListener,
-    limit: Duration,
+    timeout: Duration,
 }
 
 impl TcpListener {
@@ -96,7 +96,7 @@ impl TcpListener {
     pub async fn bind(address: &str) -> io::Result<Self> {
         let listener = tokio::net::TcpListener::bind(address).await?;
         rustix::net::listen(&listener, BACKLOG)?;
-        Ok(Self { listener, limit: CLIENT_TIMEOUT })
+        Ok(Self { listener, timeout: CLIENT_TIMEOUT })
     }
 
     /// Like [`bind`](Self::bind), for connections from other nodes. Detects a failed connection sooner.
@@ -112,24 +112,24 @@ impl TcpListener {
     /// # Errors
     /// See [`bind`](Self::bind).
     pub async fn bind_all(port: u16) -> io::Result<Self> {
-        let both = TcpSocket::new_v6().and_then(|socket| {
+        let dual_stack = TcpSocket::new_v6().and_then(|socket| {
             rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
             socket.set_reuseaddr(true)?;
             socket.bind((Ipv6Addr::UNSPECIFIED, port).into())?;
             socket.listen(BACKLOG.cast_unsigned())
         });
-        match both {
+        match dual_stack {
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
                 Self::bind(&format!("0.0.0.0:{port}")).await
             }
-            both => Ok(Self { listener: both?, limit: CLIENT_TIMEOUT }),
+            dual_stack => Ok(Self { listener: dual_stack?, timeout: CLIENT_TIMEOUT }),
         }
     }
 
     /// Switches to the peer timeout, as used by [`bind_for_peers`](Self::bind_for_peers).
     #[must_use]
     pub fn for_peers(mut self) -> Self {
-        self.limit = ACCEPTED_PEER_TIMEOUT;
+        self.timeout = ACCEPTED_PEER_TIMEOUT;
         self
     }
 
@@ -146,7 +146,7 @@ impl TcpListener {
 impl Listener for TcpListener {
     async fn accept(&mut self) -> io::Result<Accepted> {
         let (stream, remote) = self.listener.accept().await?;
-        tune(&stream, self.limit)?;
+        set_socket_options(&stream, self.timeout)?;
         // An IPv6 socket reports an IPv4 client as `::ffff:a.b.c.d`.
         let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
         Ok(Accepted::new(stream, remote.to_string()))
@@ -161,7 +161,7 @@ impl Drop for TcpListener {
 }
 
 /// Sets socket options, so that small messages are sent without delay and unreachable peers are detected.
-fn tune(stream: &TcpStream, limit: Duration) -> io::Result<()> {
+fn set_socket_options(stream: &TcpStream, limit: Duration) -> io::Result<()> {
     use rustix::net::sockopt;
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
@@ -186,27 +186,27 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[tokio::test]
-    async fn the_kernel_accepts_little_more_than_it_can_send() {
+    async fn unsent_bytes_in_the_kernel_are_bounded() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         rustix::net::sockopt::set_socket_recv_buffer_size(&listener.listener, 64 << 10)
             .expect("a known option");
         let stream =
             TcpStream::connect(listener.local_addr().expect("an address")).await.expect("a listener");
-        tune(&stream, PEER_TIMEOUT).expect("known options");
+        set_socket_options(&stream, PEER_TIMEOUT).expect("known options");
         stream.writable().await.expect("an empty buffer");
         let accepted: usize = std::iter::from_fn(|| stream.try_write(&[0; 16 << 10]).ok()).sum();
         assert!(accepted <= 3 * NOT_SENT_BYTES as usize, "{accepted} bytes");
     }
 
     #[tokio::test]
-    async fn a_copy_of_the_socket_does_not_keep_the_port_of_a_dropped_listener() {
+    async fn dropping_a_listener_frees_the_port_despite_a_duplicated_fd() {
         // A bound socket reserves the port for a listener that asks for it by number.
         let reserved = TcpSocket::new_v4().expect("a socket");
         reserved.set_reuseaddr(true).expect("a known option");
         reserved.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
         let address = reserved.local_addr().expect("an address").to_string();
         let listener = TcpListener::bind(&address).await.expect("the reserved port");
-        let _as_in_a_child = listener.listener.as_fd().try_clone_to_owned().expect("a free descriptor");
+        let _inherited_fd = listener.listener.as_fd().try_clone_to_owned().expect("a free descriptor");
         drop(listener);
         TcpListener::bind(&address).await.expect("the port is free");
     }

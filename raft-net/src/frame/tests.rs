@@ -103,14 +103,14 @@ fn each_flipped_bit_in_lengths_checksum_or_head_is_reported_with_the_frames_offs
 
 #[test]
 fn a_stream_that_ends_inside_a_frame_is_an_error_and_one_that_ends_between_frames_is_not() {
-    let whole = encoded(&[frame(b"head", b"tail")]);
-    for length in 1..whole.len() {
-        let mut buffer = BytesMut::from(&whole[..length]);
+    let full_frame = encoded(&[frame(b"head", b"tail")]);
+    for length in 1..full_frame.len() {
+        let mut buffer = BytesMut::from(&full_frame[..length]);
         let mut decoder = FrameDecoder::new(LIMITS);
         assert_eq!(decoder.decode(&mut buffer), Ok(None));
         assert_eq!(decoder.finish(&buffer), Err(FrameError::Truncated { offset: 4, found: length }));
     }
-    let (mut buffer, mut decoder) = (whole, FrameDecoder::new(LIMITS));
+    let (mut buffer, mut decoder) = (full_frame, FrameDecoder::new(LIMITS));
     assert!(decoder.decode(&mut buffer).unwrap().is_some());
     assert_eq!(decoder.finish(&buffer), Ok(()));
 }
@@ -148,14 +148,14 @@ proptest! {
             want.extend_from_slice(&encoded(&[frame(head, &tail.concat())]));
         }
         let mut got = Vec::new();
-        for most in written.into_iter().cycle() {
+        for max_write in written.into_iter().cycle() {
             if !out.has_remaining() {
                 break;
             }
             let mut slices = [IoSlice::new(&[]); 3];
             let filled = out.chunks_vectored(&mut slices);
             let offered: Vec<u8> = slices[..filled].iter().flat_map(|slice| slice.iter().copied()).collect();
-            let taken = most.min(offered.len());
+            let taken = max_write.min(offered.len());
             got.extend_from_slice(&offered[..taken]);
             out.advance(taken);
         }

@@ -9,7 +9,7 @@ use super::{FrameLimits, HEADER_BYTES, TooLong, checksum};
 
 /// Payloads with fewer bytes than this are copied. The copy costs less than an additional slice in the
 /// vectored write.
-const GATHER_BELOW: usize = 1024;
+const COPY_THRESHOLD: usize = 1024;
 
 /// Encoded frames waiting to be written. Implements [`Buf`], so one vectored write can send them all.
 #[derive(Debug)]
@@ -66,7 +66,7 @@ impl WriteBuffer {
     }
 
     fn push_payload(&mut self, part: &Bytes) {
-        if part.len() < GATHER_BELOW {
+        if part.len() < COPY_THRESHOLD {
             self.gathered.put_slice(part);
             return;
         }

@@ -15,7 +15,7 @@ use super::x509::Certificate;
 use super::{Callers, Tls, rules};
 use crate::connector::{Access, BoxStream};
 
-pub(super) struct Accepting {
+pub(super) struct LazyTlsStream {
     state: State,
 }
 
@@ -37,41 +37,41 @@ pub(super) struct Handshaker {
 }
 
 impl Handshaker {
-    async fn with_tls(self, stream: BoxStream) -> io::Result<BoxStream> {
+    async fn accept_tls(self, stream: BoxStream) -> io::Result<BoxStream> {
         let Self { source, tls, callers, access } = self;
-        let (config, verifier) = tls.for_accepting(callers);
+        let (config, verifier) = tls.server_config(callers);
         let stream = match TlsAcceptor::from(config).accept(stream).await {
             Ok(stream) => stream,
-            Err(error) if is_about_certificate(&error) => {
+            Err(error) if is_certificate_error(&error) => {
                 return Err(refuse(&access, &verifier, verifier.explain(error)));
             }
             Err(error) => return Err(verifier.explain(error)),
         };
         let chain = Certificate::parse_all(stream.get_ref().1.peer_certificates().unwrap_or_default())?;
-        let checked = check(&tls, callers, &chain, source).await;
+        let checked = authorize(&tls, callers, &chain, source).await;
         checked.map_err(|error| refuse(&access, &verifier, error))?;
         if let Some(certificate) = chain.first() {
-            access.grant_to(certificate.common_name());
+            access.grant_with_certificate(certificate.common_name());
         }
         Ok(Box::new(stream))
     }
 
-    async fn with_either_scheme(self, stream: BoxStream) -> io::Result<BoxStream> {
+    async fn accept_tls_or_plain(self, stream: BoxStream) -> io::Result<BoxStream> {
         // Only the first byte is buffered. Longer reads bypass the buffer.
         let mut stream = BufReader::with_capacity(1, stream);
         if stream.fill_buf().await? == [HANDSHAKE_RECORD] {
-            return self.with_tls(Box::new(stream)).await;
+            return self.accept_tls(Box::new(stream)).await;
         }
         self.access.grant_without_tls();
         Ok(Box::new(stream))
     }
 }
 
-impl Accepting {
+impl LazyTlsStream {
     pub(super) fn new(stream: BoxStream, handshaker: Handshaker, accepts_plain: bool) -> Self {
         let state = match accepts_plain {
-            true => State::Handshake(Box::pin(handshaker.with_either_scheme(stream))),
-            false => State::Handshake(Box::pin(handshaker.with_tls(stream))),
+            true => State::Handshake(Box::pin(handshaker.accept_tls_or_plain(stream))),
+            false => State::Handshake(Box::pin(handshaker.accept_tls(stream))),
         };
         Self { state }
     }
@@ -91,7 +91,7 @@ impl Accepting {
 }
 
 /// Authorises the client after the handshake. `chain` is either empty or already verified.
-async fn check(
+async fn authorize(
     tls: &Tls,
     callers: Callers,
     chain: &[Certificate],
@@ -107,7 +107,7 @@ async fn check(
     }
 }
 
-fn is_about_certificate(error: &io::Error) -> bool {
+fn is_certificate_error(error: &io::Error) -> bool {
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref());
     matches!(tls, Some(rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented))
 }
@@ -115,20 +115,20 @@ fn is_about_certificate(error: &io::Error) -> bool {
 /// Logs a refusal. The returned error's kind tells the stream's owner not to log it again.
 fn refuse(access: &Access, verifier: &Verifier, reason: io::Error) -> io::Error {
     access.log_refusal(verifier.subject(), &reason);
-    rules::refused(reason.to_string())
+    rules::permission_denied(reason.to_string())
 }
 
-impl AsyncRead for Accepting {
+impl AsyncRead for LazyTlsStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
+        buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        ready!(self.poll_ready(context))?.poll_read(context, into)
+        ready!(self.poll_ready(context))?.poll_read(context, buffer)
     }
 }
 
-impl AsyncWrite for Accepting {
+impl AsyncWrite for LazyTlsStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

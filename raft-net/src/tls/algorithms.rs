@@ -14,12 +14,12 @@ pub(super) fn ring() -> CryptoProvider {
 pub(super) fn provider(options: &TlsOptions) -> Result<CryptoProvider, TlsError> {
     let mut provider = ring();
     let listed = &options.cipher_suites;
-    let known: Vec<_> = provider.cipher_suites.iter().map(name).collect();
-    if !listed.is_empty() && !known.iter().any(|name| is_listed(listed, name)) {
+    let supported: Vec<_> = provider.cipher_suites.iter().map(suite_name).collect();
+    if !listed.is_empty() && !supported.iter().any(|name| is_listed(listed, name)) {
         let reason = format!(
             "none of the cipher suites {} is supported; the supported suites are {}",
             listed.join(", "),
-            known.join(", ")
+            supported.join(", ")
         );
         return Err(TlsError::Options { reason });
     }
@@ -28,7 +28,8 @@ pub(super) fn provider(options: &TlsOptions) -> Result<CryptoProvider, TlsError>
     provider.cipher_suites.retain(|suite| match suite.tls13() {
         Some(_) => versions.contains(&TlsVersion::Tls13),
         None => {
-            versions.contains(&TlsVersion::Tls12) && (listed.is_empty() || is_listed(listed, &name(suite)))
+            versions.contains(&TlsVersion::Tls12)
+                && (listed.is_empty() || is_listed(listed, &suite_name(suite)))
         }
     });
     if provider.cipher_suites.is_empty() {
@@ -39,7 +40,7 @@ pub(super) fn provider(options: &TlsOptions) -> Result<CryptoProvider, TlsError>
     Ok(provider)
 }
 
-fn name(suite: &SupportedCipherSuite) -> String {
+fn suite_name(suite: &SupportedCipherSuite) -> String {
     suite.suite().as_str().unwrap_or_default().replace("TLS13_", "TLS_")
 }
 

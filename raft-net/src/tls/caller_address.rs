@@ -11,20 +11,20 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use super::reverse_names::reverse_names;
-use super::rules::refused;
+use super::rules::permission_denied;
 
 /// Threshold for caching a check. A slow check (say, with a DNS server down) could otherwise time out every handshake.
-const SLOW: Duration = Duration::from_secs(1);
+const CACHE_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// How long a slow, successful check stays cached.
-const VALID_FOR: Duration = Duration::from_mins(1);
+const CACHE_TTL: Duration = Duration::from_mins(1);
 
 /// The expiry of each cached check, by source address and certificate hosts.
-type Passed = BTreeMap<(IpAddr, Vec<String>), Instant>;
+type Cache = BTreeMap<(IpAddr, Vec<String>), Instant>;
 
 /// The source address check. Clones share a cache of slow, successful checks.
 #[derive(Clone, Default)]
-pub(super) struct AddressCheck(Arc<Mutex<Passed>>);
+pub(super) struct AddressCheck(Arc<Mutex<Cache>>);
 
 impl AddressCheck {
     /// Rejects the client if its certificate lists hosts and none matches `source`. DNS lookups keep running if the
@@ -33,33 +33,33 @@ impl AddressCheck {
         if hosts.is_empty() || hosts.contains(&source.to_string()) {
             return Ok(());
         }
-        let (caller, began) = ((source, hosts), Instant::now());
-        if self.passed().contains_key(&caller) {
+        let (key, started) = ((source, hosts), Instant::now());
+        if self.cache().contains_key(&key) {
             return Ok(());
         }
         let check = async move {
-            look_up(&caller.1, source).await?;
-            if began.elapsed() > SLOW {
-                self.passed().insert(caller, Instant::now() + VALID_FOR);
+            check_by_dns(&key.1, source).await?;
+            if started.elapsed() > CACHE_THRESHOLD {
+                self.cache().insert(key, Instant::now() + CACHE_TTL);
             }
             Ok(())
         };
         tokio::spawn(check).await?
     }
 
-    fn passed(&self) -> MutexGuard<'_, Passed> {
+    fn cache(&self) -> MutexGuard<'_, Cache> {
         // A panic never leaves the map invalid, so a poisoned lock is safe to use.
-        let mut passed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        passed.retain(|_, end| *end > Instant::now());
-        passed
+        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        cache.retain(|_, expiry| *expiry > Instant::now());
+        cache
     }
 }
 
 /// As in etcd, a host is accepted if it resolves to `source` or matches one of its reverse DNS names.
-async fn look_up(hosts: &[String], source: IpAddr) -> io::Result<()> {
+async fn check_by_dns(hosts: &[String], source: IpAddr) -> io::Result<()> {
     for host in hosts.iter().filter(|host| !host.starts_with("*.")) {
-        let found = lookup_host((host.as_str(), 0)).await;
-        if found.is_ok_and(|mut addresses| addresses.any(|address| address.ip() == source)) {
+        let resolved = lookup_host((host.as_str(), 0)).await;
+        if resolved.is_ok_and(|mut addresses| addresses.any(|address| address.ip() == source)) {
             return Ok(());
         }
     }
@@ -75,7 +75,7 @@ async fn look_up(hosts: &[String], source: IpAddr) -> io::Result<()> {
     // Sort the names: DNS servers vary the order, which would defeat duplicate suppression in the log.
     names.sort();
     names.dedup();
-    Err(refused(format!(
+    Err(permission_denied(format!(
         "the client connected from {source} (reverse DNS names: {names:?}), but its certificate is valid only \
          for {hosts:?}: add the address to the certificate, or disable the address check"
     )))
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn another_host_covers_only_itself_unless_it_is_an_address() {
+    fn a_plain_host_name_covers_only_itself_and_an_ip_covers_nothing() {
         assert!(covers("a.test", "a.test."));
         assert!(!covers("a.test", "b.a.test"));
         assert!(!covers("10.0.0.1", "10.0.0.1"));

@@ -29,30 +29,31 @@ impl Tls {
     /// are omitted too, unless the file has no valid CA or they are the only CAs that a local certificate chains to.
     pub fn expiries(&self) -> Vec<Expiry> {
         let current = self.current();
-        let authorities = current.authorities().unwrap_or_default();
-        let owns = [current.own(), current.dialling()].into_iter().flatten();
-        let files: Vec<_> =
-            owns.filter_map(|own| Some((own.path.clone(), own.chain().ok()?.to_vec()))).collect();
+        let cas = current.authorities().unwrap_or_default();
+        let local_certs = [current.local_cert(), current.dial_cert()].into_iter().flatten();
+        let files: Vec<_> = local_certs
+            .filter_map(|local| Some((local.path.clone(), local.chain().ok()?.to_vec())))
+            .collect();
         // Release the lock before checking signatures, to avoid blocking handshakes.
         drop(current);
 
-        let trusted = &authorities.certificates;
+        let trusted = &cas.certificates;
         let mut expiries = Vec::new();
         let mut chains = Vec::new();
-        for (path, sent) in &files {
-            let chain = with_issuers(sent);
+        for (path, certificates) in &files {
+            let chain = build_chain(certificates);
             // Always list the leaf: peers verify it even if a renewed certificate follows it in the file.
             add(&mut expiries, path, chain[0]);
             for issuer in &chain[1..] {
-                if !is_renewed(issuer, sent) && !is_copy_of_root(issuer, trusted) {
+                if !is_renewed(issuer, certificates) && !is_copy_of_root(issuer, trusted) {
                     add(&mut expiries, path, issuer);
                 }
             }
             chains.push(chain);
         }
         if let Some(path) = &self.options.authority {
-            for authority in needed_authorities(trusted, &chains, SystemTime::now()) {
-                add(&mut expiries, path, authority);
+            for ca in needed_cas(trusted, &chains, SystemTime::now()) {
+                add(&mut expiries, path, ca);
             }
         }
         expiries
@@ -74,49 +75,49 @@ pub fn expiries_in(path: &Path) -> Vec<Expiry> {
 }
 
 fn add(expiries: &mut Vec<Expiry>, path: &Path, certificate: &Certificate) {
-    let expiry = Expiry { path: path.to_owned(), subject: certificate.subject(), at: certificate.end() };
+    let expiry =
+        Expiry { path: path.to_owned(), subject: certificate.subject(), at: certificate.not_after() };
     if !expiries.contains(&expiry) {
         expiries.push(expiry);
     }
 }
 
-/// The leaf certificate of `sent`, followed by its direct and indirect issuers.
-fn with_issuers(sent: &[Certificate]) -> Vec<&Certificate> {
-    let mut chain = vec![&sent[0]];
-    let mut unused: Vec<_> = sent[1..].iter().collect();
-    while let Some(at) = unused.iter().position(|issuer| leads_to(&chain, issuer)) {
+/// The leaf certificate of `certificates`, followed by its direct and indirect issuers.
+fn build_chain(certificates: &[Certificate]) -> Vec<&Certificate> {
+    let mut chain = vec![&certificates[0]];
+    let mut unused: Vec<_> = certificates[1..].iter().collect();
+    while let Some(at) = unused.iter().position(|issuer| chains_to(&chain, issuer)) {
         chain.push(unused.remove(at));
     }
     chain
 }
 
-fn leads_to(chain: &[&Certificate], issuer: &Certificate) -> bool {
-    chain.iter().any(|below| below.names_as_issuer(issuer) && signatures::has_signed(issuer, below))
+fn chains_to(chain: &[&Certificate], issuer: &Certificate) -> bool {
+    chain.iter().any(|child| child.names_as_issuer(issuer) && signatures::has_signed(issuer, child))
 }
 
 fn is_renewed(certificate: &Certificate, file: &[Certificate]) -> bool {
-    file.iter().any(|other| other.has_subject_and_key_of(certificate) && other.end() > certificate.end())
+    file.iter()
+        .any(|other| other.has_subject_and_key_of(certificate) && other.not_after() > certificate.not_after())
 }
 
-/// Whether `sent` duplicates a trusted root. Its expiry is then irrelevant, since peers use their own copy.
-fn is_copy_of_root(sent: &Certificate, trusted: &[Certificate]) -> bool {
-    sent.names_as_issuer(sent) && trusted.iter().any(|root| root.has_subject_and_key_of(sent))
+/// Whether `issuer` duplicates a trusted root. Its expiry is then irrelevant, since peers use their own copy.
+fn is_copy_of_root(issuer: &Certificate, trusted: &[Certificate]) -> bool {
+    issuer.names_as_issuer(issuer) && trusted.iter().any(|root| root.has_subject_and_key_of(issuer))
 }
 
-fn needed_authorities<'a>(
+fn needed_cas<'a>(
     trusted: &'a [Certificate],
     chains: &[Vec<&Certificate>],
     now: SystemTime,
 ) -> Vec<&'a Certificate> {
-    let is_valid = |authority: &&Certificate| authority.start() <= now && now <= authority.end();
+    let is_valid = |ca: &&Certificate| ca.not_before() <= now && now <= ca.not_after();
     let valid: Vec<_> = trusted.iter().filter(is_valid).collect();
-    let is_needed = |authority: &Certificate| {
-        if now <= authority.end() || valid.is_empty() {
+    let is_needed = |ca: &Certificate| {
+        if now <= ca.not_after() || valid.is_empty() {
             return true;
         }
-        chains
-            .iter()
-            .any(|chain| leads_to(chain, authority) && !valid.iter().any(|other| leads_to(chain, other)))
+        chains.iter().any(|chain| chains_to(chain, ca) && !valid.iter().any(|other| chains_to(chain, other)))
     };
-    trusted.iter().filter(|authority| !is_renewed(authority, trusted) && is_needed(authority)).collect()
+    trusted.iter().filter(|ca| !is_renewed(ca, trusted) && is_needed(ca)).collect()
 }

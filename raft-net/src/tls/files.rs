@@ -14,8 +14,8 @@ use rustls::pki_types::UnixTime;
 use rustls::server::NoServerSessionStorage;
 use rustls::{ClientConfig, ServerConfig};
 
-use super::authorities::Authorities;
-use super::flaw::Flaw;
+use super::authorities::TrustStore;
+use super::flaw::CertError;
 use super::loaded::{self, LocalCert, Revoked};
 use super::verifier::Verifier;
 use super::watched::Watched;
@@ -25,7 +25,7 @@ use super::{Callers, Identity, NODE_NAME, Servers, TlsOptions, algorithms};
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
 /// The minimum time between two checks for changed files.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The files for TLS, in PEM format.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,8 +92,8 @@ pub enum TlsError {
 }
 
 impl TlsError {
-    pub(super) fn flawed(path: &Path, flaw: &Flaw) -> Self {
-        Self::Certificate { path: path.to_owned(), reason: flaw.to_string() }
+    pub(super) fn invalid_certificate(path: &Path, error: &CertError) -> Self {
+        Self::Certificate { path: path.to_owned(), reason: error.to_string() }
     }
 }
 
@@ -103,7 +103,7 @@ pub struct Tls {
     pub(super) options: TlsOptions,
     /// Wrapped so that `Tls` stays `UnwindSafe`, as in earlier releases. This is sound because the provider is immutable.
     provider: AssertUnwindSafe<Arc<CryptoProvider>>,
-    current: Mutex<Current>,
+    current: Mutex<TlsState>,
 }
 
 const _: fn() = || {
@@ -112,17 +112,17 @@ const _: fn() = || {
 };
 
 #[derive(Debug)]
-pub(super) struct Current {
-    authorities: Option<Watched<Authorities>>,
+pub(super) struct TlsState {
+    authorities: Option<Watched<TrustStore>>,
     /// The CAs that verify servers if no CA file is configured.
-    default_authorities: Arc<Authorities>,
-    own: Option<Watched<LocalCert>>,
+    default_cas: Arc<TrustStore>,
+    local_cert: Option<Watched<LocalCert>>,
     /// The separate certificate for outgoing connections.
-    dialling: Option<Watched<LocalCert>>,
+    dial_cert: Option<Watched<LocalCert>>,
     revoked: Option<Watched<Revoked>>,
     /// Whether `own` was ever a valid node certificate (with [`NODE_NAME`]). If so, its replacement must be valid too.
     is_node: bool,
-    checked: Instant,
+    last_checked: Instant,
 }
 
 impl Tls {
@@ -139,7 +139,7 @@ impl Tls {
     /// # Errors
     /// [`TlsError`]: a file cannot be used, or the options permit no connection.
     pub fn load_with(options: TlsOptions) -> Result<Self, TlsError> {
-        let (provider, current) = (algorithms::provider(&options)?.into(), Current::load(&options)?);
+        let (provider, current) = (algorithms::provider(&options)?.into(), TlsState::load(&options)?);
         Ok(Self { options, provider: AssertUnwindSafe(provider), current: Mutex::new(current) })
     }
 
@@ -157,9 +157,9 @@ impl Tls {
     /// Whether outgoing connections use a separate, client-only certificate.
     pub(super) fn dials_as_client(&self) -> bool {
         self.current()
-            .dialling
+            .dial_cert
             .as_ref()
-            .is_some_and(|own| own.value.chain().is_ok_and(|chain| !chain[0].is_for_servers()))
+            .is_some_and(|cert| cert.value.chain().is_ok_and(|chain| !chain[0].is_for_servers()))
     }
 
     pub(super) fn is_revoked(&self, serial: &[u8]) -> bool {
@@ -169,21 +169,22 @@ impl Tls {
     /// When the local certificate expires, or `None` if there is no local certificate.
     pub fn expires_at(&self) -> Option<SystemTime> {
         let current = self.current();
-        let chains = current.own.iter().chain(&current.dialling).filter_map(|own| own.value.chain().ok());
-        chains.map(|chain| chain[0].end()).min()
+        let chains =
+            current.local_cert.iter().chain(&current.dial_cert).filter_map(|cert| cert.value.chain().ok());
+        chains.map(|chain| chain[0].not_after()).min()
     }
 
     /// The config for one outgoing connection. Session resumption is disabled, so the server is always verified.
-    pub(super) fn for_connecting(&self) -> (ClientConfig, Arc<Verifier>) {
+    pub(super) fn client_config(&self) -> (ClientConfig, Arc<Verifier>) {
         let current = self.current();
-        let verifier = Arc::new(Verifier::new(current.of_servers(&self.options), &self.options));
+        let verifier = Arc::new(Verifier::new(current.server_cas(&self.options), &self.options));
         let config = ClientConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_safe_default_protocol_versions()
             .expect("the provider has a cipher suite")
             .dangerous()
             .with_custom_certificate_verifier(verifier.clone());
-        let mut config = match current.dialling() {
-            Some(own) => config.with_client_cert_resolver(own.resolver.clone()),
+        let mut config = match current.dial_cert() {
+            Some(cert) => config.with_client_cert_resolver(cert.resolver.clone()),
             None => config.with_no_client_auth(),
         };
         config.resumption = Resumption::disabled();
@@ -194,7 +195,7 @@ impl Tls {
     ///
     /// # Panics
     /// If this process has no certificate of its own.
-    pub(super) fn for_accepting(&self, callers: Callers) -> (Arc<ServerConfig>, Arc<Verifier>) {
+    pub(super) fn server_config(&self, callers: Callers) -> (Arc<ServerConfig>, Arc<Verifier>) {
         let current = self.current();
         let verifier = Verifier::new(current.authorities(), &self.options);
         let verifier = Arc::new(verifier.requiring_certificate(callers == Callers::Nodes));
@@ -202,46 +203,46 @@ impl Tls {
             .with_safe_default_protocol_versions()
             .expect("the provider has a cipher suite")
             .with_client_cert_verifier(verifier.clone())
-            .with_cert_resolver(current.own().expect("a listener has a certificate").resolver.clone());
+            .with_cert_resolver(current.local_cert().expect("a listener has a certificate").resolver.clone());
         config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
         // Disable resumption: a resumed session skips verification, so it could outlive its certificate or CA.
         (config.session_storage, config.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
         (config.into(), verifier)
     }
 
-    pub(super) fn current(&self) -> MutexGuard<'_, Current> {
+    pub(super) fn current(&self) -> MutexGuard<'_, TlsState> {
         // Ignore lock poisoning, because a panic never leaves the state invalid.
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        if current.checked.elapsed() >= CHECK_EVERY {
+        if current.last_checked.elapsed() >= RELOAD_INTERVAL {
             current.refresh(&self.options);
         }
         current
     }
 }
 
-impl Current {
+impl TlsState {
     fn load(options: &TlsOptions) -> Result<Self, TlsError> {
-        let own = |identity: &Identity| {
+        let watch_cert = |identity: &Identity| {
             Watched::new(identity.files().into_iter().flatten(), |files| LocalCert::decode(identity, files))
         };
-        let authorities = |path| Watched::new([path], |files| loaded::authorities(&files[0]));
-        let revoked = |path| Watched::new([path], |files| loaded::revoked(&files[0]));
+        let watch_cas = |path| Watched::new([path], |files| loaded::authorities(&files[0]));
+        let watch_crls = |path| Watched::new([path], |files| loaded::revoked(&files[0]));
         let mut current = Self {
-            authorities: options.authority.as_ref().map(authorities).transpose()?,
-            default_authorities: match (&options.authority, options.servers) {
+            authorities: options.authority.as_ref().map(watch_cas).transpose()?,
+            default_cas: match (&options.authority, options.servers) {
                 (None, Servers::Host) => loaded::system_authorities()?.into(),
                 _ => Arc::default(),
             },
-            own: options.identity.as_ref().map(own).transpose()?,
-            dialling: options.dial_identity.as_ref().map(own).transpose()?,
-            revoked: options.revocations.as_ref().map(revoked).transpose()?,
+            local_cert: options.identity.as_ref().map(watch_cert).transpose()?,
+            dial_cert: options.dial_identity.as_ref().map(watch_cert).transpose()?,
+            revoked: options.revocations.as_ref().map(watch_crls).transpose()?,
             is_node: false,
-            checked: Instant::now(),
+            last_checked: Instant::now(),
         };
         current.is_node = options.servers == Servers::Node
             && current
-                .own()
-                .is_some_and(|own| verify_node(own, current.of_servers(options), options).is_ok());
+                .local_cert()
+                .is_some_and(|cert| verify_node(cert, current.server_cas(options), options).is_ok());
         Ok(current)
     }
 
@@ -252,57 +253,59 @@ impl Current {
         if let Some(authorities) = &mut self.authorities {
             authorities.refresh("CA certificates", |files| {
                 let new = loaded::authorities(&files[0])?;
-                for flaw in new.flaws(UnixTime::now()) {
-                    tracing::warn!("{}", TlsError::flawed(&files[0].path, &flaw));
+                for error in new.problems(UnixTime::now()) {
+                    tracing::warn!("{}", TlsError::invalid_certificate(&files[0].path, &error));
                 }
                 Ok(new)
             });
         }
-        let authorities = self.of_servers(options);
-        if let Some((own, identity)) = self.own.as_mut().zip(options.identity.as_ref()) {
-            own.refresh("certificates", |files| {
+        let authorities = self.server_cas(options);
+        if let Some((cert, identity)) = self.local_cert.as_mut().zip(options.identity.as_ref()) {
+            cert.refresh("certificates", |files| {
                 let new = LocalCert::decode(identity, files)?;
                 match verify_node(&new, authorities, options) {
-                    Err(flaw) if self.is_node => return Err(TlsError::flawed(&new.path, &flaw)),
+                    Err(error) if self.is_node => {
+                        return Err(TlsError::invalid_certificate(&new.path, &error));
+                    }
                     verified => self.is_node = options.servers == Servers::Node && verified.is_ok(),
                 }
                 Ok(new)
             });
         }
-        if let Some((own, identity)) = self.dialling.as_mut().zip(options.dial_identity.as_ref()) {
-            own.refresh("certificates", |files| LocalCert::decode(identity, files));
+        if let Some((cert, identity)) = self.dial_cert.as_mut().zip(options.dial_identity.as_ref()) {
+            cert.refresh("certificates", |files| LocalCert::decode(identity, files));
         }
-        self.checked = Instant::now();
+        self.last_checked = Instant::now();
     }
 
-    pub(super) fn own(&self) -> Option<&LocalCert> {
-        self.own.as_ref().map(|own| &*own.value)
+    pub(super) fn local_cert(&self) -> Option<&LocalCert> {
+        self.local_cert.as_ref().map(|cert| &*cert.value)
     }
 
     /// The certificate for outgoing connections.
-    pub(super) fn dialling(&self) -> Option<&LocalCert> {
-        self.dialling.as_ref().map(|own| &*own.value).or(self.own())
+    pub(super) fn dial_cert(&self) -> Option<&LocalCert> {
+        self.dial_cert.as_ref().map(|cert| &*cert.value).or(self.local_cert())
     }
 
     pub(super) fn revoked(&self) -> Option<&Revoked> {
         self.revoked.as_ref().map(|revoked| &*revoked.value)
     }
 
-    pub(super) fn authorities(&self) -> Option<Arc<Authorities>> {
+    pub(super) fn authorities(&self) -> Option<Arc<TrustStore>> {
         self.authorities.as_ref().map(|authorities| Arc::clone(&authorities.value))
     }
 
     /// The CAs that verify servers, or `None` if any server is accepted.
-    pub(super) fn of_servers(&self, options: &TlsOptions) -> Option<Arc<Authorities>> {
-        let authorities = self.authorities().unwrap_or_else(|| Arc::clone(&self.default_authorities));
+    pub(super) fn server_cas(&self, options: &TlsOptions) -> Option<Arc<TrustStore>> {
+        let authorities = self.authorities().unwrap_or_else(|| Arc::clone(&self.default_cas));
         (options.servers != Servers::Unverified).then_some(authorities)
     }
 }
 
 fn verify_node(
-    own: &LocalCert,
-    authorities: Option<Arc<Authorities>>,
+    cert: &LocalCert,
+    authorities: Option<Arc<TrustStore>>,
     options: &TlsOptions,
-) -> Result<(), Flaw> {
-    Verifier::new(authorities, options).check(own.chain()?, Some(NODE_NAME), UnixTime::now())
+) -> Result<(), CertError> {
+    Verifier::new(authorities, options).check(cert.chain()?, Some(NODE_NAME), UnixTime::now())
 }

@@ -1,4 +1,4 @@
-//! Certificate validation errors. A [`Flaw`] names the certificate, the problem and the fix.
+//! Certificate validation errors. A [`CertError`] names the certificate, the problem and the fix.
 
 use std::{fmt, io};
 
@@ -10,7 +10,7 @@ use super::x509::Purpose;
 
 /// A certificate that makes its chain invalid.
 #[derive(Clone, Debug, thiserror::Error)]
-pub(super) struct Flaw {
+pub(super) struct CertError {
     pub(super) subject: String,
     pub(super) reason: Reason,
 }
@@ -22,7 +22,7 @@ pub(super) enum Reason {
     #[error("has expired at {0}: renew it")]
     Expired(DateTime),
     #[error("is not valid before {0}: check the clocks")]
-    Early(DateTime),
+    NotYetValid(DateTime),
     #[error(
         "has the unknown issuer {0:?}: each end needs a certificate from the same CA, and the certificate file \
          must list any intermediate certificates after that certificate"
@@ -34,11 +34,11 @@ pub(super) enum Reason {
         "is not a CA, so it cannot sign other certificates: to use it as a CA, reissue it with \
          basicConstraints=critical,CA:TRUE"
     )]
-    NoAuthority,
+    NotCa,
     #[error(
         "is an intermediate CA, but does not use X.509 version 3: reissue it with basicConstraints=critical,CA:TRUE"
     )]
-    OldIntermediate,
+    IntermediateNotV3,
     #[error(
         "comes with too many possible issuers: send only the intermediate certificates of one valid path"
     )]
@@ -69,7 +69,7 @@ pub(super) enum Reason {
     )]
     Algorithm(String),
     #[error("uses X.509 version 1, or is the CA certificate itself: issue a new certificate with kvctl cert")]
-    Simple,
+    V1OrCa,
     #[error("is not valid for name {expected:?} (it has {found:?}): {}", remedy_for(expected))]
     Host { expected: String, found: Vec<String> },
     #[error("has an invalid chain ({0}): reissue it directly from the CA, with the usual extensions")]
@@ -89,7 +89,7 @@ fn remedy_for(host: &str) -> &'static str {
     }
 }
 
-impl fmt::Display for Flaw {
+impl fmt::Display for CertError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.subject.as_str() {
             "" => write!(f, "a certificate {}", self.reason),
@@ -107,15 +107,15 @@ impl fmt::Display for Purpose {
     }
 }
 
-impl Flaw {
+impl CertError {
     /// The error from which rustls derives the alert for the other end.
     pub(super) fn alert(&self) -> rustls::Error {
         rustls::Error::InvalidCertificate(match self.reason {
             Reason::Expired(_) => CertificateError::Expired,
-            Reason::Early(_) => CertificateError::NotValidYet,
+            Reason::NotYetValid(_) => CertificateError::NotValidYet,
             Reason::UnknownIssuer(_)
-            | Reason::NoAuthority
-            | Reason::OldIntermediate
+            | Reason::NotCa
+            | Reason::IntermediateNotV3
             | Reason::NoCertificateSigning => CertificateError::UnknownIssuer,
             Reason::Signature(_) => CertificateError::BadSignature,
             Reason::Purpose(_) => CertificateError::InvalidPurpose,
@@ -125,8 +125,8 @@ impl Flaw {
     }
 }
 
-impl From<Flaw> for io::Error {
-    fn from(flaw: Flaw) -> Self {
-        Self::new(io::ErrorKind::InvalidData, flaw)
+impl From<CertError> for io::Error {
+    fn from(error: CertError) -> Self {
+        Self::new(io::ErrorKind::InvalidData, error)
     }
 }

@@ -18,7 +18,7 @@ use x509_cert::crl::CertificateList;
 use x509_cert::der::{Decode, Encode, Length};
 use x509_cert::ext::pkix::name::GeneralName;
 
-use super::authorities::Authorities;
+use super::authorities::TrustStore;
 use super::loaded::{self, File};
 use super::verifier::Verifier;
 use super::x509::Certificate;
@@ -32,8 +32,8 @@ const ED25519: &[u8] = b"\x30\x05\x06\x03\x2b\x65\x70";
 /// Returns whether the input is a valid chain or file. Panics if it exposes a bug.
 pub fn check(input: &[u8]) -> bool {
     match input {
-        [b'F', file @ ..] => check_file(&der(file)),
-        [setup, chain @ ..] => check_chain(*setup, chain).is_some(),
+        [b'F', file @ ..] => check_file(&expand_to_der(file)),
+        [flags, chain @ ..] => check_chain(*flags, chain).is_some(),
         [] => false,
     }
 }
@@ -50,8 +50,8 @@ fn check_file(bytes: &[u8]) -> bool {
         assert_eq!(revoked, Some(serials), "x509-cert finds the same serial numbers");
     }
     _ = (Certificate::parse(bytes), loaded::authorities(&file));
-    let clean = pem::sections(bytes).unwrap_or_default();
-    assert_eq!(pem::sections(clean.as_bytes()).as_ref(), Ok(&clean));
+    let clean = pem::normalize(bytes).unwrap_or_default();
+    assert_eq!(pem::normalize(clean.as_bytes()).as_ref(), Ok(&clean));
     let count = clean.lines().filter(|line| *line == "-----BEGIN CERTIFICATE-----").count();
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(clean.as_bytes()).collect();
     assert!(found.ok().is_none_or(|found| found.len() == count), "rustls sees the same certificates");
@@ -59,19 +59,19 @@ fn check_file(bytes: &[u8]) -> bool {
 }
 
 /// Verifies a chain, treating the first certificate as the trusted CA and the rest as sent by the peer.
-fn check_chain(setup: u8, input: &[u8]) -> Option<()> {
+fn check_chain(flags: u8, input: &[u8]) -> Option<()> {
     let signed: Vec<_> = input.split(|byte| *byte == b'|').take(10).map(sign).collect::<Option<_>>()?;
-    let [(_, trusted), (_, own), ..] = &signed[..] else { return None };
-    let mut authorities = Authorities::default();
+    let [(_, trusted), (_, leaf), ..] = &signed[..] else { return None };
+    let mut authorities = TrustStore::default();
     authorities.add(&trusted.der).ok()?;
-    let options = TlsOptions { accepts_simple_certificates: setup & 1 == 1, ..TlsOptions::default() };
+    let options = TlsOptions { accepts_simple_certificates: flags & 1 == 1, ..TlsOptions::default() };
     let chain: Vec<_> = signed[1..].iter().map(|(_, sent)| sent.clone()).collect();
     let (verifier, host) =
-        (Verifier::new(Some(Arc::new(authorities)), &options), (setup & 2 == 2).then_some("a.test"));
-    _ = (own.subject(), own.common_name(), own.is_for_servers());
-    verifier.check(&chain, host, UnixTime::since_unix_epoch(NOW)).map_err(|flaw| flaw.to_string()).ok()?;
+        (Verifier::new(Some(Arc::new(authorities)), &options), (flags & 2 == 2).then_some("a.test"));
+    _ = (leaf.subject(), leaf.common_name(), leaf.is_for_servers());
+    verifier.check(&chain, host, UnixTime::since_unix_epoch(NOW)).map_err(|error| error.to_string()).ok()?;
     assert!(
-        is_current(own) && (own.der == trusted.der || has_path(&signed, &[1])),
+        is_current(leaf) && (leaf.der == trusted.der || has_path(&signed, &[1])),
         "the chain has no valid path"
     );
     Some(())
@@ -79,16 +79,16 @@ fn check_chain(setup: u8, input: &[u8]) -> Option<()> {
 
 /// Test oracle: whether `path` can be extended to the trusted CA. Checks only rules that need no library.
 fn has_path(signed: &[(u8, Certificate)], path: &[usize]) -> bool {
-    let ((signer, last), own) = (&signed[path[path.len() - 1]], &signed[1].1);
+    let ((signer, last), leaf) = (&signed[path[path.len() - 1]], &signed[1].1);
     signed.iter().enumerate().filter(|(at, _)| !path.contains(at)).any(|(at, (_, issuer))| {
-        let most_below = issuer.constraints.and_then(|constraints| constraints.path_length);
+        let max_path_length = issuer.constraints.and_then(|constraints| constraints.path_length);
         last.names_as_issuer(issuer)
             && key(*signer).public_key().is_some_and(|key| key == issuer.public_key)
             && (at == 0 || issuer.is_version_3())
-            && (issuer.is_authority() || !issuer.is_version_3())
-            && most_below.is_none_or(|most| path.len() as u64 - 1 <= most)
+            && (issuer.is_ca() || !issuer.is_version_3())
+            && max_path_length.is_none_or(|max| path.len() as u64 - 1 <= max)
             && is_current(issuer)
-            && own.hosts().iter().all(|host| permits(issuer, own, host))
+            && leaf.hosts().iter().all(|host| permits(issuer, leaf, host))
             && (at == 0 || has_path(signed, &[path, &[at]].concat()))
     })
 }
@@ -98,11 +98,11 @@ fn is_current(certificate: &Certificate) -> bool {
     (from..=through).contains(&NOW)
 }
 
-/// Whether `issuer`'s name constraints permit `host`, one of the hosts in `own`. Malformed names always pass.
-fn permits(issuer: &Certificate, own: &Certificate, host: &str) -> bool {
+/// Whether `issuer`'s name constraints permit `host`, one of the hosts in `leaf`. Malformed names always pass.
+fn permits(issuer: &Certificate, leaf: &Certificate, host: &str) -> bool {
     let Some([permitted, excluded]) = issuer.constrained_names() else { return true };
     let is_label = |label: &str| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphabetic());
-    let contains = |tree: &GeneralName| match (tree, own.addresses().find(|ip| ip.to_string() == host)) {
+    let contains = |tree: &GeneralName| match (tree, leaf.addresses().find(|ip| ip.to_string() == host)) {
         (GeneralName::DnsName(domain), None) if host.split('.').all(is_label) => {
             let (host, domain) = (host.to_ascii_lowercase(), domain.as_str().to_ascii_lowercase());
             let suffix = format!(".{}", domain.strip_prefix('.').unwrap_or(&domain));
@@ -129,22 +129,22 @@ fn key(digit: u8) -> &'static dyn SigningKey {
 }
 
 fn sign(part: &[u8]) -> Option<(u8, Certificate)> {
-    let (signer, fields) = part.split_first().map(|(signer, fields)| (*signer, der(fields)))?;
+    let (signer, fields) = part.split_first().map(|(signer, fields)| (*signer, expand_to_der(fields)))?;
     let signature = key(signer).choose_scheme(&[SignatureScheme::ED25519])?.sign(&fields).ok()?;
     let contents = [&fields, ED25519, b"\x03\x41\0", &signature].concat();
-    Some((signer, Certificate::parse(&[vec![0x30], length(contents.len()), contents].concat()).ok()?))
+    Some((signer, Certificate::parse(&[vec![0x30], encode_length(contents.len()), contents].concat()).ok()?))
 }
 
-fn length(bytes: usize) -> Vec<u8> {
+fn encode_length(bytes: usize) -> Vec<u8> {
     Length::try_from(bytes).and_then(|length| length.to_der()).expect("an input is short")
 }
 
-fn der(mut input: &[u8]) -> Vec<u8> {
+fn expand_to_der(mut input: &[u8]) -> Vec<u8> {
     let (mut out, mut open) = (Vec::new(), Vec::new());
     while let Some(&byte) = input.split_off_first() {
         match byte {
             b'{' => open.push(out.len()),
-            b'}' if let Some(at) = open.pop() => drop(out.splice(at..at, length(out.len() - at))),
+            b'}' if let Some(at) = open.pop() => drop(out.splice(at..at, encode_length(out.len() - at))),
             b'$' if let [digit @ b'0'..=b'3', rest @ ..] = input => {
                 input = rest;
                 out.extend_from_slice(&key(*digit).public_key().expect("ring knows the public key"));
@@ -172,12 +172,12 @@ fn certificate(issuer: u8, subject: u8, extensions: &[&[u8]]) -> Vec<u8> {
 
 /// The fuzzer's seed corpus. Every seed is valid.
 pub fn seeds() -> Vec<Vec<u8>> {
-    const AUTHORITY: &[u8] = b"\x13\x01{\xff}\x04{0{\x01{\xff}\x02{\x01}}}";
+    const CA: &[u8] = b"\x13\x01{\xff}\x04{0{\x01{\xff}\x02{\x01}}}";
     const USAGE: &[u8] = b"\x0f\x04{\x03{\x02\x84}}";
     const PURPOSES: &[u8] = b"\x25\x04{0{\x06{+\x06\x01\x05\x05\x07\x03\x01}\x06{U\x1d\x25\0}}}";
     const NAMES: &[u8] = b"\x11\x04{0{\x82{a.test}\x87{\x0a\0\0\x01}}}";
     const RARE_NAMES: &[u8] = b"\x11\x04{0{\x82{*.test}\x81{a@a.test}\x86{x://a.test/}}}";
-    const TREES: &[u8] = b"\x1e\x04{0{\xa0{0{\x82{test}}0{\x87{\x0a\0\0\0\xff\0\0\0}}}\
+    const NAME_CONSTRAINTS: &[u8] = b"\x1e\x04{0{\xa0{0{\x82{test}}0{\x87{\x0a\0\0\0\xff\0\0\0}}}\
                            \xa1{0{\x82{b.test}}0{\x87{\x0a\x01\0\0\xff\xff\0\0}}}}}";
     const PERMITTED: &[u8] = b"\x1e\x01{\xff}\x04{0{\xa0{0{\x82{test}}}}}";
     const POLICIES: &[u8] = b"\x20\x04{0{0{\x06{*\x03\x04}}0{\x06{U\x1d\x20\0}}}}";
@@ -186,22 +186,22 @@ pub fn seeds() -> Vec<Vec<u8>> {
     const UNUSUAL_POLICY: &[u8] = b"\x20\x04{0{0{\x06{\x88\x37\x01}}}}";
     // Each row lists the CA, leaf and intermediate extensions. All chains but the first exercise certval.
     let chains: [[&[&[u8]]; 3]; 8] = [
-        [&[AUTHORITY, USAGE], &[NAMES, PURPOSES], &[AUTHORITY, TREES]],
-        [&[AUTHORITY, TREES], &[NAMES, AUTHORITY], &[AUTHORITY, USAGE]],
-        [&[AUTHORITY, PERMITTED], &[NAMES, AUTHORITY], &[AUTHORITY, TREES]],
-        [&[AUTHORITY], &[RARE_NAMES], &[AUTHORITY, PERMITTED]],
-        [&[AUTHORITY], &[NAMES, POLICIES], &[AUTHORITY, POLICIES, MAPPINGS, EXPLICIT_POLICY]],
-        [&[AUTHORITY], &[NAMES, UNUSUAL_POLICY], &[AUTHORITY, UNUSUAL_POLICY, EXPLICIT_POLICY]],
-        [&[], &[], &[AUTHORITY]],
-        [&[AUTHORITY, TREES], &[], &[AUTHORITY, PERMITTED]],
+        [&[CA, USAGE], &[NAMES, PURPOSES], &[CA, NAME_CONSTRAINTS]],
+        [&[CA, NAME_CONSTRAINTS], &[NAMES, CA], &[CA, USAGE]],
+        [&[CA, PERMITTED], &[NAMES, CA], &[CA, NAME_CONSTRAINTS]],
+        [&[CA], &[RARE_NAMES], &[CA, PERMITTED]],
+        [&[CA], &[NAMES, POLICIES], &[CA, POLICIES, MAPPINGS, EXPLICIT_POLICY]],
+        [&[CA], &[NAMES, UNUSUAL_POLICY], &[CA, UNUSUAL_POLICY, EXPLICIT_POLICY]],
+        [&[], &[], &[CA]],
+        [&[CA, NAME_CONSTRAINTS], &[], &[CA, PERMITTED]],
     ];
-    let chains = chains.map(|[trusted, own, between]| {
+    let chains = chains.map(|[trusted, leaf, intermediate]| {
         let all = [
             certificate(b'0', b'0', trusted),
-            certificate(b'1', b'2', own),
-            certificate(b'0', b'1', between),
+            certificate(b'1', b'2', leaf),
+            certificate(b'0', b'1', intermediate),
         ];
-        [vec![if own.is_empty() { 1 } else { 3 }], all.join(&b'|')].concat()
+        [vec![if leaf.is_empty() { 1 } else { 3 }], all.join(&b'|')].concat()
     });
     let entries =
         b"0{}\x17{200101000000Z}0{0{\x02{\x07}\x17{200101000000Z}}0{\x02{\0\x80}\x17{200101000000Z}}}}";

@@ -43,7 +43,7 @@ mod tests {
     }
 
     #[test]
-    fn no_wildcard_makes_a_node() {
+    fn a_wildcard_never_matches_the_node_name() {
         assert!(matches(NODE_NAME, NODE_NAME) && !matches("*.kvd", NODE_NAME));
     }
 }

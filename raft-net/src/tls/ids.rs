@@ -29,7 +29,7 @@ const MAX_DEPTH: usize = 16;
 
 /// The part of a certificate that contains an element.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum Section {
     Fields,
     Extensions,
     ExtensionValue,
@@ -47,7 +47,7 @@ impl Decodable {
     /// Copies malformed parts unchanged, so that the decoder still rejects them.
     pub(super) fn new(original: &[u8]) -> Self {
         let mut copy = Self { der: Vec::new(), originals: BTreeMap::new() };
-        copy.der = copy.elements(original, Place::Fields, 0).unwrap_or_else(|| original.to_vec());
+        copy.der = copy.rewrite_elements(original, Section::Fields, 0).unwrap_or_else(|| original.to_vec());
         copy
     }
 
@@ -57,14 +57,14 @@ impl Decodable {
     }
 
     /// Copies a series of DER elements, substituting stand-ins. Returns `None` if `der` is malformed.
-    fn elements(&mut self, der: &[u8], place: Place, depth: usize) -> Option<Vec<u8>> {
+    fn rewrite_elements(&mut self, der: &[u8], section: Section, depth: usize) -> Option<Vec<u8>> {
         let mut reader = SliceReader::new(der).ok()?;
         let mut copy = Vec::with_capacity(der.len());
         while !reader.is_finished() {
             let tag = reader.read_byte().ok().filter(|tag| tag & LONG_TAG != LONG_TAG)?;
             let length = Length::decode(&mut reader).ok()?;
             let original = reader.read_slice(length).ok()?;
-            let changed = self.contents(tag, original, place, depth + 1);
+            let changed = self.rewrite_contents(tag, original, section, depth + 1);
             let contents = changed.as_deref().unwrap_or(original);
             copy.push(tag);
             copy.extend(Length::try_from(contents.len()).ok()?.to_der().ok()?);
@@ -74,19 +74,29 @@ impl Decodable {
     }
 
     /// Returns `None` if the element's contents need no change.
-    fn contents(&mut self, tag: u8, contents: &[u8], place: Place, depth: usize) -> Option<Vec<u8>> {
-        match (place, tag) {
+    fn rewrite_contents(
+        &mut self,
+        tag: u8,
+        rewrite_contents: &[u8],
+        section: Section,
+        depth: usize,
+    ) -> Option<Vec<u8>> {
+        match (section, tag) {
             _ if depth > MAX_DEPTH => None,
-            (Place::ExtensionValue, OBJECT_IDENTIFIER | REGISTERED_ID) => stand_in(contents),
+            (Section::ExtensionValue, OBJECT_IDENTIFIER | REGISTERED_ID) => stand_in(rewrite_contents),
             (_, OBJECT_IDENTIFIER) => {
-                let stand_in = stand_in(contents)?;
+                let stand_in = stand_in(rewrite_contents)?;
                 let key = ObjectIdentifier::from_bytes(&stand_in).ok()?.to_string();
-                self.originals.insert(key, dotted(contents)?);
+                self.originals.insert(key, dotted(rewrite_contents)?);
                 Some(stand_in)
             }
-            (Place::Fields, EXTENSIONS) => self.elements(contents, Place::Extensions, depth),
-            (Place::Extensions, OCTET_STRING) => self.elements(contents, Place::ExtensionValue, depth),
-            _ if tag & CONSTRUCTED != 0 => self.elements(contents, place, depth),
+            (Section::Fields, EXTENSIONS) => {
+                self.rewrite_elements(rewrite_contents, Section::Extensions, depth)
+            }
+            (Section::Extensions, OCTET_STRING) => {
+                self.rewrite_elements(rewrite_contents, Section::ExtensionValue, depth)
+            }
+            _ if tag & CONSTRUCTED != 0 => self.rewrite_elements(rewrite_contents, section, depth),
             _ => None,
         }
     }
@@ -95,10 +105,10 @@ impl Decodable {
 /// Returns `None` if `id` needs no stand-in, or is malformed.
 fn stand_in(id: &[u8]) -> Option<Vec<u8>> {
     // Also replace OIDs that look like stand-ins, to uphold invariant `stand-ins keep equality`.
-    let is_usual = ObjectIdentifier::from_bytes(id).is_ok() && id.first() != Some(&STAND_IN);
+    let is_supported = ObjectIdentifier::from_bytes(id).is_ok() && id.first() != Some(&STAND_IN);
     let is_complete = id.last().is_some_and(|last| *last < 0x80);
-    let is_padded = numbers(id).any(|number| number[0] == 0x80);
-    if is_usual || !is_complete || is_padded {
+    let is_padded = arcs(id).any(|number| number[0] == 0x80);
+    if is_supported || !is_complete || is_padded {
         return None;
     }
     let mut stand_in = vec![STAND_IN];
@@ -107,14 +117,14 @@ fn stand_in(id: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Splits an OID into its base-128 arcs. The high bit is set in every byte of an arc except the last. `[X.690 §8.19]`
-fn numbers(id: &[u8]) -> impl Iterator<Item = &[u8]> {
+fn arcs(id: &[u8]) -> impl Iterator<Item = &[u8]> {
     id.split_inclusive(|byte| *byte < 0x80)
 }
 
 /// Returns `None` if an arc exceeds 31 bits. etcd rejects such OIDs in names and as extension ids.
 fn dotted(id: &[u8]) -> Option<String> {
     let mut parts = Vec::new();
-    for bytes in numbers(id) {
+    for bytes in arcs(id) {
         let append = |number: i32, byte: &u8| Some(number.checked_mul(0x80)? | i32::from(byte & 0x7f));
         let number = bytes.iter().try_fold(0, append)?;
         if parts.is_empty() {
@@ -136,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn usual_and_malformed_elements_stay_as_they_are() {
+    fn supported_and_malformed_elements_are_unchanged() {
         for der in [
             &b"\x30\x05\x06\x03\x55\x1d\x13"[..],
             b"\x06\x00",
@@ -151,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stand_in_belongs_to_one_id() {
+    fn distinct_oids_get_distinct_stand_ins() {
         let first = copy(b"\x06\x03\x88\x37\x01");
         assert!(ObjectIdentifier::from_bytes(&first[2..]).is_ok());
         assert_eq!(first, copy(b"\x06\x03\x88\x37\x01"));
@@ -160,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn the_depth_of_the_copy_has_a_limit() {
+    fn rewriting_stops_at_the_nesting_limit() {
         let nested = |depth| {
             let mut der = b"\x06\x02\x88\x37".to_vec();
             for _ in 1..depth {

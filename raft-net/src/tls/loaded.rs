@@ -11,10 +11,10 @@ use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKey
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use x509_cert::der::DateTime;
 
-use super::authorities::Authorities;
-use super::flaw::Flaw;
+use super::authorities::TrustStore;
+use super::flaw::CertError;
 use super::options::Source;
-use super::pem::sections;
+use super::pem::normalize;
 use super::x509::{Certificate, revocation_list};
 use super::{Identity, TlsError, signatures};
 
@@ -40,7 +40,7 @@ impl File {
 
     /// Returns at least one section. The error never quotes the file, which may contain a private key.
     fn sections<T: PemObject>(&self, expected: &'static str) -> Result<Vec<T>, TlsError> {
-        let text = self.contents.as_deref().map_err(String::clone).and_then(sections);
+        let text = self.contents.as_deref().map_err(String::clone).and_then(normalize);
         let text = text.map_err(|reason| self.unreadable(expected, reason))?;
         match T::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, pem::Error>>() {
             Ok(found) if found.is_empty() => {
@@ -68,14 +68,14 @@ impl fmt::Debug for File {
 pub(super) struct LocalCert {
     pub(super) path: PathBuf,
     /// Not empty. A chain that this crate cannot decode is still sent, because other programs may accept it.
-    chain: Result<Vec<Certificate>, Flaw>,
+    chain: Result<Vec<Certificate>, CertError>,
     pub(super) resolver: Arc<SingleCertAndKey>,
 }
 
 impl LocalCert {
     /// `files` are the identity's certificate and key files, if it has any.
     pub(super) fn decode(identity: &Identity, files: &[File]) -> Result<Self, TlsError> {
-        let (path, sent, key): (_, Vec<CertificateDer<'_>>, _) = match &identity.0 {
+        let (path, ders, key): (_, Vec<CertificateDer<'_>>, _) = match &identity.0 {
             Source::Files { certificate: path, .. } => {
                 (path.clone(), files[0].sections("certificate")?, files[1].sections("private key")?.remove(0))
             }
@@ -83,19 +83,19 @@ impl LocalCert {
                 ("memory".into(), vec![certificate.clone().into()], PrivateKeyDer::Pkcs8(key.clone().into()))
             }
         };
-        let first = Certificate::parse(&sent[0]).ok();
-        first.iter().try_for_each(signatures::check_key).map_err(|flaw| TlsError::flawed(&path, &flaw))?;
+        let leaf = Certificate::parse(&ders[0]).ok();
+        leaf.iter()
+            .try_for_each(signatures::check_key)
+            .map_err(|error| TlsError::invalid_certificate(&path, &error))?;
         let Some(key) = signatures::signing_key(key) else {
             let reason = "the key is corrupt or of an unsupported type (expected RSA with 2048 to 4096 bits, P-256, \
                           P-384, P-521 or Ed25519): reissue the certificate with such a key";
             return Err(TlsError::Identity { path, source: rustls::Error::General(reason.to_owned()) });
         };
-        let (chain, certified) = (Certificate::parse_all(&sent), CertifiedKey::new(sent, key));
+        let (chain, certified) = (Certificate::parse_all(&ders), CertifiedKey::new(ders, key));
         // Compare the keys here, because rustls can only do so for certificates that webpki accepts.
-        let matches = match first {
-            Some(first) if certified.key.public_key().is_none_or(|public| public == first.public_key) => {
-                Ok(())
-            }
+        let matches = match leaf {
+            Some(leaf) if certified.key.public_key().is_none_or(|public| public == leaf.public_key) => Ok(()),
             Some(_) => Err(InconsistentKeys::KeyMismatch.into()),
             None => certified.keys_match(),
         };
@@ -105,13 +105,13 @@ impl LocalCert {
         }
     }
 
-    pub(super) fn chain(&self) -> Result<&[Certificate], Flaw> {
-        self.chain.as_deref().map_err(Flaw::clone)
+    pub(super) fn chain(&self) -> Result<&[Certificate], CertError> {
+        self.chain.as_deref().map_err(CertError::clone)
     }
 }
 
-pub(super) fn authorities(file: &File) -> Result<Authorities, TlsError> {
-    let mut authorities = Authorities::default();
+pub(super) fn authorities(file: &File) -> Result<TrustStore, TlsError> {
+    let mut authorities = TrustStore::default();
     for der in file.sections::<CertificateDer<'_>>("certificate")? {
         let unusable =
             |error: webpki::Error| TlsError::Authority { path: file.path.clone(), reason: error.to_string() };
@@ -120,10 +120,11 @@ pub(super) fn authorities(file: &File) -> Result<Authorities, TlsError> {
     Ok(authorities)
 }
 
-pub(super) fn system_authorities() -> Result<Authorities, TlsError> {
-    let chosen = env::var_os("SSL_CERT_FILE").filter(|path| !path.is_empty()).map(PathBuf::from);
-    let mut authorities = Authorities::default();
-    if let Some(path) = chosen.or_else(|| SYSTEM_BUNDLES.iter().map(PathBuf::from).find(|path| path.exists()))
+pub(super) fn system_authorities() -> Result<TrustStore, TlsError> {
+    let env_path = env::var_os("SSL_CERT_FILE").filter(|path| !path.is_empty()).map(PathBuf::from);
+    let mut authorities = TrustStore::default();
+    if let Some(path) =
+        env_path.or_else(|| SYSTEM_BUNDLES.iter().map(PathBuf::from).find(|path| path.exists()))
     {
         for der in File::read(&path).sections::<CertificateDer<'_>>("certificate")? {
             if let Err(error) = authorities.add(&der) {
@@ -153,8 +154,8 @@ pub(super) fn revoked(file: &File) -> Result<Revoked, TlsError> {
     };
     let mut revoked = Revoked::default();
     for list in &lists {
-        let damaged = || file.unreadable(expected, "the CRL is malformed".to_owned());
-        let list = revocation_list(list).ok_or_else(damaged)?;
+        let malformed = || file.unreadable(expected, "the CRL is malformed".to_owned());
+        let list = revocation_list(list).ok_or_else(malformed)?;
         revoked.serials.extend(list.serials.into_iter().map(<[u8]>::to_vec));
         revoked.next_update = revoked.next_update.into_iter().chain(list.next_update).min();
     }

@@ -13,28 +13,28 @@ impl Tls {
     pub fn flaws_as_node(&self, address: &str) -> Vec<TlsError> {
         let (current, now) = (self.current(), UnixTime::now());
         let roles = [
-            (current.own(), current.of_servers(&self.options), Some(self.server_name(address))),
-            (current.dialling(), current.authorities(), None),
+            (current.local_cert(), current.server_cas(&self.options), Some(self.server_name(address))),
+            (current.dial_cert(), current.authorities(), None),
         ];
-        let flaws = roles.into_iter().filter_map(|(own, authorities, host)| {
-            let (own, verifier) = (own?, Verifier::new(authorities, &self.options));
-            let flaw = own.chain().and_then(|chain| verifier.check(chain, host, now)).err()?;
-            Some(TlsError::flawed(&own.path, &flaw))
+        let errors = roles.into_iter().filter_map(|(local, authorities, host)| {
+            let (local, verifier) = (local?, Verifier::new(authorities, &self.options));
+            let error = local.chain().and_then(|chain| verifier.check(chain, host, now)).err()?;
+            Some(TlsError::invalid_certificate(&local.path, &error))
         });
-        flaws.collect()
+        errors.collect()
     }
 
     /// Returns why clients would reject the local certificate. Ignores an unknown issuer and a host mismatch, because
     /// clients may trust a different CA and dial any host.
     pub fn flaw_as_server(&self) -> Option<TlsError> {
         let current = self.current();
-        let (own, authorities) = (current.own()?, current.authorities().unwrap_or_default());
-        let flaw = own
+        let (local, authorities) = (current.local_cert()?, current.authorities().unwrap_or_default());
+        let error = local
             .chain()
             .and_then(|chain| authorities.verify(chain, Purpose::Server, UnixTime::now()))
             .err()?;
-        let is_foreign = matches!(flaw.reason, Reason::UnknownIssuer(_) | Reason::Signature(_));
-        (!is_foreign).then(|| TlsError::flawed(&own.path, &flaw))
+        let is_from_other_ca = matches!(error.reason, Reason::UnknownIssuer(_) | Reason::Signature(_));
+        (!is_from_other_ca).then(|| TlsError::invalid_certificate(&local.path, &error))
     }
 
     /// Returns an error for each certificate in the CA file that cannot act as an issuer.
@@ -43,6 +43,9 @@ impl Tls {
         else {
             return Vec::new();
         };
-        authorities.flaws(UnixTime::now()).map(|flaw| TlsError::flawed(path, &flaw)).collect()
+        authorities
+            .problems(UnixTime::now())
+            .map(|error| TlsError::invalid_certificate(path, &error))
+            .collect()
     }
 }

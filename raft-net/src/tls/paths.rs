@@ -23,7 +23,7 @@ use x509_cert::der::oid::db::rfc5280::{
 };
 use x509_cert::ext::pkix::name::GeneralName;
 
-use super::flaw::{Flaw, Reason};
+use super::flaw::{CertError, Reason};
 use super::search::SignedPath;
 use super::x509::Certificate;
 use super::{hosts, signatures};
@@ -36,12 +36,13 @@ pub fn unusual_paths() -> u64 {
 }
 
 impl<'a> SignedPath<'a> {
-    pub(super) fn validate(&self, now: UnixTime) -> Result<(), Flaw> {
+    pub(super) fn validate(&self, now: UnixTime) -> Result<(), CertError> {
         // webpki ignores non-critical policy extensions, so paths that use them also go through certval.
-        let has_policy_rules =
-            self.sent().any(|sent| sent.has_extension(ID_CE_POLICY_CONSTRAINTS) || sent.maps_any_policy());
-        let validated = match self.with_webpki(now) {
-            Ok(()) if has_policy_rules => self.with_certval(now),
+        let has_policy_rules = self
+            .presented()
+            .any(|cert| cert.has_extension(ID_CE_POLICY_CONSTRAINTS) || cert.maps_any_policy());
+        let validated = match self.validate_with_webpki(now) {
+            Ok(()) if has_policy_rules => self.validate_with_certval(now),
             Ok(()) => Ok(()),
             Err(
                 Error::CaUsedAsEndEntity
@@ -49,37 +50,47 @@ impl<'a> SignedPath<'a> {
                 | Error::UnsupportedCriticalExtension
                 // A wildcard such as `*.etcd` below a CA with name constraints.
                 | Error::MalformedDnsIdentifier,
-            ) => self.with_certval(now),
+            ) => self.validate_with_certval(now),
             Err(Error::NameConstraintViolation) => Err(Reason::NameConstraint),
             Err(error) => Err(Reason::Chain(error.to_string())),
         };
-        validated.map_err(|reason| self.own.flaw(reason))
+        validated.map_err(|reason| self.leaf.error(reason))
     }
 
     /// The intermediates from the leaf upwards, then the trusted CA.
     pub(super) fn issuers(&self) -> impl Iterator<Item = &'a Certificate> {
-        self.intermediates.iter().copied().chain([self.authority])
+        self.intermediates.iter().copied().chain([self.ca])
     }
 
-    fn sent(&self) -> impl Iterator<Item = &'a Certificate> {
-        self.intermediates.iter().copied().chain([self.own])
+    fn presented(&self) -> impl Iterator<Item = &'a Certificate> {
+        self.intermediates.iter().copied().chain([self.leaf])
     }
 
-    fn with_webpki(&self, now: UnixTime) -> Result<(), Error> {
-        let anchors = [webpki::anchor_from_trusted_cert(&self.authority.der)?];
-        let others: Vec<_> = self.intermediates.iter().map(|certificate| certificate.der.clone()).collect();
-        // Pin webpki to this path. It could otherwise build a different one that `Authorities` has not checked.
+    fn validate_with_webpki(&self, now: UnixTime) -> Result<(), Error> {
+        let anchors = [webpki::anchor_from_trusted_cert(&self.ca.der)?];
+        let intermediates: Vec<_> =
+            self.intermediates.iter().map(|certificate| certificate.der.clone()).collect();
+        // Pin webpki to this path. It could otherwise build a different one that `TrustStore` has not checked.
         let require_this_path = |path: &VerifiedPath<'_>| {
-            let is_same = path.intermediate_certificates().map(webpki::Cert::der).eq(others.iter().cloned());
+            let is_same =
+                path.intermediate_certificates().map(webpki::Cert::der).eq(intermediates.iter().cloned());
             if is_same { Ok(()) } else { Err(Error::UnknownIssuer) }
         };
-        let own = EndEntityCert::try_from(&self.own.der)?;
+        let leaf = EndEntityCert::try_from(&self.leaf.der)?;
         let algorithms = signatures::ALGORITHMS.all;
-        own.verify_for_usage(algorithms, &anchors, &others, now, AnyPurpose, None, Some(&require_this_path))
-            .map(drop)
+        leaf.verify_for_usage(
+            algorithms,
+            &anchors,
+            &intermediates,
+            now,
+            AnyPurpose,
+            None,
+            Some(&require_this_path),
+        )
+        .map(drop)
     }
 
-    fn with_certval(&self, now: UnixTime) -> Result<(), Reason> {
+    fn validate_with_certval(&self, now: UnixTime) -> Result<(), Reason> {
         if self.issuers().any(|issuer| self.may_miss_constraint(issuer)) {
             return Err(Reason::NameConstraint);
         }
@@ -93,20 +104,20 @@ impl<'a> SignedPath<'a> {
         })
     }
 
-    /// Runs the steps of `validate_path_rfc5280`, apart from those for signatures and key usages. `Authorities` checks
+    /// Runs the steps of `validate_path_rfc5280`, apart from those for signatures and key usages. `TrustStore` checks
     /// the usages. certval would require `keyUsage` in each intermediate CA, and openssl leaves it out by default.
     fn run_certval(&self, now: UnixTime) -> certval::Result<()> {
         let environment = PkiEnvironment::new();
         let mut settings = CertificationPathSettings::new();
         settings.set_time_of_interest(TimeOfInterest::from_unix_secs(now.as_secs())?);
-        let anchor = PDVTrustAnchorChoice::try_from(&self.authority.decodable.der[..])?;
-        if self.has_names() && self.authority.has_extension(ID_CE_NAME_CONSTRAINTS) {
+        let anchor = PDVTrustAnchorChoice::try_from(&self.ca.decodable.der[..])?;
+        if self.has_names() && self.ca.has_extension(ID_CE_NAME_CONSTRAINTS) {
             settings.set_enforce_trust_anchor_constraints(true);
             settings = enforce_trust_anchor_constraints(&settings, &anchor)?;
         }
         let convert = |certificate: &Certificate| PDVCertificate::try_from(&certificate.decodable.der[..]);
-        let from_the_top = self.intermediates.iter().rev().copied().map(convert).collect::<Result<_, _>>()?;
-        let path = CertificationPath::new(anchor, from_the_top, convert(self.own)?);
+        let top_down = self.intermediates.iter().rev().copied().map(convert).collect::<Result<_, _>>()?;
+        let path = CertificationPath::new(anchor, top_down, convert(self.leaf)?);
         let mut results = CertificationPathResults::new();
         results.set_processed_extensions([ID_CE_KEY_USAGE, ID_CE_CRL_DISTRIBUTION_POINTS].into());
         if self.has_names() {
@@ -128,7 +139,7 @@ impl<'a> SignedPath<'a> {
 
     /// Whether name constraints apply. etcd checks them only against SANs, which X.509 version 1 does not have.
     fn has_names(&self) -> bool {
-        self.own.is_version_3() || self.sent().any(|sent| sent.has_extension(ID_CE_SUBJECT_ALT_NAME))
+        self.leaf.is_version_3() || self.presented().any(|cert| cert.has_extension(ID_CE_SUBJECT_ALT_NAME))
     }
 
     /// Whether certval could admit a name that `issuer` forbids.
@@ -137,24 +148,26 @@ impl<'a> SignedPath<'a> {
             return issuer.has_extension(ID_CE_NAME_CONSTRAINTS);
         };
         // certval skips all of a certificate's names if any of them is undecodable.
-        let hides_names = self.sent().any(|sent| sent.has_undecodable_name);
-        self.has_names() && (hides_names || excluded.iter().any(|name| may_miss_exclusion(name, self.own)))
+        let hides_names = self.presented().any(|cert| cert.has_undecodable_name);
+        self.has_names() && (hides_names || excluded.iter().any(|name| may_miss_exclusion(name, self.leaf)))
     }
 }
 
 /// Whether certval might fail to enforce `excluded`. It mishandles excluded DNS names that are empty or start or end with
-/// a dot, excluded hosts that match a wildcard in `own`, and subdomains in email addresses and URIs.
-fn may_miss_exclusion(excluded: &GeneralName, own: &Certificate) -> bool {
+/// a dot, excluded hosts that match a wildcard in `leaf`, and subdomains in email addresses and URIs.
+fn may_miss_exclusion(excluded: &GeneralName, leaf: &Certificate) -> bool {
     match excluded {
         GeneralName::DnsName(name) => {
-            name.as_str().split('.').any(str::is_empty) || hosts::is_valid_for(own, name.as_str())
+            name.as_str().split('.').any(str::is_empty) || hosts::is_valid_for(leaf, name.as_str())
         }
-        GeneralName::Rfc822Name(_) | GeneralName::UniformResourceIdentifier(_) => own.has_name_like(excluded),
+        GeneralName::Rfc822Name(_) | GeneralName::UniformResourceIdentifier(_) => {
+            leaf.has_name_like(excluded)
+        }
         _ => false,
     }
 }
 
-/// Disables webpki's extended key usage check, which skips the trusted CA. `Authorities` checks the whole path instead.
+/// Disables webpki's extended key usage check, which skips the trusted CA. `TrustStore` checks the whole path instead.
 struct AnyPurpose;
 
 impl ExtendedKeyUsageValidator for AnyPurpose {

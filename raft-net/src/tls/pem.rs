@@ -11,7 +11,7 @@ const END: &str = "-----END ";
 const DASHES: &str = "-----";
 
 /// The labels of sections that contain certificates in a form that rustls skips.
-const OTHER_FORMS: [&str; 3] = ["TRUSTED CERTIFICATE", "X509 CERTIFICATE", "PKCS7"];
+const UNSUPPORTED_LABELS: [&str; 3] = ["TRUSTED CERTIFICATE", "X509 CERTIFICATE", "PKCS7"];
 
 /// Returns the sections of a PEM file, each with its markers on lines of their own.
 ///
@@ -19,10 +19,10 @@ const OTHER_FORMS: [&str; 3] = ["TRUSTED CERTIFICATE", "X509 CERTIFICATE", "PKCS
 /// The file is unreadable, or a section is malformed or in an unsupported format. The error never quotes the file, which
 /// may contain a private key.
 pub fn read_pem(path: &Path) -> io::Result<String> {
-    sections(&fs::read(path)?).map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))
+    normalize(&fs::read(path)?).map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))
 }
 
-pub(super) fn sections(file: &[u8]) -> Result<String, String> {
+pub(super) fn normalize(file: &[u8]) -> Result<String, String> {
     // A certificate in DER starts with two nested sequences.
     if file.windows(6).any(|part| matches!(part, [0x30, 0x82, _, _, 0x30, 0x81 | 0x82])) {
         return Err("the file contains DER, not PEM: convert it with openssl x509 -inform der".to_owned());
@@ -31,34 +31,34 @@ pub(super) fn sections(file: &[u8]) -> Result<String, String> {
     // bundle have different encodings.
     let text: String =
         file.iter().filter(|byte| (1..0x80).contains(*byte)).map(|byte| char::from(*byte)).collect();
-    let (mut clean, mut open) = (String::new(), None);
+    let (mut clean, mut open_label) = (String::new(), None);
     for (line, number) in text.lines().zip(1..) {
-        let damaged = |what| format!("line {number}: a section {what}: copy the whole section again");
+        let malformed = |what| format!("line {number}: a section {what}: copy the whole section again");
         // Outside a section, treat a line that does not start with a marker as a comment. If this skips a garbled BEGIN
         // line, the unmatched END line still causes an error.
         let starts_with_marker = |part: &str| part.trim_start().starts_with(DASHES);
-        let parts = line.split('\r').skip_while(|part| open.is_none() && !starts_with_marker(part));
+        let parts = line.split('\r').skip_while(|part| open_label.is_none() && !starts_with_marker(part));
         for piece in parts.flat_map(pieces).collect::<Vec<_>>() {
             let label = |marker| piece.strip_prefix(marker)?.strip_suffix(DASHES);
-            match (label(BEGIN), label(END), open) {
-                (Some(label), ..) if OTHER_FORMS.contains(&label) => {
+            match (label(BEGIN), label(END), open_label) {
+                (Some(label), ..) if UNSUPPORTED_LABELS.contains(&label) => {
                     let tool = if label == "PKCS7" { "pkcs7 -print_certs" } else { "x509" };
                     return Err(format!(
                         "line {number}: the PEM section has type {label}, not CERTIFICATE: convert it with \
                          openssl {tool}"
                     ));
                 }
-                (Some(_), _, Some(_)) => return Err(damaged("begins before the previous one ends")),
-                (Some(label), _, None) => open = Some(label),
-                (_, Some(label), _) if open == Some(label) => open = None,
-                (_, Some(_), _) => return Err(damaged("ends without its BEGIN line")),
+                (Some(_), _, Some(_)) => return Err(malformed("begins before the previous one ends")),
+                (Some(label), _, None) => open_label = Some(label),
+                (_, Some(label), _) if open_label == Some(label) => open_label = None,
+                (_, Some(_), _) => return Err(malformed("ends without its BEGIN line")),
                 (None, None, None) => continue,
                 (None, None, Some(_)) => {}
             }
             clean.extend([piece, "\n"]);
         }
     }
-    match open {
+    match open_label {
         Some(_) => Err("the last section has no END line: copy the whole section again".to_owned()),
         None => Ok(clean),
     }
@@ -90,7 +90,7 @@ mod tests {
     const B: &str = "-----BEGIN CERTIFICATE-----\nQkJC\n-----END CERTIFICATE-----\n";
 
     #[test]
-    fn a_bundle_keeps_both_parts_however_each_is_saved() {
+    fn a_bundle_of_mixed_encodings_keeps_both_certificates() {
         let forms = |text: &str| -> [Vec<u8>; 9] {
             [
                 text.into(),
@@ -106,7 +106,7 @@ mod tests {
         };
         for first in forms(A) {
             for second in forms(B) {
-                assert_eq!(sections(&[&first[..], &second].concat()).unwrap(), [A, B].concat());
+                assert_eq!(normalize(&[&first[..], &second].concat()).unwrap(), [A, B].concat());
             }
         }
     }
@@ -115,13 +115,13 @@ mod tests {
     fn a_certificate_in_a_comment_is_not_trusted() {
         for comment in ["# ", "; ", "// ", "DISABLED "] {
             let disabled: String = A.lines().map(|line| format!("{comment}{line}\n")).collect();
-            assert_eq!(sections(format!("{disabled}{B}").as_bytes()).unwrap(), B);
+            assert_eq!(normalize(format!("{disabled}{B}").as_bytes()).unwrap(), B);
         }
-        assert_eq!(sections(format!("Paste after {BEGIN}CERTIFICATE-----\n{B}").as_bytes()).unwrap(), B);
+        assert_eq!(normalize(format!("Paste after {BEGIN}CERTIFICATE-----\n{B}").as_bytes()).unwrap(), B);
     }
 
     #[test]
-    fn a_part_that_cannot_be_used_is_named() {
+    fn errors_identify_the_invalid_section() {
         for (bundle, reason) in [
             (format!("{}{B}", &A[..33]), "line 3: a section begins before"),
             (format!("{A}{}", &B[1..]), "line 6: a section ends without"),
@@ -131,9 +131,11 @@ mod tests {
                 "line 4: the PEM section has type TRUSTED CERT",
             ),
         ] {
-            let error = sections(bundle.as_bytes()).unwrap_err();
+            let error = normalize(bundle.as_bytes()).unwrap_err();
             assert!(error.contains(reason), "{error}");
         }
-        assert!(sections(&[A.as_bytes(), b"\x30\x82\x01\x80\x30\x82"].concat()).unwrap_err().contains("DER"));
+        assert!(
+            normalize(&[A.as_bytes(), b"\x30\x82\x01\x80\x30\x82"].concat()).unwrap_err().contains("DER")
+        );
     }
 }

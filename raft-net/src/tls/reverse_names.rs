@@ -14,20 +14,21 @@ const DNS_PORT: u16 = 53;
 
 /// Looks up `address` in `/etc/hosts`, falling back to the first name server that responds.
 pub(super) fn reverse_names(address: IpAddr) -> Vec<String> {
-    let listed = names_in(&fs::read_to_string("/etc/hosts").unwrap_or_default(), address);
+    let listed = names_in_hosts_file(&fs::read_to_string("/etc/hosts").unwrap_or_default(), address);
     if !listed.is_empty() {
         return listed;
     }
     let (settings, _errors) =
         resolv_conf::Config::parse_with_errors(&fs::read("/etc/resolv.conf").unwrap_or_default());
-    let (servers, limit) =
+    let (servers, timeout) =
         (settings.get_nameservers_or_local(), Duration::from_secs(settings.timeout.max(1).into()));
-    let answer =
-        |server: &resolv_conf::ScopedIp| ask(SocketAddr::new(server.into(), DNS_PORT), address, limit).ok();
-    servers.iter().find_map(answer).unwrap_or_default()
+    let lookup = |server: &resolv_conf::ScopedIp| {
+        query_ptr(SocketAddr::new(server.into(), DNS_PORT), address, timeout).ok()
+    };
+    servers.iter().find_map(lookup).unwrap_or_default()
 }
 
-fn names_in(hosts: &str, address: IpAddr) -> Vec<String> {
+fn names_in_hosts_file(hosts: &str, address: IpAddr) -> Vec<String> {
     let lines = hosts.lines().filter_map(|line| {
         let mut words = line.split('#').next()?.split_whitespace();
         (words.next()?.parse() == Ok(address)).then_some(words)
@@ -35,7 +36,7 @@ fn names_in(hosts: &str, address: IpAddr) -> Vec<String> {
     lines.flatten().map(str::to_owned).collect()
 }
 
-fn ask(server: SocketAddr, address: IpAddr, limit: Duration) -> io::Result<Vec<String>> {
+fn query_ptr(server: SocketAddr, address: IpAddr, timeout: Duration) -> io::Result<Vec<String>> {
     // `RandomState` is randomly seeded, which makes the query id unpredictable.
     let (id, name) = (RandomState::new().hash_one(address) as u16, pointer_name(address));
     let mut query = Packet::new_query(id);
@@ -47,16 +48,19 @@ fn ask(server: SocketAddr, address: IpAddr, limit: Duration) -> io::Result<Vec<S
         false,
     ));
     let query = query.build_bytes_vec().map_err(io::Error::other)?;
-    let mut answer = over_udp(server, &query, limit)?;
-    if Packet::parse(&answer).ok().is_none_or(|answer| answer.has_flags(PacketFlag::TRUNCATION)) {
-        answer = over_tcp(server, &query, limit)?;
+    let mut response = over_udp(server, &query, timeout)?;
+    if Packet::parse(&response).ok().is_none_or(|packet| packet.has_flags(PacketFlag::TRUNCATION)) {
+        response = over_tcp(server, &query, timeout)?;
     }
-    let answer = Packet::parse(&answer).map_err(io::Error::other)?;
-    let is_asked = |question: &Question<'_>| question.qname.to_string().eq_ignore_ascii_case(&name);
-    if answer.id() != id || answer.rcode() != RCODE::NoError || !answer.questions.iter().any(is_asked) {
+    let response = Packet::parse(&response).map_err(io::Error::other)?;
+    let matches_query = |question: &Question<'_>| question.qname.to_string().eq_ignore_ascii_case(&name);
+    if response.id() != id
+        || response.rcode() != RCODE::NoError
+        || !response.questions.iter().any(matches_query)
+    {
         return Err(io::ErrorKind::InvalidData.into());
     }
-    let names = answer.answers.iter().filter_map(|record| match &record.rdata {
+    let names = response.answers.iter().filter_map(|record| match &record.rdata {
         RData::PTR(name) => Some(name.0.to_string()),
         _ => None,
     });
@@ -74,26 +78,26 @@ fn pointer_name(address: IpAddr) -> String {
     }
 }
 
-fn over_udp(server: SocketAddr, query: &[u8], limit: Duration) -> io::Result<Vec<u8>> {
+fn over_udp(server: SocketAddr, query: &[u8], timeout: Duration) -> io::Result<Vec<u8>> {
     let any: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let (socket, mut answer) = (UdpSocket::bind((any, 0))?, vec![0; u16::MAX.into()]);
+    let (socket, mut response) = (UdpSocket::bind((any, 0))?, vec![0; u16::MAX.into()]);
     socket.connect(server)?;
-    socket.set_read_timeout(Some(limit))?;
+    socket.set_read_timeout(Some(timeout))?;
     socket.send(query)?;
-    let length = socket.recv(&mut answer)?;
-    answer.truncate(length);
-    Ok(answer)
+    let length = socket.recv(&mut response)?;
+    response.truncate(length);
+    Ok(response)
 }
 
-fn over_tcp(server: SocketAddr, query: &[u8], limit: Duration) -> io::Result<Vec<u8>> {
-    let (mut stream, mut length) = (TcpStream::connect_timeout(&server, limit)?, [0; 2]);
-    stream.set_read_timeout(Some(limit))?;
+fn over_tcp(server: SocketAddr, query: &[u8], timeout: Duration) -> io::Result<Vec<u8>> {
+    let (mut stream, mut length) = (TcpStream::connect_timeout(&server, timeout)?, [0; 2]);
+    stream.set_read_timeout(Some(timeout))?;
     stream.write_all(&[&(query.len() as u16).to_be_bytes(), query].concat())?;
     stream.read_exact(&mut length)?;
-    let mut answer = vec![0; u16::from_be_bytes(length).into()];
-    stream.read_exact(&mut answer)?;
-    Ok(answer)
+    let mut response = vec![0; u16::from_be_bytes(length).into()];
+    stream.read_exact(&mut response)?;
+    Ok(response)
 }
 
 #[cfg(test)]
@@ -141,18 +145,18 @@ mod tests {
             stream.write_all(&[&(reply.len() as u16).to_be_bytes(), &reply[..]].concat()).unwrap();
         });
         for _ in 0..2 {
-            assert_eq!(ask(server, [10, 2, 3, 4].into(), Duration::from_mins(1)).unwrap(), NAMES);
+            assert_eq!(query_ptr(server, [10, 2, 3, 4].into(), Duration::from_mins(1)).unwrap(), NAMES);
         }
     }
 
     #[test]
-    fn each_line_and_each_alias_of_an_address_counts() {
+    fn hosts_file_lookup_returns_all_aliases() {
         let hosts = "10.0.0.1 a b # c\n10.0.0.2 d\n# 10.0.0.1 e\n\n10.0.0.1\tf";
-        assert_eq!(names_in(hosts, [10, 0, 0, 1].into()), ["a", "b", "f"]);
+        assert_eq!(names_in_hosts_file(hosts, [10, 0, 0, 1].into()), ["a", "b", "f"]);
     }
 
     #[test]
-    fn an_address_of_ipv6_is_asked_for_by_its_digits() {
+    fn an_ipv6_ptr_name_has_reversed_nibbles() {
         let name = pointer_name("2001:db8::1f".parse().unwrap());
         assert_eq!(name, format!("f.1.{}8.b.d.0.1.0.0.2.ip6.arpa", "0.".repeat(22)));
     }

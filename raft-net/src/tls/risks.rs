@@ -11,8 +11,8 @@ impl Tls {
     #[doc(hidden)]
     pub fn risks(&self) -> Vec<String> {
         let current = self.current();
-        let owns = [current.own(), current.dialling()];
-        let mut risks: Vec<_> = owns.into_iter().flatten().filter_map(signs_others).collect();
+        let local_certs = [current.local_cert(), current.dial_cert()];
+        let mut risks: Vec<_> = local_certs.into_iter().flatten().filter_map(ca_capability_warning).collect();
         let next_update = current.revoked().and_then(|revoked| revoked.next_update);
         if let Some((due, path)) = next_update.zip(self.options.revocations.as_ref())
             && SystemTime::from(due) < SystemTime::now()
@@ -27,16 +27,16 @@ impl Tls {
     }
 }
 
-/// Warns if `own` can issue certificates. Self-signed ones are exempt: they act as CAs only if added to a CA file.
-fn signs_others(own: &LocalCert) -> Option<String> {
-    let first = own.chain().ok()?.first()?;
-    let is_issuer = first.is_authority() && first.has_key_usage_of_issuer() && !first.names_as_issuer(first);
+/// Warns if `cert` can issue certificates. Self-signed ones are exempt: they act as CAs only if added to a CA file.
+fn ca_capability_warning(cert: &LocalCert) -> Option<String> {
+    let leaf = cert.chain().ok()?.first()?;
+    let is_issuer = leaf.is_ca() && leaf.allows_cert_signing() && !leaf.names_as_issuer(leaf);
     is_issuer.then(|| {
         format!(
             "{}: the certificate {:?} has CA:TRUE, so its key can sign certificates with any name, including the root user's: \
              reissue it with basicConstraints=CA:FALSE",
-            own.path.display(),
-            first.subject()
+            cert.path.display(),
+            leaf.subject()
         )
     })
 }

@@ -13,21 +13,23 @@ pub(super) fn require_allowed(tls: &Tls, chain: &[Certificate]) -> io::Result<()
         let serial = certificate.serial();
         if tls.is_revoked(serial) {
             let serial: String = serial.iter().map(|byte| format!("{byte:02x}")).collect();
-            return Err(refused(format!("the certificate with the serial number {serial} is revoked")));
+            return Err(permission_denied(format!(
+                "the certificate with the serial number {serial} is revoked"
+            )));
         }
     }
-    let Some(own) = chain.first() else { return Ok(()) };
+    let Some(leaf) = chain.first() else { return Ok(()) };
     let TlsOptions { allowed_common_names: names, allowed_hosts: hosts, .. } = &tls.options;
-    let found = own.common_name();
+    let found = leaf.common_name();
     if !names.is_empty() && !found.as_ref().is_some_and(|found| names.contains(found)) {
         let found = found.unwrap_or_default();
-        return Err(refused(format!(
+        return Err(permission_denied(format!(
             "the certificate has the common name {found:?}, but only {names:?} are allowed"
         )));
     }
-    if !hosts.is_empty() && !hosts.iter().any(|host| is_valid_for(own, host)) {
-        let found = own.hosts();
-        return Err(refused(format!(
+    if !hosts.is_empty() && !hosts.iter().any(|host| is_valid_for(leaf, host)) {
+        let found = leaf.hosts();
+        return Err(permission_denied(format!(
             "the certificate has the hosts {found:?}, but must be valid for one of the allowed hosts {hosts:?}"
         )));
     }
@@ -48,9 +50,9 @@ pub(super) fn require_node(tls: &Tls, certificate: Option<&Certificate>) -> io::
         (Some(certificate), _) if may_be_client_only || certificate.is_for_servers() => return Ok(()),
         (Some(_), _) => "a host in subjectAltName and the extended key usage serverAuth".to_owned(),
     };
-    Err(refused(format!("the peer's certificate is not a node certificate (expected {expected})")))
+    Err(permission_denied(format!("the peer's certificate is not a node certificate (expected {expected})")))
 }
 
-pub(super) fn refused(reason: String) -> io::Error {
+pub(super) fn permission_denied(reason: String) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, reason)
 }

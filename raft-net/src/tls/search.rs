@@ -17,14 +17,14 @@ const MAX_CHECKS: usize = 100;
 
 /// A path from a leaf certificate to a trusted CA, with all signatures verified.
 pub(super) struct SignedPath<'a> {
-    pub(super) own: &'a Certificate,
+    pub(super) leaf: &'a Certificate,
     pub(super) intermediates: Vec<&'a Certificate>,
-    pub(super) authority: &'a Certificate,
+    pub(super) ca: &'a Certificate,
 }
 
 /// An iterator over signed paths. Tries the latest-expiring certificates first, so renewals are found early.
 pub(super) struct Search<'a> {
-    own: &'a Certificate,
+    leaf: &'a Certificate,
     /// The received certificates that could be intermediates.
     candidates: Vec<&'a Certificate>,
     /// Partial paths, each from a CA downwards. Only the last signature of each is still unverified.
@@ -36,15 +36,15 @@ impl<'a> Search<'a> {
     /// `chain` is the leaf certificate, followed by the other received certificates in any order.
     pub(super) fn new(chain: &'a [Certificate], authorities: &'a [Certificate]) -> Self {
         let mut search =
-            Self { own: &chain[0], candidates: candidates(chain), pending: Vec::new(), checks: 0 };
-        for authority in latest_first(authorities.iter().collect()).into_iter().rev() {
-            search.extend_below(&[authority]);
+            Self { leaf: &chain[0], candidates: candidates(chain), pending: Vec::new(), checks: 0 };
+        for ca in latest_first(authorities.iter().collect()).into_iter().rev() {
+            search.extend_below(&[ca]);
         }
         search
     }
 
     /// Whether the search hit its limit before trying all paths.
-    pub(super) fn is_cut_short(&self) -> bool {
+    pub(super) fn hit_limit(&self) -> bool {
         self.checks == MAX_CHECKS && !self.pending.is_empty()
     }
 
@@ -52,7 +52,7 @@ impl<'a> Search<'a> {
     pub(super) fn named_issuers(&self) -> Vec<&'a Certificate> {
         let mut unused = self.candidates.clone();
         let mut issuers = Vec::new();
-        let mut last = self.own;
+        let mut last = self.leaf;
         while issuers.len() < MAX_INTERMEDIATES
             && let Some(at) = unused.iter().position(|issuer| last.names_as_issuer(issuer))
         {
@@ -65,14 +65,14 @@ impl<'a> Search<'a> {
     fn extend_below(&mut self, path: &[&'a Certificate]) {
         let issuer = path[path.len() - 1];
         if path.len() <= MAX_INTERMEDIATES {
-            for &below in self.candidates.iter().rev().filter(|below| below.names_as_issuer(issuer)) {
-                if !path.iter().any(|above| above.has_subject_and_key_of(below)) {
-                    self.pending.push([path, &[below]].concat());
+            for &child in self.candidates.iter().rev().filter(|child| child.names_as_issuer(issuer)) {
+                if !path.iter().any(|ancestor| ancestor.has_subject_and_key_of(child)) {
+                    self.pending.push([path, &[child]].concat());
                 }
             }
         }
-        if self.own.names_as_issuer(issuer) {
-            self.pending.push([path, &[self.own]].concat());
+        if self.leaf.names_as_issuer(issuer) {
+            self.pending.push([path, &[self.leaf]].concat());
         }
     }
 }
@@ -88,9 +88,9 @@ impl<'a> Iterator for Search<'a> {
             if !signatures::has_signed(path[last - 1], path[last]) {
                 continue;
             }
-            if ptr::eq(path[last], self.own) {
+            if ptr::eq(path[last], self.leaf) {
                 let intermediates = path[1..last].iter().rev().copied().collect();
-                return Some(SignedPath { own: self.own, intermediates, authority: path[0] });
+                return Some(SignedPath { leaf: self.leaf, intermediates, ca: path[0] });
             }
             self.extend_below(&path);
         }
@@ -102,16 +102,16 @@ impl<'a> Iterator for Search<'a> {
 fn candidates(chain: &[Certificate]) -> Vec<&Certificate> {
     let mut unused: Vec<_> = chain[1..].iter().collect();
     let mut level = vec![&chain[0]];
-    let mut named = Vec::new();
+    let mut reachable = Vec::new();
     for _ in 0..MAX_INTERMEDIATES {
         level =
-            unused.extract_if(.., |issuer| level.iter().any(|below| below.names_as_issuer(issuer))).collect();
-        named.extend(&level);
+            unused.extract_if(.., |issuer| level.iter().any(|child| child.names_as_issuer(issuer))).collect();
+        reachable.extend(&level);
     }
-    latest_first(named)
+    latest_first(reachable)
 }
 
 fn latest_first(mut certificates: Vec<&Certificate>) -> Vec<&Certificate> {
-    certificates.sort_by_cached_key(|certificate| Reverse(certificate.end()));
+    certificates.sort_by_cached_key(|certificate| Reverse(certificate.not_after()));
     certificates
 }

@@ -20,12 +20,12 @@ use x509_cert::der::{self, Decode, EncodeValue};
 use x509_cert::spki::AlgorithmIdentifierOwned;
 
 use super::algorithms::ring;
-use super::flaw::{Flaw, Reason};
+use super::flaw::{CertError, Reason};
 use super::x509::Certificate;
 
 pub(super) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
     static P521: [&dyn SignatureVerificationAlgorithm; 1] = [&Ecdsa(Curve::P521, Hash::Sha512)];
-    let further: [&dyn SignatureVerificationAlgorithm; 4] = [
+    let extra: [&dyn SignatureVerificationAlgorithm; 4] = [
         &Ecdsa(Curve::P256, Hash::Sha512),
         &Ecdsa(Curve::P384, Hash::Sha512),
         &Ecdsa(Curve::P521, Hash::Sha256),
@@ -33,13 +33,13 @@ pub(super) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::ne
     ];
     let WebPkiSupportedAlgorithms { all, mapping } = ring().signature_verification_algorithms;
     WebPkiSupportedAlgorithms {
-        all: [all, &P521, &further].concat().leak(),
+        all: [all, &P521, &extra].concat().leak(),
         mapping: [mapping, &[(SignatureScheme::ECDSA_NISTP521_SHA512, &P521)]].concat().leak(),
     }
 });
 
 /// Encodes an algorithm identifier as rustls expects it.
-fn id_of(algorithm: &AlgorithmIdentifierOwned) -> der::Result<Vec<u8>> {
+fn encode_algorithm_id(algorithm: &AlgorithmIdentifierOwned) -> der::Result<Vec<u8>> {
     let mut buffer = vec![0; usize::try_from(algorithm.value_len()?)?];
     algorithm.encode_value(&mut der::SliceWriter::new(&mut buffer))?;
     Ok(buffer)
@@ -59,14 +59,14 @@ pub(super) fn is_valid(
 
 /// Whether the key of `issuer` has signed `certificate`.
 pub(super) fn has_signed(issuer: &Certificate, certificate: &Certificate) -> bool {
-    let Some((message, signature)) = certificate.signed() else { return false };
-    id_of(certificate.fields.signature())
+    let Some((message, signature)) = certificate.signed_parts() else { return false };
+    encode_algorithm_id(certificate.fields.signature())
         .is_ok_and(|id| is_valid(&issuer.public_key, &id, message, signature))
 }
 
 /// Fails if the certificate's public key is unsupported.
-pub(super) fn check_key(certificate: &Certificate) -> Result<(), Flaw> {
-    let id = id_of(&certificate.fields.subject_public_key_info().algorithm).unwrap_or_default();
+pub(super) fn check_key(certificate: &Certificate) -> Result<(), CertError> {
+    let id = encode_algorithm_id(&certificate.fields.subject_public_key_info().algorithm).unwrap_or_default();
     let is_known = ALGORITHMS.all.iter().any(|known| known.public_key_alg_id().as_ref() == id);
     match is_known && rsa_bits(certificate).is_none_or(|bits| (2048..=8192).contains(&bits)) {
         true => Ok(()),
@@ -74,12 +74,12 @@ pub(super) fn check_key(certificate: &Certificate) -> Result<(), Flaw> {
     }
 }
 
-fn unsupported_key(certificate: &Certificate) -> Flaw {
+fn unsupported_key(certificate: &Certificate) -> CertError {
     let algorithm = &certificate.fields.subject_public_key_info().algorithm;
     let curve = algorithm.parameters.as_ref().and_then(|parameters| parameters.decode_as().ok());
-    certificate.flaw(Reason::Key(match rsa_bits(certificate) {
-        Some(bits) => format!("a key of type {} with {bits} bits", name(certificate, algorithm.oid)),
-        None => format!("a key of type {}", name(certificate, curve.unwrap_or(algorithm.oid))),
+    certificate.error(Reason::Key(match rsa_bits(certificate) {
+        Some(bits) => format!("a key of type {} with {bits} bits", oid_name(certificate, algorithm.oid)),
+        None => format!("a key of type {}", oid_name(certificate, curve.unwrap_or(algorithm.oid))),
     }))
 }
 
@@ -91,19 +91,19 @@ fn rsa_bits(certificate: &Certificate) -> Option<usize> {
 }
 
 /// Fails if the certificate's signature algorithm is unsupported.
-pub(super) fn check_algorithm(certificate: &Certificate) -> Result<(), Flaw> {
+pub(super) fn check_algorithm(certificate: &Certificate) -> Result<(), CertError> {
     let algorithm = certificate.fields.signature();
-    let id = id_of(algorithm).unwrap_or_default();
+    let id = encode_algorithm_id(algorithm).unwrap_or_default();
     match ALGORITHMS.all.iter().any(|known| known.signature_alg_id().as_ref() == id) {
         true => Ok(()),
-        false => Err(certificate.flaw(Reason::Algorithm(name(certificate, algorithm.oid)))),
+        false => Err(certificate.error(Reason::Algorithm(oid_name(certificate, algorithm.oid)))),
     }
 }
 
-fn name(certificate: &Certificate, id: ObjectIdentifier) -> String {
+fn oid_name(certificate: &Certificate, id: ObjectIdentifier) -> String {
     const ECDSA_WITH_SHA_1: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.4.1");
     let known = DB.by_oid(&id).or((id == ECDSA_WITH_SHA_1).then_some("ecdsa-with-SHA1"));
-    known.map_or_else(|| certificate.quoted_id(id), str::to_owned)
+    known.map_or_else(|| certificate.display_oid(id), str::to_owned)
 }
 
 #[derive(Debug)]

@@ -10,8 +10,8 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
-use super::authorities::Authorities;
-use super::flaw::{Flaw, Reason};
+use super::authorities::TrustStore;
+use super::flaw::{CertError, Reason};
 use super::signatures::{self, ALGORITHMS};
 use super::x509::{Certificate, Purpose};
 use super::{TlsOptions, hosts};
@@ -19,19 +19,19 @@ use super::{TlsOptions, hosts};
 #[derive(Debug)]
 pub(super) struct Verifier {
     /// With `None`, any server certificate is accepted, and no client certificate is requested.
-    authorities: Option<Arc<Authorities>>,
+    authorities: Option<Arc<TrustStore>>,
     accepts_simple_certificates: bool,
     requires_certificate: bool,
     /// The subject of the other end's certificate.
     subject: OnceLock<String>,
-    flaw: OnceLock<Flaw>,
+    cert_error: OnceLock<CertError>,
 }
 
 impl Verifier {
-    pub(super) fn new(authorities: Option<Arc<Authorities>>, options: &TlsOptions) -> Self {
-        let (subject, flaw) = Default::default();
+    pub(super) fn new(authorities: Option<Arc<TrustStore>>, options: &TlsOptions) -> Self {
+        let (subject, cert_error) = Default::default();
         let accepts_simple_certificates = options.accepts_simple_certificates;
-        Self { authorities, accepts_simple_certificates, requires_certificate: false, subject, flaw }
+        Self { authorities, accepts_simple_certificates, requires_certificate: false, subject, cert_error }
     }
 
     pub(super) fn requiring_certificate(self, requires_certificate: bool) -> Self {
@@ -45,8 +45,8 @@ impl Verifier {
 
     /// Replaces a handshake error with the certificate problem that caused it, or adds a hint.
     pub(super) fn explain(&self, error: io::Error) -> io::Error {
-        if let Some(flaw) = self.flaw.get() {
-            return flaw.clone().into();
+        if let Some(cert_error) = self.cert_error.get() {
+            return cert_error.clone().into();
         }
         let text = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
             Some(tls @ Error::InvalidMessage(_)) => {
@@ -67,34 +67,39 @@ impl Verifier {
     }
 
     /// Verifies a non-empty `chain`. `host` is the expected server name, or `None` when verifying a client.
-    pub(super) fn check(&self, chain: &[Certificate], host: Option<&str>, now: UnixTime) -> Result<(), Flaw> {
+    pub(super) fn check(
+        &self,
+        chain: &[Certificate],
+        host: Option<&str>,
+        now: UnixTime,
+    ) -> Result<(), CertError> {
         let Some(authorities) = &self.authorities else { return Ok(()) };
-        let own = &chain[0];
-        let is_simple = !own.is_version_3() || (own.is_authority() && authorities.contains(own));
-        if is_simple && !self.accepts_simple_certificates {
-            return Err(own.flaw(Reason::Simple));
+        let leaf = &chain[0];
+        let is_v1_or_ca = !leaf.is_version_3() || (leaf.is_ca() && authorities.contains(leaf));
+        if is_v1_or_ca && !self.accepts_simple_certificates {
+            return Err(leaf.error(Reason::V1OrCa));
         }
         authorities.verify(chain, if host.is_some() { Purpose::Server } else { Purpose::Client }, now)?;
-        match host.filter(|host| !hosts::is_valid_for(own, host)) {
-            Some(host) => Err(own.flaw(Reason::Host { expected: host.to_owned(), found: own.hosts() })),
+        match host.filter(|host| !hosts::is_valid_for(leaf, host)) {
+            Some(host) => Err(leaf.error(Reason::Host { expected: host.to_owned(), found: leaf.hosts() })),
             None => Ok(()),
         }
     }
 
     fn verify(
         &self,
-        own: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         host: Option<&str>,
         now: UnixTime,
     ) -> Result<(), Error> {
         let check = || {
-            let mut chain = vec![Certificate::parse(own)?];
+            let mut chain = vec![Certificate::parse(leaf)?];
             self.subject.get_or_init(|| chain[0].subject());
-            chain.extend(Certificate::parse_all(others)?);
+            chain.extend(Certificate::parse_all(intermediates)?);
             self.check(&chain, host, now)
         };
-        check().map_err(|flaw| self.flaw.get_or_init(|| flaw).alert())
+        check().map_err(|error| self.cert_error.get_or_init(|| error).alert())
     }
 }
 
@@ -104,7 +109,7 @@ fn verify_tls12(
     der: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
 ) -> Result<HandshakeSignatureValid, Error> {
-    let key = Certificate::parse(der).map_err(|flaw| flaw.alert())?.public_key;
+    let key = Certificate::parse(der).map_err(|error| error.alert())?.public_key;
     let algorithms = ALGORITHMS.mapping.iter().find(|(scheme, _)| *scheme == signed.scheme);
     match algorithms.and_then(|(_, algorithms)| algorithms.first()).map(|first| first.signature_alg_id()) {
         Some(id) if signatures::is_valid(&key, &id, message, signed.signature()) => {
@@ -119,7 +124,7 @@ fn verify_tls13(
     der: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
 ) -> Result<HandshakeSignatureValid, Error> {
-    let key = Certificate::parse(der).map_err(|flaw| flaw.alert())?.public_key;
+    let key = Certificate::parse(der).map_err(|error| error.alert())?.public_key;
     verify_tls13_signature_with_raw_key(message, &key, signed, &ALGORITHMS)
 }
 
@@ -138,15 +143,15 @@ impl ClientCertVerifier for Verifier {
 
     fn verify_client_cert(
         &self,
-        own: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         // Without a CA, reject the certificate, or the listener would trust it as the client's identity.
         if self.authorities.is_none() {
             return Err(CertificateError::UnknownIssuer.into());
         }
-        self.verify(own, others, None, now).map(|()| ClientCertVerified::assertion())
+        self.verify(leaf, intermediates, None, now).map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -175,13 +180,13 @@ impl ClientCertVerifier for Verifier {
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.verify(own, others, Some(&name.to_str()), now).map(|()| ServerCertVerified::assertion())
+        self.verify(leaf, intermediates, Some(&name.to_str()), now).map(|()| ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(

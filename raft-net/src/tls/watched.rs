@@ -32,7 +32,7 @@ impl<T> Watched<T> {
         if self
             .files
             .iter()
-            .any(|file| file.path.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir()))
+            .any(|file| file.path.metadata().is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir()))
         {
             return;
         }

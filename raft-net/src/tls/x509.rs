@@ -17,11 +17,11 @@ use x509_cert::ext::pkix::{KeyUsage, NameConstraints, PolicyMappings};
 use x509_cert::name::Name;
 use x509_cert::spki::AlgorithmIdentifierOwned;
 
-use super::flaw::{Flaw, Reason};
+use super::flaw::{CertError, Reason};
 use super::ids::Decodable;
 
 /// Names in error messages are truncated to this length, because they are untrusted input.
-const QUOTED_CHARACTERS: usize = 200;
+const MAX_DISPLAY_CHARS: usize = 200;
 
 /// Whether a certificate is used by a server or a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub(super) struct Certificate {
 /// The basic constraints. x509-cert's own type limits the path length to 255, but some tools write 2^31 - 1.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Constraints {
-    is_authority: bool,
+    is_ca: bool,
     pub(super) path_length: Option<u64>,
 }
 
@@ -63,18 +63,18 @@ impl<'a> Decode<'a> for Constraints {
 
     fn decode<R: Reader<'a>>(reader: &mut R) -> der::Result<Self> {
         reader.sequence(|fields| {
-            let is_authority = fields.decode::<Option<bool>>()?.unwrap_or(false);
-            Ok(Self { is_authority, path_length: fields.decode()? })
+            let is_ca = fields.decode::<Option<bool>>()?.unwrap_or(false);
+            Ok(Self { is_ca, path_length: fields.decode()? })
         })
     }
 }
 
 impl Certificate {
-    pub(super) fn parse(der: &[u8]) -> Result<Self, Flaw> {
+    pub(super) fn parse(der: &[u8]) -> Result<Self, CertError> {
         let decode = || {
             let decodable = Decodable::new(der);
             let fields = CertificateInner::<Raw>::from_der(&decodable.der)?.tbs_certificate().clone();
-            let listed = items(&fields, rfc5280::ID_CE_SUBJECT_ALT_NAME)?;
+            let listed = extension_items(&fields, rfc5280::ID_CE_SUBJECT_ALT_NAME)?;
             let names: Vec<_> =
                 listed.iter().filter_map(|name| GeneralName::from_der(&name.to_der().ok()?).ok()).collect();
             Ok(Self {
@@ -82,44 +82,44 @@ impl Certificate {
                 public_key: fields.subject_public_key_info().to_der()?.into(),
                 constraints: extension(&fields)?,
                 key_usage: extension(&fields)?,
-                purposes: items(&fields, rfc5280::ID_CE_EXT_KEY_USAGE)?,
+                purposes: extension_items(&fields, rfc5280::ID_CE_EXT_KEY_USAGE)?,
                 has_undecodable_name: names.len() < listed.len(),
                 names,
                 decodable,
                 fields,
             })
         };
-        decode().map_err(|error| Flaw { subject: String::new(), reason: Reason::Undecodable(error) })
+        decode().map_err(|error| CertError { subject: String::new(), reason: Reason::Undecodable(error) })
     }
 
-    pub(super) fn parse_all(chain: &[CertificateDer<'_>]) -> Result<Vec<Self>, Flaw> {
+    pub(super) fn parse_all(chain: &[CertificateDer<'_>]) -> Result<Vec<Self>, CertError> {
         chain.iter().map(|der| Self::parse(der)).collect()
     }
 
-    pub(super) fn flaw(&self, reason: Reason) -> Flaw {
-        Flaw { subject: self.subject(), reason }
+    pub(super) fn error(&self, reason: Reason) -> CertError {
+        CertError { subject: self.subject(), reason }
     }
 
     pub(super) fn subject(&self) -> String {
-        self.quoted(self.fields.subject())
+        self.display_name(self.fields.subject())
     }
 
     pub(super) fn issuer(&self) -> String {
-        self.quoted(self.fields.issuer())
+        self.display_name(self.fields.issuer())
     }
 
-    fn quoted(&self, name: &Name) -> String {
+    fn display_name(&self, name: &Name) -> String {
         let text = name.to_string();
         let parts = text.split_inclusive([',', '+']).flat_map(|part| match part.split_once('=') {
             Some((id, value)) => [self.decodable.original(id), "=", value],
             None => [part, "", ""],
         });
-        parts.flat_map(str::chars).take(QUOTED_CHARACTERS).collect()
+        parts.flat_map(str::chars).take(MAX_DISPLAY_CHARS).collect()
     }
 
     /// Formats an OID from `fields` as it appears in the original certificate.
-    pub(super) fn quoted_id(&self, id: ObjectIdentifier) -> String {
-        self.decodable.original(&id.to_string()).chars().take(QUOTED_CHARACTERS).collect()
+    pub(super) fn display_oid(&self, id: ObjectIdentifier) -> String {
+        self.decodable.original(&id.to_string()).chars().take(MAX_DISPLAY_CHARS).collect()
     }
 
     pub(super) fn names_as_issuer(&self, other: &Self) -> bool {
@@ -131,7 +131,7 @@ impl Certificate {
     }
 
     /// The signed bytes and the issuer's signature. `None` if the certificate's two signature algorithm fields differ.
-    pub(super) fn signed(&self) -> Option<(&[u8], &[u8])> {
+    pub(super) fn signed_parts(&self) -> Option<(&[u8], &[u8])> {
         let mut parts = SliceReader::new(AnyRef::from_der(&self.der).ok()?.value()).ok()?;
         let message = parts.tlv_bytes().ok()?;
         let algorithm: AlgorithmIdentifierOwned = parts.decode().ok()?;
@@ -147,11 +147,11 @@ impl Certificate {
         self.fields.version() == x509_cert::Version::V3
     }
 
-    pub(super) fn is_authority(&self) -> bool {
-        self.constraints.is_some_and(|constraints| constraints.is_authority)
+    pub(super) fn is_ca(&self) -> bool {
+        self.constraints.is_some_and(|constraints| constraints.is_ca)
     }
 
-    pub(super) fn has_key_usage_of_issuer(&self) -> bool {
+    pub(super) fn allows_cert_signing(&self) -> bool {
         self.key_usage.is_none_or(|usage| usage.0.is_empty() || usage.key_cert_sign())
     }
 
@@ -161,11 +161,11 @@ impl Certificate {
         [validity.not_before.to_date_time(), validity.not_after.to_date_time()]
     }
 
-    pub(super) fn start(&self) -> SystemTime {
+    pub(super) fn not_before(&self) -> SystemTime {
         self.validity()[0].into()
     }
 
-    pub(super) fn end(&self) -> SystemTime {
+    pub(super) fn not_after(&self) -> SystemTime {
         self.validity()[1].into()
     }
 
@@ -241,9 +241,12 @@ impl Certificate {
             Purpose::Server => rfc5280::ID_KP_SERVER_AUTH,
             Purpose::Client => rfc5280::ID_KP_CLIENT_AUTH,
         };
-        let is_meant = |listed| listed == id || listed == rfc5280::ANY_EXTENDED_KEY_USAGE;
+        let permits_purpose = |listed| listed == id || listed == rfc5280::ANY_EXTENDED_KEY_USAGE;
         self.purposes.is_empty()
-            || self.purposes.iter().any(|listed| listed.decode_as::<ObjectIdentifier>().is_ok_and(is_meant))
+            || self
+                .purposes
+                .iter()
+                .any(|listed| listed.decode_as::<ObjectIdentifier>().is_ok_and(permits_purpose))
     }
 }
 
@@ -255,7 +258,7 @@ where
 }
 
 /// The items of a list-valued extension. Empty if the extension is absent.
-fn items(fields: &TbsCertificateInner<Raw>, id: ObjectIdentifier) -> der::Result<Vec<Any>> {
+fn extension_items(fields: &TbsCertificateInner<Raw>, id: ObjectIdentifier) -> der::Result<Vec<Any>> {
     let found = fields.extensions().into_iter().flatten().find(|extension| extension.extn_id == id);
     found.map_or(Ok(Vec::new()), |extension| Vec::from_der(extension.extn_value.as_bytes()))
 }
@@ -300,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_that_are_no_certificate_are_refused() {
+    fn malformed_certificates_are_rejected() {
         for bytes in
             [&b""[..], b"\x30", b"\x30\x84\xff\xff\xff\xff", b"\x30\x02\x30\x00", b"\x30\x03\x30\x01\xa0"]
         {
@@ -309,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_revocation_list_is_read_wholly_or_not_at_all() {
+    fn a_truncated_or_corrupt_crl_is_rejected() {
         let list = b"\x30\x14\x30\x12\x30\0\x30\0\x17\0\x30\x0a\x30\x03\x02\x01\x07\x30\x03\x02\x01\x09";
         assert_eq!(
             revocation_list(list),
@@ -319,8 +322,8 @@ mod tests {
             assert_eq!(revocation_list(&list[..length]), None, "{length}");
         }
         assert_eq!(revocation_list(&list.repeat(2)), None);
-        let mut damaged = *list;
-        damaged[18] += 1;
-        assert_eq!(revocation_list(&damaged), None);
+        let mut corrupt = *list;
+        corrupt[18] += 1;
+        assert_eq!(revocation_list(&corrupt), None);
     }
 }

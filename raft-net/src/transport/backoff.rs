@@ -28,10 +28,10 @@ impl Backoff {
     }
 
     /// Returns the delay before the next attempt, and doubles the base delay up to `bounds.longest`.
-    pub(crate) fn pause(&mut self) -> Duration {
-        let nominal = self.next.min(self.bounds.longest);
-        self.next = nominal.saturating_mul(2);
-        let half = nominal / 2;
+    pub(crate) fn next_delay(&mut self) -> Duration {
+        let base = self.next.min(self.bounds.longest);
+        self.next = base.saturating_mul(2);
+        let half = base / 2;
         let jitter = self.rng.below(u64::try_from(half.as_nanos()).unwrap_or(u64::MAX));
         half + Duration::from_nanos(jitter)
     }
@@ -47,21 +47,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_double_up_to_the_longest_and_a_success_resets_them() {
+    fn delays_double_up_to_the_maximum_and_reset_on_success() {
         let millis = Duration::from_millis;
         let bounds = BackoffBounds { shortest: millis(50), longest: millis(1000) };
         let mut backoff = Backoff::new(bounds, Rng::new(1));
-        for nominal in [50, 100, 200, 400, 800, 1000, 1000] {
-            let pause = backoff.pause();
-            assert!(millis(nominal / 2) <= pause && pause < millis(nominal), "{pause:?} of {nominal} ms");
+        for base in [50, 100, 200, 400, 800, 1000, 1000] {
+            let delay = backoff.next_delay();
+            assert!(millis(base / 2) <= delay && delay < millis(base), "{delay:?} of {base} ms");
         }
         backoff.reset();
-        assert!(backoff.pause() < millis(50));
-        let pauses = |seed| {
+        assert!(backoff.next_delay() < millis(50));
+        let delays = |seed| {
             let mut backoff = Backoff::new(bounds, Rng::new(seed));
-            [backoff.pause(), backoff.pause(), backoff.pause()]
+            [backoff.next_delay(), backoff.next_delay(), backoff.next_delay()]
         };
-        assert_eq!(pauses(7), pauses(7));
-        assert_ne!(pauses(7), pauses(8));
+        assert_eq!(delays(7), delays(7));
+        assert_ne!(delays(7), delays(8));
     }
 }

@@ -129,7 +129,7 @@ struct AppendHeader {
 }
 
 impl Header {
-    fn of(message: &Message) -> Self {
+    fn from_message(message: &Message) -> Self {
         let blocks = u32::try_from(message.blocks().len()).expect("a message holds fewer than 2^32 blocks");
         match message {
             Message::RequestVote(message) => Self::RequestVote(*message),
@@ -167,7 +167,7 @@ impl Encoder {
     /// # Errors
     /// [`CodecError::TooLong`]: the message exceeds the frame limits of `out`, and nothing was appended.
     pub fn message(&mut self, message: &Message, out: &mut WriteBuffer) -> Result<(), CodecError> {
-        self.start("message", &Header::of(message))?;
+        self.start("message", &Header::from_message(message))?;
         let blocks = message.blocks();
         for block in blocks {
             block.header().encode(&mut self.head);
@@ -226,8 +226,8 @@ pub fn decode_message(frame: Frame) -> Result<Message, CodecError> {
             Message::RepairResponse(RepairResponse { term, blocks })
         }
     };
-    nothing_left("message", FramePart::Head, &head)?;
-    nothing_left("message", FramePart::Tail, &tail)?;
+    ensure_consumed("message", FramePart::Head, &head)?;
+    ensure_consumed("message", FramePart::Tail, &tail)?;
     Ok(message)
 }
 
@@ -279,7 +279,7 @@ fn take(
     }
 }
 
-const fn nothing_left(what: &'static str, part: FramePart, bytes: &Bytes) -> Result<(), CodecError> {
+const fn ensure_consumed(what: &'static str, part: FramePart, bytes: &Bytes) -> Result<(), CodecError> {
     match bytes.len() {
         0 => Ok(()),
         found => Err(CodecError::Length { what, part, found, expected: 0 }),

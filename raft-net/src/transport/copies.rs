@@ -12,9 +12,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::transport::dialing::Attempt;
 use crate::transport::error::ConnectionError;
-use crate::transport::handshake::exchange::{Call, Dialed, Process, Purpose};
+use crate::transport::handshake::exchange::{Dialed, HandshakeRequest, Process, Purpose};
 use crate::transport::handshake::{Hello, Lane, Refusal, Refused};
-use crate::transport::places::{Claim, Holder, Probe, RefusedCopy};
+use crate::transport::places::{Claim, Probe, ProbeResponse, RefusedCopy};
 use crate::transport::shared::{Shared, State};
 
 /// A member that does not respond to a probe within this time is presumed down. A member that has moved may have to wait
@@ -29,39 +29,43 @@ pub(super) struct Responder {
 }
 
 impl Responder {
-    pub(super) fn of(dialed: &Dialed) -> Self {
+    pub(super) fn from_dialed(dialed: &Dialed) -> Self {
         Self { hello: dialed.answer.clone(), process: dialed.process, resolved: dialed.resolved.clone() }
     }
 }
 
 impl Shared {
     /// Fails if the connecting peer is a copy.
-    pub(super) async fn check_caller(&self, call: &Call) -> Result<(), Refusal> {
+    pub(super) async fn check_caller(&self, call: &HandshakeRequest) -> Result<(), Refusal> {
         let Hello { opening, body } = &call.hello;
         let Some(Process { incarnation, descent }) =
-            call.process.filter(|_| self.is_of_own_cluster(&call.hello))
+            call.process.filter(|_| self.is_same_cluster(&call.hello))
         else {
             return Ok(());
         };
         // On Raft lanes, `join` holds the caller's locally configured address if that differs from the recorded address.
-        let second = body.join.first().filter(|_| body.lane != Lane::Greeting);
-        let address = second.unwrap_or(&body.peer_address).clone();
-        self.check(Claim { member: opening.node.id, incarnation, descent, address }).await
+        let configured_address = body.join.first().filter(|_| body.lane != Lane::Greeting);
+        let address = configured_address.unwrap_or(&body.peer_address).clone();
+        self.check_claim(Claim { member: opening.node.id, incarnation, descent, address }).await
     }
 
     /// Records that a peer responded at `address`. Fails if the responder is a copy.
-    pub(super) async fn reach(&self, address: &str, responder: &Responder) -> Result<(), ConnectionError> {
+    pub(super) async fn record_reached(
+        &self,
+        address: &str,
+        responder: &Responder,
+    ) -> Result<(), ConnectionError> {
         let peer = &responder.hello.opening.node;
-        if let Err(refusal) = self.check_answer(address, responder).await {
+        if let Err(refusal) = self.check_responder(address, responder).await {
             return Err(
                 Box::new(Refused { sender: peer.clone(), receiver: self.opening().node, refusal }).into()
             );
         }
         let mut state = self.state();
         let serving = responder.process.map(|process| (process.incarnation, responder.resolved.clone()));
-        state.directory.reach(peer.id, address);
-        state.directory.register.reach(peer.id, address, serving);
-        state.directory.register.record_run(peer.id, responder.process.and_then(|process| process.descent));
+        state.directory.record_reached(peer.id, address);
+        state.directory.registry.record_reached(peer.id, address, serving);
+        state.directory.registry.record_run(peer.id, responder.process.and_then(|process| process.descent));
         self.publish_places(&state);
         Ok(())
     }
@@ -71,7 +75,7 @@ impl Shared {
         let ConnectionError::Refused(refused) = error else { return };
         let Refusal::Copy { original, is_lasting: true, .. } = &refused.refusal else { return };
         let mut state = self.state();
-        if state.directory.register.fence(peer, address, original) {
+        if state.directory.registry.fence(peer, address, original) {
             self.publish_places(&state);
             state.close_fenced_callers();
             self.connect_peers(&mut state);
@@ -81,19 +85,19 @@ impl Shared {
     /// Lifts this node's fence if `peer` imposed it.
     pub(super) fn note_admission(self: &Arc<Self>, peer: NodeId) {
         let mut state = self.state();
-        if state.directory.register.unfence(peer) {
+        if state.directory.registry.unfence(peer) {
             self.publish_places(&state);
             self.connect_peers(&mut state);
         }
     }
 
-    async fn check_answer(&self, address: &str, responder: &Responder) -> Result<(), Refusal> {
+    async fn check_responder(&self, address: &str, responder: &Responder) -> Result<(), Refusal> {
         let Some(Process { incarnation, descent }) =
-            responder.process.filter(|_| self.is_of_own_cluster(&responder.hello))
+            responder.process.filter(|_| self.is_same_cluster(&responder.hello))
         else {
             return Ok(());
         };
-        self.check(Claim {
+        self.check_claim(Claim {
             member: responder.hello.opening.node.id,
             incarnation,
             descent,
@@ -102,21 +106,21 @@ impl Shared {
         .await
     }
 
-    async fn check(&self, claim: Claim) -> Result<(), Refusal> {
+    async fn check_claim(&self, claim: Claim) -> Result<(), Refusal> {
         let probe = {
             let state = self.state();
-            state.directory.register.probe(&claim, state.connected_process(claim.member))
+            state.directory.registry.probe(&claim, state.connected_process(claim.member))
         };
         let Some(probe) = probe else { return Ok(()) };
         let limit = PROBE_TIMEOUT.min(self.options.handshake_timeout / 2);
-        let answered = timeout(limit, Box::pin(self.greet_member(claim.member, &probe))).await.ok().flatten();
-        let holder = answered.map(|responder| Holder {
+        let response = timeout(limit, Box::pin(self.greet_member(claim.member, &probe))).await.ok().flatten();
+        let holder = response.map(|responder| ProbeResponse {
             incarnation: responder.process.map(|process| process.incarnation),
             descent: responder.process.and_then(|process| process.descent),
             address: responder.hello.body.peer_address,
         });
         let mut state = self.state();
-        let verdict = state.directory.register.judge(claim, holder, Instant::now());
+        let verdict = state.directory.registry.check_claim(claim, holder, Instant::now());
         self.publish_places(&state);
         verdict
     }
@@ -126,10 +130,11 @@ impl Shared {
         let hello = self.hello(Lane::Greeting, None);
         let connector = self.connector_for(member);
         let process = self.process(&self.state());
-        let attempt = Attempt::new(&*connector, &hello, Purpose::Lane, self.options.timeouts()).by(process);
+        let attempt =
+            Attempt::new(&*connector, &hello, Purpose::Lane, self.options.timeouts()).with_process(process);
         let dialed = match resolved {
-            Some(resolved) => attempt.at_resolved(address, resolved).await.ok()?,
-            None => attempt.at(address).await.ok()?,
+            Some(resolved) => attempt.dial_resolved(address, resolved).await.ok()?,
+            None => attempt.dial(address).await.ok()?,
         };
         if dialed
             .objection
@@ -138,51 +143,51 @@ impl Shared {
         {
             return None;
         }
-        let responder = Responder::of(&dialed);
-        (responder.hello.opening.node.id == member && self.is_of_own_cluster(&responder.hello))
+        let responder = Responder::from_dialed(&dialed);
+        (responder.hello.opening.node.id == member && self.is_same_cluster(&responder.hello))
             .then_some(responder)
     }
 
     /// Connects this fenced node to a member, so that the member runs its own clone check on it.
-    async fn present_to(self: Arc<Self>, member: NodeId, address: String) {
+    async fn announce_to(self: Arc<Self>, member: NodeId, address: String) {
         let hello = self.hello(Lane::Greeting, Some(member));
         let connector = self.connector_for(member);
         let process = self.process(&self.state());
         let attempt = Attempt::new(&*connector, &hello, Purpose::Stream, self.options.timeouts());
-        if let Err(error) = attempt.by(process).at(&address).await {
+        if let Err(error) = attempt.with_process(process).dial(&address).await {
             self.note_failure(member, &address, &error);
         }
     }
 
-    fn is_of_own_cluster(&self, hello: &Hello) -> bool {
+    fn is_same_cluster(&self, hello: &Hello) -> bool {
         hello.body.cluster_id.is_some() && hello.body.cluster_id == self.state().directory.local().cluster_id
     }
 }
 
 impl State {
     /// Fails if this node is fenced and may not communicate with the connecting peer.
-    pub(super) fn check_fence(&self, call: &Call) -> Result<(), Refusal> {
-        if self.directory.register.talks_to(call.hello.opening.node.id) {
+    pub(super) fn check_fence(&self, call: &HandshakeRequest) -> Result<(), Refusal> {
+        if self.directory.registry.may_talk_to(call.hello.opening.node.id) {
             return Ok(());
         }
         // Fall back to `WrongReceiver`, the closest refusal that older releases can decode.
-        Err(self.own_refusal(call).unwrap_or(Refusal::WrongReceiver { meant: call.hello.body.receiver }))
+        Err(self.fenced_refusal(call).unwrap_or(Refusal::WrongReceiver { meant: call.hello.body.receiver }))
     }
 
     /// If this node is fenced, returns a refusal that identifies it as a copy. `None` if the peer is too old to decode
     /// it.
-    pub(super) fn own_refusal(&self, call: &Call) -> Option<Refusal> {
-        let original = self.directory.register.own_original().filter(|_| call.process.is_some())?;
+    pub(super) fn fenced_refusal(&self, call: &HandshakeRequest) -> Option<Refusal> {
+        let original = self.directory.registry.original_address().filter(|_| call.process.is_some())?;
         let address = self.directory.local().peer_address.clone();
         Some(Refusal::Copy { address, original: original.clone(), is_lasting: false })
     }
 
     /// The copies that this node has refused. Includes this node itself if members have identified it as a copy.
     pub(super) fn refused_copies(&self) -> Vec<RefusedCopy> {
-        let register = &self.directory.register;
+        let register = &self.directory.registry;
         let local = self.directory.local();
         let mut copies = register.refused_copies();
-        copies.extend(register.own_original().map(|original| RefusedCopy {
+        copies.extend(register.original_address().map(|original| RefusedCopy {
             member: local.node_id,
             address: local.peer_address.clone(),
             original: original.clone(),
@@ -194,13 +199,13 @@ impl State {
 
 /// While this node is fenced, contacts the members that have not detected it yet. They then refuse and report it too, and
 /// any of them can lift the fence. Runs until dropped.
-pub(super) async fn present_while_fenced(shared: Arc<Shared>) {
+pub(super) async fn announce_while_fenced(shared: Arc<Shared>) {
     loop {
         sleep(shared.options.backoff.longest).await;
-        let mut unaware = shared.state().directory.register.unaware_members();
+        let mut unaware = shared.state().directory.registry.unaware_members();
         unaware.retain(|(member, _)| *member != shared.opening().node.id);
         let calls =
-            unaware.into_iter().map(|(member, address)| Arc::clone(&shared).present_to(member, address));
+            unaware.into_iter().map(|(member, address)| Arc::clone(&shared).announce_to(member, address));
         calls.collect::<JoinSet<_>>().join_all().await;
     }
 }
@@ -210,14 +215,14 @@ pub(super) async fn present_while_fenced(shared: Arc<Shared>) {
 pub(super) async fn watch_vacated_addresses(shared: Arc<Shared>) {
     loop {
         sleep(shared.options.backoff.longest).await;
-        let left = shared.state().directory.register.vacated_addresses();
+        let vacated = shared.state().directory.registry.vacated_addresses();
         let mut greetings = JoinSet::new();
-        for (member, address) in left {
+        for (member, address) in vacated {
             let shared = Arc::clone(&shared);
             greetings.spawn(async move {
                 let probe = Probe { address, resolved: None };
                 let responder = shared.greet_member(member, &probe).await?;
-                shared.check_answer(&probe.address, &responder).await.ok()
+                shared.check_responder(&probe.address, &responder).await.ok()
             });
         }
         greetings.join_all().await;

@@ -35,7 +35,7 @@ impl<'a> Dialer<'a> {
     /// # Errors
     /// The errors of [`greet`].
     pub async fn greet(self, address: &str) -> Result<Greeting, ConnectionError> {
-        self.dial(Purpose::Lane, address).await.map(Greeting::of)
+        self.dial(Purpose::Lane, address).await.map(Greeting::from_dialed)
     }
 
     /// See [`open_stream`].
@@ -43,13 +43,13 @@ impl<'a> Dialer<'a> {
     /// # Errors
     /// The errors of [`open_stream`].
     pub async fn open_stream(self, address: &str) -> Result<Option<PeerStream>, ConnectionError> {
-        PeerStream::of(self.dial(Purpose::Stream, address).await?)
+        PeerStream::from_dialed(self.dial(Purpose::Stream, address).await?)
     }
 
     async fn dial(self, purpose: Purpose, address: &str) -> Result<Dialed, ConnectionError> {
         let (hello, timeouts) =
             (self.local.hello(Lane::Greeting, None), Timeouts { handshake: self.step, stall: self.step });
-        Attempt::new(self.connector, &hello, purpose, timeouts).at(address).await
+        Attempt::new(self.connector, &hello, purpose, timeouts).dial(address).await
     }
 }
 
@@ -74,7 +74,7 @@ pub async fn greet(
     local: &Local,
     timeout: Duration,
 ) -> Result<Greeting, ConnectionError> {
-    in_total(timeout, Dialer::new(connector, local, Duration::MAX).greet(address)).await
+    with_total_timeout(timeout, Dialer::new(connector, local, Duration::MAX).greet(address)).await
 }
 
 /// Opens a stream to the node with the peer address `address`. That node receives it through
@@ -89,10 +89,10 @@ pub async fn open_stream(
     local: &Local,
     timeout: Duration,
 ) -> Result<Option<PeerStream>, ConnectionError> {
-    in_total(timeout, Dialer::new(connector, local, Duration::MAX).open_stream(address)).await
+    with_total_timeout(timeout, Dialer::new(connector, local, Duration::MAX).open_stream(address)).await
 }
 
-async fn in_total<T>(
+async fn with_total_timeout<T>(
     limit: Duration,
     dial: impl Future<Output = Result<T, ConnectionError>>,
 ) -> Result<T, ConnectionError> {

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::connector::Connector;
 use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
-use crate::transport::handshake::exchange::{Dialed, Process, Purpose, Timeouts, introduce};
+use crate::transport::handshake::exchange::{Dialed, Process, Purpose, Timeouts, initiate_handshake};
 use crate::transport::handshake::{HELLO_LIMITS, Hello, Lane};
 
 /// The DNS timeout. A typical resolver tries three name servers twice, for 5 s each.
@@ -25,7 +25,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 const HEAD_START: Duration = Duration::from_millis(250);
 
 /// The delay before retrying a failed address while another attempt is still pending.
-const REPEAT_PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// One attempt to reach a peer.
 pub(crate) struct Attempt<'a> {
@@ -49,35 +49,39 @@ impl<'a> Attempt<'a> {
     }
 
     /// Includes this process's identity in the hello.
-    pub(crate) fn by(self, process: Process) -> Self {
+    pub(crate) fn with_process(self, process: Process) -> Self {
         Self { process: Some(process), ..self }
     }
 
-    /// Returns the first connection to complete its handshake, with its address. Calls `failed` for each earlier error.
-    pub(crate) async fn any_of<'b>(
+    /// Returns the first connection to complete its handshake, with its address. Calls `on_error` for each earlier error.
+    pub(crate) async fn dial_any<'b>(
         &self,
         addresses: &'b [String],
-        failed: &(impl Fn(&str, &ConnectionError) + Sync),
+        on_error: &(impl Fn(&str, &ConnectionError) + Sync),
     ) -> Result<(&'b str, Dialed), ConnectionError> {
-        let attempt = |at: usize| async move {
-            let address = addresses[at].as_str();
-            let dialed = self.at(address).await.inspect_err(|error| failed(address, error))?;
+        let attempt = |index: usize| async move {
+            let address = addresses[index].as_str();
+            let dialed = self.dial(address).await.inspect_err(|error| on_error(address, error))?;
             Ok((address, dialed))
         };
         first_success(addresses.len(), attempt).await.unwrap_or_else(|| Err(no_address("the peer")))
     }
 
-    pub(crate) async fn at(&self, address: &str) -> Result<Dialed, ConnectionError> {
-        let found = within(LOOKUP_TIMEOUT, address, self.connector.resolve(address)).await?;
-        let attempt = |at: usize| self.at_resolved(address, &found[at]);
-        first_success(found.len(), attempt).await.unwrap_or_else(|| Err(no_address(address)))
+    pub(crate) async fn dial(&self, address: &str) -> Result<Dialed, ConnectionError> {
+        let resolved = with_timeout(LOOKUP_TIMEOUT, address, self.connector.resolve(address)).await?;
+        let attempt = |index: usize| self.dial_resolved(address, &resolved[index]);
+        first_success(resolved.len(), attempt).await.unwrap_or_else(|| Err(no_address(address)))
     }
 
-    pub(crate) async fn at_resolved(&self, address: &str, resolved: &str) -> Result<Dialed, ConnectionError> {
+    pub(crate) async fn dial_resolved(
+        &self,
+        address: &str,
+        resolved: &str,
+    ) -> Result<Dialed, ConnectionError> {
         let Timeouts { handshake: limit, stall } = self.timeouts;
-        let connect = || within(limit, address, self.connector.connect_resolved(address, resolved));
+        let connect = || with_timeout(limit, address, self.connector.connect_resolved(address, resolved));
         let (mut stream, connected_at) = (connect().await?, Instant::now());
-        let _turn = match self.hello.body.lane {
+        let _guard = match self.hello.body.lane {
             Lane::Greeting => None,
             _ => Some(self.handshake.lock().await),
         };
@@ -85,7 +89,7 @@ impl<'a> Attempt<'a> {
         if connected_at.elapsed() > HEAD_START {
             stream = connect().await?;
         }
-        let introduced = introduce(
+        let introduced = initiate_handshake(
             FramedStream::new(stream, HELLO_LIMITS, stall),
             self.hello,
             self.purpose,
@@ -96,14 +100,14 @@ impl<'a> Attempt<'a> {
     }
 }
 
-async fn within<T>(
+async fn with_timeout<T>(
     limit: Duration,
     address: &str,
     step: impl Future<Output = io::Result<T>>,
 ) -> Result<T, ConnectionError> {
-    let late =
+    let timed_out =
         |_elapsed| Err(io::Error::new(io::ErrorKind::TimedOut, format!("no response within {limit:?}")));
-    let result = timeout(limit, step).await.unwrap_or_else(late);
+    let result = timeout(limit, step).await.unwrap_or_else(timed_out);
     result.map_err(|source| ConnectionError::Connect { address: address.to_owned(), source })
 }
 
@@ -118,11 +122,11 @@ async fn first_success<T, F: Future<Output = Result<T, ConnectionError>>>(
     count: usize,
     attempt: impl Fn(usize) -> F,
 ) -> Option<Result<T, ConnectionError>> {
-    let start = |order, pause: Option<Duration>| {
+    let start = |order, delay: Option<Duration>| {
         let attempt = attempt(order);
         let delayed = async move {
-            if let Some(pause) = pause {
-                sleep(pause).await;
+            if let Some(delay) = delay {
+                sleep(delay).await;
             }
             attempt.await
         };
@@ -131,7 +135,7 @@ async fn first_success<T, F: Future<Output = Result<T, ConnectionError>>>(
     let (mut waiting, mut running, mut errors) = (0..count, Vec::new(), BTreeMap::new());
     while errors.len() < count {
         running.extend(waiting.next().map(|order| start(order, None)));
-        let next_end = poll_fn(|context| {
+        let next_result = poll_fn(|context| {
             for at in 0..running.len() {
                 if let Poll::Ready(result) = running[at].1.as_mut().poll(context) {
                     return Poll::Ready((running.remove(at).0, result));
@@ -139,11 +143,12 @@ async fn first_success<T, F: Future<Output = Result<T, ConnectionError>>>(
             }
             Poll::Pending
         });
-        match if waiting.is_empty() { Ok(next_end.await) } else { timeout(HEAD_START, next_end).await } {
+        match if waiting.is_empty() { Ok(next_result.await) } else { timeout(HEAD_START, next_result).await }
+        {
             Ok((_, Ok(value))) => return Some(Ok(value)),
             Ok((order, Err(error))) => {
                 errors.insert(order, error);
-                running.push(start(order, Some(REPEAT_PAUSE)));
+                running.push(start(order, Some(RETRY_DELAY)));
             }
             Err(_elapsed) => {}
         }

@@ -25,16 +25,16 @@ pub(crate) struct Directory {
     /// The first cluster id that a connecting peer presented while this node had no cluster. Once this field
     /// is set, this node refuses peers from other clusters. But the node does not send this id in its own
     /// handshakes until [`set_cluster`](Self::set_cluster) is called.
-    greeted: Option<ClusterId>,
+    tentative_cluster_id: Option<ClusterId>,
     configuration: Option<Arc<Configuration>>,
     /// The addresses announced by each connected peer. They let this node reply to a leader that is missing from its
     /// configuration, or listed there with an old address.
     callers: BTreeMap<NodeId, Caller>,
     /// Each member's additional addresses from the configuration.
-    further: BTreeMap<NodeId, Vec<String>>,
+    extra_addresses: BTreeMap<NodeId, Vec<String>>,
     /// The address at which each peer last responded.
     reached: BTreeMap<NodeId, String>,
-    pub(super) register: PlaceRegistry,
+    pub(super) registry: PlaceRegistry,
     foreign_caller: Option<ForeignCaller>,
 }
 
@@ -47,15 +47,15 @@ struct Caller {
 }
 
 impl Directory {
-    pub(crate) fn new(local: Local, register: PlaceRegistry) -> Self {
+    pub(crate) fn new(local: Local, registry: PlaceRegistry) -> Self {
         Self {
             local,
-            greeted: None,
+            tentative_cluster_id: None,
             configuration: None,
             callers: BTreeMap::new(),
-            further: BTreeMap::new(),
+            extra_addresses: BTreeMap::new(),
             reached: BTreeMap::new(),
-            register,
+            registry,
             foreign_caller: None,
         }
     }
@@ -70,8 +70,9 @@ impl Directory {
         let mut hello = self.local.hello(lane, receiver);
         if lane != Lane::Greeting {
             hello.body.join.clear();
-            if let Some(configured) =
-                self.configured(self.local.node_id).filter(|own| **own != self.local.peer_address)
+            if let Some(configured) = self
+                .configured_address(self.local.node_id)
+                .filter(|address| **address != self.local.peer_address)
             {
                 hello.body.join.push(mem::replace(&mut hello.body.peer_address, configured.clone()));
             }
@@ -79,7 +80,7 @@ impl Directory {
         hello
     }
 
-    fn configured(&self, id: NodeId) -> Option<&String> {
+    fn configured_address(&self, id: NodeId) -> Option<&String> {
         Some(&self.configuration.as_ref()?.member(id)?.peer_address).filter(|address| !address.is_empty())
     }
 
@@ -87,7 +88,7 @@ impl Directory {
     pub(crate) fn receiver(&self) -> Receiver<'_> {
         Receiver {
             node_id: self.local.node_id,
-            cluster_id: self.local.cluster_id.or(self.greeted),
+            cluster_id: self.local.cluster_id.or(self.tentative_cluster_id),
             configuration: self.configuration.as_deref(),
         }
     }
@@ -101,18 +102,20 @@ impl Directory {
 
     /// The addresses of a peer, in the order in which to try them.
     pub(crate) fn addresses(&self, id: NodeId) -> Vec<String> {
-        let Some(own) = self.local.cluster_id.filter(|_| id != self.local.node_id) else { return Vec::new() };
-        if !self.register.talks_to(id) {
+        let Some(cluster_id) = self.local.cluster_id.filter(|_| id != self.local.node_id) else {
+            return Vec::new();
+        };
+        if !self.registry.may_talk_to(id) {
             return Vec::new();
         }
-        let configured = self.configured(id);
-        let caller = self.callers.get(&id).filter(|caller| caller.cluster_id == own);
+        let configured = self.configured_address(id);
+        let caller = self.callers.get(&id).filter(|caller| caller.cluster_id == cluster_id);
         let caller = caller.filter(|caller| caller.is_trusted || configured.is_none());
         let announced = caller.into_iter().flat_map(|caller| &caller.addresses);
         let mut addresses = Vec::new();
-        let last = self.reached.get(&id).or_else(|| self.register.unrecorded(id));
-        let further = self.further.get(&id).into_iter().flatten();
-        for address in last.into_iter().chain(configured).chain(further).chain(announced) {
+        let last = self.reached.get(&id).or_else(|| self.registry.moved_address(id));
+        let extra = self.extra_addresses.get(&id).into_iter().flatten();
+        for address in last.into_iter().chain(configured).chain(extra).chain(announced) {
             if !address.is_empty() && !addresses.contains(address) {
                 addresses.push(address.clone());
             }
@@ -121,7 +124,7 @@ impl Directory {
     }
 
     /// The other nodes' addresses in the join list. Entries with spaces are application data, not addresses.
-    pub(crate) fn listed_addresses(&self) -> Vec<String> {
+    pub(crate) fn join_addresses(&self) -> Vec<String> {
         let is_other = |item: &&String| **item != self.local.peer_address && !item.contains(' ');
         self.local.join.iter().filter(is_other).cloned().collect()
     }
@@ -131,8 +134,8 @@ impl Directory {
     }
 
     /// Records that a peer responded at this address.
-    pub(crate) fn reach(&mut self, id: NodeId, address: &str) {
-        if self.configured(id).is_some() || self.callers.contains_key(&id) {
+    pub(crate) fn record_reached(&mut self, id: NodeId, address: &str) {
+        if self.configured_address(id).is_some() || self.callers.contains_key(&id) {
             self.reached.insert(id, address.to_owned());
         }
     }
@@ -142,7 +145,7 @@ impl Directory {
     }
 
     /// Records a refused peer if it belongs to another cluster and expected a different node at this address.
-    pub(crate) fn refuse(&mut self, Hello { opening, body }: &Hello, at: Instant) {
+    pub(crate) fn record_refusal(&mut self, Hello { opening, body }: &Hello, at: Instant) {
         if let Some(cluster_id) = body.cluster_id.filter(|theirs| Some(*theirs) != self.receiver().cluster_id)
             && let Some(expected) = body.receiver.filter(|expected| *expected != self.local.node_id)
         {
@@ -153,29 +156,33 @@ impl Directory {
 
     /// Records the cluster and the addresses of a peer whose connection was accepted. If this node has no
     /// cluster yet, returns the peer's cluster id, which the transport must report in a `Greeted` event.
-    pub(crate) fn learn(&mut self, Hello { opening, body }: &Hello, is_trusted: bool) -> Option<ClusterId> {
+    pub(crate) fn record_caller(
+        &mut self,
+        Hello { opening, body }: &Hello,
+        is_trusted: bool,
+    ) -> Option<ClusterId> {
         if body.lane == Lane::Greeting {
             return None;
         }
         let cluster_id = body.cluster_id?;
         // Use only a single-entry list. Older releases send their whole join list, including other nodes' addresses.
-        let further = if let [only] = &body.join[..] { Some(only) } else { None };
+        let extra = if let [only] = &body.join[..] { Some(only) } else { None };
         // Ignore this node's own address: a remote node with no configured address announces the same loopback default.
-        let further = further.filter(|address| **address != self.local.peer_address);
-        let addresses = [&body.peer_address].into_iter().chain(further).cloned().collect();
+        let extra = extra.filter(|address| **address != self.local.peer_address);
+        let addresses = [&body.peer_address].into_iter().chain(extra).cloned().collect();
         if is_trusted || self.callers.get(&opening.node.id).is_none_or(|known| !known.is_trusted) {
             self.callers.insert(opening.node.id, Caller { cluster_id, addresses, is_trusted });
         }
         match self.local.cluster_id {
             Some(_) => None,
-            None => Some(*self.greeted.get_or_insert(cluster_id)),
+            None => Some(*self.tentative_cluster_id.get_or_insert(cluster_id)),
         }
     }
 
     /// Forgets a peer's announced addresses after its last connection to this node closes.
     pub(crate) fn forget(&mut self, id: NodeId) {
         self.callers.remove(&id);
-        if self.configured(id).is_none() {
+        if self.configured_address(id).is_none() {
             self.reached.remove(&id);
         }
     }
@@ -188,10 +195,10 @@ impl Directory {
     pub(crate) fn set_configuration(
         &mut self,
         configuration: &Arc<Configuration>,
-        further: BTreeMap<NodeId, Vec<String>>,
+        extra_addresses: BTreeMap<NodeId, Vec<String>>,
     ) -> Vec<NodeId> {
-        self.further = further;
-        self.register.follow(configuration);
+        self.extra_addresses = extra_addresses;
+        self.registry.set_configuration(configuration);
         let old = self.configuration.replace(Arc::clone(configuration));
         let members = old.iter().flat_map(|old| old.members()).map(|member| member.id);
         let removed: Vec<_> = members.filter(|&id| configuration.member(id).is_none()).collect();

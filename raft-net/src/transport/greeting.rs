@@ -11,9 +11,9 @@ use tokio::time::{Instant, sleep};
 use crate::connector::Listener;
 use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
-use crate::transport::handshake::exchange::{Call, Dialed, Purpose, Welcome, answer};
+use crate::transport::handshake::exchange::{Dialed, HandshakeRequest, Purpose, Welcome, accept_handshake};
 use crate::transport::handshake::{Hello, Lane, Local, Refusal, Refused};
-use crate::transport::incoming::ACCEPT_PAUSE;
+use crate::transport::incoming::ACCEPT_RETRY_DELAY;
 use crate::transport::keepalive::{KeepaliveMonitor, KeepaliveSender};
 use crate::transport::options::Options;
 use crate::transport::pending_handshakes::PendingHandshakes;
@@ -36,22 +36,22 @@ pub struct Greeting {
 /// connections. Dropping the future closes the connections, and leaves the listener for the transport.
 pub async fn answer_greetings(listener: &mut dyn Listener, local: &Local) -> Infallible {
     let (options, mut connections) = (Options::default(), JoinSet::new());
-    let (places, timeouts) = (PendingHandshakes::new(options.max_pending_handshakes), options.timeouts());
+    let (handshakes, timeouts) = (PendingHandshakes::new(options.max_pending_handshakes), options.timeouts());
     loop {
         let Ok(accepted) = listener.accept().await else {
-            sleep(ACCEPT_PAUSE).await;
+            sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
         while connections.try_join_next().is_some() {}
-        let (local, mut place) = (local.clone(), places.begin());
+        let (local, mut slot) = (local.clone(), handshakes.begin());
         let serve = async move {
-            let judge = |Call { hello: caller, purpose, .. }| {
+            let admit = |HandshakeRequest { hello: caller, purpose, .. }| {
                 let hello = local.hello(Lane::Greeting, Some(caller.opening.node.id)).body;
                 let is_greeting = (caller.body.lane, purpose) == (Lane::Greeting, Purpose::Lane);
                 let welcome = Welcome { admitted: (), hello, process: None, objection: None };
                 ready(is_greeting.then_some(welcome).ok_or(Refusal::NoCluster))
             };
-            let error = match answer(accepted.stream, local.opening(), timeouts, judge).await {
+            let error = match accept_handshake(accepted.stream, local.opening(), timeouts, admit).await {
                 Ok(answered) => {
                     KeepaliveSender::new(answered.stream, answered.minor_version, Instant::now())
                         .ended()
@@ -61,12 +61,12 @@ pub async fn answer_greetings(listener: &mut dyn Listener, local: &Local) -> Inf
             };
             tracing::debug!(%error, "incoming connection ended");
         };
-        connections.spawn(async move { place.run(serve).await });
+        connections.spawn(async move { slot.run(serve).await });
     }
 }
 
 impl Greeting {
-    pub(super) fn of(dialed: Dialed) -> Self {
+    pub(super) fn from_dialed(dialed: Dialed) -> Self {
         Self {
             hello: dialed.answer,
             objection: dialed.objection,

@@ -38,7 +38,7 @@ use crate::transport::codec::CodecError;
 pub const PROTOCOL: ProtocolRange = ProtocolRange { oldest: 1, newest: 3 };
 
 /// The first version of the peer protocol with application streams.
-pub(crate) const HAS_STREAMS: u16 = 2;
+pub(crate) const STREAMS_MIN_VERSION: u16 = 2;
 
 /// The id of the only Raft group. The handshake already contains a group id, so that a later version can
 /// support several groups without changing the handshake format.
@@ -249,7 +249,7 @@ impl Answer {
 fn encode(opening: &Opening, body: &impl Serialize, out: &mut WriteBuffer) -> Result<(), CodecError> {
     let mut head = Vec::new();
     opening.encode(&mut head)?;
-    let head = postcard::to_extend(body, head).map_err(unreadable)?;
+    let head = postcard::to_extend(body, head).map_err(header_error)?;
     Ok(out.push(&head, [])?)
 }
 
@@ -258,10 +258,10 @@ fn encode(opening: &Opening, body: &impl Serialize, out: &mut WriteBuffer) -> Re
 /// # Errors
 /// [`CodecError::Header`] if the body is invalid for this protocol version.
 pub fn decode_body<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, CodecError> {
-    postcard::from_bytes(bytes).map_err(unreadable)
+    postcard::from_bytes(bytes).map_err(header_error)
 }
 
-const fn unreadable(source: postcard::Error) -> CodecError {
+const fn header_error(source: postcard::Error) -> CodecError {
     CodecError::Header { what: "hello", source }
 }
 

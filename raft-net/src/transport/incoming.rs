@@ -24,30 +24,30 @@ use crate::connector::{Accepted, Listener};
 use crate::transport::codec::decode_message;
 use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
-use crate::transport::handshake::exchange::{Answered, answer};
+use crate::transport::handshake::exchange::{Answered, accept_handshake};
 use crate::transport::handshake::{Hello, Lane, Refused};
 use crate::transport::keepalive::KeepaliveSender;
 use crate::transport::peer_stream::PeerStream;
 use crate::transport::pending_handshakes::{PendingHandshake, PendingHandshakes};
-use crate::transport::shared::{IncomingConnection, Shared, greetings_of};
+use crate::transport::shared::{IncomingConnection, Shared, greeting_log_key};
 use crate::transport::snapshot_transfer::receive_snapshot;
 
 /// Delay before retrying a failed `accept`, for example after "too many open files".
-pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Accepts connections until the future is dropped. Dropping the future also closes all accepted connections.
-pub(crate) async fn accept_callers(shared: Arc<Shared>, mut listener: Box<dyn Listener>) {
+pub(crate) async fn accept_connections(shared: Arc<Shared>, mut listener: Box<dyn Listener>) {
     let mut connections = JoinSet::new();
     let handshakes = PendingHandshakes::new(shared.options.max_pending_handshakes);
     loop {
-        let has_room = connections.len() < shared.options.max_incoming;
+        let has_capacity = connections.len() < shared.options.max_incoming;
         tokio::select! {
             biased;
-            accepted = listener.accept(), if has_room => match accepted {
+            accepted = listener.accept(), if has_capacity => match accepted {
                 Ok(accepted) => drop(connections.spawn(serve(Arc::clone(&shared), accepted, handshakes.begin()))),
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection; retrying");
-                    sleep(ACCEPT_PAUSE).await;
+                    sleep(ACCEPT_RETRY_DELAY).await;
                 }
             },
             Some(ended) = connections.join_next() => {
@@ -60,10 +60,11 @@ pub(crate) async fn accept_callers(shared: Arc<Shared>, mut listener: Box<dyn Li
 }
 
 async fn serve(shared: Arc<Shared>, accepted: Accepted, mut handshake: PendingHandshake) {
-    let (Accepted { stream, remote, access }, own) = (accepted, shared.opening());
+    let (Accepted { stream, remote, access }, opening) = (accepted, shared.opening());
     // The first read completes the TLS handshake, so the certificate is known only after the hello.
-    let answering =
-        answer(stream, own, shared.options.timeouts(), |call| shared.admit(call, access.has_certificate()));
+    let answering = accept_handshake(stream, opening, shared.options.timeouts(), |call| {
+        shared.admit(call, access.has_certificate())
+    });
     let too_many = ConnectionError::TooManyHandshakes { allowed: shared.options.max_pending_handshakes };
     let answered = handshake.run(answering).await.unwrap_or(Err(too_many));
     drop(handshake);
@@ -153,7 +154,7 @@ fn log_refusal(shared: &Shared, remote: &str, error: &ConnectionError) {
         // Omit the port, because it changes with each attempt and would make a repeated error look new.
         _ => remote.rsplit_once(':').map_or(remote, |(host, _port)| host).to_owned(),
     };
-    match shared.is_new(&subject, error.to_string()) {
+    match shared.should_log(&subject, error.to_string()) {
         true => tracing::warn!(%remote, %error, "incoming connection refused"),
         false => tracing::trace!(%remote, %error, "incoming connection refused again"),
     }
@@ -161,7 +162,7 @@ fn log_refusal(shared: &Shared, remote: &str, error: &ConnectionError) {
 
 /// Warns once about a greeting from a peer whose Raft messages this node would refuse.
 fn log_objection(shared: &Shared, remote: &str, objection: &Refused) {
-    match shared.is_new(&greetings_of(objection.sender.id), objection.to_string()) {
+    match shared.should_log(&greeting_log_key(objection.sender.id), objection.to_string()) {
         true => {
             tracing::warn!(%remote, %objection, "accepted a discovery handshake, but Raft messages from the same peer would be refused")
         }

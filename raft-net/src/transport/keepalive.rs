@@ -19,7 +19,7 @@ use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
 
 /// The first minor version of the peer protocol with keepalives.
-const HAS_KEEPALIVES: u8 = 1;
+const KEEPALIVES_MIN_VERSION: u8 = 1;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -50,7 +50,7 @@ impl KeepaliveSender {
     pub(crate) fn new(stream: FramedStream, minor_version: u8, epoch: Instant) -> Self {
         let mut ticks = interval_at(epoch, INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        Self { stream, ticks: (minor_version >= HAS_KEEPALIVES).then_some(ticks) }
+        Self { stream, ticks: (minor_version >= KEEPALIVES_MIN_VERSION).then_some(ticks) }
     }
 
     pub(crate) async fn next_frame(&mut self) -> Result<Frame, ConnectionError> {
@@ -126,7 +126,7 @@ impl KeepaliveMonitor {
 
     pub(crate) fn new(minor_version: u8, stall_timeout: Duration) -> Self {
         Self {
-            is_enabled: minor_version >= HAS_KEEPALIVES,
+            is_enabled: minor_version >= KEEPALIVES_MIN_VERSION,
             timeout: MIN_TIMEOUT.max(stall_timeout / 2),
             acknowledged: 0,
             stalled_for: Duration::ZERO,

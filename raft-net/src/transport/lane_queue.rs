@@ -28,7 +28,7 @@ const MESSAGE_BYTES: usize = 64;
 pub(crate) struct LaneQueue {
     bounds: LaneBounds,
     state: Mutex<State>,
-    filled: Notify,
+    not_empty: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -55,7 +55,7 @@ impl LaneQueue {
     /// Creates an empty, open queue.
     pub(crate) fn new(bounds: LaneBounds) -> Self {
         let state = Mutex::new(State { open: true, ..State::default() });
-        Self { bounds, state, filled: Notify::new() }
+        Self { bounds, state, not_empty: Notify::new() }
     }
 
     pub(crate) fn push(&self, message: Message) -> Result<(), Rejected> {
@@ -81,7 +81,7 @@ impl LaneQueue {
         state.waiting.repair = repair.or(state.waiting.repair);
         state.messages.push(message);
         if state.messages.len() == 1 {
-            self.filled.notify_one();
+            self.not_empty.notify_one();
         }
         Ok(())
     }
@@ -89,7 +89,7 @@ impl LaneQueue {
     /// Waits for messages, and moves all of them to `batch`, which must be empty. Cancel-safe.
     pub(crate) async fn take(&self, batch: &mut Vec<Message>) {
         while !self.try_take(batch) {
-            self.filled.notified().await;
+            self.not_empty.notified().await;
         }
     }
 
@@ -105,7 +105,7 @@ impl LaneQueue {
 
     /// Releases the capacity used by the last batch from [`take`](Self::take). Call this once the batch is written to the
     /// socket.
-    pub(crate) fn written(&self) {
+    pub(crate) fn mark_written(&self) {
         self.state().writing = Load::default();
     }
 
@@ -117,8 +117,8 @@ impl LaneQueue {
     /// Closes the queue and drops its messages, including those being written. Returns the number of dropped
     /// messages, or `None` if the queue was already closed.
     pub(crate) fn close(&self) -> Option<usize> {
-        let was = mem::take(&mut *self.state());
-        was.open.then_some(was.waiting.messages + was.writing.messages)
+        let previous = mem::take(&mut *self.state());
+        previous.open.then_some(previous.waiting.messages + previous.writing.messages)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -168,12 +168,12 @@ mod tests {
         queue.take(&mut batch).await;
         assert_eq!(batch, [small(1), small(2)]);
         assert_eq!(queue.push(small(3)), Err(Rejected));
-        queue.written();
+        queue.mark_written();
         queue.push(small(3)).unwrap();
     }
 
     #[test]
-    fn a_repair_is_not_queued_behind_its_own_copy() {
+    fn a_duplicate_repair_response_is_dropped() {
         let queue = LaneQueue::new(LaneBounds { messages: 100, bytes: 1 << 20 });
         let repair =
             Message::RepairResponse(RepairResponse { term: Term(1), blocks: large(9).blocks().into() });
@@ -185,7 +185,7 @@ mod tests {
             assert_eq!(batch.len(), 1);
             queue.push(repair.clone()).unwrap();
             assert!(!queue.try_take(&mut Vec::new()));
-            queue.written();
+            queue.mark_written();
         }
     }
 

@@ -53,7 +53,7 @@ impl Lineage {
         self.has_stopped = true;
     }
 
-    pub(super) const fn own(&self) -> Descent {
+    pub(super) const fn descent(&self) -> Descent {
         self.own
     }
 
@@ -68,7 +68,7 @@ impl Lineage {
     }
 
     /// Records that an operator replaced the original directory with this copy.
-    pub(super) const fn succeed_parent(&mut self) {
+    pub(super) const fn replace_parent(&mut self) {
         self.own.parent.number = u64::MAX;
         self.own.continues_parent = true;
     }
@@ -113,20 +113,20 @@ mod tests {
     fn only_a_directory_from_after_the_last_run_continues_its_original() {
         let old_image = stopped(started(Lineage::default(), "a:1"));
         let original = started(old_image.clone(), "a:1");
-        let mut judge = Lineage::default();
-        judge.record_original(ID, Some(original.own().run));
-        let continues = |directory: &Lineage| judge.continues_original(ID, Some(directory.own()));
+        let mut peer = Lineage::default();
+        peer.record_original(ID, Some(original.descent().run));
+        let continues = |directory: &Lineage| peer.continues_original(ID, Some(directory.descent()));
 
         let moved = started(stopped(original.clone()), "b:1");
         assert!(continues(&moved) && continues(&started(moved, "b:1")));
         assert!(!continues(&started(old_image, "b:1")));
-        assert!(!judge.continues_original(ID, None));
+        assert!(!peer.continues_original(ID, None));
 
         let mut live_image = started(original, "b:1");
         assert!(!continues(&live_image));
         let detour = started(stopped(live_image.clone()), "c:1");
         assert!(!continues(&detour) && !continues(&started(stopped(detour), "b:1")));
-        live_image.succeed_parent();
+        live_image.replace_parent();
         assert!(continues(&live_image));
     }
 

@@ -46,12 +46,12 @@ use crate::transport::statistics::PeerStatistics;
 /// Number of quick attempts to reconnect after the peer has closed a connection. One attempt may not be
 /// enough, because a process that is exiting can briefly accept connections before its port starts to refuse
 /// them.
-const PROMPT_DIALS: u32 = 3;
+const QUICK_RETRIES: u32 = 3;
 
 /// Delay before each quick reconnect. A peer that closes this connection usually closes its own outgoing connections too.
 /// If it is not in the configuration, this node then drops the link. The delay lets that happen before the link
 /// reconnects.
-const PROMPT_PAUSE: Duration = Duration::from_millis(2);
+const QUICK_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// The sending end of a link. Dropping it closes the connection.
 pub(crate) struct Link {
@@ -133,7 +133,7 @@ impl Outgoing {
     async fn run(mut self) {
         // Whether the peer closed the last established connection. In this case, its process may have ended.
         let mut was_closed = false;
-        let mut prompt_dials = 0;
+        let mut quick_retries = 0;
         loop {
             let error = match self.connect().await {
                 Ok((stream, monitor)) => {
@@ -144,8 +144,8 @@ impl Outgoing {
                     was_closed = error.is_closed_by_peer();
                     // Skip the quick retries after a short-lived connection. Otherwise a peer that closes
                     // every connection at once would cause a busy loop.
-                    let stood = connected_at.elapsed() >= self.shared.options.backoff.shortest;
-                    prompt_dials = if stood { PROMPT_DIALS } else { 0 };
+                    let was_stable = connected_at.elapsed() >= self.shared.options.backoff.shortest;
+                    quick_retries = if was_stable { QUICK_RETRIES } else { 0 };
                     error
                 }
                 Err(error) => {
@@ -154,16 +154,16 @@ impl Outgoing {
                 }
             };
             self.disconnected(&error).await;
-            if was_closed && error.is_refused_connection() {
+            if was_closed && error.is_connection_refused() {
                 // Report the peer as gone after every refused attempt, not only the first. A delayed message
                 // from the peer can arrive after a report, and make the node consider the peer alive again.
                 self.report_gone().await;
             }
-            if prompt_dials > 0 && error.is_closed_by_peer() {
-                prompt_dials -= 1;
-                sleep(PROMPT_PAUSE).await;
+            if quick_retries > 0 && error.is_closed_by_peer() {
+                quick_retries -= 1;
+                sleep(QUICK_RETRY_DELAY).await;
             } else {
-                prompt_dials = 0;
+                quick_retries = 0;
                 self.back_off().await;
             }
         }
@@ -173,7 +173,7 @@ impl Outgoing {
     /// after `backoff.shortest` has passed. Without this minimum, two nodes whose connections fail right
     /// after the handshake would wake each other in a busy loop.
     async fn back_off(&mut self) {
-        let pause = self.backoff.pause();
+        let pause = self.backoff.next_delay();
         let peer_is_up = async {
             sleep(self.shared.options.backoff.shortest).await;
             self.signals.peer_is_up.notified().await;
@@ -227,7 +227,7 @@ impl Outgoing {
                 stream.push(|encoder, out| encoder.message(&message, out))?;
             }
             let bytes = stream.flush().await?;
-            self.queue.written();
+            self.queue.mark_written();
             statistics.messages_sent.add(messages as u64);
             statistics.bytes_sent.add(bytes as u64);
             statistics.writes.add(1);
@@ -242,13 +242,13 @@ impl Outgoing {
         self.shared.statistics.messages_dropped.add(dropped as u64);
         self.statistics.send_failures.add(dropped.max(1) as u64);
         let (peer, lane) = (self.peer, self.lane);
-        let fails_alone = lane == Lane::Append && self.shared.state().is_connected(peer);
+        let only_append_fails = lane == Lane::Append && self.shared.state().is_connected(peer);
         let text = error.to_string();
         if self.last_error.as_ref() != Some(&text) {
             let address = self.shared.state().directory.addresses(peer).join(",");
             match lane {
                 Lane::Control => tracing::warn!(%peer, %address, %error, dropped, "peer unreachable"),
-                _ if fails_alone && error.is_timeout() => tracing::warn!(
+                _ if only_append_fails && error.is_timeout() => tracing::warn!(
                     %peer, %address, %error, dropped,
                     "the connection for log entries failed; if this repeats, check the network path to the peer and its MTU"
                 ),
@@ -256,7 +256,7 @@ impl Outgoing {
             }
             self.last_error = Some(text);
         }
-        if (closed.is_some() || fails_alone)
+        if (closed.is_some() || only_append_fails)
             && let Err(error) = self.shared.report(TransportEvent::Unreachable { peer }).await
         {
             tracing::debug!(%error, "event dropped");

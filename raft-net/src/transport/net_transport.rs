@@ -12,9 +12,9 @@ use tokio::sync::mpsc;
 
 use crate::connector::{Connector, Listener};
 use crate::transport::cancellation::{CancelOnDrop, spawn_cancellable};
-use crate::transport::copies::{present_while_fenced, watch_vacated_addresses};
+use crate::transport::copies::{announce_while_fenced, watch_vacated_addresses};
 use crate::transport::handshake::Local;
-use crate::transport::incoming::accept_callers;
+use crate::transport::incoming::accept_connections;
 use crate::transport::options::{ExtraOptions, Options};
 use crate::transport::peers::Peers;
 use crate::transport::search::search;
@@ -111,17 +111,17 @@ impl NetTransport {
         events: mpsc::Sender<TransportEvent>,
     ) -> Self {
         let shared = Shared::new(local, options, extra, connector, events);
-        let accepting = spawn_cancellable(&shared.runtime, accept_callers(Arc::clone(&shared), listener));
+        let accepting = spawn_cancellable(&shared.runtime, accept_connections(Arc::clone(&shared), listener));
         let searching = spawn_cancellable(&shared.runtime, search(Arc::clone(&shared)));
         let watching = spawn_cancellable(&shared.runtime, watch_vacated_addresses(Arc::clone(&shared)));
-        let presenting = spawn_cancellable(&shared.runtime, present_while_fenced(Arc::clone(&shared)));
-        Self { shared, _tasks: [accepting, searching, watching, presenting] }
+        let announcing = spawn_cancellable(&shared.runtime, announce_while_fenced(Arc::clone(&shared)));
+        Self { shared, _tasks: [accepting, searching, watching, announcing] }
     }
 
     /// Returns a handle that lets the application reach peers by node id.
     #[must_use]
     pub fn peers(&self) -> Peers {
-        Peers::of(&self.shared)
+        Peers::new(&self.shared)
     }
 
     /// This transport's counters.

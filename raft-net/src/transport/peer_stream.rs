@@ -6,7 +6,7 @@ use std::fmt;
 use crate::connector::BoxStream;
 use crate::transport::error::ConnectionError;
 use crate::transport::handshake::exchange::Dialed;
-use crate::transport::handshake::{HAS_STREAMS, Hello};
+use crate::transport::handshake::{Hello, STREAMS_MIN_VERSION};
 
 /// A byte stream to the application on another node. The node that opened the stream sends first.
 ///
@@ -25,10 +25,10 @@ pub struct PeerStream {
 
 impl PeerStream {
     /// Returns `None` if the other node's version is too old for streams.
-    pub(super) fn of(
+    pub(super) fn from_dialed(
         Dialed { stream, answer: peer, minor_version, .. }: Dialed,
     ) -> Result<Option<Self>, ConnectionError> {
-        if peer.opening.protocol.newest < HAS_STREAMS {
+        if peer.opening.protocol.newest < STREAMS_MIN_VERSION {
             return Ok(None);
         }
         Ok(Some(Self { peer, stream: stream.into_stream()?, minor_version }))

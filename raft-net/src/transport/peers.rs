@@ -34,7 +34,7 @@ pub struct ForeignCaller {
 }
 
 impl Peers {
-    pub(super) fn of(shared: &Arc<Shared>) -> Self {
+    pub(super) fn new(shared: &Arc<Shared>) -> Self {
         Self(Arc::downgrade(shared))
     }
 
@@ -45,7 +45,7 @@ impl Peers {
     /// [`ConnectionError`]: the peer is unreachable at all of its known addresses, or the transport has stopped.
     pub async fn open_stream(&self, peer: NodeId) -> Result<Option<PeerStream>, ConnectionError> {
         let shared = self.0.upgrade().ok_or(ConnectionError::NodeStopped)?;
-        PeerStream::of(shared.dial(peer, Lane::Greeting, Purpose::Stream).await?.1)
+        PeerStream::from_dialed(shared.dial(peer, Lane::Greeting, Purpose::Stream).await?.1)
     }
 
     /// Whether the transport has an outgoing connection to this peer.
@@ -71,7 +71,7 @@ impl Peers {
     pub fn admit_recorded_address(&self, peer: NodeId) {
         let Some(shared) = self.0.upgrade() else { return };
         let mut state = shared.state();
-        state.directory.register.admit_recorded(peer);
+        state.directory.registry.admit_recorded(peer);
         shared.publish_places(&state);
     }
 }

@@ -54,7 +54,7 @@ struct Place {
 
 impl Place {
     /// Whether this value can be derived from the configuration alone.
-    fn is_plain(&self) -> bool {
+    fn is_derivable(&self) -> bool {
         self.current == self.recorded && self.copies.is_empty() && self.own_original.is_none()
     }
 }
@@ -85,7 +85,7 @@ pub(super) struct Claim {
 
 /// The process that responded to a probe of a member's last known address.
 #[derive(Clone, Debug)]
-pub(super) struct Holder {
+pub(super) struct ProbeResponse {
     pub(super) incarnation: Option<Incarnation>,
     pub(super) descent: Option<Descent>,
     /// The address that it announces.
@@ -132,17 +132,17 @@ impl PlaceRegistry {
         self.lineage.clone()
     }
 
-    pub(super) const fn own_descent(&self) -> Descent {
-        self.lineage.own()
+    pub(super) const fn local_descent(&self) -> Descent {
+        self.lineage.descent()
     }
 
     /// The state to persist. Omits entries that can be derived from the configuration, so it is usually empty.
     pub(super) fn places(&self) -> Places {
         let all = self.members.iter().map(|(id, member)| (*id, member.place.clone()));
-        Places(all.filter(|(_, place)| !place.is_plain()).collect())
+        Places(all.filter(|(_, place)| !place.is_derivable()).collect())
     }
 
-    pub(super) fn follow(&mut self, configuration: &Configuration) {
+    pub(super) fn set_configuration(&mut self, configuration: &Configuration) {
         self.members.retain(|id, _| configuration.member(*id).is_some());
         self.lineage.retain_originals(|id| configuration.member(id).is_some());
         for listed in configuration.members() {
@@ -166,7 +166,7 @@ impl PlaceRegistry {
     }
 
     /// The member's last known address, if it differs from the recorded address.
-    pub(super) fn unrecorded(&self, id: NodeId) -> Option<&String> {
+    pub(super) fn moved_address(&self, id: NodeId) -> Option<&String> {
         let place = &self.members.get(&id)?.place;
         (place.current != place.recorded).then_some(&place.current)
     }
@@ -174,12 +174,17 @@ impl PlaceRegistry {
     /// The recorded addresses that members have moved away from, where an old machine could still restart.
     pub(super) fn vacated_addresses(&self) -> Vec<(NodeId, String)> {
         let places = self.members.iter().map(|(id, member)| (*id, &member.place));
-        let left = places.filter(|(_, place)| place.current != place.recorded && !place.expects_move);
-        left.map(|(id, place)| (id, place.recorded.clone())).collect()
+        let vacated = places.filter(|(_, place)| place.current != place.recorded && !place.expects_move);
+        vacated.map(|(id, place)| (id, place.recorded.clone())).collect()
     }
 
     /// Records that a process responded at `address` and passed the clone check.
-    pub(super) fn reach(&mut self, id: NodeId, address: &str, serving: Option<(Incarnation, String)>) {
+    pub(super) fn record_reached(
+        &mut self,
+        id: NodeId,
+        address: &str,
+        serving: Option<(Incarnation, String)>,
+    ) {
         let Some(member) = self.members.get_mut(&id) else { return };
         if member.place.current != address {
             address.clone_into(&mut member.place.current);
@@ -209,30 +214,30 @@ impl PlaceRegistry {
 
     /// Records that a member accepted this node. Returns whether that lifted the fence.
     pub(super) fn unfence(&mut self, by: NodeId) -> bool {
-        let ends = self.has_caught_this_node(by);
-        if ends {
+        let lifts_fence = self.has_caught_this_node(by);
+        if lifts_fence {
             for member in self.members.values_mut() {
                 member.place.own_original = None;
             }
             // Update the lineage, so that members that were offline also accept this node at their next handshake.
-            self.lineage.succeed_parent();
+            self.lineage.replace_parent();
         }
-        ends
+        lifts_fence
     }
 
     /// The address of the original, if members have caught this node as a copy.
-    pub(super) fn own_original(&self) -> Option<&String> {
+    pub(super) fn original_address(&self) -> Option<&String> {
         self.members.values().find_map(|member| member.place.own_original.as_ref())
     }
 
     /// Whether this node may communicate with `peer`. Enforces invariant `fenced`.
-    pub(super) fn talks_to(&self, peer: NodeId) -> bool {
-        self.own_original().is_none() || self.has_caught_this_node(peer)
+    pub(super) fn may_talk_to(&self, peer: NodeId) -> bool {
+        self.original_address().is_none() || self.has_caught_this_node(peer)
     }
 
     /// If this node is fenced, the members that have not detected it yet, with their last known addresses.
     pub(super) fn unaware_members(&self) -> Vec<(NodeId, String)> {
-        let unaware = self.members.iter().filter(|(id, _)| !self.talks_to(**id));
+        let unaware = self.members.iter().filter(|(id, _)| !self.may_talk_to(**id));
         unaware.map(|(id, member)| (*id, member.place.current.clone())).collect()
     }
 
@@ -257,10 +262,10 @@ impl PlaceRegistry {
     }
 
     /// Accepts or refuses a claim. `holder` is the process that responded to the [`probe`](Self::probe), if any.
-    pub(super) fn judge(
+    pub(super) fn check_claim(
         &mut self,
         claim: Claim,
-        holder: Option<Holder>,
+        holder: Option<ProbeResponse>,
         now: Instant,
     ) -> Result<(), Refusal> {
         let Some(member) = self.members.get_mut(&claim.member) else { return Ok(()) };
@@ -277,7 +282,7 @@ impl PlaceRegistry {
         }
         let address = claim.address.clone();
         let id = claim.member;
-        let is_caught = member.suspect(claim, now) >= CAUGHT_AFTER;
+        let is_caught = member.record_refusal(claim, now) >= CAUGHT_AFTER;
         let place = &mut member.place;
         let is_expected = place.expects_move && address == place.recorded;
         // Never block the original's own address, which a clone may also announce.
@@ -295,12 +300,12 @@ impl PlaceRegistry {
     }
 
     pub(super) fn refused_copies(&self) -> Vec<RefusedCopy> {
-        let mut found = Vec::new();
+        let mut copies = Vec::new();
         for Member { place, suspects, .. } in self.members.values() {
             for Suspect { claim, since, at } in suspects {
                 if *at - *since >= CAUGHT_AFTER || place.copies.contains(&claim.address) {
                     let address = claim.address.clone();
-                    found.push(RefusedCopy {
+                    copies.push(RefusedCopy {
                         member: claim.member,
                         address,
                         original: place.current.clone(),
@@ -309,13 +314,13 @@ impl PlaceRegistry {
                 }
             }
         }
-        found
+        copies
     }
 }
 
 impl Member {
     /// Records a refusal. Returns the time since the first refusal of the same process.
-    fn suspect(&mut self, claim: Claim, now: Instant) -> Duration {
+    fn record_refusal(&mut self, claim: Claim, now: Instant) -> Duration {
         let known = self.suspects.iter().position(|suspect| suspect.claim.address == claim.address);
         let since = match known.map(|at| self.suspects.remove(at)) {
             Some(suspect) if suspect.claim.incarnation == claim.incarnation => suspect.since,
@@ -341,7 +346,7 @@ mod tests {
 
     const ID: NodeId = NodeId::new(1).unwrap();
 
-    fn record(register: &mut PlaceRegistry, address: &str) {
+    fn set_address(registry: &mut PlaceRegistry, address: &str) {
         let member = configuration::Member {
             id: ID,
             role: MemberRole::Voter,
@@ -350,57 +355,57 @@ mod tests {
             peer_address: address.to_owned(),
             client_address: address.to_owned(),
         };
-        register.follow(&Configuration::new(1, vec![member]).unwrap());
+        registry.set_configuration(&Configuration::new(1, vec![member]).unwrap());
     }
 
     fn member_at(address: &str) -> PlaceRegistry {
-        let mut register = PlaceRegistry::new(Places::default(), Lineage::default());
-        record(&mut register, address);
-        register
+        let mut registry = PlaceRegistry::new(Places::default(), Lineage::default());
+        set_address(&mut registry, address);
+        registry
     }
 
     /// Lets a process call twice from `address`, while another one announces `holder` at the place.
-    fn admits(register: &mut PlaceRegistry, address: &str, holder: Option<&str>) -> bool {
+    fn admits(registry: &mut PlaceRegistry, address: &str, holder: Option<&str>) -> bool {
         let claim =
             Claim { member: ID, incarnation: Incarnation(2), descent: None, address: address.to_owned() };
-        let holder = holder.map(|address| Holder {
+        let holder = holder.map(|address| ProbeResponse {
             incarnation: Some(Incarnation(1)),
             descent: None,
             address: address.to_owned(),
         });
         let now = Instant::now();
-        let first = register.judge(claim.clone(), holder.clone(), now).is_ok();
-        assert_eq!(register.judge(claim, holder, now + CAUGHT_AFTER).is_ok(), first);
+        let first = registry.check_claim(claim.clone(), holder.clone(), now).is_ok();
+        assert_eq!(registry.check_claim(claim, holder, now + CAUGHT_AFTER).is_ok(), first);
         first
     }
 
     #[test]
     fn a_caught_address_stays_refused_across_restarts_until_it_is_recorded() {
-        let mut register = member_at("a:1");
-        assert_eq!(register.places(), Places::default());
-        assert!(admits(&mut register, "b:1", None), "a member can move");
-        assert!(!admits(&mut register, "b:1", Some("a:1")));
-        let stored = postcard::to_stdvec(&register.places()).unwrap();
+        let mut registry = member_at("a:1");
+        assert_eq!(registry.places(), Places::default());
+        assert!(admits(&mut registry, "b:1", None), "a member can move");
+        assert!(!admits(&mut registry, "b:1", Some("a:1")));
+        let stored = postcard::to_stdvec(&registry.places()).unwrap();
         assert_eq!(stored, b"\x01\x01\x03a:1\x03a:1\x00\x01\x03b:1\x00", "the stored form must not change");
 
-        let mut register = PlaceRegistry::new(postcard::from_bytes(&stored).unwrap(), register.lineage());
-        record(&mut register, "a:1");
-        assert!(!admits(&mut register, "b:1", None));
-        assert!(admits(&mut register, "c:1", None));
-        record(&mut register, "b:1");
-        assert!(!admits(&mut register, "b:1", Some("a:1")), "the original keeps its place while it runs");
-        assert!(admits(&mut register, "b:1", None));
+        let mut registry = PlaceRegistry::new(postcard::from_bytes(&stored).unwrap(), registry.lineage());
+        set_address(&mut registry, "a:1");
+        assert!(!admits(&mut registry, "b:1", None));
+        assert!(admits(&mut registry, "c:1", None));
+        set_address(&mut registry, "b:1");
+        assert!(!admits(&mut registry, "b:1", Some("a:1")), "the original keeps its place while it runs");
+        assert!(admits(&mut registry, "b:1", None));
     }
 
     #[test]
     fn the_old_machine_of_a_moved_member_is_a_copy_at_the_recorded_address() {
-        let mut register = member_at("a:1");
-        register.reach(ID, "b:1", None);
-        assert_eq!(register.vacated_addresses(), [(ID, "a:1".to_owned())]);
-        assert!(!admits(&mut register, "a:1", Some("b:1")));
-        assert!(!admits(&mut register, "a:1", None));
-        register.admit_recorded(ID);
-        assert!(admits(&mut register, "a:1", None));
+        let mut registry = member_at("a:1");
+        registry.record_reached(ID, "b:1", None);
+        assert_eq!(registry.vacated_addresses(), [(ID, "a:1".to_owned())]);
+        assert!(!admits(&mut registry, "a:1", Some("b:1")));
+        assert!(!admits(&mut registry, "a:1", None));
+        registry.admit_recorded(ID);
+        assert!(admits(&mut registry, "a:1", None));
     }
 
     #[test]
@@ -409,21 +414,21 @@ mod tests {
         original.start_at("a:1");
         let descent_at_b = |mut directory: Lineage| {
             directory.start_at("b:1");
-            Some(directory.own())
+            Some(directory.descent())
         };
-        let mut register = member_at("a:1");
-        assert!(!admits(&mut register, "b:1", Some("a:1")));
-        register.record_run(ID, Some(original.own()));
+        let mut registry = member_at("a:1");
+        assert!(!admits(&mut registry, "b:1", Some("a:1")));
+        registry.record_run(ID, Some(original.descent()));
         let image = descent_at_b(original.clone());
         original.record_stop();
         let moved = descent_at_b(original);
         let mut admits = |descent, holder| {
             let claim = Claim { member: ID, incarnation: Incarnation(3), descent, address: "b:1".to_owned() };
-            register.judge(claim, holder, Instant::now()).is_ok()
+            registry.check_claim(claim, holder, Instant::now()).is_ok()
         };
         assert!(!admits(image, None));
         assert!(admits(moved, None));
-        let older_release = Holder { incarnation: None, descent: None, address: "a:1".to_owned() };
+        let older_release = ProbeResponse { incarnation: None, descent: None, address: "a:1".to_owned() };
         assert!(!admits(moved, Some(older_release)));
         assert!(!admits(moved, None), "the original has run again");
     }
@@ -431,32 +436,32 @@ mod tests {
     #[test]
     fn a_caught_node_talks_only_to_the_members_that_have_caught_it() {
         let other = NodeId::new(2).unwrap();
-        let mut register = member_at("a:1");
-        assert!(!register.fence(ID, "b:1", "c:1"), "a copy of the member fences no node");
-        assert!(register.talks_to(other));
-        assert!(register.fence(ID, "a:1", "c:1"));
+        let mut registry = member_at("a:1");
+        assert!(!registry.fence(ID, "b:1", "c:1"), "a copy of the member fences no node");
+        assert!(registry.may_talk_to(other));
+        assert!(registry.fence(ID, "a:1", "c:1"));
 
-        let mut register = PlaceRegistry::new(register.places(), register.lineage());
-        assert!(register.talks_to(ID));
-        assert!(!register.unfence(other));
-        assert!(!register.talks_to(other));
-        assert_eq!(register.own_descent(), Descent::default());
-        assert!(register.unfence(ID));
-        assert_ne!(register.own_descent(), Descent::default());
-        assert!(register.talks_to(other));
-        assert_eq!(register.places(), Places::default());
+        let mut registry = PlaceRegistry::new(registry.places(), registry.lineage());
+        assert!(registry.may_talk_to(ID));
+        assert!(!registry.unfence(other));
+        assert!(!registry.may_talk_to(other));
+        assert_eq!(registry.local_descent(), Descent::default());
+        assert!(registry.unfence(ID));
+        assert_ne!(registry.local_descent(), Descent::default());
+        assert!(registry.may_talk_to(other));
+        assert_eq!(registry.places(), Places::default());
     }
 
     #[test]
-    fn neither_one_late_hello_nor_a_clone_makes_an_address_unusable() {
-        let mut register = member_at("a:1");
+    fn a_single_hello_or_a_shared_address_is_not_blocked() {
+        let mut registry = member_at("a:1");
         let claim =
             Claim { member: ID, incarnation: Incarnation(3), descent: None, address: "b:1".to_owned() };
-        let holder = Holder { incarnation: None, descent: None, address: "a:1".to_owned() };
-        assert!(register.judge(claim, Some(holder), Instant::now()).is_err());
-        assert_eq!(register.refused_copies(), []);
-        assert!(!admits(&mut register, "a:1", Some("a:1")));
-        assert!(!admits(&mut register, "localhost:1", Some("localhost:1")));
-        assert_eq!(register.places(), Places::default());
+        let holder = ProbeResponse { incarnation: None, descent: None, address: "a:1".to_owned() };
+        assert!(registry.check_claim(claim, Some(holder), Instant::now()).is_err());
+        assert_eq!(registry.refused_copies(), []);
+        assert!(!admits(&mut registry, "a:1", Some("a:1")));
+        assert!(!admits(&mut registry, "localhost:1", Some("localhost:1")));
+        assert_eq!(registry.places(), Places::default());
     }
 }

@@ -16,7 +16,7 @@ use crate::transport::shared::Shared;
 
 /// Searches until the future is dropped.
 pub(super) async fn search(shared: Arc<Shared>) {
-    let addresses = shared.state().directory.listed_addresses();
+    let addresses = shared.state().directory.join_addresses();
     let searches = addresses.into_iter().map(|address| search_at(Arc::clone(&shared), address));
     searches.collect::<JoinSet<_>>().join_all().await;
 }
@@ -28,9 +28,9 @@ async fn search_at(shared: Arc<Shared>, address: String) {
         if shared.state().may_find_peer_at(&address) {
             let hello = shared.hello(Lane::Greeting, None);
             let attempt = Attempt::new(&*shared.connector, &hello, Purpose::Lane, options.timeouts());
-            if let Ok(dialed) = attempt.at(&address).await {
-                let responder = Responder::of(&dialed);
-                shared.found(&responder, &address).await;
+            if let Ok(dialed) = attempt.dial(&address).await {
+                let responder = Responder::from_dialed(&dialed);
+                shared.record_discovered(&responder, &address).await;
             }
         }
         sleep(options.backoff.longest).await;

@@ -22,7 +22,9 @@ use crate::transport::copies::Responder;
 use crate::transport::dialing::Attempt;
 use crate::transport::directory::Directory;
 use crate::transport::error::ConnectionError;
-use crate::transport::handshake::exchange::{Call, Dialed, Incarnation, Process, Purpose, Welcome};
+use crate::transport::handshake::exchange::{
+    Dialed, HandshakeRequest, Incarnation, Process, Purpose, Welcome,
+};
 use crate::transport::handshake::{Hello, Lane, Local, Opening, Refusal};
 use crate::transport::lane_queue::Rejected;
 use crate::transport::lineage::Lineage;
@@ -60,7 +62,7 @@ pub(crate) struct State {
     pub transfers: Transfers,
     links: BTreeMap<NodeId, PeerLinks>,
     incoming: BTreeMap<(NodeId, Lane), IncomingEntry>,
-    last_number: u64,
+    last_connection_number: u64,
     log_once: LogOnce,
     rng: Rng,
     shut_down: bool,
@@ -102,7 +104,7 @@ fn publish<T: PartialEq>(channel: &watch::Sender<T>, value: T) {
 
 impl Drop for IncomingConnection {
     fn drop(&mut self) {
-        self.shared.leave(self.key, self.number);
+        self.shared.remove_incoming(self.key, self.number);
     }
 }
 
@@ -127,7 +129,7 @@ impl Shared {
             transfers: Transfers::default(),
             links: BTreeMap::new(),
             incoming: BTreeMap::new(),
-            last_number: 0,
+            last_connection_number: 0,
             log_once: LogOnce::default(),
             rng,
             shut_down: false,
@@ -166,28 +168,29 @@ impl Shared {
         purpose: Purpose,
     ) -> Result<(String, Dialed), ConnectionError> {
         let hello = self.hello(lane, Some(peer));
-        let mut copies = Vec::new();
-        let failed = |address: &str, error: &ConnectionError| self.note_failure(peer, address, error);
+        let mut clone_addresses = Vec::new();
+        let on_error = |address: &str, error: &ConnectionError| self.note_failure(peer, address, error);
         loop {
             let known = self.state().directory.addresses(peer);
             let addresses: Vec<_> =
-                known.iter().filter(|address| !copies.contains(*address)).cloned().collect();
+                known.iter().filter(|address| !clone_addresses.contains(*address)).cloned().collect();
             let connector = self.connector_for(peer);
             let process = self.process(&self.state());
-            let attempt = Attempt::new(&*connector, &hello, purpose, self.options.timeouts()).by(process);
+            let attempt =
+                Attempt::new(&*connector, &hello, purpose, self.options.timeouts()).with_process(process);
             let (address, dialed) = tokio::select! {
                 biased;
-                dialed = attempt.any_of(&addresses, &failed) => dialed?,
+                dialed = attempt.dial_any(&addresses, &on_error) => dialed?,
                 () = self.await_new_address(peer, &known) => continue,
             };
-            let responder = Responder::of(&dialed);
-            match self.reach(address, &responder).await {
+            let responder = Responder::from_dialed(&dialed);
+            match self.record_reached(address, &responder).await {
                 Ok(()) => {
                     self.note_admission(peer);
                     return Ok((address.to_owned(), dialed));
                 }
                 Err(error) if addresses.len() == 1 => return Err(error),
-                Err(_copy) => copies.push(address.to_owned()),
+                Err(_copy) => clone_addresses.push(address.to_owned()),
             }
         }
     }
@@ -200,17 +203,17 @@ impl Shared {
     }
 
     pub(super) fn publish_places(&self, state: &State) {
-        let register = &state.directory.register;
+        let registry = &state.directory.registry;
         if let Some(channel) = &self.extra.lineage {
-            publish(channel, register.lineage());
+            publish(channel, registry.lineage());
         }
         if let Some(channel) = &self.extra.places {
-            publish(channel, register.places());
+            publish(channel, registry.places());
         }
     }
 
     pub(super) const fn process(&self, state: &State) -> Process {
-        Process { incarnation: self.incarnation, descent: Some(state.directory.register.own_descent()) }
+        Process { incarnation: self.incarnation, descent: Some(state.directory.registry.local_descent()) }
     }
 
     async fn await_new_address(&self, peer: NodeId, known: &[String]) {
@@ -224,14 +227,14 @@ impl Shared {
     }
 
     /// Records the address of a disconnected peer that responded to a greeting.
-    pub(crate) async fn found(self: &Arc<Self>, responder: &Responder, address: &str) {
+    pub(crate) async fn record_discovered(self: &Arc<Self>, responder: &Responder, address: &str) {
         let Hello { opening, body } = &responder.hello;
-        let is_missed = {
+        let is_disconnected_peer = {
             let state = self.state();
-            let own = state.directory.local().cluster_id;
-            !state.is_connected(opening.node.id) && body.cluster_id.is_none_or(|id| Some(id) == own)
+            let local_cluster = state.directory.local().cluster_id;
+            !state.is_connected(opening.node.id) && body.cluster_id.is_none_or(|id| Some(id) == local_cluster)
         };
-        if is_missed && self.reach(address, responder).await.is_ok() {
+        if is_disconnected_peer && self.record_reached(address, responder).await.is_ok() {
             self.connect_peers(&mut self.state());
         }
     }
@@ -260,7 +263,7 @@ impl Shared {
     }
 
     /// Whether `message` differs from the last message about `subject`, so that it should be logged.
-    pub(crate) fn is_new(&self, subject: &str, message: String) -> bool {
+    pub(crate) fn should_log(&self, subject: &str, message: String) -> bool {
         self.state().log_once.is_new(subject, message)
     }
 
@@ -270,7 +273,7 @@ impl Shared {
     /// An application stream gets no `IncomingConnection`, because the transport does not keep it.
     pub(crate) async fn admit(
         self: &Arc<Self>,
-        call: Call,
+        call: HandshakeRequest,
         has_certificate: bool,
     ) -> Result<Welcome<Option<IncomingConnection>>, Refusal> {
         let body = &call.hello.body;
@@ -290,7 +293,7 @@ impl Shared {
     fn welcome(
         self: &Arc<Self>,
         state: &mut State,
-        call: &Call,
+        call: &HandshakeRequest,
         has_certificate: bool,
     ) -> Welcome<Option<IncomingConnection>> {
         let caller = &call.hello;
@@ -300,21 +303,21 @@ impl Shared {
         if call.purpose == Purpose::Stream {
             return Welcome { admitted: None, hello, process, objection: None };
         }
-        let fence = state.own_refusal(call).filter(|_| lane == Lane::Greeting);
+        let fence = state.fenced_refusal(call).filter(|_| lane == Lane::Greeting);
         let objection = state.directory.receiver().objection(caller).or(fence);
         match lane {
-            Lane::Greeting => state.make_room_for_greeting(),
+            Lane::Greeting => state.evict_greeting_if_full(),
             Lane::Control | Lane::Append | Lane::Snapshot => {
                 state.close_other_processes(id, call.incarnation());
                 state.log_once.forget(&id.to_string());
-                state.log_once.forget(&greetings_of(id));
+                state.log_once.forget(&greeting_log_key(id));
             }
         }
         let greeted =
-            state.directory.learn(caller, has_certificate || !self.extra.addresses_need_certificate);
+            state.directory.record_caller(caller, has_certificate || !self.extra.addresses_need_certificate);
         let (owner, cancel) = cancellation();
-        state.last_number += 1;
-        let (key, number) = ((id, lane), state.last_number);
+        state.last_connection_number += 1;
+        let (key, number) = ((id, lane), state.last_connection_number);
         let entry = IncomingEntry {
             number,
             cluster_id: caller.body.cluster_id,
@@ -331,7 +334,7 @@ impl Shared {
         Welcome { admitted: Some(admitted), hello, process, objection }
     }
 
-    fn leave(self: &Arc<Self>, key: (NodeId, Lane), number: u64) {
+    fn remove_incoming(self: &Arc<Self>, key: (NodeId, Lane), number: u64) {
         let mut state = self.state();
         if state.incoming.get(&key).is_some_and(|entry| entry.number == number) {
             state.incoming.remove(&key);
@@ -349,9 +352,9 @@ impl Shared {
             connectors.follow(configuration);
         }
         let ids = configuration.members().iter().map(|member| member.id);
-        let further = ids.map(|id| (id, (self.extra.further_addresses)(configuration, id))).collect();
+        let extra_addresses = ids.map(|id| (id, (self.extra.further_addresses)(configuration, id))).collect();
         let mut state = self.state();
-        let removed = state.directory.set_configuration(configuration, further);
+        let removed = state.directory.set_configuration(configuration, extra_addresses);
         self.publish_places(&state);
         state.incoming.retain(|(id, _), _| !removed.contains(id));
         for id in removed {
@@ -365,10 +368,10 @@ impl Shared {
     /// clusters.
     pub(crate) fn set_cluster(self: &Arc<Self>, cluster_id: ClusterId) {
         let mut state = self.state();
-        let news = state.directory.local().cluster_id != Some(cluster_id);
+        let has_changed = state.directory.local().cluster_id != Some(cluster_id);
         state.directory.set_cluster(cluster_id);
         state.incoming.retain(|(_, lane), entry| match lane {
-            Lane::Greeting => !news,
+            Lane::Greeting => !has_changed,
             Lane::Control | Lane::Append | Lane::Snapshot => {
                 entry.cluster_id.is_none_or(|other| other == cluster_id)
             }
@@ -386,11 +389,11 @@ impl Shared {
         let peers = directory.peers();
         self.peers.lock().retain(|peer, _| peers.contains_key(peer));
         links.retain(|&peer, links| {
-            let stays = peers.contains_key(&peer);
-            if !stays && links.control.close() + links.append.close() > 0 {
+            let keep = peers.contains_key(&peer);
+            if !keep && links.control.close() + links.append.close() > 0 {
                 self.report_soon(TransportEvent::Unreachable { peer });
             }
-            stays
+            keep
         });
         for (peer, addresses) in peers {
             let links = links.entry(peer).or_insert_with(|| {
@@ -422,12 +425,15 @@ impl Shared {
 
 impl State {
     fn check_ids(&mut self, caller: &Hello) -> Result<(), Refusal> {
-        self.directory.receiver().admit(caller).inspect_err(|_| self.directory.refuse(caller, Instant::now()))
+        self.directory
+            .receiver()
+            .admit(caller)
+            .inspect_err(|_| self.directory.record_refusal(caller, Instant::now()))
     }
 
     /// Closes the oldest greeting connection if there are too many. Any program can open greeting
     /// connections, and they must not use up the connection slots that peers need.
-    fn make_room_for_greeting(&mut self) {
+    fn evict_greeting_if_full(&mut self) {
         let greetings = self.incoming.iter().filter(|((_, lane), _)| *lane == Lane::Greeting);
         if greetings.clone().count() >= MAX_GREETINGS
             && let Some((&oldest, _)) = greetings.min_by_key(|(_, entry)| entry.number)
@@ -444,8 +450,8 @@ impl State {
 
     /// Closes incoming Raft connections from peers that this fenced node may not communicate with.
     pub(super) fn close_fenced_callers(&mut self) {
-        let register = &self.directory.register;
-        self.incoming.retain(|(id, lane), _| *lane == Lane::Greeting || register.talks_to(*id));
+        let registry = &self.directory.registry;
+        self.incoming.retain(|(id, lane), _| *lane == Lane::Greeting || registry.may_talk_to(*id));
     }
 
     /// Identifies which of `peer`'s processes is currently connected to this node.
@@ -482,6 +488,6 @@ impl State {
 }
 
 /// The key for suppressing duplicate log lines about a node's greetings.
-pub(crate) fn greetings_of(id: NodeId) -> String {
+pub(crate) fn greeting_log_key(id: NodeId) -> String {
     format!("greetings of {id}")
 }

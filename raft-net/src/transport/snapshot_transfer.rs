@@ -46,7 +46,7 @@ enum TransferError {
     #[error("the receiver rejected the snapshot")]
     Refused,
     #[error("the receiver aborted the snapshot transfer; see the receiver's log for the reason")]
-    GivenUp,
+    Aborted,
 }
 
 impl From<CodecError> for TransferError {
@@ -100,7 +100,11 @@ impl Transfers {
         self.sending.remove(&to);
     }
 
-    fn offered(&mut self, from: NodeId, offer: &SnapshotOffer) -> (TransferId, oneshot::Receiver<Decision>) {
+    fn register_offer(
+        &mut self,
+        from: NodeId,
+        offer: &SnapshotOffer,
+    ) -> (TransferId, oneshot::Receiver<Decision>) {
         let (decision, decided) = oneshot::channel();
         let id = self.next_id();
         self.offered.insert(id, Offered { from, offer: offer.clone(), decision });

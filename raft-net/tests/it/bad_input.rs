@@ -11,38 +11,39 @@ use raft_net::preamble::Preamble;
 use tokio::io::AsyncWriteExt;
 
 use crate::support::{
-    LIMITS, Node, Raw, Traces, Wires, append, configuration, heartbeat, id, local, options,
+    LIMITS, Node, RawPeer, Traces, Wires, append, configuration, heartbeat, id, local, options,
 };
 
 /// Two connected nodes. A misbehaving program then connects to the first one.
-struct Scene {
+struct Fixture {
     traces: Traces,
     wires: Wires,
     nodes: [Node; 2],
 }
 
-impl Scene {
+impl Fixture {
     async fn start() -> Self {
         let (traces, wires) = (Traces::record(), Wires::default());
         let [mut one, mut two] = Node::start_cluster(&wires);
-        two.reach(1, &mut one, heartbeat(0)).await;
+        two.send_until_received(1, &mut one, heartbeat(0)).await;
         Self { traces, wires, nodes: [one, two] }
     }
 
-    async fn caller(&self) -> Raw {
-        Raw::connect(&self.wires, "n1:1").await
+    async fn caller(&self) -> RawPeer {
+        RawPeer::connect(&self.wires, "n1:1").await
     }
 
     /// A caller that has completed its handshake as node 3, for `lane`.
-    async fn identified(&self, lane: Lane) -> Raw {
-        let (raw, answer) = Raw::call(&self.wires, "n1:1", &local(3).hello(lane, Some(id(1)))).await;
-        assert!(matches!(answer, AnswerBody::Welcome { .. }), "{answer:?}");
+    async fn handshake(&self, lane: Lane) -> RawPeer {
+        let (raw, response) =
+            RawPeer::handshake(&self.wires, "n1:1", &local(3).hello(lane, Some(id(1)))).await;
+        assert!(matches!(response, AnswerBody::Welcome { .. }), "{response:?}");
         raw
     }
 
     /// Checks that the caller's connection was closed, that exactly one log line contains all `parts`, and
     /// that the two nodes are not affected.
-    async fn check(mut self, mut caller: Raw, parts: &[&str]) {
+    async fn assert_rejected(mut self, mut caller: RawPeer, parts: &[&str]) {
         caller.closed().await;
         self.traces.assert_once(parts);
         let [one, two] = &mut self.nodes;
@@ -61,32 +62,35 @@ impl Scene {
 
 #[tokio::test(start_paused = true)]
 async fn random_bytes_on_the_port_are_refused() {
-    let scene = Scene::start().await;
-    let mut caller = scene.caller().await;
+    let fixture = Fixture::start().await;
+    let mut caller = fixture.caller().await;
     let mut rng = Rng::new(1);
     let noise: Vec<u8> = (0..5000).map(|_| rng.next_u64() as u8).collect();
     // The node may close the connection before it has read everything.
-    let _whole_or_in_part = caller.stream.write_all(&noise).await;
-    scene
-        .check(caller, &["incoming connection refused", "stream starts with", "expected \"RFT\\x01\""])
+    let _result = caller.stream.write_all(&noise).await;
+    fixture
+        .assert_rejected(
+            caller,
+            &["incoming connection refused", "stream starts with", "expected \"RFT\\x01\""],
+        )
         .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_connects_to_the_peer_port_is_refused() {
-    let scene = Scene::start().await;
-    let mut caller = scene.caller().await;
+    let fixture = Fixture::start().await;
+    let mut caller = fixture.caller().await;
     caller.write(b"\0kv\x01").await;
-    scene.check(caller, &["incoming connection refused", "kv\\x01", "check the port"]).await;
+    fixture.assert_rejected(caller, &["incoming connection refused", "kv\\x01", "check the port"]).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_length_over_the_limit_is_refused_before_the_handshake() {
-    let scene = Scene::start().await;
-    let mut caller = scene.caller().await;
+    let fixture = Fixture::start().await;
+    let mut caller = fixture.caller().await;
     caller.write(b"RFT\x01\xff\xff\xff\xff\0\0\0\0\0\0\0\0").await;
-    scene
-        .check(
+    fixture
+        .assert_rejected(
             caller,
             &[
                 "incoming connection refused",
@@ -99,17 +103,17 @@ async fn a_length_over_the_limit_is_refused_before_the_handshake() {
 
 #[tokio::test(start_paused = true)]
 async fn an_endless_frame_is_refused_when_its_stated_length_has_arrived() {
-    let scene = Scene::start().await;
-    let mut caller = scene.caller().await;
+    let fixture = Fixture::start().await;
+    let mut caller = fixture.caller().await;
     caller.write(b"RFT\x01\0\xff\0\0\0\0\0\0\0\0\0\0").await;
     while caller.stream.write_all(&[0; 1000]).await.is_ok() {}
-    scene.check(caller, &["incoming connection refused", "byte 4", "frame crc is"]).await;
+    fixture.assert_rejected(caller, &["incoming connection refused", "byte 4", "frame crc is"]).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_caller_that_sends_one_byte_per_second_is_disconnected() {
-    let scene = Scene::start().await;
-    let mut caller = scene.caller().await;
+    let fixture = Fixture::start().await;
+    let mut caller = fixture.caller().await;
     caller.write(b"RFT\x01").await;
     let mut sent = 0;
     while caller.stream.write_all(b"\0").await.is_ok() {
@@ -117,25 +121,25 @@ async fn a_caller_that_sends_one_byte_per_second_is_disconnected() {
         assert!(sent < 30, "the node still reads");
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    scene.check(caller, &["incoming connection refused", "no handshake within 3s"]).await;
+    fixture.assert_rejected(caller, &["incoming connection refused", "no handshake within 3s"]).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_caller_that_stops_in_the_middle_of_its_hello_is_disconnected() {
-    let scene = Scene::start().await;
-    let mut caller = scene.caller().await;
+    let fixture = Fixture::start().await;
+    let mut caller = fixture.caller().await;
     caller.write(b"RFT\x01\x40\0\0\0\0").await;
-    scene.check(caller, &["incoming connection refused", "no handshake within 3s"]).await;
+    fixture.assert_rejected(caller, &["incoming connection refused", "no handshake within 3s"]).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_stream_that_ends_inside_the_hello_is_reported_with_its_offset() {
-    let scene = Scene::start().await;
-    let mut caller = scene.caller().await;
+    let fixture = Fixture::start().await;
+    let mut caller = fixture.caller().await;
     caller.write(b"RFT\x01\x40\0\0\0\0").await;
     caller.stream.shutdown().await.unwrap();
-    scene
-        .check(
+    fixture
+        .assert_rejected(
             caller,
             &["incoming connection refused", "byte 4 of the stream: the stream ends 5 bytes into a frame"],
         )
@@ -144,50 +148,57 @@ async fn a_stream_that_ends_inside_the_hello_is_reported_with_its_offset() {
 
 #[tokio::test(start_paused = true)]
 async fn random_bytes_in_a_valid_frame_are_refused_as_a_hello() {
-    let scene = Scene::start().await;
-    let mut caller = scene.caller().await;
+    let fixture = Fixture::start().await;
+    let mut caller = fixture.caller().await;
     caller.write(b"RFT\x01").await;
     caller.send(|_, out| Ok(out.push(b"\x01\0\x01\0", [])?)).await;
-    scene.check(caller, &["incoming connection refused", "hello: invalid node id"]).await;
+    fixture.assert_rejected(caller, &["incoming connection refused", "hello: invalid node id"]).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_length_over_the_limit_ends_only_the_connection_of_that_peer() {
-    let scene = Scene::start().await;
-    let mut caller = scene.identified(Lane::Append).await;
+    let fixture = Fixture::start().await;
+    let mut caller = fixture.handshake(Lane::Append).await;
     let over = (LIMITS.tail_bytes + 1).to_le_bytes();
     caller.write(&[&[0; 4], &over[..], &[0; 4]].concat()).await;
-    scene
-        .check(caller, &["incoming connection dropped", "n3", "append", "frame tail of 1048577 bytes"])
+    fixture
+        .assert_rejected(
+            caller,
+            &["incoming connection dropped", "n3", "append", "frame tail of 1048577 bytes"],
+        )
         .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn messages_before_invalid_bytes_are_delivered_and_then_the_connection_ends() {
-    let mut scene = Scene::start().await;
-    let mut caller = scene.identified(Lane::Control).await;
+    let mut fixture = Fixture::start().await;
+    let mut caller = fixture.handshake(Lane::Control).await;
     caller.send(|encoder, out| encoder.message(&heartbeat(9), out)).await;
     caller.write(&[1; 100]).await;
-    assert_eq!(scene.nodes[0].message().await, (3, heartbeat(9)));
-    scene.check(caller, &["incoming connection dropped", "n3", "frame head of"]).await;
+    assert_eq!(fixture.nodes[0].message().await, (3, heartbeat(9)));
+    fixture.assert_rejected(caller, &["incoming connection dropped", "n3", "frame head of"]).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_corrupted_payload_is_not_delivered() {
-    let mut scene = Scene::start().await;
-    let mut caller = scene.identified(Lane::Append).await;
+    let mut fixture = Fixture::start().await;
+    let mut caller = fixture.handshake(Lane::Append).await;
     caller.send(|encoder, out| encoder.message(&append(1, b"sound"), out)).await;
-    caller.send_damaged(|encoder, out| encoder.message(&append(2, b"rotten"), out)).await;
-    assert_eq!(scene.nodes[0].message().await, (3, append(1, b"sound")));
-    scene.check(caller, &["incoming connection dropped", "n3", "block entry 7@1: payload crc is"]).await;
+    caller.send_corrupt(|encoder, out| encoder.message(&append(2, b"rotten"), out)).await;
+    assert_eq!(fixture.nodes[0].message().await, (3, append(1, b"sound")));
+    fixture
+        .assert_rejected(caller, &["incoming connection dropped", "n3", "block entry 7@1: payload crc is"])
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_message_on_the_greeting_lane_ends_the_connection() {
-    let scene = Scene::start().await;
-    let mut caller = scene.identified(Lane::Greeting).await;
+    let fixture = Fixture::start().await;
+    let mut caller = fixture.handshake(Lane::Greeting).await;
     caller.send(|encoder, out| encoder.message(&heartbeat(1), out)).await;
-    scene.check(caller, &["incoming connection dropped", "n3", "greeting", "unexpected byte"]).await;
+    fixture
+        .assert_rejected(caller, &["incoming connection dropped", "n3", "greeting", "unexpected byte"])
+        .await;
 }
 
 /// Programs that stay connected for a day without sending anything must not use up the connection slots that
@@ -195,16 +206,16 @@ async fn a_message_on_the_greeting_lane_ends_the_connection() {
 #[tokio::test(start_paused = true)]
 async fn peers_can_connect_while_hundreds_of_silent_callers_stay() {
     let wires = Wires::default();
-    let patient = Options { handshake_timeout: Duration::from_secs(86_400), ..options() };
-    let mut one = Node::start(&wires, local(1), patient);
+    let long_timeout = Options { handshake_timeout: Duration::from_secs(86_400), ..options() };
+    let mut one = Node::start(&wires, local(1), long_timeout);
     let mut callers = Vec::new();
     for _ in 0..600 {
-        callers.push(Raw::connect(&wires.network, "n1:1").await);
+        callers.push(RawPeer::connect(&wires.network, "n1:1").await);
     }
     let mut two = Node::start(&wires, local(2), options());
     one.transport.set_configuration(&configuration(&[local(1), local(2)]));
     two.transport.set_configuration(&configuration(&[local(1), local(2)]));
-    two.reach(1, &mut one, heartbeat(5)).await;
+    two.send_until_received(1, &mut one, heartbeat(5)).await;
     let statistics = one.transport.statistics();
     assert!(statistics.callers_refused.get() >= 500, "{statistics:?}");
 }
@@ -213,10 +224,10 @@ async fn peers_can_connect_while_hundreds_of_silent_callers_stay() {
 async fn a_new_connection_closes_the_one_that_has_waited_longest_for_its_handshake() {
     let (traces, wires) = (Traces::record(), Wires::default());
     let mut one = Node::start(&wires, local(1), Options { max_pending_handshakes: 2, ..options() });
-    let connect = || Raw::connect(&wires.network, "n1:1");
+    let connect = || RawPeer::connect(&wires.network, "n1:1");
     let (mut oldest, mut older) = (connect().await, connect().await);
     let (mut identified, _) =
-        Raw::call(&wires.network, "n1:1", &local(3).hello(Lane::Control, Some(id(1)))).await;
+        RawPeer::handshake(&wires.network, "n1:1", &local(3).hello(Lane::Control, Some(id(1)))).await;
     oldest.closed().await;
     traces.assert_once(&["incoming connection refused", "(the limit is 2)"]);
     // `identified` has completed its handshake, so only `older` is still pending. One more connection fits
@@ -224,25 +235,25 @@ async fn a_new_connection_closes_the_one_that_has_waited_longest_for_its_handsha
     let _newer = connect().await;
     older.write(&Preamble::Peer.bytes()).await;
     older.send(|_, out| local(4).hello(Lane::Control, Some(id(1))).encode(out)).await;
-    assert!(matches!(older.take_answer().await, AnswerBody::Welcome { .. }));
+    assert!(matches!(older.read_answer().await, AnswerBody::Welcome { .. }));
     identified.send(|encoder, out| encoder.message(&heartbeat(1), out)).await;
     assert_eq!(one.message().await, (3, heartbeat(1)));
 }
 
 #[tokio::test(start_paused = true)]
 async fn hundreds_of_silent_callers_are_disconnected_and_peers_can_connect_again() {
-    let scene = Scene::start().await;
+    let fixture = Fixture::start().await;
     let mut callers = Vec::new();
     for _ in 0..600 {
-        let stream = scene.wires.network.clone();
-        callers.push(tokio::spawn(async move { Raw::connect(&stream, "n1:1").await.closed().await }));
+        let network = fixture.wires.network.clone();
+        callers.push(tokio::spawn(async move { RawPeer::connect(&network, "n1:1").await.closed().await }));
     }
     for caller in callers {
         caller.await.unwrap();
     }
-    let mut late = scene.caller().await;
+    let mut late = fixture.caller().await;
     late.write(b"????").await;
     late.closed().await;
-    let [mut one, mut two] = scene.nodes;
-    two.reach(1, &mut one, heartbeat(5)).await;
+    let [mut one, mut two] = fixture.nodes;
+    two.send_until_received(1, &mut one, heartbeat(5)).await;
 }

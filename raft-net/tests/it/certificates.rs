@@ -10,7 +10,7 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, 
 use tempfile::TempDir;
 
 /// The year in which a certificate ends, unless a test chooses another one.
-const END: i32 = 3000;
+const DEFAULT_EXPIRY_YEAR: i32 = 3000;
 
 /// A name and a key, from which a test creates certificates.
 #[derive(Clone)]
@@ -24,7 +24,7 @@ impl Subject {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.not_after = date_time_ymd(END, 1, 1);
+        params.not_after = date_time_ymd(DEFAULT_EXPIRY_YEAR, 1, 1);
         Self { params, key: KeyPair::generate().unwrap().serialize_pem() }
     }
 
@@ -43,13 +43,13 @@ impl Subject {
         self.params.signed_by(&KeyPair::from_pem(&self.key).unwrap(), &issuer).unwrap().pem()
     }
 
-    fn root(&self) -> String {
+    fn self_signed(&self) -> String {
         self.signed_by(self)
     }
 }
 
-/// Writes the files `ca`, `own` and `key`, and returns the options that name them.
-fn write(dir: &TempDir, trusted: &[String], own: &Subject, sent: &[String]) -> TlsOptions {
+/// Writes the files `ca`, `leaf` and `key`, and returns the options that name them.
+fn write(dir: &TempDir, trusted: &[String], leaf: &Subject, chain: &[String]) -> TlsOptions {
     let file = |name: &str, text: &str| {
         let path = dir.path().join(name);
         fs::write(&path, text).unwrap();
@@ -57,11 +57,11 @@ fn write(dir: &TempDir, trusted: &[String], own: &Subject, sent: &[String]) -> T
     };
     let mut options = TlsOptions::default();
     options.authority = Some(file("ca", &trusted.concat()));
-    options.identity = Some(Identity::from_files(file("own", &sent.concat()), file("key", &own.key)));
+    options.identity = Some(Identity::from_files(file("own", &chain.concat()), file("key", &leaf.key)));
     options
 }
 
-fn load(trusted: &[String], own: &Subject, sent: &[String]) -> (Tls, TempDir) {
+fn load(trusted: &[String], leaf: &Subject, chain: &[String]) -> (Tls, TempDir) {
     let dir = tempfile::tempdir().unwrap();
-    (Tls::load_with(write(&dir, trusted, own, sent)).unwrap(), dir)
+    (Tls::load_with(write(&dir, trusted, leaf, chain)).unwrap(), dir)
 }

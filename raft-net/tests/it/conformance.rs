@@ -13,15 +13,15 @@ use crate::support::{Node, Wires, local, options};
 
 /// Capacity of the event channel. The channel has space for all events that arrive before the suite next
 /// drains the channel.
-const EVENTS: usize = 1 << 16;
+const EVENT_CAPACITY: usize = 1 << 16;
 
 /// How long [`TransportHarness::run`] lets the nodes run. This is longer than any reconnect backoff or
 /// handshake.
-const RUN: Duration = Duration::from_secs(6);
+const RUN_DURATION: Duration = Duration::from_secs(6);
 
 /// Stall timeout of the nodes. It must be longer than the time that the suite takes to answer a snapshot
 /// offer.
-const STALL: Duration = Duration::from_secs(600);
+const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Nodes on one thread. Their simulated clock advances only during `run`.
 struct NetHarness<'a> {
@@ -35,8 +35,8 @@ impl TransportHarness for NetHarness<'_> {
 
     fn start(&mut self, number: u64, cluster_id: Option<ClusterId>) {
         let local = Local { cluster_id, ..local(number) };
-        let options = Options { stall_timeout: STALL, ..options() };
-        self.nodes.insert(number, Node::start_with_events(&self.wires, local, options, EVENTS));
+        let options = Options { stall_timeout: STALL_TIMEOUT, ..options() };
+        self.nodes.insert(number, Node::start_with_events(&self.wires, local, options, EVENT_CAPACITY));
     }
 
     fn addresses(&self, number: u64) -> [String; 3] {
@@ -49,7 +49,7 @@ impl TransportHarness for NetHarness<'_> {
     }
 
     fn run(&mut self) {
-        self.runtime.block_on(tokio::time::sleep(RUN));
+        self.runtime.block_on(tokio::time::sleep(RUN_DURATION));
     }
 
     fn events(&mut self, number: u64) -> Vec<TransportEvent> {
@@ -59,9 +59,9 @@ impl TransportHarness for NetHarness<'_> {
 
     /// Cuts or repairs all connections to both nodes. The suite calls this method only in two-node tests, so
     /// no other link is affected.
-    fn set_link(&mut self, one: u64, other: u64, whole: bool) {
+    fn set_link(&mut self, one: u64, other: u64, connected: bool) {
         for number in [one, other] {
-            match whole {
+            match connected {
                 true => self.wires.repair(&format!("n{number}:1")),
                 false => self.wires.cut(&format!("n{number}:1")),
             }
@@ -73,7 +73,7 @@ impl TransportHarness for NetHarness<'_> {
 fn the_transport_fulfils_its_contract() {
     let runtime = Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     // `NetTransport::start` spawns tasks, so it must run inside a runtime.
-    let _inside = runtime.enter();
+    let _guard = runtime.enter();
     let fresh = || NetHarness { runtime: &runtime, wires: Wires::default(), nodes: BTreeMap::new() };
     check_transport(fresh).unwrap_or_else(|failure| panic!("{failure}"));
 }

@@ -8,9 +8,9 @@ fn the_example_of_two_transports_delivers_a_message_and_an_echo() {
     // `cargo test` builds the examples too, unless an option such as `--test` selects a single target.
     let example = env::current_exe().unwrap().parent().unwrap().with_file_name("examples").join("echo");
     assert!(example.is_file(), "build it first: cargo test -p raft-net --no-run");
-    let ran = Command::new(example).output().unwrap();
-    let output = String::from_utf8_lossy(&ran.stdout);
-    assert!(ran.status.success(), "{output}{}", String::from_utf8_lossy(&ran.stderr));
+    let result = Command::new(example).output().unwrap();
+    let output = String::from_utf8_lossy(&result.stdout);
+    assert!(result.status.success(), "{output}{}", String::from_utf8_lossy(&result.stderr));
     let expected = ["bob has received the vote of ann", r#"ann has received the echo "hello""#];
     assert_eq!(output.lines().collect::<Vec<_>>(), expected);
 }

@@ -14,7 +14,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, duplex, split};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::{Node, PATIENCE, Raw, Wires, append, configuration, heartbeat, id, local, options};
+use crate::support::{
+    Node, RawPeer, WAIT_TIMEOUT, Wires, append, configuration, heartbeat, id, local, options,
+};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -65,7 +67,7 @@ async fn start() -> (Proxy, Node, Node) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn forgotten_idle_connections_are_replaced_and_the_peer_is_not_reported_as_gone() {
+async fn blackholed_idle_connections_are_replaced_without_reporting_the_peer_gone() {
     let (proxy, mut one, mut two) = start().await;
     proxy.wires.freeze("n2:1");
     sleep(SECOND).await;
@@ -81,16 +83,16 @@ async fn forgotten_idle_connections_are_replaced_and_the_peer_is_not_reported_as
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_that_passes_only_keepalives_fails_and_so_does_each_attempt_to_replace_it() {
+async fn an_mtu_black_hole_and_each_failed_reconnect_are_reported() {
     let (proxy, mut one, mut two) = start().await;
     proxy.has_wrong_mtu.store(true, Ordering::Relaxed);
     proxy.refuses.store(true, Ordering::Relaxed);
     let began = Instant::now();
     one.send(2, append(1, &[0; 5000]));
-    one.unreachable(2).await;
+    one.wait_for_unreachable(2).await;
     assert!((7 * SECOND..9 * SECOND).contains(&began.elapsed()), "{:?}", began.elapsed());
     for _ in 0..5 {
-        one.unreachable(2).await;
+        one.wait_for_unreachable(2).await;
     }
     one.send(2, heartbeat(1));
     assert_eq!(two.message().await, (1, heartbeat(1)));
@@ -99,10 +101,10 @@ async fn a_connection_that_passes_only_keepalives_fails_and_so_does_each_attempt
 #[tokio::test(start_paused = true)]
 async fn idle_time_a_slow_link_and_a_busy_receiver_cause_no_reconnect() {
     let (_proxy, mut one, mut two) = start().await;
-    sleep(PATIENCE).await;
+    sleep(WAIT_TIMEOUT).await;
     let message = |number| append(number, &vec![0; 1_040_000]);
     (0..4).for_each(|number| one.send(2, message(number)));
-    sleep(PATIENCE).await;
+    sleep(WAIT_TIMEOUT).await;
     for number in 0..4 {
         assert!(two.message().await == (1, message(number)));
     }
@@ -110,30 +112,31 @@ async fn idle_time_a_slow_link_and_a_busy_receiver_cause_no_reconnect() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_forgotten_greeting_ends() {
+async fn a_blackholed_greeting_times_out() {
     let wires = Wires::default();
     let _two = Node::start(&wires, local(2), options());
     let mut greeting = greet(&wires, "n2:1", &local(1), SECOND).await.unwrap();
-    sleep(PATIENCE).await;
-    assert!(timeout(PATIENCE, greeting.ended()).await.is_err());
+    sleep(WAIT_TIMEOUT).await;
+    assert!(timeout(WAIT_TIMEOUT, greeting.ended()).await.is_err());
     wires.freeze("n2:1");
     let error = timeout(9 * SECOND, greeting.ended()).await.unwrap();
     assert!(matches!(error, ConnectionError::Stalled(_)), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_older_peer_neither_gets_nor_owes_keepalives() {
+async fn keepalives_are_disabled_with_an_older_peer() {
     let wires = Wires::default();
     let mut listener = wires.network.listen("n2:1");
     let mut one = Node::start(&wires, local(1), options());
     one.transport.set_configuration(&configuration(&[local(1), local(2)]));
     let mut lanes = Vec::new();
     for _ in 0..2 {
-        let (mut raw, hello) = Raw::accept(&mut listener).await;
+        let (mut raw, hello) = RawPeer::accept(&mut listener).await;
         raw.welcome(local(2).hello(hello.body.lane, Some(id(1)))).await;
         lanes.push(raw);
     }
-    let (mut caller, _) = Raw::call(&wires, "n1:1", &local(2).hello(Lane::Control, Some(id(1)))).await;
-    assert!(timeout(PATIENCE / 2, caller.frame()).await.is_err());
+    let (mut caller, _) =
+        RawPeer::handshake(&wires, "n1:1", &local(2).hello(Lane::Control, Some(id(1)))).await;
+    assert!(timeout(WAIT_TIMEOUT / 2, caller.frame()).await.is_err());
     assert!(one.events.try_recv().is_err());
 }

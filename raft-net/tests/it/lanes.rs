@@ -6,7 +6,7 @@ use raft_net::{BackoffBounds, LaneBounds, Options};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{
-    CLUSTER, Node, PATIENCE, Raw, Wires, append, configuration, heartbeat, id, local, options,
+    CLUSTER, Node, RawPeer, WAIT_TIMEOUT, Wires, append, configuration, heartbeat, id, local, options,
 };
 
 #[tokio::test(start_paused = true)]
@@ -58,15 +58,15 @@ async fn a_message_to_a_node_that_the_configuration_does_not_list_is_rejected() 
 async fn a_broken_connection_is_reported_and_restored() {
     let wires = Wires::default();
     let [mut one, mut two] = Node::start_cluster(&wires);
-    one.reach(2, &mut two, heartbeat(1)).await;
+    one.send_until_received(2, &mut two, heartbeat(1)).await;
     for round in 0..3 {
         wires.cut("n2:1");
-        one.unreachable(2).await;
+        one.wait_for_unreachable(2).await;
         assert_eq!(one.transport.send(id(2), heartbeat(2)), Err(SendError::Unavailable { to: id(2) }));
         two.send(1, heartbeat(3));
         assert_eq!(one.message().await, (2, heartbeat(3)), "the other direction is not affected");
         wires.repair("n2:1");
-        one.reach(2, &mut two, heartbeat(10 + round)).await;
+        one.send_until_received(2, &mut two, heartbeat(10 + round)).await;
     }
 }
 
@@ -76,12 +76,12 @@ async fn a_peer_that_is_down_is_reported_once_and_connected_when_it_starts() {
     let mut one = Node::start(&wires, local(1), options());
     one.transport.set_configuration(&configuration(&[local(1), local(2)]));
     // Expect two events: one for the control connection and one for the append connection.
-    one.unreachable(2).await;
-    one.unreachable(2).await;
-    let more = timeout(PATIENCE / 2, one.event()).await;
+    one.wait_for_unreachable(2).await;
+    one.wait_for_unreachable(2).await;
+    let more = timeout(WAIT_TIMEOUT / 2, one.event()).await;
     assert!(more.is_err(), "{more:?}");
     let mut two = Node::start(&wires, local(2), options());
-    one.reach(2, &mut two, heartbeat(1)).await;
+    one.send_until_received(2, &mut two, heartbeat(1)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -90,28 +90,28 @@ async fn a_successful_connection_resets_the_backoff() {
     let mut one = Node::start(&wires, local(1), options());
     one.transport.set_configuration(&configuration(&[local(1), local(2)]));
     // Expect two events: one for the control connection and one for the append connection.
-    one.unreachable(2).await;
-    one.unreachable(2).await;
+    one.wait_for_unreachable(2).await;
+    one.wait_for_unreachable(2).await;
     let statistics = one.transport.statistics();
     while statistics.connect_failures.get() < 40 {
-        sleep(PATIENCE / 60).await;
+        sleep(WAIT_TIMEOUT / 60).await;
     }
     // Keep node 2 from connecting to node 1. An incoming connection would also shorten node 1's backoff, and
     // the test would pass for the wrong reason.
     wires.cut("n1:1");
     let mut two = Node::start(&wires, local(2), options());
-    one.reach(2, &mut two, heartbeat(1)).await;
+    one.send_until_received(2, &mut two, heartbeat(1)).await;
     wires.cut("n2:1");
-    one.unreachable(2).await;
+    one.wait_for_unreachable(2).await;
     wires.repair("n2:1");
-    let broken = Instant::now();
-    one.reach(2, &mut two, heartbeat(2)).await;
+    let broken_at = Instant::now();
+    one.send_until_received(2, &mut two, heartbeat(2)).await;
     let shortest = options().backoff.shortest;
-    assert!(broken.elapsed() < 2 * shortest, "{:?}", broken.elapsed());
+    assert!(broken_at.elapsed() < 2 * shortest, "{:?}", broken_at.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_that_starts_after_a_long_absence_is_reached_without_a_long_pause() {
+async fn a_returning_peer_is_reached_without_waiting_for_the_backoff() {
     let wires = Wires::default();
     let backoff = BackoffBounds { shortest: Duration::from_millis(50), longest: Duration::from_secs(3600) };
     let members = configuration(&[local(1), local(2)]);
@@ -132,9 +132,9 @@ async fn a_newer_connection_from_the_same_node_for_the_same_lane_replaces_the_ol
     let wires = Wires::default();
     let mut one = Node::start(&wires, local(1), options());
     let hello = |lane| local(2).hello(lane, Some(id(1)));
-    let (mut older, _) = Raw::call(&wires, "n1:1", &hello(Lane::Control)).await;
-    let (mut other_lane, _) = Raw::call(&wires, "n1:1", &hello(Lane::Append)).await;
-    let (mut newer, answer) = Raw::call(&wires, "n1:1", &hello(Lane::Control)).await;
+    let (mut older, _) = RawPeer::handshake(&wires, "n1:1", &hello(Lane::Control)).await;
+    let (mut other_lane, _) = RawPeer::handshake(&wires, "n1:1", &hello(Lane::Append)).await;
+    let (mut newer, answer) = RawPeer::handshake(&wires, "n1:1", &hello(Lane::Control)).await;
     assert!(matches!(answer, AnswerBody::Welcome { objection: None, .. }));
     older.closed().await;
     newer.send(|encoder, out| encoder.message(&heartbeat(1), out)).await;
@@ -155,7 +155,7 @@ async fn a_queue_accepts_messages_up_to_its_limit_during_the_first_attempt_to_co
     }
     assert_eq!(one.transport.send(id(2), heartbeat(5)), Err(SendError::Unavailable { to: id(2) }));
     one.send(2, append(0, b"another lane has its own queue"));
-    one.unreachable(2).await;
+    one.wait_for_unreachable(2).await;
     assert_eq!(one.transport.send(id(2), heartbeat(6)), Err(SendError::Unavailable { to: id(2) }));
 }
 
@@ -168,7 +168,7 @@ async fn a_peer_that_stops_reading_uses_bounded_memory_and_delays_no_other_lane(
     one.transport.set_configuration(&configuration(&[local(1), local(2)]));
     let mut lanes = Vec::new();
     for _ in 0..2 {
-        let (mut raw, hello) = Raw::accept(&mut listener).await;
+        let (mut raw, hello) = RawPeer::accept(&mut listener).await;
         raw.welcome(local(2).hello(hello.body.lane, Some(id(1)))).await;
         lanes.push((hello.body.lane, raw));
     }
@@ -184,7 +184,7 @@ async fn a_peer_that_stops_reading_uses_bounded_memory_and_delays_no_other_lane(
     }
     let in_flight = 64 * 1024 + 1024 + 8 * 1024;
     assert!(accepted * 5000 <= 200_000 + in_flight, "{accepted} messages of 5000 bytes are in memory");
-    one.unreachable(2).await;
+    one.wait_for_unreachable(2).await;
     one.send(2, heartbeat(0));
     assert_eq!(control.message().await, heartbeat(0), "only the connection of the stalled lane is closed");
 }
@@ -197,8 +197,8 @@ async fn a_node_that_reads_no_events_makes_its_peers_wait_and_loses_no_accepted_
     let [first, second] = locals;
     let bounds = LaneBounds { messages: 50, bytes: 1 << 20 };
     // Use a long stall timeout, so that the blocked connection stays open for the whole test.
-    let patient = Options { append: bounds, stall_timeout: Duration::from_secs(3600), ..options() };
-    let mut one = Node::start(&wires, first, patient);
+    let long_stall = Options { append: bounds, stall_timeout: Duration::from_secs(3600), ..options() };
+    let mut one = Node::start(&wires, first, long_stall);
     one.transport.set_configuration(&configuration);
     let mut two = Node::start_with_events(&wires, second, options(), 1);
     two.transport.set_configuration(&configuration);
@@ -221,25 +221,26 @@ async fn a_node_that_reads_no_events_makes_its_peers_wait_and_loses_no_accepted_
 async fn dropping_a_transport_closes_its_connections_and_ends_its_tasks() {
     let wires = Wires::default();
     let [mut one, mut two] = Node::start_cluster(&wires);
-    one.reach(2, &mut two, heartbeat(1)).await;
-    let (mut caller, _) = Raw::call(&wires, "n2:1", &local(3).hello(Lane::Control, Some(id(2)))).await;
+    one.send_until_received(2, &mut two, heartbeat(1)).await;
+    let (mut caller, _) =
+        RawPeer::handshake(&wires, "n2:1", &local(3).hello(Lane::Control, Some(id(2)))).await;
     drop(two.transport);
-    one.unreachable(2).await;
+    one.wait_for_unreachable(2).await;
     caller.closed().await;
     let ended = async { while two.events.recv().await.is_some() {} };
-    timeout(PATIENCE, ended).await.expect("no task holds a sender of events");
+    timeout(WAIT_TIMEOUT, ended).await.expect("no task holds a sender of events");
 }
 
 #[tokio::test(start_paused = true)]
 async fn messages_reach_a_restarted_peer_and_its_replies_arrive() {
     let wires = Wires::default();
     let [mut one, mut two] = Node::start_cluster(&wires);
-    one.reach(2, &mut two, heartbeat(1)).await;
+    one.send_until_received(2, &mut two, heartbeat(1)).await;
     drop(two);
-    one.unreachable(2).await;
+    one.wait_for_unreachable(2).await;
     let mut two = Node::start(&wires, local(2), options());
     two.transport.set_configuration(&configuration(&[local(1), local(2)]));
     two.transport.set_cluster(CLUSTER);
-    one.reach(2, &mut two, heartbeat(2)).await;
-    two.reach(1, &mut one, heartbeat(3)).await;
+    one.send_until_received(2, &mut two, heartbeat(2)).await;
+    two.send_until_received(1, &mut one, heartbeat(3)).await;
 }

@@ -3,9 +3,9 @@ use raft_core::types::ClusterId;
 use raft_net::Local;
 use raft_net::handshake::{AnswerBody, Lane, Refusal};
 
-use crate::support::{CLUSTER, Node, Raw, Wires, append, configuration, heartbeat, id, local, options};
+use crate::support::{CLUSTER, Node, RawPeer, Wires, append, configuration, heartbeat, id, local, options};
 
-fn fresh(bits: u64) -> Local {
+fn without_cluster(bits: u64) -> Local {
     Local { cluster_id: None, ..local(bits) }
 }
 
@@ -13,9 +13,9 @@ fn fresh(bits: u64) -> Local {
 async fn a_new_node_learns_its_cluster_and_answers_its_leader_before_it_has_a_configuration() {
     let wires = Wires::default();
     let mut leader = Node::start(&wires, local(1), options());
-    let mut new = Node::start(&wires, fresh(2), options());
+    let mut new = Node::start(&wires, without_cluster(2), options());
     assert_eq!(new.transport.send(id(1), heartbeat(0)), Err(SendError::UnknownPeer { to: id(1) }));
-    leader.transport.set_configuration(&configuration(&[local(1), fresh(2)]));
+    leader.transport.set_configuration(&configuration(&[local(1), without_cluster(2)]));
     leader.send(2, heartbeat(1));
     let cluster_id = new
         .event_where(|event| match event {
@@ -28,15 +28,15 @@ async fn a_new_node_learns_its_cluster_and_answers_its_leader_before_it_has_a_co
     assert_eq!(new.message().await, (1, heartbeat(1)));
     assert_eq!(new.transport.send(id(1), heartbeat(0)), Err(SendError::UnknownPeer { to: id(1) }));
     new.transport.set_cluster(cluster_id);
-    new.reach(1, &mut leader, heartbeat(2)).await;
+    new.send_until_received(1, &mut leader, heartbeat(2)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn each_connection_to_a_new_node_reports_the_cluster_before_any_message() {
     let wires = Wires::default();
-    let mut new = Node::start(&wires, fresh(2), options());
+    let mut new = Node::start(&wires, without_cluster(2), options());
     for lane in [Lane::Control, Lane::Append] {
-        let (mut raw, _) = Raw::call(&wires, "n2:1", &local(1).hello(lane, Some(id(2)))).await;
+        let (mut raw, _) = RawPeer::handshake(&wires, "n2:1", &local(1).hello(lane, Some(id(2)))).await;
         raw.send(|encoder, out| encoder.message(&append(1, b"payload"), out)).await;
         let first = new.event().await;
         assert!(matches!(first, TransportEvent::Greeted { cluster_id: CLUSTER }), "{first:?}");
@@ -47,11 +47,13 @@ async fn each_connection_to_a_new_node_reports_the_cluster_before_any_message() 
 #[tokio::test(start_paused = true)]
 async fn a_node_without_a_cluster_accepts_members_of_only_one_cluster() {
     let wires = Wires::default();
-    let mut new = Node::start(&wires, fresh(2), options());
-    let (_first, answer) = Raw::call(&wires, "n2:1", &local(1).hello(Lane::Control, Some(id(2)))).await;
+    let mut new = Node::start(&wires, without_cluster(2), options());
+    let (_first, answer) =
+        RawPeer::handshake(&wires, "n2:1", &local(1).hello(Lane::Control, Some(id(2)))).await;
     assert!(matches!(answer, AnswerBody::Welcome { .. }), "{answer:?}");
     let other = Local { cluster_id: Some(ClusterId(0xc2)), ..local(3) };
-    let (_second, answer) = Raw::call(&wires, "n2:1", &other.hello(Lane::Control, Some(id(2)))).await;
+    let (_second, answer) =
+        RawPeer::handshake(&wires, "n2:1", &other.hello(Lane::Control, Some(id(2)))).await;
     let refusal = Refusal::WrongCluster { sender: ClusterId(0xc2), receiver: CLUSTER };
     assert_eq!(answer, AnswerBody::Refused(refusal));
     let event = new.event().await;
@@ -61,8 +63,9 @@ async fn a_node_without_a_cluster_accepts_members_of_only_one_cluster() {
 #[tokio::test(start_paused = true)]
 async fn a_node_that_joins_another_cluster_disconnects_callers_of_the_first_one() {
     let wires = Wires::default();
-    let mut new = Node::start(&wires, fresh(2), options());
-    let (mut first, _) = Raw::call(&wires, "n2:1", &local(1).hello(Lane::Control, Some(id(2)))).await;
+    let mut new = Node::start(&wires, without_cluster(2), options());
+    let (mut first, _) =
+        RawPeer::handshake(&wires, "n2:1", &local(1).hello(Lane::Control, Some(id(2)))).await;
     new.transport.set_cluster(ClusterId(0xc2));
     assert_eq!(new.transport.send(id(1), heartbeat(0)), Err(SendError::UnknownPeer { to: id(1) }));
     first.closed().await;
@@ -72,23 +75,23 @@ async fn a_node_that_joins_another_cluster_disconnects_callers_of_the_first_one(
 async fn a_peer_removed_from_the_configuration_loses_its_connections_both_ways() {
     let wires = Wires::default();
     let [mut one, mut two, mut three] = Node::start_cluster(&wires);
-    one.reach(3, &mut three, heartbeat(1)).await;
-    three.reach(1, &mut one, heartbeat(2)).await;
+    one.send_until_received(3, &mut three, heartbeat(1)).await;
+    three.send_until_received(1, &mut one, heartbeat(2)).await;
     one.transport.set_configuration(&configuration(&[local(1), local(2)]));
     assert_eq!(one.transport.send(id(3), heartbeat(3)), Err(SendError::UnknownPeer { to: id(3) }));
-    three.unreachable(1).await;
-    one.reach(2, &mut two, heartbeat(4)).await;
+    three.wait_for_unreachable(1).await;
+    one.send_until_received(2, &mut two, heartbeat(4)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_removed_node_can_connect_again_because_this_configuration_may_be_outdated() {
     let wires = Wires::default();
     let [mut one, mut two] = Node::start_cluster(&wires);
-    two.reach(1, &mut one, heartbeat(1)).await;
+    two.send_until_received(1, &mut one, heartbeat(1)).await;
     one.transport.set_configuration(&configuration(&[local(1)]));
-    two.unreachable(1).await;
-    two.reach(1, &mut one, heartbeat(2)).await;
-    one.reach(2, &mut two, heartbeat(3)).await;
+    two.wait_for_unreachable(1).await;
+    two.send_until_received(1, &mut one, heartbeat(2)).await;
+    one.send_until_received(2, &mut two, heartbeat(3)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -99,7 +102,7 @@ async fn a_peer_with_a_new_address_is_connected_there() {
     let moved = Local { peer_address: "elsewhere:1".into(), ..local(2) };
     let mut two = Node::start(&wires, moved.clone(), options());
     one.transport.set_configuration(&configuration(&[local(1), moved]));
-    one.reach(2, &mut two, append(1, b"payload")).await;
+    one.send_until_received(2, &mut two, append(1, b"payload")).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -107,8 +110,8 @@ async fn an_unlisted_caller_is_forgotten_when_it_disconnects() {
     let wires = Wires::default();
     let mut one = Node::start(&wires, local(1), options());
     let mut listener = wires.network.listen("n2:1");
-    let (caller, _) = Raw::call(&wires, "n1:1", &local(2).hello(Lane::Control, Some(id(1)))).await;
-    let (mut dialed, _) = Raw::accept(&mut listener).await;
+    let (caller, _) = RawPeer::handshake(&wires, "n1:1", &local(2).hello(Lane::Control, Some(id(1)))).await;
+    let (mut dialed, _) = RawPeer::accept(&mut listener).await;
     one.send(2, heartbeat(1));
     drop(caller);
     dialed.closed().await;
@@ -116,7 +119,7 @@ async fn an_unlisted_caller_is_forgotten_when_it_disconnects() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_failures_of_a_peer_rise_while_it_is_down_and_end_with_its_removal() {
+async fn send_failures_are_counted_per_peer_until_it_is_removed() {
     let wires = Wires::default();
     let (mut node, _up) =
         (Node::start(&wires, local(1), options()), Node::start(&wires, local(2), options()));

@@ -11,15 +11,16 @@ use raft_net::{ExtraOptions, Local, NetTransport, greet};
 use tokio::time::sleep;
 
 use crate::support::{
-    CLUSTER, Node, PATIENCE, Raw, Traces, Wires, configuration, heartbeat, id, local, options,
+    CLUSTER, Node, RawPeer, Traces, WAIT_TIMEOUT, Wires, configuration, heartbeat, id, local, options,
 };
 
 /// The answer that `caller` gets for a control connection to node 1, whose cluster has the members n1 and n2.
-async fn answer_to(caller: Local, meant: u64) -> AnswerBody {
+async fn handshake_response(caller: Local, target: u64) -> AnswerBody {
     let wires = Wires::default();
     let mut one = Node::start(&wires, local(1), options());
     one.transport.set_configuration(&configuration(&[local(1), local(2)]));
-    let (mut raw, answer) = Raw::call(&wires, "n1:1", &caller.hello(Lane::Control, Some(id(meant)))).await;
+    let (mut raw, answer) =
+        RawPeer::handshake(&wires, "n1:1", &caller.hello(Lane::Control, Some(id(target)))).await;
     if matches!(answer, AnswerBody::Refused(_)) {
         raw.closed().await;
         assert_eq!(one.transport.statistics().callers_refused.get(), 1);
@@ -33,16 +34,16 @@ async fn a_refused_caller_gets_the_reason_and_the_connection_is_closed() {
     let wrong_cluster = Local { cluster_id: Some(other), ..local(2) };
     let wiped = Local { node_id: id(7), cluster_id: None, ..local(2) };
     let unknown = Local { cluster_id: None, ..local(8) };
-    for (caller, meant, refusal) in [
+    for (caller, target, refusal) in [
         (wrong_cluster, 1, Refusal::WrongCluster { sender: other, receiver: CLUSTER }),
         (local(1), 1, Refusal::SameNode),
         (local(2), 9, Refusal::WrongReceiver { meant: Some(id(9)) }),
         (wiped, 1, Refusal::UnknownSender { cluster_id: CLUSTER, holder: Some(id(2)) }),
         (unknown, 1, Refusal::UnknownSender { cluster_id: CLUSTER, holder: None }),
     ] {
-        assert_eq!(answer_to(caller, meant).await, AnswerBody::Refused(refusal));
+        assert_eq!(handshake_response(caller, target).await, AnswerBody::Refused(refusal));
     }
-    assert!(matches!(answer_to(local(2), 1).await, AnswerBody::Welcome { .. }));
+    assert!(matches!(handshake_response(local(2), 1).await, AnswerBody::Welcome { .. }));
 }
 
 #[tokio::test(start_paused = true)]
@@ -53,7 +54,7 @@ async fn a_node_can_require_a_newer_protocol() {
     let (listener, events) = (Box::new(network.listen("n1:1")), tokio::sync::mpsc::channel(8));
     let _one =
         NetTransport::start_with(local(1), options(), extra, Arc::new(network.clone()), listener, events.0);
-    let greeting = greet(&network, "n1:1", &local(2), PATIENCE).await.unwrap();
+    let greeting = greet(&network, "n1:1", &local(2), WAIT_TIMEOUT).await.unwrap();
     assert_eq!(greeting.hello.opening.protocol, ProtocolRange { oldest: 2, newest: 3 });
 }
 
@@ -63,7 +64,7 @@ async fn an_unknown_group_is_refused() {
     let _one = Node::start(&wires, local(1), options());
     let mut hello = local(2).hello(Lane::Control, Some(id(1)));
     hello.body.group = 5;
-    let (_, answer) = Raw::call(&wires, "n1:1", &hello).await;
+    let (_, answer) = RawPeer::handshake(&wires, "n1:1", &hello).await;
     assert_eq!(answer, AnswerBody::Refused(Refusal::UnknownGroup { found: 5 }));
 }
 
@@ -72,12 +73,12 @@ async fn a_caller_of_another_protocol_version_is_refused_even_if_the_rest_of_its
     let traces = Traces::record();
     let wires = Wires::default();
     let _one = Node::start(&wires, local(1), options());
-    let mut raw = Raw::connect(&wires, "n1:1").await;
+    let mut raw = RawPeer::connect(&wires, "n1:1").await;
     raw.write(b"RFT\x01").await;
     // A hello from node 7, named "new", for protocol versions 8 to 9. This version cannot decode its body.
     let head = b"\x08\0\x09\0\x07\0\0\0\0\0\0\0\x03\0new\xff\xff\xff";
     raw.send(|_, out| Ok(out.push(head, [])?)).await;
-    let answer = raw.take_answer().await;
+    let answer = raw.read_answer().await;
     let range = |oldest, newest| ProtocolRange { oldest, newest };
     let refusal = Refusal::Protocol { sender: range(8, 9), receiver: range(1, 3) };
     assert_eq!(answer, AnswerBody::Refused(refusal));
@@ -92,20 +93,20 @@ async fn a_peer_that_answers_in_another_protocol_version_is_reported() {
     let mut one = Node::start(&wires, local(1), options());
     one.transport.set_configuration(&configuration(&[local(1), local(2)]));
     for _lane in 0..2 {
-        let (mut raw, _) = Raw::accept(&mut listener).await;
+        let (mut raw, _) = RawPeer::accept(&mut listener).await;
         let mut opening = local(2).opening();
         opening.protocol = ProtocolRange { oldest: 4, newest: 5 };
-        raw.answer(Answer { opening, body: AnswerBody::Refused(Refusal::NoCluster) }).await;
+        raw.send_answer(Answer { opening, body: AnswerBody::Refused(Refusal::NoCluster) }).await;
     }
-    one.unreachable(2).await;
-    one.unreachable(2).await;
+    one.wait_for_unreachable(2).await;
+    one.wait_for_unreachable(2).await;
     traces.assert_once(&["peer unreachable", "n1", "n2", "protocol 1 to 3", "4 to 5"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_sends_nothing_to_a_peer_that_should_have_refused_it() {
     let other = ClusterId(0xc2);
-    for (answering, said) in [
+    for (responder, expected) in [
         (Local { node_id: id(7), ..local(2) }, "expects node 0000000000000002".to_owned()),
         (Local { cluster_id: Some(other), ..local(2) }, format!("receiver belongs to cluster {other}")),
     ] {
@@ -116,13 +117,13 @@ async fn a_node_sends_nothing_to_a_peer_that_should_have_refused_it() {
         one.transport.set_configuration(&configuration(&[local(1), local(2)]));
         one.send(2, heartbeat(1));
         for _lane in 0..2 {
-            let (mut raw, hello) = Raw::accept(&mut listener).await;
-            raw.welcome(answering.hello(hello.body.lane, Some(id(1)))).await;
+            let (mut raw, hello) = RawPeer::accept(&mut listener).await;
+            raw.welcome(responder.hello(hello.body.lane, Some(id(1)))).await;
             assert_eq!(raw.frame().await, None);
         }
-        one.unreachable(2).await;
-        one.unreachable(2).await;
-        traces.assert_once(&["peer unreachable", &said]);
+        one.wait_for_unreachable(2).await;
+        one.wait_for_unreachable(2).await;
+        traces.assert_once(&["peer unreachable", &expected]);
     }
 }
 
@@ -135,14 +136,15 @@ async fn both_nodes_log_a_repeated_refusal_once() {
     let wiped = Local { node_id: id(7), cluster_id: None, ..local(2) };
     let two = Node::start(&wires, wiped, options());
     one.transport.set_configuration(&configuration(&[local(1), local(2)]));
-    one.unreachable(2).await;
+    one.wait_for_unreachable(2).await;
     let statistics = two.transport.statistics();
     while statistics.callers_refused.get() < 20 {
-        sleep(PATIENCE / 60).await;
+        sleep(WAIT_TIMEOUT / 60).await;
     }
-    let said = ["n2 (0000000000000007) refuses", "n1 (0000000000000001)", "expects node 0000000000000002"];
+    let expected =
+        ["n2 (0000000000000007) refuses", "n1 (0000000000000001)", "expects node 0000000000000002"];
     for side in ["peer unreachable", "incoming connection refused"] {
-        traces.assert_once(&[&[side], &said[..]].concat());
+        traces.assert_once(&[&[side], &expected[..]].concat());
     }
 }
 
@@ -157,11 +159,11 @@ async fn a_new_refusal_after_a_successful_connection_is_logged_again() {
         let other_cluster = Node::start(&wires, other.clone(), options());
         let statistics = other_cluster.transport.statistics();
         while statistics.callers_refused.get() < 4 {
-            sleep(PATIENCE / 60).await;
+            sleep(WAIT_TIMEOUT / 60).await;
         }
         drop(other_cluster);
         let mut two = Node::start(&wires, local(2), options());
-        one.reach(2, &mut two, heartbeat(round)).await;
+        one.send_until_received(2, &mut two, heartbeat(round)).await;
         assert_eq!(traces.lines_with(&["peer unreachable", "belongs to cluster"]).len() as u64, round + 1);
     }
 }

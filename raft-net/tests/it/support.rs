@@ -6,7 +6,7 @@ mod raw;
 mod traces;
 mod wires;
 
-pub(crate) use raw::Raw;
+pub(crate) use raw::RawPeer;
 pub(crate) use traces::Traces;
 pub(crate) use wires::Wires;
 
@@ -28,7 +28,7 @@ pub(crate) const CLUSTER: ClusterId = ClusterId(0xc1);
 pub(crate) const LIMITS: FrameLimits = FrameLimits { head_bytes: 1 << 20, tail_bytes: 1 << 20 };
 
 /// The longest time to wait for an event. With tokio's clock paused, the wait takes no real time.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn id(bits: u64) -> NodeId {
     NodeId::new(bits).unwrap()
@@ -122,13 +122,16 @@ impl Node {
 
     /// Waits for the next event. Fails if there is none.
     pub(crate) async fn event(&mut self) -> TransportEvent {
-        timeout(PATIENCE, self.events.recv()).await.expect("an event in time").expect("a running transport")
+        timeout(WAIT_TIMEOUT, self.events.recv())
+            .await
+            .expect("an event in time")
+            .expect("a running transport")
     }
 
-    /// Waits for the next event that `wanted` accepts, and ignores all others.
-    pub(crate) async fn event_where<T>(&mut self, wanted: impl Fn(TransportEvent) -> Option<T>) -> T {
+    /// Waits for the next event that `filter` accepts, and ignores all others.
+    pub(crate) async fn event_where<T>(&mut self, filter: impl Fn(TransportEvent) -> Option<T>) -> T {
         loop {
-            if let Some(found) = wanted(self.event().await) {
+            if let Some(found) = filter(self.event().await) {
                 return found;
             }
         }
@@ -144,7 +147,7 @@ impl Node {
     }
 
     /// Waits until `peer` is reported unreachable.
-    pub(crate) async fn unreachable(&mut self, peer: u64) {
+    pub(crate) async fn wait_for_unreachable(&mut self, peer: u64) {
         self.event_where(|event| match event {
             TransportEvent::Unreachable { peer: found } if found == id(peer) => Some(()),
             _ => None,
@@ -153,7 +156,7 @@ impl Node {
     }
 
     /// Waits until the transport reports that the process of `peer` has ended.
-    pub(crate) async fn gone(&mut self, peer: u64) {
+    pub(crate) async fn wait_for_gone(&mut self, peer: u64) {
         self.event_where(|event| match event {
             TransportEvent::Gone { peer: found } if found == id(peer) => Some(()),
             _ => None,
@@ -162,18 +165,18 @@ impl Node {
     }
 
     /// Sends `message` to `to` repeatedly until `receiver` gets it, because connecting takes time.
-    pub(crate) async fn reach(&mut self, to: u64, receiver: &mut Self, message: Message) {
+    pub(crate) async fn send_until_received(&mut self, to: u64, receiver: &mut Self, message: Message) {
         let arrived = async {
             loop {
                 let _sent_or_not_connected = self.transport.send(id(to), message.clone());
-                let pause = Duration::from_millis(20);
-                if let Ok((_, found)) = timeout(pause, receiver.message()).await
+                let retry_delay = Duration::from_millis(20);
+                if let Ok((_, found)) = timeout(retry_delay, receiver.message()).await
                     && found == message
                 {
                     return;
                 }
             }
         };
-        timeout(PATIENCE, arrived).await.expect("a connection in time");
+        timeout(WAIT_TIMEOUT, arrived).await.expect("a connection in time");
     }
 }

@@ -9,7 +9,7 @@ use raft_net::connector::{TcpConnector, TcpListener};
 use raft_net::{BackoffBounds, LaneBounds, Local, NetTransport, Options};
 use tokio::sync::mpsc;
 
-use crate::support::{Node, Raw, append, configuration, heartbeat, id, local, options};
+use crate::support::{Node, RawPeer, append, configuration, heartbeat, id, local, options};
 
 /// Listens on `address`. Port 0 selects a free port.
 async fn listen(address: &str) -> (TcpListener, String) {
@@ -66,12 +66,12 @@ async fn three_nodes_exchange_messages_and_reconnect_to_a_restarted_one() {
     let mut three = nodes.pop().unwrap();
     let [mut one, mut two] = <[_; 2]>::try_from(nodes).map_err(|_| "two nodes are left").unwrap();
     drop(three);
-    one.unreachable(3).await;
+    one.wait_for_unreachable(3).await;
     let (listener, _) = listen(&locals[2].peer_address).await;
     three = start(locals[2].clone(), listener, options());
     three.transport.set_configuration(&configuration);
-    one.reach(3, &mut three, heartbeat(7)).await;
-    three.reach(2, &mut two, heartbeat(8)).await;
+    one.send_until_received(3, &mut three, heartbeat(7)).await;
+    three.send_until_received(2, &mut two, heartbeat(8)).await;
 }
 
 /// The transport reports that a peer's process has ended when the connection is closed and the address
@@ -93,26 +93,26 @@ async fn a_peer_whose_process_ends_is_reported_gone() {
     for node in [&mut one, &mut two] {
         node.transport.set_configuration(&configuration(&locals));
     }
-    one.reach(2, &mut two, heartbeat(1)).await;
+    one.send_until_received(2, &mut two, heartbeat(1)).await;
     drop(two);
-    one.gone(2).await;
+    one.wait_for_gone(2).await;
 }
 
 #[tokio::test]
 async fn a_peer_that_accepts_connections_and_then_hangs_is_reported() {
     let (mut listener, peer_address) = listen("127.0.0.1:0").await;
     let hung = Local { peer_address, ..local(2) };
-    let (own_listener, _) = listen("127.0.0.1:0").await;
+    let (local_listener, _) = listen("127.0.0.1:0").await;
     let append_bounds = LaneBounds { messages: 64, bytes: 1 << 20 };
     let short_stall =
         Options { append: append_bounds, stall_timeout: Duration::from_millis(300), ..options() };
-    let mut one = start(local(1), own_listener, short_stall);
+    let mut one = start(local(1), local_listener, short_stall);
     one.transport.set_configuration(&configuration(&[local(1), hung.clone()]));
-    let mut kept = Vec::new();
+    let mut connections = Vec::new();
     for _lane in 0..2 {
-        let (mut raw, hello) = Raw::accept(&mut listener).await;
+        let (mut raw, hello) = RawPeer::accept(&mut listener).await;
         raw.welcome(hung.hello(hello.body.lane, Some(id(1)))).await;
-        kept.push(raw);
+        connections.push(raw);
     }
     let payload = vec![0; 60_000];
     let statistics = one.transport.statistics();
@@ -120,7 +120,7 @@ async fn a_peer_that_accepts_connections_and_then_hangs_is_reported() {
         tokio::task::yield_now().await;
     }
     assert_eq!(one.transport.send(id(2), append(0, &payload)), Err(SendError::Unavailable { to: id(2) }));
-    one.unreachable(2).await;
+    one.wait_for_unreachable(2).await;
     assert!(statistics.messages_dropped.get() > 0);
 }
 

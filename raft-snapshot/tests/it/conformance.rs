@@ -39,12 +39,12 @@ impl SnapshotHarness for Simulated {
     fn open(&mut self) -> Result<Self::Store, StoreError> {
         let (fs, events) = (self.fs.clone(), Arc::clone(&self.events));
         // A crashed process reports no events.
-        let tell = move |event| {
+        let event_sink = move |event| {
             if fs.crashed().is_none() {
                 events.lock().unwrap().push(event)
             }
         };
-        let opened = SnapshotFiles::open(DIR.as_ref(), self.fs.clone(), OPTIONS, Arc::new(tell));
+        let opened = SnapshotFiles::open(DIR.as_ref(), self.fs.clone(), OPTIONS, Arc::new(event_sink));
         opened.map(|(store, _)| store).map_err(|error| Arc::new(error) as _)
     }
 
@@ -92,7 +92,7 @@ struct Threaded {
     _directory: tempfile::TempDir,
     dir: PathBuf,
     events: Receiver<SnapshotEvent>,
-    tell: Sink<SnapshotEvent>,
+    event_sink: Sink<SnapshotEvent>,
 }
 
 impl Threaded {
@@ -100,18 +100,19 @@ impl Threaded {
         let directory = tempfile::tempdir().unwrap();
         let (sender, events) = mpsc::channel();
         let sender = Mutex::new(sender);
-        let tell: Sink<SnapshotEvent> = Arc::new(move |event| sender.lock().unwrap().send(event).unwrap());
-        Self { dir: directory.path().join("snapshots"), _directory: directory, events, tell }
+        let event_sink: Sink<SnapshotEvent> =
+            Arc::new(move |event| sender.lock().unwrap().send(event).unwrap());
+        Self { dir: directory.path().join("snapshots"), _directory: directory, events, event_sink }
     }
 }
 
 /// Counts the jobs, so that the harness knows how many events to expect.
-struct Counting {
+struct CountingStore {
     store: SnapshotThread<StdFs>,
     jobs: usize,
 }
 
-impl SnapshotStore for Counting {
+impl SnapshotStore for CountingStore {
     fn latest(&self) -> Option<SnapshotInfo> {
         self.store.latest()
     }
@@ -140,16 +141,16 @@ impl SnapshotStore for Counting {
 }
 
 impl SnapshotHarness for Threaded {
-    type Store = Counting;
+    type Store = CountingStore;
 
-    fn open(&mut self) -> Result<Counting, StoreError> {
-        let opened = SnapshotFiles::open(&self.dir, StdFs, OPTIONS, Arc::clone(&self.tell));
+    fn open(&mut self) -> Result<CountingStore, StoreError> {
+        let opened = SnapshotFiles::open(&self.dir, StdFs, OPTIONS, Arc::clone(&self.event_sink));
         let (files, _) = opened.map_err(|error| Arc::new(error) as StoreError)?;
         let store = SnapshotThread::spawn(files).map_err(|error| Arc::new(error) as StoreError)?;
-        Ok(Counting { store, jobs: 0 })
+        Ok(CountingStore { store, jobs: 0 })
     }
 
-    fn run(&mut self, store: &mut Counting) -> Vec<SnapshotEvent> {
+    fn run(&mut self, store: &mut CountingStore) -> Vec<SnapshotEvent> {
         self.events.iter().take(mem::take(&mut store.jobs)).collect()
     }
 
@@ -167,9 +168,9 @@ impl SnapshotHarness for Threaded {
 
 /// Flips one bit in each copy of `pattern`. Returns the number of copies.
 fn flip(bytes: &mut [u8], pattern: &[u8]) -> usize {
-    let found: Vec<_> = (0..bytes.len()).filter(|&at| bytes[at..].starts_with(pattern)).collect();
-    found.iter().for_each(|&at| bytes[at] ^= 1);
-    found.len()
+    let offsets: Vec<_> = (0..bytes.len()).filter(|&at| bytes[at..].starts_with(pattern)).collect();
+    offsets.iter().for_each(|&at| bytes[at] ^= 1);
+    offsets.len()
 }
 
 #[test]

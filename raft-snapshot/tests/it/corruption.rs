@@ -19,24 +19,24 @@ fn two_snapshots() -> (SimFs, String) {
 
 /// Replaces snapshot 20 by damaged bytes. Opening must report the damage and use snapshot 10. A reader that
 /// was created before the damage must return only correct bytes, and then an error.
-fn check(fs: &SimFs, path: &str, damaged: Vec<u8>, what: &str) {
-    let whole = fs.contents(path).unwrap();
-    assert_ne!(whole, damaged, "{what}");
+fn assert_detected(fs: &SimFs, path: &str, corrupt: Vec<u8>, what: &str) {
+    let intact = fs.contents(path).unwrap();
+    assert_ne!(intact, corrupt, "{what}");
     let mut store = Store::open(&fs.kill());
-    let (_, mut reader) = store.files.reader().unwrap();
+    let (_, mut other_disk_reader) = store.files.reader().unwrap();
     drop(store);
 
     let fs = fs.kill();
     store = Store::open(&fs);
-    let (_, mut later) = store.files.reader().unwrap();
-    fs.set_contents(path, damaged).unwrap();
-    let mut served = Vec::new();
-    let error = later.read_to_end(&mut served).expect_err(what);
+    let (_, mut early_reader) = store.files.reader().unwrap();
+    fs.set_contents(path, corrupt).unwrap();
+    let mut body = Vec::new();
+    let error = early_reader.read_to_end(&mut body).expect_err(what);
     assert_eq!(error.kind(), ErrorKind::InvalidData, "{what}: {error}");
     assert!(error.to_string().contains(&file_name(20)), "{what}: {error}");
-    assert!(state_at(20).starts_with(&served), "{what}: the reader returned wrong data");
-    assert!(later.read(&mut [0; 64]).is_err(), "{what}: the next read must fail too");
-    drop((store, later));
+    assert!(state_at(20).starts_with(&body), "{what}: the reader returned wrong data");
+    assert!(early_reader.read(&mut [0; 64]).is_err(), "{what}: the next read must fail too");
+    drop((store, early_reader));
 
     let store = Store::open(&fs.kill());
     let reported = store.report.damaged.first().expect(what);
@@ -45,26 +45,26 @@ fn check(fs: &SimFs, path: &str, damaged: Vec<u8>, what: &str) {
     assert_eq!((store.latest_index(), store.read().unwrap()), (10, state_at(10)), "{what}");
 
     let mut untouched = Vec::new();
-    reader.read_to_end(&mut untouched).unwrap();
+    other_disk_reader.read_to_end(&mut untouched).unwrap();
     assert_eq!(untouched, state_at(20), "damage to one copy of the disk must not change another copy");
 }
 
 #[test]
-fn every_flipped_bit_is_found() {
+fn every_flipped_bit_is_detected() {
     let (fs, path) = two_snapshots();
-    let whole = fs.contents(&path).unwrap();
-    assert!(whole.len() / SMALL.page_bytes as usize >= 4, "several pages");
-    for bit in 0..whole.len() * 8 {
-        let mut damaged = whole.clone();
-        damaged[bit / 8] ^= 1 << (bit % 8);
-        check(&fs, &path, damaged, &format!("bit {bit}"));
+    let intact = fs.contents(&path).unwrap();
+    assert!(intact.len() / SMALL.page_bytes as usize >= 4, "several pages");
+    for bit in 0..intact.len() * 8 {
+        let mut corrupt = intact.clone();
+        corrupt[bit / 8] ^= 1 << (bit % 8);
+        assert_detected(&fs, &path, corrupt, &format!("bit {bit}"));
     }
 }
 
 #[test]
 fn a_preview_never_returns_a_corrupt_page() {
     let (fs, path) = two_snapshots();
-    let whole = fs.contents(&path).unwrap();
+    let intact = fs.contents(&path).unwrap();
     for preview in [raft_snapshot::preview::<SimFs>, raft_snapshot::preview_pages::<SimFs>] {
         let read = |contents: Vec<u8>| {
             fs.set_contents(&path, contents).unwrap();
@@ -73,9 +73,9 @@ fn a_preview_never_returns_a_corrupt_page() {
             reader.read_to_end(&mut body).ok()?;
             Some(body)
         };
-        assert_eq!(read(whole.clone()), Some(state_at(20)));
-        for offset in 0..whole.len() {
-            let mut corrupt = whole.clone();
+        assert_eq!(read(intact.clone()), Some(state_at(20)));
+        for offset in 0..intact.len() {
+            let mut corrupt = intact.clone();
             corrupt[offset] ^= 1;
             assert!(read(corrupt).is_none_or(|body| body == state_at(20)), "offset {offset}");
         }
@@ -83,43 +83,53 @@ fn a_preview_never_returns_a_corrupt_page() {
 }
 
 #[test]
-fn a_truncated_or_extended_file_is_found() {
+fn a_truncated_or_extended_file_is_detected() {
     let (fs, path) = two_snapshots();
-    let whole = fs.contents(&path).unwrap();
-    for length in 0..whole.len() {
-        check(&fs, &path, whole[..length].to_vec(), &format!("truncated to {length} bytes"));
+    let intact = fs.contents(&path).unwrap();
+    for length in 0..intact.len() {
+        assert_detected(&fs, &path, intact[..length].to_vec(), &format!("truncated to {length} bytes"));
     }
     for more in 1..=2 * SMALL.page_bytes as usize {
-        check(&fs, &path, [&whole[..], &vec![0; more]].concat(), &format!("{more} additional zeros"));
-        check(&fs, &path, [&whole[..], &whole[..more]].concat(), &format!("{more} additional bytes"));
+        assert_detected(
+            &fs,
+            &path,
+            [&intact[..], &vec![0; more]].concat(),
+            &format!("{more} additional zeros"),
+        );
+        assert_detected(
+            &fs,
+            &path,
+            [&intact[..], &intact[..more]].concat(),
+            &format!("{more} additional bytes"),
+        );
     }
-    check(&fs, &path, [&whole[..], &whole[..]].concat(), "twice the file");
+    assert_detected(&fs, &path, [&intact[..], &intact[..]].concat(), "twice the file");
 }
 
 #[test]
-fn zeroed_missing_repeated_and_swapped_pieces_are_found() {
+fn zeroed_missing_repeated_and_swapped_ranges_are_detected() {
     let (fs, path) = two_snapshots();
-    let whole = fs.contents(&path).unwrap();
+    let intact = fs.contents(&path).unwrap();
     let older = fs.contents(format!("{DIR}/{}", file_name(10))).unwrap();
     let page = SMALL.page_bytes as usize;
     for piece in [16, 64, page] {
-        for start in (0..whole.len() - piece).step_by(piece) {
-            let (before, rest) = whole.split_at(start);
+        for start in (0..intact.len() - piece).step_by(piece) {
+            let (before, rest) = intact.split_at(start);
             let (this, after) = rest.split_at(piece);
-            let damaged = |middle: &[u8]| [before, middle, after].concat();
+            let corrupt = |middle: &[u8]| [before, middle, after].concat();
             let at = format!("{piece} bytes at {start}");
-            check(&fs, &path, damaged(&vec![0; piece]), &format!("{at} zeroed"));
-            check(&fs, &path, damaged(&vec![0xff; piece]), &format!("{at} set"));
-            check(&fs, &path, damaged(&[]), &format!("{at} lost"));
-            check(&fs, &path, damaged(&[this, this].concat()), &format!("{at} repeated"));
+            assert_detected(&fs, &path, corrupt(&vec![0; piece]), &format!("{at} zeroed"));
+            assert_detected(&fs, &path, corrupt(&vec![0xff; piece]), &format!("{at} set"));
+            assert_detected(&fs, &path, corrupt(&[]), &format!("{at} lost"));
+            assert_detected(&fs, &path, corrupt(&[this, this].concat()), &format!("{at} repeated"));
             if let Some(other) = older.get(start..start + piece)
                 && other != this
             {
-                check(&fs, &path, damaged(other), &format!("{at} of an older file"));
+                assert_detected(&fs, &path, corrupt(other), &format!("{at} of an older file"));
             }
             if after.len() >= piece && &after[..piece] != this {
                 let exchanged = [before, &after[..piece], this, &after[piece..]].concat();
-                check(&fs, &path, exchanged, &format!("{at} swapped with the next"));
+                assert_detected(&fs, &path, exchanged, &format!("{at} swapped with the next"));
             }
         }
     }
@@ -139,23 +149,23 @@ fn an_error_of_the_reader_names_file_offset_and_both_checksums() {
 }
 
 #[test]
-fn truncation_during_a_read_is_found() {
+fn truncation_during_a_read_is_detected() {
     let (fs, path) = two_snapshots();
-    let whole = fs.contents(&path).unwrap();
-    for length in 0..whole.len() {
-        fs.set_contents(&path, whole.clone()).unwrap();
+    let intact = fs.contents(&path).unwrap();
+    for length in 0..intact.len() {
+        fs.set_contents(&path, intact.clone()).unwrap();
         let store = Store::open(&fs);
         let (_, mut reader) = store.files.reader().unwrap();
-        let mut served = vec![0; 1];
-        reader.read_exact(&mut served).unwrap();
-        fs.set_contents(&path, whole[..length].to_vec()).unwrap();
-        match reader.read_to_end(&mut served) {
+        let mut body = vec![0; 1];
+        reader.read_exact(&mut body).unwrap();
+        fs.set_contents(&path, intact[..length].to_vec()).unwrap();
+        match reader.read_to_end(&mut body) {
             // The reader has already read the trailer, so a truncation inside the trailer removes nothing
             // that the reader still needs.
-            Ok(_) => assert!(length >= whole.len() - 60 && served == state_at(20), "{length}"),
+            Ok(_) => assert!(length >= intact.len() - 60 && body == state_at(20), "{length}"),
             Err(error) => {
                 assert_eq!(error.kind(), ErrorKind::InvalidData, "{length}: {error}");
-                assert!(state_at(20).starts_with(&served), "{length}");
+                assert!(state_at(20).starts_with(&body), "{length}");
             }
         }
     }
@@ -169,19 +179,19 @@ fn an_intact_file_under_the_name_of_another_snapshot_is_refused() {
     assert!(store.read().unwrap_err().to_string().contains("BLAKE3"));
     drop(store);
     let store = Store::open(&fs);
-    let damaged = store.report.damaged[0].to_string();
+    let corrupt = store.report.damaged[0].to_string();
     assert!(
-        damaged
+        corrupt
             .contains("found a snapshot of entry 10@1 with 3 members as of log index 1 (expected entry 20@2"),
-        "{damaged}"
+        "{corrupt}"
     );
 }
 
 /// Replaces the bytes from `at` on, and updates all checksums except the digest.
-fn forge(whole: &[u8], at: usize, bytes: &[u8]) -> Vec<u8> {
-    let mut forged = whole.to_vec();
+fn forge(intact: &[u8], at: usize, bytes: &[u8]) -> Vec<u8> {
+    let mut forged = intact.to_vec();
     forged[at..at + bytes.len()].copy_from_slice(bytes);
-    let trailer = whole.len() - 60;
+    let trailer = intact.len() - 60;
     let checksum = crc32fast::hash(&forged[trailer..trailer + 48]);
     forged[trailer + 48..trailer + 52].copy_from_slice(&checksum.to_le_bytes());
     let page_bytes = SMALL.page_bytes as usize;
@@ -194,13 +204,13 @@ fn forge(whole: &[u8], at: usize, bytes: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn changed_bytes_with_matching_checksums_are_found() {
+fn changed_bytes_with_matching_checksums_are_detected() {
     let (fs, path) = two_snapshots();
-    let whole = fs.contents(&path).unwrap();
-    let trailer = whole.len() - 60;
-    assert_eq!(forge(&whole, 0, &[]), whole);
+    let intact = fs.contents(&path).unwrap();
+    let trailer = intact.len() - 60;
+    assert_eq!(forge(&intact, 0, &[]), intact);
     let last_page = trailer / SMALL.page_bytes as usize * SMALL.page_bytes as usize;
-    for (at, bytes, found) in [
+    for (at, bytes, expected) in [
         (last_page, &[1, 2, 3][..], "BLAKE3"),
         (48, &[9], "BLAKE3"),
         (trailer, &[1, 0], "body length is 1"),
@@ -208,10 +218,10 @@ fn changed_bytes_with_matching_checksums_are_found() {
         (trailer + 16, &[0; 32], "BLAKE3"),
     ] {
         let fs = fs.kill();
-        fs.set_contents(&path, forge(&whole, at, bytes)).unwrap();
+        fs.set_contents(&path, forge(&intact, at, bytes)).unwrap();
         let store = Store::open(&fs);
-        let damaged = store.report.damaged.first().expect(found).to_string();
-        assert!(damaged.contains(found), "{damaged}");
+        let corrupt = store.report.damaged.first().expect(expected).to_string();
+        assert!(corrupt.contains(expected), "{corrupt}");
         assert_eq!(store.latest_index(), 10);
     }
 }

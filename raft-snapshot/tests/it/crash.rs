@@ -30,11 +30,11 @@ struct Reported {
     /// A transfer that was reported as finished.
     finished: Option<SnapshotInfo>,
     /// Snapshots that may be damaged, because their files were never synced or the scenario has damaged them.
-    may_be_damaged: &'static [u64],
+    may_be_corrupt: &'static [u64],
 }
 
 impl Reported {
-    fn note(&mut self, event: &SnapshotEvent) {
+    fn record(&mut self, event: &SnapshotEvent) {
         if let SnapshotEvent::Created(info) | SnapshotEvent::Published(info) = event {
             self.index = info.meta.last.index.0;
         }
@@ -52,7 +52,7 @@ struct Scenario {
 const SCENARIOS: [Scenario; 3] = [
     Scenario { name: "ordinary", prepare: |_| {}, run: create_receive_and_publish },
     Scenario { name: "with copied files", prepare: |_| {}, run: copy_files_then_create },
-    Scenario { name: "after damage", prepare: damage_the_newest, run: create_after_damage },
+    Scenario { name: "after damage", prepare: corrupt_newest, run: create_after_corruption },
 ];
 
 /// Creates, receives, publishes and removes snapshots.
@@ -60,26 +60,26 @@ fn create_receive_and_publish(fs: &SimFs) -> Reported {
     let mut reported = Reported::default();
     let Ok(mut store) = Store::try_open(DIR, fs.clone(), SMALL) else { return reported };
     for index in [10, 20] {
-        reported.note(&store.try_create(index));
+        reported.record(&store.try_create(index));
     }
-    let (info, mut source) = from_another_node(30);
+    let (info, mut source) = remote_snapshot(30);
     if transfer(&info, &mut *source, &mut *store.sink(&info)).is_ok() {
         reported.finished = Some(info.clone());
     }
-    reported.note(&store.publish(&info));
-    reported.note(&store.try_create(40));
+    reported.record(&store.publish(&info));
+    reported.record(&store.try_create(40));
     reported
 }
 
 /// Copies snapshots into the directory without a sync. Once the store has opened with the newest of them, that
 /// snapshot must survive any crash.
 fn copy_files_then_create(fs: &SimFs) -> Reported {
-    let mut reported = Reported { may_be_damaged: &[10, 20], ..Reported::default() };
+    let mut reported = Reported { may_be_corrupt: &[10, 20], ..Reported::default() };
     if copy_snapshots(fs).is_ok()
         && let Ok(mut store) = Store::try_open(DIR, fs.clone(), SMALL)
     {
-        reported = Reported { index: store.latest_index(), may_be_damaged: &[10], ..reported };
-        reported.note(&store.try_create(30));
+        reported = Reported { index: store.latest_index(), may_be_corrupt: &[10], ..reported };
+        reported.record(&store.try_create(30));
     }
     reported
 }
@@ -96,7 +96,7 @@ fn copy_snapshots(fs: &SimFs) -> io::Result<()> {
     Ok(())
 }
 
-fn damage_the_newest(fs: &SimFs) {
+fn corrupt_newest(fs: &SimFs) {
     let mut store = Store::open(fs);
     store.create(10);
     store.create(20);
@@ -105,10 +105,10 @@ fn damage_the_newest(fs: &SimFs) {
 
 /// Opens the store, which renames the damaged file and falls back to the older snapshot. Then creates a newer
 /// one.
-fn create_after_damage(fs: &SimFs) -> Reported {
-    let mut reported = Reported { index: 10, may_be_damaged: &[20], ..Reported::default() };
+fn create_after_corruption(fs: &SimFs) -> Reported {
+    let mut reported = Reported { index: 10, may_be_corrupt: &[20], ..Reported::default() };
     if let Ok(mut store) = Store::try_open(DIR, fs.clone(), SMALL) {
-        reported.note(&store.try_create(30));
+        reported.record(&store.try_create(30));
     }
     reported
 }
@@ -122,65 +122,72 @@ pub(crate) struct Explored {
 }
 
 /// Crashes each scenario at each of its operations and checks the result. Stops at the first violation.
-pub(crate) fn explore(without: Option<SyncSite>) -> Result<Explored, String> {
+pub(crate) fn explore(omitted_sync: Option<SyncSite>) -> Result<Explored, String> {
     let mut explored = Explored::default();
     for Scenario { name, prepare, run } in SCENARIOS {
         let fresh = || {
             let fs = disk();
             prepare(&fs);
             fs.settle();
-            without.into_iter().for_each(|site| fs.suppress_sync(site));
+            omitted_sync.into_iter().for_each(|site| fs.suppress_sync(site));
             fs
         };
-        let whole = fresh();
-        let prepared = whole.operations();
-        run(&whole);
-        let log = whole.operation_log();
-        for number in prepared..=whole.operations() {
+        let dry_run = fresh();
+        let prepared = dry_run.operations();
+        run(&dry_run);
+        let log = dry_run.operation_log();
+        for number in prepared..=dry_run.operations() {
             let is_write = log.get(number as usize).is_some_and(|at| at.kind == OperationKind::Write);
-            for cut in [false, true].into_iter().filter(|cut| is_write || !cut) {
+            for torn in [false, true].into_iter().filter(|torn| is_write || !torn) {
                 let fs = fresh();
-                if cut {
+                if torn {
                     fs.crash_during(number)
                 } else {
                     fs.crash_at(number)
                 }
                 let reported = run(&fs);
-                let point = format!("scenario {name}, operation {number} of {}, cut: {cut}", log.len());
-                explored.judge(&fs, &reported).map_err(|found| format!("{point}: {found}"))?;
+                let point = format!("scenario {name}, operation {number} of {}, cut: {torn}", log.len());
+                explored.check_crash(&fs, &reported).map_err(|violation| format!("{point}: {violation}"))?;
             }
         }
-        explored.sites.extend(whole.sync_sites());
+        explored.sites.extend(dry_run.sync_sites());
     }
     Ok(explored)
 }
 
 impl Explored {
     /// Checks all states of the disk that a crash at this point may leave.
-    fn judge(&mut self, fs: &SimFs, reported: &Reported) -> Result<(), String> {
+    fn check_crash(&mut self, fs: &SimFs, reported: &Reported) -> Result<(), String> {
         let killed = fs.kill();
-        self.judge_image(&killed, reported).map_err(|found| format!("killed: {found}"))?;
+        self.check_image(&killed, reported).map_err(|violation| format!("killed: {violation}"))?;
         for choice in fs.power_losses() {
             let image = fs.power_loss(choice);
-            self.judge_image(&image, reported).map_err(|found| format!("{choice:?}: {found}"))?;
+            self.check_image(&image, reported).map_err(|violation| format!("{choice:?}: {violation}"))?;
         }
         Ok(())
     }
 
     /// Checks one state of the disk.
-    fn judge_image(&mut self, image: &SimFs, reported: &Reported) -> Result<(), String> {
+    fn check_image(&mut self, image: &SimFs, reported: &Reported) -> Result<(), String> {
         let first = image.kill();
         let newest = self.open_and_check(&first, reported)?;
         self.newest_found.insert(newest);
-        let accepted = Reported { index: newest, finished: None, may_be_damaged: reported.may_be_damaged };
-        let same = |found: u64| match found == newest {
+        let accepted = Reported { index: newest, finished: None, may_be_corrupt: reported.may_be_corrupt };
+        let check_unchanged = |found: u64| match found == newest {
             true => Ok(()),
             false => Err(format!("found {newest}, then {found}")),
         };
-        same(self.open_and_check(&first, &accepted).map_err(|found| format!("opened again: {found}"))?)?;
+        check_unchanged(
+            self.open_and_check(&first, &accepted)
+                .map_err(|violation| format!("opened again: {violation}"))?,
+        )?;
         for choice in [PowerLoss::NothingUnsynced, PowerLoss::Coin(1), PowerLoss::Coin(2)] {
             let after = self.open_and_check(&first.power_loss(choice), &accepted);
-            same(after.map_err(|found| format!("opened, then the power failed ({choice:?}): {found}"))?)?;
+            check_unchanged(
+                after.map_err(|violation| {
+                    format!("opened, then the power failed ({choice:?}): {violation}")
+                })?,
+            )?;
         }
         for number in 0..first.operations() {
             let crashed = image.kill();
@@ -197,7 +204,7 @@ impl Explored {
                 }
             }
         }
-        go_on(&first, newest)
+        check_can_create(&first, newest)
     }
 
     /// Opens the store and compares it with what was reported before. Returns the index of the newest
@@ -206,7 +213,7 @@ impl Explored {
         self.openings += 1;
         let mut store = Store::try_open(DIR, image.clone(), SMALL).map_err(|error| error.to_string())?;
         for damaged in &store.report.damaged {
-            if !reported.may_be_damaged.iter().any(|&index| damaged.reason.path.ends_with(file_name(index))) {
+            if !reported.may_be_corrupt.iter().any(|&index| damaged.reason.path.ends_with(file_name(index))) {
                 return Err(format!("damaged: {damaged}"));
             }
         }
@@ -220,8 +227,8 @@ impl Explored {
         if let Some(info) = &reported.finished
             && newest < info.meta.last.index.0
         {
-            let held = store.sink(info).have().map_err(|error| error.to_string())?;
-            if let Some(missing) = (0..info.chunk_count()).find(|&number| !held.contains(number)) {
+            let chunks = store.sink(info).have().map_err(|error| error.to_string())?;
+            if let Some(missing) = (0..info.chunk_count()).find(|&number| !chunks.contains(number)) {
                 return Err(format!("lost: chunk {missing} of a finished transfer"));
             }
         }
@@ -230,7 +237,7 @@ impl Explored {
 }
 
 /// Checks that the store can create a snapshot, and that this snapshot survives a power cut.
-fn go_on(image: &SimFs, newest: u64) -> Result<(), String> {
+fn check_can_create(image: &SimFs, newest: u64) -> Result<(), String> {
     let mut store = Store::try_open(DIR, image.clone(), SMALL).map_err(|error| error.to_string())?;
     let event = store.try_create(newest + 50);
     if !matches!(event, SnapshotEvent::Created(_)) {

@@ -8,9 +8,9 @@ fn the_example_of_a_transfer_resumes_and_restores_the_state() {
     // `cargo test` builds the examples too, unless an option such as `--test` selects a single target.
     let example = env::current_exe().unwrap().parent().unwrap().with_file_name("examples").join("transfer");
     assert!(example.is_file(), "build it first: cargo test -p raft-snapshot --no-run");
-    let ran = Command::new(example).output().unwrap();
-    let output = String::from_utf8_lossy(&ran.stdout);
-    assert!(ran.status.success(), "{output}{}", String::from_utf8_lossy(&ran.stderr));
+    let result = Command::new(example).output().unwrap();
+    let output = String::from_utf8_lossy(&result.stdout);
+    assert!(result.status.success(), "{output}{}", String::from_utf8_lossy(&result.stderr));
     let expected = [
         "wrote and verified the snapshot of entry 812",
         "the first transfer has sent 2 of 5 chunks",

@@ -41,7 +41,7 @@ fn version_1_is_read() {
 
 #[test]
 fn version_1_has_the_documented_layout() {
-    let number = |at: usize, bytes: usize| {
+    let read_le = |at: usize, bytes: usize| {
         let mut number = [0; 8];
         number[..bytes].copy_from_slice(&VERSION_1[at..at + bytes]);
         u64::from_le_bytes(number)
@@ -57,22 +57,22 @@ fn version_1_has_the_documented_layout() {
         content.extend_from_slice(piece);
     }
     assert_eq!(&VERSION_1[..8], b"RAFTSNAP");
-    assert_eq!([number(8, 4), number(12, 4), number(16, 4), number(40, 4)], [1, 0, page_bytes as u64, 1]);
-    assert_eq!(number(44, 4), checksum(&[&VERSION_1[..44]]));
-    assert_eq!([number(24, 8), number(32, 8), number(48, 8)], [10, 1, 1]);
+    assert_eq!([read_le(8, 4), read_le(12, 4), read_le(16, 4), read_le(40, 4)], [1, 0, page_bytes as u64, 1]);
+    assert_eq!(read_le(44, 4), checksum(&[&VERSION_1[..44]]));
+    assert_eq!([read_le(24, 8), read_le(32, 8), read_le(48, 8)], [10, 1, 1]);
     let mut configuration = Vec::new();
     meta_at(10).configuration.unwrap().encode(&mut configuration);
     let header_bytes = 56 + configuration.len();
-    assert_eq!(number(20, 4), header_bytes as u64);
+    assert_eq!(read_le(20, 4), header_bytes as u64);
     assert_eq!(content[56..header_bytes], configuration);
     assert_eq!(content[header_bytes..], state());
 
     let at = VERSION_1.len() - 60;
     assert_eq!(
-        [number(at, 8), number(at + 8, 8)],
+        [read_le(at, 8), read_le(at + 8, 8)],
         [state().len() as u64, pages.chunks(page_bytes).len() as u64]
     );
     assert_eq!(trailer[16..48], *blake3::hash(pages).as_bytes());
-    assert_eq!(number(at + 48, 4), checksum(&[&trailer[..48]]));
+    assert_eq!(read_le(at + 48, 4), checksum(&[&trailer[..48]]));
     assert_eq!(&trailer[52..], b"SNAPEND\n");
 }

@@ -132,12 +132,12 @@ fn another_state(_: Vec<u8>) -> Vec<u8> {
 #[test]
 fn a_created_snapshot_is_not_published_if_the_disk_has_other_bytes() {
     let lies: [(Lie, &str); 2] = [(flip_a_bit, "checksum of page 3"), (another_state, "BLAKE3")];
-    for (lie, found) in lies {
+    for (lie, expected) in lies {
         let fs = disk();
         Store::open(&fs).create(10);
         let mut store = Store::open_in(DIR, LyingDisk { fs: fs.clone(), lie });
         let event = store.try_create(20);
-        assert!(reason(&event).contains(found), "{}", reason(&event));
+        assert!(reason(&event).contains(expected), "{}", reason(&event));
         assert_eq!((store.latest_index(), store.read().unwrap()), (10, state_at(10)));
         let names: Vec<_> = fs.image(DIR).unwrap().into_keys().collect();
         assert_eq!(names, [file_name(10), "lock".into()]);
@@ -147,7 +147,7 @@ fn a_created_snapshot_is_not_published_if_the_disk_has_other_bytes() {
 #[test]
 fn a_received_snapshot_is_not_finished_if_the_disk_has_other_bytes() {
     let mut store = Store::open_in(DIR, LyingDisk { fs: disk(), lie: another_state });
-    let (info, mut source) = from_another_node(20);
+    let (info, mut source) = remote_snapshot(20);
     let error = transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap_err();
     assert!(error.to_string().contains("BLAKE3"), "{error}");
     assert!(matches!(store.publish(&info), SnapshotEvent::Failed { received: true, .. }));

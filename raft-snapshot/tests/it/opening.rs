@@ -28,7 +28,7 @@ fn corrupt(fs: &SimFs, index: u64) {
     fs.flip_bit(path(&file_name(index)), 1001).unwrap();
 }
 
-fn refused(fs: &SimFs, options: Options) -> OpenError {
+fn open_error(fs: &SimFs, options: Options) -> OpenError {
     Store::try_open(DIR, fs.clone(), options).err().expect("opening must fail")
 }
 
@@ -41,7 +41,7 @@ fn with_preamble_number(mut file: Vec<u8>, at: usize, number: u32) -> Vec<u8> {
 }
 
 #[test]
-fn a_damaged_newest_snapshot_is_renamed_and_the_older_one_is_used() {
+fn a_corrupt_newest_snapshot_is_renamed_and_the_older_one_is_used() {
     let fs = disk_with(&[10, 20]);
     corrupt(&fs, 20);
     let corrupted = fs.contents(path(&file_name(20))).unwrap();
@@ -49,14 +49,14 @@ fn a_damaged_newest_snapshot_is_renamed_and_the_older_one_is_used() {
     assert_eq!(store.report.latest, store.files.latest());
     assert_eq!((store.latest_index(), store.read().unwrap()), (10, state_at(10)));
     let damaged = only(std::mem::take(&mut store.report.damaged));
-    let aside = path(&format!("{}.damaged", file_name(20)));
-    assert_eq!(damaged.set_aside.as_deref(), Some(aside.as_ref()));
-    assert_eq!(fs.contents(&aside).unwrap(), corrupted);
+    let quarantine_path = path(&format!("{}.damaged", file_name(20)));
+    assert_eq!(damaged.set_aside.as_deref(), Some(quarantine_path.as_ref()));
+    assert_eq!(fs.contents(&quarantine_path).unwrap(), corrupted);
     store.create(20);
     drop(store);
     let store = Store::open(&fs);
     assert!(store.report.damaged.is_empty());
-    assert_eq!((store.latest_index(), fs.contents(&aside).unwrap()), (20, corrupted));
+    assert_eq!((store.latest_index(), fs.contents(&quarantine_path).unwrap()), (20, corrupted));
 }
 
 #[test]
@@ -70,8 +70,8 @@ fn look_changes_nothing_and_repair_cleans_up() {
     for _ in 0..2 {
         let findings = SnapshotFiles::look(DIR.as_ref(), fs.clone(), SMALL).unwrap();
         assert_eq!(findings.latest(), None, "the store has removed snapshot 10");
-        let lasts: Vec<_> = findings.damaged().iter().map(|damaged| damaged.last.index.0).collect();
-        assert_eq!(lasts, [30, 20]);
+        let indexes: Vec<_> = findings.damaged().iter().map(|damaged| damaged.last.index.0).collect();
+        assert_eq!(indexes, [30, 20]);
         for damaged in findings.damaged() {
             assert!(
                 matches!(damaged.reason.flaw, Flaw::Checksum { found, expected, .. } if found != expected)
@@ -82,7 +82,7 @@ fn look_changes_nothing_and_repair_cleans_up() {
                 damaged.to_string().ends_with(damaged.advice()) && damaged.advice().contains("an older copy")
             );
         }
-        assert!(matches!(refused(&fs, SMALL), OpenError::Locked { .. }));
+        assert!(matches!(open_error(&fs, SMALL), OpenError::Locked { .. }));
     }
     assert_eq!(fs.image(DIR).unwrap(), image);
     let is_sync = |kind| matches!(kind, OperationKind::SyncData | OperationKind::SyncDir);
@@ -95,7 +95,7 @@ fn look_changes_nothing_and_repair_cleans_up() {
 }
 
 #[test]
-fn if_all_snapshots_are_damaged_each_one_is_reported() {
+fn every_corrupt_snapshot_is_reported() {
     let fs = disk_with(&[10, 20]);
     corrupt(&fs, 10);
     corrupt(&fs, 20);
@@ -104,13 +104,13 @@ fn if_all_snapshots_are_damaged_each_one_is_reported() {
 }
 
 #[test]
-fn damage_in_a_read_only_directory_is_reported_and_changes_nothing() {
+fn corruption_in_a_read_only_directory_is_reported_and_changes_nothing() {
     let corrupted = disk_with(&[10, 20]);
     corrupt(&corrupted, 20);
     put(&corrupted, "0000000000000063-0000000000000001.part", vec![1; 10]);
-    let (fs, probe) = (corrupted.kill(), corrupted.kill());
-    drop(Store::open(&probe));
-    for (number, operation) in (0..).zip(probe.operation_log()) {
+    let (fs, dry_run) = (corrupted.kill(), corrupted.kill());
+    drop(Store::open(&dry_run));
+    for (number, operation) in (0..).zip(dry_run.operation_log()) {
         if matches!(operation.kind, OperationKind::Rename | OperationKind::RemoveFile) {
             fs.fail_at(number);
         }
@@ -141,7 +141,7 @@ fn a_newer_file_is_refused_and_the_directory_is_unchanged() {
         fs.set_contents(&newest, with_preamble_number(fs.contents(&newest).unwrap(), at, number)).unwrap();
         put(&fs, "0000000000000063-0000000000000001.part", vec![1; 10]);
         let image = fs.image(DIR).unwrap();
-        let error = refused(&fs, SMALL);
+        let error = open_error(&fs, SMALL);
         assert!(matches!(error, OpenError::File(_)), "{error}");
         assert!(error.to_string().contains(text) && error.to_string().contains(&newest), "{error}");
         assert_eq!(fs.image(DIR).unwrap(), image);
@@ -157,11 +157,11 @@ fn files_with_an_older_state_version_or_another_page_size_are_readable() {
     store.create(20);
     assert_eq!(store.read().unwrap(), state_at(20));
     drop(store);
-    assert!(refused(&fs, SMALL).to_string().contains("state version is 2"));
+    assert!(open_error(&fs, SMALL).to_string().contains("state version is 2"));
 }
 
 #[test]
-fn format_version_0_or_an_impossible_size_counts_as_damage() {
+fn format_version_0_or_an_impossible_size_counts_as_corruption() {
     for (at, number) in [(8, 0), (16, 63), (16, (1 << 20) + 1), (20, 55), (20, u32::MAX)] {
         let fs = disk_with(&[10]);
         let newest = path(&file_name(10));
@@ -197,11 +197,11 @@ fn useless_partial_files_are_removed_and_other_files_stay() {
 fn a_directory_stays_locked_until_the_store_and_all_its_sinks_are_dropped() {
     let fs = disk_with(&[10]);
     let mut store = Store::open(&fs);
-    let sink = store.sink(&from_another_node(20).0);
-    let error = refused(&fs, SMALL);
+    let sink = store.sink(&remote_snapshot(20).0);
+    let error = open_error(&fs, SMALL);
     assert!(matches!(&error, OpenError::Locked { path } if path.ends_with("lock")), "{error}");
     drop(store);
-    assert!(matches!(refused(&fs, SMALL), OpenError::Locked { .. }), "a sink may still write");
+    assert!(matches!(open_error(&fs, SMALL), OpenError::Locked { .. }), "a sink may still write");
     drop(sink);
     assert_eq!(Store::open(&fs).latest_index(), 10);
 }
@@ -215,7 +215,7 @@ fn options_out_of_range_are_refused() {
         Options { chunk_bytes: (16 << 20) + 1, ..SMALL },
     ] {
         let fs = disk();
-        assert!(matches!(refused(&fs, options), OpenError::Options(_)));
+        assert!(matches!(open_error(&fs, options), OpenError::Options(_)));
         assert_eq!(fs.image("/data").unwrap().len(), 0);
     }
 }
@@ -226,13 +226,13 @@ fn a_failed_sync_or_an_unreadable_file_prevents_opening_and_is_named() {
     for sync in 0..3 {
         let fs = fs.kill();
         fs.fail_sync_at(sync);
-        let error = refused(&fs, SMALL);
+        let error = open_error(&fs, SMALL);
         assert!(matches!(&error, OpenError::Fs(_)), "{error}");
         assert!(error.to_string().contains("cannot sync"), "{error}");
     }
     let fs = disk_with(&[10]);
     fs.create_dir_all(path(&file_name(20)).as_ref()).unwrap();
-    assert!(refused(&fs, SMALL).to_string().contains(&file_name(20)));
+    assert!(open_error(&fs, SMALL).to_string().contains(&file_name(20)));
     assert!(fs.contents(path(&file_name(10))).is_ok());
 }
 
@@ -269,7 +269,7 @@ fn a_relative_path_starts_at_the_current_directory() {
 }
 
 #[test]
-fn an_intact_header_with_an_unknown_configuration_is_not_damage() {
+fn an_intact_header_with_an_unknown_configuration_is_not_corruption() {
     let (fs, newest) = (disk_with(&[10, 20]), path(&file_name(20)));
     let mut file = fs.contents(&newest).unwrap();
     // The configuration starts at byte 56. The checksum of the first page starts at byte 124.
@@ -278,5 +278,5 @@ fn an_intact_header_with_an_unknown_configuration_is_not_damage() {
     let checksum = crc32fast::hash(&[&salt, &file[..124]].concat());
     file[124..128].copy_from_slice(&checksum.to_le_bytes());
     fs.set_contents(&newest, file).unwrap();
-    assert!(refused(&fs, SMALL).to_string().contains("cannot decode the configuration"));
+    assert!(open_error(&fs, SMALL).to_string().contains("cannot decode the configuration"));
 }

@@ -43,7 +43,7 @@ fn the_store_does_nothing_before_the_first_step() {
     let mut store = Store::open(&fs);
     let before = fs.operations();
     store.files.create(meta_at(10), Box::new(State(state_at(10))));
-    let sink = store.sink(&from_another_node(20).0);
+    let sink = store.sink(&remote_snapshot(20).0);
     drop(sink);
     assert_eq!((fs.operations(), store.latest_index()), (before, 0));
     assert!(store.files.step());
@@ -69,8 +69,8 @@ fn a_state_of_any_length_around_the_page_size_is_read_back() {
 
 #[test]
 fn two_nodes_write_the_same_file_even_if_their_views_split_the_writes_differently() {
-    struct AtOnce(Vec<u8>);
-    impl SnapshotView for AtOnce {
+    struct SingleWrite(Vec<u8>);
+    impl SnapshotView for SingleWrite {
         fn write_to(&self, out: &mut dyn io::Write) -> io::Result<()> {
             out.write_all(&self.0)?;
             out.flush()
@@ -79,7 +79,7 @@ fn two_nodes_write_the_same_file_even_if_their_views_split_the_writes_differentl
     let (here, there) = (disk(), disk());
     let here_info = Store::open(&here).create(10);
     let mut store = Store::open(&there);
-    store.files.create(meta_at(10), Box::new(AtOnce(state_at(10))));
+    store.files.create(meta_at(10), Box::new(SingleWrite(state_at(10))));
     let SnapshotEvent::Created(there_info) = only(store.run()) else { panic!() };
     assert_eq!(here_info, there_info);
     assert_eq!(here.image(DIR).unwrap(), there.image(DIR).unwrap());
@@ -194,13 +194,13 @@ fn a_view_that_ignores_a_failed_write_publishes_nothing() {
 
 #[test]
 fn the_view_is_dropped_before_the_event_is_reported() {
-    struct Dropped(Arc<AtomicBool>);
-    impl SnapshotView for Dropped {
+    struct DropFlag(Arc<AtomicBool>);
+    impl SnapshotView for DropFlag {
         fn write_to(&self, _: &mut dyn io::Write) -> io::Result<()> {
             Ok(())
         }
     }
-    impl Drop for Dropped {
+    impl Drop for DropFlag {
         fn drop(&mut self) {
             self.0.store(true, Ordering::SeqCst);
         }
@@ -209,7 +209,7 @@ fn the_view_is_dropped_before_the_event_is_reported() {
     let (at_drop, at_event) = (Arc::clone(&dropped), Arc::clone(&seen));
     let events = Arc::new(move |_| at_event.store(at_drop.load(Ordering::SeqCst), Ordering::SeqCst));
     let (mut files, _) = raft_snapshot::SnapshotFiles::open(DIR.as_ref(), disk(), SMALL, events).unwrap();
-    files.create(meta_at(10), Box::new(Dropped(dropped)));
+    files.create(meta_at(10), Box::new(DropFlag(dropped)));
     assert!(files.step());
     assert!(seen.load(Ordering::SeqCst));
 }
@@ -253,7 +253,7 @@ fn a_full_disk_fails_the_job_and_its_file_is_removed() {
 
 /// A third snapshot does not fit, although the disk has room for two snapshots of the previous size.
 #[test]
-fn a_snapshot_that_needs_the_room_of_the_oldest_one_replaces_it() {
+fn the_oldest_snapshot_is_removed_if_a_new_one_needs_the_space() {
     let fs = disk();
     let mut store = Store::open(&fs);
     store.create(10);
@@ -268,8 +268,8 @@ fn a_snapshot_that_needs_the_room_of_the_oldest_one_replaces_it() {
 
 #[test]
 fn on_a_small_disk_the_older_snapshot_is_removed_before_the_next_one_is_written() {
-    struct Looking(SimFs);
-    impl SnapshotView for Looking {
+    struct AssertsOlderRemoved(SimFs);
+    impl SnapshotView for AssertsOlderRemoved {
         fn write_to(&self, _: &mut dyn io::Write) -> io::Result<()> {
             let names = snapshots(&self.0);
             assert!(names.contains(&file_name(20)) && !names.contains(&file_name(10)), "{names:?}");
@@ -281,7 +281,7 @@ fn on_a_small_disk_the_older_snapshot_is_removed_before_the_next_one_is_written(
     store.create(10);
     let newest = store.create(20);
     leave_free(&fs, newest.length as usize);
-    store.files.create(meta_at(30), Box::new(Looking(fs)));
+    store.files.create(meta_at(30), Box::new(AssertsOlderRemoved(fs)));
     let event = only(store.run());
     assert!(matches!(event, SnapshotEvent::Created(_)), "{event:?}");
 }
@@ -299,7 +299,7 @@ fn a_full_disk_closes_the_stalled_sources_of_older_snapshots() {
         fs.set_capacity(Some(0));
         for _ in 0..2 {
             if is_received {
-                let (info, mut source) = from_another_node(40);
+                let (info, mut source) = remote_snapshot(40);
                 transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap_err();
             } else {
                 store.files.create(meta_at(40), Box::new(State(vec![7; 700])));
@@ -319,7 +319,7 @@ fn a_partial_file_is_removed_when_a_newer_snapshot_makes_it_useless() {
     let mut store = Store::open(&fs);
     let parts = || snapshots(&fs).iter().filter(|name| name.ends_with(".part")).count();
     for index in [20, 40] {
-        let (info, mut source) = from_another_node(index);
+        let (info, mut source) = remote_snapshot(index);
         let mut sink = store.sink(&info);
         sink.have().unwrap();
         sink.write_chunk(0, &source.read_chunk(0).unwrap()).unwrap();
@@ -333,13 +333,13 @@ fn a_partial_file_is_removed_when_a_newer_snapshot_makes_it_useless() {
 
 #[test]
 fn a_single_disk_error_never_loses_a_published_snapshot() {
-    let probe = disk();
-    let mut store = Store::open(&probe);
+    let dry_run = disk();
+    let mut store = Store::open(&dry_run);
     store.create(10);
     store.create(20);
-    let first = probe.operations();
+    let first = dry_run.operations();
     store.create(30);
-    let log = probe.operation_log().split_off(first as usize);
+    let log = dry_run.operation_log().split_off(first as usize);
     for (number, operation) in (first..).zip(log) {
         let fs = disk();
         let mut store = Store::open(&fs);
@@ -399,12 +399,12 @@ fn a_large_state_is_read_back_with_default_options() {
 }
 
 #[test]
-fn the_older_snapshot_is_removed_if_a_received_one_needs_its_room() {
+fn the_older_snapshot_is_removed_if_a_received_one_needs_the_space() {
     let fs = disk();
     let mut store = Store::open(&fs);
     store.create(10);
     store.create(20);
-    let (info, mut source) = from_another_node(30);
+    let (info, mut source) = remote_snapshot(30);
     leave_free(&fs, info.length as usize / 2);
     transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap_err();
     assert_eq!(snapshots(&fs), [file_name(20)]);
@@ -414,13 +414,13 @@ fn the_older_snapshot_is_removed_if_a_received_one_needs_its_room() {
 }
 
 #[test]
-fn a_received_file_that_was_never_published_gives_way_on_a_full_disk() {
+fn an_unpublished_received_file_is_removed_on_a_full_disk() {
     for is_received in [false, true] {
         let fs = disk();
         let mut store = Store::open(&fs);
-        let (unused, mut source) = from_another_node(20);
+        let (unused, mut source) = remote_snapshot(20);
         transfer(&unused, &mut *source, &mut *store.sink(&unused)).unwrap();
-        let (info, mut source) = from_another_node(30);
+        let (info, mut source) = remote_snapshot(30);
         fs.set_capacity(Some((info.length + unused.length - 1) as usize));
         if is_received {
             transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap_err();
@@ -434,16 +434,16 @@ fn a_received_file_that_was_never_published_gives_way_on_a_full_disk() {
 }
 
 #[test]
-fn a_damaged_snapshot_gives_way_on_a_full_disk() {
+fn a_corrupt_snapshot_is_removed_on_a_full_disk() {
     for is_received in [false, true] {
         let fs = disk();
         Store::open(&fs).create(10);
         fs.flip_bit(format!("{DIR}/{}", file_name(10)), 1000).unwrap();
         let mut store = Store::open(&fs);
-        let damaged = fs.contents(format!("{DIR}/{}.damaged", file_name(10))).unwrap().len();
-        assert_eq!(raft_snapshot::reusable_bytes(DIR.as_ref(), &fs), damaged as u64);
-        let (info, mut source) = from_another_node(20);
-        fs.set_capacity(Some(info.length as usize + damaged - 1));
+        let corrupt_bytes = fs.contents(format!("{DIR}/{}.damaged", file_name(10))).unwrap().len();
+        assert_eq!(raft_snapshot::reusable_bytes(DIR.as_ref(), &fs), corrupt_bytes as u64);
+        let (info, mut source) = remote_snapshot(20);
+        fs.set_capacity(Some(info.length as usize + corrupt_bytes - 1));
         if is_received {
             transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap_err();
             transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
@@ -465,7 +465,10 @@ fn large_snapshots_are_written_and_received_with_a_sync_after_every_4_mib() {
     let (info, mut source) = sender.files.source().unwrap();
     transfer(&info, &mut *source, &mut *receiver.sink(&info)).unwrap();
     for fs in disks {
-        assert_eq!(fs.operation_log().iter().filter(|done| done.kind == OperationKind::SyncData).count(), 3);
+        assert_eq!(
+            fs.operation_log().iter().filter(|operation| operation.kind == OperationKind::SyncData).count(),
+            3
+        );
     }
 }
 
@@ -480,7 +483,7 @@ fn without_throttling_the_writer_syncs_the_same_file_once() {
         store.files.create(meta_at(10), Box::new(State(vec![7; 9 << 20])));
         store.run();
         assert_eq!(
-            fs.operation_log().iter().filter(|done| done.kind == OperationKind::SyncData).count(),
+            fs.operation_log().iter().filter(|operation| operation.kind == OperationKind::SyncData).count(),
             syncs
         );
         store.files.latest().unwrap()
@@ -513,7 +516,7 @@ fn the_writer_pauses_for_as_long_as_it_has_worked() {
 fn a_full_disk_removes_the_file_of_a_transfer_only_after_the_transfer_has_ended() {
     let fs = disk();
     let mut store = Store::open(&fs);
-    let (info, _) = from_another_node(40);
+    let (info, _) = remote_snapshot(40);
     fs.set_capacity(Some(info.length as usize + 200));
     let mut sink = store.sink(&info);
     sink.have().unwrap();
@@ -524,7 +527,7 @@ fn a_full_disk_removes_the_file_of_a_transfer_only_after_the_transfer_has_ended(
 }
 
 #[test]
-fn the_older_snapshot_is_not_removed_in_advance_if_the_newest_is_damaged() {
+fn the_older_snapshot_is_not_removed_in_advance_if_the_newest_is_corrupt() {
     struct Failing;
     impl SnapshotView for Failing {
         fn write_to(&self, _: &mut dyn io::Write) -> io::Result<()> {

@@ -144,7 +144,7 @@ impl Store<SimFs> {
 }
 
 /// A snapshot that another node has created, with a source of its chunks.
-pub(crate) fn from_another_node(index: u64) -> (SnapshotInfo, Box<dyn ChunkSource>) {
+pub(crate) fn remote_snapshot(index: u64) -> (SnapshotInfo, Box<dyn ChunkSource>) {
     let mut store = Store::open(&disk());
     store.create(index);
     store.files.source().unwrap()
@@ -156,8 +156,8 @@ pub(crate) fn transfer(
     source: &mut dyn ChunkSource,
     sink: &mut dyn ChunkSink,
 ) -> io::Result<()> {
-    let held = sink.have()?;
-    for number in (0..info.chunk_count()).rev().filter(|&number| !held.contains(number)) {
+    let present = sink.have()?;
+    for number in (0..info.chunk_count()).rev().filter(|&number| !present.contains(number)) {
         sink.write_chunk(number, &source.read_chunk(number)?)?;
     }
     sink.finish()

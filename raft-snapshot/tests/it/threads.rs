@@ -40,17 +40,17 @@ impl Threaded {
 }
 
 /// A view whose `write_to` notifies the test, and then blocks until the test releases it.
-struct Slow(Sender<()>, Mutex<Receiver<()>>);
+struct BlockingView(Sender<()>, Mutex<Receiver<()>>);
 
-impl Slow {
+impl BlockingView {
     fn new() -> (Self, Receiver<()>, Sender<()>) {
-        let (begun, begins) = mpsc::channel();
-        let (leave, left) = mpsc::channel();
-        (Self(begun, Mutex::new(left)), begins, leave)
+        let (started_tx, started_rx) = mpsc::channel();
+        let (release_tx, release_rx) = mpsc::channel();
+        (Self(started_tx, Mutex::new(release_rx)), started_rx, release_tx)
     }
 }
 
-impl SnapshotView for Slow {
+impl SnapshotView for BlockingView {
     fn write_to(&self, out: &mut dyn io::Write) -> io::Result<()> {
         self.0.send(()).unwrap();
         self.1.lock().unwrap().recv().map_err(io::Error::other)?;
@@ -70,7 +70,7 @@ fn the_store_on_a_thread_behaves_like_the_store_without_one() {
     assert_eq!(state, state_at(10));
     assert_eq!(threaded.store().source().unwrap().0, info);
 
-    let (info, mut source) = from_another_node(20);
+    let (info, mut source) = remote_snapshot(20);
     let mut sink = threaded.store().sink(&SnapshotOffer { term: Term(3), info: info.clone() });
     transfer(&info, &mut *source, &mut *sink).unwrap();
     threaded.store().publish(info.clone());
@@ -97,15 +97,15 @@ fn after_a_panic_of_a_view_the_thread_continues_with_the_next_job() {
 #[test]
 fn a_slow_view_delays_no_call_and_too_many_jobs_fail_at_once() {
     let mut threaded = Threaded::start();
-    let (slow, begins, leave) = Slow::new();
+    let (slow, started_rx, release_tx) = BlockingView::new();
     threaded.store().create(meta_at(10), Box::new(slow));
-    begins.recv().unwrap();
+    started_rx.recv().unwrap();
     for index in (20..).step_by(10).take(17) {
         threaded.store().create(meta_at(index), Box::new(State(state_at(index))));
     }
     assert!(threaded.store().latest().is_none());
     assert!(reason(&threaded.events.recv().unwrap()).contains("16 jobs are already waiting"));
-    leave.send(()).unwrap();
+    release_tx.send(()).unwrap();
     for index in (10..).step_by(10).take(17) {
         let event = threaded.events.recv().unwrap();
         assert!(matches!(event, SnapshotEvent::Created(info) if info.meta.last.index.0 == index));
@@ -122,10 +122,10 @@ fn dropping_the_store_aborts_the_current_job_and_fails_the_waiting_ones() {
         }
     }
     let mut threaded = Threaded::start();
-    let (begun, begins) = mpsc::channel();
-    threaded.store().create(meta_at(10), Box::new(Endless(begun)));
+    let (started_tx, started_rx) = mpsc::channel();
+    threaded.store().create(meta_at(10), Box::new(Endless(started_tx)));
     threaded.store().create(meta_at(20), Box::new(State(state_at(20))));
-    begins.recv().unwrap();
+    started_rx.recv().unwrap();
     drop(threaded.store.take());
     let reasons: Vec<_> = threaded.events.iter().map(|event| reason(&event)).collect();
     assert_eq!(reasons.len(), 2, "{reasons:?}");

@@ -11,7 +11,7 @@ use raft_snapshot::{FileError, Options};
 
 use crate::support::*;
 
-fn received(event: &SnapshotEvent) -> bool {
+fn is_published(event: &SnapshotEvent) -> bool {
     matches!(event, SnapshotEvent::Published(_))
 }
 
@@ -19,10 +19,10 @@ fn received(event: &SnapshotEvent) -> bool {
 fn a_received_snapshot_is_published_and_contains_the_state_of_the_sender() {
     let fs = disk();
     let mut store = Store::open(&fs);
-    let (info, mut source) = from_another_node(10);
+    let (info, mut source) = remote_snapshot(10);
     transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
     assert_eq!(store.latest_index(), 0, "a finished snapshot is not published yet");
-    assert!(received(&store.publish(&info)));
+    assert!(is_published(&store.publish(&info)));
     assert_eq!(store.files.latest(), Some(info));
     assert_eq!(store.read().unwrap(), state_at(10));
     let names: Vec<_> = fs.image(DIR).unwrap().into_keys().collect();
@@ -53,15 +53,15 @@ proptest! {
         }
         drop(sink);
         transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
-        prop_assert!(received(&store.publish(&info)));
+        prop_assert!(is_published(&store.publish(&info)));
         prop_assert_eq!(store.read().unwrap(), state);
     }
 }
 
 #[test]
-fn finishing_without_a_chunk_names_it_and_the_transfer_can_continue() {
+fn finish_reports_a_missing_chunk_and_the_transfer_can_continue() {
     let mut store = Store::open(&disk());
-    let (info, mut source) = from_another_node(10);
+    let (info, mut source) = remote_snapshot(10);
     let mut sink = store.sink(&info);
     sink.have().unwrap();
     sink.write_chunk(0, &source.read_chunk(0).unwrap()).unwrap();
@@ -78,7 +78,7 @@ fn finishing_without_a_chunk_names_it_and_the_transfer_can_continue() {
 #[test]
 fn a_chunk_of_wrong_number_or_length_is_refused() {
     let mut store = Store::open(&disk());
-    let (info, mut source) = from_another_node(10);
+    let (info, mut source) = remote_snapshot(10);
     let mut sink = store.sink(&info);
     sink.have().unwrap();
     let last = info.chunk_count() - 1;
@@ -93,7 +93,7 @@ fn a_chunk_of_wrong_number_or_length_is_refused() {
 fn a_changed_chunk_is_found_at_the_end_and_the_file_is_removed() {
     let fs = disk();
     let mut store = Store::open(&fs);
-    let (info, mut source) = from_another_node(10);
+    let (info, mut source) = remote_snapshot(10);
     for number in 0..info.chunk_count() {
         let mut sink = store.sink(&info);
         sink.have().unwrap();
@@ -109,13 +109,13 @@ fn a_changed_chunk_is_found_at_the_end_and_the_file_is_removed() {
         assert!(!store.sink(&info).have().unwrap().contains(0), "a wrong file is not resumed");
     }
     transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
-    assert!(received(&store.publish(&info)));
+    assert!(is_published(&store.publish(&info)));
 }
 
 #[test]
 fn an_intact_file_with_another_digest_than_offered_is_refused() {
     let mut store = Store::open(&disk());
-    let (mut info, mut source) = from_another_node(10);
+    let (mut info, mut source) = remote_snapshot(10);
     info.digest[0] ^= 1;
     let error = transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidData);
@@ -126,14 +126,14 @@ fn an_intact_file_with_another_digest_than_offered_is_refused() {
 
 #[test]
 fn an_intact_file_with_other_metadata_than_offered_is_refused() {
-    let (info, mut source) = from_another_node(10);
+    let (info, mut source) = remote_snapshot(10);
     let mut wrong_index = info.clone();
     wrong_index.meta.last.index = LogIndex(11);
     let mut wrong_members = info.clone();
     wrong_members.meta.configuration = None;
-    let mut wrong_set_at = info.clone();
-    wrong_set_at.meta.configuration_index = LogIndex(2);
-    for wrong in [wrong_index, wrong_members, wrong_set_at] {
+    let mut wrong_config_index = info.clone();
+    wrong_config_index.meta.configuration_index = LogIndex(2);
+    for wrong in [wrong_index, wrong_members, wrong_config_index] {
         let mut store = Store::open(&disk());
         let error = transfer(&wrong, &mut *source, &mut *store.sink(&wrong)).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::InvalidData);
@@ -142,13 +142,13 @@ fn an_intact_file_with_other_metadata_than_offered_is_refused() {
         // The wrong offer is refused even after the transfer for the correct offer has finished.
         transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
         assert_eq!(store.sink(&wrong).have().unwrap_err().kind(), ErrorKind::InvalidData);
-        assert!(received(&store.publish(&info)));
+        assert!(is_published(&store.publish(&info)));
     }
 }
 
 #[test]
 fn an_offer_with_impossible_sizes_is_refused_before_anything_is_written() {
-    let (info, _) = from_another_node(10);
+    let (info, _) = remote_snapshot(10);
     for (length, chunk_bytes) in [(info.length, 0), (0, 256), (u64::MAX, 1), (1 << 40, 17 << 20)] {
         let fs = disk();
         let mut store = Store::open(&fs);
@@ -166,7 +166,7 @@ fn an_offer_that_is_not_newer_is_refused() {
     let mut store = Store::open(&disk());
     store.create(20);
     for index in [10, 20] {
-        let error = store.sink(&from_another_node(index).0).have().unwrap_err();
+        let error = store.sink(&remote_snapshot(index).0).have().unwrap_err();
         assert!(error.to_string().contains("not newer than the published snapshot of entry 20@2"), "{error}");
     }
 }
@@ -174,7 +174,7 @@ fn an_offer_that_is_not_newer_is_refused() {
 #[test]
 fn a_snapshot_that_was_not_received_cannot_be_published() {
     let mut store = Store::open(&disk());
-    let event = store.publish(&from_another_node(10).0);
+    let event = store.publish(&remote_snapshot(10).0);
     assert!(matches!(event, SnapshotEvent::Failed { received: true, last, .. } if last == meta_at(10).last));
 }
 
@@ -182,24 +182,24 @@ fn a_snapshot_that_was_not_received_cannot_be_published() {
 fn after_a_restart_a_finished_transfer_must_be_offered_again_but_sends_no_chunk() {
     let fs = disk();
     let mut store = Store::open(&fs);
-    let (info, mut source) = from_another_node(10);
+    let (info, mut source) = remote_snapshot(10);
     transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
     drop(store);
     let mut store = Store::open(&fs.kill());
     assert_eq!(store.report.resumable.len(), 1);
     assert!(reason(&store.publish(&info)).contains("since this process started"));
     let mut sink = store.sink(&info);
-    let held = sink.have().unwrap();
-    assert!((0..info.chunk_count()).all(|number| held.contains(number)));
+    let present = sink.have().unwrap();
+    assert!((0..info.chunk_count()).all(|number| present.contains(number)));
     sink.finish().unwrap();
-    assert!(received(&store.publish(&info)));
+    assert!(is_published(&store.publish(&info)));
 }
 
 #[test]
 fn an_interrupted_transfer_resumes_also_after_a_restart() {
     let fs = disk();
     let mut store = Store::open(&fs);
-    let (info, mut source) = from_another_node(10);
+    let (info, mut source) = remote_snapshot(10);
     assert_eq!(info.chunk_bytes % SMALL.page_bytes, 0);
     let mut sink = store.sink(&info);
     sink.have().unwrap();
@@ -212,36 +212,36 @@ fn an_interrupted_transfer_resumes_also_after_a_restart() {
             store = Store::open(&fs.kill());
         }
         let mut sink = store.sink(&info);
-        let held = sink.have().unwrap();
-        let held: Vec<_> = (0..info.chunk_count()).filter(|&number| held.contains(number)).collect();
-        assert_eq!(held, [0, 2]);
+        let present = sink.have().unwrap();
+        let present: Vec<_> = (0..info.chunk_count()).filter(|&number| present.contains(number)).collect();
+        assert_eq!(present, [0, 2]);
     }
     // A new leader sends the other chunks from its own file.
-    let (info, mut source) = from_another_node(10);
+    let (info, mut source) = remote_snapshot(10);
     transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
-    assert!(received(&store.publish(&info)));
+    assert!(is_published(&store.publish(&info)));
 }
 
 #[test]
 fn without_the_first_chunk_a_transfer_resumes_only_if_the_page_size_is_that_of_this_node() {
-    for (page_bytes, proven) in [(SMALL.page_bytes, vec![1]), (SMALL.page_bytes + 1, vec![])] {
+    for (page_bytes, expected) in [(SMALL.page_bytes, vec![1]), (SMALL.page_bytes + 1, vec![])] {
         let mut store = Store::try_open(DIR, disk(), Options { page_bytes, ..SMALL }).unwrap();
-        let (info, mut source) = from_another_node(10);
+        let (info, mut source) = remote_snapshot(10);
         let mut sink = store.sink(&info);
         sink.have().unwrap();
         sink.write_chunk(1, &source.read_chunk(1).unwrap()).unwrap();
-        let held = store.sink(&info).have().unwrap();
-        let held: Vec<_> = (0..info.chunk_count()).filter(|&number| held.contains(number)).collect();
-        assert_eq!(held, proven);
+        let present = store.sink(&info).have().unwrap();
+        let present: Vec<_> = (0..info.chunk_count()).filter(|&number| present.contains(number)).collect();
+        assert_eq!(present, expected);
         transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
-        assert!(received(&store.publish(&info)));
+        assert!(is_published(&store.publish(&info)));
     }
 }
 
 #[test]
 fn only_the_last_finished_transfer_can_be_published() {
     let mut store = Store::open(&disk());
-    let (info, mut source) = from_another_node(10);
+    let (info, mut source) = remote_snapshot(10);
     transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
     let mut other_leader = info.clone();
     other_leader.chunk_bytes = 100;
@@ -252,7 +252,7 @@ fn only_the_last_finished_transfer_can_be_published() {
     assert!(sink.have().unwrap().contains(other_leader.chunk_count() - 1));
     sink.finish().unwrap();
     assert!(reason(&store.publish(&info)).contains("no transfer completed"));
-    assert!(received(&store.publish(&other_leader)));
+    assert!(is_published(&store.publish(&other_leader)));
     let (sent, mut source) = store.files.source().unwrap();
     assert_eq!(sent, other_leader);
     for number in 0..sent.chunk_count() {
@@ -263,9 +263,9 @@ fn only_the_last_finished_transfer_can_be_published() {
 #[test]
 fn a_newer_sink_replaces_the_older_one() {
     let mut store = Store::open(&disk());
-    let (info, mut source) = from_another_node(10);
+    let (info, mut source) = remote_snapshot(10);
     let mut earlier = store.sink(&info);
-    let mut overtaken = store.sink(&info);
+    let mut superseded = store.sink(&info);
     let mut later = store.sink(&info);
     earlier.have().unwrap();
     transfer(&info, &mut *source, &mut *later).unwrap();
@@ -273,7 +273,7 @@ fn a_newer_sink_replaces_the_older_one() {
     for error in [
         earlier.write_chunk(0, &garbage).unwrap_err(),
         earlier.finish().unwrap_err(),
-        overtaken.have().unwrap_err(),
+        superseded.have().unwrap_err(),
     ] {
         assert!(error.to_string().contains("superseded by a newer transfer"), "{error}");
     }
@@ -284,7 +284,7 @@ fn a_newer_sink_replaces_the_older_one() {
     assert!(last.have().unwrap().contains(0));
     last.write_chunk(0, &garbage).unwrap_err();
     last.finish().unwrap();
-    assert!(received(&store.publish(&info)));
+    assert!(is_published(&store.publish(&info)));
     last.write_chunk(0, &garbage).unwrap_err();
     assert_eq!(store.read().unwrap(), state_at(10));
 }
@@ -292,7 +292,7 @@ fn a_newer_sink_replaces_the_older_one() {
 #[test]
 fn calls_in_the_wrong_order_are_refused() {
     let mut store = Store::open(&disk());
-    let (info, _) = from_another_node(10);
+    let (info, _) = remote_snapshot(10);
     let mut sink = store.sink(&info);
     assert!(sink.write_chunk(0, &[0; 256]).is_err());
     assert!(sink.finish().is_err());
@@ -302,7 +302,7 @@ fn calls_in_the_wrong_order_are_refused() {
 fn a_new_transfer_removes_other_partial_files_but_not_a_finished_one() {
     let fs = disk();
     let mut store = Store::open(&fs);
-    let offers = [10, 20, 30].map(from_another_node);
+    let offers = [10, 20, 30].map(remote_snapshot);
     let parts = |fs: &raft_core::testing::SimFs| {
         fs.image(DIR).unwrap().into_keys().filter(|name| name.ends_with(".part")).count()
     };
@@ -312,7 +312,7 @@ fn a_new_transfer_removes_other_partial_files_but_not_a_finished_one() {
     assert_eq!(parts(&fs), 1, "the first partial file was removed");
     store.sink(&newer).have().unwrap();
     assert_eq!(parts(&fs), 2);
-    assert!(received(&store.publish(&finished)));
+    assert!(is_published(&store.publish(&finished)));
     assert_eq!(store.read().unwrap(), state_at(20));
 }
 
@@ -320,7 +320,7 @@ fn a_new_transfer_removes_other_partial_files_but_not_a_finished_one() {
 fn a_finished_snapshot_is_refused_after_a_newer_one_was_published() {
     let fs = disk();
     let mut store = Store::open(&fs);
-    let (info, mut source) = from_another_node(10);
+    let (info, mut source) = remote_snapshot(10);
     transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
     store.create(20);
     let event = store.publish(&info);
@@ -336,7 +336,7 @@ fn a_finished_snapshot_is_refused_after_a_newer_one_was_published() {
 fn a_full_disk_is_reported_and_the_partial_file_is_removed() {
     let fs = disk();
     let mut store = Store::open(&fs);
-    let (info, mut source) = from_another_node(10);
+    let (info, mut source) = remote_snapshot(10);
     fs.set_capacity(Some(info.length as usize - 1));
     let error = store.sink(&info).have().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::StorageFull);
@@ -356,7 +356,7 @@ fn a_full_disk_is_reported_and_the_partial_file_is_removed() {
 fn a_file_is_not_accepted_after_a_failed_sync() {
     let fs = disk();
     let mut store = Store::open(&fs);
-    let (info, mut source) = from_another_node(10);
+    let (info, mut source) = remote_snapshot(10);
     let mut sink = store.sink(&info);
     sink.have().unwrap();
     for number in 0..info.chunk_count() {
@@ -366,7 +366,7 @@ fn a_file_is_not_accepted_after_a_failed_sync() {
     assert!(sink.finish().unwrap_err().to_string().contains("cannot sync the file"));
     sink.finish().unwrap_err();
     transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
-    assert!(received(&store.publish(&info)));
+    assert!(is_published(&store.publish(&info)));
     drop(store);
     assert_eq!(Store::open(&fs.power_loss(fs.power_losses()[0])).latest_index(), 10);
 }
@@ -375,7 +375,7 @@ fn a_file_is_not_accepted_after_a_failed_sync() {
 fn chunks_that_never_reached_the_disk_are_requested_again_after_a_restart() {
     let fs = disk();
     let mut store = Store::open(&fs);
-    let (info, mut source) = from_another_node(10);
+    let (info, mut source) = remote_snapshot(10);
     let mut sink = store.sink(&info);
     sink.have().unwrap();
     for number in 0..info.chunk_count() {
@@ -388,7 +388,7 @@ fn chunks_that_never_reached_the_disk_are_requested_again_after_a_restart() {
     let mut store = Store::open(&fs.kill());
     assert_eq!(store.report.resumable.len(), 1, "the crash came before the file could be removed");
     transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
-    assert!(received(&store.publish(&info)));
+    assert!(is_published(&store.publish(&info)));
 }
 
 #[test]
@@ -397,10 +397,10 @@ fn a_chunk_of_zeros_is_requested_even_if_its_checksum_matches() {
     let last = EntryId::new(Term(4198230522), LogIndex(10));
     let salt = [last.index.0, last.term.0, 1].map(u64::to_le_bytes).concat();
     assert_eq!(crc32fast::hash(&[&salt[..], &[0; 124]].concat()), 0);
-    let mut info = from_another_node(10).0;
+    let mut info = remote_snapshot(10).0;
     (info.meta.last, info.chunk_bytes) = (last, SMALL.page_bytes);
-    let held = Store::open(&disk()).sink(&info).have().unwrap();
-    assert!((0..info.chunk_count()).all(|number| !held.contains(number)));
+    let present = Store::open(&disk()).sink(&info).have().unwrap();
+    assert!((0..info.chunk_count()).all(|number| !present.contains(number)));
 }
 
 #[test]
@@ -417,7 +417,7 @@ fn sources_and_readers_stay_valid_after_their_snapshot_was_removed() {
     assert!(fs.contents(format!("{DIR}/{}", file_name(10))).is_err(), "the store has removed the file");
     let mut receiver = Store::open(&disk());
     transfer(&info, &mut *source, &mut *receiver.sink(&info)).unwrap();
-    assert!(received(&receiver.publish(&info)));
+    assert!(is_published(&receiver.publish(&info)));
     assert_eq!(receiver.read().unwrap(), state_at(10));
     let mut state = Vec::new();
     reader.read_to_end(&mut state).unwrap();
@@ -425,7 +425,7 @@ fn sources_and_readers_stay_valid_after_their_snapshot_was_removed() {
 }
 
 #[test]
-fn a_source_never_sends_a_damaged_chunk() {
+fn a_source_never_sends_a_corrupt_chunk() {
     let fs = disk();
     let mut store = Store::open(&fs);
     store.create(10);
@@ -433,20 +433,20 @@ fn a_source_never_sends_a_damaged_chunk() {
     let path = format!("{DIR}/{}", file_name(10));
     for byte in 0..info.length as usize {
         fs.flip_bit(&path, byte * 8).unwrap();
-        let damaged_chunk = byte as u64 / u64::from(info.chunk_bytes);
-        let error = source.read_chunk(damaged_chunk).unwrap_err();
+        let corrupt_chunk = byte as u64 / u64::from(info.chunk_bytes);
+        let error = source.read_chunk(corrupt_chunk).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::InvalidData, "{byte}");
         assert!(error.to_string().contains(&file_name(10)), "{error}");
         fs.flip_bit(&path, byte * 8).unwrap();
-        source.read_chunk(damaged_chunk).unwrap();
+        source.read_chunk(corrupt_chunk).unwrap();
     }
 }
 
 #[test]
-fn only_the_damaged_chunks_of_a_partial_file_are_requested_again() {
+fn only_the_corrupt_chunks_of_a_partial_file_are_requested_again() {
     let fs = disk();
     let mut store = Store::open(&fs);
-    let (info, mut source) = from_another_node(10);
+    let (info, mut source) = remote_snapshot(10);
     transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
     drop(store);
     let fs = fs.kill();
@@ -454,11 +454,11 @@ fn only_the_damaged_chunks_of_a_partial_file_are_requested_again() {
     let part = format!("{DIR}/{part}");
     fs.flip_bit(&part, 300 * 8).unwrap();
     let mut store = Store::open(&fs);
-    let held = store.sink(&info).have().unwrap();
-    let lacking: Vec<_> = (0..info.chunk_count()).filter(|&number| !held.contains(number)).collect();
-    assert_eq!(lacking, [1]);
+    let present = store.sink(&info).have().unwrap();
+    let missing: Vec<_> = (0..info.chunk_count()).filter(|&number| !present.contains(number)).collect();
+    assert_eq!(missing, [1]);
     transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
-    assert!(received(&store.publish(&info)));
+    assert!(is_published(&store.publish(&info)));
     assert_eq!(store.read().unwrap(), state_at(10));
 }
 
@@ -466,7 +466,7 @@ fn only_the_damaged_chunks_of_a_partial_file_are_requested_again() {
 fn a_partial_file_of_another_length_gets_the_offered_length() {
     let fs = disk();
     let mut store = Store::open(&fs);
-    let (info, mut source) = from_another_node(10);
+    let (info, mut source) = remote_snapshot(10);
     store.sink(&info).have().unwrap();
     let part = fs.image(DIR).unwrap().into_keys().find(|name| name.ends_with(".part")).unwrap();
     let file = fs.open(format!("{DIR}/{part}").as_ref(), true).unwrap();
@@ -479,10 +479,10 @@ fn a_partial_file_of_another_length_gets_the_offered_length() {
 }
 
 #[test]
-fn a_resumed_transfer_needs_no_room_for_what_it_has_stored() {
+fn a_resumed_transfer_needs_no_extra_space_for_stored_chunks() {
     let fs = disk();
     let mut store = Store::open(&fs);
-    let (info, mut source) = from_another_node(10);
+    let (info, mut source) = remote_snapshot(10);
     fs.set_capacity(Some(info.length as usize));
     let mut sink = store.sink(&info);
     sink.have().unwrap();

@@ -14,7 +14,7 @@ use crate::command;
 /// `kvctl` with the addresses of one cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Kvctl {
-    program: PathBuf,
+    binary: PathBuf,
     endpoints: String,
 }
 
@@ -57,31 +57,31 @@ pub(crate) struct LogStatus {
 impl ClusterStatus {
     /// The leader. If several nodes claim to lead, the one with the highest term.
     pub(crate) fn leader(&self) -> Option<&NodeStatus> {
-        self.nodes.iter().filter(|node| node.reachable && node.leads()).max_by_key(|node| node.term)
+        self.nodes.iter().filter(|node| node.reachable && node.is_leader()).max_by_key(|node| node.term)
     }
 
     /// The status of the node at this client address.
-    pub(crate) fn of(&self, client_address: &str) -> Option<&NodeStatus> {
+    pub(crate) fn node(&self, client_address: &str) -> Option<&NodeStatus> {
         self.nodes.iter().find(|node| node.client_address == client_address)
     }
 }
 
 impl NodeStatus {
     /// Whether the node claims to lead.
-    pub(crate) fn leads(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.role.as_deref() == Some("leader")
     }
 }
 
 impl Kvctl {
-    /// Creates a `Kvctl` that runs `program` for the nodes with these addresses.
-    pub(crate) const fn new(program: PathBuf, endpoints: String) -> Self {
-        Self { program, endpoints }
+    /// Creates a `Kvctl` that runs `binary` for the nodes with these addresses.
+    pub(crate) const fn new(binary: PathBuf, endpoints: String) -> Self {
+        Self { binary, endpoints }
     }
 
     /// Creates a command with the addresses of the cluster. The caller adds the subcommand.
     pub(crate) fn command(&self) -> Command {
-        let mut command = Command::new(&self.program);
+        let mut command = Command::new(&self.binary);
         command.args(["-e", &self.endpoints]);
         command
     }
@@ -128,8 +128,7 @@ impl Kvctl {
         let mut command = self.command();
         command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command::echo(&command);
-        let mut child =
-            command.spawn().with_context(|| format!("cannot start {}", self.program.display()))?;
+        let mut child = command.spawn().with_context(|| format!("cannot start {}", self.binary.display()))?;
         let mut stdin = child.stdin.take().expect("standard input is a pipe");
         let output = thread::scope(|scope| {
             // Ignore write errors: they only occur if kvctl exits early, which its exit status will show.
@@ -143,7 +142,7 @@ impl Kvctl {
     }
 
     fn output(&self, command: &mut Command) -> Result<Output> {
-        command.output().with_context(|| format!("cannot start {}", self.program.display()))
+        command.output().with_context(|| format!("cannot start {}", self.binary.display()))
     }
 }
 

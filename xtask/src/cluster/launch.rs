@@ -6,12 +6,12 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::{Cluster, ClusterStatus, Lock, STATUS_TIMEOUT, STOP_LIMIT, Started};
+use super::{Cluster, ClusterStatus, Lock, STATUS_TIMEOUT, STOP_GRACE_PERIOD, StartedProcess};
 use crate::command;
-use crate::process::{Ending, POLL};
+use crate::process::{POLL_INTERVAL, StopOutcome};
 
 /// Launch timeout.
-const LIMIT: Duration = Duration::from_secs(20);
+const LAUNCH_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of log lines to show after a failure.
 const LOG_LINES: usize = 15;
 
@@ -20,8 +20,8 @@ const LOG_LINES: usize = 15;
 pub(crate) struct Launch<'a> {
     cluster: &'a mut Cluster,
     lock: &'a Lock,
-    started: Vec<Started>,
-    end: Instant,
+    started: Vec<StartedProcess>,
+    deadline: Instant,
 }
 
 /// The condition that a launch waits for.
@@ -30,27 +30,27 @@ pub(crate) enum Goal {
     /// Every node responds, and there is a leader.
     Leader,
     /// The node at this index of `Cluster::nodes` answers status requests.
-    Answer(usize),
+    Reachable(usize),
 }
 
 /// Why a launch failed.
 #[derive(Debug)]
 pub(crate) struct Failure {
-    why: String,
+    reason: String,
     /// The nodes whose logs may explain the failure.
     positions: Vec<usize>,
 }
 
 impl From<anyhow::Error> for Failure {
     fn from(error: anyhow::Error) -> Self {
-        Self { why: format!("{error:#}"), positions: Vec::new() }
+        Self { reason: format!("{error:#}"), positions: Vec::new() }
     }
 }
 
 impl<'a> Launch<'a> {
     /// Creates a launch without starting any nodes. The timeout runs from this call.
     pub(crate) fn new(cluster: &'a mut Cluster, lock: &'a Lock) -> Self {
-        Self { cluster, lock, started: Vec::new(), end: Instant::now() + LIMIT }
+        Self { cluster, lock, started: Vec::new(), deadline: Instant::now() + LAUNCH_TIMEOUT }
     }
 
     /// The cluster, including the nodes started so far.
@@ -84,48 +84,48 @@ impl<'a> Launch<'a> {
     pub(crate) fn wait(&mut self, goal: Goal) -> Result<ClusterStatus, Failure> {
         let kvctl = self.cluster.kvctl();
         loop {
-            self.find_ended(goal)?;
+            self.check_running(goal)?;
             let failure = match kvctl.status(STATUS_TIMEOUT) {
                 Err(error) => Failure { positions: goal.positions(self.cluster), ..Failure::from(error) },
-                Ok(status) => match goal.missing(self.cluster, &status) {
-                    None => return self.find_foreign_processes(goal).map(|()| status),
+                Ok(status) => match goal.unmet_reason(self.cluster, &status) {
+                    None => return self.check_port_conflicts(goal).map(|()| status),
                     Some(failure) => failure,
                 },
             };
-            if Instant::now() >= self.end {
-                let why = format!("timed out after {} s: {}", LIMIT.as_secs(), failure.why);
-                return Err(Failure { why, ..failure });
+            if Instant::now() >= self.deadline {
+                let reason = format!("timed out after {} s: {}", LAUNCH_TIMEOUT.as_secs(), failure.reason);
+                return Err(Failure { reason, ..failure });
             }
-            thread::sleep(POLL);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 
     /// Fails if a node that `goal` needs has exited.
-    fn find_ended(&mut self, goal: Goal) -> Result<(), Failure> {
+    fn check_running(&mut self, goal: Goal) -> Result<(), Failure> {
         for started in &mut self.started {
-            let ended = started.child.try_wait().map_err(anyhow::Error::from)?;
-            if let Some(status) = ended {
-                let why = format!("{} did not start: {status}", self.cluster.nodes[started.position].name);
-                return Err(Failure { why, positions: vec![started.position] });
+            let exit_status = started.child.try_wait().map_err(anyhow::Error::from)?;
+            if let Some(status) = exit_status {
+                let reason = format!("{} did not start: {status}", self.cluster.nodes[started.position].name);
+                return Err(Failure { reason, positions: vec![started.position] });
             }
         }
         let needed = goal.positions(self.cluster);
         match needed.into_iter().find(|&position| !self.cluster.nodes[position].is_running()) {
             None => Ok(()),
             Some(position) => {
-                let why = format!("{} exited unexpectedly", self.cluster.nodes[position].name);
-                Err(Failure { why, positions: vec![position] })
+                let reason = format!("{} exited unexpectedly", self.cluster.nodes[position].name);
+                Err(Failure { reason, positions: vec![position] })
             }
         }
     }
 
     /// Fails if an unrelated process listens on a port of a node that `goal` needs.
-    fn find_foreign_processes(&self, goal: Goal) -> Result<(), Failure> {
+    fn check_port_conflicts(&self, goal: Goal) -> Result<(), Failure> {
         for position in goal.positions(self.cluster) {
             let node = &self.cluster.nodes[position];
-            if let Some(taken) = node.taken_ports().first() {
-                let why = format!("another process is listening at the address of {}: {taken}", node.name);
-                return Err(Failure { why, positions: vec![position] });
+            if let Some(taken) = node.port_conflicts().first() {
+                let reason = format!("another process is listening at the address of {}: {taken}", node.name);
+                return Err(Failure { reason, positions: vec![position] });
             }
         }
         Ok(())
@@ -137,14 +137,14 @@ impl<'a> Launch<'a> {
     /// # Errors
     /// A process cannot be stopped, or the state file cannot be written.
     pub(crate) fn abort(self, failure: &Failure) -> anyhow::Result<()> {
-        eprintln!("\nerror: {}", failure.why);
+        eprintln!("\nerror: {}", failure.reason);
         for &position in &failure.positions {
-            self.explain(position);
+            self.print_diagnostics(position);
         }
         for mut started in self.started {
             let node = &mut self.cluster.nodes[started.position];
             if let Some(process) = node.process.take()
-                && process.end(STOP_LIMIT)? != Ending::AlreadyGone
+                && process.terminate(STOP_GRACE_PERIOD)? != StopOutcome::NotRunning
             {
                 eprintln!("stopped {}", node.name);
             }
@@ -153,18 +153,18 @@ impl<'a> Launch<'a> {
         self.cluster.save(self.lock)
     }
 
-    fn explain(&self, position: usize) {
+    fn print_diagnostics(&self, position: usize) {
         let node = &self.cluster.nodes[position];
-        for taken in node.taken_ports() {
+        for taken in node.port_conflicts() {
             eprintln!("  {taken}: stop that process, or choose other ports with --base-port");
         }
         let started = self.started.iter().find(|started| started.position == position);
         let lines = node.last_log_lines(started.map_or(0, |started| started.log_start), LOG_LINES);
         if lines.is_empty() {
-            eprintln!("  the log {} is empty", command::shown(&node.log_file));
+            eprintln!("  the log {} is empty", command::display_path(&node.log_file));
             return;
         }
-        eprintln!("  the last lines of {}:", command::shown(&node.log_file));
+        eprintln!("  the last lines of {}:", command::display_path(&node.log_file));
         for line in lines {
             eprintln!("    {line}");
         }
@@ -176,34 +176,35 @@ impl Goal {
     fn positions(self, cluster: &Cluster) -> Vec<usize> {
         match self {
             Self::Leader => (0..cluster.nodes.len()).collect(),
-            Self::Answer(position) => vec![position],
+            Self::Reachable(position) => vec![position],
         }
     }
 
     /// Explains why the goal has not been reached yet, or returns `None` if it has.
-    pub(crate) fn missing(self, cluster: &Cluster, status: &ClusterStatus) -> Option<Failure> {
-        let answers = |address: &str| status.of(address).is_some_and(|node| node.reachable);
+    pub(crate) fn unmet_reason(self, cluster: &Cluster, status: &ClusterStatus) -> Option<Failure> {
+        let is_reachable = |address: &str| status.node(address).is_some_and(|node| node.reachable);
         let needed = self.positions(cluster);
-        let silent: Vec<_> =
-            needed.iter().copied().filter(|&at| !answers(&cluster.nodes[at].client_address)).collect();
-        if !silent.is_empty() {
-            let reasons: Vec<_> = silent.iter().map(|&at| no_answer(cluster, status, at)).collect();
-            return Some(Failure { why: reasons.join("; "), positions: silent });
+        let unreachable: Vec<_> =
+            needed.iter().copied().filter(|&at| !is_reachable(&cluster.nodes[at].client_address)).collect();
+        if !unreachable.is_empty() {
+            let reasons: Vec<_> =
+                unreachable.iter().map(|&at| unreachable_reason(cluster, status, at)).collect();
+            return Some(Failure { reason: reasons.join("; "), positions: unreachable });
         }
         let leaderless = self == Self::Leader && status.leader().is_none();
         leaderless.then(|| Failure {
-            why: "all nodes are up, but no leader was elected".to_owned(),
+            reason: "all nodes are up, but no leader was elected".to_owned(),
             positions: needed,
         })
     }
 }
 
 /// Explains why the node at `position` is not responding.
-fn no_answer(cluster: &Cluster, status: &ClusterStatus, position: usize) -> String {
+fn unreachable_reason(cluster: &Cluster, status: &ClusterStatus, position: usize) -> String {
     let node = &cluster.nodes[position];
-    if node.running().is_some_and(|process| process.is_frozen()) {
+    if node.live_process().is_some_and(|process| process.is_frozen()) {
         return format!("{0} is frozen: resume it with cargo xtask cont {0}", node.name);
     }
-    let error = status.of(&node.client_address).and_then(|answer| answer.error.as_deref());
+    let error = status.node(&node.client_address).and_then(|response| response.error.as_deref());
     format!("{} is not responding: {}", node.name, error.unwrap_or("kvctl gave no reason"))
 }

@@ -38,7 +38,7 @@ pub(crate) struct Node {
 
 /// A process started by this xtask invocation.
 #[derive(Debug)]
-pub(crate) struct Started {
+pub(crate) struct StartedProcess {
     /// The index of the node in the cluster.
     pub(crate) position: usize,
     pub(crate) child: Child,
@@ -65,11 +65,11 @@ impl Node {
 
     /// Whether the node's process exists, even if it is frozen by SIGSTOP.
     pub(crate) fn is_running(&self) -> bool {
-        self.running().is_some()
+        self.live_process().is_some()
     }
 
     /// The node's process, if it exists, even if it is frozen by SIGSTOP.
-    pub(crate) fn running(&self) -> Option<Process> {
+    pub(crate) fn live_process(&self) -> Option<Process> {
         self.process.filter(|process| process.is_running())
     }
 
@@ -87,7 +87,7 @@ impl Node {
     ///
     /// # Errors
     /// The directory is not writable, or the program cannot be started.
-    pub(crate) fn start(&mut self, position: usize, mut command: Command) -> Result<Started> {
+    pub(crate) fn start(&mut self, position: usize, mut command: Command) -> Result<StartedProcess> {
         fs::create_dir_all(&self.dir).with_context(|| format!("cannot create {}", self.dir.display()))?;
         let open = OpenOptions::new().create(true).append(true).open(&self.log_file);
         let log = open.with_context(|| format!("cannot write {}", self.log_file.display()))?;
@@ -97,8 +97,8 @@ impl Node {
         command.stdin(Stdio::null()).stdout(output).stderr(log).process_group(0);
         let child =
             command.spawn().with_context(|| format!("cannot start {}", command.get_program().display()))?;
-        self.process = Some(Process::of(child.id())?);
-        Ok(Started { position, child, log_start })
+        self.process = Some(Process::from_pid(child.id())?);
+        Ok(StartedProcess { position, child, log_start })
     }
 
     /// Returns at most the last `count` lines of the node's log. Ignores the text before byte
@@ -110,18 +110,18 @@ impl Node {
     }
 
     /// Returns an error message for each port of the node that another process uses.
-    pub(crate) fn taken_ports(&self) -> Vec<String> {
-        let own = self.process.map(|process| process.pid);
-        let taken = |address: &String| {
+    pub(crate) fn port_conflicts(&self) -> Vec<String> {
+        let node_pid = self.process.map(|process| process.pid);
+        let conflict = |address: &String| {
             let port = address.rsplit_once(':')?.1.parse().ok()?;
             match ports::listener(port) {
                 Listener::None => None,
-                Listener::Known(holder) if Some(holder.pid) == own => None,
+                Listener::Known(holder) if Some(holder.pid) == node_pid => None,
                 Listener::Known(holder) => Some(format!("port {port} is used by {holder}")),
                 Listener::Hidden => Some(format!("port {port} is used by another user's process")),
             }
         };
-        [&self.client_address, &self.peer_address].into_iter().filter_map(taken).collect()
+        [&self.client_address, &self.peer_address].into_iter().filter_map(conflict).collect()
     }
 
     /// Removes the data directory and the log file of the node.

@@ -3,7 +3,7 @@
 use comfy_table::{Table, presets};
 
 use super::{Cluster, ClusterStatus, Node, NodeStatus};
-use crate::command::shown;
+use crate::command::display_path;
 
 /// Renders one line per node. `status` is `None` if no node is running.
 pub(crate) fn render(cluster: &Cluster, status: Option<&ClusterStatus>) -> String {
@@ -19,8 +19,10 @@ pub(crate) fn render(cluster: &Cluster, status: Option<&ClusterStatus>) -> Strin
         "DATA DIRECTORY",
         "LOG FILE",
     ];
-    let rows =
-        cluster.nodes.iter().map(|node| row(node, status.and_then(|status| status.of(&node.client_address))));
+    let rows = cluster
+        .nodes
+        .iter()
+        .map(|node| row(node, status.and_then(|status| status.node(&node.client_address))));
     columns(header, rows)
 }
 
@@ -38,30 +40,30 @@ pub(crate) fn columns<const N: usize>(header: [&str; N], rows: impl Iterator<Ite
 }
 
 fn row(node: &Node, status: Option<&NodeStatus>) -> [String; 10] {
-    let answer = status.filter(|status| status.reachable && node.is_running());
+    let response = status.filter(|status| status.reachable && node.is_running());
     let number = |field: fn(&NodeStatus) -> Option<u64>| {
-        answer.and_then(field).map_or_else(|| "-".to_owned(), |number| number.to_string())
+        response.and_then(field).map_or_else(|| "-".to_owned(), |number| number.to_string())
     };
     [
         node.name.clone(),
-        role(node, answer),
+        role(node, response),
         node.client_address.clone(),
         node.peer_address.clone(),
-        number(|answer| answer.term),
-        number(|answer| answer.commit_index),
-        number(|answer| answer.applied_index),
-        node.running().map_or_else(|| "-".to_owned(), |process| process.pid.to_string()),
-        shown(&node.data_dir),
-        shown(&node.log_file),
+        number(|response| response.term),
+        number(|response| response.commit_index),
+        number(|response| response.applied_index),
+        node.live_process().map_or_else(|| "-".to_owned(), |process| process.pid.to_string()),
+        display_path(&node.data_dir),
+        display_path(&node.log_file),
     ]
 }
 
 /// The node's role, or the reason why it is unknown.
-fn role(node: &Node, answer: Option<&NodeStatus>) -> String {
-    match (node.running(), answer) {
+fn role(node: &Node, response: Option<&NodeStatus>) -> String {
+    match (node.live_process(), response) {
         (None, _) => "down".to_owned(),
         (Some(process), _) if process.is_frozen() => "frozen".to_owned(),
         (Some(_), None) => "no answer".to_owned(),
-        (Some(_), Some(answer)) => answer.role.clone().unwrap_or_else(|| "unknown".to_owned()),
+        (Some(_), Some(response)) => response.role.clone().unwrap_or_else(|| "unknown".to_owned()),
     }
 }

@@ -24,13 +24,13 @@ fn a_saved_cluster_is_loaded_again_with_its_processes() {
     let lock = location.lock().unwrap();
     let mut cluster = Cluster::plan(dir.path(), 2, 7101, Path::new("/bin"));
     let mut child = Command::new("sleep").arg("60").spawn().unwrap();
-    cluster.nodes[1].process = Some(Process::of(child.id()).unwrap());
+    cluster.nodes[1].process = Some(Process::from_pid(child.id()).unwrap());
     cluster.save(&lock).unwrap();
 
     let loaded = location.cluster().unwrap();
     assert_eq!(loaded, cluster);
     assert!(!loaded.nodes[0].is_running() && loaded.nodes[1].is_running() && loaded.any_running());
-    loaded.nodes[1].running().unwrap().kill().unwrap();
+    loaded.nodes[1].live_process().unwrap().kill().unwrap();
     assert!(!loaded.any_running());
     child.wait().unwrap();
 }
@@ -67,10 +67,10 @@ fn wiping_removes_only_the_files_of_the_cluster() {
             fs::write(dir.join(name), "mine").unwrap();
         }
         lock.wipe(&cluster).unwrap();
-        let left: Vec<_> =
+        let remaining: Vec<_> =
             fs::read_dir(&dir).into_iter().flatten().map(|entry| entry.unwrap().file_name()).collect();
         assert_eq!(dir.exists(), survives);
-        assert_eq!(left, other_file.into_iter().collect::<Vec<_>>());
+        assert_eq!(remaining, other_file.into_iter().collect::<Vec<_>>());
     }
 }
 
@@ -92,11 +92,11 @@ fn a_port_in_use_is_reported_with_the_process_that_uses_it() {
     let mut node = Cluster::plan(Path::new("/c"), 1, port, Path::new("/bin")).nodes.remove(0);
     // Another test can own the peer port of the plan.
     node.peer_address.clone_from(&node.client_address);
-    let own = std::process::id();
-    let taken = node.taken_ports();
-    assert!(taken[0].starts_with(&format!("port {port} is used by pid {own} (")), "{taken:?}");
-    node.process = Some(Process::of(own).unwrap());
-    assert_eq!(node.taken_ports(), [""; 0]);
+    let test_pid = std::process::id();
+    let conflicts = node.port_conflicts();
+    assert!(conflicts[0].starts_with(&format!("port {port} is used by pid {test_pid} (")), "{conflicts:?}");
+    node.process = Some(Process::from_pid(test_pid).unwrap());
+    assert_eq!(node.port_conflicts(), [""; 0]);
 }
 
 const STATUS: &str = r#"{"nodes": [
@@ -109,14 +109,14 @@ const STATUS: &str = r#"{"nodes": [
 fn the_leader_is_the_one_with_the_highest_term() {
     let status: ClusterStatus = serde_json::from_str(STATUS).unwrap();
     assert_eq!(status.leader().unwrap().client_address, "127.0.0.1:7102");
-    assert_eq!(status.of("127.0.0.1:7101").unwrap().log.syncs, 4);
+    assert_eq!(status.node("127.0.0.1:7101").unwrap().log.syncs, 4);
 }
 
 #[test]
 fn the_table_has_a_line_for_each_node_even_if_it_is_down() {
     let status: ClusterStatus = serde_json::from_str(STATUS).unwrap();
     let mut cluster = Cluster::plan(Path::new("/c"), 3, 7101, Path::new("/bin"));
-    cluster.nodes[0].process = Some(Process::of(std::process::id()).unwrap());
+    cluster.nodes[0].process = Some(Process::from_pid(std::process::id()).unwrap());
     cluster.nodes[2].process = cluster.nodes[0].process;
     let table = render(&cluster, Some(&status));
     let words: Vec<Vec<_>> = table.lines().map(|line| line.split_whitespace().collect()).collect();

@@ -17,14 +17,14 @@ fn a_word_is_quoted_only_if_a_shell_needs_it() {
 fn a_command_is_shown_as_it_is_typed_in_a_shell() {
     let mut command = Command::new("/somewhere/bin/cargo");
     command.env("RUSTDOCFLAGS", "-D warnings").args(["doc", "--no-deps"]);
-    assert_eq!(typed(&command), "RUSTDOCFLAGS='-D warnings' cargo doc --no-deps");
+    assert_eq!(shell_line(&command), "RUSTDOCFLAGS='-D warnings' cargo doc --no-deps");
 }
 
 #[test]
 fn a_path_inside_the_current_directory_is_shown_relative_to_it() {
-    let here = std::env::current_dir().unwrap();
-    assert_eq!(shown(&here.join("a/b")), "a/b");
-    assert_eq!(shown(Path::new("/a/b")), "/a/b");
+    let cwd = std::env::current_dir().unwrap();
+    assert_eq!(display_path(&cwd.join("a/b")), "a/b");
+    assert_eq!(display_path(Path::new("/a/b")), "/a/b");
 }
 
 #[test]

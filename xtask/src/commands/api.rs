@@ -18,7 +18,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 
 use self::listing::Listing;
-use crate::command::shown;
+use crate::command::display_path;
 use crate::workspace;
 
 const ADVICE: &str = "\
@@ -46,20 +46,20 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     // Take the union, to cover both removed crates (listing only) and new crates (no listing yet).
     let mut names = listed_crates(&directory)?;
     names.extend(libraries.iter().map(|library| library.package.name.clone()));
-    let mut breaks = 0;
+    let mut breaking_changes = 0;
     let mut listings = Vec::new();
     for name in &names {
         let library = libraries.iter().find(|library| library.package.name == *name);
-        let facts = library.map(|library| facts::of(library, &libraries)).unwrap_or_default();
+        let facts = library.map(|library| facts::collect(library, &libraries)).unwrap_or_default();
         let listing = Listing::load(directory.join(format!("{name}.txt")))?;
-        for what in listing.breaks(&facts) {
-            println!("{name}: {what}");
-            breaks += 1;
+        for change in listing.breaking_changes(&facts) {
+            println!("{name}: {change}");
+            breaking_changes += 1;
         }
         listings.push((listing, facts));
     }
-    if breaks > 0 {
-        eprintln!("\napi: {breaks} breaking changes. {ADVICE}");
+    if breaking_changes > 0 {
+        eprintln!("\napi: {breaking_changes} breaking changes. {ADVICE}");
         return Ok(ExitCode::FAILURE);
     }
     if args.record {
@@ -68,7 +68,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
             listing.record(&facts)?;
         }
     }
-    eprintln!("api: {} crates still provide the API listed in {}", names.len(), shown(&directory));
+    eprintln!("api: {} crates still provide the API listed in {}", names.len(), display_path(&directory));
     Ok(ExitCode::SUCCESS)
 }
 

@@ -41,7 +41,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
     /// Compare the library with openraft and raft-rs, without the local cluster
-    #[arg(long, conflicts_with_all = grpc::LOCAL, conflicts_with = "GrpcArgs")]
+    #[arg(long, conflicts_with_all = grpc::LOCAL_CLUSTER_OPTIONS, conflicts_with = "GrpcArgs")]
     peers: bool,
     #[command(flatten)]
     location: Location,
@@ -105,7 +105,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         return grpc::run(&args.grpc, args.seconds);
     }
     let seconds = args.seconds.unwrap_or(DEFAULT_SECONDS);
-    super::cluster_up::optimise(&args.location)?;
+    super::cluster_up::ensure_optimised(&args.location)?;
     let cluster = args.location.cluster()?;
     Counters::read(&cluster)?;
     let mut measurements = Vec::new();
@@ -114,10 +114,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
             measurements.push(measure(&cluster, op, callers, connections, seconds)?);
         }
     }
-    let words: Vec<_> = std::env::args().skip(1).map(|word| quoted(&word)).collect();
+    let arguments: Vec<_> = std::env::args().skip(1).map(|word| quoted(&word)).collect();
     let report = Report {
-        machine: Machine::here(),
-        command: format!("cargo xtask {}", words.join(" ")),
+        machine: Machine::detect(),
+        command: format!("cargo xtask {}", arguments.join(" ")),
         value_bytes: VALUE_BYTES,
         nodes: cluster.nodes.len(),
         measurements,
@@ -163,7 +163,7 @@ impl Counters {
     fn read(cluster: &Cluster) -> Result<Self> {
         let mut cpu = Duration::ZERO;
         for node in &cluster.nodes {
-            let time = node.running().and_then(|process| process.cpu_time());
+            let time = node.live_process().and_then(|process| process.cpu_time());
             cpu += time.with_context(|| {
                 format!("{} is not running: start it with cargo xtask restart {}", node.name, node.name)
             })?;
@@ -191,7 +191,7 @@ impl Measurement {
 
     fn row(&self) -> [String; 11] {
         let number = |number: f64| format!("{number:.0}");
-        let tenth =
+        let one_decimal =
             |number: Option<f64>| number.map_or_else(|| "-".to_owned(), |number| format!("{number:.1}"));
         [
             self.load.op.clone(),
@@ -201,8 +201,8 @@ impl Measurement {
             number(self.load.p50_us),
             number(self.load.p99_us),
             number(self.load.p999_us),
-            tenth(self.entries_per_sync),
-            tenth(self.cpu_us_per_operation),
+            one_decimal(self.entries_per_sync),
+            one_decimal(self.cpu_us_per_operation),
             self.load.errors.to_string(),
             if self.leader_changed { "leader changed".to_owned() } else { String::new() },
         ]

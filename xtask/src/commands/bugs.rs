@@ -10,11 +10,11 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 
-use crate::seeded_bugs::copy::{Copy, Planted};
+use crate::seeded_bugs::copy::{PlantedBug, SeededBuild};
 use crate::{parallel, workspace};
 
 /// The maximum number of simulator seeds to try for each bug. Nearly all bugs are detected within 1000.
-const SEEDS: u64 = 4000;
+const MAX_SEEDS: u64 = 4000;
 
 /// The document with the results of an earlier run, relative to the workspace root.
 const TABLE: &str = "docs/seeded-bugs.md";
@@ -25,7 +25,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "NAME,..", value_delimiter = ',')]
     only: Vec<String>,
     /// Run at most this many seeds for each bug
-    #[arg(long, value_name = "N", default_value_t = SEEDS)]
+    #[arg(long, value_name = "N", default_value_t = MAX_SEEDS)]
     seeds: u64,
     /// Write the table to this file, in Markdown
     #[arg(long, value_name = "FILE", conflicts_with_all = ["quick", "only"])]
@@ -55,9 +55,9 @@ simulator then runs seeds from 0 on until a check fails. If the bug is in a stor
 
 /// The results for one bug.
 struct BugResult<'a> {
-    planted: &'a Planted,
+    planted: &'a PlantedBug,
     /// The simulator check that detected the bug, and how many seeds it took.
-    noticed: Option<(String, u64)>,
+    detection: Option<(String, u64)>,
     /// Whether a full seed search was needed, because the recorded seed was absent or missed the bug.
     needed_search: bool,
     /// The length of the shortest path to a violation, if the state exploration (`explore`) has found one.
@@ -66,22 +66,22 @@ struct BugResult<'a> {
 
 impl BugResult<'_> {
     /// Whether the expected checks have detected the bug. The simulator must detect every bug. If a bug has
-    /// `bounds` (arguments for `explore`), the state exploration must detect it too.
-    const fn is_noticed(&self) -> bool {
-        self.noticed.is_some() && self.planted.bug.bounds.is_some() == self.steps.is_some()
+    /// `explore_args` (arguments for `explore`), the state exploration must detect it too.
+    const fn is_detected(&self) -> bool {
+        self.detection.is_some() && self.planted.bug.explore_args.is_some() == self.steps.is_some()
     }
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    let copy = if args.service { Copy::build_service()? } else { Copy::build()? };
-    let bugs: Vec<&Planted> = match args.only.is_empty() {
+    let copy = if args.service { SeededBuild::build_service()? } else { SeededBuild::build()? };
+    let bugs: Vec<&PlantedBug> = match args.only.is_empty() {
         true => copy.bugs.iter().collect(),
         false => args.only.iter().map(|name| copy.bug(name)).collect::<Result<_>>()?,
     };
-    let began = Instant::now();
-    let first = if args.quick { seeds_of_table()? } else { BTreeMap::new() };
+    let start = Instant::now();
+    let recorded = if args.quick { recorded_seeds()? } else { BTreeMap::new() };
     let results = parallel::map(&bugs, parallel::cores(), |_, planted| {
-        hunt(&copy, planted, first.get(&planted.bug.name).copied(), args.seeds)
+        detect(&copy, planted, recorded.get(&planted.bug.name).copied(), args.seeds)
     });
     let results = results.into_iter().collect::<Result<Vec<_>>>()?;
     let stale = results.iter().filter(|result| result.needed_search).count();
@@ -91,25 +91,29 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
              cargo xtask bugs --table {TABLE}"
         );
     }
-    let missed: Vec<_> = results.iter().filter(|result| !result.is_noticed()).collect();
+    let missed: Vec<_> = results.iter().filter(|result| !result.is_detected()).collect();
     if args.service {
-        print!("{}", describe(&results));
+        print!("{}", render_table(&results));
     }
     if let Some(path) = &args.table {
-        let table = format!("{INTRODUCTION}{}", describe(&results));
+        let table = format!("{INTRODUCTION}{}", render_table(&results));
         std::fs::write(path, table).with_context(|| format!("cannot write {}", path.display()))?;
     }
-    for BugResult { planted: Planted { bug, .. }, noticed, .. } in &missed {
-        let by = if noticed.is_some() { "exploration" } else { "the simulator" };
-        println!("{}: not detected by {by}. {}", bug.name, bug.rule);
+    for BugResult { planted: PlantedBug { bug, .. }, detection: noticed, .. } in &missed {
+        let checker = if noticed.is_some() { "exploration" } else { "the simulator" };
+        println!("{}: not detected by {checker}. {}", bug.name, bug.rule);
     }
-    let noticed = results.len() - missed.len();
-    println!("detected {noticed} of {} seeded bugs in {:.0} s", results.len(), began.elapsed().as_secs_f64());
+    let detected = results.len() - missed.len();
+    println!(
+        "detected {detected} of {} seeded bugs in {:.0} s",
+        results.len(),
+        start.elapsed().as_secs_f64()
+    );
     Ok(if missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Maps each bug to the seed that detected it when [`TABLE`] was generated. Code changes can make a seed stale.
-fn seeds_of_table() -> Result<BTreeMap<String, u64>> {
+fn recorded_seeds() -> Result<BTreeMap<String, u64>> {
     let path = workspace::root().join(TABLE);
     let table = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
     let seed = |line: &str| {
@@ -121,20 +125,25 @@ fn seeds_of_table() -> Result<BTreeMap<String, u64>> {
 }
 
 /// Simulates `seeds`. Returns the check that detected the bug, and how many seeds it took.
-fn simulate(copy: &Copy, planted: &Planted, seeds: Range<u64>) -> Result<Option<(String, u64)>> {
-    let found = copy.simulator(planted, seeds).output().context("cannot start the simulator")?;
-    Ok(String::from_utf8(found.stdout)?.lines().find_map(|line| {
+fn simulate(copy: &SeededBuild, planted: &PlantedBug, seeds: Range<u64>) -> Result<Option<(String, u64)>> {
+    let output = copy.simulator(planted, seeds).output().context("cannot start the simulator")?;
+    Ok(String::from_utf8(output.stdout)?.lines().find_map(|line| {
         let (check, count) = line.trim().split_once(" after ")?;
         Some((check.to_owned(), count.split_whitespace().next()?.parse().ok()?))
     }))
 }
 
-/// Runs the simulator and the exploration for one bug. The simulator tries the seed `first`, and then `0..seeds`.
-fn hunt<'a>(copy: &Copy, planted: &'a Planted, first: Option<u64>, seeds: u64) -> Result<BugResult<'a>> {
-    let known = first.map_or(Ok(None), |seed| simulate(copy, planted, seed..seed + 1))?;
-    let needed_search = known.is_none();
-    let noticed = if needed_search { simulate(copy, planted, 0..seeds)? } else { known };
-    let steps = match &planted.bug.bounds {
+/// Runs the simulator and the exploration for one bug. The simulator tries the seed `recorded_seed`, and then `0..seeds`.
+fn detect<'a>(
+    copy: &SeededBuild,
+    planted: &'a PlantedBug,
+    recorded_seed: Option<u64>,
+    seeds: u64,
+) -> Result<BugResult<'a>> {
+    let replayed = recorded_seed.map_or(Ok(None), |seed| simulate(copy, planted, seed..seed + 1))?;
+    let needed_search = replayed.is_none();
+    let detection = if needed_search { simulate(copy, planted, 0..seeds)? } else { replayed };
+    let steps = match &planted.bug.explore_args {
         None => None,
         Some(bounds) => {
             let explored = copy.program("explore", planted).arg("--quiet").args(bounds).output();
@@ -145,12 +154,12 @@ fn hunt<'a>(copy: &Copy, planted: &'a Planted, first: Option<u64>, seeds: u64) -
             text.lines().filter_map(number).max()
         }
     };
-    Ok(BugResult { planted, noticed, needed_search, steps })
+    Ok(BugResult { planted, detection, needed_search, steps })
 }
 
-fn describe(results: &[BugResult<'_>]) -> String {
+fn render_table(results: &[BugResult<'_>]) -> String {
     let mut text = String::from("| bug | noticed by | seeds | steps |\n|---|---|---:|---:|\n");
-    for BugResult { planted: Planted { bug, .. }, noticed, steps, .. } in results {
+    for BugResult { planted: PlantedBug { bug, .. }, detection: noticed, steps, .. } in results {
         let (check, seeds) = match noticed {
             Some((check, seeds)) => (check.as_str(), seeds.to_string()),
             None => ("**not noticed**", String::new()),
@@ -158,21 +167,22 @@ fn describe(results: &[BugResult<'_>]) -> String {
         let steps = steps.map_or_else(String::new, |steps| steps.to_string());
         _ = writeln!(text, "| {} | {check} | {seeds} | {steps} |", bug.name);
     }
-    let mut seeds: Vec<u64> = results.iter().filter_map(|result| Some(result.noticed.as_ref()?.1)).collect();
+    let mut seeds: Vec<u64> =
+        results.iter().filter_map(|result| Some(result.detection.as_ref()?.1)).collect();
     seeds.sort_unstable();
-    let at = |percent: usize| {
+    let percentile = |percent: usize| {
         seeds.get(seeds.len().saturating_sub(1) * percent / 100).copied().unwrap_or_default()
     };
-    let noticed = results.iter().filter(|result| result.is_noticed()).count();
+    let detected = results.iter().filter(|result| result.is_detected()).count();
     let explored = results.iter().filter(|result| result.steps.is_some()).count();
     _ = writeln!(
         text,
-        "\nDetected {noticed} of {} bugs. The simulator found {} (50% within {} seeds, 95% within {} seeds), and \
+        "\nDetected {detected} of {} bugs. The simulator found {} (50% within {} seeds, 95% within {} seeds), and \
          exploration found {explored}.",
         results.len(),
         seeds.len(),
-        at(50),
-        at(95)
+        percentile(50),
+        percentile(95)
     );
     text
 }

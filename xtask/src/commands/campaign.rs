@@ -117,25 +117,25 @@ impl Step {
                 })
                 .into(),
             Self::Fuzz => {
-                let each = seconds.div_ceil(fuzz::TARGETS.len() as u64);
-                vec![xtask(&format!("fuzz --seed {seed} --seconds {each}"))]
+                let per_target = seconds.div_ceil(fuzz::TARGETS.len() as u64);
+                vec![xtask(&format!("fuzz --seed {seed} --seconds {per_target}"))]
             }
         }
     }
 
     /// Runs the step and returns the commands that failed.
-    fn run(self, seed: u64, time: Duration, skips: &mut Skips) -> Result<Vec<String>> {
-        let end = Instant::now() + time;
+    fn run(self, seed: u64, budget: Duration, skips: &mut Skips) -> Result<Vec<String>> {
+        let deadline = Instant::now() + budget;
         let mut failed = Vec::new();
         for round in 0.. {
-            for line in self.commands(seed, round, time.as_secs()) {
+            for line in self.commands(seed, round, budget.as_secs()) {
                 let mut shell = workspace::command("sh");
                 shell.args(["-c", &line]);
-                if !self.follow(shell, skips)? {
+                if !self.run_command(shell, skips)? {
                     failed.push(line);
                 }
             }
-            if !self.has_rounds() || !failed.is_empty() || Instant::now() >= end {
+            if !self.has_rounds() || !failed.is_empty() || Instant::now() >= deadline {
                 break;
             }
         }
@@ -143,17 +143,17 @@ impl Step {
     }
 
     /// Streams a command's output, collecting skipped checks for the summary. Returns whether it succeeded.
-    fn follow(self, shell: Command, skips: &mut Skips) -> Result<bool> {
-        let mut lacks_tests = false;
-        let has_succeeded = command::lines(shell, |line| {
+    fn run_command(self, shell: Command, skips: &mut Skips) -> Result<bool> {
+        let mut ran_no_tests = false;
+        let has_succeeded = command::stream_lines(shell, |line| {
             // Treat a run with no tests as a failure: the filter may refer to a test that was renamed.
-            lacks_tests |= line.starts_with("0 passed");
+            ran_no_tests |= line.starts_with("0 passed");
             match skips::reason(line) {
                 Some(reason) => skips.add(&self.name(), reason),
                 None => println!("{line}"),
             }
         })?;
-        Ok(has_succeeded && !lacks_tests)
+        Ok(has_succeeded && !ran_no_tests)
     }
 }
 
@@ -161,14 +161,14 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let steps = if args.only.is_empty() { Step::value_variants() } else { &args.only };
     let seed = u64::from(args.seed.unwrap_or_else(fuzz::fresh_seed));
     let searches = steps.iter().filter(|step| **step >= Step::Consensus).count().max(1);
-    let time = Duration::from_mins(args.minutes.into()) / u32::try_from(searches)?;
+    let budget = Duration::from_mins(args.minutes.into()) / u32::try_from(searches)?;
     println!("seed {seed}");
     let mut skips = Skips::default();
     let mut report = Vec::new();
     let mut failures = 0;
     for step in steps {
         let begin = Instant::now();
-        let failed = step.run(seed, time, &mut skips)?;
+        let failed = step.run(seed, budget, &mut skips)?;
         let result = if failed.is_empty() { "passed" } else { "FAILED" };
         report.push(format!("{}: {result} in {} s", step.name(), begin.elapsed().as_secs()));
         report.extend(failed.iter().map(|line| format!("  repeat with: {line}")));
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn each_search_uses_the_seed_and_each_round_has_other_seeds() {
+    fn searches_use_the_seed_and_rounds_advance_it() {
         for step in Step::value_variants().iter().filter(|step| **step >= Step::Consensus) {
             assert!(step.commands(4711, 0, 10).iter().all(|line| line.contains("4711")), "{step:?}");
         }

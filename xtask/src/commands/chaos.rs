@@ -26,11 +26,11 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         );
         return Ok(ExitCode::SUCCESS);
     }
-    let programs = if args.tested {
-        build::tested_programs(build::TestBuild::Optimised)?
+    let bin_dir = if args.tested {
+        build::test_binaries(build::TestBuild::Optimised)?
     } else {
-        build::programs("release")?
+        build::binaries("release")?
     };
-    let mut chaos = build::tested_example("chaos")?;
-    command::status(chaos.env("KVD", programs.join("kvd")).args(&args.arguments))
+    let mut chaos = build::example_command("chaos")?;
+    command::status(chaos.env("KVD", bin_dir.join("kvd")).args(&args.arguments))
 }

@@ -17,13 +17,13 @@ use crate::skips::{self, Skips};
 use crate::{command, parallel, workspace};
 
 /// Timeout for the whole suite, excluding the time spent comparing kvd with etcd (`--seconds`).
-const LIMIT: Duration = Duration::from_mins(7);
+const SUITE_TIMEOUT: Duration = Duration::from_mins(7);
 /// The number of clients that run at once.
 const WORKERS: usize = 3;
 /// The client port of the first node of the first worker.
 const BASE_PORT: usize = 24101;
 /// Number of lines to show from the output of a failed client.
-const SHOWN_LINES: usize = 30;
+const TAIL_LINES: usize = 30;
 /// Exit code of a script that cannot run on this machine. Its last output line gives the reason.
 const EXIT_SKIPPED: i32 = 77;
 
@@ -147,16 +147,17 @@ pub(crate) fn run(args: &ClientArgs, bin_dir: &Path) -> Result<ExitCode> {
     let selected = args.selected()?;
     let dir = workspace::target()?.join("clients");
     fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    command::run(Command::new(scripts().join("install.sh")).current_dir(&dir))?;
+    command::run(Command::new(scripts_dir().join("install.sh")).current_dir(&dir))?;
 
     // Stop any nodes left over from an interrupted run, since they would still hold the workers' ports.
     for cluster in fs::read_dir(dir.join("clusters")).into_iter().flatten() {
         xtask(bin_dir, &cluster?.path(), &["cluster-down", "--wipe"])?;
     }
-    let end = Instant::now() + LIMIT + Duration::from_secs(args.json_seconds() + args.grpc_seconds());
+    let deadline =
+        Instant::now() + SUITE_TIMEOUT + Duration::from_secs(args.json_seconds() + args.grpc_seconds());
     let outcomes = parallel::map(&selected, WORKERS, |number, client| {
         let cluster = dir.join("clusters").join(client.name);
-        Worker { number, dir: &dir, bin_dir, cluster }.test(client, &args.options(client), end)
+        Worker { number, dir: &dir, bin_dir, cluster }.test(client, &args.options(client), deadline)
     });
     let mut failed = Vec::new();
     let mut skips = Skips::default();
@@ -178,30 +179,34 @@ pub(crate) fn run(args: &ClientArgs, bin_dir: &Path) -> Result<ExitCode> {
 /// Tests the container images. If `compiles` is set, the binaries are compiled in the Dockerfile's build stage.
 pub(crate) fn run_images(bin_dir: &Path, compiles: bool) -> Result<ExitCode> {
     let mut test = Command::new("python3");
-    test.arg("-B").arg(scripts().join("images_test.py")).arg(bin_dir);
-    test.args([installed("etcd-3.5")?, installed("kubernetes")?]);
+    test.arg("-B").arg(scripts_dir().join("images_test.py")).arg(bin_dir);
+    test.args([install("etcd-3.5")?, install("kubernetes")?]);
     command::status(test.args(compiles.then_some("--compile")))
 }
 
 /// Deletes and restores a Kubernetes namespace of 2,000 objects, in a store holding 100,000 objects.
 pub(crate) fn run_undo(bin_dir: &Path) -> Result<ExitCode> {
     let mut test = Command::new("python3");
-    test.arg("-B").arg(scripts().join("namespace_undo_test.py")).arg("--fill=100000").arg(bin_dir);
-    command::status(test.args([installed("etcd-3.5")?, installed("kubernetes")?]))
+    test.arg("-B").arg(scripts_dir().join("namespace_undo_test.py")).arg("--fill=100000").arg(bin_dir);
+    command::status(test.args([install("etcd-3.5")?, install("kubernetes")?]))
 }
 
 /// Runs the preflight, migration and rollback tests that are too slow for CI.
 pub(crate) fn run_migration(bin_dir: &Path) -> Result<ExitCode> {
-    let own = [bin_dir.to_owned(), installed("etcd-3.5")?, installed("etcd-3.4-server")?];
+    let bin_dirs = [bin_dir.to_owned(), install("etcd-3.5")?, install("etcd-3.4-server")?];
     let inherited = env::var_os("PATH").unwrap_or_default();
-    let path = env::join_paths(own.into_iter().chain(env::split_paths(&inherited)))?;
+    let path = env::join_paths(bin_dirs.into_iter().chain(env::split_paths(&inherited)))?;
     for (script, options) in [
         ("preflight_test.py", &[][..]),
         ("rollback_test.py", &["--all"]),
         ("aged_migration_test.py", &["--runs=40"]),
     ] {
         command::run(
-            Command::new("python3").arg("-B").arg(scripts().join(script)).args(options).env("PATH", &path),
+            Command::new("python3")
+                .arg("-B")
+                .arg(scripts_dir().join(script))
+                .args(options)
+                .env("PATH", &path),
         )?;
     }
     Ok(ExitCode::SUCCESS)
@@ -209,63 +214,63 @@ pub(crate) fn run_migration(bin_dir: &Path) -> Result<ExitCode> {
 
 /// Migrates and rolls back in a Debian VM, under systemd and a kubelet.
 pub(crate) fn run_vm(bin_dir: &Path) -> Result<ExitCode> {
-    installed("vm")?;
+    install("vm")?;
     let mut test = Command::new("python3");
-    test.arg("-B").arg(scripts().join("vm_test.py")).arg(bin_dir);
+    test.arg("-B").arg(scripts_dir().join("vm_test.py")).arg(bin_dir);
     command::status(test.arg(workspace::target()?.join("clients")))
 }
 
 /// Builds the release artifacts and tests them outside the repository.
 pub(crate) fn run_installation() -> Result<ExitCode> {
     let mut test = workspace::command("python3");
-    test.arg("-B").arg(scripts().join("installation_test.py"));
-    command::status(test.args([workspace::target()?, installed("etcd-3.5")?]))
+    test.arg("-B").arg(scripts_dir().join("installation_test.py"));
+    command::status(test.args([workspace::target()?, install("etcd-3.5")?]))
 }
 
 /// Installs a package with `install.sh` and returns its `bin` directory.
-fn installed(package: &str) -> Result<PathBuf> {
+fn install(package: &str) -> Result<PathBuf> {
     let dir = workspace::target()?.join("clients");
     fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    command::run(Command::new(scripts().join("install.sh")).arg(package).current_dir(&dir))?;
+    command::run(Command::new(scripts_dir().join("install.sh")).arg(package).current_dir(&dir))?;
     Ok(dir.join(package).join("bin"))
 }
 
 /// Runs clusters in memory-limited containers.
 pub(crate) fn run_memory(bin_dir: &Path) -> Result<ExitCode> {
-    command::status(Command::new("python3").arg("-B").arg(scripts().join("memory_test.py")).arg(bin_dir))
+    command::status(Command::new("python3").arg("-B").arg(scripts_dir().join("memory_test.py")).arg(bin_dir))
 }
 
 impl Worker<'_> {
     /// Starts the cluster, runs the client, and stops the cluster.
-    fn test(&self, client: &Client, options: &[String], end: Instant) -> Result<Outcome> {
+    fn test(&self, client: &Client, options: &[String], deadline: Instant) -> Result<Outcome> {
         if let Some(directory) = client.needs.iter().find(|directory| !self.dir.join(directory).exists()) {
             return Ok(Outcome::Skipped(format!("missing program: {directory}")));
         }
         let (port, bin_dir) = ((BASE_PORT + 10 * self.number).to_string(), self.bin_dir.to_string_lossy());
         xtask(self.bin_dir, &self.cluster, &["cluster-up", "--base-port", &port, "--bin-dir", &bin_dir])?;
-        let outcome = self.run(client, options, end);
+        let outcome = self.run(client, options, deadline);
         // Keep the node logs after a failure.
         let wipe: &[&str] = if matches!(outcome, Ok(Outcome::Failed)) { &[] } else { &["--wipe"] };
         xtask(self.bin_dir, &self.cluster, &[&["cluster-down"], wipe].concat())?;
         outcome
     }
 
-    /// Runs a client with the deadline `end`, and prints its result.
-    fn run(&self, client: &Client, options: &[String], end: Instant) -> Result<Outcome> {
+    /// Runs a client with the deadline `deadline`, and prints its result.
+    fn run(&self, client: &Client, options: &[String], deadline: Instant) -> Result<Outcome> {
         let name = client.name;
         let log = self.dir.join(format!("{name}.log"));
         let output = File::create(&log).with_context(|| format!("cannot write {}", log.display()))?;
         let errors = output.try_clone().context("cannot duplicate the log file's descriptor")?;
         let begin = Instant::now();
-        let seconds = end.saturating_duration_since(begin).as_secs().max(1);
+        let seconds = deadline.saturating_duration_since(begin).as_secs().max(1);
         let mut command = Command::new("timeout");
         command.args(["--kill-after=10", &seconds.to_string()]);
         if client.program.ends_with(".py") {
-            command.arg("python3").arg(scripts().join(client.program));
+            command.arg("python3").arg(scripts_dir().join(client.program));
         } else {
             command.arg(client.program);
         }
-        command.args(options).envs(self.variables(client)?).stdout(output).stderr(errors);
+        command.args(options).envs(self.env_vars(client)?).stdout(output).stderr(errors);
         let status = command.status().context("cannot start the `timeout` command")?;
         let text = fs::read(&log).with_context(|| format!("cannot read {}", log.display()))?;
         let text = String::from_utf8_lossy(&text);
@@ -277,18 +282,18 @@ impl Worker<'_> {
         println!("{name}: {result} in {:.0} s", begin.elapsed().as_secs_f64());
         if !status.success() {
             let lines: Vec<_> = text.lines().collect();
-            let shown = &lines[lines.len().saturating_sub(SHOWN_LINES)..];
-            println!("{status}; the last lines of {}:\n{}", command::shown(&log), shown.join("\n"));
+            let tail = &lines[lines.len().saturating_sub(TAIL_LINES)..];
+            println!("{status}; the last lines of {}:\n{}", command::display_path(&log), tail.join("\n"));
         }
         Ok(if status.success() { Outcome::Passed } else { Outcome::Failed })
     }
 
     /// The environment variables that tell a client where to find its programs and the cluster.
-    fn variables(&self, client: &Client) -> Result<[(&'static str, OsString); 6]> {
-        let own = client.needs.iter().map(|directory| self.dir.join(directory).join("bin"));
-        let own = own.chain([self.bin_dir.to_owned()]);
-        let others = env::var_os("PATH").unwrap_or_default();
-        let path = env::join_paths(own.chain(env::split_paths(&others))).context("PATH")?;
+    fn env_vars(&self, client: &Client) -> Result<[(&'static str, OsString); 6]> {
+        let bin_dirs = client.needs.iter().map(|directory| self.dir.join(directory).join("bin"));
+        let bin_dirs = bin_dirs.chain([self.bin_dir.to_owned()]);
+        let inherited = env::var_os("PATH").unwrap_or_default();
+        let path = env::join_paths(bin_dirs.chain(env::split_paths(&inherited))).context("PATH")?;
         // The generated code in the library etcd3 works only with the slow pure-Python Protobuf runtime.
         let protobuf = if client.needs.contains(&"python") { "python" } else { "upb" };
         let endpoints = Cluster::load(&self.cluster)?.context("the cluster has no state file")?.endpoints();
@@ -303,12 +308,13 @@ impl Worker<'_> {
     }
 }
 
-fn scripts() -> PathBuf {
+fn scripts_dir() -> PathBuf {
     workspace::root().join("xtask/clients")
 }
 
 /// Runs an xtask subcommand on the cluster directory `cluster`, showing its output only on failure. Uses the xtask in
 /// `bin_dir`, because a rebuild may have replaced the running executable.
 fn xtask(bin_dir: &Path, cluster: &Path, arguments: &[&str]) -> Result<()> {
-    command::captured(Command::new(bin_dir.join("xtask")).args(arguments).arg("--dir").arg(cluster)).map(drop)
+    command::run_captured(Command::new(bin_dir.join("xtask")).args(arguments).arg("--dir").arg(cluster))
+        .map(drop)
 }

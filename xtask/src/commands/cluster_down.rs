@@ -6,9 +6,9 @@ use std::process::ExitCode;
 use anyhow::Result;
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, Location, Lock, STATUS_TIMEOUT, STOP_LIMIT};
-use crate::command::shown;
-use crate::process::Ending;
+use crate::cluster::{Cluster, Location, Lock, STATUS_TIMEOUT, STOP_GRACE_PERIOD};
+use crate::command::display_path;
+use crate::process::StopOutcome;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -21,16 +21,16 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     if !args.location.path()?.exists() {
-        println!("No cluster in {}.", shown(&args.location.path()?));
+        println!("No cluster in {}.", display_path(&args.location.path()?));
         return Ok(ExitCode::SUCCESS);
     }
     let lock = args.location.lock()?;
     let Some(mut cluster) = Cluster::load(lock.dir())? else {
-        println!("No cluster in {}.", shown(lock.dir()));
+        println!("No cluster in {}.", display_path(lock.dir()));
         return Ok(ExitCode::SUCCESS);
     };
     stop(&mut cluster, &lock)?;
-    let dir = shown(lock.dir());
+    let dir = display_path(lock.dir());
     if args.wipe {
         lock.wipe(&cluster)?;
         println!("Stopped the cluster and removed its data from {dir}.");
@@ -45,8 +45,9 @@ pub(super) fn stop(cluster: &mut Cluster, lock: &Lock) -> Result<()> {
     let leader = leader(cluster);
     let running: Vec<_> =
         (0..cluster.nodes.len()).filter(|&position| cluster.nodes[position].is_running()).collect();
-    let (last, first): (Vec<_>, Vec<_>) = running.into_iter().partition(|&position| Some(position) == leader);
-    for batch in [first, last] {
+    let (leaders, followers): (Vec<_>, Vec<_>) =
+        running.into_iter().partition(|&position| Some(position) == leader);
+    for batch in [followers, leaders] {
         for &position in &batch {
             if let Some(process) = cluster.nodes[position].process {
                 process.signal(Signal::TERM)?;
@@ -55,9 +56,9 @@ pub(super) fn stop(cluster: &mut Cluster, lock: &Lock) -> Result<()> {
         for position in batch {
             let node = &mut cluster.nodes[position];
             let Some(process) = node.process.take() else { continue };
-            let killed = process.end(STOP_LIMIT)? == Ending::Killed;
-            let how = if killed { "did not stop in time and was killed" } else { "stopped" };
-            eprintln!("{} (pid {}) {how}", node.name, process.pid);
+            let killed = process.terminate(STOP_GRACE_PERIOD)? == StopOutcome::Killed;
+            let outcome = if killed { "did not stop in time and was killed" } else { "stopped" };
+            eprintln!("{} (pid {}) {outcome}", node.name, process.pid);
             cluster.save(lock)?;
         }
     }

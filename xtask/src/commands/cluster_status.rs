@@ -7,7 +7,7 @@ use anyhow::Result;
 use crate::cluster::{Location, STATUS_TIMEOUT, render};
 
 /// Exit status when there is no leader.
-const NO_LEADER: u8 = 3;
+const EXIT_NO_LEADER: u8 = 3;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -23,5 +23,5 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     eprintln!("no leader");
-    Ok(ExitCode::from(NO_LEADER))
+    Ok(ExitCode::from(EXIT_NO_LEADER))
 }

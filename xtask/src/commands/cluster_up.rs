@@ -19,7 +19,7 @@ const DEFAULT_NODES: u16 = 3;
 const DEFAULT_BASE_PORT: u16 = 7101;
 const MAX_NODES: u16 = 9;
 /// The default cargo profile, tuned for compile time.
-const QUICK: &str = "quick";
+const QUICK_PROFILE: &str = "quick";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -47,15 +47,15 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let lock = args.location.lock()?;
-    let mut cluster = plan(args, &lock)?;
-    let changes_build = args.release && !cluster.bin_dir.ends_with("release");
-    if let Some(status) = serving(&cluster).filter(|_| !changes_build) {
+    let mut cluster = load_or_plan(args, &lock)?;
+    let switch_to_release = args.release && !cluster.bin_dir.ends_with("release");
+    if let Some(status) = status_if_serving(&cluster).filter(|_| !switch_to_release) {
         println!("The cluster is already running.\n");
         print_overview(&cluster, &status, &args.location);
         return Ok(ExitCode::SUCCESS);
     }
-    cluster.bin_dir = programs(args, &cluster)?;
-    if changes_build {
+    cluster.bin_dir = build_binaries(args, &cluster)?;
+    if switch_to_release {
         cluster_down::stop(&mut cluster, &lock)?;
     }
     let mut launch = Launch::new(&mut cluster, &lock);
@@ -73,7 +73,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 }
 
 /// Restarts the cluster with the release build if it is running the default build. Benchmarks call this first.
-pub(crate) fn optimise(location: &Location) -> Result<()> {
+pub(crate) fn ensure_optimised(location: &Location) -> Result<()> {
     let cluster = location.cluster()?;
     if is_quick(&cluster) && cluster.any_running() {
         eprintln!("the cluster is running an unoptimised build; restarting it with the release build");
@@ -86,17 +86,17 @@ pub(crate) fn optimise(location: &Location) -> Result<()> {
 }
 
 fn is_quick(cluster: &Cluster) -> bool {
-    cluster.bin_dir.ends_with(QUICK)
+    cluster.bin_dir.ends_with(QUICK_PROFILE)
 }
 
 /// Loads the existing cluster, or plans a new one from the arguments.
-fn plan(args: &Args, lock: &Lock) -> Result<Cluster> {
+fn load_or_plan(args: &Args, lock: &Lock) -> Result<Cluster> {
     let nodes = args.nodes.unwrap_or(DEFAULT_NODES);
     let base_port = args.base_port.unwrap_or(DEFAULT_BASE_PORT);
-    let asked = Cluster::plan(lock.dir(), nodes, base_port, Path::new(""));
-    let Some(existing) = Cluster::load(lock.dir())? else { return Ok(asked) };
-    let indifferent = args.nodes.is_none() && args.base_port.is_none();
-    if indifferent || existing.endpoints() == asked.endpoints() {
+    let requested = Cluster::plan(lock.dir(), nodes, base_port, Path::new(""));
+    let Some(existing) = Cluster::load(lock.dir())? else { return Ok(requested) };
+    let no_layout_requested = args.nodes.is_none() && args.base_port.is_none();
+    if no_layout_requested || existing.endpoints() == requested.endpoints() {
         return Ok(existing);
     }
     if existing.served || existing.any_running() {
@@ -104,9 +104,9 @@ fn plan(args: &Args, lock: &Lock) -> Result<Cluster> {
             "{} already contains a cluster at {}. To start that cluster, omit --nodes and --base-port. To create \
              a new cluster, choose another --dir, or remove the existing cluster and its data with cargo xtask \
              cluster-down --wipe{}",
-            command::shown(lock.dir()),
+            command::display_path(lock.dir()),
             existing.endpoints(),
-            args.location.flag()
+            args.location.dir_flag()
         );
     }
     // The existing cluster never served a client, so its directories contain no acknowledged writes. Remove the
@@ -114,31 +114,31 @@ fn plan(args: &Args, lock: &Lock) -> Result<Cluster> {
     for node in &existing.nodes {
         node.remove_directory()?;
     }
-    Ok(asked)
+    Ok(requested)
 }
 
 /// The cluster's status, if it already serves clients.
-fn serving(cluster: &Cluster) -> Option<ClusterStatus> {
+fn status_if_serving(cluster: &Cluster) -> Option<ClusterStatus> {
     let running = cluster.nodes.iter().all(|node| node.is_running());
     if !cluster.served || !running {
         return None;
     }
     let status = cluster.kvctl().status(STATUS_TIMEOUT).ok()?;
-    Goal::Leader.missing(cluster, &status).is_none().then_some(status)
+    Goal::Leader.unmet_reason(cluster, &status).is_none().then_some(status)
 }
 
 /// Builds kvd and kvctl. Returns their directory.
-fn programs(args: &Args, cluster: &Cluster) -> Result<PathBuf> {
+fn build_binaries(args: &Args, cluster: &Cluster) -> Result<PathBuf> {
     if let Some(bin_dir) = &args.bin_dir {
         return Ok(std::path::absolute(bin_dir)?);
     }
-    build::programs(match args {
+    build::binaries(match args {
         Args { release: true, .. } => "release",
         Args { debug: true, .. } => "debug",
         // Restart stopped nodes with the same build as those still running.
         _ if cluster.any_running() && cluster.bin_dir.ends_with("release") => "release",
         _ if cluster.any_running() && cluster.bin_dir.ends_with("debug") => "debug",
-        _ => return build::tested_programs(build::TestBuild::Quick),
+        _ => return build::test_binaries(build::TestBuild::Quick),
     })
 }
 
@@ -181,9 +181,10 @@ fn smoke_test(cluster: &Cluster) -> Result<()> {
 
 /// Prints the table of nodes and some commands to try next.
 fn print_overview(cluster: &Cluster, status: &ClusterStatus, location: &Location) {
-    let flag = location.flag();
-    let leads = |address: &str| status.leader().is_some_and(|leader| leader.client_address == address);
-    let leader = cluster.nodes.iter().find(|node| leads(&node.client_address)).unwrap_or(&cluster.nodes[0]);
+    let flag = location.dir_flag();
+    let is_leader = |address: &str| status.leader().is_some_and(|leader| leader.client_address == address);
+    let leader =
+        cluster.nodes.iter().find(|node| is_leader(&node.client_address)).unwrap_or(&cluster.nodes[0]);
     let name = &leader.name;
     println!("{}\n\nNext:", render(cluster, Some(status)));
     let lines = [
@@ -196,8 +197,8 @@ fn print_overview(cluster: &Cluster, status: &ClusterStatus, location: &Location
         (format!("cargo xtask cluster-down{flag}"), "stops the cluster; --wipe also removes its data"),
     ];
     let width = lines.iter().map(|(line, _)| line.len()).max().unwrap_or(0);
-    for (line, what) in lines {
-        println!("  {line:<width$}  # {what}");
+    for (line, description) in lines {
+        println!("  {line:<width$}  # {description}");
     }
     if is_quick(cluster) {
         println!(

@@ -15,7 +15,7 @@ use crate::{command, parallel, workspace};
 /// The packages below `pkg/storage`, each with the file name suffix that selects its tests. The cacher's other tests
 /// use mocks instead of a server.
 const SUITES: [(&str, &str); 2] = [("etcd3", "_test.go"), ("cacher", "/cacher_test.go")];
-const TEST_LIMIT: &str = "10m";
+const TEST_TIMEOUT: &str = "10m";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
@@ -31,15 +31,15 @@ pub(crate) fn run(bin_dir: &Path) -> Result<ExitCode> {
     println!("golang-k8s-apiserver-dev {}", read(&sources.0.join("version"))?.trim());
     let mut failed = Vec::new();
     let mut skips = Skips::default();
-    for (package, files) in SUITES {
-        let (program, directory) =
+    for (package, suffix) in SUITES {
+        let (binary, directory) =
             (dir.join(format!("{package}.test")), sources.package("storage").join(package));
         command::run(
-            sources.go().current_dir(&directory).args(["test", "-c", "-vet=off", "-o"]).arg(&program),
+            sources.go().current_dir(&directory).args(["test", "-c", "-vet=off", "-o"]).arg(&binary),
         )?;
-        let names = tests_in(&directory, files)?;
+        let names = tests_in(&directory, suffix)?;
         let outcomes = parallel::map(&names, parallel::cores(), |_, name| {
-            let mut test = Command::new(&program);
+            let mut test = Command::new(&binary);
             test.current_dir(&directory).env("KVD", bin_dir.join("kvd"));
             run_test(test, name, &dir.join(format!("{package}-{name}.log")))
         });
@@ -57,7 +57,7 @@ pub(crate) fn run(bin_dir: &Path) -> Result<ExitCode> {
     ensure!(
         failed.is_empty(),
         "these tests failed (logs in {}): {}",
-        command::shown(&dir),
+        command::display_path(&dir),
         failed.join(", ")
     );
     Ok(ExitCode::SUCCESS)
@@ -75,7 +75,7 @@ impl Sources {
         ensure!(
             sources.0.exists(),
             "cannot install the Kubernetes sources: see {}.log",
-            command::shown(&sources.0)
+            command::display_path(&sources.0)
         );
         let server = sources.package("storage/etcd3/testserver").join("test_server.go");
         fs::copy(scripts.join("kubernetes_server.go"), &server)
@@ -108,20 +108,20 @@ fn read(file: &Path) -> Result<String> {
 }
 
 /// Returns the files of a directory whose paths have this suffix.
-fn files_in(directory: &Path, end: &str) -> Result<Vec<PathBuf>> {
+fn files_in(directory: &Path, suffix: &str) -> Result<Vec<PathBuf>> {
     let entries = fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))?;
     let paths = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
-    Ok(paths.into_iter().filter(|path| path.to_string_lossy().ends_with(end)).collect())
+    Ok(paths.into_iter().filter(|path| path.to_string_lossy().ends_with(suffix)).collect())
 }
 
-fn tests_in(directory: &Path, files: &str) -> Result<Vec<String>> {
+fn tests_in(directory: &Path, suffix: &str) -> Result<Vec<String>> {
     let mut names = Vec::new();
-    for file in files_in(directory, files)? {
+    for file in files_in(directory, suffix)? {
         names.extend(read(&file)?.lines().filter_map(test_name).map(str::to_owned));
     }
     ensure!(
         !names.is_empty(),
-        "{} has no tests in files matching *{files}: update this xtask command for the current Kubernetes source \
+        "{} has no tests in files matching *{suffix}: update this xtask command for the current Kubernetes source \
          layout",
         directory.display()
     );
@@ -136,15 +136,15 @@ fn test_name(line: &str) -> Option<&str> {
 
 /// Runs one test in its own process, because the tests change global feature gates.
 fn run_test(mut test: Command, name: &str, log: &Path) -> Result<Outcome> {
-    test.args(["-test.v", "-test.timeout", TEST_LIMIT, "-test.run", &format!("^{name}$")]);
-    let output = test.output().with_context(|| format!("cannot start `{}`", command::typed(&test)))?;
+    test.args(["-test.v", "-test.timeout", TEST_TIMEOUT, "-test.run", &format!("^{name}$")]);
+    let output = test.output().with_context(|| format!("cannot start `{}`", command::shell_line(&test)))?;
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     fs::write(log, &text).with_context(|| format!("cannot write {}", log.display()))?;
-    Ok(if output.status.success() { outcome(name, &text) } else { Outcome::Failed })
+    Ok(if output.status.success() { parse_outcome(name, &text) } else { Outcome::Failed })
 }
 
 /// Parses the result from the output, because the test binary exits with 0 even if the test never ran.
-fn outcome(name: &str, output: &str) -> Outcome {
+fn parse_outcome(name: &str, output: &str) -> Outcome {
     let reports = |word: &str| output.lines().any(|line| line.starts_with(&format!("--- {word}: {name} (")));
     match (reports("PASS"), reports("SKIP")) {
         (true, _) => Outcome::Passed,
@@ -158,20 +158,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_report_of_the_test_itself_counts() {
-        assert_eq!(outcome("TestA", "=== RUN TestA\n--- PASS: TestA (0.1s)\nPASS"), Outcome::Passed);
-        assert_eq!(outcome("TestA", "--- SKIP: TestA (0.1s)\nPASS"), Outcome::Skipped);
+    fn outcome_ignores_subtests_and_other_tests() {
+        assert_eq!(parse_outcome("TestA", "=== RUN TestA\n--- PASS: TestA (0.1s)\nPASS"), Outcome::Passed);
+        assert_eq!(parse_outcome("TestA", "--- SKIP: TestA (0.1s)\nPASS"), Outcome::Skipped);
         for output in [
             "testing: warning: no tests to run\nPASS",
             "    --- PASS: TestA/b (0.1s)",
             "--- PASS: TestAB (1s)",
         ] {
-            assert_eq!(outcome("TestA", output), Outcome::Failed, "{output}");
+            assert_eq!(parse_outcome("TestA", output), Outcome::Failed, "{output}");
         }
     }
 
     #[test]
-    fn helpers_and_the_main_function_are_no_tests() {
+    fn test_name_skips_helpers_and_test_main() {
         assert_eq!(test_name("func TestGet(t *testing.T) {"), Some("TestGet"));
         for line in
             ["func TestMain(m *testing.M) {", "func testSetup(t *testing.T) {", "// func TestA(t *testing.T)"]

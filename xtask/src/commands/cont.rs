@@ -17,7 +17,9 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let cluster = args.location.cluster()?;
-    let Some(process) = cluster.node(&args.node)?.running() else { bail!("{} is not running", args.node) };
+    let Some(process) = cluster.node(&args.node)?.live_process() else {
+        bail!("{} is not running", args.node)
+    };
     process.signal(Signal::CONT)?;
     println!("{} (pid {}) resumed", args.node, process.pid);
     Ok(ExitCode::SUCCESS)

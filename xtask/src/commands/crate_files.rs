@@ -14,7 +14,7 @@ use crate::scratch::{KillOnDrop, TemporaryDirectory, free_addresses};
 use crate::{command, workspace};
 
 /// The crates that contain a binary.
-const PROGRAMS: [&str; 2] = ["kv-service", "kv-client"];
+const BINARY_CRATES: [&str; 2] = ["kv-service", "kv-client"];
 /// The version shared by all workspace crates.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -22,10 +22,10 @@ pub(crate) fn run() -> Result<ExitCode> {
     let metadata = workspace::metadata(workspace::root())?;
     let names = metadata.packages.iter().map(|package| package.name.as_str());
     let names: Vec<_> = names.filter(|name| *name != "xtask").collect();
-    let directory = Directory::new(&metadata.target_directory.join("crate-files"))?;
+    let directory = InstallDir::new(&metadata.target_directory.join("crate-files"))?;
     command::run(&mut directory.cargo(["package", "--workspace", "--exclude", "xtask", "--allow-dirty"]))?;
     directory.unpack(&names)?;
-    for name in PROGRAMS {
+    for name in BINARY_CRATES {
         directory.install(name, &names)?;
     }
     put_and_get(&directory.0)?;
@@ -37,9 +37,9 @@ pub(crate) fn run() -> Result<ExitCode> {
 }
 
 /// A temporary directory, placed outside the repository to avoid inheriting its cargo config. Removed on drop.
-struct Directory(TemporaryDirectory);
+struct InstallDir(TemporaryDirectory);
 
-impl Directory {
+impl InstallDir {
     fn new(target: &Path) -> Result<Self> {
         let new = Self(TemporaryDirectory::new("packages", ".cargo")?);
         fs::create_dir_all(target).with_context(|| format!("cannot create {}", target.display()))?;
@@ -78,11 +78,11 @@ impl Directory {
         command::run(self.cargo(["update", "--workspace", "--quiet"]).current_dir(&dir))?;
         let lock = fs::read_to_string(dir.join("Cargo.lock")).context("cannot read the lock file")?;
         // Verify that the patches took effect, since unrelated crates in the registry share some of our names.
-        for ours in names {
-            let from_registry = format!("name = \"{ours}\"\nversion = \"{VERSION}\"\nsource");
+        for workspace_crate in names {
+            let from_registry = format!("name = \"{workspace_crate}\"\nversion = \"{VERSION}\"\nsource");
             ensure!(
                 !lock.contains(&from_registry),
-                "{name} uses {ours} from a registry instead of the locally built package"
+                "{name} uses {workspace_crate} from a registry instead of the locally built package"
             );
         }
         let mut install = self.cargo(["install", "--debug", "--locked", "--path", ".", "--root"]);
@@ -94,18 +94,18 @@ fn put_and_get(dir: &Path) -> Result<()> {
     let addresses = free_addresses(2)?;
     let (client, peer) = (addresses[0].as_str(), addresses[1].as_str());
     // Clear the environment, because kvd and kvctl read settings from it.
-    let program = |name: &str| {
-        let mut program = Command::new(dir.join("bin").join(name));
-        program.env_clear().stdin(Stdio::null());
-        program
+    let installed_command = |name: &str| {
+        let mut command = Command::new(dir.join("bin").join(name));
+        command.env_clear().stdin(Stdio::null());
+        command
     };
-    let mut kvd = program("kvd");
+    let mut kvd = installed_command("kvd");
     kvd.args(["run", "--name", "n1", "--client", client, "--peer", peer, "--join", peer]);
     command::echo(kvd.arg("--dir").arg(dir.join("data")));
     let _node = KillOnDrop(kvd.spawn().context("cannot start kvd")?);
     // kvctl retries until the node has started.
     let kvctl = |arguments: &[&str]| {
-        let mut kvctl = program("kvctl");
+        let mut kvctl = installed_command("kvctl");
         kvctl.args(["--endpoints", client, "--timeout", "60s"]).args(arguments).stderr(Stdio::inherit());
         kvctl
     };

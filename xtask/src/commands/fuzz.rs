@@ -44,10 +44,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let seed = args.seed.map_or_else(fresh_seed, NonZeroU32::get);
     println!("seed {seed}");
     let directory = workspace::target()?.join("fuzz");
-    let (programs, mut code) = (build(&directory)?, ExitCode::SUCCESS);
+    let (bin_dir, mut code) = (build(&directory)?, ExitCode::SUCCESS);
     for target in TARGETS {
         let is_selected = args.targets.is_empty() || args.targets.iter().any(|name| name == target);
-        if is_selected && !fuzz(&programs.join(target), &directory.join(target), args.seconds, seed)? {
+        if is_selected && !fuzz(&bin_dir.join(target), &directory.join(target), args.seconds, seed)? {
             code = ExitCode::FAILURE;
         }
     }
@@ -62,7 +62,7 @@ pub(crate) fn fresh_seed() -> u32 {
 /// Builds the fuzz targets and returns their directory.
 fn build(directory: &Path) -> Result<PathBuf> {
     let tool = directory.join(format!("cargo-fuzz-{CARGO_FUZZ_VERSION}"));
-    let (cargo_fuzz, built) = (tool.join("bin/cargo-fuzz"), directory.join("build"));
+    let (cargo_fuzz, build_dir) = (tool.join("bin/cargo-fuzz"), directory.join("build"));
     if !cargo_fuzz.exists() {
         let install = ["install", "cargo-fuzz", "--locked", "--debug", "--version", CARGO_FUZZ_VERSION];
         command::run(workspace::cargo(install).arg("--root").arg(&tool))?;
@@ -75,22 +75,22 @@ fn build(directory: &Path) -> Result<PathBuf> {
     let mut build = workspace::command(cargo_fuzz);
     // Disable the sanitizers, which need a nightly compiler.
     build.args(["build", "--dev", "--sanitizer=none", "--fuzz-dir=xtask/fuzz", "--target", &host]);
-    command::run(build.arg("--target-dir").arg(&built))?;
-    Ok(built.join(host).join("debug"))
+    command::run(build.arg("--target-dir").arg(&build_dir))?;
+    Ok(build_dir.join(host).join("debug"))
 }
 
 /// Runs one target and prints its result. Returns `false` if the fuzzer found a failure.
-fn fuzz(program: &Path, directory: &Path, seconds: NonZeroU32, seed: u32) -> Result<bool> {
+fn fuzz(binary: &Path, directory: &Path, seconds: NonZeroU32, seed: u32) -> Result<bool> {
     let (corpus, log) = (directory.join("corpus"), directory.join("log"));
     fs::create_dir_all(&corpus).with_context(|| format!("cannot create {}", corpus.display()))?;
-    let mut fuzzer = Command::new(program);
+    let mut fuzzer = Command::new(binary);
     fuzzer.env("FUZZ_CORPUS", &corpus).arg(&corpus).args(LIMITS);
     // Grow inputs faster than the default, which is too slow for a run of a few minutes.
     fuzzer.arg("-len_control=10").args([format!("-max_total_time={seconds}"), format!("-seed={seed}")]);
     fuzzer.arg(format!("-artifact_prefix={}/", directory.display()));
     fuzzer.stderr(fs::File::create(&log).with_context(|| format!("cannot create {}", log.display()))?);
     command::echo(&fuzzer);
-    let status = fuzzer.status().with_context(|| format!("cannot start {}", program.display()))?;
+    let status = fuzzer.status().with_context(|| format!("cannot start {}", binary.display()))?;
     let text = fs::read(&log).with_context(|| format!("cannot read {}", log.display()))?;
     let text = String::from_utf8_lossy(&text);
     if status.success() {
@@ -100,13 +100,13 @@ fn fuzz(program: &Path, directory: &Path, seconds: NonZeroU32, seed: u32) -> Res
     // Print the log from the last progress line (prefixed with `#`) onwards.
     eprintln!("{}", text.rfind("\n#").map_or(&*text, |at| &text[at..]));
     // libFuzzer cannot save the input after a stack overflow, so fall back to suggesting the whole run.
-    let repeat = match text.lines().find_map(|line| line.split_once("Test unit written to ")) {
-        Some((_, input)) => command::typed(Command::new(program).args(LIMITS).arg(input)),
-        None => command::typed(&fuzzer),
+    let repro_command = match text.lines().find_map(|line| line.split_once("Test unit written to ")) {
+        Some((_, input)) => command::shell_line(Command::new(binary).args(LIMITS).arg(input)),
+        None => command::shell_line(&fuzzer),
     };
     eprintln!(
-        "error: the fuzz target failed ({status}); see {}. To reproduce the failure, run:\n{repeat}",
-        command::shown(&log)
+        "error: the fuzz target failed ({status}); see {}. To reproduce the failure, run:\n{repro_command}",
+        command::display_path(&log)
     );
     Ok(false)
 }

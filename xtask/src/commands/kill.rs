@@ -15,9 +15,9 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    let (lock, mut cluster) = args.location.change()?;
+    let (lock, mut cluster) = args.location.lock_and_load()?;
     let position = cluster.position(&args.node)?;
-    let Some(process) = cluster.nodes[position].running() else { bail!("{} is not running", args.node) };
+    let Some(process) = cluster.nodes[position].live_process() else { bail!("{} is not running", args.node) };
     process.kill()?;
     cluster.nodes[position].process = None;
     cluster.save(&lock)?;

@@ -24,16 +24,16 @@ const MAX_CRATES: usize = 60;
 /// The number of payments. The leader is killed after a tenth of them.
 const PAYMENTS: u64 = 900;
 /// Timeout for each response from the example program.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn run() -> Result<ExitCode> {
     database::run()?;
     let root = workspace::root();
     let guide = fs::read_to_string(root.join("docs/library.md")).context("cannot read docs/library.md")?;
-    let dependencies = blocks(&guide, "toml Cargo.toml").concat();
-    let code = blocks(&guide, "rust src/main.rs");
-    let program = code.first().context("docs/library.md has no `rust src/main.rs` code block")?;
-    let lines = program.lines().count();
+    let dependencies = code_blocks(&guide, "toml Cargo.toml").concat();
+    let code = code_blocks(&guide, "rust src/main.rs");
+    let source = code.first().context("docs/library.md has no `rust src/main.rs` code block")?;
+    let lines = source.lines().count();
     ensure!(
         lines <= MAX_LINES,
         "the example in docs/library.md has {lines} lines, but the limit is {MAX_LINES}"
@@ -41,29 +41,29 @@ pub(crate) fn run() -> Result<ExitCode> {
 
     let bank =
         Crate::new("bank", &dependencies.replace("REPOSITORY", &format!("file://{}", root.display())))?;
-    fs::write(bank.dir.join("src/main.rs"), program)?;
+    fs::write(bank.dir.join("src/main.rs"), source)?;
     command::run(&mut bank.cargo(["build"]))?;
     let crates = bank.count_dependencies()?;
     ensure!(
         crates <= MAX_CRATES,
         "the example in docs/library.md builds {crates} crates, but the limit is {MAX_CRATES}"
     );
-    survive_a_killed_leader(&bank)?;
-    share_a_port(&dependencies)?;
+    test_failover(&bank)?;
+    test_shared_port(&dependencies)?;
 
-    share_a_cluster_with_the_last_release(&bank, &dependencies, &extended(program, &guide)?)?;
-    continue_after_disasters(&bank)?;
+    test_library_upgrade(&bank, &dependencies, &with_production_snippets(source, &guide)?)?;
+    test_disaster_recovery(&bank)?;
 
-    let second = blocks(&guide, "rust src/main.rs of version 2");
-    upgrade_under_load(
+    let v2_blocks = code_blocks(&guide, "rust src/main.rs of version 2");
+    test_upgrade_under_load(
         &bank,
-        second.first().context("docs/library.md has no code block for version 2 of the example")?,
+        v2_blocks.first().context("docs/library.md has no code block for version 2 of the example")?,
     )?;
     ensure!(
-        second.iter().any(|block| block.contains("#[test]")),
+        v2_blocks.iter().any(|block| block.contains("#[test]")),
         "docs/library.md has no simulation test for the upgrade"
     );
-    fs::write(bank.dir.join("src/main.rs"), second.join("\n"))?;
+    fs::write(bank.dir.join("src/main.rs"), v2_blocks.join("\n"))?;
     command::run(bank.cargo(["test"]).env("RUST_BACKTRACE", "0"))?;
 
     ensure!(code.iter().any(|block| block.contains("#[test]")), "docs/library.md has no simulation test");
@@ -79,7 +79,7 @@ pub(crate) fn run() -> Result<ExitCode> {
 }
 
 /// Extracts the Markdown code blocks whose info string is `label`.
-fn blocks<'a>(text: &'a str, label: &str) -> Vec<&'a str> {
+fn code_blocks<'a>(text: &'a str, label: &str) -> Vec<&'a str> {
     let blocks = text.split("```").skip(1).step_by(2);
     blocks.filter_map(|block| block.strip_prefix(label)?.strip_prefix('\n')).collect()
 }
@@ -115,36 +115,39 @@ impl Crate {
 }
 
 /// Runs the `shared_port` example as a standalone crate. Its replicas share a port with the application.
-fn share_a_port(dependencies: &str) -> Result<()> {
+fn test_shared_port(dependencies: &str) -> Result<()> {
     let root = workspace::root();
     let dependencies = dependencies.replace("REPOSITORY", &format!("file://{}", root.display()));
-    let further = "[dependencies]\nasync-trait = \"0.1\"\ntempfile = \"3\"\n";
-    let example = Crate::new("shared-port", &dependencies.replacen("[dependencies]\n", further, 1))?;
+    let extra_dependencies = "[dependencies]\nasync-trait = \"0.1\"\ntempfile = \"3\"\n";
+    let example =
+        Crate::new("shared-port", &dependencies.replacen("[dependencies]\n", extra_dependencies, 1))?;
     fs::copy(root.join("kv-service/examples/shared_port.rs"), example.dir.join("src/main.rs"))?;
     let output = command::output(&mut example.cargo(["run"]))?;
-    let has_survived = output.contains("from a snapshot: 5") && output.contains("write again: 7");
-    ensure!(has_survived, "the example shared_port printed unexpected output: {output}");
+    let is_expected = output.contains("from a snapshot: 5") && output.contains("write again: 7");
+    ensure!(is_expected, "the example shared_port printed unexpected output: {output}");
     Ok(())
 }
 
-fn survive_a_killed_leader(bank: &Crate) -> Result<()> {
+fn test_failover(bank: &Crate) -> Result<()> {
     let addresses = free_addresses(4)?;
-    let (program, founders) = (bank.target.join("debug/bank"), addresses[..3].join(","));
-    let start =
-        |at: usize| Replica::start(&program, &bank.dir.join(format!("data/{at}")), &addresses[at], &founders);
+    let (binary, initial_members) = (bank.target.join("debug/bank"), addresses[..3].join(","));
+    let start = |at: usize| {
+        Replica::start(&binary, &bank.dir.join(format!("data/{at}")), &addresses[at], &initial_members)
+    };
     let mut replicas = (0..3).map(start).collect::<Result<Vec<_>>>()?;
     replicas[0].expect("pay bob 7", "Ok(Some(7))")?;
-    let leads = replicas.iter_mut().map(|replica| replica.ask("leads")).collect::<Result<Vec<_>>>()?;
-    let at = leads.iter().position(|leads| leads == "Ok(true)").context("no replica is the leader")?;
-    let mut leader = Some(replicas.remove(at));
+    let leads = replicas.iter_mut().map(|replica| replica.request("leads")).collect::<Result<Vec<_>>>()?;
+    let leader_index =
+        leads.iter().position(|leads| leads == "Ok(true)").context("no replica is the leader")?;
+    let mut leader = Some(replicas.remove(leader_index));
     // The leader is killed during the first half of the payments. The second half is sent only afterwards.
     let half = "pay ann 1\n".repeat(PAYMENTS as usize / 2);
     replicas[0].send(&half)?;
     for balance in 1..=PAYMENTS {
-        let answer = replicas[0].answer()?;
+        let response = replicas[0].read_response()?;
         ensure!(
-            answer == format!("Ok(Some({balance}))"),
-            "payment {balance} returned an unexpected result: {answer}"
+            response == format!("Ok(Some({balance}))"),
+            "payment {balance} returned an unexpected result: {response}"
         );
         if balance == PAYMENTS / 10 {
             drop(leader.take());
@@ -153,30 +156,30 @@ fn survive_a_killed_leader(bank: &Crate) -> Result<()> {
     }
     replicas.push(start(3)?);
     replicas[1].expect(&format!("add {}", addresses[3]), "Ok(())")?;
-    replicas[0].expect(&format!("remove {}", addresses[at]), "Ok(())")?;
+    replicas[0].expect(&format!("remove {}", addresses[leader_index]), "Ok(())")?;
     // Kill one of the three members, so that a quorum has to include the new member.
     drop(replicas.remove(0));
     replicas[1].expect("show", &format!("Ok(Bank({{\"ann\": {PAYMENTS}, \"bob\": 7}}))"))
 }
 
 /// Returns `program` with the guide's production snippets inserted.
-fn extended(program: &str, guide: &str) -> Result<String> {
+fn with_production_snippets(program: &str, guide: &str) -> Result<String> {
     let mut program = program.to_owned();
-    for (label, before) in
+    for (label, anchor) in
         [("rust in the match", "            _ => "), ("rust before the start", "    let started = ")]
     {
-        let at = program.find(before).with_context(|| {
+        let at = program.find(anchor).with_context(|| {
             format!(
                 "cannot find where to insert the code block `{label}` into the example in docs/library.md"
             )
         })?;
-        program.insert_str(at, &blocks(guide, label).concat());
+        program.insert_str(at, &code_blocks(guide, label).concat());
     }
     Ok(program)
 }
 
 /// Tests a rolling upgrade from the example built with the last library release to `source` built with the current one.
-fn share_a_cluster_with_the_last_release(bank: &Crate, dependencies: &str, source: &str) -> Result<()> {
+fn test_library_upgrade(bank: &Crate, dependencies: &str, source: &str) -> Result<()> {
     let repository = format!("file://{}\", rev = \"{}", workspace::root().display(), last_release());
     let released = Crate::new("released", &dependencies.replace("REPOSITORY", &repository))?;
     fs::copy(bank.dir.join("src/main.rs"), released.dir.join("src/main.rs"))?;
@@ -187,44 +190,44 @@ fn share_a_cluster_with_the_last_release(bank: &Crate, dependencies: &str, sourc
     command::run(&mut bank.cargo(["build"]))?;
 
     let addresses = free_addresses(3)?;
-    let founders = addresses.join(",");
-    let start = |program: &Path, at: usize| {
-        Replica::start(program, &bank.dir.join(format!("releases/{at}")), &addresses[at], &founders)
+    let initial_members = addresses.join(",");
+    let start = |binary: &Path, at: usize| {
+        Replica::start(binary, &bank.dir.join(format!("releases/{at}")), &addresses[at], &initial_members)
     };
     let mut replicas = (0..3).map(|at| start(&old, at)).collect::<Result<Vec<_>>>()?;
     let mut balance = 0;
     // Upgrade each replica, then roll the first one back.
-    for (at, program) in [(0, &new), (1, &new), (2, &new), (0, &old)] {
+    for (at, binary) in [(0, &new), (1, &new), (2, &new), (0, &old)] {
         for replica in &mut replicas {
             balance += 1;
             replica.expect("pay ann 1", &format!("Ok(Some({balance}))"))?;
         }
         drop(replicas.remove(at));
-        replicas.insert(at, start(program, at)?);
+        replicas.insert(at, start(binary, at)?);
         replicas[at].expect("show", &format!("Ok(Bank({{\"ann\": {balance}}}))"))?;
-        replicas[if program == &new { at } else { 1 }].expect("compared", "Ok(())")?;
+        replicas[if binary == &new { at } else { 1 }].expect("compared", "Ok(())")?;
     }
     Ok(())
 }
 
 /// Tests disaster recovery: restoring a backup after losing all three replicas, then recovering from a sole survivor.
-fn continue_after_disasters(bank: &Crate) -> Result<()> {
+fn test_disaster_recovery(bank: &Crate) -> Result<()> {
     let addresses = free_addresses(3)?;
-    let (program, founders) = (bank.target.join("debug/bank"), addresses.join(","));
+    let (binary, initial_members) = (bank.target.join("debug/bank"), addresses.join(","));
     let dir = |at: usize| bank.dir.join(format!("disasters/{at}"));
-    let start = |at: usize| Replica::start(&program, &dir(at), &addresses[at], &founders);
+    let start = |at: usize| Replica::start(&binary, &dir(at), &addresses[at], &initial_members);
     let start_all = || (0..3).map(start).collect::<Result<Vec<_>>>();
     let backup = bank.dir.join("bank.backup");
     let mut replicas = start_all()?;
     replicas[0].expect("pay ann 7", "Ok(Some(7))")?;
-    let saved = replicas[1].ask(&format!("backup {}", backup.display()))?;
+    let saved = replicas[1].request(&format!("backup {}", backup.display()))?;
     ensure!(saved.starts_with("Ok("), "cannot save the backup: {saved}");
     let (restore, recover) = (("RESTORE", backup.as_path()), ("RECOVER", Path::new("yes")));
     for (variable, survivors, balance) in [(restore, 0, 8), (recover, 1, 9)] {
         replicas.clear();
         (survivors..3).try_for_each(|at| fs::remove_dir_all(dir(at)))?;
-        let mut rescue = Command::new(&program);
-        command::run(rescue.arg(dir(0)).args([&addresses[0], &founders]).envs([variable]))?;
+        let mut recovery = Command::new(&binary);
+        command::run(recovery.arg(dir(0)).args([&addresses[0], &initial_members]).envs([variable]))?;
         replicas = start_all()?;
         for address in &addresses[1..] {
             replicas[0].expect(&format!("add {address}"), "Ok(())")?;
@@ -236,38 +239,38 @@ fn continue_after_disasters(bank: &Crate) -> Result<()> {
 }
 
 /// Tests a rolling upgrade under load from the most recently built example to `source`.
-fn upgrade_under_load(bank: &Crate, source: &str) -> Result<()> {
+fn test_upgrade_under_load(bank: &Crate, source: &str) -> Result<()> {
     let (old, new) = (bank.dir.join("bank-1"), bank.target.join("debug/bank"));
     fs::copy(&new, &old)?;
     fs::write(bank.dir.join("src/main.rs"), source)?;
     command::run(&mut bank.cargo(["build"]))?;
     let addresses = free_addresses(3)?;
-    let (dir, founders) = (|at: usize| bank.dir.join(format!("upgrade/{at}")), addresses.join(","));
-    let start = |program: &Path, at: usize| Replica::start(program, &dir(at), &addresses[at], &founders);
+    let (dir, initial_members) = (|at: usize| bank.dir.join(format!("upgrade/{at}")), addresses.join(","));
+    let start = |binary: &Path, at: usize| Replica::start(binary, &dir(at), &addresses[at], &initial_members);
     let mut replicas = (0..3).map(|at| start(&old, at)).collect::<Result<Vec<_>>>()?;
     let mut balance = 0;
     for at in 0..3 {
-        let (payer, share) = ((at + 1) % 3, PAYMENTS / 3);
+        let (payer, batch_size) = ((at + 1) % 3, PAYMENTS / 3);
         replicas[payer].expect("pay bob 5000", &format!("Ok(Some({}))", 5000 * (at + 1)))?;
         if at > 0 {
             for line in ["freeze bob", "pay eve -5 10"] {
                 replicas[0].expect(line, "Err(TooNew { version: 1 })")?;
             }
         }
-        replicas[payer].send(&"pay ann 1\n".repeat(share as usize))?;
-        for count in 0..share {
+        replicas[payer].send(&"pay ann 1\n".repeat(batch_size as usize))?;
+        for count in 0..batch_size {
             balance += 1;
-            let answer = replicas[payer].answer()?;
+            let response = replicas[payer].read_response()?;
             ensure!(
-                answer == format!("Ok(Some({balance}))"),
-                "payment {balance} returned an unexpected result: {answer}"
+                response == format!("Ok(Some({balance}))"),
+                "payment {balance} returned an unexpected result: {response}"
             );
-            if count == share / 10 {
+            if count == batch_size / 10 {
                 drop(replicas.remove(at));
                 replicas.insert(at, start(&new, at)?);
             }
         }
-        replicas[at].ask("show")?;
+        replicas[at].request("show")?;
     }
     replicas[0].expect("freeze bob", "Ok(Some(15000))")?;
     replicas[1].expect("pay ann 5000", "Ok(None)")?;
@@ -280,8 +283,11 @@ fn upgrade_under_load(bank: &Crate, source: &str) -> Result<()> {
         replica.expect("show", &state)?;
     }
     drop(replicas.pop());
-    let refusal =
-        Command::new(&old).arg(dir(2)).args([&addresses[2], &founders]).stdin(Stdio::null()).output()?;
+    let refusal = Command::new(&old)
+        .arg(dir(2))
+        .args([&addresses[2], &initial_members])
+        .stdin(Stdio::null())
+        .output()?;
     let refusal = String::from_utf8_lossy(&refusal.stderr);
     ensure!(
         refusal.contains("this binary is at version 1"),
@@ -293,15 +299,15 @@ fn upgrade_under_load(bank: &Crate, source: &str) -> Result<()> {
 /// A running instance of the example program. Killed on drop.
 struct Replica {
     child: KillOnDrop,
-    answers: Receiver<String>,
+    responses: Receiver<String>,
     /// The memory sampling thread, which returns the peak in bytes when the process exits.
     peak_memory: thread::JoinHandle<u64>,
 }
 
 impl Replica {
-    fn start(program: &Path, dir: &Path, address: &str, founders: &str) -> Result<Self> {
-        let mut command = Command::new(program);
-        command.arg(dir).args([address, founders]);
+    fn start(binary: &Path, dir: &Path, address: &str, initial_members: &str) -> Result<Self> {
+        let mut command = Command::new(binary);
+        command.arg(dir).args([address, initial_members]);
         Self::spawn(command)
     }
 
@@ -310,12 +316,12 @@ impl Replica {
         let mut child = command.spawn().with_context(|| format!("cannot start {command:?}"))?;
         let pid = child.id();
         let peak_memory = thread::spawn(move || sample_peak_memory(pid));
-        let (output, (sender, answers)) =
+        let (output, (sender, responses)) =
             (child.stdout.take().context("the program's stdout is not piped")?, channel());
         thread::spawn(move || {
             BufReader::new(output).lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
         });
-        Ok(Self { child: KillOnDrop(child), answers, peak_memory })
+        Ok(Self { child: KillOnDrop(child), responses, peak_memory })
     }
 
     fn send(&mut self, lines: &str) -> Result<()> {
@@ -328,17 +334,17 @@ impl Replica {
             .write_all(lines.as_bytes())?)
     }
 
-    fn answer(&self) -> Result<String> {
-        self.answers.recv_timeout(ANSWER_TIMEOUT).context("the example program did not respond")
+    fn read_response(&self) -> Result<String> {
+        self.responses.recv_timeout(RESPONSE_TIMEOUT).context("the example program did not respond")
     }
 
-    fn ask(&mut self, line: &str) -> Result<String> {
+    fn request(&mut self, line: &str) -> Result<String> {
         self.send(&format!("{line}\n"))?;
-        self.answer().with_context(|| line.to_owned())
+        self.read_response().with_context(|| line.to_owned())
     }
 
     fn expect(&mut self, line: &str, expected: &str) -> Result<()> {
-        let found = self.ask(line)?;
+        let found = self.request(line)?;
         ensure!(found == expected, "{line}: found {found}, expected {expected}");
         Ok(())
     }

@@ -12,9 +12,9 @@ use clap::ValueEnum;
 use rustix::process::Signal;
 use serde::Deserialize;
 
-use crate::cluster::{Cluster, Goal, Launch, Location, Lock, STATUS_TIMEOUT, STOP_LIMIT, columns};
+use crate::cluster::{Cluster, Goal, Launch, Location, Lock, STATUS_TIMEOUT, STOP_GRACE_PERIOD, columns};
 use crate::machine::Machine;
-use crate::process::{POLL, Process};
+use crate::process::{POLL_INTERVAL, Process};
 
 const CALLERS: &str = "16";
 /// The duration of a round's measurement in seconds. It must be longer than any outage.
@@ -22,7 +22,7 @@ const SECONDS: &str = "2";
 /// Delay between starting `kvctl bench` and injecting the fault. Includes the benchmark's half-second warm-up.
 const FAULT_AFTER: Duration = Duration::from_millis(900);
 /// Timeout for electing a leader and letting all nodes catch up between rounds.
-const REPAIR_LIMIT: Duration = Duration::from_secs(30);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -56,8 +56,8 @@ struct Load {
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    super::cluster_up::optimise(&args.location)?;
-    let (lock, mut cluster) = args.location.change()?;
+    super::cluster_up::ensure_optimised(&args.location)?;
+    let (lock, mut cluster) = args.location.lock_and_load()?;
     let mut rows = Vec::new();
     for &fault in &args.faults {
         let mut outages = Vec::new();
@@ -68,22 +68,22 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         rows.push(row(fault, outages));
     }
     println!("{}\n", columns(["FAULT", "ROUNDS", "MEDIAN MS", "P99 MS", "LONGEST MS"], rows.into_iter()));
-    println!("{} nodes, {CALLERS} writers; machine: {}", cluster.nodes.len(), Machine::here());
+    println!("{} nodes, {CALLERS} writers; machine: {}", cluster.nodes.len(), Machine::detect());
     Ok(ExitCode::SUCCESS)
 }
 
 /// Measures one outage. When this function returns, all nodes are running again.
 fn measure(cluster: &mut Cluster, lock: &Lock, fault: Fault) -> Result<Duration> {
-    let leader = settled_leader(cluster)?;
+    let leader = wait_for_catch_up(cluster)?;
     let mut bench = cluster.kvctl().command();
     bench.args(["-o", "json", "bench", "--callers", CALLERS, "--connections", CALLERS, "--seconds", SECONDS]);
     let bench = bench.stdout(Stdio::piped()).spawn().context("cannot start kvctl")?;
     thread::sleep(FAULT_AFTER);
-    let process = cluster.nodes[leader].running().context("the leader exited unexpectedly")?;
-    let caused = cause(fault, cluster, process);
+    let process = cluster.nodes[leader].live_process().context("the leader exited unexpectedly")?;
+    let injected = inject(fault, cluster, process);
     // Wait for `kvctl bench` even if the fault injection failed. It exits after `SECONDS` in either case.
     let output = bench.wait_with_output().context("kvctl bench")?;
-    caused?;
+    injected?;
     match fault {
         Fault::Kill | Fault::Term => restart(cluster, lock, leader)?,
         Fault::Freeze => drop(process.signal(Signal::CONT)?),
@@ -95,45 +95,45 @@ fn measure(cluster: &mut Cluster, lock: &Lock, fault: Fault) -> Result<Duration>
     Ok(Duration::from_micros(load.longest_gap_us))
 }
 
-fn cause(fault: Fault, cluster: &Cluster, leader: Process) -> Result<()> {
+fn inject(fault: Fault, cluster: &Cluster, leader: Process) -> Result<()> {
     let signal = match fault {
         Fault::Kill => Signal::KILL,
         Fault::Term => Signal::TERM,
         Fault::Freeze => Signal::STOP,
-        Fault::Move => return succeed(cluster.kvctl().command().args(["leader", "move"])),
+        Fault::Move => return run_checked(cluster.kvctl().command().args(["leader", "move"])),
     };
     leader.signal(signal).map(drop)
 }
 
 /// Waits until all nodes have applied all committed entries. Returns the position of the leader.
-fn settled_leader(cluster: &Cluster) -> Result<usize> {
-    let end = Instant::now() + REPAIR_LIMIT;
-    while Instant::now() < end {
+fn wait_for_catch_up(cluster: &Cluster) -> Result<usize> {
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
+    while Instant::now() < deadline {
         let status = cluster.kvctl().status(STATUS_TIMEOUT)?;
         let committed = status.leader().and_then(|leader| leader.commit_index);
-        let is_settled = |address| {
-            let applied = status.of(address).and_then(|node| node.applied_index);
+        let is_caught_up = |address| {
+            let applied = status.node(address).and_then(|node| node.applied_index);
             committed.is_some() && applied >= committed
         };
-        if cluster.nodes.iter().all(|node| is_settled(&node.client_address)) {
+        if cluster.nodes.iter().all(|node| is_caught_up(&node.client_address)) {
             let leader = status.leader().map(|leader| leader.client_address.as_str());
             let position = cluster.nodes.iter().position(|node| Some(node.client_address.as_str()) == leader);
             return position.context("the leader is not a node of this cluster");
         }
-        thread::sleep(POLL);
+        thread::sleep(POLL_INTERVAL);
     }
     bail!(
         "the nodes did not converge within {} s of the last round: see cargo xtask cluster-status",
-        REPAIR_LIMIT.as_secs()
+        RECOVERY_TIMEOUT.as_secs()
     )
 }
 
 fn restart(cluster: &mut Cluster, lock: &Lock, position: usize) -> Result<()> {
-    if let Some(process) = cluster.nodes[position].running() {
-        process.end(STOP_LIMIT)?;
+    if let Some(process) = cluster.nodes[position].live_process() {
+        process.terminate(STOP_GRACE_PERIOD)?;
     }
     let mut launch = Launch::new(cluster, lock);
-    match launch.start(position).and_then(|()| launch.wait(Goal::Answer(position))) {
+    match launch.start(position).and_then(|()| launch.wait(Goal::Reachable(position))) {
         Ok(_status) => Ok(()),
         Err(failure) => {
             launch.abort(&failure)?;
@@ -142,7 +142,7 @@ fn restart(cluster: &mut Cluster, lock: &Lock, position: usize) -> Result<()> {
     }
 }
 
-fn succeed(command: &mut Command) -> Result<()> {
+fn run_checked(command: &mut Command) -> Result<()> {
     let output = command.output().context("cannot start kvctl")?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(())
@@ -150,12 +150,12 @@ fn succeed(command: &mut Command) -> Result<()> {
 
 fn row(fault: Fault, mut outages: Vec<Duration>) -> [String; 5] {
     outages.sort_unstable();
-    let shown = |outage: Duration| format!("{:.0}", outage.as_secs_f64() * 1000.0);
+    let millis = |outage: Duration| format!("{:.0}", outage.as_secs_f64() * 1000.0);
     // With fewer than 100 samples, the 99th percentile is the longest outage.
     let p99 = (outages.len() * 99).div_ceil(100) - 1;
     let name = format!("{fault:?}").to_lowercase();
     let (median, longest) = (outages[outages.len() / 2], outages[outages.len() - 1]);
-    [name, outages.len().to_string(), shown(median), shown(outages[p99]), shown(longest)]
+    [name, outages.len().to_string(), millis(median), millis(outages[p99]), millis(longest)]
 }
 
 impl Fault {

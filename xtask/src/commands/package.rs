@@ -20,33 +20,33 @@ const FILES: [(&str, &str); 6] = [
 ];
 
 pub(crate) fn run() -> Result<ExitCode> {
-    println!("{}", command::shown(&for_users(&build::static_programs()?)?));
+    println!("{}", command::display_path(&build_for_release(&build::static_binaries()?)?));
     Ok(ExitCode::SUCCESS)
 }
 
 /// Whether dpkg is usable on this machine.
-pub(crate) fn is_possible() -> bool {
+pub(crate) fn has_dpkg() -> bool {
     Command::new("dpkg-query").args(["--show", "libc6"]).output().is_ok_and(|output| output.status.success())
 }
 
-/// Builds a package from the kvd and kvctl in the directory `programs`, and returns its path.
-pub(crate) fn for_users(programs: &Path) -> Result<PathBuf> {
+/// Builds a package from the kvd and kvctl in the directory `bin_dir`, and returns its path.
+pub(crate) fn build_for_release(bin_dir: &Path) -> Result<PathBuf> {
     let directory = workspace::target()?.join("release/package");
-    notices::write(&fill(programs, &directory)?.join("usr"))?;
+    notices::write(&stage_files(bin_dir, &directory)?.join("usr"))?;
     pack(&directory, "xz")
 }
 
-/// Like [`for_users`], but skips the licence notices and compression to save time.
-pub(crate) fn for_tests(programs: &Path) -> Result<PathBuf> {
-    let directory = programs.join("package");
-    fill(programs, &directory)?;
+/// Like [`build_for_release`], but skips the licence notices and compression to save time.
+pub(crate) fn build_for_tests(bin_dir: &Path) -> Result<PathBuf> {
+    let directory = bin_dir.join("package");
+    stage_files(bin_dir, &directory)?;
     pack(&directory, "none")
 }
 
-fn fill(programs: &Path, directory: &Path) -> Result<PathBuf> {
+fn stage_files(bin_dir: &Path, directory: &Path) -> Result<PathBuf> {
     let tree = directory.join("tree");
-    installation::fresh(&tree)?;
-    installation::install(programs, &tree.join("usr"))?;
+    installation::recreate_dir(&tree)?;
+    installation::install(bin_dir, &tree.join("usr"))?;
     for (from, to) in FILES {
         installation::copy(&workspace::root().join("kv-service/deploy").join(from), &tree.join(to))?;
     }
@@ -56,7 +56,7 @@ fn fill(programs: &Path, directory: &Path) -> Result<PathBuf> {
 /// Builds the `.deb` file. `compression` is passed to `dpkg-deb -Z`.
 fn pack(directory: &Path, compression: &str) -> Result<PathBuf> {
     let tree = directory.join("tree");
-    let package = directory.join(describe(&tree)?);
+    let package = directory.join(write_metadata(&tree)?);
     installation::set_modes(&tree)?;
     let options = ["--root-owner-group", "-Z", compression, "--build"];
     command::run(Command::new("dpkg-deb").args(options).args([&tree, &package]))?;
@@ -64,7 +64,7 @@ fn pack(directory: &Path, compression: &str) -> Result<PathBuf> {
 }
 
 /// Writes the package metadata and returns the `.deb` file name.
-fn describe(tree: &Path) -> Result<String> {
+fn write_metadata(tree: &Path) -> Result<String> {
     // Use `~` for pre-releases, because Debian sorts 0.2.0~rc.1 before 0.2.0.
     let version = env!("CARGO_PKG_VERSION").replace('-', "~");
     let architecture = output(Command::new("dpkg").arg("--print-architecture"))?;

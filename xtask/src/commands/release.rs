@@ -50,7 +50,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let has_images = !args.without.contains(&Part::Images);
     // Check for missing tools up front, because the build takes minutes.
     ensure!(
-        !has_package || package::is_possible(),
+        !has_package || package::has_dpkg(),
         "cannot build the Debian package without dpkg: use Debian, or add --without package"
     );
     if has_images {
@@ -62,37 +62,36 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     }
     // Build in a staging directory, and rename it once it is complete.
     let directory = workspace::target()?.join("release-files");
-    let unfinished = directory.with_extension("part");
-    installation::fresh(&unfinished)?;
-    let programs = build::static_programs()?;
-    let tree = archive(&programs, &unfinished)?;
+    let staging = directory.with_extension("part");
+    installation::recreate_dir(&staging)?;
+    let bin_dir = build::static_binaries()?;
+    let tree = build_archive(&bin_dir, &staging)?;
     if has_package {
-        let package = package::for_users(&programs)?;
+        let package = package::build_for_release(&bin_dir)?;
         installation::copy(
             &package,
-            &unfinished.join(package.file_name().context("the package path has no file name")?),
+            &staging.join(package.file_name().context("the package path has no file name")?),
         )?;
     }
     if has_images {
-        IMAGES.iter().try_for_each(|(target, name)| image(args, &tree, (target, name), &unfinished))?;
+        IMAGES.iter().try_for_each(|(target, name)| build_image(args, &tree, (target, name), &staging))?;
     }
     fs::remove_dir_all(&tree)?;
-    let mut names =
-        fs::read_dir(&unfinished)?.map(|file| Ok(file?.file_name())).collect::<Result<Vec<_>>>()?;
+    let mut names = fs::read_dir(&staging)?.map(|file| Ok(file?.file_name())).collect::<Result<Vec<_>>>()?;
     names.sort();
-    let sums = command::output(Command::new("sha256sum").args(names).current_dir(&unfinished))?;
-    fs::write(unfinished.join(format!("SHA256SUMS-{ARCH}")), format!("{sums}\n"))?;
-    installation::fresh(&directory)?;
-    fs::rename(&unfinished, &directory)?;
-    println!("{sums}\n{}", command::shown(&directory));
+    let sums = command::output(Command::new("sha256sum").args(names).current_dir(&staging))?;
+    fs::write(staging.join(format!("SHA256SUMS-{ARCH}")), format!("{sums}\n"))?;
+    installation::recreate_dir(&directory)?;
+    fs::rename(&staging, &directory)?;
+    println!("{sums}\n{}", command::display_path(&directory));
     Ok(ExitCode::SUCCESS)
 }
 
 /// Writes the tarball to `directory`. Returns the path of the unpacked tree, which is left next to it.
-fn archive(programs: &Path, directory: &Path) -> Result<PathBuf> {
+fn build_archive(bin_dir: &Path, directory: &Path) -> Result<PathBuf> {
     let name = format!("kvd-{VERSION}-linux-{ARCH}");
     let tree = directory.join(&name);
-    installation::install(programs, &tree)?;
+    installation::install(bin_dir, &tree)?;
     notices::write(&tree)?;
     for file in DEPLOY {
         installation::copy(
@@ -108,7 +107,7 @@ fn archive(programs: &Path, directory: &Path) -> Result<PathBuf> {
 }
 
 /// Builds an image from the contents of the archive, and saves it in `directory`.
-fn image(args: &Args, tree: &Path, (target, name): (&str, &str), directory: &Path) -> Result<()> {
+fn build_image(args: &Args, tree: &Path, (target, name): (&str, &str), directory: &Path) -> Result<()> {
     let tag = format!("{}{name}:{VERSION}", args.image_prefix);
     let mut build = Command::new("docker");
     build.args(["build", "--force-rm", "--file", "deploy/Dockerfile", "--target", target, "--tag", &tag]);

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 
-use crate::cluster::{Failure, Goal, Launch, Location, STOP_LIMIT, render};
+use crate::cluster::{Failure, Goal, Launch, Location, STOP_GRACE_PERIOD, render};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -15,15 +15,15 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    let (lock, mut cluster) = args.location.change()?;
+    let (lock, mut cluster) = args.location.lock_and_load()?;
     let position = cluster.position(&args.node)?;
-    if let Some(process) = cluster.nodes[position].running() {
-        process.end(STOP_LIMIT)?;
+    if let Some(process) = cluster.nodes[position].live_process() {
+        process.terminate(STOP_GRACE_PERIOD)?;
         eprintln!("{} (pid {}) stopped", args.node, process.pid);
     }
     let mut launch = Launch::new(&mut cluster, &lock);
     let outcome: Result<_, Failure> =
-        launch.start(position).and_then(|()| launch.wait(Goal::Answer(position)));
+        launch.start(position).and_then(|()| launch.wait(Goal::Reachable(position)));
     match outcome {
         Ok(status) => {
             println!("{}", render(&cluster, Some(&status)));

@@ -6,7 +6,7 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result};
 
-use crate::seeded_bugs::copy::Copy;
+use crate::seeded_bugs::copy::SeededBuild;
 use crate::{build, command, help};
 
 /// Simulator seeds for `cargo xtask test --slow`: fewer than `cargo xtask sim` runs, but enough to hit every coverage
@@ -29,7 +29,7 @@ pub(crate) struct Args {
 impl Args {
     /// Arguments that run the default seeds, all of which must pass. Together, the seeds must reach every
     /// coverage mark (a rare situation that the simulator counts).
-    fn slice() -> Self {
+    fn default_run() -> Self {
         Self { arguments: ["--report", "--require-marks"].map(OsString::from).to_vec() }
     }
 }
@@ -39,26 +39,27 @@ impl Args {
 ///
 /// # Errors
 /// A seed fails.
-pub(crate) fn simulate_tested(programs: &Path) -> Result<String> {
+pub(crate) fn simulate_for_tests(bin_dir: &Path) -> Result<String> {
     let real_log = ["--real-log", "--seeds", REAL_LOG_SEEDS].map(OsString::from).to_vec();
     let simulated =
-        [Args::slice().arguments, ["--seeds", TESTED_SEEDS].map(OsString::from).to_vec()].concat();
-    let simulate = |arguments| command::captured(Command::new(programs.join("examples/sim")).args(arguments));
+        [Args::default_run().arguments, ["--seeds", TESTED_SEEDS].map(OsString::from).to_vec()].concat();
+    let simulate =
+        |arguments| command::run_captured(Command::new(bin_dir.join("examples/sim")).args(arguments));
     [simulated, real_log].into_iter().map(simulate).collect()
 }
 
 /// Runs the simulator. Without arguments, it runs its default seeds.
 pub(crate) fn simulate(args: &Args) -> Result<ExitCode> {
-    let slice = Args::slice();
-    run("sim", help::SIM, if args.arguments.is_empty() { &slice } else { args })
+    let default_run = Args::default_run();
+    run("sim", help::SIM, if args.arguments.is_empty() { &default_run } else { args })
 }
 
 pub(crate) fn explore(args: &Args) -> Result<ExitCode> {
-    run("explore", help::EXPLORE, &without_obsolete(args))
+    run("explore", help::EXPLORE, &strip_obsolete_flag(args))
 }
 
 /// Strips the obsolete `--no-symmetry` flag. Symmetry reduction is always on and does not hide any violations.
-fn without_obsolete(args: &Args) -> Args {
+fn strip_obsolete_flag(args: &Args) -> Args {
     let mut arguments = args.arguments.clone();
     arguments.retain(|argument| argument != "--no-symmetry");
     if arguments != args.arguments {
@@ -67,7 +68,7 @@ fn without_obsolete(args: &Args) -> Args {
     Args { arguments }
 }
 
-fn run(program: &str, help: &str, args: &Args) -> Result<ExitCode> {
+fn run(example: &str, help: &str, args: &Args) -> Result<ExitCode> {
     if help::is_requested(&args.arguments) {
         println!(
             "{help}\nIf the arguments start with --bug NAME, the program runs with that seeded bug enabled."
@@ -77,12 +78,12 @@ fn run(program: &str, help: &str, args: &Args) -> Result<ExitCode> {
     match args.arguments.split_first() {
         Some((first, rest)) if first == "--bug" => {
             let (name, rest) = rest.split_first().context("--bug: expected the name of a seeded bug")?;
-            let copy = Copy::build()?;
+            let copy = SeededBuild::build()?;
             let bug = copy.bug(&name.to_string_lossy())?;
             println!("{}", bug.bug.rule);
-            command::status(copy.program(program, bug).args(rest))
+            command::status(copy.program(example, bug).args(rest))
         }
-        _ => command::status(build::tested_example(program)?.args(&args.arguments)),
+        _ => command::status(build::example_command(example)?.args(&args.arguments)),
     }
 }
 
@@ -91,8 +92,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_exploration_accepts_the_obsolete_switch_for_symmetry() {
+    fn explore_ignores_the_no_symmetry_flag() {
         let args = Args { arguments: ["--nodes", "2", "--no-symmetry"].map(OsString::from).to_vec() };
-        assert_eq!(without_obsolete(&args).arguments, ["--nodes", "2"]);
+        assert_eq!(strip_obsolete_flag(&args).arguments, ["--nodes", "2"]);
     }
 }

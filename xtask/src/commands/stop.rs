@@ -17,7 +17,9 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let cluster = args.location.cluster()?;
-    let Some(process) = cluster.node(&args.node)?.running() else { bail!("{} is not running", args.node) };
+    let Some(process) = cluster.node(&args.node)?.live_process() else {
+        bail!("{} is not running", args.node)
+    };
     process.signal(Signal::STOP)?;
     println!("{} (pid {}) frozen; resume it with cargo xtask cont {}", args.node, process.pid, args.node);
     Ok(ExitCode::SUCCESS)

@@ -26,7 +26,7 @@ use crate::{command, help, parallel, workspace};
 
 /// Extra concurrent tests on top of one per core, since most tests spend their time waiting for I/O or timeouts. This
 /// does not scale with the core count, because all tests share one disk.
-const WAITING_TESTS: usize = 4;
+const EXTRA_WORKERS: usize = 4;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -54,7 +54,7 @@ impl Args {
         core && self.arguments.is_empty()
     }
 
-    fn has(&self, option: &str) -> bool {
+    fn has_argument(&self, option: &str) -> bool {
         self.arguments.iter().any(|word| word == option)
     }
 
@@ -63,7 +63,7 @@ impl Args {
         let words = self.arguments.iter().flat_map(|word| word.split('='));
         let option = words.skip_while(|word| *word != "--test-threads").nth(1).map(str::to_owned);
         let Some(text) = option.or_else(|| env::var("RUST_TEST_THREADS").ok()) else {
-            return Ok(parallel::cores() + WAITING_TESTS);
+            return Ok(parallel::cores() + EXTRA_WORKERS);
         };
         let count = text.parse().map(NonZeroUsize::get);
         count.with_context(|| {
@@ -72,7 +72,7 @@ impl Args {
     }
 
     /// Whether the selected tests may spawn binaries or examples. Unit tests and doctests never do.
-    fn needs_programs(&self) -> bool {
+    fn needs_binaries(&self) -> bool {
         let has = |prefix: &str| {
             self.arguments.iter().take_while(|word| *word != "--").any(|word| word.starts_with(prefix))
         };
@@ -99,17 +99,17 @@ fn test_workspace(args: &Args) -> Result<ExitCode> {
     let workers = args.workers()?;
     let begin = Instant::now();
     let bin_dir = args.build().bin_dir()?;
-    let variables = build_programs(args, &bin_dir)?;
+    let env_vars = build_binaries(args, &bin_dir)?;
     let built = Instant::now();
 
     let scratch = TemporaryDirectory::new("test", "")?;
-    let programs = scratch.join("programs");
-    fs::write(&programs, "").with_context(|| format!("cannot write {}", programs.display()))?;
-    cargo.args(&args.arguments).env("TEST_PROGRAMS", &programs);
+    let binary_list = scratch.join("programs");
+    fs::write(&binary_list, "").with_context(|| format!("cannot write {}", binary_list.display()))?;
+    cargo.args(&args.arguments).env("TEST_PROGRAMS", &binary_list);
     let mut summary = Summary::default();
     summary.run_cargo(cargo)?;
-    let mut tests = runner::list(&fs::read_to_string(&programs)?)?;
-    if args.has("--list") {
+    let mut tests = runner::list(&fs::read_to_string(&binary_list)?)?;
+    if args.has_argument("--list") {
         tests.drain(..).for_each(|test| println!("{}: test", test.name));
     }
     if args.slow && args.crates.is_empty() && args.arguments.is_empty() {
@@ -117,8 +117,8 @@ fn test_workspace(args: &Args) -> Result<ExitCode> {
     }
     if !args.slow {
         let selected = tests.len() + usize::from(args.covers_simulation());
-        tests.retain(|test| test.is_named || !slow::is_slow(&test.title()));
-        summary.left_out = selected - tests.len();
+        tests.retain(|test| test.is_selected_by_name || !slow::is_slow(&test.title()));
+        summary.slow_not_run = selected - tests.len();
     }
 
     let (timed, others): (Vec<_>, Vec<_>) = tests.into_iter().partition(Test::is_timed);
@@ -126,9 +126,10 @@ fn test_workspace(args: &Args) -> Result<ExitCode> {
     let (mut with_nodes, others): (Vec<_>, Vec<_>) = others.into_iter().partition(Test::starts_nodes);
     // Start the slow `releases` tests first, so that they do not end up running alone at the end.
     with_nodes.sort_by_key(|test| !test.title().contains(" releases::"));
-    let shows_output = ["--nocapture", "--no-capture", "--show-output"].iter().any(|option| args.has(option))
-        || env::var_os("RUST_TEST_NOCAPTURE").is_some_and(|value| value != "0");
-    let runner = Runner { variables: &variables, scratch: &scratch, shows_output };
+    let shows_output =
+        ["--nocapture", "--no-capture", "--show-output"].iter().any(|option| args.has_argument(option))
+            || env::var_os("RUST_TEST_NOCAPTURE").is_some_and(|value| value != "0");
+    let runner = Runner { env_vars: &env_vars, scratch: &scratch, shows_output };
     let mut outcomes = thread::scope(|scope| {
         let simulation = (args.slow && args.covers_simulation()).then(|| scope.spawn(|| simulate(&bin_dir)));
         let outcomes = runner.run(&others, workers);
@@ -148,18 +149,18 @@ fn test_workspace(args: &Args) -> Result<ExitCode> {
 }
 
 /// Builds the binaries that the selected tests spawn. Returns environment variables with their paths.
-fn build_programs(args: &Args, bin_dir: &Path) -> Result<Vec<(&'static str, PathBuf)>> {
-    if !args.needs_programs() {
+fn build_binaries(args: &Args, bin_dir: &Path) -> Result<Vec<(&'static str, PathBuf)>> {
+    if !args.needs_binaries() {
         return Ok(Vec::new());
     }
     command::run(args.build().cargo_test(&args.crates).arg("--no-run"))?;
-    let mut variables = vec![("KVD", bin_dir.join("kvd")), ("KVCTL", bin_dir.join("kvctl"))];
-    if args.crates.is_empty() && package::is_possible() {
-        variables.push(("KVD_PACKAGE", package::for_tests(bin_dir)?));
+    let mut env_vars = vec![("KVD", bin_dir.join("kvd")), ("KVCTL", bin_dir.join("kvctl"))];
+    if args.crates.is_empty() && package::has_dpkg() {
+        env_vars.push(("KVD_PACKAGE", package::build_for_tests(bin_dir)?));
     }
     // Flush the build's dirty pages, which would delay the nodes' fsyncs.
     rustix::fs::sync();
-    Ok(variables)
+    Ok(env_vars)
 }
 
 /// Creates the `cargo test` command for `packages`, or for all crates if it is empty. Cargo may build other crates too,
@@ -180,7 +181,7 @@ fn cargo_test(build: TestBuild, packages: &[String]) -> Result<Command> {
 }
 
 fn simulate(bin_dir: &Path) -> Outcome {
-    match sim::simulate_tested(bin_dir) {
+    match sim::simulate_for_tests(bin_dir) {
         Ok(output) => {
             print!("{output}");
             Outcome::Passed
@@ -214,8 +215,9 @@ mod tests {
 
     #[test]
     fn only_the_raft_crates_are_built_without_the_rest_of_the_workspace() {
-        let line =
-            |packages: &[String]| cargo_test(TestBuild::Quick, packages).map(|test| command::typed(&test));
+        let line = |packages: &[String]| {
+            cargo_test(TestBuild::Quick, packages).map(|test| command::shell_line(&test))
+        };
         let (all, one) = (line(&[]).unwrap(), line(&["kv-client".to_owned()]).unwrap());
         assert!(one.contains("SELECTED_CRATES=kv-client ") && all.contains("kv-service"), "{one}");
         let (_, build) = all.split_once(" cargo ").unwrap();
@@ -226,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_programs_of_selected_crates_are_recorded() {
+    fn only_test_binaries_of_selected_crates_are_recorded() {
         let file = tempfile::NamedTempFile::new().unwrap();
         for package in ["raft-log", "xtask", "raft", "raft-core"] {
             let mut script = Command::new(workspace::root().join("xtask/test-programs.sh"));

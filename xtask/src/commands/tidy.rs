@@ -23,7 +23,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         let mut findings = (rule.check)(&tree);
         findings.sort();
         for finding in &findings {
-            println!("{}:{}: {}: {}", finding.path, finding.line, rule.name, finding.what);
+            println!("{}:{}: {}: {}", finding.path, finding.line, rule.name, finding.message);
         }
         violations += findings.len();
     }

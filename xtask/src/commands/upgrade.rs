@@ -23,22 +23,22 @@ use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 
 use self::data::Data;
-use self::nodes::{Flags, Nodes, Program};
+use self::nodes::{Binary, CliMode, Nodes};
 pub(crate) use self::release::Release;
 use self::writers::{Writers, Writes};
 use crate::cluster::STATUS_TIMEOUT;
-use crate::process::POLL;
+use crate::process::POLL_INTERVAL;
 use crate::{command, workspace};
 
 /// The client ports of the first node, and of the node that is restored from a backup.
 const BASE_PORT: u16 = 24301;
 const RESTORED_PORT: u16 = 24311;
 /// Timeout for each step that waits on the cluster.
-const LIMIT: Duration = Duration::from_mins(1);
+const STEP_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The directories with `kvd` and `kvctl`.
 #[derive(Clone, Copy, Debug)]
-struct Programs<'a> {
+struct BinDirs<'a> {
     old: &'a Path,
     new: &'a Path,
 }
@@ -57,49 +57,50 @@ pub(crate) fn releases() -> impl Iterator<Item = String> {
 /// Tests upgrading from the release `from` to the binaries in the directory `new`.
 pub(crate) fn run(from: Release, new: &Path) -> Result<ExitCode> {
     let dir = workspace::target()?.join("upgrade");
-    let programs = Programs { old: &release::build(from.commit(), &dir)?, new };
-    let failed = |what: &str| format!("{what} (logs in {})", command::shown(&dir));
-    test(&dir, programs).with_context(|| failed("upgrade"))?;
-    trial::test(&dir, from, programs, Flags::Kvd)
-        .with_context(|| failed("the --upgrade-trial test failed with `kvd run`"))?;
-    if from.has_flags_of_etcd() {
-        trial::test(&dir, from, programs, Flags::Etcd)
-            .with_context(|| failed("the --upgrade-trial test failed with `kvd etcd`"))?;
-        trial::test_new_directories(&dir, from, programs)
-            .with_context(|| failed("the test of new data directories created by `kvd etcd` failed"))?;
+    let bin_dirs = BinDirs { old: &release::build(from.commit(), &dir)?, new };
+    let with_log_hint = |what: &str| format!("{what} (logs in {})", command::display_path(&dir));
+    test(&dir, bin_dirs).with_context(|| with_log_hint("upgrade"))?;
+    trial::test(&dir, from, bin_dirs, CliMode::Kvd)
+        .with_context(|| with_log_hint("the --upgrade-trial test failed with `kvd run`"))?;
+    if from.supports_etcd_flags() {
+        trial::test(&dir, from, bin_dirs, CliMode::Etcd)
+            .with_context(|| with_log_hint("the --upgrade-trial test failed with `kvd etcd`"))?;
+        trial::test_new_directories(&dir, from, bin_dirs).with_context(|| {
+            with_log_hint("the test of new data directories created by `kvd etcd` failed")
+        })?;
     }
     println!("tests passed: upgrade from {0}, and rollback to {0} during a trial upgrade", from.commit());
     Ok(ExitCode::SUCCESS)
 }
 
 /// Tests a regular upgrade, as opposed to a trial upgrade that can be rolled back.
-fn test(dir: &Path, programs: Programs<'_>) -> Result<()> {
-    let Programs { old, new } = programs;
-    let mut nodes = Nodes::plan(&dir.join("cluster"), 3, BASE_PORT, Flags::Kvd)?;
-    nodes.start(Program::plain(old))?;
+fn test(dir: &Path, bin_dirs: BinDirs<'_>) -> Result<()> {
+    let BinDirs { old, new } = bin_dirs;
+    let mut nodes = Nodes::plan(&dir.join("cluster"), 3, BASE_PORT, CliMode::Kvd)?;
+    nodes.start(Binary::plain(old))?;
     let data = Data::load(&nodes.kvctl(old))?;
     let backup = dir.join("old.backup");
     nodes.kvctl(old).run(&["snapshot", "save", &backup.to_string_lossy()])?;
     subcommands::check(&nodes.kvctl(new), "new-to-old", dir).context("new kvctl, old nodes")?;
 
-    let writers = Writers::start("upgrade", programs, &nodes.addresses());
-    replace_nodes(&mut nodes, &writers, Program::plain(new))?;
+    let writers = Writers::start("upgrade", bin_dirs, &nodes.addresses());
+    rolling_restart(&mut nodes, &writers, Binary::plain(new))?;
     let written = writers.stop()?;
 
-    until("the cluster version is the newest one", || has_newest_version(&nodes, new))?;
+    retry_until("the cluster version is the newest one", || check_newest_version(&nodes, new))?;
     subcommands::check(&nodes.kvctl(old), "old-to-new", dir).context("old kvctl, new nodes")?;
-    check_cluster(&nodes, programs, &data, &written).context("upgraded cluster")?;
+    check_cluster(&nodes, bin_dirs, &data, &written).context("upgraded cluster")?;
     drop(nodes);
 
-    let mut restored = Nodes::plan(&dir.join("restored"), 1, RESTORED_PORT, Flags::Kvd)?;
+    let mut restored = Nodes::plan(&dir.join("restored"), 1, RESTORED_PORT, CliMode::Kvd)?;
     restored.restore(new, &backup, false)?;
     data.check(&restored.kvctl(old)).context("restored backup")
 }
 
 /// Checks that each node has the data and all acknowledged writes.
-fn check_cluster(nodes: &Nodes, programs: Programs<'_>, data: &Data, written: &[Writes]) -> Result<()> {
-    let Programs { old, new } = programs;
-    let pairs = until("all nodes have the same keys", || data::of_all_nodes(new, &nodes.addresses()))?;
+fn check_cluster(nodes: &Nodes, bin_dirs: BinDirs<'_>, data: &Data, written: &[Writes]) -> Result<()> {
+    let BinDirs { old, new } = bin_dirs;
+    let pairs = retry_until("all nodes have the same keys", || data::of_all_nodes(new, &nodes.addresses()))?;
     written.iter().try_for_each(|writes| writes.check(&pairs))?;
     data.check_history(&nodes.kvctl(old))?;
     // `kvctl status` fails if the nodes' state hashes differ.
@@ -109,48 +110,49 @@ fn check_cluster(nodes: &Nodes, programs: Programs<'_>, data: &Data, written: &[
 
 /// Replaces each node's binary while that node is the leader, so that every mix of versions runs under both an old and
 /// a new leader.
-fn replace_nodes(nodes: &mut Nodes, writers: &Writers, program: Program<'_>) -> Result<()> {
-    let write_under = |nodes: &Nodes, leader: usize, when: &str| {
+fn rolling_restart(nodes: &mut Nodes, writers: &Writers, binary: Binary<'_>) -> Result<()> {
+    let write_with_leader = |nodes: &Nodes, leader: usize, when: &str| {
         let what =
             format!("all writers succeed on all nodes with n{} as leader ({when} its restart)", leader + 1);
         eprintln!("waiting until {what}");
-        until(&what, || {
+        retry_until(&what, || {
             nodes.move_leader(leader)?;
-            writers.succeed_everywhere()?;
-            ensure!(nodes.leads(leader)?, "another node unexpectedly became the leader");
+            writers.wait_for_progress()?;
+            ensure!(nodes.is_leader(leader)?, "another node unexpectedly became the leader");
             Ok(())
         })
     };
     for position in 0..nodes.addresses().len() {
-        write_under(nodes, position, "before")?;
+        write_with_leader(nodes, position, "before")?;
         nodes.stop(position)?;
         // Write enough to make the other nodes compact their logs, so that this node must catch up from a snapshot.
-        data::fill(&nodes.kvctl(program.bin_dir), &format!("without-n{}", position + 1))?;
-        nodes.start(program)?;
-        write_under(nodes, position, "after")?;
+        data::fill(&nodes.kvctl(binary.bin_dir), &format!("without-n{}", position + 1))?;
+        nodes.start(binary)?;
+        write_with_leader(nodes, position, "after")?;
     }
     Ok(())
 }
 
-fn has_newest_version(nodes: &Nodes, new: &Path) -> Result<()> {
+fn check_newest_version(nodes: &Nodes, new: &Path) -> Result<()> {
     let status = nodes.kvctl(new).status(STATUS_TIMEOUT)?;
     for address in nodes.addresses() {
-        let node = status.of(&address).filter(|node| node.reachable).context("a node is not responding")?;
+        let node = status.node(&address).filter(|node| node.reachable).context("a node is not responding")?;
         let (found, newest) = (node.cluster_version, node.newest_version);
         ensure!(found == newest && found > 0, "{address} has cluster version {found}, expected {newest}");
     }
     Ok(())
 }
 
-/// Repeats `attempt` until it succeeds. Returns its last error after [`LIMIT`].
-fn until<T>(what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let end = Instant::now() + LIMIT;
+/// Repeats `attempt` until it succeeds. Returns its last error after [`STEP_TIMEOUT`].
+fn retry_until<T>(what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    let deadline = Instant::now() + STEP_TIMEOUT;
     loop {
         match attempt() {
-            Err(_) if Instant::now() < end => thread::sleep(POLL),
+            Err(_) if Instant::now() < deadline => thread::sleep(POLL_INTERVAL),
             result => {
-                return result
-                    .with_context(|| format!("timed out after {} s waiting until {what}", LIMIT.as_secs()));
+                return result.with_context(|| {
+                    format!("timed out after {} s waiting until {what}", STEP_TIMEOUT.as_secs())
+                });
             }
         }
     }

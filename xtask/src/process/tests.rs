@@ -23,37 +23,37 @@ fn a_zombie_has_exited_only_after_its_last_thread() {
 #[test]
 fn a_process_with_another_start_time_gets_no_signal() {
     let mut child = sleeper();
-    let process = Process::of(child.id()).unwrap();
+    let process = Process::from_pid(child.id()).unwrap();
     let same_pid = Process { start_time: process.start_time + 1, ..process };
     assert!(process.is_running());
     assert!(!same_pid.is_running());
     assert!(!same_pid.signal(Signal::KILL).unwrap());
-    assert_eq!(same_pid.end(Duration::ZERO).unwrap(), Ending::AlreadyGone);
+    assert_eq!(same_pid.terminate(Duration::ZERO).unwrap(), StopOutcome::NotRunning);
     assert!(process.is_running());
     assert!(process.kill().unwrap());
     child.wait().unwrap();
 }
 
 #[test]
-fn an_ended_process_that_its_parent_has_not_collected_does_not_run() {
+fn an_unreaped_zombie_is_not_running() {
     let mut child = sleeper();
-    let process = Process::of(child.id()).unwrap();
+    let process = Process::from_pid(child.id()).unwrap();
     child.kill().unwrap();
-    assert!(process.wait_gone(Duration::from_secs(10)));
+    assert!(process.wait_for_exit(Duration::from_secs(10)));
     child.wait().unwrap();
 }
 
 #[test]
-fn a_frozen_process_is_recognised_and_can_be_ended() {
+fn a_frozen_process_is_detected_and_can_be_terminated() {
     let mut child = sleeper();
-    let process = Process::of(child.id()).unwrap();
+    let process = Process::from_pid(child.id()).unwrap();
     assert!(process.signal(Signal::STOP).unwrap());
-    let end = Instant::now() + Duration::from_secs(10);
-    while !process.is_frozen() && Instant::now() < end {
+    let deadline = Instant::now() + Duration::from_secs(10);
+    while !process.is_frozen() && Instant::now() < deadline {
         thread::yield_now();
     }
     assert!(process.is_frozen());
-    assert_eq!(process.end(Duration::from_secs(10)).unwrap(), Ending::Terminated);
+    assert_eq!(process.terminate(Duration::from_secs(10)).unwrap(), StopOutcome::Terminated);
     child.wait().unwrap();
 }
 
@@ -65,17 +65,17 @@ fn a_process_that_ignores_sigterm_is_killed() {
     let mut ready = String::new();
     std::io::BufRead::read_line(&mut std::io::BufReader::new(child.stdout.take().unwrap()), &mut ready)
         .unwrap();
-    let process = Process::of(child.id()).unwrap();
-    assert_eq!(process.end(Duration::from_millis(200)).unwrap(), Ending::Killed);
+    let process = Process::from_pid(child.id()).unwrap();
+    assert_eq!(process.terminate(Duration::from_millis(200)).unwrap(), StopOutcome::Killed);
     child.wait().unwrap();
 }
 
 #[test]
 fn the_cpu_time_of_a_busy_process_grows() {
-    let own = Process::of(std::process::id()).unwrap();
-    let before = own.cpu_time().unwrap();
-    let end = Instant::now() + Duration::from_secs(20);
-    while own.cpu_time().unwrap() == before {
-        assert!(Instant::now() < end, "no CPU time in 20 s of work");
+    let current = Process::from_pid(std::process::id()).unwrap();
+    let before = current.cpu_time().unwrap();
+    let deadline = Instant::now() + Duration::from_secs(20);
+    while current.cpu_time().unwrap() == before {
+        assert!(Instant::now() < deadline, "no CPU time in 20 s of work");
     }
 }

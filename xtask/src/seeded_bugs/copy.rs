@@ -10,36 +10,41 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, anyhow, ensure};
 
-use super::{Bug, CRATES, Edit, Fault, SERVICE, catalogue, parse, plant};
+use super::{Bug, CatalogueError, Edit, RAFT_CRATES, SERVICE_CRATES, catalogue_path, parse, plant};
 use crate::{build, command, workspace};
 
 /// The environment variable with the name of the enabled bug.
-const CHOICE: &str = "SEEDED_BUG";
+const BUG_ENV_VAR: &str = "SEEDED_BUG";
 
 /// Appended to each copied crate's version, so that cargo does not confuse its artifacts with the original's.
 const VERSION_SUFFIX: &str = "+seeded";
 
 /// The built copy of the crates.
 #[derive(Debug)]
-pub(crate) struct Copy {
-    pub(crate) bugs: Vec<Planted>,
-    programs: PathBuf,
+pub(crate) struct SeededBuild {
+    pub(crate) bugs: Vec<PlantedBug>,
+    bin_dir: PathBuf,
 }
 
 /// A bug and the crate it belongs to.
 #[derive(Debug)]
-pub(crate) struct Planted {
-    home: &'static str,
+pub(crate) struct PlantedBug {
+    crate_name: &'static str,
     pub(crate) bug: Bug,
 }
 
-impl Copy {
+impl SeededBuild {
     /// Copies the crates to the target directory, inserts all bugs, and builds the examples `sim` and `explore`.
     ///
     /// # Errors
     /// A catalogue edit does not match the source, or the copy cannot be written or built.
     pub(crate) fn build() -> Result<Self> {
-        Self::of(&CRATES, "seeded-raft", "build", &["--example", "sim", "--example", "explore"])
+        Self::build_crates(
+            &RAFT_CRATES,
+            "seeded-raft",
+            "build",
+            &["--example", "sim", "--example", "explore"],
+        )
     }
 
     /// Like [`build`](Self::build), for the unit tests of kv-service.
@@ -47,10 +52,15 @@ impl Copy {
     /// # Errors
     /// The errors of [`build`](Self::build).
     pub(crate) fn build_service() -> Result<Self> {
-        Self::of(&SERVICE, "seeded-service", "test", &["--lib", "--no-run"])
+        Self::build_crates(&SERVICE_CRATES, "seeded-service", "test", &["--lib", "--no-run"])
     }
 
-    fn of(crates: &[&'static str], directory: &str, subcommand: &str, targets: &[&str]) -> Result<Self> {
+    fn build_crates(
+        crates: &[&'static str],
+        directory: &str,
+        subcommand: &str,
+        targets: &[&str],
+    ) -> Result<Self> {
         let (bugs, target) = (read_catalogues(crates)?, workspace::target()?);
         let directory = target.join(directory);
         copy_workspace(crates, &bugs, &directory)?;
@@ -58,11 +68,11 @@ impl Copy {
         build.args(targets).arg("--message-format=json-render-diagnostics");
         build.arg("--manifest-path").arg(directory.join("Cargo.toml")).env("CARGO_TARGET_DIR", &target);
         command::echo(&build);
-        let built = build.stderr(Stdio::inherit()).output().context("cannot start cargo")?;
-        ensure!(built.status.success(), "cannot build {}: see the errors above", directory.display());
+        let output = build.stderr(Stdio::inherit()).output().context("cannot start cargo")?;
+        ensure!(output.status.success(), "cannot build {}: see the errors above", directory.display());
         // Copy the executables out, because the next regular build would overwrite them.
         for message in
-            serde_json::Deserializer::from_slice(&built.stdout).into_iter::<serde_json::Value>().flatten()
+            serde_json::Deserializer::from_slice(&output.stdout).into_iter::<serde_json::Value>().flatten()
         {
             if let (Some(name), Some(program)) =
                 (message["target"]["name"].as_str(), message["executable"].as_str())
@@ -71,12 +81,12 @@ impl Copy {
                 fs::copy(program, directory.join(name)).with_context(|| format!("cannot copy {program}"))?;
             }
         }
-        Ok(Self { bugs, programs: directory })
+        Ok(Self { bugs, bin_dir: directory })
     }
 
     /// The command that simulates `seeds` with a bug. It prints `RULE after COUNT seeds` if a check fails.
-    pub(crate) fn simulator(&self, planted: &Planted, Range { start, end }: Range<u64>) -> Command {
-        let is_service = SERVICE.contains(&planted.home);
+    pub(crate) fn simulator(&self, planted: &PlantedBug, Range { start, end }: Range<u64>) -> Command {
+        let is_service = SERVICE_CRATES.contains(&planted.crate_name);
         let mut command = self.program(if is_service { "kv_service" } else { "sim" }, planted);
         match is_service {
             true => command
@@ -92,7 +102,7 @@ impl Copy {
     ///
     /// # Errors
     /// No bug has this name. The message lists all names.
-    pub(crate) fn bug(&self, name: &str) -> Result<&Planted> {
+    pub(crate) fn bug(&self, name: &str) -> Result<&PlantedBug> {
         self.bugs.iter().find(|planted| planted.bug.name == name).with_context(|| {
             let names: Vec<_> = self.bugs.iter().map(|planted| planted.bug.name.as_str()).collect();
             format!("unknown seeded bug {name:?}; choose from {}", names.join(", "))
@@ -101,10 +111,10 @@ impl Copy {
 
     /// The command that runs the example `program` with a bug. For a bug in raft-log or raft-snapshot, the
     /// simulator uses these two crates instead of simulated storage.
-    pub(crate) fn program(&self, program: &str, Planted { home, bug }: &Planted) -> Command {
-        let mut command = Command::new(self.programs.join(program));
-        command.env(CHOICE, &bug.name);
-        if program == "sim" && *home != "raft-core" {
+    pub(crate) fn program(&self, program: &str, PlantedBug { crate_name, bug }: &PlantedBug) -> Command {
+        let mut command = Command::new(self.bin_dir.join(program));
+        command.env(BUG_ENV_VAR, &bug.name);
+        if program == "sim" && *crate_name != "raft-core" {
             command.arg("--real-log");
         }
         command
@@ -113,7 +123,7 @@ impl Copy {
 
 /// Creates a workspace in which `crates` contain the bugs. The other crates are links to the originals, so the
 /// features stay the same, and cargo reuses the test build of all dependencies.
-fn copy_workspace(crates: &[&str], bugs: &[Planted], directory: &Path) -> Result<()> {
+fn copy_workspace(crates: &[&str], bugs: &[PlantedBug], directory: &Path) -> Result<()> {
     let root = workspace::root();
     let mut links = vec!["README.md".to_owned(), "docs".to_owned()];
     for name in workspace::metadata(root)?.packages.into_iter().map(|package| package.name) {
@@ -124,7 +134,7 @@ fn copy_workspace(crates: &[&str], bugs: &[Planted], directory: &Path) -> Result
                     .with_context(|| format!("cannot unlink {name} in {}", directory.display()))?;
             }
             copy_crate(&name, &root.join(&name), &directory.join(&name), &edits_by_file(&name, bugs))?;
-            write(&directory.join(&name).join("src/seeded.rs"), &chooser(bugs))?;
+            write(&directory.join(&name).join("src/seeded.rs"), &seeded_module_source(bugs))?;
             links.push(format!("{name}/tests"));
         } else {
             links.push(name);
@@ -139,24 +149,24 @@ fn copy_workspace(crates: &[&str], bugs: &[Planted], directory: &Path) -> Result
         .try_for_each(|name| write(&directory.join(name), &read(&root.join(name))?))
 }
 
-fn read_catalogues(crates: &[&'static str]) -> Result<Vec<Planted>> {
+fn read_catalogues(crates: &[&'static str]) -> Result<Vec<PlantedBug>> {
     let mut bugs = Vec::new();
-    for &home in crates {
-        let text = read(&workspace::root().join(catalogue(home)))?;
-        let found = parse(&text).map_err(|fault| wrong(home, &fault))?;
-        bugs.extend(found.into_iter().map(|bug| Planted { home, bug }));
+    for &crate_name in crates {
+        let text = read(&workspace::root().join(catalogue_path(crate_name)))?;
+        let parsed = parse(&text).map_err(|error| located_error(crate_name, &error))?;
+        bugs.extend(parsed.into_iter().map(|bug| PlantedBug { crate_name, bug }));
     }
     Ok(bugs)
 }
 
-fn wrong(home: &str, fault: &Fault) -> anyhow::Error {
-    anyhow!("{}:{}: {}", catalogue(home), fault.line, fault.what)
+fn located_error(crate_name: &str, error: &CatalogueError) -> anyhow::Error {
+    anyhow!("{}:{}: {}", catalogue_path(crate_name), error.line, error.message)
 }
 
-/// Returns the edits for the crate `home`, grouped by file. Each edit comes with the number of its bug.
-fn edits_by_file<'a>(home: &str, bugs: &'a [Planted]) -> BTreeMap<PathBuf, Vec<(usize, &'a Edit)>> {
+/// Returns the edits for the crate `crate_name`, grouped by file. Each edit comes with the number of its bug.
+fn edits_by_file<'a>(crate_name: &str, bugs: &'a [PlantedBug]) -> BTreeMap<PathBuf, Vec<(usize, &'a Edit)>> {
     let mut files: BTreeMap<PathBuf, Vec<(usize, &Edit)>> = BTreeMap::new();
-    for (planted, number) in bugs.iter().zip(1..).filter(|(planted, _)| planted.home == home) {
+    for (planted, number) in bugs.iter().zip(1..).filter(|(planted, _)| planted.crate_name == crate_name) {
         for edit in &planted.bug.edits {
             files.entry(Path::new("src").join(&edit.file)).or_default().push((number, edit));
         }
@@ -166,22 +176,22 @@ fn edits_by_file<'a>(home: &str, bugs: &'a [Planted]) -> BTreeMap<PathBuf, Vec<(
 
 /// Returns the source of the module `seeded`. Its function `planted` returns the number of the
 /// enabled bug.
-fn chooser(bugs: &[Planted]) -> String {
+fn seeded_module_source(bugs: &[PlantedBug]) -> String {
     let arms =
         bugs.iter().zip(1..).map(|(planted, number)| format!("Ok({:?}) => {number},\n", planted.bug.name));
     format!(
         "//! Which seeded bug this process has.\n\
-         static PLANTED: std::sync::LazyLock<u32> = std::sync::LazyLock::new(|| match std::env::var({CHOICE:?}).as_deref() {{\n\
+         static PLANTED: std::sync::LazyLock<u32> = std::sync::LazyLock::new(|| match std::env::var({BUG_ENV_VAR:?}).as_deref() {{\n\
          {} _ => 0,\n}});\n\
          pub(crate) fn planted() -> u32 {{ *PLANTED }}\n",
         arms.collect::<String>()
     )
 }
 
-/// Copies the crate `home` without its tests. Writes only files that have changed, so that cargo
+/// Copies the crate `crate_name` without its tests. Writes only files that have changed, so that cargo
 /// rebuilds only what is necessary.
 fn copy_crate(
-    home: &str,
+    crate_name: &str,
     from: &Path,
     to: &Path,
     edits: &BTreeMap<PathBuf, Vec<(usize, &Edit)>>,
@@ -191,26 +201,26 @@ fn copy_crate(
         let path = from.join(&directory);
         for entry in fs::read_dir(&path).with_context(|| format!("cannot read {}", path.display()))? {
             let entry = entry.with_context(|| format!("cannot read {}", path.display()))?;
-            let inside = directory.join(entry.file_name());
-            if inside == Path::new("tests") {
+            let relative_path = directory.join(entry.file_name());
+            if relative_path == Path::new("tests") {
                 continue;
             }
             if entry.path().is_dir() {
-                directories.push(inside);
+                directories.push(relative_path);
                 continue;
             }
             let mut text = read(&entry.path())?;
-            if let Some(edits) = edits.get(&inside) {
-                text = plant(&text, edits).map_err(|fault| wrong(home, &fault))?;
+            if let Some(edits) = edits.get(&relative_path) {
+                text = plant(&text, edits).map_err(|error| located_error(crate_name, &error))?;
             }
-            if inside == Path::new("src/lib.rs") {
+            if relative_path == Path::new("src/lib.rs") {
                 text = format!("#![allow(warnings)]\n{text}\nmod seeded;\n");
             }
-            if inside == Path::new("Cargo.toml") {
+            if relative_path == Path::new("Cargo.toml") {
                 let version = format!("\nversion = \"{}{VERSION_SUFFIX}\"", env!("CARGO_PKG_VERSION"));
                 text = text.replace("\nversion.workspace = true", &version);
             }
-            write(&to.join(inside), &text)?;
+            write(&to.join(relative_path), &text)?;
         }
     }
     Ok(())
@@ -221,7 +231,7 @@ fn read(path: &Path) -> Result<String> {
 }
 
 fn write(path: &Path, text: &str) -> Result<()> {
-    if fs::read_to_string(path).is_ok_and(|present| present == text) {
+    if fs::read_to_string(path).is_ok_and(|existing| existing == text) {
         return Ok(());
     }
     let written = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(path, text));

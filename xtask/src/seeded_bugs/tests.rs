@@ -28,9 +28,9 @@ fn edits(bugs: &[Bug]) -> Vec<(usize, &Edit)> {
 }
 
 #[test]
-fn edits_of_one_place_are_arms_of_one_match() {
+fn edits_at_the_same_site_share_one_match() {
     let bugs = parse(CATALOGUE).unwrap();
-    assert_eq!(bugs[0].bounds, Some(vec!["--terms".to_owned(), "2".to_owned()]));
+    assert_eq!(bugs[0].explore_args, Some(vec!["--terms".to_owned(), "2".to_owned()]));
     assert_eq!((&*bugs[1].rule, &*bugs[1].scenario), ("The second rule.", "long revisions"));
     let planted = plant(SOURCE, &edits(&bugs)).unwrap();
     let words: Vec<_> = planted.split_whitespace().collect();
@@ -43,9 +43,9 @@ fn edits_of_one_place_are_arms_of_one_match() {
 fn an_edit_whose_code_is_missing_or_not_unique_is_reported_with_its_line() {
     let bugs = parse(CATALOGUE).unwrap();
     for (source, times) in [("fn f() {}", 0), (&SOURCE.repeat(2), 2)] {
-        let fault = plant(source, &edits(&bugs)).unwrap_err();
-        assert_eq!(fault.line, 5);
-        assert!(fault.what.contains(&format!("to replace occurs {times} times")), "{}", fault.what);
+        let error = plant(source, &edits(&bugs)).unwrap_err();
+        assert_eq!(error.line, 5);
+        assert!(error.message.contains(&format!("to replace occurs {times} times")), "{}", error.message);
     }
 }
 
@@ -53,8 +53,8 @@ fn an_edit_whose_code_is_missing_or_not_unique_is_reported_with_its_line() {
 fn edits_that_overlap_are_refused() {
     let overlap = CATALOGUE.replace("- a < b\n+ true", "- < b {\n+ {");
     let bugs = parse(&overlap).unwrap();
-    let fault = plant(SOURCE, &edits(&bugs)).unwrap_err();
-    assert!(fault.what.contains("overlaps"), "{}", fault.what);
+    let error = plant(SOURCE, &edits(&bugs)).unwrap_err();
+    assert!(error.message.contains("overlaps"), "{}", error.message);
 }
 
 #[test]

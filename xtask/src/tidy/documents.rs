@@ -49,11 +49,11 @@ fn is_adr_name(name: &str) -> bool {
     let Some((number, title)) = name.strip_suffix(".md").and_then(|stem| stem.split_once('-')) else {
         return false;
     };
-    let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    let is_slug_byte = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     number.len() == 4
         && number.bytes().all(|byte| byte.is_ascii_digit())
         && !title.is_empty()
-        && title.bytes().all(plain)
+        && title.bytes().all(is_slug_byte)
 }
 
 /// The documents in [`DOCUMENTS`] exist and are not empty.
@@ -80,12 +80,12 @@ pub(crate) fn architecture(tree: &Tree) -> Vec<Finding> {
         }
         for (module, source) in modules(tree, &package.name) {
             if !rows(&section).contains_key(&module) {
-                let what = format!(
+                let message = format!(
                     "ARCHITECTURE.md does not list the module `{module}` under {}; add the module to that \
                      crate's layer table",
                     package.name
                 );
-                findings.push(Finding::new(&source, 1, what));
+                findings.push(Finding::new(&source, 1, message));
             }
         }
     }
@@ -96,10 +96,10 @@ pub(crate) fn architecture(tree: &Tree) -> Vec<Finding> {
 fn modules(tree: &Tree, package: &str) -> BTreeSet<(String, String)> {
     let mut seen = BTreeSet::new();
     let mut modules = BTreeSet::new();
-    for (file, rust) in tree.rust() {
-        let Some(inside) = file.path.strip_prefix(&format!("{package}/src/")) else { continue };
-        let inside = inside.strip_prefix("bin/").unwrap_or(inside);
-        let module = inside.split('/').next().unwrap_or(inside).trim_end_matches(".rs");
+    for (file, rust) in tree.rust_files() {
+        let Some(relative_path) = file.path.strip_prefix(&format!("{package}/src/")) else { continue };
+        let relative_path = relative_path.strip_prefix("bin/").unwrap_or(relative_path);
+        let module = relative_path.split('/').next().unwrap_or(relative_path).trim_end_matches(".rs");
         if !rust.is_test && !["lib", "main"].contains(&module) && seen.insert(module) {
             modules.insert((module.to_owned(), file.path.clone()));
         }
@@ -113,7 +113,7 @@ fn section(text: &str, package: &str) -> String {
     let mut section = String::new();
     let mut level = None;
     for line in text.lines() {
-        if let Some(depth) = heading(line)
+        if let Some(depth) = heading_level(line)
             && level.is_none_or(|level| depth <= level)
         {
             level = line.contains(package).then_some(depth);
@@ -127,7 +127,7 @@ fn section(text: &str, package: &str) -> String {
 }
 
 /// Returns the level of a heading. Returns `None` for any other line.
-fn heading(line: &str) -> Option<usize> {
+fn heading_level(line: &str) -> Option<usize> {
     let depth = line.bytes().take_while(|byte| *byte == b'#').count();
     (depth > 0 && line[depth..].starts_with(' ')).then_some(depth)
 }
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_is_named_by_four_digits_and_a_title() {
+    fn adr_names_have_four_digits_and_a_title() {
         assert!(is_adr_name("0001-blocks-not-entries.md"));
         for bad in ["1-a.md", "0001.md", "0001-.md", "0001-A.md", "0001-a.txt", "abcd-a.md"] {
             assert!(!is_adr_name(bad), "{bad}");
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_cell_of_a_row_places_a_module() {
+    fn only_the_first_cell_assigns_modules_to_a_layer() {
         let rows = rows("See `index`.\n| `page`, `map` | used by `log` |\n| `log` | the log |\n");
         assert_eq!(rows, [("page".into(), 0), ("map".into(), 0), ("log".into(), 1)].into());
     }

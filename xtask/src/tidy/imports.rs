@@ -17,7 +17,7 @@ type Imports<'a> = BTreeMap<(Module, Module), (&'a str, usize)>;
 
 /// Checks that no library or binary has import cycles.
 pub(crate) fn import_cycles(tree: &Tree) -> Vec<Finding> {
-    let roots = tree.rust().filter_map(|(file, _)| {
+    let roots = tree.rust_files().filter_map(|(file, _)| {
         let (directory, name) = file.path.rsplit_once('/')?;
         matches!(name, "lib.rs" | "main.rs").then(|| format!("{directory}/"))
     });
@@ -33,11 +33,11 @@ pub(crate) fn layer_order(tree: &Tree) -> Vec<Finding> {
         let root = format!("{}/src/", package.name);
         for ((from, to), (path, line)) in sibling_imports(tree, &root, &modules(tree, &root)) {
             if layer(&from).is_some() && layer(&from) < layer(&to) {
-                let what = format!(
+                let message = format!(
                     "`{}` imports `{}`, which ARCHITECTURE.md puts in a later layer; move the code, or correct the table",
                     from[0], to[0]
                 );
-                findings.push(Finding::new(path, line, what));
+                findings.push(Finding::new(path, line, message));
             }
         }
     }
@@ -45,7 +45,7 @@ pub(crate) fn layer_order(tree: &Tree) -> Vec<Finding> {
 }
 
 fn modules(tree: &Tree, root: &str) -> BTreeSet<Module> {
-    tree.rust().filter_map(|(file, _)| Some(module(inside(root, &file.path)?))).collect()
+    tree.rust_files().filter_map(|(file, _)| Some(module(strip_root(root, &file.path)?))).collect()
 }
 
 /// Finds the cycles in the library or binary rooted in the directory `root`.
@@ -55,43 +55,43 @@ fn cycles(tree: &Tree, root: &str) -> Vec<Finding> {
     // A cycle is forbidden if it contains two directories, or two top-level modules.
     let is_directory =
         |module: &Module| modules.iter().any(|other| other.len() > module.len() && other.starts_with(module));
-    let counts = |module: &Module| is_directory(module) || module.len() == 1;
-    let counted: BTreeSet<&Module> =
-        imports.keys().map(|(from, _)| from).filter(|from| counts(from)).collect();
+    let is_checked = |module: &Module| is_directory(module) || module.len() == 1;
+    let checked: BTreeSet<&Module> =
+        imports.keys().map(|(from, _)| from).filter(|from| is_checked(from)).collect();
     let mut findings = Vec::new();
-    for ((from, to), (path, line)) in imports.iter().filter(|((from, _), _)| counted.contains(from)) {
+    for ((from, to), (path, line)) in imports.iter().filter(|((from, _), _)| checked.contains(from)) {
         // Avoid duplicates by reporting a pair of modules only against the one that sorts first.
-        let mut later = counted.iter().filter(|other| **other > from);
+        let mut later = checked.iter().filter(|other| **other > from);
         if let Some(other) =
             later.find(|other| reaches(&imports, to, other) && reaches(&imports, other, from))
         {
             let (from, to, other) = (from.join("::"), to.join("::"), other.join("::"));
-            let what = format!(
+            let message = format!(
                 "this import of {to} creates a dependency cycle between {from} and {other}; move the shared code \
                  to a separate module"
             );
-            findings.push(Finding::new(path, *line, what));
+            findings.push(Finding::new(path, *line, message));
         }
     }
     findings
 }
 
 /// Returns `path` relative to `root`. Excludes `bin/`, since binaries are not part of the enclosing library.
-fn inside<'a>(root: &str, path: &'a str) -> Option<&'a str> {
-    path.strip_prefix(root).filter(|inside| !inside.starts_with("bin/"))
+fn strip_root<'a>(root: &str, path: &'a str) -> Option<&'a str> {
+    path.strip_prefix(root).filter(|relative_path| !relative_path.starts_with("bin/"))
 }
 
 /// The imports between modules with the same parent. The imports of a module include those of its children.
 fn sibling_imports<'a>(tree: &'a Tree, root: &str, modules: &BTreeSet<Module>) -> Imports<'a> {
     let exports = exports(tree, root, modules);
     let mut imports = Imports::new();
-    for (file, rust) in tree.rust() {
-        let Some(own) = inside(root, &file.path).map(module) else { continue };
-        for path in &rust.shipped.paths {
-            let Some(target) = resolved(&own, path, modules, &exports) else { continue };
-            let common = own.iter().zip(&target).take_while(|(a, b)| a == b).count();
-            if common < own.len() && common < target.len() {
-                let edge = (own[..=common].to_vec(), target[..=common].to_vec());
+    for (file, rust) in tree.rust_files() {
+        let Some(importer) = strip_root(root, &file.path).map(module) else { continue };
+        for path in &rust.non_test.paths {
+            let Some(target) = resolve(&importer, path, modules, &exports) else { continue };
+            let common = importer.iter().zip(&target).take_while(|(a, b)| a == b).count();
+            if common < importer.len() && common < target.len() {
+                let edge = (importer[..=common].to_vec(), target[..=common].to_vec());
                 imports.entry(edge).or_insert((&file.path, path.line));
             }
         }
@@ -100,27 +100,27 @@ fn sibling_imports<'a>(tree: &'a Tree, root: &str, modules: &BTreeSet<Module>) -
 }
 
 fn reaches(imports: &Imports<'_>, from: &Module, to: &Module) -> bool {
-    let (mut open, mut seen) = (vec![from], BTreeSet::from([from]));
-    while let Some(module) = open.pop() {
+    let (mut pending, mut seen) = (vec![from], BTreeSet::from([from]));
+    while let Some(module) = pending.pop() {
         if module == to {
             return true;
         }
         let next = imports.keys().filter(|(from, _)| from == module).map(|(_, to)| to);
-        open.extend(next.filter(|to| seen.insert(to)));
+        pending.extend(next.filter(|to| seen.insert(to)));
     }
     false
 }
 
 /// Converts a file path relative to the source root into a module path, which is empty for the crate root.
-fn module(inside: &str) -> Module {
-    let path = inside.trim_end_matches(".rs").trim_end_matches("/mod");
+fn module(relative_path: &str) -> Module {
+    let path = relative_path.trim_end_matches(".rs").trim_end_matches("/mod");
     let is_root = path == "lib" || path == "main";
     if is_root { Vec::new() } else { path.split('/').map(str::to_owned).collect() }
 }
 
-/// Returns the module to which `path` refers. `own` is the module whose code contains the path.
-fn resolved(
-    own: &Module,
+/// Returns the module to which `path` refers. `importer` is the module whose code contains the path.
+fn resolve(
+    importer: &Module,
     path: &NamePath,
     modules: &BTreeSet<Module>,
     exports: &BTreeMap<String, Module>,
@@ -128,8 +128,8 @@ fn resolved(
     let supers = path.segments.iter().take_while(|segment| *segment == "super").count();
     let mut target = match path.segments.first()?.as_str() {
         "crate" => path.segments[1..].to_vec(),
-        "super" if supers <= own.len() => {
-            own[..own.len() - supers].iter().chain(&path.segments[supers..]).cloned().collect()
+        "super" if supers <= importer.len() => {
+            importer[..importer.len() - supers].iter().chain(&path.segments[supers..]).cloned().collect()
         }
         _ => return None,
     };
@@ -145,7 +145,7 @@ fn resolved(
 /// The names that the root re-exports, with their modules.
 fn exports(tree: &Tree, root: &str, modules: &BTreeSet<Module>) -> BTreeMap<String, Module> {
     let library = tree.file(&format!("{root}lib.rs")).and_then(|file| file.rust.as_ref());
-    let paths = library.into_iter().flat_map(|rust| &rust.shipped.paths);
+    let paths = library.into_iter().flat_map(|rust| &rust.non_test.paths);
     let export = |path: &NamePath| {
         let names: Module = path.segments.iter().filter(|name| *name != "self").cloned().collect();
         let name = names.last()?.clone();

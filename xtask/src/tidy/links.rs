@@ -45,7 +45,7 @@ fn exists(tree: &Tree, from: &str, target: &str) -> bool {
     let path = if path.is_empty() { from.to_owned() } else { resolve(from, path) };
     let Some(file) = tree.file(&path) else {
         // The target is a directory, or a file that is not text.
-        return heading.is_empty() && tree.root_holds(&path);
+        return heading.is_empty() && tree.path_exists(&path);
     };
     heading.is_empty() || file.text.lines().filter_map(anchor).any(|anchor| anchor == heading)
 }
@@ -70,8 +70,8 @@ fn anchor(line: &str) -> Option<String> {
         return rest.strip_suffix("\"></a>").map(str::to_owned);
     }
     let title = line.trim_start_matches('#').strip_prefix(' ').filter(|_| line.starts_with('#'))?;
-    let kept = title.trim().chars().filter(|c| c.is_alphanumeric() || "-_ ".contains(*c));
-    Some(kept.map(|c| if c == ' ' { '-' } else { c.to_ascii_lowercase() }).collect())
+    let slug_chars = title.trim().chars().filter(|c| c.is_alphanumeric() || "-_ ".contains(*c));
+    Some(slug_chars.map(|c| if c == ' ' { '-' } else { c.to_ascii_lowercase() }).collect())
 }
 
 #[cfg(test)]

@@ -3,20 +3,20 @@
 use std::collections::BTreeMap;
 
 use super::{Finding, Tree};
-use crate::seeded_bugs::{CRATES, Edit, Fault, SERVICE, catalogue, parse, plant};
+use crate::seeded_bugs::{CatalogueError, Edit, RAFT_CRATES, SERVICE_CRATES, catalogue_path, parse, plant};
 
 /// Checks that the catalogues of seeded bugs can be parsed, and that all their edits apply to the source.
 pub(crate) fn seeded_bugs(tree: &Tree) -> Vec<Finding> {
-    CRATES.iter().chain(&SERVICE).flat_map(|name| check(tree, name)).collect()
+    RAFT_CRATES.iter().chain(&SERVICE_CRATES).flat_map(|name| check(tree, name)).collect()
 }
 
 fn check(tree: &Tree, name: &str) -> Vec<Finding> {
-    let path = catalogue(name);
+    let path = catalogue_path(name);
     let Some(catalogue) = tree.file(&path) else { return Vec::new() };
-    let finding = |fault: Fault| Finding::new(&path, fault.line, fault.what);
+    let finding = |error: CatalogueError| Finding::new(&path, error.line, error.message);
     let bugs = match parse(&catalogue.text) {
         Ok(bugs) => bugs,
-        Err(fault) => return vec![finding(fault)],
+        Err(error) => return vec![finding(error)],
     };
     let mut edits: BTreeMap<&str, Vec<(usize, &Edit)>> = BTreeMap::new();
     for edit in bugs.iter().flat_map(|bug| &bug.edits) {

@@ -13,28 +13,28 @@ pub(crate) fn lexes(tree: &Tree) -> Vec<Finding> {
 
 /// Every file has at most [`MAX_FILE_LINES`] lines.
 pub(crate) fn file_length(tree: &Tree) -> Vec<Finding> {
-    let lengths = tree.rust().map(|(file, _)| (file, file.text.lines().count()));
+    let lengths = tree.rust_files().map(|(file, _)| (file, file.text.lines().count()));
     let long = lengths.filter(|(_, lines)| *lines > MAX_FILE_LINES);
-    let what = |lines| {
+    let message = |lines| {
         format!("has {lines} lines, but the limit is {MAX_FILE_LINES}; split the file into smaller modules")
     };
-    long.map(|(file, lines)| Finding::new(&file.path, MAX_FILE_LINES + 1, what(lines))).collect()
+    long.map(|(file, lines)| Finding::new(&file.path, MAX_FILE_LINES + 1, message(lines))).collect()
 }
 
 /// Every function has at most [`MAX_FUNCTION_LINES`] lines, from `fn` through the
 /// closing brace.
 pub(crate) fn function_length(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (file, rust) in tree.rust() {
+    for (file, rust) in tree.rust_files() {
         for function in &rust.functions {
-            let lines = function.through - function.from + 1;
+            let lines = function.last_line - function.first_line + 1;
             if lines > MAX_FUNCTION_LINES {
-                let what = format!(
+                let message = format!(
                     "{} has {lines} lines, but the limit is {MAX_FUNCTION_LINES}; split the function into \
                      smaller functions",
                     function.name
                 );
-                findings.push(Finding::new(&file.path, function.from, what));
+                findings.push(Finding::new(&file.path, function.first_line, message));
             }
         }
     }
@@ -43,8 +43,9 @@ pub(crate) fn function_length(tree: &Tree) -> Vec<Finding> {
 
 /// Every file except tests starts with module documentation.
 pub(crate) fn module_doc(tree: &Tree) -> Vec<Finding> {
-    let silent = tree.rust().filter(|(file, rust)| !rust.is_test && !file.text.starts_with("//!"));
-    let what =
+    let undocumented =
+        tree.rust_files().filter(|(file, rust)| !rust.is_test && !file.text.starts_with("//!"));
+    let message =
         "does not start with a //! comment; add one that describes the module's purpose and invariants";
-    silent.map(|(file, _)| Finding::new(&file.path, 1, what)).collect()
+    undocumented.map(|(file, _)| Finding::new(&file.path, 1, message)).collect()
 }

@@ -27,19 +27,21 @@ fn check(path: &str, text: &str) -> Vec<Finding> {
         }
         for line in &block[..block.len() - 1] {
             if !line.code.ends_with("&&") && !line.code.ends_with('\\') {
-                let what = "this shell block modifies files and would keep running if this line failed; end the line \
+                let message = "this shell block modifies files and would keep running if this line failed; end the line \
                      with &&";
-                findings.push(Finding::new(path, line.number, what));
+                findings.push(Finding::new(path, line.number, message));
             }
         }
-        let mut seen = String::new();
+        let mut code_so_far = String::new();
         for line in &block {
-            seen = format!("{seen} {}", line.code);
+            code_so_far = format!("{code_so_far} {}", line.code);
             for name in variables(line.code) {
-                if !seen.contains(&format!("${{{name}:?")) && !seen.contains(&format!(" {name}=")) {
-                    let what =
+                if !code_so_far.contains(&format!("${{{name}:?"))
+                    && !code_so_far.contains(&format!(" {name}="))
+                {
+                    let message =
                         format!("this block changes files, and {name} may be unset; write ${{{name}:?}}");
-                    findings.push(Finding::new(path, line.number, what));
+                    findings.push(Finding::new(path, line.number, message));
                 }
             }
         }

@@ -29,22 +29,22 @@ pub(crate) struct NamePath {
 pub(crate) struct Function {
     pub(crate) name: String,
     /// Line of `fn`.
-    pub(crate) from: usize,
+    pub(crate) first_line: usize,
     /// Line of the closing brace (inclusive).
-    pub(crate) through: usize,
+    pub(crate) last_line: usize,
 }
 
 /// A file with its `#[cfg(test)]` items removed.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Shipped {
+pub(crate) struct NonTestCode {
     pub(crate) stream: TokenStream,
     /// Modules declared under `#[cfg(test)]` whose body is in another file.
     pub(crate) test_modules: Vec<String>,
 }
 
 /// Removes test-only items.
-pub(crate) fn shipped(stream: TokenStream) -> Shipped {
-    let mut kept = Shipped::default();
+pub(crate) fn strip_test_items(stream: TokenStream) -> NonTestCode {
+    let mut kept = NonTestCode::default();
     let mut rest = stream.into_iter().peekable();
     while let Some(token) = rest.next() {
         match attribute(&token, &mut rest) {
@@ -61,12 +61,12 @@ pub(crate) fn shipped(stream: TokenStream) -> Shipped {
     kept
 }
 
-impl Shipped {
+impl NonTestCode {
     fn keep(&mut self, token: TokenTree) {
         let TokenTree::Group(group) = token else { return self.stream.extend([token]) };
-        let inside = shipped(group.stream());
-        self.test_modules.extend(inside.test_modules);
-        let mut kept = Group::new(group.delimiter(), inside.stream);
+        let nested = strip_test_items(group.stream());
+        self.test_modules.extend(nested.test_modules);
+        let mut kept = Group::new(group.delimiter(), nested.stream);
         kept.set_span(group.span());
         self.stream.extend([TokenTree::Group(kept)]);
     }
@@ -75,10 +75,10 @@ impl Shipped {
 /// The `[...]` of an attribute that starts with `token`, and whether it is an inner attribute
 /// (`#![...]`).
 fn attribute(token: &TokenTree, rest: &mut Peekable<IntoIter>) -> Option<(bool, Group)> {
-    if !is_mark(token, '#') {
+    if !is_punct(token, '#') {
         return None;
     }
-    let inner = rest.next_if(|next| is_mark(next, '!')).is_some();
+    let inner = rest.next_if(|next| is_punct(next, '!')).is_some();
     let is_brackets =
         |next: &TokenTree| matches!(next, TokenTree::Group(g) if g.delimiter() == Delimiter::Bracket);
     match rest.next_if(is_brackets) {
@@ -89,7 +89,7 @@ fn attribute(token: &TokenTree, rest: &mut Peekable<IntoIter>) -> Option<(bool, 
 
 /// Whether an attribute is `cfg(test)` or `cfg(all(.., test, ..))`.
 fn is_cfg_test(attribute: &Group) -> bool {
-    let words = flat(&attribute.stream());
+    let words = flatten(&attribute.stream());
     let words: Vec<_> = words.iter().map(|token| token.text.as_str()).collect();
     match words.as_slice() {
         ["cfg", "(", "test", ")"] => true,
@@ -107,7 +107,7 @@ fn skip_item(rest: &mut Peekable<IntoIter>) -> Option<String> {
     for token in rest {
         match token {
             TokenTree::Group(group) if group.delimiter() == Delimiter::Brace => return None,
-            TokenTree::Punct(mark) if mark.as_char() == ';' => {
+            TokenTree::Punct(punct) if punct.as_char() == ';' => {
                 let at = words.iter().position(|word| word == "mod")?;
                 return words.get(at + 1).cloned();
             }
@@ -119,18 +119,18 @@ fn skip_item(rest: &mut Peekable<IntoIter>) -> Option<String> {
 }
 
 /// Returns all words and punctuation in order, without literals.
-pub(crate) fn flat(stream: &TokenStream) -> Vec<Token> {
+pub(crate) fn flatten(stream: &TokenStream) -> Vec<Token> {
     let mut tokens = Vec::new();
     for token in stream.clone() {
         let line = token.span().start().line;
         match token {
             TokenTree::Ident(word) => tokens.push(Token { text: word.to_string(), line }),
-            TokenTree::Punct(mark) => tokens.push(Token { text: mark.as_char().to_string(), line }),
+            TokenTree::Punct(punct) => tokens.push(Token { text: punct.as_char().to_string(), line }),
             TokenTree::Literal(_) => {}
             TokenTree::Group(group) => {
                 let (open, close) = delimiters(group.delimiter());
                 tokens.push(Token { text: open.to_owned(), line });
-                tokens.extend(flat(&group.stream()));
+                tokens.extend(flatten(&group.stream()));
                 tokens.push(Token { text: close.to_owned(), line: group.span_close().start().line });
             }
         }
@@ -163,8 +163,8 @@ pub(crate) fn functions(stream: &TokenStream) -> Vec<Function> {
             TokenTree::Ident(word) if word == "fn" => {
                 let Some(TokenTree::Ident(name)) = tokens.get(at + 1) else { continue };
                 let Some(body) = body(&tokens[at..]) else { continue };
-                let (from, through) = (word.span().start().line, body.span_close().start().line);
-                functions.push(Function { name: name.to_string(), from, through });
+                let (first_line, last_line) = (word.span().start().line, body.span_close().start().line);
+                functions.push(Function { name: name.to_string(), first_line, last_line });
             }
             _ => {}
         }
@@ -178,7 +178,7 @@ fn body(tokens: &[TokenTree]) -> Option<&Group> {
     for token in tokens {
         match token {
             TokenTree::Group(group) if group.delimiter() == Delimiter::Brace => return Some(group),
-            token if is_mark(token, ';') => return None,
+            token if is_punct(token, ';') => return None,
             _ => {}
         }
     }
@@ -189,7 +189,7 @@ fn body(tokens: &[TokenTree]) -> Option<&Group> {
 /// one segment.
 pub(crate) fn paths(stream: &TokenStream) -> Vec<NamePath> {
     let mut walk =
-        PathWalk { prefix: Vec::new(), path: Vec::new(), joined: false, line: 0, found: Vec::new() };
+        PathWalk { prefix: Vec::new(), path: Vec::new(), continues_path: false, line: 0, found: Vec::new() };
     walk.run(stream);
     walk.found
 }
@@ -200,7 +200,7 @@ struct PathWalk {
     prefix: Vec<String>,
     path: Vec<String>,
     /// Whether the next name belongs to `path`.
-    joined: bool,
+    continues_path: bool,
     line: usize,
     found: Vec<NamePath>,
 }
@@ -212,10 +212,10 @@ impl PathWalk {
         while let Some(token) = rest.next() {
             match token {
                 TokenTree::Ident(word) => self.name(word.to_string(), word.span().start().line),
-                TokenTree::Punct(mark) if mark.as_char() == ':' && mark.spacing() == Spacing::Joint => {
-                    self.joined = rest.next_if(|next| is_mark(next, ':')).is_some();
+                TokenTree::Punct(punct) if punct.as_char() == ':' && punct.spacing() == Spacing::Joint => {
+                    self.continues_path = rest.next_if(|next| is_punct(next, ':')).is_some();
                 }
-                TokenTree::Punct(mark) if mark.as_char() == ',' => {
+                TokenTree::Punct(punct) if punct.as_char() == ',' => {
                     self.end_path();
                     self.restart();
                 }
@@ -227,29 +227,29 @@ impl PathWalk {
     }
 
     fn name(&mut self, name: String, line: usize) {
-        if !self.joined {
+        if !self.continues_path {
             self.end_path();
         }
         self.path.push(name);
-        self.joined = false;
+        self.continues_path = false;
         self.line = line;
     }
 
     fn group(&mut self, group: &Group) {
-        let tree = self.joined && group.delimiter() == Delimiter::Brace;
-        if !tree {
+        let is_use_tree = self.continues_path && group.delimiter() == Delimiter::Brace;
+        if !is_use_tree {
             self.end_path();
         }
         let prefix = std::mem::take(&mut self.path);
-        let mut inside = Self { prefix, path: Vec::new(), joined: false, line: 0, found: Vec::new() };
-        inside.run(&group.stream());
-        self.found.append(&mut inside.found);
-        self.joined = false;
+        let mut nested = Self { prefix, path: Vec::new(), continues_path: false, line: 0, found: Vec::new() };
+        nested.run(&group.stream());
+        self.found.append(&mut nested.found);
+        self.continues_path = false;
     }
 
     fn restart(&mut self) {
         self.path.clone_from(&self.prefix);
-        self.joined = !self.prefix.is_empty();
+        self.continues_path = !self.prefix.is_empty();
     }
 
     fn end_path(&mut self) {
@@ -257,12 +257,12 @@ impl PathWalk {
         if segments.len() > self.prefix.len() || (self.prefix.is_empty() && !segments.is_empty()) {
             self.found.push(NamePath { segments, line: self.line });
         }
-        self.joined = false;
+        self.continues_path = false;
     }
 }
 
-fn is_mark(token: &TokenTree, mark: char) -> bool {
-    matches!(token, TokenTree::Punct(punct) if punct.as_char() == mark)
+fn is_punct(token: &TokenTree, expected: char) -> bool {
+    matches!(token, TokenTree::Punct(punct) if punct.as_char() == expected)
 }
 
 #[cfg(test)]

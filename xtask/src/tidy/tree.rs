@@ -25,19 +25,19 @@ pub(crate) struct SourceFile {
     pub(crate) path: String,
     pub(crate) text: String,
     /// The file as Rust tokens. `None` if the file is in another language or cannot be split into tokens.
-    pub(crate) rust: Option<Rust>,
+    pub(crate) rust: Option<RustFile>,
 }
 
 /// A Rust file, split into tokens.
 #[derive(Debug)]
-pub(crate) struct Rust {
+pub(crate) struct RustFile {
     /// Whether the file is compiled only for tests or benches.
     pub(crate) is_test: bool,
     /// All tokens of the file.
     pub(crate) tokens: Vec<Token>,
     pub(crate) functions: Vec<Function>,
     /// The code with test-only items removed.
-    pub(crate) shipped: Code,
+    pub(crate) non_test: Code,
     test_modules: Vec<String>,
 }
 
@@ -82,12 +82,12 @@ impl Tree {
     }
 
     /// Whether a file or directory exists at `path`.
-    pub(crate) fn root_holds(&self, path: &str) -> bool {
+    pub(crate) fn path_exists(&self, path: &str) -> bool {
         self.root.join(path).exists()
     }
 
     /// The Rust files, with their tokens.
-    pub(crate) fn rust(&self) -> impl Iterator<Item = (&SourceFile, &Rust)> {
+    pub(crate) fn rust_files(&self) -> impl Iterator<Item = (&SourceFile, &RustFile)> {
         self.files.iter().filter_map(|file| Some((file, file.rust.as_ref()?)))
     }
 
@@ -134,15 +134,15 @@ impl Tree {
     /// Marks the modules that are declared under `#[cfg(test)]` as tests, whatever their names.
     fn mark_test_modules(&mut self) {
         let declared: Vec<_> =
-            self.rust().flat_map(|(file, rust)| file.module_paths(&rust.test_modules)).collect();
+            self.rust_files().flat_map(|(file, rust)| file.module_paths(&rust.test_modules)).collect();
         for file in &mut self.files {
-            let covers = |module: &String| {
+            let contains_file = |module: &String| {
                 file.path
                     .strip_prefix(module.as_str())
                     .is_some_and(|rest| rest == ".rs" || rest.starts_with('/'))
             };
             if let Some(rust) = &mut file.rust
-                && declared.iter().any(covers)
+                && declared.iter().any(contains_file)
             {
                 rust.mark_as_test();
             }
@@ -152,7 +152,7 @@ impl Tree {
 
 impl SourceFile {
     fn new(path: String, text: String) -> Self {
-        let rust = if path.ends_with(".rs") { text.parse().ok().map(Rust::new) } else { None };
+        let rust = if path.ends_with(".rs") { text.parse().ok().map(RustFile::new) } else { None };
         let mut file = Self { path, text, rust };
         if file.is_named_as_test()
             && let Some(rust) = &mut file.rust
@@ -173,21 +173,24 @@ impl SourceFile {
     fn module_paths(&self, names: &[String]) -> Vec<String> {
         let (directory, file) = self.path.rsplit_once('/').unwrap_or(("", &self.path));
         let stem = file.trim_end_matches(".rs");
-        let own = format!("{directory}/{stem}");
-        names.iter().flat_map(|name| [format!("{directory}/{name}"), format!("{own}/{name}")]).collect()
+        let module_dir = format!("{directory}/{stem}");
+        names
+            .iter()
+            .flat_map(|name| [format!("{directory}/{name}"), format!("{module_dir}/{name}")])
+            .collect()
     }
 }
 
-impl Rust {
+impl RustFile {
     fn new(stream: TokenStream) -> Self {
-        let (tokens, functions) = (tokens::flat(&stream), tokens::functions(&stream));
-        let shipped = tokens::shipped(stream);
-        let code = Code { tokens: tokens::flat(&shipped.stream), paths: tokens::paths(&shipped.stream) };
-        Self { is_test: false, tokens, functions, shipped: code, test_modules: shipped.test_modules }
+        let (tokens, functions) = (tokens::flatten(&stream), tokens::functions(&stream));
+        let non_test = tokens::strip_test_items(stream);
+        let code = Code { tokens: tokens::flatten(&non_test.stream), paths: tokens::paths(&non_test.stream) };
+        Self { is_test: false, tokens, functions, non_test: code, test_modules: non_test.test_modules }
     }
 
     fn mark_as_test(&mut self) {
         self.is_test = true;
-        self.shipped = Code::default();
+        self.non_test = Code::default();
     }
 }

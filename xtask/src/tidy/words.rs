@@ -2,7 +2,7 @@
 //! Cargo.toml do not enforce.
 
 use super::tokens::{self, Token};
-use super::tree::{Rust, SourceFile};
+use super::tree::{RustFile, SourceFile};
 use super::{Finding, Tree};
 
 /// The only file that may switch off the lint `unsafe_code`.
@@ -12,7 +12,7 @@ const UNSAFE_FILE: &str = "raft-log/src/map.rs";
 struct BannedCode {
     scope: Scope,
     sequences: &'static [&'static [&'static str]],
-    instead: &'static str,
+    advice: &'static str,
 }
 
 /// The code that a ban applies to.
@@ -28,17 +28,17 @@ const BANNED_CODE: [BannedCode; 3] = [
     BannedCode {
         scope: Scope::Everywhere,
         sequences: &[&["#", "[", "ignore"]],
-        instead: "enable the test, or remove it",
+        advice: "enable the test, or remove it",
     },
     BannedCode {
         scope: Scope::Everywhere,
         sequences: &[&["#", "[", "should_panic"]],
-        instead: "assert on the returned error instead",
+        advice: "assert on the returned error instead",
     },
     BannedCode {
         scope: Scope::Library,
         sequences: &[&["println", "!"], &["eprintln", "!"], &["print", "!"], &["eprint", "!"]],
-        instead: "return the text, or emit a tracing event",
+        advice: "return the text, or emit a tracing event",
     },
 ];
 
@@ -63,7 +63,7 @@ const PACKAGE_SOURCE: &str = "source = \"registry+https://github.com/rust-lang/c
 /// name the lint.
 pub(crate) fn unsafe_lint(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (file, rust) in tree.rust().filter(|(file, _)| file.path != UNSAFE_FILE) {
+    for (file, rust) in tree.rust_files().filter(|(file, _)| file.path != UNSAFE_FILE) {
         for line in tokens::find(&rust.tokens, &["unsafe_code"]) {
             findings.push(Finding::new(
                 &file.path,
@@ -81,13 +81,14 @@ pub(crate) fn unsafe_lint(tree: &Tree) -> Vec<Finding> {
 /// The code contains no ignored tests, no tests that expect a panic, and no print statements in libraries.
 pub(crate) fn banned_code(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (file, rust) in tree.rust() {
+    for (file, rust) in tree.rust_files() {
         for banned in &BANNED_CODE {
             let tokens = banned.scope.tokens(file, rust);
             for words in banned.sequences {
-                let what = format!("{}; {}", words.concat(), banned.instead);
-                findings
-                    .extend(tokens::find(tokens, words).map(|line| Finding::new(&file.path, line, &*what)));
+                let message = format!("{}; {}", words.concat(), banned.advice);
+                findings.extend(
+                    tokens::find(tokens, words).map(|line| Finding::new(&file.path, line, &*message)),
+                );
             }
         }
     }
@@ -96,22 +97,22 @@ pub(crate) fn banned_code(tree: &Tree) -> Vec<Finding> {
 
 impl Scope {
     /// The tokens of a file that the ban applies to.
-    fn tokens<'a>(self, file: &SourceFile, rust: &'a Rust) -> &'a [Token] {
+    fn tokens<'a>(self, file: &SourceFile, rust: &'a RustFile) -> &'a [Token] {
         match self {
             Self::Everywhere => &rust.tokens,
-            Self::Library if is_program(&file.path) => &[],
-            Self::Library => &rust.shipped.tokens,
+            Self::Library if is_in_binary(&file.path) => &[],
+            Self::Library => &rust.non_test.tokens,
         }
     }
 }
 
 /// Whether a file is part of an executable, and not of a library. Only executables may print.
-fn is_program(path: &str) -> bool {
-    let inside = path.split_once('/').map_or(path, |(_, inside)| inside);
+fn is_in_binary(path: &str) -> bool {
+    let relative_path = path.split_once('/').map_or(path, |(_, relative_path)| relative_path);
     path.starts_with("xtask/")
         || ["src/bin/", "src/main.rs", "examples/", "chaos/", "testkit/", "build.rs"]
             .iter()
-            .any(|program| inside.starts_with(program))
+            .any(|prefix| relative_path.starts_with(prefix))
 }
 
 /// The repository contains no machine-specific paths or package registry host names.
@@ -119,8 +120,8 @@ pub(crate) fn banned_text(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for file in tree.files.iter().filter(|file| file.path != "Cargo.lock") {
         for (number, line) in file.text.lines().enumerate() {
-            for (text, instead) in BANNED_TEXT.iter().filter(|(text, _)| starts_a_word(line, text)) {
-                findings.push(Finding::new(&file.path, number + 1, format!("{text} is {instead}")));
+            for (text, advice) in BANNED_TEXT.iter().filter(|(text, _)| starts_a_word(line, text)) {
+                findings.push(Finding::new(&file.path, number + 1, format!("{text} is {advice}")));
             }
         }
     }
@@ -143,7 +144,7 @@ pub(crate) fn lock_file(tree: &Tree) -> Vec<Finding> {
         )];
     };
     let sources = file.text.lines().enumerate().filter(|(_, line)| line.starts_with("source = "));
-    let foreign = sources.filter(|(_, line)| *line != PACKAGE_SOURCE);
-    let what = "the package is not from crates.io; use a version published there";
-    foreign.map(|(number, _)| Finding::new(&file.path, number + 1, what)).collect()
+    let disallowed = sources.filter(|(_, line)| *line != PACKAGE_SOURCE);
+    let message = "the package is not from crates.io; use a version published there";
+    disallowed.map(|(number, _)| Finding::new(&file.path, number + 1, message)).collect()
 }

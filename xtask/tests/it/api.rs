@@ -5,7 +5,7 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-use crate::xtask::{Outcome, outcome};
+use crate::xtask::{Outcome, run_command};
 
 const MANIFEST: &str = r#"
 [package]
@@ -38,9 +38,9 @@ const BASE: &str =
     "mod inner { pub struct Shared; impl Shared { pub fn share(&self) {} } } pub use inner::*;";
 
 /// A workspace whose API is recorded.
-struct Released(TempDir);
+struct Workspace(TempDir);
 
-impl Released {
+impl Workspace {
     fn new() -> Self {
         let workspace = Self(tempfile::tempdir().unwrap());
         let base = "[package]\nname = \"base\"\nedition = \"2024\"\n";
@@ -70,25 +70,28 @@ impl Released {
         self
     }
 
-    fn change(&self, old: &str, new: &str) -> &Self {
+    fn edit_lib(&self, old: &str, new: &str) -> &Self {
         self.edit("src/lib.rs", old, new)
     }
 
     fn api(&self, arguments: &[&str]) -> Outcome {
         let mut command = Command::new(env!("CARGO_BIN_EXE_xtask"));
         command.env("CARGO_TARGET_DIR", self.0.path().join("target"));
-        outcome(command.arg("api").args(arguments).arg("--root").arg(self.0.path()))
+        run_command(command.arg("api").args(arguments).arg("--root").arg(self.0.path()))
     }
 }
 
 #[test]
 fn a_removal_fails_and_cannot_be_recorded() {
-    let workspace = Released::new();
+    let workspace = Workspace::new();
     let listing = workspace.read("xtask/api/tiny.txt");
-    workspace.change("pub fn open", "fn open").change("pub fn old", "fn old").change("#[macro_export]", "");
-    workspace.change("Clone, ", "").change("Size { pub width: u8 }", "Size { pub width: *const u8 }");
+    workspace
+        .edit_lib("pub fn open", "fn open")
+        .edit_lib("pub fn old", "fn old")
+        .edit_lib("#[macro_export]", "");
+    workspace.edit_lib("Clone, ", "").edit_lib("Size { pub width: u8 }", "Size { pub width: *const u8 }");
     workspace.edit("base/src/lib.rs", "pub fn", "fn").edit("Cargo.toml", r#"["fast"]"#, "[]");
-    workspace.api(&["--record"]).exits_with(1).says(&[
+    workspace.api(&["--record"]).exits_with(1).prints(&[
         "tiny: gone: open fn(&str) -> Id",
         "tiny: gone: old fn()",
         "tiny: gone: id macro",
@@ -103,19 +106,21 @@ fn a_removal_fails_and_cannot_be_recorded() {
 
 #[test]
 fn a_changed_signature_fails() {
-    let outcome = Released::new().change("path: &str", "path: String").api(&[]);
-    outcome.exits_with(1).says(&["changed: open", "was: fn(&str) -> Id", "now: fn(String) -> Id"]);
+    let outcome = Workspace::new().edit_lib("path: &str", "path: String").api(&[]);
+    outcome.exits_with(1).prints(&["changed: open", "was: fn(&str) -> Id", "now: fn(String) -> Id"]);
 }
 
 #[test]
 fn a_moved_item_passes_if_its_old_path_still_works() {
-    let workspace = Released::new();
+    let workspace = Workspace::new();
     let id = "#[derive(Clone, Debug)] pub struct Id(usize);";
-    workspace
-        .change(id, "mod ids { #[derive(Clone, Debug)] pub struct Id(pub(crate) usize); } pub use ids::Id;");
-    workspace.change("path: &str) -> Id { Id(path", "file: &str) -> ids::Id { Id(file");
-    workspace.change("pub enum Color { Red }", "mod compat { pub enum Color { Red } } pub use compat::*;");
-    workspace.change("pub struct Point { pub x: u8 }", "pub use base::Point;");
+    workspace.edit_lib(
+        id,
+        "mod ids { #[derive(Clone, Debug)] pub struct Id(pub(crate) usize); } pub use ids::Id;",
+    );
+    workspace.edit_lib("path: &str) -> Id { Id(path", "file: &str) -> ids::Id { Id(file");
+    workspace.edit_lib("pub enum Color { Red }", "mod compat { pub enum Color { Red } } pub use compat::*;");
+    workspace.edit_lib("pub struct Point { pub x: u8 }", "pub use base::Point;");
     workspace.edit("base/src/lib.rs", "mod inner {", "mod other { pub struct Point { pub x: u8 }");
     workspace.edit("base/src/lib.rs", "inner::*", "other::*");
     workspace.api(&[]).exits_with(0);
@@ -123,12 +128,12 @@ fn a_moved_item_passes_if_its_old_path_still_works() {
 
 #[test]
 fn each_breaking_addition_fails() {
-    let workspace = Released::new();
-    workspace.change("pub x: u8", "pub x: u8, pub y: u8").change("pub from: u8", "pub from: u8, end: u8");
-    workspace.change("Red", "Red, Blue").change("key: u8", "key: u8, value: u8");
-    workspace.change("fn flush(&self) {}", "fn flush(&self); fn put(&self);");
-    workspace.change("pub struct Size", "#[non_exhaustive] pub struct Size");
-    workspace.api(&[]).exits_with(1).says(&[
+    let workspace = Workspace::new();
+    workspace.edit_lib("pub x: u8", "pub x: u8, pub y: u8").edit_lib("pub from: u8", "pub from: u8, end: u8");
+    workspace.edit_lib("Red", "Red, Blue").edit_lib("key: u8", "key: u8, value: u8");
+    workspace.edit_lib("fn flush(&self) {}", "fn flush(&self); fn put(&self);");
+    workspace.edit_lib("pub struct Size", "#[non_exhaustive] pub struct Size");
+    workspace.api(&[]).exits_with(1).prints(&[
         "new field or variant: y in exhaustive Point",
         "gone: Range exhaustive {from}",
         "new field or variant: Blue in exhaustive Color",
@@ -140,17 +145,17 @@ fn each_breaking_addition_fails() {
 
 #[test]
 fn harmless_additions_pass_and_count_once_they_are_recorded() {
-    let workspace = Released::new();
+    let workspace = Workspace::new();
     let before = workspace.read("xtask/api/tiny.txt");
-    workspace.change("Full", "Full, Closed").change("Clone, ", "Clone, Copy, ");
-    workspace.change("fn get(&self);", "fn get(&self) {} fn put(&self) {}");
-    workspace.change("pub use base", "pub mod prelude { pub use crate::*; } pub use base");
+    workspace.edit_lib("Full", "Full, Closed").edit_lib("Clone, ", "Clone, Copy, ");
+    workspace.edit_lib("fn get(&self);", "fn get(&self) {} fn put(&self) {}");
+    workspace.edit_lib("pub use base", "pub mod prelude { pub use crate::*; } pub use base");
     workspace.api(&[]).exits_with(0);
     assert_eq!(workspace.read("xtask/api/tiny.txt"), before);
 
     workspace.api(&["--record"]).exits_with(0);
     let after = workspace.read("xtask/api/tiny.txt");
     assert!(before.lines().all(|line| after.lines().any(|kept| kept == line)), "{after}");
-    let outcome = workspace.change(", Closed", "").api(&[]);
-    outcome.exits_with(1).says(&["gone: Error::Closed variant", "gone: prelude::Error::Closed variant"]);
+    let outcome = workspace.edit_lib(", Closed", "").api(&[]);
+    outcome.exits_with(1).prints(&["gone: Error::Closed variant", "gone: prelude::Error::Closed variant"]);
 }

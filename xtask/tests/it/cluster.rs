@@ -47,8 +47,8 @@ impl TestCluster {
 
     fn up(&self, arguments: &[&str]) -> Outcome {
         let (bin, port) = (self.path("bin"), self.base_port.to_string());
-        let own = ["cluster-up", "--bin-dir", bin.to_str().unwrap(), "--base-port", &port];
-        self.run(&[&own, arguments].concat())
+        let base_args = ["cluster-up", "--bin-dir", bin.to_str().unwrap(), "--base-port", &port];
+        self.run(&[&base_args, arguments].concat())
     }
 
     /// The pid of each node in the state file; `None` if it has none.
@@ -67,29 +67,29 @@ impl Drop for TestCluster {
 }
 
 /// Whether a process runs. A zombie process does not count: its command line is empty.
-fn runs(pid: u64) -> bool {
-    fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|words| !words.is_empty())
+fn is_running(pid: u64) -> bool {
+    fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|cmdline| !cmdline.is_empty())
 }
 
 #[test]
 fn a_cluster_starts_once_survives_the_end_of_xtask_and_stops() {
     let cluster = TestCluster::new();
-    let up = cluster.up(&[]).exits_with(0).says(&["$ ", "kvd run --name n1", "put xtask/cluster-up"]);
+    let up = cluster.up(&[]).exits_with(0).prints(&["$ ", "kvd run --name n1", "put xtask/cluster-up"]);
     for text in ["leader", "follower", "n3", "kv/n3/kvd.log", "cargo xtask kill n1 --dir", "kvctl get hello"]
     {
         assert!(up.stdout.contains(text), "{text:?} is not in\n{}", up.stdout);
     }
     assert!(!cluster.path("bin/store").exists(), "the test key is deleted");
     let pids = cluster.pids();
-    assert!(pids.iter().all(|pid| runs(pid.unwrap())));
+    assert!(pids.iter().all(|pid| is_running(pid.unwrap())));
 
-    cluster.up(&[]).exits_with(0).says(&["The cluster is already running", "cargo xtask env --dir"]);
+    cluster.up(&[]).exits_with(0).prints(&["The cluster is already running", "cargo xtask env --dir"]);
     assert_eq!(cluster.pids(), pids);
 
-    cluster.run(&["cluster-down"]).exits_with(0).says(&["n1 (pid", "stopped", "Its data remains"]);
-    assert!(!pids.iter().any(|pid| runs(pid.unwrap())));
+    cluster.run(&["cluster-down"]).exits_with(0).prints(&["n1 (pid", "stopped", "Its data remains"]);
+    assert!(!pids.iter().any(|pid| is_running(pid.unwrap())));
     cluster.run(&["cluster-down"]).exits_with(0);
-    cluster.run(&["cluster-status"]).exits_with(3).says(&["down", "no leader"]);
+    cluster.run(&["cluster-status"]).exits_with(3).prints(&["down", "no leader"]);
 }
 
 #[test]
@@ -108,12 +108,12 @@ fn cluster_up_starts_the_missing_nodes_and_leaves_the_others_unchanged() {
     let cluster = TestCluster::new();
     cluster.up(&[]).exits_with(0);
     let before = cluster.pids();
-    cluster.run(&["kill", "n2"]).exits_with(0).says(&["n2 (pid"]);
-    assert!(!runs(before[1].unwrap()));
-    cluster.run(&["kill", "n2"]).exits_with(1).says(&["n2 is not running"]);
-    cluster.run(&["cluster-status"]).exits_with(0).says(&["down"]);
+    cluster.run(&["kill", "n2"]).exits_with(0).prints(&["n2 (pid"]);
+    assert!(!is_running(before[1].unwrap()));
+    cluster.run(&["kill", "n2"]).exits_with(1).prints(&["n2 is not running"]);
+    cluster.run(&["cluster-status"]).exits_with(0).prints(&["down"]);
 
-    cluster.up(&[]).exits_with(0).says(&["n1 is already running", "n3 is already running"]);
+    cluster.up(&[]).exits_with(0).prints(&["n1 is already running", "n3 is already running"]);
     let after = cluster.pids();
     assert_eq!((after[0], after[2]), (before[0], before[2]));
     assert_ne!(after[1], before[1]);
@@ -124,14 +124,14 @@ fn a_node_can_be_killed_restarted_frozen_and_resumed_by_name() {
     let cluster = TestCluster::new();
     cluster.up(&["--nodes", "1"]).exits_with(0);
     let first = cluster.pids();
-    cluster.run(&["restart", "n1"]).exits_with(0).says(&["n1 (pid", "leader"]);
+    cluster.run(&["restart", "n1"]).exits_with(0).prints(&["n1 (pid", "leader"]);
     let second = cluster.pids();
-    assert!(!runs(first[0].unwrap()) && runs(second[0].unwrap()));
+    assert!(!is_running(first[0].unwrap()) && is_running(second[0].unwrap()));
     cluster.run(&["stop", "n1"]).exits_with(0);
-    cluster.run(&["cluster-status"]).says(&["frozen"]);
+    cluster.run(&["cluster-status"]).prints(&["frozen"]);
     cluster.run(&["cont", "n1"]).exits_with(0);
-    cluster.run(&["cluster-status"]).exits_with(0).says(&["leader"]);
-    cluster.run(&["kill", "n9"]).exits_with(1).says(&["no node n9: the cluster has n1"]);
+    cluster.run(&["cluster-status"]).exits_with(0).prints(&["leader"]);
+    cluster.run(&["kill", "n9"]).exits_with(1).prints(&["no node n9: the cluster has n1"]);
 }
 
 #[test]
@@ -143,10 +143,10 @@ fn a_failed_start_prints_the_nodes_log_and_stops_only_the_nodes_of_this_call() {
     cluster.run(&["kill", "n3"]).exits_with(0);
     fs::write(cluster.path("bin/broken-n3"), "").unwrap();
     let up = cluster.up(&[]).exits_with(1);
-    let up = up.says(&["error: n3 did not start: exit status: 7", "n3 cannot open its log", "stopped n2"]);
+    let up = up.prints(&["error: n3 did not start: exit status: 7", "n3 cannot open its log", "stopped n2"]);
     assert_eq!(up.stderr.matches("n3 starts at").count(), 1, "only the lines of this start: {}", up.stderr);
     assert_eq!(cluster.pids(), [before[0], None, None]);
-    assert!(runs(before[0].unwrap()));
+    assert!(is_running(before[0].unwrap()));
 }
 
 #[test]
@@ -156,12 +156,12 @@ fn a_port_in_use_is_reported_with_its_process_and_another_port_can_be_chosen() {
     let free_port = std::mem::replace(&mut cluster.base_port, socket.local_addr().unwrap().port());
     fs::write(cluster.path("bin/broken-n1"), "").unwrap();
     let holder = format!("port {} is used by pid {} (", cluster.base_port, std::process::id());
-    cluster.up(&[]).exits_with(1).says(&[&holder, "--base-port"]);
+    cluster.up(&[]).exits_with(1).prints(&[&holder, "--base-port"]);
     assert_eq!(cluster.pids(), [None, None, None]);
 
     fs::remove_file(cluster.path("bin/broken-n1")).unwrap();
     cluster.base_port = free_port;
-    cluster.up(&[]).exits_with(0).says(&[&format!("127.0.0.1:{free_port}")]);
+    cluster.up(&[]).exits_with(0).prints(&[&format!("127.0.0.1:{free_port}")]);
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn another_process_at_a_nodes_port_does_not_count_as_the_node() {
     let mut cluster = TestCluster::new();
     let socket = TcpListener::bind("127.0.0.1:0").unwrap();
     cluster.base_port = socket.local_addr().unwrap().port();
-    cluster.up(&[]).exits_with(1).says(&[
+    cluster.up(&[]).exits_with(1).prints(&[
         "another process is listening at the address of n1",
         "stopped n1",
         "stopped n3",
@@ -186,16 +186,16 @@ fn a_cluster_with_data_is_not_replaced_by_one_of_another_size() {
     cluster
         .up(&["--nodes", "5"])
         .exits_with(1)
-        .says(&["already contains a cluster at", "cluster-down --wipe --dir"]);
-    cluster.run(&["cluster-down", "--wipe"]).exits_with(0).says(&["removed"]);
+        .prints(&["already contains a cluster at", "cluster-down --wipe --dir"]);
+    cluster.run(&["cluster-down", "--wipe"]).exits_with(0).prints(&["removed"]);
     assert!(!cluster.path("kv").exists());
-    cluster.up(&["--nodes", "5"]).exits_with(0).says(&["n5"]);
+    cluster.up(&["--nodes", "5"]).exits_with(0).prints(&["n5"]);
 }
 
 #[test]
 fn env_sets_the_addresses_and_the_path_in_a_shell() {
     let cluster = TestCluster::new();
-    cluster.run(&["env"]).exits_with(1).says(&["no cluster in", "cargo xtask cluster-up --dir"]);
+    cluster.run(&["env"]).exits_with(1).prints(&["no cluster in", "cargo xtask cluster-up --dir"]);
     cluster.up(&[]).exits_with(0);
     let script =
         format!("{}\necho \"$KV_ENDPOINTS\"; command -v kvctl", cluster.run(&["env"]).exits_with(0).stdout);
@@ -213,7 +213,7 @@ fn bench_prints_a_line_for_each_load_and_saves_them() {
     let file = cluster.path("bench.json");
     let json = ["--json", file.to_str().unwrap()];
     let bench = [&["bench", "--seconds", "1", "--callers", "1,16"][..], &json].concat();
-    cluster.run(&bench).exits_with(0).says(&[
+    cluster.run(&bench).exits_with(0).prints(&[
         "ENTRIES/SYNC",
         "machine: ",
         "command: cargo xtask bench --seconds 1",

@@ -2,10 +2,10 @@
 
 use std::process::Command;
 
-use crate::xtask::{outcome, xtask};
+use crate::xtask::{run_command, xtask};
 
 #[test]
-fn no_help_starts_cargo() {
+fn help_never_runs_cargo() {
     let overview = xtask(["--help"]).exits_with(0).stdout;
     let lines = overview.lines().skip_while(|line| *line != "Commands:").skip(1);
     let names: Vec<_> =
@@ -15,7 +15,7 @@ fn no_help_starts_cargo() {
         for flag in ["--help", "-h"] {
             let mut command = Command::new(env!("CARGO_BIN_EXE_xtask"));
             command.env("CARGO", "false").args(line.split(' ')).arg(flag);
-            outcome(&mut command).exits_with(0).says(&["Usage: cargo"]);
+            run_command(&mut command).exits_with(0).prints(&["Usage: cargo"]);
         }
     }
 }

@@ -30,7 +30,7 @@ fn manifest(name: &str, dependencies: &str, features: &str) -> String {
 }
 
 /// A small workspace without violations, in which every rule has something to check.
-fn clean() -> Files {
+fn clean_workspace() -> Files {
     let mut files = Files::new();
     let mut put = |path: &str, text: &str| files.insert(path.to_owned(), text.to_owned());
     let names: Vec<_> = CRATES.iter().map(|(name, _)| format!("\"{name}\"")).collect();
@@ -81,7 +81,7 @@ fn clean() -> Files {
 /// A violation: the rule that must find it, the reported position, and the edit that creates it.
 struct Violation {
     rule: &'static str,
-    at: &'static str,
+    position: &'static str,
     edit: fn(&mut Files),
 }
 
@@ -89,8 +89,8 @@ fn append(files: &mut Files, path: &str, text: &str) {
     files.entry(path.to_owned()).or_default().push_str(text);
 }
 
-fn depend(files: &mut Files, on: &str, dependency: &str) {
-    let path = format!("{on}/Cargo.toml");
+fn add_dependency(files: &mut Files, package: &str, dependency: &str) {
+    let path = format!("{package}/Cargo.toml");
     let text = files[&path].replace("[dependencies]\n", &format!("[dependencies]\n{dependency}\n"));
     files.insert(path, text);
 }
@@ -104,7 +104,7 @@ fn replace(files: &mut Files, path: &str, old: &str, new: &str) {
 const VIOLATIONS: &[Violation] = &[
     Violation {
         rule: "workspace-members",
-        at: "Cargo.toml:1",
+        position: "Cargo.toml:1",
         edit: |files| {
             replace(files, "Cargo.toml", "\"xtask\"]", "\"xtask\", \"utils\"]");
             append(files, "utils/Cargo.toml", &manifest("utils", "", ""));
@@ -114,22 +114,22 @@ const VIOLATIONS: &[Violation] = &[
     },
     Violation {
         rule: "workspace-members",
-        at: "Cargo.toml:1",
+        position: "Cargo.toml:1",
         edit: |files| replace(files, "Cargo.toml", ", \"xtask\"]", "]"),
     },
     Violation {
         rule: "crate-edges",
-        at: "raft-log/Cargo.toml:7",
-        edit: |files| depend(files, "raft-log", "raft-net.workspace = true"),
+        position: "raft-log/Cargo.toml:7",
+        edit: |files| add_dependency(files, "raft-log", "raft-net.workspace = true"),
     },
     Violation {
         rule: "crate-edges",
-        at: "kv-client/Cargo.toml:7",
-        edit: |files| depend(files, "kv-client", "raft-core.workspace = true"),
+        position: "kv-client/Cargo.toml:7",
+        edit: |files| add_dependency(files, "kv-client", "raft-core.workspace = true"),
     },
     Violation {
         rule: "crate-edges",
-        at: "kv-client/Cargo.toml:7",
+        position: "kv-client/Cargo.toml:7",
         edit: |files| {
             let path = "kv-client/Cargo.toml";
             replace(files, path, "default-features = false", "features = [\"transport\"]");
@@ -138,56 +138,56 @@ const VIOLATIONS: &[Violation] = &[
     },
     Violation {
         rule: "crate-edges",
-        at: "xtask/Cargo.toml:7",
-        edit: |files| depend(files, "xtask", "kv-client.workspace = true"),
+        position: "xtask/Cargo.toml:7",
+        edit: |files| add_dependency(files, "xtask", "kv-client.workspace = true"),
     },
     Violation {
         rule: "core-dependencies",
-        at: "raft-core/Cargo.toml:7",
-        edit: |files| depend(files, "raft-core", "rand = \"0.10\""),
+        position: "raft-core/Cargo.toml:7",
+        edit: |files| add_dependency(files, "raft-core", "rand = \"0.10\""),
     },
     Violation {
         rule: "core-features",
-        at: "raft-core/Cargo.toml:1",
+        position: "raft-core/Cargo.toml:1",
         edit: |files| replace(files, "raft-core/Cargo.toml", "testing = []", "testing = [\"node\"]"),
     },
     Violation {
         rule: "core-features",
-        at: "raft-core/Cargo.toml:1",
+        position: "raft-core/Cargo.toml:1",
         edit: |files| append(files, "raft-core/Cargo.toml", "default = [\"node\"]\n"),
     },
     Violation {
         rule: "core-purity",
-        at: "raft-core/src/raft.rs:3",
+        position: "raft-core/src/raft.rs:3",
         edit: |files| append(files, "raft-core/src/raft.rs", "use std::{io, fs};\n"),
     },
     Violation {
         rule: "core-purity",
-        at: "raft-core/src/raft.rs:3",
+        position: "raft-core/src/raft.rs:3",
         edit: |files| {
             append(files, "raft-core/src/raft.rs", "fn f() { let t = std::time::Instant::now(); }\n")
         },
     },
     Violation {
         rule: "core-purity",
-        at: "raft-core/src/raft.rs:3",
+        position: "raft-core/src/raft.rs:3",
         edit: |files| append(files, "raft-core/src/raft.rs", "async fn f() {}\n"),
     },
     Violation {
         rule: "core-purity",
-        at: "raft-core/src/types.rs:5",
+        position: "raft-core/src/types.rs:5",
         edit: |files| {
             append(files, "raft-core/src/types.rs", "type Votes = std::collections::HashMap<u64, bool>;\n")
         },
     },
     Violation {
         rule: "import-circles",
-        at: "raft-core/src/raft.rs:2",
+        position: "raft-core/src/raft.rs:2",
         edit: |files| append(files, "raft-core/src/types.rs", "use crate::raft::Raft;\n"),
     },
     Violation {
         rule: "import-circles",
-        at: "raft-core/src/raft.rs:2",
+        position: "raft-core/src/raft.rs:2",
         edit: |files| {
             append(files, "raft-core/src/lib.rs", "pub use raft::Raft;\n");
             append(files, "raft-core/src/types.rs", "type Core = crate::Raft;\n");
@@ -195,7 +195,7 @@ const VIOLATIONS: &[Violation] = &[
     },
     Violation {
         rule: "import-circles",
-        at: "raft-log/src/one/inner.rs:2",
+        position: "raft-log/src/one/inner.rs:2",
         edit: |files| {
             append(files, "raft-log/src/one/inner.rs", "//! Uses two.\nuse super::super::two::inner::X;\n");
             append(files, "raft-log/src/two/inner.rs", "//! Uses one.\nuse crate::one::inner::Y;\n");
@@ -204,7 +204,7 @@ const VIOLATIONS: &[Violation] = &[
     },
     Violation {
         rule: "import-circles",
-        at: "raft-log/src/map/one/inner.rs:2",
+        position: "raft-log/src/map/one/inner.rs:2",
         edit: |files| {
             append(files, "raft-log/src/map/one/inner.rs", "//! Uses a file.\nuse crate::map::file::X;\n");
             append(files, "raft-log/src/map/file.rs", "//! Uses two.\nuse super::two::inner::Y;\n");
@@ -213,7 +213,7 @@ const VIOLATIONS: &[Violation] = &[
     },
     Violation {
         rule: "import-circles",
-        at: "raft-log/src/bin/tool/one/inner.rs:2",
+        position: "raft-log/src/bin/tool/one/inner.rs:2",
         edit: |files| {
             append(files, "raft-log/src/bin/tool/main.rs", "//! A program.\n");
             append(files, "raft-log/src/bin/tool/one/inner.rs", "//! Uses two.\nuse crate::two::inner::X;\n");
@@ -223,7 +223,7 @@ const VIOLATIONS: &[Violation] = &[
     },
     Violation {
         rule: "import-circles",
-        at: "raft-log/src/log.rs:2",
+        position: "raft-log/src/log.rs:2",
         edit: |files| {
             append(files, "raft-log/src/log.rs", "//! Uses a file.\nuse crate::map::X;\n");
             append(files, "raft-log/src/map.rs", "use crate::log::Y;\n");
@@ -232,7 +232,7 @@ const VIOLATIONS: &[Violation] = &[
     },
     Violation {
         rule: "layer-order",
-        at: "raft-log/src/map.rs:3",
+        position: "raft-log/src/map.rs:3",
         edit: |files| {
             append(files, "raft-log/src/log.rs", "//! A later layer.\n");
             append(files, "raft-log/src/map.rs", "use crate::log::Y;\n");
@@ -241,7 +241,7 @@ const VIOLATIONS: &[Violation] = &[
     },
     Violation {
         rule: "seeded-bugs",
-        at: "raft-core/tests/seeded-bugs.txt:4",
+        position: "raft-core/tests/seeded-bugs.txt:4",
         edit: |files| {
             let bug = "== no-term\nA term is lost.\n\n@@ types.rs\n- pub struct Vote\n+ x\n";
             append(files, "raft-core/tests/seeded-bugs.txt", bug);
@@ -249,57 +249,57 @@ const VIOLATIONS: &[Violation] = &[
     },
     Violation {
         rule: "lexes",
-        at: "raft-log/src/lib.rs:1",
+        position: "raft-log/src/lib.rs:1",
         edit: |files| append(files, "raft-log/src/lib.rs", "fn f( {\n"),
     },
     Violation {
         rule: "file-length",
-        at: "raft-log/src/lib.rs:601",
+        position: "raft-log/src/lib.rs:601",
         edit: |files| append(files, "raft-log/src/lib.rs", &"\n".repeat(600)),
     },
     Violation {
         rule: "function-length",
-        at: "raft-log/src/lib.rs:3",
+        position: "raft-log/src/lib.rs:3",
         edit: |files| append(files, "raft-log/src/lib.rs", &format!("\nfn f() {{{}}}\n", "\n".repeat(70))),
     },
     Violation {
         rule: "module-doc",
-        at: "raft-log/src/map.rs:1",
+        position: "raft-log/src/map.rs:1",
         edit: |files| replace(files, "raft-log/src/map.rs", "//! The map.\n", "// The map.\n"),
     },
     Violation {
         rule: "unsafe",
-        at: "raft-log/src/lib.rs:2",
+        position: "raft-log/src/lib.rs:2",
         edit: |files| append(files, "raft-log/src/lib.rs", "#[allow(unsafe_code)]\nunsafe fn f() {}\n"),
     },
     Violation {
         rule: "banned-code",
-        at: "raft-log/tests/it/main.rs:600",
+        position: "raft-log/tests/it/main.rs:600",
         edit: |files| append(files, "raft-log/tests/it/main.rs", "#[test] #[ignore = \"slow\"] fn f() {}\n"),
     },
     Violation {
         rule: "banned-code",
-        at: "raft-log/src/lib.rs:2",
+        position: "raft-log/src/lib.rs:2",
         edit: |files| append(files, "raft-log/src/lib.rs", "fn f() { println!() }\n"),
     },
     Violation {
         rule: "banned-text",
-        at: "README.md:2",
+        position: "README.md:2",
         edit: |files| append(files, "README.md", concat!("cd /ro", "ot/project\n")),
     },
     Violation {
         rule: "lock-file",
-        at: "Cargo.lock:2",
+        position: "Cargo.lock:2",
         edit: |files| append(files, "Cargo.lock", "source = \"git+https://example.com/a\"\n"),
     },
     Violation {
         rule: "changelog",
-        at: "CHANGELOG.md:1",
+        position: "CHANGELOG.md:1",
         edit: |files| replace(files, "CHANGELOG.md", "Unreleased", "0.1.0"),
     },
     Violation {
         rule: "adr",
-        at: "docs/adr/two.md:1",
+        position: "docs/adr/two.md:1",
         edit: |files| {
             append(files, "docs/adr/two.md", "# Two\n");
             append(files, "docs/adr/README.md", "* two.md\n");
@@ -307,39 +307,39 @@ const VIOLATIONS: &[Violation] = &[
     },
     Violation {
         rule: "adr",
-        at: "docs/adr/0002-two.md:1",
+        position: "docs/adr/0002-two.md:1",
         edit: |files| append(files, "docs/adr/0002-two.md", "# Two\n"),
     },
     Violation {
         rule: "documents",
-        at: "CONTRIBUTING.md:1",
+        position: "CONTRIBUTING.md:1",
         edit: |files| {
             files.remove("CONTRIBUTING.md");
         },
     },
     Violation {
         rule: "architecture",
-        at: "raft-log/src/recovery.rs:1",
+        position: "raft-log/src/recovery.rs:1",
         edit: |files| append(files, "raft-log/src/recovery.rs", "//! After a crash.\n"),
     },
     Violation {
         rule: "architecture",
-        at: "ARCHITECTURE.md:1",
+        position: "ARCHITECTURE.md:1",
         edit: |files| replace(files, "ARCHITECTURE.md", "## raft-snapshot\n", ""),
     },
     Violation {
         rule: "links",
-        at: "docs/adr/README.md:1",
+        position: "docs/adr/README.md:1",
         edit: |files| replace(files, "docs/adr/README.md", "\n", " [gone](../gone.md)\n"),
     },
     Violation {
         rule: "links",
-        at: "kv-service/deploy/alerts.yaml:1",
+        position: "kv-service/deploy/alerts.yaml:1",
         edit: |files| append(files, "kv-service/deploy/alerts.yaml", "runbook: adr/README.md#gone\n"),
     },
     Violation {
         rule: "shell-blocks",
-        at: "README.md:3",
+        position: "README.md:3",
         edit: |files| append(files, "README.md", "```sh\nmv \"$WAL\"/* old\n```\n"),
     },
 ];
@@ -357,16 +357,16 @@ fn tidy(files: &Files) -> Outcome {
 
 #[test]
 fn a_workspace_without_violations_passes() {
-    tidy(&clean()).exits_with(0).says(&["no violations"]);
+    tidy(&clean_workspace()).exits_with(0).prints(&["no violations"]);
 }
 
 #[test]
 fn only_its_own_rule_reports_each_violation_at_the_right_position() {
     for violation in VIOLATIONS {
-        let mut files = clean();
+        let mut files = clean_workspace();
         (violation.edit)(&mut files);
         let outcome = tidy(&files).exits_with(1);
-        let expected = format!("{}: {}: ", violation.at, violation.rule);
+        let expected = format!("{}: {}: ", violation.position, violation.rule);
         let lines: Vec<_> = outcome.stdout.lines().collect();
         assert!(
             lines.len() == 1 && lines[0].starts_with(&expected),
@@ -378,7 +378,7 @@ fn only_its_own_rule_reports_each_violation_at_the_right_position() {
 #[test]
 fn a_directory_named_target_is_skipped_only_beside_a_manifest() {
     let too_long = format!("//! A file.\n{}", "fn long() {}\n".repeat(600));
-    let mut files = clean();
+    let mut files = clean_workspace();
     append(&mut files, "target/generated.rs", &too_long);
     append(&mut files, "raft-log/target/generated.rs", &too_long);
     tidy(&files).exits_with(0);

@@ -12,11 +12,11 @@ pub(crate) struct Outcome {
 
 /// Runs xtask and waits until it ends.
 pub(crate) fn xtask<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Outcome {
-    outcome(Command::new(env!("CARGO_BIN_EXE_xtask")).args(arguments))
+    run_command(Command::new(env!("CARGO_BIN_EXE_xtask")).args(arguments))
 }
 
 /// Runs a command and waits until it ends.
-pub(crate) fn outcome(command: &mut Command) -> Outcome {
+pub(crate) fn run_command(command: &mut Command) -> Outcome {
     let Output { status, stdout, stderr } = command.output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
     Outcome { status: status.code(), stdout: text(stdout), stderr: text(stderr) }
@@ -32,10 +32,10 @@ impl Outcome {
 
     /// Fails the test unless stdout or stderr contains each text.
     #[track_caller]
-    pub(crate) fn says(self, texts: &[&str]) -> Self {
+    pub(crate) fn prints(self, texts: &[&str]) -> Self {
         for text in texts {
-            let said = self.stdout.contains(text) || self.stderr.contains(text);
-            assert!(said, "{text:?} is not in\n{}\n{}", self.stdout, self.stderr);
+            let printed = self.stdout.contains(text) || self.stderr.contains(text);
+            assert!(printed, "{text:?} is not in\n{}\n{}", self.stdout, self.stderr);
         }
         self
     }

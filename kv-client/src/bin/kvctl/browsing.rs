@@ -20,18 +20,18 @@ use crate::format;
 use crate::options::{ConsistencyArgs, Global};
 use crate::pages::{self, Refused};
 
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 const MEMBERS_DELAY: Duration = Duration::from_millis(300);
 
 /// A node's address, with either its page or an access error that every node would return.
-type Served = (String, Result<Vec<u8>>);
+type NodeResponse = (String, Result<Vec<u8>>);
 
 /// Sticks to the node that served the last page, and fails over to the first other node that responds.
 pub(crate) struct Reader<'a> {
     client: &'a Client,
     global: &'a Global,
     connector: Arc<dyn Connector>,
-    serving: Option<String>,
+    current_node: Option<String>,
     accepts_stale: bool,
     /// The last retryable error. An HTTP error response takes precedence over a connection failure.
     last_error: RefCell<Option<anyhow::Error>>,
@@ -44,7 +44,7 @@ impl<'a> Reader<'a> {
             client,
             global,
             connector: connector(&global.tls)?,
-            serving: None,
+            current_node: None,
             accepts_stale,
             last_error: RefCell::default(),
         })
@@ -52,14 +52,14 @@ impl<'a> Reader<'a> {
 
     pub(crate) async fn page<T: DeserializeOwned>(&mut self, path: &str, query: &str) -> Result<Page<T>> {
         let path = &format!("{path}?{query}&stale={}", self.accepts_stale);
-        let within = self.global.timeout;
+        let request_timeout = self.global.timeout;
         let mut served = None;
-        if let Some(node) = &self.serving {
-            served = timeout(within, self.ask(node, path)).await.ok().and_then(Result::ok);
+        if let Some(node) = &self.current_node {
+            served = timeout(request_timeout, self.fetch(node, path)).await.ok().and_then(Result::ok);
         }
         let (node, page) = match served {
             Some(served) => served,
-            None => match timeout(within, self.search(path)).await {
+            None => match timeout(request_timeout, self.fetch_from_any(path)).await {
                 Ok(Ok(served)) => served,
                 Ok(Err(refused)) => {
                     // The error may come from an unrelated HTTP server. Send a native request to check that this is a
@@ -70,7 +70,7 @@ impl<'a> Reader<'a> {
                 Err(_elapsed) => return Err(self.explain_timeout().await),
             },
         };
-        self.serving = Some(node);
+        self.current_node = Some(node);
         self.last_error.take();
         serde_json::from_slice(&page?).context("cannot parse the node's response")
     }
@@ -100,7 +100,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn remember(&self, node: &str, error: anyhow::Error) {
+    fn record_error(&self, node: &str, error: anyhow::Error) {
         let mut last = self.last_error.borrow_mut();
         if error.is::<Refused>() || !last.as_ref().is_some_and(anyhow::Error::is::<Refused>) {
             *last = Some(error.context(node.to_owned()));
@@ -108,27 +108,27 @@ impl<'a> Reader<'a> {
     }
 
     /// Queries the endpoints immediately, and the other members after a short delay.
-    async fn search(&self, path: &str) -> Result<Served> {
-        let first_of = async |nodes: &[String]| {
-            let asked = nodes.iter().map(|node| self.ask_until_served(node, path).boxed_local());
-            select_ok(asked).await.map(|(served, _others)| served)
+    async fn fetch_from_any(&self, path: &str) -> Result<NodeResponse> {
+        let race = async |nodes: &[String]| {
+            let requests = nodes.iter().map(|node| self.fetch_with_retry(node, path).boxed_local());
+            select_ok(requests).await.map(|(served, _others)| served)
         };
-        let of_members = async {
+        let from_members = async {
             sleep(MEMBERS_DELAY).await;
             let members = self.client.members().await.ok().filter(|members| !members.is_empty())?;
             let nodes: Vec<_> = members.into_iter().map(|member| member.client_address).collect();
-            first_of(&nodes).await.ok()
+            race(&nodes).await.ok()
         };
         tokio::select! {
-            served = first_of(&self.global.endpoints) => served,
-            Some(served) = of_members, if !self.global.endpoints_only => Ok(served),
+            served = race(&self.global.endpoints) => served,
+            Some(served) = from_members, if !self.global.endpoints_only => Ok(served),
         }
     }
 
     /// Retries until the node serves the page or returns a permanent error.
-    async fn ask_until_served(&self, node: &str, path: &str) -> Result<Served> {
+    async fn fetch_with_retry(&self, node: &str, path: &str) -> Result<NodeResponse> {
         loop {
-            let error = match self.ask(node, path).await {
+            let error = match self.fetch(node, path).await {
                 Ok(served) => return Ok(served),
                 Err(error) => error,
             };
@@ -140,15 +140,15 @@ impl<'a> Reader<'a> {
                 Some(status) if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS => {
                     return Err(error);
                 }
-                _ => self.remember(node, error),
+                _ => self.record_error(node, error),
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn ask(&self, node: &str, path: &str) -> Result<Served> {
+    async fn fetch(&self, node: &str, path: &str) -> Result<NodeResponse> {
         match pages::request(&*self.connector, self.global, node, path, "the keys").await {
-            Ok(response) => Ok((node.to_owned(), Ok(pages::whole(response).await?))),
+            Ok(response) => Ok((node.to_owned(), Ok(pages::read_body(response).await?))),
             Err(error) if error.is::<Error>() => Ok((node.to_owned(), Err(error))),
             Err(error) => Err(error),
         }
@@ -156,7 +156,7 @@ impl<'a> Reader<'a> {
 }
 
 /// Percent-encodes a key for a query string.
-pub(crate) fn encoded(key: &[u8]) -> String {
+pub(crate) fn encode_key(key: &[u8]) -> String {
     percent_encode(key, NON_ALPHANUMERIC).to_string()
 }
 
@@ -171,16 +171,16 @@ pub(crate) fn key_cell(key: &[u8], width: usize) -> String {
 
 pub(crate) fn value_cell(value: &Preview, width: usize) -> String {
     let mut start = &value.start.0[..];
-    let is_cut = value.bytes > start.len() as u64;
+    let is_truncated = value.bytes > start.len() as u64;
     // The preview may be cut off in the middle of a UTF-8 character.
     if let Err(error) = str::from_utf8(start)
-        && is_cut
+        && is_truncated
         && error.error_len().is_none()
     {
         start = &start[..error.valid_up_to()];
     }
     let text = format::text(start);
-    if !is_cut && text.chars().count() <= width {
+    if !is_truncated && text.chars().count() <= width {
         return text;
     }
     format!("{}…", text.chars().take(width - 1).collect::<String>())

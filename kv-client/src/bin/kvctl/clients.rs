@@ -38,12 +38,12 @@ pub(crate) fn connect(global: &Global, exactly_once: bool) -> Result<Client> {
 /// Returns a TLS connector if the command line has TLS options, and a plain TCP connector otherwise.
 pub(crate) fn connector(args: &TlsArgs) -> Result<Arc<dyn Connector>> {
     let TlsArgs { tls_ca, tls_cert, tls_key, tls_verify_host, servers } = args.clone();
-    let may_encrypt = tls_ca.is_some() || servers.is_some();
+    let uses_tls = tls_ca.is_some() || servers.is_some();
     let identity = match (tls_cert, tls_key) {
-        (None, None) if may_encrypt => None,
+        (None, None) if uses_tls => None,
         (None, None) if tls_verify_host => return Err(Usage("--tls-verify-host needs --tls-ca").into()),
         (None, None) => return Ok(Arc::new(TcpConnector)),
-        (Some(certificate), Some(key)) if may_encrypt => Some(Identity::from_files(certificate, key)),
+        (Some(certificate), Some(key)) if uses_tls => Some(Identity::from_files(certificate, key)),
         _ => return Err(Usage("--tls-cert and --tls-key must be used together, and need --tls-ca").into()),
     };
     let mut options = TlsOptions::default();
@@ -59,8 +59,8 @@ pub(crate) fn connector(args: &TlsArgs) -> Result<Arc<dyn Connector>> {
 /// Closes the sessions of these clients. A failure is harmless and not reported, because the cluster removes
 /// idle sessions by itself.
 pub(crate) async fn close(global: &Global, clients: impl IntoIterator<Item = Client>) {
-    let within = global.grace();
-    let clients = clients.into_iter().map(|client| client.with_deadline(within));
+    let deadline = global.grace();
+    let clients = clients.into_iter().map(|client| client.with_deadline(deadline));
     let mut closing: JoinSet<_> = clients.map(|client| async move { client.close().await }).collect();
     while closing.join_next().await.is_some() {}
 }

@@ -11,7 +11,7 @@ use kv_client::tls::NODE_NAME;
 use kv_client::{Cause, Client, Error, NodeError, Problem};
 
 use crate::options::Global;
-pub(crate) use survey::{ask_all, ask_all_directly};
+pub(crate) use survey::{fetch_statuses, fetch_statuses_directly};
 
 /// The result of a request for a node's status.
 #[derive(Debug)]
@@ -20,52 +20,55 @@ pub(crate) struct StatusResult {
     pub(crate) address: String,
     pub(crate) status: Result<NodeStatus, NodeError>,
     pub(crate) problems: Vec<NodeProblem>,
-    pub(crate) reach: Reach,
+    pub(crate) reachability: Reachability,
 }
 
 impl StatusResult {
-    fn new(address: String, report: Result<NodeReport, NodeError>, reach: Reach) -> Self {
+    fn new(address: String, report: Result<NodeReport, NodeError>, reachability: Reachability) -> Self {
         match report {
-            Ok(report) => Self { address, status: Ok(report.status), problems: report.problems, reach },
-            Err(error) => Self { address, status: Err(error), problems: Vec::new(), reach },
+            Ok(report) => {
+                Self { address, status: Ok(report.status), problems: report.problems, reachability }
+            }
+            Err(error) => Self { address, status: Err(error), problems: Vec::new(), reachability },
         }
     }
 }
 
 /// Whether a member was reachable at its client address, or its status had to be obtained another way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reach {
+pub(crate) enum Reachability {
     Direct,
     /// The request to this address timed out.
-    Late,
+    TimedOut,
     /// The member cannot be reached at this address.
     Unreachable,
 }
 
 /// Returns the status of the leader with the latest term.
-pub(crate) fn leading(asked: &[StatusResult]) -> Option<&NodeStatus> {
-    answers(asked).filter(|status| status.role == Role::Leader).max_by_key(|status| status.term)
+pub(crate) fn find_leader(nodes: &[StatusResult]) -> Option<&NodeStatus> {
+    responses(nodes).filter(|status| status.role == Role::Leader).max_by_key(|status| status.term)
 }
 
 /// Returns the status of the member with the newest log.
-pub(crate) fn newest(asked: &[StatusResult]) -> Option<&NodeStatus> {
-    let members = answers(asked).filter(|status| !status.members.is_empty());
+pub(crate) fn most_up_to_date(nodes: &[StatusResult]) -> Option<&NodeStatus> {
+    let members = responses(nodes).filter(|status| !status.members.is_empty());
     members.max_by_key(|status| (status.term, status.log.last_index))
 }
 
-fn answers(asked: &[StatusResult]) -> impl Iterator<Item = &NodeStatus> {
-    asked.iter().flat_map(|node| &node.status)
+fn responses(nodes: &[StatusResult]) -> impl Iterator<Item = &NodeStatus> {
+    nodes.iter().flat_map(|node| &node.status)
 }
 
 /// Describes the members that are running but did not respond at their client addresses.
-pub(crate) fn out_of_reach(asked: &[StatusResult]) -> Option<String> {
+pub(crate) fn reachability_note(nodes: &[StatusResult]) -> Option<String> {
     let symptoms = [
-        (Reach::Unreachable, "are unreachable from this machine (for example, behind a port-forward)"),
-        (Reach::Late, "did not answer this machine in time (try a longer --timeout)"),
+        (Reachability::Unreachable, "are unreachable from this machine (for example, behind a port-forward)"),
+        (Reachability::TimedOut, "did not answer this machine in time (try a longer --timeout)"),
     ];
     let mut notes = Vec::new();
-    for (reach, symptom) in symptoms {
-        let statuses = asked.iter().filter(|node| node.reach == reach).flat_map(|node| &node.status);
+    for (reachability, symptom) in symptoms {
+        let statuses =
+            nodes.iter().filter(|node| node.reachability == reachability).flat_map(|node| &node.status);
         let names: BTreeSet<_> = statuses.map(|status| printable(&status.name)).collect();
         if !names.is_empty() {
             let names = Vec::from_iter(names).join(", ");
@@ -76,15 +79,15 @@ pub(crate) fn out_of_reach(asked: &[StatusResult]) -> Option<String> {
 }
 
 /// Returns an authentication error if every status request failed and at least one node rejected the login.
-pub(crate) fn check_login(asked: &[StatusResult]) -> Result<(), Error> {
-    let is_login = |error: &&NodeError| {
+pub(crate) fn check_auth(nodes: &[StatusResult]) -> Result<(), Error> {
+    let is_auth_error = |error: &&NodeError| {
         matches!(
             error.problem,
             Problem::Refused(Refusal::Access(_)) | Problem::HelloRefused(HelloRefusal::Credentials { .. })
         )
     };
-    let refused = asked.iter().filter_map(|node| node.status.as_ref().err()).find(is_login);
-    match refused.filter(|_| asked.iter().all(|node| node.status.is_err())) {
+    let refused = nodes.iter().filter_map(|node| node.status.as_ref().err()).find(is_auth_error);
+    match refused.filter(|_| nodes.iter().all(|node| node.status.is_err())) {
         Some(refused) => Err(Error::NotApplied(Cause::Refused(Box::new(refused.clone())))),
         None => Ok(()),
     }
@@ -93,7 +96,7 @@ pub(crate) fn check_login(asked: &[StatusResult]) -> Result<(), Error> {
 /// Requests the status of all nodes, and returns a remedy for the operator.
 pub(crate) async fn diagnose(client: &Client, global: &Global) -> String {
     let client = client.clone().with_deadline(global.grace());
-    remedy(&ask_all(&client, global).await)
+    remedy(&fetch_statuses(&client, global).await)
 }
 
 const CHECK_CREDENTIALS: &str = "The server is reachable, but TLS or authentication failed. Check the --tls-* options and the credentials. \
@@ -106,11 +109,11 @@ const CHECK_NODE_NAME: &str = "The node's certificate lacks the DNS name node.kv
 pub(crate) fn credentials_remedy(error: &NodeError) -> Option<&'static str> {
     // Match on the message text, because the TLS error type is private to raft-net.
     let lacks_name = error.problem.to_string().contains(&format!("not valid for name {NODE_NAME:?}"));
-    is_refusal(error).then_some(if lacks_name { CHECK_NODE_NAME } else { CHECK_CREDENTIALS })
+    is_tls_or_auth_failure(error).then_some(if lacks_name { CHECK_NODE_NAME } else { CHECK_CREDENTIALS })
 }
 
 /// Whether the node is reachable, but TLS or authentication failed.
-fn is_refusal(error: &NodeError) -> bool {
+fn is_tls_or_auth_failure(error: &NodeError) -> bool {
     match &error.problem {
         // Only TLS reports invalid data, or EOF while connecting. A plain socket never does.
         Problem::Unreachable(error) => {
@@ -123,11 +126,11 @@ fn is_refusal(error: &NodeError) -> bool {
 }
 
 /// Returns a remedy for the operator, based on the status of the nodes.
-pub(crate) fn remedy(asked: &[StatusResult]) -> String {
-    let answers = || answers(asked);
-    let Some(newest) = newest(asked) else {
-        let refusal = asked.iter().find_map(|node| credentials_remedy(node.status.as_ref().err()?));
-        let remedy = match (answers().next(), refusal) {
+pub(crate) fn remedy(nodes: &[StatusResult]) -> String {
+    let responses = || responses(nodes);
+    let Some(newest) = most_up_to_date(nodes) else {
+        let refusal = nodes.iter().find_map(|node| credentials_remedy(node.status.as_ref().err()?));
+        let remedy = match (responses().next(), refusal) {
             (None, Some(remedy)) => remedy,
             (None, None) => {
                 "check that kvd is running on the nodes, and that their addresses are correct (-e, KV_ENDPOINTS). With \
@@ -137,14 +140,14 @@ pub(crate) fn remedy(asked: &[StatusResult]) -> String {
         };
         return remedy.to_owned();
     };
-    let leader = leading(asked);
-    let up: BTreeSet<_> = answers().map(|status| &status.node_id).collect();
+    let leader = find_leader(nodes);
+    let up: BTreeSet<_> = responses().map(|status| &status.node_id).collect();
     let voters: Vec<_> = newest.members.iter().filter(|member| member.voter).collect();
     let down = voters.iter().filter(|voter| !up.contains(&voter.node_id));
     let down: BTreeSet<_> = down.map(|voter| voter.name.as_str()).collect();
     if leader.is_none() && voters.len() - down.len() < voters.len() / 2 + 1 {
         // Nodes that `kvctl` cannot reach may still be able to reach each other.
-        let advice = if answers().any(|status| status.leader_id.is_some()) {
+        let advice = if responses().any(|status| status.leader_id.is_some()) {
             "a reachable node still reports a leader, so try again"
         } else {
             "restart the nodes that have stopped (the end of a node's log shows why it stopped). If nodes or \
@@ -158,12 +161,12 @@ pub(crate) fn remedy(asked: &[StatusResult]) -> String {
         );
     }
     // Report only the leader's problems. Without a leader, report any voter's, since they may block an election.
-    let matters = |status: &&NodeStatus| match leader {
+    let is_relevant = |status: &&NodeStatus| match leader {
         Some(leader) => status.node_id == leader.node_id,
         None => voters.iter().any(|voter| voter.node_id == status.node_id),
     };
-    let problem = asked.iter().find_map(|node| {
-        let status = node.status.as_ref().ok().filter(matters)?;
+    let problem = nodes.iter().find_map(|node| {
+        let status = node.status.as_ref().ok().filter(is_relevant)?;
         let error = node.problems.iter().find(|problem| problem.severity == Severity::Error)?;
         Some((&status.name, &error.message))
     });

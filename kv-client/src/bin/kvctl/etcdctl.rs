@@ -9,19 +9,19 @@ use kv_client::input::arguments::{trim, without_return};
 use kv_client::protocol::Credentials;
 use kv_client::tls::Servers;
 
-use crate::options::{Global, TlsArgs, endpoint};
+use crate::options::{Global, TlsArgs, parse_endpoint};
 
 /// TLS URL schemes and their plaintext counterparts.
 const SCHEMES: [(&str, &str); 2] = [("https://", "http://"), ("unixs://", "unix://")];
 
-pub(crate) fn is_requested(words: &[OsString]) -> bool {
-    words.iter().take_while(|word| *word != "--").any(|word| word == "--etcdctl")
+pub(crate) fn is_requested(args: &[OsString]) -> bool {
+    args.iter().take_while(|word| *word != "--").any(|word| word == "--etcdctl")
 }
 
 /// Reads etcdctl's environment variables instead of kvctl's, and accepts its certificate flags. Flags still take
 /// precedence.
-pub(crate) fn with_variables(command: Command) -> Command {
-    let url = |text: &str| endpoint(&without_tls(trim(text))).map(|_| trim(text).to_owned());
+pub(crate) fn with_env_vars(command: Command) -> Command {
+    let parse_url = |text: &str| parse_endpoint(&without_tls(trim(text))).map(|_| trim(text).to_owned());
     let variables = [
         ("tls_ca", "ETCDCTL_CACERT"),
         ("tls_cert", "ETCDCTL_CERT"),
@@ -31,18 +31,18 @@ pub(crate) fn with_variables(command: Command) -> Command {
         ("endpoints", "ETCDCTL_ENDPOINTS"),
     ];
     let command = command
-        .mut_arg("endpoints", |flag| flag.default_value("127.0.0.1:2379").value_parser(url))
+        .mut_arg("endpoints", |flag| flag.default_value("127.0.0.1:2379").value_parser(parse_url))
         .mut_arg("tls_ca", |flag| flag.alias("cacert"))
         .mut_arg("tls_cert", |flag| flag.alias("cert"))
         .mut_arg("tls_key", |flag| flag.alias("key"));
     variables.into_iter().fold(command, |command, (id, name)| {
         // As in etcdctl, an empty variable has no effect.
-        command.mut_arg(id, |flag| flag.env(variable(name).map(|_| name)).hide_env_values(true))
+        command.mut_arg(id, |flag| flag.env(non_empty_env(name).map(|_| name)).hide_env_values(true))
     })
 }
 
 /// Derives the TLS settings and credentials from the parsed options, as `etcdctl` does.
-pub(crate) fn complete(global: &mut Global) -> Result<(), &'static str> {
+pub(crate) fn resolve_settings(global: &mut Global) -> Result<(), &'static str> {
     let has_scheme = |scheme: &str| global.endpoints.iter().any(|url| url.starts_with(scheme));
     let wants_tls = SCHEMES.iter().any(|(secure, _)| has_scheme(secure));
     let wants_plain = has_scheme("http://");
@@ -53,22 +53,22 @@ pub(crate) fn complete(global: &mut Global) -> Result<(), &'static str> {
     if wants_plain {
         *tls = TlsArgs::default();
     } else if wants_tls || tls.tls_ca.is_some() || tls.tls_cert.is_some() {
-        let skips_check = variable("ETCDCTL_INSECURE_SKIP_TLS_VERIFY");
-        let skips_check = skips_check.is_some_and(|text| ["1", "t", "true"].contains(&&*text.to_lowercase()));
-        tls.servers = Some(if skips_check { Servers::Unverified } else { Servers::Host });
+        let skip_verify = non_empty_env("ETCDCTL_INSECURE_SKIP_TLS_VERIFY");
+        let skip_verify = skip_verify.is_some_and(|text| ["1", "t", "true"].contains(&&*text.to_lowercase()));
+        tls.servers = Some(if skip_verify { Servers::Unverified } else { Servers::Host });
     }
     for url in &mut global.endpoints {
-        *url = endpoint(&without_tls(url))?;
+        *url = parse_endpoint(&without_tls(url))?;
     }
     let login = &mut global.login;
     let Some(user) = &login.user else { return Ok(()) };
     // Suggested commands pass only `--user NAME`, so take the password from `ETCDCTL_USER=NAME:PASSWORD`.
-    let of_same_user = || {
-        let login = variable("ETCDCTL_USER")?;
+    let embedded_password = || {
+        let login = non_empty_env("ETCDCTL_USER")?;
         let (name, password) = login.split_once(':')?;
         (name == user).then(|| without_return(password))
     };
-    let password = variable("ETCDCTL_PASSWORD").or_else(of_same_user);
+    let password = non_empty_env("ETCDCTL_PASSWORD").or_else(embedded_password);
     let (user, password) = match (password, user.split_once(':')) {
         (Some(password), _) if login.password_file.is_none() => (user.clone(), password),
         (_, Some((user, password))) => (user.to_owned(), password.to_owned()),
@@ -85,6 +85,6 @@ fn without_tls(url: &str) -> String {
     plain.unwrap_or_else(|| url.to_owned())
 }
 
-fn variable(name: &str) -> Option<String> {
+fn non_empty_env(name: &str) -> Option<String> {
     env::var(name).ok().filter(|text| !text.is_empty())
 }

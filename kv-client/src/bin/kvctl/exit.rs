@@ -43,7 +43,7 @@ pub(crate) struct ConditionsFailed;
     "the transaction ran at revision {0}, but the output of get --prefix was truncated: read all keys with kvctl \
      get --prefix --rev"
 )]
-pub(crate) struct MoreKeys(pub(crate) u64);
+pub(crate) struct ResultsTruncated(pub(crate) u64);
 
 /// `kvctl` has lost the lock that it held.
 #[derive(Debug, thiserror::Error)]
@@ -75,7 +75,7 @@ pub(crate) struct NoSuchMember {
 #[error(
     "the membership change has not finished within {within:?}, but continues in the background: {stands}"
 )]
-pub(crate) struct NotFinished {
+pub(crate) struct CatchUpTimeout {
     pub(crate) within: Duration,
     pub(crate) stands: String,
 }
@@ -83,7 +83,7 @@ pub(crate) struct NotFinished {
 /// The reason why the cluster version cannot be raised.
 #[derive(Debug, thiserror::Error)]
 #[error("the cluster version is unchanged: {0}")]
-pub(crate) struct TrialContinues(pub(crate) String);
+pub(crate) struct UpgradeBlocked(pub(crate) String);
 
 /// A condition or an operation of a transaction is invalid.
 #[derive(Debug, thiserror::Error)]
@@ -122,7 +122,7 @@ pub(crate) enum Kind {
     Unavailable = 5,
     OutcomeUnknown = 6,
     NotPermitted = 7,
-    Damaged = 8,
+    Corrupt = 8,
     Incomplete = 9,
     Interrupted = 130,
     Terminated = 143,
@@ -174,7 +174,7 @@ pub(crate) fn report(error: &anyhow::Error, remedy: Option<&str>) -> u8 {
 }
 
 /// Whether the command failed because no node served it in time.
-pub(crate) fn is_unserved(error: &anyhow::Error) -> bool {
+pub(crate) fn is_timeout(error: &anyhow::Error) -> bool {
     let timed_out = |error: &Error| {
         matches!(
             error,
@@ -191,7 +191,7 @@ pub(crate) fn kind(error: &anyhow::Error) -> Kind {
     }
     if find::<ConditionsFailed>(error).is_some()
         || find::<LockTaken>(error).is_some()
-        || find::<TrialContinues>(error).is_some()
+        || find::<UpgradeBlocked>(error).is_some()
     {
         return Kind::ConditionFailed;
     }
@@ -204,10 +204,10 @@ pub(crate) fn kind(error: &anyhow::Error) -> Kind {
     if find::<NoLeader>(error).is_some() || find::<LockLost>(error).is_some() {
         return Kind::Unavailable;
     }
-    if find::<MoreKeys>(error).is_some() {
+    if find::<ResultsTruncated>(error).is_some() {
         return Kind::Incomplete;
     }
-    if find::<NotFinished>(error).is_some() {
+    if find::<CatchUpTimeout>(error).is_some() {
         return Kind::OutcomeUnknown;
     }
     if let Some(Failure { kind, .. }) = find(error) {
@@ -254,7 +254,7 @@ const fn refused_kind(problem: &Problem) -> Kind {
 }
 
 fn hint(error: &anyhow::Error) -> Option<&'static str> {
-    if find::<NotFinished>(error).is_some() {
+    if find::<CatchUpTimeout>(error).is_some() {
         return Some("kvctl member list shows the progress");
     }
     match find::<Error>(error)? {

@@ -33,6 +33,6 @@ const HINTS: &[(&str, &str)] = &[
     ("grant-permission", "use kvctl role allow"),
 ];
 
-pub(crate) fn of(word: &str) -> Option<String> {
+pub(crate) fn lookup(word: &str) -> Option<String> {
     HINTS.iter().find(|(known, _)| *known == word).map(|(_, hint)| (*hint).to_owned())
 }

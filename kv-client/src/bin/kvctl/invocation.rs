@@ -14,7 +14,7 @@ const OPTIONS: [&str; 7] = ["endpoints", "tls_ca", "tls_cert", "tls_key", "user"
 
 /// Returns `kvctl` with the connection options, quoted for a shell. Environment variables become flags, because they
 /// may have been set for one command only.
-pub(crate) fn of(matches: &ArgMatches, global: &Global) -> String {
+pub(crate) fn command_prefix(matches: &ArgMatches, global: &Global) -> String {
     let flag = |id: &str| format!("--{}", id.replace('_', "-"));
     let mut words = Vec::new();
     if global.tls.servers == Some(Servers::Unverified) {
@@ -24,7 +24,7 @@ pub(crate) fn of(matches: &ArgMatches, global: &Global) -> String {
     words.push("kvctl".to_owned());
     words.extend(SWITCHES.into_iter().filter(|id| matches.get_flag(id)).map(flag));
     for id in OPTIONS {
-        if let Some(value) = value(matches, id) {
+        if let Some(value) = explicit_value(matches, id) {
             words.push(option(&flag(id), value));
         }
     }
@@ -40,7 +40,7 @@ pub(crate) fn option(name: &str, value: impl AsRef<[u8]>) -> String {
 
 /// Returns an explicitly set option value, with any password removed. The value is returned even if it equals the
 /// default, because it may override an environment variable.
-fn value(matches: &ArgMatches, id: &str) -> Option<Vec<u8>> {
+fn explicit_value(matches: &ArgMatches, id: &str) -> Option<Vec<u8>> {
     let source = matches.value_source(id)?;
     if source == ValueSource::DefaultValue {
         return None;

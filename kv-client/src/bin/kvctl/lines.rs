@@ -12,19 +12,19 @@ pub(crate) struct Lines<R> {
     /// The decoded text. Everything before `start` has already been returned.
     text: Vec<u8>,
     start: usize,
-    has_ended: bool,
+    at_eof: bool,
     /// The number of bytes that were read from the input.
-    pub(crate) bytes: u64,
+    pub(crate) bytes_read: u64,
 }
 
 impl<R: AsyncBufRead + Unpin> Lines<R> {
     pub(crate) fn new(input: R) -> Self {
-        Self { input, decoder: Decoder::default(), text: Vec::new(), start: 0, has_ended: false, bytes: 0 }
+        Self { input, decoder: Decoder::default(), text: Vec::new(), start: 0, at_eof: false, bytes_read: 0 }
     }
 
-    /// Returns the next line including its newline, or an empty slice at EOF. A line longer than `most` bytes may be
+    /// Returns the next line including its newline, or an empty slice at EOF. A line longer than `max_bytes` bytes may be
     /// returned incomplete.
-    pub(crate) async fn next(&mut self, most: usize) -> io::Result<&[u8]> {
+    pub(crate) async fn next(&mut self, max_bytes: usize) -> io::Result<&[u8]> {
         let mut searched = 0;
         let length = loop {
             let rest = &self.text[self.start..];
@@ -32,17 +32,17 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
                 break searched + at + 1;
             }
             searched = rest.len();
-            if self.has_ended || searched > most {
+            if self.at_eof || searched > max_bytes {
                 break searched;
             }
             self.text.drain(..self.start);
             self.start = 0;
-            let piece = self.input.fill_buf().await?;
-            self.decoder.push(piece, &mut self.text)?;
-            let read = piece.len();
+            let chunk = self.input.fill_buf().await?;
+            self.decoder.push(chunk, &mut self.text)?;
+            let read = chunk.len();
             self.input.consume(read);
-            self.bytes += read as u64;
-            self.has_ended = read == 0;
+            self.bytes_read += read as u64;
+            self.at_eof = read == 0;
         };
         self.start += length;
         Ok(&self.text[self.start - length..self.start])

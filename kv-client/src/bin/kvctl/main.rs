@@ -43,19 +43,19 @@ fn main() -> ExitCode {
     if matches!(program, Program::Command(Command::Health(_))) {
         global.login.user = None;
     }
-    let done = global.login.read_password().and_then(|()| match program {
-        Program::Command(command) => once(&global, command),
+    let result = global.login.read_password().and_then(|()| match program {
+        Program::Command(command) => run_once(&global, command),
         Program::Shell(args) => shell::shell(global, args),
         Program::Manual { dir } => Ok(manual::write(&Cli::command(), &dir).map(|()| 0)?),
     });
-    done.unwrap_or_else(|error| exit::report(&error, None)).into()
+    result.unwrap_or_else(|error| exit::report(&error, None)).into()
 }
 
 /// Runs one command outside the shell, on a single-threaded runtime. Returns the exit code.
-fn once(global: &Global, command: Command) -> Result<u8> {
+fn run_once(global: &Global, command: Command) -> Result<u8> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
-    let done = runtime.block_on(async {
+    let result = runtime.block_on(async {
         let client = clients::connect(global, command.needs_session())?;
         let code = run::run(&client, global, command).await;
         clients::close(global, [client]).await;
@@ -63,5 +63,5 @@ fn once(global: &Global, command: Command) -> Result<u8> {
     });
     // Do not wait for blocking tasks: after an interrupt, a read from standard input may still be pending.
     runtime.shutdown_background();
-    done
+    result
 }

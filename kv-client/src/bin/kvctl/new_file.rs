@@ -11,21 +11,21 @@ use tempfile::NamedTempFile;
 const FILE_MODE: u32 = 0o600;
 
 /// A temporary file in the directory of the final path. Dropping this value removes the temporary file.
-pub(crate) struct NewFile {
+pub(crate) struct AtomicFile {
     out: BufWriter<NamedTempFile>,
     path: PathBuf,
 }
 
-impl NewFile {
+impl AtomicFile {
     /// Creates the temporary file.
     pub(crate) fn create(path: &Path) -> io::Result<Self> {
         // Only a regular file is accepted, because the rename in `finish` would replace a pipe, a device or a
         // symlink instead of writing to it.
-        if path.symlink_metadata().is_ok_and(|found| !found.is_file()) {
+        if path.symlink_metadata().is_ok_and(|metadata| !metadata.is_file()) {
             return Err(io::Error::other("the path exists, but is not a regular file; choose another path"));
         }
         let mode = Permissions::from_mode(FILE_MODE);
-        let file = tempfile::Builder::new().permissions(mode).tempfile_in(directory(path))?;
+        let file = tempfile::Builder::new().permissions(mode).tempfile_in(parent_dir(path))?;
         Ok(Self { out: BufWriter::new(file), path: path.to_owned() })
     }
 
@@ -35,11 +35,11 @@ impl NewFile {
         file.as_file().sync_all()?;
         file.persist(&self.path)?;
         // An fsync of the directory makes the rename durable.
-        File::open(directory(&self.path))?.sync_all()
+        File::open(parent_dir(&self.path))?.sync_all()
     }
 }
 
-impl Write for NewFile {
+impl Write for AtomicFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.out.write(bytes)
     }
@@ -49,7 +49,7 @@ impl Write for NewFile {
     }
 }
 
-fn directory(path: &Path) -> &Path {
+fn parent_dir(path: &Path) -> &Path {
     match path.parent() {
         Some(directory) if !directory.as_os_str().is_empty() => directory,
         _ => Path::new("."),

@@ -28,7 +28,7 @@ pub(crate) struct Global {
         value_delimiter = ',',
         value_name = "HOST:PORT,..",
         default_value = "127.0.0.1:7101",
-        value_parser = endpoint
+        value_parser = parse_endpoint
     )]
     pub(crate) endpoints: Vec<String>,
     /// Connect only to the given endpoints. Followers then forward writes, even if the leader is directly
@@ -100,7 +100,7 @@ impl Global {
 }
 
 /// Parses an address. Also accepts the URLs that `etcdctl` uses without TLS.
-pub(crate) fn endpoint(text: &str) -> Result<String, &'static str> {
+pub(crate) fn parse_endpoint(text: &str) -> Result<String, &'static str> {
     let text = trim(text);
     if text.contains(char::is_whitespace) {
         return Err("expected HOST:PORT; separate multiple addresses with commas");
@@ -122,7 +122,7 @@ pub(crate) fn endpoint(text: &str) -> Result<String, &'static str> {
     }
 }
 
-fn user(text: &str) -> Result<String, Infallible> {
+fn parse_user(text: &str) -> Result<String, Infallible> {
     Ok(without_return(text))
 }
 
@@ -151,7 +151,7 @@ pub(crate) struct TlsArgs {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct LoginArgs {
     /// User name, if authentication is enabled. Prompts for the password
-    #[arg(long, global = true, env = "KV_USER", value_name = "NAME", value_parser = user)]
+    #[arg(long, global = true, env = "KV_USER", value_name = "NAME", value_parser = parse_user)]
     pub(crate) user: Option<String>,
     /// Read the password from the first line of this file
     #[arg(long, global = true, env = "KV_PASSWORD_FILE", value_name = "FILE")]
@@ -182,8 +182,8 @@ pub(crate) struct ConsistencyArgs {
 
 impl ConsistencyArgs {
     pub(crate) fn consistency(&self, global: &Global) -> kv_client::protocol::Consistency {
-        let of_shell = || global.shell.map(|shell| shell.consistency);
-        match self.consistency.or_else(of_shell).unwrap_or_default() {
+        let shell_default = || global.shell.map(|shell| shell.consistency);
+        match self.consistency.or_else(shell_default).unwrap_or_default() {
             Consistency::Linearizable => kv_client::protocol::Consistency::Linearizable,
             Consistency::Serializable => kv_client::protocol::Consistency::Serializable,
             Consistency::Lease => kv_client::protocol::Consistency::Lease,

@@ -33,16 +33,16 @@ pub(crate) fn document(bytes: &[u8]) -> Cow<'_, [u8]> {
     if !*IS_TERMINAL {
         return Cow::Borrowed(bytes);
     }
-    let mut shown = Vec::new();
+    let mut escaped = Vec::new();
     for piece in bytes.split_inclusive(|byte| matches!(byte, b'\n' | b'\t')) {
-        let kept = match piece {
+        let separator_len = match piece {
             [.., b'\r', b'\n'] => 2,
             [.., b'\n' | b'\t'] => 1,
             _ => 0,
         };
-        let (text, end) = piece.split_at(piece.len() - kept);
-        shown.extend_from_slice(&field(text));
-        shown.extend_from_slice(end);
+        let (text, separator) = piece.split_at(piece.len() - separator_len);
+        escaped.extend_from_slice(&field(text));
+        escaped.extend_from_slice(separator);
     }
-    Cow::Owned(shown)
+    Cow::Owned(escaped)
 }

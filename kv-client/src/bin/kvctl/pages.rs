@@ -44,10 +44,10 @@ struct Server<'a> {
 impl Server<'_> {
     async fn connect(&self) -> Result<http1::SendRequest<String>> {
         let stream = self.connector.connect(self.endpoint).await?;
-        let (requests, connection) = http1::handshake(TokioIo::new(stream)).await?;
+        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
         // The connection's task ends when the response has been read or dropped.
         tokio::spawn(connection);
-        Ok(requests)
+        Ok(sender)
     }
 
     /// Waits for the next bytes of a page. `--timeout` applies to a hung node, but not to one that is still working.
@@ -87,14 +87,14 @@ pub(crate) async fn request<'a>(
     subject: &'static str,
 ) -> Result<Download<'a>> {
     let server = Server { connector, global, endpoint };
-    let mut requests = timeout(global.timeout, server.connect()).await.context("timed out connecting")??;
+    let mut sender = timeout(global.timeout, server.connect()).await.context("timed out connecting")??;
     let mut request = Request::get(path).header(HOST, endpoint).header(TOOL_HEADER, "kvctl");
     if let Some(Credentials::Password { user, password }) = &global.login.credentials {
         let login = BASE64_STANDARD.encode(format!("{user}:{}", password.0));
         request = request.header(AUTHORIZATION, format!("Basic {login}"));
     }
     let request = request.body(String::new())?;
-    let response = server.wait(requests.send_request(request)).await;
+    let response = server.wait(sender.send_request(request)).await;
     let response = response.context("the node is not responding")??;
     let needs_login = response.headers().contains_key(WWW_AUTHENTICATE);
     let problem = match response.status() {
@@ -113,7 +113,7 @@ pub(crate) async fn request<'a>(
     let status = response.status();
     let mut response = Download { server, body: response.into_body() };
     if !status.is_success() {
-        let reason = next(&mut response).await?.unwrap_or_default();
+        let reason = next_chunk(&mut response).await?.unwrap_or_default();
         let reason = String::from_utf8_lossy(&reason).trim().to_owned();
         return Err(Refused { subject, status, reason }.into());
     }
@@ -124,20 +124,20 @@ pub(crate) async fn request<'a>(
 pub(crate) async fn json<T: DeserializeOwned>(global: &Global, endpoint: &str, path: &str) -> Option<T> {
     let connector = connector(&global.tls).ok()?;
     let response = request(&*connector, global, endpoint, path, "the page").await.ok()?;
-    serde_json::from_slice(&whole(response).await.ok()?).ok()
+    serde_json::from_slice(&read_body(response).await.ok()?).ok()
 }
 
 /// Returns the whole body of a response.
-pub(crate) async fn whole(mut response: Download<'_>) -> Result<Vec<u8>> {
+pub(crate) async fn read_body(mut response: Download<'_>) -> Result<Vec<u8>> {
     let mut body = Vec::new();
-    while let Some(part) = next(&mut response).await? {
+    while let Some(part) = next_chunk(&mut response).await? {
         body.extend(part);
     }
     Ok(body)
 }
 
 /// Returns the next bytes of the response, or `None` at its end.
-pub(crate) async fn next(response: &mut Download<'_>) -> Result<Option<Bytes>> {
+pub(crate) async fn next_chunk(response: &mut Download<'_>) -> Result<Option<Bytes>> {
     loop {
         let frame = poll_fn(|context| Pin::new(&mut response.body).poll_frame(context));
         let frame = response.server.wait(frame).await.context("the node stopped sending data")?;

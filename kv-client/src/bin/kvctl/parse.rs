@@ -12,38 +12,38 @@ use crate::{hints, unused};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-pub(crate) fn parse<P: Parser>(words: Vec<OsString>) -> Result<P, clap::Error> {
-    parse_with(P::command(), words).map(|(parsed, _matches)| parsed)
+pub(crate) fn parse<P: Parser>(args: Vec<OsString>) -> Result<P, clap::Error> {
+    parse_with(P::command(), args).map(|(parsed, _matches)| parsed)
 }
 
 /// Like [`parse`], but takes a customized clap definition and also returns the raw matches.
 pub(crate) fn parse_with<P: Parser>(
     command: Command,
-    words: Vec<OsString>,
+    args: Vec<OsString>,
 ) -> Result<(P, ArgMatches), clap::Error> {
     let mut command = lenient(command);
     let matches = command
-        .try_get_matches_from_mut(words)
-        .map_err(|error| with_hint(printable_error(error), hints::of))?;
-    for warning in warnings(&matches).chain(unused::warnings(&matches)) {
+        .try_get_matches_from_mut(args)
+        .map_err(|error| with_hint(printable_error(error), hints::lookup))?;
+    for warning in duration_warnings(&matches).chain(unused::warnings(&matches)) {
         eprintln!("warning: {}", printable(&warning));
     }
     let parsed = P::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
     Ok((parsed, matches))
 }
 
-fn warnings(matches: &ArgMatches) -> impl Iterator<Item = String> {
+fn duration_warnings(matches: &ArgMatches) -> impl Iterator<Item = String> {
     let (is_lease, arguments) =
         (matches!(matches.subcommand_name(), Some("lease" | "put")), innermost(matches));
     arguments.ids().filter_map(move |id| {
         let time = *arguments.try_get_one::<Duration>(id.as_str()).ok()??;
         let text = arguments.get_raw(id.as_str())?.next()?.to_str()?;
-        let (name, least, most) = match id.as_str() {
+        let (name, min_millis, max) = match id.as_str() {
             "ttl" if is_lease => ("the TTL".to_owned(), 100, 24 * 366 * HOUR),
             "ttl" => ("--ttl".to_owned(), 100, HOUR),
             "wait" => ("--wait".to_owned(), 50, 4 * HOUR),
             other => (format!("--{other}"), 50, HOUR),
         };
-        time_warning(&name, (text, time), Duration::from_millis(least)..=most, Duration::from_secs(5))
+        time_warning(&name, (text, time), Duration::from_millis(min_millis)..=max, Duration::from_secs(5))
     })
 }

@@ -24,7 +24,7 @@ impl LoginArgs {
                 )
                 .into());
             }
-            let password = of_user(&user, self.password_file.as_deref())?;
+            let password = read_for_login(&user, self.password_file.as_deref())?;
             self.credentials = Some(Credentials::Password { user, password });
         }
         Ok(())
@@ -32,7 +32,7 @@ impl LoginArgs {
 }
 
 /// Reads the login password from `file`, or prompts for it on the terminal.
-fn of_user(user: &str, file: Option<&Path>) -> Result<Secret> {
+fn read_for_login(user: &str, file: Option<&Path>) -> Result<Secret> {
     match file {
         Some(path) => {
             let line = File::open(path).and_then(|file| line(BufReader::new(file)));
@@ -48,7 +48,7 @@ fn of_user(user: &str, file: Option<&Path>) -> Result<Secret> {
 }
 
 /// Reads the new password of a user from the terminal, or from standard input.
-pub(crate) async fn new(user: &str) -> Result<Secret> {
+pub(crate) async fn read_new(user: &str) -> Result<Secret> {
     let user = user.to_owned();
     // Read on a blocking thread so that signals are still handled.
     Ok(spawn_blocking(move || password::new(&user)).await??)

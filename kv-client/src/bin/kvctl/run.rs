@@ -17,27 +17,27 @@ use crate::{clients, diagnosis, exit};
 pub(crate) async fn run(client: &Client, global: &Global, command: Command) -> u8 {
     // Collects the extra clients that `bench` creates, so that their sessions are closed even if a signal
     // interrupts the command.
-    let mut opened = Vec::new();
+    let mut extra_clients = Vec::new();
     let is_bulk = matches!(command, Command::Import(_) | Command::Export(_) | Command::Undo(_));
     let client = &if is_bulk { client.clone().for_bulk_transfer() } else { client.clone() };
-    let done = match command {
+    let result = match command {
         // An import from etcd handles signals itself: it copies the remaining changes and then finishes.
-        Command::Import(args) if args.etcd.is_used() => import::follow(client, global, args.etcd).await,
+        Command::Import(args) if args.etcd.is_enabled() => import::follow(client, global, args.etcd).await,
         // `lock` also handles signals itself: it forwards them to the user's command.
-        command @ Command::Lock(_) => perform(client, &mut opened, global, command).await,
+        command @ Command::Lock(_) => dispatch(client, &mut extra_clients, global, command).await,
         command => {
-            let is_normal = ends_with_signal(&command);
-            until_signal(is_normal, perform(client, &mut opened, global, command)).await
+            let expects_signal = ends_with_signal(&command);
+            until_signal(expects_signal, dispatch(client, &mut extra_clients, global, command)).await
         }
     };
-    let code = match done {
+    let code = match result {
         Ok(code) => code,
-        Err(error) if exit::is_unserved(&error) => {
+        Err(error) if exit::is_timeout(&error) => {
             exit::report(&error, Some(&diagnosis::diagnose(client, global).await))
         }
-        Err(error) => exit::report(&error, access::remedy(global, &error).as_deref()),
+        Err(error) => exit::report(&error, access::suggest_fix(global, &error).as_deref()),
     };
-    clients::close(global, opened).await;
+    clients::close(global, extra_clients).await;
     code
 }
 
@@ -58,20 +58,25 @@ const fn ends_with_signal(command: &Command) -> bool {
     )
 }
 
-/// Runs `work` until it finishes or a signal arrives. A signal is an error unless `is_normal` is set.
-async fn until_signal(is_normal: bool, work: impl Future<Output = Result<u8>>) -> Result<u8> {
+/// Runs `work` until it finishes or a signal arrives. A signal is an error unless `expects_signal` is set.
+async fn until_signal(expects_signal: bool, work: impl Future<Output = Result<u8>>) -> Result<u8> {
     let mut signals = Signals::new().context("cannot install signal handlers")?;
     tokio::select! {
-        done = work => done,
-        signal = signals.next() => match is_normal {
+        result = work => result,
+        signal = signals.next() => match expects_signal {
             true => Ok(exit::Kind::from(signal).into()),
             false => Err(signal.into()),
         },
     }
 }
 
-/// Runs a command and returns its exit code. Adds the clients that it opens to `opened`.
-async fn perform(client: &Client, opened: &mut Vec<Client>, global: &Global, command: Command) -> Result<u8> {
+/// Runs a command and returns its exit code. Adds the clients that it opens to `extra_clients`.
+async fn dispatch(
+    client: &Client,
+    extra_clients: &mut Vec<Client>,
+    global: &Global,
+    command: Command,
+) -> Result<u8> {
     match command {
         Command::Get(args) => read::get(client, global, args).await?,
         Command::Ls(args) => ls::ls(client, global, args).await?,
@@ -102,7 +107,7 @@ async fn perform(client: &Client, opened: &mut Vec<Client>, global: &Global, com
         Command::Auth(command) => access::auth(client, command).await?,
         Command::Cert(command) => cert::cert(command)?,
         Command::Snapshot(command) => snapshot::snapshot(global, command).await?,
-        Command::Bench(args) => bench::bench(opened, global, args).await?,
+        Command::Bench(args) => bench::bench(extra_clients, global, args).await?,
     }
     Ok(0)
 }

@@ -18,14 +18,14 @@ use rustix::termios::{OptionalActions, tcgetattr, tcsetattr};
 use tokio::runtime::{Builder, Runtime};
 
 use self::editor::Editor;
-use self::line::{Action, Line, PROGRAM};
+use self::line::{Action, BINARY_NAME, Line};
 use crate::exit::Kind;
 use crate::options::{Global, ShellArgs};
 use crate::signals::{Signals, Stopped};
 use crate::{clients, parse, run, words};
 
 /// The escape sequence that turns off bracketed paste mode, which the line editor turns on.
-const END_OF_PASTE_MODE: &str = "\x1b[?2004l";
+const DISABLE_BRACKETED_PASTE: &str = "\x1b[?2004l";
 
 /// The client and the options that all commands of the shell share.
 struct Shell {
@@ -42,20 +42,20 @@ pub(crate) fn shell(global: Global, args: ShellArgs) -> Result<u8> {
     // the cost of opening it is paid only once.
     let client = clients::connect(&global, true)?;
     let shell = Shell { client, global: Global { shell: Some(args), ..global } };
-    let done = if io::stdin().is_terminal() {
-        shell.interact(&runtime)
+    let result = if io::stdin().is_terminal() {
+        shell.run_interactive(&runtime)
     } else {
         runtime.block_on(shell.run_script(args.keep_going))
     };
     runtime.block_on(clients::close(&shell.global, [shell.client]));
     // After an interrupt, a read of the script may still be blocked, so do not wait for it.
     runtime.shutdown_background();
-    done
+    result
 }
 
 impl Shell {
     /// Runs the commands that the user enters.
-    fn interact(&self, runtime: &Runtime) -> Result<u8> {
+    fn run_interactive(&self, runtime: &Runtime) -> Result<u8> {
         self.exit_when_terminated(runtime)?;
         let mut editor = Editor::new(self, runtime.handle())?;
         let mut code = 0;
@@ -65,7 +65,7 @@ impl Shell {
             let mut commands = words::commands(&text).unwrap_or_default().into_iter();
             for words in commands.by_ref() {
                 match runtime.block_on(self.run(words)) {
-                    ControlFlow::Continue(ended) => code = ended,
+                    ControlFlow::Continue(exit_code) => code = exit_code,
                     ControlFlow::Break(()) => return Ok(0),
                 }
                 if code != 0 {
@@ -90,7 +90,7 @@ impl Shell {
             clients::close(&global, [client]).await;
             // The error is ignored, because the call fails only if the terminal no longer exists.
             _ = tcsetattr(io::stdin(), OptionalActions::Now, &terminal);
-            println!("{END_OF_PASTE_MODE}");
+            println!("{DISABLE_BRACKETED_PASTE}");
             process::exit(Kind::Terminated as i32)
         });
         Ok(())
@@ -98,8 +98,8 @@ impl Shell {
 
     /// Runs a command and returns its exit code, or `Break` if the shell should exit.
     async fn run(&self, mut words: Vec<OsString>) -> ControlFlow<(), u8> {
-        if words.first().is_none_or(|word| word != PROGRAM) {
-            words.insert(0, PROGRAM.into());
+        if words.first().is_none_or(|word| word != BINARY_NAME) {
+            words.insert(0, BINARY_NAME.into());
         }
         let Line { timeout, output, action } = match parse::parse(words) {
             Ok(line) => line,

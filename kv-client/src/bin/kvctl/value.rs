@@ -46,20 +46,21 @@ pub(crate) fn check_stdin(global: &Global) -> Result<(), Usage> {
 }
 
 /// Reads a value from its argument, standard input or a file.
-pub(crate) async fn value(global: &Global, argument: OsString) -> Result<Vec<u8>> {
+pub(crate) async fn read_value(global: &Global, argument: OsString) -> Result<Vec<u8>> {
     // The read may be slow, so run it on a blocking thread to keep handling signals.
     if is_stdin(&argument) {
         check_stdin(global)?;
-        return spawn_blocking(|| bounded(io::stdin().lock())).await?.context("standard input");
+        return spawn_blocking(|| read_bounded(io::stdin().lock())).await?.context("standard input");
     }
     if argument.as_bytes().starts_with(b"@") {
-        return spawn_blocking(move || file(Path::new(OsStr::from_bytes(&argument.as_bytes()[1..])))).await?;
+        return spawn_blocking(move || read_file(Path::new(OsStr::from_bytes(&argument.as_bytes()[1..]))))
+            .await?;
     }
     Ok(argument.into_vec())
 }
 
-fn file(path: &Path) -> Result<Vec<u8>> {
-    let read = || bounded(File::open(arguments::path(path)?)?);
+fn read_file(path: &Path) -> Result<Vec<u8>> {
+    let read = || read_bounded(File::open(arguments::path(path)?)?);
     read().with_context(|| path.display().to_string())
 }
 
@@ -72,7 +73,7 @@ pub(crate) fn pass_key(command: &mut Command, name: &str, key: &[u8]) {
 }
 
 /// Reads a value. Fails if the value is too long, after reading at most one byte beyond the maximum.
-fn bounded(input: impl Read) -> Result<Vec<u8>> {
+fn read_bounded(input: impl Read) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     input.take(MAX_VALUE_BYTES as u64 + 1).read_to_end(&mut bytes)?;
     if bytes.len() > MAX_VALUE_BYTES {

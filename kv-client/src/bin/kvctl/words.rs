@@ -13,7 +13,7 @@ pub(crate) struct Splitter {
     words: Vec<OsString>,
     /// The current word, or `None` between two words.
     word: Option<Vec<u8>>,
-    within: Within,
+    state: State,
     /// Whether the last byte was a backslash that changes the meaning of the next byte.
     is_escaped: bool,
     /// Whether the last byte was an unquoted `$`.
@@ -21,9 +21,9 @@ pub(crate) struct Splitter {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Within {
+enum State {
     #[default]
-    Nothing,
+    Unquoted,
     SingleQuotes,
     /// Inside `$'…'`. `start` is the offset of the quoted text in the current word.
     DollarQuotes {
@@ -41,25 +41,24 @@ impl Splitter {
             self.push_escaped(byte);
             return None;
         }
-        let follows_dollar =
-            replace(&mut self.follows_dollar, self.within == Within::Nothing && byte == b'$');
-        match (self.within, byte) {
-            (Within::Nothing | Within::Comment, b'\n') => {
-                self.within = Within::Nothing;
+        let follows_dollar = replace(&mut self.follows_dollar, self.state == State::Unquoted && byte == b'$');
+        match (self.state, byte) {
+            (State::Unquoted | State::Comment, b'\n') => {
+                self.state = State::Unquoted;
                 self.end_word();
                 return Some(take(&mut self.words)).filter(|words| !words.is_empty());
             }
-            (Within::Comment, _) => {}
-            (Within::Nothing, b'#') if self.word.is_none() => self.within = Within::Comment,
-            (Within::Nothing, byte) if byte.is_ascii_whitespace() => self.end_word(),
-            (Within::Nothing, b'\'') if follows_dollar => {
-                self.within = Within::DollarQuotes { start: self.word.as_ref().map_or(0, Vec::len) };
+            (State::Comment, _) => {}
+            (State::Unquoted, b'#') if self.word.is_none() => self.state = State::Comment,
+            (State::Unquoted, byte) if byte.is_ascii_whitespace() => self.end_word(),
+            (State::Unquoted, b'\'') if follows_dollar => {
+                self.state = State::DollarQuotes { start: self.word.as_ref().map_or(0, Vec::len) };
             }
-            (Within::DollarQuotes { start }, b'\'') => self.end_dollar_quotes(start),
-            (Within::Nothing, b'\'') => self.begin_quotes(Within::SingleQuotes),
-            (Within::Nothing, b'"') => self.begin_quotes(Within::DoubleQuotes),
-            (Within::SingleQuotes, b'\'') | (Within::DoubleQuotes, b'"') => self.within = Within::Nothing,
-            (Within::Nothing | Within::DoubleQuotes, b'\\') => self.is_escaped = true,
+            (State::DollarQuotes { start }, b'\'') => self.end_dollar_quotes(start),
+            (State::Unquoted, b'\'') => self.begin_quotes(State::SingleQuotes),
+            (State::Unquoted, b'"') => self.begin_quotes(State::DoubleQuotes),
+            (State::SingleQuotes, b'\'') | (State::DoubleQuotes, b'"') => self.state = State::Unquoted,
+            (State::Unquoted | State::DoubleQuotes, b'\\') => self.is_escaped = true,
             (_, byte) => self.word.get_or_insert_default().push(byte),
         }
         None
@@ -72,21 +71,21 @@ impl Splitter {
             return;
         }
         let word = self.word.get_or_insert_default();
-        if self.within == Within::DoubleQuotes && !b"\"\\$`".contains(&byte) {
+        if self.state == State::DoubleQuotes && !b"\"\\$`".contains(&byte) {
             word.push(b'\\');
         }
         word.push(byte);
     }
 
-    fn begin_quotes(&mut self, quotes: Within) {
-        self.within = quotes;
+    fn begin_quotes(&mut self, quotes: State) {
+        self.state = quotes;
         self.word.get_or_insert_default();
     }
 
     /// Decodes the octal escapes that `kvctl` prints for binary keys. Any other `$'…'` is kept literal, for compatibility
     /// with existing scripts.
     fn end_dollar_quotes(&mut self, start: usize) {
-        self.within = Within::Nothing;
+        self.state = State::Unquoted;
         let word = self.word.get_or_insert_default();
         if let Some(decoded) = decode_octal(&word[start..]) {
             word.truncate(start - "$".len());
@@ -129,7 +128,7 @@ pub(crate) fn commands(text: &str) -> Option<Vec<Vec<OsString>>> {
 
 /// A command whose last word the user is still typing.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Typed {
+pub(crate) struct PartialCommand {
     /// The complete words.
     pub(crate) words: Vec<OsString>,
     /// The typed part of the last word. This text is empty if the cursor is between two words.
@@ -138,9 +137,9 @@ pub(crate) struct Typed {
     pub(crate) start: usize,
 }
 
-impl Typed {
+impl PartialCommand {
     /// Tokenizes the last command in `text`.
-    pub(crate) fn of(text: &str) -> Self {
+    pub(crate) fn parse(text: &str) -> Self {
         let (mut splitter, mut start) = (Splitter::default(), 0);
         for (at, byte) in text.bytes().enumerate() {
             splitter.push(byte);
@@ -187,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn each_line_is_a_command_and_comments_are_none() {
+    fn splits_lines_into_commands_and_skips_comments() {
         let script = "# first\n\nget a # it's a comment\r\n  get b#c '#' \\#\n";
         assert_eq!(commands(script).unwrap(), [&["get", "a"][..], &["get", "b#c", "#", "#"]]);
     }
@@ -203,7 +202,11 @@ mod tests {
             ("get a\nput x", &["put"], "x", 10),
         ] {
             let words = words.iter().map(OsString::from).collect();
-            assert_eq!(Typed::of(text), Typed { words, last: last.to_owned(), start }, "{text}");
+            assert_eq!(
+                PartialCommand::parse(text),
+                PartialCommand { words, last: last.to_owned(), start },
+                "{text}"
+            );
         }
     }
 

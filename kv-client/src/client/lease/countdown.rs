@@ -6,40 +6,42 @@ use tokio::time::{Instant, sleep};
 
 /// How often a waiting task rechecks the remaining time. One long sleep would end too late, because timers
 /// stop while the machine is suspended.
-const CHECK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Countdown {
     pub(super) ttl: Duration,
     /// The start of the countdown. It uses tokio's clock, which tests can pause.
-    began: Instant,
+    started_at: Instant,
     /// The value of [`suspended`] at the start.
-    suspended: Duration,
+    suspended_at_start: Duration,
 }
 
 impl Countdown {
     pub(super) fn start(ttl: Duration) -> Self {
-        Self { ttl, began: Instant::now(), suspended: suspended() }
+        Self { ttl, started_at: Instant::now(), suspended_at_start: suspended() }
     }
 
-    pub(super) fn left(&self) -> Duration {
-        self.left_after(suspended())
+    pub(super) fn remaining(&self) -> Duration {
+        self.remaining_with(suspended())
     }
 
-    fn left_after(&self, suspended: Duration) -> Duration {
-        self.ttl.saturating_sub(self.began.elapsed() + suspended.saturating_sub(self.suspended))
+    fn remaining_with(&self, total_suspended: Duration) -> Duration {
+        self.ttl.saturating_sub(
+            self.started_at.elapsed() + total_suspended.saturating_sub(self.suspended_at_start),
+        )
     }
 
-    pub(super) fn is_over(&self) -> bool {
-        self.left().is_zero()
+    pub(super) fn is_expired(&self) -> bool {
+        self.remaining().is_zero()
     }
 
     /// Waits until at most `margin` is left.
-    pub(super) async fn reaches(self, margin: Duration) {
-        while let wait = self.left().saturating_sub(margin)
+    pub(super) async fn wait_until_within(self, margin: Duration) {
+        while let wait = self.remaining().saturating_sub(margin)
             && !wait.is_zero()
         {
-            sleep(wait.min(CHECK)).await;
+            sleep(wait.min(POLL_INTERVAL)).await;
         }
     }
 }
@@ -49,8 +51,8 @@ impl Countdown {
 fn suspended() -> Duration {
     use rustix::time::{ClockId, clock_gettime};
 
-    let [all, awake] = [ClockId::Boottime, ClockId::Monotonic].map(clock_gettime);
-    Duration::try_from(all - awake).unwrap_or_default()
+    let [since_boot, awake] = [ClockId::Boottime, ClockId::Monotonic].map(clock_gettime);
+    Duration::try_from(since_boot - awake).unwrap_or_default()
 }
 
 /// Always zero: measuring the suspended time needs Linux's `CLOCK_BOOTTIME`.
@@ -68,7 +70,7 @@ mod tests {
     #[test]
     fn suspended_time_counts() {
         let countdown = Countdown::start(TTL);
-        assert!(!countdown.is_over());
-        assert_eq!(countdown.left_after(suspended() + 2 * TTL), Duration::ZERO);
+        assert!(!countdown.is_expired());
+        assert_eq!(countdown.remaining_with(suspended() + 2 * TTL), Duration::ZERO);
     }
 }

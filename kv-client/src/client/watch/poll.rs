@@ -29,14 +29,14 @@ use crate::routing::cluster::Cluster;
 
 /// The long-poll timeout. If no watched key changes, the node sends an empty response before it expires. The timeout is
 /// extended while a response is arriving.
-const POLL: Duration = Duration::from_secs(10);
+const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a watch waits to connect before trying the next node. The attempt continues in the background. The wait grows
 /// each round, so that errors from slow nodes are eventually seen too.
 const CONNECT_WAIT: Duration = Duration::from_secs(1);
 
 /// The longest pause before a watch retries, after it has tried every node without success.
-const PAUSE: Duration = Duration::from_millis(200);
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The maximum number of requests on one [`ConnectionPool`] (the connections that a group of watches shares). Each
 /// watch has one request in flight. A connection allows 1024 requests, so this limit leaves capacity to request
@@ -53,7 +53,7 @@ pub(crate) struct ConnectionPools(Mutex<Vec<Weak<ConnectionPool>>>);
 struct ConnectionPool {
     cluster: Arc<Cluster>,
     /// Pool index, which selects the endpoint to try first. A new pool takes the lowest unused index.
-    number: usize,
+    index: usize,
     /// The deadlines of the requests that dropped watches have left in flight, oldest first. A request cannot
     /// be cancelled, so it counts towards `MAX_POOL_REQUESTS` until its deadline.
     abandoned: Mutex<VecDeque<Deadline>>,
@@ -68,9 +68,9 @@ impl ConnectionPools {
         free.unwrap_or_else(|| {
             let cluster = Arc::new(cluster.with_own_connections());
             let is_free =
-                |number: &usize| pools.iter().filter_map(Weak::upgrade).all(|pool| pool.number != *number);
-            let number = (0..pools.len()).find(is_free).unwrap_or(pools.len());
-            let pool = Arc::new(ConnectionPool { cluster, number, abandoned: Mutex::default() });
+                |index: &usize| pools.iter().filter_map(Weak::upgrade).all(|pool| pool.index != *index);
+            let index = (0..pools.len()).find(is_free).unwrap_or(pools.len());
+            let pool = Arc::new(ConnectionPool { cluster, index, abandoned: Mutex::default() });
             pools.push(Arc::downgrade(&pool));
             pool
         })
@@ -81,7 +81,7 @@ impl ConnectionPool {
     /// Whether this pool can take another watch. The reference count already includes the new watch, as `self`.
     fn has_capacity(self: &Arc<Self>) -> bool {
         let mut abandoned = self.abandoned.lock().unwrap_or_else(PoisonError::into_inner);
-        while abandoned.pop_front_if(|limit| limit.is_over()).is_some() {}
+        while abandoned.pop_front_if(|deadline| deadline.is_expired()).is_some() {}
         Arc::strong_count(self) + abandoned.len() <= MAX_POOL_REQUESTS
     }
 }
@@ -92,23 +92,23 @@ pub(crate) struct Watcher {
     pool: Arc<ConnectionPool>,
     /// The node list of the client that created this watch. The watch learns about new members from this
     /// list.
-    known: Weak<Cluster>,
+    parent_cluster: Weak<Cluster>,
     /// The index of the node to ask next, modulo the number of nodes. Each failed request increments it.
     next_endpoint: usize,
-    /// The request in flight. It is stored here so that it survives a cancelled call of `ask`.
-    asking: Option<Asking>,
+    /// The request in flight. It is stored here so that it survives a cancelled call of `long_poll`.
+    in_flight: Option<PollFuture>,
 }
 
-type Asked = (usize, Result<Response<(Answer, Bytes)>, Error>);
-type Asking = Pin<Box<dyn Future<Output = Asked> + Send>>;
+type PollOutput = (usize, Result<Response<(Answer, Bytes)>, Error>);
+type PollFuture = Pin<Box<dyn Future<Output = PollOutput> + Send>>;
 
 impl Watcher {
     pub(crate) fn new(client: &Client) -> Self {
-        let (pool, known) = (client.pools.join(&client.cluster), Arc::downgrade(&client.cluster));
+        let (pool, parent_cluster) = (client.pools.join(&client.cluster), Arc::downgrade(&client.cluster));
         pool.cluster.add_nodes_of(&client.cluster);
         let client = Client { cluster: Arc::clone(&pool.cluster), ..client.clone() };
-        let next_endpoint = pool.number % pool.cluster.endpoints().len();
-        Self { client, pool, known, next_endpoint, asking: None }
+        let next_endpoint = pool.index % pool.cluster.endpoints().len();
+        Self { client, pool, parent_cluster, next_endpoint, in_flight: None }
     }
 
     /// Tries nodes in turn until one responds. If this call is cancelled, the next call resumes the same request.
@@ -116,20 +116,29 @@ impl Watcher {
     /// # Errors
     /// Fails on a non-retryable error, such as a compacted revision, or if every node has a permanent problem, such as an
     /// incompatible protocol version.
-    pub(crate) async fn ask(&mut self, query: &WatchQuery) -> Result<Response<(Answer, Bytes)>, Error> {
-        let begin = || -> Asking {
-            Box::pin(ask(self.client.clone(), Weak::clone(&self.known), self.next_endpoint, query.clone()))
+    pub(crate) async fn long_poll(&mut self, query: &WatchQuery) -> Result<Response<(Answer, Bytes)>, Error> {
+        let begin = || -> PollFuture {
+            Box::pin(long_poll(
+                self.client.clone(),
+                Weak::clone(&self.parent_cluster),
+                self.next_endpoint,
+                query.clone(),
+            ))
         };
-        let (next_endpoint, answered) = self.asking.get_or_insert_with(begin).await;
-        (self.next_endpoint, self.asking) = (next_endpoint, None);
-        answered
+        let (next_endpoint, result) = self.in_flight.get_or_insert_with(begin).await;
+        (self.next_endpoint, self.in_flight) = (next_endpoint, None);
+        result
     }
 }
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        if self.asking.is_some() {
-            self.pool.abandoned.lock().unwrap_or_else(PoisonError::into_inner).push_back(Deadline::of(POLL));
+        if self.in_flight.is_some() {
+            self.pool
+                .abandoned
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .push_back(Deadline::after(POLL_TIMEOUT));
         }
     }
 }
@@ -140,41 +149,48 @@ impl fmt::Debug for Watcher {
     }
 }
 
-async fn ask(client: Client, known: Weak<Cluster>, mut next_endpoint: usize, query: WatchQuery) -> Asked {
+async fn long_poll(
+    client: Client,
+    parent_cluster: Weak<Cluster>,
+    mut next_endpoint: usize,
+    query: WatchQuery,
+) -> PollOutput {
     if let Err(error) = Limits::READS.check_range(&query.start, &query.end, &query.after) {
         return (next_endpoint, Err(Error::NotApplied(Cause::Invalid(error))));
     }
     let body = Body::Watch(query);
-    // `unusable` counts the nodes in a row that have failed with a permanent problem.
-    let (mut unusable, mut has_logged_in, first) = (0, false, next_endpoint);
+    // `permanent_failures` counts the nodes in a row that have failed with a permanent problem.
+    let (mut permanent_failures, mut has_logged_in, first_endpoint) = (0, false, next_endpoint);
     let mut connect_wait = CONNECT_WAIT;
     loop {
         let nodes = client.cluster.nodes();
         let node = &nodes[next_endpoint % nodes.len()];
-        let answered = match client.connect(node, Deadline::of(connect_wait)).await {
-            Ok(connection) => connection.query(&body, Timeouts::extensible(Deadline::of(POLL))).await,
+        let result = match client.connect(node, Deadline::after(connect_wait)).await {
+            Ok(connection) => {
+                connection.query(&body, Timeouts::extensible(Deadline::after(POLL_TIMEOUT))).await
+            }
             Err(failed) => Err(failed),
         };
-        let problem = match answered {
+        let problem = match result {
             Ok(response) => return (next_endpoint, Ok(response)),
             Err(failed) => failed.problem,
         };
-        if client.cluster.logs_in_again(&problem, &mut has_logged_in) {
+        if client.cluster.should_reauthenticate(&problem, &mut has_logged_in) {
             continue;
         }
-        unusable = if problem.is_permanent() { unusable + 1 } else { 0 };
-        if is_final(&problem) || unusable >= nodes.len() {
+        permanent_failures = if problem.is_permanent() { permanent_failures + 1 } else { 0 };
+        if is_final(&problem) || permanent_failures >= nodes.len() {
             return (next_endpoint, Err(Error::NotApplied(Cause::Refused(Box::new(node.failure(problem))))));
         }
         next_endpoint += 1;
-        if (next_endpoint - first).is_multiple_of(nodes.len()) {
-            connect_wait = POLL.min(connect_wait + CONNECT_WAIT);
+        if (next_endpoint - first_endpoint).is_multiple_of(nodes.len()) {
+            connect_wait = POLL_TIMEOUT.min(connect_wait + CONNECT_WAIT);
             // Other calls may have found new members since the watch was created.
-            if let Some(known) = known.upgrade() {
-                client.cluster.add_nodes_of(&known);
+            if let Some(parent_cluster) = parent_cluster.upgrade() {
+                client.cluster.add_nodes_of(&parent_cluster);
             }
             // The pause is random, so that many watches do not send requests at the same time.
-            sleep(crate::jitter::within(PAUSE / 2..=PAUSE)).await;
+            sleep(crate::jitter::within(MAX_RETRY_DELAY / 2..=MAX_RETRY_DELAY)).await;
         }
     }
 }

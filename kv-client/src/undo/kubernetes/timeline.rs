@@ -73,20 +73,20 @@ impl Timeline {
         let mut versions = Vec::new();
         let mut has_account = false;
         // An encrypted version counts as active if the ServiceAccount still exists when the version is overwritten.
-        let mut encrypted = None;
+        let mut encrypted_revision = None;
         for &(revision, event) in &self.events {
             match event {
                 Event::Account { exists } => has_account = exists,
                 Event::Namespace(phase) => {
-                    versions.extend(encrypted.take().map(|written| (written, has_account)));
+                    versions.extend(encrypted_revision.take().map(|written_at| (written_at, has_account)));
                     match phase {
-                        Phase::Encrypted => encrypted = Some(revision),
+                        Phase::Encrypted => encrypted_revision = Some(revision),
                         _ => versions.push((revision, phase == Phase::Active)),
                     }
                 }
             }
         }
-        versions.extend(encrypted.map(|written| (written, has_account)));
+        versions.extend(encrypted_revision.map(|written_at| (written_at, has_account)));
         versions
     }
 }

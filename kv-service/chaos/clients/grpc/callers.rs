@@ -10,20 +10,20 @@ use kv_client::command::{
 use tokio::time::sleep;
 
 use super::Client;
-use crate::clients::callers::{KEYS_OF_A_TYPE, MAX_PAUSE, range};
+use crate::clients::callers::{KEYS_PER_TYPE, MAX_PAUSE_US, range};
 use crate::record::Record;
 
 /// Makes calls until the run is stopped. Returns their record.
 pub(super) async fn run(mut client: Client) -> Record {
     while !client.shared.is_stopped() {
-        let first = client.rng.below(KEYS_OF_A_TYPE);
-        let [key, other] = [first, (first + 1) % KEYS_OF_A_TYPE].map(|number| format!("r{number}"));
+        let first = client.rng.below(KEYS_PER_TYPE);
+        let [key, other] = [first, (first + 1) % KEYS_PER_TYPE].map(|number| format!("r{number}"));
         if client.rng.below(2) == 0 {
             write(&mut client, key.as_bytes(), other.as_bytes()).await;
         } else {
             read(&mut client, key.as_bytes(), other.as_bytes()).await;
         }
-        sleep(Duration::from_micros(client.rng.below(MAX_PAUSE))).await;
+        sleep(Duration::from_micros(client.rng.below(MAX_PAUSE_US))).await;
     }
     Record { calls: client.calls, ..Record::default() }
 }
@@ -35,13 +35,13 @@ async fn write(client: &mut Client, key: &[u8], other: &[u8]) {
     let transaction = match client.rng.below(8) {
         0..3 => Transaction::of(put),
         3 => Transaction::of(delete),
-        4 => Transaction::of(put).then(delete).then(Operation::Read(Query::Range(counted("r", "s")))),
+        4 => Transaction::of(put).then(delete).then(Operation::Read(Query::Range(counted_range("r", "s")))),
         // A compare-and-swap, which succeeds if the key has not changed since the read.
         _ => {
             let Some(read) = client.transact(Transaction::of(Operation::get(key))).await else { return };
             let [OperationResult::Found(found)] = &read.results[..] else { return };
-            let written = Target::ModRevision(found.as_ref().map_or(0, |found| found.meta.mod_revision));
-            Transaction::of(put).when(Comparison::equal(key, written)).or_else(Operation::get(key))
+            let mod_revision = Target::ModRevision(found.as_ref().map_or(0, |found| found.meta.mod_revision));
+            Transaction::of(put).when(Comparison::equal(key, mod_revision)).or_else(Operation::get(key))
         }
     };
     client.transact(transaction).await;
@@ -55,8 +55,8 @@ async fn read(client: &mut Client, key: &[u8], other: &[u8]) {
     let past = client.shared.revision.load(SeqCst).saturating_sub(client.rng.below(1000)).max(1);
     let revision = if client.rng.below(5) == 0 { past } else { 0 };
     let query = match client.rng.below(10) {
-        0 => Query::Range(RangeQuery { revision, ..counted("", "") }),
-        1 | 2 => Query::Range(RangeQuery { revision, ..counted("a", "b") }),
+        0 => Query::Range(RangeQuery { revision, ..counted_range("", "") }),
+        1 | 2 => Query::Range(RangeQuery { revision, ..counted_range("a", "b") }),
         _ => Query::Get { key: key.into(), revision },
     };
     let is_serializable = client.rng.below(4) == 0;
@@ -64,6 +64,6 @@ async fn read(client: &mut Client, key: &[u8], other: &[u8]) {
 }
 
 /// Returns a query that also counts the keys, as every range of etcd does.
-fn counted(start: &str, end: &str) -> RangeQuery {
+fn counted_range(start: &str, end: &str) -> RangeQuery {
     RangeQuery { total: true, ..range(start, end) }
 }

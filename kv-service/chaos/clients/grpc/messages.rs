@@ -18,7 +18,7 @@ use crate::testkit::etcd_client::requests::{self, bound};
 
 pub(super) fn request(transaction: &Transaction<'_>, serializable: bool) -> TxnRequest {
     let [success, failure] = [&transaction.then, &transaction.or_else]
-        .map(|branch| requests::transaction(branch.iter().map(|one| operation(one, serializable))).success);
+        .map(|branch| requests::transaction(branch.iter().map(|op| operation(op, serializable))).success);
     TxnRequest { compare: transaction.compare.iter().map(compare).collect(), success, failure }
 }
 

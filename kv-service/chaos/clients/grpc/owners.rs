@@ -17,26 +17,27 @@ use crate::testkit::etcd_client::{Endpoint, Failure, Stream, calls::RENEW_EVERY,
 const TTL: Duration = Duration::from_secs(2);
 const MAX_LEASES: u64 = 3;
 /// The longest time for which an owner renews its leases, in milliseconds.
-const MAX_USE: u64 = 6000;
+const MAX_KEEP_ALIVE_MS: u64 = 6000;
 /// The pause after a failed attempt to create a lease.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Creates and renews leases until the run is stopped.
 pub(super) async fn run(mut client: Client) -> Record {
-    let (mut all, streams) = (Vec::new(), endpoints(&client.shared));
+    let (mut finished, renewal_endpoints) = (Vec::new(), endpoints(&client.shared));
     while !client.shared.is_stopped() {
         let mut leases = Vec::new();
         for _ in 0..=client.rng.below(MAX_LEASES) {
-            leases.extend(client.grant(&mut all).await);
+            leases.extend(client.grant(&mut finished).await);
         }
-        let time = Duration::from_millis(client.rng.below(MAX_USE));
-        _ = timeout(time, keep_alive(&streams, client.rng.next_u64(), &mut leases, &client.shared)).await;
+        let time = Duration::from_millis(client.rng.below(MAX_KEEP_ALIVE_MS));
+        _ = timeout(time, keep_alive(&renewal_endpoints, client.rng.next_u64(), &mut leases, &client.shared))
+            .await;
         for lease in leases {
-            let revokes = client.rng.below(3) == 0;
-            all.push(client.leave(lease, revokes).await);
+            let should_revoke = client.rng.below(3) == 0;
+            finished.push(client.release(lease, should_revoke).await);
         }
     }
-    Record { calls: client.calls, leases: all, ..Record::default() }
+    Record { calls: client.calls, leases: finished, ..Record::default() }
 }
 
 impl Client {
@@ -44,9 +45,10 @@ impl Client {
     /// lack this key, adds the lease to `abandoned` and returns `None`.
     pub(super) async fn grant(&mut self, abandoned: &mut Vec<Lease>) -> Option<Lease> {
         let renewed = self.shared.now();
-        let granting = async { self.at_any(TTL).await?.grant(TTL.as_secs().cast_signed()).await.ok() };
+        let granting =
+            async { self.attempt_at_any(TTL).await?.grant(TTL.as_secs().cast_signed()).await.ok() };
         let Some(id) = granting.await.map(|granted| granted.id) else {
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
             return None;
         };
         let lease = Lease {
@@ -54,11 +56,11 @@ impl Client {
             protocol: Protocol::Grpc,
             id: id.cast_unsigned(),
             ttl: TTL,
-            renewed,
+            renewed_at: renewed,
             renewals: 0,
-            revoked: None,
-            missing: None,
-            left: renewed,
+            revoked_at: None,
+            not_found_at: None,
+            abandoned_at: renewed,
         };
         let (key, value) = (format!("o/{id:x}/0"), self.shared.next_id().to_string());
         let put = Put {
@@ -70,20 +72,20 @@ impl Client {
         if self.transact(Transaction::of(Operation::Put(put))).await.is_some() {
             return Some(lease);
         }
-        abandoned.push(self.leave(lease, false).await);
+        abandoned.push(self.release(lease, false).await);
         None
     }
 
     /// Stops using a lease, and returns its record.
-    pub(super) async fn leave(&mut self, mut lease: Lease, revokes: bool) -> Lease {
-        if revokes {
-            lease.revoked = Some(self.shared.now());
-            if let Some(attempt) = self.at_any(TTL).await {
+    pub(super) async fn release(&mut self, mut lease: Lease, should_revoke: bool) -> Lease {
+        if should_revoke {
+            lease.revoked_at = Some(self.shared.now());
+            if let Some(attempt) = self.attempt_at_any(TTL).await {
                 // Errors are ignored, because a lease that is not revoked expires by itself.
                 _ = attempt.revoke(lease.id.cast_signed()).await;
             }
         }
-        Lease { left: self.shared.now(), ..lease }
+        Lease { abandoned_at: self.shared.now(), ..lease }
     }
 }
 
@@ -95,7 +97,7 @@ pub(super) async fn keep_alive(endpoints: &[Endpoint], seed: u64, leases: &mut [
         match renew_at(&endpoints[node], leases, shared).await {
             Ok(()) => return,
             // The Go client opens a new stream after any error.
-            Err(_) => sleep(PAUSE).await,
+            Err(_) => sleep(RETRY_DELAY).await,
         }
     }
 }
@@ -103,20 +105,21 @@ pub(super) async fn keep_alive(endpoints: &[Endpoint], seed: u64, leases: &mut [
 async fn renew_at(endpoint: &Endpoint, leases: &mut [Lease], shared: &Shared) -> Result<(), Failure> {
     let mut stream = Stream::keep_alive(endpoint).await?;
     loop {
-        let alive: Vec<_> = leases.iter_mut().filter(|lease| lease.missing.is_none()).collect();
+        let alive: Vec<_> = leases.iter_mut().filter(|lease| lease.not_found_at.is_none()).collect();
         if alive.is_empty() {
             return Ok(());
         }
         let began = shared.now();
         alive.iter().for_each(|lease| stream.renew(lease.id.cast_signed()));
         for lease in alive {
-            let answer = stream.next(Instant::now() + RENEW_EVERY).await?.ok_or(Failure::Timeout)?;
-            match (answer.id.cast_unsigned() == lease.id, answer.ttl.cast_unsigned()) {
-                (true, 0) => lease.missing = Some(shared.now()),
+            let response = stream.next(Instant::now() + RENEW_EVERY).await?.ok_or(Failure::Timeout)?;
+            match (response.id.cast_unsigned() == lease.id, response.ttl.cast_unsigned()) {
+                (true, 0) => lease.not_found_at = Some(shared.now()),
                 (true, ttl) if ttl == TTL.as_secs() => {
-                    (lease.renewed, lease.renewals) = (began, lease.renewals + 1)
+                    (lease.renewed_at, lease.renewals) = (began, lease.renewals + 1)
                 }
-                _ => shared.violation(format!("wrong response to a lease renewal: {answer:?}\n{lease}")),
+                _ => shared
+                    .record_violation(format!("wrong response to a lease renewal: {response:?}\n{lease}")),
             }
         }
         sleep(RENEW_EVERY).await;

@@ -10,10 +10,10 @@ use tokio::time::Instant;
 
 use super::{endpoints, messages::updates};
 use crate::clients::Shared;
-use crate::clients::watchers::{CHECK, LIMIT};
+use crate::clients::watchers::{CATCH_UP_TIMEOUT, POLL_INTERVAL};
 use crate::nodes::{NODES, name};
-use crate::record::{Protocol, Received, Watched};
-use crate::testkit::etcd_client::requests::{bound, end_of};
+use crate::record::{Protocol, Received, WatchLog};
+use crate::testkit::etcd_client::requests::{bound, prefix_range_end};
 use crate::testkit::etcd_client::watch::{Notice, WatchStream};
 use crate::testkit::etcd_client::{Endpoint, Failure, choose};
 
@@ -21,7 +21,7 @@ use crate::testkit::etcd_client::{Endpoint, Failure, choose};
 /// after a progress report.
 pub(super) const PREFIXES: [&str; 3] = ["", "r", "lock/"];
 /// The longest time after which a watcher leaves a node that still answers, in milliseconds.
-const MAX_STAY: u64 = 10_000;
+const MAX_STAY_MS: u64 = 10_000;
 
 struct Watcher {
     number: usize,
@@ -29,15 +29,15 @@ struct Watcher {
     rng: Rng,
     received: Vec<(Duration, Received)>,
     /// The revision at which the watch resumes.
-    next: u64,
+    next_revision: u64,
     /// The time at which the watcher stops waiting for the last revision of the run.
-    ends_at: Option<Duration>,
+    deadline: Option<Duration>,
 }
 
 /// Receives all changes of a prefix, from the first revision to the last revision of the run.
-pub(super) async fn run(number: usize, seed: u64, shared: Arc<Shared>) -> Watched {
+pub(super) async fn run(number: usize, seed: u64, shared: Arc<Shared>) -> WatchLog {
     let (endpoints, rng) = (endpoints(&shared), Rng::new(seed));
-    let mut watcher = Watcher { number, shared, rng, received: Vec::new(), next: 2, ends_at: None };
+    let mut watcher = Watcher { number, shared, rng, received: Vec::new(), next_revision: 2, deadline: None };
     let mut home = None;
     while !watcher.is_done() {
         let Some(node) = choose(&endpoints, &mut watcher.rng).await else { continue };
@@ -48,14 +48,14 @@ pub(super) async fn run(number: usize, seed: u64, shared: Arc<Shared>) -> Watche
         }
     }
     let (home, prefix) = (home.unwrap_or_default(), PREFIXES[number]);
-    Watched { protocol: Protocol::Grpc, home, prefix, received: watcher.received }
+    WatchLog { protocol: Protocol::Grpc, home, prefix, received: watcher.received }
 }
 
 impl Watcher {
     fn is_done(&mut self) -> bool {
-        self.shared.watched[NODES + self.number].store(self.next - 1, SeqCst);
-        let (last, now) = (self.shared.last.load(SeqCst), self.shared.now());
-        last > 0 && (self.next > last || now >= *self.ends_at.get_or_insert(now + LIMIT))
+        self.shared.watched_revisions[NODES + self.number].store(self.next_revision - 1, SeqCst);
+        let (last, now) = (self.shared.final_revision.load(SeqCst), self.shared.now());
+        last > 0 && (self.next_revision > last || now >= *self.deadline.get_or_insert(now + CATCH_UP_TIMEOUT))
     }
 
     fn record(&mut self, received: Received) {
@@ -69,21 +69,21 @@ impl Watcher {
         let prefix = PREFIXES[self.number];
         let create = WatchCreateRequest {
             key: bound(prefix.as_bytes()),
-            range_end: end_of(prefix),
-            start_revision: self.next.cast_signed(),
+            range_end: prefix_range_end(prefix),
+            start_revision: self.next_revision.cast_signed(),
             fragment: self.rng.below(2) == 0,
             ..WatchCreateRequest::default()
         };
         let Ok(mut stream) = WatchStream::open(endpoint, self.rng.below(2) == 0).await else { return Ok(()) };
         stream.create(create, 0);
-        let leaves_at = self.shared.now() + Duration::from_millis(self.rng.below(MAX_STAY));
-        let mut asks_at = Duration::ZERO;
+        let leaves_at = self.shared.now() + Duration::from_millis(self.rng.below(MAX_STAY_MS));
+        let mut next_progress_request = Duration::ZERO;
         while !self.is_done() {
-            if self.shared.now() >= asks_at {
-                asks_at = self.shared.now() + CHECK;
+            if self.shared.now() >= next_progress_request {
+                next_progress_request = self.shared.now() + POLL_INTERVAL;
                 stream.request_progress();
             }
-            match stream.next(Instant::now() + CHECK).await {
+            match stream.next(Instant::now() + POLL_INTERVAL).await {
                 Ok(None | Some(Notice::Created | Notice::Fragment)) => continue,
                 Ok(Some(Notice::Events(_, events))) => {
                     updates(events).into_iter().for_each(|update| self.record(Received::Update(update)));
@@ -92,29 +92,32 @@ impl Watcher {
                     self.record(Received::Progress { revision: revision.cast_unsigned() });
                 }
                 Ok(Some(Notice::Cancelled(_, response) | Notice::Refused(response))) => {
-                    return self.cancelled(&response);
+                    return self.handle_cancellation(&response);
                 }
                 Ok(Some(Notice::Lost(response))) => return Err(format!("between fragments: {response:?}")),
                 Err(failure @ Failure::Grpc(_)) if failure.is_unavailable() => break,
                 Err(failure) => return Err(failure.to_string()),
             }
-            let next = self.next;
-            self.next = stream.resumptions()[0].start_revision.cast_unsigned();
-            if self.next > next && self.shared.now() >= leaves_at {
+            let previous = self.next_revision;
+            self.next_revision = stream.resumptions()[0].start_revision.cast_unsigned();
+            if self.next_revision > previous && self.shared.now() >= leaves_at {
                 break;
             }
         }
         Ok(())
     }
 
-    /// Handles a cancellation. The watcher never asks for one, so only a compaction after `next` is a valid
+    /// Handles a cancellation. The watcher never asks for one, so only a compaction after `next_revision` is a valid
     /// reason.
-    fn cancelled(&mut self, response: &WatchResponse) -> Result<(), String> {
+    fn handle_cancellation(&mut self, response: &WatchResponse) -> Result<(), String> {
         let first = response.compact_revision.cast_unsigned();
-        if first <= self.next {
-            return Err(format!("the node cancelled the watch from revision {}: {response:?}", self.next));
+        if first <= self.next_revision {
+            return Err(format!(
+                "the node cancelled the watch from revision {}: {response:?}",
+                self.next_revision
+            ));
         }
-        self.next = first;
+        self.next_revision = first;
         self.record(Received::Compacted { first });
         Ok(())
     }

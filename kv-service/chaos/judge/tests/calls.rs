@@ -32,7 +32,7 @@ fn correct() -> Run {
 }
 
 #[test]
-fn each_damage_of_the_answers_is_found() {
+fn detects_each_serializability_violation() {
     let cases: [Case; 15] = [
         ("the last write is lost", |run| drop(run.record.history.pop()), "the history ends at revision 5"),
         (
@@ -40,8 +40,12 @@ fn each_damage_of_the_answers_is_found() {
             |run| drop(run.record.history.remove(2)),
             "other changes",
         ),
-        ("an append is applied twice", |run| repeat(run, b"2;"), "must not exist (l = 2;3;2;)"),
-        ("an unknown append is applied twice", |run| repeat(run, b"3;"), "must not exist (l = 2;3;3;)"),
+        ("an append is applied twice", |run| duplicate_append(run, b"2;"), "must not exist (l = 2;3;2;)"),
+        (
+            "an unknown append is applied twice",
+            |run| duplicate_append(run, b"3;"),
+            "must not exist (l = 2;3;3;)",
+        ),
         ("half a transaction", |run| drop(run.record.history[4].remove(&b"a"[..])), "other changes (b = 4)"),
         ("a write comes back", |run| run.record.calls[3].outcome = refused(), "must not exist (l = 2;)"),
         (
@@ -54,7 +58,11 @@ fn each_damage_of_the_answers_is_found() {
             |run| run.record.calls[0].began = late(),
             "older revision than an earlier, completed call",
         ),
-        ("a stale read of one process", stale_process, "older revision than an earlier, completed call"),
+        (
+            "a stale read of one process",
+            stale_serializable_read,
+            "older revision than an earlier, completed call",
+        ),
         ("an answer below the minimum", |run| run.record.calls[2].min_revision = 3, "older than revision 3"),
         ("a wrong value", wrong_value, "wrong answer"),
         (
@@ -66,7 +74,7 @@ fn each_damage_of_the_answers_is_found() {
         ("a key disappears without a lease", |run| delete(run, b"l"), "must not exist (l deleted)"),
         (
             "a candidate has the key of another lease",
-            |run| enter(run, b"lock/b", 10),
+            |run| queue_for_lock(run, b"lock/b", 10),
             "must not exist (lock/b = )",
         ),
     ];
@@ -74,7 +82,7 @@ fn each_damage_of_the_answers_is_found() {
 }
 
 #[test]
-fn writes_with_an_unknown_outcome_and_old_states_of_new_processes_are_accepted() {
+fn accepts_unknown_outcomes_and_stale_reads_after_a_restart() {
     let mut run = correct();
     let calls = &mut run.record.calls;
     // Two writes have an unknown outcome. The store never applies `lost`. `calls[4]` begins first, but the
@@ -91,7 +99,7 @@ fn writes_with_an_unknown_outcome_and_old_states_of_new_processes_are_accepted()
 }
 
 /// Simulates a duplicate: applies an append again, without recording a client call.
-fn repeat(run: &mut Run, value: &[u8]) {
+fn duplicate_append(run: &mut Run, value: &[u8]) {
     run.execute(&Command::Transaction(append(value)));
 }
 
@@ -99,12 +107,12 @@ fn delete(run: &mut Run, key: &[u8]) {
     run.execute(&Command::Transaction(Transaction::of(Operation::delete(key))));
 }
 
-fn enter(run: &mut Run, key: &[u8], lease: u64) {
+fn queue_for_lock(run: &mut Run, key: &[u8], lease: u64) {
     run.execute(&Command::GrantLease { lease, ttl_ms: 1000 });
-    run.execute(&Command::Transaction(leased(key, b"", lease)));
+    run.execute(&Command::Transaction(leased_put(key, b"", lease)));
 }
 
-fn stale_process(run: &mut Run) {
+fn stale_serializable_read(run: &mut Run) {
     (run.record.calls[2].began, run.record.calls[2].ended) = (late(), late());
 }
 

@@ -4,14 +4,15 @@ use crate::judge::judge_noise;
 use crate::phase::{MIB, Memory, Phase};
 
 /// A node without data that uses all its allowed memory.
-const FULL: Memory = Memory { idle: 10 * MIB, peak: 430 * MIB, data: 0, budget: 256 * MIB, connections: 0 };
+const AT_LIMIT: Memory =
+    Memory { idle: 10 * MIB, peak: 430 * MIB, data: 0, budget: 256 * MIB, connections: 0 };
 
 fn harmless() -> Phase {
     Phase {
         kind: "burst".to_owned(),
         target: "n1".to_owned(),
         sent: 1,
-        memory: vec![FULL; 3],
+        memory: vec![AT_LIMIT; 3],
         ..Phase::default()
     }
 }
@@ -40,12 +41,12 @@ fn a_lost_lease_is_a_violation() {
 
 #[test]
 fn each_node_may_use_memory_for_its_budget_its_data_and_its_connections_but_no_more() {
-    let with_data = Memory { data: 50 * MIB, peak: 530 * MIB, ..FULL };
-    let with_connections = Memory { connections: 1600, peak: 530 * MIB, ..FULL };
-    for memory in [FULL, with_data, with_connections] {
-        assert!(judge_noise(&Phase { memory: vec![FULL, memory], ..harmless() }).is_empty());
+    let with_data = Memory { data: 50 * MIB, peak: 530 * MIB, ..AT_LIMIT };
+    let with_connections = Memory { connections: 1600, peak: 530 * MIB, ..AT_LIMIT };
+    for memory in [AT_LIMIT, with_data, with_connections] {
+        assert!(judge_noise(&Phase { memory: vec![AT_LIMIT, memory], ..harmless() }).is_empty());
         let more = Memory { peak: memory.peak + 1, ..memory };
-        assert_violates(&Phase { memory: vec![FULL, more], ..harmless() }, "n2 used");
+        assert_violates(&Phase { memory: vec![AT_LIMIT, more], ..harmless() }, "n2 used");
     }
 }
 

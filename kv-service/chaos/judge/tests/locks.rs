@@ -12,7 +12,7 @@ fn correct() -> Run {
     let mut run = Run::new();
     for (lease, key) in [(1, FIRST), (2, SECOND)] {
         run.execute(&Command::GrantLease { lease, ttl_ms: 1000 });
-        run.execute(&Command::Transaction(leased(key, b"", lease)));
+        run.execute(&Command::Transaction(leased_put(key, b"", lease)));
     }
     run.call(&write(FIRST, 2, b"1"));
     run.execute(&Command::RevokeLease { lease: 1 });
@@ -28,7 +28,7 @@ fn write<'a>(key: &'a [u8], token: u64, value: &'a [u8]) -> Transaction<'a> {
 }
 
 /// Falsifies the run so that the write with the stale fencing token succeeds.
-fn accept(run: &mut Run) {
+fn accept_stale_token(run: &mut Run) {
     if let Outcome::Answered { result, .. } = &mut run.record.calls[2].outcome {
         *result =
             TransactionResult { succeeded: true, results: vec![OperationResult::Put { previous: None }] };
@@ -37,11 +37,11 @@ fn accept(run: &mut Run) {
 
 /// Changes the run so that the second candidate writes before the first candidate has released the
 /// lock.
-fn overlap(run: &mut Run) {
+fn overlap_holders(run: &mut Run) {
     *run = Run::new();
     for (lease, key) in [(1, FIRST), (2, SECOND)] {
         run.execute(&Command::GrantLease { lease, ttl_ms: 1000 });
-        run.execute(&Command::Transaction(leased(key, b"", lease)));
+        run.execute(&Command::Transaction(leased_put(key, b"", lease)));
     }
     run.call(&write(FIRST, 2, b"1"));
     run.call(&write(SECOND, 3, b"2"));
@@ -49,12 +49,12 @@ fn overlap(run: &mut Run) {
 }
 
 #[test]
-fn each_damage_of_a_lock_is_found() {
+fn detects_each_lock_violation() {
     let cases: [Case; 2] = [
-        ("two holders", overlap, "the lock had two holders: at revision 4, the holder was lock/1"),
+        ("two holders", overlap_holders, "the lock had two holders: at revision 4, the holder was lock/1"),
         (
             "an old token",
-            accept,
+            accept_stale_token,
             "a call with a stale fencing token succeeded: at revision 5, the holder was lock/2",
         ),
     ];

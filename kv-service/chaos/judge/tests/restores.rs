@@ -1,5 +1,5 @@
 use super::*;
-use crate::record::{Moment, Restore};
+use crate::record::{Restore, RestorePoint};
 
 /// Returns a correct run with puts from 0 to 1 s and from 2 to 3 s, and with restores of the first one.
 fn correct() -> Run {
@@ -7,11 +7,11 @@ fn correct() -> Run {
     run.put("a", "1");
     let first = pairs(&run.model);
     run.put("a", "2");
-    for moment in [Moment::Revision(2), Moment::Time(Duration::from_millis(1500))] {
-        run.record.restores.push(Restore { moment, is_listed: true, result: Ok((2, first.clone())) });
+    for point in [RestorePoint::Revision(2), RestorePoint::Time(Duration::from_millis(1500))] {
+        run.record.restores.push(Restore { point, is_listed: true, result: Ok((2, first.clone())) });
     }
     run.record.restores.push(Restore {
-        moment: Moment::Revision(1),
+        point: RestorePoint::Revision(1),
         is_listed: false,
         result: Err("gap".into()),
     });
@@ -19,7 +19,7 @@ fn correct() -> Run {
 }
 
 #[test]
-fn a_restore_has_exactly_its_moment() {
+fn a_restore_must_match_its_restore_point() {
     check(
         correct,
         &[
@@ -33,10 +33,14 @@ fn a_restore_has_exactly_its_moment() {
                 |run| run.record.restores[0].result = Ok((2, pairs(&run.model))),
                 "differs from revision 2",
             ),
-            ("another revision", |run| run.record.restores[0].moment = Moment::Revision(3), "has revision 2"),
+            (
+                "another revision",
+                |run| run.record.restores[0].point = RestorePoint::Revision(3),
+                "has revision 2",
+            ),
             (
                 "too early",
-                |run| run.record.restores[1].moment = Moment::Time(Duration::from_secs(4)),
+                |run| run.record.restores[1].point = RestorePoint::Time(Duration::from_secs(4)),
                 "and lacks",
             ),
             (

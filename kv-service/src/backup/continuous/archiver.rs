@@ -29,7 +29,7 @@ pub(crate) struct Archiver {
     shared: Arc<Shared>,
     /// Completes when the last entries are stored.
     shipper: JoinHandle<()>,
-    others: JoinHandle<()>,
+    maintenance: JoinHandle<()>,
 }
 
 impl Archiver {
@@ -44,7 +44,7 @@ impl Archiver {
     ) -> Self {
         let shared = Arc::new(Shared {
             health: Health::new(settings.target.display().to_string()),
-            open: host.target(&settings),
+            open_target: host.target(&settings),
             settings,
             node,
             clock: journal.clock().clone(),
@@ -53,20 +53,20 @@ impl Archiver {
             target: Default::default(),
             seed: host.seed().into(),
             is_stopping: watch::Sender::new(false),
-            current: Default::default(),
-            last_mark: Default::default(),
+            active_chain: Default::default(),
+            final_mark: Default::default(),
         });
         let shipper = workers.spawn(shipper::run(Arc::clone(&shared)));
-        let for_others = Arc::clone(&shared);
-        let others = workers.spawn(async move {
+        let task_shared = Arc::clone(&shared);
+        let maintenance = workers.spawn(async move {
             tokio::join!(
-                keeper::run(&for_others),
-                monitor::run(&for_others),
-                monitor::watch_predecessor(&for_others),
-                monitor::watch_lag(&for_others, fs)
+                keeper::run(&task_shared),
+                monitor::run(&task_shared),
+                monitor::watch_earlier_cluster(&task_shared),
+                monitor::watch_lag(&task_shared, fs)
             );
         });
-        Self { shared, shipper, others }
+        Self { shared, shipper, maintenance }
     }
 
     pub(crate) fn health(&self) -> Health {
@@ -77,7 +77,7 @@ impl Archiver {
     pub(crate) async fn prepare_stop(&self) {
         if let Some(leadership) = self.shared.leadership() {
             let mark = timeout(MARK_TIMEOUT, shipper::take_mark(&self.shared, &leadership)).await;
-            *locked(&self.shared.last_mark) = mark.ok().flatten();
+            *locked(&self.shared.final_mark) = mark.ok().flatten();
         }
     }
 
@@ -85,13 +85,13 @@ impl Archiver {
     pub(crate) async fn stop(mut self) {
         self.shared.is_stopping.send_replace(true);
         _ = timeout(STOP_TIMEOUT, &mut self.shipper).await;
-        self.shared.health.report_stop(&self.shared.journal);
+        self.shared.health.warn_if_behind_at_shutdown(&self.shared.journal);
     }
 }
 
 impl Drop for Archiver {
     fn drop(&mut self) {
         self.shipper.abort();
-        self.others.abort();
+        self.maintenance.abort();
     }
 }

@@ -10,7 +10,7 @@ use raft_core::block::EntryKind;
 use super::entries::{self, Fingerprints};
 use super::names::{DIVERGED, Directory, Object, Parent};
 use super::target::Target;
-use crate::store::journal::Moment;
+use crate::store::journal::HistoryPoint;
 use crate::store::wall_clock::TOLERANCE_MS;
 
 /// The objects of a target, or of one cluster in it.
@@ -37,14 +37,17 @@ pub(super) struct Chain {
 impl Catalog {
     /// Lists the objects below a directory of the target.
     pub(super) fn list(target: &dyn Target, directory: &str) -> io::Result<Self> {
-        let listed = target.list(directory, "")?;
+        let listing = target.list(directory, "")?;
         let flags =
-            listed.iter().filter_map(|(key, _)| key.rsplit_once('/')).filter(|(_, name)| *name == DIVERGED);
+            listing.iter().filter_map(|(key, _)| key.rsplit_once('/')).filter(|(_, name)| *name == DIVERGED);
         let flagged = flags.map(|(directory, _)| directory.to_owned()).collect();
-        Ok(Self { flagged, ..Self::of(listed.iter().filter_map(|(key, bytes)| Object::parse(key, *bytes))) })
+        Ok(Self {
+            flagged,
+            ..Self::from_objects(listing.iter().filter_map(|(key, bytes)| Object::parse(key, *bytes)))
+        })
     }
 
-    pub(super) fn of(objects: impl Iterator<Item = Object>) -> Self {
+    pub(super) fn from_objects(objects: impl Iterator<Item = Object>) -> Self {
         let mut directories = BTreeMap::<_, (_, Vec<_>)>::new();
         for object in objects {
             let path = object.directory();
@@ -97,39 +100,39 @@ impl Catalog {
 
     /// Returns one chain per directory whose objects are not all inherited by a child, sorted by end position. A late
     /// upload by a deposed leader shows up as an extra chain, which [`merged`](Self::merged) eliminates.
-    pub(super) fn ends(&self) -> Vec<Chain> {
+    pub(super) fn leaf_chains(&self) -> Vec<Chain> {
         let mut children = BTreeMap::<_, Vec<&Parent>>::new();
         for (directory, _) in self.directories.values() {
             if let Some(parent) = &directory.parent {
                 children.entry((&directory.cluster, &parent.id)).or_default().push(parent);
             }
         }
-        let mut ends = Vec::new();
+        let mut leaf_chains = Vec::new();
         for (path, (directory, objects)) in &self.directories {
-            let takes_all = |parent: &&Parent| objects.iter().all(|object| is_inherited(object, parent));
+            let inherits_all = |parent: &&Parent| objects.iter().all(|object| is_inherited(object, parent));
             if !children
                 .get(&(&directory.cluster, &directory.id))
-                .is_some_and(|all| all.iter().any(takes_all))
+                .is_some_and(|all| all.iter().any(inherits_all))
             {
-                ends.extend(self.chain(path));
+                leaf_chains.extend(self.chain(path));
             }
         }
-        ends.sort_by_key(Chain::end);
-        ends
+        leaf_chains.sort_by_key(Chain::end);
+        leaf_chains
     }
 
     /// Like [`ends`](Self::ends), but merges any chain that is a prefix of a longer chain into that chain.
     pub(super) fn merged(&self, target: &dyn Target) -> io::Result<Vec<Chain>> {
         let mut merged: Vec<Chain> = Vec::new();
-        'ends: for end in self.ends().into_iter().rev() {
+        'ends: for leaf in self.leaf_chains().into_iter().rev() {
             for longer in &mut merged {
-                if longer.continues(&end, target)? {
-                    longer.objects.extend(end.objects);
+                if longer.extends(&leaf, target)? {
+                    longer.objects.extend(leaf.objects);
                     longer.sort();
                     continue 'ends;
                 }
             }
-            merged.push(end);
+            merged.push(leaf);
         }
         merged.reverse();
         Ok(merged)
@@ -144,56 +147,57 @@ fn is_inherited(object: &Object, parent: &Parent) -> bool {
 
 impl Chain {
     fn sort(&mut self) {
-        let place = |object: &Object| {
-            (object.end.index, object.has_time(), object.is_mark(), object.end.time_ms, object.kind)
+        let sort_key = |object: &Object| {
+            (object.end.index, object.has_reliable_time(), object.is_mark(), object.end.time_ms, object.kind)
         };
-        self.objects.sort_by(|a, b| place(a).cmp(&place(b)).then_with(|| a.key.cmp(&b.key)));
+        self.objects.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)).then_with(|| a.key.cmp(&b.key)));
         self.objects.dedup_by(|a, b| a.key == b.key);
     }
 
     /// The latest restore point.
-    pub(super) fn end(&self) -> Moment {
+    pub(super) fn end(&self) -> HistoryPoint {
         self.objects.last().map(|object| object.end).unwrap_or_default()
     }
 
     /// The position of the oldest full backup, or of the first object if there is none.
-    pub(super) fn start(&self) -> Moment {
-        self.fulls()
+    pub(super) fn start(&self) -> HistoryPoint {
+        self.full_backups()
             .next()
             .or(self.objects.first().map(Arc::as_ref))
             .map(|object| object.end)
             .unwrap_or_default()
     }
 
-    pub(super) fn fulls(&self) -> impl DoubleEndedIterator<Item = &Object> {
+    pub(super) fn full_backups(&self) -> impl DoubleEndedIterator<Item = &Object> {
         self.objects.iter().map(Arc::as_ref).filter(|object| object.is_full())
     }
 
-    pub(super) fn entries(&self) -> impl DoubleEndedIterator<Item = &Object> {
-        self.objects.iter().map(Arc::as_ref).filter(|object| object.first().is_some())
+    pub(super) fn entry_objects(&self) -> impl DoubleEndedIterator<Item = &Object> {
+        self.objects.iter().map(Arc::as_ref).filter(|object| object.first_index().is_some())
     }
 
     /// The objects that have entries in this range.
     pub(super) fn entries_between(&self, first: u64, last: u64) -> impl Iterator<Item = &Object> {
-        self.entries().filter(move |object| object.end.index >= first && object.first() <= Some(last))
+        self.entry_objects()
+            .filter(move |object| object.end.index >= first && object.first_index() <= Some(last))
     }
 
     /// The last log index reachable from `index` without a gap, judging by object names.
-    pub(super) fn reach(&self, index: u64) -> u64 {
-        let follow = |last: u64, object: &Object| match object.first() <= Some(last + 1) {
+    pub(super) fn last_contiguous_index(&self, index: u64) -> u64 {
+        let follow = |last: u64, object: &Object| match object.first_index() <= Some(last + 1) {
             true => last.max(object.end.index),
             false => last,
         };
-        self.entries().fold(index, follow)
+        self.entry_objects().fold(index, follow)
     }
 
     /// The last restorable log index, judging by object names.
     pub(super) fn restorable_index(&self) -> Option<u64> {
-        self.fulls().next_back().map(|full| self.reach(full.end.index))
+        self.full_backups().next_back().map(|full| self.last_contiguous_index(full.end.index))
     }
 
     fn first_index(&self) -> u64 {
-        self.entries().filter_map(Object::first).min().unwrap_or(self.start().index)
+        self.entry_objects().filter_map(Object::first_index).min().unwrap_or(self.start().index)
     }
 
     /// Whether the log index ranges of the two chains overlap.
@@ -202,7 +206,7 @@ impl Chain {
     }
 
     /// The log index of the last object that the two chains share.
-    pub(super) fn last_shared(&self, other: &Self) -> Option<u64> {
+    pub(super) fn last_shared_index(&self, other: &Self) -> Option<u64> {
         let keys: BTreeSet<_> = other.objects.iter().map(|object| &object.key).collect();
         self.objects.iter().rfind(|object| keys.contains(&object.key)).map(|object| object.end.index)
     }
@@ -211,12 +215,12 @@ impl Chain {
     /// proves that no later entry existed at that time.
     fn ends_with_mark(&self, target: &dyn Target) -> io::Result<bool> {
         let Some(last) = self.objects.last() else { return Ok(false) };
-        if last.first().is_none() {
+        if last.first_index().is_none() {
             return Ok(last.is_mark());
         }
         match entries::load(target, last) {
             Err(error) if entries::is_unusable(&error) => Ok(false),
-            stored => Ok(stored?.dates.mark.is_some()),
+            stored => Ok(stored?.bounds.mark.is_some()),
         }
     }
 
@@ -226,7 +230,7 @@ impl Chain {
     /// Uses the entries' own timestamps, because an object that holds only a term's first entry reuses an earlier time in
     /// its name. A command without a timestamp is treated as a contradiction: it may come from a clone with a wrong
     /// clock, so the operator must choose which chain to restore.
-    fn contradicts(&self, mark: Moment, target: &dyn Target) -> io::Result<bool> {
+    fn contradicts(&self, mark: HistoryPoint, target: &dyn Target) -> io::Result<bool> {
         let is_early = |time_ms: u64| time_ms + TOLERANCE_MS < mark.time_ms;
         let later = self.entries_between(mark.index + 1, u64::MAX);
         for object in later.take_while(|object| is_early(object.end.time_ms)) {
@@ -234,7 +238,7 @@ impl Chain {
                 Err(error) if entries::is_unusable(&error) => continue,
                 stored => stored?,
             };
-            for (entry, date) in stored.dated().filter(|(entry, _)| entry.id.index.0 > mark.index) {
+            for (entry, date) in stored.with_times().filter(|(entry, _)| entry.id.index.0 > mark.index) {
                 if date.time_ms().map_or(entry.kind == EntryKind::Normal, is_early) {
                     return Ok(true);
                 }
@@ -244,22 +248,22 @@ impl Chain {
     }
 
     /// Whether `shorter` is a prefix of this chain.
-    pub(super) fn continues(&self, shorter: &Self, target: &dyn Target) -> io::Result<bool> {
+    pub(super) fn extends(&self, shorter: &Self, target: &dyn Target) -> io::Result<bool> {
         if self.directory.cluster != shorter.directory.cluster {
             return Ok(false);
         }
         if self.contradicts(shorter.end(), target)? && shorter.ends_with_mark(target)? {
             return Ok(false);
         }
-        entries::continues(target, shorter.entries().rev(), |range| {
-            let mut found = Fingerprints::new();
+        entries::log_contains(target, shorter.entry_objects().rev(), |range| {
+            let mut fingerprints = Fingerprints::new();
             for object in self.entries_between(*range.start(), *range.end()) {
                 match entries::load(target, object) {
                     Err(error) if entries::is_unusable(&error) => {}
-                    loaded => found.extend(entries::fingerprints(&loaded?.records)),
+                    loaded => fingerprints.extend(entries::fingerprints(&loaded?.records)),
                 }
             }
-            Ok(found)
+            Ok(fingerprints)
         })
     }
 }

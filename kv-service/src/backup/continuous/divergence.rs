@@ -8,34 +8,38 @@ use std::io;
 
 use super::catalog::{Catalog, Chain};
 use super::names::DIVERGED;
-use super::shipping::{Writer, journal_continues};
+use super::shipping::{Writer, journal_extends};
 use super::target::Target;
-use crate::config::time::shown;
+use crate::config::time::display_restore_point;
 
-/// Returns the cluster's chains that are not a prefix of `own`. On a deposed leader, this includes the new leader's
+/// Returns the cluster's chains that are not a prefix of `our_chain`. On a deposed leader, this includes the new leader's
 /// chain.
-pub(super) fn find(target: &dyn Target, catalog: &Catalog, own: &Chain) -> io::Result<Vec<Chain>> {
+pub(super) fn find(target: &dyn Target, catalog: &Catalog, our_chain: &Chain) -> io::Result<Vec<Chain>> {
     let mut diverged = Vec::new();
-    for other in catalog.ends() {
+    for other in catalog.leaf_chains() {
         let end = other.end().index;
-        let is_comparable = end > own.end().index || own.entries_between(end, end).next().is_some();
-        if other.path != own.path && (other.is_flagged || is_comparable) && !own.continues(&other, target)? {
+        let is_comparable =
+            end > our_chain.end().index || our_chain.entries_between(end, end).next().is_some();
+        if other.path != our_chain.path
+            && (other.is_flagged || is_comparable)
+            && !our_chain.extends(&other, target)?
+        {
             diverged.push(other);
         }
     }
     Ok(diverged)
 }
 
-/// Drops the false positives: chains in which an earlier leader uploaded this same log beyond `own_end`. The journal
+/// Drops the false positives: chains in which an earlier leader uploaded this same log beyond `our_end`. The journal
 /// must hold every entry that was committed when the catalog was listed.
 pub(super) fn without_predecessors(
     writer: Writer<'_>,
-    own_end: u64,
-    found: Vec<Chain>,
+    our_end: u64,
+    candidates: Vec<Chain>,
 ) -> io::Result<Vec<Chain>> {
     let mut diverged = Vec::new();
-    for other in found {
-        if other.end().index <= own_end || !journal_continues(writer, &other)? {
+    for other in candidates {
+        if other.end().index <= our_end || !journal_extends(writer, &other)? {
             diverged.push(other);
         }
     }
@@ -54,18 +58,18 @@ pub(super) fn update_flags(target: &dyn Target, catalog: &Catalog, diverged: &[C
     }
 }
 
-/// Whether restoring the latest state of `own` may read from this directory. After a fork, the diverged chain's last
-/// directory also holds the start of `own`.
-fn depends_on(own: &Chain, path: &str) -> bool {
-    let Some(full) = own.fulls().next_back() else { return true };
-    let mut needed = own.entries_between(full.end.index + 1, u64::MAX);
+/// Whether restoring the latest state of `our_chain` may read from this directory. After a fork, the diverged chain's last
+/// directory also holds the start of `our_chain`.
+fn depends_on(our_chain: &Chain, path: &str) -> bool {
+    let Some(full) = our_chain.full_backups().next_back() else { return true };
+    let mut needed = our_chain.entries_between(full.end.index + 1, u64::MAX);
     full.directory() == path || needed.any(|object| object.directory() == path)
 }
 
 /// Returns the warning, worded to follow "the backup to TARGET".
-pub(super) fn describe(diverged: &[Chain], own: &Chain) -> Option<String> {
+pub(super) fn describe(diverged: &[Chain], our_chain: &Chain) -> Option<String> {
     let other = diverged.iter().max_by_key(|chain| chain.end().time_ms)?;
-    let advice = match depends_on(own, &other.path) {
+    let advice = match depends_on(our_chain, &other.path) {
         true => "Leave that directory in place: this cluster's backup needs it until the next full backup",
         false => "Then move that directory to an archive outside the target, which clears this warning",
     };
@@ -74,7 +78,7 @@ pub(super) fn describe(diverged: &[Chain], own: &Chain) -> Option<String> {
          outdated disks and is missing those writes, or a copy of the cluster has backed up to the same target. \
          Stop any copy that is still running, and save the other history to a file with kvd snapshot convert. \
          {advice}",
-        shown(other.end()),
+        display_restore_point(other.end()),
         other.path
     ))
 }

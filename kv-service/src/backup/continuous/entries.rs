@@ -18,35 +18,35 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use super::names::{Kind, Object};
 use super::target::Target;
-use crate::store::journal::{self, Moment, Record, Segment};
-use crate::store::stamps_of;
+use crate::store::journal::{self, HistoryPoint, Record, Segment};
+use crate::store::timestamps_of;
 
 const MAGIC: &[u8] = b"kvd log";
 const HASH_BYTES: usize = 16;
-const DATES_BYTES: usize = 32;
+const TIME_BOUNDS_BYTES: usize = 32;
 
-/// The maximum number of objects that [`continues`] reads while looking for a command.
-const MAX_COMPARED: usize = 8;
+/// The maximum number of objects that [`log_contains`] reads while looking for a command.
+const MAX_COMPARED_OBJECTS: usize = 8;
 
 /// An idle heartbeat: proof that the log ended at `at.index` at the time `at.time_ms`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Mark {
-    pub(super) at: Moment,
+    pub(super) at: HistoryPoint,
     pub(super) cluster_ms: u64,
 }
 
 /// What the uploading leader knew about the entries' timestamps.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Dates {
+pub(super) struct TimeBounds {
     /// The range of plausible timestamps. Any other timestamp comes from a wrong clock and is ignored.
-    pub(super) possible: RangeInclusive<u64>,
+    pub(super) plausible: RangeInclusive<u64>,
     /// A mark after the last entry.
     pub(super) mark: Option<Mark>,
 }
 
 /// What is known about the time of an entry, in milliseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Date {
+pub(super) enum EntryTime {
     /// The leader's timestamp in the entry.
     Proposed(u64),
     /// When a node applied the entry. Used before cluster version 5.
@@ -56,7 +56,7 @@ pub(super) enum Date {
     Unknown,
 }
 
-impl Date {
+impl EntryTime {
     pub(super) const fn time_ms(self) -> Option<u64> {
         match self {
             Self::Proposed(time) | Self::Applied(time) | Self::NotAfter(time) => Some(time),
@@ -73,65 +73,72 @@ impl Date {
 pub(super) struct Entries {
     /// Consecutive, without gaps.
     pub(super) records: Vec<Record>,
-    pub(super) dates: Dates,
+    pub(super) bounds: TimeBounds,
     /// The state hash after the last entry.
     pub(super) hash: u128,
 }
 
-impl Dates {
+impl TimeBounds {
     /// Accepts any timestamp, as format 1 does.
-    pub(super) const ANY: Self = Self { possible: 1..=u64::MAX, mark: None };
+    pub(super) const ANY: Self = Self { plausible: 1..=u64::MAX, mark: None };
 
-    pub(super) fn of(&self, record: &Record, entry: &EntryRef<'_>) -> Date {
-        let date = match stamps_of(entry).wall_ms {
-            Some(time) => Date::Proposed(time),
-            None if record.is_late => Date::NotAfter(record.time_ms),
-            None => Date::Applied(record.time_ms),
+    pub(super) fn entry_time(&self, record: &Record, entry: &EntryRef<'_>) -> EntryTime {
+        let entry_time = match timestamps_of(entry).wall_ms {
+            Some(time) => EntryTime::Proposed(time),
+            None if record.is_late => EntryTime::NotAfter(record.time_ms),
+            None => EntryTime::Applied(record.time_ms),
         };
-        if date.time_ms().is_some_and(|time| self.possible.contains(&time)) { date } else { Date::Unknown }
+        if entry_time.time_ms().is_some_and(|time| self.plausible.contains(&time)) {
+            entry_time
+        } else {
+            EntryTime::Unknown
+        }
     }
 }
 
 impl Entries {
-    pub(super) fn dated(&self) -> impl Iterator<Item = (EntryRef<'_>, Date)> {
+    pub(super) fn with_times(&self) -> impl Iterator<Item = (EntryRef<'_>, EntryTime)> {
         self.records.iter().flat_map(move |record| {
             record.block.entries().map(move |entry| {
-                let date = self.dates.of(record, &entry);
-                (entry, date)
+                let entry_time = self.bounds.entry_time(record, &entry);
+                (entry, entry_time)
             })
         })
     }
 }
 
-/// Uploads a journal segment, in format 1 if `dates` is `None`. `before_ms` is the previous object's timestamp.
-pub(super) fn store(
+/// Uploads a journal segment, in format 1 if `bounds` is `None`. `previous_ms` is the previous object's timestamp.
+pub(super) fn upload(
     target: &dyn Target,
     directory: &str,
     segment: &Segment,
-    dates: Option<Dates>,
-    before_ms: u64,
+    bounds: Option<TimeBounds>,
+    previous_ms: u64,
 ) -> io::Result<Object> {
-    let mut head = [MAGIC, &[if dates.is_some() { 2 } else { 1 }]].concat();
-    if let Some(Dates { possible, mark }) = &dates {
+    let mut head = [MAGIC, &[if bounds.is_some() { 2 } else { 1 }]].concat();
+    if let Some(TimeBounds { plausible, mark }) = &bounds {
         let mark = mark.map_or([0, 0], |mark| [mark.at.time_ms, mark.cluster_ms]);
-        for number in [*possible.start(), *possible.end(), mark[0], mark[1]] {
+        for number in [*plausible.start(), *plausible.end(), mark[0], mark[1]] {
             head.extend(number.to_le_bytes());
         }
     }
     let records = journal::decode(segment.records.clone()).map_err(io::Error::other)?;
-    let has_format_1 = dates.is_none();
-    let entries = Entries { records, dates: dates.unwrap_or(Dates::ANY), hash: segment.hash() };
+    let is_format_1 = bounds.is_none();
+    let entries = Entries { records, bounds: bounds.unwrap_or(TimeBounds::ANY), hash: segment.hash() };
     // Skip a term's first entry: it has no timestamp of its own, so it must not extend the restorable time range.
-    let counts = |(entry, date): &(EntryRef<'_>, Date)| {
-        has_format_1 || date.is_exact() || entry.kind == EntryKind::Normal
+    let has_usable_time = |(entry, entry_time): &(EntryRef<'_>, EntryTime)| {
+        is_format_1 || entry_time.is_exact() || entry.kind == EntryKind::Normal
     };
-    let time_ms = match entries.dates.mark {
+    let time_ms = match entries.bounds.mark {
         Some(mark) => mark.at.time_ms,
-        None => {
-            entries.dated().filter(counts).filter_map(|(_, date)| date.time_ms()).last().unwrap_or(before_ms)
-        }
+        None => entries
+            .with_times()
+            .filter(has_usable_time)
+            .filter_map(|(_, entry_time)| entry_time.time_ms())
+            .last()
+            .unwrap_or(previous_ms),
     };
-    let end = Moment { index: segment.last, revision: segment.revision, time_ms };
+    let end = HistoryPoint { index: segment.last, revision: segment.revision, time_ms };
     let bytes = (head.len() + segment.records.len() + 2 * HASH_BYTES) as u64;
     let object = Object::new(directory, Kind::Entries { first: segment.first }, end, bytes);
     target.create(&object.key, bytes, &|out| {
@@ -151,37 +158,39 @@ pub(super) fn load(target: &dyn Target, object: &Object) -> io::Result<Entries> 
     // Preallocate, because growing the buffer could double memory use. Ignore failure: the listed size may be wrong.
     _ = bytes.try_reserve_exact(object.bytes as usize);
     target.open(&object.key)?.read_to_end(&mut bytes)?;
-    let damaged = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason);
+    let corrupt = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason);
     let mut bytes = Bytes::from(bytes);
     if bytes.len() < MAGIC.len() + 1 + 2 * HASH_BYTES {
-        return Err(damaged("the object is too short"));
+        return Err(corrupt("the object is too short"));
     }
     if bytes.split_off(bytes.len() - HASH_BYTES).get_u128_le() != xxh3_128(&bytes) {
-        return Err(damaged("checksum mismatch"));
+        return Err(corrupt("checksum mismatch"));
     }
     let hash = bytes.split_off(bytes.len() - HASH_BYTES).get_u128_le();
     let has_magic = bytes.split_to(MAGIC.len()) == MAGIC;
-    let dates = match bytes.get_u8() {
-        1 if has_magic => Dates::ANY,
-        2 if has_magic && bytes.len() < DATES_BYTES => return Err(damaged("the object is too short")),
+    let bounds = match bytes.get_u8() {
+        1 if has_magic => TimeBounds::ANY,
+        2 if has_magic && bytes.len() < TIME_BOUNDS_BYTES => return Err(corrupt("the object is too short")),
         2 if has_magic => {
             let [earliest, latest, time_ms, cluster_ms] = [0; 4].map(|_| bytes.get_u64_le());
-            let mark = Mark { at: Moment { time_ms, ..object.end }, cluster_ms };
-            Dates { possible: earliest..=latest, mark: (time_ms > 0).then_some(mark) }
+            let mark = Mark { at: HistoryPoint { time_ms, ..object.end }, cluster_ms };
+            TimeBounds { plausible: earliest..=latest, mark: (time_ms > 0).then_some(mark) }
         }
         format => {
             let text = format!("unsupported format {format} (expected 1 or 2): upgrade kvd");
             return Err(io::Error::new(io::ErrorKind::Unsupported, text));
         }
     };
-    let records = journal::decode(bytes).map_err(|error| damaged(&error.to_string()))?;
-    let follow = |next, Record { block, .. }: &Record| {
+    let records = journal::decode(bytes).map_err(|error| corrupt(&error.to_string()))?;
+    let next_if_contiguous = |next, Record { block, .. }: &Record| {
         (block.first_index().0 == next).then(|| block.last_index().0 + 1)
     };
-    if object.first().and_then(|first| records.iter().try_fold(first, follow)) != Some(object.end.index + 1) {
-        return Err(damaged("the object's log entries do not match its name"));
+    if object.first_index().and_then(|first| records.iter().try_fold(first, next_if_contiguous))
+        != Some(object.end.index + 1)
+    {
+        return Err(corrupt("the object's log entries do not match its name"));
     }
-    Ok(Entries { records, dates, hash })
+    Ok(Entries { records, bounds, hash })
 }
 
 /// Whether a [`load`] error means that the object is bad or missing, rather than that the target is unavailable.
@@ -198,19 +207,19 @@ pub(super) fn fingerprints(records: &[Record]) -> impl Iterator<Item = (u64, (Te
     entries.map(|entry| (entry.id.index.0, (entry.id.term, entry.crc)))
 }
 
-/// Whether another log contains the entries in `objects`, which are ordered newest first. `other` returns that log's
+/// Whether another log contains the entries in `objects`, which are ordered newest first. `log_fingerprints` returns that log's
 /// fingerprints for an index range.
 ///
 /// A cluster that was reverted to older disks can reuse an index and term. Only a command reveals that, because its
 /// checksum covers its timestamp, so the comparison walks back until it finds a command.
-pub(super) fn continues<'a>(
+pub(super) fn log_contains<'a>(
     target: &dyn Target,
     objects: impl Iterator<Item = &'a Object>,
-    mut other: impl FnMut(RangeInclusive<u64>) -> io::Result<Fingerprints>,
+    mut log_fingerprints: impl FnMut(RangeInclusive<u64>) -> io::Result<Fingerprints>,
 ) -> io::Result<bool> {
     let mut has_compared = false;
-    for object in objects.take(MAX_COMPARED) {
-        let theirs = other(object.first().unwrap_or(0)..=object.end.index)?;
+    for object in objects.take(MAX_COMPARED_OBJECTS) {
+        let theirs = log_fingerprints(object.first_index().unwrap_or(0)..=object.end.index)?;
         if !theirs.contains_key(&object.end.index) {
             break;
         }

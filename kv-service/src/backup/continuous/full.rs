@@ -14,12 +14,12 @@ use super::catalog::{Catalog, Chain};
 use super::names::{Kind, Object};
 use super::target::Target;
 use crate::backup::format::{self, Contents, ReadError};
-use crate::backup::sending::Sending;
+use crate::backup::sending::BackupSender;
 use crate::store::Store;
-use crate::store::journal::Moment;
+use crate::store::journal::HistoryPoint;
 
 /// However small the store is, this many bytes of entries may accumulate between full backups.
-const MIN_ENTRIES_BYTES: u64 = 256 << 20;
+const MIN_REPLAY_BYTES: u64 = 256 << 20;
 
 /// An upper bound on the size of a snapshot's first record.
 const HEAD_BYTES: u64 = 4096;
@@ -28,27 +28,29 @@ const HEAD_BYTES: u64 = 4096;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum FullBackupDue {
     /// Now, because the end of the chain cannot be restored from any full backup.
-    First,
+    Missing,
     /// Now, because the latest full backup is old, or a restore would replay too many entries.
-    Next,
+    Stale,
     /// After this many more bytes of entries.
     After(u64),
 }
 
 /// How many bytes of entries may follow `full` before the next full backup is due.
-pub(super) fn entries_bytes(full: &Object) -> u64 {
-    MIN_ENTRIES_BYTES.max(2 * full.bytes)
+pub(super) fn max_replay_bytes(full: &Object) -> u64 {
+    MIN_REPLAY_BYTES.max(2 * full.bytes)
 }
 
-/// A full backup taken at or before `old_ms` is due for replacement.
-pub(super) fn due(chain: &Chain, old_ms: Option<u64>) -> FullBackupDue {
-    let newest = chain.fulls().next_back().filter(|_| chain.restorable_index() == Some(chain.end().index));
-    let Some(full) = newest else { return FullBackupDue::First };
+/// A full backup taken at or before `stale_cutoff_ms` is due for replacement.
+pub(super) fn due(chain: &Chain, stale_cutoff_ms: Option<u64>) -> FullBackupDue {
+    let newest =
+        chain.full_backups().next_back().filter(|_| chain.restorable_index() == Some(chain.end().index));
+    let Some(full) = newest else { return FullBackupDue::Missing };
     let bytes: u64 = chain.entries_between(full.end.index + 1, u64::MAX).map(|object| object.bytes).sum();
-    let is_old = bytes > 0 && old_ms.is_some_and(|old_ms| full.end.time_ms <= old_ms);
-    match entries_bytes(full).saturating_sub(bytes) {
-        left if left > 0 && !is_old => FullBackupDue::After(left),
-        _ => FullBackupDue::Next,
+    let is_stale =
+        bytes > 0 && stale_cutoff_ms.is_some_and(|stale_cutoff_ms| full.end.time_ms <= stale_cutoff_ms);
+    match max_replay_bytes(full).saturating_sub(bytes) {
+        left if left > 0 && !is_stale => FullBackupDue::After(left),
+        _ => FullBackupDue::Stale,
     }
 }
 
@@ -57,14 +59,14 @@ pub(super) fn due(chain: &Chain, old_ms: Option<u64>) -> FullBackupDue {
 #[derive(Debug, Default)]
 pub(super) struct IntegrityCache {
     /// Whether each full backup that retention has read was intact.
-    bases: BTreeMap<String, bool>,
+    retention_results: BTreeMap<String, bool>,
     cluster_times: BTreeMap<String, Option<u64>>,
     /// The key of the latest full backup, and whether it was intact.
     newest: Option<(String, bool)>,
 }
 
 /// Downloads the object and verifies its hash.
-fn read_back(target: &dyn Target, full: &Object) -> io::Result<bool> {
+fn verify(target: &dyn Target, full: &Object) -> io::Result<bool> {
     match format::check(BufReader::with_capacity(256 << 10, target.open(&full.key)?), full.bytes) {
         Ok(()) => Ok(true),
         Err(ReadError::Io(error)) => Err(error),
@@ -80,23 +82,23 @@ impl IntegrityCache {
     pub(super) fn retain(&mut self, catalog: &Catalog) {
         let fulls: BTreeSet<_> =
             catalog.objects().filter(|object| object.is_full()).map(|object| &object.key).collect();
-        self.bases.retain(|key, _| fulls.contains(key));
+        self.retention_results.retain(|key, _| fulls.contains(key));
         self.cluster_times.retain(|key, _| fulls.contains(key));
     }
 
     pub(super) fn is_intact(&mut self, target: &dyn Target, full: &Object) -> io::Result<bool> {
-        if !self.bases.contains_key(&full.key) {
-            self.bases.insert(full.key.clone(), read_back(target, full)?);
+        if !self.retention_results.contains_key(&full.key) {
+            self.retention_results.insert(full.key.clone(), verify(target, full)?);
         }
-        Ok(self.bases[&full.key])
+        Ok(self.retention_results[&full.key])
     }
 
     pub(super) fn is_newest_intact(&mut self, target: &dyn Target, full: &Object) -> io::Result<bool> {
         if self.newest.as_ref().is_none_or(|(key, _)| *key != full.key) {
-            self.newest = Some((full.key.clone(), read_back(target, full)?));
+            self.newest = Some((full.key.clone(), verify(target, full)?));
         }
         Ok(self.newest.as_ref().is_some_and(|(_, is_intact)| *is_intact)
-            && self.bases.get(&full.key) != Some(&false))
+            && self.retention_results.get(&full.key) != Some(&false))
     }
 
     /// Reads the cluster time from the first bytes of an object. Returns `None` if they are corrupt.
@@ -111,54 +113,54 @@ impl IntegrityCache {
 }
 
 /// Uploads a full backup of `copy`, then reads it back to verify it.
-pub(super) fn store_checked(
+pub(super) fn upload_and_verify(
     target: &dyn Target,
-    checks: &mut IntegrityCache,
+    cache: &mut IntegrityCache,
     directory: &str,
     copy: Store,
     time_ms: u64,
     data_dir: &Path,
 ) -> io::Result<Object> {
     let cluster_time = copy.stats().cluster_time_micros;
-    let object = store(target, directory, copy, time_ms, data_dir)?;
+    let object = upload(target, directory, copy, time_ms, data_dir)?;
     // Discard cached results: the upload may have replaced a corrupt object with the same name.
-    checks.newest = None;
-    checks.bases.remove(&object.key);
-    if !checks.is_newest_intact(target, &object)? {
+    cache.newest = None;
+    cache.retention_results.remove(&object.key);
+    if !cache.is_newest_intact(target, &object)? {
         target.remove(&[&object.key])?;
         return Err(io::Error::other(format!("the new object {} was corrupt when read back", object.key)));
     }
-    checks.cluster_times.insert(object.key.clone(), Some(cluster_time));
+    cache.cluster_times.insert(object.key.clone(), Some(cluster_time));
     tracing::info!(revision = object.end.revision, bytes = object.bytes, "stored a full backup");
     Ok(object)
 }
 
 /// The size of a full backup of this store.
-pub(super) fn length(store: &Store) -> io::Result<u64> {
-    Ok(Contents::of(store.clone().without_secret().freeze())?.length())
+pub(super) fn encoded_len(store: &Store) -> io::Result<u64> {
+    Ok(Contents::measure(store.clone().without_secret().freeze())?.length())
 }
 
 /// If the target is slow, the backup may be spooled to `data_dir`.
-fn store(
+fn upload(
     target: &dyn Target,
     directory: &str,
     store: Store,
     time_ms: u64,
     data_dir: &Path,
 ) -> io::Result<Object> {
-    let copy = store.hold();
-    let end = Moment::of(&store, time_ms);
-    let contents = Contents::of(store.without_secret().freeze())?;
+    let copy = store.register_copy();
+    let end = HistoryPoint::from_store(&store, time_ms);
+    let contents = Contents::measure(store.without_secret().freeze())?;
     let object = Object::new(directory, Kind::Full, end, contents.length());
     let (sender, parts) = channel(1);
     let dir = data_dir.to_owned();
     let runtime = Builder::new_current_thread().enable_time().build()?;
-    let sending = runtime.spawn_blocking(move || Sending::run(contents, copy, &dir, sender));
+    let sending = runtime.spawn_blocking(move || BackupSender::run(contents, copy, &dir, sender));
     thread::scope(|scope| {
         // This thread runs the timers of `sending`.
-        let sent = thread::Builder::new().spawn_scoped(scope, || runtime.block_on(sending)?)?;
-        let created = create(target, &object, parts);
-        match sent.join() {
+        let timer_thread = thread::Builder::new().spawn_scoped(scope, || runtime.block_on(sending)?)?;
+        let created = upload_parts(target, &object, parts);
+        match timer_thread.join() {
             // `BrokenPipe` only means that the upload failed, so report the upload's error in that case.
             Ok(Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => Err(error),
             _ => created.map(|()| object),
@@ -166,7 +168,7 @@ fn store(
     })
 }
 
-fn create(target: &dyn Target, object: &Object, parts: Receiver<Vec<u8>>) -> io::Result<()> {
+fn upload_parts(target: &dyn Target, object: &Object, parts: Receiver<Vec<u8>>) -> io::Result<()> {
     let parts = RefCell::new(parts);
     target.create(&object.key, object.bytes, &|out| {
         let mut parts = parts.borrow_mut();

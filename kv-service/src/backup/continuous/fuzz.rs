@@ -19,8 +19,8 @@ use super::timeline::Timeline;
 use crate::backup::format;
 use crate::config::Location;
 use crate::fuzz::{self, SEPARATOR, parts};
-use crate::store::fuzz::{block, check_snapshot, empty_store, logs};
-use crate::store::journal::{self, Moment};
+use crate::store::fuzz::{block, check_snapshot, empty_store, sample_logs};
+use crate::store::journal::{self, HistoryPoint};
 
 const IN_MEMORY: &str = "the target is in memory";
 
@@ -31,20 +31,22 @@ impl fuzz::Target {
 
 fn check(input: &[u8]) -> bool {
     let &[form, goal, ref rest @ ..] = input else { return false };
-    let records = if form % 2 == 0 { records(&parts(rest)) } else { rest.to_vec() };
+    let records = if form % 2 == 0 { encode_records(&parts(rest)) } else { rest.to_vec() };
     let (mut store, mut full) = (empty_store(u32::from(form / 2 % 4) + 1), Vec::new());
-    format::Contents::of(store.freeze())
+    format::Contents::measure(store.freeze())
         .and_then(|all| format::write(&all, &mut full))
         .expect("writing to memory cannot fail");
-    let start = Moment::of(&store, 0);
+    let start = HistoryPoint::from_store(&store, 0);
     let is_valid = journal::decode(records.clone().into()).is_ok_and(|decoded| {
-        let again =
-            decoded.iter().map(|one| record(one.time_ms | (u64::from(one.is_late) << 63), &one.block));
-        assert_eq!(again.collect::<Vec<_>>().concat(), records, "a record has only one encoding");
+        let reencoded = decoded
+            .iter()
+            .map(|item| encode_record(item.time_ms | (u64::from(item.is_late) << 63), &item.block));
+        assert_eq!(reencoded.collect::<Vec<_>>().concat(), records, "a record has only one encoding");
         !decoded.is_empty()
-            && decoded.into_iter().all(|one| store.apply(&[one.block], &mut Vec::new()).is_ok())
+            && decoded.into_iter().all(|item| store.apply(&[item.block], &mut Vec::new()).is_ok())
     });
-    let end = Moment { index: store.stats().applied_index.0 + u64::from(!is_valid), time_ms: 63, ..start };
+    let end =
+        HistoryPoint { index: store.stats().applied_index.0 + u64::from(!is_valid), time_ms: 63, ..start };
     let head = match form / 8 % 2 {
         0 => b"kvd log\x01".to_vec(),
         _ => [&b"kvd log\x02"[..], [1, u64::MAX, u64::from(goal), 0].map(u64::to_le_bytes).as_flattened()]
@@ -53,7 +55,8 @@ fn check(input: &[u8]) -> bool {
     let mut object = [&head[..], &records[..], &store.checkpoint().hash.to_le_bytes()].concat();
     object.extend(xxh3_128(&object).to_le_bytes());
     let key = |kind, end| Object::new("c", kind, end, 0).key;
-    let target = Memory([(key(Kind::Full, start), full), (key(Kind::Entries { first: 1 }, end), object)]);
+    let target =
+        MemoryTarget([(key(Kind::Full, start), full), (key(Kind::Entries { first: 1 }, end), object)]);
     let reader = Reader {
         location: &Location::Directory("memory".into()),
         target: &target,
@@ -62,16 +65,16 @@ fn check(input: &[u8]) -> bool {
     };
     let chain = Catalog::list(&target, "").expect(IN_MEMORY).chain("c").expect("it has a full backup");
     let number = u64::from(goal / 4);
-    let cut = Timeline { target: &target, chain: &chain, now_ms: 64 }.cut(number).expect(IN_MEMORY);
+    let cut = Timeline { target: &target, chain: &chain, now_ms: 64 }.find_cut(number).expect(IN_MEMORY);
     let goals = [end.index, number].map(Goal::Index);
     let goals =
         [goals[0], goals[1], Goal::Revision(number), cut.map_or(goals[1], |cut| Goal::Index(cut.index))];
     let goal = goals[usize::from(goal % 4)];
     match reader.restore(&chain, goal).expect(IN_MEMORY) {
         Ok(replayed) => {
-            assert!(is_valid || replayed.moment == start, "a corrupt object must not be partly applied");
-            assert!(goal.locate(replayed.moment).is_le());
-            assert_eq!(replayed.moment, Moment::of(&replayed.store, replayed.moment.time_ms));
+            assert!(is_valid || replayed.point == start, "a corrupt object must not be partly applied");
+            assert!(goal.compare(replayed.point).is_le());
+            assert_eq!(replayed.point, HistoryPoint::from_store(&replayed.store, replayed.point.time_ms));
             assert!(goal != goals[0] || replayed.store.checkpoint() == store.checkpoint());
             check_snapshot(&replayed.store);
         }
@@ -82,24 +85,24 @@ fn check(input: &[u8]) -> bool {
     is_valid
 }
 
-fn records(payloads: &[impl AsRef<[u8]>]) -> Vec<u8> {
+fn encode_records(payloads: &[impl AsRef<[u8]>]) -> Vec<u8> {
     payloads
         .chunks(3)
         .zip(0..)
-        .map(|(some, n)| record(n, &block(3 * n + 1, some)))
+        .map(|(chunk, n)| encode_record(n, &block(3 * n + 1, chunk)))
         .collect::<Vec<_>>()
         .concat()
 }
 
-fn record(time: u64, block: &Block) -> Vec<u8> {
+fn encode_record(time: u64, block: &Block) -> Vec<u8> {
     let mut head = time.to_le_bytes().to_vec();
     block.header().encode(&mut head);
     [&head[..], block.table(), block.payload()].concat()
 }
 
-struct Memory([(String, Vec<u8>); 2]);
+struct MemoryTarget([(String, Vec<u8>); 2]);
 
-impl Target for Memory {
+impl Target for MemoryTarget {
     fn list(&self, _directory: &str, _after: &str) -> io::Result<Vec<(String, u64)>> {
         Ok(self.0.iter().map(|(key, bytes)| (key.clone(), bytes.len() as u64)).collect())
     }
@@ -109,7 +112,7 @@ impl Target for Memory {
     }
 
     fn open(&self, key: &str) -> io::Result<Box<dyn Read + '_>> {
-        Ok(Box::new(&self.0.iter().find(|(own, _)| own == key).ok_or(io::ErrorKind::NotFound)?.1[..]))
+        Ok(Box::new(&self.0.iter().find(|(name, _)| name == key).ok_or(io::ErrorKind::NotFound)?.1[..]))
     }
 
     fn create(&self, _key: &str, _bytes: u64, _contents: Contents<'_>) -> io::Result<()> {
@@ -127,7 +130,7 @@ impl Target for Memory {
 
 fn seeds() -> Vec<Vec<u8>> {
     let forms = |log: &Vec<Vec<u8>>| {
-        [[vec![6, 0], log.join(SEPARATOR)].concat(), [vec![15, 0], records(log)].concat()]
+        [[vec![6, 0], log.join(SEPARATOR)].concat(), [vec![15, 0], encode_records(log)].concat()]
     };
-    logs(b"1").iter().flat_map(forms).collect()
+    sample_logs(b"1").iter().flat_map(forms).collect()
 }

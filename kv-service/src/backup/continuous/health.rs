@@ -20,7 +20,7 @@ const MAX_SAMPLES: usize = 1024;
 
 /// The backup activities whose errors are tracked separately.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Work {
+pub(super) enum Activity {
     Entries,
     FullBackups,
     Check,
@@ -42,17 +42,17 @@ pub(crate) struct Health(Arc<Mutex<State>>);
 #[derive(Debug)]
 struct State {
     target: String,
-    /// The latest attempt's error, indexed by `Work`.
+    /// The latest attempt's error, indexed by `Activity`.
     errors: [Option<String>; 3],
     warnings: [Option<String>; 4],
     /// The last restorable log index, as of the check that began at `checked_at`.
-    stored: u64,
+    restorable_index: u64,
     checked_at: Instant,
     /// Applied indexes above `stored`, each with the time it was first observed.
-    unstored: VecDeque<(u64, Instant)>,
+    pending: VecDeque<(u64, Instant)>,
     /// Lag from before this process started: its duration, when it was loaded, and the log index that clears it.
-    inherited: Option<(Duration, Instant, u64)>,
-    is_leading: bool,
+    inherited_lag: Option<(Duration, Instant, u64)>,
+    is_leader: bool,
     has_logged_lag: bool,
 }
 
@@ -62,12 +62,12 @@ pub(crate) struct Report {
     pub(crate) lag: Duration,
     /// Why the backup may be missing writes, and how to fix it.
     pub(crate) problem: Option<String>,
-    pub(crate) concern: Option<String>,
+    pub(crate) warning: Option<String>,
 }
 
 impl Report {
     pub(crate) fn note(self) -> Option<String> {
-        self.problem.or(self.concern)
+        self.problem.or(self.warning)
     }
 }
 
@@ -77,11 +77,11 @@ impl Health {
             target,
             errors: Default::default(),
             warnings: Default::default(),
-            stored: 0,
+            restorable_index: 0,
             checked_at: Instant::now(),
-            unstored: VecDeque::new(),
-            inherited: None,
-            is_leading: false,
+            pending: VecDeque::new(),
+            inherited_lag: None,
+            is_leader: false,
             has_logged_lag: false,
         })))
     }
@@ -91,15 +91,15 @@ impl Health {
     }
 
     /// Records the node's applied index. Logs when the backup falls behind or catches up.
-    pub(super) fn applied(&self, index: u64) {
+    pub(super) fn record_applied(&self, index: u64) {
         let mut state = self.state();
-        if index > state.unstored.back().map_or(state.stored, |(last, _)| *last) {
-            state.unstored.push_back((index, Instant::now()));
+        if index > state.pending.back().map_or(state.restorable_index, |(last, _)| *last) {
+            state.pending.push_back((index, Instant::now()));
         }
-        if state.unstored.len() > MAX_SAMPLES {
+        if state.pending.len() > MAX_SAMPLES {
             // Keep each pair's later index and earlier time, so that the lag is never underestimated.
-            let samples = state.unstored.make_contiguous().chunks(2);
-            state.unstored = samples.map(|pair| (pair[pair.len() - 1].0, pair[0].1)).collect();
+            let samples = state.pending.make_contiguous().chunks(2);
+            state.pending = samples.map(|pair| (pair[pair.len() - 1].0, pair[0].1)).collect();
         }
         let problem = state.lag_problem();
         let had_problem = std::mem::replace(&mut state.has_logged_lag, problem.is_some());
@@ -112,42 +112,42 @@ impl Health {
         }
     }
 
-    /// Records that a check started at `began` found the backup restorable up to `index`.
-    pub(super) fn stored(&self, index: u64, began: Instant) {
+    /// Records that a check started at `checked_at` found the backup restorable up to `index`.
+    pub(super) fn record_restorable(&self, index: u64, checked_at: Instant) {
         let mut state = self.state();
-        state.stored = index;
-        state.checked_at = began;
-        while state.unstored.pop_front_if(|(applied, _)| *applied <= index).is_some() {}
-        state.inherited.take_if(|(_, _, last)| *last <= index);
+        state.restorable_index = index;
+        state.checked_at = checked_at;
+        while state.pending.pop_front_if(|(applied, _)| *applied <= index).is_some() {}
+        state.inherited_lag.take_if(|(_, _, last)| *last <= index);
     }
 
     /// Carries over lag from before this process started. It clears once `index` is backed up.
-    pub(super) fn inherit(&self, lag: Duration, index: u64) {
+    pub(super) fn inherit_lag(&self, lag: Duration, index: u64) {
         let mut state = self.state();
-        if state.stored < index && lag > state.lag() {
-            state.inherited = Some((lag, Instant::now(), index));
+        if state.restorable_index < index && lag > state.lag() {
+            state.inherited_lag = Some((lag, Instant::now(), index));
         }
     }
 
     /// Records the node's role, and clears the errors and warnings that only apply to the other role. For example, a
     /// follower never uploads or deletes objects.
-    pub(super) fn set_leading(&self, is_leading: bool) {
-        self.state().is_leading = is_leading;
-        if is_leading {
-            self.record(Work::Check, None);
+    pub(super) fn set_leading(&self, is_leader: bool) {
+        self.state().is_leader = is_leader;
+        if is_leader {
+            self.record(Activity::Check, None);
         } else {
-            self.record(Work::Entries, None);
-            self.record(Work::FullBackups, None);
+            self.record(Activity::Entries, None);
+            self.record(Activity::FullBackups, None);
             self.set_warning(Warning::Removal, None);
             self.set_warning(Warning::Divergence, None);
         }
     }
 
     /// Records the result of an attempt. Logs when the backup starts failing or recovers.
-    pub(super) fn record(&self, work: Work, error: Option<String>) {
+    pub(super) fn record(&self, activity: Activity, error: Option<String>) {
         let mut state = self.state();
         let had_error = state.error().is_some();
-        state.errors[work as usize] = error;
+        state.errors[activity as usize] = error;
         let error = state.error().cloned();
         let target = state.target.clone();
         drop(state);
@@ -172,10 +172,10 @@ impl Health {
     }
 
     /// Warns at shutdown if this node's latest writes may not be backed up.
-    pub(super) fn report_stop(&self, journal: &Journal) {
+    pub(super) fn warn_if_behind_at_shutdown(&self, journal: &Journal) {
         let state = self.state();
-        let is_behind =
-            (state.is_leading || state.lag_problem().is_some()) && journal.last_command() > state.stored;
+        let is_behind = (state.is_leader || state.lag_problem().is_some())
+            && journal.last_command() > state.restorable_index;
         let target = state.target.clone();
         drop(state);
         if is_behind {
@@ -198,7 +198,7 @@ impl Health {
         Report {
             lag: state.lag(),
             problem: failure.or_else(|| state.lag_problem()),
-            concern: state.warnings.iter().flatten().next().cloned(),
+            warning: state.warnings.iter().flatten().next().cloned(),
         }
     }
 }
@@ -209,14 +209,15 @@ impl State {
     }
 
     fn lag(&self) -> Duration {
-        let oldest = self.unstored.front().map_or(self.checked_at, |(_, time)| self.checked_at.min(*time));
-        let inherited = self.inherited.map_or(Duration::ZERO, |(lag, since, _)| lag + since.elapsed());
-        oldest.elapsed().max(inherited)
+        let oldest = self.pending.front().map_or(self.checked_at, |(_, time)| self.checked_at.min(*time));
+        let inherited_lag =
+            self.inherited_lag.map_or(Duration::ZERO, |(lag, since, _)| lag + since.elapsed());
+        oldest.elapsed().max(inherited_lag)
     }
 
     fn lag_problem(&self) -> Option<String> {
         let lag = Some(self.lag()).filter(|lag| *lag > MAX_LAG_TIME)?;
-        let advice = match self.is_leading {
+        let advice = match self.is_leader {
             true => {
                 "unless a large full backup is in progress, check whether the target is slow or unresponsive"
             }
@@ -239,19 +240,19 @@ mod tests {
     async fn the_lag_is_the_age_of_the_oldest_entry_that_the_target_lacks() {
         let health = Health::new("t".into());
         for index in 1..=5000 {
-            health.applied(index);
+            health.record_applied(index);
             advance(Duration::from_secs(1)).await;
-            health.stored(10, Instant::now());
+            health.record_restorable(10, Instant::now());
         }
         assert_eq!(health.report().lag, Duration::from_secs(4990));
         assert!(health.report().problem.unwrap().contains("4990 s behind"));
-        health.stored(5000, Instant::now());
+        health.record_restorable(5000, Instant::now());
         assert_eq!(health.report().problem, None);
 
-        health.inherit(Duration::from_secs(100), 5001);
-        health.stored(5000, Instant::now());
+        health.inherit_lag(Duration::from_secs(100), 5001);
+        health.record_restorable(5000, Instant::now());
         assert_eq!(health.report().lag, Duration::from_secs(100));
-        health.stored(5001, Instant::now());
+        health.record_restorable(5001, Instant::now());
         assert_eq!(health.report().lag, Duration::ZERO);
     }
 }

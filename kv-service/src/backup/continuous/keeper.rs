@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::catalog::{Catalog, Chain};
 use super::divergence;
 use super::full::{self, FullBackupDue, IntegrityCache};
-use super::health::{Warning, Work};
+use super::health::{Activity, Warning};
 use super::retention;
 use super::shared::{ActiveChain, Leadership, Shared, locked};
 use super::shipping::Writer;
@@ -33,31 +33,32 @@ const BACKUPS_PER_RETENTION: u32 = 3;
 
 struct Maintenance<'a> {
     shared: &'a Arc<Shared>,
-    checks: Arc<Mutex<IntegrityCache>>,
+    integrity: Arc<Mutex<IntegrityCache>>,
     /// When this process last uploaded a full backup.
-    stored_at: Option<Instant>,
+    last_full_at: Option<Instant>,
 }
 
 /// Runs maintenance passes on the leader. They continue while uploads are failing, because a full target relies on
 /// retention to free space.
 pub(super) async fn run(shared: &Arc<Shared>) {
-    let mut maintenance = Maintenance { shared, checks: Arc::default(), stored_at: None };
+    let mut maintenance = Maintenance { shared, integrity: Arc::default(), last_full_at: None };
     let mut backoff = FAILURE_BACKOFF;
     while shared.wait(Duration::MAX, || shared.leadership().is_some() && shared.target.get().is_some()).await
     {
         let Some(leadership) = shared.leadership() else { continue };
-        let current = shared.current();
-        let shipped_bytes = || current.as_ref().map_or(0, |current| locked(&current.shipped).bytes);
+        let current = shared.active_chain();
+        let shipped_bytes = || current.as_ref().map_or(0, |current| locked(&current.progress).bytes);
         let began = Instant::now();
-        let before = shipped_bytes();
+        let bytes_before = shipped_bytes();
         let result = maintenance.run_pass(&leadership, current.clone()).await;
-        shared.health.record(Work::FullBackups, result.as_ref().err().map(ToString::to_string));
-        let is_replaced = || shared.current().as_ref().map(Arc::as_ptr) != current.as_ref().map(Arc::as_ptr);
+        shared.health.record(Activity::FullBackups, result.as_ref().err().map(ToString::to_string));
+        let is_replaced =
+            || shared.active_chain().as_ref().map(Arc::as_ptr) != current.as_ref().map(Arc::as_ptr);
         match result {
             Ok(bytes) => {
                 backoff = FAILURE_BACKOFF;
                 let interval = (shared.settings.retention / 10).min(MAX_PASS_INTERVAL);
-                shared.wait(interval, || shipped_bytes() - before >= bytes || is_replaced()).await;
+                shared.wait(interval, || shipped_bytes() - bytes_before >= bytes || is_replaced()).await;
             }
             Err(_) => {
                 // Each attempt may encode the whole store, so back off enough to spend at most 25% of the time on
@@ -77,54 +78,62 @@ impl Maintenance<'_> {
         leadership: &Leadership,
         current: Option<Arc<ActiveChain>>,
     ) -> io::Result<u64> {
-        let old_ms = self.old_ms();
+        let stale_cutoff_ms = self.stale_cutoff_ms();
         let cutoff = retention::cutoff(self.shared, leadership);
-        let directory = current.as_ref().map(|current| locked(&current.shipped).directory.clone());
+        let directory = current.as_ref().map(|current| locked(&current.progress).directory.clone());
         let cluster = leadership.cluster.clone();
         let list = move |_: &Shared, Writer { target, .. }: Writer<'_>| {
             // Ignore errors: retention already warns if the target refuses deletes.
             _ = target.remove_unfinished(&cluster);
             let catalog = Catalog::list(target, &cluster)?;
-            let own = directory.and_then(|directory| catalog.chain(&directory));
-            let diverged = own.as_ref().map(|own| divergence::find(target, &catalog, own)).transpose()?;
-            Ok((catalog, own, diverged))
+            let our_chain = directory.and_then(|directory| catalog.chain(&directory));
+            let diverged = our_chain
+                .as_ref()
+                .map(|our_chain| divergence::find(target, &catalog, our_chain))
+                .transpose()?;
+            Ok((catalog, our_chain, diverged))
         };
-        let (catalog, own, found) = self.shared.with_target(list).await?;
-        let diverged = match own.as_ref().zip(found) {
-            Some((own, found)) => self.report(leadership, own, found).await?,
+        let (catalog, our_chain, candidates) = self.shared.with_target(list).await?;
+        let diverged = match our_chain.as_ref().zip(candidates) {
+            Some((our_chain, candidates)) => {
+                self.report_divergence(leadership, our_chain, candidates).await?
+            }
             None => None,
         };
-        let listed = current.clone();
-        let checks = Arc::clone(&self.checks);
+        let active_chain = current.clone();
+        let integrity = Arc::clone(&self.integrity);
         let job = move |shared: &Shared, Writer { target, .. }: Writer<'_>| {
-            let checks = &mut *locked(&checks);
+            let integrity = &mut *locked(&integrity);
             if let Some(diverged) = diverged
-                && own.as_ref().is_some_and(|own| !own.directory.has_format_1())
+                && our_chain.as_ref().is_some_and(|our_chain| !our_chain.directory.is_format_1())
             {
                 divergence::update_flags(target, &catalog, &diverged);
             }
             // Only warn if deletion fails, so that full backups continue.
-            let refusal = retention::apply(target, checks, &catalog, own.as_ref(), cutoff).err();
-            shared.health.set_warning(Warning::Removal, refusal.as_ref().map(describe_refusal));
-            match own.zip(listed) {
-                Some((own, current)) => checked_due(target, checks, &own, &current, old_ms),
-                None => Ok(FullBackupDue::First),
+            let delete_error =
+                retention::apply(target, integrity, &catalog, our_chain.as_ref(), cutoff).err();
+            shared.health.set_warning(Warning::Removal, delete_error.as_ref().map(describe_delete_error));
+            match our_chain.zip(active_chain) {
+                Some((our_chain, current)) => {
+                    due_after_verifying(target, integrity, &our_chain, &current, stale_cutoff_ms)
+                }
+                None => Ok(FullBackupDue::Missing),
             }
         };
         let due = self.shared.with_target(job).await?;
         let Some(current) = current else { return Ok(u64::MAX) };
-        current.has_full.store(due != FullBackupDue::First, Ordering::Relaxed);
+        current.has_full.store(due != FullBackupDue::Missing, Ordering::Relaxed);
         match due {
             FullBackupDue::After(bytes) => Ok(bytes),
-            FullBackupDue::First | FullBackupDue::Next => self.store(&current).await,
+            FullBackupDue::Missing | FullBackupDue::Stale => self.take_full_backup(&current).await,
         }
     }
 
     /// Returns the time before which a full backup is due for replacement. Returns `None` if this process took one
     /// recently, so that a wrong wall clock cannot trigger a flood of full backups.
-    fn old_ms(&self) -> Option<u64> {
+    fn stale_cutoff_ms(&self) -> Option<u64> {
         let interval = self.shared.settings.retention / BACKUPS_PER_RETENTION;
-        if self.stored_at.is_some_and(|time| time.elapsed() < interval) {
+        if self.last_full_at.is_some_and(|time| time.elapsed() < interval) {
             return None;
         }
         Some(self.shared.clock.unchecked_ms().saturating_sub(interval.as_millis() as u64))
@@ -132,55 +141,62 @@ impl Maintenance<'_> {
 
     /// Reports and returns the diverged chains. Returns `None` if this node is no longer the leader, because its
     /// successor's chain would look diverged too.
-    async fn report(
+    async fn report_divergence(
         &self,
         leadership: &Leadership,
-        own: &Chain,
-        mut found: Vec<Chain>,
+        our_chain: &Chain,
+        mut candidates: Vec<Chain>,
     ) -> io::Result<Option<Vec<Chain>>> {
-        if !found.is_empty() {
-            let is_leading = || self.shared.leadership().is_some_and(|now| now.term == leadership.term);
+        if !candidates.is_empty() {
+            let is_leading = || self.shared.leadership().is_some_and(|latest| latest.term == leadership.term);
             if self.shared.read(Consistency::Linearizable, |_| ()).await.is_none() || !is_leading() {
                 return Ok(None);
             }
-            let own_end = own.end().index;
+            let our_end = our_chain.end().index;
             let check = move |_: &Shared, writer: Writer<'_>| {
-                divergence::without_predecessors(writer, own_end, found)
+                divergence::without_predecessors(writer, our_end, candidates)
             };
-            found = self.shared.with_target(check).await?;
+            candidates = self.shared.with_target(check).await?;
         }
-        self.shared.health.set_warning(Warning::Divergence, divergence::describe(&found, own));
-        Ok(Some(found))
+        self.shared.health.set_warning(Warning::Divergence, divergence::describe(&candidates, our_chain));
+        Ok(Some(candidates))
     }
 
-    async fn store(&mut self, current: &Arc<ActiveChain>) -> io::Result<u64> {
+    async fn take_full_backup(&mut self, current: &Arc<ActiveChain>) -> io::Result<u64> {
         let store = self.shared.read(Consistency::Serializable, Store::clone).await;
         let store = store.ok_or_else(|| io::Error::other("the store is not available"))?;
-        let now_ms = self.shared.clock.steady_ms();
+        let now_ms = self.shared.clock.ms_ignoring_step();
         // Wait for the preceding entries to be uploaded: only they prove which chain the full backup belongs to.
         let index = store.stats().applied_index.0;
-        let is_shipped = || locked(&current.shipped).index >= index;
-        let is_replaced = || self.shared.current().is_none_or(|now| !Arc::ptr_eq(&now, current));
-        current.is_awaited.store(!is_shipped(), Ordering::Relaxed);
+        let is_shipped = || locked(&current.progress).index >= index;
+        let is_replaced = || self.shared.active_chain().is_none_or(|latest| !Arc::ptr_eq(&latest, current));
+        current.flush_requested.store(!is_shipped(), Ordering::Relaxed);
         self.shared.wait(ENTRIES_TIMEOUT, || is_shipped() || is_replaced()).await;
         if !is_shipped() {
             return Ok(u64::MAX);
         }
-        let shipped = locked(&current.shipped).clone();
-        let checks = Arc::clone(&self.checks);
+        let shipped = locked(&current.progress).clone();
+        let integrity = Arc::clone(&self.integrity);
         let job = move |shared: &Shared, Writer { target, .. }: Writer<'_>| {
             let time_ms = now_ms.unwrap_or(shipped.time_ms);
             let data_dir = &shared.settings.data_dir;
-            full::store_checked(target, &mut locked(&checks), &shipped.directory, store, time_ms, data_dir)
+            full::upload_and_verify(
+                target,
+                &mut locked(&integrity),
+                &shipped.directory,
+                store,
+                time_ms,
+                data_dir,
+            )
         };
         let object = self.shared.with_target(job).await?;
-        self.stored_at = Some(Instant::now());
+        self.last_full_at = Some(Instant::now());
         current.has_full.store(true, Ordering::Relaxed);
-        Ok(full::entries_bytes(&object))
+        Ok(full::max_replay_bytes(&object))
     }
 }
 
-fn describe_refusal(error: &io::Error) -> String {
+fn describe_delete_error(error: &io::Error) -> String {
     format!(
         "still contains expired objects that could not be deleted: {error}. Allow the node to delete objects. If \
          the target expires objects itself, you can instead set --backup-retention longer than that expiry \
@@ -189,19 +205,19 @@ fn describe_refusal(error: &io::Error) -> String {
 }
 
 /// Like [`full::due`], but also verifies the latest full backup, in case its uploader stopped before doing so.
-fn checked_due(
+fn due_after_verifying(
     target: &dyn Target,
-    checks: &mut IntegrityCache,
-    own: &Chain,
+    integrity: &mut IntegrityCache,
+    our_chain: &Chain,
     current: &ActiveChain,
-    old_ms: Option<u64>,
+    stale_cutoff_ms: Option<u64>,
 ) -> io::Result<FullBackupDue> {
-    let due = full::due(own, old_ms);
+    let due = full::due(our_chain, stale_cutoff_ms);
     // Set this first, so that the reported lag does not grow during the download below.
-    current.has_full.store(due != FullBackupDue::First, Ordering::Relaxed);
-    match (due, own.fulls().next_back()) {
-        (FullBackupDue::After(_), Some(newest)) if !checks.is_newest_intact(target, newest)? => {
-            Ok(FullBackupDue::First)
+    current.has_full.store(due != FullBackupDue::Missing, Ordering::Relaxed);
+    match (due, our_chain.full_backups().next_back()) {
+        (FullBackupDue::After(_), Some(newest)) if !integrity.is_newest_intact(target, newest)? => {
+            Ok(FullBackupDue::Missing)
         }
         (due, _) => Ok(due),
     }

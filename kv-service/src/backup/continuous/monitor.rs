@@ -12,20 +12,20 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::catalog::Catalog;
-use super::health::{Health, MAX_LAG_TIME, Warning, Work};
+use super::health::{Activity, Health, MAX_LAG_TIME, Warning};
 use super::names::{Directory, Object, is_cluster_id};
 use super::shared::{Shared, was_skewed};
 use super::shipping::Writer;
 use super::tail;
 use super::target::Target;
-use crate::store::journal::Moment;
-use crate::store::{MIN_SKIPPED, Stats, Store};
+use crate::store::journal::HistoryPoint;
+use crate::store::{MIN_BUMP, Stats, Store};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
 
 /// How often to recheck an earlier cluster's backup while warning about it.
-const PREDECESSOR_INTERVAL: Duration = Duration::from_secs(20);
+const EARLIER_CLUSTER_INTERVAL: Duration = Duration::from_secs(20);
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -35,7 +35,7 @@ const CLOCK_INTERVAL: Duration = Duration::from_secs(60);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The file in the data directory that records when the current lag began.
-const BEHIND_SINCE: &str = crate::node::data_dir::SmallFile::BackupBehindSince.name();
+const LAG_FILE: &str = crate::node::data_dir::SmallFile::BackupBehindSince.name();
 
 #[derive(Clone, Default)]
 struct MonitorState {
@@ -44,42 +44,44 @@ struct MonitorState {
     /// The applied index at the previous check. A healthy leader will have uploaded it by now.
     applied: u64,
     was_skewed: bool,
-    compared_at: Option<Instant>,
+    clocks_compared_at: Option<Instant>,
 }
 
 pub(super) async fn run(shared: &Arc<Shared>) {
-    let mut known = MonitorState::default();
-    let mut pause = Duration::ZERO;
-    while shared.wait(pause, || false).await
+    let mut state = MonitorState::default();
+    let mut delay = Duration::ZERO;
+    while shared.wait(delay, || false).await
         && shared.wait(Duration::MAX, || shared.cluster().is_some()).await
     {
         let began = Instant::now();
         let was_leading = shared.leadership().is_some();
-        let result = check(shared, &mut known, was_leading).await;
+        let result = check(shared, &mut state, was_leading).await;
         let is_leading = shared.leadership().is_some();
         if !was_leading && !is_leading && result.is_ok() {
-            shared.health.stored(known.newest.as_ref().map_or(0, |object| object.end.index), began);
+            shared
+                .health
+                .record_restorable(state.newest.as_ref().map_or(0, |object| object.end.index), began);
         }
-        let is_usual = result.is_ok() && (shared.clock.is_confirmed() || shared.clock.is_skewed());
-        pause = if is_usual { CHECK_INTERVAL } else { FAILURE_BACKOFF };
+        let is_settled = result.is_ok() && (shared.clock.is_confirmed() || shared.clock.is_skewed());
+        delay = if is_settled { CHECK_INTERVAL } else { FAILURE_BACKOFF };
         // Skip errors on the leader, where the shipper reports them sooner.
         shared
             .health
-            .record(Work::Check, result.err().filter(|_| !is_leading).map(|error| error.to_string()));
+            .record(Activity::Check, result.err().filter(|_| !is_leading).map(|error| error.to_string()));
         shared.health.set_leading(is_leading);
     }
 }
 
-async fn check(shared: &Arc<Shared>, known: &mut MonitorState, is_leading: bool) -> io::Result<()> {
+async fn check(shared: &Arc<Shared>, state: &mut MonitorState, is_leading: bool) -> io::Result<()> {
     let Some(cluster) = shared.cluster() else { return Ok(()) };
-    let is_first = known.compared_at.is_none();
-    let compares =
-        known.compared_at.is_none_or(|time| time.elapsed() >= CLOCK_INTERVAL) || !shared.clock.is_confirmed();
-    let applied = shared.journal.last();
+    let is_first = state.clocks_compared_at.is_none();
+    let should_compare_clocks = state.clocks_compared_at.is_none_or(|time| time.elapsed() >= CLOCK_INTERVAL)
+        || !shared.clock.is_confirmed();
+    let applied = shared.journal.last_index();
     // Use the log's last index, because at startup the applied index can be days behind it.
     let status = timeout(STATUS_TIMEOUT, shared.node.status()).await.ok().flatten();
     let log_end = status.map_or(applied, |status| status.raft.last.index.0);
-    let mut next = known.clone();
+    let mut next = state.clone();
     let job = move |shared: &Shared, Writer { target, .. }: Writer<'_>| {
         if is_first || !is_leading {
             next.find_newest(target, &cluster, log_end)?;
@@ -88,29 +90,30 @@ async fn check(shared: &Arc<Shared>, known: &mut MonitorState, is_leading: bool)
         }
         if is_first
             && let Some(newest) = &next.newest
-            && !Directory::parse(newest.directory()).has_format_1()
+            && !Directory::parse(newest.directory()).is_format_1()
         {
             inherit_lag(shared, newest.end);
         }
-        if compares {
+        if should_compare_clocks {
             shared.compare_clocks(target, next.was_skewed)?;
         }
         Ok(MonitorState { applied, ..next })
     };
-    *known = shared.with_target(job).await?;
-    if compares {
-        known.compared_at = Some(Instant::now());
+    *state = shared.with_target(job).await?;
+    if should_compare_clocks {
+        state.clocks_compared_at = Some(Instant::now());
     }
     Ok(())
 }
 
 impl MonitorState {
     fn find_newest(&mut self, target: &dyn Target, cluster: &str, log_end: u64) -> io::Result<()> {
-        if let Some(known) = self.newest.take() {
-            self.newest = tail::follow(target, cluster, &known)?;
+        if let Some(previous) = self.newest.take() {
+            self.newest = tail::newest_since(target, cluster, &previous)?;
             // Skip the full search as long as the leader is making progress, however slowly.
-            let is_followed = |newest: &Object| newest.end.index >= self.applied.min(known.end.index + 1);
-            if self.newest.as_ref().is_some_and(is_followed) {
+            let has_progressed =
+                |newest: &Object| newest.end.index >= self.applied.min(previous.end.index + 1);
+            if self.newest.as_ref().is_some_and(has_progressed) {
                 return Ok(());
             }
         }
@@ -125,29 +128,33 @@ impl MonitorState {
 }
 
 /// Derives the lag from the latest object's time. Otherwise a node that restarts often would never report a lag.
-fn inherit_lag(shared: &Shared, stored: Moment) {
-    if let Some(now_ms) = shared.clock.now_ms().filter(|_| shared.journal.first() > stored.index + 1) {
-        shared.health.inherit(Duration::from_millis(now_ms.saturating_sub(stored.time_ms)), stored.index + 1);
+fn inherit_lag(shared: &Shared, stored: HistoryPoint) {
+    if let Some(now_ms) = shared.clock.now_ms().filter(|_| shared.journal.first_index() > stored.index + 1) {
+        shared
+            .health
+            .inherit_lag(Duration::from_millis(now_ms.saturating_sub(stored.time_ms)), stored.index + 1);
     }
 }
 
-/// On becoming leader, checks for a [`predecessor`], and rechecks periodically until it is gone.
-pub(super) async fn watch_predecessor(shared: &Arc<Shared>) {
+/// On becoming leader, checks for a [`earlier_cluster_warning`], and rechecks periodically until it is gone.
+pub(super) async fn watch_earlier_cluster(shared: &Arc<Shared>) {
     while shared.wait(Duration::MAX, || shared.leadership().is_some()).await {
         let Some(leadership) = shared.leadership() else { continue };
-        let mut pause = PREDECESSOR_INTERVAL;
+        let mut delay = EARLIER_CLUSTER_INTERVAL;
         if let Some(stats) = shared.read(Consistency::Serializable, Store::stats).await {
             let cluster = leadership.cluster.clone();
-            let job = move |_: &Shared, writer: Writer<'_>| predecessor(writer.target, &cluster, &stats);
+            let job = move |_: &Shared, writer: Writer<'_>| {
+                earlier_cluster_warning(writer.target, &cluster, &stats)
+            };
             // Ignore target errors, which the shipper reports.
             if let Ok(warning) = shared.with_target(job).await {
                 if warning.is_none() {
-                    pause = Duration::MAX;
+                    delay = Duration::MAX;
                 }
                 shared.health.set_warning(Warning::OtherCluster, warning);
             }
         }
-        shared.wait(pause, || shared.leadership().as_ref() != Some(&leadership)).await;
+        shared.wait(delay, || shared.leadership().as_ref() != Some(&leadership)).await;
         if shared.leadership().is_none() {
             shared.health.set_warning(Warning::OtherCluster, None);
         }
@@ -156,16 +163,16 @@ pub(super) async fn watch_predecessor(shared: &Arc<Shared>) {
 
 /// Returns a warning if this cluster started empty and the target holds an older cluster with more data, as happens when
 /// all data directories are lost.
-fn predecessor(target: &dyn Target, cluster: &str, stats: &Stats) -> io::Result<Option<String>> {
+fn earlier_cluster_warning(target: &dyn Target, cluster: &str, stats: &Stats) -> io::Result<Option<String>> {
     // Restore and recovery both skip the log index ahead, so a low index means that the cluster started empty.
-    if stats.applied_index.0 >= MIN_SKIPPED {
+    if stats.applied_index.0 >= MIN_BUMP {
         return Ok(None);
     }
     let since_ms =
         tail::directories(target, cluster)?.iter().map(Directory::cluster_since_ms).min().unwrap_or(u64::MAX);
     let mut others = Vec::new();
     for name in target.directories("")?.iter().filter(|name| *name != cluster && is_cluster_id(name)) {
-        others.extend(Catalog::list(target, name)?.ends());
+        others.extend(Catalog::list(target, name)?.leaf_chains());
     }
     others.retain(|other| {
         other.directory.cluster_since_ms() < since_ms && other.end().revision > stats.revision
@@ -176,7 +183,7 @@ fn predecessor(target: &dyn Target, cluster: &str, stats: &Stats) -> io::Result<
          has lost its data, restore that backup with kvd snapshot restore. Otherwise move the earlier cluster's \
          directory out of the target, or give this cluster a separate target",
         other.directory.cluster,
-        crate::config::time::shown(other.end())
+        crate::config::time::display_restore_point(other.end())
     )))
 }
 
@@ -188,7 +195,7 @@ pub(super) async fn watch_lag(shared: &Shared, fs: impl Fs) {
         }
         shared.journal.set_caught_up();
     };
-    let applied = || shared.journal.last();
+    let applied = || shared.journal.last_index();
     let now_ms = || shared.clock.unchecked_ms();
     tokio::join!(catch_up, track_lag(&shared.health, fs, &shared.settings.data_dir, applied, now_ms));
 }
@@ -201,21 +208,21 @@ async fn track_lag(
     applied: impl Fn() -> u64,
     now_ms: impl Fn() -> u64,
 ) {
-    let path = data_dir.join(BEHIND_SINCE);
+    let path = data_dir.join(LAG_FILE);
     let read = {
         let fs = fs.clone();
         let path = path.clone();
-        spawn_blocking(move || read_time(&fs, &path))
+        spawn_blocking(move || read_lag_file(&fs, &path))
     };
     let inherited = read.await.ok().and_then(Result::ok);
     let mut is_recorded = inherited.is_some();
     if let Some((since_ms, index)) = inherited {
         // Give the first check time to find out whether another leader has uploaded that entry since.
         sleep(SAMPLE_INTERVAL).await;
-        health.inherit(Duration::from_millis(now_ms().saturating_sub(since_ms)), index);
+        health.inherit_lag(Duration::from_millis(now_ms().saturating_sub(since_ms)), index);
     }
     loop {
-        health.applied(applied());
+        health.record_applied(applied());
         let lag = health.report().lag;
         if (lag > MAX_LAG_TIME / 3 * 2) != is_recorded {
             is_recorded = !is_recorded;
@@ -224,20 +231,20 @@ async fn track_lag(
             let fs = fs.clone();
             let path = path.clone();
             // The file is only a hint, so a failed write (on a full disk, say) is ignored.
-            spawn_blocking(move || _ = write_time(&fs, &path, record));
+            spawn_blocking(move || _ = write_lag_file(&fs, &path, record));
         }
         sleep(SAMPLE_INTERVAL).await;
     }
 }
 
 /// Returns when the lag began, and a log index that was not yet backed up.
-fn read_time(fs: &impl Fs, path: &Path) -> io::Result<(u64, u64)> {
+fn read_lag_file(fs: &impl Fs, path: &Path) -> io::Result<(u64, u64)> {
     let mut numbers = [[0; 8]; 2];
     fs.open(path, false)?.read_exact_at(numbers.as_flattened_mut(), 0)?;
     Ok((u64::from_le_bytes(numbers[0]), u64::from_le_bytes(numbers[1])))
 }
 
-fn write_time(fs: &impl Fs, path: &Path, record: Option<(u64, u64)>) -> io::Result<()> {
+fn write_lag_file(fs: &impl Fs, path: &Path, record: Option<(u64, u64)>) -> io::Result<()> {
     _ = fs.remove_file(path);
     let Some((since_ms, index)) = record else { return Ok(()) };
     fs.create_new(path)?.write_all_at([since_ms, index].map(u64::to_le_bytes).as_flattened(), 0)
@@ -258,7 +265,7 @@ mod tests {
             let health = Health::new("target".into());
             _ = timeout(uptime, track_lag(&health, StdFs, dir.path(), || 1, now_ms)).await;
             // The target is reachable, but empty.
-            health.stored(0, Instant::now());
+            health.record_restorable(0, Instant::now());
             health.report()
         };
         assert_eq!(run_node_for(MAX_LAG_TIME / 2).await.problem, None);

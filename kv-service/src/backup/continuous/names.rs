@@ -16,10 +16,10 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::config::time::Time;
-use crate::store::journal::Moment;
+use crate::store::journal::HistoryPoint;
 
 /// The upload interval. A full journal segment is uploaded sooner.
-pub(super) const INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const UPLOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The empty object that flags a diverged directory, so that retention keeps it.
 pub(super) const DIVERGED: &str = "diverged";
@@ -37,7 +37,7 @@ pub(super) struct Object {
     pub(super) key: String,
     pub(super) kind: Kind,
     /// The object's last index, revision and time. If the time was unknown, the previous object's time is used.
-    pub(super) end: Moment,
+    pub(super) end: HistoryPoint,
     pub(super) bytes: u64,
 }
 
@@ -46,13 +46,13 @@ pub(super) fn is_cluster_id(name: &str) -> bool {
 }
 
 /// Parses a number up to `i64::MAX`, so that adding two cannot overflow. Real indexes and revisions are far smaller.
-fn number(text: &str) -> Option<u64> {
+fn parse_number(text: &str) -> Option<u64> {
     text.parse::<i64>().ok().and_then(|number| u64::try_from(number).ok())
 }
 
 impl Object {
-    pub(super) fn new(directory: &str, kind: Kind, end: Moment, bytes: u64) -> Self {
-        let name = format!("{:020}_r{}_{}", end.index, end.revision, Time(end.time_ms).in_name());
+    pub(super) fn new(directory: &str, kind: Kind, end: HistoryPoint, bytes: u64) -> Self {
+        let name = format!("{:020}_r{}_{}", end.index, end.revision, Time(end.time_ms).to_file_name());
         let key = match kind {
             Kind::Entries { first } => format!("{directory}/{first:020}-{name}.entries"),
             Kind::Full => format!("{directory}/{name}.kvd"),
@@ -67,25 +67,28 @@ impl Object {
         let (kind, name) = match name.rsplit_once('.')? {
             (name, "entries") => {
                 let (first, name) = name.split_once('-')?;
-                (Kind::Entries { first: number(first).filter(|first| *first > 0)? }, name)
+                (Kind::Entries { first: parse_number(first).filter(|first| *first > 0)? }, name)
             }
             (name, "kvd") => (Kind::Full, name),
             (name, "mark") => {
                 let (name, cluster_ms) = name.split_once("_c")?;
-                (Kind::Mark { cluster_ms: number(cluster_ms)? }, name)
+                (Kind::Mark { cluster_ms: parse_number(cluster_ms)? }, name)
             }
             _ => return None,
         };
         let (index, name) = name.split_once("_r")?;
         let (revision, time) = name.split_once('_')?;
-        let end =
-            Moment { index: number(index)?, revision: number(revision)?, time_ms: Time::of_name(time)? };
+        let end = HistoryPoint {
+            index: parse_number(index)?,
+            revision: parse_number(revision)?,
+            time_ms: Time::parse_file_name(time)?,
+        };
         let object = Self::new(directory, kind, end, bytes);
-        (object.key == key && object.first().is_none_or(|first| first <= end.index)).then_some(object)
+        (object.key == key && object.first_index().is_none_or(|first| first <= end.index)).then_some(object)
     }
 
     /// The index of its first entry, if it has entries.
-    pub(super) const fn first(&self) -> Option<u64> {
+    pub(super) const fn first_index(&self) -> Option<u64> {
         match self.kind {
             Kind::Entries { first } => Some(first),
             Kind::Full | Kind::Mark { .. } => None,
@@ -106,11 +109,11 @@ impl Object {
     }
 
     /// Whether the timestamp is reliable for point-in-time restore. A format 2 full backup may reuse an older timestamp.
-    pub(super) fn has_time(&self) -> bool {
-        !self.is_full() || self.has_format_1()
+    pub(super) fn has_reliable_time(&self) -> bool {
+        !self.is_full() || self.is_format_1()
     }
 
-    fn has_format_1(&self) -> bool {
+    fn is_format_1(&self) -> bool {
         !self.directory().contains("_since-")
     }
 }
@@ -141,25 +144,29 @@ impl Directory {
     pub(super) fn parse(path: &str) -> Self {
         let (cluster, name) = path.rsplit_once('/').unwrap_or(("", path));
         let mut parts = name.split('_');
-        let created_ms = parts.next().and_then(Time::of_name).unwrap_or(0);
+        let created_ms = parts.next().and_then(Time::parse_file_name).unwrap_or(0);
         let id = parts.next().unwrap_or(name).to_owned();
-        let part = |start: &str| parts.clone().find_map(|part| part.strip_prefix(start));
+        let part = |prefix: &str| parts.clone().find_map(|part| part.strip_prefix(prefix));
         let parent = |text: &str| {
             let (id, rest) = text.split_once('-')?;
             let (index, time) = rest.split_once('-')?;
-            Some(Parent { id: id.to_owned(), index: number(index)?, time_ms: Time::of_name(time)? })
+            Some(Parent {
+                id: id.to_owned(),
+                index: parse_number(index)?,
+                time_ms: Time::parse_file_name(time)?,
+            })
         };
         Self {
             cluster: cluster.to_owned(),
             created_ms,
             id,
-            since_ms: part("since-").and_then(Time::of_name),
+            since_ms: part("since-").and_then(Time::parse_file_name),
             parent: part("after-").and_then(parent),
             is_skewed: part("skewed").is_some(),
         }
     }
 
-    pub(super) const fn has_format_1(&self) -> bool {
+    pub(super) const fn is_format_1(&self) -> bool {
         self.since_ms.is_none()
     }
 
@@ -172,12 +179,12 @@ impl Directory {
 /// Shows the path in the target.
 impl fmt::Display for Directory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}_{}", self.cluster, Time(self.created_ms).in_name(), self.id)?;
+        write!(f, "{}/{}_{}", self.cluster, Time(self.created_ms).to_file_name(), self.id)?;
         if let Some(since_ms) = self.since_ms {
-            write!(f, "_since-{}", Time(since_ms).in_name())?;
+            write!(f, "_since-{}", Time(since_ms).to_file_name())?;
         }
         if let Some(Parent { id, index, time_ms }) = &self.parent {
-            write!(f, "_after-{id}-{index}-{}", Time(*time_ms).in_name())?;
+            write!(f, "_after-{id}-{index}-{}", Time(*time_ms).to_file_name())?;
         }
         f.write_str(if self.is_skewed { "_skewed" } else { "" })
     }
@@ -188,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_names_stay_as_they_are_stored() {
+    fn name_format_is_stable() {
         let first = "c/1970-01-01T000001.000Z_0000000a";
         let second = "c/1970-01-01T000003.000Z_0000000b_since-1970-01-01T000001.000Z_after-0000000a-7-1970-01-01T000002.000Z_skewed";
         for path in [first, second] {
@@ -207,7 +214,10 @@ mod tests {
             ("00000000000000000007_r3_1970-01-01T000002.000Z_c900.mark", Kind::Mark { cluster_ms: 900 }),
         ] {
             let object = Object::parse(&format!("{first}/{name}"), 0).unwrap();
-            assert_eq!((object.kind, object.end), (kind, Moment { index: 7, revision: 3, time_ms: 2000 }));
+            assert_eq!(
+                (object.kind, object.end),
+                (kind, HistoryPoint { index: 7, revision: 3, time_ms: 2000 })
+            );
         }
     }
 }

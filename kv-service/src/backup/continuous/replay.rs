@@ -14,7 +14,7 @@ use super::names::Object;
 use super::target::{Location, Target};
 use crate::backup::format::{self, ReadError};
 use crate::memory::Allowance;
-use crate::store::journal::{Moment, Record};
+use crate::store::journal::{HistoryPoint, Record};
 use crate::store::{Keep, Store};
 
 /// The number of objects that are fetched at once.
@@ -30,11 +30,11 @@ pub(super) enum Goal {
 }
 
 impl Goal {
-    /// Whether `moment` is before, at or after the goal.
-    pub(super) fn locate(self, moment: Moment) -> Ordering {
+    /// Whether `point` is before, at or after the goal.
+    pub(super) fn compare(self, point: HistoryPoint) -> Ordering {
         match self {
-            Self::Revision(revision) => moment.revision.cmp(&revision),
-            Self::Index(index) => moment.index.cmp(&index),
+            Self::Revision(revision) => point.revision.cmp(&revision),
+            Self::Index(index) => point.index.cmp(&index),
         }
     }
 }
@@ -45,7 +45,7 @@ pub(super) struct ReplayFailure {
     /// The missing or corrupt objects. Empty if the goal is simply outside the chain.
     pub(super) problems: Vec<String>,
     /// The latest restore point before the goal.
-    pub(super) newest: Option<Moment>,
+    pub(super) newest: Option<HistoryPoint>,
 }
 
 /// Reads objects from a target. Its methods return `io::Error` if the target is unavailable or memory runs low, which
@@ -62,7 +62,7 @@ pub(super) struct Reader<'a> {
 #[derive(Clone)]
 pub(super) struct Replayed {
     pub(super) store: Store,
-    pub(super) moment: Moment,
+    pub(super) point: HistoryPoint,
     /// Unusable objects encountered during the replay.
     pub(super) problems: Vec<String>,
 }
@@ -70,7 +70,7 @@ pub(super) struct Replayed {
 /// Callbacks during a replay.
 pub(super) trait Observer {
     /// Called before an object's entries after `applied` are replayed.
-    fn object(&mut self, _object: &Object, _entries: &Entries, _applied: Moment) {}
+    fn on_object(&mut self, _object: &Object, _entries: &Entries, _applied: HistoryPoint) {}
 
     /// Whether [`revision`](Self::revision) is called, which makes the replay slower.
     fn wants_revisions(&self) -> bool {
@@ -78,7 +78,7 @@ pub(super) trait Observer {
     }
 
     /// Called after each new revision up to the goal.
-    fn revision(&mut self, _store: &Store) {}
+    fn on_revision(&mut self, _store: &Store) {}
 }
 
 impl Observer for () {}
@@ -86,10 +86,10 @@ impl Observer for () {}
 impl Reader<'_> {
     /// Starts from the newest intact full backup before the goal.
     pub(super) fn restore(&self, chain: &Chain, goal: Goal) -> io::Result<Result<Replayed, ReplayFailure>> {
-        let mut problems = Vec::from_iter(self.missing_full(chain));
-        for full in chain.fulls().rev().filter(|full| goal.locate(full.end).is_le()) {
+        let mut problems = Vec::from_iter(self.describe_missing_full(chain));
+        for full in chain.full_backups().rev().filter(|full| goal.compare(full.end).is_le()) {
             let mut replayed = match self.load(chain, full)? {
-                Ok(store) => Replayed { store, moment: full.end, problems },
+                Ok(store) => Replayed { store, point: full.end, problems },
                 Err(problem) => {
                     problems.push(problem);
                     continue;
@@ -98,26 +98,30 @@ impl Reader<'_> {
             // If the replay fails, do not try older full backups: they would need the same entries.
             return Ok(match self.replay(chain, &mut replayed, goal, &mut ())? {
                 true => Ok(replayed),
-                false => Err(ReplayFailure { problems: replayed.problems, newest: Some(replayed.moment) }),
+                false => Err(ReplayFailure { problems: replayed.problems, newest: Some(replayed.point) }),
             });
         }
         Ok(Err(ReplayFailure { problems, newest: None }))
     }
 
-    pub(super) fn missing_full(&self, chain: &Chain) -> Option<String> {
+    pub(super) fn describe_missing_full(&self, chain: &Chain) -> Option<String> {
         let problem =
             "is missing: the full backup that these entries build on was removed, or is not finished";
-        chain.fulls().next().is_none().then(|| format!("{}/{}/*.kvd {problem}", self.location, chain.path))
+        chain
+            .full_backups()
+            .next()
+            .is_none()
+            .then(|| format!("{}/{}/*.kvd {problem}", self.location, chain.path))
     }
 
-    pub(super) fn missing_entries(&self, object: &Object, first: u64) -> String {
-        let last = object.first().unwrap_or(object.end.index + 1) - 1;
+    pub(super) fn describe_gap(&self, object: &Object, first: u64) -> String {
+        let last = object.first_index().unwrap_or(object.end.index + 1) - 1;
         format!("{}/{}/{first:020}-{last:020}_*.entries is missing", self.location, object.directory())
     }
 
     /// Describes a missing, corrupt or unsupported object. Propagates any other error.
-    fn problem(&self, object: &Object, error: &io::Error) -> io::Result<String> {
-        self.allowance.verdict()?;
+    fn describe_unusable(&self, object: &Object, error: &io::Error) -> io::Result<String> {
+        self.allowance.check()?;
         let path = format!("{}/{}", self.location, object.key);
         match error.kind() {
             ErrorKind::InvalidData => Ok(format!("{path} is damaged: {error}")),
@@ -129,21 +133,21 @@ impl Reader<'_> {
 
     /// Loads a full backup. The inner error explains why the object is unusable.
     pub(super) fn load(&self, chain: &Chain, full: &Object) -> io::Result<Result<Store, String>> {
-        let next = chain.fulls().map(|other| other.end.index).find(|index| *index > full.end.index);
+        let next = chain.full_backups().map(|other| other.end.index).find(|index| *index > full.end.index);
         let entries = chain.entries_between(full.end.index + 1, next.unwrap_or(u64::MAX));
         self.allowance.restart(full.bytes);
         self.allowance.expect_log(entries.map(|object| object.bytes).sum());
-        let damaged = |reason: &str| io::Error::new(ErrorKind::InvalidData, reason);
+        let corrupt = |reason: &str| io::Error::new(ErrorKind::InvalidData, reason);
         let read = || {
-            let counting = Counting { inner: self.target.open(&full.key)?, reader: self, object: full };
+            let counting = ProgressReader { inner: self.target.open(&full.key)?, reader: self, object: full };
             let file = BufReader::with_capacity(256 << 10, counting);
             match format::read(file, full.bytes, Keep::Everything, &self.allowance).map(|loaded| loaded.store)
             {
-                Ok(store) if Moment::of(&store, full.end.time_ms) == full.end => Ok(store),
-                Ok(_) => Err(damaged("the full backup's log index or revision does not match its name")),
+                Ok(store) if HistoryPoint::from_store(&store, full.end.time_ms) == full.end => Ok(store),
+                Ok(_) => Err(corrupt("the full backup's log index or revision does not match its name")),
                 Err(ReadError::Io(error)) => Err(error),
-                Err(ReadError::Length) => Err(damaged("invalid backup size")),
-                Err(ReadError::Damaged(reason)) => Err(damaged(&reason)),
+                Err(ReadError::Length) => Err(corrupt("invalid backup size")),
+                Err(ReadError::Corrupt(reason)) => Err(corrupt(&reason)),
                 Err(ReadError::Newer(format)) => Err(io::Error::new(
                     ErrorKind::Unsupported,
                     format!("unsupported format {format}: upgrade kvd"),
@@ -152,7 +156,7 @@ impl Reader<'_> {
         };
         match read() {
             Ok(store) => Ok(Ok(store)),
-            Err(error) => self.problem(full, &error).map(Err),
+            Err(error) => self.describe_unusable(full, &error).map(Err),
         }
     }
 
@@ -166,44 +170,45 @@ impl Reader<'_> {
     ) -> io::Result<bool> {
         let known_problems = replayed.problems.len();
         loop {
-            let mut plan = plan(chain, replayed.moment.index, goal, &|object| {
+            let mut batch = next_batch(chain, replayed.point.index, goal, &|object| {
                 replayed.problems.iter().any(|problem| problem.contains(&object.key))
             });
-            if plan.is_empty() {
+            if batch.is_empty() {
                 break;
             }
             // Limit prefetching to a quarter of the remaining memory, so that the store can still grow.
-            let affordable = self.allowance.reserve(plan[0].bytes)? / 4;
-            while plan[1..].iter().map(|object| object.bytes).sum::<u64>() > affordable {
-                plan.pop();
+            let prefetch_budget = self.allowance.reserve(batch[0].bytes)? / 4;
+            while batch[1..].iter().map(|object| object.bytes).sum::<u64>() > prefetch_budget {
+                batch.pop();
             }
-            for (object, entries) in plan.iter().zip(self.fetch(&plan)) {
+            for (object, entries) in batch.iter().zip(self.fetch(&batch)) {
                 (self.progress)(object, object.bytes);
                 let applied = entries.and_then(|entries| {
-                    observer.object(object, &entries, replayed.moment);
-                    advance(replayed, object, &entries, goal, observer, &self.allowance)
+                    observer.on_object(object, &entries, replayed.point);
+                    apply_object(replayed, object, &entries, goal, observer, &self.allowance)
                 });
                 match applied {
                     Ok(true) => return Ok(true),
                     Ok(false) => {}
                     // Plan again without this object: another leader may have uploaded the same entries.
                     Err(error) => {
-                        replayed.problems.push(self.problem(object, &error)?);
+                        replayed.problems.push(self.describe_unusable(object, &error)?);
                         break;
                     }
                 }
             }
         }
-        let at = replayed.moment;
-        let later = chain.objects.iter().find(|object| object.end.index > at.index);
-        let is_before_gap = goal != Goal::Index(at.index) && replayed.problems.len() == known_problems;
-        if let Some(later) = later.filter(|_| is_before_gap) {
-            replayed.problems.push(self.missing_entries(later, at.index + 1));
+        let reached = replayed.point;
+        let later = chain.objects.iter().find(|object| object.end.index > reached.index);
+        let has_unreported_gap =
+            goal != Goal::Index(reached.index) && replayed.problems.len() == known_problems;
+        if let Some(later) = later.filter(|_| has_unreported_gap) {
+            replayed.problems.push(self.describe_gap(later, reached.index + 1));
         }
-        if let Some(last) = chain.objects.iter().rfind(|object| object.end.index == at.index) {
-            replayed.moment.time_ms = last.end.time_ms;
+        if let Some(last) = chain.objects.iter().rfind(|object| object.end.index == reached.index) {
+            replayed.point.time_ms = last.end.time_ms;
         }
-        Ok(goal.locate(at).is_ge())
+        Ok(goal.compare(reached).is_ge())
     }
 
     fn fetch(&self, objects: &[&Object]) -> Vec<io::Result<Entries>> {
@@ -219,7 +224,7 @@ impl Reader<'_> {
 
 /// Returns the next objects to replay after index `applied`. Where objects overlap, prefers the one that ends first,
 /// because a 0.1.3 leader re-uploads old entries without their timestamps.
-fn plan<'a>(
+fn next_batch<'a>(
     chain: &'a Chain,
     applied: u64,
     goal: Goal,
@@ -233,12 +238,12 @@ fn plan<'a>(
             break;
         }
         if object.end.index > last
-            && object.first().is_some_and(|first| first <= last + 1)
+            && object.first_index().is_some_and(|first| first <= last + 1)
             && !has_failed(object)
         {
             planned.push(&**object);
             last = object.end.index;
-            if goal.locate(object.end).is_gt() {
+            if goal.compare(object.end).is_gt() {
                 break;
             }
         }
@@ -250,7 +255,7 @@ fn plan<'a>(
 ///
 /// The state hash can only be verified at the end of an object, so all entries are first applied to a copy, even if the
 /// goal is earlier.
-fn advance(
+fn apply_object(
     replayed: &mut Replayed,
     object: &Object,
     entries: &Entries,
@@ -259,19 +264,19 @@ fn advance(
     allowance: &Allowance,
 ) -> io::Result<bool> {
     let mut store = replayed.store.clone();
-    let mut moment = replayed.moment;
-    let mut reached = moment;
+    let mut point = replayed.point;
+    let mut reached = point;
     for record in &entries.records {
         allowance.admit(&store, &record.block)?;
-        let new = record.block.entries().filter(|entry| entry.id.index.0 > moment.index);
-        let dates: Vec<_> = new.map(|entry| entries.dates.of(record, &entry)).collect();
-        for (date, revision) in dates.into_iter().zip(apply(&mut store, &record.block, u64::MAX)?) {
-            moment.index += 1;
+        let new = record.block.entries().filter(|entry| entry.id.index.0 > point.index);
+        let times: Vec<_> = new.map(|entry| entries.bounds.entry_time(record, &entry)).collect();
+        for (time, revision) in times.into_iter().zip(apply(&mut store, &record.block, u64::MAX)?) {
+            point.index += 1;
             // Take the maximum, because the reply to a retried request carries the original, older revision.
-            moment.revision = moment.revision.max(revision);
-            moment.time_ms = date.time_ms().unwrap_or(moment.time_ms);
-            if goal.locate(moment).is_le() {
-                reached = moment;
+            point.revision = point.revision.max(revision);
+            point.time_ms = time.time_ms().unwrap_or(point.time_ms);
+            if goal.compare(point).is_le() {
+                reached = point;
             }
         }
     }
@@ -279,15 +284,16 @@ fn advance(
         let reason = "state hash mismatch after replay; the object belongs to a different backup chain";
         return Err(io::Error::new(ErrorKind::InvalidData, reason));
     }
-    let is_inside = reached != moment;
-    if is_inside || observer.wants_revisions() {
+    let contains_goal = reached != point;
+    if contains_goal || observer.wants_revisions() {
         drop(store);
         apply_through(&mut replayed.store, &entries.records, reached.index, observer)?;
     } else {
         replayed.store = store;
     }
-    replayed.moment = if is_inside { reached } else { Moment { time_ms: object.end.time_ms, ..moment } };
-    Ok(is_inside)
+    replayed.point =
+        if contains_goal { reached } else { HistoryPoint { time_ms: object.end.time_ms, ..point } };
+    Ok(contains_goal)
 }
 
 fn apply_through(
@@ -306,7 +312,7 @@ fn apply_through(
             let before = store.stats().revision;
             apply(store, block, index)?;
             if store.stats().revision != before {
-                observer.revision(store);
+                observer.on_revision(store);
             }
         }
     }
@@ -325,13 +331,13 @@ fn apply(store: &mut Store, block: &Block, last: u64) -> io::Result<Vec<u64>> {
     Ok(replies.iter().map(|reply| reply.revision).collect())
 }
 
-struct Counting<'a> {
+struct ProgressReader<'a> {
     inner: Box<dyn Read + 'a>,
     reader: &'a Reader<'a>,
     object: &'a Object,
 }
 
-impl Read for Counting<'_> {
+impl Read for ProgressReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.inner.read(buffer).inspect(|count| (self.reader.progress)(self.object, *count as u64))
     }

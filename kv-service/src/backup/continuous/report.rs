@@ -13,12 +13,12 @@ use super::catalog::Chain;
 use super::entries::Entries;
 use super::names::Object;
 use super::replay::{Goal, Observer, Reader, Replayed};
-use super::selection::{self, RestorePoint, SILENCE_MS};
-use crate::config::time::{Time, shown};
-use crate::store::journal::Moment;
+use super::selection::{self, MAX_UPLOAD_GAP_MS, RestorePoint};
+use crate::config::time::{Time, display_restore_point};
+use crate::store::journal::HistoryPoint;
 
 /// How long a new chain may go without its first full backup, unless `--max-age` is given.
-const MAX_FIRST_FULL: Duration = Duration::from_secs(3600);
+const FIRST_FULL_GRACE_PERIOD: Duration = Duration::from_secs(3600);
 
 /// How much of a target a report reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,84 +47,87 @@ pub struct Findings {
 
 /// What can be restored from the chains of a cluster.
 #[derive(Debug, Default)]
-pub(super) struct Survey {
+pub(super) struct Coverage {
     /// The first and the last restore point of each range, in ascending order.
-    pub(super) ranges: Vec<(Moment, Moment)>,
+    pub(super) ranges: Vec<(HistoryPoint, HistoryPoint)>,
     /// The ranges that contain commands without an exact timestamp.
-    pub(super) undated: Vec<(Moment, Moment)>,
+    pub(super) inexact_ranges: Vec<(HistoryPoint, HistoryPoint)>,
     pub(super) problems: Vec<String>,
 }
 
-impl Observer for Survey {
-    fn object(&mut self, object: &Object, entries: &Entries, applied: Moment) {
-        let mut new = entries.dated().filter(|(entry, _)| entry.id.index.0 > applied.index);
-        if !new.any(|(entry, date)| entry.kind == EntryKind::Normal && !date.is_exact()) {
+impl Observer for Coverage {
+    fn on_object(&mut self, object: &Object, entries: &Entries, applied: HistoryPoint) {
+        let mut new = entries.with_times().filter(|(entry, _)| entry.id.index.0 > applied.index);
+        if !new.any(|(entry, time)| entry.kind == EntryKind::Normal && !time.is_exact()) {
             return;
         }
-        match self.undated.last_mut().filter(|(_, last)| last.index == applied.index) {
+        match self.inexact_ranges.last_mut().filter(|(_, last)| last.index == applied.index) {
             Some((_, last)) => *last = object.end,
-            None => self.undated.push((applied, object.end)),
+            None => self.inexact_ranges.push((applied, object.end)),
         }
     }
 }
 
-impl Survey {
+impl Coverage {
     /// Determines what can be restored from `chain`. `all` lists every chain in the target.
-    pub(super) fn of(
+    pub(super) fn for_chain(
         reader: &Reader<'_>,
         chain: &Chain,
         all: &[Chain],
         listing: Listing,
     ) -> io::Result<Self> {
         let others = all.iter().filter(|other| other.path != chain.path);
-        let forks: Vec<_> = others.filter_map(|other| chain.last_shared(other)).collect();
-        let mut survey = Self::default();
+        let forks: Vec<_> = others.filter_map(|other| chain.last_shared_index(other)).collect();
+        let mut coverage = Self::default();
         let mut until = chain.end().index;
-        let mut has_later = false;
-        for full in chain.fulls().rev() {
+        let mut has_later_full = false;
+        for full in chain.full_backups().rev() {
             // A gap right after a fork is expected: retention keeps the shared objects but deletes later ones.
-            let reach = chain.reach(full.end.index);
+            let contiguous_end = chain.last_contiguous_index(full.end.index);
             let is_base = |object: &Object| object.end.index >= until;
-            if has_later
-                && reach < until
-                && forks.contains(&reach)
-                && chain.entries_between(reach + 1, until).all(is_base)
+            if has_later_full
+                && contiguous_end < until
+                && forks.contains(&contiguous_end)
+                && chain.entries_between(contiguous_end + 1, until).all(is_base)
             {
-                until = reach;
-                has_later = false;
+                until = contiguous_end;
+                has_later_full = false;
             }
-            let known_problems = survey.problems.len();
+            let known_problems = coverage.problems.len();
             let reached = match listing {
-                Listing::Names => Some(survey.follow_names(reader, chain, full, until)),
-                Listing::Contents => survey.replay(reader, chain, full, until)?,
+                Listing::Names => Some(coverage.check_names(reader, chain, full, until)),
+                Listing::Contents => coverage.replay(reader, chain, full, until)?,
             };
             // If the full backup is gone too, retention (which deletes it first) expired this range after we listed it.
-            if has_later && survey.problems.len() > known_problems && !reader.target.exists(&full.key)? {
-                survey.problems.truncate(known_problems);
+            if has_later_full
+                && coverage.problems.len() > known_problems
+                && !reader.target.exists(&full.key)?
+            {
+                coverage.problems.truncate(known_problems);
                 continue;
             }
             let Some(reached) = reached else { continue };
-            match survey.ranges.last_mut().filter(|_| has_later && reached.index == until) {
+            match coverage.ranges.last_mut().filter(|_| has_later_full && reached.index == until) {
                 Some((first, _)) => *first = full.end,
                 None if reached.index == full.end.index && reached.time_ms < full.end.time_ms => {
-                    survey.ranges.push((reached, reached));
+                    coverage.ranges.push((reached, reached));
                 }
-                None => survey.ranges.push((full.end, reached)),
+                None => coverage.ranges.push((full.end, reached)),
             }
             until = full.end.index;
-            has_later = true;
+            has_later_full = true;
         }
-        survey.ranges.reverse();
-        survey.undated.sort();
-        Ok(survey)
+        coverage.ranges.reverse();
+        coverage.inexact_ranges.sort();
+        Ok(coverage)
     }
 
-    fn follow_names(&mut self, reader: &Reader<'_>, chain: &Chain, full: &Object, until: u64) -> Moment {
-        let index = chain.reach(full.end.index).min(until);
+    fn check_names(&mut self, reader: &Reader<'_>, chain: &Chain, full: &Object, until: u64) -> HistoryPoint {
+        let index = chain.last_contiguous_index(full.end.index).min(until);
         let (reached, later) =
             chain.objects.split_at(chain.objects.partition_point(|object| object.end.index <= index));
         self.problems.extend(
-            later.first().filter(|_| index < until).map(|later| reader.missing_entries(later, index + 1)),
+            later.first().filter(|_| index < until).map(|later| reader.describe_gap(later, index + 1)),
         );
         reached.last().map_or(full.end, |object| object.end)
     }
@@ -135,7 +138,7 @@ impl Survey {
         chain: &Chain,
         full: &Object,
         until: u64,
-    ) -> io::Result<Option<Moment>> {
+    ) -> io::Result<Option<HistoryPoint>> {
         let store = match reader.load(chain, full)? {
             Ok(store) => store,
             Err(problem) => {
@@ -143,10 +146,10 @@ impl Survey {
                 return Ok(None);
             }
         };
-        let mut replayed = Replayed { store, moment: full.end, problems: Vec::new() };
+        let mut replayed = Replayed { store, point: full.end, problems: Vec::new() };
         reader.replay(chain, &mut replayed, Goal::Index(until), self)?;
         self.problems.append(&mut replayed.problems);
-        Ok(Some(replayed.moment))
+        Ok(Some(replayed.point))
     }
 }
 
@@ -158,26 +161,27 @@ pub(super) fn report(
     max_age: Option<Duration>,
     now_ms: u64,
 ) -> io::Result<Findings> {
-    let mut clusters = BTreeMap::<&str, Vec<(&Chain, Survey)>>::new();
-    let mut has_proof = false;
+    let mut clusters = BTreeMap::<&str, Vec<(&Chain, Coverage)>>::new();
+    let mut has_definite_failure = false;
     for chain in chains {
-        let mut survey = Survey::of(reader, chain, chains, listing)?;
-        has_proof |= !survey.problems.is_empty();
-        if let Some(problem) = reader.missing_full(chain)
-            && !is_left_over(chain, chains)
+        let mut coverage = Coverage::for_chain(reader, chain, chains, listing)?;
+        has_definite_failure |= !coverage.problems.is_empty();
+        if let Some(problem) = reader.describe_missing_full(chain)
+            && !is_superseded(chain, chains)
         {
-            survey.problems.push(problem);
+            coverage.problems.push(problem);
             // If the chain is new and still growing, assume that its first full backup is in progress.
             let began_ms = chain.objects.first().map_or(now_ms, |first| first.end.time_ms);
-            has_proof |= chain.end().time_ms.abs_diff(now_ms) > SILENCE_MS
-                || Duration::from_millis(now_ms.saturating_sub(began_ms)) > max_age.unwrap_or(MAX_FIRST_FULL);
+            has_definite_failure |= chain.end().time_ms.abs_diff(now_ms) > MAX_UPLOAD_GAP_MS
+                || Duration::from_millis(now_ms.saturating_sub(began_ms))
+                    > max_age.unwrap_or(FIRST_FULL_GRACE_PERIOD);
         }
-        clusters.entry(&chain.directory.cluster).or_default().push((chain, survey));
+        clusters.entry(&chain.directory.cluster).or_default().push((chain, coverage));
     }
     let mut findings =
         Findings { text: String::new(), is_intact: true, is_recent: true, is_inconclusive: false };
-    for (cluster, surveys) in &clusters {
-        let is_intact = surveys.iter().all(|(_, survey)| survey.problems.is_empty());
+    for (cluster, coverages) in &clusters {
+        let is_intact = coverages.iter().all(|(_, coverage)| coverage.problems.is_empty());
         let verdict = match listing {
             _ if !is_intact => "is incomplete",
             Listing::Names => "lacks no object",
@@ -187,37 +191,37 @@ pub(super) fn report(
         _ = writeln!(
             findings.text,
             "{}: the continuous backup {verdict}\n",
-            printable(&reader.location.below(cluster))
+            printable(&reader.location.full_path(cluster))
         );
-        describe(&mut findings.text, reader, surveys);
+        describe(&mut findings.text, reader, coverages);
         findings.text.push('\n');
     }
     if let Some(max_age) = max_age {
         for chain in chains.iter().filter(|chain| must_be_recent(chain, chains, now_ms)) {
-            let line =
+            let lineage =
                 || clusters.values().flatten().filter(|(other, _)| selection::is_in_lineage(chain, other));
-            let last = line().filter_map(|(_, survey)| Some(survey.ranges.last()?.1)).max();
-            let may_be_idle = line().all(|(other, _)| other.directory.has_format_1());
-            if let Some(complaint) = age_problem(last, may_be_idle, max_age, now_ms) {
+            let last = lineage().filter_map(|(_, coverage)| Some(coverage.ranges.last()?.1)).max();
+            let may_be_idle = lineage().all(|(other, _)| other.directory.is_format_1());
+            if let Some(message) = age_problem(last, may_be_idle, max_age, now_ms) {
                 findings.is_recent = false;
-                has_proof |= last.is_some() && !may_be_idle;
-                let path = reader.location.below(&chain.directory.cluster);
-                _ = writeln!(findings.text, "{}: {complaint}", printable(&path));
+                has_definite_failure |= last.is_some() && !may_be_idle;
+                let path = reader.location.full_path(&chain.directory.cluster);
+                _ = writeln!(findings.text, "{}: {message}", printable(&path));
             }
         }
     }
     let has_passed = findings.is_intact && findings.is_recent;
-    findings.is_inconclusive = !has_passed && !has_proof;
+    findings.is_inconclusive = !has_passed && !has_definite_failure;
     findings.text.truncate(findings.text.trim_end().len());
     Ok(findings)
 }
 
 /// Whether `chain`, which has no full backup, was superseded by a later chain. This happens when a leader stops before
 /// its first full backup, or while retention is deleting a chain.
-fn is_left_over(chain: &Chain, all: &[Chain]) -> bool {
+fn is_superseded(chain: &Chain, all: &[Chain]) -> bool {
     let replaces =
         |later: &Chain| later.directory.cluster == chain.directory.cluster && later.end() > chain.end();
-    !chain.is_flagged && all.iter().filter(|later| later.fulls().next().is_some()).any(replaces)
+    !chain.is_flagged && all.iter().filter(|later| later.full_backups().next().is_some()).any(replaces)
 }
 
 /// Whether `--max-age` applies to `chain`. It applies to the newest chain and any that compete with it, so that a clone's
@@ -227,30 +231,49 @@ fn must_be_recent(chain: &Chain, all: &[Chain], now_ms: u64) -> bool {
     chain.path == newest.path || selection::competes(chain, newest, all, RestorePoint::Time(now_ms), now_ms)
 }
 
-fn describe(text: &mut String, reader: &Reader<'_>, surveys: &[(&Chain, Survey)]) {
-    let is_one_lineage = selection::is_one_lineage(surveys.iter().map(|(chain, _)| *chain));
-    let mut previous: Option<Moment> = None;
-    for (chain, Survey { ranges, undated, problems }) in surveys {
+fn describe(text: &mut String, reader: &Reader<'_>, coverages: &[(&Chain, Coverage)]) {
+    let is_one_lineage = selection::is_one_lineage(coverages.iter().map(|(chain, _)| *chain));
+    let mut previous: Option<HistoryPoint> = None;
+    for (chain, Coverage { ranges, inexact_ranges, problems }) in coverages {
         if !is_one_lineage {
-            _ = writeln!(text, "  history {}", printable(&reader.location.below(&chain.path)));
+            _ = writeln!(text, "  history {}", printable(&reader.location.full_path(&chain.path)));
         }
         if ranges.is_empty() && problems.is_empty() {
-            _ = writeln!(text, "  entries without a full backup, up to {}", shown(chain.end()));
+            _ = writeln!(
+                text,
+                "  entries without a full backup, up to {}",
+                display_restore_point(chain.end())
+            );
         }
-        for (first, last) in undated {
-            _ = writeln!(text, "  some times are unknown between {} and {}", shown(*first), shown(*last));
+        for (first, last) in inexact_ranges {
+            _ = writeln!(
+                text,
+                "  some times are unknown between {} and {}",
+                display_restore_point(*first),
+                display_restore_point(*last)
+            );
         }
         for (first, last) in ranges {
             if let Some(before) = previous.replace(*last).filter(|_| is_one_lineage) {
                 _ = writeln!(text, "  gap between {} and {}", Time(before.time_ms), Time(first.time_ms));
             }
-            _ = writeln!(text, "  can be restored from {} to {}", shown(*first), shown(*last));
+            _ = writeln!(
+                text,
+                "  can be restored from {} to {}",
+                display_restore_point(*first),
+                display_restore_point(*last)
+            );
         }
         problems.iter().for_each(|problem| _ = writeln!(text, "  {}", printable(problem)));
     }
 }
 
-fn age_problem(last: Option<Moment>, may_be_idle: bool, max_age: Duration, now_ms: u64) -> Option<String> {
+fn age_problem(
+    last: Option<HistoryPoint>,
+    may_be_idle: bool,
+    max_age: Duration,
+    now_ms: u64,
+) -> Option<String> {
     let limit = humantime::format_duration(max_age);
     let Some(last) = last else { return Some("there is no restore point".to_owned()) };
     let age = Duration::from_millis(now_ms.abs_diff(last.time_ms));

@@ -17,7 +17,7 @@ use super::full::IntegrityCache;
 use super::names::Object;
 use super::shared::{Leadership, Shared};
 use super::target::Target;
-use crate::store::stamps_of;
+use crate::store::timestamps_of;
 
 /// The start of the retention period, in microseconds of cluster time. `None` if the cluster has not run that long.
 pub(super) fn cutoff(shared: &Shared, leadership: &Leadership) -> Option<u64> {
@@ -25,36 +25,37 @@ pub(super) fn cutoff(shared: &Shared, leadership: &Leadership) -> Option<u64> {
     shared.cluster_clock.micros(leadership.term).checked_sub(retention)
 }
 
-/// Deletes one cluster's expired objects. `own` is the chain that this leader extends.
+/// Deletes one cluster's expired objects. `our_chain` is the chain that this leader extends.
 pub(super) fn apply(
     target: &dyn Target,
-    checks: &mut IntegrityCache,
+    integrity: &mut IntegrityCache,
     catalog: &Catalog,
-    own: Option<&Chain>,
+    our_chain: Option<&Chain>,
     cutoff: Option<u64>,
 ) -> io::Result<()> {
-    let ends = catalog.ends();
-    let Some(own) = own.or(ends.last()) else { return Ok(()) };
-    checks.retain(catalog);
+    let chains = catalog.leaf_chains();
+    let Some(our_chain) = our_chain.or(chains.last()) else { return Ok(()) };
+    integrity.retain(catalog);
     // If nothing precedes the base, skip the cost of verifying it.
-    let is_single = ends.len() == 1 && own.fulls().nth(1).is_none();
-    let cutoff = cutoff.filter(|_| !is_single || own.objects[0].end.index < own.start().index);
+    let has_single_full = chains.len() == 1 && our_chain.full_backups().nth(1).is_none();
+    let cutoff =
+        cutoff.filter(|_| !has_single_full || our_chain.objects[0].end.index < our_chain.start().index);
     let mut needed = BTreeSet::new();
-    let mut newest_base = base(target, checks, own, cutoff)?;
-    let own_base = newest_base;
-    keep(&mut needed, own, own_base);
-    let diverged = divergence::find(target, catalog, own)?;
-    diverged.iter().for_each(|other| keep(&mut needed, other, None));
-    for other in ends.iter().rev().filter(|other| other.path != own.path) {
+    let mut newest_base = find_base(target, integrity, our_chain, cutoff)?;
+    let our_base = newest_base;
+    keep_from(&mut needed, our_chain, our_base);
+    let diverged = divergence::find(target, catalog, our_chain)?;
+    diverged.iter().for_each(|other| keep_from(&mut needed, other, None));
+    for other in chains.iter().rev().filter(|other| other.path != our_chain.path) {
         let end = other.end();
-        let is_earlier = end.index <= own.start().index && end.time_ms <= own.start().time_ms;
-        let base_for_other = if is_earlier { newest_base } else { own_base };
+        let is_earlier = end.index <= our_chain.start().index && end.time_ms <= our_chain.start().time_ms;
+        let base_for_other = if is_earlier { newest_base } else { our_base };
         if base_for_other.is_some_and(|base| end.time_ms < base.end.time_ms) {
             continue;
         }
-        let base = if is_earlier { base(target, checks, other, cutoff)? } else { None };
+        let base = if is_earlier { find_base(target, integrity, other, cutoff)? } else { None };
         newest_base = newest_base.or(base);
-        keep(&mut needed, other, base.or_else(|| shared_base(other, own)));
+        keep_from(&mut needed, other, base.or_else(|| shared_base(other, our_chain)));
     }
     let mut expired: Vec<_> =
         catalog.objects().filter(|object| !needed.contains(&object.key.as_str())).collect();
@@ -65,41 +66,41 @@ pub(super) fn apply(
         target.remove(&group.iter().map(|object| object.key.as_str()).collect::<Vec<_>>())?;
     }
     // Leftover marks are harmless.
-    _ = target.remove(&superseded_marks(own));
+    _ = target.remove(&superseded_marks(our_chain));
     Ok(())
 }
 
-fn base<'a>(
+fn find_base<'a>(
     target: &dyn Target,
-    checks: &mut IntegrityCache,
+    integrity: &mut IntegrityCache,
     chain: &'a Chain,
     cutoff: Option<u64>,
 ) -> io::Result<Option<&'a Object>> {
     let Some(cutoff) = cutoff else { return Ok(None) };
-    let mut old = Vec::new();
-    for full in chain.fulls() {
-        match checks.cluster_time(target, full)? {
+    let mut candidates = Vec::new();
+    for full in chain.full_backups() {
+        match integrity.cluster_time(target, full)? {
             Some(time) if time > cutoff => break,
-            Some(_) => old.push(full),
+            Some(_) => candidates.push(full),
             None => {}
         }
     }
-    for full in old.into_iter().rev() {
-        if checks.is_intact(target, full)? {
+    for full in candidates.into_iter().rev() {
+        if integrity.is_intact(target, full)? {
             return Ok(Some(full));
         }
     }
     Ok(None)
 }
 
-/// The last full backup that `other` shares with `own`. Earlier restore points expire with `own`.
-fn shared_base<'a>(other: &'a Chain, own: &Chain) -> Option<&'a Object> {
-    other.fulls().rev().find(|full| own.fulls().any(|same| same.key == full.key))
+/// The last full backup that `other` shares with `our_chain`. Earlier restore points expire with `our_chain`.
+fn shared_base<'a>(other: &'a Chain, our_chain: &Chain) -> Option<&'a Object> {
+    other.full_backups().rev().find(|full| our_chain.full_backups().any(|ours| ours.key == full.key))
 }
 
 /// Adds the objects from `base` onwards to `needed`. This includes the entry at the base's own index, which the next
 /// leader may compare with its log.
-fn keep<'a>(needed: &mut BTreeSet<&'a str>, chain: &'a Chain, base: Option<&Object>) {
+fn keep_from<'a>(needed: &mut BTreeSet<&'a str>, chain: &'a Chain, base: Option<&Object>) {
     let kept =
         chain.objects.iter().filter(|object| base.is_none_or(|base| object.end.index >= base.end.index));
     needed.extend(kept.map(|object| object.key.as_str()));
@@ -107,13 +108,13 @@ fn keep<'a>(needed: &mut BTreeSet<&'a str>, chain: &'a Chain, base: Option<&Obje
 
 /// Of a run of marks (idle heartbeats) at the same log index, only the first and last are needed.
 fn superseded_marks(chain: &Chain) -> Vec<&str> {
-    let is_inner = |three: &&[std::sync::Arc<Object>]| {
-        let is_alike = |other: &Object| {
-            other.end.index == three[1].end.index && other.directory() == three[1].directory()
+    let is_inner = |window: &&[std::sync::Arc<Object>]| {
+        let is_same_run = |other: &Object| {
+            other.end.index == window[1].end.index && other.directory() == window[1].directory()
         };
-        three.iter().all(|object| object.is_mark() && is_alike(object))
+        window.iter().all(|object| object.is_mark() && is_same_run(object))
     };
-    chain.objects.windows(3).filter(is_inner).map(|three| three[1].key.as_str()).collect()
+    chain.objects.windows(3).filter(is_inner).map(|window| window[1].key.as_str()).collect()
 }
 
 /// Frees `bytes` for a full backup by deleting the chain's newest entries, but only if they have all expired and free
@@ -124,13 +125,13 @@ pub(super) fn make_space(
     bytes: u64,
     cutoff: Option<u64>,
 ) -> io::Result<bool> {
-    let Some((full, last)) = chain.fulls().next_back().zip(chain.entries().next_back()) else {
+    let Some((full, last)) = chain.full_backups().next_back().zip(chain.entry_objects().next_back()) else {
         return Ok(false);
     };
     let mut removed = Vec::new();
     let mut freed = 0;
     for object in chain.objects.iter().rev() {
-        if freed >= bytes || object.first().unwrap_or(object.end.index) <= full.end.index {
+        if freed >= bytes || object.first_index().unwrap_or(object.end.index) <= full.end.index {
             break;
         }
         removed.push(object.key.as_str());
@@ -140,7 +141,7 @@ pub(super) fn make_space(
         return Ok(false);
     }
     let records = entries::load(target, last)?.records;
-    let stamps = records.iter().flat_map(|record| record.block.entries()).map(|entry| stamps_of(&entry));
+    let stamps = records.iter().flat_map(|record| record.block.entries()).map(|entry| timestamps_of(&entry));
     if stamps.map(|stamps| stamps.cluster_micros).max() > cutoff {
         return Ok(false);
     }

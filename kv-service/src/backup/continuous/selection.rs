@@ -17,18 +17,18 @@
 use std::collections::BTreeSet;
 
 use super::catalog::Chain;
-use super::names::{Directory, INTERVAL, Object};
-use crate::store::MIN_SKIPPED;
+use super::names::{Directory, Object, UPLOAD_INTERVAL};
+use crate::store::MIN_BUMP;
 use crate::store::wall_clock::TOLERANCE_MS;
 
 /// The longest expected interval between uploads from a running leader.
-pub(super) const SILENCE_MS: u64 = INTERVAL.as_millis() as u64 + TOLERANCE_MS;
+pub(super) const MAX_UPLOAD_GAP_MS: u64 = UPLOAD_INTERVAL.as_millis() as u64 + TOLERANCE_MS;
 
 /// A chain that ended this long before the requested time is no longer a candidate.
-const FORGOTTEN_MS: u64 = 3 * 24 * 3_600_000;
+const MAX_CANDIDATE_AGE_MS: u64 = 3 * 24 * 3_600_000;
 
 /// The assumed maximum delay between the start of a cluster's backup and its first full backup.
-const FIRST_FULL_MS: u64 = 10_000;
+const FIRST_FULL_DELAY_MS: u64 = 10_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RestorePoint {
@@ -39,9 +39,9 @@ pub(super) enum RestorePoint {
 }
 
 /// Whether the chain covers the restore point, judging by object names.
-pub(super) fn covers(chain: &Chain, wanted: RestorePoint) -> bool {
+pub(super) fn covers(chain: &Chain, point: RestorePoint) -> bool {
     let times = || chain.objects.iter().map(|object| object.end.time_ms);
-    match wanted {
+    match point {
         RestorePoint::Newest => true,
         RestorePoint::Revision(revision) => {
             (chain.start().revision..=chain.end().revision).contains(&revision)
@@ -51,8 +51,8 @@ pub(super) fn covers(chain: &Chain, wanted: RestorePoint) -> bool {
 }
 
 /// The first chain whose objects all end after the requested time. Its first object may still span that time.
-pub(super) fn begins_next(all: &[Chain], wanted: RestorePoint) -> Option<&Chain> {
-    let RestorePoint::Time(time_ms) = wanted else { return None };
+pub(super) fn first_chain_after(all: &[Chain], point: RestorePoint) -> Option<&Chain> {
+    let RestorePoint::Time(time_ms) = point else { return None };
     let first_ms = |chain: &&Chain| chain.objects[0].end.time_ms;
     all.iter().filter(|chain| first_ms(chain) > time_ms).min_by_key(first_ms)
 }
@@ -78,16 +78,16 @@ pub(super) fn competes(
     other: &Chain,
     chosen: &Chain,
     all: &[Chain],
-    wanted: RestorePoint,
+    point: RestorePoint,
     now_ms: u64,
 ) -> bool {
     let is_same_cluster = other.directory.cluster == chosen.directory.cluster;
-    match wanted {
+    match point {
         RestorePoint::Newest if is_same_cluster => {
-            let periods = ActivePeriod::of(other, chosen, all, now_ms)
-                .zip(ActivePeriod::of(chosen, other, all, now_ms));
+            let periods = ActivePeriod::for_chain(other, chosen, all, now_ms)
+                .zip(ActivePeriod::for_chain(chosen, other, all, now_ms));
             other.end().time_ms > chosen.end().time_ms
-                || periods.is_some_and(|(other, chosen)| other.has_outlived(chosen))
+                || periods.is_some_and(|(other, chosen)| other.wrote_after_start_of(chosen))
         }
         // Without marks (idle heartbeats), a cluster that is idle during a drill cannot be told from a dead one.
         RestorePoint::Newest => !(has_marks(all, other) && supersedes(chosen, other, all, now_ms)),
@@ -97,19 +97,19 @@ pub(super) fn competes(
             (other.is_flagged || chosen.is_flagged)
                 && revision < other.start().revision
                 && !is_same_lineage(other, chosen)
-                && other.last_shared(chosen).is_none()
+                && other.last_shared_index(chosen).is_none()
         }
         // The other cluster may have had this revision in a gap or an expired part of its backup. Revisions at least
-        // `MIN_SKIPPED` before its start are ruled out, because a restore skips that many.
+        // `MIN_BUMP` before its start are ruled out, because a restore skips that many.
         RestorePoint::Revision(revision) => {
-            let first = of_cluster(all, other).map(Chain::start).min().unwrap_or_default();
-            let has_lost_start = first.time_ms > other.directory.cluster_since_ms() + FIRST_FULL_MS;
-            let is_expired = has_lost_start && first.revision.saturating_sub(revision) < MIN_SKIPPED;
+            let first = same_cluster_chains(all, other).map(Chain::start).min().unwrap_or_default();
+            let has_lost_start = first.time_ms > other.directory.cluster_since_ms() + FIRST_FULL_DELAY_MS;
+            let is_expired = has_lost_start && first.revision.saturating_sub(revision) < MIN_BUMP;
             revision <= other.end().revision && (revision >= first.revision || is_expired)
         }
         RestorePoint::Time(time_ms) => {
-            let periods = ActivePeriod::of(other, chosen, all, now_ms)
-                .zip(ActivePeriod::of(chosen, other, all, now_ms));
+            let periods = ActivePeriod::for_chain(other, chosen, all, now_ms)
+                .zip(ActivePeriod::for_chain(chosen, other, all, now_ms));
             periods.is_some_and(|(other, chosen)| other.may_include(time_ms, chosen))
         }
     }
@@ -118,27 +118,28 @@ pub(super) fn competes(
 /// Whether `child`'s cluster replaced `parent`'s cluster through a restore or recovery.
 ///
 /// The parent cluster is not recorded, so it is inferred: unlike a cluster that started empty, a child skips at least
-/// [`MIN_SKIPPED`] log indexes and starts above its parent's last revision. Timestamps are used only to check that the
+/// [`MIN_BUMP`] log indexes and starts above its parent's last revision. Timestamps are used only to check that the
 /// parent stopped before the child began. If a clock is known to be wrong, this returns false.
 fn supersedes(child: &Chain, parent: &Chain, all: &[Chain], now_ms: u64) -> bool {
-    let first = |chain| of_cluster(all, chain).map(Chain::start).min().unwrap_or_default();
+    let first = |chain| same_cluster_chains(all, chain).map(Chain::start).min().unwrap_or_default();
     let start = first(child);
-    let began_ms = of_cluster(all, child).map(|chain| chain.directory.cluster_since_ms()).min().unwrap_or(0);
-    let has_true_times =
+    let began_ms =
+        same_cluster_chains(all, child).map(|chain| chain.directory.cluster_since_ms()).min().unwrap_or(0);
+    let has_reliable_clocks =
         began_ms <= now_ms + TOLERANCE_MS && !child.directory.is_skewed && !parent.directory.is_skewed;
-    let mut recorded = of_cluster(all, parent).flat_map(|chain| &chain.objects);
-    has_true_times
-        && child.fulls().next().is_some()
-        && start.index >= first(parent).index + MIN_SKIPPED
-        && recorded.all(|object| object.end.revision < start.revision && object.end.time_ms <= began_ms)
+    let mut parent_objects = same_cluster_chains(all, parent).flat_map(|chain| &chain.objects);
+    has_reliable_clocks
+        && child.full_backups().next().is_some()
+        && start.index >= first(parent).index + MIN_BUMP
+        && parent_objects.all(|object| object.end.revision < start.revision && object.end.time_ms <= began_ms)
 }
 
-fn has_marks(all: &[Chain], one: &Chain) -> bool {
-    of_cluster(all, one).any(|chain| !chain.directory.has_format_1())
+fn has_marks(all: &[Chain], reference: &Chain) -> bool {
+    same_cluster_chains(all, reference).any(|chain| !chain.directory.is_format_1())
 }
 
-fn of_cluster<'a>(all: &'a [Chain], one: &'a Chain) -> impl Iterator<Item = &'a Chain> {
-    all.iter().filter(|chain| chain.directory.cluster == one.directory.cluster)
+fn same_cluster_chains<'a>(all: &'a [Chain], reference: &'a Chain) -> impl Iterator<Item = &'a Chain> {
+    all.iter().filter(|chain| chain.directory.cluster == reference.directory.cluster)
 }
 
 /// The period during which a cluster, or a clone of it, wrote to the target.
@@ -158,13 +159,15 @@ struct ActivePeriod {
 
 impl ActivePeriod {
     /// Ignores objects shared with `rival`, and timestamps in the future.
-    fn of(chain: &Chain, rival: &Chain, all: &[Chain], now_ms: u64) -> Option<Self> {
+    fn for_chain(chain: &Chain, rival: &Chain, all: &[Chain], now_ms: u64) -> Option<Self> {
         let time_of =
             |object: &Object| Some(object.end.time_ms).filter(|time| *time <= now_ms + TOLERANCE_MS);
         if chain.directory.cluster != rival.directory.cluster {
-            let objects = of_cluster(all, chain).flat_map(|chain| &chain.objects);
+            let objects = same_cluster_chains(all, chain).flat_map(|chain| &chain.objects);
             return Some(Self {
-                first_ms: of_cluster(all, chain).map(|chain| chain.directory.cluster_since_ms()).min()?,
+                first_ms: same_cluster_chains(all, chain)
+                    .map(|chain| chain.directory.cluster_since_ms())
+                    .min()?,
                 last_ms: objects.filter_map(|object| time_of(object)).max()?,
                 is_end_certain: has_marks(all, chain),
                 is_age_certain: true,
@@ -173,44 +176,45 @@ impl ActivePeriod {
             });
         }
         let shared: BTreeSet<_> = rival.objects.iter().map(|object| &object.key).collect();
-        let own = || chain.objects.iter().filter(|object| !shared.contains(&object.key));
+        let unshared = || chain.objects.iter().filter(|object| !shared.contains(&object.key));
         // Retention may have deleted the earliest objects, so also use the creation time in the directory name.
-        let directory = own().next()?.directory();
+        let directory = unshared().next()?.directory();
         let is_own_directory = rival.objects.iter().all(|object| object.directory() != directory);
         let created_ms = is_own_directory.then(|| Directory::parse(directory).created_ms);
         // Include later chains too, because object names do not show which clone continued after a gap.
         let may_continue = |later: &&Chain| {
             later.end() > chain.end() && is_same_lineage(chain, later) && !is_same_lineage(chain, rival)
         };
-        let sequels = all.iter().filter(may_continue).filter_map(|later| later.objects.last());
+        let later_ends = all.iter().filter(may_continue).filter_map(|later| later.objects.last());
         Some(Self {
-            first_ms: own().filter_map(|object| time_of(object)).chain(created_ms).min()?,
-            last_ms: own().chain(sequels).filter_map(|object| time_of(object)).max()?,
+            first_ms: unshared().filter_map(|object| time_of(object)).chain(created_ms).min()?,
+            last_ms: unshared().chain(later_ends).filter_map(|object| time_of(object)).max()?,
             // A later chain from the same cluster is much more likely to result from a gap than from a clone.
             is_end_certain: true,
             is_age_certain: false,
-            may_follow_gap: own().count() == chain.objects.len(),
+            may_follow_gap: unshared().count() == chain.objects.len(),
             is_flagged: chain.is_flagged,
         })
     }
 
     /// Whether this cluster was still writing after `other` started.
-    const fn has_outlived(self, other: Self) -> bool {
+    const fn wrote_after_start_of(self, other: Self) -> bool {
         self.last_ms > other.first_ms + TOLERANCE_MS / 4
     }
 
     /// Whether this cluster may have been running at `time_ms`, or may be the original that `chosen` was copied from.
     const fn may_include(self, time_ms: u64, chosen: Self) -> bool {
-        let is_concurrent = self.is_flagged || chosen.is_flagged || chosen.has_outlived(self);
+        let is_concurrent = self.is_flagged || chosen.is_flagged || chosen.wrote_after_start_of(self);
         let has_begun = time_ms >= self.first_ms || (self.may_follow_gap && is_concurrent);
-        if !has_begun || time_ms > self.last_ms + FORGOTTEN_MS {
+        if !has_begun || time_ms > self.last_ms + MAX_CANDIDATE_AGE_MS {
             return false;
         }
         if !self.is_end_certain {
             return true;
         }
-        let is_short_copy =
-            self.is_age_certain && self.first_ms > chosen.first_ms && time_ms > self.last_ms + SILENCE_MS;
-        self.has_outlived(chosen) && !is_short_copy
+        let is_finished_drill = self.is_age_certain
+            && self.first_ms > chosen.first_ms
+            && time_ms > self.last_ms + MAX_UPLOAD_GAP_MS;
+        self.wrote_after_start_of(chosen) && !is_finished_drill
     }
 }

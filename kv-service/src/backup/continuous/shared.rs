@@ -39,28 +39,28 @@ pub(super) struct Shared {
     pub(super) clock: WallClock,
     pub(super) cluster_clock: ClusterClock,
     pub(super) health: Health,
-    pub(super) open: OpenTarget,
+    pub(super) open_target: OpenTarget,
     pub(super) target: OnceLock<Arc<dyn Target>>,
     /// The seed of the next random number.
     pub(super) seed: AtomicU64,
     pub(super) is_stopping: watch::Sender<bool>,
-    pub(super) current: Mutex<Option<Arc<ActiveChain>>>,
+    pub(super) active_chain: Mutex<Option<Arc<ActiveChain>>>,
     /// The final mark (idle heartbeat), taken during shutdown while the leader still had a quorum.
-    pub(super) last_mark: Mutex<Option<Mark>>,
+    pub(super) final_mark: Mutex<Option<Mark>>,
 }
 
 /// The chain that this leader is extending. The shipper replaces it whenever it resets its upload position.
 #[derive(Default)]
 pub(super) struct ActiveChain {
-    pub(super) shipped: Mutex<Shipped>,
+    pub(super) progress: Mutex<UploadProgress>,
     /// Whether the end of the chain can be restored from a full backup.
     pub(super) has_full: AtomicBool,
     /// Whether the keeper is waiting for entries to be uploaded so that it can store a full backup.
-    pub(super) is_awaited: AtomicBool,
+    pub(super) flush_requested: AtomicBool,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Shipped {
+pub(super) struct UploadProgress {
     /// The path of the directory with the last object.
     pub(super) directory: String,
     pub(super) index: u64,
@@ -82,13 +82,13 @@ pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Shared {
-    /// Waits until `time` has passed, or `is_due` holds. Returns `false` if the node stops.
-    pub(super) async fn wait(&self, time: Duration, is_due: impl Fn() -> bool) -> bool {
+    /// Waits until `max_wait` has passed, or `condition` holds. Returns `false` if the node stops.
+    pub(super) async fn wait(&self, max_wait: Duration, condition: impl Fn() -> bool) -> bool {
         let start = Instant::now();
         let mut stopping = self.is_stopping.subscribe();
         let due = async {
-            while start.elapsed() < time && !is_due() {
-                sleep(POLL_INTERVAL.min(time.saturating_sub(start.elapsed()))).await;
+            while start.elapsed() < max_wait && !condition() {
+                sleep(POLL_INTERVAL.min(max_wait.saturating_sub(start.elapsed()))).await;
             }
         };
         tokio::select! {
@@ -104,22 +104,23 @@ impl Shared {
 
     pub(super) fn leadership(&self) -> Option<Leadership> {
         let observed = self.node.observe();
-        let seen = observed.borrow();
-        let cluster = seen.cluster_id.filter(|_| seen.role == RoleName::Leader && seen.own_term_committed)?;
-        Some(Leadership { term: seen.term, cluster: cluster.to_string() })
+        let state = observed.borrow();
+        let cluster =
+            state.cluster_id.filter(|_| state.role == RoleName::Leader && state.own_term_committed)?;
+        Some(Leadership { term: state.term, cluster: cluster.to_string() })
     }
 
-    pub(super) fn current(&self) -> Option<Arc<ActiveChain>> {
-        locked(&self.current).clone()
+    pub(super) fn active_chain(&self) -> Option<Arc<ActiveChain>> {
+        locked(&self.active_chain).clone()
     }
 
     /// Reads from the store. Returns `None` on timeout or failure, for example after losing leadership.
     pub(super) async fn read<R: Send + 'static>(
         &self,
         consistency: Consistency,
-        look: fn(&Store) -> R,
+        query: fn(&Store) -> R,
     ) -> Option<R> {
-        timeout(READ_TIMEOUT, self.node.read(consistency, look)).await.ok()?.ok()
+        timeout(READ_TIMEOUT, self.node.read(consistency, query)).await.ok()?.ok()
     }
 
     /// Runs a job that uses the target, on a blocking thread.
@@ -132,7 +133,7 @@ impl Shared {
             let target = match shared.target.get() {
                 Some(target) => target,
                 None => {
-                    let opened = (shared.open)()?;
+                    let opened = (shared.open_target)()?;
                     shared.target.get_or_init(|| opened)
                 }
             };
@@ -148,16 +149,16 @@ impl Shared {
     /// Checks for clock skew between this node and the target. `was_skewed` comes from [`was_skewed`].
     pub(super) fn compare_clocks(&self, target: &dyn Target, was_skewed: bool) -> io::Result<()> {
         let before = self.clock.unchecked_ms();
-        let theirs = target.now_ms()?;
+        let target_ms = target.now_ms()?;
         let after = self.clock.unchecked_ms();
-        let difference =
-            theirs.map_or(0, |theirs| before.saturating_sub(theirs).max(theirs.saturating_sub(after)));
-        self.clock.compare(difference <= TOLERANCE_MS, was_skewed);
-        let warning = (difference > TOLERANCE_MS).then(|| {
+        let skew_ms = target_ms
+            .map_or(0, |target_ms| before.saturating_sub(target_ms).max(target_ms.saturating_sub(after)));
+        self.clock.record_comparison(skew_ms <= TOLERANCE_MS, was_skewed);
+        let warning = (skew_ms > TOLERANCE_MS).then(|| {
             format!(
                 "is on a server whose clock differs from this node's by {} s, so --to-time can fail or warn: \
                  synchronise both clocks",
-                difference / 1000
+                skew_ms / 1000
             )
         });
         self.health.set_warning(Warning::Clock, warning);
@@ -167,5 +168,5 @@ impl Shared {
 
 /// Whether the previous leader's clock was skewed against the target's, or never compared with it.
 pub(super) fn was_skewed(newest: Option<&Directory>) -> bool {
-    newest.is_none_or(|directory| directory.is_skewed || directory.has_format_1())
+    newest.is_none_or(|directory| directory.is_skewed || directory.is_format_1())
 }

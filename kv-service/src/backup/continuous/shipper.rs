@@ -12,22 +12,22 @@ use tokio::time::{Instant, sleep, timeout};
 use super::catalog::Catalog;
 use super::entries::Mark;
 use super::full::{self, IntegrityCache};
-use super::health::Work;
-use super::names::INTERVAL;
+use super::health::Activity;
+use super::names::UPLOAD_INTERVAL;
 use super::retention;
-use super::shared::{ActiveChain, Leadership, Shared, Shipped, locked, was_skewed};
+use super::shared::{ActiveChain, Leadership, Shared, UploadProgress, locked, was_skewed};
 use super::shipping::{Position, PositionLost, Writer};
-use crate::store::journal::Moment;
+use crate::store::journal::HistoryPoint;
 use crate::store::{Store, VERSION_5};
 
-/// The initial retry delay. It doubles up to [`INTERVAL`].
+/// The initial retry delay. It doubles up to [`UPLOAD_INTERVAL`].
 const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
 
 /// How long to wait for a quorum to confirm a mark.
 const MARK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// After uploads have failed for this long, the leader tries to start a new chain with a full backup.
-const RESCUE_AFTER: Duration = Duration::from_secs(20);
+const NEW_CHAIN_AFTER: Duration = Duration::from_secs(20);
 
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut last_term = None;
@@ -42,28 +42,28 @@ pub(super) async fn run(shared: Arc<Shared>) {
             shared: &shared,
             leadership,
             position: None,
-            current: Arc::default(),
-            rescue_at: None,
-            due_at: Instant::now(),
+            active_chain: Arc::default(),
+            new_chain_at: None,
+            flush_at: Instant::now(),
         };
-        shipper.lead().await;
-        *locked(&shared.current) = None;
+        shipper.run_term().await;
+        *locked(&shared.active_chain) = None;
     }
 }
 
 /// Returns a mark if the whole log is applied and a quorum confirms that this node is still the leader. `[Ongaro §6.4]`
 pub(super) async fn take_mark(shared: &Shared, leadership: &Leadership) -> Option<Mark> {
-    let index = shared.journal.last();
+    let index = shared.journal.last_index();
     let time_ms = shared.clock.now_ms()?;
     let cluster_ms = shared.cluster_clock.micros(leadership.term) / 1000;
     // Sleep so that any entry proposed after the quorum check has a later timestamp than the mark.
     sleep(Duration::from_millis(2)).await;
-    let look = |store: &Store| (store.stats().revision, store.cluster_version());
-    let (revision, cluster_version) = shared.read(Consistency::Linearizable, look).await?;
+    let query = |store: &Store| (store.stats().revision, store.cluster_version());
+    let (revision, cluster_version) = shared.read(Consistency::Linearizable, query).await?;
     let raft = shared.node.status().await?.raft;
-    let is_quiet = raft.last.index.0 == index && raft.hard_state.current_term == leadership.term;
-    (is_quiet && cluster_version >= VERSION_5)
-        .then_some(Mark { at: Moment { index, revision, time_ms }, cluster_ms })
+    let is_idle = raft.last.index.0 == index && raft.hard_state.current_term == leadership.term;
+    (is_idle && cluster_version >= VERSION_5)
+        .then_some(Mark { at: HistoryPoint { index, revision, time_ms }, cluster_ms })
 }
 
 /// The upload state for one leadership term.
@@ -71,75 +71,76 @@ struct Shipper<'a> {
     shared: &'a Arc<Shared>,
     leadership: Leadership,
     position: Option<Position>,
-    current: Arc<ActiveChain>,
+    active_chain: Arc<ActiveChain>,
     /// When to fall back to a new full backup. Set only while uploads are failing.
-    rescue_at: Option<Instant>,
+    new_chain_at: Option<Instant>,
     /// When to next upload all pending entries. Until then, only full segments are uploaded.
-    due_at: Instant,
+    flush_at: Instant,
 }
 
 impl Shipper<'_> {
     /// Uploads entries until leadership ends, then flushes the remaining applied entries.
-    async fn lead(&mut self) {
+    async fn run_term(&mut self) {
         let shared = self.shared;
         shared.health.set_leading(true);
         let mut backoff = FAILURE_BACKOFF;
         loop {
-            let had_full = self.current.has_full.load(Ordering::Relaxed);
-            let result = self.round().await;
-            let pause = match &result {
+            let had_full = self.active_chain.has_full.load(Ordering::Relaxed);
+            let result = self.upload_or_fall_back().await;
+            let delay = match &result {
                 Ok(()) if self.position.is_none() => FAILURE_BACKOFF,
-                Ok(()) => self.due_at.saturating_duration_since(Instant::now()),
+                Ok(()) => self.flush_at.saturating_duration_since(Instant::now()),
                 Err(_) => backoff,
             };
-            backoff = if result.is_ok() { FAILURE_BACKOFF } else { INTERVAL.min(2 * backoff) };
+            backoff = if result.is_ok() { FAILURE_BACKOFF } else { UPLOAD_INTERVAL.min(2 * backoff) };
             let has_ended = || shared.leadership().as_ref() != Some(&self.leadership);
             let has_work = || {
-                self.full_until().is_some()
-                    || self.current.is_awaited.load(Ordering::Relaxed)
-                    || self.current.has_full.load(Ordering::Relaxed) != had_full
+                self.full_segments_end().is_some()
+                    || self.active_chain.flush_requested.load(Ordering::Relaxed)
+                    || self.active_chain.has_full.load(Ordering::Relaxed) != had_full
             };
-            let is_running = shared.wait(pause, || has_ended() || (result.is_ok() && has_work())).await;
+            let is_running = shared.wait(delay, || has_ended() || (result.is_ok() && has_work())).await;
             if !is_running || has_ended() {
                 break;
             }
         }
-        let result = self.last_round().await;
-        shared.health.record(Work::Entries, result.err().map(|error| error.to_string()));
+        let result = self.final_upload().await;
+        shared.health.record(Activity::Entries, result.err().map(|error| error.to_string()));
     }
 
-    async fn round(&mut self) -> io::Result<()> {
-        let mut result = self.try_round().await;
+    async fn upload_or_fall_back(&mut self) -> io::Result<()> {
+        let mut result = self.upload().await;
         if result.is_ok() || self.position.is_none() {
-            self.rescue_at = None;
-        } else if *self.rescue_at.get_or_insert(Instant::now() + RESCUE_AFTER) <= Instant::now() {
+            self.new_chain_at = None;
+        } else if *self.new_chain_at.get_or_insert(Instant::now() + NEW_CHAIN_AFTER) <= Instant::now() {
             let began = Instant::now();
-            if self.rescue().await.is_ok() {
-                result = self.try_round().await;
+            if self.fall_back_to_new_chain().await.is_ok() {
+                result = self.upload().await;
             }
             // Each attempt may encode the whole store, so back off enough to spend at most 25% of the time on retries.
-            self.rescue_at = Some(Instant::now() + RESCUE_AFTER.max(3 * began.elapsed()));
+            self.new_chain_at = Some(Instant::now() + NEW_CHAIN_AFTER.max(3 * began.elapsed()));
         }
-        self.shared.health.record(Work::Entries, result.as_ref().err().map(ToString::to_string));
+        self.shared.health.record(Activity::Entries, result.as_ref().err().map(ToString::to_string));
         result
     }
 
-    fn full_until(&self) -> Option<u64> {
-        self.shared.journal.full_until(self.position.as_ref()?.next)
+    fn full_segments_end(&self) -> Option<u64> {
+        self.shared.journal.full_segment_end(self.position.as_ref()?.next_index)
     }
 
-    async fn try_round(&mut self) -> io::Result<()> {
-        let is_due = self.due_at <= Instant::now() || self.current.is_awaited.load(Ordering::Relaxed);
-        if let Some(index) = self.full_until().filter(|_| !is_due) {
+    async fn upload(&mut self) -> io::Result<()> {
+        let is_due =
+            self.flush_at <= Instant::now() || self.active_chain.flush_requested.load(Ordering::Relaxed);
+        if let Some(index) = self.full_segments_end().filter(|_| !is_due) {
             return self.ship(index, None).await;
         }
-        self.due_at = Instant::now() + INTERVAL;
+        self.flush_at = Instant::now() + UPLOAD_INTERVAL;
         if self.position.is_none() {
             let catalog = self.list().await?;
             if self.shared.read(Consistency::Linearizable, |_| ()).await.is_none() {
                 return Ok(());
             }
-            self.take_position(catalog, true).await?;
+            self.init_position(catalog, true).await?;
         }
         let mark = timeout(MARK_TIMEOUT, take_mark(self.shared, &self.leadership)).await;
         self.ship_all(mark.ok().flatten()).await
@@ -147,12 +148,12 @@ impl Shipper<'_> {
 
     /// The final upload. It never starts a new chain, because the node can no longer confirm that its journal is
     /// current.
-    async fn last_round(&mut self) -> io::Result<()> {
+    async fn final_upload(&mut self) -> io::Result<()> {
         if self.position.is_none() {
             let catalog = self.list().await?;
-            self.take_position(catalog, false).await?;
+            self.init_position(catalog, false).await?;
         }
-        let mark = locked(&self.shared.last_mark).take();
+        let mark = locked(&self.shared.final_mark).take();
         self.ship_all(mark).await
     }
 
@@ -166,27 +167,27 @@ impl Shipper<'_> {
         self.shared.with_target(job).await
     }
 
-    async fn take_position(&mut self, catalog: Catalog, may_start: bool) -> io::Result<()> {
+    async fn init_position(&mut self, catalog: Catalog, may_start_chain: bool) -> io::Result<()> {
         let cluster = self.leadership.cluster.clone();
         let job = move |_: &Shared, writer: Writer<'_>| {
             let found = Position::find(writer, &cluster, &catalog)?;
-            if !may_start {
+            if !may_start_chain {
                 return Ok(found);
             }
             let stored = catalog.objects().map(|object| object.end).max();
             if let Some(stored) = stored.filter(|_| found.is_none()) {
                 report_gap(stored.revision);
             }
-            Ok(found.or_else(|| Some(Position::start(writer, &cluster, &catalog))))
+            Ok(found.or_else(|| Some(Position::new_chain(writer, &cluster, &catalog))))
         };
         self.position = self.shared.with_target(job).await?;
-        self.current = Arc::default();
+        self.active_chain = Arc::default();
         Ok(())
     }
 
     async fn ship_all(&mut self, mark: Option<Mark>) -> io::Result<()> {
-        self.current.is_awaited.store(false, Ordering::Relaxed);
-        self.ship(self.shared.journal.last(), mark).await
+        self.active_chain.flush_requested.store(false, Ordering::Relaxed);
+        self.ship(self.shared.journal.last_index(), mark).await
     }
 
     async fn ship(&mut self, index: u64, mark: Option<Mark>) -> io::Result<()> {
@@ -198,17 +199,17 @@ impl Shipper<'_> {
         };
         let (position, shipped) = self.shared.with_target(job).await?;
         if shipped.as_ref().is_err_and(PositionLost::is_cause_of) {
-            *locked(&self.shared.current) = None;
+            *locked(&self.shared.active_chain) = None;
             return shipped.map(drop);
         }
         let position = self.position.insert(position);
-        let bytes = shipped? + locked(&self.current.shipped).bytes;
-        let index = position.next - 1;
-        *locked(&self.current.shipped) =
-            Shipped { directory: position.path.clone(), index, time_ms: position.time_ms, bytes };
-        *locked(&self.shared.current) = Some(Arc::clone(&self.current));
-        if self.current.has_full.load(Ordering::Relaxed) {
-            self.shared.health.stored(index, began);
+        let bytes = shipped? + locked(&self.active_chain.progress).bytes;
+        let index = position.next_index - 1;
+        *locked(&self.active_chain.progress) =
+            UploadProgress { directory: position.path.clone(), index, time_ms: position.time_ms, bytes };
+        *locked(&self.shared.active_chain) = Some(Arc::clone(&self.active_chain));
+        if self.active_chain.has_full.load(Ordering::Relaxed) {
+            self.shared.health.record_restorable(index, began);
         }
         Ok(())
     }
@@ -216,37 +217,41 @@ impl Shipper<'_> {
     /// Starts a new chain with a full backup when the target has no space for more entries. This leaves a gap, but the
     /// latest state matters more than earlier restore points, and retention cannot free space without a newer full
     /// backup.
-    async fn rescue(&mut self) -> io::Result<()> {
+    async fn fall_back_to_new_chain(&mut self) -> io::Result<()> {
         let catalog = self.list().await?;
         let Some(mut old) = self.position.clone() else { return Ok(()) };
         let cluster = self.leadership.cluster.clone();
-        let start =
-            move |_: &Shared, writer: Writer<'_>| Ok((Position::start(writer, &cluster, &catalog), catalog));
+        let start = move |_: &Shared, writer: Writer<'_>| {
+            Ok((Position::new_chain(writer, &cluster, &catalog), catalog))
+        };
         let (mut new, catalog) = self.shared.with_target(start).await?;
         let store = self.shared.read(Consistency::Linearizable, Store::clone).await;
         let store = store.ok_or_else(|| io::Error::other("the store is not available"))?;
         let cutoff = retention::cutoff(self.shared, &self.leadership);
-        new.next = store.stats().applied_index.0;
+        new.next_index = store.stats().applied_index.0;
         let job = move |shared: &Shared, writer: Writer<'_>| {
             let make_space = |bytes| match catalog.chain(&old.path) {
                 Some(chain) => retention::make_space(writer.target, &chain, bytes, cutoff),
                 None => Ok(false),
             };
-            let stored = store_start(shared, writer, &mut new, store, make_space);
+            let stored = start_chain(shared, writer, &mut new, store, make_space);
             // If the target has recovered meanwhile, the old chain continues without a gap.
-            if stored.is_ok() && old.ship(writer, old.next, None).is_err() {
+            if stored.is_ok() && old.ship(writer, old.next_index, None).is_err() {
                 return Ok(new);
             }
-            discard_start(writer, &new)?;
+            discard_chain(writer, &new)?;
             stored.map(|()| old)
         };
         let position = self.shared.with_target(job).await?;
-        if self.position.as_ref().is_some_and(|old| old.next + 1 < position.next && old.path != position.path)
+        if self
+            .position
+            .as_ref()
+            .is_some_and(|old| old.next_index + 1 < position.next_index && old.path != position.path)
         {
             tracing::warn!(
                 "the backup target has no space for log entries, so a new full backup is used in their place"
             );
-            self.current = Arc::default();
+            self.active_chain = Arc::default();
         }
         self.position = Some(position);
         Ok(())
@@ -254,18 +259,18 @@ impl Shipper<'_> {
 }
 
 /// Stores the first objects of a new chain.
-fn store_start(
+fn start_chain(
     shared: &Shared,
     writer: Writer<'_>,
     position: &mut Position,
     store: Store,
     make_space: impl FnOnce(u64) -> io::Result<bool>,
 ) -> io::Result<()> {
-    position.ship(writer, position.next, None)?;
-    let time_ms = writer.clock.steady_ms().unwrap_or(position.time_ms);
+    position.ship(writer, position.next_index, None)?;
+    let time_ms = writer.clock.ms_ignoring_step().unwrap_or(position.time_ms);
     let directory = &shared.settings.data_dir;
     let attempt = || {
-        full::store_checked(
+        full::upload_and_verify(
             writer.target,
             &mut IntegrityCache::default(),
             &position.path,
@@ -276,13 +281,13 @@ fn store_start(
         .map(drop)
     };
     match attempt() {
-        Err(error) if raft_core::fs::is_full(&error) && make_space(full::length(&store)?)? => attempt(),
+        Err(error) if raft_core::fs::is_full(&error) && make_space(full::encoded_len(&store)?)? => attempt(),
         result => result,
     }
 }
 
-/// Removes what [`store_start`] has stored, when the old chain continues instead.
-fn discard_start(writer: Writer<'_>, position: &Position) -> io::Result<()> {
+/// Removes what [`start_chain`] has stored, when the old chain continues instead.
+fn discard_chain(writer: Writer<'_>, position: &Position) -> io::Result<()> {
     if position.path.is_empty() {
         return Ok(());
     }

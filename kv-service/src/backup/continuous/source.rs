@@ -11,16 +11,16 @@ use super::catalog::{Catalog, Chain};
 use super::names::{Directory, Object, is_cluster_id};
 use super::replay::{Goal, Reader, ReplayFailure, Replayed};
 use super::report::{self, Findings, Listing};
-use super::selection::{self, RestorePoint, SILENCE_MS};
+use super::selection::{self, MAX_UPLOAD_GAP_MS, RestorePoint};
 use super::target::{Location, Target};
 use super::timeline::{Cut, TimeLookupError, Timeline};
 use crate::backup::file::Origin;
 use crate::backup::revision_floor::RevisionFloor;
 use crate::backup::{Backup, BackupError, RestoreOptions};
 use crate::config::MomentArgs;
-use crate::config::time::{Time, shown};
+use crate::config::time::{Time, display_restore_point};
 use crate::memory::{Allowance, Shortage};
-use crate::store::journal::Moment;
+use crate::store::journal::HistoryPoint;
 use crate::store::wall_clock::{SystemClock, system_ms};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ pub struct ContinuousBackup {
     target: Arc<dyn Target>,
     clock: SystemClock,
     /// The leader directory that the operator specified to select one of a cluster's chains.
-    chosen: Option<String>,
+    leader_dir: Option<String>,
     pub(super) chains: Vec<Chain>,
 }
 
@@ -46,13 +46,13 @@ pub(super) struct Selected<'a> {
 }
 
 impl RestorePoint {
-    pub(super) fn of(moment: &MomentArgs) -> Self {
-        let time = moment.to_time.map(|time| Self::Time(Time::of(time).0));
-        moment.to_revision.map(Self::Revision).or(time).unwrap_or(Self::Newest)
+    pub(super) fn from_args(args: &MomentArgs) -> Self {
+        let time = args.to_time.map(|time| Self::Time(Time::from_system_time(time).0));
+        args.to_revision.map(Self::Revision).or(time).unwrap_or(Self::Newest)
     }
 }
 
-fn refused<T>(reason: String) -> Result<T, BackupError> {
+fn invalid_options<T>(reason: String) -> Result<T, BackupError> {
     Err(BackupError::Options { reason })
 }
 
@@ -80,23 +80,23 @@ impl ContinuousBackup {
         if !path.is_dir() && (path.exists() || !path.to_string_lossy().contains("://")) {
             return Ok(None);
         }
-        let is_chain = |(above, name): &(PathBuf, String)| {
+        let is_chain = |(parent, name): &(PathBuf, String)| {
             Directory::parse(name).created_ms > 0
-                && split(above).is_some_and(|(_, cluster)| is_cluster_id(&cluster))
+                && split(parent).is_some_and(|(_, cluster)| is_cluster_id(&cluster))
         };
-        let (root, chosen) = match split(path).filter(is_chain) {
+        let (root, leader_dir) = match split(path).filter(is_chain) {
             Some((cluster, directory)) => (cluster, Some(directory)),
             None => (path.to_owned(), None),
         };
-        let location =
-            Location::parse(&root).or_else(|reason| refused(format!("{} {reason}", path.display())))?;
+        let location = Location::parse(&root)
+            .or_else(|reason| invalid_options(format!("{} {reason}", path.display())))?;
         let target =
             location.open(None).map_err(|source| BackupError::Read { path: path.to_owned(), source })?;
-        let opened = Self::of(path, location, target.into(), Arc::new(system_ms), chosen)?;
+        let opened = Self::from_target(path, location, target.into(), Arc::new(system_ms), leader_dir)?;
         match opened.chains.is_empty() {
             false => Ok(Some(opened)),
             true if path.is_dir() => Ok(None),
-            true => refused(format!(
+            true => invalid_options(format!(
                 "{} has no continuous backup: specify the location that the nodes use for --backup-to",
                 path.display()
             )),
@@ -111,21 +111,22 @@ impl ContinuousBackup {
         bucket.map(|bucket| bucket.warnings()).unwrap_or_default()
     }
 
-    pub(crate) fn of(
+    pub(crate) fn from_target(
         path: &Path,
         location: Location,
         target: Arc<dyn Target>,
         clock: SystemClock,
-        chosen: Option<String>,
+        leader_dir: Option<String>,
     ) -> Result<Self, BackupError> {
-        let mut opened = Self { path: path.to_owned(), location, target, clock, chosen, chains: Vec::new() };
+        let mut opened =
+            Self { path: path.to_owned(), location, target, clock, leader_dir, chains: Vec::new() };
         let listed = Catalog::list(&*opened.target, "").and_then(|catalog| catalog.merged(&*opened.target));
-        opened.chains = listed.map_err(|error| opened.unavailable(&error))?;
-        if let Some(chosen) = &opened.chosen {
-            let ends_there = opened.chains.iter().any(|chain| chain.path == *chosen);
+        opened.chains = listed.map_err(|error| opened.read_error(&error))?;
+        if let Some(leader_dir) = &opened.leader_dir {
+            let ends_there = opened.chains.iter().any(|chain| chain.path == *leader_dir);
             opened.chains.retain(|chain| match ends_there {
-                true => chain.path == *chosen,
-                false => chain.objects.iter().any(|object| object.directory() == chosen),
+                true => chain.path == *leader_dir,
+                false => chain.objects.iter().any(|object| object.directory() == leader_dir),
             });
         }
         Ok(opened)
@@ -136,35 +137,41 @@ impl ContinuousBackup {
         Self { clock, ..self }
     }
 
-    /// Waits for `pause`, then lists the target again.
-    pub(super) fn after(&self, pause: Duration) -> Result<Self, BackupError> {
-        self.target.pause(pause);
+    /// Waits for `delay`, then lists the target again.
+    pub(super) fn relist_after(&self, delay: Duration) -> Result<Self, BackupError> {
+        self.target.sleep(delay);
         let target = Arc::clone(&self.target);
-        Self::of(&self.path, self.location.clone(), target, Arc::clone(&self.clock), self.chosen.clone())
+        Self::from_target(
+            &self.path,
+            self.location.clone(),
+            target,
+            Arc::clone(&self.clock),
+            self.leader_dir.clone(),
+        )
     }
 
     /// Lists the target again, and returns the new listing if it changed other than by growing. Listings are not atomic
     /// and race with retention, so a single listing cannot prove that an object is lost.
-    fn if_changed(&self) -> Result<Option<Self>, BackupError> {
+    fn relist_if_changed(&self) -> Result<Option<Self>, BackupError> {
         let end = self.chains.last().map_or(0, |chain| chain.end().index);
         let keys = |source: &Self| -> BTreeSet<String> {
             let objects = source.chains.iter().flat_map(|chain| &chain.objects);
             let settled = objects.filter(|object| !object.is_mark() && object.end.index <= end);
             settled.map(|object| object.key.clone()).collect()
         };
-        let again = self.after(Duration::ZERO)?;
+        let new_listing = self.relist_after(Duration::ZERO)?;
         // Retention never deletes a cluster's newest entry, so reject a new listing that ends earlier.
-        let is_reached = |old: &Chain| {
-            again.chains.iter().any(|new| {
+        let is_still_covered = |old: &Chain| {
+            new_listing.chains.iter().any(|new| {
                 new.directory.cluster == old.directory.cluster && new.end().index >= old.end().index
             })
         };
-        let has_changed = self.chains.iter().all(is_reached) && keys(&again) != keys(self);
-        Ok(has_changed.then_some(again))
+        let has_changed = self.chains.iter().all(is_still_covered) && keys(&new_listing) != keys(self);
+        Ok(has_changed.then_some(new_listing))
     }
 
-    pub(super) fn unavailable(&self, error: &io::Error) -> BackupError {
-        if let Some(shortage) = Shortage::of(error) {
+    pub(super) fn read_error(&self, error: &io::Error) -> BackupError {
+        if let Some(shortage) = Shortage::from_io_error(error) {
             return BackupError::Read { path: self.path.clone(), source: shortage.into() };
         }
         let text = format!("{error}; the backup itself may be intact: make the target available and retry");
@@ -172,18 +179,22 @@ impl ContinuousBackup {
     }
 
     /// Runs `read` with a reader that reports its progress once per second.
-    pub(super) fn reading<T>(&self, progress: &dyn Fn(&str), read: impl FnOnce(&Reader<'_>) -> T) -> T {
+    pub(super) fn with_reader<T>(&self, progress: &dyn Fn(&str), read: impl FnOnce(&Reader<'_>) -> T) -> T {
         let total = Cell::new(0);
-        let shown_at = Cell::new(None::<Instant>);
+        let reported_at = Cell::new(None::<Instant>);
         let count = |object: &Object, bytes: u64| {
             total.set(total.get() + bytes);
-            if shown_at.get().is_none_or(|time| time.elapsed() >= PROGRESS_INTERVAL) {
-                shown_at.set(Some(Instant::now()));
+            if reported_at.get().is_none_or(|time| time.elapsed() >= PROGRESS_INTERVAL) {
+                reported_at.set(Some(Instant::now()));
                 let step = match object.is_full() {
                     true => format!("loading the full backup ({} MiB) of", object.bytes >> 20),
                     false => "applying the entries up to".to_owned(),
                 };
-                progress(&format!("{step} {} ({} MiB read)", shown(object.end), total.get() >> 20));
+                progress(&format!(
+                    "{step} {} ({} MiB read)",
+                    display_restore_point(object.end),
+                    total.get() >> 20
+                ));
             }
         };
         read(&Reader {
@@ -213,21 +224,21 @@ impl ContinuousBackup {
         max_age: Option<Duration>,
         progress: &dyn Fn(&str),
     ) -> Result<Findings, BackupError> {
-        let survey = |source: &Self| {
+        let build_report = |source: &Self| {
             let now_ms = (source.clock)();
             let report =
                 |reader: &Reader<'_>| report::report(reader, &source.chains, listing, max_age, now_ms);
-            source.reading(progress, report).map_err(|error| source.unavailable(&error))
+            source.with_reader(progress, report).map_err(|error| source.read_error(&error))
         };
-        let mut findings = survey(self)?;
+        let mut findings = build_report(self)?;
         let mut relisted = None;
         for _ in 0..MAX_RETRIES {
             if findings.is_intact {
                 break;
             }
-            let Some(again) = relisted.as_ref().unwrap_or(self).if_changed()? else { break };
-            findings = survey(&again)?;
-            relisted = Some(again);
+            let Some(new_listing) = relisted.as_ref().unwrap_or(self).relist_if_changed()? else { break };
+            findings = build_report(&new_listing)?;
+            relisted = Some(new_listing);
         }
         Ok(findings)
     }
@@ -251,32 +262,33 @@ impl ContinuousBackup {
         options: &RestoreOptions,
         progress: &dyn Fn(&str),
     ) -> Result<Backup, BackupError> {
-        let wanted = RestorePoint::of(moment);
-        let result = self.read_listed(wanted, options, progress);
+        let point = RestorePoint::from_args(moment);
+        let result = self.read_listed(point, options, progress);
         if matches!(result, Err(BackupError::Incomplete { .. }))
-            && let Some(again) = self.if_changed()?
+            && let Some(new_listing) = self.relist_if_changed()?
         {
-            return again.read_listed(wanted, options, progress);
+            return new_listing.read_listed(point, options, progress);
         }
         result
     }
 
     fn read_listed(
         &self,
-        wanted: RestorePoint,
+        point: RestorePoint,
         options: &RestoreOptions,
         progress: &dyn Fn(&str),
     ) -> Result<Backup, BackupError> {
-        let is_shared = options.initial_cluster.len() > 1;
-        let relisted = self.await_objects(wanted, is_shared, progress)?;
+        let is_multi_member = options.initial_cluster.len() > 1;
+        let relisted = self.wait_for_uploads(point, is_multi_member, progress)?;
         let source = relisted.as_ref().unwrap_or(self);
-        let Selected { chain, replayed } = self.reading(progress, |reader| source.find(reader, wanted))?;
-        let Replayed { store, moment, problems: mut warnings } = replayed;
-        if is_shared {
-            source.check_stable(self, chain, moment, wanted, options)?;
+        let Selected { chain, replayed } =
+            self.with_reader(progress, |reader| source.select_and_restore(reader, point))?;
+        let Replayed { store, point: moment, problems: mut warnings } = replayed;
+        if is_multi_member {
+            source.check_stable(self, chain, moment, point, options)?;
         }
         let cluster = source.cluster_of(chain);
-        progress(&format!("reached {} of the cluster {cluster}", shown(moment)));
+        progress(&format!("reached {} of the cluster {cluster}", display_restore_point(moment)));
         let is_other = |other: &&Chain| !selection::is_in_lineage(chain, other);
         let others: Vec<_> = source.chains.iter().filter(is_other).collect();
         if !others.is_empty() {
@@ -284,28 +296,28 @@ impl ContinuousBackup {
                 "the target also has {}. If the selected backup was written by a test cluster, such as in a \
                  recovery drill, it may lack production writes. In that case, pass the production cluster's \
                  directory instead",
-                source.choices(&others, " and ")
+                source.format_choices(&others, " and ")
             ));
         }
         let mut backup = Backup::new(&self.path, store, warnings);
-        let neighbours = source.neighbours();
-        let objects = source.chains.iter().flat_map(|chain| &chain.objects).chain(neighbours.objects());
-        let floor = RevisionFloor::of(objects.map(|object| object.end), (self.clock)());
-        backup.origin = Some(Origin { cluster, moment, floor });
+        let parent_catalog = source.parent_catalog();
+        let objects = source.chains.iter().flat_map(|chain| &chain.objects).chain(parent_catalog.objects());
+        let floor = RevisionFloor::new(objects.map(|object| object.end), (self.clock)());
+        backup.origin = Some(Origin { cluster, restore_point: moment, floor });
         Ok(backup)
     }
 
     /// If the result depends on whether a chain is still growing, waits until its next upload is due and lists the target
     /// again.
-    fn await_objects(
+    fn wait_for_uploads(
         &self,
-        wanted: RestorePoint,
-        is_shared: bool,
+        point: RestorePoint,
+        is_multi_member: bool,
         progress: &dyn Fn(&str),
     ) -> Result<Option<Self>, BackupError> {
         let now_ms = (self.clock)();
-        let matters = |chain: &&Chain| match wanted {
-            _ if is_shared => true,
+        let affects_result = |chain: &&Chain| match point {
+            _ if is_multi_member => true,
             RestorePoint::Time(time_ms) => (chain.end().time_ms + 1..=now_ms).contains(&time_ms),
             // If an older cluster is still uploading, the newest cluster may be only a test restore.
             RestorePoint::Newest => {
@@ -313,39 +325,44 @@ impl ContinuousBackup {
             }
             RestorePoint::Revision(_) => false,
         };
-        let due = self.chains.iter().filter(matters).map(|chain| chain.end().time_ms + SILENCE_MS).max();
-        let Some(pause_ms) =
-            due.and_then(|due| due.checked_sub(now_ms)).filter(|pause| *pause <= 2 * SILENCE_MS)
+        let due = self
+            .chains
+            .iter()
+            .filter(affects_result)
+            .map(|chain| chain.end().time_ms + MAX_UPLOAD_GAP_MS)
+            .max();
+        let Some(delay_ms) =
+            due.and_then(|due| due.checked_sub(now_ms)).filter(|pause| *pause <= 2 * MAX_UPLOAD_GAP_MS)
         else {
             return Ok(None);
         };
         progress(&format!(
             "waiting {} s to see whether a cluster is still writing to the target",
-            pause_ms.div_ceil(1000)
+            delay_ms.div_ceil(1000)
         ));
-        self.after(Duration::from_millis(pause_ms)).map(Some)
+        self.relist_after(Duration::from_millis(delay_ms)).map(Some)
     }
 
     /// Rejects options that would give each member a different result because the backup is still growing. `earlier` is
-    /// the listing from before the wait in `await_objects`.
+    /// the listing from before the wait in `wait_for_uploads`.
     fn check_stable(
         &self,
         earlier: &Self,
         chain: &Chain,
-        moment: Moment,
-        wanted: RestorePoint,
+        moment: HistoryPoint,
+        point: RestorePoint,
         options: &RestoreOptions,
     ) -> Result<(), BackupError> {
-        let grows = |chain: &Chain| !earlier.chains.iter().any(|old| old.end() == chain.end());
-        if options.bump_revision > 0 && self.chains.iter().any(grows) {
-            return refused(format!(
+        let has_grown = |chain: &Chain| !earlier.chains.iter().any(|old| old.end() == chain.end());
+        if options.bump_revision > 0 && self.chains.iter().any(has_grown) {
+            return invalid_options(format!(
                 "a cluster is still writing to {}, so --bump-revision would give each member a different revision: remove \
                  that flag and --mark-compacted, or stop the cluster",
                 self.location
             ));
         }
-        if !matches!(wanted, RestorePoint::Time(_)) && moment.index == chain.end().index && grows(chain) {
-            return refused(format!(
+        if !matches!(point, RestorePoint::Time(_)) && moment.index == chain.end().index && has_grown(chain) {
+            return invalid_options(format!(
                 "the cluster is still writing to {}, so each member could restore a different point in time: use --to-time \
                  {} on all members, or stop the cluster",
                 self.location,
@@ -356,72 +373,75 @@ impl ContinuousBackup {
     }
 
     /// Rebuilds the store at the restore point. Fails if the choice of chain is ambiguous.
-    pub(super) fn find(
+    pub(super) fn select_and_restore(
         &self,
         reader: &Reader<'_>,
-        wanted: RestorePoint,
+        point: RestorePoint,
     ) -> Result<Selected<'_>, BackupError> {
         let mut candidates: Vec<_> =
-            self.chains.iter().filter(|chain| selection::covers(chain, wanted)).collect();
+            self.chains.iter().filter(|chain| selection::covers(chain, point)).collect();
         let is_covered = !candidates.is_empty();
         if !is_covered {
-            candidates.extend(selection::begins_next(&self.chains, wanted));
+            candidates.extend(selection::first_chain_after(&self.chains, point));
         }
-        let Some(&last) = candidates.last() else { return Err(self.outside(wanted)) };
-        if wanted == RestorePoint::Newest {
+        let Some(&last) = candidates.last() else { return Err(self.out_of_range_error(point)) };
+        if point == RestorePoint::Newest {
             candidates = vec![last];
         }
         let is_candidate = |chain: &Chain| candidates.iter().any(|candidate| candidate.path == chain.path);
-        let is_meant = |chain: &&Chain| {
-            is_candidate(chain) || selection::competes(chain, last, &self.chains, wanted, (self.clock)())
+        let is_plausible = |chain: &&Chain| {
+            is_candidate(chain) || selection::competes(chain, last, &self.chains, point, (self.clock)())
         };
-        let meant: Vec<_> = self.chains.iter().filter(is_meant).collect();
-        if meant.len() > candidates.len()
-            || meant.iter().any(|chain| chain.directory.cluster != last.directory.cluster)
+        let plausible: Vec<_> = self.chains.iter().filter(is_plausible).collect();
+        if plausible.len() > candidates.len()
+            || plausible.iter().any(|chain| chain.directory.cluster != last.directory.cluster)
         {
-            return Err(self.ambiguous(&meant));
+            return Err(self.ambiguity_error(&plausible));
         }
         // Several candidates may restore to the same state: clones share their early history, and the same revision can
         // appear on both sides of a gap.
-        let mut found: Option<Selected<'_>> = None;
+        let mut selected: Option<Selected<'_>> = None;
         let mut failure = None;
         for &chain in candidates.iter().rev() {
             let is_in_lineage = chain.path == last.path
                 || (selection::is_same_lineage(chain, last)
-                    && !selection::competes(chain, last, &self.chains, wanted, (self.clock)()));
-            match (self.restore(reader, chain, wanted), &found) {
+                    && !selection::competes(chain, last, &self.chains, point, (self.clock)()));
+            match (self.restore(reader, chain, point), &selected) {
                 (Err(error @ BackupError::Read { .. }), _) => return Err(error),
                 (Err(error), _) if is_in_lineage => failure = failure.or(Some(error)),
                 (Ok(replayed), None) if is_in_lineage => {
-                    found = Some(Selected { chain, replayed });
+                    selected = Some(Selected { chain, replayed });
                 }
                 (Ok(replayed), Some(first)) if is_same_state(first, chain, &replayed) => {}
-                _ => return Err(self.ambiguous(&meant)),
+                _ => return Err(self.ambiguity_error(&plausible)),
             }
         }
-        found.ok_or_else(|| failure.filter(|_| is_covered).unwrap_or_else(|| self.outside(wanted)))
+        selected
+            .ok_or_else(|| failure.filter(|_| is_covered).unwrap_or_else(|| self.out_of_range_error(point)))
     }
 
     fn restore(
         &self,
         reader: &Reader<'_>,
         chain: &Chain,
-        wanted: RestorePoint,
+        point: RestorePoint,
     ) -> Result<Replayed, BackupError> {
         let mut cut = None;
-        let goal = match wanted {
+        let goal = match point {
             RestorePoint::Newest => Goal::Index(chain.end().index),
             RestorePoint::Revision(revision) => Goal::Revision(revision),
-            RestorePoint::Time(time_ms) => Goal::Index(cut.insert(self.cut(reader, chain, time_ms)?).index),
+            RestorePoint::Time(time_ms) => {
+                Goal::Index(cut.insert(self.resolve_time(reader, chain, time_ms)?).index)
+            }
         };
-        let restored = reader.restore(chain, goal).map_err(|error| self.unavailable(&error))?;
-        let mut replayed = restored.map_err(|stopped| self.explain(chain, stopped, wanted))?;
+        let restored = reader.restore(chain, goal).map_err(|error| self.read_error(&error))?;
+        let mut replayed = restored.map_err(|failure| self.replay_error(chain, failure, point))?;
         replayed
             .problems
             .iter_mut()
             .for_each(|problem| problem.push_str("; this restore point does not need that object"));
-        if let RestorePoint::Time(time_ms) = wanted {
-            replayed.moment.time_ms = time_ms;
+        if let RestorePoint::Time(time_ms) = point {
+            replayed.point.time_ms = time_ms;
         }
         if cut.is_some_and(|cut| cut.is_skewed) {
             let warning = "the leader's and the target's clocks disagreed at the requested time; using the leader's clock";
@@ -430,17 +450,22 @@ impl ContinuousBackup {
         Ok(replayed)
     }
 
-    pub(super) fn cut(&self, reader: &Reader<'_>, chain: &Chain, time_ms: u64) -> Result<Cut, BackupError> {
+    pub(super) fn resolve_time(
+        &self,
+        reader: &Reader<'_>,
+        chain: &Chain,
+        time_ms: u64,
+    ) -> Result<Cut, BackupError> {
         let timeline = Timeline { target: &*self.target, chain, now_ms: (self.clock)() };
-        match timeline.cut(time_ms).map_err(|error| self.unavailable(&error))? {
+        match timeline.find_cut(time_ms).map_err(|error| self.read_error(&error))? {
             Ok(cut) => Ok(cut),
-            Err(TimeLookupError::Outside) => Err(self.outside(RestorePoint::Time(time_ms))),
+            Err(TimeLookupError::OutOfRange) => Err(self.out_of_range_error(RestorePoint::Time(time_ms))),
             Err(TimeLookupError::Unreadable(before)) => {
                 let restored = reader.restore(chain, Goal::Index(before + 1));
-                let stopped = restored.map_err(|error| self.unavailable(&error))?.err().unwrap_or_default();
-                Err(self.explain(chain, stopped, RestorePoint::Time(time_ms)))
+                let failure = restored.map_err(|error| self.read_error(&error))?.err().unwrap_or_default();
+                Err(self.replay_error(chain, failure, RestorePoint::Time(time_ms)))
             }
-            Err(TimeLookupError::Undated(first, last)) => refused(format!(
+            Err(TimeLookupError::NoTimestamps(first, last)) => invalid_options(format!(
                 "{} has no reliable timestamps between {} and {}, because a clock was wrong or the timestamps \
                  were lost in a restart: choose a revision from {} to {} with --to-revision",
                 self.location,
@@ -449,9 +474,9 @@ impl ContinuousBackup {
                 first.revision,
                 last.revision
             )),
-            Err(TimeLookupError::Several(cuts)) => {
+            Err(TimeLookupError::Ambiguous(cuts)) => {
                 let range = |cut: &Cut| format!("from {} to {}", cut.revisions.0, cut.revisions.1);
-                refused(format!(
+                invalid_options(format!(
                     "a clock jumped backwards, so {} contains this timestamp more than once: choose a revision {} with --to-revision",
                     self.location,
                     cuts.iter().map(range).collect::<Vec<_>>().join(", or ")
@@ -463,27 +488,27 @@ impl ContinuousBackup {
     /// The id of the cluster, or the path if the operator has renamed its directory.
     pub(super) fn cluster_of(&self, chain: &Chain) -> String {
         let root = self.location.to_string();
-        let own_name = || split(Path::new(&root)).map(|(_, name)| name).filter(|name| is_cluster_id(name));
+        let root_name = || split(Path::new(&root)).map(|(_, name)| name).filter(|name| is_cluster_id(name));
         Some(chain.directory.cluster.clone())
             .filter(|name| !name.is_empty())
-            .or_else(own_name)
+            .or_else(root_name)
             .unwrap_or(root)
     }
 
     /// If the path is a single cluster's directory, lists the whole enclosing target. Returns an empty catalog otherwise,
     /// or on error.
-    fn neighbours(&self) -> Catalog {
+    fn parent_catalog(&self) -> Catalog {
         let list = || {
             self.chains.iter().find(|chain| chain.directory.cluster.is_empty())?;
-            let (above, _) =
+            let (parent, _) =
                 split(Path::new(&self.location.to_string())).filter(|(_, name)| is_cluster_id(name))?;
-            Catalog::list(&*Location::parse(&above).ok()?.open(None).ok()?, "").ok()
+            Catalog::list(&*Location::parse(&parent).ok()?.open(None).ok()?, "").ok()
         };
         list().unwrap_or_default()
     }
 
     /// Formats the chains for a message, each with the shortest path that selects it.
-    fn choices(&self, chains: &[&Chain], separator: &str) -> String {
+    fn format_choices(&self, chains: &[&Chain], separator: &str) -> String {
         let mut choices = Vec::new();
         for chain in chains {
             let cluster =
@@ -498,14 +523,17 @@ impl ContinuousBackup {
                 false => (&chain.path, Some(chain.start()), Some(chain.end())),
             };
             let (path, first, last) = choice;
-            let (first, last) = (shown(first.unwrap_or_default()), shown(last.unwrap_or_default()));
-            choices.push(format!("{} (from {first} to {last})", self.location.below(path)));
+            let (first, last) = (
+                display_restore_point(first.unwrap_or_default()),
+                display_restore_point(last.unwrap_or_default()),
+            );
+            choices.push(format!("{} (from {first} to {last})", self.location.full_path(path)));
         }
         choices.dedup();
         choices.join(separator)
     }
 
-    pub(super) fn ambiguous(&self, chains: &[&Chain]) -> BackupError {
+    pub(super) fn ambiguity_error(&self, chains: &[&Chain]) -> BackupError {
         let kind = match chains.iter().all(|chain| chain.directory.cluster == chains[0].directory.cluster) {
             true => {
                 "several backup chains (a second cluster was started from a copy of the disks, or a clock was \
@@ -513,7 +541,7 @@ impl ContinuousBackup {
             }
             false => "several clusters",
         };
-        let choices = self.choices(chains, " or ");
+        let choices = self.format_choices(chains, " or ");
         BackupError::Options {
             reason: format!(
                 "the restore point is ambiguous, because {} may have it in {kind}: specify one of {choices}",
@@ -523,19 +551,20 @@ impl ContinuousBackup {
     }
 
     /// Explains that no chain has the restore point.
-    fn outside(&self, wanted: RestorePoint) -> BackupError {
-        let restorable: Vec<_> = self.chains.iter().filter(|chain| chain.fulls().next().is_some()).collect();
+    fn out_of_range_error(&self, point: RestorePoint) -> BackupError {
+        let restorable: Vec<_> =
+            self.chains.iter().filter(|chain| chain.full_backups().next().is_some()).collect();
         let is_one_lineage = selection::is_one_lineage(restorable.iter().copied());
-        let is_before = |moment: &Moment| match wanted {
+        let is_before = |moment: &HistoryPoint| match point {
             RestorePoint::Newest => true,
             RestorePoint::Revision(revision) => moment.revision <= revision,
             RestorePoint::Time(time_ms) => moment.time_ms <= time_ms,
         };
         let advice = match (restorable.iter().map(|chain| chain.end()).rfind(is_before), restorable.first()) {
-            _ if !is_one_lineage => format!("it has {}", self.choices(&restorable, " and ")),
-            (Some(newest), _) => newest_before(newest),
+            _ if !is_one_lineage => format!("it has {}", self.format_choices(&restorable, " and ")),
+            (Some(newest), _) => suggest_earlier_point(newest),
             (None, Some(oldest)) => {
-                format!("the oldest restore point is {}", shown(oldest.start()))
+                format!("the oldest restore point is {}", display_restore_point(oldest.start()))
             }
             (None, None) => "it has no full backup yet".to_owned(),
         };
@@ -544,14 +573,14 @@ impl ContinuousBackup {
         }
     }
 
-    pub(super) fn explain(
+    pub(super) fn replay_error(
         &self,
         chain: &Chain,
         ReplayFailure { problems, newest }: ReplayFailure,
-        wanted: RestorePoint,
+        point: RestorePoint,
     ) -> BackupError {
         if problems.is_empty() {
-            return self.outside(wanted);
+            return self.out_of_range_error(point);
         }
         let is_earlier =
             |other: &&Chain| other.end() < chain.end() && other.directory.cluster == chain.directory.cluster;
@@ -561,21 +590,25 @@ impl ContinuousBackup {
             .filter(is_earlier)
             .rfind(|other| other.restorable_index() == Some(other.end().index));
         let advice = match newest.or(earlier.map(Chain::end)) {
-            Some(newest) => newest_before(newest),
+            Some(newest) => suggest_earlier_point(newest),
             None => "there is no earlier restore point: kvd snapshot verify lists the later ones".to_owned(),
         };
         BackupError::Incomplete { reason: format!("{}; {advice}", problems.join("; ")) }
     }
 }
 
-fn newest_before(newest: Moment) -> String {
-    format!("the closest earlier restore point is {}: use --to-revision {}", shown(newest), newest.revision)
+fn suggest_earlier_point(newest: HistoryPoint) -> String {
+    format!(
+        "the closest earlier restore point is {}: use --to-revision {}",
+        display_restore_point(newest),
+        newest.revision
+    )
 }
 
 fn is_same_state(first: &Selected<'_>, chain: &Chain, other: &Replayed) -> bool {
     let store = &first.replayed.store;
     let has_same_keys =
-        first.replayed.moment.revision == other.moment.revision && store.hash_at(0) == other.store.hash_at(0);
+        first.replayed.point.revision == other.point.revision && store.hash_at(0) == other.store.hash_at(0);
     // Across a gap in one lineage, equal keys are enough: only the index, users or leases can have changed.
     has_same_keys && (!chain.overlaps(first.chain) || store.has_same_users_and_leases(&other.store))
 }

@@ -13,10 +13,10 @@ use super::target::Target;
 const MAX_DIRECTORIES: usize = 8;
 
 /// The factor by which the search window grows after a miss.
-const WIDENING: u64 = 16;
+const WINDOW_GROWTH: u64 = 16;
 
 /// A directory whose last object is this much older than the latest one is inactive.
-const ALIVE_MS: u64 = 30_000;
+const INACTIVE_AFTER_MS: u64 = 30_000;
 
 /// The directories that the leaders of a cluster have created, oldest first.
 pub(super) fn directories(target: &dyn Target, cluster: &str) -> io::Result<Vec<Directory>> {
@@ -25,7 +25,7 @@ pub(super) fn directories(target: &dyn Target, cluster: &str) -> io::Result<Vec<
 }
 
 /// Returns the newest object at or after `known`, using a single listing.
-pub(super) fn follow(target: &dyn Target, cluster: &str, known: &Object) -> io::Result<Option<Object>> {
+pub(super) fn newest_since(target: &dyn Target, cluster: &str, known: &Object) -> io::Result<Option<Object>> {
     let just_before = &known.key[..known.key.len() - 1];
     Ok(newest(&list(target, cluster, just_before)?).cloned())
 }
@@ -37,26 +37,26 @@ pub(super) fn search(
     near: u64,
     expected: u64,
 ) -> io::Result<Option<Object>> {
-    let mut found = Vec::new();
+    let mut objects = Vec::new();
     for directory in directories.iter().rev().take(MAX_DIRECTORIES) {
         // A 0.1.3 leader re-uploads old entries, so its newest object may sort early. Keep looking until `expected`.
-        let enough = if directory.has_format_1() { expected } else { 0 };
+        let min_index = if directory.is_format_1() { expected } else { 0 };
         let path = directory.to_string();
-        let mut distance = WIDENING;
+        let mut window = WINDOW_GROWTH;
         loop {
-            let start = near.saturating_sub(distance);
+            let start = near.saturating_sub(window);
             let listed = list(target, &path, &format!("{path}/{start:020}"))?;
-            if start == 0 || listed.iter().any(|object| object.end.index >= enough && !object.is_full()) {
-                found.extend(listed);
+            if start == 0 || listed.iter().any(|object| object.end.index >= min_index && !object.is_full()) {
+                objects.extend(listed);
                 break;
             }
-            distance = distance.saturating_mul(WIDENING);
+            window = window.saturating_mul(WINDOW_GROWTH);
         }
-        if newest(&found).is_some_and(|object| object.end.index >= expected) {
+        if newest(&objects).is_some_and(|object| object.end.index >= expected) {
             break;
         }
     }
-    Ok(newest(&found).cloned())
+    Ok(newest(&objects).cloned())
 }
 
 fn list(target: &dyn Target, directory: &str, after: &str) -> io::Result<Vec<Object>> {
@@ -67,8 +67,8 @@ fn list(target: &dyn Target, directory: &str, after: &str) -> io::Result<Vec<Obj
 /// hold the highest indexes and would mask backup lag.
 fn newest(objects: &[Object]) -> Option<&Object> {
     let last = objects.iter().max_by_key(|object| &object.key)?;
-    let is_alive = |object: &&Object| {
-        object.directory() == last.directory() || object.end.time_ms + ALIVE_MS >= last.end.time_ms
+    let is_active = |object: &&Object| {
+        object.directory() == last.directory() || object.end.time_ms + INACTIVE_AFTER_MS >= last.end.time_ms
     };
-    objects.iter().filter(is_alive).max_by_key(|object| (object.end.index, &object.key))
+    objects.iter().filter(is_active).max_by_key(|object| (object.end.index, &object.key))
 }

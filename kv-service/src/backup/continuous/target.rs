@@ -43,7 +43,7 @@ pub(crate) trait Target: Send + Sync {
     fn now_ms(&self) -> io::Result<Option<u64>>;
 
     /// Waits for more objects.
-    fn pause(&self, time: Duration) {
+    fn sleep(&self, time: Duration) {
         std::thread::sleep(time);
     }
 
@@ -55,13 +55,13 @@ pub(crate) trait Target: Send + Sync {
 
 /// The directory directly below `directory` that contains this key.
 fn child_directory(directory: &str, key: &str) -> Option<String> {
-    let below = key.strip_prefix(directory)?.trim_start_matches('/');
-    Some(key[..key.len() - below.len() + below.find('/')?].to_owned())
+    let relative = key.strip_prefix(directory)?.trim_start_matches('/');
+    Some(key[..key.len() - relative.len() + relative.find('/')?].to_owned())
 }
 
 impl Location {
     /// The full path or URL of a directory in the target.
-    pub(super) fn below(&self, directory: &str) -> String {
+    pub(super) fn full_path(&self, directory: &str) -> String {
         if directory.is_empty() { self.to_string() } else { format!("{self}/{directory}") }
     }
 

@@ -22,25 +22,25 @@ use super::catalog::{Catalog, Chain};
 use super::full::{self, FullBackupDue, IntegrityCache};
 use super::names::{Kind, Object};
 use super::replay::Reader;
-use super::report::Survey;
+use super::report::Coverage;
 use super::shipping::{Position, Writer};
 use super::target::Target;
 use super::*;
 use crate::backup::{Backup, BackupError};
 use crate::config::{Location, MomentArgs};
-use crate::store::journal::{Journal, Moment, decode};
+use crate::store::journal::{HistoryPoint, Journal, decode};
 use crate::store::wall_clock::{WallClock, system_ms};
-use crate::store::{Activity, Store, VERSION_5, encode_head};
+use crate::store::{Activity, Store, VERSION_5, encode_header};
 
 const CLUSTER: &str = "c1";
 
-struct Place {
+struct Fixture {
     directory: TempDir,
     location: Location,
     target: Box<dyn Target>,
 }
 
-impl Place {
+impl Fixture {
     fn new() -> Self {
         let directory = tempfile::tempdir().expect("a directory");
         let location = Location::parse(directory.path()).expect("a path");
@@ -56,31 +56,32 @@ impl Place {
     }
 
     fn entries(&self) -> Vec<Object> {
-        self.chains()[0].entries().cloned().collect()
+        self.chains()[0].entry_objects().cloned().collect()
     }
 
     /// Restores from a directory below the target, an hour from now.
-    fn read_from(&self, below: &str, moment: &MomentArgs) -> Result<Backup, BackupError> {
-        let opened = ContinuousBackup::open(&self.directory.path().join(below))?.expect("it has objects");
+    fn restore_from(&self, subdirectory: &str, moment: &MomentArgs) -> Result<Backup, BackupError> {
+        let opened =
+            ContinuousBackup::open(&self.directory.path().join(subdirectory))?.expect("it has objects");
         opened.with_clock(Arc::new(|| system_ms() + 3_600_000)).read(moment, &|_| {})
     }
 
-    fn revision(&self, revision: u64) -> Result<Backup, BackupError> {
-        self.read_from("", &MomentArgs { to_revision: Some(revision), ..MomentArgs::default() })
+    fn restore_revision(&self, restore_revision: u64) -> Result<Backup, BackupError> {
+        self.restore_from("", &MomentArgs { to_revision: Some(restore_revision), ..MomentArgs::default() })
     }
 
     /// Returns the restored revision, or the error.
-    fn time(&self, time_ms: u64) -> Result<u64, String> {
+    fn revision_at_time(&self, time_ms: u64) -> Result<u64, String> {
         let to_time = Some(UNIX_EPOCH + Duration::from_millis(time_ms));
-        let read = self.read_from("", &MomentArgs { to_time, ..MomentArgs::default() });
+        let read = self.restore_from("", &MomentArgs { to_time, ..MomentArgs::default() });
         read.map(|backup| backup.store.stats().revision).map_err(|error| error.to_string())
     }
 
-    fn newest(&self) -> Result<Backup, BackupError> {
-        self.read_from("", &MomentArgs::default())
+    fn restore_latest(&self) -> Result<Backup, BackupError> {
+        self.restore_from("", &MomentArgs::default())
     }
 
-    fn survey(&self, listing: Listing) -> (Vec<(u64, u64)>, Vec<String>) {
+    fn coverage(&self, listing: Listing) -> (Vec<(u64, u64)>, Vec<String>) {
         let reader = Reader {
             location: &self.location,
             target: &*self.target,
@@ -89,30 +90,30 @@ impl Place {
         };
         let mut found = (Vec::new(), Vec::new());
         for chain in self.chains() {
-            let Survey { ranges, problems, .. } =
-                Survey::of(&reader, &chain, &self.chains(), listing).expect("the directory exists");
+            let Coverage { ranges, problems, .. } =
+                Coverage::for_chain(&reader, &chain, &self.chains(), listing).expect("the directory exists");
             found.0.extend(ranges.iter().map(|(first, last)| (first.revision, last.revision)));
-            found.1.extend(reader.missing_full(&chain));
+            found.1.extend(reader.describe_missing_full(&chain));
             found.1.extend(problems);
         }
         found
     }
 
     fn ranges(&self) -> (Vec<(u64, u64)>, Vec<String>) {
-        self.survey(Listing::Contents)
+        self.coverage(Listing::Contents)
     }
 
     fn path(&self, object: &Object) -> PathBuf {
         self.directory.path().join(&object.key)
     }
 
-    fn damage(&self, object: &Object) {
+    fn corrupt(&self, object: &Object) {
         let mut bytes = fs::read(self.path(object)).expect("the object exists");
         bytes[100] ^= 1;
         fs::write(self.path(object), bytes).expect("the object is writable");
     }
 
-    fn retain_from(&self, cutoff: u64) {
+    fn apply_retention(&self, cutoff: u64) {
         retention::apply(&*self.target, &mut IntegrityCache::default(), &self.catalog(), None, Some(cutoff))
             .expect("the directory exists");
     }
@@ -123,7 +124,7 @@ fn block(store: &Store, commands: &[Command<'_>], cluster_time_micros: u64, wall
     let mut builder = BlockBuilder::new();
     for command in commands {
         let mut payload =
-            encode_head(&Envelope { cluster_time_micros, ..Envelope::default() }, false, wall_ms).to_vec();
+            encode_header(&Envelope { cluster_time_micros, ..Envelope::default() }, false, wall_ms).to_vec();
         command.encode(&mut payload).expect("a short command");
         builder.push(EntryKind::Normal, &[&payload]);
     }
@@ -143,7 +144,7 @@ struct Node {
 }
 
 impl Node {
-    fn from(store: &Store) -> Self {
+    fn from_store(store: &Store) -> Self {
         let journal = Journal::new(WallClock::new(Arc::new(system_ms), Clock::new()));
         journal.set_caught_up();
         Self {
@@ -155,11 +156,11 @@ impl Node {
     }
 
     /// A leader at revision 2, with a full backup.
-    fn leading(place: &Place, cluster_version: u32) -> Self {
-        let mut node = Self::from(&empty_store(cluster_version));
+    fn leader(fixture: &Fixture, cluster_version: u32) -> Self {
+        let mut node = Self::from_store(&empty_store(cluster_version));
         node.put(1, b"first");
-        node.ship(place);
-        node.full(place);
+        node.ship(fixture);
+        node.full_backup(fixture);
         node
     }
 
@@ -171,11 +172,11 @@ impl Node {
 
     fn apply(&mut self, commands: &[Command<'_>]) -> Block {
         let block = self.next_block(commands);
-        self.follow(&block);
+        self.apply_block(&block);
         block
     }
 
-    fn follow(&mut self, block: &Block) {
+    fn apply_block(&mut self, block: &Block) {
         self.store.apply(std::slice::from_ref(block), &mut Vec::new()).expect("known commands");
     }
 
@@ -187,52 +188,53 @@ impl Node {
         self.apply(&keys.iter().map(|key| put(key.as_bytes())).collect::<Vec<_>>())
     }
 
-    fn try_ship(&mut self, place: &Place, has_mark: bool) -> io::Result<()> {
+    fn try_ship(&mut self, fixture: &Fixture, has_mark: bool) -> io::Result<()> {
         let clock = self.journal.clock();
-        let writer = Writer { target: &*place.target, journal: &self.journal, clock, random: &rand::random };
+        let writer =
+            Writer { target: &*fixture.target, journal: &self.journal, clock, random: &rand::random };
         let position = match &mut self.position {
             Some(position) => position,
             none => {
                 let catalog = Catalog::list(writer.target, self.cluster)?;
                 let found = Position::find(writer, self.cluster, &catalog)?;
-                none.insert(found.unwrap_or_else(|| Position::start(writer, self.cluster, &catalog)))
+                none.insert(found.unwrap_or_else(|| Position::new_chain(writer, self.cluster, &catalog)))
             }
         };
-        let mark =
-            has_mark.then(|| entries::Mark { at: Moment::of(&self.store, system_ms()), cluster_ms: 0 });
-        position.ship(writer, self.journal.last(), mark)?;
+        let mark = has_mark
+            .then(|| entries::Mark { at: HistoryPoint::from_store(&self.store, system_ms()), cluster_ms: 0 });
+        position.ship(writer, self.journal.last_index(), mark)?;
         // Each step has its own time.
         sleep(Duration::from_millis(2));
         Ok(())
     }
 
-    fn ship(&mut self, place: &Place) {
-        self.try_ship(place, false).expect("the target works");
+    fn ship(&mut self, fixture: &Fixture) {
+        self.try_ship(fixture, false).expect("the target works");
     }
 
-    fn full(&self, place: &Place) -> Object {
-        self.full_in(&*place.target, place, self.store.clone())
+    fn full_backup(&self, fixture: &Fixture) -> Object {
+        self.full_backup_to(&*fixture.target, fixture, self.store.clone())
     }
 
-    fn full_in(&self, target: &dyn Target, place: &Place, copy: Store) -> Object {
+    fn full_backup_to(&self, target: &dyn Target, fixture: &Fixture, copy: Store) -> Object {
         let directory = &self.position.as_ref().expect("the node leads").path;
-        let full = full::store_checked(
+        let full = full::upload_and_verify(
             target,
             &mut IntegrityCache::default(),
             directory,
             copy,
             system_ms(),
-            place.directory.path(),
+            fixture.directory.path(),
         );
         sleep(Duration::from_millis(2));
         full.expect("the target works")
     }
 
     /// Stores `objects` objects with 10 revisions each.
-    fn grow(&mut self, place: &Place, objects: usize) {
+    fn grow(&mut self, fixture: &Fixture, objects: usize) {
         for _ in 0..objects {
             self.put(10, b"value");
-            self.ship(place);
+            self.ship(fixture);
         }
     }
 }
@@ -240,51 +242,51 @@ impl Node {
 #[test]
 fn each_revision_and_time_is_restored_across_two_leaders() {
     for (cluster_version, directories) in [(4, 1), (5, 2)] {
-        let place = Place::new();
-        let mut old = Node::from(&empty_store(cluster_version));
-        let mut new = Node::from(&old.store);
-        let mut single = Node::from(&old.store);
+        let fixture = Fixture::new();
+        let mut old = Node::from_store(&empty_store(cluster_version));
+        let mut new = Node::from_store(&old.store);
+        let mut reference = Node::from_store(&old.store);
         let first = old.put(1, b"first");
-        [&mut new, &mut single].into_iter().for_each(|node| node.follow(&first));
-        old.ship(&place);
-        old.full(&place);
-        let mut states = vec![single.store.checkpoint()];
+        [&mut new, &mut reference].into_iter().for_each(|node| node.apply_block(&first));
+        old.ship(&fixture);
+        old.full_backup(&fixture);
+        let mut states = vec![reference.store.checkpoint()];
         let mut times = Vec::new();
         for round in 0..6 {
             let block = old.put(5, b"value");
-            new.follow(&block);
+            new.apply_block(&block);
             for index in block.entries().map(|entry| entry.id.index) {
-                single.follow(&block.slice(index, index));
-                states.push(single.store.checkpoint());
+                reference.apply_block(&block.slice(index, index));
+                states.push(reference.store.checkpoint());
             }
-            times.push((system_ms(), single.store.stats().revision));
+            times.push((system_ms(), reference.store.stats().revision));
             // The old leader still writes after the new one has started.
             for (node, rounds) in [(&mut old, [0, 1, 4]), (&mut new, [2, 3, 5])] {
                 if rounds.contains(&round) {
-                    node.ship(&place);
+                    node.ship(&fixture);
                 }
             }
         }
-        assert_eq!(place.catalog().directories(CLUSTER).count(), directories);
+        assert_eq!(fixture.catalog().directories(CLUSTER).count(), directories);
         assert_eq!(
-            [place.ranges(), place.survey(Listing::Names)],
+            [fixture.ranges(), fixture.coverage(Listing::Names)],
             [0; 2].map(|_| (vec![(2, 32)], Vec::new()))
         );
         for (revision, state) in (2..).zip(states) {
-            assert_eq!(place.revision(revision).unwrap().store.checkpoint(), state, "{revision}");
+            assert_eq!(fixture.restore_revision(revision).unwrap().store.checkpoint(), state, "{revision}");
         }
         for (time, revision) in &times[..5] {
-            assert_eq!(place.time(*time), Ok(*revision));
+            assert_eq!(fixture.revision_at_time(*time), Ok(*revision));
         }
-        assert!(place.revision(33).unwrap_err().to_string().contains("use --to-revision 32"));
-        assert!(place.revision(1).unwrap_err().to_string().contains("the oldest restore point"));
+        assert!(fixture.restore_revision(33).unwrap_err().to_string().contains("use --to-revision 32"));
+        assert!(fixture.restore_revision(1).unwrap_err().to_string().contains("the oldest restore point"));
     }
 }
 
 #[test]
-fn the_target_is_private_and_has_no_secret_of_the_tokens() {
-    let (place, secret) = (Place::new(), *b"0123456789abcdefghijklmnopqrstuv");
-    let mut node = Node::leading(&place, 5);
+fn objects_are_private_and_omit_the_token_secret() {
+    let (fixture, secret) = (Fixture::new(), *b"0123456789abcdefghijklmnopqrstuv");
+    let mut node = Node::leader(&fixture, 5);
     let password = Some(PasswordHash { iterations: 1, salt: [1; 16], hash: [2; 32] });
     for change in [
         AccessChange::AddUser { name: ROOT.to_owned(), password },
@@ -294,14 +296,14 @@ fn the_target_is_private_and_has_no_secret_of_the_tokens() {
         node.apply(&[Command::ChangeAccess { secret: Box::new(secret), change: Box::new(change) }]);
     }
     assert_eq!(node.store.access().secret(), Some(&secret));
-    node.ship(&place);
-    node.full(&place);
+    node.ship(&fixture);
+    node.full_backup(&fixture);
     node.apply(&[Command::SkipRevisions { to: 5 }]);
-    node.ship(&place);
-    assert_eq!(place.ranges().1, Vec::<String>::new());
-    let restored = place.newest().unwrap().store;
+    node.ship(&fixture);
+    assert_eq!(fixture.ranges().1, Vec::<String>::new());
+    let restored = fixture.restore_latest().unwrap().store;
     assert_eq!(restored.checkpoint(), node.store.clone().without_secret().checkpoint());
-    for path in place.catalog().objects().map(|object| place.path(object)) {
+    for path in fixture.catalog().objects().map(|object| fixture.path(object)) {
         assert!(!fs::read(&path).unwrap().windows(32).any(|bytes| bytes == secret), "{path:?}");
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!((mode(&path), mode(path.parent().unwrap())), (0o600, 0o700));
@@ -309,128 +311,136 @@ fn the_target_is_private_and_has_no_secret_of_the_tokens() {
 }
 
 #[test]
-fn an_unusable_object_is_named_with_the_newest_moment_before_it() {
-    let other = Place::new();
-    let mut stranger = Node::leading(&other, 5);
-    stranger.put(9, b"other");
-    stranger.apply(&[Command::SkipRevisions { to: 12 }]);
-    stranger.ship(&other);
-    stranger.grow(&other, 1);
+fn error_names_the_bad_object_and_the_last_good_revision() {
+    let other = Fixture::new();
+    let mut other_node = Node::leader(&other, 5);
+    other_node.put(9, b"other");
+    other_node.apply(&[Command::SkipRevisions { to: 12 }]);
+    other_node.ship(&other);
+    other_node.grow(&other, 1);
     let foreign = other.path(&other.entries()[2]);
-    type Fault<'a> = &'a dyn Fn(&Place, &Object);
+    type Fault<'a> = &'a dyn Fn(&Fixture, &Object);
     let faults: [(&str, Fault<'_>); 5] = [
-        ("is missing", &|place, object| fs::remove_file(place.path(object)).unwrap()),
-        ("checksum", &|place, object| place.damage(object)),
-        ("too short", &|place, object| fs::write(place.path(object), "").unwrap()),
-        ("a different backup chain", &|place, object| _ = fs::copy(&foreign, place.path(object)).unwrap()),
-        ("its name", &|place, object| {
-            _ = fs::copy(place.path(&place.entries()[1]), place.path(object)).unwrap()
+        ("is missing", &|fixture, object| fs::remove_file(fixture.path(object)).unwrap()),
+        ("checksum", &|fixture, object| fixture.corrupt(object)),
+        ("too short", &|fixture, object| fs::write(fixture.path(object), "").unwrap()),
+        ("a different backup chain", &|fixture, object| {
+            _ = fs::copy(&foreign, fixture.path(object)).unwrap()
+        }),
+        ("its name", &|fixture, object| {
+            _ = fs::copy(fixture.path(&fixture.entries()[1]), fixture.path(object)).unwrap()
         }),
     ];
-    for (words, fault) in faults {
-        let place = Place::new();
-        let mut node = Node::leading(&place, 5);
-        node.grow(&place, 3);
-        let object = place.entries()[2].clone();
-        fault(&place, &object);
-        let error = place.newest().unwrap_err();
+    for (message, fault) in faults {
+        let fixture = Fixture::new();
+        let mut node = Node::leader(&fixture, 5);
+        node.grow(&fixture, 3);
+        let object = fixture.entries()[2].clone();
+        fault(&fixture, &object);
+        let error = fixture.restore_latest().unwrap_err();
         let name = object.key.rsplit_once("_r").unwrap().0;
         let is_named =
-            [name, words, "use --to-revision 12"].iter().all(|part| error.to_string().contains(part));
+            [name, message, "use --to-revision 12"].iter().all(|part| error.to_string().contains(part));
         assert!(is_named && matches!(error, BackupError::Incomplete { .. }), "{error}");
-        assert_eq!(place.revision(12).unwrap().store.stats().revision, 12);
-        assert!(place.revision(13).is_err() && place.time(object.end.time_ms).is_err());
-        node.full(&place);
-        node.grow(&place, 1);
-        let (ranges, problems) = place.ranges();
+        assert_eq!(fixture.restore_revision(12).unwrap().store.stats().revision, 12);
+        assert!(
+            fixture.restore_revision(13).is_err() && fixture.revision_at_time(object.end.time_ms).is_err()
+        );
+        node.full_backup(&fixture);
+        node.grow(&fixture, 1);
+        let (ranges, problems) = fixture.ranges();
         assert_eq!((ranges, problems.len()), (vec![(2, 12), (32, 42)], 1));
-        assert_eq!(place.survey(Listing::Names).1.len(), usize::from(words == "is missing"));
+        assert_eq!(fixture.coverage(Listing::Names).1.len(), usize::from(message == "is missing"));
     }
 }
 
 #[test]
-fn an_older_full_backup_replaces_a_damaged_one() {
-    let place = Place::new();
-    let mut node = Node::leading(&place, 5);
-    node.grow(&place, 1);
-    let second = node.full(&place);
-    node.grow(&place, 1);
-    assert_eq!(place.ranges(), (vec![(2, 22)], Vec::new()));
-    place.damage(&second);
-    let Backup { store, warnings, .. } = place.newest().unwrap();
+fn corrupt_full_backup_falls_back_to_an_older_one() {
+    let fixture = Fixture::new();
+    let mut node = Node::leader(&fixture, 5);
+    node.grow(&fixture, 1);
+    let second = node.full_backup(&fixture);
+    node.grow(&fixture, 1);
+    assert_eq!(fixture.ranges(), (vec![(2, 22)], Vec::new()));
+    fixture.corrupt(&second);
+    let Backup { store, warnings, .. } = fixture.restore_latest().unwrap();
     assert_eq!(store.checkpoint(), node.store.checkpoint());
     assert!(warnings[0].contains(&second.key), "{warnings:?}");
-    assert_eq!((place.ranges().0, place.ranges().1.len()), (vec![(2, 22)], 1));
+    assert_eq!((fixture.ranges().0, fixture.ranges().1.len()), (vec![(2, 22)], 1));
 }
 
 #[test]
-fn the_retention_keeps_an_intact_full_backup_from_before_its_time() {
-    let place = Place::new();
-    let mut node = Node::leading(&place, 5);
-    let mut fulls: Vec<_> = place.chains()[0].fulls().cloned().collect();
+fn retention_keeps_an_intact_full_backup_before_the_cutoff() {
+    let fixture = Fixture::new();
+    let mut node = Node::leader(&fixture, 5);
+    let mut fulls: Vec<_> = fixture.chains()[0].full_backups().cloned().collect();
     for _ in 0..3 {
-        node.grow(&place, 2);
-        fulls.push(node.full(&place));
+        node.grow(&fixture, 2);
+        fulls.push(node.full_backup(&fixture));
     }
-    node.grow(&place, 1);
-    let directory = place.path(&fulls[0]).with_file_name("");
-    let strangers =
-        [directory.join("backup.kvd"), place.directory.path().join(fulls[0].key.replacen(CLUSTER, "c2", 1))];
-    for path in &strangers {
+    node.grow(&fixture, 1);
+    let directory = fixture.path(&fulls[0]).with_file_name("");
+    let foreign_files = [
+        directory.join("backup.kvd"),
+        fixture.directory.path().join(fulls[0].key.replacen(CLUSTER, "c2", 1)),
+    ];
+    for path in &foreign_files {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, "not ours").unwrap();
     }
-    place.retain_from(21);
-    assert_eq!(place.ranges().0, [(2, 72)]);
-    place.retain_from(22);
-    assert_eq!(place.ranges(), (vec![(22, 72)], Vec::new()));
-    place.damage(&fulls[3]);
-    place.retain_from(u64::MAX);
-    assert_eq!(place.ranges().0, [(42, 72)]);
-    assert_eq!(place.entries().len(), 4);
+    fixture.apply_retention(21);
+    assert_eq!(fixture.ranges().0, [(2, 72)]);
+    fixture.apply_retention(22);
+    assert_eq!(fixture.ranges(), (vec![(22, 72)], Vec::new()));
+    fixture.corrupt(&fulls[3]);
+    fixture.apply_retention(u64::MAX);
+    assert_eq!(fixture.ranges().0, [(42, 72)]);
+    assert_eq!(fixture.entries().len(), 4);
 
     // The old chain stays until the new one has a full backup.
     node.put(1, b"lost");
-    let mut next = Node::from(&node.store);
+    let mut next = Node::from_store(&node.store);
     next.put(9, b"value");
-    next.ship(&place);
-    place.retain_from(u64::MAX);
-    assert_eq!(place.ranges().0, [(42, 72)]);
-    next.full(&place);
-    place.retain_from(u64::MAX);
-    assert_eq!(place.ranges(), (vec![(82, 82)], Vec::new()));
-    assert!(strangers.iter().all(|path| path.exists()));
+    next.ship(&fixture);
+    fixture.apply_retention(u64::MAX);
+    assert_eq!(fixture.ranges().0, [(42, 72)]);
+    next.full_backup(&fixture);
+    fixture.apply_retention(u64::MAX);
+    assert_eq!(fixture.ranges(), (vec![(82, 82)], Vec::new()));
+    assert!(foreign_files.iter().all(|path| path.exists()));
 }
 
 #[test]
-fn a_quiet_cluster_keeps_two_marks() {
-    let place = Place::new();
-    let mut node = Node::leading(&place, 5);
-    let quiet = system_ms();
-    (0..5).for_each(|_| node.try_ship(&place, true).unwrap());
-    place.retain_from(0);
-    assert_eq!(place.catalog().objects().filter(|object| object.is_mark()).count(), 2);
-    assert_eq!(place.time(quiet + 4), Ok(2));
+fn an_idle_cluster_keeps_two_marks() {
+    let fixture = Fixture::new();
+    let mut node = Node::leader(&fixture, 5);
+    let idle_since_ms = system_ms();
+    (0..5).for_each(|_| node.try_ship(&fixture, true).unwrap());
+    fixture.apply_retention(0);
+    assert_eq!(fixture.catalog().objects().filter(|object| object.is_mark()).count(), 2);
+    assert_eq!(fixture.revision_at_time(idle_since_ms + 4), Ok(2));
 }
 
 #[test]
 fn a_full_backup_is_due_after_a_gap_or_much_time_or_many_entries() {
-    let object =
-        |kind, index, bytes| Object::new("c/a", kind, Moment { index, revision: 1, time_ms: 1000 }, bytes);
+    let object = |kind, index, bytes| {
+        Object::new("c/a", kind, HistoryPoint { index, revision: 1, time_ms: 1000 }, bytes)
+    };
     let entries = |first, index, bytes| object(Kind::Entries { first }, index, bytes);
-    let need =
-        |objects: &[Object], old_ms| full::due(&Catalog::of(objects.iter().cloned()).ends()[0], Some(old_ms));
+    let due = |objects: &[Object], old_ms| {
+        full::due(&Catalog::from_objects(objects.iter().cloned()).leaf_chains()[0], Some(old_ms))
+    };
     let full = object(Kind::Full, 5, 1 << 30);
     let limit = 2 << 30;
-    assert_eq!(need(&[entries(1, 5, 1)], 0), FullBackupDue::First);
-    assert_eq!(need(&[full.clone(), entries(7, 9, 1)], 0), FullBackupDue::First);
-    assert_eq!(need(&[full.clone(), entries(1, 5, 1)], 99_000), FullBackupDue::After(limit));
+    assert_eq!(due(&[entries(1, 5, 1)], 0), FullBackupDue::Missing);
+    assert_eq!(due(&[full.clone(), entries(7, 9, 1)], 0), FullBackupDue::Missing);
+    assert_eq!(due(&[full.clone(), entries(1, 5, 1)], 99_000), FullBackupDue::After(limit));
     assert_eq!(
-        need(&[full.clone(), entries(2, 7, 1), entries(8, 9, 1)], 999),
+        due(&[full.clone(), entries(2, 7, 1), entries(8, 9, 1)], 999),
         FullBackupDue::After(limit - 2)
     );
-    assert_eq!(need(&[full.clone(), entries(6, 9, 1)], 1000), FullBackupDue::Next);
-    assert_eq!(need(&[full, entries(6, 9, limit)], 0), FullBackupDue::Next);
+    assert_eq!(due(&[full.clone(), entries(6, 9, 1)], 1000), FullBackupDue::Stale);
+    assert_eq!(due(&[full, entries(6, 9, limit)], 0), FullBackupDue::Stale);
 }
 
 #[test]
@@ -445,11 +455,11 @@ fn a_mistyped_bucket_does_not_become_a_directory() {
 }
 
 #[test]
-fn a_target_that_hangs_keeps_no_copy_of_the_store() {
+fn a_hung_upload_releases_its_store_copy() {
     /// Replaces all values of the store and takes an object only after its copy of the store has ended.
-    struct Late<'a>(&'a dyn Target, Mutex<&'a mut Node>, &'a Activity);
+    struct StalledTarget<'a>(&'a dyn Target, Mutex<&'a mut Node>, &'a Activity);
 
-    impl Target for Late<'_> {
+    impl Target for StalledTarget<'_> {
         fn list(&self, directory: &str, after: &str) -> io::Result<Vec<(String, u64)>> {
             self.0.list(directory, after)
         }
@@ -471,11 +481,11 @@ fn a_target_that_hangs_keeps_no_copy_of_the_store() {
             node.put(7, b"short");
             let revision = node.store.stats().revision;
             (0..3).for_each(|_| _ = node.apply(&[Command::Compact { revision }]));
-            let has_ended = (0..3000).any(|_| {
+            let is_released = (0..3000).any(|_| {
                 sleep(Duration::from_millis(10));
-                self.2.copies.kept() == 0
+                self.2.copies.pinned_bytes() == 0
             });
-            assert!(has_ended, "the copy keeps {} bytes", self.2.copies.kept());
+            assert!(is_released, "the copy keeps {} bytes", self.2.copies.pinned_bytes());
             self.0.create(key, bytes, contents)
         }
 
@@ -484,20 +494,20 @@ fn a_target_that_hangs_keeps_no_copy_of_the_store() {
         }
     }
 
-    let (place, activity) = (Place::new(), Arc::<Activity>::default());
-    activity.copies.set_share(10_000);
-    let mut node = Node::from(&Store::new().with_activity(Arc::clone(&activity)));
+    let (fixture, activity) = (Fixture::new(), Arc::<Activity>::default());
+    activity.copies.set_quota_share(10_000);
+    let mut node = Node::from_store(&Store::new().with_activity(Arc::clone(&activity)));
     node.put(7, &vec![0; 500_000]);
-    node.ship(&place);
-    let writer = Node { position: node.position.clone(), ..Node::from(&Store::new()) };
+    node.ship(&fixture);
+    let writer = Node { position: node.position.clone(), ..Node::from_store(&Store::new()) };
     let copy = node.store.clone();
-    let late = Late(&*place.target, Mutex::new(&mut node), &activity);
-    assert!(writer.full_in(&late, &place, copy).bytes > 3_500_000);
+    let late = StalledTarget(&*fixture.target, Mutex::new(&mut node), &activity);
+    assert!(writer.full_backup_to(&late, &fixture, copy).bytes > 3_500_000);
 }
 
 #[test]
-fn a_record_that_skips_to_the_end_of_the_revisions_is_damaged() {
-    let mut node = Node::from(&Store::new());
+fn a_skip_to_the_max_revision_is_rejected() {
+    let mut node = Node::from_store(&Store::new());
     node.apply(&[Command::SkipRevisions { to: 1 << 62 }]);
     let mut records = node.journal.segment(1).unwrap().unwrap().records.to_vec();
     assert!(decode(records.clone().into()).is_ok());

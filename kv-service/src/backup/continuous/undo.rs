@@ -11,35 +11,35 @@ use kv_client::undo::{Action, Plan, Step};
 
 use super::catalog::Chain;
 use super::replay::{Goal, Observer, Reader, Replayed};
-use super::selection::{self, RestorePoint, SILENCE_MS};
+use super::selection::{self, MAX_UPLOAD_GAP_MS, RestorePoint};
 use super::source::{ContinuousBackup, Selected};
 use super::undo_namespace::NamespacePlanner;
 use crate::backup::BackupError;
 use crate::config::MomentArgs;
-use crate::config::time::{Time, shown};
+use crate::config::time::{Time, display_restore_point};
 use crate::config::undo::UndoArgs;
 use crate::store::Store;
 use crate::store::export::Record;
 
 /// How often to poll while waiting for the backup to reach the latest revision.
-const PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-const SILENCE: Duration = Duration::from_millis(SILENCE_MS);
+const MAX_UPLOAD_GAP: Duration = Duration::from_millis(MAX_UPLOAD_GAP_MS);
 
 /// Collects the keys that a replay changes.
 struct Changes<'a> {
     args: &'a UndoArgs,
-    keys: BTreeMap<Vec<u8>, Trace>,
+    keys: BTreeMap<Vec<u8>, KeyHistory>,
 }
 
 #[derive(Clone, Default)]
-struct Trace {
+struct KeyHistory {
     /// The revision of the first deletion.
     deleted_at: Option<u64>,
     /// The value and lease of the last write before that deletion.
     last_write: Option<(Bytes, u64)>,
     /// Whether a client has written the key after a deletion.
-    was_written_again: bool,
+    was_recreated: bool,
 }
 
 impl Observer for Changes<'_> {
@@ -47,32 +47,32 @@ impl Observer for Changes<'_> {
         true
     }
 
-    fn revision(&mut self, store: &Store) {
+    fn on_revision(&mut self, store: &Store) {
         for record in store.newest_changes().filter(|record| self.args.contains(record.key())) {
-            let trace = self.keys.entry(record.key().to_vec()).or_default();
+            let history = self.keys.entry(record.key().to_vec()).or_default();
             match record {
-                Record::Put(_) if trace.deleted_at.is_some() => trace.was_written_again = true,
+                Record::Put(_) if history.deleted_at.is_some() => history.was_recreated = true,
                 Record::Put(pair) => {
-                    trace.last_write = store.get(pair.key).map(|found| (found.value, found.meta.lease));
+                    history.last_write = store.get(pair.key).map(|found| (found.value, found.meta.lease));
                 }
-                Record::Delete { revision, .. } => trace.deleted_at = trace.deleted_at.or(Some(revision)),
+                Record::Delete { revision, .. } => history.deleted_at = history.deleted_at.or(Some(revision)),
             }
         }
     }
 }
 
-fn is_undisputed(chains: &[Chain]) -> bool {
+fn is_unambiguous(chains: &[Chain]) -> bool {
     chains.iter().all(|chain| !chain.is_flagged) && selection::is_one_lineage(chains.iter())
 }
 
 /// Warns about keys that were created after the restore point and then deleted. `deletions` counts them by revision.
 fn warn_of_later_keys(plan: &mut Plan, deletions: &BTreeMap<u64, u64>) {
-    let Some((revision, most)) = deletions.iter().max_by_key(|(_, count)| **count) else { return };
+    let Some((revision, max_count)) = deletions.iter().max_by_key(|(_, count)| **count) else { return };
     let before = revision - 1;
     plan.later_revision = Some(before);
     plan.warnings.push(format!(
         "{} keys were created after this restore point and then deleted, so they will not be restored. Revision \
-         {revision} deleted {most} of them. To restore the keys that it deleted, use --to-revision {before}",
+         {revision} deleted {max_count} of them. To restore the keys that it deleted, use --to-revision {before}",
         deletions.values().sum::<u64>()
     ));
 }
@@ -89,18 +89,22 @@ impl ContinuousBackup {
         progress: &dyn Fn(&str),
         out: &mut dyn Write,
     ) -> Result<(), BackupError> {
-        let as_of_ms = args.as_of_time.map(|time| Time::of(time).0);
-        let own = self.of_running_cluster(args, as_of_ms)?;
-        let wanted = RestorePoint::of(moment);
-        let (mut plan, steps) = own.reading(progress, |reader| match &args.namespace {
-            Some(name) => NamespacePlanner::new(&own, reader, Namespace::new(&args.start, name)).plan(wanted),
-            None => own.compare(reader, wanted, args),
+        let as_of_ms = args.as_of_time.map(|time| Time::from_system_time(time).0);
+        let backup = self.select_running_cluster(args, as_of_ms)?;
+        let point = RestorePoint::from_args(moment);
+        let (mut plan, steps) = backup.with_reader(progress, |reader| match &args.namespace {
+            Some(name) => {
+                NamespacePlanner::new(&backup, reader, Namespace::new(&args.start, name)).plan(point)
+            }
+            None => backup.plan_range(reader, point, args),
         })?;
-        if let Some(end) = own.chains.iter().map(Chain::end).max()
+        if let Some(end) = backup.chains.iter().map(Chain::end).max()
             && end.revision < args.revision
         {
-            plan.warnings
-                .push(format!("the backup has no changes after {}: kvctl doctor shows why", shown(end)));
+            plan.warnings.push(format!(
+                "the backup has no changes after {}: kvctl doctor shows why",
+                display_restore_point(end)
+            ));
         }
         let mut write = || -> io::Result<()> {
             serde_json::to_writer(&mut *out, &plan)?;
@@ -115,30 +119,33 @@ impl ContinuousBackup {
     }
 
     /// Waits for the backup to reach the running cluster's revision, and keeps only that cluster's lineage of chains.
-    fn of_running_cluster(mut self, args: &UndoArgs, as_of_ms: Option<u64>) -> Result<Self, BackupError> {
-        self = self.of_cluster(&args.cluster)?;
+    fn select_running_cluster(mut self, args: &UndoArgs, as_of_ms: Option<u64>) -> Result<Self, BackupError> {
+        self = self.retain_cluster(&args.cluster)?;
         let is_complete = |chain: &Chain| {
             chain.end().revision >= args.revision && as_of_ms.is_none_or(|time| chain.end().time_ms >= time)
         };
         let mut waited = Duration::ZERO;
-        while is_undisputed(&self.chains) && !self.chains.iter().any(is_complete) && waited <= 2 * SILENCE {
-            self = self.after(PAUSE)?.of_cluster(&args.cluster)?;
-            waited += PAUSE;
+        while is_unambiguous(&self.chains)
+            && !self.chains.iter().any(is_complete)
+            && waited <= 2 * MAX_UPLOAD_GAP
+        {
+            self = self.relist_after(POLL_INTERVAL)?.retain_cluster(&args.cluster)?;
+            waited += POLL_INTERVAL;
         }
-        if is_undisputed(&self.chains) {
+        if is_unambiguous(&self.chains) {
             return Ok(self);
         }
         // A disk clone has the same id and revisions, so identify the running cluster by which chain is still growing.
         let ends: Vec<_> = self.chains.iter().map(Chain::end).collect();
-        self = self.after(SILENCE)?.of_cluster(&args.cluster)?;
+        self = self.relist_after(MAX_UPLOAD_GAP)?.retain_cluster(&args.cluster)?;
         let growing: Vec<_> = self.chains.iter().filter(|chain| !ends.contains(&chain.end())).collect();
-        let [running] = growing[..] else { return Err(self.ambiguous(&Vec::from_iter(&self.chains))) };
+        let [running] = growing[..] else { return Err(self.ambiguity_error(&Vec::from_iter(&self.chains))) };
         let running = running.clone();
         self.chains.retain(|other| selection::is_in_lineage(&running, other));
         Ok(self)
     }
 
-    fn of_cluster(mut self, cluster: &str) -> Result<Self, BackupError> {
+    fn retain_cluster(mut self, cluster: &str) -> Result<Self, BackupError> {
         let all = std::mem::take(&mut self.chains);
         self.chains = all.into_iter().filter(|chain| self.cluster_of(chain) == cluster).collect();
         if self.chains.is_empty() {
@@ -153,8 +160,8 @@ impl ContinuousBackup {
     }
 
     /// Builds the error message for a `chain` that ends before the mistake does.
-    fn ends_early(&self, chain: &Chain, args: &UndoArgs) -> String {
-        let end = shown(chain.end());
+    fn describe_early_end(&self, chain: &Chain, args: &UndoArgs) -> String {
+        let end = display_restore_point(chain.end());
         match (self.chains.iter().find(|later| later.end() > chain.end()), args.as_of) {
             (_, Some(as_of)) if as_of > args.revision => format!(
                 "--as-of {as_of} is after the cluster's current revision {}: if you meant a Unix timestamp, \
@@ -164,7 +171,7 @@ impl ContinuousBackup {
             (Some(later), _) => format!(
                 "the backup has a gap after {end}. To undo changes made after the gap, choose a restore point no \
                  earlier than {}. To undo changes made before the gap, set --as-of to when those changes ended",
-                shown(later.start())
+                display_restore_point(later.start())
             ),
             (None, _) => format!(
                 "the backup ends with {end}, but the cluster is at revision {}: kvctl doctor shows why. To undo \
@@ -174,43 +181,46 @@ impl ContinuousBackup {
         }
     }
 
-    fn compare(
+    fn plan_range(
         &self,
         reader: &Reader<'_>,
-        wanted: RestorePoint,
+        point: RestorePoint,
         args: &UndoArgs,
     ) -> Result<(Plan, Vec<Step>), BackupError> {
-        let Selected { chain, replayed: earlier } = self.find(reader, wanted)?;
+        let Selected { chain, replayed: earlier } = self.select_and_restore(reader, point)?;
         let as_of = match (args.as_of, args.as_of_time) {
-            (_, Some(time)) if Time::of(time).0 > chain.end().time_ms => Goal::Index(u64::MAX),
-            (_, Some(time)) => Goal::Index(self.cut(reader, chain, Time::of(time).0)?.index),
+            (_, Some(time)) if Time::from_system_time(time).0 > chain.end().time_ms => Goal::Index(u64::MAX),
+            (_, Some(time)) => {
+                Goal::Index(self.resolve_time(reader, chain, Time::from_system_time(time).0)?.index)
+            }
             (revision, None) => Goal::Revision(revision.unwrap_or(args.revision)),
         };
-        let refusal = if as_of.locate(earlier.moment).is_gt() {
+        let refusal = if as_of.compare(earlier.point).is_gt() {
             Some(format!(
                 "--as-of is before the restore point ({}): set --as-of to when the unwanted changes ended",
-                shown(earlier.moment)
+                display_restore_point(earlier.point)
             ))
-        } else if as_of.locate(chain.end()).is_lt() {
-            Some(self.ends_early(chain, args))
+        } else if as_of.compare(chain.end()).is_lt() {
+            Some(self.describe_early_end(chain, args))
         } else {
             None
         };
         refusal.map_or(Ok(()), |reason| Err(BackupError::Options { reason }))?;
-        let (mistaken, mistakes) = self.follow(reader, chain, &earlier, as_of, args)?;
-        let (last, later) = self.follow(reader, chain, &mistaken, Goal::Index(chain.end().index), args)?;
+        let (after_mistake, changed_keys) = self.collect_changes(reader, chain, &earlier, as_of, args)?;
+        let (last, later) =
+            self.collect_changes(reader, chain, &after_mistake, Goal::Index(chain.end().index), args)?;
         let later: BTreeSet<_> = later.into_keys().collect();
         let has_as_of = args.as_of.is_some() || args.as_of_time.is_some();
         let mut steps = Vec::new();
-        let mut younger = BTreeMap::new();
-        for (key, trace) in mistakes {
+        let mut new_key_deletions = BTreeMap::new();
+        for (key, history) in changed_keys {
             let mut old = earlier.store.get(&key).map(|found| (found.value, found.meta.lease));
-            let new = mistaken.store.get(&key);
+            let new = after_mistake.store.get(&key);
             // Without `--as-of`, only the deletion is undone, so restore the last value written before it.
-            if let Some(revision) = trace.deleted_at.filter(|_| !has_as_of && new.is_none()) {
+            if let Some(revision) = history.deleted_at.filter(|_| !has_as_of && new.is_none()) {
                 match old {
-                    Some(_) => old = trace.last_write.or(old),
-                    None => *younger.entry(revision).or_default() += 1,
+                    Some(_) => old = history.last_write.or(old),
+                    None => *new_key_deletions.entry(revision).or_default() += 1,
                 }
             }
             let mod_revision = new.as_ref().map_or(0, |found| found.meta.mod_revision);
@@ -220,37 +230,37 @@ impl ContinuousBackup {
                 continue;
             };
             // Without `--as-of`, any write may be intentional.
-            let is_mistake = has_as_of || (step.action == Action::Restore && !trace.was_written_again);
+            let is_mistake = has_as_of || (step.action == Action::Restore && !history.was_recreated);
             if later.contains(&key) || !is_mistake {
                 step.action = Action::Changed;
             }
             steps.push(step);
         }
         let mut plan = Plan::default();
-        plan.revision = earlier.moment.revision;
-        plan.time = Time(earlier.moment.time_ms).to_string();
-        plan.as_of = mistaken.moment.revision;
-        plan.checked_through = last.moment.revision;
+        plan.revision = earlier.point.revision;
+        plan.time = Time(earlier.point.time_ms).to_string();
+        plan.as_of = after_mistake.point.revision;
+        plan.checked_through = last.point.revision;
         plan.steps = steps.len() as u64;
         plan.warnings = earlier.problems;
-        warn_of_later_keys(&mut plan, &younger);
+        warn_of_later_keys(&mut plan, &new_key_deletions);
         Ok((plan, steps))
     }
 
     /// Replays from `from` to `goal`. Returns the resulting state and the keys that changed.
-    fn follow(
+    fn collect_changes(
         &self,
         reader: &Reader<'_>,
         chain: &Chain,
         from: &Replayed,
         goal: Goal,
         args: &UndoArgs,
-    ) -> Result<(Replayed, BTreeMap<Vec<u8>, Trace>), BackupError> {
+    ) -> Result<(Replayed, BTreeMap<Vec<u8>, KeyHistory>), BackupError> {
         let mut replayed = Replayed { problems: Vec::new(), ..from.clone() };
         let mut changes = Changes { args, keys: BTreeMap::new() };
         match reader
             .replay(chain, &mut replayed, goal, &mut changes)
-            .map_err(|error| self.unavailable(&error))?
+            .map_err(|error| self.read_error(&error))?
         {
             true => Ok((replayed, changes.keys)),
             false => Err(BackupError::Incomplete {

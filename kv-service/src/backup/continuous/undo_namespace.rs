@@ -17,7 +17,7 @@ impl Observer for Timeline {
         true
     }
 
-    fn revision(&mut self, store: &Store) {
+    fn on_revision(&mut self, store: &Store) {
         for change in store.newest_changes() {
             let state = match change {
                 Record::Put(pair) => Some((pair.value, pair.meta.version)),
@@ -41,25 +41,25 @@ impl<'a> NamespacePlanner<'a> {
         Self { backup, reader, timeline: Timeline::new(&namespace), namespace, warnings: Vec::new() }
     }
 
-    /// Plans restoring the namespace's keys as of `wanted`. [`RestorePoint::Newest`] means just before its last deletion;
+    /// Plans restoring the namespace's keys as of `requested`. [`RestorePoint::Newest`] means just before its last deletion;
     /// the plan's revision is 0 if there was none. `kvctl` validates the restore point against the plan's `lifetimes`.
-    pub(super) fn plan(mut self, wanted: RestorePoint) -> Result<(Plan, Vec<Step>), BackupError> {
-        let point = match wanted {
-            RestorePoint::Newest => self.search(u64::MAX)?.map(RestorePoint::Revision),
-            given => Some(given),
+    pub(super) fn plan(mut self, requested: RestorePoint) -> Result<(Plan, Vec<Step>), BackupError> {
+        let point = match requested {
+            RestorePoint::Newest => self.find_last_deletion(u64::MAX)?.map(RestorePoint::Revision),
+            explicit => Some(explicit),
         };
         let mut plan = Plan::default();
         let mut steps = Vec::new();
         if let Some(point) = point {
-            let Selected { chain, replayed } = self.backup.find(self.reader, point)?;
-            plan.revision = replayed.moment.revision;
-            plan.time = Time(replayed.moment.time_ms).to_string();
-            steps = self.objects(&replayed.store);
-            if wanted != RestorePoint::Newest {
-                self.follow(chain, replayed, chain.end().index)?;
+            let Selected { chain, replayed } = self.backup.select_and_restore(self.reader, point)?;
+            plan.revision = replayed.point.revision;
+            plan.time = Time(replayed.point.time_ms).to_string();
+            steps = self.restore_steps(&replayed.store);
+            if requested != RestorePoint::Newest {
+                self.extend_timeline(chain, replayed, chain.end().index)?;
             }
             if !self.timeline.lifetimes().iter().any(|lifetime| lifetime.contains(plan.revision)) {
-                self.search(plan.revision)?;
+                self.find_last_deletion(plan.revision)?;
             }
         }
         plan.checked_through = plan.revision;
@@ -69,7 +69,7 @@ impl<'a> NamespacePlanner<'a> {
         Ok((plan, steps))
     }
 
-    fn objects(&self, store: &Store) -> Vec<Step> {
+    fn restore_steps(&self, store: &Store) -> Vec<Step> {
         let keys = store.keys().map(|pair| pair.key).filter(|key| self.namespace.resource_of(key).is_some());
         keys.filter_map(|key| store.get(key).map(|found| Step::restore(key, found.value, found.meta)))
             .collect()
@@ -77,16 +77,16 @@ impl<'a> NamespacePlanner<'a> {
 
     /// Extends the timeline backwards from `revision`, one full backup at a time, until it has the start of a deletion.
     /// Returns the last revision before that deletion.
-    fn search(&mut self, revision: u64) -> Result<Option<u64>, BackupError> {
+    fn find_last_deletion(&mut self, revision: u64) -> Result<Option<u64>, BackupError> {
         let backup = self.backup;
         for chain in backup.chains.iter().rev() {
             let mut through = chain.end().index;
-            for full in chain.fulls().rev().filter(|full| full.end.revision <= revision) {
-                match self.reader.load(chain, full).map_err(|error| backup.unavailable(&error))? {
+            for full in chain.full_backups().rev().filter(|full| full.end.revision <= revision) {
+                match self.reader.load(chain, full).map_err(|error| backup.read_error(&error))? {
                     Ok(store) => {
-                        self.follow(
+                        self.extend_timeline(
                             chain,
-                            Replayed { store, moment: full.end, problems: Vec::new() },
+                            Replayed { store, point: full.end, problems: Vec::new() },
                             through,
                         )?;
                         through = full.end.index;
@@ -102,7 +102,12 @@ impl<'a> NamespacePlanner<'a> {
     }
 
     /// Records the state in `replayed` on the timeline, followed by all changes up to log index `through`.
-    fn follow(&mut self, chain: &Chain, mut replayed: Replayed, through: u64) -> Result<(), BackupError> {
+    fn extend_timeline(
+        &mut self,
+        chain: &Chain,
+        mut replayed: Replayed,
+        through: u64,
+    ) -> Result<(), BackupError> {
         for key in self.namespace.timeline_keys() {
             match replayed.store.get(&key) {
                 Some(found) => {
@@ -112,12 +117,12 @@ impl<'a> NamespacePlanner<'a> {
                         Some((&found.value, found.meta.version)),
                     );
                 }
-                None => self.timeline.record(&key, replayed.moment.revision, None),
+                None => self.timeline.record(&key, replayed.point.revision, None),
             }
         }
         // Only warn about unusable entries: they may hide a later deletion, but cannot affect an earlier restore point.
         let replay = self.reader.replay(chain, &mut replayed, Goal::Index(through), &mut self.timeline);
-        replay.map_err(|error| self.backup.unavailable(&error))?;
+        replay.map_err(|error| self.backup.read_error(&error))?;
         self.warnings.append(&mut replayed.problems);
         Ok(())
     }

@@ -21,7 +21,7 @@ use prost::Message;
 use crate::backup::etcd::bbolt::Writer;
 use crate::store::{Access, bcrypt};
 
-const PBKDF2: &str = "$pbkdf2-sha256$";
+const PBKDF2_PREFIX: &str = "$pbkdf2-sha256$";
 
 #[derive(Message)]
 pub(crate) struct User {
@@ -45,12 +45,16 @@ pub(crate) struct Role {
 
 /// Writes the auth buckets. etcd binary-searches a user's roles and a role's permissions; the store already keeps both
 /// sorted.
-pub(super) fn write(access: &Access, root: Option<&PasswordHash>, writer: &mut Writer<'_>) -> io::Result<()> {
+pub(super) fn write(
+    access: &Access,
+    root_password: Option<&PasswordHash>,
+    writer: &mut Writer<'_>,
+) -> io::Result<()> {
     writer.put(b"authEnabled", &[access.is_enabled().into()])?;
     writer.put(b"authRevision", &access.etcd_revision().to_be_bytes())?;
     writer.end_bucket("auth")?;
     for (name, password, roles) in access.users_by_name() {
-        let password = root.filter(|_| name == ROOT).or(password);
+        let password = root_password.filter(|_| name == ROOT).or(password);
         let user = User {
             name: name.into(),
             hash: password.map(encode_password).unwrap_or_default().into(),
@@ -61,7 +65,7 @@ pub(super) fn write(access: &Access, root: Option<&PasswordHash>, writer: &mut W
     }
     writer.end_bucket("authUsers")?;
     for (name, permissions) in access.roles_by_name() {
-        let permissions = permissions.iter().filter(|ours| permits_a_key(ours)).cloned();
+        let permissions = permissions.iter().filter(|permission| permits_a_key(permission)).cloned();
         let role = Role { name: name.into(), permissions: permissions.map(etcd_permission).collect() };
         writer.put(&role.name, &role.encode_to_vec())?;
     }
@@ -91,21 +95,21 @@ pub(crate) fn etcd_permission(Permission { start, end, read, write }: Permission
 
 fn encode_password(hash: &PasswordHash) -> String {
     if bcrypt::is_bcrypt(hash) {
-        return bcrypt::text(hash);
+        return bcrypt::encode(hash);
     }
-    let [salt, result] = [&hash.salt[..], &hash.hash].map(|bytes| BASE64_STANDARD.encode(bytes));
-    format!("{PBKDF2}{}${salt}${result}", hash.iterations)
+    let [salt, digest] = [&hash.salt[..], &hash.hash].map(|bytes| BASE64_STANDARD.encode(bytes));
+    format!("{PBKDF2_PREFIX}{}${salt}${digest}", hash.iterations)
 }
 
 /// Returns `None` for a hash that the store cannot check.
 pub(crate) fn decode_password(text: &[u8]) -> Option<PasswordHash> {
-    let Some(rest) = text.strip_prefix(PBKDF2.as_bytes()) else { return bcrypt::parse(text) };
+    let Some(rest) = text.strip_prefix(PBKDF2_PREFIX.as_bytes()) else { return bcrypt::parse(text) };
     let (iterations, rest) = str::from_utf8(rest).ok()?.split_once('$')?;
-    let (salt, result) = rest.split_once('$')?;
+    let (salt, digest) = rest.split_once('$')?;
     Some(PasswordHash {
         iterations: iterations.parse().ok().filter(|iterations| *iterations > 0)?,
         salt: BASE64_STANDARD.decode(salt).ok()?.try_into().ok()?,
-        hash: BASE64_STANDARD.decode(result).ok()?.try_into().ok()?,
+        hash: BASE64_STANDARD.decode(digest).ok()?.try_into().ok()?,
     })
 }
 
@@ -114,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_kinds_of_hashes_have_fixed_texts() {
+    fn password_hash_encodings_are_stable() {
         let pbkdf2 = "$pbkdf2-sha256$7$AQEBAQEBAQEBAQEBAQEBAQ==$AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI=";
         let hash = PasswordHash { iterations: 7, salt: [1; 16], hash: [2; 32] };
         assert_eq!(decode_password(pbkdf2.as_bytes()), Some(hash));

@@ -31,7 +31,7 @@ pub(crate) const LEAF: u16 = 2;
 const META: u16 = 4;
 
 /// The transaction id of a newly written database. bbolt increments it on every change.
-pub(crate) const UNCHANGED: u64 = 1;
+pub(crate) const INITIAL_TXID: u64 = 1;
 
 /// The flag of a leaf element whose value is a bucket.
 const BUCKET: u32 = 1;
@@ -47,8 +47,8 @@ const ROOT: u64 = 2;
 /// The maximum branch fan-out, chosen so that a branch of revision keys fits in one page.
 const MAX_CHILDREN: usize = 112;
 
-/// A leaf keeps growing into overflow pages until its padding is at most `1 / UNUSED_PART` of its contents.
-const UNUSED_PART: usize = 8;
+/// A leaf keeps growing into overflow pages until its padding is at most `1 / PADDING_DIVISOR` of its contents.
+const PADDING_DIVISOR: usize = 8;
 
 pub(crate) fn checksum(bytes: &[u8]) -> u64 {
     bytes
@@ -66,8 +66,8 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    pub(super) fn of(fill: Fill<'_>) -> io::Result<Self> {
-        Self::pass(fill, &mut io::sink())
+    pub(super) fn compute(fill: Fill<'_>) -> io::Result<Self> {
+        Self::run_pass(fill, &mut io::sink())
     }
 
     /// The length of the database in bytes.
@@ -76,7 +76,7 @@ impl Layout {
     }
 
     pub(super) fn write(&self, fill: Fill<'_>, out: &mut dyn Write) -> io::Result<()> {
-        for id in 0..=UNCHANGED {
+        for id in 0..=INITIAL_TXID {
             let mut page = header(id, META, 0, 1);
             page.extend([MAGIC, VERSION, PAGE_BYTES as u32, 0].map(u32::to_le_bytes).as_flattened());
             page.extend([ROOT, 0, NO_FREE_LIST, self.pages, id].map(u64::to_le_bytes).as_flattened());
@@ -93,11 +93,11 @@ impl Layout {
             );
         }
         assert_eq!(list.write(ROOT, LEAF, out)?, 1, "the list of buckets must fit into one page");
-        assert_eq!(Self::pass(fill, out)?.roots, self.roots, "both passes must add the same records");
+        assert_eq!(Self::run_pass(fill, out)?.roots, self.roots, "both passes must add the same records");
         Ok(())
     }
 
-    fn pass(fill: Fill<'_>, out: &mut dyn Write) -> io::Result<Self> {
+    fn run_pass(fill: Fill<'_>, out: &mut dyn Write) -> io::Result<Self> {
         let layout = Self { roots: BTreeMap::new(), pages: ROOT + 1 };
         let mut writer = Writer { out, layout, node: Node::default(), written: Vec::new() };
         fill(&mut writer)?;
@@ -119,7 +119,7 @@ impl Writer<'_> {
     pub(super) fn put(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         let used = self.node.bytes();
         let unused = used.next_multiple_of(PAGE_BYTES) - used;
-        if ELEMENT_BYTES + key.len() + value.len() > unused && unused <= used / UNUSED_PART {
+        if ELEMENT_BYTES + key.len() + value.len() > unused && unused <= used / PADDING_DIVISOR {
             self.end_node(LEAF)?;
         }
         self.node.push(key, Content::Value { flags: 0 }, value);
@@ -196,10 +196,10 @@ impl Node {
             match content {
                 Content::Value { flags } => {
                     head.extend(flags.to_le_bytes());
-                    head.extend([offset, key_bytes, value_bytes].map(length).as_flattened());
+                    head.extend([offset, key_bytes, value_bytes].map(encode_len).as_flattened());
                 }
                 Content::Child(page) => {
-                    head.extend([offset, key_bytes].map(length).as_flattened());
+                    head.extend([offset, key_bytes].map(encode_len).as_flattened());
                     head.extend(page.to_le_bytes());
                 }
             }
@@ -218,12 +218,12 @@ fn header(id: u64, kind: u16, elements: usize, pages: usize) -> Vec<u8> {
     let mut header = Vec::with_capacity(HEADER_BYTES + elements * ELEMENT_BYTES);
     header.extend(id.to_le_bytes());
     header.extend([kind, count].map(u16::to_le_bytes).as_flattened());
-    header.extend(length(pages - 1));
+    header.extend(encode_len(pages - 1));
     header
 }
 
-fn length(length: usize) -> [u8; 4] {
-    u32::try_from(length).expect("a record is far below 4 GiB").to_le_bytes()
+fn encode_len(encode_len: usize) -> [u8; 4] {
+    u32::try_from(encode_len).expect("a record is far below 4 GiB").to_le_bytes()
 }
 
 #[cfg(test)]
@@ -237,16 +237,16 @@ mod tests {
             (0..records).try_for_each(|number| writer.put(&number.to_be_bytes(), &value))?;
             writer.end_bucket("bucket")
         };
-        let (layout, mut file) = (Layout::of(&fill).unwrap(), Vec::new());
+        let (layout, mut file) = (Layout::compute(&fill).unwrap(), Vec::new());
         layout.write(&fill, &mut file).unwrap();
         assert_eq!(file.len() as u64, layout.length());
         assert!(file.len() < (records * (value_bytes + 24)) / 6 * 7 + 5 * PAGE_BYTES, "the pages are full");
         let (mut nodes, mut rest) = (Vec::new(), &file[3 * PAGE_BYTES..]);
         while !rest.is_empty() {
-            let [kind, elements, further] =
+            let [kind, elements, overflow] =
                 [8, 10, 12].map(|at| u16::from_le_bytes([rest[at], rest[at + 1]]));
             nodes.push((kind, elements));
-            rest = &rest[(usize::from(further) + 1) * PAGE_BYTES..];
+            rest = &rest[(usize::from(overflow) + 1) * PAGE_BYTES..];
         }
         nodes
     }

@@ -22,7 +22,7 @@ use crate::backup::file::read_error;
 use crate::backup::format::ReadError;
 use crate::backup::{Backup, BackupError};
 use crate::config::url::Url;
-use crate::node::layout::{ETCD_DATABASE, ETCD_LOG, MEMBER, unused_old_path};
+use crate::node::layout::{ETCD_DATABASE, ETCD_WAL, MEMBER, unused_old_path};
 use crate::store::{Keep, Loaded};
 
 /// How many times to try reading the database's metadata. The read is short, so it rarely races with an etcd commit.
@@ -108,13 +108,13 @@ impl EtcdDirectory {
 
     /// Combines a running etcd's snapshot with its WAL up to index `through`, which must have been applied before the
     /// snapshot was taken.
-    pub(crate) fn with_copy(
+    pub(crate) fn with_snapshot(
         dir: &Path,
         log_dir: &Path,
-        copy: File,
+        snapshot: File,
         through: u64,
     ) -> Result<Self, BackupError> {
-        Self::load(dir, Some(log_dir), copy, through)
+        Self::load(dir, Some(log_dir), snapshot, through)
     }
 
     fn load(dir: &Path, log_dir: Option<&Path>, database: File, through: u64) -> Result<Self, BackupError> {
@@ -133,21 +133,21 @@ impl EtcdDirectory {
         };
         let (head, length) =
             (1..HEAD_ATTEMPTS).fold(attempt(), |outcome, _| outcome.or_else(|_| attempt()))?;
-        let log_dir = log_dir.map_or_else(|| dir.join(MEMBER).join(ETCD_LOG), Path::to_owned);
+        let log_dir = log_dir.map_or_else(|| dir.join(MEMBER).join(ETCD_WAL), Path::to_owned);
         let log = Log::read(&log_dir, head.applied, through.max(head.applied)).map_err(|error| {
             let problem = format!("cannot read etcd's WAL in {}: {error}", log_dir.display());
             let advice = "If the WAL is elsewhere, pass `kvd etcd` the --wal-dir that etcd used. To use the database \
                  without the WAL";
-            unusable(dir, format!("{problem}. {advice}, {}", unproven(dir, "FLAGS")))
+            unusable(dir, format!("{problem}. {advice}, {}", lossy_restore_advice(dir, "FLAGS")))
         })?;
         // After a restore by etcd 3.4, the members are recorded only in the WAL.
-        let described = match log.is_restored() {
+        let member_records = match log.is_restored() {
             true => log.member_changes.iter().map(|(_, founder)| founder.description.clone()).collect(),
             false => head.members,
         };
-        let members: Result<_, _> = described.iter().map(|json| serde_json::from_slice(json)).collect();
+        let members: Result<_, _> = member_records.iter().map(|json| serde_json::from_slice(json)).collect();
         let v2_store = V2Store::read(&path.with_file_name(""), log.applied);
-        let membership = v2_store.as_ref().and_then(|store| Membership::of(store, &log));
+        let membership = v2_store.as_ref().and_then(|store| Membership::from_snapshot(store, &log));
         let mut members = members.map_err(|error| BackupError::Damaged {
             path,
             reason: format!("invalid member record: {error}"),
@@ -170,11 +170,11 @@ impl EtcdDirectory {
 
     /// Reads the database. Fails if it may be missing writes that are in the WAL.
     pub(in crate::backup) fn read(&self, keep: Keep) -> Result<Backup, BackupError> {
-        if let Some(doubt) = self.log.doubt() {
-            return Err(unusable(&self.dir, self.explain(&doubt)));
+        if let Some(reason) = self.log.missing_writes_reason() {
+            return Err(unusable(&self.dir, self.with_remedies(&reason)));
         }
         let (loaded, warnings) = self.read_database(keep)?;
-        Ok(Backup::of_etcd(&self.dir, loaded, warnings))
+        Ok(Backup::from_etcd(&self.dir, loaded, warnings))
     }
 
     /// Reads the database without checking it against the WAL. Also returns warnings about data that could not be
@@ -185,33 +185,33 @@ impl EtcdDirectory {
 
     /// Whether the files prove that exactly these voters form the cluster after the entry `through`.
     pub(crate) fn has_voters(&self, through: u64, voters: &[Member]) -> bool {
-        self.membership.as_ref().is_some_and(|base| base.after(&self.log, through).has_only_voters(voters))
+        self.membership.as_ref().is_some_and(|base| base.as_of(&self.log, through).has_only_voters(voters))
     }
 
     pub(crate) const fn database_bytes(&self) -> u64 {
         self.length
     }
 
-    /// Appends the remedies to `doubt`, the reason why the database may lack writes.
-    pub(crate) fn explain(&self, doubt: &str) -> String {
+    /// Appends the remedies to `reason`, the reason why the database may lack writes.
+    pub(crate) fn with_remedies(&self, reason: &str) -> String {
         // etcd 3.4 persists the database's applied index only along with a write.
-        let again = "once more without clients, then stop it with SIGTERM (on etcd 3.4, write one key before stopping)";
+        let restart_steps = "once more without clients, then stop it with SIGTERM (on etcd 3.4, write one key before stopping)";
         let flags = self.restore_flags();
-        let Some(position) = self.position_among_others() else {
+        let Some(advice) = self.newest_member_advice() else {
             return format!(
-                "{doubt}. To keep all writes, start etcd on the directory {again}. To discard the last writes instead, {}",
-                unproven(&self.dir, &flags)
+                "{reason}. To keep all writes, start etcd on the directory {restart_steps}. To discard the last writes instead, {}",
+                lossy_restore_advice(&self.dir, &flags)
             );
         };
         format!(
-            "{doubt} ({position}). To keep all writes, start the whole etcd cluster {again}. To discard the last \
+            "{reason} ({advice}). To keep all writes, start the whole etcd cluster {restart_steps}. To discard the last \
              writes instead, copy {MEMBER}/{ETCD_DATABASE} to each member as saved.db. Then run this command on \
              each member, substituting that member's name and URL: {}",
-            restore(&self.dir, "saved.db --skip-hash-check", &flags)
+            restore_command(&self.dir, "saved.db --skip-hash-check", &flags)
         )
     }
 
-    pub(in crate::backup) fn position_among_others(&self) -> Option<String> {
+    pub(in crate::backup) fn newest_member_advice(&self) -> Option<String> {
         (self.members.len() != 1).then(|| {
             format!(
                 "the log ends with entry {} of term {}, and other members may have newer entries: use the \
@@ -222,19 +222,21 @@ impl EtcdDirectory {
         })
     }
 
-    pub(crate) fn own(&self) -> Option<&Member> {
+    pub(crate) fn local_member(&self) -> Option<&Member> {
         self.members.iter().find(|member| member.id == self.log.member_id)
     }
 
     /// The `etcdutl snapshot restore` flags that recreate this member.
     fn restore_flags(&self) -> String {
-        let Some(own) = self.own().filter(|own| !own.name.is_empty()) else { return "FLAGS".to_owned() };
+        let Some(local) = self.local_member().filter(|local| !local.name.is_empty()) else {
+            return "FLAGS".to_owned();
+        };
         let started = self.members.iter().filter(|member| !member.name.is_empty());
         let entries =
             started.flat_map(|member| member.peer_urls.iter().map(|url| format!("{}={url}", member.name)));
         let flags = [
-            shell_option("--name", &own.name),
-            shell_option("--initial-advertise-peer-urls", &own.peer_urls.join(",")),
+            shell_option("--name", &local.name),
+            shell_option("--initial-advertise-peer-urls", &local.peer_urls.join(",")),
             shell_option("--initial-cluster", &entries.collect::<Vec<_>>().join(",")),
         ];
         flags.join(" ")
@@ -281,7 +283,7 @@ fn read_between_commits<T>(
 
 /// Returns shell commands that replace etcd's data with a restore of `file`. They also work when run as root, or when
 /// `dir` is a mount point.
-fn restore(dir: &Path, file: &str, flags: &str) -> String {
+fn restore_command(dir: &Path, file: &str, flags: &str) -> String {
     let old = shell_word(&unused_old_path(dir, MEMBER));
     let dir = shell_word(dir);
     format!(
@@ -291,9 +293,9 @@ fn restore(dir: &Path, file: &str, flags: &str) -> String {
 }
 
 /// Advice on restoring the database even though it may lack writes.
-fn unproven(dir: &Path, flags: &str) -> String {
+fn lossy_restore_advice(dir: &Path, flags: &str) -> String {
     let file = format!("{} --skip-hash-check", shell_word(&unused_old_path(dir, MEMBER).join(ETCD_DATABASE)));
-    format!("run: {}", restore(dir, &file, flags))
+    format!("run: {}", restore_command(dir, &file, flags))
 }
 
 fn shell_word(dir: &Path) -> String {

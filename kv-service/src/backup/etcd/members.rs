@@ -37,7 +37,7 @@ pub(super) struct Membership {
 
 impl Membership {
     /// Reads the membership from a snapshot. Returns `None` if there is a gap between the snapshot and the WAL.
-    pub(super) fn of(store: &V2Store, log: &Log) -> Option<Self> {
+    pub(super) fn from_snapshot(store: &V2Store, log: &Log) -> Option<Self> {
         if store.index < log.applied && log.contiguous_from > store.index + 1 {
             return None;
         }
@@ -57,7 +57,7 @@ impl Membership {
         })
     }
 
-    pub(super) fn after(&self, log: &Log, through: u64) -> Self {
+    pub(super) fn as_of(&self, log: &Log, through: u64) -> Self {
         let mut later = Self { index: through, ..self.clone() };
         for (_, change) in
             log.member_changes.iter().filter(|(index, _)| (self.index + 1..=through).contains(index))
@@ -73,7 +73,7 @@ impl Membership {
     /// etcd 3.4 applies membership changes without advancing the database's applied index, so promotions and URLs are
     /// taken from the whole WAL. The takeover verifies them once it knows which entries to keep.
     pub(super) fn correct(&self, members: &mut Vec<Member>, log: &Log) {
-        let applied = self.after(log, log.applied);
+        let applied = self.as_of(log, log.applied);
         members.retain(|member| !applied.removed.contains(&member.id));
         let is_known = |id| {
             self.members.contains_key(&id) || log.member_changes.iter().any(|(_, change)| change.member == id)
@@ -81,7 +81,7 @@ impl Membership {
         if is_known(log.member_id) {
             members.retain(|member| is_known(member.id));
         }
-        let newest = applied.after(log, u64::MAX);
+        let newest = applied.as_of(log, u64::MAX);
         for member in members {
             let attributes = newest.members.get(&member.id).or_else(|| applied.members.get(&member.id));
             if let Some(Attributes { peer_urls: Some(urls), is_learner, .. }) = attributes {
@@ -104,18 +104,18 @@ impl Membership {
             self.removed.extend(self.members.remove(&id).map(|_| id));
             return;
         }
-        let Ok(given) = serde_json::from_slice::<Attributes>(&change.description) else { return };
+        let Ok(requested) = serde_json::from_slice::<Attributes>(&change.description) else { return };
         let mut used = self.members.values().flat_map(|member| member.peer_urls.iter().flatten());
-        let has_used_url = used.any(|url| given.peer_urls.iter().flatten().any(|new| new == url));
+        let has_used_url = used.any(|url| requested.peer_urls.iter().flatten().any(|new| new == url));
         match self.members.get_mut(&id) {
-            Some(member) if given.is_promotion => member.is_learner = false,
-            Some(member) if change.kind == UPDATE && !has_used_url => member.peer_urls = given.peer_urls,
+            Some(member) if requested.is_promotion => member.is_learner = false,
+            Some(member) if change.kind == UPDATE && !has_used_url => member.peer_urls = requested.peer_urls,
             None if change.kind != UPDATE
-                && !given.is_promotion
+                && !requested.is_promotion
                 && !has_used_url
                 && !self.removed.contains(&id) =>
             {
-                self.members.insert(id, given);
+                self.members.insert(id, requested);
             }
             _ => {}
         }

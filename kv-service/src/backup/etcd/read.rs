@@ -22,11 +22,11 @@ use prost::Message;
 use raft_core::types::LogIndex;
 use ring::digest::{Context, SHA256};
 
-use super::{Lease, SUPPLEMENT};
+use super::{Lease, SUPPLEMENT_BUCKET};
 use crate::backup::format::{BLOCK_BYTES, HASH_BYTES, ReadError};
 use crate::memory::Allowance;
 use crate::store::export::{Import, Record};
-use crate::store::{Builder, Keep, Loaded, MAX_COUNTED};
+use crate::store::{Builder, Keep, Loaded, MAX_REVISION_OR_INDEX};
 use bbolt::Database;
 pub(in crate::backup) use bbolt::{is_database, last_commit};
 
@@ -38,7 +38,7 @@ type AddRecord<'a> = &'a mut dyn FnMut(Record<'_>) -> Result<(), ReadError>;
 
 /// Whether a database is a kvd backup that etcd has not changed.
 pub(in crate::backup) fn is_backup(file: &File, length: u64) -> bool {
-    Database::is_unchanged_with(file, length, SUPPLEMENT)
+    Database::is_unchanged_with(file, length, SUPPLEMENT_BUCKET)
 }
 
 /// Whether a database could be a kvd backup with a corrupt marker. If it were mistaken for an etcd snapshot, restoring it
@@ -55,18 +55,18 @@ pub(in crate::backup) fn read_backup(file: &File, length: u64, keep: Keep) -> Re
     let database = Database::open(file, length)?;
     while_hashing(file, length, || {
         let mut supplement = Vec::new();
-        database.scan(SUPPLEMENT, |_number, part| {
+        database.scan(SUPPLEMENT_BUCKET, |_number, part| {
             supplement.extend_from_slice(part);
             Ok(())
         })?;
         let mut supplement = &supplement[..];
         let mut import = Import::new(&mut supplement, keep)?;
         let mut add = |record: Record<'_>| {
-            import.add(record).ok_or_else(|| damaged("a record is inconsistent with the revision history"))
+            import.add(record).ok_or_else(|| corrupt("a record is inconsistent with the revision history"))
         };
-        scan_keys(&database, length, |position, value| match value {
+        scan_keys(&database, length, |revision_key, value| match value {
             [] => Ok(()),
-            _ => decode(position, value, &mut add),
+            _ => decode(revision_key, value, &mut add),
         })?;
         Ok(import.finish()?)
     })
@@ -76,15 +76,15 @@ pub(in crate::backup) fn read_backup(file: &File, length: u64, keep: Keep) -> Re
 pub(in crate::backup) fn read(
     file: &File,
     length: u64,
-    checks_hash: bool,
+    verify_hash: bool,
     keep: Keep,
 ) -> Result<(Loaded, Vec<String>), ReadError> {
     let database = Database::open(file, length)?;
-    if !checks_hash {
+    if !verify_hash {
         return convert(&database, length, keep);
     }
     if length % BLOCK_BYTES != HASH_BYTES {
-        return Err(damaged(
+        return Err(corrupt(
             "its hash is missing, so the file appears to be truncated. If it is a copy of member/snap/db, which \
              has no hash, use --skip-hash-check",
         ));
@@ -108,7 +108,7 @@ pub(super) fn read_head(file: &File, length: u64) -> Result<Head, ReadError> {
     let mut head = Head::default();
     database.scan("meta", |name, value| {
         if name == b"consistent_index" {
-            head.applied = counter(value)?;
+            head.applied = decode_counter(value)?;
         }
         Ok(())
     })?;
@@ -117,12 +117,12 @@ pub(super) fn read_head(file: &File, length: u64) -> Result<Head, ReadError> {
         Ok(())
     })?;
     database.scan("alarm", |alarm, _| {
-        head.alarms.push(AlarmMember::decode(alarm).map_err(damaged)?);
+        head.alarms.push(AlarmMember::decode(alarm).map_err(corrupt)?);
         Ok(())
     })?;
     database.scan("auth", |name, value| {
         if name == b"authRevision" {
-            head.auth_revision = counter(value)?;
+            head.auth_revision = decode_counter(value)?;
         }
         Ok(())
     })?;
@@ -140,20 +140,20 @@ fn while_hashing<T>(
         let read = read();
         match matches.join().expect("hashing does not panic").map_err(ReadError::Io)? {
             true => read,
-            false => Err(damaged("its contents do not match its SHA-256 hash")),
+            false => Err(corrupt("its contents do not match its SHA-256 hash")),
         }
     })
 }
 
-fn matches_hash(file: &File, hashed: u64) -> io::Result<bool> {
+fn matches_hash(file: &File, data_length: u64) -> io::Result<bool> {
     let (mut hash, mut chunk) = (Context::new(&SHA256), vec![0; CHUNK_BYTES]);
-    for offset in (0..hashed).step_by(CHUNK_BYTES) {
-        chunk.truncate((hashed - offset).min(CHUNK_BYTES as u64) as usize);
+    for offset in (0..data_length).step_by(CHUNK_BYTES) {
+        chunk.truncate((data_length - offset).min(CHUNK_BYTES as u64) as usize);
         file.read_exact_at(&mut chunk, offset)?;
         hash.update(&chunk);
     }
     let mut expected = [0; HASH_BYTES as usize];
-    file.read_exact_at(&mut expected, hashed)?;
+    file.read_exact_at(&mut expected, data_length)?;
     Ok(hash.finish().as_ref() == expected)
 }
 
@@ -162,37 +162,39 @@ fn convert(database: &Database<'_>, length: u64, keep: Keep) -> Result<(Loaded, 
     database.scan("meta", |name, value| {
         match name {
             // A compaction takes effect when it is scheduled, although its old records may still exist.
-            b"scheduledCompactRev" | b"finishedCompactRev" => compacted = counter(value)?.max(compacted),
-            b"consistent_index" => index = counter(value)?,
+            b"scheduledCompactRev" | b"finishedCompactRev" => {
+                compacted = decode_counter(value)?.max(compacted)
+            }
+            b"consistent_index" => index = decode_counter(value)?,
             _ => {}
         }
         Ok(())
     })?;
     let mut builder = Builder::new(compacted, keep);
-    scan_keys(database, length, |position, value| match value {
+    scan_keys(database, length, |revision_key, value| match value {
         // `etcdutl snapshot restore --bump-revision` adds an empty record, and compacts at its revision.
-        [] if counter(position)? <= compacted => Ok(()),
-        _ => decode(position, value, &mut |record| {
+        [] if decode_counter(revision_key)? <= compacted => Ok(()),
+        _ => decode(revision_key, value, &mut |record| {
             let added = match record {
                 Record::Put(pair) => builder.put(pair),
                 Record::Delete { revision, key } => builder.delete(revision, key),
             };
-            added.map_err(damaged)
+            added.map_err(corrupt)
         }),
     })?;
     database.scan("lease", |key, value| {
-        let Lease { id, seconds, seconds_left } = Lease::decode(value).map_err(damaged)?;
+        let Lease { id, seconds, seconds_left } = Lease::decode(value).map_err(corrupt)?;
         if id == 0 || key != id.to_be_bytes() {
-            return Err(damaged(format!("lease {id:x} is stored under a key that does not match its id")));
+            return Err(corrupt(format!("lease {id:x} is stored under a key that does not match its id")));
         }
         let ttl_ms = seconds.max(1).saturating_mul(1000).min(*LEASE_TTL_MS.end());
-        builder.lease(id, ttl_ms, seconds_left.saturating_mul(1000).min(ttl_ms));
+        builder.add_lease(id, ttl_ms, seconds_left.saturating_mul(1000).min(ttl_ms));
         Ok(())
     })?;
     let access = access::read(database, &mut warnings)?;
     // New users take their ID from the log index, so start the log above the IDs of the imported users.
     let applied = LogIndex(index.max(access.user_count() as u64 + 1));
-    builder.access(access);
+    builder.set_access(access);
     Ok((builder.finish(applied), warnings))
 }
 
@@ -203,15 +205,15 @@ fn scan_keys(
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), ReadError>,
 ) -> Result<(), ReadError> {
     let allowance = Allowance::new(length);
-    database.scan("key", |position, value| {
-        allowance.consume((position.len() + value.len()) as u64).map_err(ReadError::Io)?;
-        visit(position, value)
+    database.scan("key", |revision_key, value| {
+        allowance.consume((revision_key.len() + value.len()) as u64).map_err(ReadError::Io)?;
+        visit(revision_key, value)
     })
 }
 
-fn decode(position: &[u8], value: &[u8], add: AddRecord<'_>) -> Result<(), ReadError> {
-    let revision = counter(position)?;
-    let invalid = |problem: &dyn Display| damaged(format!("revision {revision}: {problem}"));
+fn decode(revision_key: &[u8], value: &[u8], add: AddRecord<'_>) -> Result<(), ReadError> {
+    let revision = decode_counter(revision_key)?;
+    let invalid = |problem: &dyn Display| corrupt(format!("revision {revision}: {problem}"));
     let pair = mvccpb::KeyValue::decode(Bytes::copy_from_slice(value)).map_err(|error| invalid(&error))?;
     if pair.key.len() > u16::MAX.into() {
         return Err(ReadError::Io(io::Error::other(format!(
@@ -224,7 +226,7 @@ fn decode(position: &[u8], value: &[u8], add: AddRecord<'_>) -> Result<(), ReadE
     let [create_revision, mod_revision, version, lease] =
         [pair.create_revision, pair.mod_revision, pair.version, pair.lease].map(i64::cast_unsigned);
     let meta = KeyMeta { create_revision, mod_revision, version, lease };
-    match position.get(17..) {
+    match revision_key.get(17..) {
         Some(b"t") => add(Record::Delete { revision, key: &pair.key }),
         Some(b"") if mod_revision == revision => {
             add(Record::Put(KeyValue { meta, key: &pair.key, value: &pair.value }))
@@ -234,11 +236,13 @@ fn decode(position: &[u8], value: &[u8], add: AddRecord<'_>) -> Result<(), ReadE
 }
 
 /// Decodes the revision or index at the start of `bytes`.
-fn counter(bytes: &[u8]) -> Result<u64, ReadError> {
+fn decode_counter(bytes: &[u8]) -> Result<u64, ReadError> {
     let number = bytes.first_chunk().map(|bytes| u64::from_be_bytes(*bytes));
-    number.filter(|number| *number <= MAX_COUNTED).ok_or_else(|| damaged("a revision or index is invalid"))
+    number
+        .filter(|number| *number <= MAX_REVISION_OR_INDEX)
+        .ok_or_else(|| corrupt("a revision or index is invalid"))
 }
 
-fn damaged(problem: impl Display) -> ReadError {
-    ReadError::Damaged(problem.to_string())
+fn corrupt(problem: impl Display) -> ReadError {
+    ReadError::Corrupt(problem.to_string())
 }

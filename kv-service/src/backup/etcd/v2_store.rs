@@ -75,7 +75,7 @@ struct Wrapper {
 
 impl V2Request {
     /// Decodes a log entry if it can change v2 client keys. etcd logs v2 requests either bare or inside a `Wrapper`.
-    pub(super) fn of_entry(data: &[u8]) -> Option<Self> {
+    pub(super) fn from_entry(data: &[u8]) -> Option<Self> {
         let request = match Wrapper::decode(data).map(|wrapper| wrapper.request) {
             Ok(None) => return None,
             // Require a method, because the string "POST" in a bare request also happens to decode as a nested message.
@@ -226,13 +226,13 @@ mod tests {
             json!({"a": key("0001-01-01T00:00:00Z"), "old": key("2020-01-01T10:00:00.123456789+02:00")});
         let directory = json!({"Children": {"d": {"Value": "", "Children": keys}}});
         let store = V2Store { index: 0, tree: json!({"Root": {"Children": {"1": directory}}}) };
-        let decoded = requests.iter().map(|request| V2Request::of_entry(&request.encode_to_vec()).unwrap());
+        let decoded = requests.iter().map(|request| V2Request::from_entry(&request.encode_to_vec()).unwrap());
         store.live_keys(&Vec::from_iter((1..).zip(decoded)), SystemTime::now())
     }
 
     #[test]
     fn only_keys_that_a_client_could_read_are_live() {
-        for without_effect in [
+        for no_op in [
             request("DELETE", "/d"),
             V2Request { is_recursive: true, ..request("DELETE", "") },
             V2Request { previous_value: b"other".into(), ..request("DELETE", "/d/a") },
@@ -240,7 +240,7 @@ mod tests {
             V2Request { expiration: 1, ..request("PUT", "/b") },
             V2Request { is_directory: true, ..request("PUT", "/b") },
         ] {
-            assert_eq!(keys_after(vec![without_effect]), ["/d/a"]);
+            assert_eq!(keys_after(vec![no_op]), ["/d/a"]);
         }
         let delete = V2Request { is_recursive: true, ..request("DELETE", "/d") };
         assert_eq!(keys_after(vec![request("PUT", "/d2"), delete]), ["/d2"]);

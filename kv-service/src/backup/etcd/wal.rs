@@ -22,7 +22,7 @@ const ENTRY: i64 = 2;
 const CHECKSUM: i64 = 4;
 const SNAPSHOT: i64 = 5;
 
-const HEAD_BYTES: u64 = 8;
+const HEADER_BYTES: u64 = 8;
 
 /// Granularity of torn writes: a crash leaves whole sectors unwritten.
 const SECTOR_BYTES: u64 = 512;
@@ -113,7 +113,7 @@ pub(crate) struct Log {
     pub(super) v2_requests: Vec<(u64, V2Request)>,
     /// The WAL has no gaps from this index onward.
     pub(super) contiguous_from: u64,
-    snapshot: u64,
+    snapshot_index: u64,
     /// The last entry that the database has applied.
     pub(crate) applied: u64,
     /// The term of entry `applied`, if the WAL records it.
@@ -139,8 +139,8 @@ impl Log {
             let is_last = at + 1 == paths.len();
             let mut frames = Frames { input: BufReader::new(file), position: 0, length, is_last };
             let read = log.read_file(&mut frames, &mut checksum, through);
-            let place = || format!("{} at byte {}", path.display(), frames.position);
-            read.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", place())))?;
+            let location = || format!("{} at byte {}", path.display(), frames.position);
+            read.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", location())))?;
         }
         if log.member_id == 0 {
             return Err(io::Error::new(ErrorKind::NotFound, "no *.wal file contains a member ID"));
@@ -166,7 +166,7 @@ impl Log {
                 SNAPSHOT => {
                     let Snapshot { index, term } = Snapshot::decode(data)?;
                     if index <= through {
-                        self.snapshot = self.snapshot.max(index);
+                        self.snapshot_index = self.snapshot_index.max(index);
                     }
                     if index == self.applied {
                         self.applied_term = Some(term);
@@ -185,7 +185,7 @@ impl Log {
         self.member_changes.truncate(self.member_changes.partition_point(|(index, _)| *index < entry.index));
         self.v2_requests.truncate(self.v2_requests.partition_point(|(index, _)| *index < entry.index));
         if entry.kind == 0 {
-            self.v2_requests.extend(V2Request::of_entry(&entry.data).map(|request| (entry.index, request)));
+            self.v2_requests.extend(V2Request::from_entry(&entry.data).map(|request| (entry.index, request)));
         } else {
             self.member_changes.push((entry.index, MemberChange::decode(&entry.data[..])?));
         }
@@ -205,20 +205,20 @@ impl Log {
     /// Whether the log was created by `etcdutl snapshot restore` and no leader has appended to it since.
     pub(crate) fn is_restored(&self) -> bool {
         // Term 1 never has a leader, so its entries only add the initial members.
-        let founders = self.member_changes.len() as u64;
-        self.last_term == 1 && [self.last_index, self.snapshot, self.applied] == [founders; 3]
+        let initial_members = self.member_changes.len() as u64;
+        self.last_term == 1 && [self.last_index, self.snapshot_index, self.applied] == [initial_members; 3]
     }
 
     /// Describes the gap between the database and the log, if there is one.
     pub(crate) fn gap(&self) -> Option<String> {
         let applied = self.applied;
         let has_gap = (applied + 1..).zip(&self.unapplied).any(|(expected, entry)| entry.index != expected);
-        if self.snapshot > applied || has_gap {
+        if self.snapshot_index > applied || has_gap {
             return Some(format!(
                 "its database ends at entry {applied}, but the entries that follow are missing from its WAL"
             ));
         }
-        if self.last_index.max(self.snapshot) < applied {
+        if self.last_index.max(self.snapshot_index) < applied {
             return Some(format!(
                 "its database has applied entry {applied}, but its log ends at entry {}",
                 self.last_index
@@ -229,7 +229,7 @@ impl Log {
 
     /// Explains why the database may be missing acknowledged writes. Checks all entries, because the stored commit index
     /// can lag.
-    pub(crate) fn doubt(&self) -> Option<String> {
+    pub(crate) fn missing_writes_reason(&self) -> Option<String> {
         let applied = self.applied;
         match self.unapplied.iter().filter(|entry| entry.is_change()).count() {
             _ if let Some(gap) = self.gap() => Some(gap),
@@ -273,17 +273,17 @@ impl<R: Read> Frames<R> {
         if left == 0 {
             return Ok(None);
         }
-        let Some(left) = left.checked_sub(HEAD_BYTES) else { return self.end(true) };
-        let mut head = [0; HEAD_BYTES as usize];
-        self.input.read_exact(&mut head)?;
-        let head = u64::from_le_bytes(head);
-        if head == 0 {
+        let Some(left) = left.checked_sub(HEADER_BYTES) else { return self.handle_bad_frame(true) };
+        let mut header = [0; HEADER_BYTES as usize];
+        self.input.read_exact(&mut header)?;
+        let header = u64::from_le_bytes(header);
+        if header == 0 {
             return Ok(None);
         }
-        let length = head & ((1 << 56) - 1);
-        let padding = if head >> 63 == 1 { head >> 56 & 7 } else { 0 };
+        let length = header & ((1 << 56) - 1);
+        let padding = if header >> 63 == 1 { header >> 56 & 7 } else { 0 };
         if length + padding > left {
-            return self.end(true);
+            return self.handle_bad_frame(true);
         }
         let mut bytes = vec![0; (length + padding) as usize];
         self.input.read_exact(&mut bytes)?;
@@ -293,14 +293,14 @@ impl<R: Read> Frames<R> {
             (_, earlier) => crc32c::crc32c_append(earlier.unwrap_or(0), &record.data) == record.checksum,
         };
         let Some(record) = Record::decode(bytes.slice(..length as usize)).ok().filter(is_intact) else {
-            return self.end(has_empty_sector(&bytes, self.position + HEAD_BYTES));
+            return self.handle_bad_frame(has_empty_sector(&bytes, self.position + HEADER_BYTES));
         };
         *checksum = Some(record.checksum);
-        self.position += HEAD_BYTES + length + padding;
+        self.position += HEADER_BYTES + length + padding;
         Ok(Some(record))
     }
 
-    fn end(&self, is_torn: bool) -> io::Result<Option<Record>> {
+    fn handle_bad_frame(&self, is_torn: bool) -> io::Result<Option<Record>> {
         if is_torn && self.is_last {
             return Ok(None);
         }
@@ -329,9 +329,9 @@ mod tests {
         let entry = |&(index, data): &(u64, &'static [u8])| {
             (ENTRY, Entry { kind: 0, term: 2, index, data: data.into() }.encode_to_vec())
         };
-        let head = [(CHECKSUM, Vec::new()), (IDS, Ids { member: 7, cluster: 8 }.encode_to_vec())];
+        let header = [(CHECKSUM, Vec::new()), (IDS, Ids { member: 7, cluster: 8 }.encode_to_vec())];
         let mut bytes = Vec::new();
-        for (kind, data) in head.into_iter().chain(entries.iter().map(entry)) {
+        for (kind, data) in header.into_iter().chain(entries.iter().map(entry)) {
             *checksum = crc32c::crc32c_append(*checksum, &data);
             let mut record = Record { kind, checksum: *checksum, data: data.into() }.encode_to_vec();
             let (length, padding) = (record.len() as u64, record.len().next_multiple_of(8) - record.len());
@@ -352,17 +352,19 @@ mod tests {
 
     #[test]
     fn only_harmless_entries_may_follow_the_database() {
-        let doubt = |entries: &[_], applied| read(&[&file(&mut 0, entries)], applied).unwrap().doubt();
-        assert_eq!(doubt(&[(1, PUT), (2, b""), (3, LOGIN)], 1), None);
+        let reason = |entries: &[_], applied| {
+            read(&[&file(&mut 0, entries)], applied).unwrap().missing_writes_reason()
+        };
+        assert_eq!(reason(&[(1, PUT), (2, b""), (3, LOGIN)], 1), None);
         assert_eq!(
-            doubt(&[(1, PUT), (2, PUT), (3, PUT), (2, b"")], 1),
+            reason(&[(1, PUT), (2, PUT), (3, PUT), (2, b"")], 1),
             None,
             "a leader has replaced the puts"
         );
-        assert!(doubt(&[(1, PUT), (2, LOGIN), (3, PUT)], 1).unwrap().contains("is missing 1 later"));
-        assert!(doubt(&[(3, b"")], 1).unwrap().contains("the entries that follow are missing"));
-        assert!(doubt(&[(1, PUT)], 2).unwrap().contains("its log ends"));
-        assert!(doubt(&[(1, PUT), (2, b"\x08")], 1).is_some(), "an unknown request can be a change");
+        assert!(reason(&[(1, PUT), (2, LOGIN), (3, PUT)], 1).unwrap().contains("is missing 1 later"));
+        assert!(reason(&[(3, b"")], 1).unwrap().contains("the entries that follow are missing"));
+        assert!(reason(&[(1, PUT)], 2).unwrap().contains("its log ends"));
+        assert!(reason(&[(1, PUT), (2, b"\x08")], 1).is_some(), "an unknown request can be a change");
     }
 
     #[test]
@@ -375,14 +377,14 @@ mod tests {
         assert_eq!(read(&[&first, &second[..second.len() - 9]], 0).unwrap().last_index, 2);
         read(&[&first[..first.len() - 9], &second], 0).unwrap_err();
         read(&[&first, &first], 0).unwrap_err();
-        let mut damaged = second;
-        *damaged.iter_mut().find(|byte| **byte == b'k').unwrap() = b'x';
-        let error = read(&[&first, &damaged], 0).unwrap_err().to_string();
+        let mut corrupt = second;
+        *corrupt.iter_mut().find(|byte| **byte == b'k').unwrap() = b'x';
+        let error = read(&[&first, &corrupt], 0).unwrap_err().to_string();
         assert!(error.contains("1.wal at byte"), "{error}");
     }
 
     #[test]
-    fn no_changed_byte_causes_a_panic() {
+    fn corrupt_bytes_do_not_panic() {
         let bytes = file(&mut 0, &[(1, PUT), (2, LOGIN)]);
         let refused = (0..bytes.len()).filter(|at| {
             let mut changed = bytes.clone();

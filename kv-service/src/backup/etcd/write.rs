@@ -9,7 +9,7 @@ use prost::encoding::encode_varint;
 use raft_core::snapshot::SnapshotView;
 
 use super::bbolt::{Layout, Writer};
-use super::{Lease, SUPPLEMENT, access};
+use super::{Lease, SUPPLEMENT_BUCKET, access};
 use crate::backup::format::Contents;
 use crate::store::Store;
 use crate::store::export::{Export, Record};
@@ -17,10 +17,10 @@ use crate::store::export::{Export, Record};
 /// The chunk size of the supplement, the bucket that holds kvd's own state.
 const SUPPLEMENT_PART_BYTES: usize = 64 << 10;
 
-/// Returns the contents of a backup in etcd's format. If set, `root` overrides the root user's password in etcd.
-pub(crate) fn contents(store: &Store, root: Option<PasswordHash>) -> io::Result<Contents> {
-    let buckets = Buckets { export: Export::of(store), root };
-    let layout = Layout::of(&|writer| buckets.fill(writer))?;
+/// Returns the contents of a backup in etcd's format. If set, `root_password` overrides the root user's password in etcd.
+pub(crate) fn contents(store: &Store, root_password: Option<PasswordHash>) -> io::Result<Contents> {
+    let buckets = Buckets { export: Export::new(store), root_password };
+    let layout = Layout::compute(&|writer| buckets.fill(writer))?;
     let length = layout.length();
     Ok(Contents::with_length(Box::new(Database { buckets, layout }), length))
 }
@@ -41,76 +41,76 @@ impl SnapshotView for Database {
 
 struct Buckets {
     export: Export,
-    root: Option<PasswordHash>,
+    root_password: Option<PasswordHash>,
 }
 
 impl Buckets {
     fn fill(&self, writer: &mut Writer<'_>) -> io::Result<()> {
-        self.keys(writer)?;
-        self.meta(writer)?;
+        self.write_keys(writer)?;
+        self.write_meta(writer)?;
         for lease in self.export.store().leases() {
             // Export the full TTL instead of the remaining time. Without lease checkpoints, etcd never resets a stored
             // remaining time, so every renewal would be limited to it.
-            let theirs = Lease { id: lease.id, seconds: lease.ttl_ms.div_ceil(1000), seconds_left: 0 };
-            writer.put(&lease.id.to_be_bytes(), &theirs.encode_to_vec())?;
+            let etcd_lease = Lease { id: lease.id, seconds: lease.ttl_ms.div_ceil(1000), seconds_left: 0 };
+            writer.put(&lease.id.to_be_bytes(), &etcd_lease.encode_to_vec())?;
         }
         writer.end_bucket("lease")?;
-        access::write(self.export.store().access(), self.root.as_ref(), writer)?;
+        access::write(self.export.store().access(), self.root_password.as_ref(), writer)?;
         for name in ["alarm", "cluster", "members", "members_removed"] {
             writer.end_bucket(name)?;
         }
-        self.supplement(writer)
+        self.write_supplement(writer)
     }
 
-    fn keys(&self, writer: &mut Writer<'_>) -> io::Result<()> {
+    fn write_keys(&self, writer: &mut Writer<'_>) -> io::Result<()> {
         let mut revision = 0;
-        let mut next = 0;
+        let mut sub_revision = 0;
         let mut value = Vec::new();
         self.export.visit(|record| {
             if record.revision() != revision {
                 revision = record.revision();
-                next = 0;
+                sub_revision = 0;
             }
-            let mut key = [b't'; POSITION_BYTES + 1];
-            key[..POSITION_BYTES].copy_from_slice(&position(revision, next));
-            next += 1;
+            let mut key = [b't'; REVISION_KEY_BYTES + 1];
+            key[..REVISION_KEY_BYTES].copy_from_slice(&revision_key(revision, sub_revision));
+            sub_revision += 1;
             encode(record, &mut value);
             let is_deletion = matches!(record, Record::Delete { .. });
-            writer.put(&key[..POSITION_BYTES + usize::from(is_deletion)], &value)
+            writer.put(&key[..REVISION_KEY_BYTES + usize::from(is_deletion)], &value)
         })?;
         let newest = self.export.store().stats().revision;
         // `etcdutl` reads the revision from the last record, so append an empty record, as `--bump-revision` does.
         if newest > revision.max(1) {
-            writer.put(&position(newest, 0), &[])?;
+            writer.put(&revision_key(newest, 0), &[])?;
         }
         writer.end_bucket("key")
     }
 
-    fn meta(&self, writer: &mut Writer<'_>) -> io::Result<()> {
+    fn write_meta(&self, writer: &mut Writer<'_>) -> io::Result<()> {
         let stats = self.export.store().stats();
         writer.put(b"consistent_index", &stats.applied_index.0.to_be_bytes())?;
         if let oldest @ 2.. = stats.oldest_revision {
-            writer.put(b"finishedCompactRev", &position(oldest, 0))?;
-            writer.put(b"scheduledCompactRev", &position(oldest, 0))?;
+            writer.put(b"finishedCompactRev", &revision_key(oldest, 0))?;
+            writer.put(b"scheduledCompactRev", &revision_key(oldest, 0))?;
         }
         writer.put(b"term", &1_u64.to_be_bytes())?;
         writer.end_bucket("meta")
     }
 
-    fn supplement(&self, writer: &mut Writer<'_>) -> io::Result<()> {
+    fn write_supplement(&self, writer: &mut Writer<'_>) -> io::Result<()> {
         let mut out = BufWriter::with_capacity(SUPPLEMENT_PART_BYTES, Parts { writer, count: 0 });
         self.export.write_without_keys(&mut out)?;
-        out.into_inner()?.writer.end_bucket(SUPPLEMENT)
+        out.into_inner()?.writer.end_bucket(SUPPLEMENT_BUCKET)
     }
 }
 
-const POSITION_BYTES: usize = 17;
+const REVISION_KEY_BYTES: usize = 17;
 
 /// Encodes a revision and a sub-revision number as a key for the `key` bucket.
-fn position(revision: u64, number: u64) -> [u8; POSITION_BYTES] {
-    let mut bytes = [b'_'; POSITION_BYTES];
+fn revision_key(revision: u64, sub_revision: u64) -> [u8; REVISION_KEY_BYTES] {
+    let mut bytes = [b'_'; REVISION_KEY_BYTES];
     bytes[..8].copy_from_slice(&revision.to_be_bytes());
-    bytes[9..].copy_from_slice(&number.to_be_bytes());
+    bytes[9..].copy_from_slice(&sub_revision.to_be_bytes());
     bytes
 }
 

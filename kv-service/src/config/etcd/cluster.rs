@@ -8,28 +8,28 @@ use crate::config::Url;
 
 pub(super) const DEFAULT_PEER: &str = "http://localhost:2380";
 pub(super) const DEFAULT_TOKEN: &str = "etcd-cluster";
-pub(super) const OWN_URLS: &str = "initial-advertise-peer-urls";
-pub(super) const MEMBERS: &str = "initial-cluster";
+pub(super) const ADVERTISE_PEER_URLS: &str = "initial-advertise-peer-urls";
+pub(super) const INITIAL_CLUSTER: &str = "initial-cluster";
 
-pub(super) fn name(given: &FlagValues) -> &str {
-    given.text("name").unwrap_or("default")
+pub(super) fn name(values: &FlagValues) -> &str {
+    values.text("name").unwrap_or("default")
 }
 
-pub(super) fn dir(given: &FlagValues) -> String {
-    given
-        .own_text("dir")
-        .or(given.text("data-dir"))
-        .map_or_else(|| format!("{}.etcd", name(given)), str::to_owned)
+pub(super) fn dir(values: &FlagValues) -> String {
+    values
+        .kvd_flag("dir")
+        .or(values.text("data-dir"))
+        .map_or_else(|| format!("{}.etcd", name(values)), str::to_owned)
 }
 
 /// Returns a flag's URLs without duplicates. Never empty if `default` is set.
-pub(super) fn urls(given: &FlagValues, flag: &str, default: Option<&str>) -> Result<Vec<Url>, String> {
-    let (mut texts, mut urls) = (given.list(flag), Vec::new());
+pub(super) fn urls(values: &FlagValues, flag: &str, default: Option<&str>) -> Result<Vec<Url>, String> {
+    let (mut texts, mut urls) = (values.list(flag), Vec::new());
     if texts.is_empty() {
         texts.extend(default.map(str::to_owned));
     }
     for text in texts {
-        let url = parse(given, flag, &text)?;
+        let url = parse(values, flag, &text)?;
         if !urls.contains(&url) {
             urls.push(url);
         }
@@ -37,12 +37,12 @@ pub(super) fn urls(given: &FlagValues, flag: &str, default: Option<&str>) -> Res
     Ok(urls)
 }
 
-fn parse(given: &FlagValues, flag: &str, text: &str) -> Result<Url, String> {
+fn parse(values: &FlagValues, flag: &str, text: &str) -> Result<Url, String> {
     let text = match text.split_once(':') {
         Some((scheme @ ("unix" | "unixs"), path)) if !path.starts_with("//") => format!("{scheme}://{path}"),
         _ => text.to_owned(),
     };
-    text.parse().map_err(|error| format!("{}: {error}", given.origin(flag)))
+    text.parse().map_err(|error| format!("{}: {error}", values.origin(flag)))
 }
 
 /// Replaces a wildcard host with loopback. etcd lets a node advertise `0.0.0.0`, and many containers do.
@@ -53,7 +53,7 @@ pub(super) fn reachable(url: Url) -> Url {
 /// The members of `--initial-cluster`.
 pub(super) struct Members {
     /// The peer URLs of this node, at least one. Other nodes connect to the first.
-    pub(super) own: Vec<Url>,
+    pub(super) local_urls: Vec<Url>,
     /// The name and first URL of every other member.
     pub(super) others: Vec<(String, Url)>,
 }
@@ -61,18 +61,19 @@ pub(super) struct Members {
 impl Members {
     /// Parses `--initial-cluster`. If `is_initialised`, tolerates an outdated list, because etcd ignores the flag on
     /// restart.
-    pub(super) fn read(given: &FlagValues, is_initialised: bool) -> Result<Self, String> {
-        let mut own: Vec<_> = urls(given, OWN_URLS, Some(DEFAULT_PEER))?.into_iter().map(reachable).collect();
+    pub(super) fn read(values: &FlagValues, is_initialised: bool) -> Result<Self, String> {
+        let mut local_urls: Vec<_> =
+            urls(values, ADVERTISE_PEER_URLS, Some(DEFAULT_PEER))?.into_iter().map(reachable).collect();
         let (mut listed, mut others) = (Vec::new(), Vec::<(String, Url)>::new());
-        let entries = match entries(given) {
+        let entries = match entries(values) {
             Err(_) if is_initialised => Vec::new(),
             entries => entries?,
         };
         if entries.is_empty() {
-            return Ok(Self { own, others });
+            return Ok(Self { local_urls, others });
         }
         for (member, url) in entries {
-            if member == name(given) {
+            if member == name(values) {
                 listed.push(url);
             } else if member.is_empty() || others.iter().all(|(other, _)| *other != member) {
                 // Do not deduplicate empty names: every unstarted member has one.
@@ -80,35 +81,38 @@ impl Members {
             }
         }
         let covers = |all: &[Url], some: &[Url]| {
-            some.iter().all(|url| all.contains(url) || all.iter().any(|other| resolve_equally(url, other)))
+            some.iter()
+                .all(|url| all.contains(url) || all.iter().any(|other| resolve_to_same_address(url, other)))
         };
-        if covers(&listed, &own) && covers(&own, &listed) {
+        if covers(&listed, &local_urls) && covers(&local_urls, &listed) {
             // Use the URLs as listed, so that all nodes agree on their spelling and order.
-            own = listed;
+            local_urls = listed;
         } else if !is_initialised {
-            let entries: Vec<_> = own.iter().map(|url| format!("{}={url}", name(given))).collect();
-            let expected = format!("{} for this node, because of --name and --{OWN_URLS}", entries.join(","));
-            return Err(given.invalid(MEMBERS, expected));
+            let entries: Vec<_> = local_urls.iter().map(|url| format!("{}={url}", name(values))).collect();
+            let expected =
+                format!("{} for this node, because of --name and --{ADVERTISE_PEER_URLS}", entries.join(","));
+            return Err(values.invalid(INITIAL_CLUSTER, expected));
         }
-        others.retain(|(_, url)| url.address() != own[0].address());
-        Ok(Self { own, others })
+        others.retain(|(_, url)| url.address() != local_urls[0].address());
+        Ok(Self { local_urls, others })
     }
 }
 
-pub(super) fn entries(given: &FlagValues) -> Result<Vec<(String, Url)>, String> {
+pub(super) fn entries(values: &FlagValues) -> Result<Vec<(String, Url)>, String> {
     let mut entries = Vec::<(String, Url)>::new();
-    for entry in given.list(MEMBERS) {
-        let (name, url) = entry.split_once('=').ok_or_else(|| given.invalid(MEMBERS, "NAME=URL,…"))?;
-        let url = reachable(parse(given, MEMBERS, url)?);
+    for entry in values.list(INITIAL_CLUSTER) {
+        let (name, url) =
+            entry.split_once('=').ok_or_else(|| values.invalid(INITIAL_CLUSTER, "NAME=URL,…"))?;
+        let url = reachable(parse(values, INITIAL_CLUSTER, url)?);
         if entries.iter().any(|(_, other)| other.address() == url.address()) {
-            return Err(given.invalid(MEMBERS, format!("{url} only once")));
+            return Err(values.invalid(INITIAL_CLUSTER, format!("{url} only once")));
         }
         entries.push((name.to_owned(), url));
     }
     Ok(entries)
 }
 
-fn resolve_equally(one: &Url, other: &Url) -> bool {
+fn resolve_to_same_address(one: &Url, other: &Url) -> bool {
     let resolve =
         |url: &Url| url.address().as_str().to_socket_addrs().into_iter().flatten().collect::<BTreeSet<_>>();
     one.is_encrypted() == other.is_encrypted() && !resolve(one).is_disjoint(&resolve(other))

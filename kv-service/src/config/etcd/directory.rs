@@ -9,16 +9,16 @@ use crate::node::layout::{self, Contents};
 
 /// Fails if `dir` holds other data that the node would ignore, starting with an empty store. A directory that already
 /// contains a kvd log alongside etcd's files is accepted.
-pub(in crate::config) fn refuse_other_data(dir: &Path) -> Result<(), String> {
-    match Contents::of(dir).objection(dir) {
-        Some(objection) if !dir.join(LOG).exists() => Err(objection),
+pub(in crate::config) fn reject_foreign_data(dir: &Path) -> Result<(), String> {
+    match Contents::detect(dir).unusable_reason(dir) {
+        Some(reason) if !dir.join(LOG).exists() => Err(reason),
         _ => Ok(()),
     }
 }
 
 /// Whether the directory already records the cluster membership, from a join or a restore.
 pub(super) fn is_initialised(dir: &Path) -> bool {
-    let data = layout::data(dir);
+    let data = layout::storage_dir(dir);
     layout::needs_takeover(dir)
         || matches!(DataDirectory::identify(&StdFs, &data), Ok(Some((_, Some(_)))))
         || data.join(SNAPSHOTS).read_dir().is_ok_and(|mut files| files.next().is_some())

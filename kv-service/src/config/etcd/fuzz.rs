@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use super::cluster::{self, DEFAULT_PEER, OWN_URLS};
+use super::cluster::{self, ADVERTISE_PEER_URLS, DEFAULT_PEER};
 use super::syntax::Kind;
 use super::table::Treatment;
 use super::{FlagValues, Translation, table, yaml};
@@ -17,26 +17,26 @@ fn check(input: &[u8]) -> bool {
     let Ok(text) = kv_client::input::text::decode(input) else { return false };
     let parsed =
         yaml::parse("FILE", &text).inspect_err(|error| assert!(error.starts_with("FILE: "), "{error}"));
-    let Ok(mut given) = parsed else { return false };
-    let set = || table::flags().filter(|flag| given.contains(flag.name));
-    let word = |name| format!("--{name}={}", given.text(name).unwrap_or_default()).into();
-    let words: Vec<_> = set().map(|flag| word(flag.name)).collect();
-    let flags = FlagValues::from_arguments(&words).expect("a value of the file is valid on the command line");
-    set().for_each(|flag| assert_eq!(flags.text(flag.name), given.text(flag.name)));
+    let Ok(mut values) = parsed else { return false };
+    let set_flags = || table::flags().filter(|flag| values.contains(flag.name));
+    let to_arg = |name| format!("--{name}={}", values.text(name).unwrap_or_default()).into();
+    let args: Vec<_> = set_flags().map(|flag| to_arg(flag.name)).collect();
+    let flags = FlagValues::from_arguments(&args).expect("a value of the file is valid on the command line");
+    set_flags().for_each(|flag| assert_eq!(flags.text(flag.name), values.text(flag.name)));
     // Override the data directory, so that fuzz input cannot make the translation read arbitrary paths.
     let dir = table::find("data-dir").expect("etcd has this flag");
-    given.set(dir, "/dev/null", String::new()).expect("each text is valid");
-    if !may_resolve_names(&given) {
-        _ = Translation::of(given);
+    values.set(dir, "/dev/null", String::new()).expect("each text is valid");
+    if !may_resolve_names(&values) {
+        _ = Translation::new(values);
     }
     true
 }
 
 /// Whether the translation might do DNS lookups to match the node's URLs against `--initial-cluster`.
-fn may_resolve_names(given: &FlagValues) -> bool {
-    let listed = cluster::entries(given).unwrap_or_default();
-    let own = cluster::urls(given, OWN_URLS, Some(DEFAULT_PEER)).unwrap_or_default();
-    let mut urls = listed.iter().map(|(_, url)| url).chain(&own);
+fn may_resolve_names(values: &FlagValues) -> bool {
+    let listed = cluster::entries(values).unwrap_or_default();
+    let local_urls = cluster::urls(values, ADVERTISE_PEER_URLS, Some(DEFAULT_PEER)).unwrap_or_default();
+    let mut urls = listed.iter().map(|(_, url)| url).chain(&local_urls);
     !listed.is_empty() && urls.any(|url| url.address().as_str().parse::<SocketAddr>().is_err())
 }
 

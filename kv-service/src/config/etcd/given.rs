@@ -18,11 +18,11 @@ pub(super) const DEFAULT_ORIGIN: &str = "etcd's default of";
 pub(super) struct FlagValues {
     values: BTreeMap<&'static str, Value>,
     /// Any `kvd run` flags mixed in with the etcd flags. A boolean flag has the value `true` or `false`.
-    pub(super) own: BTreeMap<String, String>,
+    pub(super) kvd_flags: BTreeMap<String, String>,
     /// Whether the values come from a config file.
     pub(super) is_file: bool,
     /// Warnings to log at startup.
-    pub(super) notes: Vec<String>,
+    pub(super) warnings: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -37,55 +37,55 @@ impl FlagValues {
     ///
     /// Invariant (advice works): every `kvd run` flag is accepted here, so any flag that a message suggests can be used.
     /// If etcd has a flag with the same name, etcd's meaning applies.
-    pub(super) fn from_arguments(words: &[OsString]) -> Result<Self, String> {
-        let (mut given, mut words) = (Self::default(), words.iter());
-        while let Some(word) = words.next() {
-            let word = unicode("an argument", word)?;
-            if word == "--" && words.as_slice().is_empty() {
+    pub(super) fn from_arguments(args: &[OsString]) -> Result<Self, String> {
+        let (mut parsed, mut args) = (Self::default(), args.iter());
+        while let Some(arg) = args.next() {
+            let arg = require_utf8("an argument", arg)?;
+            if arg == "--" && args.as_slice().is_empty() {
                 break;
             }
-            let Some(written) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) else {
-                return Err(match word {
+            let Some(stripped) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) else {
+                return Err(match arg {
                     "gateway" | "grpc-proxy" => {
-                        format!("kvd has no {word}: run etcd's {word} in front of kvd")
+                        format!("kvd has no {arg}: run etcd's {arg} in front of kvd")
                     }
                     _ => {
                         format!(
-                            "{word:?} is not a flag: flags start with --, and a boolean value must be written as \
+                            "{arg:?} is not a flag: flags start with --, and a boolean value must be written as \
                              --NAME=VALUE"
                         )
                     }
                 });
             };
             let (name, value) =
-                written.split_once('=').map_or((written, None), |(name, text)| (name, Some(text)));
+                stripped.split_once('=').map_or((stripped, None), |(name, text)| (name, Some(text)));
             let origin = format!("flag --{name}");
             let mut text = |is_switch: bool| match value {
                 Some(text) => Ok(text),
                 None if is_switch => Ok("true"),
-                None => unicode(&origin, words.next().ok_or_else(|| format!("{origin} needs a value"))?),
+                None => require_utf8(&origin, args.next().ok_or_else(|| format!("{origin} needs a value"))?),
             };
             let Some(flag) = table::find(if name == "h" { "help" } else { name }) else {
-                let is_switch = is_own_switch(name);
+                let is_switch = is_kvd_switch(name);
                 let is_switch =
                     is_switch.ok_or_else(|| format!("etcd has no flag --{name}: --help lists all flags"))?;
-                given.own.insert(name.to_owned(), text(is_switch)?.to_owned());
+                parsed.kvd_flags.insert(name.to_owned(), text(is_switch)?.to_owned());
                 continue;
             };
             let text = text(matches!(flag.kind, Kind::Switch | Kind::Obsolete))?;
-            given.set(flag, text, origin)?;
+            parsed.set(flag, text, origin)?;
         }
-        Ok(given)
+        Ok(parsed)
     }
 
     /// Adds the `ETCD_…` environment variables. As in etcd, setting both a flag and its variable is an error.
-    pub(super) fn add_variables(&mut self, variables: &[(OsString, OsString)]) -> Result<(), String> {
+    pub(super) fn add_env_vars(&mut self, variables: &[(OsString, OsString)]) -> Result<(), String> {
         let mut unknown = Vec::new();
         for (name, value) in variables.iter().filter(|(_, value)| !value.is_empty()) {
             let Some(name) = name.to_str().filter(|name| name.starts_with("ETCD_")) else { continue };
             // Skip `version`, because container images use ETCD_VERSION for their own purposes.
             let mut flags = table::flags().filter(|flag| !matches!(flag.name, "version" | "help"));
-            let Some(flag) = flags.find(|flag| flag.variable() == name) else {
+            let Some(flag) = flags.find(|flag| flag.env_var() == name) else {
                 unknown.push(name);
                 continue;
             };
@@ -93,14 +93,14 @@ impl FlagValues {
             if self.contains(flag.name) {
                 return Err(format!("{origin} conflicts with the flag --{}: remove one of them", flag.name));
             }
-            let text = trim(unicode(&origin, value)?);
+            let text = trim(require_utf8(&origin, value)?);
             if !text.is_empty() {
                 self.set(flag, text, origin)?;
             }
         }
         if !unknown.is_empty() {
             // Log only the names, because startup scripts keep passwords in `ETCD_…` variables.
-            self.notes.push(format!(
+            self.warnings.push(format!(
                 "ignoring environment variables that are not etcd settings: {}",
                 unknown.join(", ")
             ));
@@ -111,9 +111,9 @@ impl FlagValues {
     pub(super) fn set(&mut self, flag: Flag, text: &str, origin: String) -> Result<(), String> {
         let text = match flag.kind {
             Kind::Choice(_) if text.is_empty() => String::new(),
-            kind => {
-                kind.normalise(text).map_err(|valid| format!("{origin} is {text:?} (expected {valid})"))?
-            }
+            kind => kind
+                .normalise(text)
+                .map_err(|expected| format!("{origin} is {text:?} (expected {expected})"))?,
         };
         self.values.insert(flag.name, Value { text, origin });
         Ok(())
@@ -125,8 +125,8 @@ impl FlagValues {
         self.values.get(name).map(|value| value.text.as_str()).filter(|text| !text.is_empty())
     }
 
-    pub(super) fn own_text(&self, name: &str) -> Option<&str> {
-        self.own.get(name).map(String::as_str)
+    pub(super) fn kvd_flag(&self, name: &str) -> Option<&str> {
+        self.kvd_flags.get(name).map(String::as_str)
     }
 
     /// Whether a flag is set, even to an empty string.
@@ -162,12 +162,12 @@ impl FlagValues {
 }
 
 /// Whether the `kvd run` flag `name` is a boolean switch. Returns `None` if it does not exist.
-pub(super) fn is_own_switch(name: &str) -> Option<bool> {
+pub(super) fn is_kvd_switch(name: &str) -> Option<bool> {
     let definitions = Settings::definitions();
     let setting = definitions.get_arguments().find(|setting| setting.get_long() == Some(name))?;
     Some(!setting.get_action().takes_values())
 }
 
-fn unicode<'a>(origin: &str, text: &'a OsStr) -> Result<&'a str, String> {
+fn require_utf8<'a>(origin: &str, text: &'a OsStr) -> Result<&'a str, String> {
     text.to_str().ok_or_else(|| format!("{origin} is {} (expected UTF-8)", text.display()))
 }

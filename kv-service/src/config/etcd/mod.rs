@@ -36,8 +36,8 @@ const VERSION: &str = "3.6.0";
 const SHARED_VARIABLES: [&str; 4] = ["alone-without-join", "client", "dir", "peer"];
 
 /// Detects an etcd-style command line, and returns the equivalent kvd subcommand and the etcd flags.
-pub(super) fn recognise(words: &[OsString]) -> Option<(&'static str, &[OsString])> {
-    match words {
+pub(super) fn recognise(args: &[OsString]) -> Option<(&'static str, &[OsString])> {
+    match args {
         [program, flags @ ..] if Path::new(program).ends_with("etcd") => Some(("run", flags)),
         [_, first, flags @ ..] if first == "etcd" => Some(("run", flags)),
         [_, first, second, flags @ ..] if first == "config" && second == "etcd" => Some(("config", flags)),
@@ -58,7 +58,7 @@ pub(super) fn command() -> clap::Command {
 /// Returns a hint for an etcd or `etcdctl` flag that was passed to a `kvd` command that does not accept it.
 pub(super) fn hint(option: &str) -> Option<String> {
     let name = option.strip_prefix("--")?;
-    let own = match name {
+    let kvd_flag = match name {
         "cacert" => return Some("set a node's CA with --tls-ca".to_owned()),
         "data-dir" => Some("dir"),
         "initial-cluster" => Some("join"),
@@ -67,12 +67,13 @@ pub(super) fn hint(option: &str) -> Option<String> {
         "advertise-client-urls" => Some("advertise-client"),
         "initial-advertise-peer-urls" => Some("advertise-peer"),
         _ => match table::find(name)?.treatment {
-            table::Treatment::Same(own) if own != name => Some(own),
+            table::Treatment::MapsTo(kvd_flag) if kvd_flag != name => Some(kvd_flag),
             _ => None,
         },
     };
-    let own = own.map_or_else(String::new, |own| format!("; the equivalent kvd run flag is --{own}"));
-    Some(format!("{option} is an etcd flag: use it with the kvd etcd command{own}"))
+    let equivalent = kvd_flag
+        .map_or_else(String::new, |equivalent| format!("; the equivalent kvd run flag is --{equivalent}"));
+    Some(format!("{option} is an etcd flag: use it with the kvd etcd command{equivalent}"))
 }
 
 /// Translates the flags, environment and config file. As in `clap`, `--help` and `--version` are returned as errors.
@@ -80,16 +81,17 @@ pub(super) fn translate(
     flags: &[OsString],
     variables: &[(OsString, OsString)],
 ) -> Result<Translation, clap::Error> {
-    let refuse =
+    let to_clap_error =
         |text: String| clap::Error::raw(ErrorKind::ValueValidation, format!("{}\n", printable(&text)));
-    let given = FlagValues::from_arguments(flags).map_err(refuse)?;
-    if let Some(request) = ["help", "version"].into_iter().find(|name| given.is_on(name)) {
+    let values = FlagValues::from_arguments(flags).map_err(to_clap_error)?;
+    if let Some(request) = ["help", "version"].into_iter().find(|name| values.is_on(name)) {
         // Scripts expect the version to be the third word of the first line.
         let version = format!("Version: {VERSION}\nkvd: {}\nOS/Arch: {OS}/{ARCH}", env!("CARGO_PKG_VERSION"));
         let program = clap::Command::new("etcd").version(version).override_help(table::help());
         program.try_get_matches_from(["etcd", &format!("--{request}")])?;
     }
-    let mut translation = complete(given, variables).and_then(Translation::of).map_err(refuse)?;
+    let mut translation =
+        merge_sources(values, variables).and_then(Translation::new).map_err(to_clap_error)?;
     for setting in Settings::definitions().get_arguments().filter_map(clap::Arg::get_long) {
         let variable = format!("KV_{}", setting.to_uppercase().replace('-', "_"));
         if variables.iter().all(|(name, _)| *name != *variable) {
@@ -98,7 +100,7 @@ pub(super) fn translate(
         if TUNING.contains(&setting) {
             translation.unset(setting);
         } else if !SHARED_VARIABLES.contains(&setting) && !setting.starts_with("tls-") {
-            translation.notes.push(format!(
+            translation.warnings.push(format!(
                 "{variable} has no effect with the kvd etcd command: use the corresponding flag instead"
             ));
         }
@@ -111,40 +113,40 @@ pub(super) fn rollback_settings(
     flags: &[OsString],
     variables: &[(OsString, OsString)],
 ) -> Result<RollbackConfig, String> {
-    let given = FlagValues::from_arguments(flags)?;
-    if given.is_on("help") || given.is_on("version") {
+    let values = FlagValues::from_arguments(flags)?;
+    if values.is_on("help") || values.is_on("version") {
         return Err("--help and --version must come before the file names".to_owned());
     }
-    let given = complete(given, variables)?;
-    let listed = [given.list(cluster::OWN_URLS), given.list(cluster::MEMBERS)].concat();
+    let values = merge_sources(values, variables)?;
+    let listed = [values.list(cluster::ADVERTISE_PEER_URLS), values.list(cluster::INITIAL_CLUSTER)].concat();
     Ok(RollbackConfig {
-        dir: cluster::dir(&given).into(),
-        wal_dir: given.own_text("etcd-wal-dir").or(given.text("wal-dir")).map(Into::into),
+        dir: cluster::dir(&values).into(),
+        wal_dir: values.kvd_flag("etcd-wal-dir").or(values.text("wal-dir")).map(Into::into),
         peer_urls: listed.iter().filter_map(|entry| entry.rsplit('=').next()?.parse().ok()).collect(),
-        warnings: given.notes,
+        warnings: values.warnings,
     })
 }
 
 /// Merges environment variables into the flags. A config file, if given, replaces both.
-fn complete(mut given: FlagValues, variables: &[(OsString, OsString)]) -> Result<FlagValues, String> {
+fn merge_sources(mut values: FlagValues, variables: &[(OsString, OsString)]) -> Result<FlagValues, String> {
     let variable = variables.iter().find(|(name, value)| name == "ETCD_CONFIG_FILE" && !value.is_empty());
-    let Some(path) = given.text("config-file").map(Path::new).or(variable.map(|(_, path)| Path::new(path)))
+    let Some(path) = values.text("config-file").map(Path::new).or(variable.map(|(_, path)| Path::new(path)))
     else {
-        given.add_variables(variables)?;
-        return Ok(given);
+        values.add_env_vars(variables)?;
+        return Ok(values);
     };
     let mut file = yaml::read(path)?;
-    file.own.clone_from(&given.own);
+    file.kvd_flags.clone_from(&values.kvd_flags);
     let mut unused = Vec::new();
     for flag in table::flags().filter(|flag| flag.name != "config-file") {
-        unused.extend(given.text(flag.name).map(|_| format!("--{}", flag.name)));
+        unused.extend(values.text(flag.name).map(|_| format!("--{}", flag.name)));
         unused.extend(
-            Some(flag.variable()).filter(|own| variables.iter().any(|(name, _)| name == own.as_str())),
+            Some(flag.env_var()).filter(|env_var| variables.iter().any(|(name, _)| name == env_var.as_str())),
         );
     }
     if !unused.is_empty() {
         let (path, unused) = (path.display(), unused.join(", "));
-        file.notes.push(format!("ignoring these flags and environment variables because, as in etcd, the config file {path} replaces \
+        file.warnings.push(format!("ignoring these flags and environment variables because, as in etcd, the config file {path} replaces \
              them: {unused}"));
     }
     Ok(file)

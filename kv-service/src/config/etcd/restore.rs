@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::cluster::{self, DEFAULT_TOKEN, MEMBERS, Members, OWN_URLS};
+use super::cluster::{self, ADVERTISE_PEER_URLS, DEFAULT_TOKEN, INITIAL_CLUSTER, Members};
 use super::given::FlagValues;
 use super::table;
 use crate::config::{MomentArgs, Settings};
@@ -97,20 +97,23 @@ impl RestoreArgs {
         let scheme =
             if self.initial_cluster.iter().any(|list| list.contains("=https:")) { "https" } else { "http" };
         // Ignore a wildcard listen address, which container images set through the environment. A restore opens no ports.
-        let listening = Some(&settings.peer).filter(|peer| is_set("peer") && !peer.is_unspecified());
-        let peer = settings.advertise_peer.as_ref().or(listening);
-        let own = self.initial_advertise_peer_urls.clone().or(peer.map(|peer| format!("{scheme}://{peer}")));
+        let listen_address = Some(&settings.peer).filter(|peer| is_set("peer") && !peer.is_unspecified());
+        let peer = settings.advertise_peer.as_ref().or(listen_address);
+        let peer_urls =
+            self.initial_advertise_peer_urls.clone().or(peer.map(|peer| format!("{scheme}://{peer}")));
         let name = is_set("name").then(|| settings.name.clone());
-        let mut given = FlagValues::default();
-        for (flag, text) in [("name", &name), (OWN_URLS, &own), (MEMBERS, &self.initial_cluster)] {
+        let mut values = FlagValues::default();
+        for (flag, text) in
+            [("name", &name), (ADVERTISE_PEER_URLS, &peer_urls), (INITIAL_CLUSTER, &self.initial_cluster)]
+        {
             if let Some((flag, text)) = table::find(flag).zip(text.as_ref()) {
-                given.set(flag, text, format!("flag --{}", flag.name))?;
+                values.set(flag, text, format!("flag --{}", flag.name))?;
             }
         }
-        let Members { own, others } = Members::read(&given, false)?;
-        settings.name = cluster::name(&given).to_owned();
+        let Members { local_urls: own, others } = Members::read(&values, false)?;
+        settings.name = cluster::name(&values).to_owned();
         if self.data_dir.is_some() || !is_set("dir") {
-            settings.folder.dir = self.data_dir.clone().unwrap_or_else(|| cluster::dir(&given).into());
+            settings.folder.dir = self.data_dir.clone().unwrap_or_else(|| cluster::dir(&values).into());
         }
         settings.advertise_client.get_or_insert_with(|| settings.client.reachable());
         self.nests = self.data_dir.is_some();

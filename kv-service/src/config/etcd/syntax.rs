@@ -47,13 +47,13 @@ pub(super) fn boolean(text: &str) -> Option<bool> {
 }
 
 /// Returns whether the text starts with a minus, and the text without its sign.
-fn sign(text: &str) -> (bool, &str) {
+fn split_sign(text: &str) -> (bool, &str) {
     (text.starts_with('-'), text.strip_prefix(['-', '+']).unwrap_or(text))
 }
 
 /// Parses an integer. A prefix selects the base, and a leading 0 means octal.
 fn integer(text: &str) -> Option<i128> {
-    let (is_negative, digits) = sign(text);
+    let (is_negative, digits) = split_sign(text);
     let digits = digits.to_ascii_lowercase().replace('_', "");
     let (base, digits) = match digits.split_at_checked(2) {
         Some(("0x", rest)) => (16, rest),
@@ -67,7 +67,7 @@ fn integer(text: &str) -> Option<i128> {
 
 /// Parses a duration such as `1h30m` or `1.5s`. Negative durations become 0, since etcd treats both as "disabled".
 pub(super) fn duration(text: &str) -> Option<Duration> {
-    let (is_negative, mut rest) = sign(text);
+    let (is_negative, mut rest) = split_sign(text);
     if rest == "0" {
         return Some(Duration::ZERO);
     }
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_have_the_units_and_fractions_of_go() {
+    fn durations_use_go_syntax() {
         for (text, millis) in [("0", 0), ("1h30m", 5_400_000), ("1.5s", 1500), (".1m", 6000), ("-1s", 0)] {
             assert_eq!(duration(text), Some(Duration::from_millis(millis)), "{text}");
         }

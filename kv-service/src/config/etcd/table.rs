@@ -2,14 +2,14 @@
 //!
 //! Invariant (restrictions hold): a flag that restricts access is honoured or refused, and never ignored.
 
-use Treatment::{Converted, Ignored, IgnoredIfOn, Refused, RefusedAtFirst, Same, Unneeded};
+use Treatment::{Converted, Ignored, IgnoredIfOn, MapsTo, Refused, RefusedAtBootstrap, Unneeded};
 
 use super::syntax::Kind::{self, Choice, Number, Obsolete, Signed, Switch, Text, Time};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Treatment {
     /// The value is passed unchanged to the named `kvd run` setting.
-    Same(&'static str),
+    MapsTo(&'static str),
     /// Handled by dedicated code in `translation`. The string describes the effect.
     Converted(&'static str),
     /// The node achieves the flag's purpose anyway, so there is nothing to warn about.
@@ -21,19 +21,19 @@ pub(super) enum Treatment {
     /// The node does not start, unless the value is `false` or `off`.
     Refused(&'static str),
     /// Refused if the data directory is empty. Ignored on later starts, as in etcd.
-    RefusedAtFirst(&'static str),
+    RefusedAtBootstrap(&'static str),
 }
 
 impl Treatment {
     /// Returns a status label and an explanation, for the help text.
     fn describe(self) -> (&'static str, String) {
         match self {
-            Same(setting) => ("honoured", format!("sets `--{setting}`")),
+            MapsTo(setting) => ("honoured", format!("sets `--{setting}`")),
             Converted(effect) => ("honoured", effect.into()),
             Unneeded(reason) => ("not needed", reason.into()),
             Ignored(reason) | IgnoredIfOn(reason) => ("ignored", reason.into()),
             Refused(reason) => ("refused", reason.into()),
-            RefusedAtFirst(reason) => ("refused with an empty data directory", reason.into()),
+            RefusedAtBootstrap(reason) => ("refused with an empty data directory", reason.into()),
         }
     }
 }
@@ -46,7 +46,7 @@ pub(super) struct Flag {
 }
 
 impl Flag {
-    pub(super) fn variable(self) -> String {
+    pub(super) fn env_var(self) -> String {
         format!("ETCD_{}", self.name.to_ascii_uppercase().replace('-', "_"))
     }
 }
@@ -70,8 +70,8 @@ pub(super) fn help() -> String {
         .to_owned();
     for (flags, treatment) in TABLE {
         text.extend(flags.iter().map(|(name, _)| format!("  --{name}\n")));
-        let (verdict, detail) = treatment.describe();
-        text += &format!("      {verdict}: {detail}\n");
+        let (status, detail) = treatment.describe();
+        text += &format!("      {status}: {detail}\n");
     }
     text += "\nAll other kvd run flags are accepted too, and take precedence. See kvd run --help.\n";
     text
@@ -112,8 +112,8 @@ const TABLE: &[Group] = &[
         &[("initial-cluster-state", Choice(&["new", "existing"]))],
         Converted("`existing` sets `--join-existing`"),
     ),
-    (&[("initial-cluster-token", Text)], Same("cluster-token")),
-    (&[("max-learners", Number), ("experimental-max-learners", Number)], Same("max-learners")),
+    (&[("initial-cluster-token", Text)], MapsTo("cluster-token")),
+    (&[("max-learners", Number), ("experimental-max-learners", Number)], MapsTo("max-learners")),
     (&[("heartbeat-interval", Number)], Converted("sets `--heartbeat`; default 100 ms")),
     (&[("election-timeout", Number)], Converted("sets `--election-timeout`; default 1000 ms")),
     (
@@ -126,46 +126,46 @@ const TABLE: &[Group] = &[
         &[("auto-compaction-mode", Choice(&["periodic", "revision"])), ("auto-compaction-retention", Text)],
         Converted("sets `--history-age` or `--history-revisions`; default unlimited"),
     ),
-    (&[("max-request-bytes", Number)], Same("max-request-bytes")),
-    (&[("max-txn-ops", Number)], Same("max-txn-ops")),
+    (&[("max-request-bytes", Number)], MapsTo("max-request-bytes")),
+    (&[("max-txn-ops", Number)], MapsTo("max-txn-ops")),
     (
         &[("watch-progress-notify-interval", Time), ("experimental-watch-progress-notify-interval", Time)],
         Converted("sets `--watch-progress-interval`; default 10 minutes"),
     ),
-    (&[("cert-file", Text)], Same("client-cert")),
-    (&[("key-file", Text)], Same("client-key")),
-    (&[("trusted-ca-file", Text)], Same("client-ca")),
-    (&[("client-cert-auth", Switch)], Same("client-cert-users")),
-    (&[("client-crl-file", Text)], Same("client-crl")),
-    (&[("client-cert-allowed-hostname", Text)], Same("client-allowed-host")),
-    (&[("auto-tls", Switch)], Same("client-self-signed")),
-    (&[("peer-cert-file", Text)], Same("peer-cert")),
-    (&[("peer-key-file", Text)], Same("peer-key")),
-    (&[("peer-trusted-ca-file", Text)], Same("peer-ca")),
+    (&[("cert-file", Text)], MapsTo("client-cert")),
+    (&[("key-file", Text)], MapsTo("client-key")),
+    (&[("trusted-ca-file", Text)], MapsTo("client-ca")),
+    (&[("client-cert-auth", Switch)], MapsTo("client-cert-users")),
+    (&[("client-crl-file", Text)], MapsTo("client-crl")),
+    (&[("client-cert-allowed-hostname", Text)], MapsTo("client-allowed-host")),
+    (&[("auto-tls", Switch)], MapsTo("client-self-signed")),
+    (&[("peer-cert-file", Text)], MapsTo("peer-cert")),
+    (&[("peer-key-file", Text)], MapsTo("peer-key")),
+    (&[("peer-trusted-ca-file", Text)], MapsTo("peer-ca")),
     (
         &[("peer-client-cert-auth", Switch)],
         Converted(
             "requires `--peer-trusted-ca-file`, which enables mutual TLS; sets `--peer-tls-only` if all peer listeners use `https`",
         ),
     ),
-    (&[("peer-client-cert-file", Text)], Same("peer-dial-cert")),
-    (&[("peer-client-key-file", Text)], Same("peer-dial-key")),
-    (&[("peer-crl-file", Text)], Same("peer-crl")),
-    (&[("peer-cert-allowed-cn", Text)], Same("peer-allowed-cn")),
-    (&[("peer-cert-allowed-hostname", Text)], Same("peer-allowed-host")),
+    (&[("peer-client-cert-file", Text)], MapsTo("peer-dial-cert")),
+    (&[("peer-client-key-file", Text)], MapsTo("peer-dial-key")),
+    (&[("peer-crl-file", Text)], MapsTo("peer-crl")),
+    (&[("peer-cert-allowed-cn", Text)], MapsTo("peer-allowed-cn")),
+    (&[("peer-cert-allowed-hostname", Text)], MapsTo("peer-allowed-host")),
     (
         &[
             ("peer-skip-client-san-verification", Switch),
             ("experimental-peer-skip-client-san-verification", Switch),
         ],
-        Same("peer-any-address"),
+        MapsTo("peer-any-address"),
     ),
-    (&[("peer-auto-tls", Switch)], Same("peer-self-signed")),
-    (&[("tls-min-version", TLS_VERSION)], Same("tls-min-version")),
-    (&[("tls-max-version", TLS_VERSION)], Same("tls-max-version")),
-    (&[("cipher-suites", Text)], Same("tls-ciphers")),
-    (&[("host-whitelist", Text)], Same("allowed-hosts")),
-    (&[("cors", Text)], Same("allowed-origins")),
+    (&[("peer-auto-tls", Switch)], MapsTo("peer-self-signed")),
+    (&[("tls-min-version", TLS_VERSION)], MapsTo("tls-min-version")),
+    (&[("tls-max-version", TLS_VERSION)], MapsTo("tls-max-version")),
+    (&[("cipher-suites", Text)], MapsTo("tls-ciphers")),
+    (&[("host-whitelist", Text)], MapsTo("allowed-hosts")),
+    (&[("cors", Text)], MapsTo("allowed-origins")),
     (&[("enable-grpc-gateway", Switch)], Converted("`false` sets `--no-json-gateway`")),
     (
         &[("auth-token", Text), ("auth-token-ttl", Number)],
@@ -184,7 +184,7 @@ const TABLE: &[Group] = &[
             "sets `--log-format`; default `json`, with etcd's field names but mostly kvd's own messages",
         ),
     ),
-    (&[("force-new-cluster", Switch)], Same("force-new-cluster")),
+    (&[("force-new-cluster", Switch)], MapsTo("force-new-cluster")),
     (
         &[("enable-v2", Switch), ("experimental-enable-v2v3", Text)],
         IgnoredIfOn("kvd serves only the v3 API, and answers requests to /v2 with an error"),
@@ -204,7 +204,7 @@ const TABLE: &[Group] = &[
             ("discovery-endpoints", Text),
             ("discovery-token", Text),
         ],
-        RefusedAtFirst("kvd has no discovery; list the members in --initial-cluster"),
+        RefusedAtBootstrap("kvd has no discovery; list the members in --initial-cluster"),
     ),
     (
         &[
@@ -300,7 +300,7 @@ const TABLE: &[Group] = &[
         &[("downgrade-check-time", Time), ("experimental-downgrade-check-time", Time)],
         Ignored("kvd has no downgrades"),
     ),
-    (&[("max-concurrent-streams", Number)], Same("max-concurrent-streams")),
+    (&[("max-concurrent-streams", Number)], MapsTo("max-concurrent-streams")),
     (
         &[
             ("grpc-keepalive-min-time", Time),

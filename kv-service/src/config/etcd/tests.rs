@@ -15,16 +15,16 @@ fn config(line: &str) -> Result<String, String> {
     let variables: Vec<_> = variables.map(|(name, value)| (name.into(), value.into())).collect();
     let flags: Vec<_> = flags.into_iter().map(Into::into).collect();
     let parsed =
-        translate(&flags, &variables).and_then(|settings| CommandLine::translated("config", settings));
+        translate(&flags, &variables).and_then(|settings| CommandLine::from_translation("config", settings));
     let CommandLine { action, sources } = parsed.map_err(|error| error.to_string())?;
     let Action::ShowConfig(node) = action else { panic!("another command") };
     let config = node.resolve(&sources)?;
-    let text = node.effective(&sources, Some(&config)) + &node.warnings(&sources).join("\n");
+    let text = node.render_effective(&sources, Some(&config)) + &node.warnings(&sources).join("\n");
     Ok(text.replace('"', "").split(' ').filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" "))
 }
 
 #[track_caller]
-fn gives(line: &str, parts: &[&str]) {
+fn assert_config(line: &str, parts: &[&str]) {
     let text = config(line).unwrap();
     for part in parts {
         assert!(text.contains(part), "{line}: {part:?} is missing in: {text}");
@@ -32,26 +32,29 @@ fn gives(line: &str, parts: &[&str]) {
 }
 
 #[track_caller]
-fn refuses(line: &str, part: &str) {
+fn assert_rejected(line: &str, part: &str) {
     let text = config(line).expect_err(line);
     assert!(text.contains(part), "{line}: {part:?} is missing in: {text}");
 }
 
 #[test]
-fn only_client_cert_auth_without_a_plain_listener_forbids_plain_text() {
+fn peer_tls_only_requires_cert_auth_and_no_plaintext_listener() {
     let files = "--peer-cert-file=c --peer-key-file=k --peer-trusted-ca-file=ca";
     let strict = format!("{files} --peer-client-cert-auth --listen-peer-urls=https://[::1]:1");
-    gives(&strict, &["peer-tls-only = true"]);
-    gives(&format!("{strict},http://[::1]:2"), &["peer-tls-only = false"]);
-    gives(&format!("{files} --listen-peer-urls=https://[::1]:1"), &["peer-tls-only = false"]);
+    assert_config(&strict, &["peer-tls-only = true"]);
+    assert_config(&format!("{strict},http://[::1]:2"), &["peer-tls-only = false"]);
+    assert_config(&format!("{files} --listen-peer-urls=https://[::1]:1"), &["peer-tls-only = false"]);
     let mixed = "--initial-cluster=default=http://localhost:2380,a=https://a:1";
-    gives(&format!("{files} {mixed}"), &["join-urls = [https://a:1]"]);
-    refuses(&format!("{strict} --initial-advertise-peer-urls=https://a:1 --name=a {mixed}"), "needs TLS");
+    assert_config(&format!("{files} {mixed}"), &["join-urls = [https://a:1]"]);
+    assert_rejected(
+        &format!("{strict} --initial-advertise-peer-urls=https://a:1 --name=a {mixed}"),
+        "needs TLS",
+    );
 }
 
 #[test]
-fn the_defaults_are_those_of_etcd() {
-    gives(
+fn defaults_match_etcd() {
+    assert_config(
         "",
         &[
             "name = default # etcd's default of --name",
@@ -73,28 +76,31 @@ fn the_defaults_are_those_of_etcd() {
 }
 
 #[test]
-fn flags_have_the_syntax_of_go() {
+fn flags_use_go_syntax() {
     for line in
         ["-name a", "--name a", "-name=a", "--name=b --name=a --", "--pre-vote --name a", "-v=2 -name a"]
     {
-        gives(line, &["name = a # flag --name", "dir = a.etcd"]);
+        assert_config(line, &["name = a # flag --name", "dir = a.etcd"]);
     }
-    gives("--name --help", &["name = --help"]);
-    gives("--auto-tls=T --peer-auto-tls=0", &["client-self-signed = true", "peer-self-signed = false"]);
-    refuses("--auto-tls false", "\"false\" is not a flag");
-    refuses("--auto-tls=yes", "expected true or false");
-    refuses("--name", "needs a value");
-    refuses("---name=a", "no flag");
-    refuses("--snapshot-count=many", "--snapshot-count is \"many\"");
+    assert_config("--name --help", &["name = --help"]);
+    assert_config(
+        "--auto-tls=T --peer-auto-tls=0",
+        &["client-self-signed = true", "peer-self-signed = false"],
+    );
+    assert_rejected("--auto-tls false", "\"false\" is not a flag");
+    assert_rejected("--auto-tls=yes", "expected true or false");
+    assert_rejected("--name", "needs a value");
+    assert_rejected("---name=a", "no flag");
+    assert_rejected("--snapshot-count=many", "--snapshot-count is \"many\"");
 }
 
 #[test]
-fn a_variable_and_its_flag_exclude_each_other() {
-    gives(
+fn an_env_var_conflicts_with_its_flag() {
+    assert_config(
         "ETCD_NAME=a\r ETCD_DATA_DIR= ETCD_VERSION=3",
         &["name = a # environment variable ETCD_NAME", "a.etcd"],
     );
-    refuses("ETCD_NAME=a --name=a", "ETCD_NAME conflicts with the flag --name");
+    assert_rejected("ETCD_NAME=a --name=a", "ETCD_NAME conflicts with the flag --name");
     let text = config("ETCD_ROOT_PASSWORD=hidden ETCD_DISCOVERY_PASSWORD=hidden").unwrap();
     assert!(text.contains("ETCD_ROOT_PASSWORD") && !text.contains("hidden"), "{text}");
 }
@@ -137,20 +143,23 @@ fn values_keep_the_meaning_that_they_have_in_etcd() {
         ("--experimental-enable-v2v3=/v2", "ignoring flag --experimental-enable-v2v3"),
         ("--proxy=off --enable-v2=false --max-wals=1", "ignoring flag --max-wals"),
     ] {
-        gives(line, &[setting]);
+        assert_config(line, &[setting]);
     }
     let members = "default=http://localhost:2380,a=http://a:2,a=http://a:1,=http://b:1,=http://c:1";
-    gives(
+    assert_config(
         &format!("--initial-cluster={members} --initial-cluster-state=existing"),
         &["join = [a:2, b:1, c:1, localhost:2380]", "join-existing = true"],
     );
 }
 
 #[test]
-fn each_flag_of_kvd_run_is_valid_and_has_priority() {
+fn kvd_run_flags_are_accepted_and_take_precedence() {
     for setting in Settings::definitions().get_arguments().filter_map(clap::Arg::get_long) {
-        let given = FlagValues::from_arguments(&[format!("--{setting}=1").into()]);
-        assert!(table::find(setting).is_some() || given.unwrap().own.contains_key(setting), "{setting}");
+        let parsed = FlagValues::from_arguments(&[format!("--{setting}=1").into()]);
+        assert!(
+            table::find(setting).is_some() || parsed.unwrap().kvd_flags.contains_key(setting),
+            "{setting}"
+        );
     }
     for (line, parts) in [
         ("--quota 3GiB --quota-backend-bytes=1000", &["quota = 3GiB # flag --quota"][..]),
@@ -159,15 +168,18 @@ fn each_flag_of_kvd_run_is_valid_and_has_priority() {
         ("--advertise-peer a:1", &["advertise-peer = a:1", "join = [a:1]"]),
         ("--etcd-snapshots=false --log-page-cache", &["etcd-snapshots = false", "log-page-cache = true"]),
     ] {
-        gives(line, parts);
+        assert_config(line, parts);
     }
-    refuses("--quotas=1", "has no flag");
+    assert_rejected("--quotas=1", "has no flag");
 }
 
 #[test]
 fn a_limit_above_the_supported_one_is_lowered_with_a_warning() {
-    gives("--max-request-bytes=33554432", &["max-request-bytes = 10485760", "supports at most 10485760"]);
-    gives("--max-txn-ops=10000000000", &["max-txn-ops = 65535", "supports at most 65535"]);
+    assert_config(
+        "--max-request-bytes=33554432",
+        &["max-request-bytes = 10485760", "supports at most 10485760"],
+    );
+    assert_config("--max-txn-ops=10000000000", &["max-txn-ops = 65535", "supports at most 65535"]);
 }
 
 #[test]
@@ -193,12 +205,12 @@ fn a_setting_that_cannot_take_effect_is_refused_with_the_reason() {
         ("--initial-cluster=default=http://localhost:2380,a=https://a:1", "needs a certificate"),
         ("--max-learners=1 --experimental-max-learners=2", "conflicts"),
     ] {
-        refuses(line, reason);
+        assert_rejected(line, reason);
     }
 }
 
 #[test]
-fn the_initial_flags_count_only_for_an_empty_directory() {
+fn initial_flags_apply_only_to_an_empty_directory() {
     let (empty, restored) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     fs::create_dir_all(restored.path().join("snap/1")).unwrap();
     for (line, reason) in [
@@ -207,8 +219,11 @@ fn the_initial_flags_count_only_for_an_empty_directory() {
         ("--initial-cluster-state=existing", "members of the existing cluster"),
         ("--discovery-srv=etcd.test", "no discovery"),
     ] {
-        refuses(&format!("{line} --data-dir={}", empty.path().display()), reason);
-        gives(&format!("{line} --data-dir={}", restored.path().display()), &["join = [localhost:2380]"]);
+        assert_rejected(&format!("{line} --data-dir={}", empty.path().display()), reason);
+        assert_config(
+            &format!("{line} --data-dir={}", restored.path().display()),
+            &["join = [localhost:2380]"],
+        );
     }
 }
 
@@ -243,7 +258,7 @@ fn a_file_replaces_all_flags_and_variables() {
     let path = file.path().display();
     fs::write(&file, FILE).unwrap();
     for source in ["--config-file", "ETCD_CONFIG_FILE"] {
-        gives(
+        assert_config(
             &format!("{source}={path} --data-dir=other ETCD_MAX_TXN_OPS=1"),
             &[
                 &format!("name = m1 # {path}: name"),
@@ -269,7 +284,7 @@ fn a_file_replaces_all_flags_and_variables() {
         ("client-transport-security: {allowed-cn: [a]}", "allowed-cn is refused"),
     ] {
         fs::write(&file, text).unwrap();
-        refuses(&format!("--config-file={path}"), reason);
+        assert_rejected(&format!("--config-file={path}"), reason);
     }
 }
 
@@ -319,7 +334,7 @@ fn the_table_names_existing_settings_and_ignores_no_restriction() {
         let restricts =
             ["allowed", "crl", "auth", "cipher", "tls-m", "whitelist", "cors", "trusted", "listen"];
         match flag.treatment {
-            Treatment::Same(setting) => assert!(settings.contains(setting), "{flag:?}"),
+            Treatment::MapsTo(setting) => assert!(settings.contains(setting), "{flag:?}"),
             Treatment::Ignored(_) | Treatment::Unneeded(_) => {
                 assert!(!restricts.iter().any(|part| flag.name.contains(part)), "{flag:?}")
             }
@@ -348,8 +363,11 @@ fn a_restore_takes_the_flags_and_the_defaults_of_etcdutl() {
         "default d [(default, localhost:2380)]"
     );
     let cluster = "--initial-cluster a=https://a:1,b=https://b:1";
-    for own in ["--initial-advertise-peer-urls https://b:1", "--peer b:1"] {
-        assert_eq!(restore(&format!("--name b {cluster} {own}")).unwrap(), "b b.etcd [(a, a:1), (b, b:1)]");
+    for peer_flag in ["--initial-advertise-peer-urls https://b:1", "--peer b:1"] {
+        assert_eq!(
+            restore(&format!("--name b {cluster} {peer_flag}")).unwrap(),
+            "b b.etcd [(a, a:1), (b, b:1)]"
+        );
     }
     assert_eq!((restore(cluster), restore("--bump-revision 5")), (None, None));
 }
@@ -379,19 +397,19 @@ proptest! {
 }
 
 #[test]
-fn the_tuning_flags_of_kubeadm_get_no_note() {
+fn kubeadm_tuning_flags_cause_no_warning() {
     for check in ["--experimental-initial-corrupt-check=true", "--feature-gates=InitialCorruptCheck=true"] {
         let flags = [check.into(), "--snapshot-count=10000".into()];
-        let notes = translate(&flags, &[]).unwrap().notes;
-        assert!(notes.is_empty(), "{notes:?}");
+        let warnings = translate(&flags, &[]).unwrap().warnings;
+        assert!(warnings.is_empty(), "{warnings:?}");
     }
 }
 
 #[test]
-fn a_variable_without_an_effect_gets_a_note() {
+fn an_ignored_env_var_causes_a_warning() {
     let variables = ["KV_QUOTA", "KV_TLS_CA", "KV_DIR", "KV_LOG"].map(|name| (name.into(), "1".into()));
     assert_eq!(
-        translate(&[], &variables).unwrap().notes,
+        translate(&[], &variables).unwrap().warnings,
         ["KV_QUOTA has no effect with the kvd etcd command: use the corresponding flag instead"]
     );
 }

@@ -13,9 +13,9 @@ use super::given::FlagValues;
 use super::syntax::Kind;
 use super::table::{self, Flag};
 
-const CLIENTS: &str = "client-transport-security";
-const PEERS: &str = "peer-transport-security";
-const SECTIONS: [&str; 4] = [CLIENTS, PEERS, "socket-options", "discovery-config"];
+const CLIENT_TLS_SECTION: &str = "client-transport-security";
+const PEER_TLS_SECTION: &str = "peer-transport-security";
+const SECTIONS: [&str; 4] = [CLIENT_TLS_SECTION, PEER_TLS_SECTION, "socket-options", "discovery-config"];
 
 pub(super) fn read(path: &Path) -> Result<FlagValues, String> {
     let file = path.display().to_string();
@@ -27,18 +27,18 @@ pub(super) fn read(path: &Path) -> Result<FlagValues, String> {
 
 pub(super) fn parse(file: &str, text: &str) -> Result<FlagValues, String> {
     let document = tree::parse(text).map_err(|error| format!("{file}: {error}"))?;
-    let mut given = FlagValues::default();
-    given.is_file = true;
+    let mut values = FlagValues::default();
+    values.is_file = true;
     // Apply sections last. etcd reads TLS settings only from sections, so top-level keys must not override them.
-    for (section, keys) in add(&mut given, file, "", &document)? {
-        add(&mut given, file, &section, keys)?;
+    for (section, keys) in add_section(&mut values, file, "", &document)? {
+        add_section(&mut values, file, &section, keys)?;
     }
-    Ok(given)
+    Ok(values)
 }
 
-/// Adds a section's keys to `given` and returns its subsections. `section` is empty for the top level.
-fn add<'a>(
-    given: &mut FlagValues,
+/// Adds a section's keys to `values` and returns its subsections. `section` is empty for the top level.
+fn add_section<'a>(
+    values: &mut FlagValues,
     file: &str,
     section: &str,
     keys: &'a Value,
@@ -54,39 +54,39 @@ fn add<'a>(
             ));
         }
     };
-    let named = keys.iter().map(|(key, value)| (text(key, Kind::Text).unwrap_or_default(), value));
-    let (merges, own): (Vec<_>, Vec<_>) = named.partition(|(key, _)| key == "<<");
+    let named = keys.iter().map(|(key, value)| (flag_text(key, Kind::Text).unwrap_or_default(), value));
+    let (merges, explicit): (Vec<_>, Vec<_>) = named.partition(|(key, _)| key == "<<");
     // Explicit keys override YAML merge keys (`<<`), and earlier items in a merge list override later ones.
     for (_, merged) in merges {
         let items = if let Value::List(items) = merged { &items[..] } else { std::slice::from_ref(merged) };
         for keys in items.iter().rev() {
-            sections.extend(add(given, file, section, keys)?);
+            sections.extend(add_section(values, file, section, keys)?);
         }
     }
     // As in etcd, the last duplicate key wins, even if its value is a section.
-    let own: BTreeMap<_, _> = own.into_iter().collect();
-    for (key, value) in own.into_iter().filter(|(_, value)| !matches!(value, Value::Null)) {
+    let explicit: BTreeMap<_, _> = explicit.into_iter().collect();
+    for (key, value) in explicit.into_iter().filter(|(_, value)| !matches!(value, Value::Null)) {
         let key = key.to_ascii_lowercase();
         let origin = format!("{file}: {section}{}{key}", if section.is_empty() { "" } else { "." });
         if section.is_empty() && SECTIONS.contains(&&*key) {
             sections.push((key, value));
-        } else if let Some(flag) = flag(section, &key) {
-            let text =
-                text(value, flag.kind).ok_or_else(|| format!("{origin} is a section (expected a value)"))?;
-            given.set(flag, &text, origin)?;
+        } else if let Some(flag) = flag_for_key(section, &key) {
+            let text = flag_text(value, flag.kind)
+                .ok_or_else(|| format!("{origin} is a section (expected a value)"))?;
+            values.set(flag, &text, origin)?;
         } else {
-            given.notes.push(format!("ignoring {origin}: etcd has no such setting"));
+            values.warnings.push(format!("ignoring {origin}: etcd has no such setting"));
         }
     }
     Ok(sections)
 }
 
-fn flag(section: &str, key: &str) -> Option<Flag> {
+fn flag_for_key(section: &str, key: &str) -> Option<Flag> {
     table::find(&match (section, key) {
-        (CLIENTS, "allowed-cn" | "allowed-hostname") => format!("client-cert-{key}"),
-        (CLIENTS, "crl-file") => format!("client-{key}"),
-        (PEERS, "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
-        (PEERS, _) => format!("peer-{}", key.trim_start_matches("peer-")),
+        (CLIENT_TLS_SECTION, "allowed-cn" | "allowed-hostname") => format!("client-cert-{key}"),
+        (CLIENT_TLS_SECTION, "crl-file") => format!("client-{key}"),
+        (PEER_TLS_SECTION, "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
+        (PEER_TLS_SECTION, _) => format!("peer-{}", key.trim_start_matches("peer-")),
         ("socket-options", _) => format!("socket-{key}"),
         ("discovery-config", _) => format!("discovery-{key}"),
         // etcd ignores this key at the top level, so honouring it would disable a check that etcd performs.
@@ -96,11 +96,11 @@ fn flag(section: &str, key: &str) -> Option<Flag> {
 }
 
 /// Returns a value as it would be on the command line.
-fn text(value: &Value, kind: Kind) -> Option<String> {
+fn flag_text(value: &Value, kind: Kind) -> Option<String> {
     match value {
         Value::Scalar { text, is_plain } => Some(scalar(text, *is_plain, kind)),
         Value::List(items) => {
-            Some(items.iter().map(|item| text(item, kind)).collect::<Option<Vec<_>>>()?.join(","))
+            Some(items.iter().map(|item| flag_text(item, kind)).collect::<Option<Vec<_>>>()?.join(","))
         }
         Value::Null | Value::Section(_) => None,
     }

@@ -20,10 +20,10 @@ const STUCK_AFTER: Duration = Duration::from_secs(1);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Retry delay after `WouldBlock`, which can occur if the parent process made the output non-blocking.
-const FULL_PAUSE: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 static STATE: Mutex<State> = Mutex::new(State::new());
-static FILLED: Condvar = Condvar::new();
+static NOT_EMPTY: Condvar = Condvar::new();
 static WRITTEN: Condvar = Condvar::new();
 
 /// The outputs that replace standard error. Only the writing thread locks them.
@@ -65,10 +65,10 @@ fn state() -> MutexGuard<'static, State> {
 
 /// Replaces standard error. Only the first call has an effect.
 pub(crate) fn set_outputs(writers: impl Iterator<Item = Writer>) {
-    _ = OUTPUTS.set(Mutex::new(writers.map(|to| Output { to, is_inside_line: false }).collect()));
+    _ = OUTPUTS.set(Mutex::new(writers.map(|writer| Output { writer, has_partial_line: false }).collect()));
 }
 
-pub(crate) fn has_own_outputs() -> bool {
+pub(crate) fn has_custom_outputs() -> bool {
     OUTPUTS.get().is_some()
 }
 
@@ -83,10 +83,10 @@ pub(crate) fn push(line: Vec<u8>) {
     };
     let mut state = state();
     state.push(line);
-    let is_awaited = state.running_nodes == 0 && thread::current().id() != writer;
+    let should_flush = state.running_nodes == 0 && thread::current().id() != writer;
     drop(state);
-    FILLED.notify_one();
-    if is_awaited {
+    NOT_EMPTY.notify_one();
+    if should_flush {
         flush();
     }
 }
@@ -128,7 +128,7 @@ impl Drop for RunningNode {
 }
 
 fn write_lines() {
-    let mut output = Output { to: io::stderr(), is_inside_line: false };
+    let mut output = Output { writer: io::stderr(), has_partial_line: false };
     let mut reported = 0;
     loop {
         let line = next_line();
@@ -164,31 +164,31 @@ fn next_line() -> Vec<u8> {
             state.writing_since = Some(Instant::now());
             return line;
         }
-        state = FILLED.wait(state).unwrap_or_else(PoisonError::into_inner);
+        state = NOT_EMPTY.wait(state).unwrap_or_else(PoisonError::into_inner);
     }
 }
 
 struct Output<W> {
-    to: W,
+    writer: W,
     /// Whether the last line was only partially written.
-    is_inside_line: bool,
+    has_partial_line: bool,
 }
 
 impl<W: Write> Output<W> {
     /// Returns whether the whole line was written.
     fn write(&mut self, line: &[u8]) -> bool {
-        (!self.is_inside_line || self.write_bytes(b"\n")) && self.write_bytes(line)
+        (!self.has_partial_line || self.write_bytes(b"\n")) && self.write_bytes(line)
     }
 
     fn write_bytes(&mut self, mut bytes: &[u8]) -> bool {
         while !bytes.is_empty() {
-            match self.to.write(bytes) {
+            match self.writer.write(bytes) {
                 Ok(count @ 1..) => {
                     bytes = &bytes[count..];
-                    self.is_inside_line = !bytes.is_empty();
+                    self.has_partial_line = !bytes.is_empty();
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == ErrorKind::WouldBlock => thread::sleep(FULL_PAUSE),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => thread::sleep(RETRY_DELAY),
                 Ok(0) | Err(_) => return false,
             }
         }
@@ -213,10 +213,10 @@ mod tests {
     #[test]
     fn the_line_after_a_torn_one_starts_on_its_own_line() {
         let mut disk = [0; 3];
-        let mut full = Output { to: &mut disk[..], is_inside_line: false };
+        let mut full = Output { writer: &mut disk[..], has_partial_line: false };
         assert!(!full.write(b"first\n") && !full.write(b"second\n"));
-        let mut repaired = Output { to: Vec::new(), is_inside_line: full.is_inside_line };
+        let mut repaired = Output { writer: Vec::new(), has_partial_line: full.has_partial_line };
         assert!(repaired.write(b"third\n") && repaired.write(b"fourth\n"));
-        assert_eq!(repaired.to, b"\nthird\nfourth\n");
+        assert_eq!(repaired.writer, b"\nthird\nfourth\n");
     }
 }

@@ -49,7 +49,7 @@ fn disk(fixture: &TempDir) -> SimFs {
 /// Performs the file operations of a node's start.
 fn start(disk: &SimFs) -> Result<Migration, FolderError> {
     let directory = DataDirectory::lock_on(disk.clone(), Path::new(DIR))?;
-    let migration = Migration::examine(&directory)?;
+    let migration = Migration::detect(&directory)?;
     directory.open(
         &LogOptions { segment_bytes: 64 << 10, ..LogOptions::default() },
         &channels().0,
@@ -60,7 +60,7 @@ fn start(disk: &SimFs) -> Result<Migration, FolderError> {
 }
 
 /// Applies the log to each snapshot, or to an empty store if there is no snapshot.
-fn stores(disk: &SimFs) -> Vec<Store> {
+fn replay_stores(disk: &SimFs) -> Vec<Store> {
     let snapshots =
         raft_snapshot::inspect(&Path::new(DIR).join(SNAPSHOTS), disk, raft_snapshot::Options::default());
     let restore = |snapshot: raft_snapshot::Inspected| {
@@ -75,13 +75,13 @@ fn stores(disk: &SimFs) -> Vec<Store> {
     let log = raft_log::inspect(&Path::new(DIR).join(LOG), disk.clone()).unwrap();
     for block in log.entries().flat_map(Result::unwrap) {
         for entry in block.entries() {
-            let mut one = raft_core::BlockBuilder::new();
-            one.push(entry.kind, &[entry.payload]);
-            let one = [one.finish(entry.id.index, entry.id.term).unwrap()];
+            let mut builder = raft_core::BlockBuilder::new();
+            builder.push(entry.kind, &[entry.payload]);
+            let blocks = [builder.finish(entry.id.index, entry.id.term).unwrap()];
             for store in
                 stores.iter_mut().filter(|store| store.stats().applied_index.next() == entry.id.index)
             {
-                store.apply(&one, &mut Vec::new()).unwrap();
+                store.apply(&blocks, &mut Vec::new()).unwrap();
             }
         }
     }
@@ -89,20 +89,20 @@ fn stores(disk: &SimFs) -> Vec<Store> {
 }
 
 fn state(disk: &SimFs) -> Checkpoint {
-    stores(disk).last().unwrap().checkpoint()
+    replay_stores(disk).last().unwrap().checkpoint()
 }
 
 #[test]
 fn a_migration_that_stops_at_any_file_operation_loses_nothing() {
     for name in ["cd7c1a0-log", "cd7c1a0-snapshot"] {
         let fixture = unpack(name);
-        let whole = disk(&fixture);
-        let (expected, first) = (state(&whole), whole.operations());
+        let baseline = disk(&fixture);
+        let (expected, first_operation) = (state(&baseline), baseline.operations());
         let keys = fs::read_to_string(fixture.path().join("expected.jsonl")).unwrap().lines().count();
-        assert_eq!(stores(&whole)[0].stats().keys, keys as u64);
-        assert_eq!(start(&whole).unwrap(), Migration { has_format_0: true, is_complete: false });
-        assert!(whole.operations() >= first + 4);
-        for operation in first..whole.operations() {
+        assert_eq!(replay_stores(&baseline)[0].stats().keys, keys as u64);
+        assert_eq!(start(&baseline).unwrap(), Migration { has_format_0: true, is_complete: false });
+        assert!(baseline.operations() >= first_operation + 4);
+        for operation in first_operation..baseline.operations() {
             let disk = disk(&fixture);
             disk.crash_during(operation);
             drop(start(&disk));
@@ -119,7 +119,7 @@ fn a_migration_that_stops_at_any_file_operation_loses_nothing() {
 
 #[test]
 fn nodes_with_different_snapshots_of_format_0_reach_the_same_state() {
-    let stores = stores(&disk(&unpack("cd7c1a0-snapshot")));
+    let stores = replay_stores(&disk(&unpack("cd7c1a0-snapshot")));
     assert_eq!(stores.len(), 2);
     assert_eq!(stores[0].checkpoint(), stores[1].checkpoint());
 }
@@ -128,7 +128,7 @@ fn nodes_with_different_snapshots_of_format_0_reach_the_same_state() {
 fn a_directory_of_format_1_still_works_with_older_peers() {
     for name in ["1b1be66-log", "1b1be66-snapshot"] {
         let disk = disk(&unpack(name));
-        assert_eq!(start(&disk).unwrap().transport().oldest_protocol, 1);
+        assert_eq!(start(&disk).unwrap().transport_options().oldest_protocol, 1);
         assert_eq!(start(&disk).unwrap(), Migration { has_format_0: false, is_complete: true });
     }
 }

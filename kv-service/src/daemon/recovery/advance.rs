@@ -16,7 +16,7 @@ use raft_core::types::EntryId;
 use raft_log::LogOptions;
 
 use super::open_verified;
-use crate::backup::warning_of_clock;
+use crate::backup::clock_behind_warning;
 use crate::node::StartError;
 use crate::node::data_dir::{DataDirectory, LOG, Opened, SNAPSHOTS, Transition, error_sinks};
 use crate::store::Store;
@@ -27,7 +27,7 @@ pub(in crate::daemon) fn complete<F: Fs>(
     directory: &DataDirectory<F>,
     options: &LogOptions,
 ) -> Result<(), StartError> {
-    for cluster_id in directory.recoveries()? {
+    for cluster_id in directory.pending_recoveries()? {
         let (sinks, errors) = error_sinks();
         let opened = open_verified(directory, options, &sinks)?;
         // Skip a recovery that was interrupted before it created the cluster or removed the other members.
@@ -37,16 +37,16 @@ pub(in crate::daemon) fn complete<F: Fs>(
                 return Err(raft_core::StartError::DamagedAlone { index }.into());
             }
             directory.clear_for(Transition::Recovery)?;
-            let advanced = advance(directory, opened, directory.bump_of(cluster_id)?)
+            let result = advance_counters(directory, opened, directory.revision_bump(cluster_id)?)
                 .and_then(|()| errors.try_recv().map_or(Ok(()), |error| Err(error.into())));
-            advanced.map_err(|source| StartError::Recovery { dir: directory.path().to_owned(), source })?;
+            result.map_err(|source| StartError::Recovery { dir: directory.path().to_owned(), source })?;
         }
         directory.remove_recovery(cluster_id)?;
     }
     Ok(())
 }
 
-fn advance<F: Fs>(
+fn advance_counters<F: Fs>(
     directory: &DataDirectory<F>,
     opened: Opened<F>,
     bump: Option<u64>,
@@ -63,10 +63,11 @@ fn advance<F: Fs>(
     // A lost member may have been holding back the cluster version for a trial upgrade. Reset the survivor's recorded
     // `newest_version`, so that it has to report its version again and can continue the trial.
     let version = recovered.cluster_version();
-    let members = recovered.members().iter().map(|own| Member { newest_version: version, ..own.clone() });
+    let members =
+        recovered.members().iter().map(|member| Member { newest_version: version, ..member.clone() });
     let configuration = Configuration::new(version, members.collect())?;
     if bump.is_none()
-        && let Some(warning) = warning_of_clock(system_ms(), store.stats().revision / 1000)
+        && let Some(warning) = clock_behind_warning(system_ms(), store.stats().revision / 1000)
     {
         tracing::warn!("{warning}");
     }

@@ -7,15 +7,15 @@ use raft_core::lone_survivor::Report;
 use raft_core::types::ClusterId;
 use raft_net::connector::Connector;
 
-use super::{Examined, RecoverError};
+use super::{PreparedRecovery, RecoverError};
 use crate::backup::salvage;
 use crate::config::NodeConfig;
 use crate::daemon::plan::{Force, Plan};
 use crate::node::StartError;
-use crate::node::data_dir::{DataDirectory, Mark};
-use crate::store::MIN_SKIPPED;
+use crate::node::data_dir::{DataDirectory, FlagMarker};
+use crate::store::MIN_BUMP;
 
-const LASTING_REFUSAL: &str = "Recovery stays blocked until this node starts without --force-new-cluster. To start as a member of the \
+const BLOCKED_ADVICE: &str = "Recovery stays blocked until this node starts without --force-new-cluster. To start as a member of the \
      existing cluster, remove --force-new-cluster";
 
 pub(in crate::daemon) async fn force_once<F: Fs>(
@@ -47,7 +47,7 @@ pub(in crate::daemon) async fn force_once<F: Fs>(
         Force::Refuse => {
             let reason = format!(
                 "nothing was changed: an earlier startup refused the recovery because the cluster may still work. \
-                 {LASTING_REFUSAL}. (If a majority is permanently lost, add --others-are-lost)"
+                 {BLOCKED_ADVICE}. (If a majority is permanently lost, add --others-are-lost)"
             );
             return Err(StartError::NotForced { reason });
         }
@@ -55,9 +55,9 @@ pub(in crate::daemon) async fn force_once<F: Fs>(
             recover(plan.force, directory, config, connector, new_cluster).await?;
         }
     }
-    directory.set_mark(Mark::Forced, config.startup.force_new_cluster)?;
-    directory.set_mark(Mark::Overridden, config.startup.others_are_lost)?;
-    Ok(directory.set_mark(Mark::Refused, false)?)
+    directory.set_marker(FlagMarker::Forced, config.startup.force_new_cluster)?;
+    directory.set_marker(FlagMarker::Overridden, config.startup.others_are_lost)?;
+    Ok(directory.set_marker(FlagMarker::Refused, false)?)
 }
 
 async fn recover<F: Fs>(
@@ -75,15 +75,15 @@ async fn recover<F: Fs>(
         }
         StartError::NotForced { reason }
     };
-    let examined = Examined::of(directory, &config.log, new_cluster, true).map_err(failed)?;
+    let recovery = PreparedRecovery::prepare(directory, &config.log, new_cluster, true).map_err(failed)?;
     if force == Force::RecoverIfLost {
         let listed = config.network.other_peers();
-        if let Err(error) = examined.check_others(directory, &listed, connector).await {
-            directory.set_mark(Mark::Refused, true)?;
-            return Err(StartError::NotForced { reason: format!("{error}. {LASTING_REFUSAL}") });
+        if let Err(error) = recovery.check_others(directory, &listed, connector).await {
+            directory.set_marker(FlagMarker::Refused, true)?;
+            return Err(StartError::NotForced { reason: format!("{error}. {BLOCKED_ADVICE}") });
         }
     }
-    let Report { dropped, last, .. } = examined.apply(directory, Some(MIN_SKIPPED)).map_err(failed)?;
+    let Report { dropped, last, .. } = recovery.apply(directory, Some(MIN_BUMP)).map_err(failed)?;
     let dropped: Vec<_> = dropped.iter().map(|member| member.name.as_str()).collect();
     tracing::warn!(
         %new_cluster, %last, ?dropped,

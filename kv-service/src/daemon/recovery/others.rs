@@ -15,8 +15,10 @@ use raft_net::connector::Connector;
 use tokio::task::JoinSet;
 
 use crate::node::Address;
-use crate::node::network::{anonymous, has_answered, is_idle_proxy, is_unanswered};
-use crate::service::{StatusMessage, ask_status};
+use crate::node::network::{
+    anonymous_identity, is_proxy_without_backend, is_tls_handshake_error, is_unreachable,
+};
+use crate::service::{StatusMessage, query_status};
 
 /// Timeout per member. Allows for four round trips to a distant member, so that it is not mistaken for a lost one.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -109,7 +111,7 @@ pub enum Alive {
 
 /// Queries every member that the recovery would remove. Also queries the `listed` peer addresses, in case members have
 /// moved.
-pub(super) async fn ask_others(
+pub(super) async fn check_members(
     report: &Report,
     configuration: Option<&Configuration>,
     listed: &[Address],
@@ -119,28 +121,30 @@ pub(super) async fn ask_others(
         report.dropped.iter().map(|member| (member.peer_address.clone(), member.client_address.clone()));
     let is_new =
         |listed: &&Address| report.dropped.iter().all(|member| member.peer_address != listed.as_str());
-    let places =
+    let addresses =
         members.chain(listed.iter().filter(is_new).map(|address| (address.to_string(), String::new())));
-    let mut asking: JoinSet<_> =
-        places.map(|(peer, client)| ask_node(Arc::clone(connector), peer, client)).collect();
+    let mut queries: JoinSet<_> =
+        addresses.map(|(peer, client)| fetch_status(Arc::clone(connector), peer, client)).collect();
     let old_cluster = report.old_cluster.map(|old| old.to_string());
-    let mut answering = Vec::new();
-    while let Some(Ok(answered)) = asking.join_next().await {
-        let Some(other) = answered? else { continue };
-        judge(&other.report.status, report).map_or(Ok(()), Err)?;
+    let mut responses = Vec::new();
+    while let Some(Ok(response)) = queries.join_next().await {
+        let Some(other) = response? else { continue };
+        check_status(&other.report.status, report).map_or(Ok(()), Err)?;
         if other.report.status.cluster_id == old_cluster {
-            answering.push(other);
+            responses.push(other);
         }
     }
-    let alive = configuration.and_then(|members| majority(members, report, &answering));
-    alive.or_else(|| answering.iter().find_map(|other| newer_log(other, report))).map_or(Ok(()), Err)
+    let objection = configuration.and_then(|members| check_majority(members, report, &responses));
+    objection
+        .or_else(|| responses.iter().find_map(|other| check_newer_log(other, report)))
+        .map_or(Ok(()), Err)
 }
 
 /// Checks whether this node and the responding voters together could elect a leader.
-fn majority(members: &Configuration, report: &Report, answering: &[StatusMessage]) -> Option<Alive> {
+fn check_majority(members: &Configuration, report: &Report, responses: &[StatusMessage]) -> Option<Alive> {
     let votes = |id: NodeId| {
         id == report.survivor.id
-            || answering.iter().any(|other| other.report.status.node_id == id.to_string() && other.can_vote())
+            || responses.iter().any(|other| other.report.status.node_id == id.to_string() && other.can_vote())
     };
     let voters =
         members.members().iter().filter(|member| members.quorum().contains(member.id) && votes(member.id));
@@ -151,7 +155,7 @@ fn majority(members: &Configuration, report: &Report, answering: &[StatusMessage
 }
 
 /// Whether another voter has a usable log that is more up to date. `[Raft §5.4.1]`
-fn newer_log(other: &StatusMessage, report: &Report) -> Option<Alive> {
+fn check_newer_log(other: &StatusMessage, report: &Report) -> Option<Alive> {
     let NodeStatus { log, members, node_id, .. } = &other.report.status;
     let is_voter = members.iter().any(|member| member.node_id == *node_id && member.voter);
     let is_newer = match &other.fitness {
@@ -172,46 +176,49 @@ fn label(status: &NodeStatus) -> String {
 
 /// Fetches a node's status, or `None` if nothing responds. Tries the peer port first, which needs no login, and then the
 /// client port: older releases serve the status only there, and the operator may only have client certificates.
-async fn ask_node(
+async fn fetch_status(
     connector: Arc<dyn Connector>,
     peer: String,
     client: String,
 ) -> Result<Option<StatusMessage>, Alive> {
-    let local = anonymous("kvd recover");
+    let local = anonymous_identity("kvd recover");
     let problem = match Dialer::new(&*connector, &local, TIMEOUT).open_stream(&peer).await {
-        Ok(Some(stream)) => match ask_status(stream).await {
+        Ok(Some(stream)) => match query_status(stream).await {
             Some(status) => return Ok(Some(status)),
             None => Some("the status request failed".to_owned()),
         },
         Ok(None) => Some("its kvd release is too old".to_owned()),
-        Err(error) if is_unanswered(&error) || is_idle_proxy(&*connector, &peer).await => None,
+        Err(error) if is_unreachable(&error) || is_proxy_without_backend(&*connector, &peer).await => None,
         Err(error) => Some(error.to_string()),
     };
-    let unclear = problem.map_or(Ok(None), |problem| Err(Alive::Unclear { address: peer, problem }));
+    let peer_result = problem.map_or(Ok(None), |problem| Err(Alive::Unclear { address: peer, problem }));
     if client.is_empty() {
-        return unclear;
+        return peer_result;
     }
-    match ask(Arc::clone(&connector), client).await {
+    match fetch_via_client_port(Arc::clone(&connector), client).await {
         Ok(status) => Ok(Some(StatusMessage { report: status.into(), fitness: None })),
         Err(NodeError { address, problem })
-            if is_silence(&problem) || is_idle_proxy(&*connector, &address).await =>
+            if is_no_response(&problem) || is_proxy_without_backend(&*connector, &address).await =>
         {
-            unclear
+            peer_result
         }
         Err(NodeError { address, problem }) => Err(Alive::Unclear { address, problem: problem.to_string() }),
     }
 }
 
-async fn ask(connector: Arc<dyn Connector>, address: String) -> Result<NodeStatus, NodeError> {
+async fn fetch_via_client_port(
+    connector: Arc<dyn Connector>,
+    address: String,
+) -> Result<NodeStatus, NodeError> {
     let options = Options { connect_timeout: TIMEOUT, ..Options::default() };
     let client = Client::with_connector([&address], options, connector).expect("there is an endpoint");
     client.with_deadline(TIMEOUT).status(&address).await
 }
 
 /// Whether nothing responds at a node's address.
-fn is_silence(problem: &Problem) -> bool {
+fn is_no_response(problem: &Problem) -> bool {
     match problem {
-        Problem::Unreachable(error) => !has_answered(error),
+        Problem::Unreachable(error) => !is_tls_handshake_error(error),
         Problem::ConnectTimeout(_) | Problem::Silent(_) | Problem::NoReply(_) => true,
         _ => false,
     }
@@ -219,9 +226,9 @@ fn is_silence(problem: &Problem) -> bool {
 
 /// Returns the reason, if any, why another node's status prevents the recovery. Nodes in an unrelated cluster or in no
 /// cluster never prevent it. Nor does a node that lists the survivor as a member and knows of no other leader.
-fn judge(other: &NodeStatus, report: &Report) -> Option<Alive> {
+fn check_status(other: &NodeStatus, report: &Report) -> Option<Alive> {
     let by = label(other);
-    let (own, old) = (report.survivor.id.to_string(), report.old_cluster?.to_string());
+    let (survivor_id, old) = (report.survivor.id.to_string(), report.old_cluster?.to_string());
     let cluster_id = other.cluster_id.clone()?;
     if other.ancestors.contains(&old) {
         return Some(Alive::WentOn { by, cluster_id });
@@ -232,10 +239,10 @@ fn judge(other: &NodeStatus, report: &Report) -> Option<Alive> {
     // The other node's member list is trusted only if its log is up to date. An old list may date
     // from before the survivor joined.
     let is_current = other.log.commit_index >= report.last.index.0;
-    if is_current && !other.members.iter().any(|member| member.node_id == own) {
+    if is_current && !other.members.iter().any(|member| member.node_id == survivor_id) {
         return Some(Alive::Unlisted { by });
     }
-    let leader = other.leader_id.clone().filter(|leader| *leader != own)?;
+    let leader = other.leader_id.clone().filter(|leader| *leader != survivor_id)?;
     Some(Alive::Led { by, leader })
 }
 
@@ -248,7 +255,7 @@ mod tests {
     use super::*;
     use crate::service::Fitness;
 
-    const OWN: &str = "0000000000000001";
+    const SURVIVOR_ID: &str = "0000000000000001";
 
     /// Creates the report of a survivor whose last entry has the index 7.
     fn report() -> Report {
@@ -278,7 +285,7 @@ mod tests {
         status.leader_id = leader.map(str::to_owned);
         let member = |id: &&str| MemberStatus { node_id: (*id).to_owned(), ..MemberStatus::default() };
         status.members = members.iter().map(member).collect();
-        judge(&status, &report())
+        check_status(&status, &report())
     }
 
     fn voter(id: u64, (last_term, last_index): (u64, u64), is_usable: bool) -> StatusMessage {
@@ -294,11 +301,11 @@ mod tests {
 
     #[test]
     fn only_voters_that_can_vote_make_a_majority() {
-        let has_majority = |count: u64, answering: &[StatusMessage]| {
+        let has_majority = |count: u64, responses: &[StatusMessage]| {
             let member =
                 |id| Member { id: NodeId::new(id).unwrap(), name: format!("n{id}"), ..report().survivor };
             let members = Configuration::new(1, (1..=count).map(member).collect()).unwrap();
-            majority(&members, &report(), answering).is_some()
+            check_majority(&members, &report(), responses).is_some()
         };
         let healthy = |id| voter(id, (2, 7), true);
         assert!(has_majority(3, &[healthy(2)]) && has_majority(5, &[healthy(2), healthy(3)]));
@@ -310,12 +317,12 @@ mod tests {
     #[test]
     fn a_log_is_newer_by_its_last_term_and_then_by_its_length() {
         for (last, is_newer) in [((2, 8), true), ((3, 5), true), ((2, 7), false), ((1, 9), false)] {
-            assert_eq!(newer_log(&voter(2, last, true), &report()).is_some(), is_newer, "{last:?}");
-            assert_eq!(newer_log(&voter(2, last, false), &report()), None);
+            assert_eq!(check_newer_log(&voter(2, last, true), &report()).is_some(), is_newer, "{last:?}");
+            assert_eq!(check_newer_log(&voter(2, last, false), &report()), None);
         }
         let mut learner = voter(2, (3, 9), true);
         learner.report.status.members[0].voter = false;
-        assert_eq!(newer_log(&learner, &report()), None);
+        assert_eq!(check_newer_log(&learner, &report()), None);
     }
 
     #[test]
@@ -323,7 +330,7 @@ mod tests {
         assert!(matches!(verdict(7, &["2", "3"], Some("2")), Some(Alive::Unlisted { .. })));
         assert!(matches!(verdict(6, &["2", "3"], Some("2")), Some(Alive::Led { .. })));
         assert_eq!(verdict(0, &[], None), None, "a new node knows no members yet");
-        assert!(matches!(verdict(7, &[OWN, "2"], Some("2")), Some(Alive::Led { .. })));
-        assert_eq!(verdict(7, &[OWN, "2"], Some(OWN)), None);
+        assert!(matches!(verdict(7, &[SURVIVOR_ID, "2"], Some("2")), Some(Alive::Led { .. })));
+        assert_eq!(verdict(7, &[SURVIVOR_ID, "2"], Some(SURVIVOR_ID)), None);
     }
 }

@@ -18,7 +18,7 @@ use super::introduction::Introduction;
 /// The timeout for connecting to a node, and for each response.
 pub(crate) const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay between handshakes with the same node.
-pub(super) const GREETING_PAUSE: Duration = Duration::from_millis(250);
+pub(super) const GREETING_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The state of the connection to the node at an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,9 +27,9 @@ pub(crate) enum Contact {
     /// The node has not answered yet, or its connection broke after an answer.
     Dialing,
     /// The last connection attempt failed with this error.
-    Silent { why: String },
+    Unreachable { error: String },
     /// The node responded. `objection` is why it does not accept this node as a member, if it does not.
-    Met { introduction: Introduction, objection: Option<Refusal> },
+    Responded { introduction: Introduction, objection: Option<Refusal> },
 }
 
 /// A cluster's response to a new node that claims a reserved id.
@@ -46,24 +46,26 @@ pub(crate) enum Reservation {
     /// The cluster refused the node for some other reason.
     Denied(String),
     /// No leader has ruled on the claim. `is_reserved` is based on the responding node's own member list.
-    Open {
+    Undecided {
         is_reserved: bool,
     },
 }
 
 /// The other nodes' latest responses, by address.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Answers {
+pub(crate) struct Responses {
     pub(crate) contacts: BTreeMap<String, Contact>,
     /// Each entry stays until the next response from that address.
     pub(crate) reservations: BTreeMap<String, Reservation>,
 }
 
-impl Answers {
-    pub(super) fn met(&self) -> impl Iterator<Item = (&String, &Introduction, Option<&Refusal>)> {
+impl Responses {
+    pub(super) fn responders(&self) -> impl Iterator<Item = (&String, &Introduction, Option<&Refusal>)> {
         self.contacts.iter().filter_map(|(address, contact)| match contact {
-            Contact::Met { introduction, objection } => Some((address, introduction, objection.as_ref())),
-            Contact::Dialing | Contact::Silent { .. } => None,
+            Contact::Responded { introduction, objection } => {
+                Some((address, introduction, objection.as_ref()))
+            }
+            Contact::Dialing | Contact::Unreachable { .. } => None,
         })
     }
 
@@ -77,18 +79,18 @@ type Update = (String, Contact, Option<Reservation>);
 
 /// Polls a set of nodes in the background until dropped.
 pub(crate) struct Contacts {
-    pub(crate) answers: Answers,
+    pub(crate) responses: Responses,
     updates: mpsc::Receiver<Update>,
-    _greeters: JoinSet<()>,
+    _pollers: JoinSet<()>,
 }
 
 impl Contacts {
     pub(crate) fn new(connector: &Arc<dyn Connector>, local: &Local, addresses: BTreeSet<String>) -> Self {
-        Self::claiming(connector, local, addresses, |_address| async { None })
+        Self::with_claim(connector, local, addresses, |_address| async { None })
     }
 
     /// Like [`new`](Self::new), but also calls `claim` for each peer whose cluster may have reserved an id for this node.
-    pub(crate) fn claiming<F: Future<Output = Option<Reservation>> + Send + 'static>(
+    pub(crate) fn with_claim<F: Future<Output = Option<Reservation>> + Send + 'static>(
         connector: &Arc<dyn Connector>,
         local: &Local,
         addresses: BTreeSet<String>,
@@ -96,64 +98,61 @@ impl Contacts {
     ) -> Self {
         let (sender, updates) = mpsc::channel(addresses.len().max(1));
         let greet = |address: &String| {
-            keep_greeting(
-                Arc::clone(connector),
-                local.clone(),
-                address.clone(),
-                claim.clone(),
-                sender.clone(),
-            )
+            poll_peer(Arc::clone(connector), local.clone(), address.clone(), claim.clone(), sender.clone())
         };
-        let _greeters = addresses.iter().map(greet).collect();
+        let _pollers = addresses.iter().map(greet).collect();
         let contacts = addresses.into_iter().map(|address| (address, Contact::Dialing)).collect();
-        Self { answers: Answers { contacts, ..Answers::default() }, updates, _greeters }
+        Self { responses: Responses { contacts, ..Responses::default() }, updates, _pollers }
     }
 
-    /// Waits for the next response. Returns after [`GREETING_PAUSE`] at the latest, because decisions also depend on
+    /// Waits for the next response. Returns after [`GREETING_INTERVAL`] at the latest, because decisions also depend on
     /// elapsed time. Cancel-safe.
     pub(crate) async fn update(&mut self) {
-        let (address, contact, reservation) = match timeout(GREETING_PAUSE, self.updates.recv()).await {
+        let (address, contact, reservation) = match timeout(GREETING_INTERVAL, self.updates.recv()).await {
             Ok(Some(update)) => update,
-            Ok(None) => return sleep(GREETING_PAUSE).await,
+            Ok(None) => return sleep(GREETING_INTERVAL).await,
             Err(_elapsed) => return,
         };
-        if matches!(contact, Contact::Met { .. }) {
-            self.answers.reservations.remove(&address);
+        if matches!(contact, Contact::Responded { .. }) {
+            self.responses.reservations.remove(&address);
         }
-        self.answers.reservations.extend(reservation.map(|reservation| (address.clone(), reservation)));
-        self.answers.contacts.insert(address, contact);
+        self.responses.reservations.extend(reservation.map(|reservation| (address.clone(), reservation)));
+        self.responses.contacts.insert(address, contact);
     }
 }
 
 /// Keeps one peer's response up to date. A peer without a cluster signals a change by closing the connection. A cluster
 /// member must be polled, because its objection can change at any time.
-async fn keep_greeting<F: Future<Output = Option<Reservation>>>(
+async fn poll_peer<F: Future<Output = Option<Reservation>>>(
     connector: Arc<dyn Connector>,
     local: Local,
     address: String,
     claim: impl Fn(String) -> F,
     updates: mpsc::Sender<Update>,
 ) {
-    let own = Introduction::of(&local);
+    let local_introduction = Introduction::from_local(&local);
     // Send errors can be ignored: they only occur while these tasks are being cancelled.
-    let tell = |contact, reservation| updates.send((address.clone(), contact, reservation));
+    let report = |contact, reservation| updates.send((address.clone(), contact, reservation));
     loop {
         match Dialer::new(&*connector, &local, GREETING_TIMEOUT).greet(&address).await {
             Ok(mut greeting) => {
-                let introduction = Introduction::said(&greeting.hello);
+                let introduction = Introduction::from_hello(&greeting.hello);
                 let (has_cluster, objection) = (introduction.cluster_id.is_some(), greeting.objection.take());
-                let reservation =
-                    if own.may_claim_at(&introduction) { claim(address.clone()).await } else { None };
+                let reservation = if local_introduction.may_claim_at(&introduction) {
+                    claim(address.clone()).await
+                } else {
+                    None
+                };
                 let objection = objection.map(|refused| refused.refusal);
-                drop(tell(Contact::Met { introduction, objection }, reservation).await);
+                drop(report(Contact::Responded { introduction, objection }, reservation).await);
                 if !has_cluster {
                     let ended = greeting.ended().await;
                     tracing::debug!(%address, %ended, "peer discovery connection closed; reconnecting");
-                    drop(tell(Contact::Dialing, None).await);
+                    drop(report(Contact::Dialing, None).await);
                 }
             }
-            Err(error) => drop(tell(Contact::Silent { why: error.to_string() }, None).await),
+            Err(error) => drop(report(Contact::Unreachable { error: error.to_string() }, None).await),
         }
-        sleep(GREETING_PAUSE).await;
+        sleep(GREETING_INTERVAL).await;
     }
 }

@@ -27,7 +27,7 @@ use raft_core::configuration::{Configuration, Member};
 use raft_core::types::{ClusterId, NodeId};
 use raft_net::handshake::{NodeLabel, Refusal};
 
-use super::contacts::{Answers, Contact, Reservation};
+use super::contacts::{Contact, Reservation, Responses};
 use super::introduction::Introduction;
 use super::reason::{Objection, Reason, Survivor};
 use super::rules::{Renaming, ReservedId, Rules};
@@ -66,9 +66,9 @@ pub(crate) enum Directory<'a> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Facts<'a> {
     pub(crate) rules: Rules,
-    pub(crate) own: &'a Introduction,
+    pub(crate) local: &'a Introduction,
     pub(crate) directory: Directory<'a>,
-    pub(crate) answers: &'a Answers,
+    pub(crate) responses: &'a Responses,
     pub(crate) waited: Duration,
 }
 
@@ -77,7 +77,7 @@ pub(crate) enum Decision {
     /// The node starts its consensus module with this id.
     Run(NodeId),
     /// The node creates a cluster with this initial configuration.
-    Found(Configuration),
+    Create(Configuration),
     /// The restored node is a member of this cluster.
     Join(ClusterId),
     Wait(Reason),
@@ -85,99 +85,105 @@ pub(crate) enum Decision {
 }
 
 pub(crate) fn decide(facts: Facts<'_>) -> Decision {
-    let Facts { own, answers, waited, .. } = facts;
+    let Facts { local, responses, waited, .. } = facts;
     match facts.directory {
-        Directory::Empty => claim(facts),
+        Directory::Empty => choose_id(facts),
         Directory::Identified { creates_at_once, caller } => {
-            if let Some(reason) = existing_cluster(own, answers) {
+            if let Some(reason) = existing_cluster(local, responses) {
                 return Decision::Wait(reason);
             }
-            if creates_at_once || !own.lists_only_itself() {
-                return found(own, answers, None);
+            if creates_at_once || !local.lists_only_itself() {
+                return decide_creation(local, responses, None);
             }
             if let Some((caller, cluster_id, expected)) = caller {
-                return Decision::Wait(Reason::Called { caller: caller.clone(), cluster_id, expected });
+                return Decision::Wait(Reason::DialedByCluster {
+                    caller: caller.clone(),
+                    cluster_id,
+                    expected,
+                });
             }
             if waited < LONE_FOUNDER_WAIT {
                 return Decision::Wait(Reason::Listening);
             }
-            found(own, answers, None)
+            decide_creation(local, responses, None)
         }
         Directory::Restored { version } => {
-            restored_cluster(answers).unwrap_or_else(|| found(own, answers, Some(version)))
+            restored_cluster(responses).unwrap_or_else(|| decide_creation(local, responses, Some(version)))
         }
-        Directory::Member { members, is_superseded, outlived } => match own.cluster_id {
-            None => Decision::Run(own.id),
-            Some(own) if is_superseded => Decision::Refuse(Objection::Superseded { own, by: None }),
+        Directory::Member { members, is_superseded, outlived } => match local.cluster_id {
+            None => Decision::Run(local.id),
+            Some(local) if is_superseded => {
+                Decision::Refuse(Objection::Superseded { old_cluster: local, by: None })
+            }
             Some(cluster_id) => resume(facts, cluster_id, members, outlived),
         },
     }
 }
 
 /// Decides the id of a node with an empty directory.
-fn claim(Facts { rules, own, answers, .. }: Facts<'_>) -> Decision {
+fn choose_id(Facts { rules, local, responses, .. }: Facts<'_>) -> Decision {
     match rules.reserved_id {
-        ReservedId::Never => Decision::Run(own.id),
-        ReservedId::IfOffered if own.lists_itself() => Decision::Run(own.id),
-        ReservedId::IfOffered => adopt_offered_id(own, answers),
-        ReservedId::Required => require_reserved_id(own, answers),
+        ReservedId::Never => Decision::Run(local.id),
+        ReservedId::IfOffered if local.lists_itself() => Decision::Run(local.id),
+        ReservedId::IfOffered => adopt_offered_id(local, responses),
+        ReservedId::Required => require_reserved_id(local, responses),
     }
 }
 
-fn adopt_offered_id(own: &Introduction, answers: &Answers) -> Decision {
-    for reservation in answers.reservations.values() {
+fn adopt_offered_id(local: &Introduction, responses: &Responses) -> Decision {
+    for reservation in responses.reservations.values() {
         match reservation {
             Reservation::Granted(id) => return Decision::Run(*id),
-            Reservation::Missing | Reservation::Taken { .. } => return Decision::Run(own.id),
+            Reservation::Missing | Reservation::Taken { .. } => return Decision::Run(local.id),
             Reservation::Denied(denial) => return Decision::Refuse(Objection::Denied(denial.clone())),
-            Reservation::Open { .. } => {}
+            Reservation::Undecided { .. } => {}
         }
     }
-    for (address, reservation) in &answers.reservations {
-        if *reservation == (Reservation::Open { is_reserved: true }) {
-            return await_reservation(answers, address);
+    for (address, reservation) in &responses.reservations {
+        if *reservation == (Reservation::Undecided { is_reserved: true }) {
+            return await_reservation(responses, address);
         }
     }
-    run_after_first_answers(own, answers)
+    run_after_first_responses(local, responses)
 }
 
-fn require_reserved_id(own: &Introduction, answers: &Answers) -> Decision {
-    for reservation in answers.reservations.values() {
+fn require_reserved_id(local: &Introduction, responses: &Responses) -> Decision {
+    for reservation in responses.reservations.values() {
         let objection = match reservation.clone() {
             Reservation::Granted(id) => return Decision::Run(id),
-            Reservation::Missing => Objection::NotAdded { address: own.peer_address.clone() },
+            Reservation::Missing => Objection::NotAdded { address: local.peer_address.clone() },
             Reservation::Taken { id, name } => Objection::Bootstrapped { id, name },
             Reservation::Denied(denial) => Objection::Denied(denial),
-            Reservation::Open { .. } => continue,
+            Reservation::Undecided { .. } => continue,
         };
         return Decision::Refuse(objection);
     }
-    if let Some(address) = answers.reservations.keys().next() {
-        return await_reservation(answers, address);
+    if let Some(address) = responses.reservations.keys().next() {
+        return await_reservation(responses, address);
     }
-    if !own.lists_itself()
-        && let Some(address) = own.others().next()
+    if !local.lists_itself()
+        && let Some(address) = local.others().next()
     {
-        return await_reservation(answers, address);
+        return await_reservation(responses, address);
     }
-    run_after_first_answers(own, answers)
+    run_after_first_responses(local, responses)
 }
 
-fn await_reservation(answers: &Answers, address: &str) -> Decision {
-    let why = match answers.contacts.get(address) {
-        Some(Contact::Silent { why }) => why.clone(),
-        Some(Contact::Met { .. }) => "it has no leader, or runs an older release".to_owned(),
+fn await_reservation(responses: &Responses, address: &str) -> Decision {
+    let error = match responses.contacts.get(address) {
+        Some(Contact::Unreachable { error }) => error.clone(),
+        Some(Contact::Responded { .. }) => "it has no leader, or runs an older release".to_owned(),
         Some(Contact::Dialing) | None => {
-            return Decision::Wait(Reason::Asking { address: address.to_owned() });
+            return Decision::Wait(Reason::Dialing { address: address.to_owned() });
         }
     };
-    Decision::Wait(Reason::NoReservation { address: address.to_owned(), why })
+    Decision::Wait(Reason::NoReservation { address: address.to_owned(), error })
 }
 
-fn run_after_first_answers(own: &Introduction, answers: &Answers) -> Decision {
-    match answers.pending() {
-        Some(address) => Decision::Wait(Reason::Asking { address: address.clone() }),
-        None => Decision::Run(own.id),
+fn run_after_first_responses(local: &Introduction, responses: &Responses) -> Decision {
+    match responses.pending() {
+        Some(address) => Decision::Wait(Reason::Dialing { address: address.clone() }),
+        None => Decision::Run(local.id),
     }
 }
 
@@ -188,58 +194,59 @@ fn resume(
     members: Option<&Configuration>,
     outlived: &[ClusterId],
 ) -> Decision {
-    let Facts { rules, own, answers, waited, .. } = facts;
-    if let Some(objection) = members.and_then(|members| unfit(rules, own, members)) {
+    let Facts { rules, local, responses, waited, .. } = facts;
+    if let Some(objection) = members.and_then(|members| check_version_and_name(rules, local, members)) {
         return Decision::Refuse(objection);
     }
-    let survivors: Vec<_> = answers
-        .met()
+    let survivors: Vec<_> = responses
+        .responders()
         .filter_map(|(address, peer, _)| survivor(cluster_id, members?, address, peer))
         .collect();
-    let superseded =
-        |by: &Survivor| Decision::Refuse(Objection::Superseded { own: cluster_id, by: Some(by.clone()) });
+    let superseded = |by: &Survivor| {
+        Decision::Refuse(Objection::Superseded { old_cluster: cluster_id, by: Some(by.clone()) })
+    };
     if let Some(voter) = survivors.iter().find(|survivor| survivor.was_voter) {
         return superseded(voter);
     }
-    if answers.met().any(|(_, peer, _)| peer.cluster_id == own.cluster_id) {
-        return Decision::Run(own.id);
+    if responses.responders().any(|(_, peer, _)| peer.cluster_id == local.cluster_id) {
+        return Decision::Run(local.id);
     }
-    if let Some(address) = answers.pending().filter(|_| waited < MEMBER_WAIT) {
-        return Decision::Wait(Reason::Asking { address: address.clone() });
+    if let Some(address) = responses.pending().filter(|_| waited < MEMBER_WAIT) {
+        return Decision::Wait(Reason::Dialing { address: address.clone() });
     }
     // Enforces invariant `a quorum outlives a learner`: at this point, no other member of this cluster has responded.
     if let Some(learner) = survivors.iter().find(|survivor| !outlived.contains(&survivor.cluster_id)) {
         return superseded(learner);
     }
     let members = members.map_or(&[][..], Configuration::members);
-    if rules.list_names_cluster
-        && let Some(objection) = other_cluster_listed(own, cluster_id, members, answers)
+    if rules.checks_listed_cluster
+        && let Some(objection) = other_cluster_listed(local, cluster_id, members, responses)
     {
         return Decision::Refuse(objection);
     }
-    Decision::Run(own.id)
+    Decision::Run(local.id)
 }
 
 /// Objects if most listed peers belong to one other cluster. Requires a majority, because an address may have been
 /// reused.
 fn other_cluster_listed(
-    own: &Introduction,
+    local: &Introduction,
     cluster_id: ClusterId,
     members: &[Member],
-    answers: &Answers,
+    responses: &Responses,
 ) -> Option<Objection> {
     let mut foreign = Vec::new();
-    for (address, peer, _) in answers.met() {
-        let Some(theirs) = peer.cluster_id else { continue };
-        let is_related = peer.has_left(cluster_id) || own.has_left(theirs);
-        if own.join.contains(address) && !is_related {
-            foreign.push((address, peer, theirs));
+    for (address, peer, _) in responses.responders() {
+        let Some(peer_cluster) = peer.cluster_id else { continue };
+        let is_related = peer.was_recovered_from(cluster_id) || local.was_recovered_from(peer_cluster);
+        if local.join.contains(address) && !is_related {
+            foreign.push((address, peer, peer_cluster));
         }
     }
     // If the membership is unknown, assume at least two peers so that a single response is not a majority.
-    let others = own.others().count().max(members.len().checked_sub(1).unwrap_or(2));
+    let others = local.others().count().max(members.len().checked_sub(1).unwrap_or(2));
     for &(address, peer, expected) in &foreign {
-        let count = foreign.iter().filter(|(.., theirs)| *theirs == expected).count();
+        let count = foreign.iter().filter(|(.., peer_cluster)| *peer_cluster == expected).count();
         if 2 * count > others {
             let address = address.clone();
             return Some(Objection::OtherCluster {
@@ -254,26 +261,26 @@ fn other_cluster_listed(
 }
 
 /// Whether the cluster needs a newer release, or the directory belongs to another member.
-fn unfit(rules: Rules, own: &Introduction, members: &Configuration) -> Option<Objection> {
+fn check_version_and_name(rules: Rules, local: &Introduction, members: &Configuration) -> Option<Objection> {
     if members.cluster_version() > crate::CLUSTER_VERSION {
         return Some(Objection::TooOld { found: crate::CLUSTER_VERSION, needed: members.cluster_version() });
     }
     // A new member may not have received the entry that records its name and client address yet.
-    let member = members.member(own.id).filter(|member| !member.client_address.is_empty())?;
+    let member = members.member(local.id).filter(|member| !member.client_address.is_empty())?;
     let may_rename = match rules.renaming {
         Renaming::Refused => false,
-        Renaming::ToUnusedName => members.member_named(&own.name).is_none(),
+        Renaming::ToUnusedName => members.member_named(&local.name).is_none(),
         Renaming::Allowed => true,
     };
-    if member.name == own.name || may_rename {
+    if member.name == local.name || may_rename {
         return None;
     }
-    Some(Objection::OtherMember { id: own.id, found: member.name.clone(), expected: own.name.clone() })
+    Some(Objection::OtherMember { id: local.id, found: member.name.clone(), expected: local.name.clone() })
 }
 
-/// Returns the peer at `address` as a [`Survivor`] if its response proves that it was recovered from cluster `own`.
+/// Returns the peer at `address` as a [`Survivor`] if its response proves that it was recovered from cluster `local`.
 pub(super) fn survivor(
-    own: ClusterId,
+    local: ClusterId,
     members: &Configuration,
     address: &str,
     peer: &Introduction,
@@ -281,7 +288,7 @@ pub(super) fn survivor(
     // Enforces invariant `strict evidence`.
     let is_member =
         members.members().iter().any(|member| member.id == peer.id && member.peer_address == address);
-    let cluster_id = peer.cluster_id.filter(|_| is_member && peer.has_left(own))?;
+    let cluster_id = peer.cluster_id.filter(|_| is_member && peer.was_recovered_from(local))?;
     Some(Survivor {
         peer: peer.label(),
         address: address.to_owned(),
@@ -291,9 +298,9 @@ pub(super) fn survivor(
 }
 
 /// Decides what a restored node should do if a listed node already belongs to a cluster.
-fn restored_cluster(answers: &Answers) -> Option<Decision> {
+fn restored_cluster(responses: &Responses) -> Option<Decision> {
     let mut waiting = None;
-    for (address, peer, objection) in answers.met() {
+    for (address, peer, objection) in responses.responders() {
         let (Some(cluster_id), address) = (peer.cluster_id, address.clone()) else { continue };
         match objection {
             None => return Some(Decision::Join(cluster_id)),
@@ -307,17 +314,17 @@ fn restored_cluster(answers: &Answers) -> Option<Decision> {
 }
 
 /// Returns a reason to wait if a listed node already belongs to a cluster, preferring reasons that need operator action.
-fn existing_cluster(own: &Introduction, answers: &Answers) -> Option<Reason> {
+fn existing_cluster(local: &Introduction, responses: &Responses) -> Option<Reason> {
     let mut expected = None;
-    for (address, introduction, objection) in answers.met() {
+    for (address, introduction, objection) in responses.responders() {
         let Some(cluster_id) = introduction.cluster_id else { continue };
         let (address, peer) = (address.clone(), introduction.label());
         match objection.map(Refusal::to_string) {
-            Some(_) if !own.may_claim_at(introduction) => {
+            Some(_) if !local.may_claim_at(introduction) => {
                 return Some(Reason::OtherToken { peer, address, cluster_id });
             }
-            Some(objection) => return Some(Reason::Stranger { peer, address, cluster_id, objection }),
-            None => expected = Some(Reason::Expected { peer, address, cluster_id }),
+            Some(objection) => return Some(Reason::NotAMember { peer, address, cluster_id, objection }),
+            None => expected = Some(Reason::AwaitingLeader { peer, address, cluster_id }),
         }
     }
     expected
@@ -325,13 +332,13 @@ fn existing_cluster(own: &Introduction, answers: &Answers) -> Option<Reason> {
 
 /// Decides whether to create a cluster, given that no listed node belongs to one. After a restore, `version` is the
 /// backup's cluster version, which every restored node supports.
-fn found(own: &Introduction, answers: &Answers, version: Option<u32>) -> Decision {
-    let obstacle = (!own.lists_itself())
+fn decide_creation(local: &Introduction, responses: &Responses, version: Option<u32>) -> Decision {
+    let obstacle = (!local.lists_itself())
         .then_some(Reason::JoinsExisting)
-        .or_else(|| answers.met().find_map(|(address, peer, _)| mismatch(own, address, peer)))
-        .or_else(|| same_node(own, answers))
-        .or_else(|| out_of_reach(own, answers))
-        .or_else(|| other_founder(own));
+        .or_else(|| responses.responders().find_map(|(address, peer, _)| mismatch(local, address, peer)))
+        .or_else(|| duplicate_node(local, responses))
+        .or_else(|| missing_response(local, responses))
+        .or_else(|| other_founder(local));
     if let Some(reason) = obstacle {
         return Decision::Wait(reason);
     }
@@ -339,33 +346,34 @@ fn found(own: &Introduction, answers: &Answers, version: Option<u32>) -> Decisio
         newest_version: version.unwrap_or(peer.newest_version),
         ..peer.member()
     };
-    let members: Vec<_> = answers.met().map(|(_, peer, _)| peer).chain([own]).map(member).collect();
+    let members: Vec<_> =
+        responses.responders().map(|(_, peer, _)| peer).chain([local]).map(member).collect();
     let version = members.iter().map(|member| member.newest_version).fold(u32::MAX, u32::min);
     Configuration::new(version, members)
-        .map_or_else(|source| Decision::Wait(Reason::Members { source }), Decision::Found)
+        .map_or_else(|source| Decision::Wait(Reason::InvalidMembers { source }), Decision::Create)
 }
 
-fn mismatch(own: &Introduction, address: &str, other: &Introduction) -> Option<Reason> {
+fn mismatch(local: &Introduction, address: &str, other: &Introduction) -> Option<Reason> {
     let (peer, address) = (other.label(), address.to_owned());
-    if other.join != own.join {
+    if other.join != local.join {
         return Some(Reason::OtherList {
             peer,
             address,
             found: other.join.clone(),
-            expected: own.join.clone(),
+            expected: local.join.clone(),
         });
     }
-    if other.statements != own.statements {
-        let (found, expected) = (other.statements.clone(), own.statements.clone());
+    if other.statements != local.statements {
+        let (found, expected) = (other.statements.clone(), local.statements.clone());
         return Some(Reason::OtherStatements { peer, address, found, expected });
     }
     let found = other.peer_address.clone();
     (found != address).then_some(Reason::OtherAddress { peer, address, found })
 }
 
-fn same_node(own: &Introduction, answers: &Answers) -> Option<Reason> {
-    let mut seen = BTreeMap::from([(own.id, &own.peer_address)]);
-    answers.met().find_map(|(address, peer, _)| {
+fn duplicate_node(local: &Introduction, responses: &Responses) -> Option<Reason> {
+    let mut seen = BTreeMap::from([(local.id, &local.peer_address)]);
+    responses.responders().find_map(|(address, peer, _)| {
         let first = seen.insert(peer.id, address)?;
         Some(Reason::SameNode { id: peer.id, first: first.clone(), second: address.clone() })
     })
@@ -373,21 +381,23 @@ fn same_node(own: &Introduction, answers: &Answers) -> Option<Reason> {
 
 /// Returns a reason to wait if a required peer has not responded. The founder must hear from every listed node; the rest
 /// only need to hear from the founder.
-fn out_of_reach(own: &Introduction, answers: &Answers) -> Option<Reason> {
-    let founder = founder(own);
-    let mut needed = own.others().filter(|address| *founder == own.peer_address || *address == founder);
-    needed.find_map(|address| match answers.contacts.get(address) {
-        Some(Contact::Met { .. }) => None,
-        Some(Contact::Silent { why }) => Some(Reason::Silent { address: address.clone(), why: why.clone() }),
-        Some(Contact::Dialing) | None => Some(Reason::Asking { address: address.clone() }),
+fn missing_response(local: &Introduction, responses: &Responses) -> Option<Reason> {
+    let founder = founder(local);
+    let mut needed = local.others().filter(|address| *founder == local.peer_address || *address == founder);
+    needed.find_map(|address| match responses.contacts.get(address) {
+        Some(Contact::Responded { .. }) => None,
+        Some(Contact::Unreachable { error }) => {
+            Some(Reason::Unreachable { address: address.clone(), error: error.clone() })
+        }
+        Some(Contact::Dialing) | None => Some(Reason::Dialing { address: address.clone() }),
     })
 }
 
-fn other_founder(own: &Introduction) -> Option<Reason> {
-    let founder = founder(own);
-    (*founder != own.peer_address).then(|| Reason::Founder { founder: founder.clone() })
+fn other_founder(local: &Introduction) -> Option<Reason> {
+    let founder = founder(local);
+    (*founder != local.peer_address).then(|| Reason::AwaitingFounder { founder: founder.clone() })
 }
 
-fn founder(own: &Introduction) -> &String {
-    own.join.iter().min().unwrap_or(&own.peer_address)
+fn founder(local: &Introduction) -> &String {
+    local.join.iter().min().unwrap_or(&local.peer_address)
 }

@@ -73,11 +73,11 @@ pub(crate) struct Introduction {
 }
 
 impl Introduction {
-    pub(crate) fn of(local: &Local) -> Self {
-        Self::said(&local.hello(raft_net::handshake::Lane::Greeting, None))
+    pub(crate) fn from_local(local: &Local) -> Self {
+        Self::from_hello(&local.hello(raft_net::handshake::Lane::Greeting, None))
     }
 
-    pub(crate) fn said(Hello { opening, body }: &Hello) -> Self {
+    pub(crate) fn from_hello(Hello { opening, body }: &Hello) -> Self {
         let mut join: Vec<_> =
             body.join.iter().filter(|item| Statement::parse(item).is_none()).cloned().collect();
         join.sort();
@@ -125,7 +125,7 @@ impl Introduction {
         matches!(self.token(), Some(Statement::Token(quoted)) if quoted.starts_with("\"etcd "))
     }
 
-    pub(crate) fn has_left(&self, cluster_id: ClusterId) -> bool {
+    pub(crate) fn was_recovered_from(&self, cluster_id: ClusterId) -> bool {
         self.statements.contains(&Statement::Ancestor(cluster_id))
     }
 
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn statements_keep_their_texts() {
+    fn statement_wire_format_is_stable() {
         for (text, statement) in [
             ("with the token \"a b\"", Statement::Token("\"a b\"".into())),
             ("with the snapshot 12 of version 3", Statement::Snapshot("12 of version 3".into())),

@@ -12,30 +12,32 @@ use raft_net::Local;
 use raft_net::connector::Connector;
 use tokio::time::{Instant, timeout};
 
-use super::contacts::{Answers, Contacts};
+use super::contacts::{Contacts, Responses};
 use super::decision::{Decision, Directory, Facts, decide};
 use super::introduction::{Introduction, Statement};
 use super::reason::Objection;
 use super::rules::Rules;
-use super::survivors::{outlived_clusters, remember};
+use super::survivors::{mark_superseded, outlived_clusters};
 use crate::node::StartError;
 use crate::node::data_dir::DataDirectory;
 use crate::node::remedies::RemedyTexts;
 
-/// Timeout for [`look_ahead`]. Giving up is safe, because [`resume`] repeats the checks.
-const LOOK_AHEAD: Duration = Duration::from_millis(500);
+/// Timeout for [`precheck`]. Giving up is safe, because [`resume`] repeats the checks.
+const PRECHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs the [`resume`] checks that do not need the member list. Call this before opening the log, which writes to the
 /// directory, so that a directory specified by mistake is left untouched.
-pub(crate) async fn look_ahead<F: Fs>(
+pub(crate) async fn precheck<F: Fs>(
     directory: &DataDirectory<F>,
     mut local: Local,
     rules: Rules,
     remedies: &RemedyTexts,
     connector: &Arc<dyn Connector>,
 ) -> Result<(), StartError> {
-    let judged = timeout(LOOK_AHEAD, judge(directory, None, &mut local, rules, remedies, connector)).await;
-    judged.map_or(Ok(()), |judged| judged.map(drop))
+    let result =
+        timeout(PRECHECK_TIMEOUT, check_with_peers(directory, None, &mut local, rules, remedies, connector))
+            .await;
+    result.map_or(Ok(()), |result| result.map(drop))
 }
 
 /// Checks that the node may run with this directory. Returns the clusters that it was recovered from, and also adds them
@@ -48,8 +50,9 @@ pub(crate) async fn resume<F: Fs>(
     remedies: &RemedyTexts,
     connector: &Arc<dyn Connector>,
 ) -> Result<Vec<ClusterId>, StartError> {
-    let (ancestors, answers) = judge(directory, members, local, rules, remedies, connector).await?;
-    for (address, peer, _) in answers.met() {
+    let (ancestors, responses) =
+        check_with_peers(directory, members, local, rules, remedies, connector).await?;
+    for (address, peer, _) in responses.responders() {
         if let Some(cluster_id) = peer.cluster_id.filter(|id| ancestors.contains(id)) {
             tracing::warn!(
                 peer = %peer.label(), %address, %cluster_id,
@@ -61,44 +64,47 @@ pub(crate) async fn resume<F: Fs>(
     Ok(ancestors)
 }
 
-async fn judge<F: Fs>(
+async fn check_with_peers<F: Fs>(
     directory: &DataDirectory<F>,
     members: Option<&Configuration>,
     local: &mut Local,
     rules: Rules,
     remedies: &RemedyTexts,
     connector: &Arc<dyn Connector>,
-) -> Result<(Vec<ClusterId>, Answers), StartError> {
+) -> Result<(Vec<ClusterId>, Responses), StartError> {
     let Some(cluster_id) = local.cluster_id else { return Ok(Default::default()) };
     // Exclude the current cluster, which an interrupted `kvd recover` may already have recorded as an ancestor.
     let mut ancestors = directory.ancestors()?;
     ancestors.retain(|ancestor| *ancestor != cluster_id);
     Statement::add_all(local, ancestors.iter().copied().map(Statement::Ancestor));
-    let (own, began) = (&Introduction::of(local), Instant::now());
-    let configured = members.iter().flat_map(|all| all.members()).filter(|member| member.id != own.id);
-    let addresses = configured.map(|member| &member.peer_address).chain(own.others());
-    let addresses: BTreeSet<_> =
-        addresses.filter(|at| !at.is_empty() && **at != own.peer_address).cloned().collect();
+    let (introduction, began) = (&Introduction::from_local(local), Instant::now());
+    let configured =
+        members.iter().flat_map(|all| all.members()).filter(|member| member.id != introduction.id);
+    let addresses = configured.map(|member| &member.peer_address).chain(introduction.others());
+    let addresses: BTreeSet<_> = addresses
+        .filter(|address| !address.is_empty() && **address != introduction.peer_address)
+        .cloned()
+        .collect();
     let mut contacts = Contacts::new(connector, local, addresses);
     let outlived = &outlived_clusters(&directory.side_files());
     let stored = Directory::Member { members, is_superseded: directory.is_superseded(cluster_id)?, outlived };
     loop {
         match decide(Facts {
             rules,
-            own,
+            local: introduction,
             directory: stored,
-            answers: &contacts.answers,
+            responses: &contacts.responses,
             waited: began.elapsed(),
         }) {
             Decision::Wait(_) => contacts.update().await,
             Decision::Refuse(objection) => {
                 if matches!(objection, Objection::Superseded { .. }) {
-                    remember(directory, cluster_id);
+                    mark_superseded(directory, cluster_id);
                 }
                 return Err(objection.into_error(directory.path(), remedies));
             }
-            Decision::Run(_) | Decision::Found(_) | Decision::Join(_) => {
-                return Ok((ancestors, contacts.answers));
+            Decision::Run(_) | Decision::Create(_) | Decision::Join(_) => {
+                return Ok((ancestors, contacts.responses));
             }
         }
     }

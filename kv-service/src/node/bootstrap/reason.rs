@@ -9,7 +9,7 @@ use raft_net::handshake::NodeLabel;
 use super::introduction::Statement;
 use crate::node::StartError;
 use crate::node::data_dir::superseded_file;
-use crate::node::remedies::{PUT_BACK, RemedyTexts};
+use crate::node::remedies::{PUT_BACK_DIRECTORY, RemedyTexts};
 
 /// Where a waiting node got its member list, which determines how to correct that list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,16 +26,16 @@ const ROLL_BACK: &str = "keep every data directory and see \"Go back to etcd\" i
 /// Why a node is not serving requests yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reason {
-    Asking {
+    Dialing {
         address: String,
     },
-    Silent {
+    Unreachable {
         address: String,
-        why: String,
+        error: String,
     },
     /// The node lists only itself, and waits to see whether an existing cluster expects a member at its address.
     Listening,
-    Called {
+    DialedByCluster {
         caller: NodeLabel,
         cluster_id: ClusterId,
         expected: NodeId,
@@ -43,15 +43,15 @@ pub(crate) enum Reason {
     /// No leader has responded to this node's request for its reserved id.
     NoReservation {
         address: String,
-        why: String,
+        error: String,
     },
-    Stranger {
+    NotAMember {
         peer: NodeLabel,
         address: String,
         cluster_id: ClusterId,
         objection: String,
     },
-    Expected {
+    AwaitingLeader {
         peer: NodeLabel,
         address: String,
         cluster_id: ClusterId,
@@ -87,27 +87,33 @@ pub(crate) enum Reason {
         first: String,
         second: String,
     },
-    Members {
+    InvalidMembers {
         source: ConfigurationError,
     },
-    Founder {
+    AwaitingFounder {
         founder: String,
     },
 }
 
 impl Reason {
     /// Whether the wait can end without operator action.
-    pub(super) const fn is_usual(&self) -> bool {
-        matches!(self, Self::Expected { .. } | Self::Asking { .. } | Self::Listening | Self::Founder { .. })
+    pub(super) const fn is_transient(&self) -> bool {
+        matches!(
+            self,
+            Self::AwaitingLeader { .. }
+                | Self::Dialing { .. }
+                | Self::Listening
+                | Self::AwaitingFounder { .. }
+        )
     }
 
     pub(super) fn explain(&self, remedies: &RemedyTexts, origin: Origin) -> String {
-        let correct = match origin {
+        let remedy = match origin {
             Origin::Restore => {
                 "empty the data directories and restore all members again with a corrected --initial-cluster"
                     .to_owned()
             }
-            Origin::Flags => format!("correct {} on every node", remedies.list),
+            Origin::Flags => format!("correct {} on every node", remedies.list_setting),
             Origin::Takeover => ROLL_BACK.to_owned(),
         };
         match self {
@@ -116,42 +122,45 @@ impl Reason {
             {
                 format!(
                     "the node at {address} is not part of this takeover from etcd. Start that node with its \
-                     original etcd data, or {correct}"
+                     original etcd data, or {remedy}"
                 )
             }
-            Self::Asking { address } => format!("the node listed as {address} has not responded yet"),
-            Self::Silent { address, why } => {
-                format!("the node listed as {address} does not answer ({why}): start it, or {correct}")
+            Self::Dialing { address } => format!("the node listed as {address} has not responded yet"),
+            Self::Unreachable { address, error } => {
+                format!("the node listed as {address} does not answer ({error}): start it, or {remedy}")
             }
             Self::JoinsExisting => format!(
                 "this node {}, but none of the reachable listed nodes belongs to a cluster. This node serves no \
                  requests until it is added with {}",
-                remedies.only_joins, remedies.add
+                remedies.join_only_reason, remedies.add_command
             ),
             Self::OtherList { peer, address, found, expected } => format!(
-                "{peer} at {address} has a different {}: {} (this node: {}). The lists must match: {correct}",
+                "{peer} at {address} has a different {}: {} (this node: {}). The lists must match: {remedy}",
                 remedies.list_noun,
                 found.join(", "),
                 expected.join(", ")
             ),
             Self::OtherAddress { peer, address, found } => format!(
-                "{peer} answers at {address}, but reports {found} as its address: correct its {}, or {correct}",
-                remedies.address
+                "{peer} answers at {address}, but reports {found} as its address: correct its {}, or {remedy}",
+                remedies.address_setting
             ),
             Self::OtherStatements { peer, address, found, expected } => format!(
                 "{peer} at {address} was started {}, but this node was started {}. Use the same cluster token on \
                  every node. If you restore from a snapshot, restore the same file with the same options on every \
                  node",
-                listed(found),
-                listed(expected)
+                describe_statements(found),
+                describe_statements(expected)
             ),
             Self::SameNode { id, first, second } => {
-                format!("{first} and {second} are addresses of the same node, {id}: {correct}")
+                format!("{first} and {second} are addresses of the same node, {id}: {remedy}")
             }
-            Self::Members { source } => {
-                format!("the listed nodes cannot form a cluster: {source}; correct their {}", remedies.name)
+            Self::InvalidMembers { source } => {
+                format!(
+                    "the listed nodes cannot form a cluster: {source}; correct their {}",
+                    remedies.name_setting
+                )
             }
-            Self::Founder { founder } => {
+            Self::AwaitingFounder { founder } => {
                 format!("the node at {founder} will create the cluster, because its address sorts first")
             }
             other => other.explain_existing_cluster(remedies),
@@ -160,26 +169,26 @@ impl Reason {
 
     fn explain_existing_cluster(&self, remedies: &RemedyTexts) -> String {
         match self {
-            Self::Called { caller, cluster_id, expected } => format!(
+            Self::DialedByCluster { caller, cluster_id, expected } => format!(
                 "{caller} of cluster {cluster_id} expects its member {expected} at this node's address, so this node \
-                 will not create a cluster. If this node lost its data directory, {PUT_BACK} list the other members in \
+                 will not create a cluster. If this node lost its data directory, {PUT_BACK_DIRECTORY} list the other members in \
                  {}, and {}. If that cluster no longer exists, restart this node. To create an empty cluster anyway, \
                  {}",
-                remedies.list, remedies.replace, remedies.create_at_once
+                remedies.list_setting, remedies.replace, remedies.create_at_once
             ),
-            Self::NoReservation { address, why } => format!(
-                "the node listed as {address} cannot tell this node its reserved id ({why}): start a majority of \
+            Self::NoReservation { address, error } => format!(
+                "the node listed as {address} cannot tell this node its reserved id ({error}): start a majority of \
                  the cluster's members, or correct {}. If a majority of the members have lost their data, keep \
                  the data directory at {address}, stop this node, and see kvd recover --help",
-                remedies.list
+                remedies.list_setting
             ),
-            Self::Stranger { peer, address, cluster_id, objection } => format!(
+            Self::NotAMember { peer, address, cluster_id, objection } => format!(
                 "{peer} at {address} belongs to cluster {cluster_id}, but this node is not a member of it and serves \
                  no requests until it is added. If this node is new, {}. If it is a member that has lost its data \
-                 directory, {PUT_BACK} {}. The peer reported: {objection}",
+                 directory, {PUT_BACK_DIRECTORY} {}. The peer reported: {objection}",
                 remedies.add_new, remedies.replace
             ),
-            Self::Expected { peer, address, cluster_id } => format!(
+            Self::AwaitingLeader { peer, address, cluster_id } => format!(
                 "{peer} at {address} belongs to cluster {cluster_id}, which lists this node: waiting for the leader to \
                  connect"
             ),
@@ -202,7 +211,7 @@ impl Reason {
     }
 }
 
-fn listed(statements: &[Statement]) -> String {
+fn describe_statements(statements: &[Statement]) -> String {
     let texts: Vec<_> = statements.iter().map(Statement::to_string).collect();
     if texts.is_empty() { "without a token or a snapshot".to_owned() } else { texts.join(" and ") }
 }
@@ -247,9 +256,9 @@ pub(crate) enum Objection {
         address: String,
         expected: ClusterId,
     },
-    /// The cluster `own` was recovered without this node. `by` is `None` if the evidence is a marker file.
+    /// The cluster `old_cluster` was recovered without this node. `by` is `None` if the evidence is a marker file.
     Superseded {
-        own: ClusterId,
+        old_cluster: ClusterId,
         by: Option<Survivor>,
     },
 }
@@ -265,8 +274,11 @@ impl Objection {
             Self::OtherCluster { found, peer, address, expected } => {
                 return StartError::OtherCluster { dir, found, peer: peer.to_string(), address, expected };
             }
-            Self::Superseded { own, by } => {
-                return StartError::Superseded { reason: superseded(&dir, remedies, own, by.as_ref()), dir };
+            Self::Superseded { old_cluster, by } => {
+                return StartError::Superseded {
+                    reason: superseded_message(&dir, remedies, old_cluster, by.as_ref()),
+                    dir,
+                };
             }
             Self::NotAdded { address } => format!(
                 "the cluster has no member with the peer address {address}: run etcdctl member add first, and start \
@@ -291,11 +303,11 @@ impl Objection {
     }
 }
 
-/// Builds the operator message for a node whose cluster `own` was superseded by a recovery.
-pub(super) fn superseded(
+/// Builds the operator message for a node whose cluster `old_cluster` was superseded by a recovery.
+pub(super) fn superseded_message(
     dir: &Path,
     remedies: &RemedyTexts,
-    own: ClusterId,
+    old_cluster: ClusterId,
     by: Option<&Survivor>,
 ) -> String {
     let recovered = by.map_or_else(
@@ -305,17 +317,17 @@ pub(super) fn superseded(
         },
     );
     format!(
-        "this node's cluster was replaced: {recovered}, so cluster {own} must not serve requests. The data directory was \
+        "this node's cluster was replaced: {recovered}, so cluster {old_cluster} must not serve requests. The data directory was \
          kept, and may hold acknowledged writes that the new cluster lacks. To keep them and continue the old cluster, \
          stop the recovered node, remove the file {} on each old member, and start those members. To join the new \
          cluster instead, keep a copy of the directory, and {}",
-        dir.join(superseded_file(own)).display(),
+        dir.join(superseded_file(old_cluster)).display(),
         remedies.rejoin
     )
 }
 
 /// Builds the operator message for a working cluster whose learner was recovered as a separate cluster.
-pub(super) fn outlived(
+pub(super) fn recovered_learner_message(
     remedies: &RemedyTexts,
     Survivor { peer, address, cluster_id, .. }: &Survivor,
 ) -> String {
@@ -336,8 +348,8 @@ mod tests {
     #[test]
     fn only_a_restore_gets_the_advice_to_empty_a_directory() {
         let address = || "a:2380".to_owned();
-        let silent = Reason::Silent { address: address(), why: "refused".to_owned() };
-        for reason in [silent, Reason::NotRestored { address: address() }] {
+        let unreachable = Reason::Unreachable { address: address(), error: "refused".to_owned() };
+        for reason in [unreachable, Reason::NotRestored { address: address() }] {
             assert!(reason.explain(RemedyTexts::ETCD, Origin::Restore).contains("empty"));
             let text = reason.explain(RemedyTexts::ETCD, Origin::Takeover);
             assert!(text.ends_with(ROLL_BACK) && !text.contains("empty"), "{text}");

@@ -5,7 +5,7 @@ pub(crate) struct Rules {
     pub(super) reserved_id: ReservedId,
     pub(super) renaming: Renaming,
     /// Whether a member refuses to start if most nodes in its `--join` list belong to another cluster.
-    pub(crate) list_names_cluster: bool,
+    pub(crate) checks_listed_cluster: bool,
 }
 
 /// Whether a new node joins under an id that its cluster has reserved for it.
@@ -27,15 +27,15 @@ pub(super) enum Renaming {
 
 impl Rules {
     pub(crate) const KVD: Self =
-        Self { reserved_id: ReservedId::IfOffered, renaming: Renaming::Refused, list_names_cluster: true };
+        Self { reserved_id: ReservedId::IfOffered, renaming: Renaming::Refused, checks_listed_cluster: true };
 
     pub(crate) const ETCD: Self = Self {
         reserved_id: ReservedId::Required,
         renaming: Renaming::ToUnusedName,
-        list_names_cluster: false,
+        checks_listed_cluster: false,
     };
 
     /// Allows renaming, because a replica's name defaults to its address and so changes whenever it moves.
     pub(crate) const LIBRARY: Self =
-        Self { reserved_id: ReservedId::Never, renaming: Renaming::Allowed, list_names_cluster: false };
+        Self { reserved_id: ReservedId::Never, renaming: Renaming::Allowed, checks_listed_cluster: false };
 }

@@ -18,12 +18,12 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use super::contacts::GREETING_TIMEOUT;
 use super::decision::survivor;
 use super::introduction::Introduction;
-use super::reason::{Survivor, outlived, superseded};
+use super::reason::{Survivor, recovered_learner_message, superseded_message};
 use crate::node::data_dir::{DataDirectory, SideFiles, SmallFile};
 use crate::node::remedies::RemedyTexts;
 
 /// How often to probe disconnected members.
-const SURVIVOR_CHECK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Quorum is considered lost after this long without a leader, or five election timeouts if that is longer.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,22 +36,22 @@ pub(super) fn outlived_clusters(files: &SideFiles) -> Vec<ClusterId> {
 }
 
 /// Evidence that a recovery has superseded this node's cluster.
-pub(crate) struct Ended {
-    own: ClusterId,
+pub(crate) struct Superseded {
+    old_cluster: ClusterId,
     by: Survivor,
 }
 
-impl Ended {
+impl Superseded {
     /// Marks the cluster as superseded so that the node cannot restart in it. Returns the message for the operator.
-    pub(crate) fn record(&self, directory: &DataDirectory<impl Fs>, words: &RemedyTexts) -> String {
-        remember(directory, self.own);
-        superseded(directory.path(), words, self.own, Some(&self.by))
+    pub(crate) fn record(&self, directory: &DataDirectory<impl Fs>, remedies: &RemedyTexts) -> String {
+        mark_superseded(directory, self.old_cluster);
+        superseded_message(directory.path(), remedies, self.old_cluster, Some(&self.by))
     }
 }
 
-/// Writes the `superseded-…` marker, without which the old members would revive their cluster whenever the survivor is
+/// Writes the `superseded_message-…` marker, without which the old members would revive their cluster whenever the survivor is
 /// unreachable.
-pub(super) fn remember(directory: &DataDirectory<impl Fs>, cluster_id: ClusterId) {
+pub(super) fn mark_superseded(directory: &DataDirectory<impl Fs>, cluster_id: ClusterId) {
     if let Err(error) = directory.add_superseded(cluster_id) {
         tracing::error!(%error, "cannot record that the cluster was recovered without this node: do not start this node again");
     }
@@ -62,13 +62,13 @@ pub(super) fn remember(directory: &DataDirectory<impl Fs>, cluster_id: ClusterId
 pub(crate) struct RecoveredLearner(watch::Sender<Option<(String, Instant)>>);
 
 impl RecoveredLearner {
-    pub(crate) fn report(&self) -> Option<String> {
+    pub(crate) fn warning(&self) -> Option<String> {
         let (text, at) = self.0.borrow().clone()?;
         (at.elapsed() < REPORT_TIME).then_some(text)
     }
 
-    fn found(&self, text: String) {
-        if self.report().is_none() {
+    fn set_warning(&self, text: String) {
+        if self.warning().is_none() {
             tracing::error!("{text}");
         }
         self.0.send_replace(Some((text, Instant::now())));
@@ -83,7 +83,7 @@ pub(crate) struct SurvivorSearch {
     pub(crate) observed: watch::Receiver<Observation>,
     pub(crate) election_timeout: Duration,
     pub(crate) files: SideFiles,
-    pub(crate) words: &'static RemedyTexts,
+    pub(crate) remedies: &'static RemedyTexts,
     pub(crate) learner: RecoveredLearner,
 }
 
@@ -91,63 +91,68 @@ type Greetings = JoinSet<(String, Option<Introduction>)>;
 
 impl SurvivorSearch {
     /// Runs until a survivor proves that this cluster was superseded. The caller must then stop the node.
-    pub(crate) async fn run(self) -> Ended {
-        let mut ticks = interval(SURVIVOR_CHECK);
+    pub(crate) async fn run(self) -> Superseded {
+        let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut greetings = Greetings::new();
-        let mut asked = BTreeSet::new();
+        let mut in_flight = BTreeSet::new();
         let mut outlived_clusters = outlived_clusters(&self.files);
-        let mut led_at = Instant::now();
+        let mut leader_seen_at = Instant::now();
         loop {
-            let answered = tokio::select! {
-                Some(Ok(answered)) = greetings.join_next() => Some(answered),
+            let response = tokio::select! {
+                Some(Ok(response)) = greetings.join_next() => Some(response),
                 _ = ticks.tick() => None,
             };
-            let seen = self.observed.borrow().clone();
-            if seen.leader.is_some() {
-                led_at = Instant::now();
+            let observation = self.observed.borrow().clone();
+            if observation.leader.is_some() {
+                leader_seen_at = Instant::now();
             }
-            let Some((address, peer)) = answered else {
-                self.greet_absent_members(&seen, &mut asked, &mut greetings);
+            let Some((address, peer)) = response else {
+                self.greet_disconnected_members(&observation, &mut in_flight, &mut greetings);
                 continue;
             };
-            asked.remove(&address);
-            let (Some(own), Some(members), Some(peer)) = (seen.cluster_id, seen.configuration, peer) else {
+            in_flight.remove(&address);
+            let (Some(old_cluster), Some(members), Some(peer)) =
+                (observation.cluster_id, observation.configuration, peer)
+            else {
                 continue;
             };
-            let Some(by) = survivor(own, &members, &address, &peer) else { continue };
+            let Some(by) = survivor(old_cluster, &members, &address, &peer) else { continue };
             if by.was_voter {
-                return Ended { own, by };
+                return Superseded { old_cluster, by };
             }
             // Enforces invariant `a quorum outlives a learner`.
-            if seen.leader.is_some() && !outlived_clusters.contains(&by.cluster_id) {
+            if observation.leader.is_some() && !outlived_clusters.contains(&by.cluster_id) {
                 outlived_clusters.push(by.cluster_id);
                 self.files.update(SmallFile::Outlived, Some(outlived_clusters.clone())).await;
             }
             if outlived_clusters.contains(&by.cluster_id) {
-                self.learner.found(outlived(self.words, &by));
-            } else if led_at.elapsed() >= QUORUM_TIMEOUT.max(5 * self.election_timeout) {
-                return Ended { own, by };
+                self.learner.set_warning(recovered_learner_message(self.remedies, &by));
+            } else if leader_seen_at.elapsed() >= QUORUM_TIMEOUT.max(5 * self.election_timeout) {
+                return Superseded { old_cluster, by };
             }
         }
     }
 
-    fn greet_absent_members(
+    fn greet_disconnected_members(
         &self,
-        seen: &Observation,
-        asked: &mut BTreeSet<String>,
+        observation: &Observation,
+        in_flight: &mut BTreeSet<String>,
         greetings: &mut Greetings,
     ) {
-        let Some(members) = seen.configuration.as_ref().filter(|_| seen.cluster_id.is_some()) else { return };
+        let Some(members) = observation.configuration.as_ref().filter(|_| observation.cluster_id.is_some())
+        else {
+            return;
+        };
         for member in members.members() {
             let address = member.peer_address.clone();
-            let is_absent = member.id != self.local.node_id && !self.peers.is_connected(member.id);
-            if is_absent && !address.is_empty() && asked.insert(address.clone()) {
+            let is_disconnected = member.id != self.local.node_id && !self.peers.is_connected(member.id);
+            if is_disconnected && !address.is_empty() && in_flight.insert(address.clone()) {
                 let connector = Arc::clone(&self.connector);
-                let local = Local { cluster_id: seen.cluster_id, ..self.local.clone() };
+                let local = Local { cluster_id: observation.cluster_id, ..self.local.clone() };
                 greetings.spawn(async move {
                     let greeting = Dialer::new(&*connector, &local, GREETING_TIMEOUT).greet(&address).await;
-                    (address, greeting.ok().map(|greeting| Introduction::said(&greeting.hello)))
+                    (address, greeting.ok().map(|greeting| Introduction::from_hello(&greeting.hello)))
                 });
             }
         }

@@ -17,20 +17,20 @@ use raft_net::{PeerStream, Peers};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout_at};
 
-use super::wire::{ANSWER_LIMITS, REQUEST_LIMITS, Transferred, Wire, log_failure};
-use super::{Answer, AnswerStart, GOODBYE, MAIN_STREAM_BYTES, Message, PING, PROGRESS};
+use super::wire::{REQUEST_LIMITS, RESPONSE_LIMITS, Transferred, Wire, log_failure};
+use super::{CallResponse, GOODBYE, MAIN_STREAM_BYTES, Message, PING, PROGRESS, ResponsePrefix};
 
 /// The interval between liveness checks on a stream.
-const CHECK: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A stream fails if it receives nothing for this many checks while a call or ping is outstanding.
-const MAX_SILENT: u32 = 6;
+const MAX_SILENT_CHECKS: u32 = 6;
 
 /// The ping interval on an idle stream, measured in checks.
 const CHECKS_PER_IDLE_PING: u32 = 4;
 
 /// An idle stream is closed after this many checks.
-const MAX_IDLE: u32 = 1200;
+const MAX_IDLE_CHECKS: u32 = 1200;
 
 /// Backoff before reconnecting to a peer whose release is too old for RPC.
 const OLD_PEER_BACKOFF: Duration = Duration::from_secs(1);
@@ -82,12 +82,12 @@ impl Unclaimed {
     }
 }
 
-type Done = oneshot::Sender<Result<Answer, CallError>>;
+type ResponseSender = oneshot::Sender<Result<CallResponse, CallError>>;
 
 struct Request {
     cluster: Option<ClusterId>,
     message: Weak<Unclaimed>,
-    done: Done,
+    done: ResponseSender,
 }
 
 impl Calls {
@@ -107,18 +107,18 @@ impl Calls {
         cluster: Option<ClusterId>,
         message: Message,
         give_up: impl Future<Output = ()>,
-    ) -> Result<Answer, CallError> {
-        let (done, answered) = oneshot::channel();
+    ) -> Result<CallResponse, CallError> {
+        let (done, response) = oneshot::channel();
         let has_payload = !message.tail.is_empty();
         let unclaimed = Arc::new(Unclaimed(Mutex::new(Some(message))));
         let request = Request { cluster, message: Arc::downgrade(&unclaimed), done };
         self.enqueue(to, request, has_payload);
-        let answered = tokio::select! {
+        let response = tokio::select! {
             biased;
-            answered = answered => answered.ok(),
+            response = response => response.ok(),
             () = give_up => None,
         };
-        answered.unwrap_or_else(|| match unclaimed.claim() {
+        response.unwrap_or_else(|| match unclaimed.claim() {
             Some(_) => Err(CallError::NotSent),
             None => Err(CallError::Lost),
         })
@@ -135,7 +135,7 @@ impl Calls {
         if let Some(stream) = streams.get(&(to, lane)) {
             match stream.queue.send(request) {
                 Ok(()) => return,
-                Err(ended) => request = ended.0,
+                Err(unsent) => request = unsent.0,
             }
         }
         streams.retain(|_, stream| !stream.queue.is_closed());
@@ -152,15 +152,15 @@ impl Calls {
     }
 }
 
-/// Sends a single request to any node, member or not, and waits up to `limit` for the response.
-pub(crate) async fn call_once(stream: PeerStream, request: &Message, limit: Duration) -> Option<Message> {
-    let mut wire = Wire::new(stream, ANSWER_LIMITS, REQUEST_LIMITS);
+/// Sends a single request to any node, member or not, and waits up to `timeout` for the response.
+pub(crate) async fn call_once(stream: PeerStream, request: &Message, timeout: Duration) -> Option<Message> {
+    let mut wire = Wire::new(stream, RESPONSE_LIMITS, REQUEST_LIMITS);
     wire.push(&(PING + 1, None::<ClusterId>), request).ok()?;
-    let deadline = Instant::now() + limit;
+    let deadline = Instant::now() + timeout;
     loop {
         timeout_at(deadline, wire.transfer()).await.ok()?.ok()?;
-        if let Some((_, answer)) = wire.pop::<AnswerStart>().ok()? {
-            return Some(answer);
+        if let Some((_, response)) = wire.pop::<ResponsePrefix>().ok()? {
+            return Some(response);
         }
     }
 }
@@ -174,34 +174,38 @@ async fn run(
 ) {
     match peers.open_stream(to).await {
         Ok(Some(stream)) => {
-            let wire = Wire::new(stream, ANSWER_LIMITS, REQUEST_LIMITS);
+            let wire = Wire::new(stream, RESPONSE_LIMITS, REQUEST_LIMITS);
             let mut link = Link {
                 wire,
-                waiting: BTreeMap::new(),
+                in_flight: BTreeMap::new(),
                 last_id: PING,
                 unanswered_bytes: 0,
                 accepts_bypass: false,
                 needs_bypass,
             };
-            let ended = link.run(&mut requests).await;
+            let result = link.run(&mut requests).await;
             // Stop using the bypass stream: the peer may be restarting into an older release that does not support it.
             link.needs_bypass.store(false, Ordering::Relaxed);
-            match ended {
+            match result {
                 Ok(End::Idle) => {}
                 Ok(End::Goodbye) => {
                     drop(link);
-                    refuse(&mut requests, CallError::NotSent, SHUTDOWN_BACKOFF).await;
+                    fail_requests_for(&mut requests, CallError::NotSent, SHUTDOWN_BACKOFF).await;
                 }
                 Err(error) => log_failure(to, &error),
             }
         }
-        Ok(None) => refuse(&mut requests, CallError::OldPeer, OLD_PEER_BACKOFF).await,
+        Ok(None) => fail_requests_for(&mut requests, CallError::OldPeer, OLD_PEER_BACKOFF).await,
         Err(error) => tracing::debug!(%to, %error, "cannot open a peer request stream"),
     }
 }
 
-async fn refuse(requests: &mut mpsc::UnboundedReceiver<Request>, error: CallError, time: Duration) {
-    let until = Instant::now() + time;
+async fn fail_requests_for(
+    requests: &mut mpsc::UnboundedReceiver<Request>,
+    error: CallError,
+    duration: Duration,
+) {
+    let until = Instant::now() + duration;
     while Instant::now() < until
         && let Ok(Some(request)) = timeout_at(until, requests.recv()).await
     {
@@ -219,7 +223,7 @@ enum End {
 struct Link {
     wire: Wire,
     /// The caller and the payload size of each unanswered request.
-    waiting: BTreeMap<u64, (Done, usize)>,
+    in_flight: BTreeMap<u64, (ResponseSender, usize)>,
     unanswered_bytes: usize,
     /// Whether the peer has sent [`PROGRESS`].
     accepts_bypass: bool,
@@ -229,21 +233,21 @@ struct Link {
 
 impl Link {
     async fn run(&mut self, requests: &mut mpsc::UnboundedReceiver<Request>) -> io::Result<End> {
-        let mut checks = interval_at(Instant::now() + CHECK, CHECK);
+        let mut checks = interval_at(Instant::now() + CHECK_INTERVAL, CHECK_INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The number of checks since the last call.
         let mut idle = 0;
         // The number of consecutive checks with a response outstanding and nothing received.
         let mut silent = 0;
-        while idle < MAX_IDLE {
+        while idle < MAX_IDLE_CHECKS {
             let has_backlog = self.unanswered_bytes > MAIN_STREAM_BYTES || self.wire.is_full();
             self.needs_bypass.store(has_backlog && self.accepts_bypass, Ordering::Relaxed);
             // Hold new requests while a ping is overdue. If the stream turns out to be dead, they are unsent and safe to
             // retry.
-            let awaits_ping = self.waiting.is_empty() && silent > 1;
+            let is_ping_overdue = self.in_flight.is_empty() && silent > 1;
             tokio::select! {
                 biased;
-                request = requests.recv(), if !self.wire.is_full() && !awaits_ping => match request {
+                request = requests.recv(), if !self.wire.is_full() && !is_ping_overdue => match request {
                     Some(request) => {
                         idle = 0;
                         self.send(request)?;
@@ -255,21 +259,21 @@ impl Link {
                         continue;
                     }
                     silent = 0;
-                    if let Some(end) = self.answer_callers()? {
+                    if let Some(end) = self.deliver_responses()? {
                         return Ok(end);
                     }
                 }
                 _ = checks.tick() => {
-                    let has_calls = !self.waiting.is_empty() || self.wire.is_full();
+                    let has_calls = !self.in_flight.is_empty() || self.wire.is_full();
                     idle = if has_calls { 0 } else { idle + 1 };
                     if silent > 0 || has_calls || idle % CHECKS_PER_IDLE_PING == 0 {
                         silent += 1;
                         self.wire.push(&(PING, None::<ClusterId>), &Message::default())?;
                     }
-                    if silent > MAX_SILENT {
+                    if silent > MAX_SILENT_CHECKS {
                         return Err(io::ErrorKind::TimedOut.into());
                     }
-                    for (_, (_, bytes)) in self.waiting.extract_if(.., |_, (done, _)| done.is_closed()) {
+                    for (_, (_, bytes)) in self.in_flight.extract_if(.., |_, (done, _)| done.is_closed()) {
                         self.unanswered_bytes -= bytes;
                     }
                 }
@@ -281,28 +285,28 @@ impl Link {
     fn send(&mut self, Request { cluster, message, done }: Request) -> io::Result<()> {
         let Some(message) = message.upgrade().and_then(|unclaimed| unclaimed.claim()) else { return Ok(()) };
         self.last_id += 1;
-        self.waiting.insert(self.last_id, (done, message.tail.len()));
+        self.in_flight.insert(self.last_id, (done, message.tail.len()));
         self.unanswered_bytes += message.tail.len();
         self.wire.push(&(self.last_id, cluster), &message)
     }
 
-    fn answer_callers(&mut self) -> io::Result<Option<End>> {
-        while let Some(((id, verdict), message)) = self.wire.pop::<AnswerStart>()? {
+    fn deliver_responses(&mut self) -> io::Result<Option<End>> {
+        while let Some(((id, verdict), message)) = self.wire.pop::<ResponsePrefix>()? {
             if (id, verdict) == PROGRESS {
                 self.accepts_bypass = true;
             }
             if (id, verdict) == GOODBYE
                 && let Some(last_started) = message.head.first_chunk().copied().map(u64::from_le_bytes)
             {
-                for (_, (done, _)) in self.waiting.extract_if(.., |id, _| *id > last_started) {
+                for (_, (done, _)) in self.in_flight.extract_if(.., |id, _| *id > last_started) {
                     drop(done.send(Err(CallError::NotSent)));
                 }
                 return Ok(Some(End::Goodbye));
             }
-            if let Some((done, bytes)) = self.waiting.remove(&id) {
+            if let Some((done, bytes)) = self.in_flight.remove(&id) {
                 self.unanswered_bytes -= bytes;
                 // The send fails if the caller has stopped waiting, which is harmless.
-                drop(done.send(Ok(Answer { verdict, message })));
+                drop(done.send(Ok(CallResponse { verdict, message })));
             }
         }
         Ok(None)

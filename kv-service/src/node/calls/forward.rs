@@ -14,14 +14,14 @@ use raft_net::StatisticsByPeer;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{Answer, CallError, Calls, MAIN_STREAM_BYTES, Message, Verdict};
+use super::{CallError, CallResponse, Calls, MAIN_STREAM_BYTES, Message, Verdict};
 
 /// Initial and maximum backoff for retrying a request on the same leader.
-const FIRST_PAUSE: Duration = Duration::from_millis(5);
-const MAX_PAUSE: Duration = Duration::from_millis(100);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
+const MAX_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Time allowed for a call that must first open its stream: four round trips with TLS, at up to 500 ms each.
-const DISTANT_CALL_TIME: Duration = Duration::from_secs(2);
+const WAN_CALL_TIME: Duration = Duration::from_secs(2);
 
 /// Sends requests to the leader. Clones share the same streams.
 #[derive(Clone)]
@@ -39,7 +39,7 @@ pub(crate) struct Forwarder {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Repeat {
     Never,
-    IsHarmless,
+    Allowed,
 }
 
 #[derive(Clone, Debug)]
@@ -47,9 +47,9 @@ pub(crate) enum Forwarded {
     /// The leader's response, and the entry that it committed for the request.
     Done(Message, Option<EntryId>),
     /// This node has become the leader, so the caller must execute the request itself.
-    Leads,
+    BecameLeader,
     /// The leader's release is too old for forwarding. The request was not sent.
-    OldLeader,
+    LeaderTooOld,
     /// The deadline passed or the node stopped, and the request had no effect.
     NotApplied,
     /// The request may or may not have taken effect.
@@ -58,24 +58,28 @@ pub(crate) enum Forwarded {
 
 impl Forwarder {
     /// Extends a short timeout when a long election timeout suggests high latency between members.
-    pub(crate) fn allowing_for_distance(&self, timeout: Duration) -> Duration {
-        timeout.max(self.election_timeout.min(DISTANT_CALL_TIME))
+    pub(crate) fn extend_for_latency(&self, timeout: Duration) -> Duration {
+        timeout.max(self.election_timeout.min(WAN_CALL_TIME))
     }
 
     /// Sends a request to the leader, and waits for the answer until `deadline`.
     pub(crate) async fn forward(&self, request: Message, repeat: Repeat, deadline: Instant) -> Forwarded {
-        let (mut observed, mut pause) = (self.observed.clone(), FIRST_PAUSE);
+        let (mut observed, mut backoff) = (self.observed.clone(), INITIAL_BACKOFF);
         // Exit if the node has stopped. Its last observation may still name a leader, and this loop would then spin.
         while Instant::now() < deadline && observed.has_changed().is_ok() {
-            let known = observed.wait_for(|seen| seen.leader.is_some());
-            let Ok(Ok(seen)) = timeout_at(deadline, async { known.await.map(|seen| seen.clone()) }).await
+            let leader_known = observed.wait_for(|observation| observation.leader.is_some());
+            let Ok(Ok(observation)) =
+                timeout_at(deadline, async { leader_known.await.map(|observation| observation.clone()) })
+                    .await
             else {
                 break;
             };
-            let Some(leader) = seen.leader.filter(|leader| *leader != self.id) else {
-                return Forwarded::Leads;
+            let Some(leader) = observation.leader.filter(|leader| *leader != self.id) else {
+                return Forwarded::BecameLeader;
             };
-            let is_replaced = |now: &Observation| (now.term, now.leader) != (seen.term, seen.leader);
+            let is_replaced = |current: &Observation| {
+                (current.term, current.leader) != (observation.term, observation.leader)
+            };
             let give_up = async {
                 let replaced = async {
                     loop {
@@ -95,25 +99,25 @@ impl Forwarder {
                 _ = timeout_at(deadline, replaced).await;
             };
             let began = Instant::now();
-            match self.calls.call(leader, seen.cluster_id, request.clone(), give_up).await {
-                Ok(Answer { verdict: Verdict::Done { committed }, message }) => {
+            match self.calls.call(leader, observation.cluster_id, request.clone(), give_up).await {
+                Ok(CallResponse { verdict: Verdict::Done { committed }, message }) => {
                     if let Some(entry) = committed {
                         self.report_commit(leader, entry);
                     }
                     return Forwarded::Done(message, committed);
                 }
-                Err(CallError::OldPeer) => return Forwarded::OldLeader,
-                Ok(Answer { verdict: Verdict::Unknown, .. }) | Err(CallError::Lost)
+                Err(CallError::OldPeer) => return Forwarded::LeaderTooOld,
+                Ok(CallResponse { verdict: Verdict::Unknown, .. }) | Err(CallError::Lost)
                     if repeat == Repeat::Never =>
                 {
                     return Forwarded::Unknown;
                 }
-                Ok(_) => pause = pause.max(pause_after_refusal(&request, began.elapsed())),
+                Ok(_) => backoff = backoff.max(backoff_after_refusal(&request, began.elapsed())),
                 Err(CallError::NotSent | CallError::Lost) => {}
             }
             let changed = async { drop(observed.wait_for(is_replaced).await) };
-            _ = timeout(pause.min(deadline.saturating_duration_since(Instant::now())), changed).await;
-            pause = MAX_PAUSE.min(2 * pause);
+            _ = timeout(backoff.min(deadline.saturating_duration_since(Instant::now())), changed).await;
+            backoff = MAX_BACKOFF.min(2 * backoff);
         }
         Forwarded::NotApplied
     }
@@ -129,6 +133,6 @@ impl Forwarder {
 
 /// The minimum backoff after a refused attempt that lasted `took`. Keeps retries of a large request from occupying the
 /// link to a busy leader more than a quarter of the time.
-pub(super) fn pause_after_refusal(request: &Message, took: Duration) -> Duration {
+pub(super) fn backoff_after_refusal(request: &Message, took: Duration) -> Duration {
     if request.tail.len() > MAIN_STREAM_BYTES { 3 * took } else { Duration::ZERO }
 }

@@ -14,8 +14,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::wire::{ANSWER_LIMITS, REQUEST_LIMITS, Transferred, Wire, log_failure};
-use super::{AnswerStart, GOODBYE, Message, PING, PROGRESS, RequestStart, Verdict};
+use super::wire::{REQUEST_LIMITS, RESPONSE_LIMITS, Transferred, Wire, log_failure};
+use super::{GOODBYE, Message, PING, PROGRESS, RequestPrefix, ResponsePrefix, Verdict};
 
 /// The maximum number of streams. At the limit, a new stream replaces the oldest one.
 const MAX_STREAMS: usize = 64;
@@ -39,10 +39,10 @@ pub(crate) struct Origin {
 impl Origin {
     /// Whether the sender is a current cluster member. Writes from a removed member must not be answered, because it
     /// would conclude that it still has a leader.
-    pub(crate) fn is_member(self, seen: &Observation) -> bool {
+    pub(crate) fn is_member(self, observation: &Observation) -> bool {
         let is_listed =
-            seen.configuration.as_ref().is_some_and(|members| members.member(self.node).is_some());
-        is_listed && self.cluster.is_some() && self.cluster == seen.cluster_id
+            observation.configuration.as_ref().is_some_and(|members| members.member(self.node).is_some());
+        is_listed && self.cluster.is_some() && self.cluster == observation.cluster_id
     }
 }
 
@@ -56,19 +56,19 @@ pub(crate) trait Handler: Send + Sync + 'static {
 pub(crate) struct Responder {
     id: u64,
     /// The queue needs no limit, because the caller limits its requests in flight.
-    answers: mpsc::UnboundedSender<(AnswerStart, Message)>,
+    responses: mpsc::UnboundedSender<(ResponsePrefix, Message)>,
 }
 
 impl Responder {
     /// Sends the answer. The caller ignores all answers after the first one.
     pub(crate) fn send(&self, verdict: Verdict, message: Message) {
         // The send fails only if the stream has closed, which the caller detects by itself.
-        drop(self.answers.send(((self.id, verdict), message)));
+        drop(self.responses.send(((self.id, verdict), message)));
     }
 
     /// Whether the request's stream has closed.
     pub(crate) fn is_closed(&self) -> bool {
-        self.answers.is_closed()
+        self.responses.is_closed()
     }
 }
 
@@ -80,8 +80,8 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) fn start(streams: mpsc::Receiver<PeerStream>, handler: Arc<impl Handler>) -> Self {
-        let (closing, closes) = watch::channel(false);
-        Self { closing, task: JoinSet::from_iter([serve(streams, handler, closes)]) }
+        let (closing, closing_rx) = watch::channel(false);
+        Self { closing, task: JoinSet::from_iter([serve(streams, handler, closing_rx)]) }
     }
 
     /// Stops accepting requests and drains the running ones, so that callers learn every outcome. Call this before
@@ -93,7 +93,7 @@ impl Server {
 }
 
 async fn closed(closing: &mut watch::Receiver<bool>) {
-    drop(closing.wait_for(|closes| *closes).await);
+    drop(closing.wait_for(|is_closing| *is_closing).await);
 }
 
 /// Serves each incoming stream on its own task. The per-caller limit applies separately to streams that name no receiver,
@@ -147,19 +147,19 @@ async fn serve_stream(
     // Send no progress frames if the stream names no receiver: it comes from `call_once`, which would mistake one for the
     // response.
     let reports_progress = stream.peer.body.receiver.is_some();
-    let mut wire = Wire::new(stream, REQUEST_LIMITS, ANSWER_LIMITS);
+    let mut wire = Wire::new(stream, REQUEST_LIMITS, RESPONSE_LIMITS);
     // Send the first progress frame as soon as data arrives, but no earlier, or the caller's handshake would fail.
     let mut report_at = Some(Instant::now());
-    let (sender, mut answers) = mpsc::unbounded_channel();
+    let (sender, mut responses) = mpsc::unbounded_channel();
     // `sender` is dropped on shutdown, so that the channel closes once the running requests finish.
     let (mut sender, mut last_started) = (Some(sender), PING);
     let mut closed = pin!(closed(&mut closing));
     loop {
         tokio::select! {
             biased;
-            answer = answers.recv() => {
-                let Some((start, message)) = answer else { break };
-                wire.push(&start, &message)?;
+            response = responses.recv() => {
+                let Some((prefix, message)) = response else { break };
+                wire.push(&prefix, &message)?;
                 report_at = None;
             }
             () = &mut closed, if sender.is_some() => sender = None,
@@ -173,12 +173,12 @@ async fn serve_stream(
                 }
             }
         }
-        while let Some(((id, cluster), request)) = wire.pop::<RequestStart>()? {
+        while let Some(((id, cluster), request)) = wire.pop::<RequestPrefix>()? {
             match sender.clone().filter(|_| id != PING) {
-                Some(answers) => {
+                Some(responses) => {
                     last_started = id;
                     let submitted =
-                        handler.call(Origin { node, cluster }, request, Responder { id, answers });
+                        handler.call(Origin { node, cluster }, request, Responder { id, responses });
                     tokio::select! {
                         biased;
                         () = submitted => {}

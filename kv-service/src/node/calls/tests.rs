@@ -127,17 +127,17 @@ async fn a_server_that_closes_answers_the_running_calls_and_starts_no_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_crosses_the_goodbye_has_no_effect() {
+async fn a_request_that_races_with_goodbye_is_reported_as_not_sent() {
     let (_transport, mut streams, calls) = connect();
     let stopping = async {
         let stream = streams.recv().await.unwrap();
-        let mut wire = wire::Wire::new(stream, wire::REQUEST_LIMITS, wire::ANSWER_LIMITS);
+        let mut wire = wire::Wire::new(stream, wire::REQUEST_LIMITS, wire::RESPONSE_LIMITS);
         wire.transfer().await.unwrap();
         wire.push(&GOODBYE, &Message { head: vec![0; 8].into(), ..Message::default() }).unwrap();
         wire.finish().await.unwrap();
     };
-    let (crossed, ()) = tokio::join!(calls.call(N2, None, message("a"), pending()), stopping);
-    assert_eq!(crossed.unwrap_err(), CallError::NotSent);
+    let (result, ()) = tokio::join!(calls.call(N2, None, message("a"), pending()), stopping);
+    assert_eq!(result.unwrap_err(), CallError::NotSent);
 }
 
 #[tokio::test(start_paused = true)]

@@ -16,10 +16,10 @@ use super::Message;
 
 /// Sized so that a request can hold the largest log entry, and a response the largest result.
 pub(super) const REQUEST_LIMITS: FrameLimits = FrameLimits { head_bytes: 1 << 20, tail_bytes: 64 << 20 };
-pub(super) const ANSWER_LIMITS: FrameLimits = FrameLimits { head_bytes: 1 << 20, tail_bytes: 512 << 20 };
+pub(super) const RESPONSE_LIMITS: FrameLimits = FrameLimits { head_bytes: 1 << 20, tail_bytes: 512 << 20 };
 
 /// The first minor version of the peer protocol that checksums payloads.
-const HAS_CHECKSUMS: u8 = 1;
+const CHECKSUMS_MIN_VERSION: u8 = 1;
 
 /// The minimum free space in the read buffer before each read.
 const READ_BYTES: usize = 16 << 10;
@@ -47,15 +47,15 @@ pub(super) struct Wire {
 
 impl Wire {
     pub(super) fn new(stream: PeerStream, incoming: FrameLimits, outgoing: FrameLimits) -> Self {
-        let has_checksums = stream.minor_version >= HAS_CHECKSUMS;
+        let has_checksums = stream.minor_version >= CHECKSUMS_MIN_VERSION;
         let (reader, writer) = tokio::io::split(stream.stream);
         let (decoder, outbox) = (FrameDecoder::new(incoming), WriteBuffer::new(outgoing));
         Self { reader, writer, decoder, inbox: BytesMut::new(), outbox, is_writing: false, has_checksums }
     }
 
     /// Queues a frame, which [`transfer`](Self::transfer) sends.
-    pub(super) fn push(&mut self, start: &impl Serialize, message: &Message) -> io::Result<()> {
-        let mut head = postcard::to_stdvec(start).map_err(io::Error::other)?;
+    pub(super) fn push(&mut self, prefix: &impl Serialize, message: &Message) -> io::Result<()> {
+        let mut head = postcard::to_stdvec(prefix).map_err(io::Error::other)?;
         head.extend_from_slice(&message.head);
         if self.has_checksums {
             head.extend_from_slice(&crc32fast::hash(&message.tail).to_le_bytes());
@@ -117,8 +117,8 @@ impl Wire {
             self.inbox = BytesMut::new();
         }
         let head = if self.has_checksums { strip_checksum(&frame.head, &frame.tail)? } else { &frame.head };
-        let (start, head) = postcard::take_from_bytes(head).map_err(io::Error::other)?;
-        Ok(Some((start, Message { head: frame.head.slice_ref(head), tail: frame.tail })))
+        let (prefix, head) = postcard::take_from_bytes(head).map_err(io::Error::other)?;
+        Ok(Some((prefix, Message { head: frame.head.slice_ref(head), tail: frame.tail })))
     }
 }
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use raft_core::types::EntryId;
 use raft_snapshot::FileError;
 
-use crate::node::remedies::{PUT_BACK, RemedyTexts};
+use crate::node::remedies::{PUT_BACK_DIRECTORY, RemedyTexts};
 
 /// The reason why a data directory cannot be used. The directory and its lock file may have been created, but nothing
 /// else was changed.
@@ -105,7 +105,7 @@ impl FolderError {
                     failure.action == raft_log::Action::Read
                         && Errno::from_io_error(&failure.source) == Some(Errno::IO)
                 }
-                other => is_loss(other),
+                other => is_data_loss(other),
             },
             Self::SnapshotLost { .. } | Self::LogMissing { .. } => true,
             _ => false,
@@ -125,7 +125,7 @@ impl FolderError {
 
 fn unusable_log(source: &raft_log::OpenError, damaged: &[FileError], remedies: &RemedyTexts) -> String {
     let problem = format!("log: {source}{}", CorruptSnapshots(damaged));
-    if !is_loss(source) {
+    if !is_data_loss(source) {
         return problem;
     }
     format!("{problem}. Nothing was changed. To replace the node: {}", remedies.replace)
@@ -141,7 +141,7 @@ fn missing_log(
         whole.map_or_else(|| "a snapshot".to_owned(), |last| format!("a snapshot up to log entry {last}"));
     format!(
         "data directory {}: there is {snapshot} but no log: this node's term and vote are lost{}. Nothing was changed: \
-         {PUT_BACK} {}",
+         {PUT_BACK_DIRECTORY} {}",
         path.display(),
         CorruptSnapshots(damaged),
         remedies.replace
@@ -155,7 +155,7 @@ impl From<raft_log::OpenError> for FolderError {
 }
 
 /// Whether the error means that durable data is lost. Other errors may be temporary.
-pub(crate) const fn is_loss(error: &raft_log::OpenError) -> bool {
+pub(crate) const fn is_data_loss(error: &raft_log::OpenError) -> bool {
     use raft_log::OpenError::{
         Damaged, FileLength, LostMetadata, MetadataDamaged, MetadataMissing, MissingSegment, NoSegment,
         SegmentHeader,

@@ -11,7 +11,7 @@ use raft_core::fs::Fs;
 use raft_core::node::Observation;
 use tokio::sync::watch::Receiver;
 
-use super::{DataDirectory, FolderError, SmallFile, failed};
+use super::{DataDirectory, FolderError, SmallFile, io_error};
 
 /// The format that this release writes. It reads all formats up to this one.
 pub(crate) const FORMAT: u32 = 3;
@@ -26,11 +26,11 @@ const PREFIX: &str = SmallFile::Format.name();
 ///
 /// # Errors
 /// [`FolderError::Newer`] if this release cannot read one of the formats.
-pub(crate) fn stated_formats(fs: &impl Fs, path: &Path) -> Result<Vec<u32>, FolderError> {
+pub(crate) fn recorded_formats(fs: &impl Fs, path: &Path) -> Result<Vec<u32>, FolderError> {
     let names = match fs.read_dir(path) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Vec::new(),
         names => {
-            names.map_err(failed("list the directory", path, "choose a --dir that this user can read"))?
+            names.map_err(io_error("list the directory", path, "choose a --dir that this user can read"))?
         }
     };
     let formats: Vec<u32> = names.iter().filter_map(|name| name.strip_prefix(PREFIX)?.parse().ok()).collect();
@@ -45,13 +45,13 @@ pub(crate) fn stated_formats(fs: &impl Fs, path: &Path) -> Result<Vec<u32>, Fold
 /// Writes the marker for [`FORMAT`] once the cluster version reaches that number. If the node stops before writing it,
 /// the cluster version in the log still keeps older releases from starting.
 pub(crate) async fn follow_cluster_version(fs: impl Fs, dir: PathBuf, mut observed: Receiver<Observation>) {
-    let has_risen = |seen: &Observation| {
-        seen.configuration.as_ref().is_some_and(|members| members.cluster_version() >= FORMAT)
+    let is_upgraded = |observation: &Observation| {
+        observation.configuration.as_ref().is_some_and(|members| members.cluster_version() >= FORMAT)
     };
-    if observed.wait_for(has_risen).await.is_err() {
+    if observed.wait_for(is_upgraded).await.is_err() {
         return;
     }
-    let state = move || {
+    let write_marker = move || {
         let path = dir.join(format!("{PREFIX}{FORMAT}"));
         if let Err(error) = fs.create_new(&path).and_then(|_| fs.sync_dir(&dir))
             && error.kind() != ErrorKind::AlreadyExists
@@ -60,12 +60,12 @@ pub(crate) async fn follow_cluster_version(fs: impl Fs, dir: PathBuf, mut observ
         }
     };
     // The task fails only if the runtime stops.
-    _ = tokio::task::spawn_blocking(state).await;
+    _ = tokio::task::spawn_blocking(write_marker).await;
 }
 
 impl<F: Fs> DataDirectory<F> {
     pub(crate) fn formats(&self) -> Result<Vec<u32>, FolderError> {
-        stated_formats(&self.fs, &self.path)
+        recorded_formats(&self.fs, &self.path)
     }
 
     /// Durably records that the directory contains data of this format.

@@ -15,14 +15,14 @@ use raft_core::types::{ClusterId, EntryId, HardState, NodeId, Term, WriteId};
 use raft_log::LogOptions;
 
 use super::{
-    DataDirectory, FORMAT, FolderError, LOG, Peers, SNAPSHOTS, Transition, error_sinks, mint_cluster_id,
+    DataDirectory, FORMAT, FolderError, LOG, Peers, SNAPSHOTS, Transition, error_sinks, generate_cluster_id,
 };
 
 /// The directory that contains the new files until they are complete.
-const UNFINISHED: &str = "restore.part";
+const STAGING_DIR: &str = "restore.part";
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum FoundingError {
+pub(crate) enum PopulateError {
     #[error(transparent)]
     Folder(#[from] FolderError),
     #[error("data directory {}: already contains data; nothing was changed: move the data aside, or choose another directory", path.display())]
@@ -35,66 +35,67 @@ pub(crate) enum FoundingError {
 
 /// Creates and populates the data directory `dir`. `write` receives the locked directory and the staging path where it
 /// must put the log and the snapshot.
-pub(crate) fn fill<T, E: From<FoundingError>>(
+pub(crate) fn populate<T, E: From<PopulateError>>(
     dir: &Path,
     write: impl FnOnce(&DataDirectory, &Path) -> Result<T, E>,
 ) -> Result<T, E> {
     let directory = begin(dir)?;
-    let written = write(&directory, &dir.join(UNFINISHED))?;
+    let written = write(&directory, &dir.join(STAGING_DIR))?;
     publish(&directory)?;
     Ok(written)
 }
 
-fn failed(doing: &'static str, dir: &Path) -> impl FnOnce(io::Error) -> FoundingError {
-    move |source| FoundingError::Write { doing, path: dir.to_owned(), source }
+fn io_error(doing: &'static str, dir: &Path) -> impl FnOnce(io::Error) -> PopulateError {
+    move |source| PopulateError::Write { doing, path: dir.to_owned(), source }
 }
 
-fn begin(dir: &Path) -> Result<DataDirectory, FoundingError> {
+fn begin(dir: &Path) -> Result<DataDirectory, PopulateError> {
     if DataDirectory::identify(&StdFs, dir)?.is_some()
         || dir.join(SNAPSHOTS).exists()
         || dir.join(LOG).exists()
     {
-        return Err(FoundingError::NotEmpty { path: dir.to_owned() });
+        return Err(PopulateError::NotEmpty { path: dir.to_owned() });
     }
     let directory = DataDirectory::lock(dir)?;
     directory.clear_for(Transition::Restore)?;
-    let unfinished = dir.join(UNFINISHED);
-    if unfinished.exists() {
-        fs::remove_dir_all(&unfinished).map_err(failed("remove the files of an earlier restore", dir))?;
+    let staging = dir.join(STAGING_DIR);
+    if staging.exists() {
+        fs::remove_dir_all(&staging).map_err(io_error("remove the files of an earlier restore", dir))?;
     }
     Ok(directory)
 }
 
-fn publish(directory: &DataDirectory) -> Result<(), FoundingError> {
+fn publish(directory: &DataDirectory) -> Result<(), PopulateError> {
     let dir = directory.path();
-    let unfinished = dir.join(UNFINISHED);
+    let staging = dir.join(STAGING_DIR);
     directory.add_format(FORMAT)?;
     for name in [SNAPSHOTS, LOG] {
-        fs::rename(unfinished.join(name), dir.join(name)).map_err(failed("rename the new files", dir))?;
-        StdFs.sync_dir(dir).map_err(failed("sync the directory", dir))?;
+        fs::rename(staging.join(name), dir.join(name)).map_err(io_error("rename the new files", dir))?;
+        StdFs.sync_dir(dir).map_err(io_error("sync the directory", dir))?;
     }
-    fs::remove_dir_all(&unfinished).map_err(failed("remove the temporary directory", dir))
+    fs::remove_dir_all(&staging).map_err(io_error("remove the temporary directory", dir))
 }
 
 /// Initialises a new single-node cluster whose `state` is current as of entry `last`. `member` builds the sole voter and
 /// its metadata from the new node id. That voter's `newest_version` becomes the cluster version.
-pub(crate) fn write_alone(
+pub(crate) fn write_single_node_cluster(
     dir: &Path,
     log: &LogOptions,
     member: impl FnOnce(NodeId) -> (Member, Vec<u8>),
     last: EntryId,
     current_term: Term,
     state: Box<dyn SnapshotView>,
-) -> Result<(Member, ClusterId), FoundingError> {
+) -> Result<(Member, ClusterId), PopulateError> {
     let directory = DataDirectory::lock(dir)?;
     let id = directory.open(log, &error_sinks().0, Peers::Unknown)?.node_id;
-    let (member, note) = member(id);
-    let alone = Configuration::new(member.newest_version, vec![member.clone()])
-        .map_err(|reason| FoundingError::Store { path: dir.to_owned(), reason: Arc::new(reason) })?;
-    let alone = alone.with_notes([(id, note)].into());
-    let cluster = mint_cluster_id()?;
+    let (member, metadata) = member(id);
+    let configuration = Configuration::new(member.newest_version, vec![member.clone()])
+        .map_err(|reason| PopulateError::Store { path: dir.to_owned(), reason: Arc::new(reason) })?;
+    let configuration = configuration.with_notes([(id, metadata)].into());
+    let cluster = generate_cluster_id()?;
     let hard_state = HardState { cluster_id: Some(cluster), current_term, voted_for: Some(id) };
-    let meta = SnapshotMeta { last, configuration_index: last.index, configuration: Some(Arc::new(alone)) };
+    let meta =
+        SnapshotMeta { last, configuration_index: last.index, configuration: Some(Arc::new(configuration)) };
     write_first_snapshot(&directory, log, hard_state, meta, state)?;
     Ok((member, cluster))
 }
@@ -106,10 +107,10 @@ pub(crate) fn write_first_snapshot<F: Fs>(
     hard_state: HardState,
     meta: SnapshotMeta,
     state: Box<dyn SnapshotView>,
-) -> Result<(), FoundingError> {
+) -> Result<(), PopulateError> {
     let (sinks, errors) = error_sinks();
     let check = || match errors.try_recv() {
-        Ok(reason) => Err(FoundingError::Store { path: directory.path().to_owned(), reason }),
+        Ok(reason) => Err(PopulateError::Store { path: directory.path().to_owned(), reason }),
         Err(_none) => Ok(()),
     };
     let open = || directory.open(log, &sinks, Peers::Unknown);
@@ -124,7 +125,7 @@ pub(crate) fn write_first_snapshot<F: Fs>(
     raft_log::open(
         &directory.path.join(LOG),
         directory.fs.clone(),
-        &directory.fitted(log),
+        &directory.fit_to_disk(log),
         last,
         sinks.log.clone(),
     )

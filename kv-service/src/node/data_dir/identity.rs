@@ -12,8 +12,8 @@ use raft_core::fs::{File, Fs};
 use raft_core::types::NodeId;
 use raft_log::LogOptions;
 
-use super::side_files::WholeFiles;
-use super::{ALLOW_ACCESS, DataDirectory, FolderError, LOG, SmallFile, failed};
+use super::side_files::DynFs;
+use super::{ACCESS_ADVICE, DataDirectory, FolderError, LOG, SmallFile, io_error};
 
 const ADOPTED: &str = SmallFile::Adopted.name();
 const SEED: &str = SmallFile::Restored.name();
@@ -29,13 +29,14 @@ impl<F: Fs> DataDirectory<F> {
     pub(crate) fn complete_adoption(&self, options: &LogOptions) -> Result<(), FolderError> {
         // Sync first, because a killed process may have created or removed the marker without an fsync.
         self.sync(&self.path)?;
-        let id = |name: &String| NodeId::new(u64::from_str_radix(name.strip_prefix(ADOPTED)?, 16).ok()?);
-        let Some(id) = self.list(&self.path)?.iter().find_map(id) else { return Ok(()) };
+        let parse_id =
+            |name: &String| NodeId::new(u64::from_str_radix(name.strip_prefix(ADOPTED)?, 16).ok()?);
+        let Some(id) = self.list(&self.path)?.iter().find_map(parse_id) else { return Ok(()) };
         // Never replace a log that belongs to a cluster, because it may contain votes.
         if DataDirectory::identify(&self.fs, &self.path)?.is_none_or(|(_, cluster_id)| cluster_id.is_none()) {
             let log = self.path.join(LOG);
             self.list(&log)?.iter().try_for_each(|name| self.remove(&log, name))?;
-            raft_log::create(&log, self.fs.clone(), &self.fitted(options), id)?;
+            raft_log::create(&log, self.fs.clone(), &self.fit_to_disk(options), id)?;
         }
         self.remove(&self.path, &format!("{ADOPTED}{id}"))
     }
@@ -48,7 +49,7 @@ impl<F: Fs> DataDirectory<F> {
             .fs
             .create_new(&path)
             .and_then(|file| file.write_all_at(bytes, 0).and_then(|()| file.sync_data()));
-        written.map_err(failed("write the file", &path, ALLOW_ACCESS))?;
+        written.map_err(io_error("write the file", &path, ACCESS_ADVICE))?;
         self.sync(&self.path)
     }
 
@@ -59,7 +60,7 @@ impl<F: Fs> DataDirectory<F> {
         let path = self.path.join(SEED);
         let read =
             self.fs.read(&path).and_then(|bytes| decode(&bytes).ok_or_else(|| ErrorKind::InvalidData.into()));
-        unless_missing(read.map(Some)).map_err(failed(
+        ignore_not_found(read.map(Some)).map_err(io_error(
             "read the file",
             &path,
             "empty the directory, and restore again",
@@ -71,20 +72,24 @@ impl<F: Fs> DataDirectory<F> {
     }
 
     pub(super) fn list(&self, dir: &Path) -> Result<Vec<String>, FolderError> {
-        unless_missing(self.fs.read_dir(dir)).map_err(failed("list the directory", dir, ALLOW_ACCESS))
+        ignore_not_found(self.fs.read_dir(dir)).map_err(io_error("list the directory", dir, ACCESS_ADVICE))
     }
 
     pub(super) fn remove(&self, dir: &Path, name: &str) -> Result<(), FolderError> {
         let path = dir.join(name);
-        unless_missing(self.fs.remove_file(&path)).map_err(failed("remove the file", &path, ALLOW_ACCESS))?;
+        ignore_not_found(self.fs.remove_file(&path)).map_err(io_error(
+            "remove the file",
+            &path,
+            ACCESS_ADVICE,
+        ))?;
         self.sync(dir)
     }
 
     fn sync(&self, dir: &Path) -> Result<(), FolderError> {
-        self.fs.sync_dir(dir).map_err(failed("sync the directory", dir, ALLOW_ACCESS))
+        self.fs.sync_dir(dir).map_err(io_error("sync the directory", dir, ACCESS_ADVICE))
     }
 }
 
-pub(super) fn unless_missing<T: Default>(result: io::Result<T>) -> io::Result<T> {
+pub(super) fn ignore_not_found<T: Default>(result: io::Result<T>) -> io::Result<T> {
     result.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(T::default()) } else { Err(error) })
 }

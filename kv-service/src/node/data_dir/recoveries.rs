@@ -11,7 +11,7 @@ const RECOVERED: &str = SmallFile::Recovered.name();
 
 /// Records that a recovery flag was used. A startup without the flag removes its markers.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Mark {
+pub(crate) enum FlagMarker {
     /// `--force-new-cluster` was applied, or there was nothing to recover.
     Forced,
     /// `--force-new-cluster` was refused.
@@ -20,7 +20,7 @@ pub(crate) enum Mark {
     Overridden,
 }
 
-impl Mark {
+impl FlagMarker {
     const fn file(self) -> &'static str {
         match self {
             Self::Forced => SmallFile::Forced.name(),
@@ -36,14 +36,14 @@ pub(crate) fn superseded_file(cluster_id: ClusterId) -> String {
 }
 
 /// The name prefix of the marker that holds a recovery's revision bump.
-fn bump_file(cluster_id: ClusterId) -> String {
+fn bump_prefix(cluster_id: ClusterId) -> String {
     format!("{}{cluster_id}-", SmallFile::Bump.name())
 }
 
 impl<F: Fs> DataDirectory<F> {
     /// The clusters that this node belonged to before its recoveries.
     pub(crate) fn ancestors(&self) -> Result<Vec<ClusterId>, FolderError> {
-        self.clusters(ANCESTOR)
+        self.cluster_ids_with_prefix(ANCESTOR)
     }
 
     /// Durably records that this node belonged to an earlier cluster.
@@ -52,38 +52,38 @@ impl<F: Fs> DataDirectory<F> {
     }
 
     /// The new cluster ids of recoveries that startup has yet to complete.
-    pub(crate) fn recoveries(&self) -> Result<Vec<ClusterId>, FolderError> {
-        self.clusters(RECOVERED)
+    pub(crate) fn pending_recoveries(&self) -> Result<Vec<ClusterId>, FolderError> {
+        self.cluster_ids_with_prefix(RECOVERED)
     }
 
     /// Records a pending recovery. `bump` is how far to advance the revision, if the operator specified that.
     pub(crate) fn add_recovery(&self, cluster_id: ClusterId, bump: Option<u64>) -> Result<(), FolderError> {
         if let Some(bump) = bump {
-            self.add_empty_file(&format!("{}{bump}", bump_file(cluster_id)))?;
+            self.add_empty_file(&format!("{}{bump}", bump_prefix(cluster_id)))?;
         }
         self.add_empty_file(&format!("{RECOVERED}{cluster_id}"))
     }
 
-    pub(crate) fn bump_of(&self, cluster_id: ClusterId) -> Result<Option<u64>, FolderError> {
-        let start = bump_file(cluster_id);
-        Ok(self.list(&self.path)?.iter().find_map(|name| name.strip_prefix(&start)?.parse().ok()))
+    pub(crate) fn revision_bump(&self, cluster_id: ClusterId) -> Result<Option<u64>, FolderError> {
+        let prefix = bump_prefix(cluster_id);
+        Ok(self.list(&self.path)?.iter().find_map(|name| name.strip_prefix(&prefix)?.parse().ok()))
     }
 
     pub(crate) fn remove_recovery(&self, cluster_id: ClusterId) -> Result<(), FolderError> {
         self.remove(&self.path, &format!("{RECOVERED}{cluster_id}"))?;
-        let bump = self.bump_of(cluster_id)?;
-        bump.map_or(Ok(()), |bump| self.remove(&self.path, &format!("{}{bump}", bump_file(cluster_id))))
+        let bump = self.revision_bump(cluster_id)?;
+        bump.map_or(Ok(()), |bump| self.remove(&self.path, &format!("{}{bump}", bump_prefix(cluster_id))))
     }
 
-    pub(crate) fn has_mark(&self, mark: Mark) -> Result<bool, FolderError> {
-        self.has_file(mark.file())
+    pub(crate) fn has_marker(&self, marker: FlagMarker) -> Result<bool, FolderError> {
+        self.has_file(marker.file())
     }
 
-    pub(crate) fn set_mark(&self, mark: Mark, is_set: bool) -> Result<(), FolderError> {
-        if self.has_mark(mark)? == is_set {
+    pub(crate) fn set_marker(&self, marker: FlagMarker, is_set: bool) -> Result<(), FolderError> {
+        if self.has_marker(marker)? == is_set {
             return Ok(());
         }
-        if is_set { self.add_empty_file(mark.file()) } else { self.remove(&self.path, mark.file()) }
+        if is_set { self.add_empty_file(marker.file()) } else { self.remove(&self.path, marker.file()) }
     }
 
     /// Whether this node has learned that its cluster was recovered without it.
@@ -96,11 +96,12 @@ impl<F: Fs> DataDirectory<F> {
     }
 
     fn has_file(&self, name: &str) -> Result<bool, FolderError> {
-        Ok(self.list(&self.path)?.iter().any(|found| found == name))
+        Ok(self.list(&self.path)?.iter().any(|entry| entry == name))
     }
 
-    fn clusters(&self, prefix: &str) -> Result<Vec<ClusterId>, FolderError> {
-        let id = |name: &String| u128::from_str_radix(name.strip_prefix(prefix)?, 16).ok().map(ClusterId);
-        Ok(self.list(&self.path)?.iter().filter_map(id).collect())
+    fn cluster_ids_with_prefix(&self, prefix: &str) -> Result<Vec<ClusterId>, FolderError> {
+        let parse_id =
+            |name: &String| u128::from_str_radix(name.strip_prefix(prefix)?, 16).ok().map(ClusterId);
+        Ok(self.list(&self.path)?.iter().filter_map(parse_id).collect())
     }
 }

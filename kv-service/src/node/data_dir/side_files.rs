@@ -16,7 +16,7 @@ use raft_core::fs::{File, Fs};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::identity::unless_missing;
+use super::identity::ignore_not_found;
 use super::{DataDirectory, SmallFile};
 
 const VERSION: u8 = 1;
@@ -24,19 +24,19 @@ const VERSION: u8 = 1;
 /// The side files of one directory. Clones use the same directory, and do not hold its lock.
 #[derive(Clone)]
 pub(crate) struct SideFiles {
-    fs: Arc<dyn WholeFiles>,
+    fs: Arc<dyn DynFs>,
     dir: PathBuf,
 }
 
 /// Erases the file system type, so that [`SideFiles`] need not be generic.
-pub(super) trait WholeFiles: Send + Sync {
+pub(super) trait DynFs: Send + Sync {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
 
     /// Replaces a file atomically and durably. `None` removes it.
     fn replace(&self, dir: &Path, name: &str, bytes: Option<&[u8]>) -> io::Result<()>;
 }
 
-impl<F: Fs> WholeFiles for F {
+impl<F: Fs> DynFs for F {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let file = self.open(path, false)?;
         let mut bytes = vec![0; usize::try_from(file.len()?).map_err(io::Error::other)?];
@@ -47,14 +47,14 @@ impl<F: Fs> WholeFiles for F {
     fn replace(&self, dir: &Path, name: &str, bytes: Option<&[u8]>) -> io::Result<()> {
         let path = dir.join(name);
         let Some(bytes) = bytes else {
-            return unless_missing(self.remove_file(&path).and_then(|()| self.sync_dir(dir)));
+            return ignore_not_found(self.remove_file(&path).and_then(|()| self.sync_dir(dir)));
         };
-        let new = dir.join(format!("{name}.tmp"));
-        unless_missing(self.remove_file(&new))?;
-        let file = self.create_new(&new)?;
+        let temp_path = dir.join(format!("{name}.tmp"));
+        ignore_not_found(self.remove_file(&temp_path))?;
+        let file = self.create_new(&temp_path)?;
         file.write_all_at(bytes, 0)?;
         file.sync_data()?;
-        self.rename(&new, &path)?;
+        self.rename(&temp_path, &path)?;
         self.sync_dir(dir)
     }
 }
@@ -68,7 +68,7 @@ impl<F: Fs> DataDirectory<F> {
 impl SideFiles {
     /// Accesses the side files in `dir` without locking it, for read-only commands.
     #[cfg(feature = "server")]
-    pub(crate) fn at(dir: &Path) -> Self {
+    pub(crate) fn unlocked(dir: &Path) -> Self {
         Self { fs: Arc::new(raft_core::fs::StdFs), dir: dir.to_owned() }
     }
 
@@ -135,11 +135,11 @@ fn encode(value: &impl Serialize) -> Vec<u8> {
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    let (covered, checksum) = bytes.split_last_chunk()?;
-    if crc32fast::hash(covered) != u32::from_le_bytes(*checksum) {
+    let (payload, checksum) = bytes.split_last_chunk()?;
+    if crc32fast::hash(payload) != u32::from_le_bytes(*checksum) {
         return None;
     }
-    postcard::from_bytes(covered.strip_prefix(&[VERSION])?).ok()
+    postcard::from_bytes(payload.strip_prefix(&[VERSION])?).ok()
 }
 
 #[cfg(test)]
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_keeps_its_form_and_is_read_wholly_or_not_at_all() {
+    fn encoding_is_stable_and_corruption_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let files = DataDirectory::lock(dir.path()).unwrap().side_files();
         assert_eq!(files.load::<u64>(SmallFile::Promise), None);
@@ -156,10 +156,10 @@ mod tests {
         assert_eq!(files.load(SmallFile::Promise), Some(300_u64));
         let bytes = std::fs::read(files.path(SmallFile::Promise)).unwrap();
         assert_eq!((&bytes[..3], bytes.len()), (&[1, 0xac, 2][..], 7));
-        for at in 0..bytes.len() {
-            let mut damaged = bytes.clone();
-            damaged[at] ^= 1;
-            assert_eq!((decode::<u64>(&damaged), decode::<u64>(&bytes[..at])), (None, None));
+        for offset in 0..bytes.len() {
+            let mut corrupt = bytes.clone();
+            corrupt[offset] ^= 1;
+            assert_eq!((decode::<u64>(&corrupt), decode::<u64>(&bytes[..offset])), (None, None));
         }
         files.remove(SmallFile::Promise);
         assert_eq!(files.load::<u64>(SmallFile::Promise), None);

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn each_transition_keeps_only_the_files_that_stay_true() {
+    fn each_transition_removes_only_stale_files() {
         let marks = "forced force-refused overridden superseded-";
         let foreign = "access.txt recovered-2026";
         assert_eq!(survivors(Transition::Restore), format!("format- ancestor- {marks} promise {foreign}"));

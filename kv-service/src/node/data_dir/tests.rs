@@ -8,8 +8,8 @@ use super::*;
 
 #[test]
 fn a_fresh_directory_gets_an_id_and_keeps_it() {
-    let above = tempfile::tempdir().unwrap();
-    let path = above.path().join("a/b");
+    let parent = tempfile::tempdir().unwrap();
+    let path = parent.path().join("a/b");
     let (sinks, _events) = raft_core::node::channels();
     let open =
         || DataDirectory::lock(&path).unwrap().open(&LogOptions::default(), &sinks, Peers::Unknown).unwrap();
@@ -17,14 +17,14 @@ fn a_fresh_directory_gets_an_id_and_keeps_it() {
     assert!(first.cluster_id().is_none());
     let id = first.node_id;
     drop(first);
-    let again = open();
-    assert_eq!(again.node_id, id);
+    let reopened = open();
+    assert_eq!(reopened.node_id, id);
 }
 
 #[test]
 fn only_one_process_can_lock_a_directory() {
-    let above = tempfile::tempdir().unwrap();
-    let path = above.path().join("n1");
+    let parent = tempfile::tempdir().unwrap();
+    let path = parent.path().join("n1");
     let _held = DataDirectory::lock(&path).unwrap();
     let error = DataDirectory::lock(&path).unwrap_err();
     assert!(matches!(error, FolderError::InUse { .. }), "{error}");
@@ -32,8 +32,8 @@ fn only_one_process_can_lock_a_directory() {
 
 #[test]
 fn a_directory_cannot_be_created_inside_a_file() {
-    let above = tempfile::tempdir().unwrap();
-    let file = above.path().join("file");
+    let parent = tempfile::tempdir().unwrap();
+    let file = parent.path().join("file");
     std::fs::write(&file, "here").unwrap();
     let error = DataDirectory::lock(&file.join("n1")).unwrap_err().to_string();
     assert!(error.contains("--dir") && error.contains("file"), "{error}");
@@ -41,7 +41,7 @@ fn a_directory_cannot_be_created_inside_a_file() {
 }
 
 #[test]
-fn the_names_of_existing_directories_are_made_durable_too() {
+fn existing_parent_directories_are_fsynced() {
     let fs = SimFs::new(7);
     // Another process created the directory, and was killed before it synced the parent directory.
     fs.create_dir_all(Path::new("/a/b/data")).unwrap();
@@ -55,7 +55,7 @@ fn the_names_of_existing_directories_are_made_durable_too() {
 }
 
 #[test]
-fn after_a_crash_during_an_adoption_the_log_has_the_ticket_or_the_reserved_id() {
+fn crash_during_adoption_leaves_the_original_or_the_reserved_id() {
     let (path, reserved) = (Path::new("/data"), NodeId::new(7).unwrap());
     let options = LogOptions { segment_bytes: 128 << 10, ..LogOptions::default() };
     let start = |fs: &SimFs| {
@@ -65,18 +65,21 @@ fn after_a_crash_during_an_adoption_the_log_has_the_ticket_or_the_reserved_id() 
     };
     for operations in 0.. {
         let fs = SimFs::new(operations);
-        let (ticket, directory) = start(&fs);
+        let (original_id, directory) = start(&fs);
         fs.crash_during(fs.operations() + operations);
         let is_complete = directory.adopt(reserved, &options).is_ok();
         for after in (0..8).map(|seed| fs.power_loss(PowerLoss::Torn(seed))).chain(once_with(|| fs.kill())) {
             let (id, _) = start(&after);
-            assert!(id == reserved || id == ticket && !is_complete, "{id} after {operations} operations");
+            assert!(
+                id == reserved || id == original_id && !is_complete,
+                "{id} after {operations} operations"
+            );
             // A node that has run and then loses its log must be a new node.
             let wiped = after.power_loss(PowerLoss::Torn(operations));
             for name in wiped.read_dir(&path.join(LOG)).unwrap() {
                 wiped.remove_file(&path.join(LOG).join(name)).unwrap();
             }
-            assert!(![ticket, reserved].contains(&start(&wiped).0));
+            assert!(![original_id, reserved].contains(&start(&wiped).0));
         }
         if is_complete {
             return assert!(operations > 10);
@@ -113,13 +116,13 @@ fn take_snapshot(snapshots: &mut SnapshotFiles<SimFs>, index: u64) {
 }
 
 #[test]
-fn a_starting_log_leaves_space_for_a_snapshot_unless_an_obsolete_one_holds_it() {
-    for (stored, is_full) in [(1, true), (2, false)] {
+fn startup_reserves_snapshot_space_unless_an_old_snapshot_is_reusable() {
+    for (snapshot_count, is_full) in [(1, true), (2, false)] {
         let fs = SimFs::new(1);
         let (_, mut snapshots, _) = start_stores(&fs);
-        (1..=stored).for_each(|index| take_snapshot(&mut snapshots, index));
+        (1..=snapshot_count).for_each(|index| take_snapshot(&mut snapshots, index));
         drop(snapshots);
-        fs.set_capacity(Some(stored as usize * STATE_BYTES + 6 * SEGMENT_BYTES));
+        fs.set_capacity(Some(snapshot_count as usize * STATE_BYTES + 6 * SEGMENT_BYTES));
         let (mut log, _snapshots, events) = start_stores(&fs);
         while log.prepare() {}
         assert_eq!(events.try_iter().any(|event| matches!(event, LogEvent::Full(true))), is_full);

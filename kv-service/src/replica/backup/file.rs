@@ -18,7 +18,7 @@ use crate::replica::schemas::ByVersion;
 
 const MAGIC: &[u8; 8] = b"kv-appbk";
 const FORMAT: u32 = 1;
-const START_BYTES: u64 = 16;
+const PREFIX_BYTES: u64 = 16;
 const CHECKSUM_BYTES: u64 = 4;
 
 /// Field order is part of the file format.
@@ -52,13 +52,13 @@ impl SnapshotView for State {
 
 struct Checksummed<W> {
     out: W,
-    sum: crc32fast::Hasher,
+    hasher: crc32fast::Hasher,
 }
 
 impl<W: Write> Write for Checksummed<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let count = self.out.write(bytes)?;
-        self.sum.update(&bytes[..count]);
+        self.hasher.update(&bytes[..count]);
         Ok(count)
     }
 
@@ -69,9 +69,9 @@ impl<W: Write> Write for Checksummed<W> {
 
 /// Replaces the file at `path` atomically and durably.
 pub(super) fn write(path: &Path, head: &Head, view: Box<dyn SnapshotView>) -> io::Result<()> {
-    let part = path.with_added_extension(format!("{:08x}.part", rand::random::<u32>()));
-    let written = write_checked(&part, head, view).and_then(|()| fs::rename(&part, path));
-    written.inspect_err(|_| drop(fs::remove_file(&part)))?;
+    let temp_path = path.with_added_extension(format!("{:08x}.part", rand::random::<u32>()));
+    let written = write_checked(&temp_path, head, view).and_then(|()| fs::rename(&temp_path, path));
+    written.inspect_err(|_| drop(fs::remove_file(&temp_path)))?;
     let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
     File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
 }
@@ -80,12 +80,12 @@ fn write_checked(path: &Path, head: &Head, view: Box<dyn SnapshotView>) -> io::R
     let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
     let head = postcard::to_stdvec(head).map_err(io::Error::other)?;
     let length = u32::try_from(head.len()).map_err(io::Error::other)?;
-    let mut out = Checksummed { out: BufWriter::new(&file), sum: crc32fast::Hasher::new() };
+    let mut out = Checksummed { out: BufWriter::new(&file), hasher: crc32fast::Hasher::new() };
     out.write_all(&[MAGIC, &FORMAT.to_le_bytes()[..], &length.to_le_bytes(), &head].concat())?;
     let check = view.write_unchecked(&mut out)?;
     // Free this copy of the state before the check decodes another.
     drop(view);
-    let checksum = out.sum.clone().finalize();
+    let checksum = out.hasher.clone().finalize();
     out.write_all(&checksum.to_le_bytes())?;
     out.flush()?;
     file.sync_all()?;
@@ -95,35 +95,36 @@ fn write_checked(path: &Path, head: &Head, view: Box<dyn SnapshotView>) -> io::R
 
 pub(super) fn read(path: &Path) -> io::Result<(Head, State)> {
     let invalid = |reason: &str| io::Error::new(ErrorKind::InvalidData, reason);
-    let damaged = || invalid("is incomplete or corrupt; copy the whole file, or use another backup");
+    let corrupt = || invalid("is incomplete or corrupt; copy the whole file, or use another backup");
     let mut file = File::open(path)?;
-    let covered = file.metadata()?.len().checked_sub(CHECKSUM_BYTES).filter(|bytes| *bytes >= START_BYTES);
-    let covered = covered.ok_or_else(damaged)?;
-    if take(&mut file)? != *MAGIC {
+    let content_len =
+        file.metadata()?.len().checked_sub(CHECKSUM_BYTES).filter(|bytes| *bytes >= PREFIX_BYTES);
+    let content_len = content_len.ok_or_else(corrupt)?;
+    if read_array(&mut file)? != *MAGIC {
         return Err(invalid("was not written by `save_backup`"));
     }
-    let format = u32::from_le_bytes(take(&mut file)?);
+    let format = u32::from_le_bytes(read_array(&mut file)?);
     if format != FORMAT {
         return Err(invalid(&format!(
             "has format {format} (expected {FORMAT}); restore it with the binary that saved it"
         )));
     }
-    let head_bytes = u32::from_le_bytes(take(&mut file)?);
+    let head_bytes = u32::from_le_bytes(read_array(&mut file)?);
     file.rewind()?;
-    let mut summed = Checksummed { out: io::sink(), sum: crc32fast::Hasher::new() };
-    io::copy(&mut BufReader::new((&file).take(covered)), &mut summed)?;
-    let offset = START_BYTES + u64::from(head_bytes);
-    if summed.sum.finalize() != u32::from_le_bytes(take(&mut file)?) || offset > covered {
-        return Err(damaged());
+    let mut summed = Checksummed { out: io::sink(), hasher: crc32fast::Hasher::new() };
+    io::copy(&mut BufReader::new((&file).take(content_len)), &mut summed)?;
+    let offset = PREFIX_BYTES + u64::from(head_bytes);
+    if summed.hasher.finalize() != u32::from_le_bytes(read_array(&mut file)?) || offset > content_len {
+        return Err(corrupt());
     }
     let mut head = vec![0; head_bytes as usize];
-    file.seek(SeekFrom::Start(START_BYTES))?;
+    file.seek(SeekFrom::Start(PREFIX_BYTES))?;
     file.read_exact(&mut head)?;
-    let head = postcard::from_bytes(&head).map_err(|_| damaged())?;
-    Ok((head, State { file, offset, length: covered - offset }))
+    let head = postcard::from_bytes(&head).map_err(|_| corrupt())?;
+    Ok((head, State { file, offset, length: content_len - offset }))
 }
 
-fn take<const N: usize>(file: &mut File) -> io::Result<[u8; N]> {
+fn read_array<const N: usize>(file: &mut File) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     file.read_exact(&mut bytes).map(|()| bytes)
 }
@@ -137,7 +138,7 @@ mod tests {
     const FORMAT_1: &[u8] = b"kv-appbk\x01\0\0\0\x04\0\0\0\x02\x07\x01\0state\xc7\xae\x3d\x62";
 
     #[test]
-    fn format_1_is_read_wholly_or_not_at_all() {
+    fn format_1_round_trips_and_corruption_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let (path, copy) = (dir.path().join("backup"), dir.path().join("copy"));
         fs::write(&path, FORMAT_1).unwrap();

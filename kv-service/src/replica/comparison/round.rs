@@ -12,7 +12,7 @@ use crate::replica::fingerprint::Fingerprint;
 use crate::replica::protocol::{Difference, DigestRequest};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(in crate::replica) struct Answer {
+pub(in crate::replica) struct DigestResponse {
     /// The member's applied index. A digest is present only if this is the requested index.
     pub(super) applied: LogIndex,
     pub(super) fingerprint: Option<Fingerprint>,
@@ -22,15 +22,15 @@ pub(in crate::replica) struct Answer {
 }
 
 /// New fields are last, because earlier releases neither write nor read them.
-impl Serialize for Answer {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+impl Serialize for DigestResponse {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let digest = self.fingerprint.map(|fingerprint| fingerprint.digest);
         let byte_order = self.fingerprint.and_then(|fingerprint| fingerprint.byte_order);
-        (self.applied, digest, self.took, byte_order, self.is_trusted).serialize(to)
+        (self.applied, digest, self.took, byte_order, self.is_trusted).serialize(serializer)
     }
 }
 
-impl Answer {
+impl DigestResponse {
     pub(super) fn decode(head: &[u8]) -> Option<Self> {
         let ((applied, digest, took), rest) = postcard::take_from_bytes::<(_, Option<u64>, _)>(head).ok()?;
         let (byte_order, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
@@ -45,18 +45,18 @@ impl Answer {
 }
 
 pub(in crate::replica) struct Round {
-    pub(super) question: DigestRequest,
+    pub(super) request: DigestRequest,
     pub(super) members: Arc<Configuration>,
-    pub(super) answers: BTreeMap<NodeId, Answer>,
+    pub(super) responses: BTreeMap<NodeId, DigestResponse>,
 }
 
 impl Round {
-    pub(super) fn answering(&self) -> impl Iterator<Item = NodeId> {
-        self.answers.keys().copied()
+    pub(super) fn responders(&self) -> impl Iterator<Item = NodeId> {
+        self.responses.keys().copied()
     }
 
     pub(super) fn slowest(&self) -> Duration {
-        self.answers.values().map(|answer| answer.took).max().unwrap_or_default()
+        self.responses.values().map(|response| response.took).max().unwrap_or_default()
     }
 
     pub(in crate::replica) fn has_digest_of(&self, id: NodeId) -> bool {
@@ -64,14 +64,14 @@ impl Round {
     }
 
     fn fingerprint(&self, id: NodeId) -> Option<Fingerprint> {
-        self.answers.get(&id)?.fingerprint
+        self.responses.get(&id)?.fingerprint
     }
 
     /// The members that returned no digest for the requested index.
     pub(in crate::replica) fn missing(&self) -> Vec<String> {
-        let has_answered =
-            |id| self.answers.get(&id).is_some_and(|answer| answer.applied == self.question.at);
-        let missing = self.members.members().iter().filter(|member| !has_answered(member.id));
+        let has_responded =
+            |id| self.responses.get(&id).is_some_and(|response| response.applied == self.request.at);
+        let missing = self.members.members().iter().filter(|member| !has_responded(member.id));
         missing.map(|member| member.name.clone()).collect()
     }
 
@@ -93,7 +93,7 @@ impl Round {
 
     pub(in crate::replica) fn difference(&self) -> Option<Difference> {
         let groups = self.groups();
-        (groups.len() > 1).then_some(Difference { index: self.question.at, groups })
+        (groups.len() > 1).then_some(Difference { index: self.request.at, groups })
     }
 
     /// Returns `None` if the round is inconclusive: all digests received match, but a member's digest is missing.
@@ -103,22 +103,22 @@ impl Round {
         (difference.is_some() || is_complete).then_some(difference)
     }
 
-    pub(super) fn has_other_byte_orders(&self) -> bool {
-        let all = || self.answers.values().filter_map(|answer| answer.fingerprint);
+    pub(super) fn has_byte_order_mismatch(&self) -> bool {
+        let all = || self.responses.values().filter_map(|response| response.fingerprint);
         all().any(|one| all().any(|other| one.differs_only_in_byte_order(other)))
     }
 
     /// Whether a majority of members returned a digest and passed their replay check.
     pub(super) fn is_trusted(&self) -> bool {
-        self.members.quorum().agrees(|id| self.has_digest_of(id) && self.answers[&id].is_trusted)
+        self.members.quorum().agrees(|id| self.has_digest_of(id) && self.responses[&id].is_trusted)
     }
 
     /// The agreed fingerprint, if a majority returned a digest and all digests match.
     pub(in crate::replica) fn agreed(&self) -> Option<Fingerprint> {
         let is_agreed =
             self.difference().is_none() && self.members.quorum().agrees(|id| self.has_digest_of(id));
-        let answers = self.answers.values().filter_map(|answer| answer.fingerprint);
-        answers.max_by_key(|fingerprint| fingerprint.byte_order.is_some()).filter(|_| is_agreed)
+        let responses = self.responses.values().filter_map(|response| response.fingerprint);
+        responses.max_by_key(|fingerprint| fingerprint.byte_order.is_some()).filter(|_| is_agreed)
     }
 }
 
@@ -127,22 +127,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn earlier_releases_read_an_answer_and_write_one_without_the_order() {
-        let fingerprint = Fingerprint::compute(Box::new(|| Fingerprint::note(&b"19".to_vec()))).unwrap();
-        let answer = Answer {
+    fn response_is_wire_compatible_with_earlier_releases() {
+        let fingerprint =
+            Fingerprint::compute(Box::new(|| Fingerprint::default_digest(&b"19".to_vec()))).unwrap();
+        let response = DigestResponse {
             applied: LogIndex(7),
             fingerprint: Some(fingerprint),
             took: Duration::ZERO,
             is_trusted: true,
         };
-        let released = (LogIndex(7), Some(fingerprint.digest), Duration::ZERO);
-        let bytes = postcard::to_stdvec(&answer).unwrap();
-        assert_eq!((postcard::from_bytes(&bytes), Answer::decode(&bytes)), (Ok(released), Some(answer)));
-        let earlier = Answer::decode(&postcard::to_stdvec(&released).unwrap()).unwrap();
+        let old_fields = (LogIndex(7), Some(fingerprint.digest), Duration::ZERO);
+        let bytes = postcard::to_stdvec(&response).unwrap();
+        assert_eq!(
+            (postcard::from_bytes(&bytes), DigestResponse::decode(&bytes)),
+            (Ok(old_fields), Some(response))
+        );
+        let earlier = DigestResponse::decode(&postcard::to_stdvec(&old_fields).unwrap()).unwrap();
         assert_eq!(earlier.fingerprint, Some(Fingerprint { byte_order: None, ..fingerprint }));
-        let with_order = (released, fingerprint.byte_order);
+        let with_order = (old_fields, fingerprint.byte_order);
         assert_eq!(postcard::from_bytes(&bytes), Ok(with_order));
-        let earlier = Answer::decode(&postcard::to_stdvec(&with_order).unwrap());
-        assert_eq!(earlier, Some(Answer { is_trusted: false, ..answer }));
+        let earlier = DigestResponse::decode(&postcard::to_stdvec(&with_order).unwrap());
+        assert_eq!(earlier, Some(DigestResponse { is_trusted: false, ..response }));
     }
 }

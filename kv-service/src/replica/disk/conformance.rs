@@ -82,15 +82,15 @@ impl Debug for Violation {
     }
 }
 
-type Checked<T = ()> = Result<T, Violation>;
+type CheckResult<T = ()> = Result<T, Violation>;
 
 impl Rule {
-    fn broken(self, found: impl Into<String>) -> Violation {
+    fn violation(self, found: impl Into<String>) -> Violation {
         Violation { rule: self, found: found.into() }
     }
 
-    fn requires<T>(self, action: &str, result: Result<T, impl fmt::Display>) -> Checked<T> {
-        result.map_err(|error| self.broken(format!("{action} fails: {error}")))
+    fn require_ok<T>(self, action: &str, result: Result<T, impl fmt::Display>) -> CheckResult<T> {
+        result.map_err(|error| self.violation(format!("{action} fails: {error}")))
     }
 }
 
@@ -116,5 +116,5 @@ where
     A: DiskApplication<Reply: Debug + PartialEq>,
     S: Debug + PartialEq,
 {
-    kills::run_or_be_killed(&open, || suite::run(&open, command, &contents))
+    kills::run_suite_or_child_job(&open, || suite::run(&open, command, &contents))
 }

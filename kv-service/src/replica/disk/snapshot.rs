@@ -51,17 +51,17 @@ impl SnapshotWriter<'_> {
     /// The disk has failed, the replica is stopping, or postcard cannot encode the value.
     pub fn record(&mut self, record: &impl Serialize) -> io::Result<()> {
         let written = encode(record).and_then(|bytes| (self.emit)(&bytes));
-        written.map_err(|error| remember(&mut self.error, error))
+        written.map_err(|error| latch_error(&mut self.error, error))
     }
 }
 
 impl Write for SnapshotWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let piece = &bytes[..bytes.len().min(BUFFER_BYTES)];
-        if !piece.is_empty() {
-            (self.emit)(piece).map_err(|error| remember(&mut self.error, error))?;
+        let chunk = &bytes[..bytes.len().min(BUFFER_BYTES)];
+        if !chunk.is_empty() {
+            (self.emit)(chunk).map_err(|error| latch_error(&mut self.error, error))?;
         }
-        Ok(piece.len())
+        Ok(chunk.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -70,7 +70,7 @@ impl Write for SnapshotWriter<'_> {
 }
 
 /// Keeps the first error, and returns a copy of it.
-fn remember(first: &mut Option<io::Error>, error: io::Error) -> io::Error {
+fn latch_error(first: &mut Option<io::Error>, error: io::Error) -> io::Error {
     let first = first.get_or_insert(error);
     io::Error::new(first.kind(), first.to_string())
 }
@@ -87,12 +87,12 @@ fn stream(
     emit: &mut dyn FnMut(&[u8]) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut writer = SnapshotWriter { emit, version: header.version, error: None };
-    let seen = view(&mut writer);
+    let view_entry = view(&mut writer);
     writer.error.map_or(Ok(()), Err)?;
-    let seen = seen.map_err(io::Error::other)?;
-    if seen != header.last {
+    let view_entry = view_entry.map_err(io::Error::other)?;
+    if view_entry != header.last {
         return Err(io::Error::other(format!(
-            "the view was frozen at entry {}, but shows entry {seen}: `freeze` must begin a read transaction, and read \
+            "the view was frozen at entry {}, but shows entry {view_entry}: `freeze` must begin a read transaction, and read \
              from it before returning",
             header.last
         )));
@@ -143,10 +143,11 @@ impl<'a> SnapshotReader<'a> {
         let mut source = BufReader::with_capacity(BUFFER_BYTES, source);
         let mut frame = Vec::new();
         read_frame(&mut source, &mut frame, MAX_HEADER_FRAME_BYTES)?;
-        let term = postcard::from_bytes(&frame).map_err(|_| foreign())?;
+        let term = postcard::from_bytes(&frame).map_err(|_| wrong_format())?;
         read_frame(&mut source, &mut frame, MAX_HEADER_FRAME_BYTES)?;
-        let (index, rest) = postcard::take_from_bytes(&frame).map_err(|_| foreign())?;
-        let version = if rest.is_empty() { 1 } else { postcard::from_bytes(rest).map_err(|_| foreign())? };
+        let (index, rest) = postcard::take_from_bytes(&frame).map_err(|_| wrong_format())?;
+        let version =
+            if rest.is_empty() { 1 } else { postcard::from_bytes(rest).map_err(|_| wrong_format())? };
         let header = Header { last: EntryId::new(Term(term), LogIndex(index)), version };
         Ok(Self { source, header, frame: Vec::new(), position: 0, error: None })
     }
@@ -162,7 +163,7 @@ impl<'a> SnapshotReader<'a> {
     /// # Errors
     /// If the disk read fails, or the record does not decode as `T`.
     pub fn record<T: DeserializeOwned>(&mut self) -> io::Result<Option<T>> {
-        let Some(payload) = self.unread()? else { return Ok(None) };
+        let Some(payload) = self.remaining_payload()? else { return Ok(None) };
         let reason = match postcard::take_from_bytes(payload) {
             Ok((record, [])) => {
                 self.position = self.frame.len();
@@ -177,7 +178,7 @@ impl<'a> SnapshotReader<'a> {
             self.header.version,
             std::any::type_name::<T>()
         );
-        Err(remember(&mut self.error, io::Error::new(ErrorKind::InvalidData, message)))
+        Err(latch_error(&mut self.error, io::Error::new(ErrorKind::InvalidData, message)))
     }
 
     /// Checks that the whole snapshot has been read, and returns the entry id to store. Call it before you commit.
@@ -185,7 +186,7 @@ impl<'a> SnapshotReader<'a> {
     /// # Errors
     /// If unread data remains, or an earlier read failed.
     pub fn finish(&mut self) -> io::Result<EntryId> {
-        match self.unread()? {
+        match self.remaining_payload()? {
             Some(_) => {
                 Err(io::Error::other("`restore` must read the whole snapshot before it calls `finish`"))
             }
@@ -194,13 +195,13 @@ impl<'a> SnapshotReader<'a> {
     }
 
     /// Returns the unread part of the current payload, moving to the next payload if it is exhausted.
-    fn unread(&mut self) -> io::Result<Option<&[u8]>> {
+    fn remaining_payload(&mut self) -> io::Result<Option<&[u8]>> {
         let advanced = match self.error.take() {
             Some(error) => Err(error),
             None if self.position == self.frame.len() && self.frame != [END] => self.advance(),
             None => Ok(()),
         };
-        advanced.map_err(|error| remember(&mut self.error, error))?;
+        advanced.map_err(|error| latch_error(&mut self.error, error))?;
         Ok((self.frame != [END]).then(|| &self.frame[self.position..]))
     }
 
@@ -210,14 +211,14 @@ impl<'a> SnapshotReader<'a> {
         match self.frame[..] {
             [PAYLOAD, ..] => Ok(()),
             [END] if self.source.read(&mut [0])? == 0 => Ok(()),
-            _ => Err(foreign()),
+            _ => Err(wrong_format()),
         }
     }
 }
 
 impl Read for SnapshotReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.unread()?.unwrap_or_default().read(buffer)?;
+        let count = self.remaining_payload()?.unwrap_or_default().read(buffer)?;
         self.position += count;
         Ok(count)
     }
@@ -229,12 +230,12 @@ fn read_frame(source: &mut impl Read, frame: &mut Vec<u8>, max_bytes: u64) -> io
     let length = u64::from_le_bytes(length);
     frame.clear();
     if length > max_bytes || source.take(length).read_to_end(frame)? as u64 != length {
-        return Err(foreign());
+        return Err(wrong_format());
     }
     Ok(())
 }
 
-fn foreign() -> io::Error {
+fn wrong_format() -> io::Error {
     let message = "the snapshot was not written by a `DiskApplication`: use this application's own data directory or backup";
     io::Error::new(ErrorKind::InvalidData, message)
 }
@@ -263,19 +264,19 @@ mod tests {
         Box::new(|out| Ok(out.record(&("k", "v")).map(|()| LAST)?))
     }
 
-    fn written(view: DatabaseView) -> Vec<u8> {
+    fn snapshot_bytes(view: DatabaseView) -> Vec<u8> {
         let mut bytes = Vec::new();
         write(view, HEADER, &mut bytes).unwrap();
         bytes
     }
 
     #[test]
-    fn the_format_is_fixed_and_includes_that_of_the_released_example() {
+    fn format_is_stable_and_legacy_snapshots_decode() {
         let current = [b"\x01\0\0\0\0\0\0\0\x02\x02\0\0\0\0\0\0\0\x07\x03", ROW_AND_END].concat();
-        let released = [b"\x01\0\0\0\0\0\0\0\x02\x01\0\0\0\0\0\0\0\x07", ROW_AND_END].concat();
-        assert_eq!(written(one_row()), current);
+        let legacy = [b"\x01\0\0\0\0\0\0\0\x02\x01\0\0\0\0\0\0\0\x07", ROW_AND_END].concat();
+        assert_eq!(snapshot_bytes(one_row()), current);
         assert_eq!(digest(one_row(), HEADER).unwrap(), 4 << 32 | u64::from(crc32fast::hash(b"\x01k\x01v")));
-        for (mut bytes, version) in [(&current[..], 3), (&released[..], 1)] {
+        for (mut bytes, version) in [(&current[..], 3), (&legacy[..], 1)] {
             let mut snapshot = SnapshotReader::open(&mut bytes).unwrap();
             assert_eq!(snapshot.version(), version);
             assert!(snapshot.finish().is_err(), "a row is left");
@@ -286,41 +287,57 @@ mod tests {
     }
 
     #[test]
-    fn a_byte_stream_arrives_whole_and_its_digest_ignores_the_write_sizes() {
+    fn byte_stream_round_trips_and_digest_ignores_write_sizes() {
         let file = || (0..200_000_u32).map(|number| number as u8).collect::<Vec<_>>();
         let view = |size| -> DatabaseView {
             Box::new(move |out| {
-                Ok(file().chunks(size).try_for_each(|piece| out.write_all(piece)).map(|()| LAST)?)
+                Ok(file().chunks(size).try_for_each(|chunk| out.write_all(chunk)).map(|()| LAST)?)
             })
         };
         let mut restored = Vec::new();
-        SnapshotReader::open(&mut &written(view(150_000))[..]).unwrap().read_to_end(&mut restored).unwrap();
+        SnapshotReader::open(&mut &snapshot_bytes(view(150_000))[..])
+            .unwrap()
+            .read_to_end(&mut restored)
+            .unwrap();
         assert!(restored == file());
         assert_eq!(digest(view(999), HEADER).unwrap(), digest(view(150_000), HEADER).unwrap());
     }
 
     #[test]
     fn a_restore_that_ignores_errors_gets_no_entry_id() {
-        fn careless<T: DeserializeOwned>(mut bytes: &[u8]) -> io::Result<EntryId> {
+        fn restore_ignoring_errors<T: DeserializeOwned>(mut bytes: &[u8]) -> io::Result<EntryId> {
             let mut snapshot = SnapshotReader::open(&mut bytes)?;
             while let Ok(Some(_)) = snapshot.record::<T>() {}
             snapshot.finish()
         }
-        let bytes = written(one_row());
+        let bytes = snapshot_bytes(one_row());
         for length in 0..=bytes.len() {
-            assert_eq!(careless::<(String, String)>(&bytes[..length]).is_ok(), length == bytes.len());
+            assert_eq!(
+                restore_ignoring_errors::<(String, String)>(&bytes[..length]).is_ok(),
+                length == bytes.len()
+            );
         }
-        assert!(careless::<String>(&bytes).unwrap_err().to_string().contains("2 bytes are left over"));
+        assert!(
+            restore_ignoring_errors::<String>(&bytes)
+                .unwrap_err()
+                .to_string()
+                .contains("2 bytes are left over")
+        );
     }
 
     #[test]
-    fn a_full_disk_or_a_late_view_fails_the_snapshot() {
-        let careless: DatabaseView = Box::new(|out| {
+    fn full_disk_or_unisolated_view_fails_the_snapshot() {
+        let ignores_errors: DatabaseView = Box::new(|out| {
             _ = out.write_all(&vec![0; 200_000]);
             Ok(LAST)
         });
-        assert_eq!(write(careless, HEADER, &mut &mut [0; 99][..]).unwrap_err().kind(), ErrorKind::WriteZero);
-        let late: DatabaseView = Box::new(|_| Ok(EntryId::new(Term(2), LogIndex(8))));
-        assert!(write(late, HEADER, &mut io::sink()).unwrap_err().to_string().contains("read transaction"));
+        assert_eq!(
+            write(ignores_errors, HEADER, &mut &mut [0; 99][..]).unwrap_err().kind(),
+            ErrorKind::WriteZero
+        );
+        let unisolated: DatabaseView = Box::new(|_| Ok(EntryId::new(Term(2), LogIndex(8))));
+        assert!(
+            write(unisolated, HEADER, &mut io::sink()).unwrap_err().to_string().contains("read transaction")
+        );
     }
 }

@@ -59,10 +59,10 @@ impl<A: DiskApplication> OnDisk<A> {
         Ok(())
     }
 
-    fn frozen(&self, version: u32) -> Box<dyn SnapshotView> {
+    fn snapshot_view(&self, version: u32) -> Box<dyn SnapshotView> {
         // Fall back to the current version: a new cluster starts at version 1 even if that is unsupported.
         let version = if codec::<A>().conversions(version).is_ok() { version } else { A::VERSION };
-        Box::new(Frozen {
+        Box::new(FrozenDatabase {
             view: Cell::new(Some(self.application.freeze())),
             header: Header { last: self.applied, version },
             runtime: self.runtime.clone(),
@@ -83,13 +83,17 @@ impl<A: DiskApplication> StateMachine for OnDisk<A> {
                 .push(decoded.map_err(|reason| format!("the command in entry {} {reason}", entry.id.index))?);
         }
         let expected = commands.len();
-        let returned = self.application.apply(Batch { previous: self.applied, last, commands })?;
-        if returned.len() != expected {
-            return Err(format!("`apply` returned {} replies for {expected} commands", returned.len()).into());
+        let command_replies = self.application.apply(Batch { previous: self.applied, last, commands })?;
+        if command_replies.len() != expected {
+            return Err(format!(
+                "`apply` returned {} replies for {expected} commands",
+                command_replies.len()
+            )
+            .into());
         }
-        let mut returned = returned.into_iter();
+        let mut command_replies = command_replies.into_iter();
         for entry in entries() {
-            replies.push(if entry.kind == EntryKind::Normal { returned.next() } else { None });
+            replies.push(if entry.kind == EntryKind::Normal { command_replies.next() } else { None });
         }
         self.advance_to(last, "apply")
     }
@@ -110,11 +114,11 @@ impl<A: DiskApplication> StateMachine for OnDisk<A> {
     }
 
     fn freeze(&self) -> Box<dyn SnapshotView> {
-        self.frozen(A::VERSION)
+        self.snapshot_view(A::VERSION)
     }
 
     fn freeze_for(&self, members: &Configuration) -> Box<dyn SnapshotView> {
-        self.frozen(versions::of(members).unwrap_or(A::VERSION))
+        self.snapshot_view(versions::application_version(members).unwrap_or(A::VERSION))
     }
 
     fn prepare_digest(&self, version: u32) -> Option<Digester> {
@@ -136,13 +140,13 @@ impl<A: DiskApplication> StateMachine for OnDisk<A> {
 }
 
 /// The snapshot thread has no runtime of its own, so the view enters the replica's runtime.
-struct Frozen {
+struct FrozenDatabase {
     view: Cell<Option<Result<DatabaseView, ApplyError>>>,
     header: Header,
     runtime: Handle,
 }
 
-impl SnapshotView for Frozen {
+impl SnapshotView for FrozenDatabase {
     fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
         let _context = self.runtime.enter();
         let view = self.view.take().unwrap_or_else(|| Err("a database view can be written only once".into()));
@@ -150,7 +154,7 @@ impl SnapshotView for Frozen {
     }
 }
 
-impl Drop for Frozen {
+impl Drop for FrozenDatabase {
     /// Enters the runtime, which an async driver needs to close an unused read transaction.
     fn drop(&mut self) {
         let _context = self.runtime.enter();

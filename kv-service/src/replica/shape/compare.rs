@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::{ALIAS, BYTE, Field, Kind, Shape, Variant, joined};
+use super::{ALIAS_SEPARATOR, BYTE, Field, Kind, Shape, Variant, join_path};
 
 /// The maximum number of changes listed in a message.
-const SHOWN: usize = 3;
+const MAX_LISTED: usize = 3;
 
 /// Describes each field that differs between two shapes. Appended variants and widened integers are not reported.
 #[derive(Debug, Default)]
@@ -13,7 +13,7 @@ pub(in crate::replica) struct Changes {
     /// Changes that make the reader decode the wrong values.
     pub(super) misread: Vec<String>,
     /// Changes that may be harmless, such as renames. Data that the reader does not support fails to decode.
-    pub(super) doubtful: Vec<String>,
+    pub(super) warnings: Vec<String>,
     /// Trailing variants missing from the reader. They also count as doubtful.
     pub(super) removed: Vec<String>,
     /// Whether a `String` has become a byte string, or the reverse.
@@ -22,36 +22,36 @@ pub(in crate::replica) struct Changes {
 
 impl Changes {
     pub(in crate::replica) fn misread(&self) -> Option<String> {
-        listed(&self.misread)
+        summarize(&self.misread)
     }
 
-    pub(in crate::replica) fn doubtful(&self) -> Option<String> {
-        listed(&[&self.removed[..], &self.doubtful].concat())
+    pub(in crate::replica) fn warnings(&self) -> Option<String> {
+        summarize(&[&self.removed[..], &self.warnings].concat())
     }
 
     pub(in crate::replica) fn removed(&self) -> Option<String> {
-        listed(&self.removed)
+        summarize(&self.removed)
     }
 }
 
-fn listed(changes: &[String]) -> Option<String> {
-    let shown = changes[..changes.len().min(SHOWN)].join("; ");
+fn summarize(changes: &[String]) -> Option<String> {
+    let list = changes[..changes.len().min(MAX_LISTED)].join("; ");
     match changes.len() {
         0 => None,
-        1..=SHOWN => Some(shown),
-        count => Some(format!("{shown}; and {} more changes", count - SHOWN)),
+        1..=MAX_LISTED => Some(list),
+        count => Some(format!("{list}; and {} more changes", count - MAX_LISTED)),
     }
 }
 
 pub(super) fn changes(name: &str, writer: &Shape, reader: &Shape) -> Changes {
-    Pair::new(writer, reader).run(name, 0, 0)
+    Comparer::new(writer, reader).run(name, 0, 0)
 }
 
-struct Pair<'a> {
+struct Comparer<'a> {
     writer: &'a Shape,
     reader: &'a Shape,
     /// Record pairs still to compare, as (path, writer's record, reader's record).
-    waiting: VecDeque<(String, usize, usize)>,
+    queue: VecDeque<(String, usize, usize)>,
     changes: Changes,
     /// Disabled inside `has_same_payload`, to avoid infinite recursion on recursive enums.
     finds_moved_variants: bool,
@@ -69,19 +69,19 @@ fn field_name(field: &Field) -> &str {
 }
 
 /// Whether two paths share a name or an alias at each level.
-fn is_same(one: &str, other: &str) -> bool {
+fn paths_match(one: &str, other: &str) -> bool {
     let shares = |(one, other): (&str, &str)| {
-        one.split(ALIAS).any(|name| other.split(ALIAS).any(|alias| alias == name))
+        one.split(ALIAS_SEPARATOR).any(|name| other.split(ALIAS_SEPARATOR).any(|alias| alias == name))
     };
     one.matches('.').count() == other.matches('.').count() && one.split('.').zip(other.split('.')).all(shares)
 }
 
 /// Returns the old and new position of every name that moved.
 fn moves(written: &[&str], read: &[&str]) -> Vec<(usize, usize)> {
-    let position = |names: &[&str], name: &str| names.iter().position(|other| is_same(other, name));
+    let position = |names: &[&str], name: &str| names.iter().position(|other| paths_match(other, name));
     let mut moves = Vec::new();
     for (from, name) in written.iter().enumerate() {
-        if name.is_empty() || read.get(from).is_some_and(|now| is_same(now, name)) {
+        if name.is_empty() || read.get(from).is_some_and(|now| paths_match(now, name)) {
             continue;
         }
         if let Some(to) = position(read, name)
@@ -93,24 +93,24 @@ fn moves(written: &[&str], read: &[&str]) -> Vec<(usize, usize)> {
     moves
 }
 
-impl<'a> Pair<'a> {
+impl<'a> Comparer<'a> {
     fn new(writer: &'a Shape, reader: &'a Shape) -> Self {
         Self {
             writer,
             reader,
-            waiting: VecDeque::new(),
+            queue: VecDeque::new(),
             changes: Changes::default(),
             finds_moved_variants: true,
         }
     }
 
     fn run(mut self, name: &str, written: usize, read: usize) -> Changes {
-        self.records(name, written, read);
+        self.enqueue(name, written, read);
         // Search breadth-first, so that changes in a recursive type are reported under their shortest path.
         let mut compared = BTreeSet::new();
-        while let Some((place, written, read)) = self.waiting.pop_front() {
+        while let Some((path, written, read)) = self.queue.pop_front() {
             if compared.insert((written, read)) {
-                self.compare(&place, written, read);
+                self.compare(&path, written, read);
             }
         }
         self.changes
@@ -119,15 +119,15 @@ impl<'a> Pair<'a> {
     fn has_same_payload(&self, written: &Variant, read: &Variant) -> bool {
         let mut fields = self.writer.record(written.record).iter().zip(self.reader.record(read.record));
         let payloads = Self { finds_moved_variants: false, ..Self::new(self.writer, self.reader) };
-        fields.all(|(old, new)| is_same(&old.path, &new.path))
+        fields.all(|(old, new)| paths_match(&old.path, &new.path))
             && payloads.run("", written.record, read.record).misread.is_empty()
     }
 
-    fn records(&mut self, place: &str, written: usize, read: usize) {
-        self.waiting.push_back((place.to_owned(), written, read));
+    fn enqueue(&mut self, path: &str, written: usize, read: usize) {
+        self.queue.push_back((path.to_owned(), written, read));
     }
 
-    fn compare(&mut self, place: &str, written: usize, read: usize) {
+    fn compare(&mut self, path: &str, written: usize, read: usize) {
         let written = self.writer.record(written);
         let read = self.reader.record(read);
         // An `Unknown` field may hide any number of fields, so stop comparing at the first one that changed.
@@ -135,22 +135,22 @@ impl<'a> Pair<'a> {
             (old.kind == Kind::Unknown || new.kind == Kind::Unknown) && old != new
         };
         let has_unknown = written.iter().chain(read).any(|field| field.kind == Kind::Unknown);
-        let certain = match written.iter().zip(read).position(is_uncertain) {
+        let comparable_len = match written.iter().zip(read).position(is_uncertain) {
             None if has_unknown && written.len() != read.len() => Some(written.len().min(read.len())),
-            certain => certain,
+            comparable_len => comparable_len,
         };
-        match certain {
+        match comparable_len {
             Some(count) => {
                 self.changes
-                    .doubtful
-                    .push(format!("`{place}` changed in a part that the type check cannot inspect"));
-                self.fields(place, &written[..count], &read[..count]);
+                    .warnings
+                    .push(format!("`{path}` changed in a part that the type check cannot inspect"));
+                self.compare_fields(path, &written[..count], &read[..count]);
             }
-            None => self.fields(place, written, read),
+            None => self.compare_fields(path, written, read),
         }
     }
 
-    fn fields(&mut self, place: &str, written: &[Field], read: &[Field]) {
+    fn compare_fields(&mut self, path: &str, written: &[Field], read: &[Field]) {
         let old_names: Vec<_> = written.iter().map(field_name).collect();
         let new_names: Vec<_> = read.iter().map(field_name).collect();
         if written.len() != read.len() {
@@ -158,53 +158,56 @@ impl<'a> Pair<'a> {
                 true => (read, written, "is new"),
                 false => (written, read, "is removed"),
             };
-            let is_extra = |field: &&Field| shorter.iter().all(|other| !is_same(&other.path, &field.path));
+            let is_extra =
+                |field: &&Field| shorter.iter().all(|other| !paths_match(&other.path, &field.path));
             let mut extra = longer.iter().filter(is_extra);
             let field = match (extra.next(), extra.count()) {
                 (Some(field), others) if others < longer.len() - shorter.len() => field,
                 _ => &longer[shorter.len()],
             };
-            self.changes.misread.push(format!("`{}` {change}", joined(place, &field.path)));
+            self.changes.misread.push(format!("`{}` {change}", join_path(path, &field.path)));
         } else if let Some((from, _)) = moves(&old_names, &new_names).first() {
-            self.changes.misread.push(format!("`{}` has changed position", joined(place, old_names[*from])));
+            self.changes
+                .misread
+                .push(format!("`{}` has changed position", join_path(path, old_names[*from])));
         } else {
             for (old, new) in written.iter().zip(read) {
-                let place = joined(place, &old.path);
-                if !is_same(field_name(old), field_name(new)) {
-                    self.changes.doubtful.push(format!("`{place}` was renamed"));
+                let path = join_path(path, &old.path);
+                if !paths_match(field_name(old), field_name(new)) {
+                    self.changes.warnings.push(format!("`{path}` was renamed"));
                 }
-                self.kinds(&place, &old.kind, &new.kind);
+                self.compare_kinds(&path, &old.kind, &new.kind);
             }
         }
     }
 
-    fn kinds(&mut self, place: &str, written: &Kind, read: &Kind) {
-        let change = || format!("`{place}` was {}, but is now {}", described(written), described(read));
+    fn compare_kinds(&mut self, path: &str, written: &Kind, read: &Kind) {
+        let change = || format!("`{path}` was {}, but is now {}", describe(written), describe(read));
         match (written, read) {
-            (Kind::Sequence(old), Kind::Sequence(new)) => self.records(&format!("{place}[]"), *old, *new),
-            (Kind::Choice(old), Kind::Choice(new)) => self.variants(place, old, new),
+            (Kind::Sequence(old), Kind::Sequence(new)) => self.enqueue(&format!("{path}[]"), *old, *new),
+            (Kind::Choice(old), Kind::Choice(new)) => self.compare_variants(path, old, new),
             _ if written == read => {}
             (
                 Kind::Integer { is_signed: was_signed, bits: old @ 16.. },
                 Kind::Integer { is_signed, bits: new @ 16.. },
-            ) if was_signed == is_signed => self.changes.doubtful.extend((new < old).then(change)),
-            _ if can_replace(self.writer, written, self.reader, read)
-                || can_replace(self.reader, read, self.writer, written) =>
+            ) if was_signed == is_signed => self.changes.warnings.extend((new < old).then(change)),
+            _ if is_encoding_subset(self.writer, written, self.reader, read)
+                || is_encoding_subset(self.reader, read, self.writer, written) =>
             {
-                self.changes.doubtful.push(change());
+                self.changes.warnings.push(change());
                 self.changes.has_retyped_text |= *written == Kind::Text || *read == Kind::Text;
             }
             _ => self.changes.misread.push(change()),
         }
     }
 
-    fn variants(&mut self, place: &str, written: &[Variant], read: &[Variant]) {
+    fn compare_variants(&mut self, path: &str, written: &[Variant], read: &[Variant]) {
         let old_names: Vec<_> = written.iter().map(|variant| variant.name.as_str()).collect();
         let new_names: Vec<_> = read.iter().map(|variant| variant.name.as_str()).collect();
         // Renaming `Put` to `PutV1` and adding a new `Put` with a different payload is not a move.
         let is_name_reused = |from: usize, to: usize| {
-            let kept = from.min(to);
-            self.has_same_payload(&written[kept], &read[kept])
+            let lower = from.min(to);
+            self.has_same_payload(&written[lower], &read[lower])
                 && !self.has_same_payload(&written[from], &read[to])
         };
         if self.finds_moved_variants
@@ -212,25 +215,25 @@ impl<'a> Pair<'a> {
                 moves(&old_names, &new_names).into_iter().find(|(from, to)| !is_name_reused(*from, *to))
         {
             let name = old_names[from];
-            self.changes.misread.push(format!("the variant `{name}` of `{place}` has changed position"));
+            self.changes.misread.push(format!("the variant `{name}` of `{path}` has changed position"));
             return;
         }
         for (position, old) in written.iter().enumerate() {
             let name = &old.name;
             let Some(new) = read.get(position) else {
-                self.changes.removed.push(format!("the variant `{name}` of `{place}` is missing"));
+                self.changes.removed.push(format!("the variant `{name}` of `{path}` is missing"));
                 continue;
             };
-            if !is_same(&new.name, name) {
-                self.changes.doubtful.push(format!("the variant `{name}` of `{place}` was renamed"));
+            if !paths_match(&new.name, name) {
+                self.changes.warnings.push(format!("the variant `{name}` of `{path}` was renamed"));
             }
-            self.records(&format!("{place}::{name}"), old.record, new.record);
+            self.enqueue(&format!("{path}::{name}"), old.record, new.record);
         }
     }
 }
 
 /// Whether every encoded `narrow` value is also a valid encoding of `wide`.
-fn can_replace(shape: &Shape, narrow: &Kind, other: &Shape, wide: &Kind) -> bool {
+fn is_encoding_subset(shape: &Shape, narrow: &Kind, other: &Shape, wide: &Kind) -> bool {
     let is_empty = |variant: &Variant| shape.record(variant.record).is_empty();
     match (narrow, wide) {
         (Kind::Text, Kind::Sequence(record)) => {
@@ -245,7 +248,7 @@ fn can_replace(shape: &Shape, narrow: &Kind, other: &Shape, wide: &Kind) -> bool
     }
 }
 
-fn described(kind: &Kind) -> String {
+fn describe(kind: &Kind) -> String {
     match kind {
         Kind::Integer { is_signed: true, bits } => format!("i{bits}"),
         Kind::Integer { is_signed: false, bits } => format!("u{bits}"),

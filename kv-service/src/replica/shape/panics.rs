@@ -10,7 +10,7 @@ thread_local! {
 }
 
 /// Runs a probe and ignores its panic. All other panics go to the hook that was installed before the first probe.
-pub(super) fn contain(probe: impl FnOnce()) {
+pub(super) fn suppress(probe: impl FnOnce()) {
     static WRAP_HOOK: Once = Once::new();
     // Leave the hook alone if panics abort (the message must be shown) or during a panic (`set_hook` would fail).
     if cfg!(panic = "unwind") && !std::thread::panicking() {

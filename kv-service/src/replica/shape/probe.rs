@@ -24,7 +24,7 @@ const MAX_SAMPLE_DEPTH: u32 = 24;
 const MAX_SAMPLES: u32 = 500;
 
 /// A visitor's type name, used to detect recursive types.
-pub(super) type Identity = &'static str;
+pub(super) type VisitorName = &'static str;
 
 /// A probe's result: the kind of value that the type asked the deserializer for.
 pub(super) enum Expected {
@@ -34,25 +34,25 @@ pub(super) enum Expected {
     Tuple(usize),
     Array(usize),
     Struct(&'static [&'static str]),
-    Option(Identity),
-    Sequence(Identity),
-    Map(Identity),
-    Enum(Identity, &'static [&'static str]),
+    Option(VisitorName),
+    Sequence(VisitorName),
+    Map(VisitorName),
+    Enum(VisitorName, &'static [&'static str]),
     /// The index that a field or variant name resolves to. Aliases share an index.
     Member(u64),
 }
 
 /// Returns what `T` expects at `path`, a list of field, element or variant indexes (in a map, 0 is the key and 1 the
 /// value). If `name` is given, resolves that field or variant name in the struct or enum at `path` instead.
-pub(super) fn look<T: DeserializeOwned>(path: &[usize], name: Option<&str>) -> Expected {
-    let once = |number| {
-        let attempt = Attempt { number, name, samples: Cell::new(0), found: Cell::new(None) };
+pub(super) fn expected_at<T: DeserializeOwned>(path: &[usize], name: Option<&str>) -> Expected {
+    let try_sample = |number| {
+        let attempt = Attempt { number, name, samples: Cell::new(0), result: Cell::new(None) };
         let probe = Probe { goal: Goal::Path(path), attempt: &attempt };
         // Ignore panics: the application's conversions may legitimately panic on a made-up sample.
-        panics::contain(|| drop(T::deserialize(probe)));
-        attempt.found.into_inner()
+        panics::suppress(|| drop(T::deserialize(probe)));
+        attempt.result.into_inner()
     };
-    (0..SAMPLES.len()).find_map(once).unwrap_or(Expected::Leaf(Kind::Unknown))
+    (0..SAMPLES.len()).find_map(try_sample).unwrap_or(Expected::Leaf(Kind::Unknown))
 }
 
 struct Attempt<'a> {
@@ -60,16 +60,16 @@ struct Attempt<'a> {
     name: Option<&'a str>,
     samples: Cell<u32>,
     /// The result. It is not carried in the error, because a `Deserialize` implementation may replace that.
-    found: Cell<Option<Expected>>,
+    result: Cell<Option<Expected>>,
 }
 
 #[derive(Clone, Copy)]
 enum Goal<'a> {
     Path(&'a [usize]),
-    /// Produce a sample value for the type named `of`.
+    /// Produce a sample value for the type named `value_type`.
     Sample {
         depth: u32,
-        of: &'static str,
+        value_type: &'static str,
     },
 }
 
@@ -87,20 +87,20 @@ fn is_standard(name: &str) -> bool {
     !name.split(['<', '(', '[', ' ']).any(is_foreign)
 }
 
-fn stop() -> Error {
+fn abort_probe() -> Error {
     de::Error::custom("the probe ends here")
 }
 
 impl<'a> Probe<'a> {
     fn report(self, found: Expected) -> Error {
-        let first = self.attempt.found.take();
-        self.attempt.found.set(first.or(Some(found)));
-        stop()
+        let first = self.attempt.result.take();
+        self.attempt.result.set(first.or(Some(found)));
+        abort_probe()
     }
 
     /// Handles a value with no children. Returns `Ok` if the caller should supply a sample.
     fn leaf(self, found: Expected) -> Result<(), Error> {
-        self.enter(found)?.map_or(Ok(()), |_| Err(stop()))
+        self.enter(found)?.map_or(Ok(()), |_| Err(abort_probe()))
     }
 
     /// Descends one step, returning the child's index and probe, or `None` if the caller should supply a sample.
@@ -108,13 +108,13 @@ impl<'a> Probe<'a> {
         match self.goal {
             Goal::Path([]) => Err(self.report(found)),
             Goal::Path([step, rest @ ..]) => Ok(Some((*step, Self { goal: Goal::Path(rest), ..self }))),
-            Goal::Sample { depth: MAX_SAMPLE_DEPTH.., .. } => Err(stop()),
+            Goal::Sample { depth: MAX_SAMPLE_DEPTH.., .. } => Err(abort_probe()),
             Goal::Sample { .. } => Ok(None),
         }
     }
 
     /// Deserializes `seed`, either by continuing along the path or by supplying a sample.
-    fn pass<'de, S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Error> {
+    fn feed<'de, S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Error> {
         match self.goal {
             Goal::Path(_) => seed.deserialize(self),
             Goal::Sample { .. } => self.sample(seed),
@@ -122,31 +122,36 @@ impl<'a> Probe<'a> {
     }
 
     fn sample<'de, S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Error> {
-        let of = type_name::<S::Value>();
+        let value_type = type_name::<S::Value>();
         let count = self.attempt.samples.replace(self.attempt.samples.get() + 1);
         // With `panic = "abort"`, sample only standard library types, since a panic would kill the process.
-        if count >= MAX_SAMPLES || cfg!(panic = "abort") && !is_standard(of) {
-            return Err(stop());
+        if count >= MAX_SAMPLES || cfg!(panic = "abort") && !is_standard(value_type) {
+            return Err(abort_probe());
         }
         let depth = if let Goal::Sample { depth, .. } = self.goal { depth + 1 } else { 0 };
-        seed.deserialize(Self { goal: Goal::Sample { depth, of }, ..self })
+        seed.deserialize(Self { goal: Goal::Sample { depth, value_type }, ..self })
     }
 
     /// Returns the sample string and bytes. Fails for types that convert the decoded string, because they often panic.
-    fn text<'de, V: Visitor<'de>>(self, found: Expected) -> Result<(&'static str, &'static [u8]), Error> {
+    fn sample_text<'de, V: Visitor<'de>>(
+        self,
+        found: Expected,
+    ) -> Result<(&'static str, &'static [u8]), Error> {
         self.leaf(found)?;
         match self.goal {
-            Goal::Sample { of, .. } if of == type_name::<V::Value>() || is_standard(of) => {
+            Goal::Sample { value_type, .. }
+                if value_type == type_name::<V::Value>() || is_standard(value_type) =>
+            {
                 Ok(SAMPLES[self.attempt.number])
             }
-            _ => Err(stop()),
+            _ => Err(abort_probe()),
         }
     }
 
     /// Returns the name lookup to perform, if this is the struct or enum that it targets.
-    fn naming(self) -> Option<Chosen<'a>> {
+    fn name_lookup(self) -> Option<SingleMember<'a>> {
         let name = self.attempt.name.filter(|_| matches!(self.goal, Goal::Path([])))?;
-        Some(Chosen { key: Some(Key::Name(name)), inner: self })
+        Some(SingleMember { key: Some(Key::Name(name)), inner: self })
     }
 
     const fn elements(self, samples: usize, target: Option<Self>) -> Elements<'a> {
@@ -197,7 +202,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_borrowed_str(self.text::<V>(Expected::Leaf(Kind::Text))?.0)
+        visitor.visit_borrowed_str(self.sample_text::<V>(Expected::Leaf(Kind::Text))?.0)
     }
 
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -205,7 +210,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_borrowed_bytes(self.text::<V>(Expected::Bytes)?.1)
+        visitor.visit_borrowed_bytes(self.sample_text::<V>(Expected::Bytes)?.1)
     }
 
     fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -275,14 +280,14 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         names: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        if let Some(naming) = self.naming() {
-            return visitor.visit_map(naming);
+        if let Some(name_lookup) = self.name_lookup() {
+            return visitor.visit_map(name_lookup);
         }
         match self.enter(Expected::Struct(names))? {
             // Try the target field alone first, as derived visitors allow. Hand-written ones may need all fields in
             // order.
             Some((position, inner)) if self.attempt.number == 0 => {
-                visitor.visit_map(Chosen { key: Some(Key::Position(position)), inner })
+                visitor.visit_map(SingleMember { key: Some(Key::Position(position)), inner })
             }
             Some((position, inner)) => visitor.visit_seq(self.elements(position, Some(inner))),
             None => visitor.visit_seq(self.elements(names.len(), None)),
@@ -295,24 +300,24 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         names: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        if let Some(naming) = self.naming() {
-            return visitor.visit_enum(naming);
+        if let Some(name_lookup) = self.name_lookup() {
+            return visitor.visit_enum(name_lookup);
         }
         let step = self.enter(Expected::Enum(type_name::<V>(), names))?;
         let (position, inner) = step.unwrap_or((self.attempt.number % names.len().max(1), self));
-        visitor.visit_enum(Chosen { key: Some(Key::Position(position)), inner })
+        visitor.visit_enum(SingleMember { key: Some(Key::Position(position)), inner })
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
-        Err(stop())
+        Err(abort_probe())
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
-        Err(stop())
+        Err(abort_probe())
     }
 
     fn deserialize_identifier<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
-        Err(stop())
+        Err(abort_probe())
     }
 
     fn is_human_readable(&self) -> bool {
@@ -347,7 +352,7 @@ impl<'de> MapAccess<'de> for Elements<'_> {
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
-        self.next_element_seed(seed)?.ok_or_else(stop)
+        self.next_element_seed(seed)?.ok_or_else(abort_probe)
     }
 
     /// Most maps request the key and value together, so the value can be probed without a sample key.
@@ -358,8 +363,8 @@ impl<'de> MapAccess<'de> for Elements<'_> {
     ) -> Result<Option<(K::Value, S::Value)>, Error> {
         match self.target.take() {
             None => Ok(None),
-            Some(target) if self.samples == 0 => key.deserialize(target).and(Err(stop())),
-            Some(target) => value.deserialize(target).and(Err(stop())),
+            Some(target) if self.samples == 0 => key.deserialize(target).and(Err(abort_probe())),
+            Some(target) => value.deserialize(target).and(Err(abort_probe())),
         }
     }
 }
@@ -370,15 +375,15 @@ enum Key<'a> {
 }
 
 /// One field of a struct, or one variant of an enum.
-struct Chosen<'a> {
+struct SingleMember<'a> {
     /// Taken on first use, so that a visitor that ignores errors cannot read it again.
     key: Option<Key<'a>>,
     inner: Probe<'a>,
 }
 
-impl Chosen<'_> {
+impl SingleMember<'_> {
     fn key<'de, S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
-        match self.key.take().ok_or_else(stop)? {
+        match self.key.take().ok_or_else(abort_probe)? {
             Key::Position(position) => seed.deserialize(U64Deserializer::new(position as u64)),
             // Derived implementations, the only ones that list aliases, map each name to a `__Field` variant.
             Key::Name(name) if type_name::<S::Value>().contains("__Field") => {
@@ -386,12 +391,12 @@ impl Chosen<'_> {
                 let number = BuildHasherDefault::<DefaultHasher>::default().hash_one(member);
                 Err(self.inner.report(Expected::Member(number)))
             }
-            Key::Name(_) => Err(stop()),
+            Key::Name(_) => Err(abort_probe()),
         }
     }
 }
 
-impl<'de> MapAccess<'de> for Chosen<'_> {
+impl<'de> MapAccess<'de> for SingleMember<'_> {
     type Error = Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Error> {
@@ -399,11 +404,11 @@ impl<'de> MapAccess<'de> for Chosen<'_> {
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
-        self.inner.pass(seed)
+        self.inner.feed(seed)
     }
 }
 
-impl<'de, 'a> EnumAccess<'de> for Chosen<'a> {
+impl<'de, 'a> EnumAccess<'de> for SingleMember<'a> {
     type Error = Error;
     type Variant = Probe<'a>;
 
@@ -420,7 +425,7 @@ impl<'de> VariantAccess<'de> for Probe<'_> {
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Error> {
-        self.pass(seed)
+        self.feed(seed)
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, Error> {

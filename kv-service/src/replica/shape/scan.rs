@@ -2,26 +2,26 @@
 
 use super::{Kind, Shape};
 
-enum Stop {
+enum ScanError {
     /// The value uses a variant that the type does not have, or an integer too large for it.
-    Lacks,
+    Unsupported,
     /// The shape gives too little information to scan further.
     Unknown,
 }
 
 impl Shape {
     /// Whether the type certainly cannot decode these bytes.
-    pub(in crate::replica) fn lacks(&self, mut bytes: &[u8]) -> bool {
-        matches!(self.skip(0, &mut bytes), Err(Stop::Lacks))
+    pub(in crate::replica) fn rejects(&self, mut bytes: &[u8]) -> bool {
+        matches!(self.skip(0, &mut bytes), Err(ScanError::Unsupported))
     }
 
-    fn skip(&self, record: usize, bytes: &mut &[u8]) -> Result<(), Stop> {
+    fn skip(&self, record: usize, bytes: &mut &[u8]) -> Result<(), ScanError> {
         for field in self.record(record) {
             match &field.kind {
                 Kind::Integer { bits: 8, .. } => advance(bytes, 1)?,
                 Kind::Integer { bits, .. } => {
                     if take::<u128>(bytes)?.checked_shr((*bits).into()).is_some_and(|excess| excess > 0) {
-                        return Err(Stop::Lacks);
+                        return Err(ScanError::Unsupported);
                     }
                 }
                 Kind::Float { bits } => advance(bytes, usize::from(bits / 8))?,
@@ -37,22 +37,22 @@ impl Shape {
                     }
                 }
                 Kind::Choice(variants) => {
-                    let variant = variants.get(take::<usize>(bytes)?).ok_or(Stop::Lacks)?;
+                    let variant = variants.get(take::<usize>(bytes)?).ok_or(ScanError::Unsupported)?;
                     self.skip(variant.record, bytes)?;
                 }
-                Kind::Unknown => return Err(Stop::Unknown),
+                Kind::Unknown => return Err(ScanError::Unknown),
             }
         }
         Ok(())
     }
 }
 
-fn take<T: serde::de::DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, Stop> {
-    let (value, rest) = postcard::take_from_bytes(bytes).map_err(|_| Stop::Unknown)?;
+fn take<T: serde::de::DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, ScanError> {
+    let (value, rest) = postcard::take_from_bytes(bytes).map_err(|_| ScanError::Unknown)?;
     *bytes = rest;
     Ok(value)
 }
 
-fn advance(bytes: &mut &[u8], count: usize) -> Result<(), Stop> {
-    bytes.split_off(..count).map(drop).ok_or(Stop::Unknown)
+fn advance(bytes: &mut &[u8], count: usize) -> Result<(), ScanError> {
+    bytes.split_off(..count).map(drop).ok_or(ScanError::Unknown)
 }

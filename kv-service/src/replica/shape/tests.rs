@@ -15,19 +15,19 @@ fn changes<Old: DeserializeOwned, New: DeserializeOwned>() -> Changes {
 }
 
 #[track_caller]
-fn is_silent<Old: DeserializeOwned, New: DeserializeOwned>() {
-    let found = changes::<Old, New>();
-    assert_eq!((found.misread(), found.doubtful()), (None, None));
+fn assert_compatible<Old: DeserializeOwned, New: DeserializeOwned>() {
+    let diff = changes::<Old, New>();
+    assert_eq!((diff.misread(), diff.warnings()), (None, None));
 }
 
 #[track_caller]
-fn warns<Old: DeserializeOwned, New: DeserializeOwned>() {
-    let found = changes::<Old, New>();
-    assert!(found.misread().is_none() && found.doubtful().is_some(), "{found:?}");
+fn assert_warns<Old: DeserializeOwned, New: DeserializeOwned>() {
+    let diff = changes::<Old, New>();
+    assert!(diff.misread().is_none() && diff.warnings().is_some(), "{diff:?}");
 }
 
 #[track_caller]
-fn misreads<Old: DeserializeOwned, New: DeserializeOwned>(text: &str) {
+fn assert_misreads<Old: DeserializeOwned, New: DeserializeOwned>(text: &str) {
     assert_eq!(changes::<Old, New>().misread().as_deref(), Some(text));
 }
 
@@ -76,61 +76,61 @@ impl TryFrom<String> for Never {
 
 #[test]
 fn types_with_the_same_encoding_pass_silently() {
-    is_silent::<Role, Appended>();
-    is_silent::<Role, Aliased>();
-    is_silent::<Role, Lenient>();
-    is_silent::<Pay<u64>, Alias>();
-    is_silent::<[u8; 2], (u8, u8)>();
-    is_silent::<Pay<u32>, Pay<u64>>();
-    is_silent::<Pay<u64>, Pay<Cents>>();
-    is_silent::<Pay<u64>, Pay<NonZero<u64>>>();
-    is_silent::<Pay<u64>, Cached>();
-    is_silent::<Vec<u8>, std::ffi::CString>();
-    is_silent::<BTreeMap<String, Vec<Role>>, HashMap<Box<str>, VecDeque<Role>>>();
-    is_silent::<((u8, u16), u32, ()), (u8, (u16, u32))>();
-    is_silent::<Tree<i16>, Tree<i64>>();
-    is_silent::<(Never, u8), (Never, u8)>();
+    assert_compatible::<Role, Appended>();
+    assert_compatible::<Role, Aliased>();
+    assert_compatible::<Role, Lenient>();
+    assert_compatible::<Pay<u64>, Alias>();
+    assert_compatible::<[u8; 2], (u8, u8)>();
+    assert_compatible::<Pay<u32>, Pay<u64>>();
+    assert_compatible::<Pay<u64>, Pay<Cents>>();
+    assert_compatible::<Pay<u64>, Pay<NonZero<u64>>>();
+    assert_compatible::<Pay<u64>, Cached>();
+    assert_compatible::<Vec<u8>, std::ffi::CString>();
+    assert_compatible::<BTreeMap<String, Vec<Role>>, HashMap<Box<str>, VecDeque<Role>>>();
+    assert_compatible::<((u8, u16), u32, ()), (u8, (u16, u32))>();
+    assert_compatible::<Tree<i16>, Tree<i64>>();
+    assert_compatible::<(Never, u8), (Never, u8)>();
 }
 
 #[test]
-fn changes_that_can_be_correct_only_warn() {
-    warns::<Role, Renamed>();
-    warns::<Appended, Role>();
-    warns::<Pay<u64>, Regrouped>();
-    warns::<Pay<u64>, (String, String, u64)>();
-    warns::<Pay<u64>, Pay<u32>>();
-    warns::<BTreeMap<u8, u8>, Vec<(u8, u8)>>();
-    warns::<String, Vec<u8>>();
-    warns::<bool, u8>();
-    warns::<bool, Role>();
-    warns::<Option<u8>, BTreeSet<u8>>();
-    warns::<(String, u8, u8), (Never, (u8, u8))>();
+fn possibly_harmless_changes_only_warn() {
+    assert_warns::<Role, Renamed>();
+    assert_warns::<Appended, Role>();
+    assert_warns::<Pay<u64>, Regrouped>();
+    assert_warns::<Pay<u64>, (String, String, u64)>();
+    assert_warns::<Pay<u64>, Pay<u32>>();
+    assert_warns::<BTreeMap<u8, u8>, Vec<(u8, u8)>>();
+    assert_warns::<String, Vec<u8>>();
+    assert_warns::<bool, u8>();
+    assert_warns::<bool, Role>();
+    assert_warns::<Option<u8>, BTreeSet<u8>>();
+    assert_warns::<(String, u8, u8), (Never, (u8, u8))>();
 }
 
 #[test]
-fn a_change_that_misreads_is_named() {
-    misreads::<Pay<u64>, Pay<i64>>("`it.amount` was u64, but is now i64");
-    misreads::<Pay<u8>, Pay<u16>>("`it.amount` was u8, but is now u16");
-    misreads::<Pay<f32>, Pay<f64>>("`it.amount` was f32, but is now f64");
-    misreads::<Pay<u64>, Pay<Option<u64>>>("`it.amount` was u64, but is now an Option");
-    misreads::<Pay<u64>, Swapped>("`it.from` has changed position");
-    misreads::<Pay<u64>, Longer>("`it.note` is new");
-    misreads::<Longer, Pay<u64>>("`it.note` is removed");
-    misreads::<Vec<Role>, Vec<Inserted>>("the variant `Guest` of `it[]` has changed position");
-    misreads::<Tree<u64>, Tree<i64>>("`it::Leaf` was u64, but is now i64");
-    misreads::<Guarded<u64>, Guarded<i64>>("`it.last` was u64, but is now i64");
-    misreads::<Alias, Swapped>("`it.from|payer` has changed position");
-    misreads::<Aliased, Inserted>("the variant `Guest|Visitor` of `it` has changed position");
-    misreads::<BTreeMap<Never, u64>, BTreeMap<Never, i64>>("`it[].value` was u64, but is now i64");
-    misreads::<(Name, Box<str>, u64), (Name, Box<str>, i64)>("`it.2` was u64, but is now i64");
-    misreads::<Guarded<Pay<u64>>, Guarded<Swapped>>("`it.last.from` has changed position");
-    misreads::<BTreeMap<(Role, String), u64>, BTreeMap<(Role, String), i64>>(
+fn incompatible_change_names_the_field() {
+    assert_misreads::<Pay<u64>, Pay<i64>>("`it.amount` was u64, but is now i64");
+    assert_misreads::<Pay<u8>, Pay<u16>>("`it.amount` was u8, but is now u16");
+    assert_misreads::<Pay<f32>, Pay<f64>>("`it.amount` was f32, but is now f64");
+    assert_misreads::<Pay<u64>, Pay<Option<u64>>>("`it.amount` was u64, but is now an Option");
+    assert_misreads::<Pay<u64>, Swapped>("`it.from` has changed position");
+    assert_misreads::<Pay<u64>, Longer>("`it.note` is new");
+    assert_misreads::<Longer, Pay<u64>>("`it.note` is removed");
+    assert_misreads::<Vec<Role>, Vec<Inserted>>("the variant `Guest` of `it[]` has changed position");
+    assert_misreads::<Tree<u64>, Tree<i64>>("`it::Leaf` was u64, but is now i64");
+    assert_misreads::<Guarded<u64>, Guarded<i64>>("`it.last` was u64, but is now i64");
+    assert_misreads::<Alias, Swapped>("`it.from|payer` has changed position");
+    assert_misreads::<Aliased, Inserted>("the variant `Guest|Visitor` of `it` has changed position");
+    assert_misreads::<BTreeMap<Never, u64>, BTreeMap<Never, i64>>("`it[].value` was u64, but is now i64");
+    assert_misreads::<(Name, Box<str>, u64), (Name, Box<str>, i64)>("`it.2` was u64, but is now i64");
+    assert_misreads::<Guarded<Pay<u64>>, Guarded<Swapped>>("`it.last.from` has changed position");
+    assert_misreads::<BTreeMap<(Role, String), u64>, BTreeMap<(Role, String), i64>>(
         "`it[].value` was u64, but is now i64",
     );
 }
 
 #[test]
-fn hand_written_and_recursive_types_are_known() {
+fn hand_written_and_recursive_types_are_traced() {
     assert!(unknown::<(Duration, SystemTime, SocketAddr, Tree<u8>, [u8; 32], char, u8)>().is_empty());
     assert_eq!(unknown::<(Never, u8)>(), ["it.1"]);
     assert_eq!(unknown::<Vec<Tree<Pay<(Never, Role, u8)>>>>(), ["it[]::Leaf.amount.1"]);
@@ -139,14 +139,14 @@ fn hand_written_and_recursive_types_are_known() {
 }
 
 #[test]
-fn a_shape_lacks_only_the_values_that_its_type_cannot_decode() {
+fn shape_rejects_exactly_what_its_type_cannot_decode() {
     type Old = (String, f64, Vec<Option<Role>>, i16);
     let shape = Shape::of::<Old>();
     for (role, number) in
         [(Appended::Guest, -32_768), (Appended::Guest, 32_768), (Appended::Admin { level: 0 }, 0)]
     {
         let bytes = postcard::to_stdvec(&("text", 1.5_f64, vec![None, Some(role)], number as i64)).unwrap();
-        assert_eq!(shape.lacks(&bytes), postcard::from_bytes::<Old>(&bytes).is_err(), "{bytes:?}");
+        assert_eq!(shape.rejects(&bytes), postcard::from_bytes::<Old>(&bytes).is_err(), "{bytes:?}");
     }
 }
 
@@ -165,15 +165,15 @@ fn a_reused_variant_name_only_warns_if_the_payload_has_stayed_in_place() {
         enum Nested { Batch(Vec<Self>) }
         enum NewNested { BatchV1(Vec<Self>), Batch(Vec<Self>, bool) }
     }
-    warns::<Old<u64>, New<u64, (u64, bool)>>();
-    warns::<New<u64, (u64, bool)>, Old<u64>>();
-    warns::<Old<Vec<u64>>, New<Vec<u64>, Vec<String>>>();
-    warns::<Nested, NewNested>();
+    assert_warns::<Old<u64>, New<u64, (u64, bool)>>();
+    assert_warns::<New<u64, (u64, bool)>, Old<u64>>();
+    assert_warns::<Old<Vec<u64>>, New<Vec<u64>, Vec<String>>>();
+    assert_warns::<Nested, NewNested>();
     let moved = "the variant `Put` of `it` has changed position";
-    misreads::<Old<u64>, New<u64, u64>>(moved);
-    misreads::<Old<u32>, New<u32, u64>>(moved);
-    misreads::<Old<u64>, New<i64, (u64, bool)>>(moved);
-    misreads::<Old<Pay<u64>>, New<(String, String, u64), Longer>>(moved);
+    assert_misreads::<Old<u64>, New<u64, u64>>(moved);
+    assert_misreads::<Old<u32>, New<u32, u64>>(moved);
+    assert_misreads::<Old<u64>, New<i64, (u64, bool)>>(moved);
+    assert_misreads::<Old<Pay<u64>>, New<(String, String, u64), Longer>>(moved);
 }
 
 /// The hook belongs to the process, so the test runs in a child.
@@ -190,7 +190,7 @@ fn the_panic_hook_gets_all_panics_except_those_of_a_probe() {
         std::panic::set_hook(Box::new(|info| {
             std::process::exit(if info.payload_as_str() == Some("after the probe") { 7 } else { 8 });
         }));
-        is_silent::<Unwraps, String>();
+        assert_compatible::<Unwraps, String>();
         panic!("after the probe");
     }
     let mut child = std::process::Command::new(std::env::current_exe().unwrap());

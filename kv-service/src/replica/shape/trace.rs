@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::probe::{Expected, Identity};
-use super::{ALIAS, BYTE, Field, Kind, Shape, Variant, joined};
+use super::probe::{Expected, VisitorName};
+use super::{ALIAS_SEPARATOR, BYTE, Field, Kind, Shape, Variant, join_path};
 
 /// Arrays that flatten to more fields than this are recorded as `Unknown`, to keep shapes small.
 const MAX_ARRAY: usize = 256;
@@ -12,28 +12,28 @@ const MAX_ARRAY: usize = 256;
 const MAX_PATH: usize = 64;
 const MAX_PROBES: usize = 50_000;
 
-type Look = fn(&[usize], Option<&str>) -> Expected;
+type ProbeFn = fn(&[usize], Option<&str>) -> Expected;
 
-pub(super) fn shape_of(probe: Look) -> Shape {
-    let mut tracer = Tracer { probe, probes: 0, records: Vec::new(), known: BTreeMap::new() };
+pub(super) fn shape_of(probe: ProbeFn) -> Shape {
+    let mut tracer = Tracer { probe, probes: 0, records: Vec::new(), cache: BTreeMap::new() };
     let root = tracer.reserve();
     tracer.fill(root, &[]);
     Shape { records: tracer.records }
 }
 
 struct Tracer {
-    probe: Look,
+    probe: ProbeFn,
     probes: usize,
     records: Vec<Vec<Field>>,
-    known: BTreeMap<Identity, Kind>,
+    cache: BTreeMap<VisitorName, Kind>,
 }
 
-fn step(path: &[usize], position: usize) -> Vec<usize> {
+fn child_path(path: &[usize], position: usize) -> Vec<usize> {
     [path, &[position]].concat()
 }
 
 impl Tracer {
-    fn look(&mut self, path: &[usize], name: Option<&str>) -> Expected {
+    fn probe_at(&mut self, path: &[usize], name: Option<&str>) -> Expected {
         self.probes += 1;
         if path.len() > MAX_PATH || self.probes > MAX_PROBES {
             return Expected::Leaf(Kind::Unknown);
@@ -52,30 +52,30 @@ impl Tracer {
 
     /// Appends the fields of the value at `path` to a record.
     fn append(&mut self, record: usize, path: &[usize], name: &str) {
-        let kind = match self.look(path, None) {
+        let kind = match self.probe_at(path, None) {
             Expected::Tuple(length) => {
                 for position in 0..length {
-                    self.append(record, &step(path, position), &joined(name, &position.to_string()));
+                    self.append(record, &child_path(path, position), &join_path(name, &position.to_string()));
                 }
                 return;
             }
             Expected::Struct(names) => {
-                for (position, field) in self.real_names(path, names).into_iter().enumerate() {
-                    self.append(record, &step(path, position), &joined(name, &field));
+                for (position, field) in self.merge_aliases(path, names).into_iter().enumerate() {
+                    self.append(record, &child_path(path, position), &join_path(name, &field));
                 }
                 return;
             }
             Expected::Array(length) => {
                 let start = self.records[record].len();
                 if length > 0 {
-                    self.fill(record, &step(path, 0));
+                    self.fill(record, &child_path(path, 0));
                 }
                 let element = self.records[record].split_off(start);
                 if length.saturating_mul(element.len()) <= MAX_ARRAY {
                     for position in 0..length {
-                        let name = joined(name, &position.to_string());
+                        let name = join_path(name, &position.to_string());
                         let copy = |field: &Field| Field {
-                            path: joined(&name, &field.path),
+                            path: join_path(&name, &field.path),
                             kind: field.kind.clone(),
                         };
                         self.records[record].extend(element.iter().map(copy));
@@ -84,29 +84,32 @@ impl Tracer {
                 }
                 Kind::Unknown
             }
-            found => self.kind(found, path),
+            expected => self.kind(expected, path),
         };
         self.records[record].push(Field { path: name.to_owned(), kind });
     }
 
     /// Returns one name per field or variant, merging the aliases that serde lists as separate names.
-    fn real_names(&mut self, path: &[usize], names: &[&str]) -> Vec<String> {
-        let mut real = Vec::<String>::new();
+    fn merge_aliases(&mut self, path: &[usize], names: &[&str]) -> Vec<String> {
+        let mut merged = Vec::<String>::new();
         let mut previous = None;
         for name in names {
-            let member =
-                if let Expected::Member(number) = self.look(path, Some(name)) { Some(number) } else { None };
-            match real.last_mut() {
-                Some(last) if member.is_some() && member == previous => last.extend([ALIAS, name]),
-                _ => real.push((*name).to_owned()),
+            let member = if let Expected::Member(number) = self.probe_at(path, Some(name)) {
+                Some(number)
+            } else {
+                None
+            };
+            match merged.last_mut() {
+                Some(last) if member.is_some() && member == previous => last.extend([ALIAS_SEPARATOR, name]),
+                _ => merged.push((*name).to_owned()),
             }
             previous = member;
         }
-        real
+        merged
     }
 
-    fn kind(&mut self, found: Expected, path: &[usize]) -> Kind {
-        match found {
+    fn kind(&mut self, expected: Expected, path: &[usize]) -> Kind {
+        match expected {
             Expected::Leaf(kind) => kind,
             Expected::Bool => Kind::Choice(self.variants(&["false", "true"])),
             Expected::Bytes => {
@@ -115,11 +118,11 @@ impl Tracer {
                 Kind::Sequence(record)
             }
             Expected::Option(id) | Expected::Sequence(id) | Expected::Map(id) | Expected::Enum(id, _) => {
-                match self.known.get(id) {
+                match self.cache.get(id) {
                     // A trait object's visitor is shared by many types, so its name does not identify a shape.
                     _ if id.contains("dyn ") => Kind::Unknown,
                     Some(kind) => kind.clone(),
-                    None => self.container(id, &found, path),
+                    None => self.container(id, &expected, path),
                 }
             }
             Expected::Tuple(_) | Expected::Array(_) | Expected::Struct(_) | Expected::Member(_) => {
@@ -129,26 +132,28 @@ impl Tracer {
     }
 
     /// Traces an enum, option or collection. Caches its kind first, because its contents may refer back to it.
-    fn container(&mut self, id: Identity, found: &Expected, path: &[usize]) -> Kind {
-        let kind = match found {
+    fn container(&mut self, id: VisitorName, expected: &Expected, path: &[usize]) -> Kind {
+        let kind = match expected {
             Expected::Option(_) => Kind::Choice(self.variants(&["None", "Some"])),
             Expected::Enum(_, names) => {
-                let names = self.real_names(path, names);
+                let names = self.merge_aliases(path, names);
                 Kind::Choice(self.variants(&names))
             }
             _ => Kind::Sequence(self.reserve()),
         };
-        self.known.insert(id, kind.clone());
-        match (found, &kind) {
-            (Expected::Option(_), Kind::Choice(variants)) => self.fill(variants[1].record, &step(path, 0)),
-            (Expected::Map(_), Kind::Sequence(record)) => {
-                self.append(*record, &step(path, 0), "key");
-                self.append(*record, &step(path, 1), "value");
+        self.cache.insert(id, kind.clone());
+        match (expected, &kind) {
+            (Expected::Option(_), Kind::Choice(variants)) => {
+                self.fill(variants[1].record, &child_path(path, 0))
             }
-            (_, Kind::Sequence(record)) => self.fill(*record, &step(path, 0)),
+            (Expected::Map(_), Kind::Sequence(record)) => {
+                self.append(*record, &child_path(path, 0), "key");
+                self.append(*record, &child_path(path, 1), "value");
+            }
+            (_, Kind::Sequence(record)) => self.fill(*record, &child_path(path, 0)),
             (_, Kind::Choice(variants)) => {
                 for (position, variant) in variants.iter().enumerate() {
-                    self.fill(variant.record, &step(path, position));
+                    self.fill(variant.record, &child_path(path, position));
                 }
             }
             _ => {}

@@ -9,12 +9,14 @@ use std::sync::Arc;
 use raft_core::testing::dice::Dice;
 
 use super::Cause;
-use super::history::{Comparable, Finding, History, REPEATS, apply, entry_bytes, panic_in_apply, read, save};
-use super::text::{name, shown, sorted};
+use super::history::{
+    Comparable, Finding, History, REPLAYS, apply, decode_entry, entry_bytes, panic_in_apply, save,
+};
+use super::text::{name, sorted, truncated_debug};
 use crate::replica::application::{Application, codec, shapes};
 
 /// How many old commands must decode in the new program before an unknown variant is diagnosed as a new command.
-const PROBES: usize = 256;
+const OLD_COMMAND_SAMPLES: usize = 256;
 
 const CONVERT_COMMAND: &str = "keep the old type of the commands, and convert it from and to the new type in \
     `OldVersion::commands`. Its `to_old` must return `None` for each command that the old type cannot express";
@@ -26,30 +28,30 @@ const CONVERT_STATE: &str = "keep the old type of the state, and convert it from
     `OldVersion::state`. Both directions must keep all data";
 
 /// Decides whether the two programs' replies to a command are equivalent.
-pub(super) type Replies<Old, A> =
+pub(super) type ReplyComparator<Old, A> =
     Arc<dyn Fn(&<Old as Application>::Reply, &<A as Application>::Reply) -> bool + Send + Sync>;
 
 /// Both programs, after they have applied the same commands.
-pub(super) struct Pair<'a, Old: Application, A: Application> {
+pub(super) struct ProgramPair<'a, Old: Application, A: Application> {
     pub(super) old: &'a History<Old>,
     pub(super) new: &'a History<A>,
-    pub(super) replies: &'a Replies<Old, A>,
+    pub(super) replies_match: &'a ReplyComparator<Old, A>,
 }
 
-impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
+impl<Old: Comparable, A: Comparable> ProgramPair<'_, Old, A> {
     /// Formats a finding. `remedy` follows a lead-in such as "In the new program,", so it starts in lower case.
-    fn mistake(cause: Cause, what: &str, values: &[(&str, String)], remedy: &str) -> Finding {
+    fn incompatibility(cause: Cause, problem: &str, values: &[(&str, String)], remedy: &str) -> Finding {
         let width = values.iter().map(|(label, _)| label.len()).max().unwrap_or(0);
         let line =
             |(label, value): &(&str, String)| format!("\n  {label}: {:1$}{value}", "", width - label.len());
         let lines: String = values.iter().map(line).collect();
         let (version, next) = (Old::VERSION, Old::VERSION.saturating_add(1));
-        let first = if A::VERSION == version && cause != Cause::InitialState {
+        let lead_in = if A::VERSION == version && cause != Cause::InitialState {
             format!("Both programs have version {version}. Raise `Application::VERSION` to {next}. Then")
         } else {
             "In the new program,".to_owned()
         };
-        Finding { cause, description: format!("{what}{lines}\n{first} {remedy}") }
+        Finding { cause, description: format!("{problem}{lines}\n{lead_in} {remedy}") }
     }
 
     /// Compares the types' shapes, as a replica does at startup. Round-trip checks alone can miss a type change, because
@@ -67,32 +69,32 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
                 (None, Some(misread)) => (Cause::ChangedState, misread, CONVERT_STATE),
                 (None, None) => return Ok(()),
             };
-        let what =
+        let problem =
             format!("a type has changed, so the new program misreads the data of the old one: {misread}");
-        Err(Self::mistake(cause, &what, &[], remedy))
+        Err(Self::incompatibility(cause, &problem, &[], remedy))
     }
 
     /// Checks the versions and the initial states.
     pub(super) fn check_start(&self) -> Result<(), Finding> {
         let (old, new) = (Old::VERSION, A::VERSION);
         if new < old {
-            let what = format!("the new program has version {new}, but the old program has version {old}");
+            let problem = format!("the new program has version {new}, but the old program has version {old}");
             let remedy = "raise `Application::VERSION`, or pass the earlier program to `upgrade_from`";
-            return Err(Self::mistake(Cause::Version, &what, &[], remedy));
+            return Err(Self::incompatibility(Cause::Version, &problem, &[], remedy));
         }
         if new > old && A::old_version(old).is_none() {
-            let what = format!(
+            let problem = format!(
                 "the new program has version {new} and no conversions for version {old}, so it cannot replay the \
                  existing log"
             );
             let remedy =
                 "implement `Application::old_version`. That is necessary even if no type has changed";
-            return Err(Self::mistake(Cause::Version, &what, &[], remedy));
+            return Err(Self::incompatibility(Cause::Version, &problem, &[], remedy));
         }
-        if self.have_same_state("at the start").or_else(|finding| self.blame(finding))? {
+        if self.have_same_state("at the start").or_else(|finding| self.fail_with_root_cause(finding))? {
             return Ok(());
         }
-        self.blame(Self::mistake(
+        self.fail_with_root_cause(Self::incompatibility(
             Cause::InitialState,
             "the programs have different initial states, so a new replica that applies the log from its start differs \
              from the others",
@@ -102,29 +104,29 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
     }
 
     /// Fails with `finding`, unless either program also fails in isolation, in which case that failure is reported.
-    fn blame<T>(&self, finding: Finding) -> Result<T, Finding> {
-        self.old.check_alone().map_err(Finding::in_old_program)?;
-        self.new.check_alone()?;
+    fn fail_with_root_cause<T>(&self, finding: Finding) -> Result<T, Finding> {
+        self.old.check_in_isolation().map_err(Finding::in_old_program)?;
+        self.new.check_in_isolation()?;
         Err(finding)
     }
 
     fn states(&self) -> [(&'static str, String); 2] {
-        [("old state", shown(self.old.state())), ("new state", shown(self.new.state()))]
+        [("old state", truncated_debug(self.old.state())), ("new state", truncated_debug(self.new.state()))]
     }
 
     /// Compares the states by exchanging snapshots. Returns an error for a conversion bug, `false` for other differences.
     fn have_same_state(&self, when: &str) -> Result<bool, Finding> {
         let (old, new) = (self.old.state(), self.new.state());
-        let wrong = |what: &str, more: (&str, String), remedy: &str| {
+        let state_finding = |problem: &str, more: (&str, String), remedy: &str| {
             let [old, new] = self.states();
-            Self::mistake(Cause::ChangedState, what, &[old, new, more], remedy)
+            Self::incompatibility(Cause::ChangedState, problem, &[old, new, more], remedy)
         };
         let unreadable = |reader: &str, writer: &str, error| {
-            let what = format!(
+            let problem = format!(
                 "a field or variant of the state is new, removed or moved: {when}, the {reader} program cannot load a \
                  snapshot of the {writer} one, so a replica does not start once such a snapshot exists"
             );
-            wrong(&what, ("error", error), CONVERT_STATE)
+            state_finding(&problem, ("error", error), CONVERT_STATE)
         };
         let downgrade = |state: &A| {
             let loaded = save(state, Old::VERSION).and_then(|bytes| self.old.load(&bytes));
@@ -136,29 +138,33 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
         if upgraded == *new && downgraded == *old {
             return Ok(true);
         }
-        let returned = downgrade(&upgraded)?;
-        if returned != *old {
-            let what = format!(
+        let round_tripped = downgrade(&upgraded)?;
+        if round_tripped != *old {
+            let problem = format!(
                 "the conversions of the state lose or change data: {when}, the old state differs after the new program \
                  has loaded and saved it"
             );
-            return Err(wrong(&what, ("saved again", shown(&returned)), CONVERT_STATE));
+            return Err(state_finding(
+                &problem,
+                ("saved again", truncated_debug(&round_tripped)),
+                CONVERT_STATE,
+            ));
         }
         if sorted(old) == sorted(new) {
-            let what = format!(
+            let problem = format!(
                 "fields or variants of the state have another order: {when}, the new program loads the wrong values from a \
                  snapshot of the old one"
             );
-            return Err(wrong(&what, ("loaded", shown(&upgraded)), CONVERT_STATE));
+            return Err(state_finding(&problem, ("loaded", truncated_debug(&upgraded)), CONVERT_STATE));
         }
         if downgraded == *old && !self.new.log.is_empty() {
-            let what = format!(
+            let problem = format!(
                 "a command of the old version changes a new field of the state: {when}, the new program has data that a \
                  snapshot of the old version lacks, so a replica that loads the snapshot differs from the others"
             );
             let remedy = "change the new field only if `apply_at` gets the new version, or compute the field in \
                           `from_old` of `OldVersion::state`";
-            return Err(wrong(&what, ("loaded", shown(&upgraded)), remedy));
+            return Err(state_finding(&problem, ("loaded", truncated_debug(&upgraded)), remedy));
         }
         Ok(false)
     }
@@ -166,35 +172,42 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
     /// Compares both programs' results for the latest command, at `position`.
     pub(super) fn check_step(&self, position: usize) -> Result<(), Finding> {
         let (old, new) = (&self.old.log[position], &self.new.log[position]);
-        let (old_command, new_command) = (read::<Old>(&old.entry)?.1, read::<A>(&new.entry)?.1);
+        let (old_command, new_command) =
+            (decode_entry::<Old>(&old.entry)?.1, decode_entry::<A>(&new.entry)?.1);
         let index = new.entry.index;
-        let when = format!("after entry {index} (command: {})", shown(&new_command));
-        let differing = match self.have_same_state(&when).or_else(|finding| self.blame(finding))? {
-            false => "states",
-            true if !(self.replies)(&old.reply, &new.reply) => "replies",
-            true => return Ok(()),
-        };
+        let when = format!("after entry {index} (command: {})", truncated_debug(&new_command));
+        let differing =
+            match self.have_same_state(&when).or_else(|finding| self.fail_with_root_cause(finding))? {
+                false => "states",
+                true if !(self.replies_match)(&old.reply, &new.reply) => "replies",
+                true => return Ok(()),
+            };
         let [old_state, new_state] = self.states();
         let values = [
-            ("state before", shown(self.old.state_at(position))),
-            ("old command", shown(&old_command)),
-            ("new command", shown(&new_command)),
-            ("old reply", shown(&old.reply)),
-            ("new reply", shown(&new.reply)),
+            ("state before", truncated_debug(self.old.state_at(position))),
+            ("old command", truncated_debug(&old_command)),
+            ("new command", truncated_debug(&new_command)),
+            ("old reply", truncated_debug(&old.reply)),
+            ("new reply", truncated_debug(&new.reply)),
             old_state,
             new_state,
         ];
         if Self::is_misread(&old_command, &new_command) {
-            let what = format!(
+            let problem = format!(
                 "the programs read entry {index} as different commands, and have different {differing} afterwards: a \
                  field or variant of the command was moved, removed or inserted before others, or a conversion is \
                  wrong"
             );
             let remedy =
                 format!("{CONVERT_COMMAND}. If both commands mean the same, a rule in `apply` has changed");
-            return self.blame(Self::mistake(Cause::ChangedCommand, &what, &values, &remedy));
+            return self.fail_with_root_cause(Self::incompatibility(
+                Cause::ChangedCommand,
+                &problem,
+                &values,
+                &remedy,
+            ));
         }
-        let what = format!(
+        let problem = format!(
             "a rule in `apply` has changed: the programs have different {differing} after entry {index}, so a replica that \
              applies the log with the new program loses or changes an acknowledged result"
         );
@@ -203,27 +216,27 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
              states above are not what you expect, correct their conversion instead",
             Old::VERSION
         );
-        self.blame(Self::mistake(Cause::ChangedRule, &what, &values, &remedy))
+        self.fail_with_root_cause(Self::incompatibility(Cause::ChangedRule, &problem, &values, &remedy))
     }
 
     /// Whether the two programs appear to have decoded the same entry as different commands.
     fn is_misread(old: &Old::Command, new: &A::Command) -> bool {
         let is_unconverted = codec::<Old>().encode(old, Old::VERSION) == codec::<A>().encode(new, A::VERSION);
-        let returned =
+        let round_tripped =
             entry_bytes::<A>(new, Old::VERSION).and_then(|bytes| codec::<Old>().decode(&bytes).ok());
         is_unconverted && sorted(old) != sorted(new)
-            || returned.is_none_or(|(_, returned)| sorted(&returned) != sorted(old))
+            || round_tripped.is_none_or(|(_, round_tripped)| sorted(&round_tripped) != sorted(old))
     }
 
     /// Generates an entry with the old program, and checks that the new program can decode it.
     pub(super) fn old_command(&self, dice: &mut Dice) -> Result<Vec<u8>, Finding> {
         let (command, bytes) = self.old.generate(dice).map_err(Finding::in_old_program)?;
         let Err(reason) = codec::<A>().decode(&bytes) else { return Ok(bytes) };
-        Err(Self::mistake(
+        Err(Self::incompatibility(
             Cause::ChangedCommand,
             "a command has a new field, or a field or variant is removed or moved: the new program cannot read a \
              command of the old one, so it cannot replay the existing log",
-            &[("old command", shown(&command)), ("error", format!("the command {reason}"))],
+            &[("old command", truncated_debug(&command)), ("error", format!("the command {reason}"))],
             CONVERT_COMMAND,
         ))
     }
@@ -231,33 +244,33 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
     /// Generates an old-version entry with the new program, and checks that the old program can decode it. Returns `None`
     /// if `execute` would reject the command.
     pub(super) fn new_command(&self, dice: &mut Dice) -> Result<Option<Vec<u8>>, Finding> {
-        let (command, own) = self.new.generate(dice)?;
+        let (command, native) = self.new.generate(dice)?;
         let Some(bytes) = entry_bytes::<A>(&command, Old::VERSION) else { return Ok(None) };
         let Err(reason) = codec::<Old>().decode(&bytes) else {
-            return self.check_conversion(&command, &own, &bytes).map(|()| Some(bytes));
+            return self.check_conversion(&command, &native, &bytes).map(|()| Some(bytes));
         };
         // Rule out a changed field first, since misaligned bytes can also look like an unknown variant.
-        (0..PROBES).try_for_each(|_| self.old_command(dice).map(drop))?;
-        let values = [("new command", shown(&command)), ("error", format!("the command {reason}"))];
+        (0..OLD_COMMAND_SAMPLES).try_for_each(|_| self.old_command(dice).map(drop))?;
+        let values = [("new command", truncated_debug(&command)), ("error", format!("the command {reason}"))];
         // Serde reports an unknown variant with a custom error.
         Err(if reason.contains(&postcard::Error::SerdeDeCustom.to_string()) {
-            let what = "a command is new, but is proposed while the cluster has the old version: the old program cannot read \
+            let problem = "a command is new, but is proposed while the cluster has the old version: the old program cannot read \
                  it, so no replica can roll back to that program";
-            Self::mistake(Cause::NewCommand, what, &values, REFUSE_COMMAND)
+            Self::incompatibility(Cause::NewCommand, problem, &values, REFUSE_COMMAND)
         } else {
-            let what = "the fields of a command have changed: the old program cannot read a command of the new one, so \
+            let problem = "the fields of a command have changed: the old program cannot read a command of the new one, so \
                         each replica with the old program halts at it";
-            Self::mistake(Cause::ChangedCommand, what, &values, CONVERT_COMMAND)
+            Self::incompatibility(Cause::ChangedCommand, problem, &values, CONVERT_COMMAND)
         })
     }
 
     /// Checks that a round trip through the old type preserves a command's effect. Commands have no `PartialEq`, and
-    /// different ones may be equivalent. `own` is the new-version entry, and `converted` the old-version entry.
-    fn check_conversion(&self, command: &A::Command, own: &[u8], converted: &[u8]) -> Result<(), Finding> {
+    /// different ones may be equivalent. `native` is the new-version entry, and `converted` the old-version entry.
+    fn check_conversion(&self, command: &A::Command, native: &[u8], converted: &[u8]) -> Result<(), Finding> {
         let decode = |bytes| {
             codec::<A>().decode(bytes).map(|(_, command)| command).map_err(|reason| Finding {
                 cause: Cause::Encoding,
-                description: format!("the command {} {reason}", shown(command)),
+                description: format!("the command {} {reason}", truncated_debug(command)),
             })
         };
         let effect = |bytes| {
@@ -267,32 +280,32 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
                 Err(text) => Err(panic_in_apply("the new program", &decode(bytes)?, &text)),
             }
         };
-        let returned = decode(converted)?;
-        if entry_bytes::<A>(&returned, A::VERSION).as_deref() == Some(own) {
+        let round_tripped = decode(converted)?;
+        if entry_bytes::<A>(&round_tripped, A::VERSION).as_deref() == Some(native) {
             return Ok(());
         }
-        let (intended, actual) = (effect(own)?, effect(converted)?);
-        for _ in 0..REPEATS {
+        let (intended, actual) = (effect(native)?, effect(converted)?);
+        for _ in 0..REPLAYS {
             // Ignore nondeterministic commands here. They are reported when the nodes apply them.
-            if intended == actual || effect(own)? != intended {
+            if intended == actual || effect(native)? != intended {
                 return Ok(());
             }
         }
         let values = [
-            ("command", shown(command)),
-            ("converted", shown(&returned)),
-            ("state before", shown(self.new.state())),
-            ("reply and state", shown(&intended)),
-            ("with the conversion", shown(&actual)),
+            ("command", truncated_debug(command)),
+            ("converted", truncated_debug(&round_tripped)),
+            ("state before", truncated_debug(self.new.state())),
+            ("reply and state", truncated_debug(&intended)),
+            ("with the conversion", truncated_debug(&actual)),
         ];
-        self.blame(if name(command) == name(&returned) {
-            let what = "the conversion of a command loses or changes a field: while the cluster has the old version, \
+        self.fail_with_root_cause(if name(command) == name(&round_tripped) {
+            let problem = "the conversion of a command loses or changes a field: while the cluster has the old version, \
                  `execute` applies a different command from the one passed to it";
-            Self::mistake(Cause::ChangedCommand, what, &values, CONVERT_COMMAND)
+            Self::incompatibility(Cause::ChangedCommand, problem, &values, CONVERT_COMMAND)
         } else {
-            let what = "`to_old` turns a new command into one with a different effect: while the cluster has the old \
+            let problem = "`to_old` turns a new command into one with a different effect: while the cluster has the old \
                  version, `execute` applies a different command from the one passed to it";
-            Self::mistake(Cause::NewCommand, what, &values, REFUSE_COMMAND)
+            Self::incompatibility(Cause::NewCommand, problem, &values, REFUSE_COMMAND)
         })
     }
 }

@@ -12,15 +12,15 @@ use raft_core::state_machine::StateMachine;
 use raft_core::testing::dice::Dice;
 use raft_core::types::LogIndex;
 
-use super::text::shown;
+use super::text::truncated_debug;
 use super::{Cause, Transition};
-use crate::replica::application::{Application, Simple, codec, frozen};
-use crate::replica::encoding::{UNSUPPORTED, encode, seal_entry};
-use crate::replica::ending::panic_text;
+use crate::replica::application::{Application, Simple, codec, snapshot_view};
+use crate::replica::encoding::{UNSUPPORTED, append_trailer, encode};
+use crate::replica::ending::panic_message;
 use crate::replica::tags::TAG_BYTES;
 
 /// How many replays it takes to rule out nondeterminism. A hash map can repeat its order by chance.
-pub(super) const REPEATS: usize = 16;
+pub(super) const REPLAYS: usize = 16;
 
 const NOT_DETERMINISTIC: &str = "`apply` and the initial state must depend only on the commands. Do not iterate a \
     HashMap or HashSet (use a BTreeMap), and do not read a clock, a random number or the environment: put such values \
@@ -98,7 +98,7 @@ impl<A: Comparable> History<A> {
     }
 
     /// Creates a node's initial state.
-    pub(super) fn start(&self) -> A {
+    pub(super) fn initial_state(&self) -> A {
         (self.subject.initial)()
     }
 
@@ -119,7 +119,7 @@ impl<A: Comparable> History<A> {
             cause: Cause::Encoding,
             description: format!(
                 "postcard cannot encode and decode the command {}: {error}",
-                shown(&command)
+                truncated_debug(&command)
             ),
         })?;
         let bytes = entry_bytes::<A>(&command, A::VERSION)
@@ -128,7 +128,7 @@ impl<A: Comparable> History<A> {
     }
 
     /// Applies a command that no node has applied yet.
-    pub(super) fn extend(&mut self, entry: Entry) -> Result<(), Finding> {
+    pub(super) fn append(&mut self, entry: Entry) -> Result<(), Finding> {
         let mut state = self.state().clone();
         let reply = apply_entry(&mut state, &entry)?;
         #[expect(clippy::eq_op, reason = "a value with a NaN differs from itself")]
@@ -137,8 +137,8 @@ impl<A: Comparable> History<A> {
                 "after entry {}, the state or the reply is not equal to itself, so the simulation cannot compare \
                  it: look for a NaN\n  state: {}\n  reply: {}",
                 entry.index,
-                shown(&state),
-                shown(&reply)
+                truncated_debug(&state),
+                truncated_debug(&reply)
             );
             return Err(Finding { cause: Cause::Invariant, description });
         }
@@ -148,7 +148,7 @@ impl<A: Comparable> History<A> {
 
     pub(super) fn check_invariants(&self, position: usize) -> Result<(), Finding> {
         let Step { entry, reply, state: after } = &self.log[position];
-        let (before, (version, command)) = (self.state_at(position), read::<A>(entry)?);
+        let (before, (version, command)) = (self.state_at(position), decode_entry::<A>(entry)?);
         let transition = Transition { before, command: &command, version, reply, after };
         let Some((name, _)) = self.subject.invariants.iter().find(|(_, holds)| !holds(&transition)) else {
             return Ok(());
@@ -156,10 +156,10 @@ impl<A: Comparable> History<A> {
         let mut description = format!(
             "the invariant \"{name}\" does not hold after entry {} (command: {}, reply: {})\n  before: {}\n  after:  {}",
             entry.index,
-            shown(&command),
-            shown(reply),
-            shown(before),
-            shown(after)
+            truncated_debug(&command),
+            truncated_debug(reply),
+            truncated_debug(before),
+            truncated_debug(after)
         );
         if version < A::VERSION {
             description += &format!(
@@ -175,37 +175,42 @@ impl<A: Comparable> History<A> {
         let step = &self.log[position];
         let reply = apply_entry(state, &step.entry)?;
         let (what, one, other) = match () {
-            () if reply != step.reply => ("replies", shown(&step.reply), shown(&reply)),
-            () if *state != step.state => ("states", shown(&step.state), shown(state)),
+            () if reply != step.reply => ("replies", truncated_debug(&step.reply), truncated_debug(&reply)),
+            () if *state != step.state => ("states", truncated_debug(&step.state), truncated_debug(state)),
             () => return Ok(None),
         };
-        let (index, command) = (step.entry.index, shown(&read::<A>(&step.entry)?.1));
+        let (index, command) = (step.entry.index, truncated_debug(&decode_entry::<A>(&step.entry)?.1));
         Ok(Some(format!(
             "two replicas have different {what} after entry {index} (command: {command})\n  one:   {one}\n  other: {other}"
         )))
     }
 
     /// Applies the command at `position` to a node's state. Attributes any mismatch to nondeterminism or a bad snapshot.
-    pub(super) fn follow(&self, state: &mut A, position: usize, is_restored: bool) -> Result<(), Finding> {
+    pub(super) fn apply_and_check(
+        &self,
+        state: &mut A,
+        position: usize,
+        is_restored: bool,
+    ) -> Result<(), Finding> {
         let Some(difference) = self.compare(state, position)? else { return Ok(()) };
         if !is_restored {
             return Err(nondeterminism(&difference));
         }
-        (0..REPEATS).try_for_each(|_| self.repeat(position + 1))?;
+        (0..REPLAYS).try_for_each(|_| self.replay(position + 1))?;
         Err(wrong_snapshot(&format!("after one of them has loaded a snapshot, {difference}")))
     }
 
     /// Replays the first `length` commands from the initial state, and checks that the results match.
-    pub(super) fn repeat(&self, length: usize) -> Result<(), Finding> {
-        let mut state = self.start();
+    pub(super) fn replay(&self, length: usize) -> Result<(), Finding> {
+        let mut state = self.initial_state();
         (0..length).try_for_each(|position| {
             self.compare(&mut state, position)?.map_or(Ok(()), |difference| Err(nondeterminism(&difference)))
         })
     }
 
     /// Checks this program in isolation: replay must be deterministic, and the latest state must survive a snapshot.
-    pub(super) fn check_alone(&self) -> Result<(), Finding> {
-        (0..REPEATS).try_for_each(|_| self.repeat(self.log.len()))?;
+    pub(super) fn check_in_isolation(&self) -> Result<(), Finding> {
+        (0..REPLAYS).try_for_each(|_| self.replay(self.log.len()))?;
         self.checked_snapshot(self.state(), A::VERSION).map(drop)
     }
 
@@ -215,7 +220,7 @@ impl<A: Comparable> History<A> {
             .map_err(|error| wrong_snapshot(&format!("postcard serialization failed: {error}")))?;
         let loaded = self.load(&bytes).map_err(|error| wrong_snapshot(&error))?;
         if loaded != *state {
-            let (saved, loaded) = (shown(state), shown(&loaded));
+            let (saved, loaded) = (truncated_debug(state), truncated_debug(&loaded));
             return Err(wrong_snapshot(&format!(
                 "a loaded state differs from the saved one\n  saved:  {saved}\n  loaded: {loaded}"
             )));
@@ -233,19 +238,19 @@ impl<A: Comparable> History<A> {
 /// Returns the snapshot that a replica writes in a cluster of this version.
 pub(super) fn save<A: Application>(state: &A, version: u32) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
-    frozen(state.clone(), version).write_to(&mut bytes).map_err(|error| error.to_string())?;
+    snapshot_view(state.clone(), version).write_to(&mut bytes).map_err(|error| error.to_string())?;
     Ok(bytes)
 }
 
 /// Returns the entry that `execute` proposes in a cluster of this version, or `None` if it refuses the command.
 pub(super) fn entry_bytes<A: Application>(command: &A::Command, version: u32) -> Option<Vec<u8>> {
     let mut bytes = codec::<A>().encode(command, version).ok()?;
-    seal_entry(&mut bytes, version, [0xA5; TAG_BYTES]);
+    append_trailer(&mut bytes, version, [0xA5; TAG_BYTES]);
     Some(bytes)
 }
 
 /// Returns the version and the command of an entry.
-pub(super) fn read<A: Application>(entry: &Entry) -> Result<(u32, A::Command), Finding> {
+pub(super) fn decode_entry<A: Application>(entry: &Entry) -> Result<(u32, A::Command), Finding> {
     codec::<A>().decode(&entry.bytes).map_err(|reason| Finding {
         cause: Cause::Encoding,
         description: format!("the command in entry {} {reason}", entry.index),
@@ -253,9 +258,10 @@ pub(super) fn read<A: Application>(entry: &Entry) -> Result<(u32, A::Command), F
 }
 
 fn apply_entry<A: Comparable>(state: &mut A, entry: &Entry) -> Result<A::Reply, Finding> {
-    let (version, command) = read::<A>(entry)?;
-    apply(state, version, command)
-        .or_else(|text| Err(panic_in_apply(&format!("entry {}", entry.index), &read::<A>(entry)?.1, &text)))
+    let (version, command) = decode_entry::<A>(entry)?;
+    apply(state, version, command).or_else(|text| {
+        Err(panic_in_apply(&format!("entry {}", entry.index), &decode_entry::<A>(entry)?.1, &text))
+    })
 }
 
 /// Applies a command, returning the panic message as an error if it panics.
@@ -265,14 +271,14 @@ pub(super) fn apply<A: Application>(
     command: A::Command,
 ) -> Result<A::Reply, String> {
     catch_unwind(AssertUnwindSafe(|| state.apply_at(version, command)))
-        .map_err(|panic| panic_text(&*panic).to_owned())
+        .map_err(|panic| panic_message(&*panic).to_owned())
 }
 
-pub(super) fn panic_in_apply(place: &str, command: &impl Debug, text: &str) -> Finding {
+pub(super) fn panic_in_apply(context: &str, command: &impl Debug, text: &str) -> Finding {
     let description = format!(
-        "the application panics in {place} (command: {}): {text}\nSuch a command would stop every replica, even after a \
+        "the application panics in {context} (command: {}): {text}\nSuch a command would stop every replica, even after a \
          restart. Return an error reply instead",
-        shown(command)
+        truncated_debug(command)
     );
     Finding { cause: Cause::Panic, description }
 }

@@ -6,10 +6,10 @@ use raft_core::testing::dice::Dice;
 const STREAM: u64 = 0xC0DF << 32;
 
 /// Upper bounds on the number of commands before the first node upgrades. Each run picks one at random.
-const OLD_COMMANDS: [u64; 4] = [10, 40, 120, 600];
+const OLD_COMMAND_LIMITS: [u64; 4] = [10, 40, 120, 600];
 
 /// The maximum number of commands between rollout steps.
-const PAUSE: u64 = 12;
+const MAX_STEP_INTERVAL: u64 = 12;
 
 /// For this many commands after the version is raised, a proposal can still carry the old version.
 const LATE_COMMANDS: usize = 20;
@@ -23,36 +23,43 @@ pub(super) enum Program {
 pub(super) struct Rollout {
     dice: Dice,
     /// The number of applied commands at which the next step is due.
-    due: usize,
+    next_step_at: usize,
     has_begun: bool,
-    returns_left: u64,
+    rollbacks_left: u64,
     /// The program that each stopped node was running.
     stopped: Vec<Program>,
     /// The number of commands applied when the version was raised.
-    risen_at: Option<usize>,
+    version_raised_at: Option<usize>,
 }
 
 impl Rollout {
     pub(super) fn new(seed: u64) -> Self {
         let mut dice = Dice::new(seed, STREAM);
-        let limit = dice.pick(&OLD_COMMANDS);
-        let (due, returns_left) = (dice.below(limit) as usize, dice.below(4));
-        Self { dice, due, has_begun: false, returns_left, stopped: Vec::new(), risen_at: None }
+        let limit = dice.pick(&OLD_COMMAND_LIMITS);
+        let (next_step_at, rollbacks_left) = (dice.below(limit) as usize, dice.below(4));
+        Self {
+            dice,
+            next_step_at,
+            has_begun: false,
+            rollbacks_left,
+            stopped: Vec::new(),
+            version_raised_at: None,
+        }
     }
 
-    pub(super) const fn has_risen(&self) -> bool {
-        self.risen_at.is_some()
+    pub(super) const fn is_version_raised(&self) -> bool {
+        self.version_raised_at.is_some()
     }
 
     /// Whether the cluster was still at the old version after `position` commands.
     pub(super) fn is_old_at(&self, position: usize) -> bool {
-        self.risen_at.is_none_or(|risen_at| position <= risen_at)
+        self.version_raised_at.is_none_or(|version_raised_at| position <= version_raised_at)
     }
 
     /// Chooses the program for a starting process. The simulator does not say which node is restarting, so during the
     /// rollout this picks the program of a random stopped node.
     pub(super) fn start(&mut self) -> Program {
-        match (self.has_begun, self.has_risen()) {
+        match (self.has_begun, self.is_version_raised()) {
             (false, _) => Program::Old,
             (true, false) if !self.stopped.is_empty() => {
                 self.stopped.swap_remove(self.dice.place(self.stopped.len()))
@@ -69,7 +76,8 @@ impl Rollout {
 
     /// Randomly decides whether the next proposal still uses the old version, just after the version was raised.
     pub(super) fn is_late(&mut self, applied: usize) -> bool {
-        self.risen_at.is_some_and(|risen_at| applied < risen_at + LATE_COMMANDS) && self.dice.chance(250)
+        self.version_raised_at.is_some_and(|version_raised_at| applied < version_raised_at + LATE_COMMANDS)
+            && self.dice.chance(250)
     }
 
     /// Randomly decides whether a node takes a snapshot before switching programs.
@@ -84,17 +92,18 @@ impl Rollout {
         applied: usize,
         running: impl Iterator<Item = (u64, Program)>,
     ) -> Option<(u64, Program)> {
-        if self.has_risen() || applied < self.due {
+        if self.is_version_raised() || applied < self.next_step_at {
             return None;
         }
-        (self.has_begun, self.due) = (true, applied + 1 + self.dice.below(PAUSE) as usize);
+        (self.has_begun, self.next_step_at) =
+            (true, applied + 1 + self.dice.below(MAX_STEP_INTERVAL) as usize);
         let (old, new): (Vec<_>, Vec<_>) = running.partition(|(_, program)| *program == Program::Old);
-        if self.returns_left > 0 && !new.is_empty() && (old.is_empty() || self.dice.chance(300)) {
-            self.returns_left -= 1;
+        if self.rollbacks_left > 0 && !new.is_empty() && (old.is_empty() || self.dice.chance(300)) {
+            self.rollbacks_left -= 1;
             return Some((self.dice.pick(&new).0, Program::Old));
         }
         if old.is_empty() {
-            self.risen_at = Some(applied);
+            self.version_raised_at = Some(applied);
             return None;
         }
         Some((self.dice.pick(&old).0, Program::New))

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::*;
 
 const CORRECT: u8 = 0;
-const ITERATES: u8 = 1;
+const ITERATES_HASH_MAP: u8 = 1;
 const READS_NANOSECONDS: u8 = 2;
 const READS_SECONDS: u8 = 3;
 const SKIPS_A_FIELD: u8 = 4;
@@ -36,7 +36,7 @@ impl<const FAULT: u8> Application for Visits<FAULT> {
         self.total += 1;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
         match FAULT {
-            ITERATES => *self.counts.keys().next().unwrap(),
+            ITERATES_HASH_MAP => *self.counts.keys().next().unwrap(),
             READS_NANOSECONDS => now.subsec_nanos().into(),
             READS_SECONDS => now.as_secs(),
             SKIPS_AN_UNCOMPARED_FIELD => self.total,
@@ -51,48 +51,52 @@ fn simulation<const FAULT: u8>() -> Simulation<Visits<FAULT>> {
 }
 
 /// Checks the cause, the text and the chart of a failure.
-fn fails<const FAULT: u8>(simulation: Simulation<Visits<FAULT>>, cause: Cause, words: &str) {
+fn assert_fails<const FAULT: u8>(simulation: Simulation<Visits<FAULT>>, cause: Cause, message: &str) {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("chart.html");
     let failure = simulation.chart(&path).run().unwrap_err();
-    assert!(failure.cause == cause && failure.to_string().contains(words), "{failure}");
+    assert!(failure.cause == cause && failure.to_string().contains(message), "{failure}");
     assert_eq!(failure.chart.as_ref(), Some(&path));
     let chart = fs::read_to_string(path).unwrap();
     assert!(chart.contains("class=\"leader\"") && chart.contains("class=\"violation\""), "{chart}");
 }
 
 #[test]
-fn a_hash_map_that_is_not_iterated_passes_under_faults_and_a_seed_repeats_its_run() {
+fn correct_application_passes_and_seeds_are_reproducible() {
     let report = simulation::<CORRECT>().seeds(0..10).run().unwrap();
     assert!(report.commands > 1000 && report.crashes > 0 && report.restores > 0, "{report:?}");
     assert_eq!(simulation::<CORRECT>().seeds(0..10).run(), Ok(report));
 }
 
 #[test]
-fn the_order_of_a_hash_map_and_a_clock_are_nondeterminism() {
-    fails(
-        simulation::<ITERATES>(),
+fn hash_map_order_and_clock_reads_are_reported_as_nondeterminism() {
+    assert_fails(
+        simulation::<ITERATES_HASH_MAP>(),
         Cause::Nondeterminism,
         "not deterministic: two replicas have different replies",
     );
-    fails(simulation::<READS_NANOSECONDS>(), Cause::Nondeterminism, "do not read a clock");
-    fails(simulation::<READS_SECONDS>().seeds(0..1), Cause::Nondeterminism, "not deterministic");
+    assert_fails(simulation::<READS_NANOSECONDS>(), Cause::Nondeterminism, "do not read a clock");
+    assert_fails(simulation::<READS_SECONDS>().seeds(0..1), Cause::Nondeterminism, "not deterministic");
 }
 
 #[test]
-fn a_field_that_snapshots_lack_is_a_wrong_snapshot() {
-    fails(simulation::<SKIPS_A_FIELD>(), Cause::Snapshot, "the snapshot is wrong: a loaded state differs");
-    fails(simulation::<SKIPS_AN_UNCOMPARED_FIELD>(), Cause::Snapshot, "has loaded a snapshot");
+fn field_missing_from_snapshots_is_detected() {
+    assert_fails(
+        simulation::<SKIPS_A_FIELD>(),
+        Cause::Snapshot,
+        "the snapshot is wrong: a loaded state differs",
+    );
+    assert_fails(simulation::<SKIPS_AN_UNCOMPARED_FIELD>(), Cause::Snapshot, "has loaded a snapshot");
 }
 
 #[test]
 fn a_panic_and_a_broken_invariant_name_their_command() {
-    fails(simulation::<PANICS>(), Cause::Panic, "the third visit");
-    let few = simulation::<CORRECT>().invariant("few pages", |visits| visits.counts.len() < 8);
-    fails(few, Cause::Invariant, "the invariant \"few pages\" does not hold after entry");
-    let first = simulation::<CORRECT>()
+    assert_fails(simulation::<PANICS>(), Cause::Panic, "the third visit");
+    let few_pages = simulation::<CORRECT>().invariant("few pages", |visits| visits.counts.len() < 8);
+    assert_fails(few_pages, Cause::Invariant, "the invariant \"few pages\" does not hold after entry");
+    let first_visit = simulation::<CORRECT>()
         .transition("new", |step| step.before.counts.contains_key(step.command) || *step.reply > 1);
-    fails(first, Cause::Invariant, "reply: 1)");
+    assert_fails(first_visit, Cause::Invariant, "reply: 1)");
 }
 
 #[test]

@@ -6,11 +6,11 @@ use std::any::type_name;
 use std::fmt::Debug;
 
 /// The maximum length of a value in a description, in characters.
-const SHOWN: usize = 600;
+const MAX_DISPLAY_CHARS: usize = 600;
 
-pub(super) fn shown(value: &impl Debug) -> String {
+pub(super) fn truncated_debug(value: &impl Debug) -> String {
     let text = format!("{value:?}");
-    match text.char_indices().nth(SHOWN) {
+    match text.char_indices().nth(MAX_DISPLAY_CHARS) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text,
     }
@@ -24,8 +24,9 @@ pub(super) fn name(value: &impl Debug) -> String {
 /// Returns the `Debug` output with the type name removed, and fields, maps and sets sorted. Lists and tuples keep order.
 pub(super) fn sorted<T: Debug>(value: &T) -> String {
     let text = format!("{value:#?}");
-    let own = type_name::<T>().split('<').next().and_then(|path| path.rsplit("::").next());
-    let text = own.and_then(|own| text.strip_prefix(own)).unwrap_or(&text);
+    let short_type_name = type_name::<T>().split('<').next().and_then(|path| path.rsplit("::").next());
+    let text =
+        short_type_name.and_then(|short_type_name| text.strip_prefix(short_type_name)).unwrap_or(&text);
     // `open` is a stack with one element per unclosed bracket: its opening line and the preceding sibling items.
     let (mut open, mut items) = (Vec::<(String, Vec<String>)>::new(), Vec::new());
     for line in text.lines().map(str::trim) {

@@ -88,6 +88,6 @@ where
     /// # Errors
     /// The first run that fails.
     pub fn run(self) -> Result<Report, Failure> {
-        self.new.run_after(Some(&self.old))
+        self.new.run_seeds(Some(&self.old))
     }
 }

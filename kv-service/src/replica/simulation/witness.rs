@@ -13,8 +13,8 @@ use raft_core::testing::dice::Dice;
 use raft_core::types::LogIndex;
 
 use super::Report;
-use super::compatibility::{Pair, Replies};
-use super::history::{Comparable, Entry, Finding, History, Subject, read, wrong_snapshot};
+use super::compatibility::{ProgramPair, ReplyComparator};
+use super::history::{Comparable, Entry, Finding, History, Subject, decode_entry, wrong_snapshot};
 use super::node::{Observer, Process};
 use super::rollout::{Program, Rollout};
 use crate::replica::application::Application;
@@ -25,13 +25,13 @@ const STREAM: u64 = 0xC0DE << 32;
 /// The application that nodes run before the upgrade.
 pub(super) struct OldProgram<Old: Application, A: Application> {
     pub(super) subject: Arc<Subject<Old>>,
-    pub(super) replies: Replies<Old, A>,
+    pub(super) replies: ReplyComparator<Old, A>,
 }
 
 /// The oracle for one run. `Old` is unused unless the run tests an upgrade.
 pub(super) struct Witness<Old: Application, A: Application> {
     record: Mutex<Record<Old, A>>,
-    started: AtomicU64,
+    next_process_id: AtomicU64,
 }
 
 struct Record<Old: Application, A: Application> {
@@ -39,7 +39,7 @@ struct Record<Old: Application, A: Application> {
     /// Encoded commands, indexed by command number.
     commands: Vec<Arc<[u8]>>,
     new: History<A>,
-    upgrade: Option<Upgrading<Old, A>>,
+    upgrade: Option<UpgradeState<Old, A>>,
     /// Each snapshot and the program that wrote it, keyed by the number of commands it covers.
     snapshots: BTreeMap<usize, (Vec<u8>, Program)>,
     /// The running processes, keyed by id.
@@ -48,10 +48,10 @@ struct Record<Old: Application, A: Application> {
     finding: Option<Finding>,
 }
 
-struct Upgrading<Old: Application, A: Application> {
+struct UpgradeState<Old: Application, A: Application> {
     /// The old program's reference model. No longer updated once the version is raised.
     old: History<Old>,
-    replies: Replies<Old, A>,
+    replies: ReplyComparator<Old, A>,
     rollout: Rollout,
 }
 
@@ -79,9 +79,9 @@ impl<Old, A> Node<Old, A> {
     }
 }
 
-impl<Old: Comparable, A: Comparable> Upgrading<Old, A> {
-    fn pair<'a>(&'a self, new: &'a History<A>) -> Pair<'a, Old, A> {
-        Pair { old: &self.old, new, replies: &self.replies }
+impl<Old: Comparable, A: Comparable> UpgradeState<Old, A> {
+    fn pair<'a>(&'a self, new: &'a History<A>) -> ProgramPair<'a, Old, A> {
+        ProgramPair { old: &self.old, new, replies_match: &self.replies }
     }
 }
 
@@ -94,7 +94,7 @@ impl<Old: Application, A: Application> Witness<Old, A> {
 
 impl<Old: Comparable, A: Comparable> Witness<Old, A> {
     pub(super) fn new(subject: Arc<Subject<A>>, old: Option<&OldProgram<Old, A>>, seed: u64) -> Self {
-        let upgrade = old.map(|old| Upgrading {
+        let upgrade = old.map(|old| UpgradeState {
             old: History::new(Arc::clone(&old.subject)),
             replies: Arc::clone(&old.replies),
             rollout: Rollout::new(seed),
@@ -109,7 +109,7 @@ impl<Old: Comparable, A: Comparable> Witness<Old, A> {
             report: Report::default(),
             finding: None,
         };
-        Self { record: Mutex::new(record), started: AtomicU64::new(0) }
+        Self { record: Mutex::new(record), next_process_id: AtomicU64::new(0) }
     }
 
     pub(super) fn finding(&self) -> Option<Finding> {
@@ -120,7 +120,8 @@ impl<Old: Comparable, A: Comparable> Witness<Old, A> {
         let record = self.record();
         report.commands += record.new.log.len() as u64;
         report.restores += record.report.restores;
-        report.upgrades += u64::from(record.upgrade.as_ref().is_some_and(|it| it.rollout.has_risen()));
+        report.upgrades +=
+            u64::from(record.upgrade.as_ref().is_some_and(|it| it.rollout.is_version_raised()));
         report.returns += record.report.returns;
         report.restores_from_old += record.report.restores_from_old;
         report.restores_from_new += record.report.restores_from_new;
@@ -128,9 +129,9 @@ impl<Old: Comparable, A: Comparable> Witness<Old, A> {
     }
 
     /// Applies the whole log to a new state, and compares the results.
-    pub(super) fn repeat(&self) -> Result<(), Finding> {
+    pub(super) fn check_replay(&self) -> Result<(), Finding> {
         let record = self.record();
-        record.new.repeat(record.new.log.len())
+        record.new.replay(record.new.log.len())
     }
 
     /// Runs a check unless one has already failed. The first failure is kept, and halts each node at its next command.
@@ -153,7 +154,7 @@ impl<Old: Comparable, A: Comparable> Record<Old, A> {
 
     fn generate(&mut self) -> Result<Vec<u8>, Finding> {
         if let Some(upgrade) = &mut self.upgrade {
-            if !upgrade.rollout.has_risen() {
+            if !upgrade.rollout.is_version_raised() {
                 // Check a command from each program on every proposal, so that short upgrades still get good coverage.
                 let pair = upgrade.pair(&self.new);
                 let (old, new) = (pair.old_command(&mut self.dice)?, pair.new_command(&mut self.dice)?);
@@ -170,13 +171,13 @@ impl<Old: Comparable, A: Comparable> Record<Old, A> {
     /// Adds a newly committed command to the reference models.
     fn extend(&mut self, entry: Entry) -> Result<(), Finding> {
         let position = self.new.log.len();
-        self.new.extend(entry.clone())?;
+        self.new.append(entry.clone())?;
         match &mut self.upgrade {
-            Some(upgrade) if upgrade.rollout.has_risen() => {
-                self.report.late_commands += u64::from(read::<A>(&entry)?.0 < A::VERSION);
+            Some(upgrade) if upgrade.rollout.is_version_raised() => {
+                self.report.late_commands += u64::from(decode_entry::<A>(&entry)?.0 < A::VERSION);
             }
             Some(upgrade) => {
-                upgrade.old.extend(entry).map_err(Finding::in_old_program)?;
+                upgrade.old.append(entry).map_err(Finding::in_old_program)?;
                 upgrade.pair(&self.new).check_step(position)?;
             }
             None => {}
@@ -186,8 +187,8 @@ impl<Old: Comparable, A: Comparable> Record<Old, A> {
 
     fn start(&self, program: Program) -> Node<Old, A> {
         let state = match program {
-            Program::Old => State::Old(self.old().start()),
-            Program::New => State::New(self.new.start()),
+            Program::Old => State::Old(self.old().initial_state()),
+            Program::New => State::New(self.new.initial_state()),
         };
         Node { state, position: 0, snapshot: None, is_restored: false }
     }
@@ -207,9 +208,9 @@ impl<Old: Comparable, A: Comparable> Record<Old, A> {
         node.position = position + 1;
         match &mut node.state {
             State::Old(state) => {
-                self.old().follow(state, position, node.is_restored).map_err(Finding::in_old_program)
+                self.old().apply_and_check(state, position, node.is_restored).map_err(Finding::in_old_program)
             }
-            State::New(state) => self.new.follow(state, position, node.is_restored),
+            State::New(state) => self.new.apply_and_check(state, position, node.is_restored),
         }
     }
 
@@ -244,7 +245,7 @@ impl<Old: Comparable, A: Comparable> Record<Old, A> {
 
     /// Takes the next step of the upgrade, if one is due.
     fn continue_upgrade(&mut self) -> Result<(), Finding> {
-        let Some(Upgrading { rollout, .. }) = &mut self.upgrade else { return Ok(()) };
+        let Some(UpgradeState { rollout, .. }) = &mut self.upgrade else { return Ok(()) };
         let running = self.nodes.iter().map(|(id, node)| (*id, node.program()));
         let Some((id, program)) = rollout.step(self.new.log.len(), running) else { return Ok(()) };
         let takes_snapshot = rollout.takes_snapshot();
@@ -270,7 +271,7 @@ impl<Old: Comparable, A: Comparable> Observer for Witness<Old, A> {
     }
 
     fn start(self: Arc<Self>) -> Box<dyn Process> {
-        let id = self.started.fetch_add(1, Ordering::Relaxed);
+        let id = self.next_process_id.fetch_add(1, Ordering::Relaxed);
         // A failed check ends the run when a node applies its next command.
         drop(self.check(|record| {
             if let Some(upgrade) = record.upgrade.as_ref().filter(|_| id == 0) {
@@ -280,17 +281,17 @@ impl<Old: Comparable, A: Comparable> Observer for Witness<Old, A> {
             record.nodes.insert(id, record.start(program));
             Ok(())
         }));
-        Box::new(Running { witness: self, id })
+        Box::new(ProcessHandle { witness: self, id })
     }
 }
 
 /// Connects a simulated process to its [`Node`].
-struct Running<Old: Application, A: Application> {
+struct ProcessHandle<Old: Application, A: Application> {
     witness: Arc<Witness<Old, A>>,
     id: u64,
 }
 
-impl<Old: Comparable, A: Comparable> Process for Running<Old, A> {
+impl<Old: Comparable, A: Comparable> Process for ProcessHandle<Old, A> {
     fn apply(&mut self, position: usize, command: usize, index: LogIndex) -> Result<(), ApplyError> {
         self.witness.check(|record| {
             if position == record.new.log.len() {
@@ -314,7 +315,7 @@ impl<Old: Comparable, A: Comparable> Process for Running<Old, A> {
     }
 }
 
-impl<Old: Application, A: Application> Drop for Running<Old, A> {
+impl<Old: Application, A: Application> Drop for ProcessHandle<Old, A> {
     fn drop(&mut self) {
         let record = &mut *self.witness.record();
         if let (Some(node), Some(upgrade)) = (record.nodes.remove(&self.id), &mut record.upgrade) {

@@ -13,16 +13,16 @@ fn log(cluster: u128, member: u64, (term, index): (u64, u64), roles: &str) -> Lo
     Log { cluster, member, term, index, members: (1..).zip(roles.chars()).map(describe).collect() }
 }
 
-fn of_etcd(log: Log) -> Position {
+fn etcd_position(log: Log) -> Position {
     Position { name: format!("n{}", log.member), etcd: Some(log), kvd: None }
 }
 
-fn of_kvd(log: Log) -> Position {
+fn kvd_position(log: Log) -> Position {
     Position { name: format!("n{}", log.member), etcd: None, kvd: Some(log) }
 }
 
 fn unswapped(id: u64) -> Position {
-    of_etcd(log(1, id, (2, 5), "vvv"))
+    etcd_position(log(1, id, (2, 5), "vvv"))
 }
 
 fn swapped(id: u64) -> Position {
@@ -30,7 +30,7 @@ fn swapped(id: u64) -> Position {
 }
 
 fn served(id: u64, term: u64, index: u64) -> Position {
-    of_kvd(log(2, id, (term, index), "vvv"))
+    kvd_position(log(2, id, (term, index), "vvv"))
 }
 
 fn headers(positions: &[Position]) -> Vec<Header> {
@@ -50,28 +50,28 @@ fn token(exports: &[Header]) -> String {
 }
 
 #[track_caller]
-fn check(positions: &[Position], own: &LocalMember, expected: &str) {
+fn check(positions: &[Position], local: &LocalMember, expected: &str) {
     let exports = headers(positions);
-    let decided = choose(&exports).and_then(|target| match action(&target, &exports, own)? {
+    let decided = choose(&exports).and_then(|target| match action(&target, &exports, local)? {
         Action::Restore { state, .. } => Ok(format!("Restore n{}", state.log.member)),
         other => Ok(format!("{other:?}")),
     });
-    let found = decided.unwrap_or_else(|refusal| format!("{refusal:?}"));
-    assert!(found.starts_with(expected), "{found}, not {expected}: {positions:?} on {own:?}");
+    let actual = decided.unwrap_or_else(|refusal| format!("{refusal:?}"));
+    assert!(actual.starts_with(expected), "{actual}, not {expected}: {positions:?} on {local:?}");
 }
 
 #[test]
 fn each_mix_of_takeover_stages_has_one_outcome() {
-    let stranger = of_kvd(log(3, 2, (2, 9), "vvv"));
+    let other_cluster = kvd_position(log(3, 2, (2, 9), "vvv"));
     let without_etcd = |id| Position { etcd: None, ..swapped(id) };
-    for (exports, own, expected) in [
+    for (exports, local, expected) in [
         ([unswapped(1), unswapped(2)], unswapped(1), "LiftFence"),
         ([unswapped(1), unswapped(2)], swapped(3), "MoveBack"),
         ([swapped(1), swapped(2)], unswapped(3), "LiftFence"),
         ([swapped(1), unswapped(2)], swapped(1), "MoveBack"),
         ([swapped(1), swapped(2)], served(3, 2, 7), "Newer"),
-        ([unswapped(1), unswapped(2)], of_etcd(log(1, 1, (3, 6), "vvv")), "Newer"),
-        ([unswapped(1), unswapped(2)], of_etcd(log(4, 1, (2, 5), "vvv")), "Foreign"),
+        ([unswapped(1), unswapped(2)], etcd_position(log(1, 1, (3, 6), "vvv")), "Newer"),
+        ([unswapped(1), unswapped(2)], etcd_position(log(4, 1, (2, 5), "vvv")), "Foreign"),
         ([without_etcd(1), swapped(2)], swapped(2), "NoCluster"),
         ([served(1, 2, 7), swapped(2)], swapped(2), "Restore n1"),
         ([served(1, 2, 7), swapped(4)], served(1, 2, 7), "Foreign"),
@@ -82,11 +82,11 @@ fn each_mix_of_takeover_stages_has_one_outcome() {
         ([served(1, 2, 7), served(2, 2, 9)], served(1, 2, 8), "Newer"),
         ([served(1, 2, 9), served(1, 2, 9)], served(1, 2, 9), "NoMajority"),
         ([served(1, 2, 8), served(1, 2, 9)], served(1, 2, 9), "TwoExports"),
-        ([served(1, 2, 9), stranger.clone()], served(1, 2, 9), "Foreign"),
-        ([served(1, 2, 9), served(2, 2, 9)], stranger, "Foreign"),
+        ([served(1, 2, 9), other_cluster.clone()], served(1, 2, 9), "Foreign"),
+        ([served(1, 2, 9), served(2, 2, 9)], other_cluster, "Foreign"),
         ([served(1, 2, 9), served(2, 2, 9)], unswapped(1), "UsedByEtcd"),
     ] {
-        check(&exports, &fenced(own), expected);
+        check(&exports, &fenced(local), expected);
     }
     check(
         &[unswapped(1), unswapped(2)],
@@ -97,7 +97,7 @@ fn each_mix_of_takeover_stages_has_one_outcome() {
 
 #[test]
 fn a_majority_counts_only_voters_and_both_halves_of_a_change() {
-    for (roles, present, own, expected) in [
+    for (roles, present, local, expected) in [
         ("v", &[1][..], 1, "Restore"),
         ("vvvv", &[1, 2], 1, "NoMajority"),
         ("vvvl", &[1, 4], 1, "NoMajority"),
@@ -108,11 +108,11 @@ fn a_majority_counts_only_voters_and_both_halves_of_a_change() {
         ("vvoi", &[1, 2], 4, "Restore"),
         ("vvoi", &[1, 3, 4], 3, "NotVoter"),
     ] {
-        let position = |id| of_kvd(log(2, id, (2, 9), roles));
+        let position = |id| kvd_position(log(2, id, (2, 9), roles));
         let exports: Vec<_> = present.iter().copied().map(position).collect();
-        check(&exports, &fenced(position(own)), expected);
+        check(&exports, &fenced(position(local)), expected);
     }
-    let grown = of_kvd(log(2, 2, (2, 9), "vvvvv"));
+    let grown = kvd_position(log(2, 2, (2, 9), "vvvvv"));
     check(&[served(1, 2, 7), grown], &fenced(served(1, 2, 7)), "NoMajority");
 }
 

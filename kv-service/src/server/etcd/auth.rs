@@ -40,7 +40,7 @@ pub(crate) async fn authenticate(
     let service = Arc::clone(&call.api.service);
     // Wait for the first leader, because etcd's Go client permanently cancels its watches if authentication fails.
     let access = loop {
-        match service.sure_access().await {
+        match service.confirmed_access().await {
             Ok(access) => break access,
             Err(_) if Instant::now() + FAILED_STEP_BACKOFF < call.deadline => {
                 sleep(FAILED_STEP_BACKOFF).await
@@ -66,7 +66,7 @@ pub(crate) async fn authenticate(
 }
 
 /// Reads the users and roles linearizably. Fails unless the caller has the `root` role.
-async fn administer(call: &mut Call) -> Result<Arc<Access>, Status> {
+async fn read_access_as_root(call: &mut Call) -> Result<Arc<Access>, Status> {
     // Retry until there is a leader, as the write does, because etcd clients do not retry these calls.
     while let Err(status) = call.catch_up().await {
         if !errors::is_temporary(&status) || Instant::now() + FAILED_STEP_BACKOFF >= call.deadline {
@@ -93,7 +93,7 @@ fn permissions_of<'a>(access: &'a Access, role: &str) -> Result<&'a [Permission]
 
 /// Returns the users and roles that the caller may see. An ordinary user sees only itself and its roles.
 async fn list(call: &mut Call) -> Result<(Option<ResponseHeader>, AccessList), Status> {
-    let data = call.ask(Body::Access).await?.data;
+    let data = call.request(Body::Access).await?.data;
     let list = decode_head(&data).map_err(|_undecodable| unexpected())?;
     Ok((Some(call.header().await?), list))
 }
@@ -103,28 +103,32 @@ async fn change(call: Call, change: AccessChange) -> Result<Option<ResponseHeade
 }
 
 async fn change_unless(
-    is_done: bool,
+    is_noop: bool,
     mut call: Call,
     change: AccessChange,
 ) -> Result<Option<ResponseHeader>, Status> {
-    Ok(Some(if is_done { call.header().await? } else { call.ask(Body::ChangeAccess(change)).await?.header }))
+    Ok(Some(if is_noop {
+        call.header().await?
+    } else {
+        call.request(Body::ChangeAccess(change)).await?.header
+    }))
 }
 
 pub(crate) async fn status(mut call: Call, _: AuthStatusRequest) -> Result<AuthStatusResponse, Status> {
-    let access = administer(&mut call).await?;
+    let access = read_access_as_root(&mut call).await?;
     let (enabled, auth_revision) = (access.is_enabled(), access.etcd_revision());
     Ok(AuthStatusResponse { header: Some(call.header().await?), enabled, auth_revision })
 }
 
 /// Does nothing if authentication is already enabled, because enabling it again would log out all users.
 pub(crate) async fn enable(mut call: Call, _: AuthEnableRequest) -> Result<AuthEnableResponse, Status> {
-    let is_done = administer(&mut call).await?.is_enabled();
-    Ok(AuthEnableResponse { header: change_unless(is_done, call, AccessChange::Enable).await? })
+    let is_noop = read_access_as_root(&mut call).await?.is_enabled();
+    Ok(AuthEnableResponse { header: change_unless(is_noop, call, AccessChange::Enable).await? })
 }
 
 pub(crate) async fn disable(mut call: Call, _: AuthDisableRequest) -> Result<AuthDisableResponse, Status> {
-    let is_done = !administer(&mut call).await?.is_enabled();
-    Ok(AuthDisableResponse { header: change_unless(is_done, call, AccessChange::Disable).await? })
+    let is_noop = !read_access_as_root(&mut call).await?.is_enabled();
+    Ok(AuthDisableResponse { header: change_unless(is_noop, call, AccessChange::Disable).await? })
 }
 
 pub(crate) async fn add_user(
@@ -132,12 +136,12 @@ pub(crate) async fn add_user(
     request: AuthUserAddRequest,
 ) -> Result<AuthUserAddResponse, Status> {
     let AuthUserAddRequest { name, password, hashed_password, options } = request;
-    let is_new = administer(&mut call).await?.roles_of(&name).is_none();
+    let is_new = read_access_as_root(&mut call).await?.roles_of(&name).is_none();
     require(!name.is_empty(), AccessError::NoUser)?;
     require(is_new, AccessError::UserExists)?;
     let password = match options.is_some_and(|options| options.no_password) {
         true => None,
-        false => Some(password_of(&call.api, &name, password, &hashed_password).await?),
+        false => Some(resolve_password(&call.api, &name, password, &hashed_password).await?),
     };
     Ok(AuthUserAddResponse { header: change(call, AccessChange::AddUser { name, password }).await? })
 }
@@ -147,8 +151,8 @@ pub(crate) async fn change_password(
     request: AuthUserChangePasswordRequest,
 ) -> Result<AuthUserChangePasswordResponse, Status> {
     let AuthUserChangePasswordRequest { name, password, hashed_password } = request;
-    roles_of(&*administer(&mut call).await?, &name)?;
-    let password = password_of(&call.api, &name, password, &hashed_password).await?;
+    roles_of(&*read_access_as_root(&mut call).await?, &name)?;
+    let password = resolve_password(&call.api, &name, password, &hashed_password).await?;
     Ok(AuthUserChangePasswordResponse {
         header: change(call, AccessChange::SetPassword { name, password }).await?,
     })
@@ -156,7 +160,7 @@ pub(crate) async fn change_password(
 
 /// A plaintext password takes precedence over a hashed one. If neither is given, the user gets a random password and
 /// cannot log in. To avoid locking out `root`, its empty password is passed on for the service to reject.
-async fn password_of(api: &Api, user: &str, plain: String, hashed: &str) -> Result<Secret, Status> {
+async fn resolve_password(api: &Api, user: &str, plain: String, hashed: &str) -> Result<Secret, Status> {
     match (plain.is_empty(), hashed.is_empty()) {
         (true, false) => api.service.hashed_password(hashed).await.map_err(errors::invalid),
         (true, true) if user != ROOT => Ok(Secret(format!("{:x}", rand::random::<u128>()))),
@@ -183,7 +187,7 @@ pub(crate) async fn remove_user(
     mut call: Call,
     AuthUserDeleteRequest { name }: AuthUserDeleteRequest,
 ) -> Result<AuthUserDeleteResponse, Status> {
-    roles_of(&*administer(&mut call).await?, &name)?;
+    roles_of(&*read_access_as_root(&mut call).await?, &name)?;
     Ok(AuthUserDeleteResponse { header: change(call, AccessChange::RemoveUser { name }).await? })
 }
 
@@ -191,13 +195,13 @@ pub(crate) async fn grant_role(
     mut call: Call,
     AuthUserGrantRoleRequest { user, role }: AuthUserGrantRoleRequest,
 ) -> Result<AuthUserGrantRoleResponse, Status> {
-    let access = administer(&mut call).await?;
-    let is_done = roles_of(&access, &user)?.contains(&role);
+    let access = read_access_as_root(&mut call).await?;
+    let is_noop = roles_of(&access, &user)?.contains(&role);
     if role != ROOT {
         permissions_of(&access, &role)?;
     }
     Ok(AuthUserGrantRoleResponse {
-        header: change_unless(is_done, call, AccessChange::GrantRole { user, role }).await?,
+        header: change_unless(is_noop, call, AccessChange::GrantRole { user, role }).await?,
     })
 }
 
@@ -205,7 +209,10 @@ pub(crate) async fn revoke_role(
     mut call: Call,
     AuthUserRevokeRoleRequest { name: user, role }: AuthUserRevokeRoleRequest,
 ) -> Result<AuthUserRevokeRoleResponse, Status> {
-    require(roles_of(&*administer(&mut call).await?, &user)?.contains(&role), AccessError::RoleNotGranted)?;
+    require(
+        roles_of(&*read_access_as_root(&mut call).await?, &user)?.contains(&role),
+        AccessError::RoleNotGranted,
+    )?;
     Ok(AuthUserRevokeRoleResponse { header: change(call, AccessChange::RevokeRole { user, role }).await? })
 }
 
@@ -213,7 +220,7 @@ pub(crate) async fn add_role(
     mut call: Call,
     request: AuthRoleAddRequest,
 ) -> Result<AuthRoleAddResponse, Status> {
-    administer(&mut call).await?;
+    read_access_as_root(&mut call).await?;
     if request.name.is_empty() {
         return Err(errors::invalid("etcdserver: role name is empty"));
     }
@@ -224,7 +231,7 @@ pub(crate) async fn remove_role(
     mut call: Call,
     AuthRoleDeleteRequest { role: name }: AuthRoleDeleteRequest,
 ) -> Result<AuthRoleDeleteResponse, Status> {
-    let access = administer(&mut call).await?;
+    let access = read_access_as_root(&mut call).await?;
     if name != ROOT {
         permissions_of(&access, &name)?;
     }
@@ -251,32 +258,32 @@ pub(crate) async fn role(mut call: Call, request: AuthRoleGetRequest) -> Result<
     Ok(AuthRoleGetResponse { header, perm: permissions.into_iter().map(etcd_permission).collect() })
 }
 
-pub(crate) async fn permit(
+pub(crate) async fn grant_permission(
     mut call: Call,
     request: AuthRoleGrantPermissionRequest,
 ) -> Result<AuthRoleGrantPermissionResponse, Status> {
-    let access = administer(&mut call).await?;
-    let theirs = request.perm.ok_or_else(|| errors::invalid("etcdserver: permission not given"))?;
-    let (start, end) = range(&theirs.key, &theirs.range_end);
-    let has_keys = !theirs.key.is_empty() && (end.is_empty() || theirs.key < end);
-    let kind = authpb::permission::Type::try_from(theirs.perm_type).ok().filter(|_| has_keys);
+    let access = read_access_as_root(&mut call).await?;
+    let permission = request.perm.ok_or_else(|| errors::invalid("etcdserver: permission not given"))?;
+    let (start, end) = range(&permission.key, &permission.range_end);
+    let has_keys = !permission.key.is_empty() && (end.is_empty() || permission.key < end);
+    let kind = authpb::permission::Type::try_from(permission.perm_type).ok().filter(|_| has_keys);
     let kind = kind.ok_or_else(errors::invalid_management)?;
     permissions_of(&access, &request.name)?;
     let (read, write) = (kind != authpb::permission::Type::Write, kind != authpb::permission::Type::Read);
-    let permitted =
+    let grant =
         AccessChange::Permit { role: request.name, permission: Permission { start, end, read, write } };
-    Ok(AuthRoleGrantPermissionResponse { header: change(call, permitted).await? })
+    Ok(AuthRoleGrantPermissionResponse { header: change(call, grant).await? })
 }
 
-pub(crate) async fn forbid(
+pub(crate) async fn revoke_permission(
     mut call: Call,
     request: AuthRoleRevokePermissionRequest,
 ) -> Result<AuthRoleRevokePermissionResponse, Status> {
-    permissions_of(&*administer(&mut call).await?, &request.role)?;
+    permissions_of(&*read_access_as_root(&mut call).await?, &request.role)?;
     require(!request.key.is_empty() || !request.range_end.is_empty(), AccessError::PermissionUnknown)?;
     let (start, end) = range(&request.key, &request.range_end);
-    let forbidden = AccessChange::Forbid { role: request.role, start, end };
-    Ok(AuthRoleRevokePermissionResponse { header: change(call, forbidden).await? })
+    let revocation = AccessChange::Forbid { role: request.role, start, end };
+    Ok(AuthRoleRevokePermissionResponse { header: change(call, revocation).await? })
 }
 
 /// Converts the key range of an etcd permission to a start and an exclusive end. In etcd, an empty
@@ -285,7 +292,7 @@ pub(crate) async fn forbid(
 fn range(key: &[u8], end: &[u8]) -> (Vec<u8>, Vec<u8>) {
     match end {
         [] => (key.to_vec(), [key, &[0]].concat()),
-        _ => (if key == [0] { Vec::new() } else { key.to_vec() }, kv::bound(end).to_vec()),
+        _ => (if key == [0] { Vec::new() } else { key.to_vec() }, kv::range_end_bound(end).to_vec()),
     }
 }
 
@@ -294,11 +301,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn permissions_are_shown_as_clients_of_etcd_have_granted_them() {
+    fn etcd_permission_ranges_round_trip() {
         for (key, end) in [(&b"a"[..], &b""[..]), (b"a", b"b"), (b"a", b"\0"), (b"\0", b"\0")] {
             let (start, bound) = range(key, end);
-            let shown = etcd_permission(Permission { start, end: bound, read: true, write: false });
-            assert_eq!((&shown.key[..], &shown.range_end[..]), (key, end));
+            let converted = etcd_permission(Permission { start, end: bound, read: true, write: false });
+            assert_eq!((&converted.key[..], &converted.range_end[..]), (key, end));
         }
     }
 }

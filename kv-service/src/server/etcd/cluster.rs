@@ -14,7 +14,7 @@ use crate::config::url::{Url, Urls};
 use crate::limits::{MAX_PEER_URLS_BYTES, MEMBER_CHANGE_BACKOFF};
 use crate::membership::roster::{Applicant, Denial, Details, Edit, IdSource, Port, is_learner};
 use crate::server::rpc::call::Call;
-use crate::server::rpc::errors::{change_in_progress, failed, invalid, refused};
+use crate::server::rpc::errors::{change_in_progress, failed_precondition, invalid, refused};
 use crate::server::rpc::status::{Code, Status};
 use crate::service::Service;
 
@@ -31,27 +31,28 @@ pub(crate) async fn add(mut call: Call, request: MemberAddRequest) -> Result<Mem
     let (service, is_learner) = (&call.api.service, request.is_learner);
     let peer = peer_port(service, &request.peer_ur_ls)?;
     call.api.check_operator().await?;
-    let wanted = match newcomer(service, &peer.address).await {
+    let change = match waiting_applicant(service, &peer.address).await {
         Some(node) => Edit::Add { node, is_learner },
-        None => Edit::Reserve { id: service.mint_member_id(), peer, is_learner },
+        None => Edit::Reserve { id: service.random_member_id(), peer, is_learner },
     };
-    let id = edit(&mut call, wanted).await?.get();
+    let id = edit(&mut call, change).await?.get();
     let (header, members) = members(&mut call).await?;
     // Clients rely on the `member` field, so fill it in even if another client has already removed the member.
-    let gone = Member { id, peer_ur_ls: request.peer_ur_ls, is_learner, ..Member::default() };
-    let member = members.iter().find(|member| member.id == id).cloned().unwrap_or(gone);
+    let fallback = Member { id, peer_ur_ls: request.peer_ur_ls, is_learner, ..Member::default() };
+    let member = members.iter().find(|member| member.id == id).cloned().unwrap_or(fallback);
     Ok(MemberAddResponse { header: Some(header), member: Some(member), members })
 }
 
 /// Returns the node that is waiting at `address` to join under its own ID. With etcd's workflow (add first, then
 /// start), a node running there is a removed member whose data directory is about to be wiped.
-async fn newcomer(service: &Service, address: &str) -> Option<Applicant> {
-    if service.parts().profile.is_like_etcd {
+async fn waiting_applicant(service: &Service, address: &str) -> Option<Applicant> {
+    if service.parts().profile.follows_etcd_rules {
         return None;
     }
-    let (node, port) = (service.ask_newcomer(address).await?, |address| Port { address, urls: Vec::new() });
+    let (node, port) =
+        (service.query_non_member(address).await?, |address| Port { address, urls: Vec::new() });
     Some(Applicant {
-        id: NodeId::new(id(&node.node_id))?,
+        id: NodeId::new(parse_hex_id(&node.node_id))?,
         name: node.name,
         newest_version: node.newest_version,
         peer: port(node.peer_address),
@@ -65,7 +66,8 @@ pub(crate) async fn remove(
 ) -> Result<MemberRemoveResponse, Status> {
     let changes = vec![MemberChange::Remove { id: request.id }];
     // Retry here, because etcd clients do not. Nodes make their own membership changes, such as publishing their URLs.
-    while let Err(status) = call.ask(Body::ChangeMembers { changes: changes.clone(), force: false }).await {
+    while let Err(status) = call.request(Body::ChangeMembers { changes: changes.clone(), force: false }).await
+    {
         if status != change_in_progress() || Instant::now() + MEMBER_CHANGE_BACKOFF >= call.deadline {
             return Err(status);
         }
@@ -89,7 +91,7 @@ pub(crate) async fn update(
     let id = member_id(request.id)?;
     let recorded = call.api.service.observe().borrow().configuration.clone();
     let is_unchanged =
-        recorded.is_some_and(|all| all.member(id).is_some_and(|it| it.peer_address == peer.address));
+        recorded.is_some_and(|config| config.member(id).is_some_and(|it| it.peer_address == peer.address));
     edit(&mut call, Edit::Move { id, peer }).await?;
     if is_unchanged {
         call.api.service.admit_recorded_address(id).await;
@@ -110,18 +112,19 @@ pub(crate) async fn promote(
 }
 
 fn member_id(id: u64) -> Result<NodeId, Status> {
-    NodeId::new(id).ok_or_else(|| denied(&Denial::NotFound))
+    NodeId::new(id).ok_or_else(|| denial_status(&Denial::NotFound))
 }
 
 /// Checks the peer URLs of a member. The other members dial the first one.
 fn peer_port(service: &Service, texts: &[String]) -> Result<Port, Status> {
-    let bad = || invalid("etcdserver: given member URLs are invalid");
+    let invalid_urls = || invalid("etcdserver: given member URLs are invalid");
     if texts.iter().map(String::len).sum::<usize>() > MAX_PEER_URLS_BYTES {
-        return Err(bad());
+        return Err(invalid_urls());
     }
-    let urls = texts.iter().map(|text| text.parse()).collect::<Result<Vec<Url>, _>>().map_err(|_| bad())?;
-    let first = urls.first().ok_or_else(bad)?;
-    if let Some(needed) = service.parts().advertised.dials.lacks(first) {
+    let urls =
+        texts.iter().map(|text| text.parse()).collect::<Result<Vec<Url>, _>>().map_err(|_| invalid_urls())?;
+    let first = urls.first().ok_or_else(invalid_urls)?;
+    if let Some(needed) = service.parts().advertised.dial_schemes.unmet_requirement(first) {
         return Err(invalid(format!("the peer URL {first} needs {needed}")));
     }
     Ok(Port { address: first.address().to_string(), urls: urls.iter().map(Url::to_string).collect() })
@@ -129,7 +132,7 @@ fn peer_port(service: &Service, texts: &[String]) -> Result<Port, Status> {
 
 async fn edit(call: &mut Call, edit: Edit) -> Result<NodeId, Status> {
     let edited = call.api.service.edit_members(edit, call.api.user, call.deadline).await;
-    let id = edited.map_err(|refusal| refused(&refusal))?.map_err(|denial| denied(&denial))?;
+    let id = edited.map_err(|refusal| refused(&refusal))?.map_err(|denial| denial_status(&denial))?;
     await_change(call).await;
     Ok(id)
 }
@@ -138,26 +141,26 @@ async fn edit(call: &mut Call, edit: Edit) -> Result<NodeId, Status> {
 /// has already succeeded, and may have removed the leader.
 async fn await_change(call: &mut Call) {
     let timeout = 2 * call.api.service.parts().election_timeout;
-    let mut waiting = Call::within(&call.api);
+    let mut waiting = Call::with_default_timeout(&call.api);
     waiting.deadline = call.deadline.min(Instant::now() + timeout);
     while waiting.catch_up().await.is_err() && Instant::now() + MEMBER_CHANGE_BACKOFF < waiting.deadline {
         sleep(MEMBER_CHANGE_BACKOFF).await;
     }
     // Listing the members is a local read, so it gets a fresh deadline after the wait.
-    call.deadline = Call::within(&call.api).deadline;
+    call.deadline = Call::with_default_timeout(&call.api).deadline;
 }
 
-fn denied(denial: &Denial) -> Status {
+fn denial_status(denial: &Denial) -> Status {
     match denial {
         Denial::NotFound => refused(&Refusal::MembersUnchanged(ChangeRefusal::NoId)),
         Denial::TooFewStarted => refused(&Refusal::MembersUnchanged(ChangeRefusal::NoVoter)),
-        Denial::AddressTaken { .. } => failed("etcdserver: Peer URLs already exists"),
-        Denial::IdTaken => failed("etcdserver: member ID already exist"),
-        Denial::NotLearner => failed("etcdserver: can only promote a learner member"),
+        Denial::AddressTaken { .. } => failed_precondition("etcdserver: Peer URLs already exists"),
+        Denial::IdTaken => failed_precondition("etcdserver: member ID already exist"),
+        Denial::NotLearner => failed_precondition("etcdserver: can only promote a learner member"),
         Denial::NotInSync => {
-            failed("etcdserver: can only promote a learner member which is in sync with leader")
+            failed_precondition("etcdserver: can only promote a learner member which is in sync with leader")
         }
-        Denial::TooManyLearners => failed("etcdserver: too many learner members in cluster"),
+        Denial::TooManyLearners => failed_precondition("etcdserver: too many learner members in cluster"),
         Denial::NameTaken(_) | Denial::OldCluster | Denial::Invalid(_) => {
             Status::new(Code::FailedPrecondition, denial.to_string())
         }
@@ -166,28 +169,33 @@ fn denied(denial: &Denial) -> Status {
 
 async fn members(call: &mut Call) -> Result<(ResponseHeader, Vec<Member>), Status> {
     // This request authenticates the caller. As in etcd, the header contains no revision.
-    let header = ResponseHeader { revision: 0, ..call.ask(Body::Members).await?.header };
+    let header = ResponseHeader { revision: 0, ..call.request(Body::Members).await?.header };
     let service = &call.api.service;
-    let Some(all) = service.observe().borrow().configuration.clone() else { return Ok((header, Vec::new())) };
+    let Some(config) = service.observe().borrow().configuration.clone() else {
+        return Ok((header, Vec::new()));
+    };
     let advertised = &service.parts().advertised;
-    let urls = |port: &Port, own: &Urls, address: &str| {
-        port.urls_at(address).map_or_else(|| own.of(address), Vec::from)
+    let urls = |port: &Port, local_urls: &Urls, address: &str| {
+        port.urls_at(address).map_or_else(|| local_urls.for_member(address), Vec::from)
     };
     let member = |member: &configuration::Member| {
-        let Details { source, peer, client } = Details::of(&all, member.id);
+        let Details { source, peer, client } = Details::for_member(&config, member.id);
         Member {
             id: member.id.get(),
             name: if source == IdSource::Reserved { String::new() } else { member.name.clone() },
             peer_ur_ls: urls(&peer, &advertised.peer, &member.peer_address),
             client_ur_ls: urls(&client, &advertised.client, &member.client_address),
-            is_learner: is_learner(&all, member),
+            is_learner: is_learner(&config, member),
         }
     };
     // Skip the member without an address that a restored snapshot's configuration contains.
-    Ok((header, all.members().iter().filter(|member| !member.peer_address.is_empty()).map(member).collect()))
+    Ok((
+        header,
+        config.members().iter().filter(|member| !member.peer_address.is_empty()).map(member).collect(),
+    ))
 }
 
 /// Parses the hexadecimal digits of an id. Returns 0 if the text is invalid.
-pub(crate) fn id(digits: &str) -> u64 {
+pub(crate) fn parse_hex_id(digits: &str) -> u64 {
     u64::from_str_radix(digits, 16).unwrap_or(0)
 }

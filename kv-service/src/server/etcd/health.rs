@@ -17,7 +17,9 @@ use crate::server::rpc::status::{Code, Status};
 fn status(api: &Api, request: &HealthCheckRequest) -> ServingStatus {
     match () {
         () if !request.service.is_empty() => ServingStatus::ServiceUnknown,
-        () if *api.stopping.borrow() || api.service.health().now().is_removed => ServingStatus::NotServing,
+        () if *api.stopping.borrow() || api.service.health().current().is_removed => {
+            ServingStatus::NotServing
+        }
         () => ServingStatus::Serving,
     }
 }
@@ -30,8 +32,12 @@ pub(crate) async fn check(call: Call, request: HealthCheckRequest) -> Result<Hea
 }
 
 /// Sends the status once. Like all streams, the call ends with `Unavailable` when the node stops or is removed.
-pub(crate) async fn watch(api: Arc<Api>, requests: Requests, answers: ResponseSender) -> Result<(), Status> {
-    let status = status(&api, &requests.only().await?.0);
-    answers.send(&HealthCheckResponse { status: status.into() });
+pub(crate) async fn watch(
+    api: Arc<Api>,
+    requests: Requests,
+    responses: ResponseSender,
+) -> Result<(), Status> {
+    let status = status(&api, &requests.read_single().await?.0);
+    responses.send(&HealthCheckResponse { status: status.into() });
     pending().await
 }

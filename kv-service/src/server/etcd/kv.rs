@@ -30,9 +30,9 @@ pub(crate) async fn put(mut call: Call, request: PutRequest) -> Result<PutRespon
     let put = operation::put(&request)?;
     check_length(&call, &request, true)?;
     let mut served = call.run(Transaction::of(put)).await?;
-    match served.only()? {
+    match served.single_result()? {
         OperationResult::Put { previous } => {
-            Ok(PutResponse { header: Some(served.header), prev_kv: previous.map(pair) })
+            Ok(PutResponse { header: Some(served.header), prev_kv: previous.map(record_to_key_value) })
         }
         _ => Err(unexpected()),
     }
@@ -45,11 +45,11 @@ pub(crate) async fn delete(
     let delete = operation::delete(&request)?;
     check_length(&call, &request, true)?;
     let mut served = call.run(Transaction::of(delete)).await?;
-    match served.only()? {
+    match served.single_result()? {
         OperationResult::Deleted { count, previous } => Ok(DeleteRangeResponse {
             header: Some(served.header),
             deleted: count.cast_signed(),
-            prev_kvs: previous.into_iter().map(pair).collect(),
+            prev_kvs: previous.into_iter().map(record_to_key_value).collect(),
         }),
         _ => Err(unexpected()),
     }
@@ -68,12 +68,12 @@ pub(crate) fn admitted_transaction(request: &TxnRequest) -> Option<Transaction<'
 /// Enforces `--max-request-bytes`, returning the same errors as etcd.
 fn check_length(call: &Call, request: &impl Message, writes: bool) -> Result<(), Status> {
     let Some(limit) = call.api.service.parts().request_limits.max_request_bytes else { return Ok(()) };
-    let (found, most) = (request.encoded_len(), limit + RequestLimits::SLACK_BYTES);
-    if found > most {
-        let text = format!("grpc: received message larger than max ({found} vs. {most})");
+    let (length, grpc_limit) = (request.encoded_len(), limit + RequestLimits::SLACK_BYTES);
+    if length > grpc_limit {
+        let text = format!("grpc: received message larger than max ({length} vs. {grpc_limit})");
         return Err(Status::new(Code::ResourceExhausted, text));
     }
-    if writes && found > limit { Err(errors::too_large()) } else { Ok(()) }
+    if writes && length > limit { Err(errors::too_large()) } else { Ok(()) }
 }
 
 /// Reads a range in a single transaction, without paging.
@@ -81,15 +81,15 @@ async fn range_in_transaction(mut call: Call, request: RangeRequest) -> Result<R
     let read = Transaction::of(Operation::Read(operation::query_in_transaction(&request)?));
     let mut served =
         call.run_with(read, TxnOptions { is_serializable: request.serializable, is_wide: false }).await?;
-    let found = operation::found(&request, served.only()?, served.header.revision)?;
-    Ok(RangeResponse { header: Some(served.header), ..found })
+    let response = operation::range_response(&request, served.single_result()?, served.header.revision)?;
+    Ok(RangeResponse { header: Some(served.header), ..response })
 }
 
 async fn transaction(mut call: Call, request: parts::Received) -> Result<TxnResponse, Status> {
     let (mut request, _memory): (TxnRequest, _) = request.unpack(&call.api.client.memory).await?;
     let service = &call.api.service;
-    if !service.parts().profile.is_like_etcd {
-        operation::sort_before_cutting(&mut request);
+    if !service.parts().profile.follows_etcd_rules {
+        operation::sort_before_truncating(&mut request);
     }
     let transaction = operation::transaction(&request, service.parts().request_limits.txn_ops())?;
     overlap::check(&transaction)?;
@@ -129,17 +129,17 @@ pub(crate) fn keys<'a>(key: &'a Bytes, end: &'a Bytes) -> Result<Keys<'a>, Statu
     match &end[..] {
         _ if key.is_empty() => Err(errors::no_key()),
         [] => Ok(Keys::One(key)),
-        end => Ok(Keys::Range(KeyRange { start: key, end: bound(end) })),
+        end => Ok(Keys::Range(KeyRange { start: key, end: range_end_bound(end) })),
     }
 }
 
 /// Converts an etcd range end. "No upper bound" is `\0` in etcd, and an empty slice in the store.
-pub(crate) const fn bound(end: &[u8]) -> &[u8] {
+pub(crate) const fn range_end_bound(end: &[u8]) -> &[u8] {
     if let [0] = end { &[] } else { end }
 }
 
 /// Converts a record of the store to an etcd key-value pair.
-pub(crate) fn pair(record: Record) -> mvccpb::KeyValue {
+pub(crate) fn record_to_key_value(record: Record) -> mvccpb::KeyValue {
     key_value(record.key, record.value, record.meta)
 }
 

@@ -27,12 +27,12 @@ use crate::server::rpc::{Api, errors};
 use crate::service::{AFTER_ALL_KEYS, Renewed, Share, Use};
 
 /// The TTL that a response contains for a lease that does not exist.
-const NO_TIME: i64 = -1;
+const UNKNOWN_LEASE_TTL: i64 = -1;
 
 pub(crate) async fn grant(mut call: Call, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, Status> {
     // As in etcd, a lease lasts for at least one and a half election timeouts.
-    let election = (1.5 * call.api.service.parts().election_timeout.as_secs_f64()).ceil() as i64;
-    let ttl = request.ttl.max(MIN_LEASE_TTL_SECONDS).max(election);
+    let election_ttl = (1.5 * call.api.service.parts().election_timeout.as_secs_f64()).ceil() as i64;
+    let ttl = request.ttl.max(MIN_LEASE_TTL_SECONDS).max(election_ttl);
     let command = Command::GrantLease {
         lease: request.id.cast_unsigned(),
         ttl_ms: ttl.cast_unsigned().saturating_mul(1000),
@@ -65,35 +65,35 @@ pub(crate) async fn revoke(
 pub(crate) async fn keep_alive(
     api: Arc<Api>,
     mut requests: Requests,
-    answers: ResponseSender,
+    responses: ResponseSender,
 ) -> Result<(), Status> {
     let (memory, mut has_renewed) = (&api.client.memory, false);
-    let mut waiting =
+    let mut queue =
         RenewalQueue { leases: VecDeque::new(), memory: memory.charge(Use::Arriving, 0), end: None };
     loop {
-        if waiting.leases.is_empty() {
-            match waiting.end {
+        if queue.leases.is_empty() {
+            match queue.end {
                 Some(result) => return result,
-                None => waiting.add(requests.next().await),
+                None => queue.add(requests.next().await),
             }
             continue;
         }
-        answers.ready(0).await;
-        let bytes = |limit: usize| RENEWAL_COST_BYTES * limit.min(waiting.leases.len());
+        responses.ready(0).await;
+        let bytes = |limit: usize| RENEWAL_COST_BYTES * limit.min(queue.leases.len());
         let reserve = |limit| Some((limit, memory.try_take(Use::Results, bytes(limit))?));
-        let (limit, _batch) = memory
+        let (limit, _batch_memory) = memory
             .poll_until(|| reserve(MAX_RENEWALS_PER_BATCH).or_else(|| reserve(MAX_RENEWALS_PER_SMALL_BATCH)))
             .await;
-        let leases = waiting.take(limit);
+        let leases = queue.take(limit);
         api.client.count_calls(api.user, leases.len(), Instant::now());
         let mut renewing =
-            pin!(api.service.renew(&leases, api.user, Instant::now() + api.service.time_limit(0)));
+            pin!(api.service.renew(&leases, api.user, Instant::now() + api.service.request_timeout(0)));
         let renewed = loop {
-            let reads_ahead = waiting.end.is_none() && waiting.leases.len() < MAX_WAITING_RENEWALS_PER_STREAM;
+            let reads_ahead = queue.end.is_none() && queue.leases.len() < MAX_WAITING_RENEWALS_PER_STREAM;
             tokio::select! {
                 biased;
                 renewed = &mut renewing => break renewed.map_err(|refusal| api.refused(&refusal))?,
-                next = requests.next(), if reads_ahead => waiting.add(next),
+                next = requests.next(), if reads_ahead => queue.add(next),
             }
         };
         let header = Some(api.header(renewed.revision, renewed.term));
@@ -107,7 +107,7 @@ pub(crate) async fn keep_alive(
                 Renewed::Denied(error) => return Err(api.refused(&Refusal::Access(error))),
                 Renewed::Unknown => 0,
             };
-            answers.send(&LeaseKeepAliveResponse { header, id: lease.cast_signed(), ttl });
+            responses.send(&LeaseKeepAliveResponse { header, id: lease.cast_signed(), ttl });
         }
     }
 }
@@ -124,19 +124,19 @@ impl RenewalQueue {
     fn add(&mut self, next: Result<Option<(LeaseKeepAliveRequest, Share)>, Status>) {
         match next {
             Ok(Some((request, _share))) => self.leases.push_back(request.id.cast_unsigned()),
-            over => self.end = Some(over.map(drop)),
+            ended => self.end = Some(ended.map(drop)),
         }
-        self.count_memory();
+        self.update_memory_charge();
     }
 
     fn take(&mut self, limit: usize) -> Vec<u64> {
         let batch = self.leases.drain(..limit.min(self.leases.len())).collect();
         self.leases.shrink_to(2 * self.leases.len());
-        self.count_memory();
+        self.update_memory_charge();
         batch
     }
 
-    fn count_memory(&mut self) {
+    fn update_memory_charge(&mut self) {
         self.memory.resize(size_of::<u64>() * self.leases.capacity());
     }
 }
@@ -145,15 +145,16 @@ pub(crate) async fn time_to_live(
     mut call: Call,
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse, Status> {
-    let mut response = LeaseTimeToLiveResponse { id: request.id, ttl: NO_TIME, ..Default::default() };
+    let mut response =
+        LeaseTimeToLiveResponse { id: request.id, ttl: UNKNOWN_LEASE_TTL, ..Default::default() };
     let mut memory = Vec::new();
     let (mut after, mut bytes) = (if request.keys { Vec::new() } else { AFTER_ALL_KEYS.to_vec() }, 0);
     loop {
         // Charge for the paging cursor, which is not part of the client's request. A forwarding follower holds four
         // copies.
-        let _position = call.api.client.memory.charge(Use::Running, 4 * after.len());
+        let _cursor_memory = call.api.client.memory.charge(Use::Running, 4 * after.len());
         let body = Body::Lease { lease: request.id.cast_unsigned(), after };
-        let Served { answer, data, header } = call.ask(body).await?;
+        let Served { answer, data, header } = call.request(body).await?;
         response.header = Some(header);
         let (status, more) = match answer {
             Answer::Lease { status, more } => (status, more),
@@ -187,8 +188,8 @@ pub(crate) async fn leases(mut call: Call, _: LeaseLeasesRequest) -> Result<Leas
     let (mut all, mut memory) = (Vec::new(), Vec::new());
     loop {
         let after = all.last().map_or(0, |last: &LeaseStatus| last.id.cast_unsigned());
-        let Served { data, header, .. } = call.ask(Body::Leases { after }).await?;
-        let page: Vec<protocol::LeaseStatus> = read(&data)?;
+        let Served { data, header, .. } = call.request(Body::Leases { after }).await?;
+        let page: Vec<protocol::LeaseStatus> = decode_lease_page(&data)?;
         if page.is_empty() {
             return Ok(LeaseLeasesResponse { header: Some(header), leases: all });
         }
@@ -197,7 +198,7 @@ pub(crate) async fn leases(mut call: Call, _: LeaseLeasesRequest) -> Result<Leas
     }
 }
 
-fn read(data: &Bytes) -> Result<Vec<protocol::LeaseStatus>, Status> {
+fn decode_lease_page(data: &Bytes) -> Result<Vec<protocol::LeaseStatus>, Status> {
     decode_head(data).map_err(|_error| unexpected())
 }
 

@@ -26,7 +26,7 @@ use kv_client::etcd::v3lockpb::{LockRequest, LockResponse, UnlockRequest, Unlock
 use kv_client::protocol::{Answer, Body, WatchQuery};
 use tokio::time::{Instant, sleep};
 
-use candidate::{lease_or_new, win};
+use candidate::{acquire, lease_or_new};
 
 use super::kv;
 use super::watch::events;
@@ -38,13 +38,13 @@ use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 
 /// Whether a gRPC or JSON path belongs to the lock or election service.
-pub(crate) fn serves(path: &str) -> bool {
+pub(crate) fn is_lock_or_election_path(path: &str) -> bool {
     ["/v3lockpb.", "/v3electionpb.", "/lock/", "/election/"].iter().any(|service| path.contains(service))
 }
 
 /// Changes the error code to `Unknown`, which etcd uses for all lock and election errors; clients match on the text.
 /// Temporary errors keep their code, so that clients know to retry or reauthenticate.
-pub(crate) fn as_in_etcd(status: Status) -> Status {
+pub(crate) fn with_etcd_code(status: Status) -> Status {
     let is_temporary = errors::is_temporary(&status)
         || [Code::DeadlineExceeded, Code::Unauthenticated].contains(&status.code);
     if is_temporary { status } else { Status { code: Code::Unknown, ..status } }
@@ -52,26 +52,29 @@ pub(crate) fn as_in_etcd(status: Status) -> Status {
 
 pub(crate) async fn lock(call: Call, request: LockRequest) -> Result<LockResponse, Status> {
     let (header, LeaderKey { key, .. }) =
-        win(call, request.name, request.lease, Bytes::new()).await.map_err(as_in_etcd)?;
+        acquire(call, request.name, request.lease, Bytes::new()).await.map_err(with_etcd_code)?;
     Ok(LockResponse { header: Some(header), key })
 }
 
 pub(crate) async fn unlock(mut call: Call, request: UnlockRequest) -> Result<UnlockResponse, Status> {
-    let served = call.run(Transaction::of(Operation::delete(&request.key))).await.map_err(as_in_etcd)?;
+    let served = call.run(Transaction::of(Operation::delete(&request.key))).await.map_err(with_etcd_code)?;
     Ok(UnlockResponse { header: Some(served.header) })
 }
 
 pub(crate) async fn campaign(call: Call, request: CampaignRequest) -> Result<CampaignResponse, Status> {
-    let (header, leader) = win(call, request.name, request.lease, request.value).await.map_err(as_in_etcd)?;
+    let (header, leader) =
+        acquire(call, request.name, request.lease, request.value).await.map_err(with_etcd_code)?;
     Ok(CampaignResponse { header: Some(header), leader: Some(leader) })
 }
 
 pub(crate) async fn proclaim(mut call: Call, request: ProclaimRequest) -> Result<ProclaimResponse, Status> {
     let leader = request.leader.ok_or_else(no_leader_key)?;
-    let lease = lease_or_new(&mut call, leader.lease).await.map_err(as_in_etcd)?;
+    let lease = lease_or_new(&mut call, leader.lease).await.map_err(with_etcd_code)?;
     let put = Put { key: &leader.key, value: Some(&request.value), lease: Some(lease), previous: false };
-    let served =
-        call.run(Transaction::of(Operation::Put(put)).when(holds(&leader))).await.map_err(as_in_etcd)?;
+    let served = call
+        .run(Transaction::of(Operation::Put(put)).when(still_holds_key(&leader)))
+        .await
+        .map_err(with_etcd_code)?;
     match served.answer.succeeded {
         true => Ok(ProclaimResponse { header: Some(served.header) }),
         false => Err(Status::new(Code::Unknown, "election: not leader")),
@@ -80,14 +83,15 @@ pub(crate) async fn proclaim(mut call: Call, request: ProclaimRequest) -> Result
 
 pub(crate) async fn resign(mut call: Call, request: ResignRequest) -> Result<ResignResponse, Status> {
     let leader = request.leader.ok_or_else(no_leader_key)?;
-    let delete = Transaction::of(Operation::delete(&leader.key)).when(holds(&leader));
-    Ok(ResignResponse { header: Some(call.run(delete).await.map_err(as_in_etcd)?.header) })
+    let delete = Transaction::of(Operation::delete(&leader.key)).when(still_holds_key(&leader));
+    Ok(ResignResponse { header: Some(call.run(delete).await.map_err(with_etcd_code)?.header) })
 }
 
 pub(crate) async fn leader(mut call: Call, request: LeaderRequest) -> Result<LeaderResponse, Status> {
-    let Served { answer, header, .. } = first(&mut call, &request.name).await.map_err(as_in_etcd)?;
+    let Served { answer, header, .. } =
+        read_oldest_candidate(&mut call, &request.name).await.map_err(with_etcd_code)?;
     let record = answer.ok_or_else(|| Status::new(Code::Unknown, "election: no leader"))?;
-    Ok(LeaderResponse { header: Some(header), kv: Some(kv::pair(record)) })
+    Ok(LeaderResponse { header: Some(header), kv: Some(kv::record_to_key_value(record)) })
 }
 
 /// Sends the value of the current leader of an election, and sends it again whenever the leader or its value
@@ -95,7 +99,7 @@ pub(crate) async fn leader(mut call: Call, request: LeaderRequest) -> Result<Lea
 pub(crate) async fn observe(
     api: Arc<Api>,
     mut requests: Requests,
-    answers: ResponseSender,
+    responses: ResponseSender,
 ) -> Result<(), Status> {
     // The stream can stay open indefinitely, so it releases the memory reserved for its request now.
     let Some(name) = requests.next::<LeaderRequest>().await?.map(|(request, _share)| request.name.to_vec())
@@ -103,31 +107,32 @@ pub(crate) async fn observe(
         return Ok(());
     };
     drop(requests);
-    let mut sent = 0;
+    let mut last_sent = 0;
     loop {
-        let Err(status) = follow(&api, &name, &answers, &mut sent).await;
-        if !is_repeatable(&status) {
-            return Err(as_in_etcd(status));
+        let Err(status) = stream_leaders(&api, &name, &responses, &mut last_sent).await;
+        if !is_retryable(&status) {
+            return Err(with_etcd_code(status));
         }
         sleep(FAILED_STEP_BACKOFF).await;
     }
 }
 
-/// Streams an election's current leader and later changes, until an error occurs. `sent` is the revision of the last
+/// Streams an election's current leader and later changes, until an error occurs. `last_sent` is the revision of the last
 /// value sent. Waits for the client only between reads, when no results are held in memory.
-async fn follow(
+async fn stream_leaders(
     api: &Arc<Api>,
     name: &[u8],
-    answers: &ResponseSender,
-    sent: &mut i64,
+    responses: &ResponseSender,
+    last_sent: &mut i64,
 ) -> Result<Infallible, Status> {
     let mut send = |header, pair: KeyValue| {
-        if mem::replace(sent, pair.mod_revision) != pair.mod_revision {
-            answers.send(&LeaderResponse { header: Some(header), kv: Some(pair) });
+        if mem::replace(last_sent, pair.mod_revision) != pair.mod_revision {
+            responses.send(&LeaderResponse { header: Some(header), kv: Some(pair) });
         }
     };
     loop {
-        let Served { answer, header, .. } = first(&mut Call::within(api), name).await?;
+        let Served { answer, header, .. } =
+            read_oldest_candidate(&mut Call::with_default_timeout(api), name).await?;
         let since = header.revision.cast_unsigned() + 1;
         let Some(record) = answer else {
             let start = prefix(name);
@@ -137,9 +142,9 @@ async fn follow(
             continue;
         };
         let mut query = WatchQuery { revision: since, ..WatchQuery::key(&record.key) };
-        send(header, kv::pair(record));
+        send(header, kv::record_to_key_value(record));
         'reign: loop {
-            answers.ready(0).await;
+            responses.ready(0).await;
             for event in next_changes(api, &mut query).await? {
                 let (EventType::Put, Some(pair)) = (event.r#type(), event.kv) else { break 'reign };
                 send(ResponseHeader { revision: pair.mod_revision, ..header }, pair);
@@ -150,7 +155,7 @@ async fn follow(
 
 /// Whether a long-running call should retry after this error. After a compaction (`OutOfRange`), the retry rereads the
 /// current state.
-fn is_repeatable(status: &Status) -> bool {
+fn is_retryable(status: &Status) -> bool {
     errors::is_temporary(status) || status.code == Code::OutOfRange
 }
 
@@ -158,7 +163,7 @@ fn prefix(name: &[u8]) -> Vec<u8> {
     [name, b"/"].concat()
 }
 
-fn holds(leader: &LeaderKey) -> Comparison<'_> {
+fn still_holds_key(leader: &LeaderKey) -> Comparison<'_> {
     Comparison::equal(&leader.key, Target::CreateRevision(leader.rev.cast_unsigned()))
 }
 
@@ -167,15 +172,16 @@ fn no_leader_key() -> Status {
 }
 
 /// Returns the query for the oldest candidate, which is the current leader.
-fn oldest(name: &[u8]) -> RangeQuery {
+fn oldest_candidate_query(name: &[u8]) -> RangeQuery {
     let (start, order) = (prefix(name), Order { by: SortBy::CreateRevision, descending: false });
     RangeQuery { end: prefix_end(&start), start, limit: 1, order, ..RangeQuery::default() }
 }
 
 /// Returns the key and the value of the oldest candidate.
-async fn first(call: &mut Call, name: &[u8]) -> Result<Served<Option<Record>>, Status> {
-    let mut served = call.run(Transaction::of(Operation::Read(Query::Range(oldest(name))))).await?;
-    let OperationResult::Page(page) = served.only()? else { return Err(unexpected()) };
+async fn read_oldest_candidate(call: &mut Call, name: &[u8]) -> Result<Served<Option<Record>>, Status> {
+    let mut served =
+        call.run(Transaction::of(Operation::Read(Query::Range(oldest_candidate_query(name))))).await?;
+    let OperationResult::Page(page) = served.single_result()? else { return Err(unexpected()) };
     Ok(Served { answer: page.records.into_iter().next(), data: served.data, header: served.header })
 }
 
@@ -183,9 +189,9 @@ async fn first(call: &mut Call, name: &[u8]) -> Result<Served<Option<Record>>, S
 /// changes.
 async fn next_changes(api: &Arc<Api>, query: &mut WatchQuery) -> Result<Vec<Event>, Status> {
     loop {
-        let mut call = Call::within(api);
-        call.deadline = Instant::now() + api.service.time_limit(u32::MAX);
-        let served = call.ask(Body::Watch(query.clone())).await?;
+        let mut call = Call::with_default_timeout(api);
+        call.deadline = Instant::now() + api.service.request_timeout(u32::MAX);
+        let served = call.request(Body::Watch(query.clone())).await?;
         let Answer::Changes { next, after, .. } = served.answer else { return Err(unexpected()) };
         (query.revision, query.after) = (next, after);
         let events = events(&served.data)?;

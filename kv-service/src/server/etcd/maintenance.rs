@@ -12,16 +12,16 @@ use kv_client::etcd::etcdserverpb::{
 use kv_client::protocol::{Answer, Body, MoveRefusal, NodeStatus, Refusal, Severity};
 
 use super::ETCD_VERSION;
-use super::cluster::id;
+use super::cluster::parse_hex_id;
 use crate::server::rpc::call::{Call, Served, unexpected};
 use crate::server::rpc::errors;
 use crate::server::rpc::status::{Code, Status};
 use crate::service::{Parts, WriteCheckError};
-use crate::store::{Alarm, AlarmKind, ExtraCommand};
+use crate::store::{Alarm, AlarmCommand, AlarmKind};
 
 /// Returns the status of this node.
 pub(crate) async fn node_status(call: &mut Call) -> Result<(Served<()>, NodeStatus), Status> {
-    let Served { data, mut header, .. } = call.ask(Body::Status).await?;
+    let Served { data, mut header, .. } = call.request(Body::Status).await?;
     let status = NodeStatus::decode(&data).map_err(|_error| unexpected())?;
     header.revision = status.store.revision.cast_signed();
     Ok((Served { answer: (), data: Bytes::new(), header }, status))
@@ -38,17 +38,18 @@ pub(crate) async fn status(mut call: Call, _: StatusRequest) -> Result<StatusRes
     let alarms = call.api.service.local_alarms().into_iter().map(describe);
     let problems =
         call.api.service.status_message().await.into_iter().flat_map(|message| message.report.problems);
-    let notes = problems.filter(|problem| problem.severity == Severity::Error).map(|problem| problem.message);
+    let error_messages =
+        problems.filter(|problem| problem.severity == Severity::Error).map(|problem| problem.message);
     let no_leader = leader_id.is_none().then(|| errors::no_leader().text.into_owned());
     Ok(StatusResponse {
         header: Some(served.header),
         version: ETCD_VERSION.to_owned(),
         db_size: bytes,
-        leader: leader_id.as_deref().map_or(0, id),
+        leader: leader_id.as_deref().map_or(0, parse_hex_id),
         raft_index: log.commit_index,
         raft_term: status.term,
         raft_applied_index: log.applied_index,
-        errors: notes.chain(no_leader).chain(alarms).collect(),
+        errors: error_messages.chain(no_leader).chain(alarms).collect(),
         db_size_in_use: bytes,
         is_learner: members.iter().any(|member| member.node_id == *node_id && !member.voter),
         storage_version: ETCD_VERSION.to_owned(),
@@ -76,16 +77,16 @@ pub(crate) async fn alarm(mut call: Call, request: AlarmRequest) -> Result<Alarm
     let kind = [AlarmKind::NoSpace, AlarmKind::Corrupt]
         .into_iter()
         .find(|kind| alarm_type(*kind) == request.alarm());
-    let named = kind.map(|kind| Alarm { kind, member: request.member_id, is_automatic: false });
-    let alarms = match (request.action(), named) {
+    let requested = kind.map(|kind| Alarm { kind, member: request.member_id, is_automatic: false });
+    let alarms = match (request.action(), requested) {
         (AlarmAction::Get, _) => {
             let all = list_alarms(&call).await?.into_iter();
             all.filter(|alarm| kind.is_none_or(|kind| kind == alarm.kind)).collect()
         }
         (AlarmAction::Activate, Some(alarm)) => {
-            call.apply_extra(&ExtraCommand::RaiseAlarm(alarm)).await?;
+            call.apply_extra(&AlarmCommand::RaiseAlarm(alarm)).await?;
             call.catch_up().await?;
-            Vec::from_iter(active(&call, alarm))
+            Vec::from_iter(find_active_alarm(&call, alarm))
         }
         (AlarmAction::Deactivate, Some(alarm)) => Vec::from_iter(disarm(&mut call, alarm).await?),
         (_, None) => Vec::new(),
@@ -110,31 +111,31 @@ async fn list_alarms(call: &Call) -> Result<Vec<Alarm>, Status> {
     Ok(alarms)
 }
 
-/// Returns the active alarm with the kind and the member of `named`.
-fn active(call: &Call, named: Alarm) -> Option<Alarm> {
+/// Returns the active alarm with the kind and the member of `requested`.
+fn find_active_alarm(call: &Call, requested: Alarm) -> Option<Alarm> {
     call.api
         .service
         .alarms()
         .into_iter()
-        .find(|alarm| (alarm.kind, alarm.member) == (named.kind, named.member))
+        .find(|alarm| (alarm.kind, alarm.member) == (requested.kind, requested.member))
 }
 
 /// Clears an alarm. Returns it if it was active.
-async fn disarm(call: &mut Call, named: Alarm) -> Result<Option<Alarm>, Status> {
-    let found = active(call, named);
-    if found.is_some_and(|alarm| alarm.is_divergence()) {
-        return Err(errors::failed(
+async fn disarm(call: &mut Call, requested: Alarm) -> Result<Option<Alarm>, Status> {
+    let active_alarm = find_active_alarm(call, requested);
+    if active_alarm.is_some_and(|alarm| alarm.is_divergence()) {
+        return Err(errors::failed_precondition(
             "the member's data differs from the majority's: replace the member to clear the alarm",
         ));
     }
-    if found.is_some_and(|alarm| alarm.kind == AlarmKind::NoSpace) {
+    if active_alarm.is_some_and(|alarm| alarm.kind == AlarmKind::NoSpace) {
         call.api.service.prepare_disarm().await;
     }
     if call.api.service.replicates_alarms() {
-        call.apply_extra(&ExtraCommand::ClearAlarm(named)).await?;
+        call.apply_extra(&AlarmCommand::ClearAlarm(requested)).await?;
         call.catch_up().await?;
     }
-    Ok(found)
+    Ok(active_alarm)
 }
 
 /// Returns unused memory to the operating system. The node keeps serving meanwhile.
@@ -165,7 +166,7 @@ pub(crate) async fn hash_kv(mut call: Call, request: HashKvRequest) -> Result<Ha
             return Err(errors::outcome(Outcome::FutureRevision { newest }));
         }
     }
-    let served = call.ask(Body::Hash { revision }).await?;
+    let served = call.request(Body::Hash { revision }).await?;
     let Answer::Hash { hash, revision, oldest } = served.answer else { return Err(unexpected()) };
     Ok(HashKvResponse {
         header: Some(served.header),
@@ -181,7 +182,7 @@ pub(crate) async fn move_leader(
     mut call: Call,
     request: MoveLeaderRequest,
 ) -> Result<MoveLeaderResponse, Status> {
-    let moved = call.ask(Body::MoveLeader { to: Some(request.target_id) }).await;
+    let moved = call.request(Body::MoveLeader { to: Some(request.target_id) }).await;
     let leads_already =
         errors::refused(&Refusal::LeaderNotMoved(MoveRefusal::LeadsAlready { id: request.target_id }));
     match moved {
@@ -195,7 +196,7 @@ pub(crate) async fn downgrade(call: Call, request: DowngradeRequest) -> Result<D
     call.api.check_operator().await?;
     let numbers: Result<Vec<u64>, _> = request.version.split('.').map(str::parse).collect();
     Err(match (request.action(), numbers.map(|numbers| numbers.len())) {
-        (DowngradeAction::Cancel, _) => errors::failed("etcdserver: no inflight downgrade job"),
+        (DowngradeAction::Cancel, _) => errors::failed_precondition("etcdserver: no inflight downgrade job"),
         (_, Ok(2 | 3)) => errors::invalid("etcdserver: invalid downgrade target version"),
         _ => errors::invalid("etcdserver: wrong downgrade target version format"),
     })

@@ -15,10 +15,10 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::ETCD_VERSION;
 use crate::backup::format::{Contents, HASH_BYTES};
-use crate::backup::sending::Sending;
+use crate::backup::sending::BackupSender;
 use crate::server::rpc::framing::Encoding;
 use crate::server::rpc::requests::Requests;
-use crate::server::rpc::responses::{Outgoing, ResponseSender, in_task, text};
+use crate::server::rpc::responses::{Outgoing, ResponseSender, spawn_handler, text};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 use crate::service::WithoutLeader;
@@ -27,8 +27,8 @@ use crate::service::WithoutLeader;
 struct Download {
     length: u64,
     has_etcd_format: bool,
-    parts: mpsc::Receiver<Vec<u8>>,
-    writing: JoinHandle<io::Result<()>>,
+    chunks: mpsc::Receiver<Vec<u8>>,
+    writer: JoinHandle<io::Result<()>>,
 }
 
 impl Download {
@@ -37,57 +37,62 @@ impl Download {
         prefers_etcd_format: bool,
         without_leader: WithoutLeader,
     ) -> Result<Self, Status> {
-        let permit = Arc::clone(&api.service.downloads).try_acquire_owned();
-        let permit = permit.map_err(|_all_taken| too_many())?;
+        let permit = Arc::clone(&api.service.backup_downloads).try_acquire_owned();
+        let permit = permit.map_err(|_all_taken| too_many_downloads())?;
         api.service.refuse_if_diverged().map_err(|_| errors::diverged_backup())?;
         let store = api
             .service
             .copy_for_backup(api.user, without_leader)
             .await
             .map_err(|refusal| errors::refused(&refusal))?;
-        let held = store.hold();
+        let held = store.register_copy();
         let has_etcd_format = prefers_etcd_format && store.allows_etcd_format();
         // The closure owns the permit, because its thread keeps running even if the client cancels the call.
         let measure = move || match has_etcd_format {
             true => Ok((crate::backup::etcd::contents(&store, None)?, permit)),
-            false => Ok((Contents::of(store.freeze())?, permit)),
+            false => Ok((Contents::measure(store.freeze())?, permit)),
         };
-        let (contents, permit) = joined(spawn_blocking(measure).await).map_err(|error| failed(&error))?;
-        let (sender, parts) = mpsc::channel(1);
+        let (contents, permit) =
+            flatten_join(spawn_blocking(measure).await).map_err(|error| write_error(&error))?;
+        let (sender, chunks) = mpsc::channel(1);
         let length = contents.length();
         let dir = api.service.parts().dir.clone();
         let write = move || {
             let _until_written = permit;
-            Sending::run(contents, held, &dir, sender)
+            BackupSender::run(contents, held, &dir, sender)
         };
-        let writing = spawn_blocking(write);
-        Ok(Self { length, has_etcd_format, parts, writing })
+        let writer = spawn_blocking(write);
+        Ok(Self { length, has_etcd_format, chunks, writer })
     }
 
-    /// Calls `pass` with each chunk and the number of bytes remaining. Pauses while the client is not reading.
-    async fn pass_on(mut self, answers: &ResponseSender, pass: impl Fn(Vec<u8>, u64)) -> Result<(), Status> {
-        let mut left = self.length;
-        while let Some(part) = self.parts.recv().await {
-            answers.ready_or_stalled(part.len()).await?;
-            left -= part.len() as u64;
-            pass(part, left);
+    /// Calls `send` with each chunk and the number of bytes remaining. Pauses while the client is not reading.
+    async fn for_each_chunk(
+        mut self,
+        responses: &ResponseSender,
+        send: impl Fn(Vec<u8>, u64),
+    ) -> Result<(), Status> {
+        let mut remaining = self.length;
+        while let Some(chunk) = self.chunks.recv().await {
+            responses.ready_or_stalled(chunk.len()).await?;
+            remaining -= chunk.len() as u64;
+            send(chunk, remaining);
         }
-        joined(self.writing.await).map_err(|error| failed(&error))
+        flatten_join(self.writer.await).map_err(|error| write_error(&error))
     }
 }
 
-fn too_many() -> Status {
+fn too_many_downloads() -> Status {
     Status::new(
         Code::ResourceExhausted,
         "too many backup downloads are in progress on this node: try again later",
     )
 }
 
-fn joined<T>(result: Result<io::Result<T>, tokio::task::JoinError>) -> io::Result<T> {
+fn flatten_join<T>(result: Result<io::Result<T>, tokio::task::JoinError>) -> io::Result<T> {
     result.map_err(io::Error::other)?
 }
 
-fn failed(error: &io::Error) -> Status {
+fn write_error(error: &io::Error) -> Status {
     Status::new(Code::Internal, format!("cannot write the snapshot: {error}"))
 }
 
@@ -95,37 +100,37 @@ fn failed(error: &io::Error) -> Status {
 pub(crate) async fn stream(
     api: Arc<Api>,
     mut requests: Requests,
-    answers: ResponseSender,
+    responses: ResponseSender,
 ) -> Result<(), Status> {
     requests.next::<SnapshotRequest>().await?;
     // etcd's runbook for quorum loss starts by saving a snapshot from a surviving member, which has no leader.
     let download =
-        Download::start(&api, api.service.parts().config.etcd_snapshots, WithoutLeader::SavesOwnLog).await?;
+        Download::start(&api, api.service.parts().config.etcd_snapshots, WithoutLeader::UseLocalLog).await?;
     // As in etcd, `remaining_bytes` excludes the trailing hash.
     let uncounted = if download.has_etcd_format { HASH_BYTES } else { 0 };
-    let pass = |part, left: u64| {
-        let remaining_bytes = left.saturating_sub(uncounted);
-        let (blob, version) = (Bytes::from(part), ETCD_VERSION.to_owned());
-        answers.send(&SnapshotResponse { header: None, remaining_bytes, blob, version });
+    let send = |chunk, remaining: u64| {
+        let remaining_bytes = remaining.saturating_sub(uncounted);
+        let (blob, version) = (Bytes::from(chunk), ETCD_VERSION.to_owned());
+        responses.send(&SnapshotResponse { header: None, remaining_bytes, blob, version });
     };
-    download.pass_on(&answers, pass).await
+    download.for_each_chunk(&responses, send).await
 }
 
 /// Answers a plain HTTP request with the bytes of a backup. If the state cannot be written, the body is
 /// shorter than its `Content-Length`, so the client detects the failure.
-pub(crate) async fn file(api: &Api, query: Option<&str>) -> Response<Outgoing> {
+pub(crate) async fn http_download(api: &Api, query: Option<&str>) -> Response<Outgoing> {
     let allows_stale = query.is_some_and(|query| query.split('&').any(|pair| pair == "stale=true"));
-    let without_leader = if allows_stale { WithoutLeader::SavesOwnLog } else { WithoutLeader::Refuses };
+    let without_leader = if allows_stale { WithoutLeader::UseLocalLog } else { WithoutLeader::Refuse };
     let download = match Download::start(api, false, without_leader).await {
         Ok(download) => download,
-        Err(status) => return Encoding::Json.failed(&status),
+        Err(status) => return Encoding::Json.error_response(&status),
     };
     let length = download.length;
-    let mut response = Encoding::Json.stream(&api.client.memory, |answers| {
-        in_task(api.service.workers(), async move {
-            answers.begin_message();
-            download.pass_on(&answers, |part, _left| answers.send_part(part)).await?;
-            answers.end_message();
+    let mut response = Encoding::Json.stream(&api.client.memory, |responses| {
+        spawn_handler(api.service.workers(), async move {
+            responses.begin_message();
+            download.for_each_chunk(&responses, |chunk, _remaining| responses.send_part(chunk)).await?;
+            responses.end_message();
             Ok(())
         })
     });
@@ -141,7 +146,7 @@ pub(crate) async fn locked_out_users(api: &Api) -> Response<Outgoing> {
     if api.check_operator().await.is_err() {
         return text(StatusCode::FORBIDDEN, "only the root role may list the users\n");
     }
-    let (access, matters) = (api.service.access(), api.service.parts().config.etcd_snapshots);
-    let names = if matters { access.users_without_bcrypt() } else { Vec::new() };
-    Encoding::Json.whole(serde_json::json!(names).to_string().into())
+    let (access, etcd_snapshots) = (api.service.access(), api.service.parts().config.etcd_snapshots);
+    let names = if etcd_snapshots { access.users_without_bcrypt() } else { Vec::new() };
+    Encoding::Json.unary_response(serde_json::json!(names).to_string().into())
 }

@@ -54,9 +54,9 @@ type Batch = Vec<(RequestUnion, Share)>;
 
 struct Stream {
     api: Arc<Api>,
-    answers: ResponseSender,
+    sender: ResponseSender,
     inbox: Arc<Inbox>,
-    open: Open,
+    open: OpenWatches,
     /// The newest revision that the stream has read. The notifier's feed may lag behind it.
     revision: u64,
     /// The memory that the next changes need.
@@ -64,10 +64,10 @@ struct Stream {
 }
 
 #[derive(Default)]
-struct Open {
+struct OpenWatches {
     watchers: BTreeMap<i64, Box<Watcher>>,
     next_id: i64,
-    wants_progress: Option<ProgressRequest>,
+    progress_request: Option<ProgressRequest>,
 }
 
 /// A pending request for a progress report.
@@ -83,38 +83,45 @@ struct ProgressRequest {
 pub(crate) async fn serve(
     api: Arc<Api>,
     mut requests: Requests,
-    answers: ResponseSender,
+    sender: ResponseSender,
 ) -> Result<(), Status> {
     let interval = api.service.parts().config.watch_progress_interval;
-    let mut stream =
-        Stream { api, answers, inbox: Arc::default(), open: Open::default(), revision: 0, needed_bytes: 0 };
-    let (mut waiting, mut is_over, mut report) = (Batch::new(), false, pin!(sleep(interval)));
-    let mut confirming: Option<Pin<Box<dyn Future<Output = Option<Batch>> + Send>>> = None;
+    let mut stream = Stream {
+        api,
+        sender,
+        inbox: Arc::default(),
+        open: OpenWatches::default(),
+        revision: 0,
+        needed_bytes: 0,
+    };
+    let (mut waiting, mut requests_ended, mut progress_timer) = (Batch::new(), false, pin!(sleep(interval)));
+    let mut catching_up: Option<Pin<Box<dyn Future<Output = Option<Batch>> + Send>>> = None;
     loop {
-        stream.answer_progress_request();
-        let check_at = stream.open.wants_progress.map(|request| request.check_at);
-        if confirming.is_none() && !waiting.is_empty() {
+        stream.serve_progress_request();
+        let check_at = stream.open.progress_request.map(|request| request.check_at);
+        if catching_up.is_none() && !waiting.is_empty() {
             // Confirm in a separate task. Otherwise the read would hold a slot in the node's queue whenever this task is
             // blocked on a slow client.
-            let confirmed = confirm(Arc::clone(&stream.api), stream.answers.clone(), mem::take(&mut waiting));
-            confirming = Some(Box::pin(stream.api.service.workers().run(confirmed)));
+            let caught_up =
+                catch_up_for(Arc::clone(&stream.api), stream.sender.clone(), mem::take(&mut waiting));
+            catching_up = Some(Box::pin(stream.api.service.workers().run(caught_up)));
         }
         tokio::select! {
             biased;
-            next = requests.next::<WatchRequest>(), if !is_over && waiting.len() < MAX_WATCH_REQUESTS_PER_BATCH => match next? {
+            next = requests.next::<WatchRequest>(), if !requests_ended && waiting.len() < MAX_WATCH_REQUESTS_PER_BATCH => match next? {
                 Some((request, share)) => waiting.extend(request.request_union.map(|request| (request, share))),
                 // After the last request, the watches continue until the client closes the stream.
-                None => is_over = true,
+                None => requests_ended = true,
             },
-            Some(batch) = async { Some(confirming.as_mut()?.await) } => {
-                confirming = None;
+            Some(batch) = async { Some(catching_up.as_mut()?.await) } => {
+                catching_up = None;
                 stream.handle(batch.ok_or_else(errors::stopped)?).await;
             }
-            () = &mut report => {
-                report.set(sleep(interval));
+            () = &mut progress_timer => {
+                progress_timer.set(sleep(interval));
                 stream.report_idle_watches();
             }
-            () = async { stream.inbox.filled().await; stream.answers.ready(stream.needed_bytes).await } => stream.deliver().await?,
+            () = async { stream.inbox.not_empty().await; stream.sender.ready(stream.needed_bytes).await } => stream.deliver().await?,
             Some(()) = async { sleep_until(check_at?).await; Some(()) } => {}
         }
     }
@@ -125,7 +132,7 @@ pub(crate) async fn serve(
 pub(crate) async fn refuse_token(
     api: Arc<Api>,
     mut requests: Requests,
-    answers: ResponseSender,
+    sender: ResponseSender,
 ) -> Result<(), Status> {
     let refusal = WatchResponse {
         header: Some(header(&api, 0)),
@@ -138,8 +145,8 @@ pub(crate) async fn refuse_token(
     let refuse = async {
         while let Some((request, _)) = requests.next::<WatchRequest>().await? {
             if let Some(RequestUnion::CreateRequest(_)) = request.request_union {
-                answers.ready(0).await;
-                answers.send(&refusal);
+                sender.ready(0).await;
+                sender.send(&refusal);
             }
         }
         // Keep the stream open, or jetcd would tell its listeners that the watch has ended.
@@ -150,13 +157,13 @@ pub(crate) async fn refuse_token(
 
 /// Waits until the node can handle `batch`. One linearizable read ensures that all its new watches start after every
 /// acknowledged write. Without a leader, they start after the locally applied changes, as in etcd.
-async fn confirm(api: Arc<Api>, answers: ResponseSender, batch: Batch) -> Batch {
-    answers.ready(0).await;
+async fn catch_up_for(api: Arc<Api>, sender: ResponseSender, batch: Batch) -> Batch {
+    sender.ready(0).await;
     if batch.iter().any(|(request, _)| matches!(request, RequestUnion::CreateRequest(_))) {
-        let mut call = Call::within(&api);
+        let mut call = Call::with_default_timeout(&api);
         while call.catch_up().await.is_err()
             && Instant::now() < call.deadline
-            && !api.service.health().now().misses_leader
+            && !api.service.health().current().is_leader_missing
         {
             sleep(FAILED_STEP_BACKOFF).await;
         }
@@ -171,12 +178,12 @@ impl Stream {
 
     /// Handles requests in order. A new watch is registered at the revision reported in its response.
     async fn handle(&mut self, mut batch: Batch) {
-        let Self { api, answers, inbox, open, revision, .. } = self;
+        let Self { api, sender, inbox, open, revision, .. } = self;
         let _permit = api.service.permit(&api.client, Work::Watch).await;
         let mut handle = |feed: &Feed| {
             *revision = feed.revision();
             let responses = batch.drain(..).filter_map(|(request, _)| open.handle(api, inbox, feed, request));
-            responses.for_each(|response| answers.send(&response));
+            responses.for_each(|response| sender.send(&response));
         };
         while api.service.with_feed(&mut handle).await.is_err() {
             sleep(FAILED_STEP_BACKOFF).await;
@@ -185,14 +192,14 @@ impl Stream {
 
     /// Reads the next changes of each watch. Returns `None` if the node has no state to read.
     async fn read(&mut self, batch: &mut [Box<Watcher>]) -> Option<Vec<ReadOutcome>> {
-        let (Api { service, client, user, .. }, answers) = (&*self.api, &self.answers);
+        let (Api { service, client, user, .. }, sender) = (&*self.api, &self.sender);
         let _permit = service.permit(client, Work::Watch).await;
         if batch.len() == MAX_WATCH_READS_PER_TURN {
             yield_now().await;
         }
         let mut read = |batch: &mut [Box<Watcher>], feed: &Feed| {
             self.revision = self.revision.max(feed.revision());
-            batch.iter_mut().map(|watcher| watcher.read(feed, *user, answers)).collect()
+            batch.iter_mut().map(|watcher| watcher.read(feed, *user, sender)).collect()
         };
         if let Some(feed) = &*service.watches().pause().await
             && batch.iter().all(|watcher| watcher.can_read(feed))
@@ -204,12 +211,12 @@ impl Stream {
 
     /// Reads and sends the next changes of the watches in the inbox.
     async fn deliver(&mut self) -> Result<(), Status> {
-        let labels = self.inbox.take(MAX_WATCH_READS_PER_TURN);
-        let mut batch: Vec<_> = labels.iter().filter_map(|id| self.open.watchers.remove(id)).collect();
+        let watch_ids = self.inbox.take(MAX_WATCH_READS_PER_TURN);
+        let mut batch: Vec<_> = watch_ids.iter().filter_map(|id| self.open.watchers.remove(id)).collect();
         self.needed_bytes = 0;
-        let Some(found) = self.read(&mut batch).await else {
+        let Some(outcomes) = self.read(&mut batch).await else {
             for mut watcher in batch {
-                watcher.wait();
+                watcher.rearm();
                 self.open.watchers.insert(watcher.id, watcher);
             }
             sleep(FAILED_STEP_BACKOFF).await;
@@ -220,62 +227,62 @@ impl Stream {
             return Err(errors::login_ended());
         }
         let header = self.header(self.revision);
-        let mut responses = Responses::new(header, found.iter().filter_map(ReadOutcome::encoded));
-        let mut long = Vec::new();
-        for (watcher, found) in batch.into_iter().zip(found) {
-            self.send(watcher, found, &mut responses, &mut long)?;
+        let mut responses = Responses::new(header, outcomes.iter().filter_map(ReadOutcome::encoded));
+        let mut oversized = Vec::new();
+        for (watcher, outcome) in batch.into_iter().zip(outcomes) {
+            self.send(watcher, outcome, &mut responses, &mut oversized)?;
         }
-        responses.send(&self.answers);
+        responses.send(&self.sender);
         // Send oversized revisions last, so that no other changes stay in memory while they wait for the client.
-        for (mut watcher, long) in long {
+        for (mut watcher, oversized) in oversized {
             let response = WatchResponse { header, watch_id: watcher.id, ..Default::default() };
-            let (api, answers, fragments) = (&self.api, &self.answers, watcher.accepts_fragments);
-            if unless_too_large(&long.copy, long.send(api, answers, response, fragments)).await? {
-                watcher.has_sent(watcher.position() - 1);
+            let (api, sender, fragments) = (&self.api, &self.sender, watcher.accepts_fragments);
+            if unless_too_large(&oversized.copy, oversized.send(api, sender, response, fragments)).await? {
+                watcher.mark_sent(watcher.position() - 1);
             }
             self.open.watchers.insert(watcher.id, watcher);
         }
         Ok(())
     }
 
-    /// Sends the result of a watch's read, or queues it in `responses` or `long`.
+    /// Sends the result of a watch's read, or queues it in `responses` or `oversized`.
     fn send(
         &mut self,
         mut watcher: Box<Watcher>,
-        found: ReadOutcome,
+        outcome: ReadOutcome,
         responses: &mut Responses,
-        long: &mut Vec<(Box<Watcher>, Box<LongRevision>)>,
+        oversized: &mut Vec<(Box<Watcher>, Box<LongRevision>)>,
     ) -> Result<(), Status> {
         let watch_id = watcher.id;
         // As in etcd, a cancellation by the server has no revision.
         let canceled =
             || WatchResponse { header: self.header(0), watch_id, canceled: true, ..Default::default() };
-        match found {
+        match outcome {
             ReadOutcome::Changes(records) => {
-                let events = events::before(&records, watcher.position())?;
+                let events = events::decode_before(&records, watcher.position())?;
                 if let Some(last) = events.last() {
-                    watcher.has_sent(events::revision(last));
+                    watcher.mark_sent(events::revision(last));
                     let header = self.header(self.revision);
-                    self.answers.send(&WatchResponse { header, watch_id, events, ..Default::default() });
+                    self.sender.send(&WatchResponse { header, watch_id, events, ..Default::default() });
                 }
             }
             ReadOutcome::Encoded(_, None) => {}
             ReadOutcome::Encoded(events, Some(last)) => {
-                watcher.has_sent(last);
+                watcher.mark_sent(last);
                 responses.add(watch_id, &events);
             }
             ReadOutcome::Blocked(bytes) => self.needed_bytes = self.needed_bytes.max(bytes),
-            ReadOutcome::Long(revision) => {
-                long.push((watcher, revision));
+            ReadOutcome::Oversized(revision) => {
+                oversized.push((watcher, revision));
                 return Ok(());
             }
             ReadOutcome::Compacted { oldest } => {
-                self.answers.send(&WatchResponse { compact_revision: oldest.cast_signed(), ..canceled() });
+                self.sender.send(&WatchResponse { compact_revision: oldest.cast_signed(), ..canceled() });
                 return Ok(());
             }
             ReadOutcome::Denied(AccessError::LoggedOut) => return Err(errors::login_ended()),
             ReadOutcome::Denied(_) => {
-                self.answers.send(&WatchResponse { cancel_reason: DENIED.to_owned(), ..canceled() });
+                self.sender.send(&WatchResponse { cancel_reason: DENIED.to_owned(), ..canceled() });
                 return Ok(());
             }
         }
@@ -285,8 +292,8 @@ impl Stream {
 
     /// Sends the requested progress report once a single revision is valid for all watches. As in etcd, a stream
     /// without watches gets no report.
-    fn answer_progress_request(&mut self) {
-        let Some(request) = &mut self.open.wants_progress else { return };
+    fn serve_progress_request(&mut self) {
+        let Some(request) = &mut self.open.progress_request else { return };
         let now = Instant::now();
         if self.open.watchers.len() > MAX_EAGER_PROGRESS_WATCHES && now < request.check_at {
             return;
@@ -297,28 +304,28 @@ impl Stream {
             if revision < request.revision || watchers().any(|watcher| !watcher.may_report(revision)) {
                 return;
             }
-            self.answers.send(&WatchResponse {
+            self.sender.send(&WatchResponse {
                 header: self.header(revision),
                 watch_id: NO_WATCH,
                 ..Default::default()
             });
         }
-        self.open.wants_progress = None;
+        self.open.progress_request = None;
     }
 
     /// Sends a progress report for each watch that requested them and has been idle since the last call.
     fn report_idle_watches(&mut self) {
         for watcher in self.open.watchers.values_mut() {
-            if let Some(revision) = watcher.idle_progress().filter(|_| self.answers.backpressure().is_ready())
+            if let Some(revision) = watcher.idle_progress().filter(|_| self.sender.backpressure().is_ready())
             {
                 let header = Some(header(&self.api, revision));
-                self.answers.send(&WatchResponse { header, watch_id: watcher.id, ..Default::default() });
+                self.sender.send(&WatchResponse { header, watch_id: watcher.id, ..Default::default() });
             }
         }
     }
 }
 
-impl Open {
+impl OpenWatches {
     /// Handles one request, and returns its response.
     fn handle(
         &mut self,
@@ -346,7 +353,11 @@ impl Open {
             }
             RequestUnion::ProgressRequest(_) => {
                 let now = Instant::now();
-                self.wants_progress.get_or_insert(ProgressRequest { revision, arrived: now, check_at: now });
+                self.progress_request.get_or_insert(ProgressRequest {
+                    revision,
+                    arrived: now,
+                    check_at: now,
+                });
                 None
             }
         }
@@ -371,7 +382,7 @@ impl Open {
         if request.watch_id == 0 {
             self.next_id = id + 1;
         }
-        watcher.wait();
+        watcher.rearm();
         self.watchers.insert(id, Box::new(watcher));
         Ok(id)
     }

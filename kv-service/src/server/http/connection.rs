@@ -37,7 +37,7 @@ pub(crate) enum Version {
 /// The connection has failed, or the client has violated the protocol.
 pub(crate) async fn serve(
     stream: BoxStream,
-    first: BytesMut,
+    first_bytes: BytesMut,
     version: Version,
     api: Api,
 ) -> Result<(), ConnectionError> {
@@ -45,30 +45,30 @@ pub(crate) async fn serve(
     let max_streams = api.service.parts().config.max_streams;
     let (resources, api) =
         (Resources { account: Arc::clone(&api.client.memory), calls, max_streams }, Arc::new(api));
-    let answer = move |request| routes::answer(Arc::clone(&api), version, request);
-    serve_with(stream, first, version, resources, stopping, answer).await
+    let handler = move |request| routes::handle(Arc::clone(&api), version, request);
+    serve_with(stream, first_bytes, version, resources, stopping, handler).await
 }
 
 /// Like [`serve`], but with a custom handler.
 pub(crate) async fn serve_with<F: Future<Output = Response<Outgoing>>>(
     stream: BoxStream,
-    first: BytesMut,
+    first_bytes: BytesMut,
     version: Version,
     resources: Resources,
     mut stopping: watch::Receiver<bool>,
-    answer: impl Fn(Request<Incoming>) -> F,
+    handler: impl Fn(Request<Incoming>) -> F,
 ) -> Result<(), ConnectionError> {
-    let stream = Sniffed { first, stream };
+    let stream = Sniffed { first_bytes, stream };
     if version == Version::Http2 {
-        return Ok(Box::pin(http2::serve(Box::new(stream), resources, stopping, answer)).await?);
+        return Ok(Box::pin(http2::serve(Box::new(stream), resources, stopping, handler)).await?);
     }
-    let answer = service_fn(move |request: Request<hyper::body::Incoming>| {
-        let response = answer(request.map(Incoming::from));
+    let handler = service_fn(move |request: Request<hyper::body::Incoming>| {
+        let response = handler(request.map(Incoming::from));
         async { Ok::<_, Infallible>(response.await) }
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).max_buf_size(MAX_HTTP_HEADER_BYTES);
-    let mut connection = Box::pin(http.serve_connection(TokioIo::new(stream), answer));
+    let mut connection = Box::pin(http.serve_connection(TokioIo::new(stream), handler));
     tokio::select! {
         ended = connection.as_mut() => return Ok(ended?),
         _ = stopping.changed() => connection.as_mut().graceful_shutdown(),
@@ -78,7 +78,7 @@ pub(crate) async fn serve_with<F: Future<Output = Response<Outgoing>>>(
 
 /// A connection whose first bytes the node has already read, to detect the protocol.
 struct Sniffed {
-    first: BytesMut,
+    first_bytes: BytesMut,
     stream: BoxStream,
 }
 
@@ -88,12 +88,12 @@ impl AsyncRead for Sniffed {
         context: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.first.is_empty() {
+        if self.first_bytes.is_empty() {
             return Pin::new(&mut self.stream).poll_read(context, into);
         }
-        let (now, later) = self.first.split_at(self.first.len().min(into.remaining()));
+        let (now, later) = self.first_bytes.split_at(self.first_bytes.len().min(into.remaining()));
         into.put_slice(now);
-        self.first = later.into();
+        self.first_bytes = later.into();
         Poll::Ready(Ok(()))
     }
 }

@@ -43,13 +43,16 @@ impl Check {
         let require = |holds: bool, reason: &str| holds.then_some(()).ok_or_else(|| reason.to_owned());
         match self {
             Self::Alive => {
-                require(!service.health().now().is_removed, "the node is no longer a member of its cluster")?;
+                require(
+                    !service.health().current().is_removed,
+                    "the node is no longer a member of its cluster",
+                )?;
                 let status = timeout_at(call.deadline, service.parts().node.status()).await;
                 require(matches!(status, Ok(Some(_))), "the consensus thread is not responding")
             }
             Self::NoCorruption => {
-                let is_sound = service.local_alarms().iter().all(|alarm| alarm.kind != AlarmKind::Corrupt);
-                require(is_sound, "alarm activated: CORRUPT")
+                let is_intact = service.local_alarms().iter().all(|alarm| alarm.kind != AlarmKind::Corrupt);
+                require(is_intact, "alarm activated: CORRUPT")
             }
             Self::SerializableRead => call.header().await.map(drop).map_err(|status| status.text.into()),
             Self::LinearizableRead => {
@@ -63,20 +66,20 @@ impl Check {
 }
 
 /// Handles a request whose path satisfies [`is_probe`]. Probes need no authentication.
-pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Response<Outgoing> {
+pub(super) async fn serve_probe(api: Arc<Api>, request: Request<Incoming>) -> Response<Outgoing> {
     if request.method() != Method::GET {
         let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
         response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
         return response;
     }
     let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
-    let mut call = Call::within(&api);
+    let mut call = Call::with_default_timeout(&api);
     if path == "/health" {
         let result = health(&mut call, query).await;
         let is_healthy = result.is_ok();
         api.service.count_probe(is_healthy);
         let body = json!({ "health": is_healthy.to_string(), "reason": result.err().unwrap_or_default() });
-        return with_status(is_healthy, Encoding::Json.whole(body.to_string().into()));
+        return with_status(is_healthy, Encoding::Json.unary_response(body.to_string().into()));
     }
     let mut checks = if path.starts_with("/livez") { LIVEZ } else { READYZ }.to_vec();
     if let Some(only) = path.splitn(3, '/').nth(2) {
@@ -96,7 +99,7 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
             Err(reason) => format!("[-]{name} failed: {reason}\n"),
         };
     }
-    let body = match (passes, values(query, "verbose").next()) {
+    let body = match (passes, query_values(query, "verbose").next()) {
         (true, None) => "ok\n".to_owned(),
         (true, Some(_)) => lines + "ok\n",
         (false, _) => lines + "\n",
@@ -112,7 +115,7 @@ async fn health(call: &mut Call, query: &str) -> Result<(), String> {
     if let Some(name) = alarms.find(|name| !is_excluded(query, name)) {
         return Err(format!("ALARM {name}"));
     }
-    let check = match values(query, "serializable").next() {
+    let check = match query_values(query, "serializable").next() {
         Some("true") => Check::Alive,
         _ if service.has_leader() => Check::LinearizableRead,
         _ => return Err("RAFT NO LEADER".to_owned()),
@@ -121,13 +124,13 @@ async fn health(call: &mut Call, query: &str) -> Result<(), String> {
 }
 
 /// The values of a query parameter. Skips percent-decoding, which no supported name or value needs.
-fn values<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
+fn query_values<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
     let pairs = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-    pairs.filter_map(move |(found, value)| (found == name).then_some(value))
+    pairs.filter_map(move |(key, value)| (key == name).then_some(value))
 }
 
 fn is_excluded(query: &str, name: &str) -> bool {
-    values(query, "exclude").any(|excluded| excluded == name)
+    query_values(query, "exclude").any(|excluded| excluded == name)
 }
 
 fn with_status(passes: bool, mut response: Response<Outgoing>) -> Response<Outgoing> {

@@ -49,45 +49,45 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
     socket: BoxStream,
     resources: Resources,
     mut stopping: watch::Receiver<bool>,
-    answer: impl Fn(Request<Incoming>) -> F,
+    handler: impl Fn(Request<Incoming>) -> F,
 ) -> io::Result<()> {
     let account = Arc::clone(&resources.account);
     let mut connection = Connection {
         socket,
         input: BytesMut::new(),
         buffers: account.charge(Use::Unread, 0),
-        session: Session::new(resources, answer),
+        session: Session::new(resources, handler),
         needs_input: true,
         is_writing: false,
         silent_intervals: 0,
         window_check: None,
     };
-    let (mut interval, mut stop, mut stops) =
+    let (mut interval, mut stop, mut is_stopping) =
         (pin!(sleep(HTTP2_PING_INTERVAL)), pin!(stopping.changed()), false);
-    let mut needed = pin!(account.memory_is_needed());
-    let ended = loop {
+    let mut memory_pressure = pin!(account.release_requested());
+    let result = loop {
         tokio::select! {
             biased;
-            _ = &mut stop, if !stops => {
-                stops = true;
+            _ = &mut stop, if !is_stopping => {
+                is_stopping = true;
                 connection.session.announce_close();
             }
             () = &mut interval => {
                 interval.set(sleep(HTTP2_PING_INTERVAL));
-                connection.check_silence()?;
+                connection.check_keepalive()?;
                 connection.session.discarded.expire(&mut connection.session.out);
                 connection.session.receive_windows.end_interval(&mut connection.session.out);
             }
-            () = &mut needed => {
-                needed.set(account.memory_is_needed());
+            () = &mut memory_pressure => {
+                memory_pressure.set(account.release_requested());
                 let session = &mut connection.session;
-                account.end_stalled_streams(session.waits_for_window(), |time, bytes| session.end_stalled(time, bytes));
+                account.end_stalled_streams(session.waits_for_window(), |time, bytes| session.abort_stalled(time, bytes));
             }
             // Opt out of tokio's cooperative budget, which would starve the later calls in a step. `step` bounds its own
             // work.
             step = unconstrained(poll_fn(|context| connection.step(context))) => match step? {
                 Step::Busy => yield_now().await,
-                Step::Left => return Ok(()),
+                Step::Disconnected => return Ok(()),
                 Step::Closed => break Ok(()),
                 Step::Violated(violation @ Violation(code, reason)) => {
                     connection.session.close(code, reason);
@@ -102,7 +102,7 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
         }
     };
     _ = timeout(CLOSE_TIMEOUT, close).await;
-    ended
+    result
 }
 
 struct Connection<A, F> {
@@ -124,7 +124,7 @@ enum Step {
     /// The connection has more work.
     Busy,
     /// The client has closed the connection.
-    Left,
+    Disconnected,
     /// All calls are answered, and no more are accepted.
     Closed,
     Violated(Violation),
@@ -140,7 +140,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Conn
             self.needs_input = match self.session.receive(&mut rest) {
                 Err(violation) => return Poll::Ready(Ok(Step::Violated(violation))),
                 Ok(true) if read == Poll::Ready(false) && rest.len() == self.input.len() => {
-                    return Poll::Ready(Ok(Step::Left));
+                    return Poll::Ready(Ok(Step::Disconnected));
                 }
                 Ok(needs_input) => needs_input,
             };
@@ -152,11 +152,11 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Conn
         if self.session.is_closed() && !self.is_writing {
             return Poll::Ready(Ok(Step::Closed));
         }
-        if has_input && self.may_read() || !self.session.wait(context.waker()) {
+        if has_input && self.may_read() || !self.session.register_waker(context.waker()) {
             return Poll::Ready(Ok(Step::Busy));
         }
         self.window_check =
-            self.session.receive_windows.owes_update().then(|| Box::pin(sleep(WINDOW_CHECK_INTERVAL)));
+            self.session.receive_windows.is_update_due().then(|| Box::pin(sleep(WINDOW_CHECK_INTERVAL)));
         if self.window_check.as_mut().is_some_and(|check| check.as_mut().poll(context).is_ready()) {
             return Poll::Ready(Ok(Step::Busy));
         }
@@ -199,8 +199,8 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Conn
         Ok(())
     }
 
-    fn check_silence(&mut self) -> io::Result<()> {
-        let has_read = std::mem::take(&mut self.session.has_read);
+    fn check_keepalive(&mut self) -> io::Result<()> {
+        let has_read = std::mem::take(&mut self.session.is_client_reading);
         self.silent_intervals += 1;
         match self.silent_intervals {
             // Count this as progress although the write is blocked: the socket becomes writable only after a third of its

@@ -35,7 +35,7 @@ pub(super) enum Read {
 }
 
 impl Read {
-    pub(super) fn at(path: &str) -> Option<Self> {
+    pub(super) fn from_path(path: &str) -> Option<Self> {
         match path {
             LEVEL_PATH => Some(Self::Level),
             CHANGES_PATH => Some(Self::Changes),
@@ -81,9 +81,9 @@ impl Query {
     }
 }
 
-pub(super) async fn answer(api: Arc<Api>, read: Read, query: Option<&str>) -> Response<Outgoing> {
-    let mut response = match perform(&api, read, query.unwrap_or_default()).await {
-        Ok(page) => Encoding::Json.whole(page),
+pub(super) async fn serve(api: Arc<Api>, read: Read, query: Option<&str>) -> Response<Outgoing> {
+    let mut response = match read_page(&api, read, query.unwrap_or_default()).await {
+        Ok(page) => Encoding::Json.unary_response(page),
         Err(status) => {
             let mut response = Response::new(Outgoing::Text(format!("{}\n", status.text).into()));
             *response.status_mut() = status.http();
@@ -98,25 +98,25 @@ pub(super) async fn answer(api: Arc<Api>, read: Read, query: Option<&str>) -> Re
     response
 }
 
-async fn perform(api: &Arc<Api>, read: Read, query: &str) -> Result<bytes::Bytes, Status> {
+async fn read_page(api: &Arc<Api>, read: Read, query: &str) -> Result<bytes::Bytes, Status> {
     let query = Query::parse(query)?;
-    let is_stale = synchronize(api, query.accepts_stale).await?;
+    let is_stale = catch_up_or_stale(api, query.accepts_stale).await?;
     let permit = api.service.permit(&api.client, Work::Read).await;
     let memory = api.reserve(Use::Results, PAGE_BYTES)?;
-    let store = api.service.copy().await.map_err(|refusal| errors::refused(&refusal))?;
-    let own = Arc::clone(api);
+    let store = api.service.clone_store().await.map_err(|refusal| errors::refused(&refusal))?;
+    let task_api = Arc::clone(api);
     let page = api.service.workers().runtime().spawn_blocking(move || {
         let _until_done = (permit, memory);
-        let page = pages::Reader::new(&own, &store, is_stale)?.read(read, &query)?;
-        Ok(own.client.memory.unread(page))
+        let page = pages::Reader::new(&task_api, &store, is_stale)?.read(read, &query)?;
+        Ok(task_api.client.memory.charge_response(page))
     });
     page.await.unwrap_or_else(|_stopped| Err(errors::stopped()))
 }
 
 /// Waits until the node has applied all acknowledged writes. Returns `true` if it fell back to possibly stale local
 /// state, as in a serializable read.
-async fn synchronize(api: &Arc<Api>, accepts_stale: bool) -> Result<bool, Status> {
-    let mut call = Call::within(api);
+async fn catch_up_or_stale(api: &Arc<Api>, accepts_stale: bool) -> Result<bool, Status> {
+    let mut call = Call::with_default_timeout(api);
     if !accepts_stale {
         return call.catch_up().await.map(|()| false);
     }
@@ -124,5 +124,5 @@ async fn synchronize(api: &Arc<Api>, accepts_stale: bool) -> Result<bool, Status
     if api.service.has_leader() && call.catch_up().await.is_ok() {
         return Ok(false);
     }
-    Call::within(api).header().await.map(|_| true)
+    Call::with_default_timeout(api).header().await.map(|_| true)
 }

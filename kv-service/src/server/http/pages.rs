@@ -20,9 +20,9 @@ use crate::server::rpc::responses::{Outgoing, text};
 const POLL_HEADER: &str = "kvd-poll";
 
 /// Handles an HTTP GET request.
-pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Response<Outgoing> {
+pub(super) async fn handle(api: Arc<Api>, request: Request<Incoming>) -> Response<Outgoing> {
     let (path, client) = (request.uri().path(), Arc::clone(&api.client));
-    if let Some(refusal) = rebinding::refusal(&api, path, request.headers()) {
+    if let Some(refusal) = rebinding::rejection(&api, path, request.headers()) {
         return refusal;
     }
     if path == "/" && accepts_html(request.headers()) {
@@ -34,16 +34,16 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
     let api = match path {
         // Clients request the version without credentials.
         "/version" => api,
-        _ => match api.signed_in(request.headers()).await {
+        _ => match api.authenticate_basic(request.headers()).await {
             Ok(api) => api,
-            Err(mut refused) => {
+            Err(mut rejection) => {
                 client.count_calls(UserId::NONE, 1, Instant::now());
                 if request.headers().contains_key(POLL_HEADER) {
                     // Omit the challenge: a password dialog would block the poll, and the UI would report the node as
                     // unresponsive.
-                    refused.headers_mut().remove(WWW_AUTHENTICATE);
+                    rejection.headers_mut().remove(WWW_AUTHENTICATE);
                 }
-                return refused;
+                return rejection;
             }
         },
     };
@@ -55,14 +55,16 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
     match path {
         "/version" => {
             let versions = json!({ "etcdserver": ETCD_VERSION, "etcdcluster": ETCD_VERSION });
-            Encoding::Json.whole(versions.to_string().into())
+            Encoding::Json.unary_response(versions.to_string().into())
         }
         "/metrics" => metrics(&api, request.headers()).await,
-        "/snapshot" => snapshot::file(&api, request.uri().query()).await,
+        "/snapshot" => snapshot::http_download(&api, request.uri().query()).await,
         "/snapshot/locked-out-users" => snapshot::locked_out_users(&api).await,
-        "/top" => top::answer(&api, request.uri().query()).await,
-        path if let Some(read) = keys::Read::at(path) => keys::answer(api, read, request.uri().query()).await,
-        path if path == "/ui" || path.starts_with("/ui/") => ui::answer(&api, path).await,
+        "/top" => top::handle(&api, request.uri().query()).await,
+        path if let Some(read) = keys::Read::from_path(path) => {
+            keys::serve(api, read, request.uri().query()).await
+        }
+        path if path == "/ui" || path.starts_with("/ui/") => ui::handle(&api, path).await,
         _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
     }
 }
@@ -83,7 +85,7 @@ async fn metrics(api: &Api, headers: &HeaderMap) -> Response<Outgoing> {
         true => "application/openmetrics-text; version=1.0.0; charset=utf-8",
         false => "text/plain; version=0.0.4; charset=utf-8",
     };
-    let mut response = Response::new(Outgoing::Text(api.client.memory.unread(page)));
+    let mut response = Response::new(Outgoing::Text(api.client.memory.charge_response(page)));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(format));
     response
 }
@@ -102,9 +104,11 @@ fn prefers_open_metrics(headers: &HeaderMap) -> Option<bool> {
     };
     // Each format takes its weight from the most specific matching media range. Specificity also breaks ties.
     let rank = |names: [&str; 3]| {
-        let found =
-            names.into_iter().zip([2, 1, 0]).find_map(|(name, detail)| Some((weight_of(name)?, detail)));
-        found.filter(|(weight, _)| *weight > 0.0)
+        let best_match = names
+            .into_iter()
+            .zip([2, 1, 0])
+            .find_map(|(name, specificity)| Some((weight_of(name)?, specificity)));
+        best_match.filter(|(weight, _)| *weight > 0.0)
     };
     let open = rank(["application/openmetrics-text", "application/*", "*/*"]);
     let plain = rank(["text/plain", "text/*", "*/*"]);
@@ -116,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_weights_of_a_scraper_select_the_format() {
+    fn accept_header_weights_select_the_metrics_format() {
         for (accepted, expected) in [
             ("*/*", None),
             ("application/json", None),

@@ -14,7 +14,7 @@ use crate::server::rpc::policy::host;
 use crate::server::rpc::responses::{Outgoing, text};
 
 /// Returns an error response if a request for keys or a backup must be rejected.
-pub(super) fn refusal(api: &Api, path: &str, headers: &HeaderMap) -> Option<Response<Outgoing>> {
+pub(super) fn rejection(api: &Api, path: &str, headers: &HeaderMap) -> Option<Response<Outgoing>> {
     let is_for_keys = path.starts_with("/ui/keys");
     // For backups, check only browsers, because scripts may use any hostname for the node.
     let is_guarded = is_for_keys || (path == "/snapshot" && is_browser(headers));
@@ -27,7 +27,7 @@ pub(super) fn refusal(api: &Api, path: &str, headers: &HeaderMap) -> Option<Resp
             "the key browser is disabled by --no-json-gateway: use kvctl ls\n",
         ));
     }
-    if api.connection.is_encrypted() || is_own_host(api, host(headers)) {
+    if api.connection.is_encrypted() || is_trusted_host(api, host(headers)) {
         return None;
     }
     Some(text(
@@ -36,9 +36,9 @@ pub(super) fn refusal(api: &Api, path: &str, headers: &HeaderMap) -> Option<Resp
     ))
 }
 
-fn is_own_host(api: &Api, host: &str) -> bool {
+fn is_trusted_host(api: &Api, host: &str) -> bool {
     let service = &api.service;
-    let urls = service.parts().advertised.client.of(&service.local().client_address);
+    let urls = service.parts().advertised.client.for_member(&service.local().client_address);
     let is_advertised = |url: &String| {
         let name = url.split_once("://").and_then(|(_, address)| address.rsplit_once(':'));
         name.is_some_and(|(name, _port)| name.eq_ignore_ascii_case(host))

@@ -12,7 +12,9 @@ use kv_client::command::UserId;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::calls::{Route, Row, WATCH, answered, boxed, is_for_operators, json_call, unknown};
+use super::calls::{
+    Endpoint, Route, WATCH, boxed, immediate, is_for_operators, strip_json_prefix, unknown_method,
+};
 use super::{Version, health, pages};
 use crate::server::etcd::{lock, watch};
 use crate::server::rpc::body::Incoming;
@@ -23,7 +25,7 @@ use crate::server::rpc::status::Status;
 use crate::server::rpc::{Api, Scope, errors, login};
 
 /// Handles an HTTP request.
-pub(super) fn answer(
+pub(super) fn handle(
     api: Arc<Api>,
     version: Version,
     request: Request<Incoming>,
@@ -35,25 +37,25 @@ pub(super) fn answer(
         && api.scope != Scope::Monitoring
         && !health::is_probe(request.uri().path());
     let route = if checks_host && !api.policy.allows_host(request.headers()) {
-        answered(text(
+        immediate(text(
             StatusCode::MISDIRECTED_REQUEST,
             "the host is not in --allowed-hosts: add it, or use TLS\n",
         ))
     } else if let Some(origin) = api.policy.allowed_origin(request.headers()).cloned() {
         boxed(cross_origin(api, request, origin))
     } else if let Err(status) = login::check_origin(&request) {
-        refused(&request, &status)
+        reject(&request, &status)
     } else {
-        select(api, request)
+        select_route(api, request)
     };
-    route.follow()
+    route.run()
 }
 
 /// Handles a request from an allowed origin, and adds the CORS headers.
 async fn cross_origin(api: Arc<Api>, request: Request<Incoming>, origin: HeaderValue) -> Response<Outgoing> {
     let mut response = match request.method() == Method::OPTIONS {
         true => text(StatusCode::OK, ""),
-        false => select(api, request).follow().await,
+        false => select_route(api, request).run().await,
     };
     response.headers_mut().extend([
         (ACCESS_CONTROL_ALLOW_ORIGIN, origin),
@@ -64,48 +66,48 @@ async fn cross_origin(api: Arc<Api>, request: Request<Incoming>, origin: HeaderV
     response
 }
 
-fn refused(request: &Request<Incoming>, status: &Status) -> Route {
-    let is_json = json_call(request.uri().path()).is_some() || request.method() != Method::POST;
-    answered(encoding(is_json).failed(status))
+fn reject(request: &Request<Incoming>, status: &Status) -> Route {
+    let is_json = strip_json_prefix(request.uri().path()).is_some() || request.method() != Method::POST;
+    immediate(encoding(is_json).error_response(status))
 }
 
-fn select(api: Arc<Api>, request: Request<Incoming>) -> Route {
+fn select_route(api: Arc<Api>, request: Request<Incoming>) -> Route {
     let path = request.uri().path();
-    let is_json = json_call(path).is_some();
+    let is_json = strip_json_prefix(path).is_some();
     match path {
         _ if let Err(status) = api.scope.check(path, is_for_operators) => {
             api.client.was_refused.store(true, Relaxed);
             if api.scope == Scope::NoCertificate {
                 api.connection.log_missing_certificate();
             }
-            refused(&request, &status)
+            reject(&request, &status)
         }
-        _ if health::is_probe(path) => boxed(health::answer(api, request)),
-        _ if api.scope == Scope::Monitoring => boxed(pages::answer(api, request)),
-        "/metrics" if api.policy.config.has_open_metrics => {
-            boxed(pages::answer(api.for_monitoring(), request))
+        _ if health::is_probe(path) => boxed(health::serve_probe(api, request)),
+        _ if api.scope == Scope::Monitoring => boxed(pages::handle(api, request)),
+        "/metrics" if api.policy.config.metrics_without_login => {
+            boxed(pages::handle(api.for_monitoring(), request))
         }
-        _ if path == "/v2" || path.starts_with("/v2/") => answered(no_v2()),
+        _ if path == "/v2" || path.starts_with("/v2/") => immediate(v2_unsupported()),
         _ if is_json && !api.policy.config.has_json_gateway => not_found(),
         _ if matches!(*request.method(), Method::GET | Method::HEAD) && !is_json => {
-            boxed(pages::answer(api, request))
+            boxed(pages::handle(api, request))
         }
         _ if request.method() == Method::POST
             && !is_json
-            && Encoding::of(request.headers()) != Encoding::Grpc =>
+            && Encoding::from_headers(request.headers()) != Encoding::Grpc =>
         {
             not_found()
         }
-        _ if api.is_early(request.headers()) => boxed(async move {
-            match api.service.sure_access().await {
+        _ if api.must_await_auth_state(request.headers()) => boxed(async move {
+            match api.service.confirmed_access().await {
                 Err(refusal) if login::token(request.headers()).is_some() => {
-                    encoding(is_json).failed(&errors::refused(&refusal))
+                    encoding(is_json).error_response(&errors::refused(&refusal))
                 }
                 // Even without a leader, a client with a certificate keeps at least anonymous access.
-                _ => call(api, request).follow().await,
+                _ => route_rpc(api, request).run().await,
             }
         }),
-        _ => call(api, request),
+        _ => route_rpc(api, request),
     }
 }
 
@@ -114,56 +116,58 @@ const fn encoding(is_json: bool) -> Encoding {
 }
 
 fn not_found() -> Route {
-    answered(text(StatusCode::NOT_FOUND, "Not Found\n"))
+    immediate(text(StatusCode::NOT_FOUND, "Not Found\n"))
 }
 
 /// Rejects a v2 API request with 404, as etcd does when v2 is disabled. v2 clients display `message` and `cause`.
-fn no_v2() -> Response<Outgoing> {
+fn v2_unsupported() -> Response<Outgoing> {
     let error = json!({
         "message": "kvd does not serve etcd's v2 API",
         "cause": "use a client of the v3 API, for example etcdctl with ETCDCTL_API=3",
     });
-    let mut response = Encoding::Json.whole(format!("{error}\n").into());
+    let mut response = Encoding::Json.unary_response(format!("{error}\n").into());
     *response.status_mut() = StatusCode::NOT_FOUND;
     response
 }
 
 /// Identifies the user of a call, and selects the handler. Refuses the call if the client must log in first.
-fn call(api: Arc<Api>, request: Request<Incoming>) -> Route {
+fn route_rpc(api: Arc<Api>, request: Request<Incoming>) -> Route {
     let path = request.uri().path();
-    let (encoding, row) = match json_call(path) {
-        Some(path) => (Encoding::Json, Row::of_json(path)),
-        None => (Encoding::Grpc, Row::of_grpc(path)),
+    let (encoding, row) = match strip_json_prefix(path) {
+        Some(path) => (Encoding::Json, Endpoint::by_json_path(path)),
+        None => (Encoding::Grpc, Endpoint::by_grpc_path(path)),
     };
     if encoding == Encoding::Json && api.certificate_user().is_some() && api.service.access().is_enabled() {
         // Reject the call as etcd does, so that a certificate grants no more access here than there.
         let reason =
             "the JSON gateway does not accept a CommonName as the user: use a certificate without one\n";
-        return answered(text(StatusCode::BAD_REQUEST, reason));
+        return immediate(text(StatusCode::BAD_REQUEST, reason));
     }
     let grpc_path = (encoding == Encoding::Grpc).then_some(path);
     let client = Arc::clone(&api.client);
     let anonymous = (path == WATCH).then(|| Arc::clone(&api));
-    let identified = api.identified(row.is_none_or(|row| row.needs_login), grpc_path, request.headers());
+    let identified = api.authenticate(row.is_none_or(|row| row.needs_login), grpc_path, request.headers());
     client.count_calls(identified.as_ref().map_or(UserId::NONE, |api| api.user), 1, Instant::now());
     let api = match identified {
         Ok(api) => api,
         Err(status)
             if let Some(api) = anonymous
-                && status == errors::logged_out() =>
+                && status == errors::invalid_token() =>
         {
-            let api = api.identified(false, None, request.headers()).expect("such a call needs no login");
-            return answered(Exchange::new(api, encoding, request).stream(false, watch::refuse_token));
+            let api = api.authenticate(false, None, request.headers()).expect("such a call needs no login");
+            return immediate(Exchange::new(api, encoding, request).stream(false, watch::refuse_token));
         }
-        Err(status) if lock::serves(path) => return answered(encoding.failed(&lock::as_in_etcd(status))),
-        Err(status) => return answered(encoding.failed(&status)),
+        Err(status) if lock::is_lock_or_election_path(path) => {
+            return immediate(encoding.error_response(&lock::with_etcd_code(status)));
+        }
+        Err(status) => return immediate(encoding.error_response(&status)),
     };
     match (encoding, row) {
         (Encoding::Json, _) if request.method() != Method::POST => {
-            answered(text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"))
+            immediate(text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"))
         }
         (_, Some(row)) => (row.handler)(Exchange::new(api, encoding, request)),
         (Encoding::Json, None) => not_found(),
-        (Encoding::Grpc, None) => unknown(encoding, path),
+        (Encoding::Grpc, None) => unknown_method(encoding, path),
     }
 }

@@ -11,7 +11,7 @@ use crate::server::rpc::framing::Encoding;
 use crate::server::rpc::responses::{Outgoing, text};
 use crate::server::rpc::status::Code;
 
-pub(super) async fn answer(api: &Api, query: Option<&str>) -> Response<Outgoing> {
+pub(super) async fn handle(api: &Api, query: Option<&str>) -> Response<Outgoing> {
     match api.check_operator().await {
         Ok(()) => {}
         Err(status) if status.code == Code::PermissionDenied => {
@@ -34,7 +34,7 @@ pub(super) async fn answer(api: &Api, query: Option<&str>) -> Response<Outgoing>
     let Some(report) = report.await else {
         return text(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping\n");
     };
-    let mut response = Encoding::Json.whole(api.client.memory.unread(report));
+    let mut response = Encoding::Json.unary_response(api.client.memory.charge_response(report));
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
 }

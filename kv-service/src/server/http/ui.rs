@@ -43,24 +43,25 @@ const FILES: [(&str, &str, &str); 20] = [
 ];
 
 /// Returns the response to a request for the page, one of its files, or the state of the cluster.
-pub(super) async fn answer(api: &Arc<Api>, path: &str) -> Response<Outgoing> {
+pub(super) async fn handle(api: &Arc<Api>, path: &str) -> Response<Outgoing> {
     if path == "/ui/cluster" {
-        return match api.service.cluster().await {
-            Some(cluster) => Encoding::Json.whole(cluster.to_string().into()),
+        return match api.service.cluster_json().await {
+            Some(cluster) => Encoding::Json.unary_response(cluster.to_string().into()),
             None => text(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping\n"),
         };
     }
-    let Some((_, kind, contents)) = FILES.iter().find(|(file, ..)| *file == path.trim_end_matches('/'))
+    let Some((_, content_type, contents)) =
+        FILES.iter().find(|(file, ..)| *file == path.trim_end_matches('/'))
     else {
         return text(StatusCode::NOT_FOUND, "404 page not found\n");
     };
-    let body = match *kind {
+    let body = match *content_type {
         HTML => with_relative_urls(contents, path).into(),
         _ => Bytes::from_static(contents.as_bytes()),
     };
     let mut response = Response::new(Outgoing::Text(body));
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
     // `no-cache` makes the browser load the new files after an upgrade of the node.
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));

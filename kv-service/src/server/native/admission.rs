@@ -21,8 +21,8 @@ use crate::service::{Account, Share, Use};
 pub(crate) struct Admission {
     account: Arc<Account>,
     /// The memory category for a partially received frame.
-    arriving: Use,
-    largest_frame: usize,
+    partial_frame_use: Use,
+    max_frame_bytes: usize,
     state: State,
 }
 
@@ -37,8 +37,8 @@ enum State {
 }
 
 impl Admission {
-    pub(crate) const fn new(account: Arc<Account>, arriving: Use, largest_frame: usize) -> Self {
-        Self { account, arriving, largest_frame, state: State::Idle }
+    pub(crate) const fn new(account: Arc<Account>, partial_frame_use: Use, max_frame_bytes: usize) -> Self {
+        Self { account, partial_frame_use, max_frame_bytes, state: State::Idle }
     }
 
     /// Whether the first frame in `inbox` can be read and decoded. If not, the caller must wait for
@@ -47,11 +47,11 @@ impl Admission {
         if let State::Idle = self.state {
             // Two cases need no reservation: the header is still incomplete, or it announces an
             // oversized frame, which the decoder refuses.
-            let Some(bytes) = announced(inbox).filter(|bytes| *bytes <= self.largest_frame) else {
+            let Some(bytes) = frame_len(inbox).filter(|bytes| *bytes <= self.max_frame_bytes) else {
                 return true;
             };
-            let purpose = if inbox.len() < bytes { self.arriving } else { Use::Running };
-            let bytes = (bytes + REQUEST_COST_BYTES).min(self.largest_frame);
+            let purpose = if inbox.len() < bytes { self.partial_frame_use } else { Use::Running };
+            let bytes = (bytes + REQUEST_COST_BYTES).min(self.max_frame_bytes);
             self.state = match self.account.try_take(purpose, bytes) {
                 Some(share) => State::Admitted(share, Instant::now()),
                 None => {
@@ -78,18 +78,18 @@ impl Admission {
     }
 
     /// The time at which memory was reserved for the current frame.
-    pub(crate) const fn since(&self) -> Option<Instant> {
+    pub(crate) const fn admitted_at(&self) -> Option<Instant> {
         match self.state {
-            State::Admitted(_, since) => Some(since),
+            State::Admitted(_, admitted_at) => Some(admitted_at),
             State::Idle | State::Waiting(_) => None,
         }
     }
 
     /// Restarts the timeout for receiving the current frame. Called when the node resumes reading,
     /// because the pause was not the client's fault.
-    pub(crate) fn begin_again(&mut self) {
-        if let State::Admitted(_, since) = &mut self.state {
-            *since = Instant::now();
+    pub(crate) fn restart_timeout(&mut self) {
+        if let State::Admitted(_, admitted_at) = &mut self.state {
+            *admitted_at = Instant::now();
         }
     }
 
@@ -97,7 +97,7 @@ impl Admission {
     pub(crate) fn take(&mut self) -> Share {
         match std::mem::replace(&mut self.state, State::Idle) {
             State::Admitted(mut share, _) => {
-                share.use_for(Use::Running);
+                share.set_purpose(Use::Running);
                 share
             }
             State::Idle | State::Waiting(_) => {
@@ -109,7 +109,7 @@ impl Admission {
 
 /// The length of the first frame in `inbox`, if its header is complete. The module
 /// [`raft_net::frame`] documents the format.
-fn announced(inbox: &[u8]) -> Option<usize> {
+fn frame_len(inbox: &[u8]) -> Option<usize> {
     let header = inbox.first_chunk::<HEADER_BYTES>()?;
     let length = |at: usize| header[at..].first_chunk().map(|bytes| u32::from_le_bytes(*bytes) as usize);
     Some(HEADER_BYTES + length(0)? + length(4)?)
@@ -128,8 +128,8 @@ mod tests {
         let mut out = WriteBuffer::new(REQUEST_FRAME_LIMITS);
         out.push(b"head", [&Bytes::from_static(b"a tail")]).unwrap();
         let frame = out.copy_to_bytes(out.remaining());
-        assert_eq!(announced(&frame), Some(frame.len()));
-        assert_eq!(announced(&frame[..HEADER_BYTES]), Some(frame.len()));
-        assert_eq!(announced(&frame[..HEADER_BYTES - 1]), None);
+        assert_eq!(frame_len(&frame), Some(frame.len()));
+        assert_eq!(frame_len(&frame[..HEADER_BYTES]), Some(frame.len()));
+        assert_eq!(frame_len(&frame[..HEADER_BYTES - 1]), None);
     }
 }

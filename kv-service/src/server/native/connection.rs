@@ -28,17 +28,17 @@ use crate::limits::{
 };
 use crate::server::ServerContext;
 use crate::server::error::ConnectionError;
-use crate::server::handshake::Introduced;
+use crate::server::handshake::NativeConnection;
 use crate::service::{Caller, Client, Service, Share, Use};
 
 /// The duration of the timer if no timeout is scheduled.
-const LONG: Duration = Duration::from_secs(3600);
+const IDLE_TIMER_PERIOD: Duration = Duration::from_secs(3600);
 
 /// The connection of a client after its handshake.
 pub(crate) struct Connection {
     service: Arc<Service>,
     caller: Caller,
-    /// See [`Introduced::secret`].
+    /// See [`NativeConnection::secret`].
     secret: Option<[u8; 32]>,
     reader: ReadHalf<BoxStream>,
     writer: WriteHalf<BoxStream>,
@@ -67,7 +67,7 @@ pub(crate) struct Connection {
 
 /// The events that a connection waits for.
 enum Event {
-    Due,
+    Timer,
     Written,
     Responses,
     Admitted,
@@ -76,14 +76,17 @@ enum Event {
 }
 
 impl Connection {
-    pub(crate) fn new(introduced: Introduced, context: &ServerContext, client: Arc<Client>) -> Self {
-        let Introduced { stream, inbox, mut decoder, caller, protocol, secret } = introduced;
+    pub(crate) fn new(introduced: NativeConnection, context: &ServerContext, client: Arc<Client>) -> Self {
+        let NativeConnection { stream, read_buffer: inbox, mut decoder, caller, protocol, secret } =
+            introduced;
         let (reader, writer) = tokio::io::split(stream);
         let now = Instant::now();
-        let arriving = if context.service.needs_login(caller.user) { Use::Anonymous } else { Use::Expected };
-        let (limits, largest_frame) = request_frames(context.service.parts().request_limits, protocol);
+        let partial_frame_use =
+            if context.service.needs_login(caller.user) { Use::Anonymous } else { Use::Expected };
+        let (limits, max_frame_bytes) =
+            request_frame_limits(context.service.parts().request_limits, protocol);
         decoder.set_limits(limits);
-        let admission = Admission::new(Arc::clone(&client.memory), arriving, largest_frame);
+        let admission = Admission::new(Arc::clone(&client.memory), partial_frame_use, max_frame_bytes);
         Self {
             service: Arc::clone(&context.service),
             caller,
@@ -109,47 +112,48 @@ impl Connection {
     /// Serves the client until it closes the connection. If `stop` changes, ends after all requests
     /// were answered.
     pub(crate) async fn run(mut self, mut stop: watch::Receiver<bool>) -> Result<(), ConnectionError> {
-        let timer = sleep_until(Instant::now() + LONG);
+        let timer = sleep_until(Instant::now() + IDLE_TIMER_PERIOD);
         tokio::pin!(timer);
         loop {
-            self.take_requests().await?;
-            self.take_answers()?;
+            self.submit_requests().await?;
+            self.take_responses()?;
             let view = self.outbox.view();
-            let (reads, writes) = (self.may_read(&view), self.is_writing);
-            if self.closing && view.waiting == 0 && !writes && !self.admission.is_waiting() {
+            let (can_read, has_output) = (self.may_read(&view), self.is_writing);
+            if self.closing && view.waiting == 0 && !has_output && !self.admission.is_waiting() {
                 return Ok(());
             }
-            if reads {
+            if can_read {
                 self.prepare_to_read();
             }
-            self.reading = reads;
-            self.note_silence(&view);
-            let due = self.due(&view, reads).unwrap_or_else(|| Instant::now() + LONG);
-            if timer.deadline() > due || timer.is_elapsed() {
-                timer.as_mut().reset(due);
+            self.reading = can_read;
+            self.update_silent_since(&view);
+            let deadline =
+                self.next_deadline(&view, can_read).unwrap_or_else(|| Instant::now() + IDLE_TIMER_PERIOD);
+            if timer.deadline() > deadline || timer.is_elapsed() {
+                timer.as_mut().reset(deadline);
             }
             let Self { reader, writer, inbox, admission, outgoing, is_writing, outbox, closing, .. } =
                 &mut self;
             let event = tokio::select! {
                 biased;
-                () = timer.as_mut() => Event::Due,
-                written = write_some(writer, outgoing), if writes => {
+                () = timer.as_mut() => Event::Timer,
+                written = write_some(writer, outgoing), if has_output => {
                     *is_writing = written?;
                     Event::Written
                 }
                 () = outbox.filled() => Event::Responses,
                 () = admission.granted() => Event::Admitted,
-                read = reader.read_buf(inbox), if reads => Event::Read(read?),
+                read = reader.read_buf(inbox), if can_read => Event::Read(read?),
                 _ = stop.changed(), if !*closing => Event::Stop,
             };
-            self.on(event).await?;
+            self.handle_event(event).await?;
         }
     }
 
-    async fn on(&mut self, event: Event) -> Result<(), ConnectionError> {
+    async fn handle_event(&mut self, event: Event) -> Result<(), ConnectionError> {
         match event {
             Event::Responses | Event::Admitted => {}
-            Event::Due => return self.on_due(Instant::now()),
+            Event::Timer => return self.on_timer(Instant::now()),
             Event::Written => self.on_written(),
             Event::Read(0) => {
                 self.decoder.finish(&self.inbox)?;
@@ -168,7 +172,7 @@ impl Connection {
     }
 
     /// Submits the requests that have arrived, up to the maximum number of requests in flight.
-    async fn take_requests(&mut self) -> Result<(), ConnectionError> {
+    async fn submit_requests(&mut self) -> Result<(), ConnectionError> {
         while !self.inbox.is_empty() && self.outbox.view().is_ready() && self.admission.admits(&self.inbox) {
             let Some(frame) = self.decoder.decode(&mut self.inbox)? else { break };
             // Logs the client out if the token-signing secret has changed, because the old secret may
@@ -176,7 +180,7 @@ impl Connection {
             if self.caller.user != UserId::NONE && self.service.access().secret() != self.secret.as_ref() {
                 self.caller.user = UserId::NONE;
             }
-            requests::take(&self.service, self.caller, frame, self.admission.take(), &self.outbox).await?;
+            requests::submit(&self.service, self.caller, frame, self.admission.take(), &self.outbox).await?;
         }
         if self.inbox.is_empty() {
             // The empty buffer may still hold a large allocation, so it is replaced.
@@ -186,12 +190,12 @@ impl Connection {
     }
 
     /// Starts to write the responses that are ready, if all earlier responses were written.
-    fn take_answers(&mut self) -> Result<(), ConnectionError> {
+    fn take_responses(&mut self) -> Result<(), ConnectionError> {
         if self.outgoing.has_remaining() {
             return Ok(());
         }
         if !self.outbox.take_frames(&mut self.outgoing, &mut self.outgoing_memory) {
-            return Err(ConnectionError::Unanswerable);
+            return Err(ConnectionError::ResponseDropped);
         }
         self.outgoing_bytes = self.outgoing.remaining();
         if self.outgoing_bytes > 0 {
@@ -205,7 +209,7 @@ impl Connection {
         if !self.reading {
             // The node resumes reading. The client did not cause the pause, so the read timeouts restart.
             self.read_at = Instant::now();
-            self.admission.begin_again();
+            self.admission.restart_timeout();
         }
     }
 
@@ -222,14 +226,17 @@ impl Connection {
     }
 
     /// The time of the next keep-alive, or of the next timeout of a request, a partial frame or a write.
-    fn due(&self, view: &View, reads: bool) -> Option<Instant> {
-        let sign_at = self.silent_since.map(|since| since + SIGN_OF_LIFE);
-        [view.wake_at, self.stalls_at(reads), self.frame_ends_at(reads), sign_at].into_iter().flatten().min()
+    fn next_deadline(&self, view: &View, can_read: bool) -> Option<Instant> {
+        let keep_alive_at = self.silent_since.map(|since| since + SIGN_OF_LIFE);
+        [view.wake_at, self.stall_deadline(can_read), self.frame_deadline(can_read), keep_alive_at]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Updates `silent_since`. The connection is silent while a request is unanswered or still in
     /// `inbox`, and the node has no bytes to write.
-    fn note_silence(&mut self, view: &View) {
+    fn update_silent_since(&mut self, view: &View) {
         let is_silent = (view.waiting > 0 || !self.inbox.is_empty()) && !self.is_writing;
         if is_silent != self.silent_since.is_some() {
             self.silent_since = is_silent.then(Instant::now);
@@ -237,29 +244,29 @@ impl Connection {
     }
 
     /// The time at which the connection fails unless a byte is read or written before that time.
-    fn stalls_at(&self, reads: bool) -> Option<Instant> {
-        let half_read = reads && !self.inbox.is_empty();
+    fn stall_deadline(&self, can_read: bool) -> Option<Instant> {
+        let half_read = can_read && !self.inbox.is_empty();
         let read_stalls = half_read.then(|| self.read_at + STALL_TIMEOUT);
         let write_stalls = self.is_writing.then(|| self.written_at + STALL_TIMEOUT);
         [read_stalls, write_stalls].into_iter().flatten().min()
     }
 
     /// The time at which the current frame must be complete.
-    fn frame_ends_at(&self, reads: bool) -> Option<Instant> {
-        self.admission.since().filter(|_| reads).map(|since| since + REQUEST_ARRIVAL_TIMEOUT)
+    fn frame_deadline(&self, can_read: bool) -> Option<Instant> {
+        self.admission.admitted_at().filter(|_| can_read).map(|since| since + REQUEST_ARRIVAL_TIMEOUT)
     }
 
-    fn on_due(&mut self, now: Instant) -> Result<(), ConnectionError> {
+    fn on_timer(&mut self, now: Instant) -> Result<(), ConnectionError> {
         self.outbox.expire(now, |refusal| self.service.refused(refusal));
         if self.silent_since.is_some_and(|since| since + SIGN_OF_LIFE <= now) && !self.is_writing {
             self.outgoing.push(&[], []).expect("an empty frame is within every limit");
             (self.written_at, self.is_writing, self.silent_since) = (now, true, None);
         }
-        let reads = self.may_read(&self.outbox.view());
-        if self.stalls_at(reads).is_some_and(|at| at <= now) {
+        let can_read = self.may_read(&self.outbox.view());
+        if self.stall_deadline(can_read).is_some_and(|at| at <= now) {
             return Err(ConnectionError::Stalled(STALL_TIMEOUT));
         }
-        if self.frame_ends_at(reads).is_some_and(|at| at <= now) {
+        if self.frame_deadline(can_read).is_some_and(|at| at <= now) {
             return Err(ConnectionError::TooSlow(REQUEST_ARRIVAL_TIMEOUT));
         }
         Ok(())
@@ -280,9 +287,9 @@ impl View {
 }
 
 /// Returns the request frame limits and the maximum frame length, raised if needed to fit `--max-request-bytes`.
-fn request_frames(limits: RequestLimits, protocol: u16) -> (FrameLimits, usize) {
-    let more = limits.message_bytes().saturating_sub(MAX_REQUEST_FRAME_BYTES);
+fn request_frame_limits(limits: RequestLimits, protocol: u16) -> (FrameLimits, usize) {
+    let extra_bytes = limits.message_bytes().saturating_sub(MAX_REQUEST_FRAME_BYTES);
     let head_bytes = frame_limits(protocol).head_bytes;
-    let tail_bytes = REQUEST_FRAME_LIMITS.tail_bytes + more as u32;
+    let tail_bytes = REQUEST_FRAME_LIMITS.tail_bytes + extra_bytes as u32;
     (FrameLimits { head_bytes, tail_bytes }, HEADER_BYTES + head_bytes as usize + tail_bytes as usize)
 }

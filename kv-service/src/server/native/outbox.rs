@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::waiting::{Waiter, Waiting};
 use crate::limits::MAX_UNREAD_BYTES;
-use crate::service::{Answered, CallId, Client, ReplySink, Share, Use};
+use crate::service::{CallId, Client, ReplySink, ServiceResponse, Share, Use};
 
 /// The waiting requests and the unsent responses of one connection.
 #[derive(Debug)]
@@ -80,17 +80,17 @@ impl Outbox {
         View { waiting: state.waiting.len(), full: state.is_full(), wake_at: state.waiting.wake_at() }
     }
 
-    /// Answers the requests whose deadline has passed. The function `answered` creates each response.
-    pub(crate) fn expire(&self, now: Instant, answered: impl Fn(Refusal) -> Answered) {
+    /// Answers the requests whose deadline has passed. The function `make_response` creates each response.
+    pub(crate) fn expire(&self, now: Instant, make_response: impl Fn(Refusal) -> ServiceResponse) {
         let mut state = self.state();
         for request in state.waiting.expire(now) {
-            state.push(request.id, answered(request.then));
+            state.push(request.id, make_response(request.timeout_refusal));
         }
     }
 
     /// Answers a request that is refused at once, and so was never passed to [`add`](Self::add).
-    pub(crate) fn answer_now(&self, id: u64, answered: Answered) {
-        self.state().push(id, answered);
+    pub(crate) fn respond_now(&self, id: u64, response: ServiceResponse) {
+        self.state().push(id, response);
     }
 
     /// Moves the unsent responses into the empty buffer `out`, and their memory into the empty share `memory`. Returns
@@ -126,10 +126,10 @@ impl ReplySink for Outbox {
         self.state().waiting.get_mut(call).is_some()
     }
 
-    fn answer(&self, call: CallId, answered: Answered) {
+    fn respond(&self, call: CallId, response: ServiceResponse) {
         let mut state = self.state();
         if let Some(request) = state.waiting.remove(call) {
-            state.push(request.id, answered);
+            state.push(request.id, response);
             drop(state);
             self.filled.notify_one();
         }
@@ -137,7 +137,7 @@ impl ReplySink for Outbox {
 
     fn set_timeout_refusal(&self, call: CallId, refusal: Refusal) {
         if let Some(request) = self.state().waiting.get_mut(call) {
-            request.then = refusal;
+            request.timeout_refusal = refusal;
         }
     }
 }
@@ -147,9 +147,11 @@ impl State {
         self.frames.remaining() > MAX_UNREAD_BYTES
     }
 
-    fn push(&mut self, id: u64, answered: Answered) {
-        let Answered { revision, term, index, mut result, mut data } = answered;
-        if let Some(error) = result.as_ref().ok().and_then(|answer| excess(answer, &data, self.limits)) {
+    fn push(&mut self, id: u64, response: ServiceResponse) {
+        let ServiceResponse { revision, term, index, mut result, mut data } = response;
+        if let Some(error) =
+            result.as_ref().ok().and_then(|answer| oversize_error(answer, &data, self.limits))
+        {
             (result, data) = (Err(Refusal::BadRequest(BadRequest::Command(error))), Bytes::new());
         }
         self.head.clear();
@@ -167,9 +169,9 @@ impl State {
 }
 
 /// Returns an error if a read's value or key does not fit in a frame. Only writes under `Limits::WIDE` can be that large.
-fn excess(answer: &Answer, data: &[u8], limits: FrameLimits) -> Option<CommandError> {
+fn oversize_error(answer: &Answer, data: &[u8], limits: FrameLimits) -> Option<CommandError> {
     /// Upper bound on the size of the head's other fields.
-    const NUMBERS_BYTES: u32 = 128;
+    const OTHER_FIELDS_BYTES: u32 = 128;
     let check = |field, bytes: &[u8], most: u32| {
         let (found, most) = (bytes.len() as u64, u64::from(most));
         (found > most).then_some(CommandError::Limit { field, found, least: 0, most })
@@ -178,7 +180,7 @@ fn excess(answer: &Answer, data: &[u8], limits: FrameLimits) -> Option<CommandEr
     match answer {
         Answer::Value(_) | Answer::Page { .. } => value(),
         Answer::Changes { after, .. } => {
-            value().or_else(|| check(Field::After, after, limits.head_bytes - NUMBERS_BYTES))
+            value().or_else(|| check(Field::After, after, limits.head_bytes - OTHER_FIELDS_BYTES))
         }
         _ => None,
     }
@@ -197,17 +199,17 @@ mod tests {
         Outbox::new(Client::new(&crate::service::Budget::new(256 << 20), None), 1)
     }
 
-    fn answered(length: usize) -> Answered {
+    fn response(length: usize) -> ServiceResponse {
         let result = Ok(Answer::Value(None));
-        Answered { revision: 1, term: 1, index: 1, result, data: vec![0; length].into() }
+        ServiceResponse { revision: 1, term: 1, index: 1, result, data: vec![0; length].into() }
     }
 
     fn request(id: u64, millis: u64) -> Waiter {
         let deadline = Instant::now() + Duration::from_millis(millis);
-        Waiter { id, deadline, then: Refusal::Unknown(Reason::DeadlinePassed) }
+        Waiter { id, deadline, timeout_refusal: Refusal::Unknown(Reason::DeadlinePassed) }
     }
 
-    fn taken(outbox: &Outbox) -> usize {
+    fn drain_bytes(outbox: &Outbox) -> usize {
         let mut out = WriteBuffer::new(FRAME_LIMITS);
         assert!(outbox.take_frames(&mut out, &mut Share::none()));
         out.remaining()
@@ -217,49 +219,49 @@ mod tests {
     fn a_request_is_answered_once_by_its_outcome_or_by_its_deadline() {
         let outbox = outbox();
         let (first, second) = (outbox.add(request(1, 60_000)), outbox.add(request(2, 0)));
-        outbox.answer(first, answered(0));
-        assert!(taken(&outbox) > 0);
-        outbox.expire(Instant::now(), |then| Answered { result: Err(then), ..answered(0) });
-        assert!(taken(&outbox) > 0);
+        outbox.respond(first, response(0));
+        assert!(drain_bytes(&outbox) > 0);
+        outbox.expire(Instant::now(), |refusal| ServiceResponse { result: Err(refusal), ..response(0) });
+        assert!(drain_bytes(&outbox) > 0);
         for call in [first, second] {
-            outbox.answer(call, answered(0));
+            outbox.respond(call, response(0));
             assert!(!outbox.is_awaited(call));
         }
-        assert_eq!((taken(&outbox), outbox.view().waiting), (0, 0));
+        assert_eq!((drain_bytes(&outbox), outbox.view().waiting), (0, 0));
     }
 
     #[test]
-    fn a_full_outbox_stops_new_requests_and_keeps_the_answers_of_running_ones() {
+    fn a_full_outbox_blocks_new_requests_but_accepts_responses() {
         let outbox = outbox();
         let calls = [1, 2, 3].map(|id| outbox.add(request(id, 60_000)));
         for (call, is_full) in calls.into_iter().zip([false, false, true]) {
             assert_eq!((outbox.view().full, outbox.is_awaited(call)), (is_full, true));
-            outbox.answer(call, answered(MAX_UNREAD_BYTES / 2 + 1));
+            outbox.respond(call, response(MAX_UNREAD_BYTES / 2 + 1));
         }
-        assert!(taken(&outbox) > 3 * MAX_UNREAD_BYTES / 2);
+        assert!(drain_bytes(&outbox) > 3 * MAX_UNREAD_BYTES / 2);
         assert!(!outbox.view().full);
     }
 
     #[test]
-    fn an_answer_that_is_too_long_closes_only_the_connection() {
+    fn an_oversized_response_becomes_an_error_or_closes_the_connection() {
         let outbox = outbox();
-        let long = answered(FRAME_LIMITS.tail_bytes as usize + 1);
-        outbox.answer_now(1, long.clone());
-        assert!((1..100).contains(&taken(&outbox)), "a value gets an error instead");
-        outbox.answer_now(1, Answered { result: Ok(Answer::Access), ..long });
+        let long = response(FRAME_LIMITS.tail_bytes as usize + 1);
+        outbox.respond_now(1, long.clone());
+        assert!((1..100).contains(&drain_bytes(&outbox)), "a value gets an error instead");
+        outbox.respond_now(1, ServiceResponse { result: Ok(Answer::Access), ..long });
         assert!(!outbox.take_frames(&mut WriteBuffer::new(FRAME_LIMITS), &mut Share::none()));
     }
 
     #[test]
-    fn the_answer_to_an_expired_request_can_change() {
+    fn the_timeout_refusal_can_be_replaced() {
         let outbox = outbox();
         let call = outbox.add(request(1, 0));
-        let then = Refusal::RevisionNotReached { wanted: 9, found: 4 };
-        outbox.set_timeout_refusal(call, then.clone());
-        outbox.expire(Instant::now(), |said| {
-            assert_eq!(said, then);
-            answered(0)
+        let refusal = Refusal::RevisionNotReached { wanted: 9, found: 4 };
+        outbox.set_timeout_refusal(call, refusal.clone());
+        outbox.expire(Instant::now(), |actual| {
+            assert_eq!(actual, refusal);
+            response(0)
         });
-        assert!(taken(&outbox) > 0);
+        assert!(drain_bytes(&outbox) > 0);
     }
 }

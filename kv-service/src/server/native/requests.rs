@@ -19,14 +19,14 @@ use crate::service::{Caller, Reply, ReplySink, Request, RequestContext, Service,
 /// # Errors
 /// Fails if the frame does not contain the id of a request, because the node cannot answer such a
 /// frame. Also fails for a watch on a restricted connection.
-pub(super) async fn take(
+pub(super) async fn submit(
     service: &Arc<Service>,
     mut caller: Caller,
     frame: Frame,
     share: Share,
     outbox: &Arc<Outbox>,
 ) -> Result<(), ConnectionError> {
-    let refuse = |id, bad| outbox.answer_now(id, service.refused(Refusal::BadRequest(bad)));
+    let refuse = |id, bad| outbox.respond_now(id, service.refused(Refusal::BadRequest(bad)));
     let protocol::Request { id, deadline_ms, user, body } = match decode_head(&frame.head) {
         Ok(request) => request,
         Err(error) => {
@@ -46,27 +46,27 @@ pub(super) async fn take(
     }
     let began = Instant::now();
     outbox.client().count_calls(caller.user, 1, began);
-    let deadline = began + service.time_limit(deadline_ms);
-    let wide = service.parts().request_limits.wide();
-    match Request::within(
+    let deadline = began + service.request_timeout(deadline_ms);
+    let wide_limits = service.parts().request_limits.wide();
+    match Request::with_limits(
         &Limits::READS,
-        &wide,
+        &wide_limits,
         body,
         frame.tail,
-        RequestContext { began, deadline, caller, share },
+        RequestContext { started_at: began, deadline, caller, share },
     ) {
         Err(error) => refuse(id, BadRequest::Command(error)),
         // Reject writes that add data: a restricted connection may close at any time, leaving their outcome unknown.
         Ok(request) if outbox.client().memory.is_restricted() && request.growth().is_some() => {
             outbox.client().was_refused.store(true, Relaxed);
-            outbox.answer_now(id, service.refused(Refusal::Busy));
+            outbox.respond_now(id, service.refused(Refusal::Busy));
         }
         Ok(mut request) => {
             request.allow_long_copies();
             service.count_keys(outbox.client(), &request);
-            let call = outbox.add(Waiter { id, deadline, then: request.timeout_refusal() });
-            let reply =
-                Reply::new(Arc::clone(outbox) as _, call).traced(Trace::of(outbox.client(), &request));
+            let call = outbox.add(Waiter { id, deadline, timeout_refusal: request.timeout_refusal() });
+            let reply = Reply::new(Arc::clone(outbox) as _, call)
+                .with_trace(Trace::for_request(outbox.client(), &request));
             service.perform(request, reply).await;
         }
     }

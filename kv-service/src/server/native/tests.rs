@@ -45,7 +45,7 @@ use crate::node::calls::Calls;
 use crate::node::calls::forward::{Forwarded, Forwarder, Repeat};
 use crate::node::data_dir::DataDirectory;
 use crate::server::*;
-use crate::service::upgrade::report;
+use crate::service::upgrade::report_version;
 use crate::service::{Budget, Parts, Shared};
 use crate::store::Store;
 
@@ -72,9 +72,9 @@ impl LogStore for NoLog {
 }
 
 /// A snapshot store without snapshots, and a network without other nodes.
-struct Nothing;
+struct Noop;
 
-impl SnapshotStore for Nothing {
+impl SnapshotStore for Noop {
     fn latest(&self) -> Option<SnapshotInfo> {
         None
     }
@@ -96,7 +96,7 @@ impl SnapshotStore for Nothing {
     }
 }
 
-impl Transport for Nothing {
+impl Transport for Noop {
     fn send(&mut self, to: NodeId, _message: Message) -> Result<(), SendError> {
         Err(SendError::UnknownPeer { to })
     }
@@ -119,7 +119,7 @@ struct Node {
 }
 
 /// Starts a consensus module that stores nothing on disk.
-fn consensus(
+fn start_consensus(
     id: NodeId,
     transport: impl Transport + Send + 'static,
     (sinks, events): (node::Sinks, node::Events),
@@ -132,7 +132,7 @@ fn consensus(
         recovered: Recovered::default(),
         log: NoLog(sinks.log),
         transport,
-        snapshots: Nothing,
+        snapshots: Noop,
         state_machine: Store::new(),
     };
     node::start(parts, events).expect("the options work").0
@@ -152,8 +152,8 @@ fn forwarder(id: NodeId, observed: watch::Receiver<node::Observation>) -> Forwar
 impl Node {
     async fn start() -> Self {
         let id = NodeId::new(1).expect("1 is not 0");
-        let node = consensus(id, Nothing, node::channels());
-        found(&node, id, 1).await;
+        let node = start_consensus(id, Noop, node::channels());
+        bootstrap(&node, id, 1).await;
         Self::serve(id, node)
     }
 
@@ -179,7 +179,7 @@ impl Node {
             dir: PathBuf::new(),
             files: DataDirectory::lock_on(SimFs::new(1), "/node".as_ref()).unwrap().side_files(),
             ancestors: Vec::new(),
-            note,
+            unavailable_reason: note,
             shared: Shared::default(),
             budget: Budget::new(MAX_REQUEST_FRAME_BYTES),
             memory: crate::memory::Memory::new(None, 1, false, Budget::new(0)),
@@ -198,7 +198,7 @@ impl Node {
 
     /// Opens a connection. Returns the client's side, and the task that serves it.
     fn dial(&self) -> (DuplexStream, JoinHandle<Result<(), ConnectionError>>) {
-        self.dial_as(Capacity::Free, Client::new(&self.context.service.parts().budget, None))
+        self.dial_as(Capacity::Available, Client::new(&self.context.service.parts().budget, None))
     }
 
     fn dial_as(
@@ -222,13 +222,13 @@ impl Node {
 
     /// Opens a connection and performs the handshake.
     async fn connect(&self) -> (DuplexStream, JoinHandle<Result<(), ConnectionError>>) {
-        let (mut client, served) = self.dial();
-        shake_hands(&mut client).await;
-        (client, served)
+        let (mut client, server_task) = self.dial();
+        client_handshake(&mut client).await;
+        (client, server_task)
     }
 }
 
-async fn shake_hands(client: &mut DuplexStream) {
+async fn client_handshake(client: &mut DuplexStream) {
     let hello =
         encode_head(&ClientHello { protocol: ProtocolRange::OURS, credentials: None, forward: false });
     client.write_all(&PREAMBLE).await.expect("the node reads");
@@ -250,7 +250,7 @@ fn voter(id: NodeId) -> Member {
     }
 }
 
-async fn found(node: &NodeHandle<Store>, id: NodeId, cluster_version: u32) {
+async fn bootstrap(node: &NodeHandle<Store>, id: NodeId, cluster_version: u32) {
     let configuration = Configuration::new(cluster_version, vec![voter(id)]).expect("one voter");
     node.initialize(configuration).await.expect("nothing is there yet");
 }
@@ -283,24 +283,24 @@ fn read(id: u64, min_revision: u64, deadline_ms: u32) -> Vec<u8> {
 }
 
 async fn reply(client: &mut (impl AsyncRead + Unpin)) -> Reply {
-    reply_after_signs(client).await.0
+    reply_after_keep_alives(client).await.0
 }
 
 /// Returns the next reply, and the number of empty frames before it. The node sends empty frames as
 /// keep-alives.
-async fn reply_after_signs(client: &mut (impl AsyncRead + Unpin)) -> (Reply, usize) {
-    let mut signs = 0;
+async fn reply_after_keep_alives(client: &mut (impl AsyncRead + Unpin)) -> (Reply, usize) {
+    let mut keep_alives = 0;
     loop {
         let head = next_frame(client).await;
         if !head.is_empty() {
-            return (decode_head(&head).expect("a reply"), signs);
+            return (decode_head(&head).expect("a reply"), keep_alives);
         }
-        signs += 1;
+        keep_alives += 1;
     }
 }
 
 #[track_caller]
-fn about(elapsed: Duration, expected: Duration) {
+fn assert_elapsed(elapsed: Duration, expected: Duration) {
     assert!(expected <= elapsed && elapsed < expected + SLACK, "after {elapsed:?}, expected {expected:?}");
 }
 
@@ -308,20 +308,20 @@ fn about(elapsed: Duration, expected: Duration) {
 async fn a_client_without_a_hello_message_is_disconnected() {
     let node = Node::start().await;
     let began = Instant::now();
-    let (mut client, served) = node.dial();
+    let (mut client, server_task) = node.dial();
     client.write_all(&PREAMBLE[..2]).await.unwrap();
-    let ended = served.await.unwrap();
-    assert!(matches!(ended, Err(ConnectionError::NoHello(_))), "{ended:?}");
-    about(began.elapsed(), HELLO_TIMEOUT);
+    let result = server_task.await.unwrap();
+    assert!(matches!(result, Err(ConnectionError::HandshakeTimeout(_))), "{result:?}");
+    assert_elapsed(began.elapsed(), HELLO_TIMEOUT);
 }
 
 /// In the second iteration, the requests exceed `MAX_REQUESTS_PER_CONNECTION`. The node stops reading, but must
 /// still send keep-alives.
 #[tokio::test(start_paused = true)]
-async fn a_client_that_waits_receives_signs_of_life() {
+async fn a_waiting_client_receives_keep_alives() {
     for requests in [1, MAX_REQUESTS_PER_CONNECTION as u64 + 1] {
         let node = Node::start().await;
-        let (client, _served) = node.connect().await;
+        let (client, _server_task) = node.connect().await;
         let (mut reader, mut writer) = split(client);
         tokio::spawn(async move {
             for id in 1..=requests {
@@ -329,29 +329,32 @@ async fn a_client_that_waits_receives_signs_of_life() {
             }
             pending::<()>().await;
         });
-        let (reply, signs) = reply_after_signs(&mut reader).await;
+        let (reply, keep_alives) = reply_after_keep_alives(&mut reader).await;
         assert!(matches!(reply.result, Err(Refusal::RevisionNotReached { .. })), "{reply:?}");
-        let most = (2000 / SIGN_OF_LIFE.as_millis()) as usize;
-        assert!((most - 1..=most).contains(&signs), "{signs} signs in 2 s, with {requests} requests");
+        let max = (2000 / SIGN_OF_LIFE.as_millis()) as usize;
+        assert!(
+            (max - 1..=max).contains(&keep_alives),
+            "{keep_alives} signs in 2 s, with {requests} requests"
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_stops_in_the_middle_of_a_frame_is_disconnected() {
     let node = Node::start().await;
-    let (mut client, served) = node.connect().await;
+    let (mut client, server_task) = node.connect().await;
     let request = read(1, 0, 0);
     client.write_all(&request[..request.len() - 1]).await.unwrap();
     let began = Instant::now();
-    let ended = served.await.unwrap();
-    assert!(matches!(ended, Err(ConnectionError::Stalled(_))), "{ended:?}");
-    about(began.elapsed(), STALL_TIMEOUT);
+    let result = server_task.await.unwrap();
+    assert!(matches!(result, Err(ConnectionError::Stalled(_))), "{result:?}");
+    assert_elapsed(began.elapsed(), STALL_TIMEOUT);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_does_not_read_its_answers_is_disconnected() {
+async fn a_client_that_does_not_read_responses_is_disconnected() {
     let node = Node::start().await;
-    let (mut client, served) = node.connect().await;
+    let (mut client, server_task) = node.connect().await;
     let began = Instant::now();
     for id in 0.. {
         // When the responses have filled the stream, the node stops reading requests.
@@ -360,15 +363,15 @@ async fn a_client_that_does_not_read_its_answers_is_disconnected() {
             break;
         }
     }
-    let ended = served.await.unwrap();
-    assert!(matches!(ended, Err(ConnectionError::Stalled(_))), "{ended:?}");
-    about(began.elapsed(), STALL_TIMEOUT);
+    let result = server_task.await.unwrap();
+    assert!(matches!(result, Err(ConnectionError::Stalled(_))), "{result:?}");
+    assert_elapsed(began.elapsed(), STALL_TIMEOUT);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_sends_a_request_too_slowly_is_disconnected() {
     let node = Node::start().await;
-    let (client, served) = node.connect().await;
+    let (client, server_task) = node.connect().await;
     let (mut reader, mut writer) = split(client);
     // The client reads the empty frames that the node sends as keep-alives.
     tokio::spawn(async move { copy(&mut reader, &mut sink()).await });
@@ -379,8 +382,8 @@ async fn a_client_that_sends_a_request_too_slowly_is_disconnected() {
         drop(writer.write_all(&[byte]).await);
         sleep(STALL_TIMEOUT / 4).await;
     }
-    let ended = served.await.unwrap();
-    assert!(matches!(ended, Err(ConnectionError::TooSlow(_))), "{ended:?}");
+    let result = server_task.await.unwrap();
+    assert!(matches!(result, Err(ConnectionError::TooSlow(_))), "{result:?}");
     let header = u32::try_from(HEADER_BYTES).expect("it is short") * STALL_TIMEOUT / 4;
     assert!(began.elapsed() >= REQUEST_ARRIVAL_TIMEOUT + header - STALL_TIMEOUT / 4);
 }
@@ -409,9 +412,9 @@ fn long_read(id: u64, deadline_ms: u32) -> Vec<u8> {
 #[tokio::test(start_paused = true)]
 async fn a_request_waits_for_memory_without_delaying_smaller_ones() {
     let node = Node::start().await;
-    let (mut greedy, _served) = node.connect().await;
-    let (patient, _served) = node.connect().await;
-    let (mut small, _served) = node.connect().await;
+    let (mut greedy, _server_task) = node.connect().await;
+    let (blocked, _server_task) = node.connect().await;
+    let (mut small, _server_task) = node.connect().await;
     let began = Instant::now();
     let held = MAX_REQUEST_FRAME_BYTES / 2 / long_read(0, 3_000).len();
     for id in 0..held as u64 {
@@ -421,64 +424,64 @@ async fn a_request_waits_for_memory_without_delaying_smaller_ones() {
     assert!(reply(&mut small).await.result.is_ok(), "there is enough memory for a small request");
 
     let write = long_write(1, MAX_REQUEST_FRAME_BYTES * 3 / 4);
-    let (mut patient, mut out) = split(patient);
+    let (mut blocked, mut out) = split(blocked);
     let writing = tokio::spawn(async move { out.write_all(&write).await });
     sleep(Duration::from_secs(2)).await;
     assert!(!writing.is_finished(), "the node must not read the request yet");
     writing.await.unwrap().unwrap();
-    about(began.elapsed(), Duration::from_secs(3));
-    let answer = reply(&mut patient).await;
-    assert!(matches!(answer.result, Err(Refusal::BadRequest(_))), "{answer:?}");
+    assert_elapsed(began.elapsed(), Duration::from_secs(3));
+    let response = reply(&mut blocked).await;
+    assert!(matches!(response.result, Err(Refusal::BadRequest(_))), "{response:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_idle_client_stays_connected() {
     let node = Node::start().await;
-    let (mut client, served) = node.connect().await;
+    let (mut client, server_task) = node.connect().await;
     sleep(20 * STALL_TIMEOUT).await;
     client.write_all(&read(7, 0, 0)).await.unwrap();
-    let answer = reply(&mut client).await;
-    assert!(answer.id == 7 && answer.result.is_ok(), "{answer:?}");
+    let response = reply(&mut client).await;
+    assert!(response.id == 7 && response.result.is_ok(), "{response:?}");
     drop(client);
-    assert!(served.await.unwrap().is_ok());
+    assert!(server_task.await.unwrap().is_ok());
 }
 
 #[tokio::test(start_paused = true)]
 async fn each_request_is_answered_at_its_own_deadline() {
     let node = Node::start().await;
-    let (mut client, _served) = node.connect().await;
+    let (mut client, _server_task) = node.connect().await;
     let began = Instant::now();
     for (id, deadline_ms) in [(1, 8_000), (2, 2_000), (3, 5_000), (4, 0)] {
         client.write_all(&read(id, 99, deadline_ms)).await.unwrap();
     }
     for (id, expected) in [(2, 2), (3, 5), (1, 8), (4, 10)] {
-        let answer = reply(&mut client).await;
+        let response = reply(&mut client).await;
         let refusal = Refusal::RevisionNotReached { wanted: 99, found: 1 };
-        assert_eq!((answer.id, answer.result), (id, Err(refusal)));
-        about(began.elapsed(), Duration::from_secs(expected));
+        assert_eq!((response.id, response.result), (id, Err(refusal)));
+        assert_elapsed(began.elapsed(), Duration::from_secs(expected));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_stopping_node_answers_waiting_requests_before_it_disconnects() {
     let node = Node::start().await;
-    let (mut client, served) = node.connect().await;
+    let (mut client, server_task) = node.connect().await;
     client.write_all(&read(1, 99, 3_000)).await.unwrap();
     sleep(Duration::from_millis(10)).await;
     node.stopping.send_replace(true);
-    let answer = reply(&mut client).await;
-    assert_eq!(answer.id, 1);
-    assert!(served.await.unwrap().is_ok());
+    let response = reply(&mut client).await;
+    assert_eq!(response.id, 1);
+    assert!(server_task.await.unwrap().is_ok());
     assert_eq!(client.read(&mut [0; 16]).await.unwrap(), 0, "closed");
 }
 
 #[tokio::test(start_paused = true)]
 async fn commands_of_a_newer_version_are_refused_until_all_members_support_it() {
     let id = NodeId::new(1).expect("1 is not 0");
-    let consensus = consensus(id, Nothing, node::channels());
-    found(&consensus, id, 0).await;
+    let consensus = start_consensus(id, Noop, node::channels());
+    bootstrap(&consensus, id, 0).await;
     let node = Node::serve(id, consensus);
-    let (mut client, _served) = node.connect().await;
+    let (mut client, _server_task) = node.connect().await;
     let mut command = Vec::new();
     Command::OpenSession.encode(&mut command).unwrap();
     let mut write = async || {
@@ -490,7 +493,7 @@ async fn commands_of_a_newer_version_are_refused_until_all_members_support_it() 
         reply(&mut client).await.result
     };
     assert_eq!(write().await, Err(Refusal::NotSupportedYet { needed: 1, found: 0 }));
-    report(&node.context.service, id, 2).await.unwrap();
+    report_version(&node.context.service, id, 2).await.unwrap();
     let configuration =
         node.context.service.observe().borrow().configuration.clone().expect("it was founded");
     assert_eq!(configuration.cluster_version(), 2);
@@ -500,13 +503,13 @@ async fn commands_of_a_newer_version_are_refused_until_all_members_support_it() 
 #[tokio::test]
 async fn a_stopped_node_forwards_nothing_to_its_last_leader() {
     let id = NodeId::new(1).unwrap();
-    let mut last = consensus(id, Nothing, node::channels()).observe().borrow().clone();
+    let mut last = start_consensus(id, Noop, node::channels()).observe().borrow().clone();
     last.leader = NodeId::new(2);
     let forwarder = forwarder(id, watch::channel(last).1);
     let (request, deadline) = (
         crate::node::calls::Message { head: Bytes::new(), tail: Bytes::new() },
         Instant::now() + Duration::from_secs(20),
     );
-    let forwarded = forwarder.forward(request, Repeat::IsHarmless, deadline).await;
+    let forwarded = forwarder.forward(request, Repeat::Allowed, deadline).await;
     assert!(matches!(forwarded, Forwarded::NotApplied) && Instant::now() < deadline);
 }

@@ -16,7 +16,7 @@ pub(crate) struct Waiter {
     pub(crate) id: u64,
     pub(crate) deadline: Instant,
     /// The refusal that the client receives if the request times out.
-    pub(crate) then: Refusal,
+    pub(crate) timeout_refusal: Refusal,
 }
 
 /// The waiting requests of one connection.
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     fn request(id: u64, deadline: Instant) -> Waiter {
-        Waiter { id, deadline, then: Refusal::Busy }
+        Waiter { id, deadline, timeout_refusal: Refusal::Busy }
     }
 
     fn ids(requests: Vec<Waiter>) -> Vec<u64> {

@@ -32,7 +32,7 @@ impl Incoming {
     }
 
     /// The length that the client has announced.
-    pub(super) fn length(&self) -> Option<u64> {
+    pub(super) fn content_length(&self) -> Option<u64> {
         match self {
             Self::Http1(body) => body.0.as_ref()?.size_hint().exact(),
             Self::Http2(_) => None,
@@ -95,7 +95,7 @@ struct State {
     /// The bytes that the handler has read since the last window update.
     read: usize,
     is_complete: bool,
-    lacks_memory: bool,
+    out_of_memory: bool,
     reader: Option<Waker>,
 }
 
@@ -107,7 +107,7 @@ impl Pipe {
             memory,
             read: 0,
             is_complete: false,
-            lacks_memory: false,
+            out_of_memory: false,
             reader: None,
         };
         Arc::new(Self { state: Mutex::new(state), stream })
@@ -123,8 +123,8 @@ impl Pipe {
         let mut state = self.state();
         state.data.extend_from_slice(data);
         let bytes = state.data.capacity().saturating_sub(MAX_UNCHARGED_REQUEST_BYTES);
-        if state.lacks_memory || !state.memory.try_resize(bytes) {
-            (state.lacks_memory, state.data) = (true, Vec::new());
+        if state.out_of_memory || !state.memory.try_resize(bytes) {
+            (state.out_of_memory, state.data) = (true, Vec::new());
             state.memory.resize(0);
         }
         state.is_complete = is_last;
@@ -149,7 +149,7 @@ impl Pipe {
 
     fn poll_data(&self, context: &Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         let mut state = self.state();
-        if state.lacks_memory {
+        if state.out_of_memory {
             return Poll::Ready(Err(too_many_requests()));
         }
         if state.data.is_empty() && !state.is_complete {

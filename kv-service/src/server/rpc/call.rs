@@ -16,8 +16,8 @@ use super::status::{Code, Status};
 use super::{Api, errors};
 use crate::limits::{INITIAL_MEMORY_BACKOFF, MAX_INLINE_RESPONSE_BYTES, MAX_RETRY_BACKOFF};
 use crate::server::placement::leave_consensus_thread;
-use crate::service::{Answered, Caller, Condition, Request, RequestContext, Share, Trace, Use};
-use crate::store::{AlarmKind, ExtraCommand};
+use crate::service::{Caller, Condition, Request, RequestContext, ServiceResponse, Share, Trace, Use};
+use crate::store::{AlarmCommand, AlarmKind};
 
 /// An etcd API call, with its timeout and the memory reserved for its request.
 pub(crate) struct Call {
@@ -51,10 +51,10 @@ pub(crate) struct TxnOptions {
 impl Call {
     /// Creates a call with the default timeout. The node uses such calls for the individual steps of a long-lived
     /// stream.
-    pub(crate) fn within(api: &Arc<Api>) -> Self {
+    pub(crate) fn with_default_timeout(api: &Arc<Api>) -> Self {
         Self {
             api: Arc::clone(api),
-            deadline: Instant::now() + api.service.time_limit(0),
+            deadline: Instant::now() + api.service.request_timeout(0),
             expires: None,
             share: Share::none(),
             needs_leader: false,
@@ -62,52 +62,53 @@ impl Call {
     }
 
     /// Sends a request without a `Command`, such as a read, to the service, and waits for the response.
-    pub(crate) async fn ask(&mut self, body: Body) -> Result<Served, Status> {
-        self.ask_as(self.api.user, body).await
+    pub(crate) async fn request(&mut self, body: Body) -> Result<Served, Status> {
+        self.request_as(self.api.user, body).await
     }
 
-    /// Like [`ask`](Self::ask), but with the permissions of `user`.
-    pub(crate) async fn ask_as(&mut self, user: UserId, body: Body) -> Result<Served, Status> {
+    /// Like [`request`](Self::ask), but with the permissions of `user`.
+    pub(crate) async fn request_as(&mut self, user: UserId, body: Body) -> Result<Served, Status> {
         self.perform(Caller { user, ..Caller::default() }, body, Bytes::new()).await
     }
 
     async fn perform(&mut self, caller: Caller, body: Body, command: Bytes) -> Result<Served, Status> {
         let (api, deadline) = (&*self.api, self.deadline);
-        let caller = Caller { forwards: true, needs_revision_now: true, ..caller };
-        let check = |share, began| {
-            let context = RequestContext { began, deadline, caller, share };
+        let caller = Caller { forwards: true, no_revision_wait: true, ..caller };
+        let build_request = |share, began| {
+            let context = RequestContext { started_at: began, deadline, caller, share };
             let wide = api.service.parts().request_limits.wide();
-            Request::within(&Limits::WIDE, &wide, body.clone(), command.clone(), context)
+            Request::with_limits(&Limits::WIDE, &wide, body.clone(), command.clone(), context)
                 .map_err(|error| errors::command(&error))
         };
         let (bytes, began) = (self.share.bytes(), Instant::now());
-        let (is_change, answered) =
-            check(mem::replace(&mut self.share, Share::none()), began).map(|request| {
+        let (is_write, answered) =
+            build_request(mem::replace(&mut self.share, Share::none()), began).map(|request| {
                 api.service.count_keys(&api.client, &request);
-                let trace = Trace::of_first_attempt(&api.client, &request);
+                let trace = Trace::for_first_attempt(&api.client, &request);
                 (request.is_change(), api.service.call(request, &api.client, trace))
             })?;
         let mut answered = answered.await;
         // Watches are retried by their callers, so that a long poll does not hold a retry permit.
-        if !matches!(body, Body::Watch(_)) && answered.must_retry(is_change) {
-            let _request = api.client.memory.charge(Use::Running, bytes);
-            let repeat = Box::pin(async {
-                let trace = Trace::of_retries(&api.client, &check(Share::none(), began)?);
-                let send = || Ok(api.service.call(check(Share::none(), Instant::now())?, &api.client, None));
-                let last = api.repeat(answered, is_change, deadline, send).await;
+        if !matches!(body, Body::Watch(_)) && answered.must_retry(is_write) {
+            let _request_memory = api.client.memory.charge(Use::Running, bytes);
+            let retries = Box::pin(async {
+                let trace = Trace::for_retries(&api.client, &build_request(Share::none(), began)?);
+                let send =
+                    || Ok(api.service.call(build_request(Share::none(), Instant::now())?, &api.client, None));
+                let last = api.retry(answered, is_write, deadline, send).await;
                 match (trace, &last) {
-                    (Some(trace), Ok(last)) => trace.answered(last, || true),
+                    (Some(trace), Ok(last)) => trace.response(last, || true),
                     (Some(trace), Err(status)) => trace.end(|| status.text.to_string()),
                     (None, _) => {}
                 }
                 last
             });
-            answered = repeat.await?;
+            answered = retries.await?;
         }
         if answered.data.len() > MAX_INLINE_RESPONSE_BYTES {
             leave_consensus_thread().await;
         }
-        self.served(answered)
+        self.convert_response(answered)
     }
 
     /// Waits until this node has applied all writes that were acknowledged before this call. The user needs
@@ -115,7 +116,7 @@ impl Call {
     pub(crate) async fn catch_up(&mut self) -> Result<(), Status> {
         let query = Query::Get { key: b"?".to_vec(), revision: 0 };
         let body = Body::Read { consistency: Consistency::Linearizable, min_revision: 0, query };
-        self.ask_as(UserId::CLUSTER, body).await.map(drop)
+        self.request_as(UserId::CLUSTER, body).await.map(drop)
     }
 
     /// Returns a header with the current revision, for responses that read nothing else from the store. Requires no
@@ -123,7 +124,7 @@ impl Call {
     pub(crate) async fn header(&mut self) -> Result<ResponseHeader, Status> {
         let query = Query::Get { key: b"?".to_vec(), revision: 0 };
         let body = Body::Read { consistency: Consistency::Serializable, min_revision: 0, query };
-        Ok(self.ask_as(UserId::CLUSTER, body).await?.header)
+        Ok(self.request_as(UserId::CLUSTER, body).await?.header)
     }
 
     /// Applies a command to the store and returns its outcome.
@@ -134,8 +135,8 @@ impl Call {
         self.apply_encoded(bytes.into(), Caller::default()).await
     }
 
-    /// Like [`apply`](Self::apply), for an [`ExtraCommand`]. Alarms never block these commands.
-    pub(crate) async fn apply_extra(&mut self, command: &ExtraCommand) -> Result<Served<Outcome>, Status> {
+    /// Like [`apply`](Self::apply), for an [`AlarmCommand`]. Alarms never block these commands.
+    pub(crate) async fn apply_extra(&mut self, command: &AlarmCommand) -> Result<Served<Outcome>, Status> {
         let mut bytes = Vec::new();
         command.encode(&mut bytes);
         self.apply_encoded(bytes.into(), Caller::default()).await
@@ -172,8 +173,8 @@ impl Call {
         transaction: Transaction<'_>,
         TxnOptions { is_wide, is_serializable }: TxnOptions,
     ) -> Result<Served<TransactionResult>, Status> {
-        let only_reads = transaction.is_read_only();
-        if !only_reads {
+        let is_read_only = transaction.is_read_only();
+        if !is_read_only {
             self.refuse_if_corrupt()?;
         }
         let (command, mut bytes) = (Command::Transaction(transaction), Vec::with_capacity(512));
@@ -184,7 +185,7 @@ impl Call {
             if is_wide { transaction.encode_wide(&mut bytes) } else { command.encode_wide(&mut bytes) };
         encoded.map_err(|error| errors::command(&error))?;
         let (bytes, mut wants_whole_results) =
-            (Bytes::from(bytes), only_reads || has_long_range(transaction));
+            (Bytes::from(bytes), is_read_only || has_long_range(transaction));
         let Served { answer, data, header } = loop {
             let options = Caller { wants_whole_results, is_serializable, ..Caller::default() };
             let served = self.apply_encoded(bytes.clone(), options).await?;
@@ -200,7 +201,7 @@ impl Call {
                 Ok(Served { answer: answer.map_err(|_| unexpected())?, data, header })
             }
             Outcome::Ran { dropped: true, .. } => Err(results_too_long(header.revision)),
-            Outcome::CopiesTooMuch { most, .. } if only_reads => Err(Status::new(
+            Outcome::CopiesTooMuch { most, .. } if is_read_only => Err(Status::new(
                 Code::ResourceExhausted,
                 format!(
                     "the results of the transaction exceed {most} bytes: read large ranges outside of transactions, \
@@ -211,7 +212,7 @@ impl Call {
         }
     }
 
-    fn served(&self, answered: Answered) -> Result<Served, Status> {
+    fn convert_response(&self, answered: ServiceResponse) -> Result<Served, Status> {
         let header = self.api.header(answered.revision, answered.term);
         let answer = answered.result.map_err(|refusal| match self.api.service.refuse_if_diverged() {
             Err(diverged) if diverged == refusal => errors::diverged(),
@@ -228,7 +229,7 @@ impl Call {
 
 impl Served<TransactionResult> {
     /// Returns the result of the only operation of a transaction.
-    pub(crate) fn only(&mut self) -> Result<OperationResult, Status> {
+    pub(crate) fn single_result(&mut self) -> Result<OperationResult, Status> {
         self.answer.results.pop().ok_or_else(unexpected)
     }
 }
@@ -244,30 +245,30 @@ pub(crate) struct Needs {
 
 impl Api {
     /// Retries a request with backoff until the response is final or the deadline passes.
-    async fn repeat<F: Future<Output = Answered>>(
+    async fn retry<F: Future<Output = ServiceResponse>>(
         &self,
-        mut answered: Answered,
-        is_change: bool,
+        mut answered: ServiceResponse,
+        is_write: bool,
         deadline: Instant,
         send: impl Fn() -> Result<F, Status>,
-    ) -> Result<Answered, Status> {
-        let mut turn = None;
+    ) -> Result<ServiceResponse, Status> {
+        let mut retry_permit = None;
         let mut backlog = None;
-        let mut pause = INITIAL_MEMORY_BACKOFF;
-        while answered.must_retry(is_change) {
+        let mut backoff = INITIAL_MEMORY_BACKOFF;
+        while answered.must_retry(is_write) {
             let wait = async {
-                if !is_change && answered.result == Err(Refusal::Busy) && turn.is_none() {
+                if !is_write && answered.result == Err(Refusal::Busy) && retry_permit.is_none() {
                     backlog = Some(self.client.memory.retry_read());
-                    turn = self.retries.acquire().await.ok();
+                    retry_permit = self.retries.acquire().await.ok();
                 }
-                sleep(pause).await;
+                sleep(backoff).await;
             };
             if timeout_at(deadline, wait).await.is_err() {
                 // For a write, return the refusal: a timeout would leave the outcome unknown.
-                let late = errors::refused(&Refusal::NotApplied(Reason::DeadlinePassed));
-                return if is_change { Ok(answered) } else { Err(late) };
+                let timed_out = errors::refused(&Refusal::NotApplied(Reason::DeadlinePassed));
+                return if is_write { Ok(answered) } else { Err(timed_out) };
             }
-            pause = MAX_RETRY_BACKOFF.min(2 * pause);
+            backoff = MAX_RETRY_BACKOFF.min(2 * backoff);
             answered = send()?.await;
         }
         Ok(answered)
@@ -280,15 +281,15 @@ impl Api {
         needs: Needs,
         call: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
-        let is_unfit = |now: &Condition| {
-            now.is_removed
-                || needs.changes && now.has_diverged
-                || needs.leader && (now.has_lost_leader || needs.changes && now.is_stuck)
+        let cannot_serve = |state: &Condition| {
+            state.is_removed
+                || needs.changes && state.has_diverged
+                || needs.leader && (state.has_lost_leader || needs.changes && state.is_stuck)
         };
         let mut stopping = self.stopping.clone();
         tokio::select! {
             biased;
-            condition = self.service.health().until(is_unfit) => {
+            condition = self.service.health().wait_for(cannot_serve) => {
                 Err(match condition {
                     Condition { is_removed: true, .. } => errors::removed(),
                     Condition { has_diverged: true, .. } => errors::diverged(),
@@ -309,7 +310,7 @@ impl Api {
 }
 
 /// Runs `call` until it ends or [`expires`](Call::expires).
-pub(crate) async fn until<T>(
+pub(crate) async fn with_deadline<T>(
     expires: Option<Instant>,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {

@@ -6,9 +6,9 @@ use kv_client::protocol::{BadRequest, ChangeRefusal, MoveRefusal, Reason, Refusa
 use super::status::{Code, Status};
 
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
-const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
+const FUTURE_REVISION: &str = "etcdserver: mvcc: required revision is a future revision";
 const TOO_LARGE: &str = "etcdserver: request is too large";
-const TOO_MANY: &str = "etcdserver: too many operations in txn request";
+const TOO_MANY_OPERATIONS: &str = "etcdserver: too many operations in txn request";
 const NO_KEY: &str = "etcdserver: key is not provided";
 const NO_LEASE: &str = "etcdserver: requested lease not found";
 
@@ -101,7 +101,7 @@ pub(crate) fn too_large() -> Status {
 
 /// The error for a transaction above `--max-txn-ops`.
 pub(crate) fn too_many_operations() -> Status {
-    invalid(TOO_MANY)
+    invalid(TOO_MANY_OPERATIONS)
 }
 
 /// The error for a transaction that changes a key twice.
@@ -126,7 +126,7 @@ pub(crate) fn refused(refusal: &Refusal) -> Status {
             }
             _ => Status::new(Code::Unavailable, refusal.to_string()),
         },
-        Refusal::RevisionNotReached { .. } => Status::new(Code::OutOfRange, FUTURE),
+        Refusal::RevisionNotReached { .. } => Status::new(Code::OutOfRange, FUTURE_REVISION),
         Refusal::Compacted { .. } => Status::new(Code::OutOfRange, COMPACTED),
         Refusal::BadRequest(BadRequest::Command(error)) => command(error),
         Refusal::NoRoom => Status::new(Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
@@ -160,12 +160,12 @@ pub(crate) fn no_user() -> Status {
 }
 
 /// The error for a call with an invalid token. Clients then log in again.
-pub(crate) fn logged_out() -> Status {
+pub(crate) fn invalid_token() -> Status {
     Status::new(Code::Unauthenticated, "etcdserver: invalid auth token")
 }
 
 /// The error for a call that is not possible in the current state.
-pub(crate) fn failed(text: &'static str) -> Status {
+pub(crate) fn failed_precondition(text: &'static str) -> Status {
     Status::new(Code::FailedPrecondition, text)
 }
 
@@ -178,19 +178,21 @@ pub(crate) fn invalid_management() -> Status {
 pub(crate) fn access(error: AccessError) -> Status {
     match error {
         AccessError::NoUser => no_user(),
-        AccessError::LoggedOut => logged_out(),
+        AccessError::LoggedOut => invalid_token(),
         AccessError::WrongPassword => {
             invalid("etcdserver: authentication failed, invalid user ID or password")
         }
         AccessError::Denied => Status::new(Code::PermissionDenied, "etcdserver: permission denied"),
-        AccessError::UserExists => failed("etcdserver: user name already exists"),
-        AccessError::UserUnknown => failed("etcdserver: user name not found"),
-        AccessError::RoleExists => failed("etcdserver: role name already exists"),
-        AccessError::RoleUnknown => failed("etcdserver: role name not found"),
-        AccessError::RoleNotGranted => failed("etcdserver: role is not granted to the user"),
-        AccessError::PermissionUnknown => failed("etcdserver: permission is not granted to the role"),
-        AccessError::NoRootUser => failed("etcdserver: root user does not exist"),
-        AccessError::NoRootRole => failed("etcdserver: root user does not have root role"),
+        AccessError::UserExists => failed_precondition("etcdserver: user name already exists"),
+        AccessError::UserUnknown => failed_precondition("etcdserver: user name not found"),
+        AccessError::RoleExists => failed_precondition("etcdserver: role name already exists"),
+        AccessError::RoleUnknown => failed_precondition("etcdserver: role name not found"),
+        AccessError::RoleNotGranted => failed_precondition("etcdserver: role is not granted to the user"),
+        AccessError::PermissionUnknown => {
+            failed_precondition("etcdserver: permission is not granted to the role")
+        }
+        AccessError::NoRootUser => failed_precondition("etcdserver: root user does not exist"),
+        AccessError::NoRootRole => failed_precondition("etcdserver: root user does not have root role"),
         AccessError::RootNeeded => invalid_management(),
         other => Status::new(Code::Unknown, other.to_string()),
     }
@@ -204,7 +206,7 @@ pub(crate) fn command(error: &CommandError) -> Status {
             invalid(TOO_LARGE)
         }
         CommandError::Limit { field: Field::Operations | Field::Ranges | Field::Depth, .. } => {
-            invalid(TOO_MANY)
+            invalid(TOO_MANY_OPERATIONS)
         }
         CommandError::Limit { field: Field::TimeToLive, .. } => {
             Status::new(Code::OutOfRange, "etcdserver: too large lease TTL")
@@ -223,7 +225,7 @@ pub(crate) fn outcome(outcome: Outcome) -> Status {
             Status::new(Code::FailedPrecondition, "etcdserver: lease already exists")
         }
         Outcome::Compacted { .. } => Status::new(Code::OutOfRange, COMPACTED),
-        Outcome::FutureRevision { .. } => Status::new(Code::OutOfRange, FUTURE),
+        Outcome::FutureRevision { .. } => Status::new(Code::OutOfRange, FUTURE_REVISION),
         Outcome::ValueTooLong { .. } => invalid(TOO_LARGE),
         Outcome::CopiesTooMuch { bytes, most } => Status::new(
             Code::ResourceExhausted,

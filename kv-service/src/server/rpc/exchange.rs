@@ -13,11 +13,11 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
 use super::body::Incoming;
-use super::call::{Call, Needs, until};
+use super::call::{Call, Needs, with_deadline};
 use super::framing::Encoding;
 use super::requests::{Requests, decode};
-use super::responses::{Outgoing, ResponseSender, Stream, in_task};
-use super::status::{Status, add_result};
+use super::responses::{Outgoing, ResponseSender, Stream, spawn_handler};
+use super::status::{Status, set_grpc_status};
 use super::{Api, errors, json};
 use crate::limits::STREAM_COST_BYTES;
 use crate::service::{Account, Backpressure, Use};
@@ -39,14 +39,14 @@ pub(crate) struct Exchange {
 impl Exchange {
     pub(crate) fn new(api: Arc<Api>, encoding: Encoding, request: Request<Incoming>) -> Self {
         let (headers, service) = (request.headers(), &api.service);
-        let limit = headers.get("grpc-timeout").and_then(limit);
+        let limit = headers.get("grpc-timeout").and_then(parse_grpc_timeout);
         let millis = limit.map_or(0, |limit| u32::try_from(limit.as_millis()).unwrap_or(u32::MAX).max(1));
         let is_set = |name: &str| headers.get(name).is_some_and(|value| value == "true");
         let needs_leader =
             is_set("hasleader") || encoding == Encoding::Json && is_set("grpc-metadata-hasleader");
         let now = Instant::now();
         let (deadline, expires) =
-            (now + service.time_limit(millis), limit.and_then(|limit| now.checked_add(limit)));
+            (now + service.request_timeout(millis), limit.and_then(|limit| now.checked_add(limit)));
         Self { api, encoding, needs_leader, deadline, expires, body: request.into_body() }
     }
 
@@ -58,32 +58,35 @@ impl Exchange {
         F: Future<Output = Result<R, Status>>,
     {
         let (api, encoding) = (Arc::clone(&self.api), self.encoding);
-        let answer =
-            match self.only_encoded().await.and_then(|(call, bytes)| Ok((call, decode(encoding, bytes)?))) {
-                Ok((call, request)) => handler(call, request).await,
-                Err(status) => Err(status),
-            };
-        match answer {
-            Ok(answer) => {
+        let result = match self
+            .read_single_encoded()
+            .await
+            .and_then(|(call, bytes)| Ok((call, decode(encoding, bytes)?)))
+        {
+            Ok((call, request)) => handler(call, request).await,
+            Err(status) => Err(status),
+        };
+        match result {
+            Ok(response) => {
                 let mut bytes = Vec::new();
-                encoding.write(&answer, &mut bytes);
-                encoding.whole(api.client.memory.unread(bytes))
+                encoding.write(&response, &mut bytes);
+                encoding.unary_response(api.client.memory.charge_response(bytes))
             }
-            Err(status) => encoding.failed(&status),
+            Err(status) => encoding.error_response(&status),
         }
     }
 
     /// Reads the call's single request.
-    pub(crate) async fn only<Q>(self) -> Result<(Call, Q), Status>
+    pub(crate) async fn read_single<Q>(self) -> Result<(Call, Q), Status>
     where
         Q: Message + Default + DeserializeOwned,
     {
         let encoding = self.encoding;
-        let (call, bytes) = self.only_encoded().await?;
+        let (call, bytes) = self.read_single_encoded().await?;
         Ok((call, decode(encoding, bytes)?))
     }
 
-    async fn only_encoded(self) -> Result<(Call, Bytes), Status> {
+    async fn read_single_encoded(self) -> Result<(Call, Bytes), Status> {
         let service = &self.api.service;
         if self.needs_leader
             && !service.has_leader()
@@ -93,7 +96,7 @@ impl Exchange {
         }
         let requests = Requests::new(self.body, self.encoding, &self.api);
         let upload_began = self.expires.is_none().then(Instant::now);
-        let (request, share) = requests.only_encoded().await?;
+        let (request, share) = requests.read_single_encoded().await?;
         let Self { api, mut deadline, expires, needs_leader, .. } = self;
         // A client's own timeout includes the upload. The default timeout limits only the node's work.
         if let Some(began) = upload_began {
@@ -114,14 +117,14 @@ impl Exchange {
     {
         let requests = Requests::new(self.body, self.encoding, &self.api);
         let needs = Needs { leader: self.needs_leader, changes };
-        self.encoding.stream(&Arc::clone(&self.api.client.memory), |answers| {
-            let handler = Box::pin(handler(Arc::clone(&self.api), requests, answers));
+        self.encoding.stream(&Arc::clone(&self.api.client.memory), |sender| {
+            let handler = Box::pin(handler(Arc::clone(&self.api), requests, sender));
             let memory = self.api.client.memory.charge(Use::Open, size_of::<F>());
-            in_task(&self.api.service.workers().clone(), async move {
+            spawn_handler(&self.api.service.workers().clone(), async move {
                 let _until_done = memory;
-                let serving = self.api.while_serving(needs, until(self.expires, handler));
-                let ended = self.api.while_logged_in(serving).await.ok_or_else(errors::login_ended)?;
-                ended.map_err(
+                let serving = self.api.while_serving(needs, with_deadline(self.expires, handler));
+                let result = self.api.while_logged_in(serving).await.ok_or_else(errors::login_ended)?;
+                result.map_err(
                     |status| if status == errors::too_many_requests() { errors::busy() } else { status },
                 )
             })
@@ -143,7 +146,7 @@ impl Exchange {
         if let (Encoding::Json, Outgoing::Stream(stream)) = (encoding, response.body_mut()) {
             // Wait slightly longer than the handler, so that its timeout error determines the HTTP status.
             let deadline = deadline + Duration::from_secs(1);
-            _ = timeout_at(deadline, poll_fn(|context| stream.poll_answer(context))).await;
+            _ = timeout_at(deadline, poll_fn(|context| stream.poll_response(context))).await;
             *response.status_mut() = stream.http_status();
         }
         response
@@ -152,19 +155,19 @@ impl Exchange {
 
 impl Encoding {
     /// Wraps a fully encoded message in an HTTP response.
-    pub(crate) fn whole(self, answer: Bytes) -> Response<Outgoing> {
+    pub(crate) fn unary_response(self, message: Bytes) -> Response<Outgoing> {
         self.response(match self {
-            Self::Grpc => Outgoing::Message(answer),
-            Self::Json => Outgoing::Text(answer),
+            Self::Grpc => Outgoing::Message(message),
+            Self::Json => Outgoing::Text(message),
         })
     }
 
     /// Creates the response to a failed call.
-    pub(crate) fn failed(self, status: &Status) -> Response<Outgoing> {
+    pub(crate) fn error_response(self, status: &Status) -> Response<Outgoing> {
         match self {
             Self::Grpc => {
                 let mut response = self.response(Outgoing::Text(Bytes::new()));
-                add_result(response.headers_mut(), Err(status));
+                set_grpc_status(response.headers_mut(), Err(status));
                 response
             }
             Self::Json => {
@@ -185,11 +188,11 @@ impl Encoding {
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
         let Some(memory) = account.try_take(Use::Open, STREAM_COST_BYTES + size_of::<F>()) else {
-            return self.failed(&errors::busy());
+            return self.error_response(&errors::busy());
         };
-        let answers = ResponseSender::new(self, Backpressure::new(Arc::clone(account)));
-        let handler = Box::pin(handler(answers.clone()));
-        self.response(Outgoing::Stream(Box::new(Stream::new(handler, answers, memory))))
+        let sender = ResponseSender::new(self, Backpressure::new(Arc::clone(account)));
+        let handler = Box::pin(handler(sender.clone()));
+        self.response(Outgoing::Stream(Box::new(Stream::new(handler, sender, memory))))
     }
 
     fn response(self, body: Outgoing) -> Response<Outgoing> {
@@ -208,7 +211,7 @@ impl Encoding {
 }
 
 /// Parses the value of a `grpc-timeout` header: a number and a unit, as in `5S` for 5 seconds.
-fn limit(value: &HeaderValue) -> Option<Duration> {
+fn parse_grpc_timeout(value: &HeaderValue) -> Option<Duration> {
     let (number, unit) = value.to_str().ok()?.split_at_checked(value.len().checked_sub(1)?)?;
     let number: u64 = number.parse().ok()?;
     Some(match unit {
@@ -227,13 +230,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_limits_have_a_unit() {
-        let of = |text| limit(&HeaderValue::from_static(text));
-        assert_eq!(of("5S"), Some(Duration::from_secs(5)));
-        assert_eq!(of("4999999u"), Some(Duration::from_micros(4_999_999)));
-        assert_eq!(of("2H"), Some(Duration::from_secs(7200)));
-        for wrong in ["", "5", "S", "5x", "-5S"] {
-            assert_eq!(of(wrong), None, "{wrong}");
+    fn grpc_timeout_requires_a_unit() {
+        let parse = |text| parse_grpc_timeout(&HeaderValue::from_static(text));
+        assert_eq!(parse("5S"), Some(Duration::from_secs(5)));
+        assert_eq!(parse("4999999u"), Some(Duration::from_micros(4_999_999)));
+        assert_eq!(parse("2H"), Some(Duration::from_secs(7200)));
+        for invalid in ["", "5", "S", "5x", "-5S"] {
+            assert_eq!(parse(invalid), None, "{invalid}");
         }
     }
 }

@@ -24,7 +24,7 @@ pub(crate) enum Encoding {
 
 impl Encoding {
     /// Detects the encoding from a request's `Content-Type`.
-    pub(crate) fn of(headers: &HeaderMap) -> Self {
+    pub(crate) fn from_headers(headers: &HeaderMap) -> Self {
         let is_grpc =
             headers.get(CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
         if is_grpc { Self::Grpc } else { Self::Json }
@@ -51,8 +51,8 @@ pub(crate) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
 }
 
 /// Whether `data` is exactly one uncompressed request of at most `limit` bytes.
-pub(super) fn is_one_plain(data: &[u8], limit: usize) -> bool {
-    matches!(announced(data, limit), Ok(Some(length)) if length == data.len()) && !is_compressed(data)
+pub(super) fn is_single_uncompressed(data: &[u8], limit: usize) -> bool {
+    matches!(frame_len(data, limit), Ok(Some(length)) if length == data.len()) && !is_compressed(data)
 }
 
 pub(super) const fn is_compressed(request: &[u8]) -> bool {
@@ -60,7 +60,7 @@ pub(super) const fn is_compressed(request: &[u8]) -> bool {
 }
 
 /// Returns the length of the first request including its prefix, or `None` if the prefix is incomplete.
-pub(super) fn announced(data: &[u8], limit: usize) -> Result<Option<usize>, Status> {
+pub(super) fn frame_len(data: &[u8], limit: usize) -> Result<Option<usize>, Status> {
     let Some(&[_compressed, length @ ..]) = data.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
     match u32::from_be_bytes(length) as usize {
         length if length <= limit => Ok(Some(PREFIX_BYTES + length)),
@@ -75,6 +75,9 @@ pub(crate) fn is_probe(path: &str) -> bool {
         || path.starts_with("/readyz/")
 }
 
-pub(super) fn too_long(found: usize, limit: usize) -> Status {
-    Status::new(Code::ResourceExhausted, format!("the request is too large ({found} bytes, maximum {limit})"))
+pub(super) fn too_long(length: usize, limit: usize) -> Status {
+    Status::new(
+        Code::ResourceExhausted,
+        format!("the request is too large ({length} bytes, maximum {limit})"),
+    )
 }

@@ -39,14 +39,14 @@ impl Gunzip {
             return Err(Status::new(Code::Unimplemented, text));
         }
         let mut decoder = self.decoder.take().unwrap_or_else(|| Box::new(MultiGzDecoder::new(Vec::new())));
-        let (end, enough) = (
+        let (end, output_limit) = (
             input.len().min(self.position + GZIP_STEP_INPUT_BYTES),
             decoder.get_ref().len() + GZIP_STEP_OUTPUT_BYTES,
         );
-        while self.position < end && decoder.get_ref().len() < enough {
+        while self.position < end && decoder.get_ref().len() < output_limit {
             match decoder.write(&input[self.position..end]).map_err(corrupt)? {
                 0 => return Err(corrupt(io::ErrorKind::InvalidData.into())),
-                taken => self.position += taken,
+                consumed => self.position += consumed,
             }
         }
         if self.position < input.len() {
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_is_exact_and_covers_all_members() {
+    fn the_size_limit_is_exact_across_gzip_members() {
         let data: Vec<_> = (0..20_000_u32).flat_map(u32::to_le_bytes).collect();
         let input = gzip(&data).repeat(2);
         assert_eq!(gunzip(&input, 160_000).unwrap(), data.repeat(2));
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_or_changed_request_never_yields_other_data() {
+    fn truncated_or_corrupt_input_never_yields_wrong_data() {
         let input = gzip(b"some request");
         for at in 0..input.len() {
             assert!(gunzip(&input[..at], 100).is_err(), "{at}");

@@ -13,8 +13,8 @@ use crate::limits::MAX_JSON_PARTS;
 pub(crate) fn read<M: DeserializeOwned + Default>(text: &[u8]) -> Result<M, Status> {
     match prepare(text)? {
         Prepared::Empty => Ok(M::default()),
-        Prepared::Text(text) => serde_json::from_slice(text).map_err(wrong),
-        Prepared::Value(value) => serde_json::from_value(value).map_err(wrong),
+        Prepared::Text(text) => serde_json::from_slice(text).map_err(parse_error),
+        Prepared::Value(value) => serde_json::from_value(value).map_err(parse_error),
     }
 }
 
@@ -41,7 +41,7 @@ fn prepare(text: &[u8]) -> Result<Prepared<'_>, Status> {
     if !text.windows(4).any(|part| part == b"null") {
         return Ok(Prepared::Text(text));
     }
-    let mut value = serde_json::from_slice(text).map_err(wrong)?;
+    let mut value = serde_json::from_slice(text).map_err(parse_error)?;
     remove_nulls(&mut value);
     Ok(Prepared::Value(value))
 }
@@ -75,7 +75,7 @@ pub(crate) fn take_next(text: &mut BytesMut) -> Result<Option<Bytes>, Status> {
             text.advance(length);
             Ok(Some(message))
         }
-        Some(Err(error)) if !error.is_eof() => Err(wrong(error)),
+        Some(Err(error)) if !error.is_eof() => Err(parse_error(error)),
         _ => Ok(None),
     }
 }
@@ -85,7 +85,7 @@ fn check_encoding(text: &[u8]) -> Result<(), Status> {
     if is_utf16(text) { Err(invalid("the request is in UTF-16 (expected UTF-8)")) } else { Ok(()) }
 }
 
-fn wrong(error: serde_json::Error) -> Status {
+fn parse_error(error: serde_json::Error) -> Status {
     malformed(&error)
 }
 
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_can_be_texts_and_names_can_have_both_forms() {
+    fn accepts_quoted_numbers_and_camel_or_snake_case() {
         let put: PutRequest = read(br#"{"key": "YQ==", "prevKv": true, "lease": "7", "new": {}}"#).unwrap();
         assert_eq!((&put.key[..], put.prev_kv, put.lease), (&b"a"[..], true, 7));
         assert_eq!(read::<PutRequest>(br#"{"prev_kv": true, "lease": 7}"#).unwrap().lease, 7);
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_byte_order_mark_is_ignored_and_utf_16_is_named() {
+    fn a_byte_order_mark_is_ignored_and_utf_16_is_rejected() {
         assert_eq!(read::<PutRequest>("\u{feff}{\"lease\": 7}\r\n".as_bytes()).unwrap().lease, 7);
         let mut stream = BytesMut::from(&MARK[..2]);
         assert_eq!(read_next::<PutRequest>(&mut stream).unwrap(), None);
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_request_needs_little_memory() {
+    fn an_invalid_request_needs_little_memory() {
         let quoted = read::<PutRequest>(format!("{:?}", "é".repeat(100_000)).as_bytes()).unwrap_err();
         assert!(error(&quoted).len() < 2000);
         let parts = format!(r#"{{"x": [{} null]}}"#, r#"{"": 0},"#.repeat(MAX_JSON_PARTS));

@@ -53,8 +53,8 @@ pub(crate) fn token(headers: &HeaderMap) -> Option<&HeaderValue> {
 
 impl Api {
     /// Whether a request carries credentials that this node cannot verify yet, because it has only just started.
-    pub(crate) fn is_early(&self, headers: &HeaderMap) -> bool {
-        !self.service.knows_access() && (token(headers).is_some() || self.certificate_user().is_some())
+    pub(crate) fn must_await_auth_state(&self, headers: &HeaderMap) -> bool {
+        !self.service.knows_auth_state() && (token(headers).is_some() || self.certificate_user().is_some())
     }
 
     /// The user name from the client certificate, used for requests without a token.
@@ -71,7 +71,7 @@ impl Api {
     ///
     /// # Errors
     /// The client must log in first.
-    pub(crate) fn identified(
+    pub(crate) fn authenticate(
         self: Arc<Self>,
         needs_login: bool,
         grpc_path: Option<&str>,
@@ -82,11 +82,12 @@ impl Api {
             return Ok(self);
         }
         if !needs_login {
-            return Ok(Arc::new(Self { arriving: Use::Anonymous, ..Self::clone(&self) }));
+            return Ok(Arc::new(Self { partial_request_use: Use::Anonymous, ..Self::clone(&self) }));
         }
         let Some(token) = token(headers) else {
-            let is_certified = self.policy.config.has_certificate_users && self.connection.has_certificate();
-            let path = grpc_path.filter(|_| is_certified).ok_or_else(errors::no_user)?;
+            let has_certificate =
+                self.policy.config.has_certificate_users && self.connection.has_certificate();
+            let path = grpc_path.filter(|_| has_certificate).ok_or_else(errors::no_user)?;
             return match self.certificate_user().and_then(|name| access.find(name)) {
                 Some((user, _)) => Ok(self.for_user(user)),
                 None if GUEST_CALLS.contains(&path) => {
@@ -97,23 +98,24 @@ impl Api {
         };
         let token = token.to_str().unwrap_or_default();
         let token = token.strip_prefix("Bearer ").unwrap_or(token);
-        let (user, in_use) = self.policy.tokens.accept(&access, token).ok_or_else(errors::logged_out)?;
+        let (user, in_use) = self.policy.tokens.accept(&access, token).ok_or_else(errors::invalid_token)?;
         Ok(Arc::new(Self { user, secret: access.secret().copied(), _token: in_use, ..Self::clone(&self) }))
     }
 
-    /// Like [`identified`](Self::identified), for a plain HTTP request with Basic authentication.
-    pub(crate) async fn signed_in(
+    /// Like [`authenticate`](Self::identified), for a plain HTTP request with Basic authentication.
+    pub(crate) async fn authenticate_basic(
         self: Arc<Self>,
         headers: &HeaderMap,
     ) -> Result<Arc<Self>, Response<Outgoing>> {
         if self.scope == Scope::Monitoring {
             return Ok(self);
         }
-        let access = self.service.sure_access().await.unwrap_or_else(|_unsure| self.service.access());
+        let access =
+            self.service.confirmed_access().await.unwrap_or_else(|_unconfirmed| self.service.access());
         if !access.is_enabled() {
             return Ok(self);
         }
-        if let Some(credentials) = headers.get(AUTHORIZATION).and_then(basic) {
+        if let Some(credentials) = headers.get(AUTHORIZATION).and_then(parse_basic_auth) {
             match self.service.log_in(&credentials, self.client.source).await {
                 Ok(user) => return Ok(self.for_user(user)),
                 Err(Refusal::Access(_)) => {}
@@ -140,7 +142,7 @@ impl Api {
         if self.is_guest {
             return Err(errors::access(AccessError::Denied));
         }
-        let access = self.service.sure_access().await.map_err(|refusal| errors::refused(&refusal))?;
+        let access = self.service.confirmed_access().await.map_err(|refusal| errors::refused(&refusal))?;
         access.rights(self.user).and_then(Rights::everything).map_err(errors::access)
     }
 
@@ -151,21 +153,23 @@ impl Api {
 
     /// Whether this call's client certificate was ignored because the node did not yet know that authentication is
     /// enabled. The call must then fail with a retryable error, since clients treat a denial as final.
-    fn lacks_certificate_user(&self) -> bool {
-        self.user == UserId::NONE && self.arriving != Use::Anonymous && self.certificate_user().is_some()
+    fn was_certificate_ignored(&self) -> bool {
+        self.user == UserId::NONE
+            && self.partial_request_use != Use::Anonymous
+            && self.certificate_user().is_some()
     }
 
     /// Converts a refusal to the etcd error for this call.
     pub(crate) fn refused(&self, refusal: &Refusal) -> Status {
         match refusal {
-            Refusal::Access(AccessError::NoUser) if self.lacks_certificate_user() => errors::login_ended(),
+            Refusal::Access(AccessError::NoUser) if self.was_certificate_ignored() => errors::login_ended(),
             _ => errors::refused(refusal),
         }
     }
 
     /// Whether this call's login is no longer valid, because all clients were logged out or the user was deleted.
     pub(crate) fn is_logged_out(&self, access: &Access) -> bool {
-        if self.lacks_certificate_user() {
+        if self.was_certificate_ignored() {
             return access.is_enabled();
         }
         let has_login = self.user != UserId::NONE && !self.is_guest && access.is_enabled();
@@ -176,14 +180,14 @@ impl Api {
     pub(crate) async fn while_logged_in<T>(&self, call: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
-            () = self.service.parts().shared.access.until(|access| self.is_logged_out(access)) => None,
+            () = self.service.parts().shared.access.wait_until(|access| self.is_logged_out(access)) => None,
             result = call => Some(result),
         }
     }
 }
 
 /// Decodes Basic credentials: `user:password` in Base64.
-fn basic(value: &HeaderValue) -> Option<Credentials> {
+fn parse_basic_auth(value: &HeaderValue) -> Option<Credentials> {
     let encoded = value.to_str().ok()?.strip_prefix(BASIC)?;
     let decoded = String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()?;
     let (user, password) = decoded.split_once(':')?;

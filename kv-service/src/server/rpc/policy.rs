@@ -8,7 +8,7 @@ use super::tokens::Tokens;
 use crate::config::PolicyConfig;
 
 /// The allowlist wildcard.
-const ANY: &str = "*";
+const WILDCARD: &str = "*";
 
 #[derive(Default)]
 pub(crate) struct Policy {
@@ -28,18 +28,20 @@ impl Policy {
     }
 
     pub(crate) fn allows_host(&self, headers: &HeaderMap) -> bool {
-        self.config.hosts.is_empty() || self.lists_host(host(headers)) || headers.contains_key(TOOL_HEADER)
+        self.config.allowed_hosts.is_empty()
+            || self.lists_host(host(headers))
+            || headers.contains_key(TOOL_HEADER)
     }
 
     pub(crate) fn lists_host(&self, host: &str) -> bool {
-        is_listed(&self.config.hosts, host)
+        is_listed(&self.config.allowed_hosts, host)
     }
 
     /// The request's `Origin` header, if it is on the CORS allowlist.
     pub(crate) fn allowed_origin<'a>(&self, headers: &'a HeaderMap) -> Option<&'a HeaderValue> {
-        headers
-            .get(ORIGIN)
-            .filter(|origin| origin.to_str().is_ok_and(|origin| is_listed(&self.config.origins, origin)))
+        headers.get(ORIGIN).filter(|origin| {
+            origin.to_str().is_ok_and(|origin| is_listed(&self.config.allowed_origins, origin))
+        })
     }
 }
 
@@ -51,5 +53,5 @@ pub(crate) fn host(headers: &HeaderMap) -> &str {
 }
 
 fn is_listed(list: &[String], name: &str) -> bool {
-    list.iter().map(|item| item.trim()).any(|item| item == ANY || item.eq_ignore_ascii_case(name))
+    list.iter().map(|item| item.trim()).any(|item| item == WILDCARD || item.eq_ignore_ascii_case(name))
 }

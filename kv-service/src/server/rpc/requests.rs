@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use super::body::Incoming;
 use super::errors::{invalid, malformed, too_many_requests};
-use super::framing::{Encoding, PREFIX_BYTES, announced, is_compressed, is_one_plain, too_long};
+use super::framing::{Encoding, PREFIX_BYTES, frame_len, is_compressed, is_single_uncompressed, too_long};
 use super::gzip::Gunzip;
 use super::status::{Code, Status};
 use super::{Api, json};
@@ -35,18 +35,18 @@ pub(crate) struct Requests {
     body: Incoming,
     encoding: Encoding,
     account: Arc<Account>,
-    /// The memory reserved for `rest`.
+    /// The memory reserved for `buffer`.
     reserved: Share,
-    /// The up-front reservation for the first request in `rest`. Only made under memory pressure.
-    expected: Option<Share>,
+    /// The up-front reservation for the first request in `buffer`. Only made under memory pressure.
+    upfront: Option<Share>,
     /// The bytes that have arrived, but are not decoded yet.
-    rest: BytesMut,
+    buffer: BytesMut,
     /// The maximum length of a request, before and after its decompression.
     max_bytes: usize,
-    arriving: Use,
-    /// The decompression state of the first request in `rest`, if it is compressed.
+    partial_request_use: Use,
+    /// The decompression state of the first request in `buffer`, if it is compressed.
     gunzip: Option<Box<Gunzip>>,
-    is_over: bool,
+    is_eof: bool,
 }
 
 impl Requests {
@@ -55,30 +55,32 @@ impl Requests {
             body,
             encoding,
             account: Arc::clone(&api.client.memory),
-            reserved: api.client.memory.charge(api.arriving, 0),
-            expected: None,
-            rest: BytesMut::new(),
+            reserved: api.client.memory.charge(api.partial_request_use, 0),
+            upfront: None,
+            buffer: BytesMut::new(),
             max_bytes: api.service.parts().request_limits.message_bytes(),
-            arriving: api.arriving,
+            partial_request_use: api.partial_request_use,
             gunzip: None,
-            is_over: false,
+            is_eof: false,
         }
     }
 
     /// Reads the call's single request.
-    pub(crate) async fn only<M: Message + Default + DeserializeOwned>(self) -> Result<(M, Share), Status> {
+    pub(crate) async fn read_single<M: Message + Default + DeserializeOwned>(
+        self,
+    ) -> Result<(M, Share), Status> {
         let encoding = self.encoding;
-        let (bytes, share) = self.only_encoded().await?;
+        let (bytes, share) = self.read_single_encoded().await?;
         Ok((decode(encoding, bytes)?, share))
     }
 
-    pub(super) async fn only_encoded(mut self) -> Result<(Bytes, Share), Status> {
+    pub(super) async fn read_single_encoded(mut self) -> Result<(Bytes, Share), Status> {
         if self.encoding == Encoding::Grpc
             && let Poll::Ready(Some(mut data)) =
                 self.body.poll_data(&mut Context::from_waker(Waker::noop()))?
         {
             // Fast path: most requests have fully arrived by the time their handler starts.
-            if is_one_plain(&data, self.max_bytes)
+            if is_single_uncompressed(&data, self.max_bytes)
                 && let Some(share) = self.account.try_take(Use::Running, running_bytes(data.len()))
             {
                 data.advance(PREFIX_BYTES);
@@ -86,19 +88,19 @@ impl Requests {
             }
             self.append(&data)?;
         }
-        Box::pin(self.rest_of_only()).await
+        Box::pin(self.read_single_slow()).await
     }
 
-    async fn rest_of_only(mut self) -> Result<(Bytes, Share), Status> {
+    async fn read_single_slow(mut self) -> Result<(Bytes, Share), Status> {
         let read = async {
             match self.encoding {
                 Encoding::Grpc => {
                     self.next_encoded().await?.ok_or_else(|| invalid("the call contains no request"))
                 }
-                Encoding::Json => self.text().await,
+                Encoding::Json => self.read_json_body().await,
             }
         };
-        within(REQUEST_ARRIVAL_TIMEOUT, read).await
+        with_timeout(REQUEST_ARRIVAL_TIMEOUT, read).await
     }
 
     /// Reads the next request of a stream. Returns `None` after the last request. If the caller
@@ -113,14 +115,14 @@ impl Requests {
     async fn next_encoded(&mut self) -> Result<Option<(Bytes, Share)>, Status> {
         loop {
             let next = match self.encoding {
-                Encoding::Grpc => self.next_message().await?,
-                Encoding::Json => self.next_text().await?,
+                Encoding::Grpc => self.next_grpc().await?,
+                Encoding::Json => self.next_json().await?,
             };
             if next.is_some() {
                 return Ok(next);
             }
-            let Some(data) = self.data().await? else {
-                return match self.rest.trim_ascii().is_empty() {
+            let Some(data) = self.read_chunk().await? else {
+                return match self.buffer.trim_ascii().is_empty() {
                     true => Ok(None),
                     false => Err(invalid("the stream ended in the middle of a request")),
                 };
@@ -131,44 +133,46 @@ impl Requests {
 
     /// Reads the next gRPC message. Once the prefix has arrived, fails if the upload stalls for
     /// [`PARTIAL_MESSAGE_TIMEOUT`].
-    async fn next_message(&mut self) -> Result<Option<(Bytes, Share)>, Status> {
-        let Some(length) = announced(&self.rest, self.max_bytes)? else { return Ok(None) };
-        while self.rest.len() < length {
-            let goal = length.min(self.rest.len() + MIN_MESSAGE_PROGRESS_BYTES);
+    async fn next_grpc(&mut self) -> Result<Option<(Bytes, Share)>, Status> {
+        let Some(length) = frame_len(&self.buffer, self.max_bytes)? else { return Ok(None) };
+        while self.buffer.len() < length {
+            let goal = length.min(self.buffer.len() + MIN_MESSAGE_PROGRESS_BYTES);
             let part = async {
-                while self.rest.len() < goal {
-                    self.expect(length).await;
-                    self.continue_request().await?;
+                while self.buffer.len() < goal {
+                    self.reserve_upfront(length).await;
+                    self.read_more().await?;
                 }
                 Ok::<_, Status>(())
             };
-            within(PARTIAL_MESSAGE_TIMEOUT, part).await?;
+            with_timeout(PARTIAL_MESSAGE_TIMEOUT, part).await?;
         }
-        let (share, message) = if is_compressed(&self.rest) {
+        let (share, message) = if is_compressed(&self.buffer) {
             let message = self.decompress(length).await?;
-            (self.share(message.len()).await, message)
+            (self.reserve_running(message.len()).await, message)
         } else {
             // Copy the message, because a slice would keep the whole buffer alive.
-            (self.share(length).await, Bytes::copy_from_slice(&self.rest[PREFIX_BYTES..length]))
+            (self.reserve_running(length).await, Bytes::copy_from_slice(&self.buffer[PREFIX_BYTES..length]))
         };
         self.gunzip = None;
-        self.expected = None;
-        self.rest.advance(length);
+        self.upfront = None;
+        self.buffer.advance(length);
         self.shrink();
         Ok(Some((message, share)))
     }
 
-    /// Decompresses the first request in `rest`. Runs on a worker, because even a small request can be slow to
+    /// Decompresses the first request in `buffer`. Runs on a worker, because even a small request can be slow to
     /// decompress.
     async fn decompress(&mut self, length: usize) -> Result<Bytes, Status> {
         loop {
             if let Some(gunzip) = &mut self.gunzip {
-                if let Some(message) = gunzip.step(&self.rest[PREFIX_BYTES..length])? {
+                if let Some(message) = gunzip.step(&self.buffer[PREFIX_BYTES..length])? {
                     return Ok(message);
                 }
             } else {
-                self.gunzip =
-                    Some(Box::new(Gunzip::new(self.max_bytes, self.account.charge(self.arriving, 0))));
+                self.gunzip = Some(Box::new(Gunzip::new(
+                    self.max_bytes,
+                    self.account.charge(self.partial_request_use, 0),
+                )));
             }
             leave_consensus_thread().await;
         }
@@ -176,105 +180,103 @@ impl Requests {
 
     /// Reads the next request of a JSON stream. Once a request exceeds `MAX_SHORT_MESSAGE_BYTES`, the rest of
     /// it must arrive within [`PARTIAL_MESSAGE_TIMEOUT`].
-    async fn next_text(&mut self) -> Result<Option<(Bytes, Share)>, Status> {
-        if self.rest.is_empty() {
+    async fn next_json(&mut self) -> Result<Option<(Bytes, Share)>, Status> {
+        if self.buffer.is_empty() {
             return Ok(None);
         }
-        let mut share = self.share(0).await;
+        let mut share = self.reserve_running(0).await;
         let read = async {
             loop {
-                let before = self.rest.len();
-                match json::take_next(&mut self.rest)? {
-                    None if self.rest.len() > MAX_JSON_STREAM_MESSAGE_BYTES => {
-                        return Err(too_long(self.rest.len(), MAX_JSON_STREAM_MESSAGE_BYTES));
+                let before = self.buffer.len();
+                match json::take_next(&mut self.buffer)? {
+                    None if self.buffer.len() > MAX_JSON_STREAM_MESSAGE_BYTES => {
+                        return Err(too_long(self.buffer.len(), MAX_JSON_STREAM_MESSAGE_BYTES));
                     }
-                    None if self.rest.len() > MAX_SHORT_MESSAGE_BYTES => self.continue_request().await?,
+                    None if self.buffer.len() > MAX_SHORT_MESSAGE_BYTES => self.read_more().await?,
                     message => {
-                        share.resize(running_bytes(before - self.rest.len()));
+                        share.resize(running_bytes(before - self.buffer.len()));
                         return Ok(message);
                     }
                 }
             }
         };
-        let message = within(PARTIAL_MESSAGE_TIMEOUT, read).await?;
+        let message = with_timeout(PARTIAL_MESSAGE_TIMEOUT, read).await?;
         self.shrink();
         Ok(message.map(|message| (message, share)))
     }
 
     /// Under memory pressure, reserves a large request's memory up front, waiting if necessary.
-    async fn expect(&mut self, length: usize) {
-        if length > MAX_UNRESERVED_REQUEST_BYTES
-            && self.expected.is_none()
-            && self.account.is_under_pressure()
+    async fn reserve_upfront(&mut self, length: usize) {
+        if length > MAX_UNRESERVED_REQUEST_BYTES && self.upfront.is_none() && self.account.is_under_pressure()
         {
-            self.expected = Some(self.account.expect(running_bytes(length)).await);
+            self.upfront = Some(self.account.reserve_upfront(running_bytes(length)).await);
         }
     }
 
     /// Waits for more bytes of an incomplete request.
-    async fn continue_request(&mut self) -> Result<(), Status> {
-        let data = self.data().await?;
+    async fn read_more(&mut self) -> Result<(), Status> {
+        let data = self.read_chunk().await?;
         self.append(&data.ok_or_else(|| invalid("the stream ended in the middle of a request"))?)
     }
 
-    async fn text(&mut self) -> Result<(Bytes, Share), Status> {
-        let announced = self.body.length().map(|exact| exact as usize);
-        let length = announced.unwrap_or(self.max_bytes);
+    async fn read_json_body(&mut self) -> Result<(Bytes, Share), Status> {
+        let content_length = self.body.content_length().map(|exact| exact as usize);
+        let length = content_length.unwrap_or(self.max_bytes);
         if length > self.max_bytes {
             return Err(too_long(length, self.max_bytes));
         }
-        while let Some(data) = self.data().await? {
+        while let Some(data) = self.read_chunk().await? {
             self.append(&data)?;
-            if self.rest.len() > self.max_bytes {
-                return Err(too_long(self.rest.len(), self.max_bytes));
+            if self.buffer.len() > self.max_bytes {
+                return Err(too_long(self.buffer.len(), self.max_bytes));
             }
-            if self.rest.len() > MAX_UNRESERVED_REQUEST_BYTES {
-                self.expect(announced.unwrap_or(DEFAULT_EXPECTED_REQUEST_BYTES)).await;
+            if self.buffer.len() > MAX_UNRESERVED_REQUEST_BYTES {
+                self.reserve_upfront(content_length.unwrap_or(DEFAULT_EXPECTED_REQUEST_BYTES)).await;
             }
         }
-        let share = self.share(self.rest.len()).await;
-        Ok((self.rest.split().freeze(), share))
+        let share = self.reserve_running(self.buffer.len()).await;
+        Ok((self.buffer.split().freeze(), share))
     }
 
     /// Reads the next bytes of the body. Returns `None` at the end of the body.
-    async fn data(&mut self) -> Result<Option<Bytes>, Status> {
-        if self.is_over {
+    async fn read_chunk(&mut self) -> Result<Option<Bytes>, Status> {
+        if self.is_eof {
             return Ok(None);
         }
         let data = poll_fn(|context| self.body.poll_data(context)).await?;
-        self.is_over = data.is_none();
+        self.is_eof = data.is_none();
         Ok(data)
     }
 
     /// Buffers received bytes. Fails if the connection's budget is exhausted.
     fn append(&mut self, data: &[u8]) -> Result<(), Status> {
-        let length = self.rest.len() + data.len();
+        let length = self.buffer.len() + data.len();
         if !self.reserved.try_resize(length.saturating_sub(MAX_UNCHARGED_REQUEST_BYTES)) {
             return Err(too_many_requests());
         }
-        if length > self.rest.capacity() {
+        if length > self.buffer.capacity() {
             // Grow by a quarter, because doubling could allocate twice the reserved memory.
-            let mut larger = BytesMut::with_capacity(length + self.rest.len() / 4);
-            larger.extend_from_slice(&self.rest);
-            self.rest = larger;
+            let mut larger = BytesMut::with_capacity(length + self.buffer.len() / 4);
+            larger.extend_from_slice(&self.buffer);
+            self.buffer = larger;
         }
-        self.rest.extend_from_slice(data);
+        self.buffer.extend_from_slice(data);
         Ok(())
     }
 
     /// Shrinks the buffer and its reservation once at least half has been consumed.
     fn shrink(&mut self) {
-        if self.rest.len() <= self.reserved.bytes() / 2 {
-            self.rest = BytesMut::from(&self.rest[..]);
-            self.reserved.resize(self.rest.len().saturating_sub(MAX_UNCHARGED_REQUEST_BYTES));
+        if self.buffer.len() <= self.reserved.bytes() / 2 {
+            self.buffer = BytesMut::from(&self.buffer[..]);
+            self.reserved.resize(self.buffer.len().saturating_sub(MAX_UNCHARGED_REQUEST_BYTES));
         }
     }
 
     /// Reserves the memory to execute a fully received request.
-    async fn share(&self, length: usize) -> Share {
+    async fn reserve_running(&self, length: usize) -> Share {
         match length {
             ..=MAX_SHORT_MESSAGE_BYTES => self.account.take(Use::Running, running_bytes(length)).await,
-            _ if self.expected.is_some() => self.account.charge(Use::Running, running_bytes(length)),
+            _ if self.upfront.is_some() => self.account.charge(Use::Running, running_bytes(length)),
             _ => self.account.start_long_request(running_bytes(length)).await,
         }
     }
@@ -291,9 +293,12 @@ pub(super) fn decode<M: Message + Default + DeserializeOwned>(
 }
 
 /// Runs `read`, and fails if it takes longer than `limit`.
-async fn within<T>(limit: Duration, read: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let late = |_elapsed| Status::new(Code::DeadlineExceeded, "the request did not arrive in time");
-    timeout(limit, read).await.map_err(late)?
+async fn with_timeout<T>(
+    limit: Duration,
+    read: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    let timed_out = |_elapsed| Status::new(Code::DeadlineExceeded, "the request did not arrive in time");
+    timeout(limit, read).await.map_err(timed_out)?
 }
 
 /// The memory cost of executing a request of this length, which covers both the request and the command built from it.

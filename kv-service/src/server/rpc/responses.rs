@@ -17,10 +17,10 @@ use serde::Serialize;
 use tokio::time::timeout;
 
 use super::framing::Encoding;
-use super::status::{Code, Status, add_result};
+use super::status::{Code, Status, set_grpc_status};
 use crate::limits::{COPY_CHECK_INTERVAL, MAX_UNREAD_BYTES, UNREAD_RESPONSE_TIMEOUT};
 use crate::service::{Backpressure, Share};
-use crate::store::Held;
+use crate::store::CopyGuard;
 use crate::tasks::workers::Workers;
 
 /// The body of a response.
@@ -30,7 +30,7 @@ pub(crate) enum Outgoing {
     /// A complete gRPC message, to be followed by the status trailers.
     Message(Bytes),
     /// The state after `Message` was sent: only the trailers remain, which report success.
-    Result,
+    Trailers,
     /// A stream to which the handler adds responses.
     Stream(Box<Stream>),
 }
@@ -47,7 +47,7 @@ pub(crate) type Handler = Pin<Box<dyn Future<Output = Result<(), Status>> + Send
 /// A handler, with the responses that the connection has not sent yet.
 pub(crate) struct Stream {
     handler: Option<Handler>,
-    answers: ResponseSender,
+    sender: ResponseSender,
     /// The gRPC trailers or the error to emit after the last message. `None` until the handler finishes.
     ending: Option<Result<HeaderMap, Interrupted>>,
     /// The HTTP status of a JSON stream that failed with no messages buffered.
@@ -71,7 +71,7 @@ struct State {
     /// Encoded responses moved out of `bytes`, which the connection sends next.
     ready: Bytes,
     /// Whether the responses are lines of JSON.
-    has_lines: bool,
+    is_json_lines: bool,
     is_inside_message: bool,
     /// Incremented whenever the client reads. Used to detect stalled clients.
     progress: u64,
@@ -88,7 +88,7 @@ pub(crate) fn text(status: StatusCode, text: &'static str) -> Response<Outgoing>
 /// Spawns a handler as a worker task, which is cancelled when the returned future is dropped. The connection does not
 /// poll a stream while the client is not reading, so without its own task the handler would miss its timeouts and never
 /// leave the node's queue.
-pub(crate) fn in_task<F: Future<Output = Result<(), Status>> + Send + 'static>(
+pub(crate) fn spawn_handler<F: Future<Output = Result<(), Status>> + Send + 'static>(
     workers: &Workers,
     handler: F,
 ) -> impl Future<Output = Result<(), Status>> + use<F> {
@@ -98,11 +98,11 @@ pub(crate) fn in_task<F: Future<Output = Result<(), Status>> + Send + 'static>(
 
 /// Runs a handler that reads from a copy of the store, and aborts it if the copy pins too much memory.
 pub(crate) async fn unless_too_large<T>(
-    copy: &Held,
+    copy: &CopyGuard,
     handler: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
     let mut handler = std::pin::pin!(handler);
-    while !copy.is_too_large() {
+    while !copy.is_over_budget() {
         if let Ok(result) = timeout(COPY_CHECK_INTERVAL, &mut handler).await {
             return result;
         }
@@ -130,10 +130,10 @@ impl ResponseSender {
 
     /// Adds a message to the stream.
     pub(crate) fn send<M: Message + Serialize>(&self, message: &M) {
-        self.add(|State { bytes: out, has_lines, .. }| match self.0.encoding {
+        self.add(|State { bytes: out, is_json_lines, .. }| match self.0.encoding {
             Encoding::Grpc => Encoding::Grpc.write(message, out),
             Encoding::Json => {
-                *has_lines = true;
+                *is_json_lines = true;
                 out.extend_from_slice(br#"{"result":"#);
                 Encoding::Json.write(message, out);
                 out.extend_from_slice(b"}\n");
@@ -211,17 +211,17 @@ impl ResponseSender {
     fn take(&self) -> Option<Bytes> {
         let mut state = self.state();
         if state.ready.is_empty() && !state.bytes.is_empty() {
-            state.ready = self.0.backpressure.counted(mem::take(&mut state.bytes));
+            state.ready = self.0.backpressure.release_on_drop(mem::take(&mut state.bytes));
         }
-        let end = match state.has_lines {
+        let end = match state.is_json_lines {
             true => state.ready.iter().position(|byte| *byte == b'\n').map_or(usize::MAX, |at| at + 1),
             false => MAX_UNREAD_BYTES,
         };
         // Move the last chunk out instead of splitting, because even an empty remainder keeps the buffer allocated.
-        let piece =
+        let chunk =
             if end < state.ready.len() { state.ready.split_to(end) } else { mem::take(&mut state.ready) };
-        state.progress += u64::from(!piece.is_empty());
-        Some(piece).filter(|piece| !piece.is_empty())
+        state.progress += u64::from(!chunk.is_empty());
+        Some(chunk).filter(|chunk| !chunk.is_empty())
     }
 }
 
@@ -233,18 +233,18 @@ impl Drop for Buffer {
 }
 
 impl Stream {
-    pub(crate) fn new(handler: Handler, answers: ResponseSender, _memory: Share) -> Self {
-        Self { handler: Some(handler), answers, ending: None, failure: None, _memory }
+    pub(crate) fn new(handler: Handler, sender: ResponseSender, _memory: Share) -> Self {
+        Self { handler: Some(handler), sender, ending: None, failure: None, _memory }
     }
 
     /// Runs the handler until it has added a response, or has ended.
-    pub(crate) fn poll_answer(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let Some(handler) = self.handler.as_mut().filter(|_| self.answers.poll_filled(context).is_pending())
+    pub(crate) fn poll_response(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let Some(handler) = self.handler.as_mut().filter(|_| self.sender.poll_filled(context).is_pending())
         else {
             return Poll::Ready(());
         };
         let Poll::Ready(result) = handler.as_mut().poll(context) else {
-            return self.answers.poll_filled(context);
+            return self.sender.poll_filled(context);
         };
         self.handler = None;
         self.end(result);
@@ -258,37 +258,37 @@ impl Stream {
 
     /// Records that the client is still reading, even though this stream cannot send yet.
     pub(crate) fn note_progress(&self) {
-        self.answers.state().progress += 1;
+        self.sender.state().progress += 1;
     }
 
     /// The bytes that the client has not read.
     pub(crate) fn unread(&self) -> usize {
-        self.answers.backpressure().unread()
+        self.sender.backpressure().unread()
     }
 
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Interrupted>>> {
-        ready!(self.poll_answer(context));
-        Poll::Ready(match self.answers.take() {
+        ready!(self.poll_response(context));
+        Poll::Ready(match self.sender.take() {
             Some(data) => Some(Ok(Frame::data(data))),
             None => self.ending.take().map(|ending| ending.map(Frame::trailers)),
         })
     }
 
     fn end(&mut self, result: Result<(), Status>) {
-        let is_inside_message = self.answers.state().is_inside_message;
-        match (self.answers.0.encoding, result) {
+        let is_inside_message = self.sender.state().is_inside_message;
+        match (self.sender.0.encoding, result) {
             (_, result) if is_inside_message => {
                 self.ending =
                     Some(Err(Interrupted(result.err().map_or(Code::Internal, |status| status.code))));
             }
             (Encoding::Grpc, result) => {
                 let mut trailers = HeaderMap::with_capacity(2);
-                add_result(&mut trailers, result.as_ref().copied());
+                set_grpc_status(&mut trailers, result.as_ref().copied());
                 self.ending = Some(Ok(trailers));
             }
             (Encoding::Json, Err(status)) => {
                 self.failure = (self.unread() == 0).then(|| status.http());
-                self.answers.send_part(super::json::stream_error(&status));
+                self.sender.send_part(super::json::stream_error(&status));
             }
             (Encoding::Json, Ok(())) => {}
         }
@@ -308,13 +308,13 @@ impl Body for Outgoing {
             Self::Text(text) => Some(Frame::data(mem::take(text))),
             Self::Message(message) => {
                 let message = mem::take(message);
-                *self = Self::Result;
+                *self = Self::Trailers;
                 Some(Frame::data(message))
             }
-            Self::Result => {
+            Self::Trailers => {
                 *self = Self::Text(Bytes::new());
                 let mut trailers = HeaderMap::with_capacity(1);
-                add_result(&mut trailers, Ok(()));
+                set_grpc_status(&mut trailers, Ok(()));
                 Some(Frame::trailers(trailers))
             }
             Self::Stream(stream) => return stream.poll(context),
@@ -340,43 +340,43 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_handler_releases_its_data_although_its_stream_is_never_polled() {
-        let (answers, data) =
+        let (sender, data) =
             (ResponseSender::new(Encoding::Grpc, Backpressure::default()), Arc::new([0; 1 << 16]));
-        let kept = Arc::downgrade(&data);
-        let stream = in_task(&Workers::default(), async move {
+        let weak = Arc::downgrade(&data);
+        let stream = spawn_handler(&Workers::default(), async move {
             loop {
-                answers.ready_or_stalled(0).await?;
-                answers.send_part(&data[..]);
+                sender.ready_or_stalled(0).await?;
+                sender.send_part(&data[..]);
             }
         });
         tokio::time::sleep(2 * UNREAD_RESPONSE_TIMEOUT).await;
-        assert_eq!(kept.strong_count(), 0);
+        assert_eq!(weak.strong_count(), 0);
         assert_eq!(stream.await.unwrap_err().code, Code::DeadlineExceeded);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_client_that_needs_longer_than_the_timeout_for_one_page_is_not_stalled() {
-        let answers = ResponseSender::new(Encoding::Grpc, Backpressure::default());
-        answers.send_part(vec![0; 1 << 20]);
+        let sender = ResponseSender::new(Encoding::Grpc, Backpressure::default());
+        sender.send_part(vec![0; 1 << 20]);
         let reading = async {
-            while let Some(_piece) = answers.take() {
+            while let Some(_chunk) = sender.take() {
                 tokio::time::sleep(UNREAD_RESPONSE_TIMEOUT / 2).await;
             }
         };
         let began = tokio::time::Instant::now();
-        assert!(tokio::join!(answers.ready_or_stalled(0), reading).0.is_ok());
+        assert!(tokio::join!(sender.ready_or_stalled(0), reading).0.is_ok());
         assert!(began.elapsed() > 4 * UNREAD_RESPONSE_TIMEOUT);
     }
 
     #[test]
     fn each_json_message_has_its_own_frame() {
-        let answers = ResponseSender::new(Encoding::Json, Backpressure::default());
-        answers.send(&1_u32);
-        answers.send(&2_u32);
-        assert_eq!(answers.take().unwrap(), "{\"result\":1}\n");
-        answers.send(&3_u32);
-        assert_eq!(answers.take().unwrap(), "{\"result\":2}\n");
-        assert_eq!(answers.take().unwrap(), "{\"result\":3}\n");
-        assert_eq!(answers.take(), None);
+        let sender = ResponseSender::new(Encoding::Json, Backpressure::default());
+        sender.send(&1_u32);
+        sender.send(&2_u32);
+        assert_eq!(sender.take().unwrap(), "{\"result\":1}\n");
+        sender.send(&3_u32);
+        assert_eq!(sender.take().unwrap(), "{\"result\":2}\n");
+        assert_eq!(sender.take().unwrap(), "{\"result\":3}\n");
+        assert_eq!(sender.take(), None);
     }
 }

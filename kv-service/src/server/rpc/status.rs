@@ -61,26 +61,26 @@ impl Status {
 }
 
 /// Adds the result of a call to the headers or trailers of a response.
-pub(crate) fn add_result(headers: &mut HeaderMap, result: Result<(), &Status>) {
+pub(crate) fn set_grpc_status(headers: &mut HeaderMap, result: Result<(), &Status>) {
     const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
     match result {
         Ok(()) => drop(headers.insert(STATUS, HeaderValue::from_static("0"))),
         Err(status) => {
             headers.insert(STATUS, HeaderValue::from(status.code as u16));
-            let text = HeaderValue::from_str(&escaped(&status.text)).expect("escaped text is ASCII");
+            let text = HeaderValue::from_str(&percent_encode(&status.text)).expect("escaped text is ASCII");
             headers.insert(MESSAGE, text);
         }
     }
 }
 
-/// Returns the status code set by [`add_result`], or [`Code::Unknown`] if there is none.
+/// Returns the status code set by [`set_grpc_status`], or [`Code::Unknown`] if there is none.
 pub(crate) fn result_code(headers: &HeaderMap) -> usize {
     let code = headers.iter().find(|(name, _)| **name == STATUS);
     code.and_then(|(_, code)| code.to_str().ok()?.parse().ok()).unwrap_or(Code::Unknown as usize)
 }
 
 /// Escapes all bytes that an HTTP header cannot contain, as gRPC requires.
-fn escaped(text: &str) -> String {
+fn percent_encode(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {
@@ -99,7 +99,7 @@ mod tests {
     fn a_text_with_any_characters_fits_into_a_header() {
         let status = Status::new(Code::NotFound, "50% of \u{e9}\n");
         let mut headers = HeaderMap::new();
-        add_result(&mut headers, Err(&status));
+        set_grpc_status(&mut headers, Err(&status));
         assert_eq!(headers["grpc-status"], "5");
         assert_eq!(headers["grpc-message"], "50%25 of %C3%A9%0A");
     }

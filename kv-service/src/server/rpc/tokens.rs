@@ -10,9 +10,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use kv_client::command::{Secret, UserId};
 
-use crate::limits::{MAX_REMEMBERED_TOKENS, MAX_TOKENS_PER_SWEEP};
+use crate::limits::{MAX_TOKENS_PER_SWEEP, MAX_TRACKED_TOKENS};
 use crate::store::Access;
-use crate::store::token::{dated_token, verify};
+use crate::store::token::{timestamped_token, verify};
 
 /// The login time in Unix seconds, and the user id.
 type Key = (u64, u64);
@@ -29,7 +29,7 @@ pub(crate) struct Tokens {
 #[derive(Default)]
 struct Uses {
     /// When each token was last used. Every open call holds a clone of its token's `Arc`.
-    last: BTreeMap<Key, Arc<AtomicU64>>,
+    last_used: BTreeMap<Key, Arc<AtomicU64>>,
     /// Where the next sweep begins.
     cursor: Key,
 }
@@ -51,7 +51,7 @@ impl Tokens {
     }
 
     pub(crate) fn issue(&self, access: &Access, user: UserId) -> Option<Secret> {
-        dated_token(access, user, self.ttl.map(|_| now()))
+        timestamped_token(access, user, self.ttl.map(|_| now()))
     }
 
     /// Returns the user of a token that is valid and has not expired.
@@ -63,33 +63,34 @@ impl Tokens {
         }
         // A panic never leaves the table invalid.
         let mut uses = self.uses.lock().unwrap_or_else(PoisonError::into_inner);
-        let last = uses.begin((issued?, user.0), now().saturating_sub(ttl))?;
-        Some((user, Some(InUse(last))))
+        let last_used = uses.begin((issued?, user.0), now().saturating_sub(ttl))?;
+        Some((user, Some(InUse(last_used))))
     }
 }
 
 impl Uses {
-    /// Returns a token's last-use timestamp, or `None` if it was neither issued nor used since `oldest`.
-    fn begin(&mut self, key: Key, oldest: u64) -> Option<Arc<AtomicU64>> {
-        let is_live =
-            |last: &Arc<AtomicU64>| Arc::strong_count(last) > 1 || last.load(Ordering::Relaxed) >= oldest;
-        match self.last.get(&key) {
-            Some(last) if is_live(last) => return Some(Arc::clone(last)),
-            _ if key.0 < oldest => return None,
+    /// Returns a token's last-use timestamp, or `None` if it was neither issued nor used since `cutoff`.
+    fn begin(&mut self, key: Key, cutoff: u64) -> Option<Arc<AtomicU64>> {
+        let is_live = |last_used: &Arc<AtomicU64>| {
+            Arc::strong_count(last_used) > 1 || last_used.load(Ordering::Relaxed) >= cutoff
+        };
+        match self.last_used.get(&key) {
+            Some(last_used) if is_live(last_used) => return Some(Arc::clone(last_used)),
+            _ if key.0 < cutoff => return None,
             _ => {}
         }
         for _ in 0..MAX_TOKENS_PER_SWEEP {
-            match self.last.range(self.cursor..).next() {
+            match self.last_used.range(self.cursor..).next() {
                 None => self.cursor = Key::default(),
-                Some((&(issued, user), last)) if is_live(last) => self.cursor = (issued, user + 1),
-                Some((&expired, _)) => drop(self.last.remove(&expired)),
+                Some((&(issued, user), last_used)) if is_live(last_used) => self.cursor = (issued, user + 1),
+                Some((&expired, _)) => drop(self.last_used.remove(&expired)),
             }
         }
-        let last = Arc::new(AtomicU64::new(key.0));
-        if self.last.len() < MAX_REMEMBERED_TOKENS {
-            self.last.insert(key, Arc::clone(&last));
+        let last_used = Arc::new(AtomicU64::new(key.0));
+        if self.last_used.len() < MAX_TRACKED_TOKENS {
+            self.last_used.insert(key, Arc::clone(&last_used));
         }
-        Some(last)
+        Some(last_used)
     }
 }
 
@@ -107,7 +108,7 @@ mod tests {
         let open = uses.begin((0, 1), 0).unwrap();
         for second in 10..1000 {
             assert!(uses.begin((second, 2), second - 10).is_some());
-            assert!(uses.last.len() < 25, "{}", uses.last.len());
+            assert!(uses.last_used.len() < 25, "{}", uses.last_used.len());
         }
         assert!(uses.begin((989, 2), 990).is_none());
         assert!(uses.begin((0, 1), 990).is_some());

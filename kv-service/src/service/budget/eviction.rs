@@ -42,7 +42,7 @@ impl Shortfall {
     const NONE: usize = usize::MAX;
 
     /// Records a refusal. Returns whether it is the first one.
-    pub(super) fn note(&self, bytes: usize) -> bool {
+    pub(super) fn record(&self, bytes: usize) -> bool {
         self.0.fetch_min(bytes, Relaxed) == Self::NONE
     }
 
@@ -59,7 +59,7 @@ impl Default for Shortfall {
 
 /// The state that the eviction task shares with a connection's own task.
 #[derive(Debug, Default)]
-pub(super) struct Stalled {
+pub(super) struct EvictionState {
     has_streams: AtomicBool,
     /// The stalled bytes to release for other connections, or 0 if only this connection is short of memory.
     to_release: AtomicUsize,
@@ -69,12 +69,12 @@ pub(super) struct Stalled {
     is_socket_full: AtomicBool,
     /// See [`Sample::was_spared`].
     was_spared: AtomicBool,
-    must_end: Notify,
+    end_streams: Notify,
 }
 
 impl Account {
     /// Reserves the full size of a partially received request, waiting if necessary. The caller must not read meanwhile.
-    pub(crate) async fn expect(self: &Arc<Self>, bytes: usize) -> Share {
+    pub(crate) async fn reserve_upfront(self: &Arc<Self>, bytes: usize) -> Share {
         let _delay = CountGuard::new(&self.delayed_requests);
         self.take(Use::Expected, bytes).await
     }
@@ -111,9 +111,9 @@ impl Account {
 
     /// Returns when the connection must call [`end_stalled_streams`](Self::end_stalled_streams). Calling this opts in to
     /// per-stream eviction: the connection can then reset streams before it is closed for unread responses.
-    pub(crate) async fn memory_is_needed(&self) {
+    pub(crate) async fn release_requested(&self) {
         self.stalled.has_streams.store(true, Relaxed);
-        self.stalled.must_end.notified().await;
+        self.stalled.end_streams.notified().await;
         // Yield so that the caller can first process pending window updates and send what it can.
         yield_now().await;
     }
@@ -143,9 +143,9 @@ impl Account {
         }
     }
 
-    fn ask_to_end_streams(&self, to_release: usize) {
+    fn request_stream_reset(&self, to_release: usize) {
         self.stalled.to_release.fetch_max(to_release, Relaxed);
-        self.stalled.must_end.notify_one();
+        self.stalled.end_streams.notify_one();
     }
 
     pub(super) fn evict(&self) {
@@ -175,17 +175,17 @@ impl Account {
             || self.incomplete_requests() > GUARANTEED_CONNECTION_BYTES
     }
 
-    fn carry_out(&self, action: Action) {
+    fn apply_action(&self, action: Action) {
         match action {
             Action::Release(bytes) => {
                 self.stalled.was_spared.store(false, Relaxed);
                 if self.stalled.has_streams.load(Relaxed) {
-                    self.ask_to_end_streams(bytes);
+                    self.request_stream_reset(bytes);
                 } else {
                     self.may_be_evicted.notify_one();
                 }
             }
-            Action::EndOwnStreams => self.ask_to_end_streams(0),
+            Action::EndOwnStreams => self.request_stream_reset(0),
             Action::Close => self.evict(),
         }
     }
@@ -220,7 +220,7 @@ impl Budget {
             self.shortage.notified().await;
             let (accounts, round) = self.sample_interval().await;
             for (index, action) in policy::decide(&round) {
-                accounts[index].carry_out(action);
+                accounts[index].apply_action(action);
             }
         }
     }

@@ -77,9 +77,9 @@ impl Clients for Budget {
         self.pressure.is_exhausted.store(is_exhausted, Relaxed);
     }
 
-    fn release_hoarded(&self) {
+    fn evict_stalled(&self) {
         // Evict stalled clients only if they hold at least half of the memory that remains for clients.
-        if self.closed_shortfalls[0].note(self.available() / 2) {
+        if self.closed_shortfalls[0].record(self.available() / 2) {
             self.shortage.notify_one();
         }
     }
@@ -112,7 +112,7 @@ impl Account {
             return 0;
         }
         let is_short = bytes <= MAX_SHORT_RESERVATION_BYTES;
-        let kind: &[Use] = match purpose {
+        let purposes: &[Use] = match purpose {
             Use::Open => &[Use::Open],
             _ if on_shortage == OnShortage::Fail || is_short => {
                 return if self.budget.is_exhausted() { bytes } else { 0 };
@@ -123,13 +123,13 @@ impl Account {
             Use::Results | Use::Encoding | Use::Unread => Use::RESPONSES,
             Use::Pages => &[Use::Pages],
         };
-        let used = self.budget.used.sum(kind);
+        let used = self.budget.used.sum(purposes);
         // Always admit one call of any size, so that large calls cannot starve.
         if used <= MAX_SMALL_CONNECTION_BYTES && purpose != Use::Open && !self.budget.is_exhausted() {
             return 0;
         }
         // Count this account's usage twice, so that it leaves memory for other connections.
-        (used + self.held(kind) + bytes).saturating_sub(self.budget.available() / 2)
+        (used + self.held(purposes) + bytes).saturating_sub(self.budget.available() / 2)
     }
 }
 
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn exhausted_memory_closes_the_largest_connections_and_leaves_places_for_operators() {
+    fn exhaustion_closes_the_largest_connections_and_frees_slots_for_operators() {
         let budget = Budget::new(256 * MIB);
         let accounts: Vec<_> = (0..1000).map(|_| budget.open_account()).collect();
         let _watches = accounts[0].charge(Use::Open, MIB);

@@ -8,9 +8,9 @@ use crate::limits::eviction::EVICTION_INTERVAL;
 const MIB: usize = 1 << 20;
 
 /// Opens an account that takes all the memory that it gets.
-fn greedy(budget: &Arc<Budget>, purpose: Use, piece: usize) -> (Arc<Account>, Vec<Share>) {
+fn greedy(budget: &Arc<Budget>, purpose: Use, share_bytes: usize) -> (Arc<Account>, Vec<Share>) {
     let account = budget.open_account();
-    let shares = std::iter::from_fn(|| account.try_take(purpose, piece)).collect();
+    let shares = std::iter::from_fn(|| account.try_take(purpose, share_bytes)).collect();
     (account, shares)
 }
 
@@ -44,15 +44,15 @@ fn one_connection_gets_at_most_half_and_many_stay_within_the_budget() {
 }
 
 #[test]
-fn clients_without_a_login_leave_memory_for_the_others() {
+fn unauthenticated_clients_leave_memory_for_others() {
     let budget = Budget::new(64 * MIB);
-    let _strangers: Vec<_> = (0..10).map(|_| greedy(&budget, Use::Anonymous, MIB)).collect();
+    let _anonymous: Vec<_> = (0..10).map(|_| greedy(&budget, Use::Anonymous, MIB)).collect();
     assert_eq!(budget.used.sum(&[Use::Anonymous]), MAX_ANONYMOUS_REQUEST_BYTES);
     assert!(budget.open_account().admits(Use::Arriving, 4 * MIB));
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_largest_hoarder_is_closed_for_a_client_that_has_left_after_a_refusal() {
+async fn the_largest_hoarder_is_evicted_even_if_the_refused_client_has_left() {
     for purpose in [Use::Arriving, Use::Unread, Use::Open] {
         let budget = Budget::new(64 * MIB);
         tokio::spawn(Arc::clone(&budget).evict_hoarders());
@@ -68,7 +68,7 @@ async fn the_largest_hoarder_is_closed_for_a_client_that_has_left_after_a_refusa
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_at_its_own_limit_gets_no_slow_reader_closed() {
+async fn hitting_a_per_connection_limit_does_not_evict_slow_readers() {
     for purpose in [Use::Running, Use::Results, Use::Open] {
         let budget = Budget::new(256 * MIB);
         tokio::spawn(Arc::clone(&budget).evict_hoarders());
@@ -85,7 +85,7 @@ async fn a_connection_at_its_own_limit_gets_no_slow_reader_closed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_small_hoarders_are_closed_for_an_answer_to_a_connection_with_many_watches() {
+async fn small_hoarders_are_evicted_for_a_client_with_many_watches() {
     let budget = Budget::new(256 * MIB);
     tokio::spawn(Arc::clone(&budget).evict_hoarders());
     let watching = connect(&budget);
@@ -97,7 +97,7 @@ async fn many_small_hoarders_are_closed_for_an_answer_to_a_connection_with_many_
 }
 
 #[tokio::test(start_paused = true)]
-async fn hoarders_are_closed_for_one_answer_that_is_longer_than_all_of_theirs() {
+async fn hoarders_are_evicted_for_a_response_larger_than_their_total() {
     let budget = Budget::new(256 * MIB);
     tokio::spawn(Arc::clone(&budget).evict_hoarders());
     let _unread: Vec<_> = (0..25).map(|_| connect(&budget).charge(Use::Unread, 4 * MIB)).collect();
@@ -122,7 +122,7 @@ async fn busy_clients_and_those_that_wait_for_the_node_stay_connected() {
     let _shares = [waiting.charge(Use::Running, 50 * MIB), watching.charge(Use::Open, 30 * MIB)];
     let taking = tokio::spawn(async move { other.take(Use::Unread, MIB).await });
     for _ in 0..20 {
-        let _answers = busy.charge(Use::Unread, 50 * MIB);
+        let _responses = busy.charge(Use::Unread, 50 * MIB);
         sleep(Duration::from_millis(300)).await;
         busy.note_transfer(20 * MIB);
     }
@@ -164,7 +164,7 @@ fn shortage(purpose: Use) -> (Arc<Budget>, Arc<Account>, Share) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_is_not_evicted_because_the_node_has_not_run_its_connection() {
+async fn a_scheduling_delay_does_not_evict_a_client() {
     for purpose in [Use::Arriving, Use::Unread] {
         let (budget, account, _share) = shortage(purpose);
         account.set_socket_full(purpose == Use::Unread);
@@ -196,7 +196,7 @@ async fn a_client_is_not_evicted_for_a_result_that_the_node_has_not_tried_to_sen
     sleep(Duration::from_millis(2500)).await;
     assert!(!is_evicted(&account));
 
-    account.memory_is_needed().await;
+    account.release_requested().await;
     account.end_stalled_streams(false, |_, _| (0, 0));
     assert_eq!((is_evicted(&account), budget.evictions()), (false, 0));
 }
@@ -204,7 +204,7 @@ async fn a_client_is_not_evicted_for_a_result_that_the_node_has_not_tried_to_sen
 #[tokio::test(start_paused = true)]
 async fn a_connection_with_streams_tries_its_socket_before_it_gives_up() {
     let (budget, account, _share) = shortage(Use::Unread);
-    let mut needed = Box::pin(account.memory_is_needed());
+    let mut needed = Box::pin(account.release_requested());
     assert!((&mut needed).now_or_never().is_none());
     sleep(Duration::from_millis(1500)).await;
     assert!((&mut needed).now_or_never().is_none(), "the connection gets a step first");
@@ -213,7 +213,7 @@ async fn a_connection_with_streams_tries_its_socket_before_it_gives_up() {
     account.end_stalled_streams(true, |_, _| (0, 0));
     assert_eq!((is_evicted(&account), budget.evictions()), (false, 0));
 
-    account.memory_is_needed().await;
+    account.release_requested().await;
     account.end_stalled_streams(true, |_, _| (0, 0));
     assert_eq!((is_evicted(&account), budget.evictions()), (true, 1));
 }
@@ -227,7 +227,7 @@ async fn a_spared_connection_does_not_shield_a_smaller_hoarder() {
                 return spared.evicted().await;
             }
             loop {
-                spared.memory_is_needed().await;
+                spared.release_requested().await;
                 spared.end_stalled_streams(false, |_, _| (0, 0));
             }
         });
@@ -239,7 +239,7 @@ async fn a_spared_connection_does_not_shield_a_smaller_hoarder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_upload_is_no_hoarder_while_the_node_withholds_its_window() {
+async fn an_upload_is_not_evicted_while_the_node_withholds_its_window() {
     let (_budget, account, _upload) = shortage(Use::Expected);
     let running = account.charge(Use::Running, 17 * MIB);
     sleep(Duration::from_secs(5)).await;
@@ -251,7 +251,7 @@ async fn an_upload_is_no_hoarder_while_the_node_withholds_its_window() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_the_node_delays_is_no_hoarder() {
+async fn a_request_delayed_by_the_node_is_not_evicted() {
     use crate::memory::Clients;
 
     let budget = Budget::new(64 * MIB);
@@ -260,8 +260,8 @@ async fn a_request_that_the_node_delays_is_no_hoarder() {
     let [running, delayed, other] = [(); 3].map(|()| connect(&budget));
     let _shares = [running.charge(Use::Running, 2 * MIB), delayed.charge(Use::Arriving, 2 * MIB)];
     let waiting = Arc::clone(&delayed);
-    let waiting = tokio::spawn(async move { waiting.expect(2 * MIB).await });
-    tokio::spawn(async move { other.expect(MIB).await });
+    let waiting = tokio::spawn(async move { waiting.reserve_upfront(2 * MIB).await });
+    tokio::spawn(async move { other.reserve_upfront(MIB).await });
     sleep(Duration::from_secs(5)).await;
     assert_eq!(budget.evictions(), 0);
     waiting.abort();
@@ -270,14 +270,14 @@ async fn a_request_that_the_node_delays_is_no_hoarder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_long_request_waits_for_its_saturated_connection_and_is_no_hoarder() {
+async fn a_large_request_waits_on_a_saturated_connection_without_eviction() {
     let budget = Budget::new(64 * MIB);
     tokio::spawn(Arc::clone(&budget).evict_hoarders());
     let account = connect(&budget);
     let running = account.charge(Use::Running, 17 * MIB);
     let _arrived = account.charge(Use::Arriving, 30 * MIB);
     let other = budget.open_account();
-    tokio::spawn(async move { other.expect(20 * MIB).await });
+    tokio::spawn(async move { other.reserve_upfront(20 * MIB).await });
     assert!(timeout(Duration::from_secs(5), account.start_long_request(MIB)).await.is_err());
     assert_eq!(budget.evictions(), 0);
     drop(running);
@@ -285,7 +285,7 @@ async fn a_long_request_waits_for_its_saturated_connection_and_is_no_hoarder() {
 }
 
 #[test]
-fn the_long_requests_of_a_connection_leave_memory_for_its_short_calls_and_answers() {
+fn large_requests_leave_memory_for_small_requests_and_responses() {
     let (account, _requests) = greedy(&Budget::new(256 * MIB), Use::Running, 64 << 10);
     assert!(account.is_saturated());
     let short: Vec<_> = (0..500).map(|_| account.try_take(Use::Running, 4096)).collect();

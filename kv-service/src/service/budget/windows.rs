@@ -16,17 +16,17 @@ pub(crate) struct WindowGrant(Arc<Account>);
 impl WindowGrant {
     pub(crate) fn try_new(account: &Arc<Account>) -> Option<Self> {
         account.budget.granted.fetch_add(WINDOW_GROWTH_BYTES, Relaxed);
-        Some(Self(Arc::clone(account))).filter(Self::is_covered)
+        Some(Self(Arc::clone(account))).filter(Self::fits_budget)
     }
 
     /// Whether all grants still fit in the budget. Always false under memory pressure, because only the stream window
     /// limits how much a client can send while its request waits for a reservation.
-    pub(crate) fn is_covered(&self) -> bool {
+    pub(crate) fn fits_budget(&self) -> bool {
         let budget = &self.0.budget;
         let granted = budget.granted.load(Relaxed);
-        let for_requests = budget.request_bytes.min(budget.max_per_use());
+        let request_limit = budget.request_bytes.min(budget.max_per_use());
         !self.0.is_under_pressure()
-            && granted + budget.used.sum(Use::REQUESTS) <= for_requests / 2
+            && granted + budget.used.sum(Use::REQUESTS) <= request_limit / 2
             && granted <= budget.total().saturating_sub(budget.used()) / 2
     }
 }

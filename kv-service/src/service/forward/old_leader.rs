@@ -10,8 +10,8 @@ use kv_client::{Cause, Client, Error, Options, Problem};
 use raft_core::configuration::Configuration;
 use tokio::time::Instant;
 
-use crate::service::reply::Answered;
-use crate::service::{Service, own_credentials};
+use crate::service::reply::ServiceResponse;
+use crate::service::{Service, cluster_credentials};
 
 /// The client that forwards requests to an old leader.
 #[derive(Default)]
@@ -31,38 +31,38 @@ impl Service {
         body: &Body,
         command: &Bytes,
         deadline: Instant,
-    ) -> Answered {
-        let Some(client) = self.client_of_others() else { return self.refused(Refusal::NoLeader) };
+    ) -> ServiceResponse {
+        let Some(client) = self.forwarding_client() else { return self.refused(Refusal::NoLeader) };
         let client = client.with_deadline(deadline.saturating_duration_since(Instant::now()));
         match client.forward(user, body, command).await {
             Ok(response) => {
                 let (answer, data) = response.value;
                 let (revision, term, index) = (response.revision, response.term, response.index);
-                Answered { revision, term, index, result: Ok(answer), data }
+                ServiceResponse { revision, term, index, result: Ok(answer), data }
             }
             Err(error) => self.refused(refusal(error)),
         }
     }
 
     /// Returns a client for the other members, or `None` if the node knows no other member.
-    fn client_of_others(&self) -> Option<Client> {
+    fn forwarding_client(&self) -> Option<Client> {
         let configuration = self.observed.borrow().configuration.clone()?;
         // A panic never leaves the client invalid, so a poisoned lock is safe to use.
-        let mut leader = self.old_leader.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let credentials = own_credentials(&self.parts.shared.access);
-        if let Some(known) = &*leader
-            && Arc::ptr_eq(&known.members, &configuration)
-            && known.credentials == credentials
+        let mut cache = self.old_leader.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let credentials = cluster_credentials(&self.parts.shared.access);
+        if let Some(cached) = &*cache
+            && Arc::ptr_eq(&cached.members, &configuration)
+            && cached.credentials == credentials
         {
-            return Some(known.client.clone());
+            return Some(cached.client.clone());
         }
-        let own = self.parts.local.node_id;
-        let others = configuration.members().iter().filter(|member| member.id != own);
+        let local_id = self.parts.local.node_id;
+        let others = configuration.members().iter().filter(|member| member.id != local_id);
         let others = others.map(|member| &member.client_address);
         let connector = Arc::clone(&self.parts.connector);
         let options = Options { credentials: credentials.clone(), ..Options::default() };
         let client = Client::with_connector(others, options, connector).ok()?;
-        *leader = Some(CachedClient { client: client.clone(), members: configuration, credentials });
+        *cache = Some(CachedClient { client: client.clone(), members: configuration, credentials });
         Some(client)
     }
 }

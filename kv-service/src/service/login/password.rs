@@ -13,16 +13,16 @@ use crate::limits::PASSWORD_HASH_ITERATIONS;
 use crate::store::{Access, bcrypt};
 
 /// A dummy hash that matches no password.
-pub(super) const NO_PASSWORD: PasswordHash =
+pub(super) const DUMMY_HASH: PasswordHash =
     PasswordHash { iterations: PASSWORD_HASH_ITERATIONS, salt: [0; 16], hash: [0; 32] };
 
 /// The prefix that marks a new password as a bcrypt hash. Forwarded requests have no separate field for this (ADR
 /// 0020).
-const HASHED: &str = "\0bcrypt\0";
+const BCRYPT_PREFIX: &str = "\0bcrypt\0";
 
 /// The hashes to verify a password against.
 #[derive(Clone)]
-pub(super) struct Expected {
+pub(super) struct ExpectedHash {
     pub(super) hash: PasswordHash,
     /// If the cluster uses both bcrypt and PBKDF2, a hash of the other kind, so that all failed logins take equally long.
     pub(super) decoy: Option<PasswordHash>,
@@ -30,24 +30,24 @@ pub(super) struct Expected {
 
 /// Looks up a user and their password hash. Unknown and passwordless users get a dummy hash, so that response times do
 /// not reveal which users exist.
-pub(super) fn hash_of(access: &Access, name: &str) -> (UserId, Expected) {
+pub(super) fn lookup_hash(access: &Access, name: &str) -> (UserId, ExpectedHash) {
     let (user, hash) = match access.find(name) {
         Some((user, Some(hash))) => (user, hash.clone()),
-        _ => (UserId::NONE, NO_PASSWORD),
+        _ => (UserId::NONE, DUMMY_HASH),
     };
     let decoy = match bcrypt::is_bcrypt(&hash) {
-        true => Some(NO_PASSWORD),
+        true => Some(DUMMY_HASH),
         false => access.passwords().find(|hash| bcrypt::is_bcrypt(hash)).cloned(),
     };
-    (user, Expected { hash, decoy })
+    (user, ExpectedHash { hash, decoy })
 }
 
-pub(super) fn verify(expected: &Expected, Secret(password): &Secret) -> bool {
-    let is_right = matches(&expected.hash, password);
-    if !is_right && let Some(decoy) = &expected.decoy {
+pub(super) fn verify(expected: &ExpectedHash, Secret(password): &Secret) -> bool {
+    let is_valid = matches(&expected.hash, password);
+    if !is_valid && let Some(decoy) = &expected.decoy {
         black_box(matches(decoy, password));
     }
-    is_right
+    is_valid
 }
 
 fn matches(hash: &PasswordHash, password: &str) -> bool {
@@ -59,22 +59,23 @@ fn matches(hash: &PasswordHash, password: &str) -> bool {
 /// Converts etcd's `hashedPassword`, a bcrypt hash in Base64, to a password for [`hash`].
 pub(super) fn from_hashed(encoded: &str) -> Option<Secret> {
     let text = String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()?;
-    bcrypt::parse(text.as_bytes()).map(|_| Secret(format!("{HASHED}{text}")))
+    bcrypt::parse(text.as_bytes()).map(|_| Secret(format!("{BCRYPT_PREFIX}{text}")))
 }
 
 /// Hashes a new password. Falls back to PBKDF2, despite `bcrypt_cost`, if bcrypt would truncate the password.
 pub(super) fn hash(Secret(password): &Secret, bcrypt_cost: Option<u8>) -> PasswordHash {
-    if let Some(hash) = password.strip_prefix(HASHED).and_then(|text| bcrypt::parse(text.as_bytes())) {
+    if let Some(hash) = password.strip_prefix(BCRYPT_PREFIX).and_then(|text| bcrypt::parse(text.as_bytes())) {
         return hash;
     }
     if let Some(hash) = bcrypt_cost.and_then(|cost| bcrypt::hash(password, cost)) {
         return hash;
     }
-    let mut made = PasswordHash { iterations: PASSWORD_HASH_ITERATIONS, salt: rand::random(), hash: [0; 32] };
+    let mut stored =
+        PasswordHash { iterations: PASSWORD_HASH_ITERATIONS, salt: rand::random(), hash: [0; 32] };
     let iterations = NonZeroU32::new(PASSWORD_HASH_ITERATIONS).expect("the iteration count is not 0");
     let algorithm = pbkdf2::PBKDF2_HMAC_SHA256;
-    pbkdf2::derive(algorithm, iterations, &made.salt, password.as_bytes(), &mut made.hash);
-    made
+    pbkdf2::derive(algorithm, iterations, &stored.salt, password.as_bytes(), &mut stored.hash);
+    stored
 }
 
 #[cfg(test)]
@@ -85,16 +86,19 @@ mod tests {
     fn only_a_password_of_up_to_72_bytes_uses_bcrypt() {
         for (length, is_bcrypt) in [(1, true), (72, true), (73, false)] {
             let password = "p".repeat(length);
-            let made = hash(&Secret(password.clone()), Some(4));
-            assert_eq!(bcrypt::text(&made).starts_with("$2a$04$") && bcrypt::is_bcrypt(&made), is_bcrypt);
-            assert!(matches(&made, &password) && !matches(&made, &password[1..]));
+            let stored = hash(&Secret(password.clone()), Some(4));
+            assert_eq!(
+                bcrypt::encode(&stored).starts_with("$2a$04$") && bcrypt::is_bcrypt(&stored),
+                is_bcrypt
+            );
+            assert!(matches(&stored, &password) && !matches(&stored, &password[1..]));
         }
     }
 
     #[test]
     fn a_password_with_a_zero_byte_matches_no_shorter_one() {
-        let made = hash(&Secret("a\0a".to_owned()), Some(4));
-        assert!(matches(&made, "a\0a") && !matches(&made, "a"));
+        let stored = hash(&Secret("a\0a".to_owned()), Some(4));
+        assert!(matches(&stored, "a\0a") && !matches(&stored, "a"));
     }
 
     #[test]
@@ -104,7 +108,7 @@ mod tests {
             (from_hashed(&BASE64_STANDARD.encode(text)).unwrap(), Secret("U*U".to_owned()));
         let mut access = Access::default();
         access.load_user("ann", Some(hash(&hashed, None)), Vec::new());
-        let [ann, unknown] = ["ann", "unknown"].map(|name| hash_of(&access, name).1);
+        let [ann, unknown] = ["ann", "unknown"].map(|name| lookup_hash(&access, name).1);
         assert_eq!((ann.decoy.as_ref(), unknown.decoy.as_ref()), (Some(&unknown.hash), Some(&ann.hash)));
         assert!(verify(&ann, &password) && !matches(&ann.hash, &hashed.0) && !verify(&unknown, &password));
     }

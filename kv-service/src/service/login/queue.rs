@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::limits::{MAX_REMEMBERED_LOGIN_TURNS, MAX_WAITING_LOGINS};
+use crate::limits::{MAX_RECENT_LOGINS, MAX_WAITING_LOGINS};
 
 /// A login's source address and hashed username.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,7 +48,7 @@ pub(super) struct Queue(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    is_taken: bool,
+    is_busy: bool,
     /// The waiting clients, in the order of their arrival.
     waiting: Vec<(Client, oneshot::Sender<Turn>)>,
     /// Recently served clients, oldest first.
@@ -73,7 +73,7 @@ impl Queue {
         if state.waiting.len() > MAX_WAITING_LOGINS {
             state.evict();
         }
-        if !std::mem::replace(&mut state.is_taken, true) {
+        if !std::mem::replace(&mut state.is_busy, true) {
             drop(state);
             self.start_next();
         }
@@ -105,9 +105,9 @@ impl State {
             (served().rposition(|past| past.source == source), served().rposition(|past| past.name == name))
         };
         let next = (0..self.waiting.len()).min_by_key(last_turns);
-        self.is_taken = next.is_some();
+        self.is_busy = next.is_some();
         let (client, sender) = self.waiting.remove(next?);
-        if self.served.len() == MAX_REMEMBERED_LOGIN_TURNS {
+        if self.served.len() == MAX_RECENT_LOGINS {
             self.served.pop_front();
         }
         self.served.push_back(client);
@@ -121,8 +121,8 @@ impl State {
             *sources.entry(client.source).or_default() += 1;
             *names.entry(client.name).or_default() += 1;
         }
-        let places = self.waiting.iter().map(|(client, _)| (sources[&client.source], names[&client.name]));
-        if let Some((_, at)) = places.zip(0..).max() {
+        let counts = self.waiting.iter().map(|(client, _)| (sources[&client.source], names[&client.name]));
+        if let Some((_, at)) = counts.zip(0..).max() {
             self.waiting.remove(at);
         }
     }
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_with_another_name_or_address_than_the_guessers_gets_the_next_turn() {
+    fn a_different_name_or_address_overtakes_a_flood_of_guesses() {
         let check = |guesser: fn(u8) -> Client, other: Client| {
             let queue = Queue::default();
             let running = queue.join(guesser(0)).try_recv().unwrap();

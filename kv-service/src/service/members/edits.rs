@@ -13,14 +13,16 @@ use raft_core::types::NodeId;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::limits::{MEMBER_CHANGE_BACKOFF, PROFILE_PUBLISH_BACKOFF};
-use crate::membership::roster::{Applicant, ClaimAnswer, Denial, Details, Edit, Edited, HAS_NOTES};
+use crate::membership::roster::{
+    Applicant, ClaimAnswer, Denial, Details, Edit, EditResult, NOTES_MIN_VERSION,
+};
 use crate::node::calls::forward::Repeat;
-use crate::node::reconfiguration::{Unchanged, change_members, is_early};
+use crate::node::reconfiguration::{ReconfigError, change_members, is_retryable};
 use crate::service::forward::{Route, millis_until};
 use crate::service::peers::{PeerRequest, is_temporary};
 use crate::service::request::margin_before;
-use crate::service::upgrade::without_raise;
-use crate::service::{Answered, Service};
+use crate::service::upgrade::cap_version;
+use crate::service::{Service, ServiceResponse};
 
 impl Service {
     /// Applies a membership edit, forwarding it to the leader if necessary.
@@ -29,51 +31,56 @@ impl Service {
         edit: Edit,
         user: UserId,
         deadline: Instant,
-    ) -> Result<Edited, Refusal> {
+    ) -> Result<EditResult, Refusal> {
         let is_repeatable = matches!(edit, Edit::Claim(_) | Edit::Publish { .. } | Edit::Relocate(_));
-        let repeat = if is_repeatable { Repeat::IsHarmless } else { Repeat::Never };
+        let repeat = if is_repeatable { Repeat::Allowed } else { Repeat::Never };
         loop {
             let request = PeerRequest::Edit { deadline_ms: millis_until(deadline), user, edit: edit.clone() };
-            let answered = match self.ask_leader(request.encode(Bytes::new()), repeat, deadline).await {
-                Route::Answered(answered) => answered,
+            let response = match self.send_to_leader(request.encode(Bytes::new()), repeat, deadline).await {
+                Route::Answered(response) => response,
                 Route::OldLeader => return Ok(Err(Denial::OldCluster)),
-                Route::Here => match self.answer_edit(&edit, user, deadline).await {
-                    Answered { result: Err(refusal), .. } if is_temporary(&refusal) => {
+                Route::Local => match self.handle_edit(&edit, user, deadline).await {
+                    ServiceResponse { result: Err(refusal), .. } if is_temporary(&refusal) => {
                         sleep(MEMBER_CHANGE_BACKOFF).await;
                         continue;
                     }
-                    answered => answered,
+                    response => response,
                 },
             };
-            return match answered.result {
-                Ok(_) => decode_head(&answered.data).map_err(|_| Refusal::Unknown(Reason::LeadershipLost)),
+            return match response.result {
+                Ok(_) => decode_head(&response.data).map_err(|_| Refusal::Unknown(Reason::LeadershipLost)),
                 Err(Refusal::BadRequest(BadRequest::Undecodable { .. })) => Ok(Err(Denial::OldCluster)),
                 Err(refusal) => Err(refusal),
             };
         }
     }
 
-    pub(in crate::service) async fn answer_edit(
+    pub(in crate::service) async fn handle_edit(
         &self,
         edit: &Edit,
         user: UserId,
         deadline: Instant,
-    ) -> Answered {
+    ) -> ServiceResponse {
         match timeout_at(deadline, self.edit_as_leader(edit, user, deadline)).await {
-            Ok(Ok(edited)) => self.answer_with(&edited),
+            Ok(Ok(edited)) => self.response_with(&edited),
             Ok(Err(refusal)) => self.refused(refusal),
             Err(_elapsed) => self.refused(Refusal::Unknown(Reason::DeadlinePassed)),
         }
     }
 
-    async fn edit_as_leader(&self, edit: &Edit, user: UserId, deadline: Instant) -> Result<Edited, Refusal> {
+    async fn edit_as_leader(
+        &self,
+        edit: &Edit,
+        user: UserId,
+        deadline: Instant,
+    ) -> Result<EditResult, Refusal> {
         self.check_operator(user).await?;
         // Do a linearizable read first, so that an edit is never denied because of stale membership.
         let confirmed = self.parts.node.read(Consistency::Linearizable, |_store| ()).await;
         confirmed.map_err(|error| self.read_refusal(error))?;
         // Promoting a responsive learner adds a reachable voter, so it cannot break the quorum.
         let is_behind = match edit {
-            Edit::Promote { id } => self.catches_up(*id).await.is_none(),
+            Edit::Promote { id } => self.wait_for_learner(*id).await.is_none(),
             _ => false,
         };
         let mut edited = Err(Denial::NotFound);
@@ -82,16 +89,17 @@ impl Service {
             if is_behind {
                 return Err(Denial::NotInSync);
             }
-            let is_new = members.cluster_version() >= HAS_NOTES && details != Details::of(members, member.id);
-            let notes = is_new.then(|| (member.id, details.encode())).into_iter().collect();
+            let details_changed = members.cluster_version() >= NOTES_MIN_VERSION
+                && details != Details::for_member(members, member.id);
+            let notes = details_changed.then(|| (member.id, details.encode())).into_iter().collect();
             edited = Ok(member.id);
-            Ok((vec![without_raise(members, MemberChange::Put(member))], notes))
+            Ok((vec![cap_version(members, MemberChange::Put(member))], notes))
         };
         match change_members(&self.parts.node, None, margin_before(deadline), plan).await {
             Ok(entry) => tracing::info!(%entry, ?edit, "membership changed"),
-            Err(Unchanged::Denied(denial)) => return Ok(Err(denial)),
-            Err(Unchanged::Propose(ProposeError::Change(ChangeError::Unchanged))) => {}
-            Err(Unchanged::Propose(ProposeError::Change(error))) if !is_early(&error) => {
+            Err(ReconfigError::Denied(denial)) => return Ok(Err(denial)),
+            Err(ReconfigError::Propose(ProposeError::Change(ChangeError::Unchanged))) => {}
+            Err(ReconfigError::Propose(ProposeError::Change(error))) if !is_retryable(&error) => {
                 return Ok(Err(Denial::Invalid(error.to_string())));
             }
             Err(error) => return Err(self.change_refusal(error)),
@@ -101,7 +109,7 @@ impl Service {
 
     /// Returns `Some` if the learner responds and reaches the current commit index within an election timeout. `[Ongaro
     /// §4.2.1]`
-    async fn catches_up(&self, id: NodeId) -> Option<()> {
+    async fn wait_for_learner(&self, id: NodeId) -> Option<()> {
         let target = self.parts.node.status().await?.raft.commit_index;
         let (began, limit) = (Instant::now(), self.parts.election_timeout);
         while began.elapsed() < limit {
@@ -117,7 +125,11 @@ impl Service {
     }
 
     /// Handles a joining node's claim to the member ID that was reserved for it.
-    pub(in crate::service) async fn answer_claim(&self, node: Applicant, deadline: Instant) -> Answered {
+    pub(in crate::service) async fn handle_claim(
+        &self,
+        node: Applicant,
+        deadline: Instant,
+    ) -> ServiceResponse {
         let members = self.observed.borrow().configuration.clone();
         let answer = match members {
             None => ClaimAnswer::NoCluster,
@@ -132,11 +144,11 @@ impl Service {
                 }
             }
         };
-        self.answer_with(&answer)
+        self.response_with(&answer)
     }
 
     /// Returns a random id for a member that has not started.
-    pub(crate) fn mint_member_id(&self) -> NodeId {
+    pub(crate) fn random_member_id(&self) -> NodeId {
         let mut rng = self.rng.lock().unwrap_or_else(PoisonError::into_inner);
         // Force 16 hex digits: `etcdctl` pads shorter ids with spaces, which breaks scripts that split its output.
         NodeId::new(rng.next_u64() | 1 << 60).expect("one bit is set")
@@ -144,8 +156,11 @@ impl Service {
 
     /// Waits for a cluster version that supports per-member metadata (notes). Returns false if the node stopped.
     async fn wait_for_notes(&self) -> bool {
-        let has_notes = |seen: &Observation| {
-            seen.configuration.as_ref().is_some_and(|all| all.cluster_version() >= HAS_NOTES)
+        let has_notes = |observation: &Observation| {
+            observation
+                .configuration
+                .as_ref()
+                .is_some_and(|members| members.cluster_version() >= NOTES_MIN_VERSION)
         };
         self.observe().wait_for(has_notes).await.is_ok()
     }
@@ -154,7 +169,7 @@ impl Service {
     /// flags, a node may restart with a missing or stale peer address, so only an operator can change that address.
     pub(crate) async fn publish_profile(&self) {
         let profile = &self.parts.profile;
-        let (node, overwrites) = (profile.applicant(self.local()), profile.is_like_etcd);
+        let (node, overwrites) = (profile.applicant(self.local()), profile.follows_etcd_rules);
         if profile.has_moved && !overwrites && self.publish(Edit::Relocate(node.clone())).await {
             tracing::info!("the cluster recorded this node's new addresses");
         }
@@ -171,7 +186,9 @@ impl Service {
     /// Retries an edit until the leader accepts or denies it. Returns whether it was accepted.
     async fn publish(&self, edit: Edit) -> bool {
         while self.wait_for_notes().await {
-            match self.edit_members(edit.clone(), UserId::CLUSTER, Instant::now() + self.time_limit(0)).await
+            match self
+                .edit_members(edit.clone(), UserId::CLUSTER, Instant::now() + self.request_timeout(0))
+                .await
             {
                 Ok(Ok(_)) => return true,
                 Ok(Err(Denial::OldCluster)) => {

@@ -63,9 +63,9 @@ impl Default for GrpcCalls {
 impl GrpcCalls {
     pub(crate) const MAX_METHODS: usize = 64;
 
-    /// Records the start of a call. `number` must be unique to `path` and less than [`Self::MAX_METHODS`].
-    pub(crate) fn start(&self, number: usize, path: &'static str, kind: &'static str) -> GrpcCall {
-        let method = self.0[number].get_or_init(|| {
+    /// Records the start of a call. `index` must be unique to `path` and less than [`Self::MAX_METHODS`].
+    pub(crate) fn start(&self, index: usize, path: &'static str, kind: &'static str) -> GrpcCall {
+        let method = self.0[index].get_or_init(|| {
             let (service, name) = path.trim_start_matches('/').split_once('/').unwrap_or_default();
             let labels = [("grpc_method", name), ("grpc_service", service), ("grpc_type", kind)];
             Arc::new(Method { labels, ..Method::default() })
@@ -74,10 +74,10 @@ impl GrpcCalls {
         GrpcCall { method: Arc::clone(method), began: Some(Instant::now()), code: CANCELED }
     }
 
-    pub(super) fn write(&self, to: &mut Writer<'_>) -> fmt::Result {
+    pub(super) fn write(&self, out: &mut Writer<'_>) -> fmt::Result {
         let methods = || self.0.iter().filter_map(OnceLock::get);
         let help = "gRPC requests started, by grpc_method, grpc_service and grpc_type";
-        to.counters(
+        out.counters(
             "grpc_server_started",
             help,
             methods().map(|method| (method.labels, method.started.get())),
@@ -88,28 +88,28 @@ impl GrpcCalls {
             counts.map(move |(code, count)| ([("grpc_code", code), name, service, kind], count.get()))
         });
         let help = "gRPC requests completed, by grpc_code, grpc_method, grpc_service and grpc_type";
-        to.counters("grpc_server_handled", help, handled)?;
+        out.counters("grpc_server_handled", help, handled)?;
         let help = "gRPC request latency, by grpc_method, grpc_service and grpc_type";
         let durations = methods().map(|method| (method.labels, &method.durations));
-        to.histograms("grpc_server_handling_seconds", help, durations)?;
+        out.histograms("grpc_server_handling_seconds", help, durations)?;
         let started = |is_unary| {
             let chosen = methods().filter(|method| (method.labels[2].1 == "unary") == is_unary);
             chosen.map(|method| method.started.get()).sum()
         };
         let by_type = [([("type", "unary")], started(true)), ([("type", "stream")], started(false))];
-        to.counters("etcd_server_client_requests", "gRPC requests started", by_type)?;
+        out.counters("etcd_server_client_requests", "gRPC requests started", by_type)?;
         let watches = methods().filter(|method| method.labels[1].1 == "etcdserverpb.Watch");
-        let open: u64 = watches.map(|method| method.open()).sum();
-        to.gauge("etcd_debugging_mvcc_watch_stream_total", "Open gRPC watch streams", open)?;
+        let open: u64 = watches.map(|method| method.in_flight()).sum();
+        out.gauge("etcd_debugging_mvcc_watch_stream_total", "Open gRPC watch streams", open)?;
         let received: u64 = methods().map(|method| method.received_bytes.get()).sum();
-        to.counter("etcd_network_client_grpc_received_bytes", "Bytes of gRPC requests", received)?;
+        out.counter("etcd_network_client_grpc_received_bytes", "Bytes of gRPC requests", received)?;
         let sent: u64 = methods().map(|method| method.sent_bytes.get()).sum();
-        to.counter("etcd_network_client_grpc_sent_bytes", "Bytes of gRPC responses", sent)
+        out.counter("etcd_network_client_grpc_sent_bytes", "Bytes of gRPC responses", sent)
     }
 }
 
 impl Method {
-    fn open(&self) -> u64 {
+    fn in_flight(&self) -> u64 {
         let ended = self.handled.iter().map(Counter::get).sum();
         self.started.get().saturating_sub(ended)
     }

@@ -31,7 +31,7 @@ pub(crate) struct Page {
     pub(crate) etcd_version: &'static str,
     pub(crate) activity: Arc<Activity>,
     /// The revision of the users and roles, as the etcd API reports it.
-    pub(crate) access_revision: u64,
+    pub(crate) auth_revision: u64,
     /// The nodes to which this node has a connection.
     pub(crate) connected: Vec<NodeId>,
     pub(crate) requests: Arc<Requests>,
@@ -44,7 +44,7 @@ pub(crate) struct Page {
     pub(crate) traffic: Arc<Statistics>,
     pub(crate) peers: Vec<(NodeId, Arc<PeerStatistics>)>,
     /// The earliest expiry time among the certificates in use.
-    pub(crate) certificate_ends: Option<SystemTime>,
+    pub(crate) certificate_expiry: Option<SystemTime>,
     /// Whether members have different data after the same log entry.
     pub(crate) has_diverged: bool,
     /// Whether another cluster expects one of its members at the address of this node.
@@ -73,13 +73,14 @@ impl Page {
 
     fn consensus(&self, to: &mut Writer<'_>) -> fmt::Result {
         let (status, metrics) = (&self.status, self.node.metrics());
-        let (log, leads) = (&status.log, status.role == Role::Leader);
-        let learns = status.members.iter().any(|member| member.node_id == status.node_id && !member.voter);
+        let (log, is_leader) = (&status.log, status.role == Role::Leader);
+        let is_learner =
+            status.members.iter().any(|member| member.node_id == status.node_id && !member.voter);
         let has_leader = status.leader_id.is_some();
-        let waiting = log.last_index.saturating_sub(log.applied_index);
+        let unapplied = log.last_index.saturating_sub(log.applied_index);
         let changes = metrics.leader_changes.get();
         to.gauge("kv_raft_term", "Current Raft term", status.term)?;
-        to.gauge("kv_raft_is_leader", "1 if the node is the leader", leads)?;
+        to.gauge("kv_raft_is_leader", "1 if the node is the leader", is_leader)?;
         to.gauge("kv_raft_has_leader", "1 if the node knows the leader", has_leader)?;
         let is_member = status.members.iter().any(|member| member.node_id == status.node_id);
         to.gauge("kv_node_is_member", "1 if the node is a member of its cluster", is_member)?;
@@ -117,14 +118,14 @@ impl Page {
         let help = "Writes that failed because there was no leader or quorum";
         to.counter("etcd_server_proposals_failed", help, self.requests.failed_writes.get())?;
         to.gauge("etcd_server_has_leader", "Same as kv_raft_has_leader", has_leader)?;
-        to.gauge("etcd_server_is_leader", "Same as kv_raft_is_leader", leads)?;
-        to.gauge("etcd_server_is_learner", "1 if the node is a learner (non-voting member)", learns)?;
+        to.gauge("etcd_server_is_leader", "Same as kv_raft_is_leader", is_leader)?;
+        to.gauge("etcd_server_is_learner", "1 if the node is a learner (non-voting member)", is_learner)?;
         to.counter("etcd_server_leader_changes_seen", "Same as kv_raft_leader_changes_total", changes)?;
         let help = "Same as kv_raft_commit_index";
         to.gauge("etcd_server_proposals_committed_total", help, log.commit_index)?;
         let help = "Same as kv_raft_applied_index";
         to.gauge("etcd_server_proposals_applied_total", help, log.applied_index)?;
-        to.gauge("etcd_server_proposals_pending", "Log entries not yet applied", waiting)
+        to.gauge("etcd_server_proposals_pending", "Log entries not yet applied", unapplied)
     }
 
     /// Writes the metrics about the other members, such as their lag. Only the leader has this data.
@@ -149,9 +150,13 @@ impl Page {
         to.gauge("kv_recovered_learner", help, self.has_recovered_learner)?;
         let help = "1 if the node has applied none of its pending entries for 5 seconds";
         to.gauge("kv_writes_stalled", help, self.is_stalled)?;
-        let trips = others()
+        let round_trips = others()
             .filter_map(|member| Some((name(member), Duration::from_micros(member.round_trip_micros?))));
-        to.gauges(("kv_peer_round_trip_seconds", "peer"), "Round-trip time of the last heartbeat", trips)
+        to.gauges(
+            ("kv_peer_round_trip_seconds", "peer"),
+            "Round-trip time of the last heartbeat",
+            round_trips,
+        )
     }
 
     fn disk(&self, to: &mut Writer<'_>) -> fmt::Result {
@@ -171,7 +176,7 @@ impl Page {
         let help = "1 if the backup target is unusable, or the backup is more than 30 s behind";
         to.gauge("kv_backup_failing", help, backup.is_some_and(|backup| backup.problem.is_some()))?;
         let help = "1 if the backup target has another cluster's data, clock skew or undeleted old objects; run kvctl doctor";
-        to.gauge("kv_backup_warning", help, backup.is_some_and(|backup| backup.concern.is_some()))?;
+        to.gauge("kv_backup_warning", help, backup.is_some_and(|backup| backup.warning.is_some()))?;
         let help = "Age of the oldest write that may not be backed up yet, as seen by this node";
         to.gauge("kv_backup_lag_seconds", help, backup.map_or(Duration::ZERO, |backup| backup.lag))
     }
@@ -204,7 +209,7 @@ impl Page {
         to.gauge("kv_store_bytes", "Size of all keys and values", store.bytes)?;
         to.gauge("kv_store_history_bytes", "Memory used by old key versions", store.history_bytes)?;
         let help = "Upper bound on memory for old versions kept only by snapshots, backups and long reads";
-        to.gauge("kv_store_copies_bytes", help, self.activity.copies.kept())?;
+        to.gauge("kv_store_copies_bytes", help, self.activity.copies.pinned_bytes())?;
         to.gauge("kv_store_quota_bytes", "Effective quota, capped by the memory limit", store.quota)?;
         let help = "Quota used by keys, values and leases, excluding history";
         to.gauge("kv_store_quota_used_bytes", help, store.quota_used)?;
@@ -246,15 +251,19 @@ impl Page {
     }
 
     /// Writes etcd's per-peer metrics, labelled with the member id as `etcdctl` prints it.
-    fn links(&self, to: &mut Writer<'_>) -> fmt::Result {
+    fn peer_links(&self, to: &mut Writer<'_>) -> fmt::Result {
         let labelled: Vec<_> =
             self.peers.iter().map(|(id, peer)| (format!("{:x}", id.get()), peer)).collect();
         let peers = || labelled.iter().map(|(id, peer)| ([("To", id.as_str())], peer));
         let help = "Messages that the node could not send to the member";
         let failures = peers().map(|(label, peer)| (label, peer.send_failures.get()));
         to.counters("etcd_network_peer_sent_failures", help, failures)?;
-        let trips = peers().map(|(label, peer)| (label, &peer.round_trips));
-        to.histograms("etcd_network_peer_round_trip_time_seconds", "Round-trip time to the member", trips)
+        let round_trips = peers().map(|(label, peer)| (label, &peer.round_trips));
+        to.histograms(
+            "etcd_network_peer_round_trip_time_seconds",
+            "Round-trip time to the member",
+            round_trips,
+        )
     }
 
     fn requests(&self, to: &mut Writer<'_>) -> fmt::Result {
@@ -272,9 +281,11 @@ impl Page {
 
     fn process(&self, to: &mut Writer<'_>) -> fmt::Result {
         let usage = Usage::now();
-        if let Some(ends) = self.certificate_ends.and_then(|ends| ends.duration_since(UNIX_EPOCH).ok()) {
+        if let Some(expiry) =
+            self.certificate_expiry.and_then(|expiry| expiry.duration_since(UNIX_EPOCH).ok())
+        {
             let help = "Earliest expiry among the node's certificates and CAs, as Unix time";
-            to.gauge("kv_certificate_expiry_timestamp_seconds", help, ends.as_secs())?;
+            to.gauge("kv_certificate_expiry_timestamp_seconds", help, expiry.as_secs())?;
         }
         let help = "Log messages dropped because the log output was blocked or full";
         to.counter("kv_log_lines_dropped", help, log_queue::dropped_lines())?;
@@ -286,12 +297,12 @@ impl Page {
         to.counter("process_cpu_seconds", help, usage.cpu.as_secs_f64())?;
         to.gauge("process_resident_memory_bytes", "Resident memory size (RSS)", usage.memory_bytes)?;
         to.gauge("process_virtual_memory_bytes", "Virtual memory size", usage.virtual_bytes)?;
-        to.gauge("process_start_time_seconds", "Process start time, as Unix time", usage.started)?;
-        let most_files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        to.gauge("process_start_time_seconds", "Process start time, as Unix time", usage.start_time)?;
+        let max_fds = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         to.gauge("process_open_fds", "Open file descriptors, including connections", usage.open_files)?;
-        to.gauge("process_max_fds", "Limit on open file descriptors", most_files)?;
+        to.gauge("process_max_fds", "Limit on open file descriptors", max_fds)?;
         to.gauge("os_fd_used", "Same as process_open_fds", usage.open_files)?;
-        to.gauge("os_fd_limit", "Same as process_max_fds", most_files)
+        to.gauge("os_fd_limit", "Same as process_max_fds", max_fds)
     }
 }
 
@@ -305,7 +316,7 @@ impl Collector for Page {
         self.disk(to)?;
         self.backup(to)?;
         self.network(to)?;
-        self.links(to)?;
+        self.peer_links(to)?;
         self.grpc_calls.write(to)?;
         self.identity(to)?;
         self.operations(to)?;

@@ -12,12 +12,12 @@ use raft_core::metrics::{Durations, Histogram};
 pub(super) struct Writer<'a>(pub(super) DescriptorEncoder<'a>);
 
 impl Writer<'_> {
-    pub(super) fn gauge(&mut self, name: &str, help: &str, value: impl Into<Number>) -> fmt::Result {
+    pub(super) fn gauge(&mut self, name: &str, help: &str, value: impl Into<GaugeValue>) -> fmt::Result {
         self.0.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&value.into().0)
     }
 
     /// Writes several gauges with the same name. Each has its own value for the label.
-    pub(super) fn gauges<V: Into<Number>>(
+    pub(super) fn gauges<V: Into<GaugeValue>>(
         &mut self,
         (name, label): (&str, &str),
         help: &str,
@@ -45,7 +45,7 @@ impl Writer<'_> {
     }
 
     pub(super) fn counter(&mut self, name: &str, help: &str, value: impl EncodeCounterValue) -> fmt::Result {
-        count(&mut self.0.encode_descriptor(name, help, None, MetricType::Counter)?, value)
+        encode_counter(&mut self.0.encode_descriptor(name, help, None, MetricType::Counter)?, value)
     }
 
     /// Writes several counters with the same name. Each has its own labels.
@@ -57,7 +57,7 @@ impl Writer<'_> {
     ) -> fmt::Result {
         let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Counter)?;
         for (labels, value) in values {
-            count(&mut metric.encode_family(&labels)?, value)?;
+            encode_counter(&mut metric.encode_family(&labels)?, value)?;
         }
         Ok(())
     }
@@ -65,7 +65,7 @@ impl Writer<'_> {
     /// Writes the distribution of durations, in seconds.
     pub(super) fn histogram(&mut self, name: &str, help: &str, histogram: &Histogram) -> fmt::Result {
         let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Histogram)?;
-        distribution(&mut metric, &histogram.read())
+        encode_histogram(&mut metric, &histogram.read())
     }
 
     /// Writes several histograms with the same name. Each has its own labels.
@@ -77,7 +77,7 @@ impl Writer<'_> {
     ) -> fmt::Result {
         let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Histogram)?;
         for (labels, histogram) in values {
-            distribution(&mut metric.encode_family(&labels)?, &histogram.read())?;
+            encode_histogram(&mut metric.encode_family(&labels)?, &histogram.read())?;
         }
         Ok(())
     }
@@ -101,11 +101,11 @@ pub(super) fn to_prometheus_text(open_metrics: &str) -> String {
     page
 }
 
-fn count(metric: &mut MetricEncoder<'_>, value: impl EncodeCounterValue) -> fmt::Result {
+fn encode_counter(metric: &mut MetricEncoder<'_>, value: impl EncodeCounterValue) -> fmt::Result {
     metric.encode_counter::<NoLabelSet, _, f64>(&value, None)
 }
 
-fn distribution(metric: &mut MetricEncoder<'_>, durations: &Durations) -> fmt::Result {
+fn encode_histogram(metric: &mut MetricEncoder<'_>, durations: &Durations) -> fmt::Result {
     let seconds = |bound: Option<Duration>| bound.map_or(f64::INFINITY, |bound| bound.as_secs_f64());
     let buckets: Vec<_> = durations.buckets().map(|(bound, count)| (seconds(bound), count)).collect();
     metric.encode_histogram::<NoLabelSet>(durations.total.as_secs_f64(), durations.count(), &buckets, None)
@@ -113,21 +113,21 @@ fn distribution(metric: &mut MetricEncoder<'_>, durations: &Durations) -> fmt::R
 
 /// The value of a gauge.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Number(f64);
+pub(super) struct GaugeValue(f64);
 
-impl From<u64> for Number {
+impl From<u64> for GaugeValue {
     fn from(value: u64) -> Self {
         Self(value as f64)
     }
 }
 
-impl From<bool> for Number {
+impl From<bool> for GaugeValue {
     fn from(value: bool) -> Self {
         Self(f64::from(u8::from(value)))
     }
 }
 
-impl From<Duration> for Number {
+impl From<Duration> for GaugeValue {
     fn from(value: Duration) -> Self {
         Self(value.as_secs_f64())
     }

@@ -123,10 +123,10 @@ impl Load {
     pub(super) fn counts(&self) -> NodeCounts {
         let now = Instant::now();
         let period = self.period(now);
-        let from = self.started + COUNT_PERIOD_TIME * period.saturating_sub(1) as u32;
+        let window_start = self.started + COUNT_PERIOD_TIME * period.saturating_sub(1) as u32;
         let prefixes = self.largest(period, |sketches| &sketches.prefixes);
         let mut counts = NodeCounts {
-            millis: (now - from).as_millis() as u64,
+            millis: (now - window_start).as_millis() as u64,
             prefixes: prefixes
                 .into_iter()
                 .map(|(prefix, counts)| (prefix.bytes().to_vec(), counts))

@@ -19,26 +19,26 @@ pub(in crate::service) struct RequestKeys {
 }
 
 impl RequestKeys {
-    pub(in crate::service) fn of_keys(keys: Keys<'_>) -> Self {
+    pub(in crate::service) fn from_keys(keys: Keys<'_>) -> Self {
         let end = if let Keys::Range(range) = keys { Some(Prefix::new(range.end)) } else { None };
-        Self { start: Prefix::new(start(keys)), end, writes: 0, bytes: 0 }
+        Self { start: Prefix::new(start_key(keys)), end, writes: 0, bytes: 0 }
     }
 
-    pub(in crate::service) fn of_transaction(transaction: &Transaction<'_>) -> Option<Self> {
+    pub(in crate::service) fn from_transaction(transaction: &Transaction<'_>) -> Option<Self> {
         let mut first = None;
-        each_write(transaction, &mut |keys, bytes| {
-            first.get_or_insert_with(|| Self { bytes, ..Self::of_keys(keys) }).writes += 1;
+        for_each_write(transaction, &mut |keys, bytes| {
+            first.get_or_insert_with(|| Self { bytes, ..Self::from_keys(keys) }).writes += 1;
         });
         let read = || transaction.then.iter().chain(&transaction.or_else).find_map(Operation::properties);
         let compared = || transaction.compare.first().map(|comparison| comparison.keys);
-        first.or_else(|| read().map(|read| read.keys).or_else(compared).map(Self::of_keys))
+        first.or_else(|| read().map(|read| read.keys).or_else(compared).map(Self::from_keys))
     }
 
     /// The key or the range, as text for the log.
     pub(super) fn text(&self) -> String {
         let quoted = |key: &Prefix| {
-            let more = if key.bytes().len() == MAX_PREFIX_BYTES { "…" } else { "" };
-            format!("{}{more}", quoted(key.bytes()))
+            let ellipsis = if key.bytes().len() == MAX_PREFIX_BYTES { "…" } else { "" };
+            format!("{}{ellipsis}", quoted(key.bytes()))
         };
         match &self.end {
             Some(end) => format!("{}..{}", quoted(&self.start), quoted(end)),
@@ -58,7 +58,7 @@ pub(super) fn escaped(key: &[u8]) -> String {
     parts.join("\\\\")
 }
 
-pub(super) const fn start(keys: Keys<'_>) -> &[u8] {
+pub(super) const fn start_key(keys: Keys<'_>) -> &[u8] {
     match keys {
         Keys::One(key) => key,
         Keys::Range(range) => range.start,
@@ -67,14 +67,14 @@ pub(super) const fn start(keys: Keys<'_>) -> &[u8] {
 
 /// Calls `visit` with each write's keys and size, and returns whether there were any writes. Which branch will run is not
 /// known yet, so only the first branch that contains writes is visited.
-pub(super) fn each_write(transaction: &Transaction<'_>, visit: &mut dyn FnMut(Keys<'_>, u32)) -> bool {
+pub(super) fn for_each_write(transaction: &Transaction<'_>, visit: &mut dyn FnMut(Keys<'_>, u32)) -> bool {
     [&transaction.then, &transaction.or_else].into_iter().any(|branch| {
         let mut has_write = false;
         for operation in branch {
             if let Operation::Transaction(nested) = operation {
-                has_write |= each_write(nested, visit);
+                has_write |= for_each_write(nested, visit);
             } else if let Some(Properties { keys, value, writes: true, .. }) = operation.properties() {
-                visit(keys, u32::try_from(start(keys).len() + value.len()).unwrap_or(u32::MAX));
+                visit(keys, u32::try_from(start_key(keys).len() + value.len()).unwrap_or(u32::MAX));
                 has_write = true;
             }
         }
@@ -93,15 +93,15 @@ mod tests {
         let nested = Operation::Transaction(Transaction::of(Operation::put(b"b", b"")));
         let both =
             Transaction::of(Operation::put(b"a", b"123")).then(nested).or_else(Operation::put(b"c", b""));
-        let touched = RequestKeys::of_transaction(&both).unwrap();
+        let touched = RequestKeys::from_transaction(&both).unwrap();
         assert_eq!((touched.text(), touched.writes, touched.bytes), ("\"a\"".to_owned(), 2, 4));
         let second = Transaction::default().or_else(Operation::put(b"c", b""));
-        assert_eq!(RequestKeys::of_transaction(&second).unwrap().text(), "\"c\"");
+        assert_eq!(RequestKeys::from_transaction(&second).unwrap().text(), "\"c\"");
     }
 
     #[test]
-    fn a_range_is_short_text_on_one_line() {
-        let range = RequestKeys::of_keys(Keys::Range(KeyRange { start: b"\"\\\n\xff", end: &[b'z'; 999] }));
+    fn range_text_is_escaped_and_truncated() {
+        let range = RequestKeys::from_keys(Keys::Range(KeyRange { start: b"\"\\\n\xff", end: &[b'z'; 999] }));
         assert_eq!(range.text(), format!(r#""\"\\\n\xff".."{}"…"#, "z".repeat(MAX_PREFIX_BYTES)));
     }
 }

@@ -10,7 +10,7 @@ use kv_client::command::{Command, UserId};
 use tokio::time::Instant;
 
 use super::counts::{Connection, Load, Sketches, Source};
-use super::keys::{each_write, start};
+use super::keys::{for_each_write, start_key};
 use super::prefix::{Prefix, prefixes};
 use super::sketch::Counts;
 use crate::service::Request;
@@ -22,7 +22,7 @@ pub(crate) struct Meter {
     /// The hashes of the address, without and with the port.
     hashes: [u64; 2],
     /// False until the first request, which reveals the connection's user.
-    has_called: AtomicBool,
+    has_seen_request: AtomicBool,
     uncounted_bytes: AtomicU64,
     /// Set by the first watch.
     is_watcher: OnceLock<()>,
@@ -33,7 +33,7 @@ const MAX_COUNTED_WRITES: u32 = 256;
 
 /// A guard that counts one open watch until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Watching(Arc<Meter>);
+pub(crate) struct WatchGuard(Arc<Meter>);
 
 impl Meter {
     pub(in crate::service) fn new(load: &Arc<Load>, remote: Option<SocketAddr>) -> Self {
@@ -43,7 +43,7 @@ impl Meter {
             load: Arc::clone(load),
             hashes: connection.sources(UserId::NONE).map(hash),
             connection: Arc::new(connection),
-            has_called: AtomicBool::new(false),
+            has_seen_request: AtomicBool::new(false),
             uncounted_bytes: AtomicU64::new(0),
             is_watcher: OnceLock::new(),
         }
@@ -54,7 +54,7 @@ impl Meter {
         if user != UserId::NONE {
             self.connection.user.store(user.0, Relaxed);
         }
-        self.has_called.store(true, Relaxed);
+        self.has_seen_request.store(true, Relaxed);
         let counts = Counts { calls, writes: 0, bytes: self.uncounted_bytes.swap(0, Relaxed) };
         self.load.count(now, |sketches, period| self.add(sketches, period, user, counts));
     }
@@ -66,21 +66,21 @@ impl Meter {
 
     pub(crate) fn count_sent(&self, bytes: usize) {
         self.uncounted_bytes.fetch_add(bytes as u64, Relaxed);
-        if self.has_called.load(Relaxed) {
+        if self.has_seen_request.load(Relaxed) {
             self.count_calls(self.connection.user(), 0, Instant::now());
         }
     }
 
-    pub(crate) fn watching(self: &Arc<Self>) -> Watching {
+    pub(crate) fn track_watch(self: &Arc<Self>) -> WatchGuard {
         self.is_watcher.get_or_init(|| self.load.add_watcher(&self.connection));
         self.connection.watches.fetch_add(1, Relaxed);
-        Watching(Arc::clone(self))
+        WatchGuard(Arc::clone(self))
     }
 
     pub(super) fn count_keys(&self, request: &Request) {
-        let (user, now) = (request.context.caller.user, request.context.began);
+        let (user, now) = (request.context.caller.user, request.context.started_at);
         // Skip the node's internal reads, such as reading the current revision.
-        let Some(touched) = request.touched.as_ref().filter(|_| user != UserId::CLUSTER) else { return };
+        let Some(touched) = request.keys.as_ref().filter(|_| user != UserId::CLUSTER) else { return };
         let count = |key: &[u8], writes: u32, bytes: u32| {
             self.count_key(user, now, key, Counts { calls: 1, writes: writes.into(), bytes: bytes.into() });
         };
@@ -88,7 +88,7 @@ impl Meter {
         if !(2..=MAX_COUNTED_WRITES).contains(&touched.writes) {
             count(touched.start.bytes(), touched.writes, touched.bytes);
         } else if let Ok(Command::Transaction(transaction)) = Command::parse_wide(&request.command) {
-            each_write(&transaction, &mut |keys, bytes| count(start(keys), 1, bytes));
+            for_each_write(&transaction, &mut |keys, bytes| count(start_key(keys), 1, bytes));
         }
     }
 
@@ -125,7 +125,7 @@ impl Drop for Meter {
     }
 }
 
-impl Drop for Watching {
+impl Drop for WatchGuard {
     fn drop(&mut self) {
         self.0.connection.watches.fetch_sub(1, Relaxed);
     }
@@ -140,10 +140,10 @@ mod tests {
     use crate::service::top::SlowLog;
 
     #[tokio::test(start_paused = true)]
-    async fn the_connections_of_a_client_add_up_for_the_recent_past() {
+    async fn counts_sum_over_connections_and_expire() {
         let load = Arc::new(Load::new(SlowLog::new(&Default::default(), Default::default())));
         let connect = |port| Arc::new(Meter::new(&load, Some(([10, 0, 0, 1], port).into())));
-        let watch = connect(1).watching();
+        let watch = connect(1).track_watch();
         for port in 2..10_002 {
             let meter = connect(port);
             meter.count_received(3);

@@ -36,21 +36,21 @@ pub(super) fn prefixes(key: &[u8]) -> ArrayVec<&[u8], { MAX_SEGMENTS_PER_PREFIX 
     let has_slash = key[start..].contains(&b'/');
     let is_separator = |byte: u8| if has_slash { byte == b'/' } else { SEPARATORS.contains(&byte) };
     let ends = (start + 1..key.len()).filter(|at| is_separator(key[*at]));
-    let mut found: ArrayVec<_, { MAX_SEGMENTS_PER_PREFIX + 1 }> =
+    let mut result: ArrayVec<_, { MAX_SEGMENTS_PER_PREFIX + 1 }> =
         ends.take(MAX_SEGMENTS_PER_PREFIX).map(|at| &key[..=at]).collect();
-    let number = found.first().unwrap_or(&key).iter().position(u8::is_ascii_digit);
-    if let Some(at) = number.filter(|at| *at > start) {
-        found.insert(0, &key[..at]);
+    let first_digit = result.first().unwrap_or(&key).iter().position(u8::is_ascii_digit);
+    if let Some(at) = first_digit.filter(|at| *at > start) {
+        result.insert(0, &key[..at]);
     }
-    if found.is_empty() && !key.is_empty() {
+    if result.is_empty() && !key.is_empty() {
         // Do not cut the prefix in the middle of a UTF-8 character.
         let end = (start + MIN_PREFIX_BYTES..key.len()).find(|at| key[*at] & 0xc0 != 0x80);
-        found.extend(end.map(|end| &key[..end]));
-        if number.is_none() || found.is_empty() {
-            found.push(key);
+        result.extend(end.map(|end| &key[..end]));
+        if first_digit.is_none() || result.is_empty() {
+            result.push(key);
         }
     }
-    found
+    result
 }
 
 #[cfg(test)]
@@ -73,8 +73,8 @@ mod tests {
             ("//", &["//"]),
             ("", &[]),
         ] {
-            let found: Vec<_> = prefixes(key.as_bytes()).into_iter().map(String::from_utf8_lossy).collect();
-            assert_eq!(found, expected, "{key}");
+            let result: Vec<_> = prefixes(key.as_bytes()).into_iter().map(String::from_utf8_lossy).collect();
+            assert_eq!(result, expected, "{key}");
         }
         assert_eq!(prefixes(&[0xff; 1000]).last().map(|prefix| prefix.len()), Some(MAX_PREFIX_BYTES));
     }

@@ -18,7 +18,7 @@ pub(super) fn keep_largest<T, const N: usize>(
 }
 
 /// Whether a longer prefix accounts for 90% of a shorter prefix in every measure, making the shorter row redundant.
-pub(super) fn replaces<const N: usize>(longer: [u64; N], shorter: [u64; N]) -> bool {
+pub(super) fn supersedes<const N: usize>(longer: [u64; N], shorter: [u64; N]) -> bool {
     longer.into_iter().zip(shorter).all(|(part, whole)| part >= whole - whole / 10)
 }
 
@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_largest_items_of_each_measure_stay() {
+    fn keeps_the_largest_items_of_each_measure() {
         let mut items = vec![[1, 900, 0], [5, 5, 0], [9, 1, 0], [2, 2, 0]];
         keep_largest(&mut items, 1, |item| *item);
         assert_eq!(items, [[9, 1, 0], [1, 900, 0]]);

@@ -11,20 +11,20 @@ use kv_client::escape::printable;
 use serde_json::{Value, json};
 
 use super::counts::{NodeCounts, Source};
-use super::ranking::{keep_largest, replaces};
+use super::ranking::{keep_largest, supersedes};
 use super::sketch::Counts;
-use super::stored::Stored;
+use super::stored::ScanResult;
 use crate::store::Access;
 
 /// Why a member's counts are missing from the report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Missing {
-    Silent,
+pub(super) enum MissingReason {
+    NoResponse,
     OldRelease,
 }
 
 /// A member's name and counts.
-pub(super) type Node = (String, Result<NodeCounts, Missing>);
+pub(super) type Node = (String, Result<NodeCounts, MissingReason>);
 
 /// A count and a rate, summed over nodes. Each node's count may cover a different time window.
 #[derive(Clone, Copy, Debug, Default)]
@@ -67,22 +67,22 @@ impl Rates {
     }
 }
 
-pub(super) fn create(nodes: &[Node], stored: Option<&Stored>, access: &Access, rows: usize) -> Value {
+pub(super) fn create(nodes: &[Node], stored: Option<&ScanResult>, access: &Access, rows: usize) -> Value {
     let counted: Vec<_> =
         nodes.iter().filter_map(|(name, counts)| Some((&**name, counts.as_ref().ok()?))).collect();
     json!({
-        "nodes": nodes.iter().map(node).collect::<Vec<_>>(),
-        "store": stored.map(|stored| store(stored, rows)),
-        "prefixes": prefixes(&counted, rows),
-        "clients": sources(&counted, false, access, rows),
-        "connections": sources(&counted, true, access, rows),
+        "nodes": nodes.iter().map(node_row).collect::<Vec<_>>(),
+        "store": stored.map(|stored| store_section(stored, rows)),
+        "prefixes": prefix_rows(&counted, rows),
+        "clients": source_rows(&counted, false, access, rows),
+        "connections": source_rows(&counted, true, access, rows),
     })
 }
 
-fn node((name, counts): &Node) -> Value {
+fn node_row((name, counts): &Node) -> Value {
     let problem = counts.as_ref().err().map(|missing| match missing {
-        Missing::Silent => "is not responding, so its clients are not shown",
-        Missing::OldRelease => "runs an older release of kvd, so its clients are not shown: upgrade it",
+        MissingReason::NoResponse => "is not responding, so its clients are not shown",
+        MissingReason::OldRelease => "runs an older release of kvd, so its clients are not shown: upgrade it",
     });
     let seconds = counts.as_ref().ok().map(|counts| counts.millis as f64 / 1e3);
     json!({ "name": printable(name), "seconds": seconds, "problem": problem })
@@ -95,7 +95,7 @@ fn with_prefix(mut row: Value, prefix: Option<&[u8]>) -> Value {
     row
 }
 
-fn store(stored: &Stored, rows: usize) -> Value {
+fn store_section(stored: &ScanResult, rows: usize) -> Value {
     let mut largest = stored.prefixes.clone();
     keep_largest(&mut largest, rows, |(_, [keys, bytes])| [*bytes, *keys]);
     let largest = largest.iter().map(|(prefix, [keys, bytes])| {
@@ -103,7 +103,7 @@ fn store(stored: &Stored, rows: usize) -> Value {
     });
     json!({
         "revision": stored.stats.revision,
-        "age_seconds": stored.ended.elapsed().as_secs(),
+        "age_seconds": stored.finished_at.elapsed().as_secs(),
         "keys": stored.stats.keys,
         "bytes": stored.stats.bytes,
         "history_bytes": stored.stats.history_bytes,
@@ -111,19 +111,19 @@ fn store(stored: &Stored, rows: usize) -> Value {
     })
 }
 
-fn prefixes(nodes: &[(&str, &NodeCounts)], rows: usize) -> Vec<Value> {
+fn prefix_rows(nodes: &[(&str, &NodeCounts)], rows: usize) -> Vec<Value> {
     let mut all = BTreeMap::<&[u8], Rates>::new();
     for (_, node) in nodes {
         for (prefix, Counts { calls, writes, bytes }) in &node.prefixes {
             all.entry(prefix).or_default().add([*writes, *bytes, calls.saturating_sub(*writes)], node.millis);
         }
     }
-    let is_replaced = |prefix: &[u8], rates: Rates| {
+    let is_superseded = |prefix: &[u8], rates: Rates| {
         let after = all.range::<[u8], _>((Bound::Excluded(prefix), Bound::Unbounded));
         let mut longer = after.take_while(|(longer, _)| longer.starts_with(prefix));
-        longer.any(|(_, longer)| replaces(longer.measures(), rates.measures()))
+        longer.any(|(_, longer)| supersedes(longer.measures(), rates.measures()))
     };
-    let mut largest: Vec<_> = all.iter().filter(|(prefix, rates)| !is_replaced(prefix, **rates)).collect();
+    let mut largest: Vec<_> = all.iter().filter(|(prefix, rates)| !is_superseded(prefix, **rates)).collect();
     keep_largest(&mut largest, rows, |(_, rates)| rates.measures());
     let row = |(prefix, rates): (&&[u8], &Rates)| {
         let [writes, bytes, reads] = rates.json();
@@ -132,12 +132,17 @@ fn prefixes(nodes: &[(&str, &NodeCounts)], rows: usize) -> Vec<Value> {
     largest.into_iter().map(row).collect()
 }
 
-/// Returns one row per connection if `has_port` is set, and one row per client otherwise.
-fn sources(nodes: &[(&str, &NodeCounts)], has_port: bool, access: &Access, rows: usize) -> Vec<Value> {
+/// Returns one row per connection if `per_connection` is set, and one row per client otherwise.
+fn source_rows(
+    nodes: &[(&str, &NodeCounts)],
+    per_connection: bool,
+    access: &Access,
+    rows: usize,
+) -> Vec<Value> {
     let mut all = BTreeMap::<_, SourceRow<'_>>::new();
     for (name, node) in nodes {
         // Include the node in the key, because connections to different nodes can share a source port.
-        let key = |source: &Source| (*source, has_port.then_some(*name));
+        let key = |source: &Source| (*source, per_connection.then_some(*name));
         for (source, counts) in &node.sources {
             let row = all.entry(key(source)).or_default();
             row.rates.add([counts.calls, counts.writes, counts.bytes], node.millis);
@@ -153,7 +158,7 @@ fn sources(nodes: &[(&str, &NodeCounts)], has_port: bool, access: &Access, rows:
         }
     }
     let mut largest: Vec<_> =
-        all.into_iter().filter(|((source, _), _)| source.port.is_some() == has_port).collect();
+        all.into_iter().filter(|((source, _), _)| source.port.is_some() == per_connection).collect();
     keep_largest(&mut largest, rows, |(_, row)| {
         let [calls, writes, bytes] = row.rates.measures();
         [calls, writes, bytes, row.watches]
@@ -182,9 +187,9 @@ fn source_row(source: Source, row: &SourceRow<'_>, access: &Access) -> Value {
 
 /// Returns the most used prefix, or its longest extension that accounts for more than half of its uses.
 fn main_prefix<'a>(uses: &BTreeMap<&'a [u8], u64>) -> Option<&'a [u8]> {
-    let (top, most) = uses.iter().rev().max_by_key(|(_, count)| **count)?;
-    let parts = uses.iter().filter(|(prefix, count)| prefix.starts_with(top) && **count > most / 2);
-    parts.map(|(prefix, _)| *prefix).max_by_key(|prefix| prefix.len())
+    let (top, top_count) = uses.iter().rev().max_by_key(|(_, count)| **count)?;
+    let extensions = uses.iter().filter(|(prefix, count)| prefix.starts_with(top) && **count > top_count / 2);
+    extensions.map(|(prefix, _)| *prefix).max_by_key(|prefix| prefix.len())
 }
 
 #[cfg(test)]
@@ -206,7 +211,8 @@ mod tests {
             prefixes: prefixes.map(|(prefix, count)| (prefix.to_vec(), writes(count))).into(),
             uses: prefixes.map(|(prefix, count)| (source, prefix.to_vec(), writes(count))).into(),
         };
-        let nodes = [("a", Ok(counts(10_000))), ("b", Ok(counts(20_000))), ("c", Err(Missing::OldRelease))];
+        let nodes =
+            [("a", Ok(counts(10_000))), ("b", Ok(counts(20_000))), ("c", Err(MissingReason::OldRelease))];
         let nodes = nodes.map(|(name, counts)| (name.to_owned(), counts));
         let report = create(&nodes, None, &SharedAccess::default().get(), 2);
 

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_and_weights_end_after_two_periods() {
+    fn counts_and_weights_expire_after_two_periods() {
         let mut sketch = Sketch::default();
         (0..10_000).for_each(|item| add(&mut sketch, item, 0, 1 << 30));
         assert_eq!(sketch.recent(1).len(), BUCKETS_PER_SKETCH * ITEMS_PER_BUCKET);

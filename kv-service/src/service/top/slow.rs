@@ -14,7 +14,7 @@ use super::keys::{RequestKeys, quoted};
 use super::meter::Meter;
 use crate::config::ServiceConfig;
 use crate::limits::top::{MAX_SLOW_LINES_PER_BURST, SLOW_LINE_INTERVAL};
-use crate::service::{Answered, Client, Request};
+use crate::service::{Client, Request, ServiceResponse};
 use crate::store::SharedAccess;
 
 /// What a request is waiting for. docs/monitoring-reference.md describes each stage.
@@ -76,18 +76,18 @@ pub(crate) struct Trace {
     user: UserId,
     kind: &'static str,
     touched: Option<RequestKeys>,
-    began: Instant,
+    started_at: Instant,
     stage: Stage,
     /// Time spent in each stage, up to the last stage change.
     micros: [u32; STAGES.len()],
     /// `Some(is_change)` if the node retries the request after a temporary refusal.
-    repeats: Option<bool>,
+    retryable: Option<bool>,
     has_ended: AtomicBool,
 }
 
 impl Trace {
     /// Returns `None` for the node's own requests, and for those that wait by design.
-    pub(crate) fn of(client: &Client, request: &Request) -> Option<Self> {
+    pub(crate) fn for_request(client: &Client, request: &Request) -> Option<Self> {
         let kind = match request.body {
             Body::Write { .. } if request.is_change() => "write",
             Body::Write { .. } | Body::Read { .. } => "read",
@@ -100,35 +100,35 @@ impl Trace {
             meter: Arc::clone(client.meter.as_ref()?),
             user,
             kind,
-            touched: request.touched,
-            began: request.context.began,
+            touched: request.keys,
+            started_at: request.context.started_at,
             stage: Stage::Admission,
             micros: [0; STAGES.len()],
-            repeats: None,
+            retryable: None,
             has_ended: AtomicBool::new(false),
         })
     }
 
     /// Traces a first attempt. If the node retries, only the trace of the [retries](Self::of_retries) is logged.
-    pub(crate) fn of_first_attempt(client: &Client, request: &Request) -> Option<Self> {
-        let mut trace = Self::of(client, request)?;
-        trace.repeats = Some(request.is_change());
+    pub(crate) fn for_first_attempt(client: &Client, request: &Request) -> Option<Self> {
+        let mut trace = Self::for_request(client, request)?;
+        trace.retryable = Some(request.is_change());
         Some(trace)
     }
 
     /// Measures all attempts of a request as one stage.
-    pub(crate) fn of_retries(client: &Client, request: &Request) -> Option<Self> {
-        let mut trace = Self::of(client, request)?;
+    pub(crate) fn for_retries(client: &Client, request: &Request) -> Option<Self> {
+        let mut trace = Self::for_request(client, request)?;
         trace.stage = Stage::Retries;
         Some(trace)
     }
 
     pub(in crate::service) fn enter(&mut self, stage: Stage) {
-        (self.micros, self.stage) = (self.micros_after(self.began.elapsed()), stage);
+        (self.micros, self.stage) = (self.micros_after(self.started_at.elapsed()), stage);
     }
 
-    fn micros_after(&self, took: Duration) -> [u32; STAGES.len()] {
-        let (mut micros, total) = (self.micros, u32::try_from(took.as_micros()).unwrap_or(u32::MAX));
+    fn micros_after(&self, elapsed: Duration) -> [u32; STAGES.len()] {
+        let (mut micros, total) = (self.micros, u32::try_from(elapsed.as_micros()).unwrap_or(u32::MAX));
         micros[self.stage as usize] += total.saturating_sub(self.micros.iter().sum());
         micros
     }
@@ -139,11 +139,11 @@ impl Trace {
     }
 
     /// Ends the trace with the response to its request.
-    pub(crate) fn answered(&self, answered: &Answered, is_awaited: impl Fn() -> bool) {
-        if self.repeats.is_some_and(|is_change| answered.must_retry(is_change)) && is_awaited() {
+    pub(crate) fn response(&self, response: &ServiceResponse, is_awaited: impl Fn() -> bool) {
+        if self.retryable.is_some_and(|is_change| response.must_retry(is_change)) && is_awaited() {
             return self.discard();
         }
-        self.end(|| match (&answered.result, is_awaited()) {
+        self.end(|| match (&response.result, is_awaited()) {
             (Err(refusal), _) => refusal.to_string(),
             (Ok(_), true) => "done".to_owned(),
             (Ok(_), false) => "done after the client stopped waiting".to_owned(),
@@ -155,18 +155,18 @@ impl Trace {
             return;
         }
         let (log, now) = (&self.meter.load.slow, Instant::now());
-        let took = now.saturating_duration_since(self.began);
-        if took < log.threshold {
+        let elapsed = now.saturating_duration_since(self.started_at);
+        if elapsed < log.threshold {
             return;
         }
         let Some(omitted) = log.allow(now) else { return };
-        let stages = STAGES.iter().zip(self.micros_after(took)).filter(|(_, micros)| *micros > 0);
+        let stages = STAGES.iter().zip(self.micros_after(elapsed)).filter(|(_, micros)| *micros > 0);
         let stages: Vec<_> =
             stages.map(|(name, micros)| format!("{name} {:.1} ms", f64::from(micros) / 1e3)).collect();
         let remote = self.meter.connection.remote;
         tracing::warn!(
             kind = self.kind,
-            took_ms = took.as_millis() as u64,
+            took_ms = elapsed.as_millis() as u64,
             client = %remote.map_or_else(|| "unix".to_owned(), |remote| remote.to_string()),
             user = log.access.get().name(self.user).map(|name| tracing::field::display(quoted(name.as_bytes()))),
             range = self.touched.map(|touched| tracing::field::display(touched.text())),
@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_gets_a_burst_of_lines_and_then_one_in_each_interval() {
+    fn rate_limit_allows_a_burst_then_one_line_per_interval() {
         let log = SlowLog::new(&ServiceConfig::default(), SharedAccess::default());
         let start = Instant::now();
         let lines = |now| (0..1000).filter_map(|_| log.allow(now)).collect::<Vec<_>>();

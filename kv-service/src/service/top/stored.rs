@@ -12,33 +12,33 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::prefix::{Prefix, prefixes};
-use super::ranking::{keep_largest, replaces};
-use crate::limits::top::{MAX_SCANNED_KEYS_PER_TURN, MAX_TOP_ROWS, PAUSES_PER_SCAN, SCAN_TIMEOUT};
+use super::ranking::{keep_largest, supersedes};
+use crate::limits::top::{MAX_SCANNED_KEYS_PER_TURN, MAX_TOP_ROWS, SCAN_CACHE_FACTOR, SCAN_TIMEOUT};
 use crate::service::{Client, Service, Work};
 use crate::store::{Stats, Store};
 
 /// The result of a scan.
 #[derive(Debug)]
-pub(super) struct Stored {
+pub(super) struct ScanResult {
     /// The state of the store at the start of the scan.
     pub(super) stats: Stats,
     /// The largest prefixes, with their key and byte counts.
     pub(super) prefixes: Vec<(Prefix, [u64; 2])>,
-    pub(super) ended: Instant,
-    reused_until: Instant,
+    pub(super) finished_at: Instant,
+    cached_until: Instant,
 }
 
 /// Caches the last scan. Concurrent requests wait on the lock, so they share one scan.
 #[derive(Debug, Default)]
-pub(in crate::service) struct LastScan(Mutex<(Option<Arc<Stored>>, Option<Unfinished>)>);
+pub(in crate::service) struct LastScan(Mutex<(Option<Arc<ScanResult>>, Option<PartialScan>)>);
 
 /// A scan that was interrupted when its request ended. A request within `SCAN_TIMEOUT` resumes it.
 #[derive(Debug)]
-struct Unfinished {
+struct PartialScan {
     scan: Scan,
-    first: Stats,
-    worked: Duration,
-    at: Instant,
+    initial_stats: Stats,
+    busy_time: Duration,
+    paused_at: Instant,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -57,25 +57,25 @@ struct OpenPrefix {
     prefix: Prefix,
     size: [u64; 2],
     /// The size of the largest nested prefix, by key count.
-    part: [u64; 2],
+    largest_child: [u64; 2],
 }
 
 impl Service {
     /// Returns `None` if the node has no state that clients may read.
-    pub(super) async fn stored(&self, client: &Client) -> Option<Arc<Stored>> {
+    pub(super) async fn scan_prefixes(&self, client: &Client) -> Option<Arc<ScanResult>> {
         let (last, unfinished) = &mut *self.last_scan.0.lock().await;
-        if let Some(stored) = last.as_ref().filter(|stored| Instant::now() < stored.reused_until) {
+        if let Some(stored) = last.as_ref().filter(|stored| Instant::now() < stored.cached_until) {
             return Some(Arc::clone(stored));
         }
-        let recent = unfinished.as_ref().filter(|earlier| earlier.at.elapsed() < SCAN_TIMEOUT);
-        let (mut scan, mut first, mut worked) = recent
-            .map(|earlier| (earlier.scan.clone(), Some(earlier.first), earlier.worked))
+        let recent = unfinished.as_ref().filter(|earlier| earlier.paused_at.elapsed() < SCAN_TIMEOUT);
+        let (mut scan, mut initial_stats, mut busy_time) = recent
+            .map(|earlier| (earlier.scan.clone(), Some(earlier.initial_stats), earlier.busy_time))
             .unwrap_or_default();
         loop {
             let permit = self.permit(client, Work::LongRead).await;
-            let store = self.copy().await.ok()?;
-            let stats = *first.get_or_insert_with(|| store.stats());
-            if self.nothing_to_read(stats.applied_index).is_some() {
+            let store = self.clone_store().await.ok()?;
+            let stats = *initial_stats.get_or_insert_with(|| store.stats());
+            if self.unreadable_reason(stats.applied_index).is_some() {
                 return None;
             }
             let batch = self.workers().runtime().spawn_blocking(move || {
@@ -84,13 +84,21 @@ impl Service {
                 (scan, has_more, began.elapsed())
             });
             let (continued, has_more, took) = batch.await.ok()?;
-            (scan, worked) = (continued, worked + took);
-            *unfinished =
-                has_more.then(|| Unfinished { scan: scan.clone(), first: stats, worked, at: Instant::now() });
+            (scan, busy_time) = (continued, busy_time + took);
+            *unfinished = has_more.then(|| PartialScan {
+                scan: scan.clone(),
+                initial_stats: stats,
+                busy_time,
+                paused_at: Instant::now(),
+            });
             if !has_more {
-                let (prefixes, ended) = (scan.finish(), Instant::now());
-                let stored =
-                    Stored { stats, prefixes, ended, reused_until: ended + worked * PAUSES_PER_SCAN };
+                let (prefixes, finished_at) = (scan.finish(), Instant::now());
+                let stored = ScanResult {
+                    stats,
+                    prefixes,
+                    finished_at,
+                    cached_until: finished_at + busy_time * SCAN_CACHE_FACTOR,
+                };
                 return Some(Arc::clone(last.insert(Arc::new(stored))));
             }
         }
@@ -99,8 +107,8 @@ impl Service {
 
 impl Scan {
     /// Returns whether more keys follow.
-    fn read_batch(&mut self, store: Store, keys: usize) -> bool {
-        let batch = store.sorted(&RangeQuery { start: self.next.clone(), ..RangeQuery::default() }, keys);
+    fn read_batch(&mut self, store: Store, max_keys: usize) -> bool {
+        let batch = store.sorted(&RangeQuery { start: self.next.clone(), ..RangeQuery::default() }, max_keys);
         drop(store);
         for pair in (0..batch.len()).filter_map(|at| batch.get(at)) {
             self.add(pair.key, pair.value.len());
@@ -108,7 +116,7 @@ impl Scan {
         if let Some(last) = batch.len().checked_sub(1).and_then(|at| batch.get(at)) {
             self.next = [last.key, &[0]].concat();
         }
-        batch.more()
+        batch.has_more()
     }
 
     fn add(&mut self, key: &[u8], value_bytes: usize) {
@@ -119,7 +127,7 @@ impl Scan {
             if let Err(at) = self.open.binary_search_by_key(&prefix.len(), |open| open.prefix.bytes().len()) {
                 // Start from the next longer prefix's size, because its keys also match the new prefix.
                 let size = self.open.get(at).map_or([0; 2], |longer| longer.size);
-                self.open.insert(at, OpenPrefix { prefix: Prefix::new(prefix), size, part: [0; 2] });
+                self.open.insert(at, OpenPrefix { prefix: Prefix::new(prefix), size, largest_child: [0; 2] });
             }
         }
         for OpenPrefix { size: [keys, bytes], .. } in &mut self.open {
@@ -130,11 +138,11 @@ impl Scan {
 
     /// Closes the longest open prefix, and records it if it is among the largest.
     fn close(&mut self) {
-        let Some(OpenPrefix { prefix, size, part }) = self.open.pop() else { return };
+        let Some(OpenPrefix { prefix, size, largest_child }) = self.open.pop() else { return };
         if let Some(shorter) = self.open.last_mut() {
-            shorter.part = shorter.part.max(size);
+            shorter.largest_child = shorter.largest_child.max(size);
         }
-        if !replaces(part, size) && (size[0] > self.threshold[0] || size[1] > self.threshold[1]) {
+        if !supersedes(largest_child, size) && (size[0] > self.threshold[0] || size[1] > self.threshold[1]) {
             self.largest.push((prefix, size));
         }
         if self.largest.len() >= 8 * MAX_TOP_ROWS {

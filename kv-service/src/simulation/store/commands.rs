@@ -27,7 +27,7 @@ pub(super) fn entry(time: u64, drawn: Drawn, session: Option<LogIndex>) -> Vec<u
     };
     let mut dice = Dice::new(sequence, client.into());
     let text = format!("{client}.{seq};{}", "x".repeat((padding / 8).into()));
-    encode(tag, time, &draw(&mut dice, sequence, text.as_bytes()))
+    encode(tag, time, &random_command(&mut dice, sequence, text.as_bytes()))
 }
 
 pub(super) fn encode(tag: Option<SessionTag>, cluster_time_micros: u64, command: &Command<'_>) -> Vec<u8> {
@@ -36,9 +36,9 @@ pub(super) fn encode(tag: Option<SessionTag>, cluster_time_micros: u64, command:
     entry
 }
 
-fn draw<'a>(dice: &mut Dice, sequence: u64, text: &'a [u8]) -> Command<'a> {
-    let (place, list) = (dice.place(ACCOUNTS.len()), dice.pick(&LISTS));
-    let (from, to) = (ACCOUNTS[place], ACCOUNTS[(place + 1) % ACCOUNTS.len()]);
+fn random_command<'a>(dice: &mut Dice, sequence: u64, text: &'a [u8]) -> Command<'a> {
+    let (account, list) = (dice.place(ACCOUNTS.len()), dice.pick(&LISTS));
+    let (from, to) = (ACCOUNTS[account], ACCOUNTS[(account + 1) % ACCOUNTS.len()]);
     let delta = 1 + i64::try_from(dice.below(100)).unwrap();
     let transfer = Transaction::of(Operation::Increment { key: from, delta: -delta })
         .then(Operation::Increment { key: to, delta });
@@ -47,9 +47,9 @@ fn draw<'a>(dice: &mut Dice, sequence: u64, text: &'a [u8]) -> Command<'a> {
     Command::Transaction(match dice.below(10) {
         0..4 => transfer.then(Operation::Append { key: list, value: text }),
         4..7 => {
-            let least = Target::Value(b"0");
-            let is_poor = Comparison { keys: Keys::One(from), relation: Relation::Less, target: least };
-            transfer.when(is_poor).or_else(Operation::put(b"rich", text)).or_else(Operation::get(from))
+            let zero = Target::Value(b"0");
+            let is_overdrawn = Comparison { keys: Keys::One(from), relation: Relation::Less, target: zero };
+            transfer.when(is_overdrawn).or_else(Operation::put(b"rich", text)).or_else(Operation::get(from))
         }
         7 => Transaction::of(Operation::Delete(all_lists)).then(Operation::put(b"cleared", text)),
         8 if sequence.is_multiple_of(3) => return Command::GrantLease { lease: 1 + lease, ttl_ms: 500 },

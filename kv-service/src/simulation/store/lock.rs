@@ -12,7 +12,7 @@ use super::commands::encode;
 use crate::store::Store;
 
 /// The key that the lock protects.
-const GUARDED: &[u8] = b"guarded";
+const GUARDED_KEY: &[u8] = b"guarded";
 
 #[derive(Debug, Default)]
 pub(super) struct Lock {
@@ -21,7 +21,7 @@ pub(super) struct Lock {
     /// The key and the fencing token of the current lock holder.
     holder: Option<(Vec<u8>, u64)>,
     /// The newest revision at which the candidates have read the lock.
-    seen: u64,
+    seen_revision: u64,
     /// How many writes by former holders the store rejected.
     pub(super) refused: u64,
 }
@@ -37,11 +37,11 @@ impl Lock {
 
     /// Reads the lock holder (the candidate with the oldest key) from one node's `store`. If the
     /// holder has changed, checks that the previous holder's key was deleted.
-    pub(super) fn look(&mut self, store: &Store, model: &Model) -> Result<(), String> {
-        if store.stats().revision <= self.seen {
+    pub(super) fn poll_holder(&mut self, store: &Store, model: &Model) -> Result<(), String> {
+        if store.stats().revision <= self.seen_revision {
             return Ok(());
         }
-        self.seen = store.stats().revision;
+        self.seen_revision = store.stats().revision;
         let order = Order { by: SortBy::CreateRevision, descending: false };
         let page =
             store.range(&RangeQuery { start: b"x/".to_vec(), order, limit: 1, ..RangeQuery::default() });
@@ -59,7 +59,7 @@ impl Lock {
         }
         for (key, token) in [former, holder].into_iter().flatten() {
             let fence = Comparison::equal(&key, Target::CreateRevision(token));
-            self.send(Transaction::of(Operation::put(GUARDED, b"")).when(fence));
+            self.send(Transaction::of(Operation::put(GUARDED_KEY, b"")).when(fence));
         }
         Ok(())
     }
@@ -69,14 +69,14 @@ impl Lock {
         let [Comparison { target: Target::CreateRevision(token), .. }] = transaction.compare[..] else {
             return Ok(());
         };
-        let is_late = self.holder.as_ref().is_none_or(|(_, held)| *held != token);
-        if is_late && matches!(outcome, Outcome::Ran { succeeded: true, .. }) {
+        let is_stale = self.holder.as_ref().is_none_or(|(_, held)| *held != token);
+        if is_stale && matches!(outcome, Outcome::Ran { succeeded: true, .. }) {
             return Err(format!(
                 "a write with the token {token} succeeded, but the holder is {:?}",
                 self.holder
             ));
         }
-        self.refused += u64::from(is_late);
+        self.refused += u64::from(is_stale);
         Ok(())
     }
 

@@ -12,45 +12,45 @@ use raft_core::testing::dice::Dice;
 use raft_core::time::Time;
 use raft_core::types::{LogIndex, Term};
 
-use super::witness::Witness;
+use super::witness::Oracle;
 use super::{commands, lock};
 use crate::store::Store;
 use crate::tasks::clock::ClusterTime;
-use crate::tasks::lease_expiry::{Renewal, Times};
+use crate::tasks::lease_expiry::{ExpiryTracker, Renewal};
 
 /// The interval between lease expiry checks.
 const TICK: Duration = Duration::from_millis(100);
 /// The delay before a read is retried.
-const PAUSE: Duration = Duration::from_millis(5);
+const READ_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// Request numbers reserved for reading the cluster time and expiring leases. Renewals and lock commands use higher
 /// numbers.
 const READ_TIME: u64 = 0;
-const END_LEASES: u64 = 1;
+const EXPIRE_LEASES: u64 = 1;
 
 pub(super) struct Server {
     store: Arc<Mutex<Store>>,
-    witness: Arc<Mutex<Witness>>,
+    oracle: Arc<Mutex<Oracle>>,
     dice: Dice,
     clock: ClusterTime,
     /// The term in which the pending cluster time read started, if any.
-    reading: Option<Term>,
+    time_read_term: Option<Term>,
     /// When the cluster time may next be read.
-    reads_at: Time,
-    times: Times,
+    next_time_read: Time,
+    times: ExpiryTracker,
     /// When the next lease expiry check is due, or `None` while a proposal is in flight.
-    next_look: Option<Time>,
-    renewals: BTreeMap<u64, Renewing>,
+    next_expiry_check: Option<Time>,
+    renewals: BTreeMap<u64, PendingRenewal>,
     last_request: u64,
 }
 
 /// A lease renewal that the server has not answered yet.
 #[derive(Clone, Copy)]
-struct Renewing {
+struct PendingRenewal {
     lease: u64,
     /// The index of the entry that granted the lease.
     granted: u64,
-    asked: Time,
+    requested_at: Time,
     /// The term in which the node began to renew the lease.
     term: Term,
     stage: Stage,
@@ -59,29 +59,25 @@ struct Renewing {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
     /// The renewal waits until this time. The server then reads the lease.
-    Waits(Time),
-    Reads,
-    RemovesDeadline,
+    Waiting(Time),
+    Reading,
+    RemovingDeadline,
 }
 
 impl Server {
-    pub(super) fn new(
-        store: Arc<Mutex<Store>>,
-        witness: Arc<Mutex<Witness>>,
-        longest_step: Duration,
-    ) -> Self {
-        let process = lock(&witness).next_process();
+    pub(super) fn new(store: Arc<Mutex<Store>>, oracle: Arc<Mutex<Oracle>>, max_step: Duration) -> Self {
+        let process = lock(&oracle).next_process();
         Self {
             store,
-            witness,
+            oracle,
             dice: Dice::new(process, 0),
-            clock: ClusterTime::new(longest_step, Time::ZERO),
-            reading: None,
-            reads_at: Time::ZERO,
-            times: Times::default(),
-            next_look: Some(Time::ZERO),
+            clock: ClusterTime::new(max_step, Time::ZERO),
+            time_read_term: None,
+            next_time_read: Time::ZERO,
+            times: ExpiryTracker::default(),
+            next_expiry_check: Some(Time::ZERO),
             renewals: BTreeMap::new(),
-            last_request: END_LEASES,
+            last_request: EXPIRE_LEASES,
         }
     }
 
@@ -91,26 +87,26 @@ impl Server {
 
     fn tick_clock(&mut self, view: View, requests: &mut Vec<Request>) {
         self.clock.tick(view.now);
-        let is_needed = view.leads && !self.clock.is_anchored(view.term) && self.reading.is_none();
-        if is_needed && self.reads_at <= view.now {
-            (self.reading, self.reads_at) = (Some(view.term), view.now + PAUSE);
+        let is_needed = view.leads && !self.clock.is_anchored(view.term) && self.time_read_term.is_none();
+        if is_needed && self.next_time_read <= view.now {
+            (self.time_read_term, self.next_time_read) = (Some(view.term), view.now + READ_RETRY_DELAY);
             requests.push(Request::Read(READ_TIME));
         }
     }
 
-    fn end_leases(&mut self, view: View, store: &Store, requests: &mut Vec<Request>) {
-        if self.next_look.is_none_or(|at| view.now < at) {
+    fn expire_leases(&mut self, view: View, store: &Store, requests: &mut Vec<Request>) {
+        if self.next_expiry_check.is_none_or(|at| view.now < at) {
             return;
         }
-        self.next_look = Some(view.now + TICK);
+        self.next_expiry_check = Some(view.now + TICK);
         if !view.leads {
-            self.times = Times::default();
+            self.times = ExpiryTracker::default();
             return;
         }
         let now = self.clock.micros(view.term, view.now);
         if let Some(command) = self.times.next_command(view.term, now, store) {
-            requests.push(Request::Propose(END_LEASES, self.entry(view, &command)));
-            self.next_look = None;
+            requests.push(Request::Propose(EXPIRE_LEASES, self.entry(view, &command)));
+            self.next_expiry_check = None;
         }
     }
 
@@ -123,41 +119,46 @@ impl Server {
         requests: &mut Vec<Request>,
     ) -> Result<(), String> {
         let Some(renewing) = self.renewals.remove(&number).filter(|_| view.leads) else { return Ok(()) };
-        let Renewing { lease, granted, asked, term, stage } = renewing;
-        let mut next = Stage::Waits(view.now);
-        if stage == Stage::Reads {
+        let PendingRenewal { lease, granted, requested_at, term, stage } = renewing;
+        let mut next = Stage::Waiting(view.now);
+        if stage == Stage::Reading {
             let renewal = self.times.renew(term, self.clock.micros(term, view.now), lease, store);
             match renewal {
                 _ if term != view.term => {}
                 Renewal::Done { .. } => {
                     let is_same = store.lease(lease).is_some_and(|lease| lease.granted == granted);
-                    return if is_same { lock(&self.witness).renewed(granted, asked) } else { Ok(()) };
+                    return if is_same {
+                        lock(&self.oracle).record_renewal(granted, requested_at)
+                    } else {
+                        Ok(())
+                    };
                 }
                 Renewal::Unknown => return Ok(()),
-                Renewal::Waits => next = Stage::Waits(view.now + PAUSE),
-                Renewal::IsRecorded(removal) => {
-                    next = Stage::RemovesDeadline;
+                Renewal::RetryLater => next = Stage::Waiting(view.now + READ_RETRY_DELAY),
+                Renewal::HasDeadline(removal) => {
+                    next = Stage::RemovingDeadline;
                     let removal = Command::SetDeadlines { term: term.0, deadlines: vec![removal] };
                     requests.push(Request::Propose(number, self.entry(view, &removal)));
                 }
             }
         }
-        self.renewals.insert(number, Renewing { term: view.term, stage: next, ..renewing });
+        self.renewals.insert(number, PendingRenewal { term: view.term, stage: next, ..renewing });
         Ok(())
     }
 
     /// Starts a renewal if one is due, and requests a read for each renewal that has finished waiting.
     fn read_leases(&mut self, view: View, requests: &mut Vec<Request>) {
         if view.leads
-            && let Some((lease, granted)) = lock(&self.witness).next_renewal()
+            && let Some((lease, granted)) = lock(&self.oracle).next_renewal()
         {
             self.last_request += 1;
-            let (asked, term, stage) = (view.true_time, view.term, Stage::Waits(view.now));
-            self.renewals.insert(self.last_request, Renewing { lease, granted, asked, term, stage });
+            let (requested_at, term, stage) = (view.true_time, view.term, Stage::Waiting(view.now));
+            self.renewals
+                .insert(self.last_request, PendingRenewal { lease, granted, requested_at, term, stage });
         }
         for (number, renewing) in &mut self.renewals {
-            if matches!(renewing.stage, Stage::Waits(until) if until <= view.now) {
-                (renewing.stage, renewing.term) = (Stage::Reads, view.term);
+            if matches!(renewing.stage, Stage::Waiting(until) if until <= view.now) {
+                (renewing.stage, renewing.term) = (Stage::Reading, view.term);
                 requests.push(Request::Read(*number));
             }
         }
@@ -165,38 +166,40 @@ impl Server {
 }
 
 impl Service for Server {
-    fn encode(&mut self, View { term, now, .. }: View, command: Drawn, first: Option<LogIndex>) -> Vec<u8> {
-        commands::entry(self.clock.micros(term, now), command, first)
+    fn encode(&mut self, View { term, now, .. }: View, command: Drawn, session: Option<LogIndex>) -> Vec<u8> {
+        commands::entry(self.clock.micros(term, now), command, session)
     }
 
     fn step(
         &mut self,
         view: View,
-        ended: Vec<(u64, bool)>,
+        completed: Vec<(u64, bool)>,
         requests: &mut Vec<Request>,
     ) -> Result<(), String> {
-        lock(&self.witness).advance(view.true_time)?;
+        lock(&self.oracle).advance(view.true_time)?;
         let shared = Arc::clone(&self.store);
         let store = &*lock(&shared);
-        for (number, successful) in ended {
+        for (number, successful) in completed {
             match number {
                 READ_TIME => {
-                    if let Some(term) = self.reading.take().filter(|_| successful) {
+                    if let Some(term) = self.time_read_term.take().filter(|_| successful) {
                         self.clock.anchor(term, store.stats().cluster_time_micros, view.now);
                     }
                 }
-                END_LEASES => self.next_look = Some(if successful { view.now } else { view.now + TICK }),
+                EXPIRE_LEASES => {
+                    self.next_expiry_check = Some(if successful { view.now } else { view.now + TICK })
+                }
                 _ if successful => self.renew(view, store, number, requests)?,
                 _ => drop(self.renewals.remove(&number)),
             }
         }
         self.tick_clock(view, requests);
-        self.end_leases(view, store, requests);
+        self.expire_leases(view, store, requests);
         self.read_leases(view, requests);
-        let witness = &mut *lock(&self.witness);
-        witness.watch(store, &mut self.dice)?;
+        let oracle = &mut *lock(&self.oracle);
+        oracle.check_watches(store, &mut self.dice)?;
         while view.leads
-            && let Some(entry) = witness.lock.pending.pop()
+            && let Some(entry) = oracle.lock.pending.pop()
         {
             self.last_request += 1;
             requests.push(Request::Propose(self.last_request, entry));
@@ -206,8 +209,6 @@ impl Service for Server {
 
     fn is_idle(&self) -> bool {
         let store = lock(&self.store);
-        self.renewals.is_empty()
-            && store.leases().next().is_none()
-            && lock(&self.witness).has_seen_all(&store)
+        self.renewals.is_empty() && store.leases().next().is_none() && lock(&self.oracle).has_seen_all(&store)
     }
 }

@@ -20,7 +20,7 @@ const MAX_RENEWALS: u64 = 2;
 
 /// The expected state of a simulated cluster. Every node's results must match it.
 #[derive(Debug)]
-pub(super) struct Witness {
+pub(super) struct Oracle {
     model: Model,
     /// The next query of each watch. The witness sends it to the node that it checks next.
     watches: Vec<WatchQuery>,
@@ -44,13 +44,13 @@ struct Owner {
     ttl: Duration,
     /// The time at which the owner renews its lease, or `None` if the owner has stopped.
     renews_at: Option<Time>,
-    renewals: u64,
+    renewals_left: u64,
     /// The lease must not expire before this time.
-    promised: Time,
+    valid_until: Time,
     expired_at: Option<Time>,
 }
 
-impl Witness {
+impl Oracle {
     pub(super) fn new(drift: Option<u32>) -> Self {
         let range = |start: &[u8], end: &[u8]| WatchQuery {
             start: start.to_vec(),
@@ -97,11 +97,11 @@ impl Witness {
         }
         let expected = self.execute(entry);
         let Applied { outcome, results, revision } = applied.clone();
-        let found = Reply { outcome, results, revision };
-        if found == expected {
+        let actual = Reply { outcome, results, revision };
+        if actual == expected {
             return Ok(());
         }
-        Err(format!("the reply to entry {} is {found:?}, expected {expected:?}", entry.id))
+        Err(format!("the reply to entry {} is {actual:?}, expected {expected:?}", entry.id))
     }
 
     /// Checks that all nodes have the same state hash after the same entry.
@@ -125,18 +125,18 @@ impl Witness {
         };
         // A lease command takes effect only if its `term` equals the term of its log entry. The model assumes
         // that every entry has term 1. So a matching term is mapped to 1, and any other term to 0.
-        let term = |decided| u64::from(decided == entry.id.term.0);
+        let term = |command_term| u64::from(command_term == entry.id.term.0);
         match command {
             Command::GrantLease { ttl_ms, .. } => self.grant(tag, time, &command, ttl_ms),
-            Command::ExpireLeases { term: decided, leases } => {
+            Command::ExpireLeases { term: command_term, leases } => {
                 let granted = |lease| self.model.leases.get(lease).map(|lease| lease.granted);
                 let same = leases.iter().filter(|(lease, entry)| granted(lease) == Some(*entry));
-                let same = same.filter(|_| term(decided) == 1).map(|(_, entry)| *entry);
+                let same = same.filter(|_| term(command_term) == 1).map(|(_, entry)| *entry);
                 self.expired.extend(same);
-                self.model.apply(tag, time, &Command::ExpireLeases { term: term(decided), leases })
+                self.model.apply(tag, time, &Command::ExpireLeases { term: term(command_term), leases })
             }
-            Command::SetDeadlines { term: decided, deadlines } => {
-                self.model.apply(tag, time, &Command::SetDeadlines { term: term(decided), deadlines })
+            Command::SetDeadlines { term: command_term, deadlines } => {
+                self.model.apply(tag, time, &Command::SetDeadlines { term: term(command_term), deadlines })
             }
             command => self.model.apply(tag, time, &command),
         }
@@ -153,8 +153,8 @@ impl Witness {
                 lease,
                 ttl,
                 renews_at: None,
-                renewals: Dice::new(granted, 0).below(MAX_RENEWALS + 1),
-                promised: promised(self.drift, self.now, ttl),
+                renewals_left: Dice::new(granted, 0).below(MAX_RENEWALS + 1),
+                valid_until: earliest_expiry(self.drift, self.now, ttl),
                 expired_at: None,
             };
             owner.plan_renewal(granted, self.now);
@@ -185,16 +185,16 @@ impl Witness {
         Some((owner.lease, *granted))
     }
 
-    /// Records that the leader confirmed a renewal requested at `asked` (drift-free time).
-    pub(super) fn renewed(&mut self, granted: u64, asked: Time) -> Result<(), String> {
+    /// Records that the leader confirmed a renewal requested at `requested_at` (drift-free time).
+    pub(super) fn record_renewal(&mut self, granted: u64, requested_at: Time) -> Result<(), String> {
         let Some(owner) = self.owners.get_mut(&granted) else { return Ok(()) };
-        owner.promised = owner.promised.max(promised(self.drift, asked, owner.ttl));
+        owner.valid_until = owner.valid_until.max(earliest_expiry(self.drift, requested_at, owner.ttl));
         owner.check()
     }
 
     /// Reads the next changes of some watches from this node, and compares them with the model.
-    pub(super) fn watch(&mut self, store: &Store, dice: &mut Dice) -> Result<(), String> {
-        self.lock.look(store, &self.model)?;
+    pub(super) fn check_watches(&mut self, store: &Store, dice: &mut Dice) -> Result<(), String> {
+        self.lock.poll_holder(store, &self.model)?;
         let stats = store.stats();
         for query in &mut self.watches {
             if query.revision > stats.revision || dice.chance(700) {
@@ -209,12 +209,12 @@ impl Witness {
                 (query.revision, query.after) = (stats.oldest_revision + 1, Vec::new());
                 continue;
             };
-            let expected = changes(&self.model, query, &next);
-            let is_ahead = (next.revision, &next.after) > (query.revision, &query.after);
-            if !is_ahead || records != encode(&expected) || count as usize != expected.len() {
-                let found = records.escape_ascii();
+            let expected = expected_changes(&self.model, query, &next);
+            let has_advanced = (next.revision, &next.after) > (query.revision, &query.after);
+            if !has_advanced || records != encode(&expected) || count as usize != expected.len() {
+                let actual = records.escape_ascii();
                 return Err(format!(
-                    "{query:?} returned {count} changes up to {next:?}: {found}, expected {expected:?}"
+                    "{query:?} returned {count} changes up to {next:?}: {actual}, expected {expected:?}"
                 ));
             }
             (query.revision, query.after) = (next.revision, next.after);
@@ -231,14 +231,14 @@ impl Witness {
 impl Owner {
     /// Chooses the time of the next renewal. Some renewals deliberately come too late to save the lease.
     fn plan_renewal(&mut self, granted: u64, now: Time) {
-        self.renews_at = self.renewals.checked_sub(1).map(|left| {
-            self.renewals = left;
+        self.renews_at = self.renewals_left.checked_sub(1).map(|left| {
+            self.renewals_left = left;
             now + Dice::new(granted, left + 1).between(self.ttl / 10, self.ttl)
         });
     }
 
     fn check(&self) -> Result<(), String> {
-        let Self { lease, promised, expired_at, .. } = self;
+        let Self { lease, valid_until: promised, expired_at, .. } = self;
         match expired_at {
             Some(expired) if expired < promised => Err(format!(
                 "lease {lease} expired at {expired:?}, but its owner had renewed it until {promised:?}"
@@ -250,12 +250,12 @@ impl Owner {
 
 /// The earliest time at which a lease may expire. At that time, the fastest possible clock has
 /// advanced by `ttl` since `from`.
-fn promised(drift: Option<u32>, from: Time, ttl: Duration) -> Time {
+fn earliest_expiry(drift: Option<u32>, from: Time, ttl: Duration) -> Time {
     drift.map_or(Time::ZERO, |drift| from + ttl * 1000 / (1000 + drift))
 }
 
 /// Returns the model's changes from the query's position up to `end`.
-fn changes<'a>(model: &'a Model, query: &WatchQuery, end: &Position) -> Vec<ChangeRecord<'a>> {
+fn expected_changes<'a>(model: &'a Model, query: &WatchQuery, end: &Position) -> Vec<ChangeRecord<'a>> {
     let range = KeyRange { start: &query.start, end: &query.end };
     let mut found = Vec::new();
     for (key, versions) in model.versions.iter().filter(|(key, _)| range.contains(key)) {

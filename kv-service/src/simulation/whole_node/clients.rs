@@ -30,7 +30,7 @@ pub(super) enum Role {
     /// Writes large values, and deletes them in one revision.
     Bulk,
     /// Sends a slow command and, without waiting for it, reads keys and renews and revokes a lease.
-    Long,
+    LongCommand,
     /// Compacts and defragments.
     Compact,
     Watch,
@@ -47,7 +47,7 @@ pub(super) enum Role {
     /// Wipes a member, removes it and adds it again.
     Replace,
     /// Enables authentication.
-    Protect,
+    EnableAuth,
     /// Reads all keys at each member.
     Audit,
     /// Writes a few times, and then pauses.
@@ -62,7 +62,7 @@ struct Client {
     endpoints: Vec<Endpoint>,
     ledger: Rc<RefCell<Ledger>>,
     dice: Dice,
-    values: u64,
+    value_count: u64,
 }
 
 pub(super) async fn run(
@@ -74,34 +74,34 @@ pub(super) async fn run(
 ) {
     let endpoint = |node| Endpoint::new(Arc::clone(&connector), client_address(node));
     let endpoints = (0..NODES).map(endpoint).collect();
-    let mut client = Client { host, connector, endpoints, ledger, dice, values: 0 };
+    let mut client = Client { host, connector, endpoints, ledger, dice, value_count: 0 };
     match role {
         Role::Watch => return client.watch().await,
         Role::Native => return client.use_native_protocol().await,
         Role::Remove => return client.remove_member().await,
         Role::Replace => return client.replace_member().await,
-        Role::Protect => return client.enable_authentication().await,
+        Role::EnableAuth => return client.enable_authentication().await,
         Role::AuditBackup => return client.audit_backup().await,
         Role::Audit => return client.audit().await,
         _ => {}
     }
-    while client.has_time() {
+    while client.in_fault_phase() {
         match role {
-            Role::Keys => client.use_keys().await,
+            Role::Keys => client.random_transaction().await,
             Role::Bursts => client.write_burst().await,
             Role::Bulk => client.write_bulk().await,
-            Role::Long => client.overtake_long_command().await,
+            Role::LongCommand => client.overtake_long_command().await,
             Role::Compact => client.compact().await,
             Role::Renew => client.renew_leases().await,
             Role::Abandon => client.abandon_lease().await,
             _ => client.take_lock().await,
         }
-        client.pause(100).await;
+        client.sleep_up_to(100).await;
     }
 }
 
 impl Client {
-    fn has_time(&self) -> bool {
+    fn in_fault_phase(&self) -> bool {
         self.ledger.borrow().phase == Phase::Faults
     }
 
@@ -114,26 +114,26 @@ impl Client {
     }
 
     fn any_node(&mut self) -> usize {
-        self.dice.place(self.ledger.borrow().loads.len())
+        self.dice.place(self.ledger.borrow().snapshot_loads.len())
     }
 
-    async fn pause(&mut self, most_millis: u64) {
-        sleep(Duration::from_millis(1 + self.dice.below(most_millis))).await;
+    async fn sleep_up_to(&mut self, max_millis: u64) {
+        sleep(Duration::from_millis(1 + self.dice.below(max_millis))).await;
     }
 
     /// Returns a value that is unique across all writes.
-    fn value(&mut self) -> Bytes {
-        self.values += 1;
-        format!("{}.{};", self.host, self.values).into()
+    fn unique_value(&mut self) -> Bytes {
+        self.value_count += 1;
+        format!("{}.{};", self.host, self.value_count).into()
     }
 
-    fn at(&mut self, node: usize) -> Attempt<'_> {
-        let (needs_leader, limit) = (self.dice.chance(300), self.dice.pick(&[150, 300, 300, 600, 2500]));
-        Attempt { endpoint: &self.endpoints[node], needs_leader, patience: Duration::from_millis(limit) }
+    fn attempt_on(&mut self, node: usize) -> Attempt<'_> {
+        let (needs_leader, timeout_ms) = (self.dice.chance(300), self.dice.pick(&[150, 300, 300, 600, 2500]));
+        Attempt { endpoint: &self.endpoints[node], needs_leader, timeout: Duration::from_millis(timeout_ms) }
     }
 
-    fn at_any(&mut self) -> Attempt<'_> {
+    fn attempt_on_any(&mut self) -> Attempt<'_> {
         let node = self.any_node();
-        self.at(node)
+        self.attempt_on(node)
     }
 }

@@ -37,7 +37,7 @@ pub(super) enum Fault {
 }
 
 /// A fault in progress.
-pub(super) struct Active {
+pub(super) struct ActiveFault {
     fault: Fault,
     nodes: Vec<usize>,
     links: Vec<(usize, usize)>,
@@ -48,14 +48,14 @@ impl World {
     /// Injects one of the scenario's faults at random, unless it conflicts with an active fault.
     pub(super) fn begin_fault(&mut self) {
         let (fault, count) = (self.dice.pick(self.scenario.faults), self.nodes.len());
-        let leads = |node: &usize| {
+        let is_leader = |node: &usize| {
             self.nodes[*node].handle().is_some_and(|node| node.observe().borrow().role == RoleName::Leader)
         };
-        let leader = (0..count).find(leads).filter(|_| fault == Fault::Transfer || self.dice.chance(400));
+        let leader = (0..count).find(is_leader).filter(|_| fault == Fault::Transfer || self.dice.chance(400));
         let node = leader.unwrap_or_else(|| self.dice.place(count));
         let nodes: Vec<_> = if fault == Fault::LoseAllPower { (0..count).collect() } else { vec![node] };
-        let conflicts = |active: &Active| active.nodes.iter().any(|node| nodes.contains(node));
-        if self.active.len() >= MAX_ACTIVE || self.active.iter().any(conflicts) {
+        let conflicts = |active: &ActiveFault| active.nodes.iter().any(|node| nodes.contains(node));
+        if self.active_faults.len() >= MAX_ACTIVE || self.active_faults.iter().any(conflicts) {
             return;
         }
         let both_ways = |hosts| {
@@ -87,30 +87,30 @@ impl World {
             Fault::Pause => self.nodes[node].is_paused = true,
             Fault::Reset => self.network.reset(node),
             Fault::HangDisk => self.nodes[node].disk_hangs = true,
-            Fault::SlowJobs => self.nodes[node].holds_jobs = true,
+            Fault::SlowJobs => self.nodes[node].stalls_jobs = true,
             Fault::FillDisk => self.nodes[node].fs.fill_up(),
             Fault::Transfer => {
-                return self.nodes[node].operate(async |node| _ = node.transfer_leadership(None).await);
+                return self.nodes[node].spawn_admin(async |node| _ = node.transfer_leadership(None).await);
             }
             Fault::Snapshot => {
                 return self
                     .nodes
                     .iter()
-                    .for_each(|node| node.operate(async |node| node.trigger_snapshot().await));
+                    .for_each(|node| node.spawn_admin(async |node| node.trigger_snapshot().await));
             }
             Fault::Isolate | Fault::CutOneWay | Fault::SlowClient => {}
         }
-        let longest = if fault == Fault::Reset { 1 } else { self.dice.pick(&[300, 2000, 6000]) };
-        let ends_at = self.now + Duration::from_millis(self.dice.below(longest));
-        self.active.push(Active { fault, nodes, links, ends_at });
+        let max_ms = if fault == Fault::Reset { 1 } else { self.dice.pick(&[300, 2000, 6000]) };
+        let ends_at = self.now + Duration::from_millis(self.dice.below(max_ms));
+        self.active_faults.push(ActiveFault { fault, nodes, links, ends_at });
     }
 
-    pub(super) fn end_fault(&mut self, Active { fault, nodes, links, .. }: Active) {
+    pub(super) fn end_fault(&mut self, ActiveFault { fault, nodes, links, .. }: ActiveFault) {
         tracing::info!(?fault, ?nodes, now = ?self.now, "fault ends");
         self.network.block(&links, false);
         for number in nodes {
             let node = &mut self.nodes[number];
-            (node.is_paused, node.disk_hangs, node.holds_jobs) = (false, false, false);
+            (node.is_paused, node.disk_hangs, node.stalls_jobs) = (false, false, false);
             node.fs.set_capacity(None);
             if matches!(fault, Fault::Kill | Fault::LosePower | Fault::LoseAllPower | Fault::Restart) {
                 node.start(&self.network, self.dice.next_u64(), self.now);

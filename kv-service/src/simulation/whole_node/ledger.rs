@@ -53,7 +53,7 @@ pub(super) struct Summary {
 pub(super) enum Phase {
     Faults,
     /// The faults are over, and the clients finish their work.
-    Calm,
+    Healed,
     /// Only watches keep running, until they have received all events through `revision`.
     Over {
         revision: i64,
@@ -64,12 +64,12 @@ pub(super) struct Ledger {
     pub(super) now: Duration,
     pub(super) phase: Phase,
     /// The number of snapshots that each node has loaded.
-    pub(super) loads: Vec<u64>,
+    pub(super) snapshot_loads: Vec<u64>,
     /// The node that a client chose to remove from the cluster.
     pub(super) removed: Option<usize>,
     pub(super) replacement: Replacement,
     /// Whether a client has asked to enable authentication.
-    pub(super) is_protected: bool,
+    pub(super) auth_requested: bool,
     /// Whether planned leader changes are the only faults. If so, renewed leases must not expire.
     pub(super) is_healthy: bool,
     /// When each value was sent by its client. Used only in backup scenarios.
@@ -95,10 +95,10 @@ impl Ledger {
         Self {
             now: Duration::ZERO,
             phase: Phase::Faults,
-            loads: vec![0; nodes],
+            snapshot_loads: vec![0; nodes],
             removed: None,
             replacement: Replacement::default(),
-            is_protected: false,
+            auth_requested: false,
             is_healthy,
             sent_at: BTreeMap::new(),
             committed_at: vec![Duration::ZERO; 2],
@@ -122,8 +122,8 @@ impl Ledger {
         self.violation.get().cloned().map_or(Ok(()), Err)
     }
 
-    pub(super) fn count(&mut self, what: &'static str) {
-        *self.counts.entry(what).or_default() += 1;
+    pub(super) fn count(&mut self, event: &'static str) {
+        *self.counts.entry(event).or_default() += 1;
     }
 
     pub(super) fn summary(&self, traffic: u64) -> Summary {
@@ -219,7 +219,7 @@ impl Ledger {
                 "{key:?} was set to {value:?}, which was already written or refused"
             );
             if event.r#type() == EventType::Delete {
-                self.deleted(key);
+                self.check_deletion(key);
             }
         }
         self.revisions.push((keys, events));

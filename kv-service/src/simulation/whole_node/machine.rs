@@ -24,7 +24,7 @@ pub(super) struct Machine {
     idle: Arc<Notify>,
     now: Duration,
     /// Stalls all blocking jobs, to simulate long-running work.
-    pub(super) holds_jobs: bool,
+    pub(super) stalls_jobs: bool,
     /// Runs only one round of blocking jobs per step, so that follow-up jobs wait for the next step.
     pub(super) has_slow_jobs: bool,
 }
@@ -32,16 +32,16 @@ pub(super) struct Machine {
 impl Machine {
     pub(super) fn new(seed: u64, now: Duration) -> Self {
         let idle = Arc::new(Notify::new());
-        let parks = Arc::clone(&idle);
+        let on_park = Arc::clone(&idle);
         let runtime = Builder::new_current_thread()
             .enable_time()
             .start_paused(true)
             .max_blocking_threads(1)
             .rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()))
-            .on_thread_park(move || parks.notify_waiters())
+            .on_thread_park(move || on_park.notify_waiters())
             .build_local(LocalOptions::default())
             .unwrap();
-        let mut machine = Self { gate: None, runtime, idle, now, holds_jobs: false, has_slow_jobs: false };
+        let mut machine = Self { gate: None, runtime, idle, now, stalls_jobs: false, has_slow_jobs: false };
         machine.run_blocking_jobs();
         machine
     }
@@ -52,7 +52,7 @@ impl Machine {
 
     /// Advances the clock to `now`, and runs the tasks until all are idle.
     pub(super) fn run(&mut self, now: Duration) {
-        let mut may_run_jobs = !self.holds_jobs;
+        let mut may_run_jobs = !self.stalls_jobs;
         loop {
             let elapsed = now - mem::replace(&mut self.now, now);
             self.runtime.block_on(async {

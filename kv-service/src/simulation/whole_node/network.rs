@@ -62,7 +62,7 @@ struct State {
     lookup_time: Duration,
     /// Addresses not assigned to any machine. Connection attempts to them hang.
     vacant: BTreeSet<String>,
-    /// Open connections by id. Each end writes to the pipe at index `End::side`. A reset removes the connection.
+    /// Open connections by id. Each end writes to the pipe at index `Socket::side`. A reset removes the connection.
     connections: BTreeMap<u64, [Pipe; 2]>,
     last_id: u64,
     trace: TraceHash,
@@ -74,11 +74,11 @@ struct Pipe {
     from: usize,
     to: usize,
     /// Chunks in flight, with their arrival times. An empty chunk marks the end of the stream.
-    sent: VecDeque<(Duration, Bytes)>,
+    in_flight: VecDeque<(Duration, Bytes)>,
     arrived: BytesMut,
     unread: usize,
-    has_ended: bool,
-    has_no_reader: bool,
+    at_eof: bool,
+    reader_closed: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,
 }
@@ -90,19 +90,19 @@ impl Pipe {
 
     /// The number of queued bytes whose delay has elapsed, and which are only waiting for bandwidth.
     fn due_bytes(&self, now: Duration) -> usize {
-        self.sent.iter().take_while(|(due, _)| *due <= now).map(|(_, bytes)| bytes.len()).sum()
+        self.in_flight.iter().take_while(|(due, _)| *due <= now).map(|(_, bytes)| bytes.len()).sum()
     }
 
     /// Delivers at most `allowance` of the bytes that are due.
     fn deliver(&mut self, now: Duration, mut allowance: usize) {
         while allowance > 0
-            && let Some((due, mut bytes)) = self.sent.pop_front_if(|(due, _)| *due <= now)
+            && let Some((due, mut bytes)) = self.in_flight.pop_front_if(|(due, _)| *due <= now)
         {
             if bytes.len() > allowance {
-                self.sent.push_front((due, bytes.split_off(allowance)));
+                self.in_flight.push_front((due, bytes.split_off(allowance)));
             }
             allowance -= bytes.len();
-            self.has_ended |= bytes.is_empty();
+            self.at_eof |= bytes.is_empty();
             self.arrived.extend_from_slice(&bytes);
             wake(&mut self.reader);
         }
@@ -179,7 +179,7 @@ impl Network {
         self.state().vacant.remove(&address);
         let replaced = self.state().listeners.insert(address, (host, sender));
         drop(replaced);
-        Box::new(Port(accepted))
+        Box::new(SimListener(accepted))
     }
 
     pub(super) fn set_name(&self, name: String, addresses: Vec<String>) {
@@ -239,11 +239,11 @@ impl Network {
         for pipes in state.connections.values_mut() {
             for side in 0..2 {
                 let pipe = &mut pipes[side];
-                if pipe.sent.is_empty() || state.blocks[pipe.from][pipe.to] > 0 {
+                if pipe.in_flight.is_empty() || state.blocks[pipe.from][pipe.to] > 0 {
                     continue;
                 }
                 pipe.deliver(now, shares.get(&pipe.link()).copied().unwrap_or(usize::MAX));
-                if pipe.has_ended {
+                if pipe.at_eof {
                     wake(&mut pipes[1 - side].writer);
                 }
             }
@@ -292,32 +292,32 @@ impl Connector for Dialer {
                 );
                 (id, listener)
             };
-            let [own, other] = [0, 1].map(|side| End { network: self.network.clone(), id, side });
+            let [local, remote] = [0, 1].map(|side| Socket { network: self.network.clone(), id, side });
             listener
-                .send(Accepted::new(other, format!("h{}:{id}", self.host)))
+                .send(Accepted::new(remote, format!("h{}:{id}", self.host)))
                 .map_err(|_| io::ErrorKind::ConnectionRefused)?;
-            return Ok(Box::new(own));
+            return Ok(Box::new(local));
         }
     }
 }
 
-struct Port(mpsc::UnboundedReceiver<Accepted>);
+struct SimListener(mpsc::UnboundedReceiver<Accepted>);
 
 #[async_trait]
-impl Listener for Port {
+impl Listener for SimListener {
     async fn accept(&mut self) -> io::Result<Accepted> {
         self.0.recv().await.ok_or_else(|| io::ErrorKind::AddrInUse.into())
     }
 }
 
 /// One end of a connection.
-struct End {
+struct Socket {
     network: Network,
     id: u64,
     side: usize,
 }
 
-impl End {
+impl Socket {
     fn send(&self, state: &mut State, bytes: &[u8]) {
         state.trace.add_all([state.now.as_millis() as u64, self.id]);
         let mut due = state.now + state.dice.between(Duration::ZERO, state.latency);
@@ -327,12 +327,12 @@ impl End {
                 state.shaped_bytes += bytes.len();
             }
             pipes[self.side].unread += bytes.len();
-            pipes[self.side].sent.push_back((due, Bytes::copy_from_slice(bytes)));
+            pipes[self.side].in_flight.push_back((due, Bytes::copy_from_slice(bytes)));
         }
     }
 }
 
-impl AsyncRead for End {
+impl AsyncRead for Socket {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -343,7 +343,7 @@ impl AsyncRead for End {
             .connections
             .get_mut(&self.id)
             .ok_or(io::Error::from(io::ErrorKind::ConnectionReset))?[1 - self.side];
-        if pipe.arrived.is_empty() && !pipe.has_ended {
+        if pipe.arrived.is_empty() && !pipe.at_eof {
             pipe.reader = Some(context.waker().clone());
             return Poll::Pending;
         }
@@ -355,12 +355,12 @@ impl AsyncRead for End {
     }
 }
 
-impl AsyncWrite for End {
+impl AsyncWrite for Socket {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let state = &mut *self.network.state();
         let pipes =
             state.connections.get_mut(&self.id).ok_or(io::Error::from(io::ErrorKind::ConnectionReset))?;
-        if pipes[self.side].has_no_reader && pipes[1 - self.side].has_ended {
+        if pipes[self.side].reader_closed && pipes[1 - self.side].at_eof {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         let shape = state.shapes.get(&pipes[self.side].link());
@@ -385,15 +385,15 @@ impl AsyncWrite for End {
     }
 }
 
-impl Drop for End {
+impl Drop for Socket {
     fn drop(&mut self) {
         // The order in which a runtime drops its tasks depends on other runtimes. To stay deterministic, send the EOF
         // without a random delay and leave it out of the trace.
         let state = &mut *self.network.state();
         let Some(pipes) = state.connections.get_mut(&self.id) else { return };
-        pipes[self.side].sent.push_back((state.now, Bytes::new()));
-        pipes[1 - self.side].has_no_reader = true;
-        if pipes[self.side].has_no_reader {
+        pipes[self.side].in_flight.push_back((state.now, Bytes::new()));
+        pipes[1 - self.side].reader_closed = true;
+        if pipes[self.side].reader_closed {
             state.connections.remove(&self.id);
         }
     }

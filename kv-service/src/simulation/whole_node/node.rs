@@ -49,14 +49,14 @@ pub(super) struct Node {
     pub(super) failure: Option<RunError>,
     pub(super) fs: SimFs,
     /// The node id that the log was created with. Identifies the disk.
-    disk: NodeId,
+    disk_id: NodeId,
     /// The id the node runs under, and whether the cluster refused its claim to an id. Used only with `like_etcd`.
     pub(super) id: Option<NodeId>,
     pub(super) is_refused: bool,
     process: Option<Process>,
     pub(super) is_paused: bool,
     pub(super) disk_hangs: bool,
-    pub(super) holds_jobs: bool,
+    pub(super) stalls_jobs: bool,
     /// The mean duration of a blocking job, such as a bucket request.
     pub(super) job_time: Duration,
     pub(super) clock: SimClock,
@@ -83,7 +83,7 @@ struct Disk {
     entries: BTreeMap<LogIndex, Block>,
     has_work: bool,
     /// The number of snapshots that the node has begun to load since the last step.
-    loads: u64,
+    snapshot_loads: u64,
 }
 
 struct SimHost {
@@ -105,9 +105,9 @@ fn new_disk(config: &Config, seed: u64, id: NodeId) -> SimFs {
 
 impl Node {
     pub(super) fn new(number: usize, config: Config, like_etcd: bool, seed: u64) -> Self {
-        let disk = NodeId::new(number as u64 + 1).unwrap();
-        let (fs, (id, process, is_refused, is_paused, disk_hangs, holds_jobs)) =
-            (new_disk(&config, seed, disk), Default::default());
+        let disk_id = NodeId::new(number as u64 + 1).unwrap();
+        let (fs, (id, process, is_refused, is_paused, disk_hangs, stalls_jobs)) =
+            (new_disk(&config, seed, disk_id), Default::default());
         let mut extra = ExtraSettings::default();
         extra.etcd_membership = like_etcd;
         Self {
@@ -118,13 +118,13 @@ impl Node {
             is_off: false,
             failure: None,
             fs,
-            disk,
+            disk_id,
             id,
             is_refused,
             process,
             is_paused,
             disk_hangs,
-            holds_jobs,
+            stalls_jobs,
             job_time: Duration::ZERO,
             clock: SimClock::default(),
             target: SimTarget::default(),
@@ -139,7 +139,7 @@ impl Node {
     }
 
     /// Returns a node that forms a separate single-node cluster, with the same settings but different addresses.
-    pub(super) fn staging(&self, seed: u64) -> Self {
+    pub(super) fn second_cluster(&self, seed: u64) -> Self {
         let mut config = self.config.clone();
         config.client_listen = "staging:1".parse().unwrap();
         config.peer_listen = "staging:2".parse().unwrap();
@@ -149,8 +149,8 @@ impl Node {
         let mut node = Self::new(self.number, config, false, seed);
         node.extra = self.extra.clone();
         node.is_operated = true;
-        node.clock = self.clock.another();
-        node.target = self.target.for_copy();
+        node.clock = self.clock.fork();
+        node.target = self.target.for_second_cluster();
         node
     }
 
@@ -161,19 +161,19 @@ impl Node {
     /// Replaces the disk with an empty one. The node then joins the existing cluster.
     pub(super) fn wipe(&mut self, seed: u64) {
         self.kill();
-        (self.disk, self.id, self.is_refused) = (NodeId::new(seed).unwrap(), None, false);
-        self.fs = new_disk(&self.config, seed, self.disk);
+        (self.disk_id, self.id, self.is_refused) = (NodeId::new(seed).unwrap(), None, false);
+        self.fs = new_disk(&self.config, seed, self.disk_id);
         self.config.join.retain(|address| *address != self.config.peer_address);
     }
 
     /// Returns a copy of the disk, for [`insert_disk`](Self::insert_disk).
     pub(super) fn copy_disk(&self) -> (SimFs, NodeId) {
-        (self.fs.kill(), self.disk)
+        (self.fs.kill(), self.disk_id)
     }
 
     pub(super) fn insert_disk(&mut self, disk: (SimFs, NodeId)) {
         self.kill();
-        (self.fs, self.disk) = disk;
+        (self.fs, self.disk_id) = disk;
     }
 
     /// The node id and cluster id stored in the data directory.
@@ -191,15 +191,15 @@ impl Node {
             return;
         }
         let (id, _) = self.identity();
-        let first = *ledger.replacement.disks.entry(id).or_insert(self.disk);
+        let first = *ledger.replacement.disks.entry(id).or_insert(self.disk_id);
         require!(
             ledger,
-            first == self.disk,
+            first == self.disk_id,
             "OneDiskPerId",
             "disks {first} and {} both ran as node {id}",
-            self.disk
+            self.disk_id
         );
-        if id != self.disk {
+        if id != self.disk_id {
             ledger.count("adopted ids");
         }
         self.id = Some(id);
@@ -223,7 +223,7 @@ impl Node {
         let ports = Ports {
             client: network.listen(self.number, config.network.client_listen.to_string()),
             peer: network.listen(self.number, config.network.peer_listen.to_string()),
-            network: crate::node::network::Network::over(network.connector(self.number)),
+            network: crate::node::network::Network::from_connector(network.connector(self.number)),
         };
         self.started_at = now;
         let machine = Machine::new(seed, now);
@@ -259,7 +259,7 @@ impl Node {
     pub(super) fn lose_power(&mut self, dice: &mut Dice) {
         if let Some(process) = &self.process {
             self.fs.crash_during(self.fs.operations() + dice.below(4));
-            process.stores.disk().work(true);
+            process.stores.disk().run_io(true);
         }
         self.fs = self.fs.power_loss(PowerLoss::Torn(dice.next_u64()));
         self.target.kill();
@@ -267,7 +267,7 @@ impl Node {
     }
 
     /// Runs an admin request on the node.
-    pub(super) fn operate(&self, request: impl AsyncFnOnce(NodeHandle<Store>) + 'static) {
+    pub(super) fn spawn_admin(&self, request: impl AsyncFnOnce(NodeHandle<Store>) + 'static) {
         if let Some((process, handle)) = self.process.as_ref().zip(self.handle().cloned()) {
             process.machine.spawn(async move { request(handle).await });
         }
@@ -283,11 +283,11 @@ impl Node {
         };
         let _span = tracing::info_span!("node", number = self.number, ?now).entered();
         if !self.disk_hangs && dice.chance(800) {
-            stores.disk().work(dice.chance(100));
+            stores.disk().run_io(dice.chance(100));
         }
         let job_ticks = (self.job_time.as_millis() / TICK.as_millis()) as u64;
         machine.has_slow_jobs = job_ticks > 0;
-        machine.holds_jobs = self.holds_jobs || (machine.has_slow_jobs && dice.below(job_ticks) > 0);
+        machine.stalls_jobs = self.stalls_jobs || (machine.has_slow_jobs && dice.below(job_ticks) > 0);
         machine.run(now);
         let mut disk = stores.disk();
         while let Some(Ok(())) = handle
@@ -300,30 +300,30 @@ impl Node {
         while disk.entries.first_key_value().is_some_and(|(index, _)| *index < ledger.next_index()) {
             disk.entries.pop_first();
         }
-        for _ in 0..mem::take(&mut disk.loads) {
-            ledger.loads[self.number] += 1;
+        for _ in 0..mem::take(&mut disk.snapshot_loads) {
+            ledger.snapshot_loads[self.number] += 1;
             if handle.get().is_some_and(|handle| handle.observe().borrow().leader.is_some()) {
                 ledger.count("installed snapshots");
             }
         }
         drop(disk);
         if main.is_finished() {
-            let ended = main.now_or_never().unwrap().unwrap();
+            let exit = main.now_or_never().unwrap().unwrap();
             if self.is_operated {
-                self.failure = ended.err();
+                self.failure = exit.err();
                 return self.kill();
             }
             let was_wiped = !self.config.join.contains(&self.config.peer_address);
             self.is_refused = was_wiped
-                && matches!(&ended, Err(RunError::Start(error)) if matches!(**error, StartError::Join { .. }));
+                && matches!(&exit, Err(RunError::Start(error)) if matches!(**error, StartError::Join { .. }));
             if self.is_refused {
                 ledger.count("refused claims");
             }
             require!(
                 ledger,
-                ended.is_ok() || self.is_refused,
+                exit.is_ok() || self.is_refused,
                 "NodeRuns",
-                "node {} has failed: {ended:?}",
+                "node {} has failed: {exit:?}",
                 self.number
             );
             self.kill();
@@ -337,13 +337,13 @@ impl Disk {
         self.entries.extend(indexes.map(|index| (index, block.slice(index, index))));
     }
 
-    /// Runs the queued disk I/O. If `has_time` is set, also runs non-urgent background work.
-    fn work(&mut self, has_time: bool) {
+    /// Runs the queued disk I/O. If `run_background` is set, also runs non-urgent background work.
+    fn run_io(&mut self, run_background: bool) {
         let Some((log, snapshots)) = &mut self.open else { return };
-        if mem::take(&mut self.has_work) || has_time {
+        if mem::take(&mut self.has_work) || run_background {
             self.has_work = log.step() | snapshots.step();
         }
-        if has_time {
+        if run_background {
             log.prepare();
         }
     }
@@ -371,7 +371,11 @@ impl Host for SimHost {
         DataDirectory::lock_on(self.fs.clone(), dir)
     }
 
-    fn run(&self, log: SegmentedLog<SimFs>, snapshots: SnapshotFiles<SimFs>) -> io::Result<(Stores, Stores)> {
+    fn spawn_stores(
+        &self,
+        log: SegmentedLog<SimFs>,
+        snapshots: SnapshotFiles<SimFs>,
+    ) -> io::Result<(Stores, Stores)> {
         self.stores.disk().open = Some((log, snapshots));
         Ok((self.stores.clone(), self.stores.clone()))
     }
@@ -438,7 +442,7 @@ impl SnapshotStore for Stores {
     }
 
     fn reader(&self) -> Option<(SnapshotMeta, Box<dyn Read + Send>)> {
-        self.disk().loads += 1;
+        self.disk().snapshot_loads += 1;
         self.with(|_, snapshots| snapshots.reader())
     }
 

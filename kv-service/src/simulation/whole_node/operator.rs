@@ -32,21 +32,21 @@ use crate::daemon::{RunError, StartError};
 /// The number of changes in one run.
 const ROUNDS: usize = 3;
 /// How long faults are injected during each change.
-const FAULTS_FOR: Duration = Duration::from_secs(4);
+const FAULT_PHASE_DURATION: Duration = Duration::from_secs(4);
 /// The timeout for each condition that the operator waits for. Generous, because DNS lookups can take seconds.
 const TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a node may report ready without completing a put. Longer than any injected disk fault.
 const MAX_FALSE_READINESS: Duration = Duration::from_secs(8);
 
-type Done<T = ()> = Result<T, Violation>;
+type SimResult<T = ()> = Result<T, Violation>;
 
 /// How the nodes are deployed.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Site {
+pub(super) struct Deployment {
     pub(super) like_etcd: bool,
     /// Whether members know each other by host names, instead of IP addresses.
     pub(super) uses_hostnames: bool,
-    pub(super) conduct: OperatorBehaviour,
+    pub(super) behaviour: OperatorBehaviour,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,40 +61,50 @@ pub(super) enum OperatorBehaviour {
 
 struct Operator<'a> {
     world: &'a mut World,
-    site: Site,
+    deployment: Deployment,
     /// The machines in the operator's current cluster, and that cluster's id.
     members: Vec<usize>,
     cluster: Option<ClusterId>,
     /// Clusters in which a voter was recovered in place, either while partitioned or with `others_are_lost`.
     recovered: BTreeSet<ClusterId>,
     /// When the next fault starts, and when fault injection ends.
-    fault_at: Duration,
-    calm_at: Duration,
+    next_fault_at: Duration,
+    faults_end_at: Duration,
     /// When DNS will be updated with every machine's current address.
-    names_at: Option<Duration>,
+    dns_update_at: Option<Duration>,
     /// A counter for generating unique addresses and keys.
     last_number: u64,
 }
 
-pub(super) fn run(world: &mut World, site: Site) -> Done {
-    let (members, cluster, recovered, fault_at, calm_at, names_at, last_number) = Default::default();
-    let mut operator =
-        Operator { world, site, members, cluster, recovered, fault_at, calm_at, names_at, last_number };
+pub(super) fn run(world: &mut World, deployment: Deployment) -> SimResult {
+    let (members, cluster, recovered, next_fault_at, faults_end_at, dns_update_at, last_number) =
+        Default::default();
+    let mut operator = Operator {
+        world,
+        deployment,
+        members,
+        cluster,
+        recovered,
+        next_fault_at,
+        faults_end_at,
+        dns_update_at,
+        last_number,
+    };
     for machine in 0..NODES {
-        operator.world.nodes[machine].extra.etcd_membership = site.like_etcd;
-        let place = operator.new_place();
-        operator.place(machine, place);
+        operator.world.nodes[machine].extra.etcd_membership = deployment.like_etcd;
+        let address = operator.new_address();
+        operator.bind_address(machine, address);
     }
-    operator.publish_names();
-    if site.conduct != OperatorBehaviour::Careless {
+    operator.update_dns();
+    if deployment.behaviour != OperatorBehaviour::Careless {
         return routine::run(operator);
     }
     operator.members = (0..3).collect();
-    (0..3).for_each(|machine| operator.start_listing(machine, &[0, 1, 2]));
+    (0..3).for_each(|machine| operator.start_with_join_list(machine, &[0, 1, 2]));
     operator.await_new_cluster()?;
     operator.verify(&[0, 1, 2])?;
     for _ in 0..ROUNDS {
-        operator.change()?;
+        operator.random_change()?;
         operator.verify_with_a_minority_off()?;
     }
     Ok(())
@@ -102,31 +112,32 @@ pub(super) fn run(world: &mut World, site: Site) -> Done {
 
 impl Operator<'_> {
     /// Advances the simulation by one tick, injecting faults and running the checks.
-    fn step(&mut self) -> Done {
+    fn step(&mut self) -> SimResult {
         let now = self.world.now;
-        if now >= self.calm_at {
-            self.world.active.iter_mut().for_each(|active| active.ends_at = now);
-        } else if now >= self.fault_at {
+        if now >= self.faults_end_at {
+            self.world.active_faults.iter_mut().for_each(|active| active.ends_at = now);
+        } else if now >= self.next_fault_at {
             self.world.begin_fault();
-            self.fault_at = now + self.world.dice.between(Duration::from_millis(300), Duration::from_secs(2));
+            self.next_fault_at =
+                now + self.world.dice.between(Duration::from_millis(300), Duration::from_secs(2));
         }
-        if self.names_at.is_some_and(|at| at <= now) {
-            self.publish_names();
+        if self.dns_update_at.is_some_and(|at| at <= now) {
+            self.update_dns();
         }
         self.world.step()?;
-        (0..NODES).for_each(|machine| self.judge_failure(machine));
+        (0..NODES).for_each(|machine| self.check_exit(machine));
         self.world.ledger.borrow().result()
     }
 
-    fn judge_failure(&mut self, machine: usize) {
+    fn check_exit(&mut self, machine: usize) {
         let Some(failure) = self.world.nodes[machine].failure.take() else { return };
         let (_, cluster) = self.world.nodes[machine].identity();
         let was_recovered = cluster.is_some_and(|cluster| self.recovered.contains(&cluster));
-        let is_right = match &failure {
-            RunError::Superseded { .. } => return self.judge_superseded(machine, was_recovered, &failure),
+        let is_expected = match &failure {
+            RunError::Superseded { .. } => return self.check_superseded(machine, was_recovered, &failure),
             RunError::Start(error) => match **error {
                 StartError::Superseded { .. } => {
-                    return self.judge_superseded(machine, was_recovered, &failure);
+                    return self.check_superseded(machine, was_recovered, &failure);
                 }
                 StartError::NotForced { .. } => self.world.nodes[machine].extra.force_new_cluster,
                 StartError::Join { .. } => cluster.is_none(),
@@ -135,10 +146,15 @@ impl Operator<'_> {
             },
             _ => false,
         };
-        require!(self.world.ledger.borrow(), is_right, "NodeRuns", "node {machine} has stopped: {failure}");
+        require!(
+            self.world.ledger.borrow(),
+            is_expected,
+            "NodeRuns",
+            "node {machine} has stopped: {failure}"
+        );
     }
 
-    fn judge_superseded(&self, machine: usize, was_recovered: bool, failure: &RunError) {
+    fn check_superseded(&self, machine: usize, was_recovered: bool, failure: &RunError) {
         require!(
             self.world.ledger.borrow(),
             was_recovered,
@@ -148,29 +164,36 @@ impl Operator<'_> {
     }
 
     fn begin_faults(&mut self) {
-        if self.site.conduct == OperatorBehaviour::Careless && self.world.dice.chance(700) {
-            (self.fault_at, self.calm_at) = (self.world.now, self.world.now + FAULTS_FOR);
+        if self.deployment.behaviour == OperatorBehaviour::Careless && self.world.dice.chance(700) {
+            (self.next_fault_at, self.faults_end_at) =
+                (self.world.now, self.world.now + FAULT_PHASE_DURATION);
         }
     }
 
     /// Waits until the faults have ended and DNS is up to date.
-    fn await_calm(&mut self) -> Done {
-        self.until("the faults end", |all| {
-            Ok(all.world.now >= all.calm_at && all.world.active.is_empty() && all.names_at.is_none())
+    fn await_faults_end(&mut self) -> SimResult {
+        self.run_until("the faults end", |this| {
+            Ok(this.world.now >= this.faults_end_at
+                && this.world.active_faults.is_empty()
+                && this.dns_update_at.is_none())
         })
     }
 
-    fn wait(&mut self, time: Duration) -> Done {
+    fn wait(&mut self, time: Duration) -> SimResult {
         let end = self.world.now + time;
-        self.until("the time passes", |all| Ok(all.world.now >= end))
+        self.run_until("the time passes", |this| Ok(this.world.now >= end))
     }
 
-    fn pause(&mut self, most_millis: u64) -> Done {
-        let time = Duration::from_millis(self.world.dice.below(most_millis));
+    fn wait_up_to(&mut self, max_millis: u64) -> SimResult {
+        let time = Duration::from_millis(self.world.dice.below(max_millis));
         self.wait(time)
     }
 
-    fn until(&mut self, goal: &str, mut is_reached: impl FnMut(&mut Self) -> Done<bool>) -> Done {
+    fn run_until(
+        &mut self,
+        goal: &str,
+        mut is_reached: impl FnMut(&mut Self) -> SimResult<bool>,
+    ) -> SimResult {
         let deadline = self.world.now + TIMEOUT;
         while !is_reached(self)? {
             let is_in_time = self.world.now < deadline;
@@ -185,34 +208,38 @@ impl Operator<'_> {
         Ok(())
     }
 
-    fn count(&self, what: &'static str) {
-        self.world.ledger.borrow_mut().count(what);
+    fn count(&self, event: &'static str) {
+        self.world.ledger.borrow_mut().count(event);
     }
 
-    fn number(&mut self) -> u64 {
+    fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
     }
 
-    fn new_place(&mut self) -> String {
-        format!("10.0.0.{}:7201", self.number())
+    fn new_address(&mut self) -> String {
+        format!("10.0.0.{}:7201", self.next_number())
     }
 
-    fn place_of(&self, machine: usize) -> String {
+    fn address_of(&self, machine: usize) -> String {
         self.world.nodes[machine].config.peer_listen.to_string()
     }
 
     /// Assigns a machine an IP address, effective at its next startup. Does not update DNS.
-    fn place(&mut self, machine: usize, place: String) {
+    fn bind_address(&mut self, machine: usize, bind_address: String) {
         let config = &mut self.world.nodes[machine].config;
-        config.peer_listen = place.parse().unwrap();
-        config.peer_address = if self.site.uses_hostnames { name(machine) } else { place }.parse().unwrap();
+        config.peer_listen = bind_address.parse().unwrap();
+        config.peer_address =
+            if self.deployment.uses_hostnames { host_address(machine) } else { bind_address }
+                .parse()
+                .unwrap();
     }
 
-    fn publish_names(&mut self) {
-        self.names_at = None;
-        (0..NODES)
-            .for_each(|machine| self.world.network.set_name(name(machine), vec![self.place_of(machine)]));
+    fn update_dns(&mut self) {
+        self.dns_update_at = None;
+        (0..NODES).for_each(|machine| {
+            self.world.network.set_name(host_address(machine), vec![self.address_of(machine)])
+        });
     }
 
     fn start(&mut self, machine: usize) {
@@ -223,7 +250,7 @@ impl Operator<'_> {
     }
 
     /// Starts a node with the current addresses of the `listed` machines as its join list.
-    fn start_listing(&mut self, machine: usize, listed: &[usize]) {
+    fn start_with_join_list(&mut self, machine: usize, listed: &[usize]) {
         let mut join: Vec<_> =
             listed.iter().map(|other| self.world.nodes[*other].config.peer_address.clone()).collect();
         join.sort();
@@ -247,28 +274,28 @@ impl Operator<'_> {
     }
 
     /// Waits until all members belong to one new cluster. Restarts any node that refused to start.
-    fn await_new_cluster(&mut self) -> Done {
-        self.until("the cluster forms", |all| {
-            for machine in all.members.clone() {
-                if !all.world.nodes[machine].is_running() && all.world.active.is_empty() {
-                    all.start(machine);
+    fn await_new_cluster(&mut self) -> SimResult {
+        self.run_until("the cluster forms", |this| {
+            for machine in this.members.clone() {
+                if !this.world.nodes[machine].is_running() && this.world.active_faults.is_empty() {
+                    this.start(machine);
                 }
             }
             let cluster = |machine: &usize| {
-                let seen = all.world.nodes[*machine].handle()?.observe().borrow().clone();
+                let seen = this.world.nodes[*machine].handle()?.observe().borrow().clone();
                 // Wait for the first configuration to commit. Until then, the cluster depends on its bootstrap node.
-                let id = all.world.nodes[*machine].identity().0;
+                let id = this.world.nodes[*machine].identity().0;
                 let is_listed = seen.configuration.is_some_and(|members| members.member(id).is_some());
                 seen.cluster_id.filter(|_| seen.leader.is_some() && seen.configuration_committed && is_listed)
             };
-            let clusters: Option<BTreeSet<_>> = all.members.iter().map(cluster).collect();
-            all.cluster =
+            let clusters: Option<BTreeSet<_>> = this.members.iter().map(cluster).collect();
+            this.cluster =
                 clusters.filter(|clusters| clusters.len() == 1).and_then(|mut only| only.pop_first());
-            Ok(all.cluster.is_some())
+            Ok(this.cluster.is_some())
         })
     }
 
-    fn verify_with_a_minority_off(&mut self) -> Done {
+    fn verify_with_a_minority_off(&mut self) -> SimResult {
         let members = self.members.clone();
         if members.len() >= 3 && self.world.dice.chance(400) {
             let absent = self.world.dice.pick(&members);
@@ -282,38 +309,40 @@ impl Operator<'_> {
     }
 
     /// Checks that each member completes a put, and that the next member in the list can read the key.
-    fn verify(&mut self, members: &[usize]) -> Done {
+    fn verify(&mut self, members: &[usize]) -> SimResult {
         for (at, &machine) in members.iter().enumerate() {
-            let (key, reader) = (format!("key {}", self.number()), members[(at + 1) % members.len()]);
+            let (key, reader) = (format!("key {}", self.next_number()), members[(at + 1) % members.len()]);
             let mut ready_since = None;
-            self.until(&format!("node {machine} completes a put"), |all| {
-                ready_since = all.is_ready(machine)?.then(|| ready_since.unwrap_or(all.world.now));
-                let is_true = ready_since.is_none_or(|since| all.world.now - since < MAX_FALSE_READINESS);
+            self.run_until(&format!("node {machine} completes a put"), |this| {
+                ready_since = this.is_ready(machine)?.then(|| ready_since.unwrap_or(this.world.now));
+                let within_grace =
+                    ready_since.is_none_or(|since| this.world.now - since < MAX_FALSE_READINESS);
                 require!(
-                    all.world.ledger.borrow(),
-                    is_true,
+                    this.world.ledger.borrow(),
+                    within_grace,
                     "Readiness",
                     "node {machine} is ready, but its puts fail"
                 );
-                all.put(machine, &key)
+                this.put(machine, &key)
             })?;
             let mut found = None;
-            self.until(&format!("node {reader} completes a read"), |all| {
-                found = all.has(reader, &key)?;
+            self.run_until(&format!("node {reader} completes a read"), |this| {
+                found = this.has_key(reader, &key)?;
                 Ok(found.is_some())
             })?;
-            let is_one = found == Some(true) && self.world.nodes[machine].identity().1 == self.cluster;
+            let is_same_cluster =
+                found == Some(true) && self.world.nodes[machine].identity().1 == self.cluster;
             require!(
                 self.world.ledger.borrow(),
-                is_one,
+                is_same_cluster,
                 "OneCluster",
                 "node {reader} cannot see a key written through node {machine}"
             );
         }
-        self.await_calm()
+        self.await_faults_end()
     }
 }
 
-fn name(machine: usize) -> String {
+fn host_address(machine: usize) -> String {
     format!("n{machine}.test:7201")
 }

@@ -8,7 +8,7 @@ use super::backup::Environment;
 use super::clients::Role::{self, *};
 use super::faults::Fault::{self, *};
 use super::network::NODES;
-use super::operator::{OperatorBehaviour, Site};
+use super::operator::{Deployment, OperatorBehaviour};
 use super::slow_links::Load;
 
 pub(super) struct Scenario {
@@ -18,7 +18,7 @@ pub(super) struct Scenario {
     pub(super) faults: &'static [Fault],
     pub(super) clients: &'static [Role],
     /// If set, a simulated operator makes random changes to this deployment, and `clients` is unused.
-    pub(super) site: Option<Site>,
+    pub(super) deployment: Option<Deployment>,
     /// If set, the cluster runs a continuous backup.
     pub(super) backup: Option<Environment>,
     /// If set, this load runs over slow links, and `clients` is unused.
@@ -42,23 +42,23 @@ const ALL_FAULTS: &[Fault] = &[
 ];
 
 const fn three_node(name: &'static str, faults: &'static [Fault], clients: &'static [Role]) -> Scenario {
-    Scenario { name, nodes: &[3], faults, clients, site: None, backup: None, slow_links: None }
+    Scenario { name, nodes: &[3], faults, clients, deployment: None, backup: None, slow_links: None }
 }
 
-const fn operated(name: &'static str, like_etcd: bool, uses_hostnames: bool) -> Scenario {
+const fn with_operator(name: &'static str, like_etcd: bool, uses_hostnames: bool) -> Scenario {
     let faults = &[Kill, LosePower, Restart, Pause, Isolate, CutOneWay, Reset, HangDisk, Transfer, Snapshot];
     Scenario {
         name,
         nodes: &[NODES],
         faults,
         clients: &[],
-        site: Some(Site { like_etcd, uses_hostnames, conduct: OperatorBehaviour::Careless }),
+        deployment: Some(Deployment { like_etcd, uses_hostnames, behaviour: OperatorBehaviour::Careless }),
         backup: None,
         slow_links: None,
     }
 }
 
-const fn backed_up(name: &'static str, nodes: &'static [usize], environment: Environment) -> Scenario {
+const fn with_backup(name: &'static str, nodes: &'static [usize], environment: Environment) -> Scenario {
     let faults = &[
         Kill,
         LosePower,
@@ -72,7 +72,15 @@ const fn backed_up(name: &'static str, nodes: &'static [usize], environment: Env
         Transfer,
         Snapshot,
     ];
-    Scenario { name, nodes, faults, clients: &[], site: None, backup: Some(environment), slow_links: None }
+    Scenario {
+        name,
+        nodes,
+        faults,
+        clients: &[],
+        deployment: None,
+        backup: Some(environment),
+        slow_links: None,
+    }
 }
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -81,7 +89,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         nodes: &[3, 3, 5],
         faults: ALL_FAULTS,
         clients: &[Keys, Native, Watch, Renew, Lock, Lock, Compact],
-        site: None,
+        deployment: None,
         backup: None,
         slow_links: None,
     },
@@ -97,7 +105,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         nodes: &[3, 4],
         faults: &[Pause, Reset, Transfer, Kill],
         clients: &[Keys, Watch, Watch, Renew, Remove],
-        site: None,
+        deployment: None,
         backup: None,
         slow_links: None,
     },
@@ -107,14 +115,14 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         nodes: &[1],
         faults: &[Kill, LosePower, HangDisk],
         clients: &[Keys, Keys, Native, Watch, Lock],
-        site: None,
+        deployment: None,
         backup: None,
         slow_links: None,
     },
     three_node(
         "#14571 a member learns of authentication from a snapshot",
         &[Isolate, Snapshot, Kill],
-        &[Protect],
+        &[EnableAuth],
     ),
     three_node("#14685 crashes during defragmentation", &[LosePower, Snapshot], &[Keys, Compact, Watch]),
     three_node(
@@ -143,20 +151,20 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     three_node(
         "reads and renewals beside long commands",
         &[SlowJobs, SlowJobs, SlowJobs, Transfer],
-        &[Long, Long, Keys, Renew, Watch],
+        &[LongCommand, LongCommand, Keys, Renew, Watch],
     ),
     three_node(
         "a wiped member is added again in etcd's order",
         &[Kill, LosePower, Isolate, Reset, Transfer, Snapshot],
         &[Keys, Replace],
     ),
-    operated("an operator of kvd run, with IP addresses", false, false),
-    operated("an operator of kvd run, with host names", false, true),
-    operated("an operator of kvd etcd, with IP addresses", true, false),
-    operated("an operator of kvd etcd, with host names", true, true),
-    backed_up("a continuous backup with correct clocks", &[1, 3], Environment::CorrectClocks),
-    backed_up("a continuous backup with wrong clocks", &[1, 3], Environment::WrongClocks),
-    backed_up("a continuous backup beside a second cluster", &[1], Environment::SecondCluster),
+    with_operator("an operator of kvd run, with IP addresses", false, false),
+    with_operator("an operator of kvd run, with host names", false, true),
+    with_operator("an operator of kvd etcd, with IP addresses", true, false),
+    with_operator("an operator of kvd etcd, with host names", true, true),
+    with_backup("a continuous backup with correct clocks", &[1, 3], Environment::CorrectClocks),
+    with_backup("a continuous backup with wrong clocks", &[1, 3], Environment::WrongClocks),
+    with_backup("a continuous backup beside a second cluster", &[1], Environment::SecondCluster),
 ];
 
 const fn on_slow_links(name: &'static str, load: Load) -> Scenario {
@@ -176,11 +184,11 @@ const fn silent(
     name: &'static str,
     like_etcd: bool,
     uses_hostnames: bool,
-    conduct: OperatorBehaviour,
+    behaviour: OperatorBehaviour,
 ) -> Scenario {
     Scenario {
         nodes: &[NODES],
-        site: Some(Site { like_etcd, uses_hostnames, conduct }),
+        deployment: Some(Deployment { like_etcd, uses_hostnames, behaviour }),
         backup: Some(Environment::CorrectClocks),
         ..three_node(name, &[], &[])
     }
@@ -199,7 +207,7 @@ pub(super) const IDLE_SCENARIOS: &[Scenario] =
     &[silent("silence: idle days", false, false, OperatorBehaviour::Absent)];
 
 impl Scenario {
-    pub(super) const fn of(seed: u64, scenarios: &'static [Self]) -> &'static Self {
+    pub(super) const fn for_seed(seed: u64, scenarios: &'static [Self]) -> &'static Self {
         &scenarios[seed as usize % scenarios.len()]
     }
 }

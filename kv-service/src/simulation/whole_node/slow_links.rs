@@ -34,7 +34,7 @@ const BURST_VALUES: usize = 4;
 const WRITE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The maximum request latency on links without a backlog.
-const PROMPT: Duration = Duration::from_secs(2);
+const MAX_LATENCY: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Load {
@@ -70,7 +70,7 @@ struct Run<'a> {
 
 pub(super) fn run(world: &mut World, load: Load) -> Result<(), Violation> {
     // Give the nodes time to open their peer streams.
-    pass(world, 4 * SECOND)?;
+    run_for(world, 4 * SECOND)?;
     let leader = world.nodes.iter().position(|node| {
         node.handle().is_some_and(|handle| handle.observe().borrow().role == RoleName::Leader)
     });
@@ -82,7 +82,7 @@ pub(super) fn run(world: &mut World, load: Load) -> Result<(), Violation> {
     };
     let endpoint = Endpoint::new(world.network.connector(CLIENT), client_address(node));
     let mut run = Run { world, endpoint, written: 0 };
-    run.transfer(100, PROMPT)?;
+    run.transfer(100, MAX_LATENCY)?;
     let queue_bytes = run.world.dice.pick(&[64 << 10, 8 << 20]);
     let round_trip = Duration::from_millis(run.world.dice.pick(&[30, 150]));
     let bytes_per_second = run.world.dice.pick(&[1, 5, 20]) * MBIT;
@@ -94,10 +94,10 @@ pub(super) fn run(world: &mut World, load: Load) -> Result<(), Violation> {
         Load::MissedHeartbeats => {
             run.shape_peers(Shape { bytes_per_second: MBIT, ..shape });
             let write = run.write(LARGE_BYTES, 30 * SECOND);
-            pass(run.world, 2 * SECOND)?;
+            run_for(run.world, 2 * SECOND)?;
             // Block the link for slightly longer than the maximum randomised election timeout.
             run.world.network.block(&[(leader, node)], true);
-            pass(run.world, Duration::from_millis(1100))?;
+            run_for(run.world, Duration::from_millis(1100))?;
             run.world.network.block(&[(leader, node)], false);
             run.require_success(write, "TransferCompletes")
         }
@@ -116,7 +116,7 @@ pub(super) fn run(world: &mut World, load: Load) -> Result<(), Violation> {
     }
 }
 
-fn pass(world: &mut World, time: Duration) -> Result<(), Violation> {
+fn run_for(world: &mut World, time: Duration) -> Result<(), Violation> {
     let end = world.now + time;
     while world.now < end {
         world.step()?;
@@ -127,12 +127,12 @@ fn pass(world: &mut World, time: Duration) -> Result<(), Violation> {
 /// Renews a lease for `time`. Fails if a renewal is late.
 async fn renew(endpoint: Endpoint, ledger: Rc<RefCell<Ledger>>, time: Duration) -> Result<(), Failure> {
     let end = Instant::now() + time;
-    let lease = Attempt { endpoint: &endpoint, needs_leader: false, patience: PROMPT }.grant(10).await?;
+    let lease = Attempt { endpoint: &endpoint, needs_leader: false, timeout: MAX_LATENCY }.grant(10).await?;
     let mut stream = Stream::keep_alive(&endpoint).await?;
     while Instant::now() < end {
-        ledger.borrow_mut().renewing(lease.id);
+        ledger.borrow_mut().record_renewal(lease.id);
         stream.renew(lease.id);
-        let renewed = stream.next(Instant::now() + PROMPT).await?;
+        let renewed = stream.next(Instant::now() + MAX_LATENCY).await?;
         renewed.filter(|renewed| renewed.ttl > 0).ok_or(Failure::Timeout)?;
         sleep(RENEW_EVERY).await;
     }
@@ -147,14 +147,14 @@ impl Run<'_> {
     }
 
     /// Starts a put of a unique value.
-    fn write(&mut self, bytes: usize, patience: Duration) -> Task {
+    fn write(&mut self, bytes: usize, timeout: Duration) -> Task {
         self.written += bytes;
         let mut value = self.written.to_string().into_bytes();
         value.resize(bytes, b'.');
         let request = transaction([put("key".into(), value.into(), 0, false)]);
         let endpoint = self.endpoint.clone();
         self.world.clients.spawn(async move {
-            Attempt { endpoint: &endpoint, needs_leader: false, patience }.transact(&request).await.map(drop)
+            Attempt { endpoint: &endpoint, needs_leader: false, timeout }.transact(&request).await.map(drop)
         })
     }
 
@@ -167,8 +167,8 @@ impl Run<'_> {
         ledger.result()
     }
 
-    fn transfer(&mut self, bytes: usize, patience: Duration) -> Result<(), Violation> {
-        let write = self.write(bytes, patience);
+    fn transfer(&mut self, bytes: usize, timeout: Duration) -> Result<(), Violation> {
+        let write = self.write(bytes, timeout);
         self.require_success(write, "TransferCompletes")
     }
 
@@ -176,8 +176,8 @@ impl Run<'_> {
         let end = self.world.now + time;
         let mut writes = Vec::new();
         while self.world.now < end {
-            writes.push(self.write(shape.bytes_in(WRITE_INTERVAL) / 10, PROMPT));
-            pass(self.world, WRITE_INTERVAL)?;
+            writes.push(self.write(shape.bytes_in(WRITE_INTERVAL) / 10, MAX_LATENCY));
+            run_for(self.world, WRITE_INTERVAL)?;
         }
         Ok(writes)
     }
@@ -185,11 +185,11 @@ impl Run<'_> {
     /// Adds a burst to a steady load. A value crosses `hops` links in sequence before it is committed.
     fn burst(&mut self, shape: Shape, hops: usize) -> Result<(), Violation> {
         self.shape_peers(shape);
-        let backlog = (hops * BURST_VALUES * LARGE_BYTES) as f64 / shape.bytes_per_second as f64;
-        let recovery = Duration::from_secs_f64(1.5 * backlog) + PROMPT;
+        let backlog_secs = (hops * BURST_VALUES * LARGE_BYTES) as f64 / shape.bytes_per_second as f64;
+        let recovery = Duration::from_secs_f64(1.5 * backlog_secs) + MAX_LATENCY;
         let ledger = Rc::clone(&self.world.ledger);
-        let renewals = self.world.clients.spawn(renew(self.endpoint.clone(), ledger, PROMPT + recovery));
-        self.write_steadily(shape, PROMPT)?;
+        let renewals = self.world.clients.spawn(renew(self.endpoint.clone(), ledger, MAX_LATENCY + recovery));
+        self.write_steadily(shape, MAX_LATENCY)?;
         for _ in 0..BURST_VALUES {
             drop(self.write(LARGE_BYTES, recovery));
         }

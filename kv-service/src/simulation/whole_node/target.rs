@@ -24,7 +24,7 @@ pub(super) struct SimClock {
 
 impl SimClock {
     /// Returns a clock with the same true time, and its own error.
-    pub(super) fn another(&self) -> Self {
+    pub(super) fn fork(&self) -> Self {
         Self { now_ms: Arc::clone(&self.now_ms), error_ms: Arc::default() }
     }
 
@@ -48,28 +48,28 @@ impl SimClock {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TargetFault {
     /// The target is unreachable: every request fails.
-    Away,
+    Unreachable,
     /// The target's capacity is limited to this many bytes.
     Full(u64),
     RefusesWrites,
     RefusesRemovals,
     /// Uploads succeed, but the response is lost, so the writer sees a timeout.
-    LosesAnswers,
+    LosesResponses,
 }
 
 #[derive(Clone)]
-pub(super) struct Stored {
+pub(super) struct StoredObject {
     pub(super) bytes: Arc<[u8]>,
-    pub(super) is_of_copy: bool,
+    pub(super) from_second_cluster: bool,
     /// When the object was created, in true time.
     pub(super) created_ms: u64,
 }
 
 #[derive(Default)]
 pub(super) struct Bucket {
-    pub(super) objects: BTreeMap<String, Stored>,
-    pub(super) trouble: Option<TargetFault>,
-    pub(super) removed: u64,
+    pub(super) objects: BTreeMap<String, StoredObject>,
+    pub(super) fault: Option<TargetFault>,
+    pub(super) removed_full_backups: u64,
 }
 
 /// One process's handle to the bucket.
@@ -77,7 +77,7 @@ pub(super) struct Bucket {
 pub(super) struct SimTarget {
     bucket: Arc<Mutex<Bucket>>,
     pub(super) clock: SimClock,
-    is_of_copy: bool,
+    from_second_cluster: bool,
     /// Makes all requests fail. A killed process's queued jobs still run, and must have no effect.
     is_killed: Arc<AtomicBool>,
 }
@@ -91,8 +91,8 @@ impl SimTarget {
         Self { is_killed: Arc::default(), ..self.clone() }
     }
 
-    pub(super) fn for_copy(&self) -> Self {
-        Self { is_of_copy: true, ..self.for_node() }
+    pub(super) fn for_second_cluster(&self) -> Self {
+        Self { from_second_cluster: true, ..self.for_node() }
     }
 
     /// Invalidates the current process's handles, and leaves this one valid for the next process.
@@ -101,15 +101,15 @@ impl SimTarget {
     }
 
     /// Returns a fault-free copy of the target with its current objects.
-    pub(super) fn frozen(&self) -> Self {
+    pub(super) fn snapshot(&self) -> Self {
         let bucket = Bucket { objects: self.bucket().objects.clone(), ..Bucket::default() };
         Self { bucket: Arc::new(Mutex::new(bucket)), ..Self::default() }
     }
 
     /// Lists the objects, for violation reports.
     pub(super) fn names(&self) -> String {
-        let line = |(key, object): (&String, &Stored)| {
-            format!("{} {key}\n", if object.is_of_copy { '2' } else { '1' })
+        let line = |(key, object): (&String, &StoredObject)| {
+            format!("{} {key}\n", if object.from_second_cluster { '2' } else { '1' })
         };
         self.bucket()
             .objects
@@ -120,9 +120,9 @@ impl SimTarget {
             .replace("2027-01-15T080", "")
     }
 
-    fn reach(&self) -> io::Result<MutexGuard<'_, Bucket>> {
+    fn connect(&self) -> io::Result<MutexGuard<'_, Bucket>> {
         let bucket = self.bucket();
-        match self.is_killed.load(Ordering::Relaxed) || bucket.trouble == Some(TargetFault::Away) {
+        match self.is_killed.load(Ordering::Relaxed) || bucket.fault == Some(TargetFault::Unreachable) {
             true => Err(ErrorKind::ConnectionRefused.into()),
             false => Ok(bucket),
         }
@@ -131,26 +131,26 @@ impl SimTarget {
 
 impl Target for SimTarget {
     fn list(&self, directory: &str, after: &str) -> io::Result<Vec<(String, u64)>> {
-        let bucket = self.reach()?;
+        let bucket = self.connect()?;
         let found =
             bucket.objects.iter().filter(|(key, _)| key.starts_with(directory) && key.as_str() > after);
         Ok(found.map(|(key, object)| (key.clone(), object.bytes.len() as u64)).collect())
     }
 
     fn exists(&self, key: &str) -> io::Result<bool> {
-        Ok(self.reach()?.objects.contains_key(key))
+        Ok(self.connect()?.objects.contains_key(key))
     }
 
     fn open(&self, key: &str) -> io::Result<Box<dyn Read + '_>> {
-        let object = self.reach()?.objects.get(key).cloned().ok_or(ErrorKind::NotFound)?;
+        let object = self.connect()?.objects.get(key).cloned().ok_or(ErrorKind::NotFound)?;
         Ok(Box::new(io::Cursor::new(object.bytes)))
     }
 
     fn create(&self, key: &str, length: u64, contents: Contents<'_>) -> io::Result<()> {
-        let mut bucket = self.reach()?;
+        let mut bucket = self.connect()?;
         let used: u64 = bucket.objects.values().map(|object| object.bytes.len() as u64).sum();
-        match bucket.trouble {
-            Some(TargetFault::Full(most)) if used + length > most => {
+        match bucket.fault {
+            Some(TargetFault::Full(capacity)) if used + length > capacity => {
                 return Err(ErrorKind::StorageFull.into());
             }
             Some(TargetFault::RefusesWrites) => return Err(ErrorKind::PermissionDenied.into()),
@@ -159,11 +159,12 @@ impl Target for SimTarget {
         let mut bytes = Vec::new();
         contents(&mut bytes)?;
         assert_eq!(bytes.len() as u64, length);
-        let created_ms = self.clock.another().read();
-        bucket
-            .objects
-            .insert(key.to_owned(), Stored { bytes: bytes.into(), is_of_copy: self.is_of_copy, created_ms });
-        if bucket.trouble == Some(TargetFault::LosesAnswers) {
+        let created_ms = self.clock.fork().read();
+        bucket.objects.insert(
+            key.to_owned(),
+            StoredObject { bytes: bytes.into(), from_second_cluster: self.from_second_cluster, created_ms },
+        );
+        if bucket.fault == Some(TargetFault::LosesResponses) {
             Err(ErrorKind::TimedOut.into())
         } else {
             Ok(())
@@ -171,20 +172,21 @@ impl Target for SimTarget {
     }
 
     fn remove(&self, keys: &[&str]) -> io::Result<()> {
-        let mut bucket = self.reach()?;
+        let mut bucket = self.connect()?;
         for key in keys {
-            if bucket.trouble == Some(TargetFault::RefusesRemovals) {
+            if bucket.fault == Some(TargetFault::RefusesRemovals) {
                 return Err(ErrorKind::PermissionDenied.into());
             }
-            bucket.removed += u64::from(bucket.objects.remove(*key).is_some() && key.ends_with(".kvd"));
+            bucket.removed_full_backups +=
+                u64::from(bucket.objects.remove(*key).is_some() && key.ends_with(".kvd"));
         }
         Ok(())
     }
 
     fn now_ms(&self) -> io::Result<Option<u64>> {
-        self.reach().map(|_| Some(self.clock.read()))
+        self.connect().map(|_| Some(self.clock.read()))
     }
 
     /// Does nothing, because simulated time does not advance during a restore.
-    fn pause(&self, _time: Duration) {}
+    fn sleep(&self, _time: Duration) {}
 }

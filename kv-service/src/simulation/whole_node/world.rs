@@ -9,7 +9,7 @@ use raft_core::testing::dice::Dice;
 use tokio::task::JoinHandle;
 
 use super::clients::{self, Role};
-use super::faults::{Active, Fault};
+use super::faults::{ActiveFault, Fault};
 use super::ledger::{Ledger, Phase, Summary, Violation, require};
 use super::machine::{Machine, TICK};
 use super::network::{NODES, Network, client_address, peer_address};
@@ -20,13 +20,13 @@ use super::{backup, operator, slow_links};
 use crate::config::Config;
 
 /// The duration of the fault injection phase.
-const FAULTS_FOR: Duration = Duration::from_secs(16);
+const FAULT_PHASE_DURATION: Duration = Duration::from_secs(16);
 
 /// The timeout for each fault-free phase.
 const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// How long the cluster may remain without a working leader after a fault.
-const RECOVERY: Duration = Duration::from_secs(2);
+const RECOVERY_TIME: Duration = Duration::from_secs(2);
 
 pub(super) struct World {
     pub(super) scenario: &'static Scenario,
@@ -34,7 +34,7 @@ pub(super) struct World {
     pub(super) dice: Dice,
     pub(super) network: Network,
     pub(super) nodes: Vec<Node>,
-    pub(super) active: Vec<Active>,
+    pub(super) active_faults: Vec<ActiveFault>,
     pub(super) ledger: Rc<RefCell<Ledger>>,
     /// The machine that all clients run on.
     pub(super) clients: Machine,
@@ -68,12 +68,12 @@ impl World {
             .map(|node| Node::new(node, config(node, count, Dice::new(seed, 2)), like_etcd, dice.next_u64()))
             .collect();
         nodes.iter_mut().for_each(|node| {
-            (node.is_operated, node.is_off) = (scenario.site.is_some(), scenario.site.is_some())
+            (node.is_operated, node.is_off) = (scenario.deployment.is_some(), scenario.deployment.is_some())
         });
         let target = SimTarget::default();
         target.clock.set_true_time(now);
         for node in &mut nodes {
-            node.clock = target.clock.another();
+            node.clock = target.clock.fork();
             node.target = target.for_node();
             node.extra.backup_to = scenario.backup.map(|_| "/simulated/target".into());
             node.extra.backup_retention = Some(backup::RETENTION);
@@ -84,11 +84,21 @@ impl World {
         nodes.iter_mut().for_each(|node| node.start(&network, dice.next_u64(), now));
         let ledger = Rc::new(RefCell::new(Ledger::new(count, scenario.faults == [Fault::Transfer])));
         let clients = Machine::new(dice.next_u64(), now);
-        Self { scenario, now, dice, network, nodes, active: Vec::new(), ledger, clients, recovered_at: now }
+        Self {
+            scenario,
+            now,
+            dice,
+            network,
+            nodes,
+            active_faults: Vec::new(),
+            ledger,
+            clients,
+            recovered_at: now,
+        }
     }
 
     pub(super) fn run(mut self) -> Result<Summary, Violation> {
-        if let Some(site) = self.scenario.site {
+        if let Some(site) = self.scenario.deployment {
             operator::run(&mut self, site)?;
             return Ok(self.ledger.borrow().summary(self.network.trace()));
         }
@@ -104,16 +114,16 @@ impl World {
         let roles = self.scenario.clients;
         let start = |(number, role): (usize, &Role)| (*role, self.start_client(NODES + number, *role));
         let clients: Vec<_> = roles.iter().enumerate().map(start).collect();
-        let (calm_at, mut fault_at) = (self.now + FAULTS_FOR, self.now);
-        while self.now < calm_at {
+        let (faults_end_at, mut fault_at) = (self.now + FAULT_PHASE_DURATION, self.now);
+        while self.now < faults_end_at {
             if self.now >= fault_at {
                 self.begin_fault();
                 fault_at = self.now + self.dice.between(Duration::from_millis(300), Duration::from_secs(2));
             }
             self.step()?;
         }
-        self.active.iter_mut().for_each(|active| active.ends_at = calm_at);
-        self.ledger.borrow_mut().phase = Phase::Calm;
+        self.active_faults.iter_mut().for_each(|active| active.ends_at = faults_end_at);
+        self.ledger.borrow_mut().phase = Phase::Healed;
         let writers = || clients.iter().filter(|(role, _)| *role != Role::Watch);
         self.run_until("the clients finish", |_| writers().all(|(_, task)| task.is_finished()))?;
         let audit = self.start_client(NODES, Role::Audit);
@@ -170,11 +180,11 @@ impl World {
         self.now += time;
         let now = self.now;
         self.nodes[0].clock.set_true_time(now);
-        if !self.active.is_empty() {
-            self.recovered_at = now + RECOVERY;
+        if !self.active_faults.is_empty() {
+            self.recovered_at = now + RECOVERY_TIME;
         }
-        while let Some(at) = self.active.iter().position(|active| active.ends_at <= now) {
-            let active = self.active.remove(at);
+        while let Some(at) = self.active_faults.iter().position(|active| active.ends_at <= now) {
+            let active = self.active_faults.remove(at);
             self.end_fault(active);
         }
         self.wipe_if_requested();

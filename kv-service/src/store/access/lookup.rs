@@ -38,7 +38,8 @@ impl Access {
     /// Users whose password hash is not bcrypt, so that etcd cannot verify it.
     pub(crate) fn users_without_bcrypt(&self) -> Vec<&str> {
         let users = self.users_by_name().into_iter();
-        let unfit = users.filter(|(_, password, _)| password.is_some_and(|hash| !bcrypt::is_bcrypt(hash)));
-        unfit.map(|(name, ..)| name).collect()
+        let incompatible =
+            users.filter(|(_, password, _)| password.is_some_and(|hash| !bcrypt::is_bcrypt(hash)));
+        incompatible.map(|(name, ..)| name).collect()
     }
 }

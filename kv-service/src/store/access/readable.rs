@@ -2,13 +2,13 @@
 
 use kv_client::command::KeyRange;
 
-use super::{Rights, Use, granted};
+use super::{AccessMode, Rights, granted_ranges};
 
 impl<'a> Rights<'a> {
     /// Returns sorted and disjoint ranges.
-    pub(in crate::store) fn readable(self) -> Vec<KeyRange<'a>> {
+    pub(in crate::store) fn readable_ranges(self) -> Vec<KeyRange<'a>> {
         let Some((access, user)) = self.0 else { return vec![KeyRange::default()] };
-        let mut ranges: Vec<_> = granted(access, user, Use::Read).collect();
+        let mut ranges: Vec<_> = granted_ranges(access, user, AccessMode::Read).collect();
         ranges.retain(|range| range.end.is_empty() || range.start < range.end);
         ranges.sort_by_key(|range| range.start);
         let mut merged: Vec<KeyRange<'a>> = Vec::new();

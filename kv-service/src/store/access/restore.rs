@@ -48,7 +48,7 @@ impl Access {
     pub(crate) fn finish_loading(&mut self, enabled: bool, revision: u64) {
         self.enabled = enabled;
         // Use at least revision 1 if anything was loaded, because snapshots omit users and roles at revision 0.
-        let least = u64::from(*self != Self::default());
-        self.revision = revision.saturating_sub(enabled.into()).max(least);
+        let min_revision = u64::from(*self != Self::default());
+        self.revision = revision.saturating_sub(enabled.into()).max(min_revision);
     }
 }

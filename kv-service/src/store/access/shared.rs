@@ -45,9 +45,9 @@ impl SharedAccess {
         Arc::clone(&self.0.current.borrow())
     }
 
-    pub(crate) async fn until(&self, mut holds: impl FnMut(&Access) -> bool) {
+    pub(crate) async fn wait_until(&self, mut condition: impl FnMut(&Access) -> bool) {
         // The wait cannot fail, because this value holds the sender.
-        drop(self.0.current.subscribe().wait_for(|access| holds(access)).await);
+        drop(self.0.current.subscribe().wait_for(|access| condition(access)).await);
     }
 
     /// Whether rule changes are persisted, and therefore block on disk I/O.

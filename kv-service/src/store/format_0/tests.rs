@@ -16,8 +16,8 @@ fn value(value: &[u8]) -> Vec<u8> {
     [&(value.len() as u32).to_le_bytes(), value].concat()
 }
 
-fn revision(revision: u64) -> Vec<u8> {
-    [&[2][..], &revision.to_le_bytes()].concat()
+fn expect_revision(expect_revision: u64) -> Vec<u8> {
+    [&[2][..], &expect_revision.to_le_bytes()].concat()
 }
 
 fn put(name: &str, text: &str, expect: &[u8]) -> Vec<u8> {
@@ -43,7 +43,7 @@ fn store_after(commands: &[Vec<u8>]) -> Store {
 }
 
 /// Each key as `key=value@mod_revision`.
-fn listed(store: &Store) -> Vec<String> {
+fn list_keys(store: &Store) -> Vec<String> {
     let text = |bytes: &[u8]| bytes.escape_ascii().to_string();
     store
         .keys()
@@ -52,34 +52,34 @@ fn listed(store: &Store) -> Vec<String> {
 }
 
 #[test]
-fn conditions_decide_as_they_did() {
+fn conditions_keep_their_format_0_semantics() {
     let swap = |expected: &[u8], text: &[u8]| [&[6][..], expected, &key("c"), &value(text)].concat();
     let store = store_after(&[
         put("a", "1", &[1]),
         put("a", "exists", &[1]),
-        put("a", "2", &revision(2)),
-        put("a", "stale", &revision(2)),
-        put("b", "a missing key has no revision", &revision(0)),
+        put("a", "2", &expect_revision(2)),
+        put("a", "stale", &expect_revision(2)),
+        put("b", "a missing key has no revision", &expect_revision(0)),
         [&[1][..], &7u64.to_le_bytes(), &[0], &key("leased"), &value(b"no lease exists")].concat(),
-        [&[2][..], &revision(2), &key("a")].concat(),
+        [&[2][..], &expect_revision(2), &key("a")].concat(),
         swap(&[&[1][..], &value(b"")].concat(), b"a missing key has no value"),
         swap(&[0], b"x"),
         swap(&[&[1][..], &value(b"x")].concat(), b"y"),
         swap(&[0], b"exists"),
         increment("c"),
     ]);
-    assert_eq!(listed(&store), ["a=2@3", "c=y@5"]);
+    assert_eq!(list_keys(&store), ["a=2@3", "c=y@5"]);
 }
 
 #[test]
-fn the_delete_of_a_range_stops_at_its_limit() {
+fn a_range_delete_stops_at_its_limit() {
     let mut store = store_after(&["a", "b", "c", "d", "e"].map(|name| put(name, "", &[0])));
     let delete = |limit: u32, start, end| [&[3][..], &limit.to_le_bytes(), &key(start), &key(end)].concat();
     apply(&mut store, NO_SESSION, &delete(2, "b", ""));
-    assert_eq!(listed(&store), ["a=@2", "d=@5", "e=@6"]);
+    assert_eq!(list_keys(&store), ["a=@2", "d=@5", "e=@6"]);
     apply(&mut store, NO_SESSION, &delete(9, "e", "a"));
     apply(&mut store, NO_SESSION, &delete(9, "", "e"));
-    assert_eq!((listed(&store), store.stats().revision), (vec!["e=@6".to_owned()], 8));
+    assert_eq!((list_keys(&store), store.stats().revision), (vec!["e=@6".to_owned()], 8));
 }
 
 #[test]
@@ -90,19 +90,19 @@ fn an_append_beyond_the_limit_of_format_0_changes_nothing() {
 }
 
 #[test]
-fn sessions_refuse_duplicates_and_end_as_they_did() {
+fn sessions_keep_format_0_deduplication_and_eviction() {
     let mut store = store_after(&[vec![7], vec![7]]);
     for tag in [[1, 0, 0], [1, 0, 0], [1, 1, 1], [1, 0, 0], [9, 0, 0]] {
         apply(&mut store, tag, &increment("n"));
     }
-    assert_eq!(listed(&store), ["n=2@3"]);
+    assert_eq!(list_keys(&store), ["n=2@3"]);
     // The session number 10,001 replaces session 2, which was idle for the longest time.
     (0..9_999).for_each(|_| apply(&mut store, NO_SESSION, &[7]));
     apply(&mut store, [2, 0, 0], &increment("n"));
     apply(&mut store, [1, 2, 2], &increment("n"));
     apply(&mut store, NO_SESSION, &[&[8][..], &1u64.to_le_bytes()].concat());
     apply(&mut store, [1, 3, 3], &increment("n"));
-    assert_eq!((listed(&store), store.stats().sessions), (vec!["n=3@4".to_owned()], 9_999));
+    assert_eq!((list_keys(&store), store.stats().sessions), (vec!["n=3@4".to_owned()], 9_999));
 }
 
 #[test]

@@ -12,13 +12,13 @@ use super::{Change, Keys, Version, bounds};
 const PAGE_KEY_BYTES: usize = 64 << 10;
 
 /// A page of changes ends after this many searches and visited changes, even if it has found nothing.
-const PAGE_STEPS: usize = 50_000;
+const MAX_PAGE_STEPS: usize = 50_000;
 
 /// Only this many changes of a revision are inspected to tell whether it has puts or deletions.
-const INSPECTED_CHANGES: usize = 10_000;
+const MAX_INSPECTED_CHANGES: usize = 10_000;
 
 /// The maximum number of keys listed per revision.
-const LISTED_CHANGES: usize = 5;
+const MAX_LISTED_CHANGES: usize = 5;
 
 /// For up to this many keys, checking each key's last change is faster than searching the history.
 const FEW_KEYS: usize = 1000;
@@ -49,7 +49,7 @@ pub(crate) struct Revision {
     /// The first changed keys, with their new values.
     pub(crate) listed: Vec<(Vec<u8>, Option<Bytes>)>,
     /// The common prefix of all changed keys.
-    pub(crate) common: Vec<u8>,
+    pub(crate) common_prefix: Vec<u8>,
 }
 
 /// Selects a page of [`Changes`].
@@ -72,7 +72,7 @@ pub(crate) struct Changes {
 
 impl Keys {
     /// Lists the entries under `prefix`, starting at the key `from`. `ranges` must lie within the prefix.
-    pub(in crate::store) fn level(
+    pub(in crate::store) fn list_level(
         &self,
         prefix: &[u8],
         ranges: &[KeyRange<'_>],
@@ -115,9 +115,11 @@ impl Keys {
     /// Lists a key's versions between the revisions `after` and `before`. The oldest version may predate the history.
     pub(in crate::store) fn versions_of(&self, key: &[u8], filter: ChangeFilter) -> Changes {
         let ChangeFilter { after, before, limit, only_deletes } = filter;
-        let Some(newest) = self.get(key).or_else(|| self.gone.get(key)) else { return Changes::default() };
+        let Some(newest) = self.get(key).or_else(|| self.tombstones.get(key)) else {
+            return Changes::default();
+        };
         let first = self.oldest_watchable();
-        let changes = self.changes.of_key(newest, before.saturating_sub(1)).map(|change| &change.new);
+        let changes = self.changes.changes_of_key(newest, before.saturating_sub(1)).map(|change| &change.new);
         let oldest = self.get_at(key, self.oldest_revision()).filter(|version| version.revision() < first);
         let versions = changes.take_while(|version| version.revision() >= first).chain(oldest);
         let mut page = Changes::default();
@@ -126,7 +128,7 @@ impl Keys {
             if version.revision() <= after {
                 break;
             }
-            if page.revisions.len() == limit || steps >= PAGE_STEPS || bytes > PAGE_KEY_BYTES {
+            if page.revisions.len() == limit || steps >= MAX_PAGE_STEPS || bytes > PAGE_KEY_BYTES {
                 page.next = Some(version.revision() + 1);
                 break;
             }
@@ -139,15 +141,15 @@ impl Keys {
                 count: 1,
                 has_puts: !version.is_tombstone(),
                 has_deletions: version.is_tombstone(),
-                listed: vec![listed(version)],
-                common: key.to_vec(),
+                listed: vec![key_and_value(version)],
+                common_prefix: key.to_vec(),
             });
         }
         page
     }
 
     /// Lists the revisions between `after` and `before` that changed a key in `ranges`.
-    pub(in crate::store) fn recent(&self, ranges: &[KeyRange<'_>], filter: ChangeFilter) -> Changes {
+    pub(in crate::store) fn recent_changes(&self, ranges: &[KeyRange<'_>], filter: ChangeFilter) -> Changes {
         let ChangeFilter { after, before, limit, only_deletes } = filter;
         let first = self.oldest_watchable().max(after.saturating_add(1));
         let last = self.last_change_bound(ranges).min(before.saturating_sub(1));
@@ -155,7 +157,7 @@ impl Keys {
         let mut steps = 0;
         let mut bytes = 0;
         for revision in (first..=last).rev() {
-            if page.revisions.len() == limit || steps >= PAGE_STEPS || bytes > PAGE_KEY_BYTES {
+            if page.revisions.len() == limit || steps >= MAX_PAGE_STEPS || bytes > PAGE_KEY_BYTES {
                 page.next = Some(revision + 1);
                 break;
             }
@@ -163,13 +165,13 @@ impl Keys {
             if only_deletes && self.changes.last_deletion(revision) != revision {
                 continue;
             }
-            if let Some(found) = self.changes_of(revision, ranges) {
-                steps += INSPECTED_CHANGES.min(found.count as usize);
-                if only_deletes && !found.has_deletions {
+            if let Some(summary) = self.summarize_revision(revision, ranges) {
+                steps += MAX_INSPECTED_CHANGES.min(summary.count as usize);
+                if only_deletes && !summary.has_deletions {
                     continue;
                 }
-                bytes += found.listed.iter().map(|(key, _)| key.len()).sum::<usize>();
-                page.revisions.push(found);
+                bytes += summary.listed.iter().map(|(key, _)| key.len()).sum::<usize>();
+                page.revisions.push(summary);
             }
         }
         page
@@ -183,35 +185,35 @@ impl Keys {
         ranges.iter().map(|range| self.last_change(*range)).max().unwrap_or(0)
     }
 
-    fn changes_of(&self, revision: u64, ranges: &[KeyRange<'_>]) -> Option<Revision> {
-        let parts = || ranges.iter().map(|range| self.changes.within(revision, *range));
+    fn summarize_revision(&self, revision: u64, ranges: &[KeyRange<'_>]) -> Option<Revision> {
+        let parts = || ranges.iter().map(|range| self.changes.changes_in_range(revision, *range));
         let first = parts().flatten().next()?.new.key();
         let last = parts().flatten().next_back()?.new.key();
-        let shared = first.iter().zip(last).take_while(|(left, right)| left == right).count();
-        let mut found = Revision {
+        let prefix_len = first.iter().zip(last).take_while(|(left, right)| left == right).count();
+        let mut summary = Revision {
             revision,
             count: parts().map(|part| part.len() as u64).sum(),
             has_puts: false,
             has_deletions: false,
             listed: Vec::new(),
-            common: first[..shared].to_vec(),
+            common_prefix: first[..prefix_len].to_vec(),
         };
-        for change @ Change { new, .. } in parts().flatten().take(INSPECTED_CHANGES) {
+        for change @ Change { new, .. } in parts().flatten().take(MAX_INSPECTED_CHANGES) {
             if !change.is_final() {
-                found.count -= 1;
+                summary.count -= 1;
                 continue;
             }
-            found.has_puts |= !new.is_tombstone();
-            found.has_deletions |= new.is_tombstone();
-            if found.listed.len() < LISTED_CHANGES {
-                found.listed.push(listed(new));
+            summary.has_puts |= !new.is_tombstone();
+            summary.has_deletions |= new.is_tombstone();
+            if summary.listed.len() < MAX_LISTED_CHANGES {
+                summary.listed.push(key_and_value(new));
             }
         }
-        Some(found)
+        Some(summary)
     }
 }
 
-fn listed(version: &Version) -> (Vec<u8>, Option<Bytes>) {
+fn key_and_value(version: &Version) -> (Vec<u8>, Option<Bytes>) {
     (version.key().to_vec(), (!version.is_tombstone()).then(|| version.shared_value()))
 }
 

@@ -13,7 +13,7 @@ use super::history::History;
 use super::tree::Tree;
 
 /// The maximum number of keys to scan when checking whether a watch missed a compacted change.
-const QUICK_KEYS: usize = 1000;
+const MAX_SCANNED_KEYS: usize = 1000;
 
 /// How far back clients can read and watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,13 +21,13 @@ pub(in crate::store) struct Horizon {
     /// The oldest revision that can be read.
     pub(in crate::store) oldest: u64,
     /// Watches that start at or before this revision are always rejected.
-    pub(in crate::store) forgotten: u64,
+    pub(in crate::store) unwatchable_through: u64,
 }
 
 impl Horizon {
     /// The horizon after a compaction in cluster version 1, which also discards the changes made at `oldest`.
-    pub(in crate::store) const fn of_version_1(oldest: u64) -> Self {
-        Self { oldest, forgotten: if oldest > super::FIRST_REVISION { oldest } else { 0 } }
+    pub(in crate::store) const fn for_version_1(oldest: u64) -> Self {
+        Self { oldest, unwatchable_through: if oldest > super::FIRST_REVISION { oldest } else { 0 } }
     }
 }
 
@@ -43,54 +43,55 @@ impl Keys {
     }
 
     /// Returns a copy that has the history, but no keys and no leases.
-    pub(in crate::store) fn only_history(&self) -> Self {
+    pub(in crate::store) fn clone_history(&self) -> Self {
         let (live, leases) = (Tree::default(), super::Leases::default());
-        Self { gone: live.clone(), live, changes: self.changes.clone(), leases, ..*self }
+        Self { tombstones: live.clone(), live, changes: self.changes.clone(), leases, ..*self }
     }
 
     /// The oldest revision from which every watch can start.
     pub(in crate::store) const fn oldest_watchable(&self) -> u64 {
-        let Horizon { oldest, forgotten } = self.horizon;
-        if forgotten < oldest { oldest } else { oldest + 1 }
+        let Horizon { oldest, unwatchable_through } = self.horizon;
+        if unwatchable_through < oldest { oldest } else { oldest + 1 }
     }
 
     /// Whether the history contains every change to `range` at or after `revision`.
     pub(in crate::store) fn has_changes_from(&self, revision: u64, range: KeyRange<'_>) -> bool {
         let is_older = |version: &super::Version| version.revision() < revision;
         revision >= self.oldest_watchable()
-            || (revision > self.horizon.forgotten
-                && self.count_with_deleted(range) <= QUICK_KEYS
+            || (revision > self.horizon.unwatchable_through
+                && self.count_with_deleted(range) <= MAX_SCANNED_KEYS
                 && self.range(range, &[], self.history_start()).all(is_older))
     }
 
     /// Makes `revision` the oldest readable revision, and removes its changes too.
     pub(in crate::store) const fn compact_through(&mut self, revision: u64) {
         self.changes.compact(revision);
-        self.horizon = Horizon::of_version_1(revision);
+        self.horizon = Horizon::for_version_1(revision);
     }
 
     /// Makes `revision` the oldest readable revision, and keeps its changes. Refuses all watches from earlier
     /// revisions, as etcd does.
     pub(in crate::store) const fn compact_before(&mut self, revision: u64) {
         self.changes.compact(revision - 1);
-        self.horizon = Horizon { oldest: revision, forgotten: revision - 1 };
+        self.horizon = Horizon { oldest: revision, unwatchable_through: revision - 1 };
     }
 
     /// Like [`compact_before`](Self::compact_before), but still allows older watches that missed nothing. If `revision`
     /// is the next revision, it is created empty, which clears the whole history.
     pub(in crate::store) fn trim_before(&mut self, revision: u64) {
-        let forgotten = self.horizon.forgotten.max(self.changes.last_deletion(revision - 1));
+        let unwatchable_through =
+            self.horizon.unwatchable_through.max(self.changes.last_deletion(revision - 1));
         let is_next = revision > self.revision();
         if is_next {
             self.changes.commit_empty();
         }
         self.changes.compact(if is_next { revision } else { revision - 1 });
-        self.horizon = Horizon { oldest: revision, forgotten };
+        self.horizon = Horizon { oldest: revision, unwatchable_through };
     }
 
     /// Discards the whole history and advances to revision `horizon.oldest`, which must be above the current revision.
     pub(in crate::store) fn skip_to(&mut self, horizon: Horizon) {
-        self.gone = Tree::default();
+        self.tombstones = Tree::default();
         self.changes = History::new(horizon.oldest);
         self.horizon = horizon;
     }

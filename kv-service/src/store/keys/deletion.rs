@@ -7,21 +7,21 @@ use kv_client::command::KeyRange;
 use super::{Draft, Keys, Version, bounds, prefetch};
 
 /// Below this count, keys are deleted one by one.
-const FEW: usize = 32;
+const MIN_BULK_KEYS: usize = 32;
 
 /// The number of keys in a group.
-const GROUP: usize = 512;
+const KEYS_PER_GROUP: usize = 512;
 
 /// Deletions of at least this many keys are recorded without skip links. The history can hold only a few deletions this
 /// large, so a search can step through them one by one.
-const UNLINKED: usize = 1 << 14;
+const MIN_UNLINKED_KEYS: usize = 1 << 14;
 
 impl Keys {
     /// Deletes the keys in a range and returns how many there were.
     pub(in crate::store) fn delete_range(&mut self, draft: &mut Draft, range: KeyRange<'_>) -> usize {
         let bounds = bounds(range, &[]);
         let count = self.live.count(bounds);
-        if count < FEW {
+        if count < MIN_BULK_KEYS {
             for version in self.live.range(bounds).cloned().collect::<Vec<_>>() {
                 self.delete(draft, version.key());
             }
@@ -37,7 +37,7 @@ impl Keys {
     }
 
     /// Removes leases and deletes their keys at one revision. Leases that do not exist are ignored.
-    pub(in crate::store) fn end_leases(&mut self, leases: &[u64]) {
+    pub(in crate::store) fn revoke_leases(&mut self, leases: &[u64]) {
         let mut draft = self.draft();
         for &lease in leases {
             if self.leases.remove(lease) {
@@ -49,7 +49,7 @@ impl Keys {
 
     fn delete_keys_of(&mut self, draft: &mut Draft, lease: u64) {
         let count = self.leases.key_count(lease);
-        if count < FEW {
+        if count < MIN_BULK_KEYS {
             for key in self.leases.keys_of(lease).map(<[u8]>::to_vec).collect::<Vec<_>>() {
                 self.delete(draft, &key);
             }
@@ -73,9 +73,9 @@ impl Keys {
         }
         let tombstones: Vec<_> =
             removed.iter().map(|old| Version::tombstone(old.key(), draft.revision)).collect();
-        self.gone.insert_sorted(tombstones.clone());
+        self.tombstones.insert_sorted(tombstones.clone());
         let pairs = removed.into_iter().zip(tombstones);
-        if total >= UNLINKED {
+        if total >= MIN_UNLINKED_KEYS {
             return self.changes.append_deletions(draft, pairs);
         }
         for (old, tombstone) in pairs {
@@ -87,8 +87,8 @@ impl Keys {
 
 fn groups<T>(mut items: impl Iterator<Item = T>) -> impl Iterator<Item = Vec<T>> {
     iter::from_fn(move || {
-        let mut group = Vec::with_capacity(GROUP);
-        group.extend(items.by_ref().take(GROUP));
+        let mut group = Vec::with_capacity(KEYS_PER_GROUP);
+        group.extend(items.by_ref().take(KEYS_PER_GROUP));
         (!group.is_empty()).then_some(group)
     })
 }
@@ -99,7 +99,7 @@ mod tests {
     use crate::store::keys::Lease;
 
     /// Returns keys with runs of different leases, and with tombstones between them.
-    fn filled(count: u32) -> Keys {
+    fn sample_keys(count: u32) -> Keys {
         let mut keys = Keys::default();
         for id in [1, u64::MAX] {
             keys.leases.add(Lease { id, ttl_ms: 1000, granted: 1, deadline: 0 });
@@ -116,43 +116,44 @@ mod tests {
         keys
     }
 
-    /// Checks `found` against single deletions of the keys of `before` that `is_deleted` selects.
-    fn check(before: &Keys, found: &Keys, is_deleted: impl Fn(&&Version) -> bool) {
+    /// Checks `actual` against single deletions of the keys of `before` that `is_deleted` selects.
+    fn check(before: &Keys, actual: &Keys, is_deleted: impl Fn(&&Version) -> bool) {
         let (mut expected, mut draft) = (before.clone(), before.draft());
         before.current().filter(is_deleted).for_each(|old| _ = expected.delete(&mut draft, old.key()));
         expected.commit(draft);
-        let sums =
-            |keys: &Keys| (keys.sum(), keys.bytes(), keys.history_bytes(), keys.revision(), keys.gone.len());
-        assert_eq!(sums(found), sums(&expected));
-        assert!(found.current().map(Version::pair).eq(expected.current().map(Version::pair)));
-        let [left, right] = [found, &expected].map(|keys| {
+        let sums = |keys: &Keys| {
+            (keys.sum(), keys.bytes(), keys.history_bytes(), keys.revision(), keys.tombstones.len())
+        };
+        assert_eq!(sums(actual), sums(&expected));
+        assert!(actual.current().map(Version::pair).eq(expected.current().map(Version::pair)));
+        let [left, right] = [actual, &expected].map(|keys| {
             keys.history().map(|change| (change.new.pair(), change.old.as_ref().map(Version::pair)))
         });
         assert!(left.eq(right));
-        assert!([1, u64::MAX].iter().all(|id| found.leases.keys_of(*id).eq(expected.leases.keys_of(*id))));
-        assert_eq!(found.sum_at(before.revision()), before.sum());
+        assert!([1, u64::MAX].iter().all(|id| actual.leases.keys_of(*id).eq(expected.leases.keys_of(*id))));
+        assert_eq!(actual.sum_at(before.revision()), before.sum());
     }
 
     #[test]
     fn a_deletion_in_groups_has_the_same_result_as_single_deletions() {
-        for count in [20, 2000, UNLINKED as u32 * 9 / 4] {
-            let before = filled(count);
+        for count in [20, 2000, MIN_UNLINKED_KEYS as u32 * 9 / 4] {
+            let before = sample_keys(count);
             let [first, start, end] = [1, 5, count - 5].map(u32::to_be_bytes);
             let range = KeyRange { start: &start, end: &end };
-            for also in [&b"missing"[..], &first] {
+            for extra_key in [&b"missing"[..], &first] {
                 let (mut keys, mut draft) = (before.clone(), before.draft());
                 let deleted = keys.delete_range(&mut draft, range);
                 assert_eq!(
                     draft.last_key().is_none(),
-                    deleted >= UNLINKED,
+                    deleted >= MIN_UNLINKED_KEYS,
                     "a large deletion needs no buffer"
                 );
-                keys.delete(&mut draft, also);
+                keys.delete(&mut draft, extra_key);
                 keys.commit(draft);
-                check(&before, &keys, |old| range.contains(old.key()) || old.key() == also);
+                check(&before, &keys, |old| range.contains(old.key()) || old.key() == extra_key);
             }
             let mut keys = before.clone();
-            keys.end_leases(&[u64::MAX, 1]);
+            keys.revoke_leases(&[u64::MAX, 1]);
             check(&before, &keys, |old| old.meta().lease != 0);
         }
     }

@@ -10,20 +10,20 @@ use std::ops::{Range, RangeInclusive};
 use arrayvec::ArrayVec;
 use smallvec::SmallVec;
 
-use super::prefetch::AT_ONCE;
+use super::prefetch::PREFETCH_BATCH;
 use super::queue::Queue;
 use super::version::Version;
 
 /// Estimated memory overhead per change, in bytes, excluding its key and old value.
-const CHANGE_BYTES: u64 = 128;
+const CHANGE_OVERHEAD_BYTES: u64 = 128;
 
 /// A position before all changes.
-pub(super) const NOWHERE: u64 = 0;
+pub(super) const NO_POSITION: u64 = 0;
 
-/// Batch size for computing `earlier` links.
-const LINKED_AT_ONCE: u64 = AT_ONCE as u64;
+/// Batch size for computing `skip` links.
+const LINK_BATCH_SIZE: u64 = PREFETCH_BATCH as u64;
 
-/// The `earlier` link is omitted if the key's previous change is more than this many revisions old, because reading that
+/// The `skip` link is omitted if the key's previous change is more than this many revisions old, because reading that
 /// change would miss the CPU cache. Gaps this long are necessarily rare, so a search can cross them one by one.
 const MAX_LINKED_GAP: u64 = 1 << 16;
 
@@ -37,7 +37,7 @@ const MAX_LINKED_GAP: u64 = 1 << 16;
 #[derive(Clone, Debug)]
 pub(in crate::store) struct History {
     changes: Queue<Option<Change>>,
-    ends: Queue<End>,
+    ends: Queue<RevisionEnd>,
     /// The oldest revision that can be read.
     oldest: u64,
     /// The estimated memory of all changes that were ever added, in bytes.
@@ -48,13 +48,13 @@ pub(in crate::store) struct History {
 
 /// The end of a revision in the history.
 #[derive(Clone, Copy, Debug, Default)]
-struct End {
+struct RevisionEnd {
     /// The position after the last change of the revision.
     position: u64,
     /// The value of [`History::added`] at the end of this revision.
     added: u64,
     /// The latest revision, up to and including this one, that deleted a key, or 0 if none is known.
-    deletion: u64,
+    last_deletion: u64,
 }
 
 /// The change of one key.
@@ -66,13 +66,13 @@ pub(in crate::store) struct Change {
     pub(in crate::store) old: Option<Version>,
     /// The revision of the key's previous change, or 0 if there is none.
     previous: u64,
-    /// The position of an earlier change of the key, or [`NOWHERE`]. A search uses it to skip changes.
-    earlier: u64,
-    /// The `earlier` link spans 2^`level` - 1 changes of the key, including this one. Zero until `link` has processed the
+    /// The position of an earlier change of the key, or [`NO_POSITION`]. A search uses it to skip changes.
+    skip: u64,
+    /// The `skip` link spans 2^`level` - 1 changes of the key, including this one. Zero until `link` has processed the
     /// change, or if the gap to the previous change exceeds [`MAX_LINKED_GAP`].
     level: u8,
     /// Records execution order: a revision's n-th slot holds the offset from that slot to the n-th change executed.
-    to_nth: i32,
+    order_offset: i32,
     /// Whether the same revision has an earlier change of the key.
     pub(in crate::store) is_repeated: bool,
     /// Whether the same revision has a later change of the key.
@@ -95,8 +95,8 @@ pub(in crate::store) struct Draft {
 impl History {
     /// Creates an empty history that starts at `revision`.
     pub(super) fn new(revision: u64) -> Self {
-        let (changes, mut ends) = (Queue::new(NOWHERE + 1), Queue::new(revision));
-        ends.push(End { position: changes.end(), ..End::default() });
+        let (changes, mut ends) = (Queue::new(NO_POSITION + 1), Queue::new(revision));
+        ends.push(RevisionEnd { position: changes.end(), ..RevisionEnd::default() });
         Self { changes, ends, oldest: revision, added: 0, released: 0 }
     }
 
@@ -153,22 +153,22 @@ impl History {
             return self.commit_appended(draft, first);
         }
         if draft.changes.len() > 1 {
-            order::arrange(&mut draft.changes, draft.keeps_order);
+            order::sort_changes(&mut draft.changes, draft.keeps_order);
         }
         let deletes = draft.changes.iter().any(|change| change.new.is_tombstone());
-        let deletion = if deletes { draft.revision } else { self.last_deletion(self.newest()) };
+        let last_deletion = if deletes { draft.revision } else { self.last_deletion(self.newest()) };
         for change in draft.changes {
             self.push(change);
             let end = self.changes.end();
-            if end.is_multiple_of(LINKED_AT_ONCE) {
-                self.link(end - LINKED_AT_ONCE..end);
+            if end.is_multiple_of(LINK_BATCH_SIZE) {
+                self.link(end - LINK_BATCH_SIZE..end);
             }
         }
-        self.ends.push(End { position: self.changes.end(), added: self.added, deletion });
+        self.ends.push(RevisionEnd { position: self.changes.end(), added: self.added, last_deletion });
     }
 
     /// Adds deletions to a draft, as (version, tombstone) pairs in key order. They go directly into the queue to save a
-    /// copy, and no `earlier` links are computed for this revision.
+    /// copy, and no `skip` links are computed for this revision.
     pub(super) fn append_deletions(
         &mut self,
         draft: &mut Draft,
@@ -198,57 +198,61 @@ impl History {
             self.added -= self.bytes_after(self.newest());
             let mut all: Vec<_> =
                 self.changes.split_off(first).into_iter().flatten().chain(draft.changes).collect();
-            order::arrange(&mut all, draft.keeps_order);
+            order::sort_changes(&mut all, draft.keeps_order);
             all.into_iter().for_each(|change| self.push(change));
         }
-        self.ends.push(End { position: self.changes.end(), added: self.added, deletion: draft.revision });
+        self.ends.push(RevisionEnd {
+            position: self.changes.end(),
+            added: self.added,
+            last_deletion: draft.revision,
+        });
     }
 
     /// Adds a revision without changes.
     pub(super) fn commit_empty(&mut self) {
-        let deletion = self.last_deletion(self.newest());
-        self.ends.push(End { position: self.changes.end(), added: self.added, deletion });
+        let last_deletion = self.last_deletion(self.newest());
+        self.ends.push(RevisionEnd { position: self.changes.end(), added: self.added, last_deletion });
     }
 
     /// Returns the latest revision at or before `revision` that deleted a key, or 0. Ignores revisions before the start
     /// of this history.
     pub(super) fn last_deletion(&self, revision: u64) -> u64 {
-        self.ends.get(revision).map_or(0, |end| end.deletion)
+        self.ends.get(revision).map_or(0, |end| end.last_deletion)
     }
 
-    /// Computes the `earlier` links of new changes. The links only speed up searches and are not needed for correctness.
+    /// Computes the `skip` links of new changes. The links only speed up searches and are not needed for correctness.
     fn link(&mut self, positions: Range<u64>) {
         // The older changes are rarely in the CPU cache. Reading them in separate short loops lets
         // the CPU overlap the cache misses.
         let revisions = positions.clone().filter_map(|position| self.get(position)?.recent_previous());
         self.ends.prefetch(revisions, |end| end.position);
-        let previous: ArrayVec<_, AT_ONCE> =
+        let previous: ArrayVec<_, PREFETCH_BATCH> =
             positions.filter_map(|position| Some((position, self.previous_position(position)?))).collect();
         let level = |change: &Option<Change>| change.as_ref().map_or(0, |change| change.level.into());
         self.changes.prefetch(previous.iter().map(|(_, at)| *at), level);
-        self.changes.prefetch(previous.iter().filter_map(|(_, at)| Some(self.get(*at)?.earlier)), level);
+        self.changes.prefetch(previous.iter().filter_map(|(_, at)| Some(self.get(*at)?.skip)), level);
         for (position, previous) in previous {
             let link = self.link_after(previous);
             if let Some(Some(change)) = self.changes.get_mut(position) {
-                (change.earlier, change.level) = link;
+                (change.skip, change.level) = link;
             }
         }
     }
 
-    /// Given the change at `position`, returns the position of the same key's previous change, or [`NOWHERE`] if none is
+    /// Given the change at `position`, returns the position of the same key's previous change, or [`NO_POSITION`] if none is
     /// readable. Returns `None` if the gap exceeds [`MAX_LINKED_GAP`].
     fn previous_position(&self, position: u64) -> Option<u64> {
         let change = self.get(position)?;
         Some(self.position(change.recent_previous()?, change.new.key()))
     }
 
-    /// Returns `earlier` and `level` for the change that follows the change at `previous`.
+    /// Returns `skip` and `level` for the change that follows the change at `previous`.
     ///
     /// If the two successive links from `previous` span the same number of changes, the new link jumps over both. This
     /// scheme (skew-binary jump pointers) makes searches O(log n).
     fn link_after(&self, previous: u64) -> (u64, u8) {
-        match self.get(previous).and_then(|first| Some((first, self.get(first.earlier)?))) {
-            Some((first, second)) if first.level == second.level => (second.earlier, first.level + 1),
+        match self.get(previous).and_then(|first| Some((first, self.get(first.skip)?))) {
+            Some((first, second)) if first.level == second.level => (second.skip, first.level + 1),
             _ => (previous, 1),
         }
     }
@@ -264,9 +268,9 @@ impl History {
 
     /// Returns the search path from the change that created `newest` back to the key's first change after `revision`.
     fn search<'a>(&'a self, newest: &'a Version, revision: u64) -> impl Iterator<Item = &'a Change> {
-        let (later, key) = (self.end_of(revision), newest.key());
+        let (first_later_position, key) = (self.end_of(revision), newest.key());
         successors(self.get(self.position(newest.revision(), key)), move |change| match change {
-            Change { earlier, .. } if *earlier >= later => self.get(*earlier),
+            Change { skip, .. } if *skip >= first_later_position => self.get(*skip),
             Change { previous, .. } if *previous > revision => self.get(self.position(*previous, key)),
             _ => None,
         })
@@ -274,7 +278,7 @@ impl History {
 
     /// Iterates over the changes in (revision, key) order, starting just past the key `after` in `revision`. If a
     /// revision changed a key more than once, only the last change is returned.
-    pub(super) fn from<'a>(
+    pub(super) fn iter_from<'a>(
         &'a self,
         revision: u64,
         after: &[u8],
@@ -284,10 +288,10 @@ impl History {
     }
 
     /// Iterates over the changes in execution order, starting at `revision` and omitting the first `skipped`.
-    pub(super) fn as_made(&self, revision: u64, skipped: u64) -> impl Iterator<Item = &Change> {
+    pub(super) fn in_write_order(&self, revision: u64, skipped: u64) -> impl Iterator<Item = &Change> {
         (self.positions(revision).start + skipped..).map_while(|position| match self.get(position)? {
-            change @ Change { to_nth: 0, .. } => Some(change),
-            Change { to_nth, .. } => self.get(position.wrapping_add_signed((*to_nth).into())),
+            change @ Change { order_offset: 0, .. } => Some(change),
+            Change { order_offset, .. } => self.get(position.wrapping_add_signed((*order_offset).into())),
         })
     }
 
@@ -297,12 +301,12 @@ impl History {
         self.oldest = revision;
     }
 
-    /// Removes at most `max` compacted changes from memory, and passes each of them to `released`.
+    /// Removes at most `max` compacted changes from memory, and passes each of them to `on_release`.
     pub(super) fn release(
         &mut self,
         max: usize,
         copied: RangeInclusive<u64>,
-        mut released: impl FnMut(Change),
+        mut on_release: impl FnMut(Change),
     ) -> (u64, u64) {
         let positions = (self.changes.start()..self.end_of(self.oldest)).take(max);
         // The versions are rarely in the CPU cache. Summing their sizes in a separate pass
@@ -318,13 +322,13 @@ impl History {
             while self.ends.start() < change.new.revision() {
                 self.ends.pop();
             }
-            released(change);
+            on_release(change);
         }
         bytes
     }
 
     /// The readable changes with their positions.
-    pub(super) fn positioned(&self) -> impl Iterator<Item = (u64, &Change)> {
+    pub(super) fn iter_with_positions(&self) -> impl Iterator<Item = (u64, &Change)> {
         (self.end_of(self.oldest)..).map_while(|position| Some((position, self.get(position)?)))
     }
 
@@ -333,9 +337,9 @@ impl History {
         self.changes.get_mut(position)?.as_mut()?.old.as_mut()
     }
 
-    /// Finds the last change with the same key and revision as `like` and returns its new version, unless compacted.
-    pub(super) fn created_version(&mut self, like: &Version) -> Option<&mut Version> {
-        let position = self.position(like.revision(), like.key());
+    /// Finds the last change with the same key and revision as `version` and returns its new version, unless compacted.
+    pub(super) fn created_version(&mut self, version: &Version) -> Option<&mut Version> {
+        let position = self.position(version.revision(), version.key());
         Some(&mut self.changes.get_mut(position)?.as_mut()?.new)
     }
 
@@ -353,11 +357,11 @@ impl History {
         self.end_of(revision.saturating_sub(1))..self.end_of(revision)
     }
 
-    /// Returns the position of the change of `key` at `revision`, or [`NOWHERE`] if it is compacted.
+    /// Returns the position of the change of `key` at `revision`, or [`NO_POSITION`] if it is compacted.
     fn position(&self, revision: u64, key: &[u8]) -> u64 {
         let Range { start, end } = self.positions(revision);
         // The search starts at `start + 1`, so it compares no keys if the revision has only one change.
-        if start == end { NOWHERE } else { self.first_after(start + 1..end, key) - 1 }
+        if start == end { NO_POSITION } else { self.first_after(start + 1..end, key) - 1 }
     }
 
     /// Returns the first position in the range whose key is after `key`. The range is within one revision.
@@ -384,9 +388,9 @@ impl Change {
             new,
             old,
             previous,
-            earlier: NOWHERE,
+            skip: NO_POSITION,
             level: 0,
-            to_nth: 0,
+            order_offset: 0,
             is_repeated: false,
             is_superseded: false,
         }
@@ -409,9 +413,9 @@ impl Change {
 
     /// The estimated memory of the change, using `value_bytes` to measure values.
     pub(super) fn bytes_with(&self, value_bytes: impl Fn(&Version) -> usize) -> u64 {
-        let kept = if self.is_superseded { Some(&self.new) } else { self.old.as_ref() };
-        let old_value = kept.map_or(0, value_bytes);
-        CHANGE_BYTES + (self.new.key().len() + old_value) as u64
+        let retained_version = if self.is_superseded { Some(&self.new) } else { self.old.as_ref() };
+        let old_value = retained_version.map_or(0, value_bytes);
+        CHANGE_OVERHEAD_BYTES + (self.new.key().len() + old_value) as u64
     }
 }
 
@@ -440,7 +444,7 @@ impl Draft {
 
 #[cfg(test)]
 mod tests {
-    use super::{MAX_LINKED_GAP, NOWHERE};
+    use super::{MAX_LINKED_GAP, NO_POSITION};
     use crate::store::keys::Keys;
 
     fn put(keys: &mut Keys, key: u8) {
@@ -450,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn few_links_lead_through_a_long_history_and_each_version_is_found() {
+    fn skip_links_find_versions_in_few_steps() {
         let mut keys = Keys::default();
         for revision in 2..10_000_u64 {
             put(&mut keys, (revision % 3) as u8);
@@ -475,7 +479,7 @@ mod tests {
             assert_eq!(keys.get_at(&[0], revision - 1).unwrap().revision(), *before);
         }
         assert!(keys.get_at(&[0], revisions[0] - 1).is_none());
-        assert_eq!(keys.changes_from(revisions[1000], &[]).next().unwrap().earlier, NOWHERE);
+        assert_eq!(keys.changes_from(revisions[1000], &[]).next().unwrap().skip, NO_POSITION);
         assert!(steps_to_the_first_change(&keys) < 100);
     }
 

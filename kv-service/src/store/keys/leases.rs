@@ -52,7 +52,7 @@ impl LeaseList {
 #[derive(Clone, Debug, Default)]
 pub(in crate::store) struct Leases {
     by_id: OrdMap<u64, Lease>,
-    keys: Tree<Attached>,
+    keys: Tree<LeaseKey>,
     sum: HashSum,
     /// The ids of recently changed leases, which let the leader track changes incrementally. Not part of the replicated
     /// state.
@@ -61,25 +61,25 @@ pub(in crate::store) struct Leases {
 
 /// The big-endian id of a lease, followed by one of its keys.
 #[derive(Clone, Debug)]
-struct Attached(Arc<[u8]>);
+struct LeaseKey(Arc<[u8]>);
 
-impl Keyed for Attached {
+impl Keyed for LeaseKey {
     fn key(&self) -> &[u8] {
         &self.0
     }
 }
 
-fn attached(lease: u64, key: &[u8]) -> SmallVec<[u8; 128]> {
+fn lease_key(lease: u64, key: &[u8]) -> SmallVec<[u8; 128]> {
     let mut bytes = SmallVec::from_slice(&lease.to_be_bytes());
     bytes.extend_from_slice(key);
     bytes
 }
 
 /// Calls `use_bounds` with the index range that covers the lease's keys, starting at `from`.
-fn within<R>(lease: u64, from: &[u8], use_bounds: impl FnOnce(Bounds<'_>) -> R) -> R {
+fn with_lease_bounds<R>(lease: u64, from: &[u8], use_bounds: impl FnOnce(Bounds<'_>) -> R) -> R {
     let next = lease.checked_add(1).map(u64::to_be_bytes);
     let end = next.as_ref().map_or(Bound::Unbounded, |next| Bound::Excluded(&next[..]));
-    use_bounds((Bound::Included(&attached(lease, from)), end))
+    use_bounds((Bound::Included(&lease_key(lease, from)), end))
 }
 
 impl Leases {
@@ -90,7 +90,7 @@ impl Leases {
         }
         self.sum.add(&record::lease(lease));
         self.by_id.insert(lease.id, lease);
-        self.note(lease.id);
+        self.record_change(lease.id);
         Some(())
     }
 
@@ -100,11 +100,11 @@ impl Leases {
         self.sum.remove(&record::lease(*lease));
         lease.deadline = deadline;
         self.sum.add(&record::lease(*lease));
-        self.note(id);
+        self.record_change(id);
     }
 
-    fn note(&mut self, changed: u64) {
-        self.journal.push(changed);
+    fn record_change(&mut self, id: u64) {
+        self.journal.push(id);
         if self.journal.end() - self.journal.start() > JOURNAL_LENGTH {
             self.journal.pop();
         }
@@ -116,7 +116,7 @@ impl Leases {
     }
 
     /// Returns the lease id in journal entry `number`, or `None` if that entry is not in the journal.
-    pub(in crate::store) fn changed(&self, number: u64) -> Option<u64> {
+    pub(in crate::store) fn journal_entry(&self, number: u64) -> Option<u64> {
         self.journal.get(number).copied()
     }
 
@@ -125,7 +125,7 @@ impl Leases {
         let lease = self.by_id.remove(&lease);
         if let Some(lease) = lease {
             self.sum.remove(&record::lease(lease));
-            self.note(lease.id);
+            self.record_change(lease.id);
         }
         lease.is_some()
     }
@@ -149,7 +149,7 @@ impl Leases {
     }
 
     /// The highest lease id, if any.
-    pub(in crate::store) fn last(&self) -> Option<u64> {
+    pub(in crate::store) fn max_id(&self) -> Option<u64> {
         self.by_id.get_max().map(|(lease, _)| *lease)
     }
 
@@ -176,37 +176,37 @@ impl Leases {
         lease: u64,
         from: &[u8],
     ) -> impl Iterator<Item = &'a [u8]> + use<'a> {
-        within(lease, from, |bounds| self.keys.range(bounds)).map(|key| &key.0[size_of::<u64>()..])
+        with_lease_bounds(lease, from, |bounds| self.keys.range(bounds)).map(|key| &key.0[size_of::<u64>()..])
     }
 
     /// Returns the number of keys of a lease, in O(log n).
     pub(in crate::store) fn key_count(&self, lease: u64) -> usize {
-        within(lease, &[], |bounds| self.keys.count(bounds))
+        with_lease_bounds(lease, &[], |bounds| self.keys.count(bounds))
     }
 
     /// Detaches the keys in `from..=through` from a lease.
     pub(super) fn detach(&mut self, lease: u64, from: &[u8], through: &[u8]) {
         if lease == 0 || from == through {
-            return self.moved(from, lease, 0);
+            return self.move_key(from, lease, 0);
         }
         self.keys.remove_range((
-            Bound::Included(&attached(lease, from)),
-            Bound::Included(&attached(lease, through)),
+            Bound::Included(&lease_key(lease, from)),
+            Bound::Included(&lease_key(lease, through)),
         ));
     }
 
     /// Records that a key now belongs to the lease `to` instead of `from`. The value 0 means no
     /// lease.
-    pub(super) fn moved(&mut self, key: &[u8], from: u64, to: u64) {
+    pub(super) fn move_key(&mut self, key: &[u8], from: u64, to: u64) {
         if from == to {
             return;
         }
         if from != 0 {
-            self.keys.remove(&attached(from, key));
+            self.keys.remove(&lease_key(from, key));
         }
         if to != 0 {
-            let key = attached(to, key);
-            self.keys.set(&key, |_| Attached(Arc::from(&key[..])));
+            let key = lease_key(to, key);
+            self.keys.set(&key, |_| LeaseKey(Arc::from(&key[..])));
         }
     }
 }

@@ -5,7 +5,7 @@
 
 use kv_client::command::KeyValue;
 
-use super::{HashSum, KEY_BYTES, Keys, Version};
+use super::{HashSum, KEY_OVERHEAD_BYTES, Keys, Version};
 
 /// A value's contribution to the state hash, followed by the value's length.
 type Digest = [u8; HASH_BYTES + size_of::<u32>()];
@@ -27,7 +27,7 @@ pub(in crate::store) struct Loading {
     pub(in crate::store) keep: Keep,
     digest: Digest,
     /// The last revision included in `history_bytes` and `below_peak`.
-    counted: u64,
+    counted_through: u64,
     history_bytes: u64,
     /// How far the size of the live data is below its peak so far.
     pub(in crate::store) below_peak: u64,
@@ -35,7 +35,7 @@ pub(in crate::store) struct Loading {
 
 impl Loading {
     pub(in crate::store) const fn new(keep: Keep) -> Self {
-        Self { keep, digest: [0; _], counted: 0, history_bytes: 0, below_peak: 0 }
+        Self { keep, digest: [0; _], counted_through: 0, history_bytes: 0, below_peak: 0 }
     }
 
     /// Returns `pair` as it should be stored: with a digest for its value under [`Keep::Summary`].
@@ -61,18 +61,18 @@ impl Loading {
         if version.is_tombstone() {
             return 0;
         }
-        (version.key().len() + self.value_bytes(version)) as u64 + KEY_BYTES
+        (version.key().len() + self.value_bytes(version)) as u64 + KEY_OVERHEAD_BYTES
     }
 
     /// Must be called after each [`Keys::commit`]. Leaves the compaction horizon unchanged, because it is part of the
     /// state hash.
-    pub(in crate::store) fn committed(&mut self, keys: &mut Keys) {
+    pub(in crate::store) fn after_commit(&mut self, keys: &mut Keys) {
         let revision = keys.revision();
-        if self.keep == Keep::Everything || revision <= self.counted.max(keys.history_start()) {
+        if self.keep == Keep::Everything || revision <= self.counted_through.max(keys.history_start()) {
             return;
         }
-        self.counted = revision;
-        for change in keys.changes_as_made(revision, 0) {
+        self.counted_through = revision;
+        for change in keys.changes_in_write_order(revision, 0) {
             self.history_bytes += change.bytes_with(|version| self.value_bytes(version));
             if !change.is_repeated {
                 self.below_peak += change.old.as_ref().map_or(0, |old| self.live_bytes(old));

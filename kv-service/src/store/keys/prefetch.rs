@@ -15,10 +15,10 @@ use arrayvec::ArrayVec;
 use super::{Keys, Version};
 
 /// The maximum number of keys per prefetch, chosen so that their data fits in the L1 cache.
-pub(in crate::store) const AT_ONCE: usize = 32;
+pub(in crate::store) const PREFETCH_BATCH: usize = 32;
 
 /// The number of bytes in a cache line.
-const LINE_BYTES: usize = 64;
+const CACHE_LINE_BYTES: usize = 64;
 
 /// Cache lines to prefetch per value. The hardware prefetcher handles the rest of a long value.
 const VALUE_LINES: usize = 6;
@@ -28,13 +28,13 @@ pub(super) fn load(numbers: impl Iterator<Item = u64>) {
     black_box(numbers.fold(0, |all, number| all | number));
 }
 
-/// Passes the items to `visit` in groups of at most [`AT_ONCE`]. Stops at the first error.
+/// Passes the items to `visit` in groups of at most [`PREFETCH_BATCH`]. Stops at the first error.
 pub(in crate::store) fn in_groups<T, E>(
     items: impl Iterator<Item = T>,
     mut visit: impl FnMut(&[T]) -> Result<(), E>,
 ) -> Result<(), E> {
     // A group can occupy several KiB, so refill it in place.
-    let mut group = ArrayVec::<_, AT_ONCE>::new();
+    let mut group = ArrayVec::<_, PREFETCH_BATCH>::new();
     for item in items {
         group.push(item);
         if group.is_full() {
@@ -52,14 +52,14 @@ pub(in crate::store) fn metadata<'a>(versions: impl Iterator<Item = &'a Version>
 
 /// Loads the values of the versions. Call [`metadata`] first, because the metadata locates each value.
 pub(in crate::store) fn values<'a>(versions: impl Iterator<Item = &'a Version>) {
-    let lines = versions.flat_map(|version| version.value().chunks(LINE_BYTES).take(VALUE_LINES));
+    let lines = versions.flat_map(|version| version.value().chunks(CACHE_LINE_BYTES).take(VALUE_LINES));
     load(lines.map(|line| line[line.len() - 1].into()));
 }
 
 impl Keys {
-    /// Loads the data that puts of these keys will read. `keys` has at most [`AT_ONCE`] items.
+    /// Loads the data that puts of these keys will read. `keys` has at most [`PREFETCH_BATCH`] items.
     pub(in crate::store) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
-        let versions = self.live.prefetch(&keys.collect::<ArrayVec<_, AT_ONCE>>());
+        let versions = self.live.prefetch(&keys.collect::<ArrayVec<_, PREFETCH_BATCH>>());
         metadata(versions.iter().copied());
         values(versions.iter().copied());
     }

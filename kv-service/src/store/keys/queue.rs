@@ -7,20 +7,20 @@ use std::{array, mem};
 use arrayvec::ArrayVec;
 use triomphe::Arc;
 
-use super::prefetch::{self, AT_ONCE};
+use super::prefetch::{self, PREFETCH_BATCH};
 
 /// The number of slots in a node.
 const WIDTH: usize = 64;
 
 /// The number of items under one root.
-const PER_ROOT: u64 = (WIDTH * WIDTH * WIDTH) as u64;
+const ITEMS_PER_ROOT: u64 = (WIDTH * WIDTH * WIDTH) as u64;
 
 type Node<T> = Option<Arc<[T; WIDTH]>>;
 type Root<T> = Node<Node<Node<T>>>;
 
 /// A queue in which each item keeps its position number when earlier items are removed. Cloning the
 /// queue and accessing an item take constant time. The items are in radix trees with three levels. The first
-/// change after a clone copies three nodes, and one pointer for each [`PER_ROOT`] items.
+/// change after a clone copies three nodes, and one pointer for each [`ITEMS_PER_ROOT`] items.
 ///
 /// Invariant (roots): the first root covers position `start`. All slots outside `start..end` hold the default value.
 #[derive(Clone, Debug, Default)]
@@ -52,20 +52,20 @@ impl<T: Clone + Default> Queue<T> {
         Some(&self.roots[root].as_ref()?[branch].as_ref()?[leaf].as_ref()?[slot])
     }
 
-    /// Loads at most [`AT_ONCE`] items into the CPU cache. `field` reads a field of an item.
+    /// Loads at most [`PREFETCH_BATCH`] items into the CPU cache. `field` reads a field of an item.
     pub(super) fn prefetch(&self, positions: impl Iterator<Item = u64>, field: impl Fn(&T) -> u64) {
         // The addresses are computed first, so that the loop with the cache misses is as short as possible.
-        let items: ArrayVec<_, AT_ONCE> =
-            positions.filter_map(|position| self.get(position)).take(AT_ONCE).collect();
+        let items: ArrayVec<_, PREFETCH_BATCH> =
+            positions.filter_map(|position| self.get(position)).take(PREFETCH_BATCH).collect();
         prefetch::load(items.into_iter().map(field));
     }
 
     pub(super) fn get_mut(&mut self, position: u64) -> Option<&mut T> {
-        (self.start..self.end).contains(&position).then(|| self.slot(position))
+        (self.start..self.end).contains(&position).then(|| self.slot_mut(position))
     }
 
     pub(super) fn push(&mut self, item: T) {
-        *self.slot(self.end) = item;
+        *self.slot_mut(self.end) = item;
         self.end += 1;
     }
 
@@ -73,12 +73,12 @@ impl<T: Clone + Default> Queue<T> {
     pub(super) fn pop(&mut self) -> T {
         assert!(self.start < self.end, "cannot pop from an empty queue");
         const LAST: usize = WIDTH - 1;
-        let (item, path) = (mem::take(self.slot(self.start)), self.locate(self.start));
+        let (item, path) = (mem::take(self.slot_mut(self.start)), self.locate(self.start));
         let roots = Arc::make_mut(&mut self.roots);
         match path {
             [_, LAST, LAST, LAST] => drop(roots.pop_front()),
-            [root, branch, LAST, LAST] => slots(&mut roots[root])[branch] = None,
-            [root, branch, leaf, LAST] => slots(&mut slots(&mut roots[root])[branch])[leaf] = None,
+            [root, branch, LAST, LAST] => slots_mut(&mut roots[root])[branch] = None,
+            [root, branch, leaf, LAST] => slots_mut(&mut slots_mut(&mut roots[root])[branch])[leaf] = None,
             _ => {}
         }
         self.start += 1;
@@ -87,34 +87,35 @@ impl<T: Clone + Default> Queue<T> {
 
     /// Removes and returns the items at or after position `from`.
     pub(super) fn split_off(&mut self, from: u64) -> Vec<T> {
-        (from..mem::replace(&mut self.end, from)).map(|position| mem::take(self.slot(position))).collect()
+        (from..mem::replace(&mut self.end, from)).map(|position| mem::take(self.slot_mut(position))).collect()
     }
 
-    fn slot(&mut self, position: u64) -> &mut T {
+    fn slot_mut(&mut self, position: u64) -> &mut T {
         let [root, branch, leaf, slot] = self.locate(position);
         let roots = Arc::make_mut(&mut self.roots);
         if root == roots.len() {
             roots.push_back(None);
         }
-        &mut slots(&mut slots(&mut slots(&mut roots[root])[branch])[leaf])[slot]
+        &mut slots_mut(&mut slots_mut(&mut slots_mut(&mut roots[root])[branch])[leaf])[slot]
     }
 
     /// Returns the root of a position, and its slot at each level.
     const fn locate(&self, position: u64) -> [usize; 4] {
-        let (root, rest) = (position / PER_ROOT - self.start / PER_ROOT, (position % PER_ROOT) as usize);
+        let (root, rest) =
+            (position / ITEMS_PER_ROOT - self.start / ITEMS_PER_ROOT, (position % ITEMS_PER_ROOT) as usize);
         [root as usize, rest / WIDTH / WIDTH, rest / WIDTH % WIDTH, rest % WIDTH]
     }
 }
 
 /// Returns a node's slots for writing. Creates the node if it is missing, and copies it if it is shared.
 #[inline]
-fn slots<T: Clone + Default>(node: &mut Node<T>) -> &mut [T; WIDTH] {
+fn slots_mut<T: Clone + Default>(node: &mut Node<T>) -> &mut [T; WIDTH] {
     #[cold]
-    fn own<T: Clone + Default>(node: &mut Node<T>) {
+    fn make_unique<T: Clone + Default>(node: &mut Node<T>) {
         Arc::make_mut(node.get_or_insert_with(|| Arc::new(array::from_fn(|_| T::default()))));
     }
     if !node.as_ref().is_some_and(Arc::is_unique) {
-        own(node);
+        make_unique(node);
     }
     node.as_mut().and_then(Arc::get_mut).expect("the node exists and is not shared")
 }
@@ -139,7 +140,7 @@ mod tests {
 
     #[test]
     fn items_keep_their_positions_in_a_queue_and_in_its_clones() {
-        for first in [0, 1, WIDTH as u64 - 1, 4000, PER_ROOT - 300, 1 << 40] {
+        for first in [0, 1, WIDTH as u64 - 1, 4000, ITEMS_PER_ROOT - 300, 1 << 40] {
             let (mut queue, mut clones) = (Queue::new(first), Vec::new());
             for (pushed, popped) in [(1, 1), (700, 255), (1, 446), (600, 3)] {
                 (0..pushed).for_each(|_| queue.push(queue.end()));

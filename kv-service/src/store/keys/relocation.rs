@@ -6,7 +6,7 @@
 
 use foldhash::{HashMap, HashSet};
 
-use super::history::NOWHERE;
+use super::history::NO_POSITION;
 use super::{Keys, Version};
 
 /// mimalloc's page sizes, by maximum block size. Larger blocks each occupy their own page.
@@ -32,7 +32,7 @@ struct Page {
 
 impl Page {
     /// Returns the page that holds a version, and the version's block size.
-    fn of(version: &Version) -> Option<(Self, usize)> {
+    fn containing(version: &Version) -> Option<(Self, usize)> {
         let (address, length) = version.allocation();
         let block = mimalloc::good_size(length);
         let kind = PAGES.iter().find(|kind| block <= kind.largest_block)?;
@@ -66,14 +66,14 @@ impl Keys {
     /// Builds a relocation plan. This scans all versions twice, so run it on a separate thread.
     pub(in crate::store) fn plan_relocation(&self) -> Relocation {
         let mut used = HashMap::<Page, (usize, usize)>::default();
-        for (page, block) in self.versions().filter_map(|(version, _)| Page::of(version)) {
+        for (page, block) in self.versions().filter_map(|(version, _)| Page::containing(version)) {
             let (bytes, largest) = used.entry(page).or_default();
             *bytes += block;
             *largest = block.max(*largest);
         }
         used.retain(|page, (bytes, block)| page.is_sparse(*bytes, *block));
         let rank = |version: &Version| {
-            let (page, _) = Page::of(version)?;
+            let (page, _) = Page::containing(version)?;
             let (bytes, _) = used.get(&page)?;
             Some((100 * page.bytes.saturating_sub(*bytes) / page.bytes, page))
         };
@@ -84,7 +84,7 @@ impl Keys {
         }
         // Sorting by address groups the versions by page without dereferencing them.
         versions.sort_unstable_by_key(|(version, _)| version.address());
-        let page = |(version, _): &(Version, u64)| Page::of(version).map(|(page, _)| page);
+        let page = |(version, _): &(Version, u64)| Page::containing(version).map(|(page, _)| page);
         let mut runs: Vec<_> = versions.chunk_by(|left, right| page(left) == page(right)).collect();
         runs.sort_by_cached_key(|run| rank(&run[0].0));
         let gap_bytes = used.iter().map(|(page, (bytes, _))| (page.bytes - bytes) as u64).sum();
@@ -93,11 +93,11 @@ impl Keys {
 
     /// Yields each readable version once, with the position of the change that replaced it.
     fn versions(&self) -> impl Iterator<Item = (&Version, u64)> {
-        let past = self.changes.positioned().flat_map(|(position, change)| {
-            let tombstone = change.new.is_tombstone().then_some((&change.new, NOWHERE));
+        let past = self.changes.iter_with_positions().flat_map(|(position, change)| {
+            let tombstone = change.new.is_tombstone().then_some((&change.new, NO_POSITION));
             change.old.as_ref().map(|old| (old, position)).into_iter().chain(tombstone)
         });
-        self.current().map(|version| (version, NOWHERE)).chain(past)
+        self.current().map(|version| (version, NO_POSITION)).chain(past)
     }
 
     /// Moves the plan's next batch of versions and returns the number of bytes moved.
@@ -105,11 +105,11 @@ impl Keys {
         let mut bytes = 0;
         for _ in 0..VERSIONS_PER_STEP {
             let Some((old, replaced_at)) = plan.versions.pop_if(|_| bytes < BYTES_PER_STEP) else { break };
-            if Page::of(&old).is_some_and(|(page, _)| plan.filled.contains(&page)) {
+            if Page::containing(&old).is_some_and(|(page, _)| plan.filled.contains(&page)) {
                 continue;
             }
             if let Some(new) = self.move_version(&old, replaced_at) {
-                plan.filled.extend(Page::of(&new).map(|(page, _)| page));
+                plan.filled.extend(Page::containing(&new).map(|(page, _)| page));
                 bytes += new.allocation().1;
             }
         }
@@ -119,17 +119,17 @@ impl Keys {
     /// Copies a version and redirects all references to the copy. Returns `None` if a write has made the plan entry
     /// stale.
     fn move_version(&mut self, old: &Version, replaced_at: u64) -> Option<Version> {
-        let tree = if old.is_tombstone() { &mut self.gone } else { &mut self.live };
-        let new = if tree.get(old.key()).is_some_and(|found| found.is(old)) {
+        let tree = if old.is_tombstone() { &mut self.tombstones } else { &mut self.live };
+        let new = if tree.get(old.key()).is_some_and(|stored| stored.ptr_eq(old)) {
             tree.set(old.key(), |_| old.duplicate()).1
         } else if old.is_tombstone() {
             old.duplicate()
         } else {
-            let slot = self.changes.replaced_version(replaced_at).filter(|found| found.is(old))?;
+            let slot = self.changes.replaced_version(replaced_at).filter(|stored| stored.ptr_eq(old))?;
             *slot = old.duplicate();
             slot.clone()
         };
-        if let Some(slot) = self.changes.created_version(old).filter(|found| found.is(old)) {
+        if let Some(slot) = self.changes.created_version(old).filter(|stored| stored.ptr_eq(old)) {
             *slot = new.clone();
         }
         Some(new)
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_skips_what_later_writes_have_changed() {
+    fn a_plan_skips_overwritten_versions() {
         let mut keys = Keys::default();
         let put = |keys: &mut Keys, value: &[u8]| {
             let mut draft = keys.draft();

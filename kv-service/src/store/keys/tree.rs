@@ -15,17 +15,17 @@ use std::{iter, mem};
 use arrayvec::ArrayVec;
 use triomphe::Arc;
 
-use super::prefetch::{self, AT_ONCE};
+use super::prefetch::{self, PREFETCH_BATCH};
 use super::version::Version;
 pub(super) use slots::Keyed;
 use slots::{Slots, WIDTH};
 
 /// A node is *small* if it has at most this number of items.
-const SMALL: usize = WIDTH * 3 / 4;
+const SMALL_WIDTH: usize = WIDTH * 3 / 4;
 
 /// Target size of a small node when it takes items from a full neighbour. Less than [`WIDTH`], so that the next insertion
 /// does not split it.
-const FILLED: usize = WIDTH - 2;
+const TARGET_WIDTH: usize = WIDTH - 2;
 
 /// The lower and the upper bound of a range of keys.
 pub(super) type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
@@ -72,21 +72,21 @@ impl<T: Keyed> Tree<T> {
         loop {
             match node {
                 Node::Leaf(versions) => return versions.search(key).ok().map(|at| &versions[at]),
-                Node::Branch(children) => node = &children[children.containing(key)?].node,
+                Node::Branch(children) => node = &children[children.child_index(key)?].node,
             }
         }
     }
 
-    /// Loads the paths to at most [`AT_ONCE`] keys into the CPU cache, one level of the
+    /// Loads the paths to at most [`PREFETCH_BATCH`] keys into the CPU cache, one level of the
     /// tree after the other. Returns a guess of each key's version. A guess can be wrong, because
     /// the search compares only a few bytes of each key.
-    pub(super) fn prefetch(&self, keys: &[&[u8]]) -> ArrayVec<&T, AT_ONCE> {
-        let mut nodes: ArrayVec<_, AT_ONCE> = keys.iter().map(|_| &self.root).collect();
+    pub(super) fn prefetch(&self, keys: &[&[u8]]) -> ArrayVec<&T, PREFETCH_BATCH> {
+        let mut nodes: ArrayVec<_, PREFETCH_BATCH> = keys.iter().map(|_| &self.root).collect();
         // All leaves have the same depth, so all paths reach a leaf in the same iteration.
         while let Some(Node::Branch(_)) = nodes.first() {
             for (node, key) in nodes.iter_mut().zip(keys) {
                 if let Node::Branch(children) = *node {
-                    *node = &children[children.containing(key).unwrap_or(0)].node;
+                    *node = &children[children.child_index(key).unwrap_or(0)].node;
                 }
             }
             // The first call loads the pointers to the nodes, and the second call loads the nodes.
@@ -204,7 +204,7 @@ impl<T: Keyed> Node<T> {
         match self {
             Self::Leaf(versions) => versions.search(key),
             Self::Branch(children) => {
-                let at = children.containing(key).ok_or(0_usize)?;
+                let at = children.child_index(key).ok_or(0_usize)?;
                 let before: usize = children[..at].iter().map(|child| child.len).sum();
                 children[at].node.rank(key).map(|rank| before + rank).map_err(|rank| before + rank)
             }
@@ -248,7 +248,7 @@ impl<T: Keyed> Node<T> {
             }
             Self::Branch(children) => {
                 let children = Arc::make_mut(children);
-                let at = children.containing(key).unwrap_or_else(|| {
+                let at = children.child_index(key).unwrap_or_else(|| {
                     let first = children.remove(0);
                     children.insert(0, Child { bound: Arc::from(key), ..first });
                     0
@@ -257,7 +257,7 @@ impl<T: Keyed> Node<T> {
                 let (old, new) = child.node.set(key, create);
                 child.len += usize::from(old.is_none());
                 if child.node.is_full() {
-                    children.make_room_in(at);
+                    children.rebalance_or_split(at);
                 }
                 (old, new)
             }
@@ -272,7 +272,7 @@ impl<T: Keyed> Node<T> {
                 Some(Arc::make_mut(versions).remove(at))
             }
             Self::Branch(children) => {
-                let at = children.containing(key)?;
+                let at = children.child_index(key)?;
                 let children = Arc::make_mut(children);
                 let removed = children[at].node.remove(key)?;
                 children[at].len -= 1;
@@ -299,7 +299,7 @@ impl<T: Keyed> Node<T> {
 impl<T: Keyed> Slots<Child<T>> {
     /// Returns the position of the only child that can contain `key`.
     #[inline(always)]
-    fn containing(&self, key: &[u8]) -> Option<usize> {
+    fn child_index(&self, key: &[u8]) -> Option<usize> {
         self.search(key).map_or_else(|next| next.checked_sub(1), Some)
     }
 
@@ -308,9 +308,10 @@ impl<T: Keyed> Slots<Child<T>> {
     ///
     /// With splits alone, keys that arrive in ascending order would leave all nodes half empty. A snapshot
     /// restores its keys in that order.
-    fn make_room_in(&mut self, at: usize) {
-        let previous = self[..at].last().map(|child| child.node.width()).filter(|width| *width <= SMALL);
-        let right = self[at].node.split_off(previous.map_or(WIDTH / 2, |width| FILLED - width));
+    fn rebalance_or_split(&mut self, at: usize) {
+        let previous =
+            self[..at].last().map(|child| child.node.width()).filter(|width| *width <= SMALL_WIDTH);
+        let right = self[at].node.split_off(previous.map_or(WIDTH / 2, |width| TARGET_WIDTH - width));
         self[at].len -= right.len;
         self.insert(at + 1, right);
         if previous.is_some() {
@@ -320,7 +321,7 @@ impl<T: Keyed> Slots<Child<T>> {
 
     /// Merges the child at this position into the previous child, if both exist and the result is small.
     fn merge_if_small(&mut self, at: usize) {
-        if (1..self.len()).contains(&at) && self[at - 1].node.width() + self[at].node.width() <= SMALL {
+        if (1..self.len()).contains(&at) && self[at - 1].node.width() + self[at].node.width() <= SMALL_WIDTH {
             self.merge_into_previous(at);
         }
     }

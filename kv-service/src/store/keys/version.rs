@@ -38,7 +38,7 @@ impl Version {
     }
 
     /// Whether this metadata is valid for a key that exists.
-    pub(in crate::store) const fn fits(meta: KeyMeta) -> bool {
+    pub(in crate::store) const fn is_valid_meta(meta: KeyMeta) -> bool {
         meta.create_revision > 0 && meta.version < 1 << 48
     }
 
@@ -82,7 +82,7 @@ impl Version {
     }
 
     /// Whether `self` and `other` point to the same allocation.
-    pub(super) fn is(&self, other: &Self) -> bool {
+    pub(super) fn ptr_eq(&self, other: &Self) -> bool {
         self.address() == other.address()
     }
 

@@ -68,13 +68,13 @@ fn a_transaction_changes_many_keys_at_one_revision() {
         .then(Operation::delete(b"old"))
         .then(Operation::get(b"b"))
         .or_else(Operation::get(b"a"));
-    let done = run(&mut store, transaction.clone());
-    assert!(done.succeeded);
-    let OperationResult::Found(Some(found)) = &done.results[3] else { panic!("{done:?}") };
+    let result = run(&mut store, transaction.clone());
+    assert!(result.succeeded);
+    let OperationResult::Found(Some(found)) = &result.results[3] else { panic!("{result:?}") };
     assert_eq!((&found.value[..], found.meta.mod_revision), (&b"2"[..], 3), "reads see earlier operations");
     assert_eq!((revision(&store), value(&store, b"old")), (3, None));
-    let done = run(&mut store, transaction);
-    assert!(!done.succeeded && matches!(&done.results[..], [OperationResult::Found(Some(_))]));
+    let result = run(&mut store, transaction);
+    assert!(!result.succeeded && matches!(&result.results[..], [OperationResult::Found(Some(_))]));
     assert_eq!(revision(&store), 3);
 }
 
@@ -102,8 +102,8 @@ fn a_failed_operation_undoes_the_whole_transaction() {
     ];
     for (failing, outcome) in failing {
         let nested = Transaction::of(failing);
-        let whole = Transaction::of(Operation::put(b"a", b"1")).then(Operation::Transaction(nested));
-        assert_eq!(apply(&mut store, &Command::Transaction(whole)), outcome);
+        let outer = Transaction::of(Operation::put(b"a", b"1")).then(Operation::Transaction(nested));
+        assert_eq!(apply(&mut store, &Command::Transaction(outer)), outcome);
         assert_eq!((revision(&store), value(&store, b"a")), (2, None));
     }
 }
@@ -116,10 +116,10 @@ fn numbers_are_the_decimal_text_of_an_i64() {
     assert_eq!(run_one(&mut store, increment(10)), OperationResult::Incremented { value: 7 });
     assert_eq!(value(&store, b"k").unwrap(), b"7");
     apply(&mut store, &put(b"k", i64::MAX.to_string().as_bytes()));
-    assert_eq!(apply(&mut store, &one(increment(1))), Outcome::Overflow);
+    assert_eq!(apply(&mut store, &single_op(increment(1))), Outcome::Overflow);
     for text in ["", " 1", "+1", "01", "-0", "1x", "9223372036854775808", "\u{661}"] {
         apply(&mut store, &put(b"k", text.as_bytes()));
-        assert_eq!(apply(&mut store, &one(increment(1))), Outcome::NotANumber, "{text:?}");
+        assert_eq!(apply(&mut store, &single_op(increment(1))), Outcome::NotANumber, "{text:?}");
         assert_eq!(value(&store, b"k").unwrap(), text.as_bytes());
     }
 }
@@ -142,13 +142,13 @@ fn results_that_are_too_long_are_dropped_but_the_transaction_is_applied() {
     }
     let all = Delete { keys: Keys::Range(KeyRange::default()), previous: true };
     assert!(3 * long.len() > MAX_RESULT_BYTES);
-    let outcome = apply(&mut store, &one(Operation::Delete(all)));
+    let outcome = apply(&mut store, &single_op(Operation::Delete(all)));
     assert_eq!(outcome, Outcome::Ran { succeeded: true, dropped: true });
     assert_eq!((store.stats().keys, revision(&store)), (0, 5));
 }
 
 #[test]
-fn compaction_ends_reads_of_the_past_and_frees_the_history() {
+fn compaction_makes_old_revisions_unreadable_and_frees_the_history() {
     let mut store = Store::new();
     for number in 0..100u64 {
         apply(&mut store, &put(b"k", &number.to_le_bytes()));
@@ -166,7 +166,8 @@ fn compaction_ends_reads_of_the_past_and_frees_the_history() {
     assert_eq!(apply(&mut store, &Command::Compact { revision: 110 }), Outcome::Done);
     assert_eq!(apply(&mut store, &Command::Compact { revision: 110 }), Outcome::Compacted { oldest: 110 });
     assert_eq!(store.get_at(b"k", 110).unwrap().value, 99u64.to_le_bytes()[..]);
-    let past = one(Operation::Read(Query::Range(RangeQuery { revision: 109, ..RangeQuery::default() })));
+    let past =
+        single_op(Operation::Read(Query::Range(RangeQuery { revision: 109, ..RangeQuery::default() })));
     assert_eq!(apply(&mut store, &past), Outcome::Compacted { oldest: 110 });
     // Applies no-op entries, because the store frees compacted history only while it applies entries.
     apply_all(&mut store, &vec![Entry::no_op(); 10]);
@@ -180,12 +181,12 @@ fn keys_and_bytes_are_counted() {
     apply(&mut store, &put(b"c", b""));
     assert_eq!((store.stats().keys, store.stats().bytes), (2, 6));
     apply(&mut store, &put(b"ab", b"1"));
-    apply(&mut store, &one(Operation::delete(b"c")));
+    apply(&mut store, &single_op(Operation::delete(b"c")));
     assert_eq!((store.stats().keys, store.stats().bytes), (1, 3));
 }
 
-fn takes_long(store: &Store, operation: Operation<'_>) -> bool {
-    let entry = Entry::command(None, 0, &one(operation));
+fn is_slow(store: &Store, operation: Operation<'_>) -> bool {
+    let entry = Entry::command(None, 0, &single_op(operation));
     let block = block(store.stats().applied_index.next().0, &[entry]);
     block.entries().any(|entry| store.cost(&entry) >= LONG_COST)
 }
@@ -193,7 +194,7 @@ fn takes_long(store: &Store, operation: Operation<'_>) -> bool {
 /// With access control, a put with a lease needs the permissions for all keys of the lease. The check skips
 /// the keys that one permission covers.
 #[test]
-fn a_put_is_short_although_its_lease_has_many_keys() {
+fn a_put_is_cheap_even_if_its_lease_has_many_keys() {
     let mut store = Store::new();
     apply(&mut store, &Command::GrantLease { lease: 7, ttl_ms: 1000 });
     let put = |key| Operation::Put(Put { key, value: Some(b"value"), lease: Some(7), previous: false });
@@ -202,7 +203,7 @@ fn a_put_is_short_although_its_lease_has_many_keys() {
         &mut store,
         Transaction { then: keys.iter().map(|key| put(key)).collect(), ..Transaction::default() },
     );
-    assert!(!takes_long(&store, put(b"another")));
+    assert!(!is_slow(&store, put(b"another")));
     let name = || ROOT.to_owned();
     let password = Some(PasswordHash { iterations: 1, salt: [0; 16], hash: [0; 32] });
     for change in [
@@ -213,22 +214,22 @@ fn a_put_is_short_although_its_lease_has_many_keys() {
         let change = Command::ChangeAccess { secret: Box::new([7; 32]), change: Box::new(change) };
         assert_eq!(apply(&mut store, &change), Outcome::Done);
     }
-    assert!(!takes_long(&store, put(b"another")));
+    assert!(!is_slow(&store, put(b"another")));
 }
 
 /// A node applies a deletion of many keys on a background thread. After a compaction, later entries
 /// free the history of these keys in small steps.
 #[test]
-fn a_deletion_of_many_keys_takes_long_and_is_one_revision() {
+fn a_bulk_delete_is_slow_and_creates_one_revision() {
     let mut store = Store::new();
     let keys: Vec<_> = (0..3000).map(|number| format!("key-{number:04}").into_bytes()).collect();
     for keys in keys.chunks(1000) {
         let then = keys.iter().map(|key| Operation::put(key, b"value")).collect();
         run(&mut store, Transaction { then, ..Transaction::default() });
     }
-    assert!(!takes_long(&store, delete(b"key-0000", b"key-0999")), "999 keys");
-    assert!(!takes_long(&store, Operation::delete(b"key-0000")));
-    assert!(takes_long(&store, delete(b"key-0000", b"key-1000")));
+    assert!(!is_slow(&store, delete(b"key-0000", b"key-0999")), "999 keys");
+    assert!(!is_slow(&store, Operation::delete(b"key-0000")));
+    assert!(is_slow(&store, delete(b"key-0000", b"key-1000")));
     let before = revision(&store);
     let deleted = OperationResult::Deleted { count: 3000, previous: Vec::new() };
     assert_eq!(run_one(&mut store, delete(b"", b"")), deleted);
@@ -246,7 +247,7 @@ fn a_deletion_of_many_keys_takes_long_and_is_one_revision() {
 }
 
 #[test]
-fn a_command_takes_long_if_it_copies_or_returns_a_long_value() {
+fn a_command_is_slow_if_it_copies_or_returns_a_large_value() {
     let mut store = Store::new();
     run_one(&mut store, Operation::put(b"long", &vec![0; 1 << 20]));
     let put = |value, previous| Operation::Put(Put { key: b"long", value, lease: Some(0), previous });
@@ -255,13 +256,13 @@ fn a_command_takes_long_if_it_copies_or_returns_a_long_value() {
     let read =
         Operation::Transaction(Transaction::of(Operation::put(b"a", b"")).then(Operation::get(b"long")));
     for operation in [put(None, false), put(Some(b""), true), delete(true), append, read] {
-        assert!(takes_long(&store, operation.clone()), "{operation:?}");
+        assert!(is_slow(&store, operation.clone()), "{operation:?}");
     }
-    assert!(!takes_long(&store, put(Some(b""), false)) && !takes_long(&store, delete(false)));
+    assert!(!is_slow(&store, put(Some(b""), false)) && !is_slow(&store, delete(false)));
 }
 
 #[test]
-fn the_history_shows_its_largest_fall() {
+fn the_largest_size_drop_is_measured_from_the_history() {
     let mut store = Store::new();
     let mut run = |operation| apply(&mut store, &Command::Transaction(Transaction::of(operation)));
     for _ in 0..3 {
@@ -270,12 +271,12 @@ fn the_history_shows_its_largest_fall() {
         run(Operation::delete(b"a"));
         run(Operation::delete(b"b"));
     }
-    assert_eq!(store.largest_fall(), 1500 + 2 * crate::store::KEY_BYTES);
+    assert_eq!(store.largest_size_drop(), 1500 + 2 * crate::store::KEY_OVERHEAD_BYTES);
 }
 
 #[test]
-fn an_entry_can_have_the_time_of_its_leader_after_its_envelope() {
-    let mut payload = crate::store::encode_head(&Envelope::default(), true, Some(0x0102)).to_vec();
+fn a_wall_clock_timestamp_can_follow_the_envelope() {
+    let mut payload = crate::store::encode_header(&Envelope::default(), true, Some(0x0102)).to_vec();
     assert_eq!((payload[1], &payload[ENVELOPE_BYTES..]), (3, &[2, 1, 0, 0, 0, 0, 0, 0][..]));
     Command::Transaction(Transaction::of(Operation::put(b"k", b"v"))).encode(&mut payload).unwrap();
     let mut store = Store::new();

@@ -15,13 +15,13 @@ fn command(number: u64) -> Vec<u8> {
         _ if number.is_multiple_of(11) => {
             return Entry::command(tag, number, &put(&key, &value)).payload[..9].to_vec();
         }
-        _ if number.is_multiple_of(3) => one(Operation::delete(&key)),
+        _ if number.is_multiple_of(3) => single_op(Operation::delete(&key)),
         _ => put(&key, &value),
     };
     Entry::command(tag, number * 1_000, &command).payload
 }
 
 #[test]
-fn the_store_fulfils_the_contract_of_state_machines() {
+fn the_store_passes_the_state_machine_suite() {
     check_state_machine(Store::new, command).unwrap_or_else(|failure| panic!("{failure}"));
 }

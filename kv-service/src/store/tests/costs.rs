@@ -6,7 +6,7 @@ use raft_core::state_machine::LONG_COST;
 use super::*;
 use crate::store::{MAX_SESSIONS, Sorted};
 
-fn filled(count: u16, value: impl Fn(u16) -> Vec<u8>) -> Store {
+fn store_with_keys(count: u16, value: impl Fn(u16) -> Vec<u8>) -> Store {
     let mut store = Store::new();
     (0..count).for_each(|number| _ = apply(&mut store, &put(&number.to_be_bytes(), &value(number))));
     store
@@ -25,8 +25,8 @@ fn read(query: &RangeQuery) -> Operation<'static> {
 }
 
 #[test]
-fn only_a_range_in_the_order_of_the_keys_stops_at_its_limit() {
-    let store = filled(2000, |_| Vec::new());
+fn only_a_range_sorted_by_key_stops_at_its_limit() {
+    let store = store_with_keys(2000, |_| Vec::new());
     for (query, visits) in [
         (query(SortBy::Key, false, 64), 64),
         (query(SortBy::Key, true, 64), 64),
@@ -45,7 +45,7 @@ fn only_a_range_in_the_order_of_the_keys_stops_at_its_limit() {
 
 #[test]
 fn long_values_count_if_a_read_returns_or_compares_them() {
-    let store = filled(4, |number| vec![0; if number == 3 { 40 << 10 } else { 0 }]);
+    let store = store_with_keys(4, |number| vec![0; if number == 3 { 40 << 10 } else { 0 }]);
     for (descending, keys_only, is_tiny) in [(false, false, true), (true, false, false), (true, true, true)] {
         let query = RangeQuery { keys_only, ..query(SortBy::Key, descending, 3) };
         assert_eq!(store.tiny_range(&query).is_some(), is_tiny);
@@ -55,8 +55,8 @@ fn long_values_count_if_a_read_returns_or_compares_them() {
 }
 
 #[test]
-fn sorted_pages_follow_each_other_and_keep_equal_values_in_the_order_of_their_keys() {
-    let store = filled(100, |number| vec![(number * 5 % 7) as u8]);
+fn sorted_pages_are_contiguous_and_break_ties_by_key() {
+    let store = store_with_keys(100, |number| vec![(number * 5 % 7) as u8]);
     let mut expected: Vec<_> = store.keys().collect();
     expected.sort_by(|left, right| right.value.cmp(left.value));
     let mut query = query(SortBy::Value, true, 9);
@@ -65,7 +65,7 @@ fn sorted_pages_follow_each_other_and_keep_equal_values_in_the_order_of_their_ke
         assert!(KeyValues::new(&page.records).map(Result::unwrap).eq(expected.iter().copied()));
         assert!((0..).map_while(|at| sorted.get(at)).eq(expected.iter().copied()));
         assert_eq!(
-            (sorted.len(), sorted.more(), page.more),
+            (sorted.len(), sorted.has_more(), page.more),
             (expected.len(), page.more, expected.len() == 9)
         );
         query.after = expected.last().unwrap().key.to_vec();
@@ -77,18 +77,22 @@ fn the_cost_of_a_transaction_includes_the_reads_of_its_own_writes() {
     let (store, value) = (Store::new(), vec![0; 100 << 10]);
     let then = [vec![Operation::put(b"k", &value)], vec![Operation::get(b"k"); 10]].concat();
     assert!(cost(&store, Command::Transaction(Transaction { then, ..Transaction::default() })) >= LONG_COST);
-    assert_eq!(cost(&store, one(read(&RangeQuery::default()))), 2, "earlier entries can fill the range");
+    assert_eq!(
+        cost(&store, single_op(read(&RangeQuery::default()))),
+        2,
+        "earlier entries can fill the range"
+    );
     assert_eq!(cost(&store, put(b"k", b"")), 1);
 }
 
 #[test]
 fn the_cost_of_a_put_includes_the_hash_of_a_long_old_value() {
-    assert!(cost(&filled(17, |_| vec![0; 1 << 20]), put(&[0, 0], b"")) > 100);
+    assert!(cost(&store_with_keys(17, |_| vec![0; 1 << 20]), put(&[0, 0], b"")) > 100);
 }
 
 #[test]
-fn commands_that_visit_all_sessions_users_changes_or_many_leases_are_not_cheap() {
-    let mut store = filled(1000, |_| Vec::new());
+fn commands_that_scan_large_collections_are_expensive() {
+    let mut store = store_with_keys(1000, |_| Vec::new());
     let add_role = |name: u64| Command::ChangeAccess {
         secret: Box::new([0; 32]),
         change: Box::new(AccessChange::AddRole { name: name.to_string() }),
@@ -98,7 +102,7 @@ fn commands_that_visit_all_sessions_users_changes_or_many_leases_are_not_cheap()
     let next = store.stats().applied_index.0 + 2001;
     (next..next + 2000).for_each(|lease| _ = apply(&mut store, &Command::GrantLease { lease, ttl_ms: 1000 }));
     let grant = Command::GrantLease { lease: 0, ttl_ms: 1000 };
-    for (command, least) in [
+    for (command, min_cost) in [
         (add_role(100), 100),
         (Command::OpenSession, 100),
         (Command::EndSessions { idle_since: 1 }, LONG_COST),
@@ -110,34 +114,35 @@ fn commands_that_visit_all_sessions_users_changes_or_many_leases_are_not_cheap()
         (Command::ExpireLeases { term: 1, leases: vec![(next, 1); 200] }, 200),
         (grant.clone(), LONG_COST),
     ] {
-        assert!(cost(&store, command.clone()) >= least, "{command:?}");
+        assert!(cost(&store, command.clone()) >= min_cost, "{command:?}");
     }
     assert_eq!(apply(&mut store, &grant), Outcome::LeaseGranted { lease: next + 2000 });
 }
 
 #[test]
 fn an_entry_frees_only_as_many_compacted_changes_as_its_cost_allows() {
-    let (mut store, compact) = (filled(10_000, |_| Vec::new()), Command::Compact { revision: 10_001 });
-    let mut left = 10_000;
+    let (mut store, compact) =
+        (store_with_keys(10_000, |_| Vec::new()), Command::Compact { revision: 10_001 });
+    let mut remaining = 10_000;
     for (command, is_long, freed) in
         [(&compact, false, 1024), (&put(b"k", b""), false, 3), (&compact, true, 8192)]
     {
         assert_eq!(cost(&store, command.clone()) >= LONG_COST, is_long);
         apply(&mut store, command);
-        left -= freed;
-        assert_eq!(store.state.keys.count_compacted(), left);
+        remaining -= freed;
+        assert_eq!(store.state.keys.count_compacted(), remaining);
     }
     assert!(std::sync::Arc::ptr_eq(&store.checkpoints, &store.clone().checkpoints));
 }
 
 #[test]
-fn lists_of_leases_and_of_their_keys_start_in_the_middle() {
+fn leases_and_their_keys_can_be_listed_from_a_cursor() {
     let mut store = Store::new();
     for (key, lease) in [(b"a", 2), (b"b", 2), (b"c", 1), (b"d", 2), (b"e", 3)] {
         apply(&mut store, &Command::GrantLease { lease, ttl_ms: 1000 });
         apply(
             &mut store,
-            &one(Operation::Put(Put { key, value: Some(b""), lease: Some(lease), previous: false })),
+            &single_op(Operation::Put(Put { key, value: Some(b""), lease: Some(lease), previous: false })),
         );
     }
     assert!(store.leases_from(2).map(|lease| lease.id).eq([2, 3]));

@@ -10,7 +10,7 @@ use raft_core::block::{Block, BlockBuilder, EntryKind};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::Term;
 
-use crate::store::{Activity, Applied, Awaited, Store, encode_head};
+use crate::store::{Activity, Applied, AwaitedResult, Store, encode_header};
 
 fn block(store: &Store, tag: Option<SessionTag>, command: &Command<'_>) -> Block {
     let mut body = Vec::new();
@@ -18,7 +18,7 @@ fn block(store: &Store, tag: Option<SessionTag>, command: &Command<'_>) -> Block
     let mut block = BlockBuilder::new();
     block.push(
         EntryKind::Normal,
-        &[&encode_head(&Envelope { tag, ..Envelope::default() }, true, None), &body],
+        &[&encode_header(&Envelope { tag, ..Envelope::default() }, true, None), &body],
     );
     block.finish(store.stats().applied_index.next(), Term(1)).expect("the block has an entry")
 }
@@ -53,14 +53,14 @@ fn only_a_node_whose_client_waits_builds_long_results() {
             let mut store = Store::new().with_activity(Arc::clone(&activity));
             apply(&mut store, None, &Command::OpenSession);
             (0..5).for_each(|key| _ = apply(&mut store, None, &put(&[key], &vec![key; 1 << 20])));
-            let _client = Awaited::new(&activity, awaited);
+            let _client = AwaitedResult::new(&activity, awaited);
             let tag = SessionTag { session: 1, sequence: 1, lowest_unacknowledged: 1 };
             (apply(&mut store, Some(tag), &command), store.checkpoint())
         };
-        let ((built, leader), (counted, follower)) = (run(16 << 20), run(0));
-        assert!(built.results.len() > 5 << 20 && counted.results.is_empty());
-        assert_eq!(counted.outcome, Outcome::Ran { succeeded: true, dropped: true });
-        assert_eq!((built.revision, leader), (counted.revision, follower));
+        let ((leader_reply, leader), (follower_reply, follower)) = (run(16 << 20), run(0));
+        assert!(leader_reply.results.len() > 5 << 20 && follower_reply.results.is_empty());
+        assert_eq!(follower_reply.outcome, Outcome::Ran { succeeded: true, dropped: true });
+        assert_eq!((leader_reply.revision, leader), (follower_reply.revision, follower));
     }
 }
 
@@ -69,11 +69,11 @@ fn a_store_without_memory_defers_growth_and_large_deletions_only() {
     let activity = Arc::<Activity>::default();
     let mut store = Store::new().with_activity(Arc::clone(&activity));
     (0..3000_u32).for_each(|key| _ = apply(&mut store, None, &put(&key.to_be_bytes(), b"")));
-    let one = Operation::Delete(Delete { keys: Keys::One(b"key"), previous: false });
+    let delete_one = Operation::Delete(Delete { keys: Keys::One(b"key"), previous: false });
     let commands = [
         put(b"key", b""),
         Command::Transaction(Transaction::of(delete_all())),
-        Command::Transaction(Transaction::of(one)),
+        Command::Transaction(Transaction::of(delete_one)),
         Command::Compact { revision: 2 },
     ];
     let deferred = |free| {
@@ -88,22 +88,22 @@ fn a_store_without_memory_defers_growth_and_large_deletions_only() {
 }
 
 #[test]
-fn a_copy_of_the_newest_revision_keeps_only_what_changes_after_it() {
+fn a_copy_without_history_pins_only_versions_replaced_later() {
     let activity = Arc::<Activity>::default();
     let mut store = Store::new().with_activity(Arc::clone(&activity));
     let overwrite =
         |store: &mut Store| (0..100).for_each(|_| _ = apply(store, None, &put(b"key", &[0; 1000])));
-    let kept_after_compaction = |store: &mut Store| {
+    let pinned_after_compaction = |store: &mut Store| {
         store.compact_to_newest();
         while store.release_compacted() {}
-        activity.copies.kept()
+        activity.copies.pinned_bytes()
     };
     overwrite(&mut store);
     let mut copy = store.clone();
     copy.forget_history();
-    let _held = copy.hold();
-    assert_eq!(kept_after_compaction(&mut store), 0);
+    let _guard = copy.register_copy();
+    assert_eq!(pinned_after_compaction(&mut store), 0);
     overwrite(&mut store);
-    assert!((1000..2000).contains(&kept_after_compaction(&mut store)));
+    assert!((1000..2000).contains(&pinned_after_compaction(&mut store)));
     assert_eq!(copy.get_at(b"key", 101).unwrap().meta.version, 100);
 }

@@ -123,15 +123,15 @@ fn the_generator_creates_each_kind_of_operation() {
 }
 
 fn transaction() -> impl Strategy<Value = Transaction<'static>> {
-    let with = |operation: BoxedStrategy<Operation<'static>>| {
-        let list = |most| prop::collection::vec(operation.clone(), 0..most);
+    let transaction_of = |operation: BoxedStrategy<Operation<'static>>| {
+        let list = |max_len| prop::collection::vec(operation.clone(), 0..max_len);
         let parts = (prop::collection::vec(comparison(), 0..3), list(4), list(3));
         parts.prop_map(|(compare, then, or_else)| Transaction { compare, then, or_else })
     };
-    let nested = with(operation().boxed()).prop_map(Operation::Transaction);
+    let nested = transaction_of(operation().boxed()).prop_map(Operation::Transaction);
     prop_oneof![
         3 => operation().prop_map(Transaction::of),
-        3 => with(prop_oneof![5 => operation(), 1 => nested].boxed()),
+        3 => transaction_of(prop_oneof![5 => operation(), 1 => nested].boxed()),
     ]
 }
 
@@ -176,7 +176,8 @@ fn for_each(
     let (mut sessions, mut grants) = (vec![9999], [0u64; 9]);
     // Lease commands name the entry that granted the lease. This closure usually returns the index
     // of the lease's last `GrantLease` entry, but returns a wrong index if `below` is 2.
-    let entry = |grants: &[u64; 9], lease: u64, below: u64| grants[lease as usize].saturating_sub(below / 2);
+    let grant_index =
+        |grants: &[u64; 9], lease: u64, below: u64| grants[lease as usize].saturating_sub(below / 2);
     for (step, index) in log.iter().zip(1u64..) {
         let session = |choice: u8| sessions[usize::from(choice) % sessions.len()];
         let tag = step.tag.map(|(choice, sequence, below)| SessionTag {
@@ -189,16 +190,16 @@ fn for_each(
                 visit(tag, step.time, &Command::CloseSession { session: session(*choice as u8) })?;
             }
             Command::ExpireLeases { term, leases } => {
-                let granted = |&(lease, below): &(u64, u64)| (lease, entry(&grants, lease, below));
+                let granted = |&(lease, below): &(u64, u64)| (lease, grant_index(&grants, lease, below));
                 let leases = leases.iter().map(granted).collect();
                 visit(tag, step.time, &Command::ExpireLeases { term: *term, leases })?;
             }
             Command::SetDeadlines { term, deadlines } => {
-                let named = |&deadline: &Deadline| Deadline {
-                    granted: entry(&grants, deadline.lease, deadline.granted),
+                let resolve_grant = |&deadline: &Deadline| Deadline {
+                    granted: grant_index(&grants, deadline.lease, deadline.granted),
                     ..deadline
                 };
-                let deadlines = deadlines.iter().map(named).collect();
+                let deadlines = deadlines.iter().map(resolve_grant).collect();
                 visit(tag, step.time, &Command::SetDeadlines { term: *term, deadlines })?;
             }
             command => visit(tag, step.time, command)?,
@@ -251,14 +252,14 @@ fn reply(applied: &Applied) -> model::Reply {
 
 /// Returns everything that the tests compare between two stores. `compacted_bytes` is excluded,
 /// because applying entries frees this memory gradually, whereas a restore frees it at once.
-fn all_of(store: &Store) -> (super::super::Checkpoint, super::super::Stats, Vec<u8>) {
+fn comparable_state(store: &Store) -> (super::super::Checkpoint, super::super::Stats, Vec<u8>) {
     let stats = super::super::Stats { compacted_bytes: 0, ..store.stats() };
     (store.checkpoint(), stats, snapshot(store))
 }
 
 proptest! {
     #[test]
-    fn the_store_and_the_simple_implementation_have_the_same_results(log in logs()) {
+    fn the_store_matches_the_model(log in logs()) {
         let (mut store, mut model) = (Store::new(), Model::default());
         for_each(&log, |tag, time, command| {
             let applied = apply_entry(&mut store, Entry::command(tag, time, command));
@@ -302,18 +303,18 @@ proptest! {
     }
 
     #[test]
-    fn the_size_of_the_batches_has_no_effect(log in logs(), cuts in prop::collection::vec(1usize..20, 1..20)) {
+    fn the_size_of_the_batches_has_no_effect(log in logs(), block_sizes in prop::collection::vec(1usize..20, 1..20)) {
         let entries = entries(&log);
-        let (mut whole, mut cut) = (Store::new(), Store::new());
-        let expected = apply_all(&mut whole, &entries);
+        let (mut single_batch, mut multi_batch) = (Store::new(), Store::new());
+        let expected = apply_all(&mut single_batch, &entries);
         let (mut replies, mut rest) = (Vec::new(), entries.as_slice());
-        for (take, blocks) in cuts.iter().cycle().zip([1, 3, 2].into_iter().cycle()) {
+        for (take, blocks) in block_sizes.iter().cycle().zip([1, 3, 2].into_iter().cycle()) {
             if rest.is_empty() {
                 break;
             }
             // Each batch contains up to three blocks.
             let mut batch = Vec::new();
-            let mut first = cut.stats().applied_index.next().0;
+            let mut first = multi_batch.stats().applied_index.next().0;
             for _ in 0..blocks {
                 let (now, later) = rest.split_at(rest.len().min(*take));
                 if !now.is_empty() {
@@ -322,30 +323,30 @@ proptest! {
                 first += now.len() as u64;
                 rest = later;
             }
-            cut.apply(&batch, &mut replies).unwrap();
+            multi_batch.apply(&batch, &mut replies).unwrap();
         }
         prop_assert_eq!(replies, expected);
-        prop_assert_eq!(all_of(&cut), all_of(&whole));
-        prop_assert!(cut.checkpoints().eq(whole.checkpoints()));
+        prop_assert_eq!(comparable_state(&multi_batch), comparable_state(&single_batch));
+        prop_assert!(multi_batch.checkpoints().eq(single_batch.checkpoints()));
     }
 
     #[test]
     fn a_restored_store_continues_like_the_original(log in logs(), at in any::<prop::sample::Index>()) {
         let entries = entries(&log);
         let (before, after) = entries.split_at(at.index(entries.len() + 1));
-        let mut never = Store::new();
-        apply_all(&mut never, before);
+        let mut original = Store::new();
+        apply_all(&mut original, before);
         // The test freezes the store here, but writes the snapshot only after the store has
         // changed.
-        let frozen = never.freeze();
-        let then = snapshot(&never);
-        let expected = apply_all(&mut never, after);
+        let frozen = original.freeze();
+        let snapshot_at_freeze = snapshot(&original);
+        let expected = apply_all(&mut original, after);
         let mut bytes = Vec::new();
         frozen.write_to(&mut bytes).unwrap();
-        prop_assert_eq!(&bytes, &then);
-        let mut again = restored(&bytes);
-        prop_assert_eq!(snapshot(&again), bytes);
-        prop_assert_eq!(apply_all(&mut again, after), expected);
-        prop_assert_eq!(all_of(&again), all_of(&never));
+        prop_assert_eq!(&bytes, &snapshot_at_freeze);
+        let mut restored_store = restored(&bytes);
+        prop_assert_eq!(snapshot(&restored_store), bytes);
+        prop_assert_eq!(apply_all(&mut restored_store, after), expected);
+        prop_assert_eq!(comparable_state(&restored_store), comparable_state(&original));
     }
 }

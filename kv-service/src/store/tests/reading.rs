@@ -16,7 +16,7 @@ fn page(store: &Store, query: &RangeQuery) -> (Vec<Vec<u8>>, bool) {
     (keys, page.more)
 }
 
-fn filled(keys: &[&[u8]]) -> Store {
+fn store_with_keys(keys: &[&[u8]]) -> Store {
     let mut store = Store::new();
     for key in keys {
         apply(&mut store, &put(key, b"value"));
@@ -26,7 +26,7 @@ fn filled(keys: &[&[u8]]) -> Store {
 
 #[test]
 fn later_writes_do_not_change_a_value_that_was_read() {
-    let mut store = filled(&[b"k"]);
+    let mut store = store_with_keys(&[b"k"]);
     let found = store.get(b"k").unwrap();
     apply(&mut store, &put(b"k", b"other"));
     assert_eq!(found.value, b"value"[..]);
@@ -37,7 +37,7 @@ fn later_writes_do_not_change_a_value_that_was_read() {
 
 #[test]
 fn pages_end_at_the_limit_and_continue_after_their_last_key() {
-    let store = filled(&[b"a", b"b", b"c", b"d"]);
+    let store = store_with_keys(&[b"a", b"b", b"c", b"d"]);
     let query = |after: &[u8]| RangeQuery { after: after.to_vec(), limit: 2, ..RangeQuery::default() };
     assert_eq!(page(&store, &query(b"")), (vec![b"a".to_vec(), b"b".to_vec()], true));
     assert_eq!(page(&store, &query(b"b")), (vec![b"c".to_vec(), b"d".to_vec()], false));
@@ -64,7 +64,7 @@ fn pages_have_a_maximum_size_but_at_least_one_record() {
 
 #[test]
 fn a_page_contains_values_unless_only_keys_are_requested() {
-    let store = filled(&[b"k"]);
+    let store = store_with_keys(&[b"k"]);
     for keys_only in [false, true] {
         let page = store.range(&RangeQuery { keys_only, ..RangeQuery::default() });
         let record = KeyValues::new(&page.records).next().unwrap().unwrap();
@@ -75,7 +75,7 @@ fn a_page_contains_values_unless_only_keys_are_requested() {
 
 #[test]
 fn all_keys_with_a_prefix_form_a_range() {
-    let store = filled(&[b"a", b"a\xff", b"a\xff\xff", b"b"]);
+    let store = store_with_keys(&[b"a", b"a\xff", b"a\xff\xff", b"b"]);
     let prefix = |prefix: &[u8]| {
         let query = RangeQuery { start: prefix.to_vec(), end: prefix_end(prefix), ..RangeQuery::default() };
         page(&store, &query).0.len()
@@ -102,11 +102,11 @@ proptest! {
         limit in 0u32..50,
     ) {
         let keys: Vec<_> = keys.iter().map(Vec::as_slice).collect();
-        let store = filled(&keys);
-        let plain: BTreeMap<_, ()> = keys.iter().map(|&key| (key, ())).collect();
+        let store = store_with_keys(&keys);
+        let model: BTreeMap<_, ()> = keys.iter().map(|&key| (key, ())).collect();
         let range = KeyRange { start: &start, end: &end };
         let expected: Vec<_> =
-            plain.keys().filter(|key| range.contains(key) && (after.is_empty() || **key > &after[..])).collect();
+            model.keys().filter(|key| range.contains(key) && (after.is_empty() || **key > &after[..])).collect();
         let query = RangeQuery { start: start.clone(), end: end.clone(), after, limit, ..RangeQuery::default() };
         let (found, more) = page(&store, &query);
         let count = if limit == 0 { expected.len() } else { expected.len().min(limit as usize) };
@@ -119,7 +119,7 @@ proptest! {
 fn a_descending_page_continues_after_a_key_that_does_not_exist() {
     let order = Order { by: SortBy::Key, descending: true };
     let query = RangeQuery { after: b"c".to_vec(), order, ..RangeQuery::default() };
-    assert_eq!(page(&filled(&[b"a", b"b", b"d"]), &query).0, [b"b", b"a"]);
+    assert_eq!(page(&store_with_keys(&[b"a", b"b", b"d"]), &query).0, [b"b", b"a"]);
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn sorting_long_values_is_not_a_quick_read() {
 
 #[test]
 fn a_restored_store_knows_the_size_of_each_part_of_its_history() {
-    let store = restored(&snapshot(&filled(&[b"a", b"b", b"c", b"d"])));
+    let store = restored(&snapshot(&store_with_keys(&[b"a", b"b", b"c", b"d"])));
     let all = store.stats().history_bytes;
     assert_eq!([all, all - 1, all / 2, 0].map(|bytes| store.oldest_revision_within(bytes)), [1, 2, 3, 5]);
 }

@@ -5,17 +5,17 @@ use proptest::prelude::*;
 
 use super::random_logs::{entries, logs};
 use super::*;
-use crate::store::{Alarm, AlarmKind, ExtraCommand};
+use crate::store::{Alarm, AlarmCommand, AlarmKind};
 
 /// An entry that the leader itself proposes.
-fn of_cluster(encode: impl FnOnce(&mut Vec<u8>)) -> Entry {
+fn leader_entry(encode: impl FnOnce(&mut Vec<u8>)) -> Entry {
     let mut payload = Envelope { user: UserId::CLUSTER, ..Envelope::default() }.to_bytes().to_vec();
     encode(&mut payload);
     Entry { kind: EntryKind::Normal, payload }
 }
 
 fn command(command: &Command<'_>) -> Entry {
-    of_cluster(|out| command.encode(out).unwrap())
+    leader_entry(|out| command.encode(out).unwrap())
 }
 
 /// Returns entries of a kind that the random logs lack.
@@ -33,11 +33,11 @@ fn rare_entries(kind: u8, revision: u64) -> Vec<Entry> {
                 Operation::put(b"k2", b"b"),
             ];
             let wide = Command::Transaction(Transaction { then, ..Transaction::default() });
-            vec![of_cluster(|out| wide.encode_wide(out).unwrap())]
+            vec![leader_entry(|out| wide.encode_wide(out).unwrap())]
         }
         3 => {
             let alarm = Alarm { kind: AlarmKind::NoSpace, member: 7, is_automatic: false };
-            vec![of_cluster(|out| ExtraCommand::RaiseAlarm(alarm).encode(out))]
+            vec![leader_entry(|out| AlarmCommand::RaiseAlarm(alarm).encode(out))]
         }
         4 => vec![command(&put(b"long", &[7; 70_000]))],
         _ => {

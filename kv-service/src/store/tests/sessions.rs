@@ -15,10 +15,10 @@ fn open(store: &mut Store) -> u64 {
 /// Appends one byte to the key `k`.
 fn append(store: &mut Store, session: u64, sequence: u64, lowest_unacknowledged: u64) -> Applied {
     let tag = SessionTag { session, sequence, lowest_unacknowledged };
-    apply_entry(store, Entry::command(Some(tag), 0, &one(APPEND)))
+    apply_entry(store, Entry::command(Some(tag), 0, &single_op(APPEND)))
 }
 
-fn appended(length: u64, revision: u64) -> Applied {
+fn append_reply(length: u64, revision: u64) -> Applied {
     let outcome = Outcome::Ran { succeeded: true, dropped: false };
     Applied { outcome, results: Bytes::copy_from_slice(&length.to_le_bytes()), revision }
 }
@@ -32,13 +32,13 @@ fn the_id_of_a_session_is_the_index_of_its_entry() {
 }
 
 #[test]
-fn a_copy_of_a_request_gets_the_first_reply_and_is_not_applied_again() {
+fn a_duplicate_request_gets_the_first_reply_and_is_not_applied_again() {
     let mut store = Store::new();
     let session = open(&mut store);
-    assert_eq!(append(&mut store, session, 1, 1), appended(1, 2));
-    assert_eq!(append(&mut store, session, 2, 1), appended(2, 3));
-    assert_eq!(append(&mut store, session, 1, 1), appended(1, 2));
-    assert_eq!(append(&mut store, session, 2, 2), appended(2, 3));
+    assert_eq!(append(&mut store, session, 1, 1), append_reply(1, 2));
+    assert_eq!(append(&mut store, session, 2, 1), append_reply(2, 3));
+    assert_eq!(append(&mut store, session, 1, 1), append_reply(1, 2));
+    assert_eq!(append(&mut store, session, 2, 2), append_reply(2, 3));
     assert_eq!(value(&store, b"k").unwrap(), b"xx");
 }
 
@@ -46,10 +46,10 @@ fn a_copy_of_a_request_gets_the_first_reply_and_is_not_applied_again() {
 fn requests_in_flight_may_arrive_in_any_order() {
     let mut store = Store::new();
     let session = open(&mut store);
-    assert_eq!(append(&mut store, session, 9, 4), appended(1, 2));
-    assert_eq!(append(&mut store, session, 4, 4), appended(2, 3));
-    assert_eq!(append(&mut store, session, 6, 4), appended(3, 4));
-    assert_eq!(append(&mut store, session, 9, 4), appended(1, 2));
+    assert_eq!(append(&mut store, session, 9, 4), append_reply(1, 2));
+    assert_eq!(append(&mut store, session, 4, 4), append_reply(2, 3));
+    assert_eq!(append(&mut store, session, 6, 4), append_reply(3, 4));
+    assert_eq!(append(&mut store, session, 9, 4), append_reply(1, 2));
 }
 
 #[test]
@@ -59,9 +59,9 @@ fn requests_below_the_lowest_unacknowledged_one_are_refused() {
     append(&mut store, session, 5, 5);
     let stale = Applied { outcome: Outcome::SequenceStale { lowest: 5 }, results: Bytes::new(), revision: 2 };
     assert_eq!(append(&mut store, session, 4, 1), stale);
-    assert_eq!(append(&mut store, session, 6, 2), appended(2, 3));
+    assert_eq!(append(&mut store, session, 6, 2), append_reply(2, 3));
     assert_eq!(append(&mut store, session, 4, 1).outcome, stale.outcome);
-    assert_eq!(append(&mut store, session, 5, 1), appended(1, 2));
+    assert_eq!(append(&mut store, session, 5, 1), append_reply(1, 2));
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn long_results_are_not_kept_for_repeated_requests() {
     let session = open(&mut store);
     apply(&mut store, &put(b"k", &[7; 2000]));
     let tag = Some(SessionTag { session, sequence: 1, lowest_unacknowledged: 1 });
-    let entry = Entry::command(tag, 0, &one(Operation::get(b"k")));
+    let entry = Entry::command(tag, 0, &single_op(Operation::get(b"k")));
     let first = apply_entry(&mut store, entry.clone());
     assert!(first.results.len() > 2000);
     let again = apply_entry(&mut store, entry);
@@ -139,7 +139,7 @@ fn open_at(store: &mut Store, time: u64) -> u64 {
 }
 
 #[test]
-fn a_new_session_replaces_the_one_that_was_idle_for_the_longest_time() {
+fn a_new_session_evicts_the_least_recently_used_one() {
     let mut store = Store::new();
     let busy = open_at(&mut store, 10);
     let [first, second] = [20, 20].map(|time| open_at(&mut store, time));
@@ -147,21 +147,21 @@ fn a_new_session_replaces_the_one_that_was_idle_for_the_longest_time() {
         open_at(&mut store, 30);
     }
     let tag = |session, sequence| Some(SessionTag { session, sequence, lowest_unacknowledged: 1 });
-    apply_entry(&mut store, Entry::command(tag(busy, 1), 40, &one(APPEND)));
+    apply_entry(&mut store, Entry::command(tag(busy, 1), 40, &single_op(APPEND)));
     assert_eq!(store.stats().sessions, MAX_SESSIONS);
-    for (evicted, left) in [(first, second), (second, busy)] {
+    for (evicted, survivor) in [(first, second), (second, busy)] {
         open_at(&mut store, 50);
         assert_eq!(store.stats().sessions, MAX_SESSIONS);
-        let ask = |session| Entry::command(tag(session, 1), 0, &one(APPEND));
+        let request = |session| Entry::command(tag(session, 1), 0, &single_op(APPEND));
         let mut copy = restored(&snapshot(&store));
         for store in [&mut copy, &mut store] {
             assert_eq!(
-                apply_entry(store, ask(evicted)).outcome,
+                apply_entry(store, request(evicted)).outcome,
                 Outcome::SessionUnknown { session: evicted },
                 "the request must be refused"
             );
         }
-        assert!(matches!(apply_entry(&mut copy, ask(left)).outcome, Outcome::Ran { .. }));
+        assert!(matches!(apply_entry(&mut copy, request(survivor)).outcome, Outcome::Ran { .. }));
         assert_eq!(store.checkpoint().hash, restored(&snapshot(&store)).checkpoint().hash);
     }
 }

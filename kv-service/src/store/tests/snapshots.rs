@@ -17,7 +17,7 @@ fn sample() -> Store {
     let log = [
         Entry::command(None, 10, &Command::OpenSession),
         Entry::command(None, 20, &put(b"b", b"text")),
-        Entry::command(Some(tag), 30, &one(Operation::Increment { key: b"a", delta: -4 })),
+        Entry::command(Some(tag), 30, &single_op(Operation::Increment { key: b"a", delta: -4 })),
         Entry::command(None, 25, &Command::OpenSession),
         Entry::command(None, 0, &Command::Compact { revision: 2 }),
     ];
@@ -25,7 +25,7 @@ fn sample() -> Store {
     store
 }
 
-fn refused(bytes: &[u8]) -> RestoreError {
+fn restore_error(bytes: &[u8]) -> RestoreError {
     let mut store = sample();
     let error = store.restore(&mut &bytes[..]).unwrap_err();
     assert_eq!(snapshot(&store), snapshot(&Store::new()), "the store is empty after a failed restore");
@@ -114,7 +114,7 @@ fn a_snapshot_with_any_byte_changed_is_refused() {
     for at in 0..bytes.len() {
         let mut changed = bytes.clone();
         changed[at] ^= 0x10;
-        refused(&changed);
+        restore_error(&changed);
     }
 }
 
@@ -129,7 +129,7 @@ fn a_header_with_a_counter_that_could_overflow_is_refused() {
         for counter in counters {
             let mut changed = bytes.clone();
             changed[6 + 8 * counter..][..8].fill(u8::MAX);
-            assert!(matches!(refused(&changed), RestoreError::Unfit { number: 0, .. }), "{counter}");
+            assert!(matches!(restore_error(&changed), RestoreError::Unfit { number: 0, .. }), "{counter}");
         }
     }
 }
@@ -138,14 +138,14 @@ fn a_header_with_a_counter_that_could_overflow_is_refused() {
 fn a_snapshot_with_missing_or_additional_bytes_is_refused() {
     let mut bytes = snapshot(&sample());
     for length in 0..bytes.len() {
-        let error = refused(&bytes[..length]);
+        let error = restore_error(&bytes[..length]);
         assert!(
             matches!(&error, RestoreError::Read { source, .. } if source.kind() == io::ErrorKind::UnexpectedEof),
             "{length}: {error}"
         );
     }
     bytes.push(1);
-    assert!(matches!(refused(&bytes), RestoreError::TrailingBytes { index: LogIndex(5) }));
+    assert!(matches!(restore_error(&bytes), RestoreError::TrailingBytes { index: LogIndex(5) }));
 }
 
 #[test]
@@ -154,10 +154,10 @@ fn the_error_for_an_unknown_record_contains_its_kind() {
     let header = 38;
     let mut newer_kind = bytes.clone();
     newer_kind[header] = 10;
-    assert!(matches!(refused(&newer_kind), RestoreError::Newer { number: 1, kind: 10, version: 1 }));
+    assert!(matches!(restore_error(&newer_kind), RestoreError::Newer { number: 1, kind: 10, version: 1 }));
     let mut newer_version = bytes;
     newer_version[header + 1] = 2;
-    let error = refused(&newer_version);
+    let error = restore_error(&newer_version);
     assert!(matches!(error, RestoreError::Newer { number: 1, kind: 2, version: 2 }));
     assert_eq!(
         error.to_string(),
@@ -181,7 +181,7 @@ fn records_of(store: &Store) -> Vec<Vec<u8>> {
 #[test]
 fn a_replaced_version_comes_once_and_before_the_first_change_of_its_key() {
     let mut store = sample();
-    let delete = one(Operation::Delete(Delete { keys: Keys::One(b"b"), previous: false }));
+    let delete = single_op(Operation::Delete(Delete { keys: Keys::One(b"b"), previous: false }));
     for command in [put(b"b", b"second"), delete, put(b"b", b"third")] {
         apply(&mut store, &command);
     }
@@ -194,11 +194,11 @@ fn a_replaced_version_comes_once_and_before_the_first_change_of_its_key() {
     assert_eq!(records_of(&restored(&records.concat())), records);
     let mut too_new = records.clone();
     too_new[2][14] = 3;
-    assert!(matches!(refused(&too_new.concat()), RestoreError::Unfit { kind: 9, .. }));
+    assert!(matches!(restore_error(&too_new.concat()), RestoreError::Unfit { kind: 9, .. }));
     for late in 3..6 {
         let mut moved = records.clone();
         moved[2..=late].rotate_left(1);
-        let error = refused(&moved.concat());
+        let error = restore_error(&moved.concat());
         assert!(matches!(error, RestoreError::Unfit { kind: 9, .. }), "{late}: {error}");
     }
 }
@@ -210,22 +210,22 @@ fn records_in_the_wrong_order_are_refused() {
     for (left, right) in [(0, 1), (1, 2), (2, 3), (3, 4)] {
         let mut swapped = records.clone();
         swapped.swap(left, right);
-        let error = refused(&swapped.concat());
+        let error = restore_error(&swapped.concat());
         assert!(matches!(error, RestoreError::Unfit { .. }), "{left}: {error}");
     }
     records.remove(1);
-    let error = refused(&records.concat());
+    let error = restore_error(&records.concat());
     assert!(matches!(error, RestoreError::Unfit { .. } | RestoreError::Counts { .. }), "{error}");
 }
 
 #[test]
-fn an_empty_store_has_a_snapshot_too() {
+fn an_empty_store_round_trips() {
     let empty = Store::new();
     assert_eq!(snapshot(&restored(&snapshot(&empty))), snapshot(&empty));
 }
 
 #[test]
-fn an_error_of_the_writer_is_returned() {
+fn a_write_error_is_returned() {
     struct Full;
     impl io::Write for Full {
         fn write(&mut self, _: &[u8]) -> io::Result<usize> {

@@ -6,18 +6,18 @@ use kv_client::command::{
 use kv_client::protocol::WatchQuery;
 use raft_core::block::EntryKind;
 
-use super::{Entry, apply, apply_entry, one, put, restored, snapshot, store_of_version_2};
-use crate::store::{Applied, Store, encode_head};
+use super::{Entry, apply, apply_entry, put, restored, single_op, snapshot, store_of_version_2};
+use crate::store::{Applied, Store, encode_header};
 
 fn apply_as(store: &mut Store, user: UserId, wants_whole_results: bool, command: &Command<'_>) -> Applied {
     let mut payload =
-        encode_head(&Envelope { user, ..Envelope::default() }, wants_whole_results, None).to_vec();
+        encode_header(&Envelope { user, ..Envelope::default() }, wants_whole_results, None).to_vec();
     command.encode(&mut payload).unwrap();
     apply_entry(store, Entry { kind: EntryKind::Normal, payload })
 }
 
 /// The number of changes that a watch of `key` gets from `revision` on, or `None` if the store refuses it.
-fn changes(store: &Store, key: &[u8], revision: u64) -> Option<u32> {
+fn watched_changes(store: &Store, key: &[u8], revision: u64) -> Option<u32> {
     let count = |store: &Store| Some(store.changes(&WatchQuery { revision, ..WatchQuery::key(key) })?.count);
     assert_eq!(
         count(store),
@@ -30,7 +30,7 @@ fn changes(store: &Store, key: &[u8], revision: u64) -> Option<u32> {
 #[test]
 fn the_mvcc_example_in_the_module_documentation_holds() {
     let mut store = store_of_version_2();
-    for command in [put(b"a", b"x"), put(b"b", b"y"), put(b"a", b"z"), one(Operation::delete(b"b"))] {
+    for command in [put(b"a", b"x"), put(b"b", b"y"), put(b"a", b"z"), single_op(Operation::delete(b"b"))] {
         apply(&mut store, &command);
     }
     let values = |store: &Store, revision| -> String {
@@ -41,17 +41,17 @@ fn the_mvcc_example_in_the_module_documentation_holds() {
     assert_eq!(apply(&mut store, &Command::Compact { revision: 4 }), Outcome::Done);
     assert_eq!(store.stats().oldest_revision, 4);
     assert_eq!(values(&store, 4), "zy");
-    assert_eq!([changes(&store, b"a", 4), changes(&store, b"b", 4)], [Some(1), Some(1)]);
-    assert_eq!(changes(&store, b"a", 3), None);
+    assert_eq!([watched_changes(&store, b"a", 4), watched_changes(&store, b"b", 4)], [Some(1), Some(1)]);
+    assert_eq!(watched_changes(&store, b"a", 3), None);
 }
 
 #[test]
 fn a_compaction_keeps_the_deletion_of_its_own_revision_from_version_2_on() {
     for (mut store, expected) in [(Store::new(), None), (store_of_version_2(), Some(1))] {
         apply(&mut store, &put(b"a", b"1"));
-        apply(&mut store, &one(Operation::delete(b"a")));
+        apply(&mut store, &single_op(Operation::delete(b"a")));
         assert_eq!(apply(&mut store, &Command::Compact { revision: 3 }), Outcome::Done);
-        assert_eq!([changes(&store, b"a", 2), changes(&store, b"a", 3)], [None, expected]);
+        assert_eq!([watched_changes(&store, b"a", 2), watched_changes(&store, b"a", 3)], [None, expected]);
     }
 }
 
@@ -63,13 +63,17 @@ fn an_automatic_compaction_refuses_only_the_watches_that_may_have_missed_a_chang
     }
     apply_as(&mut store, UserId::CLUSTER, false, &Command::Compact { revision: 5 });
     assert_eq!(
-        [changes(&store, b"a", 3), changes(&store, b"b", 3), changes(&store, b"b", 4)],
+        [
+            watched_changes(&store, b"a", 3),
+            watched_changes(&store, b"b", 3),
+            watched_changes(&store, b"b", 4)
+        ],
         [Some(0), None, Some(0)]
     );
-    apply(&mut store, &one(Operation::delete(b"a")));
+    apply(&mut store, &single_op(Operation::delete(b"a")));
     apply(&mut store, &put(b"c", b""));
     apply_as(&mut store, UserId::CLUSTER, false, &Command::Compact { revision: 7 });
-    assert_eq!([changes(&store, b"a", 6), changes(&store, b"a", 7)], [None, Some(0)]);
+    assert_eq!([watched_changes(&store, b"a", 6), watched_changes(&store, b"a", 7)], [None, Some(0)]);
 }
 
 #[test]
@@ -78,7 +82,7 @@ fn a_write_returns_all_its_results_or_changes_nothing() {
     for key in [b"a", b"b", b"c", b"d", b"e"] {
         apply(&mut store, &put(key, &value));
     }
-    let delete = one(Operation::Delete(Delete {
+    let delete = single_op(Operation::Delete(Delete {
         keys: Keys::Range(KeyRange { start: b"a", end: b"z" }),
         previous: true,
     }));
@@ -91,14 +95,14 @@ fn a_write_returns_all_its_results_or_changes_nothing() {
 }
 
 #[test]
-fn each_new_cluster_from_the_same_data_starts_after_the_numbers_of_the_earlier_ones() {
+fn each_restore_of_the_same_data_starts_at_a_higher_revision_and_index() {
     let mut lost = store_of_version_2();
     apply(&mut lost, &put(b"a", b"1"));
     let [first, second] = [(); 2].map(|()| {
         let mut store = lost.clone();
         std::thread::sleep(std::time::Duration::from_millis(2));
         store.start_new_cluster(2, None);
-        assert_eq!(changes(&store, b"a", 3), None);
+        assert_eq!(watched_changes(&store, b"a", 3), None);
         store.stats()
     });
     assert!(first.revision > 1_000_000_000 && first.applied_index.0 > 1_000_000_000);

@@ -12,7 +12,7 @@ use raft_core::rng::Rng;
 use raft_core::types::LogIndex;
 
 use super::{Entry, apply, apply_entry, restored, snapshot, store_of_version_2};
-use crate::store::{Alarm, AlarmKind, Builder, ExtraCommand, Store};
+use crate::store::{Alarm, AlarmCommand, AlarmKind, Builder, Store};
 
 /// The revision and the key of a change, and whether it is a deletion.
 type Event = (u64, Vec<u8>, bool);
@@ -45,7 +45,7 @@ fn decoded(records: &[u8]) -> impl Iterator<Item = Event> {
 fn events(store: &Store, revision: u64) -> Vec<Event> {
     let copy = restored(&snapshot(store));
     assert_eq!(copy.stats().history_bytes, store.stats().history_bytes);
-    let [found, again] = [store.feed(), copy.feed()].map(|feed| {
+    let [from_store, from_snapshot] = [store.feed(), copy.feed()].map(|feed| {
         let mut query = WatchQuery { revision, previous: true, ..WatchQuery::default() };
         let (mut records, mut visited) = (Vec::new(), 0);
         while query.revision <= feed.revision() {
@@ -55,8 +55,8 @@ fn events(store: &Store, revision: u64) -> Vec<Event> {
         }
         records
     });
-    assert!(found == again, "a snapshot keeps the events");
-    decoded(&found).collect()
+    assert!(from_store == from_snapshot, "a snapshot keeps the events");
+    decoded(&from_store).collect()
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn a_wide_transaction_that_fails_after_its_first_change_changes_nothing() {
 }
 
 #[test]
-fn a_store_of_version_2_records_nothing_new() {
+fn version_2_has_no_write_order_or_wide_transactions() {
     let mut store = store_of_version_2();
     run(&mut store, vec![Operation::put(b"b", b""), Operation::put(b"a", b"")]);
     assert_eq!(run(&mut store, vec![Operation::put(b"a", b""); 2]), Outcome::Malformed);
@@ -134,16 +134,16 @@ fn a_store_of_version_2_records_nothing_new() {
 }
 
 #[test]
-fn only_an_operator_clears_the_alarm_of_an_operator() {
+fn only_an_operator_clears_a_manual_alarm() {
     let (mut store, manual) =
         (store_of_version_3(), Alarm { kind: AlarmKind::NoSpace, member: 7, is_automatic: false });
     let automatic = Alarm { is_automatic: true, ..manual };
     for (command, expected) in [
-        (ExtraCommand::RaiseAlarm(automatic), &[automatic][..]),
-        (ExtraCommand::RaiseAlarm(manual), &[manual]),
-        (ExtraCommand::RaiseAlarm(automatic), &[manual]),
-        (ExtraCommand::ClearAlarm(automatic), &[manual]),
-        (ExtraCommand::ClearAlarm(manual), &[]),
+        (AlarmCommand::RaiseAlarm(automatic), &[automatic][..]),
+        (AlarmCommand::RaiseAlarm(manual), &[manual]),
+        (AlarmCommand::RaiseAlarm(automatic), &[manual]),
+        (AlarmCommand::ClearAlarm(automatic), &[manual]),
+        (AlarmCommand::ClearAlarm(manual), &[]),
     ] {
         assert_eq!(apply_encoded(&mut store, |out| command.encode(out)), Outcome::Done);
         assert_eq!([store.alarms.list(), restored(&snapshot(&store)).alarms.list()], [expected; 2]);
@@ -152,18 +152,18 @@ fn only_an_operator_clears_the_alarm_of_an_operator() {
 }
 
 #[test]
-fn the_new_commands_have_fixed_bytes() {
+fn wide_transactions_and_alarms_have_a_stable_encoding() {
     let (mut wide, mut alarm) = (Vec::new(), Vec::new());
     Transaction::of(Operation::put(b"k", b"v")).encode_wide(&mut wide).unwrap();
     assert_eq!(wide, [1, 13, 0, 0, 1, 0, 1, 0, 1, 0, b'k', 1, 0, 0, 0, b'v', 0, 0]);
     assert!((0..wide.len()).all(|length| Command::parse_wide(&wide[..length]).is_err()));
-    ExtraCommand::RaiseAlarm(Alarm { kind: AlarmKind::Corrupt, member: 7, is_automatic: true })
+    AlarmCommand::RaiseAlarm(Alarm { kind: AlarmKind::Corrupt, member: 7, is_automatic: true })
         .encode(&mut alarm);
     assert_eq!(alarm, [1, 14, 2, 7, 0, 0, 0, 0, 0, 0, 0, 1]);
 }
 
 #[test]
-fn a_built_store_has_what_remains_of_the_compacted_revision() {
+fn the_builder_keeps_changes_at_the_compacted_revision() {
     let pair = |key, mod_revision| KeyValue {
         meta: KeyMeta { create_revision: 2, mod_revision, version: 2, lease: 0 },
         key,

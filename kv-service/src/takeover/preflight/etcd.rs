@@ -15,11 +15,11 @@ use raft_net::connector::{Connector, TcpConnector};
 use raft_net::tls::{Identity, Servers, Tls, TlsConnector, TlsOptions};
 use tokio::time::timeout;
 
-use super::Objection;
+use super::PreflightError;
 use crate::config::listen::Port;
 use crate::config::url::Url;
 
-pub(super) const ADVICE: &str = "The preflight needs the same credentials as etcdctl snapshot save: set ETCDCTL_CACERT, \
+pub(super) const CREDENTIALS_HINT: &str = "The preflight needs the same credentials as etcdctl snapshot save: set ETCDCTL_CACERT, \
     ETCDCTL_CERT and ETCDCTL_KEY, and with authentication ETCDCTL_USER and ETCDCTL_PASSWORD";
 
 /// Timeout for connecting, for each response, and for each snapshot chunk.
@@ -44,10 +44,10 @@ impl Credentials {
             None => port.tls.identity.clone(),
         };
         tls.accepts_simple_certificates = true;
-        let skips = variable("INSECURE_SKIP_TLS_VERIFY");
-        let skips = skips.is_some_and(|text| ["1", "t", "true"].contains(&&*text.to_lowercase()));
+        let skip_verify = variable("INSECURE_SKIP_TLS_VERIFY");
+        let skip_verify = skip_verify.is_some_and(|text| ["1", "t", "true"].contains(&&*text.to_lowercase()));
         let has_auto_tls = port.uses_tls && port.tls.identity.is_none() && tls.authority.is_none();
-        tls.servers = if skips || has_auto_tls { Servers::Unverified } else { Servers::Host };
+        tls.servers = if skip_verify || has_auto_tls { Servers::Unverified } else { Servers::Host };
         let login = variable("USER").map(|user| match (variable("PASSWORD"), user.split_once(':')) {
             (None, Some((name, password))) => {
                 AuthenticateRequest { name: name.into(), password: password.into() }
@@ -73,7 +73,7 @@ pub(super) struct Etcd {
     pub(super) status: StatusResponse,
 }
 
-async fn timed<T>(request: impl Future<Output = Result<T, GrpcError>>) -> Result<T, String> {
+async fn with_timeout<T>(request: impl Future<Output = Result<T, GrpcError>>) -> Result<T, String> {
     match timeout(TIMEOUT, request).await {
         Ok(response) => response.map_err(|error| error.to_string()),
         Err(_) => Err(format!("no response within {TIMEOUT:?}")),
@@ -101,15 +101,17 @@ impl Etcd {
     }
 
     async fn connect_to(url: Url, credentials: &Credentials) -> Result<Self, String> {
-        let mut grpc = timed(Grpc::connect(&*credentials.connector(&url)?, url.address().as_str())).await?;
+        let mut grpc =
+            with_timeout(Grpc::connect(&*credentials.connector(&url)?, url.address().as_str())).await?;
         if let Some(login) = &credentials.login {
-            match timed(grpc.call("etcdserverpb.Auth/Authenticate", login)).await {
+            match with_timeout(grpc.call("etcdserverpb.Auth/Authenticate", login)).await {
                 Ok(AuthenticateResponse { token, .. }) => grpc = grpc.with_header("token", token),
                 Err(error) if error.contains("authentication is not enabled") => {}
                 Err(error) => return Err(error),
             }
         }
-        let status = timed(grpc.call("etcdserverpb.Maintenance/Status", &StatusRequest::default())).await?;
+        let status =
+            with_timeout(grpc.call("etcdserverpb.Maintenance/Status", &StatusRequest::default())).await?;
         Ok(Self { grpc, url, status })
     }
 
@@ -117,27 +119,31 @@ impl Etcd {
         self.status.header.as_ref().map_or(0, |header| header.member_id)
     }
 
-    fn failure(&self, request: &str, error: &str) -> Objection {
+    fn failure(&self, request: &str, error: &str) -> PreflightError {
         if self.status.is_learner {
-            return Objection::NotReady(
+            return PreflightError::NotReady(
                 "this member is a learner: promote or remove it with etcdctl first".to_owned(),
             );
         }
-        Objection::NotChecked(format!("etcd at {} did not send {request} ({error}). {ADVICE}", self.url))
+        PreflightError::NotChecked(format!(
+            "etcd at {} did not send {request} ({error}). {CREDENTIALS_HINT}",
+            self.url
+        ))
     }
 
-    pub(super) async fn members(&self) -> Result<Vec<Member>, Objection> {
+    pub(super) async fn members(&self) -> Result<Vec<Member>, PreflightError> {
         let response =
-            timed(self.grpc.call("etcdserverpb.Cluster/MemberList", &MemberListRequest::default())).await;
+            with_timeout(self.grpc.call("etcdserverpb.Cluster/MemberList", &MemberListRequest::default()))
+                .await;
         let MemberListResponse { members, .. } =
             response.map_err(|error| self.failure("its members", &error))?;
         Ok(members)
     }
 
-    pub(super) async fn snapshot(&self, file: &mut File) -> Result<(), Objection> {
+    pub(super) async fn snapshot(&self, file: &mut File) -> Result<(), PreflightError> {
         let failed = |error: String| self.failure("a snapshot", &error);
         let unwritable = |error| {
-            Objection::NotChecked(format!(
+            PreflightError::NotChecked(format!(
                 "cannot write a temporary copy of etcd's database: {error}; set TMPDIR to another directory"
             ))
         };
@@ -146,7 +152,7 @@ impl Etcd {
         call.send(&SnapshotRequest::default());
         call.end();
         let mut dirty_bytes = 0;
-        while let Some(SnapshotResponse { blob, .. }) = timed(call.next()).await.map_err(failed)? {
+        while let Some(SnapshotResponse { blob, .. }) = with_timeout(call.next()).await.map_err(failed)? {
             file.write_all(&blob).map_err(unwritable)?;
             dirty_bytes += blob.len();
             if dirty_bytes >= FSYNC_BYTES {
@@ -158,6 +164,6 @@ impl Etcd {
     }
 
     pub(super) async fn range(&self, request: &RangeRequest) -> Result<RangeResponse, String> {
-        timed(self.grpc.call("etcdserverpb.KV/Range", request)).await
+        with_timeout(self.grpc.call("etcdserverpb.KV/Range", request)).await
     }
 }

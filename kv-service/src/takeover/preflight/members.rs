@@ -13,11 +13,11 @@ use raft_net::connector::Connector;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::time::timeout;
 
-use super::Objection;
+use super::PreflightError;
 use super::etcd::{Credentials, Etcd};
 use crate::backup::etcd::directory::Member;
 use crate::store::Store;
-use crate::takeover::plan::{Answer, Position, Report};
+use crate::takeover::plan::{PeerStatus, Position, Report};
 use crate::takeover::{checks, comparison, peers};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -28,7 +28,7 @@ const PAGE_BYTES: usize = 1 << 20;
 const PAGE_KEYS: usize = 5000;
 
 /// etcd's marker for the lowest key, and for a range without an end.
-const OPEN: &[u8] = b"\0";
+const UNBOUNDED: &[u8] = b"\0";
 
 /// Compares the member list in etcd's files with the list that the running etcd reports.
 pub(super) fn check_list(position: &Position, listed: &[Listed]) -> Result<(), String> {
@@ -55,15 +55,15 @@ pub(super) async fn check_reachable(connector: &dyn Connector, position: &Positi
 
 async fn probe(connector: &dyn Connector, member: &Member, position: &Position) -> Result<(), String> {
     let address = member.address().unwrap_or_default();
-    let found = timeout(PROBE_TIMEOUT, cluster_id(connector, &address)).await;
-    let problem = match found.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
+    let result = timeout(PROBE_TIMEOUT, cluster_id(connector, &address)).await;
+    let problem = match result.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
         Ok(id) if id == position.cluster_id => return Ok(()),
         Ok(id) => format!("that address belongs to cluster {id:x}"),
         Err(error) => error.to_string(),
     };
     // The member may already be running kvd and waiting for this member, so try the takeover protocol.
-    let own = Report { position: position.clone(), applied_term: None, prepared: None, is_fenced: false };
-    if let Answer::Report(_) = peers::ask(connector, member, &own).await {
+    let report = Report { position: position.clone(), applied_term: None, prepared: None, is_fenced: false };
+    if let PeerStatus::Report(_) = peers::exchange_reports(connector, member, &report).await {
         return Ok(());
     }
     Err(format!(
@@ -93,7 +93,7 @@ pub(super) async fn compare(
     member: &Listed,
     credentials: &Credentials,
     store: &Store,
-) -> Result<String, Objection> {
+) -> Result<String, PreflightError> {
     let name = &member.name;
     let urls: Vec<_> = member.client_ur_ls.iter().filter_map(|url| url.parse().ok()).collect();
     // A failed connection is not an error, because members need not be able to reach each other's client ports.
@@ -113,16 +113,21 @@ pub(super) async fn compare(
         Err(error) if error.contains("future revision") => {
             format!("this member is at revision {revision}, which {name} does not have")
         }
-        Err(error) => return Err(Objection::Outdated(format!("cannot read the keys of {name}: {error}"))),
+        Err(error) => {
+            return Err(PreflightError::Outdated(format!("cannot read the keys of {name}: {error}")));
+        }
     };
-    Err(Objection::NotReady(format!("etcd's members have diverged: {difference}. {}", comparison::REMEDY)))
+    Err(PreflightError::NotReady(format!(
+        "etcd's members have diverged: {difference}. {}",
+        comparison::REMEDY
+    )))
 }
 
 /// Returns the first key that differs. Each page request has an explicit range end, because etcd scans its index to the
 /// end of the range regardless of the limit.
 async fn first_difference(etcd: &Etcd, store: &Store) -> Result<Option<String>, String> {
     let mut keys = store.keys().peekable();
-    let mut start = OPEN;
+    let mut start = UNBOUNDED;
     loop {
         let mut ours = Vec::new();
         let mut bytes = 0;
@@ -133,16 +138,19 @@ async fn first_difference(etcd: &Etcd, store: &Store) -> Result<Option<String>, 
         let end = keys.peek().map(|pair| pair.key);
         let request = RangeRequest {
             key: Bytes::copy_from_slice(start),
-            range_end: Bytes::copy_from_slice(end.unwrap_or(OPEN)),
+            range_end: Bytes::copy_from_slice(end.unwrap_or(UNBOUNDED)),
             limit: ours.len() as i64 + 1,
             revision: store.stats().revision.cast_signed(),
             ..RangeRequest::default()
         };
         let page = etcd.range(&request).await?;
         let theirs: Vec<_> = page.kvs.iter().map(key_value).collect();
-        let equal = ours.iter().zip(&theirs).take_while(|(ours, theirs)| ours == theirs).count();
-        if let Some(key) =
-            [ours.get(equal), theirs.get(equal)].into_iter().flatten().map(|pair| pair.key).min()
+        let common_prefix_len = ours.iter().zip(&theirs).take_while(|(ours, theirs)| ours == theirs).count();
+        if let Some(key) = [ours.get(common_prefix_len), theirs.get(common_prefix_len)]
+            .into_iter()
+            .flatten()
+            .map(|pair| pair.key)
+            .min()
         {
             return Ok(Some(String::from_utf8_lossy(key).into_owned()));
         }

@@ -13,7 +13,7 @@ use kv_client::escape::printable;
 use raft_net::connector::Connector;
 
 use super::checks;
-use super::source::{Source, reason};
+use super::source::{Source, error_cause};
 use crate::backup::BackupError;
 use crate::backup::etcd::directory::EtcdDirectory;
 use crate::config::TakeoverConfig;
@@ -25,10 +25,10 @@ use etcd::{Credentials, Etcd};
 
 /// Maximum number of attempts. The check restarts if a compaction, file rotation or membership change in etcd interrupts
 /// it.
-const ATTEMPTS: u32 = 3;
+const MAX_ATTEMPTS: u32 = 3;
 
 /// Why the verdict is not "ready".
-pub(crate) enum Objection {
+pub(crate) enum PreflightError {
     /// The takeover would fail or wait.
     NotReady(String),
     NotChecked(String),
@@ -36,7 +36,7 @@ pub(crate) enum Objection {
     Outdated(String),
 }
 
-impl fmt::Display for Objection {
+impl fmt::Display for PreflightError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotReady(reason) => write!(f, "not ready: {}", printable(reason)),
@@ -47,15 +47,15 @@ impl fmt::Display for Objection {
     }
 }
 
-impl Objection {
+impl PreflightError {
     /// Classifies a database read error. Invalid contents would also fail the takeover, whereas an I/O error is
     /// inconclusive.
-    pub(super) fn of_read(error: BackupError) -> Self {
+    pub(super) fn from_read_error(error: BackupError) -> Self {
         match &error {
             BackupError::Read { source, .. } if source.kind() != std::io::ErrorKind::Other => {
-                Self::NotChecked(reason(error))
+                Self::NotChecked(error_cause(error))
             }
-            _ => Self::NotReady(reason(error)),
+            _ => Self::NotReady(error_cause(error)),
         }
     }
 }
@@ -71,28 +71,28 @@ pub(crate) struct Preflight<'a> {
 
 impl Preflight<'_> {
     /// Runs the preflight. The conversion step blocks the async runtime.
-    pub(crate) async fn run(&self) -> Result<(), Objection> {
+    pub(crate) async fn run(&self) -> Result<(), PreflightError> {
         if !EtcdDirectory::is_in_use(&self.settings.dir)
-            .map_err(|error| Objection::NotChecked(reason(error)))?
+            .map_err(|error| PreflightError::NotChecked(error_cause(error)))?
         {
             return self.check_stopped();
         }
-        for _ in 1..ATTEMPTS {
+        for _ in 1..MAX_ATTEMPTS {
             match self.check_running().await {
-                Err(Objection::Outdated(reason)) => (self.progress)(&format!("trying again: {reason}")),
+                Err(PreflightError::Outdated(reason)) => (self.progress)(&format!("trying again: {reason}")),
                 verdict => return verdict,
             }
         }
         self.check_running().await
     }
 
-    fn check_stopped(&self) -> Result<(), Objection> {
+    fn check_stopped(&self) -> Result<(), PreflightError> {
         let settings = &self.settings;
-        let directory =
-            EtcdDirectory::peek(&settings.dir, Some(&settings.wal_dir)).map_err(Objection::of_read)?;
-        let source = Source::new(directory, settings).map_err(Objection::NotReady)?;
+        let directory = EtcdDirectory::peek(&settings.dir, Some(&settings.wal_dir))
+            .map_err(PreflightError::from_read_error)?;
+        let source = Source::new(directory, settings).map_err(PreflightError::NotReady)?;
         if source.position.members.len() > 1 {
-            return Err(Objection::NotChecked(
+            return Err(PreflightError::NotChecked(
                 "cannot compare this member with the others because etcd is not running on it: start etcd"
                     .to_owned(),
             ));
@@ -100,26 +100,29 @@ impl Preflight<'_> {
         self.convert(source).map(drop)
     }
 
-    async fn check_running(&self) -> Result<(), Objection> {
+    async fn check_running(&self) -> Result<(), PreflightError> {
         let credentials = Credentials::new(self.client_port);
         let urls = [&self.client_port.urls[..], &self.advertised].concat();
         let local = Etcd::connect(&urls, &credentials, None).await.map_err(|error| {
-            Objection::NotChecked(format!("cannot connect to this member's etcd ({error}). {}", etcd::ADVICE))
+            PreflightError::NotChecked(format!(
+                "cannot connect to this member's etcd ({error}). {}",
+                etcd::CREDENTIALS_HINT
+            ))
         })?;
         let listed = local.members().await?;
         let source = self.copy(&local).await?;
         let position = source.position.clone();
-        if !self.settings.is_alone {
+        if !self.settings.force_new_cluster {
             if local.members().await? != listed {
-                return Err(Objection::Outdated(
+                return Err(PreflightError::Outdated(
                     "the cluster membership changed during the check".to_owned(),
                 ));
             }
-            members::check_list(&position, &listed).map_err(Objection::NotReady)?;
-            members::check_reachable(self.peers, &position).await.map_err(Objection::NotReady)?;
+            members::check_list(&position, &listed).map_err(PreflightError::NotReady)?;
+            members::check_reachable(self.peers, &position).await.map_err(PreflightError::NotReady)?;
         }
         let store = self.convert(source)?;
-        if !self.settings.is_alone {
+        if !self.settings.force_new_cluster {
             for member in &listed {
                 let outcome = members::compare(member, &credentials, &store).await?;
                 (self.progress)(&outcome);
@@ -129,21 +132,25 @@ impl Preflight<'_> {
     }
 
     /// Returns what this member's directory would contain if etcd stopped now.
-    async fn copy(&self, local: &Etcd) -> Result<Source, Objection> {
+    async fn copy(&self, local: &Etcd) -> Result<Source, PreflightError> {
         let settings = &self.settings;
         let database_bytes = local.status.db_size.cast_unsigned();
-        let mut file = scratch::create(settings, database_bytes).map_err(Objection::NotChecked)?;
+        let mut file = scratch::create(settings, database_bytes).map_err(PreflightError::NotChecked)?;
         (self.progress)(&format!(
             "copying {} MiB from etcd at {}",
             database_bytes.div_ceil(1 << 20),
             local.url
         ));
         local.snapshot(&mut file).await?;
-        let directory =
-            EtcdDirectory::with_copy(&settings.dir, &settings.wal_dir, file, local.status.raft_applied_index);
-        let directory = directory.map_err(|error| Objection::Outdated(reason(error)))?;
+        let directory = EtcdDirectory::with_snapshot(
+            &settings.dir,
+            &settings.wal_dir,
+            file,
+            local.status.raft_applied_index,
+        );
+        let directory = directory.map_err(|error| PreflightError::Outdated(error_cause(error)))?;
         if directory.log.member_id != local.member_id() {
-            return Err(Objection::NotChecked(format!(
+            return Err(PreflightError::NotChecked(format!(
                 "etcd at {} is member {:x}, but the local WAL belongs to member {:x}: pass all of this member's \
                  settings so that the preflight connects to the right etcd",
                 local.url,
@@ -152,30 +159,30 @@ impl Preflight<'_> {
             )));
         }
         if let Some(gap) = directory.log.gap() {
-            return Err(Objection::Outdated(gap));
+            return Err(PreflightError::Outdated(gap));
         }
-        Source::new(directory, settings).map_err(Objection::NotReady)
+        Source::new(directory, settings).map_err(PreflightError::NotReady)
     }
 
-    fn convert(&self, source: Source) -> Result<Store, Objection> {
+    fn convert(&self, source: Source) -> Result<Store, PreflightError> {
         let settings = &self.settings;
-        checks::flags(&source.directory, settings).map_err(Objection::NotReady)?;
+        checks::flags(&source.directory, settings).map_err(PreflightError::NotReady)?;
         let database_bytes = source.directory.database_bytes();
-        scratch::check_memory(database_bytes, database_bytes).map_err(Objection::NotChecked)?;
-        let (footprint, warnings) = source.measure().map_err(Objection::of_read)?;
+        scratch::check_memory(database_bytes, database_bytes).map_err(PreflightError::NotChecked)?;
+        let (footprint, warnings) = source.measure().map_err(PreflightError::from_read_error)?;
         for warning in warnings {
             (self.progress)(&format!("warning: {warning}"));
         }
-        checks::capacity(footprint, settings).map_err(Objection::NotReady)?;
+        checks::capacity(footprint, settings).map_err(PreflightError::NotReady)?;
         scratch::check_memory(memory::needed_limit(footprint), database_bytes)
-            .map_err(Objection::NotChecked)?;
+            .map_err(PreflightError::NotChecked)?;
         let through =
             source.directory.log.unapplied.last().map_or(source.position.applied, |entry| entry.index);
-        source.check_members(through, &source.position.members).map_err(Objection::NotReady)?;
-        let store = source.replay(through).map_err(Objection::NotReady)?;
+        source.check_members(through, &source.position.members).map_err(PreflightError::NotReady)?;
+        let store = source.replay(through).map_err(PreflightError::NotReady)?;
         // Delete the temporary copy before checking free space, because it may be on the data directory's disk.
         drop(source);
-        checks::disk_space(footprint, settings).map_err(Objection::NotReady)?;
+        checks::disk_space(footprint, settings).map_err(PreflightError::NotReady)?;
         let stats = store.stats();
         (self.progress)(&format!(
             "converted {} keys at revision {}; kvd needs a memory limit of at least {} MiB for them",

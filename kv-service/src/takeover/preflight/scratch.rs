@@ -31,7 +31,7 @@ pub(super) fn create(settings: &TakeoverConfig, bytes: u64) -> Result<File, Stri
 fn check_disk(dir: &Path, settings: &TakeoverConfig, bytes: u64) -> Result<(), String> {
     let free = StdFs.available(dir).map_err(|error| error.kind().to_string())?;
     let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
-    let is_shared = [&settings.dir, &settings.wal_dir].iter().any(|own| device(own) == device(dir));
+    let is_shared = [&settings.dir, &settings.wal_dir].iter().any(|etcd_dir| device(etcd_dir) == device(dir));
     // On a shared disk, leave enough space for etcd to defragment or receive a snapshot.
     let needed = if is_shared { 2 * bytes + ETCD_WAL_BYTES } else { bytes + bytes / 8 };
     if free < needed {

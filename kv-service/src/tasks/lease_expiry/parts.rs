@@ -16,10 +16,10 @@ use crate::tasks::clock::ClusterClock;
 const SPLIT_AFTER: Duration = Duration::from_secs(2);
 
 /// The pause before each batch of deletions, which lets the leader compact the earlier batches.
-const PAUSE: Duration = Duration::from_millis(2);
+const BATCH_DELAY: Duration = Duration::from_millis(2);
 
-const KEYS_PER_PART: usize = 500;
-const BYTES_PER_PART: usize = 64 << 10;
+const KEYS_PER_BATCH: usize = 500;
+const BYTES_PER_BATCH: usize = 64 << 10;
 
 /// Deletes keys until the rest of `expiry` fits in memory. Returns `None` if this node loses leadership.
 pub(super) async fn shrink(
@@ -31,10 +31,11 @@ pub(super) async fn shrink(
     let began = Instant::now();
     let mut has_warned = false;
     loop {
-        sleep(PAUSE).await;
+        sleep(BATCH_DELAY).await;
         let expiry = expiry.clone();
-        let part = node.read(Consistency::Serializable, move |store| next_part(store, &expiry)).await.ok()?;
-        let Some(part) = part else { return Some(()) };
+        let batch =
+            node.read(Consistency::Serializable, move |store| next_batch(store, &expiry)).await.ok()?;
+        let Some(batch) = batch else { return Some(()) };
         if node.observe().borrow().term != term {
             return None;
         }
@@ -42,33 +43,33 @@ pub(super) async fn shrink(
             if !std::mem::replace(&mut has_warned, true) {
                 tracing::warn!("low on memory: deleting the keys of an expired lease in several revisions");
             }
-            clock.propose_encoded(node, term, part).await.ok()?;
+            clock.propose_encoded(node, term, batch).await.ok()?;
         }
     }
 }
 
 /// Builds a transaction that deletes a batch of the largest lease's keys, provided that they all still belong to that
 /// lease.
-fn next_part(store: &Store, expiry: &Command<'_>) -> Option<Vec<u8>> {
+fn next_batch(store: &Store, expiry: &Command<'_>) -> Option<Vec<u8>> {
     let Command::ExpireLeases { leases, .. } = expiry else { return None };
     if store.can_delete(expiry) {
         return None;
     }
-    let same =
+    let still_granted =
         leases.iter().filter(|(id, granted)| store.lease(*id).is_some_and(|it| it.granted == *granted));
-    let (lease, _) = *same.max_by_key(|(id, _)| store.count_keys_of_lease(*id))?;
-    let mut part = Transaction::default();
+    let (lease, _) = *still_granted.max_by_key(|(id, _)| store.count_keys_of_lease(*id))?;
+    let mut batch = Transaction::default();
     let mut bytes = 0;
-    for key in store.keys_of_lease(lease).take(KEYS_PER_PART) {
+    for key in store.keys_of_lease(lease).take(KEYS_PER_BATCH) {
         let keys = Keys::One(key);
-        part.compare.push(Comparison { keys, relation: Relation::Equal, target: Target::Lease(lease) });
-        part.then.push(Operation::Delete(Delete { keys, previous: false }));
+        batch.compare.push(Comparison { keys, relation: Relation::Equal, target: Target::Lease(lease) });
+        batch.then.push(Operation::Delete(Delete { keys, previous: false }));
         bytes += key.len();
-        if bytes > BYTES_PER_PART {
+        if bytes > BYTES_PER_BATCH {
             break;
         }
     }
     let mut encoded = Vec::new();
-    Command::Transaction(part).encode_wide(&mut encoded).ok().filter(|()| bytes > 0)?;
+    Command::Transaction(batch).encode_wide(&mut encoded).ok().filter(|()| bytes > 0)?;
     Some(encoded)
 }

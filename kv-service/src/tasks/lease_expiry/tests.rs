@@ -1,7 +1,7 @@
 use kv_client::command::{AccessChange, Deadline, Operation, Transaction};
 use raft_core::state_machine::StateMachine;
 
-use super::Renewal::{Unknown, Waits};
+use super::Renewal::{RetryLater, Unknown};
 use super::*;
 use crate::store::tests::{apply_at, next_block};
 
@@ -22,25 +22,25 @@ fn a_renewal_waits_only_for_the_committed_entries_that_concern_its_lease() {
     let access = Command::ChangeAccess { secret: Box::new([0; 32]), change: Box::new(AccessChange::Disable) };
     for (command, expected) in [
         (delete.clone(), [DONE, DONE, Unknown]),
-        (Command::RevokeLease { lease: 1 }, [Waits, DONE, Unknown]),
-        (Command::ExpireLeases { term: 1, leases: vec![(2, 2)] }, [DONE, Waits, Unknown]),
-        (Command::SetDeadlines { term: 1, deadlines }, [DONE, Waits, Unknown]),
-        (Command::GrantLease { lease: 3, ttl_ms: 1000 }, [DONE, DONE, Waits]),
+        (Command::RevokeLease { lease: 1 }, [RetryLater, DONE, Unknown]),
+        (Command::ExpireLeases { term: 1, leases: vec![(2, 2)] }, [DONE, RetryLater, Unknown]),
+        (Command::SetDeadlines { term: 1, deadlines }, [DONE, RetryLater, Unknown]),
+        (Command::GrantLease { lease: 3, ttl_ms: 1000 }, [DONE, DONE, RetryLater]),
         (
             Command::ExpireLeases { term: 1, leases: (9..9000).map(|id| (id, id)).collect() },
-            [Waits, Waits, Waits],
+            [RetryLater, RetryLater, RetryLater],
         ),
-        (access, [Waits, Waits, Waits]),
+        (access, [RetryLater, RetryLater, RetryLater]),
     ] {
         let (mut store, times) = (store_with_two_leases(), LeaseTimes::default());
         let renew =
             |store: &Store, blocks: &[Block]| times.renew((Term(1), 1), UserId::NONE, 1..=3, store, blocks);
-        let following = [next_block(&store, &[delete.clone(), command, delete.clone()])];
+        let unapplied = [next_block(&store, &[delete.clone(), command, delete.clone()])];
         for _ in 0..2 {
-            assert_eq!(renew(&store, &following), expected.clone().map(Ok));
+            assert_eq!(renew(&store, &unapplied), expected.clone().map(Ok));
         }
-        store.apply(&following, &mut Vec::new()).unwrap();
-        assert!(!renew(&store, &[next_block(&store, &[Command::OpenSession])]).contains(&Ok(Waits)));
+        store.apply(&unapplied, &mut Vec::new()).unwrap();
+        assert!(!renew(&store, &[next_block(&store, &[Command::OpenSession])]).contains(&Ok(RetryLater)));
     }
 }
 
@@ -48,5 +48,5 @@ fn a_renewal_waits_only_for_the_committed_entries_that_concern_its_lease() {
 fn one_call_renews_leases_only_up_to_a_fixed_cost() {
     let renewed =
         LeaseTimes::default().renew((Term(1), 1), UserId::NONE, [1; 5000], &store_with_two_leases(), &[]);
-    assert_eq!(renewed.len() as u64, RENEWAL_COST);
+    assert_eq!(renewed.len() as u64, RENEWAL_BUDGET);
 }

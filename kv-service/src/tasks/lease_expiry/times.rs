@@ -41,35 +41,35 @@ use raft_core::types::Term;
 use crate::store::{Lease, Store};
 
 /// The maximum number of leases that one log entry expires.
-const ENDED_AT_ONCE: usize = 256;
+const MAX_EXPIRIES_PER_ENTRY: usize = 256;
 
 /// The maximum number of deadlines per log entry, small enough for the node's event loop to apply the entry inline.
-pub(super) const RECORDED_AT_ONCE: usize = 512;
+pub(super) const MAX_DEADLINES_PER_ENTRY: usize = 512;
 
 /// Batch size for each kind of work in a call: scanning the store, following lease changes and handling due leases.
-const STEP: usize = 1024;
+const BATCH_SIZE: usize = 1024;
 
 /// While catching up with the store, the leader defers recording deadlines unless one is due within this many
 /// microseconds. This lets it find all short leases first.
-const URGENT: u64 = 1_000_000;
+const URGENT_MICROS: u64 = 1_000_000;
 
 /// Bounds on how often the leader writes the cluster time to the log while any deadline is recorded. Within the bounds,
 /// the interval is an eighth of the term's age. A new leader resumes the clock from the last written time, so a stale
 /// time would delay expiry.
-const WRITE_TIME_EVERY: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(5);
+const TIME_WRITE_INTERVAL: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(5);
 
 /// The expiry time of each lease, while this node leads. All times are cluster times in microseconds.
 ///
-/// Invariant (one list): each lease in `leases` is either in `order` or in `late`.
+/// Invariant (one list): each lease in `leases` is either in `by_due_time` or in `to_record`.
 #[derive(Debug, Default)]
-pub(crate) struct Times {
+pub(crate) struct ExpiryTracker {
     /// The term in which this node leads.
     term: Term,
     /// The cluster time at which this leader started tracking leases.
-    began: u64,
+    started_at: u64,
     /// The number of leases with a recorded deadline.
-    recorded: usize,
-    /// The applied index at time `began`. Leases granted at or before this index are *inherited*.
+    recorded_count: usize,
+    /// The applied index at time `started_at`. Leases granted at or before this index are *inherited*.
     inherited_through: u64,
     /// The next position to read in the store's lease change journal.
     next_change: u64,
@@ -78,23 +78,23 @@ pub(crate) struct Times {
     /// Whether a full scan is needed, because the term is new or the journal has dropped unread changes.
     needs_scan: bool,
     /// Whether the last call to [`next_command`](Self::next_command) left work unfinished.
-    lags: bool,
+    has_more_work: bool,
     /// A B-tree avoids the pause that rehashing a large hash table would cause.
-    leases: BTreeMap<u64, Timed>,
-    /// Sorted pairs of [`Timed::due`] and lease id. The first lease is the next one that needs a command.
-    order: BTreeSet<(u64, u64)>,
+    leases: BTreeMap<u64, TrackedLease>,
+    /// Sorted pairs of [`TrackedLease::due`] and lease id. The first lease is the next one that needs a command.
+    by_due_time: BTreeSet<(u64, u64)>,
     /// (expiry time, id) of each lease whose deadline still has to be recorded.
-    late: BTreeSet<(u64, u64)>,
+    to_record: BTreeSet<(u64, u64)>,
     /// The leases with a proposal in flight that records their deadline or expires them.
     proposed: HashSet<u64>,
 }
 
 /// A lease, and the cluster time at which it ends.
 #[derive(Clone, Copy, Debug)]
-struct Timed {
+struct TrackedLease {
     /// The lease as last read from the store.
     lease: Lease,
-    end: u64,
+    expiry: u64,
 }
 
 /// The result of a renewal.
@@ -106,13 +106,13 @@ pub(crate) enum Renewal {
     Unknown,
     /// The store contains a deadline for the lease. The caller must propose this value in a
     /// [`Command::SetDeadlines`], which removes the deadline, and then renew the lease again.
-    IsRecorded(Deadline),
+    HasDeadline(Deadline),
     /// The leader is recording a deadline or ending the lease. The caller must repeat the renewal a
     /// little later.
-    Waits,
+    RetryLater,
 }
 
-impl Times {
+impl ExpiryTracker {
     /// Resets a lease to its full TTL. `now` is the cluster time. The store must have
     /// applied all entries about this lease that were committed when the renewal arrived.
     ///
@@ -123,37 +123,37 @@ impl Times {
         let Lease { id, ttl_ms, granted, deadline } = lease;
         // If `next_command` has not run in this term yet, its first call will reset the TTL instead.
         if self.term == term {
-            self.set(lease, now + micros(ttl_ms));
+            self.set_expiry(lease, now + micros(ttl_ms));
         }
         if self.proposed.contains(&id) {
-            return Renewal::Waits;
+            return Renewal::RetryLater;
         }
         if deadline != 0 {
-            return Renewal::IsRecorded(Deadline { lease: id, granted, at: 0 });
+            return Renewal::HasDeadline(Deadline { lease: id, granted, at: 0 });
         }
         Renewal::Done { ttl_ms }
     }
 
     /// Resets a tracked lease to its full TTL in memory, without acknowledging a renewal to the client.
     pub(super) fn postpone(&mut self, term: Term, now: u64, lease: u64) {
-        if let Some(&Timed { lease, .. }) = self.leases.get(&lease).filter(|_| self.term == term) {
-            self.set(lease, now + micros(lease.ttl_ms));
+        if let Some(&TrackedLease { lease, .. }) = self.leases.get(&lease).filter(|_| self.term == term) {
+            self.set_expiry(lease, now + micros(lease.ttl_ms));
         }
     }
 
     /// Whether [`next_command`](Self::next_command) should be called again immediately, even if it returned no command.
-    pub(super) const fn lags(&self) -> bool {
-        self.lags
+    pub(super) const fn has_more_work(&self) -> bool {
+        self.has_more_work
     }
 
     /// Takes the state left over from an earlier term as leader, if any, so that the caller can drop it.
-    pub(super) fn take_outdated(&mut self, leads_in: Option<Term>) -> Option<Self> {
-        (leads_in != Some(self.term)).then(|| std::mem::take(self)).filter(|old| !old.leases.is_empty())
+    pub(super) fn take_outdated(&mut self, leader_term: Option<Term>) -> Option<Self> {
+        (leader_term != Some(self.term)).then(|| std::mem::take(self)).filter(|old| !old.leases.is_empty())
     }
 
     /// Returns the cluster time at which a lease ends, or `None` if this time is not known.
-    pub(crate) fn end(&self, lease: u64) -> Option<u64> {
-        self.leases.get(&lease).map(|timed| timed.end)
+    pub(crate) fn expiry(&self, lease: u64) -> Option<u64> {
+        self.leases.get(&lease).map(|tracked| tracked.expiry)
     }
 
     /// Returns the next command that the leader of `term` must propose, or `None` if no command is
@@ -162,14 +162,15 @@ impl Times {
     /// `now` is the cluster time, or 0 if this leader has not calculated it yet.
     pub(crate) fn next_command(&mut self, term: Term, now: u64, store: &Store) -> Option<Command<'static>> {
         if now == 0 {
-            self.lags = false;
+            self.has_more_work = false;
             return None;
         }
         if self.term != term {
-            let (inherited_through, next_change) = (store.stats().applied_index.0, store.lease_changes());
+            let (inherited_through, next_change) =
+                (store.stats().applied_index.0, store.lease_change_count());
             *self = Self {
                 term,
-                began: now,
+                started_at: now,
                 inherited_through,
                 next_change,
                 needs_scan: true,
@@ -177,34 +178,43 @@ impl Times {
             };
         }
         self.proposed.clear();
-        self.lags = self.follow(now, store) | self.scan(now, store);
-        let (term, ended) = (term.0, self.find_ended(now, store));
-        let first_late = self.late.first().map_or(u64::MAX, |(end, _)| *end);
-        if ended.first().is_some_and(|first| first.end <= first_late) {
-            self.proposed.extend(ended.iter().map(|timed| timed.lease.id));
-            let leases = ended.iter().map(|Timed { lease, .. }| (lease.id, lease.granted)).collect();
+        self.has_more_work = self.read_journal(now, store) | self.scan(now, store);
+        let (term, expired) = (term.0, self.find_expired(now, store));
+        let first_to_record = self.to_record.first().map_or(u64::MAX, |(expiry, _)| *expiry);
+        if expired.first().is_some_and(|first| first.expiry <= first_to_record) {
+            self.proposed.extend(expired.iter().map(|tracked| tracked.lease.id));
+            let leases = expired.iter().map(|TrackedLease { lease, .. }| (lease.id, lease.granted)).collect();
             return Some(Command::ExpireLeases { term, leases });
         }
-        let count = if self.lags && first_late > now + URGENT { 0 } else { RECORDED_AT_ONCE };
-        let late: Vec<_> = self.late.iter().take(count).map(|(_, id)| *id).collect();
-        let late: Vec<_> = late.into_iter().filter_map(|id| self.unchanged(id, now, store)).collect();
+        let count = if self.has_more_work && first_to_record > now + URGENT_MICROS {
+            0
+        } else {
+            MAX_DEADLINES_PER_ENTRY
+        };
+        let to_record: Vec<_> = self.to_record.iter().take(count).map(|(_, id)| *id).collect();
+        let to_record: Vec<_> =
+            to_record.into_iter().filter_map(|id| self.get_if_current(id, now, store)).collect();
         let written = store.stats().cluster_time_micros;
-        let age = Duration::from_micros(now.saturating_sub(self.began));
-        let interval = (age / 8).clamp(*WRITE_TIME_EVERY.start(), *WRITE_TIME_EVERY.end());
-        let writes_time = self.recorded > 0 && Duration::from_micros(now.saturating_sub(written)) >= interval;
-        self.proposed.extend(late.iter().map(|timed| timed.lease.id));
-        let deadline =
-            |Timed { lease, end, .. }: &Timed| Deadline { lease: lease.id, granted: lease.granted, at: *end };
-        let deadlines: Vec<_> = late.iter().map(deadline).collect();
+        let age = Duration::from_micros(now.saturating_sub(self.started_at));
+        let interval = (age / 8).clamp(*TIME_WRITE_INTERVAL.start(), *TIME_WRITE_INTERVAL.end());
+        let writes_time =
+            self.recorded_count > 0 && Duration::from_micros(now.saturating_sub(written)) >= interval;
+        self.proposed.extend(to_record.iter().map(|tracked| tracked.lease.id));
+        let deadline = |TrackedLease { lease, expiry, .. }: &TrackedLease| Deadline {
+            lease: lease.id,
+            granted: lease.granted,
+            at: *expiry,
+        };
+        let deadlines: Vec<_> = to_record.iter().map(deadline).collect();
         (writes_time || !deadlines.is_empty()).then_some(Command::SetDeadlines { term, deadlines })
     }
 
     /// Processes the next batch from the store's lease change journal. Returns whether more changes remain.
-    fn follow(&mut self, now: u64, store: &Store) -> bool {
-        for _ in 0..STEP {
+    fn read_journal(&mut self, now: u64, store: &Store) -> bool {
+        for _ in 0..BATCH_SIZE {
             let Some(id) = store.changed_lease(self.next_change) else {
-                self.needs_scan |= self.next_change != store.lease_changes();
-                self.next_change = store.lease_changes();
+                self.needs_scan |= self.next_change != store.lease_change_count();
+                self.next_change = store.lease_change_count();
                 return false;
             };
             self.update(id, store.lease(id), now);
@@ -219,42 +229,42 @@ impl Times {
         let Some(from) = self.scan_from.or_else(|| std::mem::take(&mut self.needs_scan).then_some(0)) else {
             return false;
         };
-        let stored = store.leases_from(from).take(STEP + 1).map(|lease| (lease.id, Some(lease)));
-        let known = self.leases.range(from..).take(STEP + 1).map(|(id, _)| (*id, None));
+        let stored = store.leases_from(from).take(BATCH_SIZE + 1).map(|lease| (lease.id, Some(lease)));
+        let known = self.leases.range(from..).take(BATCH_SIZE + 1).map(|(id, _)| (*id, None));
         let mut all: Vec<_> = stored.chain(known).collect();
         // The sort is stable, so deduplication keeps the store's entry when an id is in both lists.
         all.sort_by_key(|(id, _)| *id);
         all.dedup_by_key(|(id, _)| *id);
-        self.scan_from = all.get(STEP).map(|(id, _)| *id);
-        all.into_iter().take(STEP).for_each(|(id, lease)| self.update(id, lease, now));
+        self.scan_from = all.get(BATCH_SIZE).map(|(id, _)| *id);
+        all.into_iter().take(BATCH_SIZE).for_each(|(id, lease)| self.update(id, lease, now));
         self.scan_from.is_some() || self.needs_scan
     }
 
-    /// Returns the next batch of expired leases. Due leases without a recorded deadline are moved to `late` instead.
-    fn find_ended(&mut self, now: u64, store: &Store) -> Vec<Timed> {
-        let due: Vec<_> = self.order.range(..=(now, u64::MAX)).take(STEP).copied().collect();
-        self.lags |= due.len() == STEP;
-        let mut ended = Vec::new();
+    /// Returns the next batch of expired leases. Due leases without a recorded deadline are moved to `to_record` instead.
+    fn find_expired(&mut self, now: u64, store: &Store) -> Vec<TrackedLease> {
+        let due: Vec<_> = self.by_due_time.range(..=(now, u64::MAX)).take(BATCH_SIZE).copied().collect();
+        self.has_more_work |= due.len() == BATCH_SIZE;
+        let mut expired = Vec::new();
         for (due, id) in due {
-            match self.unchanged(id, now, store) {
-                Some(timed) if timed.lease.deadline == 0 => {
-                    self.order.remove(&(due, id));
-                    self.late.insert((timed.end, id));
+            match self.get_if_current(id, now, store) {
+                Some(tracked) if tracked.lease.deadline == 0 => {
+                    self.by_due_time.remove(&(due, id));
+                    self.to_record.insert((tracked.expiry, id));
                 }
-                timed => ended.extend(timed),
+                tracked => expired.extend(tracked),
             }
-            if ended.len() == ENDED_AT_ONCE {
+            if expired.len() == MAX_EXPIRIES_PER_ENTRY {
                 break;
             }
         }
-        ended
+        expired
     }
 
     /// Returns the tracked lease if it still matches the store. Otherwise refreshes it and returns `None`.
-    fn unchanged(&mut self, id: u64, now: u64, store: &Store) -> Option<Timed> {
-        let (timed, stored) = (self.leases[&id], store.lease(id));
-        if stored == Some(timed.lease) {
-            return Some(timed);
+    fn get_if_current(&mut self, id: u64, now: u64, store: &Store) -> Option<TrackedLease> {
+        let (tracked, stored) = (self.leases[&id], store.lease(id));
+        if stored == Some(tracked.lease) {
+            return Some(tracked);
         }
         self.update(id, stored, now);
         None
@@ -264,54 +274,56 @@ impl Times {
     fn update(&mut self, id: u64, stored: Option<Lease>, now: u64) {
         let Some(lease) = stored else { return self.remove(id) };
         match self.leases.get(&id) {
-            Some(timed) if timed.lease == lease => {}
-            _ if lease.deadline != 0 => self.set(lease, lease.deadline),
+            Some(tracked) if tracked.lease == lease => {}
+            _ if lease.deadline != 0 => self.set_expiry(lease, lease.deadline),
             None if lease.granted <= self.inherited_through => {
-                let end = self.began + micros(lease.ttl_ms);
-                self.leases.insert(id, Timed { lease, end });
-                self.late.insert((end, id));
+                let expiry = self.started_at + micros(lease.ttl_ms);
+                self.leases.insert(id, TrackedLease { lease, expiry });
+                self.to_record.insert((expiry, id));
             }
-            _ => self.set(lease, now + micros(lease.ttl_ms)),
+            _ => self.set_expiry(lease, now + micros(lease.ttl_ms)),
         }
     }
 
     /// Sets a lease's expiry time, unless it already expires later.
-    fn set(&mut self, lease: Lease, end: u64) {
-        let timed =
-            self.leases.entry(lease.id).or_insert(Timed { lease: Lease { deadline: 0, ..lease }, end });
-        let old = *timed;
+    fn set_expiry(&mut self, lease: Lease, expiry: u64) {
+        let tracked = self
+            .leases
+            .entry(lease.id)
+            .or_insert(TrackedLease { lease: Lease { deadline: 0, ..lease }, expiry });
+        let old = *tracked;
         // A restore can record a deadline beyond the TTL. That deadline applies only until a renewal clears it.
-        let is_removed = lease.deadline == 0 && old.end == old.lease.deadline;
-        let keeps_later = old.lease.granted == lease.granted && !is_removed;
-        *timed = Timed { lease, end: if keeps_later { end.max(old.end) } else { end } };
-        let due = timed.due();
-        self.unlist(old);
-        self.recorded += usize::from(lease.deadline != 0);
-        self.order.insert((due, lease.id));
+        let deadline_cleared = lease.deadline == 0 && old.expiry == old.lease.deadline;
+        let keeps_later = old.lease.granted == lease.granted && !deadline_cleared;
+        *tracked = TrackedLease { lease, expiry: if keeps_later { expiry.max(old.expiry) } else { expiry } };
+        let due = tracked.due();
+        self.dequeue(old);
+        self.recorded_count += usize::from(lease.deadline != 0);
+        self.by_due_time.insert((due, lease.id));
     }
 
     fn remove(&mut self, lease: u64) {
-        if let Some(timed) = self.leases.remove(&lease) {
-            self.unlist(timed);
+        if let Some(tracked) = self.leases.remove(&lease) {
+            self.dequeue(tracked);
         }
     }
 
-    fn unlist(&mut self, timed: Timed) {
-        self.recorded -= usize::from(timed.lease.deadline != 0);
-        if !self.order.remove(&(timed.due(), timed.lease.id)) {
-            self.late.remove(&(timed.end, timed.lease.id));
+    fn dequeue(&mut self, tracked: TrackedLease) {
+        self.recorded_count -= usize::from(tracked.lease.deadline != 0);
+        if !self.by_due_time.remove(&(tracked.due(), tracked.lease.id)) {
+            self.to_record.remove(&(tracked.expiry, tracked.lease.id));
         }
     }
 }
 
-impl Timed {
+impl TrackedLease {
     /// The cluster time at which the leader must propose the next command for the lease. The leader
     /// records the deadline after half of the TTL, and then ends the lease at the
     /// deadline.
     const fn due(&self) -> u64 {
         match self.lease.deadline {
-            0 => self.end.saturating_sub(micros(self.lease.ttl_ms) / 2),
-            _ => self.end,
+            0 => self.expiry.saturating_sub(micros(self.lease.ttl_ms) / 2),
+            _ => self.expiry,
         }
     }
 }

@@ -9,7 +9,7 @@ use kv_client::command::Command;
 use raft_core::block::{Block, EntryKind};
 use raft_core::types::LogIndex;
 
-use crate::store::{Store, other_command};
+use crate::store::{Store, non_transaction_command};
 
 /// Once this many leases have pending changes, tracking stops and all renewals wait. This bounds the cost of an update.
 const MAX_LEASES: usize = 4096;
@@ -41,20 +41,20 @@ impl Unapplied {
                 self.barrier = self.examined;
                 break;
             }
-            if let Some(command) = other_command(entry.payload) {
-                self.note(entry.id.index, &command);
+            if let Some(command) = non_transaction_command(entry.payload) {
+                self.record(entry.id.index, &command);
             }
         }
     }
 
-    fn note(&mut self, index: LogIndex, command: &Command<'_>) {
+    fn record(&mut self, index: LogIndex, command: &Command<'_>) {
         match command {
             Command::RevokeLease { lease } => _ = self.changes.insert(*lease, index),
             Command::ExpireLeases { leases, .. } => {
                 self.changes.extend(leases.iter().map(|(id, _)| (*id, index)))
             }
             Command::SetDeadlines { deadlines, .. } => {
-                self.changes.extend(deadlines.iter().map(|one| (one.lease, index)))
+                self.changes.extend(deadlines.iter().map(|deadline| (deadline.lease, index)))
             }
             Command::GrantLease { .. } => self.last_grant = index,
             Command::ChangeAccess { .. } => self.barrier = index,
@@ -68,7 +68,7 @@ impl Unapplied {
     }
 
     /// Whether an unapplied entry could change the result of renewing this lease.
-    pub(super) fn concerns(&self, lease: u64, store: &Store) -> bool {
+    pub(super) fn affects(&self, lease: u64, store: &Store) -> bool {
         self.barrier > self.applied
             || self.changes.contains_key(&lease)
             || (self.last_grant > self.applied && store.lease(lease).is_none())

@@ -12,7 +12,7 @@
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum End {
     Before(Vec<u8>),
-    Never,
+    Unbounded,
 }
 
 #[derive(Clone, Debug)]
@@ -35,45 +35,45 @@ pub(super) struct Ranges {
 struct Tree {
     sorted: Vec<Range>,
     /// For the subtree rooted at each index of `sorted`: the index of its range with the greatest end.
-    last_end: Vec<usize>,
+    max_end: Vec<usize>,
 }
 
 impl End {
     fn is_after(&self, key: &[u8]) -> bool {
         match self {
             Self::Before(end) => key < &end[..],
-            Self::Never => true,
+            Self::Unbounded => true,
         }
     }
 }
 
 impl Ranges {
-    /// Adds a range. If `end` is empty, the range contains all keys from `start` on. `is_wanted`
+    /// Adds a range. If `end` is empty, the range contains all keys from `start` on. `is_live`
     /// returns false for the id of a removed range.
-    pub(super) fn add(&mut self, start: Vec<u8>, end: Vec<u8>, id: u64, is_wanted: impl Fn(u64) -> bool) {
-        let end = if end.is_empty() { End::Never } else { End::Before(end) };
+    pub(super) fn add(&mut self, start: Vec<u8>, end: Vec<u8>, id: u64, is_live: impl Fn(u64) -> bool) {
+        let end = if end.is_empty() { End::Unbounded } else { End::Before(end) };
         let mut sorted = vec![Range { start, end, id }];
         // Only a merge frees removed ranges, and large trees are rarely merged. To bound the wasted memory,
         // all trees are merged once the number of added ranges reaches the size of the largest tree.
-        let all = self.trees.first().is_some_and(|largest| self.added >= largest.sorted.len());
-        self.added = if all { 0 } else { self.added + 1 };
-        while let Some(tree) = self.trees.pop_if(|tree| all || tree.sorted.len() <= 2 * sorted.len()) {
-            sorted.extend(tree.sorted.into_iter().filter(|range| is_wanted(range.id)));
+        let merge_all = self.trees.first().is_some_and(|largest| self.added >= largest.sorted.len());
+        self.added = if merge_all { 0 } else { self.added + 1 };
+        while let Some(tree) = self.trees.pop_if(|tree| merge_all || tree.sorted.len() <= 2 * sorted.len()) {
+            sorted.extend(tree.sorted.into_iter().filter(|range| is_live(range.id)));
         }
         sorted.sort_by(|left, right| left.start.cmp(&right.start));
-        let mut tree = Tree { last_end: vec![0; sorted.len()], sorted };
+        let mut tree = Tree { max_end: vec![0; sorted.len()], sorted };
         tree.build(0, tree.sorted.len());
         self.trees.push(tree);
     }
 
-    /// Calls `found` once for each range that contains any of the sorted `keys`, passing the range's id and the indexes
+    /// Calls `visit` once for each range that contains any of the sorted `keys`, passing the range's id and the indexes
     /// of the keys it contains. May report ranges that were already removed.
-    pub(super) fn find(&self, keys: &[&[u8]], mut found: impl FnMut(u64, std::ops::Range<usize>)) {
+    pub(super) fn find(&self, keys: &[&[u8]], mut visit: impl FnMut(u64, std::ops::Range<usize>)) {
         for (at, key) in keys.iter().enumerate() {
-            let mut found =
-                |range: &Range| found(range.id, at..keys.partition_point(|key| range.end.is_after(key)));
+            let mut visit =
+                |range: &Range| visit(range.id, at..keys.partition_point(|key| range.end.is_after(key)));
             for tree in &self.trees {
-                tree.find(0, tree.sorted.len(), keys[..at].last().copied(), key, &mut found);
+                tree.find(0, tree.sorted.len(), keys[..at].last().copied(), key, &mut visit);
             }
         }
     }
@@ -87,9 +87,9 @@ impl Tree {
         if from == to {
             return None;
         }
-        let places = [Some(root), self.build(from, root), self.build(root + 1, to)];
-        let last = places.into_iter().flatten().max_by_key(|place| &self.sorted[*place].end)?;
-        self.last_end[root] = last;
+        let candidates = [Some(root), self.build(from, root), self.build(root + 1, to)];
+        let last = candidates.into_iter().flatten().max_by_key(|index| &self.sorted[*index].end)?;
+        self.max_end[root] = last;
         Some(last)
     }
 
@@ -100,22 +100,22 @@ impl Tree {
         to: usize,
         previous: Option<&[u8]>,
         key: &[u8],
-        found: &mut impl FnMut(&Range),
+        visit: &mut impl FnMut(&Range),
     ) {
         let root = from.midpoint(to);
-        if from == to || !self.sorted[self.last_end[root]].end.is_after(key) {
+        if from == to || !self.sorted[self.max_end[root]].end.is_after(key) {
             return;
         }
         let range = &self.sorted[root];
-        let is_new = previous < Some(&range.start[..]);
-        if is_new {
-            self.find(from, root, previous, key, found);
+        let starts_after_previous = previous < Some(&range.start[..]);
+        if starts_after_previous {
+            self.find(from, root, previous, key, visit);
         }
         if &range.start[..] <= key {
-            if is_new && range.end.is_after(key) {
-                found(range);
+            if starts_after_previous && range.end.is_after(key) {
+                visit(range);
             }
-            self.find(root + 1, to, previous, key, found);
+            self.find(root + 1, to, previous, key, visit);
         }
     }
 }
@@ -142,11 +142,11 @@ mod tests {
             tree.find(&keys, |id, positions| assert!(all.insert(id, positions).is_none(), "each range is found once"));
             for (at, key) in keys.iter().map(|key| key.to_vec()).enumerate() {
                 let contains = |(start, end): &(Vec<u8>, Vec<u8>)| *start <= key && (end.is_empty() || key < *end);
-                let wanted = (0..).zip(&ranges).filter(|(id, range)| id % 3 != 0 && contains(range));
+                let expected = (0..).zip(&ranges).filter(|(id, range)| id % 3 != 0 && contains(range));
                 let mut found: Vec<_> = all.keys().copied().filter(|id| all[id].contains(&at)).collect();
                 found.retain(|id| id % 3 != 0);
                 found.sort_unstable();
-                prop_assert_eq!(found, wanted.map(|(id, _)| id).collect::<Vec<u64>>());
+                prop_assert_eq!(found, expected.map(|(id, _)| id).collect::<Vec<u64>>());
             }
         }
     }

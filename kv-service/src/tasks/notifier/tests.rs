@@ -8,30 +8,30 @@ fn put(store: &mut Store, key: &[u8]) {
 }
 
 #[test]
-fn a_compaction_in_the_batch_of_a_change_wakes_only_the_watches_of_that_change() {
-    let (watches, inbox) = (Notifier::default(), Arc::<Inbox>::default());
-    let mut store = store_of_version_2().with_backlog(watches.backlog());
+fn changes_compacted_before_matching_wake_only_their_watches() {
+    let (notifier, inbox) = (Notifier::default(), Arc::<Inbox>::default());
+    let mut store = store_of_version_2().with_backlog(notifier.backlog());
     let register =
-        |key, label| watches.register(&watches.follow(&store), &WatchQuery::key(key), &inbox, label);
+        |key, label| notifier.register(&notifier.follow(&store), &WatchQuery::key(key), &inbox, label);
     let [idle, passed, later] = [register(b"idle", 1), register(b"passed", 2), register(b"later", 3)];
     assert!([&idle, &passed, &later].iter().all(|watch| watch.wait_from(2)));
     for (key, revision) in [(&b"other"[..], 2), (b"passed", 3), (b"other", 4), (b"later", 5)] {
         put(&mut store, key);
         apply_at(&mut store, 0, &Command::Compact { revision });
     }
-    while !watches.compare(&store.history_feed()) {}
+    while !notifier.match_next_changes(&store.history_feed()) {}
     assert_eq!(inbox.take(9), [2, 3]);
     assert_eq!([idle.skip_quiet(2), passed.skip_quiet(2), later.skip_quiet(2)], [6, 3, 5]);
 }
 
 #[test]
 fn a_watch_does_not_wait_before_a_change_that_the_notifier_has_seen() {
-    let (watches, inbox, mut store) = (Notifier::default(), Arc::<Inbox>::default(), Store::new());
+    let (notifier, inbox, mut store) = (Notifier::default(), Arc::<Inbox>::default(), Store::new());
     put(&mut store, b"a");
-    let watch = watches.register(&watches.follow(&store), &WatchQuery::key(b"a"), &inbox, 7);
+    let watch = notifier.register(&notifier.follow(&store), &WatchQuery::key(b"a"), &inbox, 7);
     assert!(!watch.wait_from(2), "the change came before the registration");
     put(&mut store, b"a");
-    watches.compare(&store.history_feed());
+    notifier.match_next_changes(&store.history_feed());
     assert!(!watch.wait_from(3) && watch.wait_from(4));
     assert_eq!(inbox.take(9), [7, 7]);
 }

@@ -5,7 +5,7 @@ use kv_client::command::{
     RangeQuery, Relation, Target, Transaction, prefix_end,
 };
 
-use crate::store::{AlarmKind, ExtraCommand};
+use crate::store::{AlarmCommand, AlarmKind};
 
 /// Describes commands as text. The field is a function that formats a key or a value as one line.
 #[derive(Clone, Copy)]
@@ -33,7 +33,7 @@ impl CommandFormatter {
                 format!("set the deadlines of the leases {}", ids.join(", "))
             }
             Command::SkipRevisions { to } => format!("skip the revisions before {to}"),
-            Command::ChangeAccess { change, .. } => access(change),
+            Command::ChangeAccess { change, .. } => format_access_change(change),
             Command::EndSessions { idle_since } => {
                 format!("end the sessions idle since cluster time {idle_since} µs")
             }
@@ -42,19 +42,19 @@ impl CommandFormatter {
 
     fn transaction(self, transaction: &Transaction<'_>) -> String {
         let Transaction { compare, then, or_else } = transaction;
-        let join = |texts: Vec<String>, between| texts.join(between);
-        let run = |operations: &[Operation<'_>]| {
+        let join = |texts: Vec<String>, separator| texts.join(separator);
+        let format_operations = |operations: &[Operation<'_>]| {
             join(operations.iter().map(|operation| self.operation(operation)).collect(), "; ")
         };
         if compare.is_empty() {
-            return run(then);
+            return format_operations(then);
         }
         let conditions =
             join(compare.iter().map(|comparison| self.comparison(comparison)).collect(), " and ");
         let mut text = format!("if {conditions}");
         for (word, operations) in [("then", then), ("else", or_else)] {
             if !operations.is_empty() {
-                text.push_str(&format!(" {word} {}", run(operations)));
+                text.push_str(&format!(" {word} {}", format_operations(operations)));
             }
         }
         text
@@ -120,10 +120,10 @@ impl CommandFormatter {
     }
 }
 
-pub(super) fn extra(command: ExtraCommand) -> String {
+pub(super) fn format_extra_command(command: AlarmCommand) -> String {
     let (verb, alarm) = match command {
-        ExtraCommand::RaiseAlarm(alarm) => ("raise", alarm),
-        ExtraCommand::ClearAlarm(alarm) => ("clear", alarm),
+        AlarmCommand::RaiseAlarm(alarm) => ("raise", alarm),
+        AlarmCommand::ClearAlarm(alarm) => ("clear", alarm),
     };
     let kind = match alarm.kind {
         AlarmKind::NoSpace => "NOSPACE",
@@ -133,7 +133,7 @@ pub(super) fn extra(command: ExtraCommand) -> String {
 }
 
 /// Describes an RBAC change, omitting passwords.
-fn access(change: &AccessChange<PasswordHash>) -> String {
+fn format_access_change(change: &AccessChange<PasswordHash>) -> String {
     match change {
         AccessChange::Enable => "auth enable".to_owned(),
         AccessChange::Disable => "auth disable".to_owned(),
@@ -156,8 +156,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_are_described_in_the_words_of_kvctl() {
-        let words = CommandFormatter(format::text);
+    fn commands_are_formatted_like_kvctl_subcommands() {
+        let formatter = CommandFormatter(format::text);
         let range = |start, end| Keys::Range(KeyRange { start, end });
         let delete = |keys| Operation::Delete(Delete { keys, previous: false });
         let lock = Transaction::of(Operation::put(b"lock", b"me"))
@@ -181,8 +181,8 @@ mod tests {
                 r#"put "a" with the same value with lease 1a"#,
             ),
         ] {
-            assert_eq!(words.command(&Command::Transaction(transaction)), text);
+            assert_eq!(formatter.command(&Command::Transaction(transaction)), text);
         }
-        assert_eq!(words.command(&Command::RevokeLease { lease: 26 }), "revoke lease 1a");
+        assert_eq!(formatter.command(&Command::RevokeLease { lease: 26 }), "revoke lease 1a");
     }
 }

@@ -15,13 +15,13 @@ use raft_core::types::EntryId;
 use raft_log::{DamagedEntries, Inspection, SegmentContents, TornTail};
 use serde_json::{Value, json};
 
-use super::commands::{CommandFormatter, extra};
-use super::{InspectError, members, readable};
+use super::commands::{CommandFormatter, format_extra_command};
+use super::{InspectError, checked_subdir, members};
 use crate::node::data_dir::LOG;
-use crate::store::{Entry, ExtraCommand, format_0};
+use crate::store::{AlarmCommand, Entry, format_0};
 
 fn read(dir: &Path) -> Result<Inspection<StdFs>, InspectError> {
-    Ok(raft_log::inspect(&readable(dir, LOG)?, StdFs)?)
+    Ok(raft_log::inspect(&checked_subdir(dir, LOG)?, StdFs)?)
 }
 
 const fn is_intact(log: &Inspection<StdFs>) -> bool {
@@ -34,13 +34,13 @@ const fn is_intact(log: &Inspection<StdFs>) -> bool {
 /// The files cannot be read, or the output cannot be written. See [`InspectError`].
 pub fn segments(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool, InspectError> {
     let log = read(dir)?;
-    let damage: Vec<_> = log.damage.iter().map(damage).collect();
-    let torn_tail = log.torn_tail.as_ref().map(torn_tail);
+    let damage: Vec<_> = log.damage.iter().map(describe_corruption).collect();
+    let torn_tail = log.torn_tail.as_ref().map(describe_torn_tail);
     let refusals: Vec<_> = log.refusals.iter().map(ToString::to_string).collect();
     if output == Format::Json {
         let document = json!({
             "node_id": log.node_id.to_string(),
-            "segments": log.segments.iter().map(segment_document).collect::<Vec<_>>(),
+            "segments": log.segments.iter().map(segment_json).collect::<Vec<_>>(),
             "damage": damage,
             "incomplete_write": torn_tail,
             "refusals": refusals,
@@ -70,8 +70,8 @@ pub fn segments(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool
 }
 
 fn row(segment: &SegmentContents) -> [String; 4] {
-    let list = |of: fn(&EntryId) -> u64| {
-        let range = |(first, last): &(EntryId, EntryId)| match (of(first), of(last)) {
+    let list = |field: fn(&EntryId) -> u64| {
+        let range = |(first, last): &(EntryId, EntryId)| match (field(first), field(last)) {
             (first, last) if first == last => first.to_string(),
             (first, last) => format!("{first}-{last}"),
         };
@@ -82,7 +82,7 @@ fn row(segment: &SegmentContents) -> [String; 4] {
     [file_name(segment), segment.length.to_string(), entries, terms]
 }
 
-fn segment_document(segment: &SegmentContents) -> Value {
+fn segment_json(segment: &SegmentContents) -> Value {
     let range = |(first, last): &(EntryId, EntryId)| {
         json!({
             "first_index": first.index.0,
@@ -99,7 +99,7 @@ fn file_name(segment: &SegmentContents) -> String {
     segment.path.file_name().unwrap_or_default().display().to_string()
 }
 
-fn damage(DamagedEntries { first, last, reason, .. }: &DamagedEntries) -> String {
+fn describe_corruption(DamagedEntries { first, last, reason, .. }: &DamagedEntries) -> String {
     if first == last {
         format!("entry {first}: {reason}")
     } else {
@@ -107,7 +107,7 @@ fn damage(DamagedEntries { first, last, reason, .. }: &DamagedEntries) -> String
     }
 }
 
-fn torn_tail(TornTail { path, offset, after, fault, .. }: &TornTail) -> String {
+fn describe_torn_tail(TornTail { path, offset, after, fault, .. }: &TornTail) -> String {
     format!("{}, offset {offset}: after entry {after}: {fault}", path.display())
 }
 
@@ -120,8 +120,8 @@ pub fn entries(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool,
     if output != Format::Json {
         print_row(out, "INDEX", "TERM", "KIND", "CONTENTS")?;
     }
-    for answer in log.entries() {
-        match answer {
+    for result in log.entries() {
+        match result {
             Ok(blocks) => {
                 for entry in blocks.iter().flat_map(|block| block.entries()) {
                     print_entry(&entry, output, out)?;
@@ -155,11 +155,11 @@ enum Contents {
 }
 
 impl Contents {
-    fn of(entry: &EntryRef<'_>, words: CommandFormatter) -> Self {
+    fn from_entry(entry: &EntryRef<'_>, formatter: CommandFormatter) -> Self {
         match entry.kind {
             EntryKind::NoOp => Self::NoOp,
             EntryKind::SnapshotRequest => Self::SnapshotRequest,
-            EntryKind::Normal => command(entry.payload, words).map_or_else(
+            EntryKind::Normal => describe_command(entry.payload, formatter).map_or_else(
                 |error| Self::Unknown(error.to_string()),
                 |(envelope, text)| Self::Command(envelope, text),
             ),
@@ -181,22 +181,22 @@ impl Contents {
     }
 }
 
-fn command(payload: &[u8], words: CommandFormatter) -> Result<(Envelope, String), CommandError> {
+fn describe_command(payload: &[u8], formatter: CommandFormatter) -> Result<(Envelope, String), CommandError> {
     if let Some(format_0::Entry { envelope, command, limit }) = format_0::Entry::parse(payload) {
         let limit = limit.map_or_else(String::new, |limit| format!(", at most {limit} keys"));
-        return Ok((envelope, words.command(&command) + &limit));
+        return Ok((envelope, formatter.command(&command) + &limit));
     }
-    if let Some((envelope, command)) = ExtraCommand::of_entry(payload) {
-        return Ok((envelope, extra(command)));
+    if let Some((envelope, command)) = AlarmCommand::parse_entry(payload) {
+        return Ok((envelope, format_extra_command(command)));
     }
     let Entry { envelope, command, .. } = Entry::parse(payload)?;
-    Ok((envelope, words.command(&command)))
+    Ok((envelope, formatter.command(&command)))
 }
 
 fn print_entry(entry: &EntryRef<'_>, output: Format, out: &mut impl Write) -> Result<(), InspectError> {
     let (index, term) = (entry.id.index.0, entry.id.term.0);
     if output == Format::Json {
-        let contents = Contents::of(entry, CommandFormatter(format::text));
+        let contents = Contents::from_entry(entry, CommandFormatter(format::text));
         let mut document = json!({ "index": index, "term": term, "kind": contents.kind() });
         match contents {
             Contents::NoOp | Contents::SnapshotRequest => {}
@@ -211,7 +211,7 @@ fn print_entry(entry: &EntryRef<'_>, output: Format, out: &mut impl Write) -> Re
         }
         return Ok(format::json(out, &document)?);
     }
-    let contents = Contents::of(entry, CommandFormatter(format::cell));
+    let contents = Contents::from_entry(entry, CommandFormatter(format::cell));
     let text = match &contents {
         Contents::NoOp | Contents::SnapshotRequest => String::new(),
         Contents::Command(_, text) | Contents::Unknown(text) => text.clone(),

@@ -11,7 +11,7 @@ use raft_core::types::{HardState, LogIndex, NodeId};
 use raft_log::MetadataContents;
 use serde_json::json;
 
-use super::{InspectError, is_in_use, member_table, members, readable};
+use super::{InspectError, checked_subdir, is_in_use, member_table, members};
 use crate::node::data_dir::{LOG, SNAPSHOTS};
 
 /// Prints the node and cluster ids, the term, the vote, and the newest configuration in the log or snapshots.
@@ -19,10 +19,10 @@ use crate::node::data_dir::{LOG, SNAPSHOTS};
 /// # Errors
 /// The files cannot be read, or the output cannot be written. See [`InspectError`].
 pub fn meta(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool, InspectError> {
-    let metadata = raft_log::inspect_metadata(&readable(dir, LOG)?, StdFs)?;
+    let metadata = raft_log::inspect_metadata(&checked_subdir(dir, LOG)?, StdFs)?;
     let newest = newest_configuration(dir)?;
     let configuration = newest.as_ref().map(|(_, configuration)| configuration);
-    let slots = damaged_slots(&metadata);
+    let slots = describe_slots_if_corrupt(&metadata);
     let refusal = metadata.newest.as_ref().err().map(ToString::to_string);
     let is_intact = slots.is_empty() && refusal.is_none();
     let state = metadata.newest.as_ref().ok();
@@ -69,7 +69,7 @@ pub fn meta(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool, In
 
 /// The metadata file holds two copies (slots) of the term and the vote. Describes both slots if one is corrupt, and
 /// otherwise returns an empty list.
-fn damaged_slots(metadata: &MetadataContents) -> Vec<String> {
+fn describe_slots_if_corrupt(metadata: &MetadataContents) -> Vec<String> {
     if metadata.slots.iter().all(Result::is_ok) {
         return Vec::new();
     }
@@ -87,12 +87,12 @@ fn damaged_slots(metadata: &MetadataContents) -> Vec<String> {
 /// Returns the newest configuration in the log. If the log contains none, returns the configuration
 /// of the newest intact snapshot.
 fn newest_configuration(dir: &Path) -> Result<Option<(LogIndex, Configuration)>, InspectError> {
-    let in_log = raft_log::inspect(&readable(dir, LOG)?, StdFs).ok().and_then(|log| log.configuration);
+    let in_log = raft_log::inspect(&checked_subdir(dir, LOG)?, StdFs).ok().and_then(|log| log.configuration);
     if in_log.is_some() {
         return Ok(in_log);
     }
     let snapshots =
-        raft_snapshot::inspect(&readable(dir, SNAPSHOTS)?, &StdFs, raft_snapshot::Options::default())?;
+        raft_snapshot::inspect(&checked_subdir(dir, SNAPSHOTS)?, &StdFs, raft_snapshot::Options::default())?;
     let mut intact = snapshots.into_iter().rev().filter_map(|snapshot| Some(snapshot.contents.ok()?.0.meta));
     Ok(intact.next().and_then(|meta| {
         let configuration = meta.configuration.as_deref()?.clone();

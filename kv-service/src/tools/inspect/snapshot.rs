@@ -12,7 +12,7 @@ use raft_core::snapshot::SnapshotInfo;
 use raft_snapshot::{Inspected, Options};
 use serde_json::{Value, json};
 
-use super::{InspectError, member_table, members, readable};
+use super::{InspectError, checked_subdir, member_table, members};
 use crate::memory::Allowance;
 use crate::node::data_dir::SNAPSHOTS;
 use crate::store::{Keep, Loaded};
@@ -24,19 +24,19 @@ struct Restored {
 }
 
 impl Restored {
-    fn of(Inspected { path, contents, .. }: Inspected, keep: Keep) -> Result<Self, InspectError> {
+    fn load(Inspected { path, contents, .. }: Inspected, keep: Keep) -> Result<Self, InspectError> {
         let allowance = Allowance::new(contents.as_ref().map_or(0, |(info, _)| info.length));
         let contents = contents.map_err(|error| error.to_string()).and_then(|(info, reader)| {
             let loaded = Loaded::read(&mut allowance.meter(reader), keep);
             Ok((info, loaded.map_err(|error| format!("{}: {error}", path.display()))?))
         });
-        allowance.verdict().map_err(InspectError::Memory)?;
+        allowance.check().map_err(InspectError::Memory)?;
         Ok(Self { path, contents })
     }
 }
 
 fn read(dir: &Path) -> Result<Vec<Inspected>, InspectError> {
-    Ok(raft_snapshot::inspect(&readable(dir, SNAPSHOTS)?, &StdFs, Options::default())?)
+    Ok(raft_snapshot::inspect(&checked_subdir(dir, SNAPSHOTS)?, &StdFs, Options::default())?)
 }
 
 /// Prints all completed snapshots, oldest first. In JSON, each snapshot is one line.
@@ -46,16 +46,20 @@ fn read(dir: &Path) -> Result<Vec<Inspected>, InspectError> {
 pub fn snapshots(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool, InspectError> {
     let (mut is_intact, mut count) = (true, 0);
     for inspected in read(dir)? {
-        let snapshot = Restored::of(inspected, Keep::Summary)?;
+        let snapshot = Restored::load(inspected, Keep::Summary)?;
         is_intact &= snapshot.contents.is_ok();
         count += 1;
         match output {
-            Format::Json => format::json(out, &document(&snapshot))?,
+            Format::Json => format::json(out, &to_json(&snapshot))?,
             _ => print(&snapshot, out)?,
         }
     }
     if count == 0 && output != Format::Json {
-        writeln!(out, "There is no snapshot in {}", printable(&readable(dir, SNAPSHOTS)?.to_string_lossy()))?;
+        writeln!(
+            out,
+            "There is no snapshot in {}",
+            printable(&checked_subdir(dir, SNAPSHOTS)?.to_string_lossy())
+        )?;
     }
     Ok(is_intact)
 }
@@ -63,7 +67,7 @@ pub fn snapshots(dir: &Path, output: Format, out: &mut impl Write) -> Result<boo
 fn print(Restored { path, contents }: &Restored, out: &mut impl Write) -> Result<(), InspectError> {
     let (info, loaded) = match contents {
         Ok(contents) => contents,
-        Err(damage) => return Ok(writeln!(out, "damaged: {}\n", printable(damage))?),
+        Err(corruption) => return Ok(writeln!(out, "damaged: {}\n", printable(corruption))?),
     };
     let stats = loaded.summary.stats;
     writeln!(out, "{}", printable(&path.to_string_lossy()))?;
@@ -86,11 +90,11 @@ fn print(Restored { path, contents }: &Restored, out: &mut impl Write) -> Result
     Ok(writeln!(out)?)
 }
 
-fn document(Restored { path, contents }: &Restored) -> Value {
+fn to_json(Restored { path, contents }: &Restored) -> Value {
     let file = path.file_name().unwrap_or_default().display().to_string();
     let (info, loaded) = match contents {
         Ok(contents) => contents,
-        Err(damage) => return json!({ "file": file, "damage": damage }),
+        Err(corruption) => return json!({ "file": file, "damage": corruption }),
     };
     let stats = loaded.summary.stats;
     json!({
@@ -120,7 +124,7 @@ fn hex(bytes: &[u8]) -> String {
 pub fn keys(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool, InspectError> {
     let mut is_intact = true;
     for inspected in read(dir)?.into_iter().rev() {
-        let Ok((_, Loaded { store, .. })) = Restored::of(inspected, Keep::NewestRevision)?.contents else {
+        let Ok((_, Loaded { store, .. })) = Restored::load(inspected, Keep::NewestRevision)?.contents else {
             is_intact = false;
             continue;
         };

@@ -7,11 +7,11 @@ use std::{env, fs};
 
 use super::output;
 use crate::cluster::{Cluster, kvctl};
-use crate::operator::Said;
+use crate::operator::CommandOutput;
 use crate::pki::host;
 
 /// Runs a script in the test's directory. A command that lacks the connection options reaches no cluster.
-pub(crate) fn bash(cluster: &Cluster, script: &str) -> Said {
+pub(crate) fn bash(cluster: &Cluster, script: &str) -> CommandOutput {
     let kvctl = kvctl();
     let directory = Path::new(kvctl.get_program()).parent().expect("kvctl is in a directory");
     let mut bash = Command::new("bash");
@@ -19,18 +19,18 @@ pub(crate) fn bash(cluster: &Cluster, script: &str) -> Said {
     bash.env("PATH", format!("{}:{}", directory.display(), env::var("PATH").unwrap_or_default()));
     bash.env("KV_ENDPOINTS", "unix://missing").env("ETCDCTL_ENDPOINTS", "unix://missing");
     let began = Instant::now();
-    Said::of(bash.output().expect("bash starts"), began.elapsed())
+    CommandOutput::new(bash.output().expect("bash starts"), began.elapsed())
 }
 
 /// Returns the rest of the first line with this label.
 #[track_caller]
-pub(crate) fn after(text: &str, label: &str) -> String {
+pub(crate) fn text_after(text: &str, label: &str) -> String {
     let found = text.lines().find_map(|line| line.split_once(label));
     found.unwrap_or_else(|| panic!("{label:?} is missing: {text}")).1.to_owned()
 }
 
-fn confirmed_undo(history: &Said) -> String {
-    after(&after(&history.err, "to undo"), ": ").replacen("undo ", "undo --yes ", 1)
+fn confirmed_undo(history: &CommandOutput) -> String {
+    text_after(&text_after(&history.err, "to undo"), ": ").replacen("undo ", "undo --yes ", 1)
 }
 
 #[test]
@@ -58,15 +58,15 @@ fn a_printed_undo_has_the_connection_options_and_no_password() {
         ("ETCDCTL_USER=root:s3cret", format!("ETCDCTL_INSECURE_SKIP_TLS_VERIFY=1 {etcdctl}")),
         ("ETCDCTL_USER=root:s3cret", format!("ETCDCTL_CACERT=certs/ca.pem {etcdctl} --user root:s3cret")),
     ] {
-        let said = run(&format!("export {exported}; {program} del a; {program} history a -o table"));
-        assert!(said.err.contains("--user root ") && !said.err.contains("s3cret"), "{said:?}");
-        run(&format!("export {exported}; {}; {program} get a", confirmed_undo(&said)));
+        let result = run(&format!("export {exported}; {program} del a; {program} history a -o table"));
+        assert!(result.err.contains("--user root ") && !result.err.contains("s3cret"), "{result:?}");
+        run(&format!("export {exported}; {}; {program} get a", confirmed_undo(&result)));
     }
     bash(&cluster, &format!("kvctl -e {address} --timeout 1s ls")).fails(5, &["the node uses TLS"]);
 }
 
 #[tokio::test]
-async fn the_advice_leads_past_heartbeats_to_the_delete_of_any_key() {
+async fn suggested_commands_find_and_undo_a_delete_behind_later_puts() {
     let cluster = Cluster::start(1);
     cluster.leader().await;
     let client = cluster.client();
@@ -79,12 +79,12 @@ async fn the_advice_leads_past_heartbeats_to_the_delete_of_any_key() {
     };
     for (key, word) in [(&b"it's $a *"[..], r"it\'s\ \$a\ \*"), (b"-\n\xff", r"$'-\012\377'")] {
         client.put(key, "value").await.unwrap();
-        for (run, program) in [(&in_bash as &dyn Fn(&str) -> Said, &*program), (&at_prompt, "")] {
+        for (run, program) in [(&in_bash as &dyn Fn(&str) -> CommandOutput, &*program), (&at_prompt, "")] {
             client.delete(key).await.unwrap();
             client.put([key, b"/heartbeat"].concat(), "").await.unwrap();
             let busy = run(&format!("{program} history --prefix --limit 1 -o table -- {word}"));
             assert!(!busy.err.contains("undo"), "{busy:?}");
-            let found = run(&after(&busy.err, "to find a delete: "));
+            let found = run(&text_after(&busy.err, "to find a delete: "));
             assert!(!found.out.contains("put"), "{found:?}");
             run(&confirmed_undo(&found));
             assert!(client.get(key).await.unwrap().value.is_some());
@@ -96,7 +96,7 @@ async fn the_advice_leads_past_heartbeats_to_the_delete_of_any_key() {
         for _ in 0..3 {
             let page = in_bash(&line);
             assert_ne!(page.out, previous);
-            line = format!("{line} {}", after(&page.err, " add "));
+            line = format!("{line} {}", text_after(&page.err, " add "));
             previous = page.out;
         }
     }
@@ -108,7 +108,7 @@ async fn the_advice_leads_past_heartbeats_to_the_delete_of_any_key() {
 }
 
 #[tokio::test]
-async fn a_deleted_namespace_is_offered_as_a_whole() {
+async fn history_suggests_undoing_a_whole_deleted_namespace() {
     let cluster = Cluster::start(1);
     cluster.leader().await;
     for line in [
@@ -120,9 +120,9 @@ async fn a_deleted_namespace_is_offered_as_a_whole() {
     ] {
         output(&cluster, line).await;
     }
-    let said = cluster.kvctl(&["history", "/registry/", "--prefix", "-o", "table"]).await.succeeds();
-    assert!(said.err.ends_with(" undo --namespace shop\n"), "{said:?}");
-    bash(&cluster, &confirmed_undo(&said)).succeeds();
+    let result = cluster.kvctl(&["history", "/registry/", "--prefix", "-o", "table"]).await.succeeds();
+    assert!(result.err.ends_with(" undo --namespace shop\n"), "{result:?}");
+    bash(&cluster, &confirmed_undo(&result)).succeeds();
     assert_eq!(output(&cluster, "get /registry/namespaces/shop").await, "active");
     assert_eq!(output(&cluster, "get /registry/pods/shop/web").await, "pod");
 }
@@ -133,15 +133,15 @@ async fn the_advice_for_imports_and_authentication_reaches_the_same_cluster() {
     cluster.leader().await;
     output(&cluster, "put a 1").await;
     let refused = cluster.kvctl(&["import", "--from-etcd", &cluster.nodes[0].client]).await;
-    bash(&cluster, &after(&refused.err, "first with ")).succeeds();
+    bash(&cluster, &text_after(&refused.err, "first with ")).succeeds();
     assert_eq!(output(&cluster, "ls").await, "");
 
-    let enable = after(&cluster.kvctl(&["user", "list"]).await.err, ", run ");
-    let add = after(&bash(&cluster, &enable).err, "hint: ");
+    let enable = text_after(&cluster.kvctl(&["user", "list"]).await.err, ", run ");
+    let add = text_after(&bash(&cluster, &enable).err, "hint: ");
     bash(&cluster, &format!("{add} --role missing <<< s3cret")).fails(4, &["missing", "no role"]);
     bash(&cluster, &format!("{add} <<< s3cret")).succeeds();
     output(&cluster, "user revoke root root").await;
-    let grant = after(&bash(&cluster, &enable).err, "hint: ");
+    let grant = text_after(&bash(&cluster, &enable).err, "hint: ");
     bash(&cluster, &format!("{grant}; {enable}")).succeeds();
     cluster.kvctl(&["ls"]).await.fails(7, &[]);
 }

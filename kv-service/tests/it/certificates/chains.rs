@@ -1,6 +1,6 @@
 //! Tests which client certificate chains a node accepts: bundles with several paths, unusual ids, and X.509 version 1.
 //!
-//! Client certificates with `CA:TRUE` are validated by a different library, so the tests run with and without that
+//! Client certificates with `CA:EXACT` are validated by a different library, so the tests run with and without that
 //! flag.
 
 use std::fs;
@@ -10,13 +10,13 @@ use kv_client::tls::Identity;
 
 use crate::cluster::Cluster;
 use crate::listeners::{start, status};
-use crate::pki::{Authority, connector, openssl};
+use crate::pki::{TestCa, connector, openssl};
 
 const CA: &str = "basicConstraints=CA:TRUE";
 const LEAF: &str = "basicConstraints=CA:FALSE";
 
 /// x509-cert decodes none of these.
-const IDS: [&str; 3] = [
+const UNUSUAL_OIDS: [&str; 3] = [
     "2.999.1",
     "2.40.1",
     "1.3.6.1.4.1.32473.12345678.12345678.12345678.12345678.12345678.12345678.12345678.12345678.12345678",
@@ -43,7 +43,8 @@ impl Chains {
 
     /// Writes the file `KEY-NAME`. `issuer` is such a file, or empty. `options` can replace the subject.
     fn issue(&self, file: &str, issuer: &str, extensions: &str, options: &str) {
-        let names: String = IDS.iter().enumerate().map(|(at, id)| format!("id{at}={id}\n")).collect();
+        let names: String =
+            UNUSUAL_OIDS.iter().enumerate().map(|(at, id)| format!("id{at}={id}\n")).collect();
         let settings = format!(
             "oid_section=ids\n[ids]\n{names}[req]\ndistinguished_name=directory\n[directory]\nCN=other\n\
              [own]\n{extensions}"
@@ -53,24 +54,24 @@ impl Chains {
             "" => String::new(),
             _ => format!("-CA {issuer} -CAkey {}", key_of(issuer)),
         };
-        let own = format!("-key {} -subj /CN={file} {options} -out {file}", key_of(file));
-        openssl(&self.dir, &format!("req -x509 -config settings -extensions own {signer} {own}"));
+        let subject_flags = format!("-key {} -subj /CN={file} {options} -out {file}", key_of(file));
+        openssl(&self.dir, &format!("req -x509 -config settings -extensions own {signer} {subject_flags}"));
     }
 
     /// Signs `file` again with X.509 version 1. Keeps its extensions only if `has_extensions`.
     fn downgrade(&self, file: &str, issuer: &str, has_extensions: bool) {
         openssl(&self.dir, &format!("x509 -in {file} -outform der -out der"));
         let der = fs::read(self.dir.join("der")).expect("openssl has written it");
-        let parts = elements(&elements(&der)[0].1);
-        let mut fields = elements(&parts[0].1);
+        let parts = parse_der(&parse_der(&der)[0].1);
+        let mut fields = parse_der(&parts[0].1);
         fields.retain(|(tag, _)| *tag != 0xa0 && (has_extensions || *tag != 0xa3));
-        let signed = (0x30, encode(&fields));
-        fs::write(self.dir.join("fields"), encode(std::slice::from_ref(&signed)))
+        let signed = (0x30, encode_der(&fields));
+        fs::write(self.dir.join("fields"), encode_der(std::slice::from_ref(&signed)))
             .expect("a file of the test");
         openssl(&self.dir, &format!("dgst -sha256 -sign {} -out signature fields", key_of(issuer)));
         let signature =
             [vec![0], fs::read(self.dir.join("signature")).expect("openssl has written it")].concat();
-        let der = encode(&[(0x30, encode(&[signed, parts[1].clone(), (3, signature)]))]);
+        let der = encode_der(&[(0x30, encode_der(&[signed, parts[1].clone(), (3, signature)]))]);
         fs::write(self.dir.join("der"), der).expect("a file of the test");
         openssl(&self.dir, "base64 -in der -out text");
         let text = read(&self.dir, "text");
@@ -85,15 +86,15 @@ impl Chains {
         self.trusted += &read(&self.dir, file);
     }
 
-    fn expect(&mut self, gets_in: bool, sent: &[&str]) {
+    fn expect(&mut self, is_accepted: bool, sent: &[&str]) {
         let chain = format!("chain+{}", sent.join("+"));
         fs::write(self.dir.join(&chain), sent.iter().map(|file| read(&self.dir, file)).collect::<String>())
             .expect("a file of the test");
-        self.callers.push((chain, key_of(sent[0]), gets_in));
+        self.callers.push((chain, key_of(sent[0]), is_accepted));
     }
 
     /// Adds a root and an intermediate authority with further extensions, and both kinds of callers below them.
-    fn add(&mut self, name: &str, gets_in: bool, extensions: [&str; 3], subject: &str) {
+    fn add(&mut self, name: &str, is_accepted: bool, extensions: [&str; 3], subject: &str) {
         let [top, middle] = ["top", "middle"].map(|key| format!("{key}-{name}"));
         self.issue(&top, "", &format!("{CA}\n{}", extensions[0]), &format!("-subj /CN={top}{subject}"));
         self.issue(
@@ -104,29 +105,29 @@ impl Chains {
         );
         self.trust(&top);
         for (kind, flag) in [("leaf", LEAF), ("ca", CA)] {
-            let own = format!("own-{kind}-{name}");
+            let client_cert = format!("own-{kind}-{name}");
             self.issue(
-                &own,
+                &client_cert,
                 &middle,
                 &format!("{flag}\n{}", extensions[2]),
                 &format!("-subj /CN=own{subject}"),
             );
-            self.expect(gets_in, &[&own, &middle]);
+            self.expect(is_accepted, &[&client_cert, &middle]);
         }
     }
 
     /// Starts a node and tries each caller. Returns the running node.
     async fn check(mut self) -> Cluster {
-        let servers = Authority::new();
+        let server_ca = TestCa::new();
         fs::write(self.dir.join("trusted"), &self.trusted).expect("a file of the test");
-        let own = servers.node(&self.cluster).flags("client");
-        start(&mut self.cluster, &format!("{own} --client-ca {}/trusted", self.dir.display())).await;
+        let cert_flags = server_ca.node(&self.cluster).flags("client");
+        start(&mut self.cluster, &format!("{cert_flags} --client-ca {}/trusted", self.dir.display())).await;
         let mut wrong = Vec::new();
-        for (chain, key, gets_in) in &self.callers {
-            let mut options = servers.options(None);
+        for (chain, key, is_accepted) in &self.callers {
+            let mut options = server_ca.options(None);
             options.identity = Some(Identity::from_files(self.dir.join(chain), self.dir.join(key)));
             let code = status(&connector(options), &self.cluster.nodes[0].client, "/version", "").await;
-            if (code == 200) != *gets_in {
+            if (code == 200) != *is_accepted {
                 wrong.push(chain);
             }
         }
@@ -144,7 +145,7 @@ fn read(dir: &Path, file: &str) -> String {
 }
 
 /// The tag and the contents of each element of DER.
-fn elements(mut der: &[u8]) -> Vec<(u8, Vec<u8>)> {
+fn parse_der(mut der: &[u8]) -> Vec<(u8, Vec<u8>)> {
     let mut found = Vec::new();
     while !der.is_empty() {
         let (start, length) = match der[1] {
@@ -158,7 +159,7 @@ fn elements(mut der: &[u8]) -> Vec<(u8, Vec<u8>)> {
     found
 }
 
-fn encode(elements: &[(u8, Vec<u8>)]) -> Vec<u8> {
+fn encode_der(elements: &[(u8, Vec<u8>)]) -> Vec<u8> {
     let mut der = Vec::new();
     for (tag, contents) in elements {
         match u16::try_from(contents.len()).expect("certificates are short").to_be_bytes() {
@@ -172,7 +173,7 @@ fn encode(elements: &[(u8, Vec<u8>)]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_bundle_with_one_valid_path_gets_in_in_any_order() {
+async fn a_bundle_with_one_valid_path_is_accepted_in_any_order() {
     let mut chains = Chains::new();
     chains.add("a", true, ["", "", "subjectAltName=DNS:a.test"], "");
     chains.issue("other-root", "", CA, "");
@@ -191,19 +192,19 @@ async fn a_bundle_with_one_valid_path_gets_in_in_any_order() {
     );
     let others =
         ["other-key", "middle-cross", "other-root", "middle-leaf", "middle-narrow", "middle-expired"];
-    for own in ["own-leaf-a", "own-ca-a"] {
+    for client_cert in ["own-leaf-a", "own-ca-a"] {
         for at in 0..=others.len() {
-            chains.expect(true, &[&[own], &others[..at], &["middle-a"], &others[at..]].concat());
+            chains.expect(true, &[&[client_cert], &others[..at], &["middle-a"], &others[at..]].concat());
         }
-        chains.expect(false, &[&[own], &others[..]].concat());
+        chains.expect(false, &[&[client_cert], &others[..]].concat());
     }
     chains.check().await;
 }
 
 #[tokio::test]
-async fn an_unusual_id_that_restricts_nothing_is_ignored_in_each_place() {
+async fn a_harmless_unusual_oid_is_ignored_anywhere_in_the_chain() {
     let mut chains = Chains::new();
-    for (at, id) in IDS.iter().enumerate() {
+    for (at, id) in UNUSUAL_OIDS.iter().enumerate() {
         let extensions = format!(
             "{id}=ASN1:NULL\n{id}.1=ASN1:NULL\ncertificatePolicies={id}\nextendedKeyUsage=clientAuth,{id}\n\
              subjectAltName=DNS:a.test,RID:{id},otherName:{id};UTF8:a\nauthorityInfoAccess={id};URI:http://a.test"
@@ -225,7 +226,7 @@ async fn an_unusual_id_that_restricts_nothing_is_ignored_in_each_place() {
 #[tokio::test]
 async fn an_unusual_id_lifts_no_restriction() {
     let mut chains = Chains::new();
-    for (at, id) in IDS.iter().enumerate() {
+    for (at, id) in UNUSUAL_OIDS.iter().enumerate() {
         for level in 0..3 {
             let critical = format!("{id}=critical,ASN1:NULL");
             let mut extensions = [""; 3];
@@ -244,13 +245,13 @@ async fn an_unusual_id_lifts_no_restriction() {
         let names = format!("subjectAltName=DNS:b.test,RID:{id}");
         chains.add(&format!("name{at}"), false, ["nameConstraints=permitted;DNS:a.test", "", &names], "");
     }
-    chains.check().await.nodes[0].says("unsupported critical extension 2.999.1:").await;
+    chains.check().await.nodes[0].wait_for_log("unsupported critical extension 2.999.1:").await;
 }
 
 #[tokio::test]
-async fn name_constraints_do_not_refuse_a_caller_of_version_1() {
+async fn name_constraints_do_not_reject_an_x509_v1_client() {
     let mut chains = Chains::new();
-    for (at, (constraints, gets_in)) in [
+    for (at, (constraints, is_accepted)) in [
         ("critical,permitted;DNS:.a.test", true),
         ("excluded;DNS:.a.test", true),
         ("DER:3006a10430028200", true),
@@ -263,12 +264,12 @@ async fn name_constraints_do_not_refuse_a_caller_of_version_1() {
     .into_iter()
     .enumerate()
     {
-        let [top, own] = ["top", "own"].map(|key| format!("{key}-{at}"));
+        let [top, client_cert] = ["top", "own"].map(|key| format!("{key}-{at}"));
         chains.issue(&top, "", &format!("{CA}\nnameConstraints={constraints}"), "");
         chains.trust(&top);
-        chains.issue(&own, &top, LEAF, "");
-        chains.downgrade(&own, &top, false);
-        chains.expect(gets_in, &[&own]);
+        chains.issue(&client_cert, &top, LEAF, "");
+        chains.downgrade(&client_cert, &top, false);
+        chains.expect(is_accepted, &[&client_cert]);
     }
     // Names that a certificate has against its version remain constrained.
     chains.issue("own-named", "top-5", "subjectAltName=DNS:b.test", "");
@@ -278,16 +279,16 @@ async fn name_constraints_do_not_refuse_a_caller_of_version_1() {
 }
 
 #[tokio::test]
-async fn an_intermediate_of_version_1_signs_nothing() {
+async fn an_x509_v1_intermediate_is_rejected() {
     let mut chains = Chains::new();
     chains.add("a", true, [""; 3], "");
     for (old, has_extensions) in [("middle-with-flag", true), ("middle-bare", false)] {
         chains.issue(old, "top-a", CA, "-subj /CN=middle-a -days 900");
         chains.downgrade(old, "top-a", has_extensions);
-        for own in ["own-leaf-a", "own-ca-a"] {
-            chains.expect(false, &[own, old]);
-            chains.expect(true, &[own, old, "middle-a"]);
+        for client_cert in ["own-leaf-a", "own-ca-a"] {
+            chains.expect(false, &[client_cert, old]);
+            chains.expect(true, &[client_cert, old, "middle-a"]);
         }
     }
-    chains.check().await.nodes[0].says("intermediate CA, but does not use X.509 version 3").await;
+    chains.check().await.nodes[0].wait_for_log("intermediate CA, but does not use X.509 version 3").await;
 }

@@ -9,11 +9,11 @@ const P521: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-521";
 const LEAF: &str = "-addext basicConstraints=CA:FALSE";
 
 /// Creates an authority and one certificate for all nodes. Returns the flags of the peer port.
-fn peer_flags(cluster: &Cluster, authority: &str, own: &str) -> String {
+fn peer_flags(cluster: &Cluster, ca_options: &str, cert_options: &str) -> String {
     let (dir, hosts) = (cluster.scratch(), format!("IP:{},IP:127.0.0.1,DNS:*.etcd", host(cluster)));
-    openssl(dir, &format!("req -x509 {authority} -nodes -subj /CN=ca -keyout ca.key -out ca"));
+    openssl(dir, &format!("req -x509 {ca_options} -nodes -subj /CN=ca -keyout ca.key -out ca"));
     let signed = format!("-CA ca -CAkey ca.key -addext subjectAltName={hosts}");
-    openssl(dir, &format!("req -x509 {own} -nodes -subj /CN=node {signed} -keyout key -out own"));
+    openssl(dir, &format!("req -x509 {cert_options} -nodes -subj /CN=node {signed} -keyout key -out own"));
     format!("--peer-ca {0}/ca --peer-cert {0}/own --peer-key {0}/key", dir.display())
 }
 
@@ -25,8 +25,8 @@ pub(super) fn config(cluster: &Cluster, flags: &str) -> (Option<i32>, String) {
 }
 
 #[tokio::test]
-async fn nodes_form_a_cluster_with_the_kinds_that_etcd_accepts() {
-    for (authority, own) in [
+async fn nodes_form_a_cluster_with_unusual_certificates_that_etcd_accepts() {
+    for (ca_options, cert_options) in [
         (P256, format!("{P256} -addext basicConstraints=CA:TRUE")),
         (P256, format!("{P256} {LEAF} -sha512")),
         (P256, format!("{P256} {LEAF} -addext extendedKeyUsage=anyExtendedKeyUsage")),
@@ -34,19 +34,19 @@ async fn nodes_form_a_cluster_with_the_kinds_that_etcd_accepts() {
         (P521, format!("{P521} {LEAF}")),
     ] {
         let mut cluster = Cluster::plan(2, &["--peer-allowed-host", "etcd-0.etcd"]);
-        let flags = peer_flags(&cluster, authority, &own);
+        let flags = peer_flags(&cluster, ca_options, &cert_options);
         let (code, errors) = config(&cluster, &flags);
         let warnings: Vec<_> = errors.lines().map(|line| line.contains("has CA:TRUE")).collect();
-        let expected = if own.contains(LEAF) { vec![] } else { vec![true] };
-        assert_eq!((code, warnings), (Some(0), expected), "{own}: {errors}");
+        let expected = if cert_options.contains(LEAF) { vec![] } else { vec![true] };
+        assert_eq!((code, warnings), (Some(0), expected), "{cert_options}: {errors}");
         start(&mut cluster, &flags).await;
-        assert!(cluster.client().put("key", "value").await.is_ok(), "{own}");
+        assert!(cluster.client().put("key", "value").await.is_ok(), "{cert_options}");
     }
 }
 
 #[tokio::test]
 async fn a_chain_that_other_nodes_refuse_is_named_and_the_node_still_starts() {
-    for (authority, own, kind, remedy) in [
+    for (ca_options, cert_options, kind, remedy) in [
         (P256, "-sha1", "signed with ecdsa-with-SHA1", "-sha256"),
         ("-newkey rsa:1024", "", "with 1024 bits", "openssl genpkey"),
         ("-newkey ed448", "", "a key of type id-Ed448", "openssl genpkey"),
@@ -66,7 +66,7 @@ async fn a_chain_that_other_nodes_refuse_is_named_and_the_node_still_starts() {
         (&format!("{P256} {LEAF}"), "", "\"CN=ca\" is not a CA", "CA:TRUE"),
     ] {
         let mut cluster = Cluster::plan(1, &[]);
-        let flags = peer_flags(&cluster, authority, &format!("{P256} {LEAF} {own}"));
+        let flags = peer_flags(&cluster, ca_options, &format!("{P256} {LEAF} {cert_options}"));
         let (code, text) = config(&cluster, &flags);
         assert!(code == Some(1) && text.contains(kind) && text.contains(remedy), "{kind}: {code:?} {text}");
         start(&mut cluster, &flags).await;

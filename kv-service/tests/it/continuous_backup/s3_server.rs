@@ -12,9 +12,9 @@ use tempfile::TempDir;
 use tokio::time::sleep;
 
 use super::snapshot;
-use crate::cluster::{PATIENCE, eventually, free_addresses, kvctl, kvd};
+use crate::cluster::{WAIT_TIMEOUT, eventually, free_addresses, kvctl, kvd};
 use crate::http::{exchange, request};
-use crate::testkit::mock_bucket::set_account;
+use crate::testkit::mock_bucket::set_s3_env;
 
 const IDENTITIES: &str = r#"{"identities": [{"name": "test", "actions": ["Admin", "Read", "Write", "List"],
     "credentials": [{"accessKey": "key", "secretKey": "secret"}]}]}"#;
@@ -36,7 +36,7 @@ impl S3Server {
     /// Returns `None` if the program is missing. The server has the bucket `bucket`.
     pub(super) async fn start() -> Option<Self> {
         let installed = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("clients/seaweedfs/bin/weed");
-        let program = Some(installed)
+        let binary = Some(installed)
             .filter(|path| path.is_file())
             .or_else(|| crate::testkit::programs::find("weed"))?;
         let (directory, addresses) =
@@ -47,7 +47,7 @@ impl S3Server {
         assert!(created.is_ok_and(|output| output.status.success()));
         fs::write(directory.path().join("s3.json"), IDENTITIES).expect("the directory is writable");
 
-        let mut weed = Command::new(program);
+        let mut weed = Command::new(binary);
         weed.args([
             "server",
             "-s3",
@@ -67,12 +67,12 @@ impl S3Server {
         weed.current_dir(&directory).stdout(log.try_clone().expect("a descriptor")).stderr(log);
         let server = Self { process: weed.spawn().expect("the server starts"), directory, addresses };
         let mut client = kvd();
-        server.admit(&mut client);
+        server.configure_env(&mut client);
         eventually("the bucket", async || {
             sleep(Duration::from_millis(500)).await;
             tokio::net::TcpStream::connect(&server.addresses[0]).await.ok()?;
             let create = request("POST", "/buckets/bucket/", &[], &[]);
-            exchange(&TcpConnector, &server.addresses[1], &create, PATIENCE).await;
+            exchange(&TcpConnector, &server.addresses[1], &create, WAIT_TIMEOUT).await;
             snapshot(&client, &["verify", "s3://bucket"])
                 .err
                 .contains("has no continuous backup")
@@ -82,9 +82,9 @@ impl S3Server {
         Some(server)
     }
 
-    pub(super) fn admit(&self, program: &mut Command) {
-        set_account(program, &format!("https://{}", self.addresses[0]));
-        program.env("SSL_CERT_FILE", self.directory.path().join("ca.pem"));
+    pub(super) fn configure_env(&self, command: &mut Command) {
+        set_s3_env(command, &format!("https://{}", self.addresses[0]));
+        command.env("SSL_CERT_FILE", self.directory.path().join("ca.pem"));
     }
 
     pub(super) fn signal(&self, signal: Signal) {

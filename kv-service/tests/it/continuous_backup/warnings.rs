@@ -3,7 +3,10 @@
 use std::fs;
 use std::time::UNIX_EPOCH;
 
-use super::{fails, has_revision, objects, restore, snapshot, text, with_directory};
+use super::{
+    cluster_with_dir_target, objects, path_str, restore, snapshot, wait_for_backup_failing,
+    wait_for_backup_of,
+};
 use crate::cluster::{Cluster, Node, eventually, kvd};
 use crate::metrics::scrape;
 
@@ -18,17 +21,17 @@ async fn a_follower_with_another_directory_reports_it_also_after_a_restart() {
     }
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
-    cluster.nodes[leader].says("if you meant a bucket, write s3://my-bucket").await;
+    cluster.nodes[leader].wait_for_log("if you meant a bucket, write s3://my-bucket").await;
     let node = &mut cluster.nodes[follower];
-    node.says("if you meant a bucket, write s3://my-bucket").await;
+    node.wait_for_log("if you meant a bucket, write s3://my-bucket").await;
     // Record that the target has lacked entry 1 for an hour. A unit test in monitor.rs lets the lag build up instead,
     // on a paused clock.
     let since_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as u64 - 3_600_000;
     fs::write(node.dir.join("backup-behind-since"), [since_ms, 1].map(u64::to_le_bytes).as_flattened())
         .unwrap();
     node.restart_with(&[]);
-    node.says("s behind").await;
-    assert!(fails(node, true).await.contains("are using different backup locations"));
+    node.wait_for_log("s behind").await;
+    assert!(wait_for_backup_failing(node, true).await.contains("are using different backup locations"));
     let doctor = cluster.kvctl(&["doctor", "--seconds", "0"]).await;
     assert!(doctor.code == Some(1) && doctor.out.contains("the backup to my-bucket"), "{doctor:?}");
 
@@ -37,27 +40,29 @@ async fn a_follower_with_another_directory_reports_it_also_after_a_restart() {
     cluster.nodes[(leader + 2) % 3].kill();
     let follower = &mut cluster.nodes[follower];
     follower.restart_with(&[]);
-    fails(follower, true).await;
+    wait_for_backup_failing(follower, true).await;
     let metrics = scrape(&follower.client).await;
-    assert!(metrics["kv_backup_lag_seconds"] > follower.serves().await.uptime_ms as f64 / 1000.0 + 20.0);
+    assert!(
+        metrics["kv_backup_lag_seconds"] > follower.wait_for_status().await.uptime_ms as f64 / 1000.0 + 20.0
+    );
 }
 
 #[tokio::test]
 async fn an_empty_cluster_beside_an_earlier_backup_is_reported_but_a_restored_one_is_not() {
-    let (mut cluster, target) = with_directory(1, &[]);
+    let (mut cluster, target) = cluster_with_dir_target(1, &[]);
     cluster.nodes[0].start();
-    cluster.nodes[0].says("stored a full backup").await;
+    cluster.nodes[0].wait_for_log("stored a full backup").await;
     cluster.client().put("key", "value").await.unwrap();
     assert!(cluster.nodes[0].terminate().await.success());
-    let (mut restored, said) = restore(&cluster, text(&target), &[]);
-    said.succeeds();
-    restored.start_with(&["--backup-to", text(&target)]);
-    restored.says("stored a full backup").await;
-    assert_eq!(restored.serves().await.note, None);
+    let (mut restored, result) = restore(&cluster, path_str(&target), &[]);
+    result.succeeds();
+    restored.start_with(&["--backup-to", path_str(&target)]);
+    restored.wait_for_log("stored a full backup").await;
+    assert_eq!(restored.wait_for_status().await.note, None);
 
     fs::remove_dir_all(&cluster.nodes[0].dir).unwrap();
     cluster.nodes[0].start();
-    cluster.nodes[0].says("but this cluster started empty").await;
+    cluster.nodes[0].wait_for_log("but this cluster started empty").await;
     let doctor = cluster.kvctl(&["doctor", "--seconds", "0"]).await;
     assert!(
         doctor.code == Some(1) && doctor.out.contains("also has a backup of the earlier cluster"),
@@ -66,44 +71,46 @@ async fn an_empty_cluster_beside_an_earlier_backup_is_reported_but_a_restored_on
 }
 
 #[tokio::test]
-async fn a_stop_that_cannot_store_the_last_writes_says_so_and_the_backup_gets_too_old() {
-    let (mut cluster, target) = with_directory(1, &[]);
+async fn a_failed_upload_at_shutdown_is_logged_and_caught_by_max_age() {
+    let (mut cluster, target) = cluster_with_dir_target(1, &[]);
     cluster.nodes[0].start();
-    cluster.nodes[0].says("stored a full backup").await;
+    cluster.nodes[0].wait_for_log("stored a full backup").await;
     // The first objects of a new cluster can have format 1, whose age is unknown.
     eventually("a mark", async || objects(&target, ".mark").pop()).await;
-    let away = target.with_file_name("away");
-    fs::rename(&target, &away).unwrap();
+    let moved_target = target.with_file_name("away");
+    fs::rename(&target, &moved_target).unwrap();
     cluster.client().put("key", "value").await.unwrap();
     assert!(cluster.nodes[0].terminate().await.success());
     assert!(cluster.nodes[0].log().contains("may be missing this node's last writes"));
     for command in ["verify", "list"] {
-        snapshot(&kvd(), &[command, text(&away), "--max-age", "1h"]).succeeds();
-        let said = snapshot(&kvd(), &[command, text(&away), "--max-age", "1ms"]);
-        assert!(said.code == Some(9) && said.out.contains("expected at most 1ms"), "{said:?}");
+        snapshot(&kvd(), &[command, path_str(&moved_target), "--max-age", "1h"]).succeeds();
+        let result = snapshot(&kvd(), &[command, path_str(&moved_target), "--max-age", "1ms"]);
+        assert!(result.code == Some(9) && result.out.contains("expected at most 1ms"), "{result:?}");
     }
-    snapshot(&kvd(), &["verify", text(&objects(&away, ".kvd")[0]), "--max-age", "1h"])
+    snapshot(&kvd(), &["verify", path_str(&objects(&moved_target, ".kvd")[0]), "--max-age", "1h"])
         .fails(1, &["no continuous backup"]);
 }
 
 #[tokio::test]
 async fn members_get_no_moment_that_could_differ_between_them() {
-    let (mut cluster, target) = with_directory(1, &[]);
+    let (mut cluster, target) = cluster_with_dir_target(1, &[]);
     cluster.nodes.iter_mut().for_each(Node::start);
-    has_revision(&kvd(), text(&target), 1).await;
+    wait_for_backup_of(&kvd(), path_str(&target), 1).await;
     let dir = cluster.scratch().join("member");
     let members = "a=http://a.invalid:1,b=http://b.invalid:1";
-    let run = |more: &[&str]| {
-        let own = ["--data-dir", text(&dir), "--name=a", "--initial-advertise-peer-urls=http://a.invalid:1"];
+    let run = |extra_flags: &[&str]| {
+        let node_flags =
+            ["--data-dir", path_str(&dir), "--name=a", "--initial-advertise-peer-urls=http://a.invalid:1"];
         snapshot(
             &kvd(),
-            &[&["restore", text(&target), "--initial-cluster", members], &own[..], more].concat(),
+            &[&["restore", path_str(&target), "--initial-cluster", members], &node_flags[..], extra_flags]
+                .concat(),
         )
     };
     run(&["--to-time", "1s ago"]).fails(2, &["relative to the current time", "use --to-time 2"]);
     let refused = eventually("a refusal", async || {
         _ = fs::remove_dir_all(&dir);
-        Some(run(&[])).filter(|said| said.code != Some(0))
+        Some(run(&[])).filter(|result| result.code != Some(0))
     })
     .await;
     let advice =

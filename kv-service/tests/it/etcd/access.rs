@@ -13,10 +13,10 @@ use kv_client::etcd::etcdserverpb::{
 use serde_json::json;
 
 use super::client::{Failed, Grpc};
-use super::gateway::ask;
+use super::gateway::fetch;
 use super::leases::{TTL, keep_alive, lease, renew};
 use super::store::put_request;
-use super::{failed, start, start_alone};
+use super::{grpc_error, start, start_single_node};
 use crate::cluster::eventually;
 
 async fn add_user(grpc: &Grpc, name: &str, role: &str) {
@@ -33,8 +33,8 @@ async fn add_user(grpc: &Grpc, name: &str, role: &str) {
 
 pub(super) async fn token(grpc: &Grpc, name: &str, password: &str) -> Result<String, Failed> {
     let request = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
-    let answer: AuthenticateResponse = grpc.call("etcdserverpb.Auth/Authenticate", request).await?;
-    Ok(answer.token)
+    let response: AuthenticateResponse = grpc.call("etcdserverpb.Auth/Authenticate", request).await?;
+    Ok(response.token)
 }
 
 pub(super) async fn log_in(grpc: &Grpc, name: &str, password: &str) -> Result<Grpc, Failed> {
@@ -65,16 +65,16 @@ async fn users_and_roles_work_as_in_etcd() {
     // The follower may not have applied the entry that enables access control yet.
     eventually("that a login is necessary", async || put(&grpc, "a1").await.err()).await;
 
-    assert_eq!(put(&grpc, "a1").await, Err(failed(3, "etcdserver: user name is empty")));
+    assert_eq!(put(&grpc, "a1").await, Err(grpc_error(3, "etcdserver: user name is empty")));
     let stale = grpc.with_header("token", "5.ab".to_owned());
-    assert_eq!(put(&stale, "a1").await, Err(failed(16, "etcdserver: invalid auth token")));
+    assert_eq!(put(&stale, "a1").await, Err(grpc_error(16, "etcdserver: invalid auth token")));
     let wrong = log_in(&grpc, "ann", "root's").await.err();
-    assert_eq!(wrong, Some(failed(3, "etcdserver: authentication failed, invalid user ID or password")));
+    assert_eq!(wrong, Some(grpc_error(3, "etcdserver: authentication failed, invalid user ID or password")));
 
-    let (_, refused) = ask(address, "/v3beta/kv/put", Some(&json!({ "key": "YQ==" }))).await;
+    let (_, refused) = fetch(address, "/v3beta/kv/put", Some(&json!({ "key": "YQ==" }))).await;
     assert!(refused.contains("user name is empty"), "{refused}");
     let login = json!({ "name": "ann", "password": "ann's" });
-    assert!(ask(address, "/v3beta/auth/authenticate", Some(&login)).await.1.contains("token"));
+    assert!(fetch(address, "/v3beta/auth/authenticate", Some(&login)).await.1.contains("token"));
 
     // Each node accepts the login tokens that other nodes have issued.
     let token = token(&grpc, "ann", "ann's").await.unwrap();
@@ -84,10 +84,10 @@ async fn users_and_roles_work_as_in_etcd() {
     let role: AuthRoleGetResponse = ann.call("etcdserverpb.Auth/RoleGet", request).await.unwrap();
     assert_eq!(role.perm, [permission]);
     put(&ann, "a1").await.unwrap();
-    assert_eq!(put(&ann, "b1").await, Err(failed(7, "etcdserver: permission denied")));
+    assert_eq!(put(&ann, "b1").await, Err(grpc_error(7, "etcdserver: permission denied")));
     let enable =
         ann.call::<_, AuthEnableResponse>("etcdserverpb.Auth/AuthEnable", AuthEnableRequest {}).await;
-    assert_eq!(enable.err(), Some(failed(7, "etcdserver: permission denied")));
+    assert_eq!(enable.err(), Some(grpc_error(7, "etcdserver: permission denied")));
 
     let mut watch = ann.stream::<_, WatchResponse>("etcdserverpb.Watch/Watch", &[]).await;
     let request = WatchCreateRequest { key: "b".into(), ..WatchCreateRequest::default() };
@@ -108,12 +108,12 @@ async fn users_and_roles_work_as_in_etcd() {
     let path = "etcdserverpb.Auth/UserChangePassword";
     root.call::<_, AuthUserChangePasswordResponse>(path, request).await.unwrap();
     put(&root, "a1").await.unwrap();
-    assert_eq!(watch.next().await.err(), Some(failed(14, "the user must log in again")));
+    assert_eq!(watch.next().await.err(), Some(grpc_error(14, "the user must log in again")));
 }
 
 /// Enables access control. Returns clients of `root`, and of a user who may use the keys in `app/`, and may only
 /// write the keys in `log/`.
-pub(super) async fn restrict(grpc: &Grpc) -> (Grpc, Grpc) {
+pub(super) async fn enable_auth(grpc: &Grpc) -> (Grpc, Grpc) {
     add_user(grpc, "root", "root").await;
     let request = AuthRoleAddRequest { name: "app".to_owned() };
     grpc.call::<_, AuthRoleAddResponse>("etcdserverpb.Auth/RoleAdd", request).await.expect("a new role");
@@ -138,17 +138,17 @@ async fn attach(grpc: &Grpc, key: &str, lease: i64) {
 }
 
 fn denied() -> Failed {
-    failed(7, "etcdserver: permission denied")
+    grpc_error(7, "etcdserver: permission denied")
 }
 
 /// The checks share one cluster, because each new user and each login hashes a password, which takes long.
 #[tokio::test]
-async fn the_calls_for_leases_need_the_permissions_for_their_keys() {
-    let (_cluster, grpc) = start_alone(&["--request-timeout", "30s"]).await;
-    let (root, ann) = restrict(&grpc).await;
+async fn lease_requests_need_permissions_on_the_attached_keys() {
+    let (_cluster, grpc) = start_single_node(&["--request-timeout", "30s"]).await;
+    let (root, ann) = enable_auth(&grpc).await;
     a_list_needs_the_permission_to_read_all_keys(&root, &ann).await;
     a_renewal_needs_the_permission_to_write_every_key(&root, &ann).await;
-    the_time_to_live_without_keys_needs_no_permission_to_read(&ann).await;
+    a_ttl_query_without_keys_needs_no_read_permission(&ann).await;
 }
 
 async fn a_list_needs_the_permission_to_read_all_keys(root: &Grpc, ann: &Grpc) {
@@ -180,13 +180,13 @@ async fn a_renewal_needs_the_permission_to_write_every_key(root: &Grpc, ann: &Gr
     assert_eq!(renew(&mut renewing, own).await, TTL);
 }
 
-async fn the_time_to_live_without_keys_needs_no_permission_to_read(ann: &Grpc) {
+async fn a_ttl_query_without_keys_needs_no_read_permission(ann: &Grpc) {
     let id = lease(ann).await;
     attach(ann, "log/own", id).await;
-    let show = async |keys| -> Result<LeaseTimeToLiveResponse, Failed> {
+    let time_to_live = async |keys| -> Result<LeaseTimeToLiveResponse, Failed> {
         ann.call("etcdserverpb.Lease/LeaseTimeToLive", LeaseTimeToLiveRequest { id, keys }).await
     };
-    let shown = show(false).await.expect("the user needs no permission");
-    assert!(shown.granted_ttl == TTL && shown.ttl > 0 && shown.keys.is_empty(), "{shown:?}");
-    assert_eq!(show(true).await, Err(denied()));
+    let response = time_to_live(false).await.expect("the user needs no permission");
+    assert!(response.granted_ttl == TTL && response.ttl > 0 && response.keys.is_empty(), "{response:?}");
+    assert_eq!(time_to_live(true).await, Err(denied()));
 }

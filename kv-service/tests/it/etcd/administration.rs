@@ -5,28 +5,28 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use raft_net::connector::TcpConnector;
 use serde_json::{Value, json};
 
-use super::access::{restrict, token};
-use super::start_alone;
-use crate::cluster::PATIENCE;
+use super::access::{enable_auth, token};
+use super::start_single_node;
+use crate::cluster::WAIT_TIMEOUT;
 use crate::http::{calls, exchange, request};
 
 const DENIED: &str = "etcdserver: permission denied";
 
 /// A client of the JSON API.
-struct Caller {
+struct JsonClient {
     address: String,
     token: Option<String>,
 }
 
-impl Caller {
-    async fn text(&self, path: &str, body: &Value) -> String {
+impl JsonClient {
+    async fn post(&self, path: &str, body: &Value) -> String {
         let login = self.token.iter().map(|token| format!("authorization: {token}\r\n")).collect::<String>();
         let request = request("POST", path, login.as_bytes(), body.to_string().as_bytes());
-        exchange(&TcpConnector, &self.address, &request, PATIENCE).await
+        exchange(&TcpConnector, &self.address, &request, WAIT_TIMEOUT).await
     }
 
     async fn call(&self, path: &str, body: Value) -> Value {
-        let text = self.text(&format!("/v3/{path}"), &body).await;
+        let text = self.post(&format!("/v3/{path}"), &body).await;
         serde_json::from_str(text.split_once("\r\n\r\n").expect("a response").1).expect("a JSON response")
     }
 
@@ -37,7 +37,7 @@ impl Caller {
     }
 
     /// Sends each request, and checks the code and the end of the text of its error.
-    async fn is_refused<const N: usize>(&self, cases: [(&str, Value, u16, &str); N]) {
+    async fn assert_errors<const N: usize>(&self, cases: [(&str, Value, u16, &str); N]) {
         for (path, body, code, text) in cases {
             let response = self.call(path, body.clone()).await;
             let message = response["message"].as_str().unwrap_or_default();
@@ -57,33 +57,33 @@ fn base64(text: &str) -> String {
 /// The checks share one cluster, because each new user and each login hashes a password, which takes long.
 #[tokio::test]
 async fn the_calls_for_users_and_roles_follow_the_rules_of_etcd() {
-    let (cluster, grpc) = start_alone(&["--request-timeout", "30s"]).await;
-    let caller = |token| Caller { address: cluster.nodes[0].client.clone(), token };
+    let (cluster, grpc) = start_single_node(&["--request-timeout", "30s"]).await;
+    let caller = |token| JsonClient { address: cluster.nodes[0].client.clone(), token };
     let before = caller(None).auth_revision().await;
     caller(None).succeeds("auth/disable", json!({})).await;
     assert_eq!(caller(None).auth_revision().await, before);
 
-    restrict(&grpc).await;
+    enable_auth(&grpc).await;
     let root = caller(token(&grpc, "root", "root's").await.ok());
     let ann = caller(token(&grpc, "ann", "ann's").await.ok());
-    repeated_changes_keep_the_revision_and_the_logins(&root).await;
-    wrong_arguments_get_the_errors_of_etcd(&root).await;
+    no_op_changes_keep_the_auth_revision_and_tokens(&root).await;
+    invalid_arguments_return_etcd_errors(&root).await;
     a_user_without_a_password_cannot_log_in(&root).await;
     an_ordinary_user_may_make_no_administrative_call(&ann).await;
-    caller(None).is_refused([("lock/lock", json!({}), 2, "user name is empty")]).await;
+    caller(None).assert_errors([("lock/lock", json!({}), 2, "user name is empty")]).await;
 }
 
-async fn repeated_changes_keep_the_revision_and_the_logins(root: &Caller) {
+async fn no_op_changes_keep_the_auth_revision_and_tokens(root: &JsonClient) {
     let before = root.auth_revision().await;
     root.succeeds("auth/enable", json!({})).await;
     root.succeeds("auth/user/grant", json!({ "user": "ann", "role": "app" })).await;
     assert_eq!(root.auth_revision().await, before);
 }
 
-async fn wrong_arguments_get_the_errors_of_etcd(root: &Caller) {
+async fn invalid_arguments_return_etcd_errors(root: &JsonClient) {
     let permission =
         |key, end| json!({ "name": "app", "perm": { "key": base64(key), "range_end": base64(end) } });
-    root.is_refused([
+    root.assert_errors([
         ("auth/user/delete", json!({}), 9, "user name not found"),
         ("auth/user/changepw", json!({}), 9, "user name not found"),
         ("auth/user/grant", json!({ "user": "none", "role": "none" }), 9, "user name not found"),
@@ -105,9 +105,9 @@ async fn wrong_arguments_get_the_errors_of_etcd(root: &Caller) {
     root.succeeds("auth/role/revoke", json!({ "role": "app", "range_end": base64("\0") })).await;
 }
 
-async fn a_user_without_a_password_cannot_log_in(root: &Caller) {
+async fn a_user_without_a_password_cannot_log_in(root: &JsonClient) {
     root.succeeds("auth/user/add", json!({ "name": "bob" })).await;
-    root.is_refused([("auth/authenticate", json!({ "name": "bob" }), 3, "invalid user ID or password")])
+    root.assert_errors([("auth/authenticate", json!({ "name": "bob" }), 3, "invalid user ID or password")])
         .await;
     assert_eq!(root.call("auth/user/changepw", json!({ "name": "root" })).await["code"], 3);
     let both = json!({ "name": "bob", "password": "plain", "hashedPassword": "ignored" });
@@ -115,11 +115,12 @@ async fn a_user_without_a_password_cannot_log_in(root: &Caller) {
     root.succeeds("auth/authenticate", json!({ "name": "bob", "password": "plain" })).await;
 }
 
-async fn an_ordinary_user_may_make_no_administrative_call(ann: &Caller) {
-    let open = ["Authenticate", "MemberList", "Status"];
+async fn an_ordinary_user_may_make_no_administrative_call(ann: &JsonClient) {
+    let unrestricted = ["Authenticate", "MemberList", "Status"];
     let administrative = calls().into_iter().filter(|(_, grpc)| {
         let (service, name) = grpc.split_once('/').expect("a path of gRPC");
-        ["Auth", "Cluster", "Maintenance"].iter().any(|end| service.ends_with(end)) && !open.contains(&name)
+        ["Auth", "Cluster", "Maintenance"].iter().any(|end| service.ends_with(end))
+            && !unrestricted.contains(&name)
     });
     let administrative: Vec<_> = administrative.collect();
     assert_eq!(administrative.len(), 27);
@@ -129,8 +130,8 @@ async fn an_ordinary_user_may_make_no_administrative_call(ann: &Caller) {
             if grpc.ends_with("MemberAdd") {
                 body["peerURLs"] = json!([format!("http://{}", ann.address)]);
             }
-            let answer = ann.text(&path, &body).await;
-            assert!(answer.contains(DENIED), "{path} {body}: {answer}");
+            let response = ann.post(&path, &body).await;
+            assert!(response.contains(DENIED), "{path} {body}: {response}");
         }
     }
     assert_eq!(ann.succeeds("auth/user/get", json!({ "name": "ann" })).await["roles"], json!(["app"]));
@@ -138,11 +139,11 @@ async fn an_ordinary_user_may_make_no_administrative_call(ann: &Caller) {
 }
 
 #[tokio::test]
-async fn locks_elections_and_maintenance_have_the_details_of_etcd() {
-    let (cluster, _) = start_alone(&[]).await;
-    let client = Caller { address: cluster.nodes[0].client.clone(), token: None };
+async fn lock_election_and_maintenance_edge_cases_match_etcd() {
+    let (cluster, _) = start_single_node(&[]).await;
+    let client = JsonClient { address: cluster.nodes[0].client.clone(), token: None };
     client
-        .is_refused([
+        .assert_errors([
             ("lock/lock", json!({ "lease": 9 }), 2, "requested lease not found"),
             ("maintenance/hashkv", json!({ "revision": 99 }), 11, "is a future revision"),
             ("lock/unlock", json!({}), 2, "key is not provided"),
@@ -160,8 +161,8 @@ async fn locks_elections_and_maintenance_have_the_details_of_etcd() {
     let leader = client.succeeds("election/leader", json!({ "name": base64("a") })).await;
     assert!(leader["kv"]["lease"].is_string(), "the key would stay permanently: {leader}");
 
-    let own = json!({ "targetID": won["header"]["member_id"] });
-    assert_eq!(client.call("maintenance/transfer-leadership", own).await, json!({}));
+    let to_self = json!({ "targetID": won["header"]["member_id"] });
+    assert_eq!(client.call("maintenance/transfer-leadership", to_self).await, json!({}));
     client.succeeds("maintenance/alarm", json!({ "action": "ACTIVATE", "alarm": "CORRUPT" })).await;
     assert_eq!(client.succeeds("maintenance/status", json!({})).await["errors"], json!(["alarm:CORRUPT "]));
 }

@@ -5,13 +5,13 @@ use kv_client::etcd::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, StatusResponse,
 };
 
-use super::gateway::ask;
+use super::gateway::fetch;
 use super::store::{delete, put, put_request};
-use super::{Failed, Grpc, eventually, failed, start_alone};
+use super::{Failed, Grpc, eventually, grpc_error, start_single_node};
 use crate::cluster::Cluster;
 
-async fn alarm(grpc: &Grpc, action: AlarmAction, named: AlarmMember) -> Vec<AlarmMember> {
-    let request = AlarmRequest { action: action.into(), member_id: named.member_id, alarm: named.alarm };
+async fn alarm(grpc: &Grpc, action: AlarmAction, member: AlarmMember) -> Vec<AlarmMember> {
+    let request = AlarmRequest { action: action.into(), member_id: member.member_id, alarm: member.alarm };
     grpc.call::<_, AlarmResponse>("etcdserverpb.Maintenance/Alarm", request)
         .await
         .expect("the node answers")
@@ -22,7 +22,7 @@ async fn list(grpc: &Grpc) -> Vec<AlarmMember> {
     alarm(grpc, Get, AlarmMember::default()).await
 }
 
-async fn raised(grpc: &Grpc) -> AlarmMember {
+async fn wait_for_alarm(grpc: &Grpc) -> AlarmMember {
     eventually("an alarm is active", async || list(grpc).await.pop()).await
 }
 
@@ -31,15 +31,15 @@ async fn try_put(grpc: &Grpc) -> Result<(), Failed> {
 }
 
 fn no_space() -> Failed {
-    failed(8, "etcdserver: mvcc: database space exceeded")
+    grpc_error(8, "etcdserver: mvcc: database space exceeded")
 }
 
 #[tokio::test]
-async fn each_member_shows_a_full_store_until_there_is_room() {
+async fn every_member_reports_nospace_until_space_is_freed() {
     let cluster = Cluster::start_with(3, &["--quota", "1MiB"]);
     let grpc = Grpc::connect(&cluster.nodes[cluster.follower().await].client).await;
     put(&grpc, "large", vec![0; 1 << 20]).await;
-    let full = raised(&grpc).await;
+    let full = wait_for_alarm(&grpc).await;
     for node in &cluster.nodes {
         let grpc = Grpc::connect(&node.client).await;
         assert_eq!(list(&grpc).await, [full]);
@@ -47,15 +47,15 @@ async fn each_member_shows_a_full_store_until_there_is_room() {
         assert_eq!(status.errors, [format!("memberID:{} alarm:NOSPACE ", full.member_id)]);
         assert!(status.db_size >= status.db_size_quota + 100, "{status:?}");
         let unhealthy = r#"{"health":"false","reason":"ALARM NOSPACE"}"#.to_owned();
-        assert_eq!(ask(&node.client, "/health", None).await, (503, unhealthy));
+        assert_eq!(fetch(&node.client, "/health", None).await, (503, unhealthy));
         for path in ["/health?exclude=NOSPACE", "/readyz", "/livez"] {
-            assert_eq!(ask(&node.client, path, None).await.0, 200, "{path}");
+            assert_eq!(fetch(&node.client, path, None).await.0, 200, "{path}");
         }
     }
     assert_eq!(alarm(&grpc, Deactivate, full).await, [full]);
     assert_eq!(list(&grpc).await, []);
     assert_eq!(try_put(&grpc).await, Err(no_space()));
-    let full = raised(&grpc).await;
+    let full = wait_for_alarm(&grpc).await;
 
     // The steps of etcd's manual. The leader has compacted the full store by itself.
     let status: StatusResponse = grpc.call("etcdserverpb.Maintenance/Status", ()).await.unwrap();
@@ -70,29 +70,29 @@ async fn each_member_shows_a_full_store_until_there_is_room() {
 
     // A delete alone is enough.
     put(&grpc, "large", vec![0; 1 << 20]).await;
-    raised(&grpc).await;
+    wait_for_alarm(&grpc).await;
     delete(&grpc, "large", "").await;
     eventually("the alarm ends", async || list(&grpc).await.is_empty().then_some(())).await;
     assert_eq!(try_put(&grpc).await, Ok(()));
 }
 
 #[tokio::test]
-async fn the_alarm_of_a_client_survives_a_restart_and_refuses_writes_until_it_is_disarmed() {
-    let (mut cluster, mut grpc) = start_alone(&[]).await;
-    let corrupt = failed(15, "etcdserver: corrupt cluster");
+async fn a_manual_alarm_survives_a_restart_and_blocks_writes_until_disarmed() {
+    let (mut cluster, mut grpc) = start_single_node(&[]).await;
+    let corrupt = grpc_error(15, "etcdserver: corrupt cluster");
     for (kind, error, readiness) in
         [(AlarmType::Nospace, no_space(), 200), (AlarmType::Corrupt, corrupt, 503)]
     {
-        let named = AlarmMember { member_id: 7, alarm: kind.into() };
-        assert_eq!(alarm(&grpc, Activate, named).await, [named]);
+        let member = AlarmMember { member_id: 7, alarm: kind.into() };
+        assert_eq!(alarm(&grpc, Activate, member).await, [member]);
         assert_eq!(try_put(&grpc).await, Err(error.clone()));
         cluster.nodes[0].kill();
         cluster.nodes[0].start();
         grpc = Grpc::connect(&cluster.nodes[cluster.leader().await].client).await;
-        assert_eq!(alarm(&grpc, Deactivate, AlarmMember { member_id: 8, ..named }).await, []);
+        assert_eq!(alarm(&grpc, Deactivate, AlarmMember { member_id: 8, ..member }).await, []);
         assert_eq!(try_put(&grpc).await, Err(error));
-        assert_eq!(ask(&cluster.nodes[0].client, "/readyz", None).await.0, readiness);
-        assert_eq!(alarm(&grpc, Deactivate, named).await, [named]);
+        assert_eq!(fetch(&cluster.nodes[0].client, "/readyz", None).await.0, readiness);
+        assert_eq!(alarm(&grpc, Deactivate, member).await, [member]);
         assert_eq!(try_put(&grpc).await, Ok(()));
     }
 }

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use crate::testkit::frames::grpc;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A gRPC connection to a node.
 #[derive(Clone)]
@@ -26,7 +26,7 @@ pub(super) struct Failed {
 /// A call with any number of requests and answers.
 pub(super) struct Stream<Q, A>(Call<Q, A>);
 
-fn failed(error: GrpcError) -> Failed {
+fn expect_status(error: GrpcError) -> Failed {
     match error {
         GrpcError::Status { code, text } => Failed { code, text },
         other => panic!("the connection has failed: {other}"),
@@ -50,7 +50,10 @@ impl Grpc {
         path: &str,
         request: Q,
     ) -> Result<A, Failed> {
-        timeout(PATIENCE, self.0.call(path, &request)).await.expect("an answer in time").map_err(failed)
+        timeout(RESPONSE_TIMEOUT, self.0.call(path, &request))
+            .await
+            .expect("an answer in time")
+            .map_err(expect_status)
     }
 
     /// Starts a call that has one request. Returns when the node begins to answer.
@@ -83,7 +86,7 @@ impl Grpc {
     }
 
     /// Starts a call, and sends only these bytes. The call remains open.
-    pub(super) async fn incomplete<Q: Message, A: Message + Default>(
+    pub(super) async fn send_partial<Q: Message, A: Message + Default>(
         &self,
         path: &str,
         bytes: Vec<u8>,
@@ -106,7 +109,7 @@ impl<Q: Message, A: Message + Default> Stream<Q, A> {
 
     /// Waits for the next answer, or for the error with which the call ends.
     pub(super) async fn next(&mut self) -> Result<Option<A>, Failed> {
-        timeout(PATIENCE, self.0.next()).await.expect("an answer in time").map_err(failed)
+        timeout(RESPONSE_TIMEOUT, self.0.next()).await.expect("an answer in time").map_err(expect_status)
     }
 
     /// Waits for the next answer. Panics if the call ends.

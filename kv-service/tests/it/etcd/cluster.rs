@@ -15,7 +15,7 @@ use raft_core::state_machine::StateMachine;
 use sha2::{Digest, Sha256};
 
 use super::store::put;
-use super::{Grpc, eventually, failed, start};
+use super::{Grpc, eventually, grpc_error, start};
 use crate::cluster::free_addresses;
 
 async fn members(grpc: &Grpc) -> Vec<Member> {
@@ -36,7 +36,7 @@ async fn members_can_be_added_promoted_moved_and_removed() {
         grpc.call::<_, MemberAddResponse>("etcdserverpb.Cluster/MemberAdd", request).await
     };
     let at = cluster.add();
-    let new = cluster.nodes[at].serves().await;
+    let new = cluster.nodes[at].wait_for_status().await;
     let added = add(&new.peer_address).await.unwrap().member.unwrap();
     assert_eq!((&added.name, added.is_learner), (&new.name, true));
     let promote = MemberPromoteRequest { id: added.id };
@@ -46,16 +46,16 @@ async fn members_can_be_added_promoted_moved_and_removed() {
     .await;
     assert!(members(&grpc).await.iter().all(|member| !member.is_learner));
 
-    let moved = vec![format!("http://{}", free_addresses(1)[0])];
-    let update = MemberUpdateRequest { id: added.id, peer_ur_ls: moved.clone() };
+    let new_urls = vec![format!("http://{}", free_addresses(1)[0])];
+    let update = MemberUpdateRequest { id: added.id, peer_ur_ls: new_urls.clone() };
     let updated: MemberUpdateResponse = grpc.call("etcdserverpb.Cluster/MemberUpdate", update).await.unwrap();
-    assert!(updated.members.iter().any(|member| member.peer_ur_ls == moved));
+    assert!(updated.members.iter().any(|member| member.peer_ur_ls == new_urls));
     let remove = async || {
         let request = MemberRemoveRequest { id: added.id };
         grpc.call::<_, MemberRemoveResponse>("etcdserverpb.Cluster/MemberRemove", request).await
     };
     assert_eq!(remove().await.unwrap().members, before);
-    assert_eq!(remove().await.unwrap_err(), failed(5, "etcdserver: member not found"));
+    assert_eq!(remove().await.unwrap_err(), grpc_error(5, "etcdserver: member not found"));
 }
 
 #[tokio::test]
@@ -98,9 +98,9 @@ async fn every_node_reports_its_state() {
     assert!(!auth.enabled);
     let enable =
         grpc.call::<_, AuthEnableResponse>("etcdserverpb.Auth/AuthEnable", AuthEnableRequest {}).await;
-    assert_eq!(enable.unwrap_err(), failed(9, "etcdserver: root user does not exist"));
+    assert_eq!(enable.unwrap_err(), grpc_error(9, "etcdserver: root user does not exist"));
 
-    let follower = cluster.nodes[cluster.follower().await].serves().await;
+    let follower = cluster.nodes[cluster.follower().await].wait_for_status().await;
     let target_id = u64::from_str_radix(&follower.node_id, 16).unwrap();
     let to = MoveLeaderRequest { target_id };
     grpc.call::<_, MoveLeaderResponse>("etcdserverpb.Maintenance/MoveLeader", to).await.unwrap();

@@ -12,7 +12,7 @@ use super::leases::lease;
 use super::queues::lock;
 use super::store::{delete, put, put_request, range, range_request};
 use super::watches::{values, watch_from};
-use super::{Cluster, Grpc, eventually, start_alone};
+use super::{Cluster, Grpc, eventually, start_single_node};
 
 async fn compact(grpc: &Grpc, revision: i64) {
     let request = CompactionRequest { revision, physical: true };
@@ -22,7 +22,7 @@ async fn compact(grpc: &Grpc, revision: i64) {
 }
 
 /// Waits until the node refuses reads before `revision`.
-async fn is_compacted(grpc: &Grpc, revision: i64) {
+async fn wait_for_compaction(grpc: &Grpc, revision: i64) {
     let request = RangeRequest { revision: revision - 1, ..range_request("key", "") };
     let refusal = async || range(grpc, request.clone()).await.err().filter(|error| error.code == 11);
     eventually("the compaction", refusal).await;
@@ -39,8 +39,8 @@ async fn a_watch_of_other_keys_survives_a_deletion_that_is_compacted_at_once() {
         let request = TxnRequest { success, ..TxnRequest::default() };
         grpc.call::<_, TxnResponse>("etcdserverpb.KV/Txn", request).await.unwrap();
     }
-    let at_slow = Grpc::connect(&slow.client).await;
-    let mut streams = [watch_from(&grpc, "key", 0).await, watch_from(&at_slow, "key", 0).await];
+    let slow_grpc = Grpc::connect(&slow.client).await;
+    let mut streams = [watch_from(&grpc, "key", 0).await, watch_from(&slow_grpc, "key", 0).await];
     put(&grpc, "key", "before").await;
     for stream in &mut streams {
         assert_eq!(values(&stream.expect().await), ["before"]);
@@ -59,7 +59,7 @@ async fn a_watch_of_other_keys_survives_a_deletion_that_is_compacted_at_once() {
 
 #[tokio::test]
 async fn a_watch_from_the_compacted_revision_delivers_its_put_or_its_deletion() {
-    let (_cluster, grpc) = start_alone(&[]).await;
+    let (_cluster, grpc) = start_single_node(&[]).await;
     put(&grpc, "key", "1").await;
     for kind in [EventType::Put, EventType::Delete] {
         let revision = match kind {
@@ -78,11 +78,11 @@ async fn a_watch_from_the_compacted_revision_delivers_its_put_or_its_deletion() 
 /// Clients read a key, and then watch it from the revision of that read.
 #[tokio::test]
 async fn observers_of_a_quiet_cluster_survive_the_automatic_compaction_of_its_newest_revision() {
-    let (_cluster, grpc) = start_alone(&["--history-age", "1s"]).await;
+    let (_cluster, grpc) = start_single_node(&["--history-age", "1s"]).await;
     let held = lock(grpc.clone(), lease(&grpc).await).await;
-    is_compacted(&grpc, put(&grpc, "other", "1").await).await;
-    let read = range(&grpc, range_request("key", "")).await.unwrap().header.unwrap().revision;
-    let mut watching = watch_from(&grpc, "key", read).await;
+    wait_for_compaction(&grpc, put(&grpc, "other", "1").await).await;
+    let read_revision = range(&grpc, range_request("key", "")).await.unwrap().header.unwrap().revision;
+    let mut watching = watch_from(&grpc, "key", read_revision).await;
     let request = LeaderRequest { name: "lock".into() };
     let mut observing = grpc.begin::<_, LeaderResponse>("v3electionpb.Election/Observe", request).await;
     assert_eq!(observing.expect().await.kv.unwrap().key, held.key);
@@ -96,10 +96,10 @@ async fn observers_of_a_quiet_cluster_survive_the_automatic_compaction_of_its_ne
 
 #[tokio::test]
 async fn after_an_automatic_compaction_a_watch_resumes_unless_it_has_missed_a_change() {
-    let (mut cluster, grpc) = start_alone(&["--history-age", "1s"]).await;
+    let (mut cluster, grpc) = start_single_node(&["--history-age", "1s"]).await;
     let start = put(&grpc, "idle", "old").await + 1;
     put(&grpc, "busy", "missed").await;
-    is_compacted(&grpc, put(&grpc, "other", "1").await).await;
+    wait_for_compaction(&grpc, put(&grpc, "other", "1").await).await;
     cluster.nodes[0].restart_with(&[]);
     let grpc = Grpc::connect(&cluster.nodes[cluster.leader().await].client).await;
 

@@ -13,8 +13,8 @@ use tokio::time::timeout;
 use super::leases::lease;
 use super::queues::lock;
 use super::store::{range, range_request};
-use super::{Cluster, Grpc, eventually, failed, start_alone};
-use crate::cluster::PATIENCE;
+use super::{Cluster, Grpc, eventually, grpc_error, start_single_node};
+use crate::cluster::WAIT_TIMEOUT;
 use crate::http::request;
 use crate::testkit::http2::{Connection, encode};
 use crate::testkit::noise::requests::watch;
@@ -22,7 +22,7 @@ use crate::testkit::requests::{KEEP_ALIVE, PUT, RANGE, WATCH, get, put};
 
 #[tokio::test]
 async fn a_json_client_that_sends_its_whole_request_first_gets_each_early_error() {
-    let (cluster, _) = start_alone(&[]).await;
+    let (cluster, _) = start_single_node(&[]).await;
     // The body is longer than the buffers of the kernel, so the client still writes when the node has answered.
     let body = vec![b' '; 20 << 20];
     for (path, headers, status) in [
@@ -32,38 +32,41 @@ async fn a_json_client_that_sends_its_whole_request_first_gets_each_early_error(
     ] {
         let mut stream = TcpStream::connect(&cluster.nodes[0].client).await.unwrap();
         stream.write_all(&request("POST", path, headers.as_bytes(), &body)).await.expect("the node reads on");
-        let mut answer = String::new();
-        timeout(PATIENCE, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
-        assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{path}: {answer}");
+        let mut response = String::new();
+        timeout(WAIT_TIMEOUT, stream.read_to_string(&mut response)).await.unwrap().unwrap();
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{path}: {response}");
     }
 }
 
 #[tokio::test]
-async fn each_call_that_can_stay_open_ends_at_its_time_limit() {
-    let (_cluster, grpc) = start_alone(&[]).await;
+async fn long_running_calls_honor_grpc_timeout() {
+    let (_cluster, grpc) = start_single_node(&[]).await;
     let (holder, waiter) = (lease(&grpc).await, lease(&grpc).await);
     lock(grpc.clone(), holder).await;
     let candidate = |lease| CampaignRequest { name: "lock".into(), lease, value: "v".into() };
     // This client does not cancel its calls, like one that is paused.
-    let limited = grpc.with_header("grpc-timeout", "300m".to_owned());
-    let late = failed(4, "context deadline exceeded");
+    let with_deadline = grpc.with_header("grpc-timeout", "300m".to_owned());
+    let deadline_exceeded = grpc_error(4, "context deadline exceeded");
     let locking =
-        limited.call::<_, ()>("v3lockpb.Lock/Lock", LockRequest { name: "lock".into(), lease: waiter });
-    assert_eq!(locking.await.unwrap_err(), late);
-    let campaign = limited.call::<_, CampaignResponse>("v3electionpb.Election/Campaign", candidate(0));
-    assert_eq!(campaign.await.unwrap_err(), late);
+        with_deadline.call::<_, ()>("v3lockpb.Lock/Lock", LockRequest { name: "lock".into(), lease: waiter });
+    assert_eq!(locking.await.unwrap_err(), deadline_exceeded);
+    let campaign = with_deadline.call::<_, CampaignResponse>("v3electionpb.Election/Campaign", candidate(0));
+    assert_eq!(campaign.await.unwrap_err(), deadline_exceeded);
     eventually("only the holder's key", async || {
         (range(&grpc, range_request("lock/", "lock0")).await.unwrap().count == 1).then_some(())
     })
     .await;
-    assert_eq!(limited.stream::<WatchRequest, ()>(WATCH, &[]).await.next().await.unwrap_err(), late);
     assert_eq!(
-        limited.stream::<LeaseKeepAliveRequest, ()>(KEEP_ALIVE, &[]).await.next().await.unwrap_err(),
-        late
+        with_deadline.stream::<WatchRequest, ()>(WATCH, &[]).await.next().await.unwrap_err(),
+        deadline_exceeded
     );
-    let observe = limited
+    assert_eq!(
+        with_deadline.stream::<LeaseKeepAliveRequest, ()>(KEEP_ALIVE, &[]).await.next().await.unwrap_err(),
+        deadline_exceeded
+    );
+    let observe = with_deadline
         .begin::<_, LeaderResponse>("v3electionpb.Election/Observe", LeaderRequest { name: "e".into() });
-    assert_eq!(observe.await.next().await.unwrap_err(), late);
+    assert_eq!(observe.await.next().await.unwrap_err(), deadline_exceeded);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -94,7 +97,7 @@ async fn no_put_fails_and_none_is_applied_twice_while_the_leader_moves_and_stops
             if stops {
                 assert!(cluster.nodes[leader].terminate().await.success());
                 cluster.nodes[leader].start();
-                cluster.nodes[leader].serves().await;
+                cluster.nodes[leader].wait_for_status().await;
             } else {
                 cluster.client().move_leader(None).await.unwrap();
             }
@@ -102,22 +105,22 @@ async fn no_put_fails_and_none_is_applied_twice_while_the_leader_moves_and_stops
             is_over.store(true, Relaxed);
         };
         tokio::join!(load, change);
-        let found: RangeResponse = clients[0].call(RANGE, get("key")).await.unwrap();
-        assert_eq!(found.kvs[0].version, puts.load(Relaxed));
+        let response: RangeResponse = clients[0].call(RANGE, get("key")).await.unwrap();
+        assert_eq!(response.kvs[0].version, puts.load(Relaxed));
         cluster.settle().await;
     }
 }
 
 #[tokio::test]
 async fn a_connection_has_at_most_the_configured_number_of_open_calls() {
-    let (cluster, _) = start_alone(&["--max-concurrent-streams", "2"]).await;
-    let mut client = Connection::shared(&cluster.nodes[0].client).await.unwrap();
+    let (cluster, _) = start_single_node(&["--max-concurrent-streams", "2"]).await;
+    let mut client = Connection::open_as_proxy(&cluster.nodes[0].client).await.unwrap();
     // This client ignores the announced limit, so the node refuses its third call.
     (0..3).for_each(|call| client.stream(call, WATCH, [encode(&watch("a"))]));
     let mut answered = [false; 3];
     for _ in 0..3 {
-        let (call, answer) = timeout(PATIENCE, client.next()).await.unwrap().unwrap();
-        answered[call] = answer.is_some();
+        let (call, response) = timeout(WAIT_TIMEOUT, client.next()).await.unwrap().unwrap();
+        answered[call] = response.is_some();
     }
     assert_eq!((answered, client.max_calls()), ([true, true, false], 2));
 }

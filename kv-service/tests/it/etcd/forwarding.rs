@@ -4,13 +4,13 @@ use std::net::TcpListener;
 
 use kv_client::protocol::{ProtocolRange, ServerHello};
 
-use super::gateway::ask;
+use super::gateway::fetch;
 use super::leases::{TTL, keep_alive, lease, renew};
 use super::store::put;
 use super::{Cluster, Grpc, eventually};
 use crate::raw;
 
-async fn writes_and_renews(address: &str) {
+async fn assert_can_write_and_renew(address: &str) {
     let grpc = Grpc::connect(address).await;
     put(&grpc, "key", "value").await;
     let id = lease(&grpc).await;
@@ -19,20 +19,20 @@ async fn writes_and_renews(address: &str) {
 
 #[tokio::test]
 async fn followers_serve_their_clients_while_the_leader_accepts_no_more_clients() {
-    const MOST: usize = 8;
-    let cluster = Cluster::start_with(3, &["--max-clients", &MOST.to_string()]);
+    const MAX_CLIENTS: usize = 8;
+    let cluster = Cluster::start_with(3, &["--max-clients", &MAX_CLIENTS.to_string()]);
     let leader = cluster.leader().await;
     let connect = || {
-        let (client, hello) = raw::Client::introduce(&cluster.nodes[leader].client, ProtocolRange::OURS);
+        let (client, hello) = raw::Client::handshake(&cluster.nodes[leader].client, ProtocolRange::OURS);
         matches!(hello, ServerHello::Welcome(_)).then_some(client)
     };
     let mut idle = Vec::new();
-    while idle.len() < MOST {
+    while idle.len() < MAX_CLIENTS {
         idle.push(eventually("a free place", async || connect()).await);
     }
     assert!(connect().is_none(), "the leader is at its limit");
     for follower in [(leader + 1) % 3, (leader + 2) % 3] {
-        writes_and_renews(&cluster.nodes[follower].client).await;
+        assert_can_write_and_renew(&cluster.nodes[follower].client).await;
     }
 }
 
@@ -44,11 +44,11 @@ async fn followers_serve_their_clients_although_the_advertised_client_addresses_
         node.start_with(&["--advertise-client", &port.local_addr().unwrap().to_string()]);
     }
     for node in &cluster.nodes {
-        node.serves().await;
+        node.wait_for_status().await;
         eventually("a ready node", async || {
-            (ask(&node.client, "/readyz", None).await.0 == 200).then_some(())
+            (fetch(&node.client, "/readyz", None).await.0 == 200).then_some(())
         })
         .await;
-        writes_and_renews(&node.client).await;
+        assert_can_write_and_renew(&node.client).await;
     }
 }

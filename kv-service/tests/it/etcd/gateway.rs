@@ -19,7 +19,7 @@ async fn send(address: &str, path: &str, body: Option<&Value>) -> BufReader<TcpS
 }
 
 /// Sends a request. Returns the HTTP status and the body of the response.
-pub(super) async fn ask(address: &str, path: &str, body: Option<&Value>) -> (u16, String) {
+pub(super) async fn fetch(address: &str, path: &str, body: Option<&Value>) -> (u16, String) {
     let mut text = String::new();
     send(address, path, body).await.read_to_string(&mut text).await.expect("the node answers");
     let (head, body) = text.split_once("\r\n\r\n").expect("the node answers");
@@ -36,15 +36,15 @@ async fn json_has_the_form_of_etcds_gateway() {
     let (cluster, _) = start().await;
     let address = &cluster.nodes[cluster.follower().await].client;
     let call = async |path: &str, body: Value| {
-        let (status, text) = ask(address, &format!("/v3/{path}"), Some(&body)).await;
+        let (status, text) = fetch(address, &format!("/v3/{path}"), Some(&body)).await;
         (status, serde_json::from_str::<Value>(&text).unwrap())
     };
     // In Base64, "YQ==" is "a", and "MQ==" is "1".
     let (status, put) = call("kv/put", json!({ "key": "YQ==", "value": "MQ==" })).await;
     assert_eq!((status, &put["header"]["revision"]), (200, &json!("2")));
-    let (_, found) = call("kv/range", json!({ "key": "YQ==" })).await;
+    let (_, range) = call("kv/range", json!({ "key": "YQ==" })).await;
     let pair = json!({ "key": "YQ==", "create_revision": "2", "mod_revision": "2", "version": "1", "value": "MQ==" });
-    assert_eq!((&found["kvs"], &found["count"]), (&json!([pair]), &json!("1")));
+    assert_eq!((&range["kvs"], &range["count"]), (&json!([pair]), &json!("1")));
     let compare = json!({ "key": "YQ==", "target": "VERSION", "version": "5" });
     let write = json!({ "requestPut": { "key": "YQ==", "value": "Mg==" } });
     let (_, failed) = call("kv/txn", json!({ "compare": [compare], "success": [write] })).await;
@@ -57,9 +57,9 @@ async fn json_has_the_form_of_etcds_gateway() {
     let text = "etcdserver: key is not provided";
     assert_eq!((status, error), (400, json!({ "error": text, "message": text, "code": 3 })));
     assert_eq!(call("lease/revoke", json!({ "ID": 9 })).await.0, 404);
-    assert_eq!(ask(address, "/v3/other", Some(&json!({}))).await.0, 404);
-    assert_eq!(ask(address, "/other", Some(&json!({}))).await.0, 404);
-    assert!(ask(address, "/v3beta/kv/range", Some(&json!({ "key": "YQ==" }))).await.1.contains("MQ=="));
+    assert_eq!(fetch(address, "/v3/other", Some(&json!({}))).await.0, 404);
+    assert_eq!(fetch(address, "/other", Some(&json!({}))).await.0, 404);
+    assert!(fetch(address, "/v3beta/kv/range", Some(&json!({ "key": "YQ==" }))).await.1.contains("MQ=="));
     let (_, renewed) = call("lease/keepalive", json!({ "ID": "9" })).await;
     assert_eq!(renewed["result"]["ID"], "9");
     assert_eq!(
@@ -87,9 +87,9 @@ async fn a_long_range_is_one_object() {
     }
     // In Base64, "a2V5" is "key", and "AA==" is a zero byte, which as `range_end` means no upper bound.
     let query = json!({ "key": "a2V5", "range_end": "AA==" });
-    let (_, text) = ask(&cluster.nodes[0].client, "/v3/kv/range", Some(&query)).await;
-    let found: Value = serde_json::from_str(&text).unwrap();
-    assert_eq!((&found["count"], found["kvs"].as_array().unwrap().len()), (&json!("12"), 12));
+    let (_, text) = fetch(&cluster.nodes[0].client, "/v3/kv/range", Some(&query)).await;
+    let range: Value = serde_json::from_str(&text).unwrap();
+    assert_eq!((&range["count"], range["kvs"].as_array().unwrap().len()), (&json!("12"), 12));
 }
 
 #[tokio::test]
@@ -97,7 +97,7 @@ async fn a_node_reports_its_version_and_health() {
     let (mut cluster, _) = start().await;
     let leader = cluster.leader().await;
     let address = cluster.nodes[leader].client.clone();
-    let get = async |path| ask(&address, path, None).await;
+    let get = async |path| fetch(&address, path, None).await;
     assert_eq!(
         get("/version").await,
         (200, json!({ "etcdserver": "3.6.0", "etcdcluster": "3.6.0" }).to_string())
@@ -120,7 +120,7 @@ async fn a_node_reports_its_version_and_health() {
 /// A web page from another origin can make a browser send calls, even though the page cannot read
 /// the answers.
 #[tokio::test]
-async fn calls_from_pages_in_browsers_are_refused() {
+async fn cross_origin_requests_are_refused() {
     let (cluster, _) = start().await;
     let address = &cluster.nodes[0].client;
     for (request, status) in [
@@ -133,11 +133,11 @@ async fn calls_from_pages_in_browsers_are_refused() {
         let request =
             format!("{request}\r\nhost: node\r\nconnection: close\r\ncontent-length: 2\r\n\r\n{{}}");
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        let head = answer.to_lowercase();
-        assert!(head.starts_with(&format!("http/1.1 {status}")), "{request}: {answer:.300}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        let head = response.to_lowercase();
+        assert!(head.starts_with(&format!("http/1.1 {status}")), "{request}: {response:.300}");
         // gRPC reports the refusal in its own header: status 7 is `PERMISSION_DENIED`.
-        assert_eq!(head.contains("grpc-status: 7"), request.contains("null"), "{answer:.300}");
+        assert_eq!(head.contains("grpc-status: 7"), request.contains("null"), "{response:.300}");
     }
 }

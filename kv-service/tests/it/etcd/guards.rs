@@ -12,24 +12,24 @@ use kv_client::etcd::etcdserverpb::{
 };
 
 use super::Grpc;
-use super::access::{log_in, restrict};
+use super::access::{enable_auth, log_in};
 use super::watches::watch_from;
-use crate::bad_starts::says;
+use crate::bad_starts::assert_contains;
 use crate::cluster::{Cluster, Node, eventually, free_addresses};
 use crate::lost_quorum::recover;
 use crate::metrics::scrape;
-use crate::pki::Authority;
+use crate::pki::TestCa;
 use crate::slow;
-use crate::split_brain::{get, three};
+use crate::split_brain::{get, start_three_nodes};
 use crate::testkit::requests;
 
 const ALARM: &str = "etcdserverpb.Maintenance/Alarm";
 
-async fn passes(node: &Node, path: &str) -> bool {
+async fn probe_passes(node: &Node, path: &str) -> bool {
     get(&node.client, path).await.starts_with("HTTP/1.1 200")
 }
 
-async fn notes(node: &Node, text: &str) {
+async fn wait_for_note(node: &Node, text: &str) {
     eventually(text, async || node.status().await?.note.filter(|note| note.contains(text))).await;
 }
 
@@ -39,7 +39,7 @@ fn copy_directory(from: &Path, to: &Path) {
 }
 
 /// Lists the alarms as `etcdctl endpoint health` does.
-async fn alarms_of_health_check(node: &Node) -> Option<usize> {
+async fn health_check_alarm_count(node: &Node) -> Option<usize> {
     let grpc = Grpc::connect(&node.client).await;
     grpc.call::<_, RangeResponse>("etcdserverpb.KV/Range", requests::get("health")).await.ok()?;
     Some(grpc.call::<_, AlarmResponse>(ALARM, AlarmRequest::default()).await.ok()?.alarms.len())
@@ -53,7 +53,7 @@ async fn a_node_serves_and_stops_in_order_while_its_log_is_full_or_blocked() {
             let output = output.replace("PIPE", cluster.scratch().join("pipe").to_str().unwrap());
             let node = &mut cluster.nodes[0];
             node.start_after(&output);
-            node.own_client().put("key", "value").await.unwrap();
+            node.direct_client().put("key", "value").await.unwrap();
             let dropped = scrape(&node.client).await["kv_log_lines_dropped_total"];
             assert_eq!(dropped > 0.0, output.contains("/dev/full"), "{output}");
             assert!(node.terminate().await.success());
@@ -62,61 +62,61 @@ async fn a_node_serves_and_stops_in_order_while_its_log_is_full_or_blocked() {
 }
 
 #[tokio::test]
-async fn a_recovery_refuses_beside_a_majority_without_a_leader_or_a_newer_log() {
+async fn recovery_is_refused_if_a_quorum_or_a_newer_log_is_reachable() {
     let mut cluster = Cluster::start(5);
     let leader = cluster.leader().await;
     let [stale, other] = [1, 2].map(|step| (leader + step) % 5);
     cluster.settle().await;
     cluster.nodes[stale].kill();
     cluster.client().put("key", "newer").await.unwrap();
-    cluster.nodes[other].has_applied("key", b"newer").await;
+    cluster.nodes[other].wait_for_value("key", b"newer").await;
     cluster.nodes.iter_mut().for_each(Node::kill_if_running);
     cluster.nodes[other].start();
-    cluster.nodes[other].serves().await;
+    cluster.nodes[other].wait_for_status().await;
     recover(&cluster.nodes[stale], &["--yes"]).fails(1, &["has a newer log", "recover it instead"]);
     cluster.nodes[leader].start();
-    cluster.nodes[leader].serves().await;
+    cluster.nodes[leader].wait_for_status().await;
     recover(&cluster.nodes[stale], &["--yes"]).fails(1, &["a majority of the voters can vote"]);
 
     cluster.nodes.iter_mut().for_each(Node::kill_if_running);
     cluster.nodes[stale].start();
-    cluster.nodes[stale].serves().await;
+    cluster.nodes[stale].wait_for_status().await;
     recover(&cluster.nodes[other], &["--yes"]).succeeds();
 }
 
 #[tokio::test]
 async fn voters_report_a_recovered_learner_and_stop_for_it_only_if_they_were_lost() {
     for were_lost in [false, true] {
-        let (mut cluster, _) = three(&[]).await;
+        let (mut cluster, _) = start_three_nodes(&[]).await;
         let learner = cluster.add();
-        cluster.admit(learner, &["--learner"]).await.succeeds();
+        cluster.add_member(learner, &["--learner"]).await.succeeds();
         cluster.settle().await;
         if were_lost {
             cluster.nodes[..3].iter_mut().for_each(Node::kill);
         }
         cluster.nodes[learner].restart_with(&["--force-new-cluster", "--others-are-lost"]);
-        cluster.nodes[learner].own_client().put("key", "of the drill").await.unwrap();
+        cluster.nodes[learner].direct_client().put("key", "of the drill").await.unwrap();
         if were_lost {
             cluster.nodes[0].start();
-            assert_eq!(cluster.nodes[0].ended().await.code(), Some(1));
+            assert_eq!(cluster.nodes[0].wait_for_exit().await.code(), Some(1));
             let text = cluster.nodes[0].log();
             assert!(text.find("To keep them").unwrap() < text.find("move the data aside").unwrap(), "{text}");
             continue;
         }
         for node in &cluster.nodes[..3] {
-            notes(node, "cluster still has a quorum").await;
+            wait_for_note(node, "cluster still has a quorum").await;
         }
         cluster.nodes[..3].iter_mut().for_each(Node::kill);
         for node in &mut cluster.nodes[..3] {
             node.start();
-            node.serves().await;
+            node.wait_for_status().await;
         }
         assert_eq!(cluster.client_through(&[0, 1, 2]).get("key").await.unwrap().value.unwrap().bytes, "old");
     }
 }
 
 /// Returns a stopped node with a copy of the directory of the third member.
-async fn copy_of_third(cluster: &mut Cluster) -> Node {
+async fn clone_third_member(cluster: &mut Cluster) -> Node {
     let directory = cluster.scratch().join("staging");
     let addresses = free_addresses(2);
     let copy =
@@ -131,11 +131,11 @@ async fn copy_of_third(cluster: &mut Cluster) -> Node {
 
 #[tokio::test]
 async fn a_caught_copy_forms_no_majority_with_a_member_that_was_away() {
-    let (mut cluster, _) = three(&[]).await;
-    let mut copy = copy_of_third(&mut cluster).await;
+    let (mut cluster, _) = start_three_nodes(&[]).await;
+    let mut copy = clone_third_member(&mut cluster).await;
     cluster.nodes[1].kill();
     copy.start();
-    notes(&copy, "a copy of the data directory of member n3").await;
+    wait_for_note(&copy, "a copy of the data directory of member n3").await;
     eventually("the stored refusal", async || copy.dir.join("addresses").exists().then_some(())).await;
     cluster.client().put("key", "new").await.unwrap();
 
@@ -143,17 +143,17 @@ async fn a_caught_copy_forms_no_majority_with_a_member_that_was_away() {
     cluster.nodes[2].kill();
     copy.restart_with(&[]);
     cluster.nodes[1].start();
-    cluster.nodes[1].stays_leaderless(Duration::from_secs(3)).await;
+    cluster.nodes[1].assert_stays_leaderless(Duration::from_secs(3)).await;
     cluster.nodes[2].start();
-    cluster.nodes[1].has_applied("key", b"new").await;
+    cluster.nodes[1].wait_for_value("key", b"new").await;
 }
 
 #[tokio::test]
 async fn a_caught_copy_stays_refused_after_a_reset_to_its_image() {
     for is_cold_image in [false, true] {
-        let (mut cluster, _) = three(&[]).await;
+        let (mut cluster, _) = start_three_nodes(&[]).await;
         let image = cluster.scratch().join("image");
-        let mut copy = copy_of_third(&mut cluster).await;
+        let mut copy = clone_third_member(&mut cluster).await;
         if is_cold_image {
             assert!(cluster.nodes[2].terminate().await.success());
             copy_directory(&cluster.nodes[2].dir, &copy.dir);
@@ -162,7 +162,7 @@ async fn a_caught_copy_stays_refused_after_a_reset_to_its_image() {
         }
         copy_directory(&copy.dir, &image);
         copy.start();
-        notes(&cluster.nodes[1], "a copy of the data directory of member n3").await;
+        wait_for_note(&cluster.nodes[1], "a copy of the data directory of member n3").await;
         assert!(cluster.nodes[1].terminate().await.success());
         copy.kill();
         cluster.client().put("key", "new").await.unwrap();
@@ -172,27 +172,30 @@ async fn a_caught_copy_stays_refused_after_a_reset_to_its_image() {
         copy_directory(&image, &copy.dir);
         copy.start();
         cluster.nodes[1].start();
-        cluster.nodes[1].stays_leaderless(Duration::from_secs(3)).await;
+        cluster.nodes[1].assert_stays_leaderless(Duration::from_secs(3)).await;
     }
 }
 
 #[tokio::test]
 async fn a_copy_of_a_member_stays_refused_until_its_address_is_recorded() {
-    let (mut cluster, _) = three(&["--etcd-membership"]).await;
-    let mut copy = copy_of_third(&mut cluster).await;
+    let (mut cluster, _) = start_three_nodes(&["--etcd-membership"]).await;
+    let mut copy = clone_third_member(&mut cluster).await;
     copy.start_with(&["--etcd-membership"]);
     for node in &cluster.nodes[..2] {
-        notes(node, "a copy of the data directory of member n3").await;
+        wait_for_note(node, "a copy of the data directory of member n3").await;
         eventually("the stored address", async || node.dir.join("addresses").exists().then_some(())).await;
     }
-    says(&cluster.kvctl(&["doctor", "--seconds", "0"]).await.out, &[&copy.peer, "etcdctl member update"]);
+    assert_contains(
+        &cluster.kvctl(&["doctor", "--seconds", "0"]).await.out,
+        &[&copy.peer, "etcdctl member update"],
+    );
 
     cluster.nodes.iter_mut().for_each(Node::kill);
     cluster.nodes[..2].iter_mut().for_each(Node::start);
     cluster.client().put("key", "new").await.unwrap();
-    copy.stays_leaderless(Duration::from_secs(2)).await;
+    copy.assert_stays_leaderless(Duration::from_secs(2)).await;
     cluster.kvctl(&["member", "add", "n3", "--peer", &copy.peer, "--client", &copy.client]).await.succeeds();
-    copy.has_applied("key", b"new").await;
+    copy.wait_for_value("key", b"new").await;
 }
 
 /// Moves stopped nodes to the peer addresses of `machines`, with their data directories.
@@ -205,7 +208,7 @@ fn move_to(machines: &mut [Node], stopped: &[Node]) {
 
 #[tokio::test]
 async fn all_members_move_back_to_old_machines_that_were_caught_as_copies() {
-    let (mut home, _) = three(&["--etcd-membership"]).await;
+    let (mut home, _) = start_three_nodes(&["--etcd-membership"]).await;
     home.nodes.iter_mut().for_each(Node::kill);
     let mut spare = Cluster::plan(3, &["--etcd-membership"]);
     move_to(&mut spare.nodes, &home.nodes);
@@ -215,7 +218,7 @@ async fn all_members_move_back_to_old_machines_that_were_caught_as_copies() {
     for (at, node) in spare.nodes.iter().enumerate() {
         let others = [&home.nodes[(at + 1) % 3].peer, &home.nodes[(at + 2) % 3].peer];
         for address in others {
-            notes(node, &format!("the node at {address} is refused")).await;
+            wait_for_note(node, &format!("the node at {address} is refused")).await;
         }
     }
     home.nodes.iter_mut().for_each(Node::kill);
@@ -228,18 +231,18 @@ async fn all_members_move_back_to_old_machines_that_were_caught_as_copies() {
     // The first member moves back beside two old directories, which lack acknowledged writes.
     move_to(&mut home.nodes[..1], &spare.nodes[..1]);
     home.nodes[1].start();
-    home.nodes[0].stays_leaderless(Duration::from_secs(3)).await;
+    home.nodes[0].assert_stays_leaderless(Duration::from_secs(3)).await;
     home.nodes[1].kill();
     move_to(&mut home.nodes[1..], &spare.nodes[1..]);
     for node in &home.nodes {
-        node.has_applied("key", b"newest").await;
+        node.wait_for_value("key", b"newest").await;
     }
     home.client().put("key", "back").await.unwrap();
 }
 
 #[tokio::test]
 async fn no_node_is_ready_while_the_disks_of_a_majority_hang() {
-    let (cluster, _) = three(&[]).await;
+    let (cluster, _) = start_three_nodes(&[]).await;
     let leader = cluster.leader().await;
     let mut faults = Vec::new();
     for step in [1, 2] {
@@ -250,15 +253,15 @@ async fn no_node_is_ready_while_the_disks_of_a_majority_hang() {
         faults.push(fault);
     }
     cluster.client().with_deadline(Duration::from_secs(1)).put("key", "pending").await.unwrap_err();
-    notes(&cluster.nodes[leader], "writes do not complete").await;
+    wait_for_note(&cluster.nodes[leader], "writes do not complete").await;
     for node in &cluster.nodes {
-        assert!(!passes(node, "/readyz").await && !passes(node, "/health").await);
-        assert!(passes(node, "/livez").await && passes(node, "/health?serializable=true").await);
-        assert_eq!(alarms_of_health_check(node).await, None);
+        assert!(!probe_passes(node, "/readyz").await && !probe_passes(node, "/health").await);
+        assert!(probe_passes(node, "/livez").await && probe_passes(node, "/health?serializable=true").await);
+        assert_eq!(health_check_alarm_count(node).await, None);
     }
     drop(faults);
     for node in &cluster.nodes {
-        eventually("readiness", async || passes(node, "/readyz").await.then_some(())).await;
+        eventually("readiness", async || probe_passes(node, "/readyz").await.then_some(())).await;
     }
 }
 
@@ -277,21 +280,21 @@ async fn a_member_with_other_data_than_the_majority_serves_no_keys_and_harms_no_
     run_and_put(&mut cluster, "first").await;
     // Only the disk of the third member has this entry, under the term and the index of another one.
     let image = |node: &Node| node.dir.with_extension("image");
-    let later = cluster.scratch().join("later");
+    let diverged_dir = cluster.scratch().join("later");
     cluster.nodes.iter().for_each(|node| copy_directory(&node.dir, &image(node)));
     run_and_put(&mut cluster, "ann").await;
-    copy_directory(&cluster.nodes[2].dir, &later);
+    copy_directory(&cluster.nodes[2].dir, &diverged_dir);
     cluster.nodes.iter().for_each(|node| copy_directory(&image(node), &node.dir));
     run_and_put(&mut cluster, "bob").await;
-    copy_directory(&later, &cluster.nodes[2].dir);
+    copy_directory(&diverged_dir, &cluster.nodes[2].dir);
     cluster.nodes.iter_mut().rev().for_each(Node::start);
-    notes(&cluster.nodes[2], "serves no keys").await;
+    wait_for_note(&cluster.nodes[2], "serves no keys").await;
 
     let grpc = Grpc::connect(&cluster.nodes[0].client).await;
-    let listed =
+    let last_alarm =
         async || grpc.call::<_, AlarmResponse>(ALARM, AlarmRequest::default()).await.ok()?.alarms.pop();
-    let alarm = eventually("the alarm", listed).await;
-    assert_eq!(format!("{:016x}", alarm.member_id), cluster.nodes[2].serves().await.node_id);
+    let alarm = eventually("the alarm", last_alarm).await;
+    assert_eq!(format!("{:016x}", alarm.member_id), cluster.nodes[2].wait_for_status().await.node_id);
     assert_eq!(alarm.alarm(), AlarmType::Corrupt);
     let disarm = AlarmRequest {
         action: AlarmAction::Deactivate.into(),
@@ -300,42 +303,42 @@ async fn a_member_with_other_data_than_the_majority_serves_no_keys_and_harms_no_
     };
     grpc.call::<_, AlarmResponse>(ALARM, disarm).await.unwrap_err();
     for node in &cluster.nodes[..2] {
-        assert!(passes(node, "/readyz").await && passes(node, "/health").await);
-        assert_eq!(alarms_of_health_check(node).await, Some(0));
+        assert!(probe_passes(node, "/readyz").await && probe_passes(node, "/health").await);
+        assert_eq!(health_check_alarm_count(node).await, Some(0));
     }
     cluster.client().put("other", "value").await.unwrap();
 
-    let odd = &mut cluster.nodes[2];
-    eventually("the stored finding", async || odd.dir.join("diverged").exists().then_some(())).await;
-    odd.restart_with(&[]);
-    odd.serves().await;
-    let grpc = Grpc::connect(&odd.client).await;
+    let diverged = &mut cluster.nodes[2];
+    eventually("the stored finding", async || diverged.dir.join("diverged").exists().then_some(())).await;
+    diverged.restart_with(&[]);
+    diverged.wait_for_status().await;
+    let grpc = Grpc::connect(&diverged.client).await;
     let read = grpc.call::<_, RangeResponse>("etcdserverpb.KV/Range", requests::get("key")).await;
-    says(&format!("{read:?}"), &["alarm CORRUPT"]);
+    assert_contains(&format!("{read:?}"), &["alarm CORRUPT"]);
     let backup = grpc.call::<_, ()>("etcdserverpb.Maintenance/Snapshot", ()).await.unwrap_err();
     assert!(backup.code == 9 && backup.text.contains("alarm CORRUPT"), "{backup:?}");
-    assert!(!passes(odd, "/readyz").await && passes(odd, "/livez").await);
+    assert!(!probe_passes(diverged, "/readyz").await && probe_passes(diverged, "/livez").await);
 }
 
 #[tokio::test]
-async fn a_node_outlasts_its_promise_before_it_starts_with_a_shorter_election_timeout() {
+async fn a_restart_with_a_shorter_election_timeout_waits_out_the_old_leader_lease() {
     let mut cluster = Cluster::start_with(1, &["--lease-drift", "10", "--election-timeout", "2s"]);
     let node = &mut cluster.nodes[0];
-    node.serves().await;
+    node.wait_for_status().await;
     node.flags.clear();
     let began = Instant::now();
     node.restart_with(&[]);
-    node.own_client().put("key", "value").await.unwrap();
+    node.direct_client().put("key", "value").await.unwrap();
     assert!(began.elapsed() >= Duration::from_secs(2));
     node.restart_with(&[]);
-    node.own_client().put("key", "value").await.unwrap();
+    node.direct_client().put("key", "value").await.unwrap();
     assert_eq!(node.log().matches("may still hold a lease").count(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_logout_of_all_clients_ends_their_streams_and_other_changes_do_not() {
-    let (cluster, grpc) = super::start_alone(&[]).await;
-    let (root, ann) = restrict(&grpc).await;
+    let (cluster, grpc) = super::start_single_node(&[]).await;
+    let (root, ann) = enable_auth(&grpc).await;
     let mut watch = watch_from(&ann, "app/key", 0).await;
     let role = kv_client::etcd::etcdserverpb::AuthRoleAddRequest { name: "other".to_owned() };
     root.call::<_, ()>("etcdserverpb.Auth/RoleAdd", role).await.unwrap();
@@ -347,7 +350,7 @@ async fn the_logout_of_all_clients_ends_their_streams_and_other_changes_do_not()
         .kvctl(&["--user", "root", "--password-file", password.to_str().unwrap(), "auth", "enable"])
         .await
         .succeeds();
-    assert_eq!(watch.next().await.err(), Some(super::failed(14, "the user must log in again")));
+    assert_eq!(watch.next().await.err(), Some(super::grpc_error(14, "the user must log in again")));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -355,7 +358,7 @@ async fn a_killed_node_without_a_leader_has_the_access_rules_that_it_had_applied
     let mut cluster = Cluster::start_with(3, &["--bcrypt-cost", "4"]);
     let leader = cluster.leader().await;
     let grpc = Grpc::connect(&cluster.nodes[leader].client).await;
-    let (root, _) = restrict(&grpc).await;
+    let (root, _) = enable_auth(&grpc).await;
     let ann = super::access::token(&grpc, "ann", "ann's").await.unwrap();
     let has_snapshot = async || {
         let options = kv_client::Options {
@@ -374,7 +377,7 @@ async fn a_killed_node_without_a_leader_has_the_access_rules_that_it_had_applied
     cluster.nodes.iter_mut().for_each(Node::kill);
     cluster.nodes[leader].start();
 
-    assert!(passes(&cluster.nodes[leader], "/livez").await);
+    assert!(probe_passes(&cluster.nodes[leader], "/livez").await);
     let grpc = Grpc::connect(&cluster.nodes[leader].client).await;
     let read = async |grpc: &Grpc| {
         let request = RangeRequest { serializable: true, ..requests::get("app/key") };
@@ -384,26 +387,26 @@ async fn a_killed_node_without_a_leader_has_the_access_rules_that_it_had_applied
         .await;
     assert_eq!(
         read(&grpc.with_header("token", ann)).await,
-        Err(super::failed(16, "etcdserver: invalid auth token"))
+        Err(super::grpc_error(16, "etcdserver: invalid auth token"))
     );
     assert!(log_in(&grpc, "ann", "ann's").await.is_err());
 }
 
 #[tokio::test]
-async fn an_authority_that_expires_soon_is_in_the_metric_the_log_and_doctor() {
+async fn an_expiring_ca_is_reported_by_metrics_the_log_and_doctor() {
     for days in [2, 400] {
-        let end = SystemTime::now() + Duration::from_hours(24 * days);
-        let authority = Authority::with(|params| params.not_after = end.into());
+        let expiry = SystemTime::now() + Duration::from_hours(24 * days);
+        let ca = TestCa::with(|params| params.not_after = expiry.into());
         let mut cluster = Cluster::plan(1, &[]);
-        let flags = authority.flags("peer", &cluster);
+        let flags = ca.flags("peer", &cluster);
         cluster.nodes[0].start_with(&Vec::from_iter(flags.split(' ')));
         cluster.leader().await;
         let metric = scrape(&cluster.nodes[0].client).await["kv_certificate_expiry_timestamp_seconds"];
-        assert_eq!(metric as u64, end.duration_since(UNIX_EPOCH).unwrap().as_secs());
-        let warning = format!("{} expires at", authority.file());
+        assert_eq!(metric as u64, expiry.duration_since(UNIX_EPOCH).unwrap().as_secs());
+        let warning = format!("{} expires at", ca.file());
         assert_eq!(cluster.kvctl(&["doctor", "--seconds", "0"]).await.out.contains(&warning), days == 2);
         assert_eq!(cluster.nodes[0].log().contains(&warning), days == 2);
-        assert!(passes(&cluster.nodes[0], "/readyz").await);
+        assert!(probe_passes(&cluster.nodes[0], "/readyz").await);
     }
 }
 
@@ -411,9 +414,9 @@ async fn an_authority_that_expires_soon_is_in_the_metric_the_log_and_doctor() {
 async fn a_failing_backup_is_no_error_in_the_etcd_status() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let cluster = Cluster::start_with(1, &[&format!("--backup-to={}/backups", file.path().display())]);
-    cluster.led().await;
+    cluster.leader_status().await;
     let node = &cluster.nodes[0];
-    notes(node, "the backup to").await;
+    wait_for_note(node, "the backup to").await;
     let grpc = kv_client::grpc::Grpc::connect(&kv_client::TcpConnector, &node.client).await.unwrap();
     let status: StatusResponse =
         grpc.call("etcdserverpb.Maintenance/Status", &StatusRequest {}).await.unwrap();

@@ -8,9 +8,9 @@ use kv_client::etcd::etcdserverpb::{
 
 use super::client::Stream;
 use super::store::{put_request, range, range_request};
-use super::{Grpc, eventually, failed, start};
+use super::{Grpc, eventually, grpc_error, start};
 
-pub(super) type Renewing = Stream<LeaseKeepAliveRequest, LeaseKeepAliveResponse>;
+pub(super) type KeepAliveStream = Stream<LeaseKeepAliveRequest, LeaseKeepAliveResponse>;
 
 /// The time to live of the leases from [`lease`], in seconds. No test runs this long.
 pub(super) const TTL: i64 = 600;
@@ -23,12 +23,12 @@ pub(super) async fn lease(grpc: &Grpc) -> i64 {
     granted.id
 }
 
-pub(super) async fn keep_alive(grpc: &Grpc) -> Renewing {
+pub(super) async fn keep_alive(grpc: &Grpc) -> KeepAliveStream {
     grpc.stream("etcdserverpb.Lease/LeaseKeepAlive", &[]).await
 }
 
 /// Renews a lease, and returns its time to live.
-pub(super) async fn renew(stream: &mut Renewing, id: i64) -> i64 {
+pub(super) async fn renew(stream: &mut KeepAliveStream, id: i64) -> i64 {
     stream.send(&LeaseKeepAliveRequest { id });
     let renewed = stream.expect().await;
     assert_eq!(renewed.id, id);
@@ -45,8 +45,8 @@ async fn timed_a_lease_lives_as_long_as_it_is_renewed() {
     let id = grant(0, 60).await.unwrap().id;
     // In the etcd API, lease ids are signed numbers.
     assert_eq!(grant(-5, 60).await.unwrap().id, -5);
-    assert_eq!(grant(-5, 60).await.unwrap_err(), failed(9, "etcdserver: lease already exists"));
-    assert_eq!(grant(6, 9_000_000_001).await.unwrap_err(), failed(11, "etcdserver: too large lease TTL"));
+    assert_eq!(grant(-5, 60).await.unwrap_err(), grpc_error(9, "etcdserver: lease already exists"));
+    assert_eq!(grant(6, 9_000_000_001).await.unwrap_err(), grpc_error(11, "etcdserver: too large lease TTL"));
     for key in ["a", "b"] {
         let request = PutRequest { lease: id, ..put_request(key, "1") };
         grpc.call::<_, PutResponse>("etcdserverpb.KV/Put", request).await.unwrap();
@@ -62,14 +62,14 @@ async fn timed_a_lease_lives_as_long_as_it_is_renewed() {
         assert!(renewed.header.unwrap().revision > 0);
     }
 
-    let show = async |id| -> LeaseTimeToLiveResponse {
+    let time_to_live = async |id| -> LeaseTimeToLiveResponse {
         let request = LeaseTimeToLiveRequest { id, keys: true };
         grpc.call("etcdserverpb.Lease/LeaseTimeToLive", request).await.unwrap()
     };
-    let shown = show(id).await;
-    assert_eq!((shown.granted_ttl, &shown.keys[..]), (60, &["a".into(), "b".into()][..]));
-    assert!((50..=60).contains(&shown.ttl), "{shown:?}");
-    assert_eq!(show(9).await.ttl, -1);
+    let response = time_to_live(id).await;
+    assert_eq!((response.granted_ttl, &response.keys[..]), (60, &["a".into(), "b".into()][..]));
+    assert!((50..=60).contains(&response.ttl), "{response:?}");
+    assert_eq!(time_to_live(9).await.ttl, -1);
     let all: LeaseLeasesResponse =
         grpc.call("etcdserverpb.Lease/LeaseLeases", LeaseLeasesRequest {}).await.unwrap();
     assert_eq!(all.leases.iter().map(|lease| lease.id).collect::<Vec<_>>(), [id, -5]);
@@ -79,7 +79,7 @@ async fn timed_a_lease_lives_as_long_as_it_is_renewed() {
     };
     revoke().await.unwrap();
     assert_eq!(range(&grpc, range_request("a", "\0")).await.unwrap().count, 0);
-    assert_eq!(revoke().await.unwrap_err(), failed(5, "etcdserver: requested lease not found"));
+    assert_eq!(revoke().await.unwrap_err(), grpc_error(5, "etcdserver: requested lease not found"));
 
     let short = grant(0, 3).await.unwrap().id;
     let request = PutRequest { lease: short, ..put_request("c", "1") };

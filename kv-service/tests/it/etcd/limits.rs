@@ -42,8 +42,8 @@ async fn watches_whose_client_does_not_read_need_little_memory() {
         revision = put(&grpc, "key", vec![b'v'; VALUE_BYTES]).await;
     }
     // Buffering the changes for all watches would take 100 MB.
-    let more = cluster.nodes[at].memory("VmRSS").saturating_sub(before);
-    assert!(more < 40 << 20, "{more} bytes more");
+    let growth = cluster.nodes[at].memory("VmRSS").saturating_sub(before);
+    assert!(growth < 40 << 20, "{growth} bytes more");
     let (mut seen, mut complete) = ([0; WATCHES], 0);
     while complete < WATCHES {
         let next = stream.expect().await;
@@ -58,17 +58,17 @@ async fn watches_whose_client_does_not_read_need_little_memory() {
 }
 
 #[tokio::test]
-async fn strange_requests_do_not_disturb_others() {
+async fn malformed_requests_do_not_affect_other_clients() {
     let (cluster, grpc) = start().await;
     let address = &cluster.nodes[cluster.follower().await].client;
-    let strange: [&[u8]; 5] = [
+    let malformed: [&[u8]; 5] = [
         b"GET / HTTP/9\r\n\r\n",
         b"POST /v3/kv/put HTTP/1.1\r\ncontent-length: 99999999999\r\n\r\n",
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\xff\xff\xff\xff\xff\xff\xff\xff\xff",
         b"PRI nothing",
         b"POST /v3/kv/put HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\nzz\r\n",
     ];
-    for bytes in strange {
+    for bytes in malformed {
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(bytes).await.unwrap();
         stream.shutdown().await.unwrap();
@@ -133,8 +133,8 @@ async fn extreme_values_do_not_stop_a_node() {
         let id = number.cast_unsigned();
         let grant = LeaseGrantRequest { ttl: number, id: number };
         try_call::<_, LeaseGrantResponse>(&grpc, "Lease/LeaseGrant", grant).await;
-        let show = LeaseTimeToLiveRequest { id: number, keys: true };
-        try_call::<_, LeaseTimeToLiveResponse>(&grpc, "Lease/LeaseTimeToLive", show).await;
+        let ttl_request = LeaseTimeToLiveRequest { id: number, keys: true };
+        try_call::<_, LeaseTimeToLiveResponse>(&grpc, "Lease/LeaseTimeToLive", ttl_request).await;
         let hash = HashKvRequest { revision: number.min(2) };
         try_call::<_, HashKvResponse>(&grpc, "Maintenance/HashKV", hash).await;
         try_call::<_, MoveLeaderResponse>(

@@ -21,7 +21,7 @@ async fn all_keys_changes_and_leases_move_to_a_new_cluster() {
         source.put(format!("key/{number:04}"), number.to_string()).await.unwrap();
     }
     let lease = source.grant_lease(77, Duration::from_secs(10)).await.unwrap().value;
-    let mut keep = Vec::new();
+    let mut held_leases = Vec::new();
     let renewing = tokio::spawn({
         let source = source.clone();
         async move {
@@ -36,15 +36,15 @@ async fn all_keys_changes_and_leases_move_to_a_new_cluster() {
     for candidate in ["lock/c", "lock/a", "lock/b"] {
         let lease = source.lease(Duration::from_secs(10)).await.unwrap();
         lease.put(candidate, "").await.unwrap();
-        keep.push(lease);
+        held_leases.push(lease);
     }
 
     let endpoints: Vec<_> = old.nodes.iter().map(|node| node.client.as_str()).collect();
     let mut command = Command::from(kvctl());
     command.args(["-e", &new.nodes[0].client, "import", "--from-etcd", &endpoints.join(",")]);
-    let mut moving = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let mut said = BufReader::new(moving.stderr.take().unwrap()).lines();
-    while !said.next_line().await.unwrap().expect("it copies all keys").contains("press Ctrl-C") {}
+    let mut importer = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut stderr = BufReader::new(importer.stderr.take().unwrap()).lines();
+    while !stderr.next_line().await.unwrap().expect("it copies all keys").contains("press Ctrl-C") {}
 
     // The import keeps copying changes, even after a node of the old cluster has failed.
     source.put("key/0001", "changed").await.unwrap();
@@ -58,11 +58,15 @@ async fn all_keys_changes_and_leases_move_to_a_new_cluster() {
     })
     .await;
     source.put("key/9999", "last").await.unwrap();
-    let pid = Pid::from_raw(moving.id().unwrap().cast_signed()).unwrap();
+    let pid = Pid::from_raw(importer.id().unwrap().cast_signed()).unwrap();
     kill_process(pid, Signal::INT).unwrap();
-    let ended = moving.wait_with_output().await.unwrap();
-    let out = String::from_utf8_lossy(&ended.stdout);
-    assert!(ended.status.success() && out.contains("same 2504 keys"), "{out} {:?}", said.next_line().await);
+    let output = importer.wait_with_output().await.unwrap();
+    let out = String::from_utf8_lossy(&output.stdout);
+    assert!(
+        output.status.success() && out.contains("same 2504 keys"),
+        "{out} {:?}",
+        stderr.next_line().await
+    );
     assert_eq!(target.get("key/0001").await.unwrap().value.unwrap().bytes, "changed");
     assert_eq!(target.get("key/0002").await.unwrap().value, None);
     let created = async |key| target.get(key).await.unwrap().value.unwrap().meta.create_revision;
@@ -72,7 +76,7 @@ async fn all_keys_changes_and_leases_move_to_a_new_cluster() {
     );
     target.renew_lease(lease).await.expect("a lease without keys moves, too");
     renewing.abort();
-    drop(keep);
+    drop(held_leases);
 }
 
 fn import(new: &Cluster, from: &str) -> Child {
@@ -81,23 +85,23 @@ fn import(new: &Cluster, from: &str) -> Child {
     command.stderr(Stdio::piped()).kill_on_drop(true).spawn().expect("kvctl starts")
 }
 
-pub(super) async fn fails_with(import: Child, text: &str) {
-    let ended = timeout(Duration::from_secs(30), import.wait_with_output()).await;
-    let ended = ended.expect("the import ends").expect("kvctl has started");
-    let said = String::from_utf8_lossy(&ended.stderr);
-    assert!(!ended.status.success() && said.contains(text), "{said}");
+pub(super) async fn assert_import_fails(import: Child, text: &str) {
+    let output = timeout(Duration::from_secs(30), import.wait_with_output()).await;
+    let output = output.expect("the import ends").expect("kvctl has started");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && stderr.contains(text), "{stderr}");
 }
 
 #[tokio::test]
-async fn keys_and_values_above_the_native_limits_move_too() {
+async fn keys_and_values_above_the_native_limits_are_imported() {
     let [old, new] = [(); 2].map(|()| Cluster::start_with(1, &["--max-request-bytes", "8MiB"]));
     let (key, value) = (vec![b'k'; 5000], vec![1; 5 << 20]);
     old.client().wide_transaction(Transaction::of(Operation::put(&key, &value))).await.unwrap();
-    let mut moving = import(&new, &old.nodes[0].client);
-    let mut said = BufReader::new(moving.stderr.take().unwrap()).lines();
-    while !said.next_line().await.unwrap().expect("it copies all keys").contains("press Ctrl-C") {}
-    kill_process(Pid::from_raw(moving.id().unwrap().cast_signed()).unwrap(), Signal::INT).unwrap();
-    assert!(moving.wait().await.unwrap().success(), "{:?}", said.next_line().await);
+    let mut importer = import(&new, &old.nodes[0].client);
+    let mut stderr = BufReader::new(importer.stderr.take().unwrap()).lines();
+    while !stderr.next_line().await.unwrap().expect("it copies all keys").contains("press Ctrl-C") {}
+    kill_process(Pid::from_raw(importer.id().unwrap().cast_signed()).unwrap(), Signal::INT).unwrap();
+    assert!(importer.wait().await.unwrap().success(), "{:?}", stderr.next_line().await);
     let is_equal = Transaction::default().when(Comparison::equal(&key, Target::Value(&value)));
     assert!(new.client().wide_transaction(is_equal).await.unwrap().value.succeeded);
 }
@@ -108,10 +112,10 @@ async fn an_import_leaves_a_server_that_hangs_and_a_signal_aborts_the_copy() {
     new.leader().await;
     let first = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let second = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let moving = import(&new, &format!("{},{}", first.local_addr().unwrap(), second.local_addr().unwrap()));
+    let importer = import(&new, &format!("{},{}", first.local_addr().unwrap(), second.local_addr().unwrap()));
     let _connection = timeout(Duration::from_secs(40), second.accept()).await.unwrap();
-    kill_process(Pid::from_raw(moving.id().unwrap().cast_signed()).unwrap(), Signal::INT).unwrap();
-    fails_with(moving, "the import is incomplete").await;
+    kill_process(Pid::from_raw(importer.id().unwrap().cast_signed()).unwrap(), Signal::INT).unwrap();
+    assert_import_fails(importer, "the import is incomplete").await;
 }
 
 #[tokio::test]
@@ -119,8 +123,8 @@ async fn an_import_fails_when_a_lease_ends_only_in_the_new_cluster() {
     let (old, new) = (Cluster::start(1), Cluster::start(1));
     let lease = old.client().lease(Duration::from_secs(15)).await.unwrap();
     lease.put("key", "1").await.unwrap();
-    let moving = import(&new, &old.nodes[0].client);
-    new.nodes[0].has_applied("key", b"1").await;
+    let importer = import(&new, &old.nodes[0].client);
+    new.nodes[0].wait_for_value("key", b"1").await;
     new.client().revoke_lease(lease.id()).await.unwrap();
-    fails_with(moving, "did not renew lease").await;
+    assert_import_fails(importer, "did not renew lease").await;
 }

@@ -4,29 +4,29 @@ use kv_client::TcpConnector;
 use kv_client::etcd::health::health_check_response::ServingStatus;
 use kv_client::etcd::health::{HealthCheckRequest, HealthCheckResponse};
 
-use super::gateway::ask;
+use super::gateway::fetch;
 use super::store::{put, put_request};
 use super::watches::watch_from;
-use super::{Grpc, eventually, failed, start_alone};
-use crate::cluster::{Cluster, PATIENCE};
+use super::{Grpc, eventually, grpc_error, start_single_node};
+use crate::cluster::{Cluster, WAIT_TIMEOUT};
 use crate::http::{exchange, request};
 use crate::metrics::scrape;
 
-/// Adds the values of all metrics whose names and labels start with `start`.
-async fn sum(address: &str, start: &str) -> f64 {
-    scrape(address).await.iter().filter(|(name, _)| name.starts_with(start)).map(|(_, value)| value).sum()
+/// Adds the values of all metrics whose names and labels start with `prefix`.
+async fn sum(address: &str, prefix: &str) -> f64 {
+    scrape(address).await.iter().filter(|(name, _)| name.starts_with(prefix)).map(|(_, value)| value).sum()
 }
 
-async fn rises(address: &str, start: &str) {
-    eventually(start, async || (sum(address, start).await > 0.0).then_some(())).await;
+async fn wait_for_nonzero(address: &str, prefix: &str) {
+    eventually(prefix, async || (sum(address, prefix).await > 0.0).then_some(())).await;
 }
 
 #[tokio::test]
-async fn probes_and_metrics_show_the_loss_of_the_majority() {
+async fn probes_and_metrics_show_quorum_loss() {
     let mut cluster = Cluster::start_with(2, &["--request-timeout", "1s"]);
     let leader = cluster.leader().await;
     let address = cluster.nodes[leader].client.clone();
-    let get = async |path| ask(&address, path, None).await;
+    let get = async |path| fetch(&address, path, None).await;
     let lines = "[+]data_corruption ok\n[+]linearizable_read ok\nok\n".to_owned();
     assert_eq!(
         get("/readyz?exclude=non_learner&verbose&exclude=serializable_read&exclude=x").await,
@@ -34,10 +34,11 @@ async fn probes_and_metrics_show_the_loss_of_the_majority() {
     );
     assert_eq!(get("/livez/linearizable_read").await.0, 404);
     for (method, path) in [("POST", "/health"), ("HEAD", "/livez"), ("PUT", "/readyz/non_learner")] {
-        let answer = exchange(&TcpConnector, &address, &request(method, path, b"", b""), PATIENCE).await;
-        assert!(answer.starts_with("HTTP/1.1 405") && answer.contains("allow: GET"), "{answer}");
+        let response =
+            exchange(&TcpConnector, &address, &request(method, path, b"", b""), WAIT_TIMEOUT).await;
+        assert!(response.starts_with("HTTP/1.1 405") && response.contains("allow: GET"), "{response}");
     }
-    rises(&address, "etcd_network_peer_round_trip_time_seconds_sum{To=").await;
+    wait_for_nonzero(&address, "etcd_network_peer_round_trip_time_seconds_sum{To=").await;
 
     cluster.nodes[1 - leader].kill();
     Grpc::connect(&address)
@@ -45,8 +46,8 @@ async fn probes_and_metrics_show_the_loss_of_the_majority() {
         .call::<_, ()>("etcdserverpb.KV/Put", put_request("a", ""))
         .await
         .unwrap_err();
-    rises(&address, "etcd_server_proposals_failed_total").await;
-    rises(&address, "etcd_network_peer_sent_failures_total{To=").await;
+    wait_for_nonzero(&address, "etcd_server_proposals_failed_total").await;
+    wait_for_nonzero(&address, "etcd_network_peer_sent_failures_total{To=").await;
     eventually("the leader steps down", async || {
         get("/health").await.1.contains("RAFT NO LEADER").then_some(())
     })
@@ -60,25 +61,27 @@ async fn probes_and_metrics_show_the_loss_of_the_majority() {
 }
 
 #[tokio::test]
-async fn the_health_service_of_grpc_knows_only_the_whole_node() {
-    let (mut cluster, grpc) = start_alone(&[]).await;
-    let of = |service: &str| HealthCheckRequest { service: service.to_owned() };
-    let check =
-        async |name| grpc.call::<_, HealthCheckResponse>("grpc.health.v1.Health/Check", of(name)).await;
-    let watch =
-        async |name| grpc.begin::<_, HealthCheckResponse>("grpc.health.v1.Health/Watch", of(name)).await;
+async fn grpc_health_supports_only_the_empty_service_name() {
+    let (mut cluster, grpc) = start_single_node(&[]).await;
+    let request_for = |service: &str| HealthCheckRequest { service: service.to_owned() };
+    let check = async |name| {
+        grpc.call::<_, HealthCheckResponse>("grpc.health.v1.Health/Check", request_for(name)).await
+    };
+    let watch = async |name| {
+        grpc.begin::<_, HealthCheckResponse>("grpc.health.v1.Health/Watch", request_for(name)).await
+    };
     assert_eq!(check("").await.unwrap().status(), ServingStatus::Serving);
-    assert_eq!(check("other").await, Err(failed(5, "unknown service")));
+    assert_eq!(check("other").await, Err(grpc_error(5, "unknown service")));
     assert_eq!(watch("other").await.expect().await.status(), ServingStatus::ServiceUnknown);
     let mut watching = watch("").await;
     assert_eq!(watching.expect().await.status(), ServingStatus::Serving);
     cluster.nodes[0].terminate().await;
-    assert_eq!(watching.next().await, Err(failed(14, "etcdserver: server stopped")));
+    assert_eq!(watching.next().await, Err(grpc_error(14, "etcdserver: server stopped")));
 }
 
 #[tokio::test]
 async fn grpc_calls_are_counted_by_method_and_result() {
-    let (cluster, grpc) = start_alone(&[]).await;
+    let (cluster, grpc) = start_single_node(&[]).await;
     let address = &cluster.nodes[0].client;
     put(&grpc, "a", "1").await;
     grpc.call::<_, ()>("etcdserverpb.KV/Put", ()).await.unwrap_err();
@@ -94,12 +97,12 @@ async fn grpc_calls_are_counted_by_method_and_result() {
     ] {
         assert_eq!(metrics.get(&name), Some(&expected), "{name}");
     }
-    rises(address, "etcd_network_client_grpc_sent_bytes_total").await;
-    rises(address, "etcd_disk_backend_commit_duration_seconds_count").await;
+    wait_for_nonzero(address, "etcd_network_client_grpc_sent_bytes_total").await;
+    wait_for_nonzero(address, "etcd_disk_backend_commit_duration_seconds_count").await;
 
     let watching = watch_from(&grpc, "a", 0).await;
     assert_eq!(sum(address, "grpc_server_started").await - sum(address, "grpc_server_handled").await, 1.0);
     drop(watching);
     let labels = r#"grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream""#;
-    rises(address, &format!("grpc_server_handled_total{{grpc_code=\"Canceled\",{labels}}}")).await;
+    wait_for_nonzero(address, &format!("grpc_server_handled_total{{grpc_code=\"Canceled\",{labels}}}")).await;
 }

@@ -17,15 +17,15 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::gateway::ask;
-use super::leases::{Renewing, TTL, lease, renew};
+use super::gateway::fetch;
+use super::leases::{KeepAliveStream, TTL, lease, renew};
 use super::store::{put, put_request, range, range_request};
 use super::watches::{add, create, open};
-use super::{eventually, start_alone};
-use crate::cluster::{Cluster, PATIENCE};
+use super::{eventually, start_single_node};
+use crate::cluster::{Cluster, WAIT_TIMEOUT};
 use crate::http::{calls, exchange, request};
 use crate::testkit::frames::{
-    DATA, END_HEADERS, END_STREAM, HEAD_BYTES, HEADERS, Head, PREFACE, SETTINGS, frame, text,
+    DATA, END_HEADERS, END_STREAM, HEAD_BYTES, HEADERS, Head, PREFACE, SETTINGS, frame, hpack_string,
 };
 
 fn compressed(message: &impl Message) -> Vec<u8> {
@@ -37,7 +37,7 @@ fn compressed(message: &impl Message) -> Vec<u8> {
 
 #[tokio::test]
 async fn requests_can_be_compressed_with_gzip() {
-    let (cluster, grpc) = start_alone(&[]).await;
+    let (cluster, grpc) = start_single_node(&[]).await;
     let raw = kv_client::grpc::Grpc::connect(&TcpConnector, &cluster.nodes[0].client).await.unwrap();
     let raw = raw.with_header("grpc-encoding", "gzip".to_owned());
     let put = async |value: &[u8]| {
@@ -56,7 +56,8 @@ async fn requests_can_be_compressed_with_gzip() {
     // Each message of a stream has its own flag.
     let (id, grpc) = (lease(&grpc).await, grpc.with_header("grpc-encoding", "gzip".to_owned()));
     let renewals = compressed(&LeaseKeepAliveRequest { id }).repeat(50);
-    let mut renewing: Renewing = grpc.incomplete("etcdserverpb.Lease/LeaseKeepAlive", renewals).await;
+    let mut renewing: KeepAliveStream =
+        grpc.send_partial("etcdserverpb.Lease/LeaseKeepAlive", renewals).await;
     for _ in 0..50 {
         assert_eq!(renewing.expect().await.ttl, TTL);
     }
@@ -65,7 +66,7 @@ async fn requests_can_be_compressed_with_gzip() {
 
 #[tokio::test]
 async fn the_messages_of_a_range_stream_merge_to_the_response_of_range() {
-    let (_cluster, grpc) = start_alone(&[]).await;
+    let (_cluster, grpc) = start_single_node(&[]).await;
     for number in 0..12 {
         put(&grpc, &format!("k{number}"), vec![number; 300_000]).await;
     }
@@ -101,7 +102,7 @@ async fn the_messages_of_a_range_stream_merge_to_the_response_of_range() {
 #[tokio::test]
 async fn settings_determine_progress_reports_the_history_and_the_shortest_lease() {
     let flags = ["--watch-progress-interval", "100ms", "--history-age", "1s", "--election-timeout", "1s"];
-    let (_cluster, grpc) = start_alone(&flags).await;
+    let (_cluster, grpc) = start_single_node(&flags).await;
     let hash: HashKvResponse = grpc.call("etcdserverpb.Maintenance/HashKV", ()).await.unwrap();
     assert_eq!(hash.compact_revision, -1);
     assert_ne!(hash.hash, 0, "JSON would leave it out");
@@ -135,14 +136,14 @@ const OLD_HEADERS: [(&str, &str); 9] = [
 /// The first call adds [`OLD_HEADERS`] to the table of HPACK, and the others refer to them. `[RFC 7541 §6]`
 fn old_headers(stream: u32, path: &str) -> Vec<u8> {
     let header = |(at, (name, value)): (usize, (&str, &str))| match stream {
-        1 => [vec![0x40], text(name), text(value)].concat(),
+        1 => [vec![0x40], hpack_string(name), hpack_string(value)].concat(),
         _ => vec![0x80 | (61 + OLD_HEADERS.len() - at) as u8],
     };
-    [vec![4], text(path), OLD_HEADERS.into_iter().enumerate().flat_map(header).collect()].concat()
+    [vec![4], hpack_string(path), OLD_HEADERS.into_iter().enumerate().flat_map(header).collect()].concat()
 }
 
 /// Returns the headers with which the node ends a stream.
-async fn trailers(socket: &mut TcpStream, stream: u32) -> std::io::Result<String> {
+async fn read_trailers(socket: &mut TcpStream, stream: u32) -> std::io::Result<String> {
     loop {
         let mut head = [0; HEAD_BYTES];
         socket.read_exact(&mut head).await?;
@@ -157,7 +158,7 @@ async fn trailers(socket: &mut TcpStream, stream: u32) -> std::io::Result<String
 
 #[tokio::test]
 async fn each_call_accepts_the_headers_of_old_clients_on_every_request() {
-    let (cluster, _) = start_alone(&[]).await;
+    let (cluster, _) = start_single_node(&[]).await;
     let mut socket = TcpStream::connect(&cluster.nodes[0].client).await.unwrap();
     let mut output = BytesMut::from(PREFACE);
     frame(&mut output, SETTINGS, 0, 0, &[]);
@@ -177,13 +178,14 @@ async fn each_call_accepts_the_headers_of_old_clients_on_every_request() {
         frame(&mut output, HEADERS, END_HEADERS, stream, &old_headers(stream, &format!("/{path}")));
         frame(&mut output, DATA, END_STREAM, stream, message);
         socket.write_all_buf(&mut output).await.unwrap();
-        let found = timeout(PATIENCE, trailers(&mut socket, stream)).await.unwrap().unwrap();
-        assert!(found.contains(expected), "{path}: {found:?}");
+        let response = timeout(WAIT_TIMEOUT, read_trailers(&mut socket, stream)).await.unwrap().unwrap();
+        assert!(response.contains(expected), "{path}: {response:?}");
     }
     for version in ["v3alpha", "v3beta"] {
         let body = json!({ "key": "YQ==", "sort_order": 1, "sort_target": "KEY", "limit": "1" });
-        let (_, found) = ask(&cluster.nodes[0].client, &format!("/{version}/kv/range"), Some(&body)).await;
-        assert!(found.contains(r#""count":"1""#), "{found}");
+        let (_, response) =
+            fetch(&cluster.nodes[0].client, &format!("/{version}/kv/range"), Some(&body)).await;
+        assert!(response.contains(r#""count":"1""#), "{response}");
     }
 }
 
@@ -194,10 +196,10 @@ async fn the_gateway_takes_metadata_from_prefixed_headers() {
     let call = request("POST", "/v3/maintenance/status", b"Grpc-Metadata-Hasleader: true\r\n", b"{}");
     let address = &cluster.nodes[0].client;
     let send = async || {
-        Some(exchange(&TcpConnector, address, &call, PATIENCE).await).filter(|text| !text.is_empty())
+        Some(exchange(&TcpConnector, address, &call, WAIT_TIMEOUT).await).filter(|text| !text.is_empty())
     };
-    let answer = eventually("the node answers", send).await;
-    assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("no leader"), "{answer}");
-    assert_eq!(ask(address, "/v3/maintenance/status", Some(&json!({}))).await.0, 200);
-    assert_eq!(ask(address, "/livez", None).await.0, 200);
+    let response = eventually("the node answers", send).await;
+    assert!(response.starts_with("HTTP/1.1 503") && response.contains("no leader"), "{response}");
+    assert_eq!(fetch(address, "/v3/maintenance/status", Some(&json!({}))).await.0, 200);
+    assert_eq!(fetch(address, "/livez", None).await.0, 200);
 }

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::leases::lease;
 use super::store::{put, range, range_request};
 use super::watches::{add, create, open};
-use super::{Grpc, eventually, failed, start};
+use super::{Grpc, eventually, grpc_error, start};
 
 pub(super) async fn lock(grpc: Grpc, lease: i64) -> LockResponse {
     grpc.call("v3lockpb.Lock/Lock", LockRequest { name: "lock".into(), lease })
@@ -28,13 +28,14 @@ async fn unlock(grpc: &Grpc, held: LockResponse) {
 
 /// Returns the lease and the creating revision of each candidate for the lock, oldest first.
 async fn candidates(grpc: &Grpc) -> Vec<(i64, i64)> {
-    let found = eventually("a read", async || range(grpc, range_request("lock/", "lock0")).await.ok()).await;
-    let mut all: Vec<_> = found.kvs.iter().map(|pair| (pair.lease, pair.create_revision)).collect();
+    let response =
+        eventually("a read", async || range(grpc, range_request("lock/", "lock0")).await.ok()).await;
+    let mut all: Vec<_> = response.kvs.iter().map(|pair| (pair.lease, pair.create_revision)).collect();
     all.sort_by_key(|(_, created)| *created);
     all
 }
 
-async fn has_joined(grpc: &Grpc, lease: i64) {
+async fn wait_for_candidate(grpc: &Grpc, lease: i64) {
     let is_listed = async || candidates(grpc).await.into_iter().find(|(listed, _)| *listed == lease);
     eventually("the candidate", is_listed).await;
 }
@@ -69,7 +70,7 @@ async fn an_election_has_one_leader_at_a_time() {
     let leader = async || {
         grpc.call::<_, LeaderResponse>("v3electionpb.Election/Leader", LeaderRequest { name: name() }).await
     };
-    assert_eq!(leader().await.unwrap_err(), failed(2, "election: no leader"));
+    assert_eq!(leader().await.unwrap_err(), grpc_error(2, "election: no leader"));
     let mut observed = grpc.stream("v3electionpb.Election/Observe", &[]).await;
     observed.send(&LeaderRequest { name: name() });
 
@@ -97,21 +98,21 @@ async fn an_election_has_one_leader_at_a_time() {
     });
     assert_eq!(next().await, "n2");
     assert_eq!(leader().await.unwrap().kv.unwrap().key, second.key);
-    assert_eq!(proclaim("late").await.unwrap_err(), failed(2, "election: not leader"));
+    assert_eq!(proclaim("late").await.unwrap_err(), grpc_error(2, "election: not leader"));
 }
 
 #[tokio::test]
-async fn a_call_that_was_abandoned_at_a_paused_node_does_not_release_the_lock_of_its_retry() {
+async fn a_stale_lock_call_does_not_release_the_lock_held_by_its_retry() {
     let (cluster, _) = start().await;
     let leader = cluster.leader().await;
     let (grpc, slow) = (Grpc::connect(&cluster.nodes[leader].client).await, &cluster.nodes[(leader + 1) % 3]);
     let (first, retrying, last) = (lease(&grpc).await, lease(&grpc).await, lease(&grpc).await);
     let held = lock(grpc.clone(), first).await;
-    let at_slow = Grpc::connect(&slow.client).await;
-    let abandoned = tokio::spawn(lock(at_slow.clone(), retrying));
-    has_joined(&grpc, retrying).await;
+    let slow_grpc = Grpc::connect(&slow.client).await;
+    let abandoned = tokio::spawn(lock(slow_grpc.clone(), retrying));
+    wait_for_candidate(&grpc, retrying).await;
     // After this write, the node has also received the answer to its earlier write of the candidate.
-    put(&at_slow, "other", "1").await;
+    put(&slow_grpc, "other", "1").await;
     slow.signal(Signal::STOP);
     abandoned.abort();
     unlock(&grpc, held).await;
@@ -120,10 +121,10 @@ async fn a_call_that_was_abandoned_at_a_paused_node_does_not_release_the_lock_of
 
     slow.signal(Signal::CONT);
     let waiting = tokio::spawn(lock(grpc.clone(), last));
-    has_joined(&grpc, last).await;
+    wait_for_candidate(&grpc, last).await;
     // The node reads the cancellation before these writes, because they use the same connection.
     for _ in 0..10 {
-        put(&at_slow, "other", "2").await;
+        put(&slow_grpc, "other", "2").await;
     }
     assert_eq!(candidates(&grpc).await[0], holder);
     assert!(!waiting.is_finished(), "the lock has two holders");
@@ -132,42 +133,43 @@ async fn a_call_that_was_abandoned_at_a_paused_node_does_not_release_the_lock_of
 }
 
 #[tokio::test]
-async fn a_call_at_a_paused_node_does_not_take_the_lock_again_that_its_retry_has_released() {
+async fn a_stale_lock_call_does_not_reacquire_a_released_lock() {
     let (cluster, _) = start().await;
     let leader = cluster.leader().await;
     let (grpc, slow) = (Grpc::connect(&cluster.nodes[leader].client).await, &cluster.nodes[(leader + 1) % 3]);
     let (first, retrying) = (lease(&grpc).await, lease(&grpc).await);
     let held = lock(grpc.clone(), first).await;
-    let at_slow = Grpc::connect(&slow.client).await;
+    let slow_grpc = Grpc::connect(&slow.client).await;
     // The call stays open, as if its cancellation were lost in a partition.
-    let (own, request) = (at_slow.clone(), LockRequest { name: "lock".into(), lease: retrying });
+    let (task_grpc, request) = (slow_grpc.clone(), LockRequest { name: "lock".into(), lease: retrying });
     let abandoned =
-        tokio::spawn(async move { own.call::<_, LockResponse>("v3lockpb.Lock/Lock", request).await });
-    has_joined(&grpc, retrying).await;
-    put(&at_slow, "other", "1").await;
+        tokio::spawn(async move { task_grpc.call::<_, LockResponse>("v3lockpb.Lock/Lock", request).await });
+    wait_for_candidate(&grpc, retrying).await;
+    put(&slow_grpc, "other", "1").await;
     slow.signal(Signal::STOP);
     unlock(&grpc, held).await;
     unlock(&grpc, lock(grpc.clone(), retrying).await).await;
 
     slow.signal(Signal::CONT);
     let late = abandoned.await.unwrap();
-    assert_eq!(late, Err(failed(2, "mutex: session is expired")));
+    assert_eq!(late, Err(grpc_error(2, "mutex: session is expired")));
     assert_eq!(candidates(&grpc).await, []);
 }
 
 #[tokio::test]
-async fn a_campaign_at_a_paused_node_does_not_overwrite_the_value_that_its_retry_has_proclaimed() {
+async fn a_stale_campaign_does_not_overwrite_a_proclaimed_value() {
     const CAMPAIGN: &str = "v3electionpb.Election/Campaign";
     let (cluster, _) = start().await;
     let leader = cluster.leader().await;
     let (grpc, slow) = (Grpc::connect(&cluster.nodes[leader].client).await, &cluster.nodes[(leader + 1) % 3]);
     let held = lock(grpc.clone(), lease(&grpc).await).await;
     let request = CampaignRequest { name: "lock".into(), lease: lease(&grpc).await, value: "old".into() };
-    let at_slow = Grpc::connect(&slow.client).await;
-    let (own, same) = (at_slow.clone(), request.clone());
-    let abandoned = tokio::spawn(async move { own.call::<_, CampaignResponse>(CAMPAIGN, same).await });
-    has_joined(&grpc, request.lease).await;
-    put(&at_slow, "other", "1").await;
+    let slow_grpc = Grpc::connect(&slow.client).await;
+    let (task_grpc, task_request) = (slow_grpc.clone(), request.clone());
+    let abandoned =
+        tokio::spawn(async move { task_grpc.call::<_, CampaignResponse>(CAMPAIGN, task_request).await });
+    wait_for_candidate(&grpc, request.lease).await;
+    put(&slow_grpc, "other", "1").await;
     slow.signal(Signal::STOP);
     unlock(&grpc, held).await;
     let won: CampaignResponse = grpc.call(CAMPAIGN, request).await.unwrap();
@@ -177,8 +179,8 @@ async fn a_campaign_at_a_paused_node_does_not_overwrite_the_value_that_its_retry
     slow.signal(Signal::CONT);
     // The call may succeed or fail, because its candidate is the leader.
     drop(abandoned.await.unwrap());
-    let found = range(&grpc, range_request("lock/", "lock0")).await.unwrap();
-    assert_eq!(found.kvs.iter().map(|pair| &pair.value).collect::<Vec<_>>(), ["new"]);
+    let response = range(&grpc, range_request("lock/", "lock0")).await.unwrap();
+    assert_eq!(response.kvs.iter().map(|pair| &pair.value).collect::<Vec<_>>(), ["new"]);
 }
 
 #[tokio::test]
@@ -189,20 +191,20 @@ async fn waiting_calls_keep_their_places_while_the_cluster_has_no_leader() {
     let (first, second, third) = (lease(&grpc).await, lease(&grpc).await, lease(&grpc).await);
     let held = lock(grpc.clone(), first).await;
     let locking = tokio::spawn(lock(grpc.clone(), second));
-    has_joined(&grpc, second).await;
-    let (own, request) =
+    wait_for_candidate(&grpc, second).await;
+    let (task_grpc, request) =
         (grpc.clone(), CampaignRequest { name: "lock".into(), lease: third, value: "v".into() });
     let campaigning = tokio::spawn(async move {
-        own.call::<_, CampaignResponse>("v3electionpb.Election/Campaign", request).await
+        task_grpc.call::<_, CampaignResponse>("v3electionpb.Election/Campaign", request).await
     });
-    has_joined(&grpc, third).await;
+    wait_for_candidate(&grpc, third).await;
     let before = candidates(&grpc).await;
 
     let mut needs_leader = open(&grpc).await;
     add(&mut needs_leader, create("other", "")).await;
     let others = [(at + 1) % 3, (at + 2) % 3].map(|other| &cluster.nodes[other]);
     others.iter().for_each(|node| node.signal(Signal::STOP));
-    assert_eq!(needs_leader.next().await.unwrap_err(), failed(14, "etcdserver: no leader"));
+    assert_eq!(needs_leader.next().await.unwrap_err(), grpc_error(14, "etcdserver: no leader"));
     others.iter().for_each(|node| node.signal(Signal::CONT));
     cluster.leader().await;
 

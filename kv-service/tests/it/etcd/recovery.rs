@@ -19,28 +19,28 @@ async fn leases_and_token(grpc: &Grpc) -> (Vec<i64>, i64) {
 }
 
 #[tokio::test]
-async fn a_recovered_cluster_reuses_no_revision_token_or_lease_id_that_its_survivor_has_missed() {
+async fn recovery_never_reuses_a_lost_revision_fencing_token_or_lease_id() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader().await;
     let (grpc, survivor) = (Grpc::connect(&cluster.nodes[leader].client).await, (leader + 1) % 3);
     put(&grpc, "key", "kept").await;
-    cluster.nodes[survivor].has_applied("key", b"kept").await;
+    cluster.nodes[survivor].wait_for_value("key", b"kept").await;
     // A node can apply an entry before the entry is durable on it, so the survivor stops in order.
     assert!(cluster.nodes[survivor].terminate().await.success());
     let (old_leases, old_token) = leases_and_token(&grpc).await;
-    let seen = put(&grpc, "key", "lost").await;
+    let lost_revision = put(&grpc, "key", "lost").await;
     [leader, (leader + 2) % 3].into_iter().for_each(|at| cluster.nodes[at].kill());
 
     recover(&cluster.nodes[survivor], &["--yes"]).succeeds();
     cluster.nodes[survivor].start();
     let grpc = Grpc::connect(&cluster.nodes[cluster.leader().await].client).await;
-    let found = range(&grpc, range_request("key", "")).await.unwrap();
-    assert_eq!(found.kvs[0].value, "kept");
-    assert!(found.header.unwrap().revision > seen, "{found:?} after {seen}");
+    let response = range(&grpc, range_request("key", "")).await.unwrap();
+    assert_eq!(response.kvs[0].value, "kept");
+    assert!(response.header.unwrap().revision > lost_revision, "{response:?} after {lost_revision}");
     let (leases, token) = leases_and_token(&grpc).await;
     assert!(token > old_token, "{token} after {old_token}");
     assert!(leases.iter().all(|id| !old_leases.contains(id)), "{leases:?} after {old_leases:?}");
     // The client has seen a value that is lost, so it must read the key again.
-    let resumed = watch_from(&grpc, "key", seen + 1).await.expect().await;
-    assert!(resumed.canceled && resumed.compact_revision > seen, "{resumed:?}");
+    let resumed = watch_from(&grpc, "key", lost_revision + 1).await.expect().await;
+    assert!(resumed.canceled && resumed.compact_revision > lost_revision, "{resumed:?}");
 }

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::store::put;
-use super::{Grpc, failed, start};
+use super::{Grpc, grpc_error, start};
 use crate::cluster::Cluster;
 use crate::testkit::http2::{Connection, encode};
 use crate::testkit::requests::{self, PUT, get};
@@ -22,8 +22,8 @@ const MEGABYTE: usize = 1_000_000;
 async fn unread_changes_need_little_memory_and_delay_no_other_call() {
     let (cluster, grpc) = start().await;
     let at = cluster.follower().await;
-    let rude = Grpc::connect(&cluster.nodes[at].client).await;
-    let mut watches = rude.stream::<WatchRequest, WatchResponse>("etcdserverpb.Watch/Watch", &[]).await;
+    let greedy = Grpc::connect(&cluster.nodes[at].client).await;
+    let mut watches = greedy.stream::<WatchRequest, WatchResponse>("etcdserverpb.Watch/Watch", &[]).await;
     for _ in 0..30 {
         let request = WatchCreateRequest { key: "key".into(), ..WatchCreateRequest::default() };
         watches.send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) });
@@ -36,15 +36,15 @@ async fn unread_changes_need_little_memory_and_delay_no_other_call() {
     for _ in 0..15 {
         put(&grpc, "key", vec![b'v'; MEGABYTE]).await;
     }
-    let more = cluster.nodes[at].memory("VmRSS").saturating_sub(before);
+    let growth = cluster.nodes[at].memory("VmRSS").saturating_sub(before);
     // Buffering the changes for all watches would take 450 MB.
-    assert!(more < 150 << 20, "{more} bytes more");
-    let found: RangeResponse = rude.call("etcdserverpb.KV/Range", get("key")).await.unwrap();
-    assert_eq!(found.kvs[0].value.len(), MEGABYTE);
+    assert!(growth < 150 << 20, "{growth} bytes more");
+    let response: RangeResponse = greedy.call("etcdserverpb.KV/Range", get("key")).await.unwrap();
+    assert_eq!(response.kvs[0].value.len(), MEGABYTE);
     let grant = LeaseGrantRequest { ttl: 60, id: 7 };
-    let _: LeaseGrantResponse = rude.call("etcdserverpb.Lease/LeaseGrant", grant).await.unwrap();
+    let _: LeaseGrantResponse = greedy.call("etcdserverpb.Lease/LeaseGrant", grant).await.unwrap();
     let path = "etcdserverpb.Lease/LeaseKeepAlive";
-    let mut renewals = rude.stream::<LeaseKeepAliveRequest, LeaseKeepAliveResponse>(path, &[]).await;
+    let mut renewals = greedy.stream::<LeaseKeepAliveRequest, LeaseKeepAliveResponse>(path, &[]).await;
     renewals.send(&LeaseKeepAliveRequest { id: 7 });
     assert_eq!(renewals.expect().await.ttl, 60);
 }
@@ -55,12 +55,14 @@ async fn many_unread_reads_need_little_memory() {
     let at = cluster.follower().await;
     let grpc = Grpc::connect(&cluster.nodes[at].client).await;
     put(&grpc, "key", vec![b'v'; MEGABYTE]).await;
-    let rude = Grpc::connect(&cluster.nodes[at].client).await;
+    let greedy = Grpc::connect(&cluster.nodes[at].client).await;
     let before = cluster.nodes[at].memory("VmRSS");
     let mut reads = JoinSet::new();
     for _ in 0..400 {
-        let rude = rude.clone();
-        reads.spawn(async move { rude.begin::<_, RangeResponse>("etcdserverpb.KV/Range", get("key")).await });
+        let greedy = greedy.clone();
+        reads.spawn(
+            async move { greedy.begin::<_, RangeResponse>("etcdserverpb.KV/Range", get("key")).await },
+        );
     }
     // The client reads no response bodies, so the node soon stops sending them. `begin` waits for the
     // response headers, which the node sends only together with the body. So most of these calls wait.
@@ -71,41 +73,44 @@ async fn many_unread_reads_need_little_memory() {
         }
     };
     assert!(timeout(Duration::from_secs(2), all).await.is_err(), "the node must not answer all reads");
-    let more = cluster.nodes[at].memory("VmRSS").saturating_sub(before);
-    assert!(more < 100 << 20, "{more} bytes more");
+    let growth = cluster.nodes[at].memory("VmRSS").saturating_sub(before);
+    assert!(growth < 100 << 20, "{growth} bytes more");
     put(&grpc, "other", "1").await;
 }
 
 #[tokio::test]
 async fn timed_incomplete_requests_delay_no_other_client() {
     let (cluster, grpc) = start().await;
-    let rude = Grpc::connect(&cluster.nodes[cluster.follower().await].client).await;
+    let greedy = Grpc::connect(&cluster.nodes[cluster.follower().await].client).await;
     let mut open = Vec::new();
     for _ in 0..70 {
         // This gRPC length prefix announces a request of 4.2 MB, which the client never sends.
         let bytes = [&[0], &4_200_000_u32.to_be_bytes()[..]].concat();
         let path = "etcdserverpb.Lease/LeaseKeepAlive";
-        open.push(rude.incomplete::<LeaseKeepAliveRequest, LeaseKeepAliveResponse>(path, bytes).await);
+        open.push(greedy.send_partial::<LeaseKeepAliveRequest, LeaseKeepAliveResponse>(path, bytes).await);
     }
     let began = Instant::now();
     put(&grpc, "key", vec![b'v'; MEGABYTE]).await;
     assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
     // The incomplete requests do not block other calls on their own connection either.
-    put(&rude, "key", vec![b'v'; MEGABYTE]).await;
+    put(&greedy, "key", vec![b'v'; MEGABYTE]).await;
 }
 
 #[tokio::test]
-async fn long_requests_are_refused_while_the_memory_is_used_up() {
+async fn large_requests_are_refused_while_request_memory_is_exhausted() {
     let cluster = Cluster::start_with(1, &["--request-memory", "8MiB"]);
     let grpc = Grpc::connect(&cluster.nodes[cluster.leader().await].client).await;
     let mut calls = JoinSet::new();
     for _ in 0..3 {
         let bytes = [&[0], &4_000_000_u32.to_be_bytes()[..], &vec![0; 3 * MEGABYTE]].concat();
         let path = "etcdserverpb.Lease/LeaseKeepAlive";
-        let mut call = grpc.incomplete::<LeaseKeepAliveRequest, LeaseKeepAliveResponse>(path, bytes).await;
+        let mut call = grpc.send_partial::<LeaseKeepAliveRequest, LeaseKeepAliveResponse>(path, bytes).await;
         calls.spawn(async move { call.next().await });
     }
-    assert_eq!(calls.join_next().await.unwrap().unwrap(), Err(failed(14, "etcdserver: too many requests")));
+    assert_eq!(
+        calls.join_next().await.unwrap().unwrap(),
+        Err(grpc_error(14, "etcdserver: too many requests"))
+    );
     // This put succeeds, because the node has freed the memory of the refused request.
     put(&grpc, "key", vec![b'v'; MEGABYTE]).await;
 }
@@ -116,9 +121,9 @@ async fn a_transaction_with_too_many_parts_is_refused_before_it_is_decoded() {
     let before = cluster.nodes[cluster.follower().await].memory("VmRSS");
     let request = TxnRequest { success: vec![RequestOp::default(); 1_000_000], ..TxnRequest::default() };
     let error = grpc.call::<_, TxnResponse>("etcdserverpb.KV/Txn", request).await.unwrap_err();
-    assert_eq!(error, failed(3, "etcdserver: too many operations in txn request"));
-    let more = cluster.nodes[cluster.follower().await].memory("VmRSS").saturating_sub(before);
-    assert!(more < 50 << 20, "{more} bytes more");
+    assert_eq!(error, grpc_error(3, "etcdserver: too many operations in txn request"));
+    let growth = cluster.nodes[cluster.follower().await].memory("VmRSS").saturating_sub(before);
+    assert!(growth < 50 << 20, "{growth} bytes more");
 }
 
 #[tokio::test]
@@ -139,7 +144,7 @@ async fn cancelled_calls_do_not_close_the_connection() {
 }
 
 #[tokio::test]
-async fn a_long_range_is_complete_even_if_its_revision_is_removed_meanwhile() {
+async fn a_large_range_completes_even_if_its_revision_is_compacted_meanwhile() {
     let cluster = Cluster::start_with(3, &["--history-size", "1MiB", "--history-age", "1s"]);
     let at = cluster.follower().await;
     let grpc = Grpc::connect(&cluster.nodes[at].client).await;
@@ -159,9 +164,9 @@ async fn a_long_range_is_complete_even_if_its_revision_is_removed_meanwhile() {
         (status.store.oldest_revision > 14).then_some(())
     })
     .await;
-    let found = range.expect().await;
-    assert_eq!((found.kvs.len(), found.count, found.more), (12, 12, false));
-    assert!(found.kvs.iter().all(|pair| pair.value.len() == MEGABYTE));
+    let response = range.expect().await;
+    assert_eq!((response.kvs.len(), response.count, response.more), (12, 12, false));
+    assert!(response.kvs.iter().all(|pair| pair.value.len() == MEGABYTE));
 }
 
 #[tokio::test]
@@ -170,12 +175,12 @@ async fn timed_a_serializable_read_of_a_future_revision_fails_at_once() {
     let began = Instant::now();
     let request = RangeRequest { revision: 99_999, serializable: true, ..get("key") };
     let error = grpc.call::<_, RangeResponse>("etcdserverpb.KV/Range", request).await.unwrap_err();
-    assert_eq!(error, failed(11, "etcdserver: mvcc: required revision is a future revision"));
+    assert_eq!(error, grpc_error(11, "etcdserver: mvcc: required revision is a future revision"));
     assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
 }
 
 #[tokio::test]
-async fn a_burst_of_long_requests_waits_instead_of_being_refused() {
+async fn a_burst_of_large_requests_waits_instead_of_being_refused() {
     let cluster = Cluster::start_with(1, &["--request-memory", "64MiB"]);
     let grpc = Grpc::connect(&cluster.nodes[cluster.leader().await].client).await;
     let write = |grpc: Grpc| async move { put(&grpc, "key", vec![b'v'; MEGABYTE]).await };
@@ -184,7 +189,7 @@ async fn a_burst_of_long_requests_waits_instead_of_being_refused() {
 }
 
 #[tokio::test]
-async fn long_requests_that_complete_together_are_not_refused() {
+async fn large_requests_that_complete_together_are_not_refused() {
     let cluster = Cluster::start_with(1, &["--request-memory", "64MiB"]);
     let mut client = Connection::open(&cluster.nodes[cluster.leader().await].client).await.unwrap();
     let request = encode(&requests::put("key", vec![b'v'; MEGABYTE]));
@@ -199,6 +204,6 @@ async fn long_requests_that_complete_together_are_not_refused() {
         client.send(*call, last_byte).await.unwrap();
     }
     for _ in calls {
-        client.answer().await.unwrap();
+        client.next_response().await.unwrap();
     }
 }

@@ -17,23 +17,23 @@ use tokio::process::{Child, Command};
 
 use super::access::log_in;
 use super::client::Grpc;
-use super::moving::fails_with;
+use super::moving::assert_import_fails;
 use crate::cluster::{Cluster, eventually, kvctl, kvd};
-use crate::operator::Said;
+use crate::operator::CommandOutput;
 
-const OF_ETCD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/etcd-snapshots/3.5.db");
+const ETCD_SNAPSHOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/etcd-snapshots/3.5.db");
 
-fn restore(cluster: &Cluster, at: usize, file: &Path, flags: &[&str]) -> Said {
+fn restore(cluster: &Cluster, at: usize, file: &Path, flags: &[&str]) -> CommandOutput {
     let members: Vec<_> =
         cluster.nodes.iter().map(|node| format!("{}=http://{}", node.name, node.peer)).collect();
     let (node, mut command) = (&cluster.nodes[at], kvd());
     command.args(["snapshot", "restore"]).arg(file).args(flags).arg("--data-dir").arg(&node.dir);
     command.args(["--name", &node.name, "--client", &node.client, "--initial-cluster", &members.join(",")]);
     command.arg(format!("--initial-advertise-peer-urls=http://{}", node.peer));
-    Said::of(command.output().expect("kvd starts"), Duration::ZERO)
+    CommandOutput::new(command.output().expect("kvd starts"), Duration::ZERO)
 }
 
-fn restored(count: usize, file: &Path, restore_flags: &[&str], flags: &[&str]) -> Cluster {
+fn start_restored(count: usize, file: &Path, restore_flags: &[&str], flags: &[&str]) -> Cluster {
     let mut cluster = Cluster::plan(count, flags);
     for at in 0..count {
         restore(&cluster, at, file, restore_flags).succeeds();
@@ -42,10 +42,10 @@ fn restored(count: usize, file: &Path, restore_flags: &[&str], flags: &[&str]) -
     cluster
 }
 
-async fn copy_of(old: &Cluster, restore_flags: &[&str], flags: &[&str]) -> Cluster {
+async fn clone_cluster(old: &Cluster, restore_flags: &[&str], flags: &[&str]) -> Cluster {
     let file = old.scratch().join(rand::random::<u64>().to_string());
     old.kvctl(&["snapshot", "save", &file.to_string_lossy()]).await.succeeds();
-    let new = restored(1, &file, restore_flags, flags);
+    let new = start_restored(1, &file, restore_flags, flags);
     new.leader().await;
     new
 }
@@ -64,12 +64,12 @@ fn import(new: &Cluster, old: &Cluster) -> Child {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_snapshot_of_etcd_gives_one_cluster_with_its_history_and_passwords() {
-    let cluster = restored(3, Path::new(OF_ETCD), &[], &[]);
+async fn an_etcd_snapshot_restores_a_cluster_with_its_history_and_passwords() {
+    let cluster = start_restored(3, Path::new(ETCD_SNAPSHOT), &[], &[]);
     let mut password = "hers";
     for node in &cluster.nodes {
         // A node closes the connections that it has accepted while it waited for the other nodes.
-        node.says("node starting").await;
+        node.wait_for_log("node starting").await;
         let grpc = Grpc::connect(&node.client).await;
         let root = eventually("a login", async || log_in(&grpc, "root", "secret").await.ok()).await;
         let read = async |grpc: &Grpc, key: &'static str| {
@@ -95,8 +95,8 @@ async fn one_snapshot_of_etcd_gives_one_cluster_with_its_history_and_passwords()
 }
 
 #[test]
-fn a_cut_snapshot_and_a_directory_of_etcd_are_refused() {
-    let (cluster, bytes) = (Cluster::plan(1, &[]), fs::read(OF_ETCD).unwrap());
+fn a_truncated_snapshot_and_an_etcd_data_directory_are_refused() {
+    let (cluster, bytes) = (Cluster::plan(1, &[]), fs::read(ETCD_SNAPSHOT).unwrap());
     let (file, dir) = (cluster.scratch().join("copy"), &cluster.nodes[0].dir);
     fs::write(&file, &bytes[..10_000]).unwrap();
     restore(&cluster, 0, &file, &["--skip-hash-check"]).fails(8, &["truncated after 10000 bytes"]);
@@ -105,11 +105,12 @@ fn a_cut_snapshot_and_a_directory_of_etcd_are_refused() {
     assert!(!dir.exists());
     fs::create_dir_all(dir.join("member/snap")).unwrap();
     fs::write(dir.join("member/snap/db"), &bytes).unwrap();
-    restore(&cluster, 0, Path::new(OF_ETCD), &[]).fails(2, &["contains etcd data"]);
+    restore(&cluster, 0, Path::new(ETCD_SNAPSHOT), &[]).fails(2, &["contains etcd data"]);
     fs::remove_dir_all(dir.join("member")).unwrap();
     assert_eq!(fs::read_dir(dir).unwrap().count(), 0);
-    let said = restore(&cluster, 0, &file, &["--skip-hash-check", "--bump-revision=100", "--mark-compacted"]);
-    assert!(said.succeeds().out.contains("111 to 111"));
+    let result =
+        restore(&cluster, 0, &file, &["--skip-hash-check", "--bump-revision=100", "--mark-compacted"]);
+    assert!(result.succeeds().out.contains("111 to 111"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -126,23 +127,23 @@ async fn timed_an_import_keeps_short_leases_and_repeats_deletions_beyond_the_siz
         });
         source.transaction(Transaction { then: puts.collect(), ..Transaction::default() }).await.unwrap();
     }
-    let new = copy_of(&old, &["--hold-leases=10m"], &[]).await;
+    let new = clone_cluster(&old, &["--hold-leases=10m"], &[]).await;
     let target = new.client();
-    let left = async || target.show_lease(short.id()).await.unwrap().0.left_ms;
-    eventually("the held lease", async || (left().await > 500_000).then_some(())).await;
+    let remaining_ms = async || target.show_lease(short.id()).await.unwrap().0.left_ms;
+    eventually("the held lease", async || (remaining_ms().await > 500_000).then_some(())).await;
     source.revoke_lease(7).await.unwrap();
     source.delete_range(Keys::Range(KeyRange { start: b"0", end: b"9" })).await.unwrap();
     // The expiry of the lease 8 shows that the import has kept the short one for longer than its time to live.
-    let moving = import(&new, &old);
-    eventually("the first renewal", async || (left().await <= 3000).then_some(())).await;
+    let importer = import(&new, &old);
+    eventually("the first renewal", async || (remaining_ms().await <= 3000).then_some(())).await;
     source.grant_lease(8, Duration::from_secs(4)).await.unwrap();
     let put = Put { key: b"expires", value: Some(b""), lease: Some(8), previous: false };
     let last = source.transaction(Transaction::of(Operation::Put(put))).await.unwrap().revision + 1;
     eventually("the expiry", async || target.get("short").await.ok().filter(|found| found.revision == last))
         .await;
-    kill_process(Pid::from_raw(moving.id().unwrap().cast_signed()).unwrap(), Signal::INT).unwrap();
-    let said = Said::of(moving.wait_with_output().await.unwrap(), Duration::ZERO).succeeds();
-    assert!(said.out.contains(&format!("same 1 keys at revision {last}")), "{said:?}");
+    kill_process(Pid::from_raw(importer.id().unwrap().cast_signed()).unwrap(), Signal::INT).unwrap();
+    let result = CommandOutput::new(importer.wait_with_output().await.unwrap(), Duration::ZERO).succeeds();
+    assert!(result.out.contains(&format!("same 1 keys at revision {last}")), "{result:?}");
     assert_eq!(target.leases().await.unwrap().len(), 1);
 }
 
@@ -151,18 +152,18 @@ async fn an_import_stops_when_the_revisions_would_differ() {
     let old = Cluster::start(1);
     let source = old.client();
     source.put("key", "1").await.unwrap();
-    let (written, late) = (copy_of(&old, &[], &[]).await, copy_of(&old, &[], &[]).await);
-    let small = copy_of(&old, &[], &["--history-size", "10KiB"]).await;
-    let moving = import(&written, &old);
+    let (written, late) = (clone_cluster(&old, &[], &[]).await, clone_cluster(&old, &[], &[]).await);
+    let small = clone_cluster(&old, &[], &["--history-size", "10KiB"]).await;
+    let importer = import(&written, &old);
     source.put("key", "2").await.unwrap();
-    written.nodes[0].has_applied("key", b"2").await;
+    written.nodes[0].wait_for_value("key", b"2").await;
     written.client().put("key", "other").await.unwrap();
-    fails_with(moving, "is at revision 4, but should be at revision 3").await;
+    assert_import_fails(importer, "is at revision 4, but should be at revision 3").await;
     source.put("key", [0; 50_000]).await.unwrap();
-    fails_with(import(&written, &old), "the clusters differ starting at key").await;
+    assert_import_fails(import(&written, &old), "the clusters differ starting at key").await;
 
     source.put("key", [1; 50_000]).await.unwrap();
-    fails_with(import(&small, &old), "is at revision 6, but should be at revision 5").await;
+    assert_import_fails(import(&small, &old), "is at revision 6, but should be at revision 5").await;
     source.compact(5).await.unwrap();
-    fails_with(import(&late, &old), "compacted").await;
+    assert_import_fails(import(&late, &old), "compacted").await;
 }

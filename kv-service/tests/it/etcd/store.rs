@@ -12,7 +12,7 @@ use kv_client::etcd::etcdserverpb::{
 use kv_client::etcd::mvccpb::KeyValue;
 use kv_client::{Error, Rejection};
 
-use super::{Failed, Grpc, failed, start};
+use super::{Failed, Grpc, grpc_error, start};
 
 pub(super) fn put_request(key: &str, value: impl AsRef<[u8]>) -> PutRequest {
     let value = value.as_ref().to_vec().into();
@@ -89,37 +89,40 @@ async fn ranges_have_all_options_of_etcd() {
 }
 
 #[tokio::test]
-async fn errors_have_the_texts_that_clients_compare() {
+async fn error_messages_match_etcd() {
     let (_cluster, grpc) = start().await;
     let revision = put(&grpc, "a", "1").await;
     put(&grpc, "a", "2").await;
     let read = async |request| range(&grpc, request).await.unwrap_err();
-    assert_eq!(read(range_request("", "")).await, failed(3, "etcdserver: key is not provided"));
+    assert_eq!(read(range_request("", "")).await, grpc_error(3, "etcdserver: key is not provided"));
     let future = RangeRequest { revision: 99, ..range_request("a", "") };
-    assert_eq!(read(future).await, failed(11, "etcdserver: mvcc: required revision is a future revision"));
+    assert_eq!(
+        read(future).await,
+        grpc_error(11, "etcdserver: mvcc: required revision is a future revision")
+    );
 
     let compact = async |revision| {
         let request = CompactionRequest { revision, physical: true };
         grpc.call::<_, CompactionResponse>("etcdserverpb.KV/Compact", request).await.map(drop)
     };
     compact(revision + 1).await.unwrap();
-    let compacted = failed(11, "etcdserver: mvcc: required revision has been compacted");
+    let compacted = grpc_error(11, "etcdserver: mvcc: required revision has been compacted");
     assert_eq!(compact(revision + 1).await, Err(compacted.clone()));
     assert_eq!(read(RangeRequest { revision, ..range_request("a", "") }).await, compacted);
 
     let write =
         async |request| grpc.call::<_, PutResponse>("etcdserverpb.KV/Put", request).await.unwrap_err();
     let lease = PutRequest { lease: 7, ..put_request("a", "1") };
-    assert_eq!(write(lease).await, failed(5, "etcdserver: requested lease not found"));
+    assert_eq!(write(lease).await, grpc_error(5, "etcdserver: requested lease not found"));
     let missing = PutRequest { ignore_value: true, ..put_request("none", "") };
-    assert_eq!(write(missing).await, failed(3, "etcdserver: key not found"));
+    assert_eq!(write(missing).await, grpc_error(3, "etcdserver: key not found"));
     assert_eq!(
         write(put_request("a", vec![0; 2 << 20])).await,
-        failed(3, "etcdserver: request is too large")
+        grpc_error(3, "etcdserver: request is too large")
     );
     let twice = vec![operation(Request::RequestPut(put_request("a", "1"))); 2];
     let error = transaction(&grpc, TxnRequest { success: twice, ..TxnRequest::default() }).await.unwrap_err();
-    assert_eq!(error, failed(3, "etcdserver: duplicate key given in txn request"));
+    assert_eq!(error, grpc_error(3, "etcdserver: duplicate key given in txn request"));
     let unknown = grpc.call::<_, PutResponse>("etcdserverpb.KV/Other", PutRequest::default()).await;
     assert_eq!(unknown.unwrap_err().code, 12);
 }
@@ -128,7 +131,7 @@ async fn errors_have_the_texts_that_clients_compare() {
 async fn transactions_compare_change_and_nest() {
     let (_cluster, grpc) = start().await;
     // Kubernetes uses transactions of this form to create and update its objects.
-    let is_at = |revision| Compare {
+    let mod_revision_is = |revision| Compare {
         result: CompareResult::Equal.into(),
         target: CompareTarget::Mod.into(),
         key: "pod".into(),
@@ -138,8 +141,11 @@ async fn transactions_compare_change_and_nest() {
     let write = |value: &str| vec![operation(Request::RequestPut(put_request("pod", value)))];
     let read = vec![operation(Request::RequestRange(range_request("pod", "")))];
     let update = async |revision, value| {
-        let request =
-            TxnRequest { compare: vec![is_at(revision)], success: write(value), failure: read.clone() };
+        let request = TxnRequest {
+            compare: vec![mod_revision_is(revision)],
+            success: write(value),
+            failure: read.clone(),
+        };
         transaction(&grpc, request).await.unwrap()
     };
     let created = update(0, "1").await;
@@ -153,7 +159,8 @@ async fn transactions_compare_change_and_nest() {
     assert!(!conflict.succeeded && found.kvs[0].value == "2" && found.count == 1);
 
     let delete = DeleteRangeRequest { key: "pod".into(), range_end: "\0".into(), prev_kv: true };
-    let nested = TxnRequest { compare: vec![is_at(0)], failure: write("4"), ..TxnRequest::default() };
+    let nested =
+        TxnRequest { compare: vec![mod_revision_is(0)], failure: write("4"), ..TxnRequest::default() };
     let success = vec![
         operation(Request::RequestPut(PutRequest { prev_kv: true, ..put_request("a", "1") })),
         operation(Request::RequestTxn(nested)),
@@ -209,7 +216,7 @@ async fn a_range_that_is_longer_than_a_page_is_one_message() {
 }
 
 #[tokio::test]
-async fn the_count_of_a_long_range_belongs_to_the_revision_of_its_keys() {
+async fn the_count_and_keys_of_a_large_range_come_from_one_revision() {
     let (_cluster, grpc) = start().await;
     for number in 0..6 {
         put(&grpc, &format!("key{number}"), vec![b'v'; 300_000]).await;
@@ -239,10 +246,10 @@ async fn a_write_with_long_results_returns_all_of_them_or_changes_nothing() {
     for key in ["a1", "a2", "a3", "a4", "b1", "b2", "b3", "b4"] {
         put(&grpc, key, &value).await;
     }
-    let are_whole = |pairs: &[KeyValue]| pairs.len() == 4 && pairs.iter().all(|pair| pair.value == value);
+    let are_complete = |pairs: &[KeyValue]| pairs.len() == 4 && pairs.iter().all(|pair| pair.value == value);
     let request = DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: true };
     let deleted: DeleteRangeResponse = grpc.call("etcdserverpb.KV/DeleteRange", request).await.unwrap();
-    assert!(deleted.deleted == 4 && are_whole(&deleted.prev_kvs));
+    assert!(deleted.deleted == 4 && are_complete(&deleted.prev_kvs));
 
     // A reply of the native protocol cannot hold these results.
     let keys = Keys::Range(KeyRange { start: b"b", end: b"c" });
@@ -255,5 +262,5 @@ async fn a_write_with_long_results_returns_all_of_them_or_changes_nothing() {
     let request = TxnRequest { success: success.map(operation).into(), ..TxnRequest::default() };
     let done = transaction(&grpc, request).await.unwrap();
     let Some(Response::ResponseRange(read)) = &done.responses[1].response else { panic!("no range") };
-    assert!(!read.more && are_whole(&read.kvs));
+    assert!(!read.more && are_complete(&read.kvs));
 }

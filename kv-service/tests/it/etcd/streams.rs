@@ -7,26 +7,29 @@ use kv_client::etcd::etcdserverpb::{LeaseKeepAliveRequest, WatchRequest};
 use kv_client::etcd::v3electionpb::{LeaderRequest, LeaderResponse};
 
 use super::client::Stream;
-use super::gateway::ask;
+use super::gateway::fetch;
 use super::leases::{TTL, keep_alive, lease, renew};
 use super::queues::lock;
 use super::store::put;
 use super::watches::{add, create, open, values, watch_from};
-use super::{Cluster, Grpc, eventually, failed, start};
+use super::{Cluster, Grpc, eventually, grpc_error, start};
 use crate::metrics::scrape;
 
 /// The number of requests that a client sends together.
-const MANY: usize = 4000;
+const BATCH_SIZE: usize = 4000;
 
 /// Runs `requests`, and checks that the leader does not start a round of heartbeats for each of them.
-async fn shares_rounds(leader: &str, requests: impl Future<Output = ()>) {
+async fn assert_shares_heartbeats(leader: &str, requests: impl Future<Output = ()>) {
     /// A round to two followers has more than twice this length.
     const BYTES_PER_REQUEST: usize = 16;
     let sent = async || scrape(leader).await["kv_peer_sent_bytes_total"] as usize;
     let before = sent().await;
     requests.await;
     let bytes = sent().await - before;
-    assert!(bytes < MANY * BYTES_PER_REQUEST, "the leader has sent {bytes} bytes for {MANY} requests");
+    assert!(
+        bytes < BATCH_SIZE * BYTES_PER_REQUEST,
+        "the leader has sent {bytes} bytes for {BATCH_SIZE} requests"
+    );
 }
 
 /// Observes the holder of the lock, which must exist.
@@ -45,8 +48,8 @@ async fn the_renewals_of_a_stream_share_rounds_of_heartbeats_and_keep_their_orde
     let leases = [(lease(&grpc).await, TTL), (unknown, 0), (lease(&grpc).await, TTL)];
     for at in [leader, (leader + 1) % 3] {
         let mut stream = keep_alive(&Grpc::connect(&cluster.nodes[at].client).await).await;
-        let renewals = leases.into_iter().cycle().take(MANY);
-        shares_rounds(&cluster.nodes[leader].client, async {
+        let renewals = leases.into_iter().cycle().take(BATCH_SIZE);
+        assert_shares_heartbeats(&cluster.nodes[leader].client, async {
             stream.send_all(renewals.clone().map(|(id, _)| LeaseKeepAliveRequest { id }));
             for expected in renewals.clone() {
                 let renewed = stream.expect().await;
@@ -63,9 +66,9 @@ async fn the_new_watches_of_a_stream_share_rounds_of_heartbeats_and_keep_their_o
     let leader = &cluster.nodes[cluster.leader().await].client;
     let mut stream = open(&Grpc::connect(leader).await).await;
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create("key", ""))) };
-    shares_rounds(leader, async {
-        stream.send_all(vec![request; MANY]);
-        for id in (0..).take(MANY) {
+    assert_shares_heartbeats(leader, async {
+        stream.send_all(vec![request; BATCH_SIZE]);
+        for id in (0..).take(BATCH_SIZE) {
             let created = stream.expect().await;
             assert!(created.created && !created.canceled && created.watch_id == id, "{created:?}");
         }
@@ -74,22 +77,22 @@ async fn the_new_watches_of_a_stream_share_rounds_of_heartbeats_and_keep_their_o
 }
 
 #[tokio::test]
-async fn only_streams_that_ask_for_a_leader_end_after_some_seconds_without_one() {
+async fn only_require_leader_streams_end_after_prolonged_leader_loss() {
     let (mut cluster, _) = start().await;
     let at = cluster.follower().await;
     let grpc = Grpc::connect(&cluster.nodes[at].client).await;
     let id = lease(&grpc).await;
     lock(grpc.clone(), id).await;
-    let asking = grpc.with_header("hasleader", "true".to_owned());
-    let (mut watching, mut observing) = (open(&grpc).await, observe(&asking).await);
+    let requires_leader = grpc.with_header("hasleader", "true".to_owned());
+    let (mut watching, mut observing) = (open(&grpc).await, observe(&requires_leader).await);
     add(&mut watching, create("key", "")).await;
-    let (mut renewing, mut patient_renewing) = (keep_alive(&asking).await, keep_alive(&grpc).await);
+    let (mut renewing, mut plain_renewing) = (keep_alive(&requires_leader).await, keep_alive(&grpc).await);
     assert_eq!(renew(&mut renewing, id).await, TTL);
-    let mut patient_watching = watch_from(&grpc, "key", 0).await;
+    let mut plain_watching = watch_from(&grpc, "key", 0).await;
 
     let (others, began) = ([(at + 1) % 3, (at + 2) % 3], Instant::now());
     others.iter().for_each(|&other| cluster.nodes[other].kill());
-    let no_leader = Some(failed(14, "etcdserver: no leader"));
+    let no_leader = Some(grpc_error(14, "etcdserver: no leader"));
     assert_eq!(watching.next().await.err(), no_leader);
     let waited = began.elapsed();
     assert_eq!(renewing.next().await.err(), no_leader);
@@ -99,9 +102,9 @@ async fn only_streams_that_ask_for_a_leader_end_after_some_seconds_without_one()
 
     others.iter().for_each(|&other| cluster.nodes[other].start());
     cluster.leader().await;
-    assert_eq!(renew(&mut patient_renewing, id).await, TTL);
+    assert_eq!(renew(&mut plain_renewing, id).await, TTL);
     put(&grpc, "key", "1").await;
-    assert_eq!(values(&patient_watching.expect().await), ["1"]);
+    assert_eq!(values(&plain_watching.expect().await), ["1"]);
 }
 
 #[tokio::test]
@@ -121,6 +124,6 @@ async fn a_removed_member_ends_its_streams_and_fails_its_probes() {
         assert_eq!(ended.map(|error| error.code), Some(14));
     }
     for probe in ["/livez", "/readyz", "/health"] {
-        eventually(probe, async || (ask(&node.client, probe, None).await.0 == 503).then_some(())).await;
+        eventually(probe, async || (fetch(&node.client, probe, None).await.0 == 503).then_some(())).await;
     }
 }

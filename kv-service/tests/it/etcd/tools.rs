@@ -6,8 +6,8 @@ use std::time::UNIX_EPOCH;
 use raft_net::connector::TcpConnector;
 use serde_json::{Value, json};
 
-use super::gateway::ask;
-use crate::cluster::{Cluster, Node, PATIENCE, eventually, kvd};
+use super::gateway::fetch;
+use crate::cluster::{Cluster, Node, WAIT_TIMEOUT, eventually, kvd};
 use crate::http::{exchange, request};
 use crate::metrics::scrape;
 
@@ -26,7 +26,7 @@ fn start(node: &mut Node, flags: &[&str]) {
     node.spawn(command.args(flags)).expect("kvd starts");
 }
 
-fn lines(node: &Node) -> Vec<Value> {
+fn log_lines(node: &Node) -> Vec<Value> {
     let log = node.log();
     let complete = log.split_inclusive('\n').filter(|line| line.ends_with('\n'));
     complete.map(|line| serde_json::from_str(line).expect("each line is JSON")).collect()
@@ -35,12 +35,12 @@ fn lines(node: &Node) -> Vec<Value> {
 /// Waits for the line number `count` with this message, and returns its field `address`.
 async fn logged_address(node: &Node, message: &str, count: usize) -> String {
     let is_wanted = |line: &Value| line["msg"].as_str().is_some_and(|text| text.starts_with(message));
-    let line = eventually(message, async || lines(node).into_iter().filter(is_wanted).nth(count)).await;
+    let line = eventually(message, async || log_lines(node).into_iter().filter(is_wanted).nth(count)).await;
     line["address"].as_str().expect("the line has an address").to_owned()
 }
 
 async fn post(address: &str, path: &str, body: Value) -> Value {
-    let (status, text) = ask(address, &format!("/v3/{path}"), Some(&body)).await;
+    let (status, text) = fetch(address, &format!("/v3/{path}"), Some(&body)).await;
     assert_eq!(status, 200, "{path}: {text}");
     serde_json::from_str(&text).expect("a JSON response")
 }
@@ -52,11 +52,11 @@ async fn a_member_is_ready_only_when_it_serves_and_its_log_has_the_fields_of_etc
         cluster.nodes.iter().map(|node| format!("{}=http://{}", node.name, node.peer)).collect();
     let flags = [&format!("--initial-cluster={}", members.join(",")), "--log-level=debug", "--enable-v2"];
     start(&mut cluster.nodes[0], &flags);
-    cluster.nodes[0].serves().await;
+    cluster.nodes[0].wait_for_status().await;
     assert!(!cluster.nodes[0].log().contains(READY));
     start(&mut cluster.nodes[1], &flags);
     for node in &cluster.nodes {
-        node.says(READY).await;
+        node.wait_for_log(READY).await;
         post(&node.client, "kv/put", json!({ "key": "YQ==" })).await;
     }
 
@@ -64,8 +64,8 @@ async fn a_member_is_ready_only_when_it_serves_and_its_log_has_the_fields_of_etc
     let first = &cluster.nodes[0];
     let mut second = Node::new(&kvd(), cluster.scratch(), first.name.clone(), &first.client, &first.peer);
     start(&mut second, &flags);
-    second.ended().await;
-    let all = lines(first);
+    second.wait_for_exit().await;
+    let all = log_lines(first);
     for level in ["debug", "info", "warn", "fatal"] {
         assert!(all.iter().any(|line| line["level"] == level), "no line with the level {level}");
     }
@@ -90,7 +90,7 @@ async fn a_member_is_ready_only_when_it_serves_and_its_log_has_the_fields_of_etc
 async fn the_log_of_kvd_run_keeps_its_fields() {
     let cluster = Cluster::start_with(1, &["--log-format", "json"]);
     cluster.leader().await;
-    let all = lines(&cluster.nodes[0]);
+    let all = log_lines(&cluster.nodes[0]);
     assert!(all.iter().any(|line| line["level"] == "INFO") && all.iter().all(|line| line["msg"].is_null()));
 }
 
@@ -105,7 +105,7 @@ async fn each_listener_accepts_port_0_at_each_start() {
         let peer = logged_address(node, "serving peer traffic", count).await;
         let metrics = logged_address(node, "serving metrics", count).await;
         post(&client, "kv/put", json!({ "key": "YQ==" })).await;
-        assert_eq!(ask(metrics.strip_prefix("http://").unwrap(), "/metrics", None).await.0, 200);
+        assert_eq!(fetch(metrics.strip_prefix("http://").unwrap(), "/metrics", None).await.0, 200);
         let member = eventually("the published URL", async || {
             let member = post(&client, "cluster/member/list", json!({})).await["members"][0].take();
             (member["clientURLs"] == json!([format!("http://{client}")])).then_some(member)
@@ -123,15 +123,15 @@ async fn each_request_of_the_v2_api_gets_an_explanation() {
     let mut cluster = Cluster::plan(1, &[]);
     let node = &mut cluster.nodes[0];
     start(node, &["--enable-v2=true"]);
-    node.says(READY).await;
+    node.wait_for_log(READY).await;
     assert!(node.log().contains("ignoring flag --enable-v2"));
     for method in ["GET", "PUT", "POST", "DELETE"] {
         for path in ["/v2", "/v2/keys/a?recursive=true", "/v2/members", "/v2/stats/self"] {
-            let answer =
-                exchange(&TcpConnector, &node.client, &request(method, path, b"", b""), PATIENCE).await;
+            let response =
+                exchange(&TcpConnector, &node.client, &request(method, path, b"", b""), WAIT_TIMEOUT).await;
             assert!(
-                answer.starts_with("HTTP/1.1 404") && answer.contains("not serve etcd's v2 API"),
-                "{answer}"
+                response.starts_with("HTTP/1.1 404") && response.contains("not serve etcd's v2 API"),
+                "{response}"
             );
         }
     }
@@ -142,13 +142,18 @@ async fn a_scraper_gets_the_format_that_it_accepts() {
     let mut cluster = Cluster::plan(1, &[]);
     let node = &mut cluster.nodes[0];
     start(node, &[]);
-    node.says(READY).await;
-    let page = async |accepted: &str| {
-        exchange(&TcpConnector, &node.client, &request("GET", "/metrics", accepted.as_bytes(), b""), PATIENCE)
-            .await
+    node.wait_for_log(READY).await;
+    let page = async |accept_header: &str| {
+        exchange(
+            &TcpConnector,
+            &node.client,
+            &request("GET", "/metrics", accept_header.as_bytes(), b""),
+            WAIT_TIMEOUT,
+        )
+        .await
     };
-    for accepted in ["accept: text/*\r\n", "accept: text/plain;version=0.0.4\r\n"] {
-        let text = page(accepted).await;
+    for accept_header in ["accept: text/*\r\n", "accept: text/plain;version=0.0.4\r\n"] {
+        let text = page(accept_header).await;
         for part in [
             "content-type: text/plain; version=0.0.4",
             "\n# TYPE etcd_mvcc_put_total counter\netcd_mvcc_put_total 0\n",
@@ -158,12 +163,13 @@ async fn a_scraper_gets_the_format_that_it_accepts() {
         ] {
             assert!(
                 text.contains(part) && !text.contains("# EOF"),
-                "{accepted:?}: {part:?} is missing in: {text}"
+                "{accept_header:?}: {part:?} is missing in: {text}"
             );
         }
     }
-    for accepted in ["", "accept: */*\r\n", "accept: application/openmetrics-text,text/plain;q=0.5\r\n"] {
-        let text = page(accepted).await;
+    for accept_header in ["", "accept: */*\r\n", "accept: application/openmetrics-text,text/plain;q=0.5\r\n"]
+    {
+        let text = page(accept_header).await;
         assert!(
             text.contains("content-type: application/openmetrics-text") && text.ends_with("# EOF\n"),
             "{text}"
@@ -188,7 +194,7 @@ async fn each_member_counts_the_changes_and_its_own_reads() {
     post(address, "lease/keepalive", json!({ "ID": 7 })).await;
     post(address, "lease/revoke", json!({ "ID": 7 })).await;
     let id = post(address, "lease/grant", json!({ "TTL": 1 })).await["header"]["member_id"].take();
-    assert_eq!(ask(address, "/health", None).await.0, 200);
+    assert_eq!(fetch(address, "/health", None).await.0, 200);
     let mut all: Vec<HashMap<_, _>> = Vec::new();
     for address in [address, &cluster.nodes[leader].client] {
         let has_expired =

@@ -12,15 +12,15 @@ use kv_client::etcd::mvccpb::event::EventType;
 
 use super::client::Stream;
 use super::store::{delete, put, put_request};
-use super::{Grpc, eventually, start, start_alone};
+use super::{Grpc, eventually, start, start_single_node};
 
-pub(super) type Watching = Stream<WatchRequest, WatchResponse>;
+pub(super) type RawWatchStream = Stream<WatchRequest, WatchResponse>;
 
-pub(super) async fn open(grpc: &Grpc) -> Watching {
+pub(super) async fn open(grpc: &Grpc) -> RawWatchStream {
     grpc.stream("etcdserverpb.Watch/Watch", &[("hasleader", "true")]).await
 }
 
-pub(super) fn send(stream: &Watching, request: RequestUnion) {
+pub(super) fn send(stream: &RawWatchStream, request: RequestUnion) {
     stream.send(&WatchRequest { request_union: Some(request) });
 }
 
@@ -30,14 +30,14 @@ pub(super) fn create(key: &str, end: &str) -> WatchCreateRequest {
 }
 
 /// Creates a watch, and waits until the node has accepted it.
-pub(super) async fn add(stream: &mut Watching, request: WatchCreateRequest) {
+pub(super) async fn add(stream: &mut RawWatchStream, request: WatchCreateRequest) {
     send(stream, RequestUnion::CreateRequest(request));
     let created = stream.expect().await;
     assert!(created.created && !created.canceled, "{created:?}");
 }
 
 /// Opens a stream with one watch of `key`, which needs no leader.
-pub(super) async fn watch_from(grpc: &Grpc, key: &str, start_revision: i64) -> Watching {
+pub(super) async fn watch_from(grpc: &Grpc, key: &str, start_revision: i64) -> RawWatchStream {
     let mut stream = grpc.stream("etcdserverpb.Watch/Watch", &[]).await;
     add(&mut stream, WatchCreateRequest { start_revision, ..create(key, "") }).await;
     stream
@@ -52,9 +52,9 @@ pub(super) fn values(response: &WatchResponse) -> Vec<&str> {
 async fn one_stream_carries_many_watches() {
     let (_cluster, grpc) = start().await;
     let mut stream = open(&grpc).await;
-    let puts = WatchCreateRequest { filters: vec![FilterType::Nodelete.into()], ..create("a", "c") };
-    let chosen = WatchCreateRequest { watch_id: 7, ..create("b", "") };
-    for request in [create("a", ""), puts, chosen.clone(), chosen] {
+    let puts_only = WatchCreateRequest { filters: vec![FilterType::Nodelete.into()], ..create("a", "c") };
+    let explicit_id = WatchCreateRequest { watch_id: 7, ..create("b", "") };
+    for request in [create("a", ""), puts_only, explicit_id.clone(), explicit_id] {
         send(&stream, RequestUnion::CreateRequest(request));
     }
     for id in [0, 1, 7] {
@@ -62,8 +62,8 @@ async fn one_stream_carries_many_watches() {
         assert!(created.created && !created.canceled && created.watch_id == id, "{created:?}");
         assert!(created.header.unwrap().revision > 0);
     }
-    let twice = stream.expect().await;
-    assert!(twice.created && twice.canceled && twice.watch_id == -1, "{twice:?}");
+    let duplicate = stream.expect().await;
+    assert!(duplicate.created && duplicate.canceled && duplicate.watch_id == -1, "{duplicate:?}");
 
     let revision = put(&grpc, "b", "1").await;
     let mut ids = Vec::new();
@@ -199,7 +199,7 @@ async fn changes_of_one_revision_arrive_together() {
 /// The node pauses a client's watches once the client has more than 4 MiB of unread answers. A single
 /// revision whose changes exceed that limit must still be delivered.
 #[tokio::test]
-async fn watches_of_one_stream_receive_a_revision_that_is_larger_than_the_limit_for_unread_answers() {
+async fn watches_receive_a_revision_larger_than_the_unread_response_limit() {
     let (_cluster, grpc) = start().await;
     for number in 0..5 {
         let request = put_request(&format!("key{number}"), vec![b'v'; 1_400_000]);
@@ -225,7 +225,7 @@ async fn a_large_deletion_cancels_no_watch_even_if_the_memory_for_watches_is_in_
     const WATCHES: usize = 8;
     const KEYS: usize = 4;
     const BATCH: usize = 500;
-    let (_cluster, grpc) = start_alone(&[]).await;
+    let (_cluster, grpc) = start_single_node(&[]).await;
     for number in 0..KEYS {
         put(&grpc, &format!("key{number}"), vec![b'v'; 500_000]).await;
     }
@@ -236,11 +236,11 @@ async fn a_large_deletion_cancels_no_watch_even_if_the_memory_for_watches_is_in_
     // Watches of a long key use up that memory quickly.
     let idle =
         WatchRequest { request_union: Some(RequestUnion::CreateRequest(create(&"i".repeat(4000), ""))) };
-    let (mut filling, mut is_full) = (open(&grpc).await, false);
+    let (mut filler, mut is_full) = (open(&grpc).await, false);
     for _ in 0..40 {
-        filling.send_all(vec![idle.clone(); BATCH]);
+        filler.send_all(vec![idle.clone(); BATCH]);
         for _ in 0..BATCH {
-            is_full |= filling.expect().await.canceled;
+            is_full |= filler.expect().await.canceled;
         }
         if is_full {
             break;
@@ -261,7 +261,7 @@ async fn a_large_deletion_cancels_no_watch_even_if_the_memory_for_watches_is_in_
 #[tokio::test]
 async fn a_cancellation_between_fragments_lets_no_other_watch_interrupt_them() {
     const KEYS: usize = 80;
-    let (_cluster, grpc) = start_alone(&[]).await;
+    let (_cluster, grpc) = start_single_node(&[]).await;
     for number in 0..KEYS {
         put(&grpc, &format!("big/{number}"), vec![b'v'; 500_000]).await;
     }
@@ -273,10 +273,10 @@ async fn a_cancellation_between_fragments_lets_no_other_watch_interrupt_them() {
     assert!(last.fragment);
     put(&grpc, "small", "1").await;
 
-    let (mut deleted, mut small, mut has_asked, mut is_canceled) = (0, 0, false, false);
+    let (mut deleted, mut small, mut sent_cancel, mut is_canceled) = (0, 0, false, false);
     while small == 0 || !is_canceled {
         // By now, the second watch waits for its turn. The buffers cannot hold the remaining fragments.
-        if deleted >= KEYS / 4 && !std::mem::replace(&mut has_asked, true) {
+        if deleted >= KEYS / 4 && !std::mem::replace(&mut sent_cancel, true) {
             send(&stream, RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 1 }));
         }
         let next = stream.expect().await;
@@ -291,7 +291,7 @@ async fn a_cancellation_between_fragments_lets_no_other_watch_interrupt_them() {
 /// revision of a report, so an earlier revision would repeat changes.
 #[tokio::test]
 async fn a_node_reports_no_progress_before_the_start_of_a_watch() {
-    let (_cluster, grpc) = start_alone(&[]).await;
+    let (_cluster, grpc) = start_single_node(&[]).await;
     let seen = put(&grpc, "key", "old").await + 50;
     let mut stream = watch_from(&grpc, "key", seen + 1).await;
     send(&stream, RequestUnion::ProgressRequest(WatchProgressRequest {}));

@@ -15,19 +15,19 @@ use kv_client::etcd::etcdserverpb::{
 use kv_client::etcd::mvccpb::Event;
 
 use super::store::{delete, put, put_request, range, range_request};
-use super::{Failed, Grpc, failed, start_alone};
+use super::{Failed, Grpc, grpc_error, start_single_node};
 use crate::cluster::Cluster;
 
 const TXN: &str = "etcdserverpb.KV/Txn";
 
-fn all_of(operations: impl IntoIterator<Item = Request>) -> TxnRequest {
+fn txn_request(operations: impl IntoIterator<Item = Request>) -> TxnRequest {
     let success = operations.into_iter().map(|request| RequestOp { request: Some(request) }).collect();
     TxnRequest { success, ..TxnRequest::default() }
 }
 
 /// Runs a transaction without decoding its results, which can have more levels than the decoder allows.
 async fn run(grpc: &Grpc, operations: impl IntoIterator<Item = Request>) -> Result<(), Failed> {
-    grpc.call(TXN, all_of(operations)).await
+    grpc.call(TXN, txn_request(operations)).await
 }
 
 fn write(key: &str) -> Request {
@@ -57,15 +57,15 @@ async fn a_new_cluster_has_the_limits_of_etcd_at_once() {
     assert_eq!(delete(&grpc, &long, &format!("{long}\0")).await, revision + 1);
     assert_eq!(
         run(&grpc, [write(&format!("{long}k"))]).await,
-        Err(failed(3, "key is 65536 bytes (expected 1 to 65535)"))
+        Err(grpc_error(3, "key is 65536 bytes (expected 1 to 65535)"))
     );
 
-    let too_many = Err(failed(3, "etcdserver: too many operations in txn request"));
+    let too_many = Err(grpc_error(3, "etcdserver: too many operations in txn request"));
     let reads = |count| vec![RequestRange(range_request("a", "b")); count];
     for (more, expected) in [(0, Ok(())), (1, too_many)] {
         assert_eq!(run(&grpc, reads(127 + more).into_iter().chain([write("a")])).await, expected);
-        assert_eq!(run(&grpc, vec![RequestTxn(all_of(reads(64 + more))); 64]).await, expected);
-        let deep = (1..128 + more).fold(write("deep"), |inner, _| RequestTxn(all_of([inner])));
+        assert_eq!(run(&grpc, vec![RequestTxn(txn_request(reads(64 + more))); 64]).await, expected);
+        let deep = (1..128 + more).fold(write("deep"), |inner, _| RequestTxn(txn_request([inner])));
         assert_eq!(run(&grpc, [deep]).await, expected);
     }
     cluster.settle().await;
@@ -79,10 +79,10 @@ async fn a_new_cluster_has_the_limits_of_etcd_at_once() {
 #[tokio::test]
 async fn events_have_the_order_of_the_operations_in_a_long_revision_and_after_a_restart() {
     let flags = ["--max-txn-ops", "3000", "--snapshot-bytes", "32KiB", "--snapshot-every", "1"];
-    let (mut cluster, grpc) = start_alone(&flags).await;
+    let (mut cluster, grpc) = start_single_node(&flags).await;
     let mut keys: Vec<_> = (0..2500).map(|number| format!("key/{:04}", number * 7 % 2500)).collect();
-    let open = DeleteRangeRequest { key: "key/2499".into(), range_end: "\0".into(), prev_kv: false };
-    run(&grpc, keys.iter().map(|key| write(key)).chain([RequestDeleteRange(open)])).await.unwrap();
+    let open_ended = DeleteRangeRequest { key: "key/2499".into(), range_end: "\0".into(), prev_kv: false };
+    run(&grpc, keys.iter().map(|key| write(key)).chain([RequestDeleteRange(open_ended)])).await.unwrap();
     keys.push("key/2499".to_owned());
     let found = events(&grpc, 2).await;
     assert!(found.iter().map(|event| &event.kv.as_ref().unwrap().key).eq(&keys));
@@ -121,7 +121,7 @@ async fn a_value_of_10_mib_passes_through_a_follower_a_watch_and_a_restart() {
     assert!(new.value == value && old.value == value);
     assert_eq!(
         send(put_request("a", vec![7; 10 << 20])).await,
-        Err(failed(3, "etcdserver: request is too large"))
+        Err(grpc_error(3, "etcdserver: request is too large"))
     );
 
     let client = cluster.client();
@@ -143,23 +143,23 @@ async fn a_value_of_10_mib_passes_through_a_follower_a_watch_and_a_restart() {
 
 #[tokio::test]
 async fn a_transaction_reads_whole_ranges_within_the_memory_budget() {
-    let (_cluster, grpc) = start_alone(&["--request-memory", "8MiB"]).await;
+    let (_cluster, grpc) = start_single_node(&["--request-memory", "8MiB"]).await;
     for key in ["a", "b", "c", "d", "e"] {
         put(&grpc, key, vec![7; 1 << 20]).await;
     }
     let reads = |count| vec![RequestRange(range_request("a", "z")); count];
-    let done: TxnResponse = grpc.call(TXN, all_of(reads(3))).await.unwrap();
-    let whole = done.responses.iter().filter(
+    let response: TxnResponse = grpc.call(TXN, txn_request(reads(3))).await.unwrap();
+    let complete = response.responses.iter().filter(
         |one| matches!(&one.response, Some(ResponseRange(found)) if found.kvs.len() == 5 && !found.more),
     );
-    assert_eq!(whole.count(), 3);
+    assert_eq!(complete.count(), 3);
     let error = run(&grpc, reads(1000)).await.unwrap_err();
     assert!(error.code == 8 && error.text.contains("--request-memory"), "{error:?}");
 }
 
 #[tokio::test]
 async fn a_short_transaction_cannot_copy_more_than_the_quota_has_free() {
-    let (cluster, grpc) = start_alone(&["--quota", "64MiB"]).await;
+    let (cluster, grpc) = start_single_node(&["--quota", "64MiB"]).await;
     let (client, revision) = (cluster.client(), put(&grpc, "a", vec![7; 1 << 20]).await);
     let keep = Operation::Put(Put { key: b"a", ..Put::default() });
     let copies = |count| Transaction { then: vec![keep.clone(); count], ..Transaction::default() };
@@ -169,16 +169,17 @@ async fn a_short_transaction_cannot_copy_more_than_the_quota_has_free() {
 }
 
 #[tokio::test]
-async fn only_a_node_that_replaces_etcd_cuts_a_range_before_it_sorts() {
+async fn a_range_is_truncated_before_sorting_only_with_etcd_membership() {
     for (flags, first) in [(&[][..], "c"), (&["--etcd-membership"], "b")] {
-        let (_cluster, grpc) = start_alone(flags).await;
+        let (_cluster, grpc) = start_single_node(flags).await;
         for key in ["c", "b", "a"] {
             put(&grpc, key, "").await;
         }
         let request =
             RangeRequest { limit: 1, sort_target: SortTarget::Mod.into(), ..range_request("a", "z") };
-        let done: TxnResponse = grpc.call(TXN, all_of([RequestRange(request.clone())])).await.unwrap();
-        let Some(ResponseRange(inside)) = &done.responses[0].response else { panic!("{done:?}") };
+        let response: TxnResponse =
+            grpc.call(TXN, txn_request([RequestRange(request.clone())])).await.unwrap();
+        let Some(ResponseRange(inside)) = &response.responses[0].response else { panic!("{response:?}") };
         assert_eq!(inside.kvs[0].key, first);
         assert_eq!(range(&grpc, request).await.unwrap().kvs, inside.kvs);
     }

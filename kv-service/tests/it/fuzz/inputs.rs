@@ -49,9 +49,9 @@ impl Inputs {
     /// Creates a JSON message with at most `depth` levels of nested messages.
     pub(super) fn json(&mut self, depth: u32) -> String {
         let mut fields = Vec::new();
-        for (name, form) in FIELDS.split_whitespace().filter_map(|field| field.split_once(':')) {
+        for (name, template) in FIELDS.split_whitespace().filter_map(|field| field.split_once(':')) {
             let is_rare = name != "key";
-            if (self.below(5) == 0) == is_rare && (depth > 0 || !form.contains('M')) {
+            if (self.below(5) == 0) == is_rare && (depth > 0 || !template.contains('M')) {
                 let fill = |letter| match letter {
                     'K' => format!("{:?}", BASE64_STANDARD.encode(self.pick(&KEYS))),
                     'N' => self.pick(&NUMBERS).to_string(),
@@ -59,7 +59,7 @@ impl Inputs {
                     'M' => self.json(depth - 1),
                     other => other.to_string(),
                 };
-                fields.push(format!("{name:?}:{}", form.chars().map(fill).collect::<String>()));
+                fields.push(format!("{name:?}:{}", template.chars().map(fill).collect::<String>()));
             }
         }
         format!("{{{}}}", fields.join(","))
@@ -68,13 +68,13 @@ impl Inputs {
     /// Creates a random Protobuf message. The lowest field numbers hold keys or nested messages, as they do
     /// in most etcd requests.
     pub(super) fn protobuf(&mut self, depth: u32) -> Vec<u8> {
-        let (mut message, texts) = (Vec::new(), self.pick(&[0, 2, 2, 4]));
+        let (mut message, bytes_fields) = (Vec::new(), self.pick(&[0, 2, 2, 4]));
         for field in 1..14 {
-            if field <= texts && self.below(3) > 0 {
+            if field <= bytes_fields && self.below(3) > 0 {
                 let is_nested = depth > 0 && self.below(2) == 0;
                 let bytes = if is_nested { self.protobuf(depth - 1) } else { self.pick(&KEYS).to_vec() };
                 prost::encoding::bytes::encode(field, &bytes, &mut message);
-            } else if field > texts && self.below(3) == 0 {
+            } else if field > bytes_fields && self.below(3) == 0 {
                 encode_key(field, WireType::Varint, &mut message);
                 encode_varint(self.pick(&NUMBERS).cast_unsigned(), &mut message);
             }

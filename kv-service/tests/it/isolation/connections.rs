@@ -7,25 +7,25 @@ use prost::Message;
 use tokio::time::timeout;
 
 use super::{assert_serves, call, connect, start};
-use crate::cluster::{Cluster, Node, PATIENCE, eventually};
+use crate::cluster::{Cluster, Node, WAIT_TIMEOUT, eventually};
 use crate::testkit::noise::{Noise, raise_descriptor_limit};
 use crate::testkit::requests::{PUT, put};
 
-const DESCRIPTORS: usize = 256;
+const FD_LIMIT: usize = 256;
 
 /// Opens more connections to `port` than the node has descriptors. The node must still create log files and
 /// snapshots for an earlier client.
 async fn assert_keeps_descriptors(port: fn(&Node) -> &str, greeting: &[u8]) {
     raise_descriptor_limit().expect("the limit can be raised");
     let mut cluster = Cluster::plan(1, &["--snapshot-bytes", "2MiB", "--snapshot-every", "4"]);
-    cluster.nodes[0].start_with_descriptors(DESCRIPTORS);
+    cluster.nodes[0].start_with_fd_limit(FD_LIMIT);
     let node = &cluster.nodes[cluster.leader().await];
-    let (writer, observer) = (connect(node).await, node.own_client());
+    let (writer, observer) = (connect(node).await, node.direct_client());
     call::<()>(&writer, PUT, &put("k", "v")).await;
 
     // The time limit ends the attempts that find the node's listen queue full.
     let noise = Noise::new(port(node), Duration::from_secs(3));
-    noise.idle_connections(greeting, DESCRIPTORS + 50).await;
+    noise.idle_connections(greeting, FD_LIMIT + 50).await;
     for _ in 0..60 {
         call::<()>(&writer, PUT, &put("k", vec![b'x'; 200_000])).await;
     }
@@ -55,10 +55,10 @@ async fn ten_thousand_connections_with_a_watch_each_get_an_event_with_default_fl
     let watchers = noise.many_connections("k", CONNECTIONS).await;
     assert_eq!(watchers.len(), CONNECTIONS);
 
-    cluster.client().with_deadline(PATIENCE).put("k", "event").await.unwrap();
+    cluster.client().with_deadline(WAIT_TIMEOUT).put("k", "event").await.unwrap();
     for mut watcher in watchers {
-        let answer = timeout(PATIENCE, watcher.answer()).await.expect("an event").unwrap();
-        assert_eq!(WatchResponse::decode(answer).unwrap().events[0].kv.as_ref().unwrap().value, "event");
+        let response = timeout(WAIT_TIMEOUT, watcher.next_response()).await.expect("an event").unwrap();
+        assert_eq!(WatchResponse::decode(response).unwrap().events[0].kv.as_ref().unwrap().value, "event");
     }
     assert_serves(&cluster.nodes[0]).await;
 }

@@ -15,10 +15,10 @@ use crate::testkit::requests::{RANGE, get};
 
 const MIB: u64 = 1 << 20;
 /// The budget, its fixed addition, and the slack of the allocator.
-const ALLOWED: u64 = (16 + 64 + 100) * MIB;
+const MAX_GROWTH: u64 = (16 + 64 + 100) * MIB;
 const CONNECTION_BYTES: u64 = 64 << 10;
 /// The longest time for which a careless client sends. On a slow machine, it sends less.
-const SENDING: Duration = Duration::from_secs(5);
+const SEND_DURATION: Duration = Duration::from_secs(5);
 /// A node has handled the noise once it has served this many reads without growing or applying a write.
 const STEADY_READS: usize = 30;
 
@@ -27,7 +27,7 @@ async fn within_budget(node: &Node, connections: impl Fn() -> usize, work: impl 
     let before = node.memory("VmHWM");
     let check = || {
         let grown = node.memory("VmHWM").saturating_sub(before);
-        let allowed = ALLOWED + connections() as u64 * CONNECTION_BYTES;
+        let allowed = MAX_GROWTH + connections() as u64 * CONNECTION_BYTES;
         assert!(grown <= allowed, "the node has grown by {} MiB, not at most {}", grown / MIB, allowed / MIB);
     };
     let checking = async {
@@ -63,7 +63,7 @@ async fn settle(node: &Node) {
 
 /// Checks the memory and the quiet clients beside `behaviour`, and that the budget is free again afterwards.
 async fn assert_withstands(node: &Node, behaviour: impl AsyncFnOnce(&Noise)) {
-    let noise = Noise::new(&node.client, SENDING);
+    let noise = Noise::new(&node.client, SEND_DURATION);
     let work = async {
         behaviour(&noise).await;
         settle(node).await;
@@ -84,15 +84,15 @@ async fn assert_new_node_withstands(behaviour: impl AsyncFnOnce(&Noise)) {
 }
 
 #[tokio::test]
-async fn unread_answers_of_grpc_transactions_stay_within_the_budget() {
-    assert_new_node_withstands(async |noise| noise.unread_answers(Protocol::Grpc, 1500).await).await;
+async fn unread_grpc_transaction_responses_stay_within_the_budget() {
+    assert_new_node_withstands(async |noise| noise.unread_responses(Protocol::Grpc, 1500).await).await;
 }
 
 #[tokio::test]
-async fn unread_answers_of_native_and_json_transactions_stay_within_the_budget() {
+async fn unread_native_and_json_transaction_responses_stay_within_the_budget() {
     assert_new_node_withstands(async |noise| {
-        noise.unread_answers(Protocol::Native, 1500).await;
-        noise.unread_answers(Protocol::Json, 100).await;
+        noise.unread_responses(Protocol::Native, 1500).await;
+        noise.unread_responses(Protocol::Json, 100).await;
     })
     .await;
 }
@@ -174,5 +174,5 @@ async fn questions_about_a_lease_that_wait_for_a_leader_stay_within_the_budget()
     let clients = join_all((0..CONNECTIONS).map(|_| connect(node))).await;
     let calls: FuturesUnordered<_> =
         clients.iter().cycle().take(16_000).map(|grpc| grpc.call::<_, ()>(TIME_TO_LIVE, &request)).collect();
-    within_budget(node, || CONNECTIONS, calls.for_each(async |answer| assert!(answer.is_err()))).await;
+    within_budget(node, || CONNECTIONS, calls.for_each(async |response| assert!(response.is_err()))).await;
 }

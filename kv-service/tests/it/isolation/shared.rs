@@ -13,7 +13,7 @@ use tokio::net::TcpSocket;
 use tokio::time::{sleep, timeout};
 
 use super::{SMALL_BUDGET, metric, start};
-use crate::cluster::{PATIENCE, eventually};
+use crate::cluster::{WAIT_TIMEOUT, eventually};
 use crate::http;
 use crate::testkit::http2::{Connection, encode};
 use crate::testkit::noise::requests::{LARGE, LARGE_BYTES, watch};
@@ -22,7 +22,7 @@ use crate::testkit::requests::{KEEP_ALIVE, PUT, RANGE, TXN, WATCH, get, list, pu
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Client {
     Stalled,
-    Reads,
+    Reading,
 }
 
 fn watch_from_start(prefix: &str) -> WatchRequest {
@@ -32,11 +32,13 @@ fn watch_from_start(prefix: &str) -> WatchRequest {
     request
 }
 
-async fn answer<A: Message + Default>(proxy: &mut Connection<Client>) -> A {
-    let (client, answer) =
-        timeout(PATIENCE, proxy.next()).await.expect("an answer in time").expect("the connection stays open");
-    assert_eq!(client, Client::Reads, "a stalled call has ended");
-    A::decode(answer.expect("the call succeeds")).expect("a valid answer")
+async fn next_response<A: Message + Default>(proxy: &mut Connection<Client>) -> A {
+    let (client, response) = timeout(WAIT_TIMEOUT, proxy.next())
+        .await
+        .expect("an answer in time")
+        .expect("the connection stays open");
+    assert_eq!(client, Client::Reading, "a stalled call has ended");
+    A::decode(response.expect("the call succeeds")).expect("a valid answer")
 }
 
 #[tokio::test]
@@ -44,7 +46,7 @@ async fn unread_calls_of_each_kind_delay_no_call_of_their_connection() {
     let (cluster, writer) = start(&[]).await;
     writer.fill("k/", 0..30, 50_000, 0).await.unwrap();
     writer.fill("k/", 30..60, 50_000, 0).await.unwrap();
-    let mut proxy = Connection::shared(&cluster.nodes[0].client).await.unwrap();
+    let mut proxy = Connection::open_as_proxy(&cluster.nodes[0].client).await.unwrap();
     let write = transaction([Step::RequestPut(put("n", "1")), Step::RequestRange(get(LARGE))]);
     let calls = [(RANGE, encode(&list("k/"))), (RANGE, encode(&get(LARGE))), (TXN, encode(&write))];
     for _ in 0..15 {
@@ -55,22 +57,22 @@ async fn unread_calls_of_each_kind_delay_no_call_of_their_connection() {
         proxy.stream(Client::Stalled, WATCH, [encode(&watch_from_start("k/"))]);
         proxy.stall();
         for (path, request) in calls.clone() {
-            proxy.call(Client::Reads, path, request);
-            answer::<()>(&mut proxy).await;
+            proxy.call(Client::Reading, path, request);
+            next_response::<()>(&mut proxy).await;
         }
     }
-    proxy.stream(Client::Reads, KEEP_ALIVE, [encode(&LeaseKeepAliveRequest { id: 1 })]);
-    answer::<()>(&mut proxy).await;
-    proxy.stream(Client::Reads, WATCH, [encode(&watch_from_start("k/"))]);
+    proxy.stream(Client::Reading, KEEP_ALIVE, [encode(&LeaseKeepAliveRequest { id: 1 })]);
+    next_response::<()>(&mut proxy).await;
+    proxy.stream(Client::Reading, WATCH, [encode(&watch_from_start("k/"))]);
     let mut events = 0;
     while events < 60 {
-        events += answer::<WatchResponse>(&mut proxy).await.events.len();
+        events += next_response::<WatchResponse>(&mut proxy).await.events.len();
     }
 }
 
 /// Starts `count` gets of the large value, which stay unread.
 async fn stalled_gets(address: &str, count: usize) -> Connection<Client> {
-    let mut proxy = Connection::shared(address).await.expect("the node listens");
+    let mut proxy = Connection::open_as_proxy(address).await.expect("the node listens");
     for _ in 0..count {
         proxy.call(Client::Stalled, RANGE, encode(&get(LARGE)));
         proxy.stall();
@@ -80,14 +82,14 @@ async fn stalled_gets(address: &str, count: usize) -> Connection<Client> {
 
 /// Gets the large value. Ignores the stalled calls that end meanwhile, and repeats its own after a timeout.
 async fn get_large(proxy: &mut Connection<Client>) {
-    proxy.call(Client::Reads, RANGE, encode(&get(LARGE)));
+    proxy.call(Client::Reading, RANGE, encode(&get(LARGE)));
     loop {
         match proxy.next().await.expect("the connection stays open") {
-            (Client::Stalled, answer) => assert_eq!(answer, None),
-            (Client::Reads, None) => proxy.call(Client::Reads, RANGE, encode(&get(LARGE))),
-            (Client::Reads, Some(answer)) => {
+            (Client::Stalled, response) => assert_eq!(response, None),
+            (Client::Reading, None) => proxy.call(Client::Reading, RANGE, encode(&get(LARGE))),
+            (Client::Reading, Some(response)) => {
                 return assert_eq!(
-                    RangeResponse::decode(answer).expect("a valid answer").kvs[0].value.len(),
+                    RangeResponse::decode(response).expect("a valid answer").kvs[0].value.len(),
                     LARGE_BYTES
                 );
             }
@@ -99,7 +101,7 @@ async fn get_large(proxy: &mut Connection<Client>) {
 async fn a_connection_without_memory_ends_its_stalled_calls_and_serves_the_others() {
     let (cluster, _) = start(&SMALL_BUDGET).await;
     let mut proxy = stalled_gets(&cluster.nodes[0].client, 40).await;
-    timeout(2 * PATIENCE, get_large(&mut proxy)).await.unwrap();
+    timeout(2 * WAIT_TIMEOUT, get_large(&mut proxy)).await.unwrap();
     assert!(metric(&cluster.nodes[0], "kv_client_evictions_total").await > 1.0);
 }
 
@@ -126,27 +128,27 @@ async fn a_shared_connection_stays_open_when_others_need_the_memory_of_its_stall
         () = evicted => {}
         _ = reading => {}
     }
-    timeout(2 * PATIENCE, join_all(proxies.iter_mut().map(get_large))).await.unwrap();
+    timeout(2 * WAIT_TIMEOUT, join_all(proxies.iter_mut().map(get_large))).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_shared_connection_stays_open_if_its_stalled_answers_are_nearly_sent() {
+async fn a_shared_connection_stays_open_if_its_stalled_responses_are_nearly_sent() {
     let (cluster, writer) = start(&SMALL_BUDGET).await;
     let node = &cluster.nodes[0];
     // The window of a stream takes most of this value, but all of it stays in memory.
     writer.call::<()>(PUT, &put("medium", vec![0; 80_000])).await.unwrap();
-    let mut proxy = Connection::shared(&node.client).await.unwrap();
+    let mut proxy = Connection::open_as_proxy(&node.client).await.unwrap();
     for _ in 0..250 {
         proxy.call(Client::Stalled, RANGE, encode(&get("medium")));
         proxy.stall();
-        proxy.call(Client::Reads, RANGE, encode(&get("none")));
-        answer::<()>(&mut proxy).await;
+        proxy.call(Client::Reading, RANGE, encode(&get("none")));
+        next_response::<()>(&mut proxy).await;
     }
     let mut others = join_all((0..8).map(|_| stalled_gets(&node.client, 6))).await;
     join_all(others.iter_mut().map(Connection::flush)).await;
-    let ended = timeout(PATIENCE, proxy.next()).await.unwrap().expect("the connection stays open");
+    let ended = timeout(WAIT_TIMEOUT, proxy.next()).await.unwrap().expect("the connection stays open");
     assert_eq!(ended, (Client::Stalled, None));
-    timeout(2 * PATIENCE, get_large(&mut proxy)).await.unwrap();
+    timeout(2 * WAIT_TIMEOUT, get_large(&mut proxy)).await.unwrap();
 }
 
 #[tokio::test]
@@ -184,7 +186,7 @@ async fn next_line(stream: &mut (impl AsyncBufReadExt + Unpin)) -> Value {
     let mut line = Vec::new();
     while line.last() != Some(&b'\n') {
         let mut size = String::new();
-        timeout(PATIENCE, stream.read_line(&mut size))
+        timeout(WAIT_TIMEOUT, stream.read_line(&mut size))
             .await
             .expect("an answer in time")
             .expect("the watch continues");

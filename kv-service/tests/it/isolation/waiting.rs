@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::{SMALL_BUDGET, TIME_TO_LIVE, call, connect, next, start, unless_busy};
-use crate::cluster::{PATIENCE, eventually};
+use crate::cluster::{WAIT_TIMEOUT, eventually};
 use crate::http;
 use crate::testkit::noise::requests::{LARGE, LARGE_BYTES, watch};
 use crate::testkit::requests::{PUT, RANGE, WATCH, get, key, put};
@@ -48,9 +48,9 @@ async fn many_watches_of_one_connection_get_all_fragments() {
     join_all(streams.iter_mut().map(async |stream| {
         let mut events = 0;
         while events < 20 {
-            let answer = next(stream).await;
-            events += answer.events.len();
-            assert_eq!(answer.fragment, events != 20);
+            let response = next(stream).await;
+            events += response.events.len();
+            assert_eq!(response.fragment, events != 20);
         }
     }))
     .await;
@@ -67,7 +67,8 @@ async fn a_json_watch_gets_a_revision_that_needs_half_of_the_budget() {
     stream.write_all(&http::request("POST", "/v3/watch", b"", all)).await.unwrap();
     let mut lines = BufReader::new(stream).lines();
     let mut next = async || loop {
-        let line = timeout(PATIENCE, lines.next_line()).await.expect("an answer in time").unwrap().unwrap();
+        let line =
+            timeout(WAIT_TIMEOUT, lines.next_line()).await.expect("an answer in time").unwrap().unwrap();
         if line.starts_with('{') {
             return line;
         }
@@ -80,7 +81,7 @@ async fn a_json_watch_gets_a_revision_that_needs_half_of_the_budget() {
 }
 
 /// Checks that a connection still sends and gets large values beside `count` waiting candidates.
-async fn assert_serves_beside_candidates(count: i64, header_bytes: usize, value_bytes: usize) {
+async fn assert_serves_while_candidates_wait(count: i64, header_bytes: usize, value_bytes: usize) {
     let (cluster, _) = start(&SMALL_BUDGET).await;
     let grpc = connect(&cluster.nodes[0]).await.with_header("padding", "x".repeat(header_bytes));
     let candidates = RangeRequest { range_end: "e0".into(), count_only: true, ..get("e/") };
@@ -103,12 +104,12 @@ async fn assert_serves_beside_candidates(count: i64, header_bytes: usize, value_
 #[tokio::test]
 async fn many_waiting_candidates_do_not_block_their_connection() {
     // The header makes each call as large as two or three usual ones.
-    assert_serves_beside_candidates(900, 8000, 0).await;
+    assert_serves_while_candidates_wait(900, 8000, 0).await;
 }
 
 #[tokio::test]
 async fn waiting_candidates_with_long_values_do_not_block_their_connection() {
-    assert_serves_beside_candidates(10, 1, 600_000).await;
+    assert_serves_while_candidates_wait(10, 1, 600_000).await;
 }
 
 #[tokio::test]
@@ -122,8 +123,8 @@ async fn many_observers_of_one_connection_get_long_values() {
     for byte in 0..5 {
         let request = ProclaimRequest { leader: leader.clone(), value: vec![byte; LARGE_BYTES].into() };
         call::<()>(&grpc, "v3electionpb.Election/Proclaim", &request).await;
-        for answer in join_all(observers.iter_mut().map(next)).await {
-            assert!(answer.kv.unwrap().value == request.value);
+        for response in join_all(observers.iter_mut().map(next)).await {
+            assert!(response.kv.unwrap().value == request.value);
         }
     }
 }

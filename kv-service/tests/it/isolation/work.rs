@@ -17,9 +17,9 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 use super::{TIME_TO_LIVE, call, connect, metric, next, start};
-use crate::cluster::{Cluster, PATIENCE, eventually};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, eventually};
 use crate::testkit::noise::Noise;
-use crate::testkit::noise::requests::{SMALL, hello, native, sorted, watch};
+use crate::testkit::noise::requests::{SMALL, hello, native, sorted_range, watch};
 use crate::testkit::requests::{KEEP_ALIVE, RANGE, TXN, WATCH, transaction};
 
 #[tokio::test]
@@ -48,7 +48,7 @@ async fn a_writing_transaction_that_visits_too_many_keys_is_refused_and_changes_
 async fn timed_a_forwarded_read_of_a_lease_overtakes_those_of_another_connection() {
     let cluster = Cluster::start(3);
     let [leader, follower] = [cluster.leader().await, cluster.follower().await].map(|at| &cluster.nodes[at]);
-    let noise = Noise::new(&follower.client, PATIENCE);
+    let noise = Noise::new(&follower.client, WAIT_TIMEOUT);
     let id = noise.grant().await.unwrap();
     noise.fill(&"k".repeat(100), 0..2000, 8, id).await.unwrap();
     let count = async || metric(leader, r#"kv_request_seconds_count{kind="admin"}"#).await;
@@ -95,13 +95,13 @@ async fn a_long_read_does_not_wait_for_transactions_that_visit_many_more_keys() 
     let (cluster, noise) = start(&["--client-threads=2", "--request-timeout=60s"]).await;
     let (node, process) = (&cluster.nodes[0], cluster.nodes[0].pid().to_string());
     noise.fill("k/", 0..KEYS, 8, 0).await.unwrap();
-    let greatest = RangeRequest { limit: 1, ..sorted("k/", KEYS, SortTarget::Value) };
-    let (mut running, begun) = (JoinSet::new(), user_time(&process) + 30);
+    let greatest = RangeRequest { limit: 1, ..sorted_range("k/", KEYS, SortTarget::Value) };
+    let (mut running, busy_ticks) = (JoinSet::new(), user_time(&process) + 30);
     for _ in 0..3 {
         let (grpc, reads) = (connect(node).await, repeat_n(Step::RequestRange(greatest.clone()), 1000));
         running.spawn(async move { grpc.call::<_, ()>(TXN, &transaction(reads)).await });
     }
-    eventually("the transactions", async || (user_time(&process) > begun).then_some(())).await;
+    eventually("the transactions", async || (user_time(&process) > busy_ticks).then_some(())).await;
 
     let found: RangeResponse = call(&connect(node).await, RANGE, &greatest).await;
     assert_eq!((found.kvs.len(), found.count), (1, KEYS as i64));

@@ -1,6 +1,6 @@
 //! Tests how the key browser shows Kubernetes objects.
 
-use super::{command, paste, start, text, url};
+use super::{run_in_shell, start, text, undo_command, url};
 use crate::browser::Browser;
 
 // kube-apiserver 1.34.3 stored these values after `kubectl apply`, and the second after `kubectl set image`.
@@ -22,8 +22,8 @@ fn object(kind: &str, fields: &[u8]) -> Vec<u8> {
     [b"k8s\0".to_vec(), field(1, &type_meta), field(2, fields)].concat()
 }
 
-async fn hides_password(page: &mut Browser, texts: &[&str]) {
-    page.shows(texts).await;
+async fn assert_hides_password(page: &mut Browser, texts: &[&str]) {
+    page.wait_for_text(texts).await;
     let html = page.evaluate("document.documentElement.outerHTML").await.to_string();
     assert!(!PASSWORD.iter().any(|form| html.contains(form)), "{html}");
 }
@@ -35,22 +35,22 @@ async fn a_deployment_is_decoded_and_bad_protobuf_falls_back_to_hex() {
         client.put("/registry/deployments/shop/web", value).await.unwrap();
     }
     page.visit(&url(&cluster, "key=/registry/deployments/shop/web"), None).await;
-    page.shows(&["Deployment (apps/v1)", r#"namespace: "shop""#, r#"labels[app]: "web""#]).await;
-    page.fits("deployment").await;
+    page.wait_for_text(&["Deployment (apps/v1)", r#"namespace: "shop""#, r#"labels[app]: "web""#]).await;
+    page.assert_fits_viewport("deployment").await;
     page.click("Diff").await;
-    page.shows(&["unchanged lines"]).await;
+    page.wait_for_text(&["unchanged lines"]).await;
     let changed =
         "[...document.querySelectorAll('ins, del')].map((it) => it.textContent.replace(/ +/, '')).join()";
     let expected = r#"-generation: 1,+generation: 2,-2: "nginx:1.27.0",+2: "nginx:1.27.1""#;
     assert_eq!(page.evaluate(changed).await, expected);
-    page.fits("deployment-diff").await;
+    page.assert_fits_viewport("deployment-diff").await;
     page.click("Show managedFields").await;
-    page.shows(&[r#"manager: "kubectl-set""#]).await;
+    page.wait_for_text(&[r#"manager: "kubectl-set""#]).await;
 
     let strings = [field(2, b"hi"), field(3, "<img src=x>\u{202e}\x1b".as_bytes())].concat();
     client.put("strings", object("<b>", &strings)).await.unwrap();
     page.visit(&url(&cluster, "key=strings"), None).await;
-    page.shows(&["<b> (v1)", r#"2: "hi""#, r#"3: "<img src=x>\xe2\x80\xae\x1b""#]).await;
+    page.wait_for_text(&["<b> (v1)", r#"2: "hi""#, r#"3: "<img src=x>\xe2\x80\xae\x1b""#]).await;
 
     for (key, value) in [
         ("truncated", DEPLOYMENT[..500].to_vec()),
@@ -59,9 +59,9 @@ async fn a_deployment_is_decoded_and_bad_protobuf_falls_back_to_hex() {
     ] {
         client.put(key, value).await.unwrap();
         page.visit(&url(&cluster, &format!("key={key}")), None).await;
-        page.shows(&[&format!("All keys{key}"), "is malformed", "000000  6b 38 73 00"]).await;
+        page.wait_for_text(&[&format!("All keys{key}"), "is malformed", "000000  6b 38 73 00"]).await;
     }
-    page.fits("undecodable").await;
+    page.assert_fits_viewport("undecodable").await;
 }
 
 #[tokio::test]
@@ -74,22 +74,22 @@ async fn secrets_stay_out_of_the_document_until_a_click() {
     client.put("copy", DEPLOYMENT).await.unwrap();
     page.visit(&url(&cluster, "prefix=/own/secrets/shop/"), None).await;
     let listed = ["2 keys", "Undo…", "Secret (hidden)", "Encrypted by Kubernetes (aescbc:v1:key1)"];
-    hides_password(&mut page, &listed).await;
-    page.fits("secrets").await;
+    assert_hides_password(&mut page, &listed).await;
+    page.assert_fits_viewport("secrets").await;
     page.click("json").await;
     for form in ["Text", "Hex", "JSON"] {
         page.click(form).await;
-        hides_password(&mut page, &["Show Secret"]).await;
+        assert_hides_password(&mut page, &["Show Secret"]).await;
     }
     page.click("Show Secret").await;
-    page.shows(&[PASSWORD[1]]).await;
+    page.wait_for_text(&[PASSWORD[1]]).await;
     client.delete("/own/secrets/shop/json").await.unwrap();
-    hides_password(&mut page, &["Its last value was", "Show Secret"]).await;
+    assert_hides_password(&mut page, &["Its last value was", "Show Secret"]).await;
 
     page.visit(&url(&cluster, "key=copy&revision=5"), None).await;
-    hides_password(&mut page, &["Value at revision 5", "Show Secret"]).await;
+    assert_hides_password(&mut page, &["Value at revision 5", "Show Secret"]).await;
     page.click("Show Secret").await;
-    page.shows(&PASSWORD[..2]).await;
+    page.wait_for_text(&PASSWORD[..2]).await;
 }
 
 #[tokio::test]
@@ -106,15 +106,15 @@ async fn the_command_for_a_deleted_namespace_restores_its_objects() {
         client.delete(&deployment).await.unwrap();
         client.delete(&namespace).await.unwrap();
         page.visit(&url(&cluster, &format!("prefix={prefix}/&only=deletes")), None).await;
-        page.shows(&[prefix, "--namespace shop"]).await;
-        page.fits("namespace").await;
-        assert!(paste(&cluster, &command(&mut page).await));
+        page.wait_for_text(&[prefix, "--namespace shop"]).await;
+        page.assert_fits_viewport("namespace").await;
+        assert!(run_in_shell(&cluster, &undo_command(&mut page).await));
         assert_eq!(client.count(prefix).await.unwrap().value, 2);
     }
 
     client.put("/registry/pods/namespaces/shop", object("Pod", &metadata)).await.unwrap();
     client.delete("/registry/pods/namespaces/shop").await.unwrap();
     page.visit(&url(&cluster, "prefix=/registry/pods/"), None).await;
-    page.shows(&["/registry/pods/namespaces/shop --rev"]).await;
+    page.wait_for_text(&["/registry/pods/namespaces/shop --rev"]).await;
     assert!(!text(&mut page).await.contains("--namespace"));
 }

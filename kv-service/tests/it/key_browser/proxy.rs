@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::{recovers, start};
+use super::{start, wait_for_recovery};
 
 /// Serves the node below `/kvd`, and returns that URL.
 async fn proxy(node: String) -> String {
@@ -40,22 +40,22 @@ async fn the_pages_work_below_a_path_prefix_and_announce_a_dead_or_hanging_node(
     let root = proxy(cluster.nodes[0].client.clone()).await;
     for path in ["/", "/ui/"] {
         page.visit(&format!("{root}{path}"), None).await;
-        page.shows(&["Live from", "Rates over the last"]).await;
+        page.wait_for_text(&["Live from", "Rates over the last"]).await;
         page.click("Keys").await;
-        page.shows(&["hello"]).await;
+        page.wait_for_text(&["hello"]).await;
     }
     page.visit(&format!("{root}/ui/keys/#key=greeting"), None).await;
-    page.shows(&["Current value"]).await;
+    page.wait_for_text(&["Current value"]).await;
 
     cluster.nodes[0].signal(Signal::STOP);
-    page.shows(&["The node is not responding."]).await;
+    page.wait_for_text(&["The node is not responding."]).await;
     cluster.nodes[0].signal(Signal::CONT);
-    recovers(&mut page).await;
+    wait_for_recovery(&mut page).await;
     cluster.nodes[0].kill();
-    page.shows(&["The node is not responding."]).await;
-    page.fits("dead-node").await;
+    page.wait_for_text(&["The node is not responding."]).await;
+    page.assert_fits_viewport("dead-node").await;
     cluster.nodes[0].start();
-    recovers(&mut page).await;
+    wait_for_recovery(&mut page).await;
     page.click("Cluster").await;
-    page.shows(&["Live from"]).await;
+    page.wait_for_text(&["Live from"]).await;
 }

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::Fixture;
-use crate::cluster::PATIENCE;
+use crate::cluster::WAIT_TIMEOUT;
 
 /// The address in the fixture's configuration. No other test uses this host.
 const ADDRESS: &str = "127.0.61.9:7201";
@@ -39,7 +39,7 @@ impl<T: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Applicatio
 async fn start<A: Application + Default>(fixture: &Fixture) -> Result<Replica<Simple<A>>, StartError> {
     let options = Options::new(fixture.dir.path(), ADDRESS.parse().expect("an address"), [ADDRESS]);
     let mut extra = ExtraOptions::default();
-    extra.timeout = PATIENCE;
+    extra.timeout = WAIT_TIMEOUT;
     extra.log.segment_bytes = 1 << 20;
     Replica::start_with_extra(options, extra, Simple(A::default())).await
 }

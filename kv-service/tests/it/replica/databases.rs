@@ -14,27 +14,27 @@ use kv_service::replica::{
 };
 use tokio::sync::oneshot;
 
-use super::Site;
-use crate::cluster::{PATIENCE, eventually};
+use super::TestSite;
+use crate::cluster::{WAIT_TIMEOUT, eventually};
 use ledger::Command::{Clear, Push};
 use ledger::{Ledger, Quirk};
 
-fn home(site: &Site, at: usize) -> PathBuf {
+fn replica_dir(site: &TestSite, at: usize) -> PathBuf {
     site.dir.path().join(at.to_string())
 }
 
-fn options(site: &Site, at: usize) -> (Options, ExtraOptions) {
+fn options(site: &TestSite, at: usize) -> (Options, ExtraOptions) {
     let address = site.addresses[at].parse().expect("an address");
     let mut extra = ExtraOptions::default();
-    extra.timeout = PATIENCE;
+    extra.timeout = WAIT_TIMEOUT;
     extra.log.segment_bytes = 1 << 20;
     extra.create_at_once = true;
-    (Options::new(home(site, at).join("raft"), address, &site.addresses), extra)
+    (Options::new(replica_dir(site, at).join("raft"), address, &site.addresses), extra)
 }
 
-async fn start<const VERSION: u32>(site: &Site, at: usize, quirk: Quirk) -> DiskReplica<Ledger<VERSION>> {
+async fn start<const VERSION: u32>(site: &TestSite, at: usize, quirk: Quirk) -> DiskReplica<Ledger<VERSION>> {
     let (options, extra) = options(site, at);
-    DiskReplica::start(options, extra, Ledger::open(&home(site, at), quirk))
+    DiskReplica::start(options, extra, Ledger::open(&replica_dir(site, at), quirk))
         .await
         .expect("the replica starts")
 }
@@ -45,14 +45,14 @@ async fn rows<const VERSION: u32>(replica: &DiskReplica<Ledger<VERSION>>) -> Vec
 }
 
 /// Changes the rows behind the replica's back.
-fn corrupt(site: &Site, at: usize) {
-    let ledger = Ledger::<1>::open(&home(site, at), Quirk::None);
+fn corrupt(site: &TestSite, at: usize) {
+    let ledger = Ledger::<1>::open(&replica_dir(site, at), Quirk::None);
     ledger.load().and_then(|(applied, _)| ledger.commit(applied, &[666])).expect("the database is writable");
 }
 
 #[tokio::test]
 async fn a_new_command_and_a_new_rule_wait_for_the_last_upgrade() {
-    let site = Site::new(3);
+    let site = TestSite::new(3);
     let mut new = join_all((0..2).map(|at| start::<2>(&site, at, Quirk::Async))).await;
     let old = start::<1>(&site, 2, Quirk::Async).await;
     assert_eq!(old.execute(&Push(5)).await, Ok(1));
@@ -72,11 +72,11 @@ async fn a_new_command_and_a_new_rule_wait_for_the_last_upgrade() {
 }
 
 #[tokio::test]
-async fn an_undecodable_command_stops_the_replica_before_the_database_passes_it() {
-    let site = Site::new(1);
+async fn an_undecodable_command_stops_the_replica_and_leaves_the_database_unchanged() {
+    let site = TestSite::new(1);
     let replica = start::<1>(&site, 0, Quirk::None).await;
     replica.execute(&Push(5)).await.unwrap();
-    let stored = || Ledger::<1>::open(&home(&site, 0), Quirk::None).load().unwrap();
+    let stored = || Ledger::<1>::open(&replica_dir(&site, 0), Quirk::None).load().unwrap();
     let before = stored();
     assert!(replica.propose(vec![9]).await.is_err());
     let reason = replica.stopped().await.reason;
@@ -87,7 +87,7 @@ async fn an_undecodable_command_stops_the_replica_before_the_database_passes_it(
 #[tokio::test]
 async fn a_restore_replaces_a_database_at_or_after_the_backup() {
     for later_commands in [0, 3] {
-        let site = Site::new(1);
+        let site = TestSite::new(1);
         let backup = site.dir.path().join("backup");
         let replica = start::<1>(&site, 0, Quirk::Async).await;
         replica.execute(&Push(5)).await.unwrap();
@@ -112,8 +112,9 @@ async fn a_restore_replaces_a_database_at_or_after_the_backup() {
 
 #[tokio::test]
 async fn a_database_from_before_a_restore_is_refused_later() {
-    let site = Site::new(1);
-    let [backup, aside, database] = ["backup", "aside", "ledger"].map(|name| home(&site, 0).join(name));
+    let site = TestSite::new(1);
+    let [backup, aside, database] =
+        ["backup", "aside", "ledger"].map(|name| replica_dir(&site, 0).join(name));
     let push = async |row| {
         let replica = start::<1>(&site, 0, Quirk::None).await;
         replica.execute(&Push(row)).await.unwrap();
@@ -130,14 +131,15 @@ async fn a_database_from_before_a_restore_is_refused_later() {
     push(7).await.stop().await.unwrap();
 
     fs::rename(&aside, &database).unwrap();
-    let started = DiskReplica::start(options, extra, Ledger::<1>::open(&home(&site, 0), Quirk::None)).await;
+    let started =
+        DiskReplica::start(options, extra, Ledger::<1>::open(&replica_dir(&site, 0), Quirk::None)).await;
     assert!(matches!(started, Err(StartError::Node(raft_core::StartError::StateNotInLog { .. }))));
 }
 
 #[tokio::test]
 async fn states_are_compared_only_on_request() {
     for quirk in [Quirk::Uncompared, Quirk::None] {
-        let site = Site::new(2);
+        let site = TestSite::new(2);
         let replicas = join_all((0..2).map(|at| start::<1>(&site, at, quirk))).await;
         replicas[1].execute(&Push(5)).await.unwrap();
         let lose_rows = |ledger: &Ledger| ledger.commit(ledger.load()?.0, &[]);
@@ -150,7 +152,7 @@ async fn states_are_compared_only_on_request() {
 
 #[tokio::test]
 async fn a_replica_keeps_replicating_during_a_query() {
-    let site = Site::new(2);
+    let site = TestSite::new(2);
     let replicas = join_all((0..2).map(|at| start::<1>(&site, at, Quirk::None))).await;
     let leader = usize::from(replicas[1].is_leader().await.unwrap());
     let (began, has_begun) = oneshot::channel();
@@ -174,11 +176,12 @@ async fn a_replica_keeps_replicating_during_a_query() {
 
 #[tokio::test]
 async fn a_replica_stops_while_an_async_driver_writes_its_snapshot() {
-    let site = Site::new(1);
+    let site = TestSite::new(1);
     let replica = start::<1>(&site, 0, Quirk::EndlessView).await;
     replica.execute(&Push(5)).await.unwrap();
     replica.node().trigger_snapshot().await;
-    eventually("the export", async || home(&site, 0).join("ledger.exporting").exists().then_some(())).await;
+    eventually("the export", async || replica_dir(&site, 0).join("ledger.exporting").exists().then_some(()))
+        .await;
     replica.stop().await.unwrap();
     assert_eq!(rows(&start::<1>(&site, 0, Quirk::None).await).await, [5]);
 }

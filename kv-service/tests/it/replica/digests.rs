@@ -8,8 +8,8 @@ use futures_util::future::join_all;
 use kv_service::replica::{Application, ExtraOptions, OldVersion, Options, Replica, Simple};
 use serde::{Deserialize, Serialize};
 
-use super::Site;
-use crate::cluster::{PATIENCE, eventually};
+use super::TestSite;
+use crate::cluster::{WAIT_TIMEOUT, eventually};
 
 /// With `UNIQUE`, the queue has a rule that refuses a repeated job.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -27,18 +27,18 @@ impl<const UNIQUE: bool> Application for Queue<UNIQUE> {
     }
 }
 
-pub(super) async fn start<A: Application>(site: &Site, at: usize, state: A) -> Replica<Simple<A>> {
+pub(super) async fn start<A: Application>(site: &TestSite, at: usize, state: A) -> Replica<Simple<A>> {
     let (dir, address) = (site.dir.path().join(at.to_string()), &site.addresses[at]);
     let options = Options::new(dir, address.parse().expect("an address"), &site.addresses);
     let mut extra = ExtraOptions::default();
-    (extra.timeout, extra.log.segment_bytes) = (PATIENCE, 1 << 20);
+    (extra.timeout, extra.log.segment_bytes) = (WAIT_TIMEOUT, 1 << 20);
     extra.compare_interval = Some(Duration::from_millis(20));
     Replica::start_with_extra(options, extra, Simple(state)).await.expect("the replica starts")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_changed_rule_is_reported_in_an_idle_cluster_until_the_old_program_returns() {
-    let site = Site::new(3);
+async fn a_changed_rule_is_reported_in_an_idle_cluster_until_the_binary_is_rolled_back() {
+    let site = TestSite::new(3);
     let mut old = join_all((0..3).map(|at| start(&site, at, Queue::<false>::default()))).await;
     for job in 0..60 {
         old[0].execute(&(job % 20)).await.unwrap();
@@ -76,7 +76,7 @@ async fn a_starting_replica_compares_at_once_and_a_difference_holds_the_version(
             Some(OldVersion::commands(|(): ()| (), |()| None))
         }
     }
-    let site = Site::new(3);
+    let site = TestSite::new(3);
     let start = async |at: usize, hold_version| {
         let options = Options::new(
             site.dir.path().join(at.to_string()),
@@ -84,7 +84,7 @@ async fn a_starting_replica_compares_at_once_and_a_difference_holds_the_version(
             &site.addresses,
         );
         let mut extra = ExtraOptions::default();
-        (extra.timeout, extra.log.segment_bytes) = (PATIENCE, 1 << 20);
+        (extra.timeout, extra.log.segment_bytes) = (WAIT_TIMEOUT, 1 << 20);
         (extra.compare_interval, extra.hold_version) = (Some(Duration::from_hours(1)), hold_version);
         Replica::start_with_extra(options, extra, Simple(Second(at))).await.unwrap()
     };
@@ -101,7 +101,7 @@ async fn a_starting_replica_compares_at_once_and_a_difference_holds_the_version(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_difference_is_found_under_constant_load() {
-    let site = Site::new(3);
+    let site = TestSite::new(3);
     let replicas = join_all((0..3).map(|at| start(&site, at, super::Counter(i64::from(at == 1))))).await;
     let load = join_all((0..32).map(async |client| while replicas[client % 3].execute(&1).await.is_ok() {}));
     let found = async {
@@ -158,7 +158,7 @@ async fn a_new_program_has_the_digest_of_the_old_one_and_an_application_can_repl
             kv_service::replica::digest_of(&self.0.sum)
         }
     }
-    let site = Site::new(3);
+    let site = TestSite::new(3);
     let replicas = join_all((0..3).map(|local| start(&site, local, Own(Second { local, sum: 0 })))).await;
     eventually("several comparisons", async || {
         replicas[0].execute(&1).await.unwrap();
@@ -182,7 +182,7 @@ async fn replacing_text_with_bytes_raises_no_alarm_during_or_after_the_upgrade()
             self.0.push((text.clone().into(), text.into()));
         }
     }
-    let site = Site::new(3);
+    let site = TestSite::new(3);
     let old = join_all((0..3).map(|at| start(&site, at, Pages::<String>::default()))).await;
     old[0].execute(&"more than a word".to_owned()).await.unwrap();
     old[0].compared().await.unwrap();
@@ -212,7 +212,7 @@ async fn replacing_text_with_bytes_leaves_no_alarm_about_a_digest_that_tells_the
             kv_service::replica::digest_of(self)
         }
     }
-    let site = Site::new(1);
+    let site = TestSite::new(1);
     let old = start(&site, 0, Page(String::new())).await;
     old.execute(&"text".to_owned()).await.unwrap();
     old.compared().await.unwrap();

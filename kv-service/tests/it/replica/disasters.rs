@@ -6,10 +6,10 @@ use kv_service::replica::{
     RecoverError, Simple, Survivor, restore_backup,
 };
 
-use super::{Site, leader, sum};
+use super::{TestSite, leader, sum};
 use crate::cluster::eventually;
 
-fn options(site: &Site, at: usize, directory: &str) -> (Options, ExtraOptions) {
+fn options(site: &TestSite, at: usize, directory: &str) -> (Options, ExtraOptions) {
     let dir = site.dir.path().join(format!("{directory}{at}"));
     let mut extra = ExtraOptions::default();
     extra.log.segment_bytes = 1 << 20;
@@ -18,7 +18,7 @@ fn options(site: &Site, at: usize, directory: &str) -> (Options, ExtraOptions) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_starts_one_new_cluster() {
-    let site = Site::new(3);
+    let site = TestSite::new(3);
     let replicas = site.start_three().await;
     let path = site.dir.path().join("backup");
     replicas[0].execute(&5).await.unwrap();
@@ -49,7 +49,7 @@ async fn a_backup_starts_one_new_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_stopped_replica_continues_after_a_lost_majority() {
-    let site = Site::new(3);
+    let site = TestSite::new(3);
     let mut replicas = site.start_three().await;
     replicas[0].execute(&5).await.unwrap();
     let examine = async |at| {
@@ -71,18 +71,18 @@ async fn one_stopped_replica_continues_after_a_lost_majority() {
     let survivor = site.start(0, "", |_, _| {}).await;
     assert_eq!((survivor.execute(&1).await, survivor.compared().await), (Ok(6), Ok(())));
     assert!(examine(1).await.unwrap_err().to_string().contains("already recovered"));
-    let returned = site.start(1, "new", |_, _| {}).await;
+    let rejoined = site.start(1, "new", |_, _| {}).await;
     survivor.add_member(&site.addresses[1]).await.unwrap();
-    assert_eq!(sum(&returned).await, 6);
+    assert_eq!(sum(&rejoined).await, 6);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_learner_serves_without_a_vote_and_has_metrics() {
-    let site = Site::new(4);
+    let site = TestSite::new(4);
     let replicas = site.start_three().await;
     let learner = site.start(3, "", |_, _| {}).await;
-    let leading = leader(&replicas).await;
-    let follower = &replicas[(leading + 1) % 3];
+    let leader_index = leader(&replicas).await;
+    let follower = &replicas[(leader_index + 1) % 3];
     let role = async || {
         let members = follower.members().await.ok()?;
         members.iter().find(|member| member.name == site.addresses[3]).map(|member| member.role)
@@ -91,11 +91,11 @@ async fn a_learner_serves_without_a_vote_and_has_metrics() {
     assert_eq!((learner.execute(&5).await, role().await), (Ok(5), Some(MemberRole::Learner)));
 
     learner.stop().await.unwrap();
-    let _emptied = site.start(3, "new", |_, _| {}).await;
+    let _wiped = site.start(3, "new", |_, _| {}).await;
     follower.replace_member(&site.addresses[3], &site.addresses[3]).await.unwrap();
     assert_eq!(role().await, Some(MemberRole::Learner));
 
-    let page = replicas[leading].prometheus_text().await;
+    let page = replicas[leader_index].prometheus_text().await;
     let lag = format!("\nkv_peer_lag_entries{{peer=\"{}\"}} ", site.addresses[3]);
     for line in ["\nkv_replica_has_problem 0\n", "\nkv_log_sync_seconds_bucket{le=\"+Inf\"} ", &lag] {
         assert!(page.contains(line), "{line} is missing in {page}");
@@ -108,7 +108,7 @@ async fn a_learner_serves_without_a_vote_and_has_metrics() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_recovered_replicas_report_each_other() {
-    let site = Site::new(3);
+    let site = TestSite::new(3);
     let replicas = site.start_three().await;
     for replica in &replicas {
         replica.execute(&1).await.unwrap();
@@ -140,7 +140,7 @@ async fn a_restore_and_a_recovery_keep_the_version() {
             Some(OldVersion::commands(|(): ()| (), |()| Some(())))
         }
     }
-    let site = Site::new(3);
+    let site = TestSite::new(3);
     let path = site.dir.path().join("backup");
     let replicas = join_all((0..3).map(|at| super::versions::start::<Program<2>>(&site, at, None))).await;
     let replicas: Vec<_> = replicas.into_iter().map(Result::unwrap).collect();
@@ -161,8 +161,8 @@ async fn a_restore_and_a_recovery_keep_the_version() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn a_hanging_node_is_a_problem_and_still_has_metrics() {
-    let site = Site::new(1);
-    let replica = super::failures::alone(&site, Simple(super::Counter(0))).await;
+    let site = TestSite::new(1);
+    let replica = super::failures::start_alone(&site, Simple(super::Counter(0))).await;
     replica.execute(&1).await.unwrap();
     let (release, released) = std::sync::mpsc::channel::<()>();
     // The other tasks of the blocked thread move to another one.

@@ -8,10 +8,10 @@ use kv_service::replica::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Counter, Site};
+use super::{Counter, TestSite};
 
 /// Starts the only replica of a cluster.
-pub(super) async fn alone<M: StateMachine>(site: &Site, machine: M) -> Replica<M> {
+pub(super) async fn start_alone<M: StateMachine>(site: &TestSite, machine: M) -> Replica<M> {
     let options =
         Options::new(site.dir.path(), site.addresses[0].parse().expect("an address"), &site.addresses[..1]);
     let mut extra = ExtraOptions::default();
@@ -33,8 +33,8 @@ impl Application for Fragile {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_panic_in_apply_is_reported_with_its_entry() {
-    let site = Site::new(1);
-    let replica = alone(&site, Simple(Fragile)).await;
+    let site = TestSite::new(1);
+    let replica = start_alone(&site, Simple(Fragile)).await;
     let index = replica.propose(vec![0]).await.unwrap().id.index.next();
     assert!(replica.execute(&7).await.is_err());
     let stopped = replica.stopped().await;
@@ -47,7 +47,7 @@ async fn a_panic_in_apply_is_reported_with_its_entry() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_panic_of_a_state_machine_is_reported_too() {
+async fn a_panic_in_a_raw_state_machine_is_reported() {
     struct Machine;
     impl StateMachine for Machine {
         type Reply = ();
@@ -66,8 +66,8 @@ async fn a_panic_of_a_state_machine_is_reported_too() {
             Ok(())
         }
     }
-    let site = Site::new(1);
-    let replica = alone(&site, Machine).await;
+    let site = TestSite::new(1);
+    let replica = start_alone(&site, Machine).await;
     replica.is_leader().await.unwrap();
     let applied = replica.node().read_index().await.unwrap();
     assert!(replica.propose(vec![1]).await.is_err());
@@ -77,13 +77,13 @@ async fn a_panic_of_a_state_machine_is_reported_too() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_panic_in_a_read_reaches_only_its_caller() {
-    let site = Site::new(1);
-    let replica = Arc::new(alone(&site, Simple(Counter::default())).await);
+    let site = TestSite::new(1);
+    let replica = Arc::new(start_alone(&site, Simple(Counter::default())).await);
     assert_eq!(replica.execute(&1).await, Ok(1));
-    for way in 0..3 {
+    for variant in 0..3 {
         let reader = Arc::clone(&replica);
         let read = tokio::spawn(async move {
-            match way {
+            match variant {
                 0 => reader.read(Consistency::Linearizable, |_| panic!("wrong")).await,
                 1 => reader.node().read(Consistency::Serializable, |_| panic!("wrong")).await,
                 _ => reader.node().read_ahead::<()>(|_, _| panic!("wrong")).await,
@@ -95,10 +95,10 @@ async fn a_panic_in_a_read_reaches_only_its_caller() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_replica_starts_at_once_after_its_stop() {
-    let site = Site::new(1);
+async fn a_replica_can_restart_immediately_after_stopping() {
+    let site = TestSite::new(1);
     for round in 1..=40 {
-        let replica = alone(&site, Simple(Counter::default())).await;
+        let replica = start_alone(&site, Simple(Counter::default())).await;
         assert_eq!(replica.execute(&1).await, Ok(round));
         // The task that holds the port may wait behind these.
         (0..8).for_each(|_| {

@@ -7,13 +7,13 @@ use futures_util::future::join_all;
 use kv_service::replica::{Application, Consistency, Event, Simple};
 use serde::{Deserialize, Serialize};
 
-use super::Site;
+use super::TestSite;
 use super::digests::start;
-use super::failures::alone;
+use super::failures::start_alone;
 use crate::cluster::eventually;
 
 static IS_BLOCKED: AtomicBool = AtomicBool::new(false);
-static WAITING: AtomicU64 = AtomicU64::new(0);
+static CLONES_IN_PROGRESS: AtomicU64 = AtomicU64::new(0);
 
 /// Its clones last until the test ends them.
 #[derive(Serialize, Deserialize)]
@@ -21,11 +21,11 @@ struct Large(u8);
 
 impl Clone for Large {
     fn clone(&self) -> Self {
-        WAITING.fetch_add(1, SeqCst);
+        CLONES_IN_PROGRESS.fetch_add(1, SeqCst);
         while IS_BLOCKED.load(SeqCst) {
             std::thread::sleep(Duration::from_millis(1));
         }
-        WAITING.fetch_sub(1, SeqCst);
+        CLONES_IN_PROGRESS.fetch_sub(1, SeqCst);
         Self(self.0)
     }
 }
@@ -42,13 +42,13 @@ impl Application for Large {
 /// The runtime has one thread, so a copy on the task of the node would stop this test.
 #[tokio::test]
 async fn heartbeats_continue_during_each_copy_of_the_state() {
-    let site = Site::new(1);
-    let replica = alone(&site, Simple(Large(0))).await;
-    for way in 1..=3 {
+    let site = TestSite::new(1);
+    let replica = start_alone(&site, Simple(Large(0))).await;
+    for variant in 1..=3 {
         replica.execute(&()).await.unwrap();
         IS_BLOCKED.store(true, SeqCst);
         let copy = async {
-            match way {
+            match variant {
                 1 => assert!(matches!(replica.events().next().await, Some(Event::State(_, Large(1))))),
                 2 => assert_eq!(
                     replica
@@ -63,7 +63,7 @@ async fn heartbeats_continue_during_each_copy_of_the_state() {
             }
         };
         let meanwhile = async {
-            eventually("a copy", async || (WAITING.load(SeqCst) > 0).then_some(())).await;
+            eventually("a copy", async || (CLONES_IN_PROGRESS.load(SeqCst) > 0).then_some(())).await;
             assert!(replica.node().status().await.is_some());
             IS_BLOCKED.store(false, SeqCst);
         };
@@ -74,10 +74,10 @@ async fn heartbeats_continue_during_each_copy_of_the_state() {
     })
     .await;
 
-    let site = Site::new(3);
+    let site = TestSite::new(3);
     IS_BLOCKED.store(true, SeqCst);
     let replicas = join_all((0..3).map(|at| start(&site, at, Large(0)))).await;
-    eventually("the copies for a digest", async || (WAITING.load(SeqCst) > 0).then_some(())).await;
+    eventually("the copies for a digest", async || (CLONES_IN_PROGRESS.load(SeqCst) > 0).then_some(())).await;
     assert!(
         join_all(replicas.iter().map(|replica| replica.node().status())).await.iter().all(Option::is_some)
     );
@@ -99,8 +99,8 @@ async fn a_snapshot_that_does_not_decode_is_not_published() {
             self.last = last;
         }
     }
-    let site = Site::new(1);
-    let replica = alone(&site, Simple(Lossy { last: None })).await;
+    let site = TestSite::new(1);
+    let replica = start_alone(&site, Simple(Lossy { last: None })).await;
     for (last, is_published) in [(None, false), (Some(1), true)] {
         replica.execute(&last).await.unwrap();
         replica.node().trigger_snapshot().await;

@@ -13,10 +13,10 @@ use kv_service::replica::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::Site;
-use super::failures::alone;
+use super::TestSite;
+use super::failures::start_alone;
 use super::versions::{start, state, take_snapshot};
-use crate::cluster::{PATIENCE, eventually};
+use crate::cluster::{WAIT_TIMEOUT, eventually};
 
 #[derive(Clone, Serialize, Deserialize)]
 struct List<T>(Vec<T>);
@@ -36,7 +36,7 @@ impl<T: Clone + Serialize + DeserializeOwned + Send + 'static> Application for L
     }
 }
 
-async fn three<A: Application + Default>(site: &Site) -> Vec<Replica<Simple<A>>> {
+async fn start_three<A: Application + Default>(site: &TestSite) -> Vec<Replica<Simple<A>>> {
     join_all((0..3).map(async |at| start::<A>(site, at, None).await.expect("the replica starts"))).await
 }
 
@@ -46,14 +46,14 @@ async fn stop_all<M: StateMachine>(replicas: Vec<Replica<M>>) {
     }
 }
 
-async fn problem<M: StateMachine>(replica: &Replica<M>, words: &str) -> String {
-    eventually(words, async || replica.problem().filter(|text| text.contains(words))).await
+async fn wait_for_problem<M: StateMachine>(replica: &Replica<M>, phrase: &str) -> String {
+    eventually(phrase, async || replica.problem().filter(|text| text.contains(phrase))).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_program_that_would_misread_the_data_neither_starts_nor_joins_nor_writes() {
-    let site = Site::new(4);
-    let mut old = three::<List<u64>>(&site).await;
+async fn a_binary_with_incompatible_types_cannot_start_join_or_write() {
+    let site = TestSite::new(4);
+    let mut old = start_three::<List<u64>>(&site).await;
     old[0].execute(&100).await.unwrap();
     old.pop().unwrap().stop().await.unwrap();
     let refusal = start::<List<i64>>(&site, 2, None).await.err().unwrap();
@@ -72,7 +72,7 @@ async fn a_program_that_would_misread_the_data_neither_starts_nor_joins_nor_writ
     let wrong = start::<List<i64>>(&site, 2, None).await.unwrap();
     assert_eq!(wrong.execute(&1).await, Err(ProposeError::Misread));
     assert!(matches!(wrong.compared().await, Err(CompareError::Different(_))));
-    assert!(problem(&old[0], "different types").await.contains(&site.addresses[2]));
+    assert!(wait_for_problem(&old[0], "different types").await.contains(&site.addresses[2]));
     assert_eq!(old[0].execute(&1).await, Ok(()), "the majority keeps working");
 
     wrong.stop().await.unwrap();
@@ -92,8 +92,8 @@ async fn an_appended_command_works_when_each_member_has_it() {
         Renamed(u64),
         Clear,
     }
-    let site = Site::new(4);
-    let mut old = three::<List<Old>>(&site).await;
+    let site = TestSite::new(4);
+    let mut old = start_three::<List<Old>>(&site).await;
     old[0].execute(&Old::Add(1)).await.unwrap();
     let mut new = Vec::new();
     for at in [2, 1] {
@@ -102,7 +102,7 @@ async fn an_appended_command_works_when_each_member_has_it() {
         assert_eq!(new[0].execute(&New::Renamed(2)).await, Ok(()));
         assert_eq!(new.last().unwrap().compared().await, Ok(()));
     }
-    let refused = async |replica: &Replica<_>| {
+    let assert_too_new = async |replica: &Replica<_>| {
         for command in [New::Clear, New::Renamed(1 << 32)] {
             assert_eq!(
                 Replica::<Simple<List<New>>>::execute(replica, &command).await,
@@ -110,14 +110,14 @@ async fn an_appended_command_works_when_each_member_has_it() {
             );
         }
     };
-    refused(&new[0]).await;
+    assert_too_new(&new[0]).await;
     assert_eq!((new[0].problem(), old[0].problem()), (None, None));
 
     // The record of a member that is down outlasts a restart.
     old.pop().unwrap().stop().await.unwrap();
     new.remove(0).stop().await.unwrap();
     new.push(start(&site, 2, None).await.unwrap());
-    refused(&new[1]).await;
+    assert_too_new(&new[1]).await;
     new.push(start(&site, 0, None).await.unwrap());
     assert_eq!(new[2].compared().await, Ok(()));
     assert_eq!(new[0].execute(&New::Clear).await, Ok(()));
@@ -137,12 +137,12 @@ enum Skipping {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_skipped_variant_changes_neither_a_command_nor_a_snapshot() {
-    let site = Site::new(1);
-    let replica = alone(&site, Simple(List(vec![Skipping::Deposit]))).await;
+    let site = TestSite::new(1);
+    let replica = start_alone(&site, Simple(List(vec![Skipping::Deposit]))).await;
     assert_eq!(replica.execute(&Skipping::Deposit).await, Err(ProposeError::Misread));
     assert_eq!(state(&replica).await.0.len(), 1);
     replica.node().trigger_snapshot().await;
-    assert!(problem(&replica, "cannot take a snapshot").await.contains("#[serde(skip)]"));
+    assert!(wait_for_problem(&replica, "cannot take a snapshot").await.contains("#[serde(skip)]"));
     let refusal = replica.save_backup(site.dir.path().join("backup")).await.unwrap_err();
     assert!(refusal.to_string().contains("#[serde(skip)]"), "{refusal}");
 }
@@ -162,12 +162,12 @@ impl<const LIMITED: bool> Application for Account<LIMITED> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rule_that_changes_on_all_replicas_is_reported_until_the_old_state_returns() {
-    let site = Site::new(3);
-    let old = three::<Account<false>>(&site).await;
+    let site = TestSite::new(3);
+    let old = start_three::<Account<false>>(&site).await;
     old[0].execute(&5000).await.unwrap();
     assert_eq!(old[0].compared().await, Ok(()));
     stop_all(old).await;
-    let new = three::<Account<true>>(&site).await;
+    let new = start_three::<Account<true>>(&site).await;
     for replica in &new {
         let found = replica.compared().await;
         assert!(matches!(&found, Err(CompareError::Different(text)) if text.contains("agreed")), "{found:?}");
@@ -179,13 +179,13 @@ async fn a_rule_that_changes_on_all_replicas_is_reported_until_the_old_state_ret
     take_snapshot(&new[2]).await;
     stop_all(new).await;
 
-    let old = three::<Account<false>>(&site).await;
+    let old = start_three::<Account<false>>(&site).await;
     assert_eq!(state(&old[0]).await.0, 5001);
     assert!(old[0].compared().await.is_err() && old[2].compared().await.is_err());
-    let agreed = |at: usize| old[at].save_backup(site.dir.path().join(format!("backup{at}")));
-    assert!(agreed(0).await.is_ok());
-    assert!(agreed(0).await.is_err(), "no file is replaced while the replicas differ");
-    assert!(agreed(2).await.is_ok());
+    let save_backup = |at: usize| old[at].save_backup(site.dir.path().join(format!("backup{at}")));
+    assert!(save_backup(0).await.is_ok());
+    assert!(save_backup(0).await.is_err(), "no file is replaced while the replicas differ");
+    assert!(save_backup(2).await.is_ok());
     stop_all(old).await;
 
     // Without the other members, only the replay alarm remains.
@@ -208,8 +208,8 @@ async fn a_replay_alarm_ends_when_the_state_equals_that_of_a_majority_without_th
             self.0 = value.min(LIMIT);
         }
     }
-    let site = Site::new(3);
-    let mut right = three::<Last<99>>(&site).await;
+    let site = TestSite::new(3);
+    let mut right = start_three::<Last<99>>(&site).await;
     right[2].execute(&50).await.unwrap();
     assert_eq!(right[2].compared().await, Ok(()));
     right.pop().unwrap().stop().await.unwrap();
@@ -219,10 +219,10 @@ async fn a_replay_alarm_ends_when_the_state_equals_that_of_a_majority_without_th
     take_snapshot(&wrong).await;
     wrong.stop().await.unwrap();
 
-    let back = start::<Last<99>>(&site, 2, None).await.unwrap();
-    problem(&back, "different states").await;
-    back.execute(&70).await.unwrap();
-    eventually("no problem", async || back.problem().is_none().then_some(())).await;
+    let rolled_back = start::<Last<99>>(&site, 2, None).await.unwrap();
+    wait_for_problem(&rolled_back, "different states").await;
+    rolled_back.execute(&70).await.unwrap();
+    eventually("no problem", async || rolled_back.problem().is_none().then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -235,14 +235,14 @@ async fn without_the_type_check_a_type_decodes_only_real_data() {
             u64::deserialize(from).map(Self).inspect_err(|_| SAW_PROBE.store(true, Ordering::Relaxed))
         }
     }
-    let site = Site::new(3);
-    let mut checking = three::<List<u64>>(&site).await;
+    let site = TestSite::new(3);
+    let mut checking = start_three::<List<u64>>(&site).await;
     checking[2].execute(&5).await.unwrap();
     checking.pop().unwrap().stop().await.unwrap();
     let options =
         Options::new(site.dir.path().join("2"), site.addresses[2].parse().unwrap(), &site.addresses);
     let mut extra = ExtraOptions::default();
-    extra.timeout = PATIENCE;
+    extra.timeout = WAIT_TIMEOUT;
     extra.log.segment_bytes = 1 << 20;
     extra.check_types = false;
     let replica =
@@ -255,7 +255,7 @@ async fn without_the_type_check_a_type_decodes_only_real_data() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_majority_that_has_seen_the_difference_keeps_no_digest() {
-    let site = Site::new(3);
+    let site = TestSite::new(3);
     let right = start::<Account<false>>(&site, 0, None).await.unwrap();
     let wrong = join_all((1..3).map(async |at| start::<Account<true>>(&site, at, None).await.unwrap())).await;
     right.execute(&5000).await.unwrap();
@@ -263,23 +263,23 @@ async fn a_wrong_majority_that_has_seen_the_difference_keeps_no_digest() {
     right.stop().await.unwrap();
     assert!(wrong[0].compared().await.is_err());
     stop_all(wrong).await;
-    for replica in &three::<Account<false>>(&site).await {
+    for replica in &start_three::<Account<false>>(&site).await {
         assert_eq!(replica.compared().await, Ok(()));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_single_replica_proves_its_replay_too() {
-    let site = Site::new(1);
-    let old = alone(&site, Simple(Account::<false>::default())).await;
+async fn a_single_replica_verifies_its_replay() {
+    let site = TestSite::new(1);
+    let old = start_alone(&site, Simple(Account::<false>::default())).await;
     old.execute(&5000).await.unwrap();
     assert_eq!(old.compared().await, Ok(()));
     old.stop().await.unwrap();
-    let new = alone(&site, Simple(Account::<true>::default())).await;
-    problem(&new, "did not reproduce the state").await;
+    let new = start_alone(&site, Simple(Account::<true>::default())).await;
+    wait_for_problem(&new, "did not reproduce the state").await;
     new.stop().await.unwrap();
     std::fs::remove_file(site.dir.path().join("digest")).unwrap();
-    assert_eq!(alone(&site, Simple(Account::<true>::default())).await.compared().await, Ok(()));
+    assert_eq!(start_alone(&site, Simple(Account::<true>::default())).await.compared().await, Ok(()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -295,14 +295,14 @@ async fn another_order_of_bytes_is_no_problem_between_members_or_after_a_restart
             self.1.extend(self.0.iter().filter(|_| iterates));
         }
     }
-    let site = Site::new(3);
-    let replicas = three::<Letters>(&site).await;
+    let site = TestSite::new(3);
+    let replicas = start_three::<Letters>(&site).await;
     replicas[0].execute(&false).await.unwrap();
     assert_eq!(replicas[0].compared().await, Ok(()));
     replicas[0].execute(&true).await.unwrap();
     assert_eq!(replicas[0].compared().await, Ok(()));
     stop_all(replicas).await;
-    for replica in &three::<Letters>(&site).await {
+    for replica in &start_three::<Letters>(&site).await {
         assert_eq!(replica.compared().await, Ok(()));
     }
 }
@@ -333,32 +333,32 @@ impl<const COUNTS_ALL: bool, const CONVERTS: bool> Application for Counting<COUN
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_field_that_differs_holds_the_version_and_a_new_member_needs_no_conversion() {
-    let site = Site::new(4);
-    let old = three::<Account<false>>(&site).await;
+    let site = TestSite::new(4);
+    let old = start_three::<Account<false>>(&site).await;
     old[0].execute(&5).await.unwrap();
     take_snapshot(&old[2]).await;
     stop_all(old).await;
-    let wrong = three::<Counting<true, true>>(&site).await;
+    let wrong = start_three::<Counting<true, true>>(&site).await;
     for replica in &wrong {
-        assert!(problem(replica, "cannot upgrade to version 2").await.contains(&site.addresses[2]));
+        assert!(wait_for_problem(replica, "cannot upgrade to version 2").await.contains(&site.addresses[2]));
         assert_eq!((replica.execute(&1).await, replica.version().await), (Ok(()), Ok(1)));
     }
     stop_all(wrong).await;
 
-    let right = three::<Counting<false, true>>(&site).await;
+    let right = start_three::<Counting<false, true>>(&site).await;
     eventually("version 2", async || (right[0].version().await == Ok(2)).then_some(())).await;
     right[0].execute(&1).await.unwrap();
     for replica in &right {
-        let rise = replica.node().observe().borrow().configuration_index;
+        let upgrade_index = replica.node().observe().borrow().configuration_index;
         eventually("a snapshot", async || {
-            (replica.node().status().await?.raft.snapshot.index >= rise).then_some(())
+            (replica.node().status().await?.raft.snapshot.index >= upgrade_index).then_some(())
         })
         .await;
     }
-    let tidy = start::<Counting<false, false>>(&site, 3, None).await.unwrap();
+    let newcomer = start::<Counting<false, false>>(&site, 3, None).await.unwrap();
     right[0].add_member(&site.addresses[3]).await.unwrap();
-    let Counting(sum, count) = state(&tidy).await;
-    assert_eq!((sum, count, tidy.compared().await), (9, 1, Ok(())));
+    let Counting(sum, count) = state(&newcomer).await;
+    assert_eq!((sum, count, newcomer.compared().await), (9, 1, Ok(())));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -399,8 +399,8 @@ async fn a_snapshot_whose_view_begins_late_is_refused() {
             out.write_all([term, index + 1].map(u64::to_le_bytes).as_flattened())
         }
     }
-    let site = Site::new(1);
-    let replica = alone(&site, Late::default()).await;
+    let site = TestSite::new(1);
+    let replica = start_alone(&site, Late::default()).await;
     replica.propose("one").await.unwrap();
     replica.node().trigger_snapshot().await;
     eventually("a snapshot", async || (replica.node().status().await?.snapshot_bytes > 0).then_some(()))

@@ -12,7 +12,7 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use super::Site;
+use super::TestSite;
 use crate::cluster::eventually;
 
 const KEYS: u64 = 50;
@@ -24,9 +24,9 @@ struct Process {
 }
 
 impl Process {
-    fn start(site: &Site, at: usize) -> Self {
+    fn start(site: &TestSite, at: usize) -> Self {
         let log = File::options().create(true).append(true).open(site.dir.path().join(format!("{at}.log")));
-        let mut command = Command::new(crate::example::program("on_disk"));
+        let mut command = Command::new(crate::example::binary_path("on_disk"));
         command
             .arg(site.dir.path().join(at.to_string()))
             .args([&site.addresses[at], &site.addresses[..site.addresses.len().min(3)].join(",")]);
@@ -37,7 +37,7 @@ impl Process {
     }
 
     /// Returns `None` if the process has ended.
-    async fn ask(&mut self, line: &str) -> Option<String> {
+    async fn request(&mut self, line: &str) -> Option<String> {
         self.input.write_all(format!("{line}\n").as_bytes()).await.ok()?;
         self.output.next_line().await.ok()?
     }
@@ -46,52 +46,56 @@ impl Process {
     async fn texts(&mut self) -> Vec<String> {
         let mut texts = Vec::new();
         while texts.len() < KEYS as usize {
-            let answer = self.ask(&format!("get {}", texts.len())).await.expect("the process runs");
+            let response = self.request(&format!("get {}", texts.len())).await.expect("the process runs");
             texts.push(
-                answer.strip_prefix("Ok(").and_then(|text| text.strip_suffix(')')).expect(&answer).to_owned(),
+                response
+                    .strip_prefix("Ok(")
+                    .and_then(|text| text.strip_suffix(')'))
+                    .expect(&response)
+                    .to_owned(),
             );
         }
         texts
     }
 }
 
-fn log(site: &Site, at: usize) -> String {
+fn log(site: &TestSite, at: usize) -> String {
     fs::read_to_string(site.dir.path().join(format!("{at}.log"))).expect("the process has started")
 }
 
 /// Appends unique numbers until `kills` is closed. Returns the process, and the answer for each number.
 async fn load(
-    site: &Site,
+    site: &TestSite,
     at: usize,
     mut kills: mpsc::Receiver<()>,
     count: &Cell<u64>,
 ) -> (Process, BTreeMap<u64, String>) {
-    let (mut process, mut answers) = (Process::start(site, at), BTreeMap::new());
+    let (mut process, mut responses) = (Process::start(site, at), BTreeMap::new());
     for number in (at as u64..).step_by(3) {
         let line = format!("append {} {number},", number % KEYS);
         tokio::select! {
-            answer = process.ask(&line) => {
-                let answer = answer.unwrap_or_else(|| panic!("process {at} has ended: {}", log(site, at)));
-                count.set(count.get() + u64::from(answer.starts_with("Ok")));
-                answers.insert(number, answer);
+            response = process.request(&line) => {
+                let response = response.unwrap_or_else(|| panic!("process {at} has ended: {}", log(site, at)));
+                count.set(count.get() + u64::from(response.starts_with("Ok")));
+                responses.insert(number, response);
             }
             kill = kills.recv() => {
                 process.child.kill().await.expect("the process runs");
                 process = Process::start(site, at);
-                answers.insert(number, "Err(Unknown)".to_owned());
+                responses.insert(number, "Err(Unknown)".to_owned());
                 if kill.is_none() {
                     break;
                 }
             }
         }
     }
-    (process, answers)
+    (process, responses)
 }
 
 #[tokio::test]
 async fn each_command_is_applied_once_although_the_processes_are_killed() {
     let kills = std::env::var("KV_KILLS").map_or(6, |kills| kills.parse().unwrap());
-    let (site, count) = (Site::new(4), Cell::new(0));
+    let (site, count) = (TestSite::new(4), Cell::new(0));
     let (killers, victims): (Vec<_>, Vec<_>) = (0..3).map(|_| mpsc::channel(1)).unzip();
     let nemesis = async {
         for _ in 0..kills {
@@ -103,7 +107,7 @@ async fn each_command_is_applied_once_although_the_processes_are_killed() {
         drop(killers);
     };
     let loads = victims.into_iter().enumerate().map(|(at, kills)| load(&site, at, kills, &count));
-    let (mut processes, answers): (Vec<_>, Vec<_>) =
+    let (mut processes, responses): (Vec<_>, Vec<_>) =
         tokio::join!(join_all(loads), nemesis).0.into_iter().unzip();
 
     let texts = processes[0].texts().await;
@@ -111,18 +115,18 @@ async fn each_command_is_applied_once_although_the_processes_are_killed() {
         texts.iter().flat_map(|text| text.split_terminator(',')).flat_map(str::parse).collect();
     let applied: BTreeSet<_> = numbers.iter().collect();
     assert_eq!(applied.len(), numbers.len(), "a command is applied twice");
-    for (number, answer) in answers.iter().flatten().filter(|(_, answer)| *answer != "Err(Unknown)") {
-        assert_eq!(applied.contains(number), answer.starts_with("Ok"), "{number}: {answer}");
+    for (number, response) in responses.iter().flatten().filter(|(_, response)| *response != "Err(Unknown)") {
+        assert_eq!(applied.contains(number), response.starts_with("Ok"), "{number}: {response}");
     }
 
     // These commands make each log discard its start.
     for number in 0..200 {
-        let answer =
-            processes[0].ask(&format!("append filler{} {}", number, "x".repeat(8 << 10))).await.unwrap();
-        assert!(answer.starts_with("Ok"), "{answer}");
+        let response =
+            processes[0].request(&format!("append filler{} {}", number, "x".repeat(8 << 10))).await.unwrap();
+        assert!(response.starts_with("Ok"), "{response}");
     }
     processes.push(Process::start(&site, 3));
-    let added = processes[1].ask(&format!("add {}", site.addresses[3])).await.unwrap();
+    let added = processes[1].request(&format!("add {}", site.addresses[3])).await.unwrap();
     assert!(added.starts_with("Ok"), "{added}");
     for process in &mut processes {
         assert!(process.texts().await == texts);
@@ -138,17 +142,17 @@ async fn each_command_is_applied_once_although_the_processes_are_killed() {
 
 #[tokio::test]
 async fn a_database_without_its_log_is_refused_and_a_log_without_its_database_rebuilds_it() {
-    let site = Site::new(1);
+    let site = TestSite::new(1);
     let mut process = Process::start(&site, 0);
-    assert_eq!(process.ask("append key text").await.unwrap(), "Ok(4)");
+    assert_eq!(process.request("append key text").await.unwrap(), "Ok(4)");
     process.child.kill().await.unwrap();
-    let [raft, database, away] = ["0/raft", "0/texts.redb", "away"].map(|name| site.dir.path().join(name));
-    fs::rename(&raft, &away).unwrap();
+    let [raft, database, moved] = ["0/raft", "0/texts.redb", "away"].map(|name| site.dir.path().join(name));
+    fs::rename(&raft, &moved).unwrap();
     assert!(!Process::start(&site, 0).child.wait().await.unwrap().success());
     assert!(log(&site, 0).contains("Start with the log that belongs to this state"), "{}", log(&site, 0));
     fs::remove_dir_all(&raft)
-        .and_then(|()| fs::rename(&away, &raft))
+        .and_then(|()| fs::rename(&moved, &raft))
         .and_then(|()| fs::remove_file(database))
         .unwrap();
-    assert_eq!(Process::start(&site, 0).ask("get key").await.unwrap(), "Ok(text)");
+    assert_eq!(Process::start(&site, 0).request("get key").await.unwrap(), "Ok(text)");
 }

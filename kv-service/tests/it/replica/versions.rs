@@ -6,9 +6,9 @@ use kv_service::replica::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::Site;
-use super::failures::alone;
-use crate::cluster::{PATIENCE, eventually};
+use super::TestSite;
+use super::failures::start_alone;
+use crate::cluster::{WAIT_TIMEOUT, eventually};
 
 /// Version 1 accepts each job.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -71,14 +71,14 @@ impl Application for New {
 }
 
 pub(super) async fn start<A: Application + Default>(
-    site: &Site,
+    site: &TestSite,
     at: usize,
     hold: Option<u32>,
 ) -> Result<Replica<Simple<A>>, StartError> {
     let (dir, address) =
         (site.dir.path().join(at.to_string()), site.addresses[at].parse().expect("an address"));
     let mut extra = ExtraOptions::default();
-    (extra.timeout, extra.log.segment_bytes, extra.hold_version) = (PATIENCE, 1 << 20, hold);
+    (extra.timeout, extra.log.segment_bytes, extra.hold_version) = (WAIT_TIMEOUT, 1 << 20, hold);
     Replica::start_with_extra(Options::new(dir, address, &site.addresses[..3]), extra, Simple(A::default()))
         .await
 }
@@ -98,7 +98,7 @@ pub(super) async fn take_snapshot<A: Application>(replica: &Replica<Simple<A>>) 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolling_upgrade_can_return_until_the_version_rises() {
-    let site = Site::new(5);
+    let site = TestSite::new(5);
     let mut old = Vec::new();
     for at in 0..3 {
         old.push(start::<Old>(&site, at, None).await.unwrap());
@@ -127,9 +127,9 @@ async fn a_rolling_upgrade_can_return_until_the_version_rises() {
     }
     take_snapshot(&new[2]).await;
     new.pop().unwrap().stop().await.unwrap();
-    let returned = start::<Old>(&site, 2, None).await.unwrap();
-    assert_eq!(state(&returned).await.0, ["a"; 5]);
-    returned.stop().await.unwrap();
+    let rolled_back = start::<Old>(&site, 2, None).await.unwrap();
+    assert_eq!(state(&rolled_back).await.0, ["a"; 5]);
+    rolled_back.stop().await.unwrap();
     new.push(start(&site, 2, None).await.unwrap());
     new.remove(0).stop().await.unwrap();
     new.insert(0, start(&site, 0, None).await.unwrap());
@@ -185,11 +185,11 @@ impl<T: Clone + Serialize + serde::de::DeserializeOwned + Send + 'static, const 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_cluster_accepts_the_commands_of_its_program_at_once() {
-    let site = Site::new(1);
-    let replica = alone(&site, Simple(Careless::<u8, 3>::default())).await;
+async fn a_new_cluster_starts_at_the_version_of_its_application() {
+    let site = TestSite::new(1);
+    let replica = start_alone(&site, Simple(Careless::<u8, 3>::default())).await;
     assert_eq!((replica.execute(&1).await, replica.version().await), (Ok(()), Ok(3)));
-    let (site, mut replicas) = (Site::new(3), Vec::new());
+    let (site, mut replicas) = (TestSite::new(3), Vec::new());
     for at in 0..3 {
         replicas.push(start::<New>(&site, at, None).await.unwrap());
     }
@@ -199,8 +199,8 @@ async fn a_new_cluster_accepts_the_commands_of_its_program_at_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_forgotten_conversion_is_an_error_that_names_the_data() {
-    let site = Site::new(1);
-    let first = || alone(&site, Simple(Careless::<(u8, u8), 1>::default()));
+    let site = TestSite::new(1);
+    let first = || start_alone(&site, Simple(Careless::<(u8, u8), 1>::default()));
     let replica = first().await;
     replica.execute(&(1, 2)).await.unwrap();
     let entry = format!("the command in entry {}", replica.node().read_index().await.unwrap());
@@ -208,18 +208,18 @@ async fn a_forgotten_conversion_is_an_error_that_names_the_data() {
     // A directory of release 0.1.3 has no record of the types.
     let forget_types = || std::fs::remove_file(site.dir.path().join("types")).unwrap();
     forget_types();
-    async fn reason<A: Application + Default>(site: &Site) -> String {
-        let replica = alone(site, Simple(A::default())).await;
+    async fn stop_reason<A: Application + Default>(site: &TestSite) -> String {
+        let replica = start_alone(site, Simple(A::default())).await;
         let reason = replica.stopped().await.reason;
         assert!(replica.stop().await.is_err());
         reason
     }
-    for (reason, words) in [
-        (reason::<Careless<(u8, u8, u8), 1>>(&site).await, "does not decode as version 1"),
-        (reason::<Careless<u8, 1>>(&site).await, "1 of its 2 bytes are left over"),
-        (reason::<Careless<(u8, u8), 2>>(&site).await, "has no conversions"),
+    for (reason, phrase) in [
+        (stop_reason::<Careless<(u8, u8, u8), 1>>(&site).await, "does not decode as version 1"),
+        (stop_reason::<Careless<u8, 1>>(&site).await, "1 of its 2 bytes are left over"),
+        (stop_reason::<Careless<(u8, u8), 2>>(&site).await, "has no conversions"),
     ] {
-        assert!(reason.contains(&entry) && reason.contains(words), "{reason}");
+        assert!(reason.contains(&entry) && reason.contains(phrase), "{reason}");
     }
 
     // None of these programs has changed the directory.

@@ -151,7 +151,7 @@ impl Configuration {
             // members. It would therefore exceed the member limit.
             return Err(ChangeError::TooManyMembers { found, limit });
         }
-        let requested = self.requested(changes)?;
+        let requested = self.requested_members(changes)?;
         let mut notes = self.notes.clone();
         for (&id, note) in &extra.notes {
             if !requested.contains_key(&id) {
@@ -162,17 +162,17 @@ impl Configuration {
             }
             notes.insert(id, note.clone());
         }
-        let keeps_notes = extra.notes.iter().all(|(id, note)| self.note(*id) == note);
+        let notes_unchanged = extra.notes.iter().all(|(id, note)| self.note(*id) == note);
         let old: BTreeMap<NodeId, &Member> = self.members.iter().map(|member| (member.id, member)).collect();
-        let gone = old.keys().filter(|id| !requested.contains_key(id)).count();
-        let put = requested.iter().filter(|(id, member)| old.get(id) != Some(member)).count();
-        let newest =
+        let removed = old.keys().filter(|id| !requested.contains_key(id)).count();
+        let added_or_changed = requested.iter().filter(|(id, member)| old.get(id) != Some(member)).count();
+        let supported_by_all =
             requested.values().map(|member| member.newest_version).min().unwrap_or(self.cluster_version);
-        let cluster_version = newest.max(self.cluster_version);
-        let members = match gone + put {
-            0 if keeps_notes => return Err(ChangeError::Unchanged),
+        let cluster_version = supported_by_all.max(self.cluster_version);
+        let members = match removed + added_or_changed {
+            0 if notes_unchanged => return Err(ChangeError::Unchanged),
             0 | 1 => requested.into_values().collect(),
-            _ => joint(&old, &requested),
+            _ => joint_members(&old, &requested),
         };
         Self::new(cluster_version, members).map(|next| next.with_notes(notes)).map_err(|error| match error {
             ConfigurationError::Name { id, .. } => ChangeError::BadText { id },
@@ -182,7 +182,7 @@ impl Configuration {
         })
     }
 
-    fn requested(&self, changes: &[MemberChange]) -> Result<BTreeMap<NodeId, Member>, ChangeError> {
+    fn requested_members(&self, changes: &[MemberChange]) -> Result<BTreeMap<NodeId, Member>, ChangeError> {
         let mut requested: BTreeMap<_, _> =
             self.members.iter().map(|member| (member.id, member.clone())).collect();
         for (at, change) in changes.iter().enumerate() {
@@ -211,8 +211,8 @@ impl Configuration {
 
     fn check_role(&self, member: &Member) -> Result<(), ChangeError> {
         let (id, role) = (member.id, member.role);
-        let votes = self.quorum.contains(id);
-        if role.is_joint() || (role == MemberRole::Promotable && votes) {
+        let is_voter = self.quorum.contains(id);
+        if role.is_joint() || (role == MemberRole::Promotable && is_voter) {
             return Err(ChangeError::Role { id, role });
         }
         self.check_version(member)
@@ -259,14 +259,14 @@ impl MemberChange {
 
 /// Returns the members of the joint configuration: all members of `old` and `new`. The role of a member
 /// determines in which of the two configurations the member votes.
-fn joint(old: &BTreeMap<NodeId, &Member>, new: &BTreeMap<NodeId, Member>) -> Vec<Member> {
+fn joint_members(old: &BTreeMap<NodeId, &Member>, new: &BTreeMap<NodeId, Member>) -> Vec<Member> {
     let leaving = old.iter().filter(|(id, _)| !new.contains_key(id)).map(|(_, &member)| {
         let role = if member.role == MemberRole::Voter { MemberRole::Outgoing } else { MemberRole::Leaving };
         Member { role, ..member.clone() }
     });
     let staying = new.iter().map(|(id, member)| {
-        let voted = old.get(id).is_some_and(|member| member.role == MemberRole::Voter);
-        let role = match (voted, member.role) {
+        let was_voter = old.get(id).is_some_and(|member| member.role == MemberRole::Voter);
+        let role = match (was_voter, member.role) {
             (true, MemberRole::Learner) => MemberRole::Demoting,
             (false, MemberRole::Voter) => MemberRole::Incoming,
             (_, role) => role,

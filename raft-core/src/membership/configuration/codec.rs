@@ -41,10 +41,10 @@ impl Configuration {
     /// # Errors
     /// [`ConfigurationError`] names the invalid field. The bytes are corrupt, or a newer binary wrote them.
     pub fn decode(bytes: &[u8]) -> Result<Self, ConfigurationError> {
-        let mut reader = Reader { bytes, at: 0 };
+        let mut reader = Reader { bytes, offset: 0 };
         let version = reader.array::<1>("layout version")?[0];
         if !matches!(version, WITHOUT_NOTES | WITH_NOTES) {
-            return Err(field("layout version", u64::from(version)));
+            return Err(invalid_field("layout version", u64::from(version)));
         }
         let cluster_version = u32::from_le_bytes(reader.array("cluster version")?);
         let count = u16::from_le_bytes(reader.array("member count")?);
@@ -53,38 +53,38 @@ impl Configuration {
         for _ in 0..count {
             let member = reader.member()?;
             if version == WITH_NOTES {
-                notes.insert(member.id, reader.counted("member note")?.to_vec());
+                notes.insert(member.id, reader.length_prefixed("member note")?.to_vec());
             }
             members.push(member);
         }
         // Reject version 2 without notes, so that each configuration has exactly one encoding.
         if version == WITH_NOTES && notes.values().all(Vec::is_empty) {
-            return Err(field("layout version", u64::from(version)));
+            return Err(invalid_field("layout version", u64::from(version)));
         }
-        if reader.at != bytes.len() {
-            return Err(field("length", bytes.len() as u64));
+        if reader.offset != bytes.len() {
+            return Err(invalid_field("length", bytes.len() as u64));
         }
         if let Some(pair) = members.windows(2).find(|pair| pair[0].id >= pair[1].id) {
-            return Err(field("member order", pair[1].id.get()));
+            return Err(invalid_field("member order", pair[1].id.get()));
         }
         Ok(Self::new(cluster_version, members)?.with_notes(notes))
     }
 }
 
-const fn field(field: &'static str, found: u64) -> ConfigurationError {
-    ConfigurationError::Field { field, found }
+const fn invalid_field(invalid_field: &'static str, found: u64) -> ConfigurationError {
+    ConfigurationError::Field { field: invalid_field, found }
 }
 
 struct Reader<'a> {
     bytes: &'a [u8],
-    at: usize,
+    offset: usize,
 }
 
 impl<'a> Reader<'a> {
     fn take(&mut self, length: usize, field: &'static str) -> Result<&'a [u8], ConfigurationError> {
         let truncated = ConfigurationError::Truncated { field, found: self.bytes.len() };
-        let taken = self.bytes.get(self.at..self.at + length).ok_or(truncated)?;
-        self.at += length;
+        let taken = self.bytes.get(self.offset..self.offset + length).ok_or(truncated)?;
+        self.offset += length;
         Ok(taken)
     }
 
@@ -93,14 +93,15 @@ impl<'a> Reader<'a> {
         Ok(*taken.first_chunk().expect("took N bytes"))
     }
 
-    fn counted(&mut self, name: &'static str) -> Result<&'a [u8], ConfigurationError> {
+    fn length_prefixed(&mut self, name: &'static str) -> Result<&'a [u8], ConfigurationError> {
         let length = u16::from_le_bytes(self.array(name)?);
         self.take(usize::from(length), name)
     }
 
     fn text(&mut self, name: &'static str) -> Result<String, ConfigurationError> {
-        let bytes = self.counted(name)?;
-        let text = std::str::from_utf8(bytes).map_err(|error| field(name, error.valid_up_to() as u64))?;
+        let bytes = self.length_prefixed(name)?;
+        let text =
+            std::str::from_utf8(bytes).map_err(|error| invalid_field(name, error.valid_up_to() as u64))?;
         Ok(text.to_owned())
     }
 
@@ -108,8 +109,8 @@ impl<'a> Reader<'a> {
         let id = u64::from_le_bytes(self.array("member id")?);
         let role = self.array::<1>("member role")?[0];
         Ok(Member {
-            id: NodeId::new(id).ok_or_else(|| field("member id", id))?,
-            role: role_of(role).ok_or_else(|| field("member role", u64::from(role)))?,
+            id: NodeId::new(id).ok_or_else(|| invalid_field("member id", id))?,
+            role: decode_role(role).ok_or_else(|| invalid_field("member role", u64::from(role)))?,
             newest_version: u32::from_le_bytes(self.array("member version")?),
             name: self.text("member name")?,
             peer_address: self.text("peer address")?,
@@ -118,7 +119,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-const fn role_of(byte: u8) -> Option<MemberRole> {
+const fn decode_role(byte: u8) -> Option<MemberRole> {
     match byte {
         0 => Some(MemberRole::Voter),
         1 => Some(MemberRole::Learner),

@@ -26,7 +26,7 @@ fn joint() -> Configuration {
 
 #[test]
 fn quorum_follows_from_roles() {
-    let ids = |of: &[u64]| of.iter().map(|&id| NodeId::new(id).unwrap()).collect::<Vec<_>>();
+    let ids = |numbers: &[u64]| numbers.iter().map(|&id| NodeId::new(id).unwrap()).collect::<Vec<_>>();
     let joint = joint();
     assert!(joint.is_joint());
     assert_eq!((&joint.quorum().incoming, &joint.quorum().outgoing), (&ids(&[1, 2]), &ids(&[1, 3, 4])));
@@ -52,20 +52,20 @@ fn lists_that_break_the_invariant_are_refused() {
 #[test]
 fn a_configuration_has_a_bounded_number_of_members() {
     let limit = Configuration::MAX_MEMBERS;
-    let listed = |count: usize| (1..).take(count).map(|id| member(id, MemberRole::Voter)).collect();
+    let voters = |count: usize| (1..).take(count).map(|id| member(id, MemberRole::Voter)).collect();
     let too_many = Err(ConfigurationError::TooMany { found: limit + 1, limit });
-    assert!(Configuration::new(1, listed(limit)).is_ok());
-    assert_eq!(Configuration::new(1, listed(limit + 1)), too_many);
-    let announced = [1, 1, 0, 0, 0, 1, 1];
-    assert_eq!(Configuration::decode(&announced), too_many, "before any member is read");
+    assert!(Configuration::new(1, voters(limit)).is_ok());
+    assert_eq!(Configuration::new(1, voters(limit + 1)), too_many);
+    let header_with_257_members = [1, 1, 0, 0, 0, 1, 1];
+    assert_eq!(Configuration::decode(&header_with_257_members), too_many, "before any member is read");
 }
 
 #[test]
 fn a_joint_configuration_needs_an_old_voter() {
-    let listed = vec![member(1, MemberRole::Incoming), member(2, MemberRole::Learner)];
-    assert_eq!(Configuration::new(1, listed), Err(ConfigurationError::NoOldVoter { members: 2 }));
-    let listed = vec![member(1, MemberRole::Incoming), member(2, MemberRole::Demoting)];
-    assert!(Configuration::new(1, listed).unwrap().is_joint());
+    let members = vec![member(1, MemberRole::Incoming), member(2, MemberRole::Learner)];
+    assert_eq!(Configuration::new(1, members), Err(ConfigurationError::NoOldVoter { members: 2 }));
+    let members = vec![member(1, MemberRole::Incoming), member(2, MemberRole::Demoting)];
+    assert!(Configuration::new(1, members).unwrap().is_joint());
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn the_layout_round_trips_and_every_truncation_is_refused() {
 }
 
 #[test]
-fn the_layout_is_the_one_that_older_programs_wrote() {
+fn the_layout_matches_older_binaries() {
     let one = Configuration::new(1, vec![member(7, MemberRole::Voter)]).unwrap();
     let mut bytes = Vec::new();
     one.encode(&mut bytes);
@@ -96,30 +96,31 @@ fn the_layout_is_the_one_that_older_programs_wrote() {
     assert_ne!(one.cluster_id(), joint().cluster_id());
 }
 
-fn noted(id: u64, note: &[u8]) -> ExtraChange {
+fn set_note(id: u64, note: &[u8]) -> ExtraChange {
     ExtraChange { notes: [(NodeId::new(id).unwrap(), note.to_vec())].into(), ..ExtraChange::default() }
 }
 
 #[test]
 fn only_a_configuration_with_a_note_has_layout_2() {
     let plain = Configuration::new(1, vec![member(1, MemberRole::Voter)]).unwrap();
-    let with_note = plain.changed_with(&[], &noted(1, b"ab")).unwrap();
+    let with_note = plain.changed_with(&[], &set_note(1, b"ab")).unwrap();
     let bytes = [&[2], &plain.encoded()[1..], b"\x02\0ab"].concat();
     assert_eq!(with_note.encoded(), bytes);
     assert_eq!(Configuration::decode(&bytes).unwrap(), with_note);
     assert!((0..bytes.len()).all(|length| Configuration::decode(&bytes[..length]).is_err()));
-    assert_eq!(with_note.changed_with(&[], &noted(1, b"")).unwrap().encoded(), plain.encoded());
+    assert_eq!(with_note.changed_with(&[], &set_note(1, b"")).unwrap().encoded(), plain.encoded());
 }
 
 #[test]
 fn a_note_stays_until_its_member_is_removed() {
     let [one, two, three] = [1, 2, 3].map(|id| member(id, MemberRole::Voter));
     let plain = Configuration::new(1, vec![one.clone(), two.clone()]).unwrap();
-    let first = plain.changed_with(&[], &noted(1, b"a")).unwrap().changed_with(&[], &noted(2, b"b")).unwrap();
-    assert_eq!(first.changed_with(&[], &noted(1, b"a")), Err(ChangeError::Unchanged));
-    assert_eq!(first.changed_with(&[], &noted(3, b"a")), Err(ChangeError::UnknownMember { id: three.id }));
+    let first =
+        plain.changed_with(&[], &set_note(1, b"a")).unwrap().changed_with(&[], &set_note(2, b"b")).unwrap();
+    assert_eq!(first.changed_with(&[], &set_note(1, b"a")), Err(ChangeError::Unchanged));
+    assert_eq!(first.changed_with(&[], &set_note(3, b"a")), Err(ChangeError::UnknownMember { id: three.id }));
     assert_eq!(
-        first.changed_with(&[], &noted(1, &vec![0; 1 << 16])),
+        first.changed_with(&[], &set_note(1, &vec![0; 1 << 16])),
         Err(ChangeError::BadText { id: one.id })
     );
     let last =
@@ -130,7 +131,7 @@ fn a_note_stays_until_its_member_is_removed() {
 #[test]
 fn only_one_of_two_changes_with_the_same_base_succeeds() {
     let base = Configuration::new(1, vec![member(1, MemberRole::Voter)]).unwrap();
-    let change = |note| ExtraChange { based_on: Some(base.clone().into()), ..noted(1, note) };
+    let change = |note| ExtraChange { based_on: Some(base.clone().into()), ..set_note(1, note) };
     let next = base.changed_with(&[], &change(b"a")).unwrap();
     assert_eq!(next.changed_with(&[], &change(b"b")), Err(ChangeError::Outdated));
 }

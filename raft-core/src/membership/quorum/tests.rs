@@ -1,19 +1,21 @@
 use super::*;
 use crate::rng::Rng;
 
-fn ids(of: &[u64]) -> Vec<NodeId> {
-    of.iter().map(|&bits| NodeId::new(bits).unwrap()).collect()
+fn ids(numbers: &[u64]) -> Vec<NodeId> {
+    numbers.iter().map(|&bits| NodeId::new(bits).unwrap()).collect()
 }
 
 /// Calculates the same result as [`Quorum::reached`] in a simple way: tries each value, and counts the voters
 /// of both sets that have reached this value.
 fn naive_reached(quorum: &Quorum, values: &[u64]) -> u64 {
-    let of = |voter: &NodeId| values[usize::try_from(voter.get()).unwrap()];
-    let holds = |set: &[NodeId], at: u64| {
-        set.is_empty() || set.iter().filter(|voter| of(voter) >= at).count() > set.len() / 2
+    let value_of = |voter: &NodeId| values[usize::try_from(voter.get()).unwrap()];
+    let majority_reached = |set: &[NodeId], threshold: u64| {
+        set.is_empty() || set.iter().filter(|voter| value_of(voter) >= threshold).count() > set.len() / 2
     };
     let all = quorum.voters();
-    let reached = all.iter().map(of).filter(|&at| holds(&quorum.incoming, at) && holds(&quorum.outgoing, at));
+    let reached = all.iter().map(value_of).filter(|&threshold| {
+        majority_reached(&quorum.incoming, threshold) && majority_reached(&quorum.outgoing, threshold)
+    });
     reached.max().unwrap_or(0)
 }
 
@@ -27,19 +29,20 @@ fn reached_and_vote_agree_with_the_definition_in_joint_configurations_of_up_to_s
         let got = quorum.reached(|voter| values[usize::try_from(voter.get()).unwrap()]);
         assert_eq!(got, naive_reached(&quorum, &values), "{quorum:?} {values:?}");
 
-        let answers: Vec<Option<bool>> =
+        let votes: Vec<Option<bool>> =
             (0..8).map(|_| [None, Some(false), Some(true)][rng.below(3) as usize]).collect();
-        let answer = |voter: NodeId| answers[usize::try_from(voter.get()).unwrap()];
-        let wins = |set: &[NodeId], open_counts: bool| {
-            let yes = set.iter().filter(|&&voter| answer(voter).unwrap_or(open_counts)).count();
+        let vote_of = |voter: NodeId| votes[usize::try_from(voter.get()).unwrap()];
+        let wins = |set: &[NodeId], count_pending: bool| {
+            let yes = set.iter().filter(|&&voter| vote_of(voter).unwrap_or(count_pending)).count();
             set.is_empty() || yes > set.len() / 2
         };
-        let both = |open| wins(&quorum.incoming, open) && wins(&quorum.outgoing, open);
-        let want = match (quorum.voters().is_empty(), both(false), both(true)) {
+        let wins_both =
+            |with_pending| wins(&quorum.incoming, with_pending) && wins(&quorum.outgoing, with_pending);
+        let want = match (quorum.voters().is_empty(), wins_both(false), wins_both(true)) {
             (true, ..) | (_, _, false) => VoteResult::Lost,
             (_, true, _) => VoteResult::Won,
             (_, false, true) => VoteResult::Pending,
         };
-        assert_eq!(quorum.vote(answer), want, "{quorum:?} {answers:?}");
+        assert_eq!(quorum.vote(vote_of), want, "{quorum:?} {votes:?}");
     }
 }

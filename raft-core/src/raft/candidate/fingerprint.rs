@@ -1,17 +1,17 @@
 //! Adds a campaign to the node's fingerprint (the hash of its state).
 
 use super::Campaign;
-use crate::fingerprint::{Mixer, Moment};
+use crate::fingerprint::{Mixer, TimeContext};
 
 impl Campaign {
-    pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>, moment: Moment) {
+    pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>, moment: TimeContext) {
         // The hash omits the request's term and last entry, because the node's term and log determine them.
-        let Self { request, answers, ask_again_at } = self;
+        let Self { request, votes, retry_at } = self;
         mixer.flag(request.forced);
-        mixer.set(answers, |mixer, (voter, granted)| {
+        mixer.set(votes, |mixer, (voter, granted)| {
             mixer.node(*voter);
             mixer.flag(*granted);
         });
-        mixer.flag(moment.is_past(*ask_again_at));
+        mixer.flag(moment.is_past(*retry_at));
     }
 }

@@ -26,52 +26,52 @@ use crate::types::NodeId;
 
 /// The forwarded reads of a follower. The caller limits their number, see [`len`](Self::len).
 #[derive(Clone, Debug, Default)]
-pub(in crate::raft) struct Forwarded {
+pub(in crate::raft) struct ForwardedReads {
     /// Reads of the current batch, which are not sent yet.
-    gathered: Vec<Ticket>,
-    /// How the leader must prove its leadership for the reads in `gathered`: by a quorum or by its lease.
+    unsent: Vec<Ticket>,
+    /// How the leader must prove its leadership for the reads in `unsent`: by a quorum or by its lease.
     proof: ReadProof,
     /// Requests awaiting a response, oldest first.
-    sent: VecDeque<Sent>,
+    sent: VecDeque<SentRequest>,
     /// The number of reads in `sent`.
     sent_reads: usize,
 }
 
 #[derive(Clone, Debug)]
-struct Sent {
+struct SentRequest {
     request: u64,
     at: Time,
     tickets: Vec<Ticket>,
 }
 
-impl Forwarded {
+impl ForwardedReads {
     /// The number of reads waiting for the leader.
     pub(in crate::raft) fn len(&self) -> usize {
-        self.gathered.len() + self.sent_reads
+        self.unsent.len() + self.sent_reads
     }
 
     /// Adds a read. If one read of a batch requires a quorum, the leader asks a quorum for the whole batch.
-    pub(in crate::raft) fn gather(&mut self, ticket: Ticket, proof: ReadProof) {
-        if self.gathered.is_empty() || proof == ReadProof::Quorum {
+    pub(in crate::raft) fn push(&mut self, ticket: Ticket, proof: ReadProof) {
+        if self.unsent.is_empty() || proof == ReadProof::Quorum {
             self.proof = proof;
         }
-        self.gathered.push(ticket);
+        self.unsent.push(ticket);
     }
 
-    /// Records that the reads in `gathered` are sent in the request with the id `request`. Returns the
+    /// Records that the reads in `unsent` are sent in the request with the id `request`. Returns the
     /// `ReadProof` for that request, or `None` if there are no reads to send.
-    pub(in crate::raft) fn send(&mut self, request: u64, at: Time) -> Option<ReadProof> {
-        if self.gathered.is_empty() {
+    pub(in crate::raft) fn mark_sent(&mut self, request: u64, at: Time) -> Option<ReadProof> {
+        if self.unsent.is_empty() {
             return None;
         }
-        let tickets = std::mem::take(&mut self.gathered);
+        let tickets = std::mem::take(&mut self.unsent);
         self.sent_reads += tickets.len();
-        self.sent.push_back(Sent { request, at, tickets });
+        self.sent.push_back(SentRequest { request, at, tickets });
         Some(self.proof)
     }
 
     /// Removes and returns the reads of an answered request.
-    pub(super) fn answered(&mut self, request: u64) -> Vec<Ticket> {
+    pub(super) fn complete(&mut self, request: u64) -> Vec<Ticket> {
         // A linear search is fast here, because responses usually arrive in the order of the requests.
         let at = self.sent.iter().position(|sent| sent.request == request);
         let tickets = at.and_then(|at| self.sent.remove(at)).map_or_else(Vec::new, |sent| sent.tickets);
@@ -80,7 +80,7 @@ impl Forwarded {
     }
 
     /// When the oldest outstanding request was sent.
-    pub(in crate::raft) fn oldest(&self) -> Option<Time> {
+    pub(in crate::raft) fn oldest_sent_at(&self) -> Option<Time> {
         self.sent.front().map(|sent| sent.at)
     }
 
@@ -94,8 +94,8 @@ impl Forwarded {
 
     /// Removes and returns all reads, so that the caller can refuse them.
     pub(in crate::raft) fn take(&mut self) -> impl Iterator<Item = Ticket> {
-        let Self { gathered, sent, .. } = std::mem::take(self);
-        sent.into_iter().flat_map(|sent| sent.tickets).chain(gathered)
+        let Self { unsent, sent, .. } = std::mem::take(self);
+        sent.into_iter().flat_map(|sent| sent.tickets).chain(unsent)
     }
 }
 
@@ -110,8 +110,8 @@ impl Follower {
             return;
         }
         let outcome = response.index.ok_or(ReadError::Unconfirmed { leader: from });
-        for ticket in self.forwarded.answered(response.request) {
-            server.answer_read(Reader::Local(ticket), outcome);
+        for ticket in self.forwarded.complete(response.request) {
+            server.respond_to_read(Reader::Local(ticket), outcome);
         }
         // The read index is a commit index of the leader. So the follower advances its own commit index now,
         // without waiting for the next heartbeat.
@@ -121,7 +121,7 @@ impl Follower {
     /// Requests one read index from the leader for all reads that have arrived in the current batch.
     pub(in crate::raft) fn forward_reads(&mut self, server: &mut Server) {
         let (Some(leader), request) = (self.leader, server.next_request) else { return };
-        let Some(proof) = self.forwarded.send(request, server.now) else { return };
+        let Some(proof) = self.forwarded.mark_sent(request, server.now) else { return };
         server.next_request = server.next_request.wrapping_add(1);
         let term = server.hard_state.current_term;
         server.send(leader, Message::ReadIndex(ReadIndex { term, request, proof }));
@@ -131,13 +131,13 @@ impl Follower {
     pub(in crate::raft) fn expire_reads(&mut self, server: &mut Server) {
         let Some(leader) = self.leader else { return };
         for ticket in self.forwarded.expire(server.now, server.options.election_timeout) {
-            server.answer_read(Reader::Local(ticket), Err(ReadError::Unconfirmed { leader }));
+            server.respond_to_read(Reader::Local(ticket), Err(ReadError::Unconfirmed { leader }));
         }
     }
 
-    pub(in crate::raft) fn refuse_reads(&mut self, server: &mut Server) {
+    pub(in crate::raft) fn fail_reads(&mut self, server: &mut Server) {
         for ticket in self.forwarded.take() {
-            server.answer_read(Reader::Local(ticket), Err(ReadError::NotLeader { leader: None }));
+            server.respond_to_read(Reader::Local(ticket), Err(ReadError::NotLeader { leader: None }));
         }
     }
 }

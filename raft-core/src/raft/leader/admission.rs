@@ -23,7 +23,7 @@ impl Admission {
     }
 
     /// Stops counting the blocks that end at or before `commit_index`.
-    pub(super) fn committed(&mut self, commit_index: LogIndex) {
+    pub(super) fn release_through(&mut self, commit_index: LogIndex) {
         while let Some((_, bytes)) = self.blocks.pop_front_if(|(last, _)| *last <= commit_index) {
             self.bytes -= bytes;
         }

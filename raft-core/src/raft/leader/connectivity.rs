@@ -15,7 +15,7 @@ use crate::types::NodeId;
 const MIN_FAILURES: u32 = 3;
 
 /// Reports within this window count as one failure, as when several connections drop together.
-const SAME_FAILURE: Duration = Duration::from_secs(1);
+const DEDUP_WINDOW: Duration = Duration::from_secs(1);
 
 /// A connection is considered healthy after this long without a failure. Transports detect dead connections sooner.
 const RECOVERY_TIME: Duration = Duration::from_secs(30);
@@ -47,7 +47,7 @@ impl Leader {
             last: now,
             count: 1,
         });
-        if now >= failures.last + SAME_FAILURE {
+        if now >= failures.last + DEDUP_WINDOW {
             failures.last = now;
             failures.count += 1;
         }
@@ -55,11 +55,11 @@ impl Leader {
 
     /// Clears old failures. Also clears them if the peer is unresponsive or its disk hangs, since a new leader would not
     /// help.
-    pub(super) fn excuse_connection_failures(&mut self, server: &Server) {
+    pub(super) fn expire_connection_failures(&mut self, server: &Server) {
         for (_, peer) in self.progress.iter_mut() {
             let has_recovered =
                 peer.connection_failures.is_some_and(|failures| server.now >= failures.last + RECOVERY_TIME);
-            if has_recovered || !peer.is_heard(server) || peer.votes_from.is_none() {
+            if has_recovered || !peer.is_active(server) || peer.vote_floor.is_none() {
                 peer.connection_failures = None;
             }
         }
@@ -68,16 +68,17 @@ impl Leader {
     /// Whether failing connections keep entries from committing, and the other voters could elect a successor.
     pub(super) fn cannot_replicate(&self, server: &Server) -> bool {
         let Some(members) = server.configuration() else { return false };
-        let patience = server.step_down_patience();
+        let timeout = server.step_down_timeout();
         let gets_entries = |id| match self.progress.get(id) {
             Some(peer) => {
-                peer.is_heard(server)
-                    && peer.connection_failures.is_none_or(|failures| failures.duration() < patience)
+                peer.is_active(server)
+                    && peer.connection_failures.is_none_or(|failures| failures.duration() < timeout)
             }
             None => id == server.id,
         };
-        let votes_for_successor =
-            |id| self.progress.get(id).is_some_and(|peer| peer.is_heard(server) && peer.votes_from.is_some());
+        let votes_for_successor = |id| {
+            self.progress.get(id).is_some_and(|peer| peer.is_active(server) && peer.vote_floor.is_some())
+        };
         server.commit_index < server.terms.last().index
             && !members.quorum().agrees(gets_entries)
             && members.quorum().agrees(votes_for_successor)

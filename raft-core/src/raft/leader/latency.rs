@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::raft::leader::Leader;
 use crate::raft::leader::progress::Progress;
 use crate::raft::server::Server;
-use crate::raft::server::transfers::{MAX_PATIENCE, TransferCause};
+use crate::raft::server::transfers::{MAX_GRACE_PERIOD, TransferCause};
 use crate::time::Time;
 use crate::types::LogIndex;
 
@@ -20,7 +20,7 @@ const FACTOR: u32 = 4;
 const MARGIN: Duration = Duration::from_millis(20);
 
 /// The minimum number of slow writes before a leadership transfer.
-const NEEDED_WINS: u8 = 4;
+const MIN_WINS: u8 = 4;
 
 /// How many times faster an [`Advantage`] shrinks than it grows.
 const PENALTY: u32 = 3;
@@ -29,10 +29,10 @@ const PENALTY: u32 = 3;
 const MAX_GAP: Duration = Duration::from_secs(1);
 
 /// After its disk has hung for this many election timeouts, a leader also accepts a slow successor.
-const MAX_HANG: u32 = 8;
+const MAX_HANG_TIMEOUTS: u32 = 8;
 
 /// How many election timeouts of disk hang a leader tolerates if recent transfers were frequent.
-const TOLERATED_HANG: u32 = 4;
+const TOLERATED_HANG_TIMEOUTS: u32 = 4;
 
 pub(super) fn is_much_longer(latency: Duration, other: Duration) -> bool {
     latency >= other * FACTOR + MARGIN
@@ -62,7 +62,7 @@ impl Latency {
     }
 
     /// The last result, or the age of the pending measurement if that is longer.
-    pub(super) fn at(&self, now: Time) -> Duration {
+    pub(super) fn estimate(&self, now: Time) -> Duration {
         self.pending.map_or(self.last, |(_, began)| self.last.max(now.saturating_since(began)))
     }
 }
@@ -85,12 +85,12 @@ impl Advantage {
     pub(super) const NONE: Self =
         Self { time: Duration::ZERO, wins: 0, compared_at: Time::ZERO, won_at: Time::ZERO };
 
-    /// Records one comparison. `own` is the leader's latency.
-    fn record(&mut self, now: Time, own: Duration, has_won: bool) {
-        let longest = if self.wins == 0 { own } else { own + MAX_GAP };
-        let span = now.saturating_since(std::mem::replace(&mut self.compared_at, now)).min(longest);
+    /// Records one comparison. `leader_latency` is the leader's latency.
+    fn record(&mut self, now: Time, leader_latency: Duration, has_won: bool) {
+        let max_span = if self.wins == 0 { leader_latency } else { leader_latency + MAX_GAP };
+        let span = now.saturating_since(std::mem::replace(&mut self.compared_at, now)).min(max_span);
         if has_won {
-            self.time = MAX_PATIENCE.min(self.time + span);
+            self.time = MAX_GRACE_PERIOD.min(self.time + span);
             (self.wins, self.won_at) = (self.wins.saturating_add(1), now);
         } else {
             self.time = self.time.saturating_sub(span * PENALTY);
@@ -99,8 +99,8 @@ impl Advantage {
     }
 
     /// Whether the peer has been faster for long enough to replace the leader, and still is.
-    fn has_lasted(&self, now: Time, patience: Duration) -> bool {
-        self.wins >= NEEDED_WINS && self.time >= patience && now < self.won_at + MAX_GAP
+    fn is_sustained(&self, now: Time, min_duration: Duration) -> bool {
+        self.wins >= MIN_WINS && self.time >= min_duration && now < self.won_at + MAX_GAP
     }
 }
 
@@ -114,7 +114,7 @@ impl Leader {
             peer.latency.update(now, peer.match_index, appended);
             if has_result {
                 // Subtract half the round trip, or network delay to a distant peer would mask a slow leader disk.
-                let latency = peer.latency.at(now);
+                let latency = peer.latency.estimate(now);
                 let latency = latency - peer.round_trip.unwrap_or_default().min(latency) / 2;
                 peer.advantage.record(now, self.latency.last, is_much_longer(self.latency.last, latency));
             }
@@ -124,7 +124,7 @@ impl Leader {
     /// Returns `DiskIsSlow` if the consistently faster peers form a quorum without this node. With fewer fast peers,
     /// commits would wait for a slow disk under any leader.
     pub(super) fn slow_disk(&self, server: &Server) -> Option<TransferCause> {
-        let is_faster = |id| self.progress.get(id).is_some_and(|peer| peer.stays_faster(server));
+        let is_faster = |id| self.progress.get(id).is_some_and(|peer| peer.is_consistently_faster(server));
         server.configuration()?.quorum().agrees(is_faster).then(|| {
             let faster = self.progress.iter().filter(|(id, _)| is_faster(*id));
             let peers = faster.map(|(_, peer)| peer.latency.last).max().unwrap_or_default();
@@ -133,7 +133,7 @@ impl Leader {
     }
 
     /// Resets all comparisons, so that a failed transfer is not retried immediately.
-    pub(super) fn forget_advantages(&mut self) {
+    pub(super) fn reset_advantages(&mut self) {
         self.progress.iter_mut().for_each(|(_, peer)| peer.advantage = Advantage::NONE);
     }
 }
@@ -141,16 +141,19 @@ impl Leader {
 impl Progress {
     /// Whether the leader's disk has hung long enough, relative to this peer's latency, to justify a transfer. If fsyncs
     /// exceed an election timeout on every member, all disks appear to hang and a transfer would not help.
-    pub(super) fn is_faster_than_hang(&self, server: &Server) -> bool {
-        let hangs_for = server.writes.stalled_since().map(|since| server.now.saturating_since(since));
+    pub(super) fn hang_justifies_transfer(&self, server: &Server) -> bool {
+        let hangs_for = server.writes.busy_since().map(|since| server.now.saturating_since(since));
         let timeout = server.options.election_timeout;
-        let tolerated =
-            if server.transfers.are_frequent(server.now) { timeout * TOLERATED_HANG } else { timeout };
-        let least = (self.latency.last * FACTOR).clamp(tolerated, timeout * MAX_HANG);
-        hangs_for.is_some_and(|own| own >= least)
+        let tolerated = if server.transfers.are_frequent(server.now) {
+            timeout * TOLERATED_HANG_TIMEOUTS
+        } else {
+            timeout
+        };
+        let threshold = (self.latency.last * FACTOR).clamp(tolerated, timeout * MAX_HANG_TIMEOUTS);
+        hangs_for.is_some_and(|duration| duration >= threshold)
     }
 
-    pub(super) fn stays_faster(&self, server: &Server) -> bool {
-        self.advantage.has_lasted(server.now, server.transfers.patience(server.now))
+    pub(super) fn is_consistently_faster(&self, server: &Server) -> bool {
+        self.advantage.is_sustained(server.now, server.transfers.grace_period(server.now))
     }
 }

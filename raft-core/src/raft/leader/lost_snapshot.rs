@@ -22,12 +22,12 @@ impl Leader {
         progress.has_hole = true;
         if base.index <= server.snapshot.last.index {
             if !matches!(progress.state, ProgressState::Snapshot { .. }) {
-                self.needs_snapshot(server, peer);
+                self.send_snapshot(server, peer);
             }
             return;
         }
         if matches!(progress.state, ProgressState::Replicate(_)) {
-            progress.probe();
+            progress.become_probe();
         }
         // `base` is committed, because the peer's lost snapshot covered it. The leader advances its commit
         // index to `base` now, so that it can create the snapshot. Waiting for a normal commit could

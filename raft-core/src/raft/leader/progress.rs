@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use crate::raft::leader::connectivity::ConnectionFailures;
 use crate::raft::leader::latency::{Advantage, Latency};
-use crate::raft::log::damage::Damage;
+use crate::raft::log::damage::Corruption;
 use crate::raft::server::Server;
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId};
@@ -43,8 +43,8 @@ impl Peers {
         &mut self.0[at].1
     }
 
-    pub(in crate::raft) fn retain(&mut self, mut stays: impl FnMut(NodeId) -> bool) {
-        self.0.retain(|(peer, _)| stays(*peer));
+    pub(in crate::raft) fn retain(&mut self, mut keep: impl FnMut(NodeId) -> bool) {
+        self.0.retain(|(peer, _)| keep(*peer));
     }
 
     pub(super) fn ids(&self) -> impl Iterator<Item = NodeId> {
@@ -90,27 +90,27 @@ pub(in crate::raft) struct Progress {
     /// Whether the peer has reported damaged or missing entries.
     pub(in crate::raft) has_hole: bool,
     /// Whether the peer has answered since the leader started to replicate to it.
-    pub(in crate::raft) was_heard: bool,
+    pub(in crate::raft) has_responded: bool,
     /// Whether the peer can take over leadership, according to its last heartbeat response.
     pub(in crate::raft) can_lead: bool,
     /// Whether the peer's disk was full or nearly full when it last answered a heartbeat.
     pub(in crate::raft) disk_is_full: bool,
     /// The peer votes only for a candidate whose last entry is at least as up-to-date as this entry. `None`
     /// if the peer could not vote when it last answered a heartbeat.
-    pub(in crate::raft) votes_from: Option<EntryId>,
+    pub(in crate::raft) vote_floor: Option<EntryId>,
     /// After a failed leadership transfer to this peer, the earliest time at which the leader picks the peer
     /// for an automatic transfer (one that no operator has requested).
     pub(in crate::raft) transfer_backoff_until: Time,
     /// Whether the leader has sent the current commit index to the peer.
     pub(in crate::raft) knows_commit: bool,
     /// The last entry of the newest snapshot that a leader may have offered to the peer.
-    pub(in crate::raft) offered: LogIndex,
+    pub(in crate::raft) offered_snapshot: LogIndex,
     /// Whether the peer has already waited for a fresh snapshot since its match index last advanced. Prevents a peer that
     /// cannot install snapshots from triggering one `SnapshotRequest` after another.
-    pub(in crate::raft) has_caused_request: bool,
+    pub(in crate::raft) awaited_fresh_snapshot: bool,
     /// The last entry of the newest snapshot that the peer has received. The peer may still be installing
     /// this snapshot.
-    pub(in crate::raft) received: LogIndex,
+    pub(in crate::raft) received_snapshot: LogIndex,
     /// The number of snapshot transfers to the peer that have failed since the last success or outage.
     pub(in crate::raft) failed_snapshots: u32,
     /// The id of the pending log read, while the leader loads entries for the peer from its disk.
@@ -156,7 +156,7 @@ pub(in crate::raft) struct Probe {
     /// The last entry that may still be in flight. If set, probes are empty and only check whether it has arrived.
     pub(super) sent_through: Option<LogIndex>,
     /// Whether an empty probe was sent for `sent_through`. Until then, a rejection at that index is stale.
-    pub(super) has_asked: bool,
+    pub(super) empty_probe_sent: bool,
     /// The fresh `read_seq` sent with the first probe. Set only if the peer has a corrupt entry.
     pub(super) read_seq: Option<u64>,
 }
@@ -179,15 +179,15 @@ impl Progress {
             advantage: Advantage::NONE,
             connection_failures: None,
             has_hole: false,
-            was_heard: false,
+            has_responded: false,
             can_lead: true,
             disk_is_full: false,
-            votes_from: Some(EntryId::ZERO),
+            vote_floor: Some(EntryId::ZERO),
             transfer_backoff_until: Time::ZERO,
             knows_commit: false,
-            offered: LogIndex::ZERO,
-            has_caused_request: false,
-            received: LogIndex::ZERO,
+            offered_snapshot: LogIndex::ZERO,
+            awaited_fresh_snapshot: false,
+            received_snapshot: LogIndex::ZERO,
             failed_snapshots: 0,
             fetching: None,
         }
@@ -197,17 +197,19 @@ impl Progress {
     /// Each is the peer's match index, or the last index of a snapshot sent to the peer. The caller prefers
     /// the first, lower index, and falls back to the second if the first would keep too much of the log. The
     /// two differ, for example, while the peer is still installing a snapshot.
-    pub(super) fn has_through(&self) -> [LogIndex; 2] {
-        let received = self.match_index.max(self.received);
+    pub(super) fn compaction_limits(&self) -> [LogIndex; 2] {
+        let received = self.match_index.max(self.received_snapshot);
         match self.state {
-            ProgressState::Snapshot { last, .. } if self.received <= self.match_index => [last, last],
+            ProgressState::Snapshot { last, .. } if self.received_snapshot <= self.match_index => {
+                [last, last]
+            }
             ProgressState::Snapshot { last, .. } => [received, last],
             ProgressState::Probe(_) | ProgressState::Replicate(_) => [self.match_index, received],
         }
     }
 
     /// Whether the transport is sending a snapshot to the peer.
-    pub(in crate::raft) const fn is_in_transfer(&self) -> bool {
+    pub(in crate::raft) const fn is_sending_snapshot(&self) -> bool {
         matches!(self.state, ProgressState::Snapshot { retry_at: Time::MAX, .. })
     }
 
@@ -222,7 +224,7 @@ impl Progress {
     }
 
     /// Switches to the state `Probe`: the leader resends from `match_index + 1`, one AppendEntries at a time.
-    pub(super) fn probe(&mut self) {
+    pub(super) fn become_probe(&mut self) {
         self.next_index = self.match_index.next();
         self.state = ProgressState::Probe(Probe::default());
         self.fetching = None;
@@ -257,11 +259,11 @@ impl Progress {
     }
 
     /// Whether a rejection at `prev_index` reports a conflict that the leader has already handled.
-    pub(super) fn is_stale_refusal(&self, prev_index: LogIndex) -> bool {
+    pub(super) fn is_stale_rejection(&self, prev_index: LogIndex) -> bool {
         match &self.state {
             ProgressState::Probe(probe) => {
-                let refuses_empty_probe = probe.has_asked && probe.sent_through == Some(prev_index);
-                prev_index != self.next_index.prev() && !refuses_empty_probe
+                let rejects_empty_probe = probe.empty_probe_sent && probe.sent_through == Some(prev_index);
+                prev_index != self.next_index.prev() && !rejects_empty_probe
             }
             ProgressState::Replicate(_) => prev_index <= self.match_index,
             ProgressState::Snapshot { .. } => true,
@@ -274,14 +276,14 @@ impl Progress {
     pub(super) fn forget_match(&mut self) {
         self.lost_through = self.lost_through.max(Some(self.match_index));
         self.match_index = LogIndex::ZERO;
-        self.received = LogIndex::ZERO;
+        self.received_snapshot = LogIndex::ZERO;
     }
 
     /// Skips the next entry if it is damaged in the leader's log. The next AppendEntries then has the damaged
     /// entry as its `prev_entry`, and so asks whether the peer already has that entry.
-    pub(super) fn skip_hole(&mut self, damage: &Damage) {
-        let has_answered = matches!(self.state, ProgressState::Probe(_)) || self.is_idle();
-        if has_answered && damage.next_hole(self.next_index) == Some(self.next_index) {
+    pub(super) fn skip_hole(&mut self, corruption: &Corruption) {
+        let can_probe = matches!(self.state, ProgressState::Probe(_)) || self.is_idle();
+        if can_probe && corruption.next_hole(self.next_index) == Some(self.next_index) {
             self.next_index = self.next_index.next();
             self.state = ProgressState::Probe(Probe::default());
             self.fetching = None;
@@ -311,9 +313,9 @@ impl Progress {
 
     /// Records an acknowledgement through `match_index`. Returns whether the match index has increased.
     /// `has_hole` means that the peer has lost an entry, and acknowledges only the entries before it.
-    pub(in crate::raft) fn matched(&mut self, match_index: LogIndex, has_hole: bool) -> bool {
+    pub(in crate::raft) fn record_ack(&mut self, match_index: LogIndex, has_hole: bool) -> bool {
         let has_advanced = match_index > self.match_index;
-        self.has_caused_request &= !has_advanced;
+        self.awaited_fresh_snapshot &= !has_advanced;
         self.lost_through = self.lost_through.filter(|lost| match_index < *lost);
         // Enforces invariant `progress`: a delayed acknowledgement does not lower the match index.
         self.match_index = self.match_index.max(match_index);
@@ -342,7 +344,7 @@ impl Progress {
 
     /// Restarts the acknowledgement timeout, because the peer has made progress. Otherwise, on a slow link,
     /// messages that are queued behind others would time out although none is lost.
-    pub(super) fn advanced(&mut self, now: Time) {
+    pub(super) fn restart_ack_timeout(&mut self, now: Time) {
         self.connection_failures = None;
         if let ProgressState::Replicate(inflights) = &mut self.state
             && let Some(next) = inflights.sent.front_mut()
@@ -352,7 +354,7 @@ impl Progress {
     }
 
     /// Whether the peer has answered within the last election timeout.
-    pub(in crate::raft) fn is_heard(&self, server: &Server) -> bool {
+    pub(in crate::raft) fn is_active(&self, server: &Server) -> bool {
         server.now < self.heard_at + server.options.election_timeout
     }
 }
@@ -402,7 +404,7 @@ mod tests {
 
     fn replicating() -> Progress {
         let mut progress = Progress::new(LogIndex(11), Time::ZERO);
-        progress.matched(LogIndex(10), false);
+        progress.record_ack(LogIndex(10), false);
         progress
     }
 
@@ -420,9 +422,9 @@ mod tests {
         send(&mut progress, 14, 10);
         assert!(!progress.may_send(Time::ZERO, 2, 100), "two messages");
         assert!(!progress.may_send(Time::ZERO, 9, 20), "twenty bytes");
-        assert!(progress.matched(LogIndex(13), false));
+        assert!(progress.record_ack(LogIndex(13), false));
         assert!(progress.may_send(Time::ZERO, 2, 20));
-        assert!(progress.matched(LogIndex(14), false));
+        assert!(progress.record_ack(LogIndex(14), false));
         assert_eq!(progress.next_index, LogIndex(15));
     }
 
@@ -438,7 +440,7 @@ mod tests {
     fn an_old_acknowledgement_lowers_no_index() {
         let mut progress = replicating();
         send(&mut progress, 12, 10);
-        assert!(!progress.matched(LogIndex(4), false));
+        assert!(!progress.record_ack(LogIndex(4), false));
         assert_eq!((progress.match_index, progress.next_index), (LogIndex(10), LogIndex(13)));
     }
 
@@ -446,9 +448,9 @@ mod tests {
     fn a_new_probe_empties_the_window() {
         let mut progress = replicating();
         send(&mut progress, 12, 10);
-        progress.probe();
+        progress.become_probe();
         assert_eq!(progress.next_index, LogIndex(11));
-        progress.matched(LogIndex(10), false);
+        progress.record_ack(LogIndex(10), false);
         assert!(progress.may_send(Time::ZERO, 1, 1), "the window is empty again");
     }
 }

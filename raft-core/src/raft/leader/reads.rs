@@ -1,5 +1,5 @@
 //! The leader returns a read index once a quorum or its lease confirms its leadership. `[Ongaro §6.4]` Quorum responses
-//! are counted in `rounds.rs`. The voter side of leases is `promise` in `raft/follower.rs` and `hears_from_leader` in
+//! are counted in `rounds.rs`. The voter side of leases is `promise` in `raft/follower.rs` and `assumes_live_leader` in
 //! `raft/election.rs`.
 //!
 //! Invariant (lease): once a quorum acknowledges a heartbeat, the leader holds a lease starting at the heartbeat's send
@@ -19,7 +19,7 @@ use crate::raft::server::Server;
 use crate::raft::server::reader::{MAX_WAITING_READS, Reader};
 
 impl Leader {
-    pub(in crate::raft) fn take_read(&mut self, server: &mut Server, reader: Reader, proof: ReadProof) {
+    pub(in crate::raft) fn on_read(&mut self, server: &mut Server, reader: Reader, proof: ReadProof) {
         let waiting = self.reads.len();
         // Enforces invariant `read-after-own-commit`: a read gets no read index until an entry of this term
         // is committed.
@@ -27,9 +27,9 @@ impl Leader {
         let is_confirmed =
             forms_quorum_with(server, reader) || (proof == ReadProof::Lease && self.holds_lease(server));
         if own_term_committed && is_confirmed {
-            server.answer_read(reader, Ok(server.commit_index));
+            server.respond_to_read(reader, Ok(server.commit_index));
         } else if waiting >= MAX_WAITING_READS {
-            server.answer_read(reader, Err(ReadError::Busy { waiting }));
+            server.respond_to_read(reader, Err(ReadError::Busy { waiting }));
         } else {
             self.reads.push(reader, own_term_committed.then_some(server.commit_index));
         }
@@ -38,8 +38,8 @@ impl Leader {
     fn holds_lease(&self, server: &Server) -> bool {
         let Some(lease) = server.options.lease else { return false };
         // Enforces invariant `lease`.
-        let since = self.reached(server, server.now, |progress| progress.promised_at);
-        !self.lease_is_off && server.now < since + lease.lasts(server.options.election_timeout)
+        let lease_start = self.quorum_value(server, server.now, |progress| progress.promised_at);
+        !self.lease_disabled && server.now < lease_start + lease.duration(server.options.election_timeout)
     }
 
     /// Answers the reads for which a quorum has confirmed that this node still leads.
@@ -47,9 +47,9 @@ impl Leader {
         if !self.reads.is_waiting() {
             return;
         }
-        let round = self.reached(server, self.reads.round(), |progress| progress.read_seq);
+        let round = self.quorum_value(server, self.reads.round(), |progress| progress.read_seq);
         for (reader, index) in self.reads.confirm(round) {
-            server.answer_read(reader, Ok(index));
+            server.respond_to_read(reader, Ok(index));
         }
     }
 }

@@ -54,34 +54,34 @@ impl Leader {
     fn append_configuration(&mut self, server: &mut Server, configuration: Configuration) -> EntryId {
         let id = self.append_one(server, EntryKind::Configuration, &configuration.encoded());
         server.history.push(id.index, Arc::new(configuration));
-        self.follow_configuration(server);
+        self.sync_peers(server);
         id
     }
 
     /// Sets the replication targets to exactly the members of the current configuration, plus any removed members whose
     /// removal is not committed yet.
-    pub(super) fn follow_configuration(&mut self, server: &Server) {
-        let Some(configuration) = server.history.to_reach(server.commit_index) else { return };
+    pub(super) fn sync_peers(&mut self, server: &Server) {
+        let Some(configuration) = server.history.replication_targets(server.commit_index) else { return };
         self.progress.retain(|id| configuration.member(id).is_some());
         let last = server.terms.last().index;
         for member in configuration.members().iter().filter(|member| member.id != server.id) {
             let new = || Progress::new(last.next(), server.now);
             let progress = self.progress.get_or_insert_with(member.id, new);
-            let begin = || CatchUp { target: last, began: server.now };
+            let first_round = || CatchUp { target: last, began: server.now };
             let is_promotable = member.role == MemberRole::Promotable;
-            progress.catch_up = is_promotable.then(|| progress.catch_up.unwrap_or_else(begin));
+            progress.catch_up = is_promotable.then(|| progress.catch_up.unwrap_or_else(first_round));
         }
     }
 
     /// Handles the commit of the newest configuration. The leader sends a last heartbeat to the removed
     /// members, so that they learn that their removal is committed.
-    pub(super) fn configuration_is_committed(&mut self, server: &mut Server) {
+    pub(super) fn on_configuration_committed(&mut self, server: &mut Server) {
         let Some(latest) = server.history.latest() else { return };
         let leaving: Vec<NodeId> = self.progress.ids().filter(|id| latest.member(*id).is_none()).collect();
         for to in leaving {
             server.send(to, self.heartbeat(server));
         }
-        self.follow_configuration(server);
+        self.sync_peers(server);
     }
 
     /// Takes the next step of a membership change when the newest configuration is committed. The leader ends

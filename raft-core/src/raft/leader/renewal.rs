@@ -19,14 +19,14 @@ use crate::types::LogIndex;
 pub(in crate::raft) struct Renewal {
     pub(in crate::raft) entry: LogIndex,
     /// After this deadline, peers keep waiting only if the leader can apply `entry`.
-    pub(in crate::raft) commit_by: Time,
+    pub(in crate::raft) commit_deadline: Time,
 }
 
 impl Renewal {
     fn is_pending(self, server: &Server) -> bool {
         let can_apply = self.entry <= server.commit_index.min(server.intact_through());
         // Enforces invariant `renewal-ends`: the wait ends if the leader cannot apply the request.
-        server.snapshot.last.index < self.entry && (can_apply || server.now < self.commit_by)
+        server.snapshot.last.index < self.entry && (can_apply || server.now < self.commit_deadline)
     }
 }
 
@@ -39,11 +39,12 @@ impl Leader {
         } else if self.should_request(server) {
             mark!(SnapshotRequested);
             let entry = self.append_one(server, EntryKind::SnapshotRequest, &[]).index;
-            self.renewal = Some(Renewal { entry, commit_by: server.now + server.options.election_timeout });
+            self.renewal =
+                Some(Renewal { entry, commit_deadline: server.now + server.options.election_timeout });
         }
         if self.renewal.is_some() {
             for (_, peer) in self.progress.iter_mut() {
-                peer.has_caused_request |= prefers_new_snapshot(server, peer);
+                peer.awaited_fresh_snapshot |= prefers_new_snapshot(server, peer);
             }
         }
     }
@@ -57,7 +58,7 @@ impl Leader {
     /// remove entries that the receiver needs.
     fn should_request(&self, server: &Server) -> bool {
         let peers = || self.progress.iter().map(|(_, peer)| peer);
-        peers().any(|peer| prefers_new_snapshot(server, peer) && !peer.has_caused_request)
+        peers().any(|peer| prefers_new_snapshot(server, peer) && !peer.awaited_fresh_snapshot)
             && !peers().any(is_receiving)
             && self.transfer.is_none()
             && self.can_wait(server)
@@ -66,31 +67,34 @@ impl Leader {
     /// Whether a new snapshot is useful, and the cluster can commit entries in the meantime.
     fn can_wait(&self, server: &Server) -> bool {
         let replicates = |peer: &Progress| {
-            peer.is_heard(server) && !lacks_entries(server, peer) && !peer.has_hole && !peer.disk_is_full
+            peer.is_active(server)
+                && !needs_compacted_entries(server, peer)
+                && !peer.has_hole
+                && !peer.disk_is_full
         };
-        let counts = |id| self.progress.get(id).map_or(id == server.id, replicates);
+        let can_ack = |id| self.progress.get(id).map_or(id == server.id, replicates);
         server.snapshot_is_outdated
             && !server.disk_is_full
-            && server.configuration().is_some_and(|members| members.quorum().agrees(counts))
+            && server.configuration().is_some_and(|members| members.quorum().agrees(can_ack))
     }
 }
 
 /// Whether the peer needs a snapshot, can receive it, and probably has no partial download to resume.
 fn prefers_new_snapshot(server: &Server, peer: &Progress) -> bool {
-    lacks_entries(server, peer)
-        && peer.offered != server.snapshot.last.index
-        && peer.received <= peer.match_index
-        && peer.is_heard(server)
+    needs_compacted_entries(server, peer)
+        && peer.offered_snapshot != server.snapshot.last.index
+        && peer.received_snapshot <= peer.match_index
+        && peer.is_active(server)
         && !peer.disk_is_full
 }
 
 /// Whether the peer needs entries that the leader has removed from its log.
-fn lacks_entries(server: &Server, peer: &Progress) -> bool {
+fn needs_compacted_entries(server: &Server, peer: &Progress) -> bool {
     peer.next_index <= server.terms.base().index
 }
 
 /// Whether the peer is receiving or installing a snapshot. False during the backoff after a failed transfer.
 fn is_receiving(peer: &Progress) -> bool {
     let needs_snapshot = matches!(peer.state, ProgressState::Snapshot { .. });
-    peer.is_in_transfer() || (needs_snapshot && peer.failed_snapshots == 0)
+    peer.is_sending_snapshot() || (needs_snapshot && peer.failed_snapshots == 0)
 }

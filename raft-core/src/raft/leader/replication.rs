@@ -23,7 +23,7 @@ use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId};
 
 /// The maximum exponent of the backoff after failed snapshot transfers: 2⁴ = 16 election timeouts.
-const MAX_PAUSE: u32 = 4;
+const MAX_BACKOFF_EXPONENT: u32 = 4;
 
 /// The next action for one peer.
 enum Next {
@@ -39,9 +39,9 @@ impl Leader {
         let peers: smallvec::SmallVec<[NodeId; 8]> = self.progress.ids().collect();
         for peer in peers {
             loop {
-                match self.next_for(server, peer) {
+                match self.next_action(server, peer) {
                     Next::Nothing => break,
-                    Next::Snapshot => self.needs_snapshot(server, peer),
+                    Next::Snapshot => self.send_snapshot(server, peer),
                     Next::Fetch(from) => self.fetch_for(server, peer, from),
                     Next::Send(prev_entry, blocks) => self.send_append(server, peer, prev_entry, blocks),
                 }
@@ -49,7 +49,7 @@ impl Leader {
         }
     }
 
-    fn next_for(&self, server: &Server, peer: NodeId) -> Next {
+    fn next_action(&self, server: &Server, peer: NodeId) -> Next {
         let Some(progress) = self.progress.get(peer) else { return Next::Nothing };
         let options = &server.options;
         let allowed =
@@ -63,32 +63,33 @@ impl Leader {
             return Next::Nothing;
         }
         let prev = progress.prev_index();
-        let is_empty = prev == LogIndex::ZERO && progress.match_index == LogIndex::ZERO;
-        let skips_log = server.starts_peers_from_snapshot && is_empty && server.snapshot.last.index > prev;
+        let peer_log_is_empty = prev == LogIndex::ZERO && progress.match_index == LogIndex::ZERO;
+        let skips_log =
+            server.starts_peers_from_snapshot && peer_log_is_empty && server.snapshot.last.index > prev;
         let Some(term) = server.terms.term_at(prev).filter(|_| !skips_log) else {
             // Do not offer a snapshot to an unresponsive peer: it may be outdated by the time the peer is back.
-            let waits = !progress.is_heard(server) || self.awaits_renewal(server, progress);
-            return if waits { Next::Nothing } else { Next::Snapshot };
+            let should_wait = !progress.is_active(server) || self.awaits_renewal(server, progress);
+            return if should_wait { Next::Nothing } else { Next::Snapshot };
         };
         let prev_entry = EntryId::new(term, prev);
         // Enforces invariant `resend-on-proof`.
         if matches!(progress.state, ProgressState::Probe(Probe { sent_through: Some(_), .. })) {
             return Next::Send(prev_entry, Blocks::new());
         }
-        let asks = matches!(progress.state, ProgressState::Probe(_));
+        let is_probing = matches!(progress.state, ProgressState::Probe(_));
         // If the leader's copy of `prev_entry` is damaged, the leader sends an empty AppendEntries to ask
         // whether the peer has that entry. Including later entries would be wasted if the peer lacks it.
-        if nothing_new || (asks && server.damage.next_hole(prev) == Some(prev)) {
+        if nothing_new || (is_probing && server.corruption.next_hole(prev) == Some(prev)) {
             return Next::Send(prev_entry, Blocks::new());
         }
         match server.cache.get(progress.next_index, last, options.max_message_bytes) {
             Some(blocks) => Next::Send(prev_entry, blocks),
-            None if progress.next_index <= server.readable_from(progress.next_index) => {
+            None if progress.next_index <= server.last_readable(progress.next_index) => {
                 Next::Fetch(progress.next_index)
             }
             // The leader cannot send the next entry, because its copy is damaged. It sends an empty
             // AppendEntries instead, to learn whether the logs match through `prev_entry`.
-            None if asks && progress.match_index < prev => Next::Send(prev_entry, Blocks::new()),
+            None if is_probing && progress.match_index < prev => Next::Send(prev_entry, Blocks::new()),
             None => Next::Nothing,
         }
     }
@@ -96,8 +97,8 @@ impl Leader {
     /// Lets replication continue past entries that are damaged in the leader's own log. The leader cannot
     /// send such an entry, so it checks whether the peer already has one with the same index and term. If the
     /// peer does, the leader continues with the next entry. The leader repeats the check at each heartbeat.
-    pub(super) fn skip_own_holes(&mut self, server: &Server) {
-        self.progress.iter_mut().for_each(|(_, progress)| progress.skip_hole(&server.damage));
+    pub(super) fn skip_local_holes(&mut self, server: &Server) {
+        self.progress.iter_mut().for_each(|(_, progress)| progress.skip_hole(&server.corruption));
     }
 
     fn send_append(&mut self, server: &mut Server, to: NodeId, prev_entry: EntryId, blocks: Blocks) {
@@ -107,7 +108,7 @@ impl Leader {
         if let ProgressState::Probe(probe) = &mut progress.state
             && progress.has_hole
         {
-            probe.read_seq.get_or_insert_with(|| self.reads.next_number());
+            probe.read_seq.get_or_insert_with(|| self.reads.next_read_seq());
         }
         let message = AppendEntries {
             term: server.hard_state.current_term,
@@ -122,7 +123,7 @@ impl Leader {
             ProgressState::Probe(probe) => {
                 probe.retry_at = Some(server.now + server.options.election_timeout);
                 probe.sent_through = Some(message.last_index());
-                probe.has_asked = message.blocks.is_empty();
+                probe.empty_probe_sent = message.blocks.is_empty();
             }
             ProgressState::Replicate(inflights) => {
                 let bytes = message.blocks.iter().map(Block::encoded_bytes).sum();
@@ -149,7 +150,7 @@ impl Leader {
                 return self.on_matched(server, from, match_index, false);
             }
             AppendOutcome::Conflict { prev_index, .. }
-                if is_outdated && progress.is_stale_refusal(prev_index) =>
+                if is_outdated && progress.is_stale_rejection(prev_index) =>
             {
                 return;
             }
@@ -173,7 +174,7 @@ impl Leader {
         let Some(hole) = hole else { return };
         let gets_entries = !matches!(progress.state, ProgressState::Snapshot { .. });
         if gets_entries && hole <= progress.match_index && hole <= last {
-            progress.probe();
+            progress.become_probe();
             progress.next_index = hole;
         }
     }
@@ -185,14 +186,14 @@ impl Leader {
         let Some(progress) = self.progress.get_mut(from).filter(|_| is_possible) else { return };
         // If a peer has answered all messages and then acknowledges fewer entries than before, it has
         // restarted. A restarted peer has forgotten how far the logs match, so the leader repeats the
-        // consistency check (`probe`).
-        let has_forgotten = match_index < progress.match_index && progress.is_idle();
-        let has_advanced = progress.matched(match_index, has_hole);
-        if has_forgotten {
-            progress.probe();
+        // consistency check (`become_probe`).
+        let has_restarted = match_index < progress.match_index && progress.is_idle();
+        let has_advanced = progress.record_ack(match_index, has_hole);
+        if has_restarted {
+            progress.become_probe();
         } else if has_advanced {
-            progress.advanced(server.now);
-            progress.skip_hole(&server.damage);
+            progress.restart_ack_timeout(server.now);
+            progress.skip_hole(&server.corruption);
         }
     }
 
@@ -208,7 +209,7 @@ impl Leader {
     ) {
         let Some(progress) = self.progress.get_mut(from) else { return };
         // All logs match at index 0, so a correct peer never refuses there.
-        if progress.is_stale_refusal(prev_index) || prev_index == LogIndex::ZERO {
+        if progress.is_stale_rejection(prev_index) || prev_index == LogIndex::ZERO {
             return;
         }
         // The peer rejected a probe at an entry that it had acknowledged, so it has lost entries.
@@ -224,9 +225,9 @@ impl Leader {
         }
         let hint = EntryId { index: hint.index.min(prev_index.prev()), ..hint };
         let common = server.terms.last_not_after(hint);
-        progress.probe();
+        progress.become_probe();
         // `base` is the last entry that the leader has compacted. If the logs can match only before `base`,
-        // the peer needs a snapshot. Setting `next_index` to `base` makes `next_for` send a snapshot, because
+        // the peer needs a snapshot. Setting `next_index` to `base` makes `next_action` send a snapshot, because
         // the term of the entry before `base` is no longer known.
         let base = server.terms.base().index;
         let next = if hint.index < base { base } else { common.index.next() };
@@ -245,21 +246,24 @@ impl Leader {
     /// Ignores peers that are at least [`Options::max_lag_bytes`](crate::Options::max_lag_bytes) behind
     /// `server.snapshot`, which the caller is about to replace. An unresponsive peer counts as reachable while the
     /// transport is still trying to send it a snapshot.
-    pub(in crate::raft) fn needed_after(&self, server: &Server) -> Option<LogIndex> {
-        let recent = server.sizes.bytes_after(server.snapshot.last.index);
-        let lag = |has| server.sizes.bytes_after(has).saturating_sub(recent);
-        let is_kept = |has: &LogIndex| lag(*has) < server.options.max_lag_bytes;
+    pub(in crate::raft) fn compaction_limit(&self, server: &Server) -> Option<LogIndex> {
+        let bytes_after_snapshot = server.sizes.bytes_after(server.snapshot.last.index);
+        let lag = |index| server.sizes.bytes_after(index).saturating_sub(bytes_after_snapshot);
+        let is_within_max_lag = |index: &LogIndex| lag(*index) < server.options.max_lag_bytes;
         let reachable = self
             .progress
             .iter()
-            .filter(|(_, progress)| progress.is_heard(server) || progress.is_in_transfer());
-        reachable.filter_map(|(_, progress)| progress.has_through().into_iter().find(is_kept)).min()
+            .filter(|(_, progress)| progress.is_active(server) || progress.is_sending_snapshot());
+        reachable
+            .filter_map(|(_, progress)| progress.compaction_limits().into_iter().find(is_within_max_lag))
+            .min()
     }
 
-    pub(super) fn needs_snapshot(&mut self, server: &mut Server, to: NodeId) {
+    pub(super) fn send_snapshot(&mut self, server: &mut Server, to: NodeId) {
         let Some(progress) = self.progress.get_mut(to) else { return };
         let last = server.snapshot.last.index;
-        (progress.state, progress.offered) = (ProgressState::Snapshot { retry_at: Time::MAX, last }, last);
+        (progress.state, progress.offered_snapshot) =
+            (ProgressState::Snapshot { retry_at: Time::MAX, last }, last);
         server.effects.push(Effect::SendSnapshot { to, term: server.hard_state.current_term });
     }
 
@@ -270,12 +274,12 @@ impl Leader {
         let Some(progress) = self.progress.get_mut(to) else { return };
         let ProgressState::Snapshot { retry_at, last } = &mut progress.state else { return };
         if is_complete {
-            progress.received = *last;
+            progress.received_snapshot = *last;
         }
         // Backs off exponentially after failures, because their cause (such as a full disk) can persist.
-        let pause = if is_complete { 2 } else { 1 << progress.failed_snapshots.min(MAX_PAUSE) };
+        let timeouts = if is_complete { 2 } else { 1 << progress.failed_snapshots.min(MAX_BACKOFF_EXPONENT) };
         progress.failed_snapshots = if is_complete { 0 } else { progress.failed_snapshots + 1 };
-        *retry_at = server.now + server.options.election_timeout * pause;
+        *retry_at = server.now + server.options.election_timeout * timeouts;
     }
 
     fn fetch_for(&mut self, server: &mut Server, peer: NodeId, from: LogIndex) {
@@ -290,7 +294,7 @@ impl Leader {
         server: &mut Server,
         id: u64,
         peer: NodeId,
-        answer: Result<Vec<Block>, ReadFailure>,
+        result: Result<Vec<Block>, ReadFailure>,
     ) {
         let Some(progress) = self.progress.get_mut(peer).filter(|progress| progress.fetching == Some(id))
         else {
@@ -298,14 +302,14 @@ impl Leader {
         };
         progress.fetching = None;
         let from = progress.next_index;
-        match answer {
+        match result {
             Ok(blocks) => {
                 let prev = server.terms.term_at(from.prev()).map(|term| EntryId::new(term, from.prev()));
-                if let Some(prev_entry) = prev.filter(|_| server.are_own(&blocks, from)) {
+                if let Some(prev_entry) = prev.filter(|_| server.matches_log(&blocks, from)) {
                     self.send_append(server, peer, prev_entry, blocks.into());
                 }
             }
-            Err(ReadFailure::Compacted { .. }) => self.needs_snapshot(server, peer),
+            Err(ReadFailure::Compacted { .. }) => self.send_snapshot(server, peer),
             Err(reason @ ReadFailure::Damaged { .. }) => drop(server.on_unreadable(from, reason)),
         }
     }

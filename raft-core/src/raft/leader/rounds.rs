@@ -30,7 +30,7 @@ pub(in crate::raft) struct ReadRounds {
     parked: Vec<Reader>,
     /// Reads that have a read index, oldest first. Each read waits until a quorum has answered a heartbeat
     /// round that began after the read got its index.
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<WaitingRead>,
     /// The round number sent in outgoing messages. Starts at 0.
     round: u64,
     /// The latest round for which heartbeats were broadcast to all peers.
@@ -42,7 +42,7 @@ pub(in crate::raft) struct ReadRounds {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Waiting {
+struct WaitingRead {
     reader: Reader,
     round: u64,
     index: LogIndex,
@@ -66,7 +66,7 @@ impl ReadRounds {
     /// Adds a read. `commit_index` is `None` until an entry of the leader's own term is committed.
     pub(in crate::raft) fn push(&mut self, reader: Reader, commit_index: Option<LogIndex>) {
         match commit_index {
-            Some(index) => self.waiting.push_back(Waiting { reader, round: self.round + 1, index }),
+            Some(index) => self.waiting.push_back(WaitingRead { reader, round: self.round + 1, index }),
             None => self.parked.push(reader),
         }
     }
@@ -80,7 +80,7 @@ impl ReadRounds {
     }
 
     /// Increments `read_seq`, so that responses to later messages can be told apart from earlier ones.
-    pub(super) const fn next_number(&mut self) -> u64 {
+    pub(super) const fn next_read_seq(&mut self) -> u64 {
         self.round += 1;
         self.round
     }
@@ -96,7 +96,7 @@ impl ReadRounds {
         if self.next_round_at().is_none_or(|at| now < at) {
             return false;
         }
-        self.broadcast = self.next_number();
+        self.broadcast = self.next_read_seq();
         self.overlap_at = now + heartbeat_interval / ROUNDS_PER_HEARTBEAT;
         true
     }
@@ -105,8 +105,8 @@ impl ReadRounds {
     /// were waiting for this round or an earlier one, oldest first.
     pub(super) fn confirm(&mut self, round: u64) -> impl Iterator<Item = (Reader, LogIndex)> {
         self.confirmed = self.confirmed.max(round.min(self.round));
-        let proven = self.waiting.partition_point(|read| read.round <= self.confirmed);
-        self.waiting.drain(..proven).map(|read| (read.reader, read.index))
+        let count = self.waiting.partition_point(|read| read.round <= self.confirmed);
+        self.waiting.drain(..count).map(|read| (read.reader, read.index))
     }
 
     /// Returns all pending reads, so that the caller can fail them.
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_to_a_round_that_never_began_confirms_nothing() {
+    fn a_response_to_a_round_that_never_began_confirms_nothing() {
         let mut reads = ReadRounds::default();
         reads.push(read(1), Some(LogIndex(5)));
         assert_eq!(confirmed(&mut reads, 99), []);
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_parked_read_gets_the_commit_index_of_the_own_term() {
+    fn a_parked_read_gets_the_first_commit_index_of_the_term() {
         let mut reads = ReadRounds::default();
         reads.push(read(1), None);
         assert!(!reads.begin_round(Time::ZERO, HEARTBEAT));

@@ -30,12 +30,12 @@ const TRANSFER_BACKOFF: u32 = 10;
 pub(in crate::raft) struct Transfer {
     pub(in crate::raft) to: NodeId,
     /// When the leader gives up the transfer.
-    pub(in crate::raft) until: Time,
+    pub(in crate::raft) deadline: Time,
     /// When the `TimeoutNow` message expires, on the successor's clock. `None` until the successor has
     /// answered that it can lead.
     pub(in crate::raft) expires_at: Option<Time>,
     /// Whether the leader has sent `TimeoutNow` to the successor since the last heartbeat.
-    pub(in crate::raft) ordered: bool,
+    pub(in crate::raft) timeout_now_sent: bool,
 }
 
 impl Leader {
@@ -56,8 +56,8 @@ impl Leader {
             Some(to) => to,
             None => self.best_successor(server, |_| true).ok_or(TransferError::NoSuccessor)?,
         };
-        let until = server.now + server.options.election_timeout;
-        self.transfer = Some(Transfer { to, until, expires_at: None, ordered: false });
+        let deadline = server.now + server.options.election_timeout;
+        self.transfer = Some(Transfer { to, deadline, expires_at: None, timeout_now_sent: false });
         // The heartbeat response carries the successor's clock, which is needed to compute `expires_at` for `TimeoutNow`.
         server.send(to, self.heartbeat(server));
         Ok(to)
@@ -70,33 +70,33 @@ impl Leader {
     fn best_successor(&self, server: &Server, is_eligible: impl Fn(&Progress) -> bool) -> Option<NodeId> {
         let voters = &server.history.latest()?.quorum().incoming;
         let candidates = voters.iter().filter_map(|id| Some((self.progress.get(*id)?, *id)));
-        let able = candidates.filter(|(progress, _)| {
+        let electable = candidates.filter(|(progress, _)| {
             progress.can_lead
-                && progress.is_heard(server)
+                && progress.is_active(server)
                 && is_eligible(progress)
                 && progress.match_index >= server.commit_index
                 && self.could_win(server, progress)
         });
-        let able: Vec<_> = able.collect();
-        let fastest = able.iter().map(|(progress, _)| progress.latency.at(server.now)).min()?;
+        let electable: Vec<_> = electable.collect();
+        let fastest = electable.iter().map(|(progress, _)| progress.latency.estimate(server.now)).min()?;
         let rank = |(progress, id): (&Progress, NodeId)| {
-            let is_slow = is_much_longer(progress.latency.at(server.now), fastest);
+            let is_slow = is_much_longer(progress.latency.estimate(server.now), fastest);
             (!progress.disk_is_full, !is_slow, progress.match_index, id)
         };
-        able.into_iter().map(rank).max().map(|(.., id)| id)
+        electable.into_iter().map(rank).max().map(|(.., id)| id)
     }
 
     /// Whether a quorum of voters would vote for `successor`. A voter does not count if its disk is too slow
     /// to store its vote.
     fn could_win(&self, server: &Server, successor: &Progress) -> bool {
-        let last = successor.last_entry(server);
-        let votes = |id| match self.progress.get(id) {
-            Some(voter) => voter.is_heard(server) && voter.votes_from.is_some_and(|least| last >= least),
-            None => id == server.id && server.votes_from().is_some_and(|least| last >= least),
+        let last = successor.predicted_last_entry(server);
+        let would_vote = |id| match self.progress.get(id) {
+            Some(voter) => voter.is_active(server) && voter.vote_floor.is_some_and(|floor| last >= floor),
+            None => id == server.id && server.vote_floor().is_some_and(|floor| last >= floor),
         };
         // The successor counts votes according to the newest configuration in its own log.
         let (_, members) = server.history.at(last.index);
-        members.is_some_and(|members| members.quorum().agrees(votes))
+        members.is_some_and(|members| members.quorum().agrees(would_vote))
     }
 
     /// Records the state that a peer reports with a heartbeat response. If the peer is the successor, this
@@ -106,34 +106,35 @@ impl Leader {
     /// transfer. The expiry time is on the successor's clock: `response.clock` plus the time left for the
     /// transfer. `response.clock` is already slightly old when it arrives, so the message expires a little
     /// before the leader gives up.
-    pub(super) fn note_readiness(&mut self, server: &Server, from: NodeId, response: &HeartbeatResponse) {
+    pub(super) fn record_readiness(&mut self, server: &Server, from: NodeId, response: &HeartbeatResponse) {
         if let Some(progress) = self.progress.get_mut(from) {
-            (progress.can_lead, progress.votes_from) = (response.can_lead, response.votes_from);
+            (progress.can_lead, progress.vote_floor) = (response.can_lead, response.votes_from);
             progress.disk_is_full = response.disk_is_full;
         }
         if let Some(transfer) = &mut self.transfer
             && transfer.to == from
             && response.can_lead
         {
-            let expires_at = response.clock + transfer.until.saturating_since(server.now);
+            let expires_at = response.clock + transfer.deadline.saturating_since(server.now);
             transfer.expires_at = transfer.expires_at.max(Some(expires_at));
         }
     }
 
     /// Sends `TimeoutNow` once the successor can lead and has all entries that the leader can send.
     pub(super) fn send_timeout_now_if_ready(&mut self, server: &mut Server) {
-        let Some(Transfer { to, expires_at: Some(expires_at), ordered: false, .. }) = self.transfer else {
+        let Some(Transfer { to, expires_at: Some(expires_at), timeout_now_sent: false, .. }) = self.transfer
+        else {
             return;
         };
         let is_ready = |successor: &Progress| {
-            let has_all = successor.match_index >= successor.last_sendable(server);
-            successor.can_lead && has_all && self.could_win(server, successor)
+            let is_caught_up = successor.match_index >= successor.last_sendable(server);
+            successor.can_lead && is_caught_up && self.could_win(server, successor)
         };
         if self.progress.get(to).is_some_and(is_ready) {
-            self.transfer = self.transfer.map(|transfer| Transfer { ordered: true, ..transfer });
+            self.transfer = self.transfer.map(|transfer| Transfer { timeout_now_sent: true, ..transfer });
             // Enforces invariant `lease`: voters may elect the successor before the lease ends, so lease
             // reads must stop.
-            self.lease_is_off = true;
+            self.lease_disabled = true;
             let term = server.hard_state.current_term;
             server.send(to, Message::TimeoutNow(TimeoutNow { term, expires_at }));
         }
@@ -143,7 +144,7 @@ impl Leader {
     /// a new transfer if one is needed.
     pub(super) fn tick_transfer(&mut self, server: &mut Server) {
         match &mut self.transfer {
-            Some(transfer) if server.now < transfer.until => transfer.ordered = false,
+            Some(transfer) if server.now < transfer.deadline => transfer.timeout_now_sent = false,
             Some(Transfer { to, .. }) => {
                 if let Some(progress) = self.progress.get_mut(*to) {
                     progress.transfer_backoff_until =
@@ -160,14 +161,14 @@ impl Leader {
     pub(super) fn transfer_if_necessary(&mut self, server: &mut Server) {
         let Some(cause) = self.transfer_cause(server) else { return };
         let is_eligible = |progress: &Progress| {
-            server.now >= progress.transfer_backoff_until && progress.is_improvement(server, cause)
+            server.now >= progress.transfer_backoff_until && progress.is_better_leader(server, cause)
         };
         // `begin_transfer` fails only if a transfer is already under way.
         if let Some(to) = self.best_successor(server, is_eligible)
             && self.begin_transfer(server, Some(to)).is_ok()
         {
             server.transfers.automatic = Some(AutomaticTransfer { to, began: server.now, cause });
-            self.forget_advantages();
+            self.reset_advantages();
         }
     }
 
@@ -179,7 +180,7 @@ impl Leader {
         let is_removed = server.history.latest_index() <= server.commit_index && !server.is_voter();
         if is_removed {
             Some(TransferCause::Removed)
-        } else if !server.damage.is_whole(server.terms.last()) {
+        } else if !server.corruption.is_intact(server.terms.last()) {
             Some(TransferCause::LogIsDamaged)
         } else if disk_hangs {
             Some(TransferCause::DiskHangs)
@@ -194,29 +195,29 @@ impl Leader {
 impl Progress {
     /// Whether the peer would be a better leader than this node. A leader that cannot serve accepts a successor
     /// with a nearly full disk, because that successor can still commit commands that delete data.
-    fn is_improvement(&self, server: &Server, cause: TransferCause) -> bool {
+    fn is_better_leader(&self, server: &Server, cause: TransferCause) -> bool {
         match cause {
             TransferCause::Removed | TransferCause::LogIsDamaged => true,
             // Writes to a full disk block until space is freed, so skip the latency comparison.
-            TransferCause::DiskHangs => server.disk_is_full || self.is_faster_than_hang(server),
+            TransferCause::DiskHangs => server.disk_is_full || self.hang_justifies_transfer(server),
             TransferCause::DiskIsFull => !self.disk_is_full,
-            TransferCause::DiskIsSlow { .. } => !self.disk_is_full && self.stays_faster(server),
+            TransferCause::DiskIsSlow { .. } => !self.disk_is_full && self.is_consistently_faster(server),
         }
     }
 
     /// The last entry that the leader can send to the peer: the last one of the leader's log, or the one
     /// before the next damaged entry.
     fn last_sendable(&self, server: &Server) -> LogIndex {
-        let hole = server.damage.next_hole(self.match_index.next());
+        let hole = server.corruption.next_hole(self.match_index.next());
         hole.map_or(server.terms.last().index, LogIndex::prev)
     }
 
     /// Predicts the last entry of the peer's log after replication has finished. The result is usually the
     /// entry at `last_sendable`. If the leader's log is damaged, the peer may already have entries that the
-    /// leader cannot send. The result is then the last entry that the peer has reported (`votes_from`).
-    fn last_entry(&self, server: &Server) -> EntryId {
+    /// leader cannot send. The result is then the last entry that the peer has reported (`vote_floor`).
+    fn predicted_last_entry(&self, server: &Server) -> EntryId {
         let index = self.last_sendable(server);
         let sent = server.terms.term_at(index).map(|term| EntryId::new(term, index));
-        sent.max(self.votes_from).unwrap_or_default()
+        sent.max(self.vote_floor).unwrap_or_default()
     }
 }

@@ -56,25 +56,25 @@ impl Cache {
         if self.blocks.front().is_none_or(|block| block.first_index() > from) {
             return None;
         }
-        let mut at = self.block_of(from);
+        let mut at = self.find_block(from);
         let mut bytes = 0;
-        let mut found = Blocks::new();
+        let mut blocks = Blocks::new();
         while let Some(block) = self.blocks.get(at).filter(|block| block.first_index() <= through) {
             let block = block.slice(block.first_index().max(from), block.last_index().min(through));
             bytes += block.encoded_bytes();
-            if bytes > max_bytes && !found.is_empty() {
+            if bytes > max_bytes && !blocks.is_empty() {
                 break;
             }
-            found.push(block);
+            blocks.push(block);
             at += 1;
         }
-        Some(found)
+        Some(blocks)
     }
 
     /// The position of the first block that ends at `index` or later. The search tries the newest blocks
     /// first: they usually contain `index`, and are in the CPU cache. A binary search would cause cache
     /// misses on older blocks.
-    fn block_of(&self, index: LogIndex) -> usize {
+    fn find_block(&self, index: LogIndex) -> usize {
         let end = self.blocks.len();
         let newest = end.saturating_sub(4);
         if self.blocks.get(newest).is_some_and(|block| block.first_index() <= index) {

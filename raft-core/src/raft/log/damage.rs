@@ -21,7 +21,7 @@ use crate::types::{EntryId, LogIndex, WriteId};
 
 /// The lost entries of a log.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Damage {
+pub(crate) struct Corruption {
     /// The damaged entries. Their index and term are still known.
     holes: BTreeSet<LogIndex>,
     floor: VoteFloor,
@@ -30,7 +30,7 @@ pub(crate) struct Damage {
     filling: VecDeque<(WriteId, LogIndex, LogIndex)>,
 }
 
-impl Damage {
+impl Corruption {
     pub(crate) fn new(holes: impl IntoIterator<Item = LogIndex>, floor: VoteFloor) -> Self {
         Self { holes: holes.into_iter().collect(), floor, filling: VecDeque::new() }
     }
@@ -39,19 +39,19 @@ impl Damage {
     /// `last` is the last entry of the log. If the node does not know where its log once ended
     /// (`VoteFloor::Unknown`), it assumes that entries are missing after `last`.
     pub(crate) fn first_hole(&self, last: EntryId) -> Option<LogIndex> {
-        let missing = self.floor_above(last) != Some(last);
+        let missing = self.vote_floor(last) != Some(last);
         self.holes.first().copied().or_else(|| missing.then(|| last.index.next()))
     }
 
     /// Whether the log, which ends at `last`, has lost no entries.
-    pub(crate) fn is_whole(&self, last: EntryId) -> bool {
-        self.holes.is_empty() && self.floor_above(last) == Some(last)
+    pub(crate) fn is_intact(&self, last: EntryId) -> bool {
+        self.holes.is_empty() && self.vote_floor(last) == Some(last)
     }
 
     /// The last entry that this node may have acknowledged: normally `last` (the end of the log), but possibly a later
     /// entry if the tail was lost. The node votes only for candidates that are at least this up-to-date. Returns `None`
     /// if the node does not know what it lost, and so must never vote again.
-    pub(crate) fn floor_above(&self, last: EntryId) -> Option<EntryId> {
+    pub(crate) fn vote_floor(&self, last: EntryId) -> Option<EntryId> {
         match self.floor {
             VoteFloor::LastEntry => Some(last),
             VoteFloor::Entry(floor) => Some(last.max(floor)),
@@ -70,7 +70,7 @@ impl Damage {
     }
 
     /// Records that the entry at `index` is damaged.
-    pub(crate) fn found(&mut self, index: LogIndex) {
+    pub(crate) fn add_hole(&mut self, index: LogIndex) {
         self.holes.insert(index);
     }
 
@@ -79,10 +79,10 @@ impl Damage {
     pub(crate) fn fill(&mut self, block: &Block, id: WriteId) -> Vec<Block> {
         let mut fills = Vec::new();
         let mut from = block.first_index();
-        while let Some(first) = self.open_hole(from).filter(|hole| *hole <= block.last_index()) {
-            let open =
+        while let Some(first) = self.next_unfilled_hole(from).filter(|hole| *hole <= block.last_index()) {
+            let unfilled =
                 self.holes.range(first..=block.last_index()).filter(|hole| !self.is_being_filled(**hole));
-            let adjacent = open.zip(first.0..);
+            let adjacent = unfilled.zip(first.0..);
             let last = adjacent.take_while(|(hole, index)| hole.0 == *index).last();
             let last = last.map_or(first, |(hole, _)| *hole);
             fills.push(block.slice(first, last));
@@ -93,7 +93,7 @@ impl Damage {
     }
 
     /// The first damaged entry at or after `from` that no pending write replaces.
-    pub(crate) fn open_hole(&self, from: LogIndex) -> Option<LogIndex> {
+    pub(crate) fn next_unfilled_hole(&self, from: LogIndex) -> Option<LogIndex> {
         self.holes.range(from..).copied().find(|hole| !self.is_being_filled(*hole))
     }
 
@@ -108,7 +108,7 @@ impl Damage {
 
     /// Marks damaged entries as repaired if their replacements are now durable. Returns true if at least one
     /// entry was repaired.
-    pub(crate) fn filled(&mut self, is_durable: impl Fn(WriteId) -> bool) -> bool {
+    pub(crate) fn complete_fills(&mut self, is_durable: impl Fn(WriteId) -> bool) -> bool {
         let before = self.holes.len();
         while let Some((_, first, last)) = self.filling.pop_front_if(|(id, ..)| is_durable(*id)) {
             self.holes.retain(|hole| !(first..=last).contains(hole));
@@ -123,7 +123,7 @@ impl Damage {
     }
 
     /// Forgets the damaged entries through `index`, because a snapshot covers them.
-    pub(crate) fn covered(&mut self, index: LogIndex) {
+    pub(crate) fn compact(&mut self, index: LogIndex) {
         self.holes = self.holes.split_off(&index.next());
     }
 }

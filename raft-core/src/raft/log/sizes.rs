@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 
 use crate::types::LogIndex;
 
-/// The minimum number of appended bytes between two samples in `LogSizes::marks`.
-const MARK_BYTES: u64 = 1 << 20;
+/// The minimum number of appended bytes between two samples in `LogSizes::samples`.
+const SAMPLE_BYTES: u64 = 1 << 20;
 
 /// The sizes of the entries in a log.
 #[derive(Clone, Debug, Default)]
@@ -16,14 +16,14 @@ pub(crate) struct LogSizes {
     /// Total bytes appended, excluding entries that were later truncated.
     total: u64,
     /// Samples of the running total, oldest first: an index, and `total` just after that entry was appended.
-    marks: VecDeque<(LogIndex, u64)>,
+    samples: VecDeque<(LogIndex, u64)>,
 }
 
 impl LogSizes {
     pub(crate) fn append(&mut self, last: LogIndex, bytes: usize) {
         self.total += bytes as u64;
-        if self.marks.back().is_none_or(|(_, total)| self.total >= total + MARK_BYTES) {
-            self.marks.push_back((last, self.total));
+        if self.samples.back().is_none_or(|(_, total)| self.total >= total + SAMPLE_BYTES) {
+            self.samples.push_back((last, self.total));
         }
     }
 
@@ -31,31 +31,31 @@ impl LogSizes {
     /// before `from`. `total` is then slightly too low, because it omits the entries between that sample and
     /// `from`.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
-        while self.marks.pop_back_if(|(index, _)| *index >= from).is_some() {}
-        self.total = self.marks.back().map_or(0, |(_, total)| *total);
+        while self.samples.pop_back_if(|(index, _)| *index >= from).is_some() {}
+        self.total = self.samples.back().map_or(0, |(_, total)| *total);
     }
 
     /// Records that the log has removed the entries through `through`. Keeps the last sample at or before
     /// `through`, because `bytes_after` measures the oldest remaining entries from that sample.
     pub(crate) fn compact(&mut self, through: LogIndex) {
-        while self.marks.get(1).is_some_and(|(index, _)| *index <= through) {
-            self.marks.pop_front();
+        while self.samples.get(1).is_some_and(|(index, _)| *index <= through) {
+            self.samples.pop_front();
         }
     }
 
     /// The bytes of the entries after `index`.
     pub(crate) fn bytes_after(&self, index: LogIndex) -> u64 {
-        let after = self.marks.partition_point(|(mark, _)| *mark <= index);
-        let before = after.checked_sub(1).map_or(0, |at| self.marks[at].1);
+        let after = self.samples.partition_point(|(sampled, _)| *sampled <= index);
+        let before = after.checked_sub(1).map_or(0, |at| self.samples[at].1);
         self.total - before
     }
 
     /// The earliest index `i` such that the entries in `(i, through]` fit in `bytes`. Their actual size may exceed
-    /// `bytes` by up to twice [`MARK_BYTES`].
+    /// `bytes` by up to twice [`SAMPLE_BYTES`].
     pub(crate) fn earliest_within(&self, through: LogIndex, bytes: u64) -> LogIndex {
         let end = self.total - self.bytes_after(through);
-        match end.checked_sub(bytes.saturating_add(MARK_BYTES)) {
-            Some(start) => self.marks[self.marks.partition_point(|(_, total)| *total < start)].0,
+        match end.checked_sub(bytes.saturating_add(SAMPLE_BYTES)) {
+            Some(start) => self.samples[self.samples.partition_point(|(_, total)| *total < start)].0,
             None => LogIndex::ZERO,
         }
     }
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_counted_from_the_mark_before_the_index() {
+    fn bytes_are_counted_from_the_sample_before_the_index() {
         let mut sizes = LogSizes::default();
         for index in 1..=10 {
             sizes.append(LogIndex(index), 1 << 19);

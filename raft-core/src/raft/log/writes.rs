@@ -25,7 +25,7 @@ use crate::types::{EntryId, HardState, LogIndex, WriteId};
 pub(crate) struct Writes {
     open: Option<Write>,
     /// If the open write truncates the log, the last index that it keeps. 0 if the write resets the log.
-    open_cut: Option<LogIndex>,
+    open_truncated_to: Option<LogIndex>,
     /// The id of the last write that `take` has returned.
     last_closed: WriteId,
     pending: VecDeque<Pending>,
@@ -47,7 +47,7 @@ struct Pending {
     submitted_at: Time,
     hard_state: Option<HardState>,
     /// If this write truncates the log, the last index that it keeps. 0 if the write resets the log.
-    cut: Option<LogIndex>,
+    truncated_to: Option<LogIndex>,
     /// The index at which the log on the disk ends after this write. `None` if the end does not change.
     last: Option<LogIndex>,
 }
@@ -57,7 +57,7 @@ impl Writes {
     pub(crate) const fn new(hard_state: HardState, last: LogIndex) -> Self {
         Self {
             open: None,
-            open_cut: None,
+            open_truncated_to: None,
             last_closed: WriteId(0),
             pending: VecDeque::new(),
             completed: WriteId(0),
@@ -101,8 +101,11 @@ impl Writes {
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         let open = self.open();
         // Drops the queued repairs (`fill`) of truncated entries. A repair must not rewrite a removed entry.
-        open.fill =
-            open.fill.drain(..).filter_map(|block| kept(&block, block.first_index(), from.prev())).collect();
+        open.fill = open
+            .fill
+            .drain(..)
+            .filter_map(|block| slice_within(&block, block.first_index(), from.prev()))
+            .collect();
         while let Some(block) = open.append.pop() {
             if block.last_index() < from {
                 open.append.push(block);
@@ -117,7 +120,7 @@ impl Writes {
         if open.reset.is_none() {
             open.truncate_from = Some(open.truncate_from.map_or(from, |earlier| earlier.min(from)));
         }
-        self.cut(from.prev());
+        self.record_truncation(from.prev());
     }
 
     /// Drops queued repairs of compacted entries, up to and including `through`.
@@ -126,7 +129,7 @@ impl Writes {
             open.fill = open
                 .fill
                 .drain(..)
-                .filter_map(|block| kept(&block, through.next(), block.last_index()))
+                .filter_map(|block| slice_within(&block, through.next(), block.last_index()))
                 .collect();
         }
     }
@@ -138,16 +141,16 @@ impl Writes {
         open.fill.clear();
         open.truncate_from = None;
         open.reset = Some(base);
-        self.cut(LogIndex::ZERO);
+        self.record_truncation(LogIndex::ZERO);
     }
 
-    /// Records that the next disk write removes the entries after `keeps`, so they no longer count as
+    /// Records that the next disk write removes the entries after `last_kept`, so they no longer count as
     /// durable.
-    fn cut(&mut self, keeps: LogIndex) {
-        self.open_cut = Some(self.open_cut.map_or(keeps, |cut| cut.min(keeps)));
+    fn record_truncation(&mut self, last_kept: LogIndex) {
+        self.open_truncated_to = Some(self.open_truncated_to.map_or(last_kept, |cut| cut.min(last_kept)));
         // Enforces invariant `durable-prefix`: `durable_last` decreases at once, before the truncation
         // reaches the disk.
-        self.durable_last = self.durable_last.min(keeps);
+        self.durable_last = self.durable_last.min(last_kept);
     }
 
     /// Returns the changes collected since the last call as one write, if there are any, and records the
@@ -162,7 +165,7 @@ impl Writes {
             id: write.id,
             submitted_at: now,
             hard_state: write.hard_state,
-            cut: self.open_cut.take(),
+            truncated_to: self.open_truncated_to.take(),
             last: touches_log.then_some(last),
         });
         self.last_closed = write.id;
@@ -175,7 +178,7 @@ impl Writes {
             return false;
         }
         // One sync can complete several writes, which the log store then reports one by one.
-        let began = self.stalled_since().filter(|began| *began < now);
+        let began = self.busy_since().filter(|began| *began < now);
         self.last_duration = began.map_or(self.last_duration, |began| now.saturating_since(began));
         (self.completed, self.completed_at) = (id, now);
         while let Some(write) = self.pending.pop_front_if(|write| write.id <= id) {
@@ -184,7 +187,7 @@ impl Writes {
         }
         // Enforces invariant `durable-prefix`: entries that an unfinished write will remove do not count as
         // durable.
-        let cuts = self.pending.iter().filter_map(|write| write.cut).chain(self.open_cut);
+        let cuts = self.pending.iter().filter_map(|write| write.truncated_to).chain(self.open_truncated_to);
         self.durable_last = cuts.fold(self.durable_last, LogIndex::min);
         true
     }
@@ -208,7 +211,7 @@ impl Writes {
     ///
     /// This is when the write was submitted or when the previous write completed, whichever is later. Time
     /// spent queued behind other writes is excluded, because it does not mean that the disk hangs.
-    pub(crate) fn stalled_since(&self) -> Option<Time> {
+    pub(crate) fn busy_since(&self) -> Option<Time> {
         self.pending.front().map(|write| write.submitted_at.max(self.completed_at))
     }
 
@@ -224,7 +227,7 @@ impl Writes {
 }
 
 /// The entries of `block` that are in `from..=through`, if there are any.
-fn kept(block: &Block, from: LogIndex, through: LogIndex) -> Option<Block> {
+fn slice_within(block: &Block, from: LogIndex, through: LogIndex) -> Option<Block> {
     let (first, last) = (block.first_index().max(from), block.last_index().min(through));
     (first <= last).then(|| block.slice(first, last))
 }

@@ -21,7 +21,7 @@ pub(in crate::raft) struct Applying {
     /// The first entry that the state machine has not received yet.
     next: LogIndex,
     /// The last index and the bytes of each batch that the state machine has received and not applied yet.
-    under_way: VecDeque<(LogIndex, usize)>,
+    in_flight: VecDeque<(LogIndex, usize)>,
     bytes: usize,
     fetching: bool,
 }
@@ -29,7 +29,7 @@ pub(in crate::raft) struct Applying {
 impl Applying {
     /// Starts with a state machine that has applied all entries through `applied`.
     pub(in crate::raft) const fn new(applied: LogIndex) -> Self {
-        Self { next: applied.next(), under_way: VecDeque::new(), bytes: 0, fetching: false }
+        Self { next: applied.next(), in_flight: VecDeque::new(), bytes: 0, fetching: false }
     }
 
     /// The last entry that the state machine has received.
@@ -37,8 +37,8 @@ impl Applying {
         self.next.prev()
     }
 
-    pub(in crate::raft) fn applied(&mut self, through: LogIndex) {
-        while let Some((_, bytes)) = self.under_way.pop_front_if(|(last, _)| *last <= through) {
+    pub(in crate::raft) fn mark_applied(&mut self, through: LogIndex) {
+        while let Some((_, bytes)) = self.in_flight.pop_front_if(|(last, _)| *last <= through) {
             self.bytes -= bytes;
         }
     }
@@ -76,19 +76,19 @@ impl Server {
         let Some(last) = blocks.last().map(Block::last_index) else { return };
         let bytes = blocks.iter().map(Block::encoded_bytes).sum();
         self.applying.next = last.next();
-        self.applying.under_way.push_back((last, bytes));
+        self.applying.in_flight.push_back((last, bytes));
         self.applying.bytes += bytes;
         self.effects.push(Effect::Apply(blocks));
     }
 
     /// Handles entries that were read from the log for the state machine. Returns true if the read has found
     /// a damaged entry, which the caller must report to the leader.
-    pub(in crate::raft) fn on_apply_read(&mut self, answer: Result<Vec<Block>, ReadFailure>) -> bool {
+    pub(in crate::raft) fn on_apply_read(&mut self, result: Result<Vec<Block>, ReadFailure>) -> bool {
         self.applying.fetching = false;
         let from = self.applying.next;
-        match answer {
+        match result {
             Ok(blocks) => {
-                if self.are_own(&blocks, from) {
+                if self.matches_log(&blocks, from) {
                     self.emit_apply(blocks.into());
                 }
                 false

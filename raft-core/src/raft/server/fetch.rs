@@ -25,11 +25,11 @@ pub(in crate::raft) enum Fetch {
 impl Server {
     /// Starts to read the entries `from..=through`, and returns the id of the read. The read stops early at
     /// the size limit, or before an entry that is damaged or not durable.
-    pub(in crate::raft) fn fetch(&mut self, what: Fetch, from: LogIndex, through: LogIndex) -> u64 {
+    pub(in crate::raft) fn fetch(&mut self, purpose: Fetch, from: LogIndex, through: LogIndex) -> u64 {
         let id = self.next_fetch;
         self.next_fetch += 1;
-        self.fetches.insert(id, what);
-        let through = through.min(self.readable_from(from));
+        self.fetches.insert(id, purpose);
+        let through = through.min(self.last_readable(from));
         let max_bytes = self.options.max_message_bytes;
         self.effects.push(Effect::Read(ReadRequest { id, from, through, max_bytes }));
         id
@@ -41,13 +41,13 @@ impl Server {
 
     /// The last entry that a read can return if it starts at `from`. The read ends before the next damaged
     /// entry.
-    pub(in crate::raft) fn readable_from(&self, from: LogIndex) -> LogIndex {
+    pub(in crate::raft) fn last_readable(&self, from: LogIndex) -> LogIndex {
         let durable = self.writes.durable_last();
-        self.damage.next_hole(from).map_or(durable, |hole| durable.min(hole.prev()))
+        self.corruption.next_hole(from).map_or(durable, |hole| durable.min(hole.prev()))
     }
 
     /// Whether `blocks` are contiguous entries of this log that start at `from`.
-    pub(in crate::raft) fn are_own(&self, blocks: &[Block], from: LogIndex) -> bool {
+    pub(in crate::raft) fn matches_log(&self, blocks: &[Block], from: LogIndex) -> bool {
         let mut next = from;
         for block in blocks {
             if block.first_index() != next || !self.terms.matches(block) {
@@ -68,7 +68,7 @@ impl Server {
             // The log has removed the entry since the read began, so the node does not need it.
             ReadFailure::Damaged { index, .. } if index <= self.terms.base().index => false,
             ReadFailure::Damaged { index, reason } if has_others => {
-                self.damage.found(index);
+                self.corruption.add_hole(index);
                 self.fall_back_on_snapshot(index);
                 self.effects.push(Effect::LogDamaged { index, reason });
                 true

@@ -11,7 +11,7 @@ use crate::types::{NodeId, Term, WriteId};
 
 /// The waiting messages, oldest first.
 #[derive(Clone, Debug, Default)]
-pub(in crate::raft) struct Held(Vec<HeldMessage>);
+pub(in crate::raft) struct HeldMessages(Vec<HeldMessage>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct HeldMessage {
@@ -35,7 +35,7 @@ impl Server {
     }
 }
 
-impl Held {
+impl HeldMessages {
     /// Holds `message` until write `until` is durable, ignoring duplicates. `term` is the current term.
     fn push(&mut self, until: WriteId, term: Term, to: NodeId, message: Message) {
         let held = HeldMessage { until, term, to, message };
@@ -49,11 +49,11 @@ impl Held {
     pub(in crate::raft) fn release(
         &mut self,
         term: Term,
-        durable: impl Fn(WriteId) -> bool,
+        is_durable: impl Fn(WriteId) -> bool,
     ) -> Vec<(NodeId, Message)> {
         self.0.retain(|held| held.term == term);
         let mut released = Vec::new();
-        while self.0.first().is_some_and(|held| durable(held.until)) {
+        while self.0.first().is_some_and(|held| is_durable(held.until)) {
             let held = self.0.remove(0);
             released.push((held.to, held.message));
         }

@@ -25,7 +25,7 @@ pub(in crate::raft) enum Reader {
 }
 
 impl Server {
-    pub(in crate::raft) fn answer_read(&mut self, reader: Reader, outcome: Result<LogIndex, ReadError>) {
+    pub(in crate::raft) fn respond_to_read(&mut self, reader: Reader, outcome: Result<LogIndex, ReadError>) {
         match reader {
             Reader::Local(ticket) => self.effects.push(Effect::ReadReady { ticket, outcome }),
             Reader::Follower { id, request } => {

@@ -45,7 +45,7 @@ impl Server {
         let unneeded = needed_after.map_or(unneeded, |needed| unneeded.min(needed));
         // If the snapshot covers a damaged entry, compaction removes that entry and all before it, regardless
         // of `retained` and `needed_after`. A peer that needs the removed entries gets the snapshot.
-        let unneeded = self.damage.last_hole_through(covered).map_or(unneeded, |hole| unneeded.max(hole));
+        let unneeded = self.corruption.last_hole_through(covered).map_or(unneeded, |hole| unneeded.max(hole));
         // The log keeps the entries that the state machine still has to receive, even if a snapshot from the
         // leader covers them. The log also keeps the entries after `durable_last`, because the log store may
         // compact only durable entries. While a truncation is pending, the disk still holds outdated entries
@@ -53,7 +53,7 @@ impl Server {
         let through = unneeded.min(self.applying.emitted()).min(self.writes.durable_last());
         if through > self.terms.base().index {
             self.terms.compact(through);
-            self.damage.covered(through);
+            self.corruption.compact(through);
             self.writes.compact(through);
             self.sizes.compact(through);
             self.effects.push(Effect::Compact { through });
@@ -63,7 +63,7 @@ impl Server {
 
     /// Whether a snapshot through `index` covers entries that this node has not committed, or has lost.
     /// Returns false if a gap would remain between the snapshot and the start of the log.
-    pub(in crate::raft) fn lacks(&self, index: LogIndex) -> bool {
+    pub(in crate::raft) fn needs_snapshot_through(&self, index: LogIndex) -> bool {
         let is_lost = self.first_hole().is_some_and(|hole| hole <= index);
         index > self.commit_index || (is_lost && index >= self.terms.base().index)
     }
@@ -77,7 +77,7 @@ impl Server {
     pub(in crate::raft) fn on_snapshot_received(&mut self, offer: SnapshotOffer, is_complete: bool) {
         match &self.installing {
             Some(Installing::Receiving(info)) if *info == offer.info => {
-                let is_wanted = is_complete && self.lacks(offer.info.meta.last.index);
+                let is_wanted = is_complete && self.needs_snapshot_through(offer.info.meta.last.index);
                 self.installing = is_wanted.then_some(Installing::Received(offer.info, offer.term));
                 self.publish_when_durable();
             }
@@ -106,7 +106,7 @@ impl Server {
     pub(in crate::raft) fn retain_after(&mut self, meta: SnapshotMeta) {
         self.commit_index = self.commit_index.max(meta.last.index);
         if self.first_hole().is_some_and(|hole| hole <= meta.last.index) {
-            self.skip_damage(&meta);
+            self.skip_corrupt_entries(&meta);
         }
         self.snapshot = meta;
         self.compact(None);
@@ -115,9 +115,9 @@ impl Server {
     /// Handles damaged entries that a snapshot covers. If the state machine has not received all entries of
     /// the snapshot, the node loads the snapshot into the state machine instead of applying these entries.
     /// The log keeps the entries after the snapshot, because the node may have acknowledged them.
-    fn skip_damage(&mut self, meta: &SnapshotMeta) {
+    fn skip_corrupt_entries(&mut self, meta: &SnapshotMeta) {
         let last = meta.last;
-        self.damage.covered(last.index);
+        self.corruption.compact(last.index);
         if last.index > self.applying.emitted() {
             self.applying = Applying::new(last.index);
             self.fetches.retain(|_, fetch| *fetch != Fetch::Apply);
@@ -131,10 +131,10 @@ impl Server {
 
     /// Handles a damaged entry. If the state machine has not received this entry yet, and the newest snapshot
     /// covers it, the node loads that snapshot into the state machine.
-    pub(super) fn fall_back_on_snapshot(&mut self, damaged: LogIndex) {
+    pub(super) fn fall_back_on_snapshot(&mut self, corrupt_index: LogIndex) {
         let meta = self.snapshot.clone();
-        if damaged <= meta.last.index && damaged > self.applying.emitted() {
-            self.skip_damage(&meta);
+        if corrupt_index <= meta.last.index && corrupt_index > self.applying.emitted() {
+            self.skip_corrupt_entries(&meta);
         }
         self.compact(None);
     }
@@ -143,7 +143,7 @@ impl Server {
     ///
     /// `[Raft Figure 13, 7 and 8]`: "Discard the entire log. Reset state machine using snapshot contents (and
     /// load snapshot's cluster configuration)".
-    pub(in crate::raft) fn restart_from(&mut self, meta: SnapshotMeta) {
+    pub(in crate::raft) fn reset_to_snapshot(&mut self, meta: SnapshotMeta) {
         // The write that discards the log queues behind earlier writes, which a full disk can block. To free
         // space for those writes, the node first compacts the entries that the state machine has received.
         let through = self.applying.emitted().min(self.writes.durable_last());
@@ -154,7 +154,7 @@ impl Server {
         self.cache = Cache::default();
         self.sizes = LogSizes::default();
         self.writes.reset(meta.last);
-        self.damage.covered(LogIndex(u64::MAX));
+        self.corruption.compact(LogIndex(u64::MAX));
         self.history = ConfigurationHistory::new(meta.configuration_index, meta.configuration.clone());
         self.commit_index = meta.last.index;
         self.fetches.clear();

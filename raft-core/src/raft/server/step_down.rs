@@ -11,18 +11,18 @@ use crate::time::Time;
 use crate::types::Term;
 
 /// Initial patience, unless two election timeouts are longer.
-const MIN_PATIENCE: Duration = Duration::from_secs(5);
-const MAX_PATIENCE: Duration = Duration::from_mins(10);
+const MIN_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_TIMEOUT: Duration = Duration::from_mins(10);
 const BACKOFF_FACTOR: u32 = 3;
 
-/// The backoff resets after `next_patience * BACKOFF_LIFETIME`, long enough for every other voter to try leading.
+/// The backoff resets after `next_timeout * BACKOFF_LIFETIME`, long enough for every other voter to try leading.
 const BACKOFF_LIFETIME: u32 = 6;
 
 #[derive(Clone, Copy, Debug)]
 pub(in crate::raft) struct StepDown {
     term: Term,
     at: Time,
-    next_patience: Duration,
+    next_timeout: Duration,
 }
 
 impl Server {
@@ -30,16 +30,16 @@ impl Server {
         self.last_step_down = Some(StepDown {
             term: self.hard_state.current_term,
             at: self.now,
-            next_patience: self.step_down_patience().saturating_mul(BACKOFF_FACTOR).min(MAX_PATIENCE),
+            next_timeout: self.step_down_timeout().saturating_mul(BACKOFF_FACTOR).min(MAX_TIMEOUT),
         });
     }
 
     /// How long connections to a quorum must keep failing before this node steps down.
-    pub(in crate::raft) fn step_down_patience(&self) -> Duration {
-        let initial = MIN_PATIENCE.max(self.options.election_timeout * 2);
+    pub(in crate::raft) fn step_down_timeout(&self) -> Duration {
+        let initial = MIN_TIMEOUT.max(self.options.election_timeout * 2);
         match self.last_step_down {
-            Some(StepDown { at, next_patience, .. }) if self.now < at + next_patience * BACKOFF_LIFETIME => {
-                next_patience.max(initial)
+            Some(StepDown { at, next_timeout, .. }) if self.now < at + next_timeout * BACKOFF_LIFETIME => {
+                next_timeout.max(initial)
             }
             _ => initial,
         }

@@ -16,24 +16,24 @@ use crate::time::Time;
 pub(in crate::raft) struct ElectionTimer {
     expires_at: Time,
     /// Whether the timer has expired once, so that the node campaigns when the timer expires again.
-    has_warned: bool,
+    in_second_stage: bool,
 }
 
 impl ElectionTimer {
-    /// A timer that starts a campaign at `moment`, without the extra wait of one heartbeat interval.
-    pub(in crate::raft) const fn at(moment: Time) -> Self {
-        Self { expires_at: moment, has_warned: true }
+    /// A timer that starts a campaign at `deadline`, without the extra wait of one heartbeat interval.
+    pub(in crate::raft) const fn at(deadline: Time) -> Self {
+        Self { expires_at: deadline, in_second_stage: true }
     }
 
-    /// A timer that starts a campaign after an election timeout plus random jitter of up to `spread`, which makes split
+    /// A timer that starts a campaign after an election timeout plus random jitter of up to `max_jitter`, which makes split
     /// votes rare.
-    pub(super) fn started(now: Time, spread: Duration, options: &Options, rng: &mut Rng) -> Self {
-        let spread = u64::try_from(spread.as_nanos()).unwrap_or(u64::MAX).max(1);
-        let jitter = Duration::from_nanos(rng.below(spread));
-        // The first stage is one heartbeat interval shorter, because `has_expired` adds that interval as the
+    pub(super) fn randomized(now: Time, max_jitter: Duration, options: &Options, rng: &mut Rng) -> Self {
+        let max_jitter = u64::try_from(max_jitter.as_nanos()).unwrap_or(u64::MAX).max(1);
+        let jitter = Duration::from_nanos(rng.below(max_jitter));
+        // The first stage is one heartbeat interval shorter, because `poll_expired` adds that interval as the
         // second stage. `Options::validate` limits the interval, so the subtraction cannot underflow.
-        let until_warning = options.election_timeout - options.heartbeat_interval + jitter;
-        Self { expires_at: now + until_warning, has_warned: false }
+        let first_stage = options.election_timeout - options.heartbeat_interval + jitter;
+        Self { expires_at: now + first_stage, in_second_stage: false }
     }
 
     /// When the timer expires next.
@@ -43,17 +43,17 @@ impl ElectionTimer {
 
     /// Whether the node campaigns when the timer expires next.
     #[cfg(feature = "testing")]
-    pub(in crate::raft) const fn has_warned(self) -> bool {
-        self.has_warned
+    pub(in crate::raft) const fn in_second_stage(self) -> bool {
+        self.in_second_stage
     }
 
     /// Returns whether the node must campaign now. At the first expiry, this method returns false and extends
     /// the timer by one heartbeat interval.
-    pub(in crate::raft) fn has_expired(&mut self, now: Time, heartbeat_interval: Duration) -> bool {
+    pub(in crate::raft) fn poll_expired(&mut self, now: Time, heartbeat_interval: Duration) -> bool {
         if now < self.expires_at {
             return false;
         }
-        if !self.has_warned {
+        if !self.in_second_stage {
             *self = Self::at(now + heartbeat_interval);
             return false;
         }
@@ -66,17 +66,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_late_timer_leaves_time_to_read_what_has_arrived() {
+    fn a_late_timer_leaves_time_to_read_queued_heartbeats() {
         let (options, mut rng) = (Options::default(), Rng::new(1));
         let (timeout, heartbeat) = (options.election_timeout, options.heartbeat_interval);
         for _ in 0..100 {
-            let mut timer = ElectionTimer::started(Time::ZERO, timeout, &options, &mut rng);
+            let mut timer = ElectionTimer::randomized(Time::ZERO, timeout, &options, &mut rng);
             let on_time = timer.expires_at() + heartbeat;
             assert!(Time::ZERO + timeout <= on_time && on_time < Time::ZERO + timeout * 2);
             let late = Time::ZERO + timeout * 9;
-            assert!(!timer.has_expired(late, heartbeat));
-            assert!(!timer.has_expired(late, heartbeat));
-            assert!(timer.has_expired(late + heartbeat, heartbeat));
+            assert!(!timer.poll_expired(late, heartbeat));
+            assert!(!timer.poll_expired(late, heartbeat));
+            assert!(timer.poll_expired(late + heartbeat, heartbeat));
         }
     }
 }

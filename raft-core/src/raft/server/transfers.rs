@@ -11,11 +11,11 @@ use crate::time::Time;
 use crate::types::NodeId;
 
 /// A transfer is *recent* for this long.
-const RECENT: Duration = Duration::from_mins(5);
+const RECENT_WINDOW: Duration = Duration::from_mins(5);
 
 /// How long a leader tolerates its slow disk after zero, one, or several recent transfers.
-const PATIENCE: [Duration; 3] = [Duration::from_secs(3), Duration::from_secs(6), MAX_PATIENCE];
-pub(in crate::raft) const MAX_PATIENCE: Duration = Duration::from_mins(1);
+const GRACE_PERIODS: [Duration; 3] = [Duration::from_secs(3), Duration::from_secs(6), MAX_GRACE_PERIOD];
+pub(in crate::raft) const MAX_GRACE_PERIOD: Duration = Duration::from_mins(1);
 
 /// A leadership transfer that the leader started on its own. It may have failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,23 +82,23 @@ impl Transfers {
     }
 
     /// How long a quorum must stay much faster than this node before it transfers leadership.
-    pub(in crate::raft) fn patience(&self, now: Time) -> Duration {
-        PATIENCE[self.recent(now)]
+    pub(in crate::raft) fn grace_period(&self, now: Time) -> Duration {
+        GRACE_PERIODS[self.recent_count(now)]
     }
 
-    /// Whether there were enough recent transfers to reach `MAX_PATIENCE`.
+    /// Whether there were enough recent transfers to reach `MAX_GRACE_PERIOD`.
     pub(in crate::raft) fn are_frequent(&self, now: Time) -> bool {
-        self.recent(now) == self.seen.len()
+        self.recent_count(now) == self.seen.len()
     }
 
-    fn recent(&self, now: Time) -> usize {
-        self.seen.iter().flatten().filter(|at| now < **at + RECENT).count()
+    fn recent_count(&self, now: Time) -> usize {
+        self.seen.iter().flatten().filter(|at| now < **at + RECENT_WINDOW).count()
     }
 
     /// Whether this node has recently started a transfer because its disk was slow.
-    pub(in crate::raft) fn was_slow(&self, now: Time) -> bool {
+    pub(in crate::raft) fn disk_was_slow(&self, now: Time) -> bool {
         self.automatic.is_some_and(|AutomaticTransfer { began, cause, .. }| {
-            matches!(cause, TransferCause::DiskIsSlow { .. }) && now < began + RECENT
+            matches!(cause, TransferCause::DiskIsSlow { .. }) && now < began + RECENT_WINDOW
         })
     }
 }

@@ -2,7 +2,7 @@ use super::*;
 use crate::testing::world::{Plan, World};
 
 #[test]
-fn the_chart_of_a_long_run_ends_in_the_state_in_which_the_run_ended() {
+fn chart_of_long_run_shows_final_state() {
     for seed in [20_284, 7, 8, 9] {
         let plan = Plan::draw(seed);
         let mut world = World::new(seed, plan.clone()).expect("the cluster starts");

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use super::Sent;
-use super::messages::{content, kind};
+use super::messages::{content_hash, kind};
 use crate::membership::configuration::MemberChange;
 use crate::raft::message::ReadProof;
 use crate::testing::sim_log::Survivors;
@@ -134,8 +134,8 @@ pub struct Command {
 }
 
 impl Delivery {
-    pub(in crate::testing) fn of(sent: &Sent) -> Self {
+    pub(in crate::testing) fn from_sent(sent: &Sent) -> Self {
         let Sent { from, digest, ref message, .. } = *sent;
-        Self { from, kind: kind(message), content: content(message), digest }
+        Self { from, kind: kind(message), content: content_hash(message), digest }
     }
 }

@@ -42,25 +42,25 @@ pub(in crate::testing) struct ApplyHistory {
 impl ApplyHistory {
     /// Checks an `entry` that a node applies. `after` is the node's previous applied index. If the entry
     /// comes from a proposal, `ticket` identifies that proposal.
-    pub(super) fn applied(
+    pub(super) fn record_applied(
         &mut self,
         after: LogIndex,
         entry: AppliedEntry,
         ticket: Option<Ticket>,
     ) -> Result<(), Violation> {
         check_apply_order(after, entry.id)?;
-        let place = usize::try_from(after.0).expect("simulated logs are short");
-        let expected = self.entries.get(place).copied();
+        let position = usize::try_from(after.0).expect("simulated logs are short");
+        let expected = self.entries.get(position).copied();
         if expected == Some(entry) {
             return Ok(());
         }
-        let what = || {
+        let message = || {
             format!(
                 "a node applies {entry:?} after entry {after}, but another node applied {expected:?} at that \
              position"
             )
         };
-        Rule::StateMachineSafety.require(place == self.entries.len(), what)?;
+        Rule::StateMachineSafety.require(position == self.entries.len(), message)?;
         self.entries.push(entry);
         ticket.map_or(Ok(()), |ticket| self.check_proposal(entry, ticket))
     }
@@ -69,11 +69,11 @@ impl ApplyHistory {
         let AppliedEntry { id, reply, .. } = entry;
         let proposal = self.proposal(ticket);
         if let Some((first, _)) = proposal.applied {
-            let what = format!("proposal {} is applied twice, at entries {first} and {id}", ticket.0);
-            return Err(Violation::new(Rule::ExactlyOnce, what));
+            let message = format!("proposal {} is applied twice, at entries {first} and {id}", ticket.0);
+            return Err(Violation::new(Rule::ExactlyOnce, message));
         }
-        let what = || format!("proposal {} is applied at entry {id}, although it was refused", ticket.0);
-        Rule::TruthfulAnswers.require(!proposal.is_refused, what)?;
+        let message = || format!("proposal {} is applied at entry {id}, although it was refused", ticket.0);
+        Rule::TruthfulAnswers.require(!proposal.is_refused, message)?;
         proposal.applied = Some((id, reply));
         let Command { client, seq, .. } = proposal.command;
         if client == 0 || reply == REFUSED {
@@ -83,13 +83,13 @@ impl ApplyHistory {
         if first != id && reply == expected {
             mark!(DuplicateServed);
         }
-        let what =
+        let message =
             || format!("command {seq} of client {client} takes effect twice, at entries {first} and {id}");
-        Rule::ExactlyOnce.require(reply == expected, what)
+        Rule::ExactlyOnce.require(reply == expected, message)
     }
 
     /// The index of the entry at which the first command of a client took effect.
-    pub(super) fn first_of(&self, client: u16) -> Option<LogIndex> {
+    pub(super) fn first_command_index(&self, client: u16) -> Option<LogIndex> {
         self.executed.get(&(client, 1)).map(|(first, _)| first.index)
     }
 

@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::apply_history::ApplyHistory;
+use super::index_of;
 use super::node::{Running, SimNode};
-use super::place_of;
 use crate::block::{Block, EntryKind};
 use crate::membership::configuration::Configuration;
 use crate::raft::input::Ticket;
@@ -40,7 +40,7 @@ pub(in crate::testing) struct Checker {
     /// The candidate for which each node voted in each term.
     votes: BTreeMap<(NodeId, Term), NodeId>,
     /// The nodes to which a leader has sent `TimeoutNow`, each with the term of that leader.
-    orders: BTreeSet<(NodeId, Term)>,
+    timeout_now_targets: BTreeSet<(NodeId, Term)>,
     /// The snapshots of all nodes, by the index of their last entry.
     snapshots: BTreeMap<LogIndex, SnapshotInfo>,
     /// The applied entries. The state machines of all nodes share this history.
@@ -48,7 +48,7 @@ pub(in crate::testing) struct Checker {
     /// Every configuration that any node has written.
     configurations: BTreeMap<EntryId, Arc<Configuration>>,
     /// The newest committed configuration, and its index.
-    agreed: Option<(LogIndex, Arc<Configuration>)>,
+    committed_configuration: Option<(LogIndex, Arc<Configuration>)>,
     /// For each pending read, the highest commit index on any node when the read began.
     reads: BTreeMap<Ticket, LogIndex>,
     pub(super) cluster_id: Option<ClusterId>,
@@ -65,7 +65,7 @@ struct CheckerView {
     applied: EntryId,
     term: Term,
     vote: Option<NodeId>,
-    leads: bool,
+    is_leader: bool,
     /// The configurations in the log of the node, ascending by index.
     configurations: Vec<(LogIndex, Arc<Configuration>)>,
     /// The previous configuration, if the node has appended a new one in this step.
@@ -74,7 +74,7 @@ struct CheckerView {
     starts: u32,
     /// The highest term in which the node has sent a message that requires a durable term. The node must not
     /// restart in an earlier term.
-    promised: Term,
+    promised_term: Term,
 }
 
 impl Checker {
@@ -83,13 +83,13 @@ impl Checker {
     }
 
     /// Checks the disk of a node that has just started, and rebuilds its [`CheckerView`] from the disk.
-    pub(super) fn started(&mut self, place: usize, node: &SimNode) -> Result<(), Violation> {
+    pub(super) fn on_start(&mut self, node_index: usize, node: &SimNode) -> Result<(), Violation> {
         let Some(running) = &node.running else { return Ok(()) };
         let Recovered { mut hard_state, base, last, runs, configurations, floor, .. } =
             node.with_disk(LogImage::recovered);
         // A power failure during the write that creates a cluster can leave term 1 on disk with an empty log.
         // The node then starts in term 0, so the checker expects term 0. Losing term 1 is a violation only if
-        // the node has sent messages in term 1. The check of `promised` below detects that case.
+        // the node has sent messages in term 1. The check of `promised_term` below detects that case.
         let is_empty = last == EntryId::ZERO && floor == VoteFloor::LastEntry;
         // The same applies to term 2 and the self-vote, which a sole voter includes in that write.
         let (raft, vote) = (running.driver.raft(), (hard_state.current_term, hard_state.voted_for));
@@ -97,8 +97,8 @@ impl Checker {
         if is_empty && (vote == (Term(1), None) || has_campaigned) {
             hard_state = HardState::default();
         }
-        let before = self.views.get(place);
-        let promised = before.map_or(Term(0), |view| view.promised);
+        let before = self.views.get(node_index);
+        let promised_term = before.map_or(Term(0), |view| view.promised_term);
         let same_term = before.filter(|view| view.term == hard_state.current_term);
         let starts = same_term.map_or(0, |view| view.starts) + 1;
         if starts == 5 {
@@ -115,7 +115,7 @@ impl Checker {
             |id: EntryId| id.index < base.index && self.history.committed_at(id.index) == Some(id);
         let written = self.configurations.iter().filter(|(id, _)| log.contains(**id) || is_covered(**id));
         let written = written.map(|(id, members)| (id.index, Arc::clone(members)));
-        let configurations = members::recovered(running.driver.raft().snapshot(), written);
+        let configurations = members::recovered_configurations(running.driver.raft().snapshot(), written);
         let view = CheckerView {
             log,
             last_write: WriteId(0),
@@ -123,59 +123,59 @@ impl Checker {
             applied: running.driver.applied(),
             term: hard_state.current_term,
             vote: hard_state.voted_for,
-            leads: false,
+            is_leader: false,
             configurations,
             replaced: None,
             starts,
-            promised,
+            promised_term,
         };
-        if view.term < promised {
-            return Err(term_fell(node.id, promised, view.term));
+        if view.term < promised_term {
+            return Err(term_regressed(node.id, promised_term, view.term));
         }
-        if place == self.views.len() {
+        if node_index == self.views.len() {
             self.views.push(view);
         } else {
-            self.views[place] = view;
+            self.views[node_index] = view;
         }
         for block in node.with_disk(|image| image.blocks().cloned().collect::<Vec<_>>()) {
-            let previous = self.views[place].log.term_at(block.first_index().prev()).unwrap_or_default();
+            let previous = self.views[node_index].log.term_at(block.first_index().prev()).unwrap_or_default();
             self.check_block(node.id, &block, previous)?;
         }
         Ok(())
     }
 
-    pub(super) fn check_node(&mut self, place: usize, nodes: &[SimNode]) -> Result<(), Violation> {
-        let Some(running) = &nodes[place].running else { return Ok(()) };
+    pub(super) fn check_node(&mut self, node_index: usize, nodes: &[SimNode]) -> Result<(), Violation> {
+        let Some(running) = &nodes[node_index].running else { return Ok(()) };
         let (raft, applied) = (running.driver.raft(), running.driver.applied());
         self.cluster_id = self.cluster_id.or(raft.durable().0.cluster_id);
-        self.check_term(place, raft)?;
-        self.check_written(place, raft)?;
-        if std::mem::replace(&mut self.views[place].applied, applied) != applied {
-            check_applied(&nodes[place], applied)?;
+        self.check_term(node_index, raft)?;
+        self.check_written(node_index, raft)?;
+        if std::mem::replace(&mut self.views[node_index].applied, applied) != applied {
+            check_applied(&nodes[node_index], applied)?;
         }
-        self.check_commit_index(place, nodes)?;
-        let leads = raft.role() == RoleName::Leader;
-        let led = std::mem::replace(&mut self.views[place].leads, leads);
-        if leads && !led {
-            self.history.elected(raft)?;
-            self.check_election_quorum(place, raft)?;
+        self.check_commit_index(node_index, nodes)?;
+        let is_leader = raft.role() == RoleName::Leader;
+        let was_leader = std::mem::replace(&mut self.views[node_index].is_leader, is_leader);
+        if is_leader && !was_leader {
+            self.history.record_leader(raft)?;
+            self.check_election_quorum(node_index, raft)?;
             self.mark_new_leader(raft, nodes);
-        } else if led && !leads {
+        } else if was_leader && !is_leader {
             mark!(LeaderMissesQuorum);
         }
-        if leads { messages::check_match_indexes(raft, nodes) } else { Ok(()) }
+        if is_leader { messages::check_match_indexes(raft, nodes) } else { Ok(()) }
     }
 
-    fn check_term(&mut self, place: usize, raft: &Raft) -> Result<(), Violation> {
+    fn check_term(&mut self, node_index: usize, raft: &Raft) -> Result<(), Violation> {
         let HardState { current_term: term, voted_for: vote, .. } = raft.hard_state();
-        let view = &mut self.views[place];
+        let view = &mut self.views[node_index];
         if term < view.term || (term == view.term && view.vote.is_some() && vote != view.vote) {
-            return Err(term_fell(raft.id(), view.term, term));
+            return Err(term_regressed(raft.id(), view.term, term));
         }
-        // Clear `leads`, so that the election checks run again if the node also leads the new term.
-        if view.leads && term > view.term {
+        // Clear `is_leader`, so that the election checks run again if the node also leads the new term.
+        if view.is_leader && term > view.term {
             mark!(LeaderSeesLaterTerm);
-            view.leads = false;
+            view.is_leader = false;
         }
         if term > view.term {
             view.starts = 0;
@@ -186,35 +186,35 @@ impl Checker {
 
     /// Checks the writes of a node since the last call. The check also runs if a power failure has
     /// interrupted the node's step, because some of these writes can survive.
-    pub(super) fn observe_writes(&mut self, place: usize, running: &Running) -> Result<(), Violation> {
+    pub(super) fn observe_writes(&mut self, node_index: usize, running: &Running) -> Result<(), Violation> {
         let raft = running.driver.raft();
-        let leads = self.views[place].leads && raft.role() == RoleName::Leader;
-        let committed = leads.then(|| raft.commit_index());
-        let after = self.views[place].last_write;
-        self.views[place].replaced = None;
+        let is_leader = self.views[node_index].is_leader && raft.role() == RoleName::Leader;
+        let committed = is_leader.then(|| raft.commit_index());
+        let after = self.views[node_index].last_write;
+        self.views[node_index].replaced = None;
         running.log.with_writes_after(after, |mut writes| {
-            writes.try_for_each(|write| self.check_write(place, raft.id(), write, committed))
+            writes.try_for_each(|write| self.check_write(node_index, raft.id(), write, committed))
         })
     }
 
-    fn check_written(&mut self, place: usize, raft: &Raft) -> Result<(), Violation> {
-        if self.views[place].configurations.is_empty() {
+    fn check_written(&mut self, node_index: usize, raft: &Raft) -> Result<(), Violation> {
+        if self.views[node_index].configurations.is_empty() {
             // A snapshot has replaced the log, or the log never contained a configuration.
-            self.views[place].configurations = members::recovered(raft.snapshot(), []);
+            self.views[node_index].configurations = members::recovered_configurations(raft.snapshot(), []);
         }
-        let (found, expected) = (raft.last_entry(), self.views[place].log.last());
+        let (found, expected) = (raft.last_entry(), self.views[node_index].log.last());
         if found == expected { Ok(()) } else { Err(not_written(raft.id(), found, expected)) }
     }
 
     /// Checks a write. `committed` is the commit index of the node if it leads, and `None` if it does not.
     fn check_write(
         &mut self,
-        place: usize,
+        node_index: usize,
         node: NodeId,
         write: &Write,
         committed: Option<LogIndex>,
     ) -> Result<(), Violation> {
-        let CheckerView { log, configurations, last_write, .. } = &mut self.views[place];
+        let CheckerView { log, configurations, last_write, .. } = &mut self.views[node_index];
         *last_write = write.id;
         if let Some(base) = write.reset {
             mark!(LogResetBySnapshot);
@@ -222,9 +222,9 @@ impl Checker {
             configurations.clear();
         }
         if let Some(from) = write.truncate_from.filter(|from| *from <= log.last().index) {
-            let what =
+            let message =
                 || format!("{} truncates its log from index {from} while it is the leader", name(node));
-            Rule::LeaderAppendOnly.require(committed.is_none(), what)?;
+            Rule::LeaderAppendOnly.require(committed.is_none(), message)?;
             mark!(EntriesTruncated);
             if log.last().index.since(from) >= 9 {
                 mark!(ManyEntriesTruncated);
@@ -236,7 +236,7 @@ impl Checker {
             configurations.retain(|(index, _)| *index < from);
         }
         for block in &write.append {
-            let log = &mut self.views[place].log;
+            let log = &mut self.views[node_index].log;
             let last = log.last();
             if block.first_index() != last.index.next() || block.runs()[0].term < last.term {
                 return Err(not_written(node, block.last_id(), last));
@@ -249,7 +249,7 @@ impl Checker {
         }
         let new = write.append.iter().chain(&write.fill).flat_map(Block::entries);
         for entry in new.filter(|entry| entry.kind == EntryKind::Configuration) {
-            self.check_configuration(place, node, &entry, committed)?;
+            self.check_configuration(node_index, node, &entry, committed)?;
         }
         Ok(())
     }
@@ -267,18 +267,19 @@ impl Checker {
 
     /// Checks that a new leader has the votes of a quorum. `[Raft §5.2]` The quorum can be that of the
     /// previous configuration, if the leader has appended a new one in the same step.
-    fn check_election_quorum(&self, place: usize, leader: &Raft) -> Result<(), Violation> {
+    fn check_election_quorum(&self, node_index: usize, leader: &Raft) -> Result<(), Violation> {
         let (id, term) = (leader.id(), leader.hard_state().current_term);
         // Assume that the leader voted for itself. `votes` holds only votes seen in messages, and a cluster's
         // only voter sends no vote messages.
-        let votes_for_it = |voter| voter == id || self.votes.get(&(voter, term)) == Some(&id);
-        let mut in_force = leader.configuration().into_iter().chain(&self.views[place].replaced);
-        let what = || format!("{} leads term {term} without the votes of a quorum", name(id));
-        Rule::ElectionQuorum.require(in_force.any(|members| is_quorum(members.quorum(), votes_for_it)), what)
+        let voted_for_leader = |voter| voter == id || self.votes.get(&(voter, term)) == Some(&id);
+        let mut in_force = leader.configuration().into_iter().chain(&self.views[node_index].replaced);
+        let message = || format!("{} leads term {term} without the votes of a quorum", name(id));
+        Rule::ElectionQuorum
+            .require(in_force.any(|members| is_quorum(members.quorum(), voted_for_leader)), message)
     }
 
     fn mark_new_leader(&self, raft: &Raft, nodes: &[SimNode]) {
-        if self.views.iter().filter(|view| view.leads).count() > 1 {
+        if self.views.iter().filter(|view| view.is_leader).count() > 1 {
             mark!(TwoLeadersAlive);
         }
         let Some(members) = raft.configuration() else { return };
@@ -290,7 +291,7 @@ impl Checker {
         let Some(term) = raft.term_at(index).filter(|_| index > self.history.commit_index()) else { return };
         let entry = EntryId::new(term, index);
         if is_quorum(members.quorum(), |id| {
-            nodes.get(place_of(id)).is_some_and(|node| node.disk_holds(entry))
+            nodes.get(index_of(id)).is_some_and(|node| node.disk_holds(entry))
         }) {
             mark!(EarlierEntryOnMajority);
         }
@@ -298,10 +299,14 @@ impl Checker {
 
     /// Checks the commit index of a node. This check is also necessary if a power failure has interrupted the
     /// step, because the node may already have sent its commit index to other nodes.
-    pub(super) fn check_commit_index(&mut self, place: usize, nodes: &[SimNode]) -> Result<(), Violation> {
-        let Some(raft) = nodes[place].raft() else { return Ok(()) };
+    pub(super) fn check_commit_index(
+        &mut self,
+        node_index: usize,
+        nodes: &[SimNode],
+    ) -> Result<(), Violation> {
+        let Some(raft) = nodes[node_index].raft() else { return Ok(()) };
         let after = raft.commit_index();
-        let before = std::mem::replace(&mut self.views[place].commit, after);
+        let before = std::mem::replace(&mut self.views[node_index].commit, after);
         if after == before {
             return Ok(());
         }
@@ -309,23 +314,28 @@ impl Checker {
         if !self.history.advance(raft, before, before, others)? {
             return Ok(());
         }
-        self.agree(place, after);
-        self.check_commit_quorum(place, raft, nodes)
+        self.update_committed_configuration(node_index, after);
+        self.check_commit_quorum(node_index, raft, nodes)
     }
 
-    fn check_commit_quorum(&self, place: usize, raft: &Raft, nodes: &[SimNode]) -> Result<(), Violation> {
+    fn check_commit_quorum(
+        &self,
+        node_index: usize,
+        raft: &Raft,
+        nodes: &[SimNode],
+    ) -> Result<(), Violation> {
         let Some(entry) = self.history.committed_at(raft.commit_index()) else { return Ok(()) };
         let Some(configuration) = raft.configuration() else { return Ok(()) };
         // The leader does not count toward the quorum if it has found damage at or before `entry` in its log.
         // Another node counts if `entry` was on its disk when it acknowledged the entry.
-        let is_damaged = raft.status().first_hole.is_some_and(|hole| hole <= entry.index);
+        let is_corrupt = raft.status().first_hole.is_some_and(|hole| hole <= entry.index);
         let has_on_disk = |id: NodeId| {
-            nodes.get(place_of(id)).is_some_and(|node| node.counts_for(entry))
-                && !(is_damaged && id == raft.id() && raft.role() == RoleName::Leader)
+            nodes.get(index_of(id)).is_some_and(|node| node.counts_for(entry))
+                && !(is_corrupt && id == raft.id() && raft.role() == RoleName::Leader)
         };
         // If the leader has appended a configuration after `entry` in this step, it may have committed
         // `entry` with a quorum of the previous configuration.
-        let CheckerView { configurations, replaced, .. } = &self.views[place];
+        let CheckerView { configurations, replaced, .. } = &self.views[node_index];
         let is_later = configurations.last().is_some_and(|(set_at, _)| *set_at > entry.index);
         let before = replaced.as_deref().filter(|_| is_later);
         // If a power failure has prevented the write of the newest configuration, a quorum of the last
@@ -345,26 +355,26 @@ impl Checker {
         }
         let other = self.snapshots.entry(last.index).or_insert_with(|| newest.clone());
         let part = if other.meta.configuration == newest.meta.configuration { "state" } else { "members" };
-        let what = || {
+        let message = || {
             format!(
                 "the snapshot of {} at entry {last} does not have the same {part} as other snapshots at that \
                  index",
                 name(node.id)
             )
         };
-        Rule::StateMachineSafety.require(*other == newest, what)
+        Rule::StateMachineSafety.require(*other == newest, message)
     }
 }
 
-fn term_fell(node: NodeId, before: Term, after: Term) -> Violation {
-    let what = format!("{} goes from term {before} to term {after}, or changes its vote", name(node));
-    Violation::new(Rule::TermNeverFalls, what)
+fn term_regressed(node: NodeId, before: Term, after: Term) -> Violation {
+    let message = format!("{} goes from term {before} to term {after}, or changes its vote", name(node));
+    Violation::new(Rule::TermNeverFalls, message)
 }
 
 fn not_written(node: NodeId, found: EntryId, expected: EntryId) -> Violation {
-    let what = format!(
+    let message = format!(
         "the log of {} ends at entry {found}, but its writes to the log store end at entry {expected}",
         name(node)
     );
-    Violation::new(Rule::LogIsWritten, what)
+    Violation::new(Rule::LogIsWritten, message)
 }

@@ -10,41 +10,41 @@ use crate::time::Time;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Clock {
     /// The true (global) time of the last jump or change of rate, and the time that the clock showed then.
-    since: (Time, Time),
+    anchor: (Time, Time),
     /// The speed of the clock in thousandths: 1000 is normal speed.
     permille: u32,
 }
 
 impl Clock {
-    pub(super) const TRUE: Self = Self { since: (Time::ZERO, Time::ZERO), permille: 1000 };
+    pub(super) const EXACT: Self = Self { anchor: (Time::ZERO, Time::ZERO), permille: 1000 };
 
     /// The time that the clock shows at the true time `at`.
     pub(super) fn read(&self, at: Time) -> Time {
-        let passed = at.as_nanos().saturating_sub(self.since.0.as_nanos());
+        let elapsed = at.as_nanos().saturating_sub(self.anchor.0.as_nanos());
         if self.permille == 1000 {
-            return Time::from_nanos(self.since.1.as_nanos() + passed);
+            return Time::from_nanos(self.anchor.1.as_nanos() + elapsed);
         }
-        let passed = u128::from(passed) * u128::from(self.permille) / 1000;
-        self.since.1 + Duration::from_nanos(u64::try_from(passed).unwrap_or(u64::MAX))
+        let elapsed = u128::from(elapsed) * u128::from(self.permille) / 1000;
+        self.anchor.1 + Duration::from_nanos(u64::try_from(elapsed).unwrap_or(u64::MAX))
     }
 
     /// The earliest true time, not before `at`, when the clock shows `reading` or later.
-    pub(super) fn moment_of(&self, reading: Time, at: Time) -> Time {
+    pub(super) fn true_time_of(&self, reading: Time, at: Time) -> Time {
         if reading <= self.read(at) {
             return at;
         }
-        let ahead = u128::from(reading.as_nanos().saturating_sub(self.since.1.as_nanos()));
-        let passed = (ahead * 1000).div_ceil(u128::from(self.permille.max(1)));
-        self.since.0 + Duration::from_nanos(u64::try_from(passed).unwrap_or(u64::MAX))
+        let ahead = u128::from(reading.as_nanos().saturating_sub(self.anchor.1.as_nanos()));
+        let elapsed = (ahead * 1000).div_ceil(u128::from(self.permille.max(1)));
+        self.anchor.0 + Duration::from_nanos(u64::try_from(elapsed).unwrap_or(u64::MAX))
     }
 
     pub(super) fn set_rate(&mut self, at: Time, permille: u32) {
-        *self = Self { since: (at, self.read(at)), permille: permille.max(1) };
+        *self = Self { anchor: (at, self.read(at)), permille: permille.max(1) };
     }
 
     /// Jumps forward to `reading`, if this is later than the time of the clock.
     pub(super) fn advance_to(&mut self, at: Time, reading: Time) {
-        self.since = (at, self.read(at).max(reading));
+        self.anchor = (at, self.read(at).max(reading));
     }
 }
 
@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn a_clock_never_goes_back() {
-        let mut clock = Clock::TRUE;
+        let mut clock = Clock::EXACT;
         let mut last = Time::ZERO;
         for step in 1..100 {
             let at = Time::ZERO + SECOND * step;
@@ -71,14 +71,14 @@ mod tests {
     }
 
     #[test]
-    fn the_moment_of_a_reading_is_when_the_clock_shows_it() {
+    fn true_time_of_is_the_inverse_of_read() {
         for permille in [333, 500, 1000, 1700] {
-            let mut clock = Clock::TRUE;
+            let mut clock = Clock::EXACT;
             clock.set_rate(Time::ZERO + SECOND, permille);
             let reading = Time::ZERO + SECOND * 9;
-            let moment = clock.moment_of(reading, Time::ZERO);
-            assert!(clock.read(moment) >= reading);
-            assert!(clock.read(moment - Duration::from_nanos(10)) < reading);
+            let true_time = clock.true_time_of(reading, Time::ZERO);
+            assert!(clock.read(true_time) >= reading);
+            assert!(clock.read(true_time - Duration::from_nanos(10)) < reading);
         }
     }
 }

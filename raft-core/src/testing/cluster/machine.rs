@@ -15,7 +15,7 @@ use crate::raft::input::Ticket;
 use crate::snapshot::SnapshotView;
 use crate::state_machine::{ApplyError, LONG_COST, StateMachine};
 use crate::testing::hash::TraceHash;
-use crate::testing::{block_of_one, lock};
+use crate::testing::{lock, single_entry_block};
 use crate::types::{EntryId, LogIndex};
 
 pub(super) struct SimMachine {
@@ -68,11 +68,11 @@ impl SimMachine {
         if client == 0 {
             return self.state;
         }
-        let place = usize::from(client);
-        if self.sessions.len() <= place {
-            self.sessions.resize(place + 1, Session::default());
+        let slot = usize::from(client);
+        if self.sessions.len() <= slot {
+            self.sessions.resize(slot + 1, Session::default());
         }
-        let session = &mut self.sessions[place];
+        let session = &mut self.sessions[slot];
         if seq > session.seq {
             *session = Session { seq, reply: self.state };
         }
@@ -81,7 +81,7 @@ impl SimMachine {
 }
 
 /// Splits the payload of an entry into the ticket of the proposal and the part that the application applies.
-fn split<'a>(entry: &EntryRef<'a>) -> (Option<Ticket>, &'a [u8]) {
+fn split_ticket<'a>(entry: &EntryRef<'a>) -> (Option<Ticket>, &'a [u8]) {
     match entry.payload.split_first_chunk() {
         Some((ticket, rest)) if entry.kind == EntryKind::Normal => {
             (Some(Ticket(u64::from_le_bytes(*ticket))), rest)
@@ -94,24 +94,25 @@ impl StateMachine for SimMachine {
     type Reply = u64;
 
     fn apply(&mut self, batch: &[Block], replies: &mut Vec<u64>) -> Result<(), ApplyError> {
-        let mut theirs = Vec::new();
+        let mut app_replies = Vec::new();
         if let Some(application) = &mut self.application {
-            let without_ticket = |entry: EntryRef<'_>| block_of_one(entry.id, entry.kind, split(&entry).1);
+            let without_ticket =
+                |entry: EntryRef<'_>| single_entry_block(entry.id, entry.kind, split_ticket(&entry).1);
             let commands: Vec<_> = batch.iter().flat_map(Block::entries).map(without_ticket).collect();
-            application.apply(&commands, &mut theirs)?;
+            application.apply(&commands, &mut app_replies)?;
         }
-        let mut theirs = theirs.into_iter();
+        let mut app_replies = app_replies.into_iter();
         let history = Arc::clone(&self.history);
         let mut history = lock(&history);
         for entry in batch.iter().flat_map(Block::entries) {
-            let (ticket, _) = split(&entry);
+            let (ticket, _) = split_ticket(&entry);
             let EntryRef { id, kind, crc, .. } = entry;
             let mut state = TraceHash::default();
             state.add_all([self.state, id.term.0, id.index.0, u64::from(crc)]);
             self.state = state.value();
-            let own = ticket.map_or(REFUSED, |ticket| self.execute(history.proposal(ticket).command));
-            let reply = theirs.next().unwrap_or(own);
-            history.applied(self.applied, AppliedEntry { id, kind, crc, reply }, ticket)?;
+            let sim_reply = ticket.map_or(REFUSED, |ticket| self.execute(history.proposal(ticket).command));
+            let reply = app_replies.next().unwrap_or(sim_reply);
+            history.record_applied(self.applied, AppliedEntry { id, kind, crc, reply }, ticket)?;
             self.applied = id.index;
             replies.push(reply);
         }
@@ -124,9 +125,9 @@ impl StateMachine for SimMachine {
 
     /// Reports about one in 32 entries as expensive, so that nodes often apply entries in the background.
     fn cost(&self, entry: &EntryRef<'_>) -> u64 {
-        let command = EntryRef { payload: split(entry).1, ..*entry };
-        let own = if entry.crc.is_multiple_of(32) { LONG_COST } else { 1 };
-        self.application.as_ref().map_or(own, |application| application.cost(&command).max(own))
+        let command = EntryRef { payload: split_ticket(entry).1, ..*entry };
+        let sim_cost = if entry.crc.is_multiple_of(32) { LONG_COST } else { 1 };
+        self.application.as_ref().map_or(sim_cost, |application| application.cost(&command).max(sim_cost))
     }
 
     fn freeze(&self) -> Box<dyn SnapshotView> {
@@ -137,15 +138,15 @@ impl StateMachine for SimMachine {
     }
 
     fn restore(&mut self, reader: &mut dyn io::Read) -> Result<(), ApplyError> {
-        let mut number = || -> io::Result<u64> {
+        let mut read_u64 = || -> io::Result<u64> {
             let mut bytes = [0; 8];
             reader.read_exact(&mut bytes)?;
             Ok(u64::from_le_bytes(bytes))
         };
-        (self.applied, self.state) = (LogIndex(number()?), number()?);
+        (self.applied, self.state) = (LogIndex(read_u64()?), read_u64()?);
         self.sessions.clear();
-        for _ in 0..number()? {
-            self.sessions.push(Session { seq: u32::try_from(number()?)?, reply: number()? });
+        for _ in 0..read_u64()? {
+            self.sessions.push(Session { seq: u32::try_from(read_u64()?)?, reply: read_u64()? });
         }
         self.application.as_mut().map_or(Ok(()), |application| application.restore(reader))
     }
@@ -199,7 +200,7 @@ mod tests {
 
     /// Three clients send commands, and repeat some of them.
     #[test]
-    fn the_machine_keeps_the_contract_of_state_machines() {
+    fn passes_state_machine_suite() {
         let history = Arc::new(Mutex::new(ApplyHistory::default()));
         let command = |number: u64| {
             let seq = if number.is_multiple_of(7) { number / 2 } else { number } as u32;

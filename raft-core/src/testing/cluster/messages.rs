@@ -1,6 +1,6 @@
 //! Classifies, hashes and formats Raft messages for the simulator's traces and replays.
 
-use crate::fingerprint::{AsNamed, Mixer};
+use crate::fingerprint::{IdentityMapping, Mixer};
 use crate::raft::message::{AppendOutcome, Message};
 use crate::time::Time;
 
@@ -27,13 +27,13 @@ pub const fn kind(message: &Message) -> &'static str {
 
 /// A hash of `message` without its timestamps and its `read_seq`. These fields can change when the shrinker
 /// removes earlier actions from a recording, and a replay must still find the message.
-pub(super) fn content(message: &Message) -> u64 {
-    crc32fast::hash(facts(message).as_bytes()).into()
+pub(super) fn content_hash(message: &Message) -> u64 {
+    crc32fast::hash(stable_summary(message).as_bytes()).into()
 }
 
 /// A hash of the whole `message`. Messages with equal hashes between the same nodes are interchangeable.
 pub(super) fn digest(message: &Message) -> u64 {
-    let mut mixer = Mixer::new(&AsNamed);
+    let mut mixer = Mixer::new(&IdentityMapping);
     message.mix(&mut mixer);
     let clocks = match message {
         Message::AppendEntries(request) => [request.sent_at, Time::ZERO],
@@ -55,11 +55,11 @@ pub fn summary(message: &Message) -> String {
         Message::HeartbeatResponse(response) => format!(", round {}", response.read_seq),
         _ => String::new(),
     };
-    facts(message) + &round
+    stable_summary(message) + &round
 }
 
 /// The description of `message` without its timestamps and its `read_seq`.
-fn facts(message: &Message) -> String {
+fn stable_summary(message: &Message) -> String {
     let rest = match message {
         Message::RequestVote(request) if request.forced => {
             format!(", log ends at {}, forced", request.last_entry)

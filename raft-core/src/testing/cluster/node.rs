@@ -9,7 +9,7 @@ use super::action::{Action, Loss};
 use super::clock::Clock;
 use super::machine::{SimMachine, StateDisk};
 use super::real::{NodeSnapshots, RealStores};
-use super::service::Serving;
+use super::service::ServiceState;
 use super::transport::NodeTransport;
 use super::{Setup, SimDriver};
 use crate::driver::{Driver, Event, Parts, StateJob};
@@ -33,9 +33,9 @@ pub(in crate::testing) struct SimNode {
     /// Whether the node is permanently lost. The checker still needs its disks.
     pub(in crate::testing) is_gone: bool,
     /// Whether entries were damaged since the node started. The node may not have detected this damage yet.
-    pub(super) latent_damage: bool,
+    pub(super) latent_corruption: bool,
     /// The highest log index that a damaged snapshot covered.
-    pub(super) damaged_snapshot: LogIndex,
+    pub(super) corrupt_snapshot_index: LogIndex,
     pub(super) running: Option<Running>,
     pub(super) log_image: LogImage,
     snapshot_image: SnapshotImage,
@@ -47,28 +47,28 @@ pub(super) struct Running {
     pub(super) driver: SimDriver,
     pub(super) log: SimLog,
     pub(super) snapshots: NodeSnapshots,
-    pub(super) restoring: Option<StateJob<SimMachine>>,
+    pub(super) state_job: Option<StateJob<SimMachine>>,
     /// Inputs queued while the process is paused. `None` if it is not paused.
-    pub(super) paused: Option<Vec<Waiting>>,
+    pub(super) paused: Option<Vec<NodeInput>>,
     /// The data that survives the crash that [`Action::CrashAfter`] has scheduled, if there is one.
     pub(super) planned_crash: Option<Loss>,
     pub(super) disk_failed: bool,
     pub(super) snapshot_failed: bool,
     pub(super) unanswered: BTreeSet<Ticket>,
     /// The service of the application, if the cluster runs one.
-    pub(super) serving: Option<Serving>,
+    pub(super) serving: Option<ServiceState>,
     pub(super) transport: NodeTransport,
     pub(super) events: Events,
 }
 
 /// An input for a node, which waits in `Running::paused` while the process is paused.
-pub(super) enum Waiting {
+pub(super) enum NodeInput {
     Event(Event<SimMachine>),
-    Request(Ticket, Call),
+    Request(Ticket, NodeRequest),
 }
 
 /// A request of a client or an operator.
-pub(super) enum Call {
+pub(super) enum NodeRequest {
     Initialize(Configuration),
     Propose(Vec<u8>),
     Read(ReadProof),
@@ -83,11 +83,11 @@ impl SimNode {
         Self {
             real: setup.stores.map(|open| RealStores::new(open, id, setup.seed, &log_image)),
             id,
-            clock: Clock::TRUE,
+            clock: Clock::EXACT,
             incarnation: 0,
             is_gone: false,
-            latent_damage: false,
-            damaged_snapshot: LogIndex::ZERO,
+            latent_corruption: false,
+            corrupt_snapshot_index: LogIndex::ZERO,
             running: None,
             log_image,
             snapshot_image: SnapshotImage::default(),
@@ -101,10 +101,10 @@ impl SimNode {
         seed: u64,
         setup: &Setup,
         mut state_machine: SimMachine,
-        serving: Option<Serving>,
+        serving: Option<ServiceState>,
     ) -> Result<(), Box<dyn Error>> {
         let base = self.log_image.base();
-        if base.index > self.snapshot_on_disk().max(self.damaged_snapshot) {
+        if base.index > self.snapshot_on_disk().max(self.corrupt_snapshot_index) {
             return Err(
                 format!("its log starts after entry {base}, but no snapshot has covered that entry").into()
             );
@@ -117,7 +117,7 @@ impl SimNode {
         let (queue, _) = SimSnapshots::open(snapshot_image, sink);
         let mut image = std::mem::take(&mut self.log_image);
         image.start_after(floor);
-        let found = self.real.as_ref().map(|real| real.recovered(&mut image)).transpose()?;
+        let real_recovered = self.real.as_ref().map(|real| real.recovered(&mut image)).transpose()?;
         let sink = Arc::new(move |event| lock(&push_log).push_back(Event::Log(event)));
         let (log, recovered) = SimLog::open(image, sink);
         let transport = NodeTransport::default();
@@ -133,7 +133,7 @@ impl SimNode {
             options: setup.options.clone(),
             policy: setup.policy.clone(),
             seed,
-            recovered: found.unwrap_or(recovered),
+            recovered: real_recovered.unwrap_or(recovered),
             log: log.clone(),
             transport: transport.clone(),
             snapshots: snapshots.clone(),
@@ -144,12 +144,12 @@ impl SimNode {
             driver.freeze_in_background();
         }
         self.incarnation += 1;
-        self.latent_damage = false;
+        self.latent_corruption = false;
         self.running = Some(Running {
             driver,
             log,
             snapshots,
-            restoring: None,
+            state_job: None,
             paused: None,
             planned_crash: None,
             disk_failed: false,
@@ -182,7 +182,7 @@ impl SimNode {
         self.raft().is_some_and(|raft| raft.role() == RoleName::Leader)
     }
 
-    pub(in crate::testing) fn led_term(&self) -> Option<Term> {
+    pub(in crate::testing) fn leader_term(&self) -> Option<Term> {
         self.raft().filter(|_| self.leads()).map(|raft| raft.hard_state().current_term)
     }
 
@@ -206,7 +206,7 @@ impl SimNode {
 
     /// The global simulation time at which the node's timer is next due, or `now` if it is overdue.
     pub(in crate::testing) fn timer(&self, now: Time) -> Option<Time> {
-        Some(self.clock.moment_of(self.running.as_ref()?.driver.next_deadline(), now))
+        Some(self.clock.true_time_of(self.running.as_ref()?.driver.next_deadline(), now))
     }
 
     /// The number of pending log writes and pending log reads.
@@ -218,13 +218,13 @@ impl SimNode {
     /// The number of pending snapshot jobs, and whether the state machine has a background job.
     pub(in crate::testing) fn snapshot_queue(&self) -> (usize, bool) {
         let Some(running) = &self.running else { return (0, false) };
-        (running.snapshots.queue.pending(), running.restoring.is_some())
+        (running.snapshots.queue.pending(), running.state_job.is_some())
     }
 
     /// Whether log writes are blocked by a full disk.
-    pub(in crate::testing) fn waits_for_room(&self) -> bool {
+    pub(in crate::testing) fn is_blocked_on_full_disk(&self) -> bool {
         self.running.as_ref().is_some_and(|running| match &self.real {
-            Some(real) => real.waits_for_room(&running.log),
+            Some(real) => real.is_blocked_on_full_disk(&running.log),
             None => running.log.is_full(),
         })
     }
@@ -234,41 +234,41 @@ impl SimNode {
         Some(self.running.as_ref()?.driver.state()?.applied)
     }
 
-    pub(in crate::testing) fn with_disk<T>(&self, look: impl FnOnce(&LogImage) -> T) -> T {
+    pub(in crate::testing) fn with_disk<T>(&self, inspect: impl FnOnce(&LogImage) -> T) -> T {
         match &self.running {
-            Some(running) => running.log.with_durable(look),
-            None => look(&self.log_image),
+            Some(running) => running.log.with_durable(inspect),
+            None => inspect(&self.log_image),
         }
     }
 
     /// Damages an entry on disk. Returns `false` if this is not possible.
-    pub(super) fn damage(&mut self, index: LogIndex) -> bool {
+    pub(super) fn corrupt_entry(&mut self, index: LogIndex) -> bool {
         if let Some(real) = &self.real {
             let payload = self.with_disk(|image| image.unique_payload(index));
             let log = self.running.as_ref().map(|running| &running.log);
-            if !payload.is_some_and(|payload| real.damage(log, &payload)) {
+            if !payload.is_some_and(|payload| real.corrupt_payload(log, &payload)) {
                 return false;
             }
         }
         match &self.running {
             Some(running) => {
-                let damaged = running.log.damage(index);
-                self.latent_damage |= damaged;
-                damaged
+                let corrupted = running.log.damage(index);
+                self.latent_corruption |= corrupted;
+                corrupted
             }
             None => self.log_image.damage(index),
         }
     }
 
     /// Damages the newest `count` snapshots of a node that is down. Returns `false` if this is not possible.
-    pub(super) fn damage_snapshots(&mut self, count: usize) -> bool {
+    pub(super) fn corrupt_snapshots(&mut self, count: usize) -> bool {
         let newest = self.snapshot_on_disk();
         if self.is_up() || newest == LogIndex::ZERO {
             return false;
         }
-        self.damaged_snapshot = self.damaged_snapshot.max(newest);
+        self.corrupt_snapshot_index = self.corrupt_snapshot_index.max(newest);
         match &self.real {
-            Some(real) => (0..count).for_each(|_| real.damage_snapshot()),
+            Some(real) => (0..count).for_each(|_| real.corrupt_snapshot()),
             None => self.snapshot_image.remove_newest(count),
         }
         true
@@ -280,7 +280,7 @@ impl SimNode {
     }
 
     /// The index of the first entry after `after` that is damaged or lost on disk.
-    pub(in crate::testing) fn first_damaged(&self, after: LogIndex) -> Option<LogIndex> {
+    pub(in crate::testing) fn first_corrupt(&self, after: LogIndex) -> Option<LogIndex> {
         self.with_disk(|image| image.first_damaged(after))
     }
 
@@ -321,26 +321,28 @@ impl SimNode {
 
 impl Running {
     /// Processes an input. If the process is paused, stores the input for later, and returns `false`.
-    pub(super) fn step(&mut self, now: Time, input: Waiting) -> bool {
+    pub(super) fn step(&mut self, now: Time, input: NodeInput) -> bool {
         if let Some(waiting) = &mut self.paused {
             waiting.push(input);
             return false;
         }
         match input {
-            Waiting::Event(event) => self.driver.handle(now, event),
-            Waiting::Request(ticket, call) => self.request(now, ticket, call),
+            NodeInput::Event(event) => self.driver.handle(now, event),
+            NodeInput::Request(ticket, call) => self.request(now, ticket, call),
         }
         true
     }
 
-    fn request(&mut self, now: Time, ticket: Ticket, call: Call) {
+    fn request(&mut self, now: Time, ticket: Ticket, call: NodeRequest) {
         self.unanswered.insert(ticket);
         match call {
-            Call::Initialize(founder) => self.driver.initialize(now, ticket, founder),
-            Call::Propose(command) => self.driver.propose(now, ticket, &[&ticket.0.to_le_bytes(), &command]),
-            Call::Read(proof) => self.driver.read(now, ticket, proof),
-            Call::ChangeMembers(changes) => self.driver.change_members(now, ticket, changes),
-            Call::TransferLeadership(to) => self.driver.transfer_leadership(now, ticket, to),
+            NodeRequest::Initialize(configuration) => self.driver.initialize(now, ticket, configuration),
+            NodeRequest::Propose(command) => {
+                self.driver.propose(now, ticket, &[&ticket.0.to_le_bytes(), &command])
+            }
+            NodeRequest::Read(proof) => self.driver.read(now, ticket, proof),
+            NodeRequest::ChangeMembers(changes) => self.driver.change_members(now, ticket, changes),
+            NodeRequest::TransferLeadership(to) => self.driver.transfer_leadership(now, ticket, to),
         }
     }
 
@@ -354,24 +356,24 @@ impl Running {
             count += 1;
         }
         self.driver.flush(now);
-        if self.restoring.is_none() {
-            self.restoring = self.driver.take_state_job();
+        if self.state_job.is_none() {
+            self.state_job = self.driver.take_state_job();
         }
         count
     }
 
     /// The data that survives the planned crash, if that crash has occurred during the last flush.
-    pub(super) fn interrupted(&self) -> Option<Loss> {
+    pub(super) fn triggered_crash(&self) -> Option<Loss> {
         self.planned_crash.filter(|_| self.transport.fuse.is_exhausted())
     }
 
     /// Performs an action on the log disk.
-    pub(super) fn use_log(&self, action: &Action) {
+    pub(super) fn perform_log_action(&self, action: &Action) {
         if *action == Action::DiskFull(true) {
             mark!(DiskFull);
         }
         match (&self.snapshots.real, action) {
-            (Some(real), _) => real.use_log(&self.log, action),
+            (Some(real), _) => real.perform_log_action(&self.log, action),
             (None, Action::Sync(writes)) => _ = self.log.complete_writes(*writes),
             (None, Action::AnswerReads) => while self.log.answer_read() {},
             (None, Action::DiskFull(full)) => self.log.set_full(*full),
@@ -384,7 +386,7 @@ impl Running {
         self.snapshot_failed |= fails;
         let NodeSnapshots { queue, real } = &self.snapshots;
         match real {
-            Some(real) => queue.run_next_with(|job| real.carry_out(job, fails)),
+            Some(real) => queue.run_next_with(|job| real.run_snapshot_job(job, fails)),
             None if fails => queue.fail_next(Arc::new(io::Error::other("the simulated disk fails"))),
             None => queue.complete_next(),
         }

@@ -62,21 +62,21 @@ pub(super) fn crashed(running: &Running, survivors: Survivors) {
             mark!(CrashTearsWrite);
         }
     }
-    let votes = |write: &Write| write.hard_state.is_some_and(|hard_state| hard_state.voted_for.is_some());
-    if running.log.with_writes_after(WriteId(0), |all| all.skip(survivors.writes).skip(1).any(votes)) {
+    let has_vote = |write: &Write| write.hard_state.is_some_and(|hard_state| hard_state.voted_for.is_some());
+    if running.log.with_writes_after(WriteId(0), |all| all.skip(survivors.writes).skip(1).any(has_vote)) {
         mark!(CrashLosesVote);
     }
 }
 
 /// Counts membership changes. `after` is the configuration that the leader is appending.
-pub(super) fn members_change(leader: NodeId, before: &Configuration, after: &Configuration) {
+pub(super) fn membership_change(leader: NodeId, before: &Configuration, after: &Configuration) {
     if after.is_joint() {
         mark!(JointAppended);
         return;
     }
     for member in before.members() {
-        let now = after.member(member.id).map(|member| member.role);
-        match (member.role, now) {
+        let new_role = after.member(member.id).map(|member| member.role);
+        match (member.role, new_role) {
             (MemberRole::Learner | MemberRole::Promotable, Some(MemberRole::Voter)) => mark!(LearnerPromoted),
             (MemberRole::Voter | MemberRole::Demoting, Some(MemberRole::Learner)) => mark!(VoterDemoted),
             (_, None) => mark!(MemberRemoved),

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use super::machine::SimMachine;
-use super::node::{Call, Running, SimNode, Waiting};
-use super::service::Serving;
-use super::transfers::{TransferState, copy};
+use super::node::{NodeInput, NodeRequest, Running, SimNode};
+use super::service::ServiceState;
+use super::transfers::{TransferState, copy_chunks};
 use super::{
-    Action, Cluster, Command, Loss, OPERATOR, Sent, Started, TransferStep, Violation, node_id, observe,
-    place_of,
+    Action, Cluster, Command, Loss, OPERATOR_BIT, Sent, Started, TransferStep, Violation, index_of, node_id,
+    observe,
 };
 use crate::driver::Event;
 use crate::raft::input::Ticket;
@@ -37,40 +37,48 @@ impl Cluster {
             Action::Deliver(_) => Ok(false),
             Action::Tick => self.tick(node),
             Action::Sync(_) | Action::AnswerReads | Action::DiskFull(_) => {
-                self.with_running(node, |running| running.use_log(action))
+                self.with_running(node, |running| running.perform_log_action(action))
             }
             Action::FailDisk(loss) => self.with_running(node, |running| {
                 running.disk_failed = true;
                 running.planned_crash.get_or_insert(loss);
-                running.use_log(action);
+                running.perform_log_action(action);
             }),
             Action::CompleteSnapshot => self.end_snapshot_job(node, false),
             Action::FailSnapshot => self.end_snapshot_job(node, true),
-            Action::Restore => self.end_restoring(node),
+            Action::Restore => self.finish_state_job(node),
             Action::Transfer(from, step) => self.transfer_step(from, node, step),
-            Action::EndTransfer(to) => self.report_transfer(node, to),
+            Action::EndTransfer(to) => self.notify_sender(node, to),
             Action::Unreachable(peer) => {
-                self.report(node, TransportEvent::Unreachable { peer: node_id(peer) })
+                self.transport_event(node, TransportEvent::Unreachable { peer: node_id(peer) })
             }
-            Action::Gone(peer) => self.report(node, TransportEvent::Gone { peer: node_id(peer) }),
-            Action::Initialize => self.operate(node, Call::Initialize(self.founder.clone())),
+            Action::Gone(peer) => self.transport_event(node, TransportEvent::Gone { peer: node_id(peer) }),
+            Action::Initialize => {
+                self.operator_request(node, NodeRequest::Initialize(self.initial_configuration.clone()))
+            }
             Action::Propose(_) | Action::Read(_) if !self.nodes[node].is_up() => Ok(false),
             Action::Propose(command) => self.propose(node, command),
             Action::Read(proof) => {
                 let ticket = self.next_ticket();
-                self.checker.read_begun(ticket);
-                self.input(node, Waiting::Request(ticket, Call::Read(proof)))
+                self.checker.record_read_start(ticket);
+                self.step(node, NodeInput::Request(ticket, NodeRequest::Read(proof)))
             }
             Action::ChangeMembers(ref changes) => {
-                let are_known = changes.iter().all(|change| place_of(change.id()) < self.nodes.len());
-                if are_known { self.operate(node, Call::ChangeMembers(changes.clone())) } else { Ok(false) }
+                let are_known = changes.iter().all(|change| index_of(change.id()) < self.nodes.len());
+                if are_known {
+                    self.operator_request(node, NodeRequest::ChangeMembers(changes.clone()))
+                } else {
+                    Ok(false)
+                }
             }
-            Action::TransferLeadership(to) => self.operate(node, Call::TransferLeadership(to.map(node_id))),
+            Action::TransferLeadership(to) => {
+                self.operator_request(node, NodeRequest::TransferLeadership(to.map(node_id)))
+            }
             Action::Wipe => Ok(self.wipe(node)),
             Action::Join(seed) => self.join(seed),
-            Action::Damage(back) => Ok(self.damage(node, back)),
+            Action::Damage(back) => Ok(self.corrupt_entry(node, back)),
             Action::LoseTail { count, known } => Ok(self.lose_tail(node, count, known)),
-            Action::DamageSnapshots(count) => Ok(self.nodes[node].damage_snapshots(count)),
+            Action::DamageSnapshots(count) => Ok(self.nodes[node].corrupt_snapshots(count)),
             Action::TriggerSnapshot => self.with_running(node, |running| running.driver.trigger_snapshot()),
             Action::Crash(loss) => Ok(self.crash(node, loss)),
             Action::CrashAfter(effects, loss) => {
@@ -107,23 +115,23 @@ impl Cluster {
         let is_new = running.driver.raft().hard_state().cluster_id.is_none();
         if let Some(cluster_id) = self.checker.cluster_id.filter(|_| is_new) {
             mark!(NodeGreeted);
-            self.enter(to, Waiting::Event(Event::Transport(TransportEvent::Greeted { cluster_id })));
+            self.feed_input(to, NodeInput::Event(Event::Transport(TransportEvent::Greeted { cluster_id })));
         }
         self.trace.add_all([1, from as u64, to as u64, digest]);
-        self.report(to, TransportEvent::Message { from: node_id(from), message })
+        self.transport_event(to, TransportEvent::Message { from: node_id(from), message })
     }
 
-    fn report(&mut self, node: usize, event: TransportEvent) -> Result<bool, Violation> {
-        self.input(node, Waiting::Event(Event::Transport(event)))
+    fn transport_event(&mut self, node: usize, event: TransportEvent) -> Result<bool, Violation> {
+        self.step(node, NodeInput::Event(Event::Transport(event)))
     }
 
     /// Passes one input to a node and processes its output. Returns `false` if the node is down.
-    fn input(&mut self, node: usize, input: Waiting) -> Result<bool, Violation> {
-        self.enter(node, input);
-        self.settle(node)
+    fn step(&mut self, node: usize, step: NodeInput) -> Result<bool, Violation> {
+        self.feed_input(node, step);
+        self.finish_step(node)
     }
 
-    pub(super) fn enter(&mut self, node: usize, input: Waiting) {
+    pub(super) fn feed_input(&mut self, node: usize, input: NodeInput) {
         let now = self.nodes[node].clock.read(self.now);
         if let Some(running) = &mut self.nodes[node].running {
             self.tally.events += u64::from(running.step(now, input));
@@ -131,13 +139,13 @@ impl Cluster {
     }
 
     /// Damages the entry that is `back` entries before the last one. Returns `false` if this is not possible.
-    fn damage(&mut self, node: usize, back: u64) -> bool {
+    fn corrupt_entry(&mut self, node: usize, back: u64) -> bool {
         let last = self.nodes[node].with_disk(LogImage::last).index;
-        let is_damaged = self.nodes[node].damage(LogIndex(last.0.saturating_sub(back)));
-        if is_damaged {
+        let corrupted = self.nodes[node].corrupt_entry(LogIndex(last.0.saturating_sub(back)));
+        if corrupted {
             mark!(EntryDamaged);
         }
-        is_damaged
+        corrupted
     }
 
     /// Crashes the node and removes durable entries from the end of its log. Returns `false` if the node was
@@ -147,7 +155,7 @@ impl Cluster {
         if self.setup.stores.is_some() {
             // A real log store keeps the indexes of damaged entries, so damage never shortens its log. With
             // real stores, damage one entry instead of removing the end of the log.
-            return self.damage(node, count.saturating_sub(1)) || was_running;
+            return self.corrupt_entry(node, count.saturating_sub(1)) || was_running;
         }
         let lost = self.nodes[node].log_image.lose_tail(count, known);
         match (lost, known) {
@@ -161,7 +169,7 @@ impl Cluster {
     fn with_running(&mut self, node: usize, act: impl FnOnce(&mut Running)) -> Result<bool, Violation> {
         let Some(running) = &mut self.nodes[node].running else { return Ok(false) };
         act(running);
-        self.settle(node)
+        self.finish_step(node)
     }
 
     /// Fires the timer of a node. If the timer is not due yet, the clock first jumps to the deadline. With
@@ -174,7 +182,7 @@ impl Cluster {
             return Ok(false);
         }
         self.nodes[node].clock.advance_to(self.now, due);
-        self.input(node, Waiting::Event(Event::Tick))
+        self.step(node, NodeInput::Event(Event::Tick))
     }
 
     fn end_snapshot_job(&mut self, node: usize, fails: bool) -> Result<bool, Violation> {
@@ -186,23 +194,23 @@ impl Cluster {
             mark!(SnapshotFailed);
         }
         self.checker.check_snapshot(&self.nodes[node])?;
-        self.settle(node)
+        self.finish_step(node)
     }
 
-    fn end_restoring(&mut self, node: usize) -> Result<bool, Violation> {
-        let Some(job) = self.nodes[node].running.as_mut().and_then(|running| running.restoring.take()) else {
+    fn finish_state_job(&mut self, node: usize) -> Result<bool, Violation> {
+        let Some(job) = self.nodes[node].running.as_mut().and_then(|running| running.state_job.take()) else {
             return Ok(false);
         };
         mark!(StateRestored);
-        self.input(node, Waiting::Event(Event::StateJobDone(job.run())))
+        self.step(node, NodeInput::Event(Event::StateJobDone(job.run())))
     }
 
-    fn operate(&mut self, node: usize, call: Call) -> Result<bool, Violation> {
+    fn operator_request(&mut self, node: usize, request: NodeRequest) -> Result<bool, Violation> {
         if self.nodes[node].running.is_none() {
             return Ok(false);
         }
-        let ticket = Ticket(OPERATOR.0 | self.next_ticket().0);
-        self.input(node, Waiting::Request(ticket, call))
+        let ticket = Ticket(OPERATOR_BIT.0 | self.next_ticket().0);
+        self.step(node, NodeInput::Request(ticket, request))
     }
 
     pub(super) fn next_ticket(&mut self) -> Ticket {
@@ -216,9 +224,9 @@ impl Cluster {
             self.checker.apply_history().proposal(ticket).command = command;
             let padding = || vec![0x55; MIN_PADDING + usize::from(command.padding)];
             let bytes = self.encode(node, command).unwrap_or_else(padding);
-            self.enter(node, Waiting::Request(ticket, Call::Propose(bytes)));
+            self.feed_input(node, NodeInput::Request(ticket, NodeRequest::Propose(bytes)));
         }
-        self.settle(node)
+        self.finish_step(node)
     }
 
     fn wipe(&mut self, node: usize) -> bool {
@@ -241,8 +249,8 @@ impl Cluster {
         self.trace.add_all([2, node as u64]);
         self.tally.crashes += 1;
         for ((_, to), transfer) in &mut self.transfers {
-            let under_way = !matches!(transfer.state, TransferState::Ended { .. });
-            if *to == node && under_way {
+            let in_progress = !matches!(transfer.state, TransferState::Ended { .. });
+            if *to == node && in_progress {
                 transfer.state = TransferState::Ended { complete: false };
             }
         }
@@ -256,11 +264,11 @@ impl Cluster {
         let application = self.setup.application.as_ref().map(|application| application.start());
         let (machine, service) = application.map(|Started { machine, service }| (machine, service)).unzip();
         let machine = SimMachine::new(machine, Arc::clone(&self.checker.apply_history));
-        let serving = service.map(Serving::new);
+        let serving = service.map(ServiceState::new);
         let started = self.nodes[node].start(self.now, seed, &self.setup, machine, serving);
         started.map_err(|reason| not_started(self.nodes[node].id, reason))?;
-        self.checker.started(node, &self.nodes[node])?;
-        self.settle(node)
+        self.checker.on_start(node, &self.nodes[node])?;
+        self.finish_step(node)
     }
 
     fn resume(&mut self, node: usize) -> Result<bool, Violation> {
@@ -271,31 +279,35 @@ impl Cluster {
         if waiting.len() >= 10 {
             mark!(BatchAfterPause);
         }
-        let led_term = self.nodes[node].led_term();
-        if led_term.is_some() && self.nodes.iter().any(|other| other.led_term() > led_term) {
+        let leader_term = self.nodes[node].leader_term();
+        if leader_term.is_some() && self.nodes.iter().any(|other| other.leader_term() > leader_term) {
             mark!(OldLeaderResumes);
         }
-        waiting.into_iter().for_each(|input| self.enter(node, input));
-        self.settle(node)
+        waiting.into_iter().for_each(|input| self.feed_input(node, input));
+        self.finish_step(node)
     }
 
     fn transfer_step(&mut self, from: usize, to: usize, step: TransferStep) -> Result<bool, Violation> {
         let Some(transfer) = self.transfers.get_mut(&(from, to)) else { return Ok(false) };
         // The connection breaks when the process of the sender ends.
         let sender = &self.nodes[from];
-        let broken = sender.running.is_none() || sender.incarnation != transfer.sender;
+        let broken = sender.running.is_none() || sender.incarnation != transfer.sender_incarnation;
         let step = if broken { TransferStep::Break } else { step };
         match (step, &mut transfer.state) {
             (TransferStep::Offer, TransferState::Offered) if self.nodes[to].is_up() => {
                 transfer.state = TransferState::Deciding;
                 let (transfer, offer) = (transfer.id, transfer.offer.clone());
-                self.report(to, TransportEvent::SnapshotOffered { from: node_id(from), transfer, offer })
+                self.transport_event(
+                    to,
+                    TransportEvent::SnapshotOffered { from: node_id(from), transfer, offer },
+                )
             }
             (TransferStep::Chunks(limit), TransferState::Accepted(sink)) => {
                 let fresh = std::mem::replace(&mut transfer.fresh, false);
-                match copy(&transfer.offer.info, transfer.source.as_mut(), sink.as_mut(), limit, fresh) {
+                match copy_chunks(&transfer.offer.info, transfer.source.as_mut(), sink.as_mut(), limit, fresh)
+                {
                     Some(false) => Ok(true),
-                    ended => self.received(from, to, ended.is_some()),
+                    ended => self.notify_receiver(from, to, ended.is_some()),
                 }
             }
             (TransferStep::Offer | TransferStep::Break, TransferState::Offered) => {
@@ -304,30 +316,30 @@ impl Cluster {
             }
             (TransferStep::Break, TransferState::Accepted(_)) => {
                 mark!(TransferBroken);
-                self.received(from, to, false)
+                self.notify_receiver(from, to, false)
             }
             _ => Ok(false),
         }
     }
 
     /// Reports the end of a transfer to the receiver.
-    fn received(&mut self, from: usize, to: usize, complete: bool) -> Result<bool, Violation> {
+    fn notify_receiver(&mut self, from: usize, to: usize, complete: bool) -> Result<bool, Violation> {
         let Some(transfer) = self.transfers.get_mut(&(from, to)) else { return Ok(false) };
         let offer = transfer.offer.clone();
         transfer.state = TransferState::Ended { complete };
         self.tally.installs += u64::from(complete);
-        self.report(to, TransportEvent::SnapshotReceived { from: node_id(from), offer, complete })
+        self.transport_event(to, TransportEvent::SnapshotReceived { from: node_id(from), offer, complete })
     }
 
     /// Reports the result of a transfer to the sender, unless the sender has restarted since the transfer
     /// began.
-    fn report_transfer(&mut self, from: usize, to: usize) -> Result<bool, Violation> {
+    fn notify_sender(&mut self, from: usize, to: usize) -> Result<bool, Violation> {
         let Some(&TransferState::Ended { complete }) = self.transfer(from, to) else { return Ok(false) };
         let Some(transfer) = self.transfers.remove(&(from, to)) else { return Ok(false) };
-        if self.nodes[from].incarnation != transfer.sender {
+        if self.nodes[from].incarnation != transfer.sender_incarnation {
             return Ok(true);
         }
         let info = transfer.offer.info;
-        self.report(from, TransportEvent::SnapshotSent { to: node_id(to), info, complete })
+        self.transport_event(from, TransportEvent::SnapshotSent { to: node_id(to), info, complete })
     }
 }

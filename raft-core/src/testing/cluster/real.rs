@@ -76,7 +76,7 @@ struct State {
     published: EntryId,
     /// Whether a disk has failed or was full since the stores were opened. After such a fault, the log may be
     /// unable to determine which data is durable.
-    is_troubled: bool,
+    had_disk_fault: bool,
     dice: Dice,
 }
 
@@ -85,9 +85,9 @@ impl RealStores {
     pub(super) fn new(open: OpenStores, id: NodeId, seed: u64, image: &LogImage) -> Self {
         let mut dice = Dice::new(seed, id.get());
         let disks = Disks { log: SimFs::new(dice.next_u64()), snapshots: SimFs::new(dice.next_u64()) };
-        let (stores, events) = opened(open, id, &disks);
-        let (submitted, published, is_troubled) = (WriteId(0), EntryId::ZERO, false);
-        let mut state = State { id, open, disks, stores, events, submitted, published, is_troubled, dice };
+        let (stores, events) = open_stores(open, id, &disks);
+        let (submitted, published, had_disk_fault) = (WriteId(0), EntryId::ZERO, false);
+        let mut state = State { id, open, disks, stores, events, submitted, published, had_disk_fault, dice };
         if let Ok(OpenedStores { log, .. }) = &mut state.stores
             && *image != LogImage::default()
         {
@@ -104,12 +104,12 @@ impl RealStores {
         image.start_after(self.newest_snapshot());
         let found =
             lock(&self.0).stores.as_ref().map(|stores| stores.recovered.clone()).map_err(Arc::clone)?;
-        if image.is_recovered_as(&found) {
+        if image.matches_recovered(&found) {
             return Ok(found);
         }
-        let lost =
+        let message =
             format!("the log store recovered {found:?}, but the durable state was {:?}", image.recovered());
-        Err(Arc::new(io::Error::other(lost)))
+        Err(Arc::new(io::Error::other(message)))
     }
 
     pub(super) fn newest_snapshot(&self) -> EntryId {
@@ -117,7 +117,7 @@ impl RealStores {
     }
 
     /// Performs an action on the log disk. `queue` holds the driver's pending writes and reads.
-    pub(super) fn use_log(&self, queue: &SimLog, action: &Action) {
+    pub(super) fn perform_log_action(&self, queue: &SimLog, action: &Action) {
         let mut state = lock(&self.0);
         match *action {
             Action::Sync(writes) => state.submit(queue, writes),
@@ -126,7 +126,7 @@ impl RealStores {
                 state.with_log(|log| reads.into_iter().for_each(|request| log.store().read(request)));
             }
             Action::DiskFull(full) => {
-                state.is_troubled |= full;
+                state.had_disk_fault |= full;
                 for disk in [&state.disks.log, &state.disks.snapshots] {
                     if full { disk.fill_up() } else { disk.set_capacity(None) }
                 }
@@ -134,7 +134,7 @@ impl RealStores {
             _ => {
                 // One of the next three operations on the disk fails.
                 state.submit(queue, usize::MAX);
-                state.is_troubled = true;
+                state.had_disk_fault = true;
                 let at = state.disks.log.operations() + state.dice.below(3);
                 state.disks.log.fail_at(at);
             }
@@ -143,15 +143,15 @@ impl RealStores {
     }
 
     /// Whether log writes are blocked by a full disk.
-    pub(super) fn waits_for_room(&self, queue: &SimLog) -> bool {
+    pub(super) fn is_blocked_on_full_disk(&self, queue: &SimLog) -> bool {
         queue.pending_writes() > queue.with_writes_after(lock(&self.0).submitted, |newer| newer.len())
     }
 
     /// Flips a bit in every copy of `payload` on the log disk. `queue` is the node's log, or `None` if the node is down.
     /// Returns `false` if there is no copy, or if a disk has failed or filled up.
-    pub(super) fn damage(&self, queue: Option<&SimLog>, payload: &[u8]) -> bool {
+    pub(super) fn corrupt_payload(&self, queue: Option<&SimLog>, payload: &[u8]) -> bool {
         let mut state = lock(&self.0);
-        if state.is_troubled {
+        if state.had_disk_fault {
             return false;
         }
         if let Some(queue) = queue {
@@ -166,7 +166,7 @@ impl RealStores {
 
     /// Flips a bit in the newest snapshot of a node that is down. Finds the file by searching the disk for
     /// the index and term of the snapshot's last entry.
-    pub(super) fn damage_snapshot(&self) {
+    pub(super) fn corrupt_snapshot(&self) {
         let mut state = lock(&self.0);
         let EntryId { index, term } = state.newest_snapshot();
         state.disks.snapshots.damage([index.0, term.0].map(u64::to_le_bytes).as_flattened());
@@ -175,14 +175,14 @@ impl RealStores {
     }
 
     /// Runs a snapshot job. If `fails` is set, one of the next four disk operations fails.
-    pub(super) fn carry_out(&self, job: Job, fails: bool) -> SnapshotEvent {
+    pub(super) fn run_snapshot_job(&self, job: Job, fails: bool) -> SnapshotEvent {
         let mut state = lock(&self.0);
         if fails {
-            state.is_troubled = true;
+            state.had_disk_fault = true;
             let at = state.disks.snapshots.operations() + state.dice.below(4);
             state.disks.snapshots.fail_at(at);
         }
-        let event = state.carry_out(job);
+        let event = state.run_snapshot_job(job);
         if let SnapshotEvent::Created(info) | SnapshotEvent::Published(info) = &event {
             state.published = state.published.max(info.meta.last);
         }
@@ -202,12 +202,12 @@ impl RealStores {
         if loss.snapshot {
             let at = state.disks.snapshots.operations() + state.dice.below(10);
             state.disks.snapshots.crash_during(at);
-            jobs.run_next_with(|job| state.carry_out(job));
+            jobs.run_next_with(|job| state.run_snapshot_job(job));
         }
         state.recover();
         let newest = state.newest_snapshot();
         match &state.stores {
-            Ok(stores) => queue.crash_as(&stores.recovered, newest),
+            Ok(stores) => queue.crash_to_match(&stores.recovered, newest),
             Err(_) => queue.crash(Survivors::default()),
         }
     }
@@ -238,7 +238,7 @@ impl State {
         self.events.log.try_iter().for_each(|event| queue.report(event));
     }
 
-    fn carry_out(&mut self, job: Job) -> SnapshotEvent {
+    fn run_snapshot_job(&mut self, job: Job) -> SnapshotEvent {
         let Ok(stores) = &mut self.stores else { unreachable!("a node starts only with open stores") };
         match job {
             Job::Create { meta, view } => stores.snapshots.store().create(meta, view),
@@ -257,21 +257,21 @@ impl State {
     /// again during the recovery.
     fn recover(&mut self) {
         if self.dice.chance(250) {
-            let surviving = self.draw_surviving();
+            let surviving = self.pick_surviving_writes();
             self.crash_disks(surviving);
             self.disks.log.crash_during(self.dice.below(10));
             self.disks.snapshots.crash_during(self.dice.below(10));
-            drop(opened(self.open, self.id, &self.disks));
+            drop(open_stores(self.open, self.id, &self.disks));
         }
-        let surviving = self.draw_surviving();
+        let surviving = self.pick_surviving_writes();
         self.restart(surviving);
         let (found, published) = (self.newest_snapshot(), self.published);
         if self.stores.is_ok() && found < published {
-            let lost = format!(
+            let message = format!(
                 "the newest snapshot ends at entry {found}, but a snapshot up to entry {published} was \
                      published"
             );
-            self.stores = Err(Arc::new(io::Error::other(lost)));
+            self.stores = Err(Arc::new(io::Error::other(message)));
         }
         self.published = found;
     }
@@ -283,20 +283,20 @@ impl State {
 
     fn restart(&mut self, surviving: SurvivingWrites) {
         self.crash_disks(surviving);
-        (self.stores, self.events) = opened(self.open, self.id, &self.disks);
+        (self.stores, self.events) = open_stores(self.open, self.id, &self.disks);
         // Free disk space only after opening the stores, to test that they can open on a full disk.
         self.disks.log.set_capacity(None);
         self.disks.snapshots.set_capacity(None);
-        (self.submitted, self.is_troubled) = (WriteId(0), false);
+        (self.submitted, self.had_disk_fault) = (WriteId(0), false);
     }
 
     /// Chooses at random which data survives a crash. One time in six, only the process dies and the page
     /// cache survives. After a disk fault, the cache never survives, because it can hold directory entries
     /// that no later fsync makes durable. A store could not detect such entries.
-    fn draw_surviving(&mut self) -> SurvivingWrites {
+    fn pick_surviving_writes(&mut self) -> SurvivingWrites {
         let choice = self.dice.next_u64();
         match self.dice.below(6) {
-            0 if !self.is_troubled => SurvivingWrites::Cache,
+            0 if !self.had_disk_fault => SurvivingWrites::Cache,
             0 | 1 => SurvivingWrites::Medium(PowerLoss::NothingUnsynced),
             2 => SurvivingWrites::Medium(PowerLoss::EverythingUnsynced),
             3 => SurvivingWrites::Medium(PowerLoss::Coin(choice)),
@@ -310,7 +310,7 @@ struct Events {
     snapshots: Receiver<SnapshotEvent>,
 }
 
-fn opened(open: OpenStores, id: NodeId, disks: &Disks) -> (Result<OpenedStores, StoreError>, Events) {
+fn open_stores(open: OpenStores, id: NodeId, disks: &Disks) -> (Result<OpenedStores, StoreError>, Events) {
     let ((log_sink, log), (snapshot_sink, snapshots)) = (channel(), channel());
     (open(id, disks, log_sink, snapshot_sink), Events { log, snapshots })
 }
@@ -329,15 +329,15 @@ pub(super) struct NodeSnapshots {
 }
 
 impl NodeSnapshots {
-    fn serve<T>(&self, ask: impl FnOnce(&mut dyn SnapshotStore) -> T) -> T {
-        let Some(real) = &self.real else { return ask(&mut self.queue.clone()) };
-        ask(lock(&real.0).stores.as_mut().expect("a node starts only with open stores").snapshots.store())
+    fn with_store<T>(&self, f: impl FnOnce(&mut dyn SnapshotStore) -> T) -> T {
+        let Some(real) = &self.real else { return f(&mut self.queue.clone()) };
+        f(lock(&real.0).stores.as_mut().expect("a node starts only with open stores").snapshots.store())
     }
 }
 
 impl SnapshotStore for NodeSnapshots {
     fn latest(&self) -> Option<SnapshotInfo> {
-        self.serve(|store| store.latest())
+        self.with_store(|store| store.latest())
     }
 
     fn create(&mut self, meta: SnapshotMeta, view: Box<dyn SnapshotView>) {
@@ -345,11 +345,11 @@ impl SnapshotStore for NodeSnapshots {
     }
 
     fn source(&self) -> Option<(SnapshotInfo, Box<dyn ChunkSource>)> {
-        self.serve(|store| store.source())
+        self.with_store(|store| store.source())
     }
 
     fn sink(&mut self, offer: &SnapshotOffer) -> Box<dyn ChunkSink> {
-        self.serve(|store| store.sink(offer))
+        self.with_store(|store| store.sink(offer))
     }
 
     fn publish(&mut self, info: SnapshotInfo) {
@@ -357,10 +357,10 @@ impl SnapshotStore for NodeSnapshots {
     }
 
     fn reader(&self) -> Option<(SnapshotMeta, Box<dyn Read + Send>)> {
-        self.serve(|store| store.reader())
+        self.with_store(|store| store.reader())
     }
 
     fn fatal_error(&self) -> Option<StoreError> {
-        self.serve(|store| store.fatal_error())
+        self.with_store(|store| store.fatal_error())
     }
 }

@@ -3,46 +3,47 @@
 use std::collections::BTreeMap;
 
 use super::application::{Request, Service, View};
-use super::node::{Call, Waiting};
+use super::node::{NodeInput, NodeRequest};
 use super::{Cluster, Command, Rule, Violation};
 use crate::raft::RoleName;
 use crate::raft::input::Ticket;
 use crate::raft::message::ReadProof;
 use crate::testing::rules::name;
 
-pub(super) struct Serving {
+pub(super) struct ServiceState {
     service: Box<dyn Service>,
     /// Service requests not yet submitted to the node.
-    new: Vec<Request>,
+    unsubmitted: Vec<Request>,
     /// Maps each pending request's ticket to the id that the service assigned.
-    waiting: BTreeMap<Ticket, u64>,
+    pending: BTreeMap<Ticket, u64>,
     /// The id of each completed request, and whether it succeeded.
-    ended: Vec<(u64, bool)>,
+    completed: Vec<(u64, bool)>,
 }
 
-impl Serving {
+impl ServiceState {
     pub(super) const fn new(service: Box<dyn Service>) -> Self {
-        Self { service, new: Vec::new(), waiting: BTreeMap::new(), ended: Vec::new() }
+        Self { service, unsubmitted: Vec::new(), pending: BTreeMap::new(), completed: Vec::new() }
     }
 }
 
 impl Cluster {
-    fn serving(&mut self, node: usize) -> Option<&mut Serving> {
+    fn serving(&mut self, node: usize) -> Option<&mut ServiceState> {
         self.nodes[node].running.as_mut()?.serving.as_mut()
     }
 
     /// Encodes a command for the application, if the node runs one.
     pub(super) fn encode(&mut self, node: usize, command: Command) -> Option<Vec<u8>> {
-        let (view, first) = (self.view(node)?, self.checker.apply_history().first_of(command.client));
+        let (view, first) =
+            (self.view(node)?, self.checker.apply_history().first_command_index(command.client));
         Some(self.serving(node)?.service.encode(view, command, first))
     }
 
     /// Reports a request's outcome to the node's service. Returns `false` if a client sent the request.
-    pub(super) fn answer_service(&mut self, node: usize, ticket: Ticket, successful: bool) -> bool {
+    pub(super) fn notify_service(&mut self, node: usize, ticket: Ticket, successful: bool) -> bool {
         let Some(serving) = self.serving(node) else { return false };
-        let number = serving.waiting.remove(&ticket);
-        serving.ended.extend(number.map(|number| (number, successful)));
-        number.is_some()
+        let request_id = serving.pending.remove(&ticket);
+        serving.completed.extend(request_id.map(|request_id| (request_id, successful)));
+        request_id.is_some()
     }
 
     /// The state of a node as its service sees it. `None` if the node is down.
@@ -54,20 +55,20 @@ impl Cluster {
     }
 
     pub(super) fn submit_requests(&mut self, node: usize) {
-        let new = self.serving(node).map(|serving| std::mem::take(&mut serving.new));
-        for request in new.unwrap_or_default() {
+        let unsubmitted = self.serving(node).map(|serving| std::mem::take(&mut serving.unsubmitted));
+        for request in unsubmitted.unwrap_or_default() {
             let ticket = self.next_ticket();
-            let (number, call) = match request {
-                Request::Propose(number, command) => (number, Call::Propose(command)),
-                Request::Read(number) => {
-                    self.checker.read_begun(ticket);
-                    (number, Call::Read(ReadProof::Quorum))
+            let (request_id, call) = match request {
+                Request::Propose(request_id, command) => (request_id, NodeRequest::Propose(command)),
+                Request::Read(request_id) => {
+                    self.checker.record_read_start(ticket);
+                    (request_id, NodeRequest::Read(ReadProof::Quorum))
                 }
             };
             if let Some(serving) = self.serving(node) {
-                serving.waiting.insert(ticket, number);
+                serving.pending.insert(ticket, request_id);
             }
-            self.enter(node, Waiting::Request(ticket, call));
+            self.feed_input(node, NodeInput::Request(ticket, call));
         }
     }
 
@@ -75,14 +76,14 @@ impl Cluster {
         let Some(view) = self.view(node) else { return Ok(()) };
         let id = self.nodes[node].id;
         let Some(serving) = self.serving(node) else { return Ok(()) };
-        let ended = std::mem::take(&mut serving.ended);
-        let stepped = serving.service.step(view, ended, &mut serving.new);
-        stepped.map_err(|what| Violation::new(Rule::Application, format!("{}: {what}", name(id))))
+        let completed = std::mem::take(&mut serving.completed);
+        let stepped = serving.service.step(view, completed, &mut serving.unsubmitted);
+        stepped.map_err(|message| Violation::new(Rule::Application, format!("{}: {message}", name(id))))
     }
 
     /// Whether any member's service still has requests of its own to send.
     pub(in crate::testing) fn has_busy_service(&self) -> bool {
-        let running = |place: usize| self.nodes[place].running.as_ref()?.serving.as_ref();
+        let running = |index: usize| self.nodes[index].running.as_ref()?.serving.as_ref();
         self.members().into_iter().filter_map(running).any(|serving| !serving.service.is_idle())
     }
 }

@@ -4,7 +4,7 @@
 use super::messages::digest;
 use super::transfers::{Transfer, TransferState};
 use super::transport::Outgoing;
-use super::{Answer, Cluster, OPERATOR, Rule, Sent, Violation, observe, place_of};
+use super::{Cluster, OPERATOR_BIT, Response, Rule, Sent, Violation, index_of, observe};
 use crate::driver::{Applied, Event, Outcome};
 use crate::error::{Halt, ProposeError, ReadError};
 use crate::snapshot::{ChunkSource, SnapshotOffer};
@@ -16,7 +16,7 @@ use crate::types::NodeId;
 impl Cluster {
     /// Finishes a step: flushes the node's driver, checks the rules, and collects the node's messages and responses. Does
     /// nothing if the node is paused. Returns `false` if the node was already down.
-    pub(super) fn settle(&mut self, node: usize) -> Result<bool, Violation> {
+    pub(super) fn finish_step(&mut self, node: usize) -> Result<bool, Violation> {
         if !self.nodes[node].is_awake() {
             return Ok(self.nodes[node].is_up());
         }
@@ -35,7 +35,7 @@ impl Cluster {
             self.process_outgoing(node, outgoing)?;
         }
         let Some(running) = &mut self.nodes[node].running else { return Ok(true) };
-        if let Some(loss) = running.interrupted() {
+        if let Some(loss) = running.triggered_crash() {
             mark!(CrashBetweenEffects);
             return Ok(self.crash(node, loss));
         }
@@ -63,7 +63,7 @@ impl Cluster {
             }
             return Err(halted(self.nodes[node].id, halt));
         }
-        if running.interrupted().is_some() {
+        if running.triggered_crash().is_some() {
             return self.checker.check_commit_index(node, &self.nodes);
         }
         self.checker.check_node(node, &self.nodes)
@@ -74,7 +74,7 @@ impl Cluster {
             Outgoing::Message { to, message } => {
                 observe::sent(&message);
                 self.checker.check_sent(&self.nodes, from, to, &message)?;
-                let to = place_of(to);
+                let to = index_of(to);
                 let digest = digest(&message);
                 self.trace.add_all([3, from as u64, to as u64, digest]);
                 if to < self.nodes.len() {
@@ -105,7 +105,7 @@ impl Cluster {
         offer: SnapshotOffer,
         source: Box<dyn ChunkSource>,
     ) {
-        let link = (from, place_of(to));
+        let link = (from, index_of(to));
         if self.transfers.contains_key(&link) {
             // A transfer to this peer is in progress, so queue a failure event for the new transfer.
             let event = TransportEvent::SnapshotSent { to, info: offer.info, complete: false };
@@ -117,7 +117,8 @@ impl Cluster {
         self.last_transfer += 1;
         let (id, sender) = (TransferId(self.last_transfer), self.nodes[from].incarnation);
         let state = TransferState::Offered;
-        self.transfers.insert(link, Transfer { id, offer, source, state, fresh: true, sender });
+        self.transfers
+            .insert(link, Transfer { id, offer, source, state, fresh: true, sender_incarnation: sender });
         mark!(SnapshotOffered);
         self.output.offered.push(link);
     }
@@ -127,48 +128,48 @@ impl Cluster {
         self.trace.add_all([4, outcome.ticket().0]);
         let Some(running) = &mut self.nodes[node].running else { return Ok(()) };
         observe::request_ended(&outcome, running.driver.raft().role());
-        let what = || format!("{} answers request {} twice", name(id), outcome.ticket().0);
-        Rule::TruthfulAnswers.require(running.unanswered.remove(&outcome.ticket()), what)?;
+        let describe = || format!("{} answers request {} twice", name(id), outcome.ticket().0);
+        Rule::TruthfulAnswers.require(running.unanswered.remove(&outcome.ticket()), describe)?;
         let applied = running.driver.applied().index;
         match outcome {
-            Outcome::Proposal { ticket, result } if ticket >= OPERATOR => {
+            Outcome::Proposal { ticket, result } if ticket >= OPERATOR_BIT => {
                 let Ok(Applied { id: entry, .. }) = result else { return Ok(()) };
                 self.tally.configurations += 1;
                 // A node may report a membership change as successful only after it has committed the change.
                 let raft = running.driver.raft();
-                let is_here = raft.term_at(entry.index).is_none_or(|term| term == entry.term);
-                let what = || {
+                let is_in_log = raft.term_at(entry.index).is_none_or(|term| term == entry.term);
+                let describe = || {
                     format!(
                         "{} reports that the membership change at entry {entry} succeeded, but has not committed \
                      that entry",
                         name(id)
                     )
                 };
-                Rule::TruthfulAnswers.require(is_here && entry.index <= raft.commit_index(), what)
+                Rule::TruthfulAnswers.require(is_in_log && entry.index <= raft.commit_index(), describe)
             }
             Outcome::Proposal { ticket, result } => {
-                let is_from_client = !self.answer_service(node, ticket, result.is_ok());
+                let is_from_client = !self.notify_service(node, ticket, result.is_ok());
                 self.tally.acknowledged += u64::from(result.is_ok() && is_from_client);
-                let answer = match result {
-                    Ok(_) => Answer::Done,
-                    Err(ProposeError::NotLeader { leader }) => Answer::NotLeader(leader),
-                    Err(ProposeError::Unknown) => Answer::NotLeader(None),
-                    Err(_) => Answer::Refused,
+                let response = match result {
+                    Ok(_) => Response::Done,
+                    Err(ProposeError::NotLeader { leader }) => Response::NotLeader(leader),
+                    Err(ProposeError::Unknown) => Response::NotLeader(None),
+                    Err(_) => Response::Refused,
                 };
-                self.output.ended.push((ticket, answer));
-                self.checker.proposal_ended(id, ticket, result)
+                self.output.responses.push((ticket, response));
+                self.checker.check_proposal_result(id, ticket, result)
             }
             Outcome::Transfer { .. } => Ok(()),
             Outcome::Read { ticket, result } => {
-                let is_from_client = !self.answer_service(node, ticket, result.is_ok());
+                let is_from_client = !self.notify_service(node, ticket, result.is_ok());
                 self.tally.reads += u64::from(result.is_ok() && is_from_client);
-                let answer = match result {
-                    Ok(_) => Answer::Done,
-                    Err(ReadError::NotLeader { leader }) => Answer::NotLeader(leader),
-                    Err(_) => Answer::Refused,
+                let response = match result {
+                    Ok(_) => Response::Done,
+                    Err(ReadError::NotLeader { leader }) => Response::NotLeader(leader),
+                    Err(_) => Response::Refused,
                 };
-                self.output.ended.push((ticket, answer));
-                self.checker.read_ended(id, ticket, result, applied)
+                self.output.responses.push((ticket, response));
+                self.checker.check_read_result(id, ticket, result, applied)
             }
         }
     }

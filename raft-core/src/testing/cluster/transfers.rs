@@ -11,7 +11,7 @@ pub(super) struct Transfer {
     /// `true` until the first chunk arrives.
     pub(super) fresh: bool,
     /// The sender's start count (`incarnation`) when the transfer began, used to detect a restart.
-    pub(super) sender: u64,
+    pub(super) sender_incarnation: u64,
 }
 
 pub(in crate::testing) enum TransferState {
@@ -27,18 +27,18 @@ pub(in crate::testing) enum TransferState {
 
 /// Copies up to `limit` missing chunks. Returns whether the file is complete, or `None` if the transfer has
 /// failed.
-pub(super) fn copy(
+pub(super) fn copy_chunks(
     info: &SnapshotInfo,
     source: &mut dyn ChunkSource,
     sink: &mut dyn ChunkSink,
     limit: u64,
     fresh: bool,
 ) -> Option<bool> {
-    let have = sink.have().ok()?;
-    if (1..info.chunk_count()).any(|number| have.contains(number)) && fresh {
+    let received = sink.have().ok()?;
+    if (1..info.chunk_count()).any(|number| received.contains(number)) && fresh {
         mark!(TransferResumed);
     }
-    let mut missing = (0..info.chunk_count()).filter(|number| !have.contains(*number));
+    let mut missing = (0..info.chunk_count()).filter(|number| !received.contains(*number));
     for number in missing.by_ref().take(usize::try_from(limit).unwrap_or(usize::MAX)) {
         let chunk = source.read_chunk(number).ok()?;
         sink.write_chunk(number, &chunk).ok()?;

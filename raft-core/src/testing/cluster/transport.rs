@@ -27,7 +27,7 @@ pub(super) struct NodeTransport {
 
 impl NodeTransport {
     fn push(&self, outgoing: Outgoing) {
-        if self.fuse.admits() {
+        if self.fuse.try_consume() {
             lock(&self.outgoing).push(outgoing);
         }
     }

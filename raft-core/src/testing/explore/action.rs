@@ -2,13 +2,13 @@
 
 use crate::types::LogIndex;
 
-/// A state transition. `place` is an index into the in-flight messages, and `slot` is a node index.
+/// A state transition. `position` is an index into the in-flight messages, and `slot` is a node index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
-    /// A message arrives. If `again`, a copy stays in flight.
-    Deliver { place: u8, again: bool },
+    /// A message arrives. If `duplicate`, a copy stays in flight.
+    Deliver { position: u8, duplicate: bool },
     /// A message is lost.
-    Lose { place: u8 },
+    Lose { position: u8 },
     /// An event on a node, other than the arrival of a message.
     Node { slot: u8, event: Event },
 }
@@ -25,9 +25,9 @@ pub(super) enum Event {
     Heartbeat,
     /// The oldest write becomes durable.
     Sync,
-    /// The power fails. The first `keeps` pending writes survive. If `part` is set, the term and the vote of
+    /// The power fails. The first `kept_writes` pending writes survive. If `torn` is set, the term and the vote of
     /// the next write survive too.
-    Crash { keeps: u8, part: bool },
+    Crash { kept_writes: u8, torn: bool },
     /// The node restarts from the data on its disk.
     Restart,
     /// A client proposes a command.

@@ -2,7 +2,7 @@
 
 use super::node::Node;
 use crate::block::EntryKind;
-use crate::fingerprint::{Mixer, Naming};
+use crate::fingerprint::{IdMapping, Mixer};
 use crate::raft::Raft;
 use crate::testing::rules::quorum::check_commit;
 use crate::testing::rules::{self, Content, Violation, history};
@@ -11,10 +11,10 @@ use crate::types::{EntryId, LogIndex, NodeId, Term};
 /// The leaders and committed entries so far, and the counts of crashes, reads and duplicated messages.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PathHistory {
-    pub(super) permanent: history::SafetyHistory,
+    pub(super) safety: history::SafetyHistory,
     pub(super) crashes: u8,
     pub(super) reads: u8,
-    pub(super) repeats: u8,
+    pub(super) duplicates: u8,
 }
 
 impl PathHistory {
@@ -26,21 +26,21 @@ impl PathHistory {
         members: &Node,
         others: impl Iterator<Item = &'a Node> + Clone,
     ) -> Result<(), Violation> {
-        let is_changed = after.log != before.log;
-        if is_changed {
+        let log_changed = after.log != before.log;
+        if log_changed {
             others.clone().try_for_each(|other| check_matching(after, other))?;
         }
         let Some(raft) = after.raft() else { return Ok(()) };
         if after.leads() && !(before.leads() && before.term() == after.term()) {
-            self.permanent.elected(raft)?;
+            self.safety.record_leader(raft)?;
         }
-        let checked = if is_changed { LogIndex::ZERO } else { before.commit() };
-        if self.permanent.advance(raft, before.commit(), checked, others.clone().filter_map(Node::raft))? {
+        let checked = if log_changed { LogIndex::ZERO } else { before.commit() };
+        if self.safety.advance(raft, before.commit(), checked, others.clone().filter_map(Node::raft))? {
             let commit = usize::try_from(after.commit().0).expect("explored logs are short");
             // If the leader appended a configuration in this step, check both quorums. The old quorum must hold the
             // committed entries up to and including the old configuration entry. The new quorum must hold all committed
             // entries.
-            let [earlier, later] = [members, after].map(configured_at);
+            let [earlier, later] = [members, after].map(configuration_index);
             let length = if earlier < later { earlier.min(commit) } else { commit };
             check_quorum(after, length, members, others.clone())?;
             check_quorum(after, commit, after, others)?;
@@ -48,37 +48,37 @@ impl PathHistory {
         Ok(())
     }
 
-    pub(super) fn fingerprint_as(&self, naming: &dyn Naming) -> u128 {
-        let Self { permanent, crashes, reads, repeats } = self;
+    pub(super) fn fingerprint_as(&self, naming: &dyn IdMapping) -> u128 {
+        let Self { safety, crashes, reads, duplicates } = self;
         let mut mixer = Mixer::new(naming);
-        mixer.set(&permanent.leaders, |mixer, (term, leader)| {
+        mixer.set(&safety.leaders, |mixer, (term, leader)| {
             mixer.term(*term);
             mixer.node(*leader);
         });
-        mixer.list(&permanent.committed, |mixer, (entry, term)| {
+        mixer.list(&safety.committed, |mixer, (entry, term)| {
             mixer.entry(*entry);
             mixer.term(*term);
         });
-        [crashes, reads, repeats].into_iter().for_each(|count| mixer.add(u64::from(*count)));
+        [crashes, reads, duplicates].into_iter().for_each(|count| mixer.add(u64::from(*count)));
         mixer.finish()
     }
 }
 
 /// The log index of the newest configuration entry, or 0 if there is none.
-fn configured_at(node: &Node) -> usize {
+fn configuration_index(node: &Node) -> usize {
     let entry = node.log.iter().rposition(|tag| tag.kind == EntryKind::Configuration);
-    entry.map_or(0, |place| place + 1)
+    entry.map_or(0, |position| position + 1)
 }
 
 fn check_matching(node: &Node, other: &Node) -> Result<(), Violation> {
     let mut previous = [Term(0); 2];
-    for (index, (own, theirs)) in (1..).zip(node.log.iter().zip(&other.log)) {
-        if own.term == theirs.term {
-            let found = Content { previous: previous[0], kind: own.kind, crc: 0 };
+    for (index, (ours, theirs)) in (1..).zip(node.log.iter().zip(&other.log)) {
+        if ours.term == theirs.term {
+            let found = Content { previous: previous[0], kind: ours.kind, crc: 0 };
             let expected = Content { previous: previous[1], kind: theirs.kind, crc: 0 };
-            rules::check_matching(node.id, EntryId::new(own.term, LogIndex(index)), found, expected)?;
+            rules::check_matching(node.id, EntryId::new(ours.term, LogIndex(index)), found, expected)?;
         }
-        previous = [own.term, theirs.term];
+        previous = [ours.term, theirs.term];
     }
     Ok(())
 }
@@ -92,8 +92,8 @@ fn check_quorum<'a>(
     others: impl Iterator<Item = &'a Node> + Clone,
 ) -> Result<(), Violation> {
     let has_on_disk = |id: NodeId| {
-        let own = (leader.id == id).then_some(leader);
-        let view = own.or_else(|| others.clone().find(|other| other.id == id));
+        let as_leader = (leader.id == id).then_some(leader);
+        let view = as_leader.or_else(|| others.clone().find(|other| other.id == id));
         view.is_some_and(|view| view.log_on_disk.get(..length) == leader.log.get(..length))
     };
     // Only a leader can be the first to commit an entry. For any other node, `in_force` becomes `None`, so

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::action::Event;
 use super::tables::Interned;
 use crate::block::{Block, BlockBuilder, EntryKind};
-use crate::fingerprint::{Mixer, Naming};
+use crate::fingerprint::{IdMapping, Mixer};
 use crate::membership::configuration::MemberChange;
 use crate::options::Options;
 use crate::raft::effect::Effect;
@@ -20,7 +20,7 @@ use crate::raft::message::{Message, ReadProof};
 use crate::raft::{Raft, RoleName};
 use crate::snapshot::SnapshotMeta;
 use crate::storage::Write;
-use crate::testing::rules::durability::{Needs, Sender, check_applied, describe_disk};
+use crate::testing::rules::durability::{MustPersist, Sender, check_applied, describe_disk};
 use crate::testing::rules::{Rule, Violation, check_apply_order, check_read, halted, name, not_started};
 use crate::testing::sim_log::{LogImage, Part};
 use crate::time::Time;
@@ -46,7 +46,7 @@ fn tags(disk: &LogImage) -> Vec<Tag> {
 }
 
 /// Performs a write. Each entry gets a block of its own, so that equal logs have equal fingerprints.
-fn perform(disk: &mut LogImage, write: &Write) {
+fn apply_write(disk: &mut LogImage, write: &Write) {
     let blocks = write.append.iter();
     let entries = blocks.flat_map(|block| block.entries().map(move |entry| (block, entry.id.index)));
     let append = entries.map(|(block, index)| block.slice(index, index)).collect();
@@ -71,7 +71,7 @@ pub(super) struct Node {
     queue: VecDeque<Write>,
     applied: LogIndex,
     /// The number of times that the node has started.
-    life: u64,
+    incarnation: u64,
     syncs_at_once: bool,
     /// The log in memory after the last event.
     pub(super) log: Vec<Tag>,
@@ -88,7 +88,7 @@ impl Node {
             disk,
             queue: VecDeque::new(),
             applied: LogIndex::ZERO,
-            life: 0,
+            incarnation: 0,
             syncs_at_once,
             log: Vec::new(),
             log_on_disk: Vec::new(),
@@ -101,7 +101,7 @@ impl Node {
     ///
     /// # Errors
     /// The rule that the node breaks. `PathHistory` checks the rules that concern several nodes.
-    pub(super) fn react(
+    pub(super) fn after_event(
         &self,
         event: Event,
         messages: &Interned<Envelope>,
@@ -129,15 +129,15 @@ impl Node {
                 node.step(Input::Tick, &mut sent)?;
             }
             Event::Sync => node.sync(&mut sent)?,
-            Event::Crash { keeps, part } => node.crash(usize::from(keeps), part),
+            Event::Crash { kept_writes, torn } => node.crash(usize::from(kept_writes), torn),
             Event::Restart => node.restart()?,
             Event::Propose => {
                 let mut entries = BlockBuilder::new();
                 entries.push(EntryKind::Normal, &[]);
                 node.call(&mut sent, |raft, now| raft.propose(now, entries))?;
             }
-            Event::Read(floor) => {
-                let (ticket, proof) = (Ticket(floor.0), ReadProof::Quorum);
+            Event::Read(min_index) => {
+                let (ticket, proof) = (Ticket(min_index.0), ReadProof::Quorum);
                 node.step(Input::Read { ticket, proof }, &mut sent)?;
             }
             Event::ChangeMembers(change) => {
@@ -157,26 +157,26 @@ impl Node {
         }
         let (from, mut message) = (envelope.from, envelope.message.clone());
         // `TimeoutNow` never expires in the exploration.
-        if let Message::TimeoutNow(order) = &mut message {
-            order.expires_at = Time::MAX;
+        if let Message::TimeoutNow(timeout_now) = &mut message {
+            timeout_now.expires_at = Time::MAX;
         }
         self.step(Input::Message { from, message }, sent)
     }
 
     fn sync(&mut self, sent: &mut Vec<Envelope>) -> Result<(), Violation> {
         let Some(write) = self.queue.pop_front() else { return Ok(()) };
-        perform(&mut self.disk, &write);
+        apply_write(&mut self.disk, &write);
         self.step(Input::Durable(write.id), sent)
     }
 
-    fn crash(&mut self, keeps: usize, part: bool) {
+    fn crash(&mut self, kept_writes: usize, torn: bool) {
         self.raft = None;
         self.applied = LogIndex::ZERO;
         let queue = std::mem::take(&mut self.queue);
-        for write in queue.iter().take(keeps) {
-            perform(&mut self.disk, write);
+        for write in queue.iter().take(kept_writes) {
+            apply_write(&mut self.disk, write);
         }
-        if let Some(write) = queue.get(keeps).filter(|_| part) {
+        if let Some(write) = queue.get(kept_writes).filter(|_| torn) {
             self.disk.apply_part(write, Part::HardState);
         }
     }
@@ -188,9 +188,9 @@ impl Node {
             ..Options::default()
         };
         let recovered = self.disk.recovered();
-        let raft = Raft::new(self.id, options, self.life, self.clock, recovered, SnapshotMeta::NONE);
+        let raft = Raft::new(self.id, options, self.incarnation, self.clock, recovered, SnapshotMeta::NONE);
         self.raft = Some(raft.map_err(|reason| not_started(self.id, reason))?);
-        self.life += 1;
+        self.incarnation += 1;
         Ok(())
     }
 
@@ -213,14 +213,14 @@ impl Node {
                 break;
             }
             for effect in effects {
-                self.perform(&mut raft, effect, sent)?;
+                self.perform_effect(&mut raft, effect, sent)?;
             }
         }
         self.raft = Some(raft);
         Ok(())
     }
 
-    fn perform(
+    fn perform_effect(
         &mut self,
         raft: &mut Raft,
         effect: Effect,
@@ -229,12 +229,12 @@ impl Node {
         let node = self.id;
         match effect {
             Effect::Write(write) if self.syncs_at_once => {
-                perform(&mut self.disk, &write);
+                apply_write(&mut self.disk, &write);
                 raft.step(self.clock, Input::Durable(write.id));
             }
             Effect::Write(write) => self.queue.push_back(write),
             Effect::Send { to, message } => {
-                Needs::of(node, to, &message).check(self, &message)?;
+                MustPersist::for_message(node, to, &message).check(self, &message)?;
                 sent.push(Envelope { from: node, to, message });
             }
             Effect::Read(request) => {
@@ -245,8 +245,8 @@ impl Node {
                 self.apply(raft, &blocks)?;
                 raft.step(self.clock, Input::Applied(self.applied));
             }
-            Effect::ReadReady { ticket: Ticket(floor), outcome: Ok(index) } => {
-                check_read(node, index, LogIndex(floor))?;
+            Effect::ReadReady { ticket: Ticket(min_index), outcome: Ok(index) } => {
+                check_read(node, index, LogIndex(min_index))?;
             }
             Effect::Halt(halt) => return Err(halted(node, halt)),
             // The other effects are client responses, or belong to features that are not modelled.
@@ -258,8 +258,8 @@ impl Node {
     fn apply(&mut self, raft: &Raft, blocks: &[Block]) -> Result<(), Violation> {
         for entry in blocks.iter().flat_map(Block::entries) {
             check_apply_order(self.applied, entry.id)?;
-            let what = || format!("{} applies entry {} before it is committed", name(self.id), entry.id);
-            Rule::StateMachineSafety.require(entry.id.index <= raft.commit_index(), what)?;
+            let describe = || format!("{} applies entry {} before it is committed", name(self.id), entry.id);
+            Rule::StateMachineSafety.require(entry.id.index <= raft.commit_index(), describe)?;
             check_applied(self, entry.id)?;
             self.applied = entry.id.index;
         }
@@ -274,7 +274,7 @@ impl Node {
     /// The log in memory, which equals the log on disk after all pending writes.
     fn log_in_memory(&self) -> Vec<Tag> {
         let mut disk = self.disk.clone();
-        self.queue.iter().for_each(|write| perform(&mut disk, write));
+        self.queue.iter().for_each(|write| apply_write(&mut disk, write));
         tags(&disk)
     }
 
@@ -300,29 +300,39 @@ impl Node {
     }
 
     /// The number of writes that are not durable.
-    pub(super) fn pending(&self) -> usize {
+    pub(super) fn pending_writes(&self) -> usize {
         self.queue.len()
     }
 
-    /// Whether a crash can tear the pending write at index `place`, so that only its hard state survives.
-    pub(super) fn can_tear(&self, place: usize) -> bool {
-        let torn = |write: &Write| {
+    /// Whether a crash can tear the pending write at index `position`, so that only its hard state survives.
+    pub(super) fn can_tear(&self, position: usize) -> bool {
+        let is_tearable = |write: &Write| {
             write.hard_state.is_some() && (!write.append.is_empty() || write.truncate_from.is_some())
         };
-        self.queue.get(place).is_some_and(torn)
+        self.queue.get(position).is_some_and(is_tearable)
     }
 
-    pub(super) fn fingerprint_as(&self, naming: &dyn Naming) -> u128 {
-        let Self { id, raft, clock: _, disk, queue, applied, life, syncs_at_once: _, log: _, log_on_disk: _ } =
-            self;
+    pub(super) fn fingerprint_as(&self, naming: &dyn IdMapping) -> u128 {
+        let Self {
+            id,
+            raft,
+            clock: _,
+            disk,
+            queue,
+            applied,
+            incarnation,
+            syncs_at_once: _,
+            log: _,
+            log_on_disk: _,
+        } = self;
         let mut mixer = Mixer::new(naming);
         mixer.node(*id);
         // The time affects the behaviour of the node only if a timer is overdue.
         mixer.flag(self.is_overdue());
         mixer.option(raft.as_ref(), |mixer, raft| {
-            let print = raft.fingerprint_as(naming);
-            mixer.add(print as u64);
-            mixer.add((print >> 64) as u64);
+            let fingerprint = raft.fingerprint_as(naming);
+            mixer.add(fingerprint as u64);
+            mixer.add((fingerprint >> 64) as u64);
         });
         mixer.hard_state(disk.hard_state);
         mixer.list(disk.blocks(), |mixer, block| block.mix(mixer));
@@ -333,7 +343,7 @@ impl Node {
             mixer.list(append, |mixer, block| block.mix(mixer));
         });
         mixer.index(*applied);
-        mixer.add(*life);
+        mixer.add(*incarnation);
         mixer.finish()
     }
 }
@@ -363,7 +373,7 @@ impl Sender for Node {
 }
 
 impl Envelope {
-    pub(super) fn fingerprint_as(&self, naming: &dyn Naming) -> u128 {
+    pub(super) fn fingerprint_as(&self, naming: &dyn IdMapping) -> u128 {
         let Self { from, to, message } = self;
         let mut mixer = Mixer::new(naming);
         mixer.node(*from);

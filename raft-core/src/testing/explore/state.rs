@@ -1,7 +1,7 @@
 //! The model checker's compact cluster state: a few ids that refer to the values interned in `tables`.
 
-pub(super) const NODES: usize = 5;
-pub(super) const MESSAGES: usize = 6;
+pub(super) const MAX_NODES: usize = 5;
+pub(super) const MAX_MESSAGES: usize = 6;
 
 /// Marks an unused element of `State::nodes` or `State::messages`.
 const NONE: u32 = u32::MAX;
@@ -9,16 +9,16 @@ const NONE: u32 = u32::MAX;
 /// A state of the cluster. Each number is an index into the model's table of nodes, messages or histories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct State {
-    nodes: [u32; NODES],
+    nodes: [u32; MAX_NODES],
     /// The ids of the in-flight messages, sorted and unique. Duplication is modelled by leaving a message in flight after
     /// its first delivery.
-    messages: [u32; MESSAGES],
+    messages: [u32; MAX_MESSAGES],
     pub(super) history: u32,
 }
 
 impl State {
     pub(super) fn new(nodes: &[u32], history: u32) -> Self {
-        let mut state = Self { nodes: [NONE; NODES], messages: [NONE; MESSAGES], history };
+        let mut state = Self { nodes: [NONE; MAX_NODES], messages: [NONE; MAX_MESSAGES], history };
         state.nodes[..nodes.len()].copy_from_slice(nodes);
         state
     }
@@ -37,19 +37,19 @@ impl State {
         &self.messages[..count]
     }
 
-    pub(super) fn remove_message(&mut self, place: usize) {
-        self.messages.copy_within(place + 1.., place);
-        self.messages[MESSAGES - 1] = NONE;
+    pub(super) fn remove_message(&mut self, position: usize) {
+        self.messages.copy_within(position + 1.., position);
+        self.messages[MAX_MESSAGES - 1] = NONE;
     }
 
     /// Adds a message, unless it is in flight already. Returns `false` if that would exceed `limit`.
     pub(super) fn add_message(&mut self, message: u32, limit: usize) -> bool {
         let in_flight = self.messages();
-        let Err(place) = in_flight.binary_search(&message) else { return true };
-        let fits = in_flight.len() < limit.min(MESSAGES);
+        let Err(position) = in_flight.binary_search(&message) else { return true };
+        let fits = in_flight.len() < limit.min(MAX_MESSAGES);
         if fits {
-            self.messages.copy_within(place..MESSAGES - 1, place + 1);
-            self.messages[place] = message;
+            self.messages.copy_within(position..MAX_MESSAGES - 1, position + 1);
+            self.messages[position] = message;
         }
         fits
     }

@@ -5,7 +5,7 @@
 //! renaming, and uses the smallest result. Renamed states behave identically, because [`Raft`](crate::Raft)
 //! treats all peers alike. `Raft` uses the order of the ids only to iterate over the peers.
 
-use crate::fingerprint::Naming;
+use crate::fingerprint::IdMapping;
 use crate::options::Options;
 use crate::raft::Raft;
 use crate::snapshot::SnapshotMeta;
@@ -22,47 +22,50 @@ pub(super) struct Renaming {
     first_requests: Vec<(u64, u64)>,
 }
 
-impl Naming for Renaming {
+impl IdMapping for Renaming {
     fn node(&self, id: NodeId) -> u64 {
-        let place = usize::try_from(id.get()).expect("nodes are numbered from 1");
-        self.ids[place]
+        let position = usize::try_from(id.get()).expect("nodes are numbered from 1");
+        self.ids[position]
     }
 
     fn request(&self, request: u64) -> u64 {
-        let since = |(life, first): &(u64, u64)| {
-            let age = request.wrapping_sub(*first);
-            (age < 1 << 20).then_some((life << 20) | age)
+        let normalize = |(incarnation, first): &(u64, u64)| {
+            let offset = request.wrapping_sub(*first);
+            (offset < 1 << 20).then_some((incarnation << 20) | offset)
         };
-        self.first_requests.iter().find_map(since).unwrap_or(request)
+        self.first_requests.iter().find_map(normalize).unwrap_or(request)
     }
 }
 
 /// All permutations of the ids `1..=voters`. The remaining ids up to `nodes` do not change. The first
 /// permutation is the identity.
-pub(super) fn renamings(voters: u64, nodes: u64, lives: u64) -> Vec<Renaming> {
-    let mut orders = vec![vec![]];
+pub(super) fn renamings(voters: u64, nodes: u64, incarnations: u64) -> Vec<Renaming> {
+    let mut permutations = vec![vec![]];
     for id in 1..=voters {
-        orders = orders.iter().flat_map(|order| insertions(order, id)).collect();
+        permutations = permutations.iter().flat_map(|permutation| insertions(permutation, id)).collect();
     }
-    orders.sort_unstable();
-    let first_requests = first_requests(nodes, lives);
-    let renaming = |order: Vec<u64>| Renaming {
-        ids: [0].into_iter().chain(order).chain(voters + 1..=nodes).collect(),
+    permutations.sort_unstable();
+    let first_requests = first_requests(nodes, incarnations);
+    let renaming = |permutation: Vec<u64>| Renaming {
+        ids: [0].into_iter().chain(permutation).chain(voters + 1..=nodes).collect(),
         first_requests: first_requests.clone(),
     };
-    orders.into_iter().map(renaming).collect()
+    permutations.into_iter().map(renaming).collect()
 }
 
-fn insertions(order: &[u64], id: u64) -> impl Iterator<Item = Vec<u64>> {
-    (0..=order.len()).map(move |place| [&order[..place], &[id], &order[place..]].concat())
+fn insertions(permutation: &[u64], id: u64) -> impl Iterator<Item = Vec<u64>> {
+    (0..=permutation.len())
+        .map(move |position| [&permutation[..position], &[id], &permutation[position..]].concat())
 }
 
-fn first_requests(nodes: u64, lives: u64) -> Vec<(u64, u64)> {
-    let of = |id: u64, life: u64| {
+fn first_requests(nodes: u64, incarnations: u64) -> Vec<(u64, u64)> {
+    let first_request = |id: u64, incarnation: u64| {
         let id = NodeId::new(id).expect("nodes are numbered from 1");
         let (options, recovered) = (Options::default(), Recovered::default());
-        let raft = Raft::new(id, options, life, Time::ZERO, recovered, SnapshotMeta::NONE);
-        (life, raft.expect("a node starts on an empty disk").next_request())
+        let raft = Raft::new(id, options, incarnation, Time::ZERO, recovered, SnapshotMeta::NONE);
+        (incarnation, raft.expect("a node starts on an empty disk").next_request())
     };
-    (0..lives).flat_map(|life| (1..=nodes).map(move |id| of(id, life))).collect()
+    (0..incarnations)
+        .flat_map(|incarnation| (1..=nodes).map(move |id| first_request(id, incarnation)))
+        .collect()
 }

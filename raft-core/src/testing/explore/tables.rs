@@ -7,45 +7,51 @@
 use foldhash::HashMap;
 
 use super::symmetry::Renaming;
-use crate::fingerprint::Naming;
+use crate::fingerprint::IdMapping;
 
 /// A table of distinct values. Also stores each value's fingerprint under every permutation of the node ids.
 pub(super) struct Interned<T> {
     values: Vec<T>,
     /// The fingerprints of the first value, then those of the second, and so on. Each value has one
     /// fingerprint per permutation of the node ids, starting with the identity.
-    prints: Vec<u64>,
-    renamings: usize,
-    numbers: HashMap<u128, u32>,
-    fingerprint: fn(&T, &dyn Naming) -> u128,
+    fingerprints: Vec<u64>,
+    renaming_count: usize,
+    indexes: HashMap<u128, u32>,
+    fingerprint: fn(&T, &dyn IdMapping) -> u128,
 }
 
 impl<T> Interned<T> {
-    pub(super) fn new(renamings: usize, fingerprint: fn(&T, &dyn Naming) -> u128) -> Self {
-        Self { values: Vec::new(), prints: Vec::new(), renamings, numbers: HashMap::default(), fingerprint }
+    pub(super) fn new(renaming_count: usize, fingerprint: fn(&T, &dyn IdMapping) -> u128) -> Self {
+        Self {
+            values: Vec::new(),
+            fingerprints: Vec::new(),
+            renaming_count,
+            indexes: HashMap::default(),
+            fingerprint,
+        }
     }
 
     /// Interns `value` and returns its index. Values with equal fingerprints share an index.
-    pub(super) fn number(&mut self, value: T, renamings: &[Renaming]) -> u32 {
-        let own = (self.fingerprint)(&value, &renamings[0]);
-        if let Some(&number) = self.numbers.get(&own) {
-            return number;
+    pub(super) fn intern(&mut self, value: T, renamings: &[Renaming]) -> u32 {
+        let key = (self.fingerprint)(&value, &renamings[0]);
+        if let Some(&index) = self.indexes.get(&key) {
+            return index;
         }
-        let number = u32::try_from(self.values.len()).expect("memory runs out before the ids do");
-        let prints = renamings.iter().map(|renaming| (self.fingerprint)(&value, renaming));
-        self.prints.extend(prints.map(|print| print as u64));
-        self.numbers.insert(own, number);
+        let index = u32::try_from(self.values.len()).expect("memory runs out before the ids do");
+        let fingerprints = renamings.iter().map(|renaming| (self.fingerprint)(&value, renaming));
+        self.fingerprints.extend(fingerprints.map(|hash| hash as u64));
+        self.indexes.insert(key, index);
         self.values.push(value);
-        number
+        index
     }
 
-    pub(super) fn get(&self, number: u32) -> &T {
-        &self.values[number as usize]
+    pub(super) fn get(&self, index: u32) -> &T {
+        &self.values[index as usize]
     }
 
     /// The fingerprints of a value under all permutations of the node ids.
-    pub(super) fn prints(&self, number: u32) -> &[u64] {
-        &self.prints[number as usize * self.renamings..][..self.renamings]
+    pub(super) fn fingerprints(&self, index: u32) -> &[u64] {
+        &self.fingerprints[index as usize * self.renaming_count..][..self.renaming_count]
     }
 
     pub(super) fn len(&self) -> usize {

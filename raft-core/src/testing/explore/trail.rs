@@ -34,8 +34,8 @@ impl fmt::Display for Counterexample {
 impl Counterexample {
     /// Follows `trail` back to the initial state. `last` is the edge that breaks the rule.
     pub(super) fn new(model: &mut Model, trail: &[Edge], last: Edge, violation: Violation) -> Box<Self> {
-        let earlier = |(number, _): &Edge| Some(trail[number.checked_sub(1)? as usize]);
-        let path: Vec<Edge> = iter::successors(Some(last), earlier).collect();
+        let predecessor = |(number, _): &Edge| Some(trail[number.checked_sub(1)? as usize]);
+        let path: Vec<Edge> = iter::successors(Some(last), predecessor).collect();
         let mut steps = Vec::new();
         let mut state = model.initial().expect("the search started from this state");
         for (_, action) in path.into_iter().rev() {
@@ -43,7 +43,7 @@ impl Counterexample {
             let next = model
                 .apply(&state, action)
                 .map_or(state, |next| next.expect("the action was enabled during the search"));
-            steps.push(describe(model, &state, action) + &changes(model, &state, &next));
+            steps.push(describe(model, &state, action) + &describe_changed_nodes(model, &state, &next));
             state = next;
         }
         Box::new(Self { violation, steps })
@@ -52,12 +52,12 @@ impl Counterexample {
 
 fn describe(model: &Model, state: &State, action: Action) -> String {
     match action {
-        Action::Deliver { place, .. } | Action::Lose { place } => {
-            let envelope = model.messages.get(state.messages()[usize::from(place)]);
+        Action::Deliver { position, .. } | Action::Lose { position } => {
+            let envelope = model.messages.get(state.messages()[usize::from(position)]);
             let (from, to, message) = (envelope.from.get(), envelope.to.get(), &envelope.message);
             let verb = match action {
-                Action::Deliver { again: false, .. } => "deliver",
-                Action::Deliver { again: true, .. } => "deliver, and keep a copy in flight:",
+                Action::Deliver { duplicate: false, .. } => "deliver",
+                Action::Deliver { duplicate: true, .. } => "deliver, and keep a copy in flight:",
                 _ => "lose",
             };
             format!("{verb} {from} to {to}: {} ({})", kind(message), summary(message))
@@ -74,7 +74,7 @@ fn describe(model: &Model, state: &State, action: Action) -> String {
     }
 }
 
-fn changes(model: &Model, before: &State, after: &State) -> String {
+fn describe_changed_nodes(model: &Model, before: &State, after: &State) -> String {
     let pairs = before.nodes().iter().zip(after.nodes()).filter(|(before, after)| before != after);
     pairs.map(|(_, after)| format!("\n       {}", model.nodes.get(*after))).collect()
 }

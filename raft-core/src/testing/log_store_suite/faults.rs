@@ -2,28 +2,28 @@
 
 use super::script::{append, block, fill, payload, truncate, with_vote};
 use super::session::Session;
-use super::{Checked, LogHarness, LogSentence};
+use super::{CheckResult, LogHarness, LogSentence};
 use crate::storage::{LogEvent, ReadFailure, Recovered};
 use crate::testing::suite::Crash;
 use crate::types::LogIndex;
 
 /// Runs the fault checks. Returns the requirements that were skipped because the harness cannot test them.
-pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Checked<Vec<LogSentence>> {
+pub(super) fn check<H: LogHarness>(new_harness: &mut impl FnMut() -> H) -> CheckResult<Vec<LogSentence>> {
     let mut skipped = Vec::new();
-    if !failed_sync(Session::open("a failed sync", fresh())?)? {
+    if !failed_sync(Session::open("a failed sync", new_harness())?)? {
         skipped.push(LogSentence::Poisoned);
     }
-    if fresh().damage(b"no such payload").is_none() {
+    if new_harness().damage(b"no such payload").is_none() {
         skipped.extend([LogSentence::Verified, LogSentence::Damage, LogSentence::Fills]);
         return Ok(skipped);
     }
     for index in [1, 5, 8] {
-        damaged_entry(Session::open(format!("a damaged payload in entry {index}"), fresh())?, index)?;
+        corrupt_entry(Session::open(format!("a damaged payload in entry {index}"), new_harness())?, index)?;
     }
     Ok(skipped)
 }
 
-fn failed_sync<H: LogHarness>(mut session: Session<H>) -> Checked<bool> {
+fn failed_sync<H: LogHarness>(mut session: Session<H>) -> CheckResult<bool> {
     session.write(with_vote(1, 1, append([block(1, 1, 5)])))?;
     if !session.fail_next_sync() {
         return Ok(false);
@@ -31,26 +31,26 @@ fn failed_sync<H: LogHarness>(mut session: Session<H>) -> Checked<bool> {
     session.submit(append([block(1, 6, 9)]));
     session.submit(with_vote(2, 2, append([block(2, 10, 11)])));
     let events = session.run()?;
-    let found = format!(
+    let message = format!(
         "after a failed sync, the store reported {events:?}, with {} writes still pending",
         session.queued.len()
     );
     let has_failed = matches!(events[..], [LogEvent::Failed(_)]);
-    session.check.require(has_failed && session.queued.len() == 2, LogSentence::Poisoned, found)?;
+    session.check.require(has_failed && session.queued.len() == 2, LogSentence::Poisoned, message)?;
     session.submit(append([block(2, 12, 12)]));
     let events = session.run()?;
-    let found = format!(
+    let message = format!(
         "after Failed, the store reported {events:?}, with {} writes still pending",
         session.queued.len()
     );
-    session.check.require(events.is_empty() && session.queued.len() == 3, LogSentence::Poisoned, found)?;
+    session.check.require(events.is_empty() && session.queued.len() == 3, LogSentence::Poisoned, message)?;
     session.crash(Crash::POWER_CUT)?;
     Ok(true)
 }
 
 /// Corrupts an entry while the store is closed. The store must report the corruption, or return the original bytes from
 /// another copy.
-fn damaged_entry<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
+fn corrupt_entry<H: LogHarness>(mut session: Session<H>, index: u64) -> CheckResult {
     session.write(with_vote(1, 1, append([block(1, 1, 5)])))?;
     // Add durable writes after the target entry, so that the store cannot mistake the corruption for a torn write at the
     // end of the log.
@@ -58,59 +58,61 @@ fn damaged_entry<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked 
         session.write(append([block(1, first, first + 4)]))?;
     }
     session.close();
-    let is_damaged = session.harness.damage(&payload(1, index)).is_some_and(|copies| copies > 0);
-    let found = "cannot find the payload of a durable entry on the storage medium";
-    session.check.require(is_damaged, LogSentence::Verified, found)?;
-    let recovered = session.open_again(LogSentence::Damage)?;
-    let damaged_index = LogIndex(index);
-    let damaged = recovered.damaged.iter().filter(|named| **named != damaged_index).copied().collect();
+    let corrupted = session.harness.damage(&payload(1, index)).is_some_and(|copies| copies > 0);
+    let message = "cannot find the payload of a durable entry on the storage medium";
+    session.check.require(corrupted, LogSentence::Verified, message)?;
+    let recovered = session.open_store(LogSentence::Damage)?;
+    let corrupt_index = LogIndex(index);
+    let damaged = recovered.damaged.iter().filter(|reported| **reported != corrupt_index).copied().collect();
     session.expect_recovered(&Recovered { damaged, ..recovered })?;
-    let mut is_named = false;
+    let mut is_reported = false;
     for from in [1, index] {
-        let request = session.ask(from, 20, usize::MAX);
-        match session.answer(&request)? {
-            Err(ReadFailure::Damaged { index: named, .. }) if named == damaged_index => is_named = true,
+        let request = session.submit_read(from, 20, usize::MAX);
+        match session.await_read(&request)? {
+            Err(ReadFailure::Damaged { index: reported, .. }) if reported == corrupt_index => {
+                is_reported = true
+            }
             Ok(blocks) if blocks.iter().all(|block| block.verify().is_ok()) => {}
             other => {
-                let found = format!("read {request:?} over damaged entry {index} returned {other:?}");
-                return Err(session.check.failure(LogSentence::Verified, found));
+                let message = format!("read {request:?} over damaged entry {index} returned {other:?}");
+                return Err(session.check.failure(LogSentence::Verified, message));
             }
         }
     }
     session.expect_read(index + 1, 20, usize::MAX)?;
-    if is_named { repair(session, index) } else { Ok(()) }
+    if is_reported { repair(session, index) } else { Ok(()) }
 }
 
 /// Repairs a corrupt entry with `Write::fill`, as `Raft` does when it receives a copy from another node. The write also
 /// includes intact entries. Neither later writes nor a restart may undo the repair.
-fn repair<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
+fn repair<H: LogHarness>(mut session: Session<H>, index: u64) -> CheckResult {
     let through = (index + 2).min(20);
     session.submit(fill([block(1, index, through)]));
     session.submit(append([block(1, 21, 22)]));
     let events = session.run()?;
-    let found = format!("repairing entry {index} produced the events {events:?}");
-    session.check.require(events.is_empty() && session.queued.is_empty(), LogSentence::Fills, found)?;
-    expect_filled(&mut session, index, 22)?;
+    let message = format!("repairing entry {index} produced the events {events:?}");
+    session.check.require(events.is_empty() && session.queued.is_empty(), LogSentence::Fills, message)?;
+    expect_repaired(&mut session, index, 22)?;
     session.write(truncate(21, [block(1, 21, 25)]))?;
     session.close();
-    let recovered = session.open_again(LogSentence::Fills)?;
-    let found = format!(
+    let recovered = session.open_store(LogSentence::Fills)?;
+    let message = format!(
         "entry {index} was repaired, but the reopened store reports {:?} as corrupt",
         recovered.damaged
     );
-    session.check.require(recovered.damaged.is_empty(), LogSentence::Fills, found)?;
+    session.check.require(recovered.damaged.is_empty(), LogSentence::Fills, message)?;
     session.expect_recovered(&recovered)?;
-    expect_filled(&mut session, index, 25)?;
+    expect_repaired(&mut session, index, 25)?;
     session.submit(truncate(index, []));
     session.write(append([block(1, index, 9)]))?;
     session.reopen()
 }
 
 /// Checks that the whole log is readable through `last`, after the repair of entry `index`.
-fn expect_filled<H: LogHarness>(session: &mut Session<H>, index: u64, last: u64) -> Checked {
+fn expect_repaired<H: LogHarness>(session: &mut Session<H>, index: u64, last: u64) -> CheckResult {
     let read = session.expect_read(1, last, usize::MAX);
     read.map_err(|failure| {
-        let found = format!("after repairing entry {index}, {}", failure.found);
-        session.check.failure(LogSentence::Fills, found)
+        let message = format!("after repairing entry {index}, {}", failure.found);
+        session.check.failure(LogSentence::Fills, message)
     })
 }

@@ -2,17 +2,17 @@
 
 use super::script::{append, block, configuration_block, reset, truncate, two_term_block, with_vote};
 use super::session::Session;
-use super::{Checked, LogHarness, LogSentence};
+use super::{CheckResult, LogHarness, LogSentence};
 use crate::block::Block;
 use crate::types::{EntryId, LogIndex, Term};
 
-pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Checked {
-    ranges(Session::open("reads of every range", fresh())?)?;
-    race_with_truncation(Session::open("a read that races with a truncation", fresh())?)?;
-    after_a_reset(Session::open("reads around a reset", fresh())?)
+pub(super) fn check<H: LogHarness>(new_harness: &mut impl FnMut() -> H) -> CheckResult {
+    ranges(Session::open("reads of every range", new_harness())?)?;
+    race_with_truncation(Session::open("a read that races with a truncation", new_harness())?)?;
+    after_a_reset(Session::open("reads around a reset", new_harness())?)
 }
 
-fn ranges<H: LogHarness>(mut session: Session<H>) -> Checked {
+fn ranges<H: LogHarness>(mut session: Session<H>) -> CheckResult {
     let blocks = [configuration_block(1, 1, 3), block(1, 2, 5), two_term_block(1, 2, 6, 8, 10)];
     session.submit(with_vote(2, 1, append(blocks)));
     session.write(append([block(2, 11, 11), block(2, 12, 17)]))?;
@@ -31,25 +31,25 @@ fn ranges<H: LogHarness>(mut session: Session<H>) -> Checked {
 
 /// A read that races with a truncation may return either the old or the new entries. No entry may combine an old term
 /// with a new payload, or vice versa.
-fn race_with_truncation<H: LogHarness>(mut session: Session<H>) -> Checked {
+fn race_with_truncation<H: LogHarness>(mut session: Session<H>) -> CheckResult {
     session.write(with_vote(2, 1, append([block(1, 1, 12)])))?;
     let old = session.durable.clone();
-    let request = session.ask(1, 12, usize::MAX);
+    let request = session.submit_read(1, 12, usize::MAX);
     session.submit(truncate(6, [block(2, 6, 9)]));
-    let blocks = session.answer(&request)?.unwrap_or_default();
-    let found: Vec<_> = blocks.iter().flat_map(Block::entries).collect();
-    let contiguous = found.iter().zip(1..).all(|(entry, index)| entry.id.index.0 == index);
+    let blocks = session.await_read(&request)?.unwrap_or_default();
+    let entries: Vec<_> = blocks.iter().flat_map(Block::entries).collect();
+    let contiguous = entries.iter().zip(1..).all(|(entry, index)| entry.id.index.0 == index);
     let all: Vec<_> = old.entries().chain(session.submitted.entries()).collect();
-    let known = found.iter().all(|entry| all.contains(entry));
-    let ids: Vec<_> = found.iter().map(|entry| entry.id.to_string()).collect();
-    let holds = format!("the read returned entries {ids:?}");
-    session.check.require(found.len() >= 5 && contiguous && known, LogSentence::Reads, holds)?;
+    let known = entries.iter().all(|entry| all.contains(entry));
+    let ids: Vec<_> = entries.iter().map(|entry| entry.id.to_string()).collect();
+    let message = format!("the read returned entries {ids:?}");
+    session.check.require(entries.len() >= 5 && contiguous && known, LogSentence::Reads, message)?;
     session.settle()?;
     session.expect_contents()?;
     session.expect_read(6, 9, usize::MAX)
 }
 
-fn after_a_reset<H: LogHarness>(mut session: Session<H>) -> Checked {
+fn after_a_reset<H: LogHarness>(mut session: Session<H>) -> CheckResult {
     session.write(with_vote(2, 1, append([block(1, 1, 12)])))?;
     session.write(reset(EntryId::new(Term(2), LogIndex(20)), []))?;
     for index in [1, 12, 13, 20] {

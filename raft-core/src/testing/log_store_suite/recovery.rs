@@ -2,30 +2,30 @@
 
 use super::script::{append, block, scripts, vote};
 use super::session::Session;
-use super::{Checked, LogHarness};
+use super::{CheckResult, LogHarness};
 use crate::types::{EntryId, LogIndex, Term};
 
-pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Checked {
+pub(super) fn check<H: LogHarness>(new_harness: &mut impl FnMut() -> H) -> CheckResult {
     for (name, groups) in scripts() {
-        let mut session = Session::open(format!("recovery of {name}"), fresh())?;
+        let mut session = Session::open(format!("recovery of {name}"), new_harness())?;
         for group in groups {
             group.into_iter().for_each(|write| session.submit(write));
             settle_and_reopen(&mut session)?;
         }
     }
-    compaction(Session::open("recovery after compaction", fresh())?)
+    compaction(Session::open("recovery after compaction", new_harness())?)
 }
 
 /// Completes all writes, and reopens the store twice. The second recovery checks that the first has not
 /// changed the log.
-fn settle_and_reopen<H: LogHarness>(session: &mut Session<H>) -> Checked {
+fn settle_and_reopen<H: LogHarness>(session: &mut Session<H>) -> CheckResult {
     session.settle()?;
     session.expect_contents()?;
     session.reopen()?;
     session.reopen()
 }
 
-fn compaction<H: LogHarness>(mut session: Session<H>) -> Checked {
+fn compaction<H: LogHarness>(mut session: Session<H>) -> CheckResult {
     session.submit(vote(2, 1));
     for first in (1..200).step_by(10) {
         let term = if first < 100 { 1 } else { 2 };

@@ -2,8 +2,8 @@
 
 use crate::block::{Block, BlockBuilder, EntryKind};
 use crate::storage::Write;
-use crate::testing::block_of_one;
 use crate::testing::dice::{draw, draw_below};
+use crate::testing::single_entry_block;
 use crate::testing::suite::configuration_payload;
 use crate::types::{ClusterId, EntryId, HardState, LogIndex, NodeId, Term};
 
@@ -15,9 +15,9 @@ pub(super) type Script = (&'static str, Vec<Vec<Write>>);
 /// check crashes the store during the last group.
 pub(super) fn scripts() -> Vec<Script> {
     let log = [configuration_block(1, 1, 3), block(1, 2, 6), block(2, 7, 10)];
-    let begin = vec![vec![vote(1, 0)], vec![with_vote(3, 1, append(log))]];
+    let prefix = vec![vec![vote(1, 0)], vec![with_vote(3, 1, append(log))]];
     let all = additions().into_iter().chain(truncations()).chain(resets());
-    all.map(|(name, groups)| (name, [begin.clone(), groups].concat())).collect()
+    all.map(|(name, groups)| (name, [prefix.clone(), groups].concat())).collect()
 }
 
 fn additions() -> [Script; 4] {
@@ -181,5 +181,5 @@ pub(super) fn payload(term: u64, index: u64) -> Vec<u8> {
 
 pub(super) fn configuration_block(term: u64, index: u64, voters: u64) -> Block {
     let id = EntryId::new(Term(term), LogIndex(index));
-    block_of_one(id, EntryKind::Configuration, &configuration_payload(voters))
+    single_entry_block(id, EntryKind::Configuration, &configuration_payload(voters))
 }

@@ -2,18 +2,18 @@
 
 use super::script::{append, block, configuration_block, fill, reset, truncate, vote, with_vote};
 use super::session::Session;
-use super::{Checked, LogHarness};
-use crate::testing::block_of_one;
+use super::{CheckResult, LogHarness};
 use crate::testing::dice::Dice;
+use crate::testing::single_entry_block;
 use crate::testing::suite::{Crash, SurvivingWrites};
 use crate::types::{EntryId, LogIndex, Term};
 
 const WALKS: u64 = 20;
 const STEPS: u64 = 60;
 
-pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H, can_crash: bool) -> Checked {
+pub(super) fn check<H: LogHarness>(new_harness: &mut impl FnMut() -> H, can_crash: bool) -> CheckResult {
     for seed in 0..WALKS {
-        let session = Session::open(format!("random walk {seed}"), fresh())?;
+        let session = Session::open(format!("random walk {seed}"), new_harness())?;
         Walk { session, dice: Dice::new(seed, 9), can_crash }.run()?;
     }
     Ok(())
@@ -26,7 +26,7 @@ struct Walk<H: LogHarness> {
 }
 
 impl<H: LogHarness> Walk<H> {
-    fn run(mut self) -> Checked {
+    fn run(mut self) -> CheckResult {
         self.vote();
         for _ in 0..STEPS {
             match self.dice.below(17) {
@@ -72,11 +72,11 @@ impl<H: LogHarness> Walk<H> {
 
     /// Overwrites the log's tail with entries from a new term, as a follower does after a leader change.
     fn overwrite(&mut self) {
-        let held = self.session.submitted.base().index.max(self.session.may_drop).0;
-        if self.last() == held {
+        let snapshot_index = self.session.submitted.base().index.max(self.session.compactable_through).0;
+        if self.last() == snapshot_index {
             return;
         }
-        let from = self.last() - self.dice.below((self.last() - held).min(12));
+        let from = self.last() - self.dice.below((self.last() - snapshot_index).min(12));
         let term = self.term() + 1;
         let blocks = match self.dice.below(3) {
             0 => Vec::new(),
@@ -92,10 +92,10 @@ impl<H: LogHarness> Walk<H> {
             return;
         }
         let entry = self.dice.pick(&entries);
-        self.session.submit(fill([block_of_one(entry.id, entry.kind, entry.payload)]));
+        self.session.submit(fill([single_entry_block(entry.id, entry.kind, entry.payload)]));
     }
 
-    fn read(&mut self) -> Checked {
+    fn read(&mut self) -> CheckResult {
         self.session.settle()?;
         self.session.expect_contents()?;
         let log = &self.session.durable;
@@ -110,12 +110,12 @@ impl<H: LogHarness> Walk<H> {
     }
 
     /// Simulates a snapshot at a random durable entry, and asks the store to compact up to that entry.
-    fn compact(&mut self) -> Checked {
+    fn compact(&mut self) -> CheckResult {
         self.session.settle()?;
         let entries: Vec<_> = self.session.durable.entries().collect();
         let at = self.dice.place(entries.len() + 1);
         match entries.get(at).map(|entry| entry.id) {
-            Some(through) if through.index > self.session.may_drop => {
+            Some(through) if through.index > self.session.compactable_through => {
                 self.session.compact(through);
                 self.session.settle()?;
                 self.session.expect_contents()
@@ -126,14 +126,14 @@ impl<H: LogHarness> Walk<H> {
 
     /// Replaces the log by an empty log that starts after the current end, as a node does when it has
     /// received a snapshot.
-    fn reset(&mut self) -> Checked {
+    fn reset(&mut self) -> CheckResult {
         self.session.settle()?;
         let base = EntryId::new(Term(self.term()), LogIndex(self.last() + 1 + self.dice.below(30)));
         self.session.submit(reset(base, []));
         Ok(())
     }
 
-    fn crash(&mut self) -> Checked {
+    fn crash(&mut self) -> CheckResult {
         if self.can_crash {
             let outcomes = SurvivingWrites::all(self.dice.next_u64());
             let (surviving, after) = (self.dice.pick(&outcomes), self.dice.below(12));

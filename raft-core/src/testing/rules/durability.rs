@@ -7,7 +7,7 @@ use crate::types::{EntryId, HardState, LogIndex, NodeId};
 
 /// What must be on the sender's disk before a message is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::testing) enum Needs {
+pub(in crate::testing) enum MustPersist {
     Nothing,
     /// The term of the message.
     Term,
@@ -27,9 +27,9 @@ pub(in crate::testing) trait Sender {
     fn describe_disk(&self) -> String;
 }
 
-impl Needs {
+impl MustPersist {
     /// What must be on the disk of node `from` before it sends `message` to node `to`.
-    pub(in crate::testing) fn of(from: NodeId, to: NodeId, message: &Message) -> Self {
+    pub(in crate::testing) fn for_message(from: NodeId, to: NodeId, message: &Message) -> Self {
         match message {
             Message::RequestVote(request) if !request.pre => Self::Vote(from),
             Message::RequestVoteResponse(response) if response.granted && !response.pre => Self::Vote(to),
@@ -73,10 +73,10 @@ pub(in crate::testing) fn check_applied(node: &impl Sender, entry: EntryId) -> R
     if node.disk_holds(entry) { Ok(()) } else { Err(not_durable(node, &format!("applies entry {entry}"))) }
 }
 
-/// The violation for a node that acted on non-durable data. `does` is the action, such as "applies entry 5".
-pub(in crate::testing) fn not_durable(node: &impl Sender, does: &str) -> Violation {
-    let what = format!("{} {does}, but its disk holds {}", name(node.id()), node.describe_disk());
-    Violation::new(Rule::Durability, what)
+/// The violation for a node that acted on non-durable data. `action` is the action, such as "applies entry 5".
+pub(in crate::testing) fn not_durable(node: &impl Sender, action: &str) -> Violation {
+    let message = format!("{} {action}, but its disk holds {}", name(node.id()), node.describe_disk());
+    Violation::new(Rule::Durability, message)
 }
 
 pub(in crate::testing) fn describe_disk(hard_state: HardState, last: EntryId) -> String {

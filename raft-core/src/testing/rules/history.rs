@@ -19,32 +19,32 @@ impl SafetyHistory {
     }
 
     pub(in crate::testing) fn committed_at(&self, index: LogIndex) -> Option<EntryId> {
-        let place = usize::try_from(index.0.checked_sub(1)?).ok()?;
-        self.committed.get(place).map(|(entry, _)| *entry)
+        let position = usize::try_from(index.0.checked_sub(1)?).ok()?;
+        self.committed.get(position).map(|(entry, _)| *entry)
     }
 
     /// Records that a node has become leader, and checks the rules for elections. `[Raft §5.2, §5.4]`
-    pub(in crate::testing) fn elected(&mut self, leader: &Raft) -> Result<(), Violation> {
+    pub(in crate::testing) fn record_leader(&mut self, leader: &Raft) -> Result<(), Violation> {
         let (term, id) = (leader.hard_state().current_term, leader.id());
         match self.leaders.binary_search_by_key(&term, |(term, _)| *term) {
-            Err(place) => self.leaders.insert(place, (term, id)),
-            Ok(place) => {
-                let first = self.leaders[place].1;
-                let what = || format!("{} leads term {term}, which {} already led", name(id), name(first));
-                Rule::ElectionSafety.require(first == id, what)?;
+            Err(position) => self.leaders.insert(position, (term, id)),
+            Ok(position) => {
+                let first = self.leaders[position].1;
+                let message = || format!("{} leads term {term}, which {} already led", name(id), name(first));
+                Rule::ElectionSafety.require(first == id, message)?;
             }
         }
-        self.check_complete(leader)
+        self.check_leader_completeness(leader)
     }
 
     /// Checks Leader Completeness: a leader's log contains every entry committed in an earlier term. Entries committed in
     /// later terms are exempt, because delayed votes can elect a leader after a newer leader has already committed
     /// entries.
-    fn check_complete(&self, leader: &Raft) -> Result<(), Violation> {
+    fn check_leader_completeness(&self, leader: &Raft) -> Result<(), Violation> {
         let known = usize::try_from(leader.commit_index().0).unwrap_or(usize::MAX);
-        let leads = leader.hard_state().current_term;
-        let mut earlier = self.committed.iter().skip(known).filter(|(_, term)| *term < leads);
-        earlier.try_for_each(|(entry, _)| check_has(leader, *entry, "leads a later term"))
+        let leader_term = leader.hard_state().current_term;
+        let mut earlier = self.committed.iter().skip(known).filter(|(_, term)| *term < leader_term);
+        earlier.try_for_each(|(entry, _)| check_contains(leader, *entry, "leads a later term"))
     }
 
     /// Checks `node` after its log or commit index changed, and records newly committed entries. `before` is its previous
@@ -58,31 +58,35 @@ impl SafetyHistory {
         others: impl IntoIterator<Item = &'a Raft>,
     ) -> Result<bool, Violation> {
         let (after, term) = (node.commit_index(), node.hard_state().current_term);
-        let what = || format!("the commit index of {} falls from {before} to {after}", name(node.id()));
-        Rule::CommitNeverFalls.require(after >= before, what)?;
+        let message = || format!("the commit index of {} falls from {before} to {after}", name(node.id()));
+        Rule::CommitNeverFalls.require(after >= before, message)?;
         let known = self.commit_index();
         for index in (checked.next().0..=after.min(known).0).map(LogIndex) {
             let committed = self.committed_at(index);
-            committed.map_or(Ok(()), |entry| check_has(node, entry, "commits"))?;
+            committed.map_or(Ok(()), |entry| check_contains(node, entry, "commits"))?;
         }
         for index in (known.next().0..=after.0).map(LogIndex) {
-            let Some(of_entry) = node.term_at(index) else {
-                let what = format!("{} commits entry {index}, which its log does not have", name(node.id()));
-                return Err(Violation::new(Rule::LeaderCompleteness, what));
+            let Some(entry_term) = node.term_at(index) else {
+                let message =
+                    format!("{} commits entry {index}, which its log does not have", name(node.id()));
+                return Err(Violation::new(Rule::LeaderCompleteness, message));
             };
-            self.committed.push((EntryId::new(of_entry, index), term));
+            self.committed.push((EntryId::new(entry_term, index), term));
         }
         let is_new = after > known;
         if is_new {
             let leads_later =
                 |other: &&Raft| other.role() == RoleName::Leader && other.hard_state().current_term > term;
-            others.into_iter().filter(leads_later).try_for_each(|leader| self.check_complete(leader))?;
+            others
+                .into_iter()
+                .filter(leads_later)
+                .try_for_each(|leader| self.check_leader_completeness(leader))?;
         }
         Ok(is_new)
     }
 }
 
-fn check_has(node: &Raft, committed: EntryId, does: &str) -> Result<(), Violation> {
+fn check_contains(node: &Raft, committed: EntryId, action: &str) -> Result<(), Violation> {
     let found = node.term_at(committed.index);
     let is_compacted = found.is_none() && committed.index <= node.snapshot().last.index;
     if found == Some(committed.term) || is_compacted {
@@ -90,6 +94,7 @@ fn check_has(node: &Raft, committed: EntryId, does: &str) -> Result<(), Violatio
     }
     let instead =
         found.map_or_else(|| "has no entry there".to_owned(), |term| format!("has term {term} there"));
-    let what = format!("{} {does}, but lacks the committed entry {committed}: it {instead}", name(node.id()));
-    Err(Violation::new(Rule::LeaderCompleteness, what))
+    let message =
+        format!("{} {action}, but lacks the committed entry {committed}: it {instead}", name(node.id()));
+    Err(Violation::new(Rule::LeaderCompleteness, message))
 }

@@ -23,16 +23,16 @@ pub(in crate::testing) fn overlap(one: &Quorum, other: &Quorum) -> bool {
         .all(|side| !(is_quorum(one, |id| is_in(side, id)) && is_quorum(other, |id| !is_in(side, id))))
 }
 
-/// Checks that `entry`, which `node` has just committed, is on the disks of a quorum. `in_force` lists the
+/// Checks that `entry`, which `node` has just committed, is on the disks of a quorum. `configurations` lists the
 /// configurations that the leader may have used. A quorum in any of these configurations is enough.
 pub(in crate::testing) fn check_commit<'a>(
     node: NodeId,
     entry: EntryId,
-    in_force: impl IntoIterator<Item = &'a Configuration>,
+    configurations: impl IntoIterator<Item = &'a Configuration>,
     has_on_disk: impl Fn(NodeId) -> bool,
 ) -> Result<(), Violation> {
     let mut voters = Vec::new();
-    for configuration in in_force {
+    for configuration in configurations {
         if is_quorum(configuration.quorum(), &has_on_disk) {
             return Ok(());
         }
@@ -40,12 +40,12 @@ pub(in crate::testing) fn check_commit<'a>(
     }
     voters.retain(|id| has_on_disk(*id));
     let holders: Vec<String> = voters.into_iter().map(name).collect();
-    let what = format!(
+    let message = format!(
         "{} commits entry {entry}, but the entry is durable only on [{}]",
         name(node),
         holders.join(", ")
     );
-    Err(Violation::new(Rule::CommitQuorum, what))
+    Err(Violation::new(Rule::CommitQuorum, message))
 }
 
 #[cfg(test)]

@@ -51,7 +51,7 @@ const EIO: i32 = 5;
 pub(super) struct Faults {
     pub(super) crash_at: Option<u64>,
     /// Whether an interrupted write leaves some of its bytes in the cache when the process crashes.
-    pub(super) cuts_write: bool,
+    pub(super) tears_write: bool,
     pub(super) fail_at: BTreeSet<u64>,
     pub(super) full_at: BTreeSet<u64>,
     pub(super) fail_sync_at: BTreeSet<u64>,
@@ -75,8 +75,8 @@ impl Faults {
         if self.crash_at == Some(operation) {
             self.crashed = Some(Crashed { operation });
             let error = io::Error::other(Crashed { operation });
-            let cut = self.cuts_write && kind == OperationKind::Write;
-            return if cut { Ok(Err(error)) } else { Err(error) };
+            let is_torn = self.tears_write && kind == OperationKind::Write;
+            return if is_torn { Ok(Err(error)) } else { Err(error) };
         }
         let mut fails = self.fail_at.contains(&operation);
         if matches!(kind, OperationKind::SyncData | OperationKind::SyncDir) {
@@ -94,7 +94,7 @@ impl Faults {
     }
 
     /// How many bytes of a failing write reach the cache. `bytes` is the write's full length.
-    pub(super) fn broken_write(&self, seed: u64, bytes: usize) -> usize {
+    pub(super) fn partial_write_len(&self, seed: u64, bytes: usize) -> usize {
         draw_below(seed, 1, self.log.len() as u64, bytes as u64 + 1) as usize
     }
 }

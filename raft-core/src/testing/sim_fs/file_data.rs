@@ -76,19 +76,19 @@ impl FileData {
 
     /// Evicts clean sectors from the cache, so that later reads of them return the bytes on disk.
     pub(super) fn drop_cache(&mut self) {
-        let mut medium = Arc::clone(&self.durable);
+        let mut on_disk = Arc::clone(&self.durable);
         if !self.dirty.is_empty() || self.length_is_unsynced() {
-            let medium = Arc::make_mut(&mut medium);
-            medium.resize(self.cached.len(), 0);
+            let on_disk = Arc::make_mut(&mut on_disk);
+            on_disk.resize(self.cached.len(), 0);
             for &sector in &self.dirty {
-                copy_sector(sector, &self.cached, medium, SECTOR_BYTES);
+                copy_sector(sector, &self.cached, on_disk, SECTOR_BYTES);
             }
         }
-        self.cached = medium;
+        self.cached = on_disk;
     }
 
     /// Flips a bit in every copy of `pattern`, cached or on disk. Returns the number of cached copies.
-    pub(super) fn damage(&mut self, pattern: &[u8]) -> usize {
+    pub(super) fn corrupt(&mut self, pattern: &[u8]) -> usize {
         flip_each(&mut Arc::make_mut(&mut self.durable)[..], pattern);
         flip_each(&mut Arc::make_mut(&mut self.cached)[..], pattern)
     }

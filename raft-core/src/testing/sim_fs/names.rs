@@ -6,13 +6,13 @@ use std::path::{Component, Path, PathBuf};
 
 /// Identifies a file independently of its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Node(pub(super) u64);
+pub(super) struct Inode(pub(super) u64);
 
 /// The file or directory that a path names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Entry {
     Directory,
-    File(Node),
+    File(Inode),
 }
 
 /// The creation, rename or removal of a directory entry. A power failure keeps or undoes it atomically.
@@ -22,7 +22,7 @@ struct Change {
     removed: Option<PathBuf>,
     added: Option<PathBuf>,
     /// The directories that must still be synced before this change is durable.
-    waits_for: BTreeSet<PathBuf>,
+    unsynced_dirs: BTreeSet<PathBuf>,
 }
 
 /// The files and directories by their absolute path.
@@ -53,8 +53,8 @@ impl Names {
 
     /// Looks up the file or directory at `path`. Fails if the parent directory does not exist.
     pub(super) fn find(&self, path: &Path) -> io::Result<Option<Entry>> {
-        let above = path.ancestors().skip(1).find_map(|above| Some((above, self.get(above)?)));
-        match above {
+        let ancestor = path.ancestors().skip(1).find_map(|ancestor| Some((ancestor, self.get(ancestor)?)));
+        match ancestor {
             Some((_, Entry::File(_))) => Err(ErrorKind::NotADirectory.into()),
             Some((directory, _)) if Some(directory) != path.parent() => Err(ErrorKind::NotFound.into()),
             _ => Ok(self.get(path)),
@@ -62,7 +62,7 @@ impl Names {
     }
 
     /// All files and directories under a directory, with their paths relative to this directory.
-    pub(super) fn below(&self, directory: &Path) -> io::Result<impl Iterator<Item = (&Path, Entry)>> {
+    pub(super) fn descendants(&self, directory: &Path) -> io::Result<impl Iterator<Item = (&Path, Entry)>> {
         match self.find(directory)?.ok_or(ErrorKind::NotFound)? {
             Entry::Directory => {}
             Entry::File(_) => return Err(ErrorKind::NotADirectory.into()),
@@ -74,8 +74,8 @@ impl Names {
     /// Adds, moves or removes a directory entry. The change is durable once all affected directories are synced.
     pub(super) fn change(&mut self, entry: Entry, removed: Option<PathBuf>, added: Option<PathBuf>) {
         let directories = removed.iter().chain(&added).filter_map(|path| path.parent());
-        let waits_for = directories.map(Path::to_owned).collect();
-        let change = Change { entry, removed, added, waits_for };
+        let unsynced_dirs = directories.map(Path::to_owned).collect();
+        let change = Change { entry, removed, added, unsynced_dirs };
         apply(&mut self.cached, &change);
         self.pending.push(change);
     }
@@ -87,22 +87,22 @@ impl Names {
 
     pub(super) fn sync(&mut self, directory: &Path) {
         for change in &mut self.pending {
-            change.waits_for.remove(directory);
-            if change.waits_for.is_empty() {
+            change.unsynced_dirs.remove(directory);
+            if change.unsynced_dirs.is_empty() {
                 apply(&mut self.durable, change);
             }
         }
-        self.pending.retain(|change| !change.waits_for.is_empty());
+        self.pending.retain(|change| !change.unsynced_dirs.is_empty());
     }
 
     /// Makes a sync fail as on Linux: nothing becomes durable, and a later sync does not make these changes
     /// durable either.
     pub(super) fn fail_sync(&mut self, directory: &Path) {
-        self.pending.retain(|change| !change.waits_for.contains(directory));
+        self.pending.retain(|change| !change.unsynced_dirs.contains(directory));
     }
 
     /// Makes all directory entries durable.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn sync_all(&mut self) {
         self.pending.clear();
         self.durable.clone_from(&self.cached);
     }
@@ -113,12 +113,12 @@ impl Names {
         let mut all = self.durable.clone();
         self.pending.iter().filter(|_| survives()).for_each(|change| apply(&mut all, change));
         let mut durable = all.clone();
-        durable.retain(|path, _| path.ancestors().all(|above| all.contains_key(above)));
+        durable.retain(|path, _| path.ancestors().all(|ancestor| all.contains_key(ancestor)));
         Self { cached: durable.clone(), durable, pending: Vec::new() }
     }
 
     /// The files that have a directory entry, or can have one after a power failure.
-    pub(super) fn files(&self) -> BTreeSet<Node> {
+    pub(super) fn files(&self) -> BTreeSet<Inode> {
         let entries = self.cached.values().chain(self.durable.values());
         let entries = entries.chain(self.pending.iter().map(|change| &change.entry));
         entries.filter_map(|entry| if let Entry::File(node) = entry { Some(*node) } else { None }).collect()

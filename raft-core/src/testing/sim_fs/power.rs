@@ -26,13 +26,13 @@ pub enum PowerLoss {
 }
 
 /// The maximum number of effects for which [`PowerLoss::choices`] includes every subset.
-const EXHAUSTIVE: usize = 6;
-/// The number of random subsets that [`PowerLoss::choices`] includes when there are more than [`EXHAUSTIVE`] effects.
+const MAX_EXHAUSTIVE: usize = 6;
+/// The number of random subsets that [`PowerLoss::choices`] includes when there are more than [`MAX_EXHAUSTIVE`] effects.
 /// Half of the subsets have torn sectors.
 const SAMPLES: u64 = 16;
 /// The maximum number of effects for which [`PowerLoss::choices`] adds an `Only` and an `AllBut` choice when there are
-/// more than [`EXHAUSTIVE`] effects.
-const SINGLED_OUT: usize = 32;
+/// more than [`MAX_EXHAUSTIVE`] effects.
+const MAX_SINGLED_OUT: usize = 32;
 
 impl PowerLoss {
     /// The power failures that a test should try on a disk with `effects` unsynced effects. There are at most
@@ -43,10 +43,10 @@ impl PowerLoss {
         if effects == 0 {
             return vec![Self::NothingUnsynced];
         }
-        if effects <= EXHAUSTIVE {
+        if effects <= MAX_EXHAUSTIVE {
             return (0..1 << effects).map(Self::Subset).chain(torn(4)).collect();
         }
-        let step = effects.div_ceil(SINGLED_OUT);
+        let step = effects.div_ceil(MAX_SINGLED_OUT);
         let singled_out = (0..effects).step_by(step);
         let coins = (0..SAMPLES / 2).map(|number| Self::Coin(draw(seed, 3, number)));
         [Self::NothingUnsynced, Self::EverythingUnsynced]
@@ -70,7 +70,7 @@ impl PowerLoss {
     }
 
     /// How many leading bytes of a sector survive. `number` is the sector's index among the unsynced changes.
-    pub(super) fn sector(self, seed: u64, number: usize) -> usize {
+    pub(super) fn surviving_sector_bytes(self, seed: u64, number: usize) -> usize {
         match (self.keeps(seed, number), self) {
             (false, _) => 0,
             (true, Self::Torn(choice)) => {

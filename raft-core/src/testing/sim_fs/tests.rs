@@ -119,7 +119,7 @@ fn a_new_directory_and_its_contents_are_lost_unless_its_parent_is_synced() {
 }
 
 #[test]
-fn a_rename_is_old_or_new_and_never_both_or_neither() {
+fn rename_is_atomic() {
     let fs = disk();
     durable_file(&fs, "/d/a", b"old");
     durable_file(&fs, "/d/b", b"new");
@@ -257,7 +257,7 @@ fn a_write_to_a_full_disk_writes_only_the_bytes_that_fit() {
 
 /// Calls the syncs through the traits, as the code under test does. The recorded sites must be the lines of
 /// this function, not lines in `SimFs`.
-fn generic_program<F: Fs>(fs: &F) -> io::Result<()> {
+fn write_and_sync<F: Fs>(fs: &F) -> io::Result<()> {
     let file = fs.create_new(Path::new("/d/a"))?;
     file.write_all_at(b"x", 0)?;
     file.sync_data()?;
@@ -267,7 +267,7 @@ fn generic_program<F: Fs>(fs: &F) -> io::Result<()> {
 #[test]
 fn a_sync_site_is_the_line_that_calls_the_sync_through_the_traits() {
     let fs = disk();
-    generic_program(&fs).unwrap();
+    write_and_sync(&fs).unwrap();
     let sites = fs.sync_sites();
     let lines: Vec<_> = sites.iter().map(|site| site.line()).collect();
     assert_eq!(sites.len(), 2, "{sites:?}");
@@ -276,14 +276,14 @@ fn a_sync_site_is_the_line_that_calls_the_sync_through_the_traits() {
 }
 
 #[test]
-fn without_any_one_of_its_syncs_a_program_loses_data() {
+fn suppressing_any_fsync_loses_data() {
     let probe = disk();
-    generic_program(&probe).unwrap();
+    write_and_sync(&probe).unwrap();
     assert!(probe.power_loss(PowerLoss::NothingUnsynced).contents("/d/a").is_ok_and(|bytes| bytes == b"x"));
     for site in probe.sync_sites() {
         let fs = disk();
         fs.suppress_sync(site);
-        generic_program(&fs).unwrap();
+        write_and_sync(&fs).unwrap();
         let after = fs.power_loss(PowerLoss::NothingUnsynced);
         assert!(read(&after, "/d/a").is_none_or(|bytes| bytes.is_empty()));
         assert_eq!(after.sync_sites(), fs.sync_sites(), "sites belong to the code");
@@ -302,7 +302,7 @@ fn a_lock_is_exclusive_until_dropped_and_free_after_a_crash() {
 }
 
 #[test]
-fn a_flipped_bit_is_on_the_medium_too_and_shows_in_the_image() {
+fn flipped_bit_is_durable_and_visible_in_image() {
     let fs = disk();
     durable_file(&fs, "/d/a", &[0; 4]);
     let before = fs.image("/d").unwrap();
@@ -315,7 +315,7 @@ fn a_flipped_bit_is_on_the_medium_too_and_shows_in_the_image() {
 }
 
 #[test]
-fn every_copy_of_a_pattern_can_be_damaged() {
+fn damage_corrupts_every_copy_of_a_pattern() {
     let fs = disk();
     durable_file(&fs, "/d/a", b"..needle..needle");
     durable_file(&fs, "/d/b", b"needle");

@@ -19,7 +19,7 @@ pub struct LogImage {
     base: EntryId,
     blocks: VecDeque<Block>,
     /// The entries whose payloads are corrupt.
-    damaged: BTreeSet<LogIndex>,
+    corrupt: BTreeSet<LogIndex>,
     /// Records whether durable entries at the log's tail were lost to corruption. If so, the node must not vote for
     /// candidates that are missing those entries.
     floor: VoteFloor,
@@ -85,26 +85,26 @@ impl LogImage {
     /// # Panics
     /// In the same cases as [`apply`](Self::apply).
     pub fn apply_part(&mut self, write: &Write, part: Part) {
-        let Part::Entries(mut left) = part else {
+        let Part::Entries(mut remaining) = part else {
             let survives = write.hard_state.filter(|_| part == Part::HardState);
             self.hard_state = survives.unwrap_or(self.hard_state);
             return;
         };
         self.hard_state = write.hard_state.unwrap_or(self.hard_state);
         if let Some(base) = write.reset {
-            (self.base, self.blocks, self.damaged) = (base, VecDeque::new(), BTreeSet::new());
-            self.make_up_for_lost();
+            (self.base, self.blocks, self.corrupt) = (base, VecDeque::new(), BTreeSet::new());
+            self.clear_lost_if_caught_up();
         }
         if let Some(from) = write.truncate_from {
             self.truncate_from(from);
         }
         for block in &write.append {
-            let count = block.entry_count().min(left);
+            let count = block.entry_count().min(remaining);
             if count == 0 {
                 return;
             }
             self.append(block.slice(block.first_index(), block.first_index().plus(count as u64).prev()));
-            left -= count;
+            remaining -= count;
         }
         for entry in write.fill.iter().flat_map(Block::entries) {
             self.fill(entry);
@@ -146,7 +146,7 @@ impl LogImage {
 
     /// Whether `found`, which a real store has recovered, matches this log. `found` may also include entries
     /// that this log has already compacted.
-    pub(in crate::testing) fn is_recovered_as(&self, found: &Recovered) -> bool {
+    pub(in crate::testing) fn matches_recovered(&self, found: &Recovered) -> bool {
         if (self.hard_state, self.last()) != (found.hard_state, found.last) || found.base > self.base {
             return false;
         }
@@ -158,15 +158,15 @@ impl LogImage {
         }
         runs.retain(|run| run.first <= found.last.index);
         let configurations = found.configurations.iter().filter(|(index, _)| *index >= first);
-        let damaged = found.damaged.iter().filter(|index| **index >= first);
+        let corrupt = found.damaged.iter().filter(|index| **index >= first);
         runs == expected.runs
             && configurations.eq(&expected.configurations)
-            && damaged.eq(&expected.damaged)
+            && corrupt.eq(&expected.damaged)
             && found.floor == expected.floor
     }
 
     /// Clears the record of lost entries, once the log is at least as up-to-date as before the loss.
-    fn make_up_for_lost(&mut self) {
+    fn clear_lost_if_caught_up(&mut self) {
         if matches!(self.floor, VoteFloor::Entry(floor) if self.last() >= floor) {
             (self.floor, self.lost) = (VoteFloor::LastEntry, BTreeSet::new());
             mark!(TailRepaired);
@@ -204,7 +204,7 @@ impl LogImage {
             "cannot truncate from index {from}: the log starts after entry {}",
             self.base
         );
-        drop(self.damaged.split_off(&from));
+        drop(self.corrupt.split_off(&from));
         while self.last().index >= from {
             let block = self.blocks.pop_back().expect("the last entry lies after the base");
             if block.first_index() < from {
@@ -221,7 +221,7 @@ impl LogImage {
             "appended entries do not directly follow the last entry, {last}"
         );
         self.blocks.push_back(block);
-        self.make_up_for_lost();
+        self.clear_lost_if_caught_up();
     }
 
     /// Removes the entries through `through` (inclusive).
@@ -236,7 +236,7 @@ impl LogImage {
             }
         }
         self.base = EntryId::new(term, through);
-        self.damaged = self.damaged.split_off(&through.next());
+        self.corrupt = self.corrupt.split_off(&through.next());
     }
 
     /// A copy without the entries through `index`. `None` if the log does not have the entry at `index`.
@@ -254,7 +254,7 @@ impl LogImage {
         if request.from <= self.base.index {
             return Err(ReadFailure::Compacted { first: self.base.index.next() });
         }
-        let (mut answer, mut left) = (Vec::new(), request.max_bytes);
+        let (mut blocks, mut remaining) = (Vec::new(), request.max_bytes);
         let start = self.blocks.partition_point(|block| block.last_index() < request.from);
         for block in self.blocks.range(start..) {
             let from = block.first_index().max(request.from);
@@ -263,21 +263,21 @@ impl LogImage {
                 break;
             }
             let mut slice = block.slice(from, through);
-            if slice.encoded_bytes() > left {
-                if !answer.is_empty() {
+            if slice.encoded_bytes() > remaining {
+                if !blocks.is_empty() {
                     break;
                 }
-                slice = cut_to(&slice, left);
+                slice = prefix_within(&slice, remaining);
             }
-            slice.verify().map_err(damaged)?;
+            slice.verify().map_err(corruption_failure)?;
             let stops_here = slice.last_index() < through;
-            left = left.saturating_sub(slice.encoded_bytes());
-            answer.push(slice);
+            remaining = remaining.saturating_sub(slice.encoded_bytes());
+            blocks.push(slice);
             if stops_here {
                 break;
             }
         }
-        Ok(answer)
+        Ok(blocks)
     }
 
     /// The data that a log store recovers from this image.
@@ -288,7 +288,7 @@ impl LogImage {
     pub fn recovered(&self) -> Recovered {
         let mut runs: Vec<TermRun> = self.blocks.iter().flat_map(Block::runs).copied().collect();
         runs.dedup_by_key(|run| run.term);
-        let readable = self.entries().filter(|entry| !self.damaged.contains(&entry.id.index));
+        let readable = self.entries().filter(|entry| !self.corrupt.contains(&entry.id.index));
         let configurations = readable.filter(|entry| entry.kind == EntryKind::Configuration).map(|entry| {
             let decoded = Configuration::decode(entry.payload);
             (entry.id.index, decoded.expect("appended configurations are validly encoded"))
@@ -299,22 +299,22 @@ impl LogImage {
             last: self.last(),
             configurations: configurations.collect(),
             runs,
-            damaged: self.damaged.iter().copied().collect(),
+            damaged: self.corrupt.iter().copied().collect(),
             floor: self.floor,
         }
     }
 
     /// Flips the first bit in the payload of the entry at `index`. Returns whether there was such a payload.
     pub fn damage(&mut self, index: LogIndex) -> bool {
-        let is_intact = !self.damaged.contains(&index);
-        is_intact && self.edit(index, |payload| payload[0] ^= 1) && self.damaged.insert(index)
+        let is_intact = !self.corrupt.contains(&index);
+        is_intact && self.edit(index, |payload| payload[0] ^= 1) && self.corrupt.insert(index)
     }
 
     /// The payload of the entry at `index`, if it is intact and no other entry contains the same bytes.
     pub(in crate::testing) fn unique_payload(&self, index: LogIndex) -> Option<Vec<u8>> {
         let payload = self.entries().find(|entry| entry.id.index == index)?.payload;
         let contains = |other: &[u8]| other.windows(payload.len()).any(|part| part == payload);
-        let is_intact = !payload.is_empty() && !self.damaged.contains(&index);
+        let is_intact = !payload.is_empty() && !self.corrupt.contains(&index);
         let is_unique = || self.entries().filter(|entry| contains(entry.payload)).count() == 1;
         (is_intact && is_unique()).then(|| payload.to_vec())
     }
@@ -323,15 +323,15 @@ impl LogImage {
     #[must_use]
     pub fn first_damaged(&self, after: LogIndex) -> Option<LogIndex> {
         let lost = self.lost.first().map(|_| self.last().index.max(after).next());
-        self.damaged.range(after.next()..).next().copied().or(lost)
+        self.corrupt.range(after.next()..).next().copied().or(lost)
     }
 
     /// Repairs a corrupt entry's payload. Does nothing if the entry is intact or its term differs.
     fn fill(&mut self, entry: EntryRef<'_>) {
         let index = entry.id.index;
-        if self.damaged.contains(&index) && self.term_at(index) == Some(entry.id.term) {
+        if self.corrupt.contains(&index) && self.term_at(index) == Some(entry.id.term) {
             self.edit(index, |payload| payload.copy_from_slice(entry.payload));
-            self.damaged.remove(&index);
+            self.corrupt.remove(&index);
         }
     }
 
@@ -361,7 +361,7 @@ impl LogImage {
 }
 
 /// The first entries of `block` that fit in `max_bytes`, but at least one.
-fn cut_to(block: &Block, max_bytes: usize) -> Block {
+fn prefix_within(block: &Block, max_bytes: usize) -> Block {
     let first = block.first_index();
     let heads =
         (1..=block.entry_count() as u64).map(|entries| block.slice(first, first.plus(entries).prev()));
@@ -369,7 +369,7 @@ fn cut_to(block: &Block, max_bytes: usize) -> Block {
     fitting.last().unwrap_or_else(|| block.slice(first, first))
 }
 
-fn damaged(error: BlockError) -> ReadFailure {
+fn corruption_failure(error: BlockError) -> ReadFailure {
     let index = match &error {
         BlockError::PayloadChecksum { id, .. } => id.index,
         other => unreachable!("verify reports only wrong checksums: {other}"),

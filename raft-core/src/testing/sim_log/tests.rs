@@ -87,14 +87,14 @@ fn the_last_lost_entry_is_the_vote_floor_until_the_log_has_caught_up() {
     let mut image = log.crash(Survivors { writes: 2, part: Part::Nothing });
     assert!(image.lose_tail(2, true) && image.lose_tail(2, true) && !LogImage::default().lose_tail(1, true));
     let floor = EntryId::new(Term(2), LogIndex(6));
-    let told = |image: &LogImage| (image.recovered().last.index.0, image.recovered().floor);
-    assert_eq!(told(&image), (2, VoteFloor::Entry(floor)));
+    let last_and_floor = |image: &LogImage| (image.recovered().last.index.0, image.recovered().floor);
+    assert_eq!(last_and_floor(&image), (2, VoteFloor::Entry(floor)));
     assert_eq!(image.first_damaged(LogIndex::ZERO), Some(LogIndex(3)));
     assert!(image.has_lost(floor) && image.has_lost(EntryId::new(Term(1), LogIndex(3))));
     image.apply(&write(3, 2, vec![block(1, 3, 3), block(2, 4, 5)]));
-    assert_eq!(told(&image), (5, VoteFloor::Entry(floor)));
+    assert_eq!(last_and_floor(&image), (5, VoteFloor::Entry(floor)));
     image.apply(&Write { truncate_from: Some(LogIndex(4)), ..write(4, 3, vec![block(3, 4, 4)]) });
-    assert_eq!(told(&image), (4, VoteFloor::LastEntry), "a later term makes up for it");
+    assert_eq!(last_and_floor(&image), (4, VoteFloor::LastEntry), "a later term makes up for it");
     assert_eq!((image.first_damaged(LogIndex::ZERO), image.has_lost(floor)), (None, false));
 }
 

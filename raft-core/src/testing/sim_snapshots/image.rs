@@ -10,7 +10,7 @@ use crate::testing::sim_fs::flip_each;
 /// Deliberately tiny, so that even small snapshots span several chunks.
 const CHUNK_BYTES: u32 = 64;
 
-const KEPT: usize = 2;
+const RETAINED_SNAPSHOTS: usize = 2;
 
 /// A snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,7 +70,7 @@ impl SnapshotImage {
         self.files.retain(|other| other.info.meta.last != file.info.meta.last);
         self.files.push(file);
         self.files.sort_by_key(|file| file.info.meta.last.index);
-        let surplus = self.files.len().saturating_sub(KEPT);
+        let surplus = self.files.len().saturating_sub(RETAINED_SNAPSHOTS);
         self.files.drain(..surplus);
     }
 
@@ -80,9 +80,9 @@ impl SnapshotImage {
     }
 
     /// Removes the files that fail verification and returns their metadata.
-    pub(super) fn set_aside_damaged(&mut self) -> Vec<SnapshotInfo> {
-        let damaged = self.files.extract_if(.., |file| file.verify().is_err());
-        damaged.map(|file| file.info).collect()
+    pub(super) fn remove_corrupt(&mut self) -> Vec<SnapshotInfo> {
+        let corrupt = self.files.extract_if(.., |file| file.verify().is_err());
+        corrupt.map(|file| file.info).collect()
     }
 
     /// Flips a bit in every copy of `pattern` in every file. Returns the number of copies.

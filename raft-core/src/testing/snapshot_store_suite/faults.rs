@@ -1,37 +1,39 @@
 //! Tests the store with failed fsyncs, corrupt files, and state machines that fail to write their state.
 
 use super::session::Session;
-use super::{Checked, SnapshotHarness, SnapshotSentence};
+use super::{CheckResult, SnapshotHarness, SnapshotSentence};
 use crate::snapshot::SnapshotInfo;
 use crate::storage::{SnapshotEvent, SnapshotStore};
 
 /// Runs the fault checks. Returns the requirements that were skipped because the harness cannot test them.
-pub(super) fn check<H: SnapshotHarness>(fresh: &mut impl FnMut() -> H) -> Checked<Vec<SnapshotSentence>> {
+pub(super) fn check<H: SnapshotHarness>(
+    new_harness: &mut impl FnMut() -> H,
+) -> CheckResult<Vec<SnapshotSentence>> {
     let mut skipped = Vec::new();
-    failing_state(Session::open("a state that cannot be written", fresh())?)?;
-    if !failed_sync(Session::open("a failed sync", fresh())?)? {
+    failing_state(Session::open("a state that cannot be written", new_harness())?)?;
+    if !failed_sync(Session::open("a failed sync", new_harness())?)? {
         skipped.push(SnapshotSentence::NothingLost);
     }
-    if fresh().damage(b"no such state").is_none() {
+    if new_harness().damage(b"no such state").is_none() {
         skipped.extend([SnapshotSentence::SetAside, SnapshotSentence::Retention]);
         return Ok(skipped);
     }
-    damaged_snapshot(Session::open("a damaged snapshot", fresh())?)?;
-    retention(Session::open("keeping the two newest snapshots", fresh())?)?;
+    corrupt_snapshot(Session::open("a damaged snapshot", new_harness())?)?;
+    retention(Session::open("keeping the two newest snapshots", new_harness())?)?;
     Ok(skipped)
 }
 
 /// Checks that creating a snapshot fails. If `bad_state` is set, the state machine causes the failure.
-fn expect_failed<H: SnapshotHarness>(session: &mut Session<H>, index: u64, bad_state: bool) -> Checked {
+fn expect_failed<H: SnapshotHarness>(session: &mut Session<H>, index: u64, bad_state: bool) -> CheckResult {
     session.begin_create(index, bad_state);
     let event = session.event()?;
     let fails = matches!(event, SnapshotEvent::Failed { last, received: false, .. } if last.index.0 == index);
-    let found = format!("a snapshot job that should have failed reported {event:?}");
-    session.check.require(fails, SnapshotSentence::NothingLost, found)?;
+    let message = format!("a snapshot job that should have failed reported {event:?}");
+    session.check.require(fails, SnapshotSentence::NothingLost, message)?;
     session.expect_serves(SnapshotSentence::NothingLost)
 }
 
-fn failing_state<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
+fn failing_state<H: SnapshotHarness>(mut session: Session<H>) -> CheckResult {
     expect_failed(&mut session, 5, true)?;
     session.create(6)?;
     expect_failed(&mut session, 7, true)?;
@@ -39,7 +41,7 @@ fn failing_state<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
     session.create(8)
 }
 
-fn failed_sync<H: SnapshotHarness>(mut session: Session<H>) -> Checked<bool> {
+fn failed_sync<H: SnapshotHarness>(mut session: Session<H>) -> CheckResult<bool> {
     session.create(5)?;
     if !session.fail_next_sync() {
         return Ok(false);
@@ -50,31 +52,35 @@ fn failed_sync<H: SnapshotHarness>(mut session: Session<H>) -> Checked<bool> {
     Ok(true)
 }
 
-fn damaged_snapshot<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
+fn corrupt_snapshot<H: SnapshotHarness>(mut session: Session<H>) -> CheckResult {
     session.create(5)?;
     let older = session.newest.clone();
     session.create(6)?;
-    expect_after_damage(&mut session, older)?;
+    expect_fallback(&mut session, older)?;
     session.create(7)?;
     session.reopen(SnapshotSentence::Served)
 }
 
 /// Checks that the store keeps only the newest two of three snapshots. After the newest is corrupted, the store must
 /// serve the second newest. After that is corrupted too, no snapshot may remain.
-fn retention<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
+fn retention<H: SnapshotHarness>(mut session: Session<H>) -> CheckResult {
     session.create(5)?;
     session.create(6)?;
     let second = session.newest.clone();
     session.create(7)?;
-    expect_after_damage(&mut session, second)?;
-    expect_after_damage(&mut session, None)
+    expect_fallback(&mut session, second)?;
+    expect_fallback(&mut session, None)
 }
 
 /// Corrupts the newest snapshot, and checks that the store falls back to `next`.
-fn expect_after_damage<H: SnapshotHarness>(session: &mut Session<H>, next: Option<SnapshotInfo>) -> Checked {
+fn expect_fallback<H: SnapshotHarness>(session: &mut Session<H>, next: Option<SnapshotInfo>) -> CheckResult {
     let index = session.newest.as_ref().expect("the caller has created a snapshot").meta.last.index.0;
-    session.reopen_damaged(Some(index))?;
+    session.corrupt_and_reopen(Some(index))?;
     session.newest = next;
-    let is_damaged = session.store().latest().is_some_and(|info| info.meta.last.index.0 == index);
-    session.expect_serves(if is_damaged { SnapshotSentence::SetAside } else { SnapshotSentence::Retention })
+    let serves_corrupt = session.store().latest().is_some_and(|info| info.meta.last.index.0 == index);
+    session.expect_serves(if serves_corrupt {
+        SnapshotSentence::SetAside
+    } else {
+        SnapshotSentence::Retention
+    })
 }

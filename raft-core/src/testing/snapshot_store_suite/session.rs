@@ -2,7 +2,7 @@
 
 use std::io::{self, Read, Write};
 
-use super::{Checked, SnapshotHarness, SnapshotSentence};
+use super::{CheckResult, SnapshotHarness, SnapshotSentence};
 use crate::snapshot::{SnapshotInfo, SnapshotMeta, SnapshotOffer, SnapshotView};
 use crate::storage::{SnapshotEvent, SnapshotStore};
 use crate::testing::dice::draw;
@@ -10,12 +10,12 @@ use crate::testing::suite::{Check, Crash, snapshot};
 use crate::types::{EntryId, LogIndex, Term};
 
 /// A fake state machine view. If `fails` is set, `write_to` fails halfway through.
-pub(super) struct State {
+pub(super) struct FakeView {
     pub(super) bytes: Vec<u8>,
     pub(super) fails: bool,
 }
 
-impl SnapshotView for State {
+impl SnapshotView for FakeView {
     fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
         let (head, tail) = self.bytes.split_at(self.bytes.len() / 2);
         out.write_all(head)?;
@@ -37,31 +37,31 @@ pub(super) fn meta(index: u64) -> SnapshotMeta {
 
 /// A snapshot file in chunks, as a leader sends it.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct Shipment {
+pub(super) struct ChunkedSnapshot {
     pub(super) info: SnapshotInfo,
     pub(super) chunks: Vec<Vec<u8>>,
 }
 
-impl Shipment {
+impl ChunkedSnapshot {
     pub(super) fn offer(&self) -> SnapshotOffer {
         SnapshotOffer { term: Term(99), info: self.info.clone() }
     }
 
-    /// Sends the missing chunks in descending order, and calls `finish` on the sink. If `only` is `Some(n)`,
+    /// Sends the missing chunks in descending order, and calls `finish` on the sink. If `max_chunks` is `Some(n)`,
     /// sends just the first `n` missing chunks and does not call `finish`.
-    pub(super) fn send(&self, store: &mut impl SnapshotStore, only: Option<usize>) -> io::Result<()> {
+    pub(super) fn send(&self, store: &mut impl SnapshotStore, max_chunks: Option<usize>) -> io::Result<()> {
         let mut sink = store.sink(&self.offer());
         let have = sink.have()?;
         let mut missing: Vec<u64> =
             (0..self.info.chunk_count()).filter(|&number| !have.contains(number)).collect();
-        match only {
+        match max_chunks {
             Some(limit) => missing.truncate(limit),
             None => missing.reverse(),
         }
         for number in missing {
             sink.write_chunk(number, &self.chunks[number as usize])?;
         }
-        if only.is_none() { sink.finish() } else { Ok(()) }
+        if max_chunks.is_none() { sink.finish() } else { Ok(()) }
     }
 }
 
@@ -75,9 +75,9 @@ pub(super) struct Session<H: SnapshotHarness> {
 
 impl<H: SnapshotHarness> Session<H> {
     /// Opens a store on an empty medium.
-    pub(super) fn open(name: impl Into<String>, harness: H) -> Checked<Self> {
+    pub(super) fn open(name: impl Into<String>, harness: H) -> CheckResult<Self> {
         let mut session = Self { check: Check(name.into()), harness, store: None, newest: None };
-        session.open_again()?;
+        session.open_store()?;
         session.expect_serves(SnapshotSentence::Served)?;
         Ok(session)
     }
@@ -86,7 +86,7 @@ impl<H: SnapshotHarness> Session<H> {
         self.store.as_mut().expect("the store is open between session calls")
     }
 
-    fn open_again(&mut self) -> Checked {
+    fn open_store(&mut self) -> CheckResult {
         let opened = self.harness.open();
         let refused =
             |error| self.check.failure(SnapshotSentence::NothingLost, format!("opening fails: {error}"));
@@ -95,10 +95,10 @@ impl<H: SnapshotHarness> Session<H> {
     }
 
     /// Runs the store until it is idle. Returns its only event.
-    pub(super) fn event(&mut self) -> Checked<SnapshotEvent> {
+    pub(super) fn event(&mut self) -> CheckResult<SnapshotEvent> {
         let mut events = self.events();
-        let found = format!("the job produced {events:?} instead of exactly one event");
-        self.check.require(events.len() == 1, SnapshotSentence::Reported, found)?;
+        let message = format!("the job produced {events:?} instead of exactly one event");
+        self.check.require(events.len() == 1, SnapshotSentence::Reported, message)?;
         Ok(events.remove(0))
     }
 
@@ -113,11 +113,11 @@ impl<H: SnapshotHarness> Session<H> {
     }
 
     pub(super) fn begin_create(&mut self, index: u64, fails: bool) {
-        self.store().create(meta(index), Box::new(State { bytes: state(index), fails }));
+        self.store().create(meta(index), Box::new(FakeView { bytes: state(index), fails }));
     }
 
     /// Creates the snapshot at `index`, and checks that the store then serves it.
-    pub(super) fn create(&mut self, index: u64) -> Checked {
+    pub(super) fn create(&mut self, index: u64) -> CheckResult {
         self.begin_create(index, false);
         let event = self.event()?;
         self.expect_created(&event, index)?;
@@ -125,54 +125,54 @@ impl<H: SnapshotHarness> Session<H> {
     }
 
     /// Checks that the event reports the new snapshot at `index`.
-    pub(super) fn expect_created(&mut self, event: &SnapshotEvent, index: u64) -> Checked {
+    pub(super) fn expect_created(&mut self, event: &SnapshotEvent, index: u64) -> CheckResult {
         match event {
             SnapshotEvent::Created(info) if info.meta == meta(index) => {
                 self.newest = Some(info.clone());
                 Ok(())
             }
             other => {
-                let found = format!("creating the snapshot at index {index} reported {other:?}");
-                Err(self.check.failure(SnapshotSentence::Reported, found))
+                let message = format!("creating the snapshot at index {index} reported {other:?}");
+                Err(self.check.failure(SnapshotSentence::Reported, message))
             }
         }
     }
 
-    /// Receives and publishes `shipment`. Checks that the store then serves it.
-    pub(super) fn receive(&mut self, shipment: &Shipment) -> Checked {
-        self.send(shipment, None)?;
-        self.store().publish(shipment.info.clone());
+    /// Receives and publishes `chunked`. Checks that the store then serves it.
+    pub(super) fn receive(&mut self, chunked: &ChunkedSnapshot) -> CheckResult {
+        self.send(chunked, None)?;
+        self.store().publish(chunked.info.clone());
         let event = self.event()?;
-        let is_published = matches!(&event, SnapshotEvent::Published(info) if *info == shipment.info);
-        let found = format!("publishing {:?} reported {event:?}", shipment.info);
-        self.check.require(is_published, SnapshotSentence::Reported, found)?;
-        self.newest = Some(shipment.info.clone());
+        let is_published = matches!(&event, SnapshotEvent::Published(info) if *info == chunked.info);
+        let message = format!("publishing {:?} reported {event:?}", chunked.info);
+        self.check.require(is_published, SnapshotSentence::Reported, message)?;
+        self.newest = Some(chunked.info.clone());
         self.expect_serves(SnapshotSentence::Served)
     }
 
-    /// Sends the missing chunks of a snapshot, which the store must accept. `only` limits their number.
-    pub(super) fn send(&mut self, shipment: &Shipment, only: Option<usize>) -> Checked {
-        shipment.send(self.store(), only).map_err(|error| {
-            let found = format!("a valid transfer was refused: {error}");
-            self.check.failure(SnapshotSentence::Resumed, found)
+    /// Sends the missing chunks of a snapshot, which the store must accept. `max_chunks` limits their number.
+    pub(super) fn send(&mut self, chunked: &ChunkedSnapshot, max_chunks: Option<usize>) -> CheckResult {
+        chunked.send(self.store(), max_chunks).map_err(|error| {
+            let message = format!("a valid transfer was refused: {error}");
+            self.check.failure(SnapshotSentence::Resumed, message)
         })
     }
 
     /// Asks the store to publish an incomplete snapshot. The store must refuse this, and still serve the
     /// previous snapshot.
-    pub(super) fn expect_no_publish(&mut self, info: &SnapshotInfo) -> Checked {
+    pub(super) fn expect_no_publish(&mut self, info: &SnapshotInfo) -> CheckResult {
         self.store().publish(info.clone());
         let event = self.event()?;
         let fails =
             matches!(event, SnapshotEvent::Failed { last, received: true, .. } if last == info.meta.last);
-        let found = format!("publishing an incomplete snapshot reported {event:?}");
-        self.check.require(fails, SnapshotSentence::Ignored, found)?;
+        let message = format!("publishing an incomplete snapshot reported {event:?}");
+        self.check.require(fails, SnapshotSentence::Ignored, message)?;
         self.expect_serves(SnapshotSentence::NothingLost)
     }
 
-    /// Checks that the store serves the newest published snapshot. If not, reports a violation of `sentence`.
-    pub(super) fn expect_serves(&mut self, sentence: SnapshotSentence) -> Checked {
-        self.compare().map_err(|found| self.check.failure(sentence, found))
+    /// Checks that the store serves the newest published snapshot. If not, reports a violation of `requirement`.
+    pub(super) fn expect_serves(&mut self, requirement: SnapshotSentence) -> CheckResult {
+        self.compare().map_err(|message| self.check.failure(requirement, message))
     }
 
     fn compare(&mut self) -> Result<(), String> {
@@ -197,33 +197,33 @@ impl<H: SnapshotHarness> Session<H> {
                 bytes.len()
             ));
         }
-        if ship(store)?.info == info { Ok(()) } else { Err("`source` and `latest` disagree".into()) }
+        if read_chunks(store)?.info == info { Ok(()) } else { Err("`source` and `latest` disagree".into()) }
     }
 
     /// The newest snapshot, read in chunks through [`SnapshotStore::source`].
-    pub(super) fn shipment(&mut self) -> Checked<Shipment> {
-        let shipment =
-            ship(self.store()).map_err(|found| self.check.failure(SnapshotSentence::Served, found))?;
-        assert!(shipment.chunks.len() > 3, "the suite needs a store with chunks of at most 2 KiB");
-        Ok(shipment)
+    pub(super) fn latest_chunked(&mut self) -> CheckResult<ChunkedSnapshot> {
+        let chunked = read_chunks(self.store())
+            .map_err(|message| self.check.failure(SnapshotSentence::Served, message))?;
+        assert!(chunked.chunks.len() > 3, "the suite needs a store with chunks of at most 2 KiB");
+        Ok(chunked)
     }
 
-    /// Reopens the store, and reports a violation of `sentence` if it then serves a different snapshot.
-    pub(super) fn reopen(&mut self, sentence: SnapshotSentence) -> Checked {
-        self.reopen_damaged(None)?;
-        self.expect_serves(sentence)
+    /// Reopens the store, and reports a violation of `requirement` if it then serves a different snapshot.
+    pub(super) fn reopen(&mut self, requirement: SnapshotSentence) -> CheckResult {
+        self.corrupt_and_reopen(None)?;
+        self.expect_serves(requirement)
     }
 
     /// Closes the store, corrupts the snapshot at `index` if given, and reopens the store.
-    pub(super) fn reopen_damaged(&mut self, index: Option<u64>) -> Checked {
+    pub(super) fn corrupt_and_reopen(&mut self, index: Option<u64>) -> CheckResult {
         let store = self.store.take().expect("the store is open between session calls");
         self.harness.close(store);
         if let Some(index) = index {
             let copies = self.harness.damage(&state(index)[1000..1016]).unwrap_or(0);
-            let found = "a published snapshot is missing from storage";
-            self.check.require(copies > 0, SnapshotSentence::Retention, found)?;
+            let message = "a published snapshot is missing from storage";
+            self.check.require(copies > 0, SnapshotSentence::Retention, message)?;
         }
-        self.open_again()
+        self.open_store()
     }
 
     /// Crashes the store during `work`, and opens it again. Returns the events before the crash, or `None` if
@@ -232,16 +232,16 @@ impl<H: SnapshotHarness> Session<H> {
         &mut self,
         crash: Crash,
         mut work: impl FnMut(&mut H::Store),
-    ) -> Checked<Option<Vec<SnapshotEvent>>> {
+    ) -> CheckResult<Option<Vec<SnapshotEvent>>> {
         let store = self.store.take().expect("the store is open between session calls");
         let Some(events) = self.harness.crash(store, crash, &mut work) else { return Ok(None) };
-        self.open_again()?;
+        self.open_store()?;
         Ok(Some(events))
     }
 }
 
 /// Reads all chunks of the newest snapshot. Fails if a chunk's length does not match the `SnapshotInfo`.
-fn ship(store: &impl SnapshotStore) -> Result<Shipment, String> {
+fn read_chunks(store: &impl SnapshotStore) -> Result<ChunkedSnapshot, String> {
     let (info, mut source) = store.source().ok_or("`source` returned None")?;
     let mut chunks = Vec::new();
     for number in 0..info.chunk_count() {
@@ -251,5 +251,5 @@ fn ship(store: &impl SnapshotStore) -> Result<Shipment, String> {
         }
         chunks.push(bytes.to_vec());
     }
-    Ok(Shipment { info, chunks })
+    Ok(ChunkedSnapshot { info, chunks })
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::TransportSentence as Sentence;
 use super::{
-    CLUSTER, Check, Checked, OTHER_CLUSTER, Session, TransportHarness, append, heartbeat, id, messages,
+    CLUSTER, Check, CheckResult, OTHER_CLUSTER, Session, TransportHarness, append, heartbeat, id, messages,
 };
 use crate::raft::message::{
     AppendEntriesResponse, AppendOutcome, Committed, Message, ReadIndex, ReadIndexResponse, ReadProof,
@@ -18,23 +18,26 @@ use crate::types::{EntryId, LogIndex, Term};
 /// total must be enough to fill any transport's send queue.
 const FLOOD: (u64, usize) = (20_000, 500);
 
-pub(super) fn check<H: TransportHarness>(fresh: &mut impl FnMut() -> H) -> Checked {
-    arrive(Session::cluster("every kind of message between all nodes", fresh(), 3))?;
-    strangers(Session::in_clusters(
+pub(super) fn check<H: TransportHarness>(new_harness: &mut impl FnMut() -> H) -> CheckResult {
+    delivery(Session::cluster("every kind of message between all nodes", new_harness(), 3))?;
+    cluster_isolation(Session::in_clusters(
         "two clusters on one network",
-        fresh(),
+        new_harness(),
         &[CLUSTER, CLUSTER, OTHER_CLUSTER],
     ))?;
-    greeting(Session { check: Check("a node that belongs to no cluster yet".into()), harness: fresh() })?;
-    unknown(Session::cluster("peers that no configuration lists", fresh(), 3))?;
-    flood(Session::cluster("overflowing the send queue", fresh(), 2))?;
-    lost(Session::cluster("a connection that breaks", fresh(), 2))
+    greeting(Session {
+        check: Check("a node that belongs to no cluster yet".into()),
+        harness: new_harness(),
+    })?;
+    unknown_peer(Session::cluster("peers that no configuration lists", new_harness(), 3))?;
+    flood(Session::cluster("overflowing the send queue", new_harness(), 2))?;
+    broken_link(Session::cluster("a connection that breaks", new_harness(), 2))
 }
 
 /// One message of each kind, tagged with `number` to tell the links apart.
 fn every_kind(number: u64) -> Vec<Message> {
     let (term, last_entry) = (Term(number), EntryId::new(Term(1), LogIndex(number)));
-    let answer = |outcome, hole| {
+    let append_response = |outcome, hole| {
         let response = AppendEntriesResponse { term, outcome, hole, read_seq: 1, sent_at: Time::ZERO };
         Message::AppendEntriesResponse(response)
     };
@@ -44,9 +47,12 @@ fn every_kind(number: u64) -> Vec<Message> {
         Message::RequestVoteResponse(RequestVoteResponse { term, granted: true, pre: false }),
         append(number, 0),
         append(number, 5_000),
-        answer(AppendOutcome::Matched { match_index: LogIndex(number) }, None),
-        answer(AppendOutcome::Conflict { prev_index: LogIndex(number), hint: last_entry }, Some(LogIndex(3))),
-        answer(AppendOutcome::SnapshotLost { base: last_entry }, Some(LogIndex(1))),
+        append_response(AppendOutcome::Matched { match_index: LogIndex(number) }, None),
+        append_response(
+            AppendOutcome::Conflict { prev_index: LogIndex(number), hint: last_entry },
+            Some(LogIndex(3)),
+        ),
+        append_response(AppendOutcome::SnapshotLost { base: last_entry }, Some(LogIndex(1))),
         heartbeat(number),
         Message::Committed(Committed { term, leader_commit: LogIndex(number) }),
         Message::TimeoutNow(TimeoutNow { term, expires_at: Time::ZERO + Duration::from_millis(number) }),
@@ -60,7 +66,7 @@ fn every_kind(number: u64) -> Vec<Message> {
     ]
 }
 
-fn arrive<H: TransportHarness>(mut session: Session<H>) -> Checked {
+fn delivery<H: TransportHarness>(mut session: Session<H>) -> CheckResult {
     // Each link has different messages, so that the suite detects a message with a wrong sender or receiver.
     let sent = |from: u64, to: u64| every_kind(from * 10 + to);
     let links = [(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)];
@@ -89,7 +95,7 @@ fn arrive<H: TransportHarness>(mut session: Session<H>) -> Checked {
 
 /// Nodes 1 and 2 belong to one cluster, and node 3 belongs to another. All configurations list all three
 /// nodes. The transport must not deliver messages between the clusters.
-fn strangers<H: TransportHarness>(mut session: Session<H>) -> Checked {
+fn cluster_isolation<H: TransportHarness>(mut session: Session<H>) -> CheckResult {
     for (from, to) in [(1, 3), (2, 3), (3, 1), (3, 2)] {
         for message in [heartbeat(from), append(from, 10)] {
             // The transport may refuse the message, but must not deliver it.
@@ -102,10 +108,10 @@ fn strangers<H: TransportHarness>(mut session: Session<H>) -> Checked {
         let found = format!("node {number} got {got:?}");
         session.check.require(got.is_empty(), Sentence::OtherCluster, found)?;
     }
-    session.talks(1, 2, 1)
+    session.expect_delivery(1, 2, 1)
 }
 
-fn greeting<H: TransportHarness>(mut session: Session<H>) -> Checked {
+fn greeting<H: TransportHarness>(mut session: Session<H>) -> CheckResult {
     session.harness.start(1, Some(CLUSTER));
     session.harness.start(2, None);
     session.configure(1, 1..=2);
@@ -116,20 +122,20 @@ fn greeting<H: TransportHarness>(mut session: Session<H>) -> Checked {
         let _refused = session.send(1, 2, heartbeat(number));
         session.harness.run();
     }
-    let told = session.harness.events(2);
-    let greeted = told
+    let events = session.harness.events(2);
+    let greeted = events
         .iter()
         .position(|event| matches!(event, TransportEvent::Greeted { cluster_id } if *cluster_id == CLUSTER));
-    let first = told.iter().position(|event| matches!(event, TransportEvent::Message { .. }));
+    let first = events.iter().position(|event| matches!(event, TransportEvent::Message { .. }));
     let is_greeted_first = greeted.is_some() && greeted < first;
-    session.check.require(is_greeted_first, Sentence::Greeted, format!("the node received {told:?}"))?;
+    session.check.require(is_greeted_first, Sentence::Greeted, format!("the node received {events:?}"))?;
     session.harness.transport(2).set_cluster(CLUSTER);
     session.configure(2, 1..=2);
-    session.quiet();
-    session.talks(2, 1, 9)
+    session.run_and_discard_events();
+    session.expect_delivery(2, 1, 9)
 }
 
-fn unknown<H: TransportHarness>(mut session: Session<H>) -> Checked {
+fn unknown_peer<H: TransportHarness>(mut session: Session<H>) -> CheckResult {
     let expect = |session: &mut Session<H>, to: u64| {
         let found = session.send(1, to, heartbeat(1));
         let is_refused = matches!(found, Err(SendError::UnknownPeer { to: named }) if named == id(to));
@@ -139,22 +145,24 @@ fn unknown<H: TransportHarness>(mut session: Session<H>) -> Checked {
     expect(&mut session, 9)?;
     // Also remove node 1 from node 3's configuration, or node 3 would open a connection that node 1 can use.
     session.configure(3, [3]);
-    session.quiet();
+    session.run_and_discard_events();
     session.configure(1, 1..=2);
-    session.quiet();
+    session.run_and_discard_events();
     expect(&mut session, 3)?;
     session.configure(3, 1..=3);
     session.configure(1, 1..=3);
-    session.quiet();
-    session.talks(1, 3, 2)
+    session.run_and_discard_events();
+    session.expect_delivery(1, 3, 2)
 }
 
 /// Sends entries while the network is stalled. Once its queue is full, the transport must reject entries but still accept
 /// a heartbeat.
-fn flood<H: TransportHarness>(mut session: Session<H>) -> Checked {
-    let (most, bytes) = FLOOD;
-    let Some(refused) = (0..most).find_map(|number| session.send(1, 2, append(number, bytes)).err()) else {
-        let found = format!("{most} messages of {bytes} bytes or more were queued without hitting a limit");
+fn flood<H: TransportHarness>(mut session: Session<H>) -> CheckResult {
+    let (max_messages, bytes) = FLOOD;
+    let Some(refused) = (0..max_messages).find_map(|number| session.send(1, 2, append(number, bytes)).err())
+    else {
+        let found =
+            format!("{max_messages} messages of {bytes} bytes or more were queued without hitting a limit");
         return Err(session.check.failure(Sentence::Bounded, found));
     };
     let found = format!("a full queue was reported as {refused:?}");
@@ -163,7 +171,7 @@ fn flood<H: TransportHarness>(mut session: Session<H>) -> Checked {
     let sent = session.send(1, 2, heartbeat(1));
     let found = format!("sending a heartbeat with the entry queue full returned {sent:?}");
     session.check.require(sent.is_ok(), Sentence::Lanes, found)?;
-    let got = messages(&session.told(2));
+    let got = messages(&session.run_and_take_events(2));
     let heartbeat_at = got.iter().position(|(_, message)| *message == heartbeat(1));
     let found = format!(
         "{} messages arrived from a full queue, with the heartbeat at position {heartbeat_at:?}",
@@ -173,11 +181,11 @@ fn flood<H: TransportHarness>(mut session: Session<H>) -> Checked {
 }
 
 /// Sends messages over a broken link. The transport must report that they are lost.
-fn lost<H: TransportHarness>(mut session: Session<H>) -> Checked {
+fn broken_link<H: TransportHarness>(mut session: Session<H>) -> CheckResult {
     session.harness.set_link(1, 2, false);
-    let mut told = Vec::new();
+    let mut errors = Vec::new();
     for number in 0..20 {
-        told.extend(session.send(1, 2, heartbeat(number)).err());
+        errors.extend(session.send(1, 2, heartbeat(number)).err());
         session.harness.run();
     }
     let unreachable = session
@@ -189,8 +197,8 @@ fn lost<H: TransportHarness>(mut session: Session<H>) -> Checked {
     let found = format!("node 2 received {got:?} while the link was down");
     session.check.require(got.is_empty(), Sentence::Told, found)?;
     let found = "twenty messages to an unreachable peer were dropped silently";
-    session.check.require(!told.is_empty() || unreachable, Sentence::Told, found)?;
+    session.check.require(!errors.is_empty() || unreachable, Sentence::Told, found)?;
     session.harness.set_link(1, 2, true);
-    session.quiet();
-    session.talks(1, 2, 99)
+    session.run_and_discard_events();
+    session.expect_delivery(1, 2, 99)
 }

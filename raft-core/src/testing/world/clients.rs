@@ -6,7 +6,7 @@ use super::plan::ClientsPlan;
 use super::queue::Event;
 use crate::raft::input::Ticket;
 use crate::raft::message::ReadProof;
-use crate::testing::cluster::{Action, Answer, Command, Violation, place_of};
+use crate::testing::cluster::{Action, Command, Response, Violation, index_of};
 use crate::testing::dice::Dice;
 
 const STREAM: u64 = 2 << 32;
@@ -31,7 +31,7 @@ impl Client {
     }
 
     /// Returns the outstanding request, or creates a new one.
-    fn request(&mut self, plan: &ClientsPlan) -> Action {
+    fn next_request(&mut self, plan: &ClientsPlan) -> Action {
         if let Some(request) = &self.request {
             return request.clone();
         }
@@ -53,9 +53,9 @@ impl Client {
 
 impl World {
     /// Clears the client's outstanding request, and schedules the next one after a random think time.
-    pub(super) fn think(&mut self, client: usize) {
+    pub(super) fn schedule_next_request(&mut self, client: usize) {
         self.clients[client].request = None;
-        let wait = self.plan.clients.think.draw(&mut self.clients[client].dice);
+        let wait = self.plan.clients.think_time.draw(&mut self.clients[client].dice);
         self.schedule_in(wait, Event::Client { client });
     }
 
@@ -66,48 +66,50 @@ impl World {
     }
 
     /// Sends a client's next request, or retries the outstanding one.
-    pub(super) fn request(&mut self, place: usize) -> Result<(), Violation> {
-        let client = &mut self.clients[place];
+    pub(super) fn send_request(&mut self, index: usize) -> Result<(), Violation> {
+        let client = &mut self.clients[index];
         if self.is_closing && client.request.is_none() {
             return Ok(());
         }
-        let (node, action) = (client.target, client.request(&self.plan.clients));
+        let (node, action) = (client.target, client.next_request(&self.plan.clients));
         if client.request.is_none() {
             // Commands without a session are fire-and-forget.
-            self.think(place);
+            self.schedule_next_request(index);
         } else if self.cluster.node(node).is_up() {
             let ticket = *client.ticket.insert(Ticket(self.cluster.last_ticket + 1));
-            self.schedule_in(self.plan.clients.patience, Event::ClientTimeout(ticket));
+            self.schedule_in(self.plan.clients.request_timeout, Event::ClientTimeout(ticket));
         } else {
             client.target = client.dice.pick(&self.endpoints);
-            self.retry(place);
+            self.retry(index);
         }
         self.act(node, action)
     }
 
     /// Ends the request attempt identified by `ticket`. Returns the client that was waiting for it, if any.
     fn end_attempt(&mut self, ticket: Ticket) -> Option<usize> {
-        self.clients.iter_mut().position(|client| client.ticket.take_if(|own| *own == ticket).is_some())
+        self.clients
+            .iter_mut()
+            .position(|client| client.ticket.take_if(|pending| *pending == ticket).is_some())
     }
 
-    pub(super) fn answer(&mut self, ticket: Ticket, answer: Answer) {
-        let Some(place) = self.end_attempt(ticket) else { return };
-        let client = &mut self.clients[place];
+    pub(super) fn answer(&mut self, ticket: Ticket, answer: Response) {
+        let Some(index) = self.end_attempt(ticket) else { return };
+        let client = &mut self.clients[index];
         client.target = match answer {
-            Answer::Done => return self.think(place),
-            Answer::NotLeader(Some(leader)) => place_of(leader),
-            Answer::Refused if !client.dice.chance(500) => client.target,
-            Answer::Refused | Answer::NotLeader(None) => client.dice.pick(&self.endpoints),
+            Response::Done => return self.schedule_next_request(index),
+            Response::NotLeader(Some(leader)) => index_of(leader),
+            Response::Refused if !client.dice.chance(500) => client.target,
+            Response::Refused | Response::NotLeader(None) => client.dice.pick(&self.endpoints),
         };
-        self.retry(place);
+        self.retry(index);
     }
 
     pub(super) fn time_out(&mut self, ticket: Ticket) {
-        let Some(place) = self.end_attempt(ticket) else { return };
-        let client = &mut self.clients[place];
+        let Some(index) = self.end_attempt(ticket) else { return };
+        let client = &mut self.clients[index];
         client.target = client.dice.pick(&self.endpoints);
         // Sometimes the client abandons the command. The command can still reach a node, even after the next
         // command of this client.
-        if client.dice.chance(100) { self.think(place) } else { self.retry(place) }
+        if client.dice.chance(100) { self.schedule_next_request(index) } else { self.retry(index) }
     }
 }

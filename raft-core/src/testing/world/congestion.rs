@@ -12,26 +12,26 @@ use crate::types::LogIndex;
 const CAPACITY: u16 = 2_000;
 
 /// The number of large entries in the burst.
-const BURST: usize = 4;
+const BURST_ENTRIES: usize = 4;
 
 /// Extra recovery time, in election timeouts, on top of the time allowed for draining the backlog.
-const SLACK: u32 = 5;
+const SLACK_TIMEOUTS: u32 = 5;
 
 /// An additional link fault injected during the burst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Disturbance {
     None,
     /// The transport reports a possible loss, but everything arrives.
-    FalseReport,
+    FalseLossReport,
     /// The first large entry is dropped silently, so the peers reject all entries that follow it.
     Loss,
 }
 
 impl Disturbance {
     /// How many times a correct leader may send each entry.
-    const fn copies(self) -> usize {
+    const fn max_copies(self) -> usize {
         match self {
-            Self::None | Self::FalseReport => 1,
+            Self::None | Self::FalseLossReport => 1,
             Self::Loss => 3,
         }
     }
@@ -46,22 +46,23 @@ impl World {
         let timeout = self.plan.election_timeout();
         self.plan.network.ordered = true;
         self.run_for(timeout)?;
-        let Some(leader) = self.await_leader()?.map(|now| now.leader) else { return Ok(()) };
+        let Some(leader) = self.await_leader()?.map(|current| current.leader) else { return Ok(()) };
         let mut peers = self.cluster.members();
-        peers.retain(|node| *node != leader && self.is_sound(*node));
+        peers.retain(|node| *node != leader && self.is_intact(*node));
         let bandwidth = Bandwidth { byte_time: timeout / u32::from(CAPACITY), queue_limit: Duration::MAX };
         self.plan.network.bandwidth = Some(bandwidth);
 
         let start = self.now;
         let padding = CAPACITY * self.dice.pick(&[2, 3]);
-        for _ in 0..BURST {
+        for _ in 0..BURST_ENTRIES {
             self.act(leader, Action::Propose(Command { padding, ..Command::default() }))?;
         }
-        let disturbance = self.dice.pick(&[Disturbance::None, Disturbance::FalseReport, Disturbance::Loss]);
+        let disturbance =
+            self.dice.pick(&[Disturbance::None, Disturbance::FalseLossReport, Disturbance::Loss]);
         self.disturb(disturbance, leader, &peers)?;
 
-        let backlog = bandwidth.time_for(BURST * usize::from(padding) * disturbance.copies());
-        let deadline = start + backlog * 2 + timeout * SLACK;
+        let backlog = bandwidth.time_for(BURST_ENTRIES * usize::from(padding) * disturbance.max_copies());
+        let deadline = start + backlog * 2 + timeout * SLACK_TIMEOUTS;
         while !self.write_is_prompt(leader, &peers)? {
             Rule::BacklogDrains.require(self.now < deadline, || {
                 let waited = self.now.saturating_since(start);
@@ -73,9 +74,9 @@ impl World {
         }
         peers.into_iter().try_for_each(|peer| {
             let Traffic { sent, needed } = self.network.traffic(leader, peer);
-            let what =
+            let message =
                 || format!("node {} needed {needed} bytes, but was sent {sent} ({disturbance:?})", peer + 1);
-            Rule::BoundedTraffic.require(sent <= needed * disturbance.copies(), what)
+            Rule::BoundedTraffic.require(sent <= needed * disturbance.max_copies(), message)
         })
     }
 
@@ -83,7 +84,7 @@ impl World {
         for &peer in peers {
             match disturbance {
                 Disturbance::None => {}
-                Disturbance::FalseReport => self.act(leader, Action::Unreachable(peer))?,
+                Disturbance::FalseLossReport => self.act(leader, Action::Unreachable(peer))?,
                 Disturbance::Loss => self.queue.drop_next_transmission(leader, peer),
             }
         }

@@ -16,18 +16,18 @@ use crate::testing::dice::Dice;
 impl Plan {
     /// Biases the plan towards the fault combination selected by `focus`, which the caller draws from `0..16`. Values of
     /// 12 and above leave the plan unchanged.
-    pub(super) fn concentrate(&mut self, focus: u64, dice: &mut Dice) {
+    pub(super) fn focus_on(&mut self, focus: u64, dice: &mut Dice) {
         let timeout = self.election_timeout();
         match focus {
-            0 | 1 => self.concentrate_on_leases(dice, timeout),
-            2..5 => self.concentrate_on_stragglers(dice, timeout),
-            5 => self.concentrate_on_members(dice, timeout),
-            6 => self.concentrate_on_damage(dice, timeout),
-            7 => self.concentrate_on_slow_disks(dice, timeout),
-            8 => self.concentrate_on_snapshots(dice, timeout),
-            9 => self.concentrate_on_unequal_disks(dice, timeout),
-            10 => self.concentrate_on_renewals(dice, timeout),
-            11 => self.concentrate_on_narrow_links(dice, timeout),
+            0 | 1 => self.focus_on_leases(dice, timeout),
+            2..5 => self.focus_on_late_messages(dice, timeout),
+            5 => self.focus_on_membership(dice, timeout),
+            6 => self.focus_on_corruption(dice, timeout),
+            7 => self.focus_on_slow_disks(dice, timeout),
+            8 => self.focus_on_snapshots(dice, timeout),
+            9 => self.focus_on_unequal_disks(dice, timeout),
+            10 => self.focus_on_snapshot_requests(dice, timeout),
+            11 => self.focus_on_low_bandwidth(dice, timeout),
             _ => {}
         }
     }
@@ -37,7 +37,7 @@ impl Plan {
     /// Messages and disks are fast, so that an election can finish within the duration of a lease. Writes are
     /// rare, because replicating a write can reveal the new term to the old leader. Writes also reduce the
     /// number of reads, because a client sends no reads while it waits for a write.
-    fn concentrate_on_leases(&mut self, dice: &mut Dice, timeout: Duration) {
+    fn focus_on_leases(&mut self, dice: &mut Dice, timeout: Duration) {
         self.setup.voters = dice.pick(&[3, 3, 3, 5]);
         self.setup.learners = 0;
         self.setup.options.lease = Some(Lease { max_drift_permille: DRIFT_PERMILLE });
@@ -49,21 +49,21 @@ impl Plan {
         self.disk.sync.max = timeout / 1000;
         self.disk.late_permille = 0;
         let clients = &mut self.clients;
-        (clients.count, clients.think.max, clients.patience) = (8, timeout / 5, timeout * 3);
+        (clients.count, clients.think_time.max, clients.request_timeout) = (8, timeout / 5, timeout * 3);
         (clients.read_permille, clients.lease_permille) = (dice.pick(&[970, 990]), 1000);
         self.faults.clear();
         self.set_fault(Fault::Depose, timeout * 5);
         self.set_fault(Fault::ClockRate, timeout * 5);
         match dice.below(4) {
             0 => self.set_fault(Fault::Transfer, timeout * 2),
-            1 => self.concentrate_on_forgotten_terms(timeout),
+            1 => self.focus_on_reverted_terms(timeout),
             _ => self.set_fault(Fault::Reboot, timeout),
         }
     }
 
     /// Delays `TimeoutNow` messages, so that they can reach a voter after a power failure has reverted the
     /// voter to an earlier term.
-    fn concentrate_on_forgotten_terms(&mut self, timeout: Duration) {
+    fn focus_on_reverted_terms(&mut self, timeout: Duration) {
         self.network.ordered = false;
         self.network.late_permille = 200;
         self.disk.sync.max = timeout / 4;
@@ -73,7 +73,7 @@ impl Plan {
 
     /// Delays some messages and their duplicates for a long time. By the time they arrive, the sender may
     /// have restarted, or may have been re-elected in a later term.
-    fn concentrate_on_stragglers(&mut self, dice: &mut Dice, timeout: Duration) {
+    fn focus_on_late_messages(&mut self, dice: &mut Dice, timeout: Duration) {
         self.network.ordered = false;
         self.network.delay.max = timeout / 20;
         (self.network.late_permille, self.network.duplicate_permille) = (dice.pick(&[20, 200]), 300);
@@ -81,7 +81,7 @@ impl Plan {
         self.network.loss_permille = 0;
         self.disk.sync.max = timeout / dice.pick(&[4, 100]);
         let clients = &mut self.clients;
-        (clients.count, clients.think.max) = (8, timeout / 10);
+        (clients.count, clients.think_time.max) = (8, timeout / 10);
         clients.read_permille = dice.pick(&[300, 950]);
         self.setup.voters = dice.pick(&[3, 3, 5]);
         self.set_fault(Fault::Reboot, timeout * 2);
@@ -93,7 +93,7 @@ impl Plan {
     ///
     /// The number of voters is even. Two competing changes that each add or remove one voter can then lead to
     /// configurations whose quorums do not overlap.
-    fn concentrate_on_members(&mut self, dice: &mut Dice, timeout: Duration) {
+    fn focus_on_membership(&mut self, dice: &mut Dice, timeout: Duration) {
         self.setup.voters = dice.pick(&[2, 4, 4, 4, 6]);
         self.setup.learners = dice.pick(&[1, 2]);
         self.network.delay.max = timeout / 15;
@@ -104,7 +104,7 @@ impl Plan {
     }
 
     /// Corrupts disks while nodes restart and leaders change.
-    fn concentrate_on_damage(&mut self, dice: &mut Dice, timeout: Duration) {
+    fn focus_on_corruption(&mut self, dice: &mut Dice, timeout: Duration) {
         self.setup.voters = dice.pick(&[3, 3, 5]);
         self.network.delay.max = timeout / 50;
         self.set_fault(Fault::Damage, timeout);
@@ -113,7 +113,7 @@ impl Plan {
     }
 
     /// Makes some fsyncs so slow that the cluster can elect a new leader before they complete.
-    fn concentrate_on_slow_disks(&mut self, dice: &mut Dice, timeout: Duration) {
+    fn focus_on_slow_disks(&mut self, dice: &mut Dice, timeout: Duration) {
         self.network.delay.max = timeout / 50;
         self.disk.sync.max = timeout / 20;
         (self.disk.late_permille, self.disk.late) = (dice.pick(&[50, 200]), timeout * 5);
@@ -124,7 +124,7 @@ impl Plan {
 
     /// Slows some disks for the whole fault injection phase, so that their nodes give up leadership. Other faults are
     /// made rare, because a leader needs several seconds to measure its disk latency.
-    fn concentrate_on_unequal_disks(&mut self, dice: &mut Dice, timeout: Duration) {
+    fn focus_on_unequal_disks(&mut self, dice: &mut Dice, timeout: Duration) {
         self.setup.voters = dice.pick(&[3, 5]);
         self.network.delay.max = timeout / 200;
         self.disk.sync.max = timeout / 100;
@@ -135,7 +135,7 @@ impl Plan {
     }
 
     /// Keeps the logs short and the network unreliable, so that slow followers need snapshots.
-    fn concentrate_on_snapshots(&mut self, dice: &mut Dice, timeout: Duration) {
+    fn focus_on_snapshots(&mut self, dice: &mut Dice, timeout: Duration) {
         self.setup.policy.every_bytes = 400;
         let options = &mut self.setup.options;
         (options.cache_bytes, options.max_applying_bytes) = (0, dice.pick(&[1, 500]));
@@ -149,15 +149,15 @@ impl Plan {
 
     /// Injects a lasting fault into a voter just as a follower starts waiting for a new snapshot, so that the quorum may
     /// depend on that follower.
-    fn concentrate_on_renewals(&mut self, dice: &mut Dice, timeout: Duration) {
-        self.concentrate_on_snapshots(dice, timeout);
+    fn focus_on_snapshot_requests(&mut self, dice: &mut Dice, timeout: Duration) {
+        self.focus_on_snapshots(dice, timeout);
         self.setup.voters = 3;
         self.setup.policy.every_bytes = dice.pick(&[1_500, 6_000]);
         self.final_mark = Some(Mark::SnapshotRequested);
     }
 
     /// Limits link bandwidth so that entries queue up, and other faults occur while messages are overdue but not lost.
-    fn concentrate_on_narrow_links(&mut self, dice: &mut Dice, timeout: Duration) {
+    fn focus_on_low_bandwidth(&mut self, dice: &mut Dice, timeout: Duration) {
         let byte_time = timeout / dice.pick(&[1_000, 4_000]);
         self.network.bandwidth = Some(Bandwidth { byte_time, queue_limit: timeout * dice.pick(&[1, 4]) });
         self.clients.max_padding = 200;

@@ -12,10 +12,10 @@ use crate::time::Time;
 use crate::types::Term;
 
 /// How long to watch for an unwanted election, in election timeouts.
-const WATCHED: u32 = 4;
+const WATCH_TIMEOUTS: u32 = 4;
 
 /// The deadline for a leadership transfer's target to start campaigning, in election timeouts.
-const TRANSFERRED: u32 = 3;
+const TRANSFER_TIMEOUTS: u32 = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Leadership {
@@ -47,16 +47,16 @@ impl World {
             return Ok(());
         }
         let isolated = self.dice.pick(&others);
-        let (is_mute, timeout) = (self.dice.chance(500), self.plan.election_timeout());
+        let (cuts_outbound, timeout) = (self.dice.chance(500), self.plan.election_timeout());
         for peer in (0..self.cluster.node_count()).filter(|peer| *peer != isolated) {
             self.network.set_cut(peer, isolated, true);
-            self.network.set_cut(isolated, peer, is_mute);
+            self.network.set_cut(isolated, peer, cuts_outbound);
         }
-        let duration = self.dice.between(timeout * 2, timeout * WATCHED);
+        let duration = self.dice.between(timeout * 2, timeout * WATCH_TIMEOUTS);
         let cause = format!("node {} was temporarily cut off from the leader", isolated + 1);
-        self.must_keep(before, duration, &cause)?;
+        self.expect_stable_leader(before, duration, &cause)?;
         self.network.heal();
-        self.must_keep(before, timeout * WATCHED, &cause)
+        self.expect_stable_leader(before, timeout * WATCH_TIMEOUTS, &cause)
     }
 
     /// Pauses all processes, as on a suspended machine. The healthy leader must keep its term when they resume, even
@@ -66,10 +66,10 @@ impl World {
         let nodes = 0..self.cluster.node_count();
         nodes.clone().try_for_each(|node| self.act(node, Action::Pause))?;
         let timeout = self.plan.election_timeout();
-        let duration = self.dice.between(timeout / 2, timeout * WATCHED);
+        let duration = self.dice.between(timeout / 2, timeout * WATCH_TIMEOUTS);
         self.run_until(self.now + duration, |_| false)?;
         nodes.into_iter().try_for_each(|node| self.act(node, Action::Resume))?;
-        self.must_keep(before, timeout * WATCHED, "all processes paused for a while")
+        self.expect_stable_leader(before, timeout * WATCH_TIMEOUTS, "all processes paused for a while")
     }
 
     /// The target of a leadership transfer pauses, and resumes after the leader has aborted the transfer. The
@@ -88,60 +88,69 @@ impl World {
         let wait = self.dice.between(Duration::ZERO, delay * 3);
         self.run_for(wait)?;
         let term = self.cluster.node(to).raft().map(|raft| raft.hard_state().current_term);
-        if !self.is_kept(before) || term != Some(before.term) {
+        if !self.still_leads(before) || term != Some(before.term) {
             // The target has already started its election, so it is too late to delay the transfer.
             return Ok(());
         }
         self.act(to, Action::Pause)?;
-        self.must_keep(before, timeout * 3, "the transfer target was paused")?;
+        self.expect_stable_leader(before, timeout * 3, "the transfer target was paused")?;
         self.act(leader, Action::Propose(Command::default()))?;
         self.run_until(self.now + timeout, |_| false)?;
         self.act(to, Action::Resume)?;
-        self.must_keep(before, timeout * WATCHED, "the transfer target received a stale TimeoutNow")
+        self.expect_stable_leader(
+            before,
+            timeout * WATCH_TIMEOUTS,
+            "the transfer target received a stale TimeoutNow",
+        )
     }
 
     /// All disks hang while a write is pending. No election can succeed, because no vote can become durable.
     /// The leader must therefore keep its term, and must continue to serve reads.
     fn hang_all_disks(&mut self) -> Result<(), Violation> {
         let Some(before) = self.await_leader()? else { return Ok(()) };
-        self.sites.iter_mut().for_each(|site| site.is_stuck = true);
-        self.lead_without_disks(before)?;
-        for node in 0..self.sites.len() {
-            self.sites[node].is_stuck = false;
+        self.schedules.iter_mut().for_each(|site| site.is_stuck = true);
+        self.check_leader_with_hung_disks(before)?;
+        for node in 0..self.schedules.len() {
+            self.schedules[node].is_stuck = false;
             self.schedule_node(node);
         }
         Ok(())
     }
 
-    fn lead_without_disks(&mut self, before: Leadership) -> Result<(), Violation> {
+    fn check_leader_with_hung_disks(&mut self, before: Leadership) -> Result<(), Violation> {
         let timeout = self.plan.election_timeout();
         // Wait for the fsyncs that were in flight before the disks hung.
         self.run_until(self.now + timeout, |world| {
-            !world.sites.iter().any(|site| site.busy[Job::Sync as usize])
+            !world.schedules.iter().any(|site| site.busy[Job::Sync as usize])
         })?;
         self.act(before.leader, Action::Propose(Command::default()))?;
-        let duration = self.dice.between(timeout, timeout * WATCHED);
-        self.must_keep(before, duration, "all disks hang")?;
+        let duration = self.dice.between(timeout, timeout * WATCH_TIMEOUTS);
+        self.expect_stable_leader(before, duration, "all disks hang")?;
         let (start, reads) = (self.now, self.cluster.tally().reads);
         self.act(before.leader, Action::Read(ReadProof::Quorum))?;
         if !self.run_until(start + timeout, |world| world.cluster.tally().reads > reads)? {
-            return Err(self.not_recovered(start, "the leader serves no read while all disks hang"));
+            return Err(self.recovery_violation(start, "the leader serves no read while all disks hang"));
         }
         Ok(())
     }
 
-    fn must_keep(&mut self, before: Leadership, duration: Duration, cause: &str) -> Result<(), Violation> {
-        let is_lost = self.run_until(self.now + duration, |world| !world.is_kept(before))?;
+    fn expect_stable_leader(
+        &mut self,
+        before: Leadership,
+        duration: Duration,
+        cause: &str,
+    ) -> Result<(), Violation> {
+        let is_lost = self.run_until(self.now + duration, |world| !world.still_leads(before))?;
         if !is_lost {
             return Ok(());
         }
         let (leader, term, nodes) = (before.leader + 1, before.term, self.describe_nodes());
-        let what = format!("node {leader} lost leadership of term {term} merely because {cause}; {nodes}");
-        Err(Violation::new(Rule::StableLeadership, what))
+        let message = format!("node {leader} lost leadership of term {term} merely because {cause}; {nodes}");
+        Err(Violation::new(Rule::StableLeadership, message))
     }
 
-    fn is_kept(&self, before: Leadership) -> bool {
-        self.cluster.node(before.leader).led_term() == Some(before.term)
+    fn still_leads(&self, before: Leadership) -> bool {
+        self.cluster.node(before.leader).leader_term() == Some(before.term)
     }
 
     fn is_voter_at(&self, leader: usize, node: usize) -> bool {
@@ -152,13 +161,13 @@ impl World {
     /// Checks that leadership moves to the node that an operator chooses. `[Ongaro §3.10]`
     pub(super) fn check_transfer(&mut self) -> Result<(), Violation> {
         let Some(Leadership { leader, term }) = self.await_leader()? else { return Ok(()) };
-        let is_able =
-            |node: &usize| *node != leader && self.is_voter_at(leader, *node) && self.is_sound(*node);
-        let able: Vec<usize> = (0..self.cluster.node_count()).filter(is_able).collect();
-        if able.is_empty() {
+        let is_eligible =
+            |node: &usize| *node != leader && self.is_voter_at(leader, *node) && self.is_intact(*node);
+        let targets: Vec<usize> = (0..self.cluster.node_count()).filter(is_eligible).collect();
+        if targets.is_empty() {
             return Ok(());
         }
-        let to = self.dice.pick(&able);
+        let to = self.dice.pick(&targets);
         self.act(leader, Action::TransferLeadership(Some(to)))?;
         let start = self.now;
         let timeout = self.plan.election_timeout();
@@ -166,22 +175,22 @@ impl World {
             world.cluster.node(to).raft().is_some_and(|raft| raft.hard_state().current_term > term)
         };
         // The voters do not wait for their election timeout, so the campaign is short.
-        if self.run_until(start + timeout * TRANSFERRED, campaigns)?
+        if self.run_until(start + timeout * TRANSFER_TIMEOUTS, campaigns)?
             && self.run_until(self.now + timeout / 4, |world| world.cluster.node(to).leads())?
         {
             return Ok(());
         }
-        Err(self.not_recovered(start, &format!("node {} does not take over leadership", to + 1)))
+        Err(self.recovery_violation(start, &format!("node {} does not take over leadership", to + 1)))
     }
 
     /// Waits until all members with intact disks follow one leader. Returns `None` if the leader's log is corrupt,
     /// because it may then legitimately step down.
     pub(super) fn await_leader(&mut self) -> Result<Option<Leadership>, Violation> {
-        let (start, bound) = (self.now, self.bound());
+        let (start, bound) = (self.now, self.recovery_timeout());
         if !self.run_until(start + bound, |world| world.leadership().is_some())? {
-            return Err(self.not_recovered(start, "not all members follow one leader"));
+            return Err(self.recovery_violation(start, "not all members follow one leader"));
         }
-        Ok(self.leadership().filter(|now| self.is_sound(now.leader)))
+        Ok(self.leadership().filter(|current| self.is_intact(current.leader)))
     }
 
     /// The leader, if all members with intact disks follow it and no leadership transfer is in progress.
@@ -189,9 +198,10 @@ impl World {
         let leader = self.leader_from(0)?;
         let raft = self.cluster.node(leader).raft().filter(|raft| raft.transferring_to().is_none())?;
         let term = raft.hard_state().current_term;
-        let known = |raft: &Raft| (raft.leader_id(), raft.hard_state().current_term);
-        let follows = |node| self.cluster.node(node).raft().map(known) == Some((Some(node_id(leader)), term));
-        let mut members = self.cluster.members().into_iter().filter(|node| self.is_sound(*node));
+        let leader_and_term = |raft: &Raft| (raft.leader_id(), raft.hard_state().current_term);
+        let follows =
+            |node| self.cluster.node(node).raft().map(leader_and_term) == Some((Some(node_id(leader)), term));
+        let mut members = self.cluster.members().into_iter().filter(|node| self.is_intact(*node));
         members.all(follows).then_some(Leadership { leader, term })
     }
 
@@ -199,16 +209,16 @@ impl World {
     fn dispensable_members(&self, leader: usize) -> Vec<usize> {
         let mut members = self.cluster.members();
         members.retain(|&node| {
-            let remains = |other: usize| other != node && self.is_sound(other);
-            node != leader && self.is_sound(node) && self.cluster.is_quorum(remains)
+            let remains = |other: usize| other != node && self.is_intact(other);
+            node != leader && self.is_intact(node) && self.cluster.is_quorum(remains)
         });
         members
     }
 
     /// Creates the `Violation` for a cluster that failed to recover despite being fault-free since `start`.
-    pub(super) fn not_recovered(&self, start: Time, what: &str) -> Violation {
+    pub(super) fn recovery_violation(&self, start: Time, message: &str) -> Violation {
         let healthy_for = self.now.saturating_since(start);
-        let what = format!("after {healthy_for:?} without faults, {what}; {}", self.describe_nodes());
-        Violation::new(Rule::Recovery, what)
+        let message = format!("after {healthy_for:?} without faults, {message}; {}", self.describe_nodes());
+        Violation::new(Rule::Recovery, message)
     }
 }

@@ -59,10 +59,10 @@ pub(super) struct FaultPlan {
 
 impl World {
     /// Injects a planned fault, and schedules the next one of the same kind.
-    pub(super) fn strike(&mut self, number: usize) -> Result<(), Violation> {
-        let Some(&FaultPlan { fault, every }) = self.plan.faults.get(number) else { return Ok(()) };
+    pub(super) fn inject_fault(&mut self, index: usize) -> Result<(), Violation> {
+        let Some(&FaultPlan { fault, every }) = self.plan.faults.get(index) else { return Ok(()) };
         let wait = every.draw(&mut self.dice);
-        self.schedule_in(wait, Event::Fault { fault: number });
+        self.schedule_in(wait, Event::Fault { fault: index });
         if self.now < self.calm_until {
             return Ok(());
         }
@@ -74,7 +74,7 @@ impl World {
             Fault::Clog => self.clog(node),
             Fault::Crash => return self.crash(node),
             Fault::Reboot => {
-                self.sites[node].reboots = self.cluster.node(node).is_up();
+                self.schedules[node].restarts_quickly = self.cluster.node(node).is_up();
                 return self.crash(node);
             }
             Fault::CrashAll => return (0..self.cluster.node_count()).try_for_each(|node| self.crash(node)),
@@ -94,7 +94,7 @@ impl World {
             }
             Fault::DiskStall => {
                 let stalled = self.dice.span(timeout / 5, timeout * 10);
-                self.sites[node].stalled_until = self.now + stalled;
+                self.schedules[node].stalled_until = self.now + stalled;
             }
             Fault::DiskFailure => {
                 let loss = self.draw_loss(self.cluster.node(node).disk_queue().0);
@@ -102,7 +102,7 @@ impl World {
             }
             Fault::Snapshot => return self.act(node, Action::TriggerSnapshot),
             Fault::DiskFull => return self.fill_disk(node),
-            Fault::Damage => return self.damage(node),
+            Fault::Damage => return self.corrupt_disk(node),
             Fault::Wipe => return self.wipe(node),
             Fault::Members => return self.change_members(),
             Fault::Transfer => return self.transfer_leadership(),
@@ -135,42 +135,42 @@ impl World {
     /// Picks the node to inject a fault into, preferring a leader half of the time.
     fn pick_victim(&mut self) -> usize {
         let count = self.cluster.node_count();
-        let place = self.dice.place(count);
-        let start = if self.dice.chance(500) { self.leader_from(place) } else { None };
-        start.unwrap_or(place)
+        let random_node = self.dice.place(count);
+        let leader = if self.dice.chance(500) { self.leader_from(random_node) } else { None };
+        leader.unwrap_or(random_node)
     }
 
-    /// Finds a leader, searching from node index `place` and wrapping around. The result can be a deposed
+    /// Finds a leader, searching from node index `start` and wrapping around. The result can be a deposed
     /// leader that has not seen the new term yet.
-    pub(super) fn leader_from(&self, place: usize) -> Option<usize> {
+    pub(super) fn leader_from(&self, start: usize) -> Option<usize> {
         let count = self.cluster.node_count();
-        (0..count).map(|step| (place + step) % count).find(|&node| self.cluster.node(node).leads())
+        (0..count).map(|step| (start + step) % count).find(|&node| self.cluster.node(node).leads())
     }
 
-    fn partition(&mut self, middle: usize) {
+    fn partition(&mut self, victim: usize) {
         let count = self.cluster.node_count();
-        self.network.partition(&mut self.dice, count, middle);
+        self.network.partition(&mut self.dice, count, victim);
         let timeout = self.plan.election_timeout();
-        let lasts = self.dice.span(timeout / 10, timeout * 10);
-        self.reconnect_in(lasts);
+        let duration = self.dice.span(timeout / 10, timeout * 10);
+        self.reconnect_in(duration);
     }
 
-    /// Ends the current partition after `lasts`, unless another partition has replaced it by then.
-    fn reconnect_in(&mut self, lasts: Duration) {
+    /// Ends the current partition after `duration`, unless another partition has replaced it by then.
+    fn reconnect_in(&mut self, duration: Duration) {
         self.partitions += 1;
-        self.schedule_in(lasts, Event::Reconnect { partition: self.partitions });
+        self.schedule_in(duration, Event::Reconnect { partition: self.partitions });
     }
 
     fn depose(&mut self) -> Result<(), Violation> {
         let count = self.cluster.node_count();
-        let place = self.dice.place(count);
-        let spares = self.dice.chance(500);
+        let start = self.dice.place(count);
+        let keeps_one_peer = self.dice.chance(500);
         let timeout = self.plan.election_timeout();
-        let lasts = self.dice.between(timeout, timeout * if spares { 8 } else { 3 });
-        if let Some(leader) = self.leader_from(place) {
-            let spared = (leader + 1 + self.dice.place(count.max(2) - 1)) % count;
-            self.network.cut_off(leader, count, spares.then_some(spared));
-            self.reconnect_in(lasts);
+        let duration = self.dice.between(timeout, timeout * if keeps_one_peer { 8 } else { 3 });
+        if let Some(leader) = self.leader_from(start) {
+            let reachable_peer = (leader + 1 + self.dice.place(count.max(2) - 1)) % count;
+            self.network.cut_off(leader, count, keeps_one_peer.then_some(reachable_peer));
+            self.reconnect_in(duration);
             if self.dice.chance(300) {
                 return self.refuse_connections();
             }
@@ -181,8 +181,8 @@ impl World {
     /// Reports to some or all nodes that the leader refuses connections.
     fn refuse_connections(&mut self) -> Result<(), Violation> {
         let count = self.cluster.node_count();
-        let place = self.dice.place(count);
-        let Some(peer) = self.leader_from(place) else { return Ok(()) };
+        let start = self.dice.place(count);
+        let Some(peer) = self.leader_from(start) else { return Ok(()) };
         let permille = self.dice.pick(&[500, 1000]);
         for node in (0..count).filter(|node| *node != peer) {
             if self.dice.chance(permille) {
@@ -195,8 +195,10 @@ impl World {
     fn clog(&mut self, node: usize) {
         let timeout = self.plan.election_timeout();
         let until = self.now + self.dice.span(timeout / 10, timeout * 6);
-        let only = self.dice.chance(500).then(|| self.dice.place(self.cluster.node_count()));
-        for peer in (0..self.cluster.node_count()).filter(|peer| only.is_none_or(|only| only == *peer)) {
+        let only_peer = self.dice.chance(500).then(|| self.dice.place(self.cluster.node_count()));
+        for peer in
+            (0..self.cluster.node_count()).filter(|peer| only_peer.is_none_or(|only_peer| only_peer == *peer))
+        {
             self.network.clog(node, peer, until);
             self.network.clog(peer, node, until);
         }
@@ -211,32 +213,32 @@ impl World {
         if !self.cluster.node(node).is_awake() {
             return Ok(());
         }
-        let lasts = self.dice.span(min, max);
-        let incarnation = self.sites[node].incarnation;
-        self.schedule_in(lasts, Event::EndFault { node, incarnation, action: Action::Resume });
+        let duration = self.dice.span(min, max);
+        let incarnation = self.schedules[node].incarnation;
+        self.schedule_in(duration, Event::EndFault { node, incarnation, action: Action::Resume });
         self.act(node, Action::Pause)
     }
 
     fn fill_disk(&mut self, node: usize) -> Result<(), Violation> {
         let timeout = self.plan.election_timeout();
-        let lasts = self.dice.span(timeout / 10, timeout * 10);
-        let incarnation = self.sites[node].incarnation;
-        self.schedule_in(lasts, Event::EndFault { node, incarnation, action: Action::DiskFull(false) });
+        let duration = self.dice.span(timeout / 10, timeout * 10);
+        let incarnation = self.schedules[node].incarnation;
+        self.schedule_in(duration, Event::EndFault { node, incarnation, action: Action::DiskFull(false) });
         self.act(node, Action::DiskFull(true))
     }
 
     /// Corrupts a disk, provided that a quorum of intact disks remains. Usually corrupts one entry, but sometimes
     /// corrupts snapshots or drops the log's tail. In rare cases, the log does not even record which entries it lost.
-    fn damage(&mut self, node: usize) -> Result<(), Violation> {
+    fn corrupt_disk(&mut self, node: usize) -> Result<(), Violation> {
         if !self.can_lose(node) || self.cluster.checker.was_only_voter(node) {
             return Ok(());
         }
-        let most = self.dice.pick(&[2, 8, 40]);
-        let back = self.dice.below(most);
+        let max_offset = self.dice.pick(&[2, 8, 40]);
+        let offset_from_end = self.dice.below(max_offset);
         let action = match self.dice.below(10) {
             count @ 1..=2 => self.crash(node).map(|()| Action::DamageSnapshots(count as usize))?,
-            3..=4 => Action::LoseTail { count: back + 1, known: !self.dice.chance(100) },
-            _ => Action::Damage(back),
+            3..=4 => Action::LoseTail { count: offset_from_end + 1, known: !self.dice.chance(100) },
+            _ => Action::Damage(offset_from_end),
         };
         self.act(node, action)
     }
@@ -253,23 +255,24 @@ impl World {
     }
 
     /// Whether the node still has its disks and its snapshot, and its log is free of corruption.
-    pub(super) fn is_sound(&self, node: usize) -> bool {
+    pub(super) fn is_intact(&self, node: usize) -> bool {
         let view = self.cluster.node(node);
-        !view.is_gone && !view.has_lost_snapshot() && view.first_damaged(LogIndex::ZERO).is_none()
+        !view.is_gone && !view.has_lost_snapshot() && view.first_corrupt(LogIndex::ZERO).is_none()
     }
 
     /// Whether the node can be part of a quorum that serves requests. Corruption in already applied entries is
     /// acceptable, because a snapshot replaces them.
     pub(super) fn can_serve(&self, node: usize) -> bool {
         let view = self.cluster.node(node);
-        let heals = || view.applied().is_some_and(|applied| view.first_damaged(applied).is_none());
-        self.is_sound(node) || (!view.is_gone && heals())
+        let unapplied_is_intact =
+            || view.applied().is_some_and(|applied| view.first_corrupt(applied).is_none());
+        self.is_intact(node) || (!view.is_gone && unapplied_is_intact())
     }
 
     fn can_lose(&self, node: usize) -> bool {
         self.cluster.tally().committed > 0
             && !self.cluster.promotable().contains(&node)
-            && self.cluster.is_quorum(|other| other != node && self.is_sound(other))
+            && self.cluster.is_quorum(|other| other != node && self.is_intact(other))
     }
 
     fn draw_loss(&mut self, pending: usize) -> Loss {

@@ -20,7 +20,7 @@ struct Link {
     cut: bool,
     clogged_until: Time,
     /// The arrival time of the last message, if the link keeps messages in order.
-    last: Time,
+    last_arrival: Time,
     send_queue: SendQueue,
 }
 
@@ -36,7 +36,7 @@ impl Network {
             dice: Dice::new(seed, STREAM + link as u64),
             cut: false,
             clogged_until: Time::ZERO,
-            last: Time::ZERO,
+            last_arrival: Time::ZERO,
             send_queue: SendQueue::default(),
         });
         Self { links: links.collect(), last_arrival: Time::ZERO }
@@ -84,13 +84,13 @@ impl Network {
         }
         let mut at = now.max(link.clogged_until) + link.delay(plan);
         if plan.ordered {
-            at = at.max(link.last);
-            link.last = at;
+            at = at.max(link.last_arrival);
+            link.last_arrival = at;
         }
         if plan.duplicate_permille > 0 && link.dice.chance(plan.duplicate_permille) {
-            let again = now.max(link.clogged_until) + link.second_delay(plan);
-            queue.push(again, Event::Deliver(Box::new(sent.clone())));
-            self.last_arrival = self.last_arrival.max(again);
+            let duplicate_at = now.max(link.clogged_until) + link.duplicate_delay(plan);
+            queue.push(duplicate_at, Event::Deliver(Box::new(sent.clone())));
+            self.last_arrival = self.last_arrival.max(duplicate_at);
         }
         self.last_arrival = self.last_arrival.max(at);
         queue.push(at, Event::Deliver(Box::new(sent)));
@@ -115,44 +115,44 @@ impl Network {
         }
     }
 
-    /// Isolates `node` from all nodes except `spared`, and repairs all other links. `count` is the number of
+    /// Isolates `node` from all nodes except `reachable_peer`, and repairs all other links. `count` is the number of
     /// nodes.
-    pub(super) fn cut_off(&mut self, node: usize, count: usize, spared: Option<usize>) {
+    pub(super) fn cut_off(&mut self, node: usize, count: usize, reachable_peer: Option<usize>) {
         self.heal();
-        for peer in (0..count).filter(|peer| Some(*peer) != spared) {
+        for peer in (0..count).filter(|peer| Some(*peer) != reachable_peer) {
             self.set_cut(node, peer, true);
             self.set_cut(peer, node, true);
         }
     }
 
     /// Cuts links among the first `count` nodes, in one of nine patterns. Some patterns treat the node
-    /// `middle` differently from the others.
-    pub(super) fn partition(&mut self, dice: &mut Dice, count: usize, middle: usize) {
+    /// `victim` differently from the others.
+    pub(super) fn partition(&mut self, dice: &mut Dice, count: usize, victim: usize) {
         self.heal();
-        let shape = dice.below(9);
-        let side = dice.next_u64() | 1 << middle;
+        let pattern = dice.below(9);
+        let group_mask = dice.next_u64() | 1 << victim;
         let other = dice.place(count);
-        let near = |from: usize, to: usize| from.abs_diff(to) == 1;
+        let adjacent = |from: usize, to: usize| from.abs_diff(to) == 1;
         for from in 0..count {
             for to in (0..count).filter(|to| *to != from) {
-                let apart = (side >> from) & 1 != (side >> to) & 1;
-                let cut = match shape {
-                    // The node `middle` is isolated.
-                    0 => from == middle || to == middle,
+                let apart = (group_mask >> from) & 1 != (group_mask >> to) & 1;
+                let cut = match pattern {
+                    // The node `victim` is isolated.
+                    0 => from == victim || to == victim,
                     // The nodes form two groups.
                     1 => apart,
-                    // The node `middle` cannot send.
-                    2 => from == middle,
-                    // The node `middle` cannot receive.
-                    3 => to == middle,
-                    // The nodes form two groups, and `middle` reaches both.
-                    4 => apart && from != middle && to != middle,
+                    // The node `victim` cannot send.
+                    2 => from == victim,
+                    // The node `victim` cannot receive.
+                    3 => to == victim,
+                    // The nodes form two groups, and `victim` reaches both.
+                    4 => apart && from != victim && to != victim,
                     // Each node reaches only its two neighbours in a ring.
-                    5 => !near(from, to) && from.abs_diff(to) != count - 1,
+                    5 => !adjacent(from, to) && from.abs_diff(to) != count - 1,
                     // Each node reaches only its neighbours in a line.
-                    6 => !near(from, to),
+                    6 => !adjacent(from, to),
                     // Two nodes cannot reach each other.
-                    7 => [(middle, other), (other, middle)].contains(&(from, to)),
+                    7 => [(victim, other), (other, victim)].contains(&(from, to)),
                     // Each link is cut at random.
                     _ => dice.chance(400),
                 };
@@ -171,7 +171,7 @@ impl Link {
     }
 
     /// The delay of a duplicate. If the plan has late messages, at least half of the duplicates are late.
-    fn second_delay(&mut self, plan: &NetworkPlan) -> Duration {
+    fn duplicate_delay(&mut self, plan: &NetworkPlan) -> Duration {
         if plan.late_permille > 0 && self.dice.chance(500) {
             return self.dice.span(plan.late.min, plan.late.max);
         }

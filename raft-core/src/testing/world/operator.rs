@@ -4,7 +4,7 @@ use super::World;
 use super::network::MAX_NODES;
 use super::queue::Event;
 use crate::membership::configuration::{Configuration, MemberChange, MemberRole};
-use crate::testing::cluster::{Action, Violation, member, node_id, place_of};
+use crate::testing::cluster::{Action, Violation, index_of, member, node_id};
 use crate::testing::rules::quorum::is_quorum;
 
 const MAX_VOTERS: usize = 7;
@@ -22,8 +22,8 @@ impl World {
 
     pub(super) fn transfer_leadership(&mut self) -> Result<(), Violation> {
         let count = self.cluster.node_count();
-        let place = self.dice.place(count);
-        let node = self.leader_from(place).unwrap_or(place);
+        let start = self.dice.place(count);
+        let node = self.leader_from(start).unwrap_or(start);
         let to = self.dice.chance(500).then(|| self.dice.place(count));
         self.act(node, Action::TransferLeadership(to))
     }
@@ -31,13 +31,13 @@ impl World {
     /// Requests a membership change from a leader. If there is none, retries shortly, so the next leader may receive the
     /// request before it has committed an entry.
     pub(super) fn change_members(&mut self) -> Result<(), Violation> {
-        let place = self.dice.place(self.cluster.node_count());
-        if let Some(leader) = self.leader_from(place) {
-            self.has_operator = false;
+        let start = self.dice.place(self.cluster.node_count());
+        if let Some(leader) = self.leader_from(start) {
+            self.is_change_retry_pending = false;
             return self.change_members_at(leader);
         }
-        if !self.has_operator {
-            self.has_operator = true;
+        if !self.is_change_retry_pending {
+            self.is_change_retry_pending = true;
             self.schedule_in(self.plan.election_timeout() / 50, Event::ChangeMembers);
         }
         Ok(())
@@ -65,20 +65,22 @@ impl World {
     }
 
     fn draw_change(&mut self, members: &Configuration) -> Option<MemberChange> {
-        let mut places = members.members().iter().map(|member| place_of(member.id));
-        if let Some(node) = places.find(|&node| self.cluster.node(node).is_gone) {
+        let mut nodes = members.members().iter().map(|member| index_of(member.id));
+        if let Some(node) = nodes.find(|&node| self.cluster.node(node).is_gone) {
             return Some(MemberChange::Remove(node_id(node)));
         }
         let voters = members.quorum().incoming.len();
         let node = self.dice.place(self.cluster.node_count());
-        let before = members.member(node_id(node)).map(|member| member.role);
-        if self.cluster.node(node).is_gone || (before != Some(MemberRole::Voter) && !self.is_sound(node)) {
+        let current_role = members.member(node_id(node)).map(|member| member.role);
+        if self.cluster.node(node).is_gone
+            || (current_role != Some(MemberRole::Voter) && !self.is_intact(node))
+        {
             return None;
         }
-        let joins = [MemberRole::Voter, MemberRole::Learner, MemberRole::Promotable];
-        let role = match before {
+        let initial_roles = [MemberRole::Voter, MemberRole::Learner, MemberRole::Promotable];
+        let role = match current_role {
             None if voters >= MAX_VOTERS => return None,
-            None => Some(self.dice.pick(&joins)),
+            None => Some(self.dice.pick(&initial_roles)),
             Some(MemberRole::Voter) if voters > 1 => self.dice.pick(&[None, Some(MemberRole::Learner)]),
             Some(MemberRole::Learner | MemberRole::Promotable) => {
                 self.dice.pick(&[None, Some(MemberRole::Voter), Some(MemberRole::Promotable)])
@@ -93,6 +95,6 @@ impl World {
         let Ok(next) = members.changed(changes) else { return true };
         [&next, &next.after_joint()]
             .into_iter()
-            .all(|members| is_quorum(members.quorum(), |id| self.is_sound(place_of(id))))
+            .all(|members| is_quorum(members.quorum(), |id| self.is_intact(index_of(id))))
     }
 }

@@ -10,21 +10,21 @@ use crate::testing::sim_log::LogImage;
 use crate::time::Time;
 
 /// The deadline, in election timeouts, for a repaired quorum to serve requests and for all nodes to converge.
-const BOUND: u32 = 20;
+const RECOVERY_TIMEOUTS: u32 = 20;
 
 /// The maximum length of the fault injection phase, in election timeouts.
-const LONGEST: u32 = 5_000;
+const MAX_FAULT_PHASE_TIMEOUTS: u32 = 5_000;
 
 impl World {
     pub(in crate::testing) fn run(&mut self) -> Result<Report, Violation> {
         self.run_faults()?;
-        let core = self.heal_quorum()?;
+        let quorum = self.heal_quorum()?;
         let mut recovered_in = None;
-        if self.is_core(&core) {
-            recovered_in = Some(self.await_service(&core)?);
+        if self.is_working_quorum(&quorum) {
+            recovered_in = Some(self.await_service(&quorum)?);
             // Sometimes delay repairing the other nodes, so that they fall far behind.
-            let longer = self.plan.election_timeout() * self.dice.pick(&[0, 0, 0, 2, 10]);
-            self.run_until(self.now + longer, |_| false)?;
+            let repair_delay = self.plan.election_timeout() * self.dice.pick(&[0, 0, 0, 2, 10]);
+            self.run_until(self.now + repair_delay, |_| false)?;
             self.heal_all()?;
             self.await_convergence()?;
             self.check_stable_leadership()?;
@@ -39,7 +39,7 @@ impl World {
     }
 
     pub(super) fn run_faults(&mut self) -> Result<(), Violation> {
-        let end = Time::ZERO + self.plan.election_timeout() * LONGEST;
+        let end = Time::ZERO + self.plan.election_timeout() * MAX_FAULT_PHASE_TIMEOUTS;
         while self.cluster.tally().events < self.plan.events && self.now < end {
             self.run_next(Time::MAX)?;
         }
@@ -81,8 +81,8 @@ impl World {
     pub(super) fn run_for(&mut self, time: Duration) -> Result<(), Violation> {
         let (end, mut events) = (self.now + time, 0..1_000_000);
         while self.run_next(end)? {
-            let what = || format!("simulated time is not advancing; {}", self.describe_nodes());
-            Rule::Recovery.require(events.next().is_some(), what)?;
+            let message = || format!("simulated time is not advancing; {}", self.describe_nodes());
+            Rule::Recovery.require(events.next().is_some(), message)?;
         }
         self.now = end;
         Ok(())
@@ -96,8 +96,8 @@ impl World {
                 self.crash(node)?;
             }
         }
-        let core = self.draw_quorum();
-        self.endpoints.clone_from(&core);
+        let quorum = self.draw_quorum();
+        self.endpoints.clone_from(&quorum);
         self.plan.end_faults();
         self.network.heal();
         self.network.flush(&self.plan.network, self.now, &mut self.queue);
@@ -114,13 +114,13 @@ impl World {
         };
         self.queue.extract(is_fault);
         for node in 0..self.cluster.node_count() {
-            if core.contains(&node) {
+            if quorum.contains(&node) {
                 self.heal_node(node)?;
             } else {
-                self.break_node(node, &core)?;
+                self.break_node(node, &quorum)?;
             }
         }
-        Ok(core)
+        Ok(quorum)
     }
 
     /// Chooses a random quorum, and sometimes a few more nodes.
@@ -135,9 +135,10 @@ impl World {
         // Move the nodes that the quorum must include to the front: learners that are about to become voters,
         // and node 0 if the cluster began uninitialized. Node 0 may then still be the only initialized node.
         nodes.sort_by_key(|node| !promotable.contains(node) && (self.plan.setup.founded || *node != 0));
-        let least = (1..=nodes.len()).find(|&count| self.is_core(&nodes[..count])).unwrap_or(nodes.len());
-        let more = if self.dice.chance(250) { self.dice.place(nodes.len() - least + 1) } else { 0 };
-        nodes.truncate(least + more);
+        let min_size =
+            (1..=nodes.len()).find(|&count| self.is_working_quorum(&nodes[..count])).unwrap_or(nodes.len());
+        let extra = if self.dice.chance(250) { self.dice.place(nodes.len() - min_size + 1) } else { 0 };
+        nodes.truncate(min_size + extra);
         nodes
     }
 
@@ -147,16 +148,16 @@ impl World {
     /// corruption, and only a learner has another copy. An uncommitted change promotes the learner, so candidates need
     /// its vote, but it refuses because their logs are shorter than its own. No node can win an election, and an operator
     /// must recover the cluster.
-    fn is_core(&self, nodes: &[usize]) -> bool {
+    fn is_working_quorum(&self, nodes: &[usize]) -> bool {
         let is_in = |node| nodes.contains(&node);
         let promotable = self.cluster.promotable();
-        promotable.into_iter().all(|node| is_in(node) || !self.is_sound(node))
+        promotable.into_iter().all(|node| is_in(node) || !self.is_intact(node))
             && self.cluster.is_quorum(is_in)
             && self.cluster.could_elect(is_in)
     }
 
     fn heal_node(&mut self, node: usize) -> Result<(), Violation> {
-        let site = &mut self.sites[node];
+        let site = &mut self.schedules[node];
         (site.stalled_until, site.is_stuck, site.is_abandoned) = (self.now, false, false);
         // Some jobs are still scheduled with slow-disk latency. Mark all jobs as not started, so that the next action
         // reschedules them with normal latency.
@@ -172,11 +173,11 @@ impl World {
         self.restart(node)
     }
 
-    /// Gives a node a lasting fault: a crash, a pause, cut links to the nodes in `core`, a disk that hangs,
+    /// Gives a node a lasting fault: a crash, a pause, cut links to the nodes in `quorum`, a disk that hangs,
     /// or a full disk.
-    fn break_node(&mut self, node: usize, core: &[usize]) -> Result<(), Violation> {
-        self.sites[node].is_abandoned = true;
-        let (is_mute, is_deaf) = match self.dice.below(7) {
+    fn break_node(&mut self, node: usize, quorum: &[usize]) -> Result<(), Violation> {
+        self.schedules[node].is_abandoned = true;
+        let (cuts_outbound, cuts_inbound) = match self.dice.below(7) {
             0 => return self.act(node, Action::Crash(Loss::default())),
             1 => return self.act(node, Action::Pause),
             2 => (true, true),
@@ -184,33 +185,34 @@ impl World {
             4 => (false, true),
             5 => {
                 // The disk hangs: no fsync starts, and the log reports no error.
-                self.sites[node].is_stuck = true;
+                self.schedules[node].is_stuck = true;
                 return Ok(());
             }
             _ => return self.act(node, Action::DiskFull(true)),
         };
-        for &peer in core {
-            self.network.set_cut(node, peer, is_mute);
-            self.network.set_cut(peer, node, is_deaf);
+        for &peer in quorum {
+            self.network.set_cut(node, peer, cuts_outbound);
+            self.network.set_cut(peer, node, cuts_inbound);
         }
         Ok(())
     }
 
     /// Waits for the repaired quorum to commit a new entry and serve a read, failing on timeout. Returns the elapsed
     /// time, in thousandths of an election timeout.
-    fn await_service(&mut self, core: &[usize]) -> Result<u64, Violation> {
+    fn await_service(&mut self, quorum: &[usize]) -> Result<u64, Violation> {
         let (start, before) = (self.now, self.cluster.tally());
         let has_reads = self.plan.clients.read_permille > 0;
-        let serves = self.run_until(start + self.bound(), |world| {
+        let serves = self.run_until(start + self.recovery_timeout(), |world| {
             // Require a new entry: acknowledging one committed before the repair does not prove that the quorum works.
             let has_written = world.cluster.checker.acknowledged_through.0 > before.committed;
             has_written && (!has_reads || world.cluster.tally().reads > before.reads)
         })?;
         if !serves {
-            let nodes: Vec<usize> = core.iter().map(|node| node + 1).collect();
-            return Err(
-                self.not_recovered(start, &format!("the quorum of nodes {nodes:?} is not serving requests"))
-            );
+            let nodes: Vec<usize> = quorum.iter().map(|node| node + 1).collect();
+            return Err(self.recovery_violation(
+                start,
+                &format!("the quorum of nodes {nodes:?} is not serving requests"),
+            ));
         }
         let timeout = self.plan.election_timeout().as_nanos().max(1);
         let thousandths = self.now.saturating_since(start).as_nanos() * 1000 / timeout;
@@ -218,17 +220,17 @@ impl World {
     }
 
     /// The recovery timeout, including time to send each missing entry in its own message.
-    pub(super) fn bound(&self) -> Duration {
-        let nodes = (0..self.cluster.node_count()).map(|place| self.cluster.node(place));
+    pub(super) fn recovery_timeout(&self) -> Duration {
+        let nodes = (0..self.cluster.node_count()).map(|index| self.cluster.node(index));
         let last = nodes.clone().map(|node| node.with_disk(LogImage::last).index).max().unwrap_or_default();
         let missing: u64 = nodes.map(|node| last.since(node.applied().unwrap_or_default())).sum();
         let timeout = self.plan.election_timeout();
-        timeout * BOUND + timeout / 20 * u32::try_from(missing).unwrap_or(u32::MAX)
+        timeout * RECOVERY_TIMEOUTS + timeout / 20 * u32::try_from(missing).unwrap_or(u32::MAX)
     }
 
     fn heal_all(&mut self) -> Result<(), Violation> {
         self.network.heal();
-        self.endpoints = (0..self.cluster.node_count()).filter(|node| self.is_sound(*node)).collect();
+        self.endpoints = (0..self.cluster.node_count()).filter(|node| self.is_intact(*node)).collect();
         self.is_closing = true;
         (0..self.cluster.node_count()).try_for_each(|node| self.heal_node(node))
     }
@@ -236,47 +238,47 @@ impl World {
     /// Checks that all members converge within the recovery timeout.
     fn await_convergence(&mut self) -> Result<(), Violation> {
         let start = self.now;
-        if self.run_until(start + self.bound(), |world| world.unsettled().is_none())? {
+        if self.run_until(start + self.recovery_timeout(), |world| world.convergence_blocker().is_none())? {
             return self.cluster.check_states();
         }
-        Err(self.not_recovered(start, self.unsettled().unwrap_or_default()))
+        Err(self.recovery_violation(start, self.convergence_blocker().unwrap_or_default()))
     }
 
     /// Describes why the cluster has not converged yet. `None` if no request and no membership change is in
     /// progress, and every member has applied all entries whose results a client may have seen.
-    fn unsettled(&self) -> Option<&'static str> {
+    fn convergence_blocker(&self) -> Option<&'static str> {
         let checker = &self.cluster.checker;
         let (index, acknowledged) = (checker.apply_history().last_applied(), checker.acknowledged_through);
-        let has_applied_all = |place: usize| {
-            let node = self.cluster.node(place);
+        let has_applied_all = |node_index: usize| {
+            let node = self.cluster.node(node_index);
             node.is_gone || node.applied() == Some(index)
         };
-        let is_promoted = self.cluster.awaiting_promotion().into_iter().all(|node| !self.is_sound(node));
-        let missing = [
+        let is_promoted = self.cluster.awaiting_promotion().into_iter().all(|node| !self.is_intact(node));
+        let blockers = [
             (self.clients.iter().any(|client| client.request.is_some()), "a client is awaiting a response"),
             (index < acknowledged, "no member has applied all acknowledged entries"),
             (self.cluster.unanswered() > 0, "a node has not answered a request"),
             (self.cluster.has_busy_service(), "an application is still sending requests"),
             (self.cluster.is_joint(), "the configuration is still joint"),
             (!is_promoted, "a learner has not been promoted"),
-            (self.cluster.is_led_from_outside(), "the leader is not a voter"),
+            (self.cluster.has_non_voter_leader(), "the leader is not a voter"),
             (
                 !self.cluster.members().into_iter().all(has_applied_all),
                 "the members have not applied the same entries",
             ),
         ];
-        missing.into_iter().find_map(|(is_missing, what)| is_missing.then_some(what))
+        blockers.into_iter().find_map(|(is_blocked, message)| is_blocked.then_some(message))
     }
 
     pub(super) fn describe_nodes(&self) -> String {
-        let describe = |place: usize| {
-            let node = self.cluster.node(place);
+        let describe = |index: usize| {
+            let node = self.cluster.node(index);
             let status =
                 node.raft().map(|raft| (raft.status(), raft.configuration().map(|members| members.quorum())));
             let (state, queue, unanswered) = (node.describe(), node.disk_queue(), node.unanswered());
             format!(
                 "node {}: {state}, queue {queue:?}, {unanswered} unanswered requests, {status:?}",
-                place + 1
+                index + 1
             )
         };
         (0..self.cluster.node_count()).map(describe).collect::<Vec<_>>().join("; ")

@@ -61,9 +61,9 @@ pub(super) struct DiskPlan {
 pub(super) struct ClientsPlan {
     pub(super) count: u16,
     /// The delay between a response and the next request.
-    pub(super) think: Range,
+    pub(super) think_time: Range,
     /// The client's request timeout.
-    pub(super) patience: Duration,
+    pub(super) request_timeout: Duration,
     pub(super) read_permille: u64,
     /// The probability that a read uses a lease.
     pub(super) lease_permille: u64,
@@ -112,7 +112,7 @@ impl Plan {
             faults: draw_faults(&mut dice, timeout, leases),
             final_mark: None,
         };
-        plan.concentrate(Dice::new(seed, FOCUS_STREAM).below(16), &mut dice);
+        plan.focus_on(Dice::new(seed, FOCUS_STREAM).below(16), &mut dice);
         plan
     }
 
@@ -132,16 +132,16 @@ impl Plan {
         let timeout = self.election_timeout();
         self = self.small();
         self.events = events;
-        let roomy = Options::default();
+        let defaults = Options::default();
         let options = &mut self.setup.options;
         options.heartbeat_interval = timeout / 2;
-        options.max_message_bytes = roomy.max_message_bytes;
-        options.max_inflight_messages = roomy.max_inflight_messages;
-        options.max_inflight_bytes = roomy.max_inflight_bytes;
-        options.max_uncommitted_bytes = roomy.max_uncommitted_bytes;
+        options.max_message_bytes = defaults.max_message_bytes;
+        options.max_inflight_messages = defaults.max_inflight_messages;
+        options.max_inflight_bytes = defaults.max_inflight_bytes;
+        options.max_uncommitted_bytes = defaults.max_uncommitted_bytes;
         options.cache_bytes = options.cache_bytes.max(600);
         self.clients.count = self.clients.count.min(2);
-        self.clients.think = Range { min: timeout / 100, max: timeout };
+        self.clients.think_time = Range { min: timeout / 100, max: timeout };
         for fault in &mut self.faults {
             (fault.every.min, fault.every.max) = (fault.every.min / 8, fault.every.max / 4);
         }
@@ -159,7 +159,7 @@ impl Plan {
         let (network, disk) = (&mut self.network, &mut self.disk);
         network.delay = Range { min: timeout / 1000, max: timeout / 200 };
         disk.sync = Range { min: timeout / 1000, max: timeout / 200 };
-        self.clients.patience = self.clients.patience.min(timeout);
+        self.clients.request_timeout = self.clients.request_timeout.min(timeout);
         (network.late_permille, network.loss_permille, network.duplicate_permille) = (0, 0, 0);
         (disk.late_permille, disk.snapshot_fails_permille) = (0, 0);
         network.bandwidth = None;
@@ -233,8 +233,8 @@ fn draw_disk(dice: &mut Dice, timeout: Duration) -> DiskPlan {
 fn draw_clients(dice: &mut Dice, timeout: Duration, leases: bool) -> ClientsPlan {
     ClientsPlan {
         count: dice.pick(&[1, 2, 4, 8]),
-        think: Range { min: timeout / 1000, max: timeout / dice.pick(&[5, 20, 60]) },
-        patience: timeout / 2 * dice.pick(&[1, 2, 6]),
+        think_time: Range { min: timeout / 1000, max: timeout / dice.pick(&[5, 20, 60]) },
+        request_timeout: timeout / 2 * dice.pick(&[1, 2, 6]),
         read_permille: dice.pick(&[0, 100, 300, 700]),
         lease_permille: if leases { 700 } else { 0 },
         burst_permille: dice.pick(&[0, 100, 400]),
@@ -245,12 +245,12 @@ fn draw_clients(dice: &mut Dice, timeout: Duration, leases: bool) -> ClientsPlan
 fn draw_faults(dice: &mut Dice, timeout: Duration, leases: bool) -> Vec<FaultPlan> {
     let mut plans = Vec::new();
     for &(fault, scale) in Fault::ALL {
-        let (spared, often) = (dice.chance(450), dice.below(4));
+        let (is_excluded, doublings) = (dice.chance(450), dice.below(4));
         // Leases require clocks that do not jump.
-        if spared || (leases && fault == Fault::ClockJump) {
+        if is_excluded || (leases && fault == Fault::ClockJump) {
             continue;
         }
-        let every = timeout * scale * (1 << often) / 2;
+        let every = timeout * scale * (1 << doublings) / 2;
         plans.push(FaultPlan { fault, every: Range { min: every / 8, max: every * 2 } });
     }
     plans

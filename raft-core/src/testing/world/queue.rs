@@ -15,7 +15,7 @@ pub(super) enum Event {
     Job { node: usize, incarnation: u64, job: Job, writes: usize },
     Transfer { from: usize, to: usize },
     Unreachable { node: usize, peer: usize },
-    Gone { node: usize, peer: usize },
+    PeerExited { node: usize, peer: usize },
     Initialize,
     Client { client: usize },
     ClientTimeout(Ticket),
@@ -62,8 +62,8 @@ impl Queue {
         self.events.extract_if(.., |_, event| is_on_link(event)).next();
     }
 
-    /// Removes and returns the events that match `is_taken`, in time order.
-    pub(super) fn extract(&mut self, is_taken: impl Fn(&Event) -> bool) -> Vec<Event> {
-        self.events.extract_if(.., |_, event| is_taken(event)).map(|(_, event)| event).collect()
+    /// Removes and returns the events that match `predicate`, in time order.
+    pub(super) fn extract(&mut self, predicate: impl Fn(&Event) -> bool) -> Vec<Event> {
+        self.events.extract_if(.., |_, event| predicate(event)).map(|(_, event)| event).collect()
     }
 }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::{Plan, Report, World};
 use crate::testing::cluster::{Action, Delivery, Violation};
-use crate::testing::rules::guarded;
+use crate::testing::rules::catch_panic;
 use crate::time::Time;
 
 /// An action, with when and where it was performed.
@@ -64,7 +64,7 @@ pub struct RecordedRun {
 /// # Errors
 /// The first violation of a rule.
 pub fn run_seed(seed: u64, plan: &Plan) -> Result<Report, Violation> {
-    guarded(|| World::new(seed, plan.clone())?.run())
+    catch_panic(|| World::new(seed, plan.clone())?.run())
 }
 
 /// The same as [`run_seed`], but also records the run.
@@ -79,10 +79,10 @@ pub(in crate::testing) fn record_faults(seed: u64, plan: &Plan) -> RecordedRun {
 }
 
 fn record(seed: u64, plan: &Plan, run: impl FnOnce(&mut World) -> Result<Report, Violation>) -> RecordedRun {
-    match guarded(|| World::new(seed, plan.clone())) {
+    match catch_panic(|| World::new(seed, plan.clone())) {
         Ok(mut world) => {
             world.recording = Some(Recording::default());
-            let outcome = guarded(|| run(&mut world));
+            let outcome = catch_panic(|| run(&mut world));
             let mut recording = world.recording.unwrap_or_default();
             // If a violation interrupted the last action, fill in that action's missing trace hash.
             recording.traces.resize(recording.steps.len(), world.cluster.tally().trace_hash);

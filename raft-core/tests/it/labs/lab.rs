@@ -8,88 +8,91 @@ use raft_core::{EntryId, LogIndex, RoleName};
 
 use crate::support::Network;
 
-/// The maximum number of simulation steps (see [`Lab::turn`]) within which a cluster with a quorum must
+/// The maximum number of simulation steps (see [`Lab::step`]) within which a cluster with a quorum must
 /// commit a command.
-const PATIENCE: u64 = 40_000;
+const MAX_STEPS: u64 = 40_000;
 
 /// The number of simulation steps that a client waits for its command to be applied before it proposes again.
-const ANSWER: u64 = 2_000;
+const RETRY_STEPS: u64 = 2_000;
 
 pub(super) struct Lab {
     pub(super) net: Network,
     pub(super) dice: Dice,
     /// The share of messages that are lost, in thousandths. Half as many messages are duplicated.
-    pub(super) loss: u64,
+    pub(super) loss_permille: u64,
     /// Number of entries between two snapshots of a node, or 0 for no snapshots.
     pub(super) snapshots_every: u64,
     /// The number of delivered messages.
     pub(super) deliveries: u64,
     /// The number of snapshot transfers.
-    pub(super) installed: u64,
+    pub(super) snapshots_installed: u64,
     agreed: BTreeMap<LogIndex, EntryId>,
 }
 
 impl Lab {
-    pub(super) fn of(count: usize, seed: u64) -> Self {
+    pub(super) fn new(count: usize, seed: u64) -> Self {
         Self {
-            net: Network::of(count),
+            net: Network::with_voters(count),
             dice: Dice::new(seed, 0),
-            loss: 0,
+            loss_permille: 0,
             snapshots_every: 0,
             deliveries: 0,
-            installed: 0,
+            snapshots_installed: 0,
             agreed: BTreeMap::new(),
         }
     }
 
     /// Runs `count` simulation steps.
-    pub(super) fn turns(&mut self, count: u64) {
-        (0..count).for_each(|_| self.turn());
+    pub(super) fn run_steps(&mut self, count: u64) {
+        (0..count).for_each(|_| self.step());
     }
 
     /// Runs one simulation step: delivers or drops one message. If no message is in flight, sends snapshots
     /// and lets the next timer fire.
-    fn turn(&mut self) {
+    fn step(&mut self) {
         let senders: Vec<u64> =
-            self.up().into_iter().filter(|&from| self.net.node(from).has_sent()).collect();
+            self.running_nodes().into_iter().filter(|&from| self.net.node(from).has_sent()).collect();
         if senders.is_empty() {
-            self.carry_snapshots();
+            self.transfer_snapshots();
             self.net.next_timer_fires();
         } else {
             let from = self.dice.pick(&senders);
-            self.move_one(from);
+            self.deliver_or_drop(from);
         }
         self.check();
         self.take_snapshots();
     }
 
-    fn up(&self) -> Vec<u64> {
+    fn running_nodes(&self) -> Vec<u64> {
         self.net.numbers().filter(|&number| !self.net.is_down(number)).collect()
     }
 
-    /// Delivers or drops one message from node `from`. Picks the oldest message if `loss` is 0, and a random
+    /// Delivers or drops one message from node `from`. Picks the oldest message if `loss_permille` is 0, and a random
     /// one otherwise.
-    fn move_one(&mut self, from: u64) {
+    fn deliver_or_drop(&mut self, from: u64) {
         let mut outbox = self.net.node(from).sent();
-        let at = if self.loss > 0 { self.dice.place(outbox.len()) } else { 0 };
+        let at = if self.loss_permille > 0 { self.dice.place(outbox.len()) } else { 0 };
         let (to, message) = outbox.remove(at);
-        self.net.node(from).puts_back(outbox);
-        if !self.net.numbers().contains(&to) || self.net.is_cut(from, to) || self.dice.chance(self.loss) {
+        self.net.node(from).requeue(outbox);
+        if !self.net.numbers().contains(&to)
+            || self.net.is_cut(from, to)
+            || self.dice.chance(self.loss_permille)
+        {
             return;
         }
         self.deliveries += 1;
-        if self.dice.chance(self.loss / 2) {
+        if self.dice.chance(self.loss_permille / 2) {
             self.net.node(to).receives(from, message.clone());
         }
         self.net.node(to).receives(from, message);
     }
 
-    fn carry_snapshots(&mut self) {
-        for from in self.up() {
-            for to in self.net.node(from).wants_to_send_snapshots_to() {
-                let arrives = !self.net.is_cut(from, to) && !self.dice.chance(self.loss);
+    fn transfer_snapshots(&mut self) {
+        for from in self.running_nodes() {
+            for to in self.net.node(from).take_snapshot_targets() {
+                let arrives = !self.net.is_cut(from, to) && !self.dice.chance(self.loss_permille);
                 if arrives {
-                    self.installed += u64::from(self.net.transfer_snapshot(from, to));
+                    self.snapshots_installed += u64::from(self.net.transfer_snapshot(from, to));
                 } else {
                     self.net
                         .node(from)
@@ -100,7 +103,7 @@ impl Lab {
     }
 
     fn take_snapshots(&mut self) {
-        for number in self.up() {
+        for number in self.running_nodes() {
             let node = self.net.node(number);
             let since = node.last_applied().0.saturating_sub(node.raft.snapshot().last.index.0);
             if self.snapshots_every > 0 && since >= self.snapshots_every {
@@ -112,7 +115,7 @@ impl Lab {
     /// Checks that all nodes apply the same entry at each index, and that no term has two leaders.
     fn check(&mut self) {
         let mut leaders = BTreeMap::new();
-        for number in self.up() {
+        for number in self.running_nodes() {
             let node = self.net.node(number);
             assert!(node.halt().is_none(), "node {number}: {:?}", node.halt());
             // Check only the newest entries, because earlier calls have checked the older ones.
@@ -134,66 +137,66 @@ impl Lab {
 
     /// Waits for a leader that a majority follows, among the nodes for which `wanted` is true.
     pub(super) fn leader_among(&mut self, wanted: impl Fn(u64) -> bool) -> u64 {
-        for _ in 0..PATIENCE {
-            for number in self.up().into_iter().filter(|&number| wanted(number)) {
+        for _ in 0..MAX_STEPS {
+            for number in self.running_nodes().into_iter().filter(|&number| wanted(number)) {
                 let term = self.net.node(number).term();
                 let leads = self.net.node(number).role() == RoleName::Leader;
                 let follows = |lab: &mut Self, peer: u64| {
                     lab.net.node(peer).leader() == Some(number) && lab.net.node(peer).term() == term
                 };
-                let followers = self.up().into_iter().filter(|&peer| follows(self, peer)).count();
+                let followers = self.running_nodes().into_iter().filter(|&peer| follows(self, peer)).count();
                 if leads && followers > self.net.numbers().count() / 2 {
                     return number;
                 }
             }
-            self.turn();
+            self.step();
         }
         panic!("no node leads");
     }
 
     /// Proposes commands until a majority has applied one. Returns the index of that command.
-    pub(super) fn agree(&mut self) -> LogIndex {
-        for _ in 0..PATIENCE {
+    pub(super) fn commit_one(&mut self) -> LogIndex {
+        for _ in 0..MAX_STEPS {
             let leader = self.leader();
             let Ok(id) = self.net.node(leader).proposes("command") else {
-                self.turn();
+                self.step();
                 continue;
             };
-            if self.settles(id) {
+            if self.majority_applies(id) {
                 return id.index;
             }
         }
         panic!("no agreement");
     }
 
-    /// Whether a majority applies this entry within [`ANSWER`] simulation steps.
-    fn settles(&mut self, id: EntryId) -> bool {
-        for _ in 0..ANSWER {
-            let up = self.up();
+    /// Whether a majority applies this entry within [`RETRY_STEPS`] simulation steps.
+    fn majority_applies(&mut self, id: EntryId) -> bool {
+        for _ in 0..RETRY_STEPS {
+            let up = self.running_nodes();
             let applied =
                 up.into_iter().filter(|&number| self.net.node(number).last_applied() >= id.index).count();
             if applied > self.net.numbers().count() / 2 {
                 return self.agreed.get(&id.index) == Some(&id);
             }
-            self.turn();
+            self.step();
         }
         false
     }
 
     /// Waits until all nodes have applied the entries through `index`.
-    pub(super) fn settle_through(&mut self, index: LogIndex) {
-        for _ in 0..PATIENCE {
+    pub(super) fn wait_until_applied(&mut self, index: LogIndex) {
+        for _ in 0..MAX_STEPS {
             if self.net.numbers().all(|number| self.net.node(number).last_applied() >= index) {
                 return;
             }
-            self.turn();
+            self.step();
         }
         panic!("not all nodes apply entry {index}");
     }
 
     /// Restarts all nodes that are down, and repairs all links. From now on, no messages are lost.
     pub(super) fn recover(&mut self) {
-        self.loss = 0;
+        self.loss_permille = 0;
         self.net.heal();
         for number in self.net.numbers().filter(|&number| self.net.is_down(number)).collect::<Vec<_>>() {
             self.net.restart(number);
@@ -201,8 +204,8 @@ impl Lab {
     }
 
     /// Waits until every node has applied all entries that any node has applied.
-    pub(super) fn all_agree(&mut self) {
+    pub(super) fn wait_for_convergence(&mut self) {
         let last = *self.agreed.keys().next_back().expect("something was agreed on");
-        self.settle_through(last);
+        self.wait_until_applied(last);
     }
 }

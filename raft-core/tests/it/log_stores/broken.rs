@@ -24,14 +24,14 @@ pub(super) enum Bug {
     LosesVoteInCrash,
     WritesEntriesBeforeVote,
     SkipsAWriteInCrash,
-    GoesOnAfterFailure,
+    ContinuesAfterFailure,
     ReadsTooMuch,
     IgnoresMaxBytes,
     IgnoresChecksums,
     CompactsTooMuch,
-    IgnoresFills,
-    ForgetsFills,
-    RefusesDamage,
+    IgnoresRepairs,
+    ForgetsRepairs,
+    FailsToOpenIfCorrupt,
     HidesFullDisk,
     FailsOnFullDisk,
     ForgetsWaitingWrites,
@@ -45,24 +45,24 @@ pub(super) struct BrokenLog {
     /// The writes and reads that were submitted since the harness last ran the store.
     writes: Vec<Write>,
     reads: Vec<ReadRequest>,
-    votes: Vec<HardState>,
-    filled: Vec<LogIndex>,
+    hard_states: Vec<HardState>,
+    repaired: Vec<LogIndex>,
 }
 
 impl LogStore for BrokenLog {
     fn submit(&mut self, mut write: Write) {
-        self.votes.extend(write.hard_state);
+        self.hard_states.extend(write.hard_state);
         if self.bug == Bug::ForgetsWaitingWrites && self.log.pending_writes() > 3 {
             return;
         }
-        self.filled.extend(write.fill.iter().map(Block::first_index));
+        self.repaired.extend(write.fill.iter().map(Block::first_index));
         self.writes.push(write.clone());
         match self.bug {
             // Ignore the truncation only if the write appends nothing. Otherwise the appended entries would
             // not be contiguous with the log, and `SimLog` would reject them.
             Bug::IgnoresTruncation if write.append.is_empty() => write.truncate_from = None,
             Bug::IgnoresReset if write.append.is_empty() => write.reset = None,
-            Bug::IgnoresFills => write.fill.clear(),
+            Bug::IgnoresRepairs => write.fill.clear(),
             _ => {}
         }
         self.log.submit(write);
@@ -93,21 +93,21 @@ impl BrokenHarness {
         Self { inner: SimHarness::default(), bug }
     }
 
-    fn twist_reports(&self, store: &mut BrokenLog, events: &mut Vec<LogEvent>) {
+    fn tamper_with_events(&self, store: &mut BrokenLog, events: &mut Vec<LogEvent>) {
         let written = mem::take(&mut store.writes);
-        let reports = |event: &LogEvent| matches!(event, LogEvent::Durable(_));
+        let is_durable = |event: &LogEvent| matches!(event, LogEvent::Durable(_));
         match self.bug {
-            Bug::ReportsOutOfOrder if events.iter().any(reports) && written.len() > 1 => {
+            Bug::ReportsOutOfOrder if events.iter().any(is_durable) && written.len() > 1 => {
                 events.push(LogEvent::Durable(written[0].id));
             }
-            Bug::ForgetsToReport if written.len() == 1 => events.retain(|event| !reports(event)),
+            Bug::ForgetsToReport if written.len() == 1 => events.retain(|event| !is_durable(event)),
             Bug::HidesFullDisk => events.retain(|event| !matches!(event, LogEvent::Full(_))),
             Bug::FailsOnFullDisk => {
                 for event in events.iter_mut().filter(|event| matches!(event, LogEvent::Full(true))) {
                     *event = LogEvent::Failed(Arc::new(std::io::Error::other("no room")));
                 }
             }
-            Bug::GoesOnAfterFailure if events.iter().any(|event| matches!(event, LogEvent::Failed(_))) => {
+            Bug::ContinuesAfterFailure if events.iter().any(|event| matches!(event, LogEvent::Failed(_))) => {
                 events.extend(written.last().map(|write| LogEvent::Durable(write.id)));
             }
             _ => {}
@@ -115,21 +115,21 @@ impl BrokenHarness {
     }
 
     /// Implements `Bug::IgnoresChecksums`: a read of damaged entries returns them instead of an error.
-    fn twist_reads(&self, store: &mut BrokenLog, events: &mut [LogEvent]) {
-        let asked = mem::take(&mut store.reads);
+    fn tamper_with_reads(&self, store: &mut BrokenLog, events: &mut [LogEvent]) {
+        let requests = mem::take(&mut store.reads);
         if self.bug != Bug::IgnoresChecksums {
             return;
         }
         for event in events {
             if let LogEvent::Read { id, answer: answer @ Err(ReadFailure::Damaged { .. }) } = event {
-                let request = asked.iter().find(|request| request.id == *id).unwrap();
-                *answer = Ok(store.log.with_durable(|image| unverified(image, request)));
+                let request = requests.iter().find(|request| request.id == *id).unwrap();
+                *answer = Ok(store.log.with_durable(|image| read_unverified(image, request)));
             }
         }
     }
 }
 
-fn unverified(image: &LogImage, request: &ReadRequest) -> Vec<Block> {
+fn read_unverified(image: &LogImage, request: &ReadRequest) -> Vec<Block> {
     let overlaps =
         |block: &&Block| block.first_index() <= request.through && request.from <= block.last_index();
     let slice = |block: &Block| {
@@ -144,27 +144,27 @@ impl LogHarness for BrokenHarness {
     fn open(&mut self, floor: &SnapshotMeta) -> Result<(BrokenLog, Recovered), StoreError> {
         let floor = if self.bug == Bug::IgnoresSnapshot { &SnapshotMeta::NONE } else { floor };
         let (log, recovered) = self.inner.open(floor)?;
-        if self.bug == Bug::RefusesDamage && !recovered.damaged.is_empty() {
+        if self.bug == Bug::FailsToOpenIfCorrupt && !recovered.damaged.is_empty() {
             return Err(Arc::new(std::io::Error::other("damaged")));
         }
-        let (writes, reads, votes) = (Vec::new(), Vec::new(), vec![recovered.hard_state]);
-        Ok((BrokenLog { log, bug: self.bug, writes, reads, votes, filled: Vec::new() }, recovered))
+        let (writes, reads, hard_states) = (Vec::new(), Vec::new(), vec![recovered.hard_state]);
+        Ok((BrokenLog { log, bug: self.bug, writes, reads, hard_states, repaired: Vec::new() }, recovered))
     }
 
     fn run(&mut self, store: &mut BrokenLog) -> Vec<LogEvent> {
         let mut events = self.inner.run(&mut store.log);
-        self.twist_reports(store, &mut events);
-        self.twist_reads(store, &mut events);
+        self.tamper_with_events(store, &mut events);
+        self.tamper_with_reads(store, &mut events);
         events
     }
 
     fn close(&mut self, mut store: BrokenLog) {
-        store.votes.pop();
+        store.hard_states.pop();
         self.inner.close(store.log);
-        if self.bug == Bug::ForgetsFills {
-            store.filled.iter().for_each(|&index| _ = self.inner.image.damage(index));
+        if self.bug == Bug::ForgetsRepairs {
+            store.repaired.iter().for_each(|&index| _ = self.inner.image.damage(index));
         }
-        if let (Bug::RecoversOldVote, Some(&old)) = (self.bug, store.votes.last()) {
+        if let (Bug::RecoversOldVote, Some(&old)) = (self.bug, store.hard_states.last()) {
             self.inner.image.hard_state = old;
         }
     }
@@ -174,13 +174,13 @@ impl LogHarness for BrokenHarness {
         let before = log.with_durable(LogImage::clone);
         let mut events = self.inner.crash(log, crash)?;
         let (completed, queued) = writes.split_at(writes.len().min(crash.after as usize));
-        let spared = &queued[..survivors(queued.len(), crash.surviving).writes];
+        let survived = &queued[..survivors(queued.len(), crash.surviving).writes];
         let replay = |writes: &[&[Write]]| {
             let mut image = before.clone();
             writes.iter().flat_map(|writes| writes.iter()).for_each(|write| image.apply(write));
             image
         };
-        match (self.bug, queued, spared) {
+        match (self.bug, queued, survived) {
             (Bug::ReportsTooEarly, [.., last], _) => events.push(LogEvent::Durable(last.id)),
             (Bug::LosesVoteInCrash, ..) => self.inner.image.hard_state = before.hard_state,
             (Bug::WritesEntriesBeforeVote, _, [earlier @ .., last]) if !last.append.is_empty() => {

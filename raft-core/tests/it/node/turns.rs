@@ -12,11 +12,11 @@ use super::*;
 #[derive(Clone)]
 struct Gated {
     ledger: Ledger,
-    has_copies: bool,
-    go: Arc<Mutex<blocking::Receiver<()>>>,
+    supports_read_copies: bool,
+    gate_rx: Arc<Mutex<blocking::Receiver<()>>>,
     dropped: mpsc::UnboundedSender<ThreadId>,
     /// The most commands that the scans of one batch have visited.
-    most_visits: usize,
+    max_visits: usize,
 }
 
 impl StateMachine for Gated {
@@ -26,10 +26,10 @@ impl StateMachine for Gated {
         let count =
             |name: &[u8]| batch.iter().flat_map(Block::entries).filter(|entry| entry.payload == name).count();
         if count(b"long") > 0 {
-            self.go.lock().unwrap().recv()?;
+            self.gate_rx.lock().unwrap().recv()?;
         }
         self.ledger.apply(batch, replies)?;
-        self.most_visits = self.most_visits.max(count(b"scan") * self.ledger.commands.len());
+        self.max_visits = self.max_visits.max(count(b"scan") * self.ledger.commands.len());
         Ok(())
     }
 
@@ -42,7 +42,7 @@ impl StateMachine for Gated {
     }
 
     fn copy_for_reads(&self) -> Option<Self> {
-        self.has_copies.then(|| self.clone())
+        self.supports_read_copies.then(|| self.clone())
     }
 
     fn freeze(&self) -> Box<dyn SnapshotView> {
@@ -61,49 +61,55 @@ impl Drop for Gated {
 }
 
 /// Returns a leader that has applied the command `a`, its gate, and the threads that drop its copies.
-async fn gated(
-    has_copies: bool,
+async fn start_gated(
+    supports_read_copies: bool,
 ) -> (NodeHandle<Gated>, blocking::Sender<()>, mpsc::UnboundedReceiver<ThreadId>) {
-    let ((gate, go), (dropped, drops)) = (blocking::channel(), mpsc::unbounded_channel());
-    let state =
-        Gated { ledger: Ledger::default(), has_copies, go: Arc::new(go.into()), dropped, most_visits: 0 };
-    let node = Running::start(1, &Hub::default(), LogImage::default(), SnapshotImage::default(), state);
-    soon(node.handle.initialize(voters([1]))).await.unwrap();
-    soon(node.handle.propose(b"a".to_vec())).await.unwrap();
+    let ((gate, gate_rx), (dropped, drops)) = (blocking::channel(), mpsc::unbounded_channel());
+    let state = Gated {
+        ledger: Ledger::default(),
+        supports_read_copies,
+        gate_rx: Arc::new(gate_rx.into()),
+        dropped,
+        max_visits: 0,
+    };
+    let node = TestNode::start(1, &Hub::default(), LogImage::default(), SnapshotImage::default(), state);
+    with_timeout(node.handle.initialize(voters([1]))).await.unwrap();
+    with_timeout(node.handle.propose(b"a".to_vec())).await.unwrap();
     (node.handle, gate, drops)
 }
 
 async fn commit(node: &NodeHandle<Gated>, command: &[u8]) {
     let before = node.status().await.unwrap().raft.commit_index;
     node.submit(command.to_vec().into(), drop).await;
-    soon(async { while node.status().await.unwrap().raft.commit_index == before {} }).await;
+    with_timeout(async { while node.status().await.unwrap().raft.commit_index == before {} }).await;
 }
 
-fn length(state: &Gated) -> usize {
+fn command_count(state: &Gated) -> usize {
     state.ledger.commands.len()
 }
 
 #[tokio::test]
 async fn a_copy_serves_only_the_reads_that_need_not_see_a_long_entry() {
-    let (node, gate, mut drops) = gated(true).await;
+    let (node, gate, mut drops) = start_gated(true).await;
     commit(&node, b"long").await;
     commit(&node, b"b").await;
     let (done, linearizable) = tokio::sync::oneshot::channel();
-    node.submit_read(Consistency::Linearizable, |state| done.send(length(state.unwrap().0)).unwrap()).await;
-    assert_eq!(soon(node.read(Consistency::Serializable, length)).await, Ok(1));
+    node.submit_read(Consistency::Linearizable, |state| done.send(command_count(state.unwrap().0)).unwrap())
+        .await;
+    assert_eq!(with_timeout(node.read(Consistency::Serializable, command_count)).await, Ok(1));
     let ahead = node.read_ahead(|state, unapplied| {
         let payloads: Vec<_> = unapplied.iter().flat_map(Block::entries).map(|entry| entry.payload).collect();
-        (length(state), payloads.join(&b' '))
+        (command_count(state), payloads.join(&b' '))
     });
-    assert_eq!(soon(ahead).await, Ok((1, b"long b".to_vec())));
+    assert_eq!(with_timeout(ahead).await, Ok((1, b"long b".to_vec())));
     gate.send(()).unwrap();
-    assert_eq!(soon(linearizable).await, Ok(3));
-    assert_ne!(soon(drops.recv()).await.unwrap(), thread::current().id());
+    assert_eq!(with_timeout(linearizable).await, Ok(3));
+    assert_ne!(with_timeout(drops.recv()).await.unwrap(), thread::current().id());
 }
 
 #[tokio::test]
 async fn many_reads_that_become_ready_at_once_take_several_turns() {
-    let (node, gate, _) = gated(false).await;
+    let (node, gate, _) = start_gated(false).await;
     commit(&node, b"long").await;
     let turns = Arc::new(Mutex::new(BTreeMap::<u64, usize>::new()));
     for _ in 0..10_000 {
@@ -112,9 +118,9 @@ async fn many_reads_that_become_ready_at_once_take_several_turns() {
             move || *turns.lock().unwrap().entry(handle.metrics().turn.read().count()).or_default() += 1;
         node.submit_read(Consistency::Serializable, move |_| count()).await;
     }
-    soon(node.status()).await.unwrap();
+    with_timeout(node.status()).await.unwrap();
     gate.send(()).unwrap();
-    assert_eq!(soon(node.read(Consistency::Serializable, length)).await, Ok(2));
+    assert_eq!(with_timeout(node.read(Consistency::Serializable, command_count)).await, Ok(2));
     let turns = turns.lock().unwrap();
     assert_eq!(turns.values().sum::<usize>(), 10_000);
     assert!(turns.values().all(|reads| *reads <= 4096), "{turns:?}");
@@ -123,20 +129,20 @@ async fn many_reads_that_become_ready_at_once_take_several_turns() {
 
 #[tokio::test]
 async fn large_proposals_take_several_turns() {
-    let (node, ..) = gated(false).await;
+    let (node, ..) = start_gated(false).await;
     let (long, before) = (bytes::Bytes::from(vec![b'x'; 64 << 10]), node.metrics().turn.read().count());
     for _ in 0..128 {
         node.submit(long.clone().into(), drop).await;
     }
-    soon(node.status()).await.unwrap();
+    with_timeout(node.status()).await.unwrap();
     assert!(node.metrics().turn.read().count() >= before + 4);
 }
 
 #[tokio::test]
 async fn earlier_entries_of_a_batch_cannot_hide_the_cost_of_later_ones() {
-    let (node, ..) = gated(false).await;
+    let (node, ..) = start_gated(false).await;
     let commands = [vec![Command::from(b"put".to_vec()); 400], vec![b"scan".to_vec().into(); 200]];
-    assert!(soon(node.propose_batch(commands.concat())).await.iter().all(Result::is_ok));
-    let visits = soon(node.read(Consistency::Serializable, |state| state.most_visits)).await.unwrap();
+    assert!(with_timeout(node.propose_batch(commands.concat())).await.iter().all(Result::is_ok));
+    let visits = with_timeout(node.read(Consistency::Serializable, |state| state.max_visits)).await.unwrap();
     assert!(visits <= 4096, "{visits}");
 }

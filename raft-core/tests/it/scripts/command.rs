@@ -14,12 +14,12 @@ pub(super) enum Command {
         spare: u64,
     },
     /// Each message holds one entry from now on, so that a script can deliver entries one by one.
-    OneEntryAMessage,
+    OneEntryPerMessage,
     /// Runs a command without showing its messages.
     Quietly(Box<Self>),
     Node {
         number: u64,
-        deed: Deed,
+        action: NodeAction,
     },
     Crash(u64),
     Restart(u64),
@@ -32,9 +32,9 @@ pub(super) enum Command {
     },
     Isolate(u64),
     Heal,
-    /// Saves the state of all nodes and messages. `Return` restores this state.
-    Remember,
-    Return,
+    /// Saves the state of all nodes and messages. `RestoreState` restores this state.
+    SaveState,
+    RestoreState,
     /// Delivers all messages and sends heartbeats from this leader, until no node changes any more.
     Settle(u64),
 }
@@ -51,19 +51,19 @@ pub(super) enum Route {
 
 /// An action of one node, or an event that affects it.
 #[derive(Debug, PartialEq)]
-pub(super) enum Deed {
+pub(super) enum NodeAction {
     TimesOut,
     Heartbeats,
     Proposes(Vec<String>),
     IsAskedToRead,
     Transfers(Option<u64>),
-    Changes(Vec<MemberChange>),
+    ChangesMembers(Vec<MemberChange>),
     TakesSnapshot,
     SendsSnapshot(u64),
     DiskStalls,
-    DiskWrites,
+    DiskCompletesWrite,
     DiskRecovers,
-    Damage(u64),
+    CorruptEntry(u64),
 }
 
 impl Command {
@@ -72,17 +72,17 @@ impl Command {
         let words: Vec<&str> = line.split_whitespace().collect();
         Some(match &words[..] {
             ["quietly", ..] => Self::Quietly(Box::new(Self::parse(line.strip_prefix("quietly")?)?)),
-            ["one", "entry", "a", "message"] => Self::OneEntryAMessage,
+            ["one", "entry", "a", "message"] => Self::OneEntryPerMessage,
             ["nodes", "with", "logs", logs @ ..] => {
-                let logs = logs.split(|word| *word == "/").map(numbers).collect::<Option<_>>()?;
+                let logs = logs.split(|word| *word == "/").map(parse_numbers).collect::<Option<_>>()?;
                 Self::Nodes { logs, spare: 0 }
             }
-            [count, "node" | "nodes"] => Self::Nodes { logs: fresh(count)?, spare: 0 },
+            [count, "node" | "nodes"] => Self::Nodes { logs: initial_logs(count)?, spare: 0 },
             [count, "nodes", "and", spare, "more"] => {
-                Self::Nodes { logs: fresh(count)?, spare: spare.parse().ok()? }
+                Self::Nodes { logs: initial_logs(count)?, spare: spare.parse().ok()? }
             }
-            ["node", number, deed @ ..] => {
-                Self::Node { number: number.parse().ok()?, deed: Deed::parse(deed)? }
+            ["node", number, action @ ..] => {
+                Self::Node { number: number.parse().ok()?, action: NodeAction::parse(action)? }
             }
             ["crash", number] => Self::Crash(number.parse().ok()?),
             ["restart", number] => Self::Restart(number.parse().ok()?),
@@ -92,8 +92,8 @@ impl Command {
             ["cut", from, "→", to] => Self::Cut { from: from.parse().ok()?, to: to.parse().ok()? },
             ["isolate", number] => Self::Isolate(number.parse().ok()?),
             ["heal"] => Self::Heal,
-            ["remember", "this", "moment"] => Self::Remember,
-            ["return", "to", "that", "moment"] => Self::Return,
+            ["remember", "this", "moment"] => Self::SaveState,
+            ["return", "to", "that", "moment"] => Self::RestoreState,
             ["settle", "under", number] => Self::Settle(number.parse().ok()?),
             _ => return None,
         })
@@ -110,12 +110,12 @@ impl Route {
             words => (words, false),
         };
         let arrow = words.iter().position(|word| *word == "→")?;
-        let (from, to) = (numbers(&words[..arrow])?, numbers(&words[arrow + 1..])?);
+        let (from, to) = (parse_numbers(&words[..arrow])?, parse_numbers(&words[arrow + 1..])?);
         Some(Self::Links { from, to, only_first })
     }
 }
 
-impl Deed {
+impl NodeAction {
     fn parse(words: &[&str]) -> Option<Self> {
         Some(match words {
             ["times", "out"] => Self::TimesOut,
@@ -124,22 +124,22 @@ impl Deed {
             ["is", "asked", "to", "read"] => Self::IsAskedToRead,
             ["transfers", "leadership"] => Self::Transfers(None),
             ["transfers", "leadership", "to", to] => Self::Transfers(Some(to.parse().ok()?)),
-            ["changes", "the", "members:", wishes @ ..] => Self::Changes(changes(wishes)?),
+            ["changes", "the", "members:", arguments @ ..] => Self::ChangesMembers(parse_changes(arguments)?),
             ["takes", "a", "snapshot"] => Self::TakesSnapshot,
             ["sends", "its", "snapshot", "to", to] => Self::SendsSnapshot(to.parse().ok()?),
             ["disk", "stalls"] => Self::DiskStalls,
-            ["disk", "completes", "a", "write"] => Self::DiskWrites,
+            ["disk", "completes", "a", "write"] => Self::DiskCompletesWrite,
             ["disk", "recovers"] => Self::DiskRecovers,
-            ["entry", index, "is", "damaged"] => Self::Damage(index.parse().ok()?),
+            ["entry", index, "is", "damaged"] => Self::CorruptEntry(index.parse().ok()?),
             _ => return None,
         })
     }
 }
 
 /// Parses membership changes such as `add 4, remove 2, learner 5, promotable 6`.
-fn changes(words: &[&str]) -> Option<Vec<MemberChange>> {
+fn parse_changes(words: &[&str]) -> Option<Vec<MemberChange>> {
     let put = |number: &str, role: MemberRole| Some(MemberChange::Put(member(number.parse().ok()?, role)));
-    let wish = |words: &[&str]| {
+    let parse_change = |words: &[&str]| {
         let number = words.get(1)?.trim_end_matches(',');
         match words[0] {
             "add" => put(number, Voter),
@@ -149,13 +149,13 @@ fn changes(words: &[&str]) -> Option<Vec<MemberChange>> {
             _ => None,
         }
     };
-    words.chunks(2).map(wish).collect()
+    words.chunks(2).map(parse_change).collect()
 }
 
-fn fresh(count: &str) -> Option<Vec<Vec<u64>>> {
+fn initial_logs(count: &str) -> Option<Vec<Vec<u64>>> {
     Some(vec![vec![1]; count.parse().ok()?])
 }
 
-fn numbers(words: &[&str]) -> Option<Vec<u64>> {
+fn parse_numbers(words: &[&str]) -> Option<Vec<u64>> {
     words.iter().map(|word| word.trim_end_matches(',').parse().ok()).collect()
 }

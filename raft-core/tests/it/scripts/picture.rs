@@ -18,14 +18,14 @@ use crate::support::Peer;
 const WIDTH: i32 = 576;
 const MARGIN: i32 = 16;
 /// Height of a line of text.
-const LINE: i32 = 20;
+const LINE_HEIGHT: i32 = 20;
 /// Space above and below the text in a lane.
-const SPACE: i32 = 3;
+const PADDING: i32 = 3;
 /// Side of the square that stands for an entry.
-const ENTRY: i32 = 18;
+const ENTRY_SIZE: i32 = 18;
 
 const BOLD: &str = " font-weight='bold'";
-const START: &str = " text-anchor='start'";
+const ALIGN_LEFT: &str = " text-anchor='start'";
 
 /// A picture that grows downwards.
 #[derive(Debug)]
@@ -33,23 +33,23 @@ pub(super) struct Picture {
     lanes: Vec<Lane>,
     /// The vertical position at which the picture ends so far.
     y: i32,
-    /// The SVG elements for the colours of the lanes. All elements in `marks` lie on top of them.
-    ground: String,
-    marks: String,
+    /// The SVG elements for the colours of the lanes. All elements in `foreground` lie on top of them.
+    background: String,
+    foreground: String,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Lane {
     /// The node state that was drawn last in this lane. Adding a caption clears this field, so that the state
     /// is drawn again below the caption.
-    look: Look,
+    state: NodeState,
     /// The vertical position at which the current colour of the lane begins.
     top: i32,
 }
 
 /// The state of a node, as a picture shows it.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Look {
+pub(super) struct NodeState {
     colour: &'static str,
     role: String,
     term: String,
@@ -61,15 +61,15 @@ type Entry = (u64, bool);
 
 /// Messages on their way from one node to another.
 #[derive(Debug)]
-pub(super) struct Flight {
+pub(super) struct Transmission {
     pub(super) from: u64,
     pub(super) to: u64,
     pub(super) messages: Vec<Message>,
     pub(super) arrives: bool,
 }
 
-impl Look {
-    pub(super) fn of(peer: &Peer) -> Self {
+impl NodeState {
+    pub(super) fn from_peer(peer: &Peer) -> Self {
         let colour = match peer.role() {
             RoleName::Follower => "#ddf4ff",
             RoleName::PreCandidate => "#fff8c5",
@@ -89,91 +89,93 @@ impl Look {
 impl Picture {
     pub(super) fn new(nodes: usize) -> Self {
         let lanes = vec![Lane::default(); nodes];
-        let mut picture = Self { lanes, y: MARGIN, ground: String::new(), marks: String::new() };
+        let mut picture = Self { lanes, y: MARGIN, background: String::new(), foreground: String::new() };
         for node in 0..nodes {
-            picture.text(picture.middle(node), MARGIN, BOLD, &format!("node {}", node + 1));
+            picture.text(picture.lane_centre(node), MARGIN, BOLD, &format!("node {}", node + 1));
         }
-        picture.y += LINE;
+        picture.y += LINE_HEIGHT;
         picture
     }
 
     /// Adds a caption. Each line of `text` starts with `# `.
     pub(super) fn caption(&mut self, text: &str) {
         (0..self.lanes.len()).for_each(|node| self.end_colour(node));
-        self.y += LINE / 2;
+        self.y += LINE_HEIGHT / 2;
         for line in text.lines() {
-            self.text(MARGIN, self.y, START, line.trim_start_matches("# "));
-            self.y += LINE;
+            self.text(MARGIN, self.y, ALIGN_LEFT, line.trim_start_matches("# "));
+            self.y += LINE_HEIGHT;
         }
-        self.y += LINE / 4;
-        self.lanes.fill(Lane { look: Look::default(), top: self.y });
+        self.y += LINE_HEIGHT / 4;
+        self.lanes.fill(Lane { state: NodeState::default(), top: self.y });
     }
 
     /// Writes the role, the term and the log of each node, if they have changed.
-    pub(super) fn nodes(&mut self, looks: Vec<Look>) {
+    pub(super) fn nodes(&mut self, states: Vec<NodeState>) {
         let mut end = self.y;
-        for (node, look) in looks.into_iter().enumerate() {
-            let before = self.lanes[node].look.clone();
-            if look == before {
+        for (node, state) in states.into_iter().enumerate() {
+            let before = self.lanes[node].state.clone();
+            if state == before {
                 continue;
             }
-            let (x, mut y) = (self.middle(node), self.y + SPACE);
-            if look.role != before.role {
+            let (x, mut y) = (self.lane_centre(node), self.y + PADDING);
+            if state.role != before.role {
                 self.end_colour(node);
-                self.text(x, y, BOLD, &look.role);
-                y += LINE;
+                self.text(x, y, BOLD, &state.role);
+                y += LINE_HEIGHT;
             }
-            if look.term != before.term && !look.term.is_empty() {
-                self.text(x, y, "", &look.term);
-                y += LINE;
+            if state.term != before.term && !state.term.is_empty() {
+                self.text(x, y, "", &state.term);
+                y += LINE_HEIGHT;
             }
-            if look.log != before.log && !look.log.is_empty() {
-                self.log(x, y, &look.log);
-                y += LINE;
+            if state.log != before.log && !state.log.is_empty() {
+                self.log(x, y, &state.log);
+                y += LINE_HEIGHT;
             }
-            self.lanes[node].look = look;
-            end = end.max(y + SPACE);
+            self.lanes[node].state = state;
+            end = end.max(y + PADDING);
         }
         self.y = end;
     }
 
     /// Draws the messages of one command.
-    pub(super) fn messages(&mut self, flights: &[Flight]) {
-        let Some(first) = flights.first() else { return };
-        let is_to_one = flights.iter().all(|flight| flight.to == first.to);
-        for Flight { from, to, messages, arrives } in flights {
-            let [from, to] = [from, to].map(|number| self.middle(*number as usize - 1));
-            let side = (to - from).signum();
-            let (edge, gap) = (side * self.reach(), side * self.pitch() / 2);
+    pub(super) fn messages(&mut self, transmissions: &[Transmission]) {
+        let Some(first) = transmissions.first() else { return };
+        let same_receiver = transmissions.iter().all(|transmission| transmission.to == first.to);
+        for Transmission { from, to, messages, arrives } in transmissions {
+            let [from, to] = [from, to].map(|number| self.lane_centre(*number as usize - 1));
+            let direction = (to - from).signum();
+            let (edge, gap) = (direction * self.half_lane_width(), direction * self.lane_spacing() / 2);
             // If all messages go to one node, the labels are near the senders, so that the labels do not
             // overlap. Otherwise the labels are near the receivers. The label of a lost message is always
             // near its sender.
-            let label = if is_to_one || !arrives { from + gap } else { to - gap };
+            let label_x = if same_receiver || !arrives { from + gap } else { to - gap };
             match &entries(messages)[..] {
-                [] => self.text(label, self.y, "", messages.last().map_or("", word)),
-                entries => self.log(label, self.y, entries),
+                [] => self.text(label_x, self.y, "", messages.last().map_or("", message_label)),
+                entries => self.log(label_x, self.y, entries),
             }
-            self.arrow(from + edge, if *arrives { to - edge } else { label }, *arrives);
+            self.arrow(from + edge, if *arrives { to - edge } else { label_x }, *arrives);
         }
-        self.y += 2 * LINE;
+        self.y += 2 * LINE_HEIGHT;
     }
 
     /// Draws an arrow below the labels of messages. If the messages are lost, the arrow ends with a cross.
     fn arrow(&mut self, start: i32, end: i32, arrives: bool) {
         let (top, bottom) = (self.y + 24, self.y + 34);
-        _ = writeln!(self.marks, "<path d='M{start} {top}L{end} {bottom}' stroke='#57606a'/>");
+        _ = writeln!(self.foreground, "<path d='M{start} {top}L{end} {bottom}' stroke='#57606a'/>");
         // A vector in the direction of the arrow, with a length of 8 pixels.
         let (x, y) = (f64::from(end - start), f64::from(bottom - top));
         let [x, y] = [x, y].map(|part| part * 8.0 / (x * x + y * y).sqrt());
         _ = match arrives {
             true => writeln!(
-                self.marks,
+                self.foreground,
                 "<path d='M{end} {bottom}l{:.1} {:.1} {y:.1} {:.1}z' fill='#57606a'/>",
                 -x - y / 2.0,
                 x / 2.0 - y,
                 -x
             ),
-            false => writeln!(self.marks, "<path d='M{end} {bottom}m-4-4l8 8m0-8l-8 8' stroke='#cf222e'/>"),
+            false => {
+                writeln!(self.foreground, "<path d='M{end} {bottom}m-4-4l8 8m0-8l-8 8' stroke='#cf222e'/>")
+            }
         };
     }
 
@@ -184,61 +186,62 @@ impl Picture {
         for (x, entry, meaning) in
             [(MARGIN, (2, false), "an entry of term 2"), (200, (2, true), "known to be committed")]
         {
-            self.log(x + ENTRY / 2, self.y, &[entry]);
-            self.text(x + ENTRY + 6, self.y, START, meaning);
+            self.log(x + ENTRY_SIZE / 2, self.y, &[entry]);
+            self.text(x + ENTRY_SIZE + 6, self.y, ALIGN_LEFT, meaning);
         }
-        let width = self.middle(self.lanes.len() - 1) + self.reach() + MARGIN;
-        let height = self.y + LINE + MARGIN;
-        let Self { ground, marks, .. } = self;
+        let width = self.lane_centre(self.lanes.len() - 1) + self.half_lane_width() + MARGIN;
+        let height = self.y + LINE_HEIGHT + MARGIN;
+        let Self { background, foreground, .. } = self;
         format!(
             "<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 {width} {height}' width='{width}' height='{height}' \
              style='max-width:100%;height:auto' font-family='system-ui,sans-serif' font-size='13' text-anchor='middle' \
              fill='#1f2328'>\n\
              <title>{title}</title>\n\
              <rect width='{width}' height='{height}' rx='8' fill='#fff'/>\n\
-             {ground}{marks}</svg>\n"
+             {background}{foreground}</svg>\n"
         )
     }
 
     /// The distance between the middles of two neighbouring lanes.
-    const fn pitch(&self) -> i32 {
+    const fn lane_spacing(&self) -> i32 {
         WIDTH / self.lanes.len() as i32
     }
 
     /// Half the width of a lane.
-    const fn reach(&self) -> i32 {
-        self.pitch() * 13 / 40
+    const fn half_lane_width(&self) -> i32 {
+        self.lane_spacing() * 13 / 40
     }
 
     /// The middle of the lane of a node.
-    const fn middle(&self, node: usize) -> i32 {
-        MARGIN + self.reach() + self.pitch() * node as i32
+    const fn lane_centre(&self, node: usize) -> i32 {
+        MARGIN + self.half_lane_width() + self.lane_spacing() * node as i32
     }
 
     /// Ends the current colour of a lane at the current vertical position.
     fn end_colour(&mut self, node: usize) {
-        let (x, width) = (self.middle(node) - self.reach(), 2 * self.reach());
-        let Lane { look: Look { colour, .. }, top } = &mut self.lanes[node];
+        let (x, width) = (self.lane_centre(node) - self.half_lane_width(), 2 * self.half_lane_width());
+        let Lane { state: NodeState { colour, .. }, top } = &mut self.lanes[node];
         let height = self.y - *top;
         if height > 0 && !colour.is_empty() {
             let area = format!("x='{x}' y='{top}' width='{width}' height='{height}'");
-            _ = writeln!(self.ground, "<rect {area} fill='{colour}'/>");
+            _ = writeln!(self.background, "<rect {area} fill='{colour}'/>");
         }
         *top = self.y;
     }
 
     fn text(&mut self, x: i32, y: i32, style: &str, text: &str) {
-        _ = writeln!(self.marks, "<text x='{x}' y='{}'{style}>{text}</text>", y + 15);
+        _ = writeln!(self.foreground, "<text x='{x}' y='{}'{style}>{text}</text>", y + 15);
     }
 
     /// Draws a square for each entry, with its term. The squares of committed entries are dark.
     fn log(&mut self, middle: i32, y: i32, entries: &[Entry]) {
-        let start = middle - ENTRY * entries.len() as i32 / 2;
-        for (x, (term, is_committed)) in (start..).step_by(ENTRY as usize).zip(entries) {
-            let (ground, ink) = if *is_committed { ("#1f2328", "#fff") } else { ("#fff", "#1f2328") };
-            let area = format!("x='{x}' y='{}' width='{ENTRY}' height='{ENTRY}'", y + 1);
-            _ = writeln!(self.marks, "<rect {area} fill='{ground}' stroke='#57606a'/>");
-            self.text(x + ENTRY / 2, y, &format!(" fill='{ink}'"), &term.to_string());
+        let start = middle - ENTRY_SIZE * entries.len() as i32 / 2;
+        for (x, (term, is_committed)) in (start..).step_by(ENTRY_SIZE as usize).zip(entries) {
+            let (background, text_colour) =
+                if *is_committed { ("#1f2328", "#fff") } else { ("#fff", "#1f2328") };
+            let area = format!("x='{x}' y='{}' width='{ENTRY_SIZE}' height='{ENTRY_SIZE}'", y + 1);
+            _ = writeln!(self.foreground, "<rect {area} fill='{background}' stroke='#57606a'/>");
+            self.text(x + ENTRY_SIZE / 2, y, &format!(" fill='{text_colour}'"), &term.to_string());
         }
     }
 }
@@ -254,7 +257,7 @@ fn entries(messages: &[Message]) -> Vec<Entry> {
 }
 
 /// A short name of a message without entries.
-const fn word(message: &Message) -> &'static str {
+const fn message_label(message: &Message) -> &'static str {
     match message {
         Message::RequestVote(request) if request.pre => "pre-vote?",
         Message::RequestVote(_) => "vote?",

@@ -7,7 +7,7 @@ use raft_core::{Configuration, Effect, NodeId, RoleName};
 use crate::support::Peer;
 
 /// Describes an effect of node `number`. Returns `None` for effects that scripts do not show.
-pub(super) fn deed(number: u64, effect: &Effect) -> Option<String> {
+pub(super) fn node_effect(number: u64, effect: &Effect) -> Option<String> {
     let line = match effect {
         Effect::Restore(last) => format!("loads the snapshot that ends at {last}"),
         Effect::Compact { through } => format!("removes entries through {through}"),
@@ -21,12 +21,12 @@ pub(super) fn deed(number: u64, effect: &Effect) -> Option<String> {
         Effect::ReadReady { outcome: Err(error), .. } => format!("refuses: {error}"),
         _ => return None,
     };
-    Some(format!("node {number} {}", plain(&line)))
+    Some(format!("node {number} {}", shorten_ids(&line)))
 }
 
 /// Describes a request that node `number` refuses.
 pub(super) fn refusal(number: u64, error: &dyn std::error::Error) -> String {
-    format!("node {number} refuses: {}", plain(&error.to_string()))
+    format!("node {number} refuses: {}", shorten_ids(&error.to_string()))
 }
 
 /// The receiver and the text of a message.
@@ -36,7 +36,7 @@ pub(super) fn message(effect: &Effect) -> Option<(u64, String)> {
 }
 
 /// Returns two texts: one with the role and the log of a node, and one with the members that it knows.
-pub(super) fn standing(peer: &Peer) -> (String, String) {
+pub(super) fn node_state(peer: &Peer) -> (String, String) {
     let term = peer.term();
     let role = match (peer.role(), peer.leader()) {
         (RoleName::Leader, _) => format!("leader of term {term}"),
@@ -46,9 +46,9 @@ pub(super) fn standing(peer: &Peer) -> (String, String) {
     let log = peer.log();
     let base = peer.raft.status().base.index.0;
     let committed = usize::try_from(peer.commit().saturating_sub(base)).expect("a short log");
-    let (committed, open) = log.split_at(committed.min(log.len()));
-    let forgotten = if base > 0 { format!("…{base} ") } else { String::new() };
-    let mut text = format!("{role}, log {forgotten}{}| {}", terms(committed), terms(open));
+    let (committed, uncommitted) = log.split_at(committed.min(log.len()));
+    let compacted = if base > 0 { format!("…{base} ") } else { String::new() };
+    let mut text = format!("{role}, log {compacted}{}| {}", terms(committed), terms(uncommitted));
     text.truncate(text.trim_end().len());
     let members =
         peer.raft.configuration().map_or_else(|| "no members".to_owned(), |members| self::members(members));
@@ -64,14 +64,14 @@ fn members(configuration: &Configuration) -> String {
     let list = |ids: &[NodeId]| ids.iter().map(|id| format!(" {}", id.get())).collect::<String>();
     let old =
         if quorum.outgoing.is_empty() { String::new() } else { format!("{} and", list(&quorum.outgoing)) };
-    let learns = |role| matches!(role, Learner | Promotable);
-    let learners = configuration.members().iter().filter(|member| learns(member.role));
+    let is_learner = |role| matches!(role, Learner | Promotable);
+    let learners = configuration.members().iter().filter(|member| is_learner(member.role));
     let learners: Vec<NodeId> = learners.map(|member| member.id).collect();
     let learners = if learners.is_empty() { String::new() } else { format!(", learners{}", list(&learners)) };
     format!("voters{old}{}{learners}", list(&quorum.incoming))
 }
 
 /// Removes the leading zeros of node ids.
-fn plain(text: &str) -> String {
+fn shorten_ids(text: &str) -> String {
     text.replace("000000000000000", "")
 }

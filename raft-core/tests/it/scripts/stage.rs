@@ -2,36 +2,36 @@
 
 use raft_core::{Effect, Message, Options, RoleName};
 
-use super::command::{Command, Deed, Route};
-use super::picture::{Flight, Look, Picture};
+use super::command::{Command, NodeAction, Route};
+use super::picture::{NodeState, Picture, Transmission};
 use super::show;
 use crate::support::{ELECTION_TIMEOUT, HEARTBEAT, Network, options};
 
 /// `Command::Settle` sends at most this many heartbeats while it waits for the nodes to stop changing.
 const MAX_HEARTBEATS: usize = 50;
 
-pub(super) struct Stage {
+pub(super) struct Runner {
     net: Network,
     /// The saved state of the network, to which the script can return.
-    remembered: Option<Network>,
+    saved: Option<Network>,
     /// The state and the members of each node as they were shown last.
-    shown: Vec<(String, String)>,
+    last_shown: Vec<(String, String)>,
     lines: Vec<String>,
     quiet: bool,
     /// The picture of the script, or `None` before the first caption.
     pub(super) picture: Option<Picture>,
     /// The messages that the current command has delivered or dropped.
-    flights: Vec<Flight>,
+    transmissions: Vec<Transmission>,
 }
 
 /// Runs one command. Returns the lines that it adds to the output.
-pub(super) fn perform(stage: &mut Option<Stage>, command: Command) -> Result<Vec<String>, String> {
-    match (command, stage) {
-        (Command::Nodes { logs, spare }, stage) => *stage = Some(Stage::new(&logs, spare)),
+pub(super) fn perform(runner: &mut Option<Runner>, command: Command) -> Result<Vec<String>, String> {
+    match (command, runner) {
+        (Command::Nodes { logs, spare }, runner) => *runner = Some(Runner::new(&logs, spare)),
         (_, None) => return Err("no nodes yet".to_owned()),
-        (command, Some(stage)) => {
-            stage.perform(command)?;
-            return Ok(std::mem::take(&mut stage.lines));
+        (command, Some(runner)) => {
+            runner.perform(command)?;
+            return Ok(std::mem::take(&mut runner.lines));
         }
     }
     Ok(Vec::new())
@@ -41,27 +41,28 @@ fn links(from: &[u64], to: &[u64]) -> impl Iterator<Item = (u64, u64)> {
     from.iter().flat_map(move |&from| to.iter().map(move |&to| (from, to)))
 }
 
-impl Stage {
+impl Runner {
     fn new(logs: &[Vec<u64>], spare: u64) -> Self {
         let net = Network::with_spares(&options(), logs, spare);
-        let shown = net.numbers().map(|_| Default::default()).collect();
-        let (lines, flights) = (Vec::new(), Vec::new());
-        Self { net, remembered: None, shown, lines, quiet: false, picture: None, flights }
+        let last_shown = net.numbers().map(|_| Default::default()).collect();
+        let (lines, transmissions) = (Vec::new(), Vec::new());
+        Self { net, saved: None, last_shown, lines, quiet: false, picture: None, transmissions }
     }
 
     /// Returns a line for each node whose state has changed since it was shown last.
     pub(super) fn changes(&mut self) -> Vec<String> {
         self.draw_nodes();
         let mut lines = Vec::new();
-        for (number, shown) in self.net.numbers().zip(&mut self.shown) {
-            let now = match self.net.is_down(number) {
-                true => ("down".to_owned(), shown.1.clone()),
-                false => show::standing(self.net.node(number)),
+        for (number, last_shown) in self.net.numbers().zip(&mut self.last_shown) {
+            let current = match self.net.is_down(number) {
+                true => ("down".to_owned(), last_shown.1.clone()),
+                false => show::node_state(self.net.node(number)),
             };
-            if now != *shown {
-                let members = if now.1 == shown.1 { String::new() } else { format!(", {}", now.1) };
-                lines.push(format!("node {number}: {}{members}", now.0));
-                *shown = now;
+            if current != *last_shown {
+                let members =
+                    if current.1 == last_shown.1 { String::new() } else { format!(", {}", current.1) };
+                lines.push(format!("node {number}: {}{members}", current.0));
+                *last_shown = current;
             }
         }
         lines
@@ -69,38 +70,38 @@ impl Stage {
 
     /// Adds a caption to the picture.
     pub(super) fn caption(&mut self, caption: &str) {
-        self.picture.get_or_insert_with(|| Picture::new(self.shown.len())).caption(caption);
+        self.picture.get_or_insert_with(|| Picture::new(self.last_shown.len())).caption(caption);
     }
 
     fn draw_nodes(&mut self) {
         let Some(picture) = &mut self.picture else { return };
-        let looks = self.net.numbers().map(|number| match self.net.is_down(number) {
-            true => Look::down(),
-            false => Look::of(self.net.node(number)),
+        let states = self.net.numbers().map(|number| match self.net.is_down(number) {
+            true => NodeState::down(),
+            false => NodeState::from_peer(self.net.node(number)),
         });
-        picture.nodes(looks.collect());
+        picture.nodes(states.collect());
     }
 
     fn perform(&mut self, command: Command) -> Result<(), String> {
         match command {
             Command::Quietly(command) => {
                 self.quiet = true;
-                let done = self.perform(*command);
+                let result = self.perform(*command);
                 self.quiet = false;
-                return done;
+                return result;
             }
             Command::Nodes { .. } => return Err("there are nodes already".to_owned()),
-            Command::OneEntryAMessage => self.one_entry_a_message(),
-            Command::Node { number, deed } => {
-                self.up(number)?;
-                self.act(number, deed)?;
+            Command::OneEntryPerMessage => self.limit_to_one_entry_per_message(),
+            Command::Node { number, action } => {
+                self.ensure_up(number)?;
+                self.run_action(number, action)?;
             }
             Command::Crash(number) => {
-                self.up(number)?;
+                self.ensure_up(number)?;
                 self.net.crash(number);
             }
             Command::Restart(number) => {
-                self.known(number)?;
+                self.ensure_exists(number)?;
                 self.net.restart(number);
             }
             Command::TimePasses => self.net.time_passes(ELECTION_TIMEOUT),
@@ -116,141 +117,145 @@ impl Stage {
             Command::Cut { from, to } => self.net.cut(from, to),
             Command::Isolate(number) => self.net.isolate(number),
             Command::Heal => self.net.heal(),
-            Command::Remember => self.remembered = Some(self.net.clone()),
-            Command::Return => self.net = self.remembered.clone().ok_or("there is no moment to return to")?,
+            Command::SaveState => self.saved = Some(self.net.clone()),
+            Command::RestoreState => {
+                self.net = self.saved.clone().ok_or("there is no moment to return to")?
+            }
             Command::Settle(leader) => {
                 self.quiet = true;
-                let done = self.settle(leader);
+                let result = self.settle(leader);
                 self.quiet = false;
-                return done;
+                return result;
             }
         }
-        self.watch();
+        self.record_effects();
         if let Some(picture) = &mut self.picture {
-            picture.messages(&self.flights);
+            picture.messages(&self.transmissions);
         }
-        self.flights.clear();
+        self.transmissions.clear();
         Ok(())
     }
 
-    fn known(&self, number: u64) -> Result<(), String> {
+    fn ensure_exists(&self, number: u64) -> Result<(), String> {
         let known = self.net.numbers().contains(&number);
         known.then_some(()).ok_or_else(|| format!("there is no node {number}"))
     }
 
-    fn up(&self, number: u64) -> Result<(), String> {
-        self.known(number)?;
+    fn ensure_up(&self, number: u64) -> Result<(), String> {
+        self.ensure_exists(number)?;
         let up = !self.net.is_down(number);
         up.then_some(()).ok_or_else(|| format!("node {number} is down"))
     }
 
-    fn one_entry_a_message(&mut self) {
+    fn limit_to_one_entry_per_message(&mut self) {
         for number in self.net.numbers() {
-            self.net.node(number).runs_with(Options { max_message_bytes: 1, ..options() });
+            self.net.node(number).restarts_with(Options { max_message_bytes: 1, ..options() });
         }
     }
 
-    fn act(&mut self, number: u64, deed: Deed) -> Result<(), String> {
+    fn run_action(&mut self, number: u64, action: NodeAction) -> Result<(), String> {
         let node = self.net.node(number);
-        let leads = node.role() == RoleName::Leader;
-        match deed {
-            Deed::TimesOut | Deed::Heartbeats if leads != (deed == Deed::Heartbeats) => {
+        let is_leader = node.role() == RoleName::Leader;
+        match action {
+            NodeAction::TimesOut | NodeAction::Heartbeats
+                if is_leader != (action == NodeAction::Heartbeats) =>
+            {
                 return Err(format!("node {number} is {}", node.role()));
             }
-            Deed::TimesOut => node.times_out(),
-            Deed::Heartbeats => node.heartbeats(),
-            Deed::Proposes(commands) => {
+            NodeAction::TimesOut => node.times_out(),
+            NodeAction::Heartbeats => node.heartbeats(),
+            NodeAction::Proposes(commands) => {
                 let commands: Vec<&str> = commands.iter().map(String::as_str).collect();
                 if let Err(error) = node.proposes_all(&commands) {
                     self.lines.push(show::refusal(number, &error));
                 }
             }
-            Deed::IsAskedToRead => {
+            NodeAction::IsAskedToRead => {
                 node.is_asked_to_read();
             }
-            Deed::Transfers(to) => {
+            NodeAction::Transfers(to) => {
                 self.lines.push(match node.transfers_to(to) {
                     Ok(to) => format!("node {number} transfers leadership to node {}", to.get()),
                     Err(error) => show::refusal(number, &error),
                 });
             }
-            Deed::Changes(changes) => {
+            NodeAction::ChangesMembers(changes) => {
                 if let Err(error) = node.changes_members(&changes) {
                     self.lines.push(show::refusal(number, &error));
                 }
             }
-            Deed::TakesSnapshot => node.takes_snapshot(),
-            Deed::SendsSnapshot(to) => drop(self.net.transfer_snapshot(number, to)),
-            Deed::DiskStalls => node.disk_stalls(),
-            Deed::DiskWrites => node.disk_completes_one(),
-            Deed::DiskRecovers => node.disk_recovers(),
-            Deed::Damage(index) => {
-                let is_damaged = node.disk.log.damage(raft_core::LogIndex(index));
-                return is_damaged.then_some(()).ok_or_else(|| format!("entry {index} is not on its disk"));
+            NodeAction::TakesSnapshot => node.takes_snapshot(),
+            NodeAction::SendsSnapshot(to) => drop(self.net.transfer_snapshot(number, to)),
+            NodeAction::DiskStalls => node.disk_stalls(),
+            NodeAction::DiskCompletesWrite => node.disk_completes_one(),
+            NodeAction::DiskRecovers => node.disk_recovers(),
+            NodeAction::CorruptEntry(index) => {
+                let corrupted = node.disk.log.damage(raft_core::LogIndex(index));
+                return corrupted.then_some(()).ok_or_else(|| format!("entry {index} is not on its disk"));
             }
         }
         Ok(())
     }
 
     fn deliver(&mut self, from: u64, to: u64, only_first: bool) -> Result<(), String> {
-        self.up(to)?;
+        self.ensure_up(to)?;
         for message in self.take(from, to, only_first, true)? {
             self.net.node(to).receives(from, message);
-            self.watch();
+            self.record_effects();
         }
         Ok(())
     }
 
     /// Removes the messages in transit from one node to another. Fails if there are no such messages.
     fn take(&mut self, from: u64, to: u64, only_first: bool, arrives: bool) -> Result<Vec<Message>, String> {
-        self.known(from)?;
+        self.ensure_exists(from)?;
         let mut messages = self.net.node(from).sent_to(to);
         if messages.is_empty() {
             return Err(format!("node {from} has nothing to say to node {to}"));
         }
         if only_first {
             let rest = messages.split_off(1);
-            self.net.node(from).puts_back(rest.into_iter().map(|message| (to, message)).collect());
+            self.net.node(from).requeue(rest.into_iter().map(|message| (to, message)).collect());
         }
         if !self.quiet {
-            if self.flights.is_empty() {
+            if self.transmissions.is_empty() {
                 self.draw_nodes();
             }
-            self.flights.push(Flight { from, to, messages: messages.clone(), arrives });
+            self.transmissions.push(Transmission { from, to, messages: messages.clone(), arrives });
         }
         Ok(messages)
     }
 
     fn deliver_everything(&mut self) {
         while self.net.deliver_one() {
-            self.watch();
+            self.record_effects();
         }
     }
 
     fn settle(&mut self, leader: u64) -> Result<(), String> {
-        self.up(leader)?;
+        self.ensure_up(leader)?;
         self.deliver_everything();
         for _ in 0..MAX_HEARTBEATS {
-            let before = self.picture();
+            let before = self.node_states();
             self.net.time_passes(HEARTBEAT);
             if self.net.node(leader).role() != RoleName::Leader {
                 return Ok(());
             }
             self.net.node(leader).heartbeats();
             self.deliver_everything();
-            if self.picture() == before {
+            if self.node_states() == before {
                 return Ok(());
             }
         }
         Err("it never settles".to_owned())
     }
 
-    fn picture(&mut self) -> Vec<(String, String)> {
-        self.net.numbers().map(|number| show::standing(self.net.node(number))).collect()
+    fn node_states(&mut self) -> Vec<(String, String)> {
+        self.net.numbers().map(|number| show::node_state(self.net.node(number))).collect()
     }
 
     /// Adds the new effects of all nodes to the output. Equal messages to several receivers become one line.
-    fn watch(&mut self) {
+    fn record_effects(&mut self) {
         for number in self.net.numbers() {
             let effects = self.net.node(number).effects();
             let lines = self.describe(number, &effects);
@@ -262,7 +267,7 @@ impl Stage {
         let mut lines: Vec<String> = Vec::new();
         let mut sent: Vec<(String, Vec<u64>, usize)> = Vec::new();
         for effect in effects {
-            if let Some(line) = show::deed(number, effect) {
+            if let Some(line) = show::node_effect(number, effect) {
                 lines.push(line);
             }
             let Some((to, text)) = show::message(effect).filter(|_| !self.quiet) else { continue };

@@ -17,15 +17,15 @@ use super::SimHarness;
 pub(super) enum Bug {
     FinishesUnverified,
     TakesAnyChunk,
-    ClaimsChunks,
-    StartsOver,
+    ClaimsMissingChunks,
+    RestartsTransfers,
     ServesUnpublished,
     ReportsTooEarly,
     PublishesHalf,
     KeepsOne,
     DropsNewest,
     FailureLosesOld,
-    LoadsDamaged,
+    LoadsCorrupt,
 }
 
 /// A wrapper around [`SimSnapshots`] that adds a bug.
@@ -84,8 +84,8 @@ impl ChunkSink for BrokenSink {
     fn have(&mut self) -> io::Result<ChunkSet> {
         let mut have = self.sink.have()?;
         match self.bug {
-            Bug::ClaimsChunks => have.insert(0),
-            Bug::StartsOver => have = ChunkSet::default(),
+            Bug::ClaimsMissingChunks => have.insert(0),
+            Bug::RestartsTransfers => have = ChunkSet::default(),
             _ => {}
         }
         Ok(have)
@@ -129,7 +129,7 @@ impl SnapshotView for Bytes {
 }
 
 /// Creates a snapshot file whose digest matches `state`, so that a store cannot detect damage in `state`.
-fn relabelled(meta: SnapshotMeta, state: Vec<u8>) -> SnapshotFile {
+fn file_with_valid_digest(meta: SnapshotMeta, state: Vec<u8>) -> SnapshotFile {
     let (mut scratch, _) = SimSnapshots::open(SnapshotImage::default(), Arc::new(|_| {}));
     scratch.create(meta, Box::new(Bytes(state)));
     scratch.run();
@@ -150,9 +150,10 @@ impl SnapshotHarness for BrokenHarness {
         match self.bug {
             Bug::KeepsOne => self.inner.image = image_of(&files[files.len().saturating_sub(1)..]),
             Bug::DropsNewest if files.len() == 2 => self.inner.image = image_of(&files[..1]),
-            Bug::LoadsDamaged => {
-                let relabel = |file: &SnapshotFile| relabelled(file.info.meta.clone(), file.bytes.to_vec());
-                self.inner.image = image_of(&files.iter().map(relabel).collect::<Vec<_>>());
+            Bug::LoadsCorrupt => {
+                let rehash =
+                    |file: &SnapshotFile| file_with_valid_digest(file.info.meta.clone(), file.bytes.to_vec());
+                self.inner.image = image_of(&files.iter().map(rehash).collect::<Vec<_>>());
             }
             _ => {}
         }
@@ -179,8 +180,8 @@ impl SnapshotHarness for BrokenHarness {
     ) -> Option<Vec<SnapshotEvent>> {
         work(&mut store);
         let before = store.store.with_image(|image| image.clone());
-        let under_way = crash.after == 0 && store.store.pending() > 0;
-        if !under_way || !matches!(self.bug, Bug::ReportsTooEarly | Bug::PublishesHalf) {
+        let job_in_progress = crash.after == 0 && store.store.pending() > 0;
+        if !job_in_progress || !matches!(self.bug, Bug::ReportsTooEarly | Bug::PublishesHalf) {
             return self.inner.crash(store.store, crash, &mut |_| {});
         }
         store.store.run();
@@ -191,7 +192,7 @@ impl SnapshotHarness for BrokenHarness {
         }
         if let Some(file) = store.store.with_image(|image| image.latest().cloned()) {
             let half = file.bytes[..file.bytes.len() / 2].to_vec();
-            self.inner.image.publish(relabelled(file.info.meta, half));
+            self.inner.image.publish(file_with_valid_digest(file.info.meta, half));
         }
         Some(Vec::new())
     }

@@ -24,9 +24,9 @@ impl Disk {
     }
 
     /// Like [`with_log`](Self::with_log), with entries of any kind.
-    pub(crate) fn with_blocks(founded_with: &Configuration, append: Vec<Block>) -> Self {
+    pub(crate) fn with_blocks(initial_config: &Configuration, append: Vec<Block>) -> Self {
         let current_term = append.last().expect("a log is not empty").last_id().term;
-        let cluster_id = Some(founded_with.cluster_id());
+        let cluster_id = Some(initial_config.cluster_id());
         let hard_state = Some(HardState { cluster_id, current_term, voted_for: None });
         let mut log = LogImage::default();
         log.apply(&Write { hard_state, append: append.into(), ..Write::default() });

@@ -32,7 +32,7 @@ pub(crate) struct DriverNode {
     pub(crate) log_stalls: bool,
     pub(crate) snapshots_stall: bool,
     /// If true, a [`StateJob`] does not run at once, but waits in `job` until the test runs it.
-    pub(crate) restoring_stalls: bool,
+    pub(crate) state_jobs_stall: bool,
     pub(crate) job: Option<StateJob<Ledger>>,
     last_ticket: u64,
     proposals: BTreeMap<Ticket, Result<Applied<usize>, ProposeError>>,
@@ -57,11 +57,11 @@ impl DriverNode {
         let (log_events, snapshot_events) = (Arc::clone(&events), Arc::clone(&events));
         let (log, recovered) =
             SimLog::open(log, Arc::new(move |event| log_events.lock().unwrap().push_back(Event::Log(event))));
-        let (snapshots, damaged) = SimSnapshots::open(
+        let (snapshots, corrupt) = SimSnapshots::open(
             snapshots,
             Arc::new(move |event| snapshot_events.lock().unwrap().push_back(Event::Snapshot(event))),
         );
-        assert_eq!(damaged, []);
+        assert_eq!(corrupt, []);
         let wire = Wire::default();
         let now = Time::ZERO + Duration::from_secs(1_000);
         let parts = Parts {
@@ -86,7 +86,7 @@ impl DriverNode {
             now,
             log_stalls: false,
             snapshots_stall: false,
-            restoring_stalls: false,
+            state_jobs_stall: false,
             job: None,
             last_ticket: 0,
             proposals: BTreeMap::new(),
@@ -94,47 +94,47 @@ impl DriverNode {
         })
     }
 
-    fn ticket(&mut self) -> Ticket {
+    fn next_ticket(&mut self) -> Ticket {
         self.last_ticket += 1;
         Ticket(self.last_ticket)
     }
 
     /// Proposes a command. The node appends it to its log at the next flush.
     pub(crate) fn proposes(&mut self, command: &str) -> Ticket {
-        let ticket = self.ticket();
+        let ticket = self.next_ticket();
         self.driver.propose(self.now, ticket, &[command.as_bytes()]);
         ticket
     }
 
     /// Requests a linearizable read.
     pub(crate) fn is_asked_to_read(&mut self) -> Ticket {
-        let ticket = self.ticket();
+        let ticket = self.next_ticket();
         self.driver.read(self.now, ticket, ReadProof::Quorum);
         ticket
     }
 
     /// Asks this node to create a cluster with `configuration`, as an operator does.
-    pub(crate) fn founds(&mut self, configuration: Configuration) -> Ticket {
-        let ticket = self.ticket();
+    pub(crate) fn bootstraps(&mut self, configuration: Configuration) -> Ticket {
+        let ticket = self.next_ticket();
         self.driver.initialize(self.now, ticket, configuration);
         ticket
     }
 
     /// Passes an event to the driver.
-    pub(crate) fn takes(&mut self, event: Event<Ledger>) {
+    pub(crate) fn handles(&mut self, event: Event<Ledger>) {
         self.driver.handle(self.now, event);
     }
 
     /// Runs the event loop once: passes the events of the stores to the driver, flushes it, and collects the
     /// outcomes. Returns whether the node may have more to do.
-    pub(crate) fn turns(&mut self) -> bool {
+    pub(crate) fn runs_once(&mut self) -> bool {
         let mut busy = self.flushes();
         busy |= self.collect_outcomes();
         if self.job.is_none() {
             self.job = self.driver.take_state_job();
         }
-        if !self.restoring_stalls {
-            busy |= self.restores();
+        if !self.state_jobs_stall {
+            busy |= self.runs_state_job();
         }
         busy || self.driver.next_deadline() == Time::ZERO
     }
@@ -142,18 +142,18 @@ impl DriverNode {
     /// Passes the events of the stores to the driver, and flushes it. Returns whether there was an event.
     pub(crate) fn flushes(&mut self) -> bool {
         let events = std::mem::take(&mut *self.events.lock().unwrap());
-        let any = !events.is_empty();
+        let had_events = !events.is_empty();
         for event in events {
-            self.takes(event);
+            self.handles(event);
         }
         self.driver.flush(self.now);
-        any
+        had_events
     }
 
     fn collect_outcomes(&mut self) -> bool {
         let mut outcomes = Vec::new();
         self.driver.drain_outcomes(&mut outcomes);
-        let any = !outcomes.is_empty();
+        let had_outcomes = !outcomes.is_empty();
         for outcome in outcomes {
             match outcome {
                 Outcome::Proposal { ticket, result } => {
@@ -165,20 +165,20 @@ impl DriverNode {
                 }
             }
         }
-        any
+        had_outcomes
     }
 
     /// Runs the waiting [`StateJob`]. Returns false if no job was waiting.
-    pub(crate) fn restores(&mut self) -> bool {
+    pub(crate) fn runs_state_job(&mut self) -> bool {
         let Some(job) = self.job.take() else { return false };
-        self.takes(Event::StateJobDone(job.run()));
+        self.handles(Event::StateJobDone(job.run()));
         true
     }
 
     /// Runs the event loop and the stores until the node waits only for its timer or for other nodes.
     pub(crate) fn settles(&mut self) {
         for _ in 0..10_000 {
-            let mut busy = self.turns();
+            let mut busy = self.runs_once();
             if !self.log_stalls && self.log.pending_writes() + self.log.pending_reads() > 0 {
                 self.log.run();
                 busy = true;
@@ -196,20 +196,20 @@ impl DriverNode {
     /// Advances the clock to the driver's next deadline, unless that has passed, and lets the timer fire.
     pub(crate) fn timer_fires(&mut self) {
         self.now = self.now.max(self.driver.next_deadline());
-        self.takes(Event::Tick);
+        self.handles(Event::Tick);
         // An election timeout takes two ticks, one heartbeat interval apart. Send the second tick too,
         // because only that tick starts the campaign.
         if self.role() != RoleName::Leader && self.driver.next_deadline() <= self.now + HEARTBEAT {
             self.now = self.now.max(self.driver.next_deadline());
-            self.takes(Event::Tick);
+            self.handles(Event::Tick);
         }
         self.settles();
     }
 
     /// From now on, the transport refuses messages to these peers because their queues are full. The
     /// transport accepts messages to all other peers.
-    pub(crate) fn cannot_queue_for(&self, peers: impl IntoIterator<Item = u64>) {
-        self.wire.cannot_queue_for(peers);
+    pub(crate) fn set_full_queues(&self, peers: impl IntoIterator<Item = u64>) {
+        self.wire.set_full_queues(peers);
     }
 
     /// The messages that the node has sent since the last call.
@@ -218,8 +218,8 @@ impl DriverNode {
     }
 
     /// The cluster and the configuration that the driver has passed to the transport.
-    pub(crate) fn told(&self) -> (Option<ClusterId>, Option<Arc<Configuration>>) {
-        self.wire.told()
+    pub(crate) fn transport_settings(&self) -> (Option<ClusterId>, Option<Arc<Configuration>>) {
+        self.wire.settings()
     }
 
     /// The outcome of a proposal, or `None` if the proposal is still pending.

@@ -11,7 +11,7 @@ use raft_core::{Block, EntryKind};
 pub(crate) const POISON: &str = "poison";
 
 /// `Ledger` returns no reply for this command, and so violates the contract of [`StateMachine`].
-pub(crate) const MUTE: &str = "mute";
+pub(crate) const NO_REPLY: &str = "mute";
 
 /// `Ledger` reports that this command takes 256 times as long to apply as any other.
 pub(crate) const COSTLY: &str = "costly";
@@ -34,7 +34,7 @@ impl StateMachine for Ledger {
             if entry.payload == POISON.as_bytes() {
                 return Err("poisoned".into());
             }
-            if entry.payload == MUTE.as_bytes() {
+            if entry.payload == NO_REPLY.as_bytes() {
                 continue;
             }
             if entry.kind == EntryKind::Normal {

@@ -43,7 +43,7 @@ impl<N: Node> Network<N> {
 
     /// Node `number`.
     pub(crate) fn node(&mut self, number: u64) -> &mut N {
-        &mut self.nodes[place(number)]
+        &mut self.nodes[node_index(number)]
     }
 
     pub(crate) fn numbers(&self) -> std::ops::RangeInclusive<u64> {
@@ -97,7 +97,7 @@ impl<N: Node> Network<N> {
 
     /// Connects node `number` after its restart.
     fn reconnect(&mut self, number: u64) {
-        self.nodes[place(number)].joins(&mut self.links);
+        self.nodes[node_index(number)].joins(&mut self.links);
         if !N::HAS_TRANSPORT {
             for other in self.numbers().filter(|&other| other != number) {
                 self.node(other).cannot_reach(number);
@@ -107,10 +107,10 @@ impl<N: Node> Network<N> {
 
     /// Makes node `number` the leader. The node campaigns after an election timeout. If other nodes are in a
     /// later term, its first campaign fails. The node then campaigns again with the term that it has learned,
-    /// if [`Node::CAMPAIGNS`] allows this.
+    /// if [`Node::MAX_CAMPAIGNS`] allows this.
     #[track_caller]
     pub(crate) fn elect(&mut self, number: u64) {
-        for _ in 0..N::CAMPAIGNS {
+        for _ in 0..N::MAX_CAMPAIGNS {
             self.time_passes(ELECTION_TIMEOUT);
             self.node(number).times_out();
             self.deliver();
@@ -134,14 +134,14 @@ impl<N: Node> Network<N> {
 }
 
 /// The position of node `number` in the list of nodes.
-fn place(number: u64) -> usize {
+fn node_index(number: u64) -> usize {
     usize::try_from(number - 1).expect("a small number")
 }
 
 impl Network<Peer> {
     /// A cluster of voters `1..=count`, one election timeout after their start. Their logs contain only the
     /// configuration.
-    pub(crate) fn of(count: usize) -> Self {
+    pub(crate) fn with_voters(count: usize) -> Self {
         Self::with_logs(&vec![&[1][..]; count])
     }
 
@@ -173,10 +173,10 @@ impl Network<Peer> {
         Self::new(numbered.map(|(number, disk)| Peer::start(number, options.clone(), disk)).collect())
     }
 
-    /// Creates a cluster of nodes `1..=founders`, which node 1 leads. The other nodes, up to `count`, are
+    /// Creates a cluster of nodes `1..=voter_count`, which node 1 leads. The other nodes, up to `count`, are
     /// [spares](Self::with_spares).
-    pub(crate) fn founded(founders: u64, count: u64) -> Self {
-        let mut net = Self::with_spares(&options(), &vec![[1]; founders as usize], count - founders);
+    pub(crate) fn bootstrapped(voter_count: u64, count: u64) -> Self {
+        let mut net = Self::with_spares(&options(), &vec![[1]; voter_count as usize], count - voter_count);
         net.elect(1);
         net
     }
@@ -196,7 +196,7 @@ impl Network<Peer> {
             while let Some((to, message)) = outbox.next() {
                 if self.numbers().contains(&to) && !self.is_cut(from, to) {
                     let rest = outbox.collect();
-                    self.node(from).puts_back(rest);
+                    self.node(from).requeue(rest);
                     return Some((from, to, message));
                 }
             }
@@ -218,21 +218,21 @@ impl Network<Peer> {
 
     /// Delivers all messages between two nodes until they send no more. Returns the messages that node `one`
     /// has sent.
-    pub(crate) fn converse(&mut self, one: u64, other: u64) -> Vec<Message> {
-        let mut said = Vec::new();
+    pub(crate) fn deliver_between(&mut self, one: u64, other: u64) -> Vec<Message> {
+        let mut sent = Vec::new();
         loop {
             let messages = self.node(one).sent_to(other);
             for message in &messages {
                 self.node(other).receives(one, message.clone());
             }
-            let answers = self.node(other).sent_to(one);
-            if messages.is_empty() && answers.is_empty() {
-                return said;
+            let responses = self.node(other).sent_to(one);
+            if messages.is_empty() && responses.is_empty() {
+                return sent;
             }
-            said.extend(messages);
-            assert!(said.len() < MAX_DELIVERIES, "the nodes never stop sending");
-            for answer in answers {
-                self.node(one).receives(other, answer);
+            sent.extend(messages);
+            assert!(sent.len() < MAX_DELIVERIES, "the nodes never stop sending");
+            for response in responses {
+                self.node(one).receives(other, response);
             }
         }
     }
@@ -281,7 +281,7 @@ impl Network<Peer> {
             let peer = self.node(number);
             peer.now = peer.now.max(soonest);
             if peer.raft.next_deadline() <= peer.now {
-                peer.timer_looks();
+                peer.ticks();
             }
         }
     }
@@ -290,8 +290,8 @@ impl Network<Peer> {
     /// the snapshot.
     #[track_caller]
     pub(crate) fn transfer_snapshot(&mut self, from: u64, to: u64) -> bool {
-        let offer = self.node(from).offers();
-        let complete = self.node(to).accepts(from, &offer);
+        let offer = self.node(from).snapshot_offer();
+        let complete = self.node(to).accepts_snapshot(from, &offer);
         if complete {
             self.node(to).transfer_ends(&offer, true);
         }

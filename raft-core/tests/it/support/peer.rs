@@ -36,7 +36,7 @@ pub(crate) struct Peer {
     publishing: Option<SnapshotInfo>,
     applied: Vec<EntryId>,
     last_ticket: u64,
-    read: BTreeMap<Ticket, Result<LogIndex, ReadError>>,
+    read_outcomes: BTreeMap<Ticket, Result<LogIndex, ReadError>>,
     /// The effects since the last call of [`effects`](Self::effects).
     effects: Vec<Effect>,
     halt: Option<Halt>,
@@ -61,10 +61,10 @@ impl Peer {
             applying_stalls: false,
             publishing_stalls: false,
             publishing: None,
-            applied: applied_by(&disk),
+            applied: initially_applied(&disk),
             disk,
             last_ticket: 0,
-            read: BTreeMap::new(),
+            read_outcomes: BTreeMap::new(),
             effects: Vec::new(),
             halt: None,
         }
@@ -101,19 +101,19 @@ impl Peer {
 
     /// Restarts with other options.
     pub(crate) fn with_options(mut self, options: Options) -> Self {
-        self.runs_with(options);
+        self.restarts_with(options);
         self
     }
 
     /// Restarts with other options, and waits for an election timeout.
-    pub(crate) fn runs_with(&mut self, options: Options) {
+    pub(crate) fn restarts_with(&mut self, options: Options) {
         self.options = options;
         self.restarts();
         self.time_passes(ELECTION_TIMEOUT);
     }
 
     /// Receives a heartbeat from node 2, the leader of `term`.
-    pub(crate) fn following_2_in(mut self, term: u64) -> Self {
+    pub(crate) fn following_2_in_term(mut self, term: u64) -> Self {
         self.receives(2, super::heartbeat(term, 0));
         self.sent();
         self
@@ -125,7 +125,7 @@ impl Peer {
         for voter in self.other_voters() {
             if self.role() == RoleName::PreCandidate {
                 let term = self.term() + 1;
-                self.receives(voter, super::pre_vote_answer(term, true));
+                self.receives(voter, super::pre_vote_response(term, true));
             }
         }
         assert_eq!(self.role(), RoleName::Candidate);
@@ -174,9 +174,9 @@ impl Peer {
             Effect::Write(write) => {
                 self.pending_writes.push_back(write);
                 if !self.disk_stalls
-                    && let Some(newest) = self.carry_out_writes()
+                    && let Some(newest) = self.flush_writes()
                 {
-                    self.takes(Input::Durable(newest));
+                    self.step_without_effects(Input::Durable(newest));
                 }
             }
             Effect::Send { to, message } => self.outbox.push((to.get(), message)),
@@ -185,14 +185,14 @@ impl Peer {
                     self.pending_reads.push_back(request);
                 } else {
                     let answer = self.disk.log.read(&request);
-                    self.takes(Input::LogRead { id: request.id, answer });
+                    self.step_without_effects(Input::LogRead { id: request.id, answer });
                 }
             }
             Effect::Apply(blocks) => self.apply(&blocks),
             Effect::Restore(at) => self.applied = vec![at],
             Effect::Compact { through } => self.disk.log.compact(through),
             Effect::ReadReady { ticket, outcome } => {
-                let before = self.read.insert(ticket, outcome);
+                let before = self.read_outcomes.insert(ticket, outcome);
                 assert_eq!(before, None, "a read is answered once");
             }
             Effect::PublishSnapshot(info) => {
@@ -200,7 +200,7 @@ impl Peer {
                     self.publishing = Some(info);
                 } else {
                     self.disk.snapshot = info.meta.clone();
-                    self.takes(Input::SnapshotPublished(Some(info)));
+                    self.step_without_effects(Input::SnapshotPublished(Some(info)));
                 }
             }
             Effect::Halt(halt) => self.halt = Some(halt),
@@ -219,7 +219,7 @@ impl Peer {
             self.applied.push(entry.id);
         }
         if !self.applying_stalls {
-            self.takes(Input::Applied(self.last_applied()));
+            self.step_without_effects(Input::Applied(self.last_applied()));
         }
     }
 }
@@ -232,7 +232,7 @@ fn boot(number: u64, options: &Options, seed: u64, now: Time, disk: &Disk) -> Ra
 
 /// The initial list of applied entries: the last entry of the snapshot on `disk`, or nothing if there is no
 /// snapshot.
-fn applied_by(disk: &Disk) -> Vec<EntryId> {
+fn initially_applied(disk: &Disk) -> Vec<EntryId> {
     let last = disk.snapshot.last;
     if last == EntryId::ZERO { Vec::new() } else { vec![last] }
 }

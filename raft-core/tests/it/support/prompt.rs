@@ -12,12 +12,12 @@ use raft_core::testing::sim_snapshots::SimSnapshots;
 
 /// A log that completes each request at once, without a thread. While `stuck` is set, all requests wait.
 #[derive(Clone)]
-pub(crate) struct PromptLog {
+pub(crate) struct ImmediateLog {
     pub(crate) log: SimLog,
     pub(crate) stuck: Arc<AtomicBool>,
 }
 
-impl PromptLog {
+impl ImmediateLog {
     pub(crate) fn run(&self) {
         if !self.stuck.load(Ordering::Relaxed) {
             self.log.run();
@@ -25,7 +25,7 @@ impl PromptLog {
     }
 }
 
-impl LogStore for PromptLog {
+impl LogStore for ImmediateLog {
     fn submit(&mut self, write: Write) {
         self.log.submit(write);
         self.run();
@@ -43,12 +43,12 @@ impl LogStore for PromptLog {
 
 /// A snapshot store that completes each job at once, without a thread.
 #[derive(Clone)]
-pub(crate) struct PromptSnapshots {
+pub(crate) struct ImmediateSnapshots {
     pub(crate) store: SimSnapshots,
     pub(crate) fatal_error: Arc<OnceLock<StoreError>>,
 }
 
-impl SnapshotStore for PromptSnapshots {
+impl SnapshotStore for ImmediateSnapshots {
     fn latest(&self) -> Option<SnapshotInfo> {
         self.store.latest()
     }

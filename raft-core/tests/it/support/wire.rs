@@ -12,7 +12,7 @@ use super::id;
 
 /// The maximum number of messages in a queue. Each peer has one queue for AppendEntries and one for all other
 /// messages.
-const QUEUE: usize = 4096;
+const QUEUE_CAPACITY: usize = 4096;
 
 /// The messages, snapshots and settings that a node has passed to its transport.
 #[derive(Default)]
@@ -25,7 +25,7 @@ struct Queued {
     configuration: Option<Arc<Configuration>>,
     /// Peers that have connected to this node. The node can answer them even if they are not members of its
     /// configuration.
-    introduced: BTreeSet<u64>,
+    inbound_peers: BTreeSet<u64>,
     /// Peers whose queues are full.
     unavailable: BTreeSet<u64>,
 }
@@ -41,7 +41,7 @@ impl Wire {
 
     /// From now on, refuses messages to these peers because their queues are full. Accepts messages to all
     /// other peers.
-    pub(crate) fn cannot_queue_for(&self, peers: impl IntoIterator<Item = u64>) {
+    pub(crate) fn set_full_queues(&self, peers: impl IntoIterator<Item = u64>) {
         self.queued().unavailable = peers.into_iter().collect();
     }
 
@@ -51,7 +51,7 @@ impl Wire {
     }
 
     /// The cluster and the configuration that the node has passed to the transport.
-    pub(crate) fn told(&self) -> (Option<ClusterId>, Option<Arc<Configuration>>) {
+    pub(crate) fn settings(&self) -> (Option<ClusterId>, Option<Arc<Configuration>>) {
         let queued = self.queued();
         (queued.cluster, queued.configuration.clone())
     }
@@ -61,7 +61,7 @@ impl Queued {
     fn knows(&self, peer: u64) -> bool {
         let member = |members: &Arc<Configuration>| members.member(id(peer)).is_some();
         self.configuration.as_ref().is_some_and(member)
-            || (self.cluster.is_some() && self.introduced.contains(&peer))
+            || (self.cluster.is_some() && self.inbound_peers.contains(&peer))
     }
 }
 
@@ -73,12 +73,14 @@ const fn is_bulk(message: &Message) -> bool {
 impl Transport for Wire {
     fn send(&mut self, to: NodeId, message: Message) -> Result<(), SendError> {
         let mut queued = self.queued();
-        let same =
+        let in_same_queue =
             |(peer, queued): &&(u64, Message)| *peer == to.get() && is_bulk(queued) == is_bulk(&message);
         if !queued.knows(to.get()) {
             return Err(SendError::UnknownPeer { to });
         }
-        if queued.unavailable.contains(&to.get()) || queued.messages.iter().filter(same).count() >= QUEUE {
+        if queued.unavailable.contains(&to.get())
+            || queued.messages.iter().filter(in_same_queue).count() >= QUEUE_CAPACITY
+        {
             return Err(SendError::Unavailable { to });
         }
         queued.messages.push((to.get(), message));
@@ -113,7 +115,7 @@ struct Transfer {
     source: Box<dyn ChunkSource>,
 }
 
-/// Connects the transports of the nodes. Only [`carry`](Self::carry) delivers messages.
+/// Connects the transports of the nodes. Only [`deliver_all`](Self::carry) delivers messages.
 #[derive(Default)]
 pub(crate) struct Connections {
     wires: BTreeMap<u64, Wire>,
@@ -131,10 +133,10 @@ impl Connections {
         self.wires.insert(number, wire.clone());
     }
 
-    /// Cuts the link between two nodes, or repairs it if `whole` is true.
-    pub(crate) fn set_link(&mut self, one: u64, other: u64, whole: bool) {
+    /// Cuts the link between two nodes, or repairs it if `connected` is true.
+    pub(crate) fn set_link(&mut self, one: u64, other: u64, connected: bool) {
         for link in [(one, other), (other, one)] {
-            if whole {
+            if connected {
                 self.cut.remove(&link);
                 self.reported.remove(&link);
             } else {
@@ -145,7 +147,7 @@ impl Connections {
 
     /// Delivers all messages and snapshots that the nodes have sent. Returns the resulting events, each with
     /// the node that must process it.
-    pub(crate) fn carry(&mut self) -> Vec<(u64, TransportEvent)> {
+    pub(crate) fn deliver_all(&mut self) -> Vec<(u64, TransportEvent)> {
         for from in self.wires.keys().copied().collect::<Vec<_>>() {
             let mut queued = self.wires[&from].queued();
             let messages = std::mem::take(&mut queued.messages);
@@ -162,7 +164,7 @@ impl Connections {
     }
 
     fn deliver(&mut self, from: u64, to: u64, message: Message) {
-        if !self.meet(from, to) {
+        if !self.connect(from, to) {
             if self.reported.insert((from, to)) {
                 self.events.push((from, TransportEvent::Unreachable { peer: id(to) }));
             }
@@ -173,7 +175,7 @@ impl Connections {
 
     /// Connects node `from` to node `to`. Returns false if the link is cut or the nodes belong to different
     /// clusters.
-    fn meet(&mut self, from: u64, to: u64) -> bool {
+    fn connect(&mut self, from: u64, to: u64) -> bool {
         let (Some(sender), Some(receiver)) = (self.wires.get(&from), self.wires.get(&to)) else {
             return false;
         };
@@ -189,15 +191,15 @@ impl Connections {
             (sender, receiver) if sender != receiver => return false,
             _ => {}
         }
-        receiver.introduced.insert(from);
+        receiver.inbound_peers.insert(from);
         true
     }
 
     fn offer(&mut self, from: u64, to: u64, offer: SnapshotOffer, source: Box<dyn ChunkSource>) {
         let busy = self.transfers.values().any(|other| (other.from, other.to) == (from, to));
         let known = self.wires[&from].queued().knows(to);
-        if busy || !known || !self.meet(from, to) {
-            return self.sent(from, to, offer.info, false);
+        if busy || !known || !self.connect(from, to) {
+            return self.report_snapshot_sent(from, to, offer.info, false);
         }
         self.last_transfer += 1;
         let transfer = TransferId(self.last_transfer);
@@ -210,24 +212,28 @@ impl Connections {
         let Transfer { from, to, offer, mut source } =
             self.transfers.remove(&transfer).expect("it was offered");
         let broken = self.cut.contains(&(from, to));
-        let complete = !broken && copy(&offer.info, &mut *source, &mut *sink).is_ok();
+        let complete = !broken && copy_missing_chunks(&offer.info, &mut *source, &mut *sink).is_ok();
         drop(sink);
         let info = offer.info.clone();
         self.events.push((to, TransportEvent::SnapshotReceived { from: id(from), offer, complete }));
-        self.sent(from, to, info, complete);
+        self.report_snapshot_sent(from, to, info, complete);
     }
 
     fn refuse(&mut self, transfer: TransferId) {
         let Transfer { from, to, offer, .. } = self.transfers.remove(&transfer).expect("it was offered");
-        self.sent(from, to, offer.info, false);
+        self.report_snapshot_sent(from, to, offer.info, false);
     }
 
-    fn sent(&mut self, from: u64, to: u64, info: SnapshotInfo, complete: bool) {
+    fn report_snapshot_sent(&mut self, from: u64, to: u64, info: SnapshotInfo, complete: bool) {
         self.events.push((from, TransportEvent::SnapshotSent { to: id(to), info, complete }));
     }
 }
 
-fn copy(info: &SnapshotInfo, source: &mut dyn ChunkSource, sink: &mut dyn ChunkSink) -> std::io::Result<()> {
+fn copy_missing_chunks(
+    info: &SnapshotInfo,
+    source: &mut dyn ChunkSource,
+    sink: &mut dyn ChunkSink,
+) -> std::io::Result<()> {
     let have = sink.have()?;
     for number in (0..info.chunk_count()).filter(|number| !have.contains(*number)) {
         sink.write_chunk(number, &source.read_chunk(number)?)?;

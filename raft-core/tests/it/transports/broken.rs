@@ -17,27 +17,27 @@ use crate::support::wire::Wire;
 pub(super) enum Bug {
     WrongSender,
     DropsBlocks,
-    LosesBulk,
-    AnyCluster,
+    LosesAppends,
+    AcceptsAnyCluster,
     GreetsLate,
-    KnowsEverybody,
+    AcceptsUnknownPeers,
     NeverFull,
-    OneLane,
-    Silent,
-    EndsTwice,
-    NeverFails,
+    SingleQueue,
+    HidesLostMessages,
+    ReportsTransferTwice,
+    HidesFailedTransfers,
     AlwaysComplete,
-    StartsOver,
-    SecondWaits,
+    ResendsChunks,
+    DelaysSecondTransfer,
 }
 
 /// A wrapper around [`Wire`] that adds a bug.
 pub(super) struct BrokenTransport {
     wire: Wire,
     bug: Bug,
-    /// Whether any queue has been full. `Bug::OneLane` then refuses all messages.
+    /// Whether any queue has been full. `Bug::SingleQueue` then refuses all messages.
     full: bool,
-    /// Whether a snapshot transfer is running. Only `Bug::SecondWaits` uses this flag.
+    /// Whether a snapshot transfer is running. Only `Bug::DelaysSecondTransfer` uses this flag.
     busy: bool,
 }
 
@@ -45,15 +45,15 @@ impl Transport for BrokenTransport {
     fn send(&mut self, to: NodeId, message: Message) -> Result<(), SendError> {
         let bulk = matches!(message, Message::AppendEntries(_));
         match self.bug {
-            Bug::LosesBulk if bulk => return Ok(()),
-            Bug::OneLane if self.full => return Err(SendError::Unavailable { to }),
+            Bug::LosesAppends if bulk => return Ok(()),
+            Bug::SingleQueue if self.full => return Err(SendError::Unavailable { to }),
             _ => {}
         }
         let sent = self.wire.send(to, message);
         self.full |= matches!(sent, Err(SendError::Unavailable { .. }));
         match sent {
             Err(SendError::Unavailable { .. }) if self.bug == Bug::NeverFull => Ok(()),
-            Err(SendError::UnknownPeer { .. }) if self.bug == Bug::KnowsEverybody => Ok(()),
+            Err(SendError::UnknownPeer { .. }) if self.bug == Bug::AcceptsUnknownPeers => Ok(()),
             sent => sent,
         }
     }
@@ -67,7 +67,7 @@ impl Transport for BrokenTransport {
     }
 
     fn send_snapshot(&mut self, to: NodeId, offer: SnapshotOffer, source: Box<dyn ChunkSource>) {
-        if self.bug == Bug::SecondWaits && std::mem::replace(&mut self.busy, true) {
+        if self.bug == Bug::DelaysSecondTransfer && std::mem::replace(&mut self.busy, true) {
             return;
         }
         self.wire.send_snapshot(to, offer, source);
@@ -75,7 +75,7 @@ impl Transport for BrokenTransport {
 
     fn accept_snapshot(&mut self, transfer: TransferId, sink: Box<dyn ChunkSink>) {
         match self.bug {
-            Bug::StartsOver => self.wire.accept_snapshot(transfer, Box::new(Forgetful(sink))),
+            Bug::ResendsChunks => self.wire.accept_snapshot(transfer, Box::new(NonResumingSink(sink))),
             _ => self.wire.accept_snapshot(transfer, sink),
         }
     }
@@ -86,9 +86,9 @@ impl Transport for BrokenTransport {
 }
 
 /// A snapshot sink that always reports that it has no chunks yet, so that the sender sends all chunks again.
-struct Forgetful(Box<dyn ChunkSink>);
+struct NonResumingSink(Box<dyn ChunkSink>);
 
-impl ChunkSink for Forgetful {
+impl ChunkSink for NonResumingSink {
     fn have(&mut self) -> io::Result<ChunkSet> {
         self.0.have().map(|_| ChunkSet::default())
     }
@@ -114,7 +114,7 @@ impl BrokenHarness {
     }
 
     /// The events that the node gets instead of `event`.
-    fn distort(&self, event: TransportEvent) -> Vec<TransportEvent> {
+    fn apply_bug(&self, event: TransportEvent) -> Vec<TransportEvent> {
         vec![match (self.bug, event) {
             (Bug::WrongSender, TransportEvent::Message { from, message }) => {
                 TransportEvent::Message { from: id(1 + from.get() % 3), message }
@@ -126,11 +126,11 @@ impl BrokenHarness {
                 append.blocks.pop();
                 TransportEvent::Message { from, message: Message::AppendEntries(append) }
             }
-            (Bug::EndsTwice, event @ TransportEvent::SnapshotSent { .. }) => {
+            (Bug::ReportsTransferTwice, event @ TransportEvent::SnapshotSent { .. }) => {
                 return vec![event.clone(), event];
             }
-            (Bug::NeverFails, TransportEvent::SnapshotSent { complete: false, .. })
-            | (Bug::Silent, TransportEvent::Unreachable { .. }) => return Vec::new(),
+            (Bug::HidesFailedTransfers, TransportEvent::SnapshotSent { complete: false, .. })
+            | (Bug::HidesLostMessages, TransportEvent::Unreachable { .. }) => return Vec::new(),
             (Bug::AlwaysComplete, TransportEvent::SnapshotReceived { from, offer, .. }) => {
                 TransportEvent::SnapshotReceived { from, offer, complete: true }
             }
@@ -144,7 +144,7 @@ impl TransportHarness for BrokenHarness {
 
     fn start(&mut self, number: u64, cluster_id: Option<ClusterId>) {
         let cluster_id =
-            if self.bug == Bug::AnyCluster { cluster_id.and(Some(ClusterId(1))) } else { cluster_id };
+            if self.bug == Bug::AcceptsAnyCluster { cluster_id.and(Some(ClusterId(1))) } else { cluster_id };
         self.inner.start(number, cluster_id);
         let wire = self.inner.transport(number).clone();
         self.transports.push((number, BrokenTransport { wire, bug: self.bug, full: false, busy: false }));
@@ -155,8 +155,8 @@ impl TransportHarness for BrokenHarness {
     }
 
     fn transport(&mut self, number: u64) -> &mut BrokenTransport {
-        let found = self.transports.iter_mut().find(|(started, _)| *started == number);
-        &mut found.expect("it was started").1
+        let entry = self.transports.iter_mut().find(|(started, _)| *started == number);
+        &mut entry.expect("it was started").1
     }
 
     fn run(&mut self) {
@@ -165,7 +165,7 @@ impl TransportHarness for BrokenHarness {
 
     fn events(&mut self, number: u64) -> Vec<TransportEvent> {
         let mut events: Vec<_> =
-            self.inner.events(number).into_iter().flat_map(|event| self.distort(event)).collect();
+            self.inner.events(number).into_iter().flat_map(|event| self.apply_bug(event)).collect();
         if self.bug == Bug::GreetsLate {
             events.sort_by_key(|event| matches!(event, TransportEvent::Greeted { .. }));
         }
@@ -175,7 +175,7 @@ impl TransportHarness for BrokenHarness {
         events
     }
 
-    fn set_link(&mut self, one: u64, other: u64, whole: bool) {
-        self.inner.set_link(one, other, whole);
+    fn set_link(&mut self, one: u64, other: u64, connected: bool) {
+        self.inner.set_link(one, other, connected);
     }
 }

@@ -8,7 +8,7 @@ use raft_core::snapshot::{ChunkSet, SnapshotInfo, SnapshotMeta, SnapshotOffer};
 use raft_core::types::{EntryId, LogIndex, Term};
 use serde::{Deserialize, Serialize};
 
-use super::{CodecError, Encoder, nothing_left, split_header};
+use super::{CodecError, Encoder, ensure_consumed, split_header};
 use crate::frame::{Frame, FramePart, WriteBuffer};
 
 const WHAT: &str = "snapshot message";
@@ -81,7 +81,7 @@ impl Encoder {
     /// # Errors
     /// [`CodecError::TooLong`]: the message exceeds the frame limits of `out`, and nothing was appended.
     pub fn snapshot(&mut self, message: &SnapshotMessage, out: &mut WriteBuffer) -> Result<(), CodecError> {
-        self.start(WHAT, &Header::of(message))?;
+        self.start(WHAT, &Header::from_message(message))?;
         let tail = match message {
             SnapshotMessage::Chunk { bytes, .. } => Some(bytes),
             _ => None,
@@ -98,7 +98,7 @@ impl SnapshotMessage {
     /// [`CodecError`]: the sender has a bug or uses another protocol. Close the connection.
     pub fn decode(frame: Frame) -> Result<Self, CodecError> {
         let (header, rest) = split_header::<Header>(WHAT, &frame.head)?;
-        nothing_left(WHAT, FramePart::Head, &rest)?;
+        ensure_consumed(WHAT, FramePart::Head, &rest)?;
         let message = match header {
             Header::Chunk { number, crc: expected } => {
                 let found = crc32fast::hash(&frame.tail);
@@ -115,13 +115,13 @@ impl SnapshotMessage {
             Header::Working => Self::Working,
             Header::Finished { complete } => Self::Finished { complete },
         };
-        nothing_left(WHAT, FramePart::Tail, &frame.tail)?;
+        ensure_consumed(WHAT, FramePart::Tail, &frame.tail)?;
         Ok(message)
     }
 }
 
 impl Header {
-    fn of(message: &SnapshotMessage) -> Self {
+    fn from_message(message: &SnapshotMessage) -> Self {
         match message {
             SnapshotMessage::Offer(offer) => Self::Offer(offer.into()),
             SnapshotMessage::Have { chunks, credit } => {

@@ -196,7 +196,7 @@ fn snapshot_frame_of(message: &SnapshotMessage) -> Frame {
     encode(|encoder, out| encoder.snapshot(message, out))
 }
 
-fn bytes_of(golden: &str) -> Frame {
+fn parse_golden(golden: &str) -> Frame {
     let (head, tail) = golden.split_once('|').unwrap();
     let bytes = |text: &str| {
         let digits: Vec<_> = text.bytes().filter(u8::is_ascii_hexdigit).collect();
@@ -209,7 +209,7 @@ fn bytes_of(golden: &str) -> Frame {
 #[test]
 fn each_message_encodes_to_its_golden_bytes_and_decodes_from_them() {
     for (message, golden) in messages() {
-        let golden = bytes_of(golden);
+        let golden = parse_golden(golden);
         let frame = frame_of(&message);
         assert_eq!(
             frame,
@@ -225,7 +225,7 @@ fn each_message_encodes_to_its_golden_bytes_and_decodes_from_them() {
 #[test]
 fn each_snapshot_message_encodes_to_its_golden_bytes_and_decodes_from_them() {
     for (message, golden) in snapshot_messages() {
-        let golden = bytes_of(golden);
+        let golden = parse_golden(golden);
         let frame = snapshot_frame_of(&message);
         assert_eq!(
             frame,
@@ -240,7 +240,7 @@ fn each_snapshot_message_encodes_to_its_golden_bytes_and_decodes_from_them() {
 
 #[test]
 fn a_truncated_or_extended_head_or_tail_is_an_error() {
-    let cut = |frame: &Frame, decodes: &dyn Fn(Frame) -> bool| {
+    let check_wrong_lengths = |frame: &Frame, decodes: &dyn Fn(Frame) -> bool| {
         for head in 0..frame.head.len() {
             assert!(
                 !decodes(Frame { head: frame.head.slice(..head), tail: frame.tail.clone() }),
@@ -258,10 +258,10 @@ fn a_truncated_or_extended_head_or_tail_is_an_error() {
         assert!(!decodes(Frame { head: frame.head.clone(), tail: longer(&frame.tail) }), "{frame:?}");
     };
     for (message, _) in messages() {
-        cut(&frame_of(&message), &|frame| decode_message(frame).is_ok());
+        check_wrong_lengths(&frame_of(&message), &|frame| decode_message(frame).is_ok());
     }
     for (message, _) in snapshot_messages() {
-        cut(&snapshot_frame_of(&message), &|frame| SnapshotMessage::decode(frame).is_ok());
+        check_wrong_lengths(&snapshot_frame_of(&message), &|frame| SnapshotMessage::decode(frame).is_ok());
     }
 }
 
@@ -337,7 +337,7 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_head_causes_no_panic(at in 0usize..1000, byte in any::<u8>()) {
+    fn a_corrupt_head_causes_no_panic(at in 0usize..1000, byte in any::<u8>()) {
         for (message, _) in messages() {
             let Frame { head, tail } = frame_of(&message);
             let mut head = head.to_vec();

@@ -36,10 +36,10 @@ pub(crate) struct Process {
 
 impl Process {
     /// Decodes the process identity that follows a `T` in a frame body.
-    fn after<T: DeserializeOwned>(body: &[u8]) -> Option<Self> {
+    fn decode_after<T: DeserializeOwned>(body: &[u8]) -> Option<Self> {
         let (_, incarnation) = decode_body::<(T, Incarnation)>(body).ok()?;
-        let stated = decode_body::<(T, Incarnation, Option<Descent>)>(body);
-        Some(Self { incarnation, descent: stated.ok().and_then(|(.., descent)| descent) })
+        let with_descent = decode_body::<(T, Incarnation, Option<Descent>)>(body);
+        Some(Self { incarnation, descent: with_descent.ok().and_then(|(.., descent)| descent) })
     }
 }
 
@@ -95,20 +95,20 @@ pub(crate) enum Purpose {
 const STREAM: u8 = 1;
 
 /// An incoming handshake request.
-pub(crate) struct Call {
+pub(crate) struct HandshakeRequest {
     pub hello: Hello,
     pub purpose: Purpose,
     pub process: Option<Process>,
 }
 
-impl Call {
+impl HandshakeRequest {
     pub(crate) fn incarnation(&self) -> Option<Incarnation> {
         self.process.map(|process| process.incarnation)
     }
 }
 
 /// Sends `hello` on a new connection, and checks the answer.
-pub(crate) async fn introduce(
+pub(crate) async fn initiate_handshake(
     mut stream: FramedStream,
     hello: &Hello,
     purpose: Purpose,
@@ -119,15 +119,15 @@ pub(crate) async fn introduce(
     let purpose = if purpose == Purpose::Stream { STREAM } else { 0 };
     stream.push(|_, out| match process {
         None => encode(&hello.opening, &(&hello.body, purpose, MINOR_BYTE), out),
-        Some(own) => encode(&hello.opening, &(&hello.body, purpose, own, MINOR_BYTE), out),
+        Some(local) => encode(&hello.opening, &(&hello.body, purpose, local, MINOR_BYTE), out),
     })?;
     stream.flush().await?;
     stream.read_preamble(Preamble::Peer).await?;
     let frame = stream.next_frame().await?;
     let (opening, body) = Opening::decode(&frame.head)?;
-    let process = Process::after::<AnswerBody>(body);
+    let process = Process::decode_after::<AnswerBody>(body);
     let minor_version = minor_version_after::<AnswerBody>(body);
-    let judged = match check_protocol(&hello.opening, &opening) {
+    let decision = match check_protocol(&hello.opening, &opening) {
         Err(refusal) => Err(refusal),
         Ok(()) => match decode_body(body)? {
             AnswerBody::Refused(refusal) => Err(refusal),
@@ -138,7 +138,7 @@ pub(crate) async fn introduce(
     };
     let (sender, receiver) = (hello.opening.node.clone(), opening.node.clone());
     let refused = |refusal| Refused { sender, receiver, refusal };
-    match judged {
+    match decision {
         Ok((body, objection)) => Ok(Dialed {
             stream,
             answer: Hello { opening, body },
@@ -175,24 +175,24 @@ pub(crate) struct Answered<T> {
     pub objection: Option<Refused>,
 }
 
-/// Waits for the caller's hello, and replies with the decision of `judge`. `own` contains this node's id,
+/// Waits for the caller's hello, and replies with the decision of `admit`. `local` contains this node's id,
 /// name and protocol versions for the reply.
-pub(crate) async fn answer<T, F: Future<Output = Result<Welcome<T>, Refusal>>>(
+pub(crate) async fn accept_handshake<T, F: Future<Output = Result<Welcome<T>, Refusal>>>(
     stream: BoxStream,
-    own: Opening,
+    local: Opening,
     timeouts: Timeouts,
-    judge: impl FnOnce(Call) -> F,
+    admit: impl FnOnce(HandshakeRequest) -> F,
 ) -> Result<Answered<T>, ConnectionError> {
     let stream = FramedStream::new(stream, HELLO_LIMITS, timeouts.stall);
-    timeout(timeouts.handshake, receive(stream, own, judge))
+    timeout(timeouts.handshake, receive(stream, local, admit))
         .await
         .unwrap_or(Err(ConnectionError::HandshakeTimeout(timeouts.handshake)))
 }
 
 async fn receive<T, F: Future<Output = Result<Welcome<T>, Refusal>>>(
     mut stream: FramedStream,
-    own: Opening,
-    judge: impl FnOnce(Call) -> F,
+    local: Opening,
+    admit: impl FnOnce(HandshakeRequest) -> F,
 ) -> Result<Answered<T>, ConnectionError> {
     if let Err(error) = stream.read_preamble(Preamble::Peer).await {
         if matches!(&error, ConnectionError::Preamble(other) if other.is_other_version()) {
@@ -205,32 +205,34 @@ async fn receive<T, F: Future<Output = Result<Welcome<T>, Refusal>>>(
     let frame = stream.next_frame().await?;
     let (opening, body) = Opening::decode(&frame.head)?;
     let minor_version = minor_version_after::<(HelloBody, u8)>(body);
-    let (sender, receiver) = (opening.node.clone(), own.node.clone());
+    let (sender, receiver) = (opening.node.clone(), local.node.clone());
     let refused = |refusal| Refused { sender, receiver, refusal };
-    let judged = match check_protocol(&opening, &own) {
+    let decision = match check_protocol(&opening, &local) {
         Err(refusal) => Err(refusal),
         Ok(()) => {
             let caller = Hello { body: decode_body(body)?, opening };
             let is_stream = matches!(decode_body::<(HelloBody, u8)>(body), Ok((_, STREAM)));
             let purpose = if is_stream { Purpose::Stream } else { Purpose::Lane };
-            let process = Process::after::<(HelloBody, u8)>(body);
-            judge(Call { hello: caller.clone(), purpose, process }).await.map(|welcome| (caller, welcome))
+            let process = Process::decode_after::<(HelloBody, u8)>(body);
+            admit(HandshakeRequest { hello: caller.clone(), purpose, process })
+                .await
+                .map(|welcome| (caller, welcome))
         }
     };
-    let body = match &judged {
+    let body = match &decision {
         Ok((_, Welcome { hello, objection, .. })) => {
             AnswerBody::Welcome { hello: hello.clone(), objection: objection.clone() }
         }
         Err(refusal) => AnswerBody::Refused(refusal.clone()),
     };
     stream.push_preamble(Preamble::Peer);
-    stream.push(|_, out| match &judged {
-        Ok((_, Welcome { process: Some(process), .. })) => encode(&own, &(body, process, MINOR_BYTE), out),
-        Ok(_) => encode(&own, &(body, MINOR_BYTE), out),
-        Err(_) => Answer { opening: own, body }.encode(out),
+    stream.push(|_, out| match &decision {
+        Ok((_, Welcome { process: Some(process), .. })) => encode(&local, &(body, process, MINOR_BYTE), out),
+        Ok(_) => encode(&local, &(body, MINOR_BYTE), out),
+        Err(_) => Answer { opening: local, body }.encode(out),
     })?;
     stream.flush().await?;
-    match judged {
+    match decision {
         Ok((caller, Welcome { admitted, objection, .. })) => {
             Ok(Answered { stream, caller, minor_version, admitted, objection: objection.map(refused) })
         }
@@ -248,9 +250,9 @@ fn check_protocol(sender: &Opening, receiver: &Opening) -> Result<(), Refusal> {
 
 /// Checks that the responder has the expected node id and cluster id. This is a defensive check, because any other node
 /// should have refused the hello.
-fn check_answer(hello: &HelloBody, answering: NodeId, answer: &HelloBody) -> Result<(), Refusal> {
+fn check_answer(hello: &HelloBody, responder_id: NodeId, answer: &HelloBody) -> Result<(), Refusal> {
     let Some(meant) = hello.receiver else { return Ok(()) };
-    if meant != answering {
+    if meant != responder_id {
         return Err(Refusal::WrongReceiver { meant: Some(meant) });
     }
     match (hello.cluster_id, answer.cluster_id) {
@@ -277,7 +279,7 @@ mod tests {
             (&[0x85], None, 1),
         ];
         for (bytes, incarnation, minor_version) in cases {
-            assert_eq!(Process::after::<()>(bytes).map(|process| process.incarnation.0), incarnation);
+            assert_eq!(Process::decode_after::<()>(bytes).map(|process| process.incarnation.0), incarnation);
             assert_eq!(minor_version_after::<()>(bytes), minor_version, "{bytes:?}");
         }
     }

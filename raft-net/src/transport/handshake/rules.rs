@@ -56,9 +56,9 @@ impl Receiver<'_> {
             Some(_) => None,
             None => {
                 let listed = self.configuration.is_some_and(|members| members.member(sender.id).is_some());
-                let named = self.configuration.and_then(|members| members.member_named(&sender.name));
+                let same_name = self.configuration.and_then(|members| members.member_named(&sender.name));
                 (!listed)
-                    .then(|| Refusal::UnknownSender { cluster_id, holder: named.map(|member| member.id) })
+                    .then(|| Refusal::UnknownSender { cluster_id, holder: same_name.map(|member| member.id) })
             }
         }
     }

@@ -7,7 +7,7 @@ use super::rules::Receiver;
 use super::*;
 use crate::frame::{FrameDecoder, FramePart};
 
-const HERE: u64 = 0xa;
+const RECEIVER: u64 = 0xa;
 const CALLER: u64 = 0xb;
 const CLUSTER: ClusterId = ClusterId(0xc1);
 
@@ -40,10 +40,10 @@ fn configuration(members: &[(u64, &str)]) -> Configuration {
 
 /// Returns whether a node of `cluster_id` accepts or refuses `hello`. The members of the cluster are n1 (the
 /// node itself) and n2 (with the id `second`).
-fn judge(cluster_id: Option<ClusterId>, second: u64, hello: &Hello) -> Result<(), Refusal> {
-    let configuration = configuration(&[(HERE, "n1"), (second, "n2")]);
+fn admit(cluster_id: Option<ClusterId>, second: u64, hello: &Hello) -> Result<(), Refusal> {
+    let configuration = configuration(&[(RECEIVER, "n1"), (second, "n2")]);
     let configuration = cluster_id.map(|_| &configuration);
-    Receiver { node_id: id(HERE), cluster_id, configuration }.admit(hello)
+    Receiver { node_id: id(RECEIVER), cluster_id, configuration }.admit(hello)
 }
 
 fn head_of(encode: impl FnOnce(&mut WriteBuffer) -> Result<(), CodecError>) -> Bytes {
@@ -55,43 +55,43 @@ fn head_of(encode: impl FnOnce(&mut WriteBuffer) -> Result<(), CodecError>) -> B
 
 #[test]
 fn a_member_that_names_this_nodes_id_is_accepted() {
-    let hello = caller().hello(Lane::Append, Some(id(HERE)));
-    assert_eq!(judge(Some(CLUSTER), CALLER, &hello), Ok(()));
+    let hello = caller().hello(Lane::Append, Some(id(RECEIVER)));
+    assert_eq!(admit(Some(CLUSTER), CALLER, &hello), Ok(()));
 }
 
 #[test]
 fn a_sender_of_this_cluster_is_accepted_even_if_the_configuration_does_not_list_it() {
-    let hello = caller().hello(Lane::Control, Some(id(HERE)));
-    assert_eq!(judge(Some(CLUSTER), 0xdead, &hello), Ok(()));
+    let hello = caller().hello(Lane::Control, Some(id(RECEIVER)));
+    assert_eq!(admit(Some(CLUSTER), 0xdead, &hello), Ok(()));
 }
 
 #[test]
 fn a_node_without_a_cluster_accepts_a_member_of_one() {
-    let hello = caller().hello(Lane::Control, Some(id(HERE)));
-    assert_eq!(judge(None, CALLER, &hello), Ok(()));
+    let hello = caller().hello(Lane::Control, Some(id(RECEIVER)));
+    assert_eq!(admit(None, CALLER, &hello), Ok(()));
 }
 
 #[test]
 fn a_listed_node_without_a_cluster_is_accepted() {
-    let hello = Local { cluster_id: None, ..caller() }.hello(Lane::Control, Some(id(HERE)));
-    assert_eq!(judge(Some(CLUSTER), CALLER, &hello), Ok(()));
+    let hello = Local { cluster_id: None, ..caller() }.hello(Lane::Control, Some(id(RECEIVER)));
+    assert_eq!(admit(Some(CLUSTER), CALLER, &hello), Ok(()));
 }
 
 #[test]
 fn a_node_of_another_cluster_is_refused() {
     let other = ClusterId(0xc2);
-    let hello = Local { cluster_id: Some(other), ..caller() }.hello(Lane::Control, Some(id(HERE)));
+    let hello = Local { cluster_id: Some(other), ..caller() }.hello(Lane::Control, Some(id(RECEIVER)));
     let refusal = Refusal::WrongCluster { sender: other, receiver: CLUSTER };
-    assert_eq!(judge(Some(CLUSTER), CALLER, &hello), Err(refusal));
+    assert_eq!(admit(Some(CLUSTER), CALLER, &hello), Err(refusal));
 }
 
 #[test]
 fn a_node_that_connects_to_itself_may_only_greet() {
-    let here = Local { node_id: id(HERE), name: "n1".into(), ..caller() };
+    let here = Local { node_id: id(RECEIVER), name: "n1".into(), ..caller() };
     let hello = here.hello(Lane::Control, Some(id(CALLER)));
-    assert_eq!(judge(Some(CLUSTER), CALLER, &hello), Err(Refusal::SameNode));
+    assert_eq!(admit(Some(CLUSTER), CALLER, &hello), Err(Refusal::SameNode));
     let greeting = here.hello(Lane::Greeting, None);
-    let receiver = Receiver { node_id: id(HERE), cluster_id: Some(CLUSTER), configuration: None };
+    let receiver = Receiver { node_id: id(RECEIVER), cluster_id: Some(CLUSTER), configuration: None };
     assert_eq!(receiver.objection(&greeting), None);
 }
 
@@ -99,8 +99,8 @@ fn a_node_that_connects_to_itself_may_only_greet() {
 fn a_sender_that_expects_another_node_or_no_particular_one_is_refused() {
     for meant in [Some(id(0xd)), None] {
         let hello = caller().hello(Lane::Control, meant);
-        assert_eq!(judge(Some(CLUSTER), CALLER, &hello), Err(Refusal::WrongReceiver { meant }));
-        assert_eq!(judge(None, CALLER, &hello), Err(Refusal::WrongReceiver { meant }));
+        assert_eq!(admit(Some(CLUSTER), CALLER, &hello), Err(Refusal::WrongReceiver { meant }));
+        assert_eq!(admit(None, CALLER, &hello), Err(Refusal::WrongReceiver { meant }));
     }
 }
 
@@ -108,11 +108,14 @@ fn a_sender_that_expects_another_node_or_no_particular_one_is_refused() {
 fn an_unlisted_node_without_a_cluster_is_refused_with_the_id_of_the_member_that_has_its_name() {
     let wiped = Local { cluster_id: None, ..caller() };
     let refusal = Refusal::UnknownSender { cluster_id: CLUSTER, holder: Some(id(0xdead)) };
-    let hello = wiped.hello(Lane::Control, Some(id(HERE)));
-    assert_eq!(judge(Some(CLUSTER), 0xdead, &hello), Err(refusal.clone()));
-    let text =
-        Refused { sender: wiped.label(), receiver: NodeLabel { id: id(HERE), name: "n1".into() }, refusal }
-            .to_string();
+    let hello = wiped.hello(Lane::Control, Some(id(RECEIVER)));
+    assert_eq!(admit(Some(CLUSTER), 0xdead, &hello), Err(refusal.clone()));
+    let text = Refused {
+        sender: wiped.label(),
+        receiver: NodeLabel { id: id(RECEIVER), name: "n1".into() },
+        refusal,
+    }
+    .to_string();
     for part in
         ["n1 (000000000000000a)", "n2 (000000000000000b)", "000000000000dead", "Never restore an older copy"]
     {
@@ -120,7 +123,7 @@ fn an_unlisted_node_without_a_cluster_is_refused_with_the_id_of_the_member_that_
     }
 
     let fresh = Local { name: "n3".into(), ..wiped };
-    let hello = fresh.hello(Lane::Control, Some(id(HERE)));
+    let hello = fresh.hello(Lane::Control, Some(id(RECEIVER)));
     let refusal = Refusal::UnknownSender { cluster_id: CLUSTER, holder: None };
     assert!(
         refusal.to_string().contains(
@@ -128,15 +131,17 @@ fn an_unlisted_node_without_a_cluster_is_refused_with_the_id_of_the_member_that_
         ),
         "{refusal}"
     );
-    assert_eq!(judge(Some(CLUSTER), 0xdead, &hello), Err(refusal));
+    assert_eq!(admit(Some(CLUSTER), 0xdead, &hello), Err(refusal));
 }
 
 #[test]
-fn no_refusal_recommends_an_old_copy_or_a_program_of_another_crate() {
-    let stranger = |holder| Refusal::UnknownSender { cluster_id: CLUSTER, holder };
-    for refusal in
-        [Refusal::WrongReceiver { meant: Some(id(HERE)) }, stranger(Some(id(HERE))), stranger(None)]
-    {
+fn refusals_never_recommend_kvctl_or_restoring_an_old_directory() {
+    let unknown_sender = |holder| Refusal::UnknownSender { cluster_id: CLUSTER, holder };
+    for refusal in [
+        Refusal::WrongReceiver { meant: Some(id(RECEIVER)) },
+        unknown_sender(Some(id(RECEIVER))),
+        unknown_sender(None),
+    ] {
         let text = refusal.to_string();
         assert!(!text.contains("kvctl") && !text.contains("estore the directory"), "{text}");
         assert!(text.contains("make a single membership change on the leader"), "{text}");
@@ -145,17 +150,17 @@ fn no_refusal_recommends_an_old_copy_or_a_program_of_another_crate() {
 
 #[test]
 fn two_nodes_without_a_cluster_exchange_only_greetings() {
-    let hello = Local { cluster_id: None, ..caller() }.hello(Lane::Control, Some(id(HERE)));
-    assert_eq!(judge(None, CALLER, &hello), Err(Refusal::NoCluster));
-    let receiver = Receiver { node_id: id(HERE), cluster_id: None, configuration: None };
+    let hello = Local { cluster_id: None, ..caller() }.hello(Lane::Control, Some(id(RECEIVER)));
+    assert_eq!(admit(None, CALLER, &hello), Err(Refusal::NoCluster));
+    let receiver = Receiver { node_id: id(RECEIVER), cluster_id: None, configuration: None };
     assert_eq!(receiver.objection(&hello), None);
 }
 
 #[test]
 fn an_unknown_raft_group_is_refused() {
-    let mut hello = caller().hello(Lane::Control, Some(id(HERE)));
+    let mut hello = caller().hello(Lane::Control, Some(id(RECEIVER)));
     hello.body.group = 7;
-    assert_eq!(judge(Some(CLUSTER), CALLER, &hello), Err(Refusal::UnknownGroup { found: 7 }));
+    assert_eq!(admit(Some(CLUSTER), CALLER, &hello), Err(Refusal::UnknownGroup { found: 7 }));
 }
 
 #[test]
@@ -170,7 +175,7 @@ fn two_nodes_use_the_newest_protocol_version_that_both_support() {
 fn the_hello_and_the_answers_encode_to_their_golden_bytes() {
     let opening = b"\x01\0\x03\0\x0b\0\0\0\0\0\0\0\x02\0n2";
     let body = b"\x01\xc1\x01\x01\x01\x0a\0\x03b:1\x03b:2\x02\x03a:1\x03b:1";
-    let hello = caller().hello(Lane::Append, Some(id(HERE)));
+    let hello = caller().hello(Lane::Append, Some(id(RECEIVER)));
     assert_eq!(head_of(|out| hello.encode(out)), [&opening[..], body].concat());
 
     let answers = [
@@ -204,7 +209,7 @@ fn a_name_that_is_too_long_is_not_encoded() {
 
 #[test]
 fn a_truncated_hello_is_an_error_that_names_the_truncated_field() {
-    let head = head_of(|out| caller().hello(Lane::Append, Some(id(HERE))).encode(out));
+    let head = head_of(|out| caller().hello(Lane::Append, Some(id(RECEIVER))).encode(out));
     for length in 0..head.len() {
         let read = Opening::decode(&head[..length]).and_then(|(_, body)| decode_body::<HelloBody>(body));
         assert!(read.is_err(), "{length} bytes: {read:?}");

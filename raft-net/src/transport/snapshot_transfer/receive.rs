@@ -21,7 +21,7 @@ use crate::transport::framed_stream::FramedStream;
 use crate::transport::shared::Shared;
 
 /// While its disk or its link is busy, the receiver sends this many `Working` keepalives per stall timeout.
-const WORKING_PER_STALL: u32 = 4;
+const KEEPALIVES_PER_TIMEOUT: u32 = 4;
 
 /// Receives an offer from `from`, reports it to the local node, and receives the snapshot if the node
 /// accepts. An error means that the connection failed before the node accepted.
@@ -36,9 +36,9 @@ pub(crate) async fn receive_snapshot(
     let SnapshotMessage::Offer(offer) = SnapshotMessage::decode(frame)? else {
         return Err(ConnectionError::Unexpected { found: "snapshot message", expected: "offer" });
     };
-    let (transfer, mut decided) = shared.state().transfers.offered(from, &offer);
+    let (transfer, mut decision_rx) = shared.state().transfers.register_offer(from, &offer);
     shared.report(TransportEvent::SnapshotOffered { from, transfer, offer: offer.clone() }).await?;
-    let decision = cancel.run_until_cancelled(wait_for_decision(&mut stream, &mut decided)).await;
+    let decision = cancel.run_until_cancelled(wait_for_decision(&mut stream, &mut decision_rx)).await;
     match decision.unwrap_or(Err(ConnectionError::Superseded)) {
         Ok(None) => refuse(stream).await,
         Ok(Some(sink)) => {
@@ -58,8 +58,8 @@ pub(crate) async fn receive_snapshot(
         // If the node accepted the offer just as the connection ended, the node must still get
         // `SnapshotReceived`.
         Err(error) => {
-            decided.close();
-            match decided.try_recv() {
+            decision_rx.close();
+            match decision_rx.try_recv() {
                 Ok(Some(sink)) => {
                     drop(sink);
                     report_end(shared, from, offer, Err(error.into())).await
@@ -72,11 +72,11 @@ pub(crate) async fn receive_snapshot(
 
 async fn wait_for_decision(
     stream: &mut FramedStream,
-    decided: &mut oneshot::Receiver<Decision>,
+    decision_rx: &mut oneshot::Receiver<Decision>,
 ) -> Result<Decision, ConnectionError> {
     tokio::select! {
         biased;
-        decision = decided => Ok(decision.unwrap_or(None)),
+        decision = decision_rx => Ok(decision.unwrap_or(None)),
         error = stream.ended() => Err(error),
     }
 }
@@ -150,7 +150,7 @@ impl Receiving<'_> {
     }
 
     async fn receive(&mut self) -> Result<u64, TransferError> {
-        let chunks = self.on_sink("check", |sink| sink.have()).await?;
+        let chunks = self.call_sink("check", |sink| sink.have()).await?;
         let credit = self.shared.options.snapshot_window;
         send_message(&mut self.stream, &SnapshotMessage::Have { chunks, credit }).await?;
         let mut received = 0;
@@ -159,14 +159,14 @@ impl Receiving<'_> {
                 SnapshotMessage::Chunk { number, bytes } => {
                     received += bytes.len() as u64;
                     self.shared.statistics.bytes_received.add(bytes.len() as u64);
-                    self.on_sink("write", move |sink| sink.write_chunk(number, &bytes)).await?;
+                    self.call_sink("write", move |sink| sink.write_chunk(number, &bytes)).await?;
                     send_message(&mut self.stream, &SnapshotMessage::Credit { chunks: 1 }).await?;
                 }
                 SnapshotMessage::Done => break,
                 _ => return Err(unexpected("chunk or done")),
             }
         }
-        self.on_sink("finish", |sink| sink.finish()).await?;
+        self.call_sink("finish", |sink| sink.finish()).await?;
         Ok(received)
     }
 
@@ -175,9 +175,9 @@ impl Receiving<'_> {
     async fn next_frame(&mut self) -> Result<Frame, TransferError> {
         let stall_timeout = self.shared.options.stall_timeout;
         let mut silent_periods = 0;
-        while silent_periods < WORKING_PER_STALL {
+        while silent_periods < KEEPALIVES_PER_TIMEOUT {
             let buffered = self.stream.buffered();
-            let read = timeout(stall_timeout / WORKING_PER_STALL, async {
+            let read = timeout(stall_timeout / KEEPALIVES_PER_TIMEOUT, async {
                 match self.read_ahead.pop_front() {
                     Some(frame) => frame,
                     None => self.stream.next_frame().await,
@@ -196,7 +196,7 @@ impl Receiving<'_> {
     }
 
     /// Calls the sink on a background thread. Meanwhile, reads ahead, and sends `Working` at regular intervals.
-    async fn on_sink<T: Send + 'static>(
+    async fn call_sink<T: Send + 'static>(
         &mut self,
         doing: &'static str,
         call: impl FnOnce(&mut dyn ChunkSink) -> io::Result<T> + Send + 'static,
@@ -205,7 +205,7 @@ impl Receiving<'_> {
             self.sink.take().expect("the sink is missing only after a panic, which ends the transfer");
         let mut call = spawn_blocking(move || (call(&mut *sink), sink));
         let mut sent = Ok(());
-        let period = self.shared.options.stall_timeout / WORKING_PER_STALL;
+        let period = self.shared.options.stall_timeout / KEEPALIVES_PER_TIMEOUT;
         let mut keepalive = pin!(sleep(period));
         let ended = loop {
             let is_open = self.read_ahead.back().is_none_or(Result::is_ok);

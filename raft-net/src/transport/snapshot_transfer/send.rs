@@ -97,7 +97,7 @@ impl Sender<'_> {
                 return Err(error);
             }
             tracing::debug!(peer = %self.to, %error, "snapshot transfer interrupted; reconnecting");
-            sleep(backoff.pause()).await;
+            sleep(backoff.next_delay()).await;
         }
     }
 
@@ -159,7 +159,7 @@ async fn next_message(stream: &mut FramedStream) -> Result<SnapshotMessage, Tran
     loop {
         match SnapshotMessage::decode(stream.expect_frame().await?)? {
             SnapshotMessage::Working => {}
-            SnapshotMessage::Finished { complete: false } => return Err(TransferError::GivenUp),
+            SnapshotMessage::Finished { complete: false } => return Err(TransferError::Aborted),
             message => return Ok(message),
         }
     }

@@ -6,12 +6,12 @@ use raft_core::snapshot::{ChunkSet, ChunkSink, ChunkSource, SnapshotInfo, Snapsh
 use raft_core::types::{EntryId, LogIndex, Term};
 
 /// Length of a chunk, in bytes.
-pub(crate) const CHUNK: usize = 1000;
+pub(crate) const CHUNK_BYTES: usize = 1000;
 
 /// The offer of a snapshot file of `length` bytes.
 pub(crate) fn offer(length: u64) -> SnapshotOffer {
     let meta = SnapshotMeta { last: EntryId::new(Term(1), LogIndex(99)), ..SnapshotMeta::NONE };
-    let info = SnapshotInfo { meta, length, chunk_bytes: CHUNK as u32, digest: [7; 32] };
+    let info = SnapshotInfo { meta, length, chunk_bytes: CHUNK_BYTES as u32, digest: [7; 32] };
     SnapshotOffer { term: Term(2), info }
 }
 
@@ -83,9 +83,9 @@ impl Sink {
         Self { offer, have, fault, received, finishing: Box::new(|| ()) }
     }
 
-    fn fail_if(&self, here: Fault) -> io::Result<()> {
-        match self.fault == Some(here) {
-            true => Err(io::Error::other(format!("disk full at {here:?}"))),
+    fn fail_if(&self, fault: Fault) -> io::Result<()> {
+        match self.fault == Some(fault) {
+            true => Err(io::Error::other(format!("disk full at {fault:?}"))),
             false => Ok(()),
         }
     }

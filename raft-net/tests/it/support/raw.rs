@@ -8,16 +8,16 @@ use raft_net::preamble::Preamble;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use super::{LIMITS, PATIENCE};
+use super::{LIMITS, WAIT_TIMEOUT};
 
 /// One end of a connection that the test controls frame by frame.
-pub(crate) struct Raw {
+pub(crate) struct RawPeer {
     pub stream: BoxStream,
     inbox: BytesMut,
     decoder: FrameDecoder,
 }
 
-impl Raw {
+impl RawPeer {
     pub(crate) fn new(stream: BoxStream) -> Self {
         Self { stream, inbox: BytesMut::new(), decoder: FrameDecoder::new(LIMITS) }
     }
@@ -28,16 +28,20 @@ impl Raw {
     }
 
     /// Connects, sends `hello` and waits for the answer.
-    pub(crate) async fn call(connector: &dyn Connector, address: &str, hello: &Hello) -> (Self, AnswerBody) {
+    pub(crate) async fn handshake(
+        connector: &dyn Connector,
+        address: &str,
+        hello: &Hello,
+    ) -> (Self, AnswerBody) {
         let mut raw = Self::connect(connector, address).await;
         raw.write(&Preamble::Peer.bytes()).await;
         raw.send(|_, out| hello.encode(out)).await;
-        let answer = raw.take_answer().await;
+        let answer = raw.read_answer().await;
         (raw, answer)
     }
 
     /// Waits for the answer to a hello.
-    pub(crate) async fn take_answer(&mut self) -> AnswerBody {
+    pub(crate) async fn read_answer(&mut self) -> AnswerBody {
         self.read_preamble().await;
         let frame = self.frame().await.expect("an answer");
         let (_, body) = Opening::decode(&frame.head).unwrap();
@@ -46,7 +50,7 @@ impl Raw {
 
     /// Accepts a connection and waits for the caller's hello.
     pub(crate) async fn accept(listener: &mut dyn Listener) -> (Self, Hello) {
-        let accepted = timeout(PATIENCE, listener.accept()).await.expect("a caller in time").unwrap();
+        let accepted = timeout(WAIT_TIMEOUT, listener.accept()).await.expect("a caller in time").unwrap();
         let mut raw = Self::new(accepted.stream);
         raw.read_preamble().await;
         let frame = raw.frame().await.expect("a hello");
@@ -56,14 +60,15 @@ impl Raw {
     }
 
     /// Sends an answer to a hello.
-    pub(crate) async fn answer(&mut self, answer: Answer) {
+    pub(crate) async fn send_answer(&mut self, send_answer: Answer) {
         self.write(&Preamble::Peer.bytes()).await;
-        self.send(|_, out| answer.encode(out)).await;
+        self.send(|_, out| send_answer.encode(out)).await;
     }
 
     pub(crate) async fn welcome(&mut self, hello: Hello) {
         let Hello { opening, body } = hello;
-        self.answer(Answer { opening, body: AnswerBody::Welcome { hello: body, objection: None } }).await;
+        self.send_answer(Answer { opening, body: AnswerBody::Welcome { hello: body, objection: None } })
+            .await;
     }
 
     pub(crate) async fn write(&mut self, bytes: &[u8]) {
@@ -90,7 +95,7 @@ impl Raw {
     }
 
     /// Sends a frame whose last bit is flipped.
-    pub(crate) async fn send_damaged(
+    pub(crate) async fn send_corrupt(
         &mut self,
         encode: impl FnOnce(&mut Encoder, &mut WriteBuffer) -> Result<(), CodecError>,
     ) {
@@ -137,7 +142,7 @@ impl Raw {
 
     /// Reads some bytes. Returns 0 if the stream has ended or was reset.
     async fn read_some(&mut self) -> usize {
-        let read = timeout(PATIENCE, self.stream.read_buf(&mut self.inbox)).await;
+        let read = timeout(WAIT_TIMEOUT, self.stream.read_buf(&mut self.inbox)).await;
         read.expect("bytes or the end in time").unwrap_or(0)
     }
 }

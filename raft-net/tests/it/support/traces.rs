@@ -15,7 +15,9 @@ impl Traces {
         // One subscriber serves the whole process and separates the lines by thread. With a subscriber for
         // each test, two tests that start at the same time could affect each other.
         static SUBSCRIBER: Once = Once::new();
-        SUBSCRIBER.call_once(|| tracing_subscriber::fmt().with_ansi(false).with_writer(|| OwnText).init());
+        SUBSCRIBER.call_once(|| {
+            tracing_subscriber::fmt().with_ansi(false).with_writer(|| ThreadLocalWriter).init()
+        });
         TEXT.with_borrow_mut(Vec::clear);
         Self(())
     }
@@ -23,8 +25,8 @@ impl Traces {
     /// Lines that contain all of `parts`.
     pub(crate) fn lines_with(&self, parts: &[&str]) -> Vec<String> {
         let text = TEXT.with_borrow(|text| String::from_utf8(text.clone())).unwrap();
-        let found = |line: &&str| parts.iter().all(|part| line.contains(part));
-        text.lines().filter(found).map(str::to_owned).collect()
+        let is_match = |line: &&str| parts.iter().all(|part| line.contains(part));
+        text.lines().filter(is_match).map(str::to_owned).collect()
     }
 
     #[track_caller]
@@ -34,9 +36,9 @@ impl Traces {
     }
 }
 
-struct OwnText;
+struct ThreadLocalWriter;
 
-impl io::Write for OwnText {
+impl io::Write for ThreadLocalWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         TEXT.with_borrow_mut(|text| text.extend_from_slice(bytes));
         Ok(bytes.len())

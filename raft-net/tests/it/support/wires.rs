@@ -8,9 +8,9 @@ use tokio::io::{copy_bidirectional, duplex};
 use tokio::sync::watch;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Wire {
+enum LinkState {
     #[default]
-    Whole,
+    Up,
     Frozen,
     Cut,
 }
@@ -19,27 +19,27 @@ enum Wire {
 #[derive(Clone, Default)]
 pub(crate) struct Wires {
     pub network: MemoryNetwork,
-    addresses: Arc<Mutex<BTreeMap<String, watch::Sender<Wire>>>>,
+    addresses: Arc<Mutex<BTreeMap<String, watch::Sender<LinkState>>>>,
 }
 
 impl Wires {
     /// Breaks the connections to `address` and refuses new ones.
     pub(crate) fn cut(&self, address: &str) {
-        self.set(address, Wire::Cut);
+        self.set(address, LinkState::Cut);
     }
 
     /// Freezes all connections to `address`, including later ones. A frozen connection stays open, but
     /// transfers no more bytes.
     pub(crate) fn freeze(&self, address: &str) {
-        self.set(address, Wire::Frozen);
+        self.set(address, LinkState::Frozen);
     }
 
     /// Allows new connections to `address`.
     pub(crate) fn repair(&self, address: &str) {
-        self.set(address, Wire::Whole);
+        self.set(address, LinkState::Up);
     }
 
-    fn set(&self, address: &str, wire: Wire) {
+    fn set(&self, address: &str, wire: LinkState) {
         self.addresses.lock().unwrap().entry(address.to_owned()).or_default().send_replace(wire);
     }
 }
@@ -48,28 +48,28 @@ impl Wires {
 impl Connector for Wires {
     async fn connect(&self, address: &str) -> io::Result<BoxStream> {
         let wire = self.addresses.lock().unwrap().entry(address.to_owned()).or_default().subscribe();
-        if *wire.borrow() == Wire::Cut {
+        if *wire.borrow() == LinkState::Cut {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
         let mut far = self.network.connect(address).await?;
         let (near, mut middle) = duplex(1024);
         tokio::spawn(async move {
-            if *wire.borrow() == Wire::Whole {
+            if *wire.borrow() == LinkState::Up {
                 tokio::select! {
                     _ended = copy_bidirectional(&mut middle, &mut far) => return,
-                    () = becomes(wire.clone(), Wire::Cut) => return,
-                    () = becomes(wire.clone(), Wire::Frozen) => {}
+                    () = wait_for_state(wire.clone(), LinkState::Cut) => return,
+                    () = wait_for_state(wire.clone(), LinkState::Frozen) => {}
                 }
             }
             // A frozen connection cannot resume, because freezing drops the bytes in flight. Keep both ends
             // open until the test cuts the connection.
-            becomes(wire, Wire::Cut).await;
+            wait_for_state(wire, LinkState::Cut).await;
             drop((middle, far));
         });
         Ok(Box::new(near))
     }
 }
 
-async fn becomes(mut wire: watch::Receiver<Wire>, state: Wire) {
-    let _network_gone = wire.wait_for(|&now| now == state).await.is_err();
+async fn wait_for_state(mut wire: watch::Receiver<LinkState>, state: LinkState) {
+    let _network_gone = wire.wait_for(|&current| current == state).await.is_err();
 }

@@ -18,15 +18,15 @@ use crate::workspace::Package;
 /// Traits that the compiler implements, and that stable Rust cannot name.
 const UNSTABLE_TRAITS: [&str; 2] = ["StructuralPartialEq", "TrivialClone"];
 
-/// Returns the facts of a library. `all` contains the crates that it may re-export from.
-pub(super) fn of(library: &Library<'_>, all: &[Library<'_>]) -> BTreeSet<String> {
+/// Returns the facts of a library. `libraries` contains the crates that it may re-export from.
+pub(super) fn collect(library: &Library<'_>, libraries: &[Library<'_>]) -> BTreeSet<String> {
     let mut facts = features(library.package);
-    for (path, export) in exports::of(library, all) {
+    for (path, export) in exports::collect(library, libraries) {
         match export {
-            Export::Own(docs, item) => {
-                Facts { docs, text: Signatures(docs), all: &mut facts }.item(&path, item)
+            Export::Workspace(docs, item) => {
+                FactCollector { docs, signatures: Signatures(docs), output: &mut facts }.item(&path, item)
             }
-            Export::Foreign(name) => facts.extend([format!("{path} use {name}")]),
+            Export::External(name) => facts.extend([format!("{path} use {name}")]),
         }
     }
     facts
@@ -47,15 +47,15 @@ fn features(package: &Package) -> BTreeSet<String> {
 }
 
 /// Collects the facts about items that the crate `docs` defines.
-struct Facts<'a> {
+struct FactCollector<'a> {
     docs: &'a Crate,
-    text: Signatures<'a>,
-    all: &'a mut BTreeSet<String>,
+    signatures: Signatures<'a>,
+    output: &'a mut BTreeSet<String>,
 }
 
-impl<'a> Facts<'a> {
+impl<'a> FactCollector<'a> {
     fn add(&mut self, path: &str, fact: &str) {
-        self.all.insert(format!("{path} {fact}"));
+        self.output.insert(format!("{path} {fact}"));
     }
 
     fn items(&self, ids: impl IntoIterator<Item = &'a Id>) -> Vec<&'a Item> {
@@ -69,53 +69,53 @@ impl<'a> Facts<'a> {
     }
 
     fn item(&mut self, path: &str, item: &'a Item) {
-        let text = self.text;
-        let is_open = item.attrs.contains(&Attribute::NonExhaustive);
+        let signatures = self.signatures;
+        let is_non_exhaustive = item.attrs.contains(&Attribute::NonExhaustive);
         let fact = match &item.inner {
             ItemEnum::Module(_) => "mod".to_owned(),
-            ItemEnum::Function(function) => text.function(function),
-            ItemEnum::StructField(type_) => format!("field {}", text.type_(type_)),
-            ItemEnum::Struct(structure) => self.structure(path, structure, is_open),
-            ItemEnum::Variant(variant) => self.variant(path, variant, is_open),
+            ItemEnum::Function(function) => signatures.function(function),
+            ItemEnum::StructField(type_) => format!("field {}", signatures.type_(type_)),
+            ItemEnum::Struct(structure) => self.structure(path, structure, is_non_exhaustive),
+            ItemEnum::Variant(variant) => self.variant(path, variant, is_non_exhaustive),
             ItemEnum::Trait(trait_) => self.trait_(path, trait_),
             ItemEnum::Enum(enumeration) => {
                 let variants = self.items(&enumeration.variants);
                 self.members(path, &variants);
                 self.impls(path, &enumeration.impls);
-                if !is_open {
+                if !is_non_exhaustive {
                     self.add(path, &format!("exhaustive {{{}}}", names(&variants)));
                 }
-                format!("enum{}", text.generics(&enumeration.generics))
+                format!("enum{}", signatures.generics(&enumeration.generics))
             }
             ItemEnum::Union(union) => {
                 self.members(path, &self.items(&union.fields));
                 self.impls(path, &union.impls);
-                format!("union{}", text.generics(&union.generics))
+                format!("union{}", signatures.generics(&union.generics))
             }
             ItemEnum::TypeAlias(alias) => {
-                format!("type{} = {}", text.generics(&alias.generics), text.type_(&alias.type_))
+                format!("type{} = {}", signatures.generics(&alias.generics), signatures.type_(&alias.type_))
             }
             ItemEnum::AssocType { generics, bounds, .. } => {
-                format!("type{}{}", text.generics(generics), text.bounds(": ", bounds))
+                format!("type{}{}", signatures.generics(generics), signatures.bounds(": ", bounds))
             }
             ItemEnum::Constant { type_, .. } | ItemEnum::AssocConst { type_, .. } => {
-                format!("const {}", text.type_(type_))
+                format!("const {}", signatures.type_(type_))
             }
             ItemEnum::Static(value) => {
-                format!("static {}{}", when(value.is_mutable, "mut "), text.type_(&value.type_))
+                format!("static {}{}", when(value.is_mutable, "mut "), signatures.type_(&value.type_))
             }
             other => format!("{:?}", other.item_kind()).to_lowercase(),
         };
-        self.add(path, &format!("{}{fact}", when(is_open, "non_exhaustive ")));
+        self.add(path, &format!("{}{fact}", when(is_non_exhaustive, "non_exhaustive ")));
     }
 
-    fn structure(&mut self, path: &str, structure: &'a Struct, is_open: bool) -> String {
+    fn structure(&mut self, path: &str, structure: &'a Struct, is_non_exhaustive: bool) -> String {
         let (fields, all_public) = match &structure.kind {
             StructKind::Unit => (Vec::new(), true),
             StructKind::Tuple(ids) => (self.items(ids.iter().flatten()), ids.iter().all(Option::is_some)),
             StructKind::Plain { fields, has_stripped_fields } => (self.items(fields), !has_stripped_fields),
         };
-        if all_public && !is_open {
+        if all_public && !is_non_exhaustive {
             let shape = match structure.kind {
                 StructKind::Unit => "unit".to_owned(),
                 StructKind::Tuple(_) => format!("({})", names(&fields)),
@@ -125,13 +125,13 @@ impl<'a> Facts<'a> {
         }
         self.members(path, &fields);
         self.impls(path, &structure.impls);
-        format!("struct{}", self.text.generics(&structure.generics))
+        format!("struct{}", self.signatures.generics(&structure.generics))
     }
 
     /// Describes a variant. If it is exhaustive, the fact lists its fields, so adding one is reported as breaking.
-    fn variant(&mut self, path: &str, variant: &'a Variant, is_open: bool) -> String {
+    fn variant(&mut self, path: &str, variant: &'a Variant, is_non_exhaustive: bool) -> String {
         let field = |item: &Item| match &item.inner {
-            ItemEnum::StructField(type_) => self.text.type_(type_),
+            ItemEnum::StructField(type_) => self.signatures.type_(type_),
             _ => String::new(),
         };
         let (fields, shape) = match &variant.kind {
@@ -148,11 +148,11 @@ impl<'a> Facts<'a> {
                 (fields, format!(" {{{shape}}}"))
             }
         };
-        if is_open {
+        if is_non_exhaustive {
             self.members(path, &fields);
         }
         let number = list(" = ", variant.discriminant.iter().map(|number| number.value.clone()), "");
-        format!("variant{}{number}", when(!is_open, &shape))
+        format!("variant{}{number}", when(!is_non_exhaustive, &shape))
     }
 
     fn trait_(&mut self, path: &str, trait_: &'a Trait) -> String {
@@ -171,17 +171,17 @@ impl<'a> Facts<'a> {
         for item in self.items(&trait_.implementations) {
             if let ItemEnum::Impl(block) = &item.inner
                 && block.blanket_impl.is_none()
-                && !self.is_own(&block.for_)
+                && !self.is_local(&block.for_)
             {
                 self.trait_impl(path, block);
             }
         }
         let (generics, bounds) =
-            (self.text.generics(&trait_.generics), self.text.bounds(": ", &trait_.bounds));
+            (self.signatures.generics(&trait_.generics), self.signatures.bounds(": ", &trait_.bounds));
         format!("{}trait{generics}{bounds}", when(trait_.is_unsafe, "unsafe "))
     }
 
-    fn is_own(&self, type_: &Type) -> bool {
+    fn is_local(&self, type_: &Type) -> bool {
         let Type::ResolvedPath(path) = type_ else { return false };
         self.docs.paths.get(&path.id).is_some_and(|summary| summary.crate_id == 0)
     }
@@ -199,35 +199,36 @@ impl<'a> Facts<'a> {
 
     /// Records an inherent impl's items, each with the impl block's bounds, since those restrict callers too.
     fn inherent_impl(&mut self, path: &str, block: &'a Impl) {
-        let (generics, type_) = (&block.generics, self.text.type_(&block.for_));
-        let (parameters, conditions) =
-            (self.text.parameters(&generics.params), self.text.conditions(generics));
-        let context = format!(" in impl{parameters} {type_}{conditions}");
+        let (generics, type_) = (&block.generics, self.signatures.type_(&block.for_));
+        let (parameters, where_clause) =
+            (self.signatures.parameters(&generics.params), self.signatures.where_clause(generics));
+        let context = format!(" in impl{parameters} {type_}{where_clause}");
         let mut members = BTreeSet::new();
-        Facts { all: &mut members, ..*self }.members(path, &self.items(&block.items));
-        self.all.extend(members.into_iter().map(|fact| fact + when(type_.contains('<'), &context)));
+        FactCollector { output: &mut members, ..*self }.members(path, &self.items(&block.items));
+        self.output.extend(members.into_iter().map(|fact| fact + when(type_.contains('<'), &context)));
     }
 
     fn trait_impl(&mut self, path: &str, block: &'a Impl) {
-        let text = self.text;
-        let trait_ = block.trait_.as_ref().map(|trait_| text.path(trait_)).unwrap_or_default();
-        let is_minor = block.is_synthetic && trait_ != "Send" && trait_ != "Sync";
-        if is_minor || UNSTABLE_TRAITS.contains(&trait_.as_str()) {
+        let signatures = self.signatures;
+        let trait_ = block.trait_.as_ref().map(|trait_| signatures.path(trait_)).unwrap_or_default();
+        let is_ignored_auto_trait = block.is_synthetic && trait_ != "Send" && trait_ != "Sync";
+        if is_ignored_auto_trait || UNSTABLE_TRAITS.contains(&trait_.as_str()) {
             return;
         }
         let mut types = BTreeSet::new();
         for item in self.items(&block.items) {
             if let ItemEnum::AssocType { type_, .. } = &item.inner {
-                types.insert(format!("{}{}", name(item), text.optional("=", type_.as_ref())));
+                types.insert(format!("{}{}", name(item), signatures.optional("=", type_.as_ref())));
             }
         }
         let types = list("{", types.into_iter(), "}");
-        let (parameters, type_) = (text.parameters(&block.generics.params), text.type_(&block.for_));
-        let is_implied = parameters.is_empty() && path.rsplit("::").next() == Some(&type_);
-        let (target, conditions) = (format!(" for {type_}"), text.conditions(&block.generics));
+        let (parameters, type_) =
+            (signatures.parameters(&block.generics.params), signatures.type_(&block.for_));
+        let omit_target = parameters.is_empty() && path.rsplit("::").next() == Some(&type_);
+        let (target, where_clause) = (format!(" for {type_}"), signatures.where_clause(&block.generics));
         self.add(
             path,
-            &format!("impl{parameters} {trait_}{types}{}{conditions}", when(!is_implied, &target)),
+            &format!("impl{parameters} {trait_}{types}{}{where_clause}", when(!omit_target, &target)),
         );
     }
 }

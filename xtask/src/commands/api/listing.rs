@@ -39,9 +39,9 @@ impl Listing {
     }
 
     /// Describes each released fact that no longer holds.
-    pub(super) fn breaks(&self, current: &BTreeSet<String>) -> Vec<String> {
+    pub(super) fn breaking_changes(&self, current: &BTreeSet<String>) -> Vec<String> {
         let released = self.facts();
-        released.difference(current).filter_map(|fact| describe(fact, &released, current)).collect()
+        released.difference(current).filter_map(|fact| describe_change(fact, &released, current)).collect()
     }
 
     /// Adds the facts that are new. Every existing line stays as it is.
@@ -61,13 +61,13 @@ impl Listing {
 }
 
 /// Describes how a released fact was changed or removed. Returns `None` if the change is not breaking.
-fn describe(fact: &str, released: &BTreeSet<String>, current: &BTreeSet<String>) -> Option<String> {
+fn describe_change(fact: &str, released: &BTreeSet<String>, current: &BTreeSet<String>) -> Option<String> {
     let (path, old) = fact.split_once(' ').unwrap_or((fact, ""));
     let prefix = format!("{path} ");
     let same_path = current.range(prefix.clone()..).take_while(|other| other.starts_with(&prefix));
-    let mut successors = same_path.filter(|other| kind(&other[prefix.len()..]) == kind(old));
-    let successor = successors.find(|other| kind(old) == "requires" || !released.contains(*other));
-    let Some(new) = successor.map(|other| &other[prefix.len()..]).filter(|_| kind(old) != "impl") else {
+    let mut candidates = same_path.filter(|other| kind(&other[prefix.len()..]) == kind(old));
+    let replacement = candidates.find(|other| kind(old) == "requires" || !released.contains(*other));
+    let Some(new) = replacement.map(|other| &other[prefix.len()..]).filter(|_| kind(old) != "impl") else {
         return Some(format!("gone: {fact}"));
     };
     let added = names(new).difference(&names(old)).copied().collect::<Vec<_>>().join(", ");

@@ -31,13 +31,13 @@ pub(super) const fn when(condition: bool, word: &str) -> &str {
 impl Signatures<'_> {
     pub(super) fn function(self, function: &Function) -> String {
         let Generics { params, .. } = &function.generics;
-        let (header, call) = (header(&function.header), self.call(&function.sig));
-        format!("{header}{}{call}{}", self.parameters(params), self.conditions(&function.generics))
+        let (header, call) = (header(&function.header), self.inputs_and_output(&function.sig));
+        format!("{header}{}{call}{}", self.parameters(params), self.where_clause(&function.generics))
     }
 
     /// The generic parameters and the `where` clause.
     pub(super) fn generics(self, generics: &Generics) -> String {
-        self.parameters(&generics.params) + &self.conditions(generics)
+        self.parameters(&generics.params) + &self.where_clause(generics)
     }
 
     pub(super) fn type_(self, type_: &Type) -> String {
@@ -46,11 +46,14 @@ impl Signatures<'_> {
             Type::Generic(name) | Type::Primitive(name) => name.clone(),
             Type::DynTrait(object) => {
                 let traits = object.traits.iter();
-                let traits = traits.map(|one| self.binder(&one.generic_params) + &self.path(&one.trait_));
+                let traits =
+                    traits.map(|bound| self.binder(&bound.generic_params) + &self.path(&bound.trait_));
                 format!("dyn {}", join(traits.chain(object.lifetime.clone()), " + "))
             }
             Type::FunctionPointer(pointer) => {
-                self.binder(&pointer.generic_params) + &header(&pointer.header) + &self.call(&pointer.sig)
+                self.binder(&pointer.generic_params)
+                    + &header(&pointer.header)
+                    + &self.inputs_and_output(&pointer.sig)
             }
             Type::Tuple(types) => format!("({}{})", self.types(types), when(types.len() == 1, ",")),
             Type::Slice(element) => format!("[{}]", self.type_(element)),
@@ -73,8 +76,8 @@ impl Signatures<'_> {
 
     /// Formats a path using the item's original name, so that import aliases do not affect the output.
     pub(super) fn path(self, path: &Path) -> String {
-        let defined = self.0.paths.get(&path.id).and_then(|summary| summary.path.last());
-        let name = defined.unwrap_or(&path.path).rsplit("::").next().unwrap_or_default();
+        let original_name = self.0.paths.get(&path.id).and_then(|summary| summary.path.last());
+        let name = original_name.unwrap_or(&path.path).rsplit("::").next().unwrap_or_default();
         format!("{name}{}", self.arguments(path.args.as_deref()))
     }
 
@@ -105,7 +108,7 @@ impl Signatures<'_> {
         join(types.iter().map(|type_| self.type_(type_)), ", ")
     }
 
-    fn call(self, signature: &FunctionSignature) -> String {
+    fn inputs_and_output(self, signature: &FunctionSignature) -> String {
         let inputs = signature.inputs.iter().map(|(name, type_)| match (name.as_str(), self.type_(type_)) {
             ("self", text) if text.ends_with("Self") => text.replace("Self", "self"),
             ("self", text) => format!("self: {text}"),
@@ -128,7 +131,7 @@ impl Signatures<'_> {
                     GenericArg::Const(constant) => constant.expr.clone(),
                     GenericArg::Infer => "_".to_owned(),
                 });
-                list("<", args.chain(constraints.iter().map(|one| self.constraint(one))), ">")
+                list("<", args.chain(constraints.iter().map(|constraint| self.constraint(constraint))), ">")
             }
             Some(GenericArgs::Parenthesized { inputs, output }) => {
                 format!("({}){}", self.types(inputs), self.optional(" -> ", output.as_ref()))
@@ -163,7 +166,7 @@ impl Signatures<'_> {
             GenericParamDefKind::Type { bounds, default, .. } => {
                 Some(format!("{name}{}{}", self.bounds(": ", bounds), self.optional(" = ", default.as_ref())))
             }
-            GenericParamDefKind::Lifetime { outlives } => Some(outliving(name, outlives)),
+            GenericParamDefKind::Lifetime { outlives } => Some(lifetime_bounds(name, outlives)),
             GenericParamDefKind::Const { type_, default } => Some(format!(
                 "const {name}: {}{}",
                 self.type_(type_),
@@ -173,12 +176,12 @@ impl Signatures<'_> {
         list("<", texts, ">")
     }
 
-    pub(super) fn conditions(self, generics: &Generics) -> String {
+    pub(super) fn where_clause(self, generics: &Generics) -> String {
         let conditions = generics.where_predicates.iter().map(|predicate| match predicate {
             WherePredicate::BoundPredicate { type_, bounds, generic_params } => {
                 self.binder(generic_params) + &self.type_(type_) + &self.bounds(": ", bounds)
             }
-            WherePredicate::LifetimePredicate { lifetime, outlives } => outliving(lifetime, outlives),
+            WherePredicate::LifetimePredicate { lifetime, outlives } => lifetime_bounds(lifetime, outlives),
             WherePredicate::EqPredicate { lhs, rhs } => format!("{} = {}", self.type_(lhs), self.term(rhs)),
         });
         let mut conditions: Vec<_> = conditions.collect();
@@ -187,7 +190,7 @@ impl Signatures<'_> {
     }
 }
 
-fn outliving(lifetime: &str, others: &[String]) -> String {
+fn lifetime_bounds(lifetime: &str, others: &[String]) -> String {
     format!("{lifetime}{}{}", when(!others.is_empty(), ": "), others.join(" + "))
 }
 

@@ -14,10 +14,10 @@ use crate::machine::Machine;
 use crate::{build, command, workspace};
 
 /// The options that need the local cluster.
-pub(super) const LOCAL: [&str; 4] = ["callers", "connections", "json", "dir"];
+pub(super) const LOCAL_CLUSTER_OPTIONS: [&str; 4] = ["callers", "connections", "json", "dir"];
 
 /// The options of `--etcd`.
-const COMPARISON: [&str; 8] =
+const ETCD_OPTIONS: [&str; 8] =
     ["seconds", "rows", "megabytes", "loads", "rounds", "kvd_only", "no_noise", "svg"];
 
 const DEFAULT_SECONDS: u32 = 10;
@@ -47,7 +47,7 @@ enum Row {
 #[command(group = clap::ArgGroup::new("own_clusters").multiple(true))]
 pub(super) struct GrpcArgs {
     /// Compare kvd with this etcd binary over gRPC [default: Debian's newest etcd]
-    #[arg(long, value_name = "FILE", group = "own_clusters", conflicts_with_all = LOCAL)]
+    #[arg(long, value_name = "FILE", group = "own_clusters", conflicts_with_all = LOCAL_CLUSTER_OPTIONS)]
     #[arg(conflicts_with_all = ["sizes", "events"])]
     etcd: Option<Option<PathBuf>>,
     /// Rows of the comparison [default: all, or only minimal with --loads]
@@ -74,11 +74,11 @@ pub(super) struct GrpcArgs {
     svg: Option<PathBuf>,
     /// Count the round trips of kvd and etcd at 150 ms RTT. Needs root, iproute2 and /dev/net/tun; --etcd FILE
     /// selects the etcd binary
-    #[arg(long, group = "own_clusters", conflicts_with_all = LOCAL, conflicts_with_all = COMPARISON)]
+    #[arg(long, group = "own_clusters", conflicts_with_all = LOCAL_CLUSTER_OPTIONS, conflicts_with_all = ETCD_OPTIONS)]
     #[arg(conflicts_with_all = ["sizes", "events"])]
     distance: bool,
     /// Measure the longest iteration of the node's event loop with many keys, leases or watches
-    #[arg(long, group = "own_clusters", conflicts_with_all = LOCAL, conflicts_with_all = COMPARISON)]
+    #[arg(long, group = "own_clusters", conflicts_with_all = LOCAL_CLUSTER_OPTIONS, conflicts_with_all = ETCD_OPTIONS)]
     #[arg(conflicts_with_all = ["etcd", "distance"])]
     turns: bool,
     /// Numbers of keys, leases or watches [default: 100000,1000000]
@@ -105,8 +105,8 @@ impl GrpcArgs {
             Row::Minimal => !self.minimal_loads().is_empty() || self.svg.is_some(),
             _ => false,
         };
-        let chosen = |row: &Row| all || self.rows.contains(row) || implied(*row);
-        Row::value_variants().iter().copied().filter(chosen).collect()
+        let is_selected = |row: &Row| all || self.rows.contains(row) || implied(*row);
+        Row::value_variants().iter().copied().filter(is_selected).collect()
     }
 
     fn minimal_loads(&self) -> Vec<&str> {
@@ -123,7 +123,7 @@ impl GrpcArgs {
 
     /// Returns kvd's directory and version. Builds kvd unless `--bin-dir` is given.
     fn kvd(&self) -> Result<(PathBuf, String)> {
-        let directory = self.bin_dir.clone().map_or_else(|| build::programs("release"), Ok)?;
+        let directory = self.bin_dir.clone().map_or_else(|| build::binaries("release"), Ok)?;
         let version = version(Command::new(directory.join("kvd")).arg("--version"));
         Ok((directory, version.context("cannot run kvd: specify its directory with --bin-dir DIR")?))
     }
@@ -133,12 +133,12 @@ pub(super) fn run(args: &GrpcArgs, seconds: Option<u32>) -> Result<ExitCode> {
     let target = workspace::target()?;
     let tools = Tools::new(&target)?;
     if args.distance {
-        return distance(args, &tools);
+        return run_distance(args, &tools);
     }
-    if args.turns { turns(args, &tools) } else { compare(args, seconds, &tools, &target) }
+    if args.turns { run_turns(args, &tools) } else { compare(args, seconds, &tools, &target) }
 }
 
-fn distance(args: &GrpcArgs, tools: &Tools) -> Result<ExitCode> {
+fn run_distance(args: &GrpcArgs, tools: &Tools) -> Result<ExitCode> {
     command::run(Command::new("unshare").args(["--mount", "--net", "ip", "link", "set", "lo", "up"]))
         .context("cannot set up a network namespace: --distance needs iproute2 and must run as root with permission \
              to create namespaces")?;
@@ -147,7 +147,7 @@ fn distance(args: &GrpcArgs, tools: &Tools) -> Result<ExitCode> {
     let etcd_version = version(Command::new(&etcd).arg("--version"))
         .context("cannot run etcd: specify a working binary with --etcd FILE")?;
     let (bin_dir, kvd_version) = args.kvd()?;
-    println!("Machine: {}.\nVersions: kvd {kvd_version}, etcd {etcd_version}.", Machine::here());
+    println!("Machine: {}.\nVersions: kvd {kvd_version}, etcd {etcd_version}.", Machine::detect());
     // The mount namespace releases the script's tmpfs mounts even if the script is killed.
     let mut script = Command::new("unshare");
     script.arg("--mount").arg(python);
@@ -156,20 +156,20 @@ fn distance(args: &GrpcArgs, tools: &Tools) -> Result<ExitCode> {
     command::status(&mut script)
 }
 
-fn turns(args: &GrpcArgs, tools: &Tools) -> Result<ExitCode> {
+fn run_turns(args: &GrpcArgs, tools: &Tools) -> Result<ExitCode> {
     let (bin_dir, _) = args.kvd()?;
     let mut turns = Command::new(tools.grpc_bench()?);
     turns.arg("--bin-dir").arg(bin_dir).arg("turns");
     turns.args(args.sizes.iter().map(|sizes| format!("--sizes={sizes}")));
     turns.args(args.events.iter().map(|events| format!("--events={events}")));
     let status = command::status(&mut turns)?;
-    println!("\nMachine: {}.", Machine::here());
+    println!("\nMachine: {}.", Machine::detect());
     Ok(status)
 }
 
 fn compare(args: &GrpcArgs, seconds: Option<u32>, tools: &Tools, target: &Path) -> Result<ExitCode> {
     let (seconds, rounds) = (seconds.unwrap_or(DEFAULT_SECONDS), args.rounds.unwrap_or(DEFAULT_ROUNDS));
-    let mut shared = vec![format!("--rounds={rounds}"), format!("--seconds={seconds}")];
+    let mut common_args = vec![format!("--rounds={rounds}"), format!("--seconds={seconds}")];
     let mut versions = Vec::new();
     // Set up the other tools first, so that any error is reported before the slow kvd build.
     version(Command::new("openssl").arg("version"))
@@ -179,22 +179,22 @@ fn compare(args: &GrpcArgs, seconds: Option<u32>, tools: &Tools, target: &Path) 
         let version = version(Command::new(&etcd).arg("--version"))
             .context("cannot run etcd: specify a working binary with --etcd FILE, or add --kvd-only")?;
         versions.push(format!("etcd {version}"));
-        shared.push(format!("--etcd={}", etcd.display()));
+        common_args.push(format!("--etcd={}", etcd.display()));
     }
     let rows = args.rows();
-    let table = table(args, &rows, tools, &mut versions)?;
+    let side_by_side = side_by_side_command(args, &rows, tools, &mut versions)?;
     let minimal = rows.contains(&Row::Minimal).then(|| tools.grpc_bench()).transpose()?;
     let (bin_dir, version) = args.kvd()?;
     let versions = [vec![format!("kvd {version}")], versions].concat().join(", ");
-    println!("Machine: {}.", Machine::here());
+    println!("Machine: {}.", Machine::detect());
     println!("Versions: {versions}. Rounds: {rounds} of {seconds} s. Mutual TLS on both ports.");
     let mut status = ExitCode::SUCCESS;
-    if let Some(mut table) = table {
-        status = command::status(table.arg("--bin-dir").arg(&bin_dir).args(&shared))?;
+    if let Some(mut script) = side_by_side {
+        status = command::status(script.arg("--bin-dir").arg(&bin_dir).args(&common_args))?;
     }
-    if let Some(program) = minimal {
-        let mut minimal = Command::new(program);
-        minimal.arg("--bin-dir").arg(&bin_dir).arg("compare").args(&shared);
+    if let Some(binary) = minimal {
+        let mut minimal = Command::new(binary);
+        minimal.arg("--bin-dir").arg(&bin_dir).arg("compare").args(&common_args);
         let loads = args.minimal_loads().join(",");
         minimal.args(["--loads", if loads.is_empty() { DEFAULT_LOADS } else { loads.as_str() }]);
         minimal.args((args.no_noise || loads.is_empty()).then_some("--no-noise"));
@@ -204,7 +204,7 @@ fn compare(args: &GrpcArgs, seconds: Option<u32>, tools: &Tools, target: &Path) 
 }
 
 /// Installs the tools that `rows` need, and returns the command that runs those benchmarks.
-fn table(
+fn side_by_side_command(
     args: &GrpcArgs,
     rows: &[Row],
     tools: &Tools,

@@ -28,19 +28,19 @@ impl Tools {
         self.install(&[NEWEST_ETCD])?;
         let advice = "downloading Debian's etcd needs apt-get and a Debian mirror: \
                       specify a binary with --etcd FILE, or add --kvd-only";
-        self.installed(NEWEST_ETCD, advice).map(|directory| directory.join("bin/etcd"))
+        self.require_installed(NEWEST_ETCD, advice).map(|directory| directory.join("bin/etcd"))
     }
 
     pub(super) fn api_server(&self) -> Result<PathBuf> {
         self.install(&["bench", "kubernetes"])?;
         let advice = "installing kube-apiserver needs micromamba: install micromamba, or use --rows without kubernetes";
-        self.installed("kubernetes", advice).map(|directory| directory.join("bin/kube-apiserver"))
+        self.require_installed("kubernetes", advice).map(|directory| directory.join("bin/kube-apiserver"))
     }
 
     /// Returns a Python interpreter that has grpcio.
     pub(super) fn grpc_python(&self) -> Result<PathBuf> {
         self.install(&["bench", "grpc"])?;
-        let environment = self.installed("grpc", "install python3 with its venv module")?;
+        let environment = self.require_installed("grpc", "install python3 with its venv module")?;
         Ok(environment.join("bin/python"))
     }
 
@@ -55,7 +55,7 @@ impl Tools {
         self.install(&["bench", "etcd-load"])?;
         let advice = "the etcd-client crate needs protoc and its standard .proto files: \
                       install them, or use --rows without puts, one-put and slow-disk";
-        self.installed("rust", advice)?;
+        self.require_installed("rust", advice)?;
         Ok(self.0.join(RUST_TARGET).join("release/etcd-load"))
     }
 
@@ -74,12 +74,12 @@ impl Tools {
         command::run(Command::new(script).args(arguments).current_dir(&self.0))
     }
 
-    fn installed(&self, name: &str, advice: &str) -> Result<PathBuf> {
+    fn require_installed(&self, name: &str, advice: &str) -> Result<PathBuf> {
         let directory = self.0.join(name);
         ensure!(
             directory.exists(),
             "cannot install {name} (see {}.log); {advice}",
-            command::shown(&directory)
+            command::display_path(&directory)
         );
         Ok(directory)
     }
@@ -87,7 +87,7 @@ impl Tools {
 
 /// Runs a command that prints a version, and returns the last word of its first line.
 pub(super) fn version(command: &mut Command) -> Result<String> {
-    let line = command::typed(command);
+    let line = command::shell_line(command);
     let output = command.output().with_context(|| format!("cannot start `{line}`"))?;
     ensure!(output.status.success(), "`{line}` failed: {}", output.status);
     let text = String::from_utf8_lossy(&output.stdout);
@@ -99,20 +99,20 @@ pub(super) fn version(command: &mut Command) -> Result<String> {
 mod tests {
     use super::*;
 
-    fn sources(path: &Path) -> String {
+    fn read_sources(path: &Path) -> String {
         match fs::read_dir(path) {
-            Ok(entries) => entries.map(|entry| sources(&entry.unwrap().path())).collect(),
+            Ok(entries) => entries.map(|entry| read_sources(&entry.unwrap().path())).collect(),
             Err(_) => fs::read_to_string(path).unwrap(),
         }
     }
 
     /// No other test builds this package.
     #[test]
-    fn the_package_of_grpc_bench_has_each_crate_that_its_sources_name() {
+    fn grpc_bench_manifest_lists_every_crate_it_uses() {
         let root = workspace::root();
         let code =
-            ["kv-service/testkit", "kv-service/examples/grpc_bench"].map(|dir| sources(&root.join(dir)));
-        let (code, manifest) = (code.concat(), sources(&root.join("xtask/grpc-bench/Cargo.toml")));
+            ["kv-service/testkit", "kv-service/examples/grpc_bench"].map(|dir| read_sources(&root.join(dir)));
+        let (code, manifest) = (code.concat(), read_sources(&root.join("xtask/grpc-bench/Cargo.toml")));
         let packages = workspace::metadata(root).unwrap().packages;
         let service = packages.iter().find(|package| package.name == "kv-service").unwrap();
         for name in service.dependencies.iter().map(|dependency| &dependency.name).chain([&service.name]) {

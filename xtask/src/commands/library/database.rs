@@ -7,11 +7,11 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use super::{Crate, blocks, sqlite_cluster};
+use super::{Crate, code_blocks, sqlite_cluster};
 use crate::{command, workspace};
 
 /// Seeded bugs: the rule that the conformance check must report, and the edits to `notes.rs` that violate it.
-const MISTAKES: [(&str, &[(&str, &str)]); 5] = [
+const SEEDED_BUGS: [(&str, &[(&str, &str)]); 5] = [
     (
         "AtomicApply",
         &[
@@ -35,7 +35,7 @@ pub(super) fn run() -> Result<()> {
     let root = workspace::root();
     let guide = fs::read_to_string(root.join("docs/library-database.md"))
         .context("cannot read docs/library-database.md")?;
-    let block = |label: &str| blocks(&guide, label).concat();
+    let block = |label: &str| code_blocks(&guide, label).concat();
     let dependencies = block("toml Cargo.toml").replace("REPOSITORY", &format!("file://{}", root.display()));
     let service = Crate::new("notes", &dependencies)?;
     for file in ["src/rules.rs", "src/notes.rs", "src/main.rs"] {
@@ -44,23 +44,23 @@ pub(super) fn run() -> Result<()> {
     let insert =
         |file, anchor: &str, label| replace(&service, file, anchor, &(anchor.to_owned() + &block(label)));
     insert("notes.rs", "type Reply = u64;\n", "rust comparison")?;
-    let first = build(&service, "notes-1")?;
+    let v1_binary = build(&service, "notes-1")?;
     check_conformance(&service)?;
 
     insert("rules.rs", "Append { name: String, text: String },\n", "rust variant of version 2")?;
     insert("rules.rs", "match command {\n", "rust rule of version 2")?;
     insert("main.rs", "collect::<Vec<_>>()[..] {\n", "rust input of version 2")?;
     insert("notes.rs", "type Reply = u64;\n", "rust conversion of version 2")?;
-    let second = build(&service, "notes-2")?;
+    let v2_binary = build(&service, "notes-2")?;
     create_certificates(&service.dir.join("certs"))?;
-    sqlite_cluster::run(&service.dir, &first, &second)?;
+    sqlite_cluster::run(&service.dir, &v1_binary, &v2_binary)?;
 
     fs::copy(root.join("xtask/library/sqlite_bench.rs"), service.dir.join("src/main.rs"))?;
     command::run(&mut service.cargo(["run", "--release"]))?;
-    let glue = block("rust src/notes.rs").lines().filter(|line| !line.is_empty()).count();
+    let glue_lines = block("rust src/notes.rs").lines().filter(|line| !line.is_empty()).count();
     println!(
-        "database: {glue} lines of glue code; the conformance check detected {} seeded bugs",
-        MISTAKES.len()
+        "database: {glue_lines} lines of glue code; the conformance check detected {} seeded bugs",
+        SEEDED_BUGS.len()
     );
     Ok(())
 }
@@ -83,14 +83,14 @@ fn build(service: &Crate, name: &str) -> Result<PathBuf> {
 }
 
 fn check_conformance(service: &Crate) -> Result<()> {
-    let passed = command::output(&mut service.cargo(["test"]))?;
+    let test_output = command::output(&mut service.cargo(["test"]))?;
     ensure!(
-        passed.contains("1 passed"),
-        "expected one passing conformance test in docs/library-database.md, but cargo test printed: {passed}"
+        test_output.contains("1 passed"),
+        "expected one passing conformance test in docs/library-database.md, but cargo test printed: {test_output}"
     );
     let path = service.dir.join("src/notes.rs");
-    let correct = fs::read(&path)?;
-    for (rule, replacements) in MISTAKES {
+    let original = fs::read(&path)?;
+    for (rule, replacements) in SEEDED_BUGS {
         replacements.iter().try_for_each(|(old, new)| replace(service, "notes.rs", old, new))?;
         let output = service.cargo(["test"]).output()?;
         let output = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
@@ -98,7 +98,7 @@ fn check_conformance(service: &Crate) -> Result<()> {
             output.contains(&format!("value: {rule}: ")),
             "the conformance check did not detect the seeded violation of {rule}: {output}"
         );
-        fs::write(&path, &correct)?;
+        fs::write(&path, &original)?;
     }
     Ok(())
 }

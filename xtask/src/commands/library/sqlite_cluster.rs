@@ -33,7 +33,7 @@ struct Cluster<'a> {
     peak_memory: u64,
 }
 
-pub(super) fn run(dir: &Path, first: &Path, second: &Path) -> Result<()> {
+pub(super) fn run(dir: &Path, v1_binary: &Path, v2_binary: &Path) -> Result<()> {
     let mut cluster = Cluster {
         dir,
         addresses: free_addresses(3)?,
@@ -44,16 +44,16 @@ pub(super) fn run(dir: &Path, first: &Path, second: &Path) -> Result<()> {
         rows: 0,
         peak_memory: 0,
     };
-    cluster.start_all(first)?;
+    cluster.start_all(v1_binary)?;
     for round in 0..KILLS {
         let victim = (cluster.leader()? + round % 2) % 3;
-        cluster.restart_under_load(victim, first)?;
+        cluster.restart_under_load(victim, v1_binary)?;
     }
     cluster.fill()?;
-    cluster.replace_member(first).context("member replacement")?;
-    cluster.upgrade(second).context("rolling upgrade")?;
-    cluster.replace_member(second).context("member replacement from a snapshot")?;
-    cluster.restore(second).context("restore")?;
+    cluster.replace_member(v1_binary).context("member replacement")?;
+    cluster.upgrade(v2_binary).context("rolling upgrade")?;
+    cluster.replace_member(v2_binary).context("member replacement from a snapshot")?;
+    cluster.restore(v2_binary).context("restore")?;
     let peak = cluster.peak_memory;
     ensure!(
         peak <= MAX_MEMORY_BYTES,
@@ -70,38 +70,38 @@ pub(super) fn run(dir: &Path, first: &Path, second: &Path) -> Result<()> {
 }
 
 impl Cluster<'_> {
-    fn home(&self, at: usize) -> PathBuf {
-        self.dir.join(format!("data/{at}"))
+    fn data_dir(&self, index: usize) -> PathBuf {
+        self.dir.join(format!("data/{index}"))
     }
 
-    fn command(&self, binary: &Path, at: usize) -> Command {
+    fn command(&self, binary: &Path, index: usize) -> Command {
         let mut command = Command::new(binary);
-        command.arg(self.home(at)).args([&self.addresses[at], &self.addresses.join(",")]);
+        command.arg(self.data_dir(index)).args([&self.addresses[index], &self.addresses.join(",")]);
         command.env("CERTS", self.dir.join("certs"));
         command
     }
 
-    fn start(&mut self, binary: &Path, at: usize) -> Result<()> {
-        self.replicas.insert(at, Replica::spawn(self.command(binary, at))?);
+    fn start(&mut self, binary: &Path, index: usize) -> Result<()> {
+        self.replicas.insert(index, Replica::spawn(self.command(binary, index))?);
         Ok(())
     }
 
     fn start_all(&mut self, binary: &Path) -> Result<()> {
-        (0..3).try_for_each(|at| self.start(binary, at))
+        (0..3).try_for_each(|index| self.start(binary, index))
     }
 
     /// Kills a replica and returns its unread responses.
-    fn kill(&mut self, at: usize) -> Vec<String> {
-        let Replica { child, answers, peak_memory } = self.replicas.remove(at);
+    fn kill(&mut self, index: usize) -> Vec<String> {
+        let Replica { child, responses: answers, peak_memory } = self.replicas.remove(index);
         drop(child);
         self.peak_memory = self.peak_memory.max(peak_memory.join().unwrap_or(u64::MAX));
         answers.into_iter().collect()
     }
 
     fn leader(&mut self) -> Result<usize> {
-        for at in (0..3).cycle().take(9) {
-            if self.replicas[at].ask("leads")? == "Ok(true)" {
-                return Ok(at);
+        for index in (0..3).cycle().take(9) {
+            if self.replicas[index].request("leads")? == "Ok(true)" {
+                return Ok(index);
             }
         }
         bail!("no replica is the leader")
@@ -118,13 +118,17 @@ impl Cluster<'_> {
             )?;
             sent.push(numbers);
         }
-        let early = (0..COMMANDS_PER_KILL / 10).map(|_| self.replicas[victim].answer());
-        let mut of_victim = early.collect::<Result<Vec<_>>>()?.into_iter().chain(self.kill(victim));
+        let before_kill = (0..COMMANDS_PER_KILL / 10).map(|_| self.replicas[victim].read_response());
+        let mut victim_responses =
+            before_kill.collect::<Result<Vec<_>>>()?.into_iter().chain(self.kill(victim));
         self.start(binary, victim)?;
-        for (at, numbers) in sent.into_iter().enumerate() {
+        for (index, numbers) in sent.into_iter().enumerate() {
             for number in numbers {
-                let response =
-                    if at == victim { of_victim.next() } else { Some(self.replicas[at].answer()?) };
+                let response = if index == victim {
+                    victim_responses.next()
+                } else {
+                    Some(self.replicas[index].read_response()?)
+                };
                 let Some(response) = response else {
                     // Only this command was in flight: the killed process ran them one at a time and never started the
                     // rest.
@@ -142,7 +146,7 @@ impl Cluster<'_> {
         for row in 0..ROWS {
             let text = format!("{row:010}").repeat(ROW_BYTES as usize / 10);
             self.replicas[0].send(&format!("append row{row} {text}\n"))?;
-            let response = self.replicas[0].answer()?;
+            let response = self.replicas[0].read_response()?;
             ensure!(response == format!("Ok({ROW_BYTES})"), "row {row} returned {response}");
         }
         self.rows = ROWS;
@@ -151,7 +155,7 @@ impl Cluster<'_> {
 
     fn replace_member(&mut self, binary: &Path) -> Result<()> {
         self.kill(2);
-        fs::remove_dir_all(self.home(2))?;
+        fs::remove_dir_all(self.data_dir(2))?;
         self.start(binary, 2)?;
         self.change_members(&format!("replace {0} {0}", self.addresses[2]))?;
         self.verify()?;
@@ -165,11 +169,11 @@ impl Cluster<'_> {
 
     fn upgrade(&mut self, binary: &Path) -> Result<()> {
         self.replicas[0].expect("append draft text", "Ok(4)")?;
-        for at in 0..3 {
-            if at > 0 {
+        for index in 0..3 {
+            if index > 0 {
                 self.replicas[0].expect("delete draft", "Err(TooNew { version: 1 })")?;
             }
-            self.restart_under_load(at, binary)?;
+            self.restart_under_load(index, binary)?;
         }
         self.replicas[0].expect("delete draft", "Ok(0)")?;
         self.verify()
@@ -178,15 +182,17 @@ impl Cluster<'_> {
     /// Takes a backup, deletes a row, and checks that restoring over the existing database brings the row back.
     fn restore(&mut self, binary: &Path) -> Result<()> {
         let backup = self.dir.join("notes.backup");
-        let saved = self.replicas[1].ask(&format!("backup {}", backup.display()))?;
+        let saved = self.replicas[1].request(&format!("backup {}", backup.display()))?;
         ensure!(saved.starts_with("Ok("), "cannot save the backup: {saved}");
         self.replicas[0].expect("delete row7", "Ok(0)")?;
         self.kill_all();
-        [self.home(0).join("raft"), self.home(1), self.home(2)].iter().try_for_each(fs::remove_dir_all)?;
+        [self.data_dir(0).join("raft"), self.data_dir(1), self.data_dir(2)]
+            .iter()
+            .try_for_each(fs::remove_dir_all)?;
         command::run(self.command(binary, 0).env("RESTORE", &backup))?;
         self.start_all(binary)?;
-        for at in 1..3 {
-            self.change_members(&format!("add {}", self.addresses[at]))?;
+        for index in 1..3 {
+            self.change_members(&format!("add {}", self.addresses[index]))?;
         }
         self.verify()?;
         self.restart_under_load(0, binary)?;
@@ -202,16 +208,16 @@ impl Cluster<'_> {
 
     fn verify(&mut self) -> Result<()> {
         for replica in &mut self.replicas {
-            let response = replica.ask("select text from notes where name = 'numbers'")?;
+            let response = replica.request("select text from notes where name = 'numbers'")?;
             let note = response.strip_prefix("Ok(Ok(\"").and_then(|text| text.strip_suffix("\"))"));
             let mut applied = BTreeSet::new();
             for number in note.with_context(|| response.clone())?.split_terminator(',') {
                 ensure!(applied.insert(number.parse::<u64>()?), "command {number} was applied twice");
             }
-            let wrong = &(&applied - &self.uncertain) ^ &self.acknowledged;
+            let mismatched = &(&applied - &self.uncertain) ^ &self.acknowledged;
             ensure!(
-                wrong.is_empty(),
-                "these commands were either acknowledged but lost, or applied but never proposed: {wrong:?}"
+                mismatched.is_empty(),
+                "these commands were either acknowledged but lost, or applied but never proposed: {mismatched:?}"
             );
             let size = format!("Ok(Ok(\"{}\"))", self.rows * ROW_BYTES);
             replica.expect("select ifnull(sum(length(text)), 0) from notes where name like 'row%'", &size)?;

@@ -15,7 +15,7 @@ pub(super) struct Summary {
     skips: Skips,
     failures: Vec<String>,
     /// The number of slow tests that did not run.
-    pub(super) left_out: usize,
+    pub(super) slow_not_run: usize,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,7 +29,7 @@ impl Summary {
     /// Runs `cargo test`, and adds the results of its doctests.
     pub(super) fn run_cargo(&mut self, test: Command) -> Result<()> {
         let mut heading = String::new();
-        let has_succeeded = command::lines(test, |line| {
+        let has_succeeded = command::stream_lines(test, |line| {
             // Hold each heading back until output follows, because cargo also prints one for binaries that are not run.
             if line.starts_with("     Running ") || line.starts_with("   Doc-tests ") {
                 heading = format!("{line}\n");
@@ -69,8 +69,8 @@ impl Summary {
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.left_out > 0 {
-            writeln!(f, "slow tests not run: {} (add --slow to run them)", self.left_out)?;
+        if self.slow_not_run > 0 {
+            writeln!(f, "slow tests not run: {} (add --slow to run them)", self.slow_not_run)?;
         }
         write!(f, "{}", self.skips)?;
         self.failures.iter().try_for_each(|title| writeln!(f, "FAILED: {title}"))?;
@@ -85,7 +85,7 @@ impl Count {
         let Some((_, result)) = line.split_once("test result: ") else { return };
         let Some((_, numbers)) = result.split_once(". ") else { return };
         for part in numbers.split("; ") {
-            match part.split_once(' ').map(|(number, what)| (number.parse::<u64>(), what)) {
+            match part.split_once(' ').map(|(number, label)| (number.parse::<u64>(), label)) {
                 Some((Ok(number), "passed")) => self.passed += number,
                 Some((Ok(number), "failed")) => self.failed += number,
                 Some((Ok(number), "ignored")) => self.skipped += number,
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_lines_name_each_skip_and_each_failure() {
+    fn summary_lists_skips_and_failures() {
         let mut summary = Summary::default();
         summary.add("a", Outcome::Passed);
         summary.add("b", Outcome::Skipped(vec!["needs root".to_owned(); 2]));
@@ -115,7 +115,7 @@ mod tests {
         summary.add("c", Outcome::Failed);
         assert!(!summary.is_success());
         assert_eq!(summary.to_string(), "SKIPPED: needs root [b]\nFAILED: c\n1 passed, 1 failed, 1 skipped");
-        summary.left_out = 7;
+        summary.slow_not_run = 7;
         assert!(summary.to_string().starts_with("slow tests not run: 7 "));
     }
 

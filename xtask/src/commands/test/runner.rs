@@ -17,17 +17,17 @@ use anyhow::{Context, Result};
 use crate::{command, parallel, skips};
 
 /// How often to report that a test is still running.
-const SLOW: Duration = Duration::from_mins(2);
+const NOTICE_INTERVAL: Duration = Duration::from_mins(2);
 
 /// One test in a test binary.
 #[derive(Debug)]
 pub(super) struct Test {
     /// The directory of the crate.
     dir: PathBuf,
-    program: PathBuf,
+    binary: PathBuf,
     pub(super) name: String,
     /// Whether a name filter selected the test.
-    pub(super) is_named: bool,
+    pub(super) is_selected_by_name: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub(super) enum Outcome {
 }
 
 pub(super) struct Runner<'a> {
-    pub(super) variables: &'a [(&'static str, PathBuf)],
+    pub(super) env_vars: &'a [(&'static str, PathBuf)],
     /// The directory for the output of running tests.
     pub(super) scratch: &'a Path,
     /// Whether to print the output of tests that pass.
@@ -52,13 +52,20 @@ pub(super) fn list(recorded: &str) -> Result<Vec<Test>> {
     for line in recorded.split_terminator("\0\n") {
         let mut words = line.split('\0');
         let dir = words.next().context("test-programs.sh recorded a line without a directory")?;
-        let program = words.next().context("test-programs.sh recorded a line without a binary")?;
+        let binary = words.next().context("test-programs.sh recorded a line without a binary")?;
         let arguments = words.filter(|word| *word != "--list");
-        let is_named = has_name_filter(arguments.clone());
-        let mut listing = Command::new(program);
+        let is_selected_by_name = has_name_filter(arguments.clone());
+        let mut listing = Command::new(binary);
         listing.current_dir(dir).arg("--list").args(arguments).stderr(Stdio::inherit());
-        for name in command::captured(&mut listing)?.lines().filter_map(|line| line.strip_suffix(": test")) {
-            tests.push(Test { dir: dir.into(), program: program.into(), name: name.to_owned(), is_named });
+        for name in
+            command::run_captured(&mut listing)?.lines().filter_map(|line| line.strip_suffix(": test"))
+        {
+            tests.push(Test {
+                dir: dir.into(),
+                binary: binary.into(),
+                name: name.to_owned(),
+                is_selected_by_name,
+            });
         }
     }
     Ok(tests)
@@ -83,8 +90,8 @@ impl Test {
 
     /// Whether this is an integration test of kv-service.
     pub(super) fn starts_nodes(&self) -> bool {
-        let program = self.program.file_name().unwrap_or_default().to_string_lossy();
-        self.dir.ends_with("kv-service") && program.starts_with("it-")
+        let binary = self.binary.file_name().unwrap_or_default().to_string_lossy();
+        self.dir.ends_with("kv-service") && binary.starts_with("it-")
     }
 
     /// The crate name followed by the test name.
@@ -104,39 +111,35 @@ impl Runner<'_> {
         // Capture output in a file, because a child process leaked by the test would keep a pipe open.
         let path = self.scratch.join(format!("{worker}.log"));
         let log = File::create(&path).with_context(|| format!("cannot write {}", path.display()))?;
-        let mut process = Command::new(&test.program);
+        let mut process = Command::new(&test.binary);
         process
             .args(["--exact", &test.name, "--include-ignored", "--nocapture", "--quiet"])
             .current_dir(&test.dir);
-        process
-            .envs(self.variables.iter().cloned())
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log);
+        process.envs(self.env_vars.iter().cloned()).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let begin = Instant::now();
         let status = with_notices(&title, || process.status());
-        let status = status.with_context(|| format!("cannot start {}", test.program.display()))?;
+        let status = status.with_context(|| format!("cannot start {}", test.binary.display()))?;
         let output = String::from_utf8_lossy(&fs::read(&path)?).into_owned();
         fs::remove_file(&path)?;
 
-        let outcome = Outcome::of(status.success(), &output);
+        let outcome = Outcome::from_output(status.success(), &output);
         let result = match outcome {
             Outcome::Passed => "ok".to_owned(),
             Outcome::Failed => format!("FAILED ({status})"),
             Outcome::Skipped(_) => "skipped".to_owned(),
         };
-        let shown = if self.shows_output || outcome == Outcome::Failed { &output } else { "" };
-        print!("test {title} ... {result} in {:.1} s\n{shown}", begin.elapsed().as_secs_f64());
+        let printed_output = if self.shows_output || outcome == Outcome::Failed { &output } else { "" };
+        print!("test {title} ... {result} in {:.1} s\n{printed_output}", begin.elapsed().as_secs_f64());
         Ok(outcome)
     }
 }
 
-/// Runs `job`, printing a "still running" notice at intervals of [`SLOW`].
+/// Runs `job`, printing a "still running" notice at intervals of [`NOTICE_INTERVAL`].
 fn with_notices<T>(title: &str, job: impl FnOnce() -> T) -> T {
     thread::scope(|scope| {
         let (_running, ended) = mpsc::channel::<()>();
         scope.spawn(move || {
-            while ended.recv_timeout(SLOW) == Err(RecvTimeoutError::Timeout) {
+            while ended.recv_timeout(NOTICE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 println!("test {title} is still running");
             }
         });
@@ -145,14 +148,14 @@ fn with_notices<T>(title: &str, job: impl FnOnce() -> T) -> T {
 }
 
 impl Outcome {
-    fn of(has_succeeded: bool, output: &str) -> Self {
+    fn from_output(has_succeeded: bool, output: &str) -> Self {
         // Check the output too, because a process can exit with 0 before its test finishes.
         let has_passed = has_succeeded && output.contains("test result: ok. 1 passed");
         let panics: Vec<_> = output.split(" panicked at ").skip(1).collect();
         let is_skip = |panic: &&str| panic.lines().nth(1).and_then(skips::reason).is_some();
-        let has_ended_at_skip =
+        let panicked_to_skip =
             !panics.is_empty() && panics.iter().all(is_skip) && output.contains("test result: ");
-        if !has_passed && !has_ended_at_skip {
+        if !has_passed && !panicked_to_skip {
             return Self::Failed;
         }
         let reasons: Vec<_> = output.lines().filter_map(skips::reason).map(str::to_owned).collect();
@@ -171,34 +174,37 @@ mod tests {
     #[test]
     fn a_skip_is_no_pass_and_hides_no_failure() {
         let skipped = Outcome::Skipped(vec!["needs root".to_owned()]);
-        assert_eq!(Outcome::of(true, PASSED), Outcome::Passed);
-        assert_eq!(Outcome::of(true, &[SKIP, PASSED].concat()), skipped);
-        let failed = |lines: &[&str]| Outcome::of(false, &(lines.concat() + "test result: FAILED"));
+        assert_eq!(Outcome::from_output(true, PASSED), Outcome::Passed);
+        assert_eq!(Outcome::from_output(true, &[SKIP, PASSED].concat()), skipped);
+        let failed = |lines: &[&str]| Outcome::from_output(false, &(lines.concat() + "test result: FAILED"));
         assert_eq!(failed(&[PANIC, SKIP]), skipped);
         assert_eq!(failed(&[SKIP, PANIC, "wrong\n"]), Outcome::Failed);
         assert_eq!(failed(&[PANIC, SKIP, PANIC, "wrong\n"]), Outcome::Failed);
-        assert_eq!(Outcome::of(false, &[PANIC, SKIP].concat()), Outcome::Failed);
+        assert_eq!(Outcome::from_output(false, &[PANIC, SKIP].concat()), Outcome::Failed);
     }
 
     #[test]
-    fn the_value_of_an_option_is_no_name_filter() {
+    fn option_values_are_not_name_filters() {
         assert!(has_name_filter("--exact lease".split(' ')));
         assert!(!has_name_filter("--test-threads 2 --skip lease --nocapture".split(' ')));
     }
 
     #[test]
     fn a_test_passes_only_if_it_runs_to_its_end() {
-        assert_eq!(Outcome::of(true, "running 1 test\n"), Outcome::Failed);
-        assert_eq!(Outcome::of(true, "test result: ok. 0 passed; 0 failed; 1 ignored\n"), Outcome::Failed);
-        assert_eq!(Outcome::of(false, PASSED), Outcome::Failed);
+        assert_eq!(Outcome::from_output(true, "running 1 test\n"), Outcome::Failed);
+        assert_eq!(
+            Outcome::from_output(true, "test result: ok. 0 passed; 0 failed; 1 ignored\n"),
+            Outcome::Failed
+        );
+        assert_eq!(Outcome::from_output(false, PASSED), Outcome::Failed);
     }
 
     #[test]
-    fn the_selected_tests_of_a_program_are_listed_and_run() {
-        let program = std::env::current_exe().unwrap();
-        let tests = list(&format!("/\0{}\0a_skip_is_no_pass\0\n", program.display())).unwrap();
+    fn lists_and_runs_the_selected_tests() {
+        let binary = std::env::current_exe().unwrap();
+        let tests = list(&format!("/\0{}\0a_skip_is_no_pass\0\n", binary.display())).unwrap();
         let scratch = tempfile::tempdir().unwrap();
-        let runner = Runner { variables: &[], scratch: scratch.path(), shows_output: false };
+        let runner = Runner { env_vars: &[], scratch: scratch.path(), shows_output: false };
         assert_eq!(runner.run(&tests, 2).unwrap(), [Outcome::Passed]);
     }
 }

@@ -109,9 +109,9 @@ impl SuiteArgs {
         if self.clients != clients::ClientArgs::default() && suite != Some(Suite::Clients) {
             return Err("--only, --seconds and --seed need the clients suite");
         }
-        let builds_its_own =
+        let always_builds =
             matches!(suite, None | Some(Suite::Library | Suite::Installation | Suite::Packages));
-        if self.bin_dir.is_some() && builds_its_own {
+        if self.bin_dir.is_some() && always_builds {
             return Err(
                 "--bin-dir needs the clients, upgrade, conformance, images, memory, undo, migration or vm suite",
             );
@@ -145,7 +145,7 @@ impl SuiteArgs {
     fn binaries(&self) -> Result<PathBuf> {
         match &self.bin_dir {
             Some(dir) => Ok(std::path::absolute(dir)?),
-            None => build::tested_programs(TestBuild::Optimised),
+            None => build::test_binaries(TestBuild::Optimised),
         }
     }
 }
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_released_flag_selects_the_suite_of_its_name() {
+    fn legacy_flags_select_their_suites() {
         // These suites never had a flag.
         for suite in Suite::value_variants()
             .iter()
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn no_option_of_another_suite_is_ignored() {
+    fn options_of_other_suites_are_rejected() {
         for line in ["images --memory", "upgrade -p raft-log", "clients --slow", "images -- name"] {
             assert!(parse(line).is_err(), "{line}");
         }

@@ -20,7 +20,7 @@ pub(super) type Pairs = BTreeMap<String, String>;
 
 /// The old cluster's responses to [`QUERIES`], used as the baseline.
 pub(super) struct Data {
-    answers: Vec<String>,
+    baseline: Vec<String>,
     /// The revision of the first value of `data/history`.
     revision: String,
 }
@@ -35,12 +35,12 @@ impl Data {
         kvctl.run_with_input(&["shell"], script)?;
         kvctl.run_with_input(&["user", "add", "root", "--role", "root", "--timeout", "1m"], PASSWORD)?;
         kvctl.run_with_input(&["user", "add", "alice", "--role", "reader", "--timeout", "1m"], PASSWORD)?;
-        Ok(Self { answers: answers(kvctl)?, revision: first["mod_revision"].to_string() })
+        Ok(Self { baseline: run_queries(kvctl)?, revision: first["mod_revision"].to_string() })
     }
 
     /// Makes the current responses the new baseline.
     pub(super) fn refresh(&mut self, kvctl: &Kvctl) -> Result<()> {
-        self.answers = answers(kvctl)?;
+        self.baseline = run_queries(kvctl)?;
         Ok(())
     }
 
@@ -51,7 +51,7 @@ impl Data {
 
     /// Compares the current responses with the baseline.
     pub(super) fn check(&self, kvctl: &Kvctl) -> Result<()> {
-        for ((query, old), new) in QUERIES.iter().zip(&self.answers).zip(answers(kvctl)?) {
+        for ((query, old), new) in QUERIES.iter().zip(&self.baseline).zip(run_queries(kvctl)?) {
             ensure!(new == *old, "kvctl {query}: found\n{new}\nexpected\n{old}");
         }
         Ok(())
@@ -93,7 +93,7 @@ pub(super) fn of_all_nodes(bin_dir: &Path, addresses: &[String]) -> Result<Pairs
     pairs.collect::<Result<_, _>>().context("cannot parse the output of kvctl export")
 }
 
-fn answers(kvctl: &Kvctl) -> Result<Vec<String>> {
-    let answer = |query: &&str| kvctl.run(&query.split(' ').chain(["-o", "json"]).collect::<Vec<_>>());
-    QUERIES.iter().map(answer).collect()
+fn run_queries(kvctl: &Kvctl) -> Result<Vec<String>> {
+    let run_query = |query: &&str| kvctl.run(&query.split(' ').chain(["-o", "json"]).collect::<Vec<_>>());
+    QUERIES.iter().map(run_query).collect()
 }

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Deserializer, Value, json};
 
-const LIMIT: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn put(address: &str, key: &str, value: &str) -> Result<()> {
     let request = json!({ "key": BASE64_STANDARD.encode(key), "value": BASE64_STANDARD.encode(value) });
@@ -18,7 +18,7 @@ pub(super) fn put(address: &str, key: &str, value: &str) -> Result<()> {
 }
 
 /// Reads a key linearizably. Returns an empty value if the key does not exist.
-pub(super) fn value_of(address: &str, key: &str) -> Result<Vec<u8>> {
+pub(super) fn read_key(address: &str, key: &str) -> Result<Vec<u8>> {
     let reply = call(address, "kv/range", &json!({ "key": BASE64_STANDARD.encode(key) }))?;
     let value = reply["kvs"][0]["value"].as_str().unwrap_or_default();
     BASE64_STANDARD.decode(value).with_context(|| format!("kv/range: {reply}"))
@@ -64,14 +64,14 @@ fn call(address: &str, path: &str, request: &Value) -> Result<Value> {
 /// Sends a request and returns the body of a 200 response. Uses HTTP/1.0, so the body is unchunked and ends at EOF.
 fn send(address: &str, target: &str, body: &str) -> Result<Vec<u8>> {
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(LIMIT))?;
+    stream.set_read_timeout(Some(READ_TIMEOUT))?;
     let request =
         format!("{target} HTTP/1.0\r\nHost: {address}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     stream.write_all(request.as_bytes())?;
     let mut reply = Vec::new();
     stream.read_to_end(&mut reply)?;
     let is_success = reply.split(|byte| *byte == b' ').nth(1) == Some(b"200");
-    let head = reply.windows(4).position(|bytes| bytes == b"\r\n\r\n").filter(|_| is_success);
-    let head = head.with_context(|| format!("{target}: {}", String::from_utf8_lossy(&reply)))?;
-    Ok(reply.split_off(head + 4))
+    let header_end = reply.windows(4).position(|bytes| bytes == b"\r\n\r\n").filter(|_| is_success);
+    let header_end = header_end.with_context(|| format!("{target}: {}", String::from_utf8_lossy(&reply)))?;
+    Ok(reply.split_off(header_end + 4))
 }

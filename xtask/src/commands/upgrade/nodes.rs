@@ -6,13 +6,13 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::until;
-use crate::cluster::{Cluster, Goal, Kvctl, Launch, Location, Lock, Node, STATUS_TIMEOUT, STOP_LIMIT};
+use super::retry_until;
+use crate::cluster::{Cluster, Goal, Kvctl, Launch, Location, Lock, Node, STATUS_TIMEOUT, STOP_GRACE_PERIOD};
 use crate::command;
 use crate::scratch::KillOnDrop;
 
 /// Low thresholds, so that even a short test produces many segments and snapshots.
-const VARIABLES: [(&str, &str); 4] = [
+const ENV_VARS: [(&str, &str); 4] = [
     ("KV_SNAPSHOT_BYTES", "32KiB"),
     ("KV_SNAPSHOT_EVERY", "64"),
     ("KV_LOG_RETAIN", "16"),
@@ -21,25 +21,25 @@ const VARIABLES: [(&str, &str); 4] = [
 
 /// Whether the nodes are started with `kvd run` or `kvd etcd`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Flags {
+pub(super) enum CliMode {
     Kvd,
     Etcd,
 }
 
 /// The `kvd` binary to run, and whether to enable `--upgrade-trial`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Program<'a> {
+pub(super) struct Binary<'a> {
     pub(super) bin_dir: &'a Path,
-    pub(super) is_on_trial: bool,
+    pub(super) is_trial: bool,
 }
 
-impl<'a> Program<'a> {
+impl<'a> Binary<'a> {
     pub(super) const fn plain(bin_dir: &'a Path) -> Self {
-        Self { bin_dir, is_on_trial: false }
+        Self { bin_dir, is_trial: false }
     }
 
-    pub(super) const fn on_trial(bin_dir: &'a Path) -> Self {
-        Self { bin_dir, is_on_trial: true }
+    pub(super) const fn trial(bin_dir: &'a Path) -> Self {
+        Self { bin_dir, is_trial: true }
     }
 }
 
@@ -47,33 +47,33 @@ impl<'a> Program<'a> {
 pub(super) struct Nodes {
     cluster: Cluster,
     lock: Lock,
-    flags: Flags,
+    cli_mode: CliMode,
 }
 
 impl Nodes {
     /// Plans a new cluster in `dir`, after stopping and removing any cluster left by an earlier run.
-    pub(super) fn plan(dir: &Path, count: u16, base_port: u16, flags: Flags) -> Result<Self> {
+    pub(super) fn plan(dir: &Path, count: u16, base_port: u16, cli_mode: CliMode) -> Result<Self> {
         let lock = Location::at(dir).lock()?;
         for node in Cluster::load(dir)?.iter().flat_map(|earlier| &earlier.nodes) {
             stop(node)?;
         }
         let cluster = Cluster::plan(dir, count, base_port, Path::new(""));
         for node in &cluster.nodes {
-            if let Some(taken) = node.taken_ports().first() {
-                bail!("{taken}: stop that process");
+            if let Some(conflict) = node.port_conflicts().first() {
+                bail!("{conflict}: stop that process");
             }
             node.remove_directory()?;
         }
-        Ok(Self { cluster, lock, flags })
+        Ok(Self { cluster, lock, cli_mode })
     }
 
-    fn command(&self, node: &Node, program: Program<'_>) -> Command {
-        let kvd = program.bin_dir.join("kvd");
-        let mut command = match self.flags {
-            Flags::Kvd => node.command(&kvd, &self.cluster.peers()),
-            Flags::Etcd => self.etcd_command(node, &kvd),
+    fn command(&self, node: &Node, binary: Binary<'_>) -> Command {
+        let kvd = binary.bin_dir.join("kvd");
+        let mut command = match self.cli_mode {
+            CliMode::Kvd => node.command(&kvd, &self.cluster.peers()),
+            CliMode::Etcd => self.etcd_command(node, &kvd),
         };
-        command.envs(VARIABLES).env("KV_UPGRADE_TRIAL", program.is_on_trial.to_string());
+        command.envs(ENV_VARS).env("KV_UPGRADE_TRIAL", binary.is_trial.to_string());
         command
     }
 
@@ -94,37 +94,37 @@ impl Nodes {
         members.collect::<Vec<_>>().join(",")
     }
 
-    /// Starts each stopped node with `program`, and waits for a leader.
-    pub(super) fn start(&mut self, program: Program<'_>) -> Result<()> {
-        let bin_dir = program.bin_dir;
+    /// Starts each stopped node with `binary`, and waits for a leader.
+    pub(super) fn start(&mut self, binary: Binary<'_>) -> Result<()> {
+        let bin_dir = binary.bin_dir;
         bin_dir.clone_into(&mut self.cluster.bin_dir);
         let stopped = self.cluster.nodes.iter().enumerate().filter(|(_, node)| !node.is_running());
         let stopped: Vec<_> =
-            stopped.map(|(position, node)| (position, self.command(node, program))).collect();
+            stopped.map(|(position, node)| (position, self.command(node, binary))).collect();
         let mut launch = Launch::new(&mut self.cluster, &self.lock);
         let started =
             stopped.into_iter().try_for_each(|(position, command)| launch.start_with(position, command));
         if let Err(failure) = started.and_then(|()| launch.wait(Goal::Leader)) {
             launch.abort(&failure)?;
-            bail!("the cluster does not work with the kvd in {}", command::shown(bin_dir));
+            bail!("the cluster does not work with the kvd in {}", command::display_path(bin_dir));
         }
         Ok(())
     }
 
-    /// Checks that `program` refuses to start the stopped node, prints `reason`, and leaves its files untouched.
-    pub(super) fn expect_refusal(&self, position: usize, program: Program<'_>, reason: &str) -> Result<()> {
+    /// Checks that `binary` refuses to start the stopped node, prints `reason`, and leaves its files untouched.
+    pub(super) fn expect_refusal(&self, position: usize, binary: Binary<'_>, reason: &str) -> Result<()> {
         let node = &self.cluster.nodes[position];
-        let (mut command, copy) = (self.command(node, program), node.data_dir.with_extension("copy"));
+        let (mut command, copy) = (self.command(node, binary), node.data_dir.with_extension("copy"));
         // Delete compacted segments left behind at shutdown. kvd removes them at startup, which would fail the diff
         // below.
         command::run(Command::new("find").arg(&node.data_dir).args(["-name", "*.seg.tmp", "-delete"]))?;
         command::run(Command::new("cp").arg("-r").args([&node.data_dir, &copy]))?;
         let mut kvd = KillOnDrop(command.stderr(Stdio::piped()).spawn()?);
-        let status = until("the old kvd exits", || kvd.0.try_wait()?.context("kvd is still running"))?;
-        let said = io::read_to_string(kvd.0.stderr.take().context("kvd's stderr is not piped")?)?;
+        let status = retry_until("the old kvd exits", || kvd.0.try_wait()?.context("kvd is still running"))?;
+        let stderr = io::read_to_string(kvd.0.stderr.take().context("kvd's stderr is not piped")?)?;
         ensure!(
-            !status.success() && said.contains(reason),
-            "expected the old kvd to refuse the data directory, but got a different result ({status}): {said}"
+            !status.success() && stderr.contains(reason),
+            "expected the old kvd to refuse the data directory, but got a different result ({status}): {stderr}"
         );
         command::run(Command::new("diff").arg("-r").args([&node.data_dir, &copy]))?;
         Ok(std::fs::remove_dir_all(copy)?)
@@ -142,7 +142,7 @@ impl Nodes {
             kvd.args(["--initial-cluster", &self.initial_cluster()]);
         }
         command::run(kvd.args(["--client", &node.client_address, "--peer", &node.peer_address]))?;
-        self.start(Program::plain(bin_dir))
+        self.start(Binary::plain(bin_dir))
     }
 
     pub(super) fn stop(&self, position: usize) -> Result<()> {
@@ -150,13 +150,13 @@ impl Nodes {
     }
 
     pub(super) fn move_leader(&self, position: usize) -> Result<()> {
-        if !self.leads(position)? {
+        if !self.is_leader(position)? {
             self.cluster.kvctl().run(&["leader", "move", &self.cluster.nodes[position].name])?;
         }
         Ok(())
     }
 
-    pub(super) fn leads(&self, position: usize) -> Result<bool> {
+    pub(super) fn is_leader(&self, position: usize) -> Result<bool> {
         let address = &self.cluster.nodes[position].client_address;
         let status = self.cluster.kvctl().status(STATUS_TIMEOUT)?;
         Ok(status.leader().is_some_and(|leader| leader.client_address == *address))
@@ -188,8 +188,8 @@ impl Drop for Nodes {
 }
 
 fn stop(node: &Node) -> Result<()> {
-    if let Some(process) = node.running() {
-        process.end(STOP_LIMIT)?;
+    if let Some(process) = node.live_process() {
+        process.terminate(STOP_GRACE_PERIOD)?;
     }
     Ok(())
 }

@@ -26,7 +26,7 @@ pub(crate) enum Release {
 
 impl Release {
     /// Whether the release supports `kvd etcd`, and the `etcdutl`-style restore flags that preserve history.
-    pub(super) const fn has_flags_of_etcd(self) -> bool {
+    pub(super) const fn supports_etcd_flags(self) -> bool {
         !matches!(self, Self::V0_1_1)
     }
 
@@ -50,9 +50,9 @@ impl Release {
 pub(super) fn build(commit: &str, dir: &Path) -> Result<PathBuf> {
     let dir = dir.join(commit);
     let (archive, source, target) = (dir.join("source.tar"), dir.join("source"), dir.join("build"));
-    let programs = target.join("debug");
-    if programs.join("kvd").exists() && programs.join("kvctl").exists() {
-        return Ok(programs);
+    let bin_dir = target.join("debug");
+    if bin_dir.join("kvd").exists() && bin_dir.join("kvctl").exists() {
+        return Ok(bin_dir);
     }
     fs::create_dir_all(&source).with_context(|| format!("cannot create {}", source.display()))?;
     let mut git = Command::new("git");
@@ -69,5 +69,5 @@ pub(super) fn build(commit: &str, dir: &Path) -> Result<PathBuf> {
         .arg(&target);
     build.env("CARGO_PROFILE_DEV_DEBUG", "false").env("CARGO_INCREMENTAL", "0");
     command::run(build.current_dir(&source))?;
-    Ok(programs)
+    Ok(bin_dir)
 }

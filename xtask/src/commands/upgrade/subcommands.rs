@@ -6,7 +6,7 @@ use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
 
-use super::until;
+use super::retry_until;
 use crate::cluster::Kvctl;
 
 /// Exercises the subcommands on `key`, which must not exist yet. Temporary files go to `dir`.
@@ -43,17 +43,17 @@ fn watch(kvctl: &Kvctl, key: &str, output: &Path) -> Result<()> {
     let mut command = kvctl.command();
     command.args(["watch", key, "--rev", &current["create_revision"].to_string()]).stdin(Stdio::null());
     let mut child = command.stdout(fs::File::create(output)?).spawn().context("cannot start kvctl watch")?;
-    let reports = |values: &[&str]| {
+    let wait_for_events = |values: &[&str]| {
         let expected: String = values.iter().map(|value| format!("put\t{key}\t{value}\n")).collect();
-        until("the watch reports all changes", || {
+        retry_until("the watch reports all changes", || {
             let found = fs::read_to_string(output)?;
             ensure!(found == expected, "found {found:?}, expected {expected:?}");
             Ok(())
         })
     };
-    let result = reports(&["one", "two"])
+    let result = wait_for_events(&["one", "two"])
         .and_then(|()| kvctl.run(&["put", key, "three"]))
-        .and_then(|_| reports(&["one", "two", "three"]));
+        .and_then(|_| wait_for_events(&["one", "two", "three"]));
     child.kill()?;
     child.wait()?;
     result

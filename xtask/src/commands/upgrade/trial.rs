@@ -7,67 +7,72 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 
 use super::data::{self, Data};
-use super::nodes::{Flags, Nodes, Program};
+use super::nodes::{Binary, CliMode, Nodes};
 use super::release::Release;
 use super::writers::{Writers, Writes};
 use super::{
-    BASE_PORT, Programs, RESTORED_PORT, check_cluster, gateway, has_newest_version, replace_nodes, until,
+    BASE_PORT, BinDirs, RESTORED_PORT, check_cluster, check_newest_version, gateway, retry_until,
+    rolling_restart,
 };
 use crate::cluster::{NodeStatus, STATUS_TIMEOUT};
 
 /// Users added during the trial: the first with `kvctl`, the second through the etcd API.
 const USERS: [&str; 2] = ["bob", "carol"];
 
-pub(super) fn test(dir: &Path, release: Release, programs: Programs<'_>, flags: Flags) -> Result<()> {
-    let Programs { old, new } = programs;
-    let (released, on_trial) = (Program::plain(old), Program::on_trial(new));
-    let mut nodes = Nodes::plan(&dir.join("cluster"), 3, BASE_PORT, flags)?;
+pub(super) fn test(dir: &Path, release: Release, bin_dirs: BinDirs<'_>, cli_mode: CliMode) -> Result<()> {
+    let BinDirs { old, new } = bin_dirs;
+    let (released, trial) = (Binary::plain(old), Binary::trial(new));
+    let mut nodes = Nodes::plan(&dir.join("cluster"), 3, BASE_PORT, cli_mode)?;
     nodes.start(released)?;
     let mut data = Data::load(&nodes.kvctl(old))?;
-    let held = statuses(&nodes, new)?[0].cluster_version;
-    let writers = Writers::start("trial", programs, &nodes.addresses());
+    let old_version = statuses(&nodes, new)?[0].cluster_version;
+    let writers = Writers::start("trial", bin_dirs, &nodes.addresses());
 
-    replace_nodes(&mut nodes, &writers, on_trial)?;
+    rolling_restart(&mut nodes, &writers, trial)?;
     let guard = if release.has_member_layout() { "member/snap" } else { "member" };
     let has_guard = nodes.data_dir(0).join(guard).is_file();
     ensure!(
-        has_guard == (flags == Flags::Etcd),
+        has_guard == (cli_mode == CliMode::Etcd),
         "`kvd etcd` must create the guard file that keeps etcd out of the data directory, and `kvd run` must not \
          create it"
     );
     add_users(&nodes, new)?;
     data.refresh(&nodes.kvctl(old))?;
     take_snapshots(&nodes, new)?;
-    let (before_backups, backups) = (writers.so_far(), save_backups(&nodes, new, dir)?);
+    let (before_backups, backups) = (writers.writes_so_far(), save_backups(&nodes, new, dir)?);
     for node in statuses(&nodes, new)? {
         let found = node.cluster_version;
-        ensure!(found == held, "{} has cluster version {found}, expected {held}", node.client_address);
+        ensure!(
+            found == old_version,
+            "{} has cluster version {found}, expected {old_version}",
+            node.client_address
+        );
     }
     let status = nodes.kvctl(new).run(&["status"])?;
     // If both binaries have the same cluster version, a trial holds nothing back, and a rollback is always possible.
-    let raises_version = statuses(&nodes, new)?[0].newest_version > held;
+    let raises_version = statuses(&nodes, new)?[0].newest_version > old_version;
     let shows_trial = status.contains("kvctl upgrade finish");
     ensure!(
         shows_trial == raises_version,
-        "kvctl status misreports whether a trial upgrade is in progress at cluster version {held}:\n{status}"
+        "kvctl status misreports whether a trial upgrade is in progress at cluster version {old_version}:\n{status}"
     );
 
-    replace_nodes(&mut nodes, &writers, released).context("cannot roll back to the old release")?;
-    check_cluster(&nodes, programs, &data, &writers.stop()?).context("after the rollback")?;
+    rolling_restart(&mut nodes, &writers, released).context("cannot roll back to the old release")?;
+    check_cluster(&nodes, bin_dirs, &data, &writers.stop()?).context("after the rollback")?;
 
-    let writers = Writers::start("again", programs, &nodes.addresses());
-    replace_nodes(&mut nodes, &writers, on_trial).context("second upgrade")?;
+    let writers = Writers::start("again", bin_dirs, &nodes.addresses());
+    rolling_restart(&mut nodes, &writers, trial).context("second upgrade")?;
     nodes.kvctl(new).run(&["upgrade", "finish"])?;
-    until("the cluster version is the newest one", || has_newest_version(&nodes, new))?;
-    writers.succeed_everywhere()?;
+    retry_until("the cluster version is the newest one", || check_newest_version(&nodes, new))?;
+    writers.wait_for_progress()?;
     let written = writers.stop()?;
-    check_cluster(&nodes, programs, &data, &written).context("after the trial")?;
+    check_cluster(&nodes, bin_dirs, &data, &written).context("after the trial")?;
     nodes.stop(0)?;
     if raises_version {
         nodes.expect_refusal(0, released, "has version")?;
     } else {
         nodes.start(released)?;
-        check_cluster(&nodes, programs, &data, &written).context("rollback after `kvctl upgrade finish`")?;
+        check_cluster(&nodes, bin_dirs, &data, &written).context("rollback after `kvctl upgrade finish`")?;
     }
     drop(nodes);
 
@@ -82,29 +87,29 @@ pub(super) fn test(dir: &Path, release: Release, programs: Programs<'_>, flags: 
 pub(super) fn test_new_directories(
     dir: &Path,
     release: Release,
-    Programs { old, new }: Programs<'_>,
+    BinDirs { old, new }: BinDirs<'_>,
 ) -> Result<()> {
-    for program in [Program::on_trial(new), Program::plain(new)] {
-        let mut nodes = Nodes::plan(&dir.join("cluster"), 1, BASE_PORT, Flags::Etcd)?;
-        nodes.start(program)?;
+    for binary in [Binary::trial(new), Binary::plain(new)] {
+        let mut nodes = Nodes::plan(&dir.join("cluster"), 1, BASE_PORT, CliMode::Etcd)?;
+        nodes.start(binary)?;
         nodes.kvctl(new).run(&["put", "key", "kept"])?;
         nodes.stop(0)?;
         let member = nodes.data_dir(0).join("member");
-        if program.is_on_trial {
+        if binary.is_trial {
             ensure!(
                 member.is_file(),
                 "the guard file {} is missing or is not a regular file, so nothing stops etcd from starting in \
                  this data directory",
                 member.display()
             );
-            nodes.start(Program::plain(old))?;
+            nodes.start(Binary::plain(old))?;
         } else {
             ensure!(member.join("wal").is_dir(), "{} has no wal directory", member.display());
             if release.has_member_layout() {
-                nodes.start(Program::plain(old))?;
+                nodes.start(Binary::plain(old))?;
             } else {
-                nodes.expect_refusal(0, Program::plain(old), "contains the data of etcd")?;
-                nodes.start(program)?;
+                nodes.expect_refusal(0, Binary::plain(old), "contains the data of etcd")?;
+                nodes.start(binary)?;
             }
         }
         let value = nodes.kvctl(old).run(&["get", "key"])?;
@@ -114,24 +119,27 @@ pub(super) fn test_new_directories(
 }
 
 fn statuses(nodes: &Nodes, new: &Path) -> Result<Vec<NodeStatus>> {
-    until("all nodes respond", || {
+    retry_until("all nodes respond", || {
         let status = nodes.kvctl(new).status(STATUS_TIMEOUT)?;
-        let of = |address: &String| status.of(address).filter(|node| node.reachable).cloned();
-        nodes.addresses().iter().map(of).collect::<Option<_>>().context("a node is not responding")
+        let node_status = |address: &String| status.node(address).filter(|node| node.reachable).cloned();
+        nodes.addresses().iter().map(node_status).collect::<Option<_>>().context("a node is not responding")
     })
 }
 
 fn add_users(nodes: &Nodes, new: &Path) -> Result<()> {
-    let ([native, of_etcd], kvctl) = (USERS, nodes.kvctl(new));
-    kvctl.run_with_input(&["user", "add", native, "--role", "reader", "--timeout", "1m"], data::PASSWORD)?;
-    gateway::add_user(&nodes.addresses()[0], of_etcd, data::PASSWORD, "reader")
+    let ([kvctl_user, etcd_user], kvctl) = (USERS, nodes.kvctl(new));
+    kvctl.run_with_input(
+        &["user", "add", kvctl_user, "--role", "reader", "--timeout", "1m"],
+        data::PASSWORD,
+    )?;
+    gateway::add_user(&nodes.addresses()[0], etcd_user, data::PASSWORD, "reader")
 }
 
 /// Forces a snapshot on every node, so that its latest snapshot is written by the new binary.
 fn take_snapshots(nodes: &Nodes, new: &Path) -> Result<()> {
     let before = statuses(nodes, new)?.iter().filter_map(|node| node.commit_index).max();
     data::fill(&nodes.kvctl(new), "on-trial")?;
-    until("each node has taken a snapshot", || {
+    retry_until("each node has taken a snapshot", || {
         let oldest = statuses(nodes, new)?.iter().map(|node| node.snapshot_index).min().flatten();
         ensure!(
             oldest > before,
@@ -143,8 +151,10 @@ fn take_snapshots(nodes: &Nodes, new: &Path) -> Result<()> {
 
 /// Saves three backups: with `kvctl`, over HTTP from n2, and through the etcd API from n3.
 fn save_backups(nodes: &Nodes, new: &Path, dir: &Path) -> Result<[PathBuf; 3]> {
-    let (files, addresses) =
-        (["kvctl", "http", "etcd"].map(|way| dir.join(format!("trial-{way}.backup"))), nodes.addresses());
+    let (files, addresses) = (
+        ["kvctl", "http", "etcd"].map(|method| dir.join(format!("trial-{method}.backup"))),
+        nodes.addresses(),
+    );
     nodes.kvctl(new).run(&["snapshot", "save", &files[0].to_string_lossy()])?;
     fs::write(&files[1], gateway::get(&addresses[1], "/snapshot")?)?;
     fs::write(&files[2], gateway::snapshot(&addresses[2])?)?;
@@ -153,12 +163,12 @@ fn save_backups(nodes: &Nodes, new: &Path, dir: &Path) -> Result<[PathBuf; 3]> {
 
 /// Restores a backup with the old release, and checks its keys, history, lease, users and passwords.
 fn check_backup(backup: &Path, release: Release, old: &Path, data: &Data, written: &[Writes]) -> Result<()> {
-    let mut restored = Nodes::plan(&backup.with_file_name("restored"), 1, RESTORED_PORT, Flags::Kvd)?;
-    restored.restore(old, backup, release.has_flags_of_etcd())?;
+    let mut restored = Nodes::plan(&backup.with_file_name("restored"), 1, RESTORED_PORT, CliMode::Kvd)?;
+    restored.restore(old, backup, release.supports_etcd_flags())?;
     let (kvctl, pairs) = (restored.kvctl(old), data::of_all_nodes(old, &restored.addresses())?);
     written.iter().try_for_each(|writes| writes.check_puts(&pairs))?;
     data.check(&kvctl)?;
-    if release.has_flags_of_etcd() {
+    if release.supports_etcd_flags() {
         data.check_history(&kvctl)?;
     }
     kvctl.run(&["auth", "enable"])?;

@@ -11,13 +11,13 @@ use std::thread::{self, JoinHandle};
 use anyhow::{Context, Result, bail, ensure};
 
 use super::data::{LEASE, Pairs};
-use super::{Programs, gateway, until};
+use super::{BinDirs, gateway, retry_until};
 use crate::cluster::Kvctl;
-use crate::process::POLL;
+use crate::process::POLL_INTERVAL;
 
 /// The exit codes of `kvctl` for a write that was not applied, and for an unknown outcome.
-const UNAVAILABLE: i32 = 5;
-const UNKNOWN: i32 = 6;
+const EXIT_UNAVAILABLE: i32 = 5;
+const EXIT_UNKNOWN_OUTCOME: i32 = 6;
 
 /// The running writers. Dropping them stops their threads.
 pub(super) struct Writers {
@@ -51,7 +51,7 @@ pub(super) struct Writes {
 
 impl Writers {
     /// Starts the writers. They use keys under `prefix`, which must not exist yet.
-    pub(super) fn start(prefix: &str, Programs { old, new }: Programs<'_>, addresses: &[String]) -> Self {
+    pub(super) fn start(prefix: &str, BinDirs { old, new }: BinDirs<'_>, addresses: &[String]) -> Self {
         let mut writers = Self { stopped: Arc::default(), writes: Vec::new(), threads: Vec::new() };
         let kvctl = |bin_dir: &Path| Client::Kvctl(bin_dir.join("kvctl"));
         for (name, client) in
@@ -70,7 +70,7 @@ impl Writers {
                         Ok(()) => lock(&writes).rounds[node] += 1,
                         Err(error) => lock(&writes).last_error = format!("{}: {error:#}", addresses[node]),
                     }
-                    thread::sleep(POLL);
+                    thread::sleep(POLL_INTERVAL);
                 }
             }));
         }
@@ -78,10 +78,10 @@ impl Writers {
     }
 
     /// Waits until every writer has completed a fresh round on every node.
-    pub(super) fn succeed_everywhere(&self) -> Result<()> {
+    pub(super) fn wait_for_progress(&self) -> Result<()> {
         let before: Vec<_> = self.writes.iter().map(|writes| lock(writes).rounds.clone()).collect();
         for (writes, before) in self.writes.iter().zip(before) {
-            until("a writer succeeds at all nodes", || {
+            retry_until("a writer succeeds at all nodes", || {
                 let writes = lock(writes);
                 // Require two rounds, because the first may have started before this call.
                 let is_done = writes.rounds.iter().zip(&before).all(|(now, before)| *now >= before + 2);
@@ -92,7 +92,7 @@ impl Writers {
         Ok(())
     }
 
-    pub(super) fn so_far(&self) -> Vec<Writes> {
+    pub(super) fn writes_so_far(&self) -> Vec<Writes> {
         self.writes.iter().map(|writes| lock(writes).clone()).collect()
     }
 
@@ -117,27 +117,28 @@ impl Drop for Writers {
 }
 
 impl Client {
-    /// Writes at `address`, and then reads the new key at `other`.
-    fn round(&self, address: &str, other: &str, key: &str, writes: &Mutex<Writes>) -> Result<()> {
+    /// Writes at `address`, and then reads the new key at `read_address`.
+    fn round(&self, address: &str, read_address: &str, key: &str, writes: &Mutex<Writes>) -> Result<()> {
         let value = match self {
             Self::Gateway => {
                 gateway::keep_alive(address, LEASE)?;
                 gateway::put(address, key, key)?;
                 lock(writes).keys.push(key.to_owned());
-                gateway::value_of(other, key)?
+                gateway::read_key(read_address, key)?
             }
-            Self::Kvctl(program) => {
+            Self::Kvctl(binary) => {
                 let counter = lock(writes).name.clone();
-                run_kvctl(program, address, &["incr", &counter], writes)?;
+                run_kvctl(binary, address, &["incr", &counter], writes)?;
                 lock(writes).increments += 1;
-                run_kvctl(program, address, &["put", key, key], writes)?;
+                run_kvctl(binary, address, &["put", key, key], writes)?;
                 lock(writes).keys.push(key.to_owned());
-                run_kvctl(program, other, &["get", key], writes)?
+                run_kvctl(binary, read_address, &["get", key], writes)?
             }
         };
         let value = String::from_utf8_lossy(&value);
         if value.trim_end() != key {
-            let error = format!("stale read at {other}: found {value:?} after the acknowledged put of {key}");
+            let error =
+                format!("stale read at {read_address}: found {value:?} after the acknowledged put of {key}");
             lock(writes).unexpected = Some(error.clone());
             bail!(error);
         }
@@ -147,14 +148,14 @@ impl Client {
 
 /// Runs `kvctl` against one node and returns its output. Records unexpected errors, and increments with an unknown
 /// outcome.
-fn run_kvctl(program: &Path, address: &str, arguments: &[&str], writes: &Mutex<Writes>) -> Result<Vec<u8>> {
-    let mut command = Kvctl::new(program.to_owned(), address.to_owned()).command();
+fn run_kvctl(binary: &Path, address: &str, arguments: &[&str], writes: &Mutex<Writes>) -> Result<Vec<u8>> {
+    let mut command = Kvctl::new(binary.to_owned(), address.to_owned()).command();
     let output = command.arg("--endpoints-only").args(arguments).output()?;
     let error = format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim());
     match output.status.code() {
         Some(0) => return Ok(output.stdout),
-        Some(UNAVAILABLE) => {}
-        Some(UNKNOWN) => lock(writes).unknown_increments += u64::from(arguments[0] == "incr"),
+        Some(EXIT_UNAVAILABLE) => {}
+        Some(EXIT_UNKNOWN_OUTCOME) => lock(writes).unknown_increments += u64::from(arguments[0] == "incr"),
         _ => lock(writes).unexpected = Some(error.clone()),
     }
     bail!(error)
@@ -192,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lost_put_and_a_lost_or_repeated_increment_are_noticed() {
+    fn check_detects_lost_and_duplicate_writes() {
         let keys = vec!["w/0".to_owned()];
         let writes =
             Writes { name: "w".into(), keys, increments: 2, unknown_increments: 1, ..Writes::default() };

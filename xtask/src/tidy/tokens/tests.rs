@@ -48,9 +48,9 @@ fn items_under_cfg_test_are_removed_and_their_modules_returned() {
         #[cfg(feature = \"testing\")] pub mod testing;
         mod inner { #[cfg(test)] mod cases; }
     ";
-    let shipped = shipped(lex(text));
-    assert_eq!(shipped.test_modules, ["tests", "cases"]);
-    let words: Vec<_> = flat(&shipped.stream).into_iter().map(|token| token.text).collect();
+    let non_test = strip_test_items(lex(text));
+    assert_eq!(non_test.test_modules, ["tests", "cases"]);
+    let words: Vec<_> = flatten(&non_test.stream).into_iter().map(|token| token.text).collect();
     for gone in ["OnlyTests", "gone", "b", "cases"] {
         assert!(!words.iter().any(|word| word == gone), "{gone} in {words:?}");
     }
@@ -61,7 +61,7 @@ fn items_under_cfg_test_are_removed_and_their_modules_returned() {
 
 #[test]
 fn a_file_under_an_inner_cfg_test_is_removed() {
-    assert!(shipped(lex("#![cfg(test)] fn f() {}")).stream.is_empty());
+    assert!(strip_test_items(lex("#![cfg(test)] fn f() {}")).stream.is_empty());
 }
 
 #[test]
@@ -69,17 +69,17 @@ fn only_functions_with_a_body_are_found_with_their_first_and_last_line() {
     let text = "trait T {\n fn declared() -> [u8; 3];\n fn given(\n a: u8,\n ) {\n }\n}\nfn outer() {\n fn inner() {}\n}";
     let lines: Vec<_> = functions(&lex(text))
         .into_iter()
-        .map(|function| (function.name, function.from, function.through))
+        .map(|function| (function.name, function.first_line, function.last_line))
         .collect();
     let expected = [("given", 3, 6), ("outer", 8, 10), ("inner", 9, 9)];
     assert_eq!(lines.len(), expected.len());
-    for (name, from, through) in expected {
-        assert!(lines.contains(&(name.to_owned(), from, through)), "{name} in {lines:?}");
+    for (name, first_line, last_line) in expected {
+        assert!(lines.contains(&(name.to_owned(), first_line, last_line)), "{name} in {lines:?}");
     }
 }
 
 #[test]
 fn a_sequence_of_tokens_is_found_across_lines_but_not_in_comments() {
-    let tokens = flat(&lex("a\n  .unwrap\n  (); // b.unwrap()\nc.unwrap_or(1);"));
+    let tokens = flatten(&lex("a\n  .unwrap\n  (); // b.unwrap()\nc.unwrap_or(1);"));
     assert_eq!(find(&tokens, &[".", "unwrap", "("]).collect::<Vec<_>>(), [2]);
 }

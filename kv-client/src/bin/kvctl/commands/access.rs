@@ -29,7 +29,7 @@ pub(crate) enum UserCommand {
     /// Add a user. Prompts for the password, or reads it from standard input
     Add {
         /// User name
-        #[arg(value_parser = new_name)]
+        #[arg(value_parser = parse_user_name)]
         name: String,
         /// Comma-separated roles to grant. The root role has full access
         #[arg(long = "role", value_delimiter = ',', value_name = "ROLE,..")]
@@ -63,7 +63,7 @@ pub(crate) enum UserCommand {
     List,
 }
 
-fn new_name(text: &str) -> Result<String, &'static str> {
+fn parse_user_name(text: &str) -> Result<String, &'static str> {
     match text.contains(':') {
         // HTTP Basic authentication separates the name from the password with a colon. `[RFC 7617 §2]`
         true => Err("a name cannot contain a colon"),
@@ -137,7 +137,7 @@ pub(crate) async fn auth(client: &Client, command: AuthCommand) -> Result<()> {
 }
 
 /// If `auth enable` failed because the root user or role is missing, returns the command that fixes it.
-pub(crate) fn remedy(global: &Global, error: &anyhow::Error) -> Option<String> {
+pub(crate) fn suggest_fix(global: &Global, error: &anyhow::Error) -> Option<String> {
     let Error::NotApplied(Cause::Refused(refused)) = error.downcast_ref()? else { return None };
     let command = match refused.problem {
         Problem::Refused(Refusal::Access(AccessError::NoRootUser)) => "user add root --role root",
@@ -148,15 +148,15 @@ pub(crate) fn remedy(global: &Global, error: &anyhow::Error) -> Option<String> {
 }
 
 /// Resolves the `--role` names, so that a missing role fails before the user is created.
-async fn existing_roles(client: &Client, global: &Global, written: Vec<String>) -> Result<Vec<String>> {
-    if written.is_empty() {
-        return Ok(written);
+async fn resolve_roles(client: &Client, global: &Global, requested: Vec<String>) -> Result<Vec<String>> {
+    if requested.is_empty() {
+        return Ok(requested);
     }
     let existing = client.access().await?.roles;
     let exists = |role: &str| role == ROOT || existing.iter().any(|(name, _)| name == role);
     // Try an exact match before trimming, because a role name may start or end with a space.
-    let exact = |role: String| if exists(&role) { vec![role] } else { items([role]) };
-    let roles: Vec<_> = written.into_iter().flat_map(exact).collect();
+    let resolve = |role: String| if exists(&role) { vec![role] } else { items([role]) };
+    let roles: Vec<_> = requested.into_iter().flat_map(resolve).collect();
     if let Some(missing) = roles.iter().find(|role| !exists(role)) {
         let problem = Problem::Refused(Refusal::Access(AccessError::RoleUnknown));
         let refused = NodeError { address: global.endpoints.join(","), problem };
@@ -169,8 +169,8 @@ async fn existing_roles(client: &Client, global: &Global, written: Vec<String>) 
 pub(crate) async fn user(client: &Client, global: &Global, command: UserCommand) -> Result<()> {
     let change = match command {
         UserCommand::Add { name, roles } => {
-            let password = Some(password::new(&name).await?);
-            let roles = existing_roles(client, global, roles).await?;
+            let password = Some(password::read_new(&name).await?);
+            let roles = resolve_roles(client, global, roles).await?;
             client.change_access(AccessChange::AddUser { name: name.clone(), password }).await?;
             for role in roles {
                 client.change_access(AccessChange::GrantRole { user: name.clone(), role }).await?;
@@ -178,7 +178,7 @@ pub(crate) async fn user(client: &Client, global: &Global, command: UserCommand)
             return Ok(());
         }
         UserCommand::Passwd { name } => {
-            let password = password::new(&name).await?;
+            let password = password::read_new(&name).await?;
             AccessChange::SetPassword { name, password }
         }
         UserCommand::Del { name } => AccessChange::RemoveUser { name },
@@ -239,14 +239,16 @@ fn list_roles(list: &AccessList, output: Option<Format>) -> Result<()> {
         return Ok(());
     }
     let rows = list.roles.iter().flat_map(|(name, permissions)| {
-        let row = |permission: &Permission| [name.clone(), rights(permission).to_owned(), keys(permission)];
-        let nothing = permissions.is_empty().then(|| [name.clone(), "nothing".to_owned(), String::new()]);
-        permissions.iter().map(row).chain(nothing).collect::<Vec<_>>()
+        let row = |permission: &Permission| {
+            [name.clone(), format_rights(permission).to_owned(), format_key_range(permission)]
+        };
+        let empty_row = permissions.is_empty().then(|| [name.clone(), "nothing".to_owned(), String::new()]);
+        permissions.iter().map(row).chain(empty_row).collect::<Vec<_>>()
     });
     Ok(writeln!(out, "{}", format::table(["ROLE", "MAY", "KEYS"], rows))?)
 }
 
-const fn rights(permission: &Permission) -> &'static str {
+const fn format_rights(permission: &Permission) -> &'static str {
     match (permission.read, permission.write) {
         (true, true) => "read, write",
         (false, true) => "write",
@@ -255,7 +257,7 @@ const fn rights(permission: &Permission) -> &'static str {
 }
 
 /// Formats a permission's key range as the user would type it for `role allow`.
-fn keys(Permission { start, end, .. }: &Permission) -> String {
+fn format_key_range(Permission { start, end, .. }: &Permission) -> String {
     let first = format::cell(start);
     match end.strip_suffix(&[0]) {
         _ if prefix_end(start) == *end => format!("\"{first}\" --prefix"),
@@ -271,12 +273,12 @@ mod tests {
 
     #[test]
     fn the_keys_of_a_permission_are_shown_as_arguments() {
-        let shown = |key: &str, prefix| {
+        let display = |key: &str, prefix| {
             let (start, end) = KeysArgs { key: Key(key.into()), prefix }.range();
-            keys(&Permission { start, end, ..Permission::default() })
+            format_key_range(&Permission { start, end, ..Permission::default() })
         };
-        assert_eq!(shown("a", false), "\"a\"");
-        assert_eq!(shown("a/", true), "\"a/\" --prefix");
-        assert_eq!(shown("", true), "\"\" --prefix");
+        assert_eq!(display("a", false), "\"a\"");
+        assert_eq!(display("a/", true), "\"a/\" --prefix");
+        assert_eq!(display("", true), "\"\" --prefix");
     }
 }

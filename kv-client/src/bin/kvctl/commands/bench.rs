@@ -84,13 +84,13 @@ struct Report {
 }
 
 /// The state that all callers share.
-struct Load {
+struct Workload {
     op: Operation,
     keys: u64,
     value_bytes: usize,
     /// The interval between a caller's requests, if the rate is limited.
     interval: Option<Duration>,
-    from: Instant,
+    measure_from: Instant,
     end: Instant,
     tally: Mutex<Tally>,
 }
@@ -98,7 +98,7 @@ struct Load {
 struct Tally {
     micros: Histogram<u64>,
     /// When the last successful request finished; initially the start of the measurement.
-    served_at: Instant,
+    last_success_at: Instant,
     longest_gap: Duration,
     errors: u64,
     last_error: Option<kv_client::Error>,
@@ -111,31 +111,31 @@ pub(crate) async fn bench(clients: &mut Vec<Client>, global: &Global, args: Benc
         clients.push(clients::connect(global, true)?);
     }
     if args.op == Operation::Get {
-        fill(clients, &args).await?;
+        prefill_keys(clients, &args).await?;
     }
     let background = args.background.start(global, key).await?;
-    let from = Instant::now() + WARM_UP;
+    let measure_from = Instant::now() + WARM_UP;
     let seconds = Duration::try_from_secs_f64(args.seconds).context("--seconds")?;
     let micros = Histogram::new_with_max(MAX_MICROS, 3).context("histogram")?;
-    let load = Arc::new(Load {
+    let load = Arc::new(Workload {
         op: args.op,
         keys: args.keys,
         value_bytes: args.value_bytes,
         interval: args.rate.map(|rate| Duration::from_secs(args.callers.into()) / rate),
-        from,
-        end: from + seconds,
-        tally: Mutex::new(Tally::new(micros, from)),
+        measure_from,
+        end: measure_from + seconds,
+        tally: Mutex::new(Tally::new(micros, measure_from)),
     });
     let mut callers: JoinSet<()> = (0..args.callers)
         .zip(clients.iter().cycle())
-        .map(|(_, client)| call(client.clone(), Arc::clone(&load)))
+        .map(|(_, client)| run_caller(client.clone(), Arc::clone(&load)))
         .collect();
     while let Some(joined) = callers.join_next().await {
         joined.context("a benchmark task failed")?;
     }
     background.stop().await?;
     let mut tally = load.tally.lock().expect("all callers are done");
-    tally.served(load.end);
+    tally.record_success(load.end);
     print(global.output, &args, connections, &tally)?;
     match &tally.last_error {
         Some(error) if tally.micros.is_empty() => Err(error.clone().into()),
@@ -144,7 +144,7 @@ pub(crate) async fn bench(clients: &mut Vec<Client>, global: &Global, args: Benc
 }
 
 /// Writes each key once.
-async fn fill(clients: &[Client], args: &BenchArgs) -> Result<()> {
+async fn prefill_keys(clients: &[Client], args: &BenchArgs) -> Result<()> {
     let puts = (0..args.keys).zip(clients.iter().cycle()).map(|(number, client)| {
         let (client, value) = (client.clone(), payload(&mut rand::make_rng(), args.value_bytes));
         async move { Ok(client.put(&key(number), &value).await.map(drop)?) }
@@ -152,15 +152,15 @@ async fn fill(clients: &[Client], args: &BenchArgs) -> Result<()> {
     run_all(puts, args.callers as usize).await.map(drop)
 }
 
-/// Runs the requests, at most `at_once` at a time. Returns their results in any order, or the first error.
+/// Runs the requests, at most `concurrency` at a time. Returns their results in any order, or the first error.
 async fn run_all<T: Send + 'static>(
     requests: impl Iterator<Item = impl Future<Output = Result<T>> + Send + 'static>,
-    at_once: usize,
+    concurrency: usize,
 ) -> Result<Vec<T>> {
     let (mut running, mut results) = (JoinSet::new(), Vec::new());
     let mut requests = requests.fuse();
     loop {
-        for request in requests.by_ref().take(at_once - running.len()) {
+        for request in requests.by_ref().take(concurrency - running.len()) {
             running.spawn(request);
         }
         let Some(joined) = running.join_next().await else { return Ok(results) };
@@ -169,7 +169,7 @@ async fn run_all<T: Send + 'static>(
 }
 
 /// Runs one caller until the benchmark ends.
-async fn call(client: Client, load: Arc<Load>) {
+async fn run_caller(client: Client, load: Arc<Workload>) {
     let mut rng: SmallRng = rand::make_rng();
     let mut due = Instant::now() + load.interval.unwrap_or_default().mul_f64(rng.random());
     loop {
@@ -182,25 +182,25 @@ async fn call(client: Client, load: Arc<Load>) {
             return;
         }
         let key = key(rng.random_range(0..load.keys));
-        let done = match load.op {
+        let result = match load.op {
             Operation::Put => client.put(&key, &payload(&mut rng, load.value_bytes)).await.map(drop),
             Operation::Get => client.get(&key).await.map(drop),
         };
-        load.count(started, done);
+        load.record(started, result);
     }
 }
 
-impl Load {
+impl Workload {
     /// Records the result of a request. Counts its latency if the request started after the warm-up
     /// and ended before the end of the benchmark.
-    fn count(&self, started: Instant, done: Result<(), kv_client::Error>) {
+    fn record(&self, started: Instant, result: Result<(), kv_client::Error>) {
         let now = Instant::now();
         let mut tally = self.tally.lock().expect("no caller panics while it counts");
-        if done.is_ok() {
-            tally.served(now.min(self.end));
+        if result.is_ok() {
+            tally.record_success(now.min(self.end));
         }
-        match done {
-            Ok(()) if started >= self.from && now <= self.end => {
+        match result {
+            Ok(()) if started >= self.measure_from && now <= self.end => {
                 let micros = u64::try_from((now - started).as_micros()).unwrap_or(u64::MAX);
                 tally.micros.saturating_record(micros.max(1));
             }
@@ -214,14 +214,20 @@ impl Load {
 }
 
 impl Tally {
-    const fn new(micros: Histogram<u64>, from: Instant) -> Self {
-        Self { micros, served_at: from, longest_gap: Duration::ZERO, errors: 0, last_error: None }
+    const fn new(micros: Histogram<u64>, measure_from: Instant) -> Self {
+        Self {
+            micros,
+            last_success_at: measure_from,
+            longest_gap: Duration::ZERO,
+            errors: 0,
+            last_error: None,
+        }
     }
 
     /// Records that a request succeeded at `now`. The warm-up does not count towards the longest gap.
-    fn served(&mut self, now: Instant) {
-        self.longest_gap = self.longest_gap.max(now.saturating_duration_since(self.served_at));
-        self.served_at = self.served_at.max(now);
+    fn record_success(&mut self, now: Instant) {
+        self.longest_gap = self.longest_gap.max(now.saturating_duration_since(self.last_success_at));
+        self.last_success_at = self.last_success_at.max(now);
     }
 }
 

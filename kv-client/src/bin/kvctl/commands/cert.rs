@@ -18,7 +18,7 @@ use rcgen::{
 
 /// The common name of the certificate authority (CA).
 const CA_NAME: &str = "kvd authority";
-const AUTHORITY_FILE: &str = "ca";
+const CA_FILE_STEM: &str = "ca";
 
 /// The lifetime of the CA certificate.
 const CA_DAYS: u32 = 3650;
@@ -63,7 +63,7 @@ pub(crate) struct Common {
 }
 
 pub(crate) fn cert(command: CertCommand) -> Result<()> {
-    let (common, names, usages) = match command {
+    let (common, alt_names, usages) = match command {
         CertCommand::Node { common, hosts } => {
             let mut hosts = items(hosts);
             hosts.push(NODE_NAME.to_owned());
@@ -74,7 +74,7 @@ pub(crate) fn cert(command: CertCommand) -> Result<()> {
     };
     let Common { name, dir, days } = common;
     std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
-    for path in files(&dir, &name) {
+    for path in cert_and_key_paths(&dir, &name) {
         ensure!(
             !path.exists(),
             "{} already exists. To renew a certificate, first move the old certificate and key to another \
@@ -82,9 +82,9 @@ pub(crate) fn cert(command: CertCommand) -> Result<()> {
             path.display()
         );
     }
-    check_authority(&dir, days)?;
-    let issuer = authority(&dir)?;
-    let mut params = params(&name, names, days)?;
+    check_ca(&dir, days)?;
+    let issuer = load_or_create_ca(&dir)?;
+    let mut params = params(&name, alt_names, days)?;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = usages;
     // Strict verifiers, such as Python 3.13's, require this extension.
@@ -95,38 +95,38 @@ pub(crate) fn cert(command: CertCommand) -> Result<()> {
 
 /// Checks that an existing CA has not expired and is named [`CA_NAME`], which new certificates list as their issuer.
 /// Warns if it expires within `days`.
-fn check_authority(dir: &Path, days: u32) -> Result<()> {
-    let [path, _] = files(dir, AUTHORITY_FILE);
-    let found = expiries_in(&path);
+fn check_ca(dir: &Path, days: u32) -> Result<()> {
+    let [path, _] = cert_and_key_paths(dir, CA_FILE_STEM);
+    let certificates = expiries_in(&path);
     let path = printable(&path.to_string_lossy()).into_owned();
-    let own = found.iter().filter(|authority| authority.subject == format!("CN={CA_NAME}"));
-    let Some(end) = own.map(|authority| authority.at).max() else {
+    let kvctl_cas = certificates.iter().filter(|ca| ca.subject == format!("CN={CA_NAME}"));
+    let Some(expiry) = kvctl_cas.map(|ca| ca.at).max() else {
         ensure!(
-            found.is_empty(),
+            certificates.is_empty(),
             "{path} is not a CA created by kvctl: sign with the tool that created it, or choose another --dir"
         );
         return Ok(());
     };
-    let Ok(left) = end.duration_since(SystemTime::now()) else {
+    let Ok(remaining) = expiry.duration_since(SystemTime::now()) else {
         bail!(
             "the CA {path} has expired: create a new CA with another --dir, and install it on all nodes and clients"
         );
     };
-    if left < DAY * days {
-        let left = left.as_secs() / DAY.as_secs();
+    if remaining < DAY * days {
+        let remaining = remaining.as_secs() / DAY.as_secs();
         eprintln!(
-            "warning: the CA {path} expires in {left} days, and the new certificate will stop working then"
+            "warning: the CA {path} expires in {remaining} days, and the new certificate will stop working then"
         );
     }
     Ok(())
 }
 
 /// Loads the CA key, creating the CA if necessary.
-fn authority(dir: &Path) -> Result<Issuer<'static, KeyPair>> {
+fn load_or_create_ca(dir: &Path) -> Result<Issuer<'static, KeyPair>> {
     let mut params = params(CA_NAME, Vec::new(), CA_DAYS)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let [certificate, path] = files(dir, AUTHORITY_FILE);
+    let [certificate, path] = cert_and_key_paths(dir, CA_FILE_STEM);
     let key = match read_pem(&path) {
         Ok(pem) => KeyPair::from_pem(&pem).with_context(|| path.display().to_string())?,
         Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -136,7 +136,7 @@ fn authority(dir: &Path) -> Result<Issuer<'static, KeyPair>> {
                 path.display()
             );
             let key = KeyPair::generate()?;
-            save(dir, AUTHORITY_FILE, &params.self_signed(&key)?.pem(), &key)?;
+            save(dir, CA_FILE_STEM, &params.self_signed(&key)?.pem(), &key)?;
             key
         }
         Err(error) => return Err(error).with_context(|| path.display().to_string()),
@@ -144,8 +144,8 @@ fn authority(dir: &Path) -> Result<Issuer<'static, KeyPair>> {
     Ok(Issuer::new(params, key))
 }
 
-fn params(name: &str, names: Vec<String>, days: u32) -> Result<CertificateParams> {
-    let mut params = CertificateParams::new(names)?;
+fn params(name: &str, alt_names: Vec<String>, days: u32) -> Result<CertificateParams> {
+    let mut params = CertificateParams::new(alt_names)?;
     let now = SystemTime::now();
     params.distinguished_name.remove(DnType::CommonName);
     params.distinguished_name.push(DnType::CommonName, name);
@@ -155,7 +155,7 @@ fn params(name: &str, names: Vec<String>, days: u32) -> Result<CertificateParams
 }
 
 /// Returns the paths of a certificate and its key.
-fn files(dir: &Path, name: &str) -> [PathBuf; 2] {
+fn cert_and_key_paths(dir: &Path, name: &str) -> [PathBuf; 2] {
     [dir.join(format!("{name}.pem")), dir.join(format!("{name}-key.pem"))]
 }
 
@@ -163,7 +163,7 @@ fn files(dir: &Path, name: &str) -> [PathBuf; 2] {
 fn save(dir: &Path, name: &str, certificate: &str, key: &KeyPair) -> Result<()> {
     let contents = [(certificate, 0o644), (&*key.serialize_pem(), 0o600)];
     // The key is written last, because `authority` assumes that the certificate exists if the key exists.
-    for (path, (text, mode)) in files(dir, name).into_iter().zip(contents) {
+    for (path, (text, mode)) in cert_and_key_paths(dir, name).into_iter().zip(contents) {
         let created = OpenOptions::new().write(true).create_new(true).mode(mode).open(&path);
         let written = created.and_then(|mut file| file.write_all(text.as_bytes()));
         written.with_context(|| path.display().to_string())?;
@@ -177,13 +177,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_expired_or_foreign_authority_signs_nothing() {
+    fn an_expired_or_foreign_ca_is_rejected() {
         for (name, reason) in [(CA_NAME, "has expired"), ("other", "not a CA created by kvctl")] {
             let dir = tempfile::tempdir().unwrap();
             let key = KeyPair::generate().unwrap();
             let mut expired = params(name, Vec::new(), 0).unwrap();
             expired.not_after = (SystemTime::now() - MAX_CLOCK_SKEW / 2).into();
-            save(dir.path(), AUTHORITY_FILE, &expired.self_signed(&key).unwrap().pem(), &key).unwrap();
+            save(dir.path(), CA_FILE_STEM, &expired.self_signed(&key).unwrap().pem(), &key).unwrap();
             let common = Common { name: "alice".to_owned(), dir: dir.path().to_owned(), days: 1 };
             let refusal = cert(CertCommand::Client { common }).unwrap_err().to_string();
             assert!(refusal.contains(reason) && !dir.path().join("alice.pem").exists(), "{refusal}");

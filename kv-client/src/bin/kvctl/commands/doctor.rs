@@ -15,7 +15,9 @@ use tokio::time::{Instant, sleep};
 use super::snapshot::locked_out_users;
 use super::upgrade;
 use crate::diagnosis;
-use crate::diagnosis::{Reach, StatusResult, ask_all, ask_all_directly, check_login, credentials_remedy};
+use crate::diagnosis::{
+    Reachability, StatusResult, check_auth, credentials_remedy, fetch_statuses, fetch_statuses_directly,
+};
 use crate::exit::Kind;
 use crate::options::Global;
 
@@ -27,7 +29,7 @@ const SLOW_SYNC: Duration = Duration::from_millis(20);
 const SLOW_STAGE: Duration = Duration::from_millis(20);
 
 /// A node is considered CPU-starved if its timer delay often exceeds this.
-const SLOW_TASK: Duration = Duration::from_millis(20);
+const MAX_TIMER_DELAY: Duration = Duration::from_millis(20);
 
 /// The round trips that must fit into the election timeout: the pre-vote and the vote.
 const ELECTION_ROUND_TRIPS: u32 = 2;
@@ -43,13 +45,13 @@ const MAX_CLOCK_SKEW: u64 = 1000;
 const MIN_SAMPLES: u64 = 10;
 
 /// The pause between two test writes.
-const PAUSE: Duration = Duration::from_millis(20);
+const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The key for test writes. A test write must go through the log without changing any data. It is therefore a
 /// conditional delete that runs only if this key does not exist.
-const PROBE: &str = "kvctl doctor";
+const PROBE_KEY: &str = "kvctl doctor";
 
-const TWO_CLUSTERS: &str = "Clients of these nodes see different data. Check that the addresses are correct. If they are, stop the \
+const CLUSTER_MISMATCH_REMEDY: &str = "Clients of these nodes see different data. Check that the addresses are correct. If they are, stop the \
      nodes that are in the wrong cluster, then add them to the intended cluster with empty data directories.";
 
 #[derive(Debug, Args)]
@@ -74,32 +76,33 @@ impl Finding {
 }
 
 /// The status of a node at the start and at the end of the measurement.
-struct Measured {
+struct NodeSample {
     before: NodeStatus,
     after: NodeStatus,
     /// This machine's clock before and after the second status request, in milliseconds since 1970.
-    own_clock_ms: Range<u64>,
+    local_clock_ms: Range<u64>,
 }
 
 /// Prints the problems of the cluster. The exit code is 1 if there are any.
 pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -> Result<u8> {
-    let before = ask_all(client, global).await;
-    check_login(&before)?;
+    let before = fetch_statuses(client, global).await;
+    check_auth(&before)?;
     let until = Instant::now() + Duration::from_secs(args.seconds);
     while Instant::now() < until {
         // Ignore errors: the node statuses will show why writes fail.
-        drop(client.delete_if(PROBE, Expect::Absent).await);
-        sleep(PAUSE).await;
+        drop(client.delete_if(PROBE_KEY, Expect::Absent).await);
+        sleep(PROBE_INTERVAL).await;
     }
     let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
-    let asked_at = now();
-    let after = ask_all_directly(client, global).await;
-    let own_clock_ms = asked_at..now();
+    let requested_at = now();
+    let after = fetch_statuses_directly(client, global).await;
+    let local_clock_ms = requested_at..now();
     let remedy = diagnosis::remedy(&after);
-    let has_leader = diagnosis::leading(&after).is_some();
-    let mut findings = unreachable(&after, &global.endpoints);
-    if let Some(problem) = diagnosis::out_of_reach(&after) {
-        let is_direct = |node: &StatusResult| node.status.is_ok() && node.reach == Reach::Direct;
+    let has_leader = diagnosis::find_leader(&after).is_some();
+    let mut findings = check_reachability(&after, &global.endpoints);
+    if let Some(problem) = diagnosis::reachability_note(&after) {
+        let is_direct =
+            |node: &StatusResult| node.status.is_ok() && node.reachability == Reachability::Direct;
         // Some members other than the endpoints are directly reachable, so the rest should be too.
         if after.iter().any(|node| is_direct(node) && !global.endpoints.contains(&node.address)) {
             let remedy = "Check the advertised client addresses, and the firewall.";
@@ -108,11 +111,11 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
             println!("Note: {problem}\n");
         }
     }
-    let answering = after.iter().find(|node| node.status.is_ok()).map(|node| node.address.clone());
+    let live_endpoint = after.iter().find(|node| node.status.is_ok()).map(|node| node.address.clone());
     let reported = reported_problems(&after);
-    let nodes = pairs(before, after, &own_clock_ms);
+    let nodes = pair_samples(before, after, &local_clock_ms);
     if !has_leader {
-        let problem = if answering.is_some() { "The cluster has no leader" } else { "No node answers" };
+        let problem = if live_endpoint.is_some() { "The cluster has no leader" } else { "No node answers" };
         println!("{problem}: {remedy}\n");
     }
     // A trial upgrade is deliberate, so it is not reported as a problem.
@@ -121,8 +124,8 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
         println!("{}\n", printable(&notice));
     }
     findings.extend(reported);
-    findings.extend(examine(&nodes));
-    findings.extend(passwords(global, answering).await);
+    findings.extend(check_nodes(&nodes));
+    findings.extend(check_passwords(global, live_endpoint).await);
     for finding in &findings {
         println!("{finding}\n");
     }
@@ -133,10 +136,10 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     Ok(Kind::Other.into())
 }
 
-const LOOK_UP: &str = "Look up this message in troubleshooting.md.";
+const NOT_READY_REMEDY: &str = "Look up this message in troubleshooting.md.";
 
 /// Reports users whose passwords would stop working after a migration to etcd.
-async fn passwords(global: &Global, endpoint: Option<String>) -> Option<Finding> {
+async fn check_passwords(global: &Global, endpoint: Option<String>) -> Option<Finding> {
     let users = locked_out_users(global, &endpoint?).await.filter(|users| !users.is_empty())?;
     Some(Finding {
         node: None,
@@ -148,10 +151,10 @@ async fn passwords(global: &Global, endpoint: Option<String>) -> Option<Finding>
 }
 
 /// The problems that the nodes report themselves.
-fn reported_problems(asked: &[StatusResult]) -> Vec<Finding> {
+fn reported_problems(statuses: &[StatusResult]) -> Vec<Finding> {
     let mut seen = BTreeSet::new();
     let mut findings = Vec::new();
-    for node in asked {
+    for node in statuses {
         let Some(status) = node.status.as_ref().ok().filter(|status| seen.insert(&status.node_id)) else {
             continue;
         };
@@ -163,18 +166,26 @@ fn reported_problems(asked: &[StatusResult]) -> Vec<Finding> {
     findings
 }
 
-fn unreachable(asked: &[StatusResult], endpoints: &[String]) -> Vec<Finding> {
-    let is_out_of_reach = asked.iter().any(|node| node.reach != Reach::Direct);
-    let failed = asked.iter().filter_map(|node| Some((&node.address, node.status.as_ref().err()?)));
+fn check_reachability(statuses: &[StatusResult], endpoints: &[String]) -> Vec<Finding> {
+    let has_indirect_nodes = statuses.iter().any(|node| node.reachability != Reachability::Direct);
+    let failed = statuses.iter().filter_map(|node| Some((&node.address, node.status.as_ref().err()?)));
     let finding = |(address, error): (&String, &NodeError)| {
         let (problem, remedy) = match &error.problem {
             // Behind a port-forward, a stopped member's address may reach an unrelated node, so report a cluster mismatch
             // only for explicit endpoints in that case.
-            Problem::WrongCluster { found, expected } if !is_out_of_reach || endpoints.contains(address) => (
-                format!("belongs to cluster {found:032x}, but other nodes belong to cluster {expected:032x}"),
-                TWO_CLUSTERS,
-            ),
-            Problem::HelloRefused(HelloRefusal::NotReady { reason, .. }) => (reason.clone(), LOOK_UP),
+            Problem::WrongCluster { found, expected }
+                if !has_indirect_nodes || endpoints.contains(address) =>
+            {
+                (
+                    format!(
+                        "belongs to cluster {found:032x}, but other nodes belong to cluster {expected:032x}"
+                    ),
+                    CLUSTER_MISMATCH_REMEDY,
+                )
+            }
+            Problem::HelloRefused(HelloRefusal::NotReady { reason, .. }) => {
+                (reason.clone(), NOT_READY_REMEDY)
+            }
             other => (
                 format!("does not answer: {other}"),
                 credentials_remedy(error)
@@ -187,30 +198,34 @@ fn unreachable(asked: &[StatusResult], endpoints: &[String]) -> Vec<Finding> {
 }
 
 /// Pairs each node's status before and after the measurement. Skips nodes that did not answer both times.
-fn pairs(before: Vec<StatusResult>, after: Vec<StatusResult>, own_clock_ms: &Range<u64>) -> Vec<Measured> {
+fn pair_samples(
+    before: Vec<StatusResult>,
+    after: Vec<StatusResult>,
+    local_clock_ms: &Range<u64>,
+) -> Vec<NodeSample> {
     let mut seen = BTreeSet::new();
     let mut before: Vec<_> = before.into_iter().filter_map(|node| node.status.ok()).collect();
     let after = after.into_iter().filter_map(|node| node.status.ok());
     let pair = |after: NodeStatus| {
         let at = before.iter().position(|before| before.node_id == after.node_id)?;
-        Some(Measured { before: before.swap_remove(at), after, own_clock_ms: own_clock_ms.clone() })
+        Some(NodeSample { before: before.swap_remove(at), after, local_clock_ms: local_clock_ms.clone() })
     };
     after.filter(|status| seen.insert(status.node_id.clone())).filter_map(pair).collect()
 }
 
-impl Measured {
+impl NodeSample {
     /// Returns a latency quantile over the measurement period, or since the node started if there are too few samples.
     fn quantile(&self, name: &str, quantile: f64) -> Duration {
-        let none = Durations::default();
-        let of = |status: &NodeStatus| status.durations.get(name).unwrap_or(&none).clone();
-        let all = of(&self.after);
-        let recent = all.since(&of(&self.before));
+        let empty = Durations::default();
+        let histogram = |status: &NodeStatus| status.durations.get(name).unwrap_or(&empty).clone();
+        let all = histogram(&self.after);
+        let recent = all.since(&histogram(&self.before));
         let chosen = if recent.count() < MIN_SAMPLES { all } else { recent };
         chosen.quantile(quantile).unwrap_or_default()
     }
 
     fn is_starved(&self) -> bool {
-        self.quantile(times::DELAY, 0.9) > SLOW_TASK
+        self.quantile(times::DELAY, 0.9) > MAX_TIMER_DELAY
     }
 
     fn finding(&self, problem: String, remedy: &'static str) -> Finding {
@@ -219,28 +234,30 @@ impl Measured {
 }
 
 /// Returns the findings for all nodes that responded.
-fn examine(nodes: &[Measured]) -> Vec<Finding> {
+fn check_nodes(nodes: &[NodeSample]) -> Vec<Finding> {
     let mut findings: Vec<_> = nodes.iter().flat_map(node_findings).collect();
-    findings.extend(differences(nodes));
+    findings.extend(check_config_drift(nodes));
     if let Some(leader) = nodes.iter().find(|node| node.after.role == Role::Leader) {
-        findings.extend(leader.after.members.iter().filter_map(|member| connection(leader, member, nodes)));
-        findings.extend(leader.after.members.iter().filter_map(|member| stalled(leader, member, nodes)));
-        findings.extend(slow_stage(leader));
+        findings
+            .extend(leader.after.members.iter().filter_map(|member| check_connection(leader, member, nodes)));
+        findings
+            .extend(leader.after.members.iter().filter_map(|member| check_progress(leader, member, nodes)));
+        findings.extend(check_write_stages(leader));
     }
     findings
 }
 
 /// Reports a member that lagged behind the leader throughout the measurement without making progress.
-fn stalled(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> Option<Finding> {
+fn check_progress(leader: &NodeSample, member: &MemberStatus, nodes: &[NodeSample]) -> Option<Finding> {
     let before = leader.before.members.iter().find(|before| before.node_id == member.node_id)?;
-    let (has, commit_index) = (member.match_index?, leader.after.log.commit_index);
+    let (match_index, commit_index) = (member.match_index?, leader.after.log.commit_index);
     // Skip unreachable nodes, which are reported separately, but include members that never started (no address).
     let is_known =
         member.client_address.is_empty() || nodes.iter().any(|node| node.after.node_id == member.node_id);
-    (is_known && before.match_index == Some(has) && has < commit_index.min(leader.before.log.commit_index + 1)).then(|| Finding {
+    (is_known && before.match_index == Some(match_index) && match_index < commit_index.min(leader.before.log.commit_index + 1)).then(|| Finding {
         node: Some(member.name.clone()),
         problem: format!(
-            "is not making progress: it is stuck at log index {has}, while the leader {} has committed up to \
+            "is not making progress: it is stuck at log index {match_index}, while the leader {} has committed up to \
              index {commit_index}",
             leader.after.name
         ),
@@ -251,7 +268,7 @@ fn stalled(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> Opti
 }
 
 /// Reports the leader's slowest write stage, if it exceeds its threshold.
-fn slow_stage(leader: &Measured) -> Option<Finding> {
+fn check_write_stages(leader: &NodeSample) -> Option<Finding> {
     let stages = [
         (times::QUEUE, "Give the leader more CPU time."),
         (times::DISK, "Use a faster disk on the leader."),
@@ -260,8 +277,8 @@ fn slow_stage(leader: &Measured) -> Option<Finding> {
     ];
     let measured = stages.map(|(stage, remedy)| (leader.quantile(stage, 0.5), stage, remedy));
     // Double the round-trip time, because histogram buckets can overstate a quantile by up to a factor of two.
-    let distance = 2 * quorum_round_trip(&leader.after).min(allowed_round_trip(&leader.after));
-    let limit = |stage: &str| if stage == times::QUORUM { SLOW_STAGE + distance } else { SLOW_STAGE };
+    let network_latency = 2 * quorum_round_trip(&leader.after).min(allowed_round_trip(&leader.after));
+    let limit = |stage: &str| if stage == times::QUORUM { SLOW_STAGE + network_latency } else { SLOW_STAGE };
     let (time, stage, remedy) = measured.into_iter().filter(|(time, stage, _)| *time > limit(stage)).max()?;
     let problem = format!("writes are slow: half of them spend {time:.0?} or more in the {stage:?} stage");
     Some(Finding::new(None, problem, remedy))
@@ -280,61 +297,65 @@ fn quorum_round_trip(leader: &NodeStatus) -> Duration {
 fn allowed_round_trip(leader: &NodeStatus) -> Duration {
     let setting = leader.shared_settings.get("election-timeout");
     let election = setting.and_then(|time| humantime::parse_duration(time).ok());
-    (election.unwrap_or(DEFAULT_ELECTION_TIMEOUT) / ELECTION_ROUND_TRIPS).max(SLOW_TASK)
+    (election.unwrap_or(DEFAULT_ELECTION_TIMEOUT) / ELECTION_ROUND_TRIPS).max(MAX_TIMER_DELAY)
 }
 
 /// Returns the problems that are evident from this node's status alone.
-fn node_findings(node: &Measured) -> Vec<Finding> {
+fn node_findings(node: &NodeSample) -> Vec<Finding> {
     let NodeStatus { disk, store, clock_ms, .. } = &node.after;
     let mut findings = Vec::new();
-    let mut find = |is_wrong, problem: String, remedy| {
+    let mut report_if = |is_wrong, problem: String, remedy| {
         if is_wrong {
             findings.push(node.finding(problem, remedy));
         }
     };
     let sync = node.quantile(times::SYNC, 0.5);
     let problem = format!("the disk is slow: half of the fsyncs take {sync:.0?} or more");
-    find(
+    report_if(
         sync > SLOW_SYNC && !node.is_starved(),
         problem,
         "Use a faster disk, or move other workloads off this disk.",
     );
     let delay = node.quantile(times::DELAY, 0.9);
     let problem = format!("the process gets too little CPU time: its tasks often run {delay:.0?} late");
-    find(node.is_starved(), problem, "Give the node more CPU time, or move other workloads off its machine.");
+    report_if(
+        node.is_starved(),
+        problem,
+        "Give the node more CPU time, or move other workloads off its machine.",
+    );
     let needed = (2 * store.bytes).max(disk.size_bytes / 20);
     let problem = format!("the disk has only {} MB free", disk.free_bytes >> 20);
-    find(disk.size_bytes > 0 && disk.free_bytes < needed, problem, "Add disk space, or delete keys.");
+    report_if(disk.size_bytes > 0 && disk.free_bytes < needed, problem, "Add disk space, or delete keys.");
     let problem =
         "the cluster refuses writes: disk space or memory has run out, or the store has reached its quota"
             .to_owned();
-    find(
+    report_if(
         store.lacks_room,
         problem,
         "Delete keys, add disk space or memory, or start all nodes with a larger --quota.",
     );
     let problem =
         format!("the store uses {} MB of its {} MB quota", store.quota_used >> 20, store.quota >> 20);
-    find(
+    report_if(
         store.quota > 0 && store.quota_used > store.quota / 10 * 8,
         problem,
         "Delete keys, or give all nodes more memory or a larger --quota.",
     );
-    let Range { start, end } = node.own_clock_ms;
+    let Range { start, end } = node.local_clock_ms;
     let difference = start.saturating_sub(*clock_ms).max(clock_ms.saturating_sub(end));
     let problem = format!("its clock differs from this machine's by {difference} ms");
     let is_wrong = *clock_ms > 0 && difference > MAX_CLOCK_SKEW;
-    find(is_wrong, problem, "Synchronise the clocks, for example with chrony.");
+    report_if(is_wrong, problem, "Synchronise the clocks, for example with chrony.");
     findings
 }
 
 /// Returns the settings and versions that differ between the nodes.
-fn differences(nodes: &[Measured]) -> Vec<Finding> {
+fn check_config_drift(nodes: &[NodeSample]) -> Vec<Finding> {
     let mut findings = Vec::new();
     let names: BTreeSet<_> = nodes.iter().flat_map(|node| node.after.shared_settings.keys()).collect();
     for name in names {
         let value = |status: &NodeStatus| status.shared_settings.get(name).cloned();
-        if let Some(values) = different(nodes, value) {
+        if let Some(values) = describe_mismatch(nodes, value) {
             let problem = format!("--{name} differs: {values}");
             let remedy = match name.as_str() {
                 upgrade::SETTING => {
@@ -351,11 +372,11 @@ fn differences(nodes: &[Measured]) -> Vec<Finding> {
             findings.push(Finding::new(None, problem, remedy));
         }
     }
-    if let Some(ids) = different(nodes, |status| status.cluster_id.clone()) {
+    if let Some(ids) = describe_mismatch(nodes, |status| status.cluster_id.clone()) {
         let problem = format!("the nodes belong to different clusters: {ids}");
-        findings.push(Finding::new(None, problem, TWO_CLUSTERS));
+        findings.push(Finding::new(None, problem, CLUSTER_MISMATCH_REMEDY));
     }
-    if let Some(versions) = different(nodes, |status| Some(status.program_version.clone())) {
+    if let Some(versions) = describe_mismatch(nodes, |status| Some(status.program_version.clone())) {
         let problem = format!("the nodes run different versions: {versions}");
         let remedy = "Finish the upgrade or rollback.";
         findings.push(Finding::new(None, problem, remedy));
@@ -364,7 +385,7 @@ fn differences(nodes: &[Measured]) -> Vec<Finding> {
 }
 
 /// Returns a string such as "500ms on n1, 1s on n2" if `value` differs between the nodes.
-fn different(nodes: &[Measured], value: impl Fn(&NodeStatus) -> Option<String>) -> Option<String> {
+fn describe_mismatch(nodes: &[NodeSample], value: impl Fn(&NodeStatus) -> Option<String>) -> Option<String> {
     let values = nodes.iter().filter_map(|node| Some((&node.after.name, value(&node.after)?)));
     let values: Vec<_> = values.collect();
     let is_equal = values.windows(2).all(|pair| pair[0].1 == pair[1].1);
@@ -374,14 +395,14 @@ fn different(nodes: &[Measured], value: impl Fn(&NodeStatus) -> Option<String>) 
 
 /// Checks the connection from the leader to a member. A slow round trip is not reported if either node is CPU-starved,
 /// because that delays responses even on a fast network.
-fn connection(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> Option<Finding> {
+fn check_connection(leader: &NodeSample, member: &MemberStatus, nodes: &[NodeSample]) -> Option<Finding> {
     if member.lost_acknowledged {
         let problem = "the node is missing acknowledged entries: its disk lost data, or its data directory is an old copy";
         let remedy = "The leader will resend the entries. Check the disk, and replace it if this recurs.";
         return Some(Finding::new(Some(&member.name), problem.to_owned(), remedy));
     }
     let other = nodes.iter().find(|node| node.after.node_id == member.node_id);
-    if leader.is_starved() || other.is_some_and(Measured::is_starved) {
+    if leader.is_starved() || other.is_some_and(NodeSample::is_starved) {
         return None;
     }
     let round_trip = Duration::from_micros(member.round_trip_micros?);
@@ -413,7 +434,7 @@ mod tests {
     use super::*;
 
     /// A healthy node, with 100 short durations in each histogram.
-    fn node(name: &str) -> Measured {
+    fn node(name: &str) -> NodeSample {
         let names = [times::SYNC, times::DELAY, times::QUORUM];
         let durations = Durations { counts: [vec![0, 100], vec![0; 20]].concat() };
         let after = NodeStatus {
@@ -422,15 +443,15 @@ mod tests {
             durations: names.map(|name| (name.to_owned(), durations.clone())).into(),
             ..NodeStatus::default()
         };
-        Measured { before: NodeStatus::default(), after, own_clock_ms: 0..0 }
+        NodeSample { before: NodeStatus::default(), after, local_clock_ms: 0..0 }
     }
 
     /// Adds many durations of about 30 ms to the histogram with this name.
-    fn slow(node: &mut Measured, name: &str) {
+    fn add_slow_samples(node: &mut NodeSample, name: &str) {
         node.after.durations.get_mut(name).unwrap().counts[11] = 900;
     }
 
-    fn cluster() -> [Measured; 3] {
+    fn cluster() -> [NodeSample; 3] {
         let mut nodes = ["n1", "n2", "n3"].map(node);
         let member = |name: &str| MemberStatus {
             name: name.to_owned(),
@@ -444,15 +465,15 @@ mod tests {
         nodes
     }
 
-    fn problems(nodes: &[Measured]) -> Vec<String> {
-        examine(nodes).into_iter().map(|finding| finding.to_string()).collect()
+    fn problems(nodes: &[NodeSample]) -> Vec<String> {
+        check_nodes(nodes).into_iter().map(|finding| finding.to_string()).collect()
     }
 
     #[test]
-    fn the_cause_of_slow_writes_is_named() {
+    fn reports_the_cause_of_slow_writes() {
         assert_eq!(problems(&cluster()), Vec::<String>::new());
         let mut disk = cluster();
-        slow(&mut disk[1], times::SYNC);
+        add_slow_samples(&mut disk[1], times::SYNC);
         let found = problems(&disk);
         assert!(found.len() == 1 && found[0].starts_with("n2: the disk is slow"), "{found:?}");
 
@@ -461,21 +482,21 @@ mod tests {
         let found = problems(&network);
         assert!(found.len() == 1 && found[0].contains("the network between n1 and n3 is slow"), "{found:?}");
 
-        slow(&mut network[0], times::QUORUM);
+        add_slow_samples(&mut network[0], times::QUORUM);
         assert!(problems(&network)[1].contains("in the \"quorum\" stage"));
 
         // A node with too little CPU time also syncs and answers slowly. `doctor` must report only the lack
         // of CPU time, which causes the other symptoms.
         let mut starved = cluster();
         starved[0].after.members[1].round_trip_micros = Some(300_000);
-        slow(&mut starved[2], times::SYNC);
-        slow(&mut starved[2], times::DELAY);
+        add_slow_samples(&mut starved[2], times::SYNC);
+        add_slow_samples(&mut starved[2], times::DELAY);
         let found = problems(&starved);
         assert!(found.len() == 1 && found[0].contains("n3: the process gets too little CPU"), "{found:?}");
     }
 
     #[test]
-    fn a_distance_that_the_election_timeout_allows_is_no_problem() {
+    fn latency_within_the_election_timeout_is_not_reported() {
         let cases = [("500ms", 19_000, 0), ("500ms", 150_000, 0), ("1s", 400_000, 0), ("500ms", 400_000, 3)];
         for (election_timeout, micros, expected) in cases {
             let mut nodes = cluster();
@@ -493,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_without_progress_and_a_second_cluster_are_named() {
+    fn reports_stalled_members_and_cluster_mismatches() {
         let mut nodes = cluster();
         let leader = &mut nodes[0];
         leader.after.members.iter_mut().for_each(|member| member.match_index = Some(10));
@@ -518,8 +539,10 @@ mod tests {
             let address = "n1:7101".to_owned();
             let status =
                 Err(NodeError { address: address.clone(), problem: Problem::Unreachable(error.into()) });
-            let asked = [StatusResult { address, status, problems: Vec::new(), reach: Reach::Direct }];
-            for remedy in [diagnosis::remedy(&asked), unreachable(&asked, &[]).remove(0).remedy] {
+            let statuses =
+                [StatusResult { address, status, problems: Vec::new(), reachability: Reachability::Direct }];
+            for remedy in [diagnosis::remedy(&statuses), check_reachability(&statuses, &[]).remove(0).remedy]
+            {
                 assert_eq!(remedy.contains("expired"), is_expired, "{remedy}");
                 assert_eq!(remedy.contains("--tls-verify-host"), !is_expired, "{remedy}");
             }
@@ -527,7 +550,7 @@ mod tests {
     }
 
     #[test]
-    fn different_settings_are_named_with_their_values() {
+    fn reports_mismatched_settings_with_their_values() {
         let mut nodes = cluster();
         for (node, value) in nodes.iter_mut().zip(["500ms", "500ms", "1s"]) {
             node.after.shared_settings.insert("election-timeout".to_owned(), value.to_owned());

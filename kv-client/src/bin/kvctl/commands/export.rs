@@ -9,7 +9,7 @@ use clap::Args;
 use kv_client::{Client, Scan};
 
 use crate::jsonl::Pair;
-use crate::new_file::NewFile;
+use crate::new_file::AtomicFile;
 use crate::options::{Global, ReadArgs};
 use crate::value::Key;
 use crate::{format, output, progress};
@@ -31,14 +31,14 @@ pub(crate) struct ExportArgs {
 
 pub(crate) async fn export(client: &Client, global: &Global, args: ExportArgs) -> Result<()> {
     let Key(prefix) = args.prefix;
-    let total = if prefix.is_empty() { number_of_keys(client, global).await } else { None };
+    let total = if prefix.is_empty() { estimate_key_count(client, global).await } else { None };
     let scan = client.clone().with_reads(args.read.options(global)).prefix(&prefix);
     if args.file.as_os_str() == "-" {
-        return copy(scan, total, &mut BufWriter::new(io::stdout().lock()), true).await;
+        return write_pairs(scan, total, &mut BufWriter::new(io::stdout().lock()), true).await;
     }
     let to_file = async {
-        let mut file = NewFile::create(&args.file)?;
-        copy(scan, total, &mut file, false).await?;
+        let mut file = AtomicFile::create(&args.file)?;
+        write_pairs(scan, total, &mut file, false).await?;
         anyhow::Ok(file.finish()?)
     };
     to_file.await.with_context(|| args.file.display().to_string())
@@ -46,13 +46,18 @@ pub(crate) async fn export(client: &Client, global: &Global, args: ExportArgs) -
 
 /// Returns the approximate number of keys, for the progress bar. Returns `None` if the first
 /// endpoint does not answer.
-async fn number_of_keys(client: &Client, global: &Global) -> Option<u64> {
+async fn estimate_key_count(client: &Client, global: &Global) -> Option<u64> {
     let client = client.clone().with_deadline(global.grace());
     let status = client.status(global.endpoints.first()?).await.ok()?;
     Some(status.store.keys)
 }
 
-async fn copy(mut scan: Scan, total: Option<u64>, out: &mut impl Write, is_stdout: bool) -> Result<()> {
+async fn write_pairs(
+    mut scan: Scan,
+    total: Option<u64>,
+    out: &mut impl Write,
+    is_stdout: bool,
+) -> Result<()> {
     let started = Instant::now();
     let bar = progress::keys(total);
     let (mut keys, mut bytes) = (0_u64, 0);

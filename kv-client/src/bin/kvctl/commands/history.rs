@@ -12,7 +12,7 @@ use kv_client::protocol::Consistency;
 use serde::Serialize;
 
 use super::undo::is_namespace_name;
-use crate::browsing::{Reader, encoded, key_cell, value_cell};
+use crate::browsing::{Reader, encode_key, key_cell, value_cell};
 use crate::exit::Usage;
 use crate::format::{self, Format};
 use crate::jsonl::Pair;
@@ -21,7 +21,7 @@ use crate::output;
 use crate::value::Key;
 
 /// Where Kubernetes stores its Namespace objects by default.
-const NAMESPACES: &str = "/registry/namespaces/";
+const NAMESPACE_PREFIX: &str = "/registry/namespaces/";
 
 #[derive(Debug, Args)]
 pub(crate) struct HistoryArgs {
@@ -59,26 +59,27 @@ pub(crate) async fn history(client: &Client, global: &Global, args: HistoryArgs)
         return Err(Usage("the key is empty: add --prefix to list the changes of all keys").into());
     }
     let mut reader = Reader::new(client, global, &args.freshness)?;
-    let subject = format!("{}={}", if args.prefix { "prefix" } else { "key" }, encoded(&args.key.0));
-    let wanted = usize::try_from(args.limit).unwrap_or(usize::MAX);
+    let selector = format!("{}={}", if args.prefix { "prefix" } else { "key" }, encode_key(&args.key.0));
+    let max_revisions = usize::try_from(args.limit).unwrap_or(usize::MAX);
     let only_deletes = args.only_deletes;
     let mut revisions = Vec::new();
     let mut next = Some(args.before.unwrap_or(u64::MAX));
     let mut oldest = 0;
-    while let Some(before) = next.filter(|_| revisions.len() < wanted) {
+    while let Some(before) = next.filter(|_| revisions.len() < max_revisions) {
         // Version 0.1.5 ignores `only_deletes`, so request full pages and also filter them here.
         let limit = if only_deletes { MOST_ROWS } else { MOST_ROWS.min(args.limit - revisions.len() as u64) };
-        let query = format!("{subject}&before={before}&limit={limit}&only_deletes={only_deletes}");
+        let query = format!("{selector}&before={before}&limit={limit}&only_deletes={only_deletes}");
         let page = reader.page::<Changes>(CHANGES_PATH, &query).await?;
         oldest = page.oldest_revision.0;
         next = page.contents.next.map(|Number(revision)| revision);
-        revisions.extend(page.contents.revisions.into_iter().filter(|found| !only_deletes || deletes(found)));
+        revisions
+            .extend(page.contents.revisions.into_iter().filter(|entry| !only_deletes || has_deletes(entry)));
     }
-    if revisions.len() > wanted {
-        revisions.truncate(wanted);
+    if revisions.len() > max_revisions {
+        revisions.truncate(max_revisions);
         next = revisions.last().map(|last| last.revision.0);
     }
-    for undo in revisions.iter_mut().flat_map(|found| &mut found.undo) {
+    for undo in revisions.iter_mut().flat_map(|entry| &mut entry.undo) {
         *undo = global.with_connection(undo);
     }
     let format = Format::or_default(global.output);
@@ -92,15 +93,15 @@ pub(crate) async fn history(client: &Client, global: &Global, args: HistoryArgs)
         None if revisions.is_empty() => eprintln!("no {}", if only_deletes { "deletes" } else { "changes" }),
         None => {}
     }
-    if next.is_some() && !revisions.iter().any(deletes) {
-        eprintln!("to find a delete: {}", search_for_deletes(global, &args));
+    if next.is_some() && !revisions.iter().any(has_deletes) {
+        eprintln!("to find a delete: {}", only_deletes_command(global, &args));
     }
-    offer_undo(global, &revisions);
+    print_undo_hints(global, &revisions);
     Ok(())
 }
 
-fn deletes(found: &Revision) -> bool {
-    found.kind != Kind::Put
+fn has_deletes(entry: &Revision) -> bool {
+    entry.kind != Kind::Put
 }
 
 fn print(format: Format, revisions: &[Revision]) -> io::Result<()> {
@@ -108,14 +109,14 @@ fn print(format: Format, revisions: &[Revision]) -> io::Result<()> {
     if format == Format::Table && !revisions.is_empty() {
         writeln!(out, "{}", format::table(["REVISION", "EVENT", "KEY", "VALUE"], revisions.iter().map(row)))?;
     }
-    for found in revisions {
-        let Revision { revision: Number(revision), count, prefix, .. } = found;
-        let event = event(found.kind);
+    for entry in revisions {
+        let Revision { revision: Number(revision), count, prefix, .. } = entry;
+        let event = event(entry.kind);
         match format {
             Format::Table => break,
             Format::Json => {
                 let key = Pair::new(&prefix.0, None);
-                let undo = found.undo.as_deref();
+                let undo = entry.undo.as_deref();
                 output::json(&mut out, &Line { revision: *revision, event, count: *count, key, undo })?;
             }
             Format::Raw => {
@@ -135,16 +136,16 @@ const fn event(kind: Kind) -> &'static str {
     }
 }
 
-fn row(found: &Revision) -> [String; 4] {
-    let (key, value) = match &found.first[..] {
+fn row(entry: &Revision) -> [String; 4] {
+    let (key, value) = match &entry.first[..] {
         [only] => (key_cell(&only.key.0, 34), only.value.as_ref().map(|value| value_cell(value, 24))),
-        _ => (format!("{}*", key_cell(&found.prefix.0, 33)), Some(format!("({} keys)", found.count))),
+        _ => (format!("{}*", key_cell(&entry.prefix.0, 33)), Some(format!("({} keys)", entry.count))),
     };
-    [found.revision.0.to_string(), event(found.kind).to_owned(), key, value.unwrap_or_default()]
+    [entry.revision.0.to_string(), event(entry.kind).to_owned(), key, value.unwrap_or_default()]
 }
 
 /// Returns the current command line with `--only-deletes` added.
-fn search_for_deletes(global: &Global, args: &HistoryArgs) -> String {
+fn only_deletes_command(global: &Global, args: &HistoryArgs) -> String {
     let prefix = if args.prefix { " --prefix" } else { "" };
     let before = args.before.map(|revision| format!(" --before {revision}")).unwrap_or_default();
     let accepts_stale = args.freshness.consistency(global) == Consistency::Serializable;
@@ -161,14 +162,14 @@ fn search_for_deletes(global: &Global, args: &HistoryArgs) -> String {
 
 /// Prints undo commands for the newest delete and each deleted namespace. Puts are left out, because on a busy
 /// cluster the newest put is a heartbeat.
-fn offer_undo(global: &Global, revisions: &[Revision]) {
+fn print_undo_hints(global: &Global, revisions: &[Revision]) {
     let namespaces: BTreeSet<_> = revisions.iter().filter_map(deleted_namespace).collect();
     for name in namespaces {
         let undo = global.command(&format!("undo {}", shell_option("--namespace", name)));
         eprintln!("to undo the deletion of namespace {name}: {undo}");
     }
     // Skip a namespace deletion: undoing just that revision would restore an empty, terminating namespace.
-    if let Some(newest) = revisions.iter().find(|found| deletes(found))
+    if let Some(newest) = revisions.iter().find(|entry| has_deletes(entry))
         && deleted_namespace(newest).is_none()
         && let Some(undo) = &newest.undo
     {
@@ -178,8 +179,8 @@ fn offer_undo(global: &Global, revisions: &[Revision]) {
 
 /// Returns the namespace that this revision deleted, if any. Kubernetes deletes one key per revision, so multi-key
 /// revisions are ignored.
-fn deleted_namespace(found: &Revision) -> Option<&str> {
-    let [only] = &found.first[..] else { return None };
-    let name = str::from_utf8(&only.key.0).ok()?.strip_prefix(NAMESPACES)?;
-    (deletes(found) && is_namespace_name(name)).then_some(name)
+fn deleted_namespace(entry: &Revision) -> Option<&str> {
+    let [only] = &entry.first[..] else { return None };
+    let name = str::from_utf8(&only.key.0).ok()?.strip_prefix(NAMESPACE_PREFIX)?;
+    (has_deletes(entry) && is_namespace_name(name)).then_some(name)
 }

@@ -32,7 +32,7 @@ use window::ByteWindow;
 const MAX_LINE_BYTES: usize = 64 << 20;
 
 /// The read buffer size.
-const READ_BYTES: usize = 256 * 1024;
+const READ_BUFFER_BYTES: usize = 256 * 1024;
 
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
@@ -63,7 +63,7 @@ enum InputFormat {
 }
 
 enum Input {
-    Lines(Pairs<BufReader<Box<dyn AsyncRead + Unpin>>>),
+    Lines(PairReader<BufReader<Box<dyn AsyncRead + Unpin>>>),
     Etcdctl { pairs: Receiver<Result<Pair>>, number: u64 },
 }
 
@@ -79,8 +79,8 @@ impl Input {
         };
         if format == InputFormat::Etcdctl {
             let pairs = match file {
-                Some(file) => etcdctl::pairs(file.into_std().await),
-                None => etcdctl::pairs(std::io::stdin()),
+                Some(file) => etcdctl::stream_pairs(file.into_std().await),
+                None => etcdctl::stream_pairs(std::io::stdin()),
             };
             return Ok((Self::Etcdctl { pairs, number: 0 }, None));
         }
@@ -91,8 +91,11 @@ impl Input {
             }
             None => (Box::new(tokio::io::stdin()), None),
         };
-        let lines = Lines::new(BufReader::with_capacity(READ_BYTES, input));
-        Ok((Self::Lines(Pairs { lines, parsed: VecDeque::new(), number: 0, is_all_base64: true }), total))
+        let lines = Lines::new(BufReader::with_capacity(READ_BUFFER_BYTES, input));
+        Ok((
+            Self::Lines(PairReader { lines, parsed: VecDeque::new(), number: 0, is_all_base64: true }),
+            total,
+        ))
     }
 
     /// Returns the next pair with its position: a line number, or an ordinal in etcdctl's output.
@@ -116,17 +119,17 @@ pub(crate) async fn import(client: &Client, global: &Global, args: ImportArgs) -
         client,
         bar: progress::bytes(total),
         puts: JoinSet::new(),
-        keys: HashSet::new(),
-        backlog: ByteWindow::new(),
+        in_flight_keys: HashSet::new(),
+        byte_window: ByteWindow::new(),
         imported: 0,
         bytes: 0,
         first_error: None,
     };
     let started = Instant::now();
-    let read = import.run(&mut input, usize::from(args.window)).await;
+    let result = import.run(&mut input, usize::from(args.window)).await;
     import.bar.finish_and_clear();
     let summary = import.summary(started.elapsed());
-    if let Err(error) = read {
+    if let Err(error) = result {
         let outcome = if error.is::<kv_client::Error>() {
             format!("import stopped early: {summary}; run it again to continue")
         } else if import.imported == 0 {
@@ -138,7 +141,7 @@ pub(crate) async fn import(client: &Client, global: &Global, args: ImportArgs) -
         bail!(error.context(outcome));
     }
     println!("{summary}");
-    if matches!(input, Input::Lines(Pairs { is_all_base64: true, .. })) && import.imported > 0 {
+    if matches!(input, Input::Lines(PairReader { is_all_base64: true, .. })) && import.imported > 0 {
         eprintln!(
             "hint: all keys and values look like base64, but were stored without decoding. To import the output \
              of etcdctl get -w json, use --format etcdctl. To import base64 from JSON lines, use the fields \
@@ -169,7 +172,7 @@ async fn create(client: &Client, key: &[u8]) -> Result<bool, kv_client::Error> {
     Ok(response.value.succeeded)
 }
 
-struct Put {
+struct PutOutcome {
     line: u64,
     key: Vec<u8>,
     value_bytes: usize,
@@ -181,10 +184,10 @@ struct Put {
 struct Import<'a> {
     client: &'a Client,
     bar: ProgressBar,
-    puts: JoinSet<Put>,
+    puts: JoinSet<PutOutcome>,
     /// The keys of the puts in flight.
-    keys: HashSet<Vec<u8>>,
-    backlog: ByteWindow,
+    in_flight_keys: HashSet<Vec<u8>>,
+    byte_window: ByteWindow,
     imported: u64,
     bytes: u64,
     /// The earliest line whose put failed, and its error.
@@ -195,18 +198,18 @@ impl Import<'_> {
     /// Reads lines and writes their keys until the end of the input or the first error. Then waits
     /// for all puts in flight.
     async fn run(&mut self, input: &mut Input, window: usize) -> Result<()> {
-        let mut read = Ok(());
+        let mut read_result = Ok(());
         while self.first_error.is_none() {
             match input.next().await {
                 Ok(Some((number, (key, value)))) => self.put(number, key, value, window).await,
                 Ok(None) => break,
                 Err(error) => {
-                    read = Err(error);
+                    read_result = Err(error);
                     break;
                 }
             }
             self.bar.set_position(match input {
-                Input::Lines(pairs) => pairs.lines.bytes,
+                Input::Lines(pairs) => pairs.lines.bytes_read,
                 Input::Etcdctl { .. } => self.bytes,
             });
         }
@@ -216,23 +219,23 @@ impl Import<'_> {
                 let unit = if matches!(input, Input::Lines(_)) { "line" } else { "pair" };
                 Err(anyhow!(error).context(format!("{unit} {number}")))
             }
-            None => read,
+            None => read_result,
         }
     }
 
     /// Starts a put. First waits until the number and the size of the puts in flight are below their limits,
     /// and no put of the same key is in flight.
     async fn put(&mut self, line: u64, key: Vec<u8>, value: Option<Vec<u8>>, window: usize) {
-        while self.puts.len() >= window || self.backlog.is_full() || self.keys.contains(&key) {
+        while self.puts.len() >= window || self.byte_window.is_full() || self.in_flight_keys.contains(&key) {
             self.finish_one().await;
         }
         // Stop after a failure, or the command would wait for a second timeout.
         if self.first_error.is_some() {
             return;
         }
-        self.keys.insert(key.clone());
+        self.in_flight_keys.insert(key.clone());
         let value_bytes = value.as_ref().map_or(0, Vec::len);
-        self.backlog.start(key.len() + value_bytes);
+        self.byte_window.start(key.len() + value_bytes);
         let client = self.client.clone();
         self.puts.spawn(async move {
             let started = Instant::now();
@@ -240,7 +243,7 @@ impl Import<'_> {
                 Some(value) => put(&client, &key, &value).await.map(|()| true),
                 None => create(&client, &key).await,
             };
-            Put { line, key, value_bytes, latency: started.elapsed(), result }
+            PutOutcome { line, key, value_bytes, latency: started.elapsed(), result }
         });
     }
 
@@ -248,8 +251,8 @@ impl Import<'_> {
     async fn finish_one(&mut self) -> bool {
         let Some(joined) = self.puts.join_next().await else { return false };
         let put = joined.expect("a put neither panics nor is aborted");
-        self.keys.remove(&put.key);
-        self.backlog.finish(put.key.len() + put.value_bytes, put.latency);
+        self.in_flight_keys.remove(&put.key);
+        self.byte_window.finish(put.key.len() + put.value_bytes, put.latency);
         match put.result {
             Ok(true) => {
                 self.imported += 1;
@@ -271,7 +274,7 @@ impl Import<'_> {
 }
 
 /// Reads key-value pairs from the input, skipping empty lines.
-struct Pairs<R> {
+struct PairReader<R> {
     lines: Lines<R>,
     /// The remaining keys and values of the current line.
     parsed: VecDeque<(Vec<u8>, Vec<u8>)>,
@@ -280,12 +283,12 @@ struct Pairs<R> {
     is_all_base64: bool,
 }
 
-impl<R: AsyncBufRead + Unpin> Pairs<R> {
+impl<R: AsyncBufRead + Unpin> PairReader<R> {
     async fn next(&mut self) -> Result<Option<(Vec<u8>, Vec<u8>)>> {
         while self.parsed.is_empty() {
             self.number += 1;
             let number = self.number;
-            if !self.read().await.with_context(|| format!("line {number}"))? {
+            if !self.read_line().await.with_context(|| format!("line {number}"))? {
                 break;
             }
         }
@@ -293,7 +296,7 @@ impl<R: AsyncBufRead + Unpin> Pairs<R> {
     }
 
     /// Parses the next line. Returns false at the end of the input.
-    async fn read(&mut self) -> Result<bool> {
+    async fn read_line(&mut self) -> Result<bool> {
         let line = self.lines.next(MAX_LINE_BYTES).await?;
         ensure!(
             line.len() <= MAX_LINE_BYTES,
@@ -301,7 +304,7 @@ impl<R: AsyncBufRead + Unpin> Pairs<R> {
         );
         let mut rest = line;
         while let Some(pair) = jsonl::parse_next(&mut rest) {
-            let (key, value) = pair.map_err(|error| explain(line, error))?;
+            let (key, value) = pair.map_err(|error| explain_parse_error(line, error))?;
             let is_base64 = |bytes| BASE64_STANDARD.decode(bytes).is_ok();
             self.is_all_base64 = self.is_all_base64 && is_base64(&key) && is_base64(&value);
             self.parsed.push_back((key, value));
@@ -311,7 +314,7 @@ impl<R: AsyncBufRead + Unpin> Pairs<R> {
 }
 
 /// Replaces a parse error with a more helpful one if the input has the wrong encoding or JSON layout.
-fn explain(line: &[u8], error: jsonl::LineError) -> anyhow::Error {
+fn explain_parse_error(line: &[u8], error: jsonl::LineError) -> anyhow::Error {
     match checked(line).map(str::trim) {
         Err(encoding) => encoding.into(),
         Ok(text) if text.starts_with('[') => {

@@ -28,7 +28,7 @@ pub(crate) struct MoveArgs {
 
 pub(crate) async fn leader(client: &Client, global: &Global, command: LeaderCommand) -> Result<()> {
     let LeaderCommand::Move(MoveArgs { to }) = command;
-    let roster = Roster::of(client, global).await?;
+    let roster = Roster::fetch(client, global).await?;
     let to = match to {
         Some(to) => Some(parse_id(&roster.member(&to)?.node_id)?),
         None => None,

@@ -15,23 +15,23 @@ use crate::jsonl::Pair;
 use crate::output;
 
 /// The pause after a failed renewal.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum LeaseCommand {
     /// Create a lease and print its ID
     Grant {
         /// How long the lease lasts without renewal (10s, 1m, or a number of seconds)
-        #[arg(value_parser = time_to_live)]
+        #[arg(value_parser = parse_ttl)]
         ttl: Duration,
         /// Lease ID, in hexadecimal [default: chosen by the store]
-        #[arg(long, value_parser = id, default_value = "0", hide_default_value = true)]
+        #[arg(long, value_parser = parse_lease_id, default_value = "0", hide_default_value = true)]
         id: u64,
     },
     /// Renew a lease once, or until interrupted
     Renew {
         /// Lease ID, in hexadecimal
-        #[arg(value_parser = id)]
+        #[arg(value_parser = parse_lease_id)]
         lease: u64,
         /// Keep the lease alive until interrupted, retrying while the cluster is unavailable
         #[arg(long)]
@@ -40,13 +40,13 @@ pub(crate) enum LeaseCommand {
     /// Revoke a lease and delete its keys
     Revoke {
         /// Lease ID, in hexadecimal
-        #[arg(value_parser = id)]
+        #[arg(value_parser = parse_lease_id)]
         lease: u64,
     },
     /// List the keys attached to a lease
     Keys {
         /// Lease ID, in hexadecimal
-        #[arg(value_parser = id)]
+        #[arg(value_parser = parse_lease_id)]
         lease: u64,
     },
     /// List all leases with their remaining TTLs
@@ -54,13 +54,13 @@ pub(crate) enum LeaseCommand {
 }
 
 /// Parses a duration. A number without a unit means seconds, as in `etcdctl`.
-pub(crate) fn time_to_live(text: &str) -> Result<Duration, humantime::DurationError> {
+pub(crate) fn parse_ttl(text: &str) -> Result<Duration, humantime::DurationError> {
     let text = trim(text);
     text.parse().map(Duration::from_secs).or_else(|_has_unit| humantime::parse_duration(text))
 }
 
 /// Parses a hexadecimal lease ID.
-pub(crate) fn id(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_lease_id(text: &str) -> Result<u64, String> {
     u64::from_str_radix(trim(text), 16).map_err(|error| format!("expected a hexadecimal lease ID: {error}"))
 }
 
@@ -99,15 +99,15 @@ pub(crate) async fn lease(client: &Client, output: Option<Format>, command: Leas
 /// lease may still exist when the cluster recovers.
 async fn keep_alive(client: &Client, lease: u64) -> Result<()> {
     loop {
-        let pause = match client.renew_lease(lease).await {
+        let delay = match client.renew_lease(lease).await {
             Ok(ttl) => ttl / 3,
             Err(error) if error.is_retryable() || matches!(error, Error::Unknown(_)) => {
                 eprintln!("warning: cannot renew the lease, retrying: {}", printable(&error.to_string()));
-                PAUSE
+                RETRY_DELAY
             }
             Err(error) => return Err(error.into()),
         };
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
     }
 }
 

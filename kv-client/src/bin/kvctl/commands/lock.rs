@@ -74,7 +74,7 @@ pub(crate) async fn lock(client: &Client, args: LockArgs) -> Result<u8> {
     let lock = tokio::select! {
         biased;
         signal = signals.next() => return Ok(Kind::from(signal).into()),
-        lock = take(client, &args) => lock?,
+        lock = acquire(client, &args) => lock?,
     };
     let Some((program, arguments)) = args.command.split_first() else {
         println!("{}", lock.key().escape_ascii());
@@ -88,7 +88,7 @@ pub(crate) async fn lock(client: &Client, args: LockArgs) -> Result<u8> {
     value::pass_key(&mut command, "KV_LOCK_KEY", lock.key());
     command.env("KV_LOCK_TOKEN", lock.token().to_string());
     let job = Job::start(&mut command).with_context(|| format!("cannot start {}", program.display()))?;
-    let code = guard(&lock, job, &mut signals, MAX_KILL_DELAY.min(args.ttl / 10)).await?;
+    let code = run_under_lock(&lock, job, &mut signals, MAX_KILL_DELAY.min(args.ttl / 10)).await?;
     tokio::select! {
         _ = signals.next() => {}
         released = lock.release() => if let Err(error) = released {
@@ -100,17 +100,17 @@ pub(crate) async fn lock(client: &Client, args: LockArgs) -> Result<u8> {
 }
 
 /// Waits for the lock. Prints a message if the wait takes longer than [`WAIT_NOTICE_DELAY`].
-async fn take(client: &Client, args: &LockArgs) -> Result<Lock> {
-    let taking = client.try_lock(args.name.as_bytes(), args.ttl, args.wait.unwrap_or(Duration::MAX));
-    tokio::pin!(taking);
-    let taken = match timeout(WAIT_NOTICE_DELAY, &mut taking).await {
-        Ok(taken) => taken,
+async fn acquire(client: &Client, args: &LockArgs) -> Result<Lock> {
+    let acquiring = client.try_lock(args.name.as_bytes(), args.ttl, args.wait.unwrap_or(Duration::MAX));
+    tokio::pin!(acquiring);
+    let result = match timeout(WAIT_NOTICE_DELAY, &mut acquiring).await {
+        Ok(result) => result,
         Err(_elapsed) => {
             eprintln!("waiting for the lock {}", printable_bytes(args.name.as_bytes()));
-            taking.await
+            acquiring.await
         }
     };
-    if let Some(lock) = taken? {
+    if let Some(lock) = result? {
         return Ok(lock);
     }
     // The wait has timed out, either because the lock is taken or because the cluster is unavailable. This
@@ -121,13 +121,18 @@ async fn take(client: &Client, args: &LockArgs) -> Result<Lock> {
 
 /// Waits until the command ends. If the lock is about to expire, stops the command before another machine
 /// can get the lock.
-async fn guard(lock: &Lock, mut job: Job, signals: &mut Signals, patience: Duration) -> Result<u8> {
+async fn run_under_lock(
+    lock: &Lock,
+    mut job: Job,
+    signals: &mut Signals,
+    kill_delay: Duration,
+) -> Result<u8> {
     tokio::select! {
         code = supervise(&mut job, signals) => return Ok(code?),
-        () = lock.lost_within(patience * 3 / 2) => {}
+        () = lock.lost_within(kill_delay * 3 / 2) => {}
     }
     // Dropping `job` on return sends SIGKILL to any of its processes that have survived SIGTERM.
-    drop(timeout(patience, job.terminate()).await);
+    drop(timeout(kill_delay, job.terminate()).await);
     Err(LockLost.into())
 }
 
@@ -137,16 +142,16 @@ async fn supervise(job: &mut Job, signals: &mut Signals) -> io::Result<u8> {
     let first = tokio::select! {
         biased;
         signal = signals.next() => signal,
-        status = job.finish() => return status.map(code),
+        status = job.wait() => return status.map(exit_code),
     };
     tokio::select! {
-        status = job.forward(first) => status.map(code),
+        status = job.forward(first) => status.map(exit_code),
         second = signals.next() => Ok(Kind::from(second).into()),
     }
 }
 
 /// Returns the exit code that a shell would report for the command.
-fn code(status: ExitStatus) -> u8 {
+fn exit_code(status: ExitStatus) -> u8 {
     let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal));
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
 }
@@ -168,8 +173,8 @@ pub(crate) async fn elect(client: &Client, global: &Global, args: ElectArgs) -> 
         }
         return Ok(());
     };
-    let leading = client.campaign(&name, value::value(global, value).await?, args.ttl).await?;
+    let leadership = client.campaign(&name, value::read_value(global, value).await?, args.ttl).await?;
     println!("elected");
-    leading.lost().await;
+    leadership.lost().await;
     Err(LockLost.into())
 }

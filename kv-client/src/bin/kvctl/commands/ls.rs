@@ -9,14 +9,14 @@ use kv_client::browsing::{Binary, Entry, LEVEL_PATH, Level, MOST_ROWS};
 use kv_client::escape::shell_bytes;
 use serde::Serialize;
 
-use crate::browsing::{Reader, encoded, key_cell, value_cell};
+use crate::browsing::{Reader, encode_key, key_cell, value_cell};
 use crate::format::{self, Format};
 use crate::jsonl::Pair;
 use crate::options::{ConsistencyArgs, Global};
 use crate::output;
 use crate::value::Key;
 
-const TABLE_ROWS: u64 = 100;
+const DEFAULT_TABLE_ROWS: u64 = 100;
 
 #[derive(Debug, Args)]
 pub(crate) struct LsArgs {
@@ -51,15 +51,16 @@ enum Details {
 pub(crate) async fn ls(client: &Client, global: &Global, args: LsArgs) -> Result<()> {
     let format = Format::or_default(global.output);
     let mut reader = Reader::new(client, global, &args.freshness)?;
-    let prefix = encoded(&args.prefix.unwrap_or_default().0);
-    let mut left = args.limit.unwrap_or(if format == Format::Table { TABLE_ROWS } else { u64::MAX });
+    let prefix = encode_key(&args.prefix.unwrap_or_default().0);
+    let mut remaining =
+        args.limit.unwrap_or(if format == Format::Table { DEFAULT_TABLE_ROWS } else { u64::MAX });
     let mut next = Some(args.from.unwrap_or_default().0);
     let mut out = BufWriter::new(io::stdout().lock());
     let mut rows = Vec::new();
-    while let Some(from) = next.as_ref().filter(|_| left > 0) {
-        let query = format!("prefix={prefix}&from={}&limit={}", encoded(from), left.min(MOST_ROWS));
+    while let Some(from) = next.as_ref().filter(|_| remaining > 0) {
+        let query = format!("prefix={prefix}&from={}&limit={}", encode_key(from), remaining.min(MOST_ROWS));
         let level: Level = reader.page(LEVEL_PATH, &query).await?.contents;
-        left = left.saturating_sub(level.entries.len() as u64);
+        remaining = remaining.saturating_sub(level.entries.len() as u64);
         next = level.next.map(|Binary(key)| key);
         for entry in &level.entries {
             match format {

@@ -96,28 +96,32 @@ pub(crate) async fn member(client: &Client, global: &Global, command: MemberComm
 }
 
 async fn remove(client: &Client, global: &Global, args: RemoveArgs) -> Result<()> {
-    let roster = Roster::of(client, global).await?;
+    let roster = Roster::fetch(client, global).await?;
     let member = roster.member(&args.member)?;
     let remove = MemberChange::Remove { id: parse_id(&member.node_id)? };
     let index = client.change_members(vec![remove], args.force.on).await?;
-    tell(global, &member.name, &member.node_id, "removed", index)
+    print_outcome(global, &member.name, &member.node_id, "removed", index)
 }
 
 async fn promote(client: &Client, global: &Global, args: PromoteArgs) -> Result<()> {
-    let roster = Roster::of(client, global).await?;
+    let roster = Roster::fetch(client, global).await?;
     let member = roster.member(&args.member)?;
     let mut index = None;
     if member.role == MemberRole::Learner {
         let put = MemberChange::Put(roster::with_role(member, WishedRole::Promotable)?);
-        index = change(client, vec![put], false).await?;
+        index = apply_changes(client, vec![put], false).await?;
     }
     wait::until_voter(client, global, &member.node_id, args.patience.limit).await?;
-    tell(global, &member.name, &member.node_id, "voter", index)
+    print_outcome(global, &member.name, &member.node_id, "voter", index)
 }
 
 /// Like [`Client::change_members`], but treats a no-op as success. The change may have happened since `kvctl` read the
 /// membership, because members announce their own new addresses and the leader promotes learners.
-async fn change(client: &Client, changes: Vec<MemberChange>, force: bool) -> Result<Option<u64>, Error> {
+async fn apply_changes(
+    client: &Client,
+    changes: Vec<MemberChange>,
+    force: bool,
+) -> Result<Option<u64>, Error> {
     match client.change_members(changes, force).await {
         Err(Error::NotApplied(Cause::Refused(refused)))
             if matches!(
@@ -133,19 +137,19 @@ async fn change(client: &Client, changes: Vec<MemberChange>, force: bool) -> Res
 
 /// Prints the new state of a member. Also prints the index of the log entry that changed the
 /// member, if there was a change.
-fn tell(global: &Global, name: &str, id: &str, now: &str, index: Option<u64>) -> Result<()> {
+fn print_outcome(global: &Global, name: &str, id: &str, state: &str, index: Option<u64>) -> Result<()> {
     match global.output {
         Some(Format::Json) => {
-            let document = json!({ "name": name, "node_id": id, "now": now, "index": index });
+            let document = json!({ "name": name, "node_id": id, "now": state, "index": index });
             output::json(&mut io::stdout().lock(), &document)?;
         }
         _ => {
-            let what = match now {
+            let description = match state {
                 "removed" => "is no longer a member".to_owned(),
                 role => format!("is a {role}"),
             };
             let entry = index.map_or_else(String::new, |index| format!(", since entry {index}"));
-            println!("{} ({id}) {what}{entry}", printable(name));
+            println!("{} ({id}) {description}{entry}", printable(name));
         }
     }
     Ok(())

@@ -74,13 +74,13 @@ pub(crate) async fn get(client: &Client, global: &Global, args: GetArgs) -> Resu
     let client = client.clone().with_reads(args.read.options(global));
     match args.prefix {
         true if args.count_only => Ok(writeln!(io::stdout(), "{}", client.count(args.key.0).await?.value)?),
-        true => many(&client, global, args).await,
-        false => one(&client, global, args.key.0).await,
+        true => get_prefix(&client, global, args).await,
+        false => get_key(&client, global, args.key.0).await,
     }
 }
 
 /// Prints a single value, with a trailing newline on a terminal or in `kvctl shell`.
-async fn one(client: &Client, global: &Global, key: Vec<u8>) -> Result<()> {
+async fn get_key(client: &Client, global: &Global, key: Vec<u8>) -> Result<()> {
     let Some(found) = client.get(&key).await?.value else {
         return Err(KeyNotFound(key).into());
     };
@@ -99,15 +99,15 @@ async fn one(client: &Client, global: &Global, key: Vec<u8>) -> Result<()> {
     Ok(out.flush()?)
 }
 
-async fn many(client: &Client, global: &Global, args: GetArgs) -> Result<()> {
+async fn get_prefix(client: &Client, global: &Global, args: GetArgs) -> Result<()> {
     let format = Format::or_default(global.output);
-    let mut left = args.limit.unwrap_or(u64::MAX);
+    let mut remaining = args.limit.unwrap_or(u64::MAX);
     let Key(prefix) = args.key;
     let query = RangeQuery {
         end: prefix_end(&prefix),
         start: prefix,
         after: args.after.unwrap_or_default().0,
-        limit: left.min(u64::from(MAX_PAGE_KEYS)) as u32,
+        limit: remaining.min(u64::from(MAX_PAGE_KEYS)) as u32,
         keys_only: args.keys_only,
         order: Order { by: args.sort_by.into(), descending: args.descending },
         ..RangeQuery::default()
@@ -115,17 +115,17 @@ async fn many(client: &Client, global: &Global, args: GetArgs) -> Result<()> {
     let mut scan = client.scan(query);
     let mut out = BufWriter::new(io::stdout().lock());
     let mut rows = Vec::new();
-    while left > 0
+    while remaining > 0
         && let Some(record) = scan.next().await?
     {
-        left -= 1;
+        remaining -= 1;
         match format {
             Format::Table => rows.push(row(&record)),
             Format::Json => {
                 let value = (!args.keys_only).then_some(&record.value[..]);
                 output::json(&mut out, &Pair::new(&record.key, value).with_meta(record.meta))?;
             }
-            Format::Raw => raw(&mut out, &record, args.keys_only)?,
+            Format::Raw => write_raw(&mut out, &record, args.keys_only)?,
         }
     }
     if !rows.is_empty() {
@@ -140,7 +140,7 @@ fn row(record: &Record) -> [String; 4] {
 }
 
 /// Prints the key and value on one line, separated by a tab.
-fn raw(out: &mut impl Write, record: &Record, keys_only: bool) -> io::Result<()> {
+fn write_raw(out: &mut impl Write, record: &Record, keys_only: bool) -> io::Result<()> {
     out.write_all(&output::field(&record.key))?;
     if !keys_only {
         out.write_all(b"\t")?;

@@ -9,9 +9,9 @@ use clap::Subcommand;
 use tokio::time::timeout;
 
 use crate::clients::connector;
-use crate::new_file::NewFile;
+use crate::new_file::AtomicFile;
 use crate::options::Global;
-use crate::pages::{self, Download, Refused, next, request};
+use crate::pages::{self, Download, Refused, next_chunk, request};
 use crate::progress;
 
 #[derive(Debug, Subcommand)]
@@ -57,9 +57,9 @@ pub(crate) async fn locked_out_users(global: &Global, endpoint: &str) -> Option<
 async fn save(mut response: Download<'_>, path: &Path) -> Result<()> {
     let started = Instant::now();
     let total = response.remaining().context("the node's response has no Content-Length")?;
-    let mut file = NewFile::create(path)?;
+    let mut file = AtomicFile::create(path)?;
     let (bar, mut saved) = (progress::bytes(Some(total)), 0);
-    while let Some(part) = next(&mut response).await? {
+    while let Some(part) = next_chunk(&mut response).await? {
         file.write_all(&part)?;
         saved += part.len() as u64;
         bar.set_position(saved);

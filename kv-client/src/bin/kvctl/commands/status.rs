@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::upgrade::{self, Trial};
-use crate::diagnosis::{self, StatusResult, ask_all_directly, check_login};
+use crate::diagnosis::{self, StatusResult, check_auth, fetch_statuses_directly};
 use crate::exit::Kind;
 use crate::format::{self, Format};
 use crate::options::Global;
@@ -39,16 +39,16 @@ struct Mismatch {
 /// Prints the status of the endpoints and every member they list. Exits with 0 if there is a leader, the state hashes
 /// match and all nodes belong to one cluster, even if some nodes are down.
 pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
-    let asked = ask_all_directly(client, global).await;
-    check_login(&asked)?;
-    let remedy = diagnosis::remedy(&asked);
-    let has_leader = diagnosis::leading(&asked).is_some();
-    let out_of_reach = diagnosis::out_of_reach(&asked);
-    let rows = rows(asked, &global.endpoints);
+    let statuses = fetch_statuses_directly(client, global).await;
+    check_auth(&statuses)?;
+    let remedy = diagnosis::remedy(&statuses);
+    let has_leader = diagnosis::find_leader(&statuses).is_some();
+    let out_of_reach = diagnosis::reachability_note(&statuses);
+    let rows = rows(statuses, &global.endpoints);
     let mismatches = mismatches(rows.iter().flat_map(|row| &row.status));
     let mut out = io::stdout().lock();
     match global.output {
-        Some(Format::Json) => output::json(&mut out, &document(&rows, &mismatches))?,
+        Some(Format::Json) => output::json(&mut out, &to_json(&rows, &mismatches))?,
         _ => print_table(&mut out, global, &rows)?,
     }
     for Mismatch { index, hashes } in &mismatches {
@@ -65,15 +65,16 @@ pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
             "hint: before you trust any node, export each node's data with --consistency serializable and \
              compare the exports"
         );
-        return Ok(Kind::Damaged.into());
+        return Ok(Kind::Corrupt.into());
     }
     if let Some(note) = &out_of_reach {
         eprintln!("note: {note}");
     }
     if has_leader {
         // Behind a port-forward, a stopped member's address may reach an unrelated node, so check only the endpoints.
-        let counts = |row: &&Row| out_of_reach.is_none() || global.endpoints.contains(&row.client_address);
-        return Ok(of_one_cluster(rows.iter().filter(counts)));
+        let should_check =
+            |row: &&Row| out_of_reach.is_none() || global.endpoints.contains(&row.client_address);
+        return Ok(check_same_cluster(rows.iter().filter(should_check)));
     }
     let error = if rows.iter().any(|row| row.status.is_ok()) {
         "no leader: writes and linearizable reads wait until a majority of the voters can reach each other"
@@ -86,32 +87,32 @@ pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
 
 /// Returns the exit code for a cluster with a leader. The code is 0 only if all nodes belong to the
 /// same cluster.
-fn of_one_cluster<'a>(rows: impl Iterator<Item = &'a Row>) -> u8 {
-    let strays: Vec<_> = rows.filter(|row| row.is_stray()).map(Row::name).collect();
-    if strays.is_empty() {
+fn check_same_cluster<'a>(rows: impl Iterator<Item = &'a Row>) -> u8 {
+    let foreign_nodes: Vec<_> = rows.filter(|row| row.is_in_other_cluster()).map(Row::name).collect();
+    if foreign_nodes.is_empty() {
         return 0;
     }
-    eprintln!("error: these nodes belong to another cluster: {}", printable(&strays.join(", ")));
+    eprintln!("error: these nodes belong to another cluster: {}", printable(&foreign_nodes.join(", ")));
     Kind::Other.into()
 }
 
 /// Creates one row for each node, sorted by name. A node with several addresses gets one row. Nodes
 /// without a known name come last.
-fn rows(asked: Vec<StatusResult>, endpoints: &[String]) -> Vec<Row> {
-    let answers = asked.iter().flat_map(|node| &node.status);
-    let answered: BTreeSet<_> = answers.map(|status| status.client_address.clone()).collect();
+fn rows(statuses: Vec<StatusResult>, endpoints: &[String]) -> Vec<Row> {
+    let responses = statuses.iter().flat_map(|node| &node.status);
+    let responding: BTreeSet<_> = responses.map(|status| status.client_address.clone()).collect();
     let mut names = BTreeMap::new();
-    for member in asked.iter().flat_map(|node| &node.status).flat_map(|status| &status.members) {
+    for member in statuses.iter().flat_map(|node| &node.status).flat_map(|status| &status.members) {
         names.insert(member.client_address.clone(), member.name.clone());
     }
     let mut ids = BTreeSet::new();
     let mut rows = Vec::new();
-    for StatusResult { address, status, .. } in asked {
+    for StatusResult { address, status, .. } in statuses {
         let (name, client_address) = match &status {
             Ok(status) if !status.node_id.is_empty() && !ids.insert(status.node_id.clone()) => continue,
             Ok(status) if status.client_address.is_empty() => (Some(status.name.clone()), address),
             Ok(status) => (Some(status.name.clone()), status.client_address.clone()),
-            Err(_) if answered.contains(&address) && !endpoints.contains(&address) => continue,
+            Err(_) if responding.contains(&address) && !endpoints.contains(&address) => continue,
             Err(_) => (names.get(&address).cloned(), address),
         };
         rows.push(Row { name, client_address, status });
@@ -124,8 +125,8 @@ fn rows(asked: Vec<StatusResult>, endpoints: &[String]) -> Vec<Row> {
 fn mismatches<'a>(statuses: impl Iterator<Item = &'a NodeStatus>) -> Vec<Mismatch> {
     let mut by_index: BTreeMap<u64, BTreeMap<String, BTreeSet<String>>> = BTreeMap::new();
     for status in statuses {
-        let now = std::iter::once(&status.store.state_hash);
-        for StateHash { index, hash } in status.store.checkpoints.iter().chain(now) {
+        let current = std::iter::once(&status.store.state_hash);
+        for StateHash { index, hash } in status.store.checkpoints.iter().chain(current) {
             if !hash.is_empty() {
                 let names = by_index.entry(*index).or_default().entry(hash.clone()).or_default();
                 names.insert(status.name.clone());
@@ -138,17 +139,17 @@ fn mismatches<'a>(statuses: impl Iterator<Item = &'a NodeStatus>) -> Vec<Mismatc
 
 /// Builds the output for `-o json`. Each node's object repeats a few nested fields, such as
 /// `commit_index`, at its top level.
-fn document(rows: &[Row], mismatches: &[Mismatch]) -> Value {
+fn to_json(rows: &[Row], mismatches: &[Mismatch]) -> Value {
     let cluster_id = rows.iter().find_map(|row| row.status.as_ref().ok()?.cluster_id.clone());
     json!({
         "cluster_id": cluster_id,
-        "nodes": rows.iter().map(node_document).collect::<Vec<_>>(),
+        "nodes": rows.iter().map(node_to_json).collect::<Vec<_>>(),
         "hash_mismatches": mismatches,
-        "upgrade_trial": Trial::of(rows.iter().flat_map(|row| &row.status)),
+        "upgrade_trial": Trial::detect(rows.iter().flat_map(|row| &row.status)),
     })
 }
 
-fn node_document(row: &Row) -> Value {
+fn node_to_json(row: &Row) -> Value {
     let status = match &row.status {
         Ok(status) => status,
         Err(error) => {
@@ -186,7 +187,7 @@ fn print_table(out: &mut impl Write, global: &Global, rows: &[Row]) -> Result<()
     for row in rows {
         let remarks = match &row.status {
             Ok(status) => status.notes().map(|note| format!("{}: {note}", row.name())).collect(),
-            Err(error) if row.is_stray() => vec![format!("{}: {}", row.name(), error.problem)],
+            Err(error) if row.is_in_other_cluster() => vec![format!("{}: {}", row.name(), error.problem)],
             Err(error) => vec![format!("{} does not answer: {}", row.name(), error.problem)],
         };
         for remark in remarks {
@@ -204,7 +205,7 @@ fn cells(row: &Row) -> [String; 11] {
     let Ok(status) = &row.status else {
         let mut cells = HEADER.map(|_| "-".to_owned());
         cells[0] = row.name().to_owned();
-        cells[1] = if row.is_stray() { "other cluster" } else { "unreachable" }.to_owned();
+        cells[1] = if row.is_in_other_cluster() { "other cluster" } else { "unreachable" }.to_owned();
         cells[2].clone_from(&row.client_address);
         return cells;
     };
@@ -226,11 +227,11 @@ fn cells(row: &Row) -> [String; 11] {
 }
 
 fn role(status: &NodeStatus) -> &'static str {
-    let own = status.members.iter().find(|member| member.node_id == status.node_id);
+    let local_member = status.members.iter().find(|member| member.node_id == status.node_id);
     match status.role {
         Role::Follower if status.members.is_empty() => "waiting",
-        Role::Follower if own.is_none() => "not a member",
-        Role::Follower if own.is_some_and(|own| !own.voter) => "learner",
+        Role::Follower if local_member.is_none() => "not a member",
+        Role::Follower if local_member.is_some_and(|local_member| !local_member.voter) => "learner",
         Role::Follower => "follower",
         Role::PreCandidate => "pre-candidate",
         Role::Candidate => "candidate",
@@ -241,7 +242,7 @@ fn role(status: &NodeStatus) -> &'static str {
 
 impl Row {
     /// Whether the node belongs to a different cluster from the first node that answered.
-    const fn is_stray(&self) -> bool {
+    const fn is_in_other_cluster(&self) -> bool {
         matches!(&self.status, Err(NodeError { problem: Problem::WrongCluster { .. }, .. }))
     }
 

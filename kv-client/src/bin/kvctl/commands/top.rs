@@ -42,7 +42,7 @@ enum Measure {
 const TABLES: [&str; 4] = ["/store/prefixes", "/prefixes", "/clients", "/connections"];
 
 pub(crate) async fn top(client: &Client, global: &Global, args: TopArgs) -> Result<()> {
-    let mut report = ask(client, global, args.limit).await?;
+    let mut report = fetch_report(client, global, args.limit).await?;
     if let Some(measure) = args.sort.and_then(|measure| measure.to_possible_value()) {
         sort(&mut report, measure.get_name());
     }
@@ -58,7 +58,7 @@ pub(crate) async fn top(client: &Client, global: &Global, args: TopArgs) -> Resu
 }
 
 /// Fetches the report from the first endpoint that can serve it. Any node reports on the whole cluster.
-async fn ask(client: &Client, global: &Global, limit: u8) -> Result<Value> {
+async fn fetch_report(client: &Client, global: &Global, limit: u8) -> Result<Value> {
     let (connector, path) = (connector(&global.tls)?, format!("/top?limit={limit}"));
     // Find a responsive node with a quick status request first, because a slow report looks like a hung node.
     let statuses = global
@@ -71,7 +71,7 @@ async fn ask(client: &Client, global: &Global, limit: u8) -> Result<Value> {
     for endpoint in [first].into_iter().chain(global.endpoints.iter().filter(|endpoint| *endpoint != first)) {
         let report = async {
             let response = pages::request(&*connector, global, endpoint, &path, "its usage report").await?;
-            serde_json::from_slice(&pages::whole(response).await?)
+            serde_json::from_slice(&pages::read_body(response).await?)
                 .context("the node's report is not valid JSON")
         };
         let error = match report.await {
@@ -142,12 +142,12 @@ fn print(out: &mut impl Write, report: &Value) -> io::Result<()> {
     writeln!(out, "{}", format::table(header, rows(&report["prefixes"]).map(row)))?;
     for (title, table) in [("CLIENT", "clients"), ("CONNECTION", "connections")] {
         let header = [title, "USER", "NODES", "CALLS/S", "WRITES/S", "BYTES/S", "WATCHES", "MAIN PREFIX"];
-        writeln!(out, "\n{}", format::table(header, rows(&report[table]).map(source)))?;
+        writeln!(out, "\n{}", format::table(header, rows(&report[table]).map(client_row)))?;
     }
     Ok(())
 }
 
-fn source(row: &Value) -> [String; 8] {
+fn client_row(row: &Value) -> [String; 8] {
     [
         text(&row["address"]),
         text(&row["user"]),

@@ -19,9 +19,9 @@ use kv_client::{Record, Response};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, BufReader};
 
-use self::script::{LISTS, Script};
+use self::script::{LIST_COUNT, Script};
 use super::lease;
-use crate::exit::{ConditionsFailed, InvalidScript, InvalidStep, MoreKeys, Usage};
+use crate::exit::{ConditionsFailed, InvalidScript, InvalidStep, ResultsTruncated, Usage};
 use crate::format::Format;
 use crate::jsonl::Pair;
 use crate::lines::Lines;
@@ -76,16 +76,16 @@ pub(crate) async fn txn(client: &Client, global: &Global, args: TxnArgs) -> Resu
         let script = Script::parse(&read_input(global).await?)?;
         return run(client, global.output, script.transaction()).await;
     }
-    let split = |steps: &[String]| steps.iter().map(|step| words(step)).collect::<Result<Vec<_>, _>>();
+    let split = |steps: &[String]| steps.iter().map(|step| split_step(step)).collect::<Result<Vec<_>, _>>();
     let (conditions, then, or_else) = (split(&args.conditions)?, split(&args.then)?, split(&args.or_else)?);
     // The end key of a `--prefix` range is computed, so an operation cannot borrow it from the
     // parsed words. This list owns the end keys.
-    let ends: Vec<_> = then.iter().chain(&or_else).map(|words| end(words)).collect();
+    let ends: Vec<_> = then.iter().chain(&or_else).map(|words| range_end(words)).collect();
     let (then_ends, else_ends) = ends.split_at(then.len());
     let transaction = Transaction {
-        compare: conditions.iter().map(|words| comparison(words)).collect::<Result<_, _>>()?,
-        then: operations(&then, then_ends)?,
-        or_else: operations(&or_else, else_ends)?,
+        compare: conditions.iter().map(|words| parse_comparison(words)).collect::<Result<_, _>>()?,
+        then: parse_operations(&then, then_ends)?,
+        or_else: parse_operations(&or_else, else_ends)?,
     };
     run(client, global.output, transaction).await
 }
@@ -114,12 +114,12 @@ async fn read_input(global: &Global) -> Result<String> {
             checked(line).map_err(|error| InvalidScript { line: number, problem: error.to_string() })?;
         text.push_str(line);
         empty_lines += usize::from(line.trim().is_empty());
-        if is_terminal && empty_lines == LISTS {
+        if is_terminal && empty_lines == LIST_COUNT {
             break;
         }
     }
     anyhow::ensure!(
-        lines.bytes <= MAX_INPUT_BYTES,
+        lines.bytes_read <= MAX_INPUT_BYTES,
         "standard input is too long (at most {MAX_INPUT_BYTES} bytes)"
     );
     Ok(text)
@@ -133,16 +133,19 @@ async fn run(client: &Client, output: Option<Format>, transaction: Transaction<'
     }
     print(Format::or_default(output), &response)?;
     let has_more = |result: &OperationResult| matches!(result, OperationResult::Page(page) if page.more);
-    anyhow::ensure!(!response.value.results.iter().any(has_more), MoreKeys(response.revision));
+    anyhow::ensure!(!response.value.results.iter().any(has_more), ResultsTruncated(response.revision));
     Ok(())
 }
 
-fn operations<'a>(steps: &'a [Vec<String>], ends: &'a [Vec<u8>]) -> Result<Vec<Operation<'a>>, InvalidStep> {
-    steps.iter().zip(ends).map(|(words, end)| operation(words, end)).collect()
+fn parse_operations<'a>(
+    steps: &'a [Vec<String>],
+    ends: &'a [Vec<u8>],
+) -> Result<Vec<Operation<'a>>, InvalidStep> {
+    steps.iter().zip(ends).map(|(words, end)| parse_operation(words, end)).collect()
 }
 
 /// Splits a condition or an operation into words.
-fn words(text: &str) -> Result<Vec<String>, InvalidStep> {
+fn split_step(text: &str) -> Result<Vec<String>, InvalidStep> {
     let commands = words::commands(text.trim_start_matches('\u{feff}'))
         .and_then(|commands| <[_; 1]>::try_from(commands).ok());
     let Some([words]) = commands else { return Err(InvalidStep(text.to_owned())) };
@@ -150,7 +153,7 @@ fn words(text: &str) -> Result<Vec<String>, InvalidStep> {
     Ok(words.into_iter().map(text).collect())
 }
 
-fn comparison(words: &[String]) -> Result<Comparison<'_>, InvalidStep> {
+fn parse_comparison(words: &[String]) -> Result<Comparison<'_>, InvalidStep> {
     let invalid = || InvalidStep(words.join(" "));
     let text: Vec<_> = words.iter().map(String::as_str).collect();
     let (property, key, relation, constant) = match text[..] {
@@ -172,18 +175,18 @@ fn comparison(words: &[String]) -> Result<Comparison<'_>, InvalidStep> {
         "version" => Target::Version(number()?),
         "created" => Target::CreateRevision(number()?),
         "modified" => Target::ModRevision(number()?),
-        "lease" => Target::Lease(lease::id(constant).map_err(|_error| invalid())?),
+        "lease" => Target::Lease(lease::parse_lease_id(constant).map_err(|_error| invalid())?),
         _ => return Err(invalid()),
     };
     Ok(Comparison { keys: Keys::One(key.as_bytes()), relation, target })
 }
 
 /// Returns the end of the key range of an operation with `--prefix`.
-fn end(words: &[String]) -> Vec<u8> {
+fn range_end(words: &[String]) -> Vec<u8> {
     words.last().map(|prefix| prefix_end(prefix.as_bytes())).unwrap_or_default()
 }
 
-fn operation<'a>(words: &'a [String], end: &'a [u8]) -> Result<Operation<'a>, InvalidStep> {
+fn parse_operation<'a>(words: &'a [String], end: &'a [u8]) -> Result<Operation<'a>, InvalidStep> {
     let invalid = || InvalidStep(words.join(" "));
     let text: Vec<_> = words.iter().map(String::as_str).collect();
     Ok(match text[..] {
@@ -211,9 +214,9 @@ fn print(format: Format, response: &Response<TransactionResult>) -> Result<()> {
     let TransactionResult { succeeded, results } = &response.value;
     let mut out = io::stdout().lock();
     if format == Format::Json {
-        let results: Vec<_> = results.iter().map(json_of).collect::<Result<_, _>>()?;
-        let done = json!({ "succeeded": succeeded, "results": results, "revision": response.revision });
-        return Ok(output::json(&mut out, &done)?);
+        let results: Vec<_> = results.iter().map(result_to_json).collect::<Result<_, _>>()?;
+        let document = json!({ "succeeded": succeeded, "results": results, "revision": response.revision });
+        return Ok(output::json(&mut out, &document)?);
     }
     if format == Format::Table {
         let branch = if *succeeded { "the conditions hold" } else { "a condition does not hold" };
@@ -226,10 +229,10 @@ fn print(format: Format, response: &Response<TransactionResult>) -> Result<()> {
             }
             OperationResult::Incremented { value } => writeln!(out, "{value}")?,
             OperationResult::Found(record) => {
-                record.iter().try_for_each(|record| pair(&mut out, format, record))?;
+                record.iter().try_for_each(|record| write_record(&mut out, format, record))?;
             }
             OperationResult::Page(page) => {
-                page.records.iter().try_for_each(|record| pair(&mut out, format, record))?;
+                page.records.iter().try_for_each(|record| write_record(&mut out, format, record))?;
             }
             OperationResult::Put { .. } | OperationResult::Transaction(_) => {}
         }
@@ -237,7 +240,7 @@ fn print(format: Format, response: &Response<TransactionResult>) -> Result<()> {
     Ok(())
 }
 
-fn pair(out: &mut impl Write, format: Format, record: &Record) -> io::Result<()> {
+fn write_record(out: &mut impl Write, format: Format, record: &Record) -> io::Result<()> {
     if format == Format::Table {
         return writeln!(out, "{}\t{}", printable_bytes(&record.key), printable_bytes(&record.value));
     }
@@ -247,7 +250,7 @@ fn pair(out: &mut impl Write, format: Format, record: &Record) -> io::Result<()>
     out.write_all(b"\n")
 }
 
-fn json_of(result: &OperationResult) -> Result<Value, serde_json::Error> {
+fn result_to_json(result: &OperationResult) -> Result<Value, serde_json::Error> {
     let pair = |record: &Record| serde_json::to_value(Pair::new(&record.key, Some(&record.value)));
     Ok(match result {
         OperationResult::Deleted { count, .. } => json!({ "deleted": count }),
@@ -267,15 +270,15 @@ mod tests {
 
     #[test]
     fn a_step_is_one_command() {
-        assert_eq!(words("put 'a b' c").unwrap(), ["put", "a b", "c"]);
+        assert_eq!(split_step("put 'a b' c").unwrap(), ["put", "a b", "c"]);
         for invalid in ["", "  ", "put 'a", "a \\", "put a b\nput c d"] {
-            words(invalid).unwrap_err();
+            split_step(invalid).unwrap_err();
         }
     }
 
     #[test]
     fn a_condition_compares_a_property_with_a_constant() {
-        let parsed = |text: &str| format!("{:?}", comparison(&words(text).unwrap()));
+        let parsed = |text: &str| format!("{:?}", parse_comparison(&split_step(text).unwrap()));
         assert_eq!(parsed("exists k"), parsed("version k > 0"));
         assert_eq!(parsed("absent k"), parsed("version k = 0"));
         assert!(parsed("value k != 'a b'").contains("NotEqual"));

@@ -31,7 +31,7 @@ use anyhow::Result;
 use kv_client::Client;
 use kv_client::command::RangeQuery;
 
-use crate::diagnosis::ask_all;
+use crate::diagnosis::fetch_statuses;
 use crate::exit::Kind;
 use crate::options::Global;
 use request::{Request, Selection};
@@ -52,8 +52,8 @@ pub(crate) async fn undo(client: &Client, global: &Global, args: UndoArgs) -> Re
     let request = Request::try_from(args)?;
     // Fail early on connection or permission errors, before the slow planning starts.
     newest_revision(client, &request.selection.range()).await?;
-    let asked = ask_all(client, global).await;
-    let statuses = || asked.iter().flat_map(|node| &node.status);
+    let nodes = fetch_statuses(client, global).await;
+    let statuses = || nodes.iter().flat_map(|node| &node.status);
     let cluster_ids = || statuses().filter_map(|status| status.cluster_id.clone());
     if let Some(expected) = &request.cluster_id {
         check_cluster(expected, &Vec::from_iter(cluster_ids()))?;

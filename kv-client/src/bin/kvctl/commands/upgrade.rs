@@ -12,8 +12,8 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::member::{Roster, parse_id};
-use crate::diagnosis::ask_all;
-use crate::exit::TrialContinues;
+use crate::diagnosis::fetch_statuses;
+use crate::exit::UpgradeBlocked;
 use crate::format::Format;
 use crate::options::Global;
 use crate::output;
@@ -43,7 +43,7 @@ pub(crate) struct Trial {
 
 impl Trial {
     /// Returns `None` unless a node is holding the cluster version below what its binary supports.
-    pub(crate) fn of<'a>(nodes: impl Iterator<Item = &'a NodeStatus> + Clone) -> Option<Self> {
+    pub(crate) fn detect<'a>(nodes: impl Iterator<Item = &'a NodeStatus> + Clone) -> Option<Self> {
         // Take the maximum, because a node that is lagging or has not joined yet reports an older version.
         let cluster_version = nodes.clone().map(|node| node.cluster_version).max()?;
         let holders = nodes.filter(|node| {
@@ -52,7 +52,7 @@ impl Trial {
             let holds = |member: &MemberStatus| {
                 member.node_id == node.node_id && member.newest_version <= cluster_version
             };
-            has_setting(node) && node.members.iter().any(holds) && node.newest_version > cluster_version
+            has_trial_enabled(node) && node.members.iter().any(holds) && node.newest_version > cluster_version
         });
         let newest_version = holders.clone().map(|node| node.newest_version).max()?;
         Some(Self {
@@ -62,28 +62,28 @@ impl Trial {
         })
     }
 
-    fn describe(&self, finish: &str) -> String {
+    fn describe(&self, finish_command: &str) -> String {
         let Self { cluster_version, newest_version, held_by } = self;
         format!(
             "The upgrade is not final yet: --{SETTING} on {} keeps the cluster at version {cluster_version}, so \
              each node can still roll back to the old kvd. To finalize the upgrade and move to cluster version \
-             {newest_version}, run {finish}",
+             {newest_version}, run {finish_command}",
             held_by.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
         )
     }
 }
 
-fn has_setting(node: &NodeStatus) -> bool {
+fn has_trial_enabled(node: &NodeStatus) -> bool {
     node.shared_settings.get(SETTING).is_some_and(|value| value == "true")
 }
 
-/// Returns a notice on whether an ongoing upgrade can be rolled back. `finish` is the command that ends a trial.
+/// Returns a notice on whether an ongoing upgrade can be rolled back. `finish_command` is the command that ends a trial.
 pub(crate) fn notice<'a>(
     nodes: impl Iterator<Item = &'a NodeStatus> + Clone,
-    finish: &str,
+    finish_command: &str,
 ) -> Option<String> {
-    if let Some(trial) = Trial::of(nodes.clone()) {
-        return Some(trial.describe(finish));
+    if let Some(trial) = Trial::detect(nodes.clone()) {
+        return Some(trial.describe(finish_command));
     }
     let upgraded = nodes.clone().max_by_key(|node| (node.newest_version, node.cluster_version))?;
     // For a member that is stopped for its upgrade, use the version recorded in the membership.
@@ -93,7 +93,7 @@ pub(crate) fn notice<'a>(
     };
     let old: Vec<_> = upgraded.members.iter().filter(is_old).map(|member| member.name.as_str()).collect();
     let is_final = upgraded.cluster_version == upgraded.newest_version;
-    if is_final || old.is_empty() || nodes.clone().any(has_setting) {
+    if is_final || old.is_empty() || nodes.clone().any(has_trial_enabled) {
         return None;
     }
     Some(format!(
@@ -106,9 +106,9 @@ pub(crate) fn notice<'a>(
 
 pub(crate) async fn upgrade(client: &Client, global: &Global, command: UpgradeCommand) -> Result<()> {
     let UpgradeCommand::Finish = command;
-    let Roster { leader } = Roster::of(client, global).await?;
-    let asked = ask_all(client, global).await;
-    let nodes: Vec<_> = asked.into_iter().filter_map(|node| node.status.ok()).collect();
+    let Roster { leader } = Roster::fetch(client, global).await?;
+    let statuses = fetch_statuses(client, global).await;
+    let nodes: Vec<_> = statuses.into_iter().filter_map(|node| node.status.ok()).collect();
     let (before, version) = (leader.cluster_version, common_version(&leader, &nodes)?);
     if version > before {
         // Raise all versions in one entry, because a node on trial retracts any version above the cluster's.
@@ -118,10 +118,10 @@ pub(crate) async fn upgrade(client: &Client, global: &Global, command: UpgradeCo
         let changes = leader.members.iter().map(raise).collect::<Result<_, _>>()?;
         let changed = client.change_members(changes, false).await;
         // Judge success by the cluster version, since the reply may be lost or another operator may have raised it.
-        if Roster::of(client, global).await?.leader.cluster_version < version {
+        if Roster::fetch(client, global).await?.leader.cluster_version < version {
             changed?;
             return Err(
-                TrialContinues("the membership changed concurrently: rerun the command".into()).into()
+                UpgradeBlocked("the membership changed concurrently: rerun the command".into()).into()
             );
         }
     }
@@ -140,7 +140,7 @@ pub(crate) async fn upgrade(client: &Client, global: &Global, command: UpgradeCo
 }
 
 /// Returns the newest cluster version that the running binaries support, if all members agree.
-fn common_version(leader: &NodeStatus, nodes: &[NodeStatus]) -> Result<u32, TrialContinues> {
+fn common_version(leader: &NodeStatus, nodes: &[NodeStatus]) -> Result<u32, UpgradeBlocked> {
     // If no reachable node supports a newer version, it cannot be raised, whatever the unreachable nodes run.
     if !nodes.is_empty() && nodes.iter().all(|node| node.newest_version <= leader.cluster_version) {
         return Ok(leader.cluster_version);
@@ -148,7 +148,7 @@ fn common_version(leader: &NodeStatus, nodes: &[NodeStatus]) -> Result<u32, Tria
     let mut versions = Vec::new();
     for MemberStatus { node_id, name, client_address, .. } in &leader.members {
         let node = nodes.iter().find(|node| node.node_id == *node_id).ok_or_else(|| {
-            TrialContinues(match client_address.as_str() {
+            UpgradeBlocked(match client_address.as_str() {
                 "" => format!("{name} has not started, so its kvd version is unknown: start or remove that member"),
                 address => format!(
                     "{name} is not responding at {address}, so its kvd version is unknown: start that member, or run \
@@ -162,7 +162,7 @@ fn common_version(leader: &NodeStatus, nodes: &[NodeStatus]) -> Result<u32, Tria
     let older = versions.iter().filter(|(version, _)| *version < newest);
     let older: Vec<_> = older.map(|(version, name)| format!("{version} on {name}")).collect();
     if !older.is_empty() {
-        return Err(TrialContinues(format!(
+        return Err(UpgradeBlocked(format!(
             "not all members support cluster version {newest} (the newest supported version is {}): upgrade all \
              members first",
             older.join(", ")
@@ -191,31 +191,34 @@ mod tests {
     }
 
     #[test]
-    fn a_trial_runs_while_a_member_with_the_setting_has_a_newer_program() {
+    fn a_trial_runs_while_a_member_with_the_setting_has_a_newer_binary() {
         let mut nodes = cluster([(4, true), (4, false), (3, true)]);
         let held_by = ["n1".to_owned()].into();
-        assert_eq!(Trial::of(nodes.iter()), Some(Trial { cluster_version: 3, newest_version: 4, held_by }));
-        assert_eq!(Trial::of(nodes[1..].iter()), None);
+        assert_eq!(
+            Trial::detect(nodes.iter()),
+            Some(Trial { cluster_version: 3, newest_version: 4, held_by })
+        );
+        assert_eq!(Trial::detect(nodes[1..].iter()), None);
         nodes[0].members[0].newest_version = 4;
-        assert_eq!(Trial::of(nodes.iter()), None, "n1 has allowed version 4 before it got the setting");
+        assert_eq!(Trial::detect(nodes.iter()), None, "n1 has allowed version 4 before it got the setting");
         nodes[0].members[0].newest_version = 3;
         nodes[1].cluster_version = 4;
-        assert_eq!(Trial::of(nodes.iter()), None, "n1 only lags");
+        assert_eq!(Trial::detect(nodes.iter()), None, "n1 only lags");
     }
 
     #[test]
     fn an_upgrade_without_a_trial_names_the_nodes_that_make_it_final() {
-        let told = |nodes: [_; 2]| notice(cluster(nodes).iter(), "finish");
-        assert!(told([(4, false), (3, false)]).unwrap().contains("final once the new kvd runs on n2."));
-        assert!(told([(4, true), (3, false)]).unwrap().contains("not final yet"));
-        assert_eq!(told([(4, false), (3, true)]), None, "n2 starts a trial with its new program");
-        assert_eq!(told([(3, false), (3, false)]), None);
+        let notice_for = |nodes: [_; 2]| notice(cluster(nodes).iter(), "finish");
+        assert!(notice_for([(4, false), (3, false)]).unwrap().contains("final once the new kvd runs on n2."));
+        assert!(notice_for([(4, true), (3, false)]).unwrap().contains("not final yet"));
+        assert_eq!(notice_for([(4, false), (3, true)]), None, "n2 starts a trial with its new program");
+        assert_eq!(notice_for([(3, false), (3, false)]), None);
         let [upgraded, _stopped] = cluster([(4, false), (3, false)]);
         assert!(notice([&upgraded].into_iter(), "finish").unwrap().contains("on n2."));
     }
 
     #[test]
-    fn a_trial_ends_only_if_all_members_run_the_new_program() {
+    fn a_trial_ends_only_if_all_members_run_the_new_binary() {
         let nodes = cluster([(4, true), (4, false), (3, false)]);
         let error = |running| common_version(&nodes[0], running).unwrap_err().to_string();
         assert!(error(&nodes[..]).contains("version 4 (the newest supported version is 3 on n3)"));

@@ -20,7 +20,7 @@ use crate::output;
 use crate::value::{Key, pass_key};
 
 /// The maximum length of a value in `KV_VALUE`. Linux refuses environment variables of 128 KiB or more.
-const VARIABLE_BYTES: usize = 100_000;
+const MAX_ENV_VALUE_BYTES: usize = 100_000;
 
 #[derive(Debug, Args)]
 pub(crate) struct WatchArgs {
@@ -134,7 +134,7 @@ async fn execute(command: &OsStr, revision: u64, change: &Change) -> Result<()> 
     shell.env("KV_EVENT", event(change)).env("KV_REVISION", revision.to_string());
     pass_key(&mut shell, "KV_KEY", &change.key);
     shell.env_remove("KV_VALUE").stdin(Stdio::piped());
-    if value.len() <= VARIABLE_BYTES && !value.contains(&0) {
+    if value.len() <= MAX_ENV_VALUE_BYTES && !value.contains(&0) {
         shell.env("KV_VALUE", OsStr::from_bytes(value));
     }
     let mut shell = shell.spawn().context("cannot start sh")?;

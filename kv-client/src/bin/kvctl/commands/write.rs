@@ -29,10 +29,10 @@ pub(crate) struct PutArgs {
     #[arg(long, value_name = "REVISION")]
     if_revision: Option<u64>,
     /// Attach the key to this lease, so that it is deleted when the lease expires or is revoked
-    #[arg(long, value_name = "ID", value_parser = crate::commands::lease::id, conflicts_with_all = ["if_absent", "if_revision"])]
+    #[arg(long, value_name = "ID", value_parser = crate::commands::lease::parse_lease_id, conflicts_with_all = ["if_absent", "if_revision"])]
     lease: Option<u64>,
     /// Expire the key after this TTL by attaching it to a new lease (10s, 1m, or a number of seconds)
-    #[arg(long, value_name = "TIME", value_parser = crate::commands::lease::time_to_live, conflicts_with = "lease")]
+    #[arg(long, value_name = "TIME", value_parser = crate::commands::lease::parse_ttl, conflicts_with = "lease")]
     ttl: Option<Duration>,
 }
 
@@ -81,7 +81,7 @@ pub(crate) struct CasArgs {
 }
 
 pub(crate) async fn put(client: &Client, global: &Global, args: PutArgs) -> Result<()> {
-    let (Key(key), value) = (args.key, value::value(global, args.value).await?);
+    let (Key(key), value) = (args.key, value::read_value(global, args.value).await?);
     let with_lease = |lease| {
         let put = Put { key: &key, value: Some(&value), lease: Some(lease), previous: false };
         Transaction::of(Operation::Put(put))
@@ -134,7 +134,7 @@ pub(crate) async fn del(client: &Client, global: &Global, args: DelArgs) -> Resu
 }
 
 pub(crate) async fn append(client: &Client, global: &Global, args: AppendArgs) -> Result<()> {
-    let (Key(key), value) = (args.key, value::value(global, args.value).await?);
+    let (Key(key), value) = (args.key, value::read_value(global, args.value).await?);
     let response = client.append(&key, &value).await?;
     print(global.output, &response, Some(("length", response.value.into())))
 }
@@ -152,13 +152,13 @@ pub(crate) async fn cas(client: &Client, global: &Global, args: CasArgs) -> Resu
         Ok([old, new]) if value::is_stdin(&old) && value::is_stdin(&new) => {
             return Err(Usage("cas: only one of the two values can be on standard input").into());
         }
-        Ok([old, new]) => (Some(value::value(global, old).await?), new),
+        Ok([old, new]) => (Some(value::read_value(global, old).await?), new),
         Err(mut new) if args.absent => (None, new.remove(0)),
         Err(_new) => {
             return Err(Usage("cas takes the key, the old value (or --absent) and the new value").into());
         }
     };
-    let (Key(key), new) = (args.key, value::value(global, new).await?);
+    let (Key(key), new) = (args.key, value::read_value(global, new).await?);
     let response = client.compare_and_swap(&key, old.as_deref(), &new).await?;
     print(global.output, &response, None)
 }
@@ -171,20 +171,20 @@ fn at_revision(revision: Option<u64>) -> Expect {
     revision.map_or(Expect::Anything, Expect::ModRevision)
 }
 
-/// Prints the result of a write. `made` holds a JSON field name and the number that the write returns, such
-/// as the new length after an append. If `made` is `None`, the table format prints the new revision.
+/// Prints the result of a write. `result_field` holds a JSON field name and the number that the write returns, such
+/// as the new length after an append. If `result_field` is `None`, the table format prints the new revision.
 fn print<T>(
     output: Option<Format>,
     response: &Response<T>,
-    made: Option<(&'static str, serde_json::Value)>,
+    result_field: Option<(&'static str, serde_json::Value)>,
 ) -> Result<()> {
     let mut out = io::stdout().lock();
-    match (Format::or_default(output), made) {
-        (Format::Json, made) => {
+    match (Format::or_default(output), result_field) {
+        (Format::Json, result_field) => {
             let numbers =
                 [("revision", response.revision), ("term", response.term), ("index", response.index)];
             let numbers = numbers.map(|(name, number)| (name, number.into()));
-            let fields: BTreeMap<_, _> = made.into_iter().chain(numbers).collect();
+            let fields: BTreeMap<_, _> = result_field.into_iter().chain(numbers).collect();
             output::json(&mut out, &fields)?;
         }
         (_, Some((_, number))) => writeln!(out, "{number}")?,

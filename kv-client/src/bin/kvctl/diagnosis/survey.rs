@@ -12,23 +12,23 @@ use serde::Deserialize;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use super::{Reach, StatusResult, answers, newest};
+use super::{Reachability, StatusResult, most_up_to_date, responses};
 use crate::options::{Global, MIN_GRACE};
 use crate::pages;
 
 /// How long a relaying node waits for an unresponsive peer before returning the statuses it has.
-const PEER_STATUS_TIME: Duration = Duration::from_secs(1);
+const PEER_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the status of the endpoints and of the members that they list, by whichever route is faster.
-pub(crate) async fn ask_all(client: &Client, global: &Global) -> Vec<StatusResult> {
+pub(crate) async fn fetch_statuses(client: &Client, global: &Global) -> Vec<StatusResult> {
     let mut survey = Survey::start(client, global);
     survey.gather(MIN_GRACE).await;
     survey.finish()
 }
 
-/// Like [`ask_all`], but waits the full `--timeout` for each running member to respond at its own client address. Used by
+/// Like [`fetch_statuses`], but waits the full `--timeout` for each running member to respond at its own client address. Used by
 /// commands that report whether those addresses are reachable.
-pub(crate) async fn ask_all_directly(client: &Client, global: &Global) -> Vec<StatusResult> {
+pub(crate) async fn fetch_statuses_directly(client: &Client, global: &Global) -> Vec<StatusResult> {
     let mut survey = Survey::start(client, global);
     survey.gather(global.grace()).await;
     while survey.awaits_running_member() && survey.receive().await {}
@@ -38,7 +38,7 @@ pub(crate) async fn ask_all_directly(client: &Client, global: &Global) -> Vec<St
 struct Survey<'a> {
     client: &'a Client,
     global: &'a Global,
-    began: Instant,
+    started_at: Instant,
     requests: JoinSet<StatusResult>,
     /// The addresses with a request in flight.
     pending: BTreeSet<String>,
@@ -52,26 +52,26 @@ impl<'a> Survey<'a> {
         let mut survey = Self {
             client,
             global,
-            began: Instant::now(),
+            started_at: Instant::now(),
             requests: JoinSet::new(),
             pending: BTreeSet::new(),
             nodes: Vec::new(),
             relayed: Vec::new(),
         };
         for address in &global.endpoints {
-            survey.ask(address.clone());
+            survey.request_status(address.clone());
         }
         survey
     }
 
-    fn ask(&mut self, address: String) {
+    fn request_status(&mut self, address: String) {
         // A member that has not started has no client address.
         let is_new = !address.is_empty() && self.nodes.iter().all(|node| node.address != address);
         if is_new && self.pending.insert(address.clone()) {
             let client = self.client.clone();
             self.requests.spawn(async move {
                 let report = client.report(&address).await;
-                StatusResult::new(address, report, Reach::Direct)
+                StatusResult::new(address, report, Reachability::Direct)
             });
         }
     }
@@ -81,7 +81,7 @@ impl<'a> Survey<'a> {
         let Some(joined) = self.requests.join_next().await else { return false };
         let node = joined.expect("status tasks neither panic nor are aborted");
         for member in node.status.iter().flat_map(|status| &status.members) {
-            self.ask(member.client_address.clone());
+            self.request_status(member.client_address.clone());
         }
         self.pending.remove(&node.address);
         self.nodes.push(node);
@@ -95,9 +95,9 @@ impl<'a> Survey<'a> {
     /// Waits for the first member to respond, then as long again plus `grace` for the rest. Any statuses still missing
     /// are requested through a reachable member.
     async fn gather(&mut self, grace: Duration) {
-        while newest(&self.nodes).is_none() && self.receive().await {}
-        _ = timeout(self.began.elapsed() + grace, self.receive_all()).await;
-        if self.missed().iter().all(|member| self.report_of(member).is_some()) {
+        while most_up_to_date(&self.nodes).is_none() && self.receive().await {}
+        _ = timeout(self.started_at.elapsed() + grace, self.receive_all()).await;
+        if self.unreached_members().iter().all(|member| self.report_of(member).is_some()) {
             return;
         }
         match relayed_statuses(self.global, &self.nodes).await {
@@ -109,14 +109,15 @@ impl<'a> Survey<'a> {
     }
 
     /// The members that have not answered at their own client address.
-    fn missed(&self) -> Vec<MemberStatus> {
-        let answers_at_address = |member: &MemberStatus| {
+    fn unreached_members(&self) -> Vec<MemberStatus> {
+        let responded_at_address = |member: &MemberStatus| {
             let at_address = self.nodes.iter().filter(|node| node.address == member.client_address);
             at_address.flat_map(|node| &node.status).any(|status| status.node_id == member.node_id)
         };
-        let mut missed = newest(&self.nodes).map(|status| status.members.clone()).unwrap_or_default();
-        missed.retain(|member| !member.client_address.is_empty() && !answers_at_address(member));
-        missed
+        let mut members =
+            most_up_to_date(&self.nodes).map(|status| status.members.clone()).unwrap_or_default();
+        members.retain(|member| !member.client_address.is_empty() && !responded_at_address(member));
+        members
     }
 
     fn report_of(&self, member: &MemberStatus) -> Option<NodeReport> {
@@ -128,27 +129,28 @@ impl<'a> Survey<'a> {
     }
 
     fn awaits_running_member(&self) -> bool {
-        self.missed()
+        self.unreached_members()
             .iter()
             .any(|member| self.pending.contains(&member.client_address) && self.report_of(member).is_some())
     }
 
     /// Returns the results. Where a member's client address failed, uses its status from another route if available.
     fn finish(mut self) -> Vec<StatusResult> {
-        let waited = Duration::from_secs(self.began.elapsed().as_secs());
+        let waited = Duration::from_secs(self.started_at.elapsed().as_secs());
         for address in std::mem::take(&mut self.pending) {
             let error = NodeError { address: address.clone(), problem: Problem::NoReply(waited) };
-            self.nodes.push(StatusResult::new(address, Err(error), Reach::Direct));
+            self.nodes.push(StatusResult::new(address, Err(error), Reachability::Direct));
         }
-        let missed = self.missed();
+        let unreached = self.unreached_members();
         // Attribute timeouts to a port-forward only if some member responded at an address other than its own.
-        let is_forwarded =
-            answers(&self.nodes).any(|status| missed.iter().any(|member| member.node_id == status.node_id));
-        for member in missed {
+        let is_forwarded = responses(&self.nodes)
+            .any(|status| unreached.iter().any(|member| member.node_id == status.node_id));
+        for member in unreached {
             let Some(report) = self.report_of(&member) else { continue };
             let address = member.client_address;
-            let is_late = self.nodes.iter().any(|node| node.address == address && has_timed_out(node));
-            let reach = if is_late && !is_forwarded { Reach::Late } else { Reach::Unreachable };
+            let timed_out = self.nodes.iter().any(|node| node.address == address && has_timed_out(node));
+            let reach =
+                if timed_out && !is_forwarded { Reachability::TimedOut } else { Reachability::Unreachable };
             if !self.global.endpoints.contains(&address) {
                 self.nodes.retain(|node| node.address != address || node.status.is_ok());
             }
@@ -175,12 +177,12 @@ async fn relayed_statuses(global: &Global, nodes: &[StatusResult]) -> Option<Vec
         status: Option<NodeReport>,
     }
 
-    let relay = newest(nodes)?;
+    let relay = most_up_to_date(nodes)?;
     let is_relay =
         |node: &&StatusResult| node.status.as_ref().is_ok_and(|status| status.node_id == relay.node_id);
     let address = &nodes.iter().find(is_relay)?.address;
     let page = timeout(
-        global.timeout.saturating_add(PEER_STATUS_TIME),
+        global.timeout.saturating_add(PEER_STATUS_TIMEOUT),
         pages::json::<Page>(global, address, "/ui/cluster"),
     )
     .await

@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use clap::builder::PossibleValue;
 use clap::{Arg, Command};
 
-use super::line::PROGRAM;
+use super::line::BINARY_NAME;
 use crate::value::Key;
 
 /// The possible next words of a line.
@@ -21,17 +21,17 @@ pub(super) enum Next {
 
 /// Returns the words that can follow `words`. If `is_option` is true, the next word starts with a
 /// dash.
-pub(super) fn next(line: &Command, words: &[OsString], is_option: bool) -> Next {
-    let (mut command, mut position, mut has_options) = (line, 0, true);
+pub(super) fn next(definition: &Command, words: &[OsString], is_option: bool) -> Next {
+    let (mut command, mut position, mut accepts_options) = (definition, 0, true);
     // Set if the previous word was an option that still needs its value.
     let mut option = None;
-    for word in words.iter().skip_while(|word| *word == PROGRAM) {
+    for word in words.iter().skip_while(|word| *word == BINARY_NAME) {
         let word = word.to_string_lossy();
         if option.take().is_some() {
             continue;
         }
-        if has_options && word.starts_with('-') {
-            has_options = word != "--";
+        if accepts_options && word.starts_with('-') {
+            accepts_options = word != "--";
             option = command.get_arguments().find(|argument| expects_value(argument, &word));
         } else if let Some(subcommand) = command.find_subcommand(&*word) {
             command = subcommand;
@@ -42,9 +42,9 @@ pub(super) fn next(line: &Command, words: &[OsString], is_option: bool) -> Next 
         }
     }
     if let Some(option) = option {
-        return value(option);
+        return possible_values(option);
     }
-    if has_options && is_option {
+    if accepts_options && is_option {
         let options = command.get_arguments().filter(|argument| !argument.is_hide_set());
         return Next::Words(options.filter_map(|option| Some(format!("--{}", option.get_long()?))).collect());
     }
@@ -52,7 +52,7 @@ pub(super) fn next(line: &Command, words: &[OsString], is_option: bool) -> Next 
         let commands = command.get_subcommands().filter(|command| !command.is_hide_set());
         return Next::Words(commands.map(|command| command.get_name().to_owned()).collect());
     }
-    command.get_positionals().nth(position).map_or(Next::Words(Vec::new()), value)
+    command.get_positionals().nth(position).map_or(Next::Words(Vec::new()), possible_values)
 }
 
 /// Whether `word` is the name of this option, and the next word is its value.
@@ -65,7 +65,7 @@ fn expects_value(option: &Arg, word: &str) -> bool {
 }
 
 /// Returns the possible values of an argument.
-fn value(argument: &Arg) -> Next {
+fn possible_values(argument: &Arg) -> Next {
     if argument.get_value_parser().type_id() == TypeId::of::<Key>() {
         return Next::Key;
     }
@@ -79,19 +79,19 @@ mod tests {
 
     use super::*;
     use crate::shell::line::Line;
-    use crate::words::Typed;
+    use crate::words::PartialCommand;
 
-    fn after(text: &str) -> Next {
-        let mut line = Line::command();
-        line.build();
-        let Typed { words, last, .. } = Typed::of(text);
-        next(&line, &words, last.starts_with('-'))
+    fn complete(text: &str) -> Next {
+        let mut definition = Line::command();
+        definition.build();
+        let PartialCommand { words, last, .. } = PartialCommand::parse(text);
+        next(&definition, &words, last.starts_with('-'))
     }
 
     /// Asserts that tab completion offers at least the `expected` words after `text`.
     #[track_caller]
-    fn offers(text: &str, expected: &[&str]) {
-        let Next::Words(words) = after(text) else { panic!("{text}: a key") };
+    fn assert_offers(text: &str, expected: &[&str]) {
+        let Next::Words(words) = complete(text) else { panic!("{text}: a key") };
         for word in expected {
             assert!(words.iter().any(|found| found == word), "{text}: {word} is not in {words:?}");
         }
@@ -99,16 +99,16 @@ mod tests {
 
     #[test]
     fn commands_options_and_their_values_come_from_the_definition() {
-        offers("", &["get", "put", "lease", "exit", "help"]);
-        offers("kvctl ", &["get"]);
-        offers("-o json ", &["get"]);
-        offers("lease ", &["grant", "renew", "revoke", "keys", "list"]);
-        offers("help member ", &["add"]);
-        offers("get -", &["--prefix", "--consistency", "--output"]);
-        offers("get --consistency ", &["linearizable", "serializable", "lease"]);
-        offers("get a -o ", &["table", "json", "raw"]);
-        for nothing in ["put a ", "get a ", "get --limit ", "status ", "lock ", "lock a -- ", "nonsense a"] {
-            assert_eq!(after(nothing), Next::Words(Vec::new()), "{nothing}");
+        assert_offers("", &["get", "put", "lease", "exit", "help"]);
+        assert_offers("kvctl ", &["get"]);
+        assert_offers("-o json ", &["get"]);
+        assert_offers("lease ", &["grant", "renew", "revoke", "keys", "list"]);
+        assert_offers("help member ", &["add"]);
+        assert_offers("get -", &["--prefix", "--consistency", "--output"]);
+        assert_offers("get --consistency ", &["linearizable", "serializable", "lease"]);
+        assert_offers("get a -o ", &["table", "json", "raw"]);
+        for text in ["put a ", "get a ", "get --limit ", "status ", "lock ", "lock a -- ", "nonsense a"] {
+            assert_eq!(complete(text), Next::Words(Vec::new()), "{text}");
         }
     }
 
@@ -132,7 +132,7 @@ mod tests {
             "get -- -",
             "get --keys-only ",
         ] {
-            assert_eq!(after(text), Next::Key, "{text}");
+            assert_eq!(complete(text), Next::Key, "{text}");
         }
     }
 }

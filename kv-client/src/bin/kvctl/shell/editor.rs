@@ -13,7 +13,7 @@ use super::helper::LineHelper;
 use super::{Shell, history};
 
 /// The maximum number of entries in the history.
-const MAX_ENTRIES: usize = 1000;
+const MAX_HISTORY_ENTRIES: usize = 1000;
 
 /// A line editor with completion and a history of commands.
 pub(super) struct Editor {
@@ -27,7 +27,7 @@ impl Editor {
     pub(super) fn new(shell: &Shell, runtime: &Handle) -> Result<Self> {
         // The editor uses the terminal even if standard output is a file.
         let config = Config::builder().behavior(Behavior::PreferTerm).completion_type(CompletionType::List);
-        let config = config.max_history_size(MAX_ENTRIES)?.history_ignore_space(true).build();
+        let config = config.max_history_size(MAX_HISTORY_ENTRIES)?.history_ignore_space(true).build();
         let mut editor = rustyline::Editor::with_config(config)?;
         // Key completion blocks the prompt, so use a short deadline. On timeout, no keys are offered.
         let client = shell.client.clone().with_deadline(shell.global.grace() / 2);
@@ -35,7 +35,7 @@ impl Editor {
         let history = history::path().and_then(|path| {
             let created = history::create(&path).map_err(ReadlineError::from);
             let loaded = created.and_then(|()| editor.load_history(&path));
-            unless_failed(path, loaded)
+            keep_or_warn(path, loaded)
         });
         let prompt = shell.global.endpoints.first().cloned().unwrap_or_default();
         Ok(Self { editor, prompt, history })
@@ -54,15 +54,15 @@ impl Editor {
         self.editor.add_history_entry(&text)?;
         self.history = self.history.take().and_then(|path| {
             let saved = self.editor.append_history(&path);
-            unless_failed(path, saved)
+            keep_or_warn(path, saved)
         });
         Ok(Some(text))
     }
 }
 
-/// Returns `path` if the history file operation `done` succeeded. Otherwise prints a warning.
-fn unless_failed(path: PathBuf, done: rustyline::Result<()>) -> Option<PathBuf> {
-    match done {
+/// Returns `path` if the history file operation `result` succeeded. Otherwise prints a warning.
+fn keep_or_warn(path: PathBuf, result: rustyline::Result<()>) -> Option<PathBuf> {
+    match result {
         Ok(()) => Some(path),
         Err(error) => {
             eprintln!(

@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 
 use super::completion::{Next, next};
 use super::line::Line;
-use crate::words::{self, Typed};
+use crate::words::{self, PartialCommand};
 
 /// The maximum number of keys that tab completion offers.
 const MAX_KEYS: u32 = 100;
@@ -41,11 +41,13 @@ impl LineHelper {
     fn keys(&self, prefix: &str) -> (Vec<String>, bool) {
         let (start, end) = (prefix.as_bytes().to_vec(), prefix_end(prefix.as_bytes()));
         let query = RangeQuery { start, end, limit: MAX_KEYS, keys_only: true, ..RangeQuery::default() };
-        let Ok(found) = self.runtime.block_on(self.client.range(query)) else { return (Vec::new(), false) };
-        let keys = found.value.records.iter().filter_map(|record| std::str::from_utf8(&record.key).ok());
+        let Ok(response) = self.runtime.block_on(self.client.range(query)) else {
+            return (Vec::new(), false);
+        };
+        let keys = response.value.records.iter().filter_map(|record| std::str::from_utf8(&record.key).ok());
         // Skip keys that contain control characters, which the terminal would interpret.
         let keys = keys.filter(|key| printable(key) == *key).map(str::to_owned);
-        (keys.collect(), found.value.more)
+        (keys.collect(), response.value.more)
     }
 }
 
@@ -58,14 +60,14 @@ impl Completer for LineHelper {
         position: usize,
         _context: &Context<'_>,
     ) -> rustyline::Result<(usize, Vec<Pair>)> {
-        let Typed { words, last, start } = Typed::of(&line[..position]);
-        let (found, has_more) = match next(&self.definition, &words, last.starts_with('-')) {
+        let PartialCommand { words, last, start } = PartialCommand::parse(&line[..position]);
+        let (completions, has_more) = match next(&self.definition, &words, last.starts_with('-')) {
             Next::Words(words) => (words, false),
             Next::Key => self.keys(&last),
         };
-        let found = found.into_iter().filter(|word| word.starts_with(&last));
+        let matching = completions.into_iter().filter(|word| word.starts_with(&last));
         let mut candidates: Vec<_> =
-            found.map(|word| Pair { replacement: words::escaped(&word) + " ", display: word }).collect();
+            matching.map(|word| Pair { replacement: words::escaped(&word) + " ", display: word }).collect();
         if has_more {
             // The editor inserts the candidates' common prefix, which the unfetched keys may not share. Prevent that by
             // adding a dummy candidate, shown as `…`, that equals the text already typed.

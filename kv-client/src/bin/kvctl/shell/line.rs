@@ -9,11 +9,11 @@ use crate::format::Format;
 
 /// The name of the program. A line may start with this name, so that users can paste examples from the
 /// documentation.
-pub(super) const PROGRAM: &str = "kvctl";
+pub(super) const BINARY_NAME: &str = "kvctl";
 
 /// The kvctl shell. Tab completes commands, options and keys
 #[derive(Debug, Parser)]
-#[command(name = PROGRAM)]
+#[command(name = BINARY_NAME)]
 pub(super) struct Line {
     /// Timeout for each request, including retries [default: the shell's timeout]
     #[arg(long, global = true, value_name = "TIME", value_parser = humantime::parse_duration)]

@@ -71,15 +71,15 @@ impl Commands {
         }
         let words = line.iter().chain(b"\n").find_map(|byte| self.splitter.push(*byte))?;
         // Normalize quoted CRLFs only if the command itself ends with CRLF. Otherwise they are part of the value.
-        Some(if self.is_crlf { words.into_iter().map(with_lf).collect() } else { words })
+        Some(if self.is_crlf { words.into_iter().map(crlf_to_lf).collect() } else { words })
     }
 }
 
 /// Replaces each CRLF in a word by LF.
-fn with_lf(word: OsString) -> OsString {
+fn crlf_to_lf(word: OsString) -> OsString {
     let bytes = word.into_vec();
-    let kept = (0..bytes.len()).filter(|at| !bytes[*at..].starts_with(b"\r\n"));
-    OsString::from_vec(kept.map(|at| bytes[at]).collect())
+    let kept_offsets = (0..bytes.len()).filter(|at| !bytes[*at..].starts_with(b"\r\n"));
+    OsString::from_vec(kept_offsets.map(|at| bytes[at]).collect())
 }
 
 /// Returns a duplicate of standard input, and redirects the original to `/dev/null`. Child processes of

@@ -15,13 +15,14 @@ use crate::config::time::Time;
 use crate::node::data_dir::SNAPSHOTS;
 
 /// The file in the data directory that records the last target used.
-const USED: &str = "backup-folder";
+const LAST_TARGET_FILE: &str = "backup-folder";
 
 /// The suffix of a file that is still being written.
-const UNFINISHED: &str = ".kvd-unfinished";
+const UNFINISHED_SUFFIX: &str = ".kvd-unfinished";
 
 /// The suffix of this process's unfinished files.
-static OWN: LazyLock<String> = LazyLock::new(|| format!(".{:08x}{UNFINISHED}", rand::random::<u32>()));
+static PROCESS_SUFFIX: LazyLock<String> =
+    LazyLock::new(|| format!(".{:08x}{UNFINISHED_SUFFIX}", rand::random::<u32>()));
 
 /// An unfinished file is considered abandoned after this long without changes. Until then, the previous leader may still
 /// be writing it.
@@ -34,7 +35,7 @@ const MAX_UNSYNCED_BYTES: usize = 8 << 20;
 const LOG_RESERVE_BYTES: u64 = 1 << 30;
 
 /// The depth of the tree: cluster directories, then leader directories.
-const LEVELS: usize = 2;
+const MAX_DEPTH: usize = 2;
 
 pub(super) struct Directory {
     root: PathBuf,
@@ -42,14 +43,14 @@ pub(super) struct Directory {
 }
 
 pub(super) fn create_once(root: &Path, data_dir: &Path) -> io::Result<()> {
-    let (used, path) = (data_dir.join(USED), root.as_os_str().as_bytes());
-    if fs::read(&used).is_ok_and(|known| known == path) {
+    let (marker, path) = (data_dir.join(LAST_TARGET_FILE), root.as_os_str().as_bytes());
+    if fs::read(&marker).is_ok_and(|known| known == path) {
         return Ok(());
     }
     create_directory(root)
         .map_err(|error| io::Error::new(error.kind(), format!("cannot create the directory: {error}")))?;
     // Ignore errors, so that a full data disk does not stop the backup. The write is retried at the next startup.
-    _ = fs::write(used, path);
+    _ = fs::write(marker, path);
     Ok(())
 }
 
@@ -57,7 +58,7 @@ pub(super) fn create_once(root: &Path, data_dir: &Path) -> io::Result<()> {
 fn create_directory(path: &Path) -> io::Result<()> {
     match DirBuilder::new().mode(0o700).create(path) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
-        created => created.and_then(|()| folder_above(path).map_or(Ok(()), |above| StdFs.sync_dir(above))),
+        created => created.and_then(|()| folder_above(path).map_or(Ok(()), |parent| StdFs.sync_dir(parent))),
     }
 }
 
@@ -87,7 +88,7 @@ impl Directory {
             }
             match if_present(fs::metadata(entry.path()))? {
                 Some(metadata) if metadata.is_file() => found.push((key, metadata.len())),
-                Some(metadata) if metadata.is_dir() && key.matches('/').count() < LEVELS => {
+                Some(metadata) if metadata.is_dir() && key.matches('/').count() < MAX_DEPTH => {
                     self.walk(&key, after, found)?
                 }
                 _ => {}
@@ -152,7 +153,7 @@ impl Target for Directory {
 
     /// Reads the file server's clock by creating a temporary file and checking its modification time.
     fn now_ms(&self) -> io::Result<Option<u64>> {
-        let path = self.root.join(format!("clock.{:08x}{UNFINISHED}", rand::random::<u32>()));
+        let path = self.root.join(format!("clock.{:08x}{UNFINISHED_SUFFIX}", rand::random::<u32>()));
         let created = match File::options().write(true).create_new(true).mode(0o600).open(&path) {
             // Do not fail on a full disk, because retention must still run.
             Err(error) if is_full(&error) => return Ok(None),
@@ -160,7 +161,7 @@ impl Target for Directory {
         };
         // Ignore errors: retention already warns if the target refuses deletes.
         _ = fs::remove_file(path);
-        Ok(Some(Time::of(created?).0))
+        Ok(Some(Time::from_system_time(created?).0))
     }
 
     fn create(&self, key: &str, bytes: u64, contents: Contents<'_>) -> io::Result<()> {
@@ -170,12 +171,12 @@ impl Target for Directory {
             directory.push(name);
             create_directory(&directory)?;
         }
-        let unfinished_key = format!("{key}{}", *OWN);
+        let unfinished_key = format!("{key}{}", *PROCESS_SUFFIX);
         let unfinished = self.root.join(&unfinished_key);
         let write = || {
             let file =
                 File::options().write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
-            let mut out = BufWriter::with_capacity(256 << 10, Syncing { file, unsynced: 0 });
+            let mut out = BufWriter::with_capacity(256 << 10, SyncingWriter { file, unsynced: 0 });
             contents(&mut out)?;
             out.into_inner()?.file.sync_all()?;
             fs::rename(&unfinished, self.root.join(key))?;
@@ -196,9 +197,9 @@ impl Target for Directory {
     fn remove_unfinished(&self, directory: &str) -> io::Result<()> {
         let listed = self.list(directory, "")?;
         let keys = listed.iter().map(|(key, _)| key.as_str());
-        for key in keys.filter(|key| key.ends_with(UNFINISHED) && !key.ends_with(&*OWN)) {
+        for key in keys.filter(|key| key.ends_with(UNFINISHED_SUFFIX) && !key.ends_with(&*PROCESS_SUFFIX)) {
             let Some(metadata) = if_present(fs::metadata(self.root.join(key)))? else { continue };
-            let changed_ms = Time::of(metadata.modified()?).0;
+            let changed_ms = Time::from_system_time(metadata.modified()?).0;
             // If the disk is too full to read its clock, delete the file regardless of age: the space is needed now.
             if self.now_ms()?.is_none_or(|now_ms| now_ms.abs_diff(changed_ms) > ABANDONED_MS) {
                 self.remove(&[key])?;
@@ -208,12 +209,12 @@ impl Target for Directory {
     }
 }
 
-struct Syncing {
+struct SyncingWriter {
     file: File,
     unsynced: usize,
 }
 
-impl Write for Syncing {
+impl Write for SyncingWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.unsynced >= MAX_UNSYNCED_BYTES {
             self.flush()?;

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use super::{Contents, Target, child_directory};
 use crate::config::time::Time;
 use http::Http;
-use variables::Variables;
+use variables::EnvVars;
 
 /// The part size for multipart uploads. Objects up to this size are sent in one request.
 const PART_BYTES: usize = 8 << 20;
@@ -44,7 +44,7 @@ const STORAGE_FULL_CODES: [&str; 3] = ["QuotaExceeded", "StorageFull", "Insuffic
 pub(super) struct Bucket {
     store: AmazonS3,
     /// A second client that adds upload checksums. Object Lock requires them, but GCS and R2 reject some kinds.
-    checksumming: AmazonS3,
+    checksum_store: AmazonS3,
     needs_checksums: AtomicBool,
     http: Http,
     /// Either empty or ends with `/`.
@@ -54,14 +54,14 @@ pub(super) struct Bucket {
 }
 
 pub(super) fn warnings() -> Vec<String> {
-    Variables::of_process().warnings()
+    EnvVars::from_env().warnings()
 }
 
 impl Bucket {
-    pub(super) fn new(name: &str, prefix: &str, is_patient: bool) -> io::Result<Self> {
-        let variables = Variables::of_process();
+    pub(super) fn new(name: &str, prefix: &str, long_retries: bool) -> io::Result<Self> {
+        let variables = EnvVars::from_env();
         let backoff = BackoffConfig { max_backoff: Duration::from_secs(3), ..BackoffConfig::default() };
-        let retry = match is_patient {
+        let retry = match long_retries {
             true => RetryConfig { backoff, max_retries: 1000, retry_timeout: RESTORE_RETRY_TIMEOUT },
             // Fail fast: a node has its own retry loop, and reports the error between attempts.
             false => RetryConfig { backoff, max_retries: 3, retry_timeout: Duration::from_secs(10) },
@@ -74,12 +74,12 @@ impl Bucket {
             .with_retry(retry)
             .with_http_connector(http.clone());
         Ok(Self {
-            checksumming: builder
+            checksum_store: builder
                 .clone()
                 .with_checksum_algorithm(Checksum::SHA256)
                 .build()
-                .map_err(convert)?,
-            store: builder.build().map_err(convert)?,
+                .map_err(to_io_error)?,
+            store: builder.build().map_err(to_io_error)?,
             needs_checksums: false.into(),
             http,
             prefix: if prefix.is_empty() { String::new() } else { format!("{prefix}/") },
@@ -91,27 +91,27 @@ impl Bucket {
         Path::from(format!("{}{key}", self.prefix))
     }
 
-    fn wait<T>(&self, step: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
+    fn block_on<T>(&self, step: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
         let runtime = self.runtime.as_ref().expect("the bucket is not dropped");
-        runtime.block_on(async { timeout(STEP_TIMEOUT, step).await })?.map_err(convert)
+        runtime.block_on(async { timeout(STEP_TIMEOUT, step).await })?.map_err(to_io_error)
     }
 
-    fn next<T>(&self, items: &mut BoxStream<'static, object_store::Result<T>>) -> io::Result<Option<T>> {
-        self.wait(async { items.next().await.transpose() })
+    fn next_item<T>(&self, items: &mut BoxStream<'static, object_store::Result<T>>) -> io::Result<Option<T>> {
+        self.block_on(async { items.next().await.transpose() })
     }
 
     fn upload(&self, store: &AmazonS3, path: &Path, bytes: u64, contents: Contents<'_>) -> io::Result<()> {
         if bytes <= PART_BYTES as u64 {
-            let mut whole = Vec::with_capacity(bytes as usize);
-            contents(&mut whole)?;
-            return self.wait(store.put(path, whole.into())).map(drop);
+            let mut body = Vec::with_capacity(bytes as usize);
+            contents(&mut body)?;
+            return self.block_on(store.put(path, body.into())).map(drop);
         }
         let mut upload =
-            Upload { bucket: self, parts: self.wait(store.put_multipart(path))?, part: Vec::new() };
+            Upload { bucket: self, parts: self.block_on(store.put_multipart(path))?, part: Vec::new() };
         let sent = contents(&mut upload)
-            .and_then(|()| upload.send())
-            .and_then(|()| self.wait(upload.parts.complete()));
-        sent.map(drop).inspect_err(|_| _ = self.wait(upload.parts.abort()))
+            .and_then(|()| upload.send_part())
+            .and_then(|()| self.block_on(upload.parts.complete()));
+        sent.map(drop).inspect_err(|_| _ = self.block_on(upload.parts.abort()))
     }
 }
 
@@ -123,7 +123,7 @@ impl Drop for Bucket {
     }
 }
 
-fn convert(error: object_store::Error) -> io::Error {
+fn to_io_error(error: object_store::Error) -> io::Error {
     let mut text = error.to_string();
     let mut source = std::error::Error::source(&error);
     while let Some(cause) = source {
@@ -147,17 +147,17 @@ impl Target for Bucket {
             "" => self.store.list(Some(&directory)),
             _ => self.store.list_with_offset(Some(&directory), &self.path(after)),
         };
-        let mut found = Vec::new();
-        while let Some(object) = self.next(&mut listed)? {
-            found.extend(
+        let mut objects = Vec::new();
+        while let Some(object) = self.next_item(&mut listed)? {
+            objects.extend(
                 object.location.as_ref().strip_prefix(&self.prefix).map(|key| (key.to_owned(), object.size)),
             );
         }
-        Ok(found)
+        Ok(objects)
     }
 
     fn directories(&self, directory: &str) -> io::Result<BTreeSet<String>> {
-        let listed = self.wait(self.store.list_with_delimiter(Some(&self.path(directory))))?;
+        let listed = self.block_on(self.store.list_with_delimiter(Some(&self.path(directory))))?;
         let prefixes = listed.common_prefixes.iter().map(|prefix| format!("{prefix}/"));
         // A server that ignores the delimiter returns the objects instead.
         let keys = prefixes.chain(listed.objects.iter().map(|object| object.location.to_string()));
@@ -165,7 +165,7 @@ impl Target for Bucket {
     }
 
     fn exists(&self, key: &str) -> io::Result<bool> {
-        match self.wait(self.store.head(&self.path(key))) {
+        match self.block_on(self.store.head(&self.path(key))) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
             found => found.map(|_| true),
         }
@@ -173,14 +173,14 @@ impl Target for Bucket {
 
     fn open(&self, key: &str) -> io::Result<Box<dyn Read + '_>> {
         let path = self.path(key);
-        let found = self.wait(self.store.get(&path))?;
-        let length = found.meta.size;
+        let response = self.block_on(self.store.get(&path))?;
+        let length = response.meta.size;
         Ok(Box::new(Download {
             bucket: self,
             path,
             length,
             received: 0,
-            chunks: found.into_stream(),
+            chunks: response.into_stream(),
             chunk: Bytes::new(),
         }))
     }
@@ -188,18 +188,20 @@ impl Target for Bucket {
     fn create(&self, key: &str, bytes: u64, contents: Contents<'_>) -> io::Result<()> {
         let path = self.path(key);
         if self.needs_checksums.load(Ordering::Relaxed) {
-            return self.upload(&self.checksumming, &path, bytes, contents);
+            return self.upload(&self.checksum_store, &path, bytes, contents);
         }
-        let asks_for_checksum = |error: &io::Error| {
+        let requires_checksum = |error: &io::Error| {
             let text = error.to_string().to_ascii_lowercase();
             text.contains("400 bad request") && (text.contains("checksum") || text.contains("md5"))
         };
         match self.upload(&self.store, &path, bytes, contents) {
-            Err(error) if asks_for_checksum(&error) => {
+            Err(error) if requires_checksum(&error) => {
                 self.needs_checksums.store(true, Ordering::Relaxed);
                 // A full backup is streamed and cannot be resent here, so the node retries the whole step.
-                let again = self.upload(&self.checksumming, &path, bytes, contents);
-                again.map_err(|again| if again.kind() == ErrorKind::UnexpectedEof { error } else { again })
+                let retry = self.upload(&self.checksum_store, &path, bytes, contents);
+                retry.map_err(|retry_error| {
+                    if retry_error.kind() == ErrorKind::UnexpectedEof { error } else { retry_error }
+                })
             }
             result => result,
         }
@@ -212,7 +214,7 @@ impl Target for Bucket {
                 Err(object_store::Error::NotFound { .. }) => Ok(()),
                 removed => removed,
             };
-            self.wait(futures_util::future::try_join_all(group.iter().map(remove)))?;
+            self.block_on(futures_util::future::try_join_all(group.iter().map(remove)))?;
         }
         Ok(())
     }
@@ -220,9 +222,9 @@ impl Target for Bucket {
     fn now_ms(&self) -> io::Result<Option<u64>> {
         self.http.take_date();
         let listed = self.list("probe", "");
-        // Even a request rejected for clock skew returns a `Date` header. It has one-second resolution, so add 500 ms.
+        // Even a request rejected for clock skew returns a `EntryTime` header. It has one-second resolution, so add 500 ms.
         match self.http.take_date() {
-            Some(date) => Ok(Some(Time::of(date).0 + 500)),
+            Some(date) => Ok(Some(Time::from_system_time(date).0 + 500)),
             None => listed.map(|_| None),
         }
     }
@@ -240,9 +242,9 @@ struct Download<'a> {
 
 impl Read for Download<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut breaks = 0;
+        let mut resumes = 0;
         while self.chunk.is_empty() && self.received < self.length {
-            let next = self.bucket.next(&mut self.chunks);
+            let next = self.bucket.next_item(&mut self.chunks);
             match next.and_then(|chunk| chunk.ok_or_else(|| io::Error::other("the download ended early"))) {
                 Ok(chunk) => {
                     self.received += chunk.len() as u64;
@@ -250,14 +252,14 @@ impl Read for Download<'_> {
                 }
                 Err(error) => {
                     self.chunks = stream::empty().boxed();
-                    breaks += 1;
-                    if breaks > MAX_RESUMES {
+                    resumes += 1;
+                    if resumes > MAX_RESUMES {
                         return Err(error);
                     }
                     let range = Some(GetRange::Bounded(self.received..self.length));
                     let rest =
                         self.bucket.store.get_opts(&self.path, GetOptions { range, ..GetOptions::default() });
-                    self.chunks = self.bucket.wait(rest)?.into_stream();
+                    self.chunks = self.bucket.block_on(rest)?.into_stream();
                 }
             }
         }
@@ -272,9 +274,9 @@ struct Upload<'a> {
 }
 
 impl Upload<'_> {
-    fn send(&mut self) -> io::Result<()> {
+    fn send_part(&mut self) -> io::Result<()> {
         let part = std::mem::take(&mut self.part);
-        self.bucket.wait(self.parts.put_part(part.into()))
+        self.bucket.block_on(self.parts.put_part(part.into()))
     }
 }
 
@@ -282,7 +284,7 @@ impl Write for Upload<'_> {
     /// All parts but the last have the same size, which some servers require.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.part.len() == PART_BYTES && !bytes.is_empty() {
-            self.send()?;
+            self.send_part()?;
         }
         let count = bytes.len().min(PART_BYTES - self.part.len());
         self.part.reserve_exact(PART_BYTES - self.part.len());

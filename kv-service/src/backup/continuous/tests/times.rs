@@ -9,32 +9,32 @@ const HOUR: u64 = 3600;
 
 /// A log of puts, of which the n-th creates revision n + 1.
 struct Log {
-    place: Place,
+    fixture: Fixture,
     /// Each entry, and the store after it.
     entries: Vec<(Block, Store)>,
 }
 
 #[derive(Clone, Copy)]
-enum At {
+enum ApplyTime {
     /// The second of the apply.
     Applied(u64),
     Late(u64),
 }
 
-use At::{Applied, Late};
+use ApplyTime::{Applied, Late};
 
 impl Log {
     /// Each pair has the cluster time of a put, and the time in it, in seconds. A full backup comes before them.
     fn new(puts: &[(u64, Option<u64>)]) -> Self {
-        let place = Place::new();
+        let fixture = Fixture::new();
         let mut store = empty_store(4);
-        full::store_checked(
-            &*place.target,
+        full::upload_and_verify(
+            &*fixture.target,
             &mut IntegrityCache::default(),
             "c1/a",
             store.clone(),
             START * 1000,
-            place.directory.path(),
+            fixture.directory.path(),
         )
         .unwrap();
         let put = [Command::Transaction(Transaction::of(Operation::put(b"k", b"")))];
@@ -44,7 +44,7 @@ impl Log {
             store.apply(std::slice::from_ref(&block), &mut Vec::new()).unwrap();
             entries.push((block, store.clone()));
         }
-        Self { place, entries }
+        Self { fixture, entries }
     }
 
     fn every_second(count: u64) -> Self {
@@ -52,7 +52,7 @@ impl Log {
     }
 
     /// Stores an object of format 1 with the puts from the n-th on.
-    fn store(&self, n: usize, times: &[At]) {
+    fn upload(&self, n: usize, times: &[ApplyTime]) {
         let mut bytes = b"kvd log\x01".to_vec();
         let mut time_ms = 0;
         let entries = &self.entries[n - 1..][..times.len()];
@@ -67,41 +67,41 @@ impl Log {
         bytes.extend(store.checkpoint().hash.to_le_bytes());
         bytes.extend(xxh3_128(&bytes).to_le_bytes());
         let kind = Kind::Entries { first: entries[0].0.first_index().0 };
-        let object = Object::new("c1/a", kind, Moment::of(store, time_ms), 0);
-        fs::write(self.place.path(&object), bytes).unwrap();
+        let object = Object::new("c1/a", kind, HistoryPoint::from_store(store, time_ms), 0);
+        fs::write(self.fixture.path(&object), bytes).unwrap();
     }
 
     /// Returns the number of puts that half a second after this one has, or 0 after an error.
     fn puts_at(&self, second: u64) -> u64 {
-        self.place.time((START + second) * 1000 + 500).map_or(0, |revision| revision - 1)
+        self.fixture.revision_at_time((START + second) * 1000 + 500).map_or(0, |revision| revision - 1)
     }
 }
 
 #[test]
-fn entries_that_a_later_leader_has_stored_again_keep_their_first_times() {
+fn reuploaded_entries_keep_their_original_timestamps() {
     let log = Log::every_second(6);
-    log.store(1, &[Applied(1), Applied(2)]);
-    log.store(3, &[Applied(3), Applied(4)]);
+    log.upload(1, &[Applied(1), Applied(2)]);
+    log.upload(3, &[Applied(3), Applied(4)]);
     // A restart, and then a follower that has lagged.
-    log.store(1, &[Late(60), Late(60), Late(60), Late(60), Applied(61)]);
-    log.store(2, &[Applied(50), Applied(50), Applied(50), Applied(61), Applied(62)]);
+    log.upload(1, &[Late(60), Late(60), Late(60), Late(60), Applied(61)]);
+    log.upload(2, &[Applied(50), Applied(50), Applied(50), Applied(61), Applied(62)]);
     assert_eq!([1, 2, 3, 4, 61].map(|second| log.puts_at(second)), [1, 2, 3, 4, 5]);
 }
 
 #[test]
-fn a_time_among_entries_that_only_a_restarted_or_lagging_node_has_stored_is_refused() {
-    for unstored in [Late(60), Applied(60)] {
+fn a_time_among_late_applied_entries_is_rejected() {
+    for delayed in [Late(60), Applied(60)] {
         let log = Log::every_second(5);
-        log.store(1, &[Applied(1), Applied(2)]);
-        log.store(3, &[unstored, unstored, Applied(61)]);
+        log.upload(1, &[Applied(1), Applied(2)]);
+        log.upload(3, &[delayed, delayed, Applied(61)]);
         assert_eq!([1, 3, 30, 60].map(|second| log.puts_at(second)), [1, 0, 0, 4]);
-        let error = log.place.time((START + 30) * 1000).unwrap_err();
+        let error = log.fixture.revision_at_time((START + 30) * 1000).unwrap_err();
         assert!(error.contains("choose a revision from 3 to 6"), "{error}");
     }
 }
 
 #[test]
-fn a_clock_that_is_briefly_wrong_spoils_only_its_own_seconds() {
+fn a_clock_glitch_affects_only_adjacent_times() {
     for wrong in [2 * HOUR, 0, 365 * 24 * HOUR] {
         let seconds =
             [1, 2, 3, 4, 5, 6, 7, 8, 9].map(|second| if second == 4 { wrong + 4 } else { HOUR + second });
@@ -109,7 +109,7 @@ fn a_clock_that_is_briefly_wrong_spoils_only_its_own_seconds() {
         for length in [3, 4] {
             let log = Log::new(&(1..=9).map(|second| (HOUR + second, None)).collect::<Vec<_>>());
             for (at, chunk) in seconds.chunks(length).enumerate() {
-                log.store(at * length + 1, &chunk.iter().copied().map(Applied).collect::<Vec<_>>());
+                log.upload(at * length + 1, &chunk.iter().copied().map(Applied).collect::<Vec<_>>());
             }
             let found = [1, 2, 5, 6, 8].map(|second| log.puts_at(HOUR + second));
             assert_eq!(found, [1, 2, 5, 6, 8], "{wrong} {length}");
@@ -119,12 +119,12 @@ fn a_clock_that_is_briefly_wrong_spoils_only_its_own_seconds() {
 }
 
 #[test]
-fn a_time_that_a_clock_has_shown_twice_is_refused() {
+fn a_time_repeated_by_a_clock_jump_is_rejected() {
     let log = Log::new(&[(10, Some(10)), (20, Some(20)), (30, Some(30)), (40, Some(12)), (45, Some(17))]);
-    log.store(1, &[Late(10), Late(20), Late(30)]);
-    log.store(4, &[Late(12)]);
-    log.store(5, &[Late(17)]);
-    let error = log.place.time((START + 15) * 1000).unwrap_err();
+    log.upload(1, &[Late(10), Late(20), Late(30)]);
+    log.upload(4, &[Late(12)]);
+    log.upload(5, &[Late(17)]);
+    let error = log.fixture.revision_at_time((START + 15) * 1000).unwrap_err();
     assert!(error.contains("more than once"), "{error}");
     assert_eq!(log.puts_at(25), 2);
 }

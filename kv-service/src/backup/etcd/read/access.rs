@@ -5,7 +5,7 @@ use kv_client::etcd::authpb::{self, permission::Type};
 use prost::Message;
 
 use super::bbolt::Database;
-use super::{counter, damaged};
+use super::{corrupt, decode_counter};
 use crate::backup::etcd::access::{Role, User, decode_password};
 use crate::backup::format::ReadError;
 use crate::store::{Access, bcrypt};
@@ -15,22 +15,22 @@ pub(super) fn read(database: &Database<'_>, warnings: &mut Vec<String>) -> Resul
     database.scan("auth", |name, value| {
         match name {
             b"authEnabled" => enabled = value != [0],
-            b"authRevision" => revision = counter(value)?,
+            b"authRevision" => revision = decode_counter(value)?,
             _ => {}
         }
         Ok(())
     })?;
     database.scan("authRoles", |name, value| {
-        let Role { permissions, .. } = Role::decode(value).map_err(damaged)?;
+        let Role { permissions, .. } = Role::decode(value).map_err(corrupt)?;
         access.load_role(
-            str::from_utf8(name).map_err(damaged)?,
+            str::from_utf8(name).map_err(corrupt)?,
             permissions.iter().filter_map(permission).collect(),
         );
         Ok(())
     })?;
     database.scan("authUsers", |name, value| {
-        let name = str::from_utf8(name).map_err(damaged)?;
-        let User { hash, roles, options, .. } = User::decode(value).map_err(damaged)?;
+        let name = str::from_utf8(name).map_err(corrupt)?;
+        let User { hash, roles, options, .. } = User::decode(value).map_err(corrupt)?;
         let has_password = !hash.is_empty() && !options.is_some_and(|options| options.no_password);
         let password = decode_password(&hash).filter(|_| has_password);
         if has_password && password.is_none() {
@@ -49,10 +49,10 @@ pub(super) fn read(database: &Database<'_>, warnings: &mut Vec<String>) -> Resul
 }
 
 /// Returns `None` for an unknown type, which permits nothing in etcd.
-fn permission(theirs: &authpb::Permission) -> Option<Permission> {
-    let kind = Type::try_from(theirs.perm_type).ok()?;
+fn permission(proto: &authpb::Permission) -> Option<Permission> {
+    let kind = Type::try_from(proto.perm_type).ok()?;
     let bound = |key: &[u8]| if key == [0] { Vec::new() } else { key.to_vec() };
-    let (start, end) = match (&theirs.key[..], &theirs.range_end[..]) {
+    let (start, end) = match (&proto.key[..], &proto.range_end[..]) {
         (key, []) => (key.to_vec(), [key, &[0]].concat()),
         (key, end) => (bound(key), bound(end)),
     };

@@ -13,7 +13,7 @@ use crate::backup::etcd::bbolt::checksum;
 use crate::backup::format;
 use crate::fuzz::{SEPARATOR, Target, parts};
 use crate::store::Store;
-use crate::store::fuzz::{block, check_snapshot, empty_store, logs};
+use crate::store::fuzz::{block, check_snapshot, empty_store, sample_logs};
 
 const PAGE_BYTES: usize = 4096;
 
@@ -36,7 +36,10 @@ fn check(input: &[u8]) -> bool {
     bytes.extend_from_slice(digest(&SHA256, &bytes).as_ref());
     let Ok(store) = load(&bytes) else { return false };
     check_snapshot(&store);
-    assert_eq!(load(&saved(&store)).expect("kvd reads its own backup").checkpoint(), store.checkpoint());
+    assert_eq!(
+        load(&backup_bytes(&store)).expect("kvd reads its own backup").checkpoint(),
+        store.checkpoint()
+    );
     true
 }
 
@@ -60,25 +63,28 @@ fn unnamed_file() -> io::Result<File> {
     fs::remove_file(path).map(|()| file)
 }
 
-fn saved(store: &Store) -> Vec<u8> {
+fn backup_bytes(store: &Store) -> Vec<u8> {
     let mut bytes = Vec::new();
     crate::backup::etcd::contents(store, None)
-        .and_then(|all| format::write(&all, &mut bytes))
+        .and_then(|contents| format::write(&contents, &mut bytes))
         .expect("writing to memory cannot fail");
     bytes
 }
 
 fn seeds() -> Vec<Vec<u8>> {
     let input = |file: &[u8]| {
-        let used = |page: &[u8]| page.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-        file.chunks_exact(PAGE_BYTES).map(|page| &page[..used(page)]).collect::<Vec<_>>().join(SEPARATOR)
+        let trimmed_len = |page: &[u8]| page.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        file.chunks_exact(PAGE_BYTES)
+            .map(|page| &page[..trimmed_len(page)])
+            .collect::<Vec<_>>()
+            .join(SEPARATOR)
     };
     // Each long value fills a leaf, so the tree has a branch.
-    let ([with_branch, ..], mut seeds) = (logs(&[0; 4010]), Vec::new());
-    for log in logs(b"1").into_iter().chain([with_branch]) {
+    let ([with_branch, ..], mut seeds) = (sample_logs(&[0; 4010]), Vec::new());
+    for log in sample_logs(b"1").into_iter().chain([with_branch]) {
         let mut store = empty_store(crate::CLUSTER_VERSION);
         store.apply(&[block(1, &log)], &mut Vec::new()).expect("the samples are valid");
-        let mut file = saved(&store);
+        let mut file = backup_bytes(&store);
         seeds.push(input(&file));
         // Raise the transaction ID so that the file is treated as an etcd snapshot.
         file[64] = 2;

@@ -14,24 +14,24 @@ use crate::store::bcrypt;
 
 const PAGE_BYTES: usize = 4096;
 
-fn saved() -> [Vec<u8>; 3] {
+fn fixtures() -> [Vec<u8>; 3] {
     let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/etcd-snapshots");
     ["3.4", "3.5", "3.6"].map(|version| fs::read(format!("{directory}/{version}.db")).unwrap())
 }
 
 /// Returns the store, or the description of the damage.
-fn load(bytes: &[u8], checks_hash: bool) -> Result<Store, String> {
+fn load(bytes: &[u8], verify_hash: bool) -> Result<Store, String> {
     let file = tempfile::tempfile().unwrap();
     file.write_all_at(bytes, 0).unwrap();
-    match read(&file, bytes.len() as u64, checks_hash, Keep::Everything) {
+    match read(&file, bytes.len() as u64, verify_hash, Keep::Everything) {
         Ok((loaded, _)) => Ok(loaded.store),
-        Err(ReadError::Damaged(reason)) => Err(reason),
+        Err(ReadError::Corrupt(reason)) => Err(reason),
         Err(other) => panic!("{other:?}"),
     }
 }
 
 /// Corrects the checksums of the meta pages, and the hash.
-fn seal(bytes: &mut [u8]) {
+fn fix_checksums(bytes: &mut [u8]) {
     for page in bytes.chunks_mut(PAGE_BYTES).take(2) {
         let sum = checksum(&page[16..72]);
         page[72..80].copy_from_slice(&sum.to_le_bytes());
@@ -42,7 +42,7 @@ fn seal(bytes: &mut [u8]) {
 
 #[test]
 fn each_version_has_its_keys_history_leases_and_users() {
-    for bytes in saved() {
+    for bytes in fixtures() {
         let store = load(&bytes, true).unwrap();
         let stats = store.stats();
         assert_eq!((stats.oldest_revision, stats.revision, stats.keys), (3, 11, 8));
@@ -58,8 +58,8 @@ fn each_version_has_its_keys_history_leases_and_users() {
 }
 
 #[test]
-fn a_cut_or_changed_file_is_refused() {
-    let [_, bytes, _] = saved();
+fn a_truncated_or_modified_file_is_rejected() {
+    let [_, bytes, _] = fixtures();
     for at in
         (0..bytes.len()).step_by(512).flat_map(|at| [at, at + 31, at + 32]).filter(|at| *at < bytes.len())
     {
@@ -73,7 +73,7 @@ fn a_cut_or_changed_file_is_refused() {
 
 #[test]
 fn a_branch_that_contains_itself_is_refused() {
-    let [_, mut bytes, _] = saved();
+    let [_, mut bytes, _] = fixtures();
     for branch in bytes.chunks_exact_mut(PAGE_BYTES).filter(|page| page[8..10] == [1, 0]) {
         branch.copy_within(..8, 24);
     }
@@ -82,9 +82,9 @@ fn a_branch_that_contains_itself_is_refused() {
 
 /// `FUZZ_ROUNDS` sets the number of files.
 #[test]
-fn random_damage_with_correct_checksums_gives_an_error_or_a_store_that_a_node_can_load() {
+fn random_corruption_with_valid_checksums_fails_or_yields_a_loadable_store() {
     let rounds = std::env::var("FUZZ_ROUNDS").map_or(3000, |text| text.parse().unwrap());
-    let files = saved().map(|bytes| {
+    let files = fixtures().map(|bytes| {
         // Most of a file is padding, or part of a long value.
         let is_used = |at: &usize| bytes[*at..at + 8].iter().any(|byte| ![0, b'0'].contains(byte));
         ((0..bytes.len() - 40).filter(is_used).collect::<Vec<_>>(), bytes)
@@ -103,7 +103,7 @@ fn random_damage_with_correct_checksums_gives_an_error_or_a_store_that_a_node_ca
                 _ => bytes.copy_within(other..other + 16, at),
             }
         }
-        seal(&mut bytes);
+        fix_checksums(&mut bytes);
         match load(&bytes, true) {
             Ok(store) => {
                 let mut snapshot = Vec::new();

@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use libyaml_safer::{EventData, Parser};
 
 /// Maximum nesting depth. Real config files use about four levels.
-const MAX_LEVELS: usize = 32;
+const MAX_DEPTH: usize = 32;
 
 /// Limit on the total bytes copied by alias expansion.
 const MAX_COPIED_BYTES: usize = 1 << 20;
 
 /// A Unicode private-use character that replaces `!` to hide a tag from the parser.
-const HIDDEN_MARK: &str = "\u{10fffd}";
+const TAG_PLACEHOLDER: &str = "\u{10fffd}";
 
 #[derive(Clone, Debug)]
 pub(super) enum Value {
@@ -51,7 +51,7 @@ pub(super) fn parse(text: &str) -> Result<Value, String> {
         return Err("the YAML %TAG directive is not supported: remove it".to_owned());
     }
     // The parser requires a trailing newline.
-    let text = without_odd_tags(text) + "\n";
+    let text = escape_unsafe_tags(text) + "\n";
     let mut parser = Parser::new();
     parser.set_input(text.as_bytes());
     let mut builder = Builder { parser, anchors: BTreeMap::new(), copied_bytes: 0, line: 0 };
@@ -60,9 +60,10 @@ pub(super) fn parse(text: &str) -> Result<Value, String> {
 
 /// Turns tags that contain `,` or `%` into ordinary text, because the parser panics on a comma or invalid escape in a
 /// tag.
-fn without_odd_tags(text: &str) -> String {
-    let hide =
-        |word: &str| if word.contains([',', '%']) { word.replace('!', HIDDEN_MARK) } else { word.to_owned() };
+fn escape_unsafe_tags(text: &str) -> String {
+    let hide = |word: &str| {
+        if word.contains([',', '%']) { word.replace('!', TAG_PLACEHOLDER) } else { word.to_owned() }
+    };
     text.split_inclusive([' ', '\t', '\n']).map(hide).collect()
 }
 
@@ -87,7 +88,7 @@ impl Builder<'_> {
             | EventData::MappingEnd => {
                 return Ok(None);
             }
-            EventData::Alias { anchor } => return self.copy(&anchor, depth).map(Some),
+            EventData::Alias { anchor } => return self.expand_alias(&anchor, depth).map(Some),
             EventData::Scalar { anchor, value: text, plain_implicit: is_plain, .. } => {
                 let is_null = is_plain && matches!(&*text, "" | "~" | "null" | "Null" | "NULL");
                 (
@@ -95,7 +96,7 @@ impl Builder<'_> {
                     if is_null {
                         Value::Null
                     } else {
-                        Value::Scalar { text: text.replace(HIDDEN_MARK, "!"), is_plain }
+                        Value::Scalar { text: text.replace(TAG_PLACEHOLDER, "!"), is_plain }
                     },
                 )
             }
@@ -113,7 +114,7 @@ impl Builder<'_> {
     }
 
     fn items(&mut self, depth: usize) -> Result<Vec<Value>, String> {
-        self.check_levels(depth)?;
+        self.check_depth(depth)?;
         let mut items = Vec::new();
         while let Some(item) = self.next(depth)? {
             items.push(item);
@@ -121,14 +122,14 @@ impl Builder<'_> {
         Ok(items)
     }
 
-    fn copy(&mut self, anchor: &str, depth: usize) -> Result<Value, String> {
+    fn expand_alias(&mut self, anchor: &str, depth: usize) -> Result<Value, String> {
         let line = self.line;
         let value = self
             .anchors
             .get(anchor)
             .ok_or_else(|| format!("line {line}: alias refers to undefined anchor {anchor}"))?;
         let (bytes, levels) = value.size();
-        self.check_levels(depth + levels)?;
+        self.check_depth(depth + levels)?;
         self.copied_bytes += bytes;
         if self.copied_bytes > MAX_COPIED_BYTES {
             return Err(format!(
@@ -140,11 +141,11 @@ impl Builder<'_> {
         Ok(value.clone())
     }
 
-    fn check_levels(&self, levels: usize) -> Result<(), String> {
-        if levels > MAX_LEVELS {
+    fn check_depth(&self, levels: usize) -> Result<(), String> {
+        if levels > MAX_DEPTH {
             let line = self.line;
             return Err(format!(
-                "line {line} is nested {levels} levels deep, but the limit is {MAX_LEVELS}: reduce the nesting"
+                "line {line} is nested {levels} levels deep, but the limit is {MAX_DEPTH}: reduce the nesting"
             ));
         }
         Ok(())

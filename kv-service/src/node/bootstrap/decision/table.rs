@@ -4,7 +4,7 @@ use std::{env, fs};
 
 use raft_core::configuration::MemberRole;
 
-use super::tests::{met, node, silent};
+use super::tests::{node, responded, unreachable_peer};
 use super::*;
 use crate::node::bootstrap::Statement;
 
@@ -28,103 +28,126 @@ enum Stored {
 /// A startup scenario for node n1. `others` holds the responses from n2's and n3's addresses.
 struct Case {
     stored: Stored,
-    own: Introduction,
+    local: Introduction,
     others: Vec<Contact>,
     reservation: Option<Reservation>,
-    is_called: bool,
+    has_caller: bool,
 }
 
-fn of_cluster(number: u64, cluster_id: ClusterId) -> Introduction {
+fn member_of(number: u64, cluster_id: ClusterId) -> Introduction {
     Introduction { cluster_id: Some(cluster_id), ..node(number) }
 }
 
 fn objecting(introduction: Introduction, holder: Option<NodeId>) -> Contact {
-    Contact::Met { introduction, objection: Some(Refusal::UnknownSender { cluster_id: OLD, holder }) }
+    Contact::Responded { introduction, objection: Some(Refusal::UnknownSender { cluster_id: OLD, holder }) }
 }
 
-fn case(stored: Stored, own: Introduction, others: impl Into<Vec<Contact>>) -> Case {
-    Case { stored, own, others: others.into(), reservation: None, is_called: false }
+fn case(stored: Stored, local: Introduction, others: impl Into<Vec<Contact>>) -> Case {
+    Case { stored, local, others: others.into(), reservation: None, has_caller: false }
 }
 
-fn new_nodes() -> Vec<(&'static str, &'static str, Case)> {
-    let empty = |own, others: [Contact; 2]| case(Stored::Nothing, own, others);
+fn new_node_cases() -> Vec<(&'static str, &'static str, Case)> {
+    let empty = |local, others: [Contact; 2]| case(Stored::Nothing, local, others);
     let alone = || case(Stored::Nothing, Introduction { join: vec![node(1).peer_address], ..node(1) }, []);
     let joiner = || Introduction { join: node(1).others().cloned().collect(), ..node(1) };
-    let members = || [objecting(of_cluster(2, OLD), None), objecting(of_cluster(3, OLD), None)];
-    let asking = |own, reservation| Case { reservation: Some(reservation), ..empty(own, members()) };
+    let members = || [objecting(member_of(2, OLD), None), objecting(member_of(3, OLD), None)];
+    let claiming = |local, reservation| Case { reservation: Some(reservation), ..empty(local, members()) };
     let (id, name) = (NodeId::new(9).unwrap(), "n1".to_owned());
-    let blue = Introduction { statements: vec![Statement::Token("\"blue\"".into())], ..node(1) };
+    let other_token = Introduction { statements: vec![Statement::Token("\"blue\"".into())], ..node(1) };
     let restored = |others: [Contact; 2]| case(Stored::Snapshot, node(1), others);
     let (lists_all, joins) = ("empty, lists itself and others", "empty, join-only");
     vec![
         ("empty, lists only itself", "none connects within a second", alone()),
-        ("empty, lists only itself", "a peer expects another node here", Case { is_called: true, ..alone() }),
+        (
+            "empty, lists only itself",
+            "a peer expects another node here",
+            Case { has_caller: true, ..alone() },
+        ),
         (
             lists_all,
             "all are empty, with the same list and token",
-            empty(node(1), [met(node(2)), met(node(3))]),
+            empty(node(1), [responded(node(2)), responded(node(3))]),
         ),
-        (lists_all, "one is unreachable", empty(node(1), [met(node(2)), silent()])),
-        (lists_all, "a cluster with another token", empty(blue, members())),
-        (lists_all, "a cluster with a started member here", asking(node(1), Reservation::Taken { id, name })),
-        (joins, "a cluster with an unstarted member here", asking(joiner(), Reservation::Granted(id))),
-        (joins, "a cluster without a member here", asking(joiner(), Reservation::Missing)),
-        (joins, "a cluster without a leader", asking(joiner(), Reservation::Open { is_reserved: false })),
+        (lists_all, "one is unreachable", empty(node(1), [responded(node(2)), unreachable_peer()])),
+        (lists_all, "a cluster with another token", empty(other_token, members())),
+        (
+            lists_all,
+            "a cluster with a started member here",
+            claiming(node(1), Reservation::Taken { id, name }),
+        ),
+        (joins, "a cluster with an unstarted member here", claiming(joiner(), Reservation::Granted(id))),
+        (joins, "a cluster without a member here", claiming(joiner(), Reservation::Missing)),
+        (
+            joins,
+            "a cluster without a leader",
+            claiming(joiner(), Reservation::Undecided { is_reserved: false }),
+        ),
         (
             "multi-member restore",
             "all are restored from the same file",
-            restored([met(node(2)), met(node(3))]),
+            restored([responded(node(2)), responded(node(3))]),
         ),
-        ("multi-member restore", "one is unreachable", restored([met(node(2)), silent()])),
+        ("multi-member restore", "one is unreachable", restored([responded(node(2)), unreachable_peer()])),
         (
             "multi-member restore",
             "a cluster that knows this member's previous directory",
-            restored([objecting(of_cluster(2, OLD), Some(id)), silent()]),
+            restored([objecting(member_of(2, OLD), Some(id)), unreachable_peer()]),
         ),
     ]
 }
 
-fn members() -> Vec<(&'static str, &'static str, Case)> {
-    let member = |others: [Contact; 2]| case(Stored::Member, of_cluster(1, OLD), others);
+fn member_cases() -> Vec<(&'static str, &'static str, Case)> {
+    let member = |others: [Contact; 2]| case(Stored::Member, member_of(1, OLD), others);
     let recovered =
-        |number| Introduction { statements: vec![Statement::Ancestor(OLD)], ..of_cluster(number, NEW) };
+        |number| Introduction { statements: vec![Statement::Ancestor(OLD)], ..member_of(number, NEW) };
     let renamed = |name: &str| {
         case(
             Stored::Member,
-            Introduction { name: name.to_owned(), ..of_cluster(1, OLD) },
-            [silent(), silent()],
+            Introduction { name: name.to_owned(), ..member_of(1, OLD) },
+            [unreachable_peer(), unreachable_peer()],
         )
     };
-    let own = "existing";
+    let existing = "existing";
     vec![
-        (own, "all are unreachable", member([silent(), silent()])),
-        (own, "one of two belongs to another cluster", member([met(of_cluster(2, NEW)), silent()])),
-        (own, "most belong to another cluster", member([2, 3].map(|n| met(of_cluster(n, NEW))))),
+        (existing, "all are unreachable", member([unreachable_peer(), unreachable_peer()])),
         (
-            own,
+            existing,
+            "one of two belongs to another cluster",
+            member([responded(member_of(2, NEW)), unreachable_peer()]),
+        ),
+        (existing, "most belong to another cluster", member([2, 3].map(|n| responded(member_of(n, NEW))))),
+        (
+            existing,
             "a voter was recovered at its old address",
-            member([met(recovered(2)), met(of_cluster(3, OLD))]),
+            member([responded(recovered(2)), responded(member_of(3, OLD))]),
         ),
-        (own, "a member was recovered at another address", member([met(recovered(3)), silent()])),
         (
-            own,
+            existing,
+            "a member was recovered at another address",
+            member([responded(recovered(3)), unreachable_peer()]),
+        ),
+        (
+            existing,
             "a learner was recovered, and another member runs",
-            Case { stored: Stored::WithLearner, ..member([met(of_cluster(2, OLD)), met(recovered(3))]) },
+            Case {
+                stored: Stored::WithLearner,
+                ..member([responded(member_of(2, OLD)), responded(recovered(3))])
+            },
         ),
         (
-            own,
+            existing,
             "a learner was recovered, and no other member runs",
-            Case { stored: Stored::WithLearner, ..member([silent(), met(recovered(3))]) },
+            Case { stored: Stored::WithLearner, ..member([unreachable_peer(), responded(recovered(3))]) },
         ),
         (
-            own,
+            existing,
             "the same, but the cluster has worked since that recovery",
-            Case { stored: Stored::Outlived, ..member([silent(), met(recovered(3))]) },
+            Case { stored: Stored::Outlived, ..member([unreachable_peer(), responded(recovered(3))]) },
         ),
         (
             "existing, with a `superseded-ID` file",
             "any",
-            Case { stored: Stored::Superseded, ..member([silent(), silent()]) },
+            Case { stored: Stored::Superseded, ..member([unreachable_peer(), unreachable_peer()]) },
         ),
         ("existing, under a new name", "any", renamed("new")),
         ("existing, under another member's name", "any", renamed("n2")),
@@ -132,28 +155,28 @@ fn members() -> Vec<(&'static str, &'static str, Case)> {
 }
 
 fn outcome(case: &Case, rules: Rules) -> &'static str {
-    let Case { stored, own, others, reservation, is_called } = case;
+    let Case { stored, local, others, reservation, has_caller } = case;
     let addresses = || node(1).others().cloned().collect::<Vec<_>>().into_iter();
     let reservations = addresses().filter_map(|address| Some((address, reservation.clone()?))).collect();
-    let answers = &Answers { contacts: addresses().zip(others.clone()).collect(), reservations };
+    let responses = &Responses { contacts: addresses().zip(others.clone()).collect(), reservations };
     let mut members: Vec<_> = (1..=3).map(|n| node(n).member()).collect();
     if matches!(stored, Stored::WithLearner | Stored::Outlived) {
         members[2].role = MemberRole::Learner;
     }
     let members = Configuration::new(crate::CLUSTER_VERSION, members).unwrap();
     let outlived: &[_] = if *stored == Stored::Outlived { &[NEW] } else { &[] };
-    let decide = |directory| decide(Facts { rules, own, directory, answers, waited: LONE_FOUNDER_WAIT });
+    let decide = |directory| decide(Facts { rules, local, directory, responses, waited: LONE_FOUNDER_WAIT });
     let (label, expected) = (node(2).label(), node(3).id);
     let decision = match stored {
         Stored::Nothing => match decide(Directory::Empty) {
-            Decision::Run(id) if id == own.id => {
-                let caller = is_called.then_some((&label, OLD, expected));
+            Decision::Run(id) if id == local.id => {
+                let caller = has_caller.then_some((&label, OLD, expected));
                 decide(Directory::Identified { creates_at_once: false, caller })
             }
             decision => decision,
         },
         Stored::Snapshot if matches!(rules.reserved_id, ReservedId::Never) => return "",
-        Stored::Snapshot => decide(Directory::Restored { version: own.newest_version }),
+        Stored::Snapshot => decide(Directory::Restored { version: local.newest_version }),
         _ => decide(Directory::Member {
             members: Some(&members),
             is_superseded: *stored == Stored::Superseded,
@@ -161,10 +184,10 @@ fn outcome(case: &Case, rules: Rules) -> &'static str {
         }),
     };
     match decision {
-        Decision::Run(id) if id != own.id => "adopts its id",
+        Decision::Run(id) if id != local.id => "adopts its id",
         Decision::Run(_) | Decision::Join(_) => "runs",
-        Decision::Found(_) => "creates a cluster",
-        Decision::Wait(Reason::Stranger { .. }) => "waits to be added",
+        Decision::Create(_) => "creates a cluster",
+        Decision::Wait(Reason::NotAMember { .. }) => "waits to be added",
         Decision::Wait(_) => "waits",
         Decision::Refuse(_) => "exits",
     }
@@ -175,7 +198,7 @@ fn the_manual_has_the_decision_for_each_kind_of_start() {
     let mut table =
         "| data directory and flags | other nodes | `kvd run` | `kvd etcd` | `Replica` |\n".to_owned();
     table += "|---|---|---|---|---|\n";
-    for (directory, others, case) in new_nodes().into_iter().chain(members()) {
+    for (directory, others, case) in new_node_cases().into_iter().chain(member_cases()) {
         let [kvd, etcd, library] =
             [Rules::KVD, Rules::ETCD, Rules::LIBRARY].map(|rules| outcome(&case, rules));
         table += &format!("| {directory} | {others} | {kvd} | {etcd} | {library} |\n");

@@ -19,31 +19,31 @@ pub(super) fn node(number: u64) -> Introduction {
     }
 }
 
-pub(super) fn met(introduction: Introduction) -> Contact {
-    Contact::Met { introduction, objection: None }
+pub(super) fn responded(introduction: Introduction) -> Contact {
+    Contact::Responded { introduction, objection: None }
 }
 
-pub(super) fn silent() -> Contact {
-    Contact::Silent { why: "connection refused".to_owned() }
+pub(super) fn unreachable_peer() -> Contact {
+    Contact::Unreachable { error: "connection refused".to_owned() }
 }
 
 /// Decides for a node whose consensus module runs, and that has waited for callers.
-fn decide(own: &Introduction, contacts: &BTreeMap<String, Contact>) -> Decision {
-    let answers = &Answers { contacts: contacts.clone(), ..Answers::default() };
+fn decide(local: &Introduction, contacts: &BTreeMap<String, Contact>) -> Decision {
+    let responses = &Responses { contacts: contacts.clone(), ..Responses::default() };
     let directory = Directory::Identified { creates_at_once: false, caller: None };
-    super::decide(Facts { rules: Rules::KVD, own, directory, answers, waited: LONE_FOUNDER_WAIT })
+    super::decide(Facts { rules: Rules::KVD, local, directory, responses, waited: LONE_FOUNDER_WAIT })
 }
 
-/// Returns the decision of node `own`. `others` holds the state of its connections to the other
+/// Returns the decision of node `local`. `others` holds the state of its connections to the other
 /// two nodes.
-fn decision(own: u64, others: [Contact; 2]) -> Decision {
-    let own = node(own);
-    let addresses = LIST.iter().filter(|address| **address != own.peer_address);
-    decide(&own, &addresses.map(|address| (*address).to_owned()).zip(others).collect())
+fn decision(local: u64, others: [Contact; 2]) -> Decision {
+    let local = node(local);
+    let addresses = LIST.iter().filter(|address| **address != local.peer_address);
+    decide(&local, &addresses.map(|address| (*address).to_owned()).zip(others).collect())
 }
 
-fn reason(own: u64, others: [Contact; 2]) -> Reason {
-    match decision(own, others) {
+fn wait_reason(local: u64, others: [Contact; 2]) -> Reason {
+    match decision(local, others) {
         Decision::Wait(reason) => reason,
         other => panic!("does not wait: {other:?}"),
     }
@@ -51,7 +51,7 @@ fn reason(own: u64, others: [Contact; 2]) -> Reason {
 
 #[test]
 fn the_founder_creates_the_cluster_when_all_listed_nodes_have_answered() {
-    let Decision::Found(configuration) = decision(1, [met(node(2)), met(node(3))]) else {
+    let Decision::Create(configuration) = decision(1, [responded(node(2)), responded(node(3))]) else {
         panic!("no cluster is created");
     };
     let members: Vec<_> = configuration.members().iter().map(|member| &member.client_address).collect();
@@ -61,9 +61,9 @@ fn the_founder_creates_the_cluster_when_all_listed_nodes_have_answered() {
 }
 
 #[test]
-fn a_new_cluster_has_the_version_of_its_oldest_program() {
+fn a_new_cluster_has_the_version_of_its_oldest_binary() {
     let old = Introduction { newest_version: 1, ..node(3) };
-    let Decision::Found(configuration) = decision(1, [met(node(2)), met(old)]) else {
+    let Decision::Create(configuration) = decision(1, [responded(node(2)), responded(old)]) else {
         panic!("no cluster is created");
     };
     assert_eq!(configuration.cluster_version(), 1);
@@ -71,41 +71,46 @@ fn a_new_cluster_has_the_version_of_its_oldest_program() {
 
 #[test]
 fn a_single_listed_node_creates_its_cluster_if_no_caller_expects_another_node() {
-    let own = Introduction { join: vec!["a:1".to_owned()], ..node(1) };
-    assert!(matches!(decide(&own, &BTreeMap::new()), Decision::Found(_)));
+    let local = Introduction { join: vec!["a:1".to_owned()], ..node(1) };
+    assert!(matches!(decide(&local, &BTreeMap::new()), Decision::Create(_)));
 }
 
 #[test]
 fn no_cluster_is_created_with_a_node_that_does_not_list_itself() {
     let others = || LIST[1..].iter().map(|address| (*address).to_owned()).collect();
     let joining = Introduction { join: others(), ..node(1) };
-    let alike = |number| Introduction { join: others(), ..node(number) };
-    let contacts = BTreeMap::from([("b:1".to_owned(), met(alike(2))), ("c:1".to_owned(), met(alike(3)))]);
+    let with_same_list = |number| Introduction { join: others(), ..node(number) };
+    let contacts = BTreeMap::from([
+        ("b:1".to_owned(), responded(with_same_list(2))),
+        ("c:1".to_owned(), responded(with_same_list(3))),
+    ]);
     assert_eq!(decide(&joining, &contacts), Decision::Wait(Reason::JoinsExisting));
     let joining = Introduction { join: vec!["a:1".to_owned(), "b:1".to_owned()], ..node(3) };
-    let found = reason(1, [met(node(2)), met(joining)]);
-    assert!(matches!(found, Reason::OtherList { .. }), "{found:?}");
+    let actual = wait_reason(1, [responded(node(2)), responded(joining)]);
+    assert!(matches!(actual, Reason::OtherList { .. }), "{actual:?}");
 }
 
 #[test]
 fn only_the_first_node_of_the_list_creates_a_cluster() {
-    for (own, others) in [(2, [met(node(1)), met(node(3))]), (3, [met(node(1)), met(node(2))])] {
-        assert_eq!(reason(own, others), Reason::Founder { founder: "a:1".to_owned() });
+    for (local, others) in
+        [(2, [responded(node(1)), responded(node(3))]), (3, [responded(node(1)), responded(node(2))])]
+    {
+        assert_eq!(wait_reason(local, others), Reason::AwaitingFounder { founder: "a:1".to_owned() });
     }
 }
 
 #[test]
 fn no_cluster_is_created_while_a_listed_node_does_not_answer() {
-    let waiting = reason(1, [met(node(2)), silent()]);
-    assert!(matches!(&waiting, Reason::Silent { address, .. } if address == "c:1"), "{waiting:?}");
-    let waiting = reason(1, [met(node(2)), Contact::Dialing]);
-    assert_eq!(waiting, Reason::Asking { address: "c:1".to_owned() });
-    let waiting = reason(2, [silent(), met(node(3))]);
-    assert!(matches!(&waiting, Reason::Silent { address, .. } if address == "a:1"), "{waiting:?}");
-    let waiting = reason(2, [met(node(1)), silent()]);
+    let waiting = wait_reason(1, [responded(node(2)), unreachable_peer()]);
+    assert!(matches!(&waiting, Reason::Unreachable { address, .. } if address == "c:1"), "{waiting:?}");
+    let waiting = wait_reason(1, [responded(node(2)), Contact::Dialing]);
+    assert_eq!(waiting, Reason::Dialing { address: "c:1".to_owned() });
+    let waiting = wait_reason(2, [unreachable_peer(), responded(node(3))]);
+    assert!(matches!(&waiting, Reason::Unreachable { address, .. } if address == "a:1"), "{waiting:?}");
+    let waiting = wait_reason(2, [responded(node(1)), unreachable_peer()]);
     assert_eq!(
         waiting,
-        Reason::Founder { founder: "a:1".to_owned() },
+        Reason::AwaitingFounder { founder: "a:1".to_owned() },
         "the other nodes need only the founder"
     );
 }
@@ -113,31 +118,36 @@ fn no_cluster_is_created_while_a_listed_node_does_not_answer() {
 #[test]
 fn no_cluster_is_created_if_a_listed_node_already_belongs_to_one() {
     let member = Introduction { cluster_id: Some(ClusterId(7)), ..node(3) };
-    for (own, other) in [(1, met(node(2))), (1, silent()), (2, silent()), (2, met(node(1)))] {
-        let found = reason(own, [other, met(member.clone())]);
-        assert!(matches!(found, Reason::Expected { cluster_id: ClusterId(7), .. }), "{found:?}");
+    for (local, other) in
+        [(1, responded(node(2))), (1, unreachable_peer()), (2, unreachable_peer()), (2, responded(node(1)))]
+    {
+        let actual = wait_reason(local, [other, responded(member.clone())]);
+        assert!(matches!(actual, Reason::AwaitingLeader { cluster_id: ClusterId(7), .. }), "{actual:?}");
     }
     let objection = Refusal::UnknownSender { cluster_id: ClusterId(7), holder: None };
-    let objecting = Contact::Met { introduction: member, objection: Some(objection.clone()) };
-    let expecting = met(Introduction { cluster_id: Some(ClusterId(7)), ..node(2) });
-    let found = reason(1, [expecting, objecting]);
+    let objecting = Contact::Responded { introduction: member, objection: Some(objection.clone()) };
+    let expecting = responded(Introduction { cluster_id: Some(ClusterId(7)), ..node(2) });
+    let actual = wait_reason(1, [expecting, objecting]);
     assert!(
-        matches!(&found, Reason::Stranger { objection: told, .. } if *told == objection.to_string()),
-        "{found:?}"
+        matches!(&actual, Reason::NotAMember { objection: reported, .. } if *reported == objection.to_string()),
+        "{actual:?}"
     );
 }
 
 #[test]
 fn no_cluster_is_created_while_the_lists_differ() {
     let other = Introduction { join: vec!["a:1".to_owned(), "b:1".to_owned()], ..node(2) };
-    for own in [1, 3] {
-        let others =
-            if own == 1 { [met(other.clone()), met(node(3))] } else { [met(node(1)), met(other.clone())] };
-        assert!(matches!(reason(own, others), Reason::OtherList { .. }));
+    for local in [1, 3] {
+        let others = if local == 1 {
+            [responded(other.clone()), responded(node(3))]
+        } else {
+            [responded(node(1)), responded(other.clone())]
+        };
+        assert!(matches!(wait_reason(local, others), Reason::OtherList { .. }));
     }
     let Introduction { id: node_id, name, peer_address, client_address, join, .. } = node(2);
     let join = join.into_iter().rev().collect();
-    let reversed = Introduction::of(&raft_net::Local {
+    let reversed = Introduction::from_local(&raft_net::Local {
         node_id,
         name,
         peer_address,
@@ -146,38 +156,42 @@ fn no_cluster_is_created_while_the_lists_differ() {
         join,
     });
     assert!(
-        matches!(decision(1, [met(reversed), met(node(3))]), Decision::Found(_)),
+        matches!(decision(1, [responded(reversed), responded(node(3))]), Decision::Create(_)),
         "the order of the list has no effect"
     );
 }
 
 #[test]
 fn no_cluster_is_created_if_an_address_belongs_to_another_node() {
-    let found = reason(1, [met(node(3)), met(node(3))]);
-    assert!(matches!(found, Reason::OtherAddress { .. }), "{found:?}");
+    let actual = wait_reason(1, [responded(node(3)), responded(node(3))]);
+    assert!(matches!(actual, Reason::OtherAddress { .. }), "{actual:?}");
     let copy = Introduction { id: node(2).id, ..node(3) };
-    let found = reason(1, [met(node(2)), met(copy)]);
-    assert!(matches!(found, Reason::SameNode { .. }), "{found:?}");
-    let own_copy = Introduction { id: node(1).id, ..node(3) };
-    let found = reason(1, [met(node(2)), met(own_copy)]);
-    assert!(matches!(found, Reason::SameNode { .. }), "{found:?}");
+    let actual = wait_reason(1, [responded(node(2)), responded(copy)]);
+    assert!(matches!(actual, Reason::SameNode { .. }), "{actual:?}");
+    let local_copy = Introduction { id: node(1).id, ..node(3) };
+    let actual = wait_reason(1, [responded(node(2)), responded(local_copy)]);
+    assert!(matches!(actual, Reason::SameNode { .. }), "{actual:?}");
 }
 
 #[test]
 fn no_cluster_is_created_while_two_nodes_have_the_same_name() {
-    let namesake = Introduction { name: "n2".to_owned(), ..node(3) };
-    let found = reason(1, [met(node(2)), met(namesake)]);
-    assert!(matches!(found, Reason::Members { source: ConfigurationError::Name { .. } }), "{found:?}");
+    let same_name = Introduction { name: "n2".to_owned(), ..node(3) };
+    let actual = wait_reason(1, [responded(node(2)), responded(same_name)]);
+    assert!(
+        matches!(actual, Reason::InvalidMembers { source: ConfigurationError::Name { .. } }),
+        "{actual:?}"
+    );
 }
 
 #[test]
 fn one_reused_address_in_a_short_list_does_not_keep_a_member_from_starting() {
-    let own = &Introduction { join: vec!["a:1".to_owned()], cluster_id: Some(ClusterId(7)), ..node(2) };
+    let local = &Introduction { join: vec!["a:1".to_owned()], cluster_id: Some(ClusterId(7)), ..node(2) };
     let stranger = Introduction { id: NodeId::new(9).unwrap(), cluster_id: Some(ClusterId(8)), ..node(1) };
-    let contacts = BTreeMap::from([("a:1".to_owned(), met(stranger)), ("c:1".to_owned(), silent())]);
+    let contacts =
+        BTreeMap::from([("a:1".to_owned(), responded(stranger)), ("c:1".to_owned(), unreachable_peer())]);
     let members = Configuration::new(CLUSTER_VERSION, (1..=3).map(|n| node(n).member()).collect()).unwrap();
     let directory = Directory::Member { members: Some(&members), is_superseded: false, outlived: &[] };
-    let answers = &Answers { contacts, ..Answers::default() };
-    let facts = Facts { rules: Rules::KVD, own, directory, answers, waited: MEMBER_WAIT };
-    assert_eq!(super::decide(facts), Decision::Run(own.id));
+    let responses = &Responses { contacts, ..Responses::default() };
+    let facts = Facts { rules: Rules::KVD, local, directory, responses, waited: MEMBER_WAIT };
+    assert_eq!(super::decide(facts), Decision::Run(local.id));
 }

@@ -15,16 +15,16 @@ const LARGE_BYTES: usize = 1_400_000;
 
 #[derive(Default)]
 struct Proxy {
-    carried: AtomicUsize,
+    forwarded_bytes: AtomicUsize,
     is_cut: AtomicBool,
 }
 
 impl Proxy {
     /// Returns the server's end of the stream. The proxy accepts `buffer_bytes` ahead of its rate.
     fn insert(self: Arc<Self>, caller: BoxStream, buffer_bytes: usize) -> BoxStream {
-        let (own, server) = duplex(64 << 10);
+        let (proxy_end, server) = duplex(64 << 10);
         let (mut from_caller, mut to_caller) = split(caller);
-        let (mut from_server, mut to_server) = split(own);
+        let (mut from_server, mut to_server) = split(proxy_end);
         let (mut to_buffer, mut from_buffer) = duplex(buffer_bytes);
         tokio::spawn(async move { copy(&mut from_server, &mut to_caller).await });
         tokio::spawn(async move { copy(&mut from_caller, &mut to_buffer).await });
@@ -33,7 +33,7 @@ impl Proxy {
             while let Ok(count @ 1..) = from_buffer.read(&mut part).await {
                 sleep(SECOND / 10).await;
                 if !self.is_cut.load(Relaxed) && to_server.write_all(&part[..count]).await.is_ok() {
-                    self.carried.fetch_add(count, Relaxed);
+                    self.forwarded_bytes.fetch_add(count, Relaxed);
                 }
             }
         });
@@ -70,17 +70,17 @@ impl Pair {
         pair
     }
 
-    async fn call(&self, bytes: usize, limit: Duration) -> Result<(), CallError> {
-        self.calls.call(N2, None, payload(bytes), sleep(limit)).await.map(drop)
+    async fn call(&self, bytes: usize, timeout: Duration) -> Result<(), CallError> {
+        self.calls.call(N2, None, payload(bytes), sleep(timeout)).await.map(drop)
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_large_request_arrives_once_wherever_its_bytes_wait() {
+async fn a_large_request_is_sent_once_with_any_proxy_buffer_size() {
     for buffer_bytes in [16 << 10, 8 << 20] {
         let pair = Pair::new(buffer_bytes).await;
         assert_eq!(pair.call(LARGE_BYTES, 60 * SECOND).await, Ok(()));
-        assert!(pair.proxy.carried.load(Relaxed) < LARGE_BYTES + 10_000);
+        assert!(pair.proxy.forwarded_bytes.load(Relaxed) < LARGE_BYTES + 10_000);
     }
 }
 
@@ -105,7 +105,7 @@ async fn a_small_write_does_not_overtake_a_large_one() {
     let small = async {
         sleep(SECOND / 10).await;
         pair.call(1, 60 * SECOND).await.unwrap();
-        assert!(pair.proxy.carried.load(Relaxed) > LARGE_BYTES);
+        assert!(pair.proxy.forwarded_bytes.load(Relaxed) > LARGE_BYTES);
     };
     assert_eq!(tokio::join!(pair.call(LARGE_BYTES, 60 * SECOND), small).0, Ok(()));
 }
@@ -117,7 +117,7 @@ async fn queued_requests_are_not_sent_after_their_callers_have_given_up() {
     assert_eq!(results[0], Err(CallError::Lost));
     assert_eq!(results[1..], [Err(CallError::NotSent); 9]);
     assert_eq!(pair.call(LARGE_BYTES, 30 * SECOND).await, Ok(()));
-    assert!(pair.proxy.carried.load(Relaxed) < 2 * LARGE_BYTES + 10_000);
+    assert!(pair.proxy.forwarded_bytes.load(Relaxed) < 2 * LARGE_BYTES + 10_000);
 }
 
 #[tokio::test(start_paused = true)]
@@ -138,9 +138,9 @@ async fn a_node_that_reports_no_progress_gets_all_requests_on_one_stream() {
     let (_transports, mut streams, calls) = connect();
     tokio::spawn(async move {
         let stream = streams.recv().await.unwrap();
-        let mut wire = wire::Wire::new(stream, wire::REQUEST_LIMITS, wire::ANSWER_LIMITS);
+        let mut wire = wire::Wire::new(stream, wire::REQUEST_LIMITS, wire::RESPONSE_LIMITS);
         while wire.transfer().await.is_ok() {
-            while let Some(((id, _), _)) = wire.pop::<RequestStart>().unwrap() {
+            while let Some(((id, _), _)) = wire.pop::<RequestPrefix>().unwrap() {
                 sleep(SECOND / 2).await;
                 wire.push(&(id, Verdict::Retry), &Message::default()).unwrap();
             }
@@ -173,7 +173,7 @@ async fn an_idle_stream_that_dies_is_replaced_before_the_next_call() {
 }
 
 #[test]
-fn only_a_large_request_pauses_in_proportion_to_its_refused_attempt() {
-    assert_eq!(forward::pause_after_refusal(&payload(LARGE_BYTES), SECOND), 3 * SECOND);
-    assert_eq!(forward::pause_after_refusal(&payload(100), SECOND), Duration::ZERO);
+fn only_large_requests_back_off_in_proportion_to_the_attempt_time() {
+    assert_eq!(forward::backoff_after_refusal(&payload(LARGE_BYTES), SECOND), 3 * SECOND);
+    assert_eq!(forward::backoff_after_refusal(&payload(100), SECOND), Duration::ZERO);
 }

@@ -17,7 +17,7 @@ use rustix::process::{Signal, getpid, kill_process};
 use serde::{Deserialize, Serialize};
 
 use super::workload::{ENTRIES, Log, restore};
-use super::{Checked, Rule};
+use super::{CheckResult, Rule};
 use crate::replica::disk::DiskApplication;
 
 /// Environment variable that passes the job file's path to the child.
@@ -28,7 +28,7 @@ const TIMED_STEPS: usize = 4;
 
 thread_local! {
     /// The results of this thread's completed checks.
-    static RESULTS: RefCell<Vec<Checked>> = const { RefCell::new(Vec::new()) };
+    static RESULTS: RefCell<Vec<CheckResult>> = const { RefCell::new(Vec::new()) };
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -41,19 +41,19 @@ pub(super) enum Work {
 
 #[derive(Serialize, Deserialize)]
 struct Job {
-    earlier_results: Vec<Checked>,
+    earlier_results: Vec<CheckResult>,
     dir: PathBuf,
     work: Work,
 }
 
 /// Runs `suite` in the parent, and the job in a child.
-pub(super) fn run_or_be_killed<A: DiskApplication>(
+pub(super) fn run_suite_or_child_job<A: DiskApplication>(
     open: &dyn Fn(&Path) -> Result<A, ApplyError>,
-    suite: impl FnOnce() -> Checked,
-) -> Checked {
+    suite: impl FnOnce() -> CheckResult,
+) -> CheckResult {
     let result = match env::var_os(JOB_VARIABLE) {
         None => suite(),
-        Some(path) => as_child(open, Path::new(&path)).unwrap_or_else(|error| {
+        Some(path) => run_child_job(open, Path::new(&path)).unwrap_or_else(|error| {
             _ = writeln!(io::stderr(), "{error}");
             std::process::exit(1)
         }),
@@ -62,19 +62,19 @@ pub(super) fn run_or_be_killed<A: DiskApplication>(
     result
 }
 
-fn as_child<A: DiskApplication>(
+fn run_child_job<A: DiskApplication>(
     open: &dyn Fn(&Path) -> Result<A, ApplyError>,
     job_file: &Path,
-) -> Result<Checked, ApplyError> {
+) -> Result<CheckResult, ApplyError> {
     let job: Job = postcard::from_bytes(&fs::read(job_file)?)?;
     if let Some(result) = job.earlier_results.get(RESULTS.with_borrow(Vec::len)) {
         return Ok(result.clone());
     }
     let mut application = open(&job.dir)?;
-    let began = Instant::now();
+    let start = Instant::now();
     for step in 0..ENTRIES {
         if step == TIMED_STEPS {
-            let delay = began.elapsed().mul_f64(rand::random());
+            let delay = start.elapsed().mul_f64(rand::random());
             thread::spawn(move || {
                 thread::sleep(delay);
                 kill_process(getpid(), Signal::KILL)
@@ -90,12 +90,12 @@ fn as_child<A: DiskApplication>(
 }
 
 /// Performs the work on a new database in `dir`, in a process that is killed at a random point.
-pub(super) fn kill_during(work: &Work, dir: &Path) -> Checked {
-    Rule::Setup.requires("running the test in a child process", spawn(work, dir))
+pub(super) fn kill_during(work: &Work, dir: &Path) -> CheckResult {
+    Rule::Setup.require_ok("running the test in a child process", spawn(work, dir))
 }
 
 fn spawn(work: &Work, dir: &Path) -> Result<(), ApplyError> {
-    const OWN_THREAD: &str = "call `check` on the test's own thread or from `main`";
+    const THREAD_ADVICE: &str = "call `check` on the test's own thread or from `main`";
     let job =
         Job { earlier_results: RESULTS.with_borrow(Vec::clone), dir: dir.to_owned(), work: work.clone() };
     let job_file = dir.with_extension("job");
@@ -107,11 +107,11 @@ fn spawn(work: &Work, dir: &Path) -> Result<(), ApplyError> {
         Some(test) if !test.contains('-') => {
             child.args([test, "--exact", "--include-ignored", "--nocapture"])
         }
-        _ => return Err(OWN_THREAD.into()),
+        _ => return Err(THREAD_ADVICE.into()),
     };
     let output = child.env(JOB_VARIABLE, &job_file).output()?;
     if output.status.success() {
-        return Err(format!("the child process did not reach the call to `check`: {OWN_THREAD}").into());
+        return Err(format!("the child process did not reach the call to `check`: {THREAD_ADVICE}").into());
     }
     if output.status.signal() != Some(Signal::KILL.as_raw()) {
         return Err(format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr)).into());

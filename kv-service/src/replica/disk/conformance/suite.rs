@@ -11,8 +11,8 @@ use raft_core::state_machine::ApplyError;
 use raft_core::types::EntryId;
 
 use super::kills::{Work, kill_during};
-use super::workload::{ENTRIES, Log, beside_view, digest, entry_id, expect_entry, export, restore};
-use super::{Checked, Rule};
+use super::workload::{ENTRIES, Log, digest, entry_id, expect_applied, export, restore, with_view_open};
+use super::{CheckResult, Rule};
 use crate::replica::disk::DiskApplication;
 
 /// The entries at which the scenarios take their snapshots.
@@ -23,7 +23,7 @@ const LATE: usize = 2 * ENTRIES / 3;
 const KILLS: usize = 40;
 
 /// Values in failure messages are truncated to this length.
-const MAX_SHOWN_CHARS: usize = 400;
+const MAX_EXCERPT_CHARS: usize = 400;
 
 struct Suite<'a, A: DiskApplication, S> {
     open: &'a dyn Fn(&Path) -> Result<A, ApplyError>,
@@ -34,14 +34,14 @@ struct Suite<'a, A: DiskApplication, S> {
     /// The reference run's replies to each entry.
     replies: Vec<Vec<A::Reply>>,
     root: PathBuf,
-    directories: Cell<usize>,
+    next_dir_id: Cell<usize>,
 }
 
 pub(super) fn run<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq>(
     open: &dyn Fn(&Path) -> Result<A, ApplyError>,
     command: impl FnMut(u64) -> A::Command,
     contents: &dyn Fn(&A) -> Result<S, ApplyError>,
-) -> Checked {
+) -> CheckResult {
     let mut suite = Suite {
         open,
         contents,
@@ -49,7 +49,7 @@ pub(super) fn run<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + Parti
         states: Vec::new(),
         replies: Vec::new(),
         root: env::temp_dir().join(format!("kv-conformance-{:016x}", rand::random::<u64>())),
-        directories: Cell::new(0),
+        next_dir_id: Cell::new(0),
     };
     suite.record_reference()?;
     suite.batch_sizes()?;
@@ -58,29 +58,29 @@ pub(super) fn run<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + Parti
     suite.repeated_batches()?;
     let snapshots = [suite.snapshot(EARLY)?, suite.snapshot(LATE)?];
     suite.restores(&snapshots[1])?;
-    suite.snapshots_beside_writes(&snapshots[1])?;
+    suite.snapshots_during_writes(&snapshots[1])?;
     suite.canonical_streams(&snapshots[0])?;
     suite.interrupted_restores(&snapshots)
 }
 
 impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'_, A, S> {
-    fn record_reference(&mut self) -> Checked {
+    fn record_reference(&mut self) -> CheckResult {
         let mut application = self.create_at(&self.new_dir()?, 0)?;
-        self.states.push(Rule::Setup.requires("`contents`", (self.contents)(&application))?);
+        self.states.push(Rule::Setup.require_ok("`contents`", (self.contents)(&application))?);
         for index in 1..=ENTRIES {
             let replies = self.log.apply(&mut application, index - 1, index);
-            self.replies.push(Rule::Apply.requires(&format!("applying entry {index}"), replies)?);
-            self.states.push(Rule::Setup.requires("`contents`", (self.contents)(&application))?);
+            self.replies.push(Rule::Apply.require_ok(&format!("applying entry {index}"), replies)?);
+            self.states.push(Rule::Setup.require_ok("`contents`", (self.contents)(&application))?);
         }
         if self.states[EARLY] == self.states[LATE] {
             return Err(
-                Rule::Setup.broken(format!("the contents are the same after entries {EARLY} and {LATE}"))
+                Rule::Setup.violation(format!("the contents are the same after entries {EARLY} and {LATE}"))
             );
         }
         Ok(())
     }
 
-    fn batch_sizes(&self) -> Checked {
+    fn batch_sizes(&self) -> CheckResult {
         for size in [3, 20, ENTRIES] {
             let mut application = self.create_at(&self.new_dir()?, 0)?;
             for through in (size..=ENTRIES).step_by(size) {
@@ -95,7 +95,7 @@ impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'
         Ok(())
     }
 
-    fn reopens(&self) -> Checked {
+    fn reopens(&self) -> CheckResult {
         let dir = self.new_dir()?;
         for through in (1..=ENTRIES).step_by(17) {
             let mut application = self.reopen(Rule::AtomicApply, "after a reopen", &dir)?;
@@ -104,7 +104,7 @@ impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'
         Ok(())
     }
 
-    fn kills_during_apply(&self) -> Checked {
+    fn kills_during_apply(&self) -> CheckResult {
         let work = Work::Apply(self.log.clone());
         for _ in 0..KILLS {
             let dir = self.new_dir()?;
@@ -115,7 +115,7 @@ impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'
         Ok(())
     }
 
-    fn repeated_batches(&self) -> Checked {
+    fn repeated_batches(&self) -> CheckResult {
         for (after, through) in [(0, EARLY), (EARLY - 1, LATE), (EARLY + 1, LATE)] {
             let dir = self.new_dir()?;
             let mut application = self.create_at(&dir, EARLY)?;
@@ -128,71 +128,71 @@ impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'
             drop(application);
             let application = self.reopen(Rule::RepeatedBatch, &situation, &dir)?;
             if self.verify(Rule::RepeatedBatch, &situation, &application)? > EARLY {
-                return Err(Rule::RepeatedBatch.broken(format!("{situation}, the entry id has advanced")));
+                return Err(Rule::RepeatedBatch.violation(format!("{situation}, the entry id has advanced")));
             }
         }
         Ok(())
     }
 
-    fn restores(&self, late: &[u8]) -> Checked {
+    fn restores(&self, late_snapshot: &[u8]) -> CheckResult {
         for before in [0, EARLY, ENTRIES] {
             let dir = self.new_dir()?;
             let mut application = self.create_at(&dir, before)?;
             let situation = format!("after a restore into a database with applied index {before}");
-            Rule::Restore.requires("`restore`", restore(&mut application, late))?;
+            Rule::Restore.require_ok("`restore`", restore(&mut application, late_snapshot))?;
             self.verify(Rule::Restore, &situation, &application)?;
             self.advance(Rule::Restore, &situation, &mut application, ENTRIES)?;
-            Rule::Restore.requires("a second `restore`", restore(&mut application, late))?;
+            Rule::Restore.require_ok("a second `restore`", restore(&mut application, late_snapshot))?;
             drop(application);
             let application = self.reopen(Rule::Restore, &format!("{situation} and a reopen"), &dir)?;
-            Rule::Restore.requires(
+            Rule::Restore.require_ok(
                 "keeping the restored state across a reopen",
-                expect_entry(&application, entry_id(LATE)),
+                expect_applied(&application, entry_id(LATE)),
             )?;
         }
         Ok(())
     }
 
     /// Writes and restores with two views open, as when the leader's snapshot arrives during a backup and a snapshot.
-    fn snapshots_beside_writes(&self, late: &[u8]) -> Checked {
+    fn snapshots_during_writes(&self, late_snapshot: &[u8]) -> CheckResult {
         let rule = Rule::SnapshotIsolation;
         let mut application = self.create_at(&self.new_dir()?, EARLY)?;
-        let first = rule.requires("`freeze`", application.freeze())?;
-        let (first, second) = beside_view(first, || {
+        let first = rule.require_ok("`freeze`", application.freeze())?;
+        let (first, second) = with_view_open(first, || {
             self.advance(rule, "with a view open", &mut application, EARLY + 5)?;
-            rule.requires("a second `freeze`", application.freeze())
+            rule.require_ok("a second `freeze`", application.freeze())
         })?;
-        let (views, ()) = beside_view([(first, EARLY), (second, EARLY + 5)], || {
-            rule.requires("`restore` with a view open", restore(&mut application, late))?;
+        let (views, ()) = with_view_open([(first, EARLY), (second, EARLY + 5)], || {
+            rule.require_ok("`restore` with a view open", restore(&mut application, late_snapshot))?;
             self.advance(rule, "with a view open", &mut application, ENTRIES)
         })?;
         for (view, index) in views {
-            let snapshot = rule.requires("writing a view after later writes", export::<A>(view, index))?;
+            let snapshot = rule.require_ok("writing a view after later writes", export::<A>(view, index))?;
             let mut copy = self.create_at(&self.new_dir()?, 0)?;
-            rule.requires("restoring that view", restore(&mut copy, &snapshot[..]))?;
+            rule.require_ok("restoring that view", restore(&mut copy, &snapshot[..]))?;
             self.verify(rule, "in a view exported after later writes", &copy)?;
         }
         Ok(())
     }
 
-    fn canonical_streams(&self, early: &[u8]) -> Checked {
+    fn canonical_streams(&self, early_snapshot: &[u8]) -> CheckResult {
         let rule = Rule::Canonical;
         let direct = self.create_at(&self.new_dir()?, LATE)?;
-        let expected = digest::<A>(rule.requires("`freeze_canonical`", direct.freeze_canonical())?, LATE)?;
+        let expected = digest::<A>(rule.require_ok("`freeze_canonical`", direct.freeze_canonical())?, LATE)?;
         let earlier = self.create_at(&self.new_dir()?, EARLY)?;
-        let other = digest::<A>(rule.requires("`freeze_canonical`", earlier.freeze_canonical())?, EARLY)?;
+        let other = digest::<A>(rule.require_ok("`freeze_canonical`", earlier.freeze_canonical())?, EARLY)?;
         if other.is_some() && other == expected {
-            return Err(rule.broken(format!("the bytes are the same at entries {EARLY} and {LATE}")));
+            return Err(rule.violation(format!("the bytes are the same at entries {EARLY} and {LATE}")));
         }
         let mut restored = self.create_at(&self.new_dir()?, ENTRIES)?;
-        Rule::Restore.requires("`restore`", restore(&mut restored, early))?;
+        Rule::Restore.require_ok("`restore`", restore(&mut restored, early_snapshot))?;
         self.advance(Rule::Restore, "after a restore", &mut restored, LATE)?;
-        let view = rule.requires("`freeze_canonical`", restored.freeze_canonical())?;
-        let (view, ()) = beside_view(view, || {
+        let view = rule.require_ok("`freeze_canonical`", restored.freeze_canonical())?;
+        let (view, ()) = with_view_open(view, || {
             self.advance(Rule::SnapshotIsolation, "with a canonical view open", &mut restored, ENTRIES)
         })?;
         if digest::<A>(view, LATE)? != expected {
-            return Err(rule.broken(
+            return Err(rule.violation(
                 "the bytes differ for the same state when the database is restored before the view is frozen \
                      and written to while the view is open",
             ));
@@ -200,82 +200,83 @@ impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'
         Ok(())
     }
 
-    fn interrupted_restores(&self, snapshots: &[Vec<u8>; 2]) -> Checked {
-        let late = &snapshots[1];
-        for length in (1..8).map(|eighths| late.len() * eighths / 8).chain([late.len() - 1]) {
+    fn interrupted_restores(&self, snapshots: &[Vec<u8>; 2]) -> CheckResult {
+        let late_snapshot = &snapshots[1];
+        for length in (1..8).map(|eighths| late_snapshot.len() * eighths / 8).chain([late_snapshot.len() - 1])
+        {
             let dir = self.new_dir()?;
-            _ = restore(&mut self.create_at(&dir, EARLY)?, &late[..length]);
-            self.repeat_restore("after a read error", &dir, late)?;
+            _ = restore(&mut self.create_at(&dir, EARLY)?, &late_snapshot[..length]);
+            self.repeat_restore("after a read error", &dir, late_snapshot)?;
         }
         let work = Work::Restore(snapshots.clone());
         for _ in 0..KILLS {
             let dir = self.new_dir()?;
             kill_during(&work, &dir)?;
-            self.repeat_restore("after a kill", &dir, late)?;
+            self.repeat_restore("after a kill", &dir, late_snapshot)?;
             _ = fs::remove_dir_all(dir);
         }
         Ok(())
     }
 
-    fn repeat_restore(&self, situation: &str, dir: &Path, snapshot: &[u8]) -> Checked {
+    fn repeat_restore(&self, situation: &str, dir: &Path, snapshot: &[u8]) -> CheckResult {
         let rule = Rule::AtomicRestore;
-        let mut application = rule.requires(&format!("{situation}, `open`"), (self.open)(dir))?;
-        if expect_entry(&application, EntryId::ZERO).is_err() {
+        let mut application = rule.require_ok(&format!("{situation}, `open`"), (self.open)(dir))?;
+        if expect_applied(&application, EntryId::ZERO).is_err() {
             self.verify(rule, situation, &application)?;
         }
-        rule.requires(&format!("{situation}, the next `restore`"), restore(&mut application, snapshot))?;
+        rule.require_ok(&format!("{situation}, the next `restore`"), restore(&mut application, snapshot))?;
         self.verify(rule, &format!("{situation} and the next restore"), &application).map(drop)
     }
 
-    fn new_dir(&self) -> Checked<PathBuf> {
-        let dir = self.root.join(self.directories.replace(self.directories.get() + 1).to_string());
-        Rule::Setup.requires(&format!("creating {}", dir.display()), fs::create_dir_all(&dir))?;
+    fn new_dir(&self) -> CheckResult<PathBuf> {
+        let dir = self.root.join(self.next_dir_id.replace(self.next_dir_id.get() + 1).to_string());
+        Rule::Setup.require_ok(&format!("creating {}", dir.display()), fs::create_dir_all(&dir))?;
         Ok(dir)
     }
 
-    fn create_at(&self, dir: &Path, index: usize) -> Checked<A> {
-        let mut application = Rule::Setup.requires("`open`", (self.open)(dir))?;
-        Rule::Setup.requires("checking the new database", expect_entry(&application, EntryId::ZERO))?;
+    fn create_at(&self, dir: &Path, index: usize) -> CheckResult<A> {
+        let mut application = Rule::Setup.require_ok("`open`", (self.open)(dir))?;
+        Rule::Setup.require_ok("checking the new database", expect_applied(&application, EntryId::ZERO))?;
         if index > 0 {
             self.advance(Rule::Determinism, "in another database", &mut application, index)?;
         }
         Ok(application)
     }
 
-    fn reopen(&self, rule: Rule, situation: &str, dir: &Path) -> Checked<A> {
-        let application = rule.requires(&format!("{situation}, `open`"), (self.open)(dir))?;
+    fn reopen(&self, rule: Rule, situation: &str, dir: &Path) -> CheckResult<A> {
+        let application = rule.require_ok(&format!("{situation}, `open`"), (self.open)(dir))?;
         self.verify(rule, situation, &application)?;
         Ok(application)
     }
 
-    fn snapshot(&self, index: usize) -> Checked<Vec<u8>> {
+    fn snapshot(&self, index: usize) -> CheckResult<Vec<u8>> {
         let application = self.create_at(&self.new_dir()?, index)?;
-        let view = Rule::Restore.requires("`freeze`", application.freeze())?;
-        Rule::Restore.requires("writing a view", export::<A>(view, index))
+        let view = Rule::Restore.require_ok("`freeze`", application.freeze())?;
+        Rule::Restore.require_ok("writing a view", export::<A>(view, index))
     }
 
     /// Applies all entries up to index `through` in one batch, and compares the results with the reference run.
-    fn advance(&self, rule: Rule, situation: &str, application: &mut A, through: usize) -> Checked {
+    fn advance(&self, rule: Rule, situation: &str, application: &mut A, through: usize) -> CheckResult {
         let after = self.verify(rule, situation, application)?;
         let replies =
-            rule.requires(&format!("{situation}, `apply`"), self.log.apply(application, after, through))?;
+            rule.require_ok(&format!("{situation}, `apply`"), self.log.apply(application, after, through))?;
         let expected =
             (after..through).flat_map(|at| self.replies[at].iter().map(move |reply| (at + 1, reply)));
-        for (found, (index, expected)) in replies.iter().zip(expected) {
-            compare(rule, &format!("{situation}, the reply to entry {index}"), found, expected)?;
+        for (actual, (index, expected)) in replies.iter().zip(expected) {
+            compare(rule, &format!("{situation}, the reply to entry {index}"), actual, expected)?;
         }
         self.verify(rule, situation, application).map(drop)
     }
 
     /// Checks that the contents match the reference run at the stored entry id, and returns that entry's index.
-    fn verify(&self, rule: Rule, situation: &str, application: &A) -> Checked<usize> {
-        let applied = rule.requires(&format!("{situation}, `applied`"), application.applied())?;
+    fn verify(&self, rule: Rule, situation: &str, application: &A) -> CheckResult<usize> {
+        let applied = rule.require_ok(&format!("{situation}, `applied`"), application.applied())?;
         let Some(index) = (0..=ENTRIES).find(|index| entry_id(*index) == applied) else {
             return Err(
-                rule.broken(format!("{situation}, `applied` returns {applied}, which is not in the log"))
+                rule.violation(format!("{situation}, `applied` returns {applied}, which is not in the log"))
             );
         };
-        let contents = rule.requires(&format!("{situation}, `contents`"), (self.contents)(application))?;
+        let contents = rule.require_ok(&format!("{situation}, `contents`"), (self.contents)(application))?;
         compare(
             rule,
             &format!("{situation}, the database at entry {index}"),
@@ -286,18 +287,18 @@ impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'
     }
 }
 
-fn compare<T: Debug + PartialEq>(rule: Rule, subject: &str, found: &T, expected: &T) -> Checked {
-    if found == expected {
+fn compare<T: Debug + PartialEq>(rule: Rule, subject: &str, actual: &T, expected: &T) -> CheckResult {
+    if actual == expected {
         return Ok(());
     }
-    let found = format!("{found:?}");
+    let actual = format!("{actual:?}");
     let expected = format!("{expected:?}");
-    let common = found.chars().zip(expected.chars()).take_while(|(one, other)| one == other).count();
-    let skipped = common.saturating_sub(MAX_SHOWN_CHARS / 2);
-    let excerpt = |text: &str| text.chars().skip(skipped).take(MAX_SHOWN_CHARS).collect::<String>();
-    Err(rule.broken(format!(
+    let common = actual.chars().zip(expected.chars()).take_while(|(one, other)| one == other).count();
+    let skipped = common.saturating_sub(MAX_EXCERPT_CHARS / 2);
+    let excerpt = |text: &str| text.chars().skip(skipped).take(MAX_EXCERPT_CHARS).collect::<String>();
+    Err(rule.violation(format!(
         "{subject} differs:\n   found: {}\nexpected: {}",
-        excerpt(&found),
+        excerpt(&actual),
         excerpt(&expected)
     )))
 }

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
-use super::{Checked, Rule};
+use super::{CheckResult, Rule};
 use crate::replica::disk::snapshot::{self, Header};
 use crate::replica::disk::{Batch, DatabaseView, DiskApplication, SnapshotReader};
 use crate::replica::encoding::encode;
@@ -33,11 +33,11 @@ pub(super) const fn entry_id(index: usize) -> EntryId {
 impl Log {
     pub(super) fn generate<C: Serialize + DeserializeOwned>(
         mut command: impl FnMut(u64) -> C,
-    ) -> Checked<Self> {
+    ) -> CheckResult<Self> {
         let mut entries = Vec::new();
         for index in 1..=ENTRIES {
             let encoded = (index % ENTRIES_PER_TERM != 1).then(|| encode(&command(index as u64)));
-            entries.push(Rule::Setup.requires("encoding a command", encoded.transpose())?);
+            entries.push(Rule::Setup.require_ok("encoding a command", encoded.transpose())?);
         }
         Ok(Self(entries))
     }
@@ -59,12 +59,15 @@ impl Log {
         if replies.len() != count {
             return Err(format!("`apply` returns {} replies for {count} commands", replies.len()).into());
         }
-        expect_entry(application, last)?;
+        expect_applied(application, last)?;
         Ok(replies)
     }
 }
 
-pub(super) fn expect_entry(application: &impl DiskApplication, expected: EntryId) -> Result<(), ApplyError> {
+pub(super) fn expect_applied(
+    application: &impl DiskApplication,
+    expected: EntryId,
+) -> Result<(), ApplyError> {
     let found = application.applied()?;
     if found != expected {
         return Err(format!("`applied` returns {found} instead of {expected}").into());
@@ -73,22 +76,22 @@ pub(super) fn expect_entry(application: &impl DiskApplication, expected: EntryId
 }
 
 /// Runs `work` while another thread holds `view`. If `work` hangs, that thread drops the view to unblock it.
-pub(super) fn beside_view<V: Send + 'static, T>(
+pub(super) fn with_view_open<V: Send + 'static, T>(
     view: V,
-    work: impl FnOnce() -> Checked<T>,
-) -> Checked<(V, T)> {
-    let (working, finished) = channel::<()>();
+    work: impl FnOnce() -> CheckResult<T>,
+) -> CheckResult<(V, T)> {
+    let (done_tx, done_rx) = channel::<()>();
     let runtime = Handle::try_current();
     let holder = thread::spawn(move || {
         let _context = runtime.as_ref().map(Handle::enter);
-        (finished.recv_timeout(BLOCKED_TIMEOUT) != Err(RecvTimeoutError::Timeout)).then_some(view)
+        (done_rx.recv_timeout(BLOCKED_TIMEOUT) != Err(RecvTimeoutError::Timeout)).then_some(view)
     });
     let result = work();
-    drop(working);
+    drop(done_tx);
     match holder.join() {
         Ok(Some(view)) => Ok((view, result?)),
         _ => Err(Rule::SnapshotIsolation
-            .broken(format!("an open view has blocked the application for {BLOCKED_TIMEOUT:?}"))),
+            .violation(format!("an open view has blocked the application for {BLOCKED_TIMEOUT:?}"))),
     }
 }
 
@@ -98,10 +101,13 @@ pub(super) fn export<A: DiskApplication>(view: DatabaseView, index: usize) -> io
     Ok(bytes)
 }
 
-pub(super) fn digest<A: DiskApplication>(view: Option<DatabaseView>, index: usize) -> Checked<Option<u64>> {
+pub(super) fn digest<A: DiskApplication>(
+    view: Option<DatabaseView>,
+    index: usize,
+) -> CheckResult<Option<u64>> {
     let header = Header { last: entry_id(index), version: A::VERSION };
     let digest = view.map(|view| snapshot::digest(view, header));
-    Rule::Canonical.requires("writing the canonical stream", digest.transpose())
+    Rule::Canonical.require_ok("writing the canonical stream", digest.transpose())
 }
 
 pub(super) fn restore(
@@ -110,5 +116,5 @@ pub(super) fn restore(
 ) -> Result<(), ApplyError> {
     let mut snapshot = SnapshotReader::open(&mut source)?;
     application.restore(&mut snapshot)?;
-    expect_entry(application, snapshot.finish()?)
+    expect_applied(application, snapshot.finish()?)
 }

@@ -25,7 +25,7 @@ const UNCONVERTED_STATE: u8 = 8;
 const TO_OLD_ACCEPTS_ALL: u8 = 9;
 const FROM_OLD_CHANGES_COMMAND: u8 = 10;
 const TO_OLD_LOSES_STATE: u8 = 11;
-const ITERATES: u8 = 12;
+const ITERATES_HASH_MAP: u8 = 12;
 
 trait Data: Clone + Debug + PartialEq + Serialize + DeserializeOwned + Send + 'static {}
 
@@ -42,7 +42,7 @@ enum Action {
 
 trait Command: Data {
     /// Returns `None` if the type cannot express the action.
-    fn of(action: Action) -> Option<Self>;
+    fn from_action(action: Action) -> Option<Self>;
     fn action(&self) -> Action;
 }
 
@@ -53,7 +53,7 @@ macro_rules! command {
         enum $name $variants
 
         impl Command for $name {
-            fn of(action: Action) -> Option<Self> {
+            fn from_action(action: Action) -> Option<Self> {
                 $(if let Action::$($action)* = action { return Some(Self::$($command)*); })*
                 None
             }
@@ -86,7 +86,7 @@ command!(WithoutCancel { Add { owner: u8, job: u8 }, Take(u8) }
 trait Counters: Data + Default {
     fn get(&mut self, name: &str) -> Option<&mut u32>;
 
-    fn count(&mut self, name: &str) {
+    fn increment(&mut self, name: &str) {
         self.get(name).into_iter().for_each(|counter| *counter += 1);
     }
 
@@ -150,12 +150,12 @@ impl<C> Debug for Marker<C> {
 type Old = Queue<First, first::Totals, UNVERSIONED>;
 
 impl<C: Command, T: Counters, const KIND: u8> Queue<C, T, KIND> {
-    fn with(jobs: HashMap<u8, Vec<u8>>, totals: T) -> Self {
+    fn from_parts(jobs: HashMap<u8, Vec<u8>>, totals: T) -> Self {
         Self { jobs, totals, command: Marker::default() }
     }
 
     fn new() -> Self {
-        Self::with(HashMap::new(), T::default())
+        Self::from_parts(HashMap::new(), T::default())
     }
 
     fn generate(dice: &mut Dice, _queue: &Self) -> C {
@@ -163,7 +163,7 @@ impl<C: Command, T: Counters, const KIND: u8> Queue<C, T, KIND> {
             let (owner, job, urgent) = (dice.below(4) as u8, dice.below(6) as u8, dice.chance(200));
             let (add, take) = (Action::Add { owner, job, urgent }, Action::Take(owner));
             let action = dice.pick(&[add, add, add, add, take, take, Action::Cancel(owner)]);
-            if let Some(command) = C::of(if dice.chance(30) { Action::Clear } else { action }) {
+            if let Some(command) = C::from_action(if dice.chance(30) { Action::Clear } else { action }) {
                 return command;
             }
         }
@@ -176,11 +176,11 @@ impl<C: Command, T: Counters, const KIND: u8> Queue<C, T, KIND> {
             }
             action => action,
         };
-        C::of(action).expect("a program with conversions has each old command")
+        C::from_action(action).expect("a program with conversions has each old command")
     }
 
     fn to_old(command: &C) -> Option<First> {
-        First::of(match (KIND, command.action()) {
+        First::from_action(match (KIND, command.action()) {
             (TO_OLD_ACCEPTS_ALL, Action::Add { owner, job, .. }) => Action::Add { owner, job, urgent: false },
             (TO_OLD_ACCEPTS_ALL, Action::Clear) => Action::Cancel(0),
             (_, action) => action,
@@ -198,26 +198,28 @@ impl<C: Command, T: Counters, const KIND: u8> Application for Queue<C, T, KIND> 
     }
 
     fn apply_at(&mut self, version: u32, command: C) -> Option<u8> {
-        let refuses = version >= 2 || KIND == UNVERSIONED_RULE || KIND == UNCHECKED_RULE;
+        let rejects_duplicates = version >= 2 || KIND == UNVERSIONED_RULE || KIND == UNCHECKED_RULE;
         match command.action() {
             Action::Add { owner, job, urgent } => {
                 let jobs = self.jobs.entry(owner).or_default();
-                if refuses && jobs.contains(&job) {
+                if rejects_duplicates && jobs.contains(&job) {
                     return None;
                 }
                 jobs.insert(if urgent { 0 } else { jobs.len() }, job);
                 if version >= 2 || KIND == UNCHECKED_FIELD {
-                    self.totals.count("added");
+                    self.totals.increment("added");
                 }
                 Some(if KIND == UNCHECKED_REPLY { owner } else { job })
             }
-            Action::Take(_) if KIND == ITERATES && self.jobs.len() > 1 => self.jobs.keys().next().copied(),
+            Action::Take(_) if KIND == ITERATES_HASH_MAP && self.jobs.len() > 1 => {
+                self.jobs.keys().next().copied()
+            }
             Action::Take(owner) => {
-                self.totals.count("taken");
+                self.totals.increment("taken");
                 self.jobs.get_mut(&owner).filter(|jobs| !jobs.is_empty()).map(|jobs| jobs.remove(0))
             }
             Action::Cancel(owner) => {
-                self.totals.count("cancelled");
+                self.totals.increment("cancelled");
                 self.jobs.remove(&owner)?.pop()
             }
             Action::Clear => {
@@ -237,11 +239,11 @@ impl<C: Command, T: Counters, const KIND: u8> Application for Queue<C, T, KIND> 
         };
         let to_old = |queue: &Self| {
             let totals = if KIND == TO_OLD_LOSES_STATE { T::default() } else { queue.totals.clone() };
-            Old::with(queue.jobs.clone(), totals.convert())
+            Old::from_parts(queue.jobs.clone(), totals.convert())
         };
         Some(match KIND {
             UNCONVERTED_STATE => old,
-            _ => old.state(|old: Old| Self::with(old.jobs, old.totals.convert()), to_old),
+            _ => old.state(|old: Old| Self::from_parts(old.jobs, old.totals.convert()), to_old),
         })
     }
 }
@@ -252,7 +254,7 @@ fn upgrade<C: Command, T: Counters, const KIND: u8>() -> Upgrade<Old, Queue<C, T
 
 /// Checks that each of two seeds alone finds the mistake, and names it with all these words.
 #[track_caller]
-fn fails<O, A>(upgrade: impl Fn() -> Upgrade<O, A>, cause: Cause, words: &[&str])
+fn assert_fails<O, A>(upgrade: impl Fn() -> Upgrade<O, A>, cause: Cause, fragments: &[&str])
 where
     O: Application<Command: Debug, Reply: Debug + PartialEq> + Data,
     A: Application<Command: Debug, Reply: Debug + PartialEq> + Data,
@@ -260,15 +262,15 @@ where
     let chart = tempfile::NamedTempFile::new().expect("the temporary directory is writable");
     for seed in 0..2 {
         let failure = upgrade().seeds(seed..seed + 1).chart(chart.path()).run().expect_err("the run fails");
-        let has_words = words.iter().all(|words| failure.description.contains(words));
-        assert!(failure.cause == cause && has_words, "{:?}: {failure}", failure.cause);
+        let has_all_fragments = fragments.iter().all(|fragments| failure.description.contains(fragments));
+        assert!(failure.cause == cause && has_all_fragments, "{:?}: {failure}", failure.cause);
     }
 }
 
-const RAISE: &str = "Raise `Application::VERSION` to 2";
+const RAISE_VERSION_HINT: &str = "Raise `Application::VERSION` to 2";
 
 #[test]
-fn a_correct_upgrade_passes_with_returns_and_snapshots_in_both_directions() {
+fn correct_upgrade_passes_with_rollbacks_and_snapshots_in_both_directions() {
     let run = || {
         let upgrade = upgrade::<WithBoth, added::Totals, CORRECT>().transition("no new duplicate", |step| {
             let WithBoth::Add { owner, job, .. } = step.command else { return true };
@@ -291,19 +293,35 @@ fn an_unchanged_program_passes_without_a_new_version() {
 }
 
 #[test]
-fn a_changed_rule_is_named() {
+fn changed_rule_is_diagnosed() {
     let rule = "a rule in `apply` has changed";
-    fails(upgrade::<First, first::Totals, UNVERSIONED_RULE>, Cause::ChangedRule, &[rule, "Add {", RAISE]);
-    fails(upgrade::<WithBoth, added::Totals, UNCHECKED_RULE>, Cause::ChangedRule, &[rule, "`apply_at`"]);
-    fails(upgrade::<First, first::Totals, UNCHECKED_REPLY>, Cause::ChangedRule, &["different replies"]);
+    assert_fails(
+        upgrade::<First, first::Totals, UNVERSIONED_RULE>,
+        Cause::ChangedRule,
+        &[rule, "Add {", RAISE_VERSION_HINT],
+    );
+    assert_fails(
+        upgrade::<WithBoth, added::Totals, UNCHECKED_RULE>,
+        Cause::ChangedRule,
+        &[rule, "`apply_at`"],
+    );
+    assert_fails(
+        upgrade::<First, first::Totals, UNCHECKED_REPLY>,
+        Cause::ChangedRule,
+        &["different replies"],
+    );
 }
 
 #[test]
-fn a_new_command_is_named() {
-    let words = ["a command is new", "Clear", "return `None`", RAISE];
-    fails(upgrade::<WithClear, first::Totals, UNVERSIONED>, Cause::NewCommand, &words);
-    fails(upgrade::<WithClear, first::Totals, UNCONVERTED_COMMAND>, Cause::NewCommand, &words[..3]);
-    fails(
+fn new_command_is_diagnosed() {
+    let fragments = ["a command is new", "Clear", "return `None`", RAISE_VERSION_HINT];
+    assert_fails(upgrade::<WithClear, first::Totals, UNVERSIONED>, Cause::NewCommand, &fragments);
+    assert_fails(
+        upgrade::<WithClear, first::Totals, UNCONVERTED_COMMAND>,
+        Cause::NewCommand,
+        &fragments[..3],
+    );
+    assert_fails(
         upgrade::<WithClear, first::Totals, TO_OLD_ACCEPTS_ALL>,
         Cause::NewCommand,
         &["Clear", "Cancel(0)"],
@@ -311,52 +329,65 @@ fn a_new_command_is_named() {
 }
 
 #[test]
-fn a_changed_command_is_named() {
-    let (cause, words) =
-        (Cause::ChangedCommand, ["has a new field", "Add {", "`OldVersion::commands`", RAISE]);
-    fails(upgrade::<WithUrgent, first::Totals, UNVERSIONED>, cause, &words);
-    fails(upgrade::<WithUrgent, first::Totals, UNCONVERTED_COMMAND>, cause, &words[..3]);
-    fails(upgrade::<WithUrgent, first::Totals, TO_OLD_ACCEPTS_ALL>, cause, &["loses", "urgent: true"]);
-    fails(
+fn changed_command_is_diagnosed() {
+    let (cause, fragments) =
+        (Cause::ChangedCommand, ["has a new field", "Add {", "`OldVersion::commands`", RAISE_VERSION_HINT]);
+    assert_fails(upgrade::<WithUrgent, first::Totals, UNVERSIONED>, cause, &fragments);
+    assert_fails(upgrade::<WithUrgent, first::Totals, UNCONVERTED_COMMAND>, cause, &fragments[..3]);
+    assert_fails(upgrade::<WithUrgent, first::Totals, TO_OLD_ACCEPTS_ALL>, cause, &["loses", "urgent: true"]);
+    assert_fails(
         upgrade::<WithUrgent, first::Totals, FROM_OLD_CHANGES_COMMAND>,
         cause,
         &["conversion", "urgent: true"],
     );
-    fails(upgrade::<WithoutCancel, first::Totals, UNVERSIONED>, cause, &["removed", "Cancel("]);
-    fails(
+    assert_fails(upgrade::<WithoutCancel, first::Totals, UNVERSIONED>, cause, &["removed", "Cancel("]);
+    assert_fails(
         upgrade::<SwappedFields, first::Totals, UNVERSIONED>,
         cause,
         &["as different commands", "Add { job"],
     );
-    fails(upgrade::<SwappedVariants, first::Totals, UNVERSIONED>, cause, &["Take(", "Cancel("]);
+    assert_fails(upgrade::<SwappedVariants, first::Totals, UNVERSIONED>, cause, &["Take(", "Cancel("]);
 }
 
 #[test]
-fn a_changed_state_is_named() {
-    let (cause, words) = (Cause::ChangedState, ["cannot load", "added: 0", "`OldVersion::state`", RAISE]);
-    fails(upgrade::<First, added::Totals, UNVERSIONED>, cause, &words);
-    fails(upgrade::<First, added::Totals, UNCONVERTED_STATE>, cause, &words[..3]);
-    fails(upgrade::<First, added::Totals, UNCHECKED_FIELD>, cause, &["changes a new field", "added: 1"]);
-    fails(upgrade::<First, added::Totals, TO_OLD_LOSES_STATE>, cause, &["lose or change data"]);
-    fails(upgrade::<First, removed::Totals, UNVERSIONED>, cause, &["cannot load", "removed"]);
-    fails(upgrade::<First, removed::Totals, CORRECT>, cause, &["lose or change data", "cancelled: 1"]);
-    fails(upgrade::<First, swapped::Totals, UNVERSIONED>, cause, &["another order"]);
+fn changed_state_is_diagnosed() {
+    let (cause, fragments) =
+        (Cause::ChangedState, ["cannot load", "added: 0", "`OldVersion::state`", RAISE_VERSION_HINT]);
+    assert_fails(upgrade::<First, added::Totals, UNVERSIONED>, cause, &fragments);
+    assert_fails(upgrade::<First, added::Totals, UNCONVERTED_STATE>, cause, &fragments[..3]);
+    assert_fails(
+        upgrade::<First, added::Totals, UNCHECKED_FIELD>,
+        cause,
+        &["changes a new field", "added: 1"],
+    );
+    assert_fails(upgrade::<First, added::Totals, TO_OLD_LOSES_STATE>, cause, &["lose or change data"]);
+    assert_fails(upgrade::<First, removed::Totals, UNVERSIONED>, cause, &["cannot load", "removed"]);
+    assert_fails(upgrade::<First, removed::Totals, CORRECT>, cause, &["lose or change data", "cancelled: 1"]);
+    assert_fails(upgrade::<First, swapped::Totals, UNVERSIONED>, cause, &["another order"]);
 }
 
 #[test]
-fn a_wrong_start_is_named() {
+fn wrong_initial_state_or_version_is_diagnosed() {
     type New = Queue<First, first::Totals, CORRECT>;
-    let filled = || New::with(HashMap::from([(1, vec![2])]), first::Totals::default());
+    let filled = || New::from_parts(HashMap::from([(1, vec![2])]), first::Totals::default());
     let starts_filled = || Simulation::new(filled, New::generate).upgrade_from(Old::new, Old::generate);
-    fails(starts_filled, Cause::InitialState, &["different initial states", "{1: [2]}"]);
-    fails(upgrade::<First, first::Totals, NO_OLD_VERSION>, Cause::Version, &["`Application::old_version`"]);
+    assert_fails(starts_filled, Cause::InitialState, &["different initial states", "{1: [2]}"]);
+    assert_fails(
+        upgrade::<First, first::Totals, NO_OLD_VERSION>,
+        Cause::Version,
+        &["`Application::old_version`"],
+    );
     let backwards = || Simulation::new(Old::new, Old::generate).upgrade_from(New::new, New::generate);
-    fails(backwards, Cause::Version, &["the old program has version 2"]);
+    assert_fails(backwards, Cause::Version, &["the old program has version 2"]);
 }
 
 #[test]
-fn a_fault_of_one_program_is_not_called_a_mistake_of_the_upgrade() {
-    fails(upgrade::<First, first::Totals, ITERATES>, Cause::Nondeterminism, &["not deterministic"]);
+fn nondeterminism_is_not_blamed_on_the_upgrade() {
+    assert_fails(
+        upgrade::<First, first::Totals, ITERATES_HASH_MAP>,
+        Cause::Nondeterminism,
+        &["not deterministic"],
+    );
 }
 
 #[test]
@@ -380,7 +411,7 @@ fn replies_of_different_types_are_compared_only_on_request() {
     };
     assert_eq!(upgrade().seeds(0..1).run().unwrap().upgrades, 1);
     let negated = || upgrade().replies(|old, new| f64::from(*old) == -new);
-    fails(negated, Cause::ChangedRule, &["different replies"]);
+    assert_fails(negated, Cause::ChangedRule, &["different replies"]);
 }
 
 /// Stores the last command. So a program with other types writes the same bytes as it has read.
@@ -415,9 +446,9 @@ fn a_change_that_keeps_the_bytes_is_named() {
         Guest,
     }
     let signed = || retyped(|number| number, u64::cast_signed);
-    fails(signed, Cause::ChangedCommand, &["`command` was u64, but is now i64", RAISE]);
+    assert_fails(signed, Cause::ChangedCommand, &["`command` was u64, but is now i64", RAISE_VERSION_HINT]);
     let inserted = || retyped(|_| Role::Guest, |_| Inserted::Admin);
-    fails(inserted, Cause::ChangedCommand, &["the variant `Guest` of `command` has changed position"]);
+    assert_fails(inserted, Cause::ChangedCommand, &["the variant `Guest` of `command` has changed position"]);
     assert_eq!(retyped(|number| number as u32, |number| number).seeds(0..1).run().map(drop), Ok(()));
 }
 
@@ -436,5 +467,9 @@ fn a_skipped_variant_is_named() {
         Deposit(u64),
         Withdraw(u64),
     }
-    fails(|| retyped(Order::Deposit, Skipping::Deposit), Cause::Encoding, &["Deposit(", "#[serde(skip)]"]);
+    assert_fails(
+        || retyped(Order::Deposit, Skipping::Deposit),
+        Cause::Encoding,
+        &["Deposit(", "#[serde(skip)]"],
+    );
 }

@@ -15,7 +15,7 @@ use kv_client::etcd::etcdserverpb::{
 };
 use kv_client::{Page, Record};
 
-use super::{bound, keys, pair};
+use super::{keys, range_end_bound, record_to_key_value};
 use crate::server::rpc::call::{results_too_long, unexpected};
 use crate::server::rpc::errors::{self, invalid};
 use crate::server::rpc::status::Status;
@@ -44,12 +44,12 @@ pub(super) fn delete(request: &DeleteRangeRequest) -> Result<Operation<'_>, Stat
     Ok(Operation::Delete(Delete { keys, previous: request.prev_kv }))
 }
 
-/// Converts a transaction with at most `most` items per list. As in etcd, the limit for nested transactions is `most`
+/// Converts a transaction with at most `max_ops` items per list. As in etcd, the limit for nested transactions is `max_ops`
 /// minus the length of the longest list.
-pub(super) fn transaction(request: &TxnRequest, most: usize) -> Result<Transaction<'_>, Status> {
+pub(super) fn transaction(request: &TxnRequest, max_ops: usize) -> Result<Transaction<'_>, Status> {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
-    let left = most.checked_sub(longest).ok_or_else(errors::too_many_operations)?;
-    let operation = |request| operation(request, left);
+    let nested_max_ops = max_ops.checked_sub(longest).ok_or_else(errors::too_many_operations)?;
+    let operation = |request| operation(request, nested_max_ops);
     Ok(Transaction {
         compare: request.compare.iter().map(comparison).collect::<Result<_, _>>()?,
         then: request.success.iter().map(operation).collect::<Result<_, _>>()?,
@@ -59,27 +59,28 @@ pub(super) fn transaction(request: &TxnRequest, most: usize) -> Result<Transacti
 
 /// Whether all operations are serializable reads. Unlike in etcd, a comparison-only transaction is linearizable.
 pub(super) fn is_serializable(request: &TxnRequest) -> bool {
-    let is_one = |operation: &RequestOp| match &operation.request {
+    let is_serializable_read = |operation: &RequestOp| match &operation.request {
         Some(Request::RequestRange(range)) => range.serializable,
         _ => false,
     };
     let mut operations = request.success.iter().chain(&request.failure).peekable();
-    operations.peek().is_some() && operations.all(is_one)
+    operations.peek().is_some() && operations.all(is_serializable_read)
 }
 
 /// Whether several errors could apply at once. The store then needs `TxnOptions::is_wide` to report the same one as etcd.
 pub(super) fn has_competing_errors(transaction: &Transaction<'_>) -> bool {
-    let keeps = |operation: &Operation<'_>| {
+    let keeps_value_or_lease = |operation: &Operation<'_>| {
         matches!(operation, Operation::Put(Put { value: None, .. } | Put { lease: None, .. }))
     };
     let has_lease =
         |operation: &Operation<'_>| matches!(operation, Operation::Put(Put { lease: Some(1..), .. }));
-    let reads_past =
+    let reads_past_revision =
         |operation: &Operation<'_>| matches!(operation, Operation::Read(query) if query.revision() != 0);
-    transaction.any(&keeps) || transaction.any(&has_lease) && transaction.any(&reads_past)
+    transaction.any(&keeps_value_or_lease)
+        || transaction.any(&has_lease) && transaction.any(&reads_past_revision)
 }
 
-fn operation(operation: &RequestOp, most: usize) -> Result<Operation<'_>, Status> {
+fn operation(operation: &RequestOp, max_ops: usize) -> Result<Operation<'_>, Status> {
     match &operation.request {
         Some(Request::RequestRange(request)) if request.revision < 0 => {
             // Outside a transaction, a negative revision means the current revision. Inside a transaction,
@@ -89,7 +90,7 @@ fn operation(operation: &RequestOp, most: usize) -> Result<Operation<'_>, Status
         Some(Request::RequestRange(request)) => query_in_transaction(request).map(Operation::Read),
         Some(Request::RequestPut(request)) => put(request),
         Some(Request::RequestDeleteRange(request)) => delete(request),
-        Some(Request::RequestTxn(request)) => transaction(request, most).map(Operation::Transaction),
+        Some(Request::RequestTxn(request)) => transaction(request, max_ops).map(Operation::Transaction),
         // The message is misleading, but it is what etcd returns for an empty operation.
         None => Err(invalid("etcdserver: key not found")),
     }
@@ -98,7 +99,7 @@ fn operation(operation: &RequestOp, most: usize) -> Result<Operation<'_>, Status
 /// Converts a comparison. If the request contains no operand for its target, the comparison uses 0
 /// or an empty value.
 fn comparison(compare: &Compare) -> Result<Comparison<'_>, Status> {
-    let target = known(compare.target, "invalid compare target")?;
+    let target = parse_enum(compare.target, "invalid compare target")?;
     let number = match (target, &compare.target_union) {
         (CompareTarget::Version, Some(TargetUnion::Version(number)))
         | (CompareTarget::Create, Some(TargetUnion::CreateRevision(number)))
@@ -110,7 +111,7 @@ fn comparison(compare: &Compare) -> Result<Comparison<'_>, Status> {
     // is then greater than a key's version, revisions and lease id, although it should be less.
     // Swapping `Less` and `Greater` restores the correct result.
     let is_negative = number < 0;
-    let relation = match known(compare.result, "invalid compare result")? {
+    let relation = match parse_enum(compare.result, "invalid compare result")? {
         CompareResult::Equal => Relation::Equal,
         CompareResult::NotEqual => Relation::NotEqual,
         CompareResult::Greater if is_negative => Relation::Less,
@@ -141,7 +142,7 @@ pub(super) fn query(request: &RangeRequest) -> Result<Query, Status> {
     let (limit, bounds) = (u32::try_from(request.limit.max(0)).unwrap_or(u32::MAX), bounds(request));
     Ok(Query::Range(RangeQuery {
         start: range.start.to_vec(),
-        end: bound(range.end).to_vec(),
+        end: range_end_bound(range.end).to_vec(),
         after: Vec::new(),
         revision,
         limit: if request.count_only { 1 } else { limit },
@@ -156,7 +157,7 @@ pub(super) fn query(request: &RangeRequest) -> Result<Query, Status> {
 
 /// Whether etcd truncates the range to `limit + 1` keys before sorting. It does so if the request has a sort target, but
 /// neither a sort order nor a filter.
-pub(super) fn cuts_before_sorting(request: &RangeRequest) -> bool {
+pub(super) fn truncates_before_sorting(request: &RangeRequest) -> bool {
     let filters = [
         request.min_mod_revision,
         request.max_mod_revision,
@@ -171,13 +172,13 @@ pub(super) fn cuts_before_sorting(request: &RangeRequest) -> bool {
 }
 
 /// Makes each range sort all its keys before applying the limit, as clients written for `kvd run` expect.
-pub(super) fn sort_before_cutting(request: &mut TxnRequest) {
+pub(super) fn sort_before_truncating(request: &mut TxnRequest) {
     for operation in request.success.iter_mut().chain(&mut request.failure) {
         match &mut operation.request {
-            Some(Request::RequestRange(range)) if cuts_before_sorting(range) => {
+            Some(Request::RequestRange(range)) if truncates_before_sorting(range) => {
                 range.sort_order = SortOrder::Ascend.into()
             }
-            Some(Request::RequestTxn(nested)) => sort_before_cutting(nested),
+            Some(Request::RequestTxn(nested)) => sort_before_truncating(nested),
             _ => {}
         }
     }
@@ -187,7 +188,7 @@ pub(super) fn sort_before_cutting(request: &mut TxnRequest) {
 pub(super) fn query_in_transaction(request: &RangeRequest) -> Result<Query, Status> {
     let mut query = query(request)?;
     if let Query::Range(range) = &mut query
-        && cuts_before_sorting(request)
+        && truncates_before_sorting(request)
     {
         range.keys_only &= range.order.by != SortBy::Value;
         (range.limit, range.order) = (range.limit.saturating_add(1), Order::default());
@@ -195,8 +196,8 @@ pub(super) fn query_in_transaction(request: &RangeRequest) -> Result<Query, Stat
     Ok(query)
 }
 
-/// Sorts the page and applies the limit, for a request where [`cuts_before_sorting`] is true.
-fn sort_and_cut(request: &RangeRequest, page: &mut Page) {
+/// Sorts the page and applies the limit, for a request where [`truncates_before_sorting`] is true.
+fn sort_and_truncate(request: &RangeRequest, page: &mut Page) {
     page.records.sort_by(|left, right| match request.sort_target() {
         SortTarget::Key => left.key.cmp(&right.key),
         SortTarget::Version => left.meta.version.cmp(&right.meta.version),
@@ -213,84 +214,88 @@ fn sort_and_cut(request: &RangeRequest, page: &mut Page) {
 }
 
 /// Converts a number to the variant of a Protobuf enum. Fails with the text `error` if there is none.
-fn known<T: TryFrom<i32>>(number: i32, error: &str) -> Result<T, Status> {
+fn parse_enum<T: TryFrom<i32>>(number: i32, error: &str) -> Result<T, Status> {
     T::try_from(number).map_err(|_unknown| invalid(format!("etcdserver: {error}")))
 }
 
 fn order(request: &RangeRequest) -> Result<Order, Status> {
     const INVALID: &str = "invalid sort option";
-    let by = match known(request.sort_target, INVALID)? {
+    let by = match parse_enum(request.sort_target, INVALID)? {
         SortTarget::Key => SortBy::Key,
         SortTarget::Version => SortBy::Version,
         SortTarget::Create => SortBy::CreateRevision,
         SortTarget::Mod => SortBy::ModRevision,
         SortTarget::Value => SortBy::Value,
     };
-    Ok(Order { by, descending: known::<SortOrder>(request.sort_order, INVALID)? == SortOrder::Descend })
+    Ok(Order { by, descending: parse_enum::<SortOrder>(request.sort_order, INVALID)? == SortOrder::Descend })
 }
 
 pub(super) fn bounds(request: &RangeRequest) -> RevisionBounds {
     // A negative minimum revision matches all keys, and a negative maximum revision matches no key.
-    let least = |revision: i64| u64::try_from(revision).unwrap_or(0);
-    let most = |revision: i64| (least(revision), if revision < 0 { u64::MAX } else { 0 });
-    let (most_mod, no_mod) = most(request.max_mod_revision);
-    let (most_create, no_create) = most(request.max_create_revision);
+    let non_negative = |revision: i64| u64::try_from(revision).unwrap_or(0);
+    let upper_bound = |revision: i64| (non_negative(revision), if revision < 0 { u64::MAX } else { 0 });
+    let (most_mod, mod_floor) = upper_bound(request.max_mod_revision);
+    let (most_create, create_floor) = upper_bound(request.max_create_revision);
     RevisionBounds {
-        least_mod: least(request.min_mod_revision).max(no_mod),
+        least_mod: non_negative(request.min_mod_revision).max(mod_floor),
         most_mod,
-        least_create: least(request.min_create_revision).max(no_create),
+        least_create: non_negative(request.min_create_revision).max(create_floor),
         most_create,
     }
 }
 
-/// Converts the results of a transaction. `newest` is the revision of the store after the
+/// Converts the results of a transaction. `final_revision` is the revision of the store after the
 /// transaction.
 pub(super) fn response(
     request: &TxnRequest,
-    done: TransactionResult,
-    newest: i64,
+    txn_result: TransactionResult,
+    final_revision: i64,
 ) -> Result<TxnResponse, Status> {
-    let mut revision = newest - i64::from(done.results.iter().any(is_change));
-    responses(request, done, newest, &mut revision)
+    let mut revision = final_revision - i64::from(txn_result.results.iter().any(is_change));
+    responses(request, txn_result, final_revision, &mut revision)
 }
 
 /// Converts the results of a transaction or of a nested transaction. `revision` goes into the
 /// header of each result. `revision` starts as the store's revision before the transaction, and
-/// becomes `newest` at the first operation that changes the store.
+/// becomes `final_revision` at the first operation that changes the store.
 fn responses(
     request: &TxnRequest,
-    done: TransactionResult,
-    newest: i64,
+    txn_result: TransactionResult,
+    final_revision: i64,
     revision: &mut i64,
 ) -> Result<TxnResponse, Status> {
-    let requests = if done.succeeded { &request.success } else { &request.failure };
-    let responses = requests.iter().zip(done.results).map(|(request, result)| {
+    let requests = if txn_result.succeeded { &request.success } else { &request.failure };
+    let responses = requests.iter().zip(txn_result.results).map(|(request, result)| {
         if !matches!(result, OperationResult::Transaction(_)) && is_change(&result) {
-            *revision = newest;
+            *revision = final_revision;
         }
         let header = Some(ResponseHeader { revision: *revision, ..ResponseHeader::default() });
         let response = match (&request.request, result) {
-            (Some(Request::RequestRange(request)), result) => {
-                Response::ResponseRange(RangeResponse { header, ..found(request, result, newest)? })
-            }
+            (Some(Request::RequestRange(request)), result) => Response::ResponseRange(RangeResponse {
+                header,
+                ..range_response(request, result, final_revision)?
+            }),
             (_, OperationResult::Put { previous }) => {
-                Response::ResponsePut(PutResponse { header, prev_kv: previous.map(pair) })
+                Response::ResponsePut(PutResponse { header, prev_kv: previous.map(record_to_key_value) })
             }
             (_, OperationResult::Deleted { count, previous }) => {
-                let prev_kvs = previous.into_iter().map(pair).collect();
+                let prev_kvs = previous.into_iter().map(record_to_key_value).collect();
                 let deleted = count.cast_signed();
                 Response::ResponseDeleteRange(DeleteRangeResponse { header, deleted, prev_kvs })
             }
-            (Some(Request::RequestTxn(nested)), OperationResult::Transaction(done)) => {
+            (Some(Request::RequestTxn(nested)), OperationResult::Transaction(txn_result)) => {
                 let header = Some(ResponseHeader::default());
-                Response::ResponseTxn(TxnResponse { header, ..responses(nested, done, newest, revision)? })
+                Response::ResponseTxn(TxnResponse {
+                    header,
+                    ..responses(nested, txn_result, final_revision, revision)?
+                })
             }
             _ => return Err(unexpected()),
         };
         Ok(ResponseOp { response: Some(response) })
     });
     let responses = responses.collect::<Result<_, _>>()?;
-    Ok(TxnResponse { header: None, succeeded: done.succeeded, responses })
+    Ok(TxnResponse { header: None, succeeded: txn_result.succeeded, responses })
 }
 
 /// Whether an operation with this result has changed the store.
@@ -298,29 +303,29 @@ fn is_change(result: &OperationResult) -> bool {
     match result {
         OperationResult::Put { .. } => true,
         OperationResult::Deleted { count, .. } => *count > 0,
-        OperationResult::Transaction(done) => done.results.iter().any(is_change),
+        OperationResult::Transaction(txn_result) => txn_result.results.iter().any(is_change),
         _ => false,
     }
 }
 
 /// Converts the result of a read within a transaction.
-pub(super) fn found(
+pub(super) fn range_response(
     request: &RangeRequest,
     result: OperationResult,
     revision: i64,
 ) -> Result<RangeResponse, Status> {
     match result {
-        OperationResult::Found(record) => Ok(one(request, record)),
+        OperationResult::Found(record) => Ok(single_key_response(request, record)),
         OperationResult::Page(mut page) => {
-            if cuts_before_sorting(request) {
-                sort_and_cut(request, &mut page);
+            if truncates_before_sorting(request) {
+                sort_and_truncate(request, &mut page);
             }
-            let kvs: Vec<_> = page.records.into_iter().map(pair).collect();
-            let is_wanted = request.limit > 0 && kvs.len() as i64 >= request.limit;
+            let kvs: Vec<_> = page.records.into_iter().map(record_to_key_value).collect();
+            let reached_limit = request.limit > 0 && kvs.len() as i64 >= request.limit;
             if request.count_only {
                 return Ok(RangeResponse { count: page.total.cast_signed(), ..RangeResponse::default() });
             }
-            if page.more && !is_wanted {
+            if page.more && !reached_limit {
                 return Err(results_too_long(revision));
             }
             let count = if page.total == 0 { kvs.len() as i64 } else { page.total.cast_signed() };
@@ -331,11 +336,14 @@ pub(super) fn found(
 }
 
 /// Returns the response to a read of one key.
-pub(super) fn one(request: &RangeRequest, found: Option<Record>) -> RangeResponse {
+pub(super) fn single_key_response(request: &RangeRequest, found: Option<Record>) -> RangeResponse {
     let count = i64::from(found.is_some());
-    let wanted = found.filter(|record| !request.count_only && bounds(request).admit(&record.meta));
+    let matching = found.filter(|record| !request.count_only && bounds(request).admit(&record.meta));
     let value = |record: &Record| if request.keys_only { Bytes::new() } else { record.value.clone() };
-    let kvs = wanted.map(|record| pair(Record { value: value(&record), ..record })).into_iter().collect();
+    let kvs = matching
+        .map(|record| record_to_key_value(Record { value: value(&record), ..record }))
+        .into_iter()
+        .collect();
     RangeResponse { header: None, kvs, more: false, count }
 }
 

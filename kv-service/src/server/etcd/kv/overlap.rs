@@ -15,7 +15,8 @@ use crate::server::rpc::status::Status;
 
 pub(super) fn check(transaction: &Transaction<'_>) -> Result<(), Status> {
     let is_valid = |operations: &[Operation<'_>]| {
-        matches!(operations, [Operation::Put(_) | Operation::Delete(_)]) || Writes::of(operations).is_some()
+        matches!(operations, [Operation::Put(_) | Operation::Delete(_)])
+            || Writes::from_operations(operations).is_some()
     };
     if is_valid(&transaction.then) && is_valid(&transaction.or_else) { Ok(()) } else { Err(duplicate_key()) }
 }
@@ -32,7 +33,7 @@ struct Writes<'a> {
 
 impl<'a> Writes<'a> {
     /// Returns `None` if the operations conflict.
-    fn of(operations: &[Operation<'a>]) -> Option<Self> {
+    fn from_operations(operations: &[Operation<'a>]) -> Option<Self> {
         let (mut all, mut puts, mut nested) = (Self::default(), BTreeSet::new(), Vec::new());
         for operation in operations {
             match operation {
@@ -49,24 +50,23 @@ impl<'a> Writes<'a> {
             }
         }
         for transaction in nested {
-            let mut either = Self::of(&transaction.then)?;
-            either.merge(Self::of(&transaction.or_else)?);
-            all.add(either)?;
+            let mut both_branches = Self::from_operations(&transaction.then)?;
+            both_branches.merge(Self::from_operations(&transaction.or_else)?);
+            all.try_merge(both_branches)?;
         }
-        all.add(Self { puts, ..Self::default() })?;
+        all.try_merge(Self { puts, ..Self::default() })?;
         Some(all)
     }
 
-    /// Like [`merge`](Self::merge), but returns `None` if `more` puts a key that is already put or deleted.
-    fn add(&mut self, more: Self) -> Option<()> {
-        let is_deleted = match more.puts.len() < self.deletes.len() {
-            true => more.puts.iter().any(|key| self.start_of_delete(key).is_some()),
-            false => self
-                .deletes
-                .iter()
-                .any(|(start, end)| more.puts.range(*start..).next().is_some_and(|key| (*key, false) < *end)),
+    /// Like [`merge`](Self::merge), but returns `None` if `other` puts a key that is already put or deleted.
+    fn try_merge(&mut self, other: Self) -> Option<()> {
+        let is_deleted = match other.puts.len() < self.deletes.len() {
+            true => other.puts.iter().any(|key| self.start_of_delete(key).is_some()),
+            false => self.deletes.iter().any(|(start, end)| {
+                other.puts.range(*start..).next().is_some_and(|key| (*key, false) < *end)
+            }),
         };
-        (!is_deleted && self.puts.is_disjoint(&more.puts)).then(|| self.merge(more))
+        (!is_deleted && self.puts.is_disjoint(&other.puts)).then(|| self.merge(other))
     }
 
     fn merge(&mut self, mut other: Self) {

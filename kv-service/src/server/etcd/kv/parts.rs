@@ -36,7 +36,8 @@ pub(super) struct Received {
 impl Received {
     /// Returns the decoded transaction and the memory reserved for it.
     pub(super) async fn unpack(mut self, account: &Arc<Account>) -> Result<(TxnRequest, Share), Status> {
-        let parts = count(&self.encoded, 1).ok_or_else(too_many_operations)? + count_decoded(&self.decoded);
+        let parts =
+            count_encoded(&self.encoded, 1).ok_or_else(too_many_operations)? + count_decoded(&self.decoded);
         if parts > MAX_INLINE_TXN_PARTS {
             leave_consensus_thread().await;
         }
@@ -100,14 +101,14 @@ fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
 }
 
 /// Counts an encoded transaction's parts. Returns `None` if there are too many, or the nesting is too deep.
-fn count(transaction: &[u8], depth: usize) -> Option<usize> {
+fn count_encoded(transaction: &[u8], depth: usize) -> Option<usize> {
     let add = |sum: usize, more| Some(sum + more).filter(|sum| *sum <= Limits::WIDE.operations);
     let mut sum = (depth <= Limits::WIDE.depth).then_some(0)?;
     for (list, part) in fields(transaction) {
         sum = add(sum, 1)?;
         if let SUCCESS | FAILURE = list {
             for (_, nested) in fields(part).filter(|(field, _)| *field == NESTED) {
-                sum = add(sum, count(nested, depth + 1)?)?;
+                sum = add(sum, count_encoded(nested, depth + 1)?)?;
             }
         }
     }
@@ -127,8 +128,12 @@ fn count_decoded(transaction: &TxnRequest) -> usize {
 fn decode(mut message: Bytes, transaction: &mut TxnRequest) -> Result<(), DecodeError> {
     while message.has_remaining() {
         match decode_key(&mut message)? {
-            (SUCCESS, kind) => transaction.success.push(decode_operation(body(kind, &mut message)?)?),
-            (FAILURE, kind) => transaction.failure.push(decode_operation(body(kind, &mut message)?)?),
+            (SUCCESS, kind) => {
+                transaction.success.push(decode_operation(take_length_delimited(kind, &mut message)?)?)
+            }
+            (FAILURE, kind) => {
+                transaction.failure.push(decode_operation(take_length_delimited(kind, &mut message)?)?)
+            }
             (field, kind) => transaction.merge_field(field, kind, &mut message, DecodeContext::default())?,
         }
     }
@@ -141,7 +146,7 @@ fn decode_operation(mut message: Bytes) -> Result<RequestOp, DecodeError> {
         match decode_key(&mut message)? {
             (NESTED, kind) => {
                 let mut nested = TxnRequest::default();
-                decode(body(kind, &mut message)?, &mut nested)?;
+                decode(take_length_delimited(kind, &mut message)?, &mut nested)?;
                 operation.request = Some(Request::RequestTxn(nested));
             }
             (field, kind) => operation.merge_field(field, kind, &mut message, DecodeContext::default())?,
@@ -151,7 +156,7 @@ fn decode_operation(mut message: Bytes) -> Result<RequestOp, DecodeError> {
 }
 
 /// Consumes a length-delimited field.
-fn body(kind: WireType, message: &mut Bytes) -> Result<Bytes, DecodeError> {
+fn take_length_delimited(kind: WireType, message: &mut Bytes) -> Result<Bytes, DecodeError> {
     let mut body = Bytes::new();
     encoding::bytes::merge(kind, &mut body, message, DecodeContext::default())?;
     Ok(body)
@@ -166,22 +171,22 @@ mod tests {
     #[test]
     fn parts_are_counted_at_all_levels_but_not_in_values() {
         const MAX_PARTS: usize = Limits::WIDE.operations + 1;
-        let of = |request: &TxnRequest| count(&request.encode_to_vec(), 1).is_none();
+        let is_rejected = |request: &TxnRequest| count_encoded(&request.encode_to_vec(), 1).is_none();
         let empty =
             |count| TxnRequest { success: vec![RequestOp::default(); count], ..TxnRequest::default() };
         let nested = |inner| {
             let operation = RequestOp { request: Some(Request::RequestTxn(inner)) };
             TxnRequest { failure: vec![operation], ..TxnRequest::default() }
         };
-        assert!(!of(&empty(MAX_PARTS - 1)) && of(&empty(MAX_PARTS)));
-        assert!(!of(&nested(empty(MAX_PARTS - 2))) && of(&nested(empty(MAX_PARTS - 1))));
+        assert!(!is_rejected(&empty(MAX_PARTS - 1)) && is_rejected(&empty(MAX_PARTS)));
+        assert!(!is_rejected(&nested(empty(MAX_PARTS - 2))) && is_rejected(&nested(empty(MAX_PARTS - 1))));
         let put = PutRequest { value: [0x12, 0].repeat(MAX_PARTS).into(), ..PutRequest::default() };
         let operation = RequestOp { request: Some(Request::RequestPut(put)) };
-        assert!(!of(&TxnRequest { success: vec![operation], ..TxnRequest::default() }));
+        assert!(!is_rejected(&TxnRequest { success: vec![operation], ..TxnRequest::default() }));
         let deepest = (1..Limits::WIDE.depth).fold(empty(1), |inner, _| nested(inner));
         let mut decoded = TxnRequest::default();
         decode(deepest.encode_to_vec().into(), &mut decoded).unwrap();
         assert!(decoded == deepest && count_decoded(&decoded) == Limits::WIDE.depth);
-        assert!(!of(&deepest) && of(&nested(deepest)));
+        assert!(!is_rejected(&deepest) && is_rejected(&nested(deepest)));
     }
 }

@@ -19,10 +19,10 @@ use tokio::task::spawn_blocking;
 
 use super::{key_value, operation};
 use crate::limits::{MAX_RANGE_KEYS_PER_TURN, MAX_RANGE_PAGE_BYTES};
-use crate::server::rpc::call::{Call, Served, unexpected, until};
+use crate::server::rpc::call::{Call, Served, unexpected, with_deadline};
 use crate::server::rpc::exchange::Exchange;
 use crate::server::rpc::framing::{Encoding, prefix};
-use crate::server::rpc::responses::{Outgoing, ResponseSender, in_task, unless_too_large};
+use crate::server::rpc::responses::{Outgoing, ResponseSender, spawn_handler, unless_too_large};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 use crate::service::{Share, Use, Work};
@@ -49,65 +49,67 @@ struct Paged {
 /// The result of a read: a complete response, or a range whose pages are read while the node sends
 /// the response.
 enum RangeResult {
-    Whole(RangeResponse),
+    Complete(RangeResponse),
     Paged(Box<Paged>),
 }
 
 /// Handles a `Range` call.
 pub(crate) async fn range(exchange: Exchange) -> Response<Outgoing> {
     let (api, encoding, expires) = (Arc::clone(&exchange.api), exchange.encoding, exchange.expires);
-    match find(exchange).await {
-        Ok(RangeResult::Whole(response)) => {
+    match receive_and_read(exchange).await {
+        Ok(RangeResult::Complete(response)) => {
             let mut bytes = Vec::new();
             encoding.write(&response, &mut bytes);
-            encoding.whole(api.client.memory.unread(bytes))
+            encoding.unary_response(api.client.memory.charge_response(bytes))
         }
-        Ok(RangeResult::Paged(long)) => encoding.stream(&api.client.memory, |answers| {
-            in_task(api.service.workers(), until(expires, long.send(encoding, answers)))
+        Ok(RangeResult::Paged(paged)) => encoding.stream(&api.client.memory, |responses| {
+            spawn_handler(api.service.workers(), with_deadline(expires, paged.send(encoding, responses)))
         }),
-        Err(status) => encoding.failed(&status),
+        Err(status) => encoding.error_response(&status),
     }
 }
 
 /// Handles a `RangeStream` call. Merging its messages yields the `Range` response.
 pub(crate) async fn stream(exchange: Exchange) -> Response<Outgoing> {
     let (api, encoding, expires) = (Arc::clone(&exchange.api), exchange.encoding, exchange.expires);
-    match find(exchange).await {
-        Ok(RangeResult::Whole(response)) => encoding.whole(api.client.memory.unread(chunk(response))),
-        Ok(RangeResult::Paged(long)) => encoding.stream(&api.client.memory, |answers| {
-            in_task(api.service.workers(), until(expires, long.send_chunks(answers)))
+    match receive_and_read(exchange).await {
+        Ok(RangeResult::Complete(response)) => {
+            encoding.unary_response(api.client.memory.charge_response(encode_chunk(response)))
+        }
+        Ok(RangeResult::Paged(paged)) => encoding.stream(&api.client.memory, |responses| {
+            spawn_handler(api.service.workers(), with_deadline(expires, paged.send_chunks(responses)))
         }),
-        Err(status) => encoding.failed(&status),
+        Err(status) => encoding.error_response(&status),
     }
 }
 
-async fn find(exchange: Exchange) -> Result<RangeResult, Status> {
-    let (call, request): (_, RangeRequest) = exchange.only().await?;
+async fn receive_and_read(exchange: Exchange) -> Result<RangeResult, Status> {
+    let (call, request): (_, RangeRequest) = exchange.read_single().await?;
     call.api.note_range(&request.key);
     read(call, request).await
 }
 
 /// Encodes one message of `RangeStream`.
-fn chunk(response: RangeResponse) -> Vec<u8> {
+fn encode_chunk(response: RangeResponse) -> Vec<u8> {
     let mut bytes = Vec::new();
     Encoding::Grpc.write(&RangeStreamResponse { range_response: Some(response) }, &mut bytes);
     bytes
 }
 
 async fn read(mut call: Call, request: RangeRequest) -> Result<RangeResult, Status> {
-    if call.api.service.parts().profile.is_like_etcd && operation::cuts_before_sorting(&request) {
-        return Box::pin(super::range_in_transaction(call, request)).await.map(RangeResult::Whole);
+    if call.api.service.parts().profile.follows_etcd_rules && operation::truncates_before_sorting(&request) {
+        return Box::pin(super::range_in_transaction(call, request)).await.map(RangeResult::Complete);
     }
     let query = operation::query(&request)?;
     let consistency =
         if request.serializable { Consistency::Serializable } else { Consistency::Linearizable };
     let body = Body::Read { consistency, min_revision: 0, query: query.clone() };
-    let Served { answer, data, header } = call.ask(body).await?;
+    let Served { answer, data, header } = call.request(body).await?;
     let (mut query, more, total) = match (query, answer) {
         (Query::Get { .. }, Answer::Value(meta)) => {
             let found = meta.map(|meta| Record { key: request.key.clone(), value: data, meta });
-            let response = operation::one(&request, found);
-            return Ok(RangeResult::Whole(RangeResponse { header: Some(header), ..response }));
+            let response = operation::single_key_response(&request, found);
+            return Ok(RangeResult::Complete(RangeResponse { header: Some(header), ..response }));
         }
         (Query::Range(query), Answer::Page { more, total, .. }) => (query, more, total.cast_signed()),
         _ => return Err(unexpected()),
@@ -115,18 +117,18 @@ async fn read(mut call: Call, request: RangeRequest) -> Result<RangeResult, Stat
     let header = Some(header);
     let head = RangeResponse { header, kvs: Vec::new(), more: false, count: total };
     if request.count_only {
-        return Ok(RangeResult::Whole(head));
+        return Ok(RangeResult::Complete(head));
     }
     let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
-    let kvs = pairs(&data)?;
+    let kvs = decode_key_values(&data)?;
     if !more || limit.is_some_and(|limit| kvs.len() >= limit) {
         let count = if query.total { total } else { kvs.len() as i64 };
-        return Ok(RangeResult::Whole(RangeResponse { kvs, more, count, ..head }));
+        return Ok(RangeResult::Complete(RangeResponse { kvs, more, count, ..head }));
     }
     drop((kvs, data));
     // The range has several pages, so it is read again from a copy of the store. The copy may be
     // newer than the page that was read above, so the response reports the revision of the copy.
-    let mut store = call.api.service.copy().await.map_err(|refusal| errors::refused(&refusal))?;
+    let mut store = call.api.service.clone_store().await.map_err(|refusal| errors::refused(&refusal))?;
     let rights = store.access_for_reads().rights(call.api.user);
     let keys = Keys::Range(KeyRange { start: &query.start, end: &query.end });
     rights.and_then(|rights| rights.read(keys)).map_err(errors::access)?;
@@ -146,7 +148,7 @@ async fn read(mut call: Call, request: RangeRequest) -> Result<RangeResult, Stat
     Ok(RangeResult::Paged(Box::new(Paged { api, store, query, limit, needs_total, head })))
 }
 
-fn pairs(page: &Bytes) -> Result<Vec<KeyValue>, Status> {
+fn decode_key_values(page: &Bytes) -> Result<Vec<KeyValue>, Status> {
     let pair = |found: kv_client::command::KeyValue<'_>| {
         key_value(page.slice_ref(found.key), page.slice_ref(found.value), found.meta)
     };
@@ -157,12 +159,12 @@ impl Paged {
     /// Reads all pages. Sets `more` and `count` in `head`, and returns the encoded length of all pages,
     /// without the head.
     fn measure(&mut self, mut pages: Pages) -> Result<usize, Status> {
-        let (mut length, mut count, mut follows) = (0, 0, false);
+        let (mut length, mut count, mut has_more) = (0, 0, false);
         while let Some((kvs, more)) = pages.next(Work::LongRead)? {
-            (count, follows) = (count + kvs.len() as i64, more);
-            length += part(kvs).encoded_len();
+            (count, has_more) = (count + kvs.len() as i64, more);
+            length += page_response(kvs).encoded_len();
         }
-        self.head.more = follows;
+        self.head.more = has_more;
         self.head.count = self.total().unwrap_or(count);
         Ok(length)
     }
@@ -176,16 +178,16 @@ impl Paged {
 
     /// Sends one message per page. `head` is merged into the last page, because Kubernetes stops reading once it reaches
     /// its key limit.
-    async fn send_chunks(self: Box<Self>, answers: ResponseSender) -> Result<(), Status> {
-        unless_too_large(&self.store.hold(), self.send_pages(answers)).await
+    async fn send_chunks(self: Box<Self>, responses: ResponseSender) -> Result<(), Status> {
+        unless_too_large(&self.store.register_copy(), self.send_pages(responses)).await
     }
 
-    async fn send(self: Box<Self>, encoding: Encoding, answers: ResponseSender) -> Result<(), Status> {
-        unless_too_large(&self.store.hold(), self.send_whole(encoding, answers)).await
+    async fn send(self: Box<Self>, encoding: Encoding, responses: ResponseSender) -> Result<(), Status> {
+        unless_too_large(&self.store.register_copy(), self.send_as_one_message(encoding, responses)).await
     }
 
-    async fn send_pages(self: Box<Self>, answers: ResponseSender) -> Result<(), Status> {
-        answers.ready_or_stalled(0).await?;
+    async fn send_pages(self: Box<Self>, responses: ResponseSender) -> Result<(), Status> {
+        responses.ready_or_stalled(0).await?;
         let permit = self.api.service.permit(&self.api.client, Work::LongRead).await;
         let prepare = move || {
             let _permit = permit;
@@ -193,24 +195,27 @@ impl Paged {
         };
         let (pages, total, head) = spawn_blocking(prepare).await.map_err(|_panicked| unexpected())?;
         let mut count = 0;
-        let encode = |kvs: Vec<KeyValue>, end: Option<End>| {
+        let encode = |kvs: Vec<KeyValue>, end: Option<LastPage>| {
             count += kvs.len() as i64;
             match end {
-                None => chunk(part(kvs)),
-                Some(End { more }) => {
-                    chunk(RangeResponse { header: head.header, kvs, more, count: total.unwrap_or(count) })
-                }
+                None => encode_chunk(page_response(kvs)),
+                Some(LastPage { more }) => encode_chunk(RangeResponse {
+                    header: head.header,
+                    kvs,
+                    more,
+                    count: total.unwrap_or(count),
+                }),
             }
         };
-        pages?.send(&answers, encode).await
+        pages?.send(&responses, encode).await
     }
 
-    async fn send_whole(
+    async fn send_as_one_message(
         mut self: Box<Self>,
         encoding: Encoding,
-        answers: ResponseSender,
+        responses: ResponseSender,
     ) -> Result<(), Status> {
-        answers.ready_or_stalled(0).await?;
+        responses.ready_or_stalled(0).await?;
         let permit = self.api.service.permit(&self.api.client, Work::LongRead).await;
         let measure = move || {
             let pages = Pages::new(&self)?;
@@ -222,7 +227,7 @@ impl Paged {
         };
         let (head, pages, length) = spawn_blocking(measure).await.map_err(|_panicked| unexpected())??;
         if encoding == Encoding::Json {
-            return send_json(&head, pages, &answers).await;
+            return send_json(&head, pages, &responses).await;
         }
         let length = head.encoded_len() + length;
         if length > MAX_GRPC_MESSAGE_BYTES {
@@ -234,20 +239,20 @@ impl Paged {
         }
         // The head and the pages can be encoded separately, because Protobuf decodes concatenated
         // messages as one merged message.
-        answers.begin_message();
-        answers.send_part(prefix(length));
-        answers.send_part(head.encode_to_vec());
-        pages.send(&answers, |kvs, _end| part(kvs).encode_to_vec()).await?;
-        answers.end_message();
+        responses.begin_message();
+        responses.send_part(prefix(length));
+        responses.send_part(head.encode_to_vec());
+        pages.send(&responses, |kvs, _end| page_response(kvs).encode_to_vec()).await?;
+        responses.end_message();
         Ok(())
     }
 }
 
-const fn part(kvs: Vec<KeyValue>) -> RangeResponse {
+const fn page_response(kvs: Vec<KeyValue>) -> RangeResponse {
     RangeResponse { header: None, kvs, more: false, count: 0 }
 }
 
-async fn send_json(head: &RangeResponse, pages: Pages, answers: &ResponseSender) -> Result<(), Status> {
+async fn send_json(head: &RangeResponse, pages: Pages, responses: &ResponseSender) -> Result<(), Status> {
     let mut text = Vec::new();
     Encoding::Json.write(head, &mut text);
     text.pop();
@@ -262,15 +267,15 @@ async fn send_json(head: &RangeResponse, pages: Pages, answers: &ResponseSender)
         }
         mem::take(&mut text)
     };
-    answers.begin_message();
-    pages.send(answers, encode).await?;
-    answers.send_part("]}");
-    answers.end_message();
+    responses.begin_message();
+    pages.send(responses, encode).await?;
+    responses.send_part("]}");
+    responses.end_message();
     Ok(())
 }
 
 /// Marks the last page of a range.
-struct End {
+struct LastPage {
     /// Whether the limit has excluded keys.
     more: bool,
 }
@@ -282,9 +287,9 @@ struct Pages {
     store: Store,
     query: Arc<RangeQuery>,
     /// The position of the next page, or `None` after the last page.
-    rest: Option<Cursor>,
+    cursor: Option<Cursor>,
     /// The number of keys that the limit still allows.
-    left: usize,
+    remaining: usize,
 }
 
 /// The keys of the range that were not read yet.
@@ -298,7 +303,7 @@ enum Cursor {
 
 impl Pages {
     fn new(Paged { api, store, query, limit, .. }: &Paged) -> Result<Self, Status> {
-        let rest = if query.order.by == SortBy::Key {
+        let cursor = if query.order.by == SortBy::Key {
             Cursor::After(Vec::new())
         } else {
             let sorted = store.sorted(query, *limit);
@@ -310,22 +315,24 @@ impl Pages {
             api: Arc::clone(api),
             store: store.clone(),
             query: Arc::new(query.clone()),
-            rest: Some(rest),
-            left: *limit,
+            cursor: Some(cursor),
+            remaining: *limit,
         })
     }
 
     /// Reads each page only when the client is ready for it, so no page stays in memory while waiting.
     async fn send(
         mut self,
-        answers: &ResponseSender,
-        mut encode: impl FnMut(Vec<KeyValue>, Option<End>) -> Vec<u8>,
+        responses: &ResponseSender,
+        mut encode: impl FnMut(Vec<KeyValue>, Option<LastPage>) -> Vec<u8>,
     ) -> Result<(), Status> {
         let mut work = Work::Read;
-        while self.rest.is_some() {
-            answers.ready_or_stalled(MAX_RANGE_PAGE_BYTES).await?;
+        while self.cursor.is_some() {
+            responses.ready_or_stalled(MAX_RANGE_PAGE_BYTES).await?;
             let permit = self.api.service.permit(&self.api.client, work).await;
-            let Some(_reserved) = answers.backpressure().try_reserve(MAX_RANGE_PAGE_BYTES) else { continue };
+            let Some(_reserved) = responses.backpressure().try_reserve(MAX_RANGE_PAGE_BYTES) else {
+                continue;
+            };
             let page;
             if work == Work::Read {
                 page = self.next(work);
@@ -335,7 +342,7 @@ impl Pages {
             }
             work = match page? {
                 Some((kvs, more)) => {
-                    answers.send_part(encode(kvs, self.rest.is_none().then_some(End { more })));
+                    responses.send_part(encode(kvs, self.cursor.is_none().then_some(LastPage { more })));
                     Work::Read
                 }
                 // Retry as a long read: with a filter or an old revision, one page may scan any number of keys.
@@ -348,29 +355,30 @@ impl Pages {
     /// Returns the next page's keys, and whether more follow. Returns `None` after the last page, or if the page is too
     /// expensive for the `work` class.
     fn next(&mut self, work: Work) -> Result<Option<(Vec<KeyValue>, bool)>, Status> {
-        let limit = u32::try_from(self.left).unwrap_or(u32::MAX).min(MAX_RANGE_KEYS_PER_TURN);
-        let (kvs, rest) = match self.rest.take() {
+        let limit = u32::try_from(self.remaining).unwrap_or(u32::MAX).min(MAX_RANGE_KEYS_PER_TURN);
+        let (kvs, cursor) = match self.cursor.take() {
             None => return Ok(None),
             Some(Cursor::After(after)) => {
                 let query = RangeQuery { after, limit, ..(*self.query).clone() };
-                let Some(page) = self.store.short_range(&query, MAX_RANGE_PAGE_BYTES, work == Work::Read)
+                let Some(page) =
+                    self.store.range_with_byte_limit(&query, MAX_RANGE_PAGE_BYTES, work == Work::Read)
                 else {
-                    self.rest = Some(Cursor::After(query.after));
+                    self.cursor = Some(Cursor::After(query.after));
                     return Ok(None);
                 };
-                let kvs = pairs(&page.records.into())?;
+                let kvs = decode_key_values(&page.records.into())?;
                 let last = kvs.last().filter(|_| page.more).map(|last| Cursor::After(last.key.to_vec()));
                 (kvs, last)
             }
             Some(Cursor::Sorted(keys, at)) => {
                 let kvs = self.sorted_page(&keys.0, at, limit as usize);
                 let next = at + kvs.len();
-                (kvs, (next < keys.0.len() || keys.0.more()).then_some(Cursor::Sorted(keys, next)))
+                (kvs, (next < keys.0.len() || keys.0.has_more()).then_some(Cursor::Sorted(keys, next)))
             }
         };
-        self.left -= kvs.len();
-        let more = rest.is_some();
-        self.rest = rest.filter(|_| self.left > 0);
+        self.remaining -= kvs.len();
+        let more = cursor.is_some();
+        self.cursor = cursor.filter(|_| self.remaining > 0);
         Ok(Some((kvs, more)))
     }
 

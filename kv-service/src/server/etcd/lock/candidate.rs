@@ -19,9 +19,9 @@ use kv_client::etcd::v3electionpb::LeaderKey;
 use kv_client::protocol::WatchQuery;
 use tokio::time::{Instant, sleep};
 
-use super::{is_repeatable, next_changes, oldest, prefix};
+use super::{is_retryable, next_changes, oldest_candidate_query, prefix};
 use crate::limits::{CANDIDATE_COST_BYTES, DEFAULT_CANDIDATE_TTL_MS, FAILED_STEP_BACKOFF};
-use crate::server::rpc::call::{Call, Needs, unexpected, until};
+use crate::server::rpc::call::{Call, Needs, unexpected, with_deadline};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 use crate::service::{Share, Use};
@@ -39,14 +39,14 @@ struct Candidate {
 struct Claim {
     candidate: Candidate,
     /// The revision at which the key was created.
-    created: u64,
+    create_revision: u64,
     /// The revision at which this call wrote the key.
-    written: u64,
+    write_revision: u64,
     may_delete: bool,
 }
 
 /// Creates a candidate, and waits until it is the oldest. It keeps its queue position across Raft elections.
-pub(super) async fn win(
+pub(super) async fn acquire(
     mut call: Call,
     name: Bytes,
     lease: i64,
@@ -55,7 +55,8 @@ pub(super) async fn win(
     // The call can wait indefinitely, so charge its memory like a stream's.
     let _memory = call.api.reserve(Use::Open, CANDIDATE_COST_BYTES + call.share.bytes())?;
     call.share = Share::none();
-    let (has_own_lease, lease) = (lease != 0, until(call.expires, lease_or_new(&mut call, lease)).await?);
+    let (has_client_lease, lease) =
+        (lease != 0, with_deadline(call.expires, lease_or_new(&mut call, lease)).await?);
     // etcd's library formats the id as a signed number.
     let (sign, digits) = (if lease.cast_signed() < 0 { "-" } else { "" }, lease.cast_signed().unsigned_abs());
     let key = [&prefix(&name)[..], format!("{sign}{digits:x}").as_bytes()].concat().into();
@@ -67,7 +68,7 @@ pub(super) async fn win(
                 Ok(Some(won)) => return Ok(won),
                 Ok(None) => {}
                 Err(status)
-                    if is_repeatable(&status) && (claim.is_some() || Instant::now() < call.deadline) =>
+                    if is_retryable(&status) && (claim.is_some() || Instant::now() < call.deadline) =>
                 {
                     sleep(FAILED_STEP_BACKOFF).await
                 }
@@ -75,17 +76,17 @@ pub(super) async fn win(
             }
         }
     };
-    let serving = call.api.while_serving(needs, until(call.expires, waiting));
-    let result = call.api.while_logged_in(serving).await.unwrap_or_else(|| Err(errors::logged_out()));
+    let serving = call.api.while_serving(needs, with_deadline(call.expires, waiting));
+    let result = call.api.while_logged_in(serving).await.unwrap_or_else(|| Err(errors::invalid_token()));
     // Keep the key after `Unavailable`, so that a retry with the same lease keeps its queue position.
     let keeps_key =
-        result.as_ref().err().is_none_or(|status| status.code == Code::Unavailable && has_own_lease);
+        result.as_ref().err().is_none_or(|status| status.code == Code::Unavailable && has_client_lease);
     if let Some(claim) = claim.as_mut().filter(|_| keeps_key) {
         claim.may_delete = false;
     }
-    let (header, created) = result?;
+    let (header, create_revision) = result?;
     let Candidate { name, key, .. } = candidate;
-    Ok((header, LeaderKey { name, key, rev: created.cast_signed(), lease: lease.cast_signed() }))
+    Ok((header, LeaderKey { name, key, rev: create_revision.cast_signed(), lease: lease.cast_signed() }))
 }
 
 /// Grants a lease if the client did not supply one, so that the key eventually expires.
@@ -103,81 +104,92 @@ impl Candidate {
     /// Takes one step towards the lock. If the candidate has won, returns the header of the response, and the
     /// revision at which the key was created.
     async fn advance(&self, claim: &mut Option<Claim>) -> Result<Option<(ResponseHeader, u64)>, Status> {
-        if let Some(&Claim { created, written, .. }) = claim.as_ref() {
+        if let Some(&Claim { create_revision, write_revision, .. }) = claim.as_ref() {
             let older = RangeQuery {
                 order: Order { by: SortBy::CreateRevision, descending: true },
                 keys_only: true,
-                bounds: RevisionBounds { most_create: created - 1, ..RevisionBounds::default() },
-                ..oldest(&self.name)
+                bounds: RevisionBounds { most_create: create_revision - 1, ..RevisionBounds::default() },
+                ..oldest_candidate_query(&self.name)
             };
             let read = Transaction::of(Operation::Read(Query::Range(older))).then(Operation::get(&self.key));
-            let served = Call::within(&self.api).run(read).await?;
+            let served = Call::with_default_timeout(&self.api).run(read).await?;
             let [OperationResult::Page(older), OperationResult::Found(own)] = &served.answer.results[..]
             else {
                 return Err(unexpected());
             };
             match (older.records.first(), own.as_ref().map(|own| own.meta)) {
-                (None, Some(own)) if own.mod_revision == written => {
-                    return Ok(Some((served.header, created)));
+                (None, Some(own)) if own.mod_revision == write_revision => {
+                    return Ok(Some((served.header, create_revision)));
                 }
-                (Some(before), Some(own)) if own.create_revision == created => {
+                (Some(predecessor), Some(own)) if own.create_revision == create_revision => {
                     let revision = served.header.revision.cast_unsigned() + 1;
-                    let mut query = WatchQuery { revision, skip_puts: true, ..WatchQuery::key(&before.key) };
+                    let mut query =
+                        WatchQuery { revision, skip_puts: true, ..WatchQuery::key(&predecessor.key) };
                     // Release the results' memory before a potentially long wait.
                     drop(served);
                     return next_changes(&self.api, &mut query).await.map(|_deletion| None);
                 }
                 // Another call has written the key.
-                (None, Some(own)) if own.create_revision == created => {}
-                _ => return Err(lost()),
+                (None, Some(own)) if own.create_revision == create_revision => {}
+                _ => return Err(session_expired()),
             }
         }
-        let reclaims = claim.as_mut().map(|replaced| {
+        let prior_create_revision = claim.as_mut().map(|replaced| {
             replaced.may_delete = false;
-            replaced.created
+            replaced.create_revision
         });
         // The write has its own task, so that its key is deleted even if the client cancels the call meanwhile.
-        let (new, won) =
-            tokio::spawn(self.clone().write(reclaims)).await.map_err(|_stopping| errors::stopped())??;
-        let created = claim.insert(new).created;
-        Ok(won.map(|header| (header, created)))
+        let (new, won) = tokio::spawn(self.clone().write(prior_create_revision))
+            .await
+            .map_err(|_stopping| errors::stopped())??;
+        let create_revision = claim.insert(new).create_revision;
+        Ok(won.map(|header| (header, create_revision)))
     }
 
     /// Writes the key, preserving its queue position if it exists. Also returns a header if the key is the oldest.
     ///
-    /// `reclaims` is the key's create revision, if this call wrote it before. The client may have abandoned the call,
+    /// `prior_create_revision` is the key's create revision, if this call wrote it before. The client may have abandoned the call,
     /// so it must neither recreate a released key nor overwrite a proclaimed value.
-    async fn write(self, reclaims: Option<u64>) -> Result<(Claim, Option<ResponseHeader>), Status> {
-        let value = reclaims.is_none().then_some(&self.value[..]);
+    async fn write(
+        self,
+        prior_create_revision: Option<u64>,
+    ) -> Result<(Claim, Option<ResponseHeader>), Status> {
+        let value = prior_create_revision.is_none().then_some(&self.value[..]);
         let put = Put { key: &self.key, value, lease: Some(self.lease), previous: true };
-        let first = Query::Range(RangeQuery { keys_only: true, ..oldest(&self.name) });
+        let first = Query::Range(RangeQuery { keys_only: true, ..oldest_candidate_query(&self.name) });
         let mut write = Transaction::of(Operation::Put(put)).then(Operation::Read(first));
         write
             .compare
-            .extend(reclaims.map(|created| Comparison::equal(&self.key, Target::CreateRevision(created))));
-        let served = Call::within(&self.api).run(write).await?;
+            .extend(prior_create_revision.map(|create_revision| {
+                Comparison::equal(&self.key, Target::CreateRevision(create_revision))
+            }));
+        let served = Call::with_default_timeout(&self.api).run(write).await?;
         if !served.answer.succeeded {
-            return Err(lost());
+            return Err(session_expired());
         }
         let [OperationResult::Put { previous }, OperationResult::Page(first)] = &served.answer.results[..]
         else {
             return Err(unexpected());
         };
-        let written = served.header.revision.cast_unsigned();
-        let created = previous.as_ref().map_or(written, |previous| previous.meta.create_revision);
+        let write_revision = served.header.revision.cast_unsigned();
+        let create_revision =
+            previous.as_ref().map_or(write_revision, |previous| previous.meta.create_revision);
         let is_first = first.records.first().is_some_and(|first| first.key == self.key);
         // If the key existed and is the oldest one, another call may have won it.
         let may_delete = previous.is_none() || !is_first;
-        Ok((Claim { candidate: self, created, written, may_delete }, is_first.then_some(served.header)))
+        Ok((
+            Claim { candidate: self, create_revision, write_revision, may_delete },
+            is_first.then_some(served.header),
+        ))
     }
 
-    /// Deletes the key unless it was modified after revision `written`.
-    async fn delete(self, written: u64) {
-        let is_owned = Comparison::equal(&self.key, Target::ModRevision(written));
+    /// Deletes the key unless it was modified after revision `write_revision`.
+    async fn delete(self, write_revision: u64) {
+        let is_owned = Comparison::equal(&self.key, Target::ModRevision(write_revision));
         let delete = Transaction::of(Operation::delete(&self.key)).when(is_owned);
         // Retry until a leader responds, because the lease could keep the key alive long after this call.
         let deleting = async {
-            while Call::within(&self.api)
+            while Call::with_default_timeout(&self.api)
                 .run(delete.clone())
                 .await
                 .is_err_and(|status| errors::is_temporary(&status))
@@ -193,14 +205,14 @@ impl Candidate {
 }
 
 /// The error for a candidate whose key is gone.
-fn lost() -> Status {
+fn session_expired() -> Status {
     Status::new(Code::Unknown, "mutex: session is expired")
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
         if self.may_delete {
-            tokio::spawn(self.candidate.clone().delete(self.written));
+            tokio::spawn(self.candidate.clone().delete(self.write_revision));
         }
     }
 }

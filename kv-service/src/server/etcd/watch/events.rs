@@ -28,8 +28,8 @@ impl Responses {
     /// Allocates space for one response per item in `events`.
     pub(super) fn new<'a>(header: Option<ResponseHeader>, events: impl Iterator<Item = &'a [u8]>) -> Self {
         let header = WatchResponse { header, ..Default::default() }.encode_to_vec();
-        let rest = PREFIX_BYTES + header.len() + int64::encoded_len(WATCH_ID, &-1);
-        Self { bytes: Vec::with_capacity(events.map(|events| rest + events.len()).sum()), header }
+        let overhead = PREFIX_BYTES + header.len() + int64::encoded_len(WATCH_ID, &-1);
+        Self { bytes: Vec::with_capacity(events.map(|events| overhead + events.len()).sum()), header }
     }
 
     /// Adds a response with events from [`encode`].
@@ -41,9 +41,9 @@ impl Responses {
         self.bytes.extend_from_slice(events);
     }
 
-    pub(super) fn send(self, answers: &ResponseSender) {
+    pub(super) fn send(self, sender: &ResponseSender) {
         if !self.bytes.is_empty() {
-            answers.send_part(self.bytes);
+            sender.send_part(self.bytes);
         }
     }
 }
@@ -63,7 +63,7 @@ pub(crate) fn events(data: &Bytes) -> Result<Vec<Event>, Status> {
 }
 
 /// Like [`events`], for the revisions before `next`.
-pub(super) fn before(records: &Bytes, next: u64) -> Result<Vec<Event>, Status> {
+pub(super) fn decode_before(records: &Bytes, next: u64) -> Result<Vec<Event>, Status> {
     let mut events = events(records)?;
     events.truncate(events.partition_point(|event| revision(event) < next));
     Ok(events)
@@ -71,7 +71,7 @@ pub(super) fn before(records: &Bytes, next: u64) -> Result<Vec<Event>, Status> {
 
 /// Encodes the events before revision `next` as the `events` field of a gRPC response.
 pub(super) fn encode(records: &Bytes, next: u64) -> Result<Encoded, Status> {
-    let events = before(records, next)?;
+    let events = decode_before(records, next)?;
     let last = events.last().map(revision);
     Ok(Encoded { bytes: WatchResponse { events, ..Default::default() }.encode_to_vec().into(), last, next })
 }

@@ -16,7 +16,7 @@ use crate::server::etcd::kv;
 use crate::server::rpc::framing::Encoding;
 use crate::server::rpc::responses::ResponseSender;
 use crate::server::rpc::{Api, errors};
-use crate::service::{Backpressure, Share, Use, Watching};
+use crate::service::{Backpressure, Share, Use, WatchGuard};
 use crate::store::{Encoded, Events, Feed};
 use crate::tasks::notifier::{Inbox, Registration};
 
@@ -40,7 +40,7 @@ pub(super) struct Watcher {
     has_sent: bool,
     is_behind: bool,
     _memory: Share,
-    _counted: Option<Watching>,
+    _watch_count_guard: Option<WatchGuard>,
 }
 
 /// The result of reading the store.
@@ -53,7 +53,7 @@ pub(super) enum ReadOutcome {
     /// The read must wait until the client's memory budget admits this many bytes.
     Blocked(usize),
     /// The next revision is too long for one read.
-    Long(Box<LongRevision>),
+    Oversized(Box<LongRevision>),
     /// The next changes were compacted. `oldest` is the oldest revision from which a watch can start.
     Compacted {
         oldest: u64,
@@ -109,7 +109,7 @@ impl Watcher {
             reports_progress: request.progress_notify,
             has_sent: false,
             is_behind: false,
-            _counted: api.client.watching(),
+            _watch_count_guard: api.client.watching(),
         })
     }
 
@@ -124,21 +124,21 @@ impl Watcher {
     }
 
     /// Registers for the next change, or requeues the watch in the inbox if it has more to read.
-    pub(super) fn wait(&mut self) {
+    pub(super) fn rearm(&mut self) {
         self.query.revision = self.registration.skip_quiet(self.query.revision);
         self.is_behind = !self.registration.wait_from(self.query.revision);
     }
 
     /// Reads the next changes, and registers for later ones. The notifier must be paused, so that no change is missed
     /// between the two steps.
-    pub(super) fn read(&mut self, feed: &Feed, user: UserId, answers: &ResponseSender) -> ReadOutcome {
-        let found = self.advance(feed, user, answers);
-        self.wait();
-        found
+    pub(super) fn read(&mut self, feed: &Feed, user: UserId, sender: &ResponseSender) -> ReadOutcome {
+        let outcome = self.advance(feed, user, sender);
+        self.rearm();
+        outcome
     }
 
-    fn advance(&mut self, feed: &Feed, user: UserId, answers: &ResponseSender) -> ReadOutcome {
-        let backpressure = answers.backpressure();
+    fn advance(&mut self, feed: &Feed, user: UserId, sender: &ResponseSender) -> ReadOutcome {
+        let backpressure = sender.backpressure();
         if let Err(error) = feed.may_watch(user, &self.query) {
             return ReadOutcome::Denied(error);
         }
@@ -147,9 +147,9 @@ impl Watcher {
         }
         self.query.revision = self.registration.skip_quiet(self.query.revision);
         // Share encoded events between watches, except at the compaction revision, where this watch's events differ.
-        let shares = answers.encoding() == Encoding::Grpc && self.compacted < self.query.revision;
-        if let Some(encoded) = shares.then(|| feed.recall(&self.query)).flatten() {
-            return self.take(&encoded, backpressure);
+        let can_share = sender.encoding() == Encoding::Grpc && self.compacted < self.query.revision;
+        if let Some(encoded) = can_share.then(|| feed.cached_events(&self.query)).flatten() {
+            return self.accept_encoded(&encoded, backpressure);
         }
         let Some(Events { records, next, visited }) = feed.events(&self.query, 0, self.compacted) else {
             return ReadOutcome::Compacted { oldest: feed.oldest_watchable() };
@@ -162,22 +162,22 @@ impl Watcher {
                 compacted: self.compacted,
             };
             self.query.revision += 1;
-            return ReadOutcome::Long(Box::new(long));
+            return ReadOutcome::Oversized(Box::new(long));
         }
         if !backpressure.admits(records.len()) {
             return ReadOutcome::Blocked(records.len());
         }
         let records = backpressure.count(records);
-        if let Some(Ok(encoded)) = shares.then(|| events::encode(&records, next)) {
+        if let Some(Ok(encoded)) = can_share.then(|| events::encode(&records, next)) {
             drop(records);
-            feed.remember(&self.query, &encoded);
-            return self.take(&encoded, backpressure);
+            feed.cache_events(&self.query, &encoded);
+            return self.accept_encoded(&encoded, backpressure);
         }
         self.query.revision = next;
         ReadOutcome::Changes(records)
     }
 
-    fn take(&mut self, encoded: &Encoded, backpressure: &Backpressure) -> ReadOutcome {
+    fn accept_encoded(&mut self, encoded: &Encoded, backpressure: &Backpressure) -> ReadOutcome {
         if !backpressure.admits(encoded.bytes.len()) {
             return ReadOutcome::Blocked(encoded.bytes.len());
         }
@@ -186,7 +186,7 @@ impl Watcher {
     }
 
     /// Records that the watch has sent the changes of `revision`.
-    pub(super) const fn has_sent(&mut self, revision: u64) {
+    pub(super) const fn mark_sent(&mut self, revision: u64) {
         (self.min_progress_revision, self.has_sent) = (revision, true);
     }
 
@@ -209,7 +209,7 @@ impl Watcher {
 }
 
 fn query(request: &WatchCreateRequest) -> WatchQuery {
-    let (start, end) = (request.key.to_vec(), kv::bound(&request.range_end).to_vec());
+    let (start, end) = (request.key.to_vec(), kv::range_end_bound(&request.range_end).to_vec());
     let keys = match request.range_end.is_empty() {
         true => WatchQuery::key(if start.is_empty() { &[0] } else { &start }),
         false => WatchQuery { start, end, ..WatchQuery::default() },

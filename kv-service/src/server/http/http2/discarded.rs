@@ -44,7 +44,9 @@ impl Discarded {
 
     /// Resets the streams whose requests have not ended in time.
     pub(super) fn expire(&mut self, out: &mut Output) {
-        for (id, _) in self.0.extract_if(.., |_, answered| answered.elapsed() >= REQUEST_ARRIVAL_TIMEOUT) {
+        for (id, _) in
+            self.0.extract_if(.., |_, responded_at| responded_at.elapsed() >= REQUEST_ARRIVAL_TIMEOUT)
+        {
             out.reset(id, Code::NoError);
         }
     }

@@ -10,25 +10,26 @@ use crate::limits::{MAX_UNCONFIRMED_BYTES, READ_BUFFER_BYTES};
 /// The client connection preface.
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-const HEAD_BYTES: usize = 9;
+const FRAME_HEADER_BYTES: usize = 9;
 
 /// The maximum length of a payload, in both directions.
-pub(super) const PAYLOAD_BYTES: usize = 16 << 10;
+pub(super) const MAX_PAYLOAD_BYTES: usize = 16 << 10;
 
 /// The size of each flow-control window before any setting or update.
-pub(super) const FIRST_WINDOW: u32 = 65_535;
+pub(super) const DEFAULT_WINDOW: u32 = 65_535;
 
 /// A 31-bit mask, which is also the maximum window size.
 pub(super) const MAX_31: u32 = u32::MAX >> 1;
 
 // A connection stops reading when its buffer is full, so the buffer must hold a whole frame.
-const _: () = assert!(HEAD_BYTES + PAYLOAD_BYTES <= READ_BUFFER_BYTES);
+const _: () = assert!(FRAME_HEADER_BYTES + MAX_PAYLOAD_BYTES <= READ_BUFFER_BYTES);
 
 // The first window update announces the difference, which must be positive. `[RFC 9113 §6.9]`
-const _: () = assert!(FIRST_WINDOW < CONNECTION_WINDOW_BYTES && CONNECTION_WINDOW_BYTES <= MAX_31);
+const _: () = assert!(DEFAULT_WINDOW < CONNECTION_WINDOW_BYTES && CONNECTION_WINDOW_BYTES <= MAX_31);
 
 // A client may fill a stream's default window before it receives the node's settings.
-const _: () = assert!(FIRST_WINDOW as usize <= STREAM_WINDOW_BYTES && STREAM_WINDOW_BYTES <= MAX_31 as usize);
+const _: () =
+    assert!(DEFAULT_WINDOW as usize <= STREAM_WINDOW_BYTES && STREAM_WINDOW_BYTES <= MAX_31 as usize);
 
 // Frame types.
 pub(super) const DATA: u8 = 0;
@@ -86,19 +87,19 @@ pub(super) struct Frame<'a> {
 impl<'a> Frame<'a> {
     /// Removes the first frame from `bytes`, if it is complete.
     pub(super) fn split(bytes: &mut &'a [u8]) -> Result<Option<Self>, Violation> {
-        let Some(&[a, b, c, kind, flags, stream @ ..]) = bytes.first_chunk::<HEAD_BYTES>() else {
+        let Some(&[a, b, c, kind, flags, stream @ ..]) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else {
             return Ok(None);
         };
         let (length, stream) =
             (u32::from_be_bytes([0, a, b, c]) as usize, u32::from_be_bytes(stream) & MAX_31);
-        if length > PAYLOAD_BYTES {
+        if length > MAX_PAYLOAD_BYTES {
             return Err(Violation(Code::FrameSize, "a frame is longer than 16 KiB"));
         }
-        Ok(bytes.split_off(..HEAD_BYTES + length).map(|frame| Self {
+        Ok(bytes.split_off(..FRAME_HEADER_BYTES + length).map(|frame| Self {
             kind,
             flags,
             stream,
-            payload: &frame[HEAD_BYTES..],
+            payload: &frame[FRAME_HEADER_BYTES..],
         }))
     }
 
@@ -119,7 +120,7 @@ impl<'a> Frame<'a> {
     /// Rejects a priority that makes a stream depend on itself. `[RFC 7540 §5.3.1]`
     pub(super) fn check_priority(&self) -> Result<(), Violation> {
         let priority = match self.kind {
-            PRIORITY_FRAME => self.fixed::<5>().map(|_| self.payload)?,
+            PRIORITY_FRAME => self.fixed_payload::<5>().map(|_| self.payload)?,
             _ if self.has(PRIORITY) => self.payload.get(usize::from(self.has(PADDED))..).unwrap_or_default(),
             _ => &[],
         };
@@ -131,7 +132,7 @@ impl<'a> Frame<'a> {
     }
 
     /// The payload of a frame that has a fixed length.
-    pub(super) fn fixed<const N: usize>(&self) -> Result<[u8; N], Violation> {
+    pub(super) fn fixed_payload<const N: usize>(&self) -> Result<[u8; N], Violation> {
         self.payload
             .try_into()
             .map_err(|_other| Violation(Code::FrameSize, "a control frame has the wrong length"))
@@ -143,7 +144,7 @@ impl<'a> Frame<'a> {
 pub(super) struct Output {
     pub(super) bytes: BytesMut,
     /// Whether the next header block must acknowledge the client's new HPACK table size. `[RFC 7541 §4.2]`
-    pub(super) confirms_table_size: bool,
+    pub(super) needs_table_size_update: bool,
     /// `DATA` bytes sent since the node last sent a ping or heard from the client.
     pub(super) unconfirmed: usize,
 }
@@ -151,7 +152,7 @@ pub(super) struct Output {
 impl Output {
     pub(super) fn frame(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
         let ([_, a, b, c], [d, e, f, g]) = ((payload.len() as u32).to_be_bytes(), stream.to_be_bytes());
-        self.bytes.reserve((HEAD_BYTES + payload.len()).max(1024));
+        self.bytes.reserve((FRAME_HEADER_BYTES + payload.len()).max(1024));
         self.bytes.extend_from_slice(&[a, b, c, kind, flags, d, e, f, g]);
         self.bytes.extend_from_slice(payload);
     }
@@ -179,11 +180,11 @@ impl Output {
     ) {
         let start = self.bytes.len();
         self.frame(HEADERS, END_HEADERS | if is_last { END_STREAM } else { 0 }, stream, &[]);
-        if std::mem::take(&mut self.confirms_table_size) {
+        if std::mem::take(&mut self.needs_table_size_update) {
             self.bytes.put_u8(hpack::NO_TABLE);
         }
         hpack::encode(status, headers, &mut self.bytes);
-        let length = (self.bytes.len() - start - HEAD_BYTES) as u32;
+        let length = (self.bytes.len() - start - FRAME_HEADER_BYTES) as u32;
         self.bytes[start..start + 3].copy_from_slice(&length.to_be_bytes()[1..]);
     }
 

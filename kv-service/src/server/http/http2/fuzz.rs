@@ -45,10 +45,10 @@ async fn run(setup: usize, script: &[u8]) -> bool {
     let (budget, capacity) = (Budget::new(1 << 20), [1 << 17, 4096, 61][setup % 3]);
     let (account, neighbour) = (budget.open_account(), budget.open_account());
     let resources =
-        Resources { max_streams: [1000, 3][setup / 3 % 2], ..Resources::of(Arc::clone(&account)) };
-    let ((mut socket, theirs), (stop, stopping)) = (duplex(capacity), watch::channel(false));
-    let answer = move |request| echo(Arc::clone(&account), request);
-    let served = tokio::spawn(serve(Box::new(theirs), resources, stopping, answer));
+        Resources { max_streams: [1000, 3][setup / 3 % 2], ..Resources::with_defaults(Arc::clone(&account)) };
+    let ((mut socket, server_socket), (stop, stopping)) = (duplex(capacity), watch::channel(false));
+    let handler = move |request| echo(Arc::clone(&account), request);
+    let server_task = tokio::spawn(serve(Box::new(server_socket), resources, stopping, handler));
     tokio::spawn(Arc::clone(&budget).evict_hoarders());
     let (mut client, mut filled) = (Client::new(), neighbour.charge(Use::Running, 0));
     for step in parts(script) {
@@ -59,7 +59,9 @@ async fn run(setup: usize, script: &[u8]) -> bool {
             _ if client.sent_bytes > (100 * capacity).min(1 << 20) || client.calls.len() > 300 => break,
             CALL => client.call(argument, stream, bytes),
             MANY_CALLS => (0..stream).for_each(|_| client.call(argument, 0, &[])),
-            LONG_DATA => (0..argument % 32).for_each(|n| client.send(DATA, 0, stream, &[n; PAYLOAD_BYTES])),
+            LONG_DATA => {
+                (0..argument % 32).for_each(|n| client.send(DATA, 0, stream, &[n; MAX_PAYLOAD_BYTES]))
+            }
             WRITE => while client.write(&mut socket).await {},
             EXCHANGE => client.exchange(&mut socket, count).await,
             SLEEP => sleep(Duration::from_millis(250) * argument.into()).await,
@@ -74,7 +76,10 @@ async fn run(setup: usize, script: &[u8]) -> bool {
     drop(filled);
     client.finish(&mut socket).await;
     drop(socket);
-    _ = timeout(HTTP2_PING_INTERVAL, served).await.expect("the connection ends").expect("it does not panic");
+    _ = timeout(HTTP2_PING_INTERVAL, server_task)
+        .await
+        .expect("the connection ends")
+        .expect("it does not panic");
     assert_eq!(budget.used(), 0, "the connection has released its memory");
     client.has_echo
 }
@@ -82,12 +87,12 @@ async fn run(setup: usize, script: &[u8]) -> bool {
 /// Echoes the request. The `age` header selects the handler's behaviour.
 async fn echo(account: Arc<Account>, request: Request<Incoming>) -> Response<Outgoing> {
     let kind = request.headers().get("age").and_then(|value| value.as_bytes().first().copied());
-    let (mut body, mut whole) = (request.into_body(), Vec::new());
+    let (mut body, mut received) = (request.into_body(), Vec::new());
     match kind {
         Some(b'1') => {
-            return Encoding::Grpc.stream(&account, |answers| async move {
+            return Encoding::Grpc.stream(&account, |responses| async move {
                 while let Some(data) = poll_fn(|context| body.poll_data(context)).await? {
-                    answers.send_part(data);
+                    responses.send_part(data);
                 }
                 Ok(())
             });
@@ -98,10 +103,12 @@ async fn echo(account: Arc<Account>, request: Request<Incoming>) -> Response<Out
     }
     loop {
         match poll_fn(|context| body.poll_data(context)).await {
-            Ok(Some(data)) => whole.extend_from_slice(&data),
-            Ok(None) if kind == Some(b'4') => return Response::new(Outgoing::Text(account.unread(whole))),
-            Ok(None) => return Response::new(Outgoing::Message(account.unread(whole))),
-            Err(status) => return Encoding::Grpc.failed(&status),
+            Ok(Some(data)) => received.extend_from_slice(&data),
+            Ok(None) if kind == Some(b'4') => {
+                return Response::new(Outgoing::Text(account.charge_response(received)));
+            }
+            Ok(None) => return Response::new(Outgoing::Message(account.charge_response(received))),
+            Err(status) => return Encoding::Grpc.error_response(&status),
         }
     }
 }
@@ -112,7 +119,7 @@ struct Call {
     expected: BytesMut,
     /// The stream's window, relative to the initial window size.
     credit: i64,
-    has_whole_request: bool,
+    is_request_complete: bool,
     is_cancelled: bool,
     has_headers: bool,
     has_ended: bool,
@@ -135,7 +142,7 @@ struct Client {
 impl Client {
     fn new() -> Self {
         let out = Output { bytes: PREFACE.into(), ..Output::default() };
-        Self { out, window: FIRST_WINDOW.into(), initial_window: FIRST_WINDOW.into(), ..Self::default() }
+        Self { out, window: DEFAULT_WINDOW.into(), initial_window: DEFAULT_WINDOW.into(), ..Self::default() }
     }
 
     fn last_stream(&self) -> u32 {
@@ -166,9 +173,9 @@ impl Client {
             (WINDOW_UPDATE, None) if stream == 0 => self.window += number(payload),
             (WINDOW_UPDATE, Some(call)) => call.credit += number(payload),
             (RST_STREAM, Some(call)) => call.is_cancelled = true,
-            (DATA | HEADERS, Some(call)) if !call.has_whole_request => {
+            (DATA | HEADERS, Some(call)) if !call.is_request_complete => {
                 call.expected.extend_from_slice(frame.content().ok().filter(|_| kind == DATA).unwrap_or(&[]));
-                call.has_whole_request = frame.has(END_STREAM);
+                call.is_request_complete = frame.has(END_STREAM);
             }
             _ => {}
         }
@@ -197,7 +204,10 @@ impl Client {
             assert!(hpack::Decoder::new().decode(frame.payload).is_some(), "{frame:?}");
             call.has_headers = true;
             if frame.payload.ends_with(b"grpc-status\x010") {
-                assert!(call.has_whole_request && call.expected.is_empty(), "a successful echo is complete");
+                assert!(
+                    call.is_request_complete && call.expected.is_empty(),
+                    "a successful echo is complete"
+                );
                 self.has_echo = true;
             }
             return;
@@ -241,7 +251,8 @@ impl Client {
         self.exchange(socket, usize::MAX).await;
         sleep(SLOW_HANDLER).await;
         self.exchange(socket, usize::MAX).await;
-        for (id, call) in self.calls.iter().filter(|(_, call)| call.has_whole_request && !call.is_cancelled) {
+        for (id, call) in self.calls.iter().filter(|(_, call)| call.is_request_complete && !call.is_cancelled)
+        {
             assert!(call.has_ended || self.is_closed, "stream {id} has no answer");
         }
     }

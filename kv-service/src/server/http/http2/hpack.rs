@@ -18,10 +18,10 @@ use super::huffman;
 use crate::limits::MAX_HTTP_HEADER_BYTES;
 
 /// The maximum size of the dynamic table. `[RFC 9113 §6.5.2]`
-const TABLE_BYTES: usize = 4096;
+const MAX_TABLE_BYTES: usize = 4096;
 
 /// Per-entry overhead, in addition to the name and value. `[RFC 7541 §4.1]`
-const ENTRY_BYTES: usize = 32;
+const ENTRY_OVERHEAD_BYTES: usize = 32;
 
 /// The instruction that sets the size of the encoder's table to 0, which is within the limit of every client.
 pub(super) const NO_TABLE: u8 = 0x20;
@@ -36,13 +36,13 @@ const STATIC: &str = ":authority :method=GET :method=POST :path=/ :path=/index.h
     strict-transport-security transfer-encoding user-agent vary via www-authenticate";
 
 /// Positions in the static table.
-const STATUS_OK: usize = 8;
-const CONTENT_TYPE_AT: usize = 31;
+const STATUS_OK_INDEX: usize = 8;
+const CONTENT_TYPE_INDEX: usize = 31;
 
 static STATIC_TABLE: LazyLock<Vec<Entry>> = LazyLock::new(|| {
     let pairs = STATIC.split(' ').map(|entry| entry.split_once('=').unwrap_or((entry, "")));
     pairs
-        .map(|(name, value)| Entry::new(Field::named(name.as_bytes()), name.len(), value.as_bytes()))
+        .map(|(name, value)| Entry::new(Field::from_name(name.as_bytes()), name.len(), value.as_bytes()))
         .collect()
 });
 
@@ -61,7 +61,7 @@ enum Field {
 }
 
 impl Field {
-    fn named(name: &[u8]) -> Self {
+    fn from_name(name: &[u8]) -> Self {
         match name {
             b":method" => Self::Method(None),
             b":path" => Self::Path(None),
@@ -86,15 +86,15 @@ struct Entry {
 }
 
 impl Entry {
-    fn new(named: Field, name_bytes: usize, value: &[u8]) -> Self {
-        let field = match named {
+    fn new(name_field: Field, name_bytes: usize, value: &[u8]) -> Self {
+        let field = match name_field {
             Field::Method(_) => Field::Method(Method::from_bytes(value).ok()),
             Field::Path(_) => Field::Path(Uri::try_from(value).ok()),
             Field::Header(name, _) => Field::Header(name, HeaderValue::from_bytes(value).ok()),
             Field::Te(_) => Field::Te(value.eq_ignore_ascii_case(b"trailers")),
             other => other,
         };
-        Self { field, name_bytes, bytes: ENTRY_BYTES + name_bytes + value.len() }
+        Self { field, name_bytes, bytes: ENTRY_OVERHEAD_BYTES + name_bytes + value.len() }
     }
 }
 
@@ -158,7 +158,7 @@ pub(super) struct Decoder {
 
 impl Decoder {
     pub(super) const fn new() -> Self {
-        Self { table: VecDeque::new(), bytes: 0, max_bytes: TABLE_BYTES }
+        Self { table: VecDeque::new(), bytes: 0, max_bytes: MAX_TABLE_BYTES }
     }
 
     /// Decodes a header block. `None` leaves the table in an undefined state, so the connection must be closed.
@@ -167,7 +167,7 @@ impl Decoder {
         // The leading bits identify the instruction. `[RFC 7541 §6]`
         while let Some(first) = block.first() {
             match first {
-                0x80.. => head.add(self.entry(number(&mut block, 7)?)?),
+                0x80.. => head.add(self.entry(read_integer(&mut block, 7)?)?),
                 0x40.. => {
                     let entry = self.literal(&mut block, 6)?;
                     head.add(&entry);
@@ -176,7 +176,9 @@ impl Decoder {
                 }
                 // A table size update must precede all headers. `[RFC 7541 §4.2]`
                 0x20.. if head.bytes > 0 => return None,
-                0x20.. => self.max_bytes = number(&mut block, 5).filter(|bytes| *bytes <= TABLE_BYTES)?,
+                0x20.. => {
+                    self.max_bytes = read_integer(&mut block, 5).filter(|bytes| *bytes <= MAX_TABLE_BYTES)?
+                }
                 _ => head.add(&self.literal(&mut block, 4)?),
             }
             while self.bytes > self.max_bytes {
@@ -192,19 +194,19 @@ impl Decoder {
     }
 
     fn literal(&self, block: &mut &[u8], bits: u32) -> Option<Entry> {
-        let (named, name_bytes) = match number(block, bits)? {
-            0 => text(block).map(|name| (Field::named(&name), name.len()))?,
+        let (name_field, name_bytes) = match read_integer(block, bits)? {
+            0 => read_string(block).map(|name| (Field::from_name(&name), name.len()))?,
             position => self.entry(position).map(|entry| (entry.field.clone(), entry.name_bytes))?,
         };
-        Some(Entry::new(named, name_bytes, &text(block)?))
+        Some(Entry::new(name_field, name_bytes, &read_string(block)?))
     }
 }
 
 /// Reads an integer with a prefix of `bits` bits. `[RFC 7541 §5.1]`
-fn number(from: &mut &[u8], bits: u32) -> Option<usize> {
-    let most = (1 << bits) - 1;
-    let mut number = usize::from(from.try_get_u8().ok()?) & most;
-    if number < most {
+fn read_integer(from: &mut &[u8], bits: u32) -> Option<usize> {
+    let prefix_max = (1 << bits) - 1;
+    let mut number = usize::from(from.try_get_u8().ok()?) & prefix_max;
+    if number < prefix_max {
         return Some(number);
     }
     for shift in [0, 7, 14, 21] {
@@ -218,42 +220,42 @@ fn number(from: &mut &[u8], bits: u32) -> Option<usize> {
 }
 
 /// Reads a string. `[RFC 7541 §5.2]`
-fn text<'a>(from: &mut &'a [u8]) -> Option<Cow<'a, [u8]>> {
-    let (is_coded, length) = (*from.first()? >= 0x80, number(from, 7)?);
+fn read_string<'a>(from: &mut &'a [u8]) -> Option<Cow<'a, [u8]>> {
+    let (is_huffman, length) = (*from.first()? >= 0x80, read_integer(from, 7)?);
     let text = from.split_off(..length)?;
-    if is_coded { huffman::decode(text).map(Cow::Owned) } else { Some(Cow::Borrowed(text)) }
+    if is_huffman { huffman::decode(text).map(Cow::Owned) } else { Some(Cow::Borrowed(text)) }
 }
 
 /// Encodes the headers of a response, or trailers if there is no status.
 pub(super) fn encode(status: Option<StatusCode>, headers: &HeaderMap, out: &mut BytesMut) {
     match status {
-        Some(StatusCode::OK) => out.put_u8(0x80 | STATUS_OK as u8),
+        Some(StatusCode::OK) => out.put_u8(0x80 | STATUS_OK_INDEX as u8),
         Some(status) => {
-            put_number(STATUS_OK, 4, out);
-            put_text(status.as_str().as_bytes(), out);
+            put_integer(STATUS_OK_INDEX, 4, out);
+            put_string(status.as_str().as_bytes(), out);
         }
         None => {}
     }
     for (name, value) in headers {
         if name == CONTENT_TYPE {
-            put_number(CONTENT_TYPE_AT, 4, out);
+            put_integer(CONTENT_TYPE_INDEX, 4, out);
         } else {
-            put_number(0, 4, out);
-            put_text(name.as_ref(), out);
+            put_integer(0, 4, out);
+            put_string(name.as_ref(), out);
         }
-        put_text(value.as_bytes(), out);
+        put_string(value.as_bytes(), out);
     }
 }
 
-fn put_number(number: usize, bits: u32, out: &mut BytesMut) {
-    let most = (1 << bits) - 1;
-    out.put_u8(number.min(most) as u8);
-    if let Some(rest) = number.checked_sub(most) {
+fn put_integer(number: usize, bits: u32, out: &mut BytesMut) {
+    let prefix_max = (1 << bits) - 1;
+    out.put_u8(number.min(prefix_max) as u8);
+    if let Some(rest) = number.checked_sub(prefix_max) {
         prost::encoding::encode_varint(rest as u64, out);
     }
 }
 
-fn put_text(text: &[u8], out: &mut BytesMut) {
-    put_number(text.len(), 7, out);
+fn put_string(text: &[u8], out: &mut BytesMut) {
+    put_integer(text.len(), 7, out);
     out.extend_from_slice(text);
 }

@@ -36,8 +36,8 @@ pub(super) fn decode(text: &[u8]) -> Option<Vec<u8>> {
         for shift in (0..8).rev() {
             (length, rank) = (length + 1, 2 * rank + usize::from(byte >> shift & 1));
             let candidates = by_length.get(length)?;
-            if let Some(found) = candidates.get(rank) {
-                decoded.push(*found);
+            if let Some(symbol) = candidates.get(rank) {
+                decoded.push(*symbol);
                 (length, rank) = (0, 0);
             } else {
                 rank -= candidates.len();
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lengths_form_a_complete_code_together_with_the_end_mark() {
+    fn lengths_and_eos_form_a_complete_code() {
         assert_eq!(
             LENGTHS.iter().map(|length| 1_u64 << (MAX_CODE_BITS - length)).sum::<u64>() + 1,
             1 << MAX_CODE_BITS
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn the_example_of_the_standard_is_decoded_and_wrong_padding_is_refused() {
+    fn decodes_rfc_example_and_rejects_invalid_padding() {
         assert_eq!(decode(b"\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff").unwrap(), b"www.example.com");
         assert_eq!(decode(b"\x1f").unwrap(), b"a");
         for wrong in [&b"\x1e"[..], b"\x1f\xff", b"\xff\xff\xff\xff"] {

@@ -16,7 +16,7 @@ use crate::service::{Account, WindowGrant};
 pub(super) struct ReceiveWindows {
     /// The increment for the next connection-level WINDOW_UPDATE. Credit cannot be revoked, so the node shrinks the
     /// window by making this negative.
-    owed: i64,
+    pending_increment: i64,
     /// Bytes received in large `DATA` frames during the current interval.
     uploaded: usize,
     /// The budget's grant for the enlarged windows. Held until the client acknowledges that they have shrunk again.
@@ -31,7 +31,7 @@ impl ReceiveWindows {
     /// The initial state, just after the node has sent its first SETTINGS frame.
     pub(super) const fn new() -> Self {
         Self {
-            owed: 0,
+            pending_increment: 0,
             uploaded: 0,
             grant: None,
             is_grown: false,
@@ -41,7 +41,7 @@ impl ReceiveWindows {
     }
 
     pub(super) const fn on_data(&mut self, bytes: usize) {
-        self.owed += bytes as i64;
+        self.pending_increment += bytes as i64;
         if bytes >= MIN_UPLOAD_FRAME_BYTES {
             self.uploaded = self.uploaded.saturating_add(bytes);
         }
@@ -56,24 +56,24 @@ impl ReceiveWindows {
     }
 
     /// The window that the node enforces for a stream.
-    pub(super) const fn of_stream(&self, id: u32) -> usize {
+    pub(super) const fn stream_window(&self, id: u32) -> usize {
         if id <= self.grown_through { STREAM_WINDOW_BYTES + WINDOW_GROWTH_BYTES } else { STREAM_WINDOW_BYTES }
     }
 
     /// Whether a window update is due. It may be withheld until enough of the client's requests have finished.
-    pub(super) const fn owes_update(&self) -> bool {
-        self.owed >= CONNECTION_WINDOW_BYTES as i64 / 4
+    pub(super) const fn is_update_due(&self) -> bool {
+        self.pending_increment >= CONNECTION_WINDOW_BYTES as i64 / 4
     }
 
     /// Resizes the windows to fit the memory budget, and replenishes the connection window.
     pub(super) fn update(&mut self, account: &Arc<Account>, out: &mut Output) {
         match &self.grant {
             None if self.uploaded >= MIN_UPLOAD_BYTES => self.try_grow(account, out),
-            Some(grant) if self.is_grown && !grant.is_covered() => self.shrink(out),
+            Some(grant) if self.is_grown && !grant.fits_budget() => self.shrink(out),
             _ => {}
         }
-        if self.owes_update() && !account.is_saturated() {
-            out.window_update(0, u32::try_from(mem::take(&mut self.owed)).unwrap_or(u32::MAX));
+        if self.is_update_due() && !account.is_saturated() {
+            out.window_update(0, u32::try_from(mem::take(&mut self.pending_increment)).unwrap_or(u32::MAX));
         }
     }
 
@@ -93,14 +93,14 @@ impl ReceiveWindows {
         }
         self.is_grown = true;
         self.grown_through = u32::MAX;
-        self.owed += WINDOW_GROWTH_BYTES as i64;
+        self.pending_increment += WINDOW_GROWTH_BYTES as i64;
         self.announce(STREAM_WINDOW_BYTES + WINDOW_GROWTH_BYTES, out);
     }
 
     fn shrink(&mut self, out: &mut Output) {
         self.is_grown = false;
         self.uploaded = 0;
-        self.owed -= WINDOW_GROWTH_BYTES as i64;
+        self.pending_increment -= WINDOW_GROWTH_BYTES as i64;
         self.announce(STREAM_WINDOW_BYTES, out);
     }
 

@@ -10,12 +10,12 @@ use hyper::{HeaderMap, Request, Response, StatusCode};
 
 use super::discarded::Discarded;
 use super::frames::{
-    self, ACK, Code, END_HEADERS, END_STREAM, FIRST_WINDOW, Frame, MAX_31, Output, Violation,
+    self, ACK, Code, DEFAULT_WINDOW, END_HEADERS, END_STREAM, Frame, MAX_31, Output, Violation,
 };
 use super::hpack::{Decoder, Head};
 use super::receive_windows::ReceiveWindows;
 use super::stream::{Progress, Stream, Windows};
-use super::wakers::Woken;
+use super::wakers::WakeQueue;
 use crate::limits::windows::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 use crate::limits::{
     DEFAULT_CALLS_PER_CONNECTION, MAX_CALLS_PER_TURN, MAX_HTTP_HEADER_BYTES, MAX_HTTP2_OUTPUT_BYTES,
@@ -27,7 +27,7 @@ use crate::server::rpc::framing::Encoding;
 use crate::server::rpc::responses::Outgoing;
 use crate::service::{Account, GrpcCalls, Use};
 
-const LAST_PING: &[u8] = b"stopping";
+const SHUTDOWN_PING: &[u8] = b"stopping";
 
 const INVALID_SETTING: Violation = Violation(Code::Protocol, "invalid SETTINGS value");
 
@@ -40,19 +40,19 @@ pub(crate) struct Resources {
 
 impl Resources {
     /// Uses the default stream limit, and exports no metrics.
-    pub(crate) fn of(account: Arc<Account>) -> Self {
+    pub(crate) fn with_defaults(account: Arc<Account>) -> Self {
         Self { account, calls: Arc::default(), max_streams: DEFAULT_CALLS_PER_CONNECTION }
     }
 }
 
 pub(super) struct Session<A, F> {
-    answer: A,
+    handler: A,
     resources: Resources,
     pub(super) out: Output,
     decoder: Decoder,
     streams: BTreeMap<u32, Box<Stream<F>>>,
     pub(super) discarded: Discarded,
-    woken: Arc<Woken>,
+    woken: Arc<WakeQueue>,
     ready: VecDeque<u32>,
     /// The streams that are [`Progress::Blocked`], served round-robin.
     blocked: VecDeque<u32>,
@@ -62,15 +62,15 @@ pub(super) struct Session<A, F> {
     pub(super) receive_windows: ReceiveWindows,
     last_stream: u32,
     /// A header block awaiting `CONTINUATION`: the stream ID, the `END_STREAM` flag, and the bytes so far.
-    partial: Option<(u32, bool, Vec<u8>)>,
+    partial_headers: Option<(u32, bool, Vec<u8>)>,
     /// Whether a window update or a ping acknowledgement has shown that the client is reading.
-    pub(super) has_read: bool,
+    pub(super) is_client_reading: bool,
     has_preface: bool,
     is_closing: bool,
 }
 
 impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Session<A, F> {
-    pub(super) fn new(resources: Resources, answer: A) -> Self {
+    pub(super) fn new(resources: Resources, handler: A) -> Self {
         let settings = [
             (frames::MAX_CONCURRENT_STREAMS, resources.max_streams),
             (frames::INITIAL_WINDOW_SIZE, STREAM_WINDOW_BYTES),
@@ -78,9 +78,9 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         ];
         let mut out = Output::default();
         out.settings(&settings);
-        out.window_update(0, CONNECTION_WINDOW_BYTES - FIRST_WINDOW);
+        out.window_update(0, CONNECTION_WINDOW_BYTES - DEFAULT_WINDOW);
         Self {
-            answer,
+            handler,
             resources,
             out,
             decoder: Decoder::new(),
@@ -89,12 +89,12 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             woken: Arc::default(),
             ready: VecDeque::new(),
             blocked: VecDeque::new(),
-            windows: Windows { connection: FIRST_WINDOW.into(), initial: FIRST_WINDOW.into() },
+            windows: Windows { connection: DEFAULT_WINDOW.into(), initial: DEFAULT_WINDOW.into() },
             has_larger_windows: false,
             receive_windows: ReceiveWindows::new(),
             last_stream: 0,
-            partial: None,
-            has_read: false,
+            partial_headers: None,
+            is_client_reading: false,
             has_preface: false,
             is_closing: false,
         }
@@ -110,11 +110,11 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             }
             self.has_preface = true;
         }
-        self.woken.take(&mut self.ready);
+        self.woken.drain_into(&mut self.ready);
         // Limit only newly ready calls, so that busy streams cannot starve incoming frames.
-        let most =
+        let max_ready =
             self.ready.len() + if self.ready.len() < MAX_CALLS_PER_TURN { MAX_CALLS_PER_TURN } else { 16 };
-        while self.ready.len() < most {
+        while self.ready.len() < max_ready {
             let Some(frame) = Frame::split(input)? else { return Ok(true) };
             self.on_frame(frame)?;
         }
@@ -122,14 +122,15 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
     }
 
     fn on_frame(&mut self, frame: Frame<'_>) -> Result<(), Violation> {
-        if let Some((stream, is_last, mut block)) = self.partial.take() {
+        if let Some((stream, is_last, mut block)) = self.partial_headers.take() {
             block.extend_from_slice(frame.payload);
             return match frame.kind == frames::CONTINUATION && frame.stream == stream {
                 true => self.on_headers(frame, is_last, block),
                 false => Err(Violation(Code::Protocol, "expected a CONTINUATION frame")),
             };
         }
-        self.has_read |= frame.kind == frames::WINDOW_UPDATE || frame.kind == frames::PING && frame.has(ACK);
+        self.is_client_reading |=
+            frame.kind == frames::WINDOW_UPDATE || frame.kind == frames::PING && frame.has(ACK);
         let is_known = (1..=self.last_stream).contains(&frame.stream);
         match frame.kind {
             frames::DATA if is_known => self.on_data(frame)?,
@@ -138,16 +139,20 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
                 self.on_headers(frame, frame.has(END_STREAM), frame.content()?)?;
             }
             frames::PRIORITY_FRAME if frame.stream != 0 => frame.check_priority()?,
-            frames::RST_STREAM if is_known => frame.fixed::<4>().map(|_code| self.remove(frame.stream))?,
+            frames::RST_STREAM if is_known => {
+                frame.fixed_payload::<4>().map(|_code| self.remove(frame.stream))?
+            }
             frames::WINDOW_UPDATE if is_known || frame.stream == 0 => self.on_window_update(frame)?,
-            frames::PING if frame.has(ACK) && frame.payload == LAST_PING => self.close(Code::NoError, ""),
-            frames::PING if frame.stream == 0 && frame.has(ACK) => frame.fixed::<8>().map(drop)?,
+            frames::PING if frame.has(ACK) && frame.payload == SHUTDOWN_PING => self.close(Code::NoError, ""),
+            frames::PING if frame.stream == 0 && frame.has(ACK) => frame.fixed_payload::<8>().map(drop)?,
             frames::SETTINGS if frame.stream == 0 && frame.has(ACK) => {
-                frame.fixed::<0>()?;
+                frame.fixed_payload::<0>()?;
                 self.receive_windows.on_settings_ack(self.last_stream);
             }
             frames::SETTINGS if frame.stream == 0 => self.on_settings(frame.payload)?,
-            frames::PING if frame.stream == 0 => self.out.frame(frames::PING, ACK, 0, &frame.fixed::<8>()?),
+            frames::PING if frame.stream == 0 => {
+                self.out.frame(frames::PING, ACK, 0, &frame.fixed_payload::<8>()?)
+            }
             frames::GOAWAY if frame.stream == 0 => self.close(Code::NoError, ""),
             ..=frames::CONTINUATION => {
                 return Err(Violation(Code::Protocol, "a frame is not allowed on its stream"));
@@ -161,14 +166,14 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
     fn on_data(&mut self, frame: Frame<'_>) -> Result<(), Violation> {
         self.receive_windows.on_data(frame.payload.len());
         let data = frame.content()?;
-        self.pass(frame.stream, data, frame.payload.len() - data.len(), frame.has(END_STREAM));
+        self.deliver(frame.stream, data, frame.payload.len() - data.len(), frame.has(END_STREAM));
         Ok(())
     }
 
     /// Passes request data to its stream, which may have ended while the data was in flight.
-    fn pass(&mut self, id: u32, data: &[u8], padding: usize, is_last: bool) {
+    fn deliver(&mut self, id: u32, data: &[u8], padding: usize, is_last: bool) {
         let received = match self.streams.get_mut(&id) {
-            Some(stream) => stream.receive(data, padding, is_last, self.receive_windows.of_stream(id)),
+            Some(stream) => stream.receive(data, padding, is_last, self.receive_windows.stream_window(id)),
             None if self.discarded.receive(id, data.len() + padding, is_last, &mut self.out) => Ok(()),
             None => Err(Code::StreamClosed),
         };
@@ -203,7 +208,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
 
     /// Aborts streams that have been stalled for `time`, largest first, until `wanted` bytes are freed. Returns the
     /// number of streams aborted and bytes freed.
-    pub(super) fn end_stalled(&mut self, time: Duration, wanted: usize) -> (usize, usize) {
+    pub(super) fn abort_stalled(&mut self, time: Duration, wanted: usize) -> (usize, usize) {
         let mut stalled: Vec<_> =
             self.streams.iter().filter_map(|(id, stream)| Some((stream.stalled_bytes(time)?, *id))).collect();
         stalled.sort_unstable();
@@ -240,7 +245,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             return Err(Violation(Code::Protocol, "the request headers are longer than 16 KiB"));
         }
         if !frame.has(END_HEADERS) {
-            self.partial = Some((frame.stream, is_last, block.into()));
+            self.partial_headers = Some((frame.stream, is_last, block.into()));
             return Ok(());
         }
         let head = self
@@ -262,7 +267,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             return Err(Violation(Code::Protocol, "request headers on a stream ID that was already used"));
         }
         if is_last {
-            self.pass(frame.stream, &[], 0, true);
+            self.deliver(frame.stream, &[], 0, true);
         }
         Ok(())
     }
@@ -278,25 +283,30 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             if status == StatusCode::BAD_REQUEST { Code::Protocol } else { Code::NoError }
         };
         let request = head.into_request().map_err(|status| refuse(status, &HeaderMap::new()))?;
-        let counted = count_start(&self.resources.calls, request.uri().path());
+        let call_metrics = count_start(&self.resources.calls, request.uri().path());
         let Some(memory) = self.resources.account.try_take_now(Use::Arriving, bytes) else {
             let status =
                 if is_stream(request.uri().path()) { errors::busy() } else { errors::too_many_requests() };
-            if let Some(call) = counted {
+            if let Some(call) = call_metrics {
                 call.end(status.code as usize);
             }
-            let response = Encoding::of(request.headers()).failed(&status);
+            let response = Encoding::from_headers(request.headers()).error_response(&status);
             return Err(refuse(response.status(), response.headers()));
         };
-        let stream =
-            Stream::new((id, request), (&self.resources.account, memory), counted, &self.woken, &self.answer);
+        let stream = Stream::new(
+            (id, request),
+            (&self.resources.account, memory),
+            call_metrics,
+            &self.woken,
+            &self.handler,
+        );
         self.streams.insert(id, Box::new(stream));
         self.ready.push_back(id);
         Ok(())
     }
 
     fn on_window_update(&mut self, frame: Frame<'_>) -> Result<(), Violation> {
-        let bytes = i64::from(u32::from_be_bytes(frame.fixed()?) & MAX_31);
+        let bytes = i64::from(u32::from_be_bytes(frame.fixed_payload()?) & MAX_31);
         if bytes == 0 {
             return Err(Violation(Code::Protocol, "WINDOW_UPDATE with an increment of 0"));
         }
@@ -321,7 +331,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         for &[a, b, value @ ..] in settings {
             let value = i64::from(u32::from_be_bytes(value));
             match u16::from_be_bytes([a, b]) {
-                frames::HEADER_TABLE_SIZE => self.out.confirms_table_size = true,
+                frames::HEADER_TABLE_SIZE => self.out.needs_table_size_update = true,
                 frames::INITIAL_WINDOW_SIZE => {
                     check_window(value)?;
                     self.has_larger_windows |= mem::replace(&mut self.windows.initial, value) < value;
@@ -348,7 +358,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         {
             self.advance(id, true);
         }
-        self.woken.take(&mut self.ready);
+        self.woken.drain_into(&mut self.ready);
         for _ in 0..MAX_CALLS_PER_TURN {
             let Some(id) = self.ready.pop_front() else { break };
             self.advance(id, false);
@@ -361,7 +371,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
     pub(super) fn announce_close(&mut self) {
         if !self.is_closing {
             self.out.go_away(MAX_31, Code::NoError, "the node is shutting down");
-            self.out.frame(frames::PING, 0, 0, LAST_PING);
+            self.out.frame(frames::PING, 0, 0, SHUTDOWN_PING);
         }
     }
 
@@ -376,7 +386,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         stream.is_blocked &= !is_unblocked;
         match stream.advance(&mut self.out, &mut self.windows) {
             Progress::Blocked if !mem::replace(&mut stream.is_blocked, true) => self.blocked.push_back(id),
-            Progress::Blocked | Progress::Waits => {}
+            Progress::Blocked | Progress::Pending => {}
             Progress::Done => {
                 let request = stream.unfinished_request();
                 self.finish(id, request);
@@ -385,8 +395,8 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
     }
 
     /// Registers `task` to be woken when a call becomes ready. Returns `false` if a call is already ready.
-    pub(super) fn wait(&self, task: &Waker) -> bool {
-        self.ready.is_empty() && !self.can_unblock() && self.woken.wait(task)
+    pub(super) fn register_waker(&self, task: &Waker) -> bool {
+        self.ready.is_empty() && !self.can_unblock() && self.woken.register_waker(task)
     }
 
     /// Accepts no more calls. After an error, also ends the open calls.

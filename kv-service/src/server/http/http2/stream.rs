@@ -10,8 +10,8 @@ use hyper::body::Body;
 use hyper::{HeaderMap, Method, Request, Response};
 use tokio::time::Instant;
 
-use super::frames::{Code, DATA, END_STREAM, Output, PAYLOAD_BYTES};
-use super::wakers::{StreamWaker, Woken};
+use super::frames::{Code, DATA, END_STREAM, MAX_PAYLOAD_BYTES, Output};
+use super::wakers::{StreamWaker, WakeQueue};
 use crate::limits::{HTTP2_CALL_COST_BYTES, MAX_HTTP2_OUTPUT_BYTES, MAX_UNREAD_BYTES};
 use crate::server::http::calls::running_use;
 use crate::server::rpc::body::{Incoming, Pipe};
@@ -23,26 +23,26 @@ pub(super) struct Stream<F> {
     id: u32,
     state: State<F>,
     pipe: Arc<Pipe>,
-    queued: Arc<StreamWaker>,
+    stream_waker: Arc<StreamWaker>,
     pub(super) waker: Waker,
     /// The send window, relative to the client's initial window size, so that a SETTINGS change adjusts all streams at
     /// once.
     pub(super) credit: i64,
     /// Request bytes not yet credited back with a window update.
     received: usize,
-    has_whole_request: bool,
+    is_request_complete: bool,
     omits_body: bool,
     /// The original length of the data in `state`. All of it stays in memory until the last byte is sent.
     data_bytes: usize,
     /// When the stream started waiting for its own window, and the bytes sent since.
-    waiting: Option<(Instant, usize)>,
+    window_wait: Option<(Instant, usize)>,
     /// Whether the stream is in the queue for the connection's window.
     pub(super) is_blocked: bool,
     memory: Share,
     /// The category that `memory` is charged to while the handler runs.
-    running: Use,
+    running_category: Use,
     /// The metrics of a gRPC call.
-    counted: Option<GrpcCall>,
+    metrics: Option<GrpcCall>,
 }
 
 enum State<F> {
@@ -61,7 +61,7 @@ pub(super) struct Windows {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Progress {
     /// Waiting for the handler or the stream window.
-    Waits,
+    Pending,
     /// Waiting for the socket or the connection window.
     Blocked,
     Done,
@@ -74,31 +74,31 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
     pub(super) fn new(
         (id, request): (u32, Request<()>),
         (account, memory): (&Arc<Account>, Share),
-        counted: Option<GrpcCall>,
-        woken: &Arc<Woken>,
-        answer: impl FnOnce(Request<Incoming>) -> F,
+        metrics: Option<GrpcCall>,
+        woken: &Arc<WakeQueue>,
+        handler: impl FnOnce(Request<Incoming>) -> F,
     ) -> Self {
-        let queued = StreamWaker::queued(id, woken);
-        let waker = Waker::from(Arc::clone(&queued));
+        let stream_waker = StreamWaker::queued(id, woken);
+        let waker = Waker::from(Arc::clone(&stream_waker));
         let (pipe, omits_body) = (Pipe::new(account, waker.clone()), request.method() == Method::HEAD);
-        let running = running_use(request.uri().path());
-        let state = State::Running(Box::pin(answer(request.map(|()| Incoming::Http2(Arc::clone(&pipe))))));
+        let running_category = running_use(request.uri().path());
+        let state = State::Running(Box::pin(handler(request.map(|()| Incoming::Http2(Arc::clone(&pipe))))));
         Self {
             id,
             state,
             pipe,
-            queued,
+            stream_waker,
             waker,
             credit: 0,
             received: 0,
-            has_whole_request: false,
+            is_request_complete: false,
             omits_body,
             data_bytes: 0,
-            waiting: None,
+            window_wait: None,
             is_blocked: false,
             memory,
-            running,
-            counted,
+            running_category,
+            metrics,
         }
     }
 
@@ -111,17 +111,17 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
         window: usize,
     ) -> Result<(), Code> {
         self.received += data.len() + padding;
-        if self.has_whole_request {
+        if self.is_request_complete {
             return Err(Code::StreamClosed);
         }
         if self.received > window {
             return Err(Code::FlowControl);
         }
-        self.has_whole_request = is_last;
+        self.is_request_complete = is_last;
         if is_last && matches!(self.state, State::Running(_)) {
-            self.memory.use_for(self.running);
+            self.memory.set_purpose(self.running_category);
         }
-        if let Some(call) = &self.counted {
+        if let Some(call) = &self.metrics {
             call.received(data.len());
         }
         self.pipe.push(data, padding, is_last);
@@ -130,24 +130,24 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
 
     /// Runs the handler, and adds as much of the response to `out` as the windows allow.
     pub(super) fn advance(&mut self, out: &mut Output, windows: &mut Windows) -> Progress {
-        self.queued.dequeue();
+        self.stream_waker.dequeue();
         let progress = self.respond(out, windows);
         if progress != Progress::Done
-            && !self.has_whole_request
+            && !self.is_request_complete
             && let Some(bytes) = self.pipe.window_update()
         {
             self.received -= bytes;
             out.window_update(self.id, bytes as u32);
         }
         if progress != Progress::Done && matches!(self.state, State::Sending(..)) {
-            self.memory.use_for(Use::Unread);
+            self.memory.set_purpose(Use::Unread);
         }
         progress
     }
 
     /// The used part of the request's window, or `None` if the request is complete.
     pub(super) fn unfinished_request(&self) -> Option<usize> {
-        (!self.has_whole_request).then_some(self.received)
+        (!self.is_request_complete).then_some(self.received)
     }
 
     pub(super) fn note_progress(&self) {
@@ -159,7 +159,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
     /// Returns the size of the unread responses if the stream is stalled: its own window has let less than
     /// [`MAX_UNREAD_BYTES`] through in `time`, although the connection could have sent more.
     pub(super) fn stalled_bytes(&self, time: Duration) -> Option<usize> {
-        self.waiting.filter(|(since, _)| since.elapsed() >= time)?;
+        self.window_wait.filter(|(since, _)| since.elapsed() >= time)?;
         Some(match &self.state {
             State::Sending(Outgoing::Stream(stream), _) => stream.unread(),
             _ => self.data_bytes,
@@ -177,8 +177,8 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
     fn reset(&mut self, result: status::Code, out: &mut Output) -> Progress {
         let code = if result == status::Code::DeadlineExceeded { Code::Cancel } else { Code::Internal };
         out.reset(self.id, code);
-        self.has_whole_request = true;
-        if let Some(call) = self.counted.take() {
+        self.is_request_complete = true;
+        if let Some(call) = self.metrics.take() {
             call.end(result as usize);
         }
         Progress::Done
@@ -186,7 +186,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
 
     /// Records the status from the response's final headers in the metrics.
     fn end(&mut self, headers: &HeaderMap) -> Progress {
-        if let Some(call) = self.counted.take() {
+        if let Some(call) = self.metrics.take() {
             call.end(result_code(headers));
         }
         Progress::Done
@@ -198,7 +198,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
             match &mut self.state {
                 State::Running(handler) => {
                     let Poll::Ready(response) = handler.as_mut().poll(&mut context) else {
-                        return Progress::Waits;
+                        return Progress::Pending;
                     };
                     let is_last = self.omits_body || response.body().is_end_stream();
                     out.headers(self.id, Some(response.status()), response.headers(), is_last);
@@ -212,20 +212,21 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
                     self.state = State::Sending(response.into_body(), Bytes::new());
                 }
                 State::Sending(_, data) if !data.is_empty() => {
-                    let Ok(own @ 1..) = usize::try_from(windows.initial + self.credit) else {
-                        self.waiting.get_or_insert_with(|| (Instant::now(), 0));
-                        return Progress::Waits;
+                    let Ok(stream_window @ 1..) = usize::try_from(windows.initial + self.credit) else {
+                        self.window_wait.get_or_insert_with(|| (Instant::now(), 0));
+                        return Progress::Pending;
                     };
                     if windows.connection == 0 || out.bytes.len() >= MAX_HTTP2_OUTPUT_BYTES {
-                        self.waiting = None;
+                        self.window_wait = None;
                         return Progress::Blocked;
                     }
-                    let length = data.len().min(PAYLOAD_BYTES).min(own).min(windows.connection as usize);
+                    let length =
+                        data.len().min(MAX_PAYLOAD_BYTES).min(stream_window).min(windows.connection as usize);
                     out.data(self.id, &data[..length]);
-                    self.waiting = self.waiting.map(|(since, sent)| (since, sent + length));
-                    self.waiting.take_if(|(_, sent)| *sent >= MAX_UNREAD_BYTES);
+                    self.window_wait = self.window_wait.map(|(since, sent)| (since, sent + length));
+                    self.window_wait.take_if(|(_, sent)| *sent >= MAX_UNREAD_BYTES);
                     data.advance(length);
-                    if let Some(call) = &self.counted {
+                    if let Some(call) = &self.metrics {
                         call.sent(length);
                     }
                     self.credit -= length as i64;
@@ -235,8 +236,8 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
                     // Drop the empty slice: it still holds memory that the handler may be waiting for.
                     *data = Bytes::new();
                     let Poll::Ready(frame) = Pin::new(body).poll_frame(&mut context) else {
-                        self.waiting = None;
-                        return Progress::Waits;
+                        self.window_wait = None;
+                        return Progress::Pending;
                     };
                     let frame = match frame {
                         Some(Ok(frame)) => frame,

@@ -12,13 +12,13 @@ use crate::server::rpc::framing::Encoding;
 use crate::server::rpc::status::{self, Status};
 use crate::service::Budget;
 
-type Answer = Pin<Box<dyn Future<Output = Response<Outgoing>> + Send>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Response<Outgoing>> + Send>>;
 
 /// The headers `:method: POST`, `:scheme: http` and `:path: /`.
 const POST: &[u8] = &[0x83, 0x86, 0x84];
 
 /// Answers with the header `token` and the body of the request. With the header `early`, reads no body.
-fn echo(mut request: Request<Incoming>) -> Answer {
+fn echo(mut request: Request<Incoming>) -> ResponseFuture {
     Box::pin(async move {
         if request.headers().contains_key("early") {
             return Response::new(Outgoing::Message("refused".into()));
@@ -32,17 +32,17 @@ fn echo(mut request: Request<Incoming>) -> Answer {
 }
 
 struct Peer {
-    session: Session<fn(Request<Incoming>) -> Answer, Answer>,
+    session: Session<fn(Request<Incoming>) -> ResponseFuture, ResponseFuture>,
     budget: Arc<Budget>,
 }
 
 impl Peer {
     fn new() -> Self {
-        Self::within(Budget::new(8 << 20))
+        Self::with_budget(Budget::new(8 << 20))
     }
 
-    fn within(budget: Arc<Budget>) -> Self {
-        let mut session = Session::new(Resources::of(budget.open_account()), echo as _);
+    fn with_budget(budget: Arc<Budget>) -> Self {
+        let mut session = Session::new(Resources::with_defaults(budget.open_account()), echo as _);
         session.receive(&mut &*PREFACE).unwrap();
         session.out.bytes.clear();
         Self { session, budget }
@@ -61,13 +61,13 @@ impl Peer {
     /// Sends a request at once. The stream stays open.
     fn upload(&mut self, stream: u32, bytes: usize) {
         self.send(HEADERS, END_HEADERS, stream, POST);
-        for _ in 0..bytes / PAYLOAD_BYTES {
-            self.send(DATA, 0, stream, &[0; PAYLOAD_BYTES]);
+        for _ in 0..bytes / MAX_PAYLOAD_BYTES {
+            self.send(DATA, 0, stream, &[0; MAX_PAYLOAD_BYTES]);
         }
     }
 
     /// The stream window that the node has announced since the last call.
-    fn new_window(&mut self) -> Option<usize> {
+    fn announced_window(&mut self) -> Option<usize> {
         self.take(SETTINGS).last_chunk().map(|value| u32::from_be_bytes(*value) as usize)
     }
 
@@ -85,7 +85,7 @@ impl Peer {
             while let Some(frame) = Frame::split(&mut rest).unwrap() {
                 payloads.extend(frame.payload.iter().filter(|_| frame.kind == kind));
             }
-            if self.session.wait(Waker::noop()) {
+            if self.session.register_waker(Waker::noop()) {
                 return payloads;
             }
         }
@@ -134,7 +134,7 @@ fn a_response_stays_within_both_windows() {
 }
 
 #[test]
-fn a_mistake_in_one_call_ends_only_that_call() {
+fn stream_error_ends_only_that_call() {
     let mut peer = Peer::new();
     peer.send(HEADERS, END_HEADERS, 1, POST);
     (0..=STREAM_WINDOW_BYTES / 1000).for_each(|_| peer.send(DATA, 0, 1, &[0; 1000]));
@@ -147,24 +147,24 @@ fn a_mistake_in_one_call_ends_only_that_call() {
 
 #[test]
 fn a_response_that_fails_inside_a_message_is_reset() {
-    for (encoding, is_whole, result, expected) in [
+    for (encoding, is_complete, result, expected) in [
         (Encoding::Grpc, false, status::Code::DeadlineExceeded, Some(Code::Cancel)),
         (Encoding::Grpc, false, status::Code::Unavailable, Some(Code::Internal)),
         (Encoding::Json, false, status::Code::Unavailable, Some(Code::Internal)),
         (Encoding::Grpc, true, status::Code::Unavailable, None),
     ] {
         let account = Budget::new(8 << 20).open_account();
-        let answer = |_| {
-            std::future::ready(encoding.stream(&account, |answers| async move {
-                answers.begin_message();
-                answers.send_part("part");
-                if is_whole {
-                    answers.end_message();
+        let handler = |_| {
+            std::future::ready(encoding.stream(&account, |responses| async move {
+                responses.begin_message();
+                responses.send_part("part");
+                if is_complete {
+                    responses.end_message();
                 }
                 Err(Status::new(result, "failed"))
             }))
         };
-        let mut session = Session::new(Resources::of(Arc::clone(&account)), answer);
+        let mut session = Session::new(Resources::with_defaults(Arc::clone(&account)), handler);
         let mut request = Output::default();
         request.frame(HEADERS, END_HEADERS | END_STREAM, 1, POST);
         session.receive(&mut &[PREFACE, &request.bytes].concat()[..]).unwrap();
@@ -185,7 +185,7 @@ fn a_stalled_grpc_response_is_reset() {
     peer.send(HEADERS, END_HEADERS, 1, b"\x83\x86\x04\x14/etcdserverpb.KV/Put");
     peer.send(DATA, END_STREAM, 1, &[0; 100]);
     assert_eq!(peer.take(DATA).len(), 10);
-    peer.session.end_stalled(std::time::Duration::ZERO, 1);
+    peer.session.abort_stalled(std::time::Duration::ZERO, 1);
     assert_eq!(peer.take(RST_STREAM), [0, 0, 0, Code::Internal as u8]);
 }
 
@@ -193,59 +193,64 @@ const GROWN_WINDOW: usize = STREAM_WINDOW_BYTES + WINDOW_GROWTH_BYTES;
 
 #[test]
 fn after_one_upload_the_largest_request_fits_both_windows() {
-    let mut peer = Peer::within(Budget::new(256 << 20));
+    let mut peer = Peer::with_budget(Budget::new(256 << 20));
     peer.upload(1, STREAM_WINDOW_BYTES);
     assert!(peer.take(WINDOW_UPDATE).ends_with(&(GROWN_WINDOW as u32).to_be_bytes()));
     peer.upload(3, GROWN_WINDOW);
     assert!(peer.take(RST_STREAM).is_empty());
-    peer.upload(5, GROWN_WINDOW + PAYLOAD_BYTES);
+    peer.upload(5, GROWN_WINDOW + MAX_PAYLOAD_BYTES);
     assert_eq!(peer.take(RST_STREAM), [0, 0, 0, Code::FlowControl as u8]);
 }
 
 #[test]
 fn windows_shrink_when_memory_gets_short_and_requests_in_transit_still_arrive() {
     for shortage in [None, Some((Use::Running, 96 << 20)), Some((Use::Unread, 250 << 20))] {
-        let mut peer = Peer::within(Budget::new(256 << 20));
+        let mut peer = Peer::with_budget(Budget::new(256 << 20));
         peer.upload(1, STREAM_WINDOW_BYTES);
-        assert_eq!(peer.new_window(), Some(GROWN_WINDOW));
+        assert_eq!(peer.announced_window(), Some(GROWN_WINDOW));
         let held = shortage.map(|(purpose, bytes)| peer.budget.open_account().charge(purpose, bytes));
         if held.is_none() {
             peer.budget.limit_to(64 << 20, false);
         }
-        assert_eq!(peer.new_window(), Some(STREAM_WINDOW_BYTES));
+        assert_eq!(peer.announced_window(), Some(STREAM_WINDOW_BYTES));
         peer.upload(3, 1 << 20);
-        assert!(!peer.session.receive_windows.owes_update(), "the connection window shrinks too");
+        assert!(!peer.session.receive_windows.is_update_due(), "the connection window shrinks too");
         peer.acknowledge_settings();
         peer.send(DATA, 0, 3, b"late");
         assert!(peer.take(RST_STREAM).is_empty());
-        peer.upload(5, STREAM_WINDOW_BYTES + PAYLOAD_BYTES);
+        peer.upload(5, STREAM_WINDOW_BYTES + MAX_PAYLOAD_BYTES);
         assert_eq!(peer.take(RST_STREAM), [0, 0, 0, Code::FlowControl as u8]);
     }
 }
 
 #[test]
-fn an_idle_connection_leaves_its_grown_windows_to_another() {
+fn idle_connection_releases_its_window_grant() {
     let budget = Budget::new(3 * WINDOW_GROWTH_BYTES);
-    let mut first = Peer::within(Arc::clone(&budget));
-    let mut second = Peer::within(budget);
+    let mut first = Peer::with_budget(Arc::clone(&budget));
+    let mut second = Peer::with_budget(budget);
     first.upload(1, STREAM_WINDOW_BYTES);
-    assert_eq!(first.new_window(), Some(GROWN_WINDOW));
+    assert_eq!(first.announced_window(), Some(GROWN_WINDOW));
     second.upload(1, STREAM_WINDOW_BYTES);
-    assert_eq!(second.new_window(), None);
+    assert_eq!(second.announced_window(), None);
     for expected in [None, Some(STREAM_WINDOW_BYTES)] {
         first.session.receive_windows.end_interval(&mut first.session.out);
-        assert_eq!(first.new_window(), expected);
+        assert_eq!(first.announced_window(), expected);
     }
     first.acknowledge_settings();
     second.upload(3, STREAM_WINDOW_BYTES);
-    assert_eq!(second.new_window(), Some(GROWN_WINDOW));
+    assert_eq!(second.announced_window(), Some(GROWN_WINDOW));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_closing_connection_still_takes_the_frames_of_a_distant_client() {
+async fn closing_connection_still_accepts_delayed_frames() {
     let (mut client, socket) = duplex(4096);
     let (_stop, stopping) = watch::channel(false);
-    tokio::spawn(serve(Box::new(socket), Resources::of(Budget::new(0).open_account()), stopping, echo));
+    tokio::spawn(serve(
+        Box::new(socket),
+        Resources::with_defaults(Budget::new(0).open_account()),
+        stopping,
+        echo,
+    ));
     let mut out = Output::default();
     out.go_away(0, Code::NoError, "");
     client.write_all(&[PREFACE, &out.bytes.split()].concat()).await.unwrap();
@@ -284,7 +289,7 @@ fn a_client_can_finish_a_request_that_the_node_has_answered_early() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_requests_after_early_answers_are_limited_in_number_and_in_time() {
+async fn draining_after_early_responses_is_bounded_in_count_and_time() {
     let mut peer = Peer::new();
     let mut resets = 0;
     for stream in (1..).step_by(2).take(MAX_DISCARDED_REQUESTS_PER_CONNECTION + 5) {
@@ -342,12 +347,17 @@ fn malformed_headers_reset_their_call() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_client_that_sends_no_window_updates_gets_its_whole_answer() {
+async fn slow_client_without_window_updates_gets_the_full_response() {
     const BYTES: usize = 12 << 20;
     // The pipe holds as much as the buffers of the kernel.
     let ((mut client, socket), (_stop, stopping)) = (duplex(8 << 20), watch::channel(false));
-    let answer = |_| std::future::ready(Response::new(Outgoing::Text(vec![0; BYTES].into())));
-    tokio::spawn(serve(Box::new(socket), Resources::of(Budget::new(0).open_account()), stopping, answer));
+    let handler = |_| std::future::ready(Response::new(Outgoing::Text(vec![0; BYTES].into())));
+    tokio::spawn(serve(
+        Box::new(socket),
+        Resources::with_defaults(Budget::new(0).open_account()),
+        stopping,
+        handler,
+    ));
     let mut out = Output::default();
     out.frame(SETTINGS, 0, 0, &[0, 4, 0x7f, 0, 0, 0]);
     out.window_update(0, 1 << 30);
@@ -374,7 +384,12 @@ async fn a_slow_client_that_sends_no_window_updates_gets_its_whole_answer() {
 async fn a_client_that_sends_pings_without_reading_needs_little_memory_and_is_disconnected() {
     let ((mut client, socket), budget) = (duplex(4096), Budget::new(8 << 20));
     let (_stop, stopping) = watch::channel(false);
-    let served = tokio::spawn(serve(Box::new(socket), Resources::of(budget.open_account()), stopping, echo));
+    let served = tokio::spawn(serve(
+        Box::new(socket),
+        Resources::with_defaults(budget.open_account()),
+        stopping,
+        echo,
+    ));
     let mut pings = Output::default();
     (0..100_000).for_each(|_| pings.frame(PING, 0, 0, &[0; 8]));
     assert!(timeout(HTTP2_PING_INTERVAL, client.write_all(&[PREFACE, &pings.bytes].concat())).await.is_err());

@@ -7,7 +7,7 @@ use std::task::{Wake, Waker};
 
 /// A FIFO queue of woken streams.
 #[derive(Default)]
-pub(super) struct Woken(Mutex<State>);
+pub(super) struct WakeQueue(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -16,21 +16,21 @@ struct State {
     task: Option<Waker>,
 }
 
-impl Woken {
+impl WakeQueue {
     fn state(&self) -> MutexGuard<'_, State> {
         // A panic never leaves the state invalid, so a poisoned lock is safe to use.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Moves the woken streams to the end of `ready`.
-    pub(super) fn take(&self, ready: &mut VecDeque<u32>) {
+    pub(super) fn drain_into(&self, ready: &mut VecDeque<u32>) {
         let mut state = self.state();
         state.task = None;
         ready.append(&mut state.streams);
     }
 
     /// Registers `task` to be woken with the next stream. Returns `false` if a stream is already queued.
-    pub(super) fn wait(&self, task: &Waker) -> bool {
+    pub(super) fn register_waker(&self, task: &Waker) -> bool {
         let mut state = self.state();
         state.task = state.streams.is_empty().then(|| task.clone());
         state.task.is_some()
@@ -41,12 +41,12 @@ impl Woken {
 pub(super) struct StreamWaker {
     stream: u32,
     is_queued: AtomicBool,
-    woken: Arc<Woken>,
+    woken: Arc<WakeQueue>,
 }
 
 impl StreamWaker {
     /// Creates the waker of a stream that is already in the queue of its connection.
-    pub(super) fn queued(stream: u32, woken: &Arc<Woken>) -> Arc<Self> {
+    pub(super) fn queued(stream: u32, woken: &Arc<WakeQueue>) -> Arc<Self> {
         Arc::new(Self { stream, is_queued: AtomicBool::new(true), woken: Arc::clone(woken) })
     }
 

@@ -18,12 +18,12 @@ pub(super) struct Origin {
 
 impl Origin {
     /// Returns `None` until the node has joined a cluster.
-    pub(super) fn of(api: &Api) -> Option<Self> {
+    pub(super) fn for_request(api: &Api) -> Option<Self> {
         let service = &api.service;
         let access = service.access();
         let needs_tls = service.parts().advertised.client.is_encrypted();
-        let certified = api.certificate_user().and_then(|name| access.find(name));
-        let logs_in_by_certificate = needs_tls && certified.is_some_and(|(user, _)| user == api.user);
+        let certificate_user = api.certificate_user().and_then(|name| access.find(name));
+        let logs_in_by_certificate = needs_tls && certificate_user.is_some_and(|(user, _)| user == api.user);
         Some(Self {
             cluster_id: service.cluster_id()?.to_string(),
             endpoint: shell_bytes(service.local().client_address.as_bytes()),

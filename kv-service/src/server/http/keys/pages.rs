@@ -65,12 +65,12 @@ impl<'a> Reader<'a> {
             stale: self.is_stale,
             contents,
         };
-        serde_json::to_vec(&Served { page, origin: Origin::of(self.api) })
+        serde_json::to_vec(&Served { page, origin: Origin::for_request(self.api) })
             .expect("strings and numbers always serialize")
     }
 
     fn level(&self, query: &Query) -> Vec<u8> {
-        let Level { entries, keys, next } = self.view.level(&query.prefix, &query.from, query.limit);
+        let Level { entries, keys, next } = self.view.list_level(&query.prefix, &query.from, query.limit);
         let entry = |entry| match entry {
             LevelEntry::Directory { prefix, keys } => page::Entry::Directory { prefix: Binary(prefix), keys },
             LevelEntry::Key { key, meta, value } => page::Entry::Key {
@@ -85,16 +85,18 @@ impl<'a> Reader<'a> {
     }
 
     fn changes(&self, Changes { revisions, next }: Changes, requested: &[u8]) -> Vec<u8> {
-        let revisions = revisions.into_iter().map(|found| self.revision(found, requested.len())).collect();
+        let revisions =
+            revisions.into_iter().map(|changes| self.revision(changes, requested.len())).collect();
         self.encode(page::Changes { revisions, next: next.map(Number) })
     }
 
-    fn revision(&self, found: Revision, requested_bytes: usize) -> page::Revision {
-        let Revision { revision, count, has_puts, has_deletions, listed, mut common } = found;
+    fn revision(&self, changes: Revision, min_prefix_len: usize) -> page::Revision {
+        let Revision { revision, count, has_puts, has_deletions, listed, common_prefix: mut common } =
+            changes;
         if count > 1 {
             // Users delete by directory, so cut the common prefix back to its last slash.
             let directory = common.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
-            common.truncate(directory.max(requested_bytes));
+            common.truncate(directory.max(min_prefix_len));
         }
         let change = |(key, value): (Vec<u8>, Option<bytes::Bytes>)| page::Change {
             key: Binary(key),
@@ -116,7 +118,7 @@ impl<'a> Reader<'a> {
     }
 
     fn value(&self, key: &[u8], revision: u64) -> Result<Vec<u8>, Status> {
-        let Some(found) = self.view.version(key, revision).map_err(errors::access)? else {
+        let Some(stored) = self.view.version(key, revision).map_err(errors::access)? else {
             let oldest = self.store.stats().oldest_revision;
             let reason = match revision < oldest {
                 true => format!("the history before revision {oldest} is compacted"),
@@ -125,12 +127,12 @@ impl<'a> Reader<'a> {
             return Err(Status::new(Code::NotFound, reason));
         };
         // Reserve memory for a copy of the value, its base64 encoding, and the JSON page.
-        let _memory = self.api.reserve(Use::Results, 4 * found.value.len())?;
-        let lease = Some(found.meta.lease).filter(|lease| *lease != 0);
+        let _memory = self.api.reserve(Use::Results, 4 * stored.value.len())?;
+        let lease = Some(stored.meta.lease).filter(|lease| *lease != 0);
         Ok(self.encode(page::Version {
-            value: Binary(found.value.to_vec()),
-            create_revision: Number(found.meta.create_revision),
-            version: found.meta.version,
+            value: Binary(stored.value.to_vec()),
+            create_revision: Number(stored.meta.create_revision),
+            version: stored.meta.version,
             lease: lease.map(|lease| format!("{lease:x}")),
             lease_ttl_ms: lease.and_then(|lease| self.store.lease(lease)).map(|lease| lease.ttl_ms),
         }))

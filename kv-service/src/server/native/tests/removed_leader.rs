@@ -14,12 +14,14 @@ use super::*;
 struct Wire {
     from: NodeId,
     to: mpsc::Sender<TransportEvent>,
-    has_lost_order: bool,
+    dropped_timeout_now: bool,
 }
 
 impl Transport for Wire {
     fn send(&mut self, to: NodeId, message: Message) -> Result<(), SendError> {
-        if matches!(message, Message::TimeoutNow(_)) && !std::mem::replace(&mut self.has_lost_order, true) {
+        if matches!(message, Message::TimeoutNow(_))
+            && !std::mem::replace(&mut self.dropped_timeout_now, true)
+        {
             return Ok(());
         }
         let event = TransportEvent::Message { from: self.from, message };
@@ -37,21 +39,21 @@ impl Transport for Wire {
     fn refuse_snapshot(&mut self, _transfer: TransferId) {}
 }
 
-fn is_without(seen: &Observation, node: NodeId) -> bool {
-    seen.configuration_committed
-        && seen.configuration.as_ref().is_some_and(|members| members.member(node).is_none())
+fn is_removed(observation: &Observation, node: NodeId) -> bool {
+    observation.configuration_committed
+        && observation.configuration.as_ref().is_some_and(|members| members.member(node).is_none())
 }
 
 // This test uses the real clock, because the consensus module also uses the real clock.
 #[tokio::test]
 async fn the_removal_of_a_leader_is_answered_after_it_has_stopped_leading() {
     let [first, second] = [1, 2].map(|id| NodeId::new(id).expect("it is not 0"));
-    let [one, other] = [node::channels(), node::channels()];
-    let [to_first, to_second] = [&one, &other].map(|(sinks, _)| sinks.transport.clone());
-    let wire = |from, to| Wire { from, to, has_lost_order: false };
-    let leader = consensus(first, wire(first, to_second.clone()), one);
-    let _follower = consensus(second, wire(second, to_first), other);
-    found(&leader, first, 1).await;
+    let [first_channels, second_channels] = [node::channels(), node::channels()];
+    let [to_first, to_second] = [&first_channels, &second_channels].map(|(sinks, _)| sinks.transport.clone());
+    let wire = |from, to| Wire { from, to, dropped_timeout_now: false };
+    let leader = start_consensus(first, wire(first, to_second.clone()), first_channels);
+    let _follower = start_consensus(second, wire(second, to_first), second_channels);
+    bootstrap(&leader, first, 1).await;
     let cluster_id = leader.observe().borrow().cluster_id.expect("it was founded");
     to_second.send(TransportEvent::Greeted { cluster_id }).await.expect("the node runs");
     leader.change_members(vec![configuration::MemberChange::Put(voter(second))]).await.expect("both agree");
@@ -67,16 +69,16 @@ async fn the_removal_of_a_leader_is_answered_after_it_has_stopped_leading() {
         .unwrap();
     // Another client repeats the request, as if it had lost the response.
     let (mut other_client, _served) = node.connect().await;
-    observed.wait_for(|seen| is_without(seen, first)).await.expect("the node runs");
-    let again = frame(&encode_head(&Request { id: 1, deadline_ms: 0, user: None, body }));
-    let refused = loop {
-        other_client.write_all(&again).await.unwrap();
-        let refused = reply(&mut other_client).await.result;
-        if refused != Err(Refusal::NotApplied(Reason::Transferring)) {
-            break refused;
+    observed.wait_for(|observation| is_removed(observation, first)).await.expect("the node runs");
+    let retry = frame(&encode_head(&Request { id: 1, deadline_ms: 0, user: None, body }));
+    let result = loop {
+        other_client.write_all(&retry).await.unwrap();
+        let result = reply(&mut other_client).await.result;
+        if result != Err(Refusal::NotApplied(Reason::Transferring)) {
+            break result;
         }
     };
-    assert_ne!(observed.borrow().role, RoleName::Leader, "{refused:?}");
+    assert_ne!(observed.borrow().role, RoleName::Leader, "{result:?}");
     assert_eq!(reply(&mut client).await.result, Ok(Answer::MembersChanged));
     assert_ne!(observed.borrow().role, RoleName::Leader);
 }

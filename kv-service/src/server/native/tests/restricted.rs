@@ -13,7 +13,7 @@ async fn a_restricted_connection_deletes_keys_but_adds_none() {
     let resources = Client::new(&node.context.service.parts().budget, None);
     resources.memory.mark_restricted();
     let (mut client, _served) = node.dial_as(Capacity::NoMemory, Arc::clone(&resources));
-    shake_hands(&mut client).await;
+    client_handshake(&mut client).await;
     for (operation, refusal) in
         [(Operation::delete(b"k"), None), (Operation::put(b"k", b"v"), Some(Refusal::Busy))]
     {

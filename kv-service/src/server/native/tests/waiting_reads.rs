@@ -17,7 +17,7 @@ pub(super) fn request(id: u64, body: Body, command: Vec<u8>) -> WriteBuffer {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_read_counts_in_the_budget_while_it_waits_and_leaves_its_queue_at_its_deadline() {
+async fn a_queued_read_holds_memory_until_its_deadline() {
     let node = Node::start().await;
     let (service, (mut client, _served)) = (&node.context.service, node.connect().await);
     for lease in 1..=100 {

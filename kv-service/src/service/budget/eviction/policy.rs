@@ -95,7 +95,7 @@ struct Candidate {
 fn victims(
     mut candidates: Vec<Candidate>,
     other_shortfall: Option<usize>,
-    tolerated: usize,
+    tolerated_bytes: usize,
     target: usize,
 ) -> Vec<Candidate> {
     let shortfalls = candidates.iter().filter_map(|candidate| candidate.shortfall);
@@ -107,7 +107,7 @@ fn victims(
         Some(_) => 0,
         None => refused.map(|candidate| candidate.bytes).min().unwrap_or(0),
     };
-    candidates.retain(|candidate| candidate.bytes > 2 * smallest_refused + tolerated);
+    candidates.retain(|candidate| candidate.bytes > 2 * smallest_refused + tolerated_bytes);
 
     // Candidates that together hold less than the shortfall did not cause it.
     if candidates.iter().map(|candidate| candidate.bytes).sum::<usize>() < shortfall {

@@ -14,7 +14,7 @@ impl Client {
     /// Sends a burst of writes, then pauses. Each write has a unique value, under which its send time is recorded.
     pub(super) async fn write_burst(&mut self) {
         for _ in 0..self.dice.pick(&[1, 3, 12]) {
-            let value = self.value();
+            let value = self.unique_value();
             let now = self.now();
             self.ledger.borrow_mut().sent_at.insert(value.clone(), now);
             let key = format!("k/a{}", self.dice.below(4));
@@ -26,15 +26,15 @@ impl Client {
             }
             let node = self.any_node();
             _ = self.transact(node, &transaction(writes)).await;
-            self.pause(200).await;
+            self.sleep_up_to(200).await;
         }
         let quiet_ms = self.dice.pick(&[100, 100, 2000, 2000, 14_000]);
-        self.pause(quiet_ms).await;
+        self.sleep_up_to(quiet_ms).await;
     }
 
     /// Waits until no node reports a problem in its status note.
     pub(super) async fn audit_backup(&mut self) {
-        let nodes = self.ledger.borrow().loads.len();
+        let nodes = self.ledger.borrow().snapshot_loads.len();
         for address in (0..nodes).map(client_address) {
             let client = kv_client::Client::with_connector(
                 [&address],
@@ -47,7 +47,7 @@ impl Client {
                     Ok(None) => break,
                     other => tracing::info!(address, ?other, "waiting for the status note to clear"),
                 }
-                self.pause(1000).await;
+                self.sleep_up_to(1000).await;
             }
         }
     }

@@ -17,7 +17,7 @@ const LOCK: &[u8] = b"lock";
 impl Client {
     async fn grant(&mut self, ttl: i64) -> Result<i64, Failure> {
         let began = self.now();
-        let granted = self.at_any().grant(ttl).await?;
+        let granted = self.attempt_on_any().grant(ttl).await?;
         self.ledger
             .borrow_mut()
             .promise(granted.id, began + Duration::from_secs(granted.ttl.cast_unsigned()));
@@ -30,7 +30,7 @@ impl Client {
             let request = transaction([self.put(format!("k/lease{lease}").into(), lease)]);
             _ = self.transact(node, &request).await;
         }
-        self.pause(3000).await;
+        self.sleep_up_to(3000).await;
     }
 
     pub(super) async fn renew_leases(&mut self) {
@@ -43,7 +43,7 @@ impl Client {
             leases.extend(self.grant(ttl).await);
         }
         let until = self.now() + self.dice.between(Duration::from_secs(2), Duration::from_secs(10));
-        while self.now() < until && self.has_time() && !leases.is_empty() {
+        while self.now() < until && self.in_fault_phase() && !leases.is_empty() {
             let node = self.any_node();
             if let Err(failure) = self.keep_alive(node, &mut leases, until).await {
                 require!(
@@ -52,18 +52,18 @@ impl Client {
                     "LeaseLives",
                     "the keep-alive stream failed: {failure}"
                 );
-                self.pause(200).await;
+                self.sleep_up_to(200).await;
             }
         }
     }
 
     pub(super) async fn overtake_long_command(&mut self) {
         let Ok(id) = self.grant(8).await else { return };
-        self.pause(1500).await;
+        self.sleep_up_to(1500).await;
         let (node, before) = (self.any_node(), self.revision());
         let is_slow = self.write_long(node).await.is_err() && self.revision() > before;
         let committed = self.revision();
-        let read = self.at(node).transact(&transaction([read_all(0, true)])).await;
+        let read = self.attempt_on(node).transact(&transaction([read_all(0, true)])).await;
         let renewal = self.renew_once(id).await;
         for (name, header) in [
             ("reads beside a long command", read.ok().and_then(|read| read.header)),
@@ -73,29 +73,29 @@ impl Client {
                 self.ledger.borrow_mut().count(name);
             }
         }
-        self.ledger.borrow_mut().revoking(id);
-        _ = self.at_any().revoke(id).await;
+        self.ledger.borrow_mut().record_revoke(id);
+        _ = self.attempt_on_any().revoke(id).await;
         self.renew_once(id).await;
     }
 
     /// Renews the lease once, and returns the response on success.
     async fn renew_once(&mut self, id: i64) -> Option<LeaseKeepAliveResponse> {
         let (was_alive, sent_at) = (self.ledger.borrow().is_alive(id), self.now());
-        self.ledger.borrow_mut().renewing(id);
-        let answer = self.at_any().call(KEEP_ALIVE, &LeaseKeepAliveRequest { id }).await;
-        let answer = answer.ok().filter(|answer: &LeaseKeepAliveResponse| answer.ttl > 0)?;
+        self.ledger.borrow_mut().record_renewal(id);
+        let response = self.attempt_on_any().call(KEEP_ALIVE, &LeaseKeepAliveRequest { id }).await;
+        let response = response.ok().filter(|response: &LeaseKeepAliveResponse| response.ttl > 0)?;
         require!(self.ledger.borrow(), was_alive, "LeaseEnds", "lease {id} was renewed after it ended");
-        self.ledger.borrow_mut().promise(id, sent_at + Duration::from_secs(answer.ttl.cast_unsigned()));
-        Some(answer)
+        self.ledger.borrow_mut().promise(id, sent_at + Duration::from_secs(response.ttl.cast_unsigned()));
+        Some(response)
     }
 
     /// Renews `leases` on one stream, dropping any that no longer exist.
     async fn keep_alive(&self, node: usize, leases: &mut Vec<i64>, until: Duration) -> Result<(), Failure> {
         let mut stream = Stream::keep_alive(&self.endpoints[node]).await?;
         let mut waiting = VecDeque::new();
-        while self.now() < until && self.has_time() {
+        while self.now() < until && self.in_fault_phase() {
             for &id in &*leases {
-                self.ledger.borrow_mut().renewing(id);
+                self.ledger.borrow_mut().record_renewal(id);
                 waiting.push_back((id, self.now()));
                 stream.renew(id);
             }
@@ -131,24 +131,25 @@ impl Client {
         let ttl = self.dice.pick(&[3, 10, 10]);
         let Ok(lease) = self.grant(ttl).await else { return };
         let mut result = Err(UNAVAILABLE);
-        while result == Err(UNAVAILABLE) && self.has_time() {
+        while result == Err(UNAVAILABLE) && self.in_fault_phase() {
             let value = if self.dice.chance(500) { None } else { Some(Bytes::new()) };
-            let locked = self.at_any().lock(LOCK.into(), lease, value).await;
+            let locked = self.attempt_on_any().lock(LOCK.into(), lease, value).await;
             result = locked.map(|locked| locked.key).map_err(|failure| failure.code());
             if result.is_err() {
-                self.pause(20).await;
+                self.sleep_up_to(20).await;
             }
         }
         if let Ok(key) = result {
-            self.ledger.borrow_mut().locked(LOCK, key.clone(), lease);
-            self.pause(1200).await;
-            self.ledger.borrow_mut().releasing(lease);
-            _ = self.at_any().unlock(key).await;
+            self.ledger.borrow_mut().record_lock(LOCK, key.clone(), lease);
+            self.sleep_up_to(1200).await;
+            self.ledger.borrow_mut().record_unlock(lease);
+            _ = self.attempt_on_any().unlock(key).await;
         }
-        self.ledger.borrow_mut().revoking(lease);
-        while self.has_time() && self.at_any().revoke(lease).await.is_err_and(|error| error.is_unavailable())
+        self.ledger.borrow_mut().record_revoke(lease);
+        while self.in_fault_phase()
+            && self.attempt_on_any().revoke(lease).await.is_err_and(|error| error.is_unavailable())
         {
-            self.pause(200).await;
+            self.sleep_up_to(200).await;
         }
     }
 }

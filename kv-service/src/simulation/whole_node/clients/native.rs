@@ -14,22 +14,22 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 
 impl Client {
     pub(super) async fn use_native_protocol(&mut self) {
-        let addresses: Vec<_> = (0..self.ledger.borrow().loads.len()).map(client_address).collect();
+        let addresses: Vec<_> = (0..self.ledger.borrow().snapshot_loads.len()).map(client_address).collect();
         let client =
             kv_client::Client::with_connector(addresses, Options::default(), Arc::clone(&self.connector))
                 .unwrap();
         let (client, key) = (client.with_deadline(TIMEOUT), format!("k/native{}", self.host));
-        while self.has_time() {
+        while self.in_fault_phase() {
             // Start a new watch after any error, because the old watch's revision may have been compacted.
             _ = self.write_and_watch(&client, &key).await;
-            self.pause(100).await;
+            self.sleep_up_to(100).await;
         }
     }
 
     async fn write_and_watch(&mut self, client: &kv_client::Client, key: &str) -> Result<(), Error> {
         let mut position = self.revision() + 1;
         let mut watch = client.watch(key).since(position.cast_unsigned());
-        while self.has_time() {
+        while self.in_fault_phase() {
             let written = self.write_and_read(client, key).await?;
             while position <= written {
                 let Ok(update) = timeout(TIMEOUT, watch.next()).await else { return Ok(()) };
@@ -50,7 +50,7 @@ impl Client {
                 position = change.revision.cast_signed() + 1;
                 ledger.count("native changes");
             }
-            self.pause(200).await;
+            self.sleep_up_to(200).await;
         }
         Ok(())
     }
@@ -60,7 +60,7 @@ impl Client {
         let value_at = |client: &Self, revision| {
             client.ledger.borrow().keys(revision, key.as_bytes()).next().map(|pair| pair.value.clone())
         };
-        let (began, value) = (self.revision(), self.value());
+        let (start_revision, value) = (self.revision(), self.unique_value());
         let written = client.put(key, &value).await?.revision.cast_signed();
         require!(
             self.ledger.borrow(),
@@ -68,16 +68,16 @@ impl Client {
             "Serializable",
             "a native write is missing from revision {written}"
         );
-        self.ledger.borrow_mut().claim(began, written);
+        self.ledger.borrow_mut().claim_revision(start_revision, written);
         self.ledger.borrow_mut().count("native writes");
-        let (began, read) = (self.revision(), client.get(key).await?);
+        let (start_revision, read) = (self.revision(), client.get(key).await?);
         let (revision, found) = (read.revision.cast_signed(), read.value.map(|found| found.bytes));
-        let is_right = revision >= began && value_at(self, revision) == found;
+        let is_linearizable = revision >= start_revision && value_at(self, revision) == found;
         require!(
             self.ledger.borrow(),
-            is_right,
+            is_linearizable,
             "RealTimeOrder",
-            "a native read started at revision {began} returned {found:?} at revision {revision}"
+            "a native read started at revision {start_revision} returned {found:?} at revision {revision}"
         );
         Ok(written)
     }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::Client;
 use crate::simulation::testkit::etcd_client::watch::{Notice, Watch, WatchStream};
-use crate::simulation::testkit::etcd_client::{Failure, requests::end_of};
+use crate::simulation::testkit::etcd_client::{Failure, requests::prefix_range_end};
 use crate::simulation::whole_node::ledger::{Ledger, Phase, require};
 
 const MAX_WATCHES: usize = 5;
@@ -32,15 +32,15 @@ impl Client {
                 );
                 requests = stream.resumptions();
             }
-            self.pause(100).await;
+            self.sleep_up_to(100).await;
         }
     }
 
     /// Uses a stream until it fails, or until the run is over.
     async fn follow(&mut self, stream: &mut WatchStream, node: usize) -> Result<(), Failure> {
         while !is_complete(stream, &self.ledger.borrow()) {
-            if self.has_time() {
-                self.act(stream, node)?;
+            if self.in_fault_phase() {
+                self.random_action(stream, node)?;
             }
             let next_action = Instant::now() + Duration::from_millis(self.dice.below(400));
             while let Some(notice) = stream.next(next_action).await? {
@@ -52,10 +52,10 @@ impl Client {
 
     /// Creates a watch. Its tag is the number of snapshots that the node has loaded so far.
     fn create(&self, stream: &mut WatchStream, node: usize, request: WatchCreateRequest) {
-        stream.create(request, self.ledger.borrow().loads[node]);
+        stream.create(request, self.ledger.borrow().snapshot_loads[node]);
     }
 
-    fn act(&mut self, stream: &mut WatchStream, node: usize) -> Result<(), Failure> {
+    fn random_action(&mut self, stream: &mut WatchStream, node: usize) -> Result<(), Failure> {
         match self.dice.below(40) {
             0 => return Err(Failure::Timeout),
             1..6 => {
@@ -68,7 +68,7 @@ impl Client {
                     (self.revision(), self.ledger.borrow().compacted(), self.dice.pick(&PREFIXES));
                 let request = WatchCreateRequest {
                     key: prefix.into(),
-                    range_end: if prefix == "k/a1" { Default::default() } else { end_of(prefix) },
+                    range_end: if prefix == "k/a1" { Default::default() } else { prefix_range_end(prefix) },
                     start_revision: self.dice.pick(&[
                         0,
                         0,
@@ -93,7 +93,8 @@ impl Client {
 /// Whether the run is over and every watch has received all its events.
 fn is_complete(stream: &WatchStream, ledger: &Ledger) -> bool {
     let Phase::Over { revision } = ledger.phase else { return false };
-    stream.creating.is_empty() && stream.open.values().all(|watch| watch.missed(ledger, revision).is_none())
+    stream.creating.is_empty()
+        && stream.open.values().all(|watch| watch.first_missed(ledger, revision).is_none())
 }
 
 fn check(notice: Notice, node: usize, ledger: &mut Ledger) {
@@ -102,14 +103,18 @@ fn check(notice: Notice, node: usize, ledger: &mut Ledger) {
         Notice::Fragment | Notice::Lost(_) => ledger.count("fragments"),
         Notice::Events(watch, events) => watch.check_events(&events, ledger),
         Notice::Progress(watches, at) => watches.iter().for_each(|watch| watch.check_progress(at, ledger)),
-        Notice::Cancelled(watch, answer) => watch.check_cancellation(answer.compact_revision, node, ledger),
-        Notice::Refused(answer) => ledger.violate("Resumable", format!("a watch was refused: {answer:?}")),
+        Notice::Cancelled(watch, response) => {
+            watch.check_cancellation(response.compact_revision, node, ledger)
+        }
+        Notice::Refused(response) => {
+            ledger.violate("Resumable", format!("a watch was refused: {response:?}"))
+        }
     }
 }
 
 impl Watch {
     /// The first event up to and including `revision` that the client has not received.
-    fn missed<'a>(&'a self, ledger: &'a Ledger, revision: i64) -> Option<&'a Event> {
+    fn first_missed<'a>(&'a self, ledger: &'a Ledger, revision: i64) -> Option<&'a Event> {
         ledger.events(self.position, revision, &self.request.key).next()
     }
 
@@ -119,10 +124,13 @@ impl Watch {
         // If a watch starts at the compacted revision, that revision's events have no `prev_kv`.
         let start = self.request.start_revision;
         let is_first = |event: &Event| event.kv.as_ref().unwrap().mod_revision == start;
-        let lacks = start <= ledger.compacted()
+        let lacks_prev_kv = start <= ledger.compacted()
             && events.iter().filter(|event| is_first(event)).all(|event| event.prev_kv.is_none());
         let as_requested = |event: &Event| Event {
-            prev_kv: event.prev_kv.clone().filter(|_| self.request.prev_kv && !(lacks && is_first(event))),
+            prev_kv: event
+                .prev_kv
+                .clone()
+                .filter(|_| self.request.prev_kv && !(lacks_prev_kv && is_first(event))),
             ..event.clone()
         };
         let expected: Vec<_> =
@@ -137,11 +145,11 @@ impl Watch {
     }
 
     fn check_progress(&self, revision: i64, ledger: &mut Ledger) {
-        let is_true = (self.position - 1..=ledger.revision()).contains(&revision)
-            && self.missed(ledger, revision).is_none();
+        let is_accurate = (self.position - 1..=ledger.revision()).contains(&revision)
+            && self.first_missed(ledger, revision).is_none();
         require!(
             ledger,
-            is_true,
+            is_accurate,
             "TrueProgress",
             "{self:?} received an incorrect progress notification for revision {revision}"
         );
@@ -153,10 +161,10 @@ impl Watch {
             require!(ledger, self.is_cancelled, "Resumable", "{self:?} was cancelled without a compaction");
             return;
         }
-        let is_passed = (self.position + 1..=ledger.compacted()).contains(&compacted);
+        let is_compacted = (self.position + 1..=ledger.compacted()).contains(&compacted);
         // After loading a snapshot, a node cannot tell which keys changed in compacted revisions, so it may cancel.
-        let was_behind = !self.is_current || ledger.loads[node] > self.tag;
-        let is_justified = is_passed && (was_behind || self.missed(ledger, compacted - 1).is_some());
+        let was_behind = !self.is_current || ledger.snapshot_loads[node] > self.tag;
+        let is_justified = is_compacted && (was_behind || self.first_missed(ledger, compacted - 1).is_some());
         require!(
             ledger,
             is_justified,

@@ -10,7 +10,7 @@ use crate::simulation::whole_node::machine::TICK;
 
 #[derive(Default)]
 pub(super) struct Leases {
-    alive: BTreeMap<i64, Alive>,
+    alive: BTreeMap<i64, LiveLease>,
     /// When each lease expired.
     expired: BTreeMap<i64, Duration>,
     term: u64,
@@ -19,44 +19,44 @@ pub(super) struct Leases {
     last_token: i64,
 }
 
-struct Alive {
+struct LiveLease {
     ttl: Duration,
     /// The cluster guaranteed that the lease would not expire before this time.
-    promised: Duration,
+    valid_until: Duration,
     /// Time since the last renewal, counting only fault-free periods with a leader.
     age: Duration,
     /// Leader changes since the last renewal.
-    changes: u32,
+    leader_changes: u32,
     was_renewed: bool,
     is_revoked: bool,
 }
 
 impl Ledger {
-    /// Advances the time. `term` is the leader's term, if there is a leader. `is_calm` means that no fault is in effect.
+    /// Advances the time. `term` is the leader's term, if there is a leader. `is_fault_free` means that no fault is in effect.
     pub(in crate::simulation::whole_node) fn tick(
         &mut self,
         now: Duration,
         term: Option<u64>,
-        is_calm: bool,
+        is_fault_free: bool,
     ) {
         self.now = now;
         let has_changed = term > Some(self.leases.term);
         self.leases.term = self.leases.term.max(term.unwrap_or(0));
         for lease in self.leases.alive.values_mut() {
-            lease.changes += u32::from(has_changed);
-            lease.age += if is_calm && term.is_some() { TICK } else { Duration::ZERO };
+            lease.leader_changes += u32::from(has_changed);
+            lease.age += if is_fault_free && term.is_some() { TICK } else { Duration::ZERO };
             // Reset the age during a fault, because a delayed renewal could arrive at any time.
-            if !is_calm && lease.was_renewed {
+            if !is_fault_free && lease.was_renewed {
                 lease.age = Duration::ZERO;
             }
         }
-        for (id, Alive { ttl, age, changes, .. }) in &self.leases.alive {
-            let bound = 2 * *ttl + Duration::from_secs(1) + *changes * Duration::from_millis(500);
+        for (id, LiveLease { ttl, age, leader_changes, .. }) in &self.leases.alive {
+            let bound = 2 * *ttl + Duration::from_secs(1) + *leader_changes * Duration::from_millis(500);
             require!(
                 self,
                 *age <= bound,
                 "LeaseEnds",
-                "lease {id} (TTL {ttl:?}) is still alive after {age:?} and {changes} leader changes"
+                "lease {id} (TTL {ttl:?}) is still alive after {age:?} and {leader_changes} leader changes"
             );
         }
     }
@@ -65,8 +65,14 @@ impl Ledger {
     pub(super) fn update_leases(&mut self) {
         for lease in self.store.leases() {
             let (ttl, zero) = (Duration::from_millis(lease.ttl_ms), Duration::ZERO);
-            let new =
-                Alive { ttl, promised: zero, age: zero, changes: 0, was_renewed: false, is_revoked: false };
+            let new = LiveLease {
+                ttl,
+                valid_until: zero,
+                age: zero,
+                leader_changes: 0,
+                was_renewed: false,
+                is_revoked: false,
+            };
             self.leases.alive.entry(lease.id.cast_signed()).or_insert(new);
         }
         let ended: Vec<_> = self
@@ -74,9 +80,9 @@ impl Ledger {
             .alive
             .extract_if(.., |id, _| self.store.lease(id.cast_unsigned()).is_none())
             .collect();
-        for (id, Alive { promised, .. }) in ended.into_iter().filter(|(_, lease)| !lease.is_revoked) {
+        for (id, LiveLease { valid_until, .. }) in ended.into_iter().filter(|(_, lease)| !lease.is_revoked) {
             self.leases.expired.insert(id, self.now);
-            self.promise(id, promised);
+            self.promise(id, valid_until);
             self.count("expired leases");
         }
     }
@@ -84,7 +90,7 @@ impl Ledger {
     /// Records the cluster's guarantee that lease `id` will not expire before `until`.
     pub(in crate::simulation::whole_node) fn promise(&mut self, id: i64, until: Duration) {
         if let Some(lease) = self.leases.alive.get_mut(&id) {
-            lease.promised = lease.promised.max(until);
+            lease.valid_until = lease.valid_until.max(until);
         }
         if let Some(expired) = self.leases.expired.get(&id) {
             require!(
@@ -97,13 +103,13 @@ impl Ledger {
     }
 
     /// Records that a renewal is in flight or has just completed.
-    pub(in crate::simulation::whole_node) fn renewing(&mut self, id: i64) {
+    pub(in crate::simulation::whole_node) fn record_renewal(&mut self, id: i64) {
         if let Some(lease) = self.leases.alive.get_mut(&id) {
-            (lease.age, lease.changes, lease.was_renewed) = (Duration::ZERO, 0, true);
+            (lease.age, lease.leader_changes, lease.was_renewed) = (Duration::ZERO, 0, true);
         }
     }
 
-    pub(in crate::simulation::whole_node) fn revoking(&mut self, id: i64) {
+    pub(in crate::simulation::whole_node) fn record_revoke(&mut self, id: i64) {
         if let Some(lease) = self.leases.alive.get_mut(&id) {
             lease.is_revoked = true;
         }
@@ -114,8 +120,8 @@ impl Ledger {
     }
 
     /// Records that a client acquired the lock `name`. The client holds it until its lease ends or it calls
-    /// [`releasing`](Self::releasing).
-    pub(in crate::simulation::whole_node) fn locked(&mut self, name: &[u8], key: Bytes, lease: i64) {
+    /// [`record_unlock`](Self::releasing).
+    pub(in crate::simulation::whole_node) fn record_lock(&mut self, name: &[u8], key: Bytes, lease: i64) {
         if !self.is_alive(lease) {
             return;
         }
@@ -144,11 +150,11 @@ impl Ledger {
         self.count("locks");
     }
 
-    pub(in crate::simulation::whole_node) fn releasing(&mut self, lease: i64) {
+    pub(in crate::simulation::whole_node) fn record_unlock(&mut self, lease: i64) {
         self.leases.holder.take_if(|(_, holder)| *holder == lease);
     }
 
-    pub(super) fn deleted(&self, key: &Bytes) {
+    pub(super) fn check_deletion(&self, key: &Bytes) {
         let is_held =
             self.leases.holder.as_ref().is_some_and(|(held, lease)| held == key && self.is_alive(*lease));
         require!(self, !is_held, "OneHolder", "{key:?} was deleted while its client held the lock");

@@ -16,18 +16,20 @@ use super::{Keys, Ledger, require};
 type Results = (bool, Vec<Vec<KeyValue>>);
 
 impl Ledger {
-    /// Checks the response to a transaction that started at revision `began`.
+    /// Checks the response to a transaction that started at revision `start_revision`.
     pub(in crate::simulation::whole_node) fn check_transaction(
         &mut self,
-        began: i64,
+        start_revision: i64,
         request: &TxnRequest,
         response: TxnResponse,
     ) {
         let revision = response.header.unwrap_or_default().revision;
-        if !(began.max(1)..=self.revision()).contains(&revision) {
+        if !(start_revision.max(1)..=self.revision()).contains(&revision) {
             return self.violate(
                 "RealTimeOrder",
-                format!("a request started at revision {began} returned revision {revision}: {request:?}"),
+                format!(
+                    "a request started at revision {start_revision} returned revision {revision}: {request:?}"
+                ),
             );
         }
         let pairs = |response| match response {
@@ -36,40 +38,40 @@ impl Ledger {
             Some(Response::ResponseDeleteRange(delete)) => delete.prev_kvs,
             other => panic!("unexpected {other:?}"),
         };
-        let found =
+        let actual =
             (response.succeeded, response.responses.into_iter().map(|one| pairs(one.response)).collect());
         let [before, after] = [revision - 1, revision].map(|revision| &self.revisions[revision as usize].0);
-        let explains = |keys: &Keys, next| {
+        let matches_model = |keys: &Keys, next| {
             let mut keys = keys.clone();
-            self.evaluate(&mut keys, request, next) == found && keys == *after
+            self.evaluate(&mut keys, request, next) == actual && keys == *after
         };
-        if explains(after, revision + 1) {
+        if matches_model(after, revision + 1) {
             return self.count("reads");
         }
-        let is_write = explains(before, revision);
+        let is_write = matches_model(before, revision);
         require!(
             self,
             is_write,
             "Serializable",
-            "the state at revision {revision} is inconsistent with {request:?} returning {found:?}"
+            "the state at revision {revision} is inconsistent with {request:?} returning {actual:?}"
         );
-        self.claim(began, revision);
+        self.claim_revision(start_revision, revision);
         self.count("writes");
     }
 
-    /// Records that a write started at revision `began` created `revision`.
-    pub(in crate::simulation::whole_node) fn claim(&mut self, began: i64, revision: i64) {
-        let is_new = revision > began && self.claimed.insert(revision);
+    /// Records that a write started at revision `start_revision` created `revision`.
+    pub(in crate::simulation::whole_node) fn claim_revision(&mut self, start_revision: i64, revision: i64) {
+        let is_new = revision > start_revision && self.claimed.insert(revision);
         require!(
             self,
             is_new,
             "RealTimeOrder",
-            "a write started at revision {began} returned revision {revision}, which was already used"
+            "a write started at revision {start_revision} returned revision {revision}, which was already used"
         );
     }
 
     /// Records that the cluster has refused to write `value`.
-    pub(in crate::simulation::whole_node) fn refuse(&mut self, value: Bytes) {
+    pub(in crate::simulation::whole_node) fn record_refusal(&mut self, value: Bytes) {
         require!(
             self,
             self.used_values.insert(value.clone()),

@@ -11,24 +11,27 @@ use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
-use super::{Done, Operator};
+use super::{Operator, SimResult};
 use crate::simulation::testkit::etcd_client::{Endpoint, calls::Attempt};
 use crate::simulation::whole_node::network::{NODES, client_address};
 
-const PATIENCE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay after a failed request.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 impl Operator<'_> {
-    fn complete<T: 'static>(&mut self, task: impl Future<Output = Option<T>> + 'static) -> Done<Option<T>> {
+    fn run_request<T: 'static>(
+        &mut self,
+        task: impl Future<Output = Option<T>> + 'static,
+    ) -> SimResult<Option<T>> {
         let task = self.world.clients.spawn(async move {
             let result = task.await;
             if result.is_none() {
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
             }
             result
         });
-        self.until("a request completes", |_| Ok(task.is_finished()))?;
+        self.run_until("a request completes", |_| Ok(task.is_finished()))?;
         Ok(task.now_or_never().unwrap().unwrap())
     }
 
@@ -37,10 +40,10 @@ impl Operator<'_> {
         machine: usize,
         path: &'static str,
         request: impl Message + 'static,
-    ) -> Done<Option<A>> {
+    ) -> SimResult<Option<A>> {
         let endpoint = Endpoint::new(self.world.network.connector(NODES), client_address(machine));
-        self.complete(async move {
-            Attempt { endpoint: &endpoint, needs_leader: false, patience: PATIENCE }
+        self.run_request(async move {
+            Attempt { endpoint: &endpoint, needs_leader: false, timeout: REQUEST_TIMEOUT }
                 .call(path, &request)
                 .await
                 .ok()
@@ -48,40 +51,42 @@ impl Operator<'_> {
     }
 
     /// Sends a request to a random member.
-    pub(super) fn ask<A: Message + Default + 'static>(
+    pub(super) fn call_any<A: Message + Default + 'static>(
         &mut self,
         path: &'static str,
         request: impl Message + 'static,
-    ) -> Done<Option<A>> {
+    ) -> SimResult<Option<A>> {
         let machine = self.world.dice.pick(&self.members);
         self.call(machine, path, request)
     }
 
-    pub(super) fn list_members(&mut self) -> Done<Option<Vec<Member>>> {
+    pub(super) fn list_members(&mut self) -> SimResult<Option<Vec<Member>>> {
         let request = MemberListRequest { linearizable: true };
-        Ok(self.ask("etcdserverpb.Cluster/MemberList", request)?.map(|list: MemberListResponse| list.members))
+        Ok(self
+            .call_any("etcdserverpb.Cluster/MemberList", request)?
+            .map(|list: MemberListResponse| list.members))
     }
 
-    pub(super) fn put(&mut self, machine: usize, key: &str) -> Done<bool> {
+    pub(super) fn put(&mut self, machine: usize, key: &str) -> SimResult<bool> {
         let request = PutRequest { key: Bytes::from(key.to_owned()), ..PutRequest::default() };
         Ok(self.call::<PutResponse>(machine, "etcdserverpb.KV/Put", request)?.is_some())
     }
 
-    pub(super) fn has(&mut self, machine: usize, key: &str) -> Done<Option<bool>> {
+    pub(super) fn has_key(&mut self, machine: usize, key: &str) -> SimResult<Option<bool>> {
         let request = RangeRequest { key: Bytes::from(key.to_owned()), ..RangeRequest::default() };
         Ok(self.call(machine, "etcdserverpb.KV/Range", request)?.map(|found: RangeResponse| found.count == 1))
     }
 
-    pub(super) fn report(&mut self, machine: usize) -> Done<Option<NodeReport>> {
+    pub(super) fn report(&mut self, machine: usize) -> SimResult<Option<NodeReport>> {
         let address = client_address(machine);
         let connector = self.world.network.connector(NODES);
-        self.complete(async move {
+        self.run_request(async move {
             let client = Client::with_connector([&address], Options::default(), connector).unwrap();
-            client.with_deadline(PATIENCE).report(&address).await.ok()
+            client.with_deadline(REQUEST_TIMEOUT).report(&address).await.ok()
         })
     }
 
-    pub(super) fn is_ready(&mut self, machine: usize) -> Done<bool> {
+    pub(super) fn is_ready(&mut self, machine: usize) -> SimResult<bool> {
         let connector = self.world.network.connector(NODES);
         let probe = async move {
             let (mut stream, mut status) = (connector.connect(&client_address(machine)).await.ok()?, [0; 12]);
@@ -89,6 +94,6 @@ impl Operator<'_> {
             stream.read_exact(&mut status).await.ok()?;
             status.ends_with(b" 200").then_some(())
         };
-        Ok(self.complete(async { timeout(PATIENCE, probe).await.ok()? })?.is_some())
+        Ok(self.run_request(async { timeout(REQUEST_TIMEOUT, probe).await.ok()? })?.is_some())
     }
 }

@@ -6,45 +6,45 @@ use std::time::Duration;
 use raft_core::RoleName;
 use raft_core::types::NodeId;
 
-use super::steps::EVIDENCE_TIME;
-use super::{Done, Operator, name};
-use crate::node::health::STALL_TIME;
+use super::steps::RECOVERY_DETECTION_TIME;
+use super::{Operator, SimResult, host_address};
+use crate::node::health::MIN_STALL_TIMEOUT;
 use crate::simulation::whole_node::ledger::require;
 use crate::simulation::whole_node::network::NODES;
 
 /// How long a process supervisor waits before restarting a node.
-const RESTART_PAUSE: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// The time allowed for all members to detect a cloned node.
-const CATCH_TIME: Duration = Duration::from_secs(5);
+const CLONE_DETECTION_TIME: Duration = Duration::from_secs(5);
 
 impl Operator<'_> {
     /// Re-arms the recovery flags by starting the node once without them, then stops it.
-    fn clear_flags(&mut self, machine: usize) -> Done {
+    fn clear_flags(&mut self, machine: usize) -> SimResult {
         self.world.nodes[machine].extra.force_new_cluster = false;
         self.world.nodes[machine].extra.others_are_lost = false;
         self.start(machine);
-        self.until("the node starts", |all| Ok(all.world.nodes[machine].handle().is_some()))?;
+        self.run_until("the node starts", |this| Ok(this.world.nodes[machine].handle().is_some()))?;
         self.stop(machine);
         Ok(())
     }
 
     /// Starts a member with `--force-new-cluster` while its cluster is healthy, and checks that it refuses to recover.
-    fn be_refused(&mut self, machine: usize) -> Done {
-        self.start_listing(machine, &self.members.clone());
+    fn expect_refused_recovery(&mut self, machine: usize) -> SimResult {
+        self.start_with_join_list(machine, &self.members.clone());
         self.clear_flags(machine)?;
         // Sometimes partition the other members, so that they are running but have no leader.
-        let other = self.world.dice.pick(&self.members_but(machine));
+        let other = self.world.dice.pick(&self.members_except(machine));
         let is_leaderless = self.members.len() == 3 && self.world.dice.chance(400);
         let cut: Vec<_> =
-            self.members_but(machine).into_iter().flat_map(|it| [(other, it), (it, other)]).collect();
+            self.members_except(machine).into_iter().flat_map(|it| [(other, it), (it, other)]).collect();
         let cut = if is_leaderless { cut } else { Vec::new() };
         self.world.network.block(&cut, true);
-        self.pause(3000)?;
+        self.wait_up_to(3000)?;
         self.world.nodes[machine].extra.force_new_cluster = true;
         self.start(machine);
-        self.until("startup succeeds or fails", |all| {
-            let node = &all.world.nodes[machine];
+        self.run_until("startup succeeds or fails", |this| {
+            let node = &this.world.nodes[machine];
             Ok(!node.is_running() || node.handle().is_some())
         })?;
         self.world.network.block(&cut, false);
@@ -63,20 +63,20 @@ impl Operator<'_> {
     }
 
     /// Keeps restarting a node with a refused `--force-new-cluster`, as a supervisor would, during intermittent faults.
-    pub(super) fn forget_flag(&mut self) -> Done {
+    pub(super) fn leave_recovery_flag_set(&mut self) -> SimResult {
         self.count("forgotten flags");
         let machine = self.any_member();
-        self.be_refused(machine)?;
+        self.expect_refused_recovery(machine)?;
         self.begin_faults();
         for _ in 0..4 {
             let is_cut_off = self.world.dice.chance(500);
             if is_cut_off {
-                self.separate(machine, true);
+                self.set_partitioned(machine, true);
             }
             self.start(machine);
-            self.wait(3 * RESTART_PAUSE)?;
+            self.wait(3 * RESTART_DELAY)?;
             if is_cut_off {
-                self.separate(machine, false);
+                self.set_partitioned(machine, false);
             }
             self.require_unrecovered(machine);
         }
@@ -86,26 +86,26 @@ impl Operator<'_> {
     }
 
     /// Forces a refused recovery with `others_are_lost`, and leaves that flag set. It must not affect the next recovery.
-    pub(super) fn override_refusal(&mut self) -> Done {
+    pub(super) fn override_refusal(&mut self) -> SimResult {
         self.count("overrides");
         let survivor = self.any_member();
-        let lost = self.members_but(survivor);
-        self.be_refused(survivor)?;
+        let lost = self.members_except(survivor);
+        self.expect_refused_recovery(survivor)?;
         self.recovered.extend(self.cluster);
         self.world.nodes[survivor].extra.others_are_lost = true;
         self.start(survivor);
-        self.until("the node is recovered", |all| Ok(all.world.nodes[survivor].handle().is_some()))?;
+        self.run_until("the node is recovered", |this| Ok(this.world.nodes[survivor].handle().is_some()))?;
         self.members = vec![survivor];
         self.cluster = self.world.nodes[survivor].identity().1;
-        self.pause(3000)?;
+        self.wait_up_to(3000)?;
         lost.iter().for_each(|machine| self.stop(*machine));
         lost.into_iter().take(2).try_for_each(|machine| self.add(machine))?;
         self.world.nodes[survivor].extra.force_new_cluster = false;
-        self.start_listing(survivor, &self.members.clone());
-        self.until("the node starts", |all| Ok(all.world.nodes[survivor].handle().is_some()))?;
+        self.start_with_join_list(survivor, &self.members.clone());
+        self.run_until("the node starts", |this| Ok(this.world.nodes[survivor].handle().is_some()))?;
         self.world.nodes[survivor].extra.force_new_cluster = true;
         self.start(survivor);
-        self.wait(3 * RESTART_PAUSE)?;
+        self.wait(3 * RESTART_DELAY)?;
         self.require_unrecovered(survivor);
         self.clear_flags(survivor)?;
         self.start(survivor);
@@ -113,23 +113,23 @@ impl Operator<'_> {
     }
 
     /// Recovers a partitioned learner, heals the partition, and then restarts the voters.
-    pub(super) fn drill_on_learner(&mut self) -> Done {
+    pub(super) fn drill_on_learner(&mut self) -> SimResult {
         self.count("drills");
         let learner = self.spare();
         self.join(learner, true)?;
         let (id, _) = self.world.nodes[learner].identity();
-        self.wait(RESTART_PAUSE)?;
-        self.separate(learner, true);
-        self.force(learner)?;
-        self.separate(learner, false);
-        self.wait(EVIDENCE_TIME)?;
+        self.wait(RESTART_DELAY)?;
+        self.set_partitioned(learner, true);
+        self.force_new_cluster(learner)?;
+        self.set_partitioned(learner, false);
+        self.wait(RECOVERY_DETECTION_TIME)?;
         self.begin_faults();
         for machine in self.members.clone() {
             self.stop(machine);
         }
         for machine in self.members.clone() {
             self.start(machine);
-            self.pause(3000)?;
+            self.wait_up_to(3000)?;
         }
         self.verify(&self.members.clone())?;
         self.wipe(learner);
@@ -137,7 +137,7 @@ impl Operator<'_> {
     }
 
     /// Starts copies of members on the spare machines, and then restarts the originals.
-    pub(super) fn start_copies(&mut self) -> Done {
+    pub(super) fn start_copies(&mut self) -> SimResult {
         self.count("copies");
         let spares: Vec<_> = (0..NODES).filter(|machine| !self.members.contains(machine)).collect();
         let first = self.world.dice.place(self.members.len());
@@ -145,9 +145,9 @@ impl Operator<'_> {
         let settings: Vec<_> = spares.iter().map(|spare| self.world.nodes[*spare].config.clone()).collect();
         for (&spare, &original) in spares.iter().zip(&originals) {
             self.clone_disk(original, spare);
-            let place = self.new_place();
-            self.place(spare, place);
-            self.world.network.set_name(name(spare), vec![self.place_of(spare)]);
+            let address = self.new_address();
+            self.bind_address(spare, address);
+            self.world.network.set_name(host_address(spare), vec![self.address_of(spare)]);
         }
         let absent = self.members.iter().copied().find(|member| !originals.contains(member));
         let absent = absent.filter(|_| self.members.len() > 2 && self.world.dice.chance(500));
@@ -155,42 +155,42 @@ impl Operator<'_> {
             self.stop(absent);
         }
         for &spare in &spares {
-            self.start_listing(spare, &Vec::from_iter(0..NODES));
+            self.start_with_join_list(spare, &Vec::from_iter(0..NODES));
         }
-        self.wait(CATCH_TIME)?;
+        self.wait(CLONE_DETECTION_TIME)?;
         if let Some(absent) = absent {
             self.start_alone_beside_copies(absent, &spares)?;
         }
         self.restart_beside_copies(&spares)?;
-        for (spare, own) in spares.into_iter().zip(settings) {
+        for (spare, saved_config) in spares.into_iter().zip(settings) {
             self.wipe(spare);
-            self.world.nodes[spare].config.name = own.name;
+            self.world.nodes[spare].config.name = saved_config.name;
         }
         Ok(())
     }
 
     /// Moves a member, then restarts its old machine. If host names are used, both machines advertise the same name.
-    pub(super) fn start_old_machine(&mut self) -> Done {
+    pub(super) fn start_old_machine(&mut self) -> SimResult {
         self.count("old machines");
         let moved = self.any_member();
         let spare = self.spare();
-        let own = self.world.nodes[spare].config.clone();
+        let saved_config = self.world.nodes[spare].config.clone();
         self.stop(moved);
         self.clone_disk(moved, spare);
         self.world.nodes[spare].config.peer_listen = self.world.nodes[moved].config.peer_listen.clone();
         self.world.nodes[spare].config.peer_address = self.world.nodes[moved].config.peer_address.clone();
-        let place = self.new_place();
-        self.place(moved, place);
-        self.publish_names();
-        self.start_listing(moved, &self.members.clone());
+        let address = self.new_address();
+        self.bind_address(moved, address);
+        self.update_dns();
+        self.start_with_join_list(moved, &self.members.clone());
         self.verify(&self.members.clone())?;
-        self.wait(CATCH_TIME)?;
-        self.start_listing(spare, &self.members.clone());
-        self.wait(CATCH_TIME)?;
+        self.wait(CLONE_DETECTION_TIME)?;
+        self.start_with_join_list(spare, &self.members.clone());
+        self.wait(CLONE_DETECTION_TIME)?;
         self.restart_beside_copies(&[spare])?;
         self.wipe(spare);
-        self.world.nodes[spare].config = own;
-        self.publish_names();
+        self.world.nodes[spare].config = saved_config;
+        self.update_dns();
         Ok(())
     }
 
@@ -203,14 +203,14 @@ impl Operator<'_> {
     }
 
     /// Restarts the members one at a time, and checks that no clone follows a leader meanwhile.
-    fn restart_beside_copies(&mut self, copies: &[usize]) -> Done {
+    fn restart_beside_copies(&mut self, copies: &[usize]) -> SimResult {
         for machine in self.members.clone() {
             self.stop(machine);
             if self.world.dice.chance(500) {
-                let other = self.world.dice.pick(&self.members_but(machine));
+                let other = self.world.dice.pick(&self.members_except(machine));
                 self.start(other);
             }
-            self.keep_leaderless(copies)?;
+            self.require_no_leader(copies)?;
             self.start(machine);
             self.verify(&[machine])?;
         }
@@ -218,32 +218,32 @@ impl Operator<'_> {
     }
 
     /// Starts a member that has never seen the clones, while the members that detected them are down.
-    fn start_alone_beside_copies(&mut self, member: usize, copies: &[usize]) -> Done {
-        let others = self.members_but(member);
+    fn start_alone_beside_copies(&mut self, member: usize, copies: &[usize]) -> SimResult {
+        let others = self.members_except(member);
         for &machine in &others {
             self.stop(machine);
         }
         self.start(member);
-        self.keep_leaderless(copies)?;
+        self.require_no_leader(copies)?;
         for machine in others {
             self.start(machine);
         }
         self.verify(&self.members.clone())
     }
 
-    fn keep_leaderless(&mut self, copies: &[usize]) -> Done {
-        let end = self.world.now + 3 * RESTART_PAUSE;
-        self.until("the members are back", |all| {
+    fn require_no_leader(&mut self, copies: &[usize]) -> SimResult {
+        let end = self.world.now + 3 * RESTART_DELAY;
+        self.run_until("the members are back", |this| {
             for &copy in copies {
-                let leader = all.leader_of(copy);
+                let leader = this.leader_of(copy);
                 require!(
-                    all.world.ledger.borrow(),
+                    this.world.ledger.borrow(),
                     leader.is_none(),
                     "OneProcess",
                     "cloned node {copy} is following leader {leader:?}"
                 );
             }
-            Ok(all.world.now >= end)
+            Ok(this.world.now >= end)
         })
     }
 
@@ -252,19 +252,19 @@ impl Operator<'_> {
     }
 
     /// Hangs the disks of all followers, or all members. Checks readiness after a short stall and after a long one.
-    pub(super) fn hang_disks(&mut self) -> Done {
+    pub(super) fn hang_disks(&mut self) -> SimResult {
         self.count("hanging majorities");
-        self.wait(EVIDENCE_TIME / 2)?;
-        let leads = |machine: &usize| {
+        self.wait(RECOVERY_DETECTION_TIME / 2)?;
+        let is_leader = |machine: &usize| {
             self.world.nodes[*machine]
                 .handle()
                 .is_some_and(|node| node.observe().borrow().role == RoleName::Leader)
         };
-        let Some(leader) = self.members.iter().copied().find(leads) else { return Ok(()) };
-        let followers = self.members_but(leader);
+        let Some(leader) = self.members.iter().copied().find(is_leader) else { return Ok(()) };
+        let followers = self.members_except(leader);
         followers.iter().for_each(|machine| self.world.nodes[*machine].disk_hangs = true);
         let began = self.world.now;
-        let key = format!("key {}", self.number());
+        let key = format!("key {}", self.next_number());
         let has_completed = self.put(leader, &key)?;
         let is_ready = self.is_ready(leader)?;
         require!(
@@ -274,7 +274,9 @@ impl Operator<'_> {
             "node {leader} became unready too early, or committed without a quorum"
         );
         self.world.nodes[leader].disk_hangs = self.world.dice.chance(300);
-        self.until("the time passes", |all| Ok(all.world.now >= began + STALL_TIME + 2 * RESTART_PAUSE))?;
+        self.run_until("the time passes", |this| {
+            Ok(this.world.now >= began + MIN_STALL_TIMEOUT + 2 * RESTART_DELAY)
+        })?;
         for machine in self.members.clone() {
             let is_ready = self.is_ready(machine)?;
             require!(
@@ -286,7 +288,7 @@ impl Operator<'_> {
         }
         self.world.nodes.iter_mut().for_each(|node| node.disk_hangs = false);
         for machine in self.members.clone() {
-            self.until("the node is ready again", |all| all.is_ready(machine))?;
+            self.run_until("the node is ready again", |this| this.is_ready(machine))?;
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raft_core::RoleName;
 
 use super::silence::Expected;
-use super::{Done, Operator, OperatorBehaviour};
+use super::{Operator, OperatorBehaviour, SimResult};
 use crate::CLUSTER_VERSION;
 use crate::backup::{RestoreOptions, restored_state};
 use crate::simulation::whole_node::backup::RETENTION;
@@ -16,51 +16,51 @@ const STEPS: usize = 3;
 const DAY: Duration = Duration::from_hours(24);
 
 /// Maximum delays between stopping or starting successive nodes, in milliseconds: from simultaneous to manual.
-const SPACINGS: [u64; 5] = [1, 100, 600, 600, 3000];
+const STAGGER_MS: [u64; 5] = [1, 100, 600, 600, 3000];
 
 struct Routine<'a> {
     operator: Operator<'a>,
     expected: Expected,
     /// The IP address that each machine had before its last move.
-    earlier_places: [Option<String>; NODES],
+    previous_addresses: [Option<String>; NODES],
     has_restored: bool,
 }
 
-type Step<R> = fn(&mut R) -> Done;
+type Step<R> = fn(&mut R) -> SimResult;
 
-pub(super) fn run(operator: Operator<'_>) -> Done {
+pub(super) fn run(operator: Operator<'_>) -> SimResult {
     let mut routine = Routine {
         operator,
         expected: Expected::default(),
-        earlier_places: Default::default(),
+        previous_addresses: Default::default(),
         has_restored: false,
     };
     routine.install()?;
-    if routine.operator.site.conduct == OperatorBehaviour::Absent {
+    if routine.operator.deployment.behaviour == OperatorBehaviour::Absent {
         return routine.idle_for_days();
     }
     for _ in 0..STEPS {
         routine.step()?;
     }
-    routine.operator.stay_silent(RETENTION)
+    routine.operator.require_no_alarms(RETENTION)
 }
 
 impl Routine<'_> {
-    fn install(&mut self) -> Done {
+    fn install(&mut self) -> SimResult {
         let operator = &mut self.operator;
-        let count = match operator.site.conduct {
+        let count = match operator.deployment.behaviour {
             OperatorBehaviour::Absent => 1,
             _ => operator.world.dice.pick(&[1, 3, 3, 3]),
         };
         operator.members = (0..count).collect();
-        self.choose_trial();
-        self.choose_bucket();
+        self.choose_upgrade_trial();
+        self.choose_bucket_latency();
         self.start(&self.operator.members.clone())?;
         self.operator.await_new_cluster()?;
         self.operator.settle(&mut self.expected)
     }
 
-    fn step(&mut self) -> Done {
+    fn step(&mut self) -> SimResult {
         let steps: [(&str, Step<Self>); 10] = [
             ("upgrade", Self::upgrade),
             ("restart", Self::restart),
@@ -78,19 +78,19 @@ impl Routine<'_> {
         let (what, step) = if ends_trial { steps[0] } else { dice.pick(&steps) };
         // Idle for a few seconds, so that the backup sometimes writes a `.mark` object.
         let quiet = Duration::from_millis(self.operator.world.dice.below(6000));
-        self.operator.stay_silent(quiet)?;
+        self.operator.require_no_alarms(quiet)?;
         tracing::info!(what, members = ?self.operator.members, now = ?self.operator.world.now, "the operator begins a step");
         step(self)?;
         self.operator.settle(&mut self.expected)
     }
 
-    fn choose_trial(&mut self) {
+    fn choose_upgrade_trial(&mut self) {
         let world = &mut *self.operator.world;
         self.expected.is_on_trial = world.dice.chance(250);
         world.nodes.iter_mut().for_each(|node| node.extra.upgrade_trial = self.expected.is_on_trial);
     }
 
-    fn choose_bucket(&mut self) {
+    fn choose_bucket_latency(&mut self) {
         let world = &mut *self.operator.world;
         let job_time = Duration::from_millis(world.dice.pick(&[0, 100, 300]));
         world.nodes.iter_mut().for_each(|node| node.job_time = job_time);
@@ -113,7 +113,7 @@ impl Routine<'_> {
     }
 
     /// Sends SIGTERM to the nodes in random order and at random intervals, and waits for them to exit.
-    fn shut_down(&mut self, machines: &[usize]) -> Done {
+    fn shut_down(&mut self, machines: &[usize]) -> SimResult {
         let mut order = self.shuffled(machines);
         let operator = &mut self.operator;
         if operator.world.dice.chance(400) {
@@ -121,28 +121,28 @@ impl Routine<'_> {
                 |machine: &usize| Some(operator.world.nodes[*machine].handle()?.observe().borrow().role);
             order.sort_by_key(|machine| role(machine) != Some(RoleName::Leader));
         }
-        let spacing = operator.world.dice.pick(&SPACINGS);
+        let stagger_ms = operator.world.dice.pick(&STAGGER_MS);
         for machine in order {
             tracing::info!(machine, now = ?operator.world.now, "the operator sends SIGTERM");
             operator.world.nodes[machine].is_off = true;
             operator.world.nodes[machine].stop();
-            operator.pause(spacing)?;
+            operator.wait_up_to(stagger_ms)?;
         }
-        operator.until("the nodes shut down", |all| {
-            Ok(machines.iter().all(|machine| !all.world.nodes[*machine].is_running()))
+        operator.run_until("the nodes shut down", |this| {
+            Ok(machines.iter().all(|machine| !this.world.nodes[*machine].is_running()))
         })
     }
 
-    fn start(&mut self, machines: &[usize]) -> Done {
-        let spacing = self.operator.world.dice.pick(&SPACINGS);
+    fn start(&mut self, machines: &[usize]) -> SimResult {
+        let stagger_ms = self.operator.world.dice.pick(&STAGGER_MS);
         for machine in self.shuffled(machines) {
-            self.operator.start_listing(machine, &self.operator.members.clone());
-            self.operator.pause(spacing)?;
+            self.operator.start_with_join_list(machine, &self.operator.members.clone());
+            self.operator.wait_up_to(stagger_ms)?;
         }
         Ok(())
     }
 
-    fn restart(&mut self) -> Done {
+    fn restart(&mut self) -> SimResult {
         let machines = self.one_or_all();
         self.shut_down(&machines)?;
         if machines == self.operator.members {
@@ -153,39 +153,39 @@ impl Routine<'_> {
                 self.operator.world.step_by(4 * DAY)?;
             }
         }
-        self.choose_bucket();
+        self.choose_bucket_latency();
         self.start(&machines)
     }
 
     /// Moves members to new IP addresses, or back to their earlier ones.
-    fn relocate(&mut self) -> Done {
+    fn relocate(&mut self) -> SimResult {
         let machines = self.one_or_all();
         self.shut_down(&machines)?;
         let operator = &mut self.operator;
         for &machine in &machines {
-            let earlier = self.earlier_places[machine].replace(operator.place_of(machine));
+            let earlier = self.previous_addresses[machine].replace(operator.address_of(machine));
             operator.count(if earlier.is_some() { "moves back" } else { "moves" });
-            let place = earlier.unwrap_or_else(|| operator.new_place());
-            operator.place(machine, place);
+            let address = earlier.unwrap_or_else(|| operator.new_address());
+            operator.bind_address(machine, address);
         }
-        operator.publish_names();
+        operator.update_dns();
         self.start(&machines)?;
         let operator = &mut self.operator;
-        if operator.site.like_etcd && operator.world.dice.chance(500) {
+        if operator.deployment.like_etcd && operator.world.dice.chance(500) {
             operator.verify(&machines)?;
             for machine in machines {
-                operator.update(machine, operator.url_of(machine))?;
+                operator.update_peer_url(machine, operator.url_of(machine))?;
             }
         }
         Ok(())
     }
 
-    fn replace(&mut self) -> Done {
+    fn replace(&mut self) -> SimResult {
         self.operator.count("replacements");
         let old = self.operator.any_member();
         let new = self.operator.spare();
         let (id, _) = self.operator.world.nodes[old].identity();
-        self.earlier_places[new] = None;
+        self.previous_addresses[new] = None;
         if self.operator.members.len() == 1 || self.operator.world.dice.chance(500) {
             self.operator.add(new)?;
             self.operator.remove(old, id)?;
@@ -197,7 +197,7 @@ impl Routine<'_> {
     }
 
     /// Performs a rolling restart without `--upgrade-trial`, which ends any upgrade trial.
-    fn upgrade(&mut self) -> Done {
+    fn upgrade(&mut self) -> SimResult {
         self.operator.world.nodes.iter_mut().for_each(|node| node.extra.upgrade_trial = false);
         for machine in self.shuffled(&self.operator.members.clone()) {
             self.shut_down(&[machine])?;
@@ -205,8 +205,8 @@ impl Routine<'_> {
             self.operator.verify(&[machine])?;
         }
         let member = self.operator.any_member();
-        self.operator.until("the cluster version rises", |all| {
-            Ok(all.report(member)?.is_some_and(|report| report.status.cluster_version == CLUSTER_VERSION))
+        self.operator.run_until("the cluster version rises", |this| {
+            Ok(this.report(member)?.is_some_and(|report| report.status.cluster_version == CLUSTER_VERSION))
         })?;
         if std::mem::take(&mut self.expected.is_on_trial) {
             self.operator.count("finished trials");
@@ -215,7 +215,7 @@ impl Routine<'_> {
     }
 
     /// Restores the latest backup on all members. The new cluster uses the same backup target.
-    fn restore(&mut self) -> Done {
+    fn restore(&mut self) -> SimResult {
         self.operator.count(if self.has_restored { "repeated restores" } else { "restores" });
         self.has_restored = true;
         self.shut_down(&self.operator.members.clone())?;
@@ -230,17 +230,17 @@ impl Routine<'_> {
             bump_revision: self.operator.world.dice.pick(&[0, 1_000_000_000]),
             ..RestoreOptions::default()
         };
-        self.choose_trial();
+        self.choose_upgrade_trial();
         self.operator.restore_members(&restored_state(backup, &options))
     }
 
-    fn idle(&mut self) -> Done {
+    fn idle(&mut self) -> SimResult {
         self.operator.count("idle periods");
-        self.operator.stay_silent(3 * RETENTION)
+        self.operator.require_no_alarms(3 * RETENTION)
     }
 
     /// Idles for two days. A single node sends no messages, so time can advance in large steps.
-    fn idle_for_days(&mut self) -> Done {
+    fn idle_for_days(&mut self) -> SimResult {
         const LONG_TICK: Duration = Duration::from_secs(6);
         self.operator.world.nodes.iter_mut().for_each(|node| node.job_time = Duration::ZERO);
         let end = self.operator.world.now + 2 * DAY;
@@ -248,7 +248,7 @@ impl Routine<'_> {
             for _ in 0..600 {
                 self.operator.world.step_by(LONG_TICK)?;
             }
-            self.operator.stay_silent(Duration::ZERO)?;
+            self.operator.require_no_alarms(Duration::ZERO)?;
         }
         self.operator.settle(&mut self.expected)
     }

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Done, Operator};
+use super::{Operator, SimResult};
 use crate::backup::Backup;
 use crate::backup::continuous::{ContinuousBackup, Listing};
 use crate::config::{Location, MomentArgs};
@@ -20,7 +20,7 @@ use crate::simulation::whole_node::target::{SimTarget, true_ms};
 
 /// How long problems caused by a step may persist once the cluster is serving again. Shorter than the 30 s lag alarm.
 const SETTLE_TIME: Duration = Duration::from_secs(25);
-const POLL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_AGE: Duration = Duration::from_secs(30);
 
 /// What the operator knows about the cluster.
@@ -35,50 +35,50 @@ pub(super) struct Expected {
 
 impl Operator<'_> {
     /// Writes a key, and waits until no member reports a problem and the backup contains the key.
-    pub(super) fn settle(&mut self, expected: &mut Expected) -> Done {
+    pub(super) fn settle(&mut self, expected: &mut Expected) -> SimResult {
         self.verify(&self.members.clone())?;
-        let key = format!("kept {}", self.number());
+        let key = format!("kept {}", self.next_number());
         let member = self.any_member();
-        self.until("a put completes", |all| all.put(member, &key))?;
+        self.run_until("a put completes", |this| this.put(member, &key))?;
         expected.keys.push(key);
         let deadline = self.world.now + SETTLE_TIME;
         loop {
             let max_age = (!expected.is_on_trial).then_some(MAX_AGE);
-            let complaint = self.complaint_of_members()?.or_else(|| self.restorable(expected, max_age).err());
-            let Some(complaint) = complaint else { return Ok(()) };
-            require!(self.world.ledger.borrow(), self.world.now < deadline, "Settles", "{complaint}");
-            self.wait(POLL / 2)?;
+            let problem = self.first_problem()?.or_else(|| self.verify_and_restore(expected, max_age).err());
+            let Some(problem) = problem else { return Ok(()) };
+            require!(self.world.ledger.borrow(), self.world.now < deadline, "Settles", "{problem}");
+            self.wait(POLL_INTERVAL / 2)?;
         }
     }
 
-    pub(super) fn stay_silent(&mut self, time: Duration) -> Done {
+    pub(super) fn require_no_alarms(&mut self, time: Duration) -> SimResult {
         let end = self.world.now + time;
         loop {
-            if let Some(complaint) = self.complaint_of_members()? {
-                self.world.ledger.borrow().violate("Silence", complaint);
+            if let Some(problem) = self.first_problem()? {
+                self.world.ledger.borrow().violate("Silence", problem);
             }
             if self.world.now >= end {
                 return self.world.ledger.borrow().result();
             }
-            self.wait(POLL)?;
+            self.wait(POLL_INTERVAL)?;
         }
     }
 
     /// Checks the `StoppedBackup` rule, and returns the latest backed-up state.
-    pub(super) fn check_stopped_backup(&mut self, expected: &Expected) -> Done<Option<Backup>> {
-        let restored = self.restorable(expected, None);
+    pub(super) fn check_stopped_backup(&mut self, expected: &Expected) -> SimResult<Option<Backup>> {
+        let restored = self.verify_and_restore(expected, None);
         let ledger = self.world.ledger.borrow();
-        let backup = restored.map_err(|complaint| ledger.violate("StoppedBackup", complaint)).ok();
+        let backup = restored.map_err(|problem| ledger.violate("StoppedBackup", problem)).ok();
         ledger.result().map(|()| backup)
     }
 
     /// Returns the first problem that `doctor` or an alert would report.
-    fn complaint_of_members(&mut self) -> Done<Option<String>> {
+    fn first_problem(&mut self) -> SimResult<Option<String>> {
         let target = self.world.nodes[0].target.clone();
         let has_flag = target.bucket().objects.keys().any(|key| key.ends_with("/diverged"));
         require!(self.world.ledger.borrow(), !has_flag, "NoFalseAlarm", "{}", target.names());
         for machine in self.members.clone() {
-            let complaint = match self.report(machine)? {
+            let problem = match self.report(machine)? {
                 None => "does not respond".to_owned(),
                 Some(report) if !report.problems.is_empty() => format!("reports {:?}", report.problems),
                 Some(report) if report.status.store.lacks_room => "refuses writes".to_owned(),
@@ -88,14 +88,14 @@ impl Operator<'_> {
                 Some(_) if !self.is_ready(machine)? => "is not ready".to_owned(),
                 Some(_) => continue,
             };
-            return Ok(Some(format!("node {machine} {complaint}")));
+            return Ok(Some(format!("node {machine} {problem}")));
         }
         Ok(None)
     }
 
     /// Does what `kvd snapshot verify` and `restore` do.
-    fn restorable(&self, expected: &Expected, max_age: Option<Duration>) -> Result<Backup, String> {
-        let target = self.world.nodes[0].target.frozen();
+    fn verify_and_restore(&self, expected: &Expected, max_age: Option<Duration>) -> Result<Backup, String> {
+        let target = self.world.nodes[0].target.snapshot();
         let findings = self.open(&target).report(Listing::Contents, max_age, &|_| {}).unwrap();
         if !findings.is_intact || !findings.is_recent {
             return Err(format!("{}\n{}", findings.text, target.names()));
@@ -119,6 +119,7 @@ impl Operator<'_> {
         let now_ms = true_ms(self.world.now);
         let location = Location::Directory("target".into());
         let clock = Arc::new(move || now_ms);
-        ContinuousBackup::of(Path::new("target"), location, Arc::new(target.clone()), clock, None).unwrap()
+        ContinuousBackup::from_target(Path::new("target"), location, Arc::new(target.clone()), clock, None)
+            .unwrap()
     }
 }

@@ -6,7 +6,7 @@ use kv_client::etcd::etcdserverpb::*;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::NodeId;
 
-use super::{Done, Operator, name};
+use super::{Operator, SimResult, host_address};
 use crate::INITIAL_CLUSTER_VERSION;
 use crate::membership::restored::{Seed, write_state};
 use crate::node::data_dir::{DataDirectory, FORMAT};
@@ -15,24 +15,24 @@ use crate::simulation::whole_node::network::NODES;
 use crate::store::Store;
 
 /// After a recovery, an old member that can reach the recovered node must stop within this time (see docs/backup.md).
-pub(super) const EVIDENCE_TIME: Duration = Duration::from_secs(10);
+pub(super) const RECOVERY_DETECTION_TIME: Duration = Duration::from_secs(10);
 
-type Step<O> = fn(&mut O) -> Done;
+type Step<O> = fn(&mut O) -> SimResult;
 
 impl Operator<'_> {
-    pub(super) fn change(&mut self) -> Done {
+    pub(super) fn random_change(&mut self) -> SimResult {
         let steps: [(&str, Step<Self>); 16] = [
             ("add", Self::grow),
             ("remove", Self::shrink),
             ("move", Self::relocate),
             ("move", Self::relocate),
-            ("mistype", Self::mistype),
+            ("mistype", Self::mistype_urls),
             ("wipe", Self::lose_disk),
             ("recover", Self::recover),
             ("rehearse", Self::rehearse),
             ("restore", Self::restore),
             ("start over", Self::start_over),
-            ("forget a flag", Self::forget_flag),
+            ("forget a flag", Self::leave_recovery_flag_set),
             ("override", Self::override_refusal),
             ("drill", Self::drill_on_learner),
             ("copy", Self::start_copies),
@@ -52,7 +52,7 @@ impl Operator<'_> {
         self.world.dice.pick(&self.members)
     }
 
-    pub(super) fn members_but(&self, machine: usize) -> Vec<usize> {
+    pub(super) fn members_except(&self, machine: usize) -> Vec<usize> {
         self.members.iter().copied().filter(|member| *member != machine).collect()
     }
 
@@ -68,44 +68,44 @@ impl Operator<'_> {
     /// Releases a stopped machine's IP address. Connections to it are then either refused or silently dropped.
     fn vacate(&mut self, machine: usize) {
         if self.world.dice.chance(500) {
-            self.world.network.vacate(self.place_of(machine));
+            self.world.network.vacate(self.address_of(machine));
         }
     }
 
-    fn grow(&mut self) -> Done {
+    fn grow(&mut self) -> SimResult {
         self.begin_faults();
         let spare = self.spare();
         self.add(spare)
     }
 
     /// Adds a machine with an empty disk by etcd's procedure: `MemberAdd` first, then start the node.
-    pub(super) fn add(&mut self, machine: usize) -> Done {
+    pub(super) fn add(&mut self, machine: usize) -> SimResult {
         self.join(machine, false)?;
         self.members.push(machine);
         Ok(())
     }
 
-    pub(super) fn join(&mut self, machine: usize, is_learner: bool) -> Done {
+    pub(super) fn join(&mut self, machine: usize, is_learner: bool) -> SimResult {
         self.wipe(machine);
-        let place = self.new_place();
-        self.place(machine, place);
-        self.world.network.set_name(name(machine), vec![self.place_of(machine)]);
+        let address = self.new_address();
+        self.bind_address(machine, address);
+        self.world.network.set_name(host_address(machine), vec![self.address_of(machine)]);
         let peer_ur_ls = self.url_of(machine);
-        self.until("a member is added", |all| {
+        self.run_until("a member is added", |this| {
             let request = MemberAddRequest { peer_ur_ls: peer_ur_ls.clone(), is_learner };
-            all.ask::<MemberAddResponse>("etcdserverpb.Cluster/MemberAdd", request)?;
-            Ok(all
+            this.call_any::<MemberAddResponse>("etcdserverpb.Cluster/MemberAdd", request)?;
+            Ok(this
                 .list_members()?
                 .is_some_and(|list| list.iter().any(|member| member.peer_ur_ls == peer_ur_ls)))
         })?;
-        self.start_listing(machine, &self.members.clone());
+        self.start_with_join_list(machine, &self.members.clone());
         let mut started_at = self.world.now;
-        self.until("the new member has its role", |all| {
-            let node = &all.world.nodes[machine];
+        self.run_until("the new member has its role", |this| {
+            let node = &this.world.nodes[machine];
             let seen = node.handle().map(|handle| handle.observe().borrow().clone());
             // If no member responds, `kvd run` starts under its own id. Restart it in that case, as the manual says.
-            let is_outside =
-                !all.site.like_etcd && seen.as_ref().is_some_and(|seen| seen.cluster_id.is_none());
+            let has_no_cluster =
+                !this.deployment.like_etcd && seen.as_ref().is_some_and(|seen| seen.cluster_id.is_none());
             let members =
                 seen.filter(|seen| seen.configuration_committed).and_then(|seen| seen.configuration);
             let id = node.identity().0;
@@ -114,15 +114,15 @@ impl Operator<'_> {
                     && members.member(id).is_some()
                     && members.quorum().contains(id) != is_learner
             });
-            if is_outside && all.world.now > started_at + Duration::from_secs(10) {
-                all.start(machine);
-                started_at = all.world.now;
+            if has_no_cluster && this.world.now > started_at + Duration::from_secs(10) {
+                this.start(machine);
+                started_at = this.world.now;
             }
             Ok(has_role)
         })
     }
 
-    fn shrink(&mut self) -> Done {
+    fn shrink(&mut self) -> SimResult {
         self.begin_faults();
         let machine = self.any_member();
         self.remove(machine, self.world.nodes[machine].identity().0)?;
@@ -132,78 +132,78 @@ impl Operator<'_> {
         Ok(())
     }
 
-    pub(super) fn remove(&mut self, machine: usize, id: NodeId) -> Done {
-        self.members = self.members_but(machine);
-        self.until("a member is removed", |all| {
-            all.ask::<MemberRemoveResponse>(
+    pub(super) fn remove(&mut self, machine: usize, id: NodeId) -> SimResult {
+        self.members = self.members_except(machine);
+        self.run_until("a member is removed", |this| {
+            this.call_any::<MemberRemoveResponse>(
                 "etcdserverpb.Cluster/MemberRemove",
                 MemberRemoveRequest { id: id.get() },
             )?;
-            Ok(all.list_members()?.is_some_and(|list| list.iter().all(|member| member.id != id.get())))
+            Ok(this.list_members()?.is_some_and(|list| list.iter().all(|member| member.id != id.get())))
         })
     }
 
     /// Tries once to change the peer URL of a member.
-    pub(super) fn update(&mut self, machine: usize, peer_ur_ls: Vec<String>) -> Done {
+    pub(super) fn update_peer_url(&mut self, machine: usize, peer_ur_ls: Vec<String>) -> SimResult {
         let request = MemberUpdateRequest { id: self.world.nodes[machine].identity().0.get(), peer_ur_ls };
-        self.ask::<MemberUpdateResponse>("etcdserverpb.Cluster/MemberUpdate", request).map(drop)
+        self.call_any::<MemberUpdateResponse>("etcdserverpb.Cluster/MemberUpdate", request).map(drop)
     }
 
     /// Moves one or all members to new IP addresses, or swaps addresses among the members.
-    fn relocate(&mut self) -> Done {
+    fn relocate(&mut self) -> SimResult {
         self.count("moves");
         self.begin_faults();
         let movers = if self.world.dice.chance(400) { vec![self.any_member()] } else { self.members.clone() };
-        let old: Vec<_> = movers.iter().map(|machine| self.place_of(*machine)).collect();
+        let old: Vec<_> = movers.iter().map(|machine| self.address_of(*machine)).collect();
         let swaps = movers.len() > 1 && self.world.dice.chance(600);
         let new: Vec<_> = (0..movers.len())
-            .map(|at| if swaps { old[(at + 1) % old.len()].clone() } else { self.new_place() })
+            .map(|at| if swaps { old[(at + 1) % old.len()].clone() } else { self.new_address() })
             .collect();
-        let updates_first = !self.site.uses_hostnames && self.world.dice.chance(300);
-        for (&machine, place) in movers.iter().zip(&new).filter(|_| updates_first) {
-            self.update(machine, vec![format!("http://{place}")])?;
+        let updates_first = !self.deployment.uses_hostnames && self.world.dice.chance(300);
+        for (&machine, address) in movers.iter().zip(&new).filter(|_| updates_first) {
+            self.update_peer_url(machine, vec![format!("http://{address}")])?;
         }
         for (at, &machine) in movers.iter().enumerate() {
             self.stop(machine);
             self.vacate(machine);
-            self.place(machine, new[at].clone());
+            self.bind_address(machine, new[at].clone());
             if self.world.dice.chance(300) {
-                self.world.network.set_name(name(machine), vec![old[at].clone(), new[at].clone()]);
+                self.world.network.set_name(host_address(machine), vec![old[at].clone(), new[at].clone()]);
             }
         }
-        self.names_at = Some(self.world.now + Duration::from_millis(self.world.dice.below(6000)));
+        self.dns_update_at = Some(self.world.now + Duration::from_millis(self.world.dice.below(6000)));
         if self.world.dice.chance(200) {
             self.world.network.set_lookup_time(Duration::from_secs(5));
         }
         for &machine in &movers {
-            self.start_listing(machine, &self.members.clone());
-            self.pause(500)?;
+            self.start_with_join_list(machine, &self.members.clone());
+            self.wait_up_to(500)?;
         }
-        let updates_later = !self.site.uses_hostnames && self.world.dice.chance(300);
+        let updates_later = !self.deployment.uses_hostnames && self.world.dice.chance(300);
         movers
             .iter()
             .filter(|_| updates_later)
-            .try_for_each(|&machine| self.update(machine, self.url_of(machine)))
+            .try_for_each(|&machine| self.update_peer_url(machine, self.url_of(machine)))
     }
 
     /// Sets wrong peer URLs on some members, and starts an empty node whose join list includes a member.
-    fn mistype(&mut self) -> Done {
+    fn mistype_urls(&mut self) -> SimResult {
         self.begin_faults();
         for machine in self.members.clone() {
             if self.world.dice.chance(600) {
-                let wrong = self.new_place();
-                self.update(machine, vec![format!("http://{wrong}")])?;
+                let wrong = self.new_address();
+                self.update_peer_url(machine, vec![format!("http://{wrong}")])?;
             }
         }
         let (spare, member) = (self.spare(), self.any_member());
         self.wipe(spare);
-        self.start_listing(spare, &[spare, member]);
+        self.start_with_join_list(spare, &[spare, member]);
         for machine in self.members.clone() {
             if self.world.dice.chance(500) {
                 self.start(machine);
             }
         }
-        self.pause(3000)?;
+        self.wait_up_to(3000)?;
         self.require_no_cluster(spare);
         self.stop(spare);
         Ok(())
@@ -220,40 +220,40 @@ impl Operator<'_> {
     }
 
     /// Restarts a member with an empty disk. It keeps its flags, or lists only itself, like kubeadm's first member.
-    fn lose_disk(&mut self) -> Done {
-        let (machine, is_alone) = (self.any_member(), self.world.dice.chance(600));
+    fn lose_disk(&mut self) -> SimResult {
+        let (machine, lists_only_itself) = (self.any_member(), self.world.dice.chance(600));
         let (id, _) = self.world.nodes[machine].identity();
         // Let the peers learn this node's address: after the wipe, only their connections reveal the existing cluster.
-        self.wait(EVIDENCE_TIME / 2)?;
+        self.wait(RECOVERY_DETECTION_TIME / 2)?;
         self.wipe(machine);
-        self.pause(3000)?;
-        if is_alone {
+        self.wait_up_to(3000)?;
+        if lists_only_itself {
             self.count("wiped lone founders");
-            self.start_listing(machine, &[machine]);
+            self.start_with_join_list(machine, &[machine]);
             self.wait(Duration::from_secs(2))?;
         } else {
             self.begin_faults();
             self.start(machine);
         }
-        self.pause(2000)?;
+        self.wait_up_to(2000)?;
         self.remove(machine, id)?;
-        self.pause(3000)?;
+        self.wait_up_to(3000)?;
         self.require_no_cluster(machine);
         self.add(machine)
     }
 
-    pub(super) fn separate(&self, machine: usize, is_separated: bool) {
+    pub(super) fn set_partitioned(&self, machine: usize, is_partitioned: bool) {
         let links: Vec<_> = (0..NODES).flat_map(|other| [(machine, other), (other, machine)]).collect();
-        self.world.network.block(&links, is_separated);
+        self.world.network.block(&links, is_partitioned);
     }
 
     /// Starts a node with `--force-new-cluster`, and leaves the flag set.
-    pub(super) fn force(&mut self, machine: usize) -> Done {
+    pub(super) fn force_new_cluster(&mut self, machine: usize) -> SimResult {
         let (_, old) = self.world.nodes[machine].identity();
         for is_forced in [false, true] {
             self.world.nodes[machine].extra.force_new_cluster = is_forced;
             self.start(machine);
-            self.until("the node starts", |all| Ok(all.world.nodes[machine].handle().is_some()))?;
+            self.run_until("the node starts", |this| Ok(this.world.nodes[machine].handle().is_some()))?;
         }
         let is_new = self.world.nodes[machine].identity().1 != old;
         require!(self.world.ledger.borrow(), is_new, "Progress", "node {machine} was not recovered");
@@ -261,20 +261,20 @@ impl Operator<'_> {
     }
 
     /// Recovers one member while the others are down or unreachable, then brings the others back.
-    fn recover(&mut self) -> Done {
+    fn recover(&mut self) -> SimResult {
         self.count("recoveries");
         self.begin_faults();
         let (survivor, are_off) = (self.any_member(), self.world.dice.chance(500));
-        let (lost, (id, _)) = (self.members_but(survivor), self.world.nodes[survivor].identity());
+        let (lost, (id, _)) = (self.members_except(survivor), self.world.nodes[survivor].identity());
         lost.iter().filter(|_| are_off).for_each(|machine| self.stop(*machine));
         self.recovered.extend(self.cluster);
-        self.separate(survivor, true);
-        self.force(survivor)?;
-        self.separate(survivor, false);
+        self.set_partitioned(survivor, true);
+        self.force_new_cluster(survivor)?;
+        self.set_partitioned(survivor, false);
         (self.members, self.cluster) = (vec![survivor], self.world.nodes[survivor].identity().1);
         lost.iter().filter(|_| are_off).for_each(|machine| self.start(*machine));
-        self.await_calm()?;
-        self.wait(EVIDENCE_TIME)?;
+        self.await_faults_end()?;
+        self.wait(RECOVERY_DETECTION_TIME)?;
         let address = self.world.nodes[survivor].config.peer_address.to_string();
         let (running, stopped): (Vec<usize>, Vec<_>) =
             lost.iter().partition(|machine| self.world.nodes[**machine].is_running());
@@ -282,11 +282,11 @@ impl Operator<'_> {
             let members = self.world.nodes[machine]
                 .handle()
                 .and_then(|node| node.observe().borrow().configuration.clone());
-            let knows = members
-                .is_some_and(|all| all.member(id).is_some_and(|member| member.peer_address == address));
+            let knows_survivor = members
+                .is_some_and(|config| config.member(id).is_some_and(|member| member.peer_address == address));
             require!(
                 self.world.ledger.borrow(),
-                !knows,
+                !knows_survivor,
                 "OneCluster",
                 "node {machine} is still running alongside the recovered node"
             );
@@ -311,52 +311,55 @@ impl Operator<'_> {
     }
 
     /// Rehearses a recovery on a clone of a member. The clone may take over a stopped member's IP address.
-    fn rehearse(&mut self) -> Done {
+    fn rehearse(&mut self) -> SimResult {
         self.count("rehearsals");
         self.begin_faults();
         let (original, spare) = (self.any_member(), self.spare());
-        let others = self.members_but(original);
+        let others = self.members_except(original);
         let absent = Some(self.world.dice.pick(&others)).filter(|_| self.world.dice.chance(700));
         // Avoid any address that a configuration lists for the original, or the rehearsal would pass for a real recovery.
         let id = self.world.nodes[original].identity().0;
-        let was_there = |machine: &usize| {
+        let had_address = |machine: &usize| {
             let seen = self
                 .world
                 .nodes
                 .iter()
                 .filter_map(|node| node.handle()?.observe().borrow().configuration.clone());
-            seen.into_iter()
-                .any(|all| all.member(id).is_some_and(|it| it.peer_address == self.place_of(*machine)))
+            seen.into_iter().any(|config| {
+                config.member(id).is_some_and(|it| it.peer_address == self.address_of(*machine))
+            })
         };
-        let absent = absent.filter(|machine| !was_there(machine));
-        let (own, disk) = (self.world.nodes[spare].config.clone(), self.world.nodes[original].copy_disk());
+        let absent = absent.filter(|machine| !had_address(machine));
+        let (saved_config, disk) =
+            (self.world.nodes[spare].config.clone(), self.world.nodes[original].copy_disk());
         absent.into_iter().chain([spare]).for_each(|machine| self.stop(machine));
-        let place = absent.map_or_else(|| own.peer_listen.to_string(), |machine| self.place_of(machine));
-        self.place(spare, place);
+        let address =
+            absent.map_or_else(|| saved_config.peer_listen.to_string(), |machine| self.address_of(machine));
+        self.bind_address(spare, address);
         self.world.nodes[spare].config.name = self.world.nodes[original].config.name.clone();
         self.world.nodes[spare].config.join = self.world.nodes[original].config.join.clone();
         self.world.nodes[spare].insert_disk(disk);
-        self.separate(spare, true);
-        self.force(spare)?;
-        self.separate(spare, false);
+        self.set_partitioned(spare, true);
+        self.force_new_cluster(spare)?;
+        self.set_partitioned(spare, false);
         let member = self.any_member();
         if Some(member) != absent {
             self.start(member);
         }
         self.wait(Duration::from_secs(3))?;
         self.wipe(spare);
-        self.world.nodes[spare].config = own;
+        self.world.nodes[spare].config = saved_config;
         absent.into_iter().for_each(|machine| self.start(machine));
         Ok(())
     }
 
     /// Restores the same backup on all members. Sometimes one member is left out and keeps running.
-    fn restore(&mut self) -> Done {
+    fn restore(&mut self) -> SimResult {
         self.count("restores");
         self.begin_faults();
         if self.world.dice.chance(500) {
             let forgotten = self.any_member();
-            self.members = self.members_but(forgotten);
+            self.members = self.members_except(forgotten);
         }
         let mut store = Store::new();
         store.continue_in_new_cluster(INITIAL_CLUSTER_VERSION, 0);
@@ -364,7 +367,7 @@ impl Operator<'_> {
     }
 
     /// Starts all members as a new cluster with this state.
-    pub(super) fn restore_members(&mut self, store: &Store) -> Done {
+    pub(super) fn restore_members(&mut self, store: &Store) -> SimResult {
         let members = self.members.clone();
         let address = |machine: &usize| self.world.nodes[*machine].config.peer_address.to_string();
         let join: Vec<_> = members.iter().map(address).collect();
@@ -379,17 +382,17 @@ impl Operator<'_> {
                 .unwrap();
             directory.add_format(FORMAT).unwrap();
             drop(directory);
-            self.start_listing(machine, &members);
-            self.pause(1000)?;
+            self.start_with_join_list(machine, &members);
+            self.wait_up_to(1000)?;
         }
         self.await_new_cluster()
     }
 
     /// Simulates quorum loss, then restarts all members with empty disks. One old member keeps running for a while.
-    fn start_over(&mut self) -> Done {
+    fn start_over(&mut self) -> SimResult {
         let (last, members) = (self.any_member(), self.members.clone());
         let (first, token) =
-            (self.members_but(last), self.world.dice.chance(400).then(|| self.number().to_string()));
+            (self.members_except(last), self.world.dice.chance(400).then(|| self.next_number().to_string()));
         first.iter().for_each(|machine| self.wipe(*machine));
         self.wait(Duration::from_secs(3))?;
         for machine in first.into_iter().chain([last]) {
@@ -398,7 +401,7 @@ impl Operator<'_> {
                 self.wipe(last);
             }
             self.world.nodes[machine].extra.cluster_token.clone_from(&token);
-            self.start_listing(machine, &members);
+            self.start_with_join_list(machine, &members);
         }
         self.begin_faults();
         self.await_new_cluster()

@@ -11,7 +11,7 @@ use super::{Change, History, partition_point};
 impl History {
     /// Returns a key's readable changes at or before revision `through`, newest first, in O(log n) each. `newest` is the
     /// key's newest version or its tombstone.
-    pub(in crate::store::keys) fn of_key<'a>(
+    pub(in crate::store::keys) fn changes_of_key<'a>(
         &'a self,
         newest: &'a Version,
         through: u64,
@@ -21,12 +21,12 @@ impl History {
         } else {
             self.search(newest, through).last().map_or(0, |change| change.previous)
         };
-        let at = move |revision| self.get(self.position(revision, newest.key()));
-        successors(at(first), move |change| at(change.previous))
+        let change_at = move |revision| self.get(self.position(revision, newest.key()));
+        successors(change_at(first), move |change| change_at(change.previous))
     }
 
     /// Returns one revision's changes within `range`, in key order. The call and each iterator step take O(log n).
-    pub(in crate::store::keys) fn within<'a>(
+    pub(in crate::store::keys) fn changes_in_range<'a>(
         &'a self,
         revision: u64,
         range: KeyRange<'_>,

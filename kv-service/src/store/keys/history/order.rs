@@ -1,24 +1,24 @@
 //! Sorts the changes of a revision by key, and remembers their execution order.
 //!
 //! Searches and native watches need key order, whereas etcd watches need execution order. The latter is stored as a
-//! permutation in [`Change::to_nth`], which is all zeros if the two orders agree.
+//! permutation in [`Change::order_offset`], which is all zeros if the two orders agree.
 
 use super::Change;
 
 /// Sorts `changes` by key. The input is in execution order.
-pub(super) fn arrange(changes: &mut [Change], keeps_order: bool) {
+pub(super) fn sort_changes(changes: &mut [Change], keeps_order: bool) {
     if changes.is_sorted_by(|left, right| left.new.key() < right.new.key()) {
         return;
     }
     if keeps_order {
-        changes.iter_mut().zip(0..).for_each(|(change, number)| change.to_nth = number);
+        changes.iter_mut().zip(0..).for_each(|(change, number)| change.order_offset = number);
     }
     // The stable sort merges sorted runs in linear time.
     changes.sort_by(|left, right| left.new.key().cmp(right.new.key()));
     if keeps_order {
-        let numbers: Vec<_> = changes.iter().map(|change| change.to_nth).collect();
+        let numbers: Vec<_> = changes.iter().map(|change| change.order_offset).collect();
         for (number, position) in numbers.into_iter().zip(0..) {
-            changes[number as usize].to_nth = position - number;
+            changes[number as usize].order_offset = position - number;
         }
     }
     // Point repeated changes to a key at its state before the revision, so that the last change shows the net effect.

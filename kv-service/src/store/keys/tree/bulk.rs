@@ -6,7 +6,7 @@ use std::vec::IntoIter;
 
 use triomphe::Arc;
 
-use super::{Bounds, Child, FILLED, Keyed, Node, Slots, Tree, WIDTH, prefetch};
+use super::{Bounds, Child, Keyed, Node, Slots, TARGET_WIDTH, Tree, WIDTH, prefetch};
 
 impl<T: Keyed> Tree<T> {
     /// Inserts `items`, which must be sorted by key and not already in the tree.
@@ -16,7 +16,7 @@ impl<T: Keyed> Tree<T> {
         let mut siblings = self.root.insert_sorted(&mut items.into_iter(), count);
         while !siblings.is_empty() {
             siblings.insert(0, Child::new(self.root.clone()));
-            siblings = self.root.refill(siblings, Node::Branch);
+            siblings = self.root.distribute(siblings, Node::Branch);
         }
     }
 
@@ -25,7 +25,7 @@ impl<T: Keyed> Tree<T> {
         let ranks = self.ranks(bounds);
         if !ranks.is_empty() {
             self.root.remove_ranks(ranks.clone());
-            self.removed(ranks.len());
+            self.finish_removal(ranks.len());
         }
     }
 
@@ -33,11 +33,11 @@ impl<T: Keyed> Tree<T> {
     pub(in crate::store::keys) fn remove_sorted(&mut self, keys: &[&[u8]]) -> Vec<T> {
         let mut removed = Vec::with_capacity(keys.len());
         self.root.remove_sorted(keys, &mut removed);
-        self.removed(removed.len());
+        self.finish_removal(removed.len());
         removed
     }
 
-    fn removed(&mut self, count: usize) {
+    fn finish_removal(&mut self, count: usize) {
         self.len -= count;
         if self.len == 0 {
             *self = Self::default();
@@ -49,25 +49,25 @@ impl<T: Keyed> Tree<T> {
 impl<T: Keyed> Node<T> {
     /// Inserts the next `count` items. Returns any new right siblings created by splitting this node.
     fn insert_sorted(&mut self, items: &mut IntoIter<T>, mut count: usize) -> Vec<Child<T>> {
-        let before = |items: &IntoIter<T>, count: usize, key: &[u8]| {
+        let count_before = |items: &IntoIter<T>, count: usize, key: &[u8]| {
             items.as_slice()[..count].partition_point(|item| item.key() < key)
         };
         match self {
             Self::Leaf(leaf) => {
                 let mut all = Vec::with_capacity(leaf.len() + count);
                 for old in Arc::make_mut(leaf).take() {
-                    let taken = before(items, count, old.key());
+                    let taken = count_before(items, count, old.key());
                     all.extend(items.take(taken).chain([old]));
                     count -= taken;
                 }
                 all.extend(items.take(count));
-                self.refill(all, Self::Leaf)
+                self.distribute(all, Self::Leaf)
             }
             Self::Branch(children) => {
                 let mut all = Vec::with_capacity(WIDTH);
                 let mut children = Arc::make_mut(children).take().into_iter().peekable();
                 while let Some(mut child) = children.next() {
-                    let taken = children.peek().map_or(count, |next| before(items, count, next.key()));
+                    let taken = children.peek().map_or(count, |next| count_before(items, count, next.key()));
                     count -= taken;
                     if taken == 0 {
                         all.push(child);
@@ -76,14 +76,14 @@ impl<T: Keyed> Node<T> {
                         all.extend(iter::once(Child::new(child.node)).chain(siblings));
                     }
                 }
-                self.refill(all, Self::Branch)
+                self.distribute(all, Self::Branch)
             }
         }
     }
 
     /// Spreads items evenly over new nodes. Replaces this node with the first one, and returns the others.
-    fn refill<I: Keyed>(&mut self, items: Vec<I>, node: fn(Arc<Slots<I>>) -> Self) -> Vec<Child<T>> {
-        let (count, mut items) = (items.len().div_ceil(FILLED).max(1), items.into_iter());
+    fn distribute<I: Keyed>(&mut self, items: Vec<I>, node: fn(Arc<Slots<I>>) -> Self) -> Vec<Child<T>> {
+        let (count, mut items) = (items.len().div_ceil(TARGET_WIDTH).max(1), items.into_iter());
         let mut nodes = (1..=count).rev().map(|nodes_left| {
             let width = items.len().div_ceil(nodes_left);
             node(Arc::new(Slots::new(items.by_ref().take(width))))
@@ -125,7 +125,7 @@ impl<T: Keyed> Node<T> {
             Self::Branch(children) => {
                 let children = Arc::make_mut(children);
                 while let Some(first) = keys.first() {
-                    let (at, before) = (children.containing(first).unwrap_or(0), removed.len());
+                    let (at, before) = (children.child_index(first).unwrap_or(0), removed.len());
                     let next = children.get(at + 1);
                     let count = next.map_or(keys.len(), |next| keys.partition_point(|key| *key < next.key()));
                     children[at].node.remove_sorted(&keys[..count], removed);

@@ -46,15 +46,15 @@ impl<T: Keyed> Slots<T> {
         let Some(rest) = strip_prefix(key, &self.prefix) else {
             return Err(if key < &self.prefix[..] { 0 } else { self.len() });
         };
-        let wanted = head(rest);
-        let first = self.heads_before(wanted);
-        if self.heads.get(first) == Some(&wanted) { self.search_equal_heads(key, first) } else { Err(first) }
+        let target = head(rest);
+        let first = self.heads_before(target);
+        if self.heads.get(first) == Some(&target) { self.search_equal_heads(key, first) } else { Err(first) }
     }
 
     /// Compares full keys among the items that share the head at position `first`.
     fn search_equal_heads(&self, key: &[u8], first: usize) -> Result<usize, usize> {
-        let wanted = self.heads[first];
-        let equal = self.heads[first..self.len()].iter().take_while(|head| **head == wanted).count();
+        let target = self.heads[first];
+        let equal = self.heads[first..self.len()].iter().take_while(|head| **head == target).count();
         let found = self.items[first..first + equal].binary_search_by(|item| item.key().cmp(key));
         found.map(|at| first + at).map_err(|at| first + at)
     }
@@ -70,9 +70,9 @@ impl<T: Keyed> Slots<T> {
         self.prefix.len() | heads as usize | self.len()
     }
 
-    fn heads_before(&self, wanted: u32) -> usize {
+    fn heads_before(&self, target: u32) -> usize {
         // The CPU compares many heads at once, which is faster than a binary search.
-        self.heads.iter().map(|head| u32::from(*head < wanted)).sum::<u32>() as usize
+        self.heads.iter().map(|head| u32::from(*head < target)).sum::<u32>() as usize
     }
 
     /// Inserts an item at the position `at`. The keys must stay sorted, and the node must not be full.
@@ -116,11 +116,11 @@ impl<T: Keyed> Slots<T> {
     fn compute_heads(&mut self) {
         prefetch::load(self.items.iter().map(|item| item.key().first().copied().unwrap_or(0).into()));
         let [first, last] = [self.items.first(), self.items.last()].map(|item| item.map_or(&[][..], T::key));
-        let shared = first.iter().zip(last).take_while(|(first, last)| first == last).count();
-        self.prefix = SmallVec::from_slice(&first[..shared]);
+        let prefix_len = first.iter().zip(last).take_while(|(first, last)| first == last).count();
+        self.prefix = SmallVec::from_slice(&first[..prefix_len]);
         self.heads = [u32::MAX; WIDTH];
         for (slot, item) in self.heads.iter_mut().zip(&self.items) {
-            *slot = head(&item.key()[shared..]);
+            *slot = head(&item.key()[prefix_len..]);
         }
     }
 }

@@ -10,7 +10,7 @@ type Model = BTreeMap<Vec<u8>, u64>;
 
 /// Returns a key that shares a prefix with many others. The bytes 0 and 255 are frequent, because they are
 /// edge cases: `Slots` pads short keys with 0, and fills the heads of unused slots with 255.
-fn key(rng: &mut Rng) -> Vec<u8> {
+fn random_key(rng: &mut Rng) -> Vec<u8> {
     let prefixes: [&[u8]; 4] = [b"", b"a", b"/registry/pods/a-namespace-with-a-long-name/", &[255; 5]];
     let mut key = prefixes[rng.below(4) as usize].to_vec();
     key.extend((0..rng.below(8)).map(|_| [0, 1, b'a', 255][rng.below(4) as usize]));
@@ -18,7 +18,7 @@ fn key(rng: &mut Rng) -> Vec<u8> {
 }
 
 /// Checks the invariants of a node. Returns its depth and its keys.
-fn checked(node: &Node) -> (usize, Vec<&[u8]>) {
+fn check_node(node: &Node) -> (usize, Vec<&[u8]>) {
     assert!(node.width() < WIDTH);
     let children = match node {
         Node::Leaf(versions) => return (1, versions.iter().map(Version::key).collect()),
@@ -26,7 +26,7 @@ fn checked(node: &Node) -> (usize, Vec<&[u8]>) {
     };
     let (mut depths, mut all) = (Vec::new(), Vec::new());
     for child in children.iter() {
-        let (depth, keys) = checked(&child.node);
+        let (depth, keys) = check_node(&child.node);
         assert_eq!(child.len, keys.len());
         assert!(all.last() < Some(&child.key()) && child.key() <= keys[0]);
         depths.push(depth);
@@ -36,11 +36,11 @@ fn checked(node: &Node) -> (usize, Vec<&[u8]>) {
     (depths[0] + 1, all)
 }
 
-fn compare(tree: &Tree, model: &Model, rng: &mut Rng) {
-    assert!(checked(&tree.root).1.into_iter().eq(model.keys()));
+fn assert_matches_model(tree: &Tree, model: &Model, rng: &mut Rng) {
+    assert!(check_node(&tree.root).1.into_iter().eq(model.keys()));
     assert_eq!(tree.len(), model.len());
     for _ in 0..10 {
-        let ends = [key(rng), key(rng)];
+        let ends = [random_key(rng), random_key(rng)];
         assert_eq!(tree.get(&ends[0]).map(Version::revision), model.get(&ends[0]).copied());
         assert!(tree.prefetch(&[&ends[0], &ends[1]]).len() <= 2);
         let bounds: Bounds<'_> = ends
@@ -57,19 +57,19 @@ fn compare(tree: &Tree, model: &Model, rng: &mut Rng) {
 }
 
 #[test]
-fn a_tree_and_its_clones_behave_like_sorted_maps_while_it_grows_and_shrinks() {
+fn a_tree_and_its_clones_behave_like_sorted_maps() {
     for seed in 0..5 {
         let (mut rng, mut tree, mut model) = (Rng::new(seed), Tree::default(), Model::new());
         let mut clones = Vec::new();
         for revision in 1.. {
-            let wanted = key(&mut rng);
+            let target = random_key(&mut rng);
             let (grows, choice) = (revision < 15_000, rng.below(10));
             let (found, expected) = if choice < if grows { 8 } else { 2 } {
-                let (old, _) = tree.set(&wanted, |_| Version::tombstone(&wanted, revision));
-                (old, model.insert(wanted, revision))
+                let (old, _) = tree.set(&target, |_| Version::tombstone(&target, revision));
+                (old, model.insert(target, revision))
             } else {
-                let next = model.range(wanted.clone()..).chain(&model).next().filter(|_| choice < 9);
-                let key = next.map_or(wanted, |(key, _)| key.clone());
+                let next = model.range(target.clone()..).chain(&model).next().filter(|_| choice < 9);
+                let key = next.map_or(target, |(key, _)| key.clone());
                 (tree.remove(&key), model.remove(&key))
             };
             assert_eq!(found.as_ref().map(Version::revision), expected, "seed {seed}");
@@ -80,8 +80,8 @@ fn a_tree_and_its_clones_behave_like_sorted_maps_while_it_grows_and_shrinks() {
                 break;
             }
         }
-        assert!(clones.iter().any(|(tree, _)| checked(&tree.root).0 >= 3), "branches must split, too");
-        clones.iter().for_each(|(tree, model)| compare(tree, model, &mut rng));
+        assert!(clones.iter().any(|(tree, _)| check_node(&tree.root).0 >= 3), "branches must split, too");
+        clones.iter().for_each(|(tree, model)| assert_matches_model(tree, model, &mut rng));
     }
 }
 
@@ -91,11 +91,11 @@ fn a_tree_merges_its_nodes_when_most_keys_are_removed() {
     for key in (0..20_000_u32).rev().map(u32::to_be_bytes) {
         tree.set(&key, |_| Version::tombstone(&key, 1));
     }
-    assert_eq!(checked(&tree.root).0, 4);
+    assert_eq!(check_node(&tree.root).0, 4);
     for key in (0..20_000_u32).filter(|key| key % 200 != 0) {
         tree.remove(&key.to_be_bytes()).unwrap();
     }
-    assert_eq!(checked(&tree.root).0, 2);
+    assert_eq!(check_node(&tree.root).0, 2);
 }
 
 fn count_leaves(node: &Node) -> usize {
@@ -111,7 +111,7 @@ fn ascending_keys_fill_the_nodes() {
     for key in (0..21_000_u32).map(u32::to_be_bytes) {
         tree.set(&key, |_| Version::tombstone(&key, 1));
     }
-    assert_eq!((checked(&tree.root).0, count_leaves(&tree.root)), (3, 21_000 / FILLED));
+    assert_eq!((check_node(&tree.root).0, count_leaves(&tree.root)), (3, 21_000 / TARGET_WIDTH));
 }
 
 #[test]
@@ -134,8 +134,8 @@ fn bulk_changes_have_the_same_result_as_single_ones() {
     for revision in 1..150 {
         let before = (tree.clone(), model.clone());
         let count = [0, 3, 100, 3000][rng.below(4) as usize];
-        let mut keys: Model = (0..count).map(|_| (key(&mut rng), revision)).collect();
-        let (start, end) = (key(&mut rng), key(&mut rng));
+        let mut keys: Model = (0..count).map(|_| (random_key(&mut rng), revision)).collect();
+        let (start, end) = (random_key(&mut rng), random_key(&mut rng));
         match rng.below(9) {
             0..4 => {
                 keys.retain(|key, _| !model.contains_key(key));
@@ -158,7 +158,7 @@ fn bulk_changes_have_the_same_result_as_single_ones() {
                 model.extend(keys);
             }
         }
-        compare(&tree, &model, &mut rng);
-        assert!(checked(&before.0.root).1.into_iter().eq(before.1.keys()));
+        assert_matches_model(&tree, &model, &mut rng);
+        assert!(check_node(&before.0.root).1.into_iter().eq(before.1.keys()));
     }
 }

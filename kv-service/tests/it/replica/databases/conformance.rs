@@ -4,14 +4,14 @@ use kv_service::replica::conformance::{Rule, Violation, check};
 
 use super::ledger::{Command, Ledger, Quirk};
 
-fn checked(quirk: Quirk) -> Result<(), Violation> {
+fn check_ledger(quirk: Quirk) -> Result<(), Violation> {
     check(|dir| Ok(Ledger::<1>::open(dir, quirk)), Command::Push, |ledger| Ok(ledger.load()?.1))
 }
 
 #[test]
 fn correct_applications_pass() {
-    assert_eq!(checked(Quirk::None), Ok(()));
-    assert_eq!(checked(Quirk::Uncompared), Ok(()));
+    assert_eq!(check_ledger(Quirk::None), Ok(()));
+    assert_eq!(check_ledger(Quirk::Uncompared), Ok(()));
 }
 
 #[test]
@@ -27,7 +27,7 @@ fn each_planted_mistake_is_named() {
         (Quirk::RestoreClearsFirst, Rule::AtomicRestore),
         (Quirk::FalselyCanonical, Rule::Canonical),
     ] {
-        let violation = checked(quirk).expect_err(&format!("{quirk:?} passes"));
+        let violation = check_ledger(quirk).expect_err(&format!("{quirk:?} passes"));
         assert_eq!(violation.rule, rule, "{quirk:?}: {violation}");
     }
 }

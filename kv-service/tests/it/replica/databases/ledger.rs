@@ -60,9 +60,9 @@ impl<const VERSION: u32> Ledger<VERSION> {
     }
 
     pub(super) fn commit(&self, applied: EntryId, rows: &[u64]) -> Result<(), ApplyError> {
-        let part = self.file.with_extension("part");
-        fs::write(&part, postcard::to_stdvec(&(applied, rows))?)?;
-        Ok(fs::rename(part, &self.file)?)
+        let temp_path = self.file.with_extension("part");
+        fs::write(&temp_path, postcard::to_stdvec(&(applied, rows))?)?;
+        Ok(fs::rename(temp_path, &self.file)?)
     }
 
     /// The pause stands for an fsync.

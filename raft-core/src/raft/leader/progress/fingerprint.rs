@@ -1,11 +1,11 @@
 //! Adds a peer's `Progress` to the leader's fingerprint (the hash of its state).
 
 use super::{CatchUp, Inflight, Inflights, Probe, Progress, ProgressState};
-use crate::fingerprint::{Mixer, Moment};
+use crate::fingerprint::{Mixer, TimeContext};
 use crate::time::Time;
 
 impl Progress {
-    pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>, moment: Moment) {
+    pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>, moment: TimeContext) {
         let Self {
             match_index,
             next_index,
@@ -20,15 +20,15 @@ impl Progress {
             catch_up,
             lost_through,
             has_hole,
-            was_heard: _,
+            has_responded: _,
             can_lead,
             disk_is_full,
-            votes_from,
+            vote_floor,
             transfer_backoff_until,
             knows_commit,
-            offered,
-            has_caused_request,
-            received,
+            offered_snapshot,
+            awaited_fresh_snapshot,
+            received_snapshot,
             failed_snapshots,
             fetching,
         } = self;
@@ -46,25 +46,25 @@ impl Progress {
         mixer.flag(*has_hole);
         mixer.flag(*can_lead);
         mixer.flag(*disk_is_full);
-        mixer.option(*votes_from, Mixer::entry);
+        mixer.option(*vote_floor, Mixer::entry);
         mixer.flag(moment.is_past(*transfer_backoff_until));
         mixer.flag(*knows_commit);
-        mixer.index(*offered);
-        mixer.flag(*has_caused_request);
-        mixer.index(*received);
+        mixer.index(*offered_snapshot);
+        mixer.flag(*awaited_fresh_snapshot);
+        mixer.index(*received_snapshot);
         mixer.add(u64::from(*failed_snapshots));
         mixer.flag(fetching.is_some());
     }
 }
 
 impl ProgressState {
-    fn mix(&self, mixer: &mut Mixer<'_>, moment: Moment) {
+    fn mix(&self, mixer: &mut Mixer<'_>, moment: TimeContext) {
         match self {
-            Self::Probe(Probe { retry_at, sent_through, has_asked, read_seq }) => {
+            Self::Probe(Probe { retry_at, sent_through, empty_probe_sent, read_seq }) => {
                 mixer.add(0);
                 mixer.flag(retry_at.is_none_or(|at| moment.is_past(at)));
                 mixer.option(*sent_through, Mixer::index);
-                mixer.flag(*has_asked);
+                mixer.flag(*empty_probe_sent);
                 mixer.option(*read_seq, Mixer::add);
             }
             Self::Replicate(Inflights { sent, bytes: _ }) => {

@@ -1,7 +1,7 @@
 //! Adds reads that wait for a quorum to the node's fingerprint (the hash of its state).
 
-use super::{ReadRounds, Reader, Waiting};
-use crate::fingerprint::{Mixer, Moment};
+use super::{ReadRounds, Reader, WaitingRead};
+use crate::fingerprint::{Mixer, TimeContext};
 use crate::raft::input::Ticket;
 
 impl Reader {
@@ -21,11 +21,11 @@ impl Reader {
 }
 
 impl ReadRounds {
-    pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>, moment: Moment) {
+    pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>, moment: TimeContext) {
         let Self { parked, waiting, round, broadcast, overlap_at, confirmed } = self;
         mixer.list(parked, |mixer, reader| reader.mix(mixer));
         mixer.list(waiting, |mixer, read| {
-            let Waiting { reader, round, index } = read;
+            let WaitingRead { reader, round, index } = read;
             reader.mix(mixer);
             mixer.add(*round);
             mixer.index(*index);

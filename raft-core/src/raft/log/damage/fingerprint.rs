@@ -1,11 +1,11 @@
 //! Adds the record of lost log entries to the node's fingerprint (the hash of its state).
 
-use super::Damage;
+use super::Corruption;
 use crate::fingerprint::Mixer;
 use crate::storage::VoteFloor;
 use crate::types::WriteId;
 
-impl Damage {
+impl Corruption {
     pub(crate) fn mix(&self, mixer: &mut Mixer<'_>, age: impl Fn(WriteId) -> u64) {
         let Self { holes, floor, filling } = self;
         mixer.list(holes, |mixer, hole| mixer.index(*hole));

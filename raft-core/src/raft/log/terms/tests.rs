@@ -3,7 +3,7 @@ use crate::block::{BlockBuilder, BlockHeader, EntryKind};
 use crate::rng::Rng;
 
 /// Builds a log that starts after `base`, and has one entry for each element of `terms`.
-fn naive(base: EntryId, terms: &[u64]) -> LogTerms {
+fn log_with_terms(base: EntryId, terms: &[u64]) -> LogTerms {
     let mut log = LogTerms::new(base, &[], base.index);
     for &term in terms {
         log.append(&block(log.last.index.next(), &[term]));
@@ -23,7 +23,7 @@ fn block(first: LogIndex, terms: &[u64]) -> Block {
     Block::from_parts(header, plain.table().clone(), plain.payload().clone()).unwrap()
 }
 
-fn ascending(rng: &mut Rng, mut term: u64) -> Vec<u64> {
+fn random_ascending_terms(rng: &mut Rng, mut term: u64) -> Vec<u64> {
     let mut terms = Vec::new();
     for _ in 0..1 + rng.below(8) {
         term += u64::from(rng.below(3) == 0);
@@ -33,12 +33,12 @@ fn ascending(rng: &mut Rng, mut term: u64) -> Vec<u64> {
 }
 
 #[test]
-fn runs_answer_like_a_plain_list_of_terms() {
+fn runs_behave_like_a_plain_list_of_terms() {
     let mut rng = Rng::new(1);
     for _ in 0..5_000 {
         let base = EntryId::new(Term(1 + rng.below(3)), LogIndex(rng.below(4)));
-        let mut terms = ascending(&mut rng, base.term.0);
-        let mut log = naive(base, &terms);
+        let mut terms = random_ascending_terms(&mut rng, base.term.0);
+        let mut log = log_with_terms(base, &terms);
         if rng.below(2) == 0 {
             let keep = rng.below(terms.len() as u64 + 1);
             terms.truncate(usize::try_from(keep).unwrap());
@@ -46,11 +46,14 @@ fn runs_answer_like_a_plain_list_of_terms() {
         }
         let mut base = base;
         if rng.below(2) == 0 && !terms.is_empty() {
-            let drop = rng.below(terms.len() as u64 + 1);
-            if drop > 0 {
-                base = EntryId::new(Term(terms[usize::try_from(drop).unwrap() - 1]), base.index.plus(drop));
+            let compacted = rng.below(terms.len() as u64 + 1);
+            if compacted > 0 {
+                base = EntryId::new(
+                    Term(terms[usize::try_from(compacted).unwrap() - 1]),
+                    base.index.plus(compacted),
+                );
             }
-            terms.drain(..usize::try_from(drop).unwrap());
+            terms.drain(..usize::try_from(compacted).unwrap());
             log.compact(base.index);
         }
         check(&log, base, &terms, &mut rng);
@@ -75,7 +78,7 @@ fn check(log: &LogTerms, base: EntryId, terms: &[u64], rng: &mut Rng) {
         assert_eq!(log.last_not_after(other), *want.unwrap_or(&base), "{log:?} {other}");
     }
     let first = LogIndex(1 + rng.below(base.index.0 + 4));
-    let incoming = ascending(rng, 1);
+    let incoming = random_ascending_terms(rng, 1);
     let mismatch = (first.0..)
         .zip(&incoming)
         .find(|&(index, &term)| index >= base.index.0 && log.term_at(LogIndex(index)) != Some(Term(term)));

@@ -1,7 +1,7 @@
 //! Adds pending writes to the node's fingerprint (the hash of its state).
 
 use super::{Pending, Writes};
-use crate::fingerprint::{Mixer, Moment};
+use crate::fingerprint::{Mixer, TimeContext};
 use crate::storage::Write;
 use crate::types::WriteId;
 
@@ -12,10 +12,10 @@ impl Writes {
         self.open_id().0.saturating_sub(id.0)
     }
 
-    pub(crate) fn mix(&self, mixer: &mut Mixer<'_>, moment: Moment) {
+    pub(crate) fn mix(&self, mixer: &mut Mixer<'_>, moment: TimeContext) {
         let Self {
             open,
-            open_cut,
+            open_truncated_to,
             last_closed: _,
             pending,
             completed,
@@ -26,18 +26,18 @@ impl Writes {
             durable_last,
         } = self;
         mixer.option(open.as_ref(), mix_write);
-        mixer.option(*open_cut, Mixer::index);
+        mixer.option(*open_truncated_to, Mixer::index);
         mixer.list(pending, |mixer, pending| {
-            let Pending { id, submitted_at: _, hard_state, cut, last } = pending;
+            let Pending { id, submitted_at: _, hard_state, truncated_to, last } = pending;
             mixer.add(self.age(*id));
             mixer.option(*hard_state, Mixer::hard_state);
-            mixer.option(*cut, Mixer::index);
+            mixer.option(*truncated_to, Mixer::index);
             mixer.option(*last, Mixer::index);
         });
         mixer.add(self.age(*completed));
-        // `Raft` compares `stalled_since` with half an election timeout and with a whole one, so the hash
+        // `Raft` compares `busy_since` with half an election timeout and with a whole one, so the hash
         // reduces this time to two flags.
-        mixer.option(self.stalled_since(), |mixer, since| {
+        mixer.option(self.busy_since(), |mixer, since| {
             mixer.flag(moment.is_past(since + moment.election_timeout / 2));
             mixer.flag(moment.is_recent(since));
         });

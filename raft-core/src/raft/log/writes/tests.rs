@@ -32,7 +32,7 @@ impl Disk {
 }
 
 #[test]
-fn the_disk_has_the_same_entries_as_the_memory_through_the_last_durable_one() {
+fn disk_matches_memory_through_the_last_durable_entry() {
     for seed in 0..2_000 {
         let mut rng = Rng::new(seed);
         let mut writes = Writes::new(HardState::default(), LogIndex(0));

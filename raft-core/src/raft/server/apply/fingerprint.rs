@@ -5,9 +5,9 @@ use crate::fingerprint::Mixer;
 
 impl Applying {
     pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>) {
-        let Self { next, under_way, bytes: _, fetching } = self;
+        let Self { next, in_flight, bytes: _, fetching } = self;
         mixer.index(*next);
-        mixer.list(under_way, |mixer, (last, bytes)| {
+        mixer.list(in_flight, |mixer, (last, bytes)| {
             mixer.index(*last);
             mixer.count(*bytes);
         });

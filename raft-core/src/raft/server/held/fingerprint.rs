@@ -1,10 +1,10 @@
 //! Adds the messages that wait for a durable vote to the node's fingerprint (the hash of its state).
 
-use super::{Held, HeldMessage};
+use super::{HeldMessage, HeldMessages};
 use crate::fingerprint::Mixer;
 use crate::types::WriteId;
 
-impl Held {
+impl HeldMessages {
     pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>, age: impl Fn(WriteId) -> u64) {
         mixer.set(&self.0, |mixer, held| {
             let HeldMessage { until, term, to, message } = held;

@@ -4,35 +4,35 @@ use super::Checker;
 use crate::driver::Applied;
 use crate::error::{ProposeError, ReadError};
 use crate::raft::input::Ticket;
-use crate::testing::rules::{Violation, check_read, wrong_answer};
+use crate::testing::rules::{Violation, check_read, wrong_response};
 use crate::types::{LogIndex, NodeId};
 
 impl Checker {
-    pub(in crate::testing::cluster) fn read_begun(&mut self, ticket: Ticket) {
+    pub(in crate::testing::cluster) fn record_read_start(&mut self, ticket: Ticket) {
         self.reads.insert(ticket, self.history.commit_index());
     }
 
     /// Checks the answer to a read. `applied` is the last entry that the node has applied.
-    pub(in crate::testing::cluster) fn read_ended(
+    pub(in crate::testing::cluster) fn check_read_result(
         &mut self,
         node: NodeId,
         ticket: Ticket,
         result: Result<LogIndex, ReadError>,
         applied: LogIndex,
     ) -> Result<(), Violation> {
-        let Some(floor) = self.reads.remove(&ticket) else {
-            return Err(wrong_answer(node, ticket, "the read", "no such read has begun"));
+        let Some(commit_at_start) = self.reads.remove(&ticket) else {
+            return Err(wrong_response(node, ticket, "the read", "no such read has begun"));
         };
         let Ok(index) = result else { return Ok(()) };
         if index > applied {
-            let truth = format!("the node has applied entries only up to index {applied}");
-            return Err(wrong_answer(node, ticket, &format!("the state at entry {index}"), &truth));
+            let actual = format!("the node has applied entries only up to index {applied}");
+            return Err(wrong_response(node, ticket, &format!("the state at entry {index}"), &actual));
         }
-        check_read(node, index, floor)
+        check_read(node, index, commit_at_start)
     }
 
     /// Checks the answer to a proposal against the entries that the nodes have applied.
-    pub(in crate::testing::cluster) fn proposal_ended(
+    pub(in crate::testing::cluster) fn check_proposal_result(
         &mut self,
         node: NodeId,
         ticket: Ticket,
@@ -48,8 +48,8 @@ impl Checker {
             (Err(ProposeError::Unknown), _) => {}
             (Err(_), None) => proposal.is_refused = true,
             (_, applied) => {
-                let truth = format!("the proposal's actual entry and reply are {applied:?}");
-                return Err(wrong_answer(node, ticket, &format!("{result:?}"), &truth));
+                let actual = format!("the proposal's actual entry and reply are {applied:?}");
+                return Err(wrong_response(node, ticket, &format!("{result:?}"), &actual));
             }
         }
         Ok(())

@@ -13,7 +13,7 @@ use crate::testing::rules::{Rule, Violation, name};
 use crate::types::{LogIndex, NodeId};
 
 /// The configurations that a node has when it starts, ascending by index.
-pub(super) fn recovered(
+pub(super) fn recovered_configurations(
     snapshot: &SnapshotMeta,
     in_log: impl IntoIterator<Item = (LogIndex, Arc<Configuration>)>,
 ) -> Vec<(LogIndex, Arc<Configuration>)> {
@@ -27,7 +27,7 @@ impl Checker {
     /// leads, and `None` if it does not.
     pub(super) fn check_configuration(
         &mut self,
-        place: usize,
+        node_index: usize,
         node: NodeId,
         entry: &EntryRef<'_>,
         committed: Option<LogIndex>,
@@ -36,20 +36,20 @@ impl Checker {
         let index = entry.id.index;
         let shared =
             Arc::clone(self.configurations.entry(entry.id).or_insert_with(|| Arc::new(next.clone())));
-        let in_log = &mut self.views[place].configurations;
-        let after = in_log.partition_point(|(earlier, _)| *earlier < index);
-        let before = after.checked_sub(1).map(|at| in_log[at].clone());
-        if in_log.get(after).is_none_or(|(same, _)| *same != index) {
-            in_log.insert(after, (index, shared));
+        let in_log = &mut self.views[node_index].configurations;
+        let position = in_log.partition_point(|(earlier, _)| *earlier < index);
+        let before = position.checked_sub(1).map(|at| in_log[at].clone());
+        if in_log.get(position).is_none_or(|(same, _)| *same != index) {
+            in_log.insert(position, (index, shared));
         }
-        self.views[place].replaced = before.as_ref().map(|(_, members)| Arc::clone(members));
+        self.views[node_index].replaced = before.as_ref().map(|(_, members)| Arc::clone(members));
         let Some(((earlier, before), committed)) = before.zip(committed) else { return Ok(()) };
-        observe::members_change(node, &before, &next);
+        observe::membership_change(node, &before, &next);
         let reason = if earlier > committed {
             format!("the previous configuration at index {earlier} is not committed")
         } else if !overlap(before.quorum(), next.quorum()) {
             format!("a quorum of {:?} does not overlap a quorum of {:?}", before.quorum(), next.quorum())
-        } else if let Some((rival, members)) = self.rival(place, committed, &next) {
+        } else if let Some((rival, members)) = self.find_rival(node_index, committed, &next) {
             format!(
                 "{} can be elected by a quorum of {:?}, which does not overlap a quorum of {:?}",
                 name(node_id(rival)),
@@ -59,63 +59,63 @@ impl Checker {
         } else {
             return Ok(());
         };
-        let what = format!("{} appends configuration {}, but {reason}", name(node), entry.id);
-        Err(Violation::new(Rule::QuorumsOverlap, what))
+        let message = format!("{} appends configuration {}, but {reason}", name(node), entry.id);
+        Err(Violation::new(Rule::QuorumsOverlap, message))
     }
 
     /// Finds another node that could win an election with votes that do not overlap some quorum of `next`.
     /// Returns that node's index and configuration. `next` is the configuration that the leader appends,
-    /// `place` is the leader's node index, and `committed` is its commit index.
+    /// `node_index` is the leader's node index, and `committed` is its commit index.
     ///
     /// Returns `None` if the leader is deposed and lacks committed entries, because such a leader cannot
     /// commit `next`.
-    fn rival(
+    fn find_rival(
         &self,
-        place: usize,
+        node_index: usize,
         committed: LogIndex,
         next: &Configuration,
     ) -> Option<(usize, &Configuration)> {
         let index = committed.max(self.history.commit_index());
-        let term = self.views[place].log.term_at(index)?;
+        let term = self.views[node_index].log.term_at(index)?;
         if self.history.committed_at(index).is_some_and(|committed| committed.term != term) {
             return None;
         }
-        let others = self.views.iter().enumerate().filter(|(other, _)| *other != place);
+        let others = self.views.iter().enumerate().filter(|(other, _)| *other != node_index);
         let electable = others.filter(|(_, view)| view.log.term_at(index) == Some(term));
         let mut in_force =
             electable.filter_map(|(other, view)| Some((other, &*view.configurations.last()?.1)));
         in_force.find(|(_, members)| !overlap(members.quorum(), next.quorum()))
     }
 
-    /// Updates the newest committed configuration, after the node at `place` has committed the entries
+    /// Updates the newest committed configuration, after the node at `node_index` has committed the entries
     /// through `index`.
-    pub(super) fn agree(&mut self, place: usize, index: LogIndex) {
-        let in_log = &self.views[place].configurations;
+    pub(super) fn update_committed_configuration(&mut self, node_index: usize, index: LogIndex) {
+        let in_log = &self.views[node_index].configurations;
         let newest = in_log.iter().rev().find(|(set_at, _)| *set_at <= index);
-        let before = self.agreed.as_ref().map_or(LogIndex::ZERO, |(set_at, _)| *set_at);
+        let before = self.committed_configuration.as_ref().map_or(LogIndex::ZERO, |(set_at, _)| *set_at);
         if let Some((set_at, members)) = newest.filter(|(set_at, _)| *set_at > before) {
-            self.agreed = Some((*set_at, Arc::clone(members)));
+            self.committed_configuration = Some((*set_at, Arc::clone(members)));
         }
     }
 
     /// Whether this node was ever the sole voter. Corruption can revert it to that configuration, and it then refuses to
     /// start because no other voter can repair its log.
-    pub(in crate::testing) fn was_only_voter(&self, place: usize) -> bool {
-        let id = node_id(place);
+    pub(in crate::testing) fn was_only_voter(&self, node_index: usize) -> bool {
+        let id = node_id(node_index);
         self.configurations.values().any(|members| members.quorum().voters() == [id])
     }
 
     /// The configurations in the log of a node, ascending by index.
     pub(in crate::testing::cluster) fn configurations_of(
         &self,
-        place: usize,
+        node_index: usize,
     ) -> impl DoubleEndedIterator<Item = &Configuration> {
-        self.views[place].configurations.iter().map(|(_, members)| &**members)
+        self.views[node_index].configurations.iter().map(|(_, members)| &**members)
     }
 
     /// The newest committed configuration.
-    pub(in crate::testing::cluster) fn agreed(&self) -> Option<&Arc<Configuration>> {
-        self.agreed.as_ref().map(|(_, members)| members)
+    pub(in crate::testing::cluster) fn committed_configuration(&self) -> Option<&Arc<Configuration>> {
+        self.committed_configuration.as_ref().map(|(_, members)| members)
     }
 
     /// The newest committed configuration, followed by the configurations that can still be committed: those
@@ -126,6 +126,6 @@ impl Checker {
         let committed = self.history.commit_index();
         let all = self.views.iter().flat_map(|view| &view.configurations);
         let later = all.filter(move |(index, _)| *index > committed).map(|(_, members)| members);
-        self.agreed().into_iter().chain(later)
+        self.committed_configuration().into_iter().chain(later)
     }
 }

@@ -1,11 +1,11 @@
 //! Checks that every message a node sends, and every match index a leader holds, is backed by data on disk.
 
-use super::{Checker, place_of};
+use super::{Checker, index_of};
 use crate::raft::Raft;
 use crate::raft::message::{Message, RequestVote};
 use crate::storage::SnapshotStore as _;
 use crate::testing::cluster::node::SimNode;
-use crate::testing::rules::durability::{Needs, Sender, describe_disk};
+use crate::testing::rules::durability::{MustPersist, Sender, describe_disk};
 use crate::testing::rules::{Rule, Violation, name};
 use crate::types::{EntryId, HardState, LogIndex, NodeId, Term};
 
@@ -19,19 +19,19 @@ impl Checker {
     ) -> Result<(), Violation> {
         let node = &nodes[sender];
         match message {
-            Message::TimeoutNow(order) => {
-                self.orders.insert((to, order.term));
+            Message::TimeoutNow(timeout_now) => {
+                self.timeout_now_targets.insert((to, timeout_now.term));
             }
             Message::RequestVote(request) if !request.pre => self.check_forced_vote(node.id, request)?,
             _ => {}
         }
-        let needs = Needs::of(node.id, to, message);
-        if let Needs::Vote(candidate) = needs {
+        let needs = MustPersist::for_message(node.id, to, message);
+        if let MustPersist::Vote(candidate) = needs {
             self.check_one_vote(node.id, message.term(), candidate)?;
         }
         needs.check(node, message)?;
-        if needs != Needs::Nothing {
-            let promised = &mut self.views[sender].promised;
+        if needs != MustPersist::Nothing {
+            let promised = &mut self.views[sender].promised_term;
             *promised = message.term().max(*promised);
         }
         Ok(())
@@ -42,15 +42,16 @@ impl Checker {
     /// forced request could break a lease. `[Ongaro §3.10, §6.4.1]`
     fn check_forced_vote(&self, node: NodeId, request: &RequestVote) -> Result<(), Violation> {
         let RequestVote { term, forced, .. } = *request;
-        let what = || format!("{} asks for forced votes in term {term} without a TimeoutNow", name(node));
-        Rule::ForcedVote.require(!forced || self.orders.contains(&(node, Term(term.0 - 1))), what)
+        let describe = || format!("{} asks for forced votes in term {term} without a TimeoutNow", name(node));
+        Rule::ForcedVote
+            .require(!forced || self.timeout_now_targets.contains(&(node, Term(term.0 - 1))), describe)
     }
 
     fn check_one_vote(&mut self, node: NodeId, term: Term, candidate: NodeId) -> Result<(), Violation> {
         let first = *self.votes.entry((node, term)).or_insert(candidate);
-        let what =
+        let describe =
             || format!("{} votes for {} and {} in term {term}", name(node), name(first), name(candidate));
-        Rule::OneVotePerTerm.require(first == candidate, what)
+        Rule::OneVotePerTerm.require(first == candidate, describe)
     }
 }
 
@@ -59,9 +60,9 @@ impl Checker {
 pub(super) fn check_match_indexes(leader: &Raft, nodes: &[SimNode]) -> Result<(), Violation> {
     for (id, index) in leader.match_indexes() {
         let Some(entry) = leader.term_at(index).map(|term| EntryId::new(term, index)) else { continue };
-        let Some(peer) = nodes.get(place_of(id)) else { continue };
+        let Some(peer) = nodes.get(index_of(id)) else { continue };
         let is_in_term = peer.disk_hard_state().current_term == leader.hard_state().current_term;
-        let what = || {
+        let describe = || {
             let disk = peer.describe_disk();
             format!(
                 "{} counts entry {entry} as replicated to {}, whose disk holds {disk}",
@@ -69,7 +70,7 @@ pub(super) fn check_match_indexes(leader: &Raft, nodes: &[SimNode]) -> Result<()
                 name(id)
             )
         };
-        Rule::MatchIndex.require(!is_in_term || peer.counts_for(entry), what)?;
+        Rule::MatchIndex.require(!is_in_term || peer.counts_for(entry), describe)?;
     }
     Ok(())
 }
@@ -86,8 +87,8 @@ impl Sender for SimNode {
     fn has_on_disk(&self, index: LogIndex) -> bool {
         let Some(running) = &self.running else { return false };
         // A node that has found a damaged entry at startup must not acknowledge that entry or later ones.
-        if !self.latent_damage
-            && self.first_damaged(self.snapshot_on_disk()).is_some_and(|hole| hole <= index)
+        if !self.latent_corruption
+            && self.first_corrupt(self.snapshot_on_disk()).is_some_and(|hole| hole <= index)
         {
             return false;
         }
@@ -99,7 +100,7 @@ impl Sender for SimNode {
 
     fn disk_holds(&self, entry: EntryId) -> bool {
         self.with_disk(|image| image.term_at(entry.index) == Some(entry.term))
-            || entry.index <= self.snapshot_on_disk().max(self.damaged_snapshot)
+            || entry.index <= self.snapshot_on_disk().max(self.corrupt_snapshot_index)
     }
 
     fn describe_disk(&self) -> String {

@@ -8,12 +8,12 @@ use crate::support::{Disk, DriverNode, Settings, voters};
 
 impl Network<DriverNode> {
     /// Like [`of`](Network::of), but each node has a driver and stores.
-    pub(crate) fn of_driver_nodes(count: u64) -> Self {
+    pub(crate) fn with_driver_nodes(count: u64) -> Self {
         Self::with_settings(count, Settings::default())
     }
 
     /// A cluster with one node, which leads.
-    pub(crate) fn alone(settings: Settings) -> Self {
+    pub(crate) fn single_node(settings: Settings) -> Self {
         let mut cluster = Self::with_settings(1, settings);
         cluster.elect(1);
         cluster

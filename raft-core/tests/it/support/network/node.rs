@@ -19,13 +19,13 @@ pub(crate) trait Node: Sized {
     const HAS_TRANSPORT: bool;
 
     /// The maximum number of campaigns in [`Network::elect`].
-    const CAMPAIGNS: usize;
+    const MAX_CAMPAIGNS: usize;
 
     /// Connects the transport of a node that has started.
     fn joins(&self, _links: &mut Self::Links) {}
 
-    /// Cuts the link between two transports, or repairs it if `whole` is true.
-    fn set_link(_links: &mut Self::Links, _one: u64, _other: u64, _whole: bool) {}
+    /// Cuts the link between two transports, or repairs it if `connected` is true.
+    fn set_link(_links: &mut Self::Links, _one: u64, _other: u64, _connected: bool) {}
 
     /// Delivers the next messages. Returns false if there are none.
     fn deliver_next(network: &mut Network<Self>) -> bool;
@@ -54,7 +54,7 @@ impl Node for Peer {
     type Links = ();
 
     const HAS_TRANSPORT: bool = false;
-    const CAMPAIGNS: usize = 2;
+    const MAX_CAMPAIGNS: usize = 2;
 
     fn deliver_next(network: &mut Network<Self>) -> bool {
         network.deliver_one()
@@ -89,24 +89,24 @@ impl Node for DriverNode {
     type Links = Connections;
 
     const HAS_TRANSPORT: bool = true;
-    const CAMPAIGNS: usize = 1;
+    const MAX_CAMPAIGNS: usize = 1;
 
     fn joins(&self, links: &mut Connections) {
         links.join(self.number, &self.wire);
     }
 
-    fn set_link(links: &mut Connections, one: u64, other: u64, whole: bool) {
-        links.set_link(one, other, whole);
+    fn set_link(links: &mut Connections, one: u64, other: u64, connected: bool) {
+        links.set_link(one, other, connected);
     }
 
     fn deliver_next(network: &mut Network<Self>) -> bool {
         network.nodes.iter_mut().for_each(Self::settles);
-        let events = network.links.carry();
-        let carried = !events.is_empty();
+        let events = network.links.deliver_all();
+        let delivered = !events.is_empty();
         for (to, event) in events {
-            network.node(to).takes(Event::Transport(event));
+            network.node(to).handles(Event::Transport(event));
         }
-        carried
+        delivered
     }
 
     fn role(&self) -> RoleName {
@@ -126,7 +126,7 @@ impl Node for DriverNode {
     }
 
     fn cannot_reach(&mut self, peer: u64) {
-        self.takes(Event::Transport(TransportEvent::Unreachable { peer: id(peer) }));
+        self.handles(Event::Transport(TransportEvent::Unreachable { peer: id(peer) }));
     }
 
     fn restarts(&mut self) {

@@ -13,13 +13,13 @@ use crate::support::{HEARTBEAT, id};
 
 impl Peer {
     /// Passes an input to `Raft`, but does not carry out the effects.
-    pub(crate) fn takes(&mut self, input: Input) {
+    pub(crate) fn step_without_effects(&mut self, input: Input) {
         self.raft.step(self.now, input);
     }
 
     /// Passes an input to `Raft` and carries out the effects.
     pub(crate) fn step(&mut self, input: Input) {
-        self.takes(input);
+        self.step_without_effects(input);
         self.settles();
     }
 
@@ -37,16 +37,17 @@ impl Peer {
     #[track_caller]
     pub(crate) fn times_out(&mut self) {
         assert_ne!(self.role(), RoleName::Leader, "a leader has no election timer");
-        let (sent, seen) = (self.outbox.len(), self.effects.len());
+        let (outbox_len, effects_len) = (self.outbox.len(), self.effects.len());
         self.election_timer_expires();
         // An election timeout takes two ticks, one heartbeat interval apart. Send the second tick too,
         // because only that tick starts the campaign.
         if self.role() != RoleName::Leader && self.raft.election_timer_expires_at() <= self.now + HEARTBEAT {
             // When the timer first fires, a candidate repeats the requests of its last campaign. Drop these
             // messages, because tests do not need them.
-            self.outbox.truncate(sent);
-            let news = self.effects.split_off(seen);
-            self.effects.extend(news.into_iter().filter(|effect| !matches!(effect, Effect::Send { .. })));
+            self.outbox.truncate(outbox_len);
+            let new_effects = self.effects.split_off(effects_len);
+            self.effects
+                .extend(new_effects.into_iter().filter(|effect| !matches!(effect, Effect::Send { .. })));
             self.election_timer_expires();
         }
     }
@@ -70,7 +71,7 @@ impl Peer {
     }
 
     /// Lets all timers fire that are due now.
-    pub(crate) fn timer_looks(&mut self) {
+    pub(crate) fn ticks(&mut self) {
         self.step(Input::Tick);
     }
 
@@ -128,7 +129,7 @@ impl Peer {
     }
 
     /// An operator creates a cluster with this configuration.
-    pub(crate) fn founds(&mut self, configuration: Configuration) -> Result<EntryId, ProposeError> {
+    pub(crate) fn bootstraps(&mut self, configuration: Configuration) -> Result<EntryId, ProposeError> {
         let outcome = self.raft.initialize(self.now, configuration);
         self.settles();
         outcome

@@ -19,7 +19,7 @@ impl Peer {
 
     /// Like [`sent`](Self::sent), but sets `clock` and `votes_from` in answers to heartbeats to zero, so that
     /// a test can compare the messages with constants.
-    pub(crate) fn said(&mut self) -> Vec<(u64, Message)> {
+    pub(crate) fn sent_normalized(&mut self) -> Vec<(u64, Message)> {
         let mut sent = self.sent();
         for (_, message) in &mut sent {
             if let Message::HeartbeatResponse(response) = message {
@@ -36,7 +36,7 @@ impl Peer {
     }
 
     /// Puts messages back at the front of the outbox, after [`sent`](Self::sent) has removed them.
-    pub(crate) fn puts_back(&mut self, messages: Vec<(u64, Message)>) {
+    pub(crate) fn requeue(&mut self, messages: Vec<(u64, Message)>) {
         self.outbox.splice(0..0, messages);
     }
 
@@ -119,7 +119,7 @@ impl Peer {
 
     /// The outcome of a read, or `None` if the read is still pending.
     pub(crate) fn outcome(&self, read: Ticket) -> Option<Result<LogIndex, ReadError>> {
-        self.read.get(&read).copied()
+        self.read_outcomes.get(&read).copied()
     }
 
     /// The progress of node `number`, as this leader knows it.
@@ -143,7 +143,7 @@ impl Peer {
 
     /// Describes a snapshot that ends with `last` and contains the configuration of this node. Tests use it
     /// to build the snapshot offer of a leader.
-    pub(crate) fn snapshot_of(&self, last: EntryId) -> SnapshotMeta {
+    pub(crate) fn snapshot_meta_at(&self, last: EntryId) -> SnapshotMeta {
         let configuration = self.raft.configuration().map(Arc::clone);
         SnapshotMeta { last, configuration_index: LogIndex(1), configuration }
     }

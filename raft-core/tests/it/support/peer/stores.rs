@@ -24,12 +24,12 @@ impl Peer {
     /// The disk completes all pending writes. Later writes become durable at once.
     pub(crate) fn disk_recovers(&mut self) {
         self.disk_stalls = false;
-        if let Some(newest) = self.carry_out_writes() {
+        if let Some(newest) = self.flush_writes() {
             self.step(Input::Durable(newest));
         }
     }
 
-    pub(super) fn carry_out_writes(&mut self) -> Option<WriteId> {
+    pub(super) fn flush_writes(&mut self) -> Option<WriteId> {
         let mut newest = None;
         for write in self.pending_writes.drain(..) {
             self.disk.log.apply(&write);
@@ -52,7 +52,7 @@ impl Peer {
     }
 
     /// Answers the oldest pending read with `answer`, or with the entries on disk if `answer` is `None`.
-    pub(crate) fn read_is_answered(&mut self, answer: Option<Vec<Block>>) {
+    pub(crate) fn log_read_completes(&mut self, answer: Option<Vec<Block>>) {
         let request = self.pending_reads.pop_front().expect("a read waits");
         let answer = answer.map_or_else(|| self.disk.log.read(&request), Ok);
         self.step(Input::LogRead { id: request.id, answer });
@@ -99,24 +99,24 @@ impl Peer {
     }
 
     /// The offer that announces this node's newest snapshot to a follower.
-    pub(crate) fn offers(&self) -> SnapshotOffer {
+    pub(crate) fn snapshot_offer(&self) -> SnapshotOffer {
         offer(self.term(), self.disk.snapshot.clone())
     }
 
     /// Receives a snapshot offer from node `from`. Returns whether this node accepts it.
-    pub(crate) fn accepts(&mut self, from: u64, offer: &SnapshotOffer) -> bool {
+    pub(crate) fn accepts_snapshot(&mut self, from: u64, offer: &SnapshotOffer) -> bool {
         let transfer = TransferId(self.next_ticket().0);
         let from = id(from);
-        let seen = self.effects.len();
+        let effects_len = self.effects.len();
         self.step(Input::SnapshotOffered { from, transfer, offer: offer.clone() });
-        let answers = self.effects[seen..].iter().filter_map(|effect| match effect {
+        let responses = self.effects[effects_len..].iter().filter_map(|effect| match effect {
             Effect::AcceptSnapshot { transfer: to, .. } => Some((*to, true)),
             Effect::RefuseSnapshot { transfer: to } => Some((*to, false)),
             _ => None,
         });
-        let answers: Vec<_> = answers.collect();
-        assert!(matches!(answers[..], [(to, _)] if to == transfer), "one answer: {answers:?}");
-        answers[0].1
+        let responses: Vec<_> = responses.collect();
+        assert!(matches!(responses[..], [(to, _)] if to == transfer), "one answer: {responses:?}");
+        responses[0].1
     }
 
     /// Ends an accepted transfer. `complete` tells whether the whole snapshot has arrived.
@@ -126,8 +126,8 @@ impl Peer {
 
     /// Accepts a snapshot and receives all of it.
     #[track_caller]
-    pub(crate) fn installs(&mut self, from: u64, offer: &SnapshotOffer) {
-        assert!(self.accepts(from, offer), "the offer is turned down");
+    pub(crate) fn installs_snapshot(&mut self, from: u64, offer: &SnapshotOffer) {
+        assert!(self.accepts_snapshot(from, offer), "the offer is turned down");
         self.transfer_ends(offer, true);
     }
 
@@ -142,21 +142,21 @@ impl Peer {
         self.publishing.is_some()
     }
 
-    /// Publishes the received snapshot. If `well` is false, publishing fails instead.
-    pub(crate) fn publishing_ends(&mut self, well: bool) {
+    /// Publishes the received snapshot. If `succeeds` is false, publishing fails instead.
+    pub(crate) fn publishing_ends(&mut self, succeeds: bool) {
         let info = self.publishing.take().expect("a snapshot is being published");
-        if well {
+        if succeeds {
             self.disk.snapshot = info.meta.clone();
         }
-        self.step(Input::SnapshotPublished(well.then_some(info)));
+        self.step(Input::SnapshotPublished(succeeds.then_some(info)));
     }
 
     /// The peers to which this node has started to send a snapshot since the last call.
-    pub(crate) fn wants_to_send_snapshots_to(&mut self) -> Vec<u64> {
-        let wants = self.effects().into_iter().filter_map(|effect| match effect {
+    pub(crate) fn take_snapshot_targets(&mut self) -> Vec<u64> {
+        let targets = self.effects().into_iter().filter_map(|effect| match effect {
             Effect::SendSnapshot { to, .. } => Some(to.get()),
             _ => None,
         });
-        wants.collect()
+        targets.collect()
     }
 }

@@ -16,7 +16,7 @@ use super::run_all;
 use crate::clients;
 use crate::options::Global;
 
-const TTL: Duration = Duration::from_secs(60);
+const LEASE_TTL: Duration = Duration::from_secs(60);
 
 /// How many sessions, leases or watches are opened concurrently.
 const MAX_CONCURRENCY: usize = 64;
@@ -49,12 +49,12 @@ impl BackgroundArgs {
     /// return the benchmark's `n`th key in sort order.
     pub(super) async fn start(self, global: &Global, key: fn(u64) -> Vec<u8>) -> Result<Background> {
         let global = global.clone();
-        let ((opened, is_open), (stop, stopped)) = (oneshot::channel(), oneshot::channel());
+        let ((ready_tx, ready_rx), (stop, stop_rx)) = (oneshot::channel(), oneshot::channel());
         let run = async move {
             let client = clients::connect(&global, true)?;
             let mut tasks = self.open(&client, &global, key).await?;
-            _ = opened.send(());
-            _ = stopped.await;
+            _ = ready_tx.send(());
+            _ = stop_rx.await;
             let failed = tasks.try_join_next();
             tasks.shutdown().await;
             clients::close(&global, [client]).await;
@@ -63,7 +63,7 @@ impl BackgroundArgs {
         };
         let thread = spawn_blocking(|| Builder::new_current_thread().enable_all().build()?.block_on(run));
         let background = Background { stop, thread };
-        match is_open.await {
+        match ready_rx.await {
             Ok(()) => Ok(background),
             Err(closed) => background.stop().await.and(Err(closed.into())),
         }
@@ -84,7 +84,7 @@ impl BackgroundArgs {
         run_all(sessions, MAX_CONCURRENCY).await?;
         let leases = (0..self.leases).map(|_| {
             let client = client.clone();
-            async move { Ok(client.lease(TTL).await?) }
+            async move { Ok(client.lease(LEASE_TTL).await?) }
         });
         let mut tasks = JoinSet::new();
         for lease in run_all(leases, MAX_CONCURRENCY).await? {

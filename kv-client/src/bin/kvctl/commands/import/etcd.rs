@@ -38,21 +38,21 @@ const MAX_BATCH_CHANGES: usize = 100;
 const MAX_BATCH_BYTES: usize = 1 << 20;
 
 /// The largest value that a lock or election key is assumed to have; see [`is_candidate`].
-const CANDIDATE_BYTES: usize = 4 << 10;
+const MAX_CANDIDATE_BYTES: usize = 4 << 10;
 
 /// How often to check for leases that no longer exist in etcd.
-const LEASE_CHECK: Duration = Duration::from_secs(1);
+const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How far ahead of etcd's current revision the new cluster starts. Their revisions cannot overlap unless etcd makes this
 /// many changes during the import.
-const SKIPPED: u64 = 1_000_000_000;
+const REVISION_GAP: u64 = 1_000_000_000;
 
 /// The maximum number of attempts for a transaction that fails because a copied lease has expired.
-const ATTEMPTS: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
 
 /// The remedy for an import that cannot continue.
-const START_AGAIN: &str = "delete all keys in the new cluster, and start again";
-const RESTORE_AGAIN: &str = "restore a new etcd snapshot with --hold-leases, and start again";
+const RESTART_REMEDY: &str = "delete all keys in the new cluster, and start again";
+const RESTORE_REMEDY: &str = "restore a new etcd snapshot with --hold-leases, and start again";
 
 #[derive(Debug, Args)]
 pub(crate) struct EtcdArgs {
@@ -84,7 +84,7 @@ pub(crate) struct EtcdArgs {
 }
 
 impl EtcdArgs {
-    pub(crate) const fn is_used(&self) -> bool {
+    pub(crate) const fn is_enabled(&self) -> bool {
         !self.from_etcd.is_empty()
     }
 }
@@ -96,23 +96,23 @@ pub(crate) async fn follow(client: &Client, global: &Global, args: EtcdArgs) -> 
     if args.keep_revisions {
         return revisions::follow(client, args, global.timeout, signals).await;
     }
-    let aborted = || format!("the import is incomplete ({START_AGAIN})");
+    let aborted = || format!("the import is incomplete ({RESTART_REMEDY})");
     let (mut mirror, revision) = tokio::select! {
         started = start(client, global, args) => started?,
         signal = signals.next() => return Err(signal).with_context(aborted),
     };
-    let switch = Notify::new();
+    let cutover = Notify::new();
     let second_signal = async {
         signals.next().await;
-        switch.notify_one();
+        cutover.notify_one();
         signals.next().await
     };
-    let rest = async {
-        let copied = mirror.follow(revision, &switch).await?;
+    let mirror_changes = async {
+        let copied = mirror.follow(revision, &cutover).await?;
         finish(&mut mirror, copied).await
     };
     tokio::select! {
-        done = rest => done,
+        result = mirror_changes => result,
         signal = second_signal => Err(signal).with_context(aborted),
     }
 }
@@ -136,7 +136,7 @@ async fn start<'a>(client: &'a Client, global: &Global, args: EtcdArgs) -> Resul
     let mut mirror = Mirror {
         source: Source::connect(args, global.timeout).await?,
         client,
-        leases: Leases::renewed_by(client),
+        leases: Leases::new(client),
         keys: 0,
     };
     let revision = mirror.copy().await?;
@@ -154,7 +154,7 @@ async fn finish(mirror: &mut Mirror<'_>, copied: i64) -> Result<u8> {
     // So far only leases with keys have been copied. Copy the rest, because a client may attach keys to them after the
     // cutover.
     for lease in mirror.source.leases().await? {
-        mirror.adopt(lease).await?;
+        mirror.copy_lease(lease).await?;
     }
     let compared = compare(&mut mirror.source, mirror.client, copied, false).await;
     // Report an expired lease first: expiry deletes keys, which would explain a mismatch in `compared`.
@@ -190,7 +190,7 @@ impl Mirror<'_> {
             let header = page.header.context("etcd's response has no revision")?;
             if revision == 0 {
                 revision = header.revision;
-                self.client.skip_revisions(revision.cast_unsigned() + SKIPPED).await?;
+                self.client.skip_revisions(revision.cast_unsigned() + REVISION_GAP).await?;
                 bar.set_length(page.count.cast_unsigned());
             }
             let Some(last) = page.kvs.last() else { break };
@@ -211,20 +211,20 @@ impl Mirror<'_> {
         Ok(revision)
     }
 
-    /// Keeps copying etcd's changes after the revision `last`. When `switch` is notified, reads etcd's
+    /// Keeps copying etcd's changes after the revision `last`. When `cutover` is notified, reads etcd's
     /// current revision, and stops once that revision is copied. Returns the last copied revision.
-    async fn follow(&mut self, mut last: i64, switch: &Notify) -> Result<i64> {
-        let mut leases = interval(LEASE_CHECK);
-        leases.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    async fn follow(&mut self, mut last: i64, cutover: &Notify) -> Result<i64> {
+        let mut lease_timer = interval(LEASE_CHECK_INTERVAL);
+        lease_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut until = i64::MAX;
         while last < until {
             tokio::select! {
                 changes = self.source.next(&mut last) => self.apply(changes?).await?,
-                _ = leases.tick() => {
-                    self.leases.revoke_others(&self.source.leases().await?).await;
+                _ = lease_timer.tick() => {
+                    self.leases.revoke_all_except(&self.source.leases().await?).await;
                     self.check_leases().await?;
                 }
-                () = switch.notified() => until = self.source.revision().await?,
+                () = cutover.notified() => until = self.source.revision().await?,
             }
         }
         Ok(last)
@@ -244,7 +244,7 @@ impl Mirror<'_> {
         ensure!(
             self.source.granted_ttl(id).await?.is_none(),
             "the import did not renew lease {id} in time, so the new cluster deleted the keys attached to that \
-             lease: {START_AGAIN}"
+             lease: {RESTART_REMEDY}"
         );
         self.leases.forget(id);
         Ok(())
@@ -266,7 +266,7 @@ impl Mirror<'_> {
                 bytes = 0;
             }
             if is_put && pair.lease != 0 {
-                self.adopt(pair.lease).await?;
+                self.copy_lease(pair.lease).await?;
             }
             bytes += length;
             changes.push((is_put, pair));
@@ -281,28 +281,28 @@ impl Mirror<'_> {
         let mut attempts = 0;
         loop {
             let then = changes.iter().map(|(is_put, pair)| operation(*is_put, pair)).collect();
-            let done = self.client.wide_transaction(Transaction { then, ..Transaction::default() }).await;
+            let result = self.client.wide_transaction(Transaction { then, ..Transaction::default() }).await;
             attempts += 1;
-            match done {
+            match result {
                 // A put refers to a lease that has already ended in the new cluster. If the lease has also
                 // ended in etcd, the import recreates it so that the retry succeeds. A later event from etcd
                 // deletes the lease's keys.
-                Err(Error::Rejected(Rejection::LeaseUnknown { lease })) if attempts < ATTEMPTS => {
+                Err(Error::Rejected(Rejection::LeaseUnknown { lease })) if attempts < MAX_ATTEMPTS => {
                     self.forget_expired(lease.cast_signed()).await?;
-                    self.adopt(lease.cast_signed()).await?;
+                    self.copy_lease(lease.cast_signed()).await?;
                 }
-                done => return Ok(done.map(drop)?),
+                result => return Ok(result.map(drop)?),
             }
         }
     }
 
     /// Creates a lease with the id that it has in etcd, unless it was already copied.
-    async fn adopt(&mut self, id: i64) -> Result<()> {
+    async fn copy_lease(&mut self, id: i64) -> Result<()> {
         if self.leases.contains(id) {
             return Ok(());
         }
         // If the lease is already gone from etcd, use a short TTL. The delete events for its keys will follow.
-        let ttl = self.source.granted_ttl(id).await?.unwrap_or(LEASE_CHECK);
+        let ttl = self.source.granted_ttl(id).await?.unwrap_or(LEASE_CHECK_INTERVAL);
         match self.client.grant_lease(id.cast_unsigned(), ttl).await {
             // `LeaseExists` is harmless: an earlier attempt to import has already created the lease.
             Ok(_) | Err(Error::Rejected(Rejection::LeaseExists { .. })) => {}
@@ -316,21 +316,21 @@ impl Mirror<'_> {
 /// Compares all keys and values of both clusters. Returns the number of keys.
 async fn compare(source: &mut Source, client: &Client, revision: i64, with_revisions: bool) -> Result<u64> {
     let query = RangeQuery { keys_only: true, ..RangeQuery::default() };
-    let (mut own, mut after, mut count) = (client.scan(query), Vec::new(), 0);
+    let (mut scan, mut after, mut count) = (client.scan(query), Vec::new(), 0);
     let mut records = Vec::new().into_iter();
     loop {
         let page = source.page(&after, revision).await?;
         for pair in &page.kvs {
             let mut record = records.next();
             if record.is_none() {
-                records = own.next_page().await?.map(|page| page.records).unwrap_or_default().into_iter();
+                records = scan.next_page().await?.map(|page| page.records).unwrap_or_default().into_iter();
                 record = records.next();
             }
             let is_equal = record.is_some_and(|record| {
-                let (found, lease) = (record.meta.lease.cast_signed(), pair.lease);
+                let (our_lease, lease) = (record.meta.lease.cast_signed(), pair.lease);
                 let ours = [record.meta.create_revision, record.meta.mod_revision, record.meta.version];
                 let theirs = [pair.create_revision, pair.mod_revision, pair.version].map(i64::cast_unsigned);
-                (&record.key, found) == (&pair.key, lease) && (!with_revisions || ours == theirs)
+                (&record.key, our_lease) == (&pair.key, lease) && (!with_revisions || ours == theirs)
             });
             ensure!(is_equal, "the clusters differ starting at key \"{}\"", pair.key.escape_ascii());
             count += 1;
@@ -341,10 +341,10 @@ async fn compare(source: &mut Source, client: &Client, revision: i64, with_revis
             _ => break,
         }
     }
-    let is_over =
-        records.next().is_none() && own.next_page().await?.is_none_or(|page| page.records.is_empty());
+    let is_exhausted =
+        records.next().is_none() && scan.next_page().await?.is_none_or(|page| page.records.is_empty());
     ensure!(
-        is_over,
+        is_exhausted,
         "the new cluster has keys that etcd does not have: check whether another client is writing to the new \
          cluster"
     );
@@ -356,14 +356,14 @@ async fn compare(source: &mut Source, client: &Client, revision: i64, with_revis
 /// candidates in separate transactions. Client libraries name these keys differently, so any key with a lease
 /// and a short value counts as a candidate.
 fn is_candidate(pair: &KeyValue) -> bool {
-    pair.lease != 0 && pair.value.len() <= CANDIDATE_BYTES
+    pair.lease != 0 && pair.value.len() <= MAX_CANDIDATE_BYTES
 }
 
 /// Whether two keys may be candidates for the same lock or election.
 fn may_compete(one: &KeyValue, other: &KeyValue) -> bool {
-    let name =
+    let lock_name =
         |pair: &KeyValue| pair.key.slice(..pair.key.iter().rposition(|byte| *byte == b'/').unwrap_or(0));
-    is_candidate(one) && is_candidate(other) && one.lease != other.lease && name(one) == name(other)
+    is_candidate(one) && is_candidate(other) && one.lease != other.lease && lock_name(one) == lock_name(other)
 }
 
 /// Returns the operation that makes the same change in the new cluster.

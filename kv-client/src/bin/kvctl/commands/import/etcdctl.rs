@@ -20,15 +20,18 @@ pub(super) type Pair = (Vec<u8>, Option<Vec<u8>>);
 const BUFFERED_PAIRS: usize = 16;
 
 /// Streams the key-value pairs from every response in the input. The stream ends after the first error.
-pub(super) fn pairs(input: impl Read + Send + 'static) -> Receiver<Result<Pair>> {
+pub(super) fn stream_pairs(input: impl Read + Send + 'static) -> Receiver<Result<Pair>> {
     let (sender, receiver) = channel(BUFFERED_PAIRS);
     std::thread::spawn(move || {
-        let text =
-            Text { input: BufReader::new(input), decoder: Decoder::default(), decoded: Cursor::default() };
+        let text = Utf8Reader {
+            input: BufReader::new(input),
+            decoder: Decoder::default(),
+            decoded: Cursor::default(),
+        };
         let mut json = serde_json::Deserializer::from_reader(BufReader::new(text));
         // Empty input is an error, because etcdctl prints nothing only if it fails.
         loop {
-            if let Err(error) = json.deserialize_map(Response(&sender)) {
+            if let Err(error) = json.deserialize_map(ResponseVisitor(&sender)) {
                 _ = sender.blocking_send(Err(anyhow!(
                     "cannot parse the input as the output of etcdctl get -w json: {error}"
                 )));
@@ -43,20 +46,20 @@ pub(super) fn pairs(input: impl Read + Send + 'static) -> Receiver<Result<Pair>>
 }
 
 /// Converts the input to UTF-8 and strips all byte order marks, since concatenated files may contain several.
-struct Text<R> {
+struct Utf8Reader<R> {
     input: R,
     decoder: Decoder,
     decoded: Cursor<Vec<u8>>,
 }
 
-impl<R: BufRead> Text<R> {
+impl<R: BufRead> Utf8Reader<R> {
     /// Decodes the next chunk. An empty result means end of input.
-    fn next_piece(&mut self) -> io::Result<Vec<u8>> {
+    fn next_chunk(&mut self) -> io::Result<Vec<u8>> {
         let mut text = Vec::new();
         loop {
-            let piece = self.input.fill_buf()?;
-            self.decoder.push(piece, &mut text)?;
-            let length = piece.len();
+            let chunk = self.input.fill_buf()?;
+            self.decoder.push(chunk, &mut text)?;
+            let length = chunk.len();
             self.input.consume(length);
             while let Some(at) = text.windows(MARK.len()).position(|bytes| bytes == MARK) {
                 text.drain(at..at + MARK.len());
@@ -69,10 +72,10 @@ impl<R: BufRead> Text<R> {
     }
 }
 
-impl<R: BufRead> Read for Text<R> {
+impl<R: BufRead> Read for Utf8Reader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.decoded.fill_buf()?.is_empty() {
-            self.decoded = Cursor::new(self.next_piece()?);
+            self.decoded = Cursor::new(self.next_chunk()?);
         }
         self.decoded.read(buffer)
     }
@@ -85,9 +88,9 @@ struct KeyValue {
     value: Option<Binary>,
 }
 
-struct Response<'a>(&'a Sender<Result<Pair>>);
+struct ResponseVisitor<'a>(&'a Sender<Result<Pair>>);
 
-impl<'de> Visitor<'de> for Response<'_> {
+impl<'de> Visitor<'de> for ResponseVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -97,7 +100,7 @@ impl<'de> Visitor<'de> for Response<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<(), A::Error> {
         while let Some(name) = fields.next_key::<String>()? {
             match &*name {
-                "kvs" => fields.next_value_seed(KeyValues(self.0))?,
+                "kvs" => fields.next_value_seed(KvsVisitor(self.0))?,
                 "more" => {
                     if fields.next_value()? {
                         eprintln!(
@@ -113,9 +116,9 @@ impl<'de> Visitor<'de> for Response<'_> {
     }
 }
 
-struct KeyValues<'a>(&'a Sender<Result<Pair>>);
+struct KvsVisitor<'a>(&'a Sender<Result<Pair>>);
 
-impl<'de> DeserializeSeed<'de> for KeyValues<'_> {
+impl<'de> DeserializeSeed<'de> for KvsVisitor<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
@@ -123,7 +126,7 @@ impl<'de> DeserializeSeed<'de> for KeyValues<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for KeyValues<'_> {
+impl<'de> Visitor<'de> for KvsVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -135,23 +138,23 @@ impl<'de> Visitor<'de> for KeyValues<'_> {
             self.0.blocking_send(Ok((key, value))).map_err(|_closed| A::Error::custom("the import has ended"))
         };
         // Buffer keys until the first value appears: before that, empty values look the same as `--keys-only` output.
-        let mut undecided = Vec::new();
+        let mut pending_keys = Vec::new();
         let mut has_values = false;
         while let Some(KeyValue { key, value }) = pairs.next_element()? {
             has_values |= value.is_some();
             if has_values {
-                take(&mut undecided).into_iter().try_for_each(|key| send(key, Some(Vec::new())))?;
+                take(&mut pending_keys).into_iter().try_for_each(|key| send(key, Some(Vec::new())))?;
                 send(key.0, Some(value.map(|value| value.0).unwrap_or_default()))?;
             } else {
-                undecided.push(key.0);
+                pending_keys.push(key.0);
             }
         }
-        if !undecided.is_empty() {
+        if !pending_keys.is_empty() {
             eprintln!(
                 "warning: no key has a value, so the input may be from etcdctl get --keys-only. New keys get an \
                  empty value, and existing keys are unchanged"
             );
         }
-        undecided.into_iter().try_for_each(|key| send(key, None))
+        pending_keys.into_iter().try_for_each(|key| send(key, None))
     }
 }

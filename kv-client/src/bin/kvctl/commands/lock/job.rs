@@ -58,17 +58,17 @@ pub(super) struct Job {
 
 impl Job {
     pub(super) fn start(command: &mut Command) -> io::Result<Self> {
-        let mark = format!("KV_LOCK_{:016X}", rand::random::<u64>());
+        let marker = format!("KV_LOCK_{:016X}", rand::random::<u64>());
         let mut watchdog = process::Command::new("/bin/sh");
-        watchdog.args(["-c", WATCHDOG, &mark]).process_group(0);
+        watchdog.args(["-c", WATCHDOG, &marker]).process_group(0);
         let watchdog = watchdog.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
-        let mut job = Self { child: command.env(mark, "").kill_on_drop(true).spawn()?, watchdog };
-        job.tell(&job.child.id().expect("a child has an id until it is awaited").to_string())?;
+        let mut job = Self { child: command.env(marker, "").kill_on_drop(true).spawn()?, watchdog };
+        job.send_to_watchdog(&job.child.id().expect("a child has an id until it is awaited").to_string())?;
         Ok(job)
     }
 
     /// Waits until the command exits by itself. Background processes that it has started keep running.
-    pub(super) async fn finish(&mut self) -> io::Result<ExitStatus> {
+    pub(super) async fn wait(&mut self) -> io::Result<ExitStatus> {
         let status = self.child.wait().await?;
         self.watchdog.kill()?;
         Ok(status)
@@ -82,18 +82,18 @@ impl Job {
     /// Sends a signal through the watchdog, and waits until the command exits.
     pub(super) async fn forward(&mut self, signal: Stopped) -> io::Result<ExitStatus> {
         match signal {
-            Stopped::Terminated => self.tell("TERM")?,
+            Stopped::Terminated => self.send_to_watchdog("TERM")?,
             // The terminal has already sent SIGINT to the command, so the signal is not forwarded. Many
             // programs skip their cleanup after a second SIGINT.
             Stopped::Interrupted if is_in_foreground(&self.child) => {
                 eprintln!("waiting for the command to exit; interrupt again to kill it")
             }
-            Stopped::Interrupted => self.tell("INT")?,
+            Stopped::Interrupted => self.send_to_watchdog("INT")?,
         }
         self.child.wait().await
     }
 
-    fn tell(&mut self, line: &str) -> io::Result<()> {
+    fn send_to_watchdog(&mut self, line: &str) -> io::Result<()> {
         writeln!(self.watchdog.stdin.as_mut().expect("stdin is piped"), "{line}")
     }
 }

@@ -10,7 +10,7 @@ use kv_client::input::arguments::trim;
 use kv_client::protocol::{MemberChange, MemberRole, MemberStatus, NodeStatus, WishedMember, WishedRole};
 use kv_client::{Client, NodeError, Problem};
 
-use super::{Force, Roster, WaitArgs, change, is_leaving, parse_id, tell, wait};
+use super::{Force, Roster, WaitArgs, apply_changes, is_leaving, parse_id, print_outcome, wait};
 use crate::options::Global;
 
 /// How long to wait for a newly started node to respond.
@@ -21,10 +21,10 @@ pub(crate) struct AddArgs {
     /// Node name, as set by its --name option
     name: String,
     /// Address at which other members reach the node
-    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
     peer: String,
     /// Address at which clients reach the node; kvctl uses it to look up the node's ID
-    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
     client: String,
     /// Node ID; needed only if the node is not running yet
     #[arg(long)]
@@ -50,10 +50,10 @@ pub(crate) struct ReplaceArgs {
     #[arg(long)]
     name: Option<String>,
     /// Address at which other members reach the new node [default: the old address]
-    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
     peer: Option<String>,
     /// Address at which clients reach the new node [default: the old address]
-    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
     client: Option<String>,
     /// ID of the new node; needed only if it is not running yet
     #[arg(long)]
@@ -64,7 +64,7 @@ pub(crate) struct ReplaceArgs {
     patience: WaitArgs,
 }
 
-fn address(text: &str) -> Result<String, Infallible> {
+fn parse_address(text: &str) -> Result<String, Infallible> {
     Ok(trim(text).to_owned())
 }
 
@@ -75,18 +75,18 @@ pub(crate) enum AddError {
         "the node at {client} reports that its {what} is {found}, not {expected}: correct this command or the node's \
          options"
     )]
-    Other { client: String, what: &'static str, found: String, expected: String },
+    Mismatch { client: String, what: &'static str, found: String, expected: String },
     #[error(
         "cannot add the node at {client}: it belongs to cluster {found}, not to this cluster ({expected})"
     )]
-    OtherCluster { client: String, found: String, expected: String },
+    ClusterMismatch { client: String, found: String, expected: String },
     #[error("cannot get the ID of the node at {client} ({problem}): start the node, or add --id")]
-    Silent { client: String, problem: Problem },
+    IdUnavailable { client: String, problem: Problem },
     #[error(
         "node {id} is not responding at {client} ({problem}). Adding an unreachable voter can cost the cluster \
          its quorum. Omit --voter to have the node promoted once it catches up, or use --force to add it anyway"
     )]
-    Unconfirmed { client: String, id: String, problem: Problem },
+    UnreachableVoter { client: String, id: String, problem: Problem },
     #[error(
         "the name {name} is already used by member {id}. If that member has lost its data directory, run \
          {replace}"
@@ -100,63 +100,63 @@ fn name_taken(global: &Global, member: &MemberStatus) -> AddError {
 }
 
 pub(crate) async fn add(client: &Client, global: &Global, args: AddArgs) -> Result<()> {
-    let roster = Roster::of(client, global).await?;
+    let roster = Roster::fetch(client, global).await?;
     let role = match (args.learner, args.voter) {
         (true, _) => WishedRole::Learner,
         (_, true) => WishedRole::Voter,
         _ => WishedRole::Promotable,
     };
-    let candidate = Candidate {
+    let new_node = NewNode {
         name: args.name,
         peer: args.peer,
         client: args.client,
         id: args.id,
-        must_answer: args.voter && !args.force.on,
+        must_respond: args.voter && !args.force.on,
     };
-    let mut wished = candidate.wished(client, global, &roster, role).await?;
-    let id = format!("{:016x}", wished.id);
-    if let Some(namesake) = roster.named(&wished.name).filter(|member| member.node_id != id) {
-        return Err(name_taken(global, namesake).into());
+    let mut requested = new_node.resolve(client, global, &roster, role).await?;
+    let id = format!("{:016x}", requested.id);
+    if let Some(existing) = roster.by_name(&requested.name).filter(|member| member.node_id != id) {
+        return Err(name_taken(global, existing).into());
     }
-    let member = roster.with_id(&id);
+    let member = roster.by_id(&id);
     if role == WishedRole::Promotable && member.is_some_and(|member| member.role == MemberRole::Voter) {
         // The node is already a voter, so it must not be turned back into a learner.
-        wished.role = WishedRole::Voter;
+        requested.role = WishedRole::Voter;
     }
-    let (name, mut index) = (wished.name.clone(), None);
-    if !member.is_some_and(|member| matches_request(member, &wished)) {
-        index = change(client, vec![MemberChange::Put(wished)], args.force.on).await?;
+    let (name, mut index) = (requested.name.clone(), None);
+    if !member.is_some_and(|member| matches_request(member, &requested)) {
+        index = apply_changes(client, vec![MemberChange::Put(requested)], args.force.on).await?;
     }
     match role {
         WishedRole::Learner => {}
         WishedRole::Voter => wait::until_caught_up(client, global, &id, &roster, args.patience.limit).await?,
         WishedRole::Promotable => wait::until_voter(client, global, &id, args.patience.limit).await?,
     }
-    tell(global, &name, &id, if role == WishedRole::Learner { "learner" } else { "voter" }, index)
+    print_outcome(global, &name, &id, if role == WishedRole::Learner { "learner" } else { "voter" }, index)
 }
 
 /// Whether the member already has the requested role, name and addresses.
-fn matches_request(member: &MemberStatus, wished: &WishedMember) -> bool {
-    let role = match wished.role {
+fn matches_request(member: &MemberStatus, requested: &WishedMember) -> bool {
+    let role = match requested.role {
         WishedRole::Voter => MemberRole::Voter,
         WishedRole::Learner => MemberRole::Learner,
         WishedRole::Promotable => MemberRole::Promotable,
     };
     member.role == role
-        && member.name == wished.name
-        && member.peer_address == wished.peer_address
-        && member.client_address == wished.client_address
+        && member.name == requested.name
+        && member.peer_address == requested.peer_address
+        && member.client_address == requested.client_address
 }
 
 pub(crate) async fn replace(client: &Client, global: &Global, args: ReplaceArgs) -> Result<()> {
-    let roster = Roster::of(client, global).await?;
+    let roster = Roster::fetch(client, global).await?;
     let limit = args.patience.limit;
     let Replacement { name, id, role, index } = replace_member(client, global, &roster, args).await?;
     match role {
         WishedRole::Promotable => wait::until_voter(client, global, &id, limit).await?,
         _ => wait::until_caught_up(client, global, &id, &roster, limit).await?,
     }
-    tell(global, &name, &id, if role == WishedRole::Learner { "learner" } else { "voter" }, index)
+    print_outcome(global, &name, &id, if role == WishedRole::Learner { "learner" } else { "voter" }, index)
 }
 
 /// A member that has replaced another member.
@@ -170,7 +170,7 @@ struct Replacement {
 
 impl Replacement {
     /// Describes a member that an earlier run of the command has already added.
-    fn found(member: &MemberStatus) -> Self {
+    fn already_added(member: &MemberStatus) -> Self {
         let (name, id) = (member.name.clone(), member.node_id.clone());
         Self { name, id, role: replacement_role(member.role), index: None }
     }
@@ -186,47 +186,48 @@ async fn replace_member(
     let old = match roster.member(&args.old) {
         Ok(old) => old,
         Err(unknown) => {
-            let newcomer = args.name.as_ref().and_then(|name| roster.named(name));
-            let is_there = |member: &&MemberStatus| args.client.as_ref() == Some(&member.client_address);
-            let newcomer = newcomer.filter(is_there).ok_or(unknown)?;
+            let newcomer = args.name.as_ref().and_then(|name| roster.by_name(name));
+            let has_address = |member: &&MemberStatus| args.client.as_ref() == Some(&member.client_address);
+            let newcomer = newcomer.filter(has_address).ok_or(unknown)?;
             eprintln!(
                 "note: {} is not a member, and its replacement {} has already been added: nothing to change",
                 printable(&args.old),
                 printable(&newcomer.name)
             );
-            return Ok(Replacement::found(newcomer));
+            return Ok(Replacement::already_added(newcomer));
         }
     };
-    let candidate = Candidate {
+    let new_node = NewNode {
         name: args.name.unwrap_or_else(|| old.name.clone()),
         peer: args.peer.unwrap_or_else(|| old.peer_address.clone()),
         client: args.client.unwrap_or_else(|| old.client_address.clone()),
         id: args.id,
-        must_answer: false,
+        must_respond: false,
     };
-    let asked = candidate.client.clone();
-    let mut wished = candidate.wished(client, global, roster, replacement_role(old.role)).await?;
-    let (name, id) = (wished.name.clone(), format!("{:016x}", wished.id));
-    if let Some(newcomer) = roster.with_id(&id) {
+    let client_address = new_node.client.clone();
+    let mut requested = new_node.resolve(client, global, roster, replacement_role(old.role)).await?;
+    let (name, id) = (requested.name.clone(), format!("{:016x}", requested.id));
+    if let Some(newcomer) = roster.by_id(&id) {
         if id == old.node_id || is_leaving(old) {
             eprintln!(
                 "note: the node at {} still identifies as member {id}, so it has not lost its data directory: \
                  nothing to change",
-                printable(&asked)
+                printable(&client_address)
             );
-            return Ok(Replacement::found(newcomer));
+            return Ok(Replacement::already_added(newcomer));
         }
         if newcomer.voter {
-            wished.role = WishedRole::Voter;
+            requested.role = WishedRole::Voter;
         }
     }
-    let others = roster.named(&name).filter(|member| ![&old.node_id, &id].contains(&&member.node_id));
-    if let Some(namesake) = others {
-        return Err(name_taken(global, namesake).into());
+    let name_conflict =
+        roster.by_name(&name).filter(|member| ![&old.node_id, &id].contains(&&member.node_id));
+    if let Some(existing) = name_conflict {
+        return Err(name_taken(global, existing).into());
     }
-    let role = wished.role;
-    let changes = vec![MemberChange::Remove { id: parse_id(&old.node_id)? }, MemberChange::Put(wished)];
-    let index = change(client, changes, args.force.on).await?;
+    let role = requested.role;
+    let changes = vec![MemberChange::Remove { id: parse_id(&old.node_id)? }, MemberChange::Put(requested)];
+    let index = apply_changes(client, changes, args.force.on).await?;
     Ok(Replacement { name, id, role, index })
 }
 
@@ -242,40 +243,42 @@ const fn replacement_role(role: MemberRole) -> WishedRole {
 }
 
 /// A new node, as specified on the command line.
-struct Candidate {
+struct NewNode {
     name: String,
     peer: String,
     client: String,
     id: Option<String>,
     /// Whether the node must be running and answer a status request, even if `--id` is given.
-    must_answer: bool,
+    must_respond: bool,
 }
 
-impl Candidate {
+impl NewNode {
     /// Builds the member to add, after checking the command-line values against the node's status. With `--id`, an
-    /// unreachable node is accepted unchecked unless `must_answer` is set.
-    async fn wished(
+    /// unreachable node is accepted unchecked unless `must_respond` is set.
+    async fn resolve(
         self,
         client: &Client,
         global: &Global,
         roster: &Roster,
         role: WishedRole,
     ) -> Result<WishedMember> {
-        let (id, newest_version) = match (self.asked(client, global).await, &self.id) {
+        let (id, newest_version) = match (self.fetch_status(client, global).await, &self.id) {
             (Ok(status), _) => {
                 self.check(&status, roster)?;
                 (parse_id(&status.node_id)?, status.newest_version)
             }
             (Err(NodeError { problem: Problem::WrongCluster { found, expected }, .. }), _) => {
                 let (found, expected) = (format!("{found:032x}"), format!("{expected:032x}"));
-                return Err(AddError::OtherCluster { client: self.client, found, expected }.into());
+                return Err(AddError::ClusterMismatch { client: self.client, found, expected }.into());
             }
-            (Err(NodeError { problem, .. }), Some(id)) if self.must_answer => {
-                return Err(AddError::Unconfirmed { client: self.client, id: id.clone(), problem }.into());
+            (Err(NodeError { problem, .. }), Some(id)) if self.must_respond => {
+                return Err(
+                    AddError::UnreachableVoter { client: self.client, id: id.clone(), problem }.into()
+                );
             }
-            (Err(_silent), Some(id)) => (parse_id(id)?, roster.leader.cluster_version),
+            (Err(_unreachable), Some(id)) => (parse_id(id)?, roster.leader.cluster_version),
             (Err(NodeError { problem, .. }), None) => {
-                return Err(AddError::Silent { client: self.client, problem }.into());
+                return Err(AddError::IdUnavailable { client: self.client, problem }.into());
             }
         };
         let Self { name, peer: peer_address, client: client_address, .. } = self;
@@ -284,16 +287,16 @@ impl Candidate {
 
     /// Fetches the node's status. It may still be starting, so failed connections are retried for [`STARTUP_TIMEOUT`],
     /// scaled with `--timeout`. There is no retry with `--id`, since the node need not be running.
-    async fn asked(&self, client: &Client, global: &Global) -> Result<NodeStatus, NodeError> {
-        let give_up = Instant::now() + STARTUP_TIMEOUT.max(global.grace()).min(global.timeout);
+    async fn fetch_status(&self, client: &Client, global: &Global) -> Result<NodeStatus, NodeError> {
+        let deadline = Instant::now() + STARTUP_TIMEOUT.max(global.grace()).min(global.timeout);
         loop {
             match client.status(&self.client).await {
                 Err(NodeError { problem: Problem::Unreachable(_) | Problem::ConnectTimeout(_), .. })
-                    if self.id.is_none() && Instant::now() < give_up =>
+                    if self.id.is_none() && Instant::now() < deadline =>
                 {
                     tokio::time::sleep(STARTUP_TIMEOUT / 20).await;
                 }
-                answer => return answer,
+                result => return result,
             }
         }
     }
@@ -304,19 +307,19 @@ impl Candidate {
             && found != expected
         {
             let (found, expected) = (found.clone(), expected.clone());
-            return Err(AddError::OtherCluster { client: client(), found, expected });
+            return Err(AddError::ClusterMismatch { client: client(), found, expected });
         }
-        let said = [
+        let fields = [
             ("name", &status.name, Some(&self.name)),
             ("peer address", &status.peer_address, Some(&self.peer)),
             ("client address", &status.client_address, Some(&self.client)),
             ("id", &status.node_id, self.id.as_ref()),
         ];
-        let differs = said.into_iter().find_map(|(what, found, expected)| {
+        let mismatch = fields.into_iter().find_map(|(what, found, expected)| {
             expected.filter(|expected| *expected != found).map(|expected| (what, found, expected))
         });
-        let Some((what, found, expected)) = differs else { return Ok(()) };
+        let Some((what, found, expected)) = mismatch else { return Ok(()) };
         let (found, expected) = (found.clone(), expected.clone());
-        Err(AddError::Other { client: client(), what, found, expected })
+        Err(AddError::Mismatch { client: client(), what, found, expected })
     }
 }

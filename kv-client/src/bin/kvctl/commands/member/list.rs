@@ -18,75 +18,75 @@ const HEADER: [&str; 9] = ["NAME", "ID", "ROLE", "CLIENT", "PEER", "MATCH", "LAG
 
 /// Prints the leader's member list. Without a leader, uses the node with the highest term.
 pub(crate) async fn list(client: &Client, global: &Global) -> Result<u8> {
-    let asked = diagnosis::ask_all(client, global).await;
-    diagnosis::check_login(&asked)?;
-    let remedy = diagnosis::remedy(&asked);
-    let leading = diagnosis::leading(&asked);
-    let Some(mut best) = leading.or(diagnosis::newest(&asked)).cloned() else {
+    let statuses = diagnosis::fetch_statuses(client, global).await;
+    diagnosis::check_auth(&statuses)?;
+    let remedy = diagnosis::remedy(&statuses);
+    let leader = diagnosis::find_leader(&statuses);
+    let Some(mut status) = leader.or(diagnosis::most_up_to_date(&statuses)).cloned() else {
         eprintln!("error: no reachable node has the member list\nhint: {remedy}");
         return Ok(Kind::Unavailable.into());
     };
-    best.members.sort_by(|a, b| (&a.name, &a.node_id).cmp(&(&b.name, &b.node_id)));
+    status.members.sort_by(|a, b| (&a.name, &a.node_id).cmp(&(&b.name, &b.node_id)));
     let mut out = io::stdout().lock();
     match global.output {
-        Some(Format::Json) => output::json(&mut out, &document(&best))?,
+        Some(Format::Json) => output::json(&mut out, &to_json(&status))?,
         _ => {
             writeln!(
                 out,
                 "{}",
-                format::table(HEADER, best.members.iter().map(|member| cells(&best, member)))
+                format::table(HEADER, status.members.iter().map(|member| cells(&status, member)))
             )?;
             writeln!(
                 out,
                 "cluster version {}, term {}, according to {}",
-                best.cluster_version,
-                best.term,
-                printable(&best.name)
+                status.cluster_version,
+                status.term,
+                printable(&status.name)
             )?;
         }
     }
-    for member in best.members.iter().filter(|member| member.lost_acknowledged) {
+    for member in status.members.iter().filter(|member| member.lost_acknowledged) {
         eprintln!(
             "ALARM: {} has lost entries that it had acknowledged: its disk lost synced data, or its data directory is an old \
              copy. The leader will resend the entries; check the disk",
             printable(&member.name)
         );
     }
-    if leading.is_some() {
+    if leader.is_some() {
         return Ok(0);
     }
     eprintln!(
         "error: no leader: the member list from {} may be outdated\nhint: {remedy}",
-        printable(&best.name)
+        printable(&status.name)
     );
     Ok(Kind::Unavailable.into())
 }
 
-fn document(best: &NodeStatus) -> Value {
+fn to_json(status: &NodeStatus) -> Value {
     json!({
-        "cluster_id": best.cluster_id,
-        "cluster_version": best.cluster_version,
-        "term": best.term,
-        "leader_id": best.leader_id,
-        "told_by": best.node_id,
-        "commit_index": best.log.commit_index,
-        "members": best.members,
+        "cluster_id": status.cluster_id,
+        "cluster_version": status.cluster_version,
+        "term": status.term,
+        "leader_id": status.leader_id,
+        "told_by": status.node_id,
+        "commit_index": status.log.commit_index,
+        "members": status.members,
     })
 }
 
-fn cells(best: &NodeStatus, member: &MemberStatus) -> [String; 9] {
-    let leads = best.leader_id.as_ref() == Some(&member.node_id);
-    let told = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
+fn cells(status: &NodeStatus, member: &MemberStatus) -> [String; 9] {
+    let is_leader = status.leader_id.as_ref() == Some(&member.node_id);
+    let or_dash = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
     let heard = member.silent_ms.filter(|_| member.has_answered);
     let heard = heard.map_or_else(|| "-".to_owned(), |silent| format!("{silent} ms ago"));
     [
         member.name.clone(),
         member.node_id.clone(),
-        if leads { "LEADER".to_owned() } else { member.role.to_string() },
+        if is_leader { "LEADER".to_owned() } else { member.role.to_string() },
         member.client_address.clone(),
         member.peer_address.clone(),
-        told(member.match_index),
-        told(member.lag),
+        or_dash(member.match_index),
+        or_dash(member.lag),
         heard,
         member.newest_version.to_string(),
     ]

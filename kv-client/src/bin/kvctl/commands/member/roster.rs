@@ -12,7 +12,7 @@ use crate::exit::{NoLeader, NoSuchMember};
 use crate::options::Global;
 
 /// The poll interval while waiting for a leader.
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The members of the cluster, as reported by the leader.
 #[derive(Debug)]
@@ -28,24 +28,24 @@ pub(crate) struct InvalidNodeId(String);
 
 impl Roster {
     /// Polls all nodes until a working leader is found.
-    pub(crate) async fn of(client: &Client, global: &Global) -> Result<Self> {
-        let end = Instant::now() + global.timeout;
+    pub(crate) async fn fetch(client: &Client, global: &Global) -> Result<Self> {
+        let deadline = Instant::now() + global.timeout;
         loop {
-            let asked = diagnosis::ask_all(client, global).await;
-            diagnosis::check_login(&asked)?;
-            if let Some(leader) = diagnosis::leading(&asked) {
+            let statuses = diagnosis::fetch_statuses(client, global).await;
+            diagnosis::check_auth(&statuses)?;
+            if let Some(leader) = diagnosis::find_leader(&statuses) {
                 return Ok(Self { leader: leader.clone() });
             }
-            if Instant::now() + PAUSE >= end {
+            if Instant::now() + POLL_INTERVAL >= deadline {
                 return Err(NoLeader { within: global.timeout }.into());
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    pub(crate) fn member(&self, wanted: &str) -> Result<&MemberStatus, NoSuchMember> {
-        self.with_id(wanted).or_else(|| self.named(wanted)).ok_or_else(|| NoSuchMember {
-            wanted: wanted.to_owned(),
+    pub(crate) fn member(&self, name_or_id: &str) -> Result<&MemberStatus, NoSuchMember> {
+        self.by_id(name_or_id).or_else(|| self.by_name(name_or_id)).ok_or_else(|| NoSuchMember {
+            wanted: name_or_id.to_owned(),
             members: self
                 .leader
                 .members
@@ -55,15 +55,15 @@ impl Roster {
         })
     }
 
-    pub(crate) fn with_id(&self, id: &str) -> Option<&MemberStatus> {
+    pub(crate) fn by_id(&self, id: &str) -> Option<&MemberStatus> {
         self.leader.members.iter().find(|member| member.node_id == id)
     }
 
     /// Returns the member with this name. During a replacement, two members can have the same name. The
     /// method then returns the member that is not being removed.
-    pub(crate) fn named(&self, name: &str) -> Option<&MemberStatus> {
-        let namesakes = self.leader.members.iter().filter(|member| member.name == name);
-        namesakes.min_by_key(|member| is_leaving(member))
+    pub(crate) fn by_name(&self, name: &str) -> Option<&MemberStatus> {
+        let matching = self.leader.members.iter().filter(|member| member.name == name);
+        matching.min_by_key(|member| is_leaving(member))
     }
 }
 

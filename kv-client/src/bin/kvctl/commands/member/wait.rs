@@ -11,16 +11,16 @@ use kv_client::protocol::{MemberRole, MemberStatus, NodeStatus};
 use tokio::time::{Instant, sleep};
 
 use super::Roster;
-use crate::exit::NotFinished;
+use crate::exit::CatchUpTimeout;
 use crate::options::Global;
 use crate::progress;
 
 /// How often to poll the leader.
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Waits until a promotable learner has become a voter.
 pub(crate) async fn until_voter(client: &Client, global: &Global, id: &str, limit: Duration) -> Result<()> {
-    until(client, global, id, limit, |_, member| member.role == MemberRole::Voter).await
+    poll_until(client, global, id, limit, |_, member| member.role == MemberRole::Voter).await
 }
 
 /// Waits until a member has all entries that the leader had before the change.
@@ -32,43 +32,43 @@ pub(crate) async fn until_caught_up(
     limit: Duration,
 ) -> Result<()> {
     let index = before.leader.log.last_index;
-    let has_it = |leader: &NodeStatus, member: &MemberStatus| {
+    let is_caught_up = |leader: &NodeStatus, member: &MemberStatus| {
         matches!(member.role, MemberRole::Voter | MemberRole::Learner)
             && (leader.node_id == member.node_id || member.match_index >= Some(index))
     };
-    until(client, global, id, limit, has_it).await
+    poll_until(client, global, id, limit, is_caught_up).await
 }
 
-async fn until(
+async fn poll_until(
     client: &Client,
     global: &Global,
     id: &str,
     limit: Duration,
     is_done: impl Fn(&NodeStatus, &MemberStatus) -> bool,
 ) -> Result<()> {
-    let end = Instant::now() + limit;
+    let deadline = Instant::now() + limit;
     let bar = progress::entries();
-    let mut stands = "no leader was found since the change".to_owned();
+    let mut last_status = "no leader was found since the change".to_owned();
     loop {
         // Errors are ignored: there may be no leader during an election, so the loop polls again.
-        if let Ok(roster) = Roster::of(client, global).await {
+        if let Ok(roster) = Roster::fetch(client, global).await {
             let member = roster.member(id)?;
             if is_done(&roster.leader, member) {
                 bar.finish_and_clear();
                 return Ok(());
             }
-            show(&bar, &roster.leader, member);
-            stands = CatchUpProgress { leader: &roster.leader, member }.to_string();
+            update_bar(&bar, &roster.leader, member);
+            last_status = CatchUpProgress { leader: &roster.leader, member }.to_string();
         }
-        if Instant::now() + POLL >= end {
+        if Instant::now() + POLL_INTERVAL >= deadline {
             bar.finish_and_clear();
-            return Err(NotFinished { within: limit, stands }.into());
+            return Err(CatchUpTimeout { within: limit, stands: last_status }.into());
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-fn show(bar: &ProgressBar, leader: &NodeStatus, member: &MemberStatus) {
+fn update_bar(bar: &ProgressBar, leader: &NodeStatus, member: &MemberStatus) {
     bar.set_length(leader.log.last_index);
     bar.set_position(member.match_index.unwrap_or(0));
     bar.set_message(printable(&CatchUpProgress { leader, member }.to_string()).into_owned());
@@ -87,8 +87,8 @@ impl fmt::Display for CatchUpProgress<'_> {
             MemberRole::Voter | MemberRole::Incoming => "voter",
             _ => "learner",
         };
-        let (has, last) = (member.match_index.unwrap_or(0), leader.log.last_index);
-        write!(f, "{} is a {role} and has replicated up to log index {has} of {last}", member.name)?;
+        let (match_index, last) = (member.match_index.unwrap_or(0), leader.log.last_index);
+        write!(f, "{} is a {role} and has replicated up to log index {match_index} of {last}", member.name)?;
         match member.silent_ms {
             Some(_) if !member.has_answered => {
                 write!(f, "; the leader {} has not heard from it yet", leader.name)

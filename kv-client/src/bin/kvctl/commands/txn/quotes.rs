@@ -5,12 +5,12 @@ use std::str::Chars;
 const NOT_CLOSED: &str = "a quote is not closed on this line";
 
 /// Splits an operation into words. Quotes are special only at the start of a word.
-pub(super) fn words(line: &str) -> Result<Vec<Vec<u8>>, String> {
+pub(super) fn split_words(line: &str) -> Result<Vec<Vec<u8>>, String> {
     let mut words = Vec::new();
     let mut rest = line.trim_ascii_start();
     while !rest.is_empty() {
         let (word, after) = if rest.starts_with(['"', '\'']) {
-            quoted(rest)?
+            parse_quoted(rest)?
         } else {
             let (word, after) = rest.split_at(rest.find(is_space).unwrap_or(rest.len()));
             (word.as_bytes().to_vec(), after)
@@ -29,7 +29,7 @@ const fn is_space(character: char) -> bool {
 }
 
 /// Parses the quoted string at the start of `text`. Returns its contents and the remaining text.
-pub(super) fn quoted(text: &str) -> Result<(Vec<u8>, &str), String> {
+pub(super) fn parse_quoted(text: &str) -> Result<(Vec<u8>, &str), String> {
     let mut characters = text.chars();
     let Some(quote @ ('"' | '\'' | '`')) = characters.next() else {
         return Err(format!("expected a quoted string, found {text:?}"));
@@ -41,7 +41,7 @@ pub(super) fn quoted(text: &str) -> Result<(Vec<u8>, &str), String> {
             return Ok((bytes, characters.as_str()));
         }
         if character == '\\' && quote == '"' {
-            let escaped = escape(&mut characters);
+            let escaped = parse_escape(&mut characters);
             bytes.extend(
                 escaped
                     .ok_or(r"invalid escape sequence (expected \\, \n, \xff, \377, \u00e9 or the like)")?,
@@ -53,11 +53,11 @@ pub(super) fn quoted(text: &str) -> Result<(Vec<u8>, &str), String> {
 }
 
 /// Reads the characters after a backslash, and returns the bytes that they stand for.
-fn escape(characters: &mut Chars<'_>) -> Option<Vec<u8>> {
+fn parse_escape(characters: &mut Chars<'_>) -> Option<Vec<u8>> {
     let byte = |code: u32| u8::try_from(code).ok().map(|byte| vec![byte]);
     let text = |code: u32| char::from_u32(code).map(|character| character.to_string().into_bytes());
     if characters.as_str().starts_with(|first: char| first.is_digit(8)) {
-        return byte(digits(characters, 3, 8)?);
+        return byte(parse_digits(characters, 3, 8)?);
     }
     match characters.next()? {
         'a' => byte(0x07),
@@ -68,14 +68,14 @@ fn escape(characters: &mut Chars<'_>) -> Option<Vec<u8>> {
         'f' => byte(0x0c),
         'r' => byte(0x0d),
         same @ ('\\' | '"') => byte(u32::from(same)),
-        'x' => byte(digits(characters, 2, 16)?),
-        'u' => text(digits(characters, 4, 16)?),
-        'U' => text(digits(characters, 8, 16)?),
+        'x' => byte(parse_digits(characters, 2, 16)?),
+        'u' => text(parse_digits(characters, 4, 16)?),
+        'U' => text(parse_digits(characters, 8, 16)?),
         _ => None,
     }
 }
 
-fn digits(characters: &mut Chars<'_>, count: usize, radix: u32) -> Option<u32> {
+fn parse_digits(characters: &mut Chars<'_>, count: usize, radix: u32) -> Option<u32> {
     let mut number = 0;
     for _ in 0..count {
         number = number * radix + characters.next()?.to_digit(radix)?;
@@ -90,10 +90,10 @@ mod tests {
     #[test]
     fn only_double_quotes_have_escapes() {
         let expected: [&[u8]; 4] = [b"\x07\n\xff\xff\xc3\xa9\"", br"a \n", br"b\n'", b""];
-        assert_eq!(words(r#""\a\n\xff\377\u00e9\"" 'a \n'  b\n' """#).unwrap(), expected);
+        assert_eq!(split_words(r#""\a\n\xff\377\u00e9\"" 'a \n'  b\n' """#).unwrap(), expected);
         for invalid in [r#""\q""#, r#""\400""#, r#""\x1""#, r#""\ud800""#, r#""\Uffffffff""#, r#""a"b"#, "'a"]
         {
-            words(invalid).unwrap_err();
+            split_words(invalid).unwrap_err();
         }
     }
 }

@@ -6,15 +6,15 @@ use kv_client::command::{
     prefix_end,
 };
 
-use super::quotes::{quoted, words};
+use super::quotes::{parse_quoted, split_words};
 use crate::commands::lease;
 use crate::exit::InvalidScript;
 
-const COMPARISON: &str = "expected a comparison such as mod(\"key\") = \"0\". Put an empty line before the operations, even if there \
+const EXPECTED_COMPARISON: &str = "expected a comparison such as mod(\"key\") = \"0\". Put an empty line before the operations, even if there \
      are no comparisons";
 
 /// A transaction has three lists: comparisons, success operations and failure operations.
-pub(super) const LISTS: usize = 3;
+pub(super) const LIST_COUNT: usize = 3;
 
 /// A transaction that owns its keys and values.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -65,15 +65,15 @@ impl Script {
 
     fn push(&mut self, list: usize, line: &str) -> Result<(), String> {
         match list {
-            0 => self.compare.push(condition(line)?),
-            1 => self.then.push(step(line)?),
+            0 => self.compare.push(parse_condition(line)?),
+            1 => self.then.push(parse_step(line)?),
             2 if self.compare.is_empty() => {
                 return Err(
                     "this failure operation can never run, because the transaction has no comparison. To make it \
                      a success operation, remove an empty line above it".into()
                 );
             }
-            2 => self.or_else.push(step(line)?),
+            2 => self.or_else.push(parse_step(line)?),
             _ => return Err("unexpected text after the third empty line, which ends the transaction".into()),
         }
         Ok(())
@@ -114,10 +114,10 @@ impl Step {
 }
 
 /// Parses `PROPERTY("KEY") RELATION "CONSTANT"`.
-fn condition(line: &str) -> Result<Condition, String> {
-    let (property, rest) = line.split_once('(').ok_or(COMPARISON)?;
-    let (key, rest) = quoted(rest.trim_start())?;
-    let rest = rest.trim_start().strip_prefix(')').ok_or(COMPARISON)?.trim_start();
+fn parse_condition(line: &str) -> Result<Condition, String> {
+    let (property, rest) = line.split_once('(').ok_or(EXPECTED_COMPARISON)?;
+    let (key, rest) = parse_quoted(rest.trim_start())?;
+    let rest = rest.trim_start().strip_prefix(')').ok_or(EXPECTED_COMPARISON)?.trim_start();
     let (relation, rest) =
         rest.split_at(rest.find(|sign: char| !"=!<>".contains(sign)).unwrap_or(rest.len()));
     let relation = match relation {
@@ -127,7 +127,7 @@ fn condition(line: &str) -> Result<Condition, String> {
         ">" => Relation::Greater,
         other => return Err(format!("unknown relation {other:?} (expected =, !=, < or >)")),
     };
-    let (constant, rest) = quoted(rest.trim_start())?;
+    let (constant, rest) = parse_quoted(rest.trim_start())?;
     if !rest.is_empty() {
         return Err(format!("unexpected {rest:?} after the comparison"));
     }
@@ -136,7 +136,9 @@ fn condition(line: &str) -> Result<Condition, String> {
         "ver" | "version" => Constant::Number(Target::Version(number(&constant)?)),
         "c" | "create" => Constant::Number(Target::CreateRevision(number(&constant)?)),
         "m" | "mod" => Constant::Number(Target::ModRevision(number(&constant)?)),
-        "lease" => Constant::Number(Target::Lease(lease::id(&String::from_utf8_lossy(&constant))?)),
+        "lease" => {
+            Constant::Number(Target::Lease(lease::parse_lease_id(&String::from_utf8_lossy(&constant))?))
+        }
         other => {
             return Err(format!(
                 "unknown property {other:?} (expected value, version, create, mod or lease)"
@@ -161,7 +163,7 @@ struct Arguments {
 
 impl Arguments {
     /// Separates options from operands, and rejects any option that is not `known`.
-    fn of(mut words: impl Iterator<Item = Vec<u8>>, known: &[&'static str]) -> Result<Self, String> {
+    fn parse(mut words: impl Iterator<Item = Vec<u8>>, known: &[&'static str]) -> Result<Self, String> {
         let mut arguments = Self::default();
         while let Some(word) = words.next() {
             if word == b"--" {
@@ -196,7 +198,7 @@ impl Arguments {
     }
 
     fn value(&self, name: &str) -> Option<&[u8]> {
-        self.options.iter().find(|(given, _)| *given == name).map(|(_, value)| value.as_slice())
+        self.options.iter().find(|(option, _)| *option == name).map(|(_, value)| value.as_slice())
     }
 
     fn has(&self, name: &str) -> bool {
@@ -222,20 +224,20 @@ impl Arguments {
     }
 }
 
-fn step(line: &str) -> Result<Step, String> {
-    let mut words = words(line)?.into_iter();
+fn parse_step(line: &str) -> Result<Step, String> {
+    let mut words = split_words(line)?.into_iter();
     match words.next().unwrap_or_default().as_slice() {
-        b"put" => put(&Arguments::of(words, &["--lease", "--ignore-value", "--ignore-lease"])?),
-        b"get" => get(&Arguments::of(words, &["--prefix", "--from-key", "--rev"])?),
+        b"put" => parse_put(&Arguments::parse(words, &["--lease", "--ignore-value", "--ignore-lease"])?),
+        b"get" => parse_get(&Arguments::parse(words, &["--prefix", "--from-key", "--rev"])?),
         b"del" => {
-            let arguments = Arguments::of(words, &["--prefix", "--from-key"])?;
+            let arguments = Arguments::parse(words, &["--prefix", "--from-key"])?;
             Ok(Step::Delete { key: arguments.key()?, end: arguments.end()? })
         }
         other => Err(format!("unknown operation \"{}\" (expected put, get or del)", other.escape_ascii())),
     }
 }
 
-fn put(arguments: &Arguments) -> Result<Step, String> {
+fn parse_put(arguments: &Arguments) -> Result<Step, String> {
     let value = match (arguments.operands.as_slice(), arguments.has("--ignore-value")) {
         ([_, value], false) => Some(value.clone()),
         ([_], true) => None,
@@ -249,13 +251,13 @@ fn put(arguments: &Arguments) -> Result<Step, String> {
     let lease = match (arguments.value("--lease"), arguments.has("--ignore-lease")) {
         (None, false) => Some(0),
         (None, true) => None,
-        (Some(id), false) => Some(lease::id(&String::from_utf8_lossy(id))?),
+        (Some(id), false) => Some(lease::parse_lease_id(&String::from_utf8_lossy(id))?),
         (Some(_), true) => return Err("--lease and --ignore-lease cannot be used together".into()),
     };
     Ok(Step::Put { key: arguments.key()?, value, lease })
 }
 
-fn get(arguments: &Arguments) -> Result<Step, String> {
+fn parse_get(arguments: &Arguments) -> Result<Step, String> {
     let key = arguments.key()?;
     let revision = arguments.value("--rev").map_or(Ok(0), number)?;
     Ok(Step::Get(match arguments.end()? {
@@ -301,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_and_options_mean_what_they_mean_in_etcdctl() {
+    fn ranges_and_options_match_etcdctl() {
         let delete = |end: Option<&str>| Step::Delete { key: "a".into(), end: end.map(Vec::from) };
         let put =
             |value: Option<&str>, lease| Step::Put { key: "a".into(), value: value.map(Vec::from), lease };
@@ -318,13 +320,13 @@ mod tests {
             ("put a --ignore-value --lease=2", put(None, Some(2))),
             ("get a --rev=7", Step::Get(Query::Get { key: "a".into(), revision: 7 })),
         ] {
-            assert_eq!(step(line), Ok(expected), "{line}");
+            assert_eq!(parse_step(line), Ok(expected), "{line}");
         }
     }
 
     proptest! {
         #[test]
-        fn all_bytes_pass_through_quotes(key in vec(any::<u8>(), 0..20), value in vec(any::<u8>(), 0..20)) {
+        fn quoting_round_trips_any_bytes(key in vec(any::<u8>(), 0..20), value in vec(any::<u8>(), 0..20)) {
             let text = format!("value({0}) != {1}\n\nput -- {0} {1}\n\ndel -- {0}", literal(&key), literal(&value));
             let comparison =
                 Comparison { keys: Keys::One(&key), relation: Relation::NotEqual, target: Target::Value(&value) };

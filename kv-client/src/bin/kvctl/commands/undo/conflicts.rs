@@ -97,14 +97,14 @@ impl<'a> LaterDeletes<'a> {
 
 /// Caches whether each lease has expired or been revoked.
 #[derive(Default)]
-pub(super) struct Leases(BTreeMap<u64, bool>);
+pub(super) struct LeaseCache(BTreeMap<u64, bool>);
 
-impl Leases {
+impl LeaseCache {
     pub(super) async fn has_ended(&mut self, client: &Client, lease: u64) -> Result<bool, Error> {
-        let unknown = match self.0.entry(lease) {
+        let vacant = match self.0.entry(lease) {
             _ if lease == 0 => return Ok(false),
-            Entry::Occupied(known) => return Ok(*known.get()),
-            Entry::Vacant(unknown) => unknown,
+            Entry::Occupied(cached) => return Ok(*cached.get()),
+            Entry::Vacant(vacant) => vacant,
         };
         let has_ended = match client.show_lease(lease).await {
             Err(Error::Rejected(Rejection::LeaseUnknown { .. })) => true,
@@ -112,6 +112,6 @@ impl Leases {
             Ok(_) | Err(Error::NotApplied(Cause::Refused(_))) => false,
             Err(error) => return Err(error),
         };
-        Ok(*unknown.insert(has_ended))
+        Ok(*vacant.insert(has_ended))
     }
 }

@@ -68,16 +68,16 @@ impl Cursor {
     }
 }
 
-async fn next_difference(olds: &mut Cursor, news: &mut Cursor) -> Result<Option<Step>, Error> {
+async fn next_difference(old_cursor: &mut Cursor, new_cursor: &mut Cursor) -> Result<Option<Step>, Error> {
     loop {
-        let order = match (&olds.record, &news.record) {
+        let order = match (&old_cursor.record, &new_cursor.record) {
             (None, None) => return Ok(None),
             (Some(old), Some(new)) => old.key.cmp(&new.key),
             (Some(_), None) => Ordering::Less,
             (None, Some(_)) => Ordering::Greater,
         };
-        let old = if order.is_le() { olds.advance().await? } else { None };
-        let new = if order.is_ge() { news.advance().await? } else { None };
+        let old = if order.is_le() { old_cursor.advance().await? } else { None };
+        let new = if order.is_ge() { new_cursor.advance().await? } else { None };
         if let Some(step) = difference(old.as_ref(), new.as_ref()) {
             return Ok(Some(step));
         }
@@ -115,17 +115,17 @@ pub(super) async fn objects(
     let all = Selection::Prefix(namespace.prefix.clone()).range();
     let mut keys = client.scan(RangeQuery { revision, keys_only: true, ..all });
     let mut ranges: Vec<RangeQuery> = Vec::new();
-    let mut follows_selected = false;
+    let mut previous_selected = false;
     while let Some(Record { key, .. }) = keys.next().await? {
         let is_selected = namespace.resource_of(&key).is_some();
         if is_selected {
             let only_key = RangeQuery { revision, ..Selection::Key(key.to_vec()).range() };
-            match ranges.last_mut().filter(|_| follows_selected) {
+            match ranges.last_mut().filter(|_| previous_selected) {
                 Some(range) => range.end = only_key.end,
                 None => ranges.push(only_key),
             }
         }
-        follows_selected = is_selected;
+        previous_selected = is_selected;
     }
     let scans: Vec<_> = ranges.into_iter().map(|range| client.scan(range).into_stream()).collect();
     Ok(stream::iter(scans).flatten().boxed_local())

@@ -9,14 +9,14 @@ use memmap2::MmapMut;
 
 const BLOCK_BYTES: usize = 1 << 20;
 
-pub(super) enum Medium {
+pub(super) enum Backing {
     File(File),
     /// Anonymous mappings that can be freed individually. An in-memory file would not do: a node in the same container
     /// would count it as its own memory use, and compact the history that the undo is still reading.
     Memory(RefCell<Vec<Option<MmapMut>>>),
 }
 
-impl Medium {
+impl Backing {
     pub(super) fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let blocks = match self {
             Self::File(file) => return file.read_exact_at(buffer, offset),

@@ -17,10 +17,10 @@ use kv_client::undo::kubernetes::{Metadata, Namespace};
 use kv_client::undo::{Action, Step};
 use tokio::time::sleep;
 
-use super::conflicts::Leases;
+use super::conflicts::LeaseCache;
 use super::plan_file::{PlanFile, PlanWriter};
 use super::report::Report;
-use super::source::{Source, explain};
+use super::source::{Source, explain_planning_error};
 use super::transaction::{self, Written, next_batch};
 use super::{Undo, history};
 use crate::exit::Kind;
@@ -49,17 +49,17 @@ enum State {
 pub(super) async fn undo(undo: &Undo<'_>, namespace: &Namespace) -> Result<()> {
     let Source { plan, mut steps, resumed } = Source::open(undo).await?;
     let advice = Advice { undo, namespace, plan: &plan };
-    let mut writer = (undo.request.applies && resumed.is_none()).then(|| PlanWriter::new(undo, &plan));
+    let mut writer = (undo.request.should_apply && resumed.is_none()).then(|| PlanWriter::new(undo, &plan));
     let mut objects = Vec::new();
-    while let Some(step) = steps.try_next().await.map_err(|error| explain(undo, error))? {
-        objects.push(Object::of(&step));
+    while let Some(step) = steps.try_next().await.map_err(|error| explain_planning_error(undo, error))? {
+        objects.push(Object::from_step(&step));
         if let Some(writer) = &mut writer {
             writer.push(step)?;
         }
     }
-    let own = advice.check_point(position(&objects, &namespace.key()))?;
-    let mut run = Run { undo, namespace, objects, own, report: Report::new(undo, &plan) };
-    let state = run.compare().await.map_err(|error| explain(undo, error))?;
+    let namespace_index = advice.check_restore_point(position(&objects, &namespace.key()))?;
+    let mut run = Run { undo, namespace, objects, namespace_index, report: Report::new(undo, &plan) };
+    let state = run.compare().await.map_err(|error| explain_planning_error(undo, error))?;
     if state == State::Active {
         let missing = run.missing(plan.revision).await?;
         if missing.is_empty() {
@@ -68,31 +68,31 @@ pub(super) async fn undo(undo: &Undo<'_>, namespace: &Namespace) -> Result<()> {
             return Ok(());
         }
         if undo.request.as_of.is_none() {
-            return Err(advice.exists_without(&missing));
+            return Err(advice.missing_objects_error(&missing));
         }
     }
-    advice.check_found_deletion(state)?;
+    advice.check_unambiguous(state)?;
     // The plan is saved even if the undo must wait, because Kubernetes compacts the history within minutes.
-    let file = writer.map(PlanWriter::finish).transpose()?.or(resumed).filter(|_| undo.request.applies);
+    let file = writer.map(PlanWriter::finish).transpose()?.or(resumed).filter(|_| undo.request.should_apply);
     advice.check_state(state, file.as_ref())?;
     let Some(file) = file else {
-        run.list();
-        advice::name_terminating(&run.objects);
-        advice.describe(&run.objects, own);
+        run.report_dry_run();
+        advice::warn_terminating(&run.objects);
+        advice.print_dry_run_summary(&run.objects, namespace_index);
         return Ok(run.report.finish()?);
     };
-    run.report.announce(&file);
+    run.report.print_resume_hint(&file);
     let total = run.objects.iter().filter(|object| object.action.is_some()).count();
-    run.apply(&file).await.map_err(|error| run.report.stopped(error, total as u64))?;
+    run.apply(&file).await.map_err(|error| run.report.interrupted_error(error, total as u64))?;
     run.report.summarise();
-    advice::name_terminating(&run.objects);
+    advice::warn_terminating(&run.objects);
     sleep(CHECK_DELAY).await;
     let vanished = run
         .missing(plan.revision)
         .await
         .context("all objects were written, but reading them back for verification failed")?;
     if !vanished.is_empty() {
-        return Err(advice.vanished(&vanished));
+        return Err(advice.vanished_objects_error(&vanished));
     }
     PlanFile::remove_finished(undo, &plan);
     say!("namespace {} was restored: start the controllers that you stopped", namespace.name);
@@ -109,7 +109,7 @@ struct Run<'a> {
     /// Sorted by key, like the plan's steps.
     objects: Vec<Object>,
     /// The index of the Namespace in `objects`.
-    own: usize,
+    namespace_index: usize,
     report: Report<'a>,
 }
 
@@ -128,7 +128,7 @@ impl Run<'_> {
             let object = &mut self.objects[index];
             object.mod_revision = record.meta.mod_revision;
             object.action = (!object.has_value(&record.value)).then_some(Action::Revert);
-            if index == self.own {
+            if index == self.namespace_index {
                 state = state_of(object, &record.value);
             }
         }
@@ -140,7 +140,7 @@ impl Run<'_> {
                 say!("note: {key} did not exist at the restore point, but stays in the namespace");
             }
         }
-        let mut leases = Leases::default();
+        let mut leases = LeaseCache::default();
         for object in self.objects.iter_mut().filter(|object| object.action.is_some()) {
             // Overwrite an existing object only if its namespace is gone, which means it is stuck terminating. In an
             // active namespace, the object is in use.
@@ -153,7 +153,7 @@ impl Run<'_> {
         Ok(state)
     }
 
-    fn list(&mut self) {
+    fn report_dry_run(&mut self) {
         for object in &self.objects {
             if let Some(action) = object.action {
                 self.report.add(action, &object.key);
@@ -165,16 +165,17 @@ impl Run<'_> {
     async fn apply(&mut self, file: &PlanFile) -> Result<()> {
         let offsets = file.offsets()?;
         let mut contents = write_order(&self.objects);
-        contents.retain(|index| *index != self.own);
+        contents.retain(|index| *index != self.namespace_index);
         self.write(file, &offsets, &contents).await?;
         sleep(CACHE_DELAY).await;
-        self.write(file, &offsets, &[self.own]).await
+        self.write(file, &offsets, &[self.namespace_index]).await
     }
 
     /// Writes the objects with these indexes.
     async fn write(&mut self, file: &PlanFile, offsets: &[u64], indexes: &[usize]) -> Result<()> {
-        let own = &self.objects[self.own];
-        let is_unchanged = Comparison::equal(&own.key, Target::ModRevision(own.mod_revision));
+        let namespace_object = &self.objects[self.namespace_index];
+        let is_unchanged =
+            Comparison::equal(&namespace_object.key, Target::ModRevision(namespace_object.mod_revision));
         let load = |index: usize, action| -> Result<Step> {
             let mut step = file.step_at(offsets[index])?;
             step.action = action;
@@ -203,11 +204,11 @@ impl Run<'_> {
     /// Rereads the namespace, and returns the keys of objects that should exist but are absent, terminating or
     /// replaced. An encrypted object counts as replaced if it is newer than both the restore point and the current
     /// Namespace.
-    async fn missing(&self, point: u64) -> Result<BTreeSet<&[u8]>> {
+    async fn missing(&self, restore_point: u64) -> Result<BTreeSet<&[u8]>> {
         let namespace = self.undo.client.get(self.namespace.key()).await?.value;
-        let revision = point.max(namespace.map_or(0, |found| found.meta.create_revision));
-        let lasting = self.objects.iter().filter(|object| object.is_lasting());
-        let mut missing: BTreeSet<_> = lasting.map(|object| &object.key[..]).collect();
+        let revision = restore_point.max(namespace.map_or(0, |found| found.meta.create_revision));
+        let persistent = self.objects.iter().filter(|object| object.should_persist());
+        let mut missing: BTreeSet<_> = persistent.map(|object| &object.key[..]).collect();
         let mut current = history::objects(self.undo.client, self.namespace, 0).await?;
         while let Some(record) = current.try_next().await? {
             let Some(index) = position(&self.objects, &record.key) else { continue };
@@ -230,7 +231,7 @@ fn state_of(object: &Object, value: &[u8]) -> State {
     if Metadata::of(value).is_some_and(|metadata| metadata.is_terminating()) {
         return State::Terminating;
     }
-    match object.is_same(value) {
+    match object.has_same_uid(value) {
         Some(true) => State::Active,
         Some(false) => State::Recreated,
         None => State::Unknown,

@@ -18,7 +18,7 @@ use kv_client::undo::{Action, Plan, Step};
 use serde::{Deserialize, Serialize};
 
 use super::Undo;
-use super::medium::Medium;
+use super::medium::Backing;
 use super::request::{AsOf, Request};
 use super::storage::{self, Spool};
 
@@ -28,7 +28,7 @@ const PROGRESS_OFFSET: u64 = MAGIC.len() as u64;
 const HEADER_OFFSET: u64 = PROGRESS_OFFSET + RECORD_HEAD_BYTES + 8;
 
 /// The write buffer size.
-const CHUNK_BYTES: usize = 1 << 20;
+const WRITE_BUFFER_BYTES: usize = 1 << 20;
 
 /// The cluster and the keys to which a plan applies.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ struct Scope {
 }
 
 impl Scope {
-    fn of(undo: &Undo<'_>) -> Self {
+    fn new(undo: &Undo<'_>) -> Self {
         let range = undo.request.selection.range();
         Self {
             cluster_id: undo.cluster_id.clone(),
@@ -66,7 +66,7 @@ pub(super) struct PlanWriter {
 
 impl PlanWriter {
     pub(super) fn new(undo: &Undo<'_>, plan: &Plan) -> Self {
-        let header = Header { scope: Scope::of(undo), plan: plan.clone() };
+        let header = Header { scope: Scope::new(undo), plan: plan.clone() };
         let mut buffer = MAGIC.to_vec();
         push_record(&mut buffer, &0_u64.to_le_bytes());
         push_record(&mut buffer, &serde_json::to_vec(&header).expect("strings and numbers always serialize"));
@@ -78,7 +78,7 @@ impl PlanWriter {
             step.value.clear();
         }
         push_record(&mut self.buffer, &postcard::to_extend(&step, Vec::new())?);
-        if self.buffer.len() >= CHUNK_BYTES {
+        if self.buffer.len() >= WRITE_BUFFER_BYTES {
             self.spool.append(&self.buffer)?;
             self.buffer.clear();
         }
@@ -89,7 +89,7 @@ impl PlanWriter {
         push_record(&mut self.buffer, &[]);
         self.spool.append(&self.buffer)?;
         let published =
-            self.spool.publish().and_then(|(medium, length, path)| PlanFile::read(medium, length, path));
+            self.spool.publish().and_then(|(backing, length, path)| PlanFile::read(backing, length, path));
         published.context(
             "cannot save the plan, so nothing was changed (use --plan-dir to choose another directory)",
         )
@@ -98,12 +98,12 @@ impl PlanWriter {
 
 #[derive(Clone)]
 pub(super) struct PlanFile {
-    medium: Rc<Medium>,
+    backing: Rc<Backing>,
     length: u64,
     /// `None` if the plan is only in memory.
     path: Option<PathBuf>,
     header: Header,
-    first_step: u64,
+    first_step_offset: u64,
     /// The number of steps that earlier runs have finished.
     finished: u64,
 }
@@ -120,7 +120,7 @@ impl fmt::Display for PlanFile {
 impl PlanFile {
     /// Returns the plans that earlier runs have left for this cluster and selection.
     pub(super) fn list(undo: &Undo<'_>) -> Vec<Self> {
-        let scope = Scope::of(undo);
+        let scope = Scope::new(undo);
         let mut plans = Vec::new();
         for path in storage::saved_plans(undo) {
             match Self::open(&path) {
@@ -137,7 +137,7 @@ impl PlanFile {
     /// Deletes a finished plan and any plans that it supersedes. Plans for other history revisions are kept, because
     /// they may hold the last copy of their values.
     pub(super) fn remove_finished(undo: &Undo<'_>, finished: &Plan) {
-        if !undo.request.applies {
+        if !undo.request.should_apply {
             return;
         }
         for file in Self::list(undo) {
@@ -158,23 +158,23 @@ impl PlanFile {
     fn open(path: &Path) -> io::Result<Self> {
         let file = File::options().read(true).write(true).open(path).or_else(|_| File::open(path))?;
         let length = file.metadata()?.len();
-        Self::read(Medium::File(file), length, Some(path.to_owned()))
+        Self::read(Backing::File(file), length, Some(path.to_owned()))
     }
 
-    fn read(medium: Medium, length: u64, path: Option<PathBuf>) -> io::Result<Self> {
+    fn read(backing: Backing, length: u64, path: Option<PathBuf>) -> io::Result<Self> {
         let mut magic = [0; MAGIC.len()];
-        medium.read_at(&mut magic, 0)?;
+        backing.read_at(&mut magic, 0)?;
         if magic != *MAGIC {
             return Err(io::Error::other("unknown file format; use the kvctl release that wrote the file"));
         }
         let progress =
-            read_record(&medium, length, PROGRESS_OFFSET).ok().and_then(|bytes| bytes.try_into().ok());
-        let header = read_record(&medium, length, HEADER_OFFSET)?;
+            read_record(&backing, length, PROGRESS_OFFSET).ok().and_then(|bytes| bytes.try_into().ok());
+        let header = read_record(&backing, length, HEADER_OFFSET)?;
         Ok(Self {
-            medium: Rc::new(medium),
+            backing: Rc::new(backing),
             length,
             path,
-            first_step: HEADER_OFFSET + RECORD_HEAD_BYTES + header.len() as u64,
+            first_step_offset: HEADER_OFFSET + RECORD_HEAD_BYTES + header.len() as u64,
             header: serde_json::from_slice(&header)?,
             finished: progress.map_or(0, u64::from_le_bytes),
         })
@@ -197,13 +197,13 @@ impl PlanFile {
     }
 
     /// Whether the plan matches the revisions in `request`.
-    pub(super) fn answers(&self, request: &Request) -> bool {
-        let has_end = match request.as_of {
+    pub(super) fn matches_request(&self, request: &Request) -> bool {
+        let as_of_matches = match request.as_of {
             Some(AsOf::Revision(as_of)) => as_of == self.plan().as_of,
             Some(AsOf::Time(_)) => false,
             Some(AsOf::Now) | None => true,
         };
-        has_end && request.point.revision() == Some(self.plan().revision)
+        as_of_matches && request.point.revision() == Some(self.plan().revision)
     }
 
     /// Records progress, so that a rerun does not restore a key that a client has since deleted. A failure is
@@ -211,14 +211,14 @@ impl PlanFile {
     pub(super) fn save_progress(&self, finished: u64) {
         let mut record = Vec::new();
         push_record(&mut record, &finished.max(self.finished).to_le_bytes());
-        _ = self.medium.write_at(&record, PROGRESS_OFFSET);
+        _ = self.backing.write_at(&record, PROGRESS_OFFSET);
     }
 
     /// Reads the steps in order, marking finished ones as skipped. An in-memory plan is freed as it is read, so that a
     /// node in the same container can use that memory for the restored values.
     pub(super) fn steps(&self) -> impl Iterator<Item = Result<Step>> + use<> {
         let plan = self.clone();
-        let mut offset = self.first_step;
+        let mut offset = self.first_step_offset;
         (0..).map_while(move |index: u64| {
             let mut step = plan.read_step(&mut offset).transpose()?;
             if let Ok(step) = &mut step
@@ -227,7 +227,7 @@ impl PlanFile {
             {
                 step.action = Action::Changed;
             }
-            plan.medium.release_before(offset);
+            plan.backing.release_before(offset);
             Some(step)
         })
     }
@@ -235,7 +235,7 @@ impl PlanFile {
     /// Returns the offset of each step, for [`step_at`](Self::step_at).
     pub(super) fn offsets(&self) -> Result<Vec<u64>> {
         let mut offsets = Vec::new();
-        let mut next = self.first_step;
+        let mut next = self.first_step_offset;
         loop {
             let offset = next;
             match self.read_step(&mut next)? {
@@ -257,7 +257,7 @@ impl PlanFile {
                  elsewhere)"
             )
         };
-        let payload = read_record(&self.medium, self.length, *offset).with_context(context)?;
+        let payload = read_record(&self.backing, self.length, *offset).with_context(context)?;
         if payload.is_empty() {
             return Ok(None);
         }
@@ -281,18 +281,18 @@ fn push_record(buffer: &mut Vec<u8>, payload: &[u8]) {
     buffer.extend_from_slice(payload);
 }
 
-fn read_record(medium: &Medium, file_length: u64, offset: u64) -> io::Result<Vec<u8>> {
+fn read_record(backing: &Backing, file_length: u64, offset: u64) -> io::Result<Vec<u8>> {
     let corrupt = || io::Error::new(io::ErrorKind::InvalidData, "the file is corrupt");
     let available = file_length.checked_sub(offset + RECORD_HEAD_BYTES).ok_or_else(corrupt)?;
     let mut head = [[0; 4]; 2];
-    medium.read_at(head.as_flattened_mut(), offset)?;
+    backing.read_at(head.as_flattened_mut(), offset)?;
     let [length, expected] = head;
     let length = u32::from_le_bytes(length);
     if u64::from(length) > available {
         return Err(corrupt());
     }
     let mut payload = vec![0; length as usize];
-    medium.read_at(&mut payload, offset + RECORD_HEAD_BYTES)?;
+    backing.read_at(&mut payload, offset + RECORD_HEAD_BYTES)?;
     if checksum(&payload) != expected {
         return Err(corrupt());
     }

@@ -5,19 +5,20 @@ use futures_util::TryStreamExt;
 use kv_client::command::RangeQuery;
 use kv_client::undo::{Action, Plan, Step};
 
-use super::conflicts::{LaterDeletes, Leases};
+use super::conflicts::{LaterDeletes, LeaseCache};
 use super::history::Cursor;
 use super::plan_file::{PlanFile, PlanWriter};
 use super::report::Report;
 use super::request::{AsOf, REGISTRY, Request, Selection};
-use super::source::{Source, explain};
+use super::source::{Source, explain_planning_error};
 use super::transaction::{self, Written, next_batch};
 use super::{Undo, newest_revision};
 
 pub(super) async fn undo(undo: &Undo<'_>) -> Result<()> {
     let mut source = Source::open(undo).await?;
     let plan = source.plan.clone();
-    let Some(first) = source.steps.try_next().await.map_err(|error| explain(undo, error))? else {
+    let Some(first) = source.steps.try_next().await.map_err(|error| explain_planning_error(undo, error))?
+    else {
         report_no_changes(undo, &plan);
         PlanFile::remove_finished(undo, &plan);
         return Ok(());
@@ -35,18 +36,18 @@ pub(super) async fn undo(undo: &Undo<'_>) -> Result<()> {
         restored_locks: 0,
         has_kubernetes_keys: false,
     };
-    let file = run.prepare(first, source).await.map_err(|error| explain(undo, error))?;
+    let file = run.prepare(first, source).await.map_err(|error| explain_planning_error(undo, error))?;
     if let Some(file) = file {
-        run.warn_of_kubernetes();
-        run.report.announce(&file);
-        run.apply(&file).await.map_err(|error| run.report.stopped(error, run.total))?;
+        run.warn_if_kubernetes();
+        run.report.print_resume_hint(&file);
+        run.apply(&file).await.map_err(|error| run.report.interrupted_error(error, run.total))?;
         PlanFile::remove_finished(undo, &plan);
         run.report.summarise();
     } else {
         run.report.summarise();
-        run.warn_of_kubernetes();
+        run.warn_if_kubernetes();
     }
-    run.advise(&plan);
+    run.print_hints(&plan);
     Ok(run.report.finish()?)
 }
 
@@ -58,7 +59,7 @@ fn report_no_changes(undo: &Undo<'_>, plan: &Plan) {
             say!(
                 "this key is the same at revisions {revision} and {as_of}; to include all keys with this prefix: \
                  {}",
-                undo.command(&Request { selection, applies: false, ..undo.request.clone() })
+                undo.command(&Request { selection, should_apply: false, ..undo.request.clone() })
             );
         }
         _ => say!("the keys at revision {as_of} are the same as at revision {revision}"),
@@ -92,16 +93,16 @@ impl Run<'_> {
             self.deletes.read_available(newest).await?;
         } else {
             self.deletes.read_all(newest).await?;
-            self.suggest_later_end(&source.plan);
+            self.suggest_later_as_of(&source.plan);
             source.plan.checked_through = newest;
-            writer = request.applies.then(|| PlanWriter::new(self.undo, &source.plan));
+            writer = request.should_apply.then(|| PlanWriter::new(self.undo, &source.plan));
         }
         let mut current =
             Cursor::open(client, RangeQuery { keys_only: true, revision: newest, ..range }).await?;
-        let mut leases = Leases::default();
+        let mut leases = LeaseCache::default();
         let mut next = Some(first);
         while let Some(mut step) = next {
-            if mod_revision(&mut current, &step.key).await? != step.mod_revision {
+            if seek_mod_revision(&mut current, &step.key).await? != step.mod_revision {
                 step.action = Action::Changed;
             }
             self.deletes.skip_if_deleted(&mut step);
@@ -112,14 +113,14 @@ impl Run<'_> {
             self.has_kubernetes_keys |= is_kubernetes(&step);
             if let Some(writer) = &mut writer {
                 writer.push(step)?;
-            } else if !request.applies {
+            } else if !request.should_apply {
                 self.record(&step);
             }
             next = source.steps.try_next().await?;
         }
         match writer {
             Some(writer) => writer.finish().map(Some),
-            None => Ok(source.resumed.filter(|_| request.applies)),
+            None => Ok(source.resumed.filter(|_| request.should_apply)),
         }
     }
 
@@ -127,13 +128,13 @@ impl Run<'_> {
         let mut steps = file.steps().peekable();
         while let Some(mut batch) = next_batch(&mut steps)? {
             batch.iter_mut().for_each(|step| self.deletes.skip_if_deleted(step));
-            let checked = match transaction::write(self.undo.client, &mut batch, None).await? {
+            let conflict_check = match transaction::write(self.undo.client, &mut batch, None).await? {
                 Written::At(revision) => self.deletes.revert_conflicts(&mut batch, revision).await,
                 Written::Nothing | Written::ConditionFailed => Ok(()),
             };
             batch.iter().for_each(|step| self.record(step));
             file.save_progress(self.report.count(|_| true));
-            checked?;
+            conflict_check?;
         }
         Ok(())
     }
@@ -143,10 +144,13 @@ impl Run<'_> {
         self.restored_locks += u64::from(step.action == Action::Restore && is_lock(step));
     }
 
-    fn suggest_later_end(&self, plan: &Plan) {
+    fn suggest_later_as_of(&self, plan: &Plan) {
         if let Some((count, last)) = self.deletes.summary().filter(|_| !plan.is_from_backup()) {
-            let later =
-                Request { as_of: Some(AsOf::Revision(last)), applies: false, ..self.undo.request.clone() };
+            let later = Request {
+                as_of: Some(AsOf::Revision(last)),
+                should_apply: false,
+                ..self.undo.request.clone()
+            };
             say!(
                 "note: {count} keys were deleted after revision {}; to include them: {}",
                 plan.as_of,
@@ -155,7 +159,7 @@ impl Run<'_> {
         }
     }
 
-    fn warn_of_kubernetes(&self) {
+    fn warn_if_kubernetes(&self) {
         if self.has_kubernetes_keys {
             say!(
                 "warning: these are Kubernetes keys. If an object is restored in the terminating state, or \
@@ -165,7 +169,7 @@ impl Run<'_> {
         }
     }
 
-    fn advise(&self, plan: &Plan) {
+    fn print_hints(&self, plan: &Plan) {
         if self.restored_locks > 0 {
             say!(
                 "warning: {} restored keys belong to locks or elections. If a lock was already released, delete \
@@ -183,7 +187,7 @@ impl Run<'_> {
 }
 
 /// Moves the cursor to `key`, and returns the revision of its last change, or 0 if it does not exist.
-async fn mod_revision(cursor: &mut Cursor, key: &[u8]) -> Result<u64> {
+async fn seek_mod_revision(cursor: &mut Cursor, key: &[u8]) -> Result<u64> {
     while cursor.record.as_ref().is_some_and(|record| record.key < key) {
         cursor.advance().await?;
     }

@@ -26,7 +26,7 @@ pub(super) struct Report<'a> {
     command: String,
     out: BufWriter<Stdout>,
     /// The first error writing to stdout. It is reported at the end, so that it does not interrupt the undo.
-    printed: io::Result<()>,
+    write_result: io::Result<()>,
     counts: [(Action, u64); Action::ALL.len()],
 }
 
@@ -34,15 +34,15 @@ impl<'a> Report<'a> {
     pub(super) fn new(undo: &'a Undo<'a>, plan: &Plan) -> Self {
         Self {
             undo,
-            command: undo.command(&undo.request.applying(plan)),
+            command: undo.command(&undo.request.for_apply(plan)),
             out: BufWriter::new(io::stdout()),
-            printed: Ok(()),
+            write_result: Ok(()),
             counts: Action::ALL.map(|action| (action, 0)),
         }
     }
 
     /// Prints how to resume after an interruption. Call this before the first write.
-    pub(super) fn announce(&self, file: &PlanFile) {
+    pub(super) fn print_resume_hint(&self, file: &PlanFile) {
         if file.is_durable() {
             say!("the plan is saved in {file}");
         } else if !file.plan().is_from_backup() {
@@ -58,9 +58,9 @@ impl<'a> Report<'a> {
         for (counted, count) in &mut self.counts {
             *count += u64::from(*counted == action);
         }
-        if self.printed.is_ok() {
+        if self.write_result.is_ok() {
             let action = action.name();
-            self.printed = match Format::or_default(self.undo.global.output) {
+            self.write_result = match Format::or_default(self.undo.global.output) {
                 Format::Json => output::json(&mut self.out, &Line { action, key: Pair::new(key, None) }),
                 Format::Table | Format::Raw => writeln!(self.out, "{action:<12} {}", format::text(key)),
             };
@@ -72,7 +72,7 @@ impl<'a> Report<'a> {
     }
 
     /// Wraps an error that interrupted the writes, because its original exit code could imply that nothing changed.
-    pub(super) fn stopped(&self, error: Error, total: u64) -> Error {
+    pub(super) fn interrupted_error(&self, error: Error, total: u64) -> Error {
         match self.count(|_| true) {
             0 => error,
             done => anyhow!(
@@ -84,18 +84,18 @@ impl<'a> Report<'a> {
 
     /// Flushes the list of steps and prints a count for each action.
     pub(super) fn summarise(&mut self) {
-        if self.printed.is_ok() {
-            self.printed = self.out.flush();
+        if self.write_result.is_ok() {
+            self.write_result = self.out.flush();
         }
         let counts = self.counts.iter().filter(|(_, count)| *count > 0);
         let counts: Vec<_> = counts.map(|(action, count)| format!("{} {count}", action.name())).collect();
-        say!("{}: {}", if self.undo.request.applies { "done" } else { "planned" }, counts.join(", "));
+        say!("{}: {}", if self.undo.request.should_apply { "done" } else { "planned" }, counts.join(", "));
     }
 
     pub(super) fn finish(self) -> io::Result<()> {
-        if !self.undo.request.applies {
+        if !self.undo.request.should_apply {
             say!("nothing was changed yet; to apply this plan: {}", self.command);
         }
-        self.printed
+        self.write_result
     }
 }

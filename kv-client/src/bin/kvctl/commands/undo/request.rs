@@ -28,7 +28,7 @@ pub(crate) struct UndoArgs {
     #[arg(long)]
     prefix: bool,
     /// Restore a deleted Kubernetes namespace, by default as it was just before its last deletion
-    #[arg(short, long, value_name = "NAME", conflicts_with_all = ["key", "prefix"], value_parser = namespace)]
+    #[arg(short, long, value_name = "NAME", conflicts_with_all = ["key", "prefix"], value_parser = parse_namespace)]
     namespace: Option<String>,
     /// The API server's --etcd-prefix [default: /registry]
     #[arg(long, value_name = "PREFIX", conflicts_with = "key")]
@@ -67,7 +67,7 @@ pub(crate) fn is_namespace_name(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
 }
 
-fn namespace(name: &str) -> Result<String, &'static str> {
+fn parse_namespace(name: &str) -> Result<String, &'static str> {
     if !is_namespace_name(name) {
         return Err("expected a namespace name: lowercase letters, digits and hyphens");
     }
@@ -77,12 +77,12 @@ fn namespace(name: &str) -> Result<String, &'static str> {
 #[derive(Clone, Debug)]
 pub(super) struct Request {
     pub(super) selection: Selection,
-    pub(super) point: Point,
+    pub(super) point: RestorePoint,
     pub(super) as_of: Option<AsOf>,
     pub(super) from: Option<OsString>,
     pub(super) plan_dir: Option<PathBuf>,
     pub(super) cluster_id: Option<String>,
-    pub(super) applies: bool,
+    pub(super) should_apply: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -94,7 +94,7 @@ pub(super) enum Selection {
 
 /// The restore point, and whether it is read from the history or the backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Point {
+pub(super) enum RestorePoint {
     History(u64),
     Backup(u64),
     /// A point in time, passed to `kvd` unparsed.
@@ -136,19 +136,21 @@ impl TryFrom<UndoArgs> for Request {
             None => Selection::Key(key),
         };
         let point = match (args.revision, args.to_revision, args.to_time) {
-            (Some(revision), ..) => Point::History(revision),
-            (_, Some(revision), _) => Point::Backup(revision),
-            (.., Some(time)) => Point::Time(time),
-            (None, None, None) => Point::BeforeDeletion,
+            (Some(revision), ..) => RestorePoint::History(revision),
+            (_, Some(revision), _) => RestorePoint::Backup(revision),
+            (.., Some(time)) => RestorePoint::Time(time),
+            (None, None, None) => RestorePoint::BeforeDeletion,
         };
         match (&selection, &point, &args.as_of) {
             (Selection::Namespace(_), _, Some(AsOf::Revision(_) | AsOf::Time(_))) => {
                 Err(Usage("--namespace always undoes the whole deletion: remove --as-of"))
             }
-            (_, Point::History(revision), Some(AsOf::Revision(as_of))) if as_of < revision => Err(Usage(
-                "--as-of is before --rev: use the revision of the last unwanted change, or a later one",
-            )),
-            (_, Point::History(_), Some(AsOf::Time(_))) => Err(Usage(
+            (_, RestorePoint::History(revision), Some(AsOf::Revision(as_of))) if as_of < revision => {
+                Err(Usage(
+                    "--as-of is before --rev: use the revision of the last unwanted change, or a later one",
+                ))
+            }
+            (_, RestorePoint::History(_), Some(AsOf::Time(_))) => Err(Usage(
                 "--as-of must be a revision when undoing from the history. To give a time, undo from the \
                  continuous backup with --to-revision",
             )),
@@ -159,7 +161,7 @@ impl TryFrom<UndoArgs> for Request {
                 from: args.from,
                 plan_dir: args.plan_dir,
                 cluster_id: args.cluster_id,
-                applies: args.yes,
+                should_apply: args.yes,
             }),
         }
     }
@@ -189,7 +191,7 @@ impl Selection {
     }
 }
 
-impl Point {
+impl RestorePoint {
     pub(super) const fn revision(&self) -> Option<u64> {
         match self {
             Self::History(revision) | Self::Backup(revision) => Some(*revision),
@@ -202,13 +204,13 @@ impl Request {
     /// Whether the undo of a key or prefix reverts puts too, and not only deletes.
     pub(super) const fn reverts_puts(&self) -> bool {
         self.selection.namespace().is_none()
-            && (self.as_of.is_some() || matches!(self.point, Point::History(_)))
+            && (self.as_of.is_some() || matches!(self.point, RestorePoint::History(_)))
     }
 
     /// Returns the request that applies `plan`, with relative times and "now" pinned to the plan's revisions.
-    pub(super) fn applying(&self, plan: &Plan) -> Self {
+    pub(super) fn for_apply(&self, plan: &Plan) -> Self {
         let mut request = self.dry_run_at(plan, plan.revision);
-        request.applies = true;
+        request.should_apply = true;
         if self.reverts_puts() {
             request.as_of = Some(AsOf::Revision(plan.as_of));
         }
@@ -218,16 +220,17 @@ impl Request {
     /// Returns a dry-run request for `revision` that uses the same source (history or backup) as `plan`.
     pub(super) fn dry_run_at(&self, plan: &Plan, revision: u64) -> Self {
         let reads_backup = plan.is_from_backup() || self.from.is_some();
-        let point = if reads_backup { Point::Backup(revision) } else { Point::History(revision) };
-        Self { point, applies: false, ..self.clone() }
+        let point =
+            if reads_backup { RestorePoint::Backup(revision) } else { RestorePoint::History(revision) };
+        Self { point, should_apply: false, ..self.clone() }
     }
 
     /// The arguments of `kvctl`, quoted for a shell.
     pub(super) fn arguments(&self) -> String {
         let mut words = vec!["undo".to_owned()];
-        let mut last = None;
+        let mut trailing_key = None;
         match &self.selection {
-            Selection::Key(key) | Selection::Prefix(key) if key.starts_with(b"-") => last = Some(key),
+            Selection::Key(key) | Selection::Prefix(key) if key.starts_with(b"-") => trailing_key = Some(key),
             Selection::Key(key) | Selection::Prefix(key) => words.push(shell_bytes(key)),
             Selection::Namespace(namespace) => {
                 words.push(option("--namespace", &namespace.name));
@@ -240,16 +243,16 @@ impl Request {
             words.push("--prefix".to_owned());
         }
         match &self.point {
-            Point::History(revision) => words.push(format!("--rev {revision}")),
-            Point::Backup(revision) => words.push(format!("--to-revision {revision}")),
-            Point::Time(time) => words.push(option("--to-time", time)),
-            Point::BeforeDeletion => {}
+            RestorePoint::History(revision) => words.push(format!("--rev {revision}")),
+            RestorePoint::Backup(revision) => words.push(format!("--to-revision {revision}")),
+            RestorePoint::Time(time) => words.push(option("--to-time", time)),
+            RestorePoint::BeforeDeletion => {}
         }
         words.extend(self.from.iter().map(|target| option("--from", target.as_bytes())));
         words.extend(self.plan_dir.iter().map(|dir| option("--plan-dir", dir.as_os_str().as_bytes())));
         words.extend(self.cluster_id.iter().map(|id| option("--cluster-id", id)));
         // Keep this order: scripts extract `--yes --as-of REVISION` from a dry run's output.
-        if self.applies {
+        if self.should_apply {
             words.push("--yes".to_owned());
         }
         match &self.as_of {
@@ -258,7 +261,7 @@ impl Request {
             Some(AsOf::Now) => words.push("--as-of now".to_owned()),
             None => {}
         }
-        words.extend(last.map(|key| format!("-- {}", shell_bytes(key))));
+        words.extend(trailing_key.map(|key| format!("-- {}", shell_bytes(key))));
         words.join(" ")
     }
 }

@@ -7,7 +7,7 @@ use kv_client::undo::kubernetes::Namespace;
 use kv_client::undo::{Lifetime, Plan, Step};
 
 use super::plan_file::PlanFile;
-use super::request::{AsOf, Point, Request};
+use super::request::{AsOf, Request, RestorePoint};
 use super::{Undo, backup, history, newest_revision};
 use crate::exit::Kind;
 
@@ -24,7 +24,7 @@ pub(super) struct Source {
 impl Source {
     pub(super) async fn open(undo: &Undo<'_>) -> Result<Self> {
         let request = &undo.request;
-        let saved = PlanFile::list(undo).into_iter().filter(|file| file.answers(request));
+        let saved = PlanFile::list(undo).into_iter().filter(|file| file.matches_request(request));
         let saved = saved.max_by_key(|file| file.plan().as_of);
         // Unless the end revision is fixed, prefer a new plan, which may cover more changes than the saved one.
         let is_fixed =
@@ -49,7 +49,7 @@ impl Source {
                 }
                 (Err(error), saved) => {
                     saved.iter().for_each(|file| suggest_resuming(undo, file));
-                    return Err(explain(undo, error));
+                    return Err(explain_planning_error(undo, error));
                 }
             },
         };
@@ -64,7 +64,7 @@ impl Source {
         if plan.is_from_backup() {
             say!("comparing the keys with revision {} at {}", plan.revision, printable(&plan.time));
         }
-        warn(plan);
+        print_warnings(plan);
         Ok(source)
     }
 
@@ -83,11 +83,11 @@ fn may_fall_back(request: &Request, error: &Error) -> bool {
 }
 
 fn suggest_resuming(undo: &Undo<'_>, file: &PlanFile) {
-    let command = undo.command(&undo.request.applying(file.plan()));
+    let command = undo.command(&undo.request.for_apply(file.plan()));
     say!("note: an earlier undo has not finished; to resume it: {command}");
 }
 
-fn warn(plan: &Plan) {
+fn print_warnings(plan: &Plan) {
     for warning in &plan.warnings {
         say!("warning: {}", printable(warning));
     }
@@ -96,17 +96,23 @@ fn warn(plan: &Plan) {
 async fn new_plan(undo: &Undo<'_>) -> Result<(Plan, Steps)> {
     let Undo { client, request, .. } = undo;
     match (&request.point, request.selection.namespace(), &undo.backup) {
-        (Point::History(revision), None, _) => Ok(history::plan_range(client, request, *revision).await?),
-        (Point::History(revision), Some(namespace), _) => {
+        (RestorePoint::History(revision), None, _) => {
+            Ok(history::plan_range(client, request, *revision).await?)
+        }
+        (RestorePoint::History(revision), Some(namespace), _) => {
             let lifetimes = history::lifetimes(client, namespace).await?;
             Ok(history::plan_namespace(client, namespace, *revision, lifetimes).await?)
         }
-        (Point::BeforeDeletion, Some(namespace), _) => before_deletion(undo, namespace).await,
+        (RestorePoint::BeforeDeletion, Some(namespace), _) => plan_before_deletion(undo, namespace).await,
         (_, _, Some(target)) => backup::plan(undo, target).await,
         (_, Some(_), None) => bail!(
             "the cluster has no --backup-to setting. Specify the backup location with --from, or undo from the \
              history: {}",
-            undo.command(&Request { point: Point::BeforeDeletion, applies: false, ..request.clone() })
+            undo.command(&Request {
+                point: RestorePoint::BeforeDeletion,
+                should_apply: false,
+                ..request.clone()
+            })
         ),
         (_, None, None) => bail!(
             "the cluster has no --backup-to setting. Specify the backup location with --from, or use --rev to \
@@ -115,7 +121,7 @@ async fn new_plan(undo: &Undo<'_>) -> Result<(Plan, Steps)> {
     }
 }
 
-async fn before_deletion(undo: &Undo<'_>, namespace: &Namespace) -> Result<(Plan, Steps)> {
+async fn plan_before_deletion(undo: &Undo<'_>, namespace: &Namespace) -> Result<(Plan, Steps)> {
     // Suggest saved plans instead of resuming them, because the namespace may have been deleted again since.
     for file in PlanFile::list(undo) {
         suggest_resuming(undo, &file);
@@ -133,7 +139,7 @@ async fn before_deletion(undo: &Undo<'_>, namespace: &Namespace) -> Result<(Plan
         if plan.revision != 0 {
             return Ok((plan, steps));
         }
-        warn(&plan);
+        print_warnings(&plan);
         searched = "the history or the continuous backup";
     }
     let (kind, advice) = match undo.client.get(namespace.key()).await?.value {
@@ -148,15 +154,15 @@ async fn before_deletion(undo: &Undo<'_>, namespace: &Namespace) -> Result<(Plan
 }
 
 /// Adds advice to an error from the planning phase, when nothing has been written yet.
-pub(super) fn explain(undo: &Undo<'_>, error: Error) -> Error {
+pub(super) fn explain_planning_error(undo: &Undo<'_>, error: Error) -> Error {
     let Some(cause) = error.downcast_ref() else { return error };
     let Some(oldest) = history::compacted_before(cause) else {
         return error.context("cannot plan the undo, so nothing was changed");
     };
     let request = &undo.request;
     let advice = match (&request.point, &undo.backup) {
-        (Point::History(revision), Some(_)) => {
-            let mut from_backup = Request { point: Point::Backup(*revision), ..request.clone() };
+        (RestorePoint::History(revision), Some(_)) => {
+            let mut from_backup = Request { point: RestorePoint::Backup(*revision), ..request.clone() };
             if request.reverts_puts() {
                 from_backup.as_of.get_or_insert(AsOf::Now);
             }

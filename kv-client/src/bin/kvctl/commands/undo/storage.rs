@@ -12,12 +12,12 @@ use kv_client::system_memory::{Cgroup, is_on_tmpfs};
 use tempfile::TempPath;
 
 use super::Undo;
-use super::medium::Medium;
+use super::medium::Backing;
 use crate::state_dir;
 
 const NAME_PREFIX: &str = "kvctl-undo-";
-const INCOMPLETE: &str = "part";
-const COMPLETE: &str = "plan";
+const PARTIAL_EXTENSION: &str = "part";
+const PLAN_EXTENSION: &str = "plan";
 
 /// Disk space to leave free, as a multiple of the plan's size. A node on the same disk writes the restored values three
 /// times: to its log and to two snapshots.
@@ -67,15 +67,16 @@ pub(super) fn saved_plans(undo: &Undo<'_>) -> Vec<PathBuf> {
             continue;
         }
         // Ignore other users' files, since anyone could plant a plan in a shared directory.
-        let own = entry.metadata().ok().filter(|metadata| metadata.is_file() && metadata.uid() == user);
-        let Some(metadata) = own else { continue };
+        let owned_by_user =
+            entry.metadata().ok().filter(|metadata| metadata.is_file() && metadata.uid() == user);
+        let Some(metadata) = owned_by_user else { continue };
         let path = entry.path();
         // Writers lock the file before writing, so a non-empty, unlocked file is abandoned.
         let is_abandoned =
             || metadata.len() > 0 && File::open(&path).is_ok_and(|file| file.try_lock().is_ok());
         match path.extension().and_then(|extension| extension.to_str()) {
-            Some(COMPLETE) => plans.push(path),
-            Some(INCOMPLETE) if is_abandoned() => _ = fs::remove_file(&path),
+            Some(PLAN_EXTENSION) => plans.push(path),
+            Some(PARTIAL_EXTENSION) if is_abandoned() => _ = fs::remove_file(&path),
             _ => {}
         }
     }
@@ -84,7 +85,7 @@ pub(super) fn saved_plans(undo: &Undo<'_>) -> Vec<PathBuf> {
 
 /// Storage for a plan being written. Falls back to the next location if a write fails or space runs low.
 pub(super) struct Spool {
-    current: Option<Draft>,
+    current: Option<PartialPlan>,
     untried: VecDeque<Location>,
     failures: Vec<String>,
 }
@@ -100,10 +101,10 @@ impl Spool {
 
     pub(super) fn append(&mut self, bytes: &[u8]) -> Result<()> {
         loop {
-            if let Some(draft) = &mut self.current {
-                match draft.append(bytes) {
+            if let Some(partial) = &mut self.current {
+                match partial.append(bytes) {
                     Ok(()) => return Ok(()),
-                    Err(error) => self.failures.push(format!("{}: {error}", draft.location)),
+                    Err(error) => self.failures.push(format!("{}: {error}", partial.location)),
                 }
             }
             self.relocate()?;
@@ -113,9 +114,9 @@ impl Spool {
     fn relocate(&mut self) -> Result<()> {
         while let Some(location) = self.untried.pop_front() {
             let name = location.to_string();
-            match Draft::create(location, self.current.as_ref()) {
-                Ok(draft) => {
-                    self.current = Some(draft);
+            match PartialPlan::create(location, self.current.as_ref()) {
+                Ok(partial) => {
+                    self.current = Some(partial);
                     return Ok(());
                 }
                 Err(error) => self.failures.push(format!("{name}: {error}")),
@@ -129,45 +130,45 @@ impl Spool {
     }
 
     /// Makes the file durable under its final name, and also returns its length. A plan in memory has no path.
-    pub(super) fn publish(self) -> io::Result<(Medium, u64, Option<PathBuf>)> {
-        let Draft { medium, path, location, length } = self.current.expect("a plan is never empty");
+    pub(super) fn publish(self) -> io::Result<(Backing, u64, Option<PathBuf>)> {
+        let PartialPlan { backing, path, location, length } = self.current.expect("a plan is never empty");
         let (Some(temporary), Location::Directory(dir)) = (path, location) else {
-            return Ok((medium, length, None));
+            return Ok((backing, length, None));
         };
-        let path = temporary.with_extension(COMPLETE);
+        let path = temporary.with_extension(PLAN_EXTENSION);
         temporary.persist(&path)?;
         // Best effort: some file systems cannot fsync a directory. The plan still survives a process crash.
         _ = File::open(dir).and_then(|dir| dir.sync_all());
-        Ok((medium, length, Some(path)))
+        Ok((backing, length, Some(path)))
     }
 }
 
-struct Draft {
+struct PartialPlan {
     location: Location,
-    medium: Medium,
+    backing: Backing,
     path: Option<TempPath>,
     length: u64,
 }
 
-impl Draft {
+impl PartialPlan {
     fn create(location: Location, previous: Option<&Self>) -> io::Result<Self> {
-        let (medium, path) = match &location {
+        let (backing, path) = match &location {
             Location::Directory(dir) => {
-                create_private(dir).map(|(file, path)| (Medium::File(file), Some(path)))?
+                create_private(dir).map(|(file, path)| (Backing::File(file), Some(path)))?
             }
             Location::Memory { .. } => {
                 // If memory does run out, make the OOM killer choose this process rather than a colocated node.
                 _ = fs::write("/proc/self/oom_score_adj", "1000");
-                (Medium::Memory(RefCell::default()), None)
+                (Backing::Memory(RefCell::default()), None)
             }
         };
-        let mut draft = Self { location, medium, path, length: 0 };
-        while let Some(previous) = previous.filter(|previous| draft.length < previous.length) {
-            let mut chunk = vec![0; COPY_BYTES.min(previous.length - draft.length) as usize];
-            previous.medium.read_at(&mut chunk, draft.length)?;
-            draft.append(&chunk)?;
+        let mut partial = Self { location, backing, path, length: 0 };
+        while let Some(previous) = previous.filter(|previous| partial.length < previous.length) {
+            let mut chunk = vec![0; COPY_BYTES.min(previous.length - partial.length) as usize];
+            previous.backing.read_at(&mut chunk, partial.length)?;
+            partial.append(&chunk)?;
         }
-        Ok(draft)
+        Ok(partial)
     }
 
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -179,8 +180,8 @@ impl Draft {
             // Count the plan twice, because it stays in memory while the node stores the restored values.
             Location::Memory { shrinks: false } => check_memory(added + plan_bytes, plan_bytes)?,
         }
-        self.medium.write_at(bytes, self.length)?;
-        if let Medium::File(file) = &self.medium {
+        self.backing.write_at(bytes, self.length)?;
+        if let Backing::File(file) = &self.backing {
             // Flush now, because dirty pages count towards a container's memory limit.
             file.sync_data()?;
         }
@@ -213,7 +214,7 @@ fn check_memory(needed: u64, plan_bytes: u64) -> io::Result<()> {
 
 fn create_private(dir: &Path) -> io::Result<(File, TempPath)> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    let suffix = format!(".{INCOMPLETE}");
+    let suffix = format!(".{PARTIAL_EXTENSION}");
     // `tempfile` makes the file readable only by its owner.
     let file = tempfile::Builder::new().prefix(NAME_PREFIX).suffix(&suffix).tempfile_in(dir)?;
     file.as_file().lock()?;

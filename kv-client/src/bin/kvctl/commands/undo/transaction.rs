@@ -49,15 +49,17 @@ pub(super) async fn write(
     condition: Option<Comparison<'_>>,
 ) -> Result<Written, Error> {
     loop {
-        let mut open: Vec<_> = batch.iter_mut().filter(|step| step.action.writes()).collect();
-        let Some((first, others)) = open.split_first() else { return Ok(Written::Nothing) };
-        let mut all =
-            others.iter().fold(Transaction::of(guarded(first)), |all, step| all.then(guarded(step)));
-        all.compare.extend(condition);
-        match client.wide_transaction(all).await {
+        let mut pending: Vec<_> = batch.iter_mut().filter(|step| step.action.writes()).collect();
+        let Some((first, others)) = pending.split_first() else { return Ok(Written::Nothing) };
+        let mut transaction =
+            others.iter().fold(Transaction::of(guarded_write(first)), |transaction, step| {
+                transaction.then(guarded_write(step))
+            });
+        transaction.compare.extend(condition);
+        match client.wide_transaction(transaction).await {
             Ok(response) if !response.value.succeeded => return Ok(Written::ConditionFailed),
             Ok(response) => {
-                for (step, result) in open.into_iter().zip(response.value.results) {
+                for (step, result) in pending.into_iter().zip(response.value.results) {
                     if matches!(result, OperationResult::Transaction(nested) if !nested.succeeded) {
                         step.action = Action::Changed;
                     }
@@ -66,9 +68,9 @@ pub(super) async fn write(
             }
             // Nothing was written. Retry without the keys attached to the missing lease.
             Err(Error::Rejected(Rejection::LeaseUnknown { lease }))
-                if open.iter().any(|step| step.lease == lease) =>
+                if pending.iter().any(|step| step.lease == lease) =>
             {
-                for step in open.iter_mut().filter(|step| step.lease == lease) {
+                for step in pending.iter_mut().filter(|step| step.lease == lease) {
                     step.action = Action::LeaseEnded;
                 }
             }
@@ -77,7 +79,7 @@ pub(super) async fn write(
     }
 }
 
-fn guarded(step: &Step) -> Operation<'_> {
+fn guarded_write(step: &Step) -> Operation<'_> {
     let Step { key, value, lease, mod_revision, action, .. } = step;
     let operation = match action {
         Action::Delete => Operation::delete(key),

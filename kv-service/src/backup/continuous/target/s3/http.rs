@@ -26,7 +26,7 @@ use tokio::time::timeout;
 
 use super::proxy::Route;
 use super::refusal;
-use super::variables::Variables;
+use super::variables::EnvVars;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -46,37 +46,37 @@ pub(super) struct Http(Arc<State>);
 #[derive(Debug)]
 struct State {
     /// The CAs in `AWS_CA_BUNDLE`, then the system's or those in `SSL_CERT_FILE`.
-    authorities: Vec<Arc<Tls>>,
+    tls_configs: Vec<Arc<Tls>>,
     proxies: Matcher,
-    /// The `Date` header of the last response.
+    /// The `EntryTime` header of the last response.
     date: Mutex<Option<SystemTime>>,
     has_connected: AtomicBool,
 }
 
 impl Http {
-    pub(super) fn new(variables: &Variables) -> io::Result<Self> {
-        let mut authorities = Vec::new();
-        for authority in variables.authorities().map(Some).into_iter().chain([None]) {
+    pub(super) fn new(variables: &EnvVars) -> io::Result<Self> {
+        let mut tls_configs = Vec::new();
+        for ca_file in variables.ca_bundle().map(Some).into_iter().chain([None]) {
             let mut options = TlsOptions::default();
             options.servers = Servers::Host;
-            options.authority = authority;
+            options.authority = ca_file;
             match Tls::load_with(options.clone()) {
                 Err(error) if options.authority.is_some() => {
                     tracing::warn!("the backup ignores the environment variable AWS_CA_BUNDLE: {error}");
                 }
-                loaded => authorities.push(Arc::new(loaded.map_err(io::Error::other)?)),
+                loaded => tls_configs.push(Arc::new(loaded.map_err(io::Error::other)?)),
             }
         }
         let proxies = variables.proxies();
         Ok(Self(Arc::new(State {
-            authorities,
+            tls_configs,
             proxies,
             date: Mutex::default(),
             has_connected: false.into(),
         })))
     }
 
-    /// Returns and clears the last response's `Date` header.
+    /// Returns and clears the last response's `EntryTime` header.
     pub(super) fn take_date(&self) -> Option<SystemTime> {
         self.0.date.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
@@ -90,7 +90,7 @@ impl Http {
         let proxy = self.0.proxies.intercept(url).filter(|proxy| proxy.uri().scheme_str() == Some("http"));
         let mut first_error = None;
         for route in proxy.map(Some).into_iter().chain([None]).map(Route) {
-            for tls in &self.0.authorities {
+            for tls in &self.0.tls_configs {
                 let connector = TlsConnector::new(route.clone(), Arc::clone(tls));
                 match timeout(CONNECT_TIMEOUT, connector.connect(address))
                     .await
@@ -107,7 +107,7 @@ impl Http {
 }
 
 /// Replaces an error response's body with a redacted summary.
-async fn refused(response: Response<Incoming>, secrets: &[String]) -> HttpResponse {
+async fn redact_error(response: Response<Incoming>, secrets: &[String]) -> HttpResponse {
     let (mut head, body) = response.into_parts();
     let body = timeout(RESPONSE_TIMEOUT, Limited::new(body, MAX_ERROR_BYTES).collect()).await;
     let body = body.ok().and_then(Result::ok).map(Collected::to_bytes).unwrap_or_default();
@@ -134,8 +134,8 @@ impl HttpService for Http {
         let invalid =
             || HttpError::new(HttpErrorKind::InvalidRequest, io::Error::other("the URL has no host"));
         let authority = url.authority().ok_or_else(invalid)?;
-        let usual_port = if url.scheme_str() == Some("http") { 80 } else { 443 };
-        let address = format!("{}:{}", authority.host(), url.port_u16().unwrap_or(usual_port));
+        let default_port = if url.scheme_str() == Some("http") { 80 } else { 443 };
+        let address = format!("{}:{}", authority.host(), url.port_u16().unwrap_or(default_port));
         let stream = self.open(&url, &address).await.map_err(|error| {
             // Treat this as an outage only if we have connected before, or the connection was refused (as during a server
             // restart). Otherwise a wrong host name or certificate is more likely.
@@ -158,15 +158,15 @@ impl HttpService for Http {
         let interrupted = |error| HttpError::new(HttpErrorKind::Interrupted, error);
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(interrupted)?;
         tokio::spawn(connection);
-        let patience = RESPONSE_TIMEOUT + Duration::from_secs(bytes as u64 / MIN_BYTES_PER_SECOND);
-        let response = timeout(patience, sender.send_request(request)).await;
+        let response_timeout = RESPONSE_TIMEOUT + Duration::from_secs(bytes as u64 / MIN_BYTES_PER_SECOND);
+        let response = timeout(response_timeout, sender.send_request(request)).await;
         let response =
             response.map_err(|error| HttpError::new(HttpErrorKind::Timeout, error))?.map_err(interrupted)?;
         let date =
             response.headers().get(DATE).and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
         *self.0.date.lock().unwrap_or_else(PoisonError::into_inner) = date;
         if !response.status().is_success() {
-            return Ok(refused(response, &secrets).await);
+            return Ok(redact_error(response, &secrets).await);
         }
         Ok(response.map(|body| HttpResponseBody::new(body.map_err(interrupted))))
     }

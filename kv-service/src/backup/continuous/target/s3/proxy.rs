@@ -17,21 +17,21 @@ pub(super) struct Route(pub(super) Option<Intercept>);
 impl Connector for Route {
     async fn connect(&self, address: &str) -> io::Result<BoxStream> {
         let Some(proxy) = &self.0 else { return TcpConnector.connect(address).await };
-        let own =
+        let proxy_address =
             format!("{}:{}", proxy.uri().host().unwrap_or_default(), proxy.uri().port_u16().unwrap_or(80));
-        let failed = |error: io::Error| {
-            io::Error::new(error.kind(), format!("proxy {own} (from HTTPS_PROXY): {error}"))
+        let add_context = |error: io::Error| {
+            io::Error::new(error.kind(), format!("proxy {proxy_address} (from HTTPS_PROXY): {error}"))
         };
-        tunnel(proxy, &own, address).await.map_err(failed)
+        tunnel(proxy, &proxy_address, address).await.map_err(add_context)
     }
 }
 
-async fn tunnel(proxy: &Intercept, own: &str, address: &str) -> io::Result<BoxStream> {
-    let mut stream = TcpConnector.connect(own).await?;
-    let login = proxy.basic_auth().and_then(|login| login.to_str().ok());
-    let login = login.map(|login| format!("Proxy-Authorization: {login}\r\n")).unwrap_or_default();
+async fn tunnel(proxy: &Intercept, proxy_address: &str, address: &str) -> io::Result<BoxStream> {
+    let mut stream = TcpConnector.connect(proxy_address).await?;
+    let auth = proxy.basic_auth().and_then(|auth| auth.to_str().ok());
+    let auth = auth.map(|auth| format!("Proxy-Authorization: {auth}\r\n")).unwrap_or_default();
     stream
-        .write_all(format!("CONNECT {address} HTTP/1.1\r\nHost: {address}\r\n{login}\r\n").as_bytes())
+        .write_all(format!("CONNECT {address} HTTP/1.1\r\nHost: {address}\r\n{auth}\r\n").as_bytes())
         .await?;
     stream.flush().await?;
     // Read one byte at a time, to avoid consuming tunnel data that follows the headers.

@@ -37,13 +37,8 @@ pub(super) fn summary(body: &[u8], secrets: &[String]) -> String {
         .fold(String::from_utf8_lossy(body).into_owned(), |body, secret| body.replace(secret, "…"));
     let field = |name: &str| {
         let (_, rest) = body.split_once(&format!("<{name}>"))?;
-        let text: String = rest
-            .split('<')
-            .next()?
-            .chars()
-            .filter(|letter| !letter.is_control())
-            .take(MAX_FIELD_CHARS)
-            .collect();
+        let text: String =
+            rest.split('<').next()?.chars().filter(|c| !c.is_control()).take(MAX_FIELD_CHARS).collect();
         Some(text).filter(|text| !text.is_empty())
     };
     [field("Code"), field("Message")].into_iter().flatten().collect::<Vec<_>>().join(": ")

@@ -27,7 +27,7 @@ const HARMLESS: [&str; 6] = [
 ];
 
 /// In each pair, the first variable is ignored unless the second is also set.
-const NEEDS: [(&str, &str); 7] = [
+const DEPENDENCIES: [(&str, &str); 7] = [
     ("AWS_ROLE_ARN", TOKEN_FILE),
     (TOKEN_FILE, "AWS_ROLE_ARN"),
     (CONTAINER_URI, CONTAINER_TOKEN_FILE),
@@ -38,32 +38,32 @@ const NEEDS: [(&str, &str); 7] = [
 ];
 
 /// The variables that are set and not empty.
-pub(super) struct Variables(BTreeMap<String, String>);
+pub(super) struct EnvVars(BTreeMap<String, String>);
 
 /// Maps an environment variable to its `object_store` configuration key.
-fn setting(name: &str) -> Option<AmazonS3ConfigKey> {
+fn config_key(name: &str) -> Option<AmazonS3ConfigKey> {
     match name {
         "AWS_EC2_METADATA_SERVICE_ENDPOINT" => Some(AmazonS3ConfigKey::MetadataEndpoint),
         // Skip HTTP client and bucket settings: the node uses its own client, and the target URL names the bucket.
         _ if name.starts_with("AWS_") => {
-            let setting = name.to_ascii_lowercase().parse().ok();
-            setting.filter(|setting| {
-                !matches!(setting, AmazonS3ConfigKey::Client(_) | AmazonS3ConfigKey::Bucket)
+            let config_key = name.to_ascii_lowercase().parse().ok();
+            config_key.filter(|config_key| {
+                !matches!(config_key, AmazonS3ConfigKey::Client(_) | AmazonS3ConfigKey::Bucket)
             })
         }
         _ => None,
     }
 }
 
-impl Variables {
-    pub(super) fn of_process() -> Self {
-        Self::of(
+impl EnvVars {
+    pub(super) fn from_env() -> Self {
+        Self::from_pairs(
             env::vars_os()
                 .map(|(name, value)| (name.to_string_lossy().into(), value.to_string_lossy().into())),
         )
     }
 
-    fn of(all: impl Iterator<Item = (String, String)>) -> Self {
+    fn from_pairs(all: impl Iterator<Item = (String, String)>) -> Self {
         // A value from a file often ends with a line break.
         let trimmed = all.map(|(name, value)| (name, value.trim().to_owned()));
         Self(trimmed.filter(|(_, value)| !value.is_empty()).collect())
@@ -74,7 +74,7 @@ impl Variables {
     }
 
     /// Looks up a variable by `name`, then by its lowercase form. Returns the name found and the value.
-    fn in_any_case(&self, name: &str) -> Option<(&String, &String)> {
+    fn get_either_case(&self, name: &str) -> Option<(&String, &String)> {
         self.0.get_key_value(name).or_else(|| self.0.get_key_value(&name.to_ascii_lowercase()))
     }
 
@@ -83,18 +83,18 @@ impl Variables {
         names.iter().find_map(|name| self.0.get(*name))?.parse().ok()
     }
 
-    fn is_plain(&self) -> bool {
+    fn is_plain_http(&self) -> bool {
         self.endpoint().is_some_and(|url| url.scheme_str() == Some("http"))
     }
 
     pub(super) fn builder(&self) -> io::Result<AmazonS3Builder> {
-        if self.is_plain()
+        if self.is_plain_http()
             && self.0.get("AWS_ALLOW_HTTP").is_some_and(|value| value.eq_ignore_ascii_case("false"))
         {
             let text = "AWS_ALLOW_HTTP=false forbids an http endpoint: use https, or unset the variable";
             return Err(io::Error::new(ErrorKind::InvalidInput, text));
         }
-        let has_identity = [
+        let credential_vars = [
             KEY_ID,
             TOKEN_FILE,
             CONTAINER_URI,
@@ -103,7 +103,7 @@ impl Variables {
         ];
         let forbids_metadata =
             self.0.get(NO_METADATA).is_some_and(|value| value.eq_ignore_ascii_case("true"));
-        if forbids_metadata && !has_identity.iter().any(|name| self.has(name)) {
+        if forbids_metadata && !credential_vars.iter().any(|name| self.has(name)) {
             let text = format!(
                 "{NO_METADATA} disables instance credentials: set {KEY_ID} and AWS_SECRET_ACCESS_KEY"
             );
@@ -111,21 +111,21 @@ impl Variables {
         }
         let mut builder = AmazonS3Builder::new();
         for (name, value) in &self.0 {
-            if let Some(setting) = setting(name) {
-                check(name, value)?;
-                builder = builder.with_config(setting, value);
+            if let Some(config_key) = config_key(name) {
+                validate(name, value)?;
+                builder = builder.with_config(config_key, value);
             }
         }
         Ok(builder)
     }
 
-    pub(super) fn authorities(&self) -> Option<PathBuf> {
+    pub(super) fn ca_bundle(&self) -> Option<PathBuf> {
         self.0.get(CA_BUNDLE).map(PathBuf::from).filter(|path| path.is_file())
     }
 
     /// Only TLS requests use a proxy, so instance metadata requests never do.
     pub(super) fn proxies(&self) -> Matcher {
-        let value = |name| self.in_any_case(name).map_or("", |(_, value)| value.as_str());
+        let value = |name| self.get_either_case(name).map_or("", |(_, value)| value.as_str());
         // Normalize `NO_PROXY`, because the matcher does not support ports and does not apply `*` to IP addresses.
         let port = format!(":{}", self.endpoint().and_then(|url| url.port_u16()).unwrap_or(443));
         let excluded = value("NO_PROXY").split(',').map(|entry| match entry.trim() {
@@ -144,7 +144,7 @@ impl Variables {
             self.0.keys().filter(|name| name.starts_with("AWS_") && !HARMLESS.contains(&name.as_str()))
         {
             match name.as_str() {
-                CA_BUNDLE if self.authorities().is_none() => ignore(name, "no such file"),
+                CA_BUNDLE if self.ca_bundle().is_none() => ignore(name, "no such file"),
                 CA_BUNDLE => {}
                 "AWS_PROFILE" | "AWS_DEFAULT_PROFILE" | "AWS_SHARED_CREDENTIALS_FILE" | "AWS_CONFIG_FILE" => {
                     ignore(
@@ -152,20 +152,23 @@ impl Variables {
                         "profiles are not supported; set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION",
                     );
                 }
-                _ if setting(name).is_none() => ignore(name, "unsupported setting"),
+                _ if config_key(name).is_none() => ignore(name, "unsupported setting"),
                 _ => {}
             }
         }
-        for (name, needed) in NEEDS.into_iter().filter(|(name, needed)| self.has(name) && !self.has(needed)) {
+        for (name, needed) in
+            DEPENDENCIES.into_iter().filter(|(name, needed)| self.has(name) && !self.has(needed))
+        {
             ignore(name, &format!("it needs {needed} too"));
         }
-        let any =
-            ["HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY"].into_iter().filter_map(|name| self.in_any_case(name));
-        match self.in_any_case("HTTPS_PROXY") {
-            _ if self.is_plain() => {
-                any.for_each(|(name, _)| ignore(name, "a proxy is used only for https endpoints"))
+        let proxy_vars = ["HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY"]
+            .into_iter()
+            .filter_map(|name| self.get_either_case(name));
+        match self.get_either_case("HTTPS_PROXY") {
+            _ if self.is_plain_http() => {
+                proxy_vars.for_each(|(name, _)| ignore(name, "a proxy is used only for https endpoints"))
             }
-            None => any.for_each(|(name, _)| ignore(name, "only HTTPS_PROXY is supported")),
+            None => proxy_vars.for_each(|(name, _)| ignore(name, "only HTTPS_PROXY is supported")),
             Some((name, url)) => {
                 let proxy = Matcher::builder()
                     .https(url.as_str())
@@ -181,7 +184,7 @@ impl Variables {
 }
 
 /// Rejects a value that is not valid in an HTTP request. The error omits the value, which may be a secret.
-fn check(variable: &str, value: &str) -> io::Result<()> {
+fn validate(variable: &str, value: &str) -> io::Result<()> {
     let is_url = |url: Uri| matches!(url.scheme_str(), Some("http" | "https")) && url.query().is_none();
     let expected = match variable.contains("ENDPOINT") && !variable.contains("DUALSTACK") {
         true if !value.parse().is_ok_and(is_url) || value.contains('@') => "https://HOST or http://HOST:PORT",
@@ -198,8 +201,8 @@ fn check(variable: &str, value: &str) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn variables(text: &str) -> Variables {
-        Variables::of(
+    fn variables(text: &str) -> EnvVars {
+        EnvVars::from_pairs(
             text.split(' ')
                 .filter_map(|pair| pair.split_once('='))
                 .map(|(name, value)| (name.into(), value.into())),
@@ -208,12 +211,12 @@ mod tests {
 
     #[test]
     fn each_variable_has_an_effect_or_a_warning_with_its_name() {
-        for quiet in [
+        for accepted in [
             "AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=b AWS_SESSION_TOKEN=c AWS_DEFAULT_REGION=d AWS_PROFILE=",
             "AWS_ROLE_ARN=a AWS_WEB_IDENTITY_TOKEN_FILE=b AWS_STS_REGIONAL_ENDPOINTS=regional",
             "https_proxy=user:secret@proxy:3128 HTTP_PROXY=proxy NO_PROXY=a AWS_ENDPOINT_URL_S3=https://a",
         ] {
-            assert_eq!(variables(quiet).warnings(), [""; 0], "{quiet}");
+            assert_eq!(variables(accepted).warnings(), [""; 0], "{accepted}");
         }
         for ignored in [
             "AWS_PROFILE=secret",
@@ -252,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proxy_serves_only_requests_with_tls_to_other_hosts_than_the_excluded_ones() {
+    fn proxy_is_bypassed_for_http_and_no_proxy_hosts() {
         let proxies = variables("HTTPS_PROXY=proxy:3128 no_proxy=.internal").proxies();
         let is_proxied = |url| proxies.intercept(&Uri::from_static(url)).is_some();
         assert_eq!(

@@ -11,15 +11,19 @@ impl Target {
 fn check(input: &[u8]) -> bool {
     let (parts, mut decoder) = (parts(input), Decoder::new());
     for &part in &parts {
-        assert_eq!(huffman::decode(&coded(part)).as_deref(), Some(part));
-        assert!(huffman::decode(part).is_none_or(|text| coded(&text) == part), "a text has only one code");
+        assert_eq!(huffman::decode(&huffman_encode(part)).as_deref(), Some(part));
+        assert!(
+            huffman::decode(part).is_none_or(|text| huffman_encode(&text) == part),
+            "a text has only one code"
+        );
     }
-    follow_encoder(&parts);
+    check_dynamic_table(&parts);
     parts.iter().all(|block| {
         let Some(head) = decoder.decode(block) else { return false };
         assert_eq!(decoder.bytes, decoder.table.iter().map(|entry| entry.bytes).sum::<usize>());
-        assert!(decoder.bytes <= TABLE_BYTES);
-        let sizes = head.headers.iter().map(|(name, value)| ENTRY_BYTES + name.as_str().len() + value.len());
+        assert!(decoder.bytes <= MAX_TABLE_BYTES);
+        let sizes =
+            head.headers.iter().map(|(name, value)| ENTRY_OVERHEAD_BYTES + name.as_str().len() + value.len());
         assert!(sizes.sum::<usize>() <= MAX_HTTP_HEADER_BYTES);
         let mut encoded = BytesMut::new();
         encode(None, &head.headers, &mut encoded);
@@ -30,32 +34,32 @@ fn check(input: &[u8]) -> bool {
 }
 
 /// Checks that the decoder keeps the same dynamic table as an encoder.
-fn follow_encoder(orders: &[&[u8]]) {
-    let (mut decoder, mut table, mut most) = (Decoder::new(), VecDeque::<&[u8]>::new(), TABLE_BYTES);
-    for order in orders {
-        let [kind, number, value @ ..] = *order else { continue };
+fn check_dynamic_table(instructions: &[&[u8]]) {
+    let (mut decoder, mut table, mut max_bytes) = (Decoder::new(), VecDeque::<&[u8]>::new(), MAX_TABLE_BYTES);
+    for instruction in instructions {
+        let [kind, number, value @ ..] = *instruction else { continue };
         let (number, mut block) = (usize::from(*number), BytesMut::new());
         let expected = match kind % 3 {
             0 => {
-                most = 16 * number;
-                put_number(most, 5, &mut block);
+                max_bytes = 16 * number;
+                put_integer(max_bytes, 5, &mut block);
                 block[0] |= 0x20;
                 Some(None)
             }
             1 => {
-                put_number(62 + number, 7, &mut block);
+                put_integer(62 + number, 7, &mut block);
                 block[0] |= 0x80;
                 table.get(number).map(|value| HeaderValue::from_bytes(value).ok())
             }
             _ => {
                 // The name is `age`, from the static table or from the newest entry.
                 block.put_u8(if table.is_empty() { 0x55 } else { 0x7e });
-                put_text(value, &mut block);
+                put_string(value, &mut block);
                 table.push_front(value);
                 Some(HeaderValue::from_bytes(value).ok())
             }
         };
-        while table.iter().map(|value| 35 + value.len()).sum::<usize>() > most {
+        while table.iter().map(|value| 35 + value.len()).sum::<usize>() > max_bytes {
             table.pop_back();
         }
         assert_eq!(decoder.decode(&block).map(|mut head| head.headers.remove("age")), expected);
@@ -63,11 +67,13 @@ fn follow_encoder(orders: &[&[u8]]) {
 }
 
 /// Huffman-encodes a string.
-fn coded(text: &[u8]) -> Vec<u8> {
+fn huffman_encode(text: &[u8]) -> Vec<u8> {
     static CODES: LazyLock<Vec<u64>> = LazyLock::new(|| {
         let all = || huffman::LENGTHS.into_iter().zip(0_u16..);
         all()
-            .map(|own| all().filter(|other| *other < own).map(|other| 1_u64 << (own.0 - other.0)).sum())
+            .map(|symbol| {
+                all().filter(|other| *other < symbol).map(|other| 1_u64 << (symbol.0 - other.0)).sum()
+            })
             .collect()
     });
     let (mut out, mut bits, mut count) = (Vec::new(), 0, 0);

@@ -10,12 +10,12 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
 
 /// How often to check for leases that are due for renewal.
-const CHECK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The maximum number of leases that are renewed or read at the same time.
 pub(super) const MAX_CONCURRENCY: usize = 100;
 
-type Known = Arc<Mutex<BTreeMap<i64, Lease>>>;
+type LeaseMap = Arc<Mutex<BTreeMap<i64, Lease>>>;
 
 struct Lease {
     ttl: Duration,
@@ -28,52 +28,52 @@ struct Lease {
 /// The copied leases. Renewal stops when this is dropped.
 pub(super) struct Leases {
     client: Client,
-    known: Known,
-    renewing: JoinHandle<()>,
+    leases: LeaseMap,
+    renewal_task: JoinHandle<()>,
 }
 
 impl Leases {
     /// Renews leases with this client, in the background.
-    pub(super) fn renewed_by(client: &Client) -> Self {
-        let known = Known::default();
-        let renewing = tokio::spawn(renew(client.clone(), Arc::clone(&known)));
-        Self { client: client.clone(), known, renewing }
+    pub(super) fn new(client: &Client) -> Self {
+        let leases = LeaseMap::default();
+        let renewal_task = tokio::spawn(renew_loop(client.clone(), Arc::clone(&leases)));
+        Self { client: client.clone(), leases, renewal_task }
     }
 
     pub(super) fn contains(&self, id: i64) -> bool {
-        lock(&self.known).contains_key(&id)
+        lock(&self.leases).contains_key(&id)
     }
 
     pub(super) fn add(&self, id: i64, ttl: Duration) {
-        lock(&self.known).insert(id, Lease { ttl, due: Instant::now() + ttl / 3, is_expired: false });
+        lock(&self.leases).insert(id, Lease { ttl, due: Instant::now() + ttl / 3, is_expired: false });
     }
 
     /// Adds a lease for immediate renewal. Used for leases that predate the import and may be about to expire.
     pub(super) fn add_due(&self, id: i64, ttl: Duration) {
-        lock(&self.known).insert(id, Lease { ttl, due: Instant::now(), is_expired: false });
+        lock(&self.leases).insert(id, Lease { ttl, due: Instant::now(), is_expired: false });
     }
 
     /// Returns the id and the TTL of each lease.
     pub(super) fn all(&self) -> Vec<(i64, Duration)> {
-        lock(&self.known).iter().map(|(id, lease)| (*id, lease.ttl)).collect()
+        lock(&self.leases).iter().map(|(id, lease)| (*id, lease.ttl)).collect()
     }
 
     pub(super) async fn renew_all(&self) -> Result<(), Error> {
-        in_groups(self.all().into_iter().map(|(id, _)| self.client.renew_lease(id.cast_unsigned()))).await
+        run_batched(self.all().into_iter().map(|(id, _)| self.client.renew_lease(id.cast_unsigned()))).await
     }
 
     /// Returns the leases that have expired in the new cluster.
     pub(super) fn expired(&self) -> Vec<i64> {
-        lock(&self.known).iter().filter(|(_, lease)| lease.is_expired).map(|(id, _)| *id).collect()
+        lock(&self.leases).iter().filter(|(_, lease)| lease.is_expired).map(|(id, _)| *id).collect()
     }
 
     pub(super) fn forget(&self, id: i64) {
-        lock(&self.known).remove(&id);
+        lock(&self.leases).remove(&id);
     }
 
     /// Revokes each copied lease that is not in `existing`, the set of leases that etcd still has.
-    pub(super) async fn revoke_others(&self, existing: &BTreeSet<i64>) {
-        let ended: Vec<_> = lock(&self.known).keys().filter(|id| !existing.contains(id)).copied().collect();
+    pub(super) async fn revoke_all_except(&self, existing: &BTreeSet<i64>) {
+        let ended: Vec<_> = lock(&self.leases).keys().filter(|id| !existing.contains(id)).copied().collect();
         for id in ended {
             self.forget(id);
             // Errors are ignored, because the lease may already have expired.
@@ -84,36 +84,36 @@ impl Leases {
 
 impl Drop for Leases {
     fn drop(&mut self) {
-        self.renewing.abort();
+        self.renewal_task.abort();
     }
 }
 
 /// Runs the requests, [`MAX_CONCURRENCY`] at a time.
-pub(super) async fn in_groups<T>(
-    mut calls: impl Iterator<Item: Future<Output = Result<T, Error>>>,
+pub(super) async fn run_batched<T>(
+    mut requests: impl Iterator<Item: Future<Output = Result<T, Error>>>,
 ) -> Result<(), Error> {
-    while !try_join_all(calls.by_ref().take(MAX_CONCURRENCY)).await?.is_empty() {}
+    while !try_join_all(requests.by_ref().take(MAX_CONCURRENCY)).await?.is_empty() {}
     Ok(())
 }
 
-fn lock(known: &Known) -> MutexGuard<'_, BTreeMap<i64, Lease>> {
+fn lock(leases: &LeaseMap) -> MutexGuard<'_, BTreeMap<i64, Lease>> {
     // A panic never leaves the map invalid, so a poisoned lock is safe to use.
-    known.lock().unwrap_or_else(PoisonError::into_inner)
+    leases.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-async fn renew(client: Client, known: Known) {
+async fn renew_loop(client: Client, leases: LeaseMap) {
     loop {
         let is_due = |(_, lease): &(&i64, &Lease)| !lease.is_expired && lease.due <= Instant::now();
         let due: Vec<_> =
-            lock(&known).iter().filter(is_due).map(|(id, _)| *id).take(MAX_CONCURRENCY).collect();
+            lock(&leases).iter().filter(is_due).map(|(id, _)| *id).take(MAX_CONCURRENCY).collect();
         let is_idle = due.len() < MAX_CONCURRENCY;
-        let renewed = due.into_iter().map(|id| {
+        let renewals = due.into_iter().map(|id| {
             let client = client.clone();
             async move { (id, client.renew_lease(id.cast_unsigned()).await) }
         });
-        let mut renewed: JoinSet<_> = renewed.collect();
-        while let Some(Ok((id, renewed))) = renewed.join_next().await {
-            match (renewed, lock(&known).get_mut(&id)) {
+        let mut renewals: JoinSet<_> = renewals.collect();
+        while let Some(Ok((id, renewed))) = renewals.join_next().await {
+            match (renewed, lock(&leases).get_mut(&id)) {
                 (Ok(_), Some(lease)) => lease.due = Instant::now() + lease.ttl / 3,
                 (Err(Error::Rejected(Rejection::LeaseUnknown { .. })), Some(lease)) => {
                     lease.is_expired = true
@@ -123,7 +123,7 @@ async fn renew(client: Client, known: Known) {
             }
         }
         if is_idle {
-            sleep(CHECK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }

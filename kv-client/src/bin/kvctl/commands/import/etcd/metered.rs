@@ -18,24 +18,24 @@ use tokio::sync::watch;
 const PROGRESS_BYTES: usize = 1024;
 
 /// A connector that counts received bytes.
-pub(super) struct Metered {
+pub(super) struct MeteredConnector {
     connector: Arc<dyn Connector>,
     received: watch::Sender<usize>,
     pub(super) idle_timeout: Duration,
 }
 
-impl Metered {
+impl MeteredConnector {
     pub(super) fn new(connector: Arc<dyn Connector>, idle_timeout: Duration) -> Self {
         Self { connector, received: watch::Sender::new(0), idle_timeout }
     }
 
     /// Waits for `request`, and fails once the streams have made no progress for `idle_timeout`.
-    pub(super) async fn until_idle<T>(&self, request: impl Future<Output = T>) -> Result<T, Stalled> {
+    pub(super) async fn with_idle_timeout<T>(&self, request: impl Future<Output = T>) -> Result<T, Stalled> {
         let rule = StallRule::new(self.idle_timeout, None);
-        rule.wait(request, Duration::ZERO, || self.progress()).await
+        rule.wait(request, Duration::ZERO, || self.wait_for_progress()).await
     }
 
-    async fn progress(&self) {
+    async fn wait_for_progress(&self) {
         let mut received = self.received.subscribe();
         let before = *received.borrow();
         // The channel cannot close, because `self` holds a sender.
@@ -44,7 +44,7 @@ impl Metered {
 }
 
 #[async_trait]
-impl Connector for Metered {
+impl Connector for MeteredConnector {
     async fn connect(&self, address: &str) -> io::Result<BoxStream> {
         let (reader, writer) = split(self.connector.connect(address).await?);
         let reader = CountingReader { reader, received: self.received.clone() };
@@ -100,10 +100,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_download_extends_the_timeout_and_pings_do_not() {
         for (bytes_per_second, completes, seconds) in [(10_000, true, 99), (17, false, 10)] {
-            let metered = Metered::new(Arc::new(Trickle(bytes_per_second)), Duration::from_secs(10));
+            let metered = MeteredConnector::new(Arc::new(Trickle(bytes_per_second)), Duration::from_secs(10));
             let mut stream = metered.connect("etcd").await.unwrap();
             let began = Instant::now();
-            let result = metered.until_idle(stream.read_exact(&mut vec![0; 1_000_000])).await;
+            let result = metered.with_idle_timeout(stream.read_exact(&mut vec![0; 1_000_000])).await;
             assert_eq!(result.is_ok(), completes);
             assert_eq!(began.elapsed().as_secs(), seconds);
         }

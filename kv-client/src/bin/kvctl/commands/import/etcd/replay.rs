@@ -15,7 +15,7 @@ use kv_client::command::{
 };
 use kv_client::etcd::mvccpb::KeyValue;
 
-use super::{MAX_BATCH_BYTES, MAX_BATCH_CHANGES, RESTORE_AGAIN, operation};
+use super::{MAX_BATCH_BYTES, MAX_BATCH_CHANGES, RESTORE_REMEDY, operation};
 
 /// The maximum number of transactions in flight.
 const MAX_IN_FLIGHT: usize = 256;
@@ -26,7 +26,7 @@ pub(super) struct Change {
     pub(super) pair: KeyValue,
 }
 
-/// Whether a revision may be too big for one request, and so must be replayed using [`revoked_by`] or [`large`].
+/// Whether a revision may be too big for one request, and so must be replayed using [`find_revoked_lease`] or [`apply_large`].
 pub(super) fn is_large(revision: &[Change]) -> bool {
     revision.len() > MAX_BATCH_CHANGES || size(revision) > MAX_BATCH_BYTES
 }
@@ -36,18 +36,18 @@ fn size(revision: &[Change]) -> usize {
 }
 
 /// Checks that the new cluster's revision matches etcd's.
-pub(super) fn check_revision(found: u64, expected: i64) -> Result<()> {
+pub(super) fn check_revision(actual: u64, expected: i64) -> Result<()> {
     ensure!(
-        found == expected.cast_unsigned(),
-        "the new cluster is at revision {found}, but should be at revision {expected} to match etcd. Another \
+        actual == expected.cast_unsigned(),
+        "the new cluster is at revision {actual}, but should be at revision {expected} to match etcd. Another \
          client wrote to the new cluster, one of its leases expired, or a revision was too large for its \
-         --history-size or --quota. To recover, {RESTORE_AGAIN}"
+         --history-size or --quota. To recover, {RESTORE_REMEDY}"
     );
     Ok(())
 }
 
 /// Builds guarded transactions from the start of `revisions`, for as many as can be pipelined.
-fn chain<'a>(revisions: &[&'a [Change]]) -> Vec<Transaction<'a>> {
+fn build_chain<'a>(revisions: &[&'a [Change]]) -> Vec<Transaction<'a>> {
     let (mut chain, mut compare, mut changed, mut bytes) = (Vec::new(), Vec::new(), HashSet::new(), 0);
     for revision in revisions.iter().take(MAX_IN_FLIGHT).take_while(|revision| !is_large(revision)) {
         let Some((last, others)) = revision.split_last() else { break };
@@ -70,8 +70,8 @@ fn chain<'a>(revisions: &[&'a [Change]]) -> Vec<Transaction<'a>> {
 }
 
 /// Applies one pipelined batch of revisions and returns how many were applied. The first must not be large.
-pub(super) async fn small(client: &Client, revisions: &[&[Change]]) -> Result<usize> {
-    let sent = chain(revisions).into_iter().map(|transaction| client.wide_transaction(transaction));
+pub(super) async fn apply_pipelined(client: &Client, revisions: &[&[Change]]) -> Result<usize> {
+    let sent = build_chain(revisions).into_iter().map(|transaction| client.wide_transaction(transaction));
     let mut applied = 0;
     for response in join_all(sent).await {
         let response = response?;
@@ -85,7 +85,7 @@ pub(super) async fn small(client: &Client, revisions: &[&[Change]]) -> Result<us
 }
 
 /// Returns the lease whose revocation makes exactly these changes, if there is one.
-pub(super) async fn revoked_by(client: &Client, revision: &[Change]) -> Result<Option<u64>> {
+pub(super) async fn find_revoked_lease(client: &Client, revision: &[Change]) -> Result<Option<u64>> {
     if revision.iter().any(|change| change.is_put) {
         return Ok(None);
     }
@@ -94,37 +94,38 @@ pub(super) async fn revoked_by(client: &Client, revision: &[Change]) -> Result<O
     let start = key[..key.len().min(MAX_KEY_BYTES)].to_vec();
     let mut scan = client.scan(RangeQuery { start, keys_only: true, ..RangeQuery::default() });
     let mut first = scan.next().await?;
-    while first.as_ref().is_some_and(|found| found.key < key) {
+    while first.as_ref().is_some_and(|record| record.key < key) {
         first = scan.next().await?;
     }
-    let Some(lease @ 1..) = first.map(|found| found.meta.lease) else { return Ok(None) };
+    let Some(lease @ 1..) = first.map(|record| record.meta.lease) else { return Ok(None) };
     let (_, keys) = client.show_lease(lease).await?;
     Ok(keys.iter().eq(revision.iter().map(|change| &change.pair.key)).then_some(lease))
 }
 
 /// Applies a large revision compactly: adjacent deletes become one range, and unchanged values are omitted. The
 /// transaction is then about the size of etcd's original.
-pub(super) async fn large(client: &Client, revision: &[Change]) -> Result<()> {
+pub(super) async fn apply_large(client: &Client, revision: &[Change]) -> Result<()> {
     let written = revision.iter().filter(|change| change.is_put).map(|change| &change.pair.key[..]).collect();
-    let mut keys = Successors { client, written, page: Vec::new() };
+    let mut keys = AdjacencyChecker { client, written, page: Vec::new() };
     // Each entry is a change, plus a range end if it starts a run of adjacent deletes.
     let mut runs = vec![(&revision[0], None)];
     for (before, change) in revision.iter().zip(&revision[1..]) {
         let key = &change.pair.key;
-        let continues = !before.is_put && !change.is_put && keys.are_adjacent(&before.pair.key, key).await?;
+        let extends_run =
+            !before.is_put && !change.is_put && keys.are_adjacent(&before.pair.key, key).await?;
         match runs.last_mut() {
-            Some((_, end)) if continues => *end = Some([&key[..], &[0]].concat()),
+            Some((_, end)) if extends_run => *end = Some([&key[..], &[0]].concat()),
             _ => runs.push((change, None)),
         }
     }
-    let (mut then, is_long) = (Vec::new(), size(revision) > MAX_BATCH_BYTES);
+    let (mut then, omit_unchanged) = (Vec::new(), size(revision) > MAX_BATCH_BYTES);
     for (Change { is_put, pair }, end) in &runs {
         then.push(match (operation(*is_put, pair), end) {
             (_, Some(end)) => Operation::Delete(Delete {
                 keys: Keys::Range(KeyRange { start: &pair.key, end }),
                 previous: false,
             }),
-            (Operation::Put(put), _) if is_long && keeps_value(client, pair).await? => {
+            (Operation::Put(put), _) if omit_unchanged && keeps_value(client, pair).await? => {
                 Operation::Put(Put { value: None, ..put })
             }
             (single, None) => single,
@@ -141,7 +142,7 @@ async fn keeps_value(client: &Client, pair: &KeyValue) -> Result<bool> {
         Target::Version((pair.version - 1).cast_unsigned()),
         Target::Value(&pair.value),
     ];
-    holds(client, targets.map(|target| Comparison::equal(&pair.key, target)).into()).await
+    comparisons_hold(client, targets.map(|target| Comparison::equal(&pair.key, target)).into()).await
 }
 
 /// Checks that the new cluster holds these values. Compares on the server, as a value may not fit in a response.
@@ -155,7 +156,7 @@ pub(super) async fn check_values(client: &Client, mut pairs: &[KeyValue]) -> Res
         let (group, rest) = pairs.split_at(pairs.iter().take_while(fits).count().max(1));
         let compare = group.iter().map(|pair| Comparison::equal(&pair.key, Target::Value(&pair.value)));
         ensure!(
-            holds(client, compare.collect()).await?,
+            comparisons_hold(client, compare.collect()).await?,
             "the clusters differ starting at key \"{}\" or at a later key",
             first.key.escape_ascii()
         );
@@ -164,12 +165,12 @@ pub(super) async fn check_values(client: &Client, mut pairs: &[KeyValue]) -> Res
     Ok(())
 }
 
-async fn holds(client: &Client, compare: Vec<Comparison<'_>>) -> Result<bool> {
+async fn comparisons_hold(client: &Client, compare: Vec<Comparison<'_>>) -> Result<bool> {
     Ok(client.wide_transaction(Transaction { compare, ..Transaction::default() }).await?.value.succeeded)
 }
 
 /// Checks whether keys are adjacent in the new cluster.
-struct Successors<'a> {
+struct AdjacencyChecker<'a> {
     client: &'a Client,
     /// The keys that the revision itself sets.
     written: BTreeSet<&'a [u8]>,
@@ -177,7 +178,7 @@ struct Successors<'a> {
     page: Vec<Bytes>,
 }
 
-impl Successors<'_> {
+impl AdjacencyChecker<'_> {
     /// Whether `right` follows `left`, with no key between them.
     async fn are_adjacent(&mut self, left: &[u8], right: &[u8]) -> Result<bool> {
         let written = self.written.range::<[u8], _>((Excluded(left), Unbounded)).next();
@@ -207,9 +208,10 @@ mod tests {
             },
         );
         let revisions: Vec<_> = changes.chunks(1).collect();
-        let found: Vec<_> = chain(&revisions).into_iter().map(|transaction| transaction.compare).collect();
+        let guards: Vec<_> =
+            build_chain(&revisions).into_iter().map(|transaction| transaction.compare).collect();
         assert_eq!(
-            found,
+            guards,
             [vec![], vec![Comparison::equal(b"a", Target::ModRevision(5))], vec![Comparison::absent(b"b")]]
         );
     }

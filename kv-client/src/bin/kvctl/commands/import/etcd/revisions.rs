@@ -16,16 +16,16 @@ use prost::Message;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-use super::leases::{Leases, in_groups};
+use super::leases::{Leases, run_batched};
 use super::replay::{self, Change, check_revision};
 use super::source::Source;
-use super::{EtcdArgs, LEASE_CHECK, MAX_BATCH_BYTES, RESTORE_AGAIN, compare};
+use super::{EtcdArgs, LEASE_CHECK_INTERVAL, MAX_BATCH_BYTES, RESTORE_REMEDY, compare};
 use crate::signals::Signals;
 
 /// The TTL for a lease that ended in etcd before the import could copy it.
-const ENDED_TTL: Duration = Duration::from_secs(60);
+const FALLBACK_TTL: Duration = Duration::from_secs(60);
 
-const CONTINUE: &str = "run the same command again to continue";
+const RESUME_REMEDY: &str = "run the same command again to continue";
 
 /// Mirrors etcd until a signal arrives, then catches up and exits. A second signal aborts.
 pub(super) async fn follow(
@@ -34,31 +34,31 @@ pub(super) async fn follow(
     timeout: Duration,
     mut signals: Signals,
 ) -> Result<u8> {
-    let switch = Notify::new();
+    let cutover = Notify::new();
     let second_signal = async {
         signals.next().await;
-        switch.notify_one();
+        cutover.notify_one();
         eprintln!("copying the last changes; a second Ctrl-C aborts");
         signals.next().await
     };
     let import = async {
-        let mut follower = Follower::start(client, args, timeout).await?;
-        let newest = follower.source.revision().await?;
-        follower.follow(newest, &Notify::new()).await?;
+        let mut replayer = Replayer::start(client, args, timeout).await?;
+        let newest = replayer.source.revision().await?;
+        replayer.follow(newest, &Notify::new()).await?;
         eprintln!(
             "reached etcd revision {}; now copying new changes\nStop the etcd clients, then press Ctrl-C",
-            follower.revision
+            replayer.revision
         );
-        follower.follow(i64::MAX, &switch).await?;
-        follower.finish().await
+        replayer.follow(i64::MAX, &cutover).await?;
+        replayer.finish().await
     };
     tokio::select! {
         done = import => done.map(|()| 0),
-        signal = second_signal => Err(signal).context(format!("the import is incomplete ({CONTINUE})")),
+        signal = second_signal => Err(signal).context(format!("the import is incomplete ({RESUME_REMEDY})")),
     }
 }
 
-struct Follower<'a> {
+struct Replayer<'a> {
     source: Source,
     client: &'a Client,
     leases: Leases,
@@ -66,35 +66,35 @@ struct Follower<'a> {
     revision: i64,
 }
 
-impl<'a> Follower<'a> {
+impl<'a> Replayer<'a> {
     async fn start(client: &'a Client, args: EtcdArgs, timeout: Duration) -> Result<Self> {
         let mut source = Source::connect(args, timeout).await?;
         // Check that etcd is readable before renewing any lease, because renewal cancels `--hold-leases`.
         source.revision().await?;
-        let leases = Leases::renewed_by(client);
+        let leases = Leases::new(client);
         for lease in client.leases().await? {
             leases.add_due(lease.lease.cast_signed(), Duration::from_millis(lease.ttl_ms));
         }
         let revision = client.count("").await?.revision.cast_signed();
         compare(&mut source, client, revision, true).await.with_context(|| {
             format!(
-                "cannot confirm that the new cluster matches etcd at revision {revision} ({RESTORE_AGAIN})"
+                "cannot confirm that the new cluster matches etcd at revision {revision} ({RESTORE_REMEDY})"
             )
         })?;
         Ok(Self { source, client, leases, revision })
     }
 
-    /// Copies the revisions through `until`. When `switch` is notified, etcd's current revision replaces `until`.
-    async fn follow(&mut self, mut until: i64, switch: &Notify) -> Result<()> {
-        let mut check_at = Instant::now() + LEASE_CHECK;
+    /// Copies the revisions through `until`. When `cutover` is notified, etcd's current revision replaces `until`.
+    async fn follow(&mut self, mut until: i64, cutover: &Notify) -> Result<()> {
+        let mut check_at = Instant::now() + LEASE_CHECK_INTERVAL;
         while self.revision < until {
             tokio::select! {
-                events = arrived(&mut self.source, self.revision) => self.apply(events?).await?,
+                events = next_batch(&mut self.source, self.revision) => self.apply(events?).await?,
                 () = sleep_until(check_at) => {
-                    self.match_leases().await?;
-                    check_at = Instant::now() + LEASE_CHECK;
+                    self.sync_leases().await?;
+                    check_at = Instant::now() + LEASE_CHECK_INTERVAL;
                 }
-                () = switch.notified() => until = self.source.revision().await?,
+                () = cutover.notified() => until = self.source.revision().await?,
             }
         }
         Ok(())
@@ -108,11 +108,12 @@ impl<'a> Follower<'a> {
             changes.chunk_by(|left, right| left.pair.mod_revision == right.pair.mod_revision).collect();
         for (revision, expected) in revisions.iter().zip(self.revision + 1..) {
             let found = revision[0].pair.mod_revision;
-            ensure!(found == expected, "etcd sent revision {found} (expected {expected}): {RESTORE_AGAIN}");
+            ensure!(found == expected, "etcd sent revision {found} (expected {expected}): {RESTORE_REMEDY}");
         }
         // A large revision may revoke a lease, so apply it before creating the leases that later revisions need.
         for mut rest in revisions.split_inclusive(|revision| replay::is_large(revision)) {
-            self.adopt(rest.iter().copied().flatten().map(|change| change.pair.lease).collect()).await?;
+            self.copy_leases(rest.iter().copied().flatten().map(|change| change.pair.lease).collect())
+                .await?;
             while !rest.is_empty() {
                 let applied = self.apply_first(rest).await;
                 let count = applied
@@ -127,40 +128,40 @@ impl<'a> Follower<'a> {
     /// Applies at least the first revision. Returns the number of applied revisions.
     async fn apply_first(&self, revisions: &[&[Change]]) -> Result<usize> {
         if !replay::is_large(revisions[0]) {
-            return replay::small(self.client, revisions).await;
+            return replay::apply_pipelined(self.client, revisions).await;
         }
-        match replay::revoked_by(self.client, revisions[0]).await? {
+        match replay::find_revoked_lease(self.client, revisions[0]).await? {
             Some(lease) => {
                 self.leases.forget(lease.cast_signed());
                 check_revision(self.client.revoke_lease(lease).await?.revision, self.revision + 1)?;
             }
-            None => replay::large(self.client, revisions[0]).await?,
+            None => replay::apply_large(self.client, revisions[0]).await?,
         }
         Ok(1)
     }
 
     /// Creates any of these leases that are missing from the new cluster.
-    async fn adopt(&mut self, mut ids: Vec<i64>) -> Result<()> {
+    async fn copy_leases(&mut self, mut ids: Vec<i64>) -> Result<()> {
         ids.retain(|id| *id != 0 && !self.leases.contains(*id));
         ids.sort_unstable();
         ids.dedup();
         let ttls = self.source.granted_ttls(&ids).await?;
         let (client, leases) = (self.client, &self.leases);
         let grants = ids.into_iter().zip(ttls).map(|(id, ttl)| async move {
-            let ttl = ttl.unwrap_or(ENDED_TTL);
+            let ttl = ttl.unwrap_or(FALLBACK_TTL);
             client.grant_lease(id.cast_unsigned(), ttl).await.map(|_| leases.add(id, ttl))
         });
-        Ok(in_groups(grants).await?)
+        Ok(run_batched(grants).await?)
     }
 
     /// Syncs the new cluster's leases with etcd's, and checks that nothing else has advanced its revision.
-    async fn match_leases(&mut self) -> Result<()> {
+    async fn sync_leases(&mut self) -> Result<()> {
         let theirs = self.source.leases().await?;
         // Forget expired leases so that they are recreated. If any had keys, the revision check below fails.
         self.leases.expired().into_iter().for_each(|id| self.leases.forget(id));
         let ended = self.leases.all().into_iter().filter(|(id, _)| !theirs.contains(id));
-        in_groups(ended.map(|(id, _)| self.revoke_if_unused(id))).await?;
-        self.adopt(theirs.into_iter().collect()).await?;
+        run_batched(ended.map(|(id, _)| self.revoke_if_unused(id))).await?;
+        self.copy_leases(theirs.into_iter().collect()).await?;
         check_revision(self.client.count("").await?.revision, self.revision)
     }
 
@@ -175,7 +176,7 @@ impl<'a> Follower<'a> {
     }
 
     /// Handles leases that etcd granted again with a different TTL: revokes the stale copy, or warns if it has keys.
-    async fn match_ttls(&mut self) -> Result<()> {
+    async fn sync_ttls(&mut self) -> Result<()> {
         let (ids, ours): (Vec<_>, Vec<_>) = self.leases.all().into_iter().unzip();
         let theirs = self.source.granted_ttls(&ids).await?;
         for ((id, ours), theirs) in ids.into_iter().zip(ours).zip(theirs) {
@@ -192,11 +193,11 @@ impl<'a> Follower<'a> {
     }
 
     async fn finish(&mut self) -> Result<()> {
-        self.match_ttls().await?;
-        self.match_leases().await?;
+        self.sync_ttls().await?;
+        self.sync_leases().await?;
         // Reset every TTL, because a client that just renewed its lease in etcd expects the full duration.
         self.leases.renew_all().await?;
-        if let Some(theirs) = self.source.access_status().await {
+        if let Some(theirs) = self.source.auth_status().await {
             let ours = self.client.access().await?;
             if (ours.enabled, ours.revision + 1) != (theirs.enabled, theirs.auth_revision) {
                 eprintln!(
@@ -210,11 +211,11 @@ impl<'a> Follower<'a> {
         ensure!(
             newest == revision,
             "the new cluster is at revision {revision}, but etcd has reached revision {newest} since then: either a \
-             client is still writing to etcd, or leases have expired; {CONTINUE}"
+             client is still writing to etcd, or leases have expired; {RESUME_REMEDY}"
         );
         ensure!(
             ours.value == keys,
-            "the new cluster has {} keys, but etcd has {keys}: {RESTORE_AGAIN}",
+            "the new cluster has {} keys, but etcd has {keys}: {RESTORE_REMEDY}",
             ours.value
         );
         println!(
@@ -226,7 +227,7 @@ impl<'a> Follower<'a> {
 }
 
 /// Waits for changes after revision `last`, batching any others that are already available. Cancel-safe.
-async fn arrived(source: &mut Source, mut last: i64) -> Result<Vec<Event>> {
+async fn next_batch(source: &mut Source, mut last: i64) -> Result<Vec<Event>> {
     let (mut events, mut bytes) = (source.next(&mut last).await?, 0);
     while bytes < MAX_BATCH_BYTES
         && let Some(more) = source.next(&mut last).now_or_never().transpose()?

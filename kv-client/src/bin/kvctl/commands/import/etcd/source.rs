@@ -23,31 +23,31 @@ use prost::Message;
 use tokio::time::sleep;
 
 use super::leases::MAX_CONCURRENCY;
-use super::metered::Metered;
-use super::{EtcdArgs, RESTORE_AGAIN, START_AGAIN};
+use super::metered::MeteredConnector;
+use super::{EtcdArgs, RESTART_REMEDY, RESTORE_REMEDY};
 use crate::exit::Usage;
 
 /// The environment variable that holds the password for `--from-user`.
-const PASSWORD: &str = "KV_ETCD_PASSWORD";
+const PASSWORD_ENV: &str = "KV_ETCD_PASSWORD";
 
 /// The idle timeout as a multiple of `--timeout`. etcd needs extra time to build a whole page before sending it.
-const IDLE_TIMEOUTS: u32 = 2;
+const IDLE_TIMEOUT_FACTOR: u32 = 2;
 
 /// The pause before a failed request is retried.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The number of attempts to connect to each server. The pauses between them add up to one idle timeout.
-const ATTEMPTS: u32 = 20;
+const CONNECT_ATTEMPTS: u32 = 20;
 
 /// The initial page size, in keys.
 const PAGE_KEYS: i64 = 1000;
 
 /// etcd's marker for an unbounded side of a range: from the first key, or through the last key.
-const OPEN: &[u8] = b"\0";
+const UNBOUNDED: &[u8] = b"\0";
 
 pub(super) struct Source {
     args: EtcdArgs,
-    connector: Metered,
+    connector: MeteredConnector,
     grpc: Grpc,
     /// The watch of all keys, if it is open on the current connection.
     watch: Option<Call<WatchRequest, WatchResponse>>,
@@ -73,27 +73,30 @@ impl Source {
                 Arc::new(TlsConnector::for_http2(TcpConnector, Arc::new(tls)))
             }
         };
-        let connector = Metered::new(connector, timeout.saturating_mul(IDLE_TIMEOUTS));
-        let grpc = any_server(&mut args, &connector).await?;
+        let connector = MeteredConnector::new(connector, timeout.saturating_mul(IDLE_TIMEOUT_FACTOR));
+        let grpc = connect_next(&mut args, &connector).await?;
         Ok(Self { args, connector, grpc, watch: None, page_keys: PAGE_KEYS })
     }
 
     /// Sends a request, failing over to another server after a timeout or temporary error.
     async fn call<Q: Message, A: Message + Default>(&mut self, path: &str, request: &Q) -> Result<A> {
         loop {
-            let answered = self.connector.until_idle(self.grpc.call(path, request)).await;
-            if let Some(answer) = self.settle(answered).await? {
-                return Ok(answer);
+            let result = self.connector.with_idle_timeout(self.grpc.call(path, request)).await;
+            if let Some(response) = self.response_or_reconnect(result).await? {
+                return Ok(response);
             }
         }
     }
 
     /// Unwraps a response. After a timeout or temporary error, reconnects and returns `None` so the caller retries.
-    async fn settle<A>(&mut self, answered: Result<Result<A, GrpcError>, Stalled>) -> Result<Option<A>> {
-        match answered {
-            Ok(Ok(answer)) => return Ok(Some(answer)),
+    async fn response_or_reconnect<A>(
+        &mut self,
+        result: Result<Result<A, GrpcError>, Stalled>,
+    ) -> Result<Option<A>> {
+        match result {
+            Ok(Ok(response)) => return Ok(Some(response)),
             Ok(Err(error)) if !is_temporary(&error) => return Err(error).context("etcd"),
-            Ok(Err(_)) => sleep(PAUSE).await,
+            Ok(Err(_)) => sleep(RETRY_DELAY).await,
             // The page may be too large for a slow server, so the next call requests fewer keys.
             Err(_elapsed) => self.page_keys = (self.page_keys / 2).max(1),
         }
@@ -105,25 +108,26 @@ impl Source {
     /// indefinitely if the server hangs.
     async fn reconnect(&mut self) -> Result<()> {
         self.watch = None;
-        self.grpc = any_server(&mut self.args, &self.connector).await?;
+        self.grpc = connect_next(&mut self.args, &self.connector).await?;
         Ok(())
     }
 
     /// Returns the ids of all leases.
     pub(super) async fn leases(&mut self) -> Result<BTreeSet<i64>> {
-        let found: LeaseLeasesResponse =
+        let response: LeaseLeasesResponse =
             self.call("etcdserverpb.Lease/LeaseLeases", &LeaseLeasesRequest {}).await?;
-        Ok(found.leases.into_iter().map(|lease| lease.id).collect())
+        Ok(response.leases.into_iter().map(|lease| lease.id).collect())
     }
 
     /// Returns the page of keys following `after`. Revision 0 means the latest.
     pub(super) async fn page(&mut self, after: &[u8], revision: i64) -> Result<RangeResponse> {
-        let key = if after.is_empty() { OPEN.to_vec() } else { [after, OPEN].concat() };
+        let key = if after.is_empty() { UNBOUNDED.to_vec() } else { [after, UNBOUNDED].concat() };
         loop {
-            let (key, range_end, limit) = (key.clone().into(), OPEN.into(), self.page_keys);
+            let (key, range_end, limit) = (key.clone().into(), UNBOUNDED.into(), self.page_keys);
             let request = RangeRequest { key, range_end, limit, revision, ..RangeRequest::default() };
-            let answered = self.connector.until_idle(self.grpc.call("etcdserverpb.KV/Range", &request)).await;
-            if let Some(page) = self.settle(answered).await? {
+            let result =
+                self.connector.with_idle_timeout(self.grpc.call("etcdserverpb.KV/Range", &request)).await;
+            if let Some(page) = self.response_or_reconnect(result).await? {
                 return Ok(page);
             }
         }
@@ -142,9 +146,9 @@ impl Source {
             let requests: Vec<_> = next.map(|&id| LeaseTimeToLiveRequest { id, keys: false }).collect();
             let calls =
                 requests.iter().map(|request| self.grpc.call("etcdserverpb.Lease/LeaseTimeToLive", request));
-            let answered = self.connector.until_idle(try_join_all(calls)).await;
+            let result = self.connector.with_idle_timeout(try_join_all(calls)).await;
             for LeaseTimeToLiveResponse { ttl, granted_ttl, .. } in
-                self.settle(answered).await?.unwrap_or_default()
+                self.response_or_reconnect(result).await?.unwrap_or_default()
             {
                 ttls.push((ttl >= 0).then(|| Duration::from_secs(granted_ttl.max(1).cast_unsigned())));
             }
@@ -153,7 +157,7 @@ impl Source {
     }
 
     /// Returns etcd's authentication status, or `None` if permission is denied or etcd is older than 3.5.
-    pub(super) async fn access_status(&mut self) -> Option<AuthStatusResponse> {
+    pub(super) async fn auth_status(&mut self) -> Option<AuthStatusResponse> {
         self.call("etcdserverpb.Auth/AuthStatus", &AuthStatusRequest {}).await.ok()
     }
 
@@ -161,8 +165,8 @@ impl Source {
     fn watch(&self, last: i64) -> Result<Call<WatchRequest, WatchResponse>> {
         let watch = self.grpc.open("etcdserverpb.Watch/Watch")?;
         let request = WatchCreateRequest {
-            key: OPEN.into(),
-            range_end: OPEN.into(),
+            key: UNBOUNDED.into(),
+            range_end: UNBOUNDED.into(),
             start_revision: last + 1,
             ..WatchCreateRequest::default()
         };
@@ -179,7 +183,7 @@ impl Source {
                     bail!(
                         "etcd compacted changes before they were copied, or cancelled the watch: {}; {}",
                         response.cancel_reason,
-                        if self.args.keep_revisions { RESTORE_AGAIN } else { START_AGAIN }
+                        if self.args.keep_revisions { RESTORE_REMEDY } else { RESTART_REMEDY }
                     );
                 }
                 let newest =
@@ -203,18 +207,21 @@ impl Source {
 
     /// Returns the current revision, and the number of keys.
     pub(super) async fn count(&mut self) -> Result<(i64, u64)> {
-        self.count_until(OPEN).await
+        self.count_until(UNBOUNDED).await
     }
 
     async fn count_until(&mut self, end: &'static [u8]) -> Result<(i64, u64)> {
         let request = RangeRequest {
-            key: OPEN.into(),
+            key: UNBOUNDED.into(),
             range_end: end.into(),
             count_only: true,
             ..RangeRequest::default()
         };
-        let found: RangeResponse = self.call("etcdserverpb.KV/Range", &request).await?;
-        Ok((found.header.context("etcd's response has no revision")?.revision, found.count.cast_unsigned()))
+        let response: RangeResponse = self.call("etcdserverpb.KV/Range", &request).await?;
+        Ok((
+            response.header.context("etcd's response has no revision")?.revision,
+            response.count.cast_unsigned(),
+        ))
     }
 }
 
@@ -232,20 +239,20 @@ const fn is_temporary(error: &GrpcError) -> bool {
 /// Connects to the next server that accepts a connection. Each address that is tried moves to the end of the
 /// list, even on success. A hung server may still accept connections, so the next reconnect must start with a
 /// different server.
-async fn any_server(args: &mut EtcdArgs, connector: &Metered) -> Result<Grpc> {
+async fn connect_next(args: &mut EtcdArgs, connector: &MeteredConnector) -> Result<Grpc> {
     let mut last_error = None;
-    for _ in 0..ATTEMPTS {
+    for _ in 0..CONNECT_ATTEMPTS {
         for _ in 0..args.from_etcd.len() {
             let address = args.from_etcd[0].clone();
             args.from_etcd.rotate_left(1);
-            match connector.until_idle(log_in(args, connector, &address)).await {
+            match connector.with_idle_timeout(log_in(args, connector, &address)).await {
                 Ok(Ok(grpc)) => return Ok(grpc),
                 Ok(Err(error)) if !is_temporary(&error) => return Err(error).context(address),
                 Ok(Err(error)) => last_error = Some(anyhow::Error::new(error).context(address)),
                 Err(_elapsed) => last_error = Some(anyhow::anyhow!("{address} does not answer")),
             }
         }
-        sleep(connector.idle_timeout / ATTEMPTS).await;
+        sleep(connector.idle_timeout / CONNECT_ATTEMPTS).await;
     }
     Err(last_error.context("no etcd address was given")?)
 }
@@ -256,7 +263,7 @@ async fn log_in(args: &EtcdArgs, connector: &dyn Connector, address: &str) -> Re
     let grpc = Grpc::connect(connector, address).await?;
     let Some(name) = args.from_user.clone() else { return Ok(grpc) };
     let request =
-        AuthenticateRequest { name, password: without_return(&env::var(PASSWORD).unwrap_or_default()) };
-    let answer: AuthenticateResponse = grpc.call("etcdserverpb.Auth/Authenticate", &request).await?;
-    Ok(grpc.with_header("token", answer.token))
+        AuthenticateRequest { name, password: without_return(&env::var(PASSWORD_ENV).unwrap_or_default()) };
+    let response: AuthenticateResponse = grpc.call("etcdserverpb.Auth/Authenticate", &request).await?;
+    Ok(grpc.with_header("token", response.token))
 }

@@ -10,11 +10,11 @@ use super::State;
 use super::objects::Object;
 use crate::commands::undo::Undo;
 use crate::commands::undo::plan_file::PlanFile;
-use crate::commands::undo::request::{AsOf, Point, Request};
+use crate::commands::undo::request::{AsOf, Request, RestorePoint};
 use crate::exit::Kind;
 use crate::format;
 
-const LIMITS: &str = "\
+const CAVEATS: &str = "\
 Only the stored objects come back, with their UIDs. Deleted volumes and load balancers stay gone,
 IP addresses and node ports may have been reused, and Jobs may run again.
 Stop every kube-controller-manager before you apply the plan, and start them afterwards: the garbage
@@ -32,16 +32,18 @@ impl Advice<'_> {
         self.plan.lifetimes.iter().filter_map(|lifetime| lifetime.through)
     }
 
-    fn dry_run_at(&self, revision: u64) -> String {
+    fn dry_run_command(&self, revision: u64) -> String {
         self.undo.command(&self.undo.request.dry_run_at(self.plan, revision))
     }
 
-    /// Checks that the namespace was active at the restore point. Returns `own`, the Namespace object's index.
-    pub(super) fn check_point(&self, own: Option<usize>) -> Result<usize> {
+    /// Checks that the namespace was active at the restore point. Returns `namespace_index`, the Namespace object's index.
+    pub(super) fn check_restore_point(&self, namespace_index: Option<usize>) -> Result<usize> {
         let revision = self.plan.revision;
-        let (kind, problem) = match own {
-            Some(own) if self.plan.lifetimes.iter().any(|lifetime| lifetime.contains(revision)) => {
-                return Ok(own);
+        let (kind, problem) = match namespace_index {
+            Some(namespace_index)
+                if self.plan.lifetimes.iter().any(|lifetime| lifetime.contains(revision)) =>
+            {
+                return Ok(namespace_index);
             }
             Some(_) => (Kind::ConditionFailed, "was already terminating"),
             None => (Kind::KeyNotFound, "did not exist"),
@@ -49,11 +51,11 @@ impl Advice<'_> {
         let nearest = self.deletions().rfind(|last| *last < revision).or_else(|| self.deletions().next());
         let remedy = match nearest {
             Some(last) => {
-                format!("to restore it as it was before the deletion began: {}", self.dry_run_at(last))
+                format!("to restore it as it was before the deletion began: {}", self.dry_run_command(last))
             }
             None if self.undo.backup.is_some() && !self.plan.is_from_backup() => {
                 let search =
-                    Request { point: Point::BeforeDeletion, applies: false, ..self.undo.request.clone() };
+                    Request { point: RestorePoint::BeforeDeletion, should_apply: false, ..self.undo.request.clone() };
                 format!("to search the continuous backup for its deletion: {}", self.undo.command(&search))
             }
             None => "cannot find a revision from before the namespace was deleted: check the name and --etcd-prefix".to_owned(),
@@ -64,14 +66,14 @@ impl Advice<'_> {
         )))
     }
 
-    fn has_only_history(&self) -> bool {
+    fn has_no_backup(&self) -> bool {
         !self.plan.is_from_backup() && self.undo.backup.is_none()
     }
 
     /// If the operator gave no restore point, fails when it is ambiguous which deletion to undo.
-    pub(super) fn check_found_deletion(&self, state: State) -> Result<()> {
+    pub(super) fn check_unambiguous(&self, state: State) -> Result<()> {
         let Undo { request, .. } = self.undo;
-        if request.point != Point::BeforeDeletion {
+        if request.point != RestorePoint::BeforeDeletion {
             return Ok(());
         }
         let seems_active = self.plan.lifetimes.last().is_some_and(|last| last.through.is_none());
@@ -83,13 +85,13 @@ impl Advice<'_> {
         }
         // The operator may have deleted a recreated namespace in order to resume an earlier undo. Undoing the last
         // deletion would then restore the wrong namespace.
-        if request.applies
+        if request.should_apply
             && PlanFile::list(self.undo).iter().any(|file| file.plan().revision != self.plan.revision)
         {
             return Err(Kind::ConditionFailed.error(format!(
                 "an unfinished undo targets a different revision, so nothing was changed; to undo the last deletion \
                  instead: {}",
-                self.undo.command(&request.applying(self.plan))
+                self.undo.command(&request.for_apply(self.plan))
             )));
         }
         Ok(())
@@ -116,7 +118,7 @@ impl Advice<'_> {
             Some(_) => {
                 say!("warning: the plan was not saved, because no usable directory was found: add --plan-dir")
             }
-            None if self.has_only_history() => say!(
+            None if self.has_no_backup() => say!(
                 "warning: Kubernetes compacts the history within minutes. Add --yes now to save the plan for later"
             ),
             None => {}
@@ -124,22 +126,22 @@ impl Advice<'_> {
         Err(Kind::ConditionFailed.error(format!(
             "namespace {} {problem}, so nothing was changed. {remedy}, then run: {}",
             self.namespace.name,
-            self.dry_run_at(self.plan.revision)
+            self.dry_run_command(self.plan.revision)
         )))
     }
 
     /// The error for an active namespace with missing objects, which may have been deleted on purpose.
-    pub(super) fn exists_without(&self, missing: &BTreeSet<&[u8]>) -> Error {
+    pub(super) fn missing_objects_error(&self, missing: &BTreeSet<&[u8]>) -> Error {
         Kind::ConditionFailed.error(format!(
             "namespace {} exists, so nothing was changed. It is missing {} objects from revision {}; to restore them: {}",
             self.namespace.name,
             missing.len(),
             self.plan.revision,
-            self.restore_missing()
+            self.restore_missing_command()
         ))
     }
 
-    pub(super) fn vanished(&self, keys: &BTreeSet<&[u8]>) -> Error {
+    pub(super) fn vanished_objects_error(&self, keys: &BTreeSet<&[u8]>) -> Error {
         for key in keys {
             say!("vanished     {}", format::text(key));
         }
@@ -147,17 +149,17 @@ impl Advice<'_> {
             "{} objects were deleted again or replaced. Stop kube-controller-manager and the operators that manage them, \
              delete any replacements, then run: {}",
             keys.len(),
-            self.restore_missing()
+            self.restore_missing_command()
         ))
     }
 
-    fn restore_missing(&self) -> String {
+    fn restore_missing_command(&self) -> String {
         let request = self.undo.request.dry_run_at(self.plan, self.plan.revision);
         self.undo.command(&Request { as_of: Some(AsOf::Now), ..request })
     }
 
     /// Prints the summary of a dry run.
-    pub(super) fn describe(&self, objects: &[Object], own: usize) {
+    pub(super) fn print_dry_run_summary(&self, objects: &[Object], namespace_index: usize) {
         let mut counts = BTreeMap::<_, u64>::new();
         for object in objects.iter().filter(|object| object.action.is_some_and(Action::writes)) {
             let resource = self.namespace.resource_of(&object.key).unwrap_or_default();
@@ -170,21 +172,21 @@ impl Advice<'_> {
         for lifetime in &self.plan.lifetimes {
             let Some(last) = lifetime.through else { continue };
             let deletion = if lifetime.contains(revision) { "the deletion" } else { "another deletion" };
-            let found = format!("revision {last} is the last one before {deletion} began");
+            let message = format!("revision {last} is the last one before {deletion} began");
             if last == revision {
-                say!("{found}");
+                say!("{message}");
             } else {
-                say!("note: {found}; to restore that state instead: {}", self.dry_run_at(last));
+                say!("note: {message}; to restore that state instead: {}", self.dry_run_command(last));
             }
         }
-        if objects[own].metadata.is_none() {
+        if objects[namespace_index].metadata.is_none() {
             say!(
                 "note: the Namespace is encrypted, so the start of its deletion is inferred from its default \
              ServiceAccount"
             );
         }
-        say!("{LIMITS}");
-        if self.has_only_history() {
+        say!("{CAVEATS}");
+        if self.has_no_backup() {
             say!(
                 "warning: there is no continuous backup, and Kubernetes compacts the history within minutes"
             );
@@ -194,7 +196,7 @@ impl Advice<'_> {
 
 /// Warns about objects that were already terminating at the restore point. This happens with `kubectl delete -f
 /// DIRECTORY`, which deletes some objects before their namespace.
-pub(super) fn name_terminating(objects: &[Object]) {
+pub(super) fn warn_terminating(objects: &[Object]) {
     for object in objects.iter().filter(|object| object.is_terminating()) {
         say!(
             "warning: {} was already terminating at this restore point, so Kubernetes will delete it; choose an \

@@ -27,7 +27,7 @@ fn digest(value: &[u8]) -> u64 {
 }
 
 impl Object {
-    pub(super) fn of(step: &Step) -> Self {
+    pub(super) fn from_step(step: &Step) -> Self {
         Self {
             key: step.key.clone(),
             lease: step.lease,
@@ -44,7 +44,7 @@ impl Object {
     }
 
     /// Whether `value` has this object's UID. Returns `None` if encryption makes it impossible to tell.
-    pub(super) fn is_same(&self, value: &[u8]) -> Option<bool> {
+    pub(super) fn has_same_uid(&self, value: &[u8]) -> Option<bool> {
         if self.has_value(value) {
             return Some(true);
         }
@@ -52,7 +52,7 @@ impl Object {
     }
 
     /// Whether the object should persist once restored. Leased objects (Events) and terminating objects do not.
-    pub(super) fn is_lasting(&self) -> bool {
+    pub(super) fn should_persist(&self) -> bool {
         self.lease == 0 && !self.is_terminating()
     }
 
