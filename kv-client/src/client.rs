@@ -58,7 +58,7 @@ pub struct Client {
     cluster: Arc<Cluster>,
     sessions: Arc<Sessions>,
     pools: Arc<ConnectionPools>,
-    /// Lets `close` wait for the tasks that revoke leases in the background: each task holds a receiver.
+    /// Each background lease revocation holds a receiver, so `close` can wait until all of them have finished.
     revoking: tokio::sync::watch::Sender<()>,
     deadline: Duration,
     /// See [`for_bulk_transfer`](Self::for_bulk_transfer).
@@ -129,7 +129,7 @@ impl Client {
     /// request, and only to this node.
     ///
     /// # Errors
-    /// The reason why the node did not answer.
+    /// The reason why the node did not respond.
     pub async fn status(&self, address: &str) -> Result<NodeStatus, NodeError> {
         self.report(address).await.map(|report| report.status)
     }
@@ -137,7 +137,7 @@ impl Client {
     /// Like [`status`](Self::status), but also returns the node's problems in structured form.
     ///
     /// # Errors
-    /// The reason why the node did not answer.
+    /// The reason why the node did not respond.
     pub async fn report(&self, address: &str) -> Result<NodeReport, NodeError> {
         let node = self.cluster.node_at(address);
         let result = self.send(&node, &Body::Status, Deadline::after(self.deadline)).await;
@@ -151,7 +151,7 @@ impl Client {
     /// Returns the member list of the first node to respond. The list may be stale.
     ///
     /// # Errors
-    /// [`Error::NotApplied`]: no node answered in time.
+    /// [`Error::NotApplied`]: no node responded in time.
     pub async fn members(&self) -> Result<Vec<Member>, Error> {
         let members = self.call(&mut self.attempts(), &Body::Members, &Bytes::new(), decode::members).await?;
         Ok(members.value)

@@ -38,12 +38,11 @@
 //! All numbers are little-endian. The meaning of a kind, a flag or a tag never changes. New
 //! versions only add kinds, flags and tags.
 //!
-//! Invariant (structure apart from limits): [`Command::parse`] checks only the structure of a command, not
-//! its size limits. The client and the server check the limits before the command is proposed. No node checks
-//! them when it applies the entry, because two releases with different limits would then diverge. The
-//! exceptions are a few limits that only the store can check: for example the session window, the length of a
-//! value after an append, and the number of sessions. These limits may change only together with the cluster
-//! version (the format version that all members support), so all nodes enforce the same limits.
+//! Invariant (structure apart from limits): [`Command::parse`] checks only a command's structure. The client and the
+//! server check size limits before proposing, never at apply time, because two releases with different limits would
+//! diverge. A few limits can only be checked by the store, such as the session window, a value's length after an
+//! append, and the number of sessions. Those may change only with the cluster version (the format version that all
+//! members support), so that all nodes enforce the same limits.
 
 mod access;
 mod change;

@@ -200,8 +200,8 @@ impl Connection {
                 .map_err(|_driver_gone| RequestError::not_sent(Problem::Closed))?;
             result_rx
         };
-        // The driver answers each call that it has received. The channel closes without an answer
-        // only when the runtime is shut down.
+        // The driver completes every call that it receives, so the channel closes without a result only if the runtime
+        // shuts down.
         let ReplyFrame { reply: Reply { result, revision, term, index, .. }, tail } = result_rx
             .await
             .unwrap_or(Err(RequestError { may_be_applied: true, problem: Problem::Closed }))?;

@@ -90,7 +90,7 @@ pub enum Cause {
     /// a bug.
     #[error("{0}: the client and node versions are incompatible")]
     Results(ResultsError),
-    /// A node has sent an answer that does not match the request. Client and node are incompatible, or one
+    /// A node has sent a response that does not match the request. Client and node are incompatible, or one
     /// has a bug.
     #[error("{0}")]
     InvalidAnswer(Problem),
@@ -213,7 +213,7 @@ pub enum Problem {
     /// The node sent nothing for this long while a reply was outstanding. It is hung or partitioned.
     #[error("the node has sent nothing for {0:?}")]
     Silent(Duration),
-    /// The node has not answered this request in time.
+    /// The node did not respond to this request in time.
     #[error("no reply within {0:?}")]
     NoReply(Duration),
     /// The node uses TLS, and the client does not.
@@ -237,10 +237,10 @@ pub enum Problem {
     /// The request does not fit into a frame, so the client has not sent it.
     #[error("the request is too long: {0}")]
     TooLong(TooLong),
-    /// The answer does not match the request. Client and node are incompatible, or one has a bug.
+    /// The response does not match the request. Client and node are incompatible, or one has a bug.
     #[error("unexpected answer (expected {expected}): the client and node versions are incompatible")]
     Unexpected {
-        /// The expected kind of answer.
+        /// The expected kind of response.
         expected: &'static str,
     },
     /// The node has refused the request.

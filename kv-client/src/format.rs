@@ -1,4 +1,4 @@
-//! The output formats of the programs `kvctl` and `kvd`.
+//! The output formats of `kvctl` and `kvd`.
 
 #[cfg(test)]
 mod tests;

@@ -68,7 +68,6 @@ pub struct Call<Q, A> {
 type ResponseFuture = Pin<Box<dyn Future<Output = hyper::Result<Response<Incoming>>> + Send>>;
 
 enum ResponseState {
-    /// The server has not answered yet.
     AwaitingHeaders(ResponseFuture),
     Open(Incoming),
 }
@@ -77,7 +76,7 @@ impl Grpc {
     /// Connects to the server at `address` (`host:port`).
     ///
     /// # Errors
-    /// The server does not answer, or does not use HTTP/2.
+    /// The server does not respond, or does not use HTTP/2.
     pub async fn connect(connector: &dyn Connector, address: &str) -> Result<Self, GrpcError> {
         let stream = connector.connect(address).await.map_err(connection_error)?;
         let mut http = http2::Builder::new(TokioExecutor::new());
@@ -220,7 +219,6 @@ impl<Q: Message, A: Message + Default> Call<Q, A> {
     }
 }
 
-/// Percent-decodes `text`.
 fn percent_decode(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();

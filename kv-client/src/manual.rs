@@ -1,5 +1,4 @@
-//! Writes the man pages and the shell completions of a program. Both are generated from the
-//! definitions of its command line.
+//! Generates man pages and shell completions from a binary's clap definition.
 
 use std::io;
 use std::path::Path;
@@ -7,7 +6,7 @@ use std::path::Path;
 use clap::Command;
 use clap_complete::Shell;
 
-/// Writes one man page for the program and one for each subcommand, and the completions for bash,
+/// Writes one man page for the binary and one for each subcommand, and the completions for bash,
 /// zsh and fish. `dir` must be an existing directory.
 ///
 /// # Errors

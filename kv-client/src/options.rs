@@ -21,7 +21,7 @@ pub struct Options {
     ///
     /// A write without a session cannot be retried, so it ignores this timeout and waits until `deadline`.
     /// With `endpoints_only` and several endpoints, however, this timeout applies to such a write too. If no
-    /// answer arrives in time, the write fails with an unknown outcome.
+    /// response arrives in time, the write fails with an unknown outcome.
     pub attempt_timeout: Duration,
     /// The timeout for a new connection, including TLS, the handshake and the login. Allow at least three round
     /// trips.

@@ -8,7 +8,7 @@ use crate::protocol::Consistency;
 /// The result of a call, with the store revision, Raft term and log index at which the call was served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Response<T> {
-    /// The answer.
+    /// The result.
     pub value: T,
     /// The revision of the store after the write or at the time of the read.
     pub revision: u64,
@@ -32,7 +32,7 @@ impl<T> Response<T> {
 pub struct ReadOptions {
     /// The required consistency.
     pub consistency: Consistency,
-    /// The lowest revision that the answering node must have applied, or 0 for any. A caller that
+    /// The lowest revision that the responding node must have applied, or 0 for any. A caller that
     /// sets this field to the revision of an earlier response never reads an older state.
     pub min_revision: u64,
     /// The revision to read at, or 0 for the latest.

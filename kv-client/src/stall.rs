@@ -1,4 +1,4 @@
-//! Tells a slow server from a hung one.
+//! Distinguishes a slow server from a hung one.
 //!
 //! A request *stalls* when the server is inactive for the idle timeout, or when an optional deadline passes. Otherwise it
 //! may run indefinitely, because a retry would only repeat a slow transfer. What counts as activity depends on the
@@ -57,7 +57,7 @@ impl StallRule {
     }
 
     /// Waits for `request`. Meanwhile, alternates between sleeping for `probe_interval` and awaiting `next_activity`.
-    /// The pauses do not count as idle time.
+    /// The sleeps do not count as idle time.
     ///
     /// # Errors
     /// The request stalled.

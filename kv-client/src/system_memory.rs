@@ -165,6 +165,7 @@ fn parse_field(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
 }
 
+/// Parses a field that is given in KiB, and returns bytes.
 fn parse_kib_field(text: &str, name: &str) -> Option<u64> {
     parse_field(text, name).map(|count| count << 10)
 }

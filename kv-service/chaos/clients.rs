@@ -1,9 +1,9 @@
 //! The clients of the chaos test, and the state that they share.
 //!
-//! Each submodule implements one kind of client: `callers` read and write keys, `owners` renew leases,
-//! `contenders` compete for a lock, and `watchers` watch for changes. These use the native protocol. The
-//! module `grpc` has the same four kinds for etcd's API, and a writer for each node. `probers` poll the pages that
-//! show the health of a node. A `burst` of large writes runs only as part of a fault.
+//! Each submodule implements one kind of client: `callers` read and write keys, `owners` renew leases, `contenders`
+//! compete for a lock, and `watchers` watch for changes. These use the native protocol. `grpc` has the same four kinds
+//! for the etcd API, and a writer for each node. `probers` poll the health endpoints. A `burst` of large writes runs
+//! only as part of a fault.
 
 mod burst;
 mod callers;
@@ -37,15 +37,14 @@ pub(crate) use probers::metric;
 pub(crate) const LOCK: &str = "lock";
 /// The key that only the holder of the lock sets.
 pub(crate) const GUARDED_KEY: &[u8] = b"guarded";
-/// The prefixes that the restricted user may write. It may read all keys, because the judge checks full ranges too.
+/// The prefixes that the restricted user may write. It may read all keys, because `judge` checks full ranges too.
 pub(crate) const WRITABLE: [&str; 7] = ["a", "c", "guarded", "key", "l", "o/", "r"];
 const OWNERS: usize = 4;
 const CONTENDERS: usize = 3;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// A short time limit, so that many writes have an unknown outcome.
+/// A short timeout, so that many writes have an unknown outcome.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
-/// The time limit of a serializable read. This limit is short, because only one node can answer the
-/// read, and this node may be stopped.
+/// Short, because only one node can serve a serializable read, and that node may be stopped.
 const SERIALIZABLE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The state that the clients share with the rest of the program.
@@ -63,6 +62,7 @@ pub(crate) struct Shared {
     /// How many times each node has been started. Serializable reads record this count, so that the checks
     /// can distinguish reads before a restart from reads after it.
     pub(crate) starts: Vec<AtomicU64>,
+    /// The number of native calls that have changed the store.
     pub(crate) changes: AtomicU64,
     /// How many writes each node has completed for the client that uses only this node.
     pub(crate) completed_writes: Vec<AtomicU64>,
@@ -77,7 +77,7 @@ pub(crate) struct Shared {
     /// The number of clients created so far, which selects the options of the next client.
     client_count: AtomicU64,
     stopped: AtomicBool,
-    /// The wrong answers that the record cannot represent.
+    /// Incorrect responses that a `Record` cannot represent.
     violations: Mutex<Vec<String>>,
 }
 

@@ -38,13 +38,12 @@ const CLIENT_PORT: u16 = 7101;
 const PEER_PORT: u16 = 7201;
 /// How long a node may take to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
-/// The time limit for the election of a leader, and for all members to reach the same state.
+/// The timeout for a leader election, and for all members to reach the same state.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
-/// The time limit for all leases to expire after the clients have stopped renewing them.
+/// How long the leases may take to expire after the clients have stopped renewing them.
 const LEASE_EXPIRY_TIMEOUT: Duration = Duration::from_secs(20);
-/// The timeout of an etcd API request.
 const ETCD_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The exit code of `kvctl` for a denied request.
 const NOT_PERMITTED: i32 = 7;
@@ -207,7 +206,7 @@ impl Cluster {
         self.shared.starts[node].fetch_add(1, SeqCst);
         let mut command = self.command(node);
         let process = &mut self.processes.nodes[node];
-        // The process writes to its output, and this program reads the log file.
+        // Redirect the process to its `Output` target, then restore the path from which the harness reads the log.
         let log_file = mem::replace(&mut process.log_file, self.outputs[node].target());
         let spawned = process.spawn(&mut command);
         process.log_file = log_file;
@@ -462,7 +461,7 @@ impl Cluster {
         Ok(self.log_kvctl_output(arguments, &output))
     }
 
-    /// Starts `kvctl` as root, and returns without waiting for its end.
+    /// Starts `kvctl` as root, and returns without waiting for it to exit.
     pub(crate) fn start_kvctl(&self, arguments: &[&str]) -> Result<Child> {
         self.start_kvctl_as(User::Root, arguments)
     }

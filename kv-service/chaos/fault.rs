@@ -28,7 +28,6 @@ const fn long(fault: Fault) -> Fault {
     Fault { min_time_left: LONG_FAULT_DURATION, ..fault }
 }
 
-/// A fault that lasts until writes resume.
 const fn until_writes_resume(fault: Fault) -> Fault {
     Fault { min_time_left: RESUME_TIMEOUT, ..fault }
 }

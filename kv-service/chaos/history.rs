@@ -12,7 +12,6 @@ use kv_client::{Client, Error};
 use crate::clients::{Shared, oldest_if_compacted};
 use crate::record::{Changes, History, Pairs, Record, apply_changes, difference};
 
-/// The maximum number of revisions that are read at the same time.
 const MAX_CONCURRENT_READS: usize = 32;
 /// Once the store holds this many revisions, the test compacts about half of them.
 const MAX_REVISIONS: usize = 2000;

@@ -171,7 +171,7 @@ impl<'a> Round<'a> {
         result
     }
 
-    /// Enables authentication, and returns the credentials of `root`.
+    /// Returns the credentials of `root`.
     fn enable_authentication(&self) -> Result<Credentials> {
         let (client, password) =
             (self.cluster.shared.client(0, quiet::REQUEST_TIMEOUT), Secret("right".to_owned()));

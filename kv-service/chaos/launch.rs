@@ -82,7 +82,6 @@ pub(crate) fn url(scheme: &str, address: &str) -> String {
     format!("{scheme}://{address}")
 }
 
-/// Returns the command `kvd etcd` of a node. `initial_members` are the nodes of `--initial-cluster`.
 pub(crate) fn etcd_command(node: &Node, initial_members: &[&Node], scheme: &str, is_new: bool) -> Command {
     let client = url(scheme, &node.client);
     let peer = url(scheme, &node.peer);

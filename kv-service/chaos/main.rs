@@ -172,7 +172,7 @@ fn run(mut args: Args) -> Result<bool> {
     Ok(report.violations.is_empty())
 }
 
-/// Injects faults while the clients run. Then checks the answers that the clients have received, and
+/// Injects faults while the clients run. Then checks the responses that the clients have received, and
 /// completes `report`.
 fn run_faults(
     args: &Args,
@@ -233,7 +233,7 @@ fn run_faults(
 }
 
 impl Args {
-    /// Prepares the nodes. `tuning` has flags of `kvd run`, each with a value.
+    /// `tuning` holds `kvd run` flags, each with a value.
     fn prepare_cluster(
         &self,
         dir: PathBuf,

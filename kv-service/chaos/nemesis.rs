@@ -23,13 +23,12 @@ use crate::nodes::{name, names};
 use crate::record::{Call, CalmPeriod};
 use crate::testkit::waiting::POLL;
 
-/// The time limit for [`RECOVERY_WRITES`] successful writes after the end of a fault.
+/// The timeout for [`RECOVERY_WRITES`] successful writes after the end of a fault.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The run ends early if fewer than [`RECOVERY_WRITES`] writes succeed within this time after a fault.
 const GIVE_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of successful writes after which the cluster counts as available again.
 const RECOVERY_WRITES: u64 = 20;
-/// The length of a long fault.
 pub(crate) const LONG_FAULT_DURATION: Duration = Duration::from_secs(14);
 /// The time within which writes must resume during a fault that does not end by itself.
 pub(crate) const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,7 +40,7 @@ pub(crate) struct Fault {
     pub(crate) help: &'static str,
     /// The function that starts the fault and ends it.
     pub(crate) inject: fn(&mut Nemesis) -> Result<()>,
-    /// The time that must be left of the run for the fault to start. It is zero for a short fault.
+    /// The fault starts only if this much of the run remains. Zero for a short fault.
     pub(crate) min_time_left: Duration,
 }
 
@@ -76,7 +75,7 @@ impl Nemesis {
     /// Injects each of `faults` once, in random order, and repeats this until `time` has passed.
     pub(crate) fn run(&mut self, faults: &[&'static Fault], time: Duration) -> Result<Vec<Injected>> {
         let (end, mut remaining, mut injected) = (Instant::now() + time, Vec::new(), Vec::new());
-        // The first fault is not to blame for the time that all clients need to connect and log in.
+        // Let the clients connect and log in first, so that this delay is not blamed on the first fault.
         let members = self.cluster.members.clone();
         self.require_writes_within(&members, Instant::now(), GIVE_UP_TIMEOUT, "before the first fault")?;
         while Instant::now() < end {
@@ -160,7 +159,7 @@ impl Nemesis {
         when: &str,
     ) -> Result<bool> {
         let served = |nemesis: &Self, node: usize| nemesis.cluster.shared.completed_writes[node].load(SeqCst);
-        // The first answer can belong to a write that began earlier.
+        // Wait for two writes, because the first may have begun before this check.
         let mut goals: Vec<_> = nodes.iter().map(|node| (*node, served(self, *node) + 2)).collect();
         while began.elapsed() < timeout {
             self.cluster.wait(Duration::from_millis(20))?;
@@ -184,7 +183,6 @@ impl Nemesis {
         Ok(self.cluster.runtime.block_on(task)?)
     }
 
-    /// Returns a random position in a list of `length` elements.
     fn random_index(&mut self, length: usize) -> usize {
         self.rng.below(length as u64) as usize
     }
@@ -197,7 +195,6 @@ impl Nemesis {
         self.rng.below(2) == 0
     }
 
-    /// Returns a random time, between two limits in milliseconds.
     fn random_duration(&mut self, min_ms: u64, max_ms: u64) -> Duration {
         Duration::from_millis(min_ms + self.rng.below(max_ms - min_ms))
     }
@@ -221,7 +218,6 @@ impl Nemesis {
         Ok((node, format!("{}{role}", name(node))))
     }
 
-    /// Returns all members, or else one.
     fn one_or_all(&mut self, all: bool) -> Result<Vec<usize>> {
         if all { Ok(self.cluster.members.clone()) } else { Ok(vec![self.choose(Target::Any)?.0]) }
     }

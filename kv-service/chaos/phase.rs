@@ -20,9 +20,8 @@ pub(crate) struct Phase {
     pub(crate) transfers: u64,
     /// The clients whose lease has ended although they renewed it.
     pub(crate) lost_leases: Vec<String>,
-    /// The longest time that a quiet client has needed for a put.
+    /// The longest time that a well-behaved client has needed for a put.
     pub(crate) longest_put: Duration,
-    /// The memory of each node.
     pub(crate) memory: Vec<Memory>,
     /// The steps that must succeed, but have failed.
     pub(crate) failures: Vec<String>,

@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
 
-/// A message to a flow makes the proxy forget that flow.
+/// One sender per proxied connection. Sending on it makes the proxy stop relaying that connection.
 type Flows = Arc<Mutex<Vec<oneshot::Sender<()>>>>;
 
 /// Dropping the proxy closes all its sockets.

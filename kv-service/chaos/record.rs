@@ -13,7 +13,7 @@ use kv_client::command::{
 };
 use kv_client::model::{Model, Versioned};
 
-/// The description of a call shows only the length of a longer value.
+/// Longer values are displayed by their length only.
 const MAX_SHOWN_BYTES: usize = 1024;
 
 /// All keys that exist at one revision.
@@ -35,7 +35,7 @@ pub(crate) struct Record {
     pub(crate) restores: Vec<Restore>,
     pub(crate) probes: Vec<Probe>,
     pub(crate) readings: Vec<Reading>,
-    /// The writes of each node are in the order of their times.
+    /// In chronological order for each node.
     pub(crate) writes: Vec<Write>,
     pub(crate) calm_periods: Vec<CalmPeriod>,
     pub(crate) history: History,
@@ -50,7 +50,7 @@ pub(crate) enum HealthEndpoint {
     Livez,
 }
 
-/// A request for a page of a node, with its answer.
+/// A request to a node's health endpoint, with its response.
 #[derive(Clone, Debug)]
 pub(crate) struct Probe {
     pub(crate) node: usize,
@@ -58,7 +58,7 @@ pub(crate) struct Probe {
     pub(crate) time: Range<Duration>,
     /// The HTTP status, or `None` if the node has not answered.
     pub(crate) status: Option<u16>,
-    /// The body of the answer, or the error.
+    /// The response body, or the error.
     pub(crate) text: String,
 }
 
@@ -104,7 +104,7 @@ pub(crate) struct CalmPeriod {
 #[derive(Clone, Debug)]
 pub(crate) struct Restore {
     pub(crate) point: RestorePoint,
-    /// Whether the target lists the moment.
+    /// Whether the backup target lists the point as restorable.
     pub(crate) is_listed: bool,
     /// The revision with its keys, or the error.
     pub(crate) result: Result<(u64, Pairs), String>,
@@ -117,7 +117,6 @@ pub(crate) enum RestorePoint {
     Time(Duration),
 }
 
-/// The protocol of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Protocol {
     Native,
@@ -132,7 +131,7 @@ pub(crate) struct Call {
     /// The encoded transaction. A read is a transaction with one operation.
     pub(crate) command: Vec<u8>,
     pub(crate) source: Source,
-    /// The lowest revision that the answer may have.
+    /// The lowest revision that the response may have.
     pub(crate) min_revision: u64,
     pub(crate) began: Duration,
     pub(crate) ended: Duration,
@@ -191,11 +190,9 @@ pub(crate) struct LockHold {
     pub(crate) key: Bytes,
     /// The time at which the successful call began.
     pub(crate) began: Duration,
-    /// The revision in the answer.
     pub(crate) acquired_revision: u64,
-    /// The time at which the holder began to call `Unlock`, if it did so.
     pub(crate) unlock_began: Option<Duration>,
-    /// The revision in the answer to `Unlock`, if there was one.
+    /// The revision in the response to `Unlock`, if there was one.
     pub(crate) unlock_revision: Option<u64>,
 }
 
@@ -264,7 +261,7 @@ impl Call {
         }
     }
 
-    /// Whether the answer shows that the call has changed the store.
+    /// Whether the response shows that the call has changed the store.
     pub(crate) fn has_changed(&self) -> bool {
         let Outcome::Answered { result, .. } = &self.outcome else { return false };
         let deletes_nothing =
@@ -294,7 +291,6 @@ pub(crate) fn difference(before: &Pairs, after: &Pairs) -> Changes {
     deleted.chain(written.map(|(key, version)| (key.clone(), Some(version.clone())))).collect()
 }
 
-/// Applies the changes of one revision to `pairs`.
 pub(crate) fn apply_changes(pairs: &mut Pairs, changes: &Changes) {
     for (key, version) in changes {
         match version {

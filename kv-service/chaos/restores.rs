@@ -14,13 +14,13 @@ use crate::record::{Pairs, Restore, RestorePoint};
 /// How many revisions, and how many times, to restore. Half are drawn from ranges that the target lists as restorable.
 const COUNT: usize = 8;
 
-/// The time limit for the last revision to reach the target.
+/// How long the last revision may take to reach the backup target.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub(crate) struct Restorer {
     pub(crate) kvd: PathBuf,
     pub(crate) target: PathBuf,
-    /// The time at which the run has begun.
+    /// When the run started.
     pub(crate) began: SystemTime,
 }
 
@@ -65,6 +65,7 @@ impl Restorer {
         Ok(restores)
     }
 
+    /// Runs `kvd snapshot`. The inner result holds its output, as `Err` if the command failed.
     fn snapshot(&self, subcommand: &str, arguments: &[&str]) -> Result<Result<String, String>> {
         let output =
             Command::new(&self.kvd).args(["snapshot", subcommand]).arg(&self.target).args(arguments).output();

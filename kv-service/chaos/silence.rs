@@ -13,13 +13,13 @@ pub(crate) const TARGET: &str = "s3://bucket/chaos";
 /// The short retention lets objects expire during the run.
 pub(crate) const FLAGS: &[&str] = &["--backup-retention", "20s"];
 
-/// Notices about a step may last this long.
+/// How long warnings may persist after a step of the scenario.
 const SETTLE_TIME: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const ALERTS: &str = include_str!("../deploy/alerts.yaml");
 
-/// The gauges for which the shipped rules fire as soon as they are not 0.
+/// Returns the gauges for which any nonzero value fires one of the shipped alert rules.
 fn alarm_gauges() -> impl Iterator<Item = &'static str> {
     let expressions = ALERTS.lines().filter_map(|line| line.trim().strip_prefix("expr: "));
     let terms = expressions.flat_map(|expression| expression.split(" or "));
@@ -27,7 +27,8 @@ fn alarm_gauges() -> impl Iterator<Item = &'static str> {
     gauges.filter(|gauge| gauge.starts_with("kv_") && !gauge.contains(' '))
 }
 
-/// Waits until nothing is left to report. `checks_age` is false for a backup that does not record idle time.
+/// Waits until the members, `snapshot verify` and `doctor` report no problem. `checks_age` is false for a backup that
+/// does not record idle time.
 pub(crate) fn settle(cluster: &mut Cluster, checks_age: bool) -> Result<()> {
     cluster.settle()?;
     let began = Instant::now();
@@ -53,7 +54,7 @@ pub(crate) fn settle(cluster: &mut Cluster, checks_age: bool) -> Result<()> {
     }
 }
 
-/// Watches a settled cluster for some time.
+/// Polls a settled cluster for `time`, and records any alarm as a violation.
 pub(crate) fn require_no_alarms(cluster: &mut Cluster, time: Duration, checks_age: bool) -> Result<()> {
     let began = Instant::now();
     while began.elapsed() < time {

@@ -90,8 +90,8 @@ pub mod logging {
 /// A cluster of [`replica`]s stays at version 3 while its application has version 1.
 pub const CLUSTER_VERSION: u32 = 5;
 
-/// A restored cluster starts with this version, and so does a new cluster with `--upgrade-trial`. Every release that
-/// supports trial upgrades can run it, so rollback stays possible. The version rises once the members report that they
-/// support a newer one, unless `--upgrade-trial` holds it.
+/// The cluster version of a restored cluster, and of a new cluster started with `--upgrade-trial`. Every release that
+/// has that flag can run this version, so rollback stays possible. The version rises once the members report that they
+/// support a newer one, unless `--upgrade-trial` holds it back.
 #[cfg(feature = "server")]
 const INITIAL_CLUSTER_VERSION: u32 = 3;

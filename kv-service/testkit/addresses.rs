@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// The kernel assigns only higher ports, so a test that listens on port 0 of all hosts takes none of these.
+/// Below the ephemeral range, so a test that binds `0.0.0.0:0` cannot take one of these ports.
 const PORTS: Range<usize> = 18_300..19_000;
 
 /// Reserves a loopback network until this process ends, and returns its first three bytes.

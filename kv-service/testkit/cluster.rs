@@ -1,4 +1,4 @@
-//! Plans the nodes of a cluster, finds their leader, and compares their states.
+//! Configures the nodes of a cluster, finds their leader, and compares their states.
 //!
 //! Dropping the cluster kills the nodes. During a panic, it also prints the last lines of each node's log.
 
@@ -14,7 +14,7 @@ use super::waiting::eventually;
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     dir: PathBuf,
-    /// A directory that the cluster removes after its nodes have ended.
+    /// Removed on drop, after the nodes have exited.
     pub(crate) temp_dir: Option<TempDir>,
 }
 

@@ -19,10 +19,10 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// The time for which [`choose`] prefers other nodes after a failure.
 const AVOID_DURATION: Duration = Duration::from_secs(1);
-/// The pause after all nodes have failed.
+/// The delay after all nodes have failed.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// A status code of gRPC.
+/// A gRPC status code.
 pub(crate) type Code = u16;
 pub(crate) const INVALID_ARGUMENT: Code = 3;
 pub(crate) const NOT_FOUND: Code = 5;
@@ -31,7 +31,6 @@ const FAILED_PRECONDITION: Code = 9;
 pub(crate) const OUT_OF_RANGE: Code = 11;
 pub(crate) const UNAVAILABLE: Code = 14;
 
-/// Why a call has no answer.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
     #[error("gRPC: {0}")]
@@ -47,8 +46,8 @@ impl Failure {
         if let Self::Grpc(GrpcError::Status { code, .. }) = self { *code } else { UNAVAILABLE }
     }
 
-    /// Whether the call can succeed at another node. The Go client resumes its watches only then, and not after
-    /// [`Ended`](Self::Ended).
+    /// Whether the request may succeed on another node. The Go client resumes a watch only after such a failure, and
+    /// never after [`Ended`](Self::Ended).
     pub(crate) const fn is_unavailable(&self) -> bool {
         self.code() == UNAVAILABLE
     }
@@ -144,7 +143,7 @@ pub(crate) struct Stream<Q, A> {
 }
 
 impl<Q: Message, A: Message + Default> Stream<Q, A> {
-    /// Waits for the next answer. Returns `None` at the deadline, after which the stream is still usable.
+    /// Waits for the next response. Returns `None` at the deadline, after which the stream is still usable.
     pub(crate) async fn next(&mut self, deadline: Instant) -> Result<Option<A>, Failure> {
         let Ok(response) = timeout_at(deadline, self.call.next()).await else {
             self.endpoint.record_failure(Failure::Timeout);

@@ -5,7 +5,7 @@ use prost::Message;
 
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-// The types and flags of frames, and the settings. [RFC 9113 §6]
+// Frame types, frame flags and setting ids. [RFC 9113 §6]
 pub(crate) const DATA: u8 = 0;
 pub(crate) const HEADERS: u8 = 1;
 pub(crate) const RST_STREAM: u8 = 3;
@@ -26,7 +26,7 @@ pub(crate) const HEAD_BYTES: usize = 9;
 /// The compression flag and the length that precede a gRPC message.
 pub(crate) const PREFIX_BYTES: usize = 5;
 
-/// The bytes before the payload of a frame.
+/// An HTTP/2 frame header.
 pub(crate) struct Head {
     pub(crate) length: usize,
     pub(crate) kind: u8,

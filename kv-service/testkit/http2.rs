@@ -1,8 +1,7 @@
-//! A raw HTTP/2 client for gRPC. Unlike a library, it lets the caller choose the frames, and leave answers unread.
+//! A raw HTTP/2 client for gRPC. Unlike a library, it lets the caller choose the frames, and leave responses unread.
 //!
-//! A call needs no task, channel or header map, and all queued calls share one write. The client reads and
-//! writes only while the caller waits for a method. It does not decode the headers of answers, so it does not
-//! know why a call has failed.
+//! A call needs no task, channel or header map, and all queued calls share one write. I/O happens only while the caller
+//! awaits a method. Response headers are not decoded, so the client cannot tell why a call failed.
 
 use std::collections::VecDeque;
 use std::io::{Error, Result};
@@ -33,12 +32,12 @@ pub(super) enum Mode {
     Plain,
     /// Like `Plain`, with the small windows of a proxy.
     Proxy,
-    /// Like `Plain`, but does not reopen its windows, so the answers stay on the server.
+    /// Like `Plain`, but does not reopen its windows, so the responses stay on the server.
     Unread,
 }
 
 impl Mode {
-    /// The window for answers, of the connection and of each call.
+    /// The receive window of the connection and of each stream.
     const fn window(self) -> u32 {
         match self {
             Self::Fast => 16 << 20,
@@ -53,7 +52,7 @@ pub(crate) fn encode(message: &impl Message) -> Bytes {
     grpc(message).into()
 }
 
-/// A connection to a node. Each call has a tag of type `T`, which its answers carry.
+/// A connection to a node. Each call has a tag of type `T`, which its responses carry.
 pub(crate) struct Connection<T = ()> {
     socket: Socket,
     mode: Mode,
@@ -63,7 +62,7 @@ pub(crate) struct Connection<T = ()> {
     paths: Vec<&'static str>,
     calls: HashMap<u32, Call<T>>,
     next_id: u32,
-    /// The ids and the bytes of the requests that wait for a window.
+    /// Requests that are blocked by flow control, with their stream ids.
     unsent: VecDeque<(u32, Bytes)>,
     responses: VecDeque<(T, Option<Bytes>)>,
     flow: Flow,
@@ -111,7 +110,7 @@ impl<T: Copy> Connection<T> {
         self.max_calls
     }
 
-    /// Leaves the answers of the newest call unread. The window of the connection stays open.
+    /// Leaves the responses of the newest call unread. The window of the connection stays open.
     pub(crate) fn stall(&mut self) {
         self.calls.get_mut(&(self.next_id - 2)).expect("a call is open").is_stalled = true;
     }
@@ -147,7 +146,7 @@ impl<T: Copy> Connection<T> {
         Ok(connection)
     }
 
-    /// Queues a call with one request and one answer. `request` comes from [`encode`].
+    /// Queues a unary call. `request` comes from [`encode`].
     pub(crate) fn call(&mut self, tag: T, path: &'static str, request: Bytes) {
         let id = self.begin(tag, path, true);
         self.unsent.push_back((id, request));
@@ -159,8 +158,7 @@ impl<T: Copy> Connection<T> {
         self.unsent.extend(requests.into_iter().map(|request| (id, request)));
     }
 
-    /// Returns the next answer, or `None` in its place if the call has failed. Dropping the future loses
-    /// no answer.
+    /// Returns the next response with its call's tag. The response is `None` if the call failed. Cancel safe.
     ///
     /// A unary call succeeds if it ends with trailers after exactly one complete message. Neither etcd nor
     /// kvd sends such a message with an error. A streaming call fails when it ends.
@@ -246,8 +244,8 @@ impl<T: Copy> Connection<T> {
         }
     }
 
-    /// Writes and reads only as much as `is_done` needs. A client that leaves its answers unread gives up,
-    /// because the node may stall it permanently.
+    /// Writes and reads until `is_done` holds. In `Unread` mode reads time out, because the node may stall such a
+    /// client forever.
     async fn advance_until(&mut self, is_done: fn(&Self) -> bool) -> Result<()> {
         loop {
             self.frame_requests();
@@ -383,7 +381,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Waits for the next answer of any call. A failed call is an error.
+    /// Waits for the next response of any call. A failed call is an error.
     pub(crate) async fn next_response(&mut self) -> Result<Bytes> {
         self.next().await?.1.ok_or_else(|| Error::other("the node ended a call without a response"))
     }

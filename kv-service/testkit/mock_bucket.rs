@@ -17,11 +17,10 @@ pub(crate) struct Request {
 
 pub(crate) enum Behavior {
     Normal,
-    /// A status and a body.
+    /// An error response with this status and body.
     Refusal(u16, String),
     /// The connection ends after the first byte of the body.
     Truncated,
-    /// The usual response, after this time.
     Delayed(Duration),
 }
 
@@ -75,7 +74,7 @@ pub(crate) fn proxy() -> (String, Arc<Mutex<Vec<String>>>) {
     (address, heads)
 }
 
-/// Sets the endpoint and the keys. Without them, the program would ask the metadata address of a cloud.
+/// Sets the S3 endpoint and credentials. Without them, kvd would query the cloud's instance metadata service.
 pub(crate) fn set_s3_env(command: &mut Command, endpoint: &str) {
     for (name, _) in
         env::vars().filter(|(name, _)| name.starts_with("AWS_") || name.to_uppercase().ends_with("_PROXY"))

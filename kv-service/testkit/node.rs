@@ -27,7 +27,7 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Prepares a sole member, with its data directory and its log in `directory`.
+    /// Prepares a single-node cluster, with its data directory and its log in `directory`.
     pub(crate) fn new(program: &Command, directory: &Path, name: String, client: &str, peer: &str) -> Self {
         Self {
             program: clone_command(program),
@@ -64,7 +64,7 @@ impl Node {
         Ok(())
     }
 
-    /// A node counts as running until [`Self::kill`] or [`Self::reap`] has seen its end.
+    /// A node counts as running until [`Self::kill`] or [`Self::reap`] has observed its exit.
     pub(crate) fn is_running(&self) -> bool {
         self.child.is_some()
     }
@@ -73,7 +73,6 @@ impl Node {
         self.child.as_ref().map(Pid::from_child)
     }
 
-    /// Returns the process of a node that must be running.
     pub(crate) fn expect_process(&self) -> Pid {
         self.process().unwrap_or_else(|| panic!("{} is not running", self.name))
     }
@@ -116,7 +115,7 @@ impl Node {
         client([self.client.as_str()])
     }
 
-    /// Returns the status of the node, or `None` if it does not answer.
+    /// Returns the status of the node, or `None` if it does not respond.
     pub(crate) async fn status(&self) -> Option<NodeStatus> {
         self.direct_client().status(&self.client).await.ok()
     }
@@ -135,7 +134,7 @@ impl Drop for Node {
     }
 }
 
-/// Creates a client of these nodes. The time limit of its calls is 10 seconds.
+/// Creates a client for these endpoints, with a 10-second request timeout.
 pub(crate) fn client<'a>(endpoints: impl IntoIterator<Item = &'a str>) -> Client {
     let client = Client::new(endpoints, Options::default()).expect("there are endpoints");
     client.with_deadline(Duration::from_secs(10))
@@ -148,7 +147,7 @@ pub(crate) fn memory(process: Pid, name: &str) -> Option<u64> {
     Some(line.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
 }
 
-/// Makes `outer`, such as a shell or `nsenter`, run `inner` with its arguments and variables.
+/// Makes `outer`, such as a shell or `nsenter`, run `inner` with its arguments and environment.
 pub(crate) fn wrap(mut outer: Command, inner: &Command) -> Command {
     outer.arg(inner.get_program());
     extend(outer, inner)

@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use super::http2::{Connection, Mode};
 use super::socket::Socket;
 
-/// The number of connections that open at the same time. More could overflow the node's listen queue.
+/// More could overflow the node's listen queue.
 const MAX_CONCURRENT_CONNECTS: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -130,7 +130,7 @@ impl Production {
         Connectors::mutual_tls(&self.files(user.name()))
     }
 
-    /// Adds the flags that both commands share, and issues the node's certificate.
+    /// Adds the flags that `kvd run` and `kvd etcd` share, and issues the node's certificate.
     fn prepare(&self, node: &mut Node) -> Result<PemFiles> {
         node.add_flags(&["--backup-to", &self.backup_target, "--memory-limit", MEMORY_LIMIT]);
         let (host, _port) = node.peer.rsplit_once(':').context("a peer address has no port")?;

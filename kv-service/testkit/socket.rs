@@ -1,4 +1,4 @@
-//! A TCP or TLS connection with several owners. It stays open after a timeout has cancelled its writer.
+//! A shared TCP or TLS connection. A clone keeps it open after a timeout has cancelled the task that writes to it.
 
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
@@ -34,12 +34,12 @@ impl Socket {
         Ok(Self(Arc::new(Mutex::new(Box::new(stream)))))
     }
 
-    /// Reads at least 1 byte into the spare capacity of `buffer`. The end of the connection is an error.
+    /// Reads at least 1 byte into the spare capacity of `buffer`. EOF is an error.
     pub(super) async fn read_into(&self, buffer: &mut BytesMut) -> io::Result<()> {
         poll_fn(|context| self.poll_read(context, buffer)).await
     }
 
-    /// Reads between 1 and `max_bytes` bytes. The end of the connection is an error.
+    /// Reads between 1 and `max_bytes` bytes. EOF is an error.
     pub(super) async fn read(&self, max_bytes: usize) -> io::Result<Vec<u8>> {
         // A connection that always has data must not starve the others, or its own timeout.
         yield_now().await;

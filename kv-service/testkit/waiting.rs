@@ -2,8 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-/// The maximum time that a test waits for an event. This time is long enough even for a machine
-/// under high load.
+/// How long a test waits for an event. Generous enough for a heavily loaded machine.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) const POLL: Duration = Duration::from_millis(20);

@@ -283,7 +283,6 @@ impl Block {
         Entries { block: self, row: 0, run: 0, offset: 0 }
     }
 
-    /// Whether the block contains a configuration.
     pub(crate) fn holds_configuration(&self) -> bool {
         let configuration = EntryKind::Configuration as u8;
         self.0.table.chunks_exact(ROW_BYTES).any(|row| Row::read(row).kind == configuration)

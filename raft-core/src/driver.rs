@@ -204,6 +204,7 @@ pub struct Driver<L, T, S, M: StateMachine> {
     effects: Vec<Effect>,
     max_batch_bytes: usize,
     max_entry_bytes: usize,
+    /// The configuration last passed to the transport.
     transport_configuration: Option<Arc<Configuration>>,
     transport_cluster_id: Option<ClusterId>,
     /// The last indexes of the two newest snapshots, newest first.

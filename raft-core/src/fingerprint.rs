@@ -31,7 +31,6 @@ pub(crate) trait IdMapping {
     }
 }
 
-/// The identity [`IdMapping`], which leaves all ids unchanged.
 pub(crate) struct IdentityMapping;
 
 impl IdMapping for IdentityMapping {}
@@ -41,7 +40,6 @@ impl IdMapping for IdentityMapping {}
 pub(crate) struct TimeContext {
     pub(crate) now: Time,
     pub(crate) election_timeout: Duration,
-    /// The duration of a lease.
     pub(crate) lease: Duration,
 }
 
@@ -120,7 +118,6 @@ impl<'a> Mixer<'a> {
         self.option(voted_for, Self::node);
     }
 
-    /// Adds a value that may be absent.
     pub(crate) fn option<T>(&mut self, value: Option<T>, mix: impl FnOnce(&mut Self, T)) {
         self.flag(value.is_some());
         if let Some(value) = value {

@@ -184,6 +184,7 @@ pub fn force_new_cluster(
         append: configuration_block(&single_voter, entry).into(),
         ..Write::default()
     };
+    // `dropped` looks one configuration further back, because the survivor's may be uncommitted.
     let report = Report {
         survivor,
         dropped: other_members(id, newest_first.iter().take(member_position + 2)),

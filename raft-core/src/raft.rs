@@ -225,7 +225,6 @@ impl Raft {
         self.evict_cache();
     }
 
-    /// Removes old entries from the cache, so that the node can reuse their memory.
     fn evict_cache(&mut self) {
         let Server { cache, options, writes, applying, .. } = &mut self.server;
         let (durable, mut unneeded) = (writes.durable_last(), applying.emitted());

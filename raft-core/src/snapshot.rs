@@ -120,7 +120,7 @@ pub trait ChunkSource: Send {
     /// Returns the bytes of chunk `number`. [`SnapshotInfo::chunk_range`] determines the length of the chunk.
     ///
     /// # Errors
-    /// The file is missing or damaged, or the store has closed it to free disk space. The transfer fails.
+    /// The file is missing or corrupt, or the store has closed it to free disk space. The transfer fails.
     fn read_chunk(&mut self, number: u64) -> io::Result<Bytes>;
 }
 

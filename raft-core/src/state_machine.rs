@@ -45,9 +45,9 @@ pub trait StateMachine: Send + 'static {
     /// microsecond. Between two polls of the network, the node applies entries only up to a fixed total cost,
     /// so that heartbeats are not delayed.
     ///
-    /// This method may be called before earlier entries are applied. If those could make this entry slower, count at
-    /// least 1 per value or range that it reads, with a minimum total of 2. The node then re-estimates the cost, unless
-    /// the earlier entries are few and short.
+    /// This method may be called before earlier entries are applied. If they could make this entry slower, return at
+    /// least 1 for each value or range that it reads, and at least 2 in total. A cost above 1 makes the node estimate
+    /// again, unless the earlier entries are few and short.
     ///
     /// The node applies an entry that costs at least [`LONG_COST`] on a background thread. During that time
     /// the node still sends heartbeats and replicates entries, but later entries wait. Reads wait too, unless

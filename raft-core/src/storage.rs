@@ -18,7 +18,7 @@
 //! 4. To create a new cluster, call `NodeHandle::initialize` on one of its nodes.
 //!
 //! `testing/sim_log/image.rs` shows what each write, read and recovery does to a log in memory. A real store
-//! also needs its own thread, because its methods must not block. The program `kvd` always uses raft-log.
+//! also needs its own thread, because its methods must not block. The `kvd` binary always uses raft-log.
 //!
 //! ```
 //! # use std::{error::Error, io, path::Path};
@@ -94,21 +94,21 @@ pub struct Write {
     pub truncate_from: Option<LogIndex>,
     /// New entries, which are contiguous and start after the last entry of the log.
     pub append: Blocks,
-    /// Intact copies of entries that are damaged in this log, with the same index and term. These copies
-    /// replace the damaged bytes and change nothing else.
+    /// Repairs: intact copies of entries that are corrupt in this log, with the same index and term. They replace the
+    /// corrupt bytes and change nothing else.
     pub fill: Blocks,
 }
 
 /// A request for entries that the node no longer has in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ReadRequest {
-    /// The id of the request. The answer contains the same id.
+    /// The id of the request. The response contains the same id.
     pub id: u64,
     /// The first requested entry.
     pub from: LogIndex,
     /// The last requested entry (inclusive).
     pub through: LogIndex,
-    /// The size limit of the answer in encoded bytes. The store omits the first block that would exceed the
+    /// The size limit of the response in encoded bytes. The store omits the first block that would exceed the
     /// limit and all later ones, but always returns at least one entry.
     pub max_bytes: usize,
 }
@@ -122,9 +122,9 @@ pub enum ReadFailure {
         /// The first entry that the log still contains.
         first: LogIndex,
     },
-    /// The entry at `index` is damaged.
+    /// The entry at `index` is corrupt.
     Damaged {
-        /// The first damaged entry.
+        /// The first corrupt entry.
         index: LogIndex,
         /// States where the entry is, what was found and what was expected.
         reason: StoreError,
@@ -136,7 +136,7 @@ pub enum ReadFailure {
 pub enum LogEvent {
     /// This write and all writes before it are durable.
     Durable(WriteId),
-    /// The answer to a [`ReadRequest`].
+    /// The response to a [`ReadRequest`].
     Read {
         /// The id of the request.
         id: u64,
@@ -163,7 +163,7 @@ pub enum LogEvent {
 /// If a rule is broken, the node does not start, and [`StartError`](crate::StartError) names the reason.
 ///
 /// # A lost snapshot
-/// If the newest snapshot is damaged or missing, there can be a gap between the remaining snapshot and the
+/// If the newest snapshot is corrupt or missing, there can be a gap between the remaining snapshot and the
 /// start of the log (`base`). The node still starts and votes, and waits for a snapshot from the leader. Do
 /// not start a node in this state if it is the only member, because no leader can send it a snapshot. The
 /// node cannot detect this case itself, because it may have lost its configuration too.
@@ -180,7 +180,7 @@ pub struct Recovered {
     /// The configurations among the entries after `base`, with the indexes of their entries, in ascending
     /// order.
     pub configurations: Vec<(LogIndex, Configuration)>,
-    /// The indexes of the damaged entries after `base`, in ascending order. The terms of these entries must
+    /// The indexes of the corrupt entries after `base`, in ascending order. The terms of these entries must
     /// still be known, and are part of `runs`.
     pub damaged: Vec<LogIndex>,
     /// The last entry that this node may have acknowledged. This entry can be after `last` if the end of the
@@ -249,11 +249,11 @@ pub enum VoteFloor {
 ///   a write only when that write and all earlier ones would survive a power failure. One sync can cover many
 ///   writes.
 /// * **Hard state first.** The hard state of a write is durable before any of its entries.
-/// * **Damage** to durable entries does not stop the store. The store reports damaged entries when it is
-///   opened, and when they are read. Damaged entries keep their index and term, and the entries after them
+/// * **Corruption** of durable entries does not stop the store. The store reports corrupt entries when it is
+///   opened, and when they are read. Corrupt entries keep their index and term, and the entries after them
 ///   stay in the log.
-/// * **Fills** (`Write::fill`) replace the bytes of damaged entries and change nothing else. Fills become
-///   durable like all writes. Once a fill is durable, the store no longer reports its entries as damaged. A
+/// * **Fills** (`Write::fill`) replace the bytes of corrupt entries and change nothing else. Fills become
+///   durable like all writes. Once a fill is durable, the store no longer reports its entries as corrupt. A
 ///   fill can also contain entries that are intact or already removed. The store ignores such entries.
 /// * **Crashes.** After a crash, the log contains every durable write. The log can also contain writes that
 ///   were not durable yet. If one of these writes is lost, all writes after it are lost as well. The last
@@ -265,7 +265,7 @@ pub enum VoteFloor {
 ///   no additional space. So a write of only the hard state succeeds on a full disk, unless an earlier write
 ///   is waiting for space. A store can also be opened on a full disk. If a sync fails because the disk is
 ///   full, the store may sync again, but only after it has written all unsynced bytes again.
-/// * **Reads** return durable entries with verified payloads. The answer contains all requested entries that
+/// * **Reads** return durable entries with verified payloads. The response contains all requested entries that
 ///   the log has, up to the limit `max_bytes`. The first entry can exceed `max_bytes`. A read during a
 ///   truncation can return removed entries. The caller detects them by comparing their terms with its log in
 ///   memory.
@@ -320,7 +320,7 @@ pub enum SnapshotEvent {
 ///   digest.
 /// * **Retention.** The store keeps the newest two snapshots. The store removes the older of the two only
 ///   after it has published a third, or to make room for a third on a full disk.
-/// * **Errors** never remove a published snapshot. If the store finds a damaged snapshot when it is opened,
+/// * **Errors** never remove a published snapshot. If the store finds a corrupt snapshot when it is opened,
 ///   it renames and reports this snapshot, and never loads it.
 /// * No method waits for a disk. Only the returned sources, sinks and readers wait for the disk, on the
 ///   thread that uses them.
@@ -331,7 +331,7 @@ pub trait SnapshotStore {
     /// Writes, verifies and publishes `view` in the background. The store then reports
     /// [`SnapshotEvent::Created`] or [`SnapshotEvent::Failed`]. The store writes one snapshot at a time. If
     /// the newest stored snapshot also ends at `meta.last`, the store replaces that snapshot. The driver uses
-    /// this replacement to repair a damaged snapshot.
+    /// this replacement to repair a corrupt snapshot.
     fn create(&mut self, meta: SnapshotMeta, view: Box<dyn SnapshotView>);
 
     /// Returns the newest published snapshot, for a transfer to a peer. The source opens the file when it is

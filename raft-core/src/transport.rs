@@ -51,8 +51,8 @@ pub enum TransportEvent {
         /// The peer whose process has probably ended.
         peer: NodeId,
     },
-    /// A member of a cluster has connected, and its handshake names this node's id as the receiver. This node
-    /// belongs to no cluster yet, so it joins the member's cluster.
+    /// A cluster member has connected with a handshake addressed to this node. This node belongs to no cluster yet, so
+    /// it joins the member's cluster.
     Greeted {
         /// The cluster of the member.
         cluster_id: ClusterId,

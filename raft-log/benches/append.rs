@@ -101,7 +101,7 @@ fn raw_disk(directory: &Path, bytes: usize) -> Variant {
     let dir = tempfile::tempdir_in(directory).expect("a directory to write to");
     let file = File::create_new(dir.path().join("floor")).expect("a fresh file");
     for offset in (0..SEGMENT_BYTES).step_by(1 << 20) {
-        file.write_all_at(&vec![0; 1 << 20], offset).expect("room on the disk");
+        file.write_all_at(&vec![0; 1 << 20], offset).expect("free disk space");
     }
     file.sync_all().expect("a disk that works");
     let pages = vec![0x5A; bytes];
@@ -111,7 +111,7 @@ fn raw_disk(directory: &Path, bytes: usize) -> Variant {
         let (started, mut writes) = (Instant::now(), 0);
         while started.elapsed() < ROUND_DURATION {
             offset = if offset + 2 * bytes as u64 > SEGMENT_BYTES { 0 } else { offset + bytes as u64 };
-            file.write_all_at(&pages, offset).expect("room in the file");
+            file.write_all_at(&pages, offset).expect("space in the file");
             file.sync_data().expect("a disk that works");
             writes += 1;
         }
@@ -182,6 +182,7 @@ fn main() {
         directory.display()
     );
     for entries in [1, 16, 256] {
+        // The encoded size of a batch: the batch and block headers, plus a table row and a payload per entry.
         let batch = 72 + 36 + entries * (12 + ENTRY_BYTES);
         let bytes = batch.next_multiple_of(4096);
         let entries = entries as u64;

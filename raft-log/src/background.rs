@@ -6,7 +6,7 @@
 //!
 //! The log tries to keep a spare file ready at all times, see [`spare`](crate::spare). If the disk has no
 //! space for this file, the log reports [`LogEvent::Full`] and continues to write to the current segment. The
-//! log tries again to create the file after a pause, and after each removal of a segment. If the current
+//! log tries again to create the file after a delay, and after each removal of a segment. If the current
 //! segment becomes full as well, the log continues with short segments, see [`Reserve`]. If those do not fit
 //! either, writes wait in the queue. On a copy-on-write file system, even overwriting a file needs new space,
 //! so a full disk can block any write.
@@ -37,7 +37,7 @@ use crate::segment::Segment;
 use crate::spare::Spare;
 use crate::stats::LogStats;
 
-/// The pause between two attempts to write to a full disk.
+/// The delay between two attempts to write to a full disk.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The maximum number of compacted segment files that the log keeps for reuse.
@@ -80,19 +80,20 @@ struct PendingWork<F: Fs> {
     /// Segments to remove, oldest first.
     to_remove: VecDeque<Arc<Segment<F>>>,
     spare: NextAttempt,
-    /// Whether the reserve was set since the last `free_reserve`. Compaction does not set this flag, because a snapshot
-    /// is deleted at the same time, and its space briefly shows as neither reusable nor free.
+    /// Whether the reserve has been set since the last `free_reserve` call. Compaction does not trigger that call: it
+    /// coincides with the deletion of a snapshot, whose space briefly shows as neither reusable nor free.
     has_new_reserve: bool,
     /// The error from a failed removal of a segment. The writer picks it up in `check` and reports it.
     failure: Option<IoFailure>,
     is_closed: bool,
 }
 
+/// When to work on the spare file next.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NextAttempt {
     /// The spare file is missing or too short.
     Now,
-    /// The disk is full, so the next attempt to create the spare file comes after a pause.
+    /// The disk is full, so retry after `RETRY_DELAY`.
     AfterDelay,
     /// No attempt is scheduled: the spare file is complete, or creating it failed with an error other than a
     /// full disk.
@@ -278,7 +279,8 @@ impl<F: Fs> Background<F> {
         Ok(())
     }
 
-    /// Whether at least `required(n)` bytes are free, where `n` is `reserve` minus the reusable bytes.
+    /// Whether at least `required(n)` bytes are free, where `n` is the part of `reserve` that reusable files do not
+    /// cover.
     fn has_free_space(&self, reserve: u64, required: impl Fn(u64) -> u64) -> Result<bool, IoFailure> {
         let directory = &self.0.directory;
         if directory.available()? >= required(reserve) {

@@ -2,7 +2,7 @@
 //! without blocks, and a *fill* is a batch that repairs corrupt entries.
 //!
 //! ```text
-//!  0 magic "RLB1"          4 header CRC-32 u32 (over the place and bytes 8..72, XOR the salt)
+//!  0 magic "RLB1"          4 header CRC-32 u32 (over the location and bytes 8..72, XOR the salt)
 //!  8 sequence u64          counts the batches of a log from 1, across segments
 //! 16 durable u64           the watermark: the last batch that was durable when this one was encoded
 //! 24 base term u64        32 base index u64      the entry before the first one of the batch. A fill or a
@@ -18,11 +18,11 @@
 //!    zeros to a whole page
 //! ```
 //!
-//! The *place* of a batch consists of the node id, the segment number and the offset. These values are inputs
+//! The *location* of a batch consists of the node id, the segment number and the offset. These values are inputs
 //! to the header checksum, but are not stored in the batch. So the log never accepts a batch that was written
 //! for another node, file or offset. Such a batch can come from a misdirected write or a copied file.
 //!
-//! Recovery searches every page for headers, including payload pages. To stop a client that guesses the place from
+//! Recovery searches every page for headers, including payload pages. To stop a client that guesses the location from
 //! forging a header, the checksum includes the *salt*, a random per-segment number that never leaves the node.
 //!
 //! Invariant (chain): a batch contains the header checksum of the batch before it. When recovery discards an
@@ -330,9 +330,8 @@ fn distance(from: EntryId, to: EntryId) -> Option<(u16, u32)> {
 }
 
 impl BatchHeader {
-    /// Whether this header proves two facts. First, `entry` was in the log when the batch was written.
-    /// Second, all entries after `entry`, up to and including `self.base`, have the term `self.base.term`.
-    /// Recovery uses this method to find the terms of corrupt entries.
+    /// Whether this header proves that `entry` was in the log when the batch was written, and that all later entries
+    /// through `self.base` have the term `self.base.term`. Recovery uses this to find the terms of corrupt entries.
     pub(crate) fn has_one_term_after(&self, entry: EntryId) -> bool {
         entry.index < self.base.index
             && (entry.term == self.base.term || distance(entry, self.base) == Some(self.prev_term_distance))

@@ -87,7 +87,7 @@ impl IoFailure {
     }
 }
 
-/// Durable entries whose bytes have changed since they were written.
+/// Corruption of durable entries: their bytes have changed since they were written.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{}, offset {offset}: corruption starts at entry {index}: {fault}", path.display())]
 pub struct Damage {

@@ -191,7 +191,7 @@ fn read_segments<F: Fs>(
 }
 
 impl<F: Fs> Inspection<F> {
-    /// Reads contiguous segments. `includes_last_segment` is true if they are the last segments of the log.
+    /// Reads a contiguous run of segments.
     fn read(
         &mut self,
         directory: &Directory<ReadOnly<F>>,
@@ -272,8 +272,8 @@ impl<F: Fs> Part<F> {
 }
 
 /// Skips past the corruption in `error`, to the next intact batch header or the next segment. Pops the skipped segments
-/// and returns the offset at which to resume. Unless `error` is `OpenError::Damaged`, reading cannot resume and
-/// `segments` is emptied.
+/// and returns the offset at which to resume. Reading resumes only after `OpenError::Damaged`; otherwise `segments` is
+/// emptied.
 fn skip_corruption<F: Fs>(
     segments: &mut VecDeque<Arc<Segment<F>>>,
     error: Option<&OpenError>,

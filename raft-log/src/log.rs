@@ -46,7 +46,7 @@ impl<F: Fs> SegmentedLog<F> {
     /// `true` if writes are left. The caller then calls `step` again.
     ///
     /// If the disk is full, writes wait, and `step` returns `false`. The caller then calls `step` again after
-    /// a pause.
+    /// a delay.
     pub fn step(&mut self) -> bool {
         if let Err(error) = self.write() {
             self.poison(error);
@@ -58,7 +58,6 @@ impl<F: Fs> SegmentedLog<F> {
         !self.writes.is_empty() && !self.is_waiting_for_space()
     }
 
-    /// Whether writes are waiting for disk space.
     pub(crate) fn is_waiting_for_space(&self) -> bool {
         !self.poisoned && self.writer.is_waiting_for_space()
     }
@@ -90,7 +89,7 @@ impl<F: Fs> SegmentedLog<F> {
 
     /// Removes a compacted segment. If there is none, writes a part of the file for the next segment. Returns
     /// `false` if nothing is left to do, or if the disk is full. Disk space may become free later, so call
-    /// this again after a pause even if it returns `false`.
+    /// this again after a delay even if it returns `false`.
     ///
     /// [`LogThread`](crate::LogThread) calls this on a separate thread. Without these calls, the log never
     /// removes compacted segments. The log must also create each new segment on demand, which delays the

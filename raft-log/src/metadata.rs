@@ -2,7 +2,7 @@
 //! values, because a node cannot get a lost vote back from other nodes.
 //!
 //! ```text
-//! file  slot 0 | slot 1 | slot 2 | slot 3           one stamped page each (see `page`)
+//! file  slot 0 | slot 1 | slot 2 | slot 3           one checksummed page each (see `page`)
 //! slot  12 slot number u32 | 16 generation u64 | 24 node id u64 | 32 current term u64
 //!       40 voted for u64 (0: no vote) | 48 cluster id known u64 (0 or 1) | 56 cluster id u128 | zeros
 //! ```
@@ -160,7 +160,7 @@ impl<F: Fs> Metadata<F> {
         Ok(!repairs.0.is_empty())
     }
 
-    /// Makes `hard_state` durable. Each call takes [`SYNCS_PER_STORE`] syncs.
+    /// Makes `hard_state` durable. Each call takes [`SYNCS_PER_STORE`] fsyncs.
     pub(crate) fn store(&mut self, hard_state: HardState) -> Result<(), IoFailure> {
         let next = Slot { generation: self.newest.generation + 1, hard_state, ..self.newest };
         let [first, second] = next.slot_numbers();

@@ -142,8 +142,8 @@ pub fn open<F: Fs>(
         runs: writer.span.runs().to_vec(),
         configurations,
         damaged,
-        // Recovery succeeds only if it knows the index and term of every entry, even a corrupt one. So the
-        // node can decide its votes by its last entry, as usual.
+        // Recovery succeeds only if it knows the index and term of every entry, even a corrupt one. So the node can
+        // compare a candidate's log with its own last entry, as usual.
         floor: VoteFloor::LastEntry,
     };
     writer.stats.bytes_recovered.add(writer.durable.bytes_from(floor.index.next()));
@@ -232,7 +232,7 @@ impl<F: Fs> Changes<'_, F> {
         Ok((writer, report))
     }
 
-    /// Removes unfinished files. If the last segment was never used, turns it back into the spare file (the
+    /// Removes temporary files. If the last segment was never used, turns it back into the spare file (the
     /// preallocated file for the next segment). The log cannot keep that segment as it is: if an earlier fsync
     /// of the directory failed, the segment's name may not be durable.
     fn remove_leftovers(&self, recovery: &Recovery<F>) -> Result<(), IoFailure> {

@@ -61,7 +61,6 @@ impl Default for LogOptions {
 }
 
 impl LogOptions {
-    /// The normal length of a segment in bytes.
     pub(crate) fn normal_segment_length(&self) -> u64 {
         page_multiple(self.segment_bytes).max(min_capacity(PAGE as u64))
     }

@@ -1,10 +1,10 @@
-//! The page, which is the unit of all writes in this crate. A *stamped* page has a magic number, a version
-//! and a checksum. The header of a segment is a stamped page, and so is each metadata slot.
+//! The page, which is the unit of all writes in this crate. Segment headers and metadata slots each occupy one page,
+//! with a magic number, a version and a checksum:
 //!
 //! ```text
 //! 0 magic 8 bytes | 8 format version u32 | 12 … contents, by page kind … | 4092 CRC-32 u32 of bytes 0..4092
 //! ```
-//! Magic number, version and checksum have the same offsets in every format version. So an old program can
+//! Magic number, version and checksum have the same offsets in every format version. So an old binary can
 //! distinguish a page in a newer format from a corrupt one. The checksum is at the end of the page, so that
 //! the check fails if a crash left only some sectors of the page written.
 

@@ -28,15 +28,15 @@ impl<F: Fs> Clone for LogReader<F> {
     }
 }
 
-/// The blocks that a read has found so far, and the remaining byte budget (`remaining`).
+/// The blocks that a read has collected so far, and its remaining byte budget.
 struct Response {
     blocks: Vec<Block>,
     remaining: usize,
 }
 
 impl Response {
-    /// Adds `block` if it fits. Otherwise, if the answer is still empty, adds a prefix of the block. Returns
-    /// `false` if the answer is full.
+    /// Adds `block` if it fits. Otherwise, if the response is still empty, adds a prefix of the block. Returns `false`
+    /// if the response is full.
     fn push(&mut self, block: Block) -> bool {
         let bytes = block.encoded_bytes();
         if bytes <= self.remaining {
@@ -106,7 +106,7 @@ impl<F: Fs> LogReader<F> {
         }
     }
 
-    /// Adds the entries `from..=through` of one batch. Returns `false` once the answer is full. An error
+    /// Adds the entries `from..=through` of one batch. Returns `false` once the response is full. An error
     /// names the first entry that could not be added.
     fn read_batch(
         &self,

@@ -1,7 +1,7 @@
 //! Reads the files of a log and decides which contents are valid. This module writes nothing.
 //!
 //! Recovery follows the chain of batches from the first segment to the end of the log. If a batch cannot be
-//! read, the *watermark* decides whether the batch is corrupt (corrupted after it was durable) or torn
+//! read, the *watermark* decides whether the batch is corrupt (changed after it was durable) or torn
 //! (incompletely written before a crash). The watermark is the sequence number of the last batch that is
 //! known to be durable. Each batch header contains a watermark, and recovery uses the highest one that it
 //! finds in the whole log.
@@ -79,7 +79,6 @@ pub(crate) struct Recovery<F: Fs> {
     /// (a later truncation may close it). A node treats everything before its log as committed, but the lost entries may
     /// not be.
     lost_start: Option<Damage>,
-    /// Header of the last batch.
     pub(crate) last_header: Option<BatchHeader>,
     /// Offset of the next batch in the segment that recovery is reading. After recovery, the offset is in the
     /// last segment.
@@ -379,7 +378,7 @@ impl<F: Fs> Recovery<F> {
         self.span.append(&[TermRun { first, term: base.term }], base);
         self.corrupt.extend((first.0..=base.index.0).map(LogIndex));
         let segment = self.segments.iter().find(|segment| segment.path == lost.path);
-        let segment = segment.expect("the damage is in one of these segments").sequence;
+        let segment = segment.expect("the corruption is in one of these segments").sequence;
         // Point the index at the corrupt batch, so that a read of these entries reports the corruption.
         let position = Position { first, last: base.index, segment, offset: lost.offset, table_bytes: 0 };
         let change = Change { kind: BatchKind::Append, base: last.index, position: Some(position) };

@@ -1,7 +1,7 @@
 //! A segment: a file of fixed length with a header page and batches.
 //!
 //! ```text
-//! page 0   stamped page (see `page`): 16 sequence u64 | 24 node id u64 | 32 length of the file u64
+//! page 0   header page (see `page`): 16 sequence u64 | 24 node id u64 | 32 length of the file u64
 //!          40 salt u32 (see `batch`)
 //! page 1…  batches, each on whole pages (see `batch`)
 //!          unused pages to the end of the file: zeros, or old bytes without meaning
@@ -191,6 +191,7 @@ impl<F: Fs> Segment<F> {
         let written = match *is_direct {
             true => match direct.map(|direct| direct.write_all_at(pages, offset)) {
                 None => self.file.write_direct_at(pages, offset),
+                // The file system rejected the direct write, so fall back to the page cache.
                 Some(Err(error)) if error.kind() == io::ErrorKind::InvalidInput => {
                     self.file.write_all_at(pages, offset)
                 }

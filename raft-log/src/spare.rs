@@ -35,7 +35,7 @@ pub(crate) struct Spare<F: Fs> {
 }
 
 impl<F: Fs> Spare<F> {
-    /// Opens the spare file if it exists, or creates an empty one. Shortens the file to `max_length`, because an
+    /// Opens the spare file if it exists, or creates an empty one. Truncates the file to `max_length`, because an
     /// earlier process may have used larger segments, and on tmpfs the excess takes memory.
     pub(crate) fn open(directory: &Directory<F>, max_length: u64) -> Result<Self, IoFailure> {
         let file = directory.open_or_create(directory.spare_path())?;

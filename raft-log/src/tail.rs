@@ -105,8 +105,8 @@ impl<F: Fs> Tail<F> {
     /// the disk is full and the batch must wait.
     pub(crate) fn buffer_batch(&mut self, draft: &Draft) -> Result<bool, IoFailure> {
         let bytes = draft.disk_bytes();
-        // `open` may have to reset the log on a full disk, so an empty reset batch may use the reserved pages, leaving
-        // one for the seal.
+        // `open` may have to reset the log on a full disk, so an empty reset batch may use the pages reserved at the
+        // end of the segment, except one for the seal.
         let is_reset = draft.kind == BatchKind::Reset && draft.blocks.is_empty();
         let reserved = if is_reset { 1 } else { RESERVED_PAGES };
         if !self.fits(bytes, reserved) && !self.rotate(bytes)? {

@@ -141,7 +141,7 @@ impl Drop for LogThread {
     }
 }
 
-/// The loop of the writer thread: runs group commits until the channel is closed and empty.
+/// Runs group commits until the channel is closed and empty.
 fn run_writer<F: Fs>(mut log: SegmentedLog<F>, queue: &Receiver<Command>) {
     while wait_for_command(&mut log, queue) {
         loop {

@@ -102,6 +102,7 @@ impl<F: Fs> Writer<F> {
         }
         while let Some(draft) = self.group.drafts.front() {
             if !self.tail.buffer_batch(draft)? {
+                // The disk is full. Writes whose batches were already synced can still be reported.
                 if !self.tail.is_durable() {
                     return Ok(None);
                 }
@@ -177,7 +178,6 @@ impl<F: Fs> Writer<F> {
         self.begin_batch(BatchKind::Reset, base);
     }
 
-    /// Starts a new batch.
     fn begin_batch(&mut self, kind: BatchKind, base: EntryId) {
         self.group.bytes += PAGE;
         let prev_term_end = self.span.prev_term_end(base);

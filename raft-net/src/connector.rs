@@ -92,9 +92,9 @@ impl Accepted {
     }
 }
 
-/// Whether the remote end (the *caller*) is authorized to use this node. If access requires a TLS
-/// certificate, the TLS handshake decides it. The handshake runs during the first read, so check access only
-/// after reading from the stream.
+/// Whether the remote end is authorized to use this node. The default value grants access. If access requires a TLS
+/// certificate, the TLS handshake decides it. The handshake runs during the first read, so check access only after
+/// reading from the stream.
 #[derive(Clone, Debug, Default)]
 pub struct Access(Option<Arc<AccessState>>);
 
@@ -195,7 +195,7 @@ pub trait Listener: Send + 'static {
     /// Waits for the next stream. Cancel-safe: if the future is dropped, no stream is lost.
     ///
     /// # Errors
-    /// The operating system's error, for example too many open files. The caller retries after a pause.
+    /// The operating system's error, for example too many open files. The caller retries after a delay.
     async fn accept(&mut self) -> io::Result<Accepted>;
 }
 

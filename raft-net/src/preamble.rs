@@ -11,7 +11,6 @@ use std::fmt;
 /// Length of a preamble, in bytes.
 pub const PREAMBLE_BYTES: usize = 4;
 
-/// The position of the version in a preamble.
 const VERSION_OFFSET: usize = 3;
 
 /// A protocol whose messages are sent in [frames](crate::frame).

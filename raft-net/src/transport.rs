@@ -5,7 +5,8 @@
 //!         ▲                                          ├─ handshake ─ framed_stream ─ connector ─ TCP
 //!         └─events── incoming ◄──────────────────────┘                 (one task per incoming connection)
 //! ```
-//! `shared` holds the state that these tasks have in common: known nodes, connections, snapshot transfers.
+//! A *lane* is a separate connection to a peer for one class of traffic. `shared` holds the state that the tasks have
+//! in common: known nodes, connections and snapshot transfers.
 
 mod backoff;
 mod cancellation;

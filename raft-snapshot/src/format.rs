@@ -53,7 +53,7 @@ impl Preamble {
         put_checksum(&mut out[start..], 44);
     }
 
-    /// Decodes a preamble. `max_state_version` is the newest state version that this program supports.
+    /// Decodes a preamble, and rejects a state version above `max_state_version`.
     pub(crate) fn decode(bytes: &[u8; PREAMBLE_BYTES], max_state_version: u32) -> Result<Self, Flaw> {
         check_magic(bytes, 0, 0, MAGIC)?;
         check_checksum(bytes, 44).map_err(checksum_error(Part::Preamble, 0))?;

@@ -117,8 +117,7 @@ pub struct Findings<F: Fs> {
     options: Options,
     names: Vec<Name>,
     latest: Option<Verified<F::File>>,
-    /// The id of the last entry of each snapshot, in ascending order, up to and including the newest intact
-    /// snapshot.
+    /// The last entry of each published snapshot, in ascending order, ending with the newest intact snapshot.
     published: Vec<EntryId>,
     damaged: Vec<Damaged>,
 }

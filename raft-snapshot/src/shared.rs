@@ -56,7 +56,6 @@ impl<F: Fs> Shared<F> {
         last.index > latest.index && last.term >= latest.term
     }
 
-    /// Makes `snapshot` the newest published one.
     pub(crate) fn set_latest(&self, snapshot: Arc<Verified<F::File>>) {
         *lock(&self.latest) = Some(snapshot);
     }

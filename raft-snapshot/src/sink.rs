@@ -241,7 +241,6 @@ fn all_chunks(info: &SnapshotInfo) -> ChunkSet {
     all
 }
 
-/// Checks that an offer's chunk size and chunk count are in range.
 fn check_offer_limits(info: &SnapshotInfo) -> Result<(), TransferError> {
     let check_range = |field, found: u64, least: u64, greatest: u64| match (least..=greatest).contains(&found)
     {
@@ -260,7 +259,6 @@ fn check_complete(info: &SnapshotInfo, present: &ChunkSet) -> Result<(), Transfe
     }
 }
 
-/// Checks that the received file and its metadata match the offer.
 fn check_matches_offer(offered: &SnapshotInfo, found: &SnapshotInfo) -> Result<(), Flaw> {
     if found.digest != offered.digest {
         return Err(Flaw::Digest { found: found.digest, expected: offered.digest });

@@ -35,7 +35,6 @@ use crate::scan::Verified;
 use crate::shared::Shared;
 use crate::writer::FileWriter;
 
-/// Number of published snapshots that the store keeps.
 const RETAINED_SNAPSHOTS: usize = 2;
 
 /// A job for the worker.
@@ -116,6 +115,7 @@ impl<F: Fs> Worker<F> {
         self.remove_obsolete_files();
         let had_parts = self.remove_parts_through(meta.last);
         let mut written = self.write(&part, meta, &*view);
+        // If the disk is full, retry once, provided that some space can be freed.
         if written.as_ref().is_err_and(JobError::is_full) {
             self.shared.directory.remove(&part)?;
             let had_abandoned = self.remove_abandoned_parts();
@@ -233,7 +233,6 @@ impl<F: Fs> Worker<F> {
         !names.is_empty()
     }
 
-    /// Removes all snapshots except the newest `count`.
     fn retain_newest(&mut self, count: usize) -> Result<(), FsError> {
         while self.published.len() > count {
             let directory = &self.shared.directory;

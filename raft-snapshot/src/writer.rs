@@ -50,7 +50,6 @@ pub(crate) struct FileWriter<'a, F> {
     failed: bool,
 }
 
-/// The error for a snapshot whose `SnapshotView` has ignored an earlier write error.
 #[derive(Debug, thiserror::Error)]
 #[error("an earlier write failed, but the state machine's `SnapshotView` ignored the error")]
 struct IgnoredWriteError;
@@ -123,6 +122,7 @@ impl<'a, F: File> FileWriter<'a, F> {
     /// Writes the current page and starts the next one.
     fn write_page(&mut self) -> io::Result<()> {
         page::append_checksum(self.last, self.pages, &mut self.page);
+        // Set in advance, so that the flag stays set if `?` returns early.
         self.failed = true;
         self.file.write_all_at(&self.page, self.offset)?;
         self.failed = false;
@@ -143,7 +143,7 @@ impl<'a, F: File> FileWriter<'a, F> {
         if self.is_throttled {
             self.file.sync_data()?;
         }
-        // On Linux, this also starts writeback of dirty pages, so disk I/O overlaps with encoding the next piece.
+        // On Linux, this also starts writeback of dirty pages, so disk I/O overlaps with encoding the next pages.
         self.file.drop_cache()?;
         self.failed = false;
         let end = Instant::now() + self.interval_start.1.elapsed().min(MAX_PAUSE);

@@ -51,8 +51,7 @@ impl Location {
         std::path::absolute(&dir).with_context(|| format!("directory {}", dir.display()))
     }
 
-    /// Returns ` --dir DIR` if the user gave this option. xtask appends the result to the commands that it
-    /// suggests to the user.
+    /// Returns ` --dir DIR` for use in suggested commands, or an empty string if the option was not given.
     pub(crate) fn dir_flag(&self) -> String {
         self.dir.as_ref().map_or_else(String::new, |dir| format!(" --dir {}", quoted(&dir.to_string_lossy())))
     }
@@ -123,7 +122,6 @@ impl Drop for Lock {
 }
 
 impl Lock {
-    /// The cluster's directory.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
@@ -236,7 +234,6 @@ impl Cluster {
         join_addresses(&self.nodes, |node| &node.peer_address)
     }
 
-    /// Whether the process of any node is running.
     pub(crate) fn any_running(&self) -> bool {
         self.nodes.iter().any(Node::is_running)
     }

@@ -50,7 +50,6 @@ fn listening_inode(table: &str, port: u16) -> Option<u64> {
     })
 }
 
-/// Returns the process that has the socket among its open files.
 fn socket_owner(inode: u64) -> Option<PortOwner> {
     let socket = format!("socket:[{inode}]");
     let pids = fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());

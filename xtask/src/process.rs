@@ -11,7 +11,6 @@ use anyhow::{Context, Result};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
-/// Polling interval.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// One process. The start time distinguishes it from later processes with the same pid.
@@ -33,7 +32,7 @@ struct Stat {
     start_time: u64,
 }
 
-/// The result of [`Process::end`].
+/// The result of `Process::terminate`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StopOutcome {
     /// The process was not running.
@@ -118,7 +117,7 @@ impl Process {
         Ok(StopOutcome::Killed)
     }
 
-    /// Sends SIGKILL and waits until the process has ended. Returns `false` if it was not running.
+    /// Sends SIGKILL and waits until the process has exited. Returns `false` if it was not running.
     ///
     /// # Errors
     /// The same as for [`signal`](Self::signal).

@@ -13,7 +13,7 @@ use rustix::net::{self, AddressFamily, SocketType};
 pub(crate) struct TemporaryDirectory(PathBuf);
 
 impl TemporaryDirectory {
-    /// Creates the directory, with an empty subdirectory named by `subdirectory`.
+    /// Creates the directory, and an empty `subdirectory` in it.
     pub(crate) fn new(name: &str, subdirectory: &str) -> Result<Self> {
         let new = Self(env::temp_dir().join(format!("kvd-{name}-{}", process::id())));
         fs::create_dir_all(new.join(subdirectory))

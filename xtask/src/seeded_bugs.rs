@@ -11,7 +11,7 @@ use std::str::Lines;
 
 pub(crate) use planting::plant;
 
-/// The crates that have seeded bugs.
+/// The crates whose seeded bugs must be detected by the Raft simulator.
 pub(crate) const RAFT_CRATES: [&str; 3] = ["raft-core", "raft-log", "raft-snapshot"];
 
 /// The crates whose seeded bugs must be detected by the full-node simulation.

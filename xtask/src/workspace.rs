@@ -11,7 +11,7 @@ use serde::Deserialize;
 /// The directory of the root manifest.
 pub(crate) fn root() -> &'static Path {
     let xtask = Path::new(env!("CARGO_MANIFEST_DIR"));
-    xtask.parent().expect("xtask lies in the workspace root")
+    xtask.parent().expect("xtask is in the workspace root")
 }
 
 /// Cargo's target directory.

@@ -10,8 +10,8 @@ use crate::protocol::{Answer, Body};
 use crate::response::Response;
 
 impl Client {
-    /// Sends a request to the leader on behalf of `user`. Returns the answer and the reply's tail
-    /// (its raw payload). Only a node of the cluster may send requests for other users.
+    /// Sends a request to the leader on behalf of `user`, and returns the response with its tail (raw payload). Only
+    /// cluster nodes may send requests for other users.
     ///
     /// The store can detect a duplicate write only by its session tag. A write without a tag is therefore not
     /// retried once an attempt may have been applied.

@@ -14,7 +14,6 @@ use crate::command::{Operation, Put, Transaction};
 use crate::error::{Cause, Error, Rejection};
 use crate::response::Response;
 
-/// The pause after a failed renewal.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A guard that renews a lease in the background, created by [`Client::lease`]. Dropping the guard revokes the lease and
@@ -39,7 +38,7 @@ impl Client {
     /// after `ttl`.
     ///
     /// # Errors
-    /// [`Cause::LeaseLost`] if the cluster answers so slowly that the new lease may already have
+    /// [`Cause::LeaseLost`] if the cluster responds so slowly that the new lease may already have
     /// ended. For other errors, see [`Error`].
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
         let mut countdown = Countdown::start(ttl);
@@ -147,7 +146,6 @@ impl Lease {
         }
     }
 
-    /// The error that operations return once the lease is lost.
     pub(crate) const fn lost_error(&self) -> Error {
         Error::NotApplied(Cause::LeaseLost { lease: self.id })
     }

@@ -69,7 +69,7 @@ impl Client {
     /// Lists all leases, in ascending order of their ids.
     ///
     /// # Errors
-    /// [`Error::NotApplied`]: no leader answered in time.
+    /// [`Error::NotApplied`]: no leader responded in time.
     pub async fn leases(&self) -> Result<Vec<LeaseStatus>, Error> {
         let decode = |answer, tail: Bytes| match answer {
             Answer::Leases => decode_head::<Vec<LeaseStatus>>(&tail).map_err(Problem::Head),

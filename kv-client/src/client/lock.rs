@@ -25,7 +25,7 @@ use crate::command::{
 use crate::error::{Cause, Error, Rejection};
 use crate::response::{ReadOptions, Response};
 
-/// The pause before a candidate retries, and before a holder starts to watch its key.
+/// The delay before a candidate retries. A new holder also waits this long before watching its key.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The maximum number of attempts to take a lock, if the candidate's lease keeps expiring. Once the process
@@ -170,7 +170,6 @@ impl Client {
     }
 }
 
-/// Returns the key of the candidate with this lease.
 fn candidate_key(name: &[u8], lease: u64) -> Vec<u8> {
     [name, format!("/{lease:x}").as_bytes()].concat()
 }
@@ -233,6 +232,7 @@ async fn candidates(
             (Some(last), Search::Oldest) if page.more && records.len() < count => {
                 query.bounds.least_create = last + 1;
             }
+            // Stop at revision 1, because a bound of 0 would mean no bound.
             (Some(last @ 2..), Search::AtOrBefore(_)) if page.more && records.len() < count => {
                 query.bounds.most_create = last - 1;
             }

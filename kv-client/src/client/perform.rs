@@ -25,7 +25,6 @@ pub(super) const HEDGE_DELAY: Duration = Duration::from_millis(100);
 /// For writes this large, checking who the leader is costs less than uploading to the wrong node.
 const LARGE_WRITE_BYTES: usize = 64 * 1024;
 
-/// One attempt of a call.
 struct Attempt {
     node: Arc<Node>,
     /// True if `node` is already serving this client's requests, false if the leader search is only trying it.
@@ -147,7 +146,7 @@ impl Client {
             }
             return Err(attempts.refusal_error(failure));
         }
-        // The attempt may have been extended up to the call's deadline. If that has passed, use it as the limit.
+        // The attempt may have been extended up to the call's deadline, so use that deadline if it has passed.
         let deadline = if attempts.deadline.is_expired() { attempts.deadline } else { *deadline };
         let error = attempts.record_failure(&failure, deadline).then(|| self.deadline_error(attempts));
         if error.is_none() && attempts.maybe_applied && (attempts.at_most_once || !is_repeatable(body)) {
@@ -285,7 +284,6 @@ impl Client {
         }
     }
 
-    /// Returns the error for a call that has reached its deadline.
     pub(super) fn deadline_error(&self, attempts: &Attempts) -> Error {
         attempts.deadline_error(self.cluster.search_error())
     }

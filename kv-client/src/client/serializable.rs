@@ -23,7 +23,7 @@ impl Client {
     /// Sends a read to the first endpoint. With
     /// [`Options::serializable_anywhere`](crate::Options::serializable_anywhere), the client also
     /// sends it to the next endpoint after an error, or if a connection or a response is [`HEDGE_DELAY`] late.
-    /// Returns the first answer.
+    /// Returns the first response.
     pub(super) async fn hedged_read<T>(
         &self,
         body: &Body,
@@ -71,8 +71,8 @@ impl Client {
         Err(attempts.deadline_error(None))
     }
 
-    /// Connects immediately, but sends the read only after locking `transfer_lock`. The lock is held while the response may be in
-    /// transit, so that a hedged read does not compete with it for bandwidth.
+    /// Connects immediately, but sends the read only after taking `transfer_lock`. The lock is held while the response
+    /// may be in transit, so that a hedged read does not compete with it for bandwidth.
     async fn read_from_node(
         &self,
         node: &Arc<Node>,
@@ -99,8 +99,7 @@ impl Client {
     }
 }
 
-/// Waits for the first future that completes. Removes this future from the list and returns its
-/// output.
+/// Removes the first future to complete from the list, and returns its output.
 async fn next_completed<F: Future + Unpin>(futures: &mut Vec<F>) -> F::Output {
     poll_fn(|context| {
         let completed =

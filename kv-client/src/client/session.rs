@@ -17,7 +17,7 @@ use crate::command::SessionTag;
 #[derive(Debug)]
 pub(super) struct Session {
     id: u64,
-    /// The window size: how many consecutive sequence numbers can be in use at the same time.
+    /// How many consecutive sequence numbers can be in use at the same time.
     window_size: usize,
     window: Mutex<Window>,
     window_advanced: Notify,
@@ -41,7 +41,6 @@ pub(super) struct SessionWrite {
 }
 
 impl Session {
-    /// Creates the session with this id and a window of `window_size` sequence numbers.
     pub(super) fn new(id: u64, window_size: u64) -> Arc<Self> {
         let window_size = usize::try_from(window_size).unwrap_or(usize::MAX);
         Arc::new(Self { id, window_size, window: Mutex::default(), window_advanced: Notify::new() })

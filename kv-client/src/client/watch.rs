@@ -66,7 +66,7 @@ impl Watch {
 
     /// Starts the watch with the changes of this revision (inclusive). To get all changes after a read, pass
     /// the revision of the read's response plus 1. Call this method before [`next`](Self::next). By default,
-    /// the watch starts after the current revision of the first node that answers.
+    /// the watch starts after the current revision of the first node that responds.
     #[must_use]
     pub const fn since(mut self, revision: u64) -> Self {
         self.query.revision = revision;

@@ -220,7 +220,6 @@ impl Client {
     }
 }
 
-/// Decodes the results of a transaction.
 fn decode_results(
     command: &Command<'_>,
     response: Response<(Outcome, Bytes)>,

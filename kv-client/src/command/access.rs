@@ -84,8 +84,8 @@ impl Permission {
     }
 }
 
-/// A change of the users, of the roles, or of authentication itself. `P` is the type of passwords: clients send a
-/// [`Secret`], and the log contains a [`PasswordHash`].
+/// A change to users, roles or the authentication setting. `P` is the password type: clients send a [`Secret`], and the
+/// log contains a [`PasswordHash`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AccessChange<P = Secret> {
     /// Turns authentication on: clients must log in, and earlier logins become invalid. The user [`ROOT`] must

@@ -9,6 +9,7 @@ use crate::layout::Reader;
 
 const VERSION: u8 = 1;
 
+// Command kinds.
 const OPERATION: u8 = 1;
 const TRANSACTION: u8 = 2;
 const COMPACT: u8 = 3;
@@ -23,6 +24,7 @@ const CHANGE_ACCESS: u8 = 11;
 const SKIP_REVISIONS: u8 = 12;
 const WIDE: u8 = 13;
 
+// Operation kinds.
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
 const APPEND: u8 = 3;
@@ -252,6 +254,7 @@ impl<'a> Command<'a> {
     pub const fn may_take_long(bytes: &[u8]) -> bool {
         match bytes {
             [_, OPERATION, PUT, flags, ..] => *flags & (KEEP_VALUE | WITH_LEASE | PREVIOUS) != 0,
+            // A `keys` tag of 1 means a range.
             [_, OPERATION, DELETE, flags, keys, ..] => *flags != 0 || *keys == 1,
             [_, OPERATION | TRANSACTION | WIDE | REVOKE_LEASE | EXPIRE_LEASES, ..] => true,
             _ => false,

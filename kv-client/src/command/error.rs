@@ -64,7 +64,7 @@ pub enum Field {
     Term,
     /// The deadline of a lease, or the `idle_since` time of `EndSessions`.
     Time,
-    /// A change of the users and roles.
+    /// A change to users or roles.
     Access,
     /// The name of a user or a role.
     Name,

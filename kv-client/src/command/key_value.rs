@@ -114,7 +114,7 @@ pub(super) fn next_record<'a, T>(
 pub struct KeyValues<'a>(Reader<'a>);
 
 impl<'a> KeyValues<'a> {
-    /// Creates an iterator over the records in `tail`.
+    /// Creates an iterator over the records in `tail`, the raw payload of a response.
     #[must_use]
     pub const fn new(tail: &'a [u8]) -> Self {
         Self(Reader::new(tail))

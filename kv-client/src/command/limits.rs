@@ -82,6 +82,7 @@ impl Limits {
         check_limit(Field::Depth, depth, 1, self.depth)?;
         let Transaction { compare, then, or_else } = transaction;
         let mut count = compare.len() + then.len() + or_else.len();
+        // Each list's length is encoded as a `u16`.
         if compare.len().max(then.len()).max(or_else.len()) > u16::MAX.into() {
             check_limit(Field::Operations, count, 0, self.operations.min(u16::MAX.into()))?;
         }

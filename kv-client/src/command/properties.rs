@@ -13,7 +13,7 @@ pub struct Properties<'a> {
     pub writes: bool,
     /// Whether the operation creates its key, and so can make the store larger.
     pub grows: bool,
-    /// Whether the result tells the client about existing values.
+    /// Whether the result reveals existing values to the client.
     pub returns_values: bool,
     /// Whether the new value contains the existing one.
     pub copies_value: bool,

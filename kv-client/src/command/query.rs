@@ -41,10 +41,9 @@ pub struct RangeQuery {
     /// the store.
     #[serde(with = "serde_bytes")]
     pub end: Vec<u8>,
-    /// The page starts after this key, in the requested order. With an empty `after`, the page starts with
-    /// the first key of the range. If `order` sorts by a property other than the key, the page is empty
-    /// unless the key `after` exists. With such an order, read all pages at the same `revision`, so that the
-    /// key cannot disappear between pages.
+    /// The page starts after this key in the requested order, or at the start of the range if empty. When sorting by
+    /// anything but the key, an `after` key that no longer exists yields an empty page, so read all pages at the same
+    /// `revision`.
     #[serde(with = "serde_bytes")]
     pub after: Vec<u8>,
     /// The query reads the state at this revision. The value 0 means the newest revision.

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use crate::stall::MAX_TIMEOUT;
 
-/// The end of a timeout. `timeout` is the original duration, kept for error messages.
+/// When a timeout expires. The original duration is kept for error messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Deadline {
     pub(crate) ends_at: Instant,

@@ -29,9 +29,9 @@ const READ_BYTES: usize = 64 * 1024;
 /// until the driver has sent some bytes.
 const WRITE_AHEAD_BYTES: usize = 256 * 1024;
 
-/// How long a node may send nothing while a reply is outstanding. After this time plus one round trip, the
-/// driver treats the node as failed. A healthy node sends a reply or a keep-alive at least once per
-/// [`SIGN_OF_LIFE`].
+/// How long a node may send nothing while a reply is outstanding. After this time, one round trip and any grace
+/// periods, the driver treats the node as failed. A healthy node sends a reply or a keep-alive at least once per
+/// [`SIGN_OF_LIFE`], the keep-alive interval.
 const KEEPALIVE_TIMEOUT: Duration = SIGN_OF_LIFE.saturating_mul(3);
 
 /// Number of [`SIGN_OF_LIFE`] grace periods allowed during a large transfer, unless another node has become leader. The
@@ -53,7 +53,6 @@ impl Incoming {
         self.decoder.decode(&mut self.buffer).map_err(Problem::Frame)
     }
 
-    /// Grows the buffer if it has no capacity left for the next read.
     pub(super) fn reserve_if_full(&mut self) {
         if self.buffer.capacity() == self.buffer.len() {
             self.buffer.reserve(READ_BYTES);
@@ -72,7 +71,6 @@ pub(super) struct Driver {
     /// A scratch buffer for encoding requests, reused to avoid allocations.
     head: Vec<u8>,
     queue: mpsc::UnboundedReceiver<Call>,
-    /// Requests that were not sent yet.
     unsent: VecDeque<Call>,
     /// Requests that were sent, by their id.
     sent: HashMap<u64, Caller>,
@@ -265,7 +263,7 @@ impl Driver {
         self.sent.values().chain(self.unsent.iter().map(|call| &call.caller))
     }
 
-    /// Calls `fail` on each request that matches `predicate`, passing whether the request was already sent.
+    /// Removes the requests that match `predicate`, and calls `fail` with each one and whether it was already sent.
     fn abandon(&mut self, predicate: impl Fn(&Caller) -> bool, fail: impl Fn(Caller, bool)) {
         for call in mem::take(&mut self.unsent) {
             if predicate(&call.caller) {

@@ -20,7 +20,8 @@ pub(super) const MIN_TRANSFER_BYTES: usize = 32 * 1024;
 /// The longest that a node waits for a request to arrive or for a write to commit.
 const MAX_TRANSFER_TIME: Duration = Duration::from_secs(60);
 
-/// Cap on the 10% by which the node's timeout is shortened, so that its error arrives before the client gives up.
+/// The node's timeout is 10% shorter than the client's, so that its error arrives before the client gives up. This caps
+/// that margin.
 const MAX_MARGIN: Duration = Duration::from_millis(100);
 
 /// The timeouts of one request.

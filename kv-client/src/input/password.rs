@@ -51,7 +51,7 @@ pub fn ask(mut terminal: &File, prompt: &str) -> io::Result<Secret> {
     line(BufReader::new(terminal))
 }
 
-/// A guard that turns the terminal's echo back on when the guard is dropped.
+/// Restores the terminal's echo when dropped.
 struct EchoGuard<'a> {
     terminal: &'a File,
     modes: Termios,

@@ -89,7 +89,7 @@ type Format0Hello = (ProtocolRange, Option<String>);
 /// A hello that only nodes of [`ProtocolRange::FORMAT_0`] accept.
 pub(crate) const FORMAT_0_HELLO: Format0Hello = (ProtocolRange { oldest: 1, newest: 1 }, None);
 
-/// A node's answer to [`ClientHello`].
+/// A node's response to [`ClientHello`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServerHello {
     /// The node accepts the connection.

@@ -124,10 +124,9 @@ pub enum ChangeRefusal {
         voters: u32,
         /// The number of voters that form a majority.
         needed: u32,
-        /// The number of voters that have answered within an election timeout, including the
-        /// leader.
+        /// The number of voters that responded within an election timeout, including the leader.
         reachable: u32,
-        /// The names of the voters that have not answered within an election timeout.
+        /// The names of the voters that did not respond within an election timeout.
         silent: Vec<String>,
     },
     /// The cluster would have too many members.
@@ -166,7 +165,7 @@ pub enum MoveRefusal {
         /// The id of the node.
         id: u64,
     },
-    /// No other voter has answered within an election timeout.
+    /// No other voter responded within an election timeout.
     #[error("the leader has not heard from another voter within an election timeout")]
     NoSuccessor,
     /// Another transfer is in progress.

@@ -31,10 +31,10 @@ pub enum Answer {
     /// The command was applied, now or by an earlier copy of the request. The reply's tail (its raw payload)
     /// contains the results of a transaction, see [`TransactionResult`](crate::command::TransactionResult).
     Applied(Outcome),
-    /// The answer to a query for one key. The tail contains the value. `None` means that the key
+    /// The response to a query for one key. The tail contains the value. `None` means that the key
     /// does not exist.
     Value(Option<KeyMeta>),
-    /// The answer to a range query. The tail contains the records.
+    /// The response to a range query. The tail contains the records.
     Page {
         /// The number of records.
         count: u32,
@@ -44,15 +44,15 @@ pub enum Answer {
         /// for it.
         total: u64,
     },
-    /// The answer to a watch: changes in ascending order of revision and key. The reply's payload contains
-    /// their records, see [`ChangeRecord`](crate::command::ChangeRecord).
+    /// The response to a watch: changes in ascending order of revision and key. The tail contains their records, see
+    /// [`ChangeRecord`](crate::command::ChangeRecord).
     Changes {
         /// The number of records.
         count: u32,
         /// The revision at which the watch's next query must start. The node has sent all requested
         /// changes before this revision.
         next: u64,
-        /// Normally empty. If only some changes of the revision `next` fit into the answer, this is the last
+        /// Normally empty. If only some changes of the revision `next` fit into the response, this is the last
         /// key that was sent. The watch's next query continues after this key.
         #[serde(with = "serde_bytes")]
         after: Vec<u8>,
@@ -65,7 +65,7 @@ pub enum Answer {
     /// Leases in ascending order of their ids. The reply's tail (its raw payload) contains a list of
     /// [`LeaseStatus`], encoded by postcard. An empty list means that there are no more leases.
     Leases,
-    /// The answer to a status request. The tail contains a [`NodeStatus`](super::NodeStatus) as
+    /// The response to a status request. The tail contains a [`NodeStatus`](super::NodeStatus) as
     /// JSON.
     Status,
     /// This node's view of the members of the cluster.
@@ -77,7 +77,7 @@ pub enum Answer {
         /// The id of the new leader.
         to: u64,
     },
-    /// The status and the keys of one lease. The reply's payload contains the keys in ascending order, each
+    /// The status and the keys of one lease. The tail contains the keys in ascending order, each
     /// prefixed with its length (`u16`, little-endian).
     Lease {
         /// The lease.
@@ -94,7 +94,7 @@ pub enum Answer {
         /// The oldest revision that can be read.
         oldest: u64,
     },
-    /// The users and roles. The reply's payload contains an [`AccessList`](crate::command::AccessList),
+    /// The users and roles. The tail contains an [`AccessList`](crate::command::AccessList),
     /// encoded by postcard.
     Access,
 }

@@ -51,6 +51,7 @@ pub enum Severity {
     Warning,
 }
 
+/// The wire form of `NodeReport`.
 #[derive(Deserialize)]
 struct Received {
     #[serde(flatten)]

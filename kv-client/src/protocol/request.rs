@@ -34,7 +34,7 @@ pub enum Body {
     Read {
         /// The required consistency.
         consistency: Consistency,
-        /// The lowest revision that the answering node must have applied, or 0 for any. If the
+        /// The lowest revision that the responding node must have applied, or 0 for any. If the
         /// client sets this field to the revision of an earlier reply, it never reads an older
         /// state, even from another node.
         min_revision: u64,
@@ -57,7 +57,7 @@ pub enum Body {
     Status,
     /// Requests the list of members.
     Members,
-    /// Changes the members. Either all changes take effect, or none.
+    /// Changes the membership atomically.
     ChangeMembers {
         /// The requested changes.
         changes: Vec<MemberChange>,
@@ -110,7 +110,7 @@ pub enum Consistency {
     /// The read sees every write that was acknowledged before the read was sent. `[Raft §8]`
     #[default]
     Linearizable,
-    /// The read sees the state of the node that answers, which may be outdated.
+    /// The read sees the state of the responding node, which may be stale.
     Serializable,
     /// The read is linearizable. If lease reads are enabled, the leader relies on its leader lease
     /// instead of confirming its leadership with a majority. Such a read is correct only if the

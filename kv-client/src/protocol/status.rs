@@ -93,9 +93,9 @@ impl NodeStatus {
 
 /// The names of the measured durations in [`NodeStatus::durations`].
 pub mod times {
-    /// The latency of a read, from the request to the answer.
+    /// The latency of a read, from the request to the response.
     pub const READ: &str = "read";
-    /// The latency of a write, from the request to the answer.
+    /// The latency of a write, from the request to the response.
     pub const WRITE: &str = "write";
     /// The duration of one fsync of the node's log.
     pub const SYNC: &str = "sync";
@@ -234,16 +234,15 @@ pub struct MemberStatus {
     /// The number of entries in the leader's log after `match_index`. Only the leader reports this
     /// field.
     pub lag: Option<u64>,
-    /// The time since the member's last answer in milliseconds. If the member has not answered this
-    /// leader yet, the time since the leader's election. Only the leader reports this field.
+    /// The time since the member's last response, in milliseconds, or since the leader's election if the member has not
+    /// responded yet. Only the leader reports this field.
     pub silent_ms: Option<u64>,
     /// Whether the member has answered this leader. Only the leader reports this field.
     pub has_answered: bool,
     /// The round-trip time of the last heartbeat that the member answered, in microseconds. Only
     /// the leader reports this field.
     pub round_trip_micros: Option<u64>,
-    /// How the leader sends entries to the member: `probe`, `replicate` or `snapshot`. Only the
-    /// leader reports this field.
+    /// The member's replication state: `probe`, `replicate` or `snapshot`. Only the leader reports this field.
     pub feeding: Option<String>,
     /// Whether the member is missing entries that it acknowledged, because its disk lost data or its data directory is an
     /// old copy. The leader resends the entries. Only the leader reports this field.

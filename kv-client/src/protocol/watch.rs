@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::{CommandError, Limits};
 
-/// Requests the next changes of the keys from `start` to `end`. The node answers as soon as one of these keys
-/// changes. If no key changes before the deadline of the request, the answer is empty.
+/// Requests the next changes of the keys from `start` to `end`. The node responds as soon as one of these keys
+/// changes. If no key changes before the deadline of the request, the response is empty.
 ///
 /// [`Answer::Changes`](super::Answer::Changes) contains the `revision` and `after` for the next query. A
 /// client that uses these values receives each change once and in order, even if it switches to another node.
@@ -21,7 +21,7 @@ pub struct WatchQuery {
     /// The revision to start watching from. With 0, the watch starts after the responding node's current revision.
     pub revision: u64,
     /// Normally empty. If the client has received only some changes of `revision`, this is the last key that
-    /// it received. The answer continues after this key.
+    /// it received. The response continues after this key.
     #[serde(with = "serde_bytes")]
     pub after: Vec<u8>,
     /// Whether each change includes the key's previous version.

@@ -14,7 +14,7 @@ use crate::connection::deadline::Deadline;
 use crate::error::{Cause, Error, NodeError};
 use crate::protocol::Body;
 
-/// The initial backoff between two attempts, before jitter. The backoff doubles with each pause.
+/// The initial backoff between two attempts, before jitter. The backoff doubles each time.
 const MIN_BACKOFF: Duration = Duration::from_millis(20);
 
 /// The maximum backoff between two attempts, before jitter.
@@ -42,7 +42,6 @@ pub(crate) struct Attempts {
     pub(crate) failed_before: bool,
     /// Whether the call has logged in again, because its first login was no longer valid.
     pub(crate) has_reauthenticated: bool,
-    /// The error of the last attempt.
     pub(crate) last_error: Option<Box<NodeError>>,
     backoff_count: u32,
 }
@@ -70,7 +69,7 @@ impl Attempts {
         body.is_write() && !self.is_read_only
     }
 
-    /// Returns the timeout of an attempt that starts at `now`. The attempt ends no later than the call.
+    /// Returns the deadline of an attempt that starts at `now`. The attempt ends no later than the call.
     pub(crate) fn attempt_deadline(&self, now: Instant) -> Deadline {
         let attempt = Deadline::starting_at(now, self.attempt_timeout);
         if attempt.ends_at < self.deadline.ends_at { attempt } else { self.deadline }

@@ -299,8 +299,7 @@ impl View {
         })
     }
 
-    /// Starts a search for a node that serves requests. The search starts with the node that
-    /// follows the previous serving node in the list.
+    /// Clears the serving node, and starts a search at the next node in the list.
     fn start_search(&mut self) {
         let lost = self.serving.take();
         let at = self.nodes.iter().position(|node| lost.as_ref().is_some_and(|lost| Arc::ptr_eq(lost, node)));

@@ -27,6 +27,7 @@ pub(super) fn query_callback(cluster: &Arc<Cluster>, forwards: bool) -> StartLea
 /// Returns the reason why writes cannot commit through the suspect, if a node reports one.
 async fn check_suspect(cluster: Weak<Cluster>, suspect: Suspect, forwards: bool) -> Option<Refusal> {
     let cluster = cluster.upgrade()?;
+    // A responsive node that forwards requests does not have to be the leader. It only has to know one.
     if forwards && !suspect.is_silent {
         let connection =
             cluster.nodes().iter().find(|node| node.has_id(suspect.node_id))?.open_connection()?;

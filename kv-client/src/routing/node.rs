@@ -66,7 +66,6 @@ impl Node {
         NodeError { address: self.address.clone(), problem }
     }
 
-    /// Records that the node has served a request.
     pub(crate) fn record_success(&self) {
         *self.unanswered_since() = None;
     }
@@ -100,9 +99,8 @@ impl Node {
     pub(crate) async fn connection(self: &Arc<Self>, cluster: &Arc<Cluster>) -> DialResult {
         let mut dialing = match &mut *self.link() {
             Link::Open(open) if open.is_open() => return Ok(Arc::clone(open)),
-            // Another caller is already connecting, so this caller waits for that result. A closed channel
-            // means that the tokio runtime of the connecting task was shut down. In that case, the next match
-            // arm starts a new task.
+            // Join the dial in progress. If its channel is closed, the dialing task's runtime has shut down, so fall
+            // through and dial again.
             Link::Dialing(dialing) if dialing.has_changed().is_ok() => dialing.clone(),
             idle => {
                 let (sender, receiver) = watch::channel(None);

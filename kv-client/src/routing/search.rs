@@ -74,7 +74,6 @@ impl Search {
         Ok(round.next(nodes, self.first).expect("a client has at least one node"))
     }
 
-    /// Records the error of a node.
     pub(crate) fn record_failure(&mut self, failure: NodeError) {
         self.failures.retain(|earlier| earlier.address != failure.address);
         self.failures.push(failure);
@@ -93,7 +92,6 @@ impl Search {
 }
 
 impl Round {
-    /// Records that a redirect has named `node` as the leader.
     pub(crate) fn set_leader_hint(&mut self, node: Arc<Node>) {
         self.leader_hint = Some(node);
     }
@@ -113,9 +111,8 @@ impl Round {
         self.timed_out.as_ref().is_some_and(|timed_out| Arc::ptr_eq(timed_out, node))
     }
 
-    /// Returns the next node that the caller has not tried in this round, or `None` if the round has ended.
-    /// The target of a redirect (`leader_hint`) comes first. The node on which this call has timed out (`timed_out`)
-    /// comes last.
+    /// Returns the next untried node, or `None` if the round has ended. `leader_hint` comes first, and `timed_out`
+    /// last.
     fn next(&mut self, nodes: &[Arc<Node>], first: usize) -> Option<Arc<Node>> {
         let tried = self.tried.take()?;
         let was_tried = |node: &Arc<Node>| tried.iter().any(|tried| Arc::ptr_eq(tried, node));

@@ -33,7 +33,6 @@ async fn all_succeed(mut writers: JoinSet<Result<Response<i64>, Error>>) {
     }
 }
 
-/// Ends the process of the leader `n0`.
 fn kill_the_leader(fake: &Fake) {
     fake.state().nodes[0].reachability = Reachability::Down;
     fake.close_connections();

@@ -30,15 +30,12 @@ const STREAM_BYTES: usize = 4096;
 
 /// The reaction of a fake node to a request.
 pub(crate) enum Action {
-    /// Serves the request.
     Serve,
-    /// Refuses the request.
     Refuse(Refusal),
     /// Serves the request, but sends no reply.
     ServeSilently,
     /// Serves the request, and closes the connection without a reply.
     ServeAndClose,
-    /// Does nothing.
     Ignore,
     /// Closes the connection without serving the request.
     Close,
@@ -50,7 +47,6 @@ pub(crate) enum Action {
     RespondWithPayload(Bytes),
 }
 
-/// A request that a node has received.
 #[derive(Clone, Debug)]
 pub(crate) struct SeenRequest {
     pub(crate) node: usize,
@@ -179,12 +175,11 @@ impl Fake {
         self.shared.read_delay_ms.store(milliseconds, Relaxed);
     }
 
-    /// Makes node `n0` hang if `hang` is true, and resume otherwise. A hung node reads and sends nothing.
+    /// Makes node `n0` hang (`true`) or resume (`false`). A hung node reads and sends nothing.
     pub(crate) fn hang(&self, hang: bool) {
         self.shared.hung.send_replace(hang);
     }
 
-    /// Closes all connections.
     pub(crate) fn close_connections(&self) {
         self.shared.disconnect.send_replace(());
     }
@@ -246,6 +241,7 @@ impl Fake {
                 }
                 Some((head, tail)) = reply_rx.recv() => {
                     let (head, tail): (Vec<u8>, Bytes) = (head, tail);
+                    // An empty head is the signal to close the connection.
                     if head.is_empty() {
                         return;
                     }
@@ -453,7 +449,8 @@ impl Connector for Fake {
     }
 }
 
-/// Reads the first bytes of a connection. kvctl asks for a page instead if it reaches only some members.
+/// Returns whether the connection starts with the native preamble. The alternative is an HTTP request, which `kvctl`
+/// sends if it can reach only some members.
 async fn read_preamble(reader: &mut (impl AsyncReadExt + Unpin)) -> bool {
     let mut preamble = [0; PREAMBLE.len()];
     if reader.read_exact(&mut preamble).await.is_err() || preamble == *b"GET " {

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use crate::kvctl::{Run, TestBed, run};
 
-/// Returns a text as different editors and shells save it.
+/// Returns `text` in the encodings and line endings that different editors and shells produce.
 fn encodings(text: &str) -> Vec<Vec<u8>> {
     let windows = text.replace('\n', "\r\n");
     let with_bom = format!("\u{feff}{windows}");
@@ -133,7 +133,7 @@ fn a_duration_with_an_unlikely_unit_gets_a_warning() {
         ("lease grant 10ms", "did you mean 10s (seconds)?"),
         ("member promote n9 --wait 5M", "--wait 5M uses the unit M"),
     ] {
-        // The address makes the command end after the warning, before it sends a request.
+        // The empty endpoint list makes the command exit after the warning, before it sends a request.
         bed.run(&line.split(' ').chain(["-e", ","]).collect::<Vec<_>>())
             .exits_with(2)
             .stderr_contains(warning);

@@ -1,4 +1,4 @@
-//! Tests the program `kvctl` with a fake cluster on loopback.
+//! Tests the `kvctl` binary against a fake cluster on loopback.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -16,7 +16,7 @@ use tokio::runtime::Runtime;
 
 use crate::fake::{Action, Fake};
 
-/// A test bed: three fake nodes on loopback, and a temporary directory.
+/// Three fake nodes on loopback, and a temporary directory.
 pub(crate) struct TestBed {
     pub(crate) fake: Fake,
     pub(crate) addresses: Vec<String>,
@@ -74,7 +74,6 @@ impl TestBed {
         run(Command::new(env!("CARGO_BIN_EXE_kvctl")).args(arguments).env("KV_ENDPOINTS", endpoints), stdin)
     }
 
-    /// Returns the number of keys in the store.
     fn key_count(&self) -> usize {
         let store = &self.fake.state().store;
         store.pairs(store.revision).count()
@@ -119,11 +118,11 @@ impl Run {
     }
 }
 
-/// Returns an address that refuses connections. A bound socket keeps its port from others until this process ends.
+/// Returns an address that refuses connections. The socket is leaked, so that the port stays reserved.
 fn refusing_address() -> String {
     let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
     socket.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
-    let address = socket.local_addr().expect("it is bound");
+    let address = socket.local_addr().expect("the socket is bound");
     std::mem::forget(socket);
     address.to_string()
 }
@@ -218,7 +217,8 @@ fn the_exit_code_shows_why_a_command_failed() {
 fn a_command_that_no_node_serves_prints_the_reason_and_a_hint() {
     let bed = TestBed::new();
     bed.fake.state().leader = None;
-    // A put would rightly exit with 6 if the timeout met a retry in flight. `deadlines` tests it on a simulated clock.
+    // Uses a get, because a put exits with 6 (outcome unknown) if it times out with a retry in flight. The `deadlines`
+    // module tests puts on a simulated clock.
     let get = || bed.run(&["--timeout", "300ms", "get", "k"]).exits_with(5);
     let failed = get();
     let error = "error: not applied: no answer within 300ms: ";
@@ -559,5 +559,5 @@ fn a_signal_closes_every_session_of_a_benchmark() {
 
 fn kill(child: &Child, signal: &str) {
     let killed = Command::new("kill").args([signal, &child.id().to_string()]).status();
-    assert!(killed.expect("kill is there").success());
+    assert!(killed.expect("kill is installed").success());
 }

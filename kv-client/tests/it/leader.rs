@@ -229,7 +229,7 @@ fn a_client_without_endpoints_is_an_error() {
     assert_eq!(kv_client::Client::new(none, Options::default()).unwrap_err(), NoEndpoints);
 }
 
-/// Otherwise each put would wait for its own round of the search.
+/// The refusal identifies the leader. If the leader search went on, each put would wait for another round.
 #[tokio::test(start_paused = true)]
 async fn a_no_space_refusal_ends_the_leader_search() {
     let fake = Fake::three();

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::fake::{Action, Fake};
 
 /// The first request to grant the lease gets no answer, so the client retries. The store may have applied the
-/// first attempt, so `Lease` must measure the time to live from the start of that first attempt.
+/// first attempt, so `Lease` must measure the TTL from the start of that first attempt.
 #[tokio::test(start_paused = true)]
 async fn lease_loss_is_reported_before_the_store_expires_the_lease() {
     let fake = Fake::three();

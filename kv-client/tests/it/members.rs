@@ -1,5 +1,4 @@
-//! Tests membership changes and leadership transfers. In these tests, answers are lost, or the leader refuses
-//! the change.
+//! Tests membership changes and leadership transfers that are refused, or whose response is lost.
 
 use kv_client::protocol::{
     Answer, Body, ChangeRefusal, MemberChange, MoveRefusal, Reason, Refusal, WishedMember, WishedRole,

@@ -27,7 +27,7 @@ get n"#;
     shell(&bed, &[], script).prints("2\ntwo\nlines\nb\tx y\na\t1\n2\n");
     let sessions: BTreeSet<_> = bed.fake.tags().iter().map(|tag| tag.session).collect();
     assert_eq!(sessions.len(), 1);
-    assert!(bed.fake.state().store.sessions.is_empty(), "it is closed at the end");
+    assert!(bed.fake.state().store.sessions.is_empty(), "the session is closed at the end");
 }
 
 #[test]

@@ -49,7 +49,7 @@ fn other_commands_do_not_consume_standard_input() {
 #[test]
 fn only_an_option_without_an_effect_gets_a_warning() {
     let bed = TestBed::new();
-    // The address makes the command end after the warning, before it sends a request.
+    // The empty endpoint list makes the command exit after the warning, before it sends a request.
     let stderr = |line: &str| {
         bed.run(&["-e", ","].into_iter().chain(line.split(' ')).collect::<Vec<_>>()).exits_with(2).stderr
     };

@@ -20,7 +20,6 @@ const MAX_LIST_CHANGES: u64 = 40;
 /// The longest pause between two calls, in microseconds.
 pub(super) const MAX_PAUSE_US: u64 = 10_000;
 
-/// A client that makes random calls.
 pub(super) struct Caller {
     recorder: Recorder,
     rng: Rng,

@@ -17,7 +17,6 @@ use super::{GUARDED_KEY, LOCK, REQUEST_TIMEOUT, Recorder, Shared};
 use crate::record::{Call, Record};
 
 const TTL: Duration = Duration::from_secs(1);
-/// The time for which a contender waits for the lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const MAX_WRITES: u64 = 8;
 /// The longest pause between two writes of a holder, in milliseconds.
@@ -44,6 +43,7 @@ async fn contend(mut recorder: Recorder, rng: &mut Rng) -> Vec<Call> {
         for _ in 0..=rng.below(MAX_WRITES) {
             fenced_write(&mut recorder, lock.fence()).await;
             if rng.below(8) == 0 {
+                // Blocking the thread suspends the holder, and its lease renewals, for up to three TTLs.
                 thread::sleep(TTL * rng.below(30) as u32 / 10);
             } else {
                 sleep(Duration::from_millis(rng.below(MAX_PAUSE_MS))).await;

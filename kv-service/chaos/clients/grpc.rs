@@ -28,7 +28,7 @@ const CALLERS: usize = 6;
 const OWNERS: usize = 2;
 const CONTENDERS: usize = 3;
 pub(super) const WATCHERS: usize = watchers::PREFIXES.len();
-/// All clients of a restarted node make their TLS handshakes at once. Giving up early would only add more.
+/// Generous, because all clients of a restarted node handshake at once, and retries would add to that load.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Clients {

@@ -11,11 +11,9 @@ use tokio::time::sleep;
 use super::Recorder;
 use crate::record::{Lease, Protocol, Record};
 
-/// Each lease gets one of these values as its time to live (TTL), in milliseconds.
 const TTLS_MS: [u64; 3] = [1000, 2000, 4000];
 /// An owner renews each lease a random number of times, which is less than this limit.
 const MAX_RENEWALS: u64 = 8;
-/// The pause after a failed attempt to create a lease.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 pub(super) struct Owner {

@@ -13,10 +13,10 @@ use crate::record::{HealthEndpoint, Probe, Reading, Record};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(300);
 const READING_INTERVAL: Duration = Duration::from_secs(1);
-/// The time limit of a request. It covers several lost packets in a row.
+/// Long enough for several lost packets in a row.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Requests one page of a node until the run is stopped.
+/// Polls one health endpoint of a node until the run is stopped.
 pub(super) async fn probe(node: usize, page: HealthEndpoint, shared: Arc<Shared>) -> Record {
     let mut probes = Vec::new();
     let polling = async {

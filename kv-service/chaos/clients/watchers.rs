@@ -17,7 +17,7 @@ const PREFIXES: [&str; NODES] = ["", "l", "", "r", ""];
 pub(super) const LAST_KEYS: [&[u8]; 2] = [b"l-last", b"r-last"];
 /// How long a watcher waits for a change before it checks whether the run has ended.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The time limit for a watcher to receive the last change of the run.
+/// How long a watcher may take to receive the last change of the run.
 pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Receives all changes of a prefix, from the first revision to the last revision of the run.

@@ -20,7 +20,7 @@ use crate::testkit::requests::{KEEP_ALIVE, WATCH};
 const KEYS: &str = "noise/keys/";
 const WATCHED: &str = "noise/watched/";
 const LEASED: &str = "noise/leased/";
-/// The time limit of a step that must succeed.
+/// The timeout of a step that must succeed.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 /// With 32 ranges of this many keys, a transaction stays just within the limit of visited keys.
 const ADMITTED_KEYS: usize = 62_000;
@@ -92,7 +92,8 @@ impl Scale {
         (full * self.percent).div_ceil(100)
     }
 
-    /// Scales to at least a quarter. With less, the slack of the memory limit would hide an unbounded node.
+    /// Scales `full`, but not below a quarter. With less noise, a node that buffers without bound would still fit in
+    /// the slack of the memory allowance.
     fn scaled_with_floor(self, full: usize) -> usize {
         self.scaled(full).max(full / 4)
     }
@@ -127,7 +128,7 @@ impl NoiseGenerator {
         Self { scale, keys: 0 }
     }
 
-    /// Makes one kind of noise. The client `operator` moves leadership.
+    /// Sends one kind of noise. The client `operator` moves leadership.
     pub(super) async fn generate(&mut self, kind: Kind, noise: &Noise, operator: &Client) -> Result<()> {
         let scale = self.scale;
         match kind {

@@ -15,7 +15,7 @@ const MAX_BYTES: u64 = 2_000_000_000;
 #[derive(Clone, Default)]
 pub(super) struct Sample {
     pub(super) peak: u64,
-    /// How the process exited, or `None` if it is still running.
+    /// `None` while the process is running.
     pub(super) exit_reason: Option<&'static str>,
 }
 

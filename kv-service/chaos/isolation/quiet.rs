@@ -39,7 +39,7 @@ pub(super) struct QuietClients {
     owners: Vec<(String, JoinHandle<Result<bool>>)>,
 }
 
-/// Paces a client. The client takes a last step after the noise, which shows any late damage.
+/// Paces a client's requests. It ticks once more after the noise has ended, to catch delayed effects.
 struct Pacer(Option<watch::Receiver<()>>);
 
 impl Pacer {

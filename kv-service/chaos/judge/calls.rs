@@ -1,13 +1,13 @@
 //! Decides whether the calls were strictly serializable.
 //!
-//! Every answer contains the revision of the store at which the call took effect. So the judge does
+//! Every response contains the revision of the store at which the call took effect. So the judge does
 //! not search for a valid order of the calls, but sorts the calls by their revisions. Among the
 //! calls with the same revision, the call that has created the revision comes first. The calls that
 //! have changed nothing follow, in the order in which they began. Then the judge verifies this order:
 //!
-//! 1. **The order explains all answers.** A model executes the calls one at a time. At each
+//! 1. **The order explains all responses.** A model executes the calls one at a time. At each
 //!    revision, the model must have the same keys as the history of the store. For each call, the
-//!    model must return the same answer as the store.
+//!    model must return the same response as the store.
 //! 2. **The order agrees with real time.** If a call began after the end of another call, its
 //!    revision is not lower than the revision of the other call. If the later call has changed the
 //!    store, its revision is higher.
@@ -15,7 +15,7 @@
 //! A run is strictly serializable if such an order exists. Calls with the same revision need no further check
 //! of their order. By rule 2, none of them ended before the call that created the revision began. So placing
 //! that call first agrees with real time. The other calls change nothing, so their order does not affect
-//! their answers.
+//! their responses.
 //!
 //! With the exceptions below, exactly one call has created each revision. If no acknowledged write has
 //! created a revision, a write with an unknown outcome must have created it. Every put uses a unique value,
@@ -145,7 +145,7 @@ struct Replay<'a> {
 }
 
 impl Replay<'_> {
-    /// Advances the replay to `revision`, and checks its changes. `writers` contains the calls whose answers
+    /// Advances the replay to `revision`, and checks its changes. `writers` contains the calls whose responses
     /// report that they have created this revision.
     fn advance(&mut self, revision: u64, changes: &Changes, writers: &[&Call]) -> Result<(), String> {
         let before = self.keys.clone();
@@ -200,7 +200,7 @@ impl Replay<'_> {
             && new.as_ref().is_none_or(|(meta, _)| *meta == rewritten)
     }
 
-    /// Verifies the answer to a call that has changed nothing.
+    /// Verifies the response to a call that has changed nothing.
     fn check_read(&mut self, revision: u64, call: &Call) -> Result<(), String> {
         if call.revision() < Some(call.min_revision.max(revision)) {
             return Err(format!(

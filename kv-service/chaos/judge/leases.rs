@@ -1,7 +1,7 @@
 //! Decides whether each lease has ended at the correct time.
 //!
-//! The history of the store contains no times, but the answers to calls show when a revision was
-//! created. If an answer contains revision `r`, then `r` existed when the call ended. If an answer
+//! The history of the store contains no times, but the responses to calls show when a revision was
+//! created. If a response contains revision `r`, then `r` existed when the call ended. If a response
 //! contains a revision before `r`, then `r` did not exist when the call began. The judge uses these bounds to
 //! check that each lease ends:
 //!

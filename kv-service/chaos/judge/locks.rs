@@ -5,7 +5,7 @@
 //! the lowest create revision holds the lock. A *fenced* write is conditional on a candidate's key. If a
 //! fenced write succeeds, that candidate must have held the lock at the write's revision.
 //!
-//! The answers to the gRPC calls `Lock` and `Campaign` contain a revision, at which the caller must hold the
+//! The responses to the gRPC calls `Lock` and `Campaign` contain a revision, at which the caller must hold the
 //! lock. After that revision, only the caller's `Unlock` or the end of its lease may delete its key.
 
 use kv_client::command::{Keys, Transaction};
@@ -54,7 +54,7 @@ fn check_hold(
     if hold.unlock_revision.is_some_and(|unlocked| unlocked < end) {
         return Err("the key of a holder still existed after its Unlock".to_owned());
     }
-    // The lease of a gRPC contender has a second key, so its end deletes more than one key.
+    // A gRPC contender's lease has a second key, so a single deletion cannot be a lease expiry or revocation.
     let is_deleted_alone = history.get(end as usize - 1).is_some_and(|changes| changes.len() == 1);
     if is_deleted_alone && hold.unlock_began.is_none_or(|unlocking| end <= known_at(unlocking)) {
         return Err(format!("revision {end} deletes the key of a holder that had not released the lock"));

@@ -3,7 +3,7 @@
 //! * **False green.** `/readyz` or `/health` passes late in a stall. During a *stall*, the node's writes get no
 //!   result, and no write of any client completes.
 //! * **False alarm.** A probe fails while the node completes writes, or in a calm period. `/livez` also must not fail
-//!   in a stall. No node may report different data or a copy of a member, because no fault creates one.
+//!   in a stall. No node may report diverged state or a cloned member, because no fault causes either.
 //!
 //! A *calm period* is a time without faults. On a slow machine fewer probes can be checked, but the verdicts stay
 //! valid.
@@ -19,9 +19,9 @@ use crate::record::{CalmPeriod, HealthEndpoint, Probe, Record, Write, WriteOutco
 const STALL_DETECTION_TIME: Duration = Duration::from_secs(8);
 /// The time before the end of a stall in which the node may already apply entries.
 const RECOVERY_WINDOW: Duration = Duration::from_secs(2);
-/// The longest pause between two writes of a stall. In a longer pause, the client has no connection.
+/// The longest gap between two writes that count as consecutive. A longer gap means that the client had no connection.
 const MAX_WRITE_GAP: Duration = Duration::from_secs(1);
-/// The longest time between two answers of a steady node. It is shorter than an election timeout, so the node has
+/// The longest time between two responses of a steady node. It is shorter than an election timeout, so the node has
 /// a leader all the time.
 const STEADY_GAP: Duration = Duration::from_millis(400);
 /// The time for which a node must complete writes before and after a probe that has to pass.
@@ -33,7 +33,7 @@ const CALM_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 type Period = Range<Duration>;
 
-/// The result of the comparison.
+/// The results of checking probes against writes. A green probe passed, and a red probe failed.
 #[derive(Debug, Default)]
 pub(crate) struct ProbeCounts {
     probes: usize,
@@ -139,7 +139,7 @@ pub(super) fn false_reports(record: &Record) -> Vec<String> {
     violations
 }
 
-/// The periods in which the writes determine the probes of one node.
+/// The periods in which a node's writes determine what its probes must report.
 struct Periods {
     /// The stalls that last long enough for a verdict.
     stalls: Vec<Period>,
@@ -173,7 +173,7 @@ impl Periods {
         }
     }
 
-    /// Returns the stall in whose late part a probe of readiness was in progress.
+    /// For a readiness probe, returns the stall whose `late_part` overlaps the probe.
     fn stall_at(&self, probe: &Probe) -> Option<&Period> {
         let overlaps = |late: Period| probe.time.start < late.end && late.start < probe.time.end;
         self.stalls.iter().find(|stall| probe.page != HealthEndpoint::Livez && overlaps(late_part(stall)))
@@ -200,7 +200,7 @@ impl Periods {
         if is_in(&self.steady) {
             return Some("while the node completed writes");
         }
-        // A write waits for an election, and `/health` does not.
+        // A write can wait out an election while `/health` fails, so "no leader" is not a false alarm here.
         if !lacks_leader && self.keeps_failing(probe, later) {
             return Some("for seconds, while the node completed all writes slowly");
         }

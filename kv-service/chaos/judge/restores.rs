@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::record::{Pairs, Record, Restore, RestorePoint, apply_changes, describe, difference};
 
-/// Times have whole milliseconds, and the run compares two clocks.
+/// Timestamps have millisecond resolution, and come from two different clocks.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(5);
 
 pub(super) fn judge(record: &Record) -> Vec<String> {

@@ -73,7 +73,6 @@ impl Run {
     }
 }
 
-/// Sets a key that belongs to a lease.
 fn leased_put<'a>(key: &'a [u8], value: &'a [u8], lease: u64) -> Transaction<'a> {
     Transaction::of(Operation::Put(Put { key, value: Some(value), lease: Some(lease), previous: false }))
 }

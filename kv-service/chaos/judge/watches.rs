@@ -2,7 +2,7 @@
 //! order, and with the correct values. A progress report must name an existing revision, must not go back,
 //! and must not skip a change.
 //!
-//! The judge compares each watcher with the history of the store. The module `calls` compares the answers to
+//! The judge compares each watcher with the history of the store. The module `calls` compares the responses to
 //! all other clients with the same history. If both checks pass, all clients have seen the same history.
 
 use std::collections::HashMap;
@@ -132,8 +132,8 @@ fn changes_of(update: &Update) -> Changes {
     update.changes.iter().map(change).collect()
 }
 
-/// Whether the changes have the order of the operations of `write`, as etcd's API requires. A revision without an
-/// answered call comes from a revocation, which has the order of the keys, or from a call with an unknown outcome.
+/// Whether the changes follow the operation order of `write`, as the etcd API requires. If `write` is `None`, the
+/// revision comes from a lease revocation (key order) or from a call with an unknown outcome.
 fn has_operation_order(update: &Update, write: Option<&Call>, record: &Record) -> bool {
     let follows = |call: &Call, succeeded: bool| {
         let transaction = call.transaction();

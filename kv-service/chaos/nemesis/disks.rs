@@ -15,8 +15,7 @@ use crate::cluster::Cluster;
 use crate::nodes::{name, names};
 use crate::sandbox;
 
-/// The time limit for a restarted node to receive the committed entries that it lacks. After this
-/// time, the node is replaced.
+/// A restarted node is replaced if it has not caught up within this time.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
 /// A node counts as caught up if it lags by fewer than this many committed entries.
 const MAX_LAG: u64 = 200;
@@ -52,7 +51,7 @@ impl Nemesis {
         detach(strace)
     }
 
-    /// Makes the syncs of all members hang, or of all but one. No write may complete then.
+    /// Makes the fsyncs of all members hang, or of all but one. No write may complete then.
     pub(crate) fn hang_syncs(&mut self) -> Result<()> {
         let mut nodes = self.cluster.members.clone();
         let (spared, _) = self.choose(Target::Any)?;
@@ -76,7 +75,7 @@ impl Nemesis {
         Ok(())
     }
 
-    /// Starts `strace`, which makes the syncs of a node fail or take longer. `inject` describes the fault in
+    /// Starts `strace`, which makes the fsyncs of a node fail or take longer. `inject` describes the fault in
     /// the syntax of strace's `-e inject` option.
     fn strace(&self, node: usize, inject: &str) -> Result<Child> {
         let pid = self

@@ -13,7 +13,7 @@ use crate::cluster::Cluster;
 use crate::nodes::name;
 use crate::testkit::cluster::latest_leader;
 
-/// The time limit for a started node to become a voter.
+/// How long a started node may take to become a voter.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Nemesis {
@@ -22,7 +22,7 @@ impl Nemesis {
     pub(super) fn add_before_start(&mut self, node: usize, with_kill: bool) -> Result<()> {
         let urls = vec![self.cluster.peer_url(node)];
         self.retry(&format!("member add {}", name(node)), |cluster, at| {
-            // An earlier attempt can have succeeded without an answer.
+            // An earlier attempt may have succeeded even though its response was lost.
             if list_members(cluster, at)?.iter().any(|member| member.peer_ur_ls == urls) {
                 return Ok(());
             }

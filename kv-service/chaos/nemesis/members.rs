@@ -9,8 +9,7 @@ use rustix::process::Signal;
 use super::{Nemesis, Target};
 use crate::nodes::{NODES, name};
 
-/// The maximum number of attempts for a command. The cluster refuses some changes until the effects
-/// of a fault have ended.
+/// Commands are retried, because the cluster refuses some changes until it has recovered from a fault.
 pub(super) const MAX_ATTEMPTS: usize = 8;
 
 impl Nemesis {
@@ -71,8 +70,8 @@ impl Nemesis {
         self.retry_kvctl(&add, with_kill).map(drop)
     }
 
-    /// Restarts one member, or all at once, with other peer addresses. The members must find each other without a
-    /// command. Only then does the cluster get the new addresses of those that run as `kvd etcd`.
+    /// Restarts one member, or all at once, on new peer addresses. The members must find each other unaided, so `member
+    /// update` is sent for a `kvd etcd` node only after it serves writes again.
     pub(crate) fn move_members(&mut self, all: bool) -> Result<()> {
         let (node, name) = self.choose(Target::Any)?;
         let (movers, name) =

@@ -11,9 +11,9 @@ use crate::cluster::Cluster;
 use crate::nodes::{NODES, name};
 use crate::sandbox::{self, CLIENT_HOST, NETWORK};
 
-/// The bandwidth of a narrow link, in bytes per second.
+/// The bandwidth of a throttled link, in bytes per second.
 const THROTTLED_RATE: usize = 1_000_000;
-/// On a narrow link, each of these values is in transit for longer than an election timeout.
+/// On a throttled link, each of these values is in transit for longer than an election timeout.
 const BURST: Burst = Burst { writes: 5, value_bytes: 1_400_000 };
 /// The burst may take this multiple of its transmission time, plus [`RECOVERY_TIMEOUT`]. The margin covers the other
 /// clients, TCP retransmissions and an election.
@@ -64,8 +64,8 @@ impl Nemesis {
         self.heal_after(2000, 8000)
     }
 
-    /// Overloads narrow links with one burst. The backlog must drain, and every member must complete new writes,
-    /// while the links are still narrow.
+    /// Overloads throttled links with one burst. The backlog must drain, and every member must complete new writes,
+    /// while the links are still throttled.
     pub(crate) fn throttle_links(&mut self) -> Result<()> {
         let (leader, name) = self.choose(Target::Leader)?;
         self.cluster.log_event(format!("throttle all links, and write {} bytes at {name}", BURST.bytes()));

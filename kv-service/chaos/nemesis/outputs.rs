@@ -5,7 +5,6 @@ use anyhow::Result;
 use super::{Nemesis, Target};
 use crate::nodes::names;
 
-/// The metric that counts the lines that a node could not write.
 const DROPPED_LINES_METRIC: &str = "kv_log_lines_dropped_total";
 
 impl Nemesis {

@@ -38,7 +38,7 @@ const STEPS: [Step; 8] = [
 struct Routine {
     nemesis: Nemesis,
     bucket: MockBucket,
-    /// The keys `key0` and so on have been acknowledged.
+    /// The number of acknowledged keys, which are named `key0`, `key1` and so on.
     keys: usize,
     /// Whether the members have left their first addresses.
     have_moved: bool,
@@ -105,7 +105,7 @@ impl Routine {
         self.cluster().check_write_denied()?;
         let checks_age = !self.is_on_trial;
         silence::settle(self.cluster(), checks_age)?;
-        // The time is long enough for the last write to reach the bucket, and often for a mark.
+        // Long enough for the last write to reach the bucket, and often for a mark (the backup's idle heartbeat).
         let time = self.nemesis.random_duration(6000, 11_000);
         silence::require_no_alarms(self.cluster(), time, checks_age)
     }
@@ -194,7 +194,8 @@ impl Routine {
         self.start(&members)
     }
 
-    /// A restored cluster has the cluster version of an earlier release, which the trial holds.
+    /// Starts with a restore, because a restored cluster has an earlier release's cluster version. Trial mode pins that
+    /// version.
     fn upgrade_on_trial(&mut self) -> Result<()> {
         self.cluster().log_event("begin a trial upgrade");
         self.cluster().base_commands_mut().for_each(|program| _ = program.env(UPGRADE_TRIAL_ENV, "true"));

@@ -31,7 +31,7 @@ pub(crate) struct LogEnd {
     pub(crate) configuration: Option<Configuration>,
 }
 
-/// Returns the store after the last entry of the log, and warnings.
+/// Replays the whole log. Returns the resulting store and any warnings.
 pub(super) fn read(dir: &Path) -> Result<(Store, Vec<String>), BackupError> {
     let (backup, LogEnd { last, configuration }) = read_with_end(dir)?;
     let warning = configuration.filter(|members| members.members().len() > 1).map(|_| {
@@ -214,7 +214,7 @@ mod tests {
     use crate::node::data_dir::{DataDirectory, Peers, error_sinks};
     use crate::store::tests::next_block;
 
-    /// Creates a directory with three puts of term 1 in its log, and with a snapshot of entry 2 of this term.
+    /// Creates a data directory whose log has three puts in term 1, and whose snapshot ends at index 2 in `term`.
     fn directory(term: u64) -> tempfile::TempDir {
         let (dir, (sinks, errors)) = (tempfile::tempdir().unwrap(), error_sinks());
         let directory = DataDirectory::lock(dir.path()).unwrap();

@@ -30,7 +30,6 @@ use prost::Message;
 
 pub(crate) use write::contents;
 
-/// The bucket with the supplement.
 const SUPPLEMENT_BUCKET: &str = "kvd";
 
 /// A value of the bucket `lease`.

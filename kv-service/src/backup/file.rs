@@ -80,7 +80,7 @@ impl Backup {
     }
 
     /// Like [`read`](Self::read), but does not load history that a [restore](super::restore_with) with these options
-    /// would drop. Without `verify_hash`, it is like [`read_without_hash`](Self::read_without_hash).
+    /// would drop. If `verify_hash` is false, the hash is ignored as in [`read_without_hash`](Self::read_without_hash).
     ///
     /// # Errors
     /// See [`read`](Self::read).
@@ -190,7 +190,6 @@ impl Backup {
     }
 }
 
-/// `length` is the length of the file.
 pub(super) fn read_error(path: &Path, length: u64, error: ReadError) -> BackupError {
     let path = path.to_owned();
     match error {

@@ -38,7 +38,7 @@ impl Contents {
         Ok(Self { state, state_bytes: length.0 })
     }
 
-    /// Like [`measure`](Self::of), for a state whose encoded length is known.
+    /// Like `measure`, for a state whose encoded length is known.
     pub(super) fn with_length(state: Box<dyn SnapshotView>, state_bytes: u64) -> Self {
         Self { state, state_bytes }
     }
@@ -123,7 +123,6 @@ pub(crate) fn read(
     Ok(loaded??)
 }
 
-/// A writer that counts the bytes and discards them.
 struct ByteCounter(u64);
 
 impl Write for ByteCounter {

@@ -26,7 +26,8 @@ pub struct RestoreOptions {
 }
 
 impl RestoreOptions {
-    /// Whether the revisions depend only on the file and the options, as with `etcdutl`.
+    /// Whether the new cluster continues from the backup's revision plus any bump, as with `etcdutl`. Otherwise, its
+    /// first revision is derived from the clock.
     pub(super) const fn keeps_revisions(&self, is_from_etcd: bool) -> bool {
         is_from_etcd || !self.initial_cluster.is_empty() || self.bump_revision > 0
     }

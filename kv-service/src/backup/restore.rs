@@ -27,7 +27,7 @@ pub(super) const OLD_CLUSTER_WARNING: &str =
 /// The smallest revision that Lua, which prints only 14 significant digits, cannot format exactly.
 pub(super) const LONG_REVISION: u64 = 10_u64.pow(14);
 
-/// Omits `--mark-compacted`, which a restore requires but `kvd recover` does not.
+/// Advice for avoiding such a revision. A restore appends `--mark-compacted`, which `kvd recover` does not need.
 pub(crate) const LONG_REVISION_ADVICE: &str = "by default, the new revision has 16 digits, which Lua clients cannot format exactly. If you have Lua \
      clients, choose a smaller revision jump, for example with --bump-revision 1000000000";
 
@@ -96,8 +96,8 @@ pub fn restore_with(
         text += &format!("The restored data is {origin}.\n");
     }
     let keeps_revisions = options.keeps_revisions(backup.is_from_etcd);
-    // With an older cluster version, an upgrade may still be on trial, so keep a layout that the previous release can
-    // open.
+    // A backup with an older cluster version may come from an upgrade that can still be rolled back, so keep a layout
+    // that the previous release can open.
     let use_member_dir =
         options.nests && (backup.is_from_etcd || backup.store.cluster_version() >= VERSION_5);
     let saved_revision = backup.store.stats().revision;

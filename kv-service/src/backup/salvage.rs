@@ -208,7 +208,8 @@ fn is_corruption(error: &io::Error) -> bool {
     Errno::from_io_error(error).is_none_or(|errno| errno == Errno::IO)
 }
 
-/// Enforces invariant `rules never go back`. Returns the log index of the saved rules if they replaced the store's.
+/// Installs the separately saved users and roles if they are newer than the store's, and returns their log index
+/// (invariant `rules never go back`).
 fn keep_newest_access(
     dir: &Path,
     store: &mut Store,

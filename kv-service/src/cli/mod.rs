@@ -256,8 +256,7 @@ fn exit_with_usage(message: &str) -> ! {
     usage_error(message).exit()
 }
 
-/// Ends the process when a task or thread panics. Without this hook, the node would continue
-/// without the task or thread that panicked.
+/// Installs a hook that exits on any panic. Otherwise, the node would keep running without the failed task or thread.
 fn exit_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         // Bypass the default hook, which would hang if stderr is blocked and keep the process from exiting.

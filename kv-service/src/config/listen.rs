@@ -142,6 +142,7 @@ pub(crate) struct ListenPlan {
     /// The URL at which other nodes reach this one.
     pub(crate) peer_url: Url,
     pub(crate) join_urls: Vec<Url>,
+    /// Whether outgoing peer connections may use TLS, plaintext or both.
     pub(crate) dials: DialSchemes,
 }
 
@@ -156,6 +157,7 @@ pub(crate) struct Port {
     pub(crate) tls: TlsOptions,
     /// Whether any connection on this port uses TLS.
     pub(crate) uses_tls: bool,
+    /// Who may connect over TLS.
     pub(crate) callers: Callers,
 }
 
@@ -368,8 +370,8 @@ fn check_advertised(port: &str, configured: &[Url], address: &Address) -> Result
     )
 }
 
-/// Returns the URLs to advertise, with `address` first. The default is `address`, with the scheme of the matching listener
-/// or, failing that, the first listener.
+/// Returns the URLs to advertise, starting with the one for `address`. If none are configured, uses `address` with the
+/// scheme of the matching listener or, failing that, the first listener.
 fn advertised_urls(configured: &[Url], address: &Address, listening: &[Url]) -> Urls {
     let listener = listening.iter().find(|url| url.address() == address).or(listening.first());
     let mut urls =

@@ -6,7 +6,7 @@
 //! All nodes of a cluster can use the same settings, except for the name, the directory and the
 //! addresses.
 
-// Those types are frozen public API, so only this module uses them. The rest of the crate sees an `Action` and a
+// The four types above are frozen public API, so only this module uses them. The rest of the crate sees an `Action` and a
 // `NodeConfig`. To add a setting, declare it in `extra`, resolve it in `node`, and read it where it takes effect.
 
 mod action;
@@ -327,6 +327,7 @@ impl Config {
 
 /// Checks that other machines can connect to an advertised address.
 fn check_reachable(port: &'static str, address: &Address, allows_port_0: bool) -> Result<(), ConfigError> {
+    // Substitute a dummy port for an allowed port 0, so that only the host is checked.
     let with_a_port = port_zero::with_port(address, 1).filter(|_| allows_port_0);
     if with_a_port.as_ref().unwrap_or(address).is_unspecified() {
         let advertised = if port == "client" { "the client address" } else { "the peer address" };

@@ -87,7 +87,8 @@ impl NodeConfig {
         Limit::cap_buffer(self.memory.limit, self.log.segment_bytes as usize, 64) as u64
     }
 
-    /// Settings for an etcd takeover. `--upgrade-trial` keeps the flat layout, so that the previous release can open it.
+    /// Settings for a takeover (in-place migration from etcd). With `--upgrade-trial`, the data stays out of the
+    /// `member` subdirectory, so that the previous release can open it.
     pub(crate) fn takeover(&self) -> TakeoverConfig {
         let is_on_tmpfs = self.memory.limit.is_some_and(|limit| limit.counts_files_in(&self.dir));
         TakeoverConfig {

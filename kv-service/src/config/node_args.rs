@@ -114,7 +114,8 @@ pub(super) fn check(
     purpose: Purpose,
     sources: &Sources,
 ) -> Result<Config, String> {
-    // Skip the check for `kvd config`, which is run while etcd is still up, and for `--etcd-folder`, which has its own.
+    // `kvd config` skips this check because it runs while etcd is still up. With `--etcd-folder`, the directory is
+    // checked at startup instead.
     if purpose != Purpose::Show && !extra.etcd_folder {
         etcd::directory::reject_foreign_data(&settings.folder.dir)?;
     }
@@ -127,8 +128,7 @@ pub(super) fn check(
     })
 }
 
-/// Cross-validates the settings. The minimum quota is enforced here, not in `Config`, so that embedded tests can go below
-/// it.
+/// The minimum quota is enforced here, not in `Config`, so that tests of embedded nodes can use less.
 fn cross_validate(settings: Settings, extra: &ExtraSettings) -> Result<Config, String> {
     let quota = settings.quota.bytes();
     if quota < MIN_QUOTA {

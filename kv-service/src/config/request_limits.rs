@@ -31,7 +31,7 @@ impl RequestLimits {
         self.max_txn_ops.unwrap_or(MAX_OPERATIONS).min(Self::MAX_TXN_OPS)
     }
 
-    /// Returns `Limits::WIDE`, reduced to the sizes that clients may use under these settings.
+    /// Returns the largest command limits (`Limits::WIDE`), reduced to the sizes that these settings allow.
     pub(crate) fn wide(self) -> Limits {
         let mut limits = Limits::WIDE;
         match self.max_request_bytes {

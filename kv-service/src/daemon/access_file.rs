@@ -1,4 +1,4 @@
-//! Keeps the newest users and roles across a restart.
+//! The access file, which persists the latest applied users and roles across a restart.
 //!
 //! After a restart, a node serves its snapshot state until a leader tells it which later entries are committed. Without
 //! the access file, it could accept a deleted user or run with authentication disabled during that window.

@@ -17,7 +17,7 @@ use crate::service::{Parts, Service, Shared, removal, upgrade};
 use crate::tasks::clock;
 use crate::tasks::workers::Workers;
 
-/// Runs all tasks. Returns only if the cluster was recovered without this node.
+/// Runs all tasks. Returns only on discovering that disaster recovery rebuilt the cluster without this node.
 pub(super) async fn run(
     service: Arc<Service>,
     fs: impl Fs,

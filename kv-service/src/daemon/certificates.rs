@@ -59,7 +59,7 @@ impl CertificateFindings {
     }
 }
 
-/// Skips duplicates: both ports can use the same file, and a problem can affect both accepting and dialling.
+/// Duplicates arise because both ports can use the same file, and a problem can affect both accepting and dialling.
 fn add_unique(messages: &mut Vec<String>, errors: impl IntoIterator<Item = impl ToString>) {
     for message in errors.into_iter().map(|error| error.to_string()) {
         if !messages.contains(&message) {

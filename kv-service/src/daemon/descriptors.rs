@@ -9,7 +9,6 @@ use crate::config::ListenUrls;
 /// hold a descriptor.
 const RESERVED: u64 = 192;
 
-/// The maximum number of connections to the peer port.
 const MAX_PEERS: u64 = 256;
 
 /// The maximum number of connections beyond the client limit, accepted only to send an error or answer a probe.

@@ -19,7 +19,6 @@ use crate::config::{Address, Config, ExtraSettings, NodeConfig};
 use crate::node::Os;
 use crate::node::network::Network;
 
-/// The name of a node that [`Node::alone`] starts.
 const STANDALONE_NAME: &str = "embedded";
 
 /// Buffer size of an in-memory client connection, per direction.

@@ -26,7 +26,7 @@ pub enum RunError {
     /// The node stopped to preserve Raft safety. [`Halt`] contains the cause.
     #[error("stopped: {0}")]
     Halted(#[from] Halt),
-    /// The node stopped, because its cluster was recovered without it.
+    /// The node stopped because disaster recovery rebuilt its cluster without it.
     #[error("stopped: {reason}")]
     #[non_exhaustive]
     Superseded {

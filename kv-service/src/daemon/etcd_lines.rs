@@ -29,7 +29,7 @@ pub(super) fn log_listening(sockets: &[Socket]) {
     }
 }
 
-/// Waits until the node has caught up with a leader.
+/// Waits until the node has caught up with a leader, then logs etcd's readiness lines.
 ///
 /// Bitnami's startup script runs a node until the log shows whether it is still a member, and deletes its data if not, so
 /// these lines must only be logged when certain. The script also matches one line each from `service::members` and
@@ -82,7 +82,6 @@ fn peer_addresses(service: &Service) -> Vec<String> {
     others.map(|member| member.peer_address.clone()).collect()
 }
 
-/// Logs that the node is ready, and lists its client sockets.
 fn log_ready(sockets: &[Socket]) {
     tracing::info!("ready to serve client requests");
     for socket in sockets.iter().filter(|socket| socket.port == "client") {

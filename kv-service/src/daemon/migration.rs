@@ -52,8 +52,8 @@ impl Migration {
         directory.add_format(FORMAT_AT_START)
     }
 
-    /// Returns transport options that reject older releases if the log may mix both formats, because they would halt on
-    /// it.
+    /// Returns transport options that reject older releases if the log may mix both formats. Those releases would halt
+    /// on such a log.
     pub(super) fn transport_options(self) -> raft_net::ExtraOptions {
         let mut options = raft_net::ExtraOptions::default();
         if self.has_format_0 {

@@ -60,7 +60,8 @@ impl<F: Fs> PreparedNode<F> {
     ) -> Result<Self, StartError> {
         let directory = host.lock(data_dir)?;
         if !config.startup.others_are_lost {
-            // Starting without `--others-are-lost` re-arms that flag, even if `inspect` fails below.
+            // `--others-are-lost` takes effect only once, and a startup without it re-arms it. Record that now, because
+            // `inspect` below may fail.
             directory.set_marker(FlagMarker::Overridden, false)?;
         }
         let plan = Plan::new(inspect(&directory, config)?);

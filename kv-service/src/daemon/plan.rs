@@ -28,7 +28,6 @@ impl Flag {
     }
 }
 
-/// Everything that the plan depends on.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PlanInputs {
     pub(super) force_new_cluster: Flag,

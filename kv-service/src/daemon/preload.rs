@@ -26,8 +26,8 @@ pub(super) struct Preload {
 }
 
 impl Preload {
-    /// Starts the load. Returns `None` if there is no snapshot or the node is embedded (a load can only be cancelled by
-    /// exiting the process).
+    /// Starts the load. Returns `None` if there is no snapshot. Also returns `None` for an embedded node, which has no
+    /// memory limit, because a load can only be cancelled by exiting the process.
     pub(super) fn start(directory: &DataDirectory<impl Fs>, memory: &Memory) -> Option<Self> {
         memory.limit()?;
         let dir = directory.path().join(SNAPSHOTS);

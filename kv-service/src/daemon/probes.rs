@@ -14,7 +14,7 @@ pub(super) struct ProbeResponder<'a> {
     pub(super) name: &'a str,
     pub(super) client: &'a mut dyn Listener,
     pub(super) metrics: &'a mut Option<Box<dyn Listener>>,
-    /// The reason for the wait, which the responses include.
+    /// Included in the responses.
     pub(super) wait_reason: &'a WaitReasonSender,
     /// Keeps gRPC channels from becoming ready, so that clients stay with the members that still run etcd.
     pub(super) refuses_channels: bool,

@@ -18,13 +18,13 @@ pub(crate) const GUARD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a persistent problem is logged again.
 pub(crate) const GUARD_REMINDER: Duration = Duration::from_mins(1);
 
-/// How long the node keeps reporting another cluster after that cluster's last connection attempt.
+/// How long the node keeps reporting that a node from another cluster tried to connect, counted from the last attempt.
 pub(crate) const FOREIGN_CALLER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Like [`FOREIGN_CALLER_TIMEOUT`], but for a process running from a copy of a member's data directory.
 pub(crate) const REFUSED_COPY_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// How long before a certificate expires the node starts warning. The alert rule uses the same threshold.
+/// The node starts warning this long before a certificate expires. The alert rule uses the same threshold.
 pub(crate) const CERTIFICATE_WARNING_TIME: Duration = Duration::from_hours(30 * 24);
 
 /// How often a certificate warning is logged again.

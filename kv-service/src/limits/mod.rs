@@ -41,7 +41,7 @@ pub(crate) const DEFAULT_HISTORY_BYTES: u64 = 256 << 20;
 /// The share of the budget that large requests cannot use. The total budget is `--request-memory` plus this.
 pub(crate) const BUDGET_RESERVE_BYTES: usize = 64 << 20;
 
-/// Memory guaranteed to each connection even if the budget is exhausted: once for its calls and once for its streams.
+/// Memory guaranteed to each connection even if the budget is exhausted. Its calls and its streams each get this much.
 pub(crate) const GUARANTEED_CONNECTION_BYTES: usize = 16 << 10;
 
 /// When the budget is nearly exhausted, only connections holding at most this much can reserve more.
@@ -85,7 +85,8 @@ pub(crate) const JSON_EVENT_COST_BYTES: usize = 200;
 /// Decoded events need about this many times the memory of their records.
 pub(crate) const DECODED_COST_PER_RECORD_BYTE: usize = 3;
 
-/// A chunk of a revision's events can exceed this size only if it is a single event, which shares its record's memory.
+/// Size limit for a decoded chunk of a revision's events. Only a single event can exceed it, and such an event shares
+/// its record's memory.
 pub(crate) const MAX_DECODED_PART_BYTES: usize = 1 << 20;
 
 /// Approximate overhead of a running request, excluding its payload.
@@ -182,7 +183,7 @@ pub(crate) const RESTRICTED_CONNECTION_TIMEOUT: Duration = Duration::from_secs(5
 /// The timeout for the client's hello message.
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// During a takeover, the node closes an HTTP/2 connection that sends no request within this time.
+/// While taking over etcd's data, the node closes an HTTP/2 connection that sends no request within this time.
 pub(crate) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The node closes a native connection if a partly received frame or a pending write makes no progress for this
@@ -226,7 +227,6 @@ pub(crate) const MAX_IDLE_WRITE_BUFFER_BYTES: usize = 16 << 10;
 
 // --- HTTP ---
 
-/// The maximum length of the headers of an HTTP request.
 pub(crate) const MAX_HTTP_HEADER_BYTES: usize = 16 << 10;
 
 /// The default of `--max-concurrent-streams`. It is high because some clients use one connection for everything,
@@ -385,7 +385,8 @@ impl PermitLimits {
     }
 }
 
-/// Memory required per worker: eight times what its eight concurrent reads need for pages and encoding.
+/// Memory required per worker. A worker runs up to eight reads at once, and their pages and encoding buffers may take
+/// an eighth of this.
 const MIN_MEMORY_PER_WORKER_BYTES: u64 = 128 << 20;
 
 /// How many workers the memory limit supports, which caps the default worker count. Workers beyond this add no permits
@@ -463,7 +464,7 @@ pub(crate) const MIN_GENERATED_LEASE_ID: u64 = 10_u64.pow(13);
 /// The minimum lease TTL in the etcd API. Shorter TTLs are raised to this value.
 pub(crate) const MIN_LEASE_TTL_SECONDS: i64 = 1;
 
-/// The TTL of a lease that the node creates for a candidate without a lease.
+/// The TTL of a lease that the node creates for a lock or election candidate without a lease.
 pub(crate) const DEFAULT_CANDIDATE_TTL_MS: u64 = 60_000;
 
 /// The maximum number of leases in a batch. The leader renews them in one iteration of its loop.
@@ -475,7 +476,7 @@ pub(crate) const MAX_RENEWALS_PER_SMALL_BATCH: usize = 32;
 /// The maximum number of renewals that a stream reads ahead.
 pub(crate) const MAX_WAITING_RENEWALS_PER_STREAM: usize = 8 * MAX_RENEWALS_PER_BATCH;
 
-/// The pause before the next attempt to renew a lease.
+/// The delay before the next attempt to renew a lease.
 pub(crate) const RENEWAL_BACKOFF: Duration = Duration::from_millis(5);
 
 /// The maximum number of leases in a response.
@@ -506,7 +507,6 @@ pub(crate) const MAX_WAITING_LOGINS: usize = 64;
 /// How many recently served logins the login queue tracks when deciding who goes next.
 pub(crate) const MAX_RECENT_LOGINS: usize = 256;
 
-/// The maximum number of cached logins.
 pub(crate) const MAX_CACHED_LOGINS: usize = 10_000;
 
 /// The maximum number of tokens whose last use is tracked (about 5 MiB). Untracked tokens expire based on their login
@@ -572,10 +572,10 @@ pub(crate) const QUIET_START_TIME: Duration = Duration::from_secs(1);
 /// Per-port limit on concurrent connections while startup is waiting.
 pub(crate) const MAX_CONNECTIONS_WHILE_WAITING: usize = 64;
 
-/// The pause before a node tries again to publish its profile.
+/// The delay before a node retries recording its name and URLs in the cluster membership.
 pub(crate) const PROFILE_PUBLISH_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The longest pause between two attempts to report the version.
+/// The longest delay between a node's attempts to report the newest cluster version that it supports.
 pub(crate) const VERSION_REPORT_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The maximum total length of the peer URLs of one member.

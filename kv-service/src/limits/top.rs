@@ -1,4 +1,5 @@
-//! Limits for the `kvctl top` counters and the slow request log.
+//! Limits for the `kvctl top` counters and the slow request log. The counters live in *sketches*: fixed-size tables
+//! that keep only the items with the most load.
 
 use std::time::Duration;
 

@@ -19,7 +19,6 @@ use crate::node::bootstrap::{
 };
 use crate::node::data_dir::{DataDirectory, Peers, error_sinks};
 
-/// A starting node, with its peer port.
 pub(crate) struct StartingNode<'a, F: Fs> {
     pub(crate) directory: &'a DataDirectory<F>,
     pub(crate) log: &'a LogOptions,
@@ -70,7 +69,8 @@ impl<F: Fs> StartingNode<'_, F> {
         Ok(())
     }
 
-    /// Serves peer handshakes until a decision is reached. Returns a refusal as an error.
+    /// Polls the other nodes and serves their handshakes until the bootstrap rules reach a decision. Returns a refusal
+    /// as an error.
     pub(super) async fn decide(
         &mut self,
         local: &Local,

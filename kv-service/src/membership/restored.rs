@@ -29,7 +29,8 @@ use crate::node::data_dir::{DataDirectory, FolderError, Peers, error_sinks};
 /// The term of the snapshot and the initial configuration. This term never has a leader.
 pub(crate) const TERM: Term = Term(1);
 
-/// What a restored node needs to find its peers. The field order is part of the on-disk format.
+/// The contents of the seed file: what a restored node needs to find its peers. The field order is part of the on-disk
+/// format.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Seed {
     /// Identifies the restored state. All members must have the same digest.

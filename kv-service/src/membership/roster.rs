@@ -46,6 +46,7 @@ impl Port {
 /// Where the id of a member comes from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum IdSource {
+    /// The node generated its own id.
     #[default]
     Node,
     Reserved,
@@ -131,6 +132,7 @@ pub(crate) enum Edit {
         node: Applicant,
         overwrites: bool,
     },
+    /// Changes a member's peer URLs, as `etcdctl member update` does.
     Move {
         id: NodeId,
         peer: Port,

@@ -47,7 +47,9 @@ impl Reports {
         capacities.filter(|size| quorum.agrees(|id| self.capacity(id) >= *size)).max().unwrap_or(u64::MAX)
     }
 
-    /// The maximum store size including history, given `live` bytes of keys and leases.
+    /// The maximum store size including history, given `live` bytes of keys and leases. The store must fit on a
+    /// majority of the voters. A smaller voter that can still hold the live data lowers the ceiling further, so that
+    /// the history shrinks to fit it.
     pub(crate) fn ceiling(&self, members: &Configuration, live: u64) -> u64 {
         let capacities = members.quorum().voters().into_iter().map(|id| self.capacity(id));
         let history_limits =

@@ -66,7 +66,6 @@ const NEED_STEP_BYTES: u64 = 64 << 20;
 /// A node's memory limit at startup, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Limit {
-    /// Set by the operator.
     Configured(u64),
     /// Detected from the system, and reread while the node runs.
     Detected(u64),

@@ -20,7 +20,6 @@ const MIN_INTERVAL: Duration = Duration::from_millis(2);
 /// An upper bound on the allocation rate, used to schedule the next measurement before free memory can run out.
 const MAX_BYTES_PER_MICROSECOND: u64 = 2000;
 
-/// How often to reread the memory limit.
 const LIMIT_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// While connections exceed their share of memory, a batch of them is closed at this interval.
@@ -51,7 +50,7 @@ impl Memory {
         let memory = Arc::downgrade(self);
         let thread = thread::Builder::new().name("kv-memory".into()).spawn(move || {
             while let Some(interval) = memory.upgrade().map(|memory| monitor.step(&memory)) {
-                // A waiting write ends the pause early.
+                // A waiting write unparks this thread early.
                 let parked_at = Instant::now();
                 thread::park_timeout(interval);
                 sleep(MIN_INTERVAL.saturating_sub(parked_at.elapsed()));

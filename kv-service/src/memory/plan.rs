@@ -11,12 +11,11 @@ use crate::limits::affordable_workers;
 pub(super) struct Demand {
     /// The store size that the voters have memory for.
     pub(super) cluster_ceiling: u64,
-    /// The bytes that only copies of the store keep alive.
+    /// The bytes kept alive only by readers' copies of the store.
     pub(super) pinned_by_copies: u64,
     pub(super) has_waiting_writes: bool,
 }
 
-/// What to do about client connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ConnectionPolicy {
     Accept,

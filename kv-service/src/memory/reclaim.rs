@@ -19,7 +19,6 @@ use crate::store::{Relocation, Store};
 
 const MIB: u64 = 1 << 20;
 
-/// The time between two rounds.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The retry interval while the store is busy with a slow entry.
@@ -46,8 +45,9 @@ struct Reclaimer {
     defragmented_at: Instant,
     defragmented_freed: u64,
     defragmentation_time: Duration,
-    /// The size of the store in the last round, and its largest size since this task last requested a snapshot.
+    /// The size of the store in the last round.
     size: u64,
+    /// The largest size since this task last requested a snapshot.
     peak: u64,
     below_ceiling_at: Instant,
     unblocked_at: Instant,

@@ -42,8 +42,8 @@ pub(crate) use survivors::{RecoveredLearner, Superseded, SurvivorSearch};
 /// How often a waiting node repeats the reason in its log.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Grace period before reporting an unresponsive peer during a takeover, when members drop connections while they finish
-/// converting and load the store.
+/// Grace period before reporting an unresponsive peer during a takeover (the in-place migration from etcd). Members
+/// drop connections while they finish converting etcd's data and load the store.
 const TAKEOVER_GRACE: Duration = Duration::from_secs(15);
 
 /// Publishes why this node is not serving requests, for display in its status. `None` while it is serving.
@@ -77,7 +77,8 @@ pub(crate) async fn join_cluster<M: StateMachine>(
     let mut wait_logger = WaitLogger::new(wait_reason, remedies, Origin::Flags);
     let mut first_caller = None;
     loop {
-        // Remember the first peer that dialled us even if it stops: its cluster may merely have removed the old member.
+        // Remember the first peer that dialled us, even if it stops dialling. Its cluster may still exist, and may
+        // merely have removed the member that used to have this address.
         first_caller = first_caller.or_else(|| peers.foreign_caller());
         let caller = first_caller.as_ref().map(|first| (&first.caller, first.cluster_id, first.expected));
         let directory = Directory::Identified { creates_at_once, caller };
@@ -121,7 +122,7 @@ async fn create_cluster<M: StateMachine>(node: &NodeHandle<M>, configuration: Co
     }
 }
 
-/// Logs why this node waits: each time the reason changes, and again at intervals. Dropping it clears the note.
+/// Logs why this node waits: each time the reason changes, and again at intervals. Dropping it clears the published reason.
 pub(crate) struct WaitLogger<'a> {
     wait_reason: &'a WaitReasonSender,
     remedies: &'a RemedyTexts,

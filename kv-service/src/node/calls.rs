@@ -67,7 +67,6 @@ pub(crate) enum Verdict {
     Done { committed: Option<EntryId> },
 }
 
-/// The response to a call.
 #[derive(Clone, Debug)]
 pub(crate) struct CallResponse {
     pub(crate) verdict: Verdict,

@@ -67,7 +67,6 @@ pub(crate) const SNAPSHOTS: &str = "snap";
 const ACCESS_ADVICE: &str =
     "allow this user to read and write the directory, and check that its disk is not full";
 
-/// The pause before the second attempt to lock a directory.
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A locked data directory.
@@ -89,7 +88,7 @@ pub(crate) enum Peers {
 }
 
 impl Peers {
-    /// Returns `Listed` if the `--join` list contains any address other than this node's `local_address`.
+    /// Returns `Listed` if the `--join` list contains any address other than this node's own.
     pub(crate) fn from_join_list(join: &[impl ToString], local_address: &str) -> Self {
         if join.iter().any(|address| address.to_string() != local_address) {
             Self::Listed
@@ -113,7 +112,7 @@ pub(crate) struct Opened<F: Fs = StdFs> {
 pub(crate) struct Findings {
     log: RecoveryReport,
     snapshots: raft_snapshot::OpenReport,
-    /// If a snapshot is lost, the last lost entry: the one directly before the start of the log.
+    /// If a snapshot is lost, the last entry that it covered, which is the entry just before the start of the log.
     lost_through: Option<EntryId>,
 }
 
@@ -276,6 +275,7 @@ fn corrupt_snapshots<F: Fs>(scan: raft_snapshot::Findings<F>) -> Vec<raft_snapsh
 }
 
 impl<F: Fs> Opened<F> {
+    /// Returns `None` if the node has no cluster yet, or if its bootstrap was interrupted.
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
         self.recovered
             .hard_state

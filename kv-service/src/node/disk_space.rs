@@ -27,7 +27,7 @@ use super::poller::Poller;
 /// The interval between measurements while the node is busy.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The time between two measurements while space [is ample](is_ample).
+/// How long a measurement is reused while space [is ample](is_ample).
 const CACHE_TTL: Duration = Duration::from_millis(500);
 
 /// Upper bound on how much a node can write in [`CACHE_TTL`].
@@ -174,7 +174,7 @@ impl SnapshotPacer {
     }
 }
 
-/// Whether the node's own writes cannot bring the free space near any threshold within [`CACHE_TTL`].
+/// Whether so much space is free that the node's own writes stay far from every threshold within [`CACHE_TTL`].
 const fn is_ample(free: u64, needed: u64) -> bool {
     free.saturating_sub(MAX_BYTES_PER_TTL) / 4 > needed
 }
@@ -294,7 +294,7 @@ mod tests {
         assert!(!is_reused(3 << 30, 0, 0).await);
     }
 
-    /// Returns the seconds of the first two snapshots. `input` gets the second.
+    /// Returns when the first two snapshots are due, in seconds. The closure gives the pacer's input at each second.
     fn snapshot_times(input: impl Fn(u64) -> PacerInput) -> Vec<u64> {
         let start = Instant::now();
         let mut pacer = SnapshotPacer::new(start);
@@ -318,7 +318,7 @@ mod tests {
         assert_eq!(snapshot_times(with_interruptions), [35, 40]);
     }
 
-    /// Returns whether disk space is low after each `(free, needed)` measurement.
+    /// Each measurement is `(free, needed)`.
     fn is_low_after_each(measurements: &[(u64, u64)]) -> Vec<bool> {
         let mut space = DiskSpace::default();
         let low = |(free, needed): &(u64, u64)| {

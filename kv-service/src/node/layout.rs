@@ -49,7 +49,7 @@ pub(crate) fn needs_takeover(dir: &Path) -> bool {
     displaced_member(dir).is_some() || Contents::detect(dir) == Contents::Etcd
 }
 
-/// Like [`staged_etcd_member`], but `None` if etcd's database is back in place, which means a rollback followed.
+/// Like [`staged_etcd_member`], but `None` if etcd's database is back in place because the takeover was rolled back.
 pub(crate) fn displaced_member(dir: &Path) -> Option<PathBuf> {
     staged_etcd_member(dir).filter(|_| !dir.join(MEMBER).join(ETCD_DATABASE).exists())
 }

@@ -15,7 +15,8 @@ use tokio::time::timeout;
 
 use super::address::Address;
 
-/// How long to wait for a proxy to close a connection. Shorter than a node's timeout for a caller's first bytes.
+/// How long to wait for a proxy to close a connection. Must be shorter than a node's handshake timeout, after which a
+/// running node would close the connection too.
 const PROXY_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How connections are encrypted.

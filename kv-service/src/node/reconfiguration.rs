@@ -55,7 +55,6 @@ pub(crate) async fn change_members<M: StateMachine, D>(
     }
 }
 
-/// Whether the error is transient, so that the change is worth retrying.
 pub(crate) const fn is_retryable(error: &ChangeError) -> bool {
     matches!(error, ChangeError::InProgress { .. } | ChangeError::TooEarly | ChangeError::Outdated)
 }

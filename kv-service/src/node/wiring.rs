@@ -36,7 +36,6 @@ pub(crate) struct NodeParts<F: Fs> {
     pub(crate) snapshots: SnapshotPolicy,
 }
 
-/// A running node.
 pub(crate) struct RunningNode<M: StateMachine> {
     pub(crate) node: NodeHandle<M>,
     pub(crate) task: NodeTask,

@@ -145,7 +145,7 @@ fn state_codec<A: Application>(version: u32) -> Result<Box<dyn StateCodec<A>>, S
     Ok(conversions(version)?.map_or(Box::new(Native), |old| old.state_codec))
 }
 
-/// Returns `None` if the binary does not support this version.
+/// Returns the schemas of the command and state types, or `None` if the binary does not support `version`.
 pub(super) fn shapes<A: Application>(version: u32) -> Option<Shapes> {
     Some(Shapes { command: codec::<A>().shape(version)?, state: state_codec::<A>(version).ok()?.shape() })
 }

@@ -22,8 +22,8 @@ pub(super) struct MembershipChanger<M: StateMachine> {
 }
 
 impl<M: StateMachine> MembershipChanger<M> {
-    /// Performs the remaining steps of the change. `target_role` is the new member's final role. Returns `None` if the caller
-    /// must retry, and `Some(Err(reason))` if the change is rejected.
+    /// Performs the remaining steps of the change. Returns `None` if the caller must retry, and `Some(Err(reason))` if
+    /// the change is rejected.
     pub(super) async fn perform(
         &self,
         change: &Change,

@@ -38,10 +38,8 @@ const DIGEST_TIMEOUT: Duration = Duration::from_mins(5);
 /// How long the final round may delay shutdown.
 const SHUTDOWN_ROUND_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Polling interval while waiting for a leader at startup.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Maximum number of attempts for the startup round.
 const STARTUP_ROUND_ATTEMPTS: u32 = 3;
 
 /// The minimum delay between rounds, as a multiple of the slowest member's digest time.
@@ -52,6 +50,7 @@ pub(super) struct Comparison<M: StateMachine> {
     forwarder: Forwarder,
     /// `None` if comparison is disabled on this replica.
     interval: Option<Duration>,
+    /// Checks at startup that replaying the log reproduces the last agreed digest.
     pub(super) replay_check: ReplayCheck,
     state: Mutex<State>,
     /// Held while a digest runs, so that at most one copy of the state exists for digests.
@@ -63,7 +62,6 @@ pub(super) struct Comparison<M: StateMachine> {
 struct State {
     /// Caches the latest digest, so that an idle replica does not recompute it.
     cached_digest: Option<(DigestRequest, Fingerprint)>,
-    /// How long that digest took.
     digest_time: Duration,
     /// Added to the last log index to choose the next round's index.
     index_margin: u64,
@@ -154,7 +152,7 @@ impl<M: StateMachine> Comparison<M> {
             .map(|(_, fingerprint)| fingerprint)
     }
 
-    /// Serves a digest request. Returns `None` if the replica cannot do so right now.
+    /// Returns `None` if the replica cannot compute the digest right now.
     pub(super) async fn serve_digest(&self, request: DigestRequest) -> Option<DigestResponse> {
         let guard = Arc::clone(&self.digest_lock).lock_owned().await;
         let (DigestRequest { at, version }, status) = (request, self.node.status().await?);

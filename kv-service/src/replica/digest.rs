@@ -29,8 +29,8 @@ pub(super) fn with_byte_order<T: Serialize>(value: &T) -> Option<u64> {
     hash::<BYTE_ORDER, T>(value).map(|digest| digest.value)
 }
 
-/// Sums the indexes of all enum variants in the value. Variants declared after a `#[serde(skip)]` variant decode as the
-/// wrong variant, which comparing the sums before and after a round trip detects.
+/// Sums the indexes of all enum variants in the value. A variant declared after a `#[serde(skip)]` variant decodes as
+/// the wrong variant. To detect that, compare the sums before and after a round trip.
 pub(super) fn variant_checksum<T: Serialize>(value: &T) -> Option<u64> {
     hash::<VARIANTS, T>(value).map(|digest| digest.value)
 }

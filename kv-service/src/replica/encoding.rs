@@ -1,7 +1,7 @@
 //! Encodes application commands as log entries: the command, then a trailer with its version and deduplication tag.
 //!
 //! ```text
-//! entry   command (postcard) | version u32 | MARK xor the process in the tag u64 | tag [16], see `tags`
+//! entry   command (postcard) | version u32 | MAGIC xor the tag's process id u64 | tag [16], see `tags`
 //! ```
 //! Integers are little-endian. The trailer marks where the command ends, so a type that reads too many or too few bytes
 //! fails to decode. Earlier releases ignore trailing bytes, so this format needs no cluster version bump.
@@ -72,7 +72,6 @@ fn process_id(tag: &[u8; TAG_BYTES]) -> u64 {
     u64::from_le_bytes(*tag.first_chunk().expect("a tag consists of two u64 values"))
 }
 
-/// A command as stored in the log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StoredCommand<'a> {
     pub(super) version: u32,
@@ -85,7 +84,6 @@ pub(super) struct StoredCommand<'a> {
 enum Suffix {
     /// A trailer of this length follows the value.
     Trailer(usize),
-    /// A tag can follow the value.
     OptionalTag,
 }
 
@@ -102,7 +100,6 @@ impl<'a> StoredCommand<'a> {
         Self { version, bytes, suffix }
     }
 
-    /// Whether the entry has a trailer.
     pub(super) fn has_trailer(self) -> bool {
         self.suffix != Suffix::OptionalTag
     }

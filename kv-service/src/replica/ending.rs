@@ -37,7 +37,6 @@ pub(super) struct ExitWatcher {
     node: AbortHandle,
     watcher: JoinHandle<Result<Result<(), Halt>, Box<dyn Any + Send>>>,
     stopped: watch::Receiver<Option<Stopped>>,
-    /// Completes when the listener is dropped.
     port_closed: oneshot::Receiver<()>,
 }
 

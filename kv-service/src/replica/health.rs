@@ -131,7 +131,6 @@ fn local_problem(status: &NodeStatus, is_applying_stuck: bool) -> Option<Problem
     Some(problem)
 }
 
-/// Explains why the leader cannot commit entries.
 fn explain_commit_stall(status: &NodeStatus, members: &Configuration) -> String {
     let raft = &status.raft;
     if let Some(fault) = NetworkFault::detect(raft, true) {

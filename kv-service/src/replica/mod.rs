@@ -136,7 +136,6 @@ pub struct Replica<M: StateMachine> {
     wait_reason: watch::Receiver<Option<String>>,
     log_stats: Arc<LogStats>,
     traffic: Arc<Statistics>,
-    /// Serves RPCs from other replicas.
     rpc_server: calls::Server,
     /// Background tasks for cluster bootstrap, disk checks and state comparison. Aborted on drop.
     tasks: JoinSet<()>,

@@ -47,7 +47,6 @@ impl OldEntries {
         }
     }
 
-    /// Whether the latest snapshot does not cover `target_index` yet.
     fn need_snapshot(&self, status: &NodeStatus) -> bool {
         status.raft.snapshot.index < LogIndex(self.target_index.load(Ordering::Relaxed))
     }

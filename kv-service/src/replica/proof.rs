@@ -27,6 +27,7 @@ use crate::node::data_dir::{SideFiles, SmallFile};
 struct Agreed {
     /// Detects a file left behind by an earlier node in this directory.
     node: NodeId,
+    /// The log index and application version at which the digest was computed.
     question: DigestRequest,
     fingerprint: Fingerprint,
     replay_differs: bool,
@@ -106,7 +107,6 @@ impl ReplayCheck {
         is_checked && self.problem().is_none()
     }
 
-    /// The log index at which the stored digest was computed.
     pub(super) fn digest_index(&self) -> LogIndex {
         lock(&self.agreed).map_or(LogIndex::ZERO, |agreed| agreed.question.at)
     }

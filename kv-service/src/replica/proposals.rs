@@ -123,6 +123,8 @@ impl<M: StateMachine> Proposer<M> {
                 let observation = observed.borrow();
                 (observation.term, observation.leader)
             };
+            // Once an entry of a later term is applied, the in-doubt attempt can no longer commit. A retry is safe if
+            // every entry since the attempt was scanned and none carried the tag.
             if let Some(earlier) = in_doubt.filter(|in_doubt| in_doubt.term < term) {
                 if let Some(applied) = self.applied_after(earlier.term, deadline).await {
                     if tag.and_then(Tag::entry).is_none() {

@@ -23,7 +23,7 @@ pub(super) enum Request {
     ChangeMembers(Change),
     /// The response head is a [`SupportedVersions`]. Also served before the replica is a member.
     Version,
-    /// The response head is empty, or a `comparison::CallResponse`.
+    /// The response head is empty, or a `DigestResponse`.
     Digest(DigestRequest),
     /// Announces the result of a comparison round.
     Compared(Option<Difference>),

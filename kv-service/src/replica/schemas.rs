@@ -84,7 +84,7 @@ struct State {
     differing: Vec<DifferingMember>,
     /// The cluster's application version.
     current: u32,
-    /// Whether the members with types compatible with this binary's are too few for a quorum.
+    /// Whether no quorum can be formed from the members whose types are compatible with this binary's.
     is_outvoted: bool,
     /// Members for which the unsupported-command warning has already been logged.
     reported: BTreeSet<NodeId>,
@@ -256,7 +256,6 @@ impl Schemas {
         }
     }
 
-    /// Recomputes `differing` from the current members' recorded shapes.
     fn recompute_differences(&self, forwarder: &Forwarder) {
         let state = &mut *lock(&self.state);
         let Some(members) = forwarder.observed.borrow().configuration.clone() else { return };
@@ -387,7 +386,8 @@ impl Schemas {
         state.differing.iter().filter(|other| other.version == version).find_map(|other| {
             match other.misread {
                 Some(_) => state.is_outvoted.then_some((other.id, ProposeError::Misread)),
-                // Ignore a mismatch that the local shape shares: a hand-written `Deserialize` can make shapes inexact.
+                // If the local shape rejects the command too, ignore the mismatch: a hand-written `Deserialize` can make
+                // shapes inexact.
                 None => (other.shapes.command.rejects(command) && !local.command.rejects(command))
                     .then_some((other.id, ProposeError::TooNew { version })),
             }

@@ -60,7 +60,6 @@ struct Variant {
     record: usize,
 }
 
-/// Separates the aliases in a name.
 const ALIAS_SEPARATOR: &str = "|";
 
 const BYTE: Kind = Kind::Integer { is_signed: false, bits: 8 };
@@ -136,7 +135,6 @@ impl Shapes {
     }
 }
 
-/// Appends a field or a position to a path.
 fn join_path(path: &str, next: &str) -> String {
     if path.is_empty() || next.is_empty() { format!("{path}{next}") } else { format!("{path}.{next}") }
 }

@@ -254,7 +254,8 @@ fn plan(seed: u64) -> Plan {
     plan
 }
 
-/// Builds the failure report and its chart. The chart replays the run without the application, which cannot affect it.
+/// Builds the failure report and its chart. The chart replays the run without the application, which has no influence
+/// on the cluster's behaviour.
 fn failure(
     seed: u64,
     finding: Finding,

@@ -202,7 +202,6 @@ impl<R: Send + 'static> Observers<R> {
 struct Prepared {
     connected: NodeParts<StdFs>,
     directory: DataDirectory,
-    /// Completes when the port is closed again.
     port_closed: oneshot::Receiver<()>,
     schemas: Arc<Schemas>,
 }

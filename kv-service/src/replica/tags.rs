@@ -23,7 +23,6 @@ use serde::{Deserialize, Serialize};
 
 use super::lock;
 
-/// The length of a tag in bytes.
 pub(super) const TAG_BYTES: usize = 16;
 
 /// Issues tags, and tracks this process's pending commands.

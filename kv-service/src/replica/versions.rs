@@ -1,9 +1,9 @@
 //! Tracks the cluster's application version, and raises it once a rolling upgrade is complete.
 //!
-//! The version is stored in the member notes of the Raft configuration, and defaults to 1. The leader asks every member
-//! which version it allows, compares their states in the new format, and raises the version in one configuration
-//! change. That change also sets the cluster version to 4, so that binaries built on earlier releases of this crate,
-//! which ignore the notes, refuse to start.
+//! The version is stored in the Raft configuration's *member notes* (opaque per-member bytes), and defaults to 1. The
+//! leader asks every member which version it allows, compares their states in the new format, and raises the version in
+//! one configuration change. That change also sets the *cluster version*, which versions this crate rather than the
+//! application, to 4. Binaries built on earlier releases of this crate, which ignore the notes, then refuse to start.
 //!
 //! Invariant (raised first): commands use a new version only after the entry that raises it is committed. The log
 //! therefore contains only command versions that every member has allowed.
@@ -194,7 +194,6 @@ impl<M: StateMachine> Versions<M> {
         }
     }
 
-    /// `locally_allowed` is the version that this replica allows.
     async fn poll(&self, locally_allowed: u32, members: &Configuration) -> VersionPoll {
         let current = self.supported.version_in(members);
         let mut poll =
@@ -251,7 +250,7 @@ impl<M: StateMachine> Versions<M> {
         }
     }
 
-    /// Returns the pause until the next attempt.
+    /// Returns the delay until the next attempt.
     async fn try_to_raise(&self, members: &Configuration, term: Term) -> Duration {
         let VersionPoll { allowed: version, mut unresponsive, .. } =
             self.poll(self.locally_allowed_version().await, members).await;

@@ -82,13 +82,13 @@ impl Directories {
         self.data.join(MEMBER)
     }
 
-    /// The path to which the takeover moved etcd's `member` directory.
+    /// etcd's original `member` directory, which the takeover (the in-place migration to kvd) moved aside.
     pub(super) fn original_member(&self) -> PathBuf {
         let nested = layout::old_etcd_path(&self.data, true);
         if nested.exists() { nested } else { layout::old_etcd_path(&self.data, false) }
     }
 
-    /// The WAL directory that belongs to a `member` directory at this path.
+    /// The WAL directory for the given `member` directory.
     pub(super) fn wal_of(&self, member: &Path) -> PathBuf {
         member.join(&self.wal)
     }

@@ -67,7 +67,7 @@ fn examine_etcd(directories: &Directories) -> Outcome<LocalMember> {
     }
     let directory = EtcdDirectory::peek_member(&member, &wal_dir)?;
     let log = etcd_log(&directory);
-    // Without a readable receipt, etcd's data is never replaced.
+    // An unreadable receipt counts as absent. That is safe, because etcd's data is never replaced without a receipt.
     let receipt = fs::read(member.join(RECEIPT)).ok().and_then(|json| serde_json::from_slice(&json).ok());
     let position = Position { name: local_member_name(&log), etcd: Some(log), kvd: None };
     Ok(LocalMember { position, receipt, is_unused: directory.log.is_restored(), wal })
@@ -150,7 +150,7 @@ fn kvd_members(
     let known_urls: Vec<Url> =
         etcd_urls.filter_map(|url| url.parse().ok()).chain(settings.peer_urls.clone()).collect();
     let mut members = Vec::new();
-    // Skip the member without an address that a restored snapshot's configuration contains.
+    // A restored snapshot's configuration contains a member with no address; skip it.
     for member in configuration.members().iter().filter(|member| !member.peer_address.is_empty()) {
         let address = &member.peer_address;
         let port = Details::for_member(configuration, member.id).peer;

@@ -5,7 +5,7 @@
 //! still current. If the cluster ran again after the export, a majority of members have newer logs and reject the stale
 //! exports, so etcd cannot form a quorum.
 //!
-//! Invariant (one state): the token, from which etcd derives its ids, is a hash of the chosen state. So members that
+//! Invariant (one state): the cluster token, from which etcd derives its ids, is a hash of the chosen state. So members that
 //! have installed different states never form one cluster.
 
 #[cfg(test)]
@@ -21,6 +21,7 @@ use super::position::{Log, Member, Position, Receipt};
 pub(super) enum Target<'a> {
     /// Each member returns to its original etcd files. Holds the newest of the members' etcd logs.
     Original(&'a Log),
+    /// Each member restores the newest kvd state, converted to etcd's format.
     Converted(State<'a>),
 }
 
@@ -47,6 +48,7 @@ pub(super) struct LocalMember {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wal {
     Open,
+    /// A takeover has blocked etcd from opening the WAL; see `takeover::fence`.
     Fenced,
     /// The WAL is sealed or empty, so it does not match the database in `member`.
     Outdated,
@@ -99,7 +101,6 @@ pub(super) enum Refusal {
     OutdatedWal,
 }
 
-/// Selects one of a position's two logs.
 type LogSelector = fn(&Position) -> Option<&Log>;
 const ETCD: LogSelector = |position| position.etcd.as_ref();
 const KVD: LogSelector = |position| position.kvd.as_ref();

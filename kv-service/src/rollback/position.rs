@@ -40,7 +40,8 @@ pub(super) struct Member {
     pub(super) was_voter: bool,
 }
 
-/// The record that an installation leaves in the restored `member` directory.
+/// The record that `kvd rollback install` leaves in the restored `member` directory: the installed state's cluster
+/// token, and the position of the data that it replaced.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Receipt {
     pub(super) token: String,

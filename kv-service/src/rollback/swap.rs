@@ -8,7 +8,7 @@
 //! kvd.old-N                 the final name of rollback.part
 //! ```
 //! Invariant (one exchange): the incoming directory carries a marker, and one rename exchanges it with `member`.
-//! [`complete_or_undo`] undoes an attempt that ended before that rename, and completes one that ended after it.
+//! `complete_or_undo` undoes an attempt that ended before that rename, and completes one that ended after it.
 //!
 //! Invariant (fenced until complete): the incoming directory's WAL is blocked by a sealed [`Fence`] until all files are
 //! in place, so neither etcd nor a new takeover starts on a mix of old and new files.
@@ -174,6 +174,7 @@ fn collect_outgoing(directories: &Directories, staging: &Path) -> io::Result<()>
     for entry in directories.data.read_dir()? {
         names.extend(entry?.file_name().into_string());
     }
+    // Move the lock file last, so that `is_flat` still holds when resuming after a crash.
     names.sort_by_key(|name| name == LOCK);
     for name in names {
         let is_node_file = [LOCK, LOG, SNAPSHOTS].contains(&&*name) || SmallFile::is_known(&name);
@@ -206,7 +207,7 @@ fn replace_wal(directories: &Directories, new_wal: &Path) -> io::Result<()> {
     sync_dir(&wal)
 }
 
-/// Removes the scratch files, and keeps all others.
+/// Deletes the scratch files, and renames the staging directory to `kvd.old-N` if anything is left in it.
 fn clean_up_staging(directories: &Directories, staging: &Path) -> io::Result<()> {
     let scratch = staging.join(SCRATCH);
     if scratch.exists() {

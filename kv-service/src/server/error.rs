@@ -41,7 +41,6 @@ pub(crate) enum ConnectionError {
     /// The bytes are not a valid frame.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// The response is too long for a frame.
     #[error("cannot send a response: {0}")]
     ResponseTooLong(#[from] TooLong),
     /// A response was too long for a frame, so the client would never receive it.

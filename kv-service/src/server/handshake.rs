@@ -58,12 +58,13 @@ pub(crate) enum Negotiated {
 /// Whether the node can accept another connection without exceeding its limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Capacity {
-    /// The connection is accepted.
     Available,
     /// The node has no memory for another client, but briefly serves operator requests that free memory.
     NoMemory,
     /// The connection is refused. An HTTP client can still check the health of the node.
-    Full { max_connections: u32 },
+    Full {
+        max_connections: u32,
+    },
     /// The connection belongs to the port for metrics and probes, which has its own limit.
     Monitoring,
 }

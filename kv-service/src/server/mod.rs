@@ -5,8 +5,8 @@
 //!  accept ─► handshake ─► native ────────────────► Service
 //!                └──────► http ─► rpc ─► etcd ───► Service
 //! ```
-//! `http` serves connections, pages and routes. `rpc` reads and writes the messages of gRPC and JSON. `etcd` has
-//! the handlers of the calls.
+//! `http` serves connections and routes requests, `rpc` encodes and decodes gRPC and JSON messages, and `etcd` holds
+//! the RPC handlers.
 //!
 //! Invariant (bounded-client): one client never uses more resources than [`limits`](crate::limits) allows,
 //! and does not delay other clients. All clients together stay within the [`Budget`](crate::service::Budget).
@@ -58,7 +58,6 @@ pub(crate) struct ServerContext {
     pub(crate) stopping: watch::Receiver<bool>,
 }
 
-/// Accepts the connections of clients.
 pub(crate) struct Server {
     context: ServerContext,
     listener: Box<dyn Listener>,
@@ -216,7 +215,6 @@ impl Server {
         }
     }
 
-    /// Returns the future that serves a connection.
     fn connection(
         &self,
         accepted: Accepted,

@@ -104,6 +104,7 @@ fn poll_inline(
         // Reset the counter at the end of the round: a new task runs after all tasks that are already ready.
         tokio::spawn(async { ROUND_TIME.set(Duration::ZERO) });
     }
+    // After a slow poll, measure CPU time for a while, to tell an expensive connection from a preempted thread.
     *polls_to_measure =
         if took >= MAX_INLINE_POLL_TIME { MAX_MEASURED_POLLS } else { polls_to_measure.saturating_sub(1) };
     let is_expensive = took >= MAX_INLINE_POLL_TIME

@@ -83,7 +83,7 @@ pub(crate) struct Api {
     pub(super) policy: Arc<Policy>,
     /// The result of TLS client authentication.
     pub(super) connection: Access,
-    /// Whether the node runs the call for a client whose certificate names no user.
+    /// Whether the request runs with the node's own permissions, for a client whose certificate names no user.
     is_guest: bool,
     /// The token-signing secret at login. Logging out all clients replaces it.
     secret: Option<[u8; 32]>,

@@ -86,7 +86,6 @@ impl Backpressure {
         self.0.bytes.fetch_add(bytes, Ordering::SeqCst);
     }
 
-    /// Decreases the counter by `bytes`.
     pub(crate) fn remove(&self, bytes: usize) {
         self.0.memory.remove(Use::Unread, bytes);
         let before = self.0.bytes.fetch_sub(bytes, Ordering::SeqCst);

@@ -271,6 +271,7 @@ impl Account {
             _ if length > MAX_SHORT_RESERVATION_BYTES => total / 16,
             _ => total / 32,
         };
+        // `/ 4` adds the 25% allocator overhead that `Budget::used` includes, and `/ 5` below removes it again.
         let missing = (held + held / 4 + reserve).saturating_sub(total.saturating_sub(self.budget.used()));
         let missing = missing.max(self.missing_under_pressure(purpose, bytes, on_shortage));
         let fits = fits_purpose && missing == 0;

@@ -71,7 +71,7 @@ impl Client {
         may_start.then(|| self.memory.try_take(Use::Results, bytes))?
     }
 
-    /// Updates the result size estimate with an observed size.
+    /// Updates the result size estimate, which rises immediately but decays by at most a quarter per write.
     pub(super) fn record_result_size(&self, bytes: usize) {
         let expected = bytes.max(self.expected_results.load(Ordering::Relaxed) / 4 * 3);
         self.expected_results.store(

@@ -241,8 +241,8 @@ mod tests {
         NodeId::new(number).unwrap()
     }
 
-    /// The nodes from 1 on have these hashes, and the first three are the voters. Returns whether there is a
-    /// difference, and the nodes that must refuse their clients.
+    /// `nodes[i]` holds the hashes of node `i + 1`; nodes 1 to 3 are voters. Returns whether any hashes differ, and
+    /// which nodes must stop serving.
     fn judge(nodes: &[&[(u64, &str)]]) -> (bool, Vec<u64>) {
         let status = |(hashes, number): (&&[(u64, &str)], u64)| {
             let hash = |&(index, hash): &(u64, &str)| StateHash { index, hash: hash.to_owned() };
@@ -273,7 +273,7 @@ mod tests {
         assert_eq!(judge(&[a, a, a, a]), (false, vec![]));
         assert_eq!(judge(&[b, a, a, a]), (true, vec![1]));
         assert_eq!(judge(&[a, a, &[], b]), (true, vec![4]));
-        assert_eq!(judge(&[a, b, c, a]), (true, vec![]), "a learner makes no majority");
+        assert_eq!(judge(&[a, b, c, a]), (true, vec![]), "a learner does not count towards the majority");
         assert_eq!(judge(&[a, b, &[]]), (true, vec![]));
     }
 

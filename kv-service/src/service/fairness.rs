@@ -35,7 +35,7 @@ pub(crate) enum Work {
     /// A write that copies existing values, such as an append. One short request can copy several MiB, and the quota
     /// includes these bytes only after the entry is applied.
     CopyingWrite,
-    /// A write that returns whole ranges. The length of the results is unknown until the write is applied.
+    /// A write that returns unpaginated ranges. The length of the results is unknown until the write is applied.
     LongResults,
 }
 

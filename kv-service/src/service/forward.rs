@@ -47,7 +47,7 @@ pub(crate) enum WriteCheckError {
 }
 
 impl Service {
-    /// Whether this node is not the leader, in which case another node must serve writes.
+    /// True for every role except leader, including candidates and learners.
     pub(super) fn is_follower(&self) -> bool {
         self.observed.borrow().role != RoleName::Leader
     }

@@ -138,7 +138,6 @@ impl Service {
         Err(not_moved(refusal))
     }
 
-    /// Whether this node is the only voter.
     fn is_only_voter(&self) -> bool {
         let observation = self.observed.borrow();
         observation.configuration.as_ref().is_some_and(|members| members.quorum().incoming.len() == 1)

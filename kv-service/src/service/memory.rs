@@ -12,7 +12,6 @@ use super::peers::{PeerRequest, decode_response};
 use crate::memory::Reports;
 use crate::node::poller::Poller;
 
-/// The bounds of the polling interval.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -81,6 +80,7 @@ impl Service {
         }
     }
 
+    /// Estimates the memory needed to finish loading the snapshot and applying the log.
     async fn estimate_need(&self) {
         let memory = &self.parts.memory;
         let Some(status) = self.parts.node.status().await else { return };

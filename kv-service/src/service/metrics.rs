@@ -120,7 +120,6 @@ impl Service {
     }
 }
 
-/// The position of a refusal's label in [`REASONS`].
 const fn reason_index(refusal: &Refusal) -> usize {
     match refusal {
         Refusal::NotLeader { .. } => 0,

@@ -309,7 +309,8 @@ impl Service {
         self.admit_request(request, reply)
     }
 
-    /// Like [`perform`](Self::perform), for a request that is already measured and admitted.
+    /// Like [`perform`](Self::perform), for a request that is already tracked in the metrics and has passed admission
+    /// control.
     fn execute(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
         let user = request.context.caller.user;
         if let Err(refusal) = self.check(&request) {
@@ -473,7 +474,6 @@ impl Service {
         }
     }
 
-    /// Creates the response to a refused request.
     pub(crate) fn refused(&self, refusal: Refusal) -> ServiceResponse {
         self.response(Err(refusal), Bytes::new())
     }
@@ -512,7 +512,7 @@ impl Service {
     }
 
     /// Creates the refusal for a request that this node cannot serve because it does not lead. If
-    /// `leader` is this node, the node has just stopped leading and does not know the new leader.
+    /// `leader` is this node, the node has just stopped leading and does not yet know the new leader.
     fn not_leader(&self, leader: Option<NodeId>) -> Refusal {
         match leader.filter(|leader| *leader != self.parts.local.node_id) {
             Some(leader) => Refusal::NotLeader { leader: self.address_of(leader) },

@@ -69,7 +69,6 @@ impl PeerRequest {
     }
 }
 
-/// Decodes the response of another node.
 pub(super) fn decode_response(Message { head, tail }: Message) -> Option<ServiceResponse> {
     let protocol::Reply { revision, term, index, result, .. } = decode_head(&head).ok()?;
     Some(ServiceResponse { revision, term, index, result, data: tail })
@@ -272,9 +271,9 @@ impl Service {
         self.call_members(&PeerRequest::Status).await.into_iter().filter_map(decode_status).collect()
     }
 
-    /// Tells the running members to accept `member` at its recorded address, even if a clone was detected there.
-    /// Members that are down need no message: the accepted node announces in each handshake that it replaced the
-    /// original.
+    /// Tells the running members to accept `member` at the address recorded in the configuration, even if they took the
+    /// process there for a copy of the member. Members that are down need no message: the accepted node announces in
+    /// each handshake that it replaced the original.
     pub(crate) async fn admit_recorded_address(&self, member: NodeId) {
         self.parts.forwarder.calls.peers().admit_recorded_address(member);
         self.call_members(&PeerRequest::AdmitRecorded(member)).await;

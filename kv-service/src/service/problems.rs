@@ -94,7 +94,7 @@ mod tests {
     fn the_status_contains_the_reason_why_a_node_cannot_lead() {
         let id = NodeId::new(1).expect("1 is not 0");
         let raft = Raft::new(id, Options::default(), 1, Time::ZERO, Recovered::default(), SnapshotMeta::NONE);
-        let mut status = raft.expect("nothing is amiss").status();
+        let mut status = raft.expect("the default options are valid").status();
         assert_eq!(problem_message(&status), None);
         status.disk_hangs = true;
         assert!(problem_message(&status).unwrap().contains("disk is full"));

@@ -43,11 +43,10 @@ pub(super) struct Read {
     reply: Reply,
     /// The permit for work on another thread, or `None` if the read has no permit yet.
     permit: Option<(Work, Permit)>,
-    /// The pause before the next attempt, if the node has not applied the revision yet.
+    /// The delay before the next attempt, if the node has not applied the revision yet.
     retry_delay: Duration,
 }
 
-/// What a read asks for.
 pub(super) enum ReadTarget {
     Query(Query),
     /// An encoded transaction that changes nothing, and therefore needs no log entry.
@@ -81,7 +80,6 @@ impl Read {
         }
     }
 
-    /// Returns this read with the given consistency and minimum revision.
     pub(super) fn with_consistency(self, consistency: Consistency, min_revision: u64) -> Self {
         Self { consistency, min_revision, ..self }
     }
@@ -100,7 +98,6 @@ impl Read {
             .map_err(Refusal::Access)
     }
 
-    /// Sets whether this read waits until the node has applied its revision.
     pub(super) fn wait_for_revision(self, waits_for_revision: bool) -> Self {
         Self { waits_for_revision, ..self }
     }
@@ -231,8 +228,8 @@ impl Service {
         }
     }
 
-    /// Repeats a read when the node has applied an entry after `applied_index`. The pauses between the
-    /// attempts increase, so that many reads of a future revision cannot overload the node.
+    /// Retries a read once the node has applied an entry after `applied_index`. Backs off between attempts, so that
+    /// many reads of a future revision cannot overload the node.
     fn retry_read_later(self: &Arc<Self>, mut read: Read, applied_index: LogIndex) {
         let service = Arc::clone(self);
         self.workers().spawn(async move {
@@ -270,7 +267,7 @@ impl Service {
         copied.map_err(|error| self.read_refusal(error))
     }
 
-    /// Returns the state for a read, or refuses the read.
+    /// Returns the state to read. Returns `None` after sending a refusal, or if the client has stopped waiting.
     fn state_or_refuse<'a>(
         &self,
         reply: &Reply,
@@ -309,7 +306,7 @@ impl Service {
 }
 
 impl ReadTarget {
-    /// Whether even parsing the subject is too much work for the consensus thread.
+    /// Whether even parsing the request is too much work for the consensus thread.
     const fn is_slow_to_parse(&self) -> bool {
         matches!(self, Self::Transaction(command) if command.len() > MAX_INLINE_COMMAND_BYTES)
     }
@@ -325,7 +322,6 @@ impl ReadTarget {
         Work::LongRead
     }
 
-    /// Checks whether a user with these rights may make the read.
     fn check_access(&self, rights: Rights<'_>) -> Result<(), AccessError> {
         match self {
             _ if rights.everything().is_ok() => Ok(()),

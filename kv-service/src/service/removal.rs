@@ -155,8 +155,7 @@ impl Detector {
         }
     }
 
-    /// Requests the status of the other members, unless the last request was less than
-    /// [`REMOVAL_CHECK_INTERVAL`] ago.
+    /// Like `query_peers`, but returns `None` within [`REMOVAL_CHECK_INTERVAL`] of the last query.
     async fn query_peers_throttled(
         &mut self,
         configuration: &Configuration,
@@ -169,8 +168,7 @@ impl Detector {
         self.query_peers(configuration, observation).await
     }
 
-    /// Requests the status of the other members of `configuration`, to find out whether this node
-    /// is a member.
+    /// Asks the other members of `configuration` whether this node is a member.
     async fn query_peers(&self, configuration: &Configuration, observation: &Observation) -> Option<Verdict> {
         let others =
             configuration.members().iter().filter(|member| member.id != self.service.local().node_id);

@@ -192,6 +192,7 @@ impl Service {
                 }
             }
         }
+        // Clear the deadlines that the log has recorded for these leases before retrying them.
         if !deadlines.is_empty() {
             let removal = Command::SetDeadlines { term: term.0, deadlines };
             let removed = self.parts.shared.clock.propose(&self.parts.node, term, &removal).await;

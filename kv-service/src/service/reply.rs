@@ -31,8 +31,9 @@ pub(crate) struct ServiceResponse {
 }
 
 impl ServiceResponse {
-    /// Whether the request had no effect and the node should retry it. etcd clients do not retry writes, because no
-    /// error tells them that a write had no effect. A retried write waits for the next leader.
+    /// Whether the request had no effect and the node should retry it on the client's behalf. etcd clients do not retry
+    /// writes, because no error tells them that a write had no effect. If there is no leader, only a write
+    /// (`is_change`) is retried, so that it waits for the next leader.
     pub(crate) const fn must_retry(&self, is_change: bool) -> bool {
         match self.result {
             Err(Refusal::NoLeader) => is_change,

@@ -169,7 +169,8 @@ pub(super) fn margin_before(deadline: Instant) -> Instant {
     deadline - MAX_FORWARD_MARGIN_TIME.min(deadline.saturating_duration_since(Instant::now()) / 10)
 }
 
-/// Returns the effect and the costs of a request, and the cluster version that it needs.
+/// Validates a request. Returns its effect, its costs and the cluster version that it needs, and fills in the last two
+/// parameters where they apply.
 fn classify(
     read_limits: &Limits,
     wide_limits: &Limits,

@@ -38,6 +38,7 @@ pub(crate) struct StatusMessage {
     pub(crate) fitness: Option<Fitness>,
 }
 
+/// Whether a node can vote, and whether its data can be trusted.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Fitness {
     /// The term of the last entry.
@@ -66,7 +67,6 @@ pub(super) fn parse_id(text: &str) -> Option<NodeId> {
 }
 
 impl Service {
-    /// Returns the response to a request for the node's status.
     pub(super) async fn status_response(&self) -> ServiceResponse {
         match self.status_message().await {
             Some(message) => {

@@ -1,15 +1,15 @@
 //! Rolling upgrades: reports the highest cluster version that this member allows.
 //!
 //! The configuration stores the cluster version and a version for each member. The entry that raises the lowest member
-//! version also raises the cluster version. The cluster version never decreases, and members with older binaries are
-//! rejected.
+//! version also raises the cluster version. The cluster version never decreases, and a member whose binary does not
+//! support it is rejected.
 //!
 //! A member normally reports the newest version that its binary supports, so the last restart of a rolling upgrade
 //! raises the cluster version. With `--upgrade-trial`, it reports the current cluster version instead. `kvctl upgrade
 //! finish` then raises all member versions in one entry, after which the flag pins the new version.
 //!
 //! Invariant (raised on request): only [`MemberChange::Upgrade`] raises a member's version above the cluster version.
-//! Otherwise adding a member, or publishing its URLs, could end a trial.
+//! Otherwise adding a member, or publishing its URLs, could end an upgrade trial and make rollback impossible.
 
 use std::sync::Arc;
 

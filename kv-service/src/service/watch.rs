@@ -29,7 +29,8 @@ enum PollOutcome {
     NoChanges(Position, Option<Registration>),
 }
 
-/// A request's user, and the token-signing secret on arrival. Logging out all clients replaces the secret.
+/// A request's user, and the token-signing secret that was in use when the request arrived. Logging out all clients
+/// replaces the secret.
 #[derive(Clone, Copy)]
 struct Login {
     user: UserId,

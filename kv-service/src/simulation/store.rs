@@ -1,12 +1,11 @@
 //! Tests the store in simulated clusters, with every fault the simulator can inject. The simulated nodes also run the
 //! time-dependent parts of the service: the cluster clock and lease expiry.
 //!
-//! Clients run transactions on several keys, through any node (module `commands`). Lease owners
-//! renew their leases through the leader (module `server`), and compete for a lock (module `lock`).
-//! Watches read the changes from all nodes. A simple model of the store executes the same log, and
-//! the module `witness` compares the nodes with this model.
+//! Clients run transactions on several keys, through any node (module `commands`). Lease owners renew their leases
+//! through the leader (module `server`), and compete for a lock (module `lock`). Watches read the changes from all
+//! nodes. A simple model of the store executes the same log, and an oracle compares the nodes with this model.
 //!
-//! The environment variable `KV_SEEDS` sets the number of simulated clusters (default 500), or the
+//! The environment variable `KV_SEEDS` sets the number of simulated clusters (default 100), or the
 //! range of seeds to repeat, for example `42..43`.
 
 mod commands;
@@ -61,7 +60,7 @@ impl Application for SimulatedApp {
     }
 }
 
-/// A simulated process's store, shared with its service. The witness checks each reply.
+/// A simulated process's store, shared with its service. The oracle checks each reply.
 struct CheckedStore {
     store: Arc<Mutex<Store>>,
     oracle: Arc<Mutex<Oracle>>,
@@ -97,7 +96,7 @@ impl StateMachine for CheckedStore {
 /// Locks a shared value. The lock is always free, because all parts of a simulated cluster run on
 /// one thread.
 fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.try_lock().expect("one part runs at a time")
+    shared.try_lock().expect("the simulation is single-threaded")
 }
 
 fn reply_hash(applied: &Applied) -> u64 {

@@ -36,10 +36,10 @@ use world::World;
 
 use super::store::{on_all_cores, seeds};
 
-/// The number of seeds in an ordinary test run.
 const DEFAULT_SEEDS: u64 = 10 * SCENARIOS.len() as u64;
 
-/// The default number of seeds for the fault-free scenarios.
+/// The default number of seeds for the *silent* scenarios, which inject no faults and expect no node to report a
+/// problem.
 const DEFAULT_SILENT_SEEDS: u64 = 8 * SILENT_SCENARIOS.len() as u64;
 
 thread_local! {

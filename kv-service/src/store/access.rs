@@ -47,7 +47,6 @@ struct User {
 #[derive(Clone, Copy)]
 pub struct Rights<'a>(Option<(&'a Access, &'a User)>);
 
-/// How a request uses keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AccessMode {
     Read,
@@ -154,6 +153,7 @@ impl Access {
         change: &AccessChange<PasswordHash>,
     ) -> Result<(), AccessError> {
         match change {
+            // A restored cluster is already enabled, and only needs the secret, which is set below.
             AccessChange::Enable if self.awaits_secret() => {}
             AccessChange::Enable => self.enable(secret)?,
             AccessChange::Disable => self.enabled = false,
@@ -167,6 +167,7 @@ impl Access {
             AccessChange::SetPassword { name, password } => {
                 let (id, _) = self.find(name).ok_or(AccessError::UserUnknown)?;
                 let user = self.users.remove(&id).ok_or(AccessError::UserUnknown)?;
+                // A new id invalidates the tokens that were issued for the old password.
                 self.users.insert(UserId(entry), User { password: Some(password.clone()), ..user });
             }
             AccessChange::RemoveUser { name } => {
@@ -311,8 +312,8 @@ impl Rights<'_> {
         self.transaction(transaction, &|_lease| Ok(()))
     }
 
-    /// Whether the user may run this transaction. The user needs the permissions for both branches.
-    /// `check_lease` checks whether the user may change the keys of a lease.
+    /// Whether the user may run this transaction. The user needs the permissions for both branches. `check_lease`
+    /// checks whether the user may change the keys of a lease.
     fn transaction(
         self,
         transaction: &Transaction<'_>,
@@ -523,7 +524,7 @@ mod tests {
         );
         assert!(!allowed(Transaction::of(Operation::Increment { key: b"b", delta: 1 })));
         let nested = Operation::Transaction(put(b"a", false));
-        assert!(!allowed(put(b"c", false).or_else(nested)), "the branch that may run later");
+        assert!(!allowed(put(b"c", false).or_else(nested)), "the else branch is checked too");
         assert!(!allowed(put(b"c", false).when(Comparison::equal(b"b", Target::Value(b"1")))));
     }
 

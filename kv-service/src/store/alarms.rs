@@ -57,6 +57,7 @@ impl Alarms {
         self.0.binary_search_by_key(&(alarm.kind, alarm.member), |known| (known.kind, known.member))
     }
 
+    /// Activates the alarm. If both the cluster and an operator raise it, it counts as the operator's.
     pub(super) fn raise(&mut self, alarm: Alarm) {
         match self.search(alarm) {
             Ok(at) => self.0[at].is_automatic &= alarm.is_automatic,
@@ -65,6 +66,7 @@ impl Alarms {
         }
     }
 
+    /// Deactivates the alarm. Only an operator can clear an alarm that an operator raised.
     pub(super) fn clear(&mut self, alarm: Alarm) {
         if let Ok(at) = self.search(alarm)
             && (self.0[at].is_automatic || !alarm.is_automatic)

@@ -1,4 +1,4 @@
-//! Keeps compacted changes until the notifier has matched them against the watches.
+//! Keeps compacted changes until the *notifier*, the task that wakes watches, has matched them against the watches.
 //!
 //! A node can apply a change and compact it in the same batch. Without the backlog, the notifier could not tell which
 //! watches the change affects, so the compaction would also cancel watches on unrelated keys.

@@ -35,7 +35,6 @@ pub(crate) fn parse(text: &[u8]) -> Option<PasswordHash> {
         .filter(is_bcrypt)
 }
 
-/// Clamps `cost` to the supported range.
 pub(crate) fn clamp_cost(cost: u32) -> u8 {
     cost.clamp(MIN_COST.into(), MAX_COST.into()) as u8
 }

@@ -18,7 +18,6 @@ pub(crate) struct Builder {
     loading: Loading,
     /// The changes in the revision being built.
     draft: Draft,
-    /// The revision of the last change.
     last_revision: u64,
 }
 

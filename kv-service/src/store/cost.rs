@@ -215,7 +215,6 @@ fn range_visits(keys: &Keys, query: &RangeQuery, limit: Option<u64>) -> u64 {
 
 struct Estimate<'a> {
     keys: &'a Keys,
-    /// The estimate stops at this number of visits.
     max_visits: u64,
     /// Whether the transaction is read-only. If not, writes may change which keys fall within a range's limit.
     read_only: bool,
@@ -254,7 +253,7 @@ impl<'a> Estimate<'a> {
         self.keys.long_bytes > HASH_COST_THRESHOLD_BYTES
     }
 
-    /// Adds an operation that visits `count` keys. Returns `false` once `max` is reached.
+    /// Adds an operation that visits `count` keys. Returns `false` once `max_visits` is reached.
     fn visit(&mut self, count: u64) -> bool {
         self.visits += count.max(1) + self.check_steps / COMPARISONS_PER_COST;
         !self.is_at_limit()

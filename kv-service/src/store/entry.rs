@@ -87,7 +87,6 @@ pub(crate) fn encode_header(
     bytes
 }
 
-/// An entry's timestamps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Timestamps {
     /// The cluster time, or 0 if the entry has none.
@@ -114,7 +113,6 @@ pub(super) const fn is_transaction(command: &[u8]) -> bool {
     matches!(command, [_, 1 | 2, ..]) || Command::is_wide(command)
 }
 
-/// Returns the command of an entry, unless it is a transaction.
 pub(crate) fn non_transaction_command(payload: &[u8]) -> Option<Command<'_>> {
     let (_, _, command) = split(payload).ok()?;
     if is_transaction(command) { None } else { Command::parse(command).ok() }

@@ -44,7 +44,6 @@ impl AlarmCommand {
         Some(if *kind == RAISE_ALARM { Self::RaiseAlarm(alarm) } else { Self::ClearAlarm(alarm) })
     }
 
-    /// Decodes the payload of a log entry.
     pub(crate) fn parse_entry(payload: &[u8]) -> Option<(Envelope, Self)> {
         let command = Self::parse(entry::command_of(payload)?)?;
         Some((entry::split(payload).ok()?.0, command))

@@ -92,7 +92,6 @@ impl MemoryState {
         self.free.store(bytes, Relaxed);
     }
 
-    /// The memory budget for a single deletion.
     pub(crate) fn deletion_budget(&self) -> u64 {
         self.free.load(Relaxed).max(0).cast_unsigned().max(SMALL_DELETION_BYTES)
     }
@@ -106,6 +105,7 @@ impl MemoryState {
         self.loaded.load(Relaxed)
     }
 
+    /// Stores `is_waiting` and returns it.
     fn set_waiting(&self, is_waiting: bool) -> bool {
         // This runs for every entry, and an unconditional write would invalidate other threads' cache lines.
         if self.is_waiting() != is_waiting {
@@ -197,7 +197,6 @@ impl Store {
         memory.set_waiting(must_wait)
     }
 
-    /// Whether the user may run the command now.
     pub(crate) fn check_permission(&self, user: UserId, command: &Command<'_>) -> Result<(), AccessError> {
         self.state.access.rights(user)?.command(command, &self.state.keys.leases)
     }

@@ -13,9 +13,9 @@
 //!   8 close session     session u64
 //! expect     0 (anything), or 1 (absent), or 2 | mod revision u64
 //!
-//! snapshot   records with the same head as today (see `record`)
+//! snapshot   records with the current record header (see `record`)
 //!   1 header   applied index u64 | revision u64 | cluster time u64 (µs)
-//!   2 key      as today
+//!   2 key      as in the current format
 //!   3 session  id u64 | lowest unacknowledged u64 | last active u64
 //!   4 reply    session u64 | sequence u64 | revision u64 | outcome [17]
 //! 255 end      keys u64 | sessions u64 | replies u64 | sum of the hashes of all other records u128

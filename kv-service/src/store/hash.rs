@@ -13,7 +13,6 @@ use xxhash_rust::xxh3::xxh3_128;
 pub(super) struct HashSum(u128);
 
 impl HashSum {
-    /// The hash of a set with one record.
     pub(super) fn from_record(record: &[u8]) -> Self {
         Self(xxh3_128(record))
     }

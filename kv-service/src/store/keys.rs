@@ -36,8 +36,7 @@ pub(crate) use relocation::Relocation;
 use tree::{Bounds, Tree};
 pub(super) use version::Version;
 
-/// The revision of an empty store. This revision is not 0, because a `mod_revision` of 0 means that
-/// a key does not exist.
+/// The revision of an empty store. It is not 0, because a `mod_revision` of 0 means that a key does not exist.
 const FIRST_REVISION: u64 = 1;
 
 /// The estimated memory overhead of each key and each lease, in bytes.
@@ -62,7 +61,6 @@ const SAMPLE_SIZE: usize = 32;
 #[derive(Clone, Debug)]
 pub(super) struct Keys {
     live: Tree,
-    /// The tombstones of the keys that were deleted.
     tombstones: Tree,
     changes: History,
     pub(super) horizon: Horizon,
@@ -114,10 +112,8 @@ impl Keys {
         self.live.range((Bound::Unbounded, Bound::Unbounded))
     }
 
-    /// Returns the keys in `range` that are greater than `after`, in ascending order, with their
-    /// versions at a readable revision. If `after` is empty, returns all keys in the range. The
-    /// revision 0 means the newest revision. If the range ends before it starts, the result is
-    /// empty.
+    /// Returns the keys in `range` that are greater than `after`, in ascending order, with their versions at a readable
+    /// revision (0 means the newest). An empty `after` skips no keys. A range that ends before it starts is empty.
     pub(super) fn range<'a>(
         &'a self,
         range: KeyRange<'_>,
@@ -327,8 +323,8 @@ impl Keys {
         self.live.descending((Bound::Unbounded, Bound::Unbounded)).next().map(Version::key)
     }
 
-    /// Frees up to `max` compacted changes. Returns the estimated bytes freed, and how many of those bytes belong to
-    /// versions that were current at a revision in `copied`.
+    /// Frees up to `max` compacted changes. Returns the estimated bytes freed, and how many of them a clone of the
+    /// store may still pin: those of versions that were current at a revision in `copied`.
     pub(super) fn release(&mut self, max: usize, copied: RangeInclusive<u64>) -> (u64, u64) {
         self.changes.release(max, copied, |Change { new, .. }| {
             if new.is_tombstone()

@@ -400,8 +400,8 @@ impl Store {
         self.read_while(transaction, None, &|| true)
     }
 
-    /// Like [`read`](Self::read), but aborts with a meaningless result when `is_wanted` returns false. If `unpaged_limit`
-    /// is set, ranges are not paginated and the results may total up to that many bytes.
+    /// Like [`read`](Self::read), but aborts with a meaningless result when `is_wanted` returns false. If
+    /// `unpaged_limit` is set, ranges are not paginated and the results may total up to that many bytes.
     pub(crate) fn read_while(
         &self,
         transaction: &Transaction<'_>,

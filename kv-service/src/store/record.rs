@@ -4,7 +4,7 @@
 //! ```text
 //! record       kind u8 | version u8 = 1 | body length u32 | body
 //!   1 header   applied index u64 | revision u64 | oldest revision u64 | cluster time u64 (µs)
-//!              version 2 continues: start of the history u64 | forgotten revision u64 | cluster version u64
+//!              version 2 continues: start of the history u64 | unwatchable through u64 | cluster version u64
 //!              version 3 continues: alarms, to the end (see `extra`)
 //!   2 key      a key with its value (kv_client::command::KeyValue)
 //!   3 session  id u64 | user u64 | lowest unacknowledged u64 | last active u64 (cluster time, µs)

@@ -115,7 +115,7 @@ impl Sessions {
         }
     }
 
-    /// Returns the id of the least recently used session. Ties go to the lowest id.
+    /// Ties go to the lowest id.
     fn least_recently_used(&self) -> Option<u64> {
         let oldest = self.map.iter().min_by_key(|(id, session)| (session.last_active, **id));
         oldest.map(|(&id, _)| id)

@@ -142,6 +142,7 @@ impl State {
                 Outcome::Done
             }
             Command::ExpireLeases { term: proposed_term, leases } => {
+                // Ignore a decision made in another term, and any lease id that has been granted again since.
                 if *proposed_term == term.0 {
                     let granted = |id| self.keys.leases.get(id).map(|lease| lease.granted);
                     let matching = leases.iter().filter(|(lease, entry)| granted(*lease) == Some(*entry));
@@ -193,7 +194,7 @@ impl State {
         self.access.is_enabled().then_some(user)
     }
 
-    /// Ends the given leases and returns how many existed.
+    /// Revokes the given leases and returns how many existed.
     fn revoke_leases(&mut self, leases: &[u64]) -> u64 {
         let (keys_before, leases_before) = (self.keys.len(), self.keys.leases.len());
         self.keys.revoke_leases(leases);

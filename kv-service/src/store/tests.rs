@@ -57,7 +57,6 @@ fn apply_all(store: &mut Store, entries: &[Entry]) -> Vec<Applied> {
     replies
 }
 
-/// Applies one entry.
 fn apply_entry(store: &mut Store, entry: Entry) -> Applied {
     apply_all(store, &[entry]).remove(0)
 }
@@ -67,8 +66,7 @@ fn apply(store: &mut Store, command: &Command<'_>) -> Outcome {
     apply_at(store, 0, command)
 }
 
-/// Applies one command without a session, at this cluster time in microseconds. The entry has the
-/// term 1.
+/// Applies one command without a session, in term 1, at this cluster time in microseconds.
 pub(crate) fn apply_at(store: &mut Store, time: u64, command: &Command<'_>) -> Outcome {
     apply_entry(store, Entry::command(None, time, command)).outcome
 }
@@ -79,7 +77,7 @@ pub(crate) fn next_block(store: &Store, commands: &[Command<'_>]) -> Block {
     block(store.stats().applied_index.next().0, &entries)
 }
 
-/// Returns an empty store whose cluster has the version 2.
+/// Returns an empty store at cluster version 2.
 pub(crate) fn store_of_version_2() -> Store {
     let mut store = Store::new();
     store.state.cluster_version = 2;

@@ -180,6 +180,7 @@ fn operations<'t>(steps: &Plan<'t>) -> impl Iterator<Item = &'t Operation<'t>> {
 /// Whether the results might exceed the size limit. That requires either several values or one larger than
 /// [`MAX_VALUE_BYTES`].
 fn may_be_long(keys: &Keys, steps: &Plan<'_>) -> bool {
+    // An ordinary value weighs 1 and always fits. A range or an oversized value weighs 2.
     let key_weight = |key: &[u8], revision| {
         let may_exist = revision != 0 || keys.long_bytes > MAX_VALUE_BYTES as u64;
         let is_long = |found: &Version| found.value().len() > MAX_VALUE_BYTES;

@@ -106,8 +106,8 @@ impl WallClock {
         self.read().0.verdict == Verdict::Skewed
     }
 
-    /// Records whether the target's clock agrees with the system clock. `accept_skew` means that skew should be accepted at
-    /// once, because the clocks already differed before this process started or had never been compared.
+    /// Records whether the target's clock agrees with the system clock. Set `accept_skew` to accept skew at once, when
+    /// the clocks already differed before this process started or had never been compared.
     pub(crate) fn record_comparison(&self, agrees: bool, accept_skew: bool) {
         let (mut state, now) = self.read();
         match (state.step, agrees, state.verdict) {
@@ -195,7 +195,7 @@ mod tests {
     async fn a_step_suspends_timestamps_until_reverted_or_accepted() {
         let (clock, start) = clock(HOUR);
         start.store(2 * HOUR, Ordering::Relaxed);
-        // A local directory agrees with each step.
+        // A target on a local disk shares the system clock, so it agrees even after a step.
         clock.record_comparison(true, false);
         assert_eq!((clock.now_ms(), clock.ms_ignoring_step()), (None, Some(HOUR)));
         start.store(HOUR, Ordering::Relaxed);

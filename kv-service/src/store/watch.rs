@@ -10,7 +10,7 @@ use kv_client::protocol::WatchQuery;
 use super::keys::{Change, Keys, Version};
 use super::{Access, Copies, CopyGuard, Store};
 
-/// The maximum number of changes that one read visits, so that the read is quick.
+/// Bounds the time that one read takes.
 const MAX_CHANGES_PER_READ: usize = 1000;
 
 /// If the watched range has at most this many keys, a read first checks the last revision of each key.
@@ -95,11 +95,10 @@ pub(crate) struct Feed {
     copies: Arc<Copies>,
     /// Total bytes that the store had freed when this feed was created.
     freed: u64,
-    /// Recent responses cached by [`cache_events`](Self::remember).
+    /// Recent responses, oldest first.
     cache: Arc<Mutex<Vec<(WatchQuery, Encoded)>>>,
 }
 
-/// Capacity of a feed's response cache.
 const CACHE_CAPACITY: usize = 16;
 
 /// [`Events`] for complete revisions in wire format, shared by all watches with the same query.
@@ -151,7 +150,7 @@ impl Feed {
         self.keys.oldest_revision()
     }
 
-    /// Caches a query's events for [`cached_events`](Self::recall), unless they are too large.
+    /// Caches a query's events, unless they are too large.
     pub(crate) fn cache_events(&self, query: &WatchQuery, events: &Encoded) {
         if events.bytes.len() <= 2 * MAX_RECORD_BYTES {
             let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);

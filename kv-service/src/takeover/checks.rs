@@ -98,8 +98,9 @@ pub(super) fn flags(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Res
     v2_keys(directory, settings)
 }
 
-/// Checks that an advertised peer URL matches the URL recorded by etcd in scheme or address. The node publishes the
-/// recorded address with the advertised scheme, which would otherwise be wrong for that port.
+/// Requires an advertised peer URL with the same scheme or the same address as the URL that etcd recorded. The node
+/// publishes the recorded address with the advertised scheme, so if both differed, the scheme would be wrong for that
+/// port.
 fn peer_scheme(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(), String> {
     let has_peers = directory.members.len() > 1 && !settings.force_new_cluster;
     let Some(recorded) = directory.local_member().and_then(Member::url).filter(|_| has_peers) else {

@@ -7,9 +7,10 @@
 //! ```
 //! [`plan`] decides each step, and [`agreement`] carries it out. A single member takes the same steps.
 //!
-//! Invariant (never both): a member switches only if etcd has not run there since the plan was made, and the cluster
-//! forms only after all members have switched to the same plan (see `membership::restored`). So kvd holds every write
-//! that etcd acknowledged, and serves only once etcd can no longer start on any member.
+//! Invariant (never both): a member switches only if etcd has not run on it since the voters agreed on the *plan*
+//! (whose data to use, and up to which log index). The cluster forms only after all members have switched to the same
+//! plan (see `membership::restored`). So kvd holds every write that etcd acknowledged, and serves only once etcd can no
+//! longer start on any member.
 //!
 //! Invariant (no timeout): a fence never expires. It is lifted only when a member reports that etcd has run there again.
 

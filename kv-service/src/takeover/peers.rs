@@ -53,7 +53,6 @@ pub(super) struct Server {
     local_report: watch::Receiver<Report>,
     /// The latest report received from each member.
     peer_reports: Mutex<BTreeMap<u64, Report>>,
-    /// Notified when a member sends a new or changed report.
     pub(super) report_changed: Notify,
 }
 

@@ -284,6 +284,7 @@ mod tests {
     #[test]
     fn a_member_fences_when_all_are_prepared_and_switches_when_all_are_fenced() {
         let plan = Plan::new((1..=3).map(|id| position(id, 7, &[])).collect()).unwrap();
+        // `step` is 0 for unprepared, 1 for prepared and 2 for fenced.
         let report = |id, step: u8| Report {
             position: position(id, 7, &[]),
             applied_term: None,

@@ -6,8 +6,8 @@
 //! That rename atomically swaps the two entries named `member`, so etcd never finds an empty data directory. File systems
 //! without `RENAME_EXCHANGE` need two renames, and `member` is briefly missing in between.
 //!
-//! In the nested layout, etcd's old files stay under `member`, so a script that deletes `member` leaves the data
-//! directory empty, as `etcdutl` requires.
+//! In the nested layout, where kvd's data lives under `member`, etcd's old files stay there too. A script that deletes
+//! `member` then leaves the data directory empty, as `etcdutl` requires.
 
 use std::fs::{self, File};
 use std::io;

@@ -27,10 +27,8 @@ use tokio::time::{sleep, timeout};
 use crate::store::wall_clock::WallClock;
 use crate::store::{self, Store, VERSION_5, encode_header};
 
-/// The pause before the next attempt to read the cluster time.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// The interval between two calls of [`ClusterTime::tick`].
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The cluster time, as a leader calculates it.
@@ -41,13 +39,11 @@ pub struct ClusterTime {
     uptime: Duration,
     /// The local time of the last tick.
     ticked_at: Time,
-    /// The maximum that one tick adds to `run`. A longer gap between ticks is treated as a
-    /// suspension of the process.
+    /// The maximum that one tick adds to `uptime`. A longer gap between ticks is treated as a process suspension.
     max_step: Duration,
 }
 
-/// The starting point from which the leader of `term` calculates the cluster time: the cluster time
-/// that it read from the store, and the value of `ClusterTime::run` at that moment.
+/// The cluster time that the leader of `term` read from the store, and its uptime at that read.
 #[derive(Clone, Copy, Debug)]
 struct Anchor {
     term: Term,
@@ -106,7 +102,6 @@ pub struct ClusterClock {
 }
 
 impl ClusterClock {
-    /// Creates a cluster clock that measures time with `clock`.
     pub(crate) fn new(clock: Clock, wall: Option<WallClock>) -> Self {
         Self { clock, wall, ..Self::default() }
     }

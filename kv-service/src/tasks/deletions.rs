@@ -40,6 +40,7 @@ pub(super) struct Deletions {
     sizes: VecDeque<Sample>,
     /// How far the size later fell below a sample in `sizes`, with that sample's time and revision.
     falls: VecDeque<Sample>,
+    /// A fall from before this process started.
     inherited: Option<Sample>,
 }
 
@@ -96,7 +97,7 @@ impl Deletions {
 mod tests {
     use super::*;
 
-    /// Measures the size at each second, and returns the allowances. `compacted_at` is a second, and so is a revision.
+    /// Samples the size once a second, and returns the allowances. The revision equals the elapsed seconds.
     fn allowances(
         retention: Duration,
         seconds: u64,

@@ -26,7 +26,9 @@ const MIN_SHARE_BYTES: u64 = 24 << 20;
 const REMINDER_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) struct HistorySize {
+    /// Lets the history exceed `--history-size` after a large deletion.
     setting_grace: Deletions,
+    /// Lets the history exceed its share of memory after a large deletion.
     share_grace: Deletions,
     /// The largest store that fits in the voters' memory.
     capacity: u64,
@@ -121,7 +123,7 @@ mod tests {
     use crate::store::Store;
     use crate::tasks::deletions::WATCH_RETENTION;
 
-    /// Each step has a second, the live data and the history. Returns the decision after the last one. Sizes are in MiB.
+    /// Returns the target after the last of `steps`, which are (second, live size, history size). Sizes are in MiB.
     fn compaction_target(setting: u64, capacity: u64, steps: &[(u64, u64, u64)]) -> Option<u64> {
         let limits = Limits { history_age: Duration::MAX, history_bytes: setting << 20, quota: 2 << 30 };
         let start = Instant::now();

@@ -50,7 +50,7 @@ impl LeaseTimes {
         self.times.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Renews leases at cluster time `now`; see [`ExpiryTracker::renew`]. `store` plus the unapplied entries in `unapplied_blocks` must
+    /// Renews leases at cluster time `now`; see [`ExpiryTracker::renew`]. `store` plus `unapplied_blocks` must
     /// cover everything committed when the renewals arrived. Must run on the task that applies log entries.
     ///
     /// Stops early once the permission checks use up their budget, so there may be fewer results than leases.
@@ -84,8 +84,7 @@ impl LeaseTimes {
         self.times().postpone(term, now, lease);
     }
 
-    /// Returns the cluster time at which a lease ends, or `None` if this node does not know the
-    /// time.
+    /// Returns the cluster time at which a lease expires, if this node knows it.
     pub(crate) fn expiry(&self, lease: u64) -> Option<u64> {
         self.times().expiry(lease)
     }

@@ -41,7 +41,6 @@ use ranges::Ranges;
 /// The notifier goes idle after this much time without a watch.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The retry delay after a failed read of the store.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The maximum number of watches that the consensus thread matches itself.

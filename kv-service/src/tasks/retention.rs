@@ -51,10 +51,9 @@ const MARK_INTERVAL: Duration = Duration::from_secs(1);
 /// cancel every watch that has not yet received the newest revision.
 const FULL_DISK_HISTORY_BYTES: u64 = 2 << 20;
 
-/// The idle timeout of a session, which is longer than any request timeout.
+/// Longer than any request timeout.
 const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// The time between two searches for idle sessions.
 const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The limits of the store.

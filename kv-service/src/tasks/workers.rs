@@ -5,7 +5,7 @@ use std::pin::Pin;
 use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, JoinSet};
 
-/// A type-erased task. Tokio's task code is monomorphized per future type, so tasks without a result share this one.
+/// A type-erased task. Tokio's task code is monomorphized per future type, so tasks without a result are all boxed as this type.
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Spawns a task on the caller's runtime.

@@ -41,7 +41,6 @@ pub struct Survivor {
     examined: PreparedRecovery<StdFs>,
     directory: DataDirectory,
     bump: Option<u64>,
-    /// The modification time of the log.
     log_modified_ms: u64,
 }
 
@@ -222,9 +221,8 @@ impl fmt::Display for Outlook<'_> {
         )?;
         let (join, endpoint) =
             (shell_option("--join", &survivor.peer_address), shell_option("-e", &survivor.client_address));
-        // If a member was being replaced, `dropped` lists the new member and then the old one, with
-        // the same address. Only the new member needs instructions, so `is_first_at_address` keeps the first
-        // member with each address.
+        // If a member was being replaced, `dropped` lists the new member and then the old one, with the same address.
+        // Only the new member needs instructions.
         let is_first_at_address =
             |at: usize| dropped[..at].iter().all(|other| other.peer_address != dropped[at].peer_address);
         let members = dropped.iter().enumerate().filter(|(at, _)| is_first_at_address(*at));

@@ -11,11 +11,11 @@ use tokio::time::Instant;
 
 use super::{Endpoint, Failure, Stream, requests::only_operation};
 
-/// The Go client checks at this interval which leases it must renew.
+/// How often the Go client checks for leases that are due for renewal.
 pub(crate) const RENEW_EVERY: Duration = Duration::from_millis(500);
 pub(crate) const KEEP_ALIVE: &str = "etcdserverpb.Lease/LeaseKeepAlive";
 
-/// The node and the options of a call with one answer.
+/// The endpoint and options of a unary call.
 pub(crate) struct Attempt<'a> {
     pub(crate) endpoint: &'a Endpoint,
     pub(crate) needs_leader: bool,
@@ -64,7 +64,7 @@ impl Attempt<'_> {
         self.call("etcdserverpb.Lease/LeaseRevoke", &LeaseRevokeRequest { id }).await
     }
 
-    /// Waits for a lock: with the call `Campaign` if there is a value, and otherwise with `Lock`.
+    /// Acquires a lock, with the `Campaign` RPC if there is a value and with `Lock` otherwise.
     pub(crate) async fn lock(
         self,
         name: Bytes,
@@ -85,7 +85,7 @@ impl Attempt<'_> {
 }
 
 impl Stream<LeaseKeepAliveRequest, LeaseKeepAliveResponse> {
-    /// Opens a stream of renewals. It requires a leader, so that the client leaves a node without one.
+    /// Opens a keep-alive stream. The stream requires a leader, so that the client fails over from a leaderless node.
     pub(crate) async fn keep_alive(endpoint: &Endpoint) -> Result<Self, Failure> {
         endpoint.open(KEEP_ALIVE, true).await
     }

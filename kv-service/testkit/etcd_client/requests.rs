@@ -9,7 +9,6 @@ pub(crate) fn bound(key: &[u8]) -> Bytes {
     Bytes::copy_from_slice(if key.is_empty() { &[0] } else { key })
 }
 
-/// The end of the range of the keys that begin with `prefix`.
 pub(crate) fn prefix_range_end(prefix: &str) -> Bytes {
     bound(&kv_client::command::prefix_end(prefix.as_bytes()))
 }
@@ -36,7 +35,7 @@ pub(crate) fn transaction(operations: impl IntoIterator<Item = Request>) -> TxnR
     TxnRequest { success, ..TxnRequest::default() }
 }
 
-/// The operation of a transaction that has only one, and no condition.
+/// Returns the operation of an unconditional, single-operation transaction.
 pub(crate) fn only_operation(request: &TxnRequest) -> Option<&Request> {
     let ([], [only]) = (&request.compare[..], &request.success[..]) else { return None };
     only.request.as_ref()

@@ -21,7 +21,7 @@ pub(crate) struct Watch {
     pub(crate) is_cancelled: bool,
 }
 
-/// What a response means. Each watch has its state from before the response.
+/// A classified watch response. Each `Watch` in it is a copy from before the response was applied.
 #[derive(Debug)]
 pub(crate) enum Notice {
     Created,
@@ -107,6 +107,7 @@ impl WatchStream {
             let watch = self.open.get_mut(&id).expect("a node sends events only to open watches");
             Notice::Events(watch.resume_after(last), response.events)
         } else {
+            // A progress notification. The id -1 addresses every watch on the stream.
             let watches = self.open.iter_mut().filter(|(watch_id, _)| [-1, **watch_id].contains(&id));
             Notice::Progress(watches.map(|(_, watch)| watch.resume_after(revision)).collect(), revision)
         }

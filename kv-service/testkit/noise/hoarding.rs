@@ -37,7 +37,7 @@ enum Reader {
 }
 
 impl Noise {
-    /// Sends transactions with a put and a get of the large value on one connection, and reads no answer.
+    /// Sends transactions with a put and a get of the large value on one connection, and reads no response.
     /// [`Self::put_large`] must run first.
     pub(crate) async fn unread_responses(&self, protocol: Protocol, count: usize) {
         let etcd_txn = transaction([Step::RequestPut(put(SMALL, "1")), Step::RequestRange(get(LARGE))]);
@@ -103,14 +103,14 @@ impl Noise {
         .await;
     }
 
-    /// Opens gRPC streams that each send 2,000 renewals, and reads no answer.
+    /// Opens gRPC streams that each send 2,000 renewals, and reads no response.
     pub(crate) async fn unread_renewals(&self, streams: usize) {
         let renewals = grpc(&LeaseKeepAliveRequest { id: 1 }).repeat(2000);
         self.run_all(chunk_sizes(streams, 500).map(|calls| self.leave_open(&[KEEP_ALIVE], &renewals, calls)))
             .await;
     }
 
-    /// Requests the first `keys` numbered keys `count` times, and reads no answer. The ranges descend by key or
+    /// Requests the first `keys` numbered keys `count` times, and reads no response. The ranges descend by key or
     /// by value. Each has its own connection, and every third uses JSON.
     pub(crate) async fn unread_ranges(&self, prefix: &str, keys: usize, count: usize) {
         let ranges = (0..count).map(|number| {
@@ -173,7 +173,7 @@ impl Noise {
             .await;
     }
 
-    /// Sends encoded requests on a new connection, and reads no answer. Only gRPC uses `path`.
+    /// Sends encoded requests on a new connection, and reads no response. Only gRPC uses `path`.
     async fn send(
         &self,
         protocol: Protocol,
@@ -212,7 +212,7 @@ impl Noise {
         client.flush().await
     }
 
-    /// Creates watches on one stream of a new connection, and waits for an answer to each.
+    /// Creates watches on one stream of a new connection, and waits for a response to each.
     async fn watcher(&self, prefix: &str, watches: usize) -> io::Result<Connection> {
         let mut client = self.connect_http2(Mode::Plain).await?;
         let stream = client.start_call(WATCH, false).await?;

@@ -12,13 +12,13 @@ use serde::Serialize;
 
 use crate::testkit::requests::{get, key};
 
-/// The key of the value with [`LARGE_BYTES`].
+/// The key that holds a value of [`LARGE_BYTES`] bytes.
 pub(crate) const LARGE: &str = "noise/large";
 pub(crate) const LARGE_BYTES: usize = 1_000_000;
 /// The key that the misbehaving client's transactions set.
 pub(crate) const SMALL: &str = "noise/small";
 
-/// Returns a key after all numbered keys of `prefix`.
+/// Returns a key that sorts after all numbered keys, which are `prefix` followed by a zero-padded number.
 pub(super) fn end(prefix: &str) -> String {
     format!("{prefix}~")
 }

@@ -41,8 +41,8 @@ impl Noise {
         self.call(PUT, &put(LARGE, vec![b'x'; LARGE_BYTES])).await
     }
 
-    /// Sets numbered keys in transactions of 1,000 puts. The values have at least `bytes` bytes, and another
-    /// order than their keys. The lease 0 means no lease.
+    /// Writes numbered keys in transactions of 1,000 puts. The values are at least `bytes` long, and sort in a
+    /// different order from their keys. Lease 0 means no lease.
     pub(crate) async fn fill(
         &self,
         prefix: &str,
@@ -138,12 +138,12 @@ impl Noise {
         .await
     }
 
-    /// Runs clients of all protocols that each try 20 wrong passwords, or fewer at the time limit.
+    /// Runs clients of all protocols that each try 20 wrong passwords, or fewer on timeout.
     pub(crate) async fn wrong_passwords(&self, user: &str, clients: usize) {
         let guess = |client: usize| async move {
             let protocol = [Protocol::Grpc, Protocol::Native, Protocol::Json][client % 3];
             for attempt in 0..GUESSES {
-                // The passwords differ, because the node remembers the result of a check.
+                // The passwords differ, because the node caches password checks.
                 drop(self.log_in(protocol, user.to_owned(), format!("wrong-{client}-{attempt}")).await);
             }
             Ok(())
@@ -151,7 +151,7 @@ impl Noise {
         self.run_all((0..clients).map(guess)).await;
     }
 
-    /// Sends a password on a new connection, and waits for any answer.
+    /// Sends a password on a new connection, and waits for any response.
     async fn log_in(&self, protocol: Protocol, name: String, password: String) -> io::Result<()> {
         let socket = Socket::connect_without_linger(&self.address).await?;
         self.count_request();

@@ -14,7 +14,7 @@ use crate::cluster::{Cluster, WAIT_TIMEOUT, eventually};
 /// The names of the browser on Debian and on other systems.
 const BROWSERS: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
 
-/// Chromium, which receives the commands of its DevTools protocol through a pipe.
+/// A Chromium process, driven over a pipe with the DevTools protocol.
 pub(crate) struct Browser {
     process: Child,
     responses: BufReader<ChildStdout>,
@@ -60,7 +60,7 @@ impl Browser {
         .await;
     }
 
-    /// Loads another page. With a login, the browser sends it as after its password dialog.
+    /// Navigates to `url`. `login` is `user:password` for HTTP Basic authentication.
     pub(crate) async fn visit(&mut self, url: &str, login: Option<&str>) {
         if let Some(login) = login {
             let headers = json!({ "authorization": format!("Basic {}", BASE64_STANDARD.encode(login)) });
@@ -83,7 +83,7 @@ impl Browser {
         .await;
     }
 
-    /// Checks that the page fits a narrow and a wide window. Saves pictures of both to `$KV_SCREENSHOTS`, if it is set.
+    /// Checks that the page fits a narrow and a wide window. Saves screenshots of both to `$KV_SCREENSHOTS`, if it is set.
     pub(crate) async fn assert_fits_viewport(&mut self, name: &str) {
         for (width, height, scheme) in [(390, 800, "dark"), (1200, 640, "light")] {
             let size = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });

@@ -131,7 +131,8 @@ async fn a_list_continues_on_another_node() {
     cluster.client().transaction(Transaction { then: puts, ..Transaction::default() }).await.unwrap();
     let (first, second) = (cluster.follower().await, cluster.leader().await);
     let endpoints = format!("{},{}", cluster.nodes[first].client, cluster.nodes[second].client);
-    // Only the first node can serve the first page, and the full pipe stops the list after a few more.
+    // With the second node stopped, the first serves the first page. Nobody drains the pipe, so `ls` blocks a few pages
+    // later.
     cluster.nodes[second].signal(Signal::STOP);
     let mut command = tokio::process::Command::from(kvctl());
     command.args(["ls", "-e", &endpoints, "--timeout", "20s"]).stdout(Stdio::piped());

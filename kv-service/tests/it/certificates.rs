@@ -140,13 +140,14 @@ async fn the_common_name_is_the_user_of_a_client_without_a_token() {
 
     cluster.nodes[0].restart_with(&["--client-cert-users"]);
     wait_ready(&tls(&root), &address).await;
+    // gRPC codes: 0 is OK, 3 INVALID_ARGUMENT, 7 PERMISSION_DENIED and 16 UNAUTHENTICATED.
     for (cert, code, http_status) in
         [(&root, 0, 200), (&ann, 7, 403), (&unknown, 7, 401), (&nameless, 7, 401)]
     {
         let grpc = grpc(cert).await;
         assert_eq!(put(&grpc).await, code);
         grpc.call::<(), ()>("etcdserverpb.Cluster/MemberList", &()).await.unwrap();
-        // All may list the alarms, and only root may raise and clear one.
+        // Any user may list alarms (action 0), but only root may raise or clear one.
         for action in 0..3 {
             let alarm = AlarmRequest { action, member_id: 1, alarm: 1 };
             let response = grpc.call::<_, ()>("etcdserverpb.Maintenance/Alarm", &alarm).await;

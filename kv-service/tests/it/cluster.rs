@@ -129,7 +129,6 @@ impl Node {
         self.wait_for_exit().await
     }
 
-    /// Waits until the node ends, and returns its exit status.
     pub(crate) async fn wait_for_exit(&mut self) -> ExitStatus {
         assert!(self.is_running(), "{} does not run", self.name);
         eventually("its end", async || self.reap()).await
@@ -149,7 +148,6 @@ impl Node {
         }
     }
 
-    /// Waits until the node answers, and returns its status.
     pub(crate) async fn wait_for_status(&self) -> NodeStatus {
         eventually("its status", async || self.status().await).await
     }
@@ -167,7 +165,6 @@ impl Node {
         eventually(&what, async || (self.applied_value(key).await? == value).then_some(())).await;
     }
 
-    /// Waits until the node's log contains `text`.
     pub(crate) async fn wait_for_log(&self, text: &str) {
         eventually(&format!("{text:?} in the log of {}", self.name), async || {
             self.log().contains(text).then_some(())
@@ -175,7 +172,6 @@ impl Node {
         .await;
     }
 
-    /// Fails if the node has a leader at any moment during the next `duration`.
     pub(crate) async fn assert_stays_leaderless(&self, duration: Duration) {
         let deadline = Instant::now() + duration;
         while Instant::now() < deadline {
@@ -187,7 +183,7 @@ impl Node {
 }
 
 /// Creates the command `kvd`, without the environment variables that would configure it. The variable `KVD`
-/// selects another program, for example that of an earlier release.
+/// selects another binary, for example that of an earlier release.
 pub(crate) fn kvd() -> Command {
     let mut command =
         Command::new(std::env::var_os("KVD").unwrap_or_else(|| env!("CARGO_BIN_EXE_kvd").into()));
@@ -197,7 +193,7 @@ pub(crate) fn kvd() -> Command {
     command
 }
 
-/// Creates the command `kvctl`. The program is in the same directory as `kvd`, or at the path in
+/// Creates the command `kvctl`. The binary is in the same directory as `kvd`, or at the path in
 /// `KVCTL`.
 pub(crate) fn kvctl() -> Command {
     let default_path = || Path::new(env!("CARGO_BIN_EXE_kvd")).with_file_name("kvctl");

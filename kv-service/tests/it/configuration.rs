@@ -6,7 +6,7 @@ use std::process::Command;
 
 use crate::cluster::{Cluster, client, eventually, kvd};
 
-/// Runs `kvd config` with a settings file. Returns its exit code and its output.
+/// Runs `kvd config` with a config file. Returns its exit code and its output.
 fn config(file: &Path, flags: &[&str], variables: &[(&str, &str)]) -> (Option<i32>, String) {
     let mut command = kvd();
     command.args(["config", "--config"]).arg(file).args(flags).envs(variables.iter().copied());

@@ -17,7 +17,7 @@ use crate::metrics::scrape;
 use crate::operator::CommandOutput;
 use crate::testkit::node::wrap;
 
-/// Runs `kvd snapshot` with the variables of `program`.
+/// Runs `kvd snapshot` with the environment of `program`.
 fn snapshot(program: &Command, arguments: &[&str]) -> CommandOutput {
     let output = wrap(Command::new("env"), program).arg("snapshot").args(arguments).output();
     CommandOutput::new(output.expect("kvd starts"), Duration::ZERO)
@@ -38,7 +38,7 @@ fn path_str(path: &Path) -> &str {
     path.to_str().expect("the directory of a test")
 }
 
-/// Plans a cluster with a target in its own directory.
+/// Prepares a cluster that backs up to a local directory, without starting it.
 fn cluster_with_dir_target(count: usize, flags: &[&str]) -> (Cluster, PathBuf) {
     let mut cluster = Cluster::plan(count, flags);
     let target = cluster.scratch().join("target");
@@ -67,7 +67,7 @@ async fn wait_for_backup_of(program: &Command, target: &str, revision: u64) {
     .await;
 }
 
-/// Waits until the metric shows whether the backup fails, and returns the note in the status.
+/// Waits until `kv_backup_failing` equals `is_failing`, and returns the node's status note.
 async fn wait_for_backup_failing(node: &Node, is_failing: bool) -> String {
     node.wait_for_status().await;
     eventually(&format!("kv_backup_failing = {is_failing}"), async || {
@@ -96,7 +96,7 @@ async fn a_wrong_delete_is_undone_by_time_and_the_copy_leaves_the_old_backup_alo
         listed.out.contains("from revision 1 at") && listed.out.contains("to revision 3 at"),
         "{listed:?}"
     );
-    // A restart changes no time.
+    // A restart must not change the timestamps in the backup.
     cluster.nodes[0].start();
     cluster.nodes[0].wait_for_status().await;
     cluster.leader().await;
@@ -145,6 +145,7 @@ async fn a_wrong_delete_is_undone_by_time_and_the_copy_leaves_the_old_backup_alo
     assert_eq!(snapshot(&program, &["verify", path_str(&target)]).code, Some(8));
 }
 
+/// A restore drill that backs up to the same target makes a later restore ambiguous, so the user must choose a cluster.
 #[tokio::test]
 async fn a_drill_beside_an_idle_cluster_makes_the_restore_ask() {
     let (mut cluster, target) = cluster_with_dir_target(1, &[]);
@@ -205,7 +206,7 @@ async fn an_absent_or_emptied_target_is_reported_and_filled_again() {
     wait_for_backup_failing(&cluster.nodes[0], false).await;
     wait_for_backup_of(&kvd(), path_str(&target), revision).await;
 
-    // The next leader replaces a full backup that is damaged.
+    // The next leader replaces a corrupt full backup.
     cluster.nodes[0].kill();
     fs::write(&objects(&target, ".kvd")[0], "damaged").unwrap();
     cluster.nodes[0].start();

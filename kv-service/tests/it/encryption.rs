@@ -172,7 +172,7 @@ async fn timed_new_certificates_are_used_without_a_restart() {
     copy(&new.0, &old.0);
     let new_client = new.client(Some("alice"), &cluster.nodes[0].client);
     eventually("a write with a new certificate", async || put(&new_client, "key").await.then_some(())).await;
-    // Existing connections continue, but new connections need a certificate from the new authority.
+    // Existing connections continue, but new connections need a certificate from the new CA.
     assert!(put(&old_client, "key").await);
     eventually("a refusal", async || {
         let late = saved.client(Some("alice"), &cluster.nodes[0].client);

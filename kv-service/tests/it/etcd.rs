@@ -46,7 +46,6 @@ async fn start_single_node(flags: &[&str]) -> (Cluster, Grpc) {
     (cluster, grpc)
 }
 
-/// Builds the expected error of a call from a gRPC status code and message.
 fn grpc_error(code: u16, text: &str) -> Failed {
     Failed { code, text: text.to_owned() }
 }

@@ -18,7 +18,7 @@ fn etcd() -> Command {
     command
 }
 
-/// The flags for a client address and a peer address.
+/// Returns etcd's URL flags for `[client address, peer address]`.
 fn url_flags(addresses: &[String]) -> [String; 4] {
     let flags =
         [("listen-client", 0), ("advertise-client", 0), ("listen-peer", 1), ("initial-advertise-peer", 1)];
@@ -184,7 +184,8 @@ async fn only_a_node_with_the_data_of_an_earlier_cluster_logs_a_mismatch() {
     put(&cluster.nodes[2], "new").await;
     cluster.nodes[2].wipe();
     fs::rename(&earlier, &cluster.nodes[2].dir).unwrap();
-    // One node against another is no evidence, and a script deletes the data of a node that logs the line.
+    // With one node from each cluster, neither can tell which is stale. Neither may log the mismatch, because a script
+    // deletes the data of a node that does.
     cluster.nodes[..2].iter_mut().for_each(Node::kill);
     start(&mut cluster.nodes[0], &[&initial_cluster]);
     start(&mut cluster.nodes[2], &[&initial_cluster]);

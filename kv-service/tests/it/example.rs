@@ -38,7 +38,7 @@ pub(crate) fn binary_path(name: &str) -> PathBuf {
     example
 }
 
-/// Runs an example program. Returns the output of the program.
+/// Runs an example, which must succeed, and returns its stdout.
 fn run_example(name: &str) -> String {
     let result = Command::new(binary_path(name)).output().expect("the tests build the examples");
     let output = String::from_utf8_lossy(&result.stdout).into_owned();

@@ -79,8 +79,7 @@ async fn no_cluster_is_created_before_every_listed_node_has_answered() {
 #[tokio::test]
 async fn nodes_with_different_lists_create_no_cluster_and_report_it() {
     let (mut first, mut second) = (Cluster::plan(2, &[]), Cluster::plan(1, &[]));
-    // The `--join` list of the second node also contains a node that the list of the first node
-    // lacks.
+    // The second node's `--join` list has one more address than the first node's.
     let third = &second.nodes[0].peer;
     let longer = format!("{},{},{third}", first.nodes[0].peer, first.nodes[1].peer);
     first.nodes[0].start();

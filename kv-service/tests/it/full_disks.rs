@@ -18,18 +18,17 @@ const FLAGS: [&str; 2] = ["--snapshot-bytes", "8MiB"];
 const DEFAULT_SEGMENTS: [&str; 2] = ["--log-segment", "64MiB"];
 const VALUE_BYTES: usize = 60_000;
 
-/// The disks count as full if a put fails for this long. A snapshot can end a shorter refusal.
+/// The disks count as full once a put has failed for this long. Until then, a snapshot may still free space.
 const DISK_FULL_AFTER: Duration = Duration::from_secs(6);
 
 /// The time limit for writes to succeed again after half of the keys are deleted.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A file system in memory with a limited size. Dropping this value unmounts the file system.
+/// A size-limited tmpfs, unmounted on drop.
 pub(crate) struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Mounts a file system with a size of `mebibytes` MiB at `path`. Returns `None` if this
-    /// process has no permission to mount file systems.
+    /// Returns `None` if this process has no permission to mount file systems.
     pub(crate) fn mount(path: &Path, mebibytes: u64) -> Option<Self> {
         fs::create_dir_all(path).expect("a directory of the test");
         let size = format!("size={mebibytes}m");
@@ -65,7 +64,7 @@ fn is_disk_full(error: &Error) -> bool {
     ["no room", "delete keys"].iter().all(|words| error.to_string().contains(words))
 }
 
-/// Puts a value of `bytes`, and retries for the time `timeout` while the cluster has no room.
+/// Puts a value of length `bytes`, retrying for up to `timeout` while the disks are full.
 async fn put(client: Client, number: usize, bytes: usize, timeout: Duration) -> Result<(), Error> {
     let began = Instant::now();
     loop {
@@ -151,7 +150,7 @@ async fn disks_that_are_full_of_small_values_recover_through_single_deletes() {
 }
 
 /// Only the leader has a small disk. When this disk is full, a node with enough space must take over as
-/// leader, and all writes must succeed. The node must catch up when its disk is large enough.
+/// leader, and all writes must succeed. The old leader must catch up when its disk is large enough.
 #[tokio::test]
 async fn a_node_with_free_space_takes_over() {
     let (mut cluster, leader) = (Cluster::plan(3, &FLAGS), 0);

@@ -1,4 +1,4 @@
-//! Sends random and damaged inputs to a real node. The node must survive them, and must not leak secrets.
+//! Sends random and malformed inputs to a real node. The node must survive them, and must not leak secrets.
 //!
 //! The environment variable `KV_FUZZ_SECONDS` sets the duration of each test (default 2).
 //! `KV_FUZZ_SEED` chooses other inputs (default 0).
@@ -23,11 +23,9 @@ use crate::testkit::frames::{
 use crate::{raw, users};
 use inputs::Inputs;
 
-/// The time to wait for an answer. Without this limit, a watch, a lock or an incomplete request could block
-/// the test indefinitely.
+/// Keeps a watch, a lock or an incomplete request from blocking the test indefinitely.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// The number of connections that send inputs at the same time.
 const CONCURRENT_CONNECTIONS: usize = 16;
 
 /// Returns the generator of random inputs, and the time at which the test ends.
@@ -36,8 +34,8 @@ fn begin() -> (Inputs, Instant) {
     (Inputs(Rng::new(env_number("KV_FUZZ_SEED", 0))), end)
 }
 
-/// Sends each input on its own connection. No answer may contain `forbidden`. Some answers must contain
-/// `success`, which shows that the inputs get past the first checks.
+/// Sends each input on its own connection. No response may contain `forbidden`. At least one must contain `success`,
+/// which shows that the inputs get past the first checks.
 async fn fuzz(
     cluster: &mut Cluster,
     success: &str,
@@ -79,7 +77,7 @@ async fn fuzz_without_auth(success: &str, next: impl FnMut(&mut Inputs) -> Vec<u
     cluster.nodes[0].wait_for_value("end", b"").await;
 }
 
-/// A random input can be a valid call that raises an alarm, and the node then rightly refuses writes.
+/// Clears all alarms. A random input can be a valid request that raises one, which makes the node refuse writes.
 async fn disarm(address: &str) {
     let call = async |body: serde_json::Value| {
         let call = request("POST", "/v3/maintenance/alarm", &[], body.to_string().as_bytes());

@@ -46,7 +46,7 @@ pub(crate) fn request(method: &str, path: &str, headers: &[u8], body: &[u8]) -> 
     [head.as_bytes(), headers, b"\r\n", body].concat()
 }
 
-/// Sends bytes on a new connection. Returns what arrives until the connection ends, or `read_timeout` has passed.
+/// Sends `bytes` on a new connection, and reads until the connection closes or `read_timeout` expires.
 pub(crate) async fn exchange(
     connector: &dyn Connector,
     address: &str,

@@ -13,7 +13,7 @@ use crate::cluster::{Cluster, eventually, kvctl, kvd};
 const NAME: &str = "a\x1b[31m\n\u{202e}\"b";
 const ESCAPED: &str = r#"a\u{1b}[31m\n\u{202e}"b"#;
 
-/// Returns a text as Windows saves it: in UTF-8 and in UTF-16.
+/// Encodes `text` with CRLF line endings as UTF-16LE with a BOM, UTF-16BE without one, and UTF-8 with a BOM.
 fn windows_encodings(text: &str) -> [Vec<u8>; 3] {
     let windows = text.trim_end().replace('\n', "\r\n");
     let with_bom = format!("\u{feff}{windows}");
@@ -24,7 +24,7 @@ fn windows_encodings(text: &str) -> [Vec<u8>; 3] {
     ]
 }
 
-/// Runs a command that must have this exit code. Returns its output and its messages.
+/// Runs `command`, asserts its exit code, and returns its stdout and stderr.
 #[track_caller]
 fn run(command: &mut Command, input: &[u8], code: i32) -> (String, String) {
     let command = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -186,7 +186,7 @@ async fn each_ca_in_a_bundle_is_trusted_in_any_encoding() {
     for directory in ["old", "new"] {
         run(kvctl_for(&cluster, &["put", "a", "1"]).args(flags(directory)), b"", 0);
     }
-    // A client of etcd checks the host, which follows a space in the list.
+    // An etcd client verifies the host name, so this checks that the space in `hosts` was trimmed.
     let identity = Some((path("old/n.pem").into(), path("old/n-key.pem").into()));
     let tls = Tls::load(TlsFiles { authority: path("bundle.pem").into(), identity }).unwrap();
     let connector = raft_net::tls::TlsConnector::for_http2(kv_client::TcpConnector, tls.into());
@@ -262,7 +262,6 @@ fn a_command_gets_the_whole_key_even_if_it_has_a_0_byte() {
     assert!(key.starts_with(r"l\0k"), "{key}");
 }
 
-/// A process that is killed when the test ends.
 struct KillOnDrop(Child);
 
 impl Drop for KillOnDrop {

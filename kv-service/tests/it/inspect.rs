@@ -1,4 +1,4 @@
-//! Tests `kvd inspect` with the data directories of stopped and running nodes, and with damaged files.
+//! Tests `kvd inspect` with the data directories of stopped and running nodes, and with corrupt files.
 
 use std::fs;
 use std::process::Output;
@@ -11,7 +11,6 @@ use crate::directory::contents;
 /// With these flags, the node creates a snapshot after a few writes.
 const FLAGS: [&str; 4] = ["--snapshot-bytes", "1KiB", "--snapshot-every", "16"];
 
-/// The exit code and the output of `kvd inspect`.
 #[derive(Debug)]
 struct InspectOutput {
     code: Option<i32>,
@@ -134,7 +133,7 @@ async fn corrupt_files_are_reported_and_the_rest_is_still_shown() {
     let intact = fs::read(&segment).unwrap();
     let count = inspect(node, "log", &["--entries", "-o", "json"]).documents().len();
 
-    // Flips one bit of a value. This damage is repairable: a node would still start, and would fetch the
+    // Flips one bit of a value. This corruption is repairable: a node would still start, and would fetch the
     // entry from another member.
     let value = intact.windows(6).position(|window| window == b"key-20").unwrap();
     let mut corrupt = intact.clone();
@@ -154,8 +153,8 @@ async fn corrupt_files_are_reported_and_the_rest_is_still_shown() {
     fs::write(&segment, &bad_header).unwrap();
     assert_eq!(inspect(node, "log", &[]).code, Some(8), "the header of the segment is damaged");
 
-    // The test damages the headers of the first two batches, which have different terms. With this
-    // damage, recovery cannot determine the terms of the lost entries, so a node refuses to open the log.
+    // Corrupt the headers of the first two batches, which have different terms. Recovery then cannot determine the
+    // terms of the lost entries, so a node refuses to open the log.
     let mut corrupt = intact;
     for batch in [4096, 8192] {
         corrupt[batch + 20] ^= 1;

@@ -1,4 +1,4 @@
-//! Tests that a careless client cannot hurt a node or its other clients.
+//! Tests that a noisy client (`Noise`), which hogs resources, cannot hurt a node or its well-behaved ("quiet") clients.
 
 mod connections;
 mod memory;
@@ -22,7 +22,7 @@ const RESOURCE_EXHAUSTED: u16 = 8;
 const TIME_TO_LIVE: &str = "etcdserverpb.Lease/LeaseTimeToLive";
 const SMALL_BUDGET: [&str; 2] = ["--request-memory", "16MiB"];
 
-/// Starts one node that has the large value. Returns it with a careless client.
+/// Starts one node and stores a large value at `LARGE`. Also returns a noisy client for that node.
 async fn start(flags: &[&str]) -> (Cluster, Noise) {
     noise::raise_descriptor_limit().expect("the limit can be raised");
     let cluster = Cluster::start_with(1, flags);

@@ -13,9 +13,9 @@ use crate::cluster::{Cluster, WAIT_TIMEOUT, env_number, eventually, kvctl};
 
 const MAX_WAIT: Duration = Duration::from_secs(10);
 const TTL: Duration = Duration::from_secs(1);
-/// The time to live of a lease that must survive, even if the machine stalls.
+/// Long enough for a renewed lease to survive a stall of the machine.
 const SAFE_TTL: Duration = Duration::from_secs(3);
-/// The time to live of a lease that never expires during a test.
+/// Never expires during a test.
 const LONG_TTL: Duration = Duration::from_secs(600);
 
 #[tokio::test]

@@ -111,7 +111,7 @@ async fn a_client_that_does_not_read_its_responses_does_not_delay_others() {
     for _ in 0..100 {
         other.put(b"other", b"value", 5000).unwrap();
     }
-    // The connection gets half of the budget. All answers together have 500 MiB.
+    // The connection gets half of the budget. The responses total 500 MiB.
     let memory = cluster.nodes[0].memory("VmHWM");
     assert!(memory < 250 << 20, "{memory} bytes");
     let (mut pages, mut refused) = (0, 0);
@@ -139,7 +139,7 @@ async fn a_client_above_the_limit_is_refused_and_the_others_stay() {
     assert!(third.next_frame().is_none(), "the connection is closed");
     first.put(b"key", b"value", 5000).unwrap();
     drop(second);
-    eventually("a free place", async || {
+    eventually("a free connection slot", async || {
         let (_, hello) = Client::handshake(address, ProtocolRange::OURS);
         matches!(hello, ServerHello::Welcome(_)).then_some(())
     })

@@ -1,4 +1,4 @@
-//! Tests ports with several URLs, the port for metrics, the rules for browsers, and tokens that expire.
+//! Tests multiple listen URLs, the metrics port, host and origin checks, and token expiry.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -42,7 +42,7 @@ pub(crate) async fn wait_ready(connector: &dyn Connector, address: &str) {
     .await;
 }
 
-/// Adds the users root and ann, and enables access control. Only root has a role.
+/// Adds the users root and ann, and enables authentication. Only root has a role.
 pub(crate) async fn enable_auth_via_http(connector: &dyn Connector, address: &str) {
     wait_ready(connector, address).await;
     for (call, body) in [
@@ -76,7 +76,7 @@ pub(crate) async fn put(grpc: &Grpc) -> u16 {
 async fn each_url_of_a_port_has_its_own_scheme() {
     let (mut cluster, ca) = (Cluster::plan(1, &[]), TestCa::new());
     let (tcp, dir) = (cluster.nodes[0].client.clone(), cluster.scratch().display().to_string());
-    // A bound socket reserves the port for a listener that asks for it by number.
+    // Binding with `SO_REUSEADDR` reserves the port, but still lets the node bind it explicitly.
     let reserved = tokio::net::TcpSocket::new_v6().and_then(|socket| {
         socket.set_reuseaddr(true)?;
         socket.bind("[::1]:0".parse().unwrap())?;

@@ -26,7 +26,6 @@ struct Outcomes {
     increments_unknown: u64,
 }
 
-/// The state that all writers share.
 struct Shared {
     stop: AtomicBool,
     acknowledged: AtomicU64,
@@ -46,14 +45,12 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    /// Starts writers whose calls have the time limit [`PATIENCE`].
     pub(crate) fn start(cluster: &Cluster) -> Self {
         Self::with_timeout(cluster, WAIT_TIMEOUT)
     }
 
-    /// Starts writers whose calls have the time limit `timeout`. Every second writer has a shorter
-    /// time limit, so that some outcomes are unknown. Half of the writers send their writes to any
-    /// node, which forwards them to the leader.
+    /// Every second writer uses a shorter timeout than `timeout`, so that some outcomes are unknown. Half of the
+    /// writers send their writes to any node, which forwards them to the leader.
     pub(crate) fn with_timeout(cluster: &Cluster, timeout: Duration) -> Self {
         let outage_timer = Mutex::new(OutageTimer { last: Instant::now(), longest: Duration::ZERO });
         let shared = Arc::new(Shared {
@@ -98,7 +95,7 @@ impl Load {
         self.shared.stop.store(true, Ordering::Relaxed);
         let mut all_outcomes = Vec::new();
         for writer in self.writers {
-            all_outcomes.push(writer.await.expect("a writer ends well"));
+            all_outcomes.push(writer.await.expect("no writer panics"));
         }
         check_tokens(&cluster.client(), &all_outcomes).await;
         check_counter(&cluster.client(), &all_outcomes).await;

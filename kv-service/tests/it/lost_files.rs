@@ -1,5 +1,5 @@
-//! Tests data directories with damaged or missing files. If other files contain the same data, the node
-//! must start. It must also start if other members can send the data. Otherwise, it must refuse to start.
+//! Tests data directories with corrupt or missing files. A node must start if it can recover the data from its other
+//! files or from other members, and must refuse to start otherwise.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -36,7 +36,7 @@ pub(crate) async fn stopped_with_snapshots() -> Cluster {
     cluster
 }
 
-/// Returns the files in a directory whose extension is `extension`, sorted by name.
+/// Returns the files in `directory` with this extension, sorted by name.
 pub(crate) fn files(directory: &Path, extension: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).expect("a directory of the node");
     let paths = entries.map(|entry| entry.expect("an entry of it").path());
@@ -51,7 +51,6 @@ pub(crate) fn snapshots(node: &Node) -> Vec<PathBuf> {
     files(&node.dir.join("snap"), "snap")
 }
 
-/// Returns the position of a byte in the first value that a file contains.
 fn offset_in_first_value(path: &Path) -> usize {
     let bytes = fs::read(path).expect("a file of the node");
     bytes.windows(64).position(|window| window == &VALUE[..64]).expect("a value") + 32
@@ -82,7 +81,7 @@ async fn a_single_node_with_only_corrupt_snapshots_refuses_to_start_and_names_th
     let cluster = stopped_with_snapshots().await;
     let node = &cluster.nodes[0];
     let names: Vec<_> = snapshots(node).iter().map(|path| flip_bit(path, 1000)).collect();
-    // The second start must fail in the same way, because a failed start leaves the damaged files unchanged.
+    // The second start must fail in the same way, because a failed start leaves the corrupt files unchanged.
     for _ in 0..2 {
         let stderr = assert_start_fails(node);
         assert_contains(&stderr, &[&names[0], &names[1], "checksum"]);
@@ -95,7 +94,7 @@ async fn a_corrupt_log_and_a_corrupt_snapshot_are_reported_together() {
     let cluster = stopped_with_snapshots().await;
     let node = &cluster.nodes[0];
     let snapshot = flip_bit(snapshots(node).last().unwrap(), 1000);
-    // The damaged byte is in the segment header, which the node cannot rebuild from other files.
+    // The corrupt byte is in the segment header, which the node cannot rebuild from other files.
     let segment = flip_bit(&files(&node.dir.join("log"), "seg")[0], 20);
     assert_contains(&assert_start_fails(node), &[&snapshot, &segment]);
 }
@@ -113,7 +112,7 @@ async fn a_directory_that_lost_its_log_is_refused_even_if_its_snapshots_are_corr
     assert_contains(&assert_start_fails(node), &[&names[0], &names[1], "no log", "never an older copy"]);
 }
 
-/// Damages entries on the disk of one of three nodes. The other nodes must send these entries again
+/// Corrupts entries on the disk of one of three nodes. The other nodes must send these entries again
 /// while the cluster serves requests. After the next start, the log must be complete.
 #[tokio::test]
 async fn corrupt_entries_are_repaired_while_the_cluster_serves() {
@@ -129,7 +128,7 @@ async fn corrupt_entries_are_repaired_while_the_cluster_serves() {
     let names: Vec<_> =
         segments[..2].iter().map(|path| flip_bit(path, offset_in_first_value(path))).collect();
     cluster.nodes[victim].start();
-    client.put(b"meanwhile", b"value").await.expect("a majority is whole");
+    client.put(b"meanwhile", b"value").await.expect("a majority is intact");
     for name in &names {
         cluster.nodes[victim].wait_for_log(name).await;
     }
@@ -143,7 +142,7 @@ async fn corrupt_entries_are_repaired_while_the_cluster_serves() {
     assert!(!log[before..].contains("damaged"), "the WAL is whole after the repair: {}", &log[before..]);
 }
 
-/// No node may campaign, because each has lost another entry.
+/// No node may campaign, because each has lost a different entry.
 #[tokio::test]
 async fn members_repair_each_other_without_a_leader() {
     let mut cluster = Cluster::start(3);
@@ -165,7 +164,7 @@ async fn members_repair_each_other_without_a_leader() {
     }
 }
 
-/// A follower crashes directly after a write, and that write is damaged. No later batch shows that the write
+/// A follower crashes directly after a write, and that write is corrupt. No later batch shows that the write
 /// was complete, so the follower removes it when it restarts. The leader, which has not changed, must send
 /// the entry again.
 #[tokio::test]
@@ -207,7 +206,7 @@ async fn the_leader_replaces_the_damaged_snapshots_of_a_member() {
     cluster.nodes.iter_mut().for_each(Node::kill);
     let names: Vec<_> = snapshots(&cluster.nodes[victim]).iter().map(|path| flip_bit(path, 1000)).collect();
 
-    // The first start renames the damaged snapshots. The second start finds no snapshot, and must report the
+    // The first start renames the corrupt snapshots. The second start finds no snapshot, and must report the
     // same problem.
     for _ in 0..2 {
         let node = &mut cluster.nodes[victim];

@@ -145,7 +145,7 @@ async fn a_recovery_is_refused_while_the_cluster_has_a_leader_unless_forced() {
     cluster.add_member(learner, &["--learner"]).await.succeeds();
     cluster.client().put("key", "value").await.unwrap();
     for at in [stopped, learner] {
-        // A node applies only durable entries, so its directory has all members.
+        // A node applies only durable entries, so after this wait the full membership is on its disk.
         cluster.nodes[at].wait_for_value("key", b"value").await;
         cluster.nodes[at].kill();
         let before = cluster.leader().await;

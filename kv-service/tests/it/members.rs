@@ -14,8 +14,7 @@ fn rounds() -> usize {
     std::env::var("KV_CHANGES").map_or(1, |text| text.parse().expect("KV_CHANGES is a number"))
 }
 
-/// Waits for more writes. Prints how long the test step `step` took, and the longest time without an
-/// acknowledged write.
+/// Waits for more writes, then prints how long `step` took and the longest write outage.
 async fn report_step(load: &Load, step: &str, took: Duration) {
     load.wait_for_writes(100).await;
     println!(
@@ -291,8 +290,10 @@ async fn a_removed_member_that_a_new_leader_contacts_stays_removed() {
         status.leader_id.map(|_| status.term)
     })
     .await;
-    eventually("its call", async || (cluster.nodes[removed].status().await?.term >= term).then_some(()))
-        .await;
+    eventually("contact from the new leader", async || {
+        (cluster.nodes[removed].status().await?.term >= term).then_some(())
+    })
+    .await;
     let rejoined_message = "this node is a member of its cluster again";
     let status = cluster.nodes[removed].wait_for_status().await;
     assert!(status.note.is_some() && !cluster.nodes[removed].log().contains(rejoined_message), "{status:?}");

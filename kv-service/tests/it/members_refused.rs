@@ -16,10 +16,10 @@ async fn a_change_that_leaves_too_few_voters_in_reach_is_refused_unless_forced()
         let member = members.into_iter().find(|member| member.name == names[dead])?;
         member.silent_ms.filter(|_| member.has_answered)
     };
-    eventually("that the leader hears it", async || silent_ms(&cluster).await).await;
+    eventually("the follower to respond to the leader", async || silent_ms(&cluster).await).await;
     cluster.nodes[dead].kill();
     let is_silent = async || silent_ms(&cluster).await.filter(|silent| *silent > 1000);
-    eventually("that the leader misses it", is_silent).await;
+    eventually("the leader to notice the dead follower", is_silent).await;
     let refused = cluster.kvctl(&["member", "remove", &names[other]]).await;
     refused.fails(4, &["2 of the 2 voters", "only 1 can be reached", &names[dead], "--force"]);
     cluster.client().put(b"key", b"value").await.unwrap();

@@ -18,7 +18,7 @@ pub(crate) struct CommandOutput {
 
 impl CommandOutput {
     pub(crate) fn new(output: Output, elapsed: Duration) -> Self {
-        let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("programs speak UTF-8");
+        let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("the output is UTF-8");
         Self { code: output.status.code(), out: text(output.stdout), err: text(output.stderr), elapsed }
     }
 
@@ -28,7 +28,7 @@ impl CommandOutput {
         self
     }
 
-    /// Checks that the command failed with this exit code, and that its error contains these words.
+    /// Asserts the exit code, and that stderr contains all `phrases`.
     #[track_caller]
     pub(crate) fn fails(self, code: i32, phrases: &[&str]) {
         assert_eq!(self.code, Some(code), "{self:?}");
@@ -37,8 +37,8 @@ impl CommandOutput {
         }
     }
 
-    /// Checks that a write was retried until its timeout, and that its error contains these words. The outcome is
-    /// unknown if the timeout met a retry in flight, which real clocks cannot rule out.
+    /// Asserts that a write was retried until it timed out, and that stderr contains all `phrases`. Also accepts
+    /// "outcome unknown" (exit code 6), because the timeout can expire while a retry is in flight.
     #[track_caller]
     pub(crate) fn times_out(self, phrases: &[&str]) {
         assert!(self.err.contains("no answer within"), "{self:?}");

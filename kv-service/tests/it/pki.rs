@@ -1,4 +1,5 @@
-//! Creates certificates like those of an etcd deployment, which lack the name `node.kvd`.
+//! Creates certificates like those of an etcd deployment. Unlike kvd's node certificates, they lack the name
+//! `node.kvd`.
 
 use std::cell::Cell;
 use std::fs;
@@ -84,7 +85,7 @@ impl TestCa {
         IssuedCert { certificate, key: self.write(&format!("{serial}.key"), key.serialize_pem()), serial }
     }
 
-    /// The authority's own certificate, as that of a caller.
+    /// Returns the CA's own certificate and key, for a client to present.
     pub(crate) fn as_client_cert(&self) -> IssuedCert {
         IssuedCert {
             certificate: self.file(),
@@ -102,7 +103,7 @@ impl TestCa {
         self.issue("node", &[host(cluster), "127.0.0.1", "::1", "localhost"], SERVER_AND_CLIENT)
     }
 
-    /// Replaces the revocation list, and returns its path.
+    /// Replaces the CRL, and returns its path.
     pub(crate) fn revoke(&self, revoked: &[&IssuedCert], as_der: bool) -> String {
         self.revoke_until(2999, revoked, as_der)
     }
@@ -127,7 +128,7 @@ impl TestCa {
         self.write("crl", if as_der { list.der().to_vec() } else { list.pem().expect("a list").into() })
     }
 
-    /// The options of a caller that trusts this authority.
+    /// Returns the options for a client that trusts this CA.
     pub(crate) fn options(&self, identity: Option<&IssuedCert>) -> TlsOptions {
         let mut options = TlsOptions::default();
         (options.authority, options.servers) = (Some(self.file().into()), Servers::Host);
@@ -140,7 +141,7 @@ impl TestCa {
         connector(self.options(identity))
     }
 
-    /// The flags of a port with a certificate of this authority, which requires one from its callers too.
+    /// Returns the flags that enable mutual TLS on `port` with this CA.
     pub(crate) fn flags(&self, port: &str, cluster: &Cluster) -> String {
         format!("{} --{port}-ca {}", self.node(cluster).flags(port), self.file())
     }

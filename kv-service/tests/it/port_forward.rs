@@ -22,7 +22,7 @@ async fn start_advertising(addresses: &[String]) -> Cluster {
     cluster
 }
 
-/// Returns the position of the leader.
+/// Returns the leader's index in `cluster.nodes`.
 async fn leader(cluster: &Cluster) -> usize {
     let id = eventually("a leader", async || cluster.nodes[0].status().await?.leader_id).await;
     for (at, node) in cluster.nodes.iter().enumerate() {

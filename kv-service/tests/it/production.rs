@@ -164,7 +164,8 @@ async fn etcd_clients_and_the_status_page_see_only_the_keys_of_their_user() {
     }
 }
 
-/// A new or restored member has the same effect on its first clients as `auth enable`.
+/// A new or restored member can accept clients before it learns that authentication is enabled. The test reproduces
+/// this by running `auth enable` after they connect.
 #[tokio::test]
 async fn a_certificate_user_who_connects_before_the_node_knows_the_users_is_not_denied() {
     let deployment = Deployment::start_without_authentication(Cluster::plan(1, &[]));

@@ -15,10 +15,9 @@ use kv_client::protocol::{
 };
 use raft_net::frame::{Frame, FrameDecoder, FrameLimits, WriteBuffer};
 
-/// The time limit for each read and write on the socket. Successful tests need much less time.
+/// The timeout for each read and write on the socket. Successful tests need much less time.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Limits that accept frames of any length.
 const NO_LIMITS: FrameLimits = FrameLimits { head_bytes: u32::MAX, tail_bytes: u32::MAX };
 
 /// A connection that the node has accepted.
@@ -51,8 +50,7 @@ impl Client {
         client
     }
 
-    /// Connects as a client that supports these protocol versions. Returns the client and the
-    /// node's answer.
+    /// Connects, offering these protocol versions. The returned hello may be a refusal.
     pub(crate) fn handshake(address: &str, protocol: ProtocolRange) -> (Self, ServerHello) {
         let stream = dial(address);
         let mut client =

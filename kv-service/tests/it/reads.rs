@@ -83,7 +83,7 @@ async fn a_lease_read_needs_no_quorum_only_if_leases_are_enabled() {
         followers().for_each(|at| cluster.nodes[at].signal(Signal::CONT));
         let follower = followers().next().unwrap();
         let mut client = raw::Client::connect(&cluster.nodes[follower].client);
-        eventually("an answer by way of the leader", async || {
+        eventually("a read that the leader confirms", async || {
             client.call(get(b"key", Consistency::Lease, 0), 1000).ok()
         })
         .await;

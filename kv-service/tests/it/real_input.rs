@@ -1,5 +1,5 @@
 //! Stores the package list of a Debian machine and reads it back. Each key is the name of a
-//! package, and each value is its paragraph in dpkg's status file. The test uses `kvctl`, restarts
+//! package, and each value is its stanza in dpkg's status file. The test uses `kvctl`, restarts
 //! all nodes, kills the leader, and compares the state of each node.
 
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ async fn a_package_list_is_read_back_unchanged() {
     assert_eq!(export(&cluster, "first", &[]), stanzas);
 
     for node in &mut cluster.nodes {
-        assert!(node.terminate().await.success(), "{} did not end well", node.name);
+        assert!(node.terminate().await.success(), "{} did not exit cleanly", node.name);
     }
     cluster.nodes.iter_mut().for_each(Node::start);
     cluster.leader().await;
@@ -45,8 +45,7 @@ async fn a_package_list_is_read_back_unchanged() {
     cluster.settle().await;
 }
 
-/// Returns the paragraphs by package name. On another system than Debian, prints a message and
-/// returns `None`.
+/// Returns the stanzas by package name, or `None` (skipping the test) on a system without dpkg.
 fn stanzas() -> Option<BTreeMap<String, String>> {
     let Ok(status) = fs::read_to_string(STATUS_FILE) else {
         eprintln!("SKIPPED: {STATUS_FILE} is not there; this test needs a Debian machine");

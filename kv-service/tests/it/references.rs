@@ -75,7 +75,7 @@ fn the_reference_lists_each_setting() {
     assert_up_to_date("settings.md", &text);
 }
 
-/// Returns a row for each metric of a page in the format of OpenMetrics, sorted by name.
+/// Turns an OpenMetrics page into Markdown table rows, keyed by metric name.
 fn metric_rows(page: &str) -> BTreeMap<String, String> {
     let family = |text: &str| {
         let mut lines = text.lines();

@@ -42,7 +42,7 @@ impl Application for Counter {
 
 type Node = Replica<Simple<Counter>>;
 
-/// The first three addresses create a cluster.
+/// A temporary directory and free addresses for a test's replicas. The first three addresses are the initial members.
 struct TestSite {
     dir: TempDir,
     addresses: Vec<String>,
@@ -128,7 +128,7 @@ async fn a_cluster_of_replicas_has_the_version_of_the_previous_release() {
     assert_eq!(replica.node().observe().borrow().configuration.as_ref().unwrap().cluster_version(), 3);
 }
 
-/// Passes connections to `to`, and ends all of them at each notification.
+/// Forwards connections to `to`, and drops all of them whenever `disconnect` is notified.
 async fn proxy(listener: TcpListener, to: String, disconnect: Arc<Notify>) {
     while let Ok((mut client, _)) = listener.accept().await {
         let (to, disconnect) = (to.clone(), Arc::clone(&disconnect));
@@ -198,7 +198,7 @@ async fn timed_an_isolated_leader_times_out_requests_and_stops_leading_at_shutdo
     };
     let mut replicas = join_all((0..3).map(|at| site.start(at, "", slow))).await;
     let alone = replicas.remove(leader(&replicas).await);
-    // The first command waits for the other members' types, and is not proposed if that takes all its time.
+    // The first command waits until the members have compared their types, and can time out before it is proposed.
     eventually("a first command", async || alone.execute(&0).await.ok()).await;
     drop(replicas);
     assert_eq!(alone.execute(&1).await, Err(ProposeError::Unknown));

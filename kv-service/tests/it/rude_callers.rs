@@ -45,7 +45,6 @@ fn send_until_closed(mut stream: TcpStream, chunks: impl Iterator<Item = Vec<u8>
     }
 }
 
-/// Returns the header of a frame whose length exceeds the limit.
 fn oversized_frame_header() -> Vec<u8> {
     let mut header = frame(b"head", b"");
     header[4..8].copy_from_slice(&u32::MAX.to_le_bytes());

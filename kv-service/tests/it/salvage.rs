@@ -43,7 +43,7 @@ fn locate(dir: &Path, key: u8) -> (PathBuf, usize) {
     files(&dir.join("log"), "seg").into_iter().find_map(find).expect("the log has the value")
 }
 
-/// Salvages a copy of `dir` after `corrupt`. Returns the keys and the report.
+/// Copies `dir`, runs `corrupt` on the copy, and salvages it. Returns the keys and the report.
 fn salvage_copy(dir: &Path, corrupt: impl FnOnce(&Path)) -> (Vec<Vec<u8>>, String) {
     let scratch = tempfile::tempdir().expect("a directory for the test");
     let source = scratch.path().join("source");

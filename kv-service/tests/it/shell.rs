@@ -61,14 +61,15 @@ impl Terminal {
         before.await
     }
 
-    /// Waits until the terminal shows the prompt of the shell.
     async fn wait_for_prompt(&mut self, cluster: &Cluster) {
         self.wait_for(&format!("{}> ", cluster.nodes[0].client)).await;
     }
 
     /// Waits until the shell ends, and returns its exit code.
     async fn wait_for_exit(mut self) -> Option<i32> {
-        eventually("its end", async || self.script.try_wait().expect("a child of this test")).await.code()
+        eventually("the shell to exit", async || self.script.try_wait().expect("a child of this test"))
+            .await
+            .code()
     }
 }
 
@@ -156,6 +157,7 @@ async fn a_terminated_shell_restores_the_terminal() {
     let pid = terminal.wait_for(".\r\n").await.parse().unwrap();
     terminal.wait_for_prompt(&cluster).await;
     kill_process(Pid::from_raw(pid).unwrap(), Signal::TERM).unwrap();
+    // This escape sequence turns off bracketed paste mode.
     terminal.wait_for("\x1b[?2004l").await;
     assert_eq!(terminal.wait_for_exit().await, Some(143));
 }

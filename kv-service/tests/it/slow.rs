@@ -1,4 +1,4 @@
-//! Slows down the disk, the processor or the network of one node. Each function returns a guard,
+//! Slows down the disk, the CPU or the network of one node. Each function returns a guard,
 //! and dropping the guard ends the fault.
 
 use std::process::Stdio;
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::Node;
 
-/// Delays each sync of a node. Returns `None` if `strace` is missing, or may not attach to the node.
+/// Delays each WAL fsync of a node. Returns `None` if `strace` is missing, or may not attach to the node.
 pub(crate) async fn disk(node: &Node, delay: Duration) -> Option<Child> {
     let threads = std::fs::read_dir(format!("/proc/{}/task", node.pid())).expect("the node runs");
     let is_log = |thread: &std::fs::DirEntry| {

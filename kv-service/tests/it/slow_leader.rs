@@ -17,7 +17,7 @@ fn is_long_run() -> bool {
     env_number("KV_SLOW_DISKS", 0) > 0
 }
 
-/// Sends one put after the other for `time`. Returns the median time of a put, and the number of failures.
+/// Sends sequential puts for `time`. Returns their median latency and the number of failures.
 async fn write_for(client: &Client, time: Duration) -> (Duration, usize) {
     let (end, mut latencies, mut failures) = (Instant::now() + time, Vec::new(), 0);
     while latencies.is_empty() || Instant::now() < end {
@@ -33,7 +33,7 @@ async fn metric(cluster: &Cluster, node: usize, name: &str) -> f64 {
     scrape(&cluster.nodes[node].client).await[name]
 }
 
-/// Writes until the node `slow` follows another leader. The long form then checks the time of a put.
+/// Writes until node `slow` has transferred leadership. A long run also checks that put latency recovers.
 async fn assert_transfers_leadership(cluster: &Cluster, client: &Client, slow: usize) {
     let (began, mut failures) = (Instant::now(), 0);
     while metric(cluster, slow, "kv_raft_is_leader").await > 0.0 {
@@ -83,7 +83,7 @@ async fn timed_a_slow_leader_hands_over_only_if_the_other_disks_are_fast() {
     }
 }
 
-/// Each sync is a little shorter than the election timeout of `kvd etcd`.
+/// Each fsync is a little shorter than the election timeout of `kvd etcd`.
 async fn assert_transfer_with_very_slow_fsyncs() {
     let cluster = Cluster::start_with(3, &["--election-timeout", "1s"]);
     let (leader, client) = (cluster.leader().await, cluster.client());

@@ -91,6 +91,7 @@ async fn force_new_cluster_runs_the_recovery_checks_and_acts_once() {
     cluster.add_member(1, &[]).await.succeeds();
     let recovered_id = cluster.nodes[0].wait_for_status().await.cluster_id;
     cluster.nodes[..2].iter_mut().for_each(Node::kill);
+    // The node still has `--force-new-cluster` among its flags, but must not recover a second time.
     cluster.nodes[0].start();
     let status = cluster.nodes[0].wait_for_status().await;
     assert_eq!((&status.cluster_id, status.members.len()), (&recovered_id, 2));
@@ -162,8 +163,10 @@ async fn empty_nodes_that_have_met_an_old_node_answer_probes_and_form_a_cluster_
         let (mut cluster, _) = start_three_nodes(&["--etcd-membership"]).await;
         cluster.nodes[..2].iter_mut().for_each(Node::wipe);
         let old = &cluster.nodes[2];
-        eventually("the end of the leader", async || old.status().await?.leader_id.is_none().then_some(()))
-            .await;
+        eventually("the old node to lose its leader", async || {
+            old.status().await?.leader_id.is_none().then_some(())
+        })
+        .await;
         let reason = if token == "new" {
             "has a different cluster token"
         } else {

@@ -162,7 +162,7 @@ async fn start_with_many_keys() -> Cluster {
 async fn an_idle_cluster_frees_the_memory_of_compacted_revisions() {
     let cluster = start_with_many_keys().await;
     let history_bytes = async || cluster.nodes[0].wait_for_status().await.store.history_bytes;
-    // The changes of the compacted revision stay for watches, so that revision has only one short change.
+    // Compaction keeps the changes made at the compaction revision, for watches. Make that revision a single small put.
     let before = history_bytes().await;
     let revision = cluster.client().put("last", "").await.unwrap().revision;
     let last_change_bytes = history_bytes().await - before;

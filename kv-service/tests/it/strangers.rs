@@ -102,7 +102,7 @@ async fn an_unknown_node_does_not_help_to_elect_a_leader() {
     cluster.nodes[leader].kill();
 
     let survivor = &cluster.nodes[survivor];
-    eventually("a follower that misses its leader", async || {
+    eventually("the follower to lose its leader", async || {
         survivor.status().await?.leader_id.is_none().then_some(())
     })
     .await;

@@ -7,7 +7,7 @@ use crate::testkit::programs::require;
 
 const TEXT: &str = "mark\x1b[31m\u{9b}\x7f\u{202e}";
 
-/// Returns what a shell command shows on a terminal. `$KVCTL` is the program, and `$TEXT` is [`TEXT`].
+/// Returns what a shell command shows on a terminal. `$KVCTL` is the `kvctl` binary, and `$TEXT` is [`TEXT`].
 pub(crate) fn on_terminal(cluster: &Cluster, command: &str) -> String {
     let mut script = Command::new(require("script"));
     script.args(["--quiet", "--command", command, "/dev/null"]);

@@ -38,7 +38,7 @@ impl Connector for Machine {
     }
 }
 
-/// Creates a native client. Unless it uses only its endpoint, a follower redirects it to the leader.
+/// With `endpoints_only`, a follower forwards this client's writes. Otherwise it redirects the client to the leader.
 fn native_client(machine: u8, address: &str, endpoints_only: bool) -> Client {
     let options = Options { deadline: WAIT_TIMEOUT, endpoints_only, ..Options::default() };
     Client::with_connector([address], options, Machine(machine)).expect("there is an endpoint")
@@ -191,7 +191,7 @@ async fn a_node_of_an_older_release_gets_a_clear_message() {
     cluster.leader().await;
     let (old, node) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), cluster.nodes[0].client.clone());
     let address = old.local_addr().unwrap().to_string();
-    // Like release 0.1.2, this port serves the native protocol and lacks the page.
+    // Like release 0.1.2, this port serves the native protocol but not `/top`.
     let _serving = tokio::spawn(async move {
         while let Ok((mut stream, _)) = old.accept().await {
             let (mut node, mut start) = (TcpStream::connect(&node).await.unwrap(), [0; 1024]);

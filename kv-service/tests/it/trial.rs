@@ -1,5 +1,5 @@
-//! Tests `--upgrade-trial`. A cluster that is created with it has the version of the previous release.
-//! `cargo xtask test --upgrade` tests the rollback to that release.
+//! Tests `--upgrade-trial`, which holds the cluster version at that of the previous release so that a rollback stays
+//! possible. `cargo xtask test --upgrade` tests the rollback itself.
 
 use std::fs;
 
@@ -14,7 +14,8 @@ const TRIAL: &str = "--upgrade-trial";
 const TRIAL_VERSION: u32 = 3;
 
 impl Cluster {
-    /// Waits until all running nodes have this cluster version, and these versions of the members by name.
+    /// Waits until every running node reports cluster version `cluster` and the member versions `members`, in name
+    /// order.
     async fn wait_for_versions(&self, cluster: u32, members: &[u32]) {
         for node in self.nodes.iter().filter(|node| node.is_running()) {
             eventually(&format!("the versions {cluster} and {members:?} on {}", node.name), async || {
@@ -110,7 +111,8 @@ async fn a_recovered_or_restored_cluster_stays_on_trial() {
     recover(&cluster.nodes[survivor], &["--yes"]).succeeds();
     cluster.nodes[survivor].start_with(&[TRIAL]);
     assert_stays_on_trial(&cluster).await;
-    // Until such a report, any other change of the members would raise the cluster version.
+    // Recovery itself must record the lower version. If the survivor had to report it after startup, a membership
+    // change before that report would raise the cluster version.
     assert!(
         !cluster.nodes[survivor].log().contains("is_on_trial=true"),
         "the survivor had to lower its version"
@@ -136,7 +138,8 @@ async fn a_recovered_or_restored_cluster_stays_on_trial() {
     assert_eq!(names.filter(|name| name.to_string_lossy().starts_with("format-")).max().unwrap(), "format-3");
 }
 
-/// A sole voter reports its version as soon as it leads, so the report would precede these writes.
+/// Checks the version after some writes. A sole voter reports its version as soon as it leads, so any report has been
+/// applied by then.
 async fn assert_stays_on_trial(cluster: &Cluster) {
     let client = cluster.nodes[cluster.leader().await].direct_client();
     for _ in 0..20 {

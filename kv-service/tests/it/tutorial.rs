@@ -12,7 +12,6 @@ use crate::testkit::addresses::unique_host;
 
 const TUTORIAL: &str = include_str!("../../../docs/tutorial.md");
 
-/// Returns all code blocks of this language, in their order.
 fn code_blocks(language: &str) -> Vec<&'static str> {
     let start = format!("\n```{language}\n");
     TUTORIAL.split(&*start).skip(1).filter_map(|rest| Some(rest.split_once("\n```")?.0)).collect()
@@ -32,7 +31,6 @@ fn install(root: &Path) -> Vec<PathBuf> {
     vec![root.join("usr/bin")]
 }
 
-/// Returns the value of `PATH` with the directories `dirs` at its start.
 fn prepend_to_path(dirs: Vec<PathBuf>) -> OsString {
     let others = env::var_os("PATH").unwrap_or_default();
     let others: Vec<_> = env::split_paths(&others).collect();

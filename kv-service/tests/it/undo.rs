@@ -34,7 +34,7 @@ async fn start_with_backup() -> (Cluster, Client) {
     (cluster, client)
 }
 
-/// A shell that knows nothing about the cluster, and keeps its plans in the test's directory.
+/// Builds a bash command with a clean environment, in which `kvctl` stores its plan files in the test's directory.
 fn shell(cluster: &Cluster, line: &str) -> Command {
     let binaries = Path::new(kvctl().get_program()).with_file_name("");
     let mut command = Command::new("bash");
@@ -58,7 +58,7 @@ async fn undo(cluster: &Cluster, args: &str) -> CommandOutput {
     run(cluster, &undo_line(cluster, args)).await
 }
 
-/// Pastes the command that follows `label` and a colon.
+/// Runs the command that `kvctl` suggested on stderr after `label` and a colon.
 async fn run_suggested(cluster: &Cluster, output: &CommandOutput, label: &str) -> CommandOutput {
     let found = output.err.lines().find_map(|line| line.split_once(&format!("{label}: ")));
     run(cluster, found.unwrap_or_else(|| panic!("no command after {label:?}: {output:?}")).1).await
@@ -93,7 +93,7 @@ fn kill(mut child: Child) -> CommandOutput {
     finish(child)
 }
 
-/// Writes 500 keys, of which a pipe holds between 100 and 200. Returns the last revision.
+/// Writes 500 keys, so long that printing between 100 and 200 of them fills a pipe. Returns the last revision.
 async fn put_long_keys(client: &Client, prefix: &str) -> u64 {
     let puts = (0..500).map(|number| put(client, format!("{prefix}{number:0450}"), [1; 5000], 0));
     join_all(puts).await.into_iter().max().expect("there are keys")

@@ -55,8 +55,8 @@ fn add_user(cluster: &Cluster, name: &str, roles: &str, login: &[String]) {
     assert!(child.wait().expect("kvctl ends").success());
 }
 
-/// Enables access control, with the users `root` and `ann`. `ann` may use the keys that start with `app/`,
-/// and read the key `shared`.
+/// Enables authentication with the users `root` and `ann`, and returns root's login arguments. `ann` may read and write
+/// the prefix `app/`, and read the key `shared`.
 pub(crate) async fn enable_auth(cluster: &Cluster) -> [String; 4] {
     add_user(cluster, "root", "root", &[]);
     for arguments in [
@@ -90,7 +90,7 @@ async fn a_user_can_use_only_the_keys_of_its_roles() {
     let anonymous = client(&cluster, None);
     anonymous.put("secret", "1").await.unwrap();
     let root = enable_auth(&cluster).await;
-    // A connection that was opened before access control was enabled loses its rights, too.
+    // A connection that was opened before authentication was enabled loses its rights, too.
     assert_refused(anonymous.put("secret", "2").await, AccessError::NoUser);
     assert_refused(anonymous.get("secret").await, AccessError::NoUser);
 
@@ -159,7 +159,7 @@ async fn users_survive_restarts_and_followers_forward_their_requests() {
     }
 }
 
-/// Requests a page with the name and the password of a user.
+/// Sends an HTTP GET, with basic authentication if there is a `user`.
 async fn get(address: &str, path: &str, user: Option<&str>) -> String {
     let auth_header = user.map_or_else(String::new, |user| {
         let text = BASE64_STANDARD.encode(format!("{user}:{}", password(user)));

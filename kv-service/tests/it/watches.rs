@@ -146,7 +146,7 @@ async fn timed_watch_exec_passes_values_of_any_length() {
     }
 }
 
-/// Watches all keys until the revision `last`. Returns the revisions of all updates.
+/// Watches all keys up to revision `last`, which is 0 until the writes have finished.
 async fn collect_revisions(client: Client, last: tokio::sync::watch::Receiver<u64>) -> Vec<u64> {
     let mut watch = client.watch_prefix("").since(2);
     let mut revisions = Vec::new();
@@ -164,8 +164,7 @@ async fn watches_on_all_nodes_miss_nothing_while_leaders_are_killed() {
     let mut cluster = Cluster::start(3);
     cluster.leader().await;
     let (end, last) = tokio::sync::watch::channel(0);
-    // Each watch connects first to a different node, and continues at another node if this node
-    // fails.
+    // Each watch starts on a different node and fails over to the others.
     let endpoints_from = |at| (0..3).map(move |next: usize| (at + next) % 3).collect::<Vec<_>>();
     let watchers: Vec<_> = (0..3)
         .map(|at| tokio::spawn(collect_revisions(cluster.client_through(&endpoints_from(at)), last.clone())))

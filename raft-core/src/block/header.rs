@@ -6,9 +6,7 @@ use bytes::Buf;
 use super::{BlockError, ROW_BYTES, TermRun, TermRuns};
 use crate::types::{LogIndex, Term};
 
-/// The size of the fields before the term runs, in bytes.
 const FIXED_BYTES: usize = 20;
-/// The size of a term run in bytes.
 const RUN_BYTES: usize = 16;
 
 /// The header of a block. [`crate::block`] describes its layout.

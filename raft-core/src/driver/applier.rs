@@ -119,7 +119,6 @@ impl<M: StateMachine> Applier<M> {
         self.background_reads.push((if at > self.applied.index { at } else { LogIndex::ZERO }, read));
     }
 
-    /// Sets the last entry of the newest stored snapshot.
     pub(super) const fn set_snapshot_index(&mut self, index: LogIndex) {
         self.snapshot_index = index;
     }

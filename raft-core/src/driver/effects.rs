@@ -251,8 +251,8 @@ where
             return false;
         }
         let Self { applier, proposals, outcomes, .. } = self;
-        // The applier takes a snapshot only if it has applied entries after `covered`. If the newest snapshot
-        // is unreadable, subtracting 1 lets the applier replace it without waiting for new entries.
+        // The applier takes a snapshot only if it has applied entries after the newest one. If that snapshot is
+        // unreadable, subtracting 1 lets the applier replace it without waiting for new entries.
         let covered = self.raft.snapshot().last.index;
         applier
             .set_snapshot_index(LogIndex(covered.0.saturating_sub(self.snapshot_unreadable.is_set().into())));
@@ -336,7 +336,6 @@ where
         }
     }
 
-    /// Sets the members to which the transport must connect.
     pub(super) fn set_transport_members(&mut self) {
         self.transport_configuration = self.raft.configuration_to_reach().cloned();
         if let Some(configuration) = &self.transport_configuration {

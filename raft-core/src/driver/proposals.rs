@@ -24,7 +24,6 @@ pub(super) struct Proposals(VecDeque<(EntryId, Ticket)>);
 /// The outcome of a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Decision {
-    /// The entry of the proposal was committed.
     Committed(Ticket),
     /// The proposal will never be applied, because a later leader has replaced its entry.
     Superseded(EntryId, Ticket),

@@ -52,7 +52,6 @@ impl Schedule {
         self.last_recovered = self.last_recovered.min(last);
     }
 
-    /// Records that the state machine has applied entries of this total size.
     pub(super) const fn on_applied(&mut self, bytes: u64) {
         self.applied_bytes += bytes;
     }
@@ -74,7 +73,6 @@ impl Schedule {
         self.saving_bytes = self.unsaved_bytes;
     }
 
-    /// Records that the store has published a snapshot of this size.
     pub(super) const fn on_published(&mut self, bytes: u64) {
         self.unsaved_bytes -= self.saving_bytes;
         (self.snapshot_bytes, self.saving_bytes, self.failures) = (bytes, 0, 0);
@@ -85,7 +83,6 @@ impl Schedule {
         self.creating.take_if(|newest| *newest == last);
     }
 
-    /// Records that the store could not write this node's snapshot through `last`.
     pub(super) fn on_write_failed(&mut self, last: LogIndex) {
         self.on_write_finished(last);
         self.failures += 1;

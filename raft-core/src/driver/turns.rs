@@ -29,7 +29,6 @@ pub(super) struct SnapshotStagger {
     starts_at: Time,
     /// When the current snapshot write started.
     writing_since: Option<Time>,
-    /// How long the store took to write the last snapshot.
     last_write_duration: Duration,
 }
 
@@ -69,13 +68,11 @@ impl SnapshotStagger {
         Some(frozen)
     }
 
-    /// Records that the store has published the snapshot.
     pub(super) fn on_published(&mut self, now: Time) {
         self.last_write_duration =
             self.writing_since.take().map_or(self.last_write_duration, |since| now.saturating_since(since));
     }
 
-    /// Records that the store could not write the snapshot.
     pub(super) const fn on_write_failed(&mut self) {
         self.writing_since = None;
     }

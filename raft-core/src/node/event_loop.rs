@@ -1,4 +1,5 @@
-//! The node's event loop, which passes events and requests to the driver and responds to callers.
+//! The node's event loop, which passes events and requests to the driver and responds to callers. One iteration of the
+//! loop is called a *turn*.
 
 use std::future::poll_fn;
 use std::ops::ControlFlow;
@@ -31,8 +32,7 @@ use crate::types::{LogIndex, NodeId, Term};
 /// The maximum number of inputs of each kind in one batch.
 const MAX_BATCH: usize = 4096;
 
-/// If a *turn* (one iteration of the event loop) takes this long, the node logs a warning. During such a
-/// turn, peers may conclude that the node has failed.
+/// A turn this long is logged as a warning, because peers may conclude that the node has failed.
 const LONG_TURN: Duration = Duration::from_millis(250);
 
 /// Limit on proposal bytes per turn, which bounds the time spent copying and checksumming them.
@@ -195,8 +195,9 @@ where
         Ok(())
     }
 
-    /// The current term, if this node is the leader. Proposals checked against it cannot be appended in a later term:
-    /// winning another election requires a durable vote, which cannot happen before this turn's batch is appended.
+    /// The current term, if this node is the leader. A proposal that is checked against this term cannot be appended in
+    /// a later one: winning another election requires a durable vote, and no vote can become durable before this turn's
+    /// batch is appended.
     fn leading_term(&self) -> Option<Term> {
         let raft = self.driver.raft();
         (raft.role() == RoleName::Leader).then(|| raft.hard_state().current_term)
@@ -454,7 +455,6 @@ where
         self.applied.send_if_modified(|current| std::mem::replace(current, applied) != applied);
     }
 
-    /// Fails all pending requests.
     async fn fail_pending(&mut self) {
         self.requests.close();
         // `recv` also waits for callers that have reserved a slot in the queue but not yet sent a request.

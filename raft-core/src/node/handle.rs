@@ -26,6 +26,7 @@ fn catch_panic<R>(read_fn: impl FnOnce() -> R) -> std::thread::Result<R> {
     catch_unwind(AssertUnwindSafe(read_fn))
 }
 
+/// Waits for the result of a read. If the read closure panicked, resumes the panic in the caller.
 async fn await_read<R>(
     outcome: oneshot::Receiver<Result<std::thread::Result<R>, ReadError>>,
 ) -> Result<R, ReadError> {

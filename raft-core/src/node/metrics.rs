@@ -95,7 +95,6 @@ pub(super) struct Stopwatch {
 }
 
 impl Stopwatch {
-    /// Records that a caller submitted a proposal at the time `at`.
     pub(super) fn record_proposal(&mut self, at: Time) {
         let (count, first) = self.proposals.get_or_insert((0, at));
         *count += 1;

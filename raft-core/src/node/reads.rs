@@ -24,7 +24,6 @@ const READS_PER_TURN: usize = 4096;
 /// The queue length at which new reads are rejected.
 const MAX_READY: usize = 1 << 16;
 
-/// A read's completion callback.
 pub(super) enum ReadCallback<M> {
     Applied(ReadDone<M>),
     Ahead(ReadAheadDone<M>),

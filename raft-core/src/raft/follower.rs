@@ -141,7 +141,7 @@ impl Follower {
             self.pending_ack = None;
             return server.respond_to_append(leader, AppendOutcome::SnapshotLost { base }, echo);
         }
-        // Enforces invariant `ack-durable`: `intact_through` is the last entry that is durable and undamaged.
+        // Enforces invariant `ack-durable`: `intact_through` is the last entry that is durable and not corrupt.
         let match_index = self.matched.min(server.intact_through());
         // The request is complete only when all matched entries and all repairs of corrupt entries are durable. Until
         // then, respond only if the match index has advanced. Any other response would tell the leader nothing new, or
@@ -207,7 +207,7 @@ impl Server {
     /// term is durable. Otherwise a candidate whose disk hangs could depose a working leader with its higher
     /// term. That candidate cannot store its vote and so cannot win, which would leave the cluster without a
     /// leader.
-    /// Invariant (echo-in-term): an answer echoes `read_seq` and `sent_at` only to the leader of the current
+    /// Invariant (echo-in-term): a response echoes `read_seq` and `sent_at` only to the leader of the current
     /// term. `read_seq` starts again at 1 in each term. Without this rule, a re-elected leader could mistake
     /// an echo from its earlier term for a confirmation of new reads.
     pub(super) fn refuse_earlier_term(&mut self, from: NodeId) {

@@ -183,7 +183,7 @@ impl Leader {
 
     /// `[Raft Figure 2, Leaders]`: "If there exists an N such that N > commitIndex, a majority of
     /// matchIndex\[i\] ≥ N, and log\[N\].term == currentTerm: set commitIndex = N". The leader counts its own
-    /// copy of an entry only if the copy is durable and undamaged.
+    /// copy of an entry only if the copy is durable and not corrupt.
     pub(super) fn advance_commit(&mut self, server: &mut Server) {
         let quorum_index =
             self.quorum_value(server, server.intact_through(), |progress| progress.match_index);

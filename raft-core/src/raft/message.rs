@@ -169,7 +169,7 @@ pub struct AppendEntriesResponse {
 pub enum AppendOutcome {
     /// The logs of the follower and the leader are equal through `match_index`.
     Matched {
-        /// The last entry that the follower acknowledges. All entries through it are durable and undamaged.
+        /// The last entry that the follower acknowledges. All entries through it are durable and intact.
         match_index: LogIndex,
     },
     /// The follower's log does not contain `prev_entry`.
@@ -238,8 +238,8 @@ pub struct HeartbeatResponse {
 }
 
 impl HeartbeatResponse {
-    /// The message has no field for the promise's duration, so it is encoded by backdating `sent_at` by `duration /
-    /// BACKDATING`. An earlier time is also safe for leaders that do not know this encoding.
+    /// The message has no field for the promise's duration, so the follower divides the duration by this number and
+    /// backdates `sent_at` by the result. An earlier time is also safe for leaders that do not know this encoding.
     const BACKDATE_DIVISOR: u32 = 1000;
 
     /// Backdates `sent_at` to encode a promise of duration `length`.
@@ -322,7 +322,7 @@ pub struct ReadIndexResponse {
 pub struct Repair {
     /// The current term of the sender. The receiver does not adopt it.
     pub term: Term,
-    /// The sender's first damaged entry.
+    /// The sender's first corrupt entry.
     pub entry: EntryId,
 }
 

@@ -1,4 +1,4 @@
-//! Repairs damaged entries while the cluster has no leader.
+//! Repairs corrupt entries while the cluster has no leader.
 //!
 //! Normally the leader resends corrupt entries. However, a node with a corrupt entry neither campaigns nor votes for a
 //! node with a shorter log, so if all the longest logs are corrupt, no leader can be elected. To break this deadlock, a
@@ -37,7 +37,7 @@ impl Raft {
 }
 
 impl Server {
-    /// Asks all other members for the first damaged entry, if there is one.
+    /// Asks all other members for the first corrupt entry, if there is one.
     pub(super) fn request_repair(&mut self) {
         let (Some(entry), Some(members)) = (self.next_to_repair(), self.configuration().cloned()) else {
             return;

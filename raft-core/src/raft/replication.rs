@@ -90,7 +90,7 @@ impl Raft {
         Some((server, follower))
     }
 
-    /// Reports to the leader that this node has found or repaired damaged log entries. The report is a field
+    /// Reports to the leader that this node has found or repaired corrupt log entries. The report is a field
     /// of `AppendEntriesResponse`, so the node sends that response even without new entries to acknowledge.
     pub(super) fn report_hole(&mut self) {
         if let Role::Follower(follower) = &mut self.role {

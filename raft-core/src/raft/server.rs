@@ -186,7 +186,6 @@ impl Server {
         }
     }
 
-    /// Whether the current term is durable.
     pub(super) fn term_is_durable(&self) -> bool {
         self.writes.durable_hard_state().current_term == self.hard_state.current_term
     }
@@ -202,7 +201,7 @@ impl Server {
     }
 
     /// The last entry that this node may acknowledge, count towards a commit quorum, or apply. All entries
-    /// through it are durable and undamaged.
+    /// through it are durable and not corrupt.
     pub(super) fn intact_through(&self) -> LogIndex {
         let durable = self.writes.durable_last();
         // Enforces invariant `no-ack-over-hole`: the result is before the first lost entry.

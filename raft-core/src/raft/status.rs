@@ -86,7 +86,7 @@ pub struct PeerStatus {
     /// Whether the peer lacks entries that it has acknowledged, see
     /// [`Effect::PeerLostEntries`](crate::Effect::PeerLostEntries). The leader sends these entries again.
     pub lost_acknowledged: bool,
-    /// Whether the peer has reported damaged or missing entries. The leader sends these entries again.
+    /// Whether the peer has reported corrupt or missing entries. The leader sends these entries again.
     pub has_hole: bool,
     /// The time since the peer last answered. If it has not answered yet, the time since the leader started
     /// to replicate to it.

@@ -137,7 +137,6 @@ pub(super) struct Output {
 
 pub(super) struct Cluster {
     setup: Setup,
-    /// The first configuration of the cluster.
     initial_configuration: Configuration,
     /// The true time: the global time of the simulation. The clocks of the nodes can deviate from it.
     now: Time,
@@ -214,7 +213,6 @@ impl Cluster {
         self.checker.committed_configuration().is_some_and(|members| members.is_joint())
     }
 
-    /// Whether any leader is not a voter in its own configuration.
     pub(super) fn has_non_voter_leader(&self) -> bool {
         let mut leaders = self.nodes.iter().filter(|node| node.leads()).filter_map(SimNode::raft);
         leaders.any(|raft| raft.configuration().is_none_or(|members| !members.quorum().contains(raft.id())))

@@ -114,6 +114,7 @@ impl Search {
             for &action in &actions {
                 all_fit &= self.try_action(state, (number, action))?;
             }
+            // Try dropping a message only if some action exceeded the in-flight limit.
             let positions = 0..u8::try_from(state.messages().len()).expect("few messages are in flight");
             for position in positions.filter(|_| !all_fit) {
                 self.try_action(state, (number, Action::Lose { position }))?;

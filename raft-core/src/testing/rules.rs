@@ -48,7 +48,7 @@ sentences! {
 }
 
 impl Rule {
-    /// Fails with a violation of this rule unless `holds`. `describe` describes the violation.
+    /// Returns a violation of this rule if `holds` is `false`.
     pub(super) fn require(self, holds: bool, describe: impl FnOnce() -> String) -> Result<(), Violation> {
         if holds { Ok(()) } else { Err(Violation::new(self, describe())) }
     }
@@ -144,7 +144,6 @@ pub(super) fn check_matching(
     Rule::LogMatching.require(found == expected, describe)
 }
 
-/// Creates the `Violation` for a node that has answered a request incorrectly.
 pub(super) fn wrong_response(node: NodeId, ticket: Ticket, response: &str, actual: &str) -> Violation {
     let message = format!("{} responds to request {} with {response}, but {actual}", name(node), ticket.0);
     Violation::new(Rule::TruthfulAnswers, message)

@@ -187,7 +187,6 @@ where
     check.require(baseline.state == run.state, requirement, "all replies are the same, but the states differ")
 }
 
-/// A snapshot of the machine.
 fn snapshot_bytes(check: &Check, machine: &impl StateMachine) -> CheckResult<Vec<u8>> {
     let mut bytes = Vec::new();
     machine.freeze().write_to(&mut bytes).map_err(|error| {

@@ -42,7 +42,7 @@ pub trait TransportHarness {
     /// The events of node `number` since the last call, in order.
     fn events(&mut self, number: u64) -> Vec<TransportEvent>;
 
-    /// Brings the link between two nodes up (`whole` is `true`) or down (`whole` is `false`).
+    /// Brings the link between two nodes up if `whole` is `true`, and down otherwise.
     fn set_link(&mut self, one: u64, other: u64, whole: bool);
 }
 
@@ -133,7 +133,6 @@ impl<H: TransportHarness> Session<H> {
         })
     }
 
-    /// Runs the network, and ignores all events.
     fn run_and_discard_events(&mut self) {
         self.harness.run();
         for number in 1..=3 {

@@ -77,6 +77,7 @@ struct NodeSchedule {
     is_abandoned: bool,
 }
 
+// Ids of the independent random streams that are derived from the seed.
 const NODE_STREAM: u64 = 3 << 32;
 const WORLD_STREAM: u64 = 2;
 
@@ -202,7 +203,7 @@ impl World {
         }
     }
 
-    /// Whether the node is up and has not restarted: its start count still equals `incarnation`.
+    /// Whether the node is up and has not restarted since `incarnation`.
     fn is_same_process(&self, node: usize, incarnation: u64) -> bool {
         self.schedules[node].incarnation == incarnation && self.cluster.node(node).is_up()
     }
@@ -344,7 +345,7 @@ impl World {
         }
     }
 
-    /// Schedules a restart for a crashed node, unless it must stay down. Half of the time, its peers detect the crash.
+    /// Schedules a restart for a crashed node, unless it must stay down.
     fn schedule_restart(&mut self, node: usize) {
         let schedule = &mut self.schedules[node];
         let just_crashed = !std::mem::replace(&mut schedule.is_down, true);

@@ -1,5 +1,5 @@
-//! Tests nodes whose log entries become unreadable after they were acknowledged.
-//! Invariant (no-ack-over-hole): such a node acknowledges only the entries before the first unreadable one.
+//! Tests nodes whose log entries become corrupt after they were acknowledged. Such an unreadable entry is a "hole".
+//! Invariant (no-ack-over-hole): a node acknowledges only the entries before its first hole.
 
 use raft_core::message::{AppendEntriesResponse, AppendOutcome};
 use raft_core::snapshot::SnapshotMeta;
@@ -251,7 +251,6 @@ fn a_damaged_entry_of_the_leader_is_repaired_by_its_successor() {
     assert_eq!(net.node(1).role(), RoleName::PreCandidate, "it may lead again");
 }
 
-/// If a new leader overwrites a damaged entry, the follower no longer reports damage.
 #[test]
 fn an_overwritten_entry_is_not_damaged_any_more() {
     let mut node = node_with_hole(&[1, 1, 1, 1], 4).following_2_in_term(2);
@@ -260,7 +259,6 @@ fn an_overwritten_entry_is_not_damaged_any_more() {
     assert_eq!(node.log_on_disk(), [1, 1, 2, 2, 2]);
 }
 
-/// If a node crashes before a repaired entry is durable, the entry is still damaged after the restart.
 #[test]
 fn an_entry_stays_damaged_if_the_node_crashes_before_its_repair_is_durable() {
     let mut node = node_with_hole(&[1, 1, 1, 1], 3).following_2_in_term(2);

@@ -10,7 +10,7 @@ use crate::support::{
     put, remove, voters,
 };
 
-/// Lets several election timeouts pass, in which node 2 sends `response` after each heartbeat. Returns what node 2 gets.
+/// Lets several election timeouts pass, in which node 2 sends `response` after each heartbeat. Returns the appends sent to node 2.
 fn run_heartbeats(node: &mut Peer, response: &Message) -> Vec<AppendEntries> {
     let mut sent = Vec::new();
     for _ in 0..30 {
@@ -18,7 +18,7 @@ fn run_heartbeats(node: &mut Peer, response: &Message) -> Vec<AppendEntries> {
         node.receives(2, response.clone());
         sent.extend(node.appends_to(2));
     }
-    assert!(sent.len() >= 3, "the leader keeps asking: {sent:?}");
+    assert!(sent.len() >= 3, "the leader keeps probing: {sent:?}");
     sent
 }
 
@@ -36,7 +36,7 @@ fn only_a_refusal_makes_the_leader_resend_entries() {
         if reports_unreachable {
             node.step(Input::Unreachable(id(2)));
         }
-        // The second copy is slow too, and is then lost as well.
+        // Two rounds, because the resent entries are also delayed and then lost.
         for _ in 0..2 {
             assert_eq!(payload(&run_heartbeats(&mut node, &matched(2, 2))), [""; 0]);
             // The follower refuses each of the empty probes.
@@ -68,7 +68,7 @@ fn a_repair_is_resent_only_if_a_later_probe_still_finds_the_hole() {
     assert_eq!(payload(&node.appends_to(2)), ["a"]);
 }
 
-/// The read index that the leader returns to `from` without any other message.
+/// Sends a `ReadIndex` from `from`. Returns the index if the leader responds at once, without a heartbeat round.
 fn immediate_index(node: &mut Peer, from: u64, term: u64) -> Option<LogIndex> {
     node.sent();
     node.receives(
@@ -81,6 +81,7 @@ fn immediate_index(node: &mut Peer, from: u64, term: u64) -> Option<LogIndex> {
     })
 }
 
+/// A voter's `ReadIndex` in the leader's term counts as that voter's confirmation of the leadership.
 #[test]
 fn a_voter_of_the_same_term_confirms_its_own_read_and_no_other() {
     let mut node = leader(options());

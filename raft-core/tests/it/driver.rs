@@ -45,7 +45,6 @@ fn commands_that_arrive_together_form_one_block() {
     assert_eq!(replies, (1..=100).collect::<Vec<_>>());
 }
 
-/// A command above the size limit is refused. Other commands of the same batch are accepted.
 #[test]
 fn an_oversized_command_is_refused_without_failing_its_batch() {
     let small = Options { max_entry_bytes: 10, ..options() };
@@ -247,7 +246,7 @@ fn every_proposal_ends_exactly_once_with_its_true_outcome() {
     assert_eq!((committed, overwritten), (72, 72));
 }
 
-/// The caller that creates a cluster gets an answer once the first configuration is committed and applied.
+/// The caller that creates a cluster gets a response once the first configuration is committed and applied.
 #[test]
 fn creating_a_cluster_ends_when_the_configuration_is_applied() {
     let blank = Disk::blank();
@@ -389,7 +388,6 @@ fn entries_that_could_not_be_queued_are_sent_again() {
     assert_eq!(cluster.node(1).outcome(ticket), Some(Ok(1)));
 }
 
-/// If the transport reports a broken connection, the leader sends the lost entries again.
 #[test]
 fn messages_lost_with_a_connection_are_sent_again() {
     let mut cluster = Network::with_driver_nodes(3);

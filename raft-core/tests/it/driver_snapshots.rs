@@ -324,7 +324,6 @@ fn a_node_takes_part_in_consensus_while_it_loads_a_snapshot() {
     assert_eq!(cluster.node(3).commands().last().map(String::as_str), Some("meanwhile"));
 }
 
-/// If a follower cannot store a received snapshot, the leader sends the snapshot again.
 #[test]
 fn a_snapshot_that_cannot_be_stored_is_sent_again() {
     let mut cluster = cluster_with_an_outdated_node();

@@ -138,7 +138,7 @@ fn a_candidates_own_vote_counts_only_when_it_is_durable() {
     let mut node = Peer::member_of(&voters([1]), &[1]);
     node.disk_stalls();
     node.times_out();
-    assert_eq!((node.role(), node.term()), (RoleName::Candidate, 2), "the own vote is not durable yet");
+    assert_eq!((node.role(), node.term()), (RoleName::Candidate, 2), "its own vote is not durable yet");
     node.disk_completes_one();
     assert_eq!(node.role(), RoleName::Leader);
 }
@@ -250,7 +250,7 @@ fn an_acknowledgement_covers_only_durable_entries() {
     }
 }
 
-/// If one sync stores several batches of entries, the follower acknowledges all of them with one message.
+/// If one fsync stores several batches of entries, the follower acknowledges all of them with one message.
 #[test]
 fn one_fsync_produces_one_acknowledgement() {
     let mut node = Peer::with_log(&[1]).following_2_in_term(2);
@@ -264,7 +264,7 @@ fn one_fsync_produces_one_acknowledgement() {
     assert_eq!(node.sent(), [(2, matched(2, 9))]);
 }
 
-/// Answers that depend on no write are sent even if the disk hangs. Otherwise a node with a slow disk would
+/// Responses that depend on no write are sent even if the disk hangs. Otherwise a node with a slow disk would
 /// look like a node that is down.
 #[test]
 fn refusals_heartbeats_and_pre_votes_are_answered_while_the_disk_is_stuck() {
@@ -406,7 +406,6 @@ fn a_lone_voter_commits_only_what_is_durable() {
     assert_eq!((node.commit(), node.last_applied()), (3, LogIndex(3)));
 }
 
-/// A leader counts its own copy of an entry only after the entry is durable on its disk.
 #[test]
 fn a_leader_counts_its_own_copy_only_when_it_is_durable() {
     let mut node = Peer::member_of(&voters(1..=5), &[1]).elected();
@@ -437,7 +436,6 @@ fn an_entry_is_applied_only_when_it_is_committed_and_durable_locally() {
     assert_eq!(node.last_applied(), LogIndex(3));
 }
 
-/// A follower applies a committed entry only after the entry is durable on its own disk.
 #[test]
 fn a_follower_applies_only_entries_that_are_durable_locally() {
     let mut node = Peer::with_log(&[1]).following_2_in_term(2);

@@ -53,6 +53,7 @@ fn a_message_without_new_information_does_not_change_the_fingerprint() {
     assert_eq!(peer.raft.fingerprint(), before);
 }
 
+/// By responding to a heartbeat, a follower promises not to vote for another node for one election timeout.
 #[test]
 fn the_fingerprint_changes_when_a_promise_expires_but_not_when_it_is_renewed() {
     let mut peer = Peer::with_log(&[1]).following_2_in_term(2);

@@ -24,7 +24,7 @@ fn leader_with_lease() -> Peer {
     node
 }
 
-/// Lets the leader send heartbeats, and delivers the answer of follower 2.
+/// Lets the leader send heartbeats, and delivers the response of follower 2.
 fn heartbeat_round(node: &mut Peer) {
     node.heartbeats();
     let sent_at = node.now;
@@ -78,7 +78,6 @@ fn a_lease_is_bounded_by_the_shorter_election_timeout_of_leader_and_voter() {
     }
 }
 
-/// A caller can require that a quorum confirms a read, even if the leader holds a lease.
 #[test]
 fn a_caller_can_request_a_quorum_round_despite_a_lease() {
     let mut node = leader_with_lease();
@@ -218,7 +217,7 @@ fn an_answer_serves_only_the_reads_of_its_request() {
     assert_eq!(node.outcome(read), Some(Ok(LogIndex(1))));
 }
 
-/// A leader handles the reads of a follower like its own if the two are no quorum. All reads wait for the first
+/// A leader handles the reads of a follower like its own if the two do not form a quorum. All reads wait for the first
 /// commit of the term and for a quorum, and fail when the leader steps down.
 #[test]
 fn a_leader_handles_reads_of_followers_like_its_own() {
@@ -256,7 +255,6 @@ fn followers_serve_reads_before_and_after_a_transfer() {
 
 // The following tests check leases during other operations.
 
-/// After a leadership transfer, the new leader gets its own lease.
 #[test]
 fn a_leader_elected_by_a_transfer_has_a_lease() {
     let mut net = Network::with_options(&lease_options(), &[&[1], &[1], &[1]]);
@@ -320,7 +318,7 @@ fn a_timeout_now_from_an_earlier_term_cannot_cause_a_stale_lease_read() {
     assert_eq!(net.node(3).term(), 2, "the node has lost term 3");
 }
 
-/// Delivers the answer of node `from` to a heartbeat that the leader sent at `sent_at`.
+/// Delivers the response of node `from` to a heartbeat that the leader sent at `sent_at`.
 fn ack_heartbeat(node: &mut Peer, from: u64, sent_at: Time) {
     let (term, clock) = (Term(2), node.now);
     let response = HeartbeatResponse {

@@ -93,7 +93,7 @@ fn a_follower_that_refuses_everything_is_probed_slowly() {
 }
 
 /// The follower reports that it has lost the entries from index 3 on, so the leader resends only these
-/// entries. The second answer, to a heartbeat, has match index 0 because the follower has not yet compared
+/// entries. The second response, to a heartbeat, has match index 0 because the follower has not yet compared
 /// its log with the leader's.
 #[test]
 fn a_follower_that_knows_its_loss_gets_only_the_lost_entries() {

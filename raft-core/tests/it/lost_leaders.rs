@@ -1,5 +1,4 @@
-//! Tests how followers detect that the process of their leader has ended, and how a cluster keeps a leader
-//! that was only paused.
+//! Tests that followers quickly replace a leader whose process has exited, and keep a leader that was only paused.
 
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use crate::support::{
     ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, entry, heartbeat, id, options, pre_vote, pre_vote_response,
 };
 
-/// Reports to node `number` that the process of node `gone` has ended.
+/// Reports to node `number` that the process of node `gone` has exited.
 fn report_exit(net: &mut Network, number: u64, gone: u64) {
     net.node(number).step(Input::Gone(id(gone)));
     net.deliver();
@@ -83,7 +82,7 @@ fn a_false_alarm_at_one_node_deposes_no_leader() {
         (RoleName::Leader, Some(1), 2)
     );
     report_exit(&mut net, 2, 3);
-    assert_eq!(net.node(2).leader(), Some(1), "a node does not campaign when a follower ends");
+    assert_eq!(net.node(2).leader(), Some(1), "a node does not campaign when a follower exits");
 }
 
 /// `[Ongaro §6.4.1]` If leases are on, voters wait an election timeout before they replace a leader whose
@@ -228,6 +227,7 @@ fn a_term_that_is_not_durable_deposes_no_leader() {
 #[test]
 fn followers_replace_a_crashed_leader_in_any_order_of_detection() {
     for code in 0..4_u64.pow(4) {
+        // Each base-4 digit of `code` picks a follower. Only permutations are kept.
         let order = [0, 2, 4, 6].map(|shift| (code >> shift) % 4 + 2);
         if !(2..=5).all(|number| order.contains(&number)) {
             continue;
@@ -286,7 +286,8 @@ fn a_follower_with_a_full_disk_delays_its_next_leader_by_a_heartbeat_interval() 
     assert_eq!(net.node(2).role(), RoleName::Leader);
 }
 
-/// Node 3 receives nothing, so it repeats its request forever. Each request arrives before the answer of node 2.
+/// Node 3 can send but not receive, so it repeats its pre-vote request forever, each time just before node 2's
+/// response. If node 1 always yielded, no leader would be elected.
 #[test]
 fn a_pre_candidate_yields_to_a_rival_only_once() {
     let mut node = Peer::with_log(&[1]).following_2_in_term(1);

@@ -94,7 +94,6 @@ fn invalid_changes_are_refused() {
     assert_eq!(net.node(1).last(), entry(2, 2));
 }
 
-/// A change that exceeds the maximum number of members is refused. The error contains the limit.
 #[test]
 fn a_change_that_makes_too_many_members_is_refused() {
     let mut net = Network::bootstrapped(3, 3);

@@ -26,7 +26,8 @@ fn leader_in_a_joint_configuration() -> Peer {
 
 // The following tests check changes that fail.
 
-/// Like [`Network::bootstrapped`], but all nodes know which entries are committed.
+/// Creates `count` nodes, of which the first `initial_members` form a cluster led by node 1. All members know the
+/// commit index.
 fn cluster(initial_members: u64, count: u64) -> Network {
     let mut net = Network::bootstrapped(initial_members, count);
     net.heartbeats(1, 1);

@@ -26,9 +26,8 @@ use crate::support::ledger::{Ledger, PANIC, POISON};
 use crate::support::prompt::{ImmediateLog, ImmediateSnapshots};
 use crate::support::{id, offer, put, remove, voters};
 
-/// Waits for a future, and panics after 20 seconds.
 async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(20), future).await.expect("it takes too long")
+    tokio::time::timeout(Duration::from_secs(20), future).await.expect("timed out")
 }
 
 /// The event channels of all nodes.
@@ -561,5 +560,5 @@ async fn other_tasks_run_while_a_node_replays_a_long_log() {
         with_timeout(node.handle.read(Consistency::Linearizable, sizes)).await.unwrap();
     other.abort();
     assert_eq!(commands, COMMANDS);
-    assert!(max_bytes <= 2 << 20, "the node applied {max_bytes} bytes without a pause");
+    assert!(max_bytes <= 2 << 20, "the node applied {max_bytes} bytes without yielding");
 }

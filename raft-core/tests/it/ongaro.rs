@@ -63,7 +63,7 @@ fn granting_a_pre_vote_changes_nothing() {
     assert_eq!((node.raft.next_deadline(), node.raft.hard_state()), (deadline, hard_state));
 }
 
-/// A node refuses a pre-vote for a term that is not later than its own. The answer contains the node's
+/// A node refuses a pre-vote for a term that is not later than its own. The response contains the node's
 /// current term, so that the other node can adopt that term.
 #[test]
 fn a_pre_vote_for_an_old_term_is_refused_with_the_current_term() {
@@ -76,7 +76,7 @@ fn a_pre_vote_for_an_old_term_is_refused_with_the_current_term() {
     assert_eq!(node.sent(), [(2, pre_vote_response(6, true))]);
 }
 
-/// Like `TestCandidateDeliversPreCandidateSelfVoteAfterBecomingCandidate` of etcd/raft: late answers to
+/// Like `TestCandidateDeliversPreCandidateSelfVoteAfterBecomingCandidate` of etcd/raft: late responses to
 /// pre-vote requests do not count as votes.
 #[test]
 fn pre_votes_are_not_counted_as_votes() {
@@ -100,7 +100,7 @@ fn a_pre_vote_for_another_term_does_not_count() {
 }
 
 /// `[Ongaro §9.6]` The term of a partitioned node does not grow, because its pre-vote requests get no
-/// answers. The node therefore does not depose the leader when it returns.
+/// responses. The node therefore does not depose the leader when it returns.
 #[test]
 fn a_partitioned_node_does_not_disturb_the_cluster_when_it_returns() {
     let mut net = Network::with_voters(3);
@@ -221,7 +221,7 @@ fn a_candidate_may_vote_in_a_later_term() {
 }
 
 /// After a restart, a node refuses vote requests for an election timeout. The node may have answered a leader
-/// just before the restart, and that leader may rely on the answer for its lease.
+/// just before the restart, and that leader may rely on the response for its lease.
 #[test]
 fn a_restarted_node_refuses_votes_for_an_election_timeout() {
     let mut node = Peer::with_log(&[1]).following_2_in_term(2);
@@ -261,7 +261,7 @@ fn a_leader_without_a_quorum_steps_down_after_an_election_timeout() {
     assert_eq!((net.node(1).term(), net.node(1).leader()), (2, None), "the leader keeps its term");
 }
 
-/// A leader continues while a majority answers it. Answers to heartbeats and acknowledgements of entries both
+/// A leader continues while a majority answers it. Responses to heartbeats and acknowledgements of entries both
 /// count.
 #[test]
 fn a_leader_with_a_quorum_continues() {
@@ -281,7 +281,7 @@ fn a_leader_with_a_quorum_continues() {
         assert_eq!(
             node.role(),
             RoleName::Follower,
-            "two of five, and a node that is no member: {response:?}"
+            "two of five voters and a non-member are not a quorum: {response:?}"
         );
     }
 }
@@ -423,7 +423,7 @@ fn a_read_is_not_confirmed_by_an_earlier_round() {
     assert_eq!(node.outcome(second), Some(Ok(LogIndex(2))));
 }
 
-/// The numbering of the heartbeat rounds that confirm reads restarts in each term. So an answer from an
+/// The numbering of the heartbeat rounds that confirm reads restarts in each term. So a response from an
 /// earlier term must not confirm a read in the current term.
 #[test]
 fn a_read_is_not_confirmed_by_a_response_from_an_earlier_term() {
@@ -467,7 +467,7 @@ fn a_lost_round_is_repeated_by_the_next_heartbeats() {
     assert_eq!(net.node(1).outcome(read), Some(Ok(LogIndex(2))));
 }
 
-/// Only answers of voters confirm a read. Answers of learners and of non-members do not count.
+/// Only responses from voters confirm a read. Learners and non-members do not count.
 #[test]
 fn only_voters_confirm_a_read() {
     let configuration = members(&[(1, Voter), (2, Voter), (3, Voter), (4, Learner)]);

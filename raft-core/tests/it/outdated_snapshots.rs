@@ -1,4 +1,6 @@
-//! Tests how a leader replaces an outdated snapshot before it sends one.
+//! Tests how a leader replaces an outdated snapshot before it sends one. A snapshot is outdated once many entries
+//! follow it. The leader then appends a snapshot request ("the request"), a log entry at which every member takes a new
+//! snapshot.
 
 use std::io;
 use std::sync::Arc;
@@ -15,7 +17,7 @@ fn settings() -> Settings {
 }
 
 /// Node 3 is cut off, and has only the entries through 2. The other nodes have a snapshot through entry 3.
-/// Entry 4 is a command of `bytes`.
+/// Entry 4 is a command of length `bytes`.
 fn cluster_with_entries_after_the_snapshot(bytes: usize) -> Network<DriverNode> {
     let mut cluster = Network::with_settings(3, settings());
     cluster.elect(1);

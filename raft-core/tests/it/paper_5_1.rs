@@ -75,11 +75,11 @@ fn a_leader_reverts_to_follower_when_it_sees_a_later_term() {
         let mut node = Peer::with_log(&[1, 1]).elected();
         node.receives(3, message.clone());
         assert_eq!((node.term(), node.role()), (7, RoleName::Follower), "{message:?}");
-        assert!(node.raft.status().peers.is_empty(), "the state of the leadership is gone");
+        assert!(node.raft.status().peers.is_empty(), "the leader state is gone");
     }
 }
 
-/// `[Raft §5.1]` A node rejects requests from an earlier term. The node's answer contains its current term,
+/// `[Raft §5.1]` A node rejects requests from an earlier term. The node's response contains its current term,
 /// so that the sender learns that it no longer leads.
 #[test]
 fn a_request_of_a_past_term_is_refused_with_the_current_one() {
@@ -130,7 +130,7 @@ fn a_term_far_ahead_of_the_current_term_is_ignored() {
     assert_eq!((node.term(), node.leader()), (5 + Term::MAX_LEAP, Some(3)));
 }
 
-/// A leader ignores an answer with a corrupt term just below `Term::LIMIT`. Later elections still work.
+/// A leader ignores a response with a corrupt term just below `Term::LIMIT`. Later elections still work.
 #[test]
 fn a_corrupt_term_does_not_prevent_later_elections() {
     let mut net = Network::with_voters(3);
@@ -159,7 +159,6 @@ fn a_new_node_accepts_every_term_below_the_limit() {
     assert_eq!(node.term(), Term::LIMIT.0 - 1);
 }
 
-/// A leader ignores answers from an earlier term.
 #[test]
 fn a_leader_ignores_responses_from_an_earlier_term() {
     let mut node = Peer::with_log(&[1, 1, 1]).in_term(4).elected();

@@ -89,8 +89,8 @@ fn a_candidate_counts_each_voter_once_and_only_voters() {
     assert_eq!(node.role(), RoleName::Leader);
 }
 
-/// A candidate repeats its requests, so a voter can answer several times. The candidate counts the vote if
-/// any of these answers grants it.
+/// A candidate repeats its requests, so a voter can respond several times. The candidate counts the vote if
+/// any of these responses grants it.
 #[test]
 fn a_granted_vote_counts_before_and_after_a_refusal() {
     for responses in [[true, false], [false, true]] {
@@ -135,7 +135,7 @@ fn a_node_votes_for_the_first_candidate_of_a_term() {
 }
 
 /// `[Raft Figure 2, RequestVote RPC]` A voter grants its vote again if the same candidate repeats its
-/// request, because the first answer may be lost.
+/// request, because the first response may be lost.
 #[test]
 fn a_candidate_that_asks_again_gets_the_same_vote_again() {
     let mut node = Peer::with_log(&[1]);
@@ -304,7 +304,7 @@ fn every_node_can_be_elected() {
     }
 }
 
-/// Regression test for openraft#1839: a leader ignores late answers to its own campaign, and does not
+/// Regression test for openraft#1839: a leader ignores late responses to its own campaign, and does not
 /// campaign again.
 #[test]
 fn votes_that_arrive_after_the_election_change_nothing() {

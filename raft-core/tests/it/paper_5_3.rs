@@ -48,7 +48,6 @@ fn only_commands_can_be_proposed() {
     assert_eq!(node.proposes("x"), Ok(entry(2, 3)));
 }
 
-/// A proposal must contain at least one command.
 #[test]
 fn an_empty_proposal_is_refused() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -72,7 +71,7 @@ fn a_node_that_is_not_leader_refuses_commands_and_names_the_leader() {
 }
 
 /// `[Raft Figure 2, AppendEntries RPC]` A follower refuses entries if it lacks the entry before them. The
-/// follower's answer names the last entry that both logs may have in common.
+/// follower's response names the last entry that both logs may have in common.
 #[test]
 fn a_follower_refuses_entries_that_do_not_follow_its_log() {
     for (prev, hint) in [
@@ -349,7 +348,7 @@ fn a_restarted_follower_catches_up_without_a_new_entry() {
 }
 
 /// Regression test for openraft#1795: a follower ignores a message whose entries have a gap, decreasing
-/// terms, or a later term than the message. The follower sends no answer.
+/// terms, or a later term than the message. The follower sends no response.
 #[test]
 fn a_malformed_message_is_ignored() {
     let gap_after_prev = append_blocks(4, entry(1, 1), blocks(3, &[4]), 0);

@@ -80,8 +80,8 @@ fn a_hint_is_not_a_match() {
 }
 
 /// Regression test for etcd/raft#149, openraft commit cecb5de8 and openraft#1500. Invariant (progress): late
-/// and repeated answers do not lower the match index of a follower. The exception is a late refusal that the
-/// leader mistakes for the answer to its current probe (see `lost_entries.rs`). The next entry to send is
+/// and repeated responses do not lower the match index of a follower. The exception is a late refusal that the
+/// leader mistakes for the response to its current probe (see `lost_entries.rs`). The next entry to send is
 /// always after the match index.
 #[test]
 fn late_responses_do_not_lower_the_match_index() {
@@ -106,7 +106,6 @@ fn late_responses_do_not_lower_the_match_index() {
     );
 }
 
-/// A leader ignores a late refusal of an earlier probe.
 #[test]
 fn a_refusal_of_a_past_probe_is_ignored() {
     let mut node = Peer::with_log(&[1, 1, 1, 1, 1]).elected();
@@ -117,7 +116,6 @@ fn a_refusal_of_a_past_probe_is_ignored() {
     assert_eq!(node.sent(), [], "the probe in flight is not repeated");
 }
 
-/// A leader ignores an acknowledgement of entries that it does not have.
 #[test]
 fn an_acknowledgement_beyond_the_leaders_log_is_ignored() {
     let mut node = leader(options());
@@ -147,8 +145,8 @@ fn a_follower_gets_all_entries_although_messages_are_reordered() {
 }
 
 /// Like `heartbeat_resp_recovers_from_probing.txt` of etcd/raft: the leader stops probing for the last common
-/// entry when an answer shows that the follower has all entries. The leader then sends new entries without
-/// waiting for answers.
+/// entry when a response shows that the follower has all entries. The leader then sends new entries without
+/// waiting for responses.
 #[test]
 fn probing_ends_when_an_up_to_date_follower_responds() {
     let mut net = Network::with_voters(3);
@@ -172,7 +170,7 @@ fn a_commit_index_after_the_end_of_the_log_is_harmless() {
 
 // The following tests check the window: the limit on unanswered AppendEntries to one follower.
 
-/// A leader sends several messages without waiting for answers. The window (`max_inflight_messages`) limits
+/// A leader sends several messages without waiting for responses. The window (`max_inflight_messages`) limits
 /// the number of unanswered messages.
 #[test]
 fn a_leader_pipelines_messages_up_to_the_window() {
@@ -192,7 +190,7 @@ fn a_leader_pipelines_messages_up_to_the_window() {
     assert_eq!(node.appends_to(3).len(), 3, "each follower has its own window");
 }
 
-/// A leader that does not know the last common entry sends one message, and waits for the answer.
+/// A leader that does not know the last common entry sends one message, and waits for the response.
 #[test]
 fn a_leader_sends_one_probe_at_a_time() {
     let mut node = Peer::with_log(&[1, 1]).elected();
@@ -216,7 +214,7 @@ fn a_message_holds_as_many_blocks_as_its_limit_allows() {
     node.heartbeats();
     node.receives(2, matched(2, 2));
     let counts: Vec<_> = node.appends_to(2).iter().map(|append| append.blocks.len()).collect();
-    assert_eq!(counts, [0, 2, 2, 1], "the empty probe, and the messages after its answer");
+    assert_eq!(counts, [0, 2, 2, 1], "the empty probe, and the messages after its response");
     node.proposes(&"x".repeat(10 * block_bytes)).unwrap();
     assert_eq!(node.appends_to(2).len(), 1, "a message holds at least one block");
 }

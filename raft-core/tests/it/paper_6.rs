@@ -178,7 +178,6 @@ fn a_node_votes_for_and_follows_members_that_it_does_not_know_yet() {
     assert_eq!(node.sent().last(), Some(&(9, matched(2, 2))));
 }
 
-/// Acknowledgements of nodes that are not in the configuration do not count.
 #[test]
 fn an_acknowledgement_of_an_unknown_node_does_not_count() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -222,7 +221,7 @@ fn a_removed_voter_with_a_later_term_does_not_disturb_the_cluster() {
     );
 }
 
-/// `[Ongaro §6.2]` In a joint configuration, a leader needs answers from a majority of the old voters and a
+/// `[Ongaro §6.2]` In a joint configuration, a leader needs responses from a majority of the old voters and a
 /// majority of the new voters. Otherwise the leader steps down after an election timeout.
 #[test]
 fn a_joint_configuration_needs_two_majorities_to_keep_leading() {
@@ -267,7 +266,6 @@ fn a_node_cannot_create_a_cluster_that_it_cannot_lead() {
     assert_eq!((node.log(), node.term(), node.raft.hard_state().cluster_id), (vec![], 0, None));
 }
 
-/// The first configuration must not exceed the size limit of entries.
 #[test]
 fn a_first_configuration_above_the_size_limit_is_refused() {
     let small = Options { max_entry_bytes: 48, ..options() };

@@ -285,8 +285,8 @@ fn transfer_to_node_3() -> Network {
     net
 }
 
-/// In a large store, the entries between two snapshots exceed `max_lag_bytes`. If the leader removed them, a
-/// peer that needs that long to catch up would never succeed.
+/// Entries after the previous snapshot do not count towards `max_lag_bytes`. In a large store they exceed that limit,
+/// so a peer that needs a whole snapshot interval to catch up would otherwise never succeed.
 #[test]
 fn a_leader_keeps_at_most_max_lag_bytes_before_the_previous_snapshot() {
     let mut net = transfer_to_node_3();
@@ -387,8 +387,7 @@ fn a_leader_backs_off_when_a_peer_refuses_snapshots() {
     assert!((4..=7).contains(&offers), "{offers} offers in 40 election timeouts");
 }
 
-/// Offers to a follower that is down become rare too. The follower does not have to wait for the next one
-/// when it returns.
+/// The leader also backs off while a follower is down, but the backoff ends when the follower returns.
 #[test]
 fn a_peer_that_returns_gets_a_snapshot_at_the_next_heartbeat() {
     let mut net = net_with_an_outdated_follower();

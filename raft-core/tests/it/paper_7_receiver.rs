@@ -252,7 +252,6 @@ fn a_snapshot_is_stored_only_when_its_leaders_term_is_durable() {
     assert!(node.is_publishing());
 }
 
-/// A node acknowledges a snapshot only after its log is reset on disk.
 #[test]
 fn a_snapshot_is_acknowledged_only_when_the_log_is_reset_on_disk() {
     let mut node = Peer::with_log(&[1]).following_2_in_term(2);

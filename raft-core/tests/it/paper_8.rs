@@ -105,7 +105,7 @@ fn a_deposed_leader_serves_no_read() {
 }
 
 /// The heartbeat rounds that confirm reads have numbers (`read_seq`) that restart in each term. If a follower
-/// gets a delayed heartbeat of an earlier term, its answer must not contain the old round number. The answer
+/// gets a delayed heartbeat of an earlier term, its response must not contain the old round number. The response
 /// carries the current term, so the old number would wrongly confirm a current round.
 #[test]
 fn a_round_of_an_earlier_term_confirms_no_read_in_the_current_term() {
@@ -116,7 +116,11 @@ fn a_round_of_an_earlier_term_confirms_no_read_in_the_current_term() {
     follower
         .receives(2, Message::AppendEntries(AppendEntries { read_seq: 1, sent_at: Time::MAX, ..entries }));
     let response = (2, heartbeat_response(4, 0));
-    assert_eq!(follower.sent_normalized(), [response.clone(), response], "the answers contain no old round");
+    assert_eq!(
+        follower.sent_normalized(),
+        [response.clone(), response],
+        "the responses contain no old round"
+    );
 
     let mut leader = Peer::with_log(&[1, 1, 1]).in_term(3).elected();
     leader.receives(2, matched(4, 4));

@@ -68,6 +68,7 @@ fn an_election_needs_both_majorities() {
             let nodes_with = |wanted: &[u32]| {
                 (0..5).filter(|&node| wanted.contains(&votes[node])).map(|node| 1 << node).sum::<NodeSet>()
             };
+            // 0 means no response yet, 1 refused, and 2 granted.
             let (granted, possible) = (nodes_with(&[2]), nodes_with(&[0, 2]));
             let wins = |set: NodeSet| is_majority(incoming, set) && is_majority(outgoing, set);
             let expected = match (incoming | outgoing, wins(granted), wins(possible)) {

@@ -69,7 +69,7 @@ fn a_voter_campaigns_until_its_removal_is_committed() {
     assert_eq!((node.role(), node.commit()), (RoleName::Follower, 2));
 }
 
-/// If a node's snapshot covers a damaged entry, the node can still campaign, because as leader it can send
+/// If a node's snapshot covers a corrupt entry, the node can still campaign, because as leader it can send
 /// the snapshot instead of the entry.
 #[test]
 fn a_corrupt_entry_that_a_snapshot_covers_does_not_prevent_a_campaign() {
@@ -83,7 +83,7 @@ fn a_corrupt_entry_that_a_snapshot_covers_does_not_prevent_a_campaign() {
     assert_eq!((node.role(), node.log()), (RoleName::PreCandidate, vec![1, 1, 2]));
 }
 
-/// A leader finds that one of its entries is damaged when a slow follower needs it. If the leader's snapshot
+/// A leader finds that one of its entries is corrupt when a slow follower needs it. If the leader's snapshot
 /// covers the entry, the leader sends the snapshot and continues to lead.
 #[test]
 fn a_leader_sends_its_snapshot_instead_of_a_corrupt_entry() {
@@ -102,7 +102,7 @@ fn a_leader_sends_its_snapshot_instead_of_a_corrupt_entry() {
     assert!(net.node(1).take_snapshot_targets().contains(&3));
 }
 
-/// A node repairs a damaged entry even if it is the last entry of the received block.
+/// A node repairs a corrupt entry even if it is the last entry of the received block.
 #[test]
 fn the_last_entry_of_a_block_is_repaired() {
     let mut node = Peer::with_log(&[1, 1, 1, 1]);
@@ -113,7 +113,7 @@ fn the_last_entry_of_a_block_is_repaired() {
     assert_eq!(last_ack(&node.sent_to(2)), Some((4, None)));
 }
 
-/// A removed node with a damaged entry does not stop, because it can still get the entry from the remaining
+/// A removed node with a corrupt entry does not stop, because it can still get the entry from the remaining
 /// member.
 #[test]
 fn a_removed_node_can_still_repair_a_corrupt_entry() {
@@ -129,7 +129,7 @@ fn a_removed_node_can_still_repair_a_corrupt_entry() {
     assert_eq!(last_ack(&node.sent_to(2)), Some((1, Some(2))));
 }
 
-/// If configuration entries are damaged, the node takes its configuration from a snapshot that covers these
+/// If configuration entries are corrupt, the node takes its configuration from a snapshot that covers these
 /// entries.
 #[test]
 fn a_snapshot_replaces_a_corrupt_configuration() {
@@ -153,7 +153,7 @@ fn a_snapshot_replaces_a_corrupt_configuration() {
     assert_eq!((node.voters(), node.log()), (vec![1, 2, 3, 4, 5], vec![2]));
 }
 
-/// A follower reports a damaged entry with each answer until the entry is repaired, because a report may be
+/// A follower reports a corrupt entry in each response until the entry is repaired, because a report may be
 /// lost.
 #[test]
 fn a_corrupt_entry_is_reported_until_it_is_repaired() {

@@ -1,12 +1,12 @@
-//! Tests the repair of damaged entries while the cluster has no leader.
+//! Tests how nodes repair corrupt log entries ("holes") from their peers while the cluster has no leader.
 
 use raft_core::message::{Repair, RepairResponse};
 use raft_core::{LogIndex, Message, RoleName, Term};
 
 use crate::support::{Network, Peer, append, entry, pre_vote_response};
 
-/// Nodes 1 and 2 have the entries through 7, and node 3 those through 5. All nodes have restarted, and have found
-/// the `corrupt` entries, which are pairs of a node and an index.
+/// Nodes 1 and 2 have the entries through 7, and node 3 those through 5. All nodes have restarted and detected the
+/// entries in `corrupt`, given as `(node, index)` pairs.
 fn after_a_power_failure(corrupt: &[(u64, u64)]) -> Network {
     let mut net = Network::with_voters(3);
     net.elect(1);
@@ -43,7 +43,7 @@ fn a_short_log_repairs_the_only_log_that_can_win() {
     }
 }
 
-/// Node 1 finds damage during its campaign, and receives no more messages. Each of its vote requests restarts the
+/// Node 1 detects corruption during its campaign, and receives no more messages. Each of its vote requests restarts the
 /// election timers of the others, so they can elect a leader only after node 1 gives up.
 #[test]
 fn a_candidate_that_detects_corruption_ends_its_campaign() {
@@ -65,7 +65,8 @@ fn a_candidate_that_detects_corruption_ends_its_campaign() {
     assert_ne!(net.run_until_a_leader_emerges(), 1);
 }
 
-/// Invariant (same-entry): the response has another entry 4, and an additional entry 5.
+/// Invariant (same-entry): the node takes only entry 3 from the response. Entry 4 has a different term, and entry 5 is
+/// past the end of the node's log.
 #[test]
 fn a_repair_replaces_only_equal_entries_and_asks_once_for_the_rest() {
     let mut node = Peer::with_log(&[1, 1, 1, 2]);

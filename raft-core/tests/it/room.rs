@@ -15,13 +15,13 @@ fn a_node_that_is_down_does_not_count_as_having_free_space() {
     net.heartbeats(1, 2);
     net.node(2).step(Input::DiskFull(true));
     net.heartbeats(1, 1);
-    assert!(!net.node(1).raft.lacks_room(), "nodes 1 and 3 have room");
+    assert!(!net.node(1).raft.lacks_room(), "nodes 1 and 3 have free space");
     net.crash(3);
     net.heartbeats(1, 6);
     assert!(net.node(1).raft.lacks_room());
     net.node(2).step(Input::DiskFull(false));
     net.heartbeats(1, 1);
-    assert!(!net.node(1).raft.lacks_room(), "nodes 1 and 2 have room");
+    assert!(!net.node(1).raft.lacks_room(), "nodes 1 and 2 have free space");
 }
 
 #[test]

@@ -36,7 +36,7 @@ fn no_seed_violates_a_safety_property() {
     // The test is useful only if the runs contain enough of these events.
     assert!(elections > 1_000 && crashes > 1_000, "{elections} elections, {crashes} crashes");
     assert!(installs > 100 && reads > 5_000, "{installs} snapshots installed, {reads} reads");
-    assert!(changes > 100, "{changes} changes of members");
+    assert!(changes > 100, "{changes} membership changes");
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn a_recorded_run_replays_to_the_last_message() {
         let plan = short_plan(seed);
         let RecordedRun { outcome, recording } = record_seed(seed, &plan);
         let report = outcome.unwrap();
-        assert_eq!(report, run_seed(seed, &plan).unwrap(), "to record it changes nothing");
+        assert_eq!(report, run_seed(seed, &plan).unwrap(), "recording does not change the run");
         assert_eq!(report.tally.trace_hash, recording.trace_hash());
         assert_eq!(retrace(&plan.setup, &recording), Ok(None));
     }

@@ -77,13 +77,13 @@ pub(crate) fn member(number: u64, role: MemberRole) -> Member {
 
 pub(crate) fn members(roles: &[(u64, MemberRole)]) -> Configuration {
     let members = roles.iter().map(|&(number, role)| member(number, role)).collect();
-    Configuration::new(1, members).expect("a sound configuration")
+    Configuration::new(1, members).expect("a valid configuration")
 }
 
 /// A configuration in which all members are voters.
 pub(crate) fn voters(numbers: impl IntoIterator<Item = u64>) -> Configuration {
     let members = numbers.into_iter().map(|number| member(number, MemberRole::Voter)).collect();
-    Configuration::new(1, members).expect("a sound configuration")
+    Configuration::new(1, members).expect("a valid configuration")
 }
 
 /// A change that adds node `number`, or sets its role.
@@ -142,12 +142,11 @@ pub(crate) const fn pre_vote(term: u64, last_entry: EntryId) -> Message {
     Message::RequestVote(RequestVote { term: Term(term), last_entry, pre: true, forced: false })
 }
 
-/// The answer to [`request_vote`].
+/// The response to [`request_vote`].
 pub(crate) const fn vote(term: u64, granted: bool) -> Message {
     Message::RequestVoteResponse(RequestVoteResponse { term: Term(term), granted, pre: false })
 }
 
-/// The answer to [`pre_vote`].
 pub(crate) const fn pre_vote_response(term: u64, granted: bool) -> Message {
     Message::RequestVoteResponse(RequestVoteResponse { term: Term(term), granted, pre: true })
 }
@@ -170,12 +169,12 @@ pub(crate) fn append_blocks(term: u64, prev_entry: EntryId, blocks: Vec<Block>, 
     })
 }
 
-/// A follower's answer to AppendEntries: its log equals the leader's log through `match_index` (inclusive).
+/// A follower's response to AppendEntries: its log equals the leader's log through `match_index` (inclusive).
 pub(crate) const fn matched(term: u64, match_index: u64) -> Message {
     append_response(term, AppendOutcome::Matched { match_index: LogIndex(match_index) })
 }
 
-/// A follower's answer to AppendEntries: the follower does not have the leader's entry at `prev_index`.
+/// A follower's response to AppendEntries: the follower does not have the leader's entry at `prev_index`.
 /// `hint` is the last entry that both logs may have in common.
 pub(crate) const fn conflict(term: u64, prev_index: u64, hint: EntryId) -> Message {
     append_response(term, AppendOutcome::Conflict { prev_index: LogIndex(prev_index), hint })
@@ -192,7 +191,7 @@ pub(crate) const fn append_response(term: u64, outcome: AppendOutcome) -> Messag
 }
 
 /// Finds the last acknowledgement in `messages`. Returns its match index, and the index of the follower's
-/// first damaged entry, if any.
+/// first corrupt entry, if any.
 pub(crate) fn last_ack(messages: &[Message]) -> Option<(u64, Option<u64>)> {
     messages.iter().rev().find_map(|message| match message {
         Message::AppendEntriesResponse(AppendEntriesResponse {
@@ -214,7 +213,7 @@ pub(crate) const fn heartbeat(term: u64, commit: u64) -> Message {
     })
 }
 
-/// The answer to a heartbeat with the sequence number `read_seq`, from a node that can campaign.
+/// The response to a heartbeat with the sequence number `read_seq`, from a node that can campaign.
 pub(crate) const fn heartbeat_response(term: u64, read_seq: u64) -> Message {
     let (sent_at, clock) = (Time::ZERO, Time::ZERO);
     Message::HeartbeatResponse(HeartbeatResponse {
@@ -229,7 +228,7 @@ pub(crate) const fn heartbeat_response(term: u64, read_seq: u64) -> Message {
     })
 }
 
-/// The answer to a heartbeat from a node that can neither campaign nor vote.
+/// The heartbeat response of a node that can neither campaign nor vote.
 pub(crate) const fn unavailable_response(term: u64) -> Message {
     let (sent_at, clock) = (Time::ZERO, Time::ZERO);
     Message::HeartbeatResponse(HeartbeatResponse {
@@ -244,8 +243,8 @@ pub(crate) const fn unavailable_response(term: u64) -> Message {
     })
 }
 
-/// The answer to a heartbeat from a node that cannot campaign. The node votes only for candidates whose last
-/// entry is `min_last_entry` or later.
+/// The heartbeat response of a node that cannot campaign, and votes only for candidates whose last entry is
+/// `min_last_entry` or later.
 pub(crate) const fn vote_only_response(term: u64, min_last_entry: EntryId) -> Message {
     let (sent_at, clock) = (Time::ZERO, Time::ZERO);
     Message::HeartbeatResponse(HeartbeatResponse {
@@ -265,7 +264,6 @@ pub(crate) const fn timeout_now(term: u64) -> Message {
     Message::TimeoutNow(TimeoutNow { term: Term(term), expires_at: Time::MAX })
 }
 
-/// Whether `message` is a TimeoutNow.
 pub(crate) const fn is_timeout_now(message: &Message) -> bool {
     matches!(message, Message::TimeoutNow(_))
 }

@@ -52,7 +52,7 @@ fn a_transfer_that_fails_is_given_up_after_an_election_timeout() {
         node.receives(2, heartbeat_response(2, 0));
         timeout_now_count += node.sent_to(2).iter().filter(|message| is_timeout_now(message)).count();
     }
-    assert!(timeout_now_count > 1, "the leader repeats an order that may be lost");
+    assert!(timeout_now_count > 1, "the leader repeats TimeoutNow, which may be lost");
     assert_eq!(node.role(), RoleName::Leader);
     assert!(node.proposes("x").is_ok());
 }
@@ -258,6 +258,7 @@ fn a_leader_with_a_full_disk_tries_its_successors_in_turn() {
         tried.push(node.raft.transferring_to().map_or(0, |id| id.get()));
     }
     tried.dedup();
+    // 0 means that no transfer is in progress.
     assert_eq!(tried, [3, 0, 2, 0]);
     assert_eq!(node.role(), RoleName::Leader);
 }

@@ -66,7 +66,7 @@ fn a_flipped_bit_in_header_or_table_is_found_and_payloads_are_not_read() {
     assert_eq!(
         read(&bytes, LOCATION).unwrap().0,
         header,
-        "the header stays readable when payloads are damaged"
+        "the header stays readable when payloads are corrupt"
     );
 }
 

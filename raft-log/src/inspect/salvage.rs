@@ -30,7 +30,7 @@ pub struct Salvage<F: Fs> {
     pub node_id: Option<NodeId>,
     /// Describes each corrupt or missing part of the files, even if no entry was lost.
     pub problems: Vec<String>,
-    /// Whether the log may have continued after [`last`](Self::last).
+    /// Whether the end of the log may be lost, so that entries may have existed after [`last`](Self::last).
     pub has_lost_end: bool,
     log: Inspection<F>,
 }

@@ -77,7 +77,7 @@ fn a_durable_generation_survives_the_loss_of_one_copy_but_not_of_both() {
     assert_eq!(
         recover([new, TORN, new, TORN]),
         Err([1, 3]),
-        "the damaged pair may have held a newer generation"
+        "the corrupt pair may have held a newer generation"
     );
     assert_eq!(recover([new, TORN, TORN, old]), Ok((6, vec![2, 1])));
 }

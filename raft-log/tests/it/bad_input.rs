@@ -46,7 +46,6 @@ fn assert_advice(error: &OpenError) {
     }
 }
 
-/// Runs `script` on a new log, and closes the log.
 fn closed_log_after(script: &[Step]) -> World {
     let mut world = World::new(SimFs::new(5));
     world.run(script).unwrap();
@@ -213,7 +212,7 @@ fn a_gap_between_snapshot_and_log_is_refused() {
     let from_base = open_log(&world.fs, Path::new(DIR), &SMALL, &snapshot(*base)).unwrap().opened.recovered;
     let from_snapshot =
         open_log(&world.fs, Path::new(DIR), &SMALL, &snapshot(world.floor)).unwrap().opened.recovered;
-    assert_eq!(from_base, from_snapshot, "with `base` as the floor, the log keeps its entries");
+    assert_eq!(from_base, from_snapshot, "with a snapshot through `base`, the log keeps its entries");
 }
 
 #[test]

@@ -21,7 +21,7 @@ fn simulated_disk() -> SimFs {
     fs
 }
 
-/// Runs the log on a simulated disk, which can crash, fail and damage data.
+/// Runs the log on a simulated disk, which can crash, fail and corrupt data.
 struct SimDiskHarness {
     fs: SimFs,
     options: LogOptions,
@@ -111,7 +111,6 @@ fn the_log_meets_the_contract_with_small_segments_and_full_verification() {
     passes_on_a_simulated_disk(LogOptions { group_bytes: 1000, verify: Verify::All, ..SMALL });
 }
 
-/// Runs the log on a real disk.
 struct RealDiskHarness {
     dir: tempfile::TempDir,
     /// Whether a small file system is mounted on the directory, so that the suite can test a full disk.

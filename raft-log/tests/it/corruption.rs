@@ -50,7 +50,7 @@ fn fixture(marked: bool) -> Fixture {
     Fixture { fs: world.fs, image, state, durable_through }
 }
 
-/// The result of opening a damaged directory.
+/// The result of opening a corrupt directory.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
     Refused,
@@ -191,7 +191,7 @@ fn a_flipped_bit_is_reported_or_harmless() {
         assert!(count(Outcome::Refused) > 500 && count(Outcome::Harmless) > 100, "{outcomes:?}");
         assert!(
             count(Outcome::ReadsReportCorruption) > 0,
-            "damage to old payloads is found at the first read: {outcomes:?}"
+            "corruption of old payloads is found at the first read: {outcomes:?}"
         );
         assert_eq!(
             count(Outcome::TailTruncated) > 0,
@@ -207,7 +207,7 @@ fn a_sector_of_zeros_or_ones_is_reported_or_harmless() {
         let fixture = fixture(marked);
         for (name, bytes) in fixture.files() {
             for start in (0..bytes.len()).step_by(512) {
-                // Damage to two batches at once may destroy the only record that the first batch was durable.
+                // Corrupting two batches at once may destroy the only record that the first batch was durable.
                 // So change at most one page.
                 let lengths = if start % 4096 == 0 { &[512, 4096][..] } else { &[512] };
                 for (&length, value) in lengths.iter().flat_map(|length| [(length, 0), (length, 0xFF)]) {
@@ -316,7 +316,7 @@ fn a_corruption_error_names_segment_offset_index_and_both_checksums() {
 }
 
 /// Writes the entries 1 and 2 in term 1, and then one batch that starts at `first` and has the given `terms`.
-/// Damages the header of this batch, and opens the log with a snapshot through `snapshot_last`. Returns the last entry.
+/// Corrupts the header of this batch, and opens the log with a snapshot through `snapshot_last`. Returns the last entry.
 fn after_a_lost_batch(first: u64, terms: &[u64], snapshot_last: EntryId) -> Result<EntryId, OpenError> {
     let (fs, dir) = (SimFs::new(1), Path::new(DIR));
     let options = LogOptions { segment_bytes: 16 * 4096, ..SMALL };
@@ -416,13 +416,13 @@ fn log_with_entries(entries: impl IntoIterator<Item = (u64, u64)>) -> (SimFs, Te
     (fs, opening)
 }
 
-/// Removes the first segment, and damages the header of the next batch.
+/// Removes the first segment, and corrupts the header of the next batch.
 fn lose_the_oldest_batch(fs: &SimFs) {
     fs.remove_file(&Path::new(DIR).join("0000000000000001.seg")).unwrap();
     fs.flip_bit(Path::new(DIR).join("0000000000000002.seg"), (4096 + 8) * 8).unwrap();
 }
 
-/// Opens the damaged log with a snapshot through `snapshot_last`. An inspection must report the damage.
+/// Opens the corrupt log with a snapshot through `snapshot_last`. An inspection must report the corruption.
 fn after_losing_the_oldest_batch(
     entries: impl IntoIterator<Item = (u64, u64)>,
     snapshot_last: EntryId,
@@ -434,7 +434,8 @@ fn after_losing_the_oldest_batch(
     open_log(&fs, dir, &SMALL, &SnapshotMeta { last: snapshot_last, ..SnapshotMeta::NONE })
 }
 
-/// A node treats compacted entries as committed, and its leader then commits them without a quorum.
+/// Lost entries must not count as compacted: the node would treat them as committed, and its leader would then commit
+/// them without a quorum.
 #[test]
 fn the_entries_of_a_lost_oldest_batch_do_not_count_as_compacted() {
     let entry = |term, index| EntryId::new(Term(term), LogIndex(index));
@@ -462,7 +463,8 @@ fn a_lost_oldest_batch_is_harmless_if_its_entries_were_replaced() {
     assert_eq!((recovered.last, recovered.damaged), (EntryId::new(Term(2), LogIndex(3)), Vec::new()));
 }
 
-/// The snapshot of the reset is lost. A leader can replace it, because the base of a reset is committed.
+/// The log was reset to a snapshot that is now missing. A leader can replace that snapshot, because the base of a reset
+/// is committed.
 #[test]
 fn a_lost_oldest_batch_is_harmless_before_a_reset() {
     let ((fs, mut opening), dir) = (log_with_entries((1..).zip([1, 2, 3, 3])), Path::new(DIR));

@@ -83,18 +83,17 @@ const SCRIPTS: [(&str, &[Step]); 17] = {
     ]
 };
 
-/// One possible state of the disk after a crash.
 struct CrashState {
     name: String,
     fs: SimFs,
-    /// The metadata slots to damage, each on its own copy of the disk. After the process is killed, the test
-    /// tries all four slots, because the page cache can make an unsynced slot look durable. A power cut has
-    /// many possible outcomes, so to save time the test tries only one slot per outcome.
+    /// The metadata slots to corrupt, each on its own copy of the disk. A process kill gets all four, because the page
+    /// cache can make an unsynced slot look durable. A power cut has many outcomes, so each gets only one slot, to save
+    /// time.
     slots: BTreeSet<usize>,
 }
 
-/// Most sectors of a page contain only padding, so many power cuts leave the same files. All bytes are durable after a
-/// power cut, so such cuts count as one, with the slots of all of them.
+/// Returns the possible disk states after a power cut or a process kill. Most sectors hold only padding, so many power
+/// cuts leave identical, fully durable files. These are merged into one state with the union of their slots.
 fn crash_states(fs: &SimFs) -> Vec<CrashState> {
     let mut cuts = BTreeMap::new();
     for (number, choice) in fs.power_losses().into_iter().enumerate() {
@@ -197,7 +196,7 @@ fn last_segment(fs: &SimFs) -> Option<String> {
     fs.read_dir(Path::new(DIR)).ok()?.into_iter().filter(|name| name.ends_with(".seg")).max()
 }
 
-/// Checks that a durable term and vote survive damage to one copy. If a crash also interrupted the next
+/// Checks that a durable term and vote survive a corrupt slot. If a crash also interrupted the next
 /// update of term and vote, the log may refuse to open.
 fn check_corrupt_metadata_slot(world: &World, crashed: &SimFs, slot: usize) -> CheckResult {
     let fs = crashed.kill();
@@ -215,7 +214,7 @@ fn check_corrupt_metadata_slot(world: &World, crashed: &SimFs, slot: usize) -> C
     }
 }
 
-/// Checks that once the log has been opened, a later recovery does not mistake damage to the last entry for
+/// Checks that once the log has been opened, a later recovery does not mistake a corrupt last entry for
 /// an incomplete write.
 fn check_corrupt_last_entry(world: &World, crashed: &SimFs) -> CheckResult {
     let Some(last) = world.recovered().entries.last() else { return Ok(()) };

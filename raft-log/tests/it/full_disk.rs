@@ -1,4 +1,5 @@
-//! Tests of full disks. The log must report a full disk, and must not lose a write.
+//! Tests that the log reports a full disk and loses no write. The spare is the preallocated next segment, the reserve
+//! is space kept for the next snapshot, and a mark is a batch that records earlier batches as durable.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -19,7 +20,6 @@ use crate::hook_fs::{Call, HookFs};
 use crate::support::{DIR, SMALL, TestLog, node_id, open_log};
 use crate::world::block;
 
-/// The timeout when waiting for an event. Events normally arrive much sooner.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn disk() -> SimFs {
@@ -166,7 +166,7 @@ fn the_spare_is_released_if_the_next_snapshot_needs_the_space() {
         (format_events(&opening.events.take()), disk.image(DIR).unwrap()["spare"].len() as u64)
     };
     let segment_bytes = SMALL.segment_bytes;
-    // The margin doubles a reserve that is smaller than a segment.
+    // A reserve smaller than a segment gets an equally large margin, hence `2 *`.
     assert_eq!(prepare(segment_bytes + 2 * 99, 100), ("full".into(), 0));
     assert_eq!(prepare(segment_bytes + 2 * 99, 99), ("room".into(), segment_bytes));
     assert_eq!(prepare(2 * 98, 98), (String::new(), segment_bytes));
@@ -353,7 +353,7 @@ fn waiting_for_a_segment() -> (SimFs, TestLog<SimFs>) {
     (fs, opening)
 }
 
-/// The wait can be long. Without a mark, recovery would remove a damaged entry 2 as an incomplete write.
+/// The wait can be long. Without a mark, recovery would remove a corrupt entry 2 as an incomplete write.
 #[test]
 fn the_log_writes_a_mark_before_it_waits_for_a_segment() {
     let (fs, opening) = waiting_for_a_segment();
@@ -376,7 +376,7 @@ fn a_full_segment_with_a_mark_has_room_for_a_reset() {
     }
 }
 
-/// Without a mark, damage to the reset would bring back the log from before it, whose segments may be removed.
+/// Without a mark, recovery would discard a corrupt reset and revive the old log, whose segments may be gone.
 #[test]
 fn a_full_segment_has_room_for_a_mark_after_a_reset() {
     let fs = waiting_for_a_segment().0;

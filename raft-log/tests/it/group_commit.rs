@@ -207,8 +207,7 @@ fn a_segment_created_in_advance_is_extended_if_it_is_too_small() {
     assert_eq!(names, ["0000000000000001.seg", "0000000000000002.seg", "lock", "meta"]);
 }
 
-/// An error while the log creates the next segment in advance does not stop the log. The log stops only if
-/// the segment still cannot be created when the log needs it.
+/// A failed preallocation stops the log only if the retry at rotation fails too.
 #[test]
 fn a_segment_that_cannot_be_created_in_advance_is_created_when_it_is_needed() {
     for operation in 0..3 {

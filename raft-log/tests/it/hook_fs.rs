@@ -19,7 +19,7 @@ pub(crate) enum Call {
         end: u64,
     },
     Write,
-    /// Follows the `Write` of a write that bypasses the page cache.
+    /// Reported right after `Write` if the write bypasses the page cache.
     Direct,
     Sync,
     FreeSpace,

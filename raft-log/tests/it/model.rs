@@ -52,7 +52,8 @@ proptest! {
     }
 }
 
-/// Each crash has the number of its operation in the script, and the seed for what the disk keeps.
+/// Runs `script` once per crash. A crash is a pair: the operation to crash in, and a seed that selects which unsynced
+/// writes survive.
 fn crash_repeatedly(script: &[Step], crashes: &[(u64, u64)]) -> CheckResult {
     let mut world = World::new(SimFs::new(1));
     for &(operation, seed) in crashes {
@@ -70,7 +71,7 @@ fn crash_repeatedly(script: &[Step], crashes: &[(u64, u64)]) -> CheckResult {
     Ok(())
 }
 
-/// The first crash leaves a segment without batches. The second one tears the header that the log writes to its file.
+/// The first crash leaves a segment without batches. The second crash tears the rewrite of that segment's header.
 #[test]
 fn a_second_crash_does_not_damage_a_segment_that_was_never_used() {
     let script = [Step::Append(1, 0), Step::Append(6, 1327), Step::Reopen, Step::Truncate(1)];

@@ -24,21 +24,19 @@ pub(crate) enum Step {
     /// durable).
     Mark,
     /// Flips a bit in the payload of the entry that is `n` entries before the last entry. The batch of this
-    /// entry and a later batch must be durable. Otherwise the damage looks like an incomplete write.
+    /// entry and a later batch must be durable. Otherwise the corruption looks like an incomplete write.
     CorruptPayload(u64),
-    /// Like [`CorruptPayload`](Self::Rot), but damages the tables or the header of the entry's batch. The second field
-    /// is `true` for the tables, and `false` for the header.
+    /// Like `CorruptPayload`, but corrupts the tables (`true`) or the header (`false`) of the entry's batch.
     CorruptBatch(u64, bool),
-    /// Reads all entries, and repairs the damaged ones with `Write::fill`.
+    /// Reads all entries, and repairs the corrupt ones with `Write::fill`.
     Repair,
-    /// Rewrites the last `n` entries with `Write::fill`, whether they are damaged or not.
+    /// Rewrites the last `n` entries with `Write::fill`, whether they are corrupt or not.
     Fill(u64),
     /// Calls `SegmentedLog::prepare` the given number of times, which removes old segments and creates the
     /// next one.
     Prepare(u64),
     /// Fills the disk. From then on, writes may have to wait for disk space.
     FillDisk,
-    /// Frees disk space again.
     FreeDisk,
     /// Closes the log and opens it again.
     Reopen,

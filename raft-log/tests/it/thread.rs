@@ -1,4 +1,5 @@
-//! Tests of `LogThread`, which runs the log on background threads.
+//! Tests of `LogThread`, which runs the log on background threads. A mark is an empty batch that records earlier
+//! batches as durable, and the spare is the preallocated next segment.
 
 use std::io;
 use std::path::Path;
@@ -22,7 +23,6 @@ use crate::world::{block, contents, entries_of};
 /// Segments that have space for all writes of a test.
 const LARGE_SEGMENTS: LogOptions = LogOptions { segment_bytes: 64 << 10, ..SMALL };
 
-/// The timeout when waiting for an event. Events normally arrive much sooner.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn spawn<F: Fs>(fs: &F, dir: &Path, floor: &SnapshotMeta) -> (LogThread, Recovered, Receiver<LogEvent>) {

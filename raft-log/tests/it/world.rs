@@ -147,7 +147,6 @@ pub(crate) fn find(bytes: &[u8], payload: &[u8]) -> Option<usize> {
     (0..bytes.len()).find(|&at| bytes[at] == payload[0] && bytes[at..].starts_with(payload))
 }
 
-/// A block that contains only `entry`.
 fn block_of(entry: &Entry) -> Block {
     let mut builder = BlockBuilder::new();
     builder.push(entry.kind, &[&entry.payload]);
@@ -184,7 +183,6 @@ pub(crate) struct World {
     /// The last entry that compaction may have removed.
     compacted: LogIndex,
     created: bool,
-    /// Whether a step has damaged the disk.
     is_corrupt: bool,
     is_full: bool,
     /// Whether the log has reported a full disk.
@@ -260,7 +258,7 @@ impl World {
         Ok(())
     }
 
-    /// Replaces damaged entries by intact copies, as a Raft node does after it has received the copies from
+    /// Replaces corrupt entries by intact copies, as a Raft node does after it has received the copies from
     /// another node.
     pub(crate) fn repair(&self, opening: &mut TestLog<SimFs>) -> CheckResult {
         let known: Vec<_> = self.states.iter().flat_map(|state| &state.entries).collect();
@@ -292,8 +290,8 @@ impl World {
         Ok(())
     }
 
-    /// Flips a bit near the payload of an entry. `target_offset` gets the offset of the payload in the file, and returns
-    /// the offset of the byte to damage.
+    /// Flips a bit in or near the payload of `entry`. `target_offset` maps the payload's file offset to the byte to
+    /// corrupt.
     fn corrupt_entry(&mut self, entry: &Entry, target_offset: impl Fn(usize) -> usize) -> CheckResult {
         self.is_corrupt = true;
         for (name, bytes) in self.fs.image(DIR).map_err(to_violation)? {
@@ -307,7 +305,7 @@ impl World {
         Err(format!("entry {} is not on the disk", entry.id))
     }
 
-    /// Runs the steps that damage, repair or fill the disk, and the steps for work in the background.
+    /// Runs the steps that corrupt, repair or fill the disk, and the steps for work in the background.
     fn step_on_disk(&mut self, step: Step, state: &State) -> CheckResult {
         match step {
             Step::CorruptPayload(before) | Step::CorruptBatch(before, _) => {

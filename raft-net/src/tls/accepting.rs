@@ -80,6 +80,7 @@ impl LazyTlsStream {
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut BoxStream>>> {
         if let State::Handshake(handshake) = &mut self.state {
             let completed = ready!(Pin::new(handshake).poll(context));
+            // If `?` returns below, the finished handshake must not be polled again.
             self.state = State::Failed;
             self.state = State::Ready(completed?);
         }

@@ -13,10 +13,10 @@ use tokio::time::Instant;
 use super::reverse_names::reverse_names;
 use super::rules::permission_denied;
 
-/// Threshold for caching a check. A slow check (say, with a DNS server down) could otherwise time out every handshake.
+/// A successful check is cached if it takes longer than this. Otherwise slow lookups (say, with a DNS server down)
+/// could time out every handshake.
 const CACHE_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// How long a slow, successful check stays cached.
 const CACHE_TTL: Duration = Duration::from_mins(1);
 
 /// The expiry of each cached check, by source address and certificate hosts.

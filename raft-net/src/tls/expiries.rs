@@ -82,7 +82,7 @@ fn add(expiries: &mut Vec<Expiry>, path: &Path, certificate: &Certificate) {
     }
 }
 
-/// The leaf certificate of `certificates`, followed by its direct and indirect issuers.
+/// Returns the leaf (the first certificate), followed by its direct and indirect issuers.
 fn build_chain(certificates: &[Certificate]) -> Vec<&Certificate> {
     let mut chain = vec![&certificates[0]];
     let mut unused: Vec<_> = certificates[1..].iter().collect();

@@ -120,7 +120,8 @@ pub(super) struct TlsState {
     /// The separate certificate for outgoing connections.
     dial_cert: Option<Watched<LocalCert>>,
     revoked: Option<Watched<Revoked>>,
-    /// Whether `own` was ever a valid node certificate (with [`NODE_NAME`]). If so, its replacement must be valid too.
+    /// Whether `local_cert` was ever a valid node certificate (with [`NODE_NAME`]). If so, a reload rejects an invalid
+    /// one.
     is_node: bool,
     last_checked: Instant,
 }
@@ -210,6 +211,7 @@ impl Tls {
         (config.into(), verifier)
     }
 
+    /// Locks the state, and reloads changed files if a check is due.
     pub(super) fn current(&self) -> MutexGuard<'_, TlsState> {
         // Ignore lock poisoning, because a panic never leaves the state invalid.
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);

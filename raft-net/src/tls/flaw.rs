@@ -8,7 +8,7 @@ use x509_cert::der::{self, DateTime};
 use super::NODE_NAME;
 use super::x509::Purpose;
 
-/// A certificate that makes its chain invalid.
+/// A validation failure of one certificate in a chain.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(super) struct CertError {
     pub(super) subject: String,

@@ -147,6 +147,7 @@ pub(super) struct Revoked {
 pub(super) fn revoked(file: &File) -> Result<Revoked, TlsError> {
     let expected = "CRL";
     let lists: Vec<CertificateRevocationListDer<'_>> = match file.contents.as_deref() {
+        // A DER SEQUENCE with a long-form length, which cannot be text.
         Ok(der @ [0x30, 0x81..=0x84, ..]) => vec![der.into()],
         // A DER CRL shorter than 130 bytes can start with bytes that look like text.
         Ok(der) if revocation_list(der).is_some() => vec![der.into()],

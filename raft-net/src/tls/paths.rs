@@ -5,7 +5,7 @@
 //! them (ADR 0032).
 //!
 //! Invariant (no stranger reaches certval): certval only sees a [`SignedPath`], which chains to a trusted CA. certval
-//! cannot check the signatures itself, because it reads the modified copies that `ids` makes.
+//! cannot check the signatures itself, because it reads the modified copies that the `ids` module makes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -62,6 +62,7 @@ impl<'a> SignedPath<'a> {
         self.intermediates.iter().copied().chain([self.ca])
     }
 
+    /// The certificates that the other end presented: the intermediates and the leaf.
     fn presented(&self) -> impl Iterator<Item = &'a Certificate> {
         self.intermediates.iter().copied().chain([self.leaf])
     }

@@ -27,7 +27,8 @@ impl Tls {
     }
 }
 
-/// Warns if `cert` can issue certificates. Self-signed ones are exempt: they act as CAs only if added to a CA file.
+/// Warns if `cert` can issue certificates. Self-signed certificates are exempt: they act as CAs only if added to a CA
+/// file.
 fn ca_capability_warning(cert: &LocalCert) -> Option<String> {
     let leaf = cert.chain().ok()?.first()?;
     let is_issuer = leaf.is_ca() && leaf.allows_cert_signing() && !leaf.names_as_issuer(leaf);

@@ -1,7 +1,8 @@
 //! The network side of clone detection. A *copy* is a process that runs on a clone of a member's data directory.
 //!
 //! Before a connection with a new process carries any traffic, this node probes the member's last known address to see
-//! whether the original still runs there. `places` defines the terms and makes the decision.
+//! whether the original still runs there. A node that learns that it is a copy is *fenced*: it stops taking part in
+//! Raft. The `places` module makes these decisions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -148,7 +149,7 @@ impl Shared {
             .then_some(responder)
     }
 
-    /// Connects this fenced node to a member, so that the member runs its own clone check on it.
+    /// Connects to `member`, so that `member` runs its own clone check on this fenced node.
     async fn announce_to(self: Arc<Self>, member: NodeId, address: String) {
         let hello = self.hello(Lane::Greeting, Some(member));
         let connector = self.connector_for(member);

@@ -1,7 +1,7 @@
 //! The transport's address book: this node's identity and cluster, the members, and the addresses of each peer.
 //!
 //! Invariant (ids decide): addresses are only hints. Every connection verifies the other end's node id and cluster id,
-//! and `places` detects cloned members, so a wrong address only costs time. The directory therefore keeps all of a peer's
+//! and the `places` module detects cloned members, so a wrong address only costs time. The directory therefore keeps all of a peer's
 //! addresses: where it last responded, those in the configuration, and those it announced as a *caller* (when connecting
 //! to this node).
 

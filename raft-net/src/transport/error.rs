@@ -95,7 +95,6 @@ impl ConnectionError {
         }
     }
 
-    /// Whether the error is "connection refused", meaning that nothing is listening at the address.
     pub(crate) fn is_connection_refused(&self) -> bool {
         matches!(self, Self::Connect { source, .. } if source.kind() == io::ErrorKind::ConnectionRefused)
     }

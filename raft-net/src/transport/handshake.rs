@@ -6,11 +6,13 @@
 //! opening = oldest protocol u16 | newest protocol u16 | node id u64 | name length u16 | name
 //! ```
 //! The opening is little-endian and has the same layout in every protocol version, so a version mismatch error can still
-//! name both nodes. The body's layout depends on the version. Up to three fields follow the body. First, a hello has a
-//! purpose byte: 1 to request an application stream on the greeting lane, otherwise 0. Next, a running transport adds a
-//! random process id to both hellos and welcomes; older releases ignore it. The last byte is the [minor
-//! version](crate::PeerStream::minor_version). [`Hello::encode`] and [`Answer::encode`] omit that byte, which implies
-//! minor version 0.
+//! name both nodes. The body's layout depends on the version. Up to three fields follow the body:
+//!
+//! 1. A purpose byte (hellos only): 1 requests an application stream on the greeting lane; otherwise 0.
+//! 2. A random process id, if the sender's transport is running. Older releases ignore it.
+//! 3. The [minor version](crate::PeerStream::minor_version), as one byte.
+//!
+//! [`Hello::encode`] and [`Answer::encode`] omit the minor version, which then defaults to 0.
 //!
 //! The *caller*, which opened the connection, sends a [`Hello`]. The receiver replies with an [`Answer`],
 //! which contains the receiver's own hello or a [`Refusal`]. The module `rules` decides whether the receiver

@@ -1,5 +1,6 @@
-//! Tracks a data directory's ancestry, so that a member can move to an address where its clone was detected, while the
-//! clone and other stale disk images stay refused (see `places`).
+//! Tracks a data directory's ancestry, to distinguish a member that has moved from a stale clone of its disk. The
+//! `places` module refuses any address where it has detected a clone. The ancestry lets the real member move there
+//! later.
 //!
 //! Each start of a node is a numbered *run*. Starting at a new address begins a new *line* of runs. If the previous run
 //! shut down cleanly, the new line *continues* that run, because it has all of that run's writes. The handshake carries
@@ -41,6 +42,7 @@ pub(crate) struct Descent {
 #[non_exhaustive]
 pub struct Lineage {
     address: String,
+    /// The ancestry of this node's data directory.
     own: Descent,
     has_stopped: bool,
     /// The last known run of each member that has a detected clone.

@@ -48,9 +48,9 @@ use crate::transport::statistics::PeerStatistics;
 /// them.
 const QUICK_RETRIES: u32 = 3;
 
-/// Delay before each quick reconnect. A peer that closes this connection usually closes its own outgoing connections too.
-/// If it is not in the configuration, this node then drops the link. The delay lets that happen before the link
-/// reconnects.
+/// Delay before each quick reconnect. A peer that closes this connection usually closes its outgoing connections too,
+/// which makes this node drop the link if the peer is not a member. The delay avoids reconnecting just before that
+/// drop.
 const QUICK_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// The sending end of a link. Dropping it closes the connection.

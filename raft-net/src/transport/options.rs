@@ -96,7 +96,8 @@ pub struct ExtraOptions {
     /// and [record each clean shutdown](Lineage::record_stop), so that a member can move to an address where its clone
     /// was detected.
     pub lineage: Option<watch::Sender<Lineage>>,
-    /// Returns a member's additional addresses, for example from its note. They are tried after its configured address.
+    /// Returns a member's additional addresses, for example from its note (application metadata) in the configuration.
+    /// They are tried after its configured address.
     pub further_addresses: fn(&Configuration, NodeId) -> Vec<String>,
 }
 

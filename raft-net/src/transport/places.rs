@@ -1,5 +1,5 @@
 //! Clone detection: decides which of two processes with the same node id is the real member, for example after a VM was
-//! cloned. This module does no I/O; `copies` sends the probes.
+//! cloned. This module does no I/O; the `copies` module sends the probes.
 //!
 //! A member's *recorded* address is the one in the cluster configuration. Its *place* is the address where it last
 //! responded, initially the recorded address. When its id appears at another address, this node probes the place. If a
@@ -47,6 +47,7 @@ struct Place {
     current: String,
     /// Whether `recorded` was set more recently than `current`, so the member may still be about to move there.
     expects_move: bool,
+    /// The blocked addresses of this member's caught copies.
     copies: Vec<String>,
     /// Set if this member identified the local node as a copy. Holds the original's address, as the member reported it.
     own_original: Option<String>,
@@ -99,6 +100,7 @@ pub(super) struct Probe {
     pub(super) resolved: Option<String>,
 }
 
+/// A refused process, with the times of its first and latest refusal.
 #[derive(Debug)]
 struct Suspect {
     claim: Claim,
@@ -201,8 +203,9 @@ impl PlaceRegistry {
         self.lineage.record_original(id, if has_copies { descent.map(|stated| stated.run) } else { None });
     }
 
-    /// Records that member `by` identified this node as a copy, and returns `true` the first time. The report is trusted
-    /// only if it comes from that member's last known address, because a copy would report the originals as copies.
+    /// Records that member `by` identified this node as a copy, and returns `true` the first time. The report is
+    /// trusted only if it comes from that member's last known address. A reporter at another address may be a copy
+    /// itself, and would then mistake the real members for copies.
     pub(super) fn fence(&mut self, by: NodeId, address: &str, original: &str) -> bool {
         match self.members.get_mut(&by) {
             Some(Member { place, .. }) if place.current == address => {
@@ -364,7 +367,8 @@ mod tests {
         registry
     }
 
-    /// Lets a process call twice from `address`, while another one announces `holder` at the place.
+    /// Whether a process that connects twice from `address` is accepted. `holder` is the address announced by the
+    /// process that responds to the probe, if any.
     fn admits(registry: &mut PlaceRegistry, address: &str, holder: Option<&str>) -> bool {
         let claim =
             Claim { member: ID, incarnation: Incarnation(2), descent: None, address: address.to_owned() };

@@ -202,6 +202,7 @@ impl Shared {
         }
     }
 
+    /// Publishes the clone detection state, so that the application can persist it.
     pub(super) fn publish_places(&self, state: &State) {
         let registry = &state.directory.registry;
         if let Some(channel) = &self.extra.lineage {

@@ -96,7 +96,7 @@ async fn a_stream_to_the_wrong_node_is_refused_and_a_foreign_caller_is_recorded(
     }
 }
 
-/// Takes 10 s to resolve a name. The first results are an address that hangs, and that of another node.
+/// Takes 10 s to resolve a name. Returns an address that hangs, another node's address, and then the right one.
 struct SlowResolver(Wires);
 
 #[async_trait]

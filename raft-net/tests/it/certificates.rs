@@ -9,7 +9,6 @@ use raft_net::tls::{Identity, Tls, TlsOptions};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
 use tempfile::TempDir;
 
-/// The year in which a certificate ends, unless a test chooses another one.
 const DEFAULT_EXPIRY_YEAR: i32 = 3000;
 
 /// A name and a key, from which a test creates certificates.

@@ -11,16 +11,14 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::support::{Node, Wires, local, options};
 
-/// Capacity of the event channel. The channel has space for all events that arrive before the suite next
-/// drains the channel.
+/// Enough for all events that arrive before the suite next drains the channel.
 const EVENT_CAPACITY: usize = 1 << 16;
 
 /// How long [`TransportHarness::run`] lets the nodes run. This is longer than any reconnect backoff or
 /// handshake.
 const RUN_DURATION: Duration = Duration::from_secs(6);
 
-/// Stall timeout of the nodes. It must be longer than the time that the suite takes to answer a snapshot
-/// offer.
+/// Must be longer than the suite takes to respond to a snapshot offer.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Nodes on one thread. Their simulated clock advances only during `run`.

@@ -1,3 +1,4 @@
+//! Tests greetings: connections on which nodes exchange their identities, but no Raft messages.
 use std::time::Duration;
 
 use raft_core::transport::Transport;
@@ -10,7 +11,6 @@ use crate::support::{
     CLUSTER, Node, RawPeer, Traces, WAIT_TIMEOUT, Wires, configuration, heartbeat, id, local, options,
 };
 
-/// Waits for the end of a connection. Fails if the connection does not end.
 async fn wait_for_close(greeting: &mut Greeting) -> ConnectionError {
     timeout(WAIT_TIMEOUT, greeting.ended()).await.expect("the end in time")
 }

@@ -1,4 +1,4 @@
-//! Connections through a proxy that accepts all bytes, so that only the peers can tell whether they arrive.
+//! Tests keepalives through a buffering proxy. Writes to the proxy succeed, so only the peer can confirm delivery.
 
 use std::io;
 use std::sync::Arc;

@@ -1,3 +1,4 @@
+//! Tests lanes: the separate connections to each peer for control messages and for log entries.
 use std::time::Duration;
 
 use raft_core::transport::{SendError, Transport};

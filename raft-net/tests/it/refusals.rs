@@ -14,7 +14,7 @@ use crate::support::{
     CLUSTER, Node, RawPeer, Traces, WAIT_TIMEOUT, Wires, configuration, heartbeat, id, local, options,
 };
 
-/// The answer that `caller` gets for a control connection to node 1, whose cluster has the members n1 and n2.
+/// Opens a control connection to node 1 of the cluster {n1, n2}, addressed to node `target`.
 async fn handshake_response(caller: Local, target: u64) -> AnswerBody {
     let wires = Wires::default();
     let mut one = Node::start(&wires, local(1), options());

@@ -12,7 +12,6 @@ use raft_net::handshake::Lane;
 use crate::support::files::{CHUNK_BYTES, Fault, Received, Sink, Source, chunk, content, offer, source};
 use crate::support::{Node, RawPeer, Traces, Wires, configuration, heartbeat, id, local, options};
 
-/// Waits for an offer from `from`.
 async fn wait_for_offer(node: &mut Node, from: u64) -> (TransferId, SnapshotOffer) {
     node.event_where(|event| match event {
         TransportEvent::SnapshotOffered { from: found, transfer, offer } => {
@@ -442,7 +441,7 @@ async fn a_transfer_survives_a_receivers_disk_that_is_busy_for_longer_than_the_s
     assert!(wait_until_received(&mut two).await);
 }
 
-/// The store keeps a finished file for its publication. So the node must learn that the file is complete.
+/// The store keeps a finished file until the node publishes it, so the node must learn that the file is complete.
 #[tokio::test]
 async fn a_snapshot_is_complete_even_if_the_sender_leaves_during_the_verification() {
     let wires = Wires::default();

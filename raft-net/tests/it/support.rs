@@ -27,7 +27,7 @@ use tokio::time::timeout;
 pub(crate) const CLUSTER: ClusterId = ClusterId(0xc1);
 pub(crate) const LIMITS: FrameLimits = FrameLimits { head_bytes: 1 << 20, tail_bytes: 1 << 20 };
 
-/// The longest time to wait for an event. With tokio's clock paused, the wait takes no real time.
+/// With tokio's clock paused, this wait takes no real time.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn id(bits: u64) -> NodeId {
@@ -146,7 +146,6 @@ impl Node {
         .await
     }
 
-    /// Waits until `peer` is reported unreachable.
     pub(crate) async fn wait_for_unreachable(&mut self, peer: u64) {
         self.event_where(|event| match event {
             TransportEvent::Unreachable { peer: found } if found == id(peer) => Some(()),

@@ -17,8 +17,8 @@ fn two_snapshots() -> (SimFs, String) {
     (fs, format!("{DIR}/{}", file_name(20)))
 }
 
-/// Replaces snapshot 20 by damaged bytes. Opening must report the damage and use snapshot 10. A reader that
-/// was created before the damage must return only correct bytes, and then an error.
+/// Replaces snapshot 20 with `corrupt`. Opening must report the corruption and fall back to snapshot 10. A reader
+/// created before the corruption must return only correct bytes, and then an error.
 fn assert_detected(fs: &SimFs, path: &str, corrupt: Vec<u8>, what: &str) {
     let intact = fs.contents(path).unwrap();
     assert_ne!(intact, corrupt, "{what}");

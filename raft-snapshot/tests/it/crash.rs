@@ -29,7 +29,7 @@ struct Reported {
     index: u64,
     /// A transfer that was reported as finished.
     finished: Option<SnapshotInfo>,
-    /// Snapshots that may be damaged, because their files were never synced or the scenario has damaged them.
+    /// Indexes of the snapshots that were never synced, or that the scenario corrupted on purpose.
     may_be_corrupt: &'static [u64],
 }
 
@@ -103,7 +103,7 @@ fn corrupt_newest(fs: &SimFs) {
     fs.flip_bit(format!("{DIR}/{}", file_name(20)), 1000).unwrap();
 }
 
-/// Opens the store, which renames the damaged file and falls back to the older snapshot. Then creates a newer
+/// Opens the store, which renames the corrupt file and falls back to the older snapshot. Then creates a newer
 /// one.
 fn create_after_corruption(fs: &SimFs) -> Reported {
     let mut reported = Reported { index: 10, may_be_corrupt: &[20], ..Reported::default() };
@@ -167,7 +167,6 @@ impl Explored {
         Ok(())
     }
 
-    /// Checks one state of the disk.
     fn check_image(&mut self, image: &SimFs, reported: &Reported) -> Result<(), String> {
         let first = image.kill();
         let newest = self.open_and_check(&first, reported)?;

@@ -155,7 +155,7 @@ fn a_received_snapshot_is_not_finished_if_the_disk_has_other_bytes() {
 
 #[test]
 fn a_large_snapshot_leaves_the_page_cache_while_it_is_written_and_read_back() {
-    /// The length of the file in MiB, recorded each time the store removes the file from the page cache.
+    /// The length of the file in MiB, recorded each time the store evicts the file from the page cache.
     static LENGTHS: Mutex<Vec<usize>> = Mutex::new(Vec::new());
     let lie = |bytes: Vec<u8>| {
         LENGTHS.lock().unwrap().push(bytes.len() >> 20);
@@ -164,7 +164,7 @@ fn a_large_snapshot_leaves_the_page_cache_while_it_is_written_and_read_back() {
     let mut store = Store::try_open(DIR, LyingDisk { fs: disk(), lie }, Options::default()).unwrap();
     store.files.create(meta_at(10), Box::new(State(vec![7; 33 << 20])));
     store.run();
-    // The last three removals happen before the file is read back, after 32 MiB are read, and after all of it
+    // The last three evictions happen before the file is read back, after 32 MiB are read, and after all of it
     // is read.
     assert_eq!(*LENGTHS.lock().unwrap(), [4, 8, 12, 16, 20, 24, 28, 32, 33, 33, 33]);
 }

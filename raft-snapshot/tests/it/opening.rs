@@ -122,7 +122,7 @@ fn corruption_in_a_read_only_directory_is_reported_and_changes_nothing() {
     let damaged = only(std::mem::take(&mut store.report.damaged));
     assert!(damaged.set_aside.is_none() && damaged.to_string().contains("not renamed"), "{damaged}");
     assert_eq!(store.latest_index(), 10);
-    // The damaged file does not count as one of the two snapshots that the store keeps.
+    // The corrupt file does not count as one of the two snapshots that the store keeps.
     store.create(15);
     store.create(30);
     let names: Vec<_> = fs.image(DIR).unwrap().into_keys().filter(|name| name.ends_with(".snap")).collect();
@@ -162,6 +162,7 @@ fn files_with_an_older_state_version_or_another_page_size_are_readable() {
 
 #[test]
 fn format_version_0_or_an_impossible_size_counts_as_corruption() {
+    // Preamble offsets: 8 is the format version, 16 the page size, and 20 the header length.
     for (at, number) in [(8, 0), (16, 63), (16, (1 << 20) + 1), (20, 55), (20, u32::MAX)] {
         let fs = disk_with(&[10]);
         let newest = path(&file_name(10));

@@ -251,7 +251,7 @@ fn a_full_disk_fails_the_job_and_its_file_is_removed() {
     store.create(20);
 }
 
-/// A third snapshot does not fit, although the disk has room for two snapshots of the previous size.
+/// The free space is twice the size of the last snapshot, but the new snapshot is larger still.
 #[test]
 fn the_oldest_snapshot_is_removed_if_a_new_one_needs_the_space() {
     let fs = disk();

@@ -74,7 +74,6 @@ impl NodeStatus {
 }
 
 impl Kvctl {
-    /// Creates a `Kvctl` that runs `binary` for the nodes with these addresses.
     pub(crate) const fn new(binary: PathBuf, endpoints: String) -> Self {
         Self { binary, endpoints }
     }

@@ -10,7 +10,6 @@ use super::{Cluster, ClusterStatus, Lock, STATUS_TIMEOUT, STOP_GRACE_PERIOD, Sta
 use crate::command;
 use crate::process::{POLL_INTERVAL, StopOutcome};
 
-/// Launch timeout.
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of log lines to show after a failure.
 const LOG_LINES: usize = 15;
@@ -37,7 +36,7 @@ pub(crate) enum Goal {
 #[derive(Debug)]
 pub(crate) struct Failure {
     reason: String,
-    /// The nodes whose logs may explain the failure.
+    /// Indexes into `Cluster::nodes` of the nodes whose logs may explain the failure.
     positions: Vec<usize>,
 }
 
@@ -199,7 +198,6 @@ impl Goal {
     }
 }
 
-/// Explains why the node at `position` is not responding.
 fn unreachable_reason(cluster: &Cluster, status: &ClusterStatus, position: usize) -> String {
     let node = &cluster.nodes[position];
     if node.live_process().is_some_and(|process| process.is_frozen()) {

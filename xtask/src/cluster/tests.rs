@@ -90,7 +90,7 @@ fn a_port_in_use_is_reported_with_the_process_that_uses_it() {
     let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = socket.local_addr().unwrap().port();
     let mut node = Cluster::plan(Path::new("/c"), 1, port, Path::new("/bin")).nodes.remove(0);
-    // Another test can own the peer port of the plan.
+    // Use the same port for both addresses, because another test may be listening on the planned peer port.
     node.peer_address.clone_from(&node.client_address);
     let test_pid = std::process::id();
     let conflicts = node.port_conflicts();

@@ -2,7 +2,7 @@
 //!
 //! `rustdoc` loads each crate's rustdoc JSON, and `exports` finds the public paths of its items. `facts` describes each
 //! item in lines of text, using `signatures` to format types. `listing` compares these lines with the released API in
-//! `xtask/api`.
+//! `xtask/api`, which has one file (a *listing*) per crate.
 
 mod exports;
 mod facts;

@@ -107,6 +107,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let seconds = args.seconds.unwrap_or(DEFAULT_SECONDS);
     super::cluster_up::ensure_optimised(&args.location)?;
     let cluster = args.location.cluster()?;
+    // Fail early if a node is down or there is no leader.
     Counters::read(&cluster)?;
     let mut measurements = Vec::new();
     for op in OPERATIONS {
@@ -130,8 +131,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the numbers of callers and connections to measure. Each number of callers is measured
-/// with shared connections, and with one connection per caller.
+/// Returns the `(callers, connections)` pairs to measure: each concurrency level with shared connections, and with one
+/// connection per caller.
 fn loads(callers: &[u32], connections: u32) -> BTreeSet<(u32, u32)> {
     callers
         .iter()

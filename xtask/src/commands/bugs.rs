@@ -65,8 +65,8 @@ struct BugResult<'a> {
 }
 
 impl BugResult<'_> {
-    /// Whether the expected checks have detected the bug. The simulator must detect every bug. If a bug has
-    /// `explore_args` (arguments for `explore`), the state exploration must detect it too.
+    /// Whether the expected checks have detected the bug. The simulator must detect every bug. If the catalogue gives
+    /// `explore` arguments for the bug, the state exploration must detect it too.
     const fn is_detected(&self) -> bool {
         self.detection.is_some() && self.planted.bug.explore_args.is_some() == self.steps.is_some()
     }
@@ -119,6 +119,7 @@ fn recorded_seeds() -> Result<BTreeMap<String, u64>> {
     let seed = |line: &str| {
         let mut columns = line.split('|').map(str::trim).skip(1);
         let name = columns.next()?.to_owned();
+        // The column counts the seeds tried from 0, so the seed that detected the bug is one less.
         Some((name, columns.nth(1)?.parse::<u64>().ok()?.checked_sub(1)?))
     };
     Ok(table.lines().filter_map(seed).collect())
@@ -133,7 +134,7 @@ fn simulate(copy: &SeededBuild, planted: &PlantedBug, seeds: Range<u64>) -> Resu
     }))
 }
 
-/// Runs the simulator and the exploration for one bug. The simulator tries the seed `recorded_seed`, and then `0..seeds`.
+/// Runs the simulator and the exploration for one bug. The simulator tries `recorded_seed`, then `0..seeds`.
 fn detect<'a>(
     copy: &SeededBuild,
     planted: &'a PlantedBug,

@@ -255,7 +255,7 @@ impl Worker<'_> {
         outcome
     }
 
-    /// Runs a client with the deadline `deadline`, and prints its result.
+    /// Runs a client, killing it at `deadline`, and prints its result.
     fn run(&self, client: &Client, options: &[String], deadline: Instant) -> Result<Outcome> {
         let name = client.name;
         let log = self.dir.join(format!("{name}.log"));

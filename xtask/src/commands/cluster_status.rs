@@ -6,7 +6,6 @@ use anyhow::Result;
 
 use crate::cluster::{Location, STATUS_TIMEOUT, render};
 
-/// Exit status when there is no leader.
 const EXIT_NO_LEADER: u8 = 3;
 
 #[derive(Debug, clap::Args)]

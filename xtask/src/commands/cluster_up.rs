@@ -89,7 +89,6 @@ fn is_quick(cluster: &Cluster) -> bool {
     cluster.bin_dir.ends_with(QUICK_PROFILE)
 }
 
-/// Loads the existing cluster, or plans a new one from the arguments.
 fn load_or_plan(args: &Args, lock: &Lock) -> Result<Cluster> {
     let nodes = args.nodes.unwrap_or(DEFAULT_NODES);
     let base_port = args.base_port.unwrap_or(DEFAULT_BASE_PORT);
@@ -117,7 +116,6 @@ fn load_or_plan(args: &Args, lock: &Lock) -> Result<Cluster> {
     Ok(requested)
 }
 
-/// The cluster's status, if it already serves clients.
 fn status_if_serving(cluster: &Cluster) -> Option<ClusterStatus> {
     let running = cluster.nodes.iter().all(|node| node.is_running());
     if !cluster.served || !running {

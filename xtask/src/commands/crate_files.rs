@@ -13,7 +13,6 @@ use anyhow::{Context, Result, ensure};
 use crate::scratch::{KillOnDrop, TemporaryDirectory, free_addresses};
 use crate::{command, workspace};
 
-/// The crates that contain a binary.
 const BINARY_CRATES: [&str; 2] = ["kv-service", "kv-client"];
 /// The version shared by all workspace crates.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -49,7 +48,8 @@ impl InstallDir {
         Ok(new)
     }
 
-    /// Creates a cargo command. Flags are uniform to share builds, and `RUSTFLAGS` is cleared to match a user's build.
+    /// Creates a cargo command. All commands use the same flags, so that they share build artifacts. `RUSTFLAGS` is
+    /// cleared to match a user's build.
     fn cargo<'a>(&self, arguments: impl IntoIterator<Item = &'a str>) -> Command {
         let mut cargo = workspace::cargo(arguments);
         cargo.env("CARGO_TARGET_DIR", self.0.join("target")).env("RUSTFLAGS", "");

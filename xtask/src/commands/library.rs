@@ -21,7 +21,7 @@ use crate::{command, workspace};
 
 const MAX_LINES: usize = 50;
 const MAX_CRATES: usize = 60;
-/// The number of payments. The leader is killed after a tenth of them.
+/// Number of payments sent to the guide's example, a replicated bank. The leader is killed after a tenth of them.
 const PAYMENTS: u64 = 900;
 /// Timeout for each response from the example program.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -162,7 +162,6 @@ fn test_failover(bank: &Crate) -> Result<()> {
     replicas[1].expect("show", &format!("Ok(Bank({{\"ann\": {PAYMENTS}, \"bob\": 7}}))"))
 }
 
-/// Returns `program` with the guide's production snippets inserted.
 fn with_production_snippets(program: &str, guide: &str) -> Result<String> {
     let mut program = program.to_owned();
     for (label, anchor) in

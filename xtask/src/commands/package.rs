@@ -24,12 +24,11 @@ pub(crate) fn run() -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Whether dpkg is usable on this machine.
 pub(crate) fn has_dpkg() -> bool {
     Command::new("dpkg-query").args(["--show", "libc6"]).output().is_ok_and(|output| output.status.success())
 }
 
-/// Builds a package from the kvd and kvctl in the directory `bin_dir`, and returns its path.
+/// Builds a package from the kvd and kvctl in `bin_dir`, and returns its path.
 pub(crate) fn build_for_release(bin_dir: &Path) -> Result<PathBuf> {
     let directory = workspace::target()?.join("release/package");
     notices::write(&stage_files(bin_dir, &directory)?.join("usr"))?;

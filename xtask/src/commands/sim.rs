@@ -10,7 +10,7 @@ use crate::seeded_bugs::copy::SeededBuild;
 use crate::{build, command, help};
 
 /// Simulator seeds for `cargo xtask test --slow`: fewer than `cargo xtask sim` runs, but enough to hit every coverage
-/// mark several times.
+/// mark (a rare situation that the simulator counts) several times.
 const TESTED_SEEDS: &str = "0..300";
 
 /// The simulator seeds to run with raft-log and raft-snapshot instead of simulated storage. They take about
@@ -27,8 +27,7 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// Arguments that run the default seeds, all of which must pass. Together, the seeds must reach every
-    /// coverage mark (a rare situation that the simulator counts).
+    /// Arguments that run the default seeds and require that every coverage mark is hit.
     fn default_run() -> Self {
         Self { arguments: ["--report", "--require-marks"].map(OsString::from).to_vec() }
     }

@@ -103,6 +103,7 @@ fn test_workspace(args: &Args) -> Result<ExitCode> {
     let built = Instant::now();
 
     let scratch = TemporaryDirectory::new("test", "")?;
+    // Cargo invokes `test-programs.sh` for each test binary. The script appends it to this file instead of running it.
     let binary_list = scratch.join("programs");
     fs::write(&binary_list, "").with_context(|| format!("cannot write {}", binary_list.display()))?;
     cargo.args(&args.arguments).env("TEST_PROGRAMS", &binary_list);

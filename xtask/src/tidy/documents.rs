@@ -126,7 +126,6 @@ fn section(text: &str, package: &str) -> String {
     section
 }
 
-/// Returns the level of a heading. Returns `None` for any other line.
 fn heading_level(line: &str) -> Option<usize> {
     let depth = line.bytes().take_while(|byte| *byte == b'#').count();
     (depth > 0 && line[depth..].starts_with(' ')).then_some(depth)

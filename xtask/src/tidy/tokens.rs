@@ -42,7 +42,6 @@ pub(crate) struct NonTestCode {
     pub(crate) test_modules: Vec<String>,
 }
 
-/// Removes test-only items.
 pub(crate) fn strip_test_items(stream: TokenStream) -> NonTestCode {
     let mut kept = NonTestCode::default();
     let mut rest = stream.into_iter().peekable();

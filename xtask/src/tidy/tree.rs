@@ -81,7 +81,6 @@ impl Tree {
         self.files.iter().find(|file| file.path == path)
     }
 
-    /// Whether a file or directory exists at `path`.
     pub(crate) fn path_exists(&self, path: &str) -> bool {
         self.root.join(path).exists()
     }

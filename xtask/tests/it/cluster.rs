@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use crate::xtask::{Outcome, xtask};
 
-/// A cluster directory with its programs. Dropping it stops the cluster and removes the directory.
+/// A cluster directory with fake binaries. Dropping it stops the cluster and removes the directory.
 struct TestCluster {
     directory: TempDir,
     base_port: u16,
@@ -66,7 +66,7 @@ impl Drop for TestCluster {
     }
 }
 
-/// Whether a process runs. A zombie process does not count: its command line is empty.
+/// A zombie process does not count, because its command line is empty.
 fn is_running(pid: u64) -> bool {
     fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|cmdline| !cmdline.is_empty())
 }

@@ -15,7 +15,6 @@ pub(crate) fn xtask<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Outcome
     run_command(Command::new(env!("CARGO_BIN_EXE_xtask")).args(arguments))
 }
 
-/// Runs a command and waits until it ends.
 pub(crate) fn run_command(command: &mut Command) -> Outcome {
     let Output { status, stdout, stderr } = command.output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();

@@ -155,7 +155,6 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Percent-encodes a key for a query string.
 pub(crate) fn encode_key(key: &[u8]) -> String {
     percent_encode(key, NON_ALPHANUMERIC).to_string()
 }

@@ -38,9 +38,7 @@ impl StatusResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reachability {
     Direct,
-    /// The request to this address timed out.
     TimedOut,
-    /// The member cannot be reached at this address.
     Unreachable,
 }
 

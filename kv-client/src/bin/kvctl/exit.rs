@@ -77,6 +77,7 @@ pub(crate) struct NoSuchMember {
 )]
 pub(crate) struct CatchUpTimeout {
     pub(crate) within: Duration,
+    /// A description of the member's replication progress.
     pub(crate) stands: String,
 }
 

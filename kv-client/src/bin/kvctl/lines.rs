@@ -13,7 +13,6 @@ pub(crate) struct Lines<R> {
     text: Vec<u8>,
     start: usize,
     at_eof: bool,
-    /// The number of bytes that were read from the input.
     pub(crate) bytes_read: u64,
 }
 

@@ -17,7 +17,6 @@ pub(crate) struct AtomicFile {
 }
 
 impl AtomicFile {
-    /// Creates the temporary file.
     pub(crate) fn create(path: &Path) -> io::Result<Self> {
         // Only a regular file is accepted, because the rename in `finish` would replace a pipe, a device or a
         // symlink instead of writing to it.

@@ -50,7 +50,8 @@ impl Server<'_> {
         Ok(sender)
     }
 
-    /// Waits for the next bytes of a page. `--timeout` applies to a hung node, but not to one that is still working.
+    /// Waits for the next bytes of a page. Gives up after `--timeout` if the node is hung, but waits longer while it
+    /// responds to probes.
     async fn wait<T>(&self, bytes: impl Future<Output = T>) -> Result<T> {
         let idle_timeout = self.global.timeout;
         let deadline = Instant::now().checked_add(STALL_TIMEOUT.max(idle_timeout));
@@ -127,7 +128,6 @@ pub(crate) async fn json<T: DeserializeOwned>(global: &Global, endpoint: &str, p
     serde_json::from_slice(&read_body(response).await.ok()?).ok()
 }
 
-/// Returns the whole body of a response.
 pub(crate) async fn read_body(mut response: Download<'_>) -> Result<Vec<u8>> {
     let mut body = Vec::new();
     while let Some(part) = next_chunk(&mut response).await? {

@@ -2,14 +2,12 @@
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// Creates a progress bar for `total` bytes. If `total` is `None`, the bar shows only the number of
-/// bytes.
+/// Creates a progress bar for `total` bytes, or a spinner if the total is unknown.
 pub(crate) fn bytes(total: Option<u64>) -> ProgressBar {
     bar(total, "{bytes}", "{total_bytes}")
 }
 
-/// Creates a progress bar for `total` keys. If `total` is `None`, the bar shows only the number of
-/// keys.
+/// Creates a progress bar for `total` keys, or a spinner if the total is unknown.
 pub(crate) fn keys(total: Option<u64>) -> ProgressBar {
     bar(total, "{human_pos} keys", "{human_len}")
 }

@@ -54,7 +54,6 @@ pub(crate) fn shell(global: Global, args: ShellArgs) -> Result<u8> {
 }
 
 impl Shell {
-    /// Runs the commands that the user enters.
     fn run_interactive(&self, runtime: &Runtime) -> Result<u8> {
         self.exit_when_terminated(runtime)?;
         let mut editor = Editor::new(self, runtime.handle())?;

@@ -13,7 +13,6 @@ pub(super) struct Countdown {
     pub(super) ttl: Duration,
     /// The start of the countdown. It uses tokio's clock, which tests can pause.
     started_at: Instant,
-    /// The value of [`suspended`] at the start.
     suspended_at_start: Duration,
 }
 

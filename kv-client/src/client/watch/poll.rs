@@ -1,7 +1,7 @@
 //! Long-polls the nodes for watch events.
 //!
 //! Each watch has its own request in flight, so a slow watch does not delay other watches. A node
-//! answers the request as soon as a watched key changes. After a lost connection, the watch sends
+//! responds as soon as a watched key changes. After a lost connection, the watch sends
 //! the same request to another node.
 //!
 //! Watches do not share connections with other requests, because a node accepts only a limited
@@ -38,9 +38,8 @@ const CONNECT_WAIT: Duration = Duration::from_secs(1);
 /// The longest pause before a watch retries, after it has tried every node without success.
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The maximum number of requests on one [`ConnectionPool`] (the connections that a group of watches shares). Each
-/// watch has one request in flight. A connection allows 1024 requests, so this limit leaves capacity to request
-/// the list of members.
+/// The maximum number of requests in flight on one [`ConnectionPool`], at one per watch. A connection allows 1024,
+/// which leaves headroom for member list requests.
 const MAX_POOL_REQUESTS: usize = 1000;
 
 /// The connections of all watches.
@@ -99,6 +98,7 @@ pub(crate) struct Watcher {
     in_flight: Option<PollFuture>,
 }
 
+/// The updated `next_endpoint`, and the result of the request.
 type PollOutput = (usize, Result<Response<(Answer, Bytes)>, Error>);
 type PollFuture = Pin<Box<dyn Future<Output = PollOutput> + Send>>;
 
@@ -159,7 +159,7 @@ async fn long_poll(
         return (next_endpoint, Err(Error::NotApplied(Cause::Invalid(error))));
     }
     let body = Body::Watch(query);
-    // `permanent_failures` counts the nodes in a row that have failed with a permanent problem.
+    // `permanent_failures` counts consecutive failures only.
     let (mut permanent_failures, mut has_logged_in, first_endpoint) = (0, false, next_endpoint);
     let mut connect_wait = CONNECT_WAIT;
     loop {
@@ -189,7 +189,7 @@ async fn long_poll(
             if let Some(parent_cluster) = parent_cluster.upgrade() {
                 client.cluster.add_nodes_of(&parent_cluster);
             }
-            // The pause is random, so that many watches do not send requests at the same time.
+            // Add jitter, so that many watches do not retry at the same time.
             sleep(crate::jitter::within(MAX_RETRY_DELAY / 2..=MAX_RETRY_DELAY)).await;
         }
     }

@@ -94,6 +94,7 @@ impl Timeline {
 fn phase_of(value: &[u8], version: u64) -> Phase {
     match Metadata::of(value) {
         Some(metadata) if metadata.is_terminating() => Phase::Terminating,
+        // Version 1 is the creation, so it is active even if it is encrypted.
         None if version > 1 => Phase::Encrypted,
         _ => Phase::Active,
     }

@@ -63,7 +63,7 @@ async fn read(client: &mut Client, key: &[u8], other: &[u8]) {
     client.call(Transaction::of(Operation::Read(query)), is_serializable).await;
 }
 
-/// Returns a query that also counts the keys, as every range of etcd does.
+/// Returns a query that also counts the keys, as every etcd range request does.
 fn counted_range(start: &str, end: &str) -> RangeQuery {
     RangeQuery { total: true, ..range(start, end) }
 }

@@ -15,7 +15,7 @@ use crate::clients::{GUARDED_KEY, LOCK, SHORT_TIMEOUT};
 use crate::record::{LockHold, Record};
 use crate::testkit::etcd_client::choose;
 
-/// The time limits of the calls that wait for the lock. The short ones leave abandoned calls at the nodes.
+/// The short timeouts leave abandoned lock requests on the nodes.
 const LOCK_TIMEOUTS: [Duration; 3] = [SHORT_TIMEOUT, Duration::from_secs(2), Duration::from_secs(10)];
 
 /// Takes the lock repeatedly until the run is stopped.

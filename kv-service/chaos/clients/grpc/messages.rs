@@ -1,5 +1,5 @@
-//! Converts between the messages of etcd and the types of the native client, which the judge uses. This
-//! module shares no code with the conversion in the node, so that it does not repeat a bug of the node.
+//! Converts between etcd messages and the native client's types, which the checker (`judge`) uses. It shares no code
+//! with the server's conversion, so that it cannot repeat a server bug.
 
 use bytes::Bytes;
 use kv_client::command::{

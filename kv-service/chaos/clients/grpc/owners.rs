@@ -12,13 +12,11 @@ use crate::clients::Shared;
 use crate::record::{Lease, Protocol, Record};
 use crate::testkit::etcd_client::{Endpoint, Failure, Stream, calls::RENEW_EVERY, choose};
 
-/// A paused node can still perform an abandoned renewal, which extends the lease by this time. So this time
-/// is less than the judge's slack for late leases.
+/// Must be less than the slack that `judge` allows for late expiry: a paused node can still apply an abandoned renewal,
+/// which extends the lease by one TTL.
 const TTL: Duration = Duration::from_secs(2);
 const MAX_LEASES: u64 = 3;
-/// The longest time for which an owner renews its leases, in milliseconds.
 const MAX_KEEP_ALIVE_MS: u64 = 6000;
-/// The pause after a failed attempt to create a lease.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Creates and renews leases until the run is stopped.

@@ -20,7 +20,7 @@ use crate::testkit::etcd_client::{Endpoint, Failure, choose};
 /// The prefix that each watcher watches. The keys of the lock rarely change, so their watcher mostly resumes
 /// after a progress report.
 pub(super) const PREFIXES: [&str; 3] = ["", "r", "lock/"];
-/// The longest time after which a watcher leaves a node that still answers, in milliseconds.
+/// The maximum time before a watcher moves on from a healthy node.
 const MAX_STAY_MS: u64 = 10_000;
 
 struct Watcher {
@@ -107,8 +107,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// Handles a cancellation. The watcher never asks for one, so only a compaction after `next_revision` is a valid
-    /// reason.
+    /// The watcher never cancels a watch itself, so the only valid reason is a compaction past `next_revision`.
     fn handle_cancellation(&mut self, response: &WatchResponse) -> Result<(), String> {
         let first = response.compact_revision.cast_unsigned();
         if first <= self.next_revision {

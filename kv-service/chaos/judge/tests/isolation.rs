@@ -1,4 +1,4 @@
-//! Tests the rules for a phase of noise.
+//! Tests the checks on a phase in which one client misbehaves (sends *noise*).
 
 use crate::judge::judge_noise;
 use crate::phase::{MIB, Memory, Phase};

@@ -3,7 +3,7 @@ use crate::record::Lease;
 
 const ID: u64 = 7;
 
-/// Returns a correct run. A lease with a time to live of 2 s has two keys, and ends at revision 4.
+/// Returns a correct run. A lease with a TTL of 2 s has two keys, and ends at revision 4.
 /// Then 40 more writes follow.
 fn correct() -> Run {
     let mut run = Run::new();

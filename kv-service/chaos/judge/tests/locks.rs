@@ -27,7 +27,6 @@ fn write<'a>(key: &'a [u8], token: u64, value: &'a [u8]) -> Transaction<'a> {
     put.when(Comparison::equal(key, Target::CreateRevision(token))).or_else(Operation::get(b"guarded"))
 }
 
-/// Falsifies the run so that the write with the stale fencing token succeeds.
 fn accept_stale_token(run: &mut Run) {
     if let Outcome::Answered { result, .. } = &mut run.record.calls[2].outcome {
         *result =

@@ -30,7 +30,7 @@ impl Run {
         writes.for_each(|write| write.outcome = outcome);
     }
 
-    /// Changes the answers to the probes that begin during `time`.
+    /// Changes the responses to the probes that begin during `time`.
     fn set_responses(&mut self, page: HealthEndpoint, time: Range<u64>, status: Option<u16>, text: &str) {
         let time = millis(time.start)..millis(time.end);
         for probe in &mut self.record.probes {
@@ -50,7 +50,7 @@ impl Run {
     }
 }
 
-/// The node n1 writes quickly until second 10, stalls until 25, and then writes slowly. Seconds 40 to 60 are calm.
+/// The node n1 writes quickly until second 10, stalls until 25, and then writes slowly. Seconds 40 to 60 are calm (free of faults).
 fn correct() -> Run {
     let mut run = Run::new();
     run.writes(0..10_000, 100, COMPLETED);
@@ -179,9 +179,9 @@ fn probes_consistent_with_the_writes_are_accepted() {
 #[test]
 fn the_counts_show_what_was_compared() {
     let counts = ProbeCounts::from_record(&correct().record);
-    // Two pages have a probe each half second, from second 18 to 23.
+    // `/readyz` and `/health` are probed every half second, from second 18 to 23.
     assert_eq!(counts.rightly_red, 2 * 10);
-    // Three pages are steady for 8 s and calm for 18 s. `/livez` also passes during the 15 s of the stall.
+    // All three endpoints are steady for 8 s and calm for 18 s. `/livez` also passes during the 15 s of the stall.
     assert_eq!(counts.rightly_green, 3 * 2 * (8 + 18) + 2 * 15);
     assert_eq!(counts.violations(), [""; 0]);
     assert_eq!(ProbeCounts::from_record(&Run::new().record).violations().len(), 2);

@@ -121,7 +121,7 @@ impl Catalog {
         leaf_chains
     }
 
-    /// Like [`ends`](Self::ends), but merges any chain that is a prefix of a longer chain into that chain.
+    /// Like `leaf_chains`, but merges any chain that is a prefix of a longer chain into that chain.
     pub(super) fn merged(&self, target: &dyn Target) -> io::Result<Vec<Chain>> {
         let mut merged: Vec<Chain> = Vec::new();
         'ends: for leaf in self.leaf_chains().into_iter().rev() {

@@ -1,11 +1,10 @@
 //! Reads and writes `.entries` objects, each of which holds a batch of consecutive log entries in a continuous backup.
 //!
 //! ```text
-//! object  "kvd log" | format u8 | dates | records of the journal | state hash after them [16] | XXH3-128 of all bytes before [16]
-//! dates   format 1: nothing
-//!         format 2: earliest u64 | latest u64 | time of the mark u64, or 0 | its cluster time u64
+//! object  "kvd log" | format u8 | bounds | journal records | resulting state hash [16] | XXH3-128 of the rest [16]
+//! bounds  earliest u64 | latest u64 | time of the mark u64, or 0 | its cluster time u64
 //! ```
-//! The numbers are little-endian, and the times are milliseconds.
+//! Only format 2 has bounds. The numbers are little-endian, and the times are milliseconds.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};

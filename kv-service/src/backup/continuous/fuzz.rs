@@ -30,6 +30,7 @@ impl fuzz::Target {
 }
 
 fn check(input: &[u8]) -> bool {
+    // Bit 0 of `form` selects raw records, bits 1-2 the cluster version, and bit 3 the object format.
     let &[form, goal, ref rest @ ..] = input else { return false };
     let records = if form % 2 == 0 { encode_records(&parts(rest)) } else { rest.to_vec() };
     let (mut store, mut full) = (empty_store(u32::from(form / 2 % 4) + 1), Vec::new());

@@ -48,7 +48,7 @@ struct State {
     /// The last restorable log index, as of the check that began at `checked_at`.
     restorable_index: u64,
     checked_at: Instant,
-    /// Applied indexes above `stored`, each with the time it was first observed.
+    /// Applied indexes above `restorable_index`, each with the time it was first observed.
     pending: VecDeque<(u64, Instant)>,
     /// Lag from before this process started: its duration, when it was loaded, and the log index that clears it.
     inherited_lag: Option<(Duration, Instant, u64)>,

@@ -136,7 +136,7 @@ fn inherit_lag(shared: &Shared, stored: HistoryPoint) {
     }
 }
 
-/// On becoming leader, checks for a [`earlier_cluster_warning`], and rechecks periodically until it is gone.
+/// On becoming leader, checks for an earlier cluster's backup, and rechecks periodically until it is gone.
 pub(super) async fn watch_earlier_cluster(shared: &Arc<Shared>) {
     while shared.wait(Duration::MAX, || shared.leadership().is_some()).await {
         let Some(leadership) = shared.leadership() else { continue };
@@ -224,6 +224,7 @@ async fn track_lag(
     loop {
         health.record_applied(applied());
         let lag = health.report().lag;
+        // The file exists while the lag exceeds two thirds of the reporting threshold.
         if (lag > MAX_LAG_TIME / 3 * 2) != is_recorded {
             is_recorded = !is_recorded;
             let since_ms = now_ms().saturating_sub(lag.as_millis() as u64);

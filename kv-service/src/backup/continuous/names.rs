@@ -18,7 +18,7 @@ use std::time::Duration;
 use crate::config::time::Time;
 use crate::store::journal::HistoryPoint;
 
-/// The upload interval. A full journal segment is uploaded sooner.
+/// A full journal segment is uploaded without waiting for this interval.
 pub(super) const UPLOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The empty object that flags a diverged directory, so that retention keeps it.

@@ -72,7 +72,7 @@ pub(super) trait Observer {
     /// Called before an object's entries after `applied` are replayed.
     fn on_object(&mut self, _object: &Object, _entries: &Entries, _applied: HistoryPoint) {}
 
-    /// Whether [`revision`](Self::revision) is called, which makes the replay slower.
+    /// Whether `on_revision` is called, which makes the replay slower.
     fn wants_revisions(&self) -> bool {
         false
     }

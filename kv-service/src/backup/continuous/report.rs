@@ -45,7 +45,7 @@ pub struct Findings {
     pub(crate) is_inconclusive: bool,
 }
 
-/// What can be restored from the chains of a cluster.
+/// What can be restored from a chain.
 #[derive(Debug, Default)]
 pub(super) struct Coverage {
     /// The first and the last restore point of each range, in ascending order.
@@ -81,6 +81,7 @@ impl Coverage {
         let mut coverage = Self::default();
         let mut until = chain.end().index;
         let mut has_later_full = false;
+        // Walk back from the newest full backup. Each should replay up to `until`, where the next one takes over.
         for full in chain.full_backups().rev() {
             // A gap right after a fork is expected: retention keeps the shared objects but deletes later ones.
             let contiguous_end = chain.last_contiguous_index(full.end.index);

@@ -50,6 +50,7 @@ pub(super) fn apply(
         let end = other.end();
         let is_earlier = end.index <= our_chain.start().index && end.time_ms <= our_chain.start().time_ms;
         let base_for_other = if is_earlier { newest_base } else { our_base };
+        // A chain that ended before this base has expired entirely.
         if base_for_other.is_some_and(|base| end.time_ms < base.end.time_ms) {
             continue;
         }

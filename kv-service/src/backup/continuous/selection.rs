@@ -11,7 +11,7 @@
 //!                       └─ B ━━━━━━━━━━━┫      and a restore of the latest state uses B.
 //!
 //! drill     A ━━━━━━━━━━┯━━━━━━┫               A has run beside B. Either can be production,
-//!                       └─ B ━━━━━━━━━━━┫      so the restore asks, even for 11:00.
+//!                       └─ B ━━━━━━━━━━━┫      so the operator must choose, even for 11:00.
 //! ```
 
 use std::collections::BTreeSet;
@@ -197,7 +197,6 @@ impl ActivePeriod {
         })
     }
 
-    /// Whether this cluster was still writing after `other` started.
     const fn wrote_after_start_of(self, other: Self) -> bool {
         self.last_ms > other.first_ms + TOLERANCE_MS / 4
     }

@@ -82,7 +82,7 @@ pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Shared {
-    /// Waits until `max_wait` has passed, or `condition` holds. Returns `false` if the node stops.
+    /// Waits up to `max_wait` for `condition` to hold. Returns `false` if the node is shutting down.
     pub(super) async fn wait(&self, max_wait: Duration, condition: impl Fn() -> bool) -> bool {
         let start = Instant::now();
         let mut stopping = self.is_stopping.subscribe();

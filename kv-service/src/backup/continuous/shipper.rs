@@ -137,6 +137,7 @@ impl Shipper<'_> {
         self.flush_at = Instant::now() + UPLOAD_INTERVAL;
         if self.position.is_none() {
             let catalog = self.list().await?;
+            // A linearizable read ensures that the journal has every entry that was committed before the listing.
             if self.shared.read(Consistency::Linearizable, |_| ()).await.is_none() {
                 return Ok(());
             }
@@ -146,8 +147,7 @@ impl Shipper<'_> {
         self.ship_all(mark.ok().flatten()).await
     }
 
-    /// The final upload. It never starts a new chain, because the node can no longer confirm that its journal is
-    /// current.
+    /// Never starts a new chain, because the node can no longer confirm that its journal is current.
     async fn final_upload(&mut self) -> io::Result<()> {
         if self.position.is_none() {
             let catalog = self.list().await?;
@@ -286,7 +286,7 @@ fn start_chain(
     }
 }
 
-/// Removes what [`start_chain`] has stored, when the old chain continues instead.
+/// Deletes what `start_chain` uploaded, when the old chain continues instead.
 fn discard_chain(writer: Writer<'_>, position: &Position) -> io::Result<()> {
     if position.path.is_empty() {
         return Ok(());

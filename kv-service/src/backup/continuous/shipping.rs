@@ -122,7 +122,7 @@ impl Position {
         }
     }
 
-    /// Stores all entries through `index`, and then the mark.
+    /// Uploads all entries through `index`, and then the mark (idle heartbeat). Returns the number of bytes uploaded.
     pub(super) fn ship(&mut self, writer: Writer<'_>, index: u64, mut mark: Option<Mark>) -> io::Result<u64> {
         // Check that the last upload still exists, to detect a target that has been wiped.
         if let Some(last) = &self.last_object

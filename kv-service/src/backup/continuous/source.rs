@@ -137,7 +137,6 @@ impl ContinuousBackup {
         Self { clock, ..self }
     }
 
-    /// Waits for `delay`, then lists the target again.
     pub(super) fn relist_after(&self, delay: Duration) -> Result<Self, BackupError> {
         self.target.sleep(delay);
         let target = Arc::clone(&self.target);

@@ -42,7 +42,7 @@ pub(crate) trait Target: Send + Sync {
     /// Reads the clock of the target, in milliseconds since 1970.
     fn now_ms(&self) -> io::Result<Option<u64>>;
 
-    /// Waits for more objects.
+    /// Sleeps while the caller waits for new objects. Tests can override this.
     fn sleep(&self, time: Duration) {
         std::thread::sleep(time);
     }

@@ -1,4 +1,4 @@
-//! Tests the formats and the restore without a node. The simulation of whole nodes runs the loops.
+//! Tests backup formats and restores without a running node. The whole-node simulation covers the background tasks.
 
 mod false_alarms;
 mod histories;
@@ -59,7 +59,7 @@ impl Fixture {
         self.chains()[0].entry_objects().cloned().collect()
     }
 
-    /// Restores from a directory below the target, an hour from now.
+    /// Restores from a subdirectory of the target, with the clock set an hour ahead.
     fn restore_from(&self, subdirectory: &str, moment: &MomentArgs) -> Result<Backup, BackupError> {
         let opened =
             ContinuousBackup::open(&self.directory.path().join(subdirectory))?.expect("it has objects");
@@ -119,7 +119,7 @@ impl Fixture {
     }
 }
 
-/// Returns the next entries of a store, with a cluster time in microseconds.
+/// Builds the store's next log block.
 fn block(store: &Store, commands: &[Command<'_>], cluster_time_micros: u64, wall_ms: Option<u64>) -> Block {
     let mut builder = BlockBuilder::new();
     for command in commands {
@@ -135,7 +135,7 @@ fn empty_store(cluster_version: u32) -> Store {
     crate::store::fuzz::empty_store(cluster_version)
 }
 
-/// The store of a node with its journal.
+/// A store and its journal, standing in for a node.
 struct Node {
     store: Store,
     journal: Journal,
@@ -164,7 +164,7 @@ impl Node {
         node
     }
 
-    /// The cluster time is the revision.
+    /// Uses the resulting revision as the cluster time, so that tests can give retention cutoffs as revisions.
     fn next_block(&self, commands: &[Command<'_>]) -> Block {
         let wall_ms = (self.store.cluster_version() >= VERSION_5).then(system_ms);
         block(&self.store, commands, self.store.stats().revision + commands.len() as u64, wall_ms)
@@ -203,7 +203,7 @@ impl Node {
         let mark = has_mark
             .then(|| entries::Mark { at: HistoryPoint::from_store(&self.store, system_ms()), cluster_ms: 0 });
         position.ship(writer, self.journal.last_index(), mark)?;
-        // Each step has its own time.
+        // Give each step a distinct timestamp.
         sleep(Duration::from_millis(2));
         Ok(())
     }
@@ -456,7 +456,7 @@ fn a_mistyped_bucket_does_not_become_a_directory() {
 
 #[test]
 fn a_hung_upload_releases_its_store_copy() {
-    /// Replaces all values of the store and takes an object only after its copy of the store has ended.
+    /// On upload, overwrites all of the node's values, then blocks until the backup has released its copy of the store.
     struct StalledTarget<'a>(&'a dyn Target, Mutex<&'a mut Node>, &'a Activity);
 
     impl Target for StalledTarget<'_> {

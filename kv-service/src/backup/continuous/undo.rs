@@ -38,7 +38,6 @@ struct KeyHistory {
     deleted_at: Option<u64>,
     /// The value and lease of the last write before that deletion.
     last_write: Option<(Bytes, u64)>,
-    /// Whether a client has written the key after a deletion.
     was_recreated: bool,
 }
 

@@ -76,6 +76,7 @@ impl Layout {
     }
 
     pub(super) fn write(&self, fill: Fill<'_>, out: &mut dyn Write) -> io::Result<()> {
+        // Write meta pages 0 and 1. Each uses its page id as its transaction id.
         for id in 0..=INITIAL_TXID {
             let mut page = header(id, META, 0, 1);
             page.extend([MAGIC, VERSION, PAGE_BYTES as u32, 0].map(u32::to_le_bytes).as_flattened());

@@ -192,7 +192,7 @@ impl EtcdDirectory {
         self.length
     }
 
-    /// Appends the remedies to `reason`, the reason why the database may lack writes.
+    /// Appends the possible remedies to an explanation of why the database may lack writes.
     pub(crate) fn with_remedies(&self, reason: &str) -> String {
         // etcd 3.4 persists the database's applied index only along with a write.
         let restart_steps = "once more without clients, then stop it with SIGTERM (on etcd 3.4, write one key before stopping)";
@@ -211,6 +211,7 @@ impl EtcdDirectory {
         )
     }
 
+    /// Explains how to pick the member with the newest log. Returns `None` for a single-member cluster.
     pub(in crate::backup) fn newest_member_advice(&self) -> Option<String> {
         (self.members.len() != 1).then(|| {
             format!(

@@ -13,6 +13,7 @@ use super::directory::Member;
 use super::v2_store::V2Store;
 use super::wal::{Log, MemberChange};
 
+// Values of etcd's `ConfChangeType`.
 const REMOVE: i32 = 1;
 const UPDATE: i32 = 2;
 
@@ -71,7 +72,7 @@ impl Membership {
     /// reject an addition that appears in the WAL.
     ///
     /// etcd 3.4 applies membership changes without advancing the database's applied index, so promotions and URLs are
-    /// taken from the whole WAL. The takeover verifies them once it knows which entries to keep.
+    /// taken from the whole WAL. An in-place migration verifies them once it knows which entries to keep.
     pub(super) fn correct(&self, members: &mut Vec<Member>, log: &Log) {
         let applied = self.as_of(log, log.applied);
         members.retain(|member| !applied.removed.contains(&member.id));
@@ -91,7 +92,7 @@ impl Membership {
         }
     }
 
-    /// Whether these are all the members, and all of them vote.
+    /// Whether the membership is exactly `voters`, with no learners.
     pub(super) fn has_only_voters(&self, voters: &[Member]) -> bool {
         let votes = |voter: &Member| self.members.get(&voter.id).is_some_and(|member| !member.is_learner);
         self.members.len() == voters.len() && voters.iter().all(votes)

@@ -226,6 +226,7 @@ fn decode(revision_key: &[u8], value: &[u8], add: AddRecord<'_>) -> Result<(), R
     let [create_revision, mod_revision, version, lease] =
         [pair.create_revision, pair.mod_revision, pair.version, pair.lease].map(i64::cast_unsigned);
     let meta = KeyMeta { create_revision, mod_revision, version, lease };
+    // A revision key is 17 bytes long, plus a trailing `t` for a tombstone.
     match revision_key.get(17..) {
         Some(b"t") => add(Record::Delete { revision, key: &pair.key }),
         Some(b"") if mod_revision == revision => {

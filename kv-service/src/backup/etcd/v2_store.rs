@@ -192,6 +192,7 @@ impl Nodes {
         let is_first_delete = self.dequeued.insert(path.clone());
         if self.by_path.remove(&path).is_none() && is_first_delete {
             let directory = &path[..path.len() - NUMBER_DIGITS];
+            // Posted keys are stored as `#INDEX`, and `$` follows `#` in ASCII.
             self.by_path.extract_if(format!("{directory}#")..format!("{directory}$"), |_, _| true).next();
         }
     }
@@ -206,6 +207,7 @@ impl Nodes {
 
     fn remove_tree(&mut self, path: &str) {
         self.by_path.remove(path);
+        // `0` follows `/` in ASCII, so this range covers all descendants.
         self.by_path.extract_if(format!("{path}/")..format!("{path}0"), |_, _| true).for_each(drop);
     }
 }

@@ -17,6 +17,7 @@ use prost::encoding::{DecodeContext, decode_key, skip_field};
 
 use super::v2_store::V2Request;
 
+// WAL record types.
 const IDS: i64 = 1;
 const ENTRY: i64 = 2;
 const CHECKSUM: i64 = 4;
@@ -128,7 +129,7 @@ impl Log {
         for file in dir.read_dir()? {
             paths.push(file?.path());
         }
-        // Skip directories: a takeover creates a `*.wal` directory to fence off etcd.
+        // Skip directories: an in-place migration creates a `*.wal` directory to fence off etcd.
         paths.retain(|path| path.extension().is_some_and(|extension| extension == "wal") && !path.is_dir());
         paths.sort();
         let mut log = Self { applied, ..Self::default() };

@@ -106,7 +106,6 @@ impl Buckets {
 
 const REVISION_KEY_BYTES: usize = 17;
 
-/// Encodes a revision and a sub-revision number as a key for the `key` bucket.
 fn revision_key(revision: u64, sub_revision: u64) -> [u8; REVISION_KEY_BYTES] {
     let mut bytes = [b'_'; REVISION_KEY_BYTES];
     bytes[..8].copy_from_slice(&revision.to_be_bytes());

@@ -76,7 +76,7 @@ impl Members {
             if member == name(values) {
                 listed.push(url);
             } else if member.is_empty() || others.iter().all(|(other, _)| *other != member) {
-                // Do not deduplicate empty names: every unstarted member has one.
+                // Keep every entry with an empty name, because all unstarted members are unnamed.
                 others.push((member, url));
             }
         }

@@ -7,8 +7,8 @@ use raft_core::fs::StdFs;
 use crate::node::data_dir::{DataDirectory, LOG, SNAPSHOTS};
 use crate::node::layout::{self, Contents};
 
-/// Fails if `dir` holds other data that the node would ignore, starting with an empty store. A directory that already
-/// contains a kvd log alongside etcd's files is accepted.
+/// Fails if `dir` holds data that the node cannot use, because the node would otherwise start with an empty store. A
+/// directory that already contains a kvd log alongside etcd's files is accepted.
 pub(in crate::config) fn reject_foreign_data(dir: &Path) -> Result<(), String> {
     match Contents::detect(dir).unusable_reason(dir) {
         Some(reason) if !dir.join(LOG).exists() => Err(reason),

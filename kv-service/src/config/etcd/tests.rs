@@ -7,7 +7,8 @@ use super::table::Treatment;
 use super::*;
 use crate::config::{Action, Command, CommandLine, Invocation, Settings, SnapshotCommand};
 
-/// Returns the output of `kvd config etcd` with its warnings. RemedyTexts that start with `ETCD_` are variables.
+/// Returns the output of `kvd config etcd` with its warnings. Arguments that start with `ETCD_` are passed as
+/// environment variables.
 fn config(line: &str) -> Result<String, String> {
     let (variables, flags): (Vec<_>, Vec<_>) =
         line.split(' ').filter(|word| !word.is_empty()).partition(|word| word.starts_with("ETCD_"));

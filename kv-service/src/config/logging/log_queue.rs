@@ -105,7 +105,6 @@ pub(crate) fn flush() {
     }
 }
 
-/// The number of lines dropped so far.
 pub(crate) fn dropped_lines() -> u64 {
     state().dropped
 }
@@ -170,7 +169,6 @@ fn next_line() -> Vec<u8> {
 
 struct Output<W> {
     writer: W,
-    /// Whether the last line was only partially written.
     has_partial_line: bool,
 }
 

@@ -66,6 +66,7 @@ fn advance_counters<F: Fs>(
     let members =
         recovered.members().iter().map(|member| Member { newest_version: version, ..member.clone() });
     let configuration = Configuration::new(version, members.collect())?;
+    // Without an explicit bump, the new revision is derived from the system clock.
     if bump.is_none()
         && let Some(warning) = clock_behind_warning(system_ms(), store.stats().revision / 1000)
     {

@@ -140,7 +140,7 @@ pub(super) async fn check_members(
         .map_or(Ok(()), Err)
 }
 
-/// Checks whether this node and the responding voters together could elect a leader.
+/// Returns an objection if this node and the responding voters together could elect a leader.
 fn check_majority(members: &Configuration, report: &Report, responses: &[StatusMessage]) -> Option<Alive> {
     let votes = |id: NodeId| {
         id == report.survivor.id
@@ -154,7 +154,7 @@ fn check_majority(members: &Configuration, report: &Report, responses: &[StatusM
         .then(|| Alive::Majority { voters: voters.map(|member| member.name.clone()).collect() })
 }
 
-/// Whether another voter has a usable log that is more up to date. `[Raft §5.4.1]`
+/// Returns an objection if `other` is a voter with a usable log that is more up to date. `[Raft §5.4.1]`
 fn check_newer_log(other: &StatusMessage, report: &Report) -> Option<Alive> {
     let NodeStatus { log, members, node_id, .. } = &other.report.status;
     let is_voter = members.iter().any(|member| member.node_id == *node_id && member.voter);
@@ -174,7 +174,7 @@ fn label(status: &NodeStatus) -> String {
     format!("node {} ({}) at {}", status.name, status.node_id, status.client_address)
 }
 
-/// Fetches a node's status, or `None` if nothing responds. Tries the peer port first, which needs no login, and then the
+/// Fetches a node's status, or `None` if nothing responds. Tries the peer port first, which needs no authentication, and then the
 /// client port: older releases serve the status only there, and the operator may only have client certificates.
 async fn fetch_status(
     connector: Arc<dyn Connector>,
@@ -215,7 +215,6 @@ async fn fetch_via_client_port(
     client.with_deadline(TIMEOUT).status(&address).await
 }
 
-/// Whether nothing responds at a node's address.
 fn is_no_response(problem: &Problem) -> bool {
     match problem {
         Problem::Unreachable(error) => !is_tls_handshake_error(error),

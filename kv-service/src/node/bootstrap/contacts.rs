@@ -24,11 +24,11 @@ pub(super) const GREETING_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "a node has one contact for each address of its cluster")]
 pub(crate) enum Contact {
-    /// The node has not answered yet, or its connection broke after an answer.
+    /// The node has not responded yet, or its connection broke after a response.
     Dialing,
     /// The last connection attempt failed with this error.
     Unreachable { error: String },
-    /// The node responded. `objection` is why it does not accept this node as a member, if it does not.
+    /// `objection` is set if the peer does not accept this node as a member.
     Responded { introduction: Introduction, objection: Option<Refusal> },
 }
 

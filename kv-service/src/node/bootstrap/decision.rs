@@ -57,7 +57,8 @@ pub(crate) enum Directory<'a> {
     Member {
         members: Option<&'a Configuration>,
         is_superseded: bool,
-        /// The clusters that were recovered from a learner while this cluster kept its quorum.
+        /// Clusters that were recovered from one of this cluster's learners. This cluster kept its quorum, so they do
+        /// not supersede it.
         outlived: &'a [ClusterId],
     },
 }
@@ -260,7 +261,7 @@ fn other_cluster_listed(
     None
 }
 
-/// Whether the cluster needs a newer release, or the directory belongs to another member.
+/// Returns an objection if the cluster needs a newer release, or the directory belongs to another member.
 fn check_version_and_name(rules: Rules, local: &Introduction, members: &Configuration) -> Option<Objection> {
     if members.cluster_version() > crate::CLUSTER_VERSION {
         return Some(Objection::TooOld { found: crate::CLUSTER_VERSION, needed: members.cluster_version() });
@@ -278,7 +279,8 @@ fn check_version_and_name(rules: Rules, local: &Introduction, members: &Configur
     Some(Objection::OtherMember { id: local.id, found: member.name.clone(), expected: local.name.clone() })
 }
 
-/// Returns the peer at `address` as a [`Survivor`] if its response proves that it was recovered from cluster `local`.
+/// Returns the peer at `address` as a [`Survivor`] if its response proves that it was recovered from this node's
+/// cluster.
 pub(super) fn survivor(
     local: ClusterId,
     members: &Configuration,

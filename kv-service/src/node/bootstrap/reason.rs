@@ -16,7 +16,8 @@ use crate::node::remedies::{PUT_BACK_DIRECTORY, RemedyTexts};
 pub(crate) enum Origin {
     Flags,
     Restore,
-    /// From an etcd takeover. The data directories hold the only copies of the data, so never advise emptying them.
+    /// From a takeover, the in-place migration from etcd. The data directories hold the only copies of the data, so
+    /// never advise emptying them.
     Takeover,
 }
 

@@ -31,6 +31,7 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a recovered learner is still reported after its last response.
 const REPORT_TIME: Duration = Duration::from_secs(10);
 
+/// The clusters that were recovered from a learner while this cluster kept its quorum.
 pub(super) fn outlived_clusters(files: &SideFiles) -> Vec<ClusterId> {
     files.load(SmallFile::Outlived).unwrap_or_default()
 }

@@ -62,7 +62,7 @@ impl Forwarder {
         timeout.max(self.election_timeout.min(WAN_CALL_TIME))
     }
 
-    /// Sends a request to the leader, and waits for the answer until `deadline`.
+    /// Sends a request to the leader, and waits for the response until `deadline`.
     pub(crate) async fn forward(&self, request: Message, repeat: Repeat, deadline: Instant) -> Forwarded {
         let (mut observed, mut backoff) = (self.observed.clone(), INITIAL_BACKOFF);
         // Exit if the node has stopped. Its last observation may still name a leader, and this loop would then spin.

@@ -52,7 +52,7 @@ pub(crate) trait Handler: Send + Sync + 'static {
     fn call(self: &Arc<Self>, origin: Origin, request: Message, responder: Responder) -> Submitted;
 }
 
-/// Answers one request.
+/// Sends the response to one request.
 pub(crate) struct Responder {
     id: u64,
     /// The queue needs no limit, because the caller limits its requests in flight.
@@ -60,7 +60,7 @@ pub(crate) struct Responder {
 }
 
 impl Responder {
-    /// Sends the answer. The caller ignores all answers after the first one.
+    /// The caller ignores every response after the first.
     pub(crate) fn send(&self, verdict: Verdict, message: Message) {
         // The send fails only if the stream has closed, which the caller detects by itself.
         drop(self.responses.send(((self.id, verdict), message)));
@@ -96,8 +96,8 @@ async fn closed(closing: &mut watch::Receiver<bool>) {
     drop(closing.wait_for(|is_closing| *is_closing).await);
 }
 
-/// Serves each incoming stream on its own task. The per-caller limit applies separately to streams that name no receiver,
-/// so that they cannot evict the caller's regular streams.
+/// Serves each incoming stream on its own task. Streams from `call_once`, whose handshake names no receiver, count
+/// separately towards the per-caller limit, so that they cannot evict the caller's regular streams.
 async fn serve(
     mut streams: mpsc::Receiver<PeerStream>,
     handler: Arc<impl Handler>,

@@ -34,7 +34,7 @@ fn message(text: &'static str) -> Message {
     Message { head: text.into(), tail: text.repeat(100_000).into() }
 }
 
-/// Returns each request as its answer, except for the request "hold".
+/// Echoes each request, except that it stores the responder of a "hold" request for the test to use.
 #[derive(Default)]
 struct Echo(Mutex<Vec<Responder>>);
 

@@ -18,7 +18,6 @@ use super::{
     DataDirectory, FORMAT, FolderError, LOG, Peers, SNAPSHOTS, Transition, error_sinks, generate_cluster_id,
 };
 
-/// The directory that contains the new files until they are complete.
 const STAGING_DIR: &str = "restore.part";
 
 #[derive(Debug, thiserror::Error)]

@@ -19,7 +19,8 @@ const ADOPTED: &str = SmallFile::Adopted.name();
 const SEED: &str = SmallFile::Restored.name();
 
 impl<F: Fs> DataDirectory<F> {
-    /// Recreates the empty log with `id` as its node id.
+    /// Takes on the reserved `id` by recreating the empty log. A marker file lets startup finish the change after a
+    /// crash.
     pub(crate) fn adopt(&self, id: NodeId, options: &LogOptions) -> Result<(), FolderError> {
         self.add_empty_file(&format!("{ADOPTED}{id}"))?;
         self.complete_adoption(options)

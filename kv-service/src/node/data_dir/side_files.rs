@@ -21,7 +21,7 @@ use super::{DataDirectory, SmallFile};
 
 const VERSION: u8 = 1;
 
-/// The side files of one directory. Clones use the same directory, and do not hold its lock.
+/// A handle to the side files of one directory. It does not hold the directory's lock.
 #[derive(Clone)]
 pub(crate) struct SideFiles {
     fs: Arc<dyn DynFs>,
@@ -129,7 +129,7 @@ impl fmt::Debug for SideFiles {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    let mut bytes = postcard::to_extend(value, vec![VERSION]).expect("plain data is written to memory");
+    let mut bytes = postcard::to_extend(value, vec![VERSION]).expect("serializing to a Vec cannot fail");
     bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
     bytes
 }

@@ -96,7 +96,8 @@ impl Round {
         (groups.len() > 1).then_some(Difference { index: self.request.at, groups })
     }
 
-    /// Returns `None` if the round is inconclusive: all digests received match, but a member's digest is missing.
+    /// Returns `Some(None)` if all members agree, and `Some(Some(_))` if they diverged. Returns `None` if the digests
+    /// received match but one is missing.
     pub(super) fn verdict(&self) -> Option<Option<Difference>> {
         let difference = self.difference();
         let is_complete = self.members.members().iter().all(|member| self.has_digest_of(member.id));

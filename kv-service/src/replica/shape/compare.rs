@@ -4,7 +4,6 @@ use std::collections::{BTreeSet, VecDeque};
 
 use super::{ALIAS_SEPARATOR, BYTE, Field, Kind, Shape, Variant, join_path};
 
-/// The maximum number of changes listed in a message.
 const MAX_LISTED: usize = 3;
 
 /// Describes each field that differs between two shapes. Appended variants and widened integers are not reported.
@@ -14,7 +13,7 @@ pub(in crate::replica) struct Changes {
     pub(super) misread: Vec<String>,
     /// Changes that may be harmless, such as renames. Data that the reader does not support fails to decode.
     pub(super) warnings: Vec<String>,
-    /// Trailing variants missing from the reader. They also count as doubtful.
+    /// Trailing variants missing from the reader. They are also reported as warnings.
     pub(super) removed: Vec<String>,
     /// Whether a `String` has become a byte string, or the reverse.
     pub(in crate::replica) has_retyped_text: bool,

@@ -23,7 +23,7 @@ const SAMPLES: [(&str, &[u8]); 4] =
 const MAX_SAMPLE_DEPTH: u32 = 24;
 const MAX_SAMPLES: u32 = 500;
 
-/// A visitor's type name, used to detect recursive types.
+/// Identifies a type, so that recursive types can be detected.
 pub(super) type VisitorName = &'static str;
 
 /// A probe's result: the kind of value that the type asked the deserializer for.
@@ -38,7 +38,7 @@ pub(super) enum Expected {
     Sequence(VisitorName),
     Map(VisitorName),
     Enum(VisitorName, &'static [&'static str]),
-    /// The index that a field or variant name resolves to. Aliases share an index.
+    /// An opaque id for the field or variant that a name resolves to. Aliases share an id.
     Member(u64),
 }
 
@@ -132,7 +132,8 @@ impl<'a> Probe<'a> {
         seed.deserialize(Self { goal: Goal::Sample { depth, value_type }, ..self })
     }
 
-    /// Returns the sample string and bytes. Fails for types that convert the decoded string, because they often panic.
+    /// Returns the sample string and bytes. Aborts the probe if an application type would convert the decoded string
+    /// (as with `serde(try_from)`), because such conversions often panic on a sample.
     fn sample_text<'de, V: Visitor<'de>>(
         self,
         found: Expected,

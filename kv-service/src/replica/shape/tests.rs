@@ -60,7 +60,7 @@ types! {
     struct Guarded<T> { first: Never, last: T }
 }
 
-/// Stands for a conversion that panics, in a program whose hook then exits.
+/// A type that must never receive a sample: its conversion aborts, as a panic would under a hook that exits.
 #[derive(Serialize, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
 #[serde(try_from = "String")]
 struct Never(String);
@@ -176,7 +176,7 @@ fn a_reused_variant_name_only_warns_if_the_payload_has_stayed_in_place() {
     assert_misreads::<Old<Pay<u64>>, New<(String, String, u64), Longer>>(moved);
 }
 
-/// The hook belongs to the process, so the test runs in a child.
+/// The panic hook is process-wide, so the test runs in a child process.
 #[test]
 fn the_panic_hook_gets_all_panics_except_those_of_a_probe() {
     const CHILD: &str = "KV_TEST_PANIC_HOOK";

@@ -1,6 +1,6 @@
 //! Runs the application in the nodes of raft-core's simulator.
 //!
-//! Simulated entries hold only a command number, and simulated snapshots only a count of applied commands; `witness`
+//! Simulated entries hold only a command number, and simulated snapshots only a count of applied commands; the `witness` module
 //! keeps the real bytes. A run's schedule is therefore independent of the application, including its command sizes and
 //! hash map order.
 

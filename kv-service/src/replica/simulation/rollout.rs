@@ -14,6 +14,7 @@ const MAX_STEP_INTERVAL: u64 = 12;
 /// For this many commands after the version is raised, a proposal can still carry the old version.
 const LATE_COMMANDS: usize = 20;
 
+/// Which release of the application a node runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Program {
     Old,

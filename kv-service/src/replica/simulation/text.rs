@@ -5,7 +5,6 @@
 use std::any::type_name;
 use std::fmt::Debug;
 
-/// The maximum length of a value in a description, in characters.
 const MAX_DISPLAY_CHARS: usize = 600;
 
 pub(super) fn truncated_debug(value: &impl Debug) -> String {

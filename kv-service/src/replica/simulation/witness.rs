@@ -38,6 +38,7 @@ struct Record<Old: Application, A: Application> {
     dice: Dice,
     /// Encoded commands, indexed by command number.
     commands: Vec<Arc<[u8]>>,
+    /// The new program's reference model.
     new: History<A>,
     upgrade: Option<UpgradeState<Old, A>>,
     /// Each snapshot and the program that wrote it, keyed by the number of commands it covers.
@@ -45,6 +46,7 @@ struct Record<Old: Application, A: Application> {
     /// The running processes, keyed by id.
     nodes: BTreeMap<u64, Node<Old, A>>,
     report: Report,
+    /// The first failed check.
     finding: Option<Finding>,
 }
 

@@ -21,10 +21,12 @@ fn kvd_position(log: Log) -> Position {
     Position { name: format!("n{}", log.member), etcd: None, kvd: Some(log) }
 }
 
+/// A member that still has etcd's files in place.
 fn unswapped(id: u64) -> Position {
     etcd_position(log(1, id, (2, 5), "vvv"))
 }
 
+/// A member that has migrated to kvd's files, but has not joined a kvd cluster yet.
 fn swapped(id: u64) -> Position {
     Position { kvd: Some(log(NO_CLUSTER, id, (1, 5), "")), ..unswapped(id) }
 }

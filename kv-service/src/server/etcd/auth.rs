@@ -67,7 +67,7 @@ pub(crate) async fn authenticate(
 
 /// Reads the users and roles linearizably. Fails unless the caller has the `root` role.
 async fn read_access_as_root(call: &mut Call) -> Result<Arc<Access>, Status> {
-    // Retry until there is a leader, as the write does, because etcd clients do not retry these calls.
+    // Retry until there is a leader, as writes do, because etcd clients do not retry these calls.
     while let Err(status) = call.catch_up().await {
         if !errors::is_temporary(&status) || Instant::now() + FAILED_STEP_BACKOFF >= call.deadline {
             return Err(status);

@@ -43,8 +43,9 @@ pub(crate) async fn add(mut call: Call, request: MemberAddRequest) -> Result<Mem
     Ok(MemberAddResponse { header: Some(header), member: Some(member), members })
 }
 
-/// Returns the node that is waiting at `address` to join under its own ID. With etcd's workflow (add first, then
-/// start), a node running there is a removed member whose data directory is about to be wiped.
+/// Returns the node that is waiting at `address` to join under its own ID. Always `None` with etcd's workflow (add
+/// first, then start), where a node already running there is a removed member whose data directory is about to be
+/// wiped.
 async fn waiting_applicant(service: &Service, address: &str) -> Option<Applicant> {
     if service.parts().profile.follows_etcd_rules {
         return None;
@@ -65,7 +66,8 @@ pub(crate) async fn remove(
     request: MemberRemoveRequest,
 ) -> Result<MemberRemoveResponse, Status> {
     let changes = vec![MemberChange::Remove { id: request.id }];
-    // Retry here, because etcd clients do not. Nodes make their own membership changes, such as publishing their URLs.
+    // Nodes make membership changes of their own, such as publishing their URLs, so one may be in progress. Retry here,
+    // because etcd clients do not.
     while let Err(status) = call.request(Body::ChangeMembers { changes: changes.clone(), force: false }).await
     {
         if status != change_in_progress() || Instant::now() + MEMBER_CHANGE_BACKOFF >= call.deadline {
@@ -188,7 +190,7 @@ async fn members(call: &mut Call) -> Result<(ResponseHeader, Vec<Member>), Statu
             is_learner: is_learner(&config, member),
         }
     };
-    // Skip the member without an address that a restored snapshot's configuration contains.
+    // A restored snapshot's configuration contains a member with no address; skip it.
     Ok((
         header,
         config.members().iter().filter(|member| !member.peer_address.is_empty()).map(member).collect(),

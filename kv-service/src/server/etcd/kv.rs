@@ -138,7 +138,6 @@ pub(crate) const fn range_end_bound(end: &[u8]) -> &[u8] {
     if let [0] = end { &[] } else { end }
 }
 
-/// Converts a record of the store to an etcd key-value pair.
 pub(crate) fn record_to_key_value(record: Record) -> mvccpb::KeyValue {
     key_value(record.key, record.value, record.meta)
 }

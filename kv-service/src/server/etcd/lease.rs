@@ -26,7 +26,6 @@ use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 use crate::service::{AFTER_ALL_KEYS, Renewed, Share, Use};
 
-/// The TTL that a response contains for a lease that does not exist.
 const UNKNOWN_LEASE_TTL: i64 = -1;
 
 pub(crate) async fn grant(mut call: Call, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, Status> {

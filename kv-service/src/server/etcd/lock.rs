@@ -177,7 +177,6 @@ fn oldest_candidate_query(name: &[u8]) -> RangeQuery {
     RangeQuery { end: prefix_end(&start), start, limit: 1, order, ..RangeQuery::default() }
 }
 
-/// Returns the key and the value of the oldest candidate.
 async fn read_oldest_candidate(call: &mut Call, name: &[u8]) -> Result<Served<Option<Record>>, Status> {
     let mut served =
         call.run(Transaction::of(Operation::Read(Query::Range(oldest_candidate_query(name))))).await?;

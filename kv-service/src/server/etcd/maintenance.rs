@@ -96,8 +96,8 @@ pub(crate) async fn alarm(mut call: Call, request: AlarmRequest) -> Result<Alarm
     Ok(AlarmResponse { header, alarms: alarms.into_iter().map(member).collect() })
 }
 
-/// Also fails if writes are stalled. `etcdctl endpoint health` relies on this, because etcd commits the request to its
-/// log.
+/// Lists the alarms, and fails if writes are stalled. etcd commits this request to its log, so `etcdctl endpoint
+/// health` uses it to check that writes work.
 async fn list_alarms(call: &Call) -> Result<Vec<Alarm>, Status> {
     let service = &call.api.service;
     let alarms = if call.api.take_health_check() { service.local_alarms() } else { service.alarms() };

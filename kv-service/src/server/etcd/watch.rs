@@ -55,6 +55,7 @@ type Batch = Vec<(RequestUnion, Share)>;
 struct Stream {
     api: Arc<Api>,
     sender: ResponseSender,
+    /// The ids of the watches that have changes to read.
     inbox: Arc<Inbox>,
     open: OpenWatches,
     /// The newest revision that the stream has read. The notifier's feed may lag behind it.
@@ -100,8 +101,8 @@ pub(crate) async fn serve(
         stream.serve_progress_request();
         let check_at = stream.open.progress_request.map(|request| request.check_at);
         if catching_up.is_none() && !waiting.is_empty() {
-            // Confirm in a separate task. Otherwise the read would hold a slot in the node's queue whenever this task is
-            // blocked on a slow client.
+            // Catch up in a separate task. Otherwise the linearizable read would hold a slot in the node's queue
+            // whenever this task is blocked on a slow client.
             let caught_up =
                 catch_up_for(Arc::clone(&stream.api), stream.sender.clone(), mem::take(&mut waiting));
             catching_up = Some(Box::pin(stream.api.service.workers().run(caught_up)));

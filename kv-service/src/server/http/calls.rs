@@ -130,7 +130,7 @@ pub(super) fn running_use(path: &str) -> Use {
         .map_or(Use::Running, |endpoint| endpoint.memory_use)
 }
 
-/// Whether an operator needs `path` to find and delete keys.
+/// Whether an operator needs `path` to find and delete keys, so that it stays available when the node is out of memory.
 pub(super) fn is_for_operators(path: &str) -> bool {
     let endpoint =
         strip_json_prefix(path).map_or_else(|| Endpoint::by_grpc_path(path), Endpoint::by_json_path);

@@ -123,7 +123,6 @@ struct Connection<A, F> {
 enum Step {
     /// The connection has more work.
     Busy,
-    /// The client has closed the connection.
     Disconnected,
     /// All calls are answered, and no more are accepted.
     Closed,

@@ -29,6 +29,7 @@ const PAGE_BYTES: usize = 512 << 10;
 
 #[derive(Clone, Copy)]
 pub(super) enum Read {
+    /// Lists one level of the key hierarchy, like a directory.
     Level,
     Changes,
     Value,

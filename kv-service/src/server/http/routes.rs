@@ -130,7 +130,7 @@ fn v2_unsupported() -> Response<Outgoing> {
     response
 }
 
-/// Identifies the user of a call, and selects the handler. Refuses the call if the client must log in first.
+/// Authenticates an RPC and selects its handler. Rejects the RPC if the client must log in first.
 fn route_rpc(api: Arc<Api>, request: Request<Incoming>) -> Route {
     let path = request.uri().path();
     let (encoding, row) = match strip_json_prefix(path) {
@@ -138,7 +138,7 @@ fn route_rpc(api: Arc<Api>, request: Request<Incoming>) -> Route {
         None => (Encoding::Grpc, Endpoint::by_grpc_path(path)),
     };
     if encoding == Encoding::Json && api.certificate_user().is_some() && api.service.access().is_enabled() {
-        // Reject the call as etcd does, so that a certificate grants no more access here than there.
+        // Reject the call as etcd does, so that a certificate grants no more access in kvd than in etcd.
         let reason =
             "the JSON gateway does not accept a CommonName as the user: use a certificate without one\n";
         return immediate(text(StatusCode::BAD_REQUEST, reason));
@@ -154,7 +154,9 @@ fn route_rpc(api: Arc<Api>, request: Request<Incoming>) -> Route {
             if let Some(api) = anonymous
                 && status == errors::invalid_token() =>
         {
-            let api = api.authenticate(false, None, request.headers()).expect("such a call needs no login");
+            let api = api
+                .authenticate(false, None, request.headers())
+                .expect("cannot fail when no login is required");
             return immediate(Exchange::new(api, encoding, request).stream(false, watch::refuse_token));
         }
         Err(status) if lock::is_lock_or_election_path(path) => {

@@ -20,7 +20,6 @@ use crate::service::{Account, Share, Use};
 /// Reserves memory for the frames of one connection, one frame after the other.
 pub(crate) struct Admission {
     account: Arc<Account>,
-    /// The memory category for a partially received frame.
     partial_frame_use: Use,
     max_frame_bytes: usize,
     state: State,
@@ -29,8 +28,7 @@ pub(crate) struct Admission {
 enum State {
     /// No frame has started.
     Idle,
-    /// The length of the frame is known, but the budget does not have enough free memory for the
-    /// frame yet.
+    /// The frame's length is known, but there is not enough free memory for it yet.
     Waiting(Pin<Box<dyn Future<Output = Share> + Send>>),
     /// Memory is reserved for the frame, so it can be read. The second field is the time of the reservation.
     Admitted(Share, Instant),

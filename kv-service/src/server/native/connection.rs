@@ -60,12 +60,10 @@ pub(crate) struct Connection {
     silent_since: Option<Instant>,
     /// Whether the previous iteration of the loop was ready to read from the client.
     reading: bool,
-    /// True if the node reads no more requests from this client, because the client has closed its
-    /// side or the node stops.
+    /// Set once the client has closed its side or the node is stopping. No further requests are read.
     closing: bool,
 }
 
-/// The events that a connection waits for.
 enum Event {
     Timer,
     Written,
@@ -243,7 +241,7 @@ impl Connection {
         }
     }
 
-    /// The time at which the connection fails unless a byte is read or written before that time.
+    /// The connection fails if it makes no I/O progress by this time.
     fn stall_deadline(&self, can_read: bool) -> Option<Instant> {
         let half_read = can_read && !self.inbox.is_empty();
         let read_stalls = half_read.then(|| self.read_at + STALL_TIMEOUT);

@@ -74,13 +74,12 @@ impl Outbox {
         self.state().waiting.add(request)
     }
 
-    /// Returns the current state of the requests.
     pub(crate) fn view(&self) -> View {
         let state = self.state();
         View { waiting: state.waiting.len(), full: state.is_full(), wake_at: state.waiting.wake_at() }
     }
 
-    /// Answers the requests whose deadline has passed. The function `make_response` creates each response.
+    /// Responds to the requests whose deadline has passed.
     pub(crate) fn expire(&self, now: Instant, make_response: impl Fn(Refusal) -> ServiceResponse) {
         let mut state = self.state();
         for request in state.waiting.expire(now) {
@@ -97,7 +96,7 @@ impl Outbox {
     /// false if the connection must be closed.
     pub(crate) fn take_frames(&self, out: &mut WriteBuffer, memory: &mut Share) -> bool {
         let mut state = self.state();
-        debug_assert!(!out.has_remaining(), "the earlier answers must be written first");
+        debug_assert!(!out.has_remaining(), "the earlier responses must be written first");
         std::mem::swap(&mut state.frames, out);
         std::mem::swap(&mut state.memory, memory);
         !state.broken

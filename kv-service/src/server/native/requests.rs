@@ -17,8 +17,8 @@ use crate::service::{Caller, Reply, ReplySink, Request, RequestContext, Service,
 /// Decodes a request and passes it to the service. The response reaches `outbox` by the request's deadline.
 ///
 /// # Errors
-/// Fails if the frame does not contain the id of a request, because the node cannot answer such a
-/// frame. Also fails for a watch on a restricted connection.
+/// Fails if the frame has no request ID to respond to, or if it starts a watch on a restricted (operator-only)
+/// connection.
 pub(super) async fn submit(
     service: &Arc<Service>,
     mut caller: Caller,

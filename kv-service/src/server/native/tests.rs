@@ -1,5 +1,4 @@
-//! Tests the server with streams in memory. The clock of the runtime is simulated, and advances
-//! while all tasks wait.
+//! Tests the server over in-memory streams, on tokio's paused clock.
 
 mod removed_leader;
 mod restricted;
@@ -135,7 +134,7 @@ fn start_consensus(
         snapshots: Noop,
         state_machine: Store::new(),
     };
-    node::start(parts, events).expect("the options work").0
+    node::start(parts, events).expect("the options are valid").0
 }
 
 fn forwarder(id: NodeId, observed: watch::Receiver<node::Observation>) -> Forwarder {
@@ -252,7 +251,7 @@ fn voter(id: NodeId) -> Member {
 
 async fn bootstrap(node: &NodeHandle<Store>, id: NodeId, cluster_version: u32) {
     let configuration = Configuration::new(cluster_version, vec![voter(id)]).expect("one voter");
-    node.initialize(configuration).await.expect("nothing is there yet");
+    node.initialize(configuration).await.expect("the node is uninitialized");
 }
 
 fn frame(head: &[u8]) -> Vec<u8> {
@@ -271,7 +270,7 @@ async fn next_frame(client: &mut (impl AsyncRead + Unpin)) -> Bytes {
     let rest = length(0) + length(4);
     frame.resize(HEADER_BYTES + rest, 0);
     client.read_exact(&mut frame[HEADER_BYTES..]).await.expect("the node writes");
-    decoder.decode(&mut frame).expect("a frame").expect("all of it").head
+    decoder.decode(&mut frame).expect("a frame").expect("a complete frame").head
 }
 
 /// Creates a read that requires a minimum revision. Tests pass 99, a revision that is never
@@ -286,8 +285,7 @@ async fn reply(client: &mut (impl AsyncRead + Unpin)) -> Reply {
     reply_after_keep_alives(client).await.0
 }
 
-/// Returns the next reply, and the number of empty frames before it. The node sends empty frames as
-/// keep-alives.
+/// Returns the next reply, and the number of keep-alives (empty frames) before it.
 async fn reply_after_keep_alives(client: &mut (impl AsyncRead + Unpin)) -> (Reply, usize) {
     let mut keep_alives = 0;
     loop {
@@ -334,7 +332,7 @@ async fn a_waiting_client_receives_keep_alives() {
         let max = (2000 / SIGN_OF_LIFE.as_millis()) as usize;
         assert!(
             (max - 1..=max).contains(&keep_alives),
-            "{keep_alives} signs in 2 s, with {requests} requests"
+            "{keep_alives} keep-alives in 2 s, with {requests} requests"
         );
     }
 }
@@ -384,7 +382,7 @@ async fn a_client_that_sends_a_request_too_slowly_is_disconnected() {
     }
     let result = server_task.await.unwrap();
     assert!(matches!(result, Err(ConnectionError::TooSlow(_))), "{result:?}");
-    let header = u32::try_from(HEADER_BYTES).expect("it is short") * STALL_TIMEOUT / 4;
+    let header = u32::try_from(HEADER_BYTES).expect("fits in u32") * STALL_TIMEOUT / 4;
     assert!(began.elapsed() >= REQUEST_ARRIVAL_TIMEOUT + header - STALL_TIMEOUT / 4);
 }
 
@@ -495,7 +493,7 @@ async fn commands_of_a_newer_version_are_refused_until_all_members_support_it() 
     assert_eq!(write().await, Err(Refusal::NotSupportedYet { needed: 1, found: 0 }));
     report_version(&node.context.service, id, 2).await.unwrap();
     let configuration =
-        node.context.service.observe().borrow().configuration.clone().expect("it was founded");
+        node.context.service.observe().borrow().configuration.clone().expect("the cluster is bootstrapped");
     assert_eq!(configuration.cluster_version(), 2);
     assert!(write().await.is_ok());
 }

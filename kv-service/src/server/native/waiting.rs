@@ -15,7 +15,6 @@ pub(crate) struct Waiter {
     /// The id that the client has chosen.
     pub(crate) id: u64,
     pub(crate) deadline: Instant,
-    /// The refusal that the client receives if the request times out.
     pub(crate) timeout_refusal: Refusal,
 }
 
@@ -41,7 +40,6 @@ impl Waiting {
         self.requests.remove(&call)
     }
 
-    /// Returns the request if it is still pending.
     pub(crate) fn get_mut(&mut self, call: CallId) -> Option<&mut Waiter> {
         self.requests.get_mut(&call)
     }

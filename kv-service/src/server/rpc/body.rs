@@ -31,7 +31,6 @@ impl Incoming {
         }
     }
 
-    /// The length that the client has announced.
     pub(super) fn content_length(&self) -> Option<u64> {
         match self {
             Self::Http1(body) => body.0.as_ref()?.size_hint().exact(),

@@ -39,7 +39,6 @@ pub(crate) struct Served<T = Answer> {
     pub(crate) header: ResponseHeader,
 }
 
-/// The options of a transaction.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct TxnOptions {
     /// Whether to encode the transaction with [`Transaction::encode_wide`] even if it is within the default limits.
@@ -49,8 +48,7 @@ pub(crate) struct TxnOptions {
 }
 
 impl Call {
-    /// Creates a call with the default timeout. The node uses such calls for the individual steps of a long-lived
-    /// stream.
+    /// Creates a call for one step of a long-lived stream.
     pub(crate) fn with_default_timeout(api: &Arc<Api>) -> Self {
         Self {
             api: Arc::clone(api),

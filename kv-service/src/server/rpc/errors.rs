@@ -12,7 +12,6 @@ const TOO_MANY_OPERATIONS: &str = "etcdserver: too many operations in txn reques
 const NO_KEY: &str = "etcdserver: key is not provided";
 const NO_LEASE: &str = "etcdserver: requested lease not found";
 
-/// The error for a call with invalid arguments.
 pub(crate) fn invalid(text: impl Into<std::borrow::Cow<'static, str>>) -> Status {
     Status::new(Code::InvalidArgument, text)
 }
@@ -22,7 +21,6 @@ pub(super) fn malformed(error: &dyn std::error::Error) -> Status {
     invalid(format!("invalid request: {error}"))
 }
 
-/// The error for a request that fails because the cluster has no leader.
 pub(crate) fn no_leader() -> Status {
     Status::new(Code::Unavailable, "etcdserver: no leader")
 }
@@ -159,12 +157,11 @@ pub(crate) fn no_user() -> Status {
     invalid("etcdserver: user name is empty")
 }
 
-/// The error for a call with an invalid token. Clients then log in again.
+/// Clients react to this error by logging in again.
 pub(crate) fn invalid_token() -> Status {
     Status::new(Code::Unauthenticated, "etcdserver: invalid auth token")
 }
 
-/// The error for a call that is not possible in the current state.
 pub(crate) fn failed_precondition(text: &'static str) -> Status {
     Status::new(Code::FailedPrecondition, text)
 }

@@ -162,7 +162,6 @@ impl Encoding {
         })
     }
 
-    /// Creates the response to a failed call.
     pub(crate) fn error_response(self, status: &Status) -> Response<Outgoing> {
         match self {
             Self::Grpc => {

@@ -7,7 +7,6 @@ use raft_net::connector::Access;
 use super::tokens::Tokens;
 use crate::config::PolicyConfig;
 
-/// The allowlist wildcard.
 const WILDCARD: &str = "*";
 
 #[derive(Default)]

@@ -65,7 +65,6 @@ impl Requests {
         }
     }
 
-    /// Reads the call's single request.
     pub(crate) async fn read_single<M: Message + Default + DeserializeOwned>(
         self,
     ) -> Result<(M, Share), Status> {
@@ -103,8 +102,7 @@ impl Requests {
         with_timeout(REQUEST_ARRIVAL_TIMEOUT, read).await
     }
 
-    /// Reads the next request of a stream. Returns `None` after the last request. If the caller
-    /// drops the future, no request is lost: the next call continues to read it.
+    /// Reads the next request of a stream, or `None` after the last one. Cancel-safe.
     pub(crate) async fn next<M: Message + Default + DeserializeOwned>(
         &mut self,
     ) -> Result<Option<(M, Share)>, Status> {
@@ -292,7 +290,6 @@ pub(super) fn decode<M: Message + Default + DeserializeOwned>(
     }
 }
 
-/// Runs `read`, and fails if it takes longer than `limit`.
 async fn with_timeout<T>(
     limit: Duration,
     read: impl Future<Output = Result<T, Status>>,

@@ -70,7 +70,6 @@ struct State {
     bytes: Vec<u8>,
     /// Encoded responses moved out of `bytes`, which the connection sends next.
     ready: Bytes,
-    /// Whether the responses are lines of JSON.
     is_json_lines: bool,
     is_inside_message: bool,
     /// Incremented whenever the client reads. Used to detect stalled clients.

@@ -79,6 +79,7 @@ impl Uses {
             _ if key.0 < cutoff => return None,
             _ => {}
         }
+        // Sweep a few entries on each insertion, so that expired tokens do not accumulate.
         for _ in 0..MAX_TOKENS_PER_SWEEP {
             match self.last_used.range(self.cursor..).next() {
                 None => self.cursor = Key::default(),

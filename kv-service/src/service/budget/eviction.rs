@@ -32,9 +32,9 @@ use super::{Account, Budget, CountGuard, Share, Use};
 use crate::limits::GUARANTEED_CONNECTION_BYTES;
 use crate::limits::eviction::{EVICTION_GRACE_TIME, EVICTION_INTERVAL, STALLED_STREAM_TIME};
 
-/// The minimum number of bytes that eviction victims must hold in total to be blamed for a refused reservation. For one
-/// refusal, this is the larger of the account's deficit and its own usage. Stores the smallest value since the last
-/// round.
+/// How much memory other connections must hoard, in total, before they are blamed for a refused reservation. Each
+/// refusal records the larger of the bytes that the account was missing and the bytes that it already held. The
+/// smallest record since the last round is kept.
 #[derive(Debug)]
 pub(super) struct Shortfall(AtomicUsize);
 

@@ -60,6 +60,7 @@ impl Clients for Budget {
         };
         let mut all: Vec<_> = self.open_accounts().collect();
         all.retain(|account| !account.is_restricted() || size(account) > 0);
+        // Close an eighth of the excess connections per call.
         let count = all.len().saturating_sub(MIN_CONNECTIONS_WITHOUT_MEMORY as usize / 2).div_ceil(8);
         // Close the largest first. Among small connections, close the newest, regardless of requests in progress.
         all.sort_by_cached_key(|account| Reverse((size(account), account.id)));

@@ -7,14 +7,14 @@ use crate::limits::eviction::EVICTION_INTERVAL;
 
 const MIB: usize = 1 << 20;
 
-/// Opens an account that takes all the memory that it gets.
+/// Opens an account and reserves memory until the budget refuses.
 fn greedy(budget: &Arc<Budget>, purpose: Use, share_bytes: usize) -> (Arc<Account>, Vec<Share>) {
     let account = budget.open_account();
     let shares = std::iter::from_fn(|| account.try_take(purpose, share_bytes)).collect();
     (account, shares)
 }
 
-/// Opens an account with a full socket, and with a task that carries out its eviction, as that of a connection does.
+/// Simulates a connection with a full socket, including the task that handles its eviction.
 fn connect(budget: &Arc<Budget>) -> Arc<Account> {
     let account = budget.open_account();
     account.set_socket_full(true);
@@ -152,7 +152,7 @@ async fn a_client_is_not_evicted_while_the_node_encodes_its_response() {
     assert!(is_evicted(&reader), "the same bytes count once the client can read them");
 }
 
-/// Opens an account, without a task, that holds the memory that another connection waits for.
+/// Opens an account that holds memory which another connection is waiting for. No task handles its eviction.
 fn shortage(purpose: Use) -> (Arc<Budget>, Arc<Account>, Share) {
     let budget = Budget::new(64 * MIB);
     tokio::spawn(Arc::clone(&budget).evict_hoarders());
@@ -207,7 +207,7 @@ async fn a_connection_with_streams_tries_its_socket_before_it_gives_up() {
     let mut needed = Box::pin(account.release_requested());
     assert!((&mut needed).now_or_never().is_none());
     sleep(Duration::from_millis(1500)).await;
-    assert!((&mut needed).now_or_never().is_none(), "the connection gets a step first");
+    assert!((&mut needed).now_or_never().is_none(), "the connection is polled once more first");
     account.note_transfer(64 << 10);
     needed.await;
     account.end_stalled_streams(true, |_, _| (0, 0));

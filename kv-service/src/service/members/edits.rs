@@ -116,6 +116,7 @@ impl Service {
             let waited = began.elapsed();
             let peers = self.parts.node.status().await?.raft.peers;
             let peer = peers.iter().find(|peer| peer.id == id && peer.silent_for < limit)?;
+            // `silent_for < waited` means that the learner has responded since this wait began.
             if peer.was_heard && peer.silent_for < waited && peer.match_index >= target && !peer.has_hole {
                 return Some(());
             }

@@ -49,7 +49,9 @@ pub(crate) struct Page {
     pub(crate) has_diverged: bool,
     /// Whether another cluster expects one of its members at the address of this node.
     pub(crate) has_foreign_callers: bool,
+    /// The number of processes rejected for running from a copy of a member's data directory.
     pub(crate) refused_copies: u64,
+    /// Whether a learner was recovered into a second cluster that is also serving (split brain).
     pub(crate) has_recovered_learner: bool,
     pub(crate) is_stalled: bool,
     /// The continuous backup's status, if a backup target is configured.
@@ -128,7 +130,7 @@ impl Page {
         to.gauge("etcd_server_proposals_pending", "Log entries not yet applied", unapplied)
     }
 
-    /// Writes the metrics about the other members, such as their lag. Only the leader has this data.
+    /// Writes the metrics about the other members. Only the leader knows their replication lag.
     fn members(&self, to: &mut Writer<'_>) -> fmt::Result {
         let others = || self.status.members.iter().filter(|member| member.node_id != self.status.node_id);
         let name = |member: &MemberStatus| member.name.clone();

@@ -111,7 +111,6 @@ fn encode_histogram(metric: &mut MetricEncoder<'_>, durations: &Durations) -> fm
     metric.encode_histogram::<NoLabelSet>(durations.total.as_secs_f64(), durations.count(), &buckets, None)
 }
 
-/// The value of a gauge.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct GaugeValue(f64);
 

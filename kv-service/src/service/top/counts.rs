@@ -58,7 +58,7 @@ struct Shard(Mutex<Option<Sketches>>);
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) remote: Option<SocketAddr>,
-    /// The user of the latest call.
+    /// The user of the latest request.
     pub(super) user: AtomicU64,
     pub(super) watches: AtomicU64,
 }
@@ -134,6 +134,7 @@ impl Load {
             ..NodeCounts::default()
         };
         let watchers: Vec<_> = lock(&self.watchers).values().cloned().collect();
+        // Kind 0 is clients, and kind 1 is connections.
         for kind in 0..2 {
             counts.sources.extend(self.largest(period, |sketches| &sketches.sources[kind]));
             for ((source, prefix), used) in self.largest(period, |sketches| &sketches.uses[kind]) {

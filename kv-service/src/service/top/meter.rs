@@ -84,7 +84,8 @@ impl Meter {
         let count = |key: &[u8], writes: u32, bytes: u32| {
             self.count_key(user, now, key, Counts { calls: 1, writes: writes.into(), bytes: bytes.into() });
         };
-        // This may run on the consensus thread, so a very large transaction is attributed to its first key.
+        // A single write needs no parsing. A very large transaction is attributed to its first key, because this may
+        // run on the consensus thread.
         if !(2..=MAX_COUNTED_WRITES).contains(&touched.writes) {
             count(touched.start.bytes(), touched.writes, touched.bytes);
         } else if let Ok(Command::Transaction(transaction)) = Command::parse_wide(&request.command) {

@@ -33,7 +33,7 @@ struct Rate {
     per_second: f64,
 }
 
-/// A row's request, write and byte rates.
+/// A row's three rates: requests, writes and bytes for a client, or writes, bytes and reads for a prefix.
 #[derive(Clone, Copy, Debug, Default)]
 struct Rates([Rate; 3]);
 

@@ -109,7 +109,7 @@ impl Trace {
         })
     }
 
-    /// Traces a first attempt. If the node retries, only the trace of the [retries](Self::of_retries) is logged.
+    /// Traces a first attempt. If the node retries, only the trace from `for_retries` is logged.
     pub(crate) fn for_first_attempt(client: &Client, request: &Request) -> Option<Self> {
         let mut trace = Self::for_request(client, request)?;
         trace.retryable = Some(request.is_change());

@@ -17,7 +17,6 @@ use crate::limits::top::{MAX_SCANNED_KEYS_PER_TURN, MAX_TOP_ROWS, SCAN_CACHE_FAC
 use crate::service::{Client, Service, Work};
 use crate::store::{Stats, Store};
 
-/// The result of a scan.
 #[derive(Debug)]
 pub(super) struct ScanResult {
     /// The state of the store at the start of the scan.
@@ -55,6 +54,7 @@ struct Scan {
 #[derive(Clone, Debug)]
 struct OpenPrefix {
     prefix: Prefix,
+    /// The key count and the byte count.
     size: [u64; 2],
     /// The size of the largest nested prefix, by key count.
     largest_child: [u64; 2],

@@ -20,7 +20,6 @@ use crate::tasks::lease_expiry::{ExpiryTracker, Renewal};
 
 /// The interval between lease expiry checks.
 const TICK: Duration = Duration::from_millis(100);
-/// The delay before a read is retried.
 const READ_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// Request numbers reserved for reading the cluster time and expiring leases. Renewals and lock commands use higher
@@ -35,7 +34,6 @@ pub(super) struct Server {
     clock: ClusterTime,
     /// The term in which the pending cluster time read started, if any.
     time_read_term: Option<Term>,
-    /// When the cluster time may next be read.
     next_time_read: Time,
     times: ExpiryTracker,
     /// When the next lease expiry check is due, or `None` while a proposal is in flight.
@@ -44,7 +42,6 @@ pub(super) struct Server {
     last_request: u64,
 }
 
-/// A lease renewal that the server has not answered yet.
 #[derive(Clone, Copy)]
 struct PendingRenewal {
     lease: u64,

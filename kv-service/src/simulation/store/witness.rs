@@ -22,7 +22,7 @@ const MAX_RENEWALS: u64 = 2;
 #[derive(Debug)]
 pub(super) struct Oracle {
     model: Model,
-    /// The next query of each watch. The witness sends it to the node that it checks next.
+    /// The next query of each watch. The oracle sends it to the node that it checks next.
     watches: Vec<WatchQuery>,
     /// Lease owners, keyed by the log index of the grant.
     owners: BTreeMap<u64, Owner>,

@@ -21,7 +21,6 @@ pub(super) const RETENTION: Duration = Duration::from_secs(12);
 
 const FAULT_PHASE_DURATION: Duration = Duration::from_secs(50);
 
-/// The clock offsets to inject, in milliseconds.
 const CLOCK_OFFSETS_MS: [i64; 7] = [300, -300, 5000, -5000, 3_600_000, -3_600_000, 365 * 86_400_000];
 
 /// The faults to inject in addition to backup target faults.

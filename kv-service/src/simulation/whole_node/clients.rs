@@ -46,7 +46,6 @@ pub(super) enum Role {
     Remove,
     /// Wipes a member, removes it and adds it again.
     Replace,
-    /// Enables authentication.
     EnableAuth,
     /// Reads all keys at each member.
     Audit,
@@ -121,7 +120,6 @@ impl Client {
         sleep(Duration::from_millis(1 + self.dice.below(max_millis))).await;
     }
 
-    /// Returns a value that is unique across all writes.
     fn unique_value(&mut self) -> Bytes {
         self.value_count += 1;
         format!("{}.{};", self.host, self.value_count).into()

@@ -36,7 +36,6 @@ pub(super) enum Fault {
     Snapshot,
 }
 
-/// A fault in progress.
 pub(super) struct ActiveFault {
     fault: Fault,
     nodes: Vec<usize>,

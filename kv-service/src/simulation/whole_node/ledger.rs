@@ -68,7 +68,6 @@ pub(super) struct Ledger {
     /// The node that a client chose to remove from the cluster.
     pub(super) removed: Option<usize>,
     pub(super) replacement: Replacement,
-    /// Whether a client has asked to enable authentication.
     pub(super) auth_requested: bool,
     /// Whether planned leader changes are the only faults. If so, renewed leases must not expire.
     pub(super) is_healthy: bool,

@@ -50,8 +50,9 @@ pub(super) struct Node {
     pub(super) fs: SimFs,
     /// The node id that the log was created with. Identifies the disk.
     disk_id: NodeId,
-    /// The id the node runs under, and whether the cluster refused its claim to an id. Used only with `like_etcd`.
+    /// The id that the node runs under. Tracked only with `etcd_membership`.
     pub(super) id: Option<NodeId>,
+    /// Whether the cluster refused the node's claim to an id after a wipe.
     pub(super) is_refused: bool,
     process: Option<Process>,
     pub(super) is_paused: bool,

@@ -67,7 +67,6 @@ struct Operator<'a> {
     cluster: Option<ClusterId>,
     /// Clusters in which a voter was recovered in place, either while partitioned or with `others_are_lost`.
     recovered: BTreeSet<ClusterId>,
-    /// When the next fault starts, and when fault injection ends.
     next_fault_at: Duration,
     faults_end_at: Duration,
     /// When DNS will be updated with every machine's current address.

@@ -47,7 +47,6 @@ impl SimClock {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TargetFault {
-    /// The target is unreachable: every request fails.
     Unreachable,
     /// The target's capacity is limited to this many bytes.
     Full(u64),
@@ -106,7 +105,7 @@ impl SimTarget {
         Self { bucket: Arc::new(Mutex::new(bucket)), ..Self::default() }
     }
 
-    /// Lists the objects, for violation reports.
+    /// Lists the objects for violation reports, each with its cluster (1 or 2) and an abbreviated name.
     pub(super) fn names(&self) -> String {
         let line = |(key, object): (&String, &StoredObject)| {
             format!("{} {key}\n", if object.from_second_cluster { '2' } else { '1' })

@@ -19,7 +19,6 @@ use super::target::SimTarget;
 use super::{backup, operator, slow_links};
 use crate::config::Config;
 
-/// The duration of the fault injection phase.
 const FAULT_PHASE_DURATION: Duration = Duration::from_secs(16);
 
 /// The timeout for each fault-free phase.

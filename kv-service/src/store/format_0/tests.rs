@@ -96,7 +96,7 @@ fn sessions_keep_format_0_deduplication_and_eviction() {
         apply(&mut store, tag, &increment("n"));
     }
     assert_eq!(list_keys(&store), ["n=2@3"]);
-    // The session number 10,001 replaces session 2, which was idle for the longest time.
+    // The 10,001st session evicts session 2, which has been idle the longest.
     (0..9_999).for_each(|_| apply(&mut store, NO_SESSION, &[7]));
     apply(&mut store, [2, 0, 0], &increment("n"));
     apply(&mut store, [1, 2, 2], &increment("n"));

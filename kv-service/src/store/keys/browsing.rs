@@ -48,7 +48,6 @@ pub(crate) struct Revision {
     pub(crate) has_deletions: bool,
     /// The first changed keys, with their new values.
     pub(crate) listed: Vec<(Vec<u8>, Option<Bytes>)>,
-    /// The common prefix of all changed keys.
     pub(crate) common_prefix: Vec<u8>,
 }
 

@@ -9,7 +9,6 @@ use super::{Draft, Keys, Version, bounds, prefetch};
 /// Below this count, keys are deleted one by one.
 const MIN_BULK_KEYS: usize = 32;
 
-/// The number of keys in a group.
 const KEYS_PER_GROUP: usize = 512;
 
 /// Deletions of at least this many keys are recorded without skip links. The history can hold only a few deletions this
@@ -116,7 +115,7 @@ mod tests {
         keys
     }
 
-    /// Checks `actual` against single deletions of the keys of `before` that `is_deleted` selects.
+    /// Asserts that `actual` matches `before` with the `is_deleted` keys deleted one by one.
     fn check(before: &Keys, actual: &Keys, is_deleted: impl Fn(&&Version) -> bool) {
         let (mut expected, mut draft) = (before.clone(), before.draft());
         before.current().filter(is_deleted).for_each(|old| _ = expected.delete(&mut draft, old.key()));

@@ -20,7 +20,6 @@ const CHANGE_OVERHEAD_BYTES: u64 = 128;
 /// A position before all changes.
 pub(super) const NO_POSITION: u64 = 0;
 
-/// Batch size for computing `skip` links.
 const LINK_BATCH_SIZE: u64 = PREFETCH_BATCH as u64;
 
 /// The `skip` link is omitted if the key's previous change is more than this many revisions old, because reading that
@@ -46,7 +45,6 @@ pub(in crate::store) struct History {
     released: u64,
 }
 
-/// The end of a revision in the history.
 #[derive(Clone, Copy, Debug, Default)]
 struct RevisionEnd {
     /// The position after the last change of the revision.
@@ -301,7 +299,8 @@ impl History {
         self.oldest = revision;
     }
 
-    /// Removes at most `max` compacted changes from memory, and passes each of them to `on_release`.
+    /// Frees at most `max` compacted changes, passing each to `on_release`. See `Keys::release` for `copied` and the
+    /// result.
     pub(super) fn release(
         &mut self,
         max: usize,
@@ -337,7 +336,7 @@ impl History {
         self.changes.get_mut(position)?.as_mut()?.old.as_mut()
     }
 
-    /// Finds the last change with the same key and revision as `version` and returns its new version, unless compacted.
+    /// Finds the last change with the same key and revision as `version` and returns its `new` field, unless compacted.
     pub(super) fn created_version(&mut self, version: &Version) -> Option<&mut Version> {
         let position = self.position(version.revision(), version.key());
         Some(&mut self.changes.get_mut(position)?.as_mut()?.new)
@@ -483,7 +482,6 @@ mod tests {
         assert!(steps_to_the_first_change(&keys) < 100);
     }
 
-    /// Returns the number of changes that a search for the first version of the key 0 visits.
     fn steps_to_the_first_change(keys: &Keys) -> usize {
         keys.changes.search(keys.get(&[0]).unwrap(), 1).count()
     }

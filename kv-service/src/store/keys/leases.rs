@@ -1,7 +1,6 @@
 //! The leases, and the keys that belong to them.
 //!
-//! The store does not measure the time since the last renewal of a lease. The leader measures this
-//! time, and proposes a command that ends the lease.
+//! The store does not track lease renewals. The leader does, and proposes a command when a lease expires.
 
 use std::ops::Bound;
 
@@ -148,7 +147,6 @@ impl Leases {
         self.by_id.range(from..).map(|(_, lease)| *lease)
     }
 
-    /// The highest lease id, if any.
     pub(in crate::store) fn max_id(&self) -> Option<u64> {
         self.by_id.get_max().map(|(lease, _)| *lease)
     }
@@ -195,8 +193,7 @@ impl Leases {
         ));
     }
 
-    /// Records that a key now belongs to the lease `to` instead of `from`. The value 0 means no
-    /// lease.
+    /// Moves a key from lease `from` to lease `to`. 0 means no lease.
     pub(super) fn move_key(&mut self, key: &[u8], from: u64, to: u64) {
         if from == to {
             return;

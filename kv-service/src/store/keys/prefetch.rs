@@ -17,7 +17,6 @@ use super::{Keys, Version};
 /// The maximum number of keys per prefetch, chosen so that their data fits in the L1 cache.
 pub(in crate::store) const PREFETCH_BATCH: usize = 32;
 
-/// The number of bytes in a cache line.
 const CACHE_LINE_BYTES: usize = 64;
 
 /// Cache lines to prefetch per value. The hardware prefetcher handles the rest of a long value.

@@ -12,7 +12,6 @@ use super::prefetch::{self, PREFETCH_BATCH};
 /// The number of slots in a node.
 const WIDTH: usize = 64;
 
-/// The number of items under one root.
 const ITEMS_PER_ROOT: u64 = (WIDTH * WIDTH * WIDTH) as u64;
 
 type Node<T> = Option<Arc<[T; WIDTH]>>;

@@ -81,7 +81,6 @@ impl Version {
         self.0.slice.len() as u64
     }
 
-    /// Whether `self` and `other` point to the same allocation.
     pub(super) fn ptr_eq(&self, other: &Self) -> bool {
         self.address() == other.address()
     }

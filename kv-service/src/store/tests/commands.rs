@@ -191,8 +191,8 @@ fn is_slow(store: &Store, operation: Operation<'_>) -> bool {
     block.entries().any(|entry| store.cost(&entry) >= LONG_COST)
 }
 
-/// With access control, a put with a lease needs the permissions for all keys of the lease. The check skips
-/// the keys that one permission covers.
+/// With RBAC enabled, a put with a lease needs permission for all of the lease's keys. The check stays cheap because it
+/// visits only one key per permission.
 #[test]
 fn a_put_is_cheap_even_if_its_lease_has_many_keys() {
     let mut store = Store::new();

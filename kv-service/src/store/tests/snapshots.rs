@@ -165,7 +165,6 @@ fn the_error_for_an_unknown_record_contains_its_kind() {
     );
 }
 
-/// Returns the records of a snapshot of this store.
 fn records_of(store: &Store) -> Vec<Vec<u8>> {
     let bytes = snapshot(store);
     let mut records = Vec::new();

@@ -1,4 +1,4 @@
-//! The behaviour that depends on the cluster version 2.
+//! Behaviour introduced in cluster version 2.
 
 use kv_client::command::{
     Command, Delete, Envelope, KeyRange, Keys, MAX_RESULT_BYTES, Operation, Outcome, UserId,

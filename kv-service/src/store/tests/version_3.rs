@@ -1,4 +1,4 @@
-//! The behaviour that depends on the cluster version 3.
+//! Behaviour introduced in cluster version 3.
 
 use std::collections::BTreeMap;
 
@@ -41,7 +41,7 @@ fn decoded(records: &[u8]) -> impl Iterator<Item = Event> {
     changes.map(|change| (change.new.meta.mod_revision, change.new.key.to_vec(), change.is_deletion()))
 }
 
-/// What a watch of etcd gets from `revision` on, both from the store and from its snapshot.
+/// Returns the events that an etcd watch gets from `revision` on. Asserts that a restored snapshot yields the same.
 fn events(store: &Store, revision: u64) -> Vec<Event> {
     let copy = restored(&snapshot(store));
     assert_eq!(copy.stats().history_bytes, store.stats().history_bytes);

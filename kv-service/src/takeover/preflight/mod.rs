@@ -23,7 +23,7 @@ use crate::memory;
 use crate::store::Store;
 use etcd::{Credentials, Etcd};
 
-/// Maximum number of attempts. The check restarts if a compaction, file rotation or membership change in etcd interrupts
+/// The check restarts if a compaction, file rotation or membership change in etcd interrupts
 /// it.
 const MAX_ATTEMPTS: u32 = 3;
 
@@ -31,8 +31,9 @@ const MAX_ATTEMPTS: u32 = 3;
 pub(crate) enum PreflightError {
     /// The takeover would fail or wait.
     NotReady(String),
+    /// The checks could not be completed.
     NotChecked(String),
-    /// Another attempt may succeed.
+    /// etcd's state changed during the check, so a retry may succeed.
     Outdated(String),
 }
 

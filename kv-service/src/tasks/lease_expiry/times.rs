@@ -40,7 +40,6 @@ use raft_core::types::Term;
 
 use crate::store::{Lease, Store};
 
-/// The maximum number of leases that one log entry expires.
 const MAX_EXPIRIES_PER_ENTRY: usize = 256;
 
 /// The maximum number of deadlines per log entry, small enough for the node's event loop to apply the entry inline.
@@ -89,7 +88,6 @@ pub(crate) struct ExpiryTracker {
     proposed: HashSet<u64>,
 }
 
-/// A lease, and the cluster time at which it ends.
 #[derive(Clone, Copy, Debug)]
 struct TrackedLease {
     /// The lease as last read from the store.
@@ -107,8 +105,7 @@ pub(crate) enum Renewal {
     /// The store contains a deadline for the lease. The caller must propose this value in a
     /// [`Command::SetDeadlines`], which removes the deadline, and then renew the lease again.
     HasDeadline(Deadline),
-    /// The leader is recording a deadline or ending the lease. The caller must repeat the renewal a
-    /// little later.
+    /// The leader is recording a deadline or expiring the lease.
     RetryLater,
 }
 
@@ -151,7 +148,7 @@ impl ExpiryTracker {
         (leader_term != Some(self.term)).then(|| std::mem::take(self)).filter(|old| !old.leases.is_empty())
     }
 
-    /// Returns the cluster time at which a lease ends, or `None` if this time is not known.
+    /// Returns the cluster time at which a lease expires, if it is tracked.
     pub(crate) fn expiry(&self, lease: u64) -> Option<u64> {
         self.leases.get(&lease).map(|tracked| tracked.expiry)
     }

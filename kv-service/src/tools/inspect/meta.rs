@@ -67,8 +67,7 @@ pub fn meta(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool, In
     Ok(is_intact)
 }
 
-/// The metadata file holds two copies (slots) of the term and the vote. Describes both slots if one is corrupt, and
-/// otherwise returns an empty list.
+/// The metadata file holds two copies (slots) of the term and the vote. Describes both if either is corrupt.
 fn describe_slots_if_corrupt(metadata: &MetadataContents) -> Vec<String> {
     if metadata.slots.iter().all(Result::is_ok) {
         return Vec::new();

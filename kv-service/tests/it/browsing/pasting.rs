@@ -29,6 +29,7 @@ pub(crate) fn text_after(text: &str, label: &str) -> String {
     found.unwrap_or_else(|| panic!("{label:?} is missing: {text}")).1.to_owned()
 }
 
+/// Returns the undo command that `kvctl history` suggests, with `--yes` added.
 fn confirmed_undo(history: &CommandOutput) -> String {
     text_after(&text_after(&history.err, "to undo"), ": ").replacen("undo ", "undo --yes ", 1)
 }

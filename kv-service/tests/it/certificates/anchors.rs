@@ -20,7 +20,7 @@ use crate::pki::{IssuedCert, SERVER_AND_CLIENT, TestCa, connector, host, openssl
 
 type Change = fn(&mut CertificateParams);
 
-/// Each change of an authority, with the words in the refusal of a certificate that it has signed.
+/// Defects of a CA certificate, each with the error text expected for certificates that this CA signed.
 const CA_DEFECTS: [(Change, &str); 8] = [
     (|params| params.is_ca = IsCa::ExplicitNoCa, "is not a CA"),
     (|params| params.is_ca = IsCa::NoCa, "is not a CA"),
@@ -50,7 +50,7 @@ fn numbered_ca(number: usize, change: Change) -> TestCa {
     })
 }
 
-/// Connects to a server that shows `server_cert`, and returns the error.
+/// Connects to a server that presents `server_cert`, and returns the handshake error, if any.
 async fn dial(ca: &TestCa, server_cert: &IssuedCert, address: &str) -> Option<String> {
     let tls = Arc::new(Tls::load_with(ca.options(Some(server_cert))).expect("valid files"));
     let socket = TcpListener::bind(address).await.expect("a free address");

@@ -1,4 +1,4 @@
-//! Tests which client certificate chains a node accepts: bundles with several paths, unusual ids, and X.509 version 1.
+//! Tests which client certificate chains a node accepts: bundles with several paths, unusual OIDs, and X.509 version 1.
 //!
 //! Client certificates with `CA:EXACT` are validated by a different library, so the tests run with and without that
 //! flag.
@@ -15,19 +15,19 @@ use crate::pki::{TestCa, connector, openssl};
 const CA: &str = "basicConstraints=CA:TRUE";
 const LEAF: &str = "basicConstraints=CA:FALSE";
 
-/// x509-cert decodes none of these.
+/// The x509-cert crate cannot decode any of these.
 const UNUSUAL_OIDS: [&str; 3] = [
     "2.999.1",
     "2.40.1",
     "1.3.6.1.4.1.32473.12345678.12345678.12345678.12345678.12345678.12345678.12345678.12345678.12345678",
 ];
 
-/// Certificates, and what a node should say to the callers that use them.
+/// A set of client certificate chains, with the expected verdict for each.
 struct Chains {
     cluster: Cluster,
     dir: PathBuf,
     trusted: String,
-    /// The file with the chain of each caller, its key, and whether it gets in.
+    /// For each client: its chain file, its key file, and whether the node must accept it.
     callers: Vec<(String, String, bool)>,
 }
 
@@ -41,7 +41,8 @@ impl Chains {
         Self { cluster, dir, trusted: String::new(), callers: Vec::new() }
     }
 
-    /// Writes the file `KEY-NAME`. `issuer` is such a file, or empty. `options` can replace the subject.
+    /// Writes the certificate `file`. Its name has the form `KEY-NAME`, where `KEY` selects the private key. `issuer`
+    /// is another such file, or empty to self-sign. `options` can override the subject.
     fn issue(&self, file: &str, issuer: &str, extensions: &str, options: &str) {
         let names: String =
             UNUSUAL_OIDS.iter().enumerate().map(|(at, id)| format!("id{at}={id}\n")).collect();
@@ -64,6 +65,7 @@ impl Chains {
         let der = fs::read(self.dir.join("der")).expect("openssl has written it");
         let parts = parse_der(&parse_der(&der)[0].1);
         let mut fields = parse_der(&parts[0].1);
+        // Tag 0xa0 is the version, and 0xa3 the extensions.
         fields.retain(|(tag, _)| *tag != 0xa0 && (has_extensions || *tag != 0xa3));
         let signed = (0x30, encode_der(&fields));
         fs::write(self.dir.join("fields"), encode_der(std::slice::from_ref(&signed)))
@@ -93,7 +95,8 @@ impl Chains {
         self.callers.push((chain, key_of(sent[0]), is_accepted));
     }
 
-    /// Adds a root and an intermediate authority with further extensions, and both kinds of callers below them.
+    /// Adds a root CA, an intermediate CA and two client certificates, with and without `CA:EXACT`. `extensions` has
+    /// the extra extensions for each of these three levels.
     fn add(&mut self, name: &str, is_accepted: bool, extensions: [&str; 3], subject: &str) {
         let [top, middle] = ["top", "middle"].map(|key| format!("{key}-{name}"));
         self.issue(&top, "", &format!("{CA}\n{}", extensions[0]), &format!("-subj /CN={top}{subject}"));
@@ -144,7 +147,7 @@ fn read(dir: &Path, file: &str) -> String {
     fs::read_to_string(dir.join(file)).expect("a file of the test")
 }
 
-/// The tag and the contents of each element of DER.
+/// Returns the tag and contents of each DER element.
 fn parse_der(mut der: &[u8]) -> Vec<(u8, Vec<u8>)> {
     let mut found = Vec::new();
     while !der.is_empty() {
@@ -177,7 +180,7 @@ async fn a_bundle_with_one_valid_path_is_accepted_in_any_order() {
     let mut chains = Chains::new();
     chains.add("a", true, ["", "", "subjectAltName=DNS:a.test"], "");
     chains.issue("other-root", "", CA, "");
-    // These end later than the valid one, so the search meets them first.
+    // These expire later than the valid intermediate, so path building tries them first.
     let same = "-subj /CN=middle-a -days 900";
     chains.issue("other-key", "top-a", CA, same);
     chains.issue("middle-cross", "other-root", CA, same);
@@ -271,7 +274,7 @@ async fn name_constraints_do_not_reject_an_x509_v1_client() {
         chains.downgrade(&client_cert, &top, false);
         chains.expect(is_accepted, &[&client_cert]);
     }
-    // Names that a certificate has against its version remain constrained.
+    // Version 1 allows no extensions. If a certificate has SANs anyway, name constraints still apply to them.
     chains.issue("own-named", "top-5", "subjectAltName=DNS:b.test", "");
     chains.downgrade("own-named", "top-5", true);
     chains.expect(false, &["own-named"]);

@@ -8,7 +8,7 @@ const P256: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256";
 const P521: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-521";
 const LEAF: &str = "-addext basicConstraints=CA:FALSE";
 
-/// Creates an authority and one certificate for all nodes. Returns the flags of the peer port.
+/// Creates a CA and one certificate for all nodes. Returns the flags of the peer port.
 fn peer_flags(cluster: &Cluster, ca_options: &str, cert_options: &str) -> String {
     let (dir, hosts) = (cluster.scratch(), format!("IP:{},IP:127.0.0.1,DNS:*.etcd", host(cluster)));
     openssl(dir, &format!("req -x509 {ca_options} -nodes -subj /CN=ca -keyout ca.key -out ca"));

@@ -31,7 +31,7 @@ fn resuming_client(
     Arc::new(config.expect("the key of the certificate")).into()
 }
 
-/// Returns the kind of the handshake, if the node answers a request.
+/// Sends a request on a new connection. Returns `None` unless the response is 200.
 async fn handshake_kind(client: &TlsConnector, address: &str) -> Option<HandshakeKind> {
     let socket = TcpStream::connect(address).await.ok()?;
     let mut stream = client.connect("localhost".try_into().ok()?, socket).await.ok()?;
@@ -112,7 +112,7 @@ async fn a_changed_file_is_reloaded_despite_the_same_size_and_mtime() {
     start(&mut cluster, &format!("{port} --client-crl {crl}")).await;
     let code = async || status(&ca.connector(Some(&ann)), &cluster.nodes[0].client, "/version", "").await;
     assert_eq!(code().await, 200);
-    // The node reads its files only for a connection, so it cannot see the time in between.
+    // The node checks its files only when a client connects, so it never sees the temporary mtime.
     let modified = fs::metadata(&crl).unwrap().modified().unwrap();
     File::open(publish(&[&ann])).unwrap().set_modified(modified).unwrap();
     eventually("the revocation", async || (code().await == 0).then_some(())).await;

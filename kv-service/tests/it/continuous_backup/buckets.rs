@@ -172,7 +172,7 @@ async fn a_follower_lists_only_the_end_of_the_backup() {
         }
         Behavior::Normal
     });
-    // Alone, the node does not lead. Its first check ends with a probe of the bucket's clock.
+    // Without a quorum, the node stays a follower. Its first backup check ends by probing the bucket's clock.
     cluster.nodes[0].program.env("AWS_ACCESS_KEY_ID", "follower");
     cluster.nodes[0].start();
     loop {

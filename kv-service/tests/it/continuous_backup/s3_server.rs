@@ -33,7 +33,7 @@ fn split(address: &str) -> (&str, &str) {
 }
 
 impl S3Server {
-    /// Returns `None` if the program is missing. The server has the bucket `bucket`.
+    /// Starts a server with one bucket, named `bucket`. Returns `None` if SeaweedFS is not installed.
     pub(super) async fn start() -> Option<Self> {
         let installed = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("clients/seaweedfs/bin/weed");
         let binary = Some(installed)

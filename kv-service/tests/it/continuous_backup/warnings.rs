@@ -35,7 +35,7 @@ async fn a_follower_with_another_directory_reports_it_also_after_a_restart() {
     let doctor = cluster.kvctl(&["doctor", "--seconds", "0"]).await;
     assert!(doctor.code == Some(1) && doctor.out.contains("the backup to my-bucket"), "{doctor:?}");
 
-    // Alone, the node does not lead.
+    // Without a quorum, the node stays a follower.
     cluster.nodes[leader].kill();
     cluster.nodes[(leader + 2) % 3].kill();
     let follower = &mut cluster.nodes[follower];
@@ -91,6 +91,7 @@ async fn a_failed_upload_at_shutdown_is_logged_and_caught_by_max_age() {
         .fails(1, &["no continuous backup"]);
 }
 
+/// A multi-member restore rejects a restore point that each member could resolve differently.
 #[tokio::test]
 async fn members_get_no_moment_that_could_differ_between_them() {
     let (mut cluster, target) = cluster_with_dir_target(1, &[]);

@@ -59,7 +59,6 @@ async fn assert_all_serve(cluster: &Cluster, step: &str) {
     }
 }
 
-/// Fails unless the next callers of a socket all start with TLS.
 async fn assert_only_tls_connections(socket: &TcpListener) {
     let mut seen = 0;
     while seen < 6 {

@@ -62,7 +62,7 @@ async fn users_and_roles_work_as_in_etcd() {
     grpc.call::<_, AuthRoleGrantPermissionResponse>(path, request).await.unwrap();
     add_user(&grpc, "ann", "app").await;
     grpc.call::<_, AuthEnableResponse>("etcdserverpb.Auth/AuthEnable", AuthEnableRequest {}).await.unwrap();
-    // The follower may not have applied the entry that enables access control yet.
+    // The follower may not have applied the entry that enables authentication yet.
     eventually("that a login is necessary", async || put(&grpc, "a1").await.err()).await;
 
     assert_eq!(put(&grpc, "a1").await, Err(grpc_error(3, "etcdserver: user name is empty")));
@@ -111,8 +111,8 @@ async fn users_and_roles_work_as_in_etcd() {
     assert_eq!(watch.next().await.err(), Some(grpc_error(14, "the user must log in again")));
 }
 
-/// Enables access control. Returns clients of `root`, and of a user who may use the keys in `app/`, and may only
-/// write the keys in `log/`.
+/// Enables authentication. Returns clients for `root` and for `ann`, who has read-write access to `app/` and write-only
+/// access to `log/`.
 pub(super) async fn enable_auth(grpc: &Grpc) -> (Grpc, Grpc) {
     add_user(grpc, "root", "root").await;
     let request = AuthRoleAddRequest { name: "app".to_owned() };
@@ -141,7 +141,7 @@ fn denied() -> Failed {
     grpc_error(7, "etcdserver: permission denied")
 }
 
-/// The checks share one cluster, because each new user and each login hashes a password, which takes long.
+/// The checks share one cluster, because each new user and each login hashes a password, which is slow.
 #[tokio::test]
 async fn lease_requests_need_permissions_on_the_attached_keys() {
     let (_cluster, grpc) = start_single_node(&["--request-timeout", "30s"]).await;

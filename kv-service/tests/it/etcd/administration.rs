@@ -1,5 +1,5 @@
-//! Tests the answers to administrative calls, in the cases where the rules of the store differ from those of etcd.
-//! `xtask/clients/administration_test.py` compares these calls with a real etcd.
+//! Tests administrative requests in the cases where the store's native rules differ from etcd's.
+//! `xtask/clients/administration_test.py` compares the responses with a real etcd.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use raft_net::connector::TcpConnector;
@@ -12,7 +12,6 @@ use crate::http::{calls, exchange, request};
 
 const DENIED: &str = "etcdserver: permission denied";
 
-/// A client of the JSON API.
 struct JsonClient {
     address: String,
     token: Option<String>,
@@ -36,7 +35,7 @@ impl JsonClient {
         response
     }
 
-    /// Sends each request, and checks the code and the end of the text of its error.
+    /// Each case is a path, a body, the expected gRPC code and the expected suffix of the error message.
     async fn assert_errors<const N: usize>(&self, cases: [(&str, Value, u16, &str); N]) {
         for (path, body, code, text) in cases {
             let response = self.call(path, body.clone()).await;
@@ -54,7 +53,7 @@ fn base64(text: &str) -> String {
     BASE64_STANDARD.encode(text)
 }
 
-/// The checks share one cluster, because each new user and each login hashes a password, which takes long.
+/// The checks share one cluster, because each new user and each login hashes a password, which is slow.
 #[tokio::test]
 async fn the_calls_for_users_and_roles_follow_the_rules_of_etcd() {
     let (cluster, grpc) = start_single_node(&["--request-timeout", "30s"]).await;

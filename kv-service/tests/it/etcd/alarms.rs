@@ -57,14 +57,14 @@ async fn every_member_reports_nospace_until_space_is_freed() {
     assert_eq!(try_put(&grpc).await, Err(no_space()));
     let full = wait_for_alarm(&grpc).await;
 
-    // The steps of etcd's manual. The leader has compacted the full store by itself.
+    // Follow the recovery steps in etcd's manual. The leader has already compacted the full store automatically.
     let status: StatusResponse = grpc.call("etcdserverpb.Maintenance/Status", ()).await.unwrap();
     let compaction = CompactionRequest { revision: status.header.unwrap().revision, physical: true };
     grpc.call::<_, ()>("etcdserverpb.KV/Compact", compaction).await.unwrap();
     delete(&grpc, "large", "").await;
     grpc.call::<_, ()>("etcdserverpb.Maintenance/Defragment", ()).await.unwrap();
     alarm(&grpc, Deactivate, full).await;
-    eventually("the store has room", async || try_put(&grpc).await.ok()).await;
+    eventually("the store has free space", async || try_put(&grpc).await.ok()).await;
     // A refused attempt has raised the alarm again.
     eventually("the alarm ends", async || list(&grpc).await.is_empty().then_some(())).await;
 

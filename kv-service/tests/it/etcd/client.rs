@@ -1,5 +1,4 @@
-//! The gRPC client of the tests. Its methods panic if the connection fails, or if an answer does not
-//! arrive in time.
+//! The gRPC client for these tests. Its methods panic on a connection failure or a timeout.
 
 use std::time::Duration;
 
@@ -16,14 +15,14 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Clone)]
 pub(super) struct Grpc(kv_client::grpc::Grpc);
 
-/// The code and the text with which a call has ended.
+/// The gRPC status of a failed call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Failed {
     pub(super) code: u16,
     pub(super) text: String,
 }
 
-/// A call with any number of requests and answers.
+/// A streaming call that sends `Q` and receives `A`.
 pub(super) struct Stream<Q, A>(Call<Q, A>);
 
 fn expect_status(error: GrpcError) -> Failed {
@@ -43,8 +42,7 @@ impl Grpc {
         Self(self.0.clone().with_header(name, value))
     }
 
-    /// Makes a call that has one request and one answer. The path has the form
-    /// `package.Service/Method`.
+    /// Makes a unary call. The path has the form `package.Service/Method`.
     pub(super) async fn call<Q: Message, A: Message + Default>(
         &self,
         path: &str,
@@ -56,7 +54,7 @@ impl Grpc {
             .map_err(expect_status)
     }
 
-    /// Starts a call that has one request. Returns when the node begins to answer.
+    /// Starts a call with a single request, and waits for the response headers.
     pub(super) async fn begin<Q: Message, A: Message + Default>(
         &self,
         path: &str,
@@ -69,8 +67,7 @@ impl Grpc {
         Stream(call)
     }
 
-    /// Starts a call with any number of requests and answers. `headers` contains additional
-    /// headers.
+    /// Starts a bidirectional streaming call with extra `headers`.
     pub(super) async fn stream<Q: Message, A: Message + Default>(
         &self,
         path: &str,
@@ -107,12 +104,12 @@ impl<Q: Message, A: Message + Default> Stream<Q, A> {
         self.0.send_bytes(requests.into_iter().flat_map(|request| grpc(&request)).collect());
     }
 
-    /// Waits for the next answer, or for the error with which the call ends.
+    /// Waits for the next response, or for the error with which the call ends.
     pub(super) async fn next(&mut self) -> Result<Option<A>, Failed> {
         timeout(RESPONSE_TIMEOUT, self.0.next()).await.expect("an answer in time").map_err(expect_status)
     }
 
-    /// Waits for the next answer. Panics if the call ends.
+    /// Waits for the next response. Panics if the call ends.
     pub(super) async fn expect(&mut self) -> A {
         self.next().await.expect("the call continues").expect("the call continues")
     }

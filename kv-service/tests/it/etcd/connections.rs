@@ -23,7 +23,7 @@ use crate::testkit::requests::{KEEP_ALIVE, PUT, RANGE, WATCH, get, put};
 #[tokio::test]
 async fn a_json_client_that_sends_its_whole_request_first_gets_each_early_error() {
     let (cluster, _) = start_single_node(&[]).await;
-    // The body is longer than the buffers of the kernel, so the client still writes when the node has answered.
+    // The body exceeds the socket buffers, so the client is still writing when the node responds.
     let body = vec![b' '; 20 << 20];
     for (path, headers, status) in [
         ("/v3/kv/put", "", "429"),

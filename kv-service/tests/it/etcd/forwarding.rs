@@ -28,7 +28,7 @@ async fn followers_serve_their_clients_while_the_leader_accepts_no_more_clients(
     };
     let mut idle = Vec::new();
     while idle.len() < MAX_CLIENTS {
-        idle.push(eventually("a free place", async || connect()).await);
+        idle.push(eventually("a free connection slot", async || connect()).await);
     }
     assert!(connect().is_none(), "the leader is at its limit");
     for follower in [(leader + 1) % 3, (leader + 2) % 3] {

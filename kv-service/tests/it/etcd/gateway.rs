@@ -118,7 +118,7 @@ async fn a_node_reports_its_version_and_health() {
 }
 
 /// A web page from another origin can make a browser send calls, even though the page cannot read
-/// the answers.
+/// the responses.
 #[tokio::test]
 async fn cross_origin_requests_are_refused() {
     let (cluster, _) = start().await;

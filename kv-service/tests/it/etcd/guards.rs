@@ -1,4 +1,7 @@
 //! Tests that a node's safety checks report a broken cluster and never stop a healthy one.
+//!
+//! A "copy" is a node started from a copy of a member's data directory. It is "caught" once the cluster has detected
+//! the duplicate.
 
 use std::fs;
 use std::path::Path;
@@ -265,7 +268,8 @@ async fn no_node_is_ready_while_the_disks_of_a_majority_hang() {
     }
 }
 
-/// Starts all nodes, of which only the first one campaigns. So each run of the same directories has the same term.
+/// Starts all nodes, writes `value` and kills them. Only the first node campaigns, so runs from identical data
+/// directories reach the same term.
 async fn run_and_put(cluster: &mut Cluster, value: &str) {
     cluster.nodes.iter_mut().rev().for_each(Node::start);
     cluster.client().put("key", value.to_owned()).await.expect("the cluster serves");
@@ -278,7 +282,7 @@ async fn a_member_with_other_data_than_the_majority_serves_no_keys_and_harms_no_
     let mut cluster = Cluster::plan(3, &[]);
     cluster.nodes[1..].iter_mut().for_each(|node| node.add_flags(&["--election-timeout", "3s"]));
     run_and_put(&mut cluster, "first").await;
-    // Only the disk of the third member has this entry, under the term and the index of another one.
+    // Make the third member diverge: it gets "ann" at the term and index at which the others get "bob".
     let image = |node: &Node| node.dir.with_extension("image");
     let diverged_dir = cluster.scratch().join("later");
     cluster.nodes.iter().for_each(|node| copy_directory(&node.dir, &image(node)));

@@ -12,7 +12,7 @@ use super::{Grpc, eventually, grpc_error, start};
 
 pub(super) type KeepAliveStream = Stream<LeaseKeepAliveRequest, LeaseKeepAliveResponse>;
 
-/// The time to live of the leases from [`lease`], in seconds. No test runs this long.
+/// The TTL of the leases from [`lease`], in seconds. No test runs this long.
 pub(super) const TTL: i64 = 600;
 
 /// Creates a lease, and returns its id.
@@ -27,7 +27,7 @@ pub(super) async fn keep_alive(grpc: &Grpc) -> KeepAliveStream {
     grpc.stream("etcdserverpb.Lease/LeaseKeepAlive", &[]).await
 }
 
-/// Renews a lease, and returns its time to live.
+/// Renews a lease, and returns its TTL.
 pub(super) async fn renew(stream: &mut KeepAliveStream, id: i64) -> i64 {
     stream.send(&LeaseKeepAliveRequest { id });
     let renewed = stream.expect().await;
@@ -84,7 +84,7 @@ async fn timed_a_lease_lives_as_long_as_it_is_renewed() {
     let short = grant(0, 3).await.unwrap().id;
     let request = PutRequest { lease: short, ..put_request("c", "1") };
     grpc.call::<_, PutResponse>("etcdserverpb.KV/Put", request).await.unwrap();
-    eventually("the end of the lease", async || {
+    eventually("the lease to expire", async || {
         (range(&grpc, range_request("c", "")).await.unwrap().count == 0).then_some(())
     })
     .await;

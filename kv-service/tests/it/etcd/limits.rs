@@ -1,4 +1,4 @@
-//! Tests clients that do not read their answers, and clients that send invalid requests or extreme
+//! Tests clients that do not read their responses, and clients that send invalid requests or extreme
 //! values.
 
 use std::time::Duration;
@@ -83,7 +83,7 @@ async fn malformed_requests_do_not_affect_other_clients() {
     put(&grpc, "a", "1").await;
 }
 
-/// Sends requests with extreme values. A panic would end the process, so each answer shows that the
+/// Sends requests with extreme values. A panic would end the process, so each response shows that the
 /// node still runs.
 #[tokio::test]
 async fn extreme_values_do_not_stop_a_node() {

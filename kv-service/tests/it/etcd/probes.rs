@@ -12,7 +12,7 @@ use crate::cluster::{Cluster, WAIT_TIMEOUT};
 use crate::http::{exchange, request};
 use crate::metrics::scrape;
 
-/// Adds the values of all metrics whose names and labels start with `prefix`.
+/// Sums the series whose name and labels start with `prefix`.
 async fn sum(address: &str, prefix: &str) -> f64 {
     scrape(address).await.iter().filter(|(name, _)| name.starts_with(prefix)).map(|(_, value)| value).sum()
 }

@@ -1,4 +1,4 @@
-//! Tests the rarer parts of the protocol: gzip, `RangeStream`, progress reports, and the habits of old clients.
+//! Tests the rarer parts of the protocol: gzip, `RangeStream`, progress reports, and the quirks of old clients.
 
 use std::io::Write;
 
@@ -53,7 +53,7 @@ async fn requests_can_be_compressed_with_gzip() {
         put(&value).await.unwrap();
         assert!(range(&grpc, range_request("a", "")).await.unwrap().kvs[0].value == value);
     }
-    // Each message of a stream has its own flag.
+    // Each message of a stream has its own compression flag.
     let (id, grpc) = (lease(&grpc).await, grpc.with_header("grpc-encoding", "gzip".to_owned()));
     let renewals = compressed(&LeaseKeepAliveRequest { id }).repeat(50);
     let mut renewing: KeepAliveStream =
@@ -88,10 +88,10 @@ async fn the_messages_of_a_range_stream_merge_to_the_response_of_range() {
             assert_eq!(
                 (merged.header, merged.more, merged.count),
                 (None, false, 0),
-                "only the last has a head"
+                "only the last has a header"
             );
             let part = range_response.unwrap();
-            assert!(!is_long || !part.kvs.is_empty(), "the head comes with the last keys");
+            assert!(!is_long || !part.kvs.is_empty(), "the header comes with the last keys");
             merged.merge(&part.encode_to_vec()[..]).unwrap();
             messages += 1;
         }
@@ -120,7 +120,7 @@ async fn settings_determine_progress_reports_the_history_and_the_shortest_lease(
     assert!(eventually("the history expires", read).await.text.contains("compacted"));
 }
 
-/// What old clients send with each call. The authority is no valid host.
+/// The headers that old clients send with each call. Their `:authority` is not a valid host.
 const OLD_HEADERS: [(&str, &str); 9] = [
     (":method", "POST"),
     (":scheme", "http"),
@@ -133,7 +133,7 @@ const OLD_HEADERS: [(&str, &str); 9] = [
     ("hasleader", "true"),
 ];
 
-/// The first call adds [`OLD_HEADERS`] to the table of HPACK, and the others refer to them. `[RFC 7541 §6]`
+/// The first call adds [`OLD_HEADERS`] to the HPACK table, and the others refer to them. `[RFC 7541 §6]`
 fn old_headers(stream: u32, path: &str) -> Vec<u8> {
     let header = |(at, (name, value)): (usize, (&str, &str))| match stream {
         1 => [vec![0x40], hpack_string(name), hpack_string(value)].concat(),
@@ -142,7 +142,6 @@ fn old_headers(stream: u32, path: &str) -> Vec<u8> {
     [vec![4], hpack_string(path), OLD_HEADERS.into_iter().enumerate().flat_map(header).collect()].concat()
 }
 
-/// Returns the headers with which the node ends a stream.
 async fn read_trailers(socket: &mut TcpStream, stream: u32) -> std::io::Result<String> {
     loop {
         let mut head = [0; HEAD_BYTES];
@@ -170,7 +169,7 @@ async fn each_call_accepts_the_headers_of_old_clients_on_every_request() {
         "grpc.health.v1.Health/Watch",
     ]);
     for (stream, path) in (1..).step_by(2).zip(paths.repeat(2)) {
-        // A message that cannot be decoded ends each call, and only the call's handler can report it.
+        // An undecodable message ends any call, and its error shows that the request reached the handler.
         let (message, expected): (&[u8], _) = match path.rsplit('/').next() {
             Some("Put" | "Range" | "Snapshot") => (b"\0\0\0\0\x03\n\x01a", "grpc-status\x010"),
             _ => (b"\0\0\0\0\x01\xff", "invalid request: "),

@@ -26,7 +26,7 @@ async fn unlock(grpc: &Grpc, held: LockResponse) {
     grpc.call::<_, UnlockResponse>("v3lockpb.Lock/Unlock", request).await.expect("the node answers");
 }
 
-/// Returns the lease and the creating revision of each candidate for the lock, oldest first.
+/// Returns the lease and the create revision of each candidate for the lock, oldest first.
 async fn candidates(grpc: &Grpc) -> Vec<(i64, i64)> {
     let response =
         eventually("a read", async || range(grpc, range_request("lock/", "lock0")).await.ok()).await;
@@ -111,7 +111,7 @@ async fn a_stale_lock_call_does_not_release_the_lock_held_by_its_retry() {
     let slow_grpc = Grpc::connect(&slow.client).await;
     let abandoned = tokio::spawn(lock(slow_grpc.clone(), retrying));
     wait_for_candidate(&grpc, retrying).await;
-    // After this write, the node has also received the answer to its earlier write of the candidate.
+    // Once this put returns, the slow node also has the response to its earlier write of the candidate key.
     put(&slow_grpc, "other", "1").await;
     slow.signal(Signal::STOP);
     abandoned.abort();

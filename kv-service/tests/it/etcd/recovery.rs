@@ -25,7 +25,7 @@ async fn recovery_never_reuses_a_lost_revision_fencing_token_or_lease_id() {
     let (grpc, survivor) = (Grpc::connect(&cluster.nodes[leader].client).await, (leader + 1) % 3);
     put(&grpc, "key", "kept").await;
     cluster.nodes[survivor].wait_for_value("key", b"kept").await;
-    // A node can apply an entry before the entry is durable on it, so the survivor stops in order.
+    // Shut the survivor down cleanly, because a node can apply an entry before it has fsynced it.
     assert!(cluster.nodes[survivor].terminate().await.success());
     let (old_leases, old_token) = leases_and_token(&grpc).await;
     let lost_revision = put(&grpc, "key", "lost").await;

@@ -68,7 +68,8 @@ async fn an_etcd_snapshot_restores_a_cluster_with_its_history_and_passwords() {
     let cluster = start_restored(3, Path::new(ETCD_SNAPSHOT), &[], &[]);
     let mut password = "hers";
     for node in &cluster.nodes {
-        // A node closes the connections that it has accepted while it waited for the other nodes.
+        // Connect only after startup, because a node closes the connections that it accepted while waiting for its
+        // peers.
         node.wait_for_log("node starting").await;
         let grpc = Grpc::connect(&node.client).await;
         let root = eventually("a login", async || log_in(&grpc, "root", "secret").await.ok()).await;
@@ -133,7 +134,7 @@ async fn timed_an_import_keeps_short_leases_and_repeats_deletions_beyond_the_siz
     eventually("the held lease", async || (remaining_ms().await > 500_000).then_some(())).await;
     source.revoke_lease(7).await.unwrap();
     source.delete_range(Keys::Range(KeyRange { start: b"0", end: b"9" })).await.unwrap();
-    // The expiry of the lease 8 shows that the import has kept the short one for longer than its time to live.
+    // Lease 8 serves as a timer: by its expiry, the import has kept the short lease alive beyond its TTL.
     let importer = import(&new, &old);
     eventually("the first renewal", async || (remaining_ms().await <= 3000).then_some(())).await;
     source.grant_lease(8, Duration::from_secs(4)).await.unwrap();

@@ -15,12 +15,11 @@ use super::watches::{add, create, open, values, watch_from};
 use super::{Cluster, Grpc, eventually, grpc_error, start};
 use crate::metrics::scrape;
 
-/// The number of requests that a client sends together.
 const BATCH_SIZE: usize = 4000;
 
 /// Runs `requests`, and checks that the leader does not start a round of heartbeats for each of them.
 async fn assert_shares_heartbeats(leader: &str, requests: impl Future<Output = ()>) {
-    /// A round to two followers has more than twice this length.
+    /// Less than half the size of one heartbeat round to two followers.
     const BYTES_PER_REQUEST: usize = 16;
     let sent = async || scrape(leader).await["kv_peer_sent_bytes_total"] as usize;
     let before = sent().await;

@@ -32,7 +32,7 @@ fn log_lines(node: &Node) -> Vec<Value> {
     complete.map(|line| serde_json::from_str(line).expect("each line is JSON")).collect()
 }
 
-/// Waits for the line number `count` with this message, and returns its field `address`.
+/// Waits for occurrence `count` (from 0) of `message` in the log, and returns its `address` field.
 async fn logged_address(node: &Node, message: &str, count: usize) -> String {
     let is_wanted = |line: &Value| line["msg"].as_str().is_some_and(|text| text.starts_with(message));
     let line = eventually(message, async || log_lines(node).into_iter().filter(is_wanted).nth(count)).await;

@@ -44,8 +44,9 @@ pub(super) async fn watch_from(grpc: &Grpc, key: &str, start_revision: i64) -> R
 }
 
 pub(super) fn values(response: &WatchResponse) -> Vec<&str> {
-    let pairs = response.events.iter().map(|event| event.kv.as_ref().expect("each change has a text"));
-    pairs.map(|pair| str::from_utf8(&pair.value).expect("each change has a text")).collect()
+    let pairs =
+        response.events.iter().map(|event| event.kv.as_ref().expect("each event has a key-value pair"));
+    pairs.map(|pair| str::from_utf8(&pair.value).expect("the value is UTF-8")).collect()
 }
 
 #[tokio::test]
@@ -196,7 +197,7 @@ async fn changes_of_one_revision_arrive_together() {
     assert_eq!(ids, [0, 1, 2]);
 }
 
-/// The node pauses a client's watches once the client has more than 4 MiB of unread answers. A single
+/// The node pauses a client's watches once the client has more than 4 MiB of unread responses. A single
 /// revision whose changes exceed that limit must still be delivered.
 #[tokio::test]
 async fn watches_receive_a_revision_larger_than_the_unread_response_limit() {
@@ -233,7 +234,7 @@ async fn a_large_deletion_cancels_no_watch_even_if_the_memory_for_watches_is_in_
     for _ in 0..WATCHES {
         add(&mut stream, create("key", "\0")).await;
     }
-    // Watches of a long key use up that memory quickly.
+    // Watches with a long key quickly exhaust the memory budget for watches.
     let idle =
         WatchRequest { request_union: Some(RequestUnion::CreateRequest(create(&"i".repeat(4000), ""))) };
     let (mut filler, mut is_full) = (open(&grpc).await, false);
@@ -287,8 +288,8 @@ async fn a_cancellation_between_fragments_lets_no_other_watch_interrupt_them() {
     }
 }
 
-/// A client that resumes at a lagging member starts after the revision of that member. It would resume after the
-/// revision of a report, so an earlier revision would repeat changes.
+/// A watch that resumes on a lagging member starts ahead of that member's revision. Clients resume from the last
+/// progress notification, so a notification from before the start would make them see events twice.
 #[tokio::test]
 async fn a_node_reports_no_progress_before_the_start_of_a_watch() {
     let (_cluster, grpc) = start_single_node(&[]).await;

@@ -50,6 +50,7 @@ impl Inputs {
     pub(super) fn json(&mut self, depth: u32) -> String {
         let mut fields = Vec::new();
         for (name, template) in FIELDS.split_whitespace().filter_map(|field| field.split_once(':')) {
+            // Include `key` four times in five, and each other field one time in five.
             let is_rare = name != "key";
             if (self.below(5) == 0) == is_rare && (depth > 0 || !template.contains('M')) {
                 let fill = |letter| match letter {

@@ -23,7 +23,7 @@ async fn assert_keeps_descriptors(port: fn(&Node) -> &str, greeting: &[u8]) {
     let (writer, observer) = (connect(node).await, node.direct_client());
     call::<()>(&writer, PUT, &put("k", "v")).await;
 
-    // The time limit ends the attempts that find the node's listen queue full.
+    // The timeout aborts connection attempts that hang on a full listen backlog.
     let noise = Noise::new(port(node), Duration::from_secs(3));
     noise.idle_connections(greeting, FD_LIMIT + 50).await;
     for _ in 0..60 {

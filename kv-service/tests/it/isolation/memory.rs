@@ -1,4 +1,5 @@
-//! Tests that the memory of a node stays within its budget, and that the node still serves quiet clients.
+//! Tests that a node stays within its memory budget under a noisy client, and still serves well-behaved ("quiet")
+//! clients.
 
 use std::time::Duration;
 
@@ -14,10 +15,10 @@ use crate::testkit::noise::{Noise, Protocol};
 use crate::testkit::requests::{RANGE, get};
 
 const MIB: u64 = 1 << 20;
-/// The budget, its fixed addition, and the slack of the allocator.
+/// `--request-memory`, plus the fixed amount that the node adds to it, plus allocator slack.
 const MAX_GROWTH: u64 = (16 + 64 + 100) * MIB;
 const CONNECTION_BYTES: u64 = 64 << 10;
-/// The longest time for which a careless client sends. On a slow machine, it sends less.
+/// A noisy client stops sending after this long, so it sends less on a slow machine.
 const SEND_DURATION: Duration = Duration::from_secs(5);
 /// A node has handled the noise once it has served this many reads without growing or applying a write.
 const STEADY_READS: usize = 30;
@@ -42,7 +43,8 @@ async fn within_budget(node: &Node, connections: impl Fn() -> usize, work: impl 
     }
 }
 
-/// Counts served requests instead of time, so that a node without CPU time does not look settled.
+/// Waits until the node's revision and peak memory stop changing. Counts reads instead of time, so that a CPU-starved
+/// node does not look settled.
 async fn settle(node: &Node) {
     let grpc = connect(node).await;
     let mut peak = 0;
@@ -61,7 +63,8 @@ async fn settle(node: &Node) {
     }
 }
 
-/// Checks the memory and the quiet clients beside `behaviour`, and that the budget is free again afterwards.
+/// Asserts that the node stays within its budget and serves quiet clients despite `behaviour`, and releases the memory
+/// afterwards.
 async fn assert_withstands(node: &Node, behaviour: impl AsyncFnOnce(&Noise)) {
     let noise = Noise::new(&node.client, SEND_DURATION);
     let work = async {
@@ -70,7 +73,7 @@ async fn assert_withstands(node: &Node, behaviour: impl AsyncFnOnce(&Noise)) {
         assert_serves(node).await;
     };
     within_budget(node, || noise.connections(), work).await;
-    assert!(noise.connections() > 0, "the careless client has not reached the node");
+    assert!(noise.connections() > 0, "the noisy client has not reached the node");
     drop(noise);
     eventually("a free budget", async || {
         (metric(node, "kv_client_memory_bytes").await < (4 * MIB) as f64).then_some(())

@@ -80,7 +80,7 @@ async fn stalled_gets(address: &str, count: usize) -> Connection<Client> {
     proxy
 }
 
-/// Gets the large value. Ignores the stalled calls that end meanwhile, and repeats its own after a timeout.
+/// Gets the large value, retrying after a timeout. Ignores stalled calls that end meanwhile.
 async fn get_large(proxy: &mut Connection<Client>) {
     proxy.call(Client::Reading, RANGE, encode(&get(LARGE)));
     loop {
@@ -109,7 +109,7 @@ async fn a_connection_without_memory_ends_its_stalled_calls_and_serves_the_other
 async fn a_shared_connection_stays_open_when_others_need_the_memory_of_its_stalled_calls() {
     let (cluster, _) = start(&SMALL_BUDGET).await;
     let node = &cluster.nodes[0];
-    // Each connection gets less than the one before it, so the last ones lack memory.
+    // Each connection gets a smaller share of the budget than the previous one, so the last ones run out.
     let mut proxies = Vec::new();
     for _ in 0..12 {
         let mut proxy = stalled_gets(&node.client, 6).await;
@@ -135,7 +135,7 @@ async fn a_shared_connection_stays_open_when_others_need_the_memory_of_its_stall
 async fn a_shared_connection_stays_open_if_its_stalled_responses_are_nearly_sent() {
     let (cluster, writer) = start(&SMALL_BUDGET).await;
     let node = &cluster.nodes[0];
-    // The window of a stream takes most of this value, but all of it stays in memory.
+    // Most of this value fits in a stream's flow-control window, but all of it stays in memory.
     writer.call::<()>(PUT, &put("medium", vec![0; 80_000])).await.unwrap();
     let mut proxy = Connection::open_as_proxy(&node.client).await.unwrap();
     for _ in 0..250 {
@@ -173,7 +173,7 @@ async fn timed_slow_json_watches_of_one_large_change_wait_in_the_history() {
         watches.push(stream);
     }
     writer.large_delete("k/").await.unwrap();
-    // The responses together exceed the budget. The clients are slower than the search for hoarders.
+    // Together the responses exceed the budget. Stall long enough for the node to look for clients to evict.
     sleep(Duration::from_secs(3)).await;
     for mut stream in watches {
         assert_eq!(next_line(&mut stream).await["result"]["events"].as_array().unwrap().len(), KEYS);
@@ -181,7 +181,7 @@ async fn timed_slow_json_watches_of_one_large_change_wait_in_the_history() {
     assert_eq!(metric(node, "kv_client_evictions_total").await, 0.0);
 }
 
-/// Joins the chunks of one line.
+/// Reads one JSON line from a chunked HTTP body.
 async fn next_line(stream: &mut (impl AsyncBufReadExt + Unpin)) -> Value {
     let mut line = Vec::new();
     while line.last() != Some(&b'\n') {

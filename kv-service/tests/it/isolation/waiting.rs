@@ -80,7 +80,7 @@ async fn a_json_watch_gets_a_revision_that_needs_half_of_the_budget() {
     assert!(next().await.contains("events"));
 }
 
-/// Checks that a connection still sends and gets large values beside `count` waiting candidates.
+/// Checks that a connection can still put and get large values while `count` campaigns are pending on it.
 async fn assert_serves_while_candidates_wait(count: i64, header_bytes: usize, value_bytes: usize) {
     let (cluster, _) = start(&SMALL_BUDGET).await;
     let grpc = connect(&cluster.nodes[0]).await.with_header("padding", "x".repeat(header_bytes));

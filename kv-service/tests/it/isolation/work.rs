@@ -32,7 +32,7 @@ async fn each_message_of_a_burst_on_one_stream_is_answered() {
 
 #[tokio::test]
 async fn a_writing_transaction_that_visits_too_many_keys_is_refused_and_changes_nothing() {
-    // 32 ranges of these keys are a little more than the limit of 2,000,000.
+    // 32 ranges over these keys just exceed the limit of 2,000,000 visited keys.
     const KEYS: usize = 64_000;
     let (cluster, noise) = start(&[]).await;
     noise.fill("k/", 0..KEYS, 8, 0).await.unwrap();
@@ -116,7 +116,7 @@ async fn a_waiting_progress_request_does_not_multiply_the_work_of_a_stream() {
     let (grpc, process) = (connect(&cluster.nodes[0]).await, cluster.nodes[0].pid().to_string());
     let request = |request| WatchRequest { request_union: Some(request) };
     let mut stream = grpc.open::<_, WatchResponse>(WATCH).unwrap();
-    // This watch delays each report until it is cancelled.
+    // A watch from a future revision holds back progress notifications until it is canceled.
     let future = WatchCreateRequest {
         key: "f".into(),
         start_revision: FUTURE,

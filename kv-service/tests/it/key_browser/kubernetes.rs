@@ -3,7 +3,7 @@
 use super::{run_in_shell, start, text, undo_command, url};
 use crate::browser::Browser;
 
-// kube-apiserver 1.34.3 stored these values after `kubectl apply`, and the second after `kubectl set image`.
+// Values that kube-apiserver 1.34.3 stored after `kubectl apply` or, for `UPDATED_DEPLOYMENT`, `kubectl set image`.
 const DEPLOYMENT: &[u8] = include_bytes!("../../fixtures/kubernetes/deployment-1.bin");
 const UPDATED_DEPLOYMENT: &[u8] = include_bytes!("../../fixtures/kubernetes/deployment-2.bin");
 const SECRET: &[u8] = include_bytes!("../../fixtures/kubernetes/secret.bin");

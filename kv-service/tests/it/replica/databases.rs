@@ -1,4 +1,5 @@
-//! Tests replicas of a `DiskApplication`. The runtimes have one thread, so a callback that blocks it hangs the test.
+//! Tests replicas of a `DiskApplication`. Each test uses a single-threaded runtime, so it hangs if a callback blocks
+//! the runtime.
 
 #[cfg(feature = "testing")]
 mod conformance;
@@ -105,7 +106,7 @@ async fn a_restore_replaces_a_database_at_or_after_the_backup() {
         assert_eq!(rows(&replica).await, [5]);
         replica.execute(&Push(7)).await.unwrap();
         replica.stop().await.unwrap();
-        // A second restore would repeat the rows.
+        // A restart must not restore again. If it did, `RestoreAppends` would duplicate the rows.
         assert_eq!(rows(&start::<1>(&site, 0, Quirk::RestoreAppends).await).await, [5, 7]);
     }
 }

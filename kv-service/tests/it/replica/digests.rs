@@ -61,6 +61,7 @@ async fn a_changed_rule_is_reported_in_an_idle_cluster_until_the_binary_is_rolle
         .await;
 }
 
+/// Replicas compare digests at startup, and divergence blocks the upgrade to version 2.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_starting_replica_compares_at_once_and_a_difference_holds_the_version() {
     #[derive(Clone, Serialize, Deserialize)]
@@ -117,6 +118,7 @@ async fn a_difference_is_found_under_constant_load() {
     }
 }
 
+/// A new version reproduces the old version's digest, and an application can override `state_digest`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_program_has_the_digest_of_the_old_one_and_an_application_can_replace_it() {
     static DIGESTS: AtomicU64 = AtomicU64::new(0);

@@ -165,7 +165,7 @@ async fn a_hanging_node_is_a_problem_and_still_has_metrics() {
     let replica = super::failures::start_alone(&site, Simple(super::Counter(0))).await;
     replica.execute(&1).await.unwrap();
     let (release, released) = std::sync::mpsc::channel::<()>();
-    // The other tasks of the blocked thread move to another one.
+    // `block_in_place` moves this thread's other tasks to another worker, so only the node hangs.
     let hang = move |_: &_| _ = tokio::task::block_in_place(|| released.recv());
     let report = async {
         eventually("a report", async || replica.problem().filter(|text| text.contains("hung"))).await;

@@ -100,7 +100,7 @@ async fn a_replica_can_restart_immediately_after_stopping() {
     for round in 1..=40 {
         let replica = start_alone(&site, Simple(Counter::default())).await;
         assert_eq!(replica.execute(&1).await, Ok(round));
-        // The task that holds the port may wait behind these.
+        // Occupy the workers to delay the task that owns the port. `stop` must still wait for the port to close.
         (0..8).for_each(|_| {
             drop(tokio::spawn(async { std::thread::sleep(std::time::Duration::from_millis(2)) }))
         });

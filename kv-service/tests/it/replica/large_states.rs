@@ -15,7 +15,7 @@ use crate::cluster::eventually;
 static IS_BLOCKED: AtomicBool = AtomicBool::new(false);
 static CLONES_IN_PROGRESS: AtomicU64 = AtomicU64::new(0);
 
-/// Its clones last until the test ends them.
+/// Simulates a large state: `clone` blocks while `IS_BLOCKED` is set.
 #[derive(Serialize, Deserialize)]
 struct Large(u8);
 
@@ -39,7 +39,7 @@ impl Application for Large {
     }
 }
 
-/// The runtime has one thread, so a copy on the task of the node would stop this test.
+/// The runtime has one thread, so this test hangs if the node's own task clones the state.
 #[tokio::test]
 async fn heartbeats_continue_during_each_copy_of_the_state() {
     let site = TestSite::new(1);

@@ -1,4 +1,7 @@
 //! Tests that replicas detect common application bugs, and raise no alarm for a correct application.
+//!
+//! A replica raises the "replay alarm" if replaying its log does not reproduce the state digest that the members had
+//! agreed on.
 
 use std::collections::HashSet;
 use std::io::{Read, Write};
@@ -67,7 +70,7 @@ async fn a_binary_with_incompatible_types_cannot_start_join_or_write() {
         "{refusal:?}"
     );
 
-    // Without its record, the replica learns the types from the other members.
+    // Without its `types` file, the replica learns the types from the other members.
     std::fs::remove_file(site.dir.path().join("2/types")).unwrap();
     let wrong = start::<List<i64>>(&site, 2, None).await.unwrap();
     assert_eq!(wrong.execute(&1).await, Err(ProposeError::Misread));
@@ -113,7 +116,7 @@ async fn an_appended_command_works_when_each_member_has_it() {
     assert_too_new(&new[0]).await;
     assert_eq!((new[0].problem(), old[0].problem()), (None, None));
 
-    // The record of a member that is down outlasts a restart.
+    // A replica remembers the types of a member that is down, even across its own restart.
     old.pop().unwrap().stop().await.unwrap();
     new.remove(0).stop().await.unwrap();
     new.push(start(&site, 2, None).await.unwrap());
@@ -147,7 +150,7 @@ async fn a_skipped_variant_changes_neither_a_command_nor_a_snapshot() {
     assert!(refusal.to_string().contains("#[serde(skip)]"), "{refusal}");
 }
 
-/// With `LIMITED`, the account has a new rule.
+/// With `LIMITED`, the account ignores deposits above 1000.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Account<const LIMITED: bool>(u64);
 
@@ -307,7 +310,8 @@ async fn another_order_of_bytes_is_no_problem_between_members_or_after_a_restart
     }
 }
 
-/// Version 2 has a counter. With `COUNTS_ALL`, commands of version 1 change it.
+/// Version 2 of `Account`, which adds a command counter. `COUNTS_ALL` is a bug: version 1 commands are counted too.
+/// `CONVERTS` provides the conversions from version 1.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Counting<const COUNTS_ALL: bool, const CONVERTS: bool>(u64, u64);
 
@@ -363,7 +367,7 @@ async fn a_new_field_that_differs_holds_the_version_and_a_new_member_needs_no_co
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_whose_view_begins_late_is_refused() {
-    /// Its view contains one entry more than its snapshot.
+    /// Writes a snapshot that is one entry ahead of the point at which `freeze` was called.
     #[derive(Clone, Default)]
     struct Late(Arc<Mutex<[u64; 2]>>);
     impl StateMachine for Late {

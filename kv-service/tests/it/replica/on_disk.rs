@@ -63,7 +63,7 @@ fn log(site: &TestSite, at: usize) -> String {
     fs::read_to_string(site.dir.path().join(format!("{at}.log"))).expect("the process has started")
 }
 
-/// Appends unique numbers until `kills` is closed. Returns the process, and the answer for each number.
+/// Appends unique numbers until `kills` is closed. Returns the process, and the response for each number.
 async fn load(
     site: &TestSite,
     at: usize,
@@ -119,7 +119,7 @@ async fn each_command_is_applied_once_although_the_processes_are_killed() {
         assert_eq!(applied.contains(number), response.starts_with("Ok"), "{number}: {response}");
     }
 
-    // These commands make each log discard its start.
+    // Write enough to compact each log, so that the new member needs a snapshot.
     for number in 0..200 {
         let response =
             processes[0].request(&format!("append filler{} {}", number, "x".repeat(8 << 10))).await.unwrap();

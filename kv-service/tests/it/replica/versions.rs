@@ -119,7 +119,7 @@ async fn a_rolling_upgrade_can_return_until_the_version_rises() {
         }
     }
     for replica in &new {
-        eventually("the name of the holder", async || {
+        eventually("a report of which replica holds the version back", async || {
             assert_eq!(replica.execute(&Command::Pause).await, Err(ProposeError::TooNew { version: 1 }));
             replica.problem().filter(|text| text.contains(&format!("{} keeps", site.addresses[0])))
         })
@@ -147,7 +147,7 @@ async fn a_rolling_upgrade_can_return_until_the_version_rises() {
         assert_eq!(state(replica).await, expected);
     }
 
-    // The old program neither starts nor joins.
+    // The old binary neither starts nor joins.
     new.pop().unwrap().stop().await.unwrap();
     let refusal = start::<Old>(&site, 2, None).await.err().unwrap().to_string();
     assert!(refusal.contains("uses application version 2, but this binary is at version 1"), "{refusal}");
@@ -168,7 +168,7 @@ async fn a_rolling_upgrade_can_return_until_the_version_rises() {
     );
 }
 
-/// A program that has the types of `T`, but states version `V` and has no conversions.
+/// An application with commands of type `T` that declares version `V`, but provides no conversions from older versions.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Careless<T, const V: u32>(Vec<T>, T);
 
@@ -222,7 +222,7 @@ async fn a_forgotten_conversion_is_an_error_that_names_the_data() {
         assert!(reason.contains(&entry) && reason.contains(phrase), "{reason}");
     }
 
-    // None of these programs has changed the directory.
+    // None of these failed starts has changed the directory.
     let replica = first().await;
     assert_eq!(state(&replica).await.0, [(1, 2)]);
     take_snapshot(&replica).await;

@@ -218,7 +218,6 @@ impl Configuration {
         self.check_version(member)
     }
 
-    /// Checks that a member supports the current cluster version.
     const fn check_version(&self, member: &Member) -> Result<(), ChangeError> {
         let id = member.id;
         let (found, needed) = (member.newest_version, self.cluster_version);

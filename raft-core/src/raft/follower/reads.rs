@@ -79,7 +79,6 @@ impl ForwardedReads {
         tickets
     }
 
-    /// When the oldest outstanding request was sent.
     pub(in crate::raft) fn oldest_sent_at(&self) -> Option<Time> {
         self.sent.front().map(|sent| sent.at)
     }

@@ -29,7 +29,7 @@ pub(in crate::raft) struct ConnectionFailures {
 }
 
 impl ConnectionFailures {
-    /// How long the connection has been failing.
+    /// How long the connection has been failing, or zero if it has failed fewer than `MIN_FAILURES` times.
     pub(in crate::raft) fn duration(self) -> Duration {
         if self.count < MIN_FAILURES { Duration::ZERO } else { self.last.saturating_since(self.first) }
     }

@@ -85,7 +85,7 @@ impl Advantage {
     pub(super) const NONE: Self =
         Self { time: Duration::ZERO, wins: 0, compared_at: Time::ZERO, won_at: Time::ZERO };
 
-    /// Records one comparison. `leader_latency` is the leader's latency.
+    /// Records one comparison.
     fn record(&mut self, now: Time, leader_latency: Duration, has_won: bool) {
         let max_span = if self.wins == 0 { leader_latency } else { leader_latency + MAX_GAP };
         let span = now.saturating_since(std::mem::replace(&mut self.compared_at, now)).min(max_span);

@@ -1,8 +1,8 @@
 //! Repairs a node whose log starts after the end of its newest intact snapshot. The snapshot that covered the
-//! entries in between is damaged or missing, so the node cannot rebuild its state.
+//! entries in between is corrupt or missing, so the node cannot rebuild its state.
 //!
 //! The node keeps its log, its term and its vote, and votes as usual. It treats the first entry of the gap as
-//! damaged, see [`damage`](crate::raft::log::damage). It answers the leader with
+//! corrupt, see [`damage`](crate::raft::log::damage). It answers the leader with
 //! [`AppendOutcome::SnapshotLost`], and the leader sends a snapshot that covers all entries before the node's
 //! log.
 //!

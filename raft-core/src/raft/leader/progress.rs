@@ -3,7 +3,7 @@
 //!
 //! Invariant (progress): only an acknowledgement of this term raises `match_index`. `match_index` decreases
 //! only if the peer turns out to lack an entry that it has acknowledged. `next_index` is after `match_index`,
-//! except while the leader resends entries that the peer reports as damaged.
+//! except while the leader resends entries that the peer reports as corrupt.
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -87,7 +87,7 @@ pub(in crate::raft) struct Progress {
     /// If the peer has lost entries that it had acknowledged, its match index from before the loss. `None` if
     /// the peer has lost nothing, or has caught up to that index again.
     pub(in crate::raft) lost_through: Option<LogIndex>,
-    /// Whether the peer has reported damaged or missing entries.
+    /// Whether the peer has reported corrupt or missing entries.
     pub(in crate::raft) has_hole: bool,
     /// Whether the peer has answered since the leader started to replicate to it.
     pub(in crate::raft) has_responded: bool,
@@ -279,8 +279,8 @@ impl Progress {
         self.received_snapshot = LogIndex::ZERO;
     }
 
-    /// Skips the next entry if it is damaged in the leader's log. The next AppendEntries then has the damaged
-    /// entry as its `prev_entry`, and so asks whether the peer already has that entry.
+    /// Skips the next entry if it is corrupt in the leader's log. The next AppendEntries then has the corrupt entry as
+    /// its `prev_entry`, which checks whether the peer already has that entry.
     pub(super) fn skip_hole(&mut self, corruption: &Corruption) {
         let can_probe = matches!(self.state, ProgressState::Probe(_)) || self.is_idle();
         if can_probe && corruption.next_hole(self.next_index) == Some(self.next_index) {
@@ -342,8 +342,8 @@ impl Progress {
         has_advanced
     }
 
-    /// Restarts the acknowledgement timeout, because the peer has made progress. Otherwise, on a slow link,
-    /// messages that are queued behind others would time out although none is lost.
+    /// Called when the match index advances. Without the restart, messages queued behind others on a slow link would
+    /// time out although none is lost. Also clears the connection failures.
     pub(super) fn restart_ack_timeout(&mut self, now: Time) {
         self.connection_failures = None;
         if let ProgressState::Replicate(inflights) = &mut self.state

@@ -1,5 +1,5 @@
 //! The leader returns a read index once a quorum or its lease confirms its leadership. `[Ongaro §6.4]` Quorum responses
-//! are counted in `rounds.rs`. The voter side of leases is `promise` in `raft/follower.rs` and `assumes_live_leader` in
+//! are counted in `rounds.rs`. The voter side of leases is `echo_with_promise` in `raft/follower.rs` and `assumes_live_leader` in
 //! `raft/election.rs`.
 //!
 //! Invariant (lease): once a quorum acknowledges a heartbeat, the leader holds a lease starting at the heartbeat's send

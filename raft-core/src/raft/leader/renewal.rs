@@ -88,7 +88,6 @@ fn prefers_new_snapshot(server: &Server, peer: &Progress) -> bool {
         && !peer.disk_is_full
 }
 
-/// Whether the peer needs entries that the leader has removed from its log.
 fn needs_compacted_entries(server: &Server, peer: &Progress) -> bool {
     peer.next_index <= server.terms.base().index
 }

@@ -1,7 +1,7 @@
 //! For each follower, the leader finds the last entry that both logs share, and then sends the entries after
 //! it. `[Raft §5.3]`
 //!
-//! The leader sends several messages without waiting for answers. Recent entries come from the cache, and
+//! The leader sends several messages without waiting for responses. Recent entries come from the cache, and
 //! older ones from the log, see [`Fetch`]. If the log no longer contains the entries that a follower needs,
 //! the leader sends a snapshot. `[Raft §7]` Until it has found the last shared entry, the leader *probes*: it
 //! sends one AppendEntries at a time.
@@ -77,7 +77,7 @@ impl Leader {
             return Next::Send(prev_entry, Blocks::new());
         }
         let is_probing = matches!(progress.state, ProgressState::Probe(_));
-        // If the leader's copy of `prev_entry` is damaged, the leader sends an empty AppendEntries to ask
+        // If the leader's copy of `prev_entry` is corrupt, the leader sends an empty AppendEntries to ask
         // whether the peer has that entry. Including later entries would be wasted if the peer lacks it.
         if nothing_new || (is_probing && server.corruption.next_hole(prev) == Some(prev)) {
             return Next::Send(prev_entry, Blocks::new());
@@ -87,14 +87,14 @@ impl Leader {
             None if progress.next_index <= server.last_readable(progress.next_index) => {
                 Next::Fetch(progress.next_index)
             }
-            // The leader cannot send the next entry, because its copy is damaged. It sends an empty
+            // The leader cannot send the next entry, because its copy is corrupt. It sends an empty
             // AppendEntries instead, to learn whether the logs match through `prev_entry`.
             None if is_probing && progress.match_index < prev => Next::Send(prev_entry, Blocks::new()),
             None => Next::Nothing,
         }
     }
 
-    /// Lets replication continue past entries that are damaged in the leader's own log. The leader cannot
+    /// Lets replication continue past entries that are corrupt in the leader's own log. The leader cannot
     /// send such an entry, so it checks whether the peer already has one with the same index and term. If the
     /// peer does, the leader continues with the next entry. The leader repeats the check at each heartbeat.
     pub(super) fn skip_local_holes(&mut self, server: &Server) {
@@ -165,8 +165,8 @@ impl Leader {
         self.on_hole(server, from, response.hole);
     }
 
-    /// Resends entries from `hole` on, the first entry that the peer reports as damaged or missing. The match
-    /// index does not decrease, because the peer knows of the damage and votes as if it still had the entries.
+    /// Resends entries from `hole` on, the first entry that the peer reports as corrupt or missing. The match
+    /// index does not decrease, because the peer knows of the corruption and votes as if it still had the entries.
     fn on_hole(&mut self, server: &Server, from: NodeId, hole: Option<LogIndex>) {
         let last = server.terms.last().index;
         let Some(progress) = self.progress.get_mut(from) else { return };

@@ -206,14 +206,14 @@ impl Progress {
     }
 
     /// The last entry that the leader can send to the peer: the last one of the leader's log, or the one
-    /// before the next damaged entry.
+    /// before the next corrupt entry.
     fn last_sendable(&self, server: &Server) -> LogIndex {
         let hole = server.corruption.next_hole(self.match_index.next());
         hole.map_or(server.terms.last().index, LogIndex::prev)
     }
 
     /// Predicts the last entry of the peer's log after replication has finished. The result is usually the
-    /// entry at `last_sendable`. If the leader's log is damaged, the peer may already have entries that the
+    /// entry at `last_sendable`. If the leader's log is corrupt, the peer may already have entries that the
     /// leader cannot send. The result is then the last entry that the peer has reported (`vote_floor`).
     fn predicted_last_entry(&self, server: &Server) -> EntryId {
         let index = self.last_sendable(server);

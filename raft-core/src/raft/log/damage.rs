@@ -1,8 +1,8 @@
-//! Records which log entries this node has lost: those that are damaged on the disk, or missing at the end of
+//! Records which log entries this node has lost: those that are corrupt on the disk, or missing at the end of
 //! the log. The node may have acknowledged these entries, so a leader may have relied on this node's copies
 //! to commit them.
 //!
-//! A *hole* is a damaged entry. A *fill* is a write that replaces damaged entries with intact copies from a
+//! A *hole* is a corrupt entry. A *fill* is a write that replaces corrupt entries with intact copies from a
 //! peer. The *floor* is the last entry that the node may ever have acknowledged.
 //!
 //! Invariant (no-ack-over-hole): a node that has lost entries acknowledges and applies only the entries
@@ -22,7 +22,7 @@ use crate::types::{EntryId, LogIndex, WriteId};
 /// The lost entries of a log.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Corruption {
-    /// The damaged entries. Their index and term are still known.
+    /// The corrupt entries. Their index and term are still known.
     holes: BTreeSet<LogIndex>,
     floor: VoteFloor,
     /// The repairs (fills) that are not durable yet. Each element contains the id of the write, and the first
@@ -35,7 +35,7 @@ impl Corruption {
         Self { holes: holes.into_iter().collect(), floor, filling: VecDeque::new() }
     }
 
-    /// The first lost entry: the first damaged one, or the first one that is missing at the end of the log.
+    /// The first lost entry: the first corrupt one, or the first one that is missing at the end of the log.
     /// `last` is the last entry of the log. If the node does not know where its log once ended
     /// (`VoteFloor::Unknown`), it assumes that entries are missing after `last`.
     pub(crate) fn first_hole(&self, last: EntryId) -> Option<LogIndex> {
@@ -59,29 +59,29 @@ impl Corruption {
         }
     }
 
-    /// The first damaged entry at or after `from`.
+    /// The first corrupt entry at or after `from`.
     pub(crate) fn next_hole(&self, from: LogIndex) -> Option<LogIndex> {
         self.holes.range(from..).next().copied()
     }
 
-    /// The last damaged entry at or before `index`.
+    /// The last corrupt entry at or before `index`.
     pub(crate) fn last_hole_through(&self, index: LogIndex) -> Option<LogIndex> {
         self.holes.range(..=index).next_back().copied()
     }
 
-    /// Records that the entry at `index` is damaged.
     pub(crate) fn add_hole(&mut self, index: LogIndex) {
         self.holes.insert(index);
     }
 
-    /// Returns the parts of a peer's `block` that replace damaged entries. The caller must add them to
-    /// the write `id`. Each entry of `block` must already be in the log, intact or damaged.
+    /// Returns the parts of a peer's `block` that replace corrupt entries. The caller must add them to
+    /// the write `id`. Each entry of `block` must already be in the log, intact or corrupt.
     pub(crate) fn fill(&mut self, block: &Block, id: WriteId) -> Vec<Block> {
         let mut fills = Vec::new();
         let mut from = block.first_index();
         while let Some(first) = self.next_unfilled_hole(from).filter(|hole| *hole <= block.last_index()) {
             let unfilled =
                 self.holes.range(first..=block.last_index()).filter(|hole| !self.is_being_filled(**hole));
+            // One fill covers the run of consecutive holes that starts at `first`.
             let adjacent = unfilled.zip(first.0..);
             let last = adjacent.take_while(|(hole, index)| hole.0 == *index).last();
             let last = last.map_or(first, |(hole, _)| *hole);
@@ -92,7 +92,7 @@ impl Corruption {
         fills
     }
 
-    /// The first damaged entry at or after `from` that no pending write replaces.
+    /// The first corrupt entry at or after `from` that no pending write replaces.
     pub(crate) fn next_unfilled_hole(&self, from: LogIndex) -> Option<LogIndex> {
         self.holes.range(from..).copied().find(|hole| !self.is_being_filled(*hole))
     }
@@ -101,12 +101,12 @@ impl Corruption {
         self.filling.iter().any(|(_, first, last)| (*first..=*last).contains(&hole))
     }
 
-    /// Whether a repair of damaged entries is still waiting to become durable.
+    /// Whether a repair of corrupt entries is still waiting to become durable.
     pub(crate) fn is_filling(&self) -> bool {
         !self.filling.is_empty()
     }
 
-    /// Marks damaged entries as repaired if their replacements are now durable. Returns true if at least one
+    /// Marks corrupt entries as repaired if their replacements are now durable. Returns true if at least one
     /// entry was repaired.
     pub(crate) fn complete_fills(&mut self, is_durable: impl Fn(WriteId) -> bool) -> bool {
         let before = self.holes.len();
@@ -116,13 +116,13 @@ impl Corruption {
         self.holes.len() < before
     }
 
-    /// Forgets the damaged entries and pending repairs from `from` on, because the log was truncated there.
+    /// Forgets the corrupt entries and pending repairs from `from` on, because the log was truncated there.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         drop(self.holes.split_off(&from));
         self.filling.retain(|(_, first, _)| *first < from);
     }
 
-    /// Forgets the damaged entries through `index`, because a snapshot covers them.
+    /// Forgets the corrupt entries through `index`, because a snapshot covers them.
     pub(crate) fn compact(&mut self, index: LogIndex) {
         self.holes = self.holes.split_off(&index.next());
     }

@@ -86,7 +86,7 @@ impl Writes {
         self.open().append.push(block);
     }
 
-    /// Adds intact replacements for damaged entries to the next disk write. The log already contains entries
+    /// Adds intact replacements for corrupt entries to the next disk write. The log already contains entries
     /// with the same index and term.
     pub(crate) fn fill(&mut self, block: Block) {
         self.open().fill.push(block);
@@ -177,7 +177,7 @@ impl Writes {
         if id <= self.completed || id > self.last_closed {
             return false;
         }
-        // One sync can complete several writes, which the log store then reports one by one.
+        // One fsync can complete several writes, which the log store then reports one by one.
         let began = self.busy_since().filter(|began| *began < now);
         self.last_duration = began.map_or(self.last_duration, |began| now.saturating_since(began));
         (self.completed, self.completed_at) = (id, now);

@@ -49,8 +49,7 @@ impl Server {
     /// machine has received but not applied is at least
     /// [`Options::max_applying_bytes`](crate::Options::max_applying_bytes).
     pub(in crate::raft) fn emit_applies(&mut self) {
-        // Enforces invariant `apply-durable`: `intact_through` is the last entry that is durable and
-        // undamaged.
+        // Enforces invariant `apply-durable`: entries up to `intact_through` are durable and not corrupt.
         let through = self.commit_index.min(self.intact_through());
         while self.applying.next <= through
             && self.applying.bytes < self.options.max_applying_bytes
@@ -82,7 +81,7 @@ impl Server {
     }
 
     /// Handles entries that were read from the log for the state machine. Returns true if the read has found
-    /// a damaged entry, which the caller must report to the leader.
+    /// a corrupt entry, which the caller must report to the leader.
     pub(in crate::raft) fn on_apply_read(&mut self, result: Result<Vec<Block>, ReadFailure>) -> bool {
         self.applying.fetching = false;
         let from = self.applying.next;

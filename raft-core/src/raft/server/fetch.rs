@@ -24,7 +24,7 @@ pub(in crate::raft) enum Fetch {
 
 impl Server {
     /// Starts to read the entries `from..=through`, and returns the id of the read. The read stops early at
-    /// the size limit, or before an entry that is damaged or not durable.
+    /// the size limit, or before an entry that is corrupt or not durable.
     pub(in crate::raft) fn fetch(&mut self, purpose: Fetch, from: LogIndex, through: LogIndex) -> u64 {
         let id = self.next_fetch;
         self.next_fetch += 1;
@@ -39,8 +39,7 @@ impl Server {
         self.fetches.retain(|_, fetch| !matches!(fetch, Fetch::Peer(_)));
     }
 
-    /// The last entry that a read can return if it starts at `from`. The read ends before the next damaged
-    /// entry.
+    /// The last entry that a read starting at `from` can return. Reads stop before a corrupt entry.
     pub(in crate::raft) fn last_readable(&self, from: LogIndex) -> LogIndex {
         let durable = self.writes.durable_last();
         self.corruption.next_hole(from).map_or(durable, |hole| durable.min(hole.prev()))
@@ -58,9 +57,9 @@ impl Server {
         next > from
     }
 
-    /// Handles a failed read of the log. If an entry is damaged, the node records this, so that it can get an
+    /// Handles a failed read of the log. If an entry is corrupt, the node records this, so that it can get an
     /// intact copy from another member. The node halts if there is no other member, or if the log store has
-    /// compacted the entry. Returns true if the caller must report the damage to the leader.
+    /// compacted the entry. Returns true if the caller must report the corruption to the leader.
     pub(in crate::raft) fn on_unreadable(&mut self, from: LogIndex, reason: ReadFailure) -> bool {
         let is_other = |member: &Member| member.id != self.id;
         let has_others = self.configuration().is_some_and(|members| members.members().iter().any(is_other));

@@ -17,7 +17,6 @@ pub(in crate::raft) enum Reader {
     Local(Ticket),
     /// A follower that has forwarded its own reads.
     Follower {
-        /// The id of the follower.
         id: NodeId,
         /// The id of the follower's `ReadIndex` request, which the response must contain.
         request: u64,

@@ -43,7 +43,7 @@ impl Server {
         let unneeded = LogIndex(covered.0.saturating_sub(retained));
         let unneeded = unneeded.max(self.sizes.earliest_within(covered, self.options.max_lag_bytes));
         let unneeded = needed_after.map_or(unneeded, |needed| unneeded.min(needed));
-        // If the snapshot covers a damaged entry, compaction removes that entry and all before it, regardless
+        // If the snapshot covers a corrupt entry, compaction removes that entry and all before it, regardless
         // of `retained` and `needed_after`. A peer that needs the removed entries gets the snapshot.
         let unneeded = self.corruption.last_hole_through(covered).map_or(unneeded, |hole| unneeded.max(hole));
         // The log keeps the entries that the state machine still has to receive, even if a snapshot from the
@@ -112,7 +112,7 @@ impl Server {
         self.compact(None);
     }
 
-    /// Handles damaged entries that a snapshot covers. If the state machine has not received all entries of
+    /// Handles corrupt entries that a snapshot covers. If the state machine has not received all entries of
     /// the snapshot, the node loads the snapshot into the state machine instead of applying these entries.
     /// The log keeps the entries after the snapshot, because the node may have acknowledged them.
     fn skip_corrupt_entries(&mut self, meta: &SnapshotMeta) {
@@ -124,12 +124,12 @@ impl Server {
             self.effects.push(Effect::Restore(last));
         }
         if let Some(configuration) = &meta.configuration {
-            // Takes the configuration from the snapshot, because its log entry may be among the damaged ones.
+            // Takes the configuration from the snapshot, because its log entry may be among the corrupt ones.
             self.history.insert(meta.configuration_index, Arc::clone(configuration));
         }
     }
 
-    /// Handles a damaged entry. If the state machine has not received this entry yet, and the newest snapshot
+    /// Handles a corrupt entry. If the state machine has not received this entry yet, and the newest snapshot
     /// covers it, the node loads that snapshot into the state machine.
     pub(super) fn fall_back_on_snapshot(&mut self, corrupt_index: LogIndex) {
         let meta = self.snapshot.clone();

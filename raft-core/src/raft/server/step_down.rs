@@ -1,8 +1,8 @@
 //! Backoff for a leader that steps down because it cannot replicate (`leader/connectivity.rs`).
 //!
-//! A leader's *patience* is how long it tolerates failing connections. If it is re-elected soon after stepping down, the
-//! other nodes evidently did no better, so it waits longer the next time. This keeps leadership from flapping when the
-//! whole network is broken.
+//! The step-down timeout is how long a leader tolerates failing connections. If the leader is re-elected soon after
+//! stepping down, the other nodes evidently did no better, so the timeout grows. This keeps leadership from flapping
+//! when the whole network is broken.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::raft::server::Server;
 use crate::time::Time;
 use crate::types::Term;
 
-/// Initial patience, unless two election timeouts are longer.
+/// The initial step-down timeout, unless two election timeouts are longer.
 const MIN_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_TIMEOUT: Duration = Duration::from_mins(10);
 const BACKOFF_FACTOR: u32 = 3;

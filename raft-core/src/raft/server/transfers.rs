@@ -1,6 +1,6 @@
 //! Tracks recent leadership transfers, across terms and roles, to keep leadership from flapping between slow disks.
 //!
-//! After each transfer, a leader tolerates a slow disk for longer (its *patience*). All voters back off together,
+//! After each transfer, a leader tolerates a slow disk for longer (its *grace period*). All voters back off together,
 //! because each sees the successor's `forced` vote request. That request gives no reason, so manual transfers count
 //! too.
 
@@ -35,7 +35,7 @@ pub struct AutomaticTransfer {
 pub enum TransferCause {
     /// The leader is no longer a voter.
     Removed,
-    /// The leader's log has damaged or lost entries.
+    /// The leader's log has corrupt or lost entries.
     LogIsDamaged,
     /// The leader's disk has completed no write for an election timeout.
     DiskHangs,

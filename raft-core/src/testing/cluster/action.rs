@@ -64,7 +64,7 @@ pub enum Action {
     Wipe,
     /// A new node with empty disks starts. The number is the random seed of its election timeouts.
     Join(u64),
-    /// An entry on disk becomes damaged. The number counts back from the last entry, which is 0.
+    /// An entry on disk becomes corrupt. The number counts back from the last entry, which is 0.
     Damage(u64),
     /// The power fails, and durable entries at the end of the log are lost.
     LoseTail {
@@ -73,7 +73,7 @@ pub enum Action {
         /// Whether the log still records the index and the term of the last lost entry.
         known: bool,
     },
-    /// Damages this many snapshots, newest first. The node must be down.
+    /// Corrupts this many snapshots, newest first. The node must be down.
     DamageSnapshots(usize),
     /// Sets whether the disk is full.
     DiskFull(bool),

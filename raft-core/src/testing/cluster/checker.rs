@@ -109,7 +109,7 @@ impl Checker {
             let id = EntryId::new(log.term_at(index).unwrap_or_default(), index);
             self.configurations.entry(id).or_insert_with(|| Arc::new(members));
         }
-        // Recovery omits configurations in damaged entries, so use those that the checker saw written. Also
+        // Recovery omits configurations in corrupt entries, so use those that the checker saw written. Also
         // include committed ones before the start of the log, because their snapshot may be lost.
         let is_covered =
             |id: EntryId| id.index < base.index && self.history.committed_at(id.index) == Some(id);
@@ -326,7 +326,7 @@ impl Checker {
     ) -> Result<(), Violation> {
         let Some(entry) = self.history.committed_at(raft.commit_index()) else { return Ok(()) };
         let Some(configuration) = raft.configuration() else { return Ok(()) };
-        // The leader does not count toward the quorum if it has found damage at or before `entry` in its log.
+        // The leader does not count toward the quorum if it has found corruption at or before `entry` in its log.
         // Another node counts if `entry` was on its disk when it acknowledged the entry.
         let is_corrupt = raft.status().first_hole.is_some_and(|hole| hole <= entry.index);
         let has_on_disk = |id: NodeId| {

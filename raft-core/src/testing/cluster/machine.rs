@@ -80,7 +80,6 @@ impl SimMachine {
     }
 }
 
-/// Splits the payload of an entry into the ticket of the proposal and the part that the application applies.
 fn split_ticket<'a>(entry: &EntryRef<'a>) -> (Option<Ticket>, &'a [u8]) {
     match entry.payload.split_first_chunk() {
         Some((ticket, rest)) if entry.kind == EntryKind::Normal => {

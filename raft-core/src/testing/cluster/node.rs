@@ -32,9 +32,9 @@ pub(in crate::testing) struct SimNode {
     pub(in crate::testing) incarnation: u64,
     /// Whether the node is permanently lost. The checker still needs its disks.
     pub(in crate::testing) is_gone: bool,
-    /// Whether entries were damaged since the node started. The node may not have detected this damage yet.
+    /// Whether entries were corrupted since the node started. The node may not have detected this yet.
     pub(super) latent_corruption: bool,
-    /// The highest log index that a damaged snapshot covered.
+    /// The highest log index that a corrupt snapshot covered.
     pub(super) corrupt_snapshot_index: LogIndex,
     pub(super) running: Option<Running>,
     pub(super) log_image: LogImage,
@@ -221,7 +221,6 @@ impl SimNode {
         (running.snapshots.queue.pending(), running.state_job.is_some())
     }
 
-    /// Whether log writes are blocked by a full disk.
     pub(in crate::testing) fn is_blocked_on_full_disk(&self) -> bool {
         self.running.as_ref().is_some_and(|running| match &self.real {
             Some(real) => real.is_blocked_on_full_disk(&running.log),
@@ -241,7 +240,7 @@ impl SimNode {
         }
     }
 
-    /// Damages an entry on disk. Returns `false` if this is not possible.
+    /// Corrupts an entry on disk. Returns `false` if this is not possible.
     pub(super) fn corrupt_entry(&mut self, index: LogIndex) -> bool {
         if let Some(real) = &self.real {
             let payload = self.with_disk(|image| image.unique_payload(index));
@@ -260,7 +259,7 @@ impl SimNode {
         }
     }
 
-    /// Damages the newest `count` snapshots of a node that is down. Returns `false` if this is not possible.
+    /// Corrupts the newest `count` snapshots of a node that is down. Returns `false` if this is not possible.
     pub(super) fn corrupt_snapshots(&mut self, count: usize) -> bool {
         let newest = self.snapshot_on_disk();
         if self.is_up() || newest == LogIndex::ZERO {
@@ -279,7 +278,7 @@ impl SimNode {
         self.with_disk(LogImage::base).index > self.snapshot_on_disk()
     }
 
-    /// The index of the first entry after `after` that is damaged or lost on disk.
+    /// The index of the first entry after `after` that is corrupt or lost on disk.
     pub(in crate::testing) fn first_corrupt(&self, after: LogIndex) -> Option<LogIndex> {
         self.with_disk(|image| image.first_damaged(after))
     }
@@ -295,7 +294,7 @@ impl SimNode {
     }
 
     /// Whether this node counts toward the commit quorum of `entry`: the entry is on disk, or was durable
-    /// until disk damage removed it. A lost entry counts because the node still votes only for candidates
+    /// until disk corruption removed it. A lost entry counts because the node still votes only for candidates
     /// that have the entry.
     pub(super) fn counts_for(&self, entry: EntryId) -> bool {
         self.disk_holds(entry) || self.with_disk(|image| image.has_lost(entry))
@@ -367,7 +366,6 @@ impl Running {
         self.planned_crash.filter(|_| self.transport.fuse.is_exhausted())
     }
 
-    /// Performs an action on the log disk.
     pub(super) fn perform_log_action(&self, action: &Action) {
         if *action == Action::DiskFull(true) {
             mark!(DiskFull);

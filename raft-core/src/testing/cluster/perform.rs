@@ -138,7 +138,7 @@ impl Cluster {
         }
     }
 
-    /// Damages the entry that is `back` entries before the last one. Returns `false` if this is not possible.
+    /// Corrupts the entry that is `back` entries before the last one. Returns `false` if this is not possible.
     fn corrupt_entry(&mut self, node: usize, back: u64) -> bool {
         let last = self.nodes[node].with_disk(LogImage::last).index;
         let corrupted = self.nodes[node].corrupt_entry(LogIndex(last.0.saturating_sub(back)));
@@ -153,8 +153,8 @@ impl Cluster {
     fn lose_tail(&mut self, node: usize, count: u64, known: bool) -> bool {
         let was_running = self.crash(node, Loss::default());
         if self.setup.stores.is_some() {
-            // A real log store keeps the indexes of damaged entries, so damage never shortens its log. With
-            // real stores, damage one entry instead of removing the end of the log.
+            // A real log store keeps the indexes of corrupt entries, so corruption never shortens its log. Corrupt one
+            // entry instead of removing the tail.
             return self.corrupt_entry(node, count.saturating_sub(1)) || was_running;
         }
         let lost = self.nodes[node].log_image.lose_tail(count, known);

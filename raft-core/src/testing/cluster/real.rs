@@ -54,7 +54,7 @@ pub trait Stepped<S: ?Sized>: Send {
     fn run(&mut self);
 
     /// Does the background work that the store otherwise starts only after a long idle time. After this call,
-    /// the store must be able to detect damage to any durable data.
+    /// the store must be able to detect corruption of any durable data.
     fn idle(&mut self) {}
 }
 
@@ -142,7 +142,6 @@ impl RealStores {
         state.run_log(queue);
     }
 
-    /// Whether log writes are blocked by a full disk.
     pub(super) fn is_blocked_on_full_disk(&self, queue: &SimLog) -> bool {
         queue.pending_writes() > queue.with_writes_after(lock(&self.0).submitted, |newer| newer.len())
     }

@@ -12,7 +12,6 @@ use crate::testing::rules::name;
 
 pub(super) struct ServiceState {
     service: Box<dyn Service>,
-    /// Service requests not yet submitted to the node.
     unsubmitted: Vec<Request>,
     /// Maps each pending request's ticket to the id that the service assigned.
     pending: BTreeMap<Ticket, u64>,

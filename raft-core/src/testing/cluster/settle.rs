@@ -14,7 +14,7 @@ use crate::transport::{TransferId, TransportEvent};
 use crate::types::NodeId;
 
 impl Cluster {
-    /// Finishes a step: flushes the node's driver, checks the rules, and collects the node's messages and responses. Does
+    /// Flushes the node's driver, checks the rules, and collects the node's messages and responses. Does
     /// nothing if the node is paused. Returns `false` if the node was already down.
     pub(super) fn finish_step(&mut self, node: usize) -> Result<bool, Violation> {
         if !self.nodes[node].is_awake() {

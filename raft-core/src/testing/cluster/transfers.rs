@@ -10,7 +10,7 @@ pub(super) struct Transfer {
     pub(super) state: TransferState,
     /// `true` until the first chunk arrives.
     pub(super) fresh: bool,
-    /// The sender's start count (`incarnation`) when the transfer began, used to detect a restart.
+    /// Recorded when the transfer begins, to detect a restart of the sender.
     pub(super) sender_incarnation: u64,
 }
 

@@ -22,6 +22,7 @@ pub(super) enum Outgoing {
 #[derive(Clone, Default)]
 pub(super) struct NodeTransport {
     outgoing: Arc<Mutex<Vec<Outgoing>>>,
+    /// Counts down to a scheduled crash. Calls after the crash are dropped.
     pub(super) fuse: Fuse,
 }
 

@@ -22,6 +22,7 @@ use crate::types::{HardState, Term};
 
 type Sent = SmallVec<[u32; 4]>;
 
+/// The result of an event on a node: the ids of its next state and of the messages that it sends.
 #[derive(Clone, Debug)]
 struct Transition {
     node: u32,

@@ -45,7 +45,7 @@ fn tags(disk: &LogImage) -> Vec<Tag> {
     entries.map(|entry| Tag { term: entry.id.term, kind: entry.kind }).collect()
 }
 
-/// Performs a write. Each entry gets a block of its own, so that equal logs have equal fingerprints.
+/// Each entry gets a block of its own, so that equal logs have equal fingerprints.
 fn apply_write(disk: &mut LogImage, write: &Write) {
     let blocks = write.append.iter();
     let entries = blocks.flat_map(|block| block.entries().map(move |entry| (block, entry.id.index)));
@@ -137,6 +137,7 @@ impl Node {
                 node.call(&mut sent, |raft, now| raft.propose(now, entries))?;
             }
             Event::Read(min_index) => {
+                // The ticket carries the index that the read must see, for the check on `Effect::ReadReady`.
                 let (ticket, proof) = (Ticket(min_index.0), ReadProof::Quorum);
                 node.step(Input::Read { ticket, proof }, &mut sent)?;
             }
@@ -299,7 +300,6 @@ impl Node {
         !self.leads() && self.raft().is_some_and(|raft| raft.next_deadline() <= self.clock)
     }
 
-    /// The number of writes that are not durable.
     pub(super) fn pending_writes(&self) -> usize {
         self.queue.len()
     }

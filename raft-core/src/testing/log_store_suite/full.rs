@@ -45,7 +45,7 @@ fn fill_up<H: LogHarness>(session: &mut Session<H>) -> CheckResult {
     session.expect_contents()
 }
 
-/// Frees space on the disk. All waiting writes must then become durable.
+/// Once space is freed, all waiting writes must become durable.
 fn free_disk_space<H: LogHarness>(session: &mut Session<H>) -> CheckResult {
     session.harness.set_full(false);
     session.settle()?;

@@ -16,7 +16,6 @@ impl<H: LogHarness> Session<H> {
         )
     }
 
-    /// Validates and returns the log recovered after a crash.
     pub(super) fn validate_crash_recovery(&self, recovered: &Recovered) -> CheckResult<LogImage> {
         let allowed: Vec<LogImage> = self.durable.crash_outcomes(&self.queued).collect();
         let log = allowed.iter().find_map(|log| self.match_after_open(log, recovered));

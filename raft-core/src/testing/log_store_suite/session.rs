@@ -22,9 +22,7 @@ pub(super) struct Session<H: LogHarness> {
     pub(super) queued: VecDeque<Write>,
     /// The log after all submitted writes.
     pub(super) submitted: LogImage,
-    /// The newest published snapshot.
     pub(super) latest_snapshot: SnapshotMeta,
-    /// The store is allowed to remove the entries through this index.
     pub(super) compactable_through: LogIndex,
     /// Whether the store last reported the disk as full.
     pub(super) reports_full: bool,
@@ -138,7 +136,6 @@ impl<H: LogHarness> Session<H> {
         self.harness.fail_next_sync(store)
     }
 
-    /// Submits a read, without running the store.
     pub(super) fn submit_read(&mut self, from: u64, through: u64, max_bytes: usize) -> ReadRequest {
         self.last_read += 1;
         let (from, through) = (LogIndex(from), LogIndex(through));

@@ -85,7 +85,7 @@ impl<H: LogHarness> Walk<H> {
         self.session.submit(with_vote(term, 0, truncate(from, blocks)));
     }
 
-    /// Submits a repair (`Write::fill`) for an undamaged entry. The log must not change.
+    /// Submits a repair (`Write::fill`) for an intact entry. The log must not change.
     fn fill(&mut self) {
         let entries: Vec<_> = self.session.submitted.entries().collect();
         if entries.is_empty() {

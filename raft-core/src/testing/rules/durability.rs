@@ -28,7 +28,6 @@ pub(in crate::testing) trait Sender {
 }
 
 impl MustPersist {
-    /// What must be on the disk of node `from` before it sends `message` to node `to`.
     pub(in crate::testing) fn for_message(from: NodeId, to: NodeId, message: &Message) -> Self {
         match message {
             Message::RequestVote(request) if !request.pre => Self::Vote(from),
@@ -73,7 +72,7 @@ pub(in crate::testing) fn check_applied(node: &impl Sender, entry: EntryId) -> R
     if node.disk_holds(entry) { Ok(()) } else { Err(not_durable(node, &format!("applies entry {entry}"))) }
 }
 
-/// The violation for a node that acted on non-durable data. `action` is the action, such as "applies entry 5".
+/// The violation for a node that acted on non-durable data. `action` is a phrase such as "applies entry 5".
 pub(in crate::testing) fn not_durable(node: &impl Sender, action: &str) -> Violation {
     let message = format!("{} {action}, but its disk holds {}", name(node.id()), node.describe_disk());
     Violation::new(Rule::Durability, message)

@@ -18,6 +18,7 @@ pub(in crate::testing) fn overlap(one: &Quorum, other: &Quorum) -> bool {
     voters.extend(other.voters());
     voters.sort_unstable();
     voters.dedup();
+    // Try every split of the voters into two sides, as a bit mask. No split may give both sides a quorum.
     let is_in = |side: u32, id| voters.binary_search(&id).is_ok_and(|at| side >> at & 1 == 1);
     (0..1u32 << voters.len())
         .all(|side| !(is_quorum(one, |id| is_in(side, id)) && is_quorum(other, |id| !is_in(side, id))))

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::{Component, Path, PathBuf};
 
-/// Identifies a file independently of its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Inode(pub(super) u64);
 
@@ -101,7 +100,6 @@ impl Names {
         self.pending.retain(|change| !change.unsynced_dirs.contains(directory));
     }
 
-    /// Makes all directory entries durable.
     pub(super) fn sync_all(&mut self) {
         self.pending.clear();
         self.durable.clone_from(&self.cached);

@@ -213,10 +213,10 @@ fn after_a_failed_sync_the_next_one_succeeds_and_makes_nothing_durable() {
     fs.fail_sync_at(0);
     file.sync_data().unwrap_err();
     file.sync_data().unwrap();
-    assert_eq!(read(&fs, "/d/a").unwrap(), b"new", "the cache still has it");
+    assert_eq!(read(&fs, "/d/a").unwrap(), b"new", "the cache still has the write");
     assert_eq!(read(&fs.power_loss(PowerLoss::EverythingUnsynced), "/d/a").unwrap(), b"old");
     file.drop_cache().unwrap();
-    assert_eq!(read(&fs, "/d/a").unwrap(), b"old", "and the medium never had");
+    assert_eq!(read(&fs, "/d/a").unwrap(), b"old", "the write never reached the disk");
 }
 
 #[test]
@@ -286,7 +286,7 @@ fn suppressing_any_fsync_loses_data() {
         write_and_sync(&fs).unwrap();
         let after = fs.power_loss(PowerLoss::NothingUnsynced);
         assert!(read(&after, "/d/a").is_none_or(|bytes| bytes.is_empty()));
-        assert_eq!(after.sync_sites(), fs.sync_sites(), "sites belong to the code");
+        assert_eq!(after.sync_sites(), fs.sync_sites(), "sync sites survive a power failure");
     }
 }
 

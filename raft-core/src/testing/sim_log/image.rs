@@ -18,7 +18,6 @@ pub struct LogImage {
     pub hard_state: HardState,
     base: EntryId,
     blocks: VecDeque<Block>,
-    /// The entries whose payloads are corrupt.
     corrupt: BTreeSet<LogIndex>,
     /// Records whether durable entries at the log's tail were lost to corruption. If so, the node must not vote for
     /// candidates that are missing those entries.

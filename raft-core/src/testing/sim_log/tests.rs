@@ -94,7 +94,11 @@ fn the_last_lost_entry_is_the_vote_floor_until_the_log_has_caught_up() {
     image.apply(&write(3, 2, vec![block(1, 3, 3), block(2, 4, 5)]));
     assert_eq!(last_and_floor(&image), (5, VoteFloor::Entry(floor)));
     image.apply(&Write { truncate_from: Some(LogIndex(4)), ..write(4, 3, vec![block(3, 4, 4)]) });
-    assert_eq!(last_and_floor(&image), (4, VoteFloor::LastEntry), "a later term makes up for it");
+    assert_eq!(
+        last_and_floor(&image),
+        (4, VoteFloor::LastEntry),
+        "an entry of a later term clears the floor"
+    );
     assert_eq!((image.first_damaged(LogIndex::ZERO), image.has_lost(floor)), (None, false));
 }
 
@@ -106,5 +110,5 @@ fn an_unknown_vote_floor_stays_unknown() {
     image.apply(&write(3, 3, vec![block(3, 6, 9)]));
     assert_eq!(image.recovered().floor, VoteFloor::Unknown);
     assert!(image.lose_tail(1, true));
-    assert_eq!(image.recovered().floor, VoteFloor::Unknown, "nor by what is lost later");
+    assert_eq!(image.recovered().floor, VoteFloor::Unknown, "a later known loss leaves the floor unknown");
 }

@@ -138,7 +138,7 @@ impl<H: SnapshotHarness> Session<H> {
         }
     }
 
-    /// Receives and publishes `chunked`. Checks that the store then serves it.
+    /// Receives and publishes a snapshot. Checks that the store then serves it.
     pub(super) fn receive(&mut self, chunked: &ChunkedSnapshot) -> CheckResult {
         self.send(chunked, None)?;
         self.store().publish(chunked.info.clone());

@@ -22,7 +22,6 @@ pub(super) fn content(info: &SnapshotInfo) -> Vec<u8> {
     (0..info.length).map(|at| (at * 131 + info.meta.last.index.0) as u8).collect()
 }
 
-/// A snapshot source that fails on chunk number `failing_chunk`, if set.
 pub(super) struct Source {
     pub(super) info: SnapshotInfo,
     pub(super) failing_chunk: Option<u64>,

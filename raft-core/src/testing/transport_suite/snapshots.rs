@@ -101,6 +101,7 @@ fn transfer_results(events: &[TransportEvent], peer: u64, expected: &SnapshotOff
     events.iter().filter_map(end).collect()
 }
 
+/// Runs a transfer to a sink that already has the chunks in `have`, and returns the chunks that were written.
 fn expect_complete<H: TransportHarness>(
     session: &mut Session<H>,
     offer: &SnapshotOffer,

@@ -11,7 +11,6 @@ use crate::types::LogIndex;
 /// Link capacity, in bytes per election timeout.
 const CAPACITY: u16 = 2_000;
 
-/// The number of large entries in the burst.
 const BURST_ENTRIES: usize = 4;
 
 /// Extra recovery time, in election timeouts, on top of the time allowed for draining the backlog.

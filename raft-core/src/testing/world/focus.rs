@@ -2,7 +2,7 @@
 //!
 //! Some rules can break only if several faults coincide. For example, a lease can fail only with the largest
 //! allowed difference between clocks, a leader that is cut off, and voters that have just restarted. Random
-//! plans rarely combine these faults, so some seeds concentrate on one such combination.
+//! plans rarely combine these faults, so some seeds focus on one such combination.
 
 use std::time::Duration;
 

@@ -153,6 +153,7 @@ impl World {
         self.cluster.node(before.leader).leader_term() == Some(before.term)
     }
 
+    /// Whether `node` is a voter in `leader`'s configuration.
     fn is_voter_at(&self, leader: usize, node: usize) -> bool {
         let members = self.cluster.node(leader).raft().and_then(Raft::configuration);
         members.is_some_and(|members| members.quorum().contains(node_id(node)))

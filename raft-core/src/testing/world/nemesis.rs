@@ -269,6 +269,7 @@ impl World {
         self.is_intact(node) || (!view.is_gone && unapplied_is_intact())
     }
 
+    /// Whether the cluster can survive the loss of this node's data.
     fn can_lose(&self, node: usize) -> bool {
         self.cluster.tally().committed > 0
             && !self.cluster.promotable().contains(&node)

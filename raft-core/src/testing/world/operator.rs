@@ -43,7 +43,7 @@ impl World {
         Ok(())
     }
 
-    /// Requests up to three membership changes at once. Does nothing unless the undamaged nodes form a quorum
+    /// Requests up to three membership changes at once. Does nothing unless the intact nodes form a quorum
     /// both during and after the change.
     fn change_members_at(&mut self, node: usize) -> Result<(), Violation> {
         // Skip a paused leader: by the time it resumes, new disk corruption could invalidate the quorum check.

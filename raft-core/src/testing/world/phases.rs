@@ -142,7 +142,7 @@ impl World {
         nodes
     }
 
-    /// Whether `nodes` form a core: a group that can serve requests without the other nodes.
+    /// Whether `nodes` can serve requests without the other nodes.
     ///
     /// In rare cases, even all intact nodes together cannot serve requests. Suppose a voter loses an entry to disk
     /// corruption, and only a learner has another copy. An uncommitted change promotes the learner, so candidates need
@@ -235,7 +235,6 @@ impl World {
         (0..self.cluster.node_count()).try_for_each(|node| self.heal_node(node))
     }
 
-    /// Checks that all members converge within the recovery timeout.
     fn await_convergence(&mut self) -> Result<(), Violation> {
         let start = self.now;
         if self.run_until(start + self.recovery_timeout(), |world| world.convergence_blocker().is_none())? {

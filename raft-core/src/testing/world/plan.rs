@@ -62,7 +62,6 @@ pub(super) struct ClientsPlan {
     pub(super) count: u16,
     /// The delay between a response and the next request.
     pub(super) think_time: Range,
-    /// The client's request timeout.
     pub(super) request_timeout: Duration,
     pub(super) read_permille: u64,
     /// The probability that a read uses a lease.
@@ -83,7 +82,7 @@ pub struct Plan {
     pub(super) disk: DiskPlan,
     pub(super) clients: ClientsPlan,
     pub(super) faults: Vec<FaultPlan>,
-    /// If set, extends fault injection until this rare state is reached, so that the lasting faults start from that
+    /// If set, extends fault injection until the code hits this coverage mark, so that the lasting faults start from that
     /// state.
     pub(super) final_mark: Option<Mark>,
 }

@@ -7,7 +7,7 @@ use crate::testing::cluster::{Action, Sent};
 use crate::time::Time;
 
 /// A future event. `incarnation` is the node's start count when the event was scheduled. The event has no
-/// effect if the node has restarted since. `writes` is the number of writes that a sync makes durable.
+/// effect if the node has restarted since. `writes` is the number of writes that an fsync makes durable.
 pub(super) enum Event {
     Transmitted(Box<Sent>),
     Deliver(Box<Sent>),

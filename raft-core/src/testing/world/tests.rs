@@ -1,4 +1,4 @@
-//! Simulates clusters with slow disks or a silent leader, and counts the changes of the leader.
+//! Simulates clusters with slow disks or a silent leader, and counts leader changes.
 
 use std::time::Duration;
 
@@ -60,7 +60,7 @@ impl World {
         (0..count).map(|step| (self.expect_leader() + step) % self.schedules.len()).collect()
     }
 
-    /// Delays the syncs of `nodes`, and of no others.
+    /// Delays the fsyncs of `nodes`, and of no others.
     fn slow_down(&mut self, nodes: &[usize], delay: Duration) {
         let delay_for = |node| if nodes.contains(&node) { delay } else { Duration::ZERO };
         self.plan.disk.delays = (0..self.schedules.len()).map(delay_for).collect();
@@ -143,7 +143,6 @@ fn an_idle_leader_stays() {
     assert_eq!(world.elections_during(SECOND * 60), 0);
 }
 
-/// In the worst case, the disk of each new leader is the next to be slow.
 #[test]
 fn leadership_does_not_flap_when_each_new_leader_becomes_slow() {
     for delay in [SLOW, VERY_SLOW] {
@@ -232,7 +231,7 @@ fn a_node_that_stepped_down_for_a_slow_disk_lets_others_campaign_first() {
         let slow = world.expect_leader();
         world.slow_down(&[slow], SLOW);
         assert_eq!(world.elections_during(SECOND * 5), 1, "seed {seed}");
-        // With a fast disk and an equal log, only the delay keeps the node from winning.
+        // With a fast disk and an equal log, only its campaign delay keeps the node from winning.
         world.slow_down(&[], SLOW);
         world.is_closing = true;
         world.elections_during(SECOND);

@@ -8,8 +8,7 @@ use raft_core::{EntryId, LogIndex, RoleName};
 
 use crate::support::Network;
 
-/// The maximum number of simulation steps (see [`Lab::step`]) within which a cluster with a quorum must
-/// commit a command.
+/// A cluster with a quorum must commit a command within this many simulation steps.
 const MAX_STEPS: u64 = 40_000;
 
 /// The number of simulation steps that a client waits for its command to be applied before it proposes again.
@@ -18,14 +17,13 @@ const RETRY_STEPS: u64 = 2_000;
 pub(super) struct Lab {
     pub(super) net: Network,
     pub(super) dice: Dice,
-    /// The share of messages that are lost, in thousandths. Half as many messages are duplicated.
+    /// Half as many messages are duplicated as are lost.
     pub(super) loss_permille: u64,
     /// Number of entries between two snapshots of a node, or 0 for no snapshots.
     pub(super) snapshots_every: u64,
-    /// The number of delivered messages.
     pub(super) deliveries: u64,
-    /// The number of snapshot transfers.
     pub(super) snapshots_installed: u64,
+    /// The first entry that any node applied at each index.
     agreed: BTreeMap<LogIndex, EntryId>,
 }
 
@@ -42,7 +40,6 @@ impl Lab {
         }
     }
 
-    /// Runs `count` simulation steps.
     pub(super) fn run_steps(&mut self, count: u64) {
         (0..count).for_each(|_| self.step());
     }

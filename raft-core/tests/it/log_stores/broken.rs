@@ -114,7 +114,7 @@ impl BrokenHarness {
         }
     }
 
-    /// Implements `Bug::IgnoresChecksums`: a read of damaged entries returns them instead of an error.
+    /// Implements `Bug::IgnoresChecksums`: a read of corrupt entries returns them instead of an error.
     fn tamper_with_reads(&self, store: &mut BrokenLog, events: &mut [LogEvent]) {
         let requests = mem::take(&mut store.reads);
         if self.bug != Bug::IgnoresChecksums {

@@ -1,4 +1,4 @@
-//! Tests that each event loop iteration is bounded, and that reads are served while a slow entry is applied.
+//! Tests that each turn (event loop iteration) is bounded, and that reads are served while a slow entry is applied.
 
 use std::thread::{self, ThreadId};
 
@@ -60,7 +60,8 @@ impl Drop for Gated {
     }
 }
 
-/// Returns a leader that has applied the command `a`, its gate, and the threads that drop its copies.
+/// Returns a leader that has applied the command `a`, a sender that unblocks one `long` command, and a channel that
+/// reports which thread drops each copy of the state.
 async fn start_gated(
     supports_read_copies: bool,
 ) -> (NodeHandle<Gated>, blocking::Sender<()>, mpsc::UnboundedReceiver<ThreadId>) {

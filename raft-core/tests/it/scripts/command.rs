@@ -32,7 +32,7 @@ pub(super) enum Command {
     },
     Isolate(u64),
     Heal,
-    /// Saves the state of all nodes and messages. `RestoreState` restores this state.
+    /// Saves the state of all nodes and messages for `RestoreState`.
     SaveState,
     RestoreState,
     /// Delivers all messages and sends heartbeats from this leader, until no node changes any more.

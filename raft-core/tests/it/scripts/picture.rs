@@ -17,7 +17,6 @@ use crate::support::Peer;
 /// The total width of all lanes and of the gaps after them, in pixels.
 const WIDTH: i32 = 576;
 const MARGIN: i32 = 16;
-/// Height of a line of text.
 const LINE_HEIGHT: i32 = 20;
 /// Space above and below the text in a lane.
 const PADDING: i32 = 3;
@@ -207,12 +206,10 @@ impl Picture {
         WIDTH / self.lanes.len() as i32
     }
 
-    /// Half the width of a lane.
     const fn half_lane_width(&self) -> i32 {
         self.lane_spacing() * 13 / 40
     }
 
-    /// The middle of the lane of a node.
     const fn lane_centre(&self, node: usize) -> i32 {
         MARGIN + self.half_lane_width() + self.lane_spacing() * node as i32
     }

@@ -157,6 +157,7 @@ impl Runner {
         let node = self.net.node(number);
         let is_leader = node.role() == RoleName::Leader;
         match action {
+            // Only a leader sends heartbeats, and only a non-leader times out.
             NodeAction::TimesOut | NodeAction::Heartbeats
                 if is_leader != (action == NodeAction::Heartbeats) =>
             {

@@ -128,7 +128,7 @@ impl SnapshotView for Bytes {
     }
 }
 
-/// Creates a snapshot file whose digest matches `state`, so that a store cannot detect damage in `state`.
+/// Creates a snapshot file whose digest matches `state`, so that a store cannot detect corruption in `state`.
 fn file_with_valid_digest(meta: SnapshotMeta, state: Vec<u8>) -> SnapshotFile {
     let (mut scratch, _) = SimSnapshots::open(SnapshotImage::default(), Arc::new(|_| {}));
     scratch.create(meta, Box::new(Bytes(state)));

@@ -43,7 +43,8 @@ impl DriverNode {
     /// Starts node `number`.
     #[track_caller]
     pub(crate) fn start(number: u64, settings: &Settings, log: LogImage, snapshots: SnapshotImage) -> Self {
-        Self::try_start(number, settings, log, snapshots).expect("the options work and the snapshot loads")
+        Self::try_start(number, settings, log, snapshots)
+            .expect("the options are valid and the snapshot loads")
     }
 
     /// Like [`start`](Self::start), but returns the error of a node that cannot start.
@@ -190,7 +191,7 @@ impl DriverNode {
                 return;
             }
         }
-        panic!("turns without end");
+        panic!("the event loop never becomes idle");
     }
 
     /// Advances the clock to the driver's next deadline, unless that has passed, and lets the timer fire.
@@ -242,7 +243,7 @@ impl DriverNode {
 
     /// The applied commands.
     pub(crate) fn commands(&self) -> Vec<String> {
-        self.driver.state().expect("the state is here").commands.clone()
+        self.driver.state().expect("no state job holds the state machine").commands.clone()
     }
 
     /// Simulates a power failure. Returns the durable contents of both stores.

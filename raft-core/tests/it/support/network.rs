@@ -41,7 +41,6 @@ impl<N: Node> Network<N> {
         network
     }
 
-    /// Node `number`.
     pub(crate) fn node(&mut self, number: u64) -> &mut N {
         &mut self.nodes[node_index(number)]
     }
@@ -133,7 +132,6 @@ impl<N: Node> Network<N> {
     }
 }
 
-/// The position of node `number` in the list of nodes.
 fn node_index(number: u64) -> usize {
     usize::try_from(number - 1).expect("a small number")
 }
@@ -209,7 +207,7 @@ impl Network<Peer> {
         self.cut.contains(&(from, to)) || self.down.contains(&to)
     }
 
-    /// Delivers the messages from node `from` to node `to`, but no answers.
+    /// Delivers the messages from node `from` to node `to`, but no responses.
     pub(crate) fn deliver_from(&mut self, from: u64, to: u64) {
         for message in self.node(from).sent_to(to) {
             self.node(to).receives(from, message);

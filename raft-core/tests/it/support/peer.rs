@@ -166,7 +166,7 @@ impl Peer {
                 self.perform(effect);
             }
         }
-        panic!("effects without end");
+        panic!("the node never stops producing effects");
     }
 
     fn perform(&mut self, effect: Effect) {
@@ -227,7 +227,7 @@ impl Peer {
 fn boot(number: u64, options: &Options, seed: u64, now: Time, disk: &Disk) -> Raft {
     let recovered = disk.log.recovered();
     Raft::new(id(number), options.clone(), seed, now, recovered, disk.snapshot.clone())
-        .expect("the options work")
+        .expect("the options are valid")
 }
 
 /// The initial list of applied entries: the last entry of the snapshot on `disk`, or nothing if there is no

@@ -62,7 +62,6 @@ fn minor_version_after<T: DeserializeOwned>(body: &[u8]) -> u8 {
 
 /// A connection that this node opened and the peer accepted.
 pub(crate) struct Dialed {
-    /// The connection.
     pub stream: FramedStream,
     /// The peer's hello.
     pub answer: Hello,
@@ -94,7 +93,6 @@ pub(crate) enum Purpose {
 /// The byte after the body of a hello with [`Purpose::Stream`].
 const STREAM: u8 = 1;
 
-/// An incoming handshake request.
 pub(crate) struct HandshakeRequest {
     pub hello: Hello,
     pub purpose: Purpose,
@@ -164,7 +162,6 @@ pub(crate) struct Welcome<T> {
 
 /// A connection that a peer opened and this node accepted.
 pub(crate) struct Answered<T> {
-    /// The connection.
     pub stream: FramedStream,
     /// The peer's hello.
     pub caller: Hello,
@@ -175,8 +172,8 @@ pub(crate) struct Answered<T> {
     pub objection: Option<Refused>,
 }
 
-/// Waits for the caller's hello, and replies with the decision of `admit`. `local` contains this node's id,
-/// name and protocol versions for the reply.
+/// Waits for the caller's hello, and replies with the decision of `admit`. `local` contains this node's id, name and
+/// protocol versions for the reply.
 pub(crate) async fn accept_handshake<T, F: Future<Output = Result<Welcome<T>, Refusal>>>(
     stream: BoxStream,
     local: Opening,

@@ -14,11 +14,8 @@ use super::{GROUP, Hello, Refusal};
 /// The state that a node needs to accept or refuse an incoming `Hello`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Receiver<'a> {
-    /// The receiver's id.
     pub node_id: NodeId,
-    /// The receiver's cluster, if it has one.
     pub cluster_id: Option<ClusterId>,
-    /// The receiver's current configuration, if it has one.
     pub configuration: Option<&'a Configuration>,
 }
 

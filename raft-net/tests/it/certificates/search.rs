@@ -1,4 +1,5 @@
-//! Tests which paths reach certval, and the limits of the search for them.
+//! Tests the limits of certification path building, and which paths reach certval, the fallback validator for unusual
+//! certificates.
 
 use std::iter;
 use std::sync::{Mutex, PoisonError};
@@ -10,15 +11,15 @@ use super::{DEFAULT_EXPIRY_YEAR, Subject, write};
 
 const TOO_MANY: &str = "too many possible issuers";
 
-/// Each subject has `CA:EXACT` by default, so certval validates the paths of this one.
+/// A leaf with `CA:EXACT`, the default of `Subject`. That is unusual, so its paths go to certval.
 fn node() -> Subject {
     let host = SanType::DnsName("a.test".try_into().unwrap());
     Subject::new("node").with(|params| params.subject_alt_names = vec![host])
 }
 
-/// Verifies a chain once. Returns its flaw or an empty text, and the number of paths that certval gets.
+/// Verifies a chain once. Returns the error (empty on success) and the number of paths passed to certval.
 fn verify(trusted: &[String], leaf: &Subject, chain: &[String]) -> (String, u64) {
-    // The counter belongs to the process. No test outside this file has a form for certval.
+    // The counter is process-wide. A local lock suffices, because no test outside this file reaches certval.
     static COUNTING: Mutex<()> = Mutex::new(());
     let _counting = COUNTING.lock().unwrap_or_else(PoisonError::into_inner);
     let dir = tempfile::tempdir().unwrap();
@@ -28,7 +29,7 @@ fn verify(trusted: &[String], leaf: &Subject, chain: &[String]) -> (String, u64)
     let before = unusual_paths();
     let error = tls.flaw_as_server().map(|error| error.to_string());
     let paths = unusual_paths() - before;
-    // Only the check as a node reports an unknown issuer.
+    // Only `flaws_as_node` reports an unknown issuer.
     let error = error.or_else(|| tls.flaws_as_node("a.test:1").first().map(ToString::to_string));
     (error.unwrap_or_default(), paths)
 }
@@ -66,7 +67,7 @@ fn certval_gets_only_unusual_paths_with_valid_ca_signatures() {
 fn at_most_100_signatures_are_checked() {
     let [root, intermediate, fake_root] = ["root", "middle", "root"].map(Subject::new);
     let leaf = node();
-    // The forged certificates end later, so they come first. The valid path needs two more checks.
+    // The forged certificates expire later, so they are tried first. The valid path needs two more checks.
     let check = |count| {
         let mut chain = vec![leaf.signed_by(&intermediate), intermediate.signed_by(&root)];
         chain

@@ -5,7 +5,6 @@ use bytes::Bytes;
 use raft_core::snapshot::{ChunkSet, ChunkSink, ChunkSource, SnapshotInfo, SnapshotMeta, SnapshotOffer};
 use raft_core::types::{EntryId, LogIndex, Term};
 
-/// Length of a chunk, in bytes.
 pub(crate) const CHUNK_BYTES: usize = 1000;
 
 /// The offer of a snapshot file of `length` bytes.

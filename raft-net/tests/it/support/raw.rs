@@ -59,7 +59,6 @@ impl RawPeer {
         (raw, Hello { opening, body })
     }
 
-    /// Sends an answer to a hello.
     pub(crate) async fn send_answer(&mut self, send_answer: Answer) {
         self.write(&Preamble::Peer.bytes()).await;
         self.send(|_, out| send_answer.encode(out)).await;

@@ -1,4 +1,5 @@
-//! The benchmarks that start their own clusters: `bench --etcd`, `bench --distance` and `bench --turns`.
+//! The benchmarks that start their own clusters: `bench --etcd` (comparison with etcd), `bench --distance` (round trips
+//! over a high-latency link) and `bench --turns` (longest event loop iteration).
 //!
 //! Other programs take the measurements: `clients/side_by_side.py` for `--etcd`, `clients/bench_distance.py` for
 //! `--distance`, and the `grpc_bench` example for `--turns` and for the `minimal` row of `--etcd`.
@@ -13,7 +14,6 @@ use super::tools::{Tools, version};
 use crate::machine::Machine;
 use crate::{build, command, workspace};
 
-/// The options that need the local cluster.
 pub(super) const LOCAL_CLUSTER_OPTIONS: [&str; 4] = ["callers", "connections", "json", "dir"];
 
 /// The options of `--etcd`.

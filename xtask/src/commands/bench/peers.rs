@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use crate::machine::Machine;
 use crate::{command, workspace};
 
-/// Measurement time per contender, chosen so that a full run takes about a minute.
+/// Measurement time per library, chosen so that a full run takes about a minute.
 const DEFAULT_SECONDS: u32 = 3;
 
 /// The magic number of tmpfs; see statfs(2).

@@ -106,7 +106,7 @@ mod tests {
         }
     }
 
-    /// No other test builds this package.
+    /// No test builds `xtask/grpc-bench`, so a missing dependency would otherwise go unnoticed.
     #[test]
     fn grpc_bench_manifest_lists_every_crate_it_uses() {
         let root = workspace::root();

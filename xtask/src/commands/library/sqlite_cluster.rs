@@ -46,6 +46,7 @@ pub(super) fn run(dir: &Path, v1_binary: &Path, v2_binary: &Path) -> Result<()> 
     };
     cluster.start_all(v1_binary)?;
     for round in 0..KILLS {
+        // Alternate between the leader and a follower.
         let victim = (cluster.leader()? + round % 2) % 3;
         cluster.restart_under_load(victim, v1_binary)?;
     }

@@ -14,7 +14,6 @@ pub(super) struct Summary {
     count: Count,
     skips: Skips,
     failures: Vec<String>,
-    /// The number of slow tests that did not run.
     pub(super) slow_not_run: usize,
 }
 

@@ -26,7 +26,6 @@ pub(super) struct Test {
     dir: PathBuf,
     binary: PathBuf,
     pub(super) name: String,
-    /// Whether a name filter selected the test.
     pub(super) is_selected_by_name: bool,
 }
 
@@ -152,6 +151,7 @@ impl Outcome {
         // Check the output too, because a process can exit with 0 before its test finishes.
         let has_passed = has_succeeded && output.contains("test result: ok. 1 passed");
         let panics: Vec<_> = output.split(" panicked at ").skip(1).collect();
+        // A test can skip itself by panicking with a `REVISION_GAP:` message.
         let is_skip = |panic: &&str| panic.lines().nth(1).and_then(skips::reason).is_some();
         let panicked_to_skip =
             !panics.is_empty() && panics.iter().all(is_skip) && output.contains("test result: ");

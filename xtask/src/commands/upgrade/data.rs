@@ -38,7 +38,7 @@ impl Data {
         Ok(Self { baseline: run_queries(kvctl)?, revision: first["mod_revision"].to_string() })
     }
 
-    /// Makes the current responses the new baseline.
+    /// Makes the current responses the baseline.
     pub(super) fn refresh(&mut self, kvctl: &Kvctl) -> Result<()> {
         self.baseline = run_queries(kvctl)?;
         Ok(())

@@ -26,7 +26,7 @@ pub(super) enum CliMode {
     Etcd,
 }
 
-/// The `kvd` binary to run, and whether to enable `--upgrade-trial`.
+/// The `kvd` binary to run, and whether to enable `--upgrade-trial`, which keeps a rollback possible.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Binary<'a> {
     pub(super) bin_dir: &'a Path,

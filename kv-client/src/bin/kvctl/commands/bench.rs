@@ -135,6 +135,7 @@ pub(crate) async fn bench(clients: &mut Vec<Client>, global: &Global, args: Benc
     }
     background.stop().await?;
     let mut tally = load.tally.lock().expect("all callers are done");
+    // Count the time since the last success as a gap too.
     tally.record_success(load.end);
     print(global.output, &args, connections, &tally)?;
     match &tally.last_error {
@@ -143,7 +144,6 @@ pub(crate) async fn bench(clients: &mut Vec<Client>, global: &Global, args: Benc
     }
 }
 
-/// Writes each key once.
 async fn prefill_keys(clients: &[Client], args: &BenchArgs) -> Result<()> {
     let puts = (0..args.keys).zip(clients.iter().cycle()).map(|(number, client)| {
         let (client, value) = (client.clone(), payload(&mut rand::make_rng(), args.value_bytes));
@@ -168,7 +168,6 @@ async fn run_all<T: Send + 'static>(
     }
 }
 
-/// Runs one caller until the benchmark ends.
 async fn run_caller(client: Client, load: Arc<Workload>) {
     let mut rng: SmallRng = rand::make_rng();
     let mut due = Instant::now() + load.interval.unwrap_or_default().mul_f64(rng.random());

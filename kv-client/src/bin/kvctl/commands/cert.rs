@@ -121,7 +121,6 @@ fn check_ca(dir: &Path, days: u32) -> Result<()> {
     Ok(())
 }
 
-/// Loads the CA key, creating the CA if necessary.
 fn load_or_create_ca(dir: &Path) -> Result<Issuer<'static, KeyPair>> {
     let mut params = params(CA_NAME, Vec::new(), CA_DAYS)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -154,7 +153,6 @@ fn params(name: &str, alt_names: Vec<String>, days: u32) -> Result<CertificatePa
     Ok(params)
 }
 
-/// Returns the paths of a certificate and its key.
 fn cert_and_key_paths(dir: &Path, name: &str) -> [PathBuf; 2] {
     [dir.join(format!("{name}.pem")), dir.join(format!("{name}-key.pem"))]
 }
@@ -162,7 +160,7 @@ fn cert_and_key_paths(dir: &Path, name: &str) -> [PathBuf; 2] {
 /// Writes a certificate and its key. Existing files are never replaced.
 fn save(dir: &Path, name: &str, certificate: &str, key: &KeyPair) -> Result<()> {
     let contents = [(certificate, 0o644), (&*key.serialize_pem(), 0o600)];
-    // The key is written last, because `authority` assumes that the certificate exists if the key exists.
+    // The key is written last, because `load_or_create_ca` assumes that the certificate exists if the key exists.
     for (path, (text, mode)) in cert_and_key_paths(dir, name).into_iter().zip(contents) {
         let created = OpenOptions::new().write(true).create_new(true).mode(mode).open(&path);
         let written = created.and_then(|mut file| file.write_all(text.as_bytes()));

@@ -44,7 +44,6 @@ const MAX_CLOCK_SKEW: u64 = 1000;
 /// started are used.
 const MIN_SAMPLES: u64 = 10;
 
-/// The pause between two test writes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The key for test writes. A test write must go through the log without changing any data. It is therefore a
@@ -171,8 +170,8 @@ fn check_reachability(statuses: &[StatusResult], endpoints: &[String]) -> Vec<Fi
     let failed = statuses.iter().filter_map(|node| Some((&node.address, node.status.as_ref().err()?)));
     let finding = |(address, error): (&String, &NodeError)| {
         let (problem, remedy) = match &error.problem {
-            // Behind a port-forward, a stopped member's address may reach an unrelated node, so report a cluster mismatch
-            // only for explicit endpoints in that case.
+            // If some members are not directly reachable, as behind a port-forward, a member's advertised address may
+            // lead to an unrelated node. Then only a mismatch at an explicit endpoint is reported.
             Problem::WrongCluster { found, expected }
                 if !has_indirect_nodes || endpoints.contains(address) =>
             {

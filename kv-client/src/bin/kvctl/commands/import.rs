@@ -31,7 +31,6 @@ use window::ByteWindow;
 /// The maximum line length. Fits the largest value even if JSON escaping expands every byte to six.
 const MAX_LINE_BYTES: usize = 64 << 20;
 
-/// The read buffer size.
 const READ_BUFFER_BYTES: usize = 256 * 1024;
 
 #[derive(Debug, Args)]
@@ -185,7 +184,6 @@ struct Import<'a> {
     client: &'a Client,
     bar: ProgressBar,
     puts: JoinSet<PutOutcome>,
-    /// The keys of the puts in flight.
     in_flight_keys: HashSet<Vec<u8>>,
     byte_window: ByteWindow,
     imported: u64,
@@ -229,7 +227,7 @@ impl Import<'_> {
         while self.puts.len() >= window || self.byte_window.is_full() || self.in_flight_keys.contains(&key) {
             self.finish_one().await;
         }
-        // Stop after a failure, or the command would wait for a second timeout.
+        // Start no put after a failure: if the cluster is down, it would delay the exit by another timeout.
         if self.first_error.is_some() {
             return;
         }

@@ -14,7 +14,6 @@ use crate::format::{self, Format};
 use crate::jsonl::Pair;
 use crate::output;
 
-/// The pause after a failed renewal.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Subcommand)]

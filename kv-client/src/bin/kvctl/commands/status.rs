@@ -112,6 +112,7 @@ fn rows(statuses: Vec<StatusResult>, endpoints: &[String]) -> Vec<Row> {
             Ok(status) if !status.node_id.is_empty() && !ids.insert(status.node_id.clone()) => continue,
             Ok(status) if status.client_address.is_empty() => (Some(status.name.clone()), address),
             Ok(status) => (Some(status.name.clone()), status.client_address.clone()),
+            // The node has responded at another address.
             Err(_) if responding.contains(&address) && !endpoints.contains(&address) => continue,
             Err(_) => (names.get(&address).cloned(), address),
         };

@@ -2,7 +2,8 @@
 //! *plan* reverses them with one *step* per key.
 //!
 //! The `source` module turns the history or the backup into a stream of steps. A dry run only prints them. With `--yes`,
-//! they are first saved to a plan file, because the undo's own writes can trigger compaction of that history.
+//! they are first saved to a plan file, because the undo's own writes can trigger compaction of the history that the
+//! steps come from.
 
 /// Like `eprintln!`, but a closed terminal or pipe does not stop the undo.
 macro_rules! say {

@@ -141,7 +141,7 @@ pub(crate) async fn upgrade(client: &Client, global: &Global, command: UpgradeCo
 
 /// Returns the newest cluster version that the running binaries support, if all members agree.
 fn common_version(leader: &NodeStatus, nodes: &[NodeStatus]) -> Result<u32, UpgradeBlocked> {
-    // If no reachable node supports a newer version, it cannot be raised, whatever the unreachable nodes run.
+    // If no reachable node supports a newer version, the cluster version cannot rise, whatever the others run.
     if !nodes.is_empty() && nodes.iter().all(|node| node.newest_version <= leader.cluster_version) {
         return Ok(leader.cluster_version);
     }
@@ -175,7 +175,7 @@ fn common_version(leader: &NodeStatus, nodes: &[NodeStatus]) -> Result<u32, Upgr
 mod tests {
     use super::*;
 
-    /// The nodes of a cluster with version 3. Each pair has the version of the program, and the setting.
+    /// Builds a cluster at version 3. Each pair is a node's newest supported version and its `--upgrade-trial` setting.
     fn cluster<const N: usize>(nodes: [(u32, bool); N]) -> [NodeStatus; N] {
         let name = |at: usize| format!("n{}", at + 1);
         let member = |at| MemberStatus { node_id: name(at), name: name(at), ..MemberStatus::default() };
@@ -200,7 +200,7 @@ mod tests {
         );
         assert_eq!(Trial::detect(nodes[1..].iter()), None);
         nodes[0].members[0].newest_version = 4;
-        assert_eq!(Trial::detect(nodes.iter()), None, "n1 has allowed version 4 before it got the setting");
+        assert_eq!(Trial::detect(nodes.iter()), None, "n1 announced version 4 before it got the setting");
         nodes[0].members[0].newest_version = 3;
         nodes[1].cluster_version = 4;
         assert_eq!(Trial::detect(nodes.iter()), None, "n1 only lags");
@@ -211,7 +211,7 @@ mod tests {
         let notice_for = |nodes: [_; 2]| notice(cluster(nodes).iter(), "finish");
         assert!(notice_for([(4, false), (3, false)]).unwrap().contains("final once the new kvd runs on n2."));
         assert!(notice_for([(4, true), (3, false)]).unwrap().contains("not final yet"));
-        assert_eq!(notice_for([(4, false), (3, true)]), None, "n2 starts a trial with its new program");
+        assert_eq!(notice_for([(4, false), (3, true)]), None, "n2 starts a trial with its new binary");
         assert_eq!(notice_for([(3, false), (3, false)]), None);
         let [upgraded, _stopped] = cluster([(4, false), (3, false)]);
         assert!(notice([&upgraded].into_iter(), "finish").unwrap().contains("on n2."));

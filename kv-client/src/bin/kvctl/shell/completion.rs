@@ -64,7 +64,6 @@ fn expects_value(option: &Arg, word: &str) -> bool {
     is_named && option.get_action().takes_values()
 }
 
-/// Returns the possible values of an argument.
 fn possible_values(argument: &Arg) -> Next {
     if argument.get_value_parser().type_id() == TypeId::of::<Key>() {
         return Next::Key;

@@ -12,7 +12,6 @@ use tokio::runtime::Handle;
 use super::helper::LineHelper;
 use super::{Shell, history};
 
-/// The maximum number of entries in the history.
 const MAX_HISTORY_ENTRIES: usize = 1000;
 
 /// A line editor with completion and a history of commands.
@@ -60,7 +59,7 @@ impl Editor {
     }
 }
 
-/// Returns `path` if the history file operation `result` succeeded. Otherwise prints a warning.
+/// Returns `path` if the history file operation succeeded. Otherwise warns and returns `None`, which disables saving.
 fn keep_or_warn(path: PathBuf, result: rustyline::Result<()>) -> Option<PathBuf> {
     match result {
         Ok(()) => Some(path),

@@ -7,8 +7,7 @@ use clap::{Parser, Subcommand};
 use crate::cli::Command;
 use crate::format::Format;
 
-/// The name of the program. A line may start with this name, so that users can paste examples from the
-/// documentation.
+/// A line may start with this name, so that users can paste examples from the documentation.
 pub(super) const BINARY_NAME: &str = "kvctl";
 
 /// The kvctl shell. Tab completes commands, options and keys

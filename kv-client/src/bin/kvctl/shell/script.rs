@@ -67,6 +67,7 @@ impl Commands {
         let mut line = if self.splitter.is_in_command() { line } else { without_mark(line) };
         if let Some(text) = line.strip_suffix(b"\n") {
             self.is_crlf = text.ends_with(b"\r");
+            // Drop a CR after a backslash, so that the backslash still continues the line.
             line = if text.ends_with(b"\\\r") { &text[..text.len() - 1] } else { text };
         }
         let words = line.iter().chain(b"\n").find_map(|byte| self.splitter.push(*byte))?;
@@ -75,7 +76,6 @@ impl Commands {
     }
 }
 
-/// Replaces each CRLF in a word by LF.
 fn crlf_to_lf(word: OsString) -> OsString {
     let bytes = word.into_vec();
     let kept_offsets = (0..bytes.len()).filter(|at| !bytes[*at..].starts_with(b"\r\n"));

@@ -124,6 +124,7 @@ impl Target for Directory {
     fn list(&self, directory: &str, after: &str) -> io::Result<Vec<(String, u64)>> {
         let mut found = Vec::new();
         self.walk(directory, after, &mut found)?;
+        // Fail if the target itself is missing, instead of returning an empty listing.
         fs::read_dir(&self.root).map(|_| found)
     }
 

@@ -197,7 +197,8 @@ impl Target for Bucket {
         match self.upload(&self.store, &path, bytes, contents) {
             Err(error) if requires_checksum(&error) => {
                 self.needs_checksums.store(true, Ordering::Relaxed);
-                // A full backup is streamed and cannot be resent here, so the node retries the whole step.
+                // A streamed full backup cannot be resent, and fails with `UnexpectedEof`. In that case, return the
+                // first error; the node retries the whole step.
                 let retry = self.upload(&self.checksum_store, &path, bytes, contents);
                 retry.map_err(|retry_error| {
                     if retry_error.kind() == ErrorKind::UnexpectedEof { error } else { retry_error }

@@ -1,4 +1,5 @@
-//! Tests that correct operation raises no alarm, and that the fault which resembles it still does.
+//! Tests that backup checks distinguish real faults from harmless states that look similar. A *mark* is an idle
+//! heartbeat in the backup.
 
 use super::selection::RestorePoint;
 use super::*;

@@ -7,7 +7,7 @@ fn journal_overflow_starts_a_new_chain() {
     let fixture = Fixture::new();
     let mut node = Node::leader(&fixture, 5);
     node.grow(&fixture, 1);
-    // The journal drops entries while the target is away.
+    // The journal drops entries while the target is unavailable.
     let large = vec![7; 1 << 20];
     (0..10).for_each(|_| _ = node.put(7, &large));
     assert!(node.try_ship(&fixture, false).unwrap_err().to_string().contains("cannot keep up"));
@@ -35,7 +35,8 @@ fn a_node_that_starts_from_a_snapshot_of_the_last_stored_entry_leaves_no_gap() {
     assert_eq!(fixture.ranges(), (vec![(2, 12)], Vec::new()));
 }
 
-/// Restores revision 7 from each choice in the error, and returns the values of a key.
+/// Expects revision 7 to be ambiguous. Restores it from each path that the error suggests, and returns the sorted
+/// values of key `6`.
 fn restore_each_candidate(fixture: &Fixture) -> Vec<Vec<u8>> {
     let error = fixture.restore_revision(7).unwrap_err().to_string();
     let root = format!("{}/", fixture.location);
@@ -129,7 +130,7 @@ fn a_cluster_competes_for_a_time_only_if_it_may_be_the_original() {
     }
 }
 
-/// Lets the retention of a leader remove all that it can, as its review does.
+/// Flags diverged chains and expires everything possible, like a maintenance pass. Returns the diverged chains.
 fn run_retention(fixture: &Fixture, node: &Node) -> Vec<Chain> {
     let target = &*fixture.target;
     let catalog = fixture.catalog();
@@ -215,7 +216,7 @@ fn an_earlier_leader_that_has_stored_more_of_the_same_log_has_not_diverged() {
     assert_eq!(diverged(&new), 1);
 }
 
-/// Stores the entries of a leader whose clock is `ahead_ms` ahead of that of the test, with or without a mark.
+/// Uploads the node's entries with its clock `ahead_ms` ahead, optionally followed by a mark (idle heartbeat).
 fn ship_later(node: &mut Node, fixture: &Fixture, ahead_ms: u64, has_mark: bool) {
     let clock = WallClock::new(Arc::new(move || system_ms() + ahead_ms), Clock::new());
     let writer =
@@ -242,7 +243,7 @@ fn entries_without_timestamps_diverge_only_after_a_mark() {
             new.apply_block(&entry);
             new.ship(&fixture);
         }
-        // The entries from the future get no time, so the names of the new leader repeat an earlier one.
+        // Future timestamps are ignored, so the new leader's object names reuse an earlier time.
         new.apply_block(&block(&new.store, &put, 4, Some(system_ms() + 3_600_000)));
         new.ship(&fixture);
         ship_later(&mut old, &fixture, 10_000, has_mark);
@@ -251,7 +252,7 @@ fn entries_without_timestamps_diverge_only_after_a_mark() {
         let our_chain = catalog.chain(&new.position.as_ref().unwrap().path).unwrap();
         let diverged = divergence::find(&*fixture.target, &catalog, &our_chain).unwrap();
         assert_eq!(diverged.len(), usize::from(has_mark), "{has_late_entry}");
-        // After a mark, the new leader can be a copy beside an idle cluster, so the restore must not choose it.
+        // With a mark, the new leader could be a clone of an idle cluster, so the restore must not pick it.
         let newest = fixture.restore_latest().map(|backup| backup.store.stats().revision).ok();
         assert_eq!(newest, (!has_mark).then_some(4), "{has_late_entry}");
     }

@@ -1,4 +1,4 @@
-//! Tests restores by time from objects that release 0.1.3 writes, and from those with wrong clocks.
+//! Tests point-in-time restore from objects written by release 0.1.3, or by nodes with wrong clocks.
 
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -16,15 +16,16 @@ struct Log {
 
 #[derive(Clone, Copy)]
 enum ApplyTime {
-    /// The second of the apply.
+    /// When the entry was applied, in seconds after `START`.
     Applied(u64),
+    /// Only an upper bound, as when the entry is replayed after a restart.
     Late(u64),
 }
 
 use ApplyTime::{Applied, Late};
 
 impl Log {
-    /// Each pair has the cluster time of a put, and the time in it, in seconds. A full backup comes before them.
+    /// Takes a full backup, then applies one put per `(cluster time, wall time)` pair, both in seconds.
     fn new(puts: &[(u64, Option<u64>)]) -> Self {
         let fixture = Fixture::new();
         let mut store = empty_store(4);
@@ -51,7 +52,7 @@ impl Log {
         Self::new(&(1..=count).map(|second| (second, None)).collect::<Vec<_>>())
     }
 
-    /// Stores an object of format 1 with the puts from the n-th on.
+    /// Writes a format 1 object with one put per element of `times`, starting at the n-th put.
     fn upload(&self, n: usize, times: &[ApplyTime]) {
         let mut bytes = b"kvd log\x01".to_vec();
         let mut time_ms = 0;
@@ -71,7 +72,7 @@ impl Log {
         fs::write(self.fixture.path(&object), bytes).unwrap();
     }
 
-    /// Returns the number of puts that half a second after this one has, or 0 after an error.
+    /// Restores to `second` + 0.5 s. Returns the number of puts restored, or 0 on error.
     fn puts_at(&self, second: u64) -> u64 {
         self.fixture.revision_at_time((START + second) * 1000 + 500).map_or(0, |revision| revision - 1)
     }
@@ -82,7 +83,7 @@ fn reuploaded_entries_keep_their_original_timestamps() {
     let log = Log::every_second(6);
     log.upload(1, &[Applied(1), Applied(2)]);
     log.upload(3, &[Applied(3), Applied(4)]);
-    // A restart, and then a follower that has lagged.
+    // Re-uploads by a restarted node, and then by a former follower that lagged.
     log.upload(1, &[Late(60), Late(60), Late(60), Late(60), Applied(61)]);
     log.upload(2, &[Applied(50), Applied(50), Applied(50), Applied(61), Applied(62)]);
     assert_eq!([1, 2, 3, 4, 61].map(|second| log.puts_at(second)), [1, 2, 3, 4, 5]);

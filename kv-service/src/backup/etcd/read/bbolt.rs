@@ -133,6 +133,7 @@ impl<'a> Database<'a> {
         };
         let tree_name = format!("bucket \"{bucket}\"");
         let mut walk = self.walk(&tree_name, &mut visit);
+        // A root page of 0 marks an inline bucket.
         match read_uint::<8>(head, 0) {
             0 => walk.visit_elements(0, inline, 0),
             root => walk.visit_page(root, 0, &mut Vec::new()),
@@ -147,7 +148,6 @@ impl<'a> Database<'a> {
 /// One pass over a tree.
 struct Walk<'a> {
     database: &'a Database<'a>,
-    /// The name of the tree in errors.
     tree_name: &'a str,
     visit: Visit<'a>,
     pages_left: u64,

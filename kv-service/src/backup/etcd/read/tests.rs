@@ -1,4 +1,4 @@
-//! Reads snapshots of real servers (`tests/etcd-snapshots`), and damaged copies of them.
+//! Tests reading snapshots from real etcd servers (`tests/etcd-snapshots`), and corrupted copies of them.
 
 use std::fs;
 
@@ -19,7 +19,7 @@ fn fixtures() -> [Vec<u8>; 3] {
     ["3.4", "3.5", "3.6"].map(|version| fs::read(format!("{directory}/{version}.db")).unwrap())
 }
 
-/// Returns the store, or the description of the damage.
+/// Returns the store, or a description of the corruption.
 fn load(bytes: &[u8], verify_hash: bool) -> Result<Store, String> {
     let file = tempfile::tempfile().unwrap();
     file.write_all_at(bytes, 0).unwrap();

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use libyaml_safer::{EventData, Parser};
 
-/// Maximum nesting depth. Real config files use about four levels.
+/// Real config files nest about four levels deep.
 const MAX_DEPTH: usize = 32;
 
 /// Limit on the total bytes copied by alias expansion.

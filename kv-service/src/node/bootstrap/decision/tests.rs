@@ -27,7 +27,7 @@ pub(super) fn unreachable_peer() -> Contact {
     Contact::Unreachable { error: "connection refused".to_owned() }
 }
 
-/// Decides for a node whose consensus module runs, and that has waited for callers.
+/// Decides for a node that already runs Raft and has finished waiting for an existing cluster to dial it.
 fn decide(local: &Introduction, contacts: &BTreeMap<String, Contact>) -> Decision {
     let responses = &Responses { contacts: contacts.clone(), ..Responses::default() };
     let directory = Directory::Identified { creates_at_once: false, caller: None };

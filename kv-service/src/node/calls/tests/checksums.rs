@@ -48,7 +48,10 @@ async fn no_frame_with_a_flipped_bit_is_delivered() {
         far.write_all(&bytes).await.unwrap();
         wire.transfer().await.unwrap();
         match wire.pop::<u8>() {
-            Ok(frame) => assert!(frame.is_none() && bit < 32, "bit {bit}: only a longer head is awaited"),
+            Ok(frame) => assert!(
+                frame.is_none() && bit < 32,
+                "bit {bit}: only a corrupt head length may leave the decoder waiting"
+            ),
             Err(error) => assert_eq!(error.kind(), ErrorKind::InvalidData),
         }
     }

@@ -1,4 +1,4 @@
-//! Calls through a proxy that passes 1 Mbit/s of each stream.
+//! Peer RPC through a proxy that limits each stream to 1 Mbit/s.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};

@@ -1,4 +1,5 @@
-//! Upgrades a job queue. The parameters of a program's type select its command, its state and its mistake.
+//! Tests the upgrade simulation on a job queue. `Queue`'s type parameters select the command type, the counters in the
+//! state, and the planted bug (`KIND`, one of the constants below).
 
 use std::collections::HashMap;
 use std::fmt::Debug;
@@ -31,7 +32,7 @@ trait Data: Clone + Debug + PartialEq + Serialize + DeserializeOwned + Send + 's
 
 impl<T: Clone + Debug + PartialEq + Serialize + DeserializeOwned + Send + 'static> Data for T {}
 
-/// The meaning of a command of any program.
+/// What a command does, independent of its type and encoding.
 #[derive(Clone, Copy)]
 enum Action {
     Add { owner: u8, job: u8, urgent: bool },
@@ -46,7 +47,7 @@ trait Command: Data {
     fn action(&self) -> Action;
 }
 
-/// Defines a type of commands. Each pair of patterns is an action and its command.
+/// Defines a command enum. Each `[action] = [command]` pair maps an `Action` to a variant and back.
 macro_rules! command {
     ($name:ident $variants:tt $([$($action:tt)*] = [$($command:tt)*]),*) => {
         #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -124,7 +125,7 @@ counters!(removed: taken);
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(bound = "T: Counters")]
 struct Queue<C, T, const KIND: u8> {
-    /// The jobs of each owner. Each replica encodes the map in another order.
+    /// The jobs of each owner. Each replica encodes the map in a different order.
     jobs: HashMap<u8, Vec<u8>>,
     totals: T,
     #[serde(skip)]
@@ -252,7 +253,7 @@ fn upgrade<C: Command, T: Counters, const KIND: u8>() -> Upgrade<Old, Queue<C, T
     Simulation::new(Queue::new, Queue::generate).upgrade_from(Old::new, Old::generate)
 }
 
-/// Checks that each of two seeds alone finds the mistake, and names it with all these words.
+/// Asserts that seeds 0 and 1 each fail with `cause`, and with a description containing all `fragments`.
 #[track_caller]
 fn assert_fails<O, A>(upgrade: impl Fn() -> Upgrade<O, A>, cause: Cause, fragments: &[&str])
 where
@@ -414,7 +415,7 @@ fn replies_of_different_types_are_compared_only_on_request() {
     assert_fails(negated, Cause::ChangedRule, &["different replies"]);
 }
 
-/// Stores the last command. So a program with other types writes the same bytes as it has read.
+/// Stores the last command verbatim, so a program with different types writes back the bytes that it read.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Last<T>(Option<T>);
 

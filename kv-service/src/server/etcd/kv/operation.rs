@@ -44,8 +44,8 @@ pub(super) fn delete(request: &DeleteRangeRequest) -> Result<Operation<'_>, Stat
     Ok(Operation::Delete(Delete { keys, previous: request.prev_kv }))
 }
 
-/// Converts a transaction with at most `max_ops` items per list. As in etcd, the limit for nested transactions is `max_ops`
-/// minus the length of the longest list.
+/// Converts a transaction with at most `max_ops` items per list. As in etcd, the limit for nested transactions is
+/// `max_ops` minus the length of the longest list.
 pub(super) fn transaction(request: &TxnRequest, max_ops: usize) -> Result<Transaction<'_>, Status> {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
     let nested_max_ops = max_ops.checked_sub(longest).ok_or_else(errors::too_many_operations)?;
@@ -335,7 +335,6 @@ pub(super) fn range_response(
     }
 }
 
-/// Returns the response to a read of one key.
 pub(super) fn single_key_response(request: &RangeRequest, found: Option<Record>) -> RangeResponse {
     let count = i64::from(found.is_some());
     let matching = found.filter(|record| !request.count_only && bounds(request).admit(&record.meta));

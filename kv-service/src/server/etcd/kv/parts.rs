@@ -155,7 +155,6 @@ fn decode_operation(mut message: Bytes) -> Result<RequestOp, DecodeError> {
     Ok(operation)
 }
 
-/// Consumes a length-delimited field.
 fn take_length_delimited(kind: WireType, message: &mut Bytes) -> Result<Bytes, DecodeError> {
     let mut body = Bytes::new();
     encoding::bytes::merge(kind, &mut body, message, DecodeContext::default())?;

@@ -274,7 +274,6 @@ async fn send_json(head: &RangeResponse, pages: Pages, responses: &ResponseSende
     Ok(())
 }
 
-/// Marks the last page of a range.
 struct LastPage {
     /// Whether the limit has excluded keys.
     more: bool,

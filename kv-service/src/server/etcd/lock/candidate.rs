@@ -38,7 +38,6 @@ struct Candidate {
 /// A candidate key that this call has written. Dropping the claim deletes the key, if that is safe.
 struct Claim {
     candidate: Candidate,
-    /// The revision at which the key was created.
     create_revision: u64,
     /// The revision at which this call wrote the key.
     write_revision: u64,
@@ -129,7 +128,7 @@ impl Candidate {
                     drop(served);
                     return next_changes(&self.api, &mut query).await.map(|_deletion| None);
                 }
-                // Another call has written the key.
+                // This key is the oldest, but another call has written it since. Write it again to regain ownership.
                 (None, Some(own)) if own.create_revision == create_revision => {}
                 _ => return Err(session_expired()),
             }

@@ -43,7 +43,6 @@ pub(super) struct Watcher {
     _watch_count_guard: Option<WatchGuard>,
 }
 
-/// The result of reading the store.
 pub(super) enum ReadOutcome {
     /// Change records. Only the complete revisions before the watch's new position are sent; the rest is read again
     /// later.
@@ -185,7 +184,6 @@ impl Watcher {
         ReadOutcome::Encoded(backpressure.count(encoded.bytes.clone()), encoded.last)
     }
 
-    /// Records that the watch has sent the changes of `revision`.
     pub(super) const fn mark_sent(&mut self, revision: u64) {
         (self.min_progress_revision, self.has_sent) = (revision, true);
     }

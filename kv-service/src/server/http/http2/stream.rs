@@ -41,7 +41,6 @@ pub(super) struct Stream<F> {
     memory: Share,
     /// The category that `memory` is charged to while the handler runs.
     running_category: Use,
-    /// The metrics of a gRPC call.
     metrics: Option<GrpcCall>,
 }
 

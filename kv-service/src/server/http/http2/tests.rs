@@ -17,7 +17,8 @@ type ResponseFuture = Pin<Box<dyn Future<Output = Response<Outgoing>> + Send>>;
 /// The headers `:method: POST`, `:scheme: http` and `:path: /`.
 const POST: &[u8] = &[0x83, 0x86, 0x84];
 
-/// Answers with the header `token` and the body of the request. With the header `early`, reads no body.
+/// Echoes the `token` header followed by the request body. If the `early` header is present, responds without reading
+/// the body.
 fn echo(mut request: Request<Incoming>) -> ResponseFuture {
     Box::pin(async move {
         if request.headers().contains_key("early") {
@@ -71,7 +72,7 @@ impl Peer {
         self.take(SETTINGS).last_chunk().map(|value| u32::from_be_bytes(*value) as usize)
     }
 
-    /// Acknowledges the first settings, a growth and a shrink.
+    /// Acknowledges three SETTINGS frames: the initial one, the window increase and the window decrease.
     fn acknowledge_settings(&mut self) {
         (0..3).for_each(|_| self.send(SETTINGS, ACK, 0, &[]));
     }

@@ -12,7 +12,8 @@ pub(super) struct WakeQueue(Mutex<State>);
 #[derive(Default)]
 struct State {
     streams: VecDeque<u32>,
-    /// The task of the connection, while it waits. Only the first response of a batch wakes it.
+    /// The connection task's waker, while the task is idle. The first stream to wake takes it, so a batch causes only
+    /// one wakeup.
     task: Option<Waker>,
 }
 

@@ -54,7 +54,7 @@ async fn the_removal_of_a_leader_is_answered_after_it_has_stopped_leading() {
     let leader = start_consensus(first, wire(first, to_second.clone()), first_channels);
     let _follower = start_consensus(second, wire(second, to_first), second_channels);
     bootstrap(&leader, first, 1).await;
-    let cluster_id = leader.observe().borrow().cluster_id.expect("it was founded");
+    let cluster_id = leader.observe().borrow().cluster_id.expect("the cluster is bootstrapped");
     to_second.send(TransportEvent::Greeted { cluster_id }).await.expect("the node runs");
     leader.change_members(vec![configuration::MemberChange::Put(voter(second))]).await.expect("both agree");
 

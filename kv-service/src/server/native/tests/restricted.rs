@@ -1,4 +1,4 @@
-//! Tests the connections that a node without memory accepts for operators.
+//! Tests the operator-only connections that a node accepts while it is low on memory.
 
 use std::sync::atomic::Ordering::Relaxed;
 

@@ -41,7 +41,6 @@ type RestorePoint = (u64, u64);
 pub(super) struct Restores {
     environment: Environment,
     dice: Dice,
-    /// The error tolerated in a point-in-time restore.
     tolerance_ms: u64,
     /// Times that were restored, with their revisions.
     restored: Vec<(u64, u64)>,
@@ -254,7 +253,8 @@ fn restore(
     Ok(Some(revision))
 }
 
-/// Whether only the second cluster's backup covers `time_ms`. Keys cannot tell: they match until its first write.
+/// Whether only the second cluster's backup covers `time_ms`. The restored keys cannot show this, because both clusters
+/// have the same keys until the second cluster's first write.
 fn only_second_cluster_covers(target: &SimTarget, time_ms: u64) -> bool {
     let bucket = target.bucket();
     let objects = bucket.objects.iter().filter(|(key, _)| !key.ends_with(DIVERGED_MARKER));

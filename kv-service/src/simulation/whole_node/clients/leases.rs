@@ -57,6 +57,7 @@ impl Client {
         }
     }
 
+    /// Sends a slow command, and counts the reads and renewals that complete before it is applied.
     pub(super) async fn overtake_long_command(&mut self) {
         let Ok(id) = self.grant(8).await else { return };
         self.sleep_up_to(1500).await;

@@ -32,7 +32,7 @@ struct LiveLease {
 }
 
 impl Ledger {
-    /// Advances the time. `term` is the leader's term, if there is a leader. `is_fault_free` means that no fault is in effect.
+    /// Advances the time. `term` is the leader's term, if there is a leader.
     pub(in crate::simulation::whole_node) fn tick(
         &mut self,
         now: Duration,
@@ -120,7 +120,7 @@ impl Ledger {
     }
 
     /// Records that a client acquired the lock `name`. The client holds it until its lease ends or it calls
-    /// [`record_unlock`](Self::releasing).
+    /// `record_unlock`.
     pub(in crate::simulation::whole_node) fn record_lock(&mut self, name: &[u8], key: Bytes, lease: i64) {
         if !self.is_alive(lease) {
             return;

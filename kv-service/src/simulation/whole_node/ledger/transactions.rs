@@ -45,6 +45,7 @@ impl Ledger {
             let mut keys = keys.clone();
             self.evaluate(&mut keys, request, next) == actual && keys == *after
         };
+        // A read leaves the keys at `revision` unchanged. A write must produce them from the previous revision.
         if matches_model(after, revision + 1) {
             return self.count("reads");
         }

@@ -16,7 +16,6 @@ use crate::simulation::testkit::etcd_client::{Endpoint, calls::Attempt};
 use crate::simulation::whole_node::network::{NODES, client_address};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// The delay after a failed request.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 impl Operator<'_> {

@@ -29,7 +29,8 @@ pub(super) struct Expected {
     keys: Vec<String>,
     /// During an upgrade trial, the backup does not record idle time, so `--max-age` cannot be used.
     pub(super) is_on_trial: bool,
-    /// An earlier cluster stopped during a trial. Its backup cannot show that, so a restore must name its cluster.
+    /// Whether an earlier cluster stopped during an upgrade trial. Its backup has no `.mark` object to show that it
+    /// stopped, so a restore must name the cluster that it wants.
     pub(super) has_parent_without_marks: bool,
 }
 

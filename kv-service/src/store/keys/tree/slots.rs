@@ -2,7 +2,7 @@
 //!
 //! The key of an item is behind a pointer, so each comparison with it can miss the CPU cache.
 //! The node therefore stores the prefix that all its keys share, and the next four bytes of each key:
-//! its *head*. A search reads only those keys whose heads equal the head of the wanted key.
+//! its *head*. A search reads only those keys whose heads equal the head of the target key.
 
 use std::ops::{Deref, DerefMut};
 

@@ -6,8 +6,8 @@ const SECOND: u64 = 1_000_000;
 /// The cluster time at which the node becomes the leader.
 const START: u64 = 60 * SECOND;
 
-/// A store and its leader, which has granted the leases 1 and 2. They live for one and for five seconds. Their ids
-/// are also the indexes of the entries that granted them.
+/// A store and its leader's tracker, with lease 1 (TTL 1 s) and lease 2 (TTL 5 s). Each id is also the index of the
+/// entry that granted the lease.
 fn leader() -> (Store, ExpiryTracker) {
     let (mut store, mut times) = (Store::new(), ExpiryTracker::default());
     assert_eq!(times.next_command(TERM, 1, &store), None);
@@ -124,7 +124,7 @@ fn a_lease_ends_within_its_bound_however_long_the_terms_are() {
         apply_at(&mut store, now, &Command::GrantLease { lease: 1, ttl_ms: ttl * 1000 });
         while store.lease(1).is_some() {
             while let Some(command) = times.next_command(term, now, &store) {
-                // The entries of `apply_at` have the term 1.
+                // `apply_at` appends in term 1, and the store ignores commands that name another term.
                 let command = match command {
                     Command::SetDeadlines { deadlines, .. } => Command::SetDeadlines { term: 1, deadlines },
                     Command::ExpireLeases { leases, .. } => Command::ExpireLeases { term: 1, leases },

@@ -15,7 +15,7 @@ use crate::etcd::{Failed, Grpc, grpc_error};
 const LIKE_ETCD: &[&str] = &["--etcd-membership"];
 const NOT_IN_SYNC: &str = "etcdserver: can only promote a learner member which is in sync with leader";
 
-/// Plans `count` nodes, and starts the first one as a cluster of its own.
+/// Prepares `count` nodes, and starts the first as a single-node cluster.
 async fn start_first_of(count: usize, flags: &[&str]) -> (Cluster, Grpc) {
     let mut cluster = Cluster::plan(count, flags);
     let first = &mut cluster.nodes[0];
@@ -219,7 +219,7 @@ async fn only_nodes_with_the_same_snapshot_create_a_cluster_and_only_once() {
         let output = command.arg("--initial-advertise-peer-urls").args(url(&node.peer)).output().unwrap();
         assert!(output.status.success(), "{output:?}");
     };
-    // As with etcd, the addresses of the restore count, and not those of the start.
+    // As in etcd, the addresses given to the restore override those given at startup.
     let stale = free_addresses(1).remove(0);
     for node in &mut cluster.nodes[..2] {
         restore(node, "second");

@@ -16,15 +16,17 @@ pub(super) enum Quirk {
     None,
     /// Each access waits for the runtime, as an async driver does.
     Async,
-    /// Like `Async`, and a view writes until the replica stops.
+    /// Like `Async`, but writing a snapshot continues until the replica stops.
     EndlessView,
     /// Equal states have different snapshots, and the comparison is off.
     Uncompared,
+    /// Like `Uncompared`, but claims that its snapshots are canonical.
     FalselyCanonical,
     IdAfterData,
     IdBeforeData,
     IdNeverStored,
     PreviousUnchecked,
+    /// A snapshot reads the state when it is written, instead of at `freeze`.
     LateView,
     RestoreAppends,
     RestoreClearsFirst,
@@ -65,7 +67,7 @@ impl<const VERSION: u32> Ledger<VERSION> {
         Ok(fs::rename(temp_path, &self.file)?)
     }
 
-    /// The pause stands for an fsync.
+    /// Commits half of a non-atomic update, then sleeps to simulate an fsync.
     fn commit_early(&self, applied: EntryId, rows: &[u64]) -> Result<(), ApplyError> {
         self.commit(applied, rows)?;
         std::thread::sleep(Duration::from_millis(1));

@@ -108,6 +108,6 @@ fn one_write_contains_a_whole_batch_and_a_completion_includes_all_earlier_writes
     writes.append(block(3, 1, 1));
     let second = writes.take(LogIndex(3), Time::ZERO).unwrap();
     assert!(writes.complete(second.id, Time::ZERO) && writes.is_durable(write.id));
-    assert!(!writes.complete(write.id, Time::ZERO), "an older completion is no news");
+    assert!(!writes.complete(write.id, Time::ZERO), "an older completion is ignored");
     assert_eq!(writes.durable_hard_state().voted_for, voted_for);
 }

@@ -12,7 +12,7 @@ impl Checker {
         self.reads.insert(ticket, self.history.commit_index());
     }
 
-    /// Checks the answer to a read. `applied` is the last entry that the node has applied.
+    /// `applied` is the last entry that the node has applied.
     pub(in crate::testing::cluster) fn check_read_result(
         &mut self,
         node: NodeId,
@@ -31,7 +31,6 @@ impl Checker {
         check_read(node, index, commit_at_start)
     }
 
-    /// Checks the answer to a proposal against the entries that the nodes have applied.
     pub(in crate::testing::cluster) fn check_proposal_result(
         &mut self,
         node: NodeId,

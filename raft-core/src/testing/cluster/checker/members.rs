@@ -87,8 +87,7 @@ impl Checker {
         in_force.find(|(_, members)| !overlap(members.quorum(), next.quorum()))
     }
 
-    /// Updates the newest committed configuration, after the node at `node_index` has committed the entries
-    /// through `index`.
+    /// Called after the node has committed the entries through `index`.
     pub(super) fn update_committed_configuration(&mut self, node_index: usize, index: LogIndex) {
         let in_log = &self.views[node_index].configurations;
         let newest = in_log.iter().rev().find(|(set_at, _)| *set_at <= index);
@@ -113,7 +112,6 @@ impl Checker {
         self.views[node_index].configurations.iter().map(|(_, members)| &**members)
     }
 
-    /// The newest committed configuration.
     pub(in crate::testing::cluster) fn committed_configuration(&self) -> Option<&Arc<Configuration>> {
         self.committed_configuration.as_ref().map(|(_, members)| members)
     }

@@ -86,7 +86,7 @@ impl Sender for SimNode {
 
     fn has_on_disk(&self, index: LogIndex) -> bool {
         let Some(running) = &self.running else { return false };
-        // A node that has found a damaged entry at startup must not acknowledge that entry or later ones.
+        // A node that has found a corrupt entry at startup must not acknowledge that entry or later ones.
         if !self.latent_corruption
             && self.first_corrupt(self.snapshot_on_disk()).is_some_and(|hole| hole <= index)
         {

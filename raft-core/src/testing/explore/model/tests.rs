@@ -62,8 +62,8 @@ fn check_fingerprint_equivalence(bounds: Bounds) -> usize {
     };
     let mut compared = 0;
     for ((before, event), transition) in &model.transitions {
-        // The model stores one node state per fingerprint (`stored`). `recomputed` is recomputed: it has the same
-        // fingerprint, but its clock and write ids can differ.
+        // The model stores one node state per fingerprint. The recomputed state has the same fingerprint, but its clock
+        // and write ids can differ.
         let (recomputed, _) = react(model.nodes.get(*before), *event);
         let stored = model.nodes.get(transition.node);
         for (event, expected) in transitions.get(&transition.node).into_iter().flatten() {
@@ -92,7 +92,7 @@ fn nodes_with_equal_fingerprints_react_in_the_same_way() {
         Bounds { changes: 2, crashes: 1, ..wide },
     ]
     .map(check_fingerprint_equivalence);
-    assert!(compared.iter().all(|compared| *compared > 10_000), "{compared:?} reactions compared");
+    assert!(compared.iter().all(|compared| *compared > 10_000), "{compared:?} transitions compared");
 }
 
 /// With `late_timers`, a node can campaign while a write is pending. For example, a node refuses a vote
@@ -125,7 +125,7 @@ fn symmetric_states_are_explored_once() {
     let mut model = Model::new(bounds);
     let explored = reachable_states(&mut model, Model::fingerprint);
     let found: HashSet<u64> = explored.iter().map(|state| model.fingerprint(state)).collect();
-    assert!(found == symmetry_classes, "{} and {} families", found.len(), symmetry_classes.len());
+    assert!(found == symmetry_classes, "{} and {} symmetry classes", found.len(), symmetry_classes.len());
     assert_eq!(explored.len(), symmetry_classes.len());
     assert!(all.len() > explored.len() * 5, "{} of {}", explored.len(), all.len());
 }

@@ -7,7 +7,7 @@ use super::Network;
 use crate::support::{Disk, DriverNode, Settings, voters};
 
 impl Network<DriverNode> {
-    /// Like [`of`](Network::of), but each node has a driver and stores.
+    /// Like `Network::with_voters`, but each node has a driver and stores.
     pub(crate) fn with_driver_nodes(count: u64) -> Self {
         Self::with_settings(count, Settings::default())
     }

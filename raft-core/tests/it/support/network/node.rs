@@ -1,4 +1,4 @@
-//! What a [`Network`] needs from its nodes, and how a [`Peer`] and a [`DriverNode`] differ in this.
+//! The interface that a [`Network`] needs from its nodes, implemented for [`Peer`] and [`DriverNode`].
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub(crate) trait Node: Sized {
     /// Connects the transport of a node that has started.
     fn joins(&self, _links: &mut Self::Links) {}
 
-    /// Cuts the link between two transports, or repairs it if `connected` is true.
+    /// Cuts or restores the link between two transports.
     fn set_link(_links: &mut Self::Links, _one: u64, _other: u64, _connected: bool) {}
 
     /// Delivers the next messages. Returns false if there are none.

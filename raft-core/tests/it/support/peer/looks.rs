@@ -1,4 +1,4 @@
-//! Returns the state of a [`Peer`], and the messages that it has sent.
+//! Accessors for the state of a [`Peer`] and the messages that it has sent.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ impl Peer {
         std::mem::take(&mut self.outbox)
     }
 
-    /// Like [`sent`](Self::sent), but sets `clock` and `votes_from` in answers to heartbeats to zero, so that
+    /// Like [`sent`](Self::sent), but sets `clock` and `votes_from` in heartbeat responses to zero, so that
     /// a test can compare the messages with constants.
     pub(crate) fn sent_normalized(&mut self) -> Vec<(u64, Message)> {
         let mut sent = self.sent();

@@ -115,7 +115,7 @@ impl Peer {
             _ => None,
         });
         let responses: Vec<_> = responses.collect();
-        assert!(matches!(responses[..], [(to, _)] if to == transfer), "one answer: {responses:?}");
+        assert!(matches!(responses[..], [(to, _)] if to == transfer), "expected one response: {responses:?}");
         responses[0].1
     }
 
@@ -127,7 +127,7 @@ impl Peer {
     /// Accepts a snapshot and receives all of it.
     #[track_caller]
     pub(crate) fn installs_snapshot(&mut self, from: u64, offer: &SnapshotOffer) {
-        assert!(self.accepts_snapshot(from, offer), "the offer is turned down");
+        assert!(self.accepts_snapshot(from, offer), "the offer was refused");
         self.transfer_ends(offer, true);
     }
 

@@ -79,6 +79,7 @@ impl BackgroundArgs {
     ) -> Result<JoinSet<anyhow::Error>> {
         let sessions = (0..self.sessions).map(|_| {
             let client = clients::connect(global, true);
+            // A client's first write opens its session.
             async move { Ok(client?.delete(key(u64::MAX)).await?) }
         });
         run_all(sessions, MAX_CONCURRENCY).await?;

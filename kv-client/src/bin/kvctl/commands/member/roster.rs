@@ -11,7 +11,6 @@ use crate::diagnosis;
 use crate::exit::{NoLeader, NoSuchMember};
 use crate::options::Global;
 
-/// The poll interval while waiting for a leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The members of the cluster, as reported by the leader.

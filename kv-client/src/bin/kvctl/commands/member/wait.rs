@@ -15,7 +15,6 @@ use crate::exit::CatchUpTimeout;
 use crate::options::Global;
 use crate::progress;
 
-/// How often to poll the leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Waits until a promotable learner has become a voter.

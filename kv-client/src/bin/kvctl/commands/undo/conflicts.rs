@@ -1,8 +1,9 @@
 //! Finds the keys that an undo must skip: those deleted after the changes being undone, and those whose lease ended.
 //!
-//! Invariant (no lost delete): a comparison cannot detect that an absent key was written and deleted again. The undo
-//! therefore reads deletes from the history before and after each transaction, and reverts any step that raced with a
-//! delete. If a compaction hides deletes once the undo has begun, it warns and continues.
+//! Invariant (no lost delete): the undo does not bring back a key that a client deleted later. A comparison cannot
+//! detect that an absent key was written and deleted again, so the undo reads deletes from the history before and after
+//! each transaction, and reverts any step that raced with a delete. If a compaction hides deletes once the undo has
+//! begun, the undo warns and continues.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 
@@ -18,6 +19,7 @@ pub(super) struct LaterDeletes<'a> {
     client: &'a Client,
     range: RangeQuery,
     watch: Watch,
+    /// Whether the plan includes the key `\0`, which `Watch::next_through` may otherwise miss.
     has_lowest_key: bool,
     /// The revision at which each key was first deleted.
     deleted_at: BTreeMap<Bytes, u64>,

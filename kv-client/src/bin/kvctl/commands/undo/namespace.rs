@@ -108,7 +108,6 @@ struct Run<'a> {
     namespace: &'a Namespace,
     /// Sorted by key, like the plan's steps.
     objects: Vec<Object>,
-    /// The index of the Namespace in `objects`.
     namespace_index: usize,
     report: Report<'a>,
 }
@@ -142,8 +141,8 @@ impl Run<'_> {
         }
         let mut leases = LeaseCache::default();
         for object in self.objects.iter_mut().filter(|object| object.action.is_some()) {
-            // Overwrite an existing object only if its namespace is gone, which means it is stuck terminating. In an
-            // active namespace, the object is in use.
+            // Overwrite an existing object only if its namespace is gone, because the object is then stuck terminating.
+            // In an active namespace, the object is in use.
             if object.action == Some(Action::Revert) && state != State::Deleted {
                 object.action = Some(Action::Changed);
             } else if leases.has_ended(client, object.lease).await? {

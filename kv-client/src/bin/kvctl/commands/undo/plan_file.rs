@@ -27,7 +27,6 @@ const RECORD_HEAD_BYTES: u64 = 8;
 const PROGRESS_OFFSET: u64 = MAGIC.len() as u64;
 const HEADER_OFFSET: u64 = PROGRESS_OFFSET + RECORD_HEAD_BYTES + 8;
 
-/// The write buffer size.
 const WRITE_BUFFER_BYTES: usize = 1 << 20;
 
 /// The cluster and the keys to which a plan applies.
@@ -134,8 +133,8 @@ impl PlanFile {
         plans
     }
 
-    /// Deletes a finished plan and any plans that it supersedes. Plans for other history revisions are kept, because
-    /// they may hold the last copy of their values.
+    /// Deletes a finished plan, the plans that it supersedes, and those made from the backup. Other plans are kept:
+    /// they came from the history, so after a compaction they may hold the last copy of their values.
     pub(super) fn remove_finished(undo: &Undo<'_>, finished: &Plan) {
         if !undo.request.should_apply {
             return;
@@ -184,7 +183,8 @@ impl PlanFile {
         &self.header.plan
     }
 
-    /// Also undoes deletes up to `revision`. Resets the progress, in case a restored key was deleted again.
+    /// Extends the plan to undo deletes up to `revision`. Resets the progress, in case a restored key was deleted
+    /// again.
     pub(super) const fn include_deletes_through(&mut self, revision: u64) {
         if self.header.plan.checked_through < revision {
             self.header.plan.checked_through = revision;

@@ -103,6 +103,7 @@ pub(super) enum RestorePoint {
     BeforeDeletion,
 }
 
+/// When the unwanted changes ended (`--as-of`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum AsOf {
     Revision(u64),

@@ -75,8 +75,9 @@ impl Source {
     }
 }
 
-/// Whether to resume a saved plan after planning failed. Allowed only without `--as-of`, if the history is compacted or
-/// the undo restores only deleted keys (no option can then select the saved plan's end revision).
+/// Whether to resume a saved plan after planning failed. Never with `--as-of`. Otherwise, resume if the history is
+/// compacted, or if the undo restores only deleted keys, because the user then has no option that selects the saved
+/// plan.
 fn may_fall_back(request: &Request, error: &Error) -> bool {
     let is_compacted = error.downcast_ref().and_then(history::compacted_before).is_some();
     request.as_of.is_none() && (is_compacted || !request.reverts_puts())

@@ -33,6 +33,7 @@ pub(super) fn next_batch(
     let mut batch = Vec::new();
     let mut bytes = 0;
     while let Some(next) = steps.peek() {
+        // The key is sent twice: in the guard and in the write.
         bytes += next.as_ref().map_or(0, |step| 2 * step.key.len() + step.value.len());
         if batch.len() == STEPS_PER_TRANSACTION || (bytes > MAX_VALUE_BYTES && !batch.is_empty()) {
             break;

@@ -47,6 +47,7 @@ fn check_dynamic_table(instructions: &[&[u8]]) {
                 Some(None)
             }
             1 => {
+                // Dynamic table indices start at 62.
                 put_integer(62 + number, 7, &mut block);
                 block[0] |= 0x80;
                 table.get(number).map(|value| HeaderValue::from_bytes(value).ok())
@@ -59,6 +60,7 @@ fn check_dynamic_table(instructions: &[&[u8]]) {
                 Some(HeaderValue::from_bytes(value).ok())
             }
         };
+        // 35 is the per-entry overhead plus the length of `age`.
         while table.iter().map(|value| 35 + value.len()).sum::<usize>() > max_bytes {
             table.pop_back();
         }
@@ -66,7 +68,6 @@ fn check_dynamic_table(instructions: &[&[u8]]) {
     }
 }
 
-/// Huffman-encodes a string.
 fn huffman_encode(text: &[u8]) -> Vec<u8> {
     static CODES: LazyLock<Vec<u64>> = LazyLock::new(|| {
         let all = || huffman::LENGTHS.into_iter().zip(0_u16..);

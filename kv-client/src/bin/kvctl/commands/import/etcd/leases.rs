@@ -33,7 +33,7 @@ pub(super) struct Leases {
 }
 
 impl Leases {
-    /// Renews leases with this client, in the background.
+    /// Starts the background renewal task.
     pub(super) fn new(client: &Client) -> Self {
         let leases = LeaseMap::default();
         let renewal_task = tokio::spawn(renew_loop(client.clone(), Arc::clone(&leases)));

@@ -3,7 +3,8 @@
 //! The import compares all keys once at startup, then checks that each change is assigned the same revision as in etcd.
 //! The cutover therefore needs no full comparison, and an interrupted import can resume.
 //!
-//! Invariant (no own revision): a lease with keys is revoked only when replaying etcd's deletion of those keys.
+//! Invariant (no own revision): the import creates no revision that etcd does not have. Revoking a lease with keys
+//! creates a revision, so the import does that only when replaying etcd's deletion of those keys.
 
 use std::time::Duration;
 

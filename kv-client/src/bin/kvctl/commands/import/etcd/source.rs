@@ -33,7 +33,6 @@ const PASSWORD_ENV: &str = "KV_ETCD_PASSWORD";
 /// The idle timeout as a multiple of `--timeout`. etcd needs extra time to build a whole page before sending it.
 const IDLE_TIMEOUT_FACTOR: u32 = 2;
 
-/// The pause before a failed request is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The number of attempts to connect to each server. The pauses between them add up to one idle timeout.

@@ -36,7 +36,7 @@ impl Advice<'_> {
         self.undo.command(&self.undo.request.dry_run_at(self.plan, revision))
     }
 
-    /// Checks that the namespace was active at the restore point. Returns `namespace_index`, the Namespace object's index.
+    /// Checks that the namespace was active at the restore point, and unwraps the Namespace object's index.
     pub(super) fn check_restore_point(&self, namespace_index: Option<usize>) -> Result<usize> {
         let revision = self.plan.revision;
         let (kind, problem) = match namespace_index {
@@ -70,7 +70,7 @@ impl Advice<'_> {
         !self.plan.is_from_backup() && self.undo.backup.is_none()
     }
 
-    /// If the operator gave no restore point, fails when it is ambiguous which deletion to undo.
+    /// Fails if the operator gave no restore point and it is unclear which deletion to undo.
     pub(super) fn check_unambiguous(&self, state: State) -> Result<()> {
         let Undo { request, .. } = self.undo;
         if request.point != RestorePoint::BeforeDeletion {
@@ -158,7 +158,6 @@ impl Advice<'_> {
         self.undo.command(&Request { as_of: Some(AsOf::Now), ..request })
     }
 
-    /// Prints the summary of a dry run.
     pub(super) fn print_dry_run_summary(&self, objects: &[Object], namespace_index: usize) {
         let mut counts = BTreeMap::<_, u64>::new();
         for object in objects.iter().filter(|object| object.action.is_some_and(Action::writes)) {
