@@ -7,11 +7,12 @@
 //!
 //! Before the faults, `isolation` checks on a separate cluster that a misbehaving (*noisy*) client cannot harm others.
 //!
-//! With `--silent`, no faults are injected: `nemesis::routine` performs routine maintenance, and `silence` checks that
+//! With `--silent`, no faults are injected: `nemesis::routine` performs routine maintenance, and `false_alarms` checks that
 //! it raises no alarm.
 
 mod clients;
 mod cluster;
+mod false_alarms;
 mod fault;
 mod history;
 mod isolation;
@@ -26,7 +27,6 @@ mod record;
 mod report;
 mod restores;
 mod sandbox;
-mod silence;
 #[path = "../testkit/mod.rs"]
 mod testkit;
 
@@ -154,7 +154,8 @@ fn run(mut args: Args) -> Result<bool> {
     };
     let runtime = Runtime::new()?;
     if args.silent {
-        let cluster = args.prepare_cluster(nodes, &network, silence::FLAGS, silence::TARGET, &runtime)?;
+        let cluster =
+            args.prepare_cluster(nodes, &network, false_alarms::FLAGS, false_alarms::TARGET, &runtime)?;
         return routine::run(cluster, args.seed, Duration::from_secs(args.seconds));
     }
     let (noise, violations) = plan.run(&nodes, &network, runtime.handle())?;

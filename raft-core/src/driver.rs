@@ -12,8 +12,8 @@ mod background;
 mod effects;
 mod proposals;
 mod schedule;
+mod snapshot_stagger;
 mod state_job;
-mod turns;
 mod unreadable;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -41,7 +41,7 @@ use effects::Observers;
 use effects::failed_proposal;
 use proposals::Proposals;
 use schedule::Schedule;
-use turns::SnapshotStagger;
+use snapshot_stagger::SnapshotStagger;
 use unreadable::ReadErrorFlag;
 
 #[doc(hidden)]

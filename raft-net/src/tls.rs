@@ -12,25 +12,25 @@
 
 mod accepting;
 mod algorithms;
-mod authorities;
-mod caller_address;
+mod cert_error;
 mod expiries;
 mod files;
-mod flaw;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod hosts;
-mod ids;
 mod loaded;
+mod local_chains;
+mod oids;
 mod options;
-mod own_chains;
 mod paths;
 mod pem;
-mod reverse_names;
+mod reverse_dns;
 mod risks;
 mod rules;
 mod search;
 mod signatures;
+mod source_address;
+mod trust_store;
 mod verifier;
 mod watched;
 mod x509;
@@ -54,7 +54,7 @@ pub use pem::read_pem;
 
 use crate::connector::{Accepted, Access, BoxStream, Connector, Listener, RefusalLog, UNIX_PREFIX};
 use accepting::{Handshaker, LazyTlsStream};
-use caller_address::AddressCheck;
+use source_address::AddressCheck;
 use x509::Certificate;
 
 /// The DNS name that the certificate of each node must contain.

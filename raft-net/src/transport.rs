@@ -10,8 +10,9 @@
 
 mod backoff;
 mod cancellation;
+mod clone_detection;
+mod clone_probe;
 pub mod codec;
-mod copies;
 mod dialer;
 mod dialing;
 mod directory;
@@ -30,13 +31,13 @@ mod options;
 mod peer_stream;
 mod peers;
 mod pending_handshakes;
-mod places;
 mod search;
 mod shared;
 mod snapshot_transfer;
 mod statistics;
 
 pub use backoff::BackoffBounds;
+pub use clone_detection::{Places, RefusedCopy};
 pub use dialer::{Dialer, greet, open_stream};
 pub use error::ConnectionError;
 pub use greeting::{Greeting, answer_greetings};
@@ -47,5 +48,4 @@ pub use net_transport::NetTransport;
 pub use options::{ExtraOptions, Options, PeerConnectors};
 pub use peer_stream::PeerStream;
 pub use peers::{ForeignCaller, Peers};
-pub use places::{Places, RefusedCopy};
 pub use statistics::{PeerStatistics, Statistics, StatisticsByPeer};

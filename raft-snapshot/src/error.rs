@@ -14,7 +14,7 @@ use raft_core::fs::is_full;
 use raft_core::types::EntryId;
 use thiserror::Error;
 
-use crate::flaw::FileError;
+use crate::file_error::FileError;
 
 /// An option is out of range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]

@@ -10,7 +10,7 @@ use raft_core::fs::{WrongChecksum, bytes_at, check_checksum, put_checksum, put_u
 use raft_core::snapshot::SnapshotMeta;
 use raft_core::types::{EntryId, LogIndex, Term};
 
-use crate::flaw::{Flaw, Part};
+use crate::file_error::{Flaw, Part};
 use crate::page::Pages;
 
 pub(crate) const MIN_PAGE_BYTES: u32 = 64;

@@ -9,7 +9,7 @@ use raft_core::snapshot::SnapshotInfo;
 
 use crate::directory::fs_error;
 use crate::error::FsError;
-use crate::flaw::FileError;
+use crate::file_error::FileError;
 use crate::name::Name;
 use crate::options::Options;
 use crate::reader::BodyReader;

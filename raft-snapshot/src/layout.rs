@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use raft_core::fs::File;
 
-use crate::flaw::Flaw;
+use crate::file_error::Flaw;
 use crate::format::{PREAMBLE_BYTES, Preamble, TRAILER_BYTES, Trailer, check};
 use crate::page::{self, Pages};
 

@@ -14,7 +14,7 @@
 mod compat;
 mod directory;
 mod error;
-mod flaw;
+mod file_error;
 mod format;
 mod inbox;
 mod inspect;
@@ -37,7 +37,7 @@ mod worker;
 mod writer;
 
 pub use error::{FsError, JobError, OpenError, OptionsError, SyncFailedBefore, TransferError};
-pub use flaw::{FileError, Flaw, Part};
+pub use file_error::{FileError, Flaw, Part};
 pub use inspect::{Inspected, inspect, reusable_bytes};
 pub use options::{MAX_CHUNK_BYTES, Options};
 #[doc(hidden)]

@@ -16,7 +16,7 @@ use std::ops::Range;
 use raft_core::fs::File;
 use raft_core::types::EntryId;
 
-use crate::flaw::{Flaw, Part};
+use crate::file_error::{Flaw, Part};
 
 /// Size of the checksum at the end of each page.
 pub(crate) const CHECKSUM_BYTES: usize = 4;

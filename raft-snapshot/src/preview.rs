@@ -9,7 +9,7 @@ use std::sync::Arc;
 use raft_core::fs::{File, Fs};
 use raft_core::types::EntryId;
 
-use crate::flaw::Flaw;
+use crate::file_error::Flaw;
 use crate::layout::Layout;
 use crate::name::Name;
 use crate::options::Options;

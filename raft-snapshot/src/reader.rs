@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use raft_core::fs::File;
 
-use crate::flaw::{FileError, Flaw};
+use crate::file_error::{FileError, Flaw};
 use crate::scan::{Scan, Verified};
 
 /// Streams the body of a published snapshot. Does no disk I/O until the first `read`.

@@ -18,7 +18,7 @@ use raft_core::types::EntryId;
 
 use crate::directory::{Directory, drop_cache, sync_file};
 use crate::error::{FsError, OpenError};
-use crate::flaw::FileError;
+use crate::file_error::FileError;
 use crate::name::Name;
 use crate::options::Options;
 use crate::scan::Verified;

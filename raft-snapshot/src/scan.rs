@@ -12,7 +12,7 @@ use raft_core::fs::File;
 use raft_core::snapshot::{SnapshotInfo, SnapshotMeta};
 use raft_core::types::EntryId;
 
-use crate::flaw::Flaw;
+use crate::file_error::Flaw;
 use crate::format::{TRAILER_BYTES, Trailer, decode_header};
 use crate::layout::{Layout, file_bytes};
 use crate::options::Options;

@@ -11,7 +11,7 @@ use raft_core::types::EntryId;
 
 use crate::directory::{Directory, drop_cache};
 use crate::error::{Closing, FsError};
-use crate::flaw::FileError;
+use crate::file_error::FileError;
 use crate::inbox::Inbox;
 use crate::lock::lock;
 use crate::name::Name;

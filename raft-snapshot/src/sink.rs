@@ -19,7 +19,7 @@ use raft_core::types::EntryId;
 
 use crate::directory::{drop_cache, fs_error, sync_file};
 use crate::error::{FsError, TransferError};
-use crate::flaw::Flaw;
+use crate::file_error::Flaw;
 use crate::format::{TRAILER_BYTES, check};
 use crate::inbox::{Inbox, Received};
 use crate::layout::{Layout, read_range};

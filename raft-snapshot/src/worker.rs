@@ -25,7 +25,7 @@ use raft_core::types::EntryId;
 
 use crate::directory::{drop_cache, sync_file};
 use crate::error::{Closing, FsError, JobError};
-use crate::flaw::Flaw;
+use crate::file_error::Flaw;
 use crate::format::encode_header;
 use crate::inbox::Received;
 use crate::name::Name;

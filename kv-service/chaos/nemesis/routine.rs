@@ -8,8 +8,8 @@ use rustix::process::Signal;
 
 use super::{Nemesis, Target};
 use crate::cluster::Cluster;
+use crate::false_alarms::{self, TARGET};
 use crate::nodes::{name, names};
-use crate::silence::{self, TARGET};
 use crate::testkit::mock_bucket::{Behavior, MockBucket};
 use crate::testkit::production::User;
 
@@ -86,7 +86,8 @@ impl Routine {
 
     fn checked_kvctl(&mut self, arguments: &[&str]) -> Result<String> {
         let output = self.cluster().start_kvctl_as(User::App, arguments)?.wait_with_output()?;
-        if let Some(text) = silence::failure_message(&format!("kvctl {}", arguments.join(" ")), &output) {
+        if let Some(text) = false_alarms::failure_message(&format!("kvctl {}", arguments.join(" ")), &output)
+        {
             self.cluster().record_violation(&text)?;
         }
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
@@ -104,10 +105,10 @@ impl Routine {
         }
         self.cluster().check_write_denied()?;
         let checks_age = !self.is_on_trial;
-        silence::settle(self.cluster(), checks_age)?;
+        false_alarms::settle(self.cluster(), checks_age)?;
         // Long enough for the last write to reach the bucket, and often for a mark (the backup's idle heartbeat).
         let time = self.nemesis.random_duration(6000, 11_000);
-        silence::require_no_alarms(self.cluster(), time, checks_age)
+        false_alarms::require_no_alarms(self.cluster(), time, checks_age)
     }
 
     fn randomize_bucket_latency(&mut self) {
@@ -147,7 +148,7 @@ impl Routine {
 
     fn restart_all(&mut self) -> Result<()> {
         self.shut_down(&self.members())?;
-        silence::require_intact_backup(self.cluster(), false)?;
+        false_alarms::require_intact_backup(self.cluster(), false)?;
         self.start(&self.members())
     }
 
@@ -187,7 +188,9 @@ impl Routine {
         self.shut_down(&members)?;
         self.cluster().log_event("restore all members");
         for &node in &members {
-            if let Some(text) = silence::failure_message("restore", &self.cluster().restore(node, TARGET)?) {
+            if let Some(text) =
+                false_alarms::failure_message("restore", &self.cluster().restore(node, TARGET)?)
+            {
                 self.cluster().record_violation(&text)?;
             }
         }
@@ -217,6 +220,6 @@ impl Routine {
 
     fn idle(&mut self) -> Result<()> {
         self.cluster().log_event("leave the cluster idle");
-        silence::require_no_alarms(self.cluster(), IDLE_TIME, true)
+        false_alarms::require_no_alarms(self.cluster(), IDLE_TIME, true)
     }
 }

@@ -15,7 +15,7 @@ use crate::INITIAL_CLUSTER_VERSION;
 use crate::membership::restored::{Seed, write_state};
 use crate::memory::Allowance;
 use crate::node::data_dir::DataDirectory;
-use crate::node::data_dir::founding::{PopulateError, populate, write_single_node_cluster};
+use crate::node::data_dir::populate::{PopulateError, populate, write_single_node_cluster};
 use crate::node::layout::{self, Contents};
 use crate::store::wall_clock::system_ms;
 use crate::store::{MIN_BUMP, Stats, Store, VERSION_5};

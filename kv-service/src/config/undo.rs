@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use clap::Args;
 
-use super::moment::parse_time;
+use super::restore_point::parse_time;
 
 /// The options of `kvd snapshot plan-undo`.
 #[derive(Clone, Debug, Args)]

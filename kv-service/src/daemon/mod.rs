@@ -54,7 +54,7 @@ use crate::memory::{Limit, Memory};
 use crate::node::bootstrap::{Introduction, LONE_FOUNDER_WAIT, Superseded};
 use crate::node::data_dir::DataDirectory;
 use crate::node::wiring::{NodeParts, RunningNode, transfer_leadership};
-use crate::node::{Os, calls, places};
+use crate::node::{Os, calls, peer_records};
 use crate::server::{Monitoring, Policy, Server, ServerContext};
 use crate::service::{self, Budget, Service, Shared};
 use crate::store::journal::{Journal, MAX_JOURNAL_BYTES};
@@ -343,7 +343,7 @@ impl<F: Fs> Daemon<F> {
         }
         match exit {
             Ok(Ok(())) => {
-                places::record_clean_stop(&self.directory.side_files()).await;
+                peer_records::record_clean_stop(&self.directory.side_files()).await;
                 tracing::info!("stopped");
                 Ok(())
             }

@@ -7,7 +7,7 @@ use std::future::pending;
 use raft_net::connector::Listener;
 
 use crate::node::bootstrap::WaitReasonSender;
-use crate::server::waiting;
+use crate::server::startup;
 
 /// Borrows the client and metrics ports until the server starts.
 pub(super) struct ProbeResponder<'a> {
@@ -34,15 +34,15 @@ impl ProbeResponder<'_> {
     pub(super) async fn run(&mut self) -> Infallible {
         let client = async {
             if self.refuses_channels {
-                waiting::serve_without_channels(&mut *self.client, self.name, self.wait_reason.subscribe())
+                startup::serve_without_channels(&mut *self.client, self.name, self.wait_reason.subscribe())
                     .await
             } else {
-                waiting::serve_not_ready(&mut *self.client, self.name, self.wait_reason.subscribe()).await
+                startup::serve_not_ready(&mut *self.client, self.name, self.wait_reason.subscribe()).await
             }
         };
         let metrics = async {
             let Some(listener) = self.metrics.as_mut() else { return pending().await };
-            waiting::serve_not_ready(&mut **listener, self.name, self.wait_reason.subscribe()).await
+            startup::serve_not_ready(&mut **listener, self.name, self.wait_reason.subscribe()).await
         };
         tokio::select! {
             biased;

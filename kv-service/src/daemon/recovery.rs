@@ -1,12 +1,12 @@
 //! Recovers from quorum loss by making one surviving node the only voter of a new cluster. Used by `kvd recover` and
 //! `--force-new-cluster`.
 //!
-//! [`others`] checks that the cluster no longer works. [`PreparedRecovery`] changes the directory. [`advance`] completes the
+//! [`peer_check`] checks that the cluster no longer works. [`PreparedRecovery`] changes the directory. [`advance`] completes the
 //! recovery when the node starts. [`force`] runs the recovery for `--force-new-cluster`.
 
 mod advance;
 mod force;
-mod others;
+mod peer_check;
 
 use std::io;
 use std::path::PathBuf;
@@ -28,7 +28,7 @@ use crate::node::Address;
 use crate::node::data_dir::{DataDirectory, FolderError, Opened, Peers, error_sinks, superseded_file};
 pub(super) use advance::complete;
 pub(super) use force::force_once;
-pub use others::Alive;
+pub use peer_check::Alive;
 
 /// The reason why `kvd recover` did not recover the node.
 #[derive(Debug, thiserror::Error)]
@@ -145,7 +145,7 @@ impl<F: Fs> PreparedRecovery<F> {
                 Alive::Superseded { file: directory.path().join(superseded_file(old_cluster)) }.into()
             );
         }
-        Ok(others::check_members(self.report(), self.opened.configuration(), listed, connector).await?)
+        Ok(peer_check::check_members(self.report(), self.opened.configuration(), listed, connector).await?)
     }
 
     /// Durably makes the node the only member of a new cluster.

@@ -23,7 +23,7 @@ use super::profile::token_statement;
 use crate::INITIAL_CLUSTER_VERSION;
 use crate::node::StartError;
 use crate::node::bootstrap::{Contacts, Decision, Directory, Introduction, Statement};
-use crate::node::data_dir::founding::{PopulateError, write_first_snapshot};
+use crate::node::data_dir::populate::{PopulateError, write_first_snapshot};
 use crate::node::data_dir::{DataDirectory, FolderError, Peers, error_sinks};
 
 /// The term of the snapshot and the initial configuration. This term never has a leader.

@@ -21,8 +21,8 @@
 
 mod error;
 pub(crate) mod format;
-pub(crate) mod founding;
 mod identity;
+pub(crate) mod populate;
 mod recoveries;
 mod side_files;
 mod small_files;

@@ -17,7 +17,7 @@ mod host;
 #[cfg(feature = "server")]
 pub(crate) mod layout;
 pub(crate) mod network;
-pub(crate) mod places;
+pub(crate) mod peer_records;
 pub(crate) mod poller;
 pub(crate) mod promise;
 pub(crate) mod reconfiguration;

@@ -19,7 +19,7 @@ use super::calls::forward::Forwarder;
 use super::data_dir::{Opened, SideFiles, SmallFile};
 use super::error::StartError;
 use super::host::Host;
-use super::places;
+use super::peer_records;
 
 /// The parts of a node before its threads and tasks start.
 pub(crate) struct NodeParts<F: Fs> {
@@ -78,8 +78,8 @@ impl<F: Fs> NodeParts<F> {
         let inbox = sinks.transport.clone();
         let (accepted, streams) = mpsc::channel(STREAM_BACKLOG);
         transport.streams = Some(accepted);
-        transport.places = Some(places::load_and_persist(files.clone(), SmallFile::Addresses));
-        transport.lineage = Some(places::load_and_persist(files, SmallFile::Lineage));
+        transport.places = Some(peer_records::load_and_persist(files.clone(), SmallFile::Addresses));
+        transport.lineage = Some(peer_records::load_and_persist(files, SmallFile::Lineage));
         // Cap pending handshakes, so that stalled connections cannot crowd out members.
         let max_pending_handshakes = max_incoming.div_ceil(4);
         // Size the snapshot window from the in-flight limit for log entries, which scales with the node's memory.

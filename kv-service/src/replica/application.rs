@@ -13,13 +13,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::commands::{self, Codec, decode_error};
-use super::copies::StateCopy;
 use super::digest::variant_checksum;
 use super::encoding::{SKIPPED_VARIANT, UNSUPPORTED};
 use super::ending::panic_message;
 use super::old_version::{Native, OldVersion, StateCodec};
 use super::schemas::Reflection;
 use super::shape::Shapes;
+use super::state_copy::StateCopy;
 use super::state_stream::StateReader;
 use super::versions;
 

@@ -14,7 +14,7 @@ use raft_core::types::{EntryId, Term};
 
 use super::versions::{self, FIRST_CLUSTER_VERSION, VERSIONED_CLUSTER_VERSION};
 use super::{ExtraOptions, Options, Replica, recovery, run_blocking, schemas};
-use crate::node::data_dir::founding::{PopulateError, populate, write_single_node_cluster};
+use crate::node::data_dir::populate::{PopulateError, populate, write_single_node_cluster};
 use file::Head;
 
 /// A restore advances the term by a random amount in this range, so its entry ids differ from those of the original

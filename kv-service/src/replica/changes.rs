@@ -10,8 +10,8 @@ use raft_core::node::NodeHandle;
 use raft_core::state_machine::StateMachine;
 use tokio::time::Instant;
 
-use super::old_entries::OldEntries;
 use super::protocol::{Change, NewMember};
+use super::upgrade_snapshot::OldEntries;
 use super::versions;
 use crate::node::reconfiguration::{ReconfigError, change_members, is_retryable};
 

@@ -36,7 +36,6 @@ mod backup;
 mod changes;
 mod commands;
 mod comparison;
-mod copies;
 mod digest;
 mod disk;
 mod encoding;
@@ -44,7 +43,6 @@ mod ending;
 mod fingerprint;
 mod health;
 mod members;
-mod old_entries;
 mod old_version;
 mod options;
 mod prometheus;
@@ -60,9 +58,11 @@ mod shape;
 #[cfg(any(test, feature = "testing"))]
 pub mod simulation;
 mod start;
+mod state_copy;
 mod state_stream;
 mod streams;
 mod tags;
+mod upgrade_snapshot;
 mod versions;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -107,7 +107,7 @@ pub use recovery::{RecoverError, Survivor};
 pub use streams::{Event, Events, Leaders, Leadership};
 
 use crate::node::data_dir::DataDirectory;
-use crate::node::{calls, places, wiring};
+use crate::node::{calls, peer_records, wiring};
 use changes::MembershipChanger;
 use commands::Codec;
 use comparison::Comparison;
@@ -366,7 +366,7 @@ impl<M: StateMachine> Replica<M> {
         self.comparison.finish().await;
         self.schemas.close().await;
         self.exit.finish(self.directory.path()).await?;
-        places::record_clean_stop(&self.directory.side_files()).await;
+        peer_records::record_clean_stop(&self.directory.side_files()).await;
         Ok(())
     }
 }

@@ -33,12 +33,12 @@
 mod compatibility;
 mod history;
 mod node;
+mod oracle;
 mod rollout;
 #[cfg(test)]
 mod tests;
 mod text;
 mod upgrade;
-mod witness;
 
 use std::fmt::{self, Debug};
 use std::ops::Range;
@@ -56,8 +56,8 @@ use super::Application;
 use compatibility::ProgramPair;
 use history::{Comparable, Finding, Subject};
 use node::Nodes;
+use oracle::{OldProgram, Witness};
 pub use upgrade::Upgrade;
-use witness::{OldProgram, Witness};
 
 /// How many runs are replayed at the end to check determinism. Limited because each keeps all its states in memory.
 const MAX_REPLAYED_RUNS: usize = 20;

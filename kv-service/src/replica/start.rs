@@ -13,7 +13,6 @@ use tokio::task::JoinSet;
 
 use super::comparison::Comparison;
 use super::ending::{self, ExitWatcher};
-use super::old_entries::OldEntries;
 use super::proof::{Replay, ReplayCheck};
 use super::proposals::Proposer;
 use super::protocol::SupportedVersions;
@@ -21,6 +20,7 @@ use super::replies::Replies;
 use super::requests::RequestHandler;
 use super::schemas::{Reflection, Schemas};
 use super::tags::Tags;
+use super::upgrade_snapshot::OldEntries;
 use super::{ExtraOptions, Options, Replica, recovery, run_blocking, streams, versions};
 use crate::node::bootstrap::{self, Newcomer, Rules, SurvivorSearch};
 use crate::node::data_dir::{DataDirectory, FORMAT, Peers};

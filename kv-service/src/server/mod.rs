@@ -20,7 +20,7 @@ mod metered;
 mod native;
 mod placement;
 mod rpc;
-pub(crate) mod waiting;
+pub(crate) mod startup;
 
 pub(crate) use etcd::kv::admitted_transaction;
 

@@ -9,9 +9,9 @@
 mod admission;
 mod connection;
 mod outbox;
+mod pending;
 mod requests;
 #[cfg(test)]
 mod tests;
-mod waiting;
 
 pub(super) use connection::Connection;

@@ -7,7 +7,7 @@
 //! Invariant (own writes): the follower delays its response until it has applied the write locally, or until the
 //! request is about to time out. So the client normally sees its own write on this node, even with a serializable read.
 
-mod old_leader;
+mod legacy_leader;
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use raft_core::RoleName;
 use raft_core::types::LogIndex;
 use tokio::time::{Instant, timeout_at};
 
-pub(super) use old_leader::OldLeader;
+pub(super) use legacy_leader::OldLeader;
 
 use super::peers::{PeerRequest, appends_entry, decode_response};
 use super::reply::{Reply, ServiceResponse};

@@ -10,8 +10,8 @@
 
 mod commands;
 mod lock;
+mod oracle;
 mod server;
-mod witness;
 
 use std::io;
 use std::ops::{ControlFlow, Range};
@@ -29,8 +29,8 @@ use raft_core::testing::hash::TraceHash;
 use raft_core::testing::world::{Plan, run_seed};
 
 use crate::store::{Applied, Store};
+use oracle::Oracle;
 use server::Server;
-use witness::Oracle;
 
 /// The reply to a command that opens a session.
 const SESSION_OPENED: u64 = 1;

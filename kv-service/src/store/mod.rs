@@ -48,7 +48,6 @@ mod backlog;
 pub(crate) mod bcrypt;
 mod browsing;
 mod builder;
-mod copies;
 mod cost;
 mod entry;
 pub(crate) mod export;
@@ -58,10 +57,12 @@ pub(crate) mod format_0;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 mod hash;
+mod housekeeping;
 pub(crate) mod journal;
 mod keys;
 mod loaded;
 mod new_cluster;
+mod pinned_memory;
 mod query;
 mod record;
 mod sessions;
@@ -71,7 +72,6 @@ mod state;
 pub(crate) mod tests;
 pub(crate) mod token;
 mod transaction;
-mod upkeep;
 pub(crate) mod wall_clock;
 mod watch;
 
@@ -94,13 +94,13 @@ pub(crate) use alarms::{Alarm, AlarmKind, SharedAlarms};
 pub(crate) use backlog::Backlog;
 pub(crate) use browsing::View;
 pub(crate) use builder::Builder;
-pub(crate) use copies::{Copies, CopyGuard};
 pub(crate) use entry::{
     Entry, MAX_HEADER_BYTES, VERSION_2, VERSION_3, VERSION_5, encode_header, non_transaction_command,
     timestamps_of,
 };
 pub(crate) use extra::AlarmCommand;
 pub(crate) use footprint::{AwaitedResult, Footprint};
+pub(crate) use housekeeping::Preloaded;
 pub(crate) use keys::{
     ChangeFilter, Changes, KEY_OVERHEAD_BYTES, Keep, Level, LevelEntry, Relocation, Revision,
 };
@@ -108,6 +108,7 @@ pub use keys::{Lease, LeaseList};
 use keys::{Version, prefetch};
 pub(crate) use loaded::{Loaded, Summary};
 pub(crate) use new_cluster::MIN_PLAUSIBLE_TIME_MS;
+pub(crate) use pinned_memory::{Copies, CopyGuard};
 pub(crate) use query::Sorted;
 pub use query::{Found, Page};
 pub(crate) use record::SNAPSHOT_FORMAT;
@@ -116,7 +117,6 @@ pub use snapshot::RestoreError;
 use state::{Parsed, State};
 pub(crate) use transaction::MAX_UNPAGED_BYTES;
 use transaction::{LongResults, Rules};
-pub(crate) use upkeep::Preloaded;
 pub use watch::{Changed, Position};
 pub(crate) use watch::{Encoded, Events, Feed};
 

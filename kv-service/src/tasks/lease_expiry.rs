@@ -1,10 +1,10 @@
 //! Expires the client leases that were not renewed. Only the leader does this. The rules are in the
-//! module `times`.
+//! module `tracker`.
 
 mod parts;
 #[cfg(test)]
 mod tests;
-mod times;
+mod tracker;
 mod unapplied;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use super::clock::ClusterClock;
 use crate::node::poller::Poller;
 use crate::store::Store;
-pub(crate) use times::{ExpiryTracker, Renewal};
+pub(crate) use tracker::{ExpiryTracker, Renewal};
 use unapplied::Unapplied;
 
 /// The interval between checks for expired leases. Unless the leader changes, the expiry of a lease
@@ -134,7 +134,7 @@ impl LeaseTimes {
             } else if let Err(error) = clock.propose(&node, term, &command).await {
                 tracing::debug!(%error, "cannot expire leases yet; retrying");
                 sleep(TICK).await;
-            } else if matches!(&command, Command::SetDeadlines { deadlines, .. } if deadlines.len() == times::MAX_DEADLINES_PER_ENTRY)
+            } else if matches!(&command, Command::SetDeadlines { deadlines, .. } if deadlines.len() == tracker::MAX_DEADLINES_PER_ENTRY)
             {
                 sleep(RECORDING_PAUSE).await;
             }

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use kv_client::ReadOptions;
 use kv_client::protocol::Consistency;
 
-use crate::bad_starts::{assert_contains, assert_start_fails};
 use crate::cluster::{Cluster, Node, eventually};
+use crate::startup_errors::{assert_contains, assert_start_fails};
 
 /// With these flags, the node creates new log files more often than snapshots. So each snapshot covers whole
 /// log files, which the node can then remove.

@@ -5,10 +5,10 @@ use std::fs;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::bad_starts::{assert_contains, assert_start_fails};
 use crate::cluster::{Cluster, Node, kvd};
 use crate::load::Load;
 use crate::operator::CommandOutput;
+use crate::startup_errors::{assert_contains, assert_start_fails};
 
 /// Runs `kvd recover` with an empty input, so that the command receives no confirmation.
 pub(crate) fn recover(node: &Node, flags: &[&str]) -> CommandOutput {

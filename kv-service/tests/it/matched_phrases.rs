@@ -13,7 +13,7 @@ const BINARIES: &[(&str, &str)] = &[
     ("kv-service/src/node/bootstrap/introduction.rs", "with the snapshot "),
     ("kv-service/src/node/bootstrap/introduction.rs", "with the token "),
     ("kv-service/src/service/problems.rs", "the end of its log is lost"),
-    ("raft-net/src/tls/flaw.rs", "not valid for name"),
+    ("raft-net/src/tls/cert_error.rs", "not valid for name"),
 ];
 
 /// Phrases that the manual tells operators to search for.
@@ -30,7 +30,7 @@ const MANUAL: &[(&str, &str)] = &[
     ("kv-service/src/service/problems.rs", "its disk is full"),
     ("kv-service/src/service/top/slow.rs", "slow request"),
     ("kv-service/src/tasks/history_size.rs", "memory limits the history"),
-    ("raft-net/src/tls/flaw.rs", "has expired at"),
+    ("raft-net/src/tls/cert_error.rs", "has expired at"),
     ("raft-net/src/tls/risks.rs", "CRL is outdated"),
     ("raft-net/src/tls/risks.rs", "has CA:TRUE"),
     ("raft-net/src/transport/handshake/refusal.rs", "a copy of the data directory"),
@@ -53,7 +53,7 @@ const SCRIPTS: &[(&str, &str)] = &[
     ("kv-service/src/backup/continuous/report.rs", "restored from {} to {}"),
     ("kv-service/src/backup/etcd/directory.rs", "mv -T "),
     ("kv-service/src/backup/mod.rs", "damaged"),
-    ("kv-service/src/config/etcd/given.rs", "has no flag"),
+    ("kv-service/src/config/etcd/flag_values.rs", "has no flag"),
     ("kv-service/src/config/time.rs", "revision {} at {}"),
     ("kv-service/src/daemon/etcd_dir.rs", "cannot be checked"),
     ("kv-service/src/daemon/etcd_lines.rs", "cluster ID mismatch"),

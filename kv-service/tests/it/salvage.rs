@@ -8,12 +8,12 @@ use std::time::Duration;
 use kv_service::backup::Backup;
 use raft_net::connector::TcpConnector;
 
-use crate::bad_starts::assert_contains;
 use crate::cluster::{Cluster, Node, kvd};
 use crate::directory::contents;
 use crate::listeners::{enable_auth_via_http, status, wait_ready};
 use crate::lost_files::{files, flip_bit, snapshots, stopped_with_snapshots};
 use crate::operator::CommandOutput;
+use crate::startup_errors::assert_contains;
 
 const KEYS: u8 = 20;
 

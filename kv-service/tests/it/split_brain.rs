@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use kv_client::TcpConnector;
 
-use crate::bad_starts::{assert_contains, assert_start_fails};
 use crate::cluster::{Cluster, Node, WAIT_TIMEOUT, eventually, free_addresses, kvd};
 use crate::http::{exchange, request};
 use crate::lost_quorum::recover;
 use crate::operator::CommandOutput;
+use crate::startup_errors::{assert_contains, assert_start_fails};
 
 const FORCE: &str = "--force-new-cluster";
 

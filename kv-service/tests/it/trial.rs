@@ -5,10 +5,10 @@ use std::fs;
 
 use kv_service::CLUSTER_VERSION;
 
-use crate::bad_starts::assert_contains;
 use crate::browsing::pasting::{bash, text_after};
 use crate::cluster::{Cluster, Node, eventually, kvd};
 use crate::lost_quorum::recover;
+use crate::startup_errors::assert_contains;
 
 const TRIAL: &str = "--upgrade-trial";
 const TRIAL_VERSION: u32 = 3;

@@ -17,7 +17,7 @@ use crate::raft::Raft;
 use crate::raft::candidate::PreCandidate;
 use crate::raft::follower::{Echo, Follower};
 use crate::raft::leader::Leader;
-use crate::raft::leader::renewal::Renewal;
+use crate::raft::leader::snapshot_refresh::Renewal;
 use crate::raft::leader::transfer::Transfer;
 use crate::raft::role::Role;
 use crate::raft::server::Server;

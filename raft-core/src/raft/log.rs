@@ -2,7 +2,7 @@
 //! corruption.
 
 pub(crate) mod cache;
-pub(crate) mod damage;
+pub(crate) mod corruption;
 pub(crate) mod sizes;
 pub(crate) mod terms;
 pub(crate) mod writes;

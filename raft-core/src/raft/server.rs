@@ -22,7 +22,7 @@ use crate::membership::history::ConfigurationHistory;
 use crate::options::Options;
 use crate::raft::effect::Effect;
 use crate::raft::log::cache::Cache;
-use crate::raft::log::damage::Corruption;
+use crate::raft::log::corruption::Corruption;
 use crate::raft::log::sizes::LogSizes;
 use crate::raft::log::terms::LogTerms;
 use crate::raft::log::writes::Writes;

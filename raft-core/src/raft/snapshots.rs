@@ -2,7 +2,7 @@
 //! log. `[Raft §7]`
 //!
 //! This module handles the events that depend on the node's role. `server/snapshots.rs` changes the log, and
-//! `leader/replication.rs` decides when the leader sends a snapshot. `leader/renewal.rs` first replaces a
+//! `leader/replication.rs` decides when the leader sends a snapshot. `leader/snapshot_refresh.rs` first replaces a
 //! snapshot that is outdated.
 
 use crate::raft::Raft;

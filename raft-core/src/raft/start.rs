@@ -11,7 +11,7 @@ use crate::options::Options;
 use crate::raft::Raft;
 use crate::raft::follower::Follower;
 use crate::raft::log::cache::Cache;
-use crate::raft::log::damage::Corruption;
+use crate::raft::log::corruption::Corruption;
 use crate::raft::log::sizes::LogSizes;
 use crate::raft::log::terms::LogTerms;
 use crate::raft::log::writes::Writes;

@@ -21,6 +21,7 @@
 
 mod action;
 mod bounds;
+mod counterexample;
 mod history;
 mod model;
 mod node;
@@ -28,16 +29,15 @@ mod seen;
 mod state;
 mod symmetry;
 mod tables;
-mod trail;
 
 pub use bounds::Bounds;
-pub use trail::Counterexample;
+pub use counterexample::Counterexample;
 
 use action::Action;
+use counterexample::Edge;
 use model::Model;
 use seen::Seen;
 use state::State;
-use trail::Edge;
 
 /// The number of states per batched lookup in [`Seen`].
 const BATCH: usize = 64;

@@ -7,11 +7,11 @@
 mod crashes;
 mod faults;
 mod full;
-mod judge;
 mod reads;
 mod recovery;
 pub(super) mod script;
 mod session;
+mod validate;
 mod walk;
 
 use super::suite::{Crash, Passed, SuiteFailure};

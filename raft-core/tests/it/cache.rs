@@ -2,7 +2,7 @@
 
 use raft_core::{BlockBuilder, EntryKind, Input, LogIndex, Options, Term};
 
-use crate::paper_5_3_pace::leader;
+use crate::paper_5_3_flow_control::leader;
 use crate::support::{
     HEARTBEAT, Peer, append_blocks, blocks, conflict, entry, heartbeat, id, matched, options,
 };

@@ -22,8 +22,8 @@ use raft_core::types::ClusterId;
 use raft_core::{Block, Configuration, LogIndex, Message, NodeId, Options, RoleName, Term};
 use tokio::sync::mpsc;
 
+use crate::support::immediate_stores::{ImmediateLog, ImmediateSnapshots};
 use crate::support::ledger::{Ledger, PANIC, POISON};
-use crate::support::prompt::{ImmediateLog, ImmediateSnapshots};
 use crate::support::{id, offer, put, remove, voters};
 
 async fn with_timeout<T>(future: impl Future<Output = T>) -> T {

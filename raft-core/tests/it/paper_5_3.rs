@@ -1,5 +1,5 @@
 //! Tests log replication `[Raft §5.3]`: how a leader sends entries, how logs become equal, and when entries
-//! are committed. The file `paper_5_3_pace.rs` tests the speed of replication.
+//! are committed. The file `paper_5_3_flow_control.rs` tests the speed of replication.
 
 use raft_core::{Block, BlockBuilder, Effect, EntryKind, Halt, LogIndex, ProposeError, RoleName};
 

@@ -11,10 +11,10 @@
 
 mod disk;
 mod driver_node;
+pub(crate) mod immediate_stores;
 pub(crate) mod ledger;
 mod network;
 mod peer;
-pub(crate) mod prompt;
 pub(crate) mod wire;
 
 pub(crate) use disk::Disk;

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio_rustls::TlsAcceptor;
 
-use super::caller_address::AddressCheck;
+use super::source_address::AddressCheck;
 use super::verifier::Verifier;
 use super::x509::Certificate;
 use super::{Callers, Tls, rules};

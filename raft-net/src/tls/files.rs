@@ -14,9 +14,9 @@ use rustls::pki_types::UnixTime;
 use rustls::server::NoServerSessionStorage;
 use rustls::{ClientConfig, ServerConfig};
 
-use super::authorities::TrustStore;
-use super::flaw::CertError;
+use super::cert_error::CertError;
 use super::loaded::{self, LocalCert, Revoked};
+use super::trust_store::TrustStore;
 use super::verifier::Verifier;
 use super::watched::Watched;
 use super::{Callers, Identity, NODE_NAME, Servers, TlsOptions, algorithms};

@@ -18,8 +18,8 @@ use x509_cert::crl::CertificateList;
 use x509_cert::der::{Decode, Encode, Length};
 use x509_cert::ext::pkix::name::GeneralName;
 
-use super::authorities::TrustStore;
 use super::loaded::{self, File};
+use super::trust_store::TrustStore;
 use super::verifier::Verifier;
 use super::x509::Certificate;
 use super::{TlsOptions, pem, signatures};

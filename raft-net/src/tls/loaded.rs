@@ -11,10 +11,10 @@ use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKey
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use x509_cert::der::DateTime;
 
-use super::authorities::TrustStore;
-use super::flaw::CertError;
+use super::cert_error::CertError;
 use super::options::Source;
 use super::pem::normalize;
+use super::trust_store::TrustStore;
 use super::x509::{Certificate, revocation_list};
 use super::{Identity, TlsError, signatures};
 

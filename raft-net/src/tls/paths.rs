@@ -23,7 +23,7 @@ use x509_cert::der::oid::db::rfc5280::{
 };
 use x509_cert::ext::pkix::name::GeneralName;
 
-use super::flaw::{CertError, Reason};
+use super::cert_error::{CertError, Reason};
 use super::search::SignedPath;
 use super::x509::Certificate;
 use super::{hosts, signatures};

@@ -20,7 +20,7 @@ use x509_cert::der::{self, Decode, EncodeValue};
 use x509_cert::spki::AlgorithmIdentifierOwned;
 
 use super::algorithms::ring;
-use super::flaw::{CertError, Reason};
+use super::cert_error::{CertError, Reason};
 use super::x509::Certificate;
 
 pub(super) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {

@@ -10,9 +10,9 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
-use super::authorities::TrustStore;
-use super::flaw::{CertError, Reason};
+use super::cert_error::{CertError, Reason};
 use super::signatures::{self, ALGORITHMS};
+use super::trust_store::TrustStore;
 use super::x509::{Certificate, Purpose};
 use super::{TlsOptions, hosts};
 

@@ -17,8 +17,8 @@ use x509_cert::ext::pkix::{KeyUsage, NameConstraints, PolicyMappings};
 use x509_cert::name::Name;
 use x509_cert::spki::AlgorithmIdentifierOwned;
 
-use super::flaw::{CertError, Reason};
-use super::ids::Decodable;
+use super::cert_error::{CertError, Reason};
+use super::oids::Decodable;
 
 /// Names in error messages are truncated to this length, because they are untrusted input.
 const MAX_DISPLAY_CHARS: usize = 200;

@@ -13,10 +13,10 @@ use raft_core::configuration::Configuration;
 use raft_core::types::{ClusterId, NodeId};
 use tokio::time::Instant;
 
+use crate::transport::clone_detection::PlaceRegistry;
 use crate::transport::handshake::rules::Receiver;
 use crate::transport::handshake::{Hello, Lane, Local};
 use crate::transport::peers::ForeignCaller;
-use crate::transport::places::PlaceRegistry;
 
 /// What this node knows about itself and its peers. Does no I/O.
 #[derive(Debug)]

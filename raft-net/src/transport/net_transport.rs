@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 use crate::connector::{Connector, Listener};
 use crate::transport::cancellation::{CancelOnDrop, spawn_cancellable};
-use crate::transport::copies::{announce_while_fenced, watch_vacated_addresses};
+use crate::transport::clone_probe::{announce_while_fenced, watch_vacated_addresses};
 use crate::transport::handshake::Local;
 use crate::transport::incoming::accept_connections;
 use crate::transport::options::{ExtraOptions, Options};

@@ -11,12 +11,12 @@ use tokio::sync::{mpsc, watch};
 use crate::connector::Connector;
 use crate::frame::FrameLimits;
 use crate::transport::backoff::BackoffBounds;
+use crate::transport::clone_detection::Places;
 use crate::transport::handshake::PROTOCOL;
 use crate::transport::handshake::exchange::Timeouts;
 use crate::transport::lane_queue::LaneBounds;
 use crate::transport::lineage::Lineage;
 use crate::transport::peer_stream::PeerStream;
-use crate::transport::places::Places;
 
 /// Limits and timeouts of a [`NetTransport`](crate::NetTransport).
 #[derive(Clone, Debug, PartialEq, Eq)]

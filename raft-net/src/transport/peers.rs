@@ -6,11 +6,11 @@ use std::sync::{Arc, Weak};
 use raft_core::types::{ClusterId, NodeId};
 use tokio::time::Instant;
 
+use crate::transport::clone_detection::RefusedCopy;
 use crate::transport::error::ConnectionError;
 use crate::transport::handshake::exchange::Purpose;
 use crate::transport::handshake::{Lane, NodeLabel};
 use crate::transport::peer_stream::PeerStream;
-use crate::transport::places::RefusedCopy;
 use crate::transport::shared::Shared;
 
 /// A handle for reaching a [`NetTransport`](crate::NetTransport)'s peers by node id, at the addresses used for Raft

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::transport::copies::Responder;
+use crate::transport::clone_probe::Responder;
 use crate::transport::dialing::Attempt;
 use crate::transport::handshake::Lane;
 use crate::transport::handshake::exchange::Purpose;

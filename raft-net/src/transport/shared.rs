@@ -18,7 +18,8 @@ use tokio::time::Instant;
 
 use crate::connector::Connector;
 use crate::transport::cancellation::{CancelOnDrop, CancelToken, cancellation};
-use crate::transport::copies::Responder;
+use crate::transport::clone_detection::PlaceRegistry;
+use crate::transport::clone_probe::Responder;
 use crate::transport::dialing::Attempt;
 use crate::transport::directory::Directory;
 use crate::transport::error::ConnectionError;
@@ -31,7 +32,6 @@ use crate::transport::lineage::Lineage;
 use crate::transport::link::Link;
 use crate::transport::log_once::LogOnce;
 use crate::transport::options::{ExtraOptions, Options};
-use crate::transport::places::PlaceRegistry;
 use crate::transport::snapshot_transfer::Transfers;
 use crate::transport::statistics::{Statistics, StatisticsByPeer};
 

@@ -3,6 +3,7 @@
 //! `cli` defines the commands, `run` dispatches them, and `commands` implements them. Shared options are in `options`,
 //! and `exit` converts errors into messages and exit codes.
 
+mod atomic_file;
 mod browsing;
 mod cli;
 mod clients;
@@ -12,9 +13,9 @@ mod diagnosis;
 mod etcdctl;
 mod exit;
 mod hints;
+mod ineffective_options;
 mod invocation;
 mod lines;
-mod new_file;
 mod options;
 mod output;
 mod pages;
@@ -25,9 +26,8 @@ mod run;
 mod shell;
 mod signals;
 mod state_dir;
-mod unused;
+mod tokenizer;
 mod value;
-mod words;
 
 use std::process::ExitCode;
 

@@ -8,7 +8,7 @@ use kv_client::escape::printable;
 use kv_client::input::arguments::{innermost, lenient, printable_error, with_hint};
 use kv_client::input::units::time_warning;
 
-use crate::{hints, unused};
+use crate::{hints, ineffective_options};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -25,7 +25,7 @@ pub(crate) fn parse_with<P: Parser>(
     let matches = command
         .try_get_matches_from_mut(args)
         .map_err(|error| with_hint(printable_error(error), hints::lookup))?;
-    for warning in duration_warnings(&matches).chain(unused::warnings(&matches)) {
+    for warning in duration_warnings(&matches).chain(ineffective_options::warnings(&matches)) {
         eprintln!("warning: {}", printable(&warning));
     }
     let parsed = P::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;

@@ -22,7 +22,7 @@ use self::line::{Action, BINARY_NAME, Line};
 use crate::exit::Kind;
 use crate::options::{Global, ShellArgs};
 use crate::signals::{Signals, Stopped};
-use crate::{clients, parse, run, words};
+use crate::{clients, parse, run, tokenizer};
 
 /// The escape sequence that turns off bracketed paste mode, which the line editor turns on.
 const DISABLE_BRACKETED_PASTE: &str = "\x1b[?2004l";
@@ -61,7 +61,7 @@ impl Shell {
         loop {
             let Some(text) = editor.read(code)? else { return Ok(0) };
             // Pasted text can contain several commands. If one fails, the shell skips the rest.
-            let mut commands = words::commands(&text).unwrap_or_default().into_iter();
+            let mut commands = tokenizer::commands(&text).unwrap_or_default().into_iter();
             for words in commands.by_ref() {
                 match runtime.block_on(self.run(words)) {
                     ControlFlow::Continue(exit_code) => code = exit_code,

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::health::Health;
 use super::host::BackupHost;
 use super::shared::{Shared, locked};
-use super::{keeper, monitor, shipper};
+use super::{maintenance, monitor, shipper};
 use crate::config::BackupConfig;
 use crate::store::Store;
 use crate::store::journal::Journal;
@@ -60,7 +60,7 @@ impl Archiver {
         let task_shared = Arc::clone(&shared);
         let maintenance = workers.spawn(async move {
             tokio::join!(
-                keeper::run(&task_shared),
+                maintenance::run(&task_shared),
                 monitor::run(&task_shared),
                 monitor::watch_earlier_cluster(&task_shared),
                 monitor::watch_lag(&task_shared, fs)

@@ -8,8 +8,8 @@ use std::io;
 
 use super::catalog::{Catalog, Chain};
 use super::names::DIVERGED;
-use super::shipping::{Writer, journal_extends};
 use super::target::Target;
+use super::upload_cursor::{Writer, journal_extends};
 use crate::config::time::display_restore_point;
 
 /// Returns the cluster's chains that are not a prefix of `our_chain`. On a deposed leader, this includes the new leader's

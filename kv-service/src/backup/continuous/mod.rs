@@ -6,7 +6,7 @@
 //! by a given time. The *journal* is a node's in-memory buffer of applied entries, from which the leader uploads.
 //!
 //! * Formats: object [`names`], [`entries`] objects, and the [`catalog`] that groups objects into chains.
-//! * Backup: [`archiver`] starts three tasks. [`shipper`] uploads entries through [`shipping`]. [`keeper`] takes
+//! * Backup: [`archiver`] starts three tasks. [`shipper`] uploads entries through [`upload_cursor`]. [`maintenance`] takes
 //!   [`full`] backups, applies [`retention`] and detects [`divergence`]. [`monitor`] compares the [`tail`] of the
 //!   target with the node's log, and updates [`health`].
 //! * Restore: [`source`] lists a target, [`selection`] chooses the chain, [`timeline`] maps a time to a log index, and
@@ -30,7 +30,7 @@ mod full;
 mod fuzz;
 mod health;
 mod host;
-mod keeper;
+mod maintenance;
 mod monitor;
 mod names;
 mod replay;
@@ -39,7 +39,6 @@ mod retention;
 mod selection;
 mod shared;
 mod shipper;
-mod shipping;
 mod source;
 mod tail;
 pub(crate) mod target;
@@ -48,6 +47,7 @@ mod tests;
 mod timeline;
 mod undo;
 mod undo_namespace;
+mod upload_cursor;
 
 pub(crate) use archiver::Archiver;
 pub(crate) use health::{Health, Report};

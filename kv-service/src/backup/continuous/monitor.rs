@@ -15,9 +15,9 @@ use super::catalog::Catalog;
 use super::health::{Activity, Health, MAX_LAG_TIME, Warning};
 use super::names::{Directory, Object, is_cluster_id};
 use super::shared::{Shared, was_skewed};
-use super::shipping::Writer;
 use super::tail;
 use super::target::Target;
+use super::upload_cursor::Writer;
 use crate::store::journal::HistoryPoint;
 use crate::store::{MIN_BUMP, Stats, Store};
 

@@ -16,7 +16,7 @@ use super::health::Activity;
 use super::names::UPLOAD_INTERVAL;
 use super::retention;
 use super::shared::{ActiveChain, Leadership, Shared, UploadProgress, locked, was_skewed};
-use super::shipping::{Position, PositionLost, Writer};
+use super::upload_cursor::{Position, PositionLost, Writer};
 use crate::store::journal::HistoryPoint;
 use crate::store::{Store, VERSION_5};
 

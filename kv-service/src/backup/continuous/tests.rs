@@ -1,7 +1,7 @@
 //! Tests backup formats and restores without a running node. The whole-node simulation covers the background tasks.
 
+mod chains;
 mod false_alarms;
-mod histories;
 mod times;
 
 use std::os::unix::fs::PermissionsExt;
@@ -23,8 +23,8 @@ use super::full::{self, FullBackupDue, IntegrityCache};
 use super::names::{Kind, Object};
 use super::replay::Reader;
 use super::report::Coverage;
-use super::shipping::{Position, Writer};
 use super::target::Target;
+use super::upload_cursor::{Position, Writer};
 use super::*;
 use crate::backup::{Backup, BackupError};
 use crate::config::{Location, MomentArgs};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::ToSocketAddrs;
 
-use super::given::FlagValues;
+use super::flag_values::FlagValues;
 use crate::config::Url;
 
 pub(super) const DEFAULT_PEER: &str = "http://localhost:2380";

@@ -1,12 +1,12 @@
 //! Translates etcd's configuration into `kvd run` settings. No other module knows etcd's flags.
 //!
-//! `table` lists all flags. `given` and `yaml` read their values, and `translation` converts them.
+//! `table` lists all flags. `flag_values` and `yaml` read their values, and `translation` converts them.
 
 mod cluster;
 pub(super) mod directory;
+mod flag_values;
 #[cfg(any(test, fuzzing))]
 mod fuzz;
-mod given;
 pub(super) mod recover;
 pub(super) mod restore;
 mod syntax;
@@ -25,7 +25,7 @@ use kv_client::escape::printable;
 
 use super::extra::TUNING;
 use super::{RollbackConfig, Settings};
-use given::FlagValues;
+use flag_values::FlagValues;
 pub(super) use translation::Translation;
 
 /// The etcd version that `--version` prints. Matches the version that the API reports.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::cluster::{self, ADVERTISE_PEER_URLS, DEFAULT_TOKEN, INITIAL_CLUSTER, Members};
-use super::given::FlagValues;
+use super::flag_values::FlagValues;
 use super::table;
 use crate::config::{MomentArgs, Settings};
 

@@ -11,7 +11,7 @@ use super::cluster::{
     self, ADVERTISE_PEER_URLS, DEFAULT_PEER, DEFAULT_TOKEN, INITIAL_CLUSTER, Members, reachable, urls,
 };
 use super::directory;
-use super::given::{FlagValues, is_kvd_switch};
+use super::flag_values::{FlagValues, is_kvd_switch};
 use super::syntax::{Kind, boolean, duration};
 use super::table::{self, Treatment};
 use crate::config::{RequestLimits, Url};
@@ -120,7 +120,7 @@ impl Translation {
 
     /// Whether the setting's value comes from an etcd default.
     pub(in crate::config) fn is_default(&self, setting: &str) -> bool {
-        self.origin(setting).is_some_and(|origin| origin.starts_with(super::given::DEFAULT_ORIGIN))
+        self.origin(setting).is_some_and(|origin| origin.starts_with(super::flag_values::DEFAULT_ORIGIN))
     }
 
     /// Drops a translated value so that the `KV_…` variable applies. Keeps a value set by the kvd flag itself.
@@ -323,7 +323,7 @@ impl Translation {
             bytes => bytes,
         };
         let origin = match values.number("quota-backend-bytes") {
-            Some(0) => format!("{} --quota-backend-bytes", super::given::DEFAULT_ORIGIN),
+            Some(0) => format!("{} --quota-backend-bytes", super::flag_values::DEFAULT_ORIGIN),
             _ => values.origin("quota-backend-bytes"),
         };
         self.set("quota", quota, origin);

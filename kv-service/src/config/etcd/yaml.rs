@@ -9,7 +9,7 @@ use std::path::Path;
 use kv_client::input::text::decode;
 
 use self::tree::Value;
-use super::given::FlagValues;
+use super::flag_values::FlagValues;
 use super::syntax::Kind;
 use super::table::{self, Flag};
 

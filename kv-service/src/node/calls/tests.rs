@@ -1,5 +1,5 @@
 mod checksums;
-mod narrow_links;
+mod slow_links;
 
 use std::future::pending;
 use std::sync::{Arc, Mutex};

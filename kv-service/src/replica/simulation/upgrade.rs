@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::history::Subject;
-use super::witness::OldProgram;
+use super::oracle::OldProgram;
 use super::{Dice, Failure, Report, Simulation, Transition};
 use crate::replica::Application;
 

@@ -2,8 +2,8 @@
 
 mod operation;
 mod overlap;
-mod parts;
 mod range;
+mod txn_decode;
 
 use bytes::Bytes;
 use hyper::Response;
@@ -85,7 +85,7 @@ async fn range_in_transaction(mut call: Call, request: RangeRequest) -> Result<R
     Ok(RangeResponse { header: Some(served.header), ..response })
 }
 
-async fn transaction(mut call: Call, request: parts::Received) -> Result<TxnResponse, Status> {
+async fn transaction(mut call: Call, request: txn_decode::Received) -> Result<TxnResponse, Status> {
     let (mut request, _memory): (TxnRequest, _) = request.unpack(&call.api.client.memory).await?;
     let service = &call.api.service;
     if !service.parts().profile.follows_etcd_rules {

@@ -8,7 +8,7 @@
 //! all changes up to it were sent. It is never lower than a watch's start revision or last sent event.
 
 mod events;
-mod long_revision;
+mod oversized_revision;
 mod watcher;
 
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use events::Responses;
 pub(crate) use events::events;
-use long_revision::LongRevision;
+use oversized_revision::LongRevision;
 use watcher::{ReadOutcome, Watcher};
 
 use crate::limits::{

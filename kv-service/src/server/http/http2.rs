@@ -3,7 +3,7 @@
 //! One task reads the frames, runs all call handlers, and writes their responses with one system call. All calls and
 //! buffered bytes count towards the memory budget. ADR 0026 explains why the node does not use an HTTP/2 library.
 
-mod discarded;
+mod draining;
 mod frames;
 #[cfg(any(test, fuzzing))]
 mod fuzz;

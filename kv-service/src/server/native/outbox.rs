@@ -17,7 +17,7 @@ use raft_net::frame::WriteBuffer;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::waiting::{Waiter, Waiting};
+use super::pending::{Waiter, Waiting};
 use crate::limits::MAX_UNREAD_BYTES;
 use crate::service::{CallId, Client, ReplySink, ServiceResponse, Share, Use};
 

@@ -10,7 +10,7 @@ use raft_net::frame::Frame;
 use tokio::time::Instant;
 
 use super::outbox::Outbox;
-use super::waiting::Waiter;
+use super::pending::Waiter;
 use crate::server::error::ConnectionError;
 use crate::service::{Caller, Reply, ReplySink, Request, RequestContext, Service, Share, Trace};
 

@@ -12,7 +12,7 @@ use raft_core::testing::dice::Dice;
 use raft_core::time::Time;
 use raft_core::types::{LogIndex, Term};
 
-use super::witness::Oracle;
+use super::oracle::Oracle;
 use super::{commands, lock};
 use crate::store::Store;
 use crate::tasks::clock::ClusterTime;

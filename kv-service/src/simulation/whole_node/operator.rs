@@ -1,5 +1,5 @@
 //! A simulated operator who makes random cluster changes ([`steps`]) between faults, and [`mistakes`] that must do no
-//! harm. Other scenarios follow the documented [`routine`], and check for false alarms ([`silence`]).
+//! harm. Other scenarios follow the documented [`routine`], and check for false alarms ([`false_alarms`]).
 //!
 //! Recoveries and restores create new clusters, so the ledger does not follow the log here. The checks are:
 //!
@@ -14,9 +14,9 @@
 //!   becomes unready when they stall.
 
 mod calls;
+mod false_alarms;
 mod mistakes;
 mod routine;
-mod silence;
 mod steps;
 
 use std::collections::BTreeSet;

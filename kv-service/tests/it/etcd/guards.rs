@@ -17,13 +17,13 @@ use kv_client::etcd::etcdserverpb::{
 use super::Grpc;
 use super::access::{enable_auth, log_in};
 use super::watches::watch_from;
-use crate::bad_starts::assert_contains;
 use crate::cluster::{Cluster, Node, eventually, free_addresses};
 use crate::lost_quorum::recover;
 use crate::metrics::scrape;
 use crate::pki::TestCa;
 use crate::slow;
 use crate::split_brain::{get, start_three_nodes};
+use crate::startup_errors::assert_contains;
 use crate::testkit::requests;
 
 const ALARM: &str = "etcdserverpb.Maintenance/Alarm";

@@ -2,7 +2,7 @@
 //! entries in between is corrupt or missing, so the node cannot rebuild its state.
 //!
 //! The node keeps its log, its term and its vote, and votes as usual. It treats the first entry of the gap as
-//! corrupt, see [`damage`](crate::raft::log::damage). It answers the leader with
+//! corrupt, see [`damage`](crate::raft::log::corruption). It answers the leader with
 //! [`AppendOutcome::SnapshotLost`], and the leader sends a snapshot that covers all entries before the node's
 //! log.
 //!

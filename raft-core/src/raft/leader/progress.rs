@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use crate::raft::leader::connectivity::ConnectionFailures;
 use crate::raft::leader::latency::{Advantage, Latency};
-use crate::raft::log::damage::Corruption;
+use crate::raft::log::corruption::Corruption;
 use crate::raft::server::Server;
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId};

@@ -1,7 +1,7 @@
 //! Runs one [`Raft`] with a disk, a clock and a state machine that the test controls.
 
+mod accessors;
 mod inputs;
-mod looks;
 mod stores;
 
 use std::collections::{BTreeMap, VecDeque};

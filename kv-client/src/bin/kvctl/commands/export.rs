@@ -8,8 +8,8 @@ use anyhow::{Context, Result};
 use clap::Args;
 use kv_client::{Client, Scan};
 
+use crate::atomic_file::AtomicFile;
 use crate::jsonl::Pair;
-use crate::new_file::AtomicFile;
 use crate::options::{Global, ReadArgs};
 use crate::value::Key;
 use crate::{format, output, progress};

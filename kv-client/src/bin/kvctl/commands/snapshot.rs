@@ -8,8 +8,8 @@ use anyhow::{Context, Result, ensure};
 use clap::Subcommand;
 use tokio::time::timeout;
 
+use crate::atomic_file::AtomicFile;
 use crate::clients::connector;
-use crate::new_file::AtomicFile;
 use crate::options::Global;
 use crate::pages::{self, Download, Refused, next_chunk, request};
 use crate::progress;

@@ -27,7 +27,7 @@ use crate::jsonl::Pair;
 use crate::lines::Lines;
 use crate::options::Global;
 use crate::output;
-use crate::words;
+use crate::tokenizer;
 
 /// The maximum length of a transaction on standard input, in bytes.
 const MAX_INPUT_BYTES: u64 = 64 << 20;
@@ -146,7 +146,7 @@ fn parse_operations<'a>(
 
 /// Splits a condition or an operation into words.
 fn split_step(text: &str) -> Result<Vec<String>, InvalidStep> {
-    let commands = words::commands(text.trim_start_matches('\u{feff}'))
+    let commands = tokenizer::commands(text.trim_start_matches('\u{feff}'))
         .and_then(|commands| <[_; 1]>::try_from(commands).ok());
     let Some([words]) = commands else { return Err(InvalidStep(text.to_owned())) };
     let text = |word: OsString| word.into_string().expect("splitting UTF-8 yields UTF-8");

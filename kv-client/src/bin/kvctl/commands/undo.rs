@@ -13,10 +13,10 @@ macro_rules! say {
     }};
 }
 
+mod backing;
 mod backup;
 mod conflicts;
 mod history;
-mod medium;
 mod namespace;
 mod plan_file;
 mod range;

@@ -78,7 +78,7 @@ mod tests {
 
     use super::*;
     use crate::shell::line::Line;
-    use crate::words::PartialCommand;
+    use crate::tokenizer::PartialCommand;
 
     fn complete(text: &str) -> Next {
         let mut definition = Line::command();

@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 
 use super::completion::{Next, next};
 use super::line::Line;
-use crate::words::{self, PartialCommand};
+use crate::tokenizer::{self, PartialCommand};
 
 /// The maximum number of keys that tab completion offers.
 const MAX_KEYS: u32 = 100;
@@ -66,8 +66,9 @@ impl Completer for LineHelper {
             Next::Key => self.keys(&last),
         };
         let matching = completions.into_iter().filter(|word| word.starts_with(&last));
-        let mut candidates: Vec<_> =
-            matching.map(|word| Pair { replacement: words::escaped(&word) + " ", display: word }).collect();
+        let mut candidates: Vec<_> = matching
+            .map(|word| Pair { replacement: tokenizer::escaped(&word) + " ", display: word })
+            .collect();
         if has_more {
             // The editor inserts the candidates' common prefix, which the unfetched keys may not share. Prevent that by
             // adding a dummy candidate, shown as `…`, that equals the text already typed.
@@ -80,7 +81,7 @@ impl Completer for LineHelper {
 
 impl Validator for LineHelper {
     fn validate(&self, context: &mut ValidationContext<'_>) -> rustyline::Result<ValidationResult> {
-        let is_complete = words::commands(context.input()).is_some();
+        let is_complete = tokenizer::commands(context.input()).is_some();
         Ok(if is_complete { ValidationResult::Valid(None) } else { ValidationResult::Incomplete })
     }
 }

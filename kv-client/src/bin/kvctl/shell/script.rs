@@ -15,7 +15,7 @@ use super::Shell;
 use crate::exit::{Kind, Usage};
 use crate::lines::Lines;
 use crate::signals::Signals;
-use crate::words::Splitter;
+use crate::tokenizer::Splitter;
 
 impl Shell {
     /// Runs the commands from standard input. Stops after the first failure, unless `keep_going` is

@@ -1,9 +1,9 @@
 //! A backup target in an S3 bucket. The `AWS_…` environment variables select the endpoint, region and credentials.
 
+mod env_vars;
+mod error_response;
 mod http;
 mod proxy;
-mod refusal;
-mod variables;
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read, Write};
@@ -22,8 +22,8 @@ use tokio::time::timeout;
 
 use super::{Contents, Target, child_directory};
 use crate::config::time::Time;
+use env_vars::EnvVars;
 use http::Http;
-use variables::EnvVars;
 
 /// The part size for multipart uploads. Objects up to this size are sent in one request.
 const PART_BYTES: usize = 8 << 20;

@@ -9,7 +9,7 @@ use kv_client::etcd::etcdserverpb::WatchCreateRequest;
 use kv_client::etcd::etcdserverpb::watch_create_request::FilterType;
 use kv_client::protocol::WatchQuery;
 
-use super::long_revision::LongRevision;
+use super::oversized_revision::LongRevision;
 use super::{DENIED, events};
 use crate::limits::WATCH_COST_BYTES;
 use crate::server::etcd::kv;

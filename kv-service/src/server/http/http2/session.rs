@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hyper::{HeaderMap, Request, Response, StatusCode};
 
-use super::discarded::Discarded;
+use super::draining::Discarded;
 use super::frames::{
     self, ACK, Code, DEFAULT_WINDOW, END_HEADERS, END_STREAM, Frame, MAX_31, Output, Violation,
 };

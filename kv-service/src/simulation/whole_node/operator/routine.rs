@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raft_core::RoleName;
 
-use super::silence::Expected;
+use super::false_alarms::Expected;
 use super::{Operator, OperatorBehaviour, SimResult};
 use crate::CLUSTER_VERSION;
 use crate::backup::{RestoreOptions, restored_state};

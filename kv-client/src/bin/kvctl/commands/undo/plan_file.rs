@@ -18,7 +18,7 @@ use kv_client::undo::{Action, Plan, Step};
 use serde::{Deserialize, Serialize};
 
 use super::Undo;
-use super::medium::Backing;
+use super::backing::Backing;
 use super::request::{AsOf, Request};
 use super::storage::{self, Spool};
 

@@ -24,9 +24,9 @@ use raft_net::connector::{BoxStream, Connector, TcpConnector};
 use raft_net::tls::{Servers, Tls, TlsConnector, TlsOptions};
 use tokio::time::timeout;
 
+use super::env_vars::EnvVars;
+use super::error_response;
 use super::proxy::Route;
-use super::refusal;
-use super::variables::EnvVars;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -111,7 +111,7 @@ async fn redact_error(response: Response<Incoming>, secrets: &[String]) -> HttpR
     let (mut head, body) = response.into_parts();
     let body = timeout(RESPONSE_TIMEOUT, Limited::new(body, MAX_ERROR_BYTES).collect()).await;
     let body = body.ok().and_then(Result::ok).map(Collected::to_bytes).unwrap_or_default();
-    let mut summary = refusal::summary(&body, secrets);
+    let mut summary = error_response::summary(&body, secrets);
     let region = head.headers.get("x-amz-bucket-region").and_then(|region| region.to_str().ok());
     if let Some(region) = region.filter(|_| head.status.is_redirection()) {
         summary = format!("the bucket is in another region: set AWS_REGION={region}");
@@ -145,7 +145,7 @@ impl HttpService for Http {
         })?;
         self.0.has_connected.store(true, Ordering::Relaxed);
 
-        let secrets = refusal::secrets(request.headers(), url.query());
+        let secrets = error_response::secrets(request.headers(), url.query());
         let bytes = request.body().content_length();
         let has_body = [Method::PUT, Method::POST].contains(request.method());
         *request.uri_mut() = url.path_and_query().cloned().map_or_else(Uri::default, Uri::from);

@@ -14,7 +14,7 @@ use x509_cert::der::asn1::ObjectIdentifier;
 use x509_cert::der::oid::db::rfc5280;
 use x509_cert::ext::pkix::name::GeneralName;
 
-use super::flaw::{CertError, Reason};
+use super::cert_error::{CertError, Reason};
 use super::search::{Search, SignedPath};
 use super::signatures;
 use super::x509::{Certificate, Purpose};

@@ -15,8 +15,8 @@ use super::full::{self, FullBackupDue, IntegrityCache};
 use super::health::{Activity, Warning};
 use super::retention;
 use super::shared::{ActiveChain, Leadership, Shared, locked};
-use super::shipping::Writer;
 use super::target::Target;
+use super::upload_cursor::Writer;
 use crate::store::Store;
 
 /// The maximum interval between maintenance passes, each of which lists all objects.

@@ -4,7 +4,7 @@ use raft_core::configuration::MemberRole;
 use raft_core::message::{AppendEntries, Committed, ReadIndex, ReadProof};
 use raft_core::{Input, LogIndex, Message, Term};
 
-use crate::paper_5_3_pace::leader;
+use crate::paper_5_3_flow_control::leader;
 use crate::support::{
     HEARTBEAT, Peer, append, commands, conflict, entry, heartbeat_response, id, matched, members, options,
     put, remove, voters,

@@ -2,7 +2,7 @@
 
 use rustls::pki_types::UnixTime;
 
-use super::flaw::Reason;
+use super::cert_error::Reason;
 use super::verifier::Verifier;
 use super::x509::Purpose;
 use super::{Tls, TlsError};

@@ -11,11 +11,11 @@ use raft_core::types::NodeId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::transport::clone_detection::{Claim, Probe, ProbeResponse, RefusedCopy};
 use crate::transport::dialing::Attempt;
 use crate::transport::error::ConnectionError;
 use crate::transport::handshake::exchange::{Dialed, HandshakeRequest, Process, Purpose};
 use crate::transport::handshake::{Hello, Lane, Refusal, Refused};
-use crate::transport::places::{Claim, Probe, ProbeResponse, RefusedCopy};
 use crate::transport::shared::{Shared, State};
 
 /// A member that does not respond to a probe within this time is presumed down. A member that has moved may have to wait

@@ -10,7 +10,7 @@ use tokio::net::lookup_host;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use super::reverse_names::reverse_names;
+use super::reverse_dns::reverse_names;
 use super::rules::permission_denied;
 
 /// A successful check is cached if it takes longer than this. Otherwise slow lookups (say, with a DNS server down)
