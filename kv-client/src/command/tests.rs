@@ -21,7 +21,7 @@ fn samples() -> Vec<(Command<'static>, String)> {
     let single = |operation| Command::Transaction(Transaction::of(operation));
     let range = Keys::Range(KeyRange { start: b"a", end: b"b" });
     let keep = Put { key: b"k", value: None, lease: None, previous: true };
-    let lease = Put { key: b"k", value: Some(b""), lease: Some(7), previous: false };
+    let leased = Operation::Put(Put { key: b"k", value: Some(b""), lease: Some(7), previous: false });
     let nested = Transaction::of(Operation::delete(b"n")).when(Comparison {
         keys: range,
         relation: Relation::Less,
@@ -38,10 +38,7 @@ fn samples() -> Vec<(Command<'static>, String)> {
     vec![
         (single(Operation::put(b"k", b"val")), join(&["0101", "01", "00", "01006b", "0300000076616c"])),
         (single(Operation::Put(keep)), join(&["0101", "01", "07", "01006b"])),
-        (
-            single(Operation::Put(lease)),
-            join(&["0101", "01", "08", "0700000000000000", "01006b", "00000000"]),
-        ),
+        (single(leased), join(&["0101", "01", "08", "0700000000000000", "01006b", "00000000"])),
         (single(Operation::delete(b"k")), join(&["0101", "02", "00", "00", "01006b"])),
         (
             single(Operation::Delete(Delete { keys: range, previous: true })),

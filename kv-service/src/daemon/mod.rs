@@ -229,16 +229,9 @@ impl<F: Fs> Daemon<F> {
         let note = watch::Sender::new(None);
         let shared_settings = config.shared_settings();
         let (budget, memory) = start_memory(&mut config, &dir, &workers)?;
+        let listeners = (&mut ports, &mut metrics);
         let PreparedNode { directory, opened, local, profile, transport, ancestors, access, preloaded } =
-            PreparedNode::prepare(
-                host,
-                &config,
-                &dir,
-                (&mut ports, &mut metrics),
-                &channels.0,
-                (&note, &memory),
-            )
-            .await?;
+            PreparedNode::prepare(host, &config, &dir, listeners, &channels.0, (&note, &memory)).await?;
         let limits = ConnectionLimits::from_rlimit(config.network.max_clients, &config.network.listen_urls());
         let journal = config.backup.is_some().then(|| new_journal(host, &config));
         let shared = shared_state(host, &config, journal.as_ref(), (access, &memory), workers);

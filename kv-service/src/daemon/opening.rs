@@ -59,16 +59,8 @@ impl<F: Fs> PreparedNode<F> {
         (note, memory): (&WaitReasonSender, &Memory),
     ) -> Result<Self, StartError> {
         let directory = host.lock(data_dir)?;
-        if !config.startup.others_are_lost {
-            // `--others-are-lost` takes effect only once, and a startup without it re-arms it. Record that now, because
-            // `inspect` below may fail.
-            directory.set_marker(FlagMarker::Overridden, false)?;
-        }
-        let plan = Plan::new(inspect(&directory, config)?);
-
         let connector = &ports.network.connector();
-        let new_cluster = ClusterId(u128::from(host.seed()) << 64 | u128::from(host.seed()));
-        recovery::force_once(plan, &directory, config, connector, new_cluster).await?;
+        let plan = plan_and_recover(host, &directory, config, connector).await?;
 
         let NodeConfig { name, log, membership: profile, .. } = config;
         let mut probes = ProbeResponder {
@@ -102,15 +94,9 @@ impl<F: Fs> PreparedNode<F> {
         if let Some((connectors, members)) = ports.network.per_member.as_ref().zip(members) {
             connectors.follow(&Arc::new(members.clone()));
         }
-        let ancestors = bootstrap::resume(
-            &directory,
-            members,
-            &mut local,
-            profile.rules(),
-            profile.remedies(),
-            connector,
-        )
-        .await?;
+        let remedies = profile.remedies();
+        let ancestors =
+            bootstrap::resume(&directory, members, &mut local, profile.rules(), remedies, connector).await?;
 
         migration.complete(&directory)?;
         if plan.load == Load::AfterRecovery {
@@ -133,6 +119,25 @@ impl<F: Fs> PreparedNode<F> {
         };
         Ok(Self { directory, opened, local, profile, transport, ancestors, access, preloaded })
     }
+}
+
+/// Plans the startup, and carries out a forced recovery if the plan calls for one.
+async fn plan_and_recover<F: Fs>(
+    host: &impl Host<Fs = F>,
+    directory: &DataDirectory<F>,
+    config: &NodeConfig,
+    connector: &Arc<dyn Connector>,
+) -> Result<Plan, StartError> {
+    if !config.startup.others_are_lost {
+        // `--others-are-lost` takes effect only once, and a startup without it re-arms it. Record that now, because
+        // `inspect` below may fail.
+        directory.set_marker(FlagMarker::Overridden, false)?;
+    }
+    let plan = Plan::new(inspect(directory, config)?);
+
+    let new_cluster = ClusterId(u128::from(host.seed()) << 64 | u128::from(host.seed()));
+    recovery::force_once(plan, directory, config, connector, new_cluster).await?;
+    Ok(plan)
 }
 
 /// Collects the facts for the plan, without changing the directory.

@@ -154,11 +154,8 @@ impl Handler for Service {
                 let (deadline, has_entry) = (began + self.request_timeout(deadline_ms), appends_entry(&body));
                 let caller = Caller { user, wants_whole_results, ..Caller::default() };
                 let share = self.peer_client.memory.charge(Use::Running, request.tail.len());
-                match Request::new(
-                    body,
-                    request.tail,
-                    RequestContext { started_at: began, deadline, caller, share },
-                ) {
+                let context = RequestContext { started_at: began, deadline, caller, share };
+                match Request::new(body, request.tail, context) {
                     Ok(request) => {
                         let reply = reply(deadline, has_entry && request.needs_leader());
                         return self.perform(request, reply);

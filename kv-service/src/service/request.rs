@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::budget::Share;
 use super::top::RequestKeys;
 use crate::limits::{CHANGE_COST_BYTES, MAX_FORWARD_MARGIN_TIME};
-use crate::store::{AlarmCommand, VERSION_3};
+use crate::store::{ExtraCommand, VERSION_3};
 
 /// A request with a valid command, session tag or query.
 pub(crate) struct Request {
@@ -181,7 +181,7 @@ fn classify(
 ) -> Result<(Effect, Costs, u32), CommandError> {
     let mut costs = Costs::default();
     let effect = match body {
-        Body::Write { tag: None } if AlarmCommand::parse(command).is_some() => {
+        Body::Write { tag: None } if ExtraCommand::parse(command).is_some() => {
             return Ok((Effect::NoGrowth, costs, VERSION_3));
         }
         Body::Write { tag } => {

@@ -19,14 +19,14 @@ const CLEAR_ALARM: u8 = 15;
 
 /// An alarm command, added in cluster version 3. It requires root permissions, and is not part of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AlarmCommand {
+pub(crate) enum ExtraCommand {
     /// An operator's alarm replaces an automatic one, but not the reverse.
     RaiseAlarm(Alarm),
     /// With `is_automatic` set, this does not clear an alarm raised by an operator.
     ClearAlarm(Alarm),
 }
 
-impl AlarmCommand {
+impl ExtraCommand {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let (kind, alarm) = match self {
             Self::RaiseAlarm(alarm) => (RAISE_ALARM, alarm),

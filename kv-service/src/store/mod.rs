@@ -98,7 +98,7 @@ pub(crate) use entry::{
     Entry, MAX_HEADER_BYTES, VERSION_2, VERSION_3, VERSION_5, encode_header, non_transaction_command,
     timestamps_of,
 };
-pub(crate) use extra::AlarmCommand;
+pub(crate) use extra::ExtraCommand;
 pub(crate) use footprint::{AwaitedResult, Footprint};
 pub(crate) use housekeeping::Preloaded;
 pub(crate) use keys::{
@@ -431,7 +431,7 @@ impl Store {
                 .apply_command(id, parsed)
                 .map_err(|source| StoreError::NewerCommand { index, source })?,
             Content::AlarmChange(envelope, command) => {
-                let reply = self.state.apply_alarm(envelope, *command);
+                let reply = self.state.apply_extra(envelope, *command);
                 self.alarms.set(&self.state.alarms);
                 reply
             }
@@ -463,7 +463,7 @@ impl Store {
 /// The decoded payload of a log entry.
 enum Content<'a> {
     Command(Parsed<'a>),
-    AlarmChange(Envelope, AlarmCommand),
+    AlarmChange(Envelope, ExtraCommand),
     Format0(Box<format_0::Entry<'a>>),
     /// The cluster version from a configuration entry.
     ClusterVersion(u32),
@@ -474,7 +474,7 @@ enum Content<'a> {
 fn parse<'a>(entry: &EntryRef<'a>) -> Content<'a> {
     match entry.kind {
         EntryKind::Normal => match format_0::Entry::parse(entry.payload) {
-            None => match AlarmCommand::parse_entry(entry.payload) {
+            None => match ExtraCommand::parse_entry(entry.payload) {
                 None => Content::Command(Entry::parse(entry.payload)),
                 Some((envelope, command)) => Content::AlarmChange(envelope, command),
             },

@@ -17,7 +17,7 @@ use super::hash::HashSum;
 use super::keys::{Draft, Horizon, Keys};
 use super::sessions::{Admission, Sessions};
 use super::transaction::{LongResults, MAX_UNPAGED_BYTES, Rules};
-use super::{Activity, AlarmCommand, Applied, Lease, Stats, record, transaction};
+use super::{Activity, Applied, ExtraCommand, Lease, Stats, record, transaction};
 
 // Nodes may skip building large results. Sessions never cache results that large, so their replies match on all nodes.
 const _: () = assert!(KEPT_RESULT_BYTES < MAX_RESULT_BYTES);
@@ -96,15 +96,15 @@ impl State {
         })
     }
 
-    pub(super) fn apply_alarm(&mut self, envelope: &Envelope, command: AlarmCommand) -> Applied {
+    pub(super) fn apply_extra(&mut self, envelope: &Envelope, command: ExtraCommand) -> Applied {
         self.cluster_time = self.cluster_time.max(envelope.cluster_time_micros);
         if let Err(error) = self.access.rights(envelope.user).and_then(Rights::everything) {
             return self.reply(Outcome::Access(error));
         }
         match command {
             _ if self.cluster_version < VERSION_3 => return self.reply(Outcome::Malformed),
-            AlarmCommand::RaiseAlarm(alarm) => self.alarms.raise(alarm),
-            AlarmCommand::ClearAlarm(alarm) => self.alarms.clear(alarm),
+            ExtraCommand::RaiseAlarm(alarm) => self.alarms.raise(alarm),
+            ExtraCommand::ClearAlarm(alarm) => self.alarms.clear(alarm),
         }
         self.reply(Outcome::Done)
     }

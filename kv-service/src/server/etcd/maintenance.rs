@@ -17,7 +17,7 @@ use crate::server::rpc::call::{Call, Served, unexpected};
 use crate::server::rpc::errors;
 use crate::server::rpc::status::{Code, Status};
 use crate::service::{Parts, WriteCheckError};
-use crate::store::{Alarm, AlarmCommand, AlarmKind};
+use crate::store::{Alarm, AlarmKind, ExtraCommand};
 
 /// Returns the status of this node.
 pub(crate) async fn node_status(call: &mut Call) -> Result<(Served<()>, NodeStatus), Status> {
@@ -84,7 +84,7 @@ pub(crate) async fn alarm(mut call: Call, request: AlarmRequest) -> Result<Alarm
             all.filter(|alarm| kind.is_none_or(|kind| kind == alarm.kind)).collect()
         }
         (AlarmAction::Activate, Some(alarm)) => {
-            call.apply_extra(&AlarmCommand::RaiseAlarm(alarm)).await?;
+            call.apply_extra(&ExtraCommand::RaiseAlarm(alarm)).await?;
             call.catch_up().await?;
             Vec::from_iter(find_active_alarm(&call, alarm))
         }
@@ -132,7 +132,7 @@ async fn disarm(call: &mut Call, requested: Alarm) -> Result<Option<Alarm>, Stat
         call.api.service.prepare_disarm().await;
     }
     if call.api.service.replicates_alarms() {
-        call.apply_extra(&AlarmCommand::ClearAlarm(requested)).await?;
+        call.apply_extra(&ExtraCommand::ClearAlarm(requested)).await?;
         call.catch_up().await?;
     }
     Ok(active_alarm)

@@ -17,7 +17,7 @@ use super::{Api, errors};
 use crate::limits::{INITIAL_MEMORY_BACKOFF, MAX_INLINE_RESPONSE_BYTES, MAX_RETRY_BACKOFF};
 use crate::server::placement::leave_consensus_thread;
 use crate::service::{Caller, Condition, Request, RequestContext, ServiceResponse, Share, Trace, Use};
-use crate::store::{AlarmCommand, AlarmKind};
+use crate::store::{AlarmKind, ExtraCommand};
 
 /// An etcd API call, with its timeout and the memory reserved for its request.
 pub(crate) struct Call {
@@ -133,8 +133,8 @@ impl Call {
         self.apply_encoded(bytes.into(), Caller::default()).await
     }
 
-    /// Like [`apply`](Self::apply), for an [`AlarmCommand`]. Alarms never block these commands.
-    pub(crate) async fn apply_extra(&mut self, command: &AlarmCommand) -> Result<Served<Outcome>, Status> {
+    /// Like [`apply`](Self::apply), for an [`ExtraCommand`]. Alarms never block these commands.
+    pub(crate) async fn apply_extra(&mut self, command: &ExtraCommand) -> Result<Served<Outcome>, Status> {
         let mut bytes = Vec::new();
         command.encode(&mut bytes);
         self.apply_encoded(bytes.into(), Caller::default()).await

@@ -12,7 +12,7 @@ use raft_core::rng::Rng;
 use raft_core::types::LogIndex;
 
 use super::{Entry, apply, apply_entry, restored, snapshot, store_of_version_2};
-use crate::store::{Alarm, AlarmCommand, AlarmKind, Builder, Store};
+use crate::store::{Alarm, AlarmKind, Builder, ExtraCommand, Store};
 
 /// The revision and the key of a change, and whether it is a deletion.
 type Event = (u64, Vec<u8>, bool);
@@ -139,11 +139,11 @@ fn only_an_operator_clears_a_manual_alarm() {
         (store_of_version_3(), Alarm { kind: AlarmKind::NoSpace, member: 7, is_automatic: false });
     let automatic = Alarm { is_automatic: true, ..manual };
     for (command, expected) in [
-        (AlarmCommand::RaiseAlarm(automatic), &[automatic][..]),
-        (AlarmCommand::RaiseAlarm(manual), &[manual]),
-        (AlarmCommand::RaiseAlarm(automatic), &[manual]),
-        (AlarmCommand::ClearAlarm(automatic), &[manual]),
-        (AlarmCommand::ClearAlarm(manual), &[]),
+        (ExtraCommand::RaiseAlarm(automatic), &[automatic][..]),
+        (ExtraCommand::RaiseAlarm(manual), &[manual]),
+        (ExtraCommand::RaiseAlarm(automatic), &[manual]),
+        (ExtraCommand::ClearAlarm(automatic), &[manual]),
+        (ExtraCommand::ClearAlarm(manual), &[]),
     ] {
         assert_eq!(apply_encoded(&mut store, |out| command.encode(out)), Outcome::Done);
         assert_eq!([store.alarms.list(), restored(&snapshot(&store)).alarms.list()], [expected; 2]);
@@ -157,7 +157,7 @@ fn wide_transactions_and_alarms_have_a_stable_encoding() {
     Transaction::of(Operation::put(b"k", b"v")).encode_wide(&mut wide).unwrap();
     assert_eq!(wide, [1, 13, 0, 0, 1, 0, 1, 0, 1, 0, b'k', 1, 0, 0, 0, b'v', 0, 0]);
     assert!((0..wide.len()).all(|length| Command::parse_wide(&wide[..length]).is_err()));
-    AlarmCommand::RaiseAlarm(Alarm { kind: AlarmKind::Corrupt, member: 7, is_automatic: true })
+    ExtraCommand::RaiseAlarm(Alarm { kind: AlarmKind::Corrupt, member: 7, is_automatic: true })
         .encode(&mut alarm);
     assert_eq!(alarm, [1, 14, 2, 7, 0, 0, 0, 0, 0, 0, 0, 1]);
 }

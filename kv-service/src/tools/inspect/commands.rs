@@ -5,7 +5,7 @@ use kv_client::command::{
     RangeQuery, Relation, Target, Transaction, prefix_end,
 };
 
-use crate::store::{AlarmCommand, AlarmKind};
+use crate::store::{AlarmKind, ExtraCommand};
 
 /// Describes commands as text. The field is a function that formats a key or a value as one line.
 #[derive(Clone, Copy)]
@@ -120,10 +120,10 @@ impl CommandFormatter {
     }
 }
 
-pub(super) fn format_extra_command(command: AlarmCommand) -> String {
+pub(super) fn format_extra_command(command: ExtraCommand) -> String {
     let (verb, alarm) = match command {
-        AlarmCommand::RaiseAlarm(alarm) => ("raise", alarm),
-        AlarmCommand::ClearAlarm(alarm) => ("clear", alarm),
+        ExtraCommand::RaiseAlarm(alarm) => ("raise", alarm),
+        ExtraCommand::ClearAlarm(alarm) => ("clear", alarm),
     };
     let kind = match alarm.kind {
         AlarmKind::NoSpace => "NOSPACE",

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use super::commands::{CommandFormatter, format_extra_command};
 use super::{InspectError, checked_subdir, members};
 use crate::node::data_dir::LOG;
-use crate::store::{AlarmCommand, Entry, format_0};
+use crate::store::{Entry, ExtraCommand, format_0};
 
 fn read(dir: &Path) -> Result<Inspection<StdFs>, InspectError> {
     Ok(raft_log::inspect(&checked_subdir(dir, LOG)?, StdFs)?)
@@ -186,7 +186,7 @@ fn describe_command(payload: &[u8], formatter: CommandFormatter) -> Result<(Enve
         let limit = limit.map_or_else(String::new, |limit| format!(", at most {limit} keys"));
         return Ok((envelope, formatter.command(&command) + &limit));
     }
-    if let Some((envelope, command)) = AlarmCommand::parse_entry(payload) {
+    if let Some((envelope, command)) = ExtraCommand::parse_entry(payload) {
         return Ok((envelope, format_extra_command(command)));
     }
     let Entry { envelope, command, .. } = Entry::parse(payload)?;

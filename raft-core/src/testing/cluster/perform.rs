@@ -11,7 +11,9 @@ use super::{
     observe,
 };
 use crate::driver::Event;
+use crate::membership::configuration::MemberChange;
 use crate::raft::input::Ticket;
+use crate::raft::message::ReadProof;
 use crate::testing::rules::not_started;
 use crate::testing::sim_log::LogImage;
 use crate::time::Time;
@@ -58,19 +60,8 @@ impl Cluster {
             }
             Action::Propose(_) | Action::Read(_) if !self.nodes[node].is_up() => Ok(false),
             Action::Propose(command) => self.propose(node, command),
-            Action::Read(proof) => {
-                let ticket = self.next_ticket();
-                self.checker.record_read_start(ticket);
-                self.step(node, NodeInput::Request(ticket, NodeRequest::Read(proof)))
-            }
-            Action::ChangeMembers(ref changes) => {
-                let are_known = changes.iter().all(|change| index_of(change.id()) < self.nodes.len());
-                if are_known {
-                    self.operator_request(node, NodeRequest::ChangeMembers(changes.clone()))
-                } else {
-                    Ok(false)
-                }
-            }
+            Action::Read(proof) => self.start_read(node, proof),
+            Action::ChangeMembers(ref changes) => self.change_members(node, changes),
             Action::TransferLeadership(to) => {
                 self.operator_request(node, NodeRequest::TransferLeadership(to.map(node_id)))
             }
@@ -103,6 +94,19 @@ impl Cluster {
                 Ok(true)
             }
         }
+    }
+
+    fn start_read(&mut self, node: usize, proof: ReadProof) -> Result<bool, Violation> {
+        let ticket = self.next_ticket();
+        self.checker.record_read_start(ticket);
+        self.step(node, NodeInput::Request(ticket, NodeRequest::Read(proof)))
+    }
+
+    fn change_members(&mut self, node: usize, changes: &[MemberChange]) -> Result<bool, Violation> {
+        if changes.iter().any(|change| index_of(change.id()) >= self.nodes.len()) {
+            return Ok(false);
+        }
+        self.operator_request(node, NodeRequest::ChangeMembers(changes.to_vec()))
     }
 
     /// Delivers a message at the global simulation time `at`. Returns `false` if the receiver is down.
