@@ -100,7 +100,7 @@ impl Restorer {
         Ok(text.lines().filter_map(range).collect())
     }
 
-    fn restore(&self, moment: ListedPoint, is_listed: bool) -> Result<Restore> {
+    fn restore(&self, moment: RestorePoint, is_listed: bool) -> Result<Restore> {
         let option = match moment {
             RestorePoint::Revision(revision) => format!("--to-revision={revision}"),
             RestorePoint::Time(time) => {

@@ -1,7 +1,6 @@
 //! The first four bytes of every stream. They identify the protocol and the version of its frame layout.
 //!
-//! The side that opens the connection sends these bytes first. In the peer protocol, the other side replies
-//! with the same bytes. In the client protocol, the other side replies with frames, without a preamble.
+//! The side that opens the connection sends these bytes first. The other side replies with the same bytes.
 //!
 //! The preamble lets a server distinguish peers, clients and HTTP requests. Each side can also report that a
 //! connection has reached the wrong port.

@@ -426,16 +426,16 @@ fn a_learner_that_lacks_entries_delays_no_commit() {
 fn learners_are_promoted_one_at_a_time() {
     let mut net = cluster(3, 5);
     net.node(1).changes_members(&[put(4, Promotable), put(5, Promotable)]).unwrap();
-    let mut seen = Vec::new();
+    let mut voter_counts = Vec::new();
     for _ in 0..20 {
-        net.heartbeats(1, 1);
-        let voters = net.node(1).voters();
-        if seen.last() != Some(&voters) {
-            seen.push(voters);
+        while net.deliver_one() {
+            voter_counts.push(net.node(1).voters().len());
         }
+        net.time_passes(HEARTBEAT);
+        net.node(1).heartbeats();
     }
-    assert_eq!(seen.last(), Some(&vec![1, 2, 3, 4, 5]));
-    assert!(seen.windows(2).all(|pair| pair[1].len() <= pair[0].len() + 2), "{seen:?}");
+    voter_counts.dedup();
+    assert_eq!(voter_counts, [3, 4, 5]);
     assert!(!net.node(1).raft.configuration().unwrap().is_joint());
 }
 

@@ -362,7 +362,7 @@ mod tests {
             None,
             "a leader has replaced the puts"
         );
-        assert!(reason(&[(1, PUT), (2, LOGIN), (3, PUT)], 1).unwrap().contains("is missing 1 later"));
+        assert!(reason(&[(1, PUT), (2, LOGIN), (3, PUT)], 1).unwrap().contains("has not applied 1 later"));
         assert!(reason(&[(3, b"")], 1).unwrap().contains("the entries that follow are missing"));
         assert!(reason(&[(1, PUT)], 2).unwrap().contains("its log ends"));
         assert!(reason(&[(1, PUT), (2, b"\x08")], 1).is_some(), "an unknown request can be a change");

@@ -92,7 +92,7 @@ fn the_layout_matches_older_binaries() {
     one.encode(&mut bytes);
     let golden = "010100000001000700000000000000000100000002006e370e003132372e302e302e313a373230370e003132372e302e302e313a37313037";
     assert_eq!(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>(), golden);
-    assert_eq!(one.cluster_id().to_string(), one.clone().cluster_id().to_string());
+    assert_eq!(one.cluster_id().to_string(), "949092754ff421ba5334a78597a5e874");
     assert_ne!(one.cluster_id(), joint().cluster_id());
 }
 

@@ -33,7 +33,7 @@ impl Tools {
 
     pub(super) fn api_server(&self) -> Result<PathBuf> {
         self.install(&["bench", "kubernetes"])?;
-        let advice = "installing kube-apiserver needs micromamba: install micromamba, or use --rows without kubernetes";
+        let advice = "installing kube-apiserver needs micromamba: install micromamba, or leave `kubernetes` out of --rows";
         self.require_installed("kubernetes", advice).map(|directory| directory.join("bin/kube-apiserver"))
     }
 
@@ -46,7 +46,7 @@ impl Tools {
 
     pub(super) fn strace(&self) -> Result<()> {
         self.install(&["bench", "strace"])?;
-        let advice = "delaying fsyncs needs strace: install it, or use --rows without slow-disk";
+        let advice = "delaying fsyncs needs strace: install it, or leave `slow-disk` out of --rows";
         version(Command::new("strace").arg("-V")).context(advice).map(drop)
     }
 
@@ -54,7 +54,7 @@ impl Tools {
     pub(super) fn etcd_load(&self) -> Result<PathBuf> {
         self.install(&["bench", "etcd-load"])?;
         let advice = "the etcd-client crate needs protoc and its standard .proto files: \
-                      install them, or use --rows without puts, one-put and slow-disk";
+                      install them, or leave `puts`, `one-put` and `slow-disk` out of --rows";
         self.require_installed("rust", advice)?;
         Ok(self.0.join(RUST_TARGET).join("release/etcd-load"))
     }
