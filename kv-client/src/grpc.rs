@@ -252,7 +252,7 @@ mod tests {
     use super::percent_decode;
 
     #[test]
-    fn escaped_texts_are_decoded() {
+    fn percent_escapes_are_decoded() {
         assert_eq!(percent_decode("a%20b%25 %zz%4"), "a b% %zz%4");
     }
 }

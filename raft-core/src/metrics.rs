@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_duration_is_in_the_first_bucket_whose_bound_is_not_shorter() {
+    fn bucket_upper_bounds_are_inclusive() {
         for (at, bound) in [(0, 16), (1, 32), (2, 64), (20, 16 << 20)] {
             assert_eq!(bucket(bound * 1000), at);
             assert_eq!(bucket(bound * 1000 + 1), at + 1);

@@ -80,7 +80,7 @@ struct PendingWork<F: Fs> {
     /// Segments to remove, oldest first.
     to_remove: VecDeque<Arc<Segment<F>>>,
     spare: NextAttempt,
-    /// Whether the reserve has been set since the last `free_reserve` call. Compaction does not trigger that call: it
+    /// Whether the reserve has been set since the last `free_space_for_reserve` call. Compaction does not trigger that call: it
     /// coincides with the deletion of a snapshot, whose space briefly shows as neither reusable nor free.
     has_new_reserve: bool,
     /// The error from a failed removal of a segment. The writer picks it up in `check` and reports it.
@@ -212,7 +212,7 @@ impl<F: Fs> Background<F> {
         let has_new_reserve = mem::take(&mut lock(&self.0.pending).has_new_reserve);
         let reserve = self.0.reserve.with_margin(self.0.normal_length);
         let freed = if has_new_reserve {
-            self.free_reserve(files, reserve)
+            self.free_space_for_reserve(files, reserve)
         } else {
             self.trim_recycled(files, reserve)
         };
@@ -307,7 +307,7 @@ impl<F: Fs> Background<F> {
     }
 
     /// Frees disk space for `reserve` by deleting recycled files and, if necessary, truncating the spare file.
-    fn free_reserve(&self, files: &mut Files<F>, reserve: u64) -> Result<(), IoFailure> {
+    fn free_space_for_reserve(&self, files: &mut Files<F>, reserve: u64) -> Result<(), IoFailure> {
         self.trim_recycled(files, reserve)?;
         match &mut files.spare {
             Some(spare) if !self.has_free_space(reserve, |reserve| reserve)? => spare.truncate(0),
@@ -402,7 +402,7 @@ impl<F: Fs> Background<F> {
         let Shared { normal_length, reserve, .. } = &*self.0;
         let headroom = reserve.with_margin(*normal_length);
         // On a copy-on-write file system, even freeing space can fail because the disk is full.
-        if let Err(error) = self.free_reserve(files, headroom)
+        if let Err(error) = self.free_space_for_reserve(files, headroom)
             && !is_full(&error.source)
         {
             return Err(error);

@@ -36,7 +36,7 @@ mod tests {
     use super::FreeSpace;
 
     #[test]
-    fn the_readings_bracket_a_file_that_changes_during_the_measurement() {
+    fn both_readings_are_kept_if_free_space_changes_during_the_measurement() {
         for (before, after) in [(100, 130), (130, 100)] {
             let free = Cell::new(before);
             let list_files = || {

@@ -215,12 +215,12 @@ impl<F: Fs> Changes<'_, F> {
             let (dir, damaged) = (self.directory.path.display(), report.damaged);
             tracing::warn!(%dir, damaged, "found corrupt log entries; the node will fetch them from its peers; check the disk");
         }
-        let dirty_pages = std::mem::take(&mut recovery.torn_headers);
+        let torn_headers = std::mem::take(&mut recovery.torn_headers);
         let segment = recovery.segments[recovery.segments.len() - 1].clone();
         let mut writer = self.build_writer(metadata, recovery);
         if let Some(base) = self.reset_to {
             writer.reset(base);
-        } else if !dirty_pages.is_empty() || !writer.tail.is_marked() {
+        } else if !torn_headers.is_empty() || !writer.tail.is_marked() {
             writer.tail.buffer_mark();
         }
         writer.commit()?;
@@ -228,7 +228,7 @@ impl<F: Fs> Changes<'_, F> {
             let needed = self.options.normal_segment_length();
             return Err(OpenError::NoRoom { dir: self.directory.path, needed });
         }
-        zero_torn_batches(&segment, &dirty_pages)?;
+        zero_torn_batches(&segment, &torn_headers)?;
         Ok((writer, report))
     }
 
@@ -251,8 +251,8 @@ impl<F: Fs> Changes<'_, F> {
         let segment = recovery.segments[recovery.segments.len() - 1].clone();
         let marked = recovery.last_header.is_none_or(|newest| newest.marks_all_durable());
         let last = recovery.span.last();
-        let before_term = recovery.span.prev_term_end(last);
-        let end = End { segment, offset: recovery.offset, link, last, prev_term_end: before_term, marked };
+        let prev_term_end = recovery.span.prev_term_end(last);
+        let end = End { segment, offset: recovery.offset, link, last, prev_term_end, marked };
         let durable = Arc::new(DurableLog::new(recovery.index, recovery.segments));
         let stats = Arc::new(LogStats::default());
         let node_id = metadata.node_id();
@@ -279,9 +279,9 @@ impl<F: Fs> Changes<'_, F> {
 /// Zeroes the first page of each batch that recovery discarded as an incomplete write. A discarded header may
 /// be the only evidence that an earlier, corrupt batch was durable. To preserve that evidence, the caller
 /// must first write a mark: an empty batch that records all earlier batches as durable.
-fn zero_torn_batches<F: Fs>(segment: &Segment<F>, dirty_pages: &[u64]) -> Result<(), IoFailure> {
+fn zero_torn_batches<F: Fs>(segment: &Segment<F>, torn_headers: &[u64]) -> Result<(), IoFailure> {
     let mut wiped = false;
-    for &page in dirty_pages.iter().filter(|&&page| page >= segment.durable_end()) {
+    for &page in torn_headers.iter().filter(|&&page| page >= segment.durable_end()) {
         segment.write(None, &AlignedBuffer::zeros(PAGE), page)?;
         wiped = true;
     }

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_read_back_and_sort_by_index() {
+    fn names_round_trip_and_sort_by_index() {
         let last = |index, term| EntryId::new(Term(term), LogIndex(index));
         let names = [Name::Snapshot(last(9, 7)), Name::Snapshot(last(0x10, 2)), Name::Creating(last(3, 1))];
         for name in

@@ -72,7 +72,7 @@ impl<F: Fs> SnapshotFiles<F> {
         if self.jobs.len() < MAX_WAITING {
             self.jobs.push_back(job);
         } else {
-            (self.worker.events)(job.failure()(busy(job.last())));
+            (self.worker.events)(job.failure_event()(busy(job.last())));
         }
     }
 }

@@ -59,7 +59,7 @@ impl<F: Fs> SnapshotThread<F> {
                 (job, reason)
             }
         };
-        (self.events)(job.failure()(reason));
+        (self.events)(job.failure_event()(reason));
     }
 }
 

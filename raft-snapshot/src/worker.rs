@@ -54,7 +54,7 @@ impl Job {
     }
 
     /// Returns a function that builds this job's failure event.
-    pub(crate) fn failure(&self) -> impl FnOnce(JobError) -> SnapshotEvent + use<> {
+    pub(crate) fn failure_event(&self) -> impl FnOnce(JobError) -> SnapshotEvent + use<> {
         let (last, received) = (self.last(), matches!(self, Self::Publish { .. }));
         move |reason| SnapshotEvent::Failed { last, received, reason: Arc::new(reason) }
     }
@@ -76,10 +76,10 @@ pub(crate) struct Worker<F: Fs> {
 impl<F: Fs> Worker<F> {
     /// Runs `job`, reports its result, and removes old snapshots.
     pub(crate) fn run(&mut self, job: Job) {
-        let (last, failure) = (job.last(), job.failure());
+        let (last, failure_event) = (job.last(), job.failure_event());
         let event = catch_unwind(AssertUnwindSafe(|| self.execute(job)))
             .unwrap_or_else(|panic| Err(JobError::Panicked { last, message: panic_message(&*panic) }))
-            .unwrap_or_else(failure);
+            .unwrap_or_else(failure_event);
         if matches!(event, SnapshotEvent::Failed { received: false, .. }) {
             let directory = &self.shared.directory;
             directory.discard(&directory.path_of(Name::Creating(last)));

@@ -221,9 +221,8 @@ impl Client {
     fn abandon_if_failed(&self, node: &Arc<Node>, problem: &Problem, started_at: Instant) {
         // A single slow request can time out at a healthy node. After a timeout, the client therefore
         // keeps using the node, unless the node has served no request for `attempt_timeout`.
-        let record_unanswered =
-            || node.record_unanswered(started_at) >= self.cluster.options().attempt_timeout;
-        if !is_transient(problem) && (!problem.is_timeout() || record_unanswered()) {
+        let is_unresponsive = || node.record_unanswered(started_at) >= self.cluster.options().attempt_timeout;
+        if !is_transient(problem) && (!problem.is_timeout() || is_unresponsive()) {
             self.cluster.stop_using(node);
         }
     }

@@ -308,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_discriminants_match_their_index_in_all() {
+    fn errors_are_listed_in_discriminant_order() {
         for (number, error) in AccessError::ALL.into_iter().enumerate() {
             assert_eq!(error as usize, number);
         }

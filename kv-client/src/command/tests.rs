@@ -96,7 +96,7 @@ fn the_format_of_commands_has_not_changed() {
 
 /// Checks the encoding of the commands that only the leader may propose.
 #[test]
-fn the_format_of_the_leaders_commands_has_not_changed() {
+fn the_format_of_leader_only_commands_has_not_changed() {
     let (lease, granted) = (3, 4);
     let deadline = Deadline { lease, granted, at: 5 };
     for (command, golden) in [
@@ -118,7 +118,7 @@ fn the_format_of_the_leaders_commands_has_not_changed() {
 }
 
 #[test]
-fn the_format_of_changes_has_not_changed() {
+fn the_format_of_watch_events_has_not_changed() {
     let meta = KeyMeta { create_revision: 1, mod_revision: 2, version: 2, lease: 0 };
     let new = KeyValue { meta, key: b"k", value: b"v" };
     let previous = KeyValue { meta: KeyMeta { mod_revision: 1, version: 1, ..meta }, key: b"k", value: b"" };
@@ -251,7 +251,7 @@ fn results_that_are_too_long_are_not_collected() {
 
 /// Applies transactions to the reference model of the store, and decodes their results.
 #[test]
-fn results_are_decoded_with_the_operations_that_ran() {
+fn decoded_results_match_the_operations_that_ran() {
     let mut model = Model::default();
     let mut run = |transaction: Transaction<'static>| {
         let reply = model.apply(None, 0, &Command::Transaction(transaction.clone()));

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn each_encoding_gives_the_same_text_in_pieces_of_any_length() {
+    fn every_encoding_decodes_correctly_at_any_chunk_size() {
         for file in encodings("a 上 é 🦀\r\nb") {
             assert_eq!(decode(&file).unwrap(), "a 上 é 🦀\nb");
             for length in 1..file.len() {

@@ -285,7 +285,7 @@ fn a_page_returns_its_records_in_order_and_ends_at_an_incomplete_one() {
 }
 
 #[test]
-fn a_status_with_unknown_and_missing_fields_is_read() {
+fn status_decoding_tolerates_unknown_and_missing_fields() {
     let newer =
         r#"{"name":"n1","role":"observer","mood":"good","store":{"keys":3},"members":[{"name":"n2"}]}"#;
     let status = NodeStatus::decode(newer.as_bytes()).unwrap();

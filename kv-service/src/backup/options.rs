@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_list_contains_this_node_and_no_member_twice() {
+    fn initial_cluster_must_list_this_node_and_have_no_duplicates() {
         let check = |list: &[(&str, &str)], bump_revision| {
             let initial_cluster = list.iter().map(|&(name, address)| (name.into(), address.into())).collect();
             RestoreOptions { initial_cluster, bump_revision, ..RestoreOptions::default() }

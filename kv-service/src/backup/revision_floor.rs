@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_restore_gets_a_new_revision_even_if_the_target_is_ahead_of_the_clock() {
+    fn each_restore_gets_a_new_revision_even_if_revisions_are_ahead_of_the_clock() {
         let points = [
             HistoryPoint { index: 5, revision: 7, time_ms: 1000 },
             HistoryPoint { index: 9, revision: 50_000_000, time_ms: 10_000 },

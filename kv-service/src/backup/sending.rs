@@ -36,7 +36,7 @@ pub(crate) struct BackupSender<'a> {
     dir: &'a Path,
     length: u64,
     spool: Option<Spool>,
-    has_failed_spool: bool,
+    spooling_failed: bool,
 }
 
 struct Spool {
@@ -66,7 +66,7 @@ impl<'a> BackupSender<'a> {
             dir,
             length: contents.length(),
             spool: None,
-            has_failed_spool: false,
+            spooling_failed: false,
         };
         format::write(&contents, &mut writer)?;
         let Self { sender, view, spool, .. } = writer;
@@ -77,13 +77,13 @@ impl<'a> BackupSender<'a> {
     fn send(&mut self) -> io::Result<()> {
         let chunk = mem::take(&mut self.chunk);
         loop {
-            if self.spool.is_none() && !self.has_failed_spool && self.view.is_large() {
+            if self.spool.is_none() && !self.spooling_failed && self.view.is_large() {
                 self.spool = Spool::create(self.dir, self.length);
             }
             if let Some(mut spool) = self.spool.take() {
                 if let Err(error) = spool.push(&chunk) {
                     tracing::warn!(%error, "cannot spool the backup to disk; keeping it in memory");
-                    self.has_failed_spool = true;
+                    self.spooling_failed = true;
                     // `deliver` keeps checking memory use, so a stalled reader cannot pin an oversized view.
                     spool.drain(|chunk| self.deliver(chunk))?;
                     continue;

@@ -164,7 +164,7 @@ fn etcd_snapshots_convert_to_both_formats() {
 }
 
 #[test]
-fn a_restore_warns_of_revisions_that_repeat_or_are_long() {
+fn a_restore_warns_if_revisions_may_repeat_or_have_16_digits() {
     let bytes = backup_bytes(&with_keys(3, b"value"));
     let warnings = |initial_cluster: &[&str], bump_revision| {
         let dir = tempfile::tempdir().unwrap();

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_advertised_port_0_becomes_the_port_of_the_closest_socket() {
+    fn port_0_resolves_to_the_best_matching_socket() {
         let socket = |port, url: &str, number| Socket {
             port,
             url: url.parse().unwrap(),

@@ -81,7 +81,7 @@ pub struct Settings {
     #[arg(long, env = "KV_REQUEST_MEMORY", value_name = "SIZE", default_value = "256MiB", help_heading = LIMITS)]
     pub request_memory: ByteSize,
     /// How long to keep old revisions, or unlimited. Older revisions are compacted and can no longer be read
-    #[arg(long, env = "KV_HISTORY_AGE", value_name = "TIME", default_value = UNLIMITED, value_parser = age,
+    #[arg(long, env = "KV_HISTORY_AGE", value_name = "TIME", default_value = UNLIMITED, value_parser = parse_age,
           help_heading = STORAGE)]
     pub history_age: Duration,
     /// Maximum size of the revision history, beyond which the oldest revisions are compacted. Unless you set this
@@ -125,7 +125,7 @@ pub struct Settings {
 pub struct DataDir {
     /// Data directory. It holds the node's identity, so never copy it or reuse it for another node [default: kvd in
     /// $XDG_DATA_HOME or ~/.local/share; /var/lib/kvd for a user without a home directory]
-    #[arg(long, env = "KV_DIR", value_name = "DIR", default_value_os_t = usual_directory(), hide_default_value = true)]
+    #[arg(long, env = "KV_DIR", value_name = "DIR", default_value_os_t = default_data_dir(), hide_default_value = true)]
     pub dir: PathBuf,
 }
 
@@ -170,14 +170,14 @@ impl Default for Settings {
     }
 }
 
-fn age(text: &str) -> Result<Duration, humantime::DurationError> {
+fn parse_age(text: &str) -> Result<Duration, humantime::DurationError> {
     if trim(text) == UNLIMITED { Ok(Duration::MAX) } else { humantime::parse_duration(text) }
 }
 
 /// Returns the default data directory, as the XDG Base Directory Specification defines it. Relative paths in the
 /// environment variables are ignored. The directory does not depend on the working directory, so that a node
 /// always finds its data.
-pub(super) fn usual_directory() -> PathBuf {
+pub(super) fn default_data_dir() -> PathBuf {
     let directory = |variable| env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute());
     let data = directory("XDG_DATA_HOME").or_else(|| Some(directory("HOME")?.join(".local/share")));
     data.map_or_else(|| SERVICE_DIRECTORY.into(), |data| data.join("kvd"))

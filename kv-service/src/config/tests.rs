@@ -28,7 +28,7 @@ fn the_command_line_is_consistent() {
 }
 
 #[test]
-fn a_join_list_is_sorted_and_the_advertised_addresses_default_to_the_ports() {
+fn the_join_list_is_sorted_and_listen_addresses_are_advertised_by_default() {
     let config = parse(&with_addresses(&["--join", "127.0.0.1:7203,127.0.0.1:7201,127.0.0.1:7202"])).unwrap();
     let join: Vec<_> = config.join.iter().map(Address::as_str).collect();
     assert_eq!(join, ["127.0.0.1:7201", "127.0.0.1:7202", "127.0.0.1:7203"]);
@@ -49,7 +49,7 @@ fn without_flags_a_node_forms_a_cluster_alone_on_this_machine() {
 }
 
 #[test]
-fn every_command_for_a_data_directory_finds_it_in_the_settings_file() {
+fn recover_reads_the_data_directory_from_the_config_file() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("kvd.toml");
     std::fs::write(&file, "dir = \"data of n1\"\nquota = \"1GiB\"\n").unwrap();
@@ -103,7 +103,7 @@ fn assert_file_rejected(text: &str, expected: &[&str]) {
 }
 
 #[test]
-fn a_list_without_the_node_itself_or_with_duplicates_is_refused() {
+fn a_join_list_must_include_this_node_and_have_no_duplicates() {
     let text = parse_error(&with_addresses(&["--join", "127.0.0.1:7202"]));
     assert!(text.contains("127.0.0.1:7202") && text.contains("127.0.0.1:7201"), "{text}");
     let text = parse_error(&with_addresses(&["--join", "127.0.0.1:7201,127.0.0.1:7202,127.0.0.1:7202"]));
@@ -111,7 +111,7 @@ fn a_list_without_the_node_itself_or_with_duplicates_is_refused() {
 }
 
 #[test]
-fn the_list_of_a_node_that_joins_a_cluster_contains_only_other_nodes() {
+fn join_existing_removes_this_node_from_the_join_list() {
     let (local, other) = ("127.0.0.1:7201", "127.0.0.1:7202");
     for list in [other.to_owned(), format!("{local},{other}")] {
         let base = [&ADDRESSES[..], &["--join", &list, "--join-existing"]].concat();

@@ -22,7 +22,7 @@ pub(super) async fn run(
     service: Arc<Service>,
     fs: impl Fs,
     log_reserve: Reserve,
-    note: WaitReasonSender,
+    wait_reason: WaitReasonSender,
 ) -> Superseded {
     let Parts { local, connector, forwarder, profile, files, shared, .. } = service.parts();
     let search = SurvivorSearch {
@@ -38,7 +38,7 @@ pub(super) async fn run(
     tokio::select! {
         biased;
         ended = search.run() => ended,
-        never = run_tasks(service, fs, log_reserve, note) => match never {},
+        never = run_tasks(service, fs, log_reserve, wait_reason) => match never {},
     }
 }
 
@@ -46,7 +46,7 @@ async fn run_tasks(
     service: Arc<Service>,
     fs: impl Fs,
     log_reserve: Reserve,
-    note: WaitReasonSender,
+    wait_reason: WaitReasonSender,
 ) -> Infallible {
     let Parts { node, local, connector, dir, shared, election_timeout, budget, profile, forwarder, .. } =
         service.parts();
@@ -62,9 +62,9 @@ async fn run_tasks(
                 creates_at_once: profile.bootstraps_immediately,
                 newest_version: profile.bootstrap_version(),
             };
-            join_cluster(newcomer, node.clone(), &note).await;
+            join_cluster(newcomer, node.clone(), &wait_reason).await;
         }
-        removal::run(node.clone(), Arc::clone(&service), note, *election_timeout).await;
+        removal::run(node.clone(), Arc::clone(&service), wait_reason, *election_timeout).await;
     };
     // Unlike `join!`, this set polls only the loops that were woken.
     let mut loops = FuturesUnordered::from_iter([

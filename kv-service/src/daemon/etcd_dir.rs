@@ -100,17 +100,18 @@ pub(super) async fn prepare(
 ) -> Result<(), StartError> {
     let settings = config.takeover();
     if layout::needs_takeover(&config.dir) {
-        let note = watch::Sender::new(None);
+        let wait_reason = watch::Sender::new(None);
         let connector = ports.network.connector();
         let client = &mut *ports.client;
         let mut probes = ProbeResponder {
             name: &config.name,
             client,
             metrics,
-            wait_reason: &note,
+            wait_reason: &wait_reason,
             refuses_channels: true,
         };
-        let result = probes.during(takeover::run(&settings, (&*connector, &mut *ports.peer), &note)).await;
+        let result =
+            probes.during(takeover::run(&settings, (&*connector, &mut *ports.peer), &wait_reason)).await;
         result.map_err(|reason| StartError::EtcdFolder { reason })?;
     } else {
         choose_layout(&config.dir, settings.use_member_dir)?;

@@ -226,16 +226,24 @@ impl<F: Fs> Daemon<F> {
     ) -> Result<Self, StartError> {
         let dir = host.locate_data(&config.dir);
         let channels = node::channels();
-        let note = watch::Sender::new(None);
+        let unavailable_reason = watch::Sender::new(None);
         let shared_settings = config.shared_settings();
         let (budget, memory) = start_memory(&mut config, &dir, &workers)?;
         let listeners = (&mut ports, &mut metrics);
         let PreparedNode { directory, opened, local, profile, transport, ancestors, access, preloaded } =
-            PreparedNode::prepare(host, &config, &dir, listeners, &channels.0, (&note, &memory)).await?;
+            PreparedNode::prepare(
+                host,
+                &config,
+                &dir,
+                listeners,
+                &channels.0,
+                (&unavailable_reason, &memory),
+            )
+            .await?;
         let limits = ConnectionLimits::from_rlimit(config.network.max_clients, &config.network.listen_urls());
         let journal = config.backup.is_some().then(|| new_journal(host, &config));
         let shared = shared_state(host, &config, journal.as_ref(), (access, &memory), workers);
-        let connected = NodeParts {
+        let node_parts = NodeParts {
             opened,
             files: directory.side_files(),
             local: local.clone(),
@@ -249,7 +257,7 @@ impl<F: Fs> Daemon<F> {
         };
         let store = shared_store(&shared).with_journal(journal.clone()).with_preloaded(preloaded);
         let RunningNode { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
-            connected.start(host, store, node::ExtraParts::default())?;
+            node_parts.start(host, store, node::ExtraParts::default())?;
         let archiver = start_archiver(host, &directory, config.backup.zip(journal), &node, &shared);
 
         let (stopping, stop) = watch::channel(false);
@@ -269,7 +277,7 @@ impl<F: Fs> Daemon<F> {
             dir,
             files: directory.side_files(),
             ancestors,
-            unavailable_reason: note.subscribe(),
+            unavailable_reason: unavailable_reason.subscribe(),
             shared,
             budget,
             memory,
@@ -281,8 +289,12 @@ impl<F: Fs> Daemon<F> {
         let context = ServerContext { service: Arc::clone(&service), stopping: stop };
         let server = new_server(context, ports.client, metrics, limits, Policy::new(config.policy));
         let peers = calls::Server::start(streams, Arc::clone(&service));
-        let background =
-            Box::pin(background::run(service.clone(), directory.fs().clone(), log_reserve, note));
+        let background = Box::pin(background::run(
+            service.clone(),
+            directory.fs().clone(),
+            log_reserve,
+            unavailable_reason,
+        ));
         let daemon = Self { node, task, server, stopping, service, background, peers, archiver, directory };
         daemon.await_bootstrap().await
     }

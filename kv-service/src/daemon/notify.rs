@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn the_watchdog_gets_messages_at_half_of_its_limit() {
+    fn the_watchdog_interval_is_half_of_the_timeout() {
         let local_pid = process::id().to_string();
         let half = Some(Duration::from_secs(15));
         assert_eq!(watchdog_interval(Some("30000000"), None), half);

@@ -56,7 +56,7 @@ impl<F: Fs> PreparedNode<F> {
         data_dir: &Path,
         (ports, metrics): (&mut Ports, &mut Option<Box<dyn Listener>>),
         sinks: &Sinks,
-        (note, memory): (&WaitReasonSender, &Memory),
+        (wait_reason, memory): (&WaitReasonSender, &Memory),
     ) -> Result<Self, StartError> {
         let directory = host.lock(data_dir)?;
         let connector = &ports.network.connector();
@@ -67,18 +67,18 @@ impl<F: Fs> PreparedNode<F> {
             name,
             client: &mut *ports.client,
             metrics,
-            wait_reason: note,
+            wait_reason,
             refuses_channels: false,
         };
-        let start = StartingNode {
+        let starting_node = StartingNode {
             directory: &directory,
             log,
             profile,
             connector,
             listener: &mut *ports.peer,
-            wait_reason: note,
+            wait_reason,
         };
-        probes.during(start.prepare(|id| local_identity(config, id, None))).await?;
+        probes.during(starting_node.prepare(|id| local_identity(config, id, None))).await?;
 
         reject_foreign_directory(&directory, config, profile, connector).await?;
         let migration = Migration::detect(&directory)?;

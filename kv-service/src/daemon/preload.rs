@@ -50,7 +50,7 @@ impl Preload {
     ) -> Option<Preloaded> {
         let verified = opened.newest_snapshot.last;
         let total_bytes = opened.replay_bytes();
-        let note = probes.wait_reason;
+        let wait_reason = probes.wait_reason;
         let report_shortage = async {
             while !memory.activity().memory.is_waiting() {
                 sleep(MEMORY_POLL_INTERVAL).await;
@@ -58,7 +58,7 @@ impl Preload {
             let loaded = memory.activity().memory.loaded_bytes();
             memory.estimate_need(loaded, total_bytes.saturating_sub(loaded));
             tracing::error!("{}", memory.shortage_message());
-            note.send_replace(Some(memory.shortage_message()));
+            wait_reason.send_replace(Some(memory.shortage_message()));
             probes.run().await
         };
         let state = tokio::select! {
@@ -66,7 +66,7 @@ impl Preload {
             state = self.state => state,
             never = report_shortage => match never {},
         };
-        note.send_replace(None);
+        wait_reason.send_replace(None);
         state.ok()?.filter(|_| self.last == verified)
     }
 }

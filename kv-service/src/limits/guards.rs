@@ -16,7 +16,7 @@ pub(crate) const DIVERGENCE_BACKOFF: Duration = Duration::from_millis(200);
 pub(crate) const GUARD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often a persistent problem is logged again.
-pub(crate) const GUARD_REMINDER: Duration = Duration::from_mins(1);
+pub(crate) const GUARD_REMINDER_INTERVAL: Duration = Duration::from_mins(1);
 
 /// How long the node keeps reporting that a node from another cluster tried to connect, counted from the last attempt.
 pub(crate) const FOREIGN_CALLER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,4 +28,4 @@ pub(crate) const REFUSED_COPY_TIMEOUT: Duration = Duration::from_mins(1);
 pub(crate) const CERTIFICATE_WARNING_TIME: Duration = Duration::from_hours(30 * 24);
 
 /// How often a certificate warning is logged again.
-pub(crate) const CERTIFICATE_REMINDER: Duration = Duration::from_hours(1);
+pub(crate) const CERTIFICATE_REMINDER_INTERVAL: Duration = Duration::from_hours(1);

@@ -48,7 +48,7 @@ pub(crate) const GUARANTEED_CONNECTION_BYTES: usize = 16 << 10;
 pub(crate) const MAX_SMALL_CONNECTION_BYTES: usize = 256 << 10;
 
 /// The largest reservation that is considered *short*. Larger requests must leave headroom for short ones.
-pub(crate) const MAX_SHORT_RESERVATION_BYTES: usize = 8 << 10;
+pub(crate) const MAX_SMALL_RESERVATION_BYTES: usize = 8 << 10;
 
 /// Total memory for large requests from unauthenticated clients.
 pub(crate) const MAX_ANONYMOUS_REQUEST_BYTES: usize = 32 << 20;
@@ -66,7 +66,7 @@ pub(crate) const INITIAL_MEMORY_BACKOFF: Duration = Duration::from_millis(1);
 pub(crate) const MAX_MEMORY_BACKOFF: Duration = Duration::from_millis(100);
 
 // A short request runs even if the budget is used up.
-const _: () = assert!(GUARANTEED_CONNECTION_BYTES >= MAX_SHORT_RESERVATION_BYTES);
+const _: () = assert!(GUARANTEED_CONNECTION_BYTES >= MAX_SMALL_RESERVATION_BYTES);
 
 // A frame waits until its full size is reserved, so the largest frame must fit or it would wait forever.
 const _: () = assert!(MAX_ANONYMOUS_REQUEST_BYTES >= MAX_REQUEST_FRAME_BYTES);
@@ -255,7 +255,7 @@ const _: () = assert!(MAX_HTTP_HEADER_BYTES >= 8192);
 // --- gRPC and JSON messages ---
 
 /// A fully received request up to this size may wait for the memory needed to execute it.
-pub(crate) const MAX_SHORT_MESSAGE_BYTES: usize = 4096;
+pub(crate) const MAX_SMALL_MESSAGE_BYTES: usize = 4096;
 
 /// A partly received gRPC message must grow by this much in each [`PARTIAL_MESSAGE_TIMEOUT`].
 pub(crate) const MIN_MESSAGE_PROGRESS_BYTES: usize = 64 << 10;
@@ -280,7 +280,7 @@ pub(crate) const GZIP_STEP_OUTPUT_BYTES: usize = 32 << 10;
 pub(crate) const MAX_ERROR_TEXT_BYTES: usize = 512;
 
 // In a JSON stream, `PARTIAL_MESSAGE_TIMEOUT` applies only between these lengths.
-const _: () = assert!(MAX_SHORT_MESSAGE_BYTES < MAX_JSON_STREAM_MESSAGE_BYTES);
+const _: () = assert!(MAX_SMALL_MESSAGE_BYTES < MAX_JSON_STREAM_MESSAGE_BYTES);
 
 // --- Inline work, which runs on the consensus thread ---
 
@@ -330,8 +330,8 @@ pub(crate) const MAX_FORWARD_MARGIN_TIME: Duration = Duration::from_millis(100);
 /// be deleted once, and because they are needed to free space in a full store.
 pub(crate) const MAX_VISITS_PER_WRITE: u64 = 2_000_000;
 
-/// Writes larger than this need [`LONG_WRITE_PERMITS`].
-pub(crate) const MAX_SHORT_WRITE_BYTES: usize = 4 << 10;
+/// Writes larger than this need [`LARGE_WRITE_PERMITS`].
+pub(crate) const MAX_SMALL_WRITE_BYTES: usize = 4 << 10;
 
 /// Initial size limit for unpaginated results. A read that exceeds it is retried with a higher limit.
 pub(crate) const INITIAL_UNPAGED_RESULT_BYTES: usize = 4 << 20;
@@ -411,13 +411,13 @@ pub(crate) const WATCH_PERMITS: PermitLimits = PermitLimits::new(16, 1024);
 pub(crate) const SCANNING_WRITE_PERMITS: PermitLimits = PermitLimits::new(10_000, 15_000);
 
 /// Writes with long commands, with one permit for each byte.
-pub(crate) const LONG_WRITE_PERMITS: PermitLimits = PermitLimits::new(4 << 20, 16 << 20);
+pub(crate) const LARGE_WRITE_PERMITS: PermitLimits = PermitLimits::new(4 << 20, 16 << 20);
 
 /// Writes that copy values. The copies are not charged to the quota until the entry is applied.
 pub(crate) const COPYING_WRITE_PERMITS: PermitLimits = PermitLimits::new(96, 128);
 
 /// Writes that return whole ranges, whose length is unknown until the entry is applied.
-pub(crate) const LONG_RESULT_PERMITS: PermitLimits = PermitLimits::new(1, 2);
+pub(crate) const LARGE_RESULT_PERMITS: PermitLimits = PermitLimits::new(1, 2);
 
 // --- Watches ---
 
@@ -489,7 +489,7 @@ pub(crate) const MAX_LEASE_PAGE_BYTES: usize = 1 << 20;
 pub(crate) const MAX_LEASE_KEYS_BYTES: usize = 32 << 20;
 
 // A small batch must qualify as a short request, so that leases are still renewed when memory is short.
-const _: () = assert!(MAX_RENEWALS_PER_SMALL_BATCH * RENEWAL_COST_BYTES <= MAX_SHORT_RESERVATION_BYTES);
+const _: () = assert!(MAX_RENEWALS_PER_SMALL_BATCH * RENEWAL_COST_BYTES <= MAX_SMALL_RESERVATION_BYTES);
 
 // A page can overshoot its limit by one key and its length prefix, and must still fit in a frame.
 const _: () = assert!(

@@ -78,7 +78,7 @@ impl<F: Fs> StartingNode<'_, F> {
         mut contacts: Contacts,
     ) -> Result<Decision, StartError> {
         let rules = self.profile.rules();
-        let words = self.profile.remedies();
+        let remedies = self.profile.remedies();
         let introduction = &Introduction::from_local(local);
         let dir = self.directory.path();
         let origin = match directory {
@@ -86,7 +86,7 @@ impl<F: Fs> StartingNode<'_, F> {
             Directory::Restored { .. } => Origin::Restore,
             _ => Origin::Flags,
         };
-        let mut wait_logger = WaitLogger::new(self.wait_reason, words, origin);
+        let mut wait_logger = WaitLogger::new(self.wait_reason, remedies, origin);
         let decided = async {
             loop {
                 match decide(Facts {
@@ -97,7 +97,7 @@ impl<F: Fs> StartingNode<'_, F> {
                     waited: Duration::ZERO,
                 }) {
                     Decision::Wait(reason) => wait_logger.log(reason),
-                    Decision::Refuse(objection) => return Err(objection.into_error(dir, words)),
+                    Decision::Refuse(objection) => return Err(objection.into_error(dir, remedies)),
                     decision => return Ok(decision),
                 }
                 contacts.update().await;

@@ -86,13 +86,13 @@ impl Seed {
     /// the cluster id is not announced until the seed file is removed.
     pub(super) async fn form_cluster<F: Fs>(
         self,
-        mut start: StartingNode<'_, F>,
+        mut node: StartingNode<'_, F>,
         local: Local,
     ) -> Result<(), StartError> {
-        let directory = start.directory;
+        let directory = node.directory;
         let failed = |reason| StartError::Join { dir: directory.path().to_owned(), reason };
         let (sinks, errors) = error_sinks();
-        let opened = directory.open(start.log, &sinks, Peers::Unknown)?;
+        let opened = directory.open(node.log, &sinks, Peers::Unknown)?;
         let last = opened.recovered.last;
         if last == opened.newest_snapshot().last && opened.recovered.hard_state.current_term == TERM {
             let version =
@@ -102,11 +102,11 @@ impl Seed {
             let snapshot = Statement::Snapshot(format!("{digest} of version {version}"));
             Statement::add_all(&mut local, [snapshot].into_iter().chain(token_statement(token.as_deref())));
             let contacts = Contacts::new(
-                start.connector,
+                node.connector,
                 &local,
                 Introduction::from_local(&local).others().cloned().collect(),
             );
-            let write = match start.decide(&local, Directory::Restored { version }, contacts).await? {
+            let write = match node.decide(&local, Directory::Restored { version }, contacts).await? {
                 Decision::Create(configuration) => first_entry_write(&configuration, last.index.next()),
                 Decision::Join(cluster_id) => cluster_id_write(cluster_id),
                 other => {

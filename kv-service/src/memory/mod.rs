@@ -61,7 +61,7 @@ const SOCKET_BYTES: u64 = 4 << 10;
 const CONNECTION_BYTES: u64 = 12 << 10;
 
 /// The granularity of the reported memory requirement. A finer figure would keep changing and flood the log.
-const NEED_STEP_BYTES: u64 = 64 << 20;
+const NEEDED_LIMIT_STEP_BYTES: u64 = 64 << 20;
 
 /// A node's memory limit at startup, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -270,13 +270,13 @@ impl Memory {
     /// The message shown to the operator when the node [is too small](Self::is_too_small).
     pub(crate) fn shortage_message(&self) -> String {
         let limit = self.limit.load(Relaxed);
-        let steps = self.needed_limit.load(Relaxed).max(limit) / NEED_STEP_BYTES + 1;
+        let steps = self.needed_limit.load(Relaxed).max(limit) / NEEDED_LIMIT_STEP_BYTES + 1;
         format!(
             "the data does not fit into this node's {} MiB of memory: it needs about {} MiB to apply its log, \
              including history. The node serves no keys, and nothing is lost. Raise --memory-limit or the cgroup's memory \
              limit; a new cgroup limit takes effect without a restart",
             limit >> 20,
-            steps * (NEED_STEP_BYTES >> 20)
+            steps * (NEEDED_LIMIT_STEP_BYTES >> 20)
         )
     }
 

@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shortage_always_asks_for_more_than_is_left() {
+    fn the_error_always_recommends_more_memory_than_is_left() {
         for (estimate, displayed) in [(20, 79), (35, 79), (36, 79), (100, 136)] {
             let shortage =
                 Shortage { needed: estimate * MIB, log_growth: 0, available: 35 * MIB, reserve: 36 * MIB };
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_load_stops_when_its_container_fills_and_names_the_memory_for_the_whole_input() {
+    fn a_load_that_fills_its_container_fails_with_an_estimate_for_the_whole_input() {
         let root = tempfile::tempdir().unwrap();
         let write = |path: &str, text: String| {
             fs::create_dir_all(root.path().join(path).parent().unwrap()).unwrap();

@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn smaller_voters_limit_writes_and_large_copies_limit_entries() {
+    fn the_cluster_ceiling_limits_writes_and_pinned_memory_limits_entries() {
         let demand = Demand { cluster_ceiling: 355 * MIB, pinned_by_copies: 11 * MIB, ..IDLE };
         let plan = MemoryPlan::new(&reading(392, 350), demand);
         assert_eq!((plan.for_writes, plan.for_copies, plan.for_entries), (5 * MIB, 81 * MIB, 85 << 20));

@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn many_connections_yield_to_the_keys_and_a_full_store_keeps_a_few() {
+    fn keys_take_priority_over_connections_beyond_the_guaranteed_share() {
         let reading_with = |connections, live| Reading {
             connections: connections * MIB,
             ..reading(32 + connections + live, 0, live, 0)

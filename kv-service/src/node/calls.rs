@@ -41,7 +41,7 @@ const PROGRESS: ResponsePrefix = (PING, Verdict::Done { committed: None });
 
 /// A main stream has a backlog when more than this many payload bytes await a response. Sending them takes half a
 /// second at 1 Mbit/s.
-const MAIN_STREAM_BYTES: usize = 64 << 10;
+const BACKLOG_THRESHOLD_BYTES: usize = 64 << 10;
 
 /// An application-level request or response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

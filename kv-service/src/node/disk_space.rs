@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transfer_delays_snapshots_on_a_full_disk_unless_the_log_needs_them() {
+    fn a_transfer_delays_snapshots_on_a_full_disk_unless_they_are_urgent() {
         let sending = PacerInput { is_full: true, is_sending: true, ..PacerInput::default() };
         assert_eq!(snapshot_times(|at| PacerInput { is_sending: at <= 30, ..sending }), [35, 40]);
         assert_eq!(snapshot_times(|at| PacerInput { is_full: at > 1000, ..sending }), [1600, 2205]);
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_written_part_of_a_snapshot_counts_as_space_for_it() {
+    async fn a_partly_written_snapshot_counts_as_reusable_space() {
         let dir = tempfile::tempdir().unwrap();
         let snapshots = dir.path().join(super::SNAPSHOTS);
         std::fs::create_dir(&snapshots).unwrap();
@@ -370,7 +370,7 @@ mod tests {
 
     /// A received file has its full length from the start.
     #[tokio::test]
-    async fn only_the_received_part_of_a_snapshot_counts_as_space_for_it() {
+    async fn only_the_received_part_of_a_snapshot_counts_as_reusable_space() {
         let dir = tempfile::tempdir().unwrap();
         let snapshots = dir.path().join(super::SNAPSHOTS);
         std::fs::create_dir(&snapshots).unwrap();
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_low_needs_more_space_to_recover() {
+    fn leaving_the_low_space_state_requires_extra_free_space() {
         assert_eq!(
             is_low_after_each(&[(900, 400), (399, 400), (440, 400), (450, 400)]),
             [false, true, true, false]

@@ -154,7 +154,7 @@ fn read_state<A: Application>(reader: &mut dyn Read) -> Result<A, ApplyError> {
     let mut input = StateReader::new(reader);
     let version = input.version;
     let state = state_codec(version)
-        .and_then(|form| form.read(&mut input).map_err(|reason| decode_error(version, &reason)));
+        .and_then(|codec| codec.read(&mut input).map_err(|reason| decode_error(version, &reason)));
     input.error.map_or(Ok(()), Err)?;
     Ok(state.map_err(|reason| format!("the state in the snapshot {reason}"))?)
 }

@@ -77,10 +77,10 @@ impl<M: StateMachine> Replica<M> {
             tracing::warn!("this backup may contain incorrect state, so keep the earlier backups: {problem}");
         }
         let observed = self.node().observe();
-        let binary = self.versions.supported;
+        let supported = self.versions.supported;
         let freeze = move |state: &M, last| {
             let members = observed.borrow().configuration.clone()?;
-            Some((Backup { last, version: binary.version_in(&members) }, state.freeze_for(&members)))
+            Some((Backup { last, version: supported.version_in(&members) }, state.freeze_for(&members)))
         };
         let frozen = self.node().read_in_background(Default::default(), freeze).await;
         let (backup, view) =

@@ -182,8 +182,8 @@ impl Schemas {
                 self.file.path().display()
             ));
         }
-        if let Some(doubtful) = changes.warnings() {
-            tracing::warn!("the types of version {version} have changed since the last start: {doubtful}");
+        if let Some(warnings) = changes.warnings() {
+            tracing::warn!("the types of version {version} have changed since the last start: {warnings}");
         }
         if *written == *local {
             return Ok(());

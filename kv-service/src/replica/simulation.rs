@@ -56,7 +56,7 @@ use super::Application;
 use compatibility::ProgramPair;
 use history::{Comparable, Finding, Subject};
 use node::Nodes;
-use oracle::{OldProgram, Witness};
+use oracle::{OldProgram, Oracle};
 pub use upgrade::Upgrade;
 
 /// How many runs are replayed at the end to check determinism. Limited because each keeps all its states in memory.
@@ -208,12 +208,12 @@ impl<A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialE
     fn run_seeds<Old: Comparable>(self, old: Option<&OldProgram<Old, A>>) -> Result<Report, Failure> {
         let (subject, mut report, mut passed) = (Arc::new(self.subject), Report::default(), Vec::new());
         for seed in self.seeds {
-            let witness = Arc::new(Witness::new(Arc::clone(&subject), old, seed));
+            let oracle = Arc::new(Oracle::new(Arc::clone(&subject), old, seed));
             let mut plan = plan(seed);
-            plan.setup.application = Some(Arc::new(Nodes::checked_by(Arc::clone(&witness))));
+            plan.setup.application = Some(Arc::new(Nodes::checked_by(Arc::clone(&oracle))));
             let RecordedRun { outcome, recording } = record_seed(seed, &plan);
             let changed_type = old.and_then(|_| ProgramPair::<Old, A>::check_shapes().err());
-            let app_finding = match (changed_type, witness.finding()) {
+            let app_finding = match (changed_type, oracle.finding()) {
                 (Some(changed), Some(effect)) => Some(changed.with_effect(&effect)),
                 (changed, effect) => changed.or(effect),
             };
@@ -226,18 +226,18 @@ impl<A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialE
                 (None, Ok(run)) => {
                     report.elections += run.tally.elections;
                     report.crashes += run.tally.crashes;
-                    witness.add_to(&mut report);
+                    oracle.add_to(&mut report);
                     if passed.len() < MAX_REPLAYED_RUNS {
-                        passed.push((seed, witness, recording, Instant::now()));
+                        passed.push((seed, oracle, recording, Instant::now()));
                     }
                     continue;
                 }
             };
             return Err(failure(seed, finding, &recording, self.chart.as_deref()));
         }
-        for (seed, witness, recording, ended) in passed {
+        for (seed, oracle, recording, ended) in passed {
             thread::sleep(MIN_REPLAY_DELAY.saturating_sub(ended.elapsed()));
-            witness
+            oracle
                 .check_replay()
                 .map_err(|finding| failure(seed, finding, &recording, self.chart.as_deref()))?;
         }

@@ -74,9 +74,9 @@ fn examine_etcd(directories: &Directories) -> Outcome<LocalMember> {
 }
 
 fn examine_kvd(directories: &Directories, settings: &RollbackConfig) -> Outcome<(Position, Backup)> {
-    let aside = directories.original_member();
+    let original_dir = directories.original_member();
     let had_separate_wal =
-        aside.join(ETCD_DATABASE).exists() && !Fence::new(&aside.join(ETCD_WAL)).has_segments();
+        original_dir.join(ETCD_DATABASE).exists() && !Fence::new(&original_dir.join(ETCD_WAL)).has_segments();
     if had_separate_wal && settings.wal_dir.is_none() {
         return Err(format!(
             "etcd had a separate WAL directory on this member: pass the same --wal-dir that etcd used. If etcd \
@@ -86,7 +86,7 @@ fn examine_kvd(directories: &Directories, settings: &RollbackConfig) -> Outcome<
         .into());
     }
     // Ignore errors: etcd's original files are obsolete once kvd has served requests, and may have been deleted.
-    let original = EtcdDirectory::peek_member(&aside, &directories.wal_of(&aside))
+    let original = EtcdDirectory::peek_member(&original_dir, &directories.wal_of(&original_dir))
         .ok()
         .map(|directory| etcd_log(&directory));
 

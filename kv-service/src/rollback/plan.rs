@@ -178,12 +178,12 @@ fn plan_return_to_original(
     if !log.is_in_cluster_of(newest) {
         return Err(Refusal::DifferentCluster(position.to_string(), "the exports".to_owned()));
     }
-    let has_swapped = position.kvd.is_some();
+    let has_migrated = position.kvd.is_some();
     // If the WAL is already unfenced, reinstalling is a no-op, so accept a log that etcd has extended since the export.
-    if (has_swapped || local.wal != Wal::Open) && differs_from_export(log, exports, ETCD) {
+    if (has_migrated || local.wal != Wal::Open) && differs_from_export(log, exports, ETCD) {
         return Err(Refusal::NewerThanExports(position.to_string()));
     }
-    if has_swapped {
+    if has_migrated {
         return Ok(Action::MoveBack);
     }
     if local.wal == Wal::Outdated { Err(Refusal::OutdatedWal) } else { Ok(Action::LiftFence) }

@@ -18,14 +18,14 @@ pub(super) struct Metered {
 
 impl Metered {
     fn count_received(&self, bytes: usize) {
-        self.client.memory.note_transfer(bytes);
+        self.client.memory.record_transfer(bytes);
         self.client.meter.iter().for_each(|meter| meter.count_received(bytes));
     }
 
     fn count_sent(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         self.client.memory.set_socket_full(written.is_pending());
         if let Poll::Ready(Ok(bytes)) = written {
-            self.client.memory.note_transfer(bytes);
+            self.client.memory.record_transfer(bytes);
             self.client.meter.iter().for_each(|meter| meter.count_sent(bytes));
         }
         written

@@ -46,7 +46,7 @@ pub(crate) use rpc::policy::Policy;
 use rpc::{Api, Scope};
 
 use crate::limits::eviction::OPERATOR_CONNECTION_TIMEOUT;
-use crate::limits::guards::GUARD_REMINDER;
+use crate::limits::guards::GUARD_REMINDER_INTERVAL;
 use crate::limits::{ACCEPT_BACKOFF, MIN_CONNECTIONS_WITHOUT_MEMORY, RESTRICTED_CONNECTION_TIMEOUT};
 use crate::service::{Client, Service};
 
@@ -179,7 +179,7 @@ impl Server {
         if open < MIN_CONNECTIONS_WITHOUT_MEMORY || self.context.service.parts().memory.admits_connections() {
             return Capacity::Available;
         }
-        if self.warned_at.is_none_or(|at| at.elapsed() >= GUARD_REMINDER) {
+        if self.warned_at.is_none_or(|at| at.elapsed() >= GUARD_REMINDER_INTERVAL) {
             self.warned_at = Some(Instant::now());
             tracing::warn!(
                 open,
@@ -285,8 +285,8 @@ async fn serve(
 ) -> Result<(), ConnectionError> {
     let stream = Box::new(metered::Metered { stream, client: Arc::clone(&client) });
     match negotiate(stream, &access, &context.service, &policy, capacity, client.source).await? {
-        Negotiated::Native(introduced) => {
-            Connection::new(introduced, &context, client).run(context.stopping).await
+        Negotiated::Native(connection) => {
+            Connection::new(connection, &context, client).run(context.stopping).await
         }
         Negotiated::Http { version, stream, first } => {
             let ServerContext { service, stopping } = context;

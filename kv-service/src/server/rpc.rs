@@ -126,7 +126,7 @@ impl Api {
         }
     }
 
-    pub(super) fn note_range(&self, key: &[u8]) {
+    pub(super) fn detect_health_check(&self, key: &[u8]) {
         self.is_health_check.store(key == b"health", Ordering::Relaxed);
     }
 

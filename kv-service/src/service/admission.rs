@@ -19,7 +19,7 @@ use super::fairness::{Permit, Work};
 use super::reply::Reply;
 use super::request::{Effect, Request, margin_before};
 use crate::limits::{
-    LONG_RESULT_PERMITS, MAX_SHORT_WRITE_BYTES, MAX_VISITS_PER_WRITE, RESULT_COST_PER_BYTE,
+    LARGE_RESULT_PERMITS, MAX_SMALL_WRITE_BYTES, MAX_VISITS_PER_WRITE, RESULT_COST_PER_BYTE,
     RESULT_RECORD_COST_BYTES,
 };
 use crate::memory::GrowthPermit;
@@ -52,9 +52,9 @@ impl From<Refusal> for Rejected {
 
 /// The kinds and sizes of expensive work that are evident from the command alone.
 fn known_work(request: &Request) -> impl Iterator<Item = (Work, usize)> + use<> {
-    let long_write =
-        Some((Work::LongWrite, request.command.len())).filter(|(_, bytes)| *bytes > MAX_SHORT_WRITE_BYTES);
-    (request.effect == Effect::Copies).then_some((Work::CopyingWrite, 1)).into_iter().chain(long_write)
+    let large_write =
+        Some((Work::LargeWrite, request.command.len())).filter(|(_, bytes)| *bytes > MAX_SMALL_WRITE_BYTES);
+    (request.effect == Effect::Copies).then_some((Work::CopyingWrite, 1)).into_iter().chain(large_write)
 }
 
 /// Retries `try_reserve` until it succeeds or the client gives up.
@@ -162,7 +162,7 @@ impl Service {
         let (mut admitted, client, caller) = (Admitted::default(), reply.client(), request.context.caller);
         // Requesting whole results also raises the limit on copied bytes, so writes that copy need the same checks.
         if caller.wants_whole_results && (request.costs.returns_values || request.effect == Effect::Copies) {
-            admitted = self.admit_long_results(request, reply).await?;
+            admitted = self.admit_large_results(request, reply).await?;
             if request.effect == Effect::Copies {
                 self.check_copies(&request.command).await?;
             }
@@ -189,7 +189,7 @@ impl Service {
     ///
     /// Invariant (no hold-and-wait): a write that waits for memory holds neither a permit nor a reservation. Otherwise
     /// the reservations of waiting writes could use up the memory that each of them needs.
-    async fn admit_long_results(&self, request: &Request, reply: &Reply) -> Result<Admitted, Refusal> {
+    async fn admit_large_results(&self, request: &Request, reply: &Reply) -> Result<Admitted, Refusal> {
         let try_reserve = || {
             if !reply.is_awaited() || !reply.has_memory(MAX_RESULT_BYTES) {
                 return None;
@@ -202,7 +202,7 @@ impl Service {
         };
         loop {
             drop(wait_for_memory(reply, try_reserve).await?);
-            let permit = self.permit(reply.client(), Work::LongResults).await;
+            let permit = self.permit(reply.client(), Work::LargeResults).await;
             if let Some(mut admitted) = try_reserve() {
                 admitted.permits.push(permit);
                 return Ok(admitted);
@@ -212,7 +212,7 @@ impl Service {
 
     /// Returns the size limit for a write's whole results, or rejects the write if they would not fit in memory now.
     async fn result_size_limit(&self, request: &Request) -> Result<usize, Rejected> {
-        let available = self.parts.memory.spare() / LONG_RESULT_PERMITS.per_node(0) as u64;
+        let available = self.parts.memory.spare() / LARGE_RESULT_PERMITS.per_node(0) as u64;
         if available >= 2 * RESULT_COST_PER_BYTE * MAX_UNPAGED_BYTES as u64 {
             return Ok(MAX_UNPAGED_BYTES);
         }

@@ -29,7 +29,7 @@ pub(crate) use windows::WindowGrant;
 
 use crate::limits::{
     BUDGET_RESERVE_BYTES, GUARANTEED_CONNECTION_BYTES, INITIAL_MEMORY_BACKOFF, MAX_ANONYMOUS_REQUEST_BYTES,
-    MAX_MEMORY_BACKOFF, MAX_SHORT_RESERVATION_BYTES, MAX_SMALL_CONNECTION_BYTES, MIN_CHARGED_RESPONSE_BYTES,
+    MAX_MEMORY_BACKOFF, MAX_SMALL_CONNECTION_BYTES, MAX_SMALL_RESERVATION_BYTES, MIN_CHARGED_RESPONSE_BYTES,
 };
 
 /// What memory is used for.
@@ -131,7 +131,7 @@ pub(crate) struct Account {
     /// Lets only one task per connection poll for memory at a high rate. Other tasks queue here.
     polling: Semaphore,
     may_be_evicted: Notify,
-    stalled: EvictionState,
+    eviction: EvictionState,
     /// See [`mark_restricted`](Self::mark_restricted).
     is_restricted: AtomicBool,
 }
@@ -209,7 +209,7 @@ impl Budget {
             retried_reads: AtomicUsize::new(0),
             polling: Semaphore::new(1),
             may_be_evicted: Notify::new(),
-            stalled: EvictionState::default(),
+            eviction: EvictionState::default(),
             is_restricted: AtomicBool::new(false),
         });
         self.accounts().insert(account.id, Arc::downgrade(&account));
@@ -254,10 +254,10 @@ impl Account {
         let fits_requests = || used.sum(Use::REQUESTS) + bytes <= limit.min(*request_bytes);
         let fits_purpose = match purpose {
             Use::Open => used.sum(&[purpose]) + bytes <= limit,
-            Use::Anonymous if length > MAX_SHORT_RESERVATION_BYTES => {
+            Use::Anonymous if length > MAX_SMALL_RESERVATION_BYTES => {
                 used.sum(&[purpose]) + bytes <= MAX_ANONYMOUS_REQUEST_BYTES && fits_requests()
             }
-            Use::Arriving | Use::Expected | Use::Running if length > MAX_SHORT_RESERVATION_BYTES => {
+            Use::Arriving | Use::Expected | Use::Running if length > MAX_SMALL_RESERVATION_BYTES => {
                 fits_requests()
             }
             _ => true,
@@ -266,9 +266,9 @@ impl Account {
             ..=MAX_SMALL_CONNECTION_BYTES => 0,
             // Hold back a connection that is retrying several reads. It would otherwise take all the memory freed by an
             // eviction before a client with a single read could retry.
-            _ if length > MAX_SHORT_RESERVATION_BYTES && self.retried_reads.load(Relaxed) > 1 => total / 8,
+            _ if length > MAX_SMALL_RESERVATION_BYTES && self.retried_reads.load(Relaxed) > 1 => total / 8,
             // A connection's large requests must leave headroom for its small ones.
-            _ if length > MAX_SHORT_RESERVATION_BYTES => total / 16,
+            _ if length > MAX_SMALL_RESERVATION_BYTES => total / 16,
             _ => total / 32,
         };
         // `/ 4` adds the 25% allocator overhead that `Budget::used` includes, and `/ 5` below removes it again.
@@ -359,7 +359,7 @@ impl Account {
     }
 
     /// Records that the client has sent or read bytes.
-    pub(crate) fn note_transfer(&self, bytes: usize) {
+    pub(crate) fn record_transfer(&self, bytes: usize) {
         self.transferred.fetch_add(bytes, Relaxed);
     }
 
@@ -367,7 +367,7 @@ impl Account {
     ///
     /// A running request needs twice its length, and interleaved uploads finish at about the same time. Starting them all
     /// at once would leave no memory for the uploads that are still arriving, which would then be rejected.
-    pub(crate) async fn start_long_request(self: &Arc<Self>, bytes: usize) -> Share {
+    pub(crate) async fn start_large_request(self: &Arc<Self>, bytes: usize) -> Share {
         self.poll_until(|| (!self.is_saturated()).then(|| self.charge(Use::Running, bytes))).await
     }
 

@@ -8,9 +8,8 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::limits::{
-    COPYING_WRITE_PERMITS, FORWARDED_READ_PERMITS, LONG_READ_PERMITS, LONG_RESULT_PERMITS,
-    LONG_WRITE_PERMITS, PermitLimits, READ_PERMITS, SCANNING_WRITE_PERMITS, WATCH_PERMITS,
-    affordable_workers,
+    COPYING_WRITE_PERMITS, FORWARDED_READ_PERMITS, LARGE_RESULT_PERMITS, LARGE_WRITE_PERMITS,
+    LONG_READ_PERMITS, PermitLimits, READ_PERMITS, SCANNING_WRITE_PERMITS, WATCH_PERMITS, affordable_workers,
 };
 
 /// A kind of expensive work.
@@ -31,12 +30,12 @@ pub(crate) enum Work {
     /// A write that scans ranges, blocking later writes on every node. Its size is the number of keys visited.
     ScanningWrite,
     /// A write with a long command. Its size is in bytes.
-    LongWrite,
+    LargeWrite,
     /// A write that copies existing values, such as an append. One short request can copy several MiB, and the quota
     /// includes these bytes only after the entry is applied.
     CopyingWrite,
     /// A write that returns unpaginated ranges. The length of the results is unknown until the write is applied.
-    LongResults,
+    LargeResults,
 }
 
 impl Work {
@@ -47,9 +46,9 @@ impl Work {
         Self::ForwardedRead,
         Self::Watch,
         Self::ScanningWrite,
-        Self::LongWrite,
+        Self::LargeWrite,
         Self::CopyingWrite,
-        Self::LongResults,
+        Self::LargeResults,
     ];
 
     /// The permits needed for work of this size, capped at the per-connection limit so that oversized work runs alone.
@@ -64,9 +63,9 @@ impl Work {
             Self::ForwardedRead => FORWARDED_READ_PERMITS,
             Self::Watch => WATCH_PERMITS,
             Self::ScanningWrite => SCANNING_WRITE_PERMITS,
-            Self::LongWrite => LONG_WRITE_PERMITS,
+            Self::LargeWrite => LARGE_WRITE_PERMITS,
             Self::CopyingWrite => COPYING_WRITE_PERMITS,
-            Self::LongResults => LONG_RESULT_PERMITS,
+            Self::LargeResults => LARGE_RESULT_PERMITS,
         }
     }
 }

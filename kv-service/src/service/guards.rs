@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep};
 
 use super::Service;
 use crate::limits::guards::{
-    CERTIFICATE_REMINDER, CERTIFICATE_WARNING_TIME, FOREIGN_CALLER_TIMEOUT, GUARD_CHECK_INTERVAL,
-    GUARD_REMINDER, REFUSED_COPY_TIMEOUT,
+    CERTIFICATE_REMINDER_INTERVAL, CERTIFICATE_WARNING_TIME, FOREIGN_CALLER_TIMEOUT, GUARD_CHECK_INTERVAL,
+    GUARD_REMINDER_INTERVAL, REFUSED_COPY_TIMEOUT,
 };
 use crate::node::data_dir::SmallFile;
 use crate::node::health::{Problem, ProblemKind};
@@ -31,7 +31,10 @@ impl Service {
             (ProblemKind::WritesStalled, stall),
             (ProblemKind::PeerNetwork, self.network_fault()),
             (ProblemKind::SecondCluster, self.foreign_callers()),
-            (ProblemKind::Backup, self.parts.backup.as_ref().and_then(|backup| backup.report().note())),
+            (
+                ProblemKind::Backup,
+                self.parts.backup.as_ref().and_then(|backup| backup.report().problem_or_warning()),
+            ),
             (ProblemKind::RecoveredLearner, self.parts.shared.recovered_learner.warning()),
             (ProblemKind::OthersDiverged, self.peer_divergence()),
             (ProblemKind::MemoryFull, self.memory_full_message()),
@@ -58,11 +61,11 @@ impl Service {
                     ProblemKind::Backup | ProblemKind::RecoveredLearner | ProblemKind::MemoryFull => continue,
                     ProblemKind::Credentials => {
                         tracing::warn!(problem = problem.kind.code(), "{}", printable(&problem.message));
-                        CERTIFICATE_REMINDER
+                        CERTIFICATE_REMINDER_INTERVAL
                     }
                     _ => {
                         tracing::error!(problem = problem.kind.code(), "{}", printable(&problem.message));
-                        GUARD_REMINDER
+                        GUARD_REMINDER_INTERVAL
                     }
                 };
                 reminders.insert(problem, now + interval);

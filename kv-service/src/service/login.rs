@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_without_a_password_needs_as_much_work_as_a_wrong_password() {
+    fn unknown_and_passwordless_users_cost_as_much_as_a_wrong_password() {
         let (access, password) = (access_with_user("ann").0, Secret(String::new()));
         for name in ["ann", "unknown"] {
             let (user, expected) = lookup_hash(&access, name);

@@ -106,10 +106,9 @@ impl Service {
         let mut text = "the keys fill the memory on this leader or on a majority of members, so the cluster refuses writes \
              that make the store larger: delete keys, or give the members more memory"
             .to_owned();
-        let competitors = memory.other_consumers().join(" and ");
-        if !competitors.is_empty() {
-            text +=
-                &format!(". On this leader, {competitors} leave less memory for keys: reduce those first");
+        let consumers = memory.other_consumers().join(" and ");
+        if !consumers.is_empty() {
+            text += &format!(". On this leader, {consumers} leave less memory for keys: reduce those first");
         }
         Some(text)
     }

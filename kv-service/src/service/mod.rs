@@ -325,7 +325,7 @@ impl Service {
             body,
             command,
             effect,
-            auto_id_lease_ttl_ms: unnamed_lease_ms,
+            auto_id_lease_ttl_ms: lease_ttl_ms,
             context: RequestContext { deadline, share, caller, .. },
             ..
         } = request;
@@ -337,7 +337,7 @@ impl Service {
                 );
             }
             Body::Write { tag } => {
-                let command = unnamed_lease_ms.map_or(command, |ttl_ms| self.lease_ids.grant(ttl_ms));
+                let command = lease_ttl_ms.map_or(command, |ttl_ms| self.lease_ids.grant(ttl_ms));
                 return self.write(tag, caller, command, share, reply);
             }
             Body::Read { consistency, min_revision, query } => {

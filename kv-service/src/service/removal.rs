@@ -53,7 +53,7 @@ enum Verdict {
 pub(crate) async fn run(
     node: NodeHandle<Store>,
     service: Arc<Service>,
-    note: WaitReasonSender,
+    wait_reason: WaitReasonSender,
     election_timeout: Duration,
 ) {
     let mut detector =
@@ -88,7 +88,7 @@ pub(crate) async fn run(
                 Some(text) => tracing::warn!("{text}"),
                 None => tracing::info!("this node is a member of its cluster again"),
             }
-            note.send_replace(text);
+            wait_reason.send_replace(text);
             detector.service.health().update(|condition| condition.is_removed = current.is_some());
             removal = current;
         }

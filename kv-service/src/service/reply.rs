@@ -185,7 +185,7 @@ impl Reply {
             requests.record(*kind, *began, response.result.as_ref().err());
         }
         if let Some(trace) = &self.trace {
-            trace.response(&response, || self.is_awaited());
+            trace.end_with_response(&response, || self.is_awaited());
         }
         self.sink.respond(self.call, response);
     }

@@ -126,7 +126,7 @@ impl Request {
 
     /// Gives a native client's wide transaction the etcd API's limit on copied bytes. This also raises the result limit
     /// beyond what a native reply can hold, so it applies only to transactions that return no values.
-    pub(crate) fn allow_long_copies(&mut self) {
+    pub(crate) fn allow_large_copies(&mut self) {
         self.context.caller.wants_whole_results |=
             self.effect == Effect::Copies && !self.costs.returns_values && Command::is_wide(&self.command);
     }

@@ -167,10 +167,10 @@ impl Service {
             self.parts.node.read_index().await.map_err(|error| self.read_refusal(error))?;
         }
         let _permit = self.permit(reply.client(), Work::Watch).await;
-        self.with_feed(|feed| self.changes(query, login, feed, inbox, reply)).await?
+        self.with_feed(|feed| self.send_changes(query, login, feed, inbox, reply)).await?
     }
 
-    fn changes(
+    fn send_changes(
         &self,
         query: &WatchQuery,
         login: Login,

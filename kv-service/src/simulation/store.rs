@@ -152,7 +152,7 @@ fn run(seed: u64) -> u64 {
 }
 
 #[test]
-fn transactions_watches_leases_and_locks_are_exact_in_simulated_clusters_under_all_faults() {
+fn transactions_watches_leases_and_locks_match_the_model_under_all_faults() {
     let seeds = seeds(100);
     let refused = AtomicU64::new(0);
     on_all_cores(seeds.clone(), |seed| {

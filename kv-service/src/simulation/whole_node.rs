@@ -142,7 +142,7 @@ fn whole_nodes_keep_silent_in_correct_operation() {
 }
 
 #[test]
-fn a_whole_node_stays_silent_for_idle_days() {
+fn a_node_that_idles_for_days_reports_no_problem() {
     check(IDLE_SCENARIOS, seeds(1));
 }
 

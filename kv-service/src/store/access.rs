@@ -495,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn a_put_with_a_lease_needs_the_permissions_for_all_its_keys() {
+    fn attaching_a_key_to_a_lease_needs_write_access_to_all_keys_of_the_lease() {
         let (access, ann) = access(&[("a", "b", "w")]);
         let put = |key| Operation::Put(Put { key, value: Some(b""), lease: Some(7), previous: false });
         let then = vec![put(b"a1"), put(b"a2"), put(b"a3")];
@@ -529,7 +529,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_password_gives_a_new_id_and_the_old_one_is_invalid() {
+    fn changing_a_password_invalidates_the_old_user_id() {
         let (mut access, ann) = access(&[]);
         let change = AccessChange::SetPassword { name: "ann".to_owned(), password: PASSWORD };
         access.change(50, &[8; 32], &change).unwrap();

@@ -40,8 +40,8 @@ const SLOW_WIDE_BYTES: usize = 16 << 10;
 const MAX_IN_BATCH: u64 = 2048;
 
 /// How many changes a compaction frees at once, on the consensus thread and on a background thread respectively.
-pub(super) const RELEASED_ON_LOOP: usize = 1024;
-pub(super) const RELEASED_IN_BACKGROUND: usize = 8192;
+pub(super) const INLINE_RELEASE_BATCH: usize = 1024;
+pub(super) const BACKGROUND_RELEASE_BATCH: usize = 8192;
 
 pub(super) fn entry_cost(state: &State, entry: &EntryRef<'_>, saves_access: bool) -> u64 {
     let Ok((envelope, _, command)) = entry::split(entry.payload) else { return 1 };
@@ -72,7 +72,7 @@ pub(super) fn entry_cost(state: &State, entry: &EntryRef<'_>, saves_access: bool
         Command::OpenSession | Command::GrantLease { .. } => 1,
         Command::CloseSession { .. } => SESSION_COST,
         Command::EndSessions { .. } => (1 + sessions) * SESSION_COST,
-        Command::Compact { .. } if keys.count_compacted() >= RELEASED_IN_BACKGROUND => LONG_COST,
+        Command::Compact { .. } if keys.count_compacted() >= BACKGROUND_RELEASE_BATCH => LONG_COST,
         Command::Compact { .. } => LONG_COST / 4,
         Command::SkipRevisions { .. } => 2 + (keys.count_changes_after(0) + keys.count_compacted()) as u64,
         Command::ChangeAccess { .. } if saves_access => LONG_COST,
@@ -250,7 +250,7 @@ impl<'a> Estimate<'a> {
     }
 
     const fn counts_hashes(&self) -> bool {
-        self.keys.long_bytes > HASH_COST_THRESHOLD_BYTES
+        self.keys.large_bytes > HASH_COST_THRESHOLD_BYTES
     }
 
     /// Adds an operation that visits `count` keys. Returns `false` once `max_visits` is reached.

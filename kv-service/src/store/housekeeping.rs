@@ -32,7 +32,7 @@ impl Store {
     /// Frees a batch of compacted changes. Returns whether any remain.
     pub(crate) fn release_compacted(&mut self) -> bool {
         if self.state.keys.count_compacted() > 0 {
-            self.release(cost::RELEASED_ON_LOOP);
+            self.release(cost::INLINE_RELEASE_BATCH);
             self.backlog.notify_outdated();
         }
         self.state.keys.count_compacted() > 0

@@ -46,7 +46,7 @@ pub(crate) const KEY_OVERHEAD_BYTES: u64 = 100;
 const DELETED_KEY_BYTES: u64 = 144;
 
 /// A version is *long* if it has more bytes than this.
-const LONG_BYTES: u64 = 16 << 10;
+const LARGE_VERSION_BYTES: u64 = 16 << 10;
 
 /// The sample size for estimating the mean value length in a range.
 const SAMPLE_SIZE: usize = 32;
@@ -54,7 +54,7 @@ const SAMPLE_SIZE: usize = 32;
 /// All keys with their versions, history and leases. A clone takes constant time: both copies share
 /// their memory until one of them changes.
 ///
-/// Invariant (sums): `sum`, `bytes`, `key_bytes` and `long_bytes` are calculated from exactly the versions in `live`.
+/// Invariant (sums): `sum`, `bytes`, `key_bytes` and `large_bytes` are calculated from exactly the versions in `live`.
 ///
 /// Invariant (gone): `tombstones` contains all keys that do not exist now, but were deleted after the
 /// start of the history.
@@ -67,8 +67,8 @@ pub(super) struct Keys {
     pub(super) leases: Leases,
     bytes: u64,
     key_bytes: u64,
-    /// The total size of the versions larger than `LONG_BYTES`.
-    pub(super) long_bytes: u64,
+    /// The total size of the versions larger than `LARGE_VERSION_BYTES`.
+    pub(super) large_bytes: u64,
     sum: HashSum,
 }
 
@@ -89,7 +89,7 @@ impl Keys {
             leases: Leases::default(),
             bytes: 0,
             key_bytes: 0,
-            long_bytes: 0,
+            large_bytes: 0,
             sum: HashSum::default(),
         }
     }
@@ -435,7 +435,7 @@ impl Keys {
             self.sum.add_hash(new.hash());
             self.bytes += new.bytes();
             self.key_bytes += key.len() as u64;
-            self.long_bytes += long_bytes(new);
+            self.large_bytes += large_bytes(new);
         }
         let [from, to] = [old, new].map(|version| version.map_or(0, |version| version.meta().lease));
         self.leases.move_key(key, from, to);
@@ -446,12 +446,12 @@ impl Keys {
         self.sum.remove_hash(old.hash());
         self.bytes -= old.bytes();
         self.key_bytes -= old.key().len() as u64;
-        self.long_bytes -= long_bytes(old);
+        self.large_bytes -= large_bytes(old);
     }
 }
 
-fn long_bytes(version: &Version) -> u64 {
-    if version.bytes() > LONG_BYTES { version.bytes() } else { 0 }
+fn large_bytes(version: &Version) -> u64 {
+    if version.bytes() > LARGE_VERSION_BYTES { version.bytes() } else { 0 }
 }
 
 /// Returns the bounds of the keys in `range` that are greater than `after`.

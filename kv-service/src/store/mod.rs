@@ -499,13 +499,13 @@ const fn compacts(content: &Content<'_>) -> bool {
 const fn changes_to_release(content: &Content<'_>, compacted: usize) -> usize {
     match content {
         Content::Command(Ok(Entry { command: Command::Compact { .. }, .. })) => match compacted {
-            cost::RELEASED_IN_BACKGROUND.. => cost::RELEASED_IN_BACKGROUND,
-            _ => cost::RELEASED_ON_LOOP,
+            cost::BACKGROUND_RELEASE_BATCH.. => cost::BACKGROUND_RELEASE_BATCH,
+            _ => cost::INLINE_RELEASE_BATCH,
         },
         Content::Command(_) | Content::AlarmChange(..) => 1,
         // An entry of format 0 compacts its own changes.
         Content::Format0(_) => 4,
-        Content::ClusterVersion(_) | Content::None => cost::RELEASED_ON_LOOP,
+        Content::ClusterVersion(_) | Content::None => cost::INLINE_RELEASE_BATCH,
     }
 }
 
@@ -545,7 +545,7 @@ impl StateMachine for Store {
         })?;
         // Free two compacted changes per put: one for the put and one for the key's eventual deletion. This keeps
         // compacted changes from piling up, even though a large deletion frees only a few.
-        let added = self.state.keys.count_changes_after(before).min(cost::RELEASED_IN_BACKGROUND);
+        let added = self.state.keys.count_changes_after(before).min(cost::BACKGROUND_RELEASE_BATCH);
         self.release(to_release + 2 * added);
         if let Some(journal) = &self.journal {
             journal.record(batch, &self.state);

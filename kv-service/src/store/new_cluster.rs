@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_restores_soon_after_an_earlier_one_get_different_revisions() {
+    fn the_bump_follows_the_clock_unless_the_clock_is_wrong() {
         let restored = MIN_PLAUSIBLE_TIME_MS * 1000;
         assert_eq!([5, 6].map(|later| clock_based_bump(restored, restored + later)), [5, 6]);
         assert_eq!(clock_based_bump(restored + 1, restored), MIN_BUMP);

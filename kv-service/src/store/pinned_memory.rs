@@ -187,9 +187,9 @@ mod tests {
         copies.set_available(100);
         copies.add_freed((0, 0), 1000);
         let snapshot = copies.register(1..=9, 1500);
-        let list = copies.register(9..=9, 500);
+        let range_read = copies.register(9..=9, 500);
         copies.add_freed((1000, 1000), 0);
-        assert!(snapshot.is_over_budget() && !list.is_over_budget());
+        assert!(snapshot.is_over_budget() && !range_read.is_over_budget());
     }
 
     #[test]

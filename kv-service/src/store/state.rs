@@ -284,12 +284,12 @@ impl State {
 
     fn header_with_history_from(&self, start: u64) -> record::SmallRecord {
         let Self { applied: LogIndex(applied), cluster_time: time, cluster_version: version, .. } = *self;
-        let (revision, Horizon { oldest, unwatchable_through: forgotten }) =
+        let (revision, Horizon { oldest, unwatchable_through: watch_horizon }) =
             (self.keys.revision(), self.keys.horizon);
         if version < VERSION_2 {
             return record::header([applied, revision, oldest, time]);
         }
-        let numbers = [applied, revision, oldest, time, start, forgotten, version.into()];
+        let numbers = [applied, revision, oldest, time, start, watch_horizon, version.into()];
         record::header_v2_or_v3(version.min(VERSION_3) as u8, numbers, &self.alarms.encode())
     }
 

@@ -118,7 +118,7 @@ fn restored(snapshot: &[u8]) -> Store {
 }
 
 #[test]
-fn a_large_store_applies_a_batch_like_single_entries() {
+fn batching_does_not_change_the_results_in_a_large_store() {
     let put = |number: u32| Entry::command(None, 0, &put(number.to_string().as_bytes(), &[7; 70]));
     let mut store = Store::new();
     apply_all(&mut store, &(0..20_000).map(put).collect::<Vec<_>>());

@@ -107,8 +107,9 @@ pub(super) fn run(
     let reads_past =
         |step: &Step<'_>| matches!(step, Step::Run(Operation::Read(query)) if query.revision() != 0);
     let past = steps.iter().any(reads_past).then(|| keys.clone());
-    let rollback_copy = (rules.is_wide || long_results != LongResults::Dropped && may_be_long(keys, &steps))
-        .then(|| keys.clone());
+    let rollback_copy = (rules.is_wide
+        || long_results != LongResults::Dropped && may_exceed_limit(keys, &steps))
+    .then(|| keys.clone());
     let mut draft = keys.draft();
     let mut results = ResultWriter::with_limit(long_results.max_bytes()).keeping(rules.max_built_bytes);
     draft.keeps_order = rules.is_version_3;
@@ -179,12 +180,12 @@ fn operations<'t>(steps: &Plan<'t>) -> impl Iterator<Item = &'t Operation<'t>> {
 
 /// Whether the results might exceed the size limit. That requires either several values or one larger than
 /// [`MAX_VALUE_BYTES`].
-fn may_be_long(keys: &Keys, steps: &Plan<'_>) -> bool {
+fn may_exceed_limit(keys: &Keys, steps: &Plan<'_>) -> bool {
     // An ordinary value weighs 1 and always fits. A range or an oversized value weighs 2.
     let key_weight = |key: &[u8], revision| {
-        let may_exist = revision != 0 || keys.long_bytes > MAX_VALUE_BYTES as u64;
-        let is_long = |found: &Version| found.value().len() > MAX_VALUE_BYTES;
-        1 + usize::from(may_exist && keys.get_at(key, revision).is_some_and(is_long))
+        let may_be_oversized = revision != 0 || keys.large_bytes > MAX_VALUE_BYTES as u64;
+        let is_oversized = |found: &Version| found.value().len() > MAX_VALUE_BYTES;
+        1 + usize::from(may_be_oversized && keys.get_at(key, revision).is_some_and(is_oversized))
     };
     let weight = |operation: &Operation<'_>| match operation {
         Operation::Read(Query::Range(_))

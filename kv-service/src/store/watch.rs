@@ -116,14 +116,14 @@ impl Feed {
         self.keys.revision()
     }
 
-    /// The feed's revision and freed-bytes counter, for passing to `is_close_to` on a later feed.
+    /// The feed's revision and freed-bytes counter, for passing to `has_few_changes_since` on a later feed.
     pub(crate) fn mark(&self) -> (u64, u64) {
         (self.revision(), self.freed)
     }
 
     /// Whether only a few changes were added or freed since an earlier feed's [`mark`](Self::mark). If so, matching the
     /// new changes and dropping the earlier feed are both cheap.
-    pub(crate) fn is_close_to(&self, (revision, freed): (u64, u64)) -> bool {
+    pub(crate) fn has_few_changes_since(&self, (revision, freed): (u64, u64)) -> bool {
         const FEW_CHANGES: usize = 32;
         const FEW_BYTES: u64 = 256 << 10;
         revision >= self.keys.history_start()
@@ -132,7 +132,7 @@ impl Feed {
     }
 
     /// Accounts for the memory that this feed pins, until the guard is dropped.
-    pub(crate) fn hold(&self) -> CopyGuard {
+    pub(crate) fn register_copy(&self) -> CopyGuard {
         let history = self.keys.history_bytes() + self.keys.compacted_bytes();
         self.copies.register(
             self.keys.revisions_in_memory(),

@@ -30,7 +30,7 @@ struct Agreement<'a> {
     settings: &'a Arc<TakeoverConfig>,
     source: &'a Arc<Source>,
     connector: &'a dyn Connector,
-    status_note: &'a WaitReasonSender,
+    wait_reason: &'a WaitReasonSender,
     local_report: watch::Sender<Report>,
     prepared: Option<Plan>,
     /// The most advanced position seen so far, which holds the newest member list.
@@ -46,7 +46,7 @@ pub(super) async fn reach(
     source: &Arc<Source>,
     prepared: Option<Plan>,
     (connector, listener): (&dyn Connector, &mut dyn Listener),
-    status_note: &WaitReasonSender,
+    wait_reason: &WaitReasonSender,
 ) -> Result<(), String> {
     let report = Report {
         position: source.position.clone(),
@@ -63,7 +63,7 @@ pub(super) async fn reach(
         settings,
         source,
         connector,
-        status_note,
+        wait_reason,
         local_report,
         prepared,
         newest,
@@ -135,7 +135,7 @@ impl Agreement<'_> {
              {origin}",
             plan.through
         );
-        self.status_note.send_replace(Some("it is converting etcd's data".to_owned()));
+        self.wait_reason.send_replace(Some("it is converting etcd's data".to_owned()));
         let store = if plan.source().member_id == local_id {
             self.source.check_members(plan.through, plan.members())?;
             let source = Arc::clone(self.source);
@@ -249,7 +249,7 @@ impl Agreement<'_> {
             "the takeover of etcd's data is waiting for {awaited}. {}",
             self.settings.rollback_hint()
         );
-        let earlier = self.status_note.send_replace(Some(text.clone()));
+        let earlier = self.wait_reason.send_replace(Some(text.clone()));
         if earlier.as_ref() != Some(&text) || self.logged_at.elapsed() >= REMINDER_INTERVAL {
             tracing::info!("{text}");
             self.logged_at = Instant::now();

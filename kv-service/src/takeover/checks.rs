@@ -94,21 +94,21 @@ pub(super) fn unique_names<'a>(mut names: impl Iterator<Item = &'a str>) -> Resu
 
 /// Checks for problems that a flag can fix. Skipped once this member has fenced etcd and is committed to the takeover.
 pub(super) fn flags(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(), String> {
-    peer_scheme(directory, settings)?;
-    v2_keys(directory, settings)
+    check_peer_scheme(directory, settings)?;
+    check_v2_keys(directory, settings)
 }
 
 /// Requires an advertised peer URL with the same scheme or the same address as the URL that etcd recorded. The node
 /// publishes the recorded address with the advertised scheme, so if both differed, the scheme would be wrong for that
 /// port.
-fn peer_scheme(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(), String> {
+fn check_peer_scheme(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(), String> {
     let has_peers = directory.members.len() > 1 && !settings.force_new_cluster;
     let Some(recorded) = directory.local_member().and_then(Member::url).filter(|_| has_peers) else {
         return Ok(());
     };
-    let fits =
+    let is_compatible =
         |url: &Url| url.is_encrypted() == recorded.is_encrypted() || url.address() == recorded.address();
-    if settings.peer_urls.iter().any(fits) {
+    if settings.peer_urls.iter().any(is_compatible) {
         return Ok(());
     }
     Err(format!(
@@ -116,7 +116,7 @@ fn peer_scheme(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(
     ))
 }
 
-fn v2_keys(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(), String> {
+fn check_v2_keys(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(), String> {
     match directory.v2_keys.first() {
         Some(key) if !settings.discards_v2_keys => Err(format!(
             "etcd has {} v2 keys, such as {key:?}, which neither kvd nor a rollback preserves: delete them in etcd, or \

@@ -94,17 +94,17 @@ impl TakeoverConfig {
 pub(crate) async fn run(
     settings: &TakeoverConfig,
     peers: (&dyn Connector, &mut dyn Listener),
-    status_note: &WaitReasonSender,
+    wait_reason: &WaitReasonSender,
 ) -> Result<(), String> {
     let dir = &settings.dir;
     let _lock = lock(dir).map_err(|error| {
         format!("{}: cannot lock the data directory: {error}; stop the other node", dir.display())
     })?;
     if !switch::is_committed(dir) {
-        let source = prepare(&Arc::new(settings.clone()), peers, status_note).await;
+        let source = prepare(&Arc::new(settings.clone()), peers, wait_reason).await;
         let source = source.map_err(|reason| settings.refusal_message(&reason))?;
-        let decided = switch::commit(dir);
-        decided.map_err(|error| {
+        let committed = switch::commit(dir);
+        committed.map_err(|error| {
             settings.refusal_message(&format!("cannot move the {MEMBER} directory: {error}"))
         })?;
         // Free the converted store before the node loads it again from disk.
@@ -132,14 +132,14 @@ pub(crate) async fn run(
 async fn prepare(
     settings: &Arc<TakeoverConfig>,
     peers: (&dyn Connector, &mut dyn Listener),
-    status_note: &WaitReasonSender,
+    wait_reason: &WaitReasonSender,
 ) -> Result<Arc<Source>, String> {
-    status_note.send_replace(Some("it is checking etcd's data".to_owned()));
+    wait_reason.send_replace(Some("it is checking etcd's data".to_owned()));
     let job_settings = Arc::clone(settings);
     let (source, prepared) = on_dedicated_thread(move || open_source(&job_settings)).await?;
     let source = Arc::new(source);
     if !source.directory.log.is_restored() {
-        agreement::reach(settings, &source, prepared, peers, status_note).await?;
+        agreement::reach(settings, &source, prepared, peers, wait_reason).await?;
         return Ok(source);
     }
     // No agreement is needed: `etcdutl snapshot restore` gave all members the same state, and etcd has not served it

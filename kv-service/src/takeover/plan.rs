@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_whose_log_has_a_gap_counts_as_a_holder_but_converts_nothing() {
+    fn a_member_with_a_wal_gap_counts_for_quorum_but_is_never_the_source() {
         let with_gap = Position { is_contiguous: false, ..position(1, 9, &[2]) };
         let plan = Plan::new(vec![with_gap.clone(), position(2, 8, &[2, 2]), position(3, 8, &[])]).unwrap();
         assert_eq!((plan.through, plan.source), (10, 2));

@@ -74,7 +74,7 @@ pub(super) fn apply<'a>(
     let alarms = alarms.iter().map(|alarm| (alarm.alarm, alarm.member_id)).collect();
     let mut replay = Replay { store, alarms, auth_revision };
     for entry in entries {
-        replay.apply_entry(entry).map_err(|what| uncertain_entry_error(entry, what))?;
+        replay.replay_entry(entry).map_err(|what| uncertain_entry_error(entry, what))?;
     }
     Ok(())
 }
@@ -93,10 +93,10 @@ impl Replay<'_> {
         self.alarms.iter().any(|(active, _)| *active == i32::from(kind))
     }
 
-    fn apply_entry(&mut self, apply_entry: &Unapplied) -> Result<(), Uncertain> {
-        let Some(bytes) = &apply_entry.request else { return Ok(()) };
+    fn replay_entry(&mut self, replay_entry: &Unapplied) -> Result<(), Uncertain> {
+        let Some(bytes) = &replay_entry.request else { return Ok(()) };
         let request = Request::decode(bytes.clone());
-        if !apply_entry.is_change() {
+        if !replay_entry.is_change() {
             if let Ok(Request { alarm: Some(alarm), .. }) = request {
                 self.apply_alarm(&alarm);
             }

@@ -13,7 +13,7 @@ use crate::store::{Footprint, Keep, Store};
 pub(super) struct Source {
     pub(super) directory: EtcdDirectory,
     pub(super) position: Position,
-    is_alone: bool,
+    force_new_cluster: bool,
     /// The last converted store and its log index, cached for sending to the other members.
     converted: Mutex<Option<(u64, Store)>>,
 }
@@ -22,7 +22,12 @@ impl Source {
     pub(super) fn new(directory: EtcdDirectory, settings: &TakeoverConfig) -> Result<Self, String> {
         let members = checks::members(&directory, settings)?;
         let position = Position::from_directory(&directory, &settings.name, members);
-        Ok(Self { directory, position, is_alone: settings.force_new_cluster, converted: Mutex::default() })
+        Ok(Self {
+            directory,
+            position,
+            force_new_cluster: settings.force_new_cluster,
+            converted: Mutex::default(),
+        })
     }
 
     /// Measures the database without holding its values in memory. Also returns warnings about data that cannot be
@@ -35,7 +40,7 @@ impl Source {
     /// If the WAL contains unapplied membership changes, checks that applying them up to `through` yields `voters`.
     pub(super) fn check_members(&self, through: u64, voters: &[Member]) -> Result<(), String> {
         match self.directory.log.unapplied.iter().rfind(|entry| entry.request.is_none()) {
-            Some(change) if !self.is_alone && !self.directory.has_voters(through, voters) => {
+            Some(change) if !self.force_new_cluster && !self.directory.has_voters(through, voters) => {
                 Err(replay::uncertain_entry_error(change, "a membership change"))
             }
             _ => Ok(()),

@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_has_the_time_zero_before_the_anchor_of_its_term() {
+    fn timestamps_are_zero_until_the_term_has_an_anchor() {
         let mut time = ClusterTime::new(HOUR, at(0));
         assert_eq!(time.micros(Term(1), at(100)), 0);
         time.anchor(Term(3), 7_000_000, at(100));

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn steady_churn_adds_nothing() {
+    fn steady_churn_does_not_accumulate_allowance() {
         let by_second = allowances(UNDO_RETENTION, 20_000, u64::MAX, |second| 1_000_000 + second % 7 * 50);
         assert_eq!(by_second.into_iter().max(), Some(400));
     }

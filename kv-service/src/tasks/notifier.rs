@@ -230,8 +230,9 @@ impl Notifier {
             };
             match read {
                 Ok((feed, applied)) => {
-                    let is_small =
-                        processed.replace(feed.mark()).is_some_and(|before| feed.is_close_to(before));
+                    let is_small = processed
+                        .replace(feed.mark())
+                        .is_some_and(|before| feed.has_few_changes_since(before));
                     if is_small && self.count() <= MAX_INLINE_WATCHES && workers.shared_thread().is_some() {
                         self.clone().process(feed).await;
                     } else {

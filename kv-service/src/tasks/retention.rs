@@ -167,7 +167,7 @@ pub(crate) async fn run(
             let by_age =
                 history.target_by_age(limits.history_age, now).filter(|at| *at > stats.oldest_revision);
             if size.must_inherit(&limits, &stats) {
-                size.inherit(largest_fall(&node).await, stats.revision);
+                size.inherit(largest_size_drop(&node).await, stats.revision);
             }
             let bytes = size.compaction_target(&limits, &stats);
             compact(&node, &clock, term, bytes, by_age.max(by_count).max(repeated)).await;
@@ -181,7 +181,7 @@ pub(crate) async fn run(
 }
 
 /// Scans the whole history on a blocking thread to find the largest drop in live data size.
-async fn largest_fall(node: &NodeHandle<Store>) -> u64 {
+async fn largest_size_drop(node: &NodeHandle<Store>) -> u64 {
     let Ok(store) = node.read(Consistency::Serializable, Store::clone).await else { return 0 };
     spawn_blocking(move || store.largest_size_drop()).await.unwrap_or(0)
 }
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn deleted_values_yield_to_the_quota() {
+    fn deleted_values_are_kept_only_while_they_fit_in_the_quota() {
         let limits = Limits { quota: 4000, ..LIMITS };
         assert_eq!(compaction_target(&LIMITS, &stats(0, 5050), 5000), None);
         assert_eq!(compaction_target(&limits, &stats(0, 5050), 5000), Some(3250));

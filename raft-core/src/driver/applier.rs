@@ -165,7 +165,7 @@ impl<M: StateMachine> Applier<M> {
             check_reply_count(last, expected, self.replies.len())?;
             on_replies(&batch, &mut self.replies);
             self.advance_to(last);
-            self.record(&batch);
+            self.update_schedule(&batch);
             self.bytes_left = self.bytes_left.saturating_sub(bytes);
         }
         Ok((self.applied != before).then_some(self.applied.index))
@@ -182,7 +182,7 @@ impl<M: StateMachine> Applier<M> {
     }
 
     /// Updates the snapshot schedule after `blocks` were applied.
-    fn record(&mut self, blocks: &[Block]) {
+    fn update_schedule(&mut self, blocks: &[Block]) {
         self.schedule.on_applied(payload_bytes(blocks));
         self.is_at_snapshot_request = blocks.last().is_some_and(Block::ends_with_snapshot_request);
     }
@@ -302,14 +302,14 @@ impl<M: StateMachine> Applier<M> {
         }
         let last = if self.is_on_disk { self.merge_batches() } else { self.applied.index.next() };
         let state = self.state.as_ref()?;
-        let takes_long = |job: &mut QueueItem| match job {
+        let needs_job = |job: &mut QueueItem| match job {
             QueueItem::Restore(..) => true,
             QueueItem::Apply(blocks) => {
                 let first = blocks.iter().flat_map(Block::entries).next();
                 self.is_on_disk || first.is_some_and(|first| state.cost(&first) >= LONG_COST)
             }
         };
-        match self.queue.pop_front_if(takes_long)? {
+        match self.queue.pop_front_if(needs_job)? {
             QueueItem::Restore(at, reader) => Some((at, Work::Restore(reader))),
             QueueItem::Apply(blocks) => {
                 let (batch, rest) = split(blocks, last);
@@ -349,7 +349,7 @@ impl<M: StateMachine> Applier<M> {
         match done {
             Done::Applied(blocks, replies) => {
                 check_reply_count(at, blocks.iter().map(Block::entry_count).sum(), replies.len())?;
-                self.record(&blocks);
+                self.update_schedule(&blocks);
                 return Ok(Some((blocks, replies)));
             }
             Done::Restored => self.schedule.reset_growth(),

@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_committed_entry_decides_proposals_at_its_index_and_later_ones_of_earlier_terms() {
+    fn a_committed_entry_completes_its_proposal_and_supersedes_proposals_from_earlier_terms() {
         let mut proposals = Proposals::default();
         proposals.push_batch(id(3, 10), [Ticket(1), Ticket(2), Ticket(3)].into_iter());
         proposals.push_batch(id(5, 9), [Ticket(4), Ticket(5)].into_iter());

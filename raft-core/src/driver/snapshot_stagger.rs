@@ -23,7 +23,7 @@ type Frozen = (SnapshotMeta, Box<dyn SnapshotView>);
 /// queued write immediately if it is about to publish a snapshot received from the leader.
 #[derive(Default)]
 pub(super) struct SnapshotStagger {
-    waiting: Option<Frozen>,
+    queued: Option<Frozen>,
     frozen_at: Time,
     /// The planned start of the waiting snapshot.
     starts_at: Time,
@@ -42,7 +42,7 @@ impl SnapshotStagger {
         let idle = now.saturating_since(self.frozen_at).saturating_sub(self.last_write_duration);
         let turn = self.last_write_duration.min(idle / members.len().max(1) as u32);
         (self.frozen_at, self.starts_at) = (now, now + turn * members_ahead);
-        self.waiting.replace((meta, view))
+        self.queued.replace((meta, view))
     }
 
     /// Lets the waiting snapshot start as soon as the store is idle.
@@ -52,7 +52,7 @@ impl SnapshotStagger {
 
     /// Whether the queued write can start: the store is idle, and the write is either due or urgent.
     pub(super) fn may_start(&self, now: Time) -> bool {
-        let is_urgent = || self.waiting.as_ref().is_some_and(|(_, view)| view.is_urgent());
+        let is_urgent = || self.queued.as_ref().is_some_and(|(_, view)| view.is_urgent());
         self.writing_since.is_none() && (now >= self.starts_at || is_urgent())
     }
 
@@ -63,7 +63,7 @@ impl SnapshotStagger {
 
     /// Returns the waiting snapshot. The caller passes it to the store.
     pub(super) fn start(&mut self, now: Time) -> Option<Frozen> {
-        let frozen = self.waiting.take()?;
+        let frozen = self.queued.take()?;
         self.writing_since = Some(now);
         Some(frozen)
     }

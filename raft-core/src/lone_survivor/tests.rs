@@ -91,7 +91,7 @@ fn a_survivor_of_any_role_becomes_a_voter() {
 }
 
 #[test]
-fn a_member_that_an_uncommitted_change_removes_is_reported_as_dropped() {
+fn a_member_whose_removal_is_uncommitted_is_reported_as_dropped() {
     let two_members = Configuration::new(1, vec![member(1, MemberRole::Voter), member(3, MemberRole::Voter)]);
     let configurations =
         vec![(LogIndex(1), three_members(MemberRole::Voter)), (LogIndex(7), two_members.unwrap())];
@@ -100,7 +100,7 @@ fn a_member_that_an_uncommitted_change_removes_is_reported_as_dropped() {
 }
 
 #[test]
-fn a_survivor_that_an_uncommitted_change_removes_can_continue() {
+fn a_survivor_whose_removal_is_uncommitted_can_continue() {
     let with_voters = |voters: &[u64]| {
         let voters = voters.iter().map(|number| member(*number, MemberRole::Voter)).collect();
         Configuration::new(1, voters).unwrap()

@@ -241,7 +241,7 @@ where
         self.proposed_bytes = 0;
         match wakeup {
             Wakeup::Event(event) => self.handle(event),
-            Wakeup::Request(request) => return self.request(self.clock.now(), request),
+            Wakeup::Request(request) => return self.handle_request(self.clock.now(), request),
             Wakeup::Deadline => {}
         }
         ControlFlow::Continue(())
@@ -272,7 +272,7 @@ where
                 break;
             }
             let Ok(request) = self.requests.try_recv() else { break };
-            self.request(now, request)?;
+            self.handle_request(now, request)?;
         }
         ControlFlow::Continue(())
     }
@@ -281,10 +281,10 @@ where
         self.driver.handle(self.clock.now(), event);
     }
 
-    fn request(&mut self, now: Time, request: Request<M>) -> ControlFlow<()> {
+    fn handle_request(&mut self, now: Time, handle_request: Request<M>) -> ControlFlow<()> {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
-        match request {
+        match handle_request {
             Request::Propose(_, Some(term), _, done) if self.leading_term() != Some(term) => {
                 done(Err(ProposeError::NotLeader { leader: self.observed.borrow().leader }));
             }
@@ -343,21 +343,21 @@ where
         ControlFlow::Continue(())
     }
 
-    fn read(&mut self, now: Time, ticket: Ticket, consistency: Consistency, reader: ReadCallback<M>) {
+    fn read(&mut self, now: Time, ticket: Ticket, consistency: Consistency, callback: ReadCallback<M>) {
         if self.driver.state_is_lost() {
-            return reader.fail(ReadError::StateLost);
+            return callback.fail(ReadError::StateLost);
         }
-        if let Err(error) = self.reads.admit(&reader) {
-            return reader.fail(error);
+        if let Err(error) = self.reads.admit(&callback) {
+            return callback.fail(error);
         }
-        match (&reader, consistency) {
+        match (&callback, consistency) {
             (ReadCallback::Ahead(_), _) => self.driver.read_ahead(now, ticket),
             (_, Consistency::Linearizable) => self.driver.read(now, ticket, ReadProof::Quorum),
             // Read the clock again: if the process was suspended after `now`, the lease may have expired.
             (_, Consistency::Lease) => self.driver.read(self.clock.now(), ticket, ReadProof::Lease),
-            (_, Consistency::Serializable) => return self.reads.push_ready(reader),
+            (_, Consistency::Serializable) => return self.reads.push_ready(callback),
         }
-        self.reads.push_unconfirmed(ticket, reader);
+        self.reads.push_unconfirmed(ticket, callback);
     }
 
     /// Publishes the node's state to observers and responds to completed requests. Returns whether reads remain for the

@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_that_others_commit_does_not_wait_for_the_disk_of_the_leader() {
+    fn the_disk_stage_ends_at_commit_if_the_entry_is_not_yet_durable_on_the_leader() {
         let (mut stopwatch, metrics, term) = (Stopwatch::default(), Metrics::default(), Some(Term(3)));
         stopwatch.record_proposal(at(0));
         stopwatch.end_turn(at(0), term, positions(1, 0, 0, 0), &metrics);

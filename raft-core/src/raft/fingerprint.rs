@@ -35,9 +35,9 @@ impl Raft {
         self.fingerprint_as(&IdentityMapping)
     }
 
-    /// The fingerprint that this node would have if `naming` renamed all node ids and request ids.
-    pub(crate) fn fingerprint_as(&self, naming: &dyn IdMapping) -> u128 {
-        let mut mixer = Mixer::new(naming);
+    /// The fingerprint that this node would have if `mapping` renamed all node ids and request ids.
+    pub(crate) fn fingerprint_as(&self, mapping: &dyn IdMapping) -> u128 {
+        let mut mixer = Mixer::new(mapping);
         self.mix(&mut mixer);
         mixer.finish()
     }
@@ -88,13 +88,13 @@ impl Raft {
         } = &self.server;
         let election_timeout = options.election_timeout;
         let lease = options.lease.map_or(Duration::ZERO, |lease| lease.duration(election_timeout));
-        let moment = TimeContext { now: *now, election_timeout, lease };
+        let time = TimeContext { now: *now, election_timeout, lease };
         mixer.node(*id);
         mixer.hard_state(*hard_state);
-        self.role.mix(mixer, moment);
+        self.role.mix(mixer, time);
         terms.mix(mixer);
         cache.mix(mixer);
-        writes.mix(mixer, moment);
+        writes.mix(mixer, time);
         corruption.mix(mixer, |write| writes.age(write));
         held.mix(mixer, |write| writes.age(write));
         history.mix(mixer);
@@ -107,10 +107,10 @@ impl Raft {
         mixer.flag(*snapshot_is_outdated);
         mixer.option(installing.as_ref(), |mixer, installing| installing.mix(mixer));
         let is_leader = matches!(self.role, Role::Leader(_));
-        mixer.flag(!is_leader && moment.is_past(election_timer.expires_at()));
+        mixer.flag(!is_leader && time.is_past(election_timer.expires_at()));
         mixer.flag(!is_leader && election_timer.in_second_stage());
-        mixer.flag(leader_contact.is_some_and(|at| moment.is_recent(at)));
-        mixer.flag(!moment.is_past(*refuses_votes_until));
+        mixer.flag(leader_contact.is_some_and(|at| time.is_recent(at)));
+        mixer.flag(!time.is_past(*refuses_votes_until));
         mixer.flag(*halted);
     }
 
@@ -138,31 +138,31 @@ impl Raft {
 }
 
 impl Role {
-    fn mix(&self, mixer: &mut Mixer<'_>, moment: TimeContext) {
+    fn mix(&self, mixer: &mut Mixer<'_>, time: TimeContext) {
         match self {
             Self::Follower(follower) => {
                 mixer.add(0);
-                follower.mix(mixer, moment);
+                follower.mix(mixer, time);
             }
             Self::PreCandidate(PreCandidate { campaign, follower }) => {
                 mixer.add(1);
-                campaign.mix(mixer, moment);
-                follower.mix(mixer, moment);
+                campaign.mix(mixer, time);
+                follower.mix(mixer, time);
             }
             Self::Candidate(campaign) => {
                 mixer.add(2);
-                campaign.mix(mixer, moment);
+                campaign.mix(mixer, time);
             }
             Self::Leader(leader) => {
                 mixer.add(3);
-                leader.mix(mixer, moment);
+                leader.mix(mixer, time);
             }
         }
     }
 }
 
 impl Follower {
-    fn mix(&self, mixer: &mut Mixer<'_>, moment: TimeContext) {
+    fn mix(&self, mixer: &mut Mixer<'_>, time: TimeContext) {
         let Self { leader, matched, leader_commit, acknowledged, pending_ack, forwarded } = self;
         mixer.option(*leader, Mixer::node);
         mixer.index(*matched);
@@ -171,12 +171,12 @@ impl Follower {
         mixer.index(*acknowledged);
         // The hash omits `sent_at`, because the follower only echoes this time to the leader.
         mixer.option(*pending_ack, |mixer, Echo { read_seq, sent_at: _ }| mixer.add(read_seq));
-        forwarded.mix(mixer, moment);
+        forwarded.mix(mixer, time);
     }
 }
 
 impl Leader {
-    fn mix(&self, mixer: &mut Mixer<'_>, moment: TimeContext) {
+    fn mix(&self, mixer: &mut Mixer<'_>, time: TimeContext) {
         let Self {
             term_start,
             progress,
@@ -195,24 +195,24 @@ impl Leader {
         mixer.index(*term_start);
         mixer.set(progress.iter(), |mixer, (peer, progress)| {
             mixer.node(peer);
-            progress.mix(mixer, moment);
+            progress.mix(mixer, time);
         });
-        reads.mix(mixer, moment);
+        reads.mix(mixer, time);
         admission.mix(mixer);
-        mixer.flag(moment.is_past(*heartbeat_at));
+        mixer.flag(time.is_past(*heartbeat_at));
         mixer.option(*transfer, |mixer, Transfer { to, deadline, expires_at, timeout_now_sent }| {
             mixer.node(to);
-            mixer.flag(moment.is_past(deadline));
+            mixer.flag(time.is_past(deadline));
             mixer.flag(expires_at.is_some());
             mixer.flag(timeout_now_sent);
         });
         mixer.option(*renewal, |mixer, Renewal { entry, commit_deadline }| {
             mixer.index(entry);
-            mixer.flag(moment.is_past(commit_deadline));
+            mixer.flag(time.is_past(commit_deadline));
         });
         mixer.flag(*lease_disabled);
         mixer.flag(*disk_hung);
-        mixer.flag(announce_at.is_some_and(|at| moment.is_past(at)));
+        mixer.flag(announce_at.is_some_and(|at| time.is_past(at)));
         mixer.option(*final_heartbeat_at, |mixer, sent_at| {
             mixer.set(progress.iter(), |mixer, (peer, progress)| {
                 mixer.node(peer);

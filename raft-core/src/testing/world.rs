@@ -296,7 +296,7 @@ impl World {
             self.network.send(&self.plan.network, self.now, sent, &mut self.queue);
         }
         for (ticket, answer) in output.responses {
-            self.answer(ticket, answer);
+            self.reply(ticket, answer);
         }
         for (from, to) in output.offered {
             self.schedule_transfer(from, to);

@@ -52,7 +52,7 @@ fn a_batch_takes_whole_pages_and_its_blocks_are_read_back() {
 }
 
 #[test]
-fn a_flipped_bit_in_header_or_table_is_found_and_payloads_are_not_read() {
+fn batch_checksums_cover_the_header_and_table_but_not_the_payloads() {
     let (header, bytes) = encoded();
     let covered = header.payload_offset() as usize;
     for bit in 0..covered * 8 {

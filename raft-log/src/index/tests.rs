@@ -29,7 +29,7 @@ fn each_entry_is_found_in_its_batch() {
 }
 
 #[test]
-fn a_truncation_shortens_the_batch_with_the_last_remaining_entry() {
+fn truncating_inside_a_batch_shortens_the_batch() {
     let mut index = index();
     index.apply(change(BatchKind::Truncate, 7, Some(position(8, 11, 2))));
     assert_eq!(batches(&index), [1, 1, 1, 1, 5, 6, 6, 8, 8, 8, 8, 0]);
@@ -71,7 +71,7 @@ fn segments(index: &Index) -> Vec<u64> {
 }
 
 #[test]
-fn entries_are_read_from_the_newest_fill_and_no_read_runs_into_the_next_one() {
+fn a_read_uses_the_newest_fill_and_stops_where_another_fill_starts() {
     let mut index = index();
     index.apply(change(BatchKind::Fill, 9, Some(position(3, 7, 3))));
     index.apply(change(BatchKind::Fill, 9, Some(position(4, 4, 4))));
@@ -91,7 +91,7 @@ fn a_truncation_removes_fills_as_well() {
 }
 
 #[test]
-fn a_segment_stays_until_its_filled_entries_are_compacted() {
+fn a_segment_stays_until_its_repaired_entries_are_compacted() {
     let mut index = index();
     index.apply(change(BatchKind::Fill, 9, Some(position(1, 6, 3))));
     assert_eq!(index.last_in_oldest(1), Some(LogIndex(5)), "the entries are still needed");

@@ -34,13 +34,13 @@ fn every_entry_from_the_base_to_the_last_is_found_by_its_index() {
 }
 
 #[test]
-fn only_the_next_index_with_the_same_or_a_later_term_follows() {
+fn the_next_entry_needs_the_next_index_and_the_same_or_a_later_term() {
     assert!(span().is_followed_by(id(16, 5)) && span().is_followed_by(id(16, 9)));
     assert!(!span().is_followed_by(id(16, 4)) && !span().is_followed_by(id(17, 5)));
 }
 
 #[test]
-fn truncation_and_compaction_at_any_index_keep_the_invariant() {
+fn truncation_and_compaction_at_any_index_keep_the_remaining_entries() {
     for index in 10..=15 {
         let entry = span().entry(LogIndex(index)).unwrap();
         let mut front = span();

@@ -24,12 +24,12 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval of keepalive probes on an idle connection. The probes detect a peer that has failed without
 /// closing the connection.
-const PROBE_EVERY: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Limits the unsent bytes in the kernel. By default, a blocked writer wakes only when a third of a multi-megabyte send
 /// buffer is free, so a slow connection would look stalled.
 #[cfg(target_os = "linux")]
-const NOT_SENT_BYTES: u32 = 256 << 10;
+const MAX_UNSENT_BYTES: u32 = 256 << 10;
 
 /// The listen backlog. It is large because a failed node's clients all reconnect at once, and an overflow delays a client
 /// by a second.
@@ -161,20 +161,20 @@ impl Drop for TcpListener {
 }
 
 /// Sets socket options, so that small messages are sent without delay and unreachable peers are detected.
-fn set_socket_options(stream: &TcpStream, limit: Duration) -> io::Result<()> {
+fn set_socket_options(stream: &TcpStream, timeout: Duration) -> io::Result<()> {
     use rustix::net::sockopt;
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, PROBE_EVERY)?;
-    sockopt::set_tcp_keepintvl(stream, PROBE_EVERY)?;
+    sockopt::set_tcp_keepidle(stream, KEEPALIVE_INTERVAL)?;
+    sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
     #[cfg(target_os = "linux")]
-    sockopt::set_tcp_user_timeout(stream, limit.as_millis() as u32)?;
+    sockopt::set_tcp_user_timeout(stream, timeout.as_millis() as u32)?;
     // Best effort: some sandboxes do not support this option.
     #[cfg(target_os = "linux")]
-    drop(socket2::SockRef::from(stream).set_tcp_notsent_lowat(NOT_SENT_BYTES));
+    drop(socket2::SockRef::from(stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES));
     // Without `TCP_USER_TIMEOUT`, only idle connections time out. Allow at least two probes, in case one is lost.
     #[cfg(not(target_os = "linux"))]
-    sockopt::set_tcp_keepcnt(stream, (limit.div_duration_f32(PROBE_EVERY) as u32).max(2))?;
+    sockopt::set_tcp_keepcnt(stream, (timeout.div_duration_f32(KEEPALIVE_INTERVAL) as u32).max(2))?;
     Ok(())
 }
 
@@ -195,7 +195,7 @@ mod tests {
         set_socket_options(&stream, PEER_TIMEOUT).expect("known options");
         stream.writable().await.expect("an empty buffer");
         let accepted: usize = std::iter::from_fn(|| stream.try_write(&[0; 16 << 10]).ok()).sum();
-        assert!(accepted <= 3 * NOT_SENT_BYTES as usize, "{accepted} bytes");
+        assert!(accepted <= 3 * MAX_UNSENT_BYTES as usize, "{accepted} bytes");
     }
 
     #[tokio::test]

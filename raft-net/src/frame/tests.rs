@@ -102,7 +102,7 @@ fn each_flipped_bit_in_lengths_checksum_or_head_is_reported_with_the_frames_offs
 }
 
 #[test]
-fn a_stream_that_ends_inside_a_frame_is_an_error_and_one_that_ends_between_frames_is_not() {
+fn a_stream_may_end_only_between_frames() {
     let full_frame = encoded(&[frame(b"head", b"tail")]);
     for length in 1..full_frame.len() {
         let mut buffer = BytesMut::from(&full_frame[..length]);
@@ -163,7 +163,7 @@ proptest! {
     }
 
     #[test]
-    fn random_bytes_cause_neither_a_panic_nor_a_reservation_of_memory(noise in vec(any::<u8>(), 0..400)) {
+    fn random_bytes_neither_panic_nor_grow_the_buffer(noise in vec(any::<u8>(), 0..400)) {
         let mut buffer = BytesMut::from(&noise[..]);
         let capacity = buffer.capacity();
         let _frames_or_error = decoded(&mut FrameDecoder::new(LIMITS), &mut buffer);

@@ -156,7 +156,7 @@ impl Tls {
     }
 
     /// Whether outgoing connections use a separate, client-only certificate.
-    pub(super) fn dials_as_client(&self) -> bool {
+    pub(super) fn has_client_only_dial_cert(&self) -> bool {
         self.current()
             .dial_cert
             .as_ref()

@@ -77,26 +77,24 @@ impl Decodable {
     fn rewrite_contents(
         &mut self,
         tag: u8,
-        rewrite_contents: &[u8],
+        contents: &[u8],
         section: Section,
         depth: usize,
     ) -> Option<Vec<u8>> {
         match (section, tag) {
             _ if depth > MAX_DEPTH => None,
-            (Section::ExtensionValue, OBJECT_IDENTIFIER | REGISTERED_ID) => stand_in(rewrite_contents),
+            (Section::ExtensionValue, OBJECT_IDENTIFIER | REGISTERED_ID) => stand_in(contents),
             (_, OBJECT_IDENTIFIER) => {
-                let stand_in = stand_in(rewrite_contents)?;
+                let stand_in = stand_in(contents)?;
                 let key = ObjectIdentifier::from_bytes(&stand_in).ok()?.to_string();
-                self.originals.insert(key, dotted(rewrite_contents)?);
+                self.originals.insert(key, dotted(contents)?);
                 Some(stand_in)
             }
-            (Section::Fields, EXTENSIONS) => {
-                self.rewrite_elements(rewrite_contents, Section::Extensions, depth)
-            }
+            (Section::Fields, EXTENSIONS) => self.rewrite_elements(contents, Section::Extensions, depth),
             (Section::Extensions, OCTET_STRING) => {
-                self.rewrite_elements(rewrite_contents, Section::ExtensionValue, depth)
+                self.rewrite_elements(contents, Section::ExtensionValue, depth)
             }
-            _ if tag & CONSTRUCTED != 0 => self.rewrite_elements(rewrite_contents, section, depth),
+            _ if tag & CONSTRUCTED != 0 => self.rewrite_elements(contents, section, depth),
             _ => None,
         }
     }

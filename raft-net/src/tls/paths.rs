@@ -112,7 +112,7 @@ impl<'a> SignedPath<'a> {
         let mut settings = CertificationPathSettings::new();
         settings.set_time_of_interest(TimeOfInterest::from_unix_secs(now.as_secs())?);
         let anchor = PDVTrustAnchorChoice::try_from(&self.ca.decodable.der[..])?;
-        if self.has_names() && self.ca.has_extension(ID_CE_NAME_CONSTRAINTS) {
+        if self.name_constraints_apply() && self.ca.has_extension(ID_CE_NAME_CONSTRAINTS) {
             settings.set_enforce_trust_anchor_constraints(true);
             settings = enforce_trust_anchor_constraints(&settings, &anchor)?;
         }
@@ -121,7 +121,7 @@ impl<'a> SignedPath<'a> {
         let path = CertificationPath::new(anchor, top_down, convert(self.leaf)?);
         let mut results = CertificationPathResults::new();
         results.set_processed_extensions([ID_CE_KEY_USAGE, ID_CE_CRL_DISTRIBUTION_POINTS].into());
-        if self.has_names() {
+        if self.name_constraints_apply() {
             certval::check_names(&environment, &settings, &path, &mut results)?;
         } else {
             let mut processed = results.get_processed_extensions();
@@ -139,7 +139,7 @@ impl<'a> SignedPath<'a> {
     }
 
     /// Whether name constraints apply. etcd checks them only against SANs, which X.509 version 1 does not have.
-    fn has_names(&self) -> bool {
+    fn name_constraints_apply(&self) -> bool {
         self.leaf.is_version_3() || self.presented().any(|cert| cert.has_extension(ID_CE_SUBJECT_ALT_NAME))
     }
 
@@ -150,7 +150,8 @@ impl<'a> SignedPath<'a> {
         };
         // certval skips all of a certificate's names if any of them is undecodable.
         let hides_names = self.presented().any(|cert| cert.has_undecodable_name);
-        self.has_names() && (hides_names || excluded.iter().any(|name| may_miss_exclusion(name, self.leaf)))
+        self.name_constraints_apply()
+            && (hides_names || excluded.iter().any(|name| may_miss_exclusion(name, self.leaf)))
     }
 }
 
@@ -162,7 +163,7 @@ fn may_miss_exclusion(excluded: &GeneralName, leaf: &Certificate) -> bool {
             name.as_str().split('.').any(str::is_empty) || hosts::is_valid_for(leaf, name.as_str())
         }
         GeneralName::Rfc822Name(_) | GeneralName::UniformResourceIdentifier(_) => {
-            leaf.has_name_like(excluded)
+            leaf.has_name_of_same_kind(excluded)
         }
         _ => false,
     }

@@ -40,7 +40,7 @@ pub(super) fn require_allowed(tls: &Tls, chain: &[Certificate]) -> io::Result<()
 pub(super) fn require_node(tls: &Tls, certificate: Option<&Certificate>) -> io::Result<()> {
     let options = &tls.options;
     // Unless the options list allowed names, peers must present the same kind of certificate as this node.
-    let may_be_client_only = tls.dials_as_client()
+    let may_be_client_only = tls.has_client_only_dial_cert()
         || !options.allowed_common_names.is_empty()
         || !options.allowed_hosts.is_empty();
     let expected = match (certificate, options.servers) {

@@ -218,7 +218,7 @@ impl Certificate {
     }
 
     /// Whether the certificate has an alternative name of the same kind as `other`.
-    pub(super) fn has_name_like(&self, other: &GeneralName) -> bool {
+    pub(super) fn has_name_of_same_kind(&self, other: &GeneralName) -> bool {
         self.names.iter().any(|name| name.tag() == other.tag())
     }
 

@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_hello_or_a_shared_address_is_not_blocked() {
+    fn an_address_is_not_blocked_after_one_hello_or_if_the_original_shares_it() {
         let mut registry = member_at("a:1");
         let claim =
             Claim { member: ID, incarnation: Incarnation(3), descent: None, address: "b:1".to_owned() };

@@ -72,19 +72,19 @@ impl Shared {
     }
 
     /// Fences this node if `error` shows that a peer has identified it as a copy.
-    pub(super) fn note_failure(self: &Arc<Self>, peer: NodeId, address: &str, error: &ConnectionError) {
+    pub(super) fn fence_if_caught(self: &Arc<Self>, peer: NodeId, address: &str, error: &ConnectionError) {
         let ConnectionError::Refused(refused) = error else { return };
         let Refusal::Copy { original, is_lasting: true, .. } = &refused.refusal else { return };
         let mut state = self.state();
         if state.directory.registry.fence(peer, address, original) {
             self.publish_places(&state);
-            state.close_fenced_callers();
+            state.enforce_fence();
             self.connect_peers(&mut state);
         }
     }
 
     /// Lifts this node's fence if `peer` imposed it.
-    pub(super) fn note_admission(self: &Arc<Self>, peer: NodeId) {
+    pub(super) fn lift_fence(self: &Arc<Self>, peer: NodeId) {
         let mut state = self.state();
         if state.directory.registry.unfence(peer) {
             self.publish_places(&state);
@@ -156,7 +156,7 @@ impl Shared {
         let process = self.process(&self.state());
         let attempt = Attempt::new(&*connector, &hello, Purpose::Stream, self.options.timeouts());
         if let Err(error) = attempt.with_process(process).dial(&address).await {
-            self.note_failure(member, &address, &error);
+            self.fence_if_caught(member, &address, &error);
         }
     }
 
@@ -185,10 +185,10 @@ impl State {
 
     /// The copies that this node has refused. Includes this node itself if members have identified it as a copy.
     pub(super) fn refused_copies(&self) -> Vec<RefusedCopy> {
-        let register = &self.directory.registry;
+        let registry = &self.directory.registry;
         let local = self.directory.local();
-        let mut copies = register.refused_copies();
-        copies.extend(register.original_address().map(|original| RefusedCopy {
+        let mut copies = registry.refused_copies();
+        copies.extend(registry.original_address().map(|original| RefusedCopy {
             member: local.node_id,
             address: local.peer_address.clone(),
             original: original.clone(),

@@ -89,14 +89,14 @@ impl<'a> Attempt<'a> {
         if connected_at.elapsed() > HEAD_START {
             stream = connect().await?;
         }
-        let introduced = initiate_handshake(
+        let handshake = initiate_handshake(
             FramedStream::new(stream, HELLO_LIMITS, stall),
             self.hello,
             self.purpose,
             self.process,
             resolved,
         );
-        timeout(limit, introduced).await.unwrap_or(Err(ConnectionError::HandshakeTimeout(limit)))
+        timeout(limit, handshake).await.unwrap_or(Err(ConnectionError::HandshakeTimeout(limit)))
     }
 }
 

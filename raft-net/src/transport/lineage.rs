@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_directory_from_after_the_last_run_continues_its_original() {
+    fn a_copy_continues_the_original_only_if_taken_after_the_last_run_stopped() {
         let old_image = stopped(started(Lineage::default(), "a:1"));
         let original = started(old_image.clone(), "a:1");
         let mut peer = Lineage::default();

@@ -169,7 +169,7 @@ impl Shared {
     ) -> Result<(String, Dialed), ConnectionError> {
         let hello = self.hello(lane, Some(peer));
         let mut clone_addresses = Vec::new();
-        let on_error = |address: &str, error: &ConnectionError| self.note_failure(peer, address, error);
+        let on_error = |address: &str, error: &ConnectionError| self.fence_if_caught(peer, address, error);
         loop {
             let known = self.state().directory.addresses(peer);
             let addresses: Vec<_> =
@@ -186,7 +186,7 @@ impl Shared {
             let responder = Responder::from_dialed(&dialed);
             match self.record_reached(address, &responder).await {
                 Ok(()) => {
-                    self.note_admission(peer);
+                    self.lift_fence(peer);
                     return Ok((address.to_owned(), dialed));
                 }
                 Err(error) if addresses.len() == 1 => return Err(error),
@@ -450,7 +450,7 @@ impl State {
     }
 
     /// Closes incoming Raft connections from peers that this fenced node may not communicate with.
-    pub(super) fn close_fenced_callers(&mut self) {
+    pub(super) fn enforce_fence(&mut self) {
         let registry = &self.directory.registry;
         self.incoming.retain(|(id, lane), _| *lane == Lane::Greeting || registry.may_talk_to(*id));
     }

@@ -122,8 +122,9 @@ impl<'a> Launch<'a> {
     fn check_port_conflicts(&self, goal: Goal) -> Result<(), Failure> {
         for position in goal.positions(self.cluster) {
             let node = &self.cluster.nodes[position];
-            if let Some(taken) = node.port_conflicts().first() {
-                let reason = format!("another process is listening at the address of {}: {taken}", node.name);
+            if let Some(conflict) = node.port_conflicts().first() {
+                let reason =
+                    format!("another process is listening at the address of {}: {conflict}", node.name);
                 return Err(Failure { reason, positions: vec![position] });
             }
         }
@@ -154,8 +155,8 @@ impl<'a> Launch<'a> {
 
     fn print_diagnostics(&self, position: usize) {
         let node = &self.cluster.nodes[position];
-        for taken in node.port_conflicts() {
-            eprintln!("  {taken}: stop that process, or choose other ports with --base-port");
+        for conflict in node.port_conflicts() {
+            eprintln!("  {conflict}: stop that process, or choose other ports with --base-port");
         }
         let started = self.started.iter().find(|started| started.position == position);
         let lines = node.last_log_lines(started.map_or(0, |started| started.log_start), LOG_LINES);

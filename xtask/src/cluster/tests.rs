@@ -75,7 +75,7 @@ fn wiping_removes_only_the_files_of_the_cluster() {
 }
 
 #[test]
-fn the_last_log_lines_are_those_since_the_last_start() {
+fn last_log_lines_skips_output_from_earlier_runs() {
     let dir = tempfile::tempdir().unwrap();
     let node = &Cluster::plan(dir.path(), 1, 7101, Path::new("/bin")).nodes[0];
     fs::create_dir_all(node.log_file.parent().unwrap()).unwrap();

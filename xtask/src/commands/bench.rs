@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn the_counters_of_two_leaders_are_not_compared() {
+    fn entries_per_sync_is_omitted_after_a_leader_change() {
         let before = Counters { term: 2, entries: 10, syncs: 10, ..Counters::default() };
         let after = Counters { term: 3, entries: 900, syncs: 20, ..Counters::default() };
         let row = Measurement::new(load(1), before, after).row();

@@ -73,15 +73,15 @@ impl BugResult<'_> {
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    let copy = if args.service { SeededBuild::build_service()? } else { SeededBuild::build()? };
+    let build = if args.service { SeededBuild::build_service()? } else { SeededBuild::build()? };
     let bugs: Vec<&PlantedBug> = match args.only.is_empty() {
-        true => copy.bugs.iter().collect(),
-        false => args.only.iter().map(|name| copy.bug(name)).collect::<Result<_>>()?,
+        true => build.bugs.iter().collect(),
+        false => args.only.iter().map(|name| build.bug(name)).collect::<Result<_>>()?,
     };
     let start = Instant::now();
     let recorded = if args.quick { recorded_seeds()? } else { BTreeMap::new() };
     let results = parallel::map(&bugs, parallel::cores(), |_, planted| {
-        detect(&copy, planted, recorded.get(&planted.bug.name).copied(), args.seeds)
+        detect(&build, planted, recorded.get(&planted.bug.name).copied(), args.seeds)
     });
     let results = results.into_iter().collect::<Result<Vec<_>>>()?;
     let stale = results.iter().filter(|result| result.needed_search).count();
@@ -99,8 +99,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         let table = format!("{INTRODUCTION}{}", render_table(&results));
         std::fs::write(path, table).with_context(|| format!("cannot write {}", path.display()))?;
     }
-    for BugResult { planted: PlantedBug { bug, .. }, detection: noticed, .. } in &missed {
-        let checker = if noticed.is_some() { "exploration" } else { "the simulator" };
+    for BugResult { planted: PlantedBug { bug, .. }, detection, .. } in &missed {
+        let checker = if detection.is_some() { "exploration" } else { "the simulator" };
         println!("{}: not detected by {checker}. {}", bug.name, bug.rule);
     }
     let detected = results.len() - missed.len();
@@ -126,8 +126,8 @@ fn recorded_seeds() -> Result<BTreeMap<String, u64>> {
 }
 
 /// Simulates `seeds`. Returns the check that detected the bug, and how many seeds it took.
-fn simulate(copy: &SeededBuild, planted: &PlantedBug, seeds: Range<u64>) -> Result<Option<(String, u64)>> {
-    let output = copy.simulator(planted, seeds).output().context("cannot start the simulator")?;
+fn simulate(build: &SeededBuild, planted: &PlantedBug, seeds: Range<u64>) -> Result<Option<(String, u64)>> {
+    let output = build.simulator(planted, seeds).output().context("cannot start the simulator")?;
     Ok(String::from_utf8(output.stdout)?.lines().find_map(|line| {
         let (check, count) = line.trim().split_once(" after ")?;
         Some((check.to_owned(), count.split_whitespace().next()?.parse().ok()?))
@@ -136,18 +136,18 @@ fn simulate(copy: &SeededBuild, planted: &PlantedBug, seeds: Range<u64>) -> Resu
 
 /// Runs the simulator and the exploration for one bug. The simulator tries `recorded_seed`, then `0..seeds`.
 fn detect<'a>(
-    copy: &SeededBuild,
+    build: &SeededBuild,
     planted: &'a PlantedBug,
     recorded_seed: Option<u64>,
     seeds: u64,
 ) -> Result<BugResult<'a>> {
-    let replayed = recorded_seed.map_or(Ok(None), |seed| simulate(copy, planted, seed..seed + 1))?;
+    let replayed = recorded_seed.map_or(Ok(None), |seed| simulate(build, planted, seed..seed + 1))?;
     let needed_search = replayed.is_none();
-    let detection = if needed_search { simulate(copy, planted, 0..seeds)? } else { replayed };
+    let detection = if needed_search { simulate(build, planted, 0..seeds)? } else { replayed };
     let steps = match &planted.bug.explore_args {
         None => None,
         Some(bounds) => {
-            let explored = copy.program("explore", planted).arg("--quiet").args(bounds).output();
+            let explored = build.program("explore", planted).arg("--quiet").args(bounds).output();
             let explored = explored.context("cannot start the `explore` binary")?;
             // The exploration prints one numbered line for each step.
             let text = String::from_utf8_lossy(&explored.stdout).into_owned();
@@ -160,8 +160,8 @@ fn detect<'a>(
 
 fn render_table(results: &[BugResult<'_>]) -> String {
     let mut text = String::from("| bug | noticed by | seeds | steps |\n|---|---|---:|---:|\n");
-    for BugResult { planted: PlantedBug { bug, .. }, detection: noticed, steps, .. } in results {
-        let (check, seeds) = match noticed {
+    for BugResult { planted: PlantedBug { bug, .. }, detection, steps, .. } in results {
+        let (check, seeds) = match detection {
             Some((check, seeds)) => (check.as_str(), seeds.to_string()),
             None => ("**not noticed**", String::new()),
         };

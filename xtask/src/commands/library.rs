@@ -19,8 +19,8 @@ use super::upgrade::last_release;
 use crate::scratch::{KillOnDrop, TemporaryDirectory, free_addresses};
 use crate::{command, workspace};
 
-const MAX_LINES: usize = 50;
-const MAX_CRATES: usize = 60;
+const MAX_EXAMPLE_LINES: usize = 50;
+const MAX_EXAMPLE_CRATES: usize = 60;
 /// Number of payments sent to the guide's example, a replicated bank. The leader is killed after a tenth of them.
 const PAYMENTS: u64 = 900;
 /// Timeout for each response from the example program.
@@ -35,8 +35,8 @@ pub(crate) fn run() -> Result<ExitCode> {
     let source = code.first().context("docs/library.md has no `rust src/main.rs` code block")?;
     let lines = source.lines().count();
     ensure!(
-        lines <= MAX_LINES,
-        "the example in docs/library.md has {lines} lines, but the limit is {MAX_LINES}"
+        lines <= MAX_EXAMPLE_LINES,
+        "the example in docs/library.md has {lines} lines, but the limit is {MAX_EXAMPLE_LINES}"
     );
 
     let bank =
@@ -45,8 +45,8 @@ pub(crate) fn run() -> Result<ExitCode> {
     command::run(&mut bank.cargo(["build"]))?;
     let crates = bank.count_dependencies()?;
     ensure!(
-        crates <= MAX_CRATES,
-        "the example in docs/library.md builds {crates} crates, but the limit is {MAX_CRATES}"
+        crates <= MAX_EXAMPLE_CRATES,
+        "the example in docs/library.md builds {crates} crates, but the limit is {MAX_EXAMPLE_CRATES}"
     );
     test_failover(&bank)?;
     test_shared_port(&dependencies)?;

@@ -90,9 +90,9 @@ fn measure(cluster: &mut Cluster, lock: &Lock, fault: Fault) -> Result<Duration>
         Fault::Move => {}
     }
     ensure!(output.status.success(), "kvctl bench: {}", output.status);
-    let load: Load =
+    let report: Load =
         serde_json::from_slice(&output.stdout).context("kvctl bench did not print valid JSON")?;
-    Ok(Duration::from_micros(load.longest_gap_us))
+    Ok(Duration::from_micros(report.longest_gap_us))
 }
 
 fn inject(fault: Fault, cluster: &Cluster, leader: Process) -> Result<()> {

@@ -100,7 +100,8 @@ fn test(dir: &Path, bin_dirs: BinDirs<'_>) -> Result<()> {
 /// Checks that each node has the data and all acknowledged writes.
 fn check_cluster(nodes: &Nodes, bin_dirs: BinDirs<'_>, data: &Data, written: &[Writes]) -> Result<()> {
     let BinDirs { old, new } = bin_dirs;
-    let pairs = retry_until("all nodes have the same keys", || data::of_all_nodes(new, &nodes.addresses()))?;
+    let pairs =
+        retry_until("all nodes have the same keys", || data::read_from_all_nodes(new, &nodes.addresses()))?;
     written.iter().try_for_each(|writes| writes.check(&pairs))?;
     data.check_history(&nodes.kvctl(old))?;
     // `kvctl status` fails if the nodes' state hashes differ.

@@ -7,21 +7,21 @@ fn sleeper() -> Child {
 }
 
 #[test]
-fn the_fields_start_after_the_last_parenthesis() {
+fn stat_parsing_allows_parentheses_in_the_process_name() {
     let text = "4101 (a b) (c)) S 1 4101 4101 0 -1 4194560 900 0 0 0 150 25 0 0 20 0 6 0 88123 1 2 3";
     assert_eq!(Stat::parse(text), Some(Stat { state: 'S', cpu_ticks: 175, threads: 6, start_time: 88123 }));
     assert_eq!(Stat::parse("4101 (kvd) S 1"), None);
 }
 
 #[test]
-fn a_zombie_has_exited_only_after_its_last_thread() {
+fn a_zombie_with_live_threads_has_not_exited() {
     let zombie = Stat { state: 'Z', cpu_ticks: 0, threads: 1, start_time: 0 };
     assert!(zombie.has_exited());
     assert!(!Stat { threads: 2, ..zombie }.has_exited());
 }
 
 #[test]
-fn a_process_with_another_start_time_gets_no_signal() {
+fn a_reused_pid_is_not_signalled() {
     let mut child = sleeper();
     let process = Process::from_pid(child.id()).unwrap();
     let same_pid = Process { start_time: process.start_time + 1, ..process };

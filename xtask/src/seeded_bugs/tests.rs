@@ -40,7 +40,7 @@ fn edits_at_the_same_site_share_one_match() {
 }
 
 #[test]
-fn an_edit_whose_code_is_missing_or_not_unique_is_reported_with_its_line() {
+fn an_edit_must_match_the_source_exactly_once() {
     let bugs = parse(CATALOGUE).unwrap();
     for (source, times) in [("fn f() {}", 0), (&SOURCE.repeat(2), 2)] {
         let error = plant(source, &edits(&bugs)).unwrap_err();
@@ -58,7 +58,7 @@ fn edits_that_overlap_are_refused() {
 }
 
 #[test]
-fn lines_that_do_not_follow_the_format_are_refused() {
+fn parse_errors_report_the_line_number() {
     for (text, line) in [("The rule.", 1), ("== one\nA rule.", 1), ("== one\nA rule.\n@@ raft.rs\nx", 4)] {
         assert_eq!(parse(text).unwrap_err().line, line, "{text}");
     }

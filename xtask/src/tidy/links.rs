@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn the_anchor_of_a_heading_consists_of_its_words() {
+    fn headings_and_html_ids_define_anchors() {
         assert_eq!(
             anchor("## When a majority is lost, forever").as_deref(),
             Some("when-a-majority-is-lost-forever")

@@ -210,7 +210,7 @@ impl PathWalk {
         let mut rest = stream.clone().into_iter().peekable();
         while let Some(token) = rest.next() {
             match token {
-                TokenTree::Ident(word) => self.name(word.to_string(), word.span().start().line),
+                TokenTree::Ident(word) => self.visit_name(word.to_string(), word.span().start().line),
                 TokenTree::Punct(punct) if punct.as_char() == ':' && punct.spacing() == Spacing::Joint => {
                     self.continues_path = rest.next_if(|next| is_punct(next, ':')).is_some();
                 }
@@ -218,30 +218,30 @@ impl PathWalk {
                     self.end_path();
                     self.restart();
                 }
-                TokenTree::Group(group) => self.group(&group),
+                TokenTree::Group(group) => self.visit_group(&group),
                 TokenTree::Punct(_) | TokenTree::Literal(_) => self.end_path(),
             }
         }
         self.end_path();
     }
 
-    fn name(&mut self, name: String, line: usize) {
+    fn visit_name(&mut self, visit_name: String, line: usize) {
         if !self.continues_path {
             self.end_path();
         }
-        self.path.push(name);
+        self.path.push(visit_name);
         self.continues_path = false;
         self.line = line;
     }
 
-    fn group(&mut self, group: &Group) {
-        let is_use_tree = self.continues_path && group.delimiter() == Delimiter::Brace;
+    fn visit_group(&mut self, visit_group: &Group) {
+        let is_use_tree = self.continues_path && visit_group.delimiter() == Delimiter::Brace;
         if !is_use_tree {
             self.end_path();
         }
         let prefix = std::mem::take(&mut self.path);
         let mut nested = Self { prefix, path: Vec::new(), continues_path: false, line: 0, found: Vec::new() };
-        nested.run(&group.stream());
+        nested.run(&visit_group.stream());
         self.found.append(&mut nested.found);
         self.continues_path = false;
     }

@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn the_word_that_is_being_typed_starts_at_its_quote_or_backslash() {
+    fn a_partial_word_starts_at_its_quote_or_backslash() {
         for (text, words, last, start) in [
             ("", &[][..], "", 0),
             ("ge", &[], "ge", 0),

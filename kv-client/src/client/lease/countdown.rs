@@ -67,7 +67,7 @@ mod tests {
     const TTL: Duration = Duration::from_secs(60);
 
     #[test]
-    fn suspended_time_counts() {
+    fn suspended_time_counts_as_elapsed() {
         let countdown = Countdown::start(TTL);
         assert!(!countdown.is_expired());
         assert_eq!(countdown.remaining_with(suspended() + 2 * TTL), Duration::ZERO);

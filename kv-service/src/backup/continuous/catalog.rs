@@ -238,8 +238,9 @@ impl Chain {
                 Err(error) if entries::is_unusable(&error) => continue,
                 stored => stored?,
             };
-            for (entry, date) in stored.with_times().filter(|(entry, _)| entry.id.index.0 > mark.index) {
-                if date.time_ms().map_or(entry.kind == EntryKind::Normal, is_early) {
+            for (entry, entry_time) in stored.with_times().filter(|(entry, _)| entry.id.index.0 > mark.index)
+            {
+                if entry_time.time_ms().map_or(entry.kind == EntryKind::Normal, is_early) {
                     return Ok(true);
                 }
             }

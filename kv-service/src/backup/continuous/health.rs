@@ -66,7 +66,7 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    pub(crate) fn note(self) -> Option<String> {
+    pub(crate) fn problem_or_warning(self) -> Option<String> {
         self.problem.or(self.warning)
     }
 }

@@ -158,11 +158,11 @@ struct ActivePeriod {
 }
 
 impl ActivePeriod {
-    /// Ignores objects shared with `rival`, and timestamps in the future.
-    fn for_chain(chain: &Chain, rival: &Chain, all: &[Chain], now_ms: u64) -> Option<Self> {
+    /// Ignores objects shared with `other`, and timestamps in the future.
+    fn for_chain(chain: &Chain, other: &Chain, all: &[Chain], now_ms: u64) -> Option<Self> {
         let time_of =
             |object: &Object| Some(object.end.time_ms).filter(|time| *time <= now_ms + TOLERANCE_MS);
-        if chain.directory.cluster != rival.directory.cluster {
+        if chain.directory.cluster != other.directory.cluster {
             let objects = same_cluster_chains(all, chain).flat_map(|chain| &chain.objects);
             return Some(Self {
                 first_ms: same_cluster_chains(all, chain)
@@ -175,15 +175,15 @@ impl ActivePeriod {
                 is_flagged: false,
             });
         }
-        let shared: BTreeSet<_> = rival.objects.iter().map(|object| &object.key).collect();
+        let shared: BTreeSet<_> = other.objects.iter().map(|object| &object.key).collect();
         let unshared = || chain.objects.iter().filter(|object| !shared.contains(&object.key));
         // Retention may have deleted the earliest objects, so also use the creation time in the directory name.
         let directory = unshared().next()?.directory();
-        let is_own_directory = rival.objects.iter().all(|object| object.directory() != directory);
+        let is_own_directory = other.objects.iter().all(|object| object.directory() != directory);
         let created_ms = is_own_directory.then(|| Directory::parse(directory).created_ms);
         // Include later chains too, because object names do not show which clone continued after a gap.
         let may_continue = |later: &&Chain| {
-            later.end() > chain.end() && is_same_lineage(chain, later) && !is_same_lineage(chain, rival)
+            later.end() > chain.end() && is_same_lineage(chain, later) && !is_same_lineage(chain, other)
         };
         let later_ends = all.iter().filter(may_continue).filter_map(|later| later.objects.last());
         Some(Self {

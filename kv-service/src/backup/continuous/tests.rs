@@ -422,13 +422,13 @@ fn an_idle_cluster_keeps_two_marks() {
 }
 
 #[test]
-fn a_full_backup_is_due_after_a_gap_or_much_time_or_many_entries() {
+fn a_full_backup_is_due_after_a_gap_or_at_the_age_or_replay_limit() {
     let object = |kind, index, bytes| {
         Object::new("c/a", kind, HistoryPoint { index, revision: 1, time_ms: 1000 }, bytes)
     };
     let entries = |first, index, bytes| object(Kind::Entries { first }, index, bytes);
-    let due = |objects: &[Object], old_ms| {
-        full::due(&Catalog::from_objects(objects.iter().cloned()).leaf_chains()[0], Some(old_ms))
+    let due = |objects: &[Object], stale_cutoff_ms| {
+        full::due(&Catalog::from_objects(objects.iter().cloned()).leaf_chains()[0], Some(stale_cutoff_ms))
     };
     let full = object(Kind::Full, 5, 1 << 30);
     let limit = 2 << 30;
@@ -501,8 +501,8 @@ fn a_hung_upload_releases_its_store_copy() {
     node.ship(&fixture);
     let writer = Node { position: node.position.clone(), ..Node::from_store(&Store::new()) };
     let copy = node.store.clone();
-    let late = StalledTarget(&*fixture.target, Mutex::new(&mut node), &activity);
-    assert!(writer.full_backup_to(&late, &fixture, copy).bytes > 3_500_000);
+    let stalled = StalledTarget(&*fixture.target, Mutex::new(&mut node), &activity);
+    assert!(writer.full_backup_to(&stalled, &fixture, copy).bytes > 3_500_000);
 }
 
 #[test]

@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn records_of_each_length_fill_their_pages() {
+    fn pages_have_little_padding_for_any_record_size() {
         for value_bytes in [0, 100, 1400, 2100, 4100, 9000] {
             let leaves = nodes(200, value_bytes).into_iter().filter(|(kind, _)| *kind == LEAF);
             assert_eq!(leaves.map(|(_, elements)| elements).sum::<u16>(), 200);

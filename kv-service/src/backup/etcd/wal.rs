@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn only_harmless_entries_may_follow_the_database() {
+    fn only_harmless_entries_may_be_unapplied() {
         let reason = |entries: &[_], applied| {
             read(&[&file(&mut 0, entries)], applied).unwrap().missing_writes_reason()
         };

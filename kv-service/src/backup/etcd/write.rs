@@ -15,7 +15,7 @@ use crate::store::Store;
 use crate::store::export::{Export, Record};
 
 /// The chunk size of the supplement, the bucket that holds kvd's own state.
-const SUPPLEMENT_PART_BYTES: usize = 64 << 10;
+const SUPPLEMENT_CHUNK_BYTES: usize = 64 << 10;
 
 /// Returns the contents of a backup in etcd's format. If set, `root_password` overrides the root user's password in etcd.
 pub(crate) fn contents(store: &Store, root_password: Option<PasswordHash>) -> io::Result<Contents> {
@@ -98,7 +98,7 @@ impl Buckets {
     }
 
     fn write_supplement(&self, writer: &mut Writer<'_>) -> io::Result<()> {
-        let mut out = BufWriter::with_capacity(SUPPLEMENT_PART_BYTES, Parts { writer, count: 0 });
+        let mut out = BufWriter::with_capacity(SUPPLEMENT_CHUNK_BYTES, ChunkWriter { writer, count: 0 });
         self.export.write_without_keys(&mut out)?;
         out.into_inner()?.writer.end_bucket(SUPPLEMENT_BUCKET)
     }
@@ -146,12 +146,12 @@ fn bytes_field(field: u8, bytes: &[u8], out: &mut Vec<u8>) {
 }
 
 /// A writer that stores each chunk in a bucket as a sequentially numbered record.
-struct Parts<'a, 'w> {
+struct ChunkWriter<'a, 'w> {
     writer: &'a mut Writer<'w>,
     count: u64,
 }
 
-impl Write for Parts<'_, '_> {
+impl Write for ChunkWriter<'_, '_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.writer.put(&self.count.to_be_bytes(), bytes)?;
         self.count += 1;

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use super::table;
-use crate::config::settings::usual_directory;
+use crate::config::settings::default_data_dir;
 
 /// The flags of `kvd recover` that can be mixed with etcd flags, and whether they take a value.
 const RECOVER_FLAGS: [(&str, bool); 3] =
@@ -45,7 +45,7 @@ pub(in crate::config) fn split(
     let uses_etcd_env = etcd_args.is_empty()
         && any_env_set(&["ETCD_DATA_DIR", "ETCD_NAME", "ETCD_CONFIG_FILE"])
         && !any_env_set(&["KV_DIR", "KV_CONFIG"])
-        && !usual_directory().exists();
+        && !default_data_dir().exists();
     if !(has_etcd_subcommand || uses_etcd_env || names().any(|name| table::find(name).is_some())) {
         return None;
     }

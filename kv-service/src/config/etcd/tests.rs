@@ -290,7 +290,7 @@ fn a_file_replaces_all_flags_and_variables() {
 }
 
 #[test]
-fn a_file_has_the_syntax_that_etcd_accepts() {
+fn config_file_syntax_matches_etcd() {
     for (text, flag, value) in [
         ("name: a\nname: b", "name", Some("b")),
         ("name: a\nname:", "name", None),
@@ -325,7 +325,7 @@ fn a_file_cannot_exhaust_the_stack_or_the_memory() {
 }
 
 #[test]
-fn the_table_names_existing_settings_and_ignores_no_restriction() {
+fn flags_map_to_real_settings_and_security_flags_are_never_ignored() {
     let definitions = Settings::definitions();
     let settings: BTreeSet<_> = definitions.get_arguments().filter_map(clap::Arg::get_long).collect();
     assert!(TUNING.iter().all(|name| settings.contains(name)));
@@ -375,7 +375,7 @@ fn a_restore_takes_the_flags_and_the_defaults_of_etcdutl() {
 
 proptest! {
     #[test]
-    fn no_file_causes_a_panic(
+    fn arbitrary_config_files_do_not_panic(
         texts in prop::collection::vec(
             r#"(a|: |- |\? |[\[\]{},!&*|>'"\\#%<\t\r\n ]|---|\.\.\.|%ED%A0%80|%YAML|\\[xuU]|[0-9+-]|é|\u{85}|\u{feff}){0,12}"#,
             100,
@@ -387,7 +387,7 @@ proptest! {
     }
 
     #[test]
-    fn no_value_causes_a_panic(
+    fn arbitrary_flag_values_do_not_panic(
         flag in prop::sample::select(table::flags().filter(|flag| flag.name != "config-file").collect::<Vec<_>>()),
         value in "(-|,|=|0x|9|18446744073709551615|h|\\.|é|jwt|unix:){0,4}",
     ) {

@@ -142,15 +142,15 @@ pub(super) async fn check_members(
 
 /// Returns an objection if this node and the responding voters together could elect a leader.
 fn check_majority(members: &Configuration, report: &Report, responses: &[StatusMessage]) -> Option<Alive> {
-    let votes = |id: NodeId| {
+    let can_vote = |id: NodeId| {
         id == report.survivor.id
             || responses.iter().any(|other| other.report.status.node_id == id.to_string() && other.can_vote())
     };
     let voters =
-        members.members().iter().filter(|member| members.quorum().contains(member.id) && votes(member.id));
+        members.members().iter().filter(|member| members.quorum().contains(member.id) && can_vote(member.id));
     // If this node alone is a quorum, recovering it cannot cause split brain.
     let needs_others = !members.quorum().agrees(|id| id == report.survivor.id);
-    (needs_others && members.quorum().agrees(votes))
+    (needs_others && members.quorum().agrees(can_vote))
         .then(|| Alive::Majority { voters: voters.map(|member| member.name.clone()).collect() })
 }
 
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_node_with_all_entries_of_the_survivor_proves_its_removal() {
+    fn only_an_up_to_date_node_can_prove_that_the_survivor_was_removed() {
         assert!(matches!(verdict(7, &["2", "3"], Some("2")), Some(Alive::Unlisted { .. })));
         assert!(matches!(verdict(6, &["2", "3"], Some("2")), Some(Alive::Led { .. })));
         assert_eq!(verdict(0, &[], None), None, "a new node knows no members yet");

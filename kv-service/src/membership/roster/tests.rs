@@ -35,7 +35,7 @@ fn apply(members: &Configuration, edit: &Edit) -> Result<Configuration, Denial> 
 }
 
 #[test]
-fn only_the_first_ticket_gets_a_reserved_id() {
+fn only_the_first_claimant_gets_a_reserved_id() {
     let reserved = apply(&single_voter(3), &reserve(2, "b:1", false)).unwrap();
     let claimed = apply(&reserved, &Edit::Claim(node(7, "b:1"))).unwrap();
     let claim_id =
@@ -52,7 +52,7 @@ fn only_the_first_ticket_gets_a_reserved_id() {
 }
 
 #[test]
-fn reservations_have_the_limits_of_etcd() {
+fn reservations_follow_etcd_membership_rules() {
     assert_eq!(apply(&single_voter(2), &reserve(2, "b:1", true)), Err(Denial::OldCluster));
     let with_voter = apply(&single_voter(3), &reserve(2, "b:1", false)).unwrap();
     assert_eq!(with_voter.quorum().voters(), [id(1)]);

@@ -113,8 +113,8 @@ pub(crate) fn decide(facts: Facts<'_>) -> Decision {
         }
         Directory::Member { members, is_superseded, outlived } => match local.cluster_id {
             None => Decision::Run(local.id),
-            Some(local) if is_superseded => {
-                Decision::Refuse(Objection::Superseded { old_cluster: local, by: None })
+            Some(local_cluster) if is_superseded => {
+                Decision::Refuse(Objection::Superseded { old_cluster: local_cluster, by: None })
             }
             Some(cluster_id) => resume(facts, cluster_id, members, outlived),
         },
@@ -282,7 +282,7 @@ fn check_version_and_name(rules: Rules, local: &Introduction, members: &Configur
 /// Returns the peer at `address` as a [`Survivor`] if its response proves that it was recovered from this node's
 /// cluster.
 pub(super) fn survivor(
-    local: ClusterId,
+    local_cluster: ClusterId,
     members: &Configuration,
     address: &str,
     peer: &Introduction,
@@ -290,7 +290,7 @@ pub(super) fn survivor(
     // Enforces invariant `strict evidence`.
     let is_member =
         members.members().iter().any(|member| member.id == peer.id && member.peer_address == address);
-    let cluster_id = peer.cluster_id.filter(|_| is_member && peer.was_recovered_from(local))?;
+    let cluster_id = peer.cluster_id.filter(|_| is_member && peer.was_recovered_from(local_cluster))?;
     Some(Survivor {
         peer: peer.label(),
         address: address.to_owned(),

@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout_at};
 
 use super::wire::{REQUEST_LIMITS, RESPONSE_LIMITS, Transferred, Wire, log_failure};
-use super::{CallResponse, GOODBYE, MAIN_STREAM_BYTES, Message, PING, PROGRESS, ResponsePrefix};
+use super::{BACKLOG_THRESHOLD_BYTES, CallResponse, GOODBYE, Message, PING, PROGRESS, ResponsePrefix};
 
 /// The interval between liveness checks on a stream.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -69,7 +69,7 @@ enum Lane {
 struct Stream {
     /// The queue needs no limit, because the callers hold the memory of their requests.
     queue: mpsc::UnboundedSender<Request>,
-    /// Whether more than [`MAIN_STREAM_BYTES`] are unanswered, and the peer accepts a bypass stream.
+    /// Whether more than [`BACKLOG_THRESHOLD_BYTES`] are unanswered, and the peer accepts a bypass stream.
     needs_bypass: Arc<AtomicBool>,
 }
 
@@ -240,7 +240,7 @@ impl Link {
         // The number of consecutive checks with a response outstanding and nothing received.
         let mut silent = 0;
         while idle < MAX_IDLE_CHECKS {
-            let has_backlog = self.unanswered_bytes > MAIN_STREAM_BYTES || self.wire.is_full();
+            let has_backlog = self.unanswered_bytes > BACKLOG_THRESHOLD_BYTES || self.wire.is_full();
             self.needs_bypass.store(has_backlog && self.accepts_bypass, Ordering::Relaxed);
             // Hold new requests while a ping is overdue. If the stream turns out to be dead, they are unsent and safe to
             // retry.

@@ -14,7 +14,7 @@ use raft_net::StatisticsByPeer;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{CallError, CallResponse, Calls, MAIN_STREAM_BYTES, Message, Verdict};
+use super::{BACKLOG_THRESHOLD_BYTES, CallError, CallResponse, Calls, Message, Verdict};
 
 /// Initial and maximum backoff for retrying a request on the same leader.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
@@ -131,8 +131,8 @@ impl Forwarder {
     }
 }
 
-/// The minimum backoff after a refused attempt that lasted `took`. Keeps retries of a large request from occupying the
+/// The minimum backoff after a refused attempt that lasted `attempt_time`. Keeps retries of a large request from occupying the
 /// link to a busy leader more than a quarter of the time.
-pub(super) fn backoff_after_refusal(request: &Message, took: Duration) -> Duration {
-    if request.tail.len() > MAIN_STREAM_BYTES { 3 * took } else { Duration::ZERO }
+pub(super) fn backoff_after_refusal(request: &Message, attempt_time: Duration) -> Duration {
+    if request.tail.len() > BACKLOG_THRESHOLD_BYTES { 3 * attempt_time } else { Duration::ZERO }
 }

@@ -152,7 +152,7 @@ async fn a_caller_learns_whether_its_request_was_sent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_of_protocol_1_gets_no_request() {
+async fn no_request_is_sent_to_a_peer_on_protocol_version_1() {
     let network = MemoryNetwork::new();
     let mut listener = network.listen("n2");
     tokio::spawn(async move {

@@ -140,7 +140,7 @@ mod tests {
 
     use super::*;
 
-    fn survivors(transition: Transition) -> String {
+    fn surviving_files(transition: Transition) -> String {
         let dir = tempfile::tempdir().unwrap();
         let directory = DataDirectory::lock(dir.path()).unwrap();
         let path = |name: &str| {
@@ -157,19 +157,22 @@ mod tests {
 
     #[test]
     fn each_transition_removes_only_stale_files() {
-        let marks = "forced force-refused overridden superseded-";
+        let markers = "forced force-refused overridden superseded-";
         let foreign = "access.txt recovered-2026";
-        assert_eq!(survivors(Transition::Restore), format!("format- ancestor- {marks} promise {foreign}"));
         assert_eq!(
-            survivors(Transition::NewNode),
+            surviving_files(Transition::Restore),
+            format!("format- ancestor- {markers} promise {foreign}")
+        );
+        assert_eq!(
+            surviving_files(Transition::NewNode),
             format!(
-                "format- ancestor- recovered- bump- {marks} adopted- restored addresses digest diverged outlived \
+                "format- ancestor- recovered- bump- {markers} adopted- restored addresses digest diverged outlived \
                  lineage promise types {foreign}"
             )
         );
         assert_eq!(
-            survivors(Transition::Recovery),
-            format!("format- ancestor- recovered- bump- {marks} digest promise types {foreign}")
+            surviving_files(Transition::Recovery),
+            format!("format- ancestor- recovered- bump- {markers} digest promise types {foreign}")
         );
     }
 }

@@ -29,7 +29,7 @@ pub(super) struct OldProgram<Old: Application, A: Application> {
 }
 
 /// The oracle for one run. `Old` is unused unless the run tests an upgrade.
-pub(super) struct Witness<Old: Application, A: Application> {
+pub(super) struct Oracle<Old: Application, A: Application> {
     record: Mutex<Record<Old, A>>,
     next_process_id: AtomicU64,
 }
@@ -87,14 +87,14 @@ impl<Old: Comparable, A: Comparable> UpgradeState<Old, A> {
     }
 }
 
-impl<Old: Application, A: Application> Witness<Old, A> {
+impl<Old: Application, A: Application> Oracle<Old, A> {
     fn record(&self) -> MutexGuard<'_, Record<Old, A>> {
         // Ignore poisoning: a panic ends the run, after which the lock is taken only for cleanup and to read `finding`.
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl<Old: Comparable, A: Comparable> Witness<Old, A> {
+impl<Old: Comparable, A: Comparable> Oracle<Old, A> {
     pub(super) fn new(subject: Arc<Subject<A>>, old: Option<&OldProgram<Old, A>>, seed: u64) -> Self {
         let upgrade = old.map(|old| UpgradeState {
             old: History::new(Arc::clone(&old.subject)),
@@ -265,7 +265,7 @@ impl<Old: Comparable, A: Comparable> Record<Old, A> {
     }
 }
 
-impl<Old: Comparable, A: Comparable> Observer for Witness<Old, A> {
+impl<Old: Comparable, A: Comparable> Observer for Oracle<Old, A> {
     fn generate(&self) -> u64 {
         // A failed check ends the run when a node applies its next command.
         drop(self.check(|record| record.generate().map(|bytes| record.commands.push(bytes.into()))));
@@ -283,19 +283,19 @@ impl<Old: Comparable, A: Comparable> Observer for Witness<Old, A> {
             record.nodes.insert(id, record.start(program));
             Ok(())
         }));
-        Box::new(ProcessHandle { witness: self, id })
+        Box::new(ProcessHandle { oracle: self, id })
     }
 }
 
 /// Connects a simulated process to its [`Node`].
 struct ProcessHandle<Old: Application, A: Application> {
-    witness: Arc<Witness<Old, A>>,
+    oracle: Arc<Oracle<Old, A>>,
     id: u64,
 }
 
 impl<Old: Comparable, A: Comparable> Process for ProcessHandle<Old, A> {
     fn apply(&mut self, position: usize, command: usize, index: LogIndex) -> Result<(), ApplyError> {
-        self.witness.check(|record| {
+        self.oracle.check(|record| {
             if position == record.new.log.len() {
                 record.extend(Entry { bytes: Arc::clone(&record.commands[command]), index })?;
             }
@@ -307,19 +307,19 @@ impl<Old: Comparable, A: Comparable> Process for ProcessHandle<Old, A> {
     fn freeze(&self, position: usize) {
         // A failed check ends the run when a node applies its next command.
         drop(
-            self.witness
+            self.oracle
                 .check(|record| record.with_node(self.id, |record, node| record.freeze(node, position))),
         );
     }
 
     fn restore(&mut self, position: usize) -> Result<(), ApplyError> {
-        self.witness.check(|record| record.with_node(self.id, |record, node| record.restore(node, position)))
+        self.oracle.check(|record| record.with_node(self.id, |record, node| record.restore(node, position)))
     }
 }
 
 impl<Old: Application, A: Application> Drop for ProcessHandle<Old, A> {
     fn drop(&mut self) {
-        let record = &mut *self.witness.record();
+        let record = &mut *self.oracle.record();
         if let (Some(node), Some(upgrade)) = (record.nodes.remove(&self.id), &mut record.upgrade) {
             upgrade.rollout.stop(node.program());
         }

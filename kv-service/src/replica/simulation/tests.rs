@@ -100,7 +100,7 @@ fn a_panic_and_a_broken_invariant_name_their_command() {
 }
 
 #[test]
-fn a_nan_is_not_called_nondeterminism() {
+fn a_nan_is_not_reported_as_nondeterminism() {
     #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
     struct Ratio(f64);
 

@@ -22,13 +22,13 @@ fn kvd_position(log: Log) -> Position {
 }
 
 /// A member that still has etcd's files in place.
-fn unswapped(id: u64) -> Position {
+fn unmigrated(id: u64) -> Position {
     etcd_position(log(1, id, (2, 5), "vvv"))
 }
 
 /// A member that has migrated to kvd's files, but has not joined a kvd cluster yet.
-fn swapped(id: u64) -> Position {
-    Position { kvd: Some(log(NO_CLUSTER, id, (1, 5), "")), ..unswapped(id) }
+fn migrated(id: u64) -> Position {
+    Position { kvd: Some(log(NO_CLUSTER, id, (1, 5), "")), ..unmigrated(id) }
 }
 
 fn served(id: u64, term: u64, index: u64) -> Position {
@@ -63,21 +63,21 @@ fn check(positions: &[Position], local: &LocalMember, expected: &str) {
 }
 
 #[test]
-fn each_mix_of_takeover_stages_has_one_outcome() {
+fn the_action_depends_on_how_far_each_member_has_migrated() {
     let other_cluster = kvd_position(log(3, 2, (2, 9), "vvv"));
-    let without_etcd = |id| Position { etcd: None, ..swapped(id) };
+    let without_etcd = |id| Position { etcd: None, ..migrated(id) };
     for (exports, local, expected) in [
-        ([unswapped(1), unswapped(2)], unswapped(1), "LiftFence"),
-        ([unswapped(1), unswapped(2)], swapped(3), "MoveBack"),
-        ([swapped(1), swapped(2)], unswapped(3), "LiftFence"),
-        ([swapped(1), unswapped(2)], swapped(1), "MoveBack"),
-        ([swapped(1), swapped(2)], served(3, 2, 7), "Newer"),
-        ([unswapped(1), unswapped(2)], etcd_position(log(1, 1, (3, 6), "vvv")), "Newer"),
-        ([unswapped(1), unswapped(2)], etcd_position(log(4, 1, (2, 5), "vvv")), "Foreign"),
-        ([without_etcd(1), swapped(2)], swapped(2), "NoCluster"),
-        ([served(1, 2, 7), swapped(2)], swapped(2), "Restore n1"),
-        ([served(1, 2, 7), swapped(4)], served(1, 2, 7), "Foreign"),
-        ([served(1, 2, 7), unswapped(2)], served(1, 2, 7), "Foreign"),
+        ([unmigrated(1), unmigrated(2)], unmigrated(1), "LiftFence"),
+        ([unmigrated(1), unmigrated(2)], migrated(3), "MoveBack"),
+        ([migrated(1), migrated(2)], unmigrated(3), "LiftFence"),
+        ([migrated(1), unmigrated(2)], migrated(1), "MoveBack"),
+        ([migrated(1), migrated(2)], served(3, 2, 7), "Newer"),
+        ([unmigrated(1), unmigrated(2)], etcd_position(log(1, 1, (3, 6), "vvv")), "Newer"),
+        ([unmigrated(1), unmigrated(2)], etcd_position(log(4, 1, (2, 5), "vvv")), "Foreign"),
+        ([without_etcd(1), migrated(2)], migrated(2), "NoCluster"),
+        ([served(1, 2, 7), migrated(2)], migrated(2), "Restore n1"),
+        ([served(1, 2, 7), migrated(4)], served(1, 2, 7), "Foreign"),
+        ([served(1, 2, 7), unmigrated(2)], served(1, 2, 7), "Foreign"),
         ([served(1, 3, 8), served(2, 2, 9)], served(2, 2, 9), "Restore n1"),
         ([served(1, 2, 8), served(2, 2, 9)], served(3, 2, 9), "Restore n2"),
         ([served(1, 2, 8), served(2, 2, 9)], served(3, 2, 10), "Newer"),
@@ -86,19 +86,19 @@ fn each_mix_of_takeover_stages_has_one_outcome() {
         ([served(1, 2, 8), served(1, 2, 9)], served(1, 2, 9), "TwoExports"),
         ([served(1, 2, 9), other_cluster.clone()], served(1, 2, 9), "Foreign"),
         ([served(1, 2, 9), served(2, 2, 9)], other_cluster, "Foreign"),
-        ([served(1, 2, 9), served(2, 2, 9)], unswapped(1), "UsedByEtcd"),
+        ([served(1, 2, 9), served(2, 2, 9)], unmigrated(1), "UsedByEtcd"),
     ] {
         check(&exports, &fenced(local), expected);
     }
     check(
-        &[unswapped(1), unswapped(2)],
-        &LocalMember { wal: Wal::Outdated, ..fenced(unswapped(1)) },
+        &[unmigrated(1), unmigrated(2)],
+        &LocalMember { wal: Wal::Outdated, ..fenced(unmigrated(1)) },
         "OutdatedWal",
     );
 }
 
 #[test]
-fn a_majority_counts_only_voters_and_both_halves_of_a_change() {
+fn a_majority_of_both_old_and_new_voters_is_required() {
     for (roles, present, local, expected) in [
         ("v", &[1][..], 1, "Restore"),
         ("vvvv", &[1, 2], 1, "NoMajority"),
@@ -141,6 +141,6 @@ fn an_installed_state_is_replaced_only_until_etcd_has_used_it() {
         (&newer, false, Wal::Open, "UsedByEtcd"),
     ] {
         let receipt = Some(Receipt { token: token(&headers(&same)), replaced: served(1, 2, 8) });
-        check(exports, &LocalMember { position: unswapped(1), receipt, is_unused, wal }, expected);
+        check(exports, &LocalMember { position: unmigrated(1), receipt, is_unused, wal }, expected);
     }
 }

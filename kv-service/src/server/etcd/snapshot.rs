@@ -45,7 +45,7 @@ impl Download {
             .copy_for_backup(api.user, without_leader)
             .await
             .map_err(|refusal| errors::refused(&refusal))?;
-        let held = store.register_copy();
+        let copy_guard = store.register_copy();
         let has_etcd_format = prefers_etcd_format && store.allows_etcd_format();
         // The closure owns the permit, because its thread keeps running even if the client cancels the call.
         let measure = move || match has_etcd_format {
@@ -59,7 +59,7 @@ impl Download {
         let dir = api.service.parts().dir.clone();
         let write = move || {
             let _until_written = permit;
-            BackupSender::run(contents, held, &dir, sender)
+            BackupSender::run(contents, copy_guard, &dir, sender)
         };
         let writer = spawn_blocking(write);
         Ok(Self { length, has_etcd_format, chunks, writer })

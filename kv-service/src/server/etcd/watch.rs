@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use events::Responses;
 pub(crate) use events::events;
-use oversized_revision::LongRevision;
+use oversized_revision::OversizedRevision;
 use watcher::{ReadOutcome, Watcher};
 
 use crate::limits::{
@@ -252,7 +252,7 @@ impl Stream {
         mut watcher: Box<Watcher>,
         outcome: ReadOutcome,
         responses: &mut Responses,
-        oversized: &mut Vec<(Box<Watcher>, Box<LongRevision>)>,
+        oversized: &mut Vec<(Box<Watcher>, Box<OversizedRevision>)>,
     ) -> Result<(), Status> {
         let watch_id = watcher.id;
         // As in etcd, a cancellation by the server has no revision.

@@ -124,7 +124,7 @@ pub(super) fn strip_json_prefix(path: &str) -> Option<&str> {
 }
 
 /// The memory category that a request to `path` is charged to while it runs.
-pub(super) fn running_use(path: &str) -> Use {
+pub(super) fn memory_category(path: &str) -> Use {
     strip_json_prefix(path)
         .map_or_else(|| Endpoint::by_grpc_path(path), Endpoint::by_json_path)
         .map_or(Use::Running, |endpoint| endpoint.memory_use)

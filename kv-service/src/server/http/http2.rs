@@ -75,7 +75,7 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
             () = &mut interval => {
                 interval.set(sleep(HTTP2_PING_INTERVAL));
                 connection.check_keepalive()?;
-                connection.session.discarded.expire(&mut connection.session.out);
+                connection.session.draining.expire(&mut connection.session.out);
                 connection.session.receive_windows.end_interval(&mut connection.session.out);
             }
             () = &mut memory_pressure => {

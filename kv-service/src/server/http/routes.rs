@@ -133,7 +133,7 @@ fn v2_unsupported() -> Response<Outgoing> {
 /// Authenticates an RPC and selects its handler. Rejects the RPC if the client must log in first.
 fn route_rpc(api: Arc<Api>, request: Request<Incoming>) -> Route {
     let path = request.uri().path();
-    let (encoding, row) = match strip_json_prefix(path) {
+    let (encoding, endpoint) = match strip_json_prefix(path) {
         Some(path) => (Encoding::Json, Endpoint::by_json_path(path)),
         None => (Encoding::Grpc, Endpoint::by_grpc_path(path)),
     };
@@ -146,9 +146,10 @@ fn route_rpc(api: Arc<Api>, request: Request<Incoming>) -> Route {
     let grpc_path = (encoding == Encoding::Grpc).then_some(path);
     let client = Arc::clone(&api.client);
     let anonymous = (path == WATCH).then(|| Arc::clone(&api));
-    let identified = api.authenticate(row.is_none_or(|row| row.needs_login), grpc_path, request.headers());
-    client.count_calls(identified.as_ref().map_or(UserId::NONE, |api| api.user), 1, Instant::now());
-    let api = match identified {
+    let authenticated =
+        api.authenticate(endpoint.is_none_or(|endpoint| endpoint.needs_login), grpc_path, request.headers());
+    client.count_calls(authenticated.as_ref().map_or(UserId::NONE, |api| api.user), 1, Instant::now());
+    let api = match authenticated {
         Ok(api) => api,
         Err(status)
             if let Some(api) = anonymous
@@ -164,11 +165,11 @@ fn route_rpc(api: Arc<Api>, request: Request<Incoming>) -> Route {
         }
         Err(status) => return immediate(encoding.error_response(&status)),
     };
-    match (encoding, row) {
+    match (encoding, endpoint) {
         (Encoding::Json, _) if request.method() != Method::POST => {
             immediate(text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"))
         }
-        (_, Some(row)) => (row.handler)(Exchange::new(api, encoding, request)),
+        (_, Some(endpoint)) => (endpoint.handler)(Exchange::new(api, encoding, request)),
         (Encoding::Json, None) => not_found(),
         (Encoding::Grpc, None) => unknown_method(encoding, path),
     }

@@ -74,9 +74,9 @@ enum Event {
 }
 
 impl Connection {
-    pub(crate) fn new(introduced: NativeConnection, context: &ServerContext, client: Arc<Client>) -> Self {
+    pub(crate) fn new(negotiated: NativeConnection, context: &ServerContext, client: Arc<Client>) -> Self {
         let NativeConnection { stream, read_buffer: inbox, mut decoder, caller, protocol, secret } =
-            introduced;
+            negotiated;
         let (reader, writer) = tokio::io::split(stream);
         let now = Instant::now();
         let partial_frame_use =

@@ -62,7 +62,7 @@ pub(super) async fn submit(
             outbox.respond_now(id, service.refused(Refusal::Busy));
         }
         Ok(mut request) => {
-            request.allow_long_copies();
+            request.allow_large_copies();
             service.count_keys(outbox.client(), &request);
             let call = outbox.add(Waiter { id, deadline, timeout_refusal: request.timeout_refusal() });
             let reply = Reply::new(Arc::clone(outbox) as _, call)

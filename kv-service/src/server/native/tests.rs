@@ -158,7 +158,7 @@ impl Node {
 
     fn serve(id: NodeId, node: NodeHandle<Store>) -> Self {
         let (stopping, stop) = watch::channel(false);
-        let (_, note) = watch::channel(None);
+        let (_, unavailable_reason) = watch::channel(None);
         let local = Local {
             node_id: id,
             name: "n1".to_owned(),
@@ -178,7 +178,7 @@ impl Node {
             dir: PathBuf::new(),
             files: DataDirectory::lock_on(SimFs::new(1), "/node".as_ref()).unwrap().side_files(),
             ancestors: Vec::new(),
-            unavailable_reason: note,
+            unavailable_reason,
             shared: Shared::default(),
             budget: Budget::new(MAX_REQUEST_FRAME_BYTES),
             memory: crate::memory::Memory::new(None, 1, false, Budget::new(0)),
@@ -387,7 +387,7 @@ async fn a_client_that_sends_a_request_too_slowly_is_disconnected() {
 }
 
 /// Creates a write of `bytes` zero bytes, which is not a valid command.
-fn long_write(id: u64, bytes: usize) -> Vec<u8> {
+fn large_write(id: u64, bytes: usize) -> Vec<u8> {
     let mut out = WriteBuffer::new(REQUEST_FRAME_LIMITS);
     let head = encode_head(&Request { id, deadline_ms: 0, user: None, body: Body::Write { tag: None } });
     out.push(&head, [&Bytes::from(vec![0; bytes])]).expect("within the limits");
@@ -395,7 +395,7 @@ fn long_write(id: u64, bytes: usize) -> Vec<u8> {
 }
 
 /// Creates a read with the longest keys. This read waits for a revision that is never reached.
-fn long_read(id: u64, deadline_ms: u32) -> Vec<u8> {
+fn large_read(id: u64, deadline_ms: u32) -> Vec<u8> {
     let key = || vec![b'k'; MAX_KEY_BYTES];
     let range = RangeQuery { start: key(), end: key(), after: key(), ..RangeQuery::default() };
     let (consistency, query) = (Consistency::Serializable, Query::Range(range));
@@ -414,14 +414,14 @@ async fn a_request_waits_for_memory_without_delaying_smaller_ones() {
     let (blocked, _server_task) = node.connect().await;
     let (mut small, _server_task) = node.connect().await;
     let began = Instant::now();
-    let held = MAX_REQUEST_FRAME_BYTES / 2 / long_read(0, 3_000).len();
-    for id in 0..held as u64 {
-        greedy.write_all(&long_read(id, 3_000)).await.unwrap();
+    let read_count = MAX_REQUEST_FRAME_BYTES / 2 / large_read(0, 3_000).len();
+    for id in 0..read_count as u64 {
+        greedy.write_all(&large_read(id, 3_000)).await.unwrap();
     }
     small.write_all(&read(1, 0, 0)).await.unwrap();
     assert!(reply(&mut small).await.result.is_ok(), "there is enough memory for a small request");
 
-    let write = long_write(1, MAX_REQUEST_FRAME_BYTES * 3 / 4);
+    let write = large_write(1, MAX_REQUEST_FRAME_BYTES * 3 / 4);
     let (mut blocked, mut out) = split(blocked);
     let writing = tokio::spawn(async move { out.write_all(&write).await });
     sleep(Duration::from_secs(2)).await;

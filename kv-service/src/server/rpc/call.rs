@@ -95,7 +95,7 @@ impl Call {
                     || Ok(api.service.call(build_request(Share::none(), Instant::now())?, &api.client, None));
                 let last = api.retry(answered, is_write, deadline, send).await;
                 match (trace, &last) {
-                    (Some(trace), Ok(last)) => trace.response(last, || true),
+                    (Some(trace), Ok(last)) => trace.end_with_response(last, || true),
                     (Some(trace), Err(status)) => trace.end(|| status.text.to_string()),
                     (None, _) => {}
                 }
@@ -183,7 +183,7 @@ impl Call {
             if is_wide { transaction.encode_wide(&mut bytes) } else { command.encode_wide(&mut bytes) };
         encoded.map_err(|error| errors::command(&error))?;
         let (bytes, mut wants_whole_results) =
-            (Bytes::from(bytes), is_read_only || has_long_range(transaction));
+            (Bytes::from(bytes), is_read_only || may_paginate(transaction));
         let Served { answer, data, header } = loop {
             let options = Caller { wants_whole_results, is_serializable, ..Caller::default() };
             let served = self.apply_encoded(bytes.clone(), options).await?;
@@ -323,7 +323,7 @@ pub(crate) async fn with_deadline<T>(
 }
 
 /// Whether the transaction reads a range that the store might paginate.
-fn has_long_range(transaction: &Transaction<'_>) -> bool {
+fn may_paginate(transaction: &Transaction<'_>) -> bool {
     transaction
         .any(&|operation| matches!(operation, Operation::Read(Query::Range(range)) if range.limit != 1))
 }

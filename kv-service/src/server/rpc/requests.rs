@@ -3,7 +3,7 @@
 //! Memory is reserved as bytes arrive. If the connection's budget is exhausted, the request is rejected, because
 //! partially received requests that waited for memory could deadlock. Under memory pressure, a large request reserves its
 //! full size up front, so it is delayed instead of rejected. Once fully received, a small request (at most
-//! `MAX_SHORT_MESSAGE_BYTES`) waits for the memory to execute it. A large request without an up-front reservation waits
+//! `MAX_SMALL_MESSAGE_BYTES`) waits for the memory to execute it. A large request without an up-front reservation waits
 //! until its connection is no longer saturated.
 
 use std::future::poll_fn;
@@ -23,7 +23,7 @@ use super::gzip::Gunzip;
 use super::status::{Code, Status};
 use super::{Api, json};
 use crate::limits::{
-    DEFAULT_EXPECTED_REQUEST_BYTES, MAX_JSON_STREAM_MESSAGE_BYTES, MAX_SHORT_MESSAGE_BYTES,
+    DEFAULT_EXPECTED_REQUEST_BYTES, MAX_JSON_STREAM_MESSAGE_BYTES, MAX_SMALL_MESSAGE_BYTES,
     MAX_UNCHARGED_REQUEST_BYTES, MAX_UNRESERVED_REQUEST_BYTES, MIN_MESSAGE_PROGRESS_BYTES,
     PARTIAL_MESSAGE_TIMEOUT, REQUEST_ARRIVAL_TIMEOUT, REQUEST_COST_BYTES,
 };
@@ -176,7 +176,7 @@ impl Requests {
         }
     }
 
-    /// Reads the next request of a JSON stream. Once a request exceeds `MAX_SHORT_MESSAGE_BYTES`, the rest of
+    /// Reads the next request of a JSON stream. Once a request exceeds `MAX_SMALL_MESSAGE_BYTES`, the rest of
     /// it must arrive within [`PARTIAL_MESSAGE_TIMEOUT`].
     async fn next_json(&mut self) -> Result<Option<(Bytes, Share)>, Status> {
         if self.buffer.is_empty() {
@@ -190,7 +190,7 @@ impl Requests {
                     None if self.buffer.len() > MAX_JSON_STREAM_MESSAGE_BYTES => {
                         return Err(too_long(self.buffer.len(), MAX_JSON_STREAM_MESSAGE_BYTES));
                     }
-                    None if self.buffer.len() > MAX_SHORT_MESSAGE_BYTES => self.read_more().await?,
+                    None if self.buffer.len() > MAX_SMALL_MESSAGE_BYTES => self.read_more().await?,
                     message => {
                         share.resize(running_bytes(before - self.buffer.len()));
                         return Ok(message);
@@ -273,9 +273,9 @@ impl Requests {
     /// Reserves the memory to execute a fully received request.
     async fn reserve_running(&self, length: usize) -> Share {
         match length {
-            ..=MAX_SHORT_MESSAGE_BYTES => self.account.take(Use::Running, running_bytes(length)).await,
+            ..=MAX_SMALL_MESSAGE_BYTES => self.account.take(Use::Running, running_bytes(length)).await,
             _ if self.upfront.is_some() => self.account.charge(Use::Running, running_bytes(length)),
-            _ => self.account.start_long_request(running_bytes(length)).await,
+            _ => self.account.start_large_request(running_bytes(length)).await,
         }
     }
 }

@@ -256,7 +256,7 @@ impl Stream {
     }
 
     /// Records that the client is still reading, even though this stream cannot send yet.
-    pub(crate) fn note_progress(&self) {
+    pub(crate) fn record_progress(&self) {
         self.sender.state().progress += 1;
     }
 
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_needs_longer_than_the_timeout_for_one_page_is_not_stalled() {
+    async fn a_slow_client_does_not_time_out_while_it_keeps_reading() {
         let sender = ResponseSender::new(Encoding::Grpc, Backpressure::default());
         sender.send_part(vec![0; 1 << 20]);
         let reading = async {

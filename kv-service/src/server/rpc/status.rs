@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_with_any_characters_fits_into_a_header() {
+    fn the_status_message_is_percent_encoded() {
         let status = Status::new(Code::NotFound, "50% of \u{e9}\n");
         let mut headers = HeaderMap::new();
         set_grpc_status(&mut headers, Err(&status));

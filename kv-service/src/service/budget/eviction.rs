@@ -97,7 +97,7 @@ impl Account {
 
     /// Records whether the last write would have blocked.
     pub(crate) fn set_socket_full(&self, is_full: bool) {
-        self.stalled.is_socket_full.store(is_full, Relaxed);
+        self.eviction.is_socket_full.store(is_full, Relaxed);
     }
 
     /// Returns when the connection must close, because it holds memory that others need. The connection's task must
@@ -112,8 +112,8 @@ impl Account {
     /// Returns when the connection must call [`end_stalled_streams`](Self::end_stalled_streams). Calling this opts in to
     /// per-stream eviction: the connection can then reset streams before it is closed for unread responses.
     pub(crate) async fn release_requested(&self) {
-        self.stalled.has_streams.store(true, Relaxed);
-        self.stalled.end_streams.notified().await;
+        self.eviction.has_streams.store(true, Relaxed);
+        self.eviction.end_streams.notified().await;
         // Yield so that the caller can first process pending window updates and send what it can.
         yield_now().await;
     }
@@ -125,7 +125,7 @@ impl Account {
         waits_for_window: bool,
         end: impl FnOnce(Duration, usize) -> (usize, usize),
     ) {
-        let to_release = self.stalled.to_release.swap(0, Relaxed);
+        let to_release = self.eviction.to_release.swap(0, Relaxed);
         let (streams, bytes) = match to_release {
             0 => end(STALLED_STREAM_TIME, usize::MAX),
             // Use half the interval, because a stream stalls slightly after its response is charged.
@@ -144,8 +144,8 @@ impl Account {
     }
 
     fn request_stream_reset(&self, to_release: usize) {
-        self.stalled.to_release.fetch_max(to_release, Relaxed);
-        self.stalled.end_streams.notify_one();
+        self.eviction.to_release.fetch_max(to_release, Relaxed);
+        self.eviction.end_streams.notify_one();
     }
 
     pub(super) fn evict(&self) {
@@ -161,25 +161,25 @@ impl Account {
         if is_stalled {
             self.evict();
         } else {
-            self.stalled.was_spared.store(true, Relaxed);
+            self.eviction.was_spared.store(true, Relaxed);
         }
         is_stalled
     }
 
     fn is_stalled_by_client(&self, waits_for_window: bool) -> bool {
-        if self.transferred.load(Relaxed) != self.stalled.transferred.load(Relaxed) {
+        if self.transferred.load(Relaxed) != self.eviction.transferred.load(Relaxed) {
             return false;
         }
         waits_for_window
-            || self.stalled.is_socket_full.load(Relaxed)
+            || self.eviction.is_socket_full.load(Relaxed)
             || self.incomplete_requests() > GUARANTEED_CONNECTION_BYTES
     }
 
     fn apply_action(&self, action: Action) {
         match action {
             Action::Release(bytes) => {
-                self.stalled.was_spared.store(false, Relaxed);
-                if self.stalled.has_streams.load(Relaxed) {
+                self.eviction.was_spared.store(false, Relaxed);
+                if self.eviction.has_streams.load(Relaxed) {
                     self.request_stream_reset(bytes);
                 } else {
                     self.may_be_evicted.notify_one();
@@ -201,7 +201,7 @@ impl Account {
             transferred_bytes: self.transferred.load(Relaxed).wrapping_sub(start.transferred),
             open_bytes: self.held(&[Use::Open]),
             refusals: Refusals { calls: self.call_shortfall.take(), open: self.open_shortfall.take() },
-            was_spared: self.stalled.was_spared.load(Relaxed),
+            was_spared: self.eviction.was_spared.load(Relaxed),
         }
     }
 }
@@ -231,7 +231,7 @@ impl Budget {
             self.open_accounts().map(|account| (account.id, account.baseline())).collect();
         sleep(EVICTION_INTERVAL).await;
         for account in self.open_accounts() {
-            account.stalled.transferred.store(account.transferred.load(Relaxed), Relaxed);
+            account.eviction.transferred.store(account.transferred.load(Relaxed), Relaxed);
         }
         sleep(EVICTION_GRACE_TIME).await;
 

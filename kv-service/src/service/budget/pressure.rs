@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use super::{Account, Budget, OnShortage, Use};
 use crate::limits::{
-    MAX_SHORT_RESERVATION_BYTES, MAX_SMALL_CONNECTION_BYTES, MIN_CONNECTIONS_WITHOUT_MEMORY,
+    MAX_SMALL_CONNECTION_BYTES, MAX_SMALL_RESERVATION_BYTES, MIN_CONNECTIONS_WITHOUT_MEMORY,
 };
 use crate::memory::Clients;
 
@@ -112,10 +112,10 @@ impl Account {
         if !self.is_under_pressure() {
             return 0;
         }
-        let is_short = bytes <= MAX_SHORT_RESERVATION_BYTES;
+        let is_small = bytes <= MAX_SMALL_RESERVATION_BYTES;
         let purposes: &[Use] = match purpose {
             Use::Open => &[Use::Open],
-            _ if on_shortage == OnShortage::Fail || is_short => {
+            _ if on_shortage == OnShortage::Fail || is_small => {
                 return if self.budget.is_exhausted() { bytes } else { 0 };
             }
             Use::Arriving | Use::Anonymous | Use::Expected | Use::Running => {
@@ -141,7 +141,7 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     #[test]
-    fn pressure_delays_long_calls_and_refuses_others_only_if_the_memory_is_exhausted() {
+    fn pressure_delays_large_calls_but_only_exhaustion_refuses_calls() {
         let budget = Budget::new(256 * MIB);
         let (busy, other) = (budget.open_account(), budget.open_account());
         budget.limit_to(16 << 20, false);

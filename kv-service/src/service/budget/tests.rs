@@ -124,7 +124,7 @@ async fn busy_clients_and_those_that_wait_for_the_node_stay_connected() {
     for _ in 0..20 {
         let _responses = busy.charge(Use::Unread, 50 * MIB);
         sleep(Duration::from_millis(300)).await;
-        busy.note_transfer(20 * MIB);
+        busy.record_transfer(20 * MIB);
     }
     assert_eq!((budget.evictions(), taking.is_finished()), (0, false));
     assert_eq!(taking.await.unwrap().bytes(), MIB);
@@ -169,7 +169,7 @@ async fn a_scheduling_delay_does_not_evict_a_client() {
         let (budget, account, _share) = shortage(purpose);
         account.set_socket_full(purpose == Use::Unread);
         sleep(Duration::from_millis(2500)).await;
-        account.note_transfer(64 << 10);
+        account.record_transfer(64 << 10);
         assert!(!is_evicted(&account), "the client has sent or read in the meantime");
         assert_eq!(budget.evictions(), 0);
 
@@ -185,7 +185,7 @@ async fn a_socket_that_turns_out_to_be_ready_just_after_the_interval_stays_open(
     account.set_socket_full(true);
     sleep(EVICTION_INTERVAL + Duration::from_millis(5)).await;
     assert!(!is_evicted(&account));
-    account.note_transfer(64 << 10);
+    account.record_transfer(64 << 10);
     sleep(Duration::from_millis(500)).await;
     assert_eq!((is_evicted(&account), budget.evictions()), (false, 0));
 }
@@ -202,14 +202,14 @@ async fn a_client_is_not_evicted_for_a_result_that_the_node_has_not_tried_to_sen
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_with_streams_tries_its_socket_before_it_gives_up() {
+async fn a_connection_with_streams_retries_its_socket_before_eviction() {
     let (budget, account, _share) = shortage(Use::Unread);
-    let mut needed = Box::pin(account.release_requested());
-    assert!((&mut needed).now_or_never().is_none());
+    let mut release_request = Box::pin(account.release_requested());
+    assert!((&mut release_request).now_or_never().is_none());
     sleep(Duration::from_millis(1500)).await;
-    assert!((&mut needed).now_or_never().is_none(), "the connection is polled once more first");
-    account.note_transfer(64 << 10);
-    needed.await;
+    assert!((&mut release_request).now_or_never().is_none(), "the connection is polled once more first");
+    account.record_transfer(64 << 10);
+    release_request.await;
     account.end_stalled_streams(true, |_, _| (0, 0));
     assert_eq!((is_evicted(&account), budget.evictions()), (false, 0));
 
@@ -278,18 +278,18 @@ async fn a_large_request_waits_on_a_saturated_connection_without_eviction() {
     let _arrived = account.charge(Use::Arriving, 30 * MIB);
     let other = budget.open_account();
     tokio::spawn(async move { other.reserve_upfront(20 * MIB).await });
-    assert!(timeout(Duration::from_secs(5), account.start_long_request(MIB)).await.is_err());
+    assert!(timeout(Duration::from_secs(5), account.start_large_request(MIB)).await.is_err());
     assert_eq!(budget.evictions(), 0);
     drop(running);
-    assert!(account.start_long_request(MIB).now_or_never().is_some());
+    assert!(account.start_large_request(MIB).now_or_never().is_some());
 }
 
 #[test]
 fn large_requests_leave_memory_for_small_requests_and_responses() {
     let (account, _requests) = greedy(&Budget::new(256 * MIB), Use::Running, 64 << 10);
     assert!(account.is_saturated());
-    let short: Vec<_> = (0..500).map(|_| account.try_take(Use::Running, 4096)).collect();
-    assert!(short.iter().all(Option::is_some) && account.admits(Use::Results, 16 * MIB));
+    let small: Vec<_> = (0..500).map(|_| account.try_take(Use::Running, 4096)).collect();
+    assert!(small.iter().all(Option::is_some) && account.admits(Use::Results, 16 * MIB));
 }
 
 #[tokio::test(start_paused = true)]
@@ -302,7 +302,7 @@ async fn a_suspended_waiter_does_not_block_its_connection() {
 }
 
 #[tokio::test]
-async fn the_newest_connections_are_closed_for_memory_except_those_of_probes_and_operators() {
+async fn exhaustion_closes_the_newest_connections_but_not_probes_or_operators() {
     let budget = Budget::new(64 * MIB);
     let accounts: Vec<_> = (0..200).map(|_| budget.open_account()).collect();
     accounts[199].mark_restricted();

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn neither_the_hash_nor_the_password_of_the_decoy_logs_in() {
+    fn login_accepts_neither_the_hash_itself_nor_the_decoy_password() {
         let text = "$2a$05$CCCCCCCCCCCCCCCCCCCCC.E5YPO9kmyuRGyh0XouQYb4YMJKvyOeW";
         let (hashed, password) =
             (from_hashed(&BASE64_STANDARD.encode(text)).unwrap(), Secret("U*U".to_owned()));

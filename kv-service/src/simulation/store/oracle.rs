@@ -130,9 +130,9 @@ impl Oracle {
             Command::GrantLease { ttl_ms, .. } => self.grant(tag, time, &command, ttl_ms),
             Command::ExpireLeases { term: command_term, leases } => {
                 let granted = |lease| self.model.leases.get(lease).map(|lease| lease.granted);
-                let same = leases.iter().filter(|(lease, entry)| granted(lease) == Some(*entry));
-                let same = same.filter(|_| term(command_term) == 1).map(|(_, entry)| *entry);
-                self.expired.extend(same);
+                let expiring = leases.iter().filter(|(lease, entry)| granted(lease) == Some(*entry));
+                let expiring = expiring.filter(|_| term(command_term) == 1).map(|(_, entry)| *entry);
+                self.expired.extend(expiring);
                 self.model.apply(tag, time, &Command::ExpireLeases { term: term(command_term), leases })
             }
             Command::SetDeadlines { term: command_term, deadlines } => {

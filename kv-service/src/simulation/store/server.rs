@@ -35,7 +35,7 @@ pub(super) struct Server {
     /// The term in which the pending cluster time read started, if any.
     time_read_term: Option<Term>,
     next_time_read: Time,
-    times: ExpiryTracker,
+    expiry: ExpiryTracker,
     /// When the next lease expiry check is due, or `None` while a proposal is in flight.
     next_expiry_check: Option<Time>,
     renewals: BTreeMap<u64, PendingRenewal>,
@@ -71,7 +71,7 @@ impl Server {
             clock: ClusterTime::new(max_step, Time::ZERO),
             time_read_term: None,
             next_time_read: Time::ZERO,
-            times: ExpiryTracker::default(),
+            expiry: ExpiryTracker::default(),
             next_expiry_check: Some(Time::ZERO),
             renewals: BTreeMap::new(),
             last_request: EXPIRE_LEASES,
@@ -97,11 +97,11 @@ impl Server {
         }
         self.next_expiry_check = Some(view.now + TICK);
         if !view.leads {
-            self.times = ExpiryTracker::default();
+            self.expiry = ExpiryTracker::default();
             return;
         }
         let now = self.clock.micros(view.term, view.now);
-        if let Some(command) = self.times.next_command(view.term, now, store) {
+        if let Some(command) = self.expiry.next_command(view.term, now, store) {
             requests.push(Request::Propose(EXPIRE_LEASES, self.entry(view, &command)));
             self.next_expiry_check = None;
         }
@@ -119,7 +119,7 @@ impl Server {
         let PendingRenewal { lease, granted, requested_at, term, stage } = renewing;
         let mut next = Stage::Waiting(view.now);
         if stage == Stage::Reading {
-            let renewal = self.times.renew(term, self.clock.micros(term, view.now), lease, store);
+            let renewal = self.expiry.renew(term, self.clock.micros(term, view.now), lease, store);
             match renewal {
                 _ if term != view.term => {}
                 Renewal::Done { .. } => {

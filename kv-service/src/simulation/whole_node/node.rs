@@ -105,12 +105,12 @@ fn new_disk(config: &Config, seed: u64, id: NodeId) -> SimFs {
 }
 
 impl Node {
-    pub(super) fn new(number: usize, config: Config, like_etcd: bool, seed: u64) -> Self {
+    pub(super) fn new(number: usize, config: Config, etcd_membership: bool, seed: u64) -> Self {
         let disk_id = NodeId::new(number as u64 + 1).unwrap();
         let (fs, (id, process, is_refused, is_paused, disk_hangs, stalls_jobs)) =
             (new_disk(&config, seed, disk_id), Default::default());
         let mut extra = ExtraSettings::default();
-        extra.etcd_membership = like_etcd;
+        extra.etcd_membership = etcd_membership;
         Self {
             number,
             config,
@@ -134,7 +134,7 @@ impl Node {
     }
 
     /// Returns a node with the same name and advertised addresses, but different listen addresses.
-    pub(super) fn rival(&self) -> Self {
+    pub(super) fn duplicate(&self) -> Self {
         let (client_listen, peer_listen) = ("rival:1".parse().unwrap(), "rival:2".parse().unwrap());
         Self::new(self.number, Config { client_listen, peer_listen, ..self.config.clone() }, true, 0)
     }

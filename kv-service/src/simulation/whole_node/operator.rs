@@ -43,7 +43,7 @@ type SimResult<T = ()> = Result<T, Violation>;
 /// How the nodes are deployed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Deployment {
-    pub(super) like_etcd: bool,
+    pub(super) etcd_membership: bool,
     /// Whether members know each other by host names, instead of IP addresses.
     pub(super) uses_hostnames: bool,
     pub(super) behaviour: OperatorBehaviour,
@@ -90,7 +90,7 @@ pub(super) fn run(world: &mut World, deployment: Deployment) -> SimResult {
         last_number,
     };
     for machine in 0..NODES {
-        operator.world.nodes[machine].extra.etcd_membership = deployment.like_etcd;
+        operator.world.nodes[machine].extra.etcd_membership = deployment.etcd_membership;
         let address = operator.new_address();
         operator.bind_address(machine, address);
     }

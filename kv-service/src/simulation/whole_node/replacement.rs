@@ -25,10 +25,10 @@ pub(super) struct Replacement {
 impl World {
     pub(super) fn wipe_if_requested(&mut self) {
         let replacement = &mut self.ledger.borrow_mut().replacement;
-        if let Some(has_rival) = replacement.wipe.take() {
-            let number = REPLACED + usize::from(has_rival);
+        if let Some(starts_duplicate) = replacement.wipe.take() {
+            let number = REPLACED + usize::from(starts_duplicate);
             if self.nodes.len() == number {
-                self.nodes.push(self.nodes[REPLACED].rival());
+                self.nodes.push(self.nodes[REPLACED].duplicate());
             }
             for node in &mut self.nodes[REPLACED..=number] {
                 node.wipe(self.dice.next_u64());

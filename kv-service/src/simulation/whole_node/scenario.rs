@@ -45,14 +45,18 @@ const fn three_node(name: &'static str, faults: &'static [Fault], clients: &'sta
     Scenario { name, nodes: &[3], faults, clients, deployment: None, backup: None, slow_links: None }
 }
 
-const fn with_operator(name: &'static str, like_etcd: bool, uses_hostnames: bool) -> Scenario {
+const fn with_operator(name: &'static str, etcd_membership: bool, uses_hostnames: bool) -> Scenario {
     let faults = &[Kill, LosePower, Restart, Pause, Isolate, CutOneWay, Reset, HangDisk, Transfer, Snapshot];
     Scenario {
         name,
         nodes: &[NODES],
         faults,
         clients: &[],
-        deployment: Some(Deployment { like_etcd, uses_hostnames, behaviour: OperatorBehaviour::Careless }),
+        deployment: Some(Deployment {
+            etcd_membership,
+            uses_hostnames,
+            behaviour: OperatorBehaviour::Careless,
+        }),
         backup: None,
         slow_links: None,
     }
@@ -182,13 +186,13 @@ pub(super) const SLOW_LINK_SCENARIOS: &[Scenario] = &[
 
 const fn silent(
     name: &'static str,
-    like_etcd: bool,
+    etcd_membership: bool,
     uses_hostnames: bool,
     behaviour: OperatorBehaviour,
 ) -> Scenario {
     Scenario {
         nodes: &[NODES],
-        deployment: Some(Deployment { like_etcd, uses_hostnames, behaviour }),
+        deployment: Some(Deployment { etcd_membership, uses_hostnames, behaviour }),
         backup: Some(Environment::CorrectClocks),
         ..three_node(name, &[], &[])
     }

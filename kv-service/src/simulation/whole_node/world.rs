@@ -62,9 +62,11 @@ impl World {
         let now = Duration::ZERO;
         let (count, latency) = (dice.pick(scenario.nodes), dice.pick(&[1, 1, 3]) * TICK);
         let network = Network::new(Dice::new(seed, 1), latency);
-        let like_etcd = scenario.clients.contains(&Role::Replace);
+        let etcd_membership = scenario.clients.contains(&Role::Replace);
         let mut nodes: Vec<_> = (0..count)
-            .map(|node| Node::new(node, config(node, count, Dice::new(seed, 2)), like_etcd, dice.next_u64()))
+            .map(|node| {
+                Node::new(node, config(node, count, Dice::new(seed, 2)), etcd_membership, dice.next_u64())
+            })
             .collect();
         nodes.iter_mut().for_each(|node| {
             (node.is_operated, node.is_off) = (scenario.deployment.is_some(), scenario.deployment.is_some())
@@ -97,8 +99,8 @@ impl World {
     }
 
     pub(super) fn run(mut self) -> Result<Summary, Violation> {
-        if let Some(site) = self.scenario.deployment {
-            operator::run(&mut self, site)?;
+        if let Some(deployment) = self.scenario.deployment {
+            operator::run(&mut self, deployment)?;
             return Ok(self.ledger.borrow().summary(self.network.trace()));
         }
         if let Some(environment) = self.scenario.backup {

@@ -106,7 +106,7 @@ fn sessions_keep_format_0_deduplication_and_eviction() {
 }
 
 #[test]
-fn an_entry_of_format_1_is_not_taken_for_format_0() {
+fn a_format_1_entry_does_not_parse_as_format_0() {
     let command = Command::Transaction(Transaction::of(Operation::put(b"key", b"value")));
     for cluster_time_micros in [0, 1 << 48, (1 << 56) - 1] {
         let mut payload = Envelope { cluster_time_micros, ..Envelope::default() }.to_bytes().to_vec();

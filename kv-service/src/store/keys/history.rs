@@ -153,8 +153,8 @@ impl History {
         if draft.changes.len() > 1 {
             order::sort_changes(&mut draft.changes, draft.keeps_order);
         }
-        let deletes = draft.changes.iter().any(|change| change.new.is_tombstone());
-        let last_deletion = if deletes { draft.revision } else { self.last_deletion(self.newest()) };
+        let has_deletion = draft.changes.iter().any(|change| change.new.is_tombstone());
+        let last_deletion = if has_deletion { draft.revision } else { self.last_deletion(self.newest()) };
         for change in draft.changes {
             self.push(change);
             let end = self.changes.end();

@@ -83,7 +83,7 @@ fn a_failed_operation_undoes_the_whole_transaction() {
     let mut store = Store::new();
     apply(&mut store, &put(b"text", b"x"));
     let keep_value = Put { key: b"none", value: None, lease: Some(0), previous: false };
-    let long = vec![0; MAX_VALUE_BYTES];
+    let large_value = vec![0; MAX_VALUE_BYTES];
     let failing = [
         (Operation::Increment { key: b"text", delta: 1 }, Outcome::NotANumber),
         (
@@ -92,7 +92,7 @@ fn a_failed_operation_undoes_the_whole_transaction() {
         ),
         (Operation::Put(keep_value), Outcome::KeyMissing),
         (
-            Operation::Append { key: b"text", value: &long },
+            Operation::Append { key: b"text", value: &large_value },
             Outcome::ValueTooLong { length: MAX_VALUE_BYTES as u64 + 1, most: MAX_VALUE_BYTES as u64 },
         ),
         (
@@ -125,7 +125,7 @@ fn numbers_are_the_decimal_text_of_an_i64() {
 }
 
 #[test]
-fn a_comparison_with_a_value_never_holds_for_a_missing_key() {
+fn a_value_comparison_never_holds_for_a_missing_key() {
     let mut store = Store::new();
     let equals = |value| Transaction::default().when(Comparison::equal(b"k", Target::Value(value)));
     assert!(!run(&mut store, equals(b"")).succeeded);
@@ -134,14 +134,14 @@ fn a_comparison_with_a_value_never_holds_for_a_missing_key() {
 }
 
 #[test]
-fn results_that_are_too_long_are_dropped_but_the_transaction_is_applied() {
+fn oversized_results_are_dropped_but_the_transaction_is_applied() {
     let mut store = Store::new();
-    let long = vec![0; MAX_VALUE_BYTES];
+    let large_value = vec![0; MAX_VALUE_BYTES];
     for key in [b"a", b"b", b"c"] {
-        apply(&mut store, &put(key, &long));
+        apply(&mut store, &put(key, &large_value));
     }
     let all = Delete { keys: Keys::Range(KeyRange::default()), previous: true };
-    assert!(3 * long.len() > MAX_RESULT_BYTES);
+    assert!(3 * large_value.len() > MAX_RESULT_BYTES);
     let outcome = apply(&mut store, &single_op(Operation::Delete(all)));
     assert_eq!(outcome, Outcome::Ran { succeeded: true, dropped: true });
     assert_eq!((store.stats().keys, revision(&store)), (0, 5));

@@ -44,7 +44,7 @@ fn only_a_range_sorted_by_key_stops_at_its_limit() {
 }
 
 #[test]
-fn long_values_count_if_a_read_returns_or_compares_them() {
+fn large_values_add_cost_if_a_read_returns_or_compares_them() {
     let store = store_with_keys(4, |number| vec![0; if number == 3 { 40 << 10 } else { 0 }]);
     for (descending, keys_only, is_tiny) in [(false, false, true), (true, false, false), (true, true, true)] {
         let query = RangeQuery { keys_only, ..query(SortBy::Key, descending, 3) };
@@ -86,7 +86,7 @@ fn the_cost_of_a_transaction_includes_the_reads_of_its_own_writes() {
 }
 
 #[test]
-fn the_cost_of_a_put_includes_the_hash_of_a_long_old_value() {
+fn the_cost_of_a_put_includes_hashing_a_large_old_value() {
     assert!(cost(&store_with_keys(17, |_| vec![0; 1 << 20]), put(&[0, 0], b"")) > 100);
 }
 
@@ -124,10 +124,10 @@ fn an_entry_frees_only_as_many_compacted_changes_as_its_cost_allows() {
     let (mut store, compact) =
         (store_with_keys(10_000, |_| Vec::new()), Command::Compact { revision: 10_001 });
     let mut remaining = 10_000;
-    for (command, is_long, freed) in
+    for (command, is_slow, freed) in
         [(&compact, false, 1024), (&put(b"k", b""), false, 3), (&compact, true, 8192)]
     {
-        assert_eq!(cost(&store, command.clone()) >= LONG_COST, is_long);
+        assert_eq!(cost(&store, command.clone()) >= LONG_COST, is_slow);
         apply(&mut store, command);
         remaining -= freed;
         assert_eq!(store.state.keys.count_compacted(), remaining);

@@ -43,7 +43,7 @@ fn delete_all() -> Operation<'static> {
 }
 
 #[test]
-fn only_a_node_whose_client_waits_builds_long_results() {
+fn a_node_builds_large_results_only_for_a_waiting_client() {
     let read = || Operation::Read(Query::Range(RangeQuery::default()));
     for then in [vec![delete_all()], vec![read(), delete_all()]] {
         let command = Command::Transaction(Transaction { then, ..Transaction::default() });
@@ -65,7 +65,7 @@ fn only_a_node_whose_client_waits_builds_long_results() {
 }
 
 #[test]
-fn a_store_without_memory_defers_growth_and_large_deletions_only() {
+fn a_memory_shortage_defers_only_puts_and_large_deletions() {
     let activity = Arc::<Activity>::default();
     let mut store = Store::new().with_activity(Arc::clone(&activity));
     (0..3000_u32).for_each(|key| _ = apply(&mut store, None, &put(&key.to_be_bytes(), b"")));

@@ -18,7 +18,7 @@ use crate::store::Lease;
 /// The description of a random log entry.
 #[derive(Clone, Debug)]
 pub(super) struct Step {
-    /// A command that closes a session contains a random number. [`for_each`] replaces this number
+    /// A command that closes a session contains a random number. [`for_each_step`] replaces this number
     /// by the id of a session.
     command: Command<'static>,
     /// The parts of the session tag: a number that selects the session, the sequence number, and
@@ -169,7 +169,7 @@ pub(super) fn logs() -> impl Strategy<Value = Vec<Step>> {
 
 /// Calls `visit` with the tag, time and command of each step. The session id in a tag is the index
 /// of an earlier `OpenSession` entry, or the unknown id 9999.
-fn for_each(
+fn for_each_step(
     log: &[Step],
     mut visit: impl FnMut(Option<SessionTag>, u64, &Command<'_>) -> Result<(), TestCaseError>,
 ) -> Result<(), TestCaseError> {
@@ -216,7 +216,7 @@ fn for_each(
 
 pub(super) fn entries(log: &[Step]) -> Vec<Entry> {
     let mut entries = Vec::new();
-    for_each(log, |tag, time, command| {
+    for_each_step(log, |tag, time, command| {
         entries.push(Entry::command(tag, time, command));
         Ok(())
     })
@@ -261,7 +261,7 @@ proptest! {
     #[test]
     fn the_store_matches_the_model(log in logs()) {
         let (mut store, mut model) = (Store::new(), Model::default());
-        for_each(&log, |tag, time, command| {
+        for_each_step(&log, |tag, time, command| {
             let applied = apply_entry(&mut store, Entry::command(tag, time, command));
             prop_assert_eq!(reply(&applied), model.apply(tag, time, command), "{:?}", command);
             Ok(())

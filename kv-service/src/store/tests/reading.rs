@@ -135,7 +135,7 @@ fn the_last_key_of_a_large_range_is_a_quick_read() {
 }
 
 #[test]
-fn sorting_long_values_is_not_a_quick_read() {
+fn sorting_large_values_is_not_a_quick_read() {
     let mut store = Store::new();
     for key in [b"a", b"b"] {
         apply(&mut store, &put(key, &vec![0; MAX_VALUE_BYTES]));

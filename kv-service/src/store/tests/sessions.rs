@@ -93,7 +93,7 @@ fn the_reply_to_a_failed_condition_is_stored_too() {
 }
 
 #[test]
-fn long_results_are_not_kept_for_repeated_requests() {
+fn large_results_are_not_stored_for_duplicate_requests() {
     let mut store = Store::new();
     let session = open(&mut store);
     apply(&mut store, &put(b"k", &[7; 2000]));

@@ -178,7 +178,7 @@ fn records_of(store: &Store) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn a_replaced_version_comes_once_and_before_the_first_change_of_its_key() {
+fn a_replaced_record_appears_once_before_its_key_first_changes() {
     let mut store = sample();
     let delete = single_op(Operation::Delete(Delete { keys: Keys::One(b"b"), previous: false }));
     for command in [put(b"b", b"second"), delete, put(b"b", b"third")] {

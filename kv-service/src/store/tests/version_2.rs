@@ -46,7 +46,7 @@ fn the_mvcc_example_in_the_module_documentation_holds() {
 }
 
 #[test]
-fn a_compaction_keeps_the_deletion_of_its_own_revision_from_version_2_on() {
+fn version_2_keeps_a_deletion_made_at_the_compaction_revision() {
     for (mut store, expected) in [(Store::new(), None), (store_of_version_2(), Some(1))] {
         apply(&mut store, &put(b"a", b"1"));
         apply(&mut store, &single_op(Operation::delete(b"a")));
@@ -96,10 +96,10 @@ fn a_write_returns_all_its_results_or_changes_nothing() {
 
 #[test]
 fn each_restore_of_the_same_data_starts_at_a_higher_revision_and_index() {
-    let mut lost = store_of_version_2();
-    apply(&mut lost, &put(b"a", b"1"));
+    let mut original = store_of_version_2();
+    apply(&mut original, &put(b"a", b"1"));
     let [first, second] = [(); 2].map(|()| {
-        let mut store = lost.clone();
+        let mut store = original.clone();
         std::thread::sleep(std::time::Duration::from_millis(2));
         store.start_new_cluster(2, None);
         assert_eq!(watched_changes(&store, b"a", 3), None);

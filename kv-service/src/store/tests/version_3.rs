@@ -114,7 +114,7 @@ fn a_bulk_deletion_keeps_its_place_between_other_changes() {
 }
 
 #[test]
-fn a_wide_transaction_that_fails_after_its_first_change_changes_nothing() {
+fn a_wide_transaction_that_fails_midway_is_rolled_back() {
     let mut store = store_of_version_3();
     run(&mut store, vec![Operation::put(b"a", b"1")]);
     let (hash, keep) = (store.hash_at(0), Operation::Put(Put { key: b"a", ..Put::default() }));

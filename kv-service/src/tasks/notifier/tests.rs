@@ -13,19 +13,19 @@ fn changes_compacted_before_matching_wake_only_their_watches() {
     let mut store = store_of_version_2().with_backlog(notifier.backlog());
     let register =
         |key, label| notifier.register(&notifier.follow(&store), &WatchQuery::key(key), &inbox, label);
-    let [idle, passed, later] = [register(b"idle", 1), register(b"passed", 2), register(b"later", 3)];
-    assert!([&idle, &passed, &later].iter().all(|watch| watch.wait_from(2)));
+    let [idle, compacted, later] = [register(b"idle", 1), register(b"passed", 2), register(b"later", 3)];
+    assert!([&idle, &compacted, &later].iter().all(|watch| watch.wait_from(2)));
     for (key, revision) in [(&b"other"[..], 2), (b"passed", 3), (b"other", 4), (b"later", 5)] {
         put(&mut store, key);
         apply_at(&mut store, 0, &Command::Compact { revision });
     }
     while !notifier.match_next_changes(&store.history_feed()) {}
     assert_eq!(inbox.take(9), [2, 3]);
-    assert_eq!([idle.skip_quiet(2), passed.skip_quiet(2), later.skip_quiet(2)], [6, 3, 5]);
+    assert_eq!([idle.skip_quiet(2), compacted.skip_quiet(2), later.skip_quiet(2)], [6, 3, 5]);
 }
 
 #[test]
-fn a_watch_does_not_wait_before_a_change_that_the_notifier_has_seen() {
+fn a_watch_with_an_unread_change_is_queued_instead_of_waiting() {
     let (notifier, inbox, mut store) = (Notifier::default(), Arc::<Inbox>::default(), Store::new());
     put(&mut store, b"a");
     let watch = notifier.register(&notifier.follow(&store), &WatchQuery::key(b"a"), &inbox, 7);

@@ -20,7 +20,7 @@ fn naive_reached(quorum: &Quorum, values: &[u64]) -> u64 {
 }
 
 #[test]
-fn reached_and_vote_agree_with_the_definition_in_joint_configurations_of_up_to_seven() {
+fn joint_quorums_of_up_to_seven_voters_match_a_naive_implementation() {
     let mut rng = Rng::new(7);
     for _ in 0..20_000 {
         let mut pick = || -> Vec<u64> { (1..=7).filter(|_| rng.below(2) == 1).collect() };

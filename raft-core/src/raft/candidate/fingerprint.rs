@@ -4,7 +4,7 @@ use super::Campaign;
 use crate::fingerprint::{Mixer, TimeContext};
 
 impl Campaign {
-    pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>, moment: TimeContext) {
+    pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>, time: TimeContext) {
         // The hash omits the request's term and last entry, because the node's term and log determine them.
         let Self { request, votes, retry_at } = self;
         mixer.flag(request.forced);
@@ -12,6 +12,6 @@ impl Campaign {
             mixer.node(*voter);
             mixer.flag(*granted);
         });
-        mixer.flag(moment.is_past(*retry_at));
+        mixer.flag(time.is_past(*retry_at));
     }
 }

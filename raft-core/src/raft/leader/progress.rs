@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn the_window_fills_by_messages_or_bytes_and_an_acknowledgement_frees_all_it_covers() {
+    fn the_window_limits_unacknowledged_messages_and_bytes() {
         let mut progress = replicating();
         assert!(progress.may_send(Time::ZERO, 2, 100));
         send(&mut progress, 12, 10);

@@ -34,8 +34,8 @@ pub(in crate::raft) struct ReadRounds {
     /// The round number sent in outgoing messages. Starts at 0.
     round: u64,
     /// The latest round for which heartbeats were broadcast to all peers.
-    broadcast: u64,
-    /// When a new round may start even if round `broadcast` is still unconfirmed.
+    broadcast_round: u64,
+    /// When a new round may start even if round `broadcast_round` is still unconfirmed.
     overlap_at: Time,
     /// The number of the newest heartbeat round that a quorum has answered.
     confirmed: u64,
@@ -87,8 +87,8 @@ impl ReadRounds {
 
     /// The earliest time for the next round. `None` if no read waits for one.
     pub(super) fn next_round_at(&self) -> Option<Time> {
-        self.waiting.back().filter(|read| read.round > self.broadcast)?;
-        if self.confirmed >= self.broadcast { Some(Time::ZERO) } else { Some(self.overlap_at) }
+        self.waiting.back().filter(|read| read.round > self.broadcast_round)?;
+        if self.confirmed >= self.broadcast_round { Some(Time::ZERO) } else { Some(self.overlap_at) }
     }
 
     /// Begins a new round if one is due, and returns whether the caller must send its heartbeats.
@@ -96,7 +96,7 @@ impl ReadRounds {
         if self.next_round_at().is_none_or(|at| now < at) {
             return false;
         }
-        self.broadcast = self.next_read_seq();
+        self.broadcast_round = self.next_read_seq();
         self.overlap_at = now + heartbeat_interval / ROUNDS_PER_HEARTBEAT;
         true
     }

@@ -16,7 +16,7 @@ pub(in crate::raft) struct HeldMessages(Vec<HeldMessage>);
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct HeldMessage {
     /// The write that must be durable before the node sends the message.
-    until: WriteId,
+    write_id: WriteId,
     /// The node's term when it created the message. The node discards the message if its term changes.
     term: Term,
     to: NodeId,
@@ -26,25 +26,25 @@ struct HeldMessage {
 impl Server {
     /// Sends `message` as soon as the current term and vote are durable.
     pub(in crate::raft) fn send_when_vote_is_durable(&mut self, to: NodeId, message: Message) {
-        let until = self.writes.hard_state_write();
-        if self.writes.is_durable(until) {
+        let write_id = self.writes.hard_state_write();
+        if self.writes.is_durable(write_id) {
             self.send(to, message);
         } else {
-            self.held.push(until, self.hard_state.current_term, to, message);
+            self.held.push(write_id, self.hard_state.current_term, to, message);
         }
     }
 }
 
 impl HeldMessages {
-    /// Holds `message` until write `until` is durable, ignoring duplicates. `term` is the current term.
-    fn push(&mut self, until: WriteId, term: Term, to: NodeId, message: Message) {
-        let held = HeldMessage { until, term, to, message };
+    /// Holds `message` until write `write_id` is durable, ignoring duplicates. `term` is the current term.
+    fn push(&mut self, write_id: WriteId, term: Term, to: NodeId, message: Message) {
+        let held = HeldMessage { write_id, term, to, message };
         if !self.0.contains(&held) {
             self.0.push(held);
         }
     }
 
-    /// Removes and returns the messages whose write `until` is now durable. Discards the messages of terms
+    /// Removes and returns the messages whose write `write_id` is now durable. Discards the messages of terms
     /// before `term`, because those elections are over.
     pub(in crate::raft) fn release(
         &mut self,
@@ -53,7 +53,7 @@ impl HeldMessages {
     ) -> Vec<(NodeId, Message)> {
         self.0.retain(|held| held.term == term);
         let mut released = Vec::new();
-        while self.0.first().is_some_and(|held| is_durable(held.until)) {
+        while self.0.first().is_some_and(|held| is_durable(held.write_id)) {
             let held = self.0.remove(0);
             released.push((held.to, held.message));
         }

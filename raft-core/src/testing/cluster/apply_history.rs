@@ -40,23 +40,23 @@ pub(in crate::testing) struct ApplyHistory {
 }
 
 impl ApplyHistory {
-    /// Checks an `entry` that a node applies. `after` is the node's previous applied index. If the entry
+    /// Checks an `entry` that a node applies. `previous_index` is the node's previous applied index. If the entry
     /// comes from a proposal, `ticket` identifies that proposal.
     pub(super) fn record_applied(
         &mut self,
-        after: LogIndex,
+        previous_index: LogIndex,
         entry: AppliedEntry,
         ticket: Option<Ticket>,
     ) -> Result<(), Violation> {
-        check_apply_order(after, entry.id)?;
-        let position = usize::try_from(after.0).expect("simulated logs are short");
+        check_apply_order(previous_index, entry.id)?;
+        let position = usize::try_from(previous_index.0).expect("simulated logs are short");
         let expected = self.entries.get(position).copied();
         if expected == Some(entry) {
             return Ok(());
         }
         let message = || {
             format!(
-                "a node applies {entry:?} after entry {after}, but another node applied {expected:?} at that \
+                "a node applies {entry:?} after entry {previous_index}, but another node applied {expected:?} at that \
              position"
             )
         };

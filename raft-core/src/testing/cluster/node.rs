@@ -112,11 +112,11 @@ impl SimNode {
         let events = Events::default();
         let (push_log, push_snapshot) = (Arc::clone(&events), Arc::clone(&events));
         let snapshot_image = std::mem::take(&mut self.snapshot_image);
-        let floor = snapshot_image.latest().map_or(EntryId::ZERO, |file| file.info.meta.last);
+        let snapshot_last = snapshot_image.latest().map_or(EntryId::ZERO, |file| file.info.meta.last);
         let sink = Arc::new(move |event| lock(&push_snapshot).push_back(Event::Snapshot(event)));
         let (queue, _) = SimSnapshots::open(snapshot_image, sink);
         let mut image = std::mem::take(&mut self.log_image);
-        image.start_after(floor);
+        image.start_after(snapshot_last);
         let real_recovered = self.real.as_ref().map(|real| real.recovered(&mut image)).transpose()?;
         let sink = Arc::new(move |event| lock(&push_log).push_back(Event::Log(event)));
         let (log, recovered) = SimLog::open(image, sink);
@@ -327,14 +327,14 @@ impl Running {
         }
         match input {
             NodeInput::Event(event) => self.driver.handle(now, event),
-            NodeInput::Request(ticket, call) => self.request(now, ticket, call),
+            NodeInput::Request(ticket, request) => self.request(now, ticket, request),
         }
         true
     }
 
-    fn request(&mut self, now: Time, ticket: Ticket, call: NodeRequest) {
+    fn request(&mut self, now: Time, ticket: Ticket, request: NodeRequest) {
         self.unanswered.insert(ticket);
-        match call {
+        match request {
             NodeRequest::Initialize(configuration) => self.driver.initialize(now, ticket, configuration),
             NodeRequest::Propose(command) => {
                 self.driver.propose(now, ticket, &[&ticket.0.to_le_bytes(), &command])

@@ -268,8 +268,8 @@ impl Cluster {
         let application = self.setup.application.as_ref().map(|application| application.start());
         let (machine, service) = application.map(|Started { machine, service }| (machine, service)).unzip();
         let machine = SimMachine::new(machine, Arc::clone(&self.checker.apply_history));
-        let serving = service.map(ServiceState::new);
-        let started = self.nodes[node].start(self.now, seed, &self.setup, machine, serving);
+        let service_state = service.map(ServiceState::new);
+        let started = self.nodes[node].start(self.now, seed, &self.setup, machine, service_state);
         started.map_err(|reason| not_started(self.nodes[node].id, reason))?;
         self.checker.on_start(node, &self.nodes[node])?;
         self.finish_step(node)

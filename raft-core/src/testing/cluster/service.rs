@@ -26,7 +26,7 @@ impl ServiceState {
 }
 
 impl Cluster {
-    fn serving(&mut self, node: usize) -> Option<&mut ServiceState> {
+    fn service_state(&mut self, node: usize) -> Option<&mut ServiceState> {
         self.nodes[node].running.as_mut()?.serving.as_mut()
     }
 
@@ -34,14 +34,14 @@ impl Cluster {
     pub(super) fn encode(&mut self, node: usize, command: Command) -> Option<Vec<u8>> {
         let (view, first) =
             (self.view(node)?, self.checker.apply_history().first_command_index(command.client));
-        Some(self.serving(node)?.service.encode(view, command, first))
+        Some(self.service_state(node)?.service.encode(view, command, first))
     }
 
     /// Reports a request's outcome to the node's service. Returns `false` if a client sent the request.
     pub(super) fn notify_service(&mut self, node: usize, ticket: Ticket, successful: bool) -> bool {
-        let Some(serving) = self.serving(node) else { return false };
-        let request_id = serving.pending.remove(&ticket);
-        serving.completed.extend(request_id.map(|request_id| (request_id, successful)));
+        let Some(service_state) = self.service_state(node) else { return false };
+        let request_id = service_state.pending.remove(&ticket);
+        service_state.completed.extend(request_id.map(|request_id| (request_id, successful)));
         request_id.is_some()
     }
 
@@ -54,35 +54,36 @@ impl Cluster {
     }
 
     pub(super) fn submit_requests(&mut self, node: usize) {
-        let unsubmitted = self.serving(node).map(|serving| std::mem::take(&mut serving.unsubmitted));
+        let unsubmitted =
+            self.service_state(node).map(|service_state| std::mem::take(&mut service_state.unsubmitted));
         for request in unsubmitted.unwrap_or_default() {
             let ticket = self.next_ticket();
-            let (request_id, call) = match request {
+            let (request_id, node_request) = match request {
                 Request::Propose(request_id, command) => (request_id, NodeRequest::Propose(command)),
                 Request::Read(request_id) => {
                     self.checker.record_read_start(ticket);
                     (request_id, NodeRequest::Read(ReadProof::Quorum))
                 }
             };
-            if let Some(serving) = self.serving(node) {
-                serving.pending.insert(ticket, request_id);
+            if let Some(service_state) = self.service_state(node) {
+                service_state.pending.insert(ticket, request_id);
             }
-            self.feed_input(node, NodeInput::Request(ticket, call));
+            self.feed_input(node, NodeInput::Request(ticket, node_request));
         }
     }
 
     pub(super) fn step_service(&mut self, node: usize) -> Result<(), Violation> {
         let Some(view) = self.view(node) else { return Ok(()) };
         let id = self.nodes[node].id;
-        let Some(serving) = self.serving(node) else { return Ok(()) };
-        let completed = std::mem::take(&mut serving.completed);
-        let stepped = serving.service.step(view, completed, &mut serving.unsubmitted);
+        let Some(service_state) = self.service_state(node) else { return Ok(()) };
+        let completed = std::mem::take(&mut service_state.completed);
+        let stepped = service_state.service.step(view, completed, &mut service_state.unsubmitted);
         stepped.map_err(|message| Violation::new(Rule::Application, format!("{}: {message}", name(id))))
     }
 
     /// Whether any member's service still has requests of its own to send.
     pub(in crate::testing) fn has_busy_service(&self) -> bool {
         let running = |index: usize| self.nodes[index].running.as_ref()?.serving.as_ref();
-        self.members().into_iter().filter_map(running).any(|serving| !serving.service.is_idle())
+        self.members().into_iter().filter_map(running).any(|service_state| !service_state.service.is_idle())
     }
 }

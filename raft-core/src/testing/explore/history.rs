@@ -18,12 +18,12 @@ pub(super) struct PathHistory {
 }
 
 impl PathHistory {
-    /// Checks a node, given its states `before` and `after` an event. `members` is either `before` or
+    /// Checks a node, given its states `before` and `after` an event. `config_source` is either `before` or
     /// `after`: the state whose configuration the node used to commit entries during the event.
     pub(super) fn observe<'a>(
         &mut self,
         [before, after]: [&Node; 2],
-        members: &Node,
+        config_source: &Node,
         others: impl Iterator<Item = &'a Node> + Clone,
     ) -> Result<(), Violation> {
         let log_changed = after.log != before.log;
@@ -40,9 +40,9 @@ impl PathHistory {
             // If the leader appended a configuration in this step, check both quorums. The old quorum must hold the
             // committed entries up to and including the old configuration entry. The new quorum must hold all committed
             // entries.
-            let [earlier, later] = [members, after].map(configuration_index);
+            let [earlier, later] = [config_source, after].map(configuration_index);
             let length = if earlier < later { earlier.min(commit) } else { commit };
-            check_quorum(after, length, members, others.clone())?;
+            check_quorum(after, length, config_source, others.clone())?;
             check_quorum(after, commit, after, others)?;
         }
         Ok(())
@@ -83,12 +83,12 @@ fn check_matching(node: &Node, other: &Node) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Checks that the first `length` entries of `leader` are on the disks of a quorum. `members` is the node
+/// Checks that the first `length` entries of `leader` are on the disks of a quorum. `config_source` is the node
 /// state whose configuration determines the quorum.
 fn check_quorum<'a>(
     leader: &Node,
     length: usize,
-    members: &Node,
+    config_source: &Node,
     others: impl Iterator<Item = &'a Node> + Clone,
 ) -> Result<(), Violation> {
     let has_on_disk = |id: NodeId| {
@@ -96,11 +96,11 @@ fn check_quorum<'a>(
         let view = as_leader.or_else(|| others.clone().find(|other| other.id == id));
         view.is_some_and(|view| view.log_on_disk.get(..length) == leader.log.get(..length))
     };
-    // Only a leader can be the first to commit an entry. For any other node, `in_force` becomes `None`, so
+    // Only a leader can be the first to commit an entry. For any other node, `configuration` becomes `None`, so
     // that `check_commit` fails.
-    let in_force = members.raft().and_then(Raft::configuration);
-    let in_force =
-        in_force.map(|members| &**members).filter(|_| leader.leads() && length <= leader.log.len());
+    let configuration = config_source.raft().and_then(Raft::configuration);
+    let configuration =
+        configuration.map(|members| &**members).filter(|_| leader.leads() && length <= leader.log.len());
     let term = length.checked_sub(1).and_then(|last| leader.log.get(last)).map_or(Term(0), |tag| tag.term);
-    check_commit(leader.id, EntryId::new(term, LogIndex(length as u64)), in_force, has_on_disk)
+    check_commit(leader.id, EntryId::new(term, LogIndex(length as u64)), configuration, has_on_disk)
 }

@@ -246,8 +246,8 @@ impl Model {
             // Select the configuration that governs commits in this event. On `ChangeMembers`, the leader
             // uses the new configuration at once. In any other event, the leader first commits under the old
             // configuration, and only then appends a new one.
-            let members = if matches!(event, Event::ChangeMembers(_)) { new } else { old };
-            history.observe([old, new], members, others)?;
+            let config_source = if matches!(event, Event::ChangeMembers(_)) { new } else { old };
+            history.observe([old, new], config_source, others)?;
             state.history = self.histories.intern(history, &self.renamings);
         }
         Ok(transition.sent)

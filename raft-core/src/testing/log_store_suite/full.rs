@@ -32,9 +32,9 @@ fn fill_up<H: LogHarness>(session: &mut Session<H>) -> CheckResult {
     for _ in 0..WRITES {
         let first = session.submitted.last().index.0 + 1;
         session.submit(append([block(1, first, first + 9)]));
-        let others = session.run()?;
-        let message = format!("unexpected events on a full disk: {others:?}");
-        session.check.require(others.is_empty(), LogSentence::Full, message)?;
+        let other_events = session.run()?;
+        let message = format!("unexpected events on a full disk: {other_events:?}");
+        session.check.require(other_events.is_empty(), LogSentence::Full, message)?;
         let message = "writes are blocked, but the store has not reported a full disk";
         session.check.require(
             session.queued.is_empty() || session.reports_full,
@@ -66,8 +66,9 @@ fn votes_do_not_wait<H: LogHarness>(mut session: Session<H>) -> CheckResult {
     session.harness.set_full(true);
     for term in 2..5 {
         session.submit(vote(term, 2));
-        let others = session.run()?;
-        if !session.queued.is_empty() || others.iter().any(|event| matches!(event, LogEvent::Failed(_))) {
+        let other_events = session.run()?;
+        if !session.queued.is_empty() || other_events.iter().any(|event| matches!(event, LogEvent::Failed(_)))
+        {
             let message = format!("the vote of term {term} is not durable");
             return Err(session.check.failure(LogSentence::Full, message));
         }

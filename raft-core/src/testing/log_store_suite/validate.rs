@@ -48,9 +48,10 @@ impl<H: LogHarness> Session<H> {
         let is_short = recovered.last.index < self.durable.last().index
             && allowed.iter().all(|log| log.last().index > recovered.last.index);
         let vote_is_allowed = allowed.iter().any(|log| log.hard_state == recovered.hard_state);
-        let is_not_reset = allowed.iter().any(|log| self.match_ignoring_compaction(log, recovered).is_some());
+        let skipped_reset =
+            allowed.iter().any(|log| self.match_ignoring_compaction(log, recovered).is_some());
         let requirement = match allowed.iter().any(matches_except_hard_state) {
-            _ if is_not_reset => LogSentence::Recovered,
+            _ if skipped_reset => LogSentence::Recovered,
             true if vote_is_allowed => LogSentence::HardStateFirst,
             true => LogSentence::Durable,
             false if is_earlier_state || is_short => LogSentence::Durable,

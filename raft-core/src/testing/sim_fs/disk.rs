@@ -16,7 +16,7 @@ pub(super) struct Disk {
     pub(super) faults: Faults,
     pub(super) files: BTreeMap<Inode, FileData>,
     pub(super) names: Names,
-    pub(super) next_node: u64,
+    pub(super) next_inode: u64,
     pub(super) locked: BTreeSet<Inode>,
 }
 
@@ -27,8 +27,8 @@ impl Disk {
             return Err(ErrorKind::AlreadyExists.into());
         }
         self.begin(OperationKind::CreateFile, path)?;
-        let node = Inode(self.next_node);
-        self.next_node += 1;
+        let node = Inode(self.next_inode);
+        self.next_inode += 1;
         self.files.insert(node, FileData::default());
         self.names.change(Entry::File(node), None, Some(added));
         Ok(node)

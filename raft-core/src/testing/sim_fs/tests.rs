@@ -20,7 +20,7 @@ fn read(fs: &SimFs, path: &str) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn synced_bytes_under_a_synced_name_survive_every_power_cut() {
+fn synced_file_in_a_synced_directory_survives_power_failure() {
     let fs = disk();
     let file = fs.create_new(Path::new("/d/a")).unwrap();
     file.write_all_at(&[7; 2000], 0).unwrap();
@@ -35,7 +35,7 @@ fn synced_bytes_under_a_synced_name_survive_every_power_cut() {
 }
 
 #[test]
-fn each_unsynced_sector_survives_on_its_own() {
+fn unsynced_sectors_survive_independently() {
     let fs = disk();
     let file = durable_file(&fs, "/d/a", &[0; 2048]);
     file.write_all_at(&[1; 1024], 512).unwrap();
@@ -79,7 +79,7 @@ fn the_length_and_the_bytes_of_a_file_survive_independently() {
 }
 
 #[test]
-fn bytes_that_were_truncated_and_extended_again_are_old_or_zero() {
+fn unsynced_truncate_then_extend_leaves_old_bytes_or_zeros() {
     let fs = disk();
     let file = durable_file(&fs, "/d/a", &[1; 1024]);
     file.set_len(100).unwrap();
@@ -94,7 +94,7 @@ fn bytes_that_were_truncated_and_extended_again_are_old_or_zero() {
 }
 
 #[test]
-fn a_synced_file_without_a_synced_name_may_be_gone() {
+fn new_file_may_be_lost_until_its_directory_is_synced() {
     let fs = disk();
     let file = fs.create_new(Path::new("/d/a")).unwrap();
     file.write_all_at(b"x", 0).unwrap();
@@ -194,7 +194,7 @@ fn a_crash_during_a_write_leaves_its_first_bytes() {
 }
 
 #[test]
-fn unsynced_data_is_still_not_durable_after_the_end_of_the_process() {
+fn killing_the_process_does_not_make_unsynced_data_durable() {
     let fs = disk();
     let file = durable_file(&fs, "/d/a", b"old");
     file.write_all_at(b"new", 0).unwrap();
@@ -231,7 +231,7 @@ fn after_a_failed_directory_sync_the_name_is_never_durable() {
 }
 
 #[test]
-fn a_failed_write_leaves_some_of_its_first_bytes_and_the_next_one_works() {
+fn failed_write_may_be_partial_and_can_be_retried() {
     let fs = disk();
     let file = durable_file(&fs, "/d/a", b"");
     fs.fail_at(fs.operations());
@@ -265,7 +265,7 @@ fn write_and_sync<F: Fs>(fs: &F) -> io::Result<()> {
 }
 
 #[test]
-fn a_sync_site_is_the_line_that_calls_the_sync_through_the_traits() {
+fn sync_sites_record_the_caller_location() {
     let fs = disk();
     write_and_sync(&fs).unwrap();
     let sites = fs.sync_sites();

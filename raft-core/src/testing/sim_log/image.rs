@@ -362,9 +362,9 @@ impl LogImage {
 /// The first entries of `block` that fit in `max_bytes`, but at least one.
 fn prefix_within(block: &Block, max_bytes: usize) -> Block {
     let first = block.first_index();
-    let heads =
+    let prefixes =
         (1..=block.entry_count() as u64).map(|entries| block.slice(first, first.plus(entries).prev()));
-    let fitting = heads.take_while(|head| head.encoded_bytes() <= max_bytes);
+    let fitting = prefixes.take_while(|prefix| prefix.encoded_bytes() <= max_bytes);
     fitting.last().unwrap_or_else(|| block.slice(first, first))
 }
 

@@ -68,7 +68,7 @@ fn a_crashed_log_ignores_new_writes() {
 }
 
 #[test]
-fn compaction_drops_entries_inside_a_block_and_keeps_the_term_before_the_log() {
+fn compaction_splits_a_block_and_keeps_the_last_compacted_term() {
     let (mut log, _) = with_two_writes();
     log.run();
     log.compact(LogIndex(5));

@@ -10,7 +10,7 @@ pub(super) fn check<H: SnapshotHarness>(
     new_harness: &mut impl FnMut() -> H,
 ) -> CheckResult<Vec<SnapshotSentence>> {
     let mut skipped = Vec::new();
-    failing_state(Session::open("a state that cannot be written", new_harness())?)?;
+    failed_serialization(Session::open("a state that cannot be written", new_harness())?)?;
     if !failed_sync(Session::open("a failed sync", new_harness())?)? {
         skipped.push(SnapshotSentence::NothingLost);
     }
@@ -33,7 +33,7 @@ fn expect_failed<H: SnapshotHarness>(session: &mut Session<H>, index: u64, bad_s
     session.expect_serves(SnapshotSentence::NothingLost)
 }
 
-fn failing_state<H: SnapshotHarness>(mut session: Session<H>) -> CheckResult {
+fn failed_serialization<H: SnapshotHarness>(mut session: Session<H>) -> CheckResult {
     expect_failed(&mut session, 5, true)?;
     session.create(6)?;
     expect_failed(&mut session, 7, true)?;

@@ -92,10 +92,10 @@ impl World {
             .position(|client| client.ticket.take_if(|pending| *pending == ticket).is_some())
     }
 
-    pub(super) fn answer(&mut self, ticket: Ticket, answer: Response) {
+    pub(super) fn reply(&mut self, ticket: Ticket, reply: Response) {
         let Some(index) = self.end_attempt(ticket) else { return };
         let client = &mut self.clients[index];
-        client.target = match answer {
+        client.target = match reply {
             Response::Done => return self.schedule_next_request(index),
             Response::NotLeader(Some(leader)) => index_of(leader),
             Response::Refused if !client.dice.chance(500) => client.target,

@@ -108,7 +108,7 @@ impl World {
     /// The leader must therefore keep its term, and must continue to serve reads.
     fn hang_all_disks(&mut self) -> Result<(), Violation> {
         let Some(before) = self.await_leader()? else { return Ok(()) };
-        self.schedules.iter_mut().for_each(|site| site.is_stuck = true);
+        self.schedules.iter_mut().for_each(|schedule| schedule.is_stuck = true);
         self.check_leader_with_hung_disks(before)?;
         for node in 0..self.schedules.len() {
             self.schedules[node].is_stuck = false;
@@ -121,7 +121,7 @@ impl World {
         let timeout = self.plan.election_timeout();
         // Wait for the fsyncs that were in flight before the disks hung.
         self.run_until(self.now + timeout, |world| {
-            !world.schedules.iter().any(|site| site.busy[Job::Sync as usize])
+            !world.schedules.iter().any(|schedule| schedule.busy[Job::Sync as usize])
         })?;
         self.act(before.leader, Action::Propose(Command::default()))?;
         let duration = self.dice.between(timeout, timeout * WATCH_TIMEOUTS);

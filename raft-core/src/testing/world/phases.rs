@@ -157,11 +157,11 @@ impl World {
     }
 
     fn heal_node(&mut self, node: usize) -> Result<(), Violation> {
-        let site = &mut self.schedules[node];
-        (site.stalled_until, site.is_stuck, site.is_abandoned) = (self.now, false, false);
+        let schedule = &mut self.schedules[node];
+        (schedule.stalled_until, schedule.is_stuck, schedule.is_abandoned) = (self.now, false, false);
         // Some jobs are still scheduled with slow-disk latency. Mark all jobs as not started, so that the next action
         // reschedules them with normal latency.
-        site.busy.fill(false);
+        schedule.busy.fill(false);
         if self.cluster.node(node).is_gone {
             return Ok(());
         }

@@ -164,7 +164,7 @@ fn leadership_does_not_flap_when_each_new_leader_becomes_slow() {
 }
 
 #[test]
-fn a_leader_hands_over_if_every_second_sync_stalls() {
+fn a_leader_hands_over_if_alternate_fsyncs_stall() {
     let mut world = cluster(1, 3, 1);
     let (slow, end) = (world.expect_leader(), world.now + SECOND * 9);
     while world.now < end {
@@ -185,7 +185,7 @@ fn a_slow_leader_hands_over_to_distant_voters() {
 }
 
 #[test]
-fn an_idle_time_does_not_count_as_slow() {
+fn idle_time_does_not_count_towards_a_slow_disk_transfer() {
     let mut world = cluster(1, 3, 1);
     world.slow_down(&[world.expect_leader()], SLOW);
     world.plan.clients.think_time = Range { min: SECOND * 20, max: SECOND * 20 };
@@ -210,7 +210,7 @@ fn a_follower_with_a_slow_disk_lets_others_campaign_first() {
 }
 
 #[test]
-fn an_operator_gets_a_fast_successor_in_an_idle_cluster() {
+fn a_manual_transfer_in_an_idle_cluster_picks_a_voter_with_a_fast_disk() {
     for step in [1, 2] {
         let mut world = cluster(0, 3, 1);
         let leader = world.expect_leader();

@@ -23,7 +23,7 @@ fn block(first: u64, term: u64, payloads: &[&[u8]]) -> Block {
     builder.finish(LogIndex(first), Term(term)).unwrap()
 }
 
-fn two_terms() -> Block {
+fn two_term_block() -> Block {
     let block = block(11, 4, &[b"a", b"bc"]);
     let mut header = block.header();
     header.runs.push(TermRun { first: LogIndex(12), term: Term(6) });
@@ -66,7 +66,7 @@ fn consensus_messages() -> Vec<(Message, &'static str)> {
         ),
         (append(Vec::new()), "02 07 030a 09 ac02 05 00 |"),
         (
-            append(vec![two_terms(), block(13, 6, &[b"z"])]),
+            append(vec![two_term_block(), block(13, 6, &[b"z"])]),
             "02 07 030a 09 ac02 05 02 \
              0b00000000000000 02000000 03000000 02000000 \
              0b00000000000000 0400000000000000 0c00000000000000 0600000000000000 \
@@ -267,7 +267,7 @@ fn a_truncated_or_extended_head_or_tail_is_an_error() {
 
 #[test]
 fn a_flipped_bit_in_a_payload_or_chunk_is_an_error() {
-    let message = append(vec![two_terms(), block(13, 6, &[b"z"])]);
+    let message = append(vec![two_term_block(), block(13, 6, &[b"z"])]);
     let frame = frame_of(&message);
     let chunk = SnapshotMessage::Chunk { number: 5, bytes: Bytes::from_static(b"abcd") };
     let chunk_frame = snapshot_frame_of(&chunk);

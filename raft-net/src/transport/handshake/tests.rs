@@ -54,7 +54,7 @@ fn head_of(encode: impl FnOnce(&mut WriteBuffer) -> Result<(), CodecError>) -> B
 }
 
 #[test]
-fn a_member_that_names_this_nodes_id_is_accepted() {
+fn a_member_is_accepted_if_its_hello_is_addressed_to_this_node() {
     let hello = caller().hello(Lane::Append, Some(id(RECEIVER)));
     assert_eq!(admit(Some(CLUSTER), CALLER, &hello), Ok(()));
 }
@@ -66,7 +66,7 @@ fn a_sender_of_this_cluster_is_accepted_even_if_the_configuration_does_not_list_
 }
 
 #[test]
-fn a_node_without_a_cluster_accepts_a_member_of_one() {
+fn a_node_without_a_cluster_accepts_a_cluster_member() {
     let hello = caller().hello(Lane::Control, Some(id(RECEIVER)));
     assert_eq!(admit(None, CALLER, &hello), Ok(()));
 }
@@ -105,7 +105,7 @@ fn a_sender_that_expects_another_node_or_no_particular_one_is_refused() {
 }
 
 #[test]
-fn an_unlisted_node_without_a_cluster_is_refused_with_the_id_of_the_member_that_has_its_name() {
+fn an_unknown_sender_is_refused_and_told_which_member_has_the_same_name() {
     let wiped = Local { cluster_id: None, ..caller() };
     let refusal = Refusal::UnknownSender { cluster_id: CLUSTER, holder: Some(id(0xdead)) };
     let hello = wiped.hello(Lane::Control, Some(id(RECEIVER)));

@@ -204,7 +204,7 @@ impl Receiving<'_> {
         let mut sink =
             self.sink.take().expect("the sink is missing only after a panic, which ends the transfer");
         let mut call = spawn_blocking(move || (call(&mut *sink), sink));
-        let mut sent = Ok(());
+        let mut keepalive_result = Ok(());
         let period = self.shared.options.stall_timeout / KEEPALIVES_PER_TIMEOUT;
         let mut keepalive = pin!(sleep(period));
         let ended = loop {
@@ -213,18 +213,18 @@ impl Receiving<'_> {
             tokio::select! {
                 biased;
                 ended = &mut call => break ended,
-                () = &mut keepalive, if sent.is_ok() => {
-                    sent = send_message(&mut self.stream, &SnapshotMessage::Working).await;
+                () = &mut keepalive, if keepalive_result.is_ok() => {
+                    keepalive_result = send_message(&mut self.stream, &SnapshotMessage::Working).await;
                     keepalive.set(sleep(period));
                 }
                 frame = self.stream.next_frame(), if may_read => self.read_ahead.push_back(frame),
             }
         };
-        let (done, sink) = ended.map_err(|panicked| sink_failed(doing, panicked.into()))?;
+        let (result, sink) = ended.map_err(|panicked| sink_failed(doing, panicked.into()))?;
         self.sink = Some(sink);
         // Ignore keepalive errors here; the next send will detect a lost connection. Failing the transfer after `finish`
         // would leave the store with a complete file that the node never publishes.
-        done.map_err(|source| sink_failed(doing, source))
+        result.map_err(|source| sink_failed(doing, source))
     }
 }
 

@@ -78,9 +78,9 @@ impl Sender<'_> {
         // receiver first refused an offer after that attempt.
         let (mut interrupted_at, mut refused_at) = (None, None);
         loop {
-            let before = self.missing;
+            let missing_before = self.missing;
             let Err(error) = self.attempt().await else { return Ok(()) };
-            if self.missing < before {
+            if self.missing < missing_before {
                 (interrupted_at, refused_at) = (Some(Instant::now()), None);
                 backoff.reset();
             }

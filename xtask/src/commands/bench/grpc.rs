@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn the_comparison_with_peers_refuses_the_options_of_other_benchmarks() {
+    fn the_peers_flag_conflicts_with_options_of_other_benchmarks() {
         let parses = |flag| Cli::try_parse_from(["bench", "--peers", flag]).is_ok();
         assert!(parses("--seconds=1"));
         for flag in ["--etcd", "--turns", "--rounds=2", "--callers=8", "--json=file"] {

@@ -93,10 +93,10 @@ impl Cluster<'_> {
 
     /// Kills a replica and returns its unread responses.
     fn kill(&mut self, index: usize) -> Vec<String> {
-        let Replica { child, responses: answers, peak_memory } = self.replicas.remove(index);
+        let Replica { child, responses, peak_memory } = self.replicas.remove(index);
         drop(child);
         self.peak_memory = self.peak_memory.max(peak_memory.join().unwrap_or(u64::MAX));
-        answers.into_iter().collect()
+        responses.into_iter().collect()
     }
 
     fn leader(&mut self) -> Result<usize> {

@@ -75,7 +75,7 @@ pub(super) fn fill(kvctl: &Kvctl, prefix: &str) -> Result<()> {
 }
 
 /// Reads each node's local copy of the keys. Fails if the copies differ.
-pub(super) fn of_all_nodes(bin_dir: &Path, addresses: &[String]) -> Result<Pairs> {
+pub(super) fn read_from_all_nodes(bin_dir: &Path, addresses: &[String]) -> Result<Pairs> {
     #[derive(Deserialize)]
     struct Pair {
         key: String,

@@ -165,7 +165,7 @@ fn save_backups(nodes: &Nodes, new: &Path, dir: &Path) -> Result<[PathBuf; 3]> {
 fn check_backup(backup: &Path, release: Release, old: &Path, data: &Data, written: &[Writes]) -> Result<()> {
     let mut restored = Nodes::plan(&backup.with_file_name("restored"), 1, RESTORED_PORT, CliMode::Kvd)?;
     restored.restore(old, backup, release.supports_etcd_flags())?;
-    let (kvctl, pairs) = (restored.kvctl(old), data::of_all_nodes(old, &restored.addresses())?);
+    let (kvctl, pairs) = (restored.kvctl(old), data::read_from_all_nodes(old, &restored.addresses())?);
     written.iter().try_for_each(|writes| writes.check_puts(&pairs))?;
     data.check(&kvctl)?;
     if release.supports_etcd_flags() {

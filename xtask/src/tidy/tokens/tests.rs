@@ -30,7 +30,7 @@ fn paths_are_found_in_types_expressions_and_macros_but_not_in_strings_and_commen
 }
 
 #[test]
-fn a_path_has_the_line_of_its_last_name() {
+fn a_path_is_reported_on_the_line_of_its_last_segment() {
     let found = paths(&lex("use crate::{\n    a,\n    b::c,\n};"));
     let lines: Vec<_> =
         found.iter().filter(|path| path.segments[0] == "crate").map(|path| path.line).collect();
@@ -65,7 +65,7 @@ fn a_file_under_an_inner_cfg_test_is_removed() {
 }
 
 #[test]
-fn only_functions_with_a_body_are_found_with_their_first_and_last_line() {
+fn finds_function_line_ranges_and_skips_declarations() {
     let text = "trait T {\n fn declared() -> [u8; 3];\n fn given(\n a: u8,\n ) {\n }\n}\nfn outer() {\n fn inner() {}\n}";
     let lines: Vec<_> = functions(&lex(text))
         .into_iter()

@@ -38,7 +38,7 @@ const ELECTION_ROUND_TRIPS: u32 = 2;
 const DEFAULT_ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The largest tolerated difference between a node's clock and this machine's clock, in milliseconds.
-const MAX_CLOCK_SKEW: u64 = 1000;
+const MAX_CLOCK_SKEW_MS: u64 = 1000;
 
 /// The minimum sample count for a latency quantile. If a node records fewer during the measurement, all samples since it
 /// started are used.
@@ -251,9 +251,9 @@ fn check_progress(leader: &NodeSample, member: &MemberStatus, nodes: &[NodeSampl
     let before = leader.before.members.iter().find(|before| before.node_id == member.node_id)?;
     let (match_index, commit_index) = (member.match_index?, leader.after.log.commit_index);
     // Skip unreachable nodes, which are reported separately, but include members that never started (no address).
-    let is_known =
+    let should_check =
         member.client_address.is_empty() || nodes.iter().any(|node| node.after.node_id == member.node_id);
-    (is_known && before.match_index == Some(match_index) && match_index < commit_index.min(leader.before.log.commit_index + 1)).then(|| Finding {
+    (should_check && before.match_index == Some(match_index) && match_index < commit_index.min(leader.before.log.commit_index + 1)).then(|| Finding {
         node: Some(member.name.clone()),
         problem: format!(
             "is not making progress: it is stuck at log index {match_index}, while the leader {} has committed up to \
@@ -343,7 +343,7 @@ fn node_findings(node: &NodeSample) -> Vec<Finding> {
     let Range { start, end } = node.local_clock_ms;
     let difference = start.saturating_sub(*clock_ms).max(clock_ms.saturating_sub(end));
     let problem = format!("its clock differs from this machine's by {difference} ms");
-    let is_wrong = *clock_ms > 0 && difference > MAX_CLOCK_SKEW;
+    let is_wrong = *clock_ms > 0 && difference > MAX_CLOCK_SKEW_MS;
     report_if(is_wrong, problem, "Synchronise the clocks, for example with chrony.");
     findings
 }
@@ -529,7 +529,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_node_name_is_not_blamed_on_expiry() {
+    fn a_certificate_name_mismatch_is_not_reported_as_expiry() {
         for (reason, is_expired) in [("is not valid for name \"node.kvd\"", false), ("has expired", true)] {
             let error = io::Error::new(
                 io::ErrorKind::InvalidData,

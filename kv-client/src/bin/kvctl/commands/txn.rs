@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_step_is_one_command() {
+    fn split_step_accepts_exactly_one_command() {
         assert_eq!(split_step("put 'a b' c").unwrap(), ["put", "a b", "c"]);
         for invalid in ["", "  ", "put 'a", "a \\", "put a b\nput c d"] {
             split_step(invalid).unwrap_err();

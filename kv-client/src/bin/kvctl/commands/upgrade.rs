@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trial_runs_while_a_member_with_the_setting_has_a_newer_binary() {
+    fn a_trial_is_detected_while_an_upgraded_node_holds_the_version_back() {
         let mut nodes = cluster([(4, true), (4, false), (3, true)]);
         let held_by = ["n1".to_owned()].into();
         assert_eq!(
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn an_upgrade_without_a_trial_names_the_nodes_that_make_it_final() {
+    fn without_a_trial_the_notice_lists_the_nodes_left_to_upgrade() {
         let notice_for = |nodes: [_; 2]| notice(cluster(nodes).iter(), "finish");
         assert!(notice_for([(4, false), (3, false)]).unwrap().contains("final once the new kvd runs on n2."));
         assert!(notice_for([(4, true), (3, false)]).unwrap().contains("not final yet"));

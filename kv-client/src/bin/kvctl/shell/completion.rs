@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_follow_where_the_command_takes_a_key() {
+    fn keys_are_offered_where_the_command_takes_a_key() {
         for text in [
             "get ",
             "get a",

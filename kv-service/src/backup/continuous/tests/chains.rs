@@ -28,7 +28,7 @@ fn journal_overflow_starts_a_new_chain() {
 }
 
 #[test]
-fn a_node_that_starts_from_a_snapshot_of_the_last_stored_entry_leaves_no_gap() {
+fn restart_from_a_snapshot_at_the_end_of_the_backup_leaves_no_gap() {
     let fixture = Fixture::new();
     let mut restarted = Node::from_store(&Node::leader(&fixture, 5).store);
     restarted.grow(&fixture, 1);
@@ -101,7 +101,7 @@ fn restore_is_ambiguous_if_two_clusters_have_the_revision() {
 }
 
 #[test]
-fn a_cluster_competes_for_a_time_only_if_it_may_be_the_original() {
+fn restore_by_time_is_ambiguous_only_if_the_other_cluster_may_be_production() {
     const DAY: u64 = 86_400;
     let chain = |cluster: &str, [first, last]: [u64; 2], has_marks: bool| {
         let since = crate::config::time::Time(first * 1000).to_file_name();
@@ -177,7 +177,7 @@ fn retention_keeps_diverged_chains() {
 }
 
 #[test]
-fn make_space_deletes_only_expired_entries_that_free_enough() {
+fn make_space_deletes_entries_only_if_they_are_expired_and_large_enough() {
     let fixture = Fixture::new();
     let mut node = Node::leader(&fixture, 5);
     for _ in 0..3 {
@@ -193,7 +193,7 @@ fn make_space_deletes_only_expired_entries_that_free_enough() {
 }
 
 #[test]
-fn an_earlier_leader_that_has_stored_more_of_the_same_log_has_not_diverged() {
+fn late_uploads_of_the_same_log_do_not_count_as_divergence() {
     let fixture = Fixture::new();
     let mut old = Node::leader(&fixture, 5);
     let mut new = Node::from_store(&old.store);

@@ -20,7 +20,7 @@ fn divergence_warning(fixture: &Fixture, leader: &Node) -> Option<String> {
 }
 
 #[test]
-fn a_late_mark_is_a_fork_only_if_the_next_term_had_begun_before_it() {
+fn an_old_leaders_mark_diverges_only_if_taken_after_the_next_term_began() {
     for (mark_ms, is_fork) in [(HOUR_MS / 4, false), (HOUR_MS, true)] {
         let fixture = Fixture::new();
         let old = Node::leader(&fixture, 5);
@@ -55,7 +55,7 @@ fn warning_says_to_keep_the_only_full_backup() {
 }
 
 #[test]
-fn a_restored_cluster_supersedes_only_a_parent_that_had_ended() {
+fn a_restored_cluster_supersedes_the_original_only_if_the_original_stopped_first() {
     let chain = |cluster: &str, skipped: u64, [first, last]: [u64; 2], has_marks: bool| {
         let since = Time(first * 1000).to_file_name();
         let suffix = if has_marks { format!("_since-{since}") } else { String::new() };
@@ -140,7 +140,7 @@ fn unfinished_and_foreign_objects_are_not_corruption() {
 }
 
 #[test]
-fn only_a_backup_with_marks_is_known_to_be_too_old() {
+fn the_max_age_check_is_inconclusive_without_marks() {
     for (cluster_version, is_inconclusive) in [(4, true), (5, false)] {
         let fixture = Fixture::new();
         Node::leader(&fixture, cluster_version);

@@ -90,7 +90,7 @@ fn reuploaded_entries_keep_their_original_timestamps() {
 }
 
 #[test]
-fn a_time_among_late_applied_entries_is_rejected() {
+fn restore_by_time_fails_where_entries_were_applied_late() {
     for delayed in [Late(60), Applied(60)] {
         let log = Log::every_second(5);
         log.upload(1, &[Applied(1), Applied(2)]);

@@ -41,7 +41,7 @@ fn fix_checksums(bytes: &mut [u8]) {
 }
 
 #[test]
-fn each_version_has_its_keys_history_leases_and_users() {
+fn keys_history_leases_and_users_load_from_each_etcd_version() {
     for bytes in fixtures() {
         let store = load(&bytes, true).unwrap();
         let stats = store.stats();

@@ -194,7 +194,7 @@ fn outcome(case: &Case, rules: Rules) -> &'static str {
 }
 
 #[test]
-fn the_manual_has_the_decision_for_each_kind_of_start() {
+fn the_startup_table_in_the_manual_matches_the_decisions() {
     let mut table =
         "| data directory and flags | other nodes | `kvd run` | `kvd etcd` | `Replica` |\n".to_owned();
     table += "|---|---|---|---|---|\n";

@@ -70,7 +70,7 @@ fn a_new_cluster_has_the_version_of_its_oldest_binary() {
 }
 
 #[test]
-fn a_single_listed_node_creates_its_cluster_if_no_caller_expects_another_node() {
+fn a_node_that_lists_only_itself_creates_a_cluster_if_no_peer_dials_it() {
     let local = Introduction { join: vec!["a:1".to_owned()], ..node(1) };
     assert!(matches!(decide(&local, &BTreeMap::new()), Decision::Create(_)));
 }

@@ -134,7 +134,7 @@ async fn a_node_that_dies_during_a_request_is_noticed_although_a_proxy_still_acc
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_reports_no_progress_gets_all_requests_on_one_stream() {
+async fn a_peer_that_sends_no_progress_frames_gets_all_requests_on_one_stream() {
     let (_transports, mut streams, calls) = connect();
     tokio::spawn(async move {
         let stream = streams.recv().await.unwrap();

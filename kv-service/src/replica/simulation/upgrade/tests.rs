@@ -434,7 +434,7 @@ fn retyped<O: Data, N: Data>(old: fn(u64) -> O, new: fn(u64) -> N) -> Upgrade<La
 }
 
 #[test]
-fn a_change_that_keeps_the_bytes_is_named() {
+fn type_change_is_diagnosed_even_if_the_bytes_round_trip() {
     #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
     enum Role {
         Member,
@@ -454,7 +454,7 @@ fn a_change_that_keeps_the_bytes_is_named() {
 }
 
 #[test]
-fn a_skipped_variant_is_named() {
+fn skipped_variant_is_diagnosed() {
     #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
     enum Order {
         Deposit(u64),

@@ -353,7 +353,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_properties_are_greater_than_a_negative_number() {
+    fn a_key_version_is_greater_than_a_negative_operand() {
         let meta = KeyMeta { create_revision: 5, mod_revision: 7, version: 2, lease: 0 };
         for (result, holds) in [
             (CompareResult::Equal, false),

@@ -85,7 +85,7 @@ pub(crate) async fn stream(exchange: Exchange) -> Response<Outgoing> {
 
 async fn receive_and_read(exchange: Exchange) -> Result<RangeResult, Status> {
     let (call, request): (_, RangeRequest) = exchange.read_single().await?;
-    call.api.note_range(&request.key);
+    call.api.detect_health_check(&request.key);
     read(call, request).await
 }
 

@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn parts_are_counted_at_all_levels_but_not_in_values() {
-        const MAX_PARTS: usize = Limits::WIDE.operations + 1;
+        const TOO_MANY: usize = Limits::WIDE.operations + 1;
         let is_rejected = |request: &TxnRequest| count_encoded(&request.encode_to_vec(), 1).is_none();
         let empty =
             |count| TxnRequest { success: vec![RequestOp::default(); count], ..TxnRequest::default() };
@@ -177,9 +177,9 @@ mod tests {
             let operation = RequestOp { request: Some(Request::RequestTxn(inner)) };
             TxnRequest { failure: vec![operation], ..TxnRequest::default() }
         };
-        assert!(!is_rejected(&empty(MAX_PARTS - 1)) && is_rejected(&empty(MAX_PARTS)));
-        assert!(!is_rejected(&nested(empty(MAX_PARTS - 2))) && is_rejected(&nested(empty(MAX_PARTS - 1))));
-        let put = PutRequest { value: [0x12, 0].repeat(MAX_PARTS).into(), ..PutRequest::default() };
+        assert!(!is_rejected(&empty(TOO_MANY - 1)) && is_rejected(&empty(TOO_MANY)));
+        assert!(!is_rejected(&nested(empty(TOO_MANY - 2))) && is_rejected(&nested(empty(TOO_MANY - 1))));
+        let put = PutRequest { value: [0x12, 0].repeat(TOO_MANY).into(), ..PutRequest::default() };
         let operation = RequestOp { request: Some(Request::RequestPut(put)) };
         assert!(!is_rejected(&TxnRequest { success: vec![operation], ..TxnRequest::default() }));
         let deepest = (1..Limits::WIDE.depth).fold(empty(1), |inner, _| nested(inner));

@@ -29,7 +29,7 @@ use crate::store::{CopyGuard, Events, Feed};
 const MAX_UNFRAGMENTED_BYTES: usize = i32::MAX as usize - 1024;
 
 /// An oversized revision that a watch needs to send.
-pub(super) struct LongRevision {
+pub(super) struct OversizedRevision {
     pub(super) feed: Feed,
     pub(super) copy: CopyGuard,
     /// The watch's query, positioned at the start of the revision.
@@ -40,7 +40,7 @@ pub(super) struct LongRevision {
 
 /// Reads the revision's events in chunks.
 struct Chunks<'a> {
-    revision: &'a LongRevision,
+    revision: &'a OversizedRevision,
     api: &'a Api,
     /// The number of changes already read, or `None` after the last chunk.
     visited: Option<u64>,
@@ -93,7 +93,7 @@ impl Chunks<'_> {
 
     /// Returns the records that follow the first `visited` changes, and the position of the next chunk.
     async fn read(&self, visited: u64) -> Result<(Bytes, Option<u64>), Status> {
-        let LongRevision { feed, query, compacted, .. } = self.revision;
+        let OversizedRevision { feed, query, compacted, .. } = self.revision;
         let _permit = self.api.service.permit(&self.api.client, Work::Watch).await;
         yield_now().await;
         let Events { records, next, visited } =
@@ -107,7 +107,7 @@ impl Chunks<'_> {
     }
 }
 
-impl LongRevision {
+impl OversizedRevision {
     fn chunks<'a>(&'a self, api: &'a Api, sender: Option<&'a ResponseSender>) -> Chunks<'a> {
         Chunks { revision: self, api, visited: Some(0), sender, is_reserved: false }
     }

@@ -9,7 +9,7 @@ use kv_client::etcd::etcdserverpb::WatchCreateRequest;
 use kv_client::etcd::etcdserverpb::watch_create_request::FilterType;
 use kv_client::protocol::WatchQuery;
 
-use super::oversized_revision::LongRevision;
+use super::oversized_revision::OversizedRevision;
 use super::{DENIED, events};
 use crate::limits::WATCH_COST_BYTES;
 use crate::server::etcd::kv;
@@ -52,7 +52,7 @@ pub(super) enum ReadOutcome {
     /// The read must wait until the client's memory budget admits this many bytes.
     Blocked(usize),
     /// The next revision is too long for one read.
-    Oversized(Box<LongRevision>),
+    Oversized(Box<OversizedRevision>),
     /// The next changes were compacted. `oldest` is the oldest revision from which a watch can start.
     Compacted {
         oldest: u64,
@@ -154,14 +154,14 @@ impl Watcher {
             return ReadOutcome::Compacted { oldest: feed.oldest_watchable() };
         };
         if next == self.query.revision && visited > 0 {
-            let long = LongRevision {
+            let oversized = OversizedRevision {
                 feed: feed.clone(),
-                copy: feed.hold(),
+                copy: feed.register_copy(),
                 query: self.query.clone(),
                 compacted: self.compacted,
             };
             self.query.revision += 1;
-            return ReadOutcome::Oversized(Box::new(long));
+            return ReadOutcome::Oversized(Box::new(oversized));
         }
         if !backpressure.admits(records.len()) {
             return ReadOutcome::Blocked(records.len());

@@ -12,9 +12,9 @@ use crate::limits::{MAX_DISCARDED_REQUESTS_PER_CONNECTION, REQUEST_ARRIVAL_TIMEO
 
 /// The streams being drained, each with the time at which its response was sent.
 #[derive(Default)]
-pub(super) struct Discarded(BTreeMap<u32, Instant>);
+pub(super) struct DrainingStreams(BTreeMap<u32, Instant>);
 
-impl Discarded {
+impl DrainingStreams {
     /// Adds a stream that has used `received` bytes of its window.
     pub(super) fn add(&mut self, id: u32, received: usize, out: &mut Output) {
         if self.0.len() == MAX_DISCARDED_REQUESTS_PER_CONNECTION

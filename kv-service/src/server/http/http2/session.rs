@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hyper::{HeaderMap, Request, Response, StatusCode};
 
-use super::draining::Discarded;
+use super::draining::DrainingStreams;
 use super::frames::{
     self, ACK, Code, DEFAULT_WINDOW, END_HEADERS, END_STREAM, Frame, MAX_31, Output, Violation,
 };
@@ -51,7 +51,7 @@ pub(super) struct Session<A, F> {
     pub(super) out: Output,
     decoder: Decoder,
     streams: BTreeMap<u32, Box<Stream<F>>>,
-    pub(super) discarded: Discarded,
+    pub(super) draining: DrainingStreams,
     woken: Arc<WakeQueue>,
     ready: VecDeque<u32>,
     /// The streams that are [`Progress::Blocked`], served round-robin.
@@ -85,7 +85,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             out,
             decoder: Decoder::new(),
             streams: BTreeMap::new(),
-            discarded: Discarded::default(),
+            draining: DrainingStreams::default(),
             woken: Arc::default(),
             ready: VecDeque::new(),
             blocked: VecDeque::new(),
@@ -174,7 +174,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
     fn deliver(&mut self, id: u32, data: &[u8], padding: usize, is_last: bool) {
         let received = match self.streams.get_mut(&id) {
             Some(stream) => stream.receive(data, padding, is_last, self.receive_windows.stream_window(id)),
-            None if self.discarded.receive(id, data.len() + padding, is_last, &mut self.out) => Ok(()),
+            None if self.draining.receive(id, data.len() + padding, is_last, &mut self.out) => Ok(()),
             None => Err(Code::StreamClosed),
         };
         if let Err(code) = received {
@@ -191,7 +191,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
     fn finish(&mut self, id: u32, unfinished_request: Option<usize>) {
         self.remove(id);
         if let Some(received) = unfinished_request {
-            self.discarded.add(id, received, &mut self.out);
+            self.draining.add(id, received, &mut self.out);
         }
     }
 
@@ -227,7 +227,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
 
     fn remove(&mut self, id: u32) {
         if self.streams.remove(&id).is_none() {
-            self.discarded.remove(id);
+            self.draining.remove(id);
         }
         // Prune the queue, so that a client cannot grow it without bound by cancelling blocked calls.
         if self.blocked.len() > 2 * self.streams.len() + MAX_CALLS_PER_TURN {

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::frames::{Code, DATA, END_STREAM, MAX_PAYLOAD_BYTES, Output};
 use super::wakers::{StreamWaker, WakeQueue};
 use crate::limits::{HTTP2_CALL_COST_BYTES, MAX_HTTP2_OUTPUT_BYTES, MAX_UNREAD_BYTES};
-use crate::server::http::calls::running_use;
+use crate::server::http::calls::memory_category;
 use crate::server::rpc::body::{Incoming, Pipe};
 use crate::server::rpc::responses::{Interrupted, Outgoing};
 use crate::server::rpc::status::{self, result_code};
@@ -80,7 +80,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
         let stream_waker = StreamWaker::queued(id, woken);
         let waker = Waker::from(Arc::clone(&stream_waker));
         let (pipe, omits_body) = (Pipe::new(account, waker.clone()), request.method() == Method::HEAD);
-        let running_category = running_use(request.uri().path());
+        let running_category = memory_category(request.uri().path());
         let state = State::Running(Box::pin(handler(request.map(|()| Incoming::Http2(Arc::clone(&pipe))))));
         Self {
             id,
@@ -151,14 +151,14 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
 
     pub(super) fn note_progress(&self) {
         if let State::Sending(Outgoing::Stream(stream), _) = &self.state {
-            stream.note_progress();
+            stream.record_progress();
         }
     }
 
     /// Returns the size of the unread responses if the stream is stalled: its own window has let less than
-    /// [`MAX_UNREAD_BYTES`] through in `time`, although the connection could have sent more.
-    pub(super) fn stalled_bytes(&self, time: Duration) -> Option<usize> {
-        self.window_wait.filter(|(since, _)| since.elapsed() >= time)?;
+    /// [`MAX_UNREAD_BYTES`] through in `duration`, although the connection could have sent more.
+    pub(super) fn stalled_bytes(&self, duration: Duration) -> Option<usize> {
+        self.window_wait.filter(|(since, _)| since.elapsed() >= duration)?;
         Some(match &self.state {
             State::Sending(Outgoing::Stream(stream), _) => stream.unread(),
             _ => self.data_bytes,

@@ -105,7 +105,7 @@ fn padding_priorities_continuations_and_trailers_are_accepted() {
 }
 
 #[test]
-fn each_call_can_have_a_url_as_its_authority_and_refer_to_earlier_headers() {
+fn url_authorities_and_dynamic_table_references_are_accepted() {
     let mut peer = Peer::new();
     peer.send(HEADERS, END_HEADERS | END_STREAM, 1, &[POST, b"\x40\x05token\x01t"].concat());
     assert_eq!(peer.take(DATA), b"t");
@@ -204,7 +204,7 @@ fn after_one_upload_the_largest_request_fits_both_windows() {
 }
 
 #[test]
-fn windows_shrink_when_memory_gets_short_and_requests_in_transit_still_arrive() {
+fn low_memory_shrinks_windows_without_resetting_requests_in_flight() {
     for shortage in [None, Some((Use::Running, 96 << 20)), Some((Use::Unread, 250 << 20))] {
         let mut peer = Peer::with_budget(Budget::new(256 << 20));
         peer.upload(1, STREAM_WINDOW_BYTES);
@@ -299,7 +299,7 @@ async fn draining_after_early_responses_is_bounded_in_count_and_time() {
     }
     assert_eq!(resets, 5);
     sleep(REQUEST_ARRIVAL_TIMEOUT).await;
-    peer.session.discarded.expire(&mut peer.session.out);
+    peer.session.draining.expire(&mut peer.session.out);
     assert_eq!(peer.take(RST_STREAM).len() / 4, MAX_DISCARDED_REQUESTS_PER_CONNECTION);
 }
 

@@ -46,7 +46,7 @@ fn is_removed(observation: &Observation, node: NodeId) -> bool {
 
 // This test uses the real clock, because the consensus module also uses the real clock.
 #[tokio::test]
-async fn the_removal_of_a_leader_is_answered_after_it_has_stopped_leading() {
+async fn a_leader_steps_down_before_acknowledging_its_own_removal() {
     let [first, second] = [1, 2].map(|id| NodeId::new(id).expect("it is not 0"));
     let [first_channels, second_channels] = [node::channels(), node::channels()];
     let [to_first, to_second] = [&first_channels, &second_channels].map(|(sinks, _)| sinks.transport.clone());

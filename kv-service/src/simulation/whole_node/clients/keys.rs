@@ -72,7 +72,7 @@ impl Client {
     }
 
     /// Writes a key with so many comparisons that the nodes apply the command on another thread.
-    pub(super) async fn write_long(&mut self, node: usize) -> Result<(), Code> {
+    pub(super) async fn send_slow_write(&mut self, node: usize) -> Result<(), Code> {
         let compare = vec![mod_revision_is("-".into(), 0); LONG_COST as usize];
         let key = self.random_key("a");
         let request = TxnRequest { compare, ..transaction([self.put(key, 0)]) };

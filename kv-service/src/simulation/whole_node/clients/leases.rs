@@ -62,7 +62,7 @@ impl Client {
         let Ok(id) = self.grant(8).await else { return };
         self.sleep_up_to(1500).await;
         let (node, before) = (self.any_node(), self.revision());
-        let is_slow = self.write_long(node).await.is_err() && self.revision() > before;
+        let is_slow = self.send_slow_write(node).await.is_err() && self.revision() > before;
         let committed = self.revision();
         let read = self.attempt_on(node).transact(&transaction([read_all(0, true)])).await;
         let renewal = self.renew_once(id).await;

@@ -82,8 +82,8 @@ impl Client {
     }
 
     fn wipe(&mut self) {
-        let has_rival = self.in_fault_phase() && self.dice.chance(500);
-        self.ledger.borrow_mut().replacement.wipe = Some(has_rival);
+        let starts_duplicate = self.in_fault_phase() && self.dice.chance(500);
+        self.ledger.borrow_mut().replacement.wipe = Some(starts_duplicate);
     }
 
     pub(super) async fn enable_authentication(&mut self) {

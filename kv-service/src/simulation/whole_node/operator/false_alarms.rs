@@ -76,8 +76,8 @@ impl Operator<'_> {
     /// Returns the first problem that `doctor` or an alert would report.
     fn first_problem(&mut self) -> SimResult<Option<String>> {
         let target = self.world.nodes[0].target.clone();
-        let has_flag = target.bucket().objects.keys().any(|key| key.ends_with("/diverged"));
-        require!(self.world.ledger.borrow(), !has_flag, "NoFalseAlarm", "{}", target.names());
+        let has_diverged_marker = target.bucket().objects.keys().any(|key| key.ends_with("/diverged"));
+        require!(self.world.ledger.borrow(), !has_diverged_marker, "NoFalseAlarm", "{}", target.names());
         for machine in self.members.clone() {
             let problem = match self.report(machine)? {
                 None => "does not respond".to_owned(),

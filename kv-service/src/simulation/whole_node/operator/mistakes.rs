@@ -137,7 +137,7 @@ impl Operator<'_> {
     }
 
     /// Starts copies of members on the spare machines, and then restarts the originals.
-    pub(super) fn start_copies(&mut self) -> SimResult {
+    pub(super) fn start_clones(&mut self) -> SimResult {
         self.count("copies");
         let spares: Vec<_> = (0..NODES).filter(|machine| !self.members.contains(machine)).collect();
         let first = self.world.dice.place(self.members.len());
@@ -159,9 +159,9 @@ impl Operator<'_> {
         }
         self.wait(CLONE_DETECTION_TIME)?;
         if let Some(absent) = absent {
-            self.start_alone_beside_copies(absent, &spares)?;
+            self.start_alone_beside_clones(absent, &spares)?;
         }
-        self.restart_beside_copies(&spares)?;
+        self.restart_beside_clones(&spares)?;
         for (spare, saved_config) in spares.into_iter().zip(settings) {
             self.wipe(spare);
             self.world.nodes[spare].config.name = saved_config.name;
@@ -187,7 +187,7 @@ impl Operator<'_> {
         self.wait(CLONE_DETECTION_TIME)?;
         self.start_with_join_list(spare, &self.members.clone());
         self.wait(CLONE_DETECTION_TIME)?;
-        self.restart_beside_copies(&[spare])?;
+        self.restart_beside_clones(&[spare])?;
         self.wipe(spare);
         self.world.nodes[spare].config = saved_config;
         self.update_dns();
@@ -203,14 +203,14 @@ impl Operator<'_> {
     }
 
     /// Restarts the members one at a time, and checks that no clone follows a leader meanwhile.
-    fn restart_beside_copies(&mut self, copies: &[usize]) -> SimResult {
+    fn restart_beside_clones(&mut self, clones: &[usize]) -> SimResult {
         for machine in self.members.clone() {
             self.stop(machine);
             if self.world.dice.chance(500) {
                 let other = self.world.dice.pick(&self.members_except(machine));
                 self.start(other);
             }
-            self.require_no_leader(copies)?;
+            self.require_no_leader(clones)?;
             self.start(machine);
             self.verify(&[machine])?;
         }
@@ -218,29 +218,29 @@ impl Operator<'_> {
     }
 
     /// Starts a member that has never seen the clones, while the members that detected them are down.
-    fn start_alone_beside_copies(&mut self, member: usize, copies: &[usize]) -> SimResult {
+    fn start_alone_beside_clones(&mut self, member: usize, clones: &[usize]) -> SimResult {
         let others = self.members_except(member);
         for &machine in &others {
             self.stop(machine);
         }
         self.start(member);
-        self.require_no_leader(copies)?;
+        self.require_no_leader(clones)?;
         for machine in others {
             self.start(machine);
         }
         self.verify(&self.members.clone())
     }
 
-    fn require_no_leader(&mut self, copies: &[usize]) -> SimResult {
+    fn require_no_leader(&mut self, clones: &[usize]) -> SimResult {
         let end = self.world.now + 3 * RESTART_DELAY;
         self.run_until("the members are back", |this| {
-            for &copy in copies {
-                let leader = this.leader_of(copy);
+            for &clone in clones {
+                let leader = this.leader_of(clone);
                 require!(
                     this.world.ledger.borrow(),
                     leader.is_none(),
                     "OneProcess",
-                    "cloned node {copy} is following leader {leader:?}"
+                    "cloned node {clone} is following leader {leader:?}"
                 );
             }
             Ok(this.world.now >= end)

@@ -171,7 +171,7 @@ impl Routine<'_> {
         operator.update_dns();
         self.start(&machines)?;
         let operator = &mut self.operator;
-        if operator.deployment.like_etcd && operator.world.dice.chance(500) {
+        if operator.deployment.etcd_membership && operator.world.dice.chance(500) {
             operator.verify(&machines)?;
             for machine in machines {
                 operator.update_peer_url(machine, operator.url_of(machine))?;

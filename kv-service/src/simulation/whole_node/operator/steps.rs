@@ -35,7 +35,7 @@ impl Operator<'_> {
             ("forget a flag", Self::leave_recovery_flag_set),
             ("override", Self::override_refusal),
             ("drill", Self::drill_on_learner),
-            ("copy", Self::start_copies),
+            ("copy", Self::start_clones),
             ("start the old machine", Self::start_old_machine),
             ("hang disks", Self::hang_disks),
         ];
@@ -104,8 +104,8 @@ impl Operator<'_> {
             let node = &this.world.nodes[machine];
             let seen = node.handle().map(|handle| handle.observe().borrow().clone());
             // If no member responds, `kvd run` starts under its own id. Restart it in that case, as the manual says.
-            let has_no_cluster =
-                !this.deployment.like_etcd && seen.as_ref().is_some_and(|seen| seen.cluster_id.is_none());
+            let has_no_cluster = !this.deployment.etcd_membership
+                && seen.as_ref().is_some_and(|seen| seen.cluster_id.is_none());
             let members =
                 seen.filter(|seen| seen.configuration_committed).and_then(|seen| seen.configuration);
             let id = node.identity().0;

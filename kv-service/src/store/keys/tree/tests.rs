@@ -115,7 +115,7 @@ fn ascending_keys_fill_the_nodes() {
 }
 
 #[test]
-fn a_prefetch_finds_keys_whose_heads_differ_in_their_leaves() {
+fn prefetch_finds_keys_that_share_a_long_prefix() {
     let key = |number: u64| format!("key/{number:08}").into_bytes();
     let mut tree = Tree::default();
     for number in 0..5000 {

@@ -9,19 +9,19 @@ const START: u64 = 60 * SECOND;
 /// A store and its leader's tracker, with lease 1 (TTL 1 s) and lease 2 (TTL 5 s). Each id is also the index of the
 /// entry that granted the lease.
 fn leader() -> (Store, ExpiryTracker) {
-    let (mut store, mut times) = (Store::new(), ExpiryTracker::default());
-    assert_eq!(times.next_command(TERM, 1, &store), None);
+    let (mut store, mut tracker) = (Store::new(), ExpiryTracker::default());
+    assert_eq!(tracker.next_command(TERM, 1, &store), None);
     for (lease, ttl_ms) in [(1, 1000), (2, 5000)] {
         apply_at(&mut store, START, &Command::GrantLease { lease, ttl_ms });
     }
-    (store, times)
+    (store, tracker)
 }
 
 /// Applies all commands that the leader must propose at the cluster time `now`. Returns the number
 /// of these commands.
-fn apply_due_commands(times: &mut ExpiryTracker, now: u64, store: &mut Store) -> usize {
+fn apply_due_commands(tracker: &mut ExpiryTracker, now: u64, store: &mut Store) -> usize {
     let commands = std::iter::from_fn(|| {
-        let command = times.next_command(TERM, now, store)?;
+        let command = tracker.next_command(TERM, now, store)?;
         apply_at(store, now, &command);
         Some(())
     });
@@ -33,33 +33,33 @@ fn leases(store: &Store) -> Vec<u64> {
 }
 
 #[test]
-fn a_lease_ends_at_its_deadline_which_is_recorded_first() {
-    let (mut store, mut times) = leader();
-    assert_eq!(times.next_command(TERM, START, &store), None);
-    assert_eq!(times.renew(TERM, START + SECOND / 4, 1, &store), Renewal::Done { ttl_ms: 1000 });
+fn the_leader_records_a_deadline_and_then_expires_the_lease() {
+    let (mut store, mut tracker) = leader();
+    assert_eq!(tracker.next_command(TERM, START, &store), None);
+    assert_eq!(tracker.renew(TERM, START + SECOND / 4, 1, &store), Renewal::Done { ttl_ms: 1000 });
     let end = START + SECOND * 5 / 4;
-    assert_eq!(times.next_command(TERM, end - SECOND / 2 - 1, &store), None);
+    assert_eq!(tracker.next_command(TERM, end - SECOND / 2 - 1, &store), None);
 
-    let recorded = times.next_command(TERM, end - SECOND / 2, &store).unwrap();
+    let recorded = tracker.next_command(TERM, end - SECOND / 2, &store).unwrap();
     let deadlines = vec![Deadline { lease: 1, granted: 1, at: end }];
     assert_eq!(recorded, Command::SetDeadlines { term: 1, deadlines });
     apply_at(&mut store, end - SECOND / 2, &recorded);
-    assert_eq!(times.next_command(TERM, end - 1, &store), None);
+    assert_eq!(tracker.next_command(TERM, end - 1, &store), None);
 
-    let ended = times.next_command(TERM, end, &store).unwrap();
+    let ended = tracker.next_command(TERM, end, &store).unwrap();
     assert_eq!(ended, Command::ExpireLeases { term: 1, leases: vec![(1, 1)] });
-    assert_eq!(times.renew(TERM, end, 1, &store), Renewal::RetryLater);
+    assert_eq!(tracker.renew(TERM, end, 1, &store), Renewal::RetryLater);
     apply_at(&mut store, end, &ended);
-    assert_eq!(times.renew(TERM, end, 1, &store), Renewal::Unknown);
+    assert_eq!(tracker.renew(TERM, end, 1, &store), Renewal::Unknown);
     assert_eq!(leases(&store), [2]);
 }
 
 #[test]
 fn a_renewal_first_removes_the_recorded_deadline() {
-    let (mut store, mut times) = leader();
-    apply_due_commands(&mut times, START, &mut store);
-    assert_eq!(apply_due_commands(&mut times, START + SECOND / 2, &mut store), 1);
-    let Renewal::HasDeadline(removal) = times.renew(TERM, START + SECOND * 3 / 4, 1, &store) else {
+    let (mut store, mut tracker) = leader();
+    apply_due_commands(&mut tracker, START, &mut store);
+    assert_eq!(apply_due_commands(&mut tracker, START + SECOND / 2, &mut store), 1);
+    let Renewal::HasDeadline(removal) = tracker.renew(TERM, START + SECOND * 3 / 4, 1, &store) else {
         panic!("the deadline is recorded")
     };
     apply_at(
@@ -67,16 +67,16 @@ fn a_renewal_first_removes_the_recorded_deadline() {
         START + SECOND * 3 / 4,
         &Command::SetDeadlines { term: 1, deadlines: vec![removal] },
     );
-    assert_eq!(times.renew(TERM, START + SECOND * 3 / 4, 1, &store), Renewal::Done { ttl_ms: 1000 });
-    assert_eq!(apply_due_commands(&mut times, START + SECOND, &mut store), 0);
-    assert_eq!(times.expiry(1), Some(START + SECOND * 7 / 4));
+    assert_eq!(tracker.renew(TERM, START + SECOND * 3 / 4, 1, &store), Renewal::Done { ttl_ms: 1000 });
+    assert_eq!(apply_due_commands(&mut tracker, START + SECOND, &mut store), 0);
+    assert_eq!(tracker.expiry(1), Some(START + SECOND * 7 / 4));
 }
 
 #[test]
-fn a_new_leader_uses_recorded_deadlines_and_gives_other_leases_their_full_time() {
-    let (mut store, mut times) = leader();
-    apply_due_commands(&mut times, START, &mut store);
-    apply_due_commands(&mut times, START + SECOND / 2, &mut store);
+fn a_new_leader_uses_recorded_deadlines_and_gives_other_leases_their_full_ttl() {
+    let (mut store, mut tracker) = leader();
+    apply_due_commands(&mut tracker, START, &mut store);
+    apply_due_commands(&mut tracker, START + SECOND / 2, &mut store);
     let mut next = ExpiryTracker::default();
     let deadlines = vec![Deadline { lease: 2, granted: 2, at: START + SECOND * 23 / 4 }];
     let recorded = next.next_command(Term(2), START + SECOND * 3 / 4, &store);
@@ -87,29 +87,29 @@ fn a_new_leader_uses_recorded_deadlines_and_gives_other_leases_their_full_time()
 }
 
 #[test]
-fn leases_that_no_longer_exist_are_forgotten_and_reused_ids_get_their_full_time() {
-    let (mut store, mut times) = leader();
-    apply_due_commands(&mut times, START, &mut store);
+fn revoked_leases_are_forgotten_and_reused_ids_get_their_full_ttl() {
+    let (mut store, mut tracker) = leader();
+    apply_due_commands(&mut tracker, START, &mut store);
     for lease in [1, 2] {
         apply_at(&mut store, START, &Command::RevokeLease { lease });
     }
     apply_at(&mut store, START, &Command::GrantLease { lease: 2, ttl_ms: 5000 });
-    assert_eq!(apply_due_commands(&mut times, START + SECOND * 2, &mut store), 0);
-    assert_eq!((times.expiry(1), times.expiry(2)), (None, Some(START + SECOND * 7)));
+    assert_eq!(apply_due_commands(&mut tracker, START + SECOND * 2, &mut store), 0);
+    assert_eq!((tracker.expiry(1), tracker.expiry(2)), (None, Some(START + SECOND * 7)));
 }
 
 /// The leader must write the cluster time into the log, because a new leader continues from the
 /// last written time.
 #[test]
 fn the_leader_writes_the_time_while_a_deadline_is_recorded() {
-    let (mut store, mut times) = (Store::new(), ExpiryTracker::default());
-    assert_eq!(times.next_command(TERM, START, &store), None);
+    let (mut store, mut tracker) = (Store::new(), ExpiryTracker::default());
+    assert_eq!(tracker.next_command(TERM, START, &store), None);
     apply_at(&mut store, START, &Command::GrantLease { lease: 1, ttl_ms: 60_000 });
-    assert_eq!(times.next_command(TERM, START, &store), None);
-    assert_eq!(times.next_command(TERM, START + 20 * SECOND, &store), None, "no deadline is recorded");
-    assert_eq!(apply_due_commands(&mut times, START + 30 * SECOND, &mut store), 1);
+    assert_eq!(tracker.next_command(TERM, START, &store), None);
+    assert_eq!(tracker.next_command(TERM, START + 20 * SECOND, &store), None, "no deadline is recorded");
+    assert_eq!(apply_due_commands(&mut tracker, START + 30 * SECOND, &mut store), 1);
     let written = Command::SetDeadlines { term: 1, deadlines: Vec::new() };
-    assert_eq!(times.next_command(TERM, START + 40 * SECOND, &store), Some(written));
+    assert_eq!(tracker.next_command(TERM, START + 40 * SECOND, &store), Some(written));
 }
 
 #[test]
@@ -118,12 +118,12 @@ fn a_lease_ends_within_its_bound_however_long_the_terms_are() {
     for (ttl, ticks_per_term) in
         [2, 10, 60, 600].into_iter().flat_map(|ttl| [4, 9, 40, 290, 2900].map(|ticks| (ttl, ticks)))
     {
-        let (mut store, mut times) = (Store::new(), ExpiryTracker::default());
+        let (mut store, mut tracker) = (Store::new(), ExpiryTracker::default());
         let (mut term, mut now, mut ticks) = (TERM, START, 0);
-        times.next_command(term, now, &store);
+        tracker.next_command(term, now, &store);
         apply_at(&mut store, now, &Command::GrantLease { lease: 1, ttl_ms: ttl * 1000 });
         while store.lease(1).is_some() {
-            while let Some(command) = times.next_command(term, now, &store) {
+            while let Some(command) = tracker.next_command(term, now, &store) {
                 // `apply_at` appends in term 1, and the store ignores commands that name another term.
                 let command = match command {
                     Command::SetDeadlines { deadlines, .. } => Command::SetDeadlines { term: 1, deadlines },
@@ -145,7 +145,7 @@ fn a_lease_ends_within_its_bound_however_long_the_terms_are() {
 
 #[test]
 fn a_new_leader_scans_in_batches_and_handles_short_leases_first() {
-    let (mut store, mut times, short) = (Store::new(), ExpiryTracker::default(), 5 * BATCH_SIZE as u64);
+    let (mut store, mut tracker, short) = (Store::new(), ExpiryTracker::default(), 5 * BATCH_SIZE as u64);
     for lease in 1..=short {
         apply_at(
             &mut store,
@@ -154,46 +154,46 @@ fn a_new_leader_scans_in_batches_and_handles_short_leases_first() {
         );
     }
     for step in 1..5 {
-        assert_eq!(times.next_command(TERM, START, &store), None);
-        assert_eq!((times.leases.len(), times.has_more_work()), (step * BATCH_SIZE, true));
+        assert_eq!(tracker.next_command(TERM, START, &store), None);
+        assert_eq!((tracker.leases.len(), tracker.has_more_work()), (step * BATCH_SIZE, true));
     }
-    assert_eq!(times.renew(TERM, START + SECOND, short - 1, &store), Renewal::Done { ttl_ms: 60_000 });
+    assert_eq!(tracker.renew(TERM, START + SECOND, short - 1, &store), Renewal::Done { ttl_ms: 60_000 });
     for _ in 0..2 {
-        let command = times.next_command(TERM, START + 2 * SECOND, &store).unwrap();
+        let command = tracker.next_command(TERM, START + 2 * SECOND, &store).unwrap();
         apply_at(&mut store, START + 2 * SECOND, &command);
     }
     assert_eq!(store.lease(short), None);
-    apply_due_commands(&mut times, START + 2 * SECOND, &mut store);
+    apply_due_commands(&mut tracker, START + 2 * SECOND, &mut store);
     assert_eq!(store.leases().filter(|lease| lease.deadline == 0).count(), 1);
-    assert_eq!(times.expiry(short - 1), Some(START + 61 * SECOND), "the scan keeps an earlier renewal");
+    assert_eq!(tracker.expiry(short - 1), Some(START + 61 * SECOND), "the scan keeps an earlier renewal");
 }
 
 #[test]
 fn a_leader_rescans_after_the_journal_overflows() {
-    let (mut store, mut times) = leader();
-    apply_due_commands(&mut times, START, &mut store);
+    let (mut store, mut tracker) = leader();
+    apply_due_commands(&mut tracker, START, &mut store);
     apply_at(&mut store, START, &Command::RevokeLease { lease: 1 });
     apply_at(&mut store, START, &Command::GrantLease { lease: 3, ttl_ms: 1000 });
     let deadlines = vec![Deadline { lease: 2, granted: 2, at: 0 }; 10_000];
-    while store.changed_lease(times.next_change).is_some() {
+    while store.changed_lease(tracker.next_change).is_some() {
         apply_at(&mut store, START, &Command::SetDeadlines { term: 1, deadlines: deadlines.clone() });
     }
-    apply_due_commands(&mut times, START + 1, &mut store);
+    apply_due_commands(&mut tracker, START + 1, &mut store);
     assert_eq!(
-        [1, 2, 3].map(|lease| times.expiry(lease)),
+        [1, 2, 3].map(|lease| tracker.expiry(lease)),
         [None, Some(START + 5 * SECOND), Some(START + SECOND + 1)]
     );
 }
 
 #[test]
 fn a_lease_does_not_end_while_its_renewal_waits_for_the_log() {
-    let (mut store, mut times) = leader();
-    apply_due_commands(&mut times, START, &mut store);
-    let recorded = times.next_command(TERM, START + SECOND / 2, &store).unwrap();
-    assert_eq!(times.renew(TERM, START + SECOND * 3 / 4, 1, &store), Renewal::RetryLater);
+    let (mut store, mut tracker) = leader();
+    apply_due_commands(&mut tracker, START, &mut store);
+    let recorded = tracker.next_command(TERM, START + SECOND / 2, &store).unwrap();
+    assert_eq!(tracker.renew(TERM, START + SECOND * 3 / 4, 1, &store), Renewal::RetryLater);
     apply_at(&mut store, START + SECOND / 2, &recorded);
-    apply_due_commands(&mut times, START + SECOND * 3 / 2, &mut store);
+    apply_due_commands(&mut tracker, START + SECOND * 3 / 2, &mut store);
     assert_eq!(leases(&store), [1, 2]);
-    apply_due_commands(&mut times, START + SECOND * 7 / 4, &mut store);
+    apply_due_commands(&mut tracker, START + SECOND * 7 / 4, &mut store);
     assert_eq!(leases(&store), [2]);
 }

@@ -4,7 +4,7 @@ use super::{ForwardedReads, SentRequest};
 use crate::fingerprint::{Mixer, TimeContext};
 
 impl ForwardedReads {
-    pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>, moment: TimeContext) {
+    pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>, time: TimeContext) {
         let Self { unsent, proof, sent, sent_reads: _ } = self;
         mixer.list(unsent, |mixer, ticket| mixer.add(ticket.0));
         // If `unsent` is empty, `proof` is left over from earlier reads, so the hash omits it.
@@ -12,7 +12,7 @@ impl ForwardedReads {
         mixer.list(sent, |mixer, sent| {
             let SentRequest { request, at, tickets } = sent;
             mixer.request(*request);
-            mixer.flag(moment.is_recent(*at));
+            mixer.flag(time.is_recent(*at));
             mixer.list(tickets, |mixer, ticket| mixer.add(ticket.0));
         });
     }

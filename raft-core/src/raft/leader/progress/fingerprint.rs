@@ -5,7 +5,7 @@ use crate::fingerprint::{Mixer, TimeContext};
 use crate::time::Time;
 
 impl Progress {
-    pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>, moment: TimeContext) {
+    pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>, time: TimeContext) {
         let Self {
             match_index,
             next_index,
@@ -34,20 +34,20 @@ impl Progress {
         } = self;
         mixer.index(*match_index);
         mixer.index(*next_index);
-        state.mix(mixer, moment);
-        mixer.flag(moment.is_recent(*heard_at));
+        state.mix(mixer, time);
+        mixer.flag(time.is_recent(*heard_at));
         mixer.add(*read_seq);
-        mixer.flag(moment.now < *promised_at + moment.lease);
+        mixer.flag(time.now < *promised_at + time.lease);
         mixer.option(*catch_up, |mixer, CatchUp { target, began }| {
             mixer.index(target);
-            mixer.flag(moment.now <= began + moment.election_timeout);
+            mixer.flag(time.now <= began + time.election_timeout);
         });
         mixer.option(*lost_through, Mixer::index);
         mixer.flag(*has_hole);
         mixer.flag(*can_lead);
         mixer.flag(*disk_is_full);
         mixer.option(*vote_floor, Mixer::entry);
-        mixer.flag(moment.is_past(*transfer_backoff_until));
+        mixer.flag(time.is_past(*transfer_backoff_until));
         mixer.flag(*knows_commit);
         mixer.index(*offered_snapshot);
         mixer.flag(*awaited_fresh_snapshot);
@@ -58,11 +58,11 @@ impl Progress {
 }
 
 impl ProgressState {
-    fn mix(&self, mixer: &mut Mixer<'_>, moment: TimeContext) {
+    fn mix(&self, mixer: &mut Mixer<'_>, time: TimeContext) {
         match self {
             Self::Probe(Probe { retry_at, sent_through, empty_probe_sent, read_seq }) => {
                 mixer.add(0);
-                mixer.flag(retry_at.is_none_or(|at| moment.is_past(at)));
+                mixer.flag(retry_at.is_none_or(|at| time.is_past(at)));
                 mixer.option(*sent_through, Mixer::index);
                 mixer.flag(*empty_probe_sent);
                 mixer.option(*read_seq, Mixer::add);
@@ -72,13 +72,13 @@ impl ProgressState {
                 mixer.list(sent, |mixer, Inflight { last, bytes, since }| {
                     mixer.index(*last);
                     mixer.count(*bytes);
-                    mixer.flag(moment.is_recent(*since));
+                    mixer.flag(time.is_recent(*since));
                 });
             }
             Self::Snapshot { retry_at, last } => {
                 mixer.add(2);
                 mixer.index(*last);
-                mixer.flag(moment.is_past(*retry_at));
+                mixer.flag(time.is_past(*retry_at));
                 // `Time::MAX` means that the snapshot is still being sent.
                 mixer.flag(*retry_at == Time::MAX);
             }

@@ -21,8 +21,8 @@ impl Reader {
 }
 
 impl ReadRounds {
-    pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>, moment: TimeContext) {
-        let Self { parked, waiting, round, broadcast, overlap_at, confirmed } = self;
+    pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>, time: TimeContext) {
+        let Self { parked, waiting, round, broadcast_round: broadcast, overlap_at, confirmed } = self;
         mixer.list(parked, |mixer, reader| reader.mix(mixer));
         mixer.list(waiting, |mixer, read| {
             let WaitingRead { reader, round, index } = read;
@@ -32,7 +32,7 @@ impl ReadRounds {
         });
         mixer.add(*round);
         mixer.add(*broadcast);
-        mixer.flag(confirmed < broadcast && moment.is_past(*overlap_at));
+        mixer.flag(confirmed < broadcast && time.is_past(*overlap_at));
         mixer.add(*confirmed);
     }
 }

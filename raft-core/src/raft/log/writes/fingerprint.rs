@@ -12,7 +12,7 @@ impl Writes {
         self.open_id().0.saturating_sub(id.0)
     }
 
-    pub(crate) fn mix(&self, mixer: &mut Mixer<'_>, moment: TimeContext) {
+    pub(crate) fn mix(&self, mixer: &mut Mixer<'_>, time: TimeContext) {
         let Self {
             open,
             open_truncated_to,
@@ -38,8 +38,8 @@ impl Writes {
         // `Raft` compares `busy_since` with half an election timeout and with a whole one, so the hash
         // reduces this time to two flags.
         mixer.option(self.busy_since(), |mixer, since| {
-            mixer.flag(moment.is_past(since + moment.election_timeout / 2));
-            mixer.flag(moment.is_recent(since));
+            mixer.flag(time.is_past(since + time.election_timeout / 2));
+            mixer.flag(time.is_recent(since));
         });
         mixer.hard_state(*hard_state);
         // Once the write of the hard state is durable, its age no longer matters, so a constant replaces it.

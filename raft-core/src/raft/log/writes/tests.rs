@@ -81,7 +81,7 @@ fn disk_matches_memory_through_the_last_durable_entry() {
 }
 
 #[test]
-fn a_late_completion_of_an_overwritten_append_marks_nothing_newer_durable() {
+fn completing_an_overwritten_append_does_not_mark_its_replacement_durable() {
     let mut writes = Writes::new(HardState::default(), LogIndex(0));
     writes.append(block(1, 3, 1));
     let first = writes.take(LogIndex(3), Time::ZERO).unwrap();

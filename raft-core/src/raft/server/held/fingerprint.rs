@@ -7,8 +7,8 @@ use crate::types::WriteId;
 impl HeldMessages {
     pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>, age: impl Fn(WriteId) -> u64) {
         mixer.set(&self.0, |mixer, held| {
-            let HeldMessage { until, term, to, message } = held;
-            mixer.add(age(*until));
+            let HeldMessage { write_id, term, to, message } = held;
+            mixer.add(age(*write_id));
             mixer.term(*term);
             mixer.node(*to);
             message.mix(mixer);

@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_backlog_follows_the_bandwidth() {
+    fn the_window_adapts_to_the_bandwidth() {
         const PUT_BYTES: usize = 100_000;
         let mut window = ByteWindow::new();
         for (bytes_per_second, expected) in [(1e9, MAX_BYTES..=MAX_BYTES), (5e5, 800_000..=1_200_000)] {

@@ -337,7 +337,7 @@ mod tests {
         }
 
         #[test]
-        fn each_line_is_used_or_refused(
+        fn no_line_is_silently_ignored(
             text in r#"(\n|\n|mod\("a"\) = "0"\n|put a b\n|del |get |value\(|--prefix|--rev|\\[xu0]|[ "'`\\)=#aé-]){0,12}"#
         ) {
             match Script::parse(&text) {

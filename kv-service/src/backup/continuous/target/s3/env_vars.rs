@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn each_variable_has_an_effect_or_a_warning_with_its_name() {
+    fn ignored_variables_are_named_in_a_warning() {
         for accepted in [
             "AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=b AWS_SESSION_TOKEN=c AWS_DEFAULT_REGION=d AWS_PROFILE=",
             "AWS_ROLE_ARN=a AWS_WEB_IDENTITY_TOKEN_FILE=b AWS_STS_REGIONAL_ENDPOINTS=regional",
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn no_proxy_takes_a_wildcard_and_ports() {
+    fn the_no_proxy_variable_accepts_a_wildcard_and_ports() {
         let url = Uri::from_static("https://192.0.2.1:9000");
         for (excluded, is_proxied) in [("*", false), ("a,192.0.2.1:9000", false), ("192.0.2.1:443", true)] {
             let all =

@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_chain_ends_where_no_comparison_proves_the_order() {
+    fn a_chain_ends_after_deleting_a_key_that_it_already_changed() {
         let changes = [(true, "a", 5), (false, "b", 6), (false, "a", 7), (true, "c", 8)].map(
             |(is_put, key, mod_revision)| Change {
                 is_put,
