@@ -104,7 +104,7 @@ pub enum Entry {
     },
 }
 
-/// A truncated value.
+/// The first bytes and the full length of a value.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Preview {
     /// The length of the value.
@@ -127,7 +127,7 @@ pub struct Changes {
 pub struct Revision {
     /// The revision.
     pub revision: Number,
-    /// Whether the changes are puts, deletions or both, based on the first 10,000.
+    /// Whether the changes are puts, deletions or both. Only the first 10,000 changes are examined.
     pub kind: Kind,
     /// The number of changed keys.
     pub count: u64,
@@ -167,7 +167,7 @@ pub struct Version {
     pub value: Binary,
     /// The revision at which the key was created.
     pub create_revision: Number,
-    /// The number of puts since then.
+    /// The number of puts since the key was created.
     pub version: u64,
     /// The id of the lease, in hexadecimal.
     pub lease: Option<String>,

@@ -47,7 +47,7 @@ use raft_net::connector::{Connector, TcpConnector};
 ///   ms. That endpoint may be further behind; set [`ReadOptions::min_revision`] to bound the staleness.
 /// * **Writes** belong to a session, which the first write opens. All attempts of a write have the same tag
 ///   (session id and sequence number), so the store applies the write only once. If the cluster has removed
-///   the session, the client repeats the write in a new session. If an earlier attempt may have been applied,
+///   the session, the client repeats the write in a new session. However, if an attempt in the old session may have been applied,
 ///   the write fails with [`Cause::SessionLost`](crate::Cause::SessionLost) instead.
 ///
 /// Call [`close`](Self::close) when the client is no longer needed, because a cluster keeps a

@@ -7,22 +7,22 @@
 //! ```text
 //! entry          envelope (36 bytes, see `Envelope`) | command
 //! command        version u8 = 1 | kind u8 | body
-//!   1 operation      operation (short form of a transaction with one operation, not a nested one)
+//!   1 operation      operation (short form of a transaction with a single, non-nested operation)
 //!   2 transaction    transaction
 //!   3 compact        revision u64
 //!   4 open session   (empty)
 //!   5 close session  session u64
 //!   6 grant lease    lease u64 (0: the store chooses it) | time to live u64 (ms)
 //!   7 revoke lease   lease u64
-//!   8 expire leases  term u64 | for each lease, to the end: lease u64, index of its grant u64
-//!   9 set deadlines  term u64 | for each lease, to the end: lease u64, index of its grant u64,
+//!   8 expire leases  term u64 | repeated for each lease: lease u64, index of its grant u64
+//!   9 set deadlines  term u64 | repeated for each lease: lease u64, index of its grant u64,
 //!                    deadline u64 (µs)
 //!  10 end sessions   time u64 (µs)
 //!  11 change access  secret [u8; 32] | change (kv_client::command::AccessChange, encoded by postcard)
 //!  12 skip revisions  revision u64
 //!  13 wide transaction  transaction (cluster version 3)
 //!  14, 15           alarms, which only the server encodes (cluster version 3)
-//! transaction    comparisons | then: operations | else: operations, each list after its length u16
+//! transaction    comparisons | then: operations | else: operations, each list prefixed by a u16 count
 //! comparison     keys | relation u8 | target u8 | number u64 or value
 //! operation      kind u8 | body
 //!   1 put            flags u8 | [lease u64] | key | [value]
@@ -39,10 +39,10 @@
 //! versions only add kinds, flags and tags.
 //!
 //! Invariant (structure apart from limits): [`Command::parse`] checks only a command's structure. The client and the
-//! server check size limits before proposing, never at apply time, because two releases with different limits would
-//! diverge. A few limits can only be checked by the store, such as the session window, a value's length after an
-//! append, and the number of sessions. Those may change only with the cluster version (the format version that all
-//! members support), so that all nodes enforce the same limits.
+//! server check size limits before a command is proposed. If the limits were checked at apply time, nodes running
+//! releases with different limits would diverge. A few limits can only be checked by the store, such as the session
+//! window, a value's length after an append, and the number of sessions. Those may change only with the cluster version
+//! (the format version that all members support), so that all nodes enforce the same limits.
 
 mod access;
 mod change;
@@ -203,8 +203,8 @@ pub enum Command<'a> {
     },
     /// Changes the users and roles. Only a leader proposes this command.
     ChangeAccess {
-        /// Random bytes that become the store's key for signing login tokens. The store uses them only if
-        /// this is its first successful `ChangeAccess` command, or if `change` is `Enable`.
+        /// Random bytes that become the store's key for signing login tokens. They are used only by the first
+        /// successful `ChangeAccess` command, and whenever `change` is `Enable`.
         secret: Box<[u8; 32]>,
         /// The change.
         change: Box<AccessChange<PasswordHash>>,

@@ -48,7 +48,7 @@ pub trait KvStore: Send + Sync {
     ) -> Result<Response<()>, Error>;
 }
 
-// In this block, `Self::name` is the inherent method of the client.
+// In this block, calls such as `Self::get` resolve to the inherent methods of `Client`, so they do not recurse.
 #[async_trait]
 impl KvStore for Client {
     async fn write(&self, command: Command<'_>) -> Result<Response<Outcome>, Error> {

@@ -36,12 +36,13 @@ use crate::response::Response;
 pub(crate) use handshake::probe_old_node;
 use raft_net::connector::BoxStream;
 
-/// Frame size limits for both directions. The head (the encoded message) must fit a range query's three keys or the
-/// member list. The tail (the raw payload) must fit the largest command.
+/// Frame size limits for both directions. The head (the encoded message) must be able to hold the member list, or a
+/// range query with its `start`, `end` and `after` keys. The tail (the raw payload) must be able to hold the largest
+/// command.
 pub const FRAME_LIMITS: FrameLimits =
     FrameLimits { head_bytes: 64 * 1024, tail_bytes: MAX_COMMAND_BYTES as u32 };
 
-/// The frame limits for read replies in this protocol version. The head limit also applies to requests.
+/// The frame limits for replies to reads in the given protocol version. The head limit also applies to requests.
 #[must_use]
 pub const fn frame_limits(protocol: u16) -> FrameLimits {
     if protocol >= 2 { LONG_REPLY_LIMITS } else { FRAME_LIMITS }
@@ -150,7 +151,7 @@ impl Connection {
         self.forwards
     }
 
-    /// The duration of the handshake, which includes the login.
+    /// An estimate of the round-trip time: the duration of the handshake, including the login.
     pub(crate) fn round_trip(&self) -> Duration {
         self.link.round_trip
     }

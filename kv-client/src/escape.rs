@@ -101,7 +101,7 @@ pub fn shell_option(option: &str, value: &str) -> String {
 }
 
 /// Formats an operand and the options of a shell command. An operand that starts with a hyphen comes last,
-/// after `--`. Each of the `options` starts with a space.
+/// after `--`. Each option in `options` must be preceded by a space.
 #[must_use]
 pub fn shell_operand(operand: &str, options: &str) -> String {
     match operand.starts_with('-') {

@@ -1,7 +1,7 @@
 //! The messages of the etcd v3 API, as Protocol Buffers and as JSON.
 //!
 //! Each module has the name of a Protocol Buffers package. The directory `proto` contains the
-//! definitions of the messages. A node serves the etcd API on the same port as
+//! definitions of the messages. A node serves the etcd API on the same port as the native
 //! [`protocol`](crate::protocol).
 #![allow(missing_docs, reason = "the names and their meaning are those of etcd")]
 #![allow(

@@ -17,7 +17,7 @@ const MAX_CELL_CHARS: usize = 60;
 /// The spaces after each column.
 const PADDING: u16 = 2;
 
-/// Columns are wrapped down to this width before a table is split.
+/// The narrowest width to which a column is wrapped. If the table is still too wide, it is split.
 const WRAPPED_COLUMN_CHARS: u16 = 24;
 
 /// Fallback for terminals that do not report their width.
@@ -62,7 +62,8 @@ pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [
     }
 }
 
-/// Fits a table to `width` by wrapping cells. Overflow columns go into further tables that repeat the first column.
+/// Fits a table to `width` by wrapping cells. Columns that still do not fit move to additional tables, each of which
+/// repeats the first column.
 fn fit_to_width<const N: usize>(header: [&str; N], rows: &[[String; N]], width: u16) -> String {
     let widths = build_table(header, rows, &Vec::from_iter(0..N)).column_max_content_widths();
     let min_width = |columns: &[usize]| {

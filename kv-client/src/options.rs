@@ -19,7 +19,7 @@ pub struct Options {
     /// A node that is slow but alive sends keep-alive frames. If a node sends nothing for about half a
     /// second, the client tries another node without waiting for this timeout.
     ///
-    /// A write without a session cannot be retried, so it ignores this timeout and waits until `deadline`.
+    /// Without `exactly_once`, a write cannot be retried, so it ignores this timeout and waits until `deadline`.
     /// With `endpoints_only` and several endpoints, however, this timeout applies to such a write too. If no
     /// response arrives in time, the write fails with an unknown outcome.
     pub attempt_timeout: Duration,

@@ -1,14 +1,14 @@
 //! Distinguishes a slow server from a hung one.
 //!
-//! A request *stalls* when the server is inactive for the idle timeout, or when an optional deadline passes. Otherwise it
-//! may run indefinitely, because a retry would only repeat a slow transfer. What counts as activity depends on the
-//! protocol:
+//! A request *stalls* when the server is inactive for the idle timeout, or when an optional deadline passes. There is
+//! no other limit on its duration, because a retry would only repeat a slow transfer. What counts as activity, and
+//! which deadline applies, depends on the protocol:
 //!
 //! | protocol | activity | deadline |
 //! |---|---|---|
-//! | native | reply bytes, excluding keep-alives | the call's, except for watches and bulk transfers |
+//! | native | reply bytes, excluding keep-alives | the request's deadline, except for watches and bulk transfers |
 //! | gRPC to etcd | more bytes than HTTP/2 pings account for | none |
-//! | HTTP | any response to a probe on a second connection | for each chunk of the response |
+//! | HTTP | any response to a probe on a second connection | one for each chunk of the response |
 
 use std::time::Duration;
 

@@ -46,7 +46,7 @@ pub struct Cgroup {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Charges {
-    /// The heaps and stacks of all its processes.
+    /// The heaps and stacks of all processes in the cgroup.
     pub anonymous: u64,
     /// Files on tmpfs, and shared memory.
     pub tmpfs: u64,
@@ -60,7 +60,7 @@ impl Cgroup {
         Self::below("/".as_ref())
     }
 
-    /// Like [`find`](Self::find), where `root` contains the directories `proc` and `sys`.
+    /// Like [`find`](Self::find), but looks for the directories `proc` and `sys` in `root` instead of `/`.
     pub fn below(root: &Path) -> Option<Self> {
         let meminfo = read(root.join("proc/meminfo"));
         let machine = total_ram(&meminfo).unwrap_or(u64::MAX);

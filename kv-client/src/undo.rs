@@ -36,13 +36,15 @@ pub struct Plan {
     pub time: String,
     /// The last revision of the mistake.
     pub as_of: u64,
-    /// The last revision checked for conflicts. Keys changed between the mistake and this revision are already skipped.
+    /// The last revision checked for conflicts. If a key changed between the mistake and this revision, its step is
+    /// already marked as skipped.
     pub checked_through: u64,
     /// The number of steps.
     pub steps: u64,
     /// Warnings to show to the operator.
     pub warnings: Vec<String>,
-    /// A later restore point that also contains the deleted keys named in a warning.
+    /// Set if some keys were created after `revision` and then deleted, so that this plan cannot restore them. It is
+    /// the revision just before the largest of those deletions.
     pub later_revision: Option<u64>,
     /// For a Kubernetes namespace, the known periods in which it was active, oldest first.
     #[serde(default)]
@@ -91,7 +93,7 @@ pub enum Action {
     Revert,
     /// The key is deleted, because it did not exist before the mistake.
     Delete,
-    /// The key is skipped, because its earlier lease has ended and it would never expire if restored without one.
+    /// The key is skipped because its earlier lease has ended. Restored without a lease, the key would never expire.
     LeaseEnded,
     /// The key is skipped, because a client changed it after the mistake.
     Changed,
@@ -155,7 +157,8 @@ impl Step {
         }
     }
 
-    /// Returns the step that turns `new` into `old`. Each is a value with its lease.
+    /// Returns the step that turns `new` back into `old`, or `None` if they are equal. Each is a value and its lease,
+    /// or `None` if the key does not exist.
     #[must_use]
     pub fn between(
         key: &[u8],

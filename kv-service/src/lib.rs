@@ -87,7 +87,7 @@ pub mod logging {
 /// and etcd password hashes. In version 4, `kvd etcd` saves snapshots in etcd's format. In version 5, continuous backup
 /// uses format 2 and adds timestamps to log entries, and authentication works even if `root` has no password.
 ///
-/// A cluster of [`replica`]s stays at version 3 while its application has version 1.
+/// A cluster of [`replica`]s stays at cluster version 3 as long as its application's own version is 1.
 pub const CLUSTER_VERSION: u32 = 5;
 
 /// The cluster version of a restored cluster, and of a new cluster started with `--upgrade-trial`. Every release that

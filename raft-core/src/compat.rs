@@ -1,5 +1,5 @@
-//! Aliases and wrappers that keep code written for the first release compiling. docs/library-upgrading.md lists the
-//! exceptions.
+//! Aliases and wrappers for backward compatibility, so that code written for the first release still compiles.
+//! docs/library-upgrading.md lists the exceptions.
 
 #![expect(non_upper_case_globals, non_snake_case, reason = "constants and functions stand in for variants")]
 

@@ -53,8 +53,8 @@ pub use state_job::{StateJob as RestoreJob, StateJobDone as Restored};
 /// that snapshot, whichever is larger. For a large state of constant size, the node therefore writes about one snapshot
 /// byte per log byte. `[Ongaro §5.1.2]`
 ///
-/// A snapshot is also due when the log store has written twice the limit to disk since the newest snapshot. This matters
-/// for small writes, because each one occupies a whole disk page.
+/// A snapshot is also due when the log store's disk writes since the newest snapshot add up to twice that limit. This
+/// matters for small writes, because each one occupies a whole disk page.
 ///
 /// A snapshot is *outdated* once the entries applied after it reach 1/16 of the limit. Rather than send an outdated
 /// snapshot, the leader normally asks all members to take a new one (see [`EntryKind::SnapshotRequest`]).
@@ -197,7 +197,8 @@ pub struct Driver<L, T, S, M: StateMachine> {
     reads: VecDeque<(LogIndex, Ticket)>,
     /// [`read_ahead`](Self::read_ahead) requests that are still waiting for a read index.
     tickets_ahead: BTreeSet<Ticket>,
-    /// Like `reads`, but these wait only until the applier has received the entry.
+    /// `read_ahead` requests that have a read index. They wait only until the entry at that index is queued in the
+    /// applier.
     reads_ahead: VecDeque<(LogIndex, Ticket)>,
     outcomes: Vec<Outcome<M::Reply>>,
     observers: Observers<M::Reply>,

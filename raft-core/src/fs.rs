@@ -30,7 +30,7 @@ pub const LOCK_FILE: &str = "lock";
 /// * Errors are plain OS errors, without the path. The caller adds the path.
 /// * On a full disk, a write that extends a file fails with [`io::ErrorKind::StorageFull`] or
 ///   [`io::ErrorKind::QuotaExceeded`].
-/// * After an error of [`File::sync_data`] or [`Fs::sync_dir`], the caller must not rely on a later sync,
+/// * After an error of [`File::sync_data`] or [`Fs::sync_dir`], the caller must not rely on a later fsync,
 ///   even if it succeeds. The kernel may have dropped the changes that it could not write. (Rebello et al.,
 ///   "Can Applications Recover from fsync Failures?", ATC 2020)
 pub trait Fs: Clone + Send + Sync + 'static {

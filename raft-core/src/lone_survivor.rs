@@ -32,7 +32,8 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Sets the survivor's [note](Configuration::note) in the new configuration. By default, recovery drops all notes.
+    /// Sets the survivor's [note](Configuration::note) (its application data) in the new configuration. By default,
+    /// recovery drops the notes of all members.
     #[doc(hidden)]
     pub fn keep_note(&mut self, cluster_version: u32, note: Vec<u8>) {
         let survivor = self.report.survivor.clone();
@@ -184,7 +185,8 @@ pub fn force_new_cluster(
         append: configuration_block(&single_voter, entry).into(),
         ..Write::default()
     };
-    // `dropped` looks one configuration further back, because the survivor's may be uncommitted.
+    // The newest configuration that lists the survivor may be uncommitted, so `dropped` also includes the members of
+    // the configuration before it.
     let report = Report {
         survivor,
         dropped: other_members(id, newest_first.iter().take(member_position + 2)),

@@ -130,12 +130,13 @@ pub struct ExtraParts<M: StateMachine> {
     /// Whether to drop the stores and state machine on a background thread. Set this if snapshot writes depend on the
     /// tokio runtime, because dropping the store waits for them.
     pub drops_in_background: bool,
-    /// A read like [`NodeHandle::read_in_background`] that is registered before the node applies any entry.
+    /// A background read that is registered before the node applies any entry. See [`NodeHandle::read_in_background`].
     #[doc(hidden)]
     pub first_look: Option<InitialRead<M>>,
 }
 
-/// The closure must be `Sync` to keep [`ExtraParts`] `Sync`.
+/// A log index, and the read to run once that index is applied. Without the `Sync` bound, [`ExtraParts`] would not be
+/// `Sync`.
 type InitialRead<M> = (LogIndex, Box<dyn FnOnce(&M, EntryId) + Send + Sync>);
 
 impl<M: StateMachine> Default for ExtraParts<M> {

@@ -5,8 +5,8 @@ use std::time::Duration;
 /// The options of a node. The defaults are suitable for a local network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// A node starts an election after hearing nothing from the leader for a random 1 to 1.1 times this timeout. After
-    /// starting up, campaigning or voting, it waits 1 to 2 times this timeout instead.
+    /// A node starts an election if it hears nothing from the leader for a random period between 1 and 1.1 times this
+    /// timeout. After the node starts up, campaigns or votes, the period is between 1 and 2 times this timeout instead.
     ///
     /// After hearing from a leader, a node refuses to vote for other candidates for one election timeout. `[Ongaro
     /// §4.2.3]` If lease reads are disabled and the transport reports that the leader's process has exited, nodes
@@ -53,9 +53,10 @@ pub struct Options {
 
 /// The conditions under which a leader can serve lease reads.
 ///
-/// Lease reads are linearizable only if all clocks run at nearly the same rate. Voters grant a lease by promising not to
-/// vote for another candidate, so it lasts no longer than their [`Options::election_timeout`]. The promise is not
-/// persisted: before restarting a node with a shorter timeout, keep it down for at least the old timeout.
+/// Lease reads are linearizable only if all clocks run at nearly the same rate. Voters grant a lease by promising not
+/// to vote for another candidate for one [`Options::election_timeout`], so the lease cannot last longer than that. The
+/// promise is not persisted: before restarting a node with a shorter timeout, keep it down for at least the old
+/// timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
     /// The maximum difference between the rates of two members' clocks, in parts per thousand. It must be

@@ -48,8 +48,9 @@ use indexes::Indexes;
 use role::Role;
 use server::Server;
 
-/// Cache size in bytes above which entries are evicted once the state machine has received them and, on a leader, all
-/// peers have stored them. A new leader reads evicted entries from its log.
+/// A cache larger than this many bytes evicts the entries that are no longer needed. An entry is needed until the state
+/// machine has received it. A leader also needs it until all peers have stored it. A node that becomes leader later
+/// reads evicted entries back from its log.
 const IDLE_CACHE_BYTES: usize = 2 << 20;
 
 /// The consensus state of one node, and the rules that change it.
@@ -187,8 +188,8 @@ impl Raft {
         }
     }
 
-    /// Ends the *batch* of all inputs and requests since the previous call, and appends their effects to
-    /// `effects` in order. All entries of a batch go to the disk in one write.
+    /// Ends the current *batch*, which consists of all inputs and requests since the previous call, and appends their
+    /// effects to `effects` in order. All entries of a batch go to the disk in one write.
     pub fn drain(&mut self, effects: &mut Vec<Effect>) {
         if !self.server.halted {
             let before = Indexes::from_server(&self.server);
@@ -369,7 +370,7 @@ impl Raft {
         self.server.id
     }
 
-    /// The term, vote and cluster in memory, which may not be durable yet.
+    /// The term, vote and cluster id in memory, which may not be durable yet.
     #[must_use]
     pub const fn hard_state(&self) -> HardState {
         self.server.hard_state

@@ -141,7 +141,7 @@ pub trait ChunkSink: Send {
     /// Writes chunk `number`.
     ///
     /// # Errors
-    /// [`io::ErrorKind::InvalidData`] if the number or the length is wrong, or an error of the disk. The
+    /// [`io::ErrorKind::InvalidData`] if the number or the length is wrong, or a disk error. The
     /// transfer fails.
     fn write_chunk(&mut self, number: u64, bytes: &[u8]) -> io::Result<()>;
 
@@ -150,7 +150,7 @@ pub trait ChunkSink: Send {
     /// newest snapshot.
     ///
     /// # Errors
-    /// [`io::ErrorKind::InvalidData`] if chunks are missing or the digest is different. Errors of the disk
+    /// [`io::ErrorKind::InvalidData`] if chunks are missing or the digest is different. Disk errors
     /// are returned too.
     fn finish(&mut self) -> io::Result<()>;
 }
@@ -164,9 +164,9 @@ pub trait SnapshotView: Send {
     /// A write to `out` has failed.
     fn write_to(&self, out: &mut dyn io::Write) -> io::Result<()>;
 
-    /// Like [`write_to`](Self::write_to), but may return a check for the store to run on the written bytes. The store
-    /// drops the view first, so a check that decodes the state does not need memory for an extra copy. If the check
-    /// fails, the store must not publish the snapshot.
+    /// Like [`write_to`](Self::write_to), but may return a function that checks the written bytes. The store drops this
+    /// view before it runs the check, so the view and a decoded copy of the state are never in memory together. If the
+    /// check fails, the store must not publish the snapshot.
     ///
     /// # Errors
     /// A write to `out` has failed.

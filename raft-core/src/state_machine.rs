@@ -45,9 +45,10 @@ pub trait StateMachine: Send + 'static {
     /// microsecond. Between two polls of the network, the node applies entries only up to a fixed total cost,
     /// so that heartbeats are not delayed.
     ///
-    /// This method may be called before earlier entries are applied. If they could make this entry slower, return at
-    /// least 1 for each value or range that it reads, and at least 2 in total. A cost above 1 makes the node estimate
-    /// again, unless the earlier entries are few and short.
+    /// The node may call this method before it has applied the preceding entries, so the estimate can miss data that
+    /// they write. If that data could make this entry slower, count at least 1 for each value or range that the entry
+    /// reads, and return at least 2. For any cost above 1, the node applies the preceding entries first and then calls
+    /// this method again, unless those entries are few and small.
     ///
     /// The node applies an entry that costs at least [`LONG_COST`] on a background thread. During that time
     /// the node still sends heartbeats and replicates entries, but later entries wait. Reads wait too, unless
@@ -95,10 +96,12 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
-    /// An on-disk state machine returns its last applied entry, or [`EntryId::ZERO`] if it has applied none. Other state
-    /// machines return `None`. At startup the node resumes after that entry, and loads its snapshot only if the snapshot
-    /// is newer or was just restored from a backup. [`apply`](Self::apply) runs on a background thread, so it may block
-    /// on I/O. The node stops if [`restore`](Self::restore) changes this value to anything but the snapshot's last entry.
+    /// An on-disk state machine returns its last applied entry, or [`EntryId::ZERO`] if it has applied none. Other
+    /// state machines return `None`. At startup the node resumes after that entry, and loads its snapshot only if the
+    /// snapshot is newer or was just restored from a backup. The node stops if [`restore`](Self::restore) changes this
+    /// value to anything but the snapshot's last entry.
+    ///
+    /// For an on-disk state machine, [`apply`](Self::apply) runs on a background thread, so it may block on I/O.
     ///
     /// `apply` must store the id of its last entry in the same transaction as its changes. Snapshots must include that
     /// id, and [`restore`](Self::restore) must replace the state and the id atomically. A background job can keep running
@@ -107,9 +110,9 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
-    /// Returns a function that computes a digest of the current state in the given [version](Self::application_version)'s
-    /// format, or `None` to opt out. A kv-service `Replica` compares digests across members. This call delays applying
-    /// entries, but running the returned function does not.
+    /// Returns a function that computes a digest of the current state, or `None` to opt out. The digest must use the
+    /// format of the given [version](Self::application_version). A kv-service `Replica` compares digests across
+    /// members. No entries are applied during this call, but they can be while the returned function runs.
     fn prepare_digest(&self, _version: u32) -> Option<Digester> {
         None
     }

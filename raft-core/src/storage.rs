@@ -196,8 +196,9 @@ impl Recovered {
     #[must_use]
     pub fn is_partly_initialized(&self, id: NodeId, snapshot: &SnapshotMeta) -> bool {
         let never_written = self.last == EntryId::ZERO && self.floor == VoteFloor::LastEntry;
-        // A sole voter stores its term 2 vote in the same write as the cluster id. Nodes that receive their configuration
-        // from a leader cannot campaign before term 3, so they never match.
+        // `initialize` stores term 1 without a vote. However, a sole voter campaigns at once, so the same write can
+        // instead hold term 2 and the node's vote for itself. A node that received its configuration from a leader
+        // never has that vote, because it cannot campaign before term 3.
         let vote = (self.hard_state.current_term, self.hard_state.voted_for);
         let has_campaigned = vote == (Term(2), Some(id)) && snapshot.configuration.is_none();
         never_written && (vote == (Term(1), None) || has_campaigned)
@@ -246,7 +247,7 @@ pub enum VoteFloor {
 ///   the log follows the rules of [`Recovered`]. In particular, this function empties a log that conflicts
 ///   with, or ends before, the newest snapshot.
 /// * **Order.** Writes take effect and become durable in the order of `submit`. [`LogEvent::Durable`] reports
-///   a write only when that write and all earlier ones would survive a power failure. One sync can cover many
+///   a write only when that write and all earlier ones would survive a power failure. One fsync can cover many
 ///   writes.
 /// * **Hard state first.** The hard state of a write is durable before any of its entries.
 /// * **Corruption** of durable entries does not stop the store. The store reports corrupt entries when it is
@@ -258,13 +259,13 @@ pub enum VoteFloor {
 /// * **Crashes.** After a crash, the log contains every durable write. The log can also contain writes that
 ///   were not durable yet. If one of these writes is lost, all writes after it are lost as well. The last
 ///   write in the log can be partial: its hard state without its entries, or only its first entries.
-/// * **Errors.** After a failed write or sync, the store reports [`LogEvent::Failed`] once. The store never
-///   retries a failed sync, and then reports no further write as durable.
+/// * **Errors.** After a failed write or fsync, the store reports [`LogEvent::Failed`] once. The store never
+///   retries a failed fsync, and then reports no further write as durable.
 /// * **Full disks** do not stop the store. The store reports [`LogEvent::Full`] before a write has to wait
 ///   for disk space. Later writes also wait, in order, and the store loses none of them. The hard state needs
 ///   no additional space. So a write of only the hard state succeeds on a full disk, unless an earlier write
-///   is waiting for space. A store can also be opened on a full disk. If a sync fails because the disk is
-///   full, the store may sync again, but only after it has written all unsynced bytes again.
+///   is waiting for space. A store can also be opened on a full disk. If an fsync fails because the disk is
+///   full, the store may fsync again, but only after it has written all unsynced bytes again.
 /// * **Reads** return durable entries with verified payloads. The response contains all requested entries that
 ///   the log has, up to the limit `max_bytes`. The first entry can exceed `max_bytes`. A read during a
 ///   truncation can return removed entries. The caller detects them by comparing their terms with its log in

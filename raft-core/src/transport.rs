@@ -1,4 +1,5 @@
-//! The [`Transport`] trait, which abstracts the network between nodes. raft-net implements it.
+//! The [`Transport`] trait, which abstracts the network between nodes. raft-net implements it, and the driver (the code
+//! that runs a node and performs its I/O) calls it.
 
 use std::sync::Arc;
 
@@ -37,8 +38,9 @@ pub enum TransportEvent {
         /// The message.
         message: Message,
     },
-    /// The connection to this peer broke or could not be opened, so messages may be lost. Report every failure: a leader
-    /// [steps down](crate::Input::Unreachable) if connection failures prevent replication.
+    /// The connection to this peer broke or could not be opened, so messages may be lost. A transport must report every
+    /// such failure, because a leader [steps down](crate::Input::Unreachable) if connection failures prevent
+    /// replication.
     Unreachable {
         /// The peer whose connection is broken.
         peer: NodeId,
@@ -71,7 +73,7 @@ pub enum TransportEvent {
     SnapshotReceived {
         /// The leader.
         from: NodeId,
-        /// The offer of the leader.
+        /// The offered file.
         offer: SnapshotOffer,
         /// Whether the sink received the whole file and finished successfully.
         complete: bool,

@@ -37,7 +37,8 @@ impl AlignedBuffer {
         result
     }
 
-    /// Empties the buffer. Frees its memory if that exceeds `max_retained_bytes`, rounded up to a power of two.
+    /// Empties the buffer. Also frees its memory if the capacity is at least twice `max_retained_bytes`. The factor of
+    /// two allows for `append`, which rounds the capacity up to a power of two.
     pub(crate) fn clear(&mut self, max_retained_bytes: usize) {
         self.bytes.truncate(self.padding);
         if self.bytes.capacity() / 2 >= max_retained_bytes {

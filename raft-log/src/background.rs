@@ -43,13 +43,15 @@ pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The maximum number of compacted segment files that the log keeps for reuse.
 const MAX_RECYCLED: usize = 8;
 
-/// The log keeps files for reuse only while the free space is at least this multiple of the [`Reserve`].
+/// The log keeps files for reuse only while the free space is at least this multiple of the [`Reserve`] (the disk space
+/// that the log leaves free for the next snapshot).
 const RECYCLE_HEADROOM: u64 = 2;
 
 /// Ratio of the normal segment length to the length of a short segment.
 const SHORT_PER_SEGMENT: u64 = 16;
 
-/// Maximum number of short segments in the reserve, to limit open files. A larger reserve makes them longer.
+/// The maximum number of short segments that fit in the reserved space. This limits the number of open files: with a
+/// large reserve, short segments become longer instead of more numerous.
 const SHORT_PER_RESERVE: u64 = 64;
 
 /// Creates and removes segment files. The writer and the background thread each have a clone, and all clones
@@ -80,8 +82,10 @@ struct PendingWork<F: Fs> {
     /// Segments to remove, oldest first.
     to_remove: VecDeque<Arc<Segment<F>>>,
     spare: NextAttempt,
-    /// Whether the reserve has been set since the last `free_space_for_reserve` call. Compaction does not trigger that call: it
-    /// coincides with the deletion of a snapshot, whose space briefly shows as neither reusable nor free.
+    /// Whether the application has set the reserve since `step` last freed space for it. `step` calls
+    /// `free_space_for_reserve` only if this flag is set, not after each compaction. Compaction coincides with the
+    /// deletion of an old snapshot, whose space is briefly counted as neither reusable nor free, so the call could
+    /// truncate the spare file needlessly.
     has_new_reserve: bool,
     /// The error from a failed removal of a segment. The writer picks it up in `check` and reports it.
     failure: Option<IoFailure>,
@@ -279,8 +283,8 @@ impl<F: Fs> Background<F> {
         Ok(())
     }
 
-    /// Whether at least `required(n)` bytes are free, where `n` is the part of `reserve` that reusable files do not
-    /// cover.
+    /// Whether at least `required(n)` bytes are free. `n` is `reserve` minus the size of obsolete and partial snapshot
+    /// files, whose space the next snapshot can reuse.
     fn has_free_space(&self, reserve: u64, required: impl Fn(u64) -> u64) -> Result<bool, IoFailure> {
         let directory = &self.0.directory;
         if directory.available()? >= required(reserve) {
@@ -291,7 +295,7 @@ impl<F: Fs> Background<F> {
         Ok(space.min_free >= required(reserve.saturating_sub(space.reusable)))
     }
 
-    /// Deletes segment files kept for reuse. The log keeps n of them only if the free space is at least
+    /// Deletes recycled files until enough space is free. To keep n recycled files, the free space must be at least
     /// `RECYCLE_HEADROOM * reserve`, and also at least the size of n - 1 segments.
     fn trim_recycled(&self, files: &mut Files<F>, reserve: u64) -> Result<(), IoFailure> {
         while let Some(others) = files.recycled.len().checked_sub(1) {
@@ -396,8 +400,8 @@ impl<F: Fs> Background<F> {
         }
     }
 
-    /// Extends the spare file to at least `min_length` bytes for a blocked write. Returns `false` if even a short segment does
-    /// not fit.
+    /// Extends the spare file to at least `min_length` bytes, because a write is waiting for the next segment. Returns
+    /// `false` if even a short segment does not fit on the disk.
     fn complete_spare(&self, files: &mut Files<F>, min_length: u64) -> Result<bool, IoFailure> {
         let Shared { normal_length, reserve, .. } = &*self.0;
         let headroom = reserve.with_margin(*normal_length);

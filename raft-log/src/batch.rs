@@ -1,5 +1,6 @@
-//! The byte layout of a batch: one header, and the blocks of entries that share it. A *mark* is a batch
-//! without blocks, and a *fill* is a batch that repairs corrupt entries.
+//! The byte layout of a batch: one header, and the blocks of entries that share it. A *mark* is a batch without blocks,
+//! and a *fill* is a batch that repairs corrupt entries. The *base* of a batch is normally the entry before its first
+//! entry.
 //!
 //! ```text
 //!  0 magic "RLB1"          4 header CRC-32 u32 (over the location and bytes 8..72, XOR the salt)
@@ -11,8 +12,8 @@
 //! 40 table bytes u64      48 payload bytes u64
 //! 56 table CRC-32 u32     60 header CRC-32 of the previous batch u32 (0 for the first batch)
 //! 64 kind u8              65 flags u8 (bit 0: sealed)
-//! 66 terms u16            68 entries u32         how far the base is after the last entry of an earlier
-//!                                                term; both are 0 if the distance is unknown or too large
+//! 66 terms u16            68 entries u32         distance from the end of the previous term to the
+//!                                                base; both are 0 if the distance is unknown or too large
 //! 72 table section        for each block its header and table, as raft_core::block lays them out
 //!    payload section      for each block its payload; covered by the checksums in the tables
 //!    zeros to a whole page
@@ -66,8 +67,8 @@ pub enum BatchKind {
     Fill = 3,
     /// Removes all entries of the log, which then starts after the base of the batch.
     Reset = 4,
-    /// Has no entries, and only records which earlier batches are durable. With the flag `sealed`, it is the
-    /// last batch of its segment.
+    /// Has no entries, and only records which earlier batches are durable. If its `sealed` flag is set, it is the last
+    /// batch of its segment.
     Mark = 5,
 }
 
@@ -337,6 +338,7 @@ impl BatchHeader {
             && (entry.term == self.base.term || distance(entry, self.base) == Some(self.prev_term_distance))
     }
 
+    /// Encodes the header into `out` and returns its checksum.
     fn write(&self, location: Location, out: &mut [u8]) -> u32 {
         put_u32(out, 0, MAGIC);
         put_u64(out, 8, self.sequence);

@@ -11,10 +11,12 @@ impl<F: Fs> Writer<F> {
     /// currently writes to.
     pub(crate) fn compact(&mut self, through: LogIndex) -> Result<(), IoFailure> {
         while let Some(segment) = self.durable.oldest_without_entries_after(through) {
-            // First write a mark (an empty batch that records earlier batches as durable), because the newest batch may
-            // have replaced this segment's entries. If that batch became corrupt while unmarked, recovery would discard
-            // it, and the log would start after an uncommitted entry. If the disk is too full for the mark, remove the
-            // segment anyway to free space.
+            // First write a mark (an empty batch that records all earlier batches as durable). The newest batch may
+            // have replaced uncommitted entries in this segment. Without the mark, recovery would mistake corruption in
+            // that batch for a torn write and discard the batch. The log would then start after one of the replaced
+            // entries.
+            //
+            // If the disk is too full for the mark, remove the segment anyway to free space.
             self.tail.commit_mark()?;
             let base = self.durable.remove_oldest();
             self.remove_through(base);

@@ -14,7 +14,6 @@ const SPARE: &str = "spare";
 /// Opening the log removes all files with this suffix.
 const TEMP_SUFFIX: &str = ".tmp";
 
-/// The directory of one log in a file system.
 #[derive(Clone)]
 pub(crate) struct Directory<F> {
     pub(crate) fs: F,

@@ -46,7 +46,8 @@ impl<F: Fs> DurableLog<F> {
         Lookup::InBatch(segment.clone(), position)
     }
 
-    /// The total size in bytes of the batch that first contained entry `index`, and of all later batches.
+    /// The total size in bytes of the batch that contains entry `index` and of all later batches. If the entry has been
+    /// repaired, the count starts at its original batch.
     pub(crate) fn bytes_from(&self, index: LogIndex) -> u64 {
         let state = self.state();
         let Some(first) = state.index.original_position(index) else { return 0 };

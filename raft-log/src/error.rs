@@ -121,8 +121,8 @@ pub enum OpenError {
         /// The directory.
         dir: PathBuf,
     },
-    /// The disk has no space for a segment. Creating a log always needs a new segment. `open` needs one only
-    /// if it must restart the log after a snapshot and the last segment is full.
+    /// The disk has no space for a segment. Creating a log always needs a new segment. `open` needs one only if it must
+    /// reset the log to a snapshot while the last segment is full.
     #[error("{}: not enough disk space for a log segment (needs {needed} bytes); free some space, then try again", dir.display())]
     NoRoom {
         /// The directory.

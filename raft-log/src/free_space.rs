@@ -7,10 +7,11 @@
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct FreeSpace {
-    /// The lower of the two free-space readings, which never double-counts reusable bytes. The log uses this value so
-    /// that it never consumes space needed for the snapshot.
+    /// The lower of the two free-space readings. Adding `reusable` to it never counts a file twice. The log uses this
+    /// value so that it never consumes space needed for the snapshot.
     pub min_free: u64,
-    /// The higher of the two readings, which never undercounts. The low-space alarm uses it to avoid false positives.
+    /// The higher of the two readings. Adding `reusable` to it never underestimates the available space, so the
+    /// low-space alarm uses it to avoid false positives.
     pub max_free: u64,
     /// See [`Reserve::count_reusable`](crate::Reserve::count_reusable).
     pub reusable: u64,

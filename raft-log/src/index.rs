@@ -12,7 +12,6 @@ use crate::batch::BatchKind;
 /// The location of a batch on disk, and the range of its entries that are still in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Position {
-    /// First entry.
     pub(crate) first: LogIndex,
     /// Last entry (inclusive) that is in the log. The batch may contain later entries that were truncated.
     pub(crate) last: LogIndex,
@@ -103,9 +102,10 @@ impl Index {
         self.positions.get(at).filter(|position| position.first <= index)
     }
 
-    /// Finds the newest batch that contains entry `index`. In the returned position, `last` is the last entry
-    /// to read from this batch. `last` is before the end of the batch if a repair (one of `fills`) has
-    /// replaced the next entry. Returns `None` if the entry is not in the log.
+    /// Finds the newest batch that contains entry `index`, or returns `None` if the entry is not in the log.
+    ///
+    /// In the returned position, `last` is the last entry to read from this batch. If a fill has replaced later entries
+    /// of the batch, `last` stops just before them, so that the caller reads them from the fill.
     pub(crate) fn find(&self, index: LogIndex) -> Option<Position> {
         let original_position = self.original_position(index)?;
         let fill = self.fills.iter().rev().find(|fill| (fill.first..=fill.last).contains(&index));

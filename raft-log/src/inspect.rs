@@ -55,7 +55,8 @@ pub struct Inspection<F: Fs> {
     /// The errors in the segments that make `open` fail. Each error says where entries are lost. `open` can
     /// also fail because of the metadata or a snapshot, but those errors are not listed here.
     ///
-    /// Inspection ignores snapshots, so this includes lost batches that `open` would skip as covered by a snapshot.
+    /// An inspection ignores snapshots, so it reports a lost batch even if a snapshot covers the batch and `open` would
+    /// skip it.
     pub refusals: Vec<OpenError>,
     parts: Vec<Part<F>>,
 }
@@ -271,9 +272,9 @@ impl<F: Fs> Part<F> {
     }
 }
 
-/// Skips past the corruption in `error`, to the next intact batch header or the next segment. Pops the skipped segments
-/// and returns the offset at which to resume. Reading resumes only after `OpenError::Damaged`; otherwise `segments` is
-/// emptied.
+/// Skips past the corruption that `error` reports, to the next intact batch header or the next segment. Pops the
+/// skipped segments and returns the offset at which to resume. If `error` is not `OpenError::Damaged`, reading does not
+/// resume, so this pops all segments.
 fn skip_corruption<F: Fs>(
     segments: &mut VecDeque<Arc<Segment<F>>>,
     error: Option<&OpenError>,

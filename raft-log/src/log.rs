@@ -1,5 +1,5 @@
-//! The log without threads. Its methods queue work, and [`SegmentedLog::step`] does the work. In production,
-//! a thread calls `step`. A simulator calls `step` from its own loop.
+//! The log store, which starts no threads of its own. Its methods queue work, and [`SegmentedLog::step`] does the work.
+//! In production, a dedicated thread calls `step`. A simulator calls `step` from its own loop.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -91,9 +91,8 @@ impl<F: Fs> SegmentedLog<F> {
     /// `false` if nothing is left to do, or if the disk is full. Disk space may become free later, so call
     /// this again after a delay even if it returns `false`.
     ///
-    /// [`LogThread`](crate::LogThread) calls this on a separate thread. Without these calls, the log never
-    /// removes compacted segments. The log must also create each new segment on demand, which delays the
-    /// write that needs the segment.
+    /// [`LogThread`](crate::LogThread) calls this on a separate thread. If nothing calls it, compacted segments are
+    /// never removed, and each new segment is created on demand, which delays the write that needs it.
     pub fn prepare(&mut self) -> bool {
         self.writer.tail.background().step()
     }

@@ -21,10 +21,11 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use bytes::Bytes;
 use memmap2::{MmapOptions, MmapRaw, UncheckedAdvice};
 
-/// The maximum length of a [`Window`], unless one view is longer.
+/// The maximum length of a [`Window`]. A longer view gets a window of its own length.
 const WINDOW_BYTES: usize = 4 << 20;
 
-/// Upper bound on the aligned range of cached pages that the kernel maps around a page fault.
+/// On a page fault, the kernel also maps nearby cached pages ("fault-around"). Those pages are at most this far from
+/// the faulting address.
 const FAULT_AROUND_BYTES: usize = 2 << 20;
 
 /// A memory map of a whole segment file.
@@ -34,8 +35,8 @@ pub(crate) struct Map {
     last_window: Mutex<Weak<Window>>,
 }
 
-/// A range of the map shared by consecutive views. When the last view is dropped, the pages leave the process's
-/// resident set, but stay in the page cache.
+/// A range of the map that is shared by consecutive views (the zero-copy slices that `Map::view` returns). When the
+/// last view is dropped, the pages leave the process's resident set, but stay in the page cache.
 #[derive(Debug)]
 struct Window {
     map: Arc<MmapRaw>,

@@ -15,8 +15,9 @@ use crate::index::Position;
 use crate::segment::Segment;
 use crate::stats::LogStats;
 
-/// Reads entries from the durable part of the log. It is cheap to clone and works on any thread, in parallel
-/// with the writer. Only the first read of the newest segment waits for a write that has already started.
+/// Reads entries from the durable part of the log. It is cheap to clone and works on any thread, in parallel with the
+/// writer. The one exception is the first read of the newest segment, which waits for any write in progress to finish
+/// before it maps the file.
 pub struct LogReader<F: Fs> {
     durable: Arc<DurableLog<F>>,
     stats: Arc<LogStats>,

@@ -18,8 +18,8 @@
 //! [`Recovery::infer_lost_entries`]. If that header does not determine the terms of these entries, recovery refuses the
 //! log, unless a snapshot covers them.
 //!
-//! An unreadable page is treated as corrupt. If it lies after the last valid batch, recovery fails instead, because the
-//! I/O error may be transient and the page may hold acknowledged entries.
+//! A page that returns an I/O error is treated as corrupt. If the page lies after the last valid batch, recovery fails
+//! instead, because the error may be transient and the page may hold acknowledged entries.
 //!
 //! Recovery checks all payloads in the last segment that has batches. In older segments, it checks only the
 //! blocks that contain a configuration, unless the option `Verify::All` is set.
@@ -75,9 +75,9 @@ pub(crate) struct Recovery<F: Fs> {
     unresolved_corruption: Option<Damage>,
     /// Set if the oldest batch is corrupt and recovery had to start the log after it.
     ///
-    /// Invariant (lost-is-not-compacted): if this is set, recovery must end with no gap between the snapshot and the log
-    /// (a later truncation may close it). A node treats everything before its log as committed, but the lost entries may
-    /// not be.
+    /// Invariant (lost-is-not-compacted): if this is set, recovery fails unless the snapshot covers every entry before
+    /// the start of the log. A node treats all those entries as committed, but the lost entries may not have been. The
+    /// check runs at the end of recovery, because a later truncation can move the start of the log back.
     lost_start: Option<Damage>,
     pub(crate) last_header: Option<BatchHeader>,
     /// Offset of the next batch in the segment that recovery is reading. After recovery, the offset is in the
@@ -333,8 +333,8 @@ impl<F: Fs> Recovery<F> {
         Ok(())
     }
 
-    /// Infers index and term of the entries in corrupt batches. `next` is the first readable header after
-    /// these batches. Its *base* is the entry that directly precedes the entries of `next`.
+    /// Infers the index and term of each entry in the corrupt batches. `next` is the first readable header after these
+    /// batches. Its *base* is the entry that directly precedes the entries of `next`.
     ///
     /// * If the log recovered so far contains the base, no entry is missing. Two logs that share an entry are
     ///   identical up to that entry. `[Raft §5.3, Log Matching]` Recovery drops any entries after the base,
@@ -347,8 +347,9 @@ impl<F: Fs> Recovery<F> {
     /// * In all remaining cases, recovery fails, because it cannot determine which entries the corrupt
     ///   batches truncated.
     ///
-    /// If the oldest batch is corrupt, the last entry of the snapshot takes the place of the last recovered entry.
-    /// If the terms after that entry are unknown, the log starts at `next`, see `lost_start`.
+    /// If the oldest batch is corrupt, no entry has been recovered yet, so these rules use the last entry of the
+    /// snapshot instead. If `next` does not determine the terms after that entry, the log starts at `next`, and
+    /// `lost_start` records the corruption.
     fn infer_lost_entries(&mut self, next: &BatchHeader) -> Result<(), OpenError> {
         let Some(lost) = self.unresolved_corruption.take() else { return Ok(()) };
         if next.kind == BatchKind::Reset {
@@ -475,7 +476,7 @@ impl<F: Fs> Recovery<F> {
     fn move_to_base(&mut self, header: &BatchHeader) -> Result<(), BatchFault> {
         let base = header.base;
         if header.kind == BatchKind::Reset {
-            // The base of a reset is committed, so earlier losses no longer matter.
+            // A reset starts the log after a committed entry, so entries that were lost before it no longer matter.
             self.lost_start = None;
         }
         // The recovered log starts empty at `base` in three cases:

@@ -57,20 +57,21 @@ impl Reserve {
         (self.0.recheck)();
     }
 
-    /// Registers a callback that measures the used disk space the next snapshot can reclaim, such as obsolete or partial
-    /// snapshot files. This space counts towards the reserve. The log calls `measure` on its own threads, and only when
-    /// free space alone is not enough.
+    /// Registers a callback that returns the total size of the files whose space the next snapshot can reuse, such as
+    /// obsolete or partial snapshots. This space counts towards the reserve. The log calls `measure` on its own
+    /// threads, and only when free space alone is not enough.
     ///
-    /// Do not subtract these bytes from the argument of [`set`](Self::set) instead. Once such a file is removed,
-    /// its bytes would count twice until the next call, and the log could take the snapshot's space.
+    /// Use this method instead of subtracting that size from the argument of [`set`](Self::set). If you subtracted it,
+    /// a file that is then deleted would count as both reusable and free until the next `set`, and the log could take
+    /// the snapshot's space.
     pub fn count_reusable(&self, measure: impl Fn() -> u64 + Send + Sync + 'static) {
         *self.0.reusable.write().unwrap_or_else(PoisonError::into_inner) = Box::new(measure);
     }
 
-    /// Sets how many of the next short segments may take reserved space. Initially, all of them may.
+    /// Sets how many more short segments the log may create in the reserved space. Initially, there is no limit.
     ///
-    /// Keep this at 0 only while a new snapshot is possible and would cover more entries. Otherwise no space is ever
-    /// freed, and all writes block forever, including deletes.
+    /// Keep this at 0 only while the application can take a snapshot that covers more entries than the last one.
+    /// Without such a snapshot, no space is ever freed, and all writes block forever, including deletes.
     pub fn set_permits(&self, segments: u64) {
         self.0.permits.store(segments, Ordering::Relaxed);
     }

@@ -95,7 +95,7 @@ impl<'a, F: Fs> Window<'a, F> {
         Ok(None)
     }
 
-    /// Reads the tables of the batch at `offset`, which has this header.
+    /// Reads the table section of the batch at `offset`, given the batch's `header`.
     pub(crate) fn batch(
         &mut self,
         offset: u64,

@@ -42,9 +42,11 @@ pub(crate) const EIO: i32 = 5;
 /// Offset of the first batch.
 pub(crate) const FIRST_BATCH: u64 = PAGE as u64;
 
-/// Pages reserved at the end of each segment, so the log can open, close and reset once even if the segment and the disk
-/// are full. They hold four empty batches: a *mark* (records earlier batches as durable), a reset, a second mark, and the
-/// *seal* (closes the segment).
+/// The number of pages reserved at the end of each segment. Even if the segment and the disk are both full, these pages
+/// let the log be opened, closed and reset, once each.
+///
+/// They have space for four empty batches: a *mark* (which records earlier batches as durable), a reset, a second mark,
+/// and the *seal* (which closes the segment).
 pub(crate) const RESERVED_PAGES: u64 = 4;
 
 /// Minimum segment length for a batch of `batch_bytes`, which must be a multiple of the page size.
@@ -84,7 +86,7 @@ pub(crate) struct Segment<F: Fs> {
     file: F::File,
     /// End of the durable batches. The bytes before this offset never change: see [`crate::map`].
     durable_end: AtomicU64,
-    /// End of the last bytes that [`load_lossy`](Self::salvage) could not read, or 0.
+    /// The end offset of the last range in the file that `load_lossy` could not read, or 0 if there is none.
     unreadable_end: AtomicU64,
     /// The memory map, which is created at the first read. `None` if the file cannot be mapped.
     map: OnceLock<Option<Map>>,
@@ -172,7 +174,7 @@ impl<F: Fs> Segment<F> {
         map.into_inner().flatten().is_none_or(Map::release).then_some(file)
     }
 
-    /// Opens a handle for [`write`](Self::write).
+    /// Opens a second file handle for direct I/O, if possible. Pass it to [`write`](Self::write).
     pub(crate) fn open_direct(&self) -> Option<F::File> {
         self.file.open_direct()
     }
@@ -255,7 +257,7 @@ impl<F: Fs> Segment<F> {
         }
     }
 
-    /// Fails if [`load_lossy`](Self::salvage) hit an unreadable page at or after `offset`.
+    /// Fails if `load_lossy` hit an unreadable page at or after `offset`.
     pub(crate) fn check_readable_from(&self, offset: u64) -> Result<(), IoFailure> {
         if self.unreadable_end.load(Ordering::Relaxed) > offset {
             return Err(IoFailure::context(Action::Read, &self.path)(io::Error::from_raw_os_error(EIO)));

@@ -55,9 +55,10 @@ impl Span {
         self.entry(self.runs[run].first.prev()).filter(|before| before.term < entry.term)
     }
 
-    /// Returns an entry of a block that is not in the span, or `None` if the span contains the whole block. `runs`
-    /// lists where each term of the block starts, and `last` is its last entry. Checking only those entries is enough,
-    /// because two logs that share an entry are identical up to that entry. `[Raft §5.3, Log Matching]`
+    /// Checks that the span contains every entry of a block. Returns an entry that the span lacks, or `None` if all
+    /// match. `runs` lists where each term of the block starts, and `last` is the block's last entry. Checking only
+    /// those entries is enough, because two logs that share an entry are identical up to that entry. `[Raft §5.3, Log
+    /// Matching]`
     pub(crate) fn first_mismatch(&self, runs: &[TermRun], last: EntryId) -> Option<EntryId> {
         let starts = runs.iter().map(|run| EntryId::new(run.term, run.first));
         starts.chain([last]).find(|&id| id.index <= self.base.index || self.entry(id.index) != Some(id))

@@ -16,8 +16,7 @@ pub struct LogStats {
     pub writes: Counter,
     /// Batches that have become durable.
     pub batches: Counter,
-    /// Entries that have become durable. This number divided by the number of `syncs` is the number of
-    /// entries per fsync.
+    /// Entries that have become durable. Divide by the count of `syncs` to get the average number of entries per fsync.
     pub entries: Counter,
     /// Bytes written to segments in batches, padding included.
     pub bytes_written: Counter,

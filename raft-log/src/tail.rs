@@ -39,7 +39,7 @@ pub(crate) struct End<F: Fs> {
     pub(crate) last: EntryId,
     /// The last entry with an earlier term than `last`.
     pub(crate) prev_term_end: Option<EntryId>,
-    /// Whether the newest batch is a mark that records all earlier batches as durable.
+    /// Whether the newest batch is a mark (an empty batch) that records all earlier batches as durable.
     pub(crate) marked: bool,
 }
 
@@ -116,9 +116,11 @@ impl<F: Fs> Tail<F> {
         Ok(true)
     }
 
-    /// Buffers a mark, an empty batch that records all earlier batches as durable. If `needs_mark` is true, the mark may
-    /// use the reserved pages, leaving one for the seal; otherwise it may use only the first reserved page. Does nothing
-    /// if the mark does not fit.
+    /// Buffers a mark, an empty batch that records all earlier batches as durable. Does nothing if the mark does not
+    /// fit.
+    ///
+    /// The last pages of a segment are reserved for empty batches. A required mark (see `needs_mark`) may use any of
+    /// them except the last, which is kept for the seal. Any other mark may use only the first reserved page.
     pub(crate) fn buffer_mark(&mut self) {
         let reserved = if self.needs_mark() { 1 } else { RESERVED_PAGES - 1 };
         if self.fits(PAGE as u64, reserved) {
@@ -153,8 +155,8 @@ impl<F: Fs> Tail<F> {
         Ok(true)
     }
 
-    /// Writes the whole buffer and syncs it. Returns the duration of both, because a direct write also waits for
-    /// the disk.
+    /// Writes the whole buffer and syncs it. Returns the total time of the write and the fsync, because a direct write
+    /// also waits for the disk.
     fn write(&self) -> Result<Duration, IoFailure> {
         if self.options.page_cache {
             self.segment.use_page_cache();

@@ -1,8 +1,8 @@
 //! Group commit: decides which writes share an fsync, and in which order their hard states and entries become
 //! durable.
 //!
-//! Invariant (hard state first): the log syncs the hard state (term and vote) of a write before it writes
-//! that write's entries or any later write. So if an entry survives a crash, the stored current term is at
+//! Invariant (hard state first): if a `Write` has a hard state (term and vote), the log syncs it before storing the
+//! entries of that `Write`, or anything queued later. So if an entry survives a crash, the stored current term is at
 //! least the term of that entry.
 //!
 //! Invariant (queue order): the log stores a hard state only after all entries of earlier writes are durable.
@@ -49,8 +49,8 @@ pub(crate) struct Group {
     drafts: VecDeque<Draft>,
     /// The group's size, to compare with `group_bytes`: the bytes of all entries, plus one page per batch.
     bytes: usize,
-    /// The writes in the group, each paired with the number of its last batch, as counted by `encoded_batches`. A write is
-    /// complete once that batch is synced.
+    /// The writes in the group, each with the value that `encoded_batches` reaches when the write's last batch is
+    /// encoded. A write is complete once that batch is synced.
     writes: VecDeque<(WriteId, u64)>,
     /// Total number of batches taken from `drafts` and encoded since the log was opened.
     encoded_batches: u64,

@@ -92,9 +92,9 @@ impl Accepted {
     }
 }
 
-/// Whether the remote end is authorized to use this node. The default value grants access. If access requires a TLS
-/// certificate, the TLS handshake decides it. The handshake runs during the first read, so check access only after
-/// reading from the stream.
+/// Whether the remote end is authorized to use this node. The default value grants access. If the listener requires a
+/// client certificate, access is granted during the TLS handshake. The handshake runs during the first read, so check
+/// access only after reading from the stream.
 #[derive(Clone, Debug, Default)]
 pub struct Access(Option<Arc<AccessState>>);
 
@@ -103,7 +103,7 @@ struct AccessState {
     is_granted: AtomicBool,
     is_encrypted: AtomicBool,
     common_name: OnceLock<Option<String>>,
-    /// The listener's refusal log and the remote address.
+    /// The listener's log of rejected certificates, and the remote address to report in it.
     #[cfg(feature = "tls")]
     refusal_log: Option<(Arc<RefusalLog>, String)>,
 }

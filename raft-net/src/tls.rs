@@ -5,7 +5,7 @@
 //! The connecting side verifies `NODE_NAME` instead of the node's host name. So a node can change its address
 //! without a new certificate.
 //!
-//! For certificates without this name, [`TlsOptions`] offers host name verification, name allowlists and CRLs.
+//! For certificates without `NODE_NAME`, [`TlsOptions`] offers host name verification, name allowlists and CRLs.
 //!
 //! The certificate files are reloaded when they change. Existing connections keep their certificates. No session is
 //! resumed, so each new connection is verified against the current files.

@@ -47,12 +47,11 @@ impl<F: Fs> Directory<F> {
         Ok(directory)
     }
 
-    /// The path of a file in the directory.
     pub(crate) fn path_of(&self, name: Name) -> PathBuf {
         self.path.join(name.to_string())
     }
 
-    /// The names of the snapshot files in the directory, in any order. Ignores other files.
+    /// The names of the store's files (published, partial and corrupt snapshots), in any order. Ignores other files.
     pub(crate) fn names(&self) -> Result<Vec<Name>, FsError> {
         let names = self.fs.read_dir(&self.path).map_err(fs_error("list the directory", &self.path))?;
         Ok(names.iter().filter_map(|name| name.parse().ok()).collect())
@@ -114,7 +113,7 @@ impl<F: Fs> Directory<F> {
         })
     }
 
-    /// The error from the first failed fsync.
+    /// The error from the first failed fsync of the directory.
     pub(crate) fn sync_error(&self) -> Option<StoreError> {
         self.sync_error.get().cloned()
     }

@@ -115,12 +115,12 @@ pub enum JobError {
         /// The error from the disk or the view.
         source: io::Error,
     },
-    /// The view's own check of the written file failed, so the snapshot was not published.
+    /// The state machine's `SnapshotView` could not read the new file back, so the snapshot was not published.
     #[error("snapshot of entry {last}: the state machine could not read the new snapshot back: {source}")]
     Unloadable {
         /// Last entry of the snapshot.
         last: EntryId,
-        /// The error returned by the check.
+        /// The error returned by the view.
         source: io::Error,
     },
     /// The job panicked, probably in the state machine's `SnapshotView::write_to`. The store continues to
@@ -211,7 +211,7 @@ pub enum TransferError {
         last: EntryId,
         /// Free disk space, in bytes.
         free: u64,
-        /// The bytes that the snapshot needs.
+        /// Additional disk space that the snapshot needs, in bytes.
         needed: u64,
     },
     /// A newer transfer has replaced this one. The store receives only one snapshot at a time.
@@ -232,8 +232,8 @@ pub enum TransferError {
         /// Last entry of the removed snapshot.
         last: EntryId,
     },
-    /// `ChunkSink` methods were called out of order. `have` must be the first call, and no call may follow `finish` or an
-    /// error.
+    /// `ChunkSink` methods were called out of order. `have` must be called first, and a transfer cannot continue after
+    /// it has finished or failed.
     #[error(
         "cannot receive the snapshot of entry {last}: {called} was called out of order (before `have`, after \
          `finish` or after an error); report this bug"
@@ -282,8 +282,8 @@ impl From<FsError> for io::Error {
 }
 
 impl From<TransferError> for io::Error {
-    /// Uses the kind `InvalidData` for an error that the peer has caused, and `InvalidInput` for a request
-    /// that does not match the state of this store.
+    /// Uses the kind `InvalidData` for an error that the peer caused, `StorageFull` if the snapshot does not fit on the
+    /// disk, and `InvalidInput` for a request that does not match the state of this store.
     fn from(error: TransferError) -> Self {
         let kind = match &error {
             TransferError::Offer { .. } | TransferError::Chunk { .. } | TransferError::Missing { .. } => {

@@ -69,7 +69,7 @@ pub enum Flaw {
         /// CRC-32 stored in the file.
         expected: u32,
     },
-    /// A value contradicts other parts of the file.
+    /// A value is out of range, or contradicts other parts of the file.
     #[error("offset {offset}: {field} is {found} (expected {expected}); check the disk")]
     Field {
         /// Name of the field that contains the value.
@@ -105,7 +105,7 @@ pub enum Flaw {
         /// Metadata according to the file name or the leader's snapshot offer.
         expected: Box<SnapshotMeta>,
     },
-    /// The configuration in the file cannot be decoded.
+    /// The cluster configuration in the file cannot be decoded.
     #[error(
         "cannot decode the configuration at offset {offset}: {source}. If a newer version wrote the file, run \
          that version. Otherwise, report a bug"
@@ -164,7 +164,7 @@ impl fmt::Display for Part {
     }
 }
 
-/// Shows the last entry and the members of a snapshot.
+/// Displays a snapshot's last entry and member count.
 struct MetaSummary<'a>(&'a SnapshotMeta);
 
 impl fmt::Display for MetaSummary<'_> {

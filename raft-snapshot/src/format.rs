@@ -82,7 +82,7 @@ impl Preamble {
     }
 }
 
-/// Encodes a snapshot's preamble and header.
+/// Encodes a snapshot's preamble and header. The header holds the cluster configuration and its log index.
 pub(crate) fn encode_header(meta: &SnapshotMeta, page_bytes: u32, state_version: u32) -> Vec<u8> {
     let mut configuration = Vec::new();
     if let Some(members) = &meta.configuration {
@@ -145,11 +145,12 @@ impl Trailer {
     }
 }
 
-/// Checks that the value at `offset` is the expected one.
+/// Checks that `found` equals `expected`. `field` and `offset` identify the value in the error.
 pub(crate) const fn check(field: &'static str, offset: u64, found: u64, expected: u64) -> Result<(), Flaw> {
     if found == expected { Ok(()) } else { Err(Flaw::Field { field, offset, found, expected }) }
 }
 
+/// Checks the magic number at index `at` of `bytes`. `offset` is the file offset at which `bytes` starts.
 fn check_magic(bytes: &[u8], at: usize, offset: u64, expected: [u8; 8]) -> Result<(), Flaw> {
     let found = bytes_at(bytes, at);
     let offset = offset + at as u64;

@@ -1,4 +1,5 @@
-//! The state of received snapshots, shared by the worker and the sinks. A *sink* writes one incoming file.
+//! The state of incoming snapshots. It is shared by the *sinks*, each of which writes one incoming file, and the
+//! *worker*, which publishes finished files.
 //!
 //! Invariant (one-writer): at most one sink writes. A newer sink takes over when its `ChunkSink::have` is
 //! called. Later calls on the older sink return an error. No sink writes to a finished file, so a verified

@@ -63,7 +63,7 @@ pub(crate) fn read_range(file: &impl File, pages: &Pages, offset: u64, length: u
     page::read(file, &mut bytes, start)?;
     let mut rest = &bytes[..];
     for number in overlapping {
-        let (_, length) = pages.range(number).expect("a page of this file");
+        let (_, length) = pages.range(number).expect("`overlapping` returns only existing pages");
         let (page, after) = rest.split_at(length);
         pages.verify(number, page)?;
         rest = after;
@@ -71,6 +71,6 @@ pub(crate) fn read_range(file: &impl File, pages: &Pages, offset: u64, length: u
     if let Some(trailer) = rest.first_chunk() {
         Trailer::decode(trailer, pages)?;
     }
-    let from = usize::try_from(offset - start).expect("inside the bytes read");
+    let from = usize::try_from(offset - start).expect("the offset is within the buffer");
     Ok(Bytes::from(bytes).slice(from..from + length))
 }

@@ -31,8 +31,8 @@ pub(crate) struct Pages {
 }
 
 impl Pages {
-    /// The pages of the snapshot that ends at entry `last`. Each page except the last is `page_bytes` long,
-    /// and the last page ends at offset `end`.
+    /// Describes pages of `page_bytes` each that fill the file up to offset `end`; the final page may be shorter.
+    /// `last` is the last log entry that the snapshot covers.
     pub(crate) const fn new(last: EntryId, page_bytes: u32, end: u64) -> Result<Self, Flaw> {
         let rest = end % page_bytes as u64;
         if end == 0 || (rest > 0 && rest <= CHECKSUM_BYTES as u64) {

@@ -27,8 +27,8 @@ pub fn preview<F: Fs>(dir: &Path, fs: &F, options: Options) -> Option<(EntryId, 
     Some((last, Box::new(ReadAhead::new(Box::new(body)))))
 }
 
-/// Like [`preview`], but the reader verifies only each page's checksum. Opening the store verifies the file's digest,
-/// so discard the body unless the open store has the same snapshot.
+/// Like [`preview`], but the reader verifies only the page checksums. The file's digest is not checked until the store
+/// is opened, so discard the body unless the store then selects the same snapshot.
 pub fn preview_pages<F: Fs>(dir: &Path, fs: &F, options: Options) -> Option<(EntryId, Box<dyn Read + Send>)> {
     let (last, path) = newest(dir, fs)?;
     let file = fs.open(&path, false).ok()?;

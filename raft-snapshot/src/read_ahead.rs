@@ -10,7 +10,7 @@ const MAX_QUEUED_PARTS: usize = 8;
 /// A prefetching reader. Its thread starts on the first read and exits soon after the reader is dropped.
 pub(crate) struct ReadAhead {
     source: Option<Box<dyn Read + Send>>,
-    /// An empty buffer marks the end of the snapshot.
+    /// Receives the parts of the snapshot that the thread has read. An empty part marks EOF.
     parts: Option<Receiver<io::Result<Vec<u8>>>>,
     part: Cursor<Vec<u8>>,
     has_ended: bool,

@@ -1,5 +1,5 @@
-//! Opens a directory in two steps. The first step finds and verifies the newest snapshot. The second step
-//! renames corrupt files and removes partial files that no transfer can resume.
+//! Opens a snapshot directory in two steps. The first step, `look`, finds and verifies the newest snapshot. The second
+//! step, `repair`, renames corrupt files and removes partial files that no transfer can resume.
 //!
 //! The first step syncs the newest snapshot and the directory, then reads and verifies the whole file. If the
 //! snapshot is corrupt, the store tries the next older one, and stops at the first intact snapshot.
@@ -117,7 +117,7 @@ pub struct Findings<F: Fs> {
     options: Options,
     names: Vec<Name>,
     latest: Option<Verified<F::File>>,
-    /// The last entry of each published snapshot, in ascending order, ending with the newest intact snapshot.
+    /// The published snapshots, oldest first, each identified by its last entry. Excludes the snapshots in `damaged`.
     published: Vec<EntryId>,
     damaged: Vec<Damaged>,
 }
@@ -227,7 +227,7 @@ impl OpenReport {
         }
     }
 
-    /// Removes partial files that no transfer can continue. These files belong to snapshots that this node
+    /// Removes partial files that no transfer can resume. These files belong to snapshots that this node
     /// was creating, or to received snapshots that are not newer than `latest`.
     fn remove_leftovers<F: Fs>(&mut self, directory: &Directory<F>, names: &[Name], latest: EntryId) {
         for name in names {

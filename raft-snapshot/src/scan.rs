@@ -25,8 +25,9 @@ pub(crate) struct Scan<F> {
     layout: Layout,
     meta: SnapshotMeta,
     trailer: (Trailer, [u8; TRAILER_BYTES]),
-    /// The last page that was read, and the range of its content that was not returned yet.
+    /// The most recently read page.
     page: Vec<u8>,
+    /// The range of the content in `page` that has not been consumed yet.
     unread: Range<usize>,
     next_page: u64,
     hasher: blake3::Hasher,

@@ -99,9 +99,9 @@ impl<F: Fs> Shared<F> {
         Some((info, Box::new(self.sources.open(path, snapshot))))
     }
 
-    /// Frees space on a full disk: removes corrupt snapshots and all snapshots except the newest. Also ends
-    /// transfers of older snapshots, which keep their files open, see [`Sources`]. Returns whether it
-    /// removed a snapshot or ended a transfer.
+    /// Frees space on a full disk by removing corrupt snapshots and all snapshots except the newest. A removed file
+    /// occupies space as long as a transfer has it open, so this may also abort transfers of older snapshots (see
+    /// [`Sources`]). Returns whether it removed a snapshot or aborted a transfer.
     pub(crate) fn reclaim_space(&self) -> Result<bool, FsError> {
         let has_freed = self.sources.close_older(self.last()) | self.remove_spare_snapshots()?;
         // Sync now, because journaling file systems reuse a removed file's space only once the removal is durable.
@@ -129,7 +129,7 @@ impl<F: Fs> Shared<F> {
         Some((meta, Box::new(BodyReader::new(path, &snapshot, self.options.state_version))))
     }
 
-    /// Returns the next sink sequence number.
+    /// Returns the ticket (sequence number) for a new `ChunkSink`. A sink with a higher ticket supersedes older sinks.
     pub(crate) fn next_ticket(&self) -> u64 {
         self.last_ticket.fetch_add(1, Ordering::Relaxed) + 1
     }

@@ -4,9 +4,9 @@
 //! same digest resumes writing to this file, even after a restart. The sink verifies the pages of the file to
 //! find the chunks that have already arrived.
 //!
-//! If an operation on the file fails, the sink removes the file. The removal frees space on a full disk. The
-//! removal also discards the file's cached pages. After a failed fsync, these pages can look valid although
-//! they are not on the disk.
+//! If an operation on the file fails, the sink removes the file. This frees space on a full disk, and discards the
+//! file's data from the page cache. After a failed fsync, cached data can look valid even though it never reached the
+//! disk.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -48,7 +48,7 @@ pub(crate) struct FileSink<F: Fs> {
 enum Stage<F> {
     /// The transfer has not started: `ChunkSink::have` has not been called yet.
     Offered,
-    /// Receives chunks.
+    /// The transfer is in progress. `present` lists the chunks that the file already has.
     Receiving { file: F, present: ChunkSet },
     /// The file is complete, verified and durable.
     Finished,
@@ -102,8 +102,8 @@ impl<F: Fs> FileSink<F> {
     /// Opens the partial file, sets its length, and finds the chunks that it already has.
     fn open_part(&self, part: &Path) -> io::Result<(F::File, ChunkSet)> {
         let file = self.shared.directory.open_or_create(part)?;
-        // Check free space first: `set_len` allocates nothing, so each attempt would otherwise fill the disk before
-        // failing.
+        // `set_len` allocates no space, so it succeeds even if the snapshot will not fit. Without this check, every
+        // attempt to receive such a snapshot would fill the disk before failing.
         let allocated = file.allocated().map_err(fs_error("read the size of the file", part))?;
         let (needed, free) = (self.info.length.saturating_sub(allocated), self.shared.directory.available()?);
         if free < needed {
@@ -206,7 +206,7 @@ fn present_chunks(file: &impl File, info: &SnapshotInfo, options: &Options) -> R
     let mut present = ChunkSet::default();
     let Some(pages) = none_if_corrupt(pages_of(file, info, options))? else { return Ok(present) };
     for number in 0..info.chunk_count() {
-        let (offset, length) = info.chunk_range(number).expect("a chunk of this file");
+        let (offset, length) = info.chunk_range(number).expect("the number is below the chunk count");
         let chunk = none_if_corrupt(read_range(file, &pages, offset, length))?;
         if chunk.is_some_and(|chunk| chunk.iter().any(|&byte| byte != 0)) {
             present.insert(number);

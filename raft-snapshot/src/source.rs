@@ -35,8 +35,8 @@ pub(crate) struct FileSource<F> {
 /// a transfer has no timeout. So on a full disk, the store closes the stalled sources of older snapshots.
 pub(crate) struct Sources<F> {
     slots: Mutex<Vec<Weak<Mutex<Slot<F>>>>>,
-    /// Whether to close active sources as well as stalled ones. If set, a slow transfer may not finish until snapshots
-    /// become less frequent.
+    /// Whether `close_older` closes active sources as well as stalled ones. The drawback is that on a full disk, a slow
+    /// transfer may be aborted repeatedly, for as long as new snapshots are created faster than they can be sent.
     pub(crate) closes_active: AtomicBool,
 }
 

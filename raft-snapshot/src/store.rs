@@ -54,8 +54,9 @@ impl<F: Fs> SnapshotFiles<F> {
     /// When a new snapshot does not fit, aborts all transfers of older snapshots instead of only the stalled ones.
     /// Transfers of the newest snapshot continue.
     ///
-    /// Use this if the log shares the disk. A transfer keeps its file's space allocated, so new snapshots would fail
-    /// until it ends, and meanwhile the log could fill the disk permanently.
+    /// Use this if the log is on the same disk. A transfer keeps its file's space allocated, so new snapshots would
+    /// otherwise fail until the transfer ends. Without a new snapshot the log cannot be compacted, and it could fill
+    /// the disk permanently.
     pub fn abort_old_transfers_when_full(&mut self) {
         self.shared.sources.closes_active.store(true, Ordering::Relaxed);
     }

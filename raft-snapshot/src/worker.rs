@@ -2,7 +2,7 @@
 //!
 //! Publishing a snapshot takes these steps:
 //! 1. Write the partial file and sync it.
-//! 2. Read the file back from the disk and verify all of it. Then run the view's own check, if it has one.
+//! 2. Read the file back from the disk and verify all of it. Then run the state machine's `SnapshotCheck`, if any.
 //! 3. Give the file its final name and sync the directory. From now on, the snapshot survives a restart.
 //! 4. Make the file the newest snapshot of the store, and send the `Created` or `Published` event.
 //! 5. Remove all snapshots except the newest two. The removal is not synced. If a crash undoes the removal of
@@ -37,7 +37,6 @@ use crate::writer::FileWriter;
 
 const RETAINED_SNAPSHOTS: usize = 2;
 
-/// A job for the worker.
 pub(crate) enum Job {
     /// Write a view of the state machine to a file, and publish the file.
     Create { meta: SnapshotMeta, view: Box<dyn SnapshotView> },
@@ -68,8 +67,8 @@ pub(crate) struct Worker<F: Fs> {
     pub(crate) closing: Arc<AtomicBool>,
     /// Whether the writer pauses half of the time, to leave disk bandwidth for the log.
     pub(crate) is_throttled: bool,
-    /// The id of the last entry of each published snapshot, in ascending order. Older snapshots may be
-    /// corrupt, because the store verifies only the newest one at startup. They may also be removed already.
+    /// The published snapshots, oldest first, each identified by its last entry. The older ones may have been removed
+    /// already, or may be corrupt, because the store verifies only the newest snapshot at startup.
     pub(crate) published: Vec<EntryId>,
 }
 
@@ -141,7 +140,8 @@ impl<F: Fs> Worker<F> {
         self.install(&part, snapshot)
     }
 
-    /// Writes and syncs a new file. Returns its digest and the view's deferred check, if any.
+    /// Writes and syncs a new file. Returns its digest and, if the view provides one, a check to run on the finished
+    /// file.
     fn write(
         &self,
         part: &Path,
@@ -188,12 +188,15 @@ impl<F: Fs> Worker<F> {
         Ok(info)
     }
 
-    /// Removes old snapshots, and partial files that no transfer can resume. Normally keeps the newest two snapshots, but
-    /// only the newest if free space is less than twice its size. Keeping both could then leave so little space that the
-    /// server refuses writes permanently.
+    /// Removes old snapshots, and partial files that no transfer can resume.
+    ///
+    /// The store normally keeps the newest two snapshots. If the free space is less than twice the size of the newest
+    /// snapshot, it keeps only the newest, because keeping both could leave so little space that the server refuses
+    /// writes permanently.
     fn remove_obsolete_files(&mut self) {
-        // If the newest snapshot is corrupt, keep the older one, which a restart would need. It is removed only when a
-        // write runs out of space, because no new snapshot could be written otherwise.
+        // If the newest snapshot is corrupt, a restart would need the older one, so keep it even if space is low. The
+        // older snapshot is then removed only if a write actually runs out of space, because keeping it at that point
+        // would prevent any new snapshot from being written.
         let intact = self.shared.latest().filter(|newest| !newest.is_unreadable.load(Ordering::Relaxed));
         let needed = intact.map_or(0, |newest| newest.info.length * 2);
         let is_space_low = self.shared.directory.available().is_ok_and(|available| available < needed);

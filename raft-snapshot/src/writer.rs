@@ -4,9 +4,10 @@
 //! machine's view writes. They do not depend on a clock, node, cluster or random number, or on how the view
 //! splits its writes.
 //!
-//! Writing a large file must not delay the log's fsyncs on the same disk. The writer therefore syncs every
-//! [`SYNC_INTERVAL_BYTES`], then pauses for as long as that write took, up to [`MAX_PAUSE`]. Urgent snapshots skip the pauses.
-//! Disabling throttling skips both the pauses and the periodic fsyncs.
+//! Writing a large file must not delay the log's fsyncs on the same disk. The writer therefore syncs after every
+//! [`SYNC_INTERVAL_BYTES`], then pauses for as long as it took to write and sync those bytes, up to [`MAX_PAUSE`]. It
+//! does not pause while `SnapshotView::is_urgent` is true. Disabling throttling skips both the pauses and the periodic
+//! fsyncs.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -45,8 +46,8 @@ pub(crate) struct FileWriter<'a, F> {
     interval_start: (u64, Instant),
     header_bytes: u64,
     hasher: blake3::Hasher,
-    /// Set when a write fails. All later writes then fail too. So the snapshot fails even if the view ignores
-    /// the error.
+    /// Set when a write fails. All later writes then fail too, so the snapshot fails even if the view ignores the
+    /// error.
     failed: bool,
 }
 

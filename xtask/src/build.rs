@@ -1,8 +1,9 @@
 //! The cargo commands with which xtask builds the workspace.
 //!
 //! Cargo resolves features for the selected crates, so changing the selection recompiles shared dependencies. Each
-//! build therefore selects the whole workspace and names its targets. The exception is a quick test of only the Raft
-//! crates, whose few dependencies compile much faster than the server.
+//! build therefore selects the whole workspace and names its targets. The exception is a `TestBuild::Quick` build that
+//! tests only Raft crates. It selects just those crates, because they have few dependencies and compile much faster
+//! than the server.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -11,7 +12,7 @@ use anyhow::{Context, Result};
 
 use crate::{command, workspace};
 
-/// The targets of the install command in README.md.
+/// The binaries to build. These must match the install command in README.md.
 pub(crate) const BIN_ARGS: [&str; 4] = ["--bin", "kvd", "--bin", "kvctl"];
 
 /// Builds kvd and kvctl as shipped to users, and returns their directory. `profile` is `debug` or `release`.
@@ -82,6 +83,7 @@ impl TestBuild {
         cargo
     }
 
+    /// The directory that contains this build's binaries.
     /// # Errors
     /// The errors of [`workspace::target`].
     pub(crate) fn bin_dir(self) -> Result<PathBuf> {

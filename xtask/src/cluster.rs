@@ -37,7 +37,6 @@ pub(crate) struct Location {
 }
 
 impl Location {
-    /// The cluster in `dir`.
     pub(crate) fn at(dir: &Path) -> Self {
         Self { dir: Some(dir.to_owned()) }
     }
@@ -167,7 +166,7 @@ impl Cluster {
         Self { served: false, bin_dir: bin_dir.to_owned(), nodes }
     }
 
-    /// The state file of the cluster in `dir`.
+    /// The path of the state file, `cluster.json`.
     fn path(dir: &Path) -> PathBuf {
         dir.join("cluster.json")
     }
@@ -238,7 +237,6 @@ impl Cluster {
         self.nodes.iter().any(Node::is_running)
     }
 
-    /// `kvctl` for this cluster.
     pub(crate) fn kvctl(&self) -> Kvctl {
         Kvctl::new(self.bin_dir.join("kvctl"), self.endpoints())
     }

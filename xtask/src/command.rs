@@ -25,7 +25,8 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// Runs a command and returns its command line and output, so that parallel commands do not interleave theirs.
+/// Runs a command, and returns its command line and output instead of printing them. This keeps the output of parallel
+/// commands from being interleaved.
 ///
 /// # Errors
 /// The command cannot be started, or its exit status is not 0. The error contains the output.
@@ -96,7 +97,7 @@ pub(crate) fn shell_line(command: &Command) -> String {
     words.join(" ")
 }
 
-/// Returns `cargo` for any path to cargo, and the shortest path for other programs.
+/// Returns `cargo` for any path to cargo. Other binaries are formatted with `display_path`.
 fn display_binary(path: &OsStr) -> String {
     let path = Path::new(path);
     let cargo = path.file_name().is_some_and(|name| name == "cargo");

@@ -1,5 +1,6 @@
-//! Help texts for `chaos`, `explore` and `sim`, which pass their arguments on to other programs. `xtask/help` holds
-//! copies so that `--help` needs no build. Tests compare each copy with the program's real help.
+//! Help texts for `chaos`, `explore` and `sim`, which pass their arguments on to other programs. `xtask/help` holds a
+//! copy of each program's help text, so that `--help` works without building the program. Tests check that the copies
+//! are up to date.
 
 use std::ffi::OsStr;
 

@@ -75,7 +75,8 @@ pub(crate) fn set_modes(tree: &Path) -> Result<()> {
     command::run(Command::new("chmod").args(["--recursive", "u=rwX,go=rX"]).arg(tree))
 }
 
-/// Replaces links to unpackaged files with plain text giving their path in the source tree.
+/// Rewrites the Markdown links whose target is not in the package. Each becomes plain text, followed by the target's
+/// path in the source tree.
 fn strip_unpackaged_links(page: &str) -> String {
     let mut parts = page.split("](");
     let mut text = parts.next().unwrap_or_default().to_owned();

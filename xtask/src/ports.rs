@@ -25,7 +25,7 @@ pub(crate) enum Listener {
     None,
     /// A process is listening, but the current user has no permission to identify it.
     Hidden,
-    /// This process is listening.
+    /// A process is listening, and it has been identified.
     Known(PortOwner),
 }
 

@@ -1,4 +1,4 @@
-//! Reads processes from `/proc`, and sends signals to them.
+//! Inspects processes through `/proc`, and sends signals to them.
 //!
 //! Invariant (own-process): a process is only signalled if its start time matches the recorded one, because the kernel
 //! can reuse a pid after its process exits.
@@ -44,7 +44,7 @@ pub(crate) enum StopOutcome {
 }
 
 impl Process {
-    /// The process that has `pid` now.
+    /// Looks up the process that currently has this pid.
     ///
     /// # Errors
     /// No process has this pid.

@@ -36,7 +36,6 @@ impl Drop for TemporaryDirectory {
     }
 }
 
-/// A child process that is killed on drop.
 pub(crate) struct KillOnDrop(pub(crate) Child);
 
 impl Drop for KillOnDrop {

@@ -1,5 +1,5 @@
-//! Reads the catalogues of seeded bugs: deliberate bugs that test the simulator's checks. Each bug breaks one
-//! rule, and a check must detect it.
+//! Reads the catalogues of seeded bugs. A seeded bug is inserted on purpose to test the simulator: it breaks one
+//! correctness rule, and one of the simulator's checks must detect it.
 //!
 //! Each crate in [`RAFT_CRATES`] and [`SERVICE_CRATES`] has a catalogue. `raft-core/tests/seeded-bugs.txt` describes the format. [`copy`]
 //! builds a copy of these crates that contains all bugs. An environment variable enables one of these bugs.
@@ -22,7 +22,6 @@ pub(crate) fn catalogue_path(name: &str) -> String {
     format!("{name}/tests/seeded-bugs.txt")
 }
 
-/// One seeded bug.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Bug {
     /// The line of the bug's name in the catalogue, counted from 1.
@@ -30,7 +29,7 @@ pub(crate) struct Bug {
     pub(crate) name: String,
     /// The description of the rule that the bug breaks.
     pub(crate) rule: String,
-    /// The arguments with which `explore` finds the bug. `None` if `explore` cannot find it.
+    /// The arguments that make `cargo xtask explore` find the bug, or `None` if state exploration cannot find it.
     pub(crate) explore_args: Option<Vec<String>>,
     /// Limits the full-node simulation to scenarios whose name contains this string. Empty means all.
     pub(crate) scenario: String,

@@ -1,6 +1,7 @@
 //! Collects skipped checks for a command's final summary.
 //!
-//! A check reports a skip with a line `REVISION_GAP: reason`. `.ci/run` fails if the reason starts with `missing program`.
+//! A check reports that it was skipped by printing the line `SKIPPED: reason`. `.ci/run` fails if the reason starts
+//! with `missing program`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

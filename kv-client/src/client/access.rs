@@ -13,7 +13,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Refusal::Access`](crate::protocol::Refusal::Access) in [`Cause::Refused`]: the change is not
-    /// possible, or the user may not make it. For other errors, see [`Error`]. The client does not retry if
+    /// possible, or the user is not allowed to make it. For other errors, see [`Error`]. The client does not retry if
     /// an attempt may already have taken effect.
     pub async fn change_access(&self, change: AccessChange) -> Result<(), Error> {
         change.check().map_err(|error| Error::NotApplied(Cause::Invalid(error)))?;

@@ -131,9 +131,11 @@ impl Lease {
         self.lost_within(Duration::ZERO).await;
     }
 
-    /// Waits until failed renewals leave the lease within `margin` of expiry, giving the caller that long to stop its
-    /// work. Keep `margin` well below two thirds of the TTL. A renewal may not start until only two thirds remain, so a
-    /// larger margin can trigger even on a healthy lease.
+    /// Waits until the lease is within `margin` of expiring because it could not be renewed. The caller then has up to
+    /// `margin` to stop its work.
+    ///
+    /// Keep `margin` well below two thirds of the TTL. Even a healthy lease can run down to that point before its
+    /// renewal starts, so a larger margin causes false alarms.
     pub async fn lost_within(&self, margin: Duration) {
         let mut expiry = self.expiry.clone();
         loop {

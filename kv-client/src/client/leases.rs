@@ -86,7 +86,7 @@ impl Client {
         }
     }
 
-    /// Returns a lease with its keys in ascending order.
+    /// Returns the status of a lease and a sorted list of its keys.
     ///
     /// # Errors
     /// [`Rejection::LeaseUnknown`](crate::Rejection::LeaseUnknown) if the lease has ended. For

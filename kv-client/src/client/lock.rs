@@ -8,7 +8,7 @@
 //! The key of a candidate is `NAME/ID`: the name of the lock, and the lease id in hexadecimal.
 //! etcd's clients use the same scheme, so they can compete with this client for the same lock.
 //!
-//! The key `NAME/ID` represents a candidate only while it is attached to the lease `ID`. A plain put detaches
+//! The key `NAME/ID` represents a candidate only while it is attached to the lease `ID`. A plain put (one without a lease) detaches
 //! the key from its lease. The candidate then loses the lock, and its key remains as an ordinary key.
 
 use std::time::Duration;
@@ -82,11 +82,10 @@ impl Client {
         }
     }
 
-    /// Waits until this process wins an election. `value` describes this candidate, for example by
-    /// its address. [`winner`](Self::winner) returns the value of the candidate that has won.
-    /// Candidates win in the order in which the store has created their keys. If the winner's
-    /// process ends, another candidate can win after `ttl`. A candidate that loses its lease while it
-    /// waits queues again.
+    /// Waits until this process wins an election. `value` describes this candidate, for example by its address, and
+    /// [`winner`](Self::winner) returns the winner's value. Candidates win in the order in which their keys were
+    /// created. If the winner's process dies, another candidate can win after `ttl`. If a waiting candidate loses its
+    /// lease, it rejoins the queue.
     ///
     /// # Errors
     /// See [`Error`].
@@ -174,7 +173,7 @@ fn candidate_key(name: &[u8], lease: u64) -> Vec<u8> {
     [name, format!("/{lease:x}").as_bytes()].concat()
 }
 
-/// Waits until the key with the create revision `create_revision` is deleted or loses its lease.
+/// Waits until `key`, which was created at `create_revision`, is deleted or detached from `lease`.
 async fn watch_for_loss(client: Client, key: Vec<u8>, create_revision: u64, lease: u64) {
     let is_held = |meta: KeyMeta| meta.create_revision == create_revision && meta.lease == lease;
     let mut checked_revision = create_revision;

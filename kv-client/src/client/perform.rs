@@ -22,7 +22,7 @@ use crate::routing::node::Node;
 /// The time that a caller waits for one node before it also tries the next node.
 pub(super) const HEDGE_DELAY: Duration = Duration::from_millis(100);
 
-/// For writes this large, checking who the leader is costs less than uploading to the wrong node.
+/// For a write of at least this size, checking who the leader is costs less than uploading to the wrong node.
 const LARGE_WRITE_BYTES: usize = 64 * 1024;
 
 struct Attempt {
@@ -76,8 +76,8 @@ impl Client {
             }
             drop(connection);
             if self.is_bulk && !has_stalled(&failed.problem, &timeouts) {
-                // Extend the deadline to exclude transfer time. Each attempt is still charged up to `attempt_timeout`, so
-                // retries remain bounded.
+                // Time spent transferring data does not count against a bulk call's deadline. The first
+                // `attempt_timeout` of each attempt still counts, which bounds the number of retries.
                 attempts.deadline.ends_at +=
                     attempt.started_at.elapsed().saturating_sub(attempts.attempt_timeout);
             }
@@ -94,8 +94,9 @@ impl Client {
         connection: &Connection,
     ) -> Timeouts {
         let is_proposal = matches!(body, Body::Write { .. }) && !attempts.is_read_only;
-        // A leaderless follower blocks a forwarded write until it times out, so start with a short timeout. Large writes
-        // are too costly to resend, so for those the driver polls the follower for leader changes instead.
+        // A follower that has no leader holds a forwarded write until the write times out, so start with a short
+        // timeout. A large write is too costly to resend, so it gets a longer timeout, and the connection polls the
+        // follower to detect a leader change.
         let uses_short_timeout =
             connection.forwards() && (attempts.at_most_once || payload_bytes < LARGE_WRITE_BYTES);
         let may_wait =
@@ -207,9 +208,9 @@ impl Client {
     /// Whether one attempt may use the whole timeout of the call, instead of `attempt_timeout`. Returns true for a
     /// write that cannot be retried, because giving up early would leave its result unknown.
     ///
-    /// With `endpoints_only`, followers forward writes, and a leaderless follower blocks until the attempt times out
-    /// before responding "not applied". In that mode, attempts stay short to leave time for another endpoint. If there is
-    /// only one endpoint, every write uses the whole timeout.
+    /// With `endpoints_only`, followers forward writes. A follower that has no leader responds "not applied" only when
+    /// the attempt times out, so attempts stay short to leave time for another endpoint. If there is only one endpoint,
+    /// every write uses the whole timeout.
     fn uses_full_timeout(&self, attempts: &Attempts, body: &Body) -> bool {
         if self.cluster.options().endpoints_only {
             return attempts.is_write(body) && self.cluster.has_one_endpoint();
@@ -338,8 +339,9 @@ pub(super) const fn is_final(problem: &Problem) -> bool {
     }
 }
 
-/// Whether this non-retryable error ends the leader search, so that requests failing with it do not each wait for a new
-/// search round. Other errors do not qualify, because they may come from a partitioned node with stale state.
+/// Whether this non-retryable error ends the leader search, as a success would. If the search continued, every request
+/// that fails this way would first have to wait for a new search round. Other errors do not end the search, because
+/// they may come from a partitioned node with stale state.
 const fn ends_search(problem: &Problem) -> bool {
     matches!(
         problem,

@@ -1,7 +1,9 @@
-//! Reaches the leader through a follower when its client address is unreachable, for example behind a port-forward.
+//! Sends requests through a follower when the client cannot connect to the leader, for example because only the
+//! follower's port is forwarded.
 //!
-//! A *relay* is a second connection to the follower, whose requests the follower forwards to the leader. The client
-//! switches to a relay only after a redirect. A redirected attempt had no effect, so switching cannot duplicate a write.
+//! A *relay* is a second connection to the follower. The follower forwards all requests on that connection to the
+//! leader. The client switches to a relay only after a redirect. A redirected attempt had no effect, so switching
+//! cannot duplicate a write.
 //!
 //! A follower may still name a leader that just stopped, and a write forwarded there can have an unknown outcome. The
 //! client therefore uses a relay only after a linearizable read through the follower succeeds.
@@ -19,8 +21,8 @@ use crate::routing::node::Node;
 /// How long to wait for a direct connection to the leader before trying a relay, excluding round-trip time.
 const DIRECT_CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Minimum timeout for confirming that a follower can reach its leader. The timeout is otherwise a fifth of the call's
-/// deadline, which leaves time for other nodes if this follower is partitioned.
+/// The minimum timeout for confirming that a follower can reach its leader. Above this minimum, the check gets only a
+/// fifth of the call's timeout, which leaves time for other nodes if this follower is partitioned.
 const MIN_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Round trips needed for the first request on a connection: TCP, TLS, the handshake and the request itself.

@@ -22,7 +22,7 @@ use crate::routing::node::Node;
 impl Client {
     /// Sends a read to the first endpoint. With
     /// [`Options::serializable_anywhere`](crate::Options::serializable_anywhere), the client also
-    /// sends it to the next endpoint after an error, or if a connection or a response is [`HEDGE_DELAY`] late.
+    /// sends it to the next endpoint after an error, or after waiting [`HEDGE_DELAY`] for a connection or a response.
     /// Returns the first response.
     pub(super) async fn hedged_read<T>(
         &self,
@@ -72,7 +72,7 @@ impl Client {
     }
 
     /// Connects immediately, but sends the read only after taking `transfer_lock`. The lock is held while the response
-    /// may be in transit, so that a hedged read does not compete with it for bandwidth.
+    /// may be in transit, so that responses from several nodes do not compete for bandwidth.
     async fn read_from_node(
         &self,
         node: &Arc<Node>,

@@ -98,7 +98,7 @@ impl Window {
     /// Marks a write as finished. Returns whether the window advanced.
     fn end(&mut self, sequence: u64) -> bool {
         let before = self.lowest;
-        let at = usize::try_from(sequence - self.lowest).expect("a window fits memory");
+        let at = usize::try_from(sequence - self.lowest).expect("the window fits in memory");
         self.ended[at] = true;
         while self.ended.front() == Some(&true) {
             self.ended.pop_front();

@@ -147,7 +147,10 @@ impl Watch {
     }
 
     /// Like [`next`](Self::next), but returns `None` once the watch has caught up to `revision`, which must already
-    /// exist. A change to the key `\0` may be missed unless `needs_lowest_key` is set, which adds a few seconds.
+    /// exist.
+    ///
+    /// To avoid waiting for a long poll, this method may skip changes to the lowest possible key, `\0`. Set
+    /// `needs_lowest_key` to include them, at the cost of a few seconds.
     ///
     /// # Errors
     /// See [`next`](Self::next).
@@ -159,8 +162,9 @@ impl Watch {
     ) -> Result<Option<Update>, Error> {
         const LOWEST_KEY: [u8; 1] = [0];
         while self.ready.is_empty() && self.seen() < revision {
-            // Avoid the long poll: a node responds immediately to a query that resumes mid-revision, so resume after the
-            // lowest possible key. No other key is skipped.
+            // A node normally holds the request open if it has no changes to report. It responds at once if `after` is
+            // set, which means that the query resumes in the middle of a revision. Setting `after` to the lowest
+            // possible key has that effect and skips only that key.
             if self.query.after.is_empty() && !needs_lowest_key {
                 self.query.after = LOWEST_KEY.to_vec();
             }

@@ -34,8 +34,8 @@ impl Client {
         decode_results(&command, self.write(&command).await?)
     }
 
-    /// Like [`transaction`](Self::transaction), but falls back to a [wide transaction](Transaction::encode_wide), which
-    /// has higher limits and etcd's semantics, when needed.
+    /// Like [`transaction`](Self::transaction), but sends a [wide transaction](Transaction::encode_wide) if a normal
+    /// one is not sufficient. A wide transaction has higher limits and follows etcd's semantics.
     ///
     /// # Errors
     /// See [`transaction`](Self::transaction). A cluster before version 3 refuses a wide transaction.
@@ -45,7 +45,8 @@ impl Client {
     ) -> Result<Response<TransactionResult>, Error> {
         let (command, mut bytes) = (Command::Transaction(transaction), Vec::new());
         let encoded = match &command {
-            // The size of the copied values is unknown here and may exceed `MAX_COPIED_BYTES`, so always encode as wide.
+            // Operations such as an append make the store copy the existing value. The client cannot tell whether those
+            // copies would exceed `MAX_COPIED_BYTES`, so it always uses the wide encoding for them.
             Command::Transaction(transaction) if command.copies_values() => {
                 transaction.encode_wide(&mut bytes)
             }

@@ -4,7 +4,7 @@
 //! flags u8 (1: the previous version follows) | new version | [previous version]
 //! ```
 //! Both versions are [`KeyValue`] records. If the key was deleted, the new version has an empty
-//! value, and its `version` is 0.
+//! value, and its `meta.version` field is 0.
 
 use std::iter::FusedIterator;
 

@@ -123,7 +123,7 @@ impl<'a> Command<'a> {
     /// Parses a command without checking its limits. `bytes` must contain only the command.
     ///
     /// # Errors
-    /// [`CommandError::Newer`] if a newer version may support the command. All other errors mean
+    /// [`CommandError::Newer`] if the command may come from a newer release. All other errors mean
     /// that the bytes are not a command.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, CommandError> {
         let command = Self::parse_unchecked(bytes)?;

@@ -5,8 +5,8 @@
 //! | cluster time u64 (µs)
 //! ```
 //! All numbers are little-endian. `distance` is `sequence` minus the tag's `lowest_unacknowledged`. Without a session,
-//! `session`, `sequence` and `distance` are 0. `Envelope` only reads and writes `flags = 0`; the server handles the flag
-//! introduced in cluster version 2 itself.
+//! `session`, `sequence` and `distance` are 0. `Envelope` supports only `flags = 0`. Cluster version 2 introduced one
+//! flag, which is handled in the server's own code.
 
 use serde::{Deserialize, Serialize};
 
@@ -83,7 +83,7 @@ impl Envelope {
     /// Splits the payload of an entry into its envelope and its command.
     ///
     /// # Errors
-    /// [`CommandError::Newer`] if a newer version may support the envelope. All other errors mean
+    /// [`CommandError::Newer`] if the envelope may come from a newer release. All other errors mean
     /// that the bytes are not an envelope.
     pub fn split(entry: &[u8]) -> Result<(Self, &[u8]), CommandError> {
         let mut reader = Reader::new(entry);

@@ -46,7 +46,8 @@ pub enum Field {
     Start,
     /// The end of a range.
     End,
-    /// A read's query. In a limit error, the number of keys scanned by a write transaction's reads and comparisons.
+    /// The query of a read operation. `CommandError::Limit` reuses this variant for the number of keys that a write
+    /// transaction visits in its reads and comparisons.
     Query,
     /// The target revision of `Compact` or `SkipRevisions`.
     Revision,

@@ -22,8 +22,8 @@ impl<'a> FieldReader<'a> {
         self.0.u8().ok_or(CommandError::Truncated { field })
     }
 
-    /// Reads a list length. For a wide transaction, also enforces the limit on comparisons and operations up front,
-    /// because they take far more memory once parsed.
+    /// Reads the length of a list of comparisons or operations. In a wide transaction, also checks the running total
+    /// against its limit before the list is parsed, because parsed items take far more memory than encoded ones.
     pub(super) fn count(&mut self) -> Result<u16, CommandError> {
         let count = self.0.u16().ok_or(CommandError::Truncated { field: Field::Operations })?;
         if let Encoding::Wide { parts } = &mut self.1 {

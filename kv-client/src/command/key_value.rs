@@ -23,7 +23,7 @@ pub struct KeyMeta {
 }
 
 impl KeyMeta {
-    /// Encodes the fixed part of a record, for a key and a value of these lengths in bytes.
+    /// Encodes the fixed-size header of a record, for a key and a value of these lengths in bytes.
     ///
     /// # Panics
     /// If the key has 64 KiB or more, or the value 4 GiB or more. The maximum lengths of keys and
@@ -55,7 +55,7 @@ pub struct KeyValue<'a> {
 }
 
 impl<'a> KeyValue<'a> {
-    /// The length of the fixed part of a record, in bytes.
+    /// The length of the fixed-size header of a record, in bytes.
     pub const HEAD_BYTES: usize = HEAD_BYTES;
 
     /// The length of the encoded record, in bytes.

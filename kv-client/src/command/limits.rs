@@ -35,7 +35,8 @@ impl Limits {
         after_bytes: MAX_KEY_BYTES,
     };
 
-    /// Limits for native reads and watches. The `after` key may be as long as any key in a wide transaction.
+    /// The limits for reads and watches in kvd's native protocol. The `after` key has a higher limit, because a page
+    /// can end on a long key that a wide transaction wrote.
     pub const READS: Self = Self { after_bytes: Self::WIDE.key_bytes, ..Self::PLAIN };
 
     /// The limits of a [wide transaction](Transaction::encode_wide). A node accepts values above

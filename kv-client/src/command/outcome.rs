@@ -29,9 +29,9 @@ pub enum Outcome {
     Ran {
         /// Whether all comparisons held.
         succeeded: bool,
-        /// Whether the results were omitted. This happens on a retry if they were too large for the session's reply
-        /// cache. Results above [`MAX_RESULT_BYTES`](super::MAX_RESULT_BYTES) are also omitted for read-only
-        /// transactions, and for all transactions in cluster version 1.
+        /// Whether the results were omitted. A retry gets no results if they were too large for the session's reply
+        /// cache. Results that exceed [`MAX_RESULT_BYTES`](super::MAX_RESULT_BYTES) are also omitted if the transaction
+        /// is read-only or the cluster version is 1.
         dropped: bool,
     },
     /// Code 2: a session was opened.
@@ -105,7 +105,7 @@ pub enum Outcome {
         /// The maximum number of copied bytes.
         most: u64,
     },
-    /// Code 16: the user may not run the command, or the users and roles cannot be changed in this
+    /// Code 16: the user is not allowed to run the command, or the users and roles cannot be changed in this
     /// way. The store has not changed.
     Access(AccessError),
 }

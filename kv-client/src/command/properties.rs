@@ -11,7 +11,7 @@ pub struct Properties<'a> {
     pub keys: Keys<'a>,
     /// Whether the operation can change its keys.
     pub writes: bool,
-    /// Whether the operation creates its key, and so can make the store larger.
+    /// Whether the operation can create a key or enlarge its value.
     pub grows: bool,
     /// Whether the result reveals existing values to the client.
     pub returns_values: bool,

@@ -41,9 +41,10 @@ pub struct RangeQuery {
     /// the store.
     #[serde(with = "serde_bytes")]
     pub end: Vec<u8>,
-    /// The page starts after this key in the requested order, or at the start of the range if empty. When sorting by
-    /// anything but the key, an `after` key that no longer exists yields an empty page, so read all pages at the same
-    /// `revision`.
+    /// The page starts after this key in the requested order. Leave it empty for the first page.
+    ///
+    /// If the range is not sorted by key, read all pages at the same `revision`. Otherwise this key may have been
+    /// deleted in the meantime, and the page is then empty.
     #[serde(with = "serde_bytes")]
     pub after: Vec<u8>,
     /// The query reads the state at this revision. The value 0 means the newest revision.

@@ -5,11 +5,11 @@
 //!
 //! ```text
 //! results          one for each operation that ran, in order
-//!   put              (empty); with the previous value: found u8 | record
-//!   delete           count u64; with the previous values: length u32 | records
+//!   put              empty, or if the previous value was requested: found u8 | record (if found)
+//!   delete           count u64, then if the previous values were requested: length u32 | records
 //!   append           length u64
 //!   increment        value i64
-//!   read one key     found u8 | record
+//!   read one key     found u8 | record (if found)
 //!   read a range     total u64 | more u8 | length u32 | records
 //!   transaction      succeeded u8 | results
 //! record           kv_client::command::KeyValue
@@ -177,7 +177,7 @@ impl ResultWriter {
         self.bytes.len() + self.skipped
     }
 
-    /// Whether `bytes` more bytes would be buffered rather than skipped.
+    /// Whether a value of length `bytes` would be buffered rather than skipped.
     #[doc(hidden)]
     #[must_use]
     pub const fn keeps(&self, bytes: usize) -> bool {

@@ -94,7 +94,6 @@ fn the_format_of_commands_has_not_changed() {
     }
 }
 
-/// Checks the encoding of the commands that only the leader may propose.
 #[test]
 fn the_format_of_leader_only_commands_has_not_changed() {
     let (lease, granted) = (3, 4);
@@ -338,7 +337,7 @@ fn a_session_tag_names_a_session_and_stays_within_the_window() {
     assert!(check(1, 0, 0) && check(1, 1023, 0) && check(1, u64::MAX, u64::MAX));
     assert!(!check(0, 1, 1), "session 0");
     assert!(!check(1, 1024, 0), "beyond the window");
-    assert!(!check(1, 4, 5), "below the lowest");
+    assert!(!check(1, 4, 5), "below the window");
     let mut bytes = Envelope::default().to_bytes();
     bytes[10] = 1;
     assert!(matches!(Envelope::split(&bytes), Err(CommandError::SessionTag { session: 0, .. })));

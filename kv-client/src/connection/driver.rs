@@ -29,13 +29,14 @@ const READ_BYTES: usize = 64 * 1024;
 /// until the driver has sent some bytes.
 const WRITE_AHEAD_BYTES: usize = 256 * 1024;
 
-/// How long a node may send nothing while a reply is outstanding. After this time, one round trip and any grace
-/// periods, the driver treats the node as failed. A healthy node sends a reply or a keep-alive at least once per
-/// [`SIGN_OF_LIFE`], the keep-alive interval.
+/// How long a node may send nothing while a reply is outstanding. The driver adds one round trip and at least one grace
+/// period before it treats the node as failed. A healthy node sends a reply or a keep-alive at least once per
+/// keep-alive interval ([`SIGN_OF_LIFE`]).
 const KEEPALIVE_TIMEOUT: Duration = SIGN_OF_LIFE.saturating_mul(3);
 
-/// Number of [`SIGN_OF_LIFE`] grace periods allowed during a large transfer, unless another node has become leader. The
-/// transfer fills network buffers, so one lost packet can stall TCP for the full queueing delay.
+/// How many grace periods (extra keep-alive intervals) a silent node gets during a large transfer. The transfer fills
+/// the network buffers, so a retransmitted packet must wait behind all the queued data, and the connection can appear
+/// dead. The grace periods end early if another node becomes the leader.
 const TRANSFER_GRACE_PERIODS: u32 = 20;
 
 /// How often to recheck requests that are past their attempt timeout.
@@ -239,7 +240,7 @@ impl Driver {
                 return Err(Problem::Unexpected { expected: "reply to a request" });
             }
         }
-        // A keep-alive is only a header, so any more buffered data must be a partial reply.
+        // A keep-alive consists of only a frame header, so anything longer in the buffer is a partial reply.
         let is_receiving = self.incoming.buffer.len() > HEADER_BYTES;
         self.link.is_receiving.store(is_receiving, Ordering::Relaxed);
         if is_receiving {
@@ -362,8 +363,8 @@ impl Caller {
         self.is_overdue(now) && self.timeouts.expires_at(traffic) <= now
     }
 
-    /// When to check this request next. Overdue requests are polled, because their extended timeout shrinks as other
-    /// requests complete.
+    /// When to check this request next. A request that is past its attempt timeout is rechecked periodically: its extra
+    /// time depends on `unanswered_bytes`, which shrinks as other requests complete.
     fn next_check(&self, now: Instant, traffic: Traffic) -> Instant {
         if self.is_overdue(now) {
             return self.timeouts.expires_at(traffic).min(now + RECHECK_INTERVAL);

@@ -50,8 +50,9 @@ pub(super) async fn exchange_hellos(
     }
 }
 
-/// Detects a node that is too old for this client. Old nodes silently close the connection on the current hello, so this
-/// tries the format 0 hello on a fresh `stream`.
+/// Detects a node that is too old for this client. Such a node closes the connection without an error message when it
+/// receives a hello in the current format. This function therefore sends a hello in the oldest format (format 0) on a
+/// fresh `stream`.
 pub(crate) async fn probe_old_node(mut stream: BoxStream) -> Option<HelloRefusal> {
     let (Welcome { name, .. }, _) = exchange_hellos(&mut stream, &FORMAT_0_HELLO).await.ok()?;
     Some(HelloRefusal::Protocol { name, client: ProtocolRange::OURS, node: ProtocolRange::FORMAT_0 })

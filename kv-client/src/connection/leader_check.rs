@@ -1,7 +1,7 @@
 //! Checks whether an unresponsive leader is only slow, or was replaced.
 //!
-//! During a large transfer, a congested path and a hung node look the same on the connection. The driver asks the
-//! other nodes before it gives up, because a retry helps only if one of them has taken over.
+//! During a large transfer, a congested network and a hung node look the same to the client. Before giving up on the
+//! node, the client asks the other nodes who the leader is, because a retry helps only if one of them has taken over.
 
 use std::future::pending;
 use std::pin::Pin;
@@ -50,7 +50,8 @@ impl LeaderCheck {
         }
     }
 
-    /// Completes only if the running query finds that the node has been replaced or has lost its leader. Cancel-safe.
+    /// Completes only if the running query finds that the node was replaced as leader, or is a follower that has lost
+    /// its leader. Cancel-safe.
     pub(super) async fn leader_lost(&mut self) -> Refusal {
         if let Some(query) = &mut self.query {
             let result = query.await;

@@ -1,11 +1,12 @@
-//! Applies the [`StallRule`] to the native protocol: how long a request may stay unanswered on a live connection.
+//! Decides how long a native protocol request may stay unanswered on a live connection, using a [`StallRule`] (an idle
+//! timeout with an optional hard deadline).
 //!
 //! Invariant (no resend in transit): An attempt times out on inactivity, not on age. A connection is ordered, so
 //! a second copy of a request would only queue behind the first.
 //!
-//! Downloads are observable: every reply byte restarts the timeout. Uploads are not, because socket buffers and
-//! proxies accept megabytes at once, and replication is invisible to the client. The timeout therefore grows with
-//! the size of the unanswered requests.
+//! The client can see the progress of a download, so every reply byte restarts the timeout. It cannot see the progress
+//! of an upload, because socket buffers and proxies accept megabytes at once, nor that of replication. To allow for
+//! both, the timeout grows with the total size of the unanswered requests.
 
 use std::time::Duration;
 
@@ -20,8 +21,8 @@ pub(super) const MIN_TRANSFER_BYTES: usize = 32 * 1024;
 /// The longest that a node waits for a request to arrive or for a write to commit.
 const MAX_TRANSFER_TIME: Duration = Duration::from_secs(60);
 
-/// The node's timeout is 10% shorter than the client's, so that its error arrives before the client gives up. This caps
-/// that margin.
+/// The node's timeout is shorter than the client's, so that the node's error arrives before the client gives up. The
+/// difference is 10% of the timeout, up to this maximum.
 const MAX_MARGIN: Duration = Duration::from_millis(100);
 
 /// The timeouts of one request.

@@ -31,8 +31,8 @@ enum Encoding {
 }
 
 impl Encoding {
-    /// Detects the encoding from the first two bytes. Without a byte order mark, the zero byte of a Latin character
-    /// indicates UTF-16.
+    /// Detects the encoding from the first two bytes. If there is no byte order mark, a zero byte indicates UTF-16,
+    /// because the high byte of every Latin-1 character is zero.
     const fn detect(start: &[u8]) -> Option<Self> {
         match start {
             [] | [_] => None,
@@ -126,7 +126,8 @@ pub fn first_line(mut input: impl BufRead) -> io::Result<String> {
     let (mut decoder, mut text) = (Decoder::default(), Vec::new());
     while !text.contains(&b'\n') {
         let chunk = input.fill_buf()?;
-        // A lone newline from a terminal is too short to detect the encoding, so do not wait for more.
+        // An empty line from a terminal is a single byte. The decoder would wait for a second byte to detect the
+        // encoding, so stop here.
         if chunk == b"\n" && decoder.encoding.is_none() && decoder.pending.is_empty() {
             break;
         }

@@ -16,7 +16,7 @@ const TIMES: [Unit; 3] = [("ms", "milliseconds", 0.001), ("s", "seconds", 1.0), 
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// Returns a warning if a size is not 0 and is outside `plausible`. `text` is the size as the user wrote it.
-/// The warning suggests the unit with which the number is closest to `usual`.
+/// The warning suggests the unit that would bring the size closest to `usual`.
 #[must_use]
 pub fn size_warning(
     name: &str,
@@ -51,7 +51,7 @@ pub fn time_warning(
         };
         return Some(format!("{name} {text} uses the unit M, which means months{hint}"));
     }
-    // Where long durations are plausible, hours and days are probably intended.
+    // If the setting can plausibly be an hour or more, assume that a unit of hours, days, weeks or years is deliberate.
     let is_intended = *plausible.end() >= HOUR && unit.starts_with(['h', 'd', 'w', 'y']);
     if time.is_zero() || plausible.contains(&time) || is_intended {
         return None;

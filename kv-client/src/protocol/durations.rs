@@ -13,8 +13,8 @@ const FIRST_BOUND_MICROS: u64 = 16;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Durations {
-    /// The count of each bucket. The first bucket counts durations up to 16 µs, the second one
-    /// longer durations up to 32 µs, and so on. The last bucket has no upper bound.
+    /// The number of samples in each bucket. The upper bounds of the buckets are 16 µs, 32 µs, 64 µs and so on. The
+    /// last bucket has no upper bound.
     pub counts: Vec<u64>,
 }
 

@@ -21,8 +21,8 @@ impl ProtocolRange {
     /// so that any stored value fits.
     pub const OURS: Self = Self { oldest: 1, newest: 2 };
 
-    /// The protocol used by binaries with data format 0. They advertise version 1, but their hello has no
-    /// [`ClientHello::forward`] field.
+    /// The protocol of the oldest binaries, which use data format 0. They advertise protocol version 1, but their hello
+    /// lacks the [`ClientHello::forward`] field and is incompatible, so they are treated as version 0.
     pub(crate) const FORMAT_0: Self = Self { oldest: 0, newest: 0 };
 
     /// Returns the newest version that both ranges contain, or `None` if they have no common

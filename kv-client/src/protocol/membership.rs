@@ -32,8 +32,8 @@ pub struct WishedMember {
     pub peer_address: String,
     /// The address (`host:port`) for connections from clients.
     pub client_address: String,
-    /// The newest cluster version that the member supports. For a new member, the leader caps this at the current
-    /// cluster version, and the member later reports its own.
+    /// The newest cluster version that the member supports. When adding a member, the leader records at most the
+    /// current cluster version. The member reports the version that it really supports after it has joined.
     pub newest_version: u32,
     /// The requested role.
     pub role: WishedRole,

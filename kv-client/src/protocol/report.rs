@@ -111,7 +111,8 @@ impl NodeProblem {
 }
 
 impl fmt::Display for NodeProblem {
-    /// Released clients recognise a warning by its line prefix. Backup problems have their own prefix.
+    /// Prefixes a warning with `WARNING_NOTE`, which is how older clients tell it from an error. A backup problem needs
+    /// no prefix, because they recognize its opening words (`BACKUP_NOTE`).
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.severity == Severity::Warning && self.code != BACKUP_CODE {
             f.write_str(WARNING_NOTE)?;

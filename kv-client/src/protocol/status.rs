@@ -221,8 +221,8 @@ pub struct MemberStatus {
     pub voter: bool,
     /// The role of the member.
     pub role: MemberRole,
-    /// The newest cluster version that the member allows. During a trial upgrade, this is lower than the version its
-    /// binary supports.
+    /// The newest cluster version that the member allows. During a trial upgrade, the member allows a lower version
+    /// than its binary supports, so that the upgrade can still be rolled back.
     pub newest_version: u32,
     /// The address (`host:port`) for connections from other members.
     pub peer_address: String,

@@ -116,7 +116,7 @@ impl Cluster {
         self.view().serving(round)
     }
 
-    /// Chooses the node for the next attempt, or returns `None` on timeout. The flag is true for the current serving node
+    /// Chooses the node for the next attempt, or returns `None` on timeout. The returned flag is true for the current serving node
     /// (`View::serving`), and false for a candidate picked by the search.
     pub(crate) async fn choose(&self, round: &mut Round, deadline: Deadline) -> Option<(Arc<Node>, bool)> {
         loop {
@@ -134,8 +134,8 @@ impl Cluster {
         }
     }
 
-    /// Whether to reauthenticate and retry a refused request. This also applies to client certificates. A call
-    /// reauthenticates at most once, which `has_reauthenticated` tracks.
+    /// Whether to reauthenticate and retry a refused request. A client that has only a certificate and no password also
+    /// reauthenticates. A call does so at most once, which `has_reauthenticated` tracks.
     pub(crate) fn should_reauthenticate(&self, problem: &Problem, has_reauthenticated: &mut bool) -> bool {
         problem.needs_login() && !mem::replace(has_reauthenticated, true)
     }
@@ -279,6 +279,7 @@ impl View {
         self.nodes.iter().any(|known| known.address() == node.address())
     }
 
+    /// See `Cluster::choose`. The error value is the time at which the next search round may start.
     fn choose(&mut self, round: &mut Round) -> Result<(Arc<Node>, bool), Instant> {
         match self.serving(round) {
             Some((node, _)) => Ok((node, true)),

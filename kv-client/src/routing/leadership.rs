@@ -1,5 +1,7 @@
-//! Finds the leader with status requests, to avoid uploading a large write to the wrong node. The *suspect* is the
-//! node whose replies are late.
+//! Finds the leader with status requests, to avoid uploading a large write to the wrong node.
+//!
+//! When a node's responses are late, the client suspects that it is no longer the leader, and runs a *leader query* to
+//! find out. That node is called the *suspect*.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -14,11 +16,12 @@ use crate::connection::leader_check::{StartLeaderQuery, Suspect};
 use crate::connection::timeouts::Timeouts;
 use crate::protocol::{Body, Leader, NodeStatus, Refusal, Role};
 
-/// How long a query waits to connect. After that, connecting continues in the background for the next query.
+/// How long a leader query waits for a connection. A slower connection attempt continues in the background, so that the
+/// next query can use it.
 const CONNECT_WAIT: Duration = Duration::from_millis(300);
 
-/// Builds the callback that starts a leader query. It is stored in a connection that `cluster` owns, so it holds a weak
-/// reference to avoid a cycle.
+/// Builds the callback that starts a leader query. The callback is stored in a connection that `cluster` owns, so it
+/// holds only a weak reference to `cluster`, to avoid a cycle.
 pub(super) fn query_callback(cluster: &Arc<Cluster>, forwards: bool) -> StartLeaderQuery {
     let cluster = Arc::downgrade(cluster);
     Box::new(move |suspect| Box::pin(check_suspect(Weak::clone(&cluster), suspect, forwards)))

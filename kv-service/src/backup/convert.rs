@@ -52,7 +52,7 @@ impl Backup {
 /// Writes `backup` to `path`, atomically replacing any existing file. Returns a report for the operator.
 ///
 /// # Errors
-/// [`BackupError`]: no file was changed.
+/// Returns a [`BackupError`] if the backup cannot be converted or written. A partly written file never replaces `path`.
 pub fn convert(
     backup: &Backup,
     path: &Path,
@@ -100,11 +100,12 @@ pub(crate) fn checked_directory<'a>(source: &Path, path: &'a Path) -> Result<&'a
     Ok(directory)
 }
 
-/// Rejects an output path that is inside the source, or that names a pipe, device or symlink, which the final rename
-/// would replace.
+/// Rejects an output path that is inside the source. Also rejects a pipe, device or symlink, because the final rename
+/// would replace it.
 fn check_path(source: &Path, path: &Path, directory: &Path) -> Result<(), BackupError> {
     let full_path = directory.join(path.file_name().unwrap_or_default());
-    // Allow output next to `member`, because the data directory may be a container's only persistent storage.
+    // If the data is in a `member` subdirectory, protect only that subdirectory. The data directory around it may be a
+    // container's only persistent storage, so output is allowed there.
     let member = source.join(MEMBER);
     let source =
         if matches!(layout::Contents::detect(source), layout::Contents::Nested | layout::Contents::Etcd) {

@@ -1,7 +1,8 @@
 //! Reads the store in the data directory of a stopped node.
 //!
-//! The log does not record which entries are committed. Every acknowledged write is in a majority of the logs, so all
-//! entries are treated as committed, as `kvd recover` does.
+//! The log does not record which entries are committed. An acknowledged write is in a majority of the members' logs, so
+//! any entry in this log may be one. To avoid losing such writes, all entries are treated as committed, as in `kvd
+//! recover`.
 //!
 //! Invariant (look only): no file is modified. A shared lock prevents the node from starting during the read.
 
@@ -91,7 +92,7 @@ fn load(dir: &Path, log: &Inspection<StdFs>, allowance: &Allowance) -> Result<(S
             "use the directory of another member",
         ));
     }
-    // Replace the secret, so that the backup cannot be used to forge tokens for the cluster.
+    // Replace the signing secret, so that the backup cannot be used to forge tokens for the cluster.
     store.replace_secret();
     // Use the log's configuration only if its entry was replayed, because the snapshot may have superseded the log.
     let replayed = snapshot.last.index.next()..=last.index;

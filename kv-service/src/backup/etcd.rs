@@ -4,12 +4,12 @@
 //! bucket   key                                                 value
 //! key      revision u64 | '_' | position u64 | ['t': deleted]  mvccpb.KeyValue
 //! lease    id u64                                              Lease
-//! meta     scheduledCompactRev, finishedCompactRev             a key of the bucket "key"
+//! meta     scheduledCompactRev, finishedCompactRev             a revision, encoded as in the "key" bucket
 //!          consistent_index, term                              u64
-//! kvd      number u64                                          the next bytes of the supplement
+//! kvd      number u64                                          one chunk of the supplement (see below)
 //! ```
-//! Integers are big-endian. See the `access` module for the user and role buckets. The member and alarm buckets are
-//! empty.
+//! Integers are big-endian. `position` orders the changes within a revision, and a trailing `t` marks a tombstone. See
+//! the `access` module for the user and role buckets. The member and alarm buckets are empty.
 //!
 //! The *supplement* is a store snapshot without the key records. It holds everything that etcd's buckets cannot
 //! represent, so `kvd` can read back the identical state. etcd ignores the `kvd` bucket but preserves it.

@@ -71,7 +71,8 @@ impl Backup {
         Self::load_or_estimate_memory(path, true, None)
     }
 
-    /// Like [`read`](Self::read), but ignores the hash of an etcd snapshot. A copy of `member/snap/db` has none.
+    /// Like [`read`](Self::read), but ignores the hash of an etcd snapshot. Use this for a copy of `member/snap/db`,
+    /// which has no hash.
     ///
     /// # Errors
     /// See [`read`](Self::read).
@@ -132,7 +133,7 @@ impl Backup {
         Err(BackupError::Read { path: path.to_owned(), source })
     }
 
-    /// Chooses the reader for the kind of source. The argument of `keep` is whether etcd wrote the source.
+    /// Detects the kind of source and loads it. `keep(is_from_etcd)` decides how much of the data to keep in memory.
     fn load(path: &Path, verify_hash: bool, keep: &dyn Fn(bool) -> Keep) -> Result<Self, BackupError> {
         if Contents::detect(path) == Contents::Etcd {
             let directory = EtcdDirectory::open(path, None)?;

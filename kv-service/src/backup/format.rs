@@ -1,12 +1,12 @@
 //! Reads and writes the backup file format.
 //!
 //! ```text
-//! file   state | zeros up to a multiple of 512 bytes | SHA-256 of all bytes before [32]
+//! file   state | zeros up to a multiple of 512 bytes | SHA-256 of all preceding bytes (32 bytes)
 //! ```
 //! The state is encoded as a snapshot, whose second byte is the format version. The padding and hash are the same as in
 //! etcd backups, so `etcdctl snapshot save` accepts the file.
 //!
-//! In etcd's format, the state is a database, which the module [`etcd`](super::etcd) describes.
+//! A backup in etcd's format has the same layout, but encodes the state as a bbolt database. See [`etcd`](super::etcd).
 
 use std::io::{self, Read, Write};
 

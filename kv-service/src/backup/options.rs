@@ -9,8 +9,9 @@ use crate::store::MAX_REVISION_OR_INDEX;
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct RestoreOptions {
-    /// The name and the peer address of each member, including this node. All of them must restore the same file with
-    /// the same options. With this list, a kvd backup keeps its revisions, as an etcd snapshot always does.
+    /// The name and peer address of each member, including this node. All members must restore the same file with the
+    /// same options. If the list is not empty, restoring a kvd backup preserves its revision numbers, as restoring an
+    /// etcd snapshot always does.
     pub initial_cluster: Vec<(String, String)>,
     /// Only nodes with the same token form a cluster.
     pub token: String,
@@ -18,7 +19,7 @@ pub struct RestoreOptions {
     pub bump_revision: u64,
     /// Grace period after cluster startup during which leases do not expire. Renewing a lease ends its grace period.
     pub hold_leases: Duration,
-    /// Whether to put the data in a `member` subdirectory, as `kvd etcd` does. Applies only to new directories, and not
+    /// Whether to nest the data in a `member` subdirectory, as `kvd etcd` does. Applies only to new directories, and not
     /// to backups with a cluster version below 5.
     pub nests: bool,
     /// Whether to discard the history, as if compacted at the newest revision.

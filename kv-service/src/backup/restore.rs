@@ -27,7 +27,8 @@ pub(super) const OLD_CLUSTER_WARNING: &str =
 /// The smallest revision that Lua, which prints only 14 significant digits, cannot format exactly.
 pub(super) const LONG_REVISION: u64 = 10_u64.pow(14);
 
-/// Advice for avoiding such a revision. A restore appends `--mark-compacted`, which `kvd recover` does not need.
+/// Tells the operator how to stay below `LONG_REVISION`. The text omits `--mark-compacted`, because `kvd recover` does
+/// not need that flag; the restore commands append it.
 pub(crate) const LONG_REVISION_ADVICE: &str = "by default, the new revision has 16 digits, which Lua clients cannot format exactly. If you have Lua \
      clients, choose a smaller revision jump, for example with --bump-revision 1000000000";
 
@@ -144,7 +145,8 @@ pub fn restore_with(
     Ok(text)
 }
 
-/// For a point-in-time restore with `etcdutl` flags, bumps the revision past every revision in the backup target.
+/// Adjusts `bump_revision` so that the new cluster starts above every revision in the continuous backup. Applies only
+/// to a point-in-time restore with `etcdutl` flags.
 fn bump_past_used_revisions(backup: &Backup, options: &RestoreOptions) -> RestoreOptions {
     let mut options = options.clone();
     let floor = backup.origin.as_ref().map(|origin| origin.floor);
@@ -152,7 +154,7 @@ fn bump_past_used_revisions(backup: &Backup, options: &RestoreOptions) -> Restor
         floor.filter(|_| options.keeps_revisions(backup.is_from_etcd))
     {
         let first = match options.bump_revision {
-            // All members must choose the same revision, even if the target grows between their restores.
+            // Round up so that all members choose the same revision, even if the backup grows between their restores.
             0 if options.initial_cluster.len() > 1 => after.next_multiple_of(MIN_BUMP) + MIN_BUMP,
             0 => unique,
             bump => after.saturating_add(bump),
@@ -212,7 +214,8 @@ pub(super) fn reserve_memory(store: &Store, dir: &Path) -> Result<(), BackupErro
     Allowance::reserve_files(dir, bytes).map_err(|source| BackupError::Read { path: dir.to_owned(), source })
 }
 
-/// Creates the data directory `dir`, and calls `write` with it and a staging directory for the log and snapshot.
+/// Creates the data directory `dir`. `write` receives the locked data directory and a staging directory in which to put
+/// the log and snapshot.
 pub(super) fn create<T>(
     dir: &Path,
     use_member_dir: bool,

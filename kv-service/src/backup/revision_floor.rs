@@ -21,18 +21,20 @@ pub(crate) fn clock_behind_warning(now_ms: u64, min_ms: u64) -> Option<String> {
 /// Lower bounds for the first revision of a cluster restored from a continuous backup.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RevisionFloor {
-    /// The highest revision in the backup target.
+    /// The highest revision in the continuous backup.
     pub(super) highest_used: u64,
     /// A revision that a later restore cannot choose again.
     pub(super) unique: u64,
-    /// The newest timestamp in the backup target. A clock that shows an earlier time is wrong.
+    /// The newest timestamp in the continuous backup. A clock that shows an earlier time is wrong.
     pub(super) newest_ms: u64,
 }
 
 impl RevisionFloor {
-    /// Computes `unique` as the current time in microseconds, plus the most that any revision was ahead of its timestamp.
-    /// A cluster creates at most one revision per microsecond, so this exceeds all lost revisions and those of earlier
-    /// restores.
+    /// Computes `unique` as the current time in microseconds plus `max_lead`, the largest amount by which a restore
+    /// point's revision exceeds its timestamp in microseconds.
+    ///
+    /// A cluster creates at most one revision per microsecond, so revisions never grow faster than the clock. `unique`
+    /// is therefore higher than any revision that was not backed up, and than any used after an earlier restore.
     pub(super) fn new(restore_points: impl Iterator<Item = HistoryPoint>, now_ms: u64) -> Self {
         let mut highest_used = 0;
         let mut max_lead = 0;

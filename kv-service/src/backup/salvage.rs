@@ -58,7 +58,7 @@ fn quoted(path: &Path) -> String {
     shell_bytes(path.as_os_str().as_encoded_bytes())
 }
 
-/// The canonical form of a path whose last components need not exist.
+/// Canonicalizes `path`, even if its last components do not exist.
 fn resolved(path: &Path) -> PathBuf {
     let path = absolute(path).unwrap_or_else(|_| path.to_owned());
     let resolve = |existing: &Path| {
@@ -141,7 +141,8 @@ impl Salvaged {
             return Err(corrupt(dir, problems.join("; ")));
         }
         let access_index = keep_newest_access(dir, &mut store, &mut problems)?;
-        // Ignore a log that ends in an earlier term than the snapshot: it was about to be replaced.
+        // Entry IDs are compared by term first, so this ignores a log whose last term is older than the snapshot's. The
+        // snapshot was about to replace such a log.
         let log_end = log.last().max(last_kept).index.max(last_kept.index);
         let written_through = log_end.max(newest_snapshot_index(dir)).max(access_index.unwrap_or(log_end));
         let kept_revision = store.stats().revision;

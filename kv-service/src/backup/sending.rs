@@ -23,7 +23,8 @@ use crate::store::CopyGuard;
 /// Disk space that a spool must leave free for the next snapshot and the log, as a multiple of the backup size.
 const HEADROOM_FACTOR: u64 = 3;
 
-/// Bytes between spool fsyncs. Regular fsyncs keep the spool from delaying the log or filling the page cache.
+/// The spool is fsynced each time it grows by this many bytes, so that its dirty pages neither delay Raft log writes
+/// nor fill the page cache.
 const FSYNC_INTERVAL_BYTES: u64 = 4 << 20;
 
 const READER_TOO_SLOW: &str = "the backup is being read too slowly, and the node lacks the memory and disk space to \

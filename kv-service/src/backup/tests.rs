@@ -34,7 +34,7 @@ fn fix_hash(bytes: &mut [u8]) {
     hash.copy_from_slice(&Sha256::digest(contents));
 }
 
-/// Records a transaction in the first meta page, as bbolt does.
+/// Makes a backup look as if etcd had written to it, by advancing the transaction ID in bbolt's first meta page.
 fn changed_by_etcd(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes[64] = 2;
     let sum = checksum(&bytes[16..72]);

@@ -8,8 +8,8 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    // Purge in units of 64 KiB. By default, mimalloc releases only whole huge pages, so one small live block would pin 2
-    // MiB.
+    // Return free memory to the OS in units of 64 KiB. By default, mimalloc releases only whole huge pages, so one
+    // small live block would pin 2 MiB.
     if mimalloc::option_get(mimalloc::sys::mi_option_arena_purge_min_size) == 0 {
         mimalloc::option_set(mimalloc::sys::mi_option_arena_purge_min_size, 64);
     }

@@ -102,6 +102,7 @@ fn execute(action: &Action, sources: &Sources) -> Outcome {
     }
 }
 
+/// Whether the command may load a store into memory while a node is running on the same host.
 const fn may_load_a_second_store(action: &Action) -> bool {
     !matches!(
         action,

@@ -179,6 +179,8 @@ fn parse_restore(file: PathBuf, mut run: Box<RunArgs>, sources: &Sources) -> Res
     let flags = innermost(&sources.matches);
     let mut args = Box::new(RestoreArgs::from_arg_matches(flags)?);
     args.apply(&mut run.settings, |id| sources.is_set(id)).map_err(usage_error)?;
+    // An upgrade trial can still be rolled back, so do not nest the data in a `member` subdirectory, which the previous
+    // release cannot open.
     args.nests &= !flags.get_flag("upgrade_trial");
     check_absolute_time(&args, flags).map_err(usage_error)?;
     // A restore opens no port and starts no node, so the other settings have no effect.

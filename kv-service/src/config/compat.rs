@@ -119,7 +119,7 @@ impl Invocation {
         self.sources.is_etcd()
     }
 
-    /// Validates the settings together, as `kvd` does.
+    /// Checks that the settings are valid in combination, as `kvd` does.
     ///
     /// # Errors
     /// The message for the operator.
@@ -153,9 +153,9 @@ impl Invocation {
     /// Returns the settings of `kvd run` or `kvd config` as the text of a config file. A comment
     /// in each line shows the origin of the value.
     ///
-    /// `config` is the configuration that results from the settings, or `None` if the settings are invalid.
-    /// An address that the user has not set is derived from other settings, and appears commented out. If the
-    /// user edits the output and uses it as a config file, the address is derived from the new values.
+    /// `config` is the configuration that results from the settings, or `None` if the settings are invalid. Addresses
+    /// that are derived from other settings are commented out, so that they still follow those settings if the output
+    /// is edited and used as a config file.
     ///
     /// # Panics
     /// Panics in debug builds if the subcommand is neither `kvd run` nor `kvd config`.

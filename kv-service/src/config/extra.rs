@@ -210,7 +210,8 @@ impl Default for ExtraSettings {
 }
 
 impl ExtraSettings {
-    /// Returns the flag definitions, for attaching to a command whose released struct cannot gain a field.
+    /// Returns the flag definitions, so that they can be added to a clap command directly. Flattening `ExtraSettings`
+    /// into the command's struct would add a field, which would break the released API.
     pub(super) fn flags() -> Vec<clap::Arg> {
         flags_of::<Self>()
     }

@@ -151,7 +151,8 @@ pub(crate) struct Port {
     /// "client", "peer" or "metrics".
     pub(crate) name: &'static str,
     pub(crate) urls: Vec<Url>,
-    /// Whether the listen URLs were set explicitly. If so, their hosts are interpreted as in etcd.
+    /// Whether the listen URLs were set explicitly. If so, their hosts are interpreted as in etcd: for example,
+    /// `localhost` means `127.0.0.1`.
     pub(crate) has_explicit_urls: bool,
     /// If no identity is set, a self-signed certificate is generated.
     pub(crate) tls: TlsOptions,
@@ -183,7 +184,8 @@ impl NetworkConfig {
         let client =
             advertised_urls(&self.listen.client_urls, &self.client_address, &self.client_listeners());
         let peer = advertised_urls(&self.listen.peer_urls, &self.peer_address, &self.peer_listeners());
-        // --tls-ca with a plaintext advertised URL means that the cluster is still migrating to TLS, so allow both.
+        // If `--tls-ca` is set but the advertised peer URL is plaintext, the cluster is still migrating to TLS, so
+        // outgoing connections may use either scheme.
         let dials = if self.listen.peer_tls_only || (self.encryption.is_some() && peer.is_encrypted()) {
             DialSchemes::Tls
         } else if self.has_peer_certificate() {

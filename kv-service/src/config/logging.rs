@@ -196,8 +196,8 @@ fn with_current_targets(filter: &str) -> String {
         .join(",")
 }
 
-/// Formats the message and the fields of an event. Escapes control characters, so that a name cannot add a
-/// line to the log or control a terminal.
+/// Formats the message and fields of an event. Control characters are escaped, so that untrusted text cannot forge log
+/// lines or inject terminal escape sequences.
 struct PrintableFields;
 
 impl<'a> FormatFields<'a> for PrintableFields {

@@ -25,8 +25,8 @@ use crate::store::{Footprint, bcrypt};
 use crate::tasks::deletions::{UNDO_RETENTION, WATCH_RETENTION};
 use crate::tasks::retention::Limits;
 
-/// Up to this many cores, the consensus thread also serves clients, because waking a worker costs more than a small
-/// request.
+/// On machines with at most this many cores, the consensus thread also serves clients, because waking a worker thread
+/// costs more than handling a small request.
 const MAX_SHARED_THREAD_CORES: usize = 2;
 
 #[derive(Clone, Debug)]
@@ -262,7 +262,7 @@ pub(crate) struct MemoryConfig {
     pub(crate) request_bytes: usize,
 }
 
-/// How the node executes requests. Every handler in `service` and `server` can read it as `divisor().config`.
+/// Settings for executing requests. Handlers in `service` and `server` read them through `service.parts().config`.
 #[derive(Clone, Debug)]
 pub(crate) struct ServiceConfig {
     /// Default timeout for requests that do not specify one.
@@ -348,8 +348,8 @@ impl PolicyConfig {
 /// How a node joins its cluster, and what it publishes there.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MembershipConfig {
-    /// Whether to follow etcd's rules: join only with a reserved ID, and publish the name and client address at every
-    /// startup.
+    /// Whether to follow etcd's membership rules: a node joins only after `member add` has reserved an ID for it, and
+    /// publishes its name and client address at every startup.
     pub(crate) follows_etcd_rules: bool,
     /// Nodes must share this token to bootstrap a cluster together.
     pub(crate) token: Option<String>,

@@ -1,5 +1,5 @@
-//! Node settings that are parsed but not yet validated. `kvd run` uses them to set up logging, and `kvd config` to print
-//! even an inconsistent configuration.
+//! Node settings that are parsed but not yet validated. Validation is a separate step so that `kvd run` can set up
+//! logging first, and so that `kvd config` can print an invalid configuration.
 
 use std::path::Path;
 
@@ -80,7 +80,7 @@ impl NodeArgs {
         identity
     }
 
-    /// Validates the settings together. The error is the message for the operator.
+    /// Checks that the settings are valid in combination. The error is the message for the operator.
     pub(crate) fn resolve(&self, sources: &Sources) -> Result<NodeConfig, String> {
         let config = check(self.run.settings.clone(), &self.extra, self.purpose, sources)?;
         Ok(NodeConfig::resolve(config, &self.extra))
@@ -128,7 +128,8 @@ pub(super) fn check(
     })
 }
 
-/// The minimum quota is enforced here, not in `Config`, so that tests of embedded nodes can use less.
+/// Validates the settings and builds the `Config`. The minimum quota is enforced here instead of in `Config`, so that
+/// tests can give an embedded node a smaller quota.
 fn cross_validate(settings: Settings, extra: &ExtraSettings) -> Result<Config, String> {
     let quota = settings.quota.bytes();
     if quota < MIN_QUOTA {

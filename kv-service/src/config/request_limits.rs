@@ -18,7 +18,7 @@ impl RequestLimits {
     /// Maximum log entry size. It is not configurable, so any leader can accept whatever a follower forwards.
     pub(crate) const MAX_ENTRY_BYTES: usize = Limits::WIDE.command_bytes + crate::store::MAX_HEADER_BYTES;
 
-    /// How far etcd's message size limit exceeds its request size limit.
+    /// etcd accepts gRPC messages that exceed `--max-request-bytes` by up to this many bytes.
     pub(crate) const SLACK_BYTES: usize = 512 << 10;
 
     /// Maximum etcd API message size. Allows an extra third for base64 in JSON requests.

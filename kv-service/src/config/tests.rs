@@ -45,7 +45,7 @@ fn without_flags_a_node_forms_a_cluster_alone_on_this_machine() {
     assert_eq!(config.join, [config.peer_address]);
     assert!(config.dir.is_absolute() && config.dir.ends_with("kvd"), "{}", config.dir.display());
     let text = parse_error(&["--peer", "10.0.0.1:7201"]);
-    assert!(text.contains("--join 10.0.0.1:7201"), "other machines may reach the node: {text}");
+    assert!(text.contains("--join 10.0.0.1:7201"), "a non-loopback peer address requires --join: {text}");
 }
 
 #[test]

@@ -86,8 +86,8 @@ pub(crate) fn parse_age(text: &str) -> Option<Duration> {
     }
 }
 
-/// Parses a restore time. Dates require a time zone, because a wrong guess could restore to after the mistake being
-/// undone.
+/// Parses a restore time. A date must include its time zone. Guessing the zone could select too late a restore point,
+/// which would still contain the mistake that the operator wants to undo.
 pub(crate) fn parse(text: &str, now: SystemTime) -> Result<SystemTime, &'static str> {
     let time = match parse_age(text) {
         Some(age) => now.checked_sub(age),

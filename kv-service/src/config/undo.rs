@@ -1,4 +1,5 @@
-//! The options that `kvctl undo` passes to `kvd`.
+//! The options that `kvctl undo` passes to `kvd`. They identify the *mistake*, meaning the writes to undo, by key range
+//! and by revision or time.
 
 use std::time::SystemTime;
 

@@ -11,8 +11,8 @@ use crate::store::{Access, SharedAccess};
 
 pub(super) fn load(files: SideFiles, log: &Recovered) -> SharedAccess {
     let mut saved: Option<(LogIndex, Access)> = files.load(SmallFile::Access);
-    // A restore by release 0.1.4 leaves a stale access file behind. Remove it, or its higher index would override new
-    // entries.
+    // In release 0.1.4, a restore left the old access file behind. That file's log index is beyond the end of the new
+    // log, so it would take precedence over later changes to users and roles unless it is removed.
     if saved.take_if(|(index, _)| !may_have_applied(log, *index)).is_some() {
         tracing::warn!(
             "removing {}, which holds users and roles left over from an earlier Raft log: the cluster's users \
@@ -24,8 +24,8 @@ pub(super) fn load(files: SideFiles, log: &Recovered) -> SharedAccess {
     SharedAccess::durable(saved, move |index, access| files.store(SmallFile::Access, &(index, access)))
 }
 
-/// Whether this node could have applied entry `index`, given that it applies only entries that are durable in its own
-/// log.
+/// Whether this node could have applied entry `index`. A node applies only entries that are durable in its own log, so
+/// the entry must either still be in the log or have been lost from it, as recorded by `log.floor`.
 fn may_have_applied(log: &Recovered, index: LogIndex) -> bool {
     match log.floor {
         VoteFloor::LastEntry => index <= log.last.index,

@@ -73,8 +73,8 @@ async fn run_tasks(
         boxed(clock::run(clock.clone(), node.clone(), *election_timeout)),
         boxed(service.run_retention()),
         boxed(health.run(node.clone(), watches.clone(), *election_timeout)),
-        // Spawn the notifier separately: it wakes on every applied batch, which would otherwise poll all enclosing
-        // futures.
+        // Spawn the watch notifier as its own task. It wakes for every applied batch, and if it ran inline, each wakeup
+        // would also poll all the futures that enclose this set.
         boxed(Workers::default().run(watches.clone().run(node.clone(), workers.clone()))),
         boxed(workers.run(Arc::clone(budget).evict_hoarders())),
         boxed(leases.run(node.clone(), clock)),

@@ -59,7 +59,8 @@ impl CertificateFindings {
     }
 }
 
-/// Duplicates arise because both ports can use the same file, and a problem can affect both accepting and dialling.
+/// Appends `errors` to `messages`, skipping duplicates. The same problem can be found twice if both ports use one file,
+/// or if it affects both incoming and outgoing connections.
 fn add_unique(messages: &mut Vec<String>, errors: impl IntoIterator<Item = impl ToString>) {
     for message in errors.into_iter().map(|error| error.to_string()) {
         if !messages.contains(&message) {
@@ -68,7 +69,8 @@ fn add_unique(messages: &mut Vec<String>, errors: impl IntoIterator<Item = impl 
     }
 }
 
-/// Only warns, because a problem may affect just some connections, and the node reloads a corrected file automatically.
+/// Logs certificate problems as warnings. They are not fatal, because a problem may affect only some connections, and
+/// the node reloads a corrected file automatically.
 pub(super) fn warn_of_certificate_problems(plan: &ListenPlan, client: Option<&Tls>, peer: Option<&Tls>) {
     let mut findings = CertificateFindings::default();
     findings.verify(plan, client, peer);

@@ -74,7 +74,8 @@ impl Node {
 
     async fn run(config: Config, has_ports: bool) -> Result<Self, StartError> {
         let mut config = NodeConfig::resolve(config, &ExtraSettings::default());
-        // No existing cluster can contact a node without ports, so there is no need to wait for one.
+        // A new node normally waits before bootstrapping, in case an existing cluster contacts it. A node without ports
+        // cannot be contacted, so it skips the wait.
         config.membership.bootstraps_immediately = !has_ports;
         let threads = config.threads;
         let network = Network::new(config.network.encryption.as_ref())?;

@@ -41,8 +41,8 @@ pub enum RunError {
     Ended,
 }
 
-/// Formats an error with advice that uses the commands in `remedies`. If `input`, the path that the command read, is a
-/// corrupt data directory, also explains how to salvage it.
+/// Formats an error, with advice that uses the commands in `remedies`. `input` is the path that the failed command was
+/// reading. If it is a corrupt data directory, the message also explains how to salvage it.
 pub(crate) fn explain(
     error: &(dyn Error + 'static),
     remedies: &'static RemedyTexts,

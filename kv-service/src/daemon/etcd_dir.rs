@@ -83,7 +83,8 @@ pub(crate) fn preflight(config: &NodeConfig, progress: &dyn Fn(&str)) -> Result<
     runtime.map_err(|error| unchecked(&error))?.block_on(preflight.run())
 }
 
-/// etcd ignores `--initial-cluster` after its first start, so only the recorded URLs say which members use TLS.
+/// Replaces the join URLs with the peer URLs recorded in etcd's data, to find out which members use TLS.
+/// `--initial-cluster` may be outdated, because etcd ignores it after its first start.
 pub(super) fn use_recorded_urls(plan: &mut ListenPlan, config: &NodeConfig) {
     if config.startup.etcd_layout
         && let Some(recorded) = takeover::recorded_urls(&config.takeover())
@@ -138,8 +139,8 @@ fn choose_layout(dir: &Path, nested: bool) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Creates the files by which etcd's scripts recognise an initialised member. This happens only after a successful
-/// startup, so that after a failure a script still runs `member add`.
+/// Creates the marker files that etcd startup scripts use to recognise an initialised member. Call this only once the
+/// node has started: if startup fails, the script must still see an uninitialised member and run `member add`.
 pub(super) fn mark_initialised(dir: &Path) {
     if let Err(error) = layout::write_markers(dir) {
         tracing::warn!(

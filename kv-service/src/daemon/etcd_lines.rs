@@ -31,9 +31,9 @@ pub(super) fn log_listening(sockets: &[Socket]) {
 
 /// Waits until the node has caught up with a leader, then logs etcd's readiness lines.
 ///
-/// Bitnami's startup script runs a node until the log shows whether it is still a member, and deletes its data if not, so
-/// these lines must only be logged when certain. The script also matches one line each from `service::members` and
-/// `service::removal`.
+/// Bitnami's startup script starts a node and reads its log to learn whether the node is still a cluster member. If it
+/// is not, the script deletes the node's data. The lines that the script matches must therefore be logged only when the
+/// answer is certain. `service::members` and `service::removal` each log one such line too.
 pub(super) async fn log_when_ready(service: &Arc<Service>, sockets: &[Socket]) {
     let caught_up = async {
         while service.parts().node.read(Consistency::Linearizable, |_| ()).await.is_err() {
@@ -47,7 +47,8 @@ pub(super) async fn log_when_ready(service: &Arc<Service>, sockets: &[Socket]) {
     log_ready(sockets);
 }
 
-/// Logs a warning while another cluster occupies so many member addresses that the rest cannot form a quorum.
+/// Periodically logs a warning if nodes of another cluster answer at half or more of the member addresses, and no peer
+/// of this cluster answers. This cluster then cannot form a quorum.
 async fn report_mismatch(service: &Arc<Service>) -> Infallible {
     loop {
         sleep(MISMATCH_CHECK_INTERVAL).await;

@@ -3,8 +3,8 @@
 //! A starting node first binds its ports. `opening` then locks the data directory, determines the node's identity, and
 //! opens the log and the snapshots. Threads and tasks start last.
 //!
-//! The consensus thread runs Raft, the connections to other nodes and short applies. Workers serve the
-//! clients. The log and the snapshots have their own threads.
+//! The consensus thread runs Raft and the peer connections, and applies committed entries when that takes little time.
+//! Worker threads serve the clients. The log and the snapshots have their own threads.
 
 mod access_file;
 mod background;
@@ -118,7 +118,8 @@ pub(crate) fn run_node(mut config: NodeConfig) -> Result<(), RunError> {
         };
         let supervised = async {
             if etcd_mode {
-                // As with etcd, a rolling restart continues only after this member has caught up.
+                // Like etcd, report readiness only after this member has caught up, so that a rolling restart waits for
+                // it.
                 etcd_lines::log_when_ready(&service, &sockets).await;
             }
             supervisor.report(State::Ready);

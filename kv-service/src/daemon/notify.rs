@@ -107,7 +107,7 @@ fn address(name: &OsStr) -> io::Result<SocketAddr> {
 }
 
 /// Returns half of the timeout in `WATCHDOG_USEC`, as `sd_watchdog_enabled(3)` recommends. If `WATCHDOG_PID` is set,
-/// the limit applies only to that process.
+/// the timeout applies only to that process.
 fn watchdog_interval(usec: Option<&str>, pid: Option<&str>) -> Option<Duration> {
     let limit = usec?.parse().ok().filter(|micros| *micros > 1)?;
     let applies = pid.is_none_or(|pid| pid.parse() == Ok(process::id()));

@@ -44,7 +44,7 @@ pub(super) struct PreparedNode<F: Fs> {
     /// The clusters that the node belonged to before its recoveries.
     pub(super) ancestors: Vec<ClusterId>,
     pub(super) access: SharedAccess,
-    /// The state of the newest snapshot.
+    /// The store's state, loaded from the newest snapshot.
     pub(super) preloaded: Option<Preloaded>,
 }
 
@@ -129,8 +129,8 @@ async fn plan_and_recover<F: Fs>(
     connector: &Arc<dyn Connector>,
 ) -> Result<Plan, StartError> {
     if !config.startup.others_are_lost {
-        // `--others-are-lost` takes effect only once, and a startup without it re-arms it. Record that now, because
-        // `inspect` below may fail.
+        // `--others-are-lost` takes effect again only after a startup without the flag. Record this startup now,
+        // because `inspect` below may fail.
         directory.set_marker(FlagMarker::Overridden, false)?;
     }
     let plan = Plan::new(inspect(directory, config)?);

@@ -8,7 +8,7 @@
 //! startup actually recovered the node. A forgotten flag therefore cannot split a cluster that has since grown.
 //!
 //! Invariant (a refusal lasts): a refused recovery stays refused until the node starts without `--force-new-cluster`, or
-//! with `--others-are-lost`. Otherwise, some automatic restart would find the other members unreachable and proceed.
+//! with `--others-are-lost`. Otherwise, an automatic restart would eventually find the other members unreachable and proceed.
 
 /// Whether a recovery flag is set, and whether it was also set at the previous startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -21,13 +21,16 @@ const MEMORY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A running load of the newest snapshot.
 pub(super) struct Preload {
+    /// The last entry that the snapshot covers.
     last: EntryId,
     state: oneshot::Receiver<Option<Preloaded>>,
 }
 
 impl Preload {
-    /// Starts the load. Returns `None` if there is no snapshot. Also returns `None` for an embedded node, which has no
-    /// memory limit, because a load can only be cancelled by exiting the process.
+    /// Starts the load, or returns `None` if there is no snapshot.
+    ///
+    /// A load can only be cancelled by exiting the process, so this also returns `None` for an embedded node. Such a
+    /// node is recognised by having no memory limit.
     pub(super) fn start(directory: &DataDirectory<impl Fs>, memory: &Memory) -> Option<Self> {
         memory.limit()?;
         let dir = directory.path().join(SNAPSHOTS);

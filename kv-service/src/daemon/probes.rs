@@ -16,7 +16,8 @@ pub(super) struct ProbeResponder<'a> {
     pub(super) metrics: &'a mut Option<Box<dyn Listener>>,
     /// Included in the responses.
     pub(super) wait_reason: &'a WaitReasonSender,
-    /// Keeps gRPC channels from becoming ready, so that clients stay with the members that still run etcd.
+    /// Whether to keep gRPC channels from becoming ready. During a migration from etcd, this makes clients stay with
+    /// the members that still run etcd.
     pub(super) refuses_channels: bool,
 }
 

@@ -9,7 +9,8 @@ pub(crate) const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
 /// timers fire before the runtime has polled the sockets.
 pub(crate) const EVICTION_GRACE_TIME: Duration = Duration::from_millis(20);
 
-/// Maximum lifetime of an operator connection accepted while out of memory. Long enough to log in and run a large delete.
+/// Maximum lifetime of an operator's connection that the node accepts despite being out of memory. This is long enough
+/// to log in and run a large delete.
 pub(crate) const OPERATOR_CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// When a connection is short of memory, it cancels any stream whose client takes longer than this to read

@@ -41,13 +41,14 @@ pub(crate) const DEFAULT_HISTORY_BYTES: u64 = 256 << 20;
 /// The share of the budget that large requests cannot use. The total budget is `--request-memory` plus this.
 pub(crate) const BUDGET_RESERVE_BYTES: usize = 64 << 20;
 
-/// Memory guaranteed to each connection even if the budget is exhausted. Its calls and its streams each get this much.
+/// Memory guaranteed to each connection even if the budget is exhausted. The connection gets this much for its
+/// requests, and the same again for its streams.
 pub(crate) const GUARANTEED_CONNECTION_BYTES: usize = 16 << 10;
 
 /// When the budget is nearly exhausted, only connections holding at most this much can reserve more.
 pub(crate) const MAX_SMALL_CONNECTION_BYTES: usize = 256 << 10;
 
-/// The largest reservation that is considered *short*. Larger requests must leave headroom for short ones.
+/// The largest reservation that is considered *small*. Larger reservations must leave headroom for small ones.
 pub(crate) const MAX_SMALL_RESERVATION_BYTES: usize = 8 << 10;
 
 /// Total memory for large requests from unauthenticated clients.
@@ -65,7 +66,7 @@ pub(crate) const INITIAL_MEMORY_BACKOFF: Duration = Duration::from_millis(1);
 /// Maximum backoff for a connection that is waiting for memory.
 pub(crate) const MAX_MEMORY_BACKOFF: Duration = Duration::from_millis(100);
 
-// A short request runs even if the budget is used up.
+// A small request runs even if the budget is used up.
 const _: () = assert!(GUARANTEED_CONNECTION_BYTES >= MAX_SMALL_RESERVATION_BYTES);
 
 // A frame waits until its full size is reserved, so the largest frame must fit or it would wait forever.
@@ -73,7 +74,7 @@ const _: () = assert!(MAX_ANONYMOUS_REQUEST_BYTES >= MAX_REQUEST_FRAME_BYTES);
 
 // --- What the budget charges ---
 
-/// The buffers of an HTTP/2 call with a short request and a short response.
+/// The buffers of an HTTP/2 call with a small request and a small response.
 pub(crate) const HTTP2_CALL_COST_BYTES: usize = 2 << 10;
 
 /// The state of a gzip decoder.
@@ -98,7 +99,7 @@ pub(crate) const CHANGE_COST_BYTES: u64 = 256;
 /// Approximate number of copies of a large result that exist while it is built, converted and encoded.
 pub(crate) const RESULT_COST_PER_BYTE: u64 = 4;
 
-/// The approximate overhead per record in long results.
+/// The approximate overhead per record in large results.
 pub(crate) const RESULT_RECORD_COST_BYTES: u64 = 400;
 
 /// The approximate memory of a task that serves one request.
@@ -173,7 +174,8 @@ const _: () = assert!(MIN_RESULT_RESERVATION_BYTES <= MAX_RESULT_RESERVATION_BYT
 /// Backoff after a failed `accept`, for example because of too many open files.
 pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// A node that is out of memory still accepts this many connections, and evicts down to half as many.
+/// A node that is out of memory still accepts connections until this many are open. When it closes connections to free
+/// memory, it keeps at least half this number.
 pub(crate) const MIN_CONNECTIONS_WITHOUT_MEMORY: u32 = 128;
 
 /// The maximum lifetime of a connection that is restricted to health checks. The number of connections is
@@ -279,7 +281,7 @@ pub(crate) const GZIP_STEP_OUTPUT_BYTES: usize = 32 << 10;
 /// Maximum length of an error message, which could otherwise quote an arbitrarily large request.
 pub(crate) const MAX_ERROR_TEXT_BYTES: usize = 512;
 
-// In a JSON stream, `PARTIAL_MESSAGE_TIMEOUT` applies only between these lengths.
+// In a JSON stream, `PARTIAL_MESSAGE_TIMEOUT` applies only to messages whose length lies between these two limits.
 const _: () = assert!(MAX_SMALL_MESSAGE_BYTES < MAX_JSON_STREAM_MESSAGE_BYTES);
 
 // --- Inline work, which runs on the consensus thread ---
@@ -298,7 +300,7 @@ pub(crate) const MAX_INLINE_POLL_TIME: Duration = Duration::from_micros(500);
 /// It is not measured all the time, because that takes a system call.
 pub(crate) const MAX_MEASURED_POLLS: u8 = 8;
 
-/// How long a connection stays on the workers.
+/// How long a connection stays on the workers after it has left the consensus thread.
 pub(crate) const WORKER_STAY_TIME: Duration = Duration::from_millis(250);
 
 /// The largest read-only transaction that is executed on the consensus thread.
@@ -307,7 +309,7 @@ pub(crate) const MAX_INLINE_COMMAND_BYTES: usize = 4 << 10;
 /// The most comparisons and operations in a transaction that is decoded on the consensus thread.
 pub(crate) const MAX_INLINE_TXN_PARTS: usize = 256;
 
-/// The largest response that is converted on the consensus thread.
+/// The largest response that is converted to the etcd API's format on the consensus thread.
 pub(crate) const MAX_INLINE_RESPONSE_BYTES: usize = 256 << 10;
 
 /// The most keys or leases in a lease response that is built inline.
@@ -389,8 +391,9 @@ impl PermitLimits {
 /// an eighth of this.
 const MIN_MEMORY_PER_WORKER_BYTES: u64 = 128 << 20;
 
-/// How many workers the memory limit supports, which caps the default worker count. Workers beyond this add no permits
-/// and do not cache freed memory. The minimum is two, which the headroom already covers.
+/// Returns how many workers the memory limit supports, which caps the default worker count. Additional workers do not
+/// raise the permit limits and do not cache freed memory. The result is at least two, because the node's memory
+/// headroom already covers two workers.
 pub(crate) fn affordable_workers(memory_limit: u64) -> usize {
     usize::try_from(memory_limit / MIN_MEMORY_PER_WORKER_BYTES).unwrap_or(usize::MAX).max(2)
 }
@@ -407,10 +410,11 @@ pub(crate) const FORWARDED_READ_PERMITS: PermitLimits = PermitLimits::new(4, 102
 /// Watches that read changes.
 pub(crate) const WATCH_PERMITS: PermitLimits = PermitLimits::new(16, 1024);
 
-/// Writes that read ranges, with one permit for each visited key. All later writes wait for them.
+/// Writes that read ranges. Such a write takes one permit per key that it visits, because its scan delays all later
+/// writes.
 pub(crate) const SCANNING_WRITE_PERMITS: PermitLimits = PermitLimits::new(10_000, 15_000);
 
-/// Writes with long commands, with one permit for each byte.
+/// Writes with large commands. Such a write takes one permit per byte.
 pub(crate) const LARGE_WRITE_PERMITS: PermitLimits = PermitLimits::new(4 << 20, 16 << 20);
 
 /// Writes that copy values. The copies are not charged to the quota until the entry is applied.
@@ -488,7 +492,7 @@ pub(crate) const MAX_LEASE_PAGE_BYTES: usize = 1 << 20;
 /// Approximate limit on the total size of a lease's keys in an etcd API response.
 pub(crate) const MAX_LEASE_KEYS_BYTES: usize = 32 << 20;
 
-// A small batch must qualify as a short request, so that leases are still renewed when memory is short.
+// A small batch must qualify as a small reservation, so that leases are still renewed when memory is short.
 const _: () = assert!(MAX_RENEWALS_PER_SMALL_BATCH * RENEWAL_COST_BYTES <= MAX_SMALL_RESERVATION_BYTES);
 
 // A page can overshoot its limit by one key and its length prefix, and must still fit in a frame.
@@ -509,8 +513,8 @@ pub(crate) const MAX_RECENT_LOGINS: usize = 256;
 
 pub(crate) const MAX_CACHED_LOGINS: usize = 10_000;
 
-/// The maximum number of tokens whose last use is tracked (about 5 MiB). Untracked tokens expire based on their login
-/// time. A user's logins within the same second share a token.
+/// The maximum number of tokens whose last use is tracked, which takes about 5 MiB. The lifetime of an untracked token
+/// counts from its login instead of its last use. A user's logins within the same second share a token.
 pub(crate) const MAX_TRACKED_TOKENS: usize = 65_536;
 
 /// How many tracked tokens are checked for expiry each time a token is added.
@@ -550,7 +554,7 @@ pub(crate) const STORE_STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout for the status of another node. A long election timeout extends it.
 pub(crate) const PEER_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Timeout for the leader to handle a new node's claim to a member slot. The claiming node waits longer.
+/// Timeout for the leader to handle a new node's claim to a reserved member id. The claiming node waits longer.
 pub(crate) const CLAIM_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Interval and timeout for the pings that measure peer round-trip times.

@@ -39,13 +39,14 @@ pub(crate) const MAX_TOP_ROWS: usize = 100;
 /// Timeout for fetching a peer's counters.
 pub(crate) const PEER_COUNTS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The number of keys scanned per copy of the store (a few milliseconds of work).
+/// The key scan takes a fresh copy of the store after this many keys (a few milliseconds of work).
 pub(crate) const MAX_SCANNED_KEYS_PER_TURN: usize = 20_000;
 
 /// Timeout for the key scan. If it expires, the report shows the load but omits the stored keys.
 pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A scan is cached for this multiple of its duration, so open dashboards use at most 5% of one core.
+/// A scan's result is cached for this many times as long as the scan took, so open dashboards use at most 5% of one
+/// core.
 pub(crate) const SCAN_CACHE_FACTOR: u32 = 20;
 
 /// The slow request threshold. The leader also uses it when logging the stages of slow writes.

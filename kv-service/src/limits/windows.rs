@@ -22,7 +22,8 @@ pub(crate) const WINDOW_GROWTH_BYTES: usize = 4 << 20;
 /// Upload detection ignores `DATA` frames smaller than this, because hundreds of them fit in the initial windows.
 pub(crate) const MIN_UPLOAD_FRAME_BYTES: usize = 4 << 10;
 
-/// The windows grow once a client has uploaded this much within a ping interval, and shrink after an interval with less.
+/// The windows grow once a client has uploaded this much within one ping interval. They shrink again after an interval
+/// in which it uploads less.
 pub(crate) const MIN_UPLOAD_BYTES: usize = STREAM_WINDOW_BYTES / 2;
 
 const _: () = assert!(kv_client::command::MAX_COMMAND_BYTES < WINDOW_GROWTH_BYTES);

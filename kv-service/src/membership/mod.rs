@@ -1,4 +1,4 @@
-//! Membership features that `kvd` adds to those of `node`: ids reserved by `etcdctl member add`, per-member TLS, and
+//! Membership features that `kvd` adds to those of the `node` module: ids reserved by `etcdctl member add`, per-member TLS, and
 //! forming a cluster from nodes that were restored from the same backup.
 
 mod claim;

@@ -45,7 +45,8 @@ impl<F: Fs> StartingNode<'_, F> {
         }
         let id = match identity {
             Some((_, Some(_))) => return Ok(()),
-            // Opening the log persists its random node id, so a claim that is retried after a crash presents the same id.
+            // Opening the log persists its random node id. The node identifies itself by that id when it claims a
+            // reserved one, so the leader recognises a claim that is retried after a crash.
             _ => directory.open(self.log, &error_sinks().0, Peers::Listed)?.node_id,
         };
         let local = profile.add_token(local(id));

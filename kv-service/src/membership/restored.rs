@@ -2,8 +2,8 @@
 //!
 //! Each directory starts with the same snapshot, a random node id, and no cluster id. The nodes compare the backup's
 //! digest in their handshakes and bootstrap as [`decide`](crate::node::bootstrap::decide) specifies. The initial
-//! configuration is the first entry after the snapshot. Restoring a node a second time gives it a new id, which is not in
-//! that configuration.
+//! configuration is the first entry after the snapshot. A node that is restored a second time gets a new id, so it is
+//! not a member of that configuration.
 //!
 //! Invariant (same past): the consensus module starts only after the node knows its cluster. Otherwise any cluster
 //! could add the node, and would mistake the snapshot for part of its own log.

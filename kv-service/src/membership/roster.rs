@@ -5,7 +5,7 @@
 //!
 //! Invariant (one claim): a reserved id is granted to at most one ticket. The configuration records the ticket, and the
 //! leader appends a change only if the configuration it was planned against is still current. A wiped node has a new
-//! ticket.
+//! ticket, so it cannot claim its old id again.
 //!
 //! The order of the fields and variants in this file is part of the peer protocol and of the *notes*, the per-member
 //! metadata in the Raft configuration.
@@ -127,7 +127,7 @@ pub(crate) enum Edit {
         is_learner: bool,
     },
     Claim(Applicant),
-    /// Records the URLs of a member. With `overwrites`, also records its name and its client address.
+    /// Records the URLs of a member. If `overwrites` is set, also records its name and its client address.
     Publish {
         node: Applicant,
         overwrites: bool,
@@ -140,8 +140,8 @@ pub(crate) enum Edit {
     Promote {
         id: NodeId,
     },
-    /// Records the addresses that a member started with. Duplicates are allowed, because two members that swap addresses
-    /// briefly share one.
+    /// Records the new addresses that a member was restarted with. They may duplicate another member's, because two
+    /// members that swap addresses briefly share one.
     Relocate(Applicant),
 }
 

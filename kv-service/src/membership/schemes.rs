@@ -85,8 +85,9 @@ impl Connector for Route {
         self.connect_resolved(address, address).await
     }
 
-    /// Falls back to TLS for a plaintext URL. Otherwise, a node that missed the leader's move to TLS could not respond
-    /// to that leader, and would never learn the new URL.
+    /// If the peer's URL is plaintext, returns each address twice, so that plaintext is tried first and then TLS.
+    /// Without this fallback, a node that missed the leader's move to TLS could not respond to that leader, and would
+    /// never learn the new URL.
     async fn resolve(&self, address: &str) -> io::Result<Vec<String>> {
         let mut addresses = PeerConnector.resolve(address).await?;
         if self.schemes.tls.is_some() && !self.schemes.needs_tls(self.peer, address) {

@@ -1,7 +1,7 @@
 //! Tunes mimalloc to save memory, at some cost in speed, when a node runs short.
 //!
 //! mimalloc keeps freed memory resident for a few seconds, and threads take new pages from that pool. A whole 512 KiB page
-//! then stays resident while its thread has a single block in it. After a burst of large responses, this wastes about 5 MiB
+//! then stays resident even if its thread uses only one block in it. After a burst of large responses, this wastes about 5 MiB
 //! per thread, which no other thread can release. Returning freed memory to the kernel immediately (*purging*) avoids the
 //! waste but costs page faults.
 

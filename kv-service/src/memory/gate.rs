@@ -10,8 +10,10 @@ use tokio::sync::{Mutex, Notify};
 /// A budget this large fits all writes in flight, so the gate stops counting them.
 const AMPLE_BYTES: u64 = 1 << 30;
 
-/// Invariant: a write starts only while `admitted` is below `allowed`. In-flight writes are therefore charged to each new
-/// budget, since the measurement may not include them yet.
+/// Invariant: a write starts only while `admitted` is below `allowed`.
+///
+/// Each measurement sets `allowed` to `finished` plus the new budget. This charges the writes still in flight to that
+/// budget, because the measurement may not include them yet.
 #[derive(Debug)]
 pub(super) struct Gate {
     /// Running totals, in bytes, of the writes that started and of those that finished.
@@ -114,7 +116,7 @@ mod tests {
         gate.refill(|| 100);
         assert!((&mut waiting).now_or_never().is_none());
         drop(running);
-        assert!(gate.try_admit(1).is_none(), "no measurement contains the finished writes");
+        assert!(gate.try_admit(1).is_none(), "the finished writes still count until the next measurement");
         gate.refill(|| 1);
         assert!(waiting.now_or_never().flatten().is_some());
         assert!(gate.admit(1, || false).now_or_never().unwrap().is_none());

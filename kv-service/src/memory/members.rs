@@ -7,7 +7,7 @@ use raft_core::configuration::Configuration;
 use raft_core::types::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// The history shrinks to fit an undersized minority of voters, but not below this size.
+/// If a minority of the voters has less memory than the rest, the history shrinks to fit them, but not below this size.
 const MIN_HISTORY_BYTES: u64 = 16 << 20;
 
 /// A member's memory report to the leader.
@@ -48,7 +48,7 @@ impl Reports {
     }
 
     /// The maximum store size including history, given `live` bytes of keys and leases. The store must fit on a
-    /// majority of the voters. A smaller voter that can still hold the live data lowers the ceiling further, so that
+    /// majority of the voters. A voter with less memory that can still hold the live data lowers the ceiling further, so that
     /// the history shrinks to fit it.
     pub(crate) fn ceiling(&self, members: &Configuration, live: u64) -> u64 {
         let capacities = members.quorum().voters().into_iter().map(|id| self.capacity(id));

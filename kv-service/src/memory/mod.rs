@@ -79,7 +79,8 @@ impl Limit {
         if bytes < MAX_BYTES { bytes } else { MAX_BYTES }
     }
 
-    /// Whether files in `dir` count towards this limit: they are on tmpfs, and the cgroup allows less than twice the limit.
+    /// Whether files in `dir` count towards this limit. They do if `dir` is on tmpfs and the cgroup allows less than
+    /// twice the limit.
     pub(crate) fn counts_files_in(self, dir: &Path) -> bool {
         system::is_on_tmpfs(dir) && Cgroup::find().is_some_and(|cgroup| cgroup.capacity() < 2 * self.bytes())
     }
@@ -104,7 +105,8 @@ pub(crate) trait Clients: Debug + Send + Sync {
     /// Closes some connections to free their memory.
     fn close_some(&self);
 
-    /// Delays requests beyond `available` bytes. If `is_exhausted`, also refuses those that cannot wait.
+    /// Delays the requests that do not fit in `available` bytes. If `is_exhausted`, also refuses those that cannot
+    /// wait.
     fn limit_to(&self, available: u64, is_exhausted: bool);
 
     /// Cancels the requests of stalled clients, because writes are waiting for that memory.
@@ -127,7 +129,7 @@ pub(crate) struct Memory {
     /// The cgroup's memory use outside this process, to the extent that it counts towards the limit.
     external: RwLock<Charges>,
     has_data_on_tmpfs: bool,
-    /// The estimated limit that an undersized node needs.
+    /// The estimated memory limit that the node needs, if its data does not fit within the current limit.
     needed_limit: AtomicU64,
     /// The size of the store that this node can hold, measured after it has freed what it can.
     capacity: AtomicU64,

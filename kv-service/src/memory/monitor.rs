@@ -28,7 +28,7 @@ const SHED_INTERVAL: Duration = Duration::from_millis(100);
 struct Monitor {
     cgroup: Option<Cgroup>,
     limit_read_at: Instant,
-    /// When connections were last within their share of memory, or a batch was last closed.
+    /// The last time that connections were within their share of memory, or that a batch of them was closed.
     relieved_at: Instant,
     allocator: Allocator,
 }

@@ -20,7 +20,7 @@ const MIB: u64 = 1 << 20;
 /// Memory kept free for the page cache and the command's output buffers.
 const COMMAND_RESERVE_BYTES: u64 = 12 * MIB;
 
-/// Cap on the memory reserved for the container's other processes, which are otherwise allowed to double in size.
+/// The command leaves enough memory for the container's other processes to double in size, but no more than this.
 const MAX_OTHERS_RESERVE_BYTES: u64 = 24 * MIB;
 
 /// Upper bound on the memory used per byte of backup, even if all keys are empty.

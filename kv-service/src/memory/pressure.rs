@@ -1,7 +1,8 @@
 //! Compares one memory measurement, a [`Reading`], with the [watermarks](super::watermarks), and estimates how much memory
 //! a store needs. Everything here is pure arithmetic.
 //!
-//! A store's *size* is what the quota counts. Its memory use is larger, because of allocator overhead.
+//! A store's *size* is what the quota counts. Its memory use is larger, because of allocator overhead. The *headroom*
+//! is the part of the memory limit that the store may not grow into.
 
 use super::watermarks::{Watermarks, headroom, limit_for};
 use crate::limits::affordable_workers;
@@ -15,8 +16,9 @@ const BASE_BYTES: u64 = 32 * MIB;
 /// Estimated baseline memory of an idle node.
 const IDLE_BYTES: u64 = 16 * MIB;
 
-/// Bounds on the memory needed per 100 bytes of store size. The allocator rounds sizes up by at most a quarter. Empty keys
-/// are the worst case: each counts 100 bytes in the quota and reserves 144 more for its deletion.
+/// Bounds on the memory needed per 100 bytes of store size. The lower bound allows for the allocator, which rounds
+/// sizes up by at most a quarter. The upper bound allows for empty keys: each counts 100 bytes in the quota and
+/// reserves 144 more for its deletion.
 const MIN_COST_PERCENT: u64 = 125;
 const MAX_COST_PERCENT: u64 = 250;
 
@@ -177,9 +179,11 @@ impl Reading {
         (self.spare() - self.other_processes.cast_signed()).max(self.headroom() / 4).cast_unsigned()
     }
 
-    /// Whether the live data can grow by `growth` without closing connections. Beyond a guaranteed share, connections get
-    /// only what the live data does not need. That share grows with the store, from a sixteenth to a third of the memory
-    /// below the headroom, so a small store stays writable even if connections cost many times their estimate.
+    /// Whether the live data can grow by `growth` without closing connections.
+    ///
+    /// Connections have a guaranteed share of the usable memory (the limit minus the headroom). Beyond that share, they
+    /// get only what the live data does not need. The share grows with the store, from a sixteenth to a third. It
+    /// starts low so that a small store stays writable even if connections use many times their estimated memory.
     pub(super) fn fits_connections(&self, growth: u64) -> bool {
         let usable = self.limit - headroom(self.limit);
         let within_share = self.connections <= (self.store.size() / 2).clamp(usable / 16, usable / 3);

@@ -36,7 +36,8 @@ const FULL_AFTER: Duration = Duration::from_secs(1);
 /// How long the store must be blocked on memory before the node is declared too small.
 const TOO_SMALL_AFTER: Duration = Duration::from_secs(2);
 
-/// State carried between rounds. Each `…_freed` field is the total that the store had freed when that action last ran.
+/// State carried between rounds. Each field ending in `_freed` holds the total bytes that the store had freed as of the
+/// last check, collection or defragmentation.
 struct Reclaimer {
     checked_at: Instant,
     checked_freed: u64,
@@ -90,7 +91,7 @@ impl Memory {
         self.move_values(node, 0).await
     }
 
-    /// Moves values only if the sparse pages have at least `min_gain` bytes free.
+    /// Moves values out of sparsely used allocator pages, but only if those pages have at least `min_gain` bytes free.
     async fn move_values(&self, node: &NodeHandle<Store>, min_gain: u64) -> Option<()> {
         let _guard = self.defragmenting.lock().await;
         release_compacted(node).await;
@@ -189,8 +190,9 @@ impl Reclaimer {
         is_quiet && has_changed
     }
 
-    /// If a scan for sparse pages is due, returns the minimum gain that justifies moving values. Only freeing data makes
-    /// pages sparse. Scans take at most 2% of the time, or more under pressure.
+    /// If a scan for sparse pages is due, returns the minimum gain that justifies moving values. Pages become sparse
+    /// only when data is freed, so no scan is due until that many bytes have been freed. Unless the node is under
+    /// pressure, scans take at most 2% of the time.
     fn min_gain(&self, freed: u64, reading: &Reading) -> Option<u64> {
         let size = reading.store.size();
         let (gain, cooldown) = if reading.capacity() <= reading.store.live || reading.free() < 0 {
@@ -207,8 +209,8 @@ impl Reclaimer {
             .then_some(gain)
     }
 
-    /// Whether the store has shrunk enough to need a new snapshot. Otherwise a restart would replay the log through the
-    /// earlier peak, and might not fit in the memory that the running node needs.
+    /// Whether the store has shrunk enough to need a new snapshot. Without one, replaying the log after a restart would
+    /// grow the store to its earlier peak, and could exceed a memory limit that is enough for the running node.
     fn has_shrunk(&mut self, reading: &Reading) -> bool {
         let size = reading.store.size();
         let is_shrinking = size < std::mem::replace(&mut self.size, size);

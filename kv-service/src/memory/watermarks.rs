@@ -8,13 +8,14 @@
 //! ─── pressure ─ store ─── copies ─── requests ─── exhausted ─── entries ─────────── limit
 //!       3/2        1        5/8         1/2           3/8          1/4    (headrooms below the limit)
 //! ```
-//! The last quarter covers what no measurement shows: the binary's own pages, dirty page cache, and growth between two
+//! The last quarter of the headroom covers what no measurement shows: the binary's own pages, dirty page cache, and growth between two
 //! measurements.
 
 /// The fixed part of the headroom. Half of it is for the largest requests.
 const FIXED_HEADROOM_BYTES: u64 = 48 << 20;
 
-/// A fixed amount plus a sixteenth of the limit, because Raft's buffers and heap fragmentation grow with the limit.
+/// Returns a fixed amount plus a sixteenth of the limit, because Raft's buffers and heap fragmentation grow with the
+/// limit. The result is at most half of the limit.
 pub(super) const fn headroom(limit: u64) -> u64 {
     let uncapped = FIXED_HEADROOM_BYTES + limit / 16;
     if uncapped < limit / 2 { uncapped } else { limit / 2 }

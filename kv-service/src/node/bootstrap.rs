@@ -77,8 +77,8 @@ pub(crate) async fn join_cluster<M: StateMachine>(
     let mut wait_logger = WaitLogger::new(wait_reason, remedies, Origin::Flags);
     let mut first_caller = None;
     loop {
-        // Remember the first peer that dialled us, even if it stops dialling. Its cluster may still exist, and may
-        // merely have removed the member that used to have this address.
+        // Remember the first peer that dialled this address expecting another node. If that peer stops dialling, its
+        // cluster may still exist: it may merely have removed the member that used to have this address.
         first_caller = first_caller.or_else(|| peers.foreign_caller());
         let caller = first_caller.as_ref().map(|first| (&first.caller, first.cluster_id, first.expected));
         let directory = Directory::Identified { creates_at_once, caller };

@@ -34,9 +34,11 @@ const PING: u64 = 0;
 /// Marks the last frame of a stream. Older releases ignore it as a ping response.
 const GOODBYE: ResponsePrefix = (PING, Verdict::Unknown);
 
-/// Marks a keepalive frame, which tells the caller that its data is arriving. It is also sent first on each peer stream
-/// to advertise bypass support. Releases up to 0.1.4 treat it as a ping response and never send it; they would close the
-/// main stream if a second one opened.
+/// Marks a keepalive frame, which tells the caller that its data is arriving. A node also sends it first on each peer
+/// stream, to advertise that it accepts a bypass stream.
+///
+/// Releases up to 0.1.4 treat this frame as a ping response and never send it. A caller must not open a bypass stream
+/// to such a release, which would then close the main stream.
 const PROGRESS: ResponsePrefix = (PING, Verdict::Done { committed: None });
 
 /// A main stream has a backlog when more than this many payload bytes await a response. Sending them takes half a

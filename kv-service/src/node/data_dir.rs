@@ -112,7 +112,7 @@ pub(crate) struct Opened<F: Fs = StdFs> {
 pub(crate) struct Findings {
     log: RecoveryReport,
     snapshots: raft_snapshot::OpenReport,
-    /// If a snapshot is lost, the last entry that it covered, which is the entry just before the start of the log.
+    /// Set if a snapshot is lost. This is the last entry that the snapshot covered, just before the start of the log.
     lost_through: Option<EntryId>,
 }
 
@@ -319,7 +319,7 @@ impl<F: Fs> Opened<F> {
     }
 
     /// Returns the recovered state, the log and the snapshot store. Also reserves disk space for the next snapshot,
-    /// because the log may write before `disk_space::run` first does so.
+    /// because the log may write before `disk_space::run` makes its first reservation.
     pub(crate) fn into_stores(mut self) -> (Recovered, SegmentedLog<F>, SnapshotFiles<F>) {
         let reserve = self.log.reserve();
         reserve.set(self.snapshot_bytes());

@@ -239,9 +239,10 @@ impl DiskSpace {
 
     /// Whether to take the next snapshot early, before disk space runs low.
     ///
-    /// In a large store, a regular snapshot is due once the log has grown by `newest` bytes. This check fires once per
-    /// snapshot, halfway to that point. From there, the log can use up to `newest` more bytes and `needed` grows to twice
-    /// `newest`, hence the factor of three.
+    /// In a large store, a regular snapshot is due once the log has grown by the size of the newest snapshot
+    /// (`newest`). This check runs once per snapshot, halfway to that point. Before the regular snapshot is written,
+    /// the log can use up to `newest` more bytes, and that snapshot can need twice `newest`. Space is therefore tight
+    /// if less than three times `newest` is free.
     const fn is_tight_at_halfway(&self, free: u64, SnapshotSizes { newest, needed }: SnapshotSizes) -> bool {
         let halfway = newest + newest / 2;
         // Under heavy load, the log can be past halfway when the newest snapshot is published.
@@ -368,7 +369,7 @@ mod tests {
         assert_eq!(super::measure(raft_core::fs::StdFs, dir.path().to_owned()).await.unwrap().reusable, 301);
     }
 
-    /// A received file has its full length from the start.
+    /// The file for an incoming snapshot has its full length before any data arrives.
     #[tokio::test]
     async fn only_the_received_part_of_a_snapshot_counts_as_reusable_space() {
         let dir = tempfile::tempdir().unwrap();

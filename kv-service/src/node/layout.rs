@@ -12,7 +12,7 @@
 //! the nested layout for new directories. An existing directory always keeps its layout.
 //!
 //! Invariant (etcd fails here): etcd needs the directories `member` and `member/snap`. A plain file in their place
-//! makes etcd exit before it writes anything. Older releases mistake `member/snap` for etcd's data, and refuse the
+//! makes etcd exit before it writes anything. Older `kvd` releases mistake `member/snap` for etcd's data, and refuse the
 //! directory.
 
 use std::fs::{self, File};
@@ -131,7 +131,8 @@ fn is_nested(member: &Path) -> bool {
     member.join(NESTED).is_dir() || member.join(ETCD_SNAPSHOTS).is_file()
 }
 
-/// An etcd data directory may contain an unrelated `log` directory, so if `member` exists, require our lock file too.
+/// Whether `dir` has the flat layout. An etcd data directory may contain an unrelated `log` directory, so if `member`
+/// is a directory, kvd's lock file must exist too.
 fn is_flat(dir: &Path) -> bool {
     let member = dir.join(MEMBER);
     let has_data = dir.join(LOG).is_dir() || dir.join(SNAPSHOTS).is_dir();
@@ -144,7 +145,7 @@ pub(crate) fn storage_dir(dir: &Path) -> PathBuf {
     if is_nested(&member) && !is_flat(dir) { member.join(NESTED) } else { dir.to_owned() }
 }
 
-/// The inverse of [`storage`]: returns the data directory as the operator configured it.
+/// The inverse of `storage_dir`: returns the data directory as the operator configured it.
 pub(crate) fn configured_dir(storage: &Path) -> &Path {
     let grandparent = storage.ancestors().nth(2).filter(|dir| storage_dir(dir) == storage);
     grandparent.unwrap_or(storage)

@@ -34,7 +34,7 @@ pub struct Encryption {
 #[derive(Clone)]
 pub(crate) struct Network {
     connector: Arc<dyn Connector>,
-    /// Set if only some members are reached over TLS.
+    /// Chooses a connector for each member. Set when some members use TLS and others do not.
     pub(crate) per_member: Option<Arc<dyn PeerConnectors>>,
     #[cfg(feature = "tls")]
     peer_tls: Option<Arc<Tls>>,
@@ -128,7 +128,7 @@ pub(crate) fn anonymous_identity(name: &str) -> Local {
     Local { node_id, name: name.to_owned(), peer_address, client_address, cluster_id, join }
 }
 
-/// Whether nothing responds at a node's address.
+/// Whether `error` means that nothing responds at the node's address.
 pub(crate) fn is_unreachable(error: &ConnectionError) -> bool {
     match error {
         ConnectionError::HandshakeTimeout(_) | ConnectionError::Stalled(_) => true,
@@ -147,7 +147,8 @@ pub(crate) fn is_tls_handshake_error(error: &io::Error) -> bool {
 pub(crate) async fn is_proxy_without_backend(connector: &dyn Connector, address: &str) -> bool {
     let read = async {
         let mut stream = match connector.connect(address).await {
-            // A plaintext node also aborts a TLS handshake. To rule that out, reconnect and send nothing.
+            // The TLS handshake was cut off, either by a proxy or by a running node that does not use TLS. To tell them
+            // apart, reconnect over plain TCP and send nothing.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 PeerConnector.connect(address).await?
             }

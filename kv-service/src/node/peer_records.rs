@@ -1,5 +1,6 @@
-//! Persists what the transport knows about members that changed address, and about clones (nodes started from a copy of
-//! a member's data directory), so that a detected clone is still rejected after a restart.
+//! Persists two kinds of transport state: the addresses of members that have moved, and the records that detect clones.
+//! A clone is a node started from a copy of a member's data directory, and must still be rejected after this node
+//! restarts.
 
 use std::time::Duration;
 

@@ -16,7 +16,8 @@ pub(crate) struct Poller<M: StateMachine> {
     node: NodeHandle<M>,
     observed: watch::Receiver<Observation>,
     applied: LogIndex,
-    /// A node's loops start together, so a fixed schedule lets them share one wake-up.
+    /// When the next idle check is due. It advances in fixed steps, so that loops that started together also wake
+    /// together.
     idle_check_at: Instant,
 }
 

@@ -1,8 +1,9 @@
 //! Keeps lease reads safe when a node restarts with a shorter election timeout.
 //!
-//! With lease reads, a follower promises not to vote for one election timeout. Individual promises are not stored, so a
-//! restarted node withholds its vote for its current timeout. If the previous run had a longer timeout, startup first
-//! waits that long. `[Ongaro §6.4.1]`
+//! With lease reads, a follower promises not to vote for one election timeout after it hears from the leader. These
+//! promises are not persisted, so a node also withholds its vote for one election timeout after a restart. That is too
+//! short if the previous run had a longer timeout, so in that case startup first sleeps for the previous timeout.
+//! `[Ongaro §6.4.1]`
 
 use std::time::Duration;
 

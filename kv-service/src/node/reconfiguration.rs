@@ -87,7 +87,7 @@ async fn try_change<M: StateMachine, D>(
             recent().filter(|peer| peer.was_heard).map(|peer| peer.id).chain([status.id]).collect();
         let voter_sets = [&next.quorum().incoming, &next.quorum().outgoing];
         let checked = voter_sets.into_iter().try_for_each(|voters| check_quorum(&next, voters, &reachable));
-        // A new leader does not know yet which peers are up, so return a retryable error.
+        // A new leader may not have heard from every live peer yet. In that case, return a retryable error.
         checked.map_err(
             |at_risk| if recent().any(|peer| !peer.was_heard) { too_early.into() } else { at_risk },
         )?;
@@ -96,7 +96,8 @@ async fn try_change<M: StateMachine, D>(
     // Make the change conditional on this configuration, so that a stale plan cannot re-add a removed member.
     (extra.based_on, extra.notes) = (Some(members), notes);
     let changed = node.change_members_with(changes, extra).await;
-    // Wait after a rejection too: this may be a retry of a change that already removed this leader.
+    // Wait for the step-down even if the change was rejected, because the request may be a retry of a change that has
+    // already removed this leader.
     if matches!(changed, Ok(_) | Err(ProposeError::Change(_))) {
         await_step_down_if_removed(node, status.id).await;
     }

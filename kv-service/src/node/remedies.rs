@@ -1,5 +1,5 @@
-//! Advice that several error messages share. [`RemedyTexts`] has one set each for `kvd run`, `kvd etcd` and the
-//! library, so that a message names the flags and commands that its reader uses.
+//! Advice that several error messages share. `kvd run`, `kvd etcd` and the library each have their own [`RemedyTexts`],
+//! so that a message names the flags and commands that its reader uses.
 
 /// The remedy for a missing data directory. Restoring an older copy of the directory is dangerous: the
 /// node could vote twice in one term, and would lack entries that it has acknowledged. The error
@@ -25,10 +25,12 @@ pub(crate) const REJOIN_AFTER_RECOVERY: &str = "\
 
 /// The setting names, commands and recovery steps to quote in error messages.
 pub(crate) struct RemedyTexts {
+    /// The setting that lists the initial members.
     pub(crate) list_setting: &'static str,
     pub(crate) list_noun: &'static str,
     pub(crate) address_setting: &'static str,
     pub(crate) name_setting: &'static str,
+    /// Why this node may join a cluster but not create one.
     pub(crate) join_only_reason: &'static str,
     pub(crate) add_command: &'static str,
     /// The steps for a new node.

@@ -71,7 +71,8 @@ pub trait Application: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// that supports `version`.
     ///
     /// The default converts the state to its type for that version and calls [`digest_of`](super::digest_of), which
-    /// ignores element order in all collections, even a `Vec`. A reordered byte string only logs a warning.
+    /// ignores element order in all collections, even a `Vec`. If two states differ only in the order of the bytes
+    /// within a byte string, the replica logs a warning but does not report divergence.
     fn state_digest(&self, version: u32) -> Option<u64> {
         state_codec::<Self>(version).ok()?.digest(self)
     }
@@ -195,7 +196,8 @@ impl<A: Application> SnapshotView for FrozenState<A> {
         let expected = match conversions::<A>(self.version) {
             // Skip the variant checksum, because the old type may have different enum variants.
             Ok(Some(old)) => old.state_codec.write(&*self.state, self.version, out).map(|()| None)?,
-            // Use the current format on error too: a new cluster starts at version 1 even if that is unsupported.
+            // `Err` means that this binary does not support the cluster's version, which can happen because every new
+            // cluster starts at version 1. Write the current format in that case too.
             Ok(None) | Err(_) => {
                 Native.write(&*self.state, A::VERSION, out).map(|()| variant_checksum(&*self.state))?
             }

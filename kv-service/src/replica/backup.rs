@@ -17,8 +17,9 @@ use super::{ExtraOptions, Options, Replica, recovery, run_blocking, schemas};
 use crate::node::data_dir::populate::{PopulateError, populate, write_single_node_cluster};
 use file::Head;
 
-/// A restore advances the term by a random amount in this range, so its entry ids differ from those of the original
-/// cluster and of other restores. Otherwise a database left over from one of them could be accepted as valid.
+/// A restore advances the term by a random amount in this range, so that the new cluster's entry ids differ from those
+/// of the original cluster and of any other restored cluster. Otherwise a database left over from one of those clusters
+/// could appear to match the new log.
 const SKIPPED_TERMS: Range<u64> = 1_000_000..2_000_000;
 
 /// Describes a backup.

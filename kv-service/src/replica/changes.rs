@@ -31,7 +31,8 @@ impl<M: StateMachine> MembershipChanger<M> {
     ) -> Option<Result<(), String>> {
         let Self { node, election_timeout, old_entries } = self;
         let election_timeout = *election_timeout;
-        // Wait until entries from earlier application versions are compacted: the new member may not decode them.
+        // Do not add a member until the entries from earlier application versions are compacted, because its binary
+        // might be unable to decode them.
         if change.add.is_some() && old_entries.is_snapshot_due(node).await {
             return None;
         }

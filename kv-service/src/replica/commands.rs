@@ -95,7 +95,8 @@ impl<C: Serialize + DeserializeOwned> Codec<C> {
                 .map_err(|reason| decode_error(stored.version, &reason))
         };
         let stored = StoredCommand::from_entry(payload);
-        // A command may end with bytes that only look like a trailer, so retry with the entire payload.
+        // A payload may end with a trailer of metadata, which `from_entry` strips. A command's own last bytes can look
+        // like a trailer, so if decoding fails, retry with the entire payload.
         read(stored)
             .or_else(|reason| stored.as_raw_command().and_then(|whole| read(whole).ok()).ok_or(reason))
     }

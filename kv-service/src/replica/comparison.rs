@@ -1,8 +1,9 @@
 //! Detects divergence by comparing the members' state digests (hashes).
 //!
-//! In each *round*, the leader picks a log index, every member computes its digest at exactly that index, and the leader
-//! broadcasts the result. Nothing is written to the log. An idle cluster uses its last index. Under load, the leader
-//! picks a future index, and increases the margin whenever a member has already applied past it.
+//! In each *round*, the leader picks a log index, every member computes its digest at exactly that index, and the
+//! leader broadcasts the result. Nothing is written to the log. In an idle cluster, the leader picks its last index.
+//! Under load it adds a margin to that index, and increases the margin whenever a member has already applied past the
+//! chosen index.
 //!
 //! Every replica also runs a round at startup and at shutdown. Otherwise a fast rolling upgrade could replace all old
 //! binaries before the leader's next round.
@@ -139,7 +140,8 @@ impl<M: StateMachine> Comparison<M> {
         is_trusted: bool,
     ) {
         let local = self.cached_fingerprint(request).filter(|local| !local.differs_from(agreed));
-        // Store nothing during a known divergence: the majority may be wrong, with the correct member down.
+        // Store nothing while a divergence is unresolved. The members in this round may agree only because the one
+        // member with the correct state is down.
         if let Some(fingerprint) = local.filter(|_| self.difference().is_none()) {
             self.replay_check.record(request, fingerprint, is_trusted).await;
         }

@@ -4,8 +4,8 @@
 //! Like postcard, it ignores type names, field names and integer widths. It also ignores element order in sequences and
 //! maps, because serde cannot distinguish a `HashSet` from a `Vec`. It is not a cryptographic hash.
 //!
-//! The serializer has two more modes, selected by `READING`: one hashes byte strings in order, like text, and the other
-//! only sums enum variant indexes.
+//! The `MODE` parameter selects this default (`UNORDERED`) or one of two other modes. `BYTE_ORDER` hashes the bytes of
+//! a byte string in order, like text, and `VARIANTS` only sums enum variant indexes.
 
 use std::any::type_name;
 use std::collections::VecDeque;

@@ -104,7 +104,7 @@ pub struct Batch<C> {
     pub previous: EntryId,
     /// The entry id to store.
     pub last: EntryId,
-    /// Each command, paired with the [version](DiskApplication::VERSION) whose semantics it must be applied with. Empty
-    /// if the batch contains only Raft-internal entries.
+    /// The commands, each paired with a [version](DiskApplication::VERSION). Apply each command with the semantics of
+    /// its version. The list is empty if the batch contains only Raft-internal entries.
     pub commands: Vec<(u32, C)>,
 }

@@ -3,8 +3,11 @@
 //! ```text
 //! entry   command (postcard) | version u32 | MAGIC xor the tag's process id u64 | tag [16], see `tags`
 //! ```
-//! Integers are little-endian. The trailer marks where the command ends, so a type that reads too many or too few bytes
-//! fails to decode. Earlier releases ignore trailing bytes, so this format needs no cluster version bump.
+//! The third field is one `u64`: `MAGIC` XORed with the random process id in the first 8 bytes of the tag. Integers are
+//! little-endian.
+//!
+//! The trailer marks where the command ends, so a type that reads too many or too few bytes fails to decode. Earlier
+//! releases ignore trailing bytes, so this format needs no cluster version bump.
 //!
 //! Entries written by earlier releases or by `Replica::propose` have no trailer and are treated as version 1. They
 //! consist of the command and an optional tag.
@@ -39,8 +42,9 @@ pub(super) enum Unencodable {
 pub(super) const SKIPPED_VARIANT: &str = "an enum variant decodes as a different variant: variants that follow a #[serde(skip)] variant have \
      different indexes when serialized and deserialized. Move the skipped variant to the end of the enum";
 
-/// Encodes a value and checks that it decodes to the same enum variants, allowing for a `Deserialize` that normalises
-/// values. An undecodable entry in the log would stop all replicas permanently.
+/// Encodes a value and checks that it decodes again, because an undecodable entry in the log would stop all replicas
+/// permanently. The decoded value must have the same enum variants, unless its `Deserialize` implementation has merely
+/// normalised it.
 pub(super) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, Unencodable> {
     let bytes = postcard::to_stdvec(value)?;
     match postcard::take_from_bytes::<T>(&bytes)? {
@@ -82,7 +86,7 @@ pub(super) struct StoredCommand<'a> {
 /// What follows the command in an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Suffix {
-    /// A trailer of this length follows the value.
+    /// A trailer of this length follows the command.
     Trailer(usize),
     OptionalTag,
 }

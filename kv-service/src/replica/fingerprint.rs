@@ -24,7 +24,8 @@ pub(super) struct ByteOrder {
     digest: u64,
 }
 
-/// Marks the current byte string hash, so that a mismatch with releases up to 0.1.5 causes no false warning.
+/// A flag in `ByteOrder::strings`, set if byte strings were hashed like text. Releases up to 0.1.5 hashed them
+/// differently and never set it, so their digests are not compared with ours, which would cause a false warning.
 const HASHED_AS_TEXT: u64 = 1 << 63;
 
 /// Appended to warnings about states that differ only in byte order.
@@ -56,14 +57,15 @@ impl Fingerprint {
         Some(stashed.unwrap_or(Self { digest, byte_order: None }))
     }
 
-    /// Whether the states diverge. Swapping `String` and `Bytes` is not divergence, since they encode identically.
+    /// Whether the states have diverged. Changing a field's type between `String` and `Bytes` does not count, because
+    /// the two encode identically. Such a change alters `digest` but not the byte order digest.
     pub(super) fn differs_from(self, other: Self) -> bool {
         let orders = self.byte_order.zip(other.byte_order);
         self.digest != other.digest && orders.is_none_or(|(one, other)| one.digest != other.digest)
     }
 
-    /// Whether swapping `String` and `Bytes` would look like divergence to [`differs_from`](Self::differs_from), because
-    /// the digest is custom or comes from an earlier release.
+    /// Whether [`differs_from`](Self::differs_from) would mistake a type change between `String` and `Bytes` for
+    /// divergence. That is the case if the digest is custom or comes from an earlier release.
     pub(super) fn is_text_sensitive(self) -> bool {
         self.byte_order.is_none_or(|order| (1..HASHED_AS_TEXT).contains(&order.strings))
     }

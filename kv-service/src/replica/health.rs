@@ -23,7 +23,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CompareError {
-    /// This replica's state or types differ from another member's, or from its own before the restart.
+    /// This replica's state or types differ from another member's, or from what this replica had before it restarted.
     #[error("{0}")]
     Different(String),
     /// No leader has confirmed that this replica is up to date.
@@ -40,7 +40,7 @@ pub(super) struct Health {
     local: Mutex<Option<Problem>>,
     /// The cluster-wide problem reported by the leader.
     cluster: Mutex<Option<String>>,
-    /// Set on split brain: another survivor of the same cluster was recovered too.
+    /// Set if disaster recovery was run on two members of the same cluster, which created two separate clusters.
     pub(super) split_brain: Mutex<Option<String>>,
     pub(super) learner: RecoveredLearner,
 }

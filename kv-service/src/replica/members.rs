@@ -85,8 +85,8 @@ impl<M: StateMachine> Replica<M> {
         self.put_member(&members, Some(old), address, target_role).await
     }
 
-    /// Removes the member `name` (by default, its address). The leader rejects the removal unless it has heard from a
-    /// majority of the remaining voters within the election timeout. Stop the removed replica afterwards.
+    /// Removes the member `name`. A member's name defaults to its address. The leader rejects the removal unless it has
+    /// heard from a majority of the remaining voters within the election timeout. Stop the removed replica afterwards.
     ///
     /// # Errors
     /// [`MemberError`] states whether the members may have changed.
@@ -113,7 +113,8 @@ impl<M: StateMachine> Replica<M> {
         let current = self.configuration().await?;
         if versions::application_version(&current) != Some(1) {
             self.check_version(address, &current).await?;
-            // The peer handshake reports at most cluster version 3, so use the cluster's current version instead.
+            // The peer handshake never reports a cluster version above 3. The check above has shown that the new
+            // replica supports the cluster's current version, so record that version instead.
             new.newest_version = current.cluster_version();
         }
         self.check_types(address, &current).await?;

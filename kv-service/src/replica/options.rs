@@ -108,8 +108,8 @@ pub struct ExtraOptions {
     /// reported divergence clears only after a comparison that includes every member.
     pub compare_interval: Option<Duration>,
     /// Whether to detect types that changed without a version bump. The check feeds sample values and errors to the
-    /// command's and state's `Deserialize` implementations, catching any panics. Enabled by default unless built with
-    /// `panic = "abort"`, in which case enable it only if those implementations cannot panic.
+    /// `Deserialize` implementations of the command and the state, and catches any panics. It is enabled by default,
+    /// except in builds with `panic = "abort"`. In such a build, enable it only if those implementations cannot panic.
     pub check_types: bool,
     pub(super) connector: Option<CustomConnector>,
 }

@@ -1,8 +1,8 @@
 //! The replay check: verifies at startup that replaying the log reproduces the state from before the restart.
 //!
-//! Comparing members cannot detect a change to `apply` if they all restart with it. So each replica stores the last
-//! digest that a majority agreed on, and recomputes it when replay reaches that entry. A mismatch raises a persistent
-//! *replay alarm*.
+//! Comparing the members with each other cannot detect a change to `apply` if all of them restart with the changed
+//! code. Each replica therefore stores the last state digest that a majority agreed on, and recomputes it when replay
+//! reaches the same log index. A mismatch raises a persistent *replay alarm*.
 //!
 //! Invariant (an alarm ends on evidence): the alarm clears only when a restart reproduces the digest, or when the state
 //! matches that of a majority of members without alarms. Weaker conditions are unsafe: restarting from a later snapshot
@@ -30,6 +30,7 @@ struct Agreed {
     /// The log index and application version at which the digest was computed.
     question: DigestRequest,
     fingerprint: Fingerprint,
+    /// Whether the replay alarm is raised.
     replay_differs: bool,
 }
 
@@ -50,7 +51,8 @@ impl ReplayCheck {
         Self { node, file, agreed: Mutex::new(agreed), is_checked: watch::Sender::new(false) }
     }
 
-    /// Discards the stored digest if swapping `String` and `Bytes` invalidates it, unless it records an alarm.
+    /// Called after a field's type has changed between `String` and `Bytes`. Removes the stored digest if that change
+    /// would cause a false mismatch, but keeps it if the replay alarm is already raised.
     pub(super) fn discard_if_text_sensitive(files: &SideFiles) {
         let agreed = files.load::<Agreed>(SmallFile::Digest);
         if agreed.is_some_and(|agreed| agreed.fingerprint.is_text_sensitive() && !agreed.replay_differs) {

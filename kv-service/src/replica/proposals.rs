@@ -54,8 +54,9 @@ impl InDoubtAttempt {
         Self { term, after, since: now, resend_at: now }
     }
 
-    /// Schedules a resend after an unknown outcome. The first is immediate, in case the command was lost. The delay then
-    /// doubles, because a leader that already has the command returns `Unknown` for duplicates, which only slow it down.
+    /// Schedules a resend after an unknown outcome. The first resend is immediate, in case the command was lost. Later
+    /// resends back off exponentially: if the leader already has the command, each duplicate only adds load and gets
+    /// another `Unknown` response.
     fn back_off(&mut self) {
         self.resend_at = Instant::now() + self.since.elapsed();
     }
@@ -87,7 +88,8 @@ impl<M: StateMachine> Proposer<M> {
         deadline: Instant,
     ) -> Result<Applied<M::Reply>, ProposeError> {
         let (tag, free) = (self.tags.next(), self.max_entry_bytes.saturating_sub(command.len()));
-        // For version 1 commands near the size limit, omit the trailer, and the tag too if it does not fit.
+        // A version 1 command is valid without a trailer. If the trailer does not fit in the entry, append only the
+        // tag, and if the tag does not fit either, propose the command untagged.
         match free {
             ..TAG_BYTES if version == 1 => return self.propose(command.into(), None, deadline).await,
             ..TRAILER_BYTES if version == 1 => command.extend(tag.bytes()),

@@ -1,5 +1,5 @@
-//! The requests that replicas send each other outside Raft. Every request and response has a *head*, a small header,
-//! and a *tail* with any bulk data.
+//! The requests that replicas send each other outside Raft. Every request and response has two parts: a small header
+//! (the *head*) and any bulk data (the *tail*).
 
 use std::fmt;
 use std::time::Duration;

@@ -181,7 +181,8 @@ pub(super) async fn running_replicas(
     Ok(replicas)
 }
 
-/// Periodically checks for split brain: another listed replica recovered separately from the same original cluster.
+/// Periodically checks for split brain, which occurs if this replica and another listed replica were both recovered
+/// from the same original cluster.
 pub(super) async fn watch_for_split_brain(connector: Arc<dyn Connector>, local: Local, health: Arc<Health>) {
     let identity = Introduction::from_local(&local);
     let is_shared_ancestor = |statement: &Statement| {

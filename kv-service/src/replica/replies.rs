@@ -2,7 +2,7 @@
 //! from its own state machine, so replies are never serialized.
 //!
 //! Invariant (reply is kept): while any local command is pending, the reply to every applied entry is buffered. This is
-//! necessary because a replica may apply an entry before learning that it holds a local caller's command.
+//! necessary because a replica may apply an entry before learning that the entry holds a local caller's command.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;

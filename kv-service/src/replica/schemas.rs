@@ -36,7 +36,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 const UPGRADE_ADVICE: &str = "raise `VERSION`, and convert the earlier types in `old_version`";
 
-/// Returns the shapes of a version, if the binary supports it.
+/// A function that returns the shapes of an application version, or `None` if the binary does not support that version.
 #[derive(Clone, Copy)]
 pub(super) struct Reflection(pub(super) fn(u32) -> Option<Shapes>);
 
@@ -73,6 +73,7 @@ struct DifferingMember {
     name: String,
     version: u32,
     shapes: Shapes,
+    /// How the member would misread this binary's data. `None` if the shapes differ but are compatible.
     misread: Option<String>,
 }
 
@@ -84,7 +85,7 @@ struct State {
     differing: Vec<DifferingMember>,
     /// The cluster's application version.
     current: u32,
-    /// Whether no quorum can be formed from the members whose types are compatible with this binary's.
+    /// Whether the members whose types are compatible with this binary's are too few to form a quorum.
     is_outvoted: bool,
     /// Members for which the unsupported-command warning has already been logged.
     reported: BTreeSet<NodeId>,
@@ -95,7 +96,7 @@ pub(super) struct Schemas {
     binary_version: u32,
     file: RecordFile,
     state: Mutex<State>,
-    /// Whether each member has been asked once.
+    /// Whether every member has been asked for its shapes at least once.
     is_exchanged: watch::Sender<bool>,
     /// Whether `differing` is empty.
     is_uniform: AtomicBool,
@@ -241,7 +242,8 @@ impl Schemas {
         let misread = changes
             .misread()
             .map(|misread| format!("would misread the data of version {version}: {misread}"));
-        // Allow missing variants only if an existing member has the same shapes. Otherwise the log may use them.
+        // The log may contain enum variants that the joining replica lacks, so reject it. The exception is when an
+        // existing member has the same shapes, and so lacks those variants too.
         let removed =
             changes.removed().filter(|_| state.differing.iter().all(|other| other.shapes != theirs));
         let removed = removed.map(|removed| format!("is older than the binary on every member: {removed}"));
@@ -286,7 +288,8 @@ impl Schemas {
         self.is_uniform.store(state.differing.is_empty(), Ordering::Relaxed);
     }
 
-    /// Swaps shapes with a member and returns its id if it responds. Earlier releases send none, so their record is kept.
+    /// Exchanges shapes with a member, and returns its id if it responds. A member on an earlier release responds
+    /// without shapes, in which case the shapes already recorded for it are kept.
     async fn exchange(self: Arc<Self>, forwarder: Forwarder, id: NodeId) -> Option<NodeId> {
         let members = forwarder.observed.borrow().configuration.clone();
         let offer = self.offer(members.as_deref());
@@ -306,8 +309,8 @@ impl Schemas {
                 while node.read_index().await.is_err() {
                     timeout(RETRY_DELAY, observed.changed()).await.unwrap_or(Ok(())).ok()?;
                 }
-                // Check against the other members before recording: the startup check finds nothing if the directory had
-                // no recorded shapes.
+                // Record this binary's shapes only if they are compatible with the other members'. Passing
+                // `check_directory` is not enough, because the directory may have had no shapes to compare with.
                 self.wait_exchanged().await;
                 if self.problem().is_none() {
                     self.record_local_shapes().await;

@@ -37,7 +37,7 @@ struct Field {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Kind {
-    /// Eight bits are stored as one byte, and wider numbers as varints.
+    /// An 8-bit integer is encoded as one byte, and a wider integer as a varint.
     Integer {
         is_signed: bool,
         bits: u8,
@@ -69,7 +69,8 @@ impl Shape {
         trace::shape_of(probe::expected_at::<T>)
     }
 
-    /// Returns an empty record for an out-of-range index, which a shape from a file or peer may contain.
+    /// Returns the record at `position`, or an empty record if there is none. A shape read from a file or a peer may
+    /// contain an out-of-range index.
     fn record(&self, position: usize) -> &[Field] {
         self.records.get(position).map_or(&[], Vec::as_slice)
     }

@@ -59,7 +59,8 @@ use node::Nodes;
 use oracle::{OldProgram, Oracle};
 pub use upgrade::Upgrade;
 
-/// How many runs are replayed at the end to check determinism. Limited because each keeps all its states in memory.
+/// The maximum number of runs that are replayed at the end to check determinism. Each of them keeps all its states in
+/// memory until then.
 const MAX_REPLAYED_RUNS: usize = 20;
 
 /// Minimum delay before a replay, long enough to expose a dependency on a clock with one-second resolution.

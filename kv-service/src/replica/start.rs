@@ -123,8 +123,9 @@ impl<M: StateMachine> Replica<M> {
         self.tasks.spawn(health.run(node.clone(), forwarder.clone(), Arc::clone(&self.versions)));
     }
 
-    /// Spawns the task that joins the cluster and drives version upgrades. The task stops the replica if the cluster is
-    /// recovered without it, or moves to a version that this binary does not support.
+    /// Spawns the task that joins the cluster and drives version upgrades. The task stops this replica if disaster
+    /// recovery has created a new cluster from another member, or if the cluster moves to a version that this binary
+    /// does not support.
     fn spawn_lifecycle_task(&mut self, creates_at_once: bool, wait_reason_tx: bootstrap::WaitReasonSender) {
         let Proposer { node, forwarder, .. } = &self.proposer;
         let newcomer = Newcomer {

@@ -1,11 +1,12 @@
 //! Streams the application state to and from a snapshot, without buffering the whole encoding in memory.
 //!
 //! ```text
-//! snapshot   header, from version 2 on | state (postcard) | length of the state u64 | MARK u64
-//! header     0xff [20] | MARK u64 | version u32
+//! snapshot   header, from version 2 on | state (postcard) | length of the state u64 | MAGIC u64
+//! header     0xff [20] | MAGIC u64 | version u32
 //! ```
-//! Integers are little-endian. The header is unambiguous because it is not a valid postcard varint. The trailer lets the
-//! reader check that decoding consumed exactly the state's bytes. Earlier releases neither write nor read it.
+//! Integers are little-endian. The header cannot be mistaken for the state, because it is not a valid postcard varint.
+//! The snapshot's last two fields are the *trailer*, which lets the reader check that decoding consumed exactly the
+//! state's bytes. Earlier releases neither write nor read the trailer.
 
 use std::cell::OnceCell;
 use std::io::{self, BufWriter, Read, Write};
@@ -41,7 +42,8 @@ pub(super) fn write(state: &impl Serialize, version: u32, out: &mut dyn Write) -
     counted.out.write_all(&trailer(counted.bytes))
 }
 
-/// Counts bytes and saves the first I/O error, which postcard discards but the store needs to detect a full disk.
+/// Counts the bytes written, and saves the first I/O error. Postcard discards that error, but the snapshot store needs
+/// it to detect a full disk.
 struct CountingWriter<'a> {
     out: &'a mut dyn Write,
     bytes: u64,

@@ -1,5 +1,5 @@
-//! Deduplicates retries. Each command carries a unique *tag*, by which the proposing process recognises it in the log,
-//! so that it is applied at most once.
+//! Deduplicates retries, so that each command is applied at most once. Every command carries a unique *tag*, which lets
+//! the proposing process recognise the command in the log.
 //!
 //! ```text
 //! tag   process u64 | sequence u64
@@ -222,8 +222,8 @@ mod tests {
         assert!(leader.admit(early) && leader.admit(late) && !leader.admit(early));
         leader.withdraw(late);
         drop(first);
-        assert!(leader.admit(second.attempt(Term(2))), "the node has refused the earlier attempt");
-        assert!(!leader.admit(early), "a delayed copy arrives after its caller has left");
+        assert!(leader.admit(second.attempt(Term(2))), "a withdrawn attempt can be retried");
+        assert!(!leader.admit(early), "a command that is no longer pending is refused");
         assert!(leader.admit(second.attempt(Term(3))) && !leader.admit(late));
     }
 }

@@ -20,6 +20,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Retry delay after a failed snapshot.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
+/// Tracks the log entries of earlier application versions until a snapshot covers them.
 pub(super) struct OldEntries {
     binary_version: u32,
     /// The index that the snapshot must cover: the last old-version command or the version change, whichever is later.

@@ -1,9 +1,12 @@
 //! Tracks the cluster's application version, and raises it once a rolling upgrade is complete.
 //!
-//! The version is stored in the Raft configuration's *member notes* (opaque per-member bytes), and defaults to 1. The
-//! leader asks every member which version it allows, compares their states in the new format, and raises the version in
-//! one configuration change. That change also sets the *cluster version*, which versions this crate rather than the
-//! application, to 4. Binaries built on earlier releases of this crate, which ignore the notes, then refuse to start.
+//! The application version is stored in the Raft configuration's *member notes* (opaque per-member bytes), and defaults
+//! to 1. The leader asks every member which version it allows, compares their states in the new format, and raises the
+//! version in one configuration change.
+//!
+//! The *cluster version* is a separate number, which describes this crate rather than the application. The same
+//! configuration change sets it to 4, so that binaries built on earlier releases of this crate refuse to start instead
+//! of ignoring the notes.
 //!
 //! Invariant (raised first): commands use a new version only after the entry that raises it is committed. The log
 //! therefore contains only command versions that every member has allowed.
@@ -103,7 +106,7 @@ struct VersionPoll {
     unresponsive: Vec<String>,
 }
 
-/// The last command that was refused, because a member keeps the cluster at `version`.
+/// Records that a command was refused because `member` keeps the cluster at `version`.
 struct Refusal {
     version: u32,
     member: String,
@@ -142,7 +145,8 @@ pub(super) struct Versions<M: StateMachine> {
     /// Set once the first request has waited for a pending version increase.
     initial_wait: OnceCell<()>,
     refusal: Mutex<Option<Refusal>>,
-    /// The term in which this replica, as leader, found the obstacle, the blocked version, and the obstacle itself.
+    /// What blocks the upgrade, as (term, target version, obstacle). It is valid only in that term, in which this
+    /// replica was the leader.
     obstacle: Mutex<Option<(Term, u32, Obstacle)>>,
 }
 
@@ -168,8 +172,9 @@ impl<M: StateMachine> Versions<M> {
         }
     }
 
-    /// A replica allows a newer version only after replaying the log, and while its state and types match the others'.
-    /// A faulty binary is thus caught while rollback is still possible.
+    /// Returns the highest version that this replica allows. That is 1 unless the replica has replayed its log, and its
+    /// state and types match those of the other members. A faulty binary is thus caught while rollback is still
+    /// possible.
     async fn locally_allowed_version(&self) -> u32 {
         let checked = async {
             self.node.read_index().await.ok()?;
@@ -182,8 +187,8 @@ impl<M: StateMachine> Versions<M> {
         if is_checked && problem.is_none() { self.supported.allowed } else { 1 }
     }
 
-    /// This replica's response to a version request. A leader that found divergence tells callers not to wait for an
-    /// upgrade.
+    /// This replica's response to a version request. A leader that has found divergence allows only version 1, so that
+    /// callers do not wait for an upgrade.
     pub(super) async fn advertised(&self) -> SupportedVersions {
         let term = self.forwarder.observed.borrow().term;
         let is_blocked =

@@ -15,7 +15,8 @@ use crate::takeover::switch;
 /// A member's locked directories. Neither kvd nor etcd can use them until this is dropped.
 pub(super) struct Directories {
     pub(super) data: PathBuf,
-    /// Relative to the `member` directory if it is inside it, and otherwise absolute.
+    /// The WAL directory. The path is relative to the `member` directory if the WAL is inside that directory, and
+    /// absolute otherwise.
     wal: PathBuf,
     /// The user and group that run the node.
     owner: (u32, u32),
@@ -23,8 +24,8 @@ pub(super) struct Directories {
 }
 
 impl Directories {
-    /// Locks the directories, and recovers from an interrupted rollback or takeover, so that they belong entirely to
-    /// either kvd or etcd.
+    /// Locks the directories, and recovers from an interrupted rollback or takeover (the in-place migration from etcd
+    /// to kvd). Afterwards the directories belong entirely to kvd or entirely to etcd.
     pub(super) fn lock(settings: &RollbackConfig) -> Outcome<Self> {
         let mut directories = Self::locate(settings).map_err(|error| {
             format!(
@@ -82,7 +83,7 @@ impl Directories {
         self.data.join(MEMBER)
     }
 
-    /// etcd's original `member` directory, which the takeover (the in-place migration to kvd) moved aside.
+    /// etcd's original `member` directory, which the takeover moved aside.
     pub(super) fn original_member(&self) -> PathBuf {
         let nested = layout::old_etcd_path(&self.data, true);
         if nested.exists() { nested } else { layout::old_etcd_path(&self.data, false) }

@@ -67,7 +67,8 @@ fn examine_etcd(directories: &Directories) -> Outcome<LocalMember> {
     }
     let directory = EtcdDirectory::peek_member(&member, &wal_dir)?;
     let log = etcd_log(&directory);
-    // An unreadable receipt counts as absent. That is safe, because etcd's data is never replaced without a receipt.
+    // The receipt is the record that `kvd rollback install` leaves behind. Treating an unreadable receipt as absent is
+    // safe, because etcd's data is never replaced unless it has a receipt.
     let receipt = fs::read(member.join(RECEIPT)).ok().and_then(|json| serde_json::from_slice(&json).ok());
     let position = Position { name: local_member_name(&log), etcd: Some(log), kvd: None };
     Ok(LocalMember { position, receipt, is_unused: directory.log.is_restored(), wal })
@@ -98,7 +99,8 @@ fn examine_kvd(directories: &Directories, settings: &RollbackConfig) -> Outcome<
         Some(configuration) => kvd_members(configuration, original.as_ref(), settings)?,
         None => Vec::new(),
     };
-    // Assume that a sole member has served requests: it commits alone, and may come from `--force-new-cluster`.
+    // A term after `restored::TERM` means that kvd may have elected a leader. A sole member is always assumed to have
+    // served requests, because it commits on its own and may have been created by `--force-new-cluster`.
     let may_have_served = end.last.term > restored::TERM || members.len() == 1;
     let etcd =
         original.filter(|original| !may_have_served && !is_restored_from_other_cluster(&data, original));
@@ -112,7 +114,8 @@ fn examine_kvd(directories: &Directories, settings: &RollbackConfig) -> Outcome<
     Ok((Position { name: local_member_name(etcd.as_ref().unwrap_or(&log)), etcd, kvd: Some(log) }, backup))
 }
 
-/// Whether a backup was restored beside the etcd files of an earlier takeover.
+/// Whether kvd's data was restored from a backup, rather than migrated from the etcd cluster that `original` describes.
+/// The etcd files are then left over from an earlier migration.
 fn is_restored_from_other_cluster(data: &Path, original: &Log) -> bool {
     let Ok(bytes) = fs::read(data.join(SmallFile::Restored.name())) else { return false };
     let token = postcard::from_bytes::<Seed>(&bytes).ok().and_then(|seed| seed.token);
@@ -145,7 +148,8 @@ fn kvd_members(
     original: Option<&Log>,
     settings: &RollbackConfig,
 ) -> Outcome<Vec<Member>> {
-    // A node records its URLs only shortly after its first start, so fall back to the URLs from etcd and the flags.
+    // A node that has only just started for the first time may not have recorded its URLs yet, so fall back to the URLs
+    // in etcd's files and in the flags.
     let etcd_urls = original.iter().flat_map(|log| &log.members).flat_map(|member| &member.peer_urls);
     let known_urls: Vec<Url> =
         etcd_urls.filter_map(|url| url.parse().ok()).chain(settings.peer_urls.clone()).collect();

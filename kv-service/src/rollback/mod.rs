@@ -74,10 +74,10 @@ pub(crate) fn export(
 /// Hashes a backup. Backups with equal digests convert to the same etcd data.
 fn digest(backup: &Backup) -> String {
     if backup.needs_root_password() {
-        // Each export may set a different root password, so no two digests may match.
+        // Each export may set a different root password, so return a random digest that matches no other.
         return format!("{:032x}", rand::random::<u128>());
     }
-    // This removes the token secret, which is random in each copy.
+    // `continue_in_new_cluster` removes the token secret, which is random in each copy and must not affect the hash.
     let mut store = backup.store().clone();
     store.continue_in_new_cluster(INITIAL_CLUSTER_VERSION, 0);
     format!("{:032x}", store.checkpoint().hash)

@@ -1,9 +1,9 @@
 //! Chooses which exported state to roll back to, and how the local member installs it. Does no I/O.
 //!
 //! Invariant (no lost write): every write that kvd acknowledged is stored on a quorum, so the newest log in any quorum
-//! contains them all [Raft §5.4.1]. If no log in a quorum contains an entry from a kvd leader, etcd's original files are
-//! still current. If the cluster ran again after the export, a majority of members have newer logs and reject the stale
-//! exports, so etcd cannot form a quorum.
+//! contains them all [Raft §5.4.1]. If no log in a quorum contains an entry from a kvd leader, etcd's original files
+//! are still current. If the cluster ran again after the export, a majority of members have newer logs and refuse to
+//! install the stale exports, so etcd cannot form a quorum on the stale state.
 //!
 //! Invariant (one state): the cluster token, from which etcd derives its ids, is a hash of the chosen state. So members that
 //! have installed different states never form one cluster.
@@ -39,7 +39,7 @@ pub(super) struct State<'a> {
 pub(super) struct LocalMember {
     pub(super) position: Position,
     pub(super) receipt: Option<Receipt>,
-    /// Whether etcd's files are unchanged since they were restored.
+    /// Whether etcd's files are unchanged since a rollback restored them.
     pub(super) is_unused: bool,
     pub(super) wal: Wal,
 }
@@ -48,18 +48,24 @@ pub(super) struct LocalMember {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wal {
     Open,
-    /// A takeover has blocked etcd from opening the WAL; see `takeover::fence`.
+    /// A takeover (the migration from etcd to kvd) has blocked etcd from opening the WAL; see `takeover::fence`.
     Fenced,
-    /// The WAL is sealed or empty, so it does not match the database in `member`.
+    /// The WAL is permanently fenced (sealed) or empty, so it does not match the database in the `member` directory.
     Outdated,
 }
 
 #[derive(Debug)]
 pub(super) enum Action<'a> {
     Nothing,
+    /// Unblock etcd's WAL. The original etcd files are still in place.
     LiftFence,
+    /// Restore the original etcd files, which the takeover moved aside.
     MoveBack,
-    Restore { state: &'a State<'a>, member: &'a Member, replaced: &'a Position },
+    Restore {
+        state: &'a State<'a>,
+        member: &'a Member,
+        replaced: &'a Position,
+    },
 }
 
 #[derive(Debug, thiserror::Error)]

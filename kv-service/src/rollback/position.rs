@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Position {
-    /// Only for messages.
+    /// The member's name, used only in messages.
     pub(super) name: String,
-    /// The log in etcd's files, whether in place or moved aside. `None` if this member may have taken part in a kvd
-    /// commit.
+    /// The log in etcd's files, whether they are in place or were moved aside. `None` if this member may have helped to
+    /// commit a kvd entry, because etcd's files may then be stale.
     pub(super) etcd: Option<Log>,
-    /// kvd's data, once the member has migrated.
+    /// The log in kvd's files. `None` until the member has migrated.
     pub(super) kvd: Option<Log>,
 }
 

@@ -3,15 +3,16 @@
 //! ```text
 //! rollback.part/scratch     files derived from an export; the only ones that are ever deleted
 //!              /restored    the incoming directory, from etcdutl; after the exchange, the outgoing one
-//!              /etcd.old    likewise, if etcd's original files return
+//!              /etcd.old    used instead of `restored` when rolling back to etcd's original files
 //!              /member      the outgoing directory
 //! kvd.old-N                 the final name of rollback.part
 //! ```
-//! Invariant (one exchange): the incoming directory carries a marker, and one rename exchanges it with `member`.
-//! `complete_or_undo` undoes an attempt that ended before that rename, and completes one that ended after it.
+//! Invariant (one exchange): the incoming directory (etcd's) contains a marker file, and one rename exchanges it with
+//! the outgoing `member` directory (kvd's). `complete_or_undo` undoes an attempt that ended before that rename, and
+//! completes an attempt that ended after it.
 //!
 //! Invariant (fenced until complete): the incoming directory's WAL is blocked by a sealed [`Fence`] until all files are
-//! in place, so neither etcd nor a new takeover starts on a mix of old and new files.
+//! in place, so neither etcd nor a new takeover (migration to kvd) starts on a mix of old and new files.
 
 use std::fs::{self, File};
 use std::io;
@@ -37,7 +38,7 @@ const MARKER: &str = "rollback.pending";
 /// Holds the restored WAL until it is installed in the WAL directory.
 const NEW_WAL: &str = "rollback.wal";
 
-/// Unblocks etcd's WAL without creating any file, because the takeover's copy may have filled the disk.
+/// Unblocks etcd's WAL. Creates no file, because the takeover's copy of the data may have filled the disk.
 pub(super) fn lift_fence(directories: &Directories) -> Outcome<()> {
     let failed = |error| failure_message(directories, &error);
     let copy = directories.data.join(TAKEOVER_STAGING);
@@ -97,7 +98,7 @@ fn exchange(directories: &Directories, incoming: &Path) -> io::Result<()> {
     directories.chown_and_sync(&Fence::new(&wal).path())?;
     File::create(incoming.join(MARKER))?;
     sync_dir(incoming)?;
-    // The directory of a `kvd run` node has no `member`.
+    // A data directory created by `kvd run` has no `member` to exchange, so create one.
     if !member.exists() {
         layout::write_markers(&directories.data)?;
         directories.chown_and_sync(&member)?;
@@ -169,6 +170,7 @@ fn collect_outgoing(directories: &Directories, staging: &Path) -> io::Result<()>
         let name = if staging.join(RESTORED).exists() { RESTORED } else { OLD_ETCD_DIR };
         rename(&staging.join(name), &staging.join(MEMBER))?;
     }
+    // In the flat layout, kvd's files are directly in the data directory instead of under `member`.
     let is_flat = staging.join(MEMBER).is_file() || directories.data.join(LOCK).exists();
     let mut names = Vec::new();
     for entry in directories.data.read_dir()? {
@@ -185,7 +187,8 @@ fn collect_outgoing(directories: &Directories, staging: &Path) -> io::Result<()>
     Ok(())
 }
 
-/// Moves the old segments to a subdirectory and copies the new ones in, because the WAL directory may be a mount point.
+/// Moves the old segments to a subdirectory and copies the new ones in. The WAL directory itself cannot be renamed,
+/// because it may be a mount point.
 fn replace_wal(directories: &Directories, new_wal: &Path) -> io::Result<()> {
     let wal = directories.wal();
     let archive = layout::unused_old_path(&wal, "kvd");
@@ -220,7 +223,7 @@ fn clean_up_staging(directories: &Directories, staging: &Path) -> io::Result<()>
     rename(staging, &layout::unused_old_path(&directories.data, "kvd"))
 }
 
-/// Durably creates a directory and its parents for the node's user.
+/// Durably creates a directory and its missing parents, owned by the user that the node runs as.
 fn create_directory(directories: &Directories, path: &Path) -> io::Result<()> {
     let Some(parent) = path.parent().filter(|_| !path.exists()) else { return Ok(()) };
     create_directory(directories, parent)?;

@@ -1,7 +1,7 @@
 //! The handlers of the etcd v3 API, so that etcd clients work without changes.
 //!
-//! Each handler converts a call to requests for the [`Service`](crate::service::Service), and its responses to etcd's
-//! responses. Every node serves every call. `http::routes` has the table of calls.
+//! Each handler translates an RPC into requests to the [`Service`](crate::service::Service), and converts the results
+//! to etcd's response type. Every node serves every RPC. `http::calls` maps the RPCs to their handlers.
 
 pub(super) mod auth;
 pub(super) mod cluster;
@@ -13,5 +13,5 @@ pub(super) mod maintenance;
 pub(super) mod snapshot;
 pub(super) mod watch;
 
-/// The etcd version that the node reports. Clients derive the available calls from this version.
+/// The etcd version that the node reports. Clients use it to decide which RPCs are available.
 pub(super) const ETCD_VERSION: &str = "3.6.0";

@@ -87,8 +87,9 @@ impl Monitoring {
     }
 }
 
-/// A bounded set in which a new connection replaces the oldest, so that idle connections cannot make a probe fail.
-/// Refused clients are replaced first: they reconnect immediately, and would displace an operator who is logging in.
+/// A bounded set of connections. When it is full, a new connection replaces the oldest, so that idle connections cannot
+/// make a probe fail. Connections on which a request was refused are replaced first, because their clients keep
+/// reconnecting and would otherwise displace an operator who is logging in.
 #[derive(Default)]
 struct NewestConnections {
     limit: usize,

@@ -1,11 +1,11 @@
 //! Chooses which thread runs a connection.
 //!
 //! On a machine with few cores, waking another thread costs more than serving a small request. A connection therefore
-//! runs on the consensus thread while it is cheap, and moves to the workers for a while when it is not. With more
-//! cores, all connections stay on the workers.
+//! runs on the consensus thread as long as its requests are cheap, and moves to the worker threads temporarily when
+//! they become expensive. On a machine with more cores, all connections stay on the worker threads.
 //!
-//! Invariant (consensus first): connections delay a consensus task by at most about [`MAX_INLINE_ROUND_TIME`]. A
-//! *round* polls each ready task once.
+//! Invariant (consensus first): in each *round*, in which the runtime polls every ready task once, connections delay a
+//! consensus task by no more than roughly [`MAX_INLINE_ROUND_TIME`].
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -104,7 +104,8 @@ fn poll_inline(
         // Reset the counter at the end of the round: a new task runs after all tasks that are already ready.
         tokio::spawn(async { ROUND_TIME.set(Duration::ZERO) });
     }
-    // After a slow poll, measure CPU time for a while, to tell an expensive connection from a preempted thread.
+    // A poll can be slow because the connection is expensive, or because the thread was preempted. To tell which, also
+    // measure the CPU time of the polls that follow a slow one.
     *polls_to_measure =
         if took >= MAX_INLINE_POLL_TIME { MAX_MEASURED_POLLS } else { polls_to_measure.saturating_sub(1) };
     let is_expensive = took >= MAX_INLINE_POLL_TIME

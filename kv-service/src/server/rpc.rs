@@ -5,7 +5,7 @@
 //!            responses ◄───┘
 //! ```
 //! Invariant (bounded memory): requests, responses, streams and watches count towards the memory of the [`Client`].
-//! Each stream has its own [`Backpressure`](crate::service::Backpressure), so an unread one delays no other call. A
+//! Each stream has its own [`Backpressure`](crate::service::Backpressure), so an unread stream delays no other call. A
 //! watch does not queue changes in memory. It reads the next changes from the history of the store when its client has
 //! read enough of the earlier changes.
 
@@ -85,7 +85,8 @@ pub(crate) struct Api {
     pub(super) connection: Access,
     /// Whether the request runs with the node's own permissions, for a client whose certificate names no user.
     is_guest: bool,
-    /// The token-signing secret at login. Logging out all clients replaces it.
+    /// The cluster's token-signing secret at the time of the login. The cluster logs out all clients by replacing its
+    /// secret.
     secret: Option<[u8; 32]>,
     /// Whether the connection's last `Range` read the key that `etcdctl endpoint health` uses.
     is_health_check: Arc<AtomicBool>,

@@ -41,7 +41,7 @@ pub(crate) async fn serve_not_ready(
     serve_port(listener, name, wait_reason, Channels::Accepted).await
 }
 
-/// Like [`answer`], but never lets a gRPC channel become ready, so clients keep using other members.
+/// Like [`serve_not_ready`], but never lets a gRPC channel become ready, so clients keep using other members.
 pub(crate) async fn serve_without_channels(
     listener: &mut dyn Listener,
     name: &str,

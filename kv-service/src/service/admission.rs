@@ -216,7 +216,8 @@ impl Service {
         if available >= 2 * RESULT_COST_PER_BYTE * MAX_UNPAGED_BYTES as u64 {
             return Ok(MAX_UNPAGED_BYTES);
         }
-        // Use all that fits in memory as the limit, because writes applied in the meantime can enlarge the results.
+        // Base the limit on the available memory and not on the current size of the results, because writes applied in
+        // the meantime can enlarge them.
         let affordable = (available / RESULT_COST_PER_BYTE) as usize;
         let store = self.clone_store().await?;
         let Ok(Command::Transaction(transaction)) = Command::parse_wide(&request.command) else {
@@ -258,7 +259,7 @@ impl Service {
         Err(Rejected::TooLarge { bytes, limit_bytes })
     }
 
-    /// Rejects a transaction that would copy more than both `MAX_COPIED_BYTES` and the remaining quota.
+    /// Rejects a transaction if the bytes that it would copy exceed both `MAX_COPIED_BYTES` and the remaining quota.
     async fn check_copies(&self, command: &Bytes) -> Result<(), Refusal> {
         let store = self.clone_store().await?;
         let Ok(Command::Transaction(transaction)) = Command::parse_wide(command) else { return Ok(()) };

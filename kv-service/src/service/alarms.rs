@@ -90,7 +90,8 @@ impl Service {
         self.is_full() || self.parts.shared.alarms.is_manual(AlarmKind::NoSpace)
     }
 
-    /// Like [`lacks_room`](Self::lacks_room), but valid on any member. Only the leader's quota and memory matter.
+    /// Like `is_out_of_space`, but valid on any member. Only the leader's quota and memory matter, so a follower checks
+    /// the replicated alarm instead of its own usage.
     pub(super) fn is_cluster_out_of_space(&self) -> bool {
         if self.is_follower() && self.replicates_alarms() {
             has_no_space_alarm(&self.parts.shared.alarms.list()) || self.observed.borrow().lacks_room
@@ -106,7 +107,7 @@ impl Service {
             || self.observed.borrow().lacks_room
     }
 
-    /// Makes the leader raise `NOSPACE`, unless that alarm is active.
+    /// Makes the leader raise `NOSPACE`, unless that alarm is already active.
     pub(super) fn report_no_space(&self) {
         if !has_no_space_alarm(&self.parts.shared.alarms.list())
             && !self.unreported_alarms.exists.swap(true, Relaxed)

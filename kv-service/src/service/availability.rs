@@ -57,7 +57,7 @@ impl Health {
         });
     }
 
-    /// Keeps the condition current. Returns when the node has stopped.
+    /// Keeps the node's condition up to date. Returns when the node has stopped.
     pub(crate) async fn run(self, node: NodeHandle<Store>, watches: Notifier, election_timeout: Duration) {
         let timeout = NO_LEADER_TIMEOUT.max(3 * election_timeout);
         let leader = self.monitor_leader(&node, 2 * election_timeout, timeout);
@@ -65,8 +65,8 @@ impl Health {
         tokio::join!(leader, progress, self.monitor_pending_entries(&node, election_timeout));
     }
 
-    /// Detects entries that stay unapplied, the only sign that a majority's disks are hung: reads need no disk and still
-    /// succeed.
+    /// Detects entries that stay unapplied for too long. If the disks of a majority hang, this is the only symptom,
+    /// because reads need no disk and still succeed.
     async fn monitor_pending_entries(&self, node: &NodeHandle<Store>, election_timeout: Duration) {
         let mut detector = StallDetector::new(APPLY_CHECK_INTERVAL, election_timeout);
         while let Some(status) = node.status().await {

@@ -68,7 +68,7 @@ impl Backpressure {
         }
     }
 
-    /// Adds the length of `data` to the counter until the returned `Bytes` is dropped. Ignores short responses.
+    /// Adds the length of `data` to the counter until the returned `Bytes` is dropped. Small responses are not counted.
     pub(crate) fn count(&self, data: impl Into<Bytes>) -> Bytes {
         let data = data.into();
         if data.len() < MIN_CHARGED_RESPONSE_BYTES {
@@ -79,7 +79,7 @@ impl Backpressure {
     }
 
     /// Increases the counter by the `bytes` that the caller has appended to a buffer. To decrease
-    /// the counter again, the caller later passes the buffer to [`release_on_drop`](Self::counted), or
+    /// the counter again, the caller later passes the buffer to [`release_on_drop`](Self::release_on_drop), or
     /// calls [`remove`](Self::remove).
     pub(crate) fn add(&self, bytes: usize) {
         self.0.memory.add(Use::Unread, bytes);

@@ -1,9 +1,9 @@
 //! The memory budget: accounts for all memory that a node holds on behalf of clients.
 //!
-//! Each connection has an [`Account`], and each reservation is a [`Share`] of it. An account can grow only while it
-//! holds less than the budget has free, so one connection gets at most half of the budget, and the largest connections
-//! are the first to wait. If many connections fill the budget together, [`eviction`] closes those that do not release
-//! their memory.
+//! Each connection has an [`Account`], and each reservation is a [`Share`] of that account. An account can grow only
+//! while it is smaller than the free part of the budget, so one connection gets at most half of the budget, and the
+//! largest connections are the first to wait. If many connections fill the budget together, [`eviction`] closes those
+//! that do not release their memory.
 //!
 //! The counters share no lock, so each thread can overshoot a limit by one request or response.
 
@@ -99,17 +99,18 @@ impl Use {
 /// The memory for all clients of a node.
 #[derive(Debug)]
 pub(crate) struct Budget {
-    /// The part of the budget that long requests can use, in bytes.
+    /// The part of the budget that large requests can use, in bytes.
     request_bytes: usize,
     used: Counters,
-    /// The bytes of all [`WindowGrant`]s.
+    /// The total size of all [`WindowGrant`]s, which extend the HTTP/2 flow-control windows.
     granted: AtomicUsize,
     pressure: Pressure,
     accounts: Mutex<BTreeMap<u64, Weak<Account>>>,
     last_id: AtomicU64,
     /// Notified when a reservation is denied.
     shortage: Notify,
-    /// The shortfalls left behind by closed connections: for calls, and for [`Use::Open`].
+    /// Records of the reservations that were denied to connections that have since closed, kept for the next eviction
+    /// round. The first is for calls, and the second for [`Use::Open`].
     closed_shortfalls: [Shortfall; 2],
     evictions: AtomicU64,
 }
@@ -124,15 +125,15 @@ pub(crate) struct Account {
     transferred: AtomicUsize,
     call_shortfall: Shortfall,
     open_shortfall: Shortfall,
-    /// The requests that the node has stopped reading until it has memory for them.
+    /// The number of requests that the node has stopped reading until it has memory for them.
     delayed_requests: AtomicUsize,
-    /// The reads that were refused for lack of memory, and that the node is retrying.
+    /// The number of reads that were refused for lack of memory, and that the node is retrying.
     retried_reads: AtomicUsize,
     /// Lets only one task per connection poll for memory at a high rate. Other tasks queue here.
     polling: Semaphore,
     may_be_evicted: Notify,
     eviction: EvictionState,
-    /// See [`mark_restricted`](Self::mark_restricted).
+    /// Whether this is one of the few connections reserved for probes and operators.
     is_restricted: AtomicBool,
 }
 
@@ -365,7 +366,7 @@ impl Account {
 
     /// Waits until the connection is not saturated, then charges the memory to execute a fully received request.
     ///
-    /// A running request needs twice its length, and interleaved uploads finish at about the same time. Starting them all
+    /// A running request needs twice its size in memory, and interleaved uploads finish at about the same time. Starting them all
     /// at once would leave no memory for the uploads that are still arriving, which would then be rejected.
     pub(crate) async fn start_large_request(self: &Arc<Self>, bytes: usize) -> Share {
         self.poll_until(|| (!self.is_saturated()).then(|| self.charge(Use::Running, bytes))).await

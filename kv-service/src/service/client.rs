@@ -23,7 +23,7 @@ pub(crate) struct Client {
     pub(crate) memory: Arc<Account>,
     /// `None` for forwarded requests, which the forwarding node has already metered.
     pub(crate) meter: Option<Arc<Meter>>,
-    /// Whether a restricted connection has sent a request outside its scope.
+    /// Set if this connection is restricted to probes and operator requests, but has sent another kind of request.
     pub(crate) was_refused: Arc<AtomicBool>,
     pub(super) permits: Permits,
     /// The estimated result size of the next write. The actual size is known only after the write is applied, when it is
@@ -52,7 +52,7 @@ impl Client {
         })
     }
 
-    /// Counts calls that have arrived at `now`, for `kvctl top`.
+    /// Counts calls that arrived at `now`, for `kvctl top`.
     pub(crate) fn count_calls(&self, user: UserId, calls: usize, now: Instant) {
         if let Some(meter) = &self.meter {
             meter.count_calls(user, calls as u64, now);

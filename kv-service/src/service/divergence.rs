@@ -42,7 +42,7 @@ struct Findings {
 }
 
 impl Divergence {
-    /// Loads the persisted finding, so that a diverged node does not serve wrong data after a restart.
+    /// Loads the index at which this node diverged, if any, so that it does not serve wrong data after a restart.
     pub(super) fn load(parts: &Parts) -> Self {
         let stored: Option<(ClusterId, u64)> = parts.files.load(SmallFile::Diverged);
         let diverged_at = stored
@@ -141,7 +141,8 @@ impl Service {
                 findings.diverged_at = before.diverged_at.or(Some(index));
                 findings.majority = majority;
             }
-            // Only a later index clears the finding, because a restarted node replays entries from before it diverged.
+            // Agreement counts only at an index after the divergence. A restarted node replays earlier entries, at
+            // which its hash can still match the majority's.
             Some(Verdict::Agrees { index }) if before.diverged_at.is_some_and(|since| index > since) => {
                 tracing::info!(index, "this node's data matches the majority again");
                 findings.diverged_at = None;

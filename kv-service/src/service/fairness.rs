@@ -22,19 +22,19 @@ pub(crate) enum Work {
     /// A read-only transaction that visits more keys than a write is allowed to. It can run until its deadline, so it has
     /// its own queue.
     VeryLongRead,
-    /// A long read forwarded to the leader. Limited here because, on the leader, all forwarded requests share one
-    /// connection's permits.
+    /// A long read that a follower forwards to the leader. The follower enforces the limit, because the leader treats
+    /// all forwarded requests as coming from one connection.
     ForwardedRead,
     /// A read of the changes for a watch.
     Watch,
     /// A write that scans ranges, blocking later writes on every node. Its size is the number of keys visited.
     ScanningWrite,
-    /// A write with a long command. Its size is in bytes.
+    /// A write with a large command. Its size is in bytes.
     LargeWrite,
-    /// A write that copies existing values, such as an append. One short request can copy several MiB, and the quota
+    /// A write that copies existing values, such as an append. One small request can copy several MiB, and the quota
     /// includes these bytes only after the entry is applied.
     CopyingWrite,
-    /// A write that returns unpaginated ranges. The length of the results is unknown until the write is applied.
+    /// A write that returns unpaginated ranges. The size of the results is unknown until the write is applied.
     LargeResults,
 }
 

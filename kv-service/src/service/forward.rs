@@ -135,7 +135,7 @@ impl Service {
     }
 }
 
-/// Whether the leader may need a [`Work::LongRead`] for the request.
+/// Whether the leader may need a [`Work::LongRead`] permit for the request.
 fn is_long_read(body: &Body) -> bool {
     match body {
         Body::Leases { .. } => true,

@@ -48,7 +48,7 @@ impl Service {
         problems
     }
 
-    /// Logs each finding when it appears, and again at intervals.
+    /// Logs each problem when it appears, and again at intervals.
     pub(crate) async fn log_guards(&self) -> Infallible {
         let mut reminders = BTreeMap::new();
         loop {

@@ -102,9 +102,9 @@ impl Service {
         self.read_leases(reply, deadline, |store| store.stats().leases, list).await
     }
 
-    /// Calls `read` with the leader's store and the cluster time in microseconds. `size` returns the number
-    /// of keys or leases that `read` can visit. With more than [`MAX_INLINE_LEASE_ITEMS`], the call is a long
-    /// read on another thread.
+    /// Calls `read` with the leader's store and the cluster time in microseconds. `size` returns the number of keys or
+    /// leases that `read` can visit. If that number exceeds [`MAX_INLINE_LEASE_ITEMS`], `read` waits for a
+    /// `Work::LongRead` permit and runs on another thread.
     async fn read_leases<T: Send + 'static>(
         &self,
         reply: &Reply,

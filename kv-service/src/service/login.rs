@@ -104,8 +104,8 @@ impl Service {
         Ok(self.access())
     }
 
-    /// Takes a snapshot whenever users or roles change. Until it has a leader, a restarted node has only its snapshot's
-    /// state, and older releases enforce the permissions found there. Returns when the node stops.
+    /// Takes a snapshot whenever users or roles change. A restarted node has only the state in its snapshot until it
+    /// finds a leader, and older releases enforce the permissions in that state. Returns when the node stops.
     pub(crate) async fn snapshot_on_access_changes(&self) {
         let (node, mut was_enabled) = (&self.parts.node, self.access().is_enabled());
         let mut poller = Poller::new(node);
@@ -129,7 +129,8 @@ impl Service {
     /// On the leader, proposes a token-signing secret for a restored cluster.
     async fn propose_secret(&self) {
         let (Ok(term), clock) = (self.leader_term(), &self.parts.shared.clock) else { return };
-        // Once the clock is anchored in this term, the node has applied any secret that an earlier leader set.
+        // The clock is anchored once this node has applied all entries of earlier terms, including any secret that an
+        // earlier leader set.
         if clock.is_anchored(term) && self.access().awaits_secret() {
             let command = Command::ChangeAccess {
                 secret: Box::new(rand::random()),
@@ -295,7 +296,8 @@ impl Service {
                 Ok(permit) => permit,
                 Err(refusal) => return reply.send(service.refused(refusal)),
             };
-            // Yield while holding the permit. Otherwise it would never be contended, and would limit nothing.
+            // Yield while holding the permit. Otherwise no other request would ever have to wait for the permit, so it
+            // would limit nothing.
             yield_now().await;
             if !reply.is_awaited() {
                 return reply.send(service.refused(Refusal::Busy));
@@ -319,9 +321,9 @@ impl Service {
 impl Logins {
     /// Verifies a password.
     ///
-    /// An attacker at a real user's address can fill the queue with unknown names, so existing users are also checked
-    /// in a second queue, whose result is used only on success. Failures always come from the main queue, and so take
-    /// the same time whether or not the user exists.
+    /// An attacker who shares a real user's IP address can fill the main queue with unknown names. Existing users are
+    /// therefore also checked in `fast_queue`, but that result is used only if the password is correct. Failures always
+    /// come from the main queue, so they take the same time whether or not the user exists.
     async fn check(
         &self,
         client: Client,
@@ -373,13 +375,14 @@ impl Logins {
         password: &Secret,
     ) -> Result<bool, Refusal> {
         let turn = self.queue.join(client).await.map_err(|_evicted| Refusal::Busy)?;
-        // Checks the cache again, because another client may have sent the same login during the wait.
+        // Check the cache again, because another client may have sent the same login during the wait.
         if let Some(is_valid) = self.cached_result(&login) {
             return Ok(is_valid);
         }
         let (hash, password, valid, invalid) =
             (hash.clone(), password.clone(), self.valid.clone(), self.invalid.clone());
-        // The closure owns the turn and saves the result, because it keeps running if the client cancels the call.
+        // The closure keeps running if the client cancels the call, so it must hold the queue turn and cache the result
+        // itself.
         let check = move || {
             let (_turn, is_valid) = (turn, verify(&hash, &password));
             (if is_valid { valid } else { invalid }).insert(login);

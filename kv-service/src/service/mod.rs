@@ -122,7 +122,7 @@ pub(crate) struct Service {
     lease_ids: LeaseIds,
     logins: Logins,
     divergence: divergence::Divergence,
-    /// See [`take_was_full`](Self::take_was_full).
+    /// Whether the cluster has run out of space since the last call to [`take_was_full`](Self::take_was_full).
     was_full: AtomicBool,
     permits: Permits,
     /// The single client to which all requests from other nodes are charged.
@@ -394,7 +394,8 @@ impl Service {
                 | Body::Lease { .. }
                 | Body::Leases { .. }
         );
-        // Internal reads are exempt, because they only catch up or fetch the revision.
+        // The node's own reads are exempt, because it uses them only to catch up with the leader or to get the
+        // revision.
         if uses_keys && request.context.caller.user != UserId::CLUSTER {
             self.refuse_if_diverged()?;
             if self.parts.memory.is_too_small() {
@@ -407,8 +408,8 @@ impl Service {
             self.report_no_space();
             return Err(Refusal::NoRoom);
         }
-        // Refuses a request that needs a newer cluster version, see `crate::service::upgrade`. A node
-        // without a cluster has no version. It needs no check, because it cannot propose commands.
+        // Refuse a request that needs a newer cluster version (see `crate::service::upgrade`). A node that has not
+        // joined a cluster has no version, but needs no check because it cannot propose commands.
         match (request.needed_version, self.cluster_version()) {
             (needed, Some(found)) if needed > found => Err(Refusal::NotSupportedYet { needed, found }),
             _ => Ok(()),

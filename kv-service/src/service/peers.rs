@@ -43,9 +43,10 @@ pub(super) enum PeerRequest {
     Forward { deadline_ms: u32, user: UserId, wants_whole_results: bool, body: Body },
     /// Renews leases. The tail of the response is a list of [`Renewed`](super::Renewed).
     Renew { deadline_ms: u32, user: UserId, leases: Vec<u64> },
-    /// A joining node claims the member id reserved for it. The sender encodes this variant by its tag, `CLAIM_TAG`.
+    /// A joining node claims the member id reserved for it. The sender writes `CLAIM_TAG` instead of using this enum,
+    /// so that constant must equal this variant's index.
     Claim(Applicant),
-    /// Changes a member. The tail of the response is an [`EditResult`](crate::membership::roster::Edited).
+    /// Changes a member. The tail of the response is an [`EditResult`](crate::membership::roster::EditResult).
     Edit { deadline_ms: u32, user: UserId, edit: Edit },
     /// Measures the round-trip time. Every release replies with a refusal, which is enough for timing.
     Ping,
@@ -268,9 +269,9 @@ impl Service {
         self.call_members(&PeerRequest::Status).await.into_iter().filter_map(decode_status).collect()
     }
 
-    /// Tells the running members to accept `member` at the address recorded in the configuration, even if they took the
-    /// process there for a copy of the member. Members that are down need no message: the accepted node announces in
-    /// each handshake that it replaced the original.
+    /// Tells the running peers to accept `member` at the address recorded in the configuration, even if they have
+    /// refused it for running from a copied data directory. Peers that are down need no message: once accepted,
+    /// `member` announces in each handshake that its data directory has replaced the original.
     pub(crate) async fn admit_recorded_address(&self, member: NodeId) {
         self.parts.forwarder.calls.peers().admit_recorded_address(member);
         self.call_members(&PeerRequest::AdmitRecorded(member)).await;

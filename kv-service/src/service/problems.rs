@@ -31,8 +31,8 @@ fn to_node_problem(Problem { kind, message }: Problem) -> NodeProblem {
     NodeProblem::new(kind.code(), severity, &message, &format!("troubleshooting.md#{anchor}"))
 }
 
-/// Returns the severity and the anchor in docs/troubleshooting.md. etcd operators may replace a member that reports an
-/// error, so problems that replacing the member would not fix are only warnings.
+/// Returns the severity and the anchor in docs/troubleshooting.md. A problem that a replacement member would not fix is
+/// only a warning, because etcd operators may replace any member that reports an error.
 const fn classify(kind: ProblemKind) -> (Severity, &'static str) {
     use Severity::{Error, Warning};
     match kind {

@@ -1,8 +1,9 @@
 //! Reads the store.
 //!
-//! A read of a few keys runs on the consensus thread, which is cheaper than copying the store. Any other read waits for a
-//! [`Permit`] and runs on a worker, against a copy. If it turns out to be long, it waits for a second permit and moves to
-//! its own thread. The copy is taken after each wait, so queued reads do not pin old versions of the store in memory.
+//! A read of a few keys runs on the consensus thread, which is cheaper than copying the store. Any other read waits for
+//! a [`Permit`] and runs on a worker, against a copy of the store. If the read turns out to be long, it waits for a
+//! second permit and moves to its own thread. The copy is taken after each wait, so queued reads do not pin old
+//! versions of the store in memory.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -115,7 +116,7 @@ impl Service {
         self.parts.node.submit_read(consistency, move |state| service.dispatch_read(read, state))
     }
 
-    /// Executes a small read inline on the node's task, and hands any other read to another thread.
+    /// Executes a small read inline on the consensus thread, and hands any other read to another thread.
     fn dispatch_read(self: &Arc<Self>, mut read: Read, state: Result<(&Store, EntryId), ReadError>) {
         let Some((store, applied)) = self.state_or_refuse(&read.reply, state) else { return };
         read.reply.enter(Stage::Execute);
@@ -212,7 +213,8 @@ impl Service {
             return run(None);
         }
         let budget = &self.parts.budget;
-        // Cap results at a quarter of the budget: a connection may use half, and converting them needs two copies.
+        // Cap the results at a quarter of the budget, because converting them takes twice their size, and one
+        // connection may use only half of the budget.
         let (mut limit, max_limit) = (
             INITIAL_UNPAGED_RESULT_BYTES,
             MAX_UNPAGED_RESULT_BYTES.min(budget.total() / 4).min(budget.available() / 2),

@@ -137,7 +137,8 @@ impl Detector {
             // A leader is in contact, but the configuration does not list this node. Either the node is still
             // removed, or the entry that adds it again has not arrived. So the result stays the same.
             (true, None, Some(_)) => previous,
-            // With etcd flags, ask a peer to confirm the removal, because scripts wipe a removed member's data directory.
+            // If the node was started with etcd flags, ask a peer to confirm the removal, because scripts written for
+            // etcd wipe a removed member's data directory.
             (false, None, _) => match configuration.filter(|_| self.service.parts.profile.follows_etcd_rules)
             {
                 Some(configuration) => match self.query_peers_throttled(configuration, observation).await {

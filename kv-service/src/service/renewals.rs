@@ -4,7 +4,7 @@
 //! the request arrived. Any later leader therefore takes over after every acknowledged renewal.
 //!
 //! The first attempt does not wait for committed entries to be applied, so a slow command does not block renewals. If an
-//! unapplied entry affects a lease, that lease is retried after the entry is applied.
+//! unapplied entry affects a lease, its renewal is retried after the entry is applied.
 
 use std::sync::Arc;
 
@@ -144,7 +144,8 @@ impl Service {
         }
         let renewed = results.iter().filter(|result| matches!(result, Renewed::Done { .. }));
         self.parts.shared.activity.renewed_leases.add(renewed.count() as u64);
-        // Extend the leases again: the batch waited for its slowest lease, and the client could not renew meanwhile.
+        // Some leases needed retries, and the others kept counting down while the client waited for the whole batch.
+        // Extend them all again, because the client could not renew them during that wait.
         if attempts > 1
             && let Ok(term) = self.leader_term()
         {
@@ -192,7 +193,7 @@ impl Service {
                 }
             }
         }
-        // Clear the deadlines that the log has recorded for these leases before retrying them.
+        // Before retrying these renewals, clear the expiry deadlines that the log has recorded for their leases.
         if !deadlines.is_empty() {
             let removal = Command::SetDeadlines { term: term.0, deadlines };
             let removed = self.parts.shared.clock.propose(&self.parts.node, term, &removal).await;

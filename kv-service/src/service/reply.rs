@@ -75,7 +75,7 @@ pub(crate) struct Reply {
     is_read: bool,
     admitted: Option<Arc<Admitted>>,
     _growth: GrowthPermit,
-    /// See [`in_task`](Self::in_task).
+    /// The memory charged for a request that runs in its own task. See [`in_task`](Self::in_task).
     _memory: Option<Arc<Share>>,
     trace: Option<Trace>,
     _watching: Option<WatchGuard>,
@@ -128,7 +128,7 @@ impl Reply {
         Self { _growth: growth, ..self }
     }
 
-    /// See [`Admitted::result_bytes`].
+    /// The maximum size of unpaginated results that the node has memory for. See [`Admitted::result_bytes`].
     pub(super) fn result_bytes(&self) -> Option<usize> {
         self.admitted.as_ref()?.result_bytes
     }
@@ -141,12 +141,10 @@ impl Reply {
         Self { _memory: Some(Arc::new(memory)), ..self }
     }
 
-    /// See [`ReplySink::client`].
     pub(super) fn client(&self) -> &Client {
         self.sink.client()
     }
 
-    /// See [`ReplySink::is_awaited`].
     pub(super) fn is_awaited(&self) -> bool {
         self.sink.is_awaited(self.call)
     }

@@ -124,8 +124,9 @@ impl Request {
         Ok(Self { body, command, effect, costs, needed_version, auto_id_lease_ttl_ms, keys, context })
     }
 
-    /// Gives a native client's wide transaction the etcd API's limit on copied bytes. This also raises the result limit
-    /// beyond what a native reply can hold, so it applies only to transactions that return no values.
+    /// Lets a wide transaction from a native client copy as many bytes as the etcd API allows. The flag that permits
+    /// this, `wants_whole_results`, also permits results that are too large for a native reply, so it is set only if
+    /// the transaction returns no values.
     pub(crate) fn allow_large_copies(&mut self) {
         self.context.caller.wants_whole_results |=
             self.effect == Effect::Copies && !self.costs.returns_values && Command::is_wide(&self.command);
@@ -169,8 +170,8 @@ pub(super) fn margin_before(deadline: Instant) -> Instant {
     deadline - MAX_FORWARD_MARGIN_TIME.min(deadline.saturating_duration_since(Instant::now()) / 10)
 }
 
-/// Validates a request. Returns its effect, its costs and the cluster version that it needs, and fills in the last two
-/// parameters where they apply.
+/// Validates a request. Returns its effect, its costs and the cluster version that it needs. Also sets
+/// `auto_id_lease_ttl_ms` and `keys` if they apply to the request.
 fn classify(
     read_limits: &Limits,
     wide_limits: &Limits,

@@ -29,7 +29,7 @@ use crate::service::metrics::{Page, Usage};
 use crate::store::{Checkpoint, Store};
 use crate::tasks::retention::{live_bytes, used_bytes};
 
-/// The wire format of the status: the public report, plus fields for other nodes that the public type ignores.
+/// The wire format of the status: the public `NodeReport`, plus fields that only other nodes read.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct StatusMessage {
     #[serde(flatten)]

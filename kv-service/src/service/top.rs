@@ -74,7 +74,8 @@ impl Service {
 
     /// Returns this node's load counters to another member.
     pub(super) fn counts_response(&self) -> ServiceResponse {
-        // Take no permit: the work is bounded, and on a busy member it would queue behind client reads.
+        // No permit is needed, because the work is bounded. On a busy member, waiting for a permit would put this
+        // request behind client reads.
         self.response(Ok(Answer::Status), encode_head(&self.load.counts()).into())
     }
 

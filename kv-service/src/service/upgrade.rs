@@ -1,8 +1,8 @@
 //! Rolling upgrades: reports the highest cluster version that this member allows.
 //!
-//! The configuration stores the cluster version and a version for each member. The entry that raises the lowest member
-//! version also raises the cluster version. The cluster version never decreases, and a member whose binary does not
-//! support it is rejected.
+//! The Raft configuration stores the cluster version and the version that each member has reported. Once every member
+//! has reported a higher version, the cluster version rises in the same log entry as the last report. The cluster
+//! version never decreases, and a member whose binary does not support it is rejected.
 //!
 //! A member normally reports the newest version that its binary supports, so the last restart of a rolling upgrade
 //! raises the cluster version. With `--upgrade-trial`, it reports the current cluster version instead. `kvctl upgrade

@@ -24,8 +24,8 @@ enum PollOutcome {
     Finished,
     /// The watch must wait, because the response does not fit in the client's memory budget.
     NoMemory,
-    /// No change before this position matches the watch. If the position is the end of the history, the watch
-    /// is registered there.
+    /// No change before this position matches the watch. If the position is the end of the history, the watch has also
+    /// been registered with the notifier, which wakes it on the next matching change.
     NoChanges(Position, Option<Registration>),
 }
 
@@ -78,7 +78,8 @@ impl Service {
         &self.parts.shared.watches
     }
 
-    /// Calls `read` with a feed of the applied state while the notifier is paused. Must be called on a worker.
+    /// Calls `read` with a `Feed`, a view of the changes that this node has applied. The notifier, which wakes waiting
+    /// watches, is paused during the call. Must be called on a worker thread.
     ///
     /// # Errors
     /// Fails if clients may not currently read this node's state.
@@ -124,7 +125,8 @@ impl Service {
                     (query.revision, query.after) = (revision, after);
                     registration
                 }
-                // A denial ends the watch for good, so catch up first: this node may not have applied the grant yet.
+                // A denial ends the watch for good, so catch up with the leader and try once more. This node may not
+                // have applied the entry that grants the permission yet.
                 Err(Refusal::Access(AccessError::Denied)) if !has_caught_up => {
                     drop(timeout_at(until, self.catch_up()).await);
                     has_caught_up = true;

@@ -32,7 +32,7 @@ use crate::store::{Applied, Store};
 use oracle::Oracle;
 use server::Server;
 
-/// The reply to a command that opens a session.
+/// What `reply_hash` returns for a command that opens a session.
 const SESSION_OPENED: u64 = 1;
 
 /// The application that all nodes of one simulated cluster run.
@@ -60,7 +60,8 @@ impl Application for SimulatedApp {
     }
 }
 
-/// A simulated process's store, shared with its service. The oracle checks each reply.
+/// The state machine of a simulated node. It shares the store with the node's `Server`, and has the oracle check each
+/// reply.
 struct CheckedStore {
     store: Arc<Mutex<Store>>,
     oracle: Arc<Mutex<Oracle>>,

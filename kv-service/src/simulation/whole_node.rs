@@ -1,9 +1,9 @@
 //! Simulates clusters of whole nodes and their clients from a seed.
 //!
-//! Each node is the `Daemon` of `kvd`, with its service, both client APIs, the leader's tasks, the transport, the log and
-//! the snapshots. Only the machine, the disk and the network are simulated. The [`ledger`] records what the cluster
-//! commits, and the clients compare each response with it. In some scenarios, an [`operator`] changes the cluster instead,
-//! or the cluster has a continuous [`backup`] or [`slow_links`].
+//! Each node is the `Daemon` of `kvd`, with its service, both client APIs, the leader's tasks, the transport, the log
+//! and the snapshots. Only the machine, the disk and the network are simulated. The [`ledger`] records what the cluster
+//! commits, and the clients compare each response with it. Most scenarios inject random faults while the clients run.
+//! Others test the procedures of a simulated [`operator`], a continuous [`backup`], or replication over [`slow_links`].
 //!
 //! `KV_SEEDS=COUNT` or `KV_SEEDS=FIRST..END` selects the seeds. `KV_SCENARIO=TEXT` runs only the seeds whose scenario
 //! name contains `TEXT`. Set `KV_LOG=debug` to print the log when running a single seed.
@@ -60,7 +60,8 @@ fn run(seed: u64, scenario: &'static Scenario) -> Result<Summary, Violation> {
     PANIC.take().map_or_else(|| result.unwrap(), |detail| Err(Violation { rule: "Panic", detail }))
 }
 
-/// Runs the seeds whose scenario name contains `name_filter` on all cores, until one fails. Returns the results by seed.
+/// Runs seeds in parallel until one fails, and returns the results by seed. Skips a seed unless its scenario name
+/// contains `name_filter`.
 fn run_all(
     scenarios: &'static [Scenario],
     seeds: Range<u64>,

@@ -153,7 +153,7 @@ impl Access {
         change: &AccessChange<PasswordHash>,
     ) -> Result<(), AccessError> {
         match change {
-            // A restored cluster is already enabled, and only needs the secret, which is set below.
+            // A restored cluster already has authentication enabled. It lacks only the secret, which is set below.
             AccessChange::Enable if self.awaits_secret() => {}
             AccessChange::Enable => self.enable(secret)?,
             AccessChange::Disable => self.enabled = false,
@@ -373,8 +373,8 @@ impl Rights<'_> {
         if allowed { Ok(()) } else { Err(AccessError::Denied) }
     }
 
-    /// Checks access to all keys attached to a lease. Keys covered by the same permission are skipped, so the cost
-    /// depends on the number of permissions rather than the number of keys.
+    /// Checks access to all keys attached to a lease. Once a permission covers a key, the check skips to the end of
+    /// that permission's range, so the cost depends on the number of permissions rather than the number of keys.
     fn check_lease(self, wanted: AccessMode, leases: &Leases, lease: u64) -> Result<(), AccessError> {
         let Some((access, user)) = self.0 else { return Ok(()) };
         let mut from: &[u8] = &[];
@@ -445,7 +445,7 @@ mod tests {
         Permission { start: start.into(), end: end.into(), read, write }
     }
 
-    /// Access control with the user `root`, and the user `ann` with these permissions.
+    /// Enables authentication with two users: `root`, and `ann`, who has `permissions`. Also returns the id of `ann`.
     fn access(permissions: &[(&str, &str, &str)]) -> (Access, UserId) {
         let mut access = Access::default();
         let name = |name: &str| name.to_owned();

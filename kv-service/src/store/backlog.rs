@@ -54,17 +54,18 @@ impl Backlog {
         self.replaced.notify_one();
     }
 
-    /// Waits for [`notify_replaced`](Self::replace).
+    /// Waits for [`notify_replaced`](Self::notify_replaced).
     pub(crate) async fn replaced(&self) {
         self.replaced.notified().await;
     }
 
-    /// Asks the notifier to refresh its copy of the history, which pins memory that the store freed between entries.
+    /// Asks the notifier to take a fresh copy of the history. The store has released memory without applying an entry,
+    /// and the notifier's old copy keeps that memory allocated.
     pub(super) fn notify_outdated(&self) {
         self.outdated.notify_one();
     }
 
-    /// Waits for [`notify_outdated`](Self::refresh).
+    /// Waits for [`notify_outdated`](Self::notify_outdated).
     pub(crate) async fn outdated(&self) {
         self.outdated.notified().await;
     }
@@ -79,9 +80,11 @@ impl Backlog {
         }
     }
 
-    /// Calls `visit` with the keys and revisions of up to 1,000 changes starting at `next`, and advances `next`, but not
-    /// past the end of `feed`. If the changes are no longer available (after a snapshot load, for example), skips to the
-    /// end of `feed` and returns the first lost revision.
+    /// Reads up to 1,000 changes starting at `next`, and passes their keys and revisions to `visit`. Then advances
+    /// `next` past those changes, at most to the end of `feed`.
+    ///
+    /// If the changes are no longer available (after a snapshot load, for example), moves `next` to the end of `feed`
+    /// and returns the first lost revision.
     pub(crate) fn visit(
         &self,
         feed: &Feed,

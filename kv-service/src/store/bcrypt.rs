@@ -9,7 +9,7 @@ use base64::engine::general_purpose::{GeneralPurpose, NO_PAD};
 use kv_client::command::PasswordHash;
 use subtle::ConstantTimeEq;
 
-/// The highest supported cost. Each increment doubles verification time; at 16, it blocks other logins for seconds.
+/// The highest supported cost. Each increment doubles verification time; at 16, one verification blocks other logins for seconds.
 pub(crate) const MAX_COST: u8 = 16;
 pub(crate) const MIN_COST: u8 = 4;
 

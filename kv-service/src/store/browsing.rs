@@ -47,7 +47,8 @@ impl View<'_> {
         Ok(found.filter(|found| found.meta.mod_revision == revision))
     }
 
-    /// Whether the user can read the key, or the whole prefix, as it was just before `revision`.
+    /// Whether the data needed to undo `revision` is available: the preceding revision has not been compacted, and the
+    /// user may read the key (or, if `is_prefix` is set, every key with that prefix).
     pub(crate) fn can_undo(&self, key: &[u8], is_prefix: bool, revision: u64) -> bool {
         let end = if is_prefix { prefix_end(key) } else { [key, &[0]].concat() };
         let wanted = KeyRange { start: key, end: &end };

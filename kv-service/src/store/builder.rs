@@ -85,7 +85,7 @@ impl Builder {
     }
 
     pub(crate) fn set_access(&mut self, set_access: Access) {
-        // Skip users and roles at revision 0, as snapshots do.
+        // An auth revision of 0 means that there were never any users or roles. Snapshots omit that state too.
         if set_access.revision() > 0 {
             self.state.set_access(set_access);
         }

@@ -23,8 +23,8 @@ const BYTES_PER_COST: u64 = 1024;
 /// Hashing a value is this many times as fast as copying it.
 const HASH_SPEEDUP: u64 = 8;
 
-/// A write hashes the value that it replaces. While large values total no more than this, the estimate ignores that cost,
-/// which saves a lookup per put.
+/// A write hashes the value that it replaces, which is slow only if that value is large. Estimating this cost takes a
+/// lookup per put, so it is included only if the total size of the store's large values exceeds this threshold.
 const HASH_COST_THRESHOLD_BYTES: u64 = 16 << 20;
 
 /// Comparing this many permissions or sessions costs as much as visiting one key.
@@ -33,14 +33,16 @@ const COMPARISONS_PER_COST: u64 = 64;
 /// The cost of removing a session with the maximum number of replies.
 const SESSION_COST: u64 = 8;
 
-/// A [wide transaction](Transaction::encode_wide) above this size is assumed slow, since parsing alone may take long.
+/// A [wide transaction](Transaction::encode_wide), which has higher size limits, is assumed to be slow if its encoding
+/// is larger than this. Even parsing it for an estimate could take too long.
 const SLOW_WIDE_BYTES: usize = 16 << 10;
 
 /// An upper bound on the sessions opened, or leases granted, in one batch.
 const MAX_IN_BATCH: u64 = 2048;
 
-/// How many changes a compaction frees at once, on the consensus thread and on a background thread respectively.
+/// How many compacted changes are freed at a time on the consensus thread.
 pub(super) const INLINE_RELEASE_BATCH: usize = 1024;
+/// How many compacted changes are freed at a time on a background thread.
 pub(super) const BACKGROUND_RELEASE_BATCH: usize = 8192;
 
 pub(super) fn entry_cost(state: &State, entry: &EntryRef<'_>, saves_access: bool) -> u64 {
@@ -95,9 +97,11 @@ pub(super) fn is_tiny(keys: &Keys, transaction: &Transaction<'_>) -> bool {
 }
 
 impl Store {
-    /// Conservatively estimates how many existing keys a transaction's comparisons and reads visit, in O(log n) per
-    /// range. Includes only the costlier branch, and ignores writes. Each KiB of compared values counts as one more key;
-    /// when sorting by value, value sizes are sampled.
+    /// Conservatively estimates how many existing keys are visited by the comparisons and reads of a transaction.
+    /// Counts only the costlier branch, and ignores writes. Takes O(log n) time per range.
+    ///
+    /// Each KiB of compared values counts as one more key. For a read that sorts by value, the size of the values is
+    /// estimated from a sample.
     pub(crate) fn visits(&self, transaction: &Transaction<'_>) -> u64 {
         let keys = &self.state.keys;
         let compared = transaction.compare.iter().map(|comparison| {
@@ -172,7 +176,7 @@ impl Store {
         transaction::result_length(&self.state.keys, transaction)
     }
 
-    /// Whether a transaction visits few keys and copies short values.
+    /// Whether a read-only transaction costs less than `LONG_COST`.
     pub(crate) fn is_quick(&self, transaction: &Transaction<'_>) -> bool {
         is_quick(&self.state.keys, transaction)
     }
@@ -218,7 +222,7 @@ struct Estimate<'a> {
     max_visits: u64,
     /// Whether the transaction is read-only. If not, writes may change which keys fall within a range's limit.
     read_only: bool,
-    /// See [`Access::check_steps`](super::Access::check_steps).
+    /// How many roles and permissions are scanned to check the user's access to one key.
     check_steps: u64,
     visits: u64,
     bytes: u64,

@@ -1,10 +1,13 @@
 //! Decodes the payload of a log entry.
 //!
 //! ```text
-//! payload  envelope | with the flag WALL_TIME: milliseconds since 1970, u64 little-endian | command
+//! payload  envelope | wall-clock time (optional) | command
 //! ```
-//! The envelope has the flag `WHOLE_RESULTS` from cluster version 2 on, and `WALL_TIME` from version 5 on. [`Envelope`]
-//! is a released type and cannot gain fields (ADR 0020), so this module sets and reads the flags.
+//! The wall-clock time is present only if the envelope has the flag `WALL_TIME`. It is a little-endian u64, in
+//! milliseconds since 1970.
+//!
+//! The flag `WHOLE_RESULTS` requires cluster version 2, and `WALL_TIME` requires version 5. [`Envelope`] is a released
+//! type and cannot gain fields (ADR 0020), so this module sets and reads the flags.
 
 use kv_client::command::{Command, CommandError, ENVELOPE_BYTES, Envelope, Field};
 use raft_core::block::{EntryKind, EntryRef};
@@ -16,7 +19,7 @@ const FLAGS_OFFSET: usize = 1;
 /// Flag: the client accepts large results, and needs each range in the transaction returned in full.
 const WHOLE_RESULTS: u8 = 1;
 
-/// The entry carries the wall-clock time of its proposal, which only the continuous backup reads.
+/// Flag: the entry carries the wall-clock time of its proposal, which only the continuous backup reads.
 const WALL_TIME: u8 = 2;
 
 /// The maximum size of the payload header that precedes the command.
@@ -25,7 +28,8 @@ pub(crate) const MAX_HEADER_BYTES: usize = ENVELOPE_BYTES + size_of::<u64>();
 /// The first cluster version that supports envelope flags.
 pub(crate) const VERSION_2: u32 = 2;
 
-/// The first cluster version with alarms, changes in operation order, and [wide](Command::is_wide) transactions.
+/// The first cluster version that supports alarms and [wide](Command::is_wide) transactions, and that records a
+/// transaction's changes in the order of its operations.
 pub(crate) const VERSION_3: u32 = 3;
 
 /// The first cluster version with wall-clock timestamps in entries, and with continuous backup format 2.

@@ -59,7 +59,7 @@ impl Export {
         &self.store
     }
 
-    /// Visits the versions that were current when the history starts, then every later change, in revision order.
+    /// Visits the versions that were current at the start of the history, then every later change, in revision order.
     pub(crate) fn visit(&self, mut visit: impl FnMut(Record<'_>) -> io::Result<()>) -> io::Result<()> {
         let history = self.store.state.keys.history().map(|change| &change.new);
         prefetch::in_groups(self.base.iter().chain(history), |group| {
@@ -82,7 +82,7 @@ impl Export {
     }
 }
 
-/// Returns the versions that were current when the history starts, sorted by revision. Uses 8 bytes per key.
+/// Returns the versions that were current at the start of the history, sorted by revision. Uses 8 bytes per key.
 fn base_versions(keys: &Keys) -> Vec<Version> {
     let start = keys.history_start();
     let mut base = Vec::with_capacity(keys.len() as usize + keys.count_changes_after(start));
@@ -127,7 +127,8 @@ impl Store {
             .map(|change| Record::from_version(&change.new))
     }
 
-    /// The largest peak-to-trough drop in live data size within the history, measured as for the quota.
+    /// The largest peak-to-trough drop in the size of the live data within the history. Like the storage quota, it
+    /// counts keys, values and a fixed overhead per key.
     pub(crate) fn largest_size_drop(&self) -> u64 {
         let size = |version: &Version| match version.is_tombstone() {
             true => 0,

@@ -1,5 +1,5 @@
-//! The alarm commands. [`Command`](kv_client::command::Command) is a released enum and cannot gain variants (ADR 0020), so
-//! they are encoded here, with kind numbers that it does not use.
+//! Encodes the alarm commands. They are separate from [`Command`](kv_client::command::Command), because that enum is
+//! released and cannot gain variants (ADR 0020). Their kind numbers do not overlap with those of `Command`.
 //!
 //! ```text
 //! command   version u8 = 1 | kind u8 | body

@@ -1,8 +1,9 @@
 //! Connects the store to [memory control](crate::memory). The store publishes its size, the *footprint*, and receives a
 //! memory budget for applying entries.
 //!
-//! Invariant (no entry kills): the store [defers](raft_core::StateMachine::defers) an entry that does not fit in memory,
-//! and likewise pauses while loading a snapshot. This affects when entries apply, never their result.
+//! Invariant (no entry kills): applying an entry never causes an OOM kill. The store
+//! [defers](raft_core::StateMachine::defers) an entry that does not fit in memory, and pauses a snapshot load when
+//! memory runs out. This affects when entries are applied, but never their result.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -22,7 +23,7 @@ const SMALL_DELETION_BYTES: u64 = 256 << 10;
 /// The polling interval while a snapshot load is waiting for memory.
 const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A store's size in bytes, measured as for the quota.
+/// A store's size in bytes, counted in the same way as for the storage quota.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Footprint {
     /// The keys, values and leases.
@@ -52,7 +53,8 @@ pub(crate) struct MemoryState {
     loaded: AtomicU64,
     /// The total size of the large results that this node's clients are waiting for.
     awaited: AtomicUsize,
-    /// Whether the store skips building large results that exceed `awaited`.
+    /// Whether the store skips building a large result if it exceeds `awaited`. Every node applies every entry, but
+    /// only the node with the waiting client needs the result.
     builds_only_awaited: AtomicBool,
 }
 

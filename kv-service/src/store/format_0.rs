@@ -8,10 +8,10 @@
 //!   3 delete range      limit u32 | start key | end key
 //!   4 append            key | value
 //!   5 increment         delta i64 | key
-//!   6 compare and swap  0 (absent), or 1 | value; then key | value
+//!   6 compare and swap  (0 for an absent key, or 1 and the expected value) | key | new value
 //!   7 open session      (empty)
 //!   8 close session     session u64
-//! expect     0 (anything), or 1 (absent), or 2 | mod revision u64
+//! expect     0 (anything), or 1 (absent), or 2 followed by the mod revision u64
 //!
 //! snapshot   records with the current record header (see `record`)
 //!   1 header   applied index u64 | revision u64 | cluster time u64 (µs)
@@ -20,14 +20,15 @@
 //!   4 reply    session u64 | sequence u64 | revision u64 | outcome [17]
 //! 255 end      keys u64 | sessions u64 | replies u64 | sum of the hashes of all other records u128
 //! ```
-//! Formats 0 and 1 use the same version bytes, but can still be told apart. A format 0 entry has its nonzero kind where
-//! format 1 has the top byte of the cluster time, which is 0 for a cluster's first 2,000 years. A format 0 snapshot
-//! header has three numbers instead of four.
+//! Formats 0 and 1 use the same version bytes, but can still be told apart. In a format 0 entry, the `kind` byte is
+//! never 0. In a format 1 entry, the same offset holds the top byte of the cluster time, which is 0 for a cluster's
+//! first 2,000 years. A format 0 snapshot header has three numbers instead of four.
 //!
 //! Invariant (one state): after a format 0 entry, all nodes have the same state, whether they applied the entry or
-//! restored a snapshot. Format 0 snapshots have no history, so applying a format 0 entry also compacts the history. Their
-//! cached replies use different outcome codes, so sessions keep only each reply's revision. That is enough to detect
-//! duplicates in the log, and format 0 clients can no longer connect.
+//! restored a snapshot. Format 0 snapshots have no history, so applying a format 0 entry also compacts the history. The
+//! replies cached in those snapshots use obsolete outcome codes, so in both cases a session keeps only the revision of
+//! each reply. That is enough to detect duplicates in the log. The full replies are not needed, because format 0
+//! clients can no longer connect.
 
 #[cfg(test)]
 mod tests;

@@ -29,12 +29,12 @@ impl HashSum {
         self.remove_hash(xxh3_128(record));
     }
 
-    /// Adds an element whose hash is known.
+    /// Adds a record whose hash is known.
     pub(super) const fn add_hash(&mut self, hash: u128) {
         self.0 = self.0.wrapping_add(hash);
     }
 
-    /// Removes an element whose hash is known.
+    /// Removes a record whose hash is known.
     pub(super) const fn remove_hash(&mut self, hash: u128) {
         self.0 = self.0.wrapping_sub(hash);
     }

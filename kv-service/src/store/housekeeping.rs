@@ -24,7 +24,8 @@ impl Store {
         Self { preloaded, ..self }
     }
 
-    /// Drops the history from a clone, so that the clone does not pin memory that a compaction frees.
+    /// Drops the history. Call this only on a clone of the store, which would otherwise keep old changes in memory
+    /// after the original has compacted them.
     pub(crate) fn forget_history(&mut self) {
         self.state.skip_to(self.state.keys.revision());
     }

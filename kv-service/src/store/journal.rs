@@ -4,11 +4,12 @@
 //! journal drops its oldest entries, so a slow target never delays applying entries or compacting the log.
 //!
 //! ```text
-//! record  time of the apply in milliseconds since 1970, u64 little-endian | header, table and payload of a block
+//! record  time u64 (little-endian) | block header | block table | block payload
 //! ```
-//! The highest bit of the time marks a *late* record, whose entries may be much older than that time. The bit is set while a
-//! node catches up after startup, and always from cluster version 5 on, where entries carry their own timestamps. A time
-//! of 0 means that the clock was unreliable.
+//! `time` is when this node applied the block, in milliseconds since 1970, or 0 if the clock was unreliable. Its
+//! highest bit marks a *late* record, whose entries may have been committed long before that time. Records are late
+//! while a node catches up after startup. From cluster version 5 on, entries carry their own timestamps, so every
+//! record is marked as late.
 //!
 //! Invariant (no secret): the token-signing secret is zeroed in the records, in segment hashes and in
 //! [`Store::without_secret`], so access to the backup does not allow forging tokens for the running cluster.
@@ -26,7 +27,8 @@ use super::hash::HashSum;
 use super::{Access, State, Store, VERSION_5, non_transaction_command, record};
 use crate::store::wall_clock::WallClock;
 
-/// The default size limit of a journal, which determines how long a target outage can last without a gap in the backup.
+/// The default size limit of a journal. It determines how long the backup target can be unavailable without causing a
+/// gap in the backup.
 pub(crate) const MAX_JOURNAL_BYTES: usize = 64 << 20;
 
 /// The size at which a segment is closed. This keeps its buffer within 8 MiB, unless the last batch exceeds 1 MiB.
@@ -106,7 +108,8 @@ impl Segment {
             return self;
         }
         let mut records = Vec::new();
-        // Decoding cannot fail here: `decode` rejects only entries that no leader proposes.
+        // Decoding cannot fail: this node encoded the records itself, and entries from a leader always pass
+        // `check_skip`.
         for Record { time_ms, is_late, block } in decode(self.records).unwrap_or_default() {
             if block.last_index().0 >= first {
                 let rest = block.slice(block.first_index().max(LogIndex(first)), block.last_index());
@@ -317,7 +320,8 @@ pub(crate) fn decode(mut bytes: Bytes) -> Result<Vec<Record>, Box<dyn Error + Se
     Ok(records)
 }
 
-/// Rejects a `SkipRevisions` that risks revision overflow. The store has no such check, as no leader proposes one.
+/// Rejects a `SkipRevisions` command whose target revision does not fit in an `i64`. No leader proposes such a command,
+/// so the store does not check for it, but a corrupt backup could contain one.
 fn check_skip(entry: &EntryRef<'_>) -> Result<(), String> {
     match (entry.kind, non_transaction_command(entry.payload)) {
         (EntryKind::Normal, Some(Command::SkipRevisions { to })) if i64::try_from(to).is_err() => {

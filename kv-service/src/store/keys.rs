@@ -45,7 +45,7 @@ pub(crate) const KEY_OVERHEAD_BYTES: u64 = 100;
 /// The memory overhead of a deleted key: its tombstone, history entry and tree slot, excluding the key bytes.
 const DELETED_KEY_BYTES: u64 = 144;
 
-/// A version is *long* if it has more bytes than this.
+/// A version is *large* if it has more bytes than this.
 const LARGE_VERSION_BYTES: u64 = 16 << 10;
 
 /// The sample size for estimating the mean value length in a range.
@@ -139,7 +139,7 @@ impl Keys {
         newest.map(move |newest| self.changes.version_at(newest, revision))
     }
 
-    /// Like [`scan`](Self::visited), but in descending order, for the keys that are less than `before`.
+    /// Like [`scan`](Self::scan), but in descending order, for the keys that are less than `before`.
     pub(super) fn scan_descending<'a>(
         &'a self,
         range: KeyRange<'_>,
@@ -189,7 +189,7 @@ impl Keys {
         one.into_iter().chain(range.into_iter().flatten())
     }
 
-    /// Returns upper bounds on the number of live and deleted keys that [`scan`](Self::visited) yields.
+    /// Returns upper bounds on the number of live and deleted keys that [`scan`](Self::scan) yields.
     pub(super) fn count_visited(&self, range: KeyRange<'_>, revision: u64) -> (u64, u64) {
         let bounds = bounds(range, &[]);
         (self.live.count(bounds) as u64, if revision == 0 { 0 } else { self.tombstones.count(bounds) as u64 })
@@ -323,8 +323,11 @@ impl Keys {
         self.live.descending((Bound::Unbounded, Bound::Unbounded)).next().map(Version::key)
     }
 
-    /// Frees up to `max` compacted changes. Returns the estimated bytes freed, and how many of them a clone of the
-    /// store may still pin: those of versions that were current at a revision in `copied`.
+    /// Frees up to `max` compacted changes. Returns two estimates: the bytes freed, and how many of those bytes may
+    /// stay allocated because a clone of the store still refers to them.
+    ///
+    /// `copied` is the range of revisions that the clones hold. A clone may refer to any version that was current at
+    /// one of those revisions.
     pub(super) fn release(&mut self, max: usize, copied: RangeInclusive<u64>) -> (u64, u64) {
         self.changes.release(max, copied, |Change { new, .. }| {
             if new.is_tombstone()

@@ -49,7 +49,7 @@ impl Loaded {
         Restorer::new(&first, keep)?.finish(records)
     }
 
-    /// `history_bytes` is the result of [`Loading::finish`].
+    /// `history_bytes` is the size of the history including discarded changes, as returned by [`Loading::finish`].
     pub(super) fn new(state: State, loading: &Loading, history_bytes: u64) -> Self {
         let mut summary = Summary::from_state(&state);
         summary.stats.history_bytes = history_bytes;

@@ -240,7 +240,7 @@ impl Store {
         store
     }
 
-    /// Makes the store keep compacted changes in `backlog`.
+    /// Makes the store keep compacted changes in `backlog` until they have been matched against the watches.
     pub(crate) fn with_backlog(self, backlog: Backlog) -> Self {
         Self { backlog, ..self }
     }
@@ -290,8 +290,9 @@ impl Store {
     /// Returns the lowest revision to which the history can be compacted so that at most
     /// `history_bytes` bytes remain. Takes O(log n) for a history of n revisions.
     ///
-    /// Since cluster version 2, compacting at a revision keeps that revision's changes. If even the newest revision
-    /// exceeds the limit, this returns the next revision, a compaction target that only the leader may use.
+    /// Since cluster version 2, compacting at a revision keeps that revision's changes. If the newest revision alone
+    /// exceeds the limit, the result is therefore the newest revision plus 1. Only the leader's automatic compaction
+    /// may use that target.
     #[must_use]
     pub fn oldest_revision_within(&self, history_bytes: u64) -> u64 {
         self.state.keys.oldest_revision_within(history_bytes)
@@ -380,13 +381,14 @@ impl Store {
     }
 
     /// Like [`read`](Self::read), but returns `None` if the transaction must visit many keys, or copy
-    /// long values. The caller then reads a clone of the store on another thread.
+    /// large values. The caller then reads a clone of the store on another thread.
     #[must_use]
     pub fn quick_read(&self, transaction: &Transaction<'_>) -> Option<Applied> {
         cost::is_quick(&self.state.keys, transaction).then(|| self.read(transaction))
     }
 
-    /// Like [`quick_read`](Self::quick_read), with the limits of [`tiny_range`](Self::tiny_range).
+    /// Like [`quick_read`](Self::quick_read), but with the much lower key and byte limits of
+    /// [`tiny_range`](Self::tiny_range).
     pub(crate) fn tiny_read(&self, transaction: &Transaction<'_>) -> Option<Applied> {
         cost::is_tiny(&self.state.keys, transaction).then(|| self.read(transaction))
     }
@@ -494,8 +496,8 @@ const fn compacts(content: &Content<'_>) -> bool {
     )
 }
 
-/// Returns how many compacted changes to free after an entry. `compacted` is the number that were waiting to be freed
-/// before the batch, which is what the entry's cost estimate was based on.
+/// Returns how many compacted changes to free after an entry. `compacted` is the number of changes that were waiting to
+/// be freed before the batch. The entry's cost estimate used the same number, so the work matches the estimate.
 const fn changes_to_release(content: &Content<'_>, compacted: usize) -> usize {
     match content {
         Content::Command(Ok(Entry { command: Command::Compact { .. }, .. })) => match compacted {
@@ -503,7 +505,7 @@ const fn changes_to_release(content: &Content<'_>, compacted: usize) -> usize {
             _ => cost::INLINE_RELEASE_BATCH,
         },
         Content::Command(_) | Content::AlarmChange(..) => 1,
-        // An entry of format 0 compacts its own changes.
+        // An entry in the legacy format 0 compacts its own changes.
         Content::Format0(_) => 4,
         Content::ClusterVersion(_) | Content::None => cost::INLINE_RELEASE_BATCH,
     }
@@ -543,8 +545,8 @@ impl StateMachine for Store {
             }
             Ok(())
         })?;
-        // Free two compacted changes per put: one for the put and one for the key's eventual deletion. This keeps
-        // compacted changes from piling up, even though a large deletion frees only a few.
+        // Free two compacted changes for each new change, so that a put also pays for the key's eventual deletion. A
+        // large deletion frees only a limited number itself, so compacted changes would otherwise pile up.
         let added = self.state.keys.count_changes_after(before).min(cost::BACKGROUND_RELEASE_BATCH);
         self.release(to_release + 2 * added);
         if let Some(journal) = &self.journal {

@@ -17,9 +17,10 @@ fn unix_time_us() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64)
 }
 
-/// Returns the bump that raises `revision` to the Unix time in microseconds. With a fixed bump, two clusters restored from
-/// the same data would reuse revisions. No cluster creates a revision every microsecond, so a later cluster starts above
-/// all revisions of an earlier one. A fixed minimum applies only if the clock is evidently wrong.
+/// Returns the amount to add to `revision` to reach the Unix time in microseconds. With a fixed bump, two clusters
+/// restored from the same data would reuse revisions. A cluster creates less than one revision per microsecond, so its
+/// revision stays behind the clock, and a cluster that is restored later starts above it. If the clock is evidently
+/// wrong, the bump is at least `MIN_BUMP`.
 fn clock_based_bump(revision: u64, now_us: u64) -> u64 {
     let distance = now_us.saturating_sub(revision);
     let is_clock_wrong = distance == 0 || now_us < MIN_PLAUSIBLE_TIME_MS * 1000;
@@ -36,7 +37,7 @@ impl Store {
         }
     }
 
-    /// Installs newer users and roles, whose log entries were lost.
+    /// Replaces the users and roles with a newer copy, for when the log entries that changed them have been lost.
     pub(crate) fn replace_access(&mut self, access: Access) {
         self.state.set_access(access);
     }

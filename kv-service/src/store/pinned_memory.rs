@@ -1,8 +1,10 @@
 //! Accounts for the memory that long-lived *copies* (copy-on-write clones) of the store pin.
 //!
-//! A copy costs nothing until the store frees old key versions that the copy still references. It pins at most the freed
-//! versions that were current at one of its revisions, and never more than its own size. Each copy's owner must react when
-//! the pinned total is *large* (half the memory budget for copies, or an eighth of the quota) or exceeds that budget:
+//! A copy costs nothing until the store frees old key versions that the copy still references. A copy pins at most the
+//! freed versions that were current at one of its revisions, and never more than its own size.
+//!
+//! All copies share a memory budget. The pinned total is *large* once it exceeds half of that budget or half of the
+//! copies' share of the storage quota, which is normally a quarter. Each copy's owner must react as follows:
 //!
 //! | owner | when large | when over budget |
 //! |---|---|---|
@@ -52,7 +54,9 @@ pub(crate) struct CopyGuard {
     copies: Arc<Copies>,
     key: Key,
     revisions: [u64; 2],
-    /// `Copies::changed` when the copy was made, or 0 if it includes history. It pins at most the increase since then.
+    /// The value of `Copies::changed` when the copy was made. The copy pins at most as many bytes as that counter has
+    /// grown since. For a copy that includes history, this field is 0, because the copy also pins versions that were
+    /// replaced earlier.
     changed_before: u64,
     bytes: u64,
 }
@@ -102,8 +106,8 @@ impl Copies {
         self.oldest.load(Relaxed)..=self.newest.load(Relaxed)
     }
 
-    /// Records that the store freed `total` bytes, of which `pinned` were current at one of the copies'
-    /// [`revisions`](Self::revisions). `history` is the size of the remaining history.
+    /// Records that the store freed `total` bytes. Of those, `pinned` bytes belong to versions that were current at one
+    /// of the copies' [`revisions`](Self::revisions). `history` is the size of the remaining history.
     pub(super) fn add_freed(&self, (total, pinned): (u64, u64), history: u64) {
         let freed = self.freed.fetch_add(total, Relaxed) + total;
         self.changed.store(freed + history, Relaxed);
@@ -118,7 +122,6 @@ impl Copies {
         self.freed.load(Relaxed)
     }
 
-    /// Registers a new copy of this size.
     pub(super) fn register(self: &Arc<Self>, revisions: RangeInclusive<u64>, bytes: u64) -> CopyGuard {
         let revisions = [*revisions.start(), *revisions.end()];
         let mut state = self.state();

@@ -169,7 +169,8 @@ impl Store {
         Sorted { more: found.len() > limit, versions: found.into_iter().take(limit).cloned().collect() }
     }
 
-    /// Like [`quick_range`](Self::quick_range), but returns `None` beyond [`TINY_KEYS`] or [`TINY_BYTES`].
+    /// Like [`quick_range`](Self::quick_range), but returns `None` if the query exceeds [`TINY_KEYS`] or
+    /// [`TINY_BYTES`].
     pub(crate) fn tiny_range(&self, query: &RangeQuery) -> Option<Page> {
         if query.order.by == SortBy::Value {
             return None;
@@ -200,13 +201,14 @@ impl Keys {
             .expect("the number of keys is less than the limit")
     }
 
-    /// Like [`page`](Self::page), but with no cap on the key count. The page is truncated only after it exceeds `bytes`.
+    /// Like [`page`](Self::page), but with no cap on the key count. The page ends with the first record that takes its
+    /// size above `bytes`.
     pub(super) fn unpaged_range(&self, query: &RangeQuery, bytes: usize) -> Page {
         let size = PageSize { keys: u32::MAX, bytes, overshoots: true, ..DEFAULT_PAGE_SIZE };
         self.page_within(query, usize::MAX, size).expect("the number of keys is less than the limit")
     }
 
-    /// Measures the result of [`unpaged_range`](Self::whole_range) without building it.
+    /// Measures the result of [`unpaged_range`](Self::unpaged_range) without building it.
     pub(super) fn unpaged_length(&self, query: &RangeQuery, bytes: usize) -> Length {
         let limit = if query.limit == 0 { u32::MAX } else { query.limit } as usize;
         if query.order.by == SortBy::Key {
@@ -245,7 +247,8 @@ impl Keys {
         Some(Page { total, ..page? })
     }
 
-    /// Scans the query's range in ascending or descending key order. See [`scan`](Self::visited).
+    /// Scans the query's range in ascending or descending key order. Yields `None` for each visited key that did not
+    /// exist at the query's revision.
     pub(super) fn scan_by_key<'a>(
         &'a self,
         query: &'a RangeQuery,

@@ -18,9 +18,9 @@
 //!   9 replaced a key with its value, as it was before its first change in the history
 //! 255 end      keys u64 | changes u64 | leases u64 | sessions u64 | replies u64 | state hash u128
 //! ```
-//! All numbers are little-endian. The meaning of a kind or version never changes. Newer releases
-//! can only add kinds and versions. The version of the header states the format of the whole snapshot
-//! or backup, so it increases with each new kind or version.
+//! The alarms fill the rest of the header's body. All numbers are little-endian. The meaning of a kind or version never
+//! changes. Newer releases can only add kinds and versions. The header's version identifies the format of the whole
+//! snapshot or backup, so it increases whenever a record kind or version is added.
 
 use std::io::{self, Write};
 
@@ -40,7 +40,8 @@ pub(super) const ACCESS: u8 = 8;
 pub(super) const REPLACED: u8 = 9;
 pub(super) const END: u8 = 255;
 
-/// The version of every record except the header, which uses a higher version in cluster version 2 and later.
+/// The format version of a record. Only the header record has higher versions, which are used from cluster version 2
+/// on.
 pub(super) const VERSION: u8 = 1;
 
 /// The newest header version, which identifies the snapshot format.

@@ -209,7 +209,7 @@ impl Sessions {
     }
 
     /// Adds a reply from a snapshot. Returns `None` if it is out of order: `id` must be the highest session id so far,
-    /// and `sequence` must be above that session's stored replies.
+    /// and `sequence` must be greater than the sequence numbers of that session's stored replies.
     pub(super) fn push_reply(&mut self, id: u64, sequence: u64, applied: Applied) -> Option<()> {
         let last = self.map.get_max()?.0;
         let session = self.map.get_mut(&id).map(Arc::make_mut).filter(|_| last == id)?;

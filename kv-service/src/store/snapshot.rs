@@ -5,10 +5,10 @@
 //!        | the changes of the history, ascending by revision and key | leases, ascending
 //!        | sessions, ascending, each followed by its replies, ascending | end
 //! ```
-//! If a changed key existed at the start of the history, that version comes directly before the
-//! key's first change. With this order, the writer needs only one pass over the keys and one over
-//! the history, without any lookups. The reader also accepts that version earlier in the stream,
-//! because the result is the same state.
+//! If a changed key already existed at the start of the history, its version at that point is written directly before
+//! the key's first change. With this order, the writer needs only one pass over the keys and one over the history,
+//! without any lookups. The reader also accepts that version earlier in the stream, because the result is the same
+//! state.
 //!
 //! Since format 3, a revision's changes are stored in execution order, and a key may appear more than once.
 //!
@@ -53,7 +53,8 @@ impl SnapshotView for View {
     }
 }
 
-/// Writes a snapshot, leaving the key records to the callback, which returns the same counts as [`write_keys`].
+/// Writes a snapshot. The `write_keys` callback writes the keys and their history. It returns the number of keys at the
+/// start of the history, and the number of changes since then.
 pub(super) fn write<W: Write>(
     state: &State,
     out: &mut W,

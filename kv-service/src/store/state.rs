@@ -19,7 +19,8 @@ use super::sessions::{Admission, Sessions};
 use super::transaction::{LongResults, MAX_UNPAGED_BYTES, Rules};
 use super::{Activity, Applied, ExtraCommand, Lease, Stats, record, transaction};
 
-// Nodes may skip building large results. Sessions never cache results that large, so their replies match on all nodes.
+// A node may skip building results larger than `MAX_RESULT_BYTES`. Sessions must never store results that large, or the
+// stored replies would differ between nodes.
 const _: () = assert!(KEPT_RESULT_BYTES < MAX_RESULT_BYTES);
 
 /// The state after the entry `applied`. A clone takes constant time.
@@ -96,6 +97,7 @@ impl State {
         })
     }
 
+    /// Applies a command that raises or clears an alarm.
     pub(super) fn apply_extra(&mut self, envelope: &Envelope, command: ExtraCommand) -> Applied {
         self.cluster_time = self.cluster_time.max(envelope.cluster_time_micros);
         if let Err(error) = self.access.rights(envelope.user).and_then(Rights::everything) {
@@ -142,7 +144,8 @@ impl State {
                 Outcome::Done
             }
             Command::ExpireLeases { term: proposed_term, leases } => {
-                // Ignore a decision made in another term, and any lease id that has been granted again since.
+                // Ignore the command if the leader decided on the expiry in a different term from the entry's. Also
+                // skip any lease whose id has been reused since that decision.
                 if *proposed_term == term.0 {
                     let granted = |id| self.keys.leases.get(id).map(|lease| lease.granted);
                     let matching = leases.iter().filter(|(lease, entry)| granted(*lease) == Some(*entry));

@@ -71,7 +71,7 @@ pub(crate) fn apply_at(store: &mut Store, time: u64, command: &Command<'_>) -> O
     apply_entry(store, Entry::command(None, time, command)).outcome
 }
 
-/// Returns the block of the store's next entries, without applying it.
+/// Builds a block of `commands` that starts at the store's next log index, without applying it.
 pub(crate) fn next_block(store: &Store, commands: &[Command<'_>]) -> Block {
     let entries: Vec<_> = commands.iter().map(|command| Entry::command(None, 0, command)).collect();
     block(store.stats().applied_index.next().0, &entries)

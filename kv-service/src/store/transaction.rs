@@ -44,7 +44,8 @@ impl LongResults {
 /// How a transaction runs.
 pub(super) struct Rules<'a> {
     pub(super) long_results: LongResults,
-    /// See [`Transaction::encode_wide`].
+    /// Whether the transaction follows etcd's rules and may change a key several times. See
+    /// [`Transaction::encode_wide`].
     pub(super) is_wide: bool,
     /// Whether the cluster version is at least 3.
     pub(super) is_version_3: bool,
@@ -181,7 +182,8 @@ fn operations<'t>(steps: &Plan<'t>) -> impl Iterator<Item = &'t Operation<'t>> {
 /// Whether the results might exceed the size limit. That requires either several values or one larger than
 /// [`MAX_VALUE_BYTES`].
 fn may_exceed_limit(keys: &Keys, steps: &Plan<'_>) -> bool {
-    // An ordinary value weighs 1 and always fits. A range or an oversized value weighs 2.
+    // Count the values that the transaction returns. A single ordinary value always fits, so only a total above 1 can
+    // exceed the limit. A range or an oversized value can exceed it alone, and therefore counts as 2.
     let key_weight = |key: &[u8], revision| {
         let may_be_oversized = revision != 0 || keys.large_bytes > MAX_VALUE_BYTES as u64;
         let is_oversized = |found: &Version| found.value().len() > MAX_VALUE_BYTES;
@@ -202,7 +204,8 @@ fn may_exceed_limit(keys: &Keys, steps: &Plan<'_>) -> bool {
     operations(steps).map(weight).sum::<usize>() > 1
 }
 
-/// Returns the failure that etcd 3.5 reports: it checks all puts before the reads, and a key before its lease.
+/// Returns the failure that etcd 3.5 would report. etcd checks all puts before any read, and checks a put's key before
+/// its lease.
 fn first_failure_in_etcd_order(keys: &Keys, steps: &Plan<'_>) -> Option<Outcome> {
     let put_failure = |operation: &Operation<'_>| match operation {
         Operation::Put(Put { key, value: None, .. }) if keys.get(key).is_none() => Some(Outcome::KeyMissing),
@@ -283,7 +286,7 @@ pub(super) fn check_revision(keys: &Keys, revision: u64) -> Option<Outcome> {
     }
 }
 
-/// Performs an operation that has passed the checks in `failure` and `check_copy_limit`, and encodes its result.
+/// Performs an operation that has passed the checks in `check_operation` and `check_copy_limit`, and encodes its result.
 fn perform(keys: &mut Keys, draft: &mut Draft, operation: &Operation<'_>, results: &mut ResultWriter) {
     match operation {
         Operation::Put(Put { key, value, lease, previous }) => {
@@ -336,7 +339,7 @@ fn read(keys: &Keys, query: &Query, long_results: LongResults, results: &mut Res
 
 fn perform_delete(keys: &mut Keys, draft: &mut Draft, delete: &Delete<'_>, results: &mut ResultWriter) {
     let previous = || keys.select(&delete.keys).map(Version::pair);
-    // Stop measuring past the limit, because oversized results are never returned.
+    // Stop measuring once the limit is exceeded, because oversized results are never returned.
     let length =
         if delete.previous { Length::measure(previous(), results.limit()) } else { Length::default() };
     let records = (delete.previous && results.keeps(length.bytes)).then(|| {

@@ -106,8 +106,9 @@ impl WallClock {
         self.read().0.verdict == Verdict::Skewed
     }
 
-    /// Records whether the target's clock agrees with the system clock. Set `accept_skew` to accept skew at once, when
-    /// the clocks already differed before this process started or had never been compared.
+    /// Records whether the backup target's clock agrees with the system clock. If `accept_skew` is set, a disagreement
+    /// in the first comparison is accepted without waiting for `ACCEPT_AFTER`. The caller sets it if the clocks were
+    /// already known to differ before this process started, or if they have never been compared.
     pub(crate) fn record_comparison(&self, agrees: bool, accept_skew: bool) {
         let (mut state, now) = self.read();
         match (state.step, agrees, state.verdict) {
@@ -120,7 +121,8 @@ impl WallClock {
             (None, true, _) => state.verdict = Verdict::Confirmed,
             (None, false, Verdict::Unchecked) if accept_skew => state.verdict = Verdict::Skewed,
             (None, false, Verdict::Unchecked) => state.verdict = Verdict::Contradicted { since: now },
-            // The system clock did not step, so the target's clock must have.
+            // The system clock has not stepped, so any new disagreement comes from the target's clock. Keep the
+            // verdict.
             (None, false, _) => {}
         }
     }
@@ -182,7 +184,8 @@ mod tests {
 
     const HOUR: u64 = 3_600_000;
 
-    /// Returns a clock, and the value that its system clock had at the start.
+    /// Returns a clock and the start time of its simulated system clock. Changing the start time steps the system
+    /// clock.
     fn clock(start_ms: u64) -> (WallClock, Arc<AtomicU64>) {
         let start = Arc::new(AtomicU64::new(start_ms));
         let shared = Arc::clone(&start);

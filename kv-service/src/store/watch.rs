@@ -63,8 +63,8 @@ impl Store {
         self.state.keys.changes(query)
     }
 
-    /// Calls `visit` with the revision and the key of each of the next changes, for at most a
-    /// thousand changes. Returns the position after the last visited change.
+    /// Visits up to 1000 changes, starting at `from`, and passes the revision and key of each to `visit`. Returns the
+    /// position after the last visited change.
     pub fn visit_changes(&self, from: &Position, visit: impl FnMut(u64, &[u8])) -> Position {
         self.state.keys.visit_changes(from, visit)
     }
@@ -74,8 +74,8 @@ impl Store {
         self.make_feed(self.state.keys.clone(), true)
     }
 
-    /// Returns a history-only feed for watches that have caught up. It is cheap to keep alive, unlike a clone of the key
-    /// tree, which forces each write to copy a tree path.
+    /// Returns a history-only feed for watches that have caught up. It is cheaper to keep alive than a full feed, which
+    /// shares the key tree with the store and so forces writes to copy tree nodes.
     pub(crate) fn history_feed(&self) -> Feed {
         self.make_feed(self.state.keys.clone_history(), false)
     }
@@ -101,7 +101,7 @@ pub(crate) struct Feed {
 
 const CACHE_CAPACITY: usize = 16;
 
-/// [`Events`] for complete revisions in wire format, shared by all watches with the same query.
+/// [`Events`] in wire format, shared by all watches with the same query. They cover only complete revisions.
 #[derive(Clone, Debug)]
 pub(crate) struct Encoded {
     pub(crate) bytes: Bytes,
@@ -116,7 +116,8 @@ impl Feed {
         self.keys.revision()
     }
 
-    /// The feed's revision and freed-bytes counter, for passing to `has_few_changes_since` on a later feed.
+    /// Returns the feed's revision and freed-bytes counter, which a later feed can compare itself with in
+    /// `has_few_changes_since`.
     pub(crate) fn mark(&self) -> (u64, u64) {
         (self.revision(), self.freed)
     }
@@ -228,8 +229,8 @@ fn add_record(
 }
 
 impl Keys {
-    /// Returns true if the watched keys' revisions alone prove that no change matches, or `None` if the changes were
-    /// compacted.
+    /// Returns true if the last revisions of the watched keys prove that no change matches, and false if the history
+    /// has to be searched. Returns `None` if changes that may match have been compacted.
     fn is_known_unchanged(&self, query: &WatchQuery) -> Option<bool> {
         let range = KeyRange { start: &query.start, end: &query.end };
         self.has_changes_from(query.revision, range).then(|| {

@@ -1,5 +1,5 @@
-//! Coordinates a takeover of etcd's data with the other voters. Polls their progress and carries out the steps that
-//! [`next_action`] decides, until this member may replace etcd's files.
+//! Coordinates a takeover (the in-place migration of etcd's data) with the other voters. Polls their progress and
+//! carries out the steps that [`next_action`] decides, until this member may replace etcd's files.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,14 +33,15 @@ struct Agreement<'a> {
     wait_reason: &'a WaitReasonSender,
     local_report: watch::Sender<Report>,
     prepared: Option<Plan>,
-    /// The most advanced position seen so far, which holds the newest member list.
+    /// The log position with the highest applied index that any member has reported. It has the newest member list.
     newest: Position,
     /// A log index and the digest of this member's data at that index, cached across transfer retries.
     digest: Option<(u64, Option<Digest>)>,
     logged_at: Instant,
 }
 
-/// Runs until this member may replace etcd's files. `prepared` is the plan for a copy staged before a restart, if any.
+/// Runs until this member may replace etcd's files. If this member had already staged its converted data before a
+/// restart, `prepared` is the plan that it followed.
 pub(super) async fn reach(
     settings: &Arc<TakeoverConfig>,
     source: &Arc<Source>,

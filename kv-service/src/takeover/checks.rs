@@ -92,15 +92,16 @@ pub(super) fn unique_names<'a>(mut names: impl Iterator<Item = &'a str>) -> Resu
     }
 }
 
-/// Checks for problems that a flag can fix. Skipped once this member has fenced etcd and is committed to the takeover.
+/// Checks for problems that a flag can fix. Skipped once this member has fenced etcd (blocked it from starting) and is
+/// therefore committed to the takeover.
 pub(super) fn flags(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(), String> {
     check_peer_scheme(directory, settings)?;
     check_v2_keys(directory, settings)
 }
 
-/// Requires an advertised peer URL with the same scheme or the same address as the URL that etcd recorded. The node
-/// publishes the recorded address with the advertised scheme, so if both differed, the scheme would be wrong for that
-/// port.
+/// Checks that an advertised peer URL shares either its scheme or its address with the URL that etcd recorded. The node
+/// combines the recorded address with the advertised scheme. If the advertised URL differed in both, its scheme would
+/// be wrong for the recorded port.
 fn check_peer_scheme(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(), String> {
     let has_peers = directory.members.len() > 1 && !settings.force_new_cluster;
     let Some(recorded) = directory.local_member().and_then(Member::url).filter(|_| has_peers) else {
@@ -158,7 +159,7 @@ pub(super) fn capacity(store: Footprint, settings: &TakeoverConfig) -> Result<()
 }
 
 pub(super) fn disk_space(store: Footprint, settings: &TakeoverConfig) -> Result<(), String> {
-    // Space for the copy, the next snapshot plus headroom, and the current and preallocated log segments.
+    // Space for the converted data, the next snapshot plus headroom, and the current and preallocated log segments.
     let needed = store.size() / 2 * 5 + 2 * settings.log_segment_bytes + SMALL_FILES_BYTES;
     let history = history_share(store);
     match StdFs.available(&settings.dir) {

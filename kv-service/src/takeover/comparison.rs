@@ -1,5 +1,5 @@
-//! Compares the state that a member receives with its own data at the same log entry. etcd's members can diverge without
-//! raising an alarm, and the takeover would then spread one member's data to all.
+//! During a takeover (the in-place migration from etcd), one member sends its data to all others. Each receiver
+//! compares that data with its own at the same log index, because etcd's members can diverge without raising an alarm.
 
 use std::fmt;
 
@@ -9,7 +9,8 @@ pub(super) const REMEDY: &str = "To find the diverged member, start etcd on all 
      where N is the lowest revision shown by etcdctl endpoint status --cluster -w json. Replace the member whose \
      hash differs, with etcdctl member remove and member add";
 
-/// The revision and the live keys of a store. History is left out, because members compact it at their own pace.
+/// A store's revision, and the count and hash of its live keys. History is left out, because members compact it at
+/// their own pace.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Digest {
     revision: u64,

@@ -1,4 +1,5 @@
-//! Writes the *copy* of a takeover: etcd's converted data, staged in a temporary directory. All functions block.
+//! Writes the *copy* for a takeover (the in-place migration from etcd): the converted data, staged in a temporary
+//! directory. All functions block.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -89,7 +90,8 @@ pub(super) fn recorded_plan(settings: &TakeoverConfig) -> Option<Plan> {
     serde_json::from_slice(&fs::read(settings.dir.join(TAKEOVER_STAGING).join(PLAN)).ok()?).ok()
 }
 
-/// Moves aside the remains of an interrupted takeover that the operator rolled back. They include etcd's earlier files.
+/// Archives the staging directory if an earlier takeover was interrupted and then rolled back. The directory is not
+/// deleted, because that takeover had already moved etcd's files into it.
 pub(super) fn archive_interrupted_switch(dir: &Path) -> io::Result<()> {
     if layout::staged_etcd_member(dir).is_none() {
         return Ok(());
@@ -100,7 +102,7 @@ pub(super) fn archive_interrupted_switch(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Lifts the fence, and removes the copy.
+/// Lifts the fence that keeps etcd from starting, and removes the copy.
 pub(super) fn abandon(settings: &TakeoverConfig) -> io::Result<()> {
     settings.fence().lift()?;
     let staging_dir = settings.dir.join(TAKEOVER_STAGING);

@@ -1,8 +1,10 @@
 //! Prevents etcd from starting during and after a takeover, without modifying its files.
 //!
 //! The fence is a directory named like the last possible WAL segment, so etcd tries to read it and fails. `mkdir` is
-//! atomic and works wherever the WAL is stored, and `rmdir` lifts the fence. After the takeover, the fence in a separate
-//! WAL directory is *sealed* by placing a file in it, so that etcd can never replay the stale WAL over newer data.
+//! atomic and works wherever the WAL is stored, and `rmdir` lifts the fence.
+//!
+//! A separate WAL directory (`--wal-dir`) stays in place after the takeover. kvd then *seals* the fence by creating a
+//! file inside it. That makes `rmdir` fail, so etcd can never replay the stale WAL over newer data.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};

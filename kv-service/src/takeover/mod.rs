@@ -5,7 +5,7 @@
 //!  check ─► all voters arrive ─► compare, store copy ─► all can serve ─► fence ─► all are fenced ─► switch
 //!  ├───────────── etcd starts here as before ───────────────────────┤ rmdir lifts the fence ┤ etcd fails here
 //! ```
-//! [`plan`] decides each step, and [`agreement`] carries it out. A single member takes the same steps.
+//! [`plan`] decides each step, and [`agreement`] carries it out. A single-member cluster goes through the same steps.
 //!
 //! Invariant (never both): a member switches only if etcd has not run on it since the voters agreed on the *plan*
 //! (whose data to use, and up to which log index). The cluster forms only after all members have switched to the same
@@ -89,8 +89,8 @@ impl TakeoverConfig {
     }
 }
 
-/// Takes over the data directory, waiting indefinitely for the other members. Like etcd, it uses the recorded peer URLs,
-/// not the configured ones. Dropping the future is equivalent to a crash.
+/// Takes over the data directory, waiting indefinitely for the other members. Like etcd, it uses the peer URLs recorded
+/// in etcd's data, not the configured ones. Dropping the future is equivalent to a crash.
 pub(crate) async fn run(
     settings: &TakeoverConfig,
     peers: (&dyn Connector, &mut dyn Listener),

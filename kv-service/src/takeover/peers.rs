@@ -78,7 +78,8 @@ impl Server {
         }
     }
 
-    /// Handles one connection. Connections from etcd, or from members that have already switched, are closed.
+    /// Handles one connection. Connections from etcd, or from members that have finished the takeover, use a different
+    /// protocol and are closed.
     async fn serve(self: Arc<Self>, mut stream: BoxStream, remote: String) -> io::Result<()> {
         match timeout(REQUEST_TIMEOUT, wire::receive_first(&mut stream)).await?? {
             Request::Report(report) => {
@@ -157,8 +158,8 @@ pub(super) async fn exchange_reports(
     }
 }
 
-/// Probes a peer that does not speak the takeover protocol. A member that has already switched to kvd includes its
-/// plan's token in the ordinary peer handshake.
+/// Probes a peer that does not speak the takeover protocol, to find out whether it has already finished the takeover.
+/// Such a member includes the token that identifies its takeover plan in the ordinary peer handshake.
 async fn probe(connector: &dyn Connector, address: &str, local: &Report) -> PeerStatus {
     let token = token_statement(local.prepared.as_deref());
     let has_token = |introduction: Introduction| {

@@ -7,7 +7,10 @@
 //! n2           ▓   ▓   ▓   ░            A majority holds entry 10, so it may have been acknowledged.
 //! n3           ▓   ░   ░   ░   ░        Entry 11 was never committed. n2 replays 10, and sends the result.
 //! ```
-//! The order and names of the fields are part of the peer protocol, and of the stored plan.
+//! Each member first *prepares* by storing the converted data, then *fences* etcd so that it cannot start, and finally
+//! *switches* by replacing etcd's files with that data.
+//!
+//! The order and names of the serialized fields are part of the peer protocol, and of the stored plan.
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
@@ -80,7 +83,8 @@ impl Position {
     }
 }
 
-/// The state on which all voters agree if their positions do not change.
+/// Which member's data the new cluster starts from, and up to which entry. All voters compute the same plan as long as
+/// their positions do not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Plan {
     /// One position per voter, sorted by member id.
@@ -240,7 +244,7 @@ mod tests {
         }
     }
 
-    /// Returns the last entry and the source.
+    /// Returns the index of the last entry to keep, and the id of the source member.
     fn choose(members: &[(u64, &[u64])]) -> (u64, u64) {
         let positions = (1..).zip(members).map(|(id, (applied, terms))| position(id, *applied, terms));
         let plan = Plan::new(positions.collect()).unwrap();
@@ -253,7 +257,7 @@ mod tests {
         assert_eq!(choose(&[(5, &[]), (9, &[2, 2]), (9, &[])]), (9, 3));
         assert_eq!(choose(&[(9, &[]), (7, &[2, 2, 2]), (8, &[2, 2])]), (10, 3), "n1 lacks entry 10");
         assert_eq!(choose(&[(7, &[2, 2]), (7, &[3, 3]), (7, &[3])]), (8, 3), "the terms of entry 9 differ");
-        assert_eq!(choose(&[(7, &[2]), (7, &[2]), (7, &[]), (7, &[])]), (7, 4), "half is no majority");
+        assert_eq!(choose(&[(7, &[2]), (7, &[2]), (7, &[]), (7, &[])]), (7, 4), "half is not a majority");
         assert_eq!(choose(&[(7, &[2, 3])]), (9, 1));
     }
 

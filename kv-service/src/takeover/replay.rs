@@ -136,7 +136,8 @@ impl Replay<'_> {
         }
     }
 
-    /// The user to authorize the request as, or `None` if etcd would deny the request access to every key.
+    /// Returns the user whose permissions apply to the request. Returns `None` if the user does not exist or logged in
+    /// before the last auth change, in which case etcd denies access to all keys.
     fn user(&self, header: &Header) -> Option<UserId> {
         let access = self.store.access();
         if !access.is_enabled() {

@@ -57,7 +57,7 @@ impl Source {
         Ok(store)
     }
 
-    /// Like [`replay`](Self::replay), but keeps the result for the other members.
+    /// Like [`replay`](Self::replay), but caches the result so that it can be sent to the other members.
     pub(super) fn convert(&self, through: u64) -> Result<Store, String> {
         let mut converted = self.converted.lock().unwrap_or_else(PoisonError::into_inner);
         converted.take_if(|(last, _)| *last != through);

@@ -1,10 +1,11 @@
 //! The last step of a takeover: swaps the staged kvd data directory with etcd's, safely across crashes.
 //!
 //! Invariant (one owner): a single rename is the commit point. Before the rename, etcd's data is untouched. After it,
-//! etcd's files are in the temporary directory, and the next startup completes any remaining moves.
+//! etcd's files are in the staging directory, and the next startup completes any remaining moves.
 //!
-//! That rename atomically swaps the two entries named `member`, so etcd never finds an empty data directory. File systems
-//! without `RENAME_EXCHANGE` need two renames, and `member` is briefly missing in between.
+//! That rename atomically swaps `member` in the data directory with `member` in the staging directory, so etcd never
+//! finds an empty data directory. File systems without `RENAME_EXCHANGE` need two renames, and `member` is briefly
+//! missing in between.
 //!
 //! In the nested layout, where kvd's data lives under `member`, etcd's old files stay there too. A script that deletes
 //! `member` then leaves the data directory empty, as `etcdutl` requires.
@@ -38,7 +39,7 @@ pub(super) fn commit(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Moves everything from the temporary directory into the data directory. Returns the new path of etcd's files.
+/// Moves everything from the staging directory into the data directory. Returns the new path of etcd's files.
 pub(crate) fn complete(dir: &Path) -> io::Result<PathBuf> {
     let staging_dir = dir.join(TAKEOVER_STAGING);
     let etcd_files = displaced_member(dir).ok_or(io::ErrorKind::NotFound)?;
@@ -72,7 +73,7 @@ mod tests {
     use super::*;
     use crate::node::layout::{Contents, ETCD_DATABASE};
 
-    /// Prepares a directory with etcd's data, and its copy.
+    /// Creates a data directory that holds etcd's files and the staged kvd data.
     fn staged_takeover(is_nested: bool) -> tempfile::TempDir {
         let directory = tempfile::tempdir().unwrap();
         let member = directory.path().join(MEMBER);
@@ -88,7 +89,7 @@ mod tests {
         fs::write(staging_dir.join(PLAN), "").unwrap();
         assert!(
             !is_committed(directory.path()),
-            "without etcd's files, the temporary directory can be incomplete"
+            "the takeover is not committed until etcd's files are in the staging directory"
         );
         directory
     }

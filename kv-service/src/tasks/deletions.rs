@@ -17,8 +17,8 @@ pub(crate) const UNDO_RETENTION: Duration = Duration::from_secs(3600);
 /// would trigger a compaction that aborts all watches and scans.
 pub(crate) const WATCH_RETENTION: Duration = Duration::from_secs(30);
 
-/// How long deleted values are retained after a compaction at the deletion's own revision. Watches can still read that
-/// revision.
+/// How long deleted values are retained if the history is compacted at the revision that deleted them. They are not
+/// freed at once, because watches can still read that revision.
 const COMPACTED_RETENTION: Duration = Duration::from_secs(10);
 
 /// The minimum sampling interval while the store is shrinking.
@@ -31,14 +31,14 @@ struct Sample {
     bytes: u64,
 }
 
-/// Tracks the sliding-window maxima of the live size and of its falls. Each queue keeps only samples larger than all
-/// later ones.
+/// Tracks the largest live data size, and the largest fall in that size, within the retention period. Each queue keeps
+/// only the samples that are larger than all later ones, so its first sample is the maximum.
 #[derive(Debug)]
 pub(super) struct Deletions {
     retention: Duration,
     started_at: Instant,
     sizes: VecDeque<Sample>,
-    /// How far the size later fell below a sample in `sizes`, with that sample's time and revision.
+    /// Each sample has the time and revision of a peak in `sizes`. Its `bytes` is how far the size fell from that peak.
     falls: VecDeque<Sample>,
     /// A fall from before this process started.
     inherited: Option<Sample>,

@@ -6,9 +6,10 @@
 //! | three eighths of the memory that live data leaves free | grows by the deleted values for an hour |
 //! | seven eighths of the quota or memory that live data leaves free | unchanged |
 //!
-//! The remaining memory absorbs bursts of range reads, watches and connections. Three eighths is small enough that a node
-//! with few keys can restart in two thirds of its limit, or share its container with a tool that loads a second copy. It is
-//! large enough that the default history fits in 1 GiB.
+//! The second bound is the history's *memory share*. The remaining memory absorbs bursts of range reads, watches and
+//! connections. The share is small enough that a node with few keys can restart with only two thirds of its memory
+//! limit, or run in the same container as a tool that loads a second copy of the store. It is large enough for the
+//! default history size on a node with 1 GiB of memory.
 
 use std::time::Duration;
 
@@ -18,8 +19,9 @@ use super::deletions::{Deletions, UNDO_RETENTION};
 use super::retention::{Limits, live_bytes};
 use crate::store::Stats;
 
-/// The minimum memory budget for history, capped at half the capacity on very small nodes. Even after a compaction, the
-/// retained history exceeds the 16 MiB of writes that can be in flight, so a watch that keeps up misses nothing.
+/// The minimum memory share of the history, capped at half the capacity on very small nodes. A compaction leaves three
+/// quarters of it, which is more than the 16 MiB of writes that can be in flight. A watch that keeps up therefore
+/// misses nothing.
 const MIN_SHARE_BYTES: u64 = 24 << 20;
 
 /// How often to log that memory limits the history.
@@ -66,7 +68,7 @@ impl HistorySize {
             || (self.share_grace.may_inherit() && stats.history_bytes > self.memory_share(stats))
     }
 
-    /// See [`Deletions::inherit`].
+    /// Records that the live data shrank by `fall` bytes before this process started. See [`Deletions::inherit`].
     pub(super) fn inherit(&mut self, fall: u64, revision: u64) {
         for deletions in [&mut self.setting_grace, &mut self.share_grace] {
             if deletions.may_inherit() {
@@ -96,8 +98,8 @@ impl HistorySize {
         live_bytes(stats) + self.memory_bound(stats) / 7 * 8
     }
 
-    /// If the history is too large, returns its target size. To keep compactions rare, the target is 25% below the limit;
-    /// the allowance for deleted values is not reduced.
+    /// If the history is too large, returns the size to compact it to. To keep compactions rare, the target is 25%
+    /// below the limit. That reduction does not apply to the extra space allowed after a large deletion.
     pub(super) fn compaction_target(&mut self, limits: &Limits, stats: &Stats) -> Option<u64> {
         let configured_bound = self.configured_bound(limits, stats);
         let allowed = configured_bound.min(self.memory_bound(stats));

@@ -79,7 +79,7 @@ impl LeaseTimes {
         leases.into_iter().take_while(within_budget).map(renew).collect()
     }
 
-    /// See [`ExpiryTracker::postpone`].
+    /// Resets a lease to its full TTL in memory, without acknowledging a renewal. See [`ExpiryTracker::postpone`].
     pub(crate) fn postpone(&self, term: Term, now: u64, lease: u64) {
         self.times().postpone(term, now, lease);
     }
@@ -142,8 +142,8 @@ impl LeaseTimes {
     }
 }
 
-/// Waits until everything committed so far is applied. If that was slow, renewals were delayed too, so they get one more
-/// tick before the leader expires a lease.
+/// Waits until everything committed so far is applied. A slow apply also delays renewals, so in that case this waits
+/// one more tick to let them through before the leader expires any lease.
 async fn wait_for_apply(node: &NodeHandle<Store>) {
     let Some(status) = node.status().await else { return };
     let began = Instant::now();

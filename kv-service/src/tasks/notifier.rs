@@ -5,14 +5,16 @@
 //! matches each new change against the registered watches. So a change wakes only the watches that
 //! match it. A slow watch needs no queue, because its changes stay in the history.
 //!
-//! Invariant (no missed change): the notifier checks a watch against every change at or after its `quiet_from` revision,
-//! and the watch never waits at an earlier position. So any matching change after its position wakes it.
+//! Invariant (no missed change): a watch's *position* is the next revision that it has to read. The notifier checks a
+//! watch against every change at or after the watch's `quiet_from` revision, and a watch whose position is before that
+//! revision never waits. So any matching change at or after the position of a waiting watch wakes it.
 //!
 //! A waiting watch needs no history, and a woken watch resumes at the change that woke it. So a compaction cancels a
 //! watch only if it discards a change that the watch has yet to read, or if the watch is still catching up.
 //!
-//! The notifier and the watches run on worker threads and read a [`Feed`] created by the consensus thread. On machines
-//! with few cores, the consensus thread does small amounts of matching itself, which is cheaper than waking a worker.
+//! The notifier and the watches run on worker threads. They read a [`Feed`], which is a copy of the parts of the store
+//! that watches need, made by the consensus thread. On machines with few cores, the consensus thread does small amounts
+//! of matching itself, which is cheaper than waking a worker.
 //!
 //! Invariant (paused): a watch registers and reads only while the notifier is [paused](Notifier::pause), with a feed
 //! that contains all changes that the notifier has processed.
@@ -78,7 +80,7 @@ struct Watch {
     inbox: Arc<Inbox>,
     /// Identifies the watch within its inbox.
     label: i64,
-    /// None of the changes processed at or after this revision matched the watch.
+    /// The notifier has found no matching change at or after this revision.
     quiet_from: u64,
     /// The position of the watch while it waits.
     waits_from: Option<u64>,
@@ -162,7 +164,7 @@ impl Notifier {
         self.0.feed.read().await
     }
 
-    /// Returns a feed with which watches can register. This method must run on the node's task while the notifier is
+    /// Returns a feed with which watches can register. This method must run on the consensus thread while the notifier is
     /// paused, so that the notifier gets all later changes.
     pub(crate) fn follow(&self, store: &Store) -> Feed {
         let feed = store.feed();
@@ -218,7 +220,8 @@ impl Notifier {
                 let copy = |store: &Store| (store.history_feed(), store.stats().applied_index);
                 node.read(Consistency::Serializable, copy).await
             };
-            // The read blocks while the store is loading a snapshot, so listen for that event and release the old feed.
+            // The read blocks while the store is loading a snapshot. If such a load starts, release the old feed
+            // without waiting for the read.
             let read = tokio::select! {
                 biased;
                 () = self.0.backlog.replaced() => {
@@ -259,7 +262,7 @@ impl Notifier {
         let _feed = self.0.feed.write().await.take();
     }
 
-    /// Releases all memory, unless a watch has registered.
+    /// Releases all memory, unless a watch has registered. Returns whether the notifier is now idle.
     async fn go_idle(self) -> bool {
         let (mut feed, mut state) = (self.0.feed.write().await, self.state());
         if state.watches.is_empty() {

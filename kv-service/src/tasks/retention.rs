@@ -29,18 +29,19 @@ use crate::store::{KEY_OVERHEAD_BYTES, Stats, Store};
 pub(crate) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// An upper bound on the store's growth rate, used to schedule the next measurement before it can far exceed its quota.
+/// An upper bound on the store's growth rate. Measurements are scheduled so that, even at this rate, the store cannot
+/// grow far beyond its quota between two of them.
 const MAX_BYTES_PER_MICROSECOND: u64 = 500;
 
-/// With at least this much compacted history left to free, an idle store is polled at the shortest interval to free it
-/// sooner.
+/// While at least this many bytes of compacted history remain to be freed, an idle store is polled at the shortest
+/// interval, which frees the memory sooner.
 const FAST_RECLAIM_THRESHOLD: u64 = 16 << 20;
 
 /// The minimum memory budget for copies of the store, however small the quota.
 const MIN_COPY_BYTES: u64 = 16 << 20;
 
-/// The interval between compactions by revision count, as in etcd. With a low count, more frequent compactions would
-/// abort scans and watches on a busy store.
+/// The interval between compactions by revision count, as in etcd. If only a few revisions are kept, more frequent
+/// compactions would abort scans and watches on a busy store.
 const COUNT_COMPACTION_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The minimum time between two [`Mark`]s. A mark records the store's revision at a point in time,
@@ -51,7 +52,7 @@ const MARK_INTERVAL: Duration = Duration::from_secs(1);
 /// cancel every watch that has not yet received the newest revision.
 const FULL_DISK_HISTORY_BYTES: u64 = 2 << 20;
 
-/// Longer than any request timeout.
+/// A session is closed after it has been idle for this long, which exceeds any request timeout.
 const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -87,7 +88,7 @@ impl Quota {
         Self { bytes: Arc::new(bytes.into()), ..Self::default() }
     }
 
-    /// The effective size limit: the quota or the memory ceiling, whichever is lower.
+    /// The effective size limit: the configured quota or the size that fits in the voters' memory, whichever is lower.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }

@@ -71,7 +71,8 @@ impl Survivor {
         Ok(Self { examined, directory, bump: None, log_modified_ms })
     }
 
-    /// Advances the revision by `count`, instead of to the current Unix time in microseconds.
+    /// Makes the recovery advance the revision by `count`. By default, the revision jumps to the current Unix time in
+    /// microseconds.
     pub const fn bump_revision(&mut self, count: NonZero<u64>) {
         self.bump = Some(count.get());
     }
@@ -114,7 +115,7 @@ impl Survivor {
         runtime.block_on(self.examined.check_others(&self.directory, configured_peers, connector))
     }
 
-    /// Durably makes this node the only member of a new cluster.
+    /// Performs the recovery, which durably makes this node the only member of a new cluster.
     ///
     /// # Errors
     /// [`RecoverError::Write`] or [`RecoverError::Folder`] if a write fails. The operator can then

@@ -19,7 +19,7 @@ pub struct BlockHeader {
     pub entries: u32,
     /// The length of the payload in bytes.
     pub payload_bytes: u32,
-    /// The terms of the entries. The first run starts at `first`.
+    /// The runs of consecutive entries that have the same term. The first run starts at `first`.
     pub runs: TermRuns,
 }
 

@@ -95,6 +95,6 @@ fn verify_identifies_the_corrupt_entry() {
     let mut payload = block.payload().to_vec();
     payload[7] ^= 1;
     let corrupt = Block::from_parts(block.header(), block.table().clone(), payload.into()).unwrap();
-    let Err(BlockError::PayloadChecksum { id, .. }) = corrupt.verify() else { panic!("damage not detected") };
+    let Err(BlockError::PayloadChecksum { id, .. }) = corrupt.verify() else { panic!("undetected bit flip") };
     assert_eq!(id, EntryId::new(Term(5), LogIndex(12)));
 }

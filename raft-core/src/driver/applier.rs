@@ -1,5 +1,6 @@
-//! Applies committed entries to the state machine, in order. While a [`StateJob`] runs, the state machine is not
-//! available. While the job applies entries, reads can use a copy of the state from before those entries.
+//! Applies committed entries to the state machine, in order. Slow work runs on a background thread as a [`StateJob`],
+//! which owns the state machine until it finishes. While a job applies entries, reads can use a copy of the state from
+//! before those entries.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -19,10 +20,11 @@ use crate::types::{EntryId, LogIndex};
 const COST_PER_FLUSH: u64 = 1024;
 const BYTES_PER_FLUSH: usize = 1 << 20;
 
-/// Limit on a batch's hidden cost: the work that cost estimates miss when entries read earlier writes of the same batch.
+/// The maximum *hidden cost* of a batch. An entry may read data written earlier in the same batch, and its estimated
+/// cost does not include that work.
 const MAX_HIDDEN_COST: u64 = 4096;
 
-/// Bytes per cost unit, for reading data that an earlier entry wrote.
+/// For the hidden cost, reading this many bytes counts as one unit.
 const BYTES_PER_COST: usize = 1024;
 
 /// The state machine and its queue of pending entries and snapshots.
@@ -114,8 +116,8 @@ impl<M: StateMachine> Applier<M> {
     }
 
     pub(super) fn push_read(&mut self, at: LogIndex, read: Look<M>) {
-        // If `at` is already applied, store index 0 so that the read does not pause applying. Otherwise reads could
-        // starve writes.
+        // Applying pauses when it reaches the index of a read. If `at` is already applied, store index 0 instead, which
+        // never causes a pause. Otherwise a stream of reads could starve writes.
         self.background_reads.push((if at > self.applied.index { at } else { LogIndex::ZERO }, read));
     }
 
@@ -171,7 +173,7 @@ impl<M: StateMachine> Applier<M> {
         Ok((self.applied != before).then_some(self.applied.index))
     }
 
-    /// Asserts invariant `indexes-advance` for the state machine itself.
+    /// Sets the last applied entry, and asserts that its index never decreases (invariant `indexes-advance`).
     fn advance_to(&mut self, applied: EntryId) {
         assert!(
             applied.index >= self.applied.index,
@@ -407,8 +409,8 @@ impl<M: StateMachine> Applier<M> {
 /// entry is excluded if it needs a background thread or is deferred, if it follows a request for a snapshot, or if
 /// the remaining cost budget `left` is zero. Subtracts the cost of each included entry from `left`.
 ///
-/// Costs are estimated against the state before the batch, so they miss the work of reading what earlier entries in the
-/// batch wrote. The batch ends before that extra work could exceed [`MAX_HIDDEN_COST`].
+/// Costs are estimated against the state before the batch, so they omit the work of reading data written earlier in the
+/// same batch. The batch ends before this hidden cost could exceed [`MAX_HIDDEN_COST`].
 fn first_excluded(
     state: &impl StateMachine,
     blocks: &[Block],

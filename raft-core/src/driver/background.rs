@@ -25,8 +25,8 @@ where
         self.applier.freezes_in_background = true;
     }
 
-    /// Schedules the read `look` to run in a [`StateJob`] once entry `at` is applied. It sees the state as of exactly
-    /// that entry, unless the entry was already applied or a snapshot skips over it.
+    /// Schedules a background read: the closure `look` runs in a [`StateJob`] once entry `at` is applied. It sees the
+    /// state as of exactly that entry, unless the entry was already applied or a snapshot skips over it.
     pub fn look_in_background(&mut self, at: LogIndex, look: Look<M>) {
         self.applier.push_read(at, look);
     }

@@ -87,7 +87,8 @@ where
 
     /// Tells `Raft` when the newest snapshot has become outdated, or is no longer outdated.
     pub(super) fn report_snapshot_age(&mut self, now: Time) {
-        // Peers wait for an outdated snapshot to be replaced, so do not report it as outdated if the store seems hung.
+        // If the snapshot is reported as outdated, peers wait for a new one. A hung snapshot store would keep them
+        // waiting, so report the snapshot as current while a snapshot write is overdue.
         let is_outdated = self.applier.schedule.is_outdated() && !self.snapshot_stagger.is_overdue(now);
         if self.raft.snapshot_is_outdated() != is_outdated {
             self.raft.step(now, Input::SnapshotOutdated(is_outdated));
@@ -251,8 +252,8 @@ where
             return false;
         }
         let Self { applier, proposals, outcomes, .. } = self;
-        // The applier takes a snapshot only if it has applied entries after the newest one. If that snapshot is
-        // unreadable, subtracting 1 lets the applier replace it without waiting for new entries.
+        // The applier takes a snapshot only if it has applied entries beyond the newest snapshot. If that snapshot is
+        // unreadable, understate its index by 1, so that the applier can replace it without waiting for new entries.
         let covered = self.raft.snapshot().last.index;
         applier
             .set_snapshot_index(LogIndex(covered.0.saturating_sub(self.snapshot_unreadable.is_set().into())));
@@ -312,8 +313,8 @@ where
 
     /// Reports the cluster id, new members and new addresses to the transport.
     ///
-    /// Returns true, without updating the member list, if a member was removed. The transport must still deliver the
-    /// final messages to that member, so the caller sends them and then calls [`set_transport_members`](Self::tell_members).
+    /// If a member was removed, returns true and leaves the member list unchanged. The transport must still deliver the
+    /// final messages to that member, so the caller sends them and then calls `set_transport_members`.
     pub(super) fn update_transport(&mut self) -> bool {
         // The transport learns the cluster id only when the id is durable on this node. Otherwise other nodes
         // could join the cluster, and this node could then forget the cluster in a crash.

@@ -6,7 +6,7 @@
 //! along a log, so the proposal's entry cannot follow that entry.
 //!
 //! The next leader may commit the proposals of a former leader, so the former leader keeps waiting for their
-//! outcomes. The wait has a time limit, because the node may be partitioned, or its disk may hang. See
+//! outcomes. The wait has a timeout, because the node may be partitioned, or its disk may hang. See
 //! [`Raft::outcomes_expire_at`](crate::Raft::outcomes_expire_at).
 //!
 //! The queue of proposals needs no size limit of its own, because `Raft` limits a leader's uncommitted

@@ -3,7 +3,7 @@
 use super::SnapshotPolicy;
 use crate::types::LogIndex;
 
-/// A snapshot is outdated once the log has grown by the snapshot size limit divided by this number.
+/// A snapshot is outdated once the entries applied after it exceed `Schedule::limit() / OUTDATED_DIVISOR` bytes.
 const OUTDATED_DIVISOR: u64 = 16;
 
 /// Tracks log growth since the last snapshot, and any pending snapshot write.
@@ -56,7 +56,8 @@ impl Schedule {
         self.applied_bytes += bytes;
     }
 
-    /// Records that the node has taken a snapshot through `last`, which the store still has to write.
+    /// Records that the node has frozen its state at entry `last` for a snapshot. The store has yet to write that
+    /// snapshot.
     pub(super) const fn on_frozen(&mut self, last: LogIndex) {
         self.creating = Some(last);
         self.unsaved_bytes += self.applied_bytes;
@@ -120,8 +121,8 @@ impl Schedule {
     fn reaches_limit(&self, applied: LogIndex, more_bytes: u64) -> bool {
         let threshold = self.limit();
         let written = self.written_bytes - self.written_before;
-        // `written` includes the entries recovered at startup. Wait until they are replayed, or the snapshot cannot free
-        // them.
+        // `written` includes the entries recovered at startup, so it counts only once they have been replayed. An
+        // earlier snapshot would not cover those entries, and so would not free their disk space.
         let has_replayed = applied >= self.last_recovered;
         self.applied_bytes + more_bytes >= threshold || (has_replayed && written / 2 >= threshold)
     }

@@ -25,7 +25,7 @@ type Frozen = (SnapshotMeta, Box<dyn SnapshotView>);
 pub(super) struct SnapshotStagger {
     queued: Option<Frozen>,
     frozen_at: Time,
-    /// The planned start of the waiting snapshot.
+    /// When the queued snapshot write is planned to start.
     starts_at: Time,
     /// When the current snapshot write started.
     writing_since: Option<Time>,
@@ -45,7 +45,7 @@ impl SnapshotStagger {
         self.queued.replace((meta, view))
     }
 
-    /// Lets the waiting snapshot start as soon as the store is idle.
+    /// Lets the queued write start as soon as the store is idle.
     pub(super) const fn skip_delay(&mut self) {
         self.starts_at = Time::ZERO;
     }
@@ -61,7 +61,7 @@ impl SnapshotStagger {
         self.writing_since.is_some_and(|since| now >= since + self.last_write_duration * 2 + OVERDUE_AFTER)
     }
 
-    /// Returns the waiting snapshot. The caller passes it to the store.
+    /// Takes the queued snapshot and records that its write has started. The caller passes the snapshot to the store.
     pub(super) fn start(&mut self, now: Time) -> Option<Frozen> {
         let frozen = self.queued.take()?;
         self.writing_since = Some(now);

@@ -48,8 +48,9 @@ pub(super) fn freeze(state: &impl StateMachine, meta: &SnapshotMeta) -> Box<dyn 
     meta.configuration.as_ref().map_or_else(|| state.freeze(), |members| state.freeze_for(members))
 }
 
-/// Loads the snapshot that ends at `last`. An on-disk state must then report `last` as applied, or the node would repeat
-/// or skip entries. An unchanged value is also accepted, because a state machine may read it only at startup.
+/// Loads the snapshot that ends at `last`. For an on-disk state, `durably_applied` must then return `last`, or the node
+/// would repeat or skip entries. It may also return the same entry as before the load, because some state machines read
+/// that value from disk only once, at startup.
 pub(super) fn restore(
     state: &mut impl StateMachine,
     reader: &mut dyn io::Read,

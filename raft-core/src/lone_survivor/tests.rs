@@ -146,7 +146,7 @@ fn nodes_that_cannot_continue_alone_are_refused() {
     assert_eq!(
         recover_node_1(&only_voter),
         Err(RecoveryError::Damaged { index: LogIndex(4) }),
-        "it cannot just start"
+        "the only voter cannot start with a corrupt log"
     );
     let corrupt = Recovered { damaged: vec![LogIndex(4), LogIndex(6)], ..recovered() };
     assert_eq!(recover_node_1(&corrupt), Err(RecoveryError::Damaged { index: LogIndex(4) }));

@@ -9,8 +9,9 @@
 //!     name length u16, name | peer address length u16, peer address |
 //!     client address length u16, client address | only in version 2: note length u16, note)
 //! ```
-//! The version is 2 if a member has a [note](Configuration::note), and 1 otherwise.
-//! All numbers are little-endian, strings are UTF-8, and members are sorted by id.
+//! The first byte is the version of this layout. It is 2 if any member has a [note](Configuration::note) (application
+//! data attached to the member), and 1 otherwise. All numbers are little-endian, strings are UTF-8, and members are
+//! sorted by id.
 //!
 //! Invariant (configuration): each id occurs once. Names are not empty. Names are unique, except that a new
 //! member may reuse the name of a member that is being removed. There is at least one voter. A joint

@@ -33,8 +33,9 @@ impl ConfigurationHistory {
     }
 
     /// Returns the configuration that lists every node the leader must reach. While the newest configuration is
-    /// uncommitted, this is the larger of the last two. Members being removed must stay reachable, because the leader has
-    /// to tell them when the removal commits, and they remain members if it is truncated.
+    /// uncommitted, the result is whichever of the last two configurations has more members. A member that is being
+    /// removed must stay reachable: the leader has to tell it when the removal commits, and it remains a member if the
+    /// removal entry is truncated.
     pub(crate) fn replication_targets(&self, commit_index: LogIndex) -> Option<&Arc<Configuration>> {
         let latest = self.latest()?;
         let previous = self.0.len().checked_sub(2).and_then(|at| self.0[at].1.as_ref());

@@ -1,7 +1,8 @@
 //! Drops a node on a dedicated thread, even if the node's task is aborted.
 //!
-//! Dropping a snapshot store joins its thread. That thread may be waiting for the runtime inside an async database
-//! driver, so dropping the store on the runtime could deadlock.
+//! Dropping a snapshot store joins the store's thread. If the application writes its snapshots through an async
+//! database client, that thread may be waiting for the tokio runtime, so dropping the store on a runtime thread could
+//! deadlock.
 
 use std::thread;
 

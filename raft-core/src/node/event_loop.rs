@@ -131,7 +131,8 @@ where
     pub(super) async fn run(&mut self) -> Result<(), Halt> {
         let result = self.run_until_stopped().await;
         self.fail_pending().await;
-        // Wait for any running job to close the on-disk state's files, so that a restart can open them.
+        // A running job owns the on-disk state and keeps its files open. Wait until the job ends, so that a restarted
+        // node can open them.
         if let Some(job) = self.job.take().filter(|_| self.driver.state_is_on_disk()) {
             drop(job.await);
         }
@@ -158,8 +159,8 @@ where
             if was_suspended && timer.is_elapsed() {
                 self.metrics.delay.record(timer.deadline().elapsed());
             }
-            // The runtime polls sockets only while this task is suspended, and a busy task (during a long log replay, for
-            // example) never suspends above. Yield explicitly so that heartbeats are not delayed.
+            // The runtime polls sockets only while this task is suspended. A busy task, such as one that replays a long
+            // log, never has to wait for input, so it must yield explicitly or heartbeats would be delayed.
             if !was_suspended {
                 yield_now().await;
             }
@@ -187,7 +188,7 @@ where
             // Cap the wait at one hour, because the driver's deadline can exceed the timer's range.
             let deadline = Instant::now() + until_deadline.min(Duration::from_secs(3600));
             // Resetting the timer can cost a system call, so a running timer is reset only for an earlier
-            // deadline. If the deadline is later, the timer fires early, which costs one idle iteration.
+            // deadline. If the deadline is later, the timer fires early, which costs one idle turn.
             if !has_work && (deadline < timer.deadline() || timer.is_elapsed()) {
                 timer.as_mut().reset(deadline);
             }

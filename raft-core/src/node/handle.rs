@@ -385,9 +385,10 @@ impl<M: StateMachine> NodeHandle<M> {
         self.send(Request::Read(consistency, Box::new(done)))
     }
 
-    /// Like a linearizable [`read`](Self::read), but does not wait for slow entries to be applied. `read_fn` receives the
-    /// applied state and the committed entries not yet applied, which together include every write committed before this
-    /// call. Its result is linearizable if those entries cannot affect it.
+    /// Like a linearizable [`read`](Self::read), but does not wait for slow entries to be applied. `read_fn` receives
+    /// the applied state and the entries that are committed but not yet applied. Together they include every write
+    /// committed before this call, so a value read from the state is linearizable if none of the unapplied entries can
+    /// change it.
     ///
     /// The call still waits if the state machine has no [copy for reads](StateMachine::copy_for_reads), or if the
     /// entries exceed [`Options::max_applying_bytes`](crate::Options::max_applying_bytes).

@@ -25,7 +25,9 @@ const READS_PER_TURN: usize = 4096;
 const MAX_READY: usize = 1 << 16;
 
 pub(super) enum ReadCallback<M> {
+    /// An ordinary read, which receives the applied state.
     Applied(ReadDone<M>),
+    /// A `NodeHandle::read_ahead` request, which also receives the committed entries that are not applied yet.
     Ahead(ReadAheadDone<M>),
 }
 

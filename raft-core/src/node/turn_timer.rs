@@ -13,7 +13,7 @@ use crate::time::Time;
 
 const PRECISION: Duration = Duration::from_millis(1);
 
-/// A thread's CPU time, read less than [`PRECISION`] before a turn starts.
+/// A reading of a thread's CPU time. Later turns reuse it as their starting value until its age reaches [`PRECISION`].
 #[derive(Clone, Copy, Debug)]
 struct Reading {
     at: Time,

@@ -23,9 +23,9 @@ pub(super) struct PreCandidate {
 
 /// A campaign for votes or pre-votes. `[Raft §5.2]`
 ///
-/// A campaign ends when a node wins the election, or when the election timer expires. Refusals do not end a
-/// campaign, because they can be temporary. For example, a voter refuses for one election timeout after the
-/// last message of a failed leader.
+/// A campaign ends when a node wins the election, or when the election timer expires. Refusals do not end a campaign,
+/// because they can be temporary. For example, after a leader fails, a voter keeps refusing until an election timeout
+/// has passed since it last heard from that leader.
 #[derive(Clone, Debug)]
 pub(super) struct Campaign {
     request: RequestVote,

@@ -24,8 +24,10 @@ use crate::time::Time;
 use crate::types::{EntryId, HardState, NodeId, Term};
 
 impl Raft {
-    /// Handles an election timeout by starting a campaign. If the node is not allowed to campaign, it instead abandons
-    /// any current campaign, or forgets its leader and fails the reads forwarded to that leader. `[Raft §5.2]`
+    /// Handles an election timeout by starting a campaign. `[Raft §5.2]`
+    ///
+    /// If the node is not allowed to campaign, a follower instead forgets its leader and fails its forwarded reads, and
+    /// a candidate or pre-candidate abandons its campaign.
     pub(super) fn on_election_timeout(&mut self) {
         self.server.restart_election_timer();
         self.server.request_repair();
@@ -173,7 +175,7 @@ impl Raft {
     /// node refusing to vote.
     fn assumes_live_leader(&self) -> bool {
         let Server { now, refuses_votes_until, leader_contact, options, .. } = &self.server;
-        // Enforces invariant `lease`: a voter keeps its promise until `refuses_votes_until`.
+        // Enforces invariant `lease`: this node has promised the leader not to vote before `refuses_votes_until`.
         matches!(self.role, Role::Leader(_))
             || now < refuses_votes_until
             || leader_contact.is_some_and(|at| *now < at + options.election_timeout)

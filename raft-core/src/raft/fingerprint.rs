@@ -5,7 +5,7 @@
 //! only facts derived from them, for example whether a lease has expired. States that differ only in exact
 //! times therefore share a fingerprint, so an exhaustive test can examine every state of a small cluster.
 //!
-//! The fingerprint also omits the measured latencies and the recent transfers. They affect only when a node
+//! The fingerprint also omits the measured latencies and the recent leadership transfers. They affect only when a node
 //! campaigns or starts a transfer, and which successor it prefers. No safety rule depends on these choices.
 
 mod values;
@@ -35,7 +35,7 @@ impl Raft {
         self.fingerprint_as(&IdentityMapping)
     }
 
-    /// The fingerprint that this node would have if `mapping` renamed all node ids and request ids.
+    /// The fingerprint that this node would have if all node ids and request ids were translated by `mapping`.
     pub(crate) fn fingerprint_as(&self, mapping: &dyn IdMapping) -> u128 {
         let mut mixer = Mixer::new(mapping);
         self.mix(&mut mixer);
@@ -166,7 +166,7 @@ impl Follower {
         let Self { leader, matched, leader_commit, acknowledged, pending_ack, forwarded } = self;
         mixer.option(*leader, Mixer::node);
         mixer.index(*matched);
-        // Values of `leader_commit` up to `matched` have already taken effect, so hash them all alike.
+        // `leader_commit` affects future behaviour only if it exceeds `matched`, so lower values hash as `matched`.
         mixer.index(*leader_commit.max(matched));
         mixer.index(*acknowledged);
         // The hash omits `sent_at`, because the follower only echoes this time to the leader.

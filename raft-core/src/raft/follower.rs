@@ -141,7 +141,7 @@ impl Follower {
             self.pending_ack = None;
             return server.respond_to_append(leader, AppendOutcome::SnapshotLost { base }, echo);
         }
-        // Enforces invariant `ack-durable`: `intact_through` is the last entry that is durable and not corrupt.
+        // Enforces invariant `ack-durable`: every entry up to `intact_through` is durable and free of corruption.
         let match_index = self.matched.min(server.intact_through());
         // The request is complete only when all matched entries and all repairs of corrupt entries are durable. Until
         // then, respond only if the match index has advanced. Any other response would tell the leader nothing new, or
@@ -186,8 +186,8 @@ impl Server {
         self.corruption.truncate(from);
     }
 
-    /// Replaces corrupt entries with their copies in `block`. `mismatch` is the first entry in `block` that is not in the
-    /// log.
+    /// Replaces corrupt log entries (*holes*) with their copies in `block`. `mismatch` is the index of the first entry
+    /// in `block` that is not in the log.
     pub(super) fn fill_holes(&mut self, block: &Block, mismatch: Option<LogIndex>) -> Result<(), Halt> {
         let known_through = mismatch.map_or(block.last_index(), LogIndex::prev);
         if known_through < block.first_index() {

@@ -28,7 +28,8 @@ impl Indexes {
     }
 
     fn violation(self, before: Self) -> Option<&'static str> {
-        // If the log lost entries, an on-disk state machine can start ahead of it, and waits for the log to catch up.
+        // There is one exception. If the log has lost entries, an on-disk state machine can be ahead of the log at
+        // startup. Its applied index then stays unchanged until the log catches up.
         let waits_for_log = self.applied == before.applied && before.applied > before.commit;
         if self.commit < before.commit {
             Some("the commit index decreased")

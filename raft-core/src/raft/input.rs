@@ -33,8 +33,8 @@ pub enum Input {
     Greeted(ClusterId),
     /// This write and all writes before it are durable.
     Durable(WriteId),
-    /// Reports whether the disk of the log is full or nearly full. The log store drops no writes on a full
-    /// disk: it delays them until space is free.
+    /// Reports whether the disk that holds the log is full or nearly full. The log store does not drop writes when the
+    /// disk is full, but delays them until there is free space.
     DiskFull(bool),
     /// Answers an [`Effect::Read`](crate::Effect::Read).
     LogRead {
@@ -55,7 +55,7 @@ pub enum Input {
     SnapshotCreated(SnapshotMeta),
     /// Reports whether the latest snapshot is so far behind the log that a fresh one should be sent to peers. Initially
     /// `false`. While it is `true`, a leader may append a [`SnapshotRequest`](crate::block::EntryKind::SnapshotRequest)
-    /// and make peers wait for the result. The caller must therefore take a snapshot at that entry, and report `false` if
+    /// and make peers wait for the new snapshot. The caller must therefore take a snapshot at that entry, and report `false` if
     /// that fails.
     SnapshotOutdated(bool),
     /// A leader offers a snapshot. [`Effect::AcceptSnapshot`](crate::Effect::AcceptSnapshot) or

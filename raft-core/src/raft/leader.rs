@@ -45,9 +45,11 @@ pub(super) struct Leader {
     /// The state of replication to each other member.
     pub(super) progress: Peers,
     pub(super) reads: ReadRounds,
+    /// Counts the bytes of uncommitted entries, to enforce `max_uncommitted_bytes`.
     pub(super) admission: Admission,
     pub(super) heartbeat_at: Time,
     pub(super) transfer: Option<Transfer>,
+    /// The pending request for a fresh snapshot to send to peers.
     pub(super) renewal: Option<Renewal>,
     /// Whether lease reads are disabled for the rest of this term. The leader disables them when it sends
     /// `TimeoutNow`, because voters may then elect the successor before the lease ends.
@@ -62,7 +64,7 @@ pub(super) struct Leader {
     pub(super) disk_hung: bool,
     /// How long this node takes to store an entry.
     pub(super) latency: Latency,
-    /// The last entry of the log when the leader last updated the latencies.
+    /// The index at which the log ended when the latencies were last updated.
     pub(super) measured_through: LogIndex,
 }
 
@@ -278,8 +280,8 @@ impl Leader {
         is_timing_out && final_round_failed
     }
 
-    /// Moves each follower whose response to an AppendEntries or a snapshot is overdue to the state `Probe`.
-    /// The leader then checks again how far that follower's log matches.
+    /// Switches a follower to the `Probe` state if its response to an AppendEntries or a snapshot is overdue. The
+    /// leader then checks again how far that follower's log matches.
     fn probe_stalled(&mut self, now: Time, election_timeout: std::time::Duration) {
         for (_, progress) in self.progress.iter_mut() {
             match &progress.state {
@@ -319,8 +321,9 @@ impl Leader {
         response: HeartbeatResponse,
     ) {
         self.heard_from(server, from, response.read_seq);
-        // Only heartbeat responses say how long the peer promises not to vote. A correct peer never echoes a future
-        // time.
+        // The lease relies on the peer's promise not to vote for another candidate. Only heartbeat responses extend the
+        // lease, because only they say how long the promise lasts. A promise that starts in the future cannot come from
+        // a correct peer, so it is ignored.
         let promised_at = response.promised_at(server.options.election_timeout);
         if let Some(progress) = self.progress.get_mut(from)
             && promised_at <= server.now

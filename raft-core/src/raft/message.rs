@@ -207,8 +207,8 @@ pub struct Heartbeat {
     pub sent_at: Time,
 }
 
-/// Answers [`Heartbeat`]. This response acknowledges no entries, so the follower sends it without waiting for
-/// the disk. A follower also sends it when its disk becomes full. All echoed values are then 0.
+/// Answers [`Heartbeat`]. This response acknowledges no entries, so the follower sends it without waiting for the disk.
+/// When its disk becomes full, a follower also sends an unsolicited response, in which all echoed values are 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct HeartbeatResponse {
@@ -216,9 +216,12 @@ pub struct HeartbeatResponse {
     pub term: Term,
     /// The `read_seq` of the heartbeat. 0 if the heartbeat was of an earlier term.
     pub read_seq: u64,
-    /// The heartbeat's `sent_at`, backdated by 1/1000 of the follower's election timeout, or 0. By echoing the time, the
-    /// follower promises not to vote for another candidate for that timeout. The leader's lease relies on this promise,
-    /// whose duration the leader derives from `answers - sent_at`.
+    /// The heartbeat's `sent_at`, slightly backdated. By echoing this time, the follower promises not to vote for
+    /// another candidate for one election timeout. The leader's lease relies on this promise. 0 if the follower makes
+    /// no promise.
+    ///
+    /// The backdating tells the leader how long the promise lasts: `answers - sent_at` is 1/1000 of the follower's
+    /// election timeout.
     pub sent_at: Time,
     /// The send time of the heartbeat that this response answers. Unlike `sent_at`, this field implies no
     /// promise about votes, so the follower sets it even if leases are disabled. The leader calculates the
@@ -247,7 +250,8 @@ impl HeartbeatResponse {
         sent_at - length / Self::BACKDATE_DIVISOR
     }
 
-    /// The promise's start time, moved back if necessary so that the leader can treat it as lasting `expected`. Older
+    /// When the follower's promise began. The leader assumes that every promise lasts for `expected`. If this one is
+    /// shorter, the result is earlier by the difference, so that the leader still computes the correct end. Older
     /// releases encode no duration and require the same election timeout on all members.
     pub(crate) fn promised_at(&self, expected: Duration) -> Time {
         let length = self.answers.saturating_since(self.sent_at) * Self::BACKDATE_DIVISOR;

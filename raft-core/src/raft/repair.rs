@@ -23,7 +23,8 @@ impl Raft {
         };
         let server = &mut self.server;
         for block in &response.blocks {
-            // Enforces invariant `same-entry`: the sender's log can differ after the requested entry.
+            // Enforces invariant `same-entry`: the sender's log can differ after the requested entry, so only the
+            // entries before the first mismatch are used.
             let mismatch = server.terms.first_mismatch(block);
             if let Err(halt) = server.fill_holes(block, mismatch) {
                 return server.halt(halt);
@@ -48,7 +49,8 @@ impl Server {
         }
     }
 
-    /// Requests a repair from an unknown `candidate`, since the corrupt entry may be the configuration that added it.
+    /// Requests a repair from `candidate` if it is not a known member. It may still be a member, because the corrupt
+    /// entry may be the configuration that added it.
     pub(super) fn request_repair_from_non_member(&mut self, candidate: NodeId) {
         let is_non_member = self.configuration().is_none_or(|members| members.member(candidate).is_none());
         if let Some(entry) = self.next_to_repair().filter(|_| is_non_member) {
@@ -56,7 +58,8 @@ impl Server {
         }
     }
 
-    /// The first corrupt entry with no repair pending. `None` if the snapshot is lost, which entries cannot fix.
+    /// The first corrupt entry with no repair pending. `None` if this node has lost its snapshot, because it then needs
+    /// a new snapshot rather than entries.
     fn next_to_repair(&self) -> Option<EntryId> {
         let index =
             self.corruption.next_unfilled_hole(LogIndex::ZERO).filter(|_| self.lost_snapshot().is_none())?;

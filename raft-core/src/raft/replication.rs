@@ -36,9 +36,9 @@ impl Raft {
             self.server.refuse_earlier_term(from);
         } else if let Some((server, follower)) = self.follow(from, term) {
             follower.follow_leader_commit(server, leader_commit);
-            // Also send an `AppendEntriesResponse` if `matched` is behind the leader's commit index (it is 0 after a
-            // restart), so that the leader rechecks how far the logs match. Do the same if the log is corrupt, in case
-            // the previous report was lost.
+            // Also send an `AppendEntriesResponse` if `matched` is behind the leader's commit index, as it is after a
+            // restart resets it to 0. The leader then rechecks how far the logs match. A node with a corrupt log sends
+            // one too, in case its previous report of the corruption was lost.
             if follower.matched < leader_commit || server.first_hole().is_some() {
                 follower.schedule_ack();
             }

@@ -66,7 +66,7 @@ pub(super) struct Server {
     pub(super) next_fetch: u64,
     /// The id for this node's next `ReadIndex` request.
     pub(super) next_request: u64,
-    /// Whether the disk of the log is full or nearly full.
+    /// Whether the disk that holds the log is full or nearly full.
     pub(super) disk_is_full: bool,
     /// Whether a peer with an empty log gets the snapshot, even if the log still starts at the first entry.
     pub(super) starts_peers_from_snapshot: bool,
@@ -158,8 +158,9 @@ impl Server {
         self.start_election_timer(self.options.election_timeout);
     }
 
-    /// Restarts the election timer after a message from the leader. It expires shortly after the voters become willing to
-    /// vote again. If several followers then campaign at once, `Raft::yields_to` breaks the tie.
+    /// Restarts the election timer after a message from the leader. Voters refuse to vote for one election timeout
+    /// after such a message, and the timer expires shortly after that. The jitter is small, so several followers may
+    /// campaign at once. `Raft::yields_to` breaks the tie.
     pub(super) fn await_next_heartbeat(&mut self) {
         self.start_election_timer(self.follower_jitter());
     }
@@ -174,7 +175,7 @@ impl Server {
     }
 
     /// Extra delay before campaigning, so that a node with a better disk or network can win first. This node must still
-    /// campaign eventually, because it may have the only electable log.
+    /// campaign eventually, because it may be the only one whose log is up-to-date enough to win.
     pub(super) fn campaign_delay(&self) -> Duration {
         if self.disk_is_full || self.failed_to_replicate() {
             self.options.election_timeout * 2

@@ -130,7 +130,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Bootstraps peers that have an empty log from the latest snapshot, instead of replaying the log to them.
+    /// Makes this node, as leader, send the latest snapshot to any peer whose log is empty, instead of the whole log.
     pub(crate) const fn start_peers_from_snapshot(&mut self) {
         self.server.starts_peers_from_snapshot = true;
     }
@@ -171,10 +171,12 @@ impl Raft {
 }
 
 impl Server {
-    /// Whether a former leader that removed itself may still hold a lease, although this node is now the only voter. That
-    /// is impossible if the cluster still has its first configuration (index 1) or does not use leases. Members can
-    /// disagree on the lease option while an operator is changing it, so the node trusts its own setting only if it
-    /// campaigned in the current term.
+    /// Whether a former leader may still hold a lease, although this node is now the only voter. This can happen if
+    /// that leader removed itself from the cluster. It cannot happen if the cluster still has its first configuration
+    /// (index 1) or does not use leases.
+    ///
+    /// While an operator is changing the lease option, leases may be disabled here but enabled on the former leader.
+    /// The node therefore relies on its own setting only if it was itself a candidate in the current term.
     fn old_lease_may_be_valid(&self) -> bool {
         let has_no_leases = self.options.lease.is_none() && self.hard_state.voted_for == Some(self.id);
         self.now < self.refuses_votes_until && self.history.latest_index() > LogIndex(1) && !has_no_leases

@@ -43,11 +43,11 @@ pub struct Status {
     /// False if the node must never vote again, because it has lost log entries and does not know which ones.
     /// Replace such a node by a new one.
     pub may_vote: bool,
-    /// Whether the disk is full or nearly full. If so, the node delays campaigning or, as leader, transfers leadership to
-    /// a voter with free space.
+    /// Whether the disk is full or nearly full. If so, a follower delays campaigning, and a leader transfers leadership
+    /// to a voter with free space.
     pub disk_is_full: bool,
-    /// Whether the disk has had writes pending for an election timeout without completing any. If so, the node does not
-    /// campaign or, as leader, transfers leadership.
+    /// Whether the disk has had writes pending for an election timeout without completing any. If so, a follower does
+    /// not campaign, and a leader transfers leadership.
     pub disk_hangs: bool,
     /// Whether the node stepped down because its connections kept failing, and has no entry from a later term yet. If so,
     /// it delays campaigning.

@@ -240,9 +240,9 @@ impl Cluster {
         }
     }
 
-    /// Whether the nodes for which `is_in` is `true` can elect a leader among themselves. The candidate must
-    /// be a voter in one of the newest two configurations in its log. The candidate also needs a quorum of
-    /// its newest configuration. A node grants its vote unless its own log is more up-to-date.
+    /// Whether the nodes that `is_in` selects can elect a leader among themselves. The candidate must be a voter in one
+    /// of the two newest configurations in its log, and needs votes from a quorum of the newest. A node grants its vote
+    /// unless its own log is more up-to-date.
     ///
     /// If no configuration is committed yet, the function returns `true`.
     pub(super) fn could_elect(&self, is_in: impl Fn(usize) -> bool) -> bool {

@@ -14,8 +14,8 @@
 //! * A client or an operator sends a request.
 //!
 //! States with equal [fingerprints](crate::Raft::fingerprint) behave identically, so the search continues
-//! from only one of them. The search finds a shortest sequence of actions that breaks a rule, because it is
-//! breadth first.
+//! from only one of them. Because the search is breadth first, any counterexample that it finds is as short as
+//! possible.
 //!
 //! The search does not cover leases, snapshots, disk corruption or leadership transfers.
 
@@ -108,7 +108,7 @@ impl Search {
         let first = self.report.states - level.len() as u64;
         let mut actions = Vec::new();
         for (state, number) in level.iter().zip(first..) {
-            let number = u32::try_from(number).expect("memory runs out before the ids do");
+            let number = u32::try_from(number).expect("memory runs out before the state count overflows u32");
             self.model.actions(state, &mut actions);
             let mut all_fit = true;
             for &action in &actions {

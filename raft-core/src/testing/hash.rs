@@ -1,4 +1,4 @@
-//! A fast, non-cryptographic hash for traces that gives the same result on every machine.
+//! A fast, non-cryptographic hash for simulation traces. It gives the same result on every machine.
 
 /// The hash of a sequence of numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,8 +1,9 @@
 //! Replays a recorded run, or a part of it.
 //!
 //! A recorded delivery identifies its message by link (sender and receiver) and content. If steps were removed from the
-//! run, that exact message may never be sent. The replay then substitutes a message on the same link that differs only in
-//! timestamps and `read_seq` or, failing that, the link's oldest undelivered message of the same kind.
+//! run, that exact message may never be sent. The replay then looks on the same link for a message that differs only in
+//! its timestamps and read sequence number. If there is none, it delivers the link's oldest undelivered message of the
+//! same kind.
 //!
 //! All sent messages stay available, so that a message can arrive twice. The replay skips impossible steps.
 //!
@@ -132,8 +133,9 @@ pub struct Diverged {
     pub found: u64,
 }
 
-/// Replays a complete run, checking each step against the recording. Returns the violation that ends the replay, if any.
-/// A replay cannot check rules for which [`needs_world`](super::rules::Rule::needs_world) is `true`.
+/// Replays a complete run, checking each step against the recording. Returns the violation that ends the replay, if
+/// any. A replay cannot check the rules that need the full simulator (see
+/// [`needs_world`](super::rules::Rule::needs_world)).
 ///
 /// # Errors
 /// [`Diverged`] describes the first difference.

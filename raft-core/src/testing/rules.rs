@@ -1,4 +1,5 @@
-//! The rules that a cluster must satisfy, and the checks shared by the simulator and `explore`. `[Raft Figure 3]`
+//! The rules that a cluster must satisfy, and the checks shared by the simulator and the model checker (`explore`).
+//! `[Raft Figure 3]`
 //!
 //! Only the simulator checks `ElectionQuorum`, `OneVotePerTerm`, `TermNeverFalls`, `LeaderAppendOnly`,
 //! `LogIsWritten`, `MatchIndex`, `ForcedVote`, `QuorumsOverlap`, `TruthfulAnswers`, `ExactlyOnce`,
@@ -105,8 +106,8 @@ pub(super) fn check_apply_order(last_applied: LogIndex, entry: EntryId) -> Resul
     Rule::StateMachineSafety.require(entry.index == last_applied.next(), describe)
 }
 
-/// Checks a read that `node` serves at entry `index`. Entry `commit_at_start` was committed on some node before the
-/// read began.
+/// Checks a read that `node` serves at log index `index`. `commit_at_start` is the highest index that any node had
+/// committed when the read began.
 ///
 /// Linearizability only requires a read to see the entries that were acknowledged before it began. This check
 /// is stricter: the read must see all entries that were committed by then. Raft guarantees this, because a
@@ -122,8 +123,8 @@ pub(super) fn check_read(node: NodeId, index: LogIndex, commit_at_start: LogInde
     Rule::LinearizableReads.require(index >= commit_at_start, describe)
 }
 
-/// The properties that must be equal for all entries with the same index and term, in all logs. By induction,
-/// all earlier entries are then equal too. `[Raft §5.3]`
+/// The properties on which two logs must agree if they have an entry with the same index and term. Because these
+/// include the previous entry's term, all earlier entries then agree too, by induction. `[Raft §5.3]`
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Content {
     /// The term of the previous entry.

@@ -152,7 +152,7 @@ impl SimFs {
         Self::from_disk(self.disk().after_power_cut(choice), self.sites.clone())
     }
 
-    /// The [choices](PowerLoss::choices) that a test should try if the power fails now.
+    /// The power failure outcomes that a test should try for the disk's current state. See [`PowerLoss::choices`].
     #[must_use]
     pub fn power_losses(&self) -> Vec<PowerLoss> {
         let disk = self.disk();
@@ -206,7 +206,8 @@ impl SimFs {
         Ok(())
     }
 
-    /// Flips bit `bit` (of byte `bit / 8`) of a file, both on disk and in the page cache.
+    /// Flips one bit of a file, both on disk and in the page cache. `bit` is the offset in bits from the start of the
+    /// file.
     ///
     /// # Errors
     /// There is no such file ([`ErrorKind::NotFound`]) or bit ([`ErrorKind::UnexpectedEof`]).

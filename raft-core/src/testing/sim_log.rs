@@ -30,7 +30,7 @@ struct State {
     reads: VecDeque<ReadRequest>,
     /// Whether the disk has failed. No write becomes durable after that, and the store ignores new writes.
     poisoned: bool,
-    /// Whether the disk is full. If so, a write can complete only if it changes just the hard state.
+    /// Whether the disk is full. A full disk blocks every write that changes more than the hard state.
     full: bool,
     sink: Sink<LogEvent>,
     fuse: Fuse,
@@ -69,7 +69,8 @@ impl SimLog {
         (Self { state: Arc::new(Mutex::new(state)) }, recovered)
     }
 
-    /// Attaches `fuse`, so that the log ignores the node's requests after the simulated power failure.
+    /// Attaches `fuse`, the node's countdown to a simulated power failure. Once it runs out, the log ignores all
+    /// requests.
     pub(super) fn share_fuse(&self, fuse: &Fuse) {
         lock(&self.state).fuse = fuse.clone();
     }
@@ -188,7 +189,7 @@ impl SimLog {
         recovered.unwrap_or(durable)
     }
 
-    /// Calls `f` with the waiting writes that were submitted after write `after`, oldest first.
+    /// Calls `f` with the pending writes whose id is greater than `after`, oldest first.
     pub(super) fn with_writes_after<T>(&self, after: WriteId, f: impl FnOnce(Iter<'_, Write>) -> T) -> T {
         let writes = &lock(&self.state).writes;
         f(writes.range(writes.partition_point(|write| write.id <= after)..))

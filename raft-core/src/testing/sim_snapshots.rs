@@ -4,8 +4,8 @@
 //! a crash, the simulator chooses whether the oldest job still takes effect, and the store is reopened from the resulting
 //! [`SnapshotImage`].
 //!
-//! The store keeps only the newest received snapshot. An interrupted transfer can resume until the node
-//! crashes. A crash removes received snapshots that are not published.
+//! The store receives one snapshot at a time, and discards an unpublished one when a different snapshot starts to
+//! arrive. An interrupted transfer can resume, unless the node has crashed: only published snapshots survive a crash.
 
 mod image;
 
@@ -74,6 +74,7 @@ impl Job {
         }
     }
 
+    /// The snapshot's last entry, and whether the snapshot was received from another node.
     const fn last_and_received(&self) -> (EntryId, bool) {
         match self {
             Self::Create { meta, .. } => (meta.last, false),
@@ -93,7 +94,8 @@ impl SimSnapshots {
         (Self { state: Arc::new(Mutex::new(state)) }, corrupt)
     }
 
-    /// Attaches `fuse`, so that the store ignores new jobs after the simulated power failure.
+    /// Attaches `fuse`, the node's countdown to a simulated power failure. Once it runs out, the store ignores new
+    /// jobs.
     pub(super) fn share_fuse(&self, fuse: &Fuse) {
         lock(&self.state).fuse = fuse.clone();
     }

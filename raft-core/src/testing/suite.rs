@@ -46,7 +46,7 @@ impl SurvivingWrites {
     }
 }
 
-/// Upper bound on the crash points per check, which is more operations than any store needs.
+/// The maximum number of crash points per check. Each I/O operation is one crash point, and no store needs this many.
 const MAX_CRASH_POINTS: u64 = 10_000;
 
 /// Calls `crash` for every crash point (after 0, 1, 2, … operations) and every kind of data loss in

@@ -4,8 +4,8 @@
 //! [`super::dice`]), so a seed determines the whole run. A run has three phases:
 //!
 //! 1. Faults occur.
-//! 2. A random quorum is repaired, and each other node gets a lasting fault. The quorum must serve requests
-//!    within a bounded time.
+//! 2. The nodes of a random quorum are repaired, and the remaining nodes get lasting faults. The quorum must serve
+//!    requests within a bounded time.
 //! 3. All nodes are repaired, and must reach the same state. Then the leader must keep its term during harmless events,
 //!    such as the isolation of one follower, and must drain a burst of writes over low-bandwidth links.
 
@@ -100,7 +100,7 @@ pub(super) struct World {
     calm_until: Time,
     /// Whether a membership change found no leader and is scheduled for a retry.
     is_change_retry_pending: bool,
-    /// Whether the run is ending. Clients then retry their open requests, but start no new ones.
+    /// Whether the run is ending. Clients then retry their outstanding requests, but start no new ones.
     is_closing: bool,
     pub(super) recording: Option<Recording>,
 }
@@ -349,8 +349,8 @@ impl World {
     fn schedule_restart(&mut self, node: usize) {
         let schedule = &mut self.schedules[node];
         let just_crashed = !std::mem::replace(&mut schedule.is_down, true);
-        // Half of the crashes model a killed process, which peers detect because its machine refuses
-        // connections. The other half model a power failure, which peers do not detect.
+        // Half of the crashes model a killed process, which peers detect because its machine refuses connections. The
+        // other half model a power failure, of which peers are not notified.
         if just_crashed && schedule.dice.chance(500) {
             for other in (0..self.cluster.node_count()).filter(|other| *other != node) {
                 let wait = self.plan.network.delay.draw(&mut schedule.dice);

@@ -47,6 +47,7 @@ fn a_reset_removes_all_entries() {
     assert_eq!(index.base(), LogIndex(10));
 }
 
+/// A mark is an empty batch that records earlier batches as durable.
 #[test]
 fn marks_change_nothing() {
     let mut index = index();
@@ -70,6 +71,7 @@ fn segments(index: &Index) -> Vec<u64> {
     (1..=9).map(|entry| index.find(LogIndex(entry)).map_or(0, |found| found.segment)).collect()
 }
 
+/// A fill is a batch that repairs corrupt entries.
 #[test]
 fn a_read_uses_the_newest_fill_and_stops_where_another_fill_starts() {
     let mut index = index();

@@ -1,7 +1,10 @@
 //! Salvages a corrupt log: finds the intact entries that can be replayed on top of a snapshot. Changes no file.
 //!
-//! Invariant (one history): the entries come from one recovery pass, and end before the first corrupt entry. The batches
-//! between two passes are lost, and may have truncated the log, so joining passes could mix two histories.
+//! Recovery stops at corruption that it cannot skip, and a new pass starts after the corrupt bytes. Each pass finds one
+//! contiguous *part* of the log.
+//!
+//! Invariant (one history): the salvaged entries come from one part, and end before the first corrupt entry. The
+//! batches between two parts are lost and may have truncated the log, so joining parts could mix two histories.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,7 +26,7 @@ use crate::segment::{EIO, FIRST_BATCH, Header, Segment};
 /// Stands in for a lost node id. See [`open_without_header`].
 const PLACEHOLDER_NODE_ID: NodeId = NodeId::new(1).expect("not zero");
 
-/// The readable part of a log.
+/// What can still be read from a corrupt log.
 #[non_exhaustive]
 pub struct Salvage<F: Fs> {
     /// The node that wrote the log, if any file still records its id.
@@ -121,7 +124,8 @@ impl<F: Fs> Salvage<F> {
 }
 
 impl<F: Fs> Part<F> {
-    /// Upper bound on this part's valid entries. If `later` starts inside this part, the log was truncated there.
+    /// The last index at which an entry of this part can still be valid. If `later` starts inside this part, the log
+    /// was truncated, and this part's entries from that point on were replaced.
     fn last_not_replaced_by(&self, later: &Self) -> LogIndex {
         let base = later.span.base();
         if self.span.entry(base.index).is_some_and(|entry| entry != base) {
@@ -134,8 +138,10 @@ impl<F: Fs> Part<F> {
 
 /// Opens a segment whose header is corrupt or whose length has changed.
 ///
-/// CRCs are linear, so the unknown salt and node id XOR every batch checksum in the segment with the same constant. The
-/// first batch therefore yields a salt that works with [`PLACEHOLDER_NODE_ID`], and the second batch confirms it.
+/// Batch header checksums depend on the node id and on the salt (a random number), both of which are stored in the
+/// segment header. CRCs are linear, so with a wrong node id and salt, every computed checksum differs from the stored
+/// one by the same XOR constant. This function takes that constant from the first batch, uses it as the salt together
+/// with [`PLACEHOLDER_NODE_ID`], and verifies the result on the second batch.
 fn open_without_header<F: Fs>(
     directory: &Directory<F>,
     sequence: u64,
@@ -172,7 +178,8 @@ fn header_at<F: Fs>(segment: &Segment<F>, offset: u64) -> Result<Option<BatchHea
     Ok(Window::new(segment).header(offset)?.ok())
 }
 
-/// Describes the corruption that was found. Fails if an error has any other cause.
+/// Drains the errors of `log`, and returns a description of each instance of corruption. Fails on an error that
+/// corruption did not cause.
 fn take_problems<F: Fs>(log: &mut Inspection<F>) -> Result<Vec<String>, OpenError> {
     let mut problems = Vec::new();
     for error in log.refusals.drain(..) {

@@ -9,7 +9,8 @@ fn slot(generation: u64, term: u64) -> Slot {
 
 const TORN: Result<Slot, PageFault> = Err(PageFault::Checksum { found: 1, expected: 2 });
 
-/// The newest term and the slots to rewrite, for the given contents of the four slots.
+/// Recovers from the given contents of the four slots. Returns the newest term and the numbers of the slots to rewrite,
+/// or as an error, the two slots of a pair whose copies are both corrupt.
 fn recover(slots: [Result<Slot, PageFault>; 4]) -> Result<(u64, Vec<usize>), [usize; 2]> {
     match select_newest(&slots, Path::new("meta")) {
         Ok((newest, repairs)) => {
@@ -52,7 +53,8 @@ fn a_misplaced_slot_or_a_flipped_bit_is_invalid() {
     }
 }
 
-/// The slots are listed by number. Slots 0 and 2 are a pair, and so are 1 and 3.
+/// Each update has a generation number and is written to a pair of slots: even generations to slots 0 and 2, odd ones
+/// to slots 1 and 3. The assertions follow the write of generation 6 step by step.
 #[test]
 fn a_crash_during_an_update_leaves_the_old_generation_or_the_new_one() {
     let (oldest, old, new) = (Ok(slot(4, 4)), Ok(slot(5, 5)), Ok(slot(6, 6)));

@@ -10,7 +10,8 @@ fn run(first: u64, term: u64) -> TermRun {
     TermRun { first: LogIndex(first), term: Term(term) }
 }
 
-/// Index@term of the base, then of the entries: 10@2 | 11@3 12@3 13@5 14@5 15@5.
+/// A span with entries 11 and 12 in term 3, and 13 to 15 in term 5. Its base (the entry before the first) is entry 10
+/// in term 2.
 fn span() -> Span {
     let mut span = Span::new(id(10, 2));
     span.append(&[run(11, 3)], id(12, 3));

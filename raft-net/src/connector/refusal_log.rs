@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Each period logs at most [`MAX_LINES`] lines and no duplicates, so a client that keeps retrying does not hide others.
+/// The rate limit allows [`MAX_LINES`] lines per period. Duplicates within a period are suppressed, so that a client
+/// that keeps retrying cannot use up the limit.
 const PERIOD: Duration = Duration::from_secs(30);
 const MAX_LINES: usize = 10;
 
@@ -18,8 +19,9 @@ pub(crate) struct RefusalLog(Mutex<Period>);
 #[derive(Debug, Default)]
 struct Period {
     end: Option<Instant>,
+    /// The host, certificate subject and reason of each refusal that was logged in this period.
     logged: BTreeSet<[String; 3]>,
-    /// The number of refusals since the last line.
+    /// The number of refusals suppressed since the last log line.
     omitted: u64,
 }
 

@@ -31,8 +31,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 #[cfg(target_os = "linux")]
 const MAX_UNSENT_BYTES: u32 = 256 << 10;
 
-/// The listen backlog. It is large because a failed node's clients all reconnect at once, and an overflow delays a client
-/// by a second.
+/// The listen backlog. It is large because a failed node's clients all reconnect at once. If the backlog overflows, the
+/// kernel drops a client's SYN, and the client resends it only after a second.
 const BACKLOG: i32 = 4096;
 
 /// Connects a client to a node over TCP, or over a Unix socket if the address is `unix://PATH`.
@@ -200,7 +200,8 @@ mod tests {
 
     #[tokio::test]
     async fn dropping_a_listener_frees_the_port_despite_a_duplicated_fd() {
-        // A bound socket reserves the port for a listener that asks for it by number.
+        // Keep a socket bound to the port, so that the kernel does not assign the port to another test. `SO_REUSEADDR`
+        // still lets the listeners below bind to it.
         let reserved = TcpSocket::new_v4().expect("a socket");
         reserved.set_reuseaddr(true).expect("a known option");
         reserved.bind(([127, 0, 0, 1], 0).into()).expect("a free port");

@@ -40,7 +40,7 @@ fn a_large_payload_is_copied_neither_on_write_nor_on_read() {
     out.push(b"head", [&Bytes::from_static(b"small"), &payload]).unwrap();
     out.push(b"next", []).unwrap();
     let mut slices = [IoSlice::new(&[]); 8];
-    assert_eq!(out.chunks_vectored(&mut slices), 3, "gathered, payload, gathered");
+    assert_eq!(out.chunks_vectored(&mut slices), 3, "the large payload has its own slice");
     assert_eq!(slices[1].as_ptr(), payload.as_ptr());
 
     let mut buffer = encoded(&[frame(b"head", &payload)]);

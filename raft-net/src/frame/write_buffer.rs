@@ -17,6 +17,7 @@ pub struct WriteBuffer {
     limits: FrameLimits,
     /// The byte slices to write first, in order. The bytes in `gathered` come after them. No slice is empty.
     sealed: VecDeque<Bytes>,
+    /// The frame headers, heads and small payloads that were copied since the last large payload.
     gathered: BytesMut,
     remaining: usize,
 }

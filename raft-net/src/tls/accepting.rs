@@ -113,7 +113,8 @@ fn is_certificate_error(error: &io::Error) -> bool {
     matches!(tls, Some(rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented))
 }
 
-/// Logs a refusal. The returned error's kind tells the stream's owner not to log it again.
+/// Logs the rejected certificate and returns a `PermissionDenied` error. That error kind tells the code that uses the
+/// stream that the failure is already logged.
 fn refuse(access: &Access, verifier: &Verifier, reason: io::Error) -> io::Error {
     access.log_refusal(verifier.subject(), &reason);
     rules::permission_denied(reason.to_string())

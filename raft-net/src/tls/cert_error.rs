@@ -108,7 +108,7 @@ impl fmt::Display for Purpose {
 }
 
 impl CertError {
-    /// The error from which rustls derives the alert for the other end.
+    /// Converts this error to a rustls error, which determines the TLS alert that the peer receives.
     pub(super) fn alert(&self) -> rustls::Error {
         rustls::Error::InvalidCertificate(match self.reason {
             Reason::Expired(_) => CertificateError::Expired,

@@ -25,8 +25,9 @@ impl Tls {
     /// Returns the expiry times of the local certificates, their intermediates, and the CAs in the CA file. The list
     /// reflects reloaded files.
     ///
-    /// An issuer is omitted if its file also contains a renewed certificate with the same subject and key. Expired CAs
-    /// are omitted too, unless the file has no valid CA or they are the only CAs that a local certificate chains to.
+    /// An issuer is omitted if its file also contains a renewed certificate with the same subject and key. An expired
+    /// CA is listed only if it still matters: either the CA file has no valid CA at all, or a local certificate chains
+    /// to the expired CA and to no valid one.
     pub fn expiries(&self) -> Vec<Expiry> {
         let current = self.current();
         let cas = current.authorities().unwrap_or_default();

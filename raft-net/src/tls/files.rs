@@ -120,8 +120,8 @@ pub(super) struct TlsState {
     /// The separate certificate for outgoing connections.
     dial_cert: Option<Watched<LocalCert>>,
     revoked: Option<Watched<Revoked>>,
-    /// Whether `local_cert` was ever a valid node certificate (with [`NODE_NAME`]). If so, a reload rejects an invalid
-    /// one.
+    /// Whether `local_cert` has ever been a valid node certificate (one with [`NODE_NAME`]). Once this is set, a reload
+    /// accepts only another valid node certificate.
     is_node: bool,
     last_checked: Instant,
 }
@@ -135,7 +135,7 @@ impl Tls {
         Self::load_with(files.into())
     }
 
-    /// Like [`load`](Self::load), with further files and rules.
+    /// Like [`load`](Self::load), but takes the full set of options, such as CRLs and name allowlists.
     ///
     /// # Errors
     /// [`TlsError`]: a file cannot be used, or the options permit no connection.
@@ -144,7 +144,8 @@ impl Tls {
         Ok(Self { options, provider: AssertUnwindSafe(provider), current: Mutex::new(current) })
     }
 
-    /// Whether any of `other`'s CAs is trusted by `self`, or names a CA trusted by `self` as its issuer.
+    /// Whether `self` trusts any of `other`'s CAs, either directly or through that CA's issuer. The issuer is matched
+    /// by name only.
     pub fn trusts_authority_of(&self, other: &Self) -> bool {
         let [ours, theirs] = [self, other].map(|tls| tls.current().authorities().unwrap_or_default());
         theirs.certificates.iter().any(|their| {

@@ -1,8 +1,11 @@
 //! The `certificates` target of `cargo xtask fuzz`, which covers chains, CRLs and PEM files.
 //!
-//! The input is DER with braces instead of lengths, so that a mutation can resize a value. `$` and a digit stand for one
-//! of four public keys, and `|` separates the certificates of a chain. Each certificate starts with the digit of its
-//! signing key. The target signs after mutation, so that mutated certificates still have valid signatures.
+//! The input is DER, except that a value can be enclosed in braces instead of having a length prefix, so that a
+//! mutation can resize it. `$0` to `$3` expand to four fixed public keys, and `|` separates the certificates of a
+//! chain.
+//!
+//! Each certificate starts with a digit that selects its signing key. The target signs the certificates after mutation,
+//! so that their signatures are still valid.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -77,7 +80,8 @@ fn check_chain(flags: u8, input: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Test oracle: whether `path` can be extended to the trusted CA. Checks only rules that need no library.
+/// Test oracle: whether `path` can be extended to the trusted CA. `path` holds indexes into `signed`, from the leaf
+/// upwards. Checks only the rules that are simple enough to implement without a validation library.
 fn has_path(signed: &[(u8, Certificate)], path: &[usize]) -> bool {
     let ((signer, last), leaf) = (&signed[path[path.len() - 1]], &signed[1].1);
     signed.iter().enumerate().filter(|(at, _)| !path.contains(at)).any(|(at, (_, issuer))| {
@@ -155,8 +159,8 @@ fn expand_to_der(mut input: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Builds a certificate, using the key digits as issuer and subject names. Each extension is given as the last byte of
-/// its OID followed by its fields.
+/// Builds a certificate in the input format. `issuer` and `subject` are digits that each select a key and also serve as
+/// the common name. Each extension is the last byte of its OID, followed by the extension's other fields.
 fn certificate(issuer: u8, subject: u8, extensions: &[&[u8]]) -> Vec<u8> {
     let name = |digit| [&b"0{1{0{\x06{U\x04\x03}\x0c{"[..], &[digit], b"}}}}"].concat();
     let extension = |bytes: &&[u8]| [b"0{\x06{U\x1d", &bytes[..1], b"}", &bytes[1..], b"}"].concat();
@@ -184,7 +188,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     const MAPPINGS: &[u8] = b"\x21\x04{0{0{\x06{*\x03\x04}\x06{*\x03\x05}}}}";
     const EXPLICIT_POLICY: &[u8] = b"\x24\x04{0{\x80{\0}\x81{\x01}}}";
     const UNUSUAL_POLICY: &[u8] = b"\x20\x04{0{0{\x06{\x88\x37\x01}}}}";
-    // Each row lists the CA, leaf and intermediate extensions. All chains but the first exercise certval.
+    // Each row lists the extensions of the CA, the leaf and the intermediate. All chains but the first exercise
+    // certval, the fallback validator for chains that webpki does not support.
     let chains: [[&[&[u8]]; 3]; 8] = [
         [&[CA, USAGE], &[NAMES, PURPOSES], &[CA, NAME_CONSTRAINTS]],
         [&[CA, NAME_CONSTRAINTS], &[NAMES, CA], &[CA, USAGE]],

@@ -1,6 +1,7 @@
 //! Matches a host against a certificate's subject alternative names. `[RFC 6125 §6.4]`
 //!
-//! webpki's matching is too strict: it rejects wildcards such as `*.etcd`, which public sites may not use.
+//! webpki's matching is too strict for private clusters: it rejects wildcards such as `*.etcd`, because they are
+//! forbidden on the public web.
 
 use std::net::IpAddr;
 

@@ -38,7 +38,8 @@ impl File {
         Self { path: path.to_owned(), contents: fs::read(path).map_err(|error| error.to_string()) }
     }
 
-    /// Returns at least one section. The error never quotes the file, which may contain a private key.
+    /// Returns the PEM sections of type `T`, and fails if there are none. The error never quotes the file, which may
+    /// contain a private key.
     fn sections<T: PemObject>(&self, expected: &'static str) -> Result<Vec<T>, TlsError> {
         let text = self.contents.as_deref().map_err(String::clone).and_then(normalize);
         let text = text.map_err(|reason| self.unreadable(expected, reason))?;
@@ -67,7 +68,8 @@ impl fmt::Debug for File {
 #[derive(Debug)]
 pub(super) struct LocalCert {
     pub(super) path: PathBuf,
-    /// Not empty. A chain that this crate cannot decode is still sent, because other programs may accept it.
+    /// The decoded chain, which is never empty. If decoding failed, the certificates are still sent in handshakes,
+    /// because the other end may accept them.
     chain: Result<Vec<Certificate>, CertError>,
     pub(super) resolver: Arc<SingleCertAndKey>,
 }

@@ -8,8 +8,8 @@ use super::x509::Purpose;
 use super::{Tls, TlsError};
 
 impl Tls {
-    /// Returns the reasons why an identically configured peer would reject this node's certificates, both as a server at
-    /// `address` and as a client.
+    /// Returns the reasons why an identically configured peer would reject this node's certificates. Checks this node
+    /// in both roles: as the server at `address`, and as a client.
     pub fn flaws_as_node(&self, address: &str) -> Vec<TlsError> {
         let (current, now) = (self.current(), UnixTime::now());
         let roles = [

@@ -1,8 +1,9 @@
 //! Makes certificates with unusual object identifiers (OIDs) decodable.
 //!
-//! x509-cert and certval reject OIDs that exceed 39 bytes, have an arc wider than 32 bits, or start with `2.40` or
-//! higher. No validation rule depends on what such an OID means, so both libraries get a copy of the certificate in which
-//! a placeholder (a *stand-in*) replaces it. Signature checks and webpki use the original.
+//! x509-cert and certval reject OIDs that exceed 39 bytes, have an arc (a numeric component) wider than 32 bits, or
+//! start with `2.40` or higher. No validation rule depends on what such an OID means. So both libraries get a copy of
+//! the certificate, with each such OID replaced by a placeholder (a *stand-in*). Signature checks and webpki use the
+//! original certificate.
 //!
 //! Invariant (stand-ins keep equality): two OIDs in the copies are equal only if the originals are equal.
 
@@ -44,7 +45,8 @@ pub(super) struct Decodable {
 }
 
 impl Decodable {
-    /// Copies malformed parts unchanged, so that the decoder still rejects them.
+    /// Copies the certificate, replacing unsupported OIDs with stand-ins. Malformed parts stay unchanged, so that the
+    /// decoder still rejects them.
     pub(super) fn new(original: &[u8]) -> Self {
         let mut copy = Self { der: Vec::new(), originals: BTreeMap::new() };
         copy.der = copy.rewrite_elements(original, Section::Fields, 0).unwrap_or_else(|| original.to_vec());
@@ -119,7 +121,8 @@ fn arcs(id: &[u8]) -> impl Iterator<Item = &[u8]> {
     id.split_inclusive(|byte| *byte < 0x80)
 }
 
-/// Returns `None` if an arc exceeds 31 bits. etcd rejects such OIDs in names and as extension ids.
+/// Formats an OID in dotted form. Returns `None` if an arc exceeds 31 bits, because etcd rejects such OIDs in names and
+/// as extension ids.
 fn dotted(id: &[u8]) -> Option<String> {
     let mut parts = Vec::new();
     for bytes in arcs(id) {

@@ -1,11 +1,12 @@
 //! Validates the name constraints and policies of a certification path whose signatures `search` has verified.
 //! `[RFC 5280 §6]`
 //!
-//! webpki validates most paths. certval handles the forms that webpki does not support because public web sites never use
-//! them (ADR 0032).
+//! The webpki crate validates most paths, but supports only the kinds of certificate that public web sites use. The
+//! certval crate is the fallback for the others (ADR 0032).
 //!
 //! Invariant (no stranger reaches certval): certval only sees a [`SignedPath`], which chains to a trusted CA. certval
-//! cannot check the signatures itself, because it reads the modified copies that the `ids` module makes.
+//! cannot check the signatures itself, because it reads copies of the certificates in which the `oids` module has
+//! replaced unusual OIDs.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -30,7 +31,8 @@ use super::{hosts, signatures};
 
 static UNUSUAL_PATHS: AtomicU64 = AtomicU64::new(0);
 
-/// The number of certification paths that this process passed to certval, the fallback for forms that webpki rejects.
+/// The number of certification paths that this process has passed to certval, the fallback validator for certificates
+/// that webpki does not support.
 pub fn unusual_paths() -> u64 {
     UNUSUAL_PATHS.load(Ordering::Relaxed)
 }
@@ -105,8 +107,9 @@ impl<'a> SignedPath<'a> {
         })
     }
 
-    /// Runs the steps of `validate_path_rfc5280`, apart from those for signatures and key usages. `TrustStore` checks
-    /// the usages. certval would require `keyUsage` in each intermediate CA, and openssl leaves it out by default.
+    /// Runs the steps of certval's `validate_path_rfc5280`, except the signature and key usage checks. `TrustStore`
+    /// checks key usage instead, because certval would require the `keyUsage` extension in each intermediate CA, and
+    /// openssl omits it by default.
     fn run_certval(&self, now: UnixTime) -> certval::Result<()> {
         let environment = PkiEnvironment::new();
         let mut settings = CertificationPathSettings::new();
@@ -138,7 +141,8 @@ impl<'a> SignedPath<'a> {
         steps.iter().try_for_each(|step| step(&environment, &settings, &path, &mut results))
     }
 
-    /// Whether name constraints apply. etcd checks them only against SANs, which X.509 version 1 does not have.
+    /// etcd checks name constraints only against subject alternative names (SANs). So they do not apply if the leaf
+    /// uses X.509 version 1, which has no SANs, and no intermediate has any either.
     fn name_constraints_apply(&self) -> bool {
         self.leaf.is_version_3() || self.presented().any(|cert| cert.has_extension(ID_CE_SUBJECT_ALT_NAME))
     }
@@ -155,8 +159,10 @@ impl<'a> SignedPath<'a> {
     }
 }
 
-/// Whether certval might fail to enforce `excluded`. It mishandles excluded DNS names that are empty or start or end with
-/// a dot, excluded hosts that match a wildcard in `leaf`, and subdomains in email addresses and URIs.
+/// Whether certval might fail to enforce the excluded name `excluded`. certval mishandles these cases:
+/// * The excluded DNS name is empty, or starts or ends with a dot.
+/// * A wildcard in `leaf` matches the excluded host.
+/// * An email address or URI is in a subdomain of the excluded name.
 fn may_miss_exclusion(excluded: &GeneralName, leaf: &Certificate) -> bool {
     match excluded {
         GeneralName::DnsName(name) => {

@@ -13,7 +13,7 @@ const DASHES: &str = "-----";
 /// The labels of sections that contain certificates in a form that rustls skips.
 const UNSUPPORTED_LABELS: [&str; 3] = ["TRUSTED CERTIFICATE", "X509 CERTIFICATE", "PKCS7"];
 
-/// Returns the sections of a PEM file, each with its markers on lines of their own.
+/// Reads a PEM file and returns only its sections, with each BEGIN and END marker on its own line.
 ///
 /// # Errors
 /// The file is unreadable, or a section is malformed or in an unsupported format. The error never quotes the file, which
@@ -27,7 +27,7 @@ pub(super) fn normalize(file: &[u8]) -> Result<String, String> {
     if file.windows(6).any(|part| matches!(part, [0x30, 0x82, _, _, 0x30, 0x81 | 0x82])) {
         return Err("the file contains DER, not PEM: convert it with openssl x509 -inform der".to_owned());
     }
-    // PEM is ASCII. This filter removes byte order marks and the 0 bytes of UTF-16, even if the parts of a
+    // PEM is ASCII. This filter removes byte order marks and the NUL bytes of UTF-16, even if the parts of a
     // bundle have different encodings.
     let text: String =
         file.iter().filter(|byte| (1..0x80).contains(*byte)).map(|byte| char::from(*byte)).collect();

@@ -39,7 +39,8 @@ pub(super) fn require_allowed(tls: &Tls, chain: &[Certificate]) -> io::Result<()
 /// Rejects a client certificate that cannot belong to a node.
 pub(super) fn require_node(tls: &Tls, certificate: Option<&Certificate>) -> io::Result<()> {
     let options = &tls.options;
-    // Unless the options list allowed names, peers must present the same kind of certificate as this node.
+    // A peer may present a client-only certificate if this node also connects with one, or if an allowlist of names
+    // already restricts who can connect.
     let may_be_client_only = tls.has_client_only_dial_cert()
         || !options.allowed_common_names.is_empty()
         || !options.allowed_hosts.is_empty();

@@ -1,7 +1,7 @@
 //! Builds certification paths: chains of valid signatures from a trusted CA to the other end's (leaf) certificate.
 //!
-//! The search runs from the CAs downwards, so it only verifies with keys that a CA has certified. An attacker therefore
-//! cannot supply a key that is slow to verify with.
+//! The search runs from the CAs downwards, so every signature check uses a key that a CA has certified. An attacker
+//! therefore cannot waste CPU time by supplying a key that makes the check slow.
 
 use std::cmp::Reverse;
 use std::ptr;
@@ -98,7 +98,8 @@ impl<'a> Iterator for Search<'a> {
     }
 }
 
-/// The received certificates reachable from the leaf by issuer name. Filtering saves signature checks on large bundles.
+/// Returns the received certificates that can be reached from the leaf by following issuer names. Ignoring the others
+/// saves signature checks on large bundles.
 fn candidates(chain: &[Certificate]) -> Vec<&Certificate> {
     let mut unused: Vec<_> = chain[1..].iter().collect();
     let mut level = vec![&chain[0]];

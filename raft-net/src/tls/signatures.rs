@@ -57,7 +57,6 @@ pub(super) fn is_valid(
     algorithms.any(|algorithm| key.verify_signature(*algorithm, message, signature).is_ok())
 }
 
-/// Whether the key of `issuer` has signed `certificate`.
 pub(super) fn has_signed(issuer: &Certificate, certificate: &Certificate) -> bool {
     let Some((message, signature)) = certificate.signed_parts() else { return false };
     encode_algorithm_id(certificate.fields.signature())

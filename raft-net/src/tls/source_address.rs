@@ -47,6 +47,7 @@ impl AddressCheck {
         tokio::spawn(check).await?
     }
 
+    /// Locks the cache and removes its expired entries.
     fn cache(&self) -> MutexGuard<'_, Cache> {
         // A panic never leaves the map invalid, so a poisoned lock is safe to use.
         let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -55,7 +56,7 @@ impl AddressCheck {
     }
 }
 
-/// As in etcd, a host is accepted if it resolves to `source` or matches one of its reverse DNS names.
+/// As in etcd, a host is accepted if it resolves to `source`, or if it matches a reverse DNS name of `source`.
 async fn check_by_dns(hosts: &[String], source: IpAddr) -> io::Result<()> {
     for host in hosts.iter().filter(|host| !host.starts_with("*.")) {
         let resolved = lookup_host((host.as_str(), 0)).await;

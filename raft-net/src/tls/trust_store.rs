@@ -42,7 +42,7 @@ pub(super) struct TrustStore {
     pub(super) certificates: Vec<Certificate>,
     /// The CA names sent to a client, so that it can choose its certificate.
     pub(super) subjects: Vec<DistinguishedName>,
-    /// Decoding errors for the skipped certificates.
+    /// The errors for the certificates that were skipped because they could not be decoded.
     undecodable: Vec<CertError>,
 }
 
@@ -135,7 +135,8 @@ impl TrustStore {
 }
 
 fn check_path(path: &SignedPath<'_>, purpose: Purpose, now: UnixTime) -> Result<(), CertError> {
-    // Only X.509 version 3 has extensions, so ignore the CA flag in earlier versions. `[RFC 5280 §6.1.4]`
+    // An intermediate needs the CA flag, which is part of an extension, and extensions are valid only in X.509 version
+    // 3. `[RFC 5280 §6.1.4]`
     for intermediate in &path.intermediates {
         require(intermediate.is_version_3(), intermediate, Reason::IntermediateNotV3)?;
     }
@@ -193,8 +194,8 @@ fn has_supported_name_constraints(certificate: &Certificate) -> bool {
 
 /// `depth` is the number of intermediate CAs between `issuer` and the leaf certificate.
 fn check_issuer(issuer: &Certificate, depth: usize) -> Result<(), CertError> {
-    // Enforces invariant `only authorities sign`. X.509 versions before 3 have no CA flag, and `check_path` rejects them
-    // as intermediates.
+    // Enforces invariant `only authorities sign`. Certificates older than X.509 version 3 have no CA flag, so they are
+    // exempt. The exemption helps only those in the CA file, because `check_path` rejects such an intermediate.
     let predates_ca_flag = !issuer.is_version_3() && issuer.constraints.is_none();
     require(issuer.is_ca() || predates_ca_flag, issuer, Reason::NotCa)?;
     require(issuer.allows_cert_signing(), issuer, Reason::NoCertificateSigning)?;

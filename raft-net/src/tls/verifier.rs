@@ -20,6 +20,7 @@ use super::{TlsOptions, hosts};
 pub(super) struct Verifier {
     /// With `None`, any server certificate is accepted, and no client certificate is requested.
     authorities: Option<Arc<TrustStore>>,
+    /// Whether the leaf certificate may be older than X.509 version 3, or may itself be one of the trusted CAs.
     accepts_simple_certificates: bool,
     requires_certificate: bool,
     /// The subject of the other end's certificate.
@@ -147,7 +148,8 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        // Without a CA, reject the certificate, or the listener would trust it as the client's identity.
+        // Without a CA the certificate cannot be verified. Reject it, because the listener would otherwise trust it as
+        // the client's identity.
         if self.authorities.is_none() {
             return Err(CertificateError::UnknownIssuer.into());
         }

@@ -12,8 +12,8 @@ pub(super) struct Watched<T> {
     pub(super) value: Arc<T>,
     /// The last contents read, valid or not. Comparing sizes and timestamps would miss some changes.
     files: Vec<File>,
-    /// A failed load is retried even if the files are unchanged, because it can depend on other files and the current
-    /// time.
+    /// Whether the last load failed. If so, it is retried even if the files are unchanged, because the result can also
+    /// depend on other files and on the current time.
     has_failed: bool,
 }
 

@@ -34,6 +34,7 @@ pub(super) enum Purpose {
 #[derive(Clone, Debug)]
 pub(super) struct Certificate {
     pub(super) der: CertificateDer<'static>,
+    /// A copy of the certificate in which placeholders replace the OIDs that x509-cert cannot decode.
     pub(super) decodable: Decodable,
     /// The fields of `decodable`.
     pub(super) fields: TbsCertificateInner<Raw>,
@@ -271,10 +272,12 @@ pub(super) struct RevocationList<'a> {
     pub(super) next_update: Option<DateTime>,
 }
 
-/// Returns `None` if any entry is invalid. x509-cert cannot parse the version 1 CRLs that `openssl ca` writes.
+/// Parses a CRL, or returns `None` if the CRL or any of its entries is malformed. This is done by hand because
+/// x509-cert cannot parse the version 1 CRLs that `openssl ca` writes.
 pub(super) fn revocation_list(der: &[u8]) -> Option<RevocationList<'_>> {
     let fields = elements(elements(&AnyRef::from_der(der).ok()?)?.first()?)?;
-    // The entries follow the CRL's timestamps. A certificate has no timestamp at this depth, so it is rejected.
+    // The entries follow the CRL's last timestamp. Requiring a timestamp also rejects a certificate that was passed by
+    // mistake, because a certificate's timestamps are nested one level deeper.
     let is_time = |field: &AnyRef<'_>| [Tag::UtcTime, Tag::GeneralizedTime].contains(&field.tag());
     let entries = match fields.get(fields.iter().rposition(is_time)? + 1) {
         Some(entries) if entries.tag() == Tag::Sequence => elements(entries)?,

@@ -1,17 +1,18 @@
 //! Clone detection: decides which of two processes with the same node id is the real member, for example after a VM was
-//! cloned. This module does no I/O; the `copies` module sends the probes.
+//! cloned. This module does no I/O; the `clone_probe` module sends the probes.
 //!
 //! A member's *recorded* address is the one in the cluster configuration. Its *place* is the address where it last
-//! responded, initially the recorded address. When its id appears at another address, this node probes the place. If a
-//! different process of that member responds, the newcomer is a *copy* and is refused; otherwise the member has moved. A
-//! copy that keeps connecting is *caught*: its address is remembered.
+//! responded, initially the recorded address. When a new process uses the member's id from another address, this node
+//! probes the place. If a different process with that id (the *original*) responds, the new process is a *copy* and is
+//! refused; otherwise the member has moved. A copy that keeps connecting is *caught*: its address is blocked.
 //!
 //! Invariant (caught stays caught): a caught copy's address stays blocked until an operator assigns it to the member, or
 //! the member's current data directory moves there (see `lineage`). Otherwise the copy would take over when the original
 //! restarts.
 //!
-//! Invariant (fenced): a caught node talks only to the members that caught it, until one of them admits it. Otherwise it
-//! could form a second quorum with members that were down at the time.
+//! Invariant (fenced): a node that has been caught as a copy is *fenced*: it talks only to the members that caught it,
+//! until one of them accepts it. Otherwise it could form a second quorum with members that were down when it was
+//! caught.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -38,7 +39,7 @@ const MAX_COPIES: usize = 16;
 #[non_exhaustive]
 pub struct Places(BTreeMap<NodeId, Place>);
 
-/// Field order is part of the on-disk format.
+/// What is persisted about one member. Field order is part of the on-disk format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Place {
     /// The address in the configuration.
@@ -78,7 +79,9 @@ pub struct RefusedCopy {
 #[derive(Clone, Debug)]
 pub(super) struct Claim {
     pub(super) member: NodeId,
+    /// A random number that identifies the process.
     pub(super) incarnation: Incarnation,
+    /// The ancestry of the process's data directory.
     pub(super) descent: Option<Descent>,
     /// The announced address for an incoming connection, or the dialed address for an outgoing one.
     pub(super) address: String,
@@ -96,7 +99,7 @@ pub(super) struct ProbeResponse {
 /// Where to check whether the original process is still running.
 pub(super) struct Probe {
     pub(super) address: String,
-    /// The cached DNS result. A new lookup could be slow, or already point to the other process.
+    /// The cached DNS result for `address`. A new lookup could be slow, or could already point to the suspected copy.
     pub(super) resolved: Option<String>,
 }
 
@@ -197,7 +200,8 @@ impl PlaceRegistry {
         member.serving = serving;
     }
 
-    /// Records the member's current run, which is tracked only while the member has known copies.
+    /// Records the member's current run (each start of a node is a numbered *run*), so that its data directory can
+    /// later be told apart from a stale copy. The run is kept only while the member has caught copies.
     pub(super) fn record_run(&mut self, id: NodeId, descent: Option<Descent>) {
         let has_copies = self.members.get(&id).is_some_and(|member| !member.place.copies.is_empty());
         self.lineage.record_original(id, if has_copies { descent.map(|stated| stated.run) } else { None });
@@ -238,7 +242,7 @@ impl PlaceRegistry {
         self.original_address().is_none() || self.has_caught_this_node(peer)
     }
 
-    /// If this node is fenced, the members that have not detected it yet, with their last known addresses.
+    /// If this node is fenced, returns the members that have not caught it yet, with their last known addresses.
     pub(super) fn unaware_members(&self) -> Vec<(NodeId, String)> {
         let unaware = self.members.iter().filter(|(id, _)| !self.may_talk_to(**id));
         unaware.map(|(id, member)| (*id, member.place.current.clone())).collect()
@@ -288,7 +292,7 @@ impl PlaceRegistry {
         let is_caught = member.record_refusal(claim, now) >= CAUGHT_AFTER;
         let place = &mut member.place;
         let is_expected = place.expects_move && address == place.recorded;
-        // Never block the original's own address, which a clone may also announce.
+        // Never block the original's own address, which a copy may also announce.
         let is_shared =
             address == place.current || holder.as_ref().is_some_and(|holder| holder.address == address);
         if is_caught && !is_expected && !is_shared && !place.copies.contains(&address) {
@@ -441,7 +445,10 @@ mod tests {
     fn a_caught_node_talks_only_to_the_members_that_have_caught_it() {
         let other = NodeId::new(2).unwrap();
         let mut registry = member_at("a:1");
-        assert!(!registry.fence(ID, "b:1", "c:1"), "a copy of the member fences no node");
+        assert!(
+            !registry.fence(ID, "b:1", "c:1"),
+            "a report from a copy of the member must not fence this node"
+        );
         assert!(registry.may_talk_to(other));
         assert!(registry.fence(ID, "a:1", "c:1"));
 

@@ -2,7 +2,7 @@
 //!
 //! Before a connection with a new process carries any traffic, this node probes the member's last known address to see
 //! whether the original still runs there. A node that learns that it is a copy is *fenced*: it stops taking part in
-//! Raft. The `places` module makes these decisions.
+//! Raft. The `clone_detection` module makes these decisions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +44,8 @@ impl Shared {
         else {
             return Ok(());
         };
-        // On Raft lanes, `join` holds the caller's locally configured address if that differs from the recorded address.
+        // Except on the greeting lane, `join` holds the caller's locally configured address if that differs from its
+        // address in the cluster configuration.
         let configured_address = body.join.first().filter(|_| body.lane != Lane::Greeting);
         let address = configured_address.unwrap_or(&body.peer_address).clone();
         self.check_claim(Claim { member: opening.node.id, incarnation, descent, address }).await
@@ -83,7 +84,7 @@ impl Shared {
         }
     }
 
-    /// Lifts this node's fence if `peer` imposed it.
+    /// Called when `peer` has accepted a connection from this node. Lifts this node's fence if `peer` imposed it.
     pub(super) fn lift_fence(self: &Arc<Self>, peer: NodeId) {
         let mut state = self.state();
         if state.directory.registry.unfence(peer) {
@@ -198,8 +199,8 @@ impl State {
     }
 }
 
-/// While this node is fenced, contacts the members that have not detected it yet. They then refuse and report it too, and
-/// any of them can lift the fence. Runs until dropped.
+/// While this node is fenced, contacts the members that have not identified it as a copy yet. Those members then also
+/// refuse this node and report it as a copy, and any of them can later lift the fence. Runs until dropped.
 pub(super) async fn announce_while_fenced(shared: Arc<Shared>) {
     loop {
         sleep(shared.options.backoff.longest).await;
@@ -211,8 +212,9 @@ pub(super) async fn announce_while_fenced(shared: Arc<Shared>) {
     }
 }
 
-/// Probes members' former addresses until dropped. If every member has moved, a restarted old machine cannot reach any of
-/// them. Without these probes, it would go undetected and could later displace the member that moved.
+/// Probes the addresses that members have moved away from, in case an old machine restarts there. If every member has
+/// moved, such a machine cannot reach any of them. Without these probes, it would go undetected and could later
+/// displace the member whose id it uses. Runs until dropped.
 pub(super) async fn watch_vacated_addresses(shared: Arc<Shared>) {
     loop {
         sleep(shared.options.backoff.longest).await;

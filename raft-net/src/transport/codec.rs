@@ -1,4 +1,4 @@
-//! Encodes messages into frames, and decodes them.
+//! Encodes messages into frames, and decodes them. A frame has two parts, the *head* and the *tail*:
 //!
 //! ```text
 //! head  message header in postcard format, then for each block of entries: block header | table
@@ -155,7 +155,7 @@ impl Header {
     }
 }
 
-/// Encodes messages into frames. Reuses one buffer for all heads.
+/// Encodes messages into frames. Reuses one buffer for the head of every frame.
 #[derive(Debug, Default)]
 pub struct Encoder {
     head: Vec<u8>,

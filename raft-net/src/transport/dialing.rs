@@ -34,7 +34,8 @@ pub(crate) struct Attempt<'a> {
     purpose: Purpose,
     process: Option<Process>,
     timeouts: Timeouts,
-    /// Serializes a lane's handshakes, because a peer closes the existing connection when it accepts a new one.
+    /// Lets only one handshake run at a time, except for greetings. A peer keeps one connection per node and lane
+    /// (class of traffic), so a second handshake would make it close the connection that has just succeeded.
     handshake: Mutex<()>,
 }
 
@@ -53,7 +54,8 @@ impl<'a> Attempt<'a> {
         Self { process: Some(process), ..self }
     }
 
-    /// Returns the first connection to complete its handshake, with its address. Calls `on_error` for each earlier error.
+    /// Returns the first connection to complete its handshake, with its address. Until then, calls `on_error` whenever
+    /// an address fails.
     pub(crate) async fn dial_any<'b>(
         &self,
         addresses: &'b [String],
@@ -116,8 +118,9 @@ fn no_address(address: &str) -> ConnectionError {
     ConnectionError::Connect { address: address.to_owned(), source }
 }
 
-/// Starts `count` attempts in order and returns the first success, or `None` if `count` is 0. Keeps retrying until each
-/// attempt has failed at least once, then returns the first error, preferring handshake errors to connect errors.
+/// Starts `count` attempts in order and returns the first success, or `None` if `count` is 0. Failed attempts are
+/// retried until every attempt has failed at least once. The error returned then is that of the lowest-numbered attempt
+/// that failed in the handshake, or that of attempt 0 if they all failed to connect.
 async fn first_success<T, F: Future<Output = Result<T, ConnectionError>>>(
     count: usize,
     attempt: impl Fn(usize) -> F,

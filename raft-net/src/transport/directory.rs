@@ -1,9 +1,9 @@
 //! The transport's address book: this node's identity and cluster, the members, and the addresses of each peer.
 //!
 //! Invariant (ids decide): addresses are only hints. Every connection verifies the other end's node id and cluster id,
-//! and the `places` module detects cloned members, so a wrong address only costs time. The directory therefore keeps all of a peer's
-//! addresses: where it last responded, those in the configuration, and those it announced as a *caller* (when connecting
-//! to this node).
+//! and the `clone_detection` module detects cloned members, so a wrong address only costs time. The directory therefore
+//! keeps all of a peer's addresses: where it last responded, those in the configuration, and those it announced as a
+//! *caller* (when connecting to this node).
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -27,8 +27,8 @@ pub(crate) struct Directory {
     /// handshakes until [`set_cluster`](Self::set_cluster) is called.
     tentative_cluster_id: Option<ClusterId>,
     configuration: Option<Arc<Configuration>>,
-    /// The addresses announced by each connected peer. They let this node reply to a leader that is missing from its
-    /// configuration, or listed there with an old address.
+    /// The addresses announced by each connected peer. They let this node reply to a leader even if this node's
+    /// configuration omits the leader or lists an old address for it.
     callers: BTreeMap<NodeId, Caller>,
     /// Each member's additional addresses from the configuration.
     extra_addresses: BTreeMap<NodeId, Vec<String>>,
@@ -123,7 +123,8 @@ impl Directory {
         addresses
     }
 
-    /// The other nodes' addresses in the join list. Entries with spaces are application data, not addresses.
+    /// The other nodes' addresses in the join list, where the operator told this node to look for its cluster. Entries
+    /// with spaces are application data, not addresses.
     pub(crate) fn join_addresses(&self) -> Vec<String> {
         let is_other = |item: &&String| **item != self.local.peer_address && !item.contains(' ');
         self.local.join.iter().filter(is_other).cloned().collect()
@@ -165,9 +166,11 @@ impl Directory {
             return None;
         }
         let cluster_id = body.cluster_id?;
-        // Use only a single-entry list. Older releases send their whole join list, including other nodes' addresses.
+        // If `join` has exactly one entry, that is the peer's alternate address. Ignore a longer list: older releases
+        // send their whole join list, which includes other nodes' addresses.
         let extra = if let [only] = &body.join[..] { Some(only) } else { None };
-        // Ignore this node's own address: a remote node with no configured address announces the same loopback default.
+        // Ignore the alternate address if it equals this node's own. That happens when both nodes use the default
+        // loopback address.
         let extra = extra.filter(|address| **address != self.local.peer_address);
         let addresses = [&body.peer_address].into_iter().chain(extra).cloned().collect();
         if is_trusted || self.callers.get(&opening.node.id).is_none_or(|known| !known.is_trusted) {

@@ -65,7 +65,7 @@ impl FramedStream {
         encode(&mut self.encoder, &mut self.outbox)
     }
 
-    /// Queues the preamble.
+    /// Queues the preamble: the first bytes on a connection, which identify the protocol.
     pub(crate) fn push_preamble(&mut self, preamble: Preamble) {
         self.outbox.push_raw(&preamble.bytes());
     }
@@ -101,7 +101,6 @@ impl FramedStream {
         self.decoder.offset() + self.inbox.len() as u64
     }
 
-    /// Reads the preamble and checks it.
     pub(crate) async fn read_preamble(&mut self, expected: Preamble) -> Result<(), ConnectionError> {
         loop {
             if let Some(&found) = self.inbox.first_chunk::<PREAMBLE_BYTES>() {

@@ -8,7 +8,7 @@
 //! The opening is little-endian and has the same layout in every protocol version, so a version mismatch error can still
 //! name both nodes. The body's layout depends on the version. Up to three fields follow the body:
 //!
-//! 1. A purpose byte (hellos only): 1 requests an application stream on the greeting lane; otherwise 0.
+//! 1. A purpose byte (hellos only): 1 if the sender requests an application stream, and 0 otherwise.
 //! 2. A random process id, if the sender's transport is running. Older releases ignore it.
 //! 3. The [minor version](crate::PeerStream::minor_version), as one byte.
 //!
@@ -36,7 +36,7 @@ use crate::frame::{FrameLimits, TooLong, WriteBuffer};
 use crate::transport::codec::CodecError;
 
 /// The supported peer protocol versions. Version 2 adds application streams ([`open_stream`](crate::open_stream)).
-/// Version 3 adds member notes to configurations.
+/// Version 3 adds member notes (application metadata) to configurations.
 pub const PROTOCOL: ProtocolRange = ProtocolRange { oldest: 1, newest: 3 };
 
 /// The first version of the peer protocol with application streams.
@@ -150,9 +150,12 @@ pub struct HelloBody {
     pub peer_address: String,
     /// `host:port` at which clients reach the sender.
     pub client_address: String,
-    /// The operator-supplied peer addresses at which the sender looks for its cluster. A list that includes the sender's
-    /// own address names the initial members of a new cluster. Any other list names members of an existing cluster to
-    /// join. On Raft lanes, this field is instead empty or holds the sender's alternate address.
+    /// On the greeting lane, the operator-supplied peer addresses at which the sender looks for its cluster. If the
+    /// list includes the sender's own address, it names the initial members of a new cluster. Otherwise it names
+    /// members of an existing cluster to join.
+    ///
+    /// On the other lanes, the caller sends its locally configured address here if that differs from `peer_address`,
+    /// and otherwise an empty list.
     pub join: Vec<String>,
 }
 

@@ -61,7 +61,8 @@ pub(crate) async fn accept_connections(shared: Arc<Shared>, mut listener: Box<dy
 
 async fn serve(shared: Arc<Shared>, accepted: Accepted, mut handshake: PendingHandshake) {
     let (Accepted { stream, remote, access }, opening) = (accepted, shared.opening());
-    // The first read completes the TLS handshake, so the certificate is known only after the hello.
+    // The TLS handshake completes during the first read, so ask about the client certificate only in the callback,
+    // after the peer's hello has been read.
     let answering = accept_handshake(stream, opening, shared.options.timeouts(), |call| {
         shared.admit(call, access.has_certificate())
     });
@@ -72,6 +73,7 @@ async fn serve(shared: Arc<Shared>, accepted: Accepted, mut handshake: PendingHa
         Ok(answered) => answered,
         Err(error) => return log_refusal(&shared, &remote, &error),
     };
+    // An application stream has no `IncomingConnection`, because it is handed over to the application.
     let Some(connection) = connection else {
         if let (Some(streams), Ok(stream)) = (&shared.extra.streams, stream.into_stream()) {
             // If the application does not take the stream, dropping it closes the connection.
@@ -160,7 +162,8 @@ fn log_refusal(shared: &Shared, remote: &str, error: &ConnectionError) {
     }
 }
 
-/// Warns once about a greeting from a peer whose Raft messages this node would refuse.
+/// Warns once about a greeting (a connection that only exchanges identities) from a peer whose Raft messages this node
+/// would refuse.
 fn log_objection(shared: &Shared, remote: &str, objection: &Refused) {
     match shared.should_log(&greeting_log_key(objection.sender.id), objection.to_string()) {
         true => {

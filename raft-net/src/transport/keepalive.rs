@@ -2,9 +2,9 @@
 //! connector may not enable it.
 //!
 //! The accepting side of a control, append or greeting connection sends a [`Keepalive`] every second, which also keeps
-//! NAT mappings alive. The connecting side closes the connection if the keepalives stop, or if they show that its data is
-//! no longer arriving. Neither proves that the peer's process has exited, so it simply reconnects. Snapshot transfers
-//! have their own keepalive.
+//! NAT mappings alive. The connecting side closes the connection if the keepalives stop, or if they show that the data
+//! it sends is no longer arriving. Neither symptom proves that the peer's process has exited, so the connecting side
+//! simply reconnects. Snapshot transfers have their own keepalive.
 
 use std::future::pending;
 use std::pin::{Pin, pin};
@@ -26,7 +26,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum keepalive timeout. With 2 s of queueing delay, retransmitting a lost segment can stall a link for up to 7 s.
 const MIN_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The head of a keepalive frame.
+/// The contents of a keepalive frame.
 #[derive(Serialize, Deserialize)]
 struct Keepalive {
     /// The bytes received on this connection, including those of an incomplete frame.
@@ -112,10 +112,12 @@ pub(crate) struct KeepaliveMonitor {
     timeout: Duration,
     /// The bytes that the peer has reported as received.
     acknowledged: u64,
-    /// How long the peer has made no progress receiving outstanding data, measured by counting keepalives.
+    /// How long sent data has been outstanding without the peer receiving any more of it. Each keepalive that reports
+    /// no progress adds one `INTERVAL`.
     stalled_for: Duration,
-    /// How long the peer will have been silent when `timer` next fires. Counting timer steps instead of clock time lets a
-    /// process that was suspended read pending keepalives before it times out.
+    /// How long the peer will have been silent when `timer` next fires. This adds up timer intervals instead of reading
+    /// the clock, so that if this process is suspended, it can read the waiting keepalives on resuming instead of
+    /// timing out.
     silent_for: Duration,
     timer: Pin<Box<Sleep>>,
 }

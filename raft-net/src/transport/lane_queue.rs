@@ -43,7 +43,7 @@ struct State {
 struct Load {
     messages: usize,
     bytes: usize,
-    /// The last entry of the newest `RepairResponse`.
+    /// The last entry of the newest `RepairResponse` among these messages, used to detect duplicates.
     repair: Option<EntryId>,
 }
 
@@ -60,8 +60,8 @@ impl LaneQueue {
 
     pub(crate) fn push(&self, message: Message) -> Result<(), Rejected> {
         let mut state = self.state();
-        // Drop duplicate repair responses. The peer retries on a timer, even while a response is in transit on a slow
-        // link.
+        // Drop a repair response if the same one is already queued or being written. The peer repeats its `Repair`
+        // request on a timer, even while the response is still in transit on a slow link.
         let repair = match &message {
             Message::RepairResponse(response) => response.blocks.last().map(Block::last_id),
             _ => None,

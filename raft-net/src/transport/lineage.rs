@@ -1,10 +1,11 @@
 //! Tracks a data directory's ancestry, to distinguish a member that has moved from a stale clone of its disk. The
-//! `places` module refuses any address where it has detected a clone. The ancestry lets the real member move there
-//! later.
+//! `clone_detection` module blocks any address where it has detected a clone. The ancestry lets the real member move
+//! there later.
 //!
 //! Each start of a node is a numbered *run*. Starting at a new address begins a new *line* of runs. If the previous run
 //! shut down cleanly, the new line *continues* that run, because it has all of that run's writes. The handshake carries
-//! this ancestry, and peers accept only a line that continues the last run they saw, or a later one.
+//! this ancestry. A peer accepts a member at a blocked address only if the member's line continues the last run that
+//! the peer saw, or a later run of the same line. In the diagram, `a2` means run 2 of line a.
 //!
 //! ```text
 //! line a   run 1 ── stop ── run 2 ──┬── stop ──► line c: continues a2, the last run that the others know
@@ -69,7 +70,8 @@ impl Lineage {
         self.has_stopped = false;
     }
 
-    /// Records that an operator replaced the original directory with this copy.
+    /// Records that an operator replaced the original directory with this copy. The copy then counts as continuing
+    /// every run of the previous line.
     pub(super) const fn replace_parent(&mut self) {
         self.own.parent.number = u64::MAX;
         self.own.continues_parent = true;
@@ -87,7 +89,8 @@ impl Lineage {
         self.originals.retain(|member, _| is_member(*member));
     }
 
-    /// Whether `descent` includes all writes of the member's last run known to this node.
+    /// Whether the directory that `descent` describes has all writes of the last run that this node recorded for
+    /// `member`.
     pub(super) fn continues_original(&self, member: NodeId, descent: Option<Descent>) -> bool {
         let Some((original, descent)) = self.originals.get(&member).zip(descent) else { return false };
         let Descent { parent, continues_parent, .. } = descent;

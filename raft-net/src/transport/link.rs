@@ -48,9 +48,9 @@ use crate::transport::statistics::PeerStatistics;
 /// them.
 const QUICK_RETRIES: u32 = 3;
 
-/// Delay before each quick reconnect. A peer that closes this connection usually closes its outgoing connections too,
-/// which makes this node drop the link if the peer is not a member. The delay avoids reconnecting just before that
-/// drop.
+/// Delay before each quick reconnect. A link to a non-member exists only while that peer has a connection to this node,
+/// and a peer usually closes the connections in both directions together. The delay gives this node time to notice, so
+/// that it does not reconnect a link that it is about to drop.
 const QUICK_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// The sending end of a link. Dropping it closes the connection.
@@ -234,8 +234,10 @@ impl Outgoing {
         }
     }
 
-    /// Handles a closed connection or a failed attempt. Reports `Unreachable` if the queue was still open, or if only the
-    /// append lane is failing, since heartbeats would not detect that. Logs the error unless it repeats the previous one.
+    /// Handles a closed connection or a failed attempt, and logs the error unless it repeats the previous one.
+    ///
+    /// Reports `Unreachable` if the queue was still open. Also reports it if the append lane fails while the control
+    /// lane is connected, because heartbeats use the control lane and would not reveal the failure.
     async fn disconnected(&mut self, error: &ConnectionError) {
         let closed = self.queue.close();
         let dropped = closed.unwrap_or(0);

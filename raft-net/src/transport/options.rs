@@ -25,9 +25,9 @@ pub struct Options {
     /// (`limits.tail_bytes`) must be large enough for the largest AppendEntries that the core sends, and for
     /// a snapshot chunk.
     pub limits: FrameLimits,
-    /// Limits of each peer's queue for control messages (all messages except AppendEntries).
+    /// Limits of each peer's queue for control messages (all messages except `AppendEntries` and `RepairResponse`).
     pub control: LaneBounds,
-    /// Limits of each peer's queue for AppendEntries.
+    /// Limits of each peer's queue for `AppendEntries` and `RepairResponse` messages.
     pub append: LaneBounds,
     /// Timeout for connecting to one address, and separately for the handshake. The DNS timeout is 30 s.
     pub handshake_timeout: Duration,
@@ -87,10 +87,12 @@ pub struct ExtraOptions {
     /// Whether a member needs a valid certificate to announce an address that is not in the configuration. Set this if
     /// the connector uses TLS, but the listener does not require client certificates.
     pub addresses_need_certificate: bool,
-    /// Chooses the connector for each peer. The transport's default connector is then used only for greetings.
+    /// Chooses the connector for each peer. If this is set, the transport uses its default connector only to find out
+    /// which nodes run at the addresses in `Local::join`.
     pub connectors: Option<Arc<dyn PeerConnectors>>,
-    /// The clone detection state. The transport reads the initial value from this channel and publishes every change.
-    /// Persist the value, so that cloned members stay refused after a restart.
+    /// The state of clone detection, which refuses a process that runs on a copy of a member's data directory. The
+    /// transport reads the initial value from this channel and publishes every change. Persist the value, so that
+    /// clones stay refused after a restart.
     pub places: Option<watch::Sender<Places>>,
     /// The data directory's ancestry, read and published like [`places`](Self::places). Store it in the data directory
     /// and [record each clean shutdown](Lineage::record_stop), so that a member can move to an address where its clone

@@ -18,8 +18,8 @@ pub struct PeerStream {
     pub peer: Hello,
     /// The stream.
     pub stream: BoxStream,
-    /// The newest minor version of the peer protocol that both nodes support: 0 up to release 0.1.5, and 1 since.
-    /// Version 1 adds keepalives to the transport's own connections, and checksums to kv-service's requests.
+    /// The newest minor version of the peer protocol that both nodes support. Releases up to 0.1.5 support only version
+    /// 0. Version 1 adds keepalives to the transport's own connections, and checksums to kv-service's requests.
     pub minor_version: u8,
 }
 

@@ -60,7 +60,8 @@ impl Peers {
         self.0.upgrade()?.state().directory.foreign_caller().cloned()
     }
 
-    /// The cloned members refused since the transport started. Includes this node if its peers refuse it as a clone.
+    /// The clones that the transport has refused since it started. A clone is a process that runs on a copy of a
+    /// member's data directory. The list includes this node if its peers refuse it as a clone.
     #[must_use]
     pub fn refused_copies(&self) -> Vec<RefusedCopy> {
         self.0.upgrade().map_or_else(Vec::new, |shared| shared.state().refused_copies())

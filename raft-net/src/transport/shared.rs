@@ -39,7 +39,6 @@ use crate::transport::statistics::{Statistics, StatisticsByPeer};
 /// connection replaces the oldest one.
 const MAX_GREETINGS: usize = 64;
 
-/// State that all tasks of a transport share.
 pub(crate) struct Shared {
     pub options: Options,
     pub extra: ExtraOptions,
@@ -443,19 +442,21 @@ impl State {
         }
     }
 
-    /// Closes incoming Raft connections from any of `peer`'s processes other than `kept`.
+    /// Closes the incoming Raft connections from `peer`, except those opened by the process `kept`.
     fn close_other_processes(&mut self, peer: NodeId, kept: Option<Incarnation>) {
         self.incoming
             .retain(|(id, lane), entry| *id != peer || *lane == Lane::Greeting || entry.incarnation == kept);
     }
 
-    /// Closes incoming Raft connections from peers that this fenced node may not communicate with.
+    /// Called when this node is fenced, which means that members have identified it as a clone. Closes the incoming
+    /// Raft connections from all peers except those members.
     pub(super) fn enforce_fence(&mut self) {
         let registry = &self.directory.registry;
         self.incoming.retain(|(id, lane), _| *lane == Lane::Greeting || registry.may_talk_to(*id));
     }
 
-    /// Identifies which of `peer`'s processes is currently connected to this node.
+    /// Identifies the process that has a Raft connection to this node under the id `peer`. A restarted or cloned node
+    /// has the same id but a different `Incarnation`.
     pub(super) fn connected_process(&self, peer: NodeId) -> Option<Incarnation> {
         let mut lanes = self.incoming.range((peer, Lane::Control)..(peer, Lane::Greeting));
         lanes.find_map(|(_, entry)| entry.incarnation)

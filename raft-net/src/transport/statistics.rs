@@ -35,8 +35,8 @@ pub struct Statistics {
 pub struct PeerStatistics {
     /// Dropped messages, broken connections and failed attempts to connect. It rises while the peer is down.
     pub send_failures: Counter,
-    /// Round-trip times. Each connection of the transport carries messages in only one direction, so the
-    /// application measures them, for example on a [`PeerStream`](crate::PeerStream).
+    /// Round-trip times. The transport cannot measure these, because each of its connections carries messages in only
+    /// one direction. The application must measure them itself, for example on a [`PeerStream`](crate::PeerStream).
     pub round_trips: Histogram,
 }
 

@@ -44,13 +44,13 @@ pub(crate) struct NodeStatus {
     pub(crate) log: LogStatus,
 }
 
-/// Counters of a node's log since the node started.
+/// WAL counters, accumulated since the node started.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct LogStatus {
     /// Number of fdatasync calls.
     pub(crate) syncs: u64,
-    /// Number of entries that the log has written.
+    /// Number of entries written to the WAL.
     pub(crate) entries: u64,
 }
 
@@ -60,7 +60,6 @@ impl ClusterStatus {
         self.nodes.iter().filter(|node| node.reachable && node.is_leader()).max_by_key(|node| node.term)
     }
 
-    /// The status of the node at this client address.
     pub(crate) fn node(&self, client_address: &str) -> Option<&NodeStatus> {
         self.nodes.iter().find(|node| node.client_address == client_address)
     }

@@ -172,7 +172,7 @@ impl<'a> Launch<'a> {
 }
 
 impl Goal {
-    /// The nodes that must run to reach the goal.
+    /// Indexes into `Cluster::nodes` of the nodes that must be running for the goal to be reached.
     fn positions(self, cluster: &Cluster) -> Vec<usize> {
         match self {
             Self::Leader => (0..cluster.nodes.len()).collect(),

@@ -47,7 +47,7 @@ pub(crate) struct StartedProcess {
 }
 
 impl Node {
-    /// Chooses the name, the addresses and the paths in `dir` of node `number` (counted from 1).
+    /// Assigns a name, addresses and a subdirectory of `dir` to node `number` (counted from 1).
     pub(crate) fn plan(dir: &Path, number: u16, client_port: u16) -> Self {
         let name = format!("n{number}");
         let dir = dir.join(&name);

@@ -1,6 +1,6 @@
 //! `api`: checks that the library crates' public API is backward compatible with the last release.
 //!
-//! `rustdoc` loads each crate's rustdoc JSON, and `exports` finds the public paths of its items. `facts` describes each
+//! The `rustdoc` module loads each crate's rustdoc JSON, and `exports` finds the public paths of its items. `facts` describes each
 //! item in lines of text, using `signatures` to format types. `listing` compares these lines with the released API in
 //! `xtask/api`, which has one file (a *listing*) per crate.
 

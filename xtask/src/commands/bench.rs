@@ -1,4 +1,4 @@
-//! `bench`: measures puts and linearizable gets on the local cluster, and their cost in CPU time and syncs.
+//! `bench`: measures puts and linearizable gets on the local cluster, and their cost in CPU time and fsyncs.
 //!
 //! `kvctl bench` sends the requests and measures latencies. This command reads the cluster's own counters and
 //! CPU times before and after each measurement. The load generator shares the cores with the cluster, so
@@ -79,8 +79,7 @@ struct Counters {
 struct Measurement {
     #[serde(flatten)]
     load: Load,
-    /// The average number of entries per sync of the leader's log. `None` if there was no sync or the leader
-    /// changed.
+    /// The average number of entries per fsync of the leader's log. `None` if there was no fsync or the leader changed.
     entries_per_sync: Option<f64>,
     /// CPU time per operation in microseconds, summed over all nodes. `None` if there were no operations.
     cpu_us_per_operation: Option<f64>,

@@ -1,5 +1,4 @@
-//! `bugs`: inserts each seeded (deliberate) bug into a copy of its crate, and reports which check detects the
-//! bug.
+//! `bugs`: plants each seeded (deliberate) bug in a copy of its crate, and reports which check detects the bug.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -65,8 +64,8 @@ struct BugResult<'a> {
 }
 
 impl BugResult<'_> {
-    /// Whether the expected checks have detected the bug. The simulator must detect every bug. If the catalogue gives
-    /// `explore` arguments for the bug, the state exploration must detect it too.
+    /// Whether the expected checks have detected the bug. The simulator must detect every bug. If the bug's entry in
+    /// `seeded-bugs.txt` has `explore` arguments, the state exploration must detect it too.
     const fn is_detected(&self) -> bool {
         self.detection.is_some() && self.planted.bug.explore_args.is_some() == self.steps.is_some()
     }
@@ -119,7 +118,8 @@ fn recorded_seeds() -> Result<BTreeMap<String, u64>> {
     let seed = |line: &str| {
         let mut columns = line.split('|').map(str::trim).skip(1);
         let name = columns.next()?.to_owned();
-        // The column counts the seeds tried from 0, so the seed that detected the bug is one less.
+        // The column holds the number of seeds tried. Seeds start at 0, so the seed that detected the bug is that
+        // number minus one.
         Some((name, columns.nth(1)?.parse::<u64>().ok()?.checked_sub(1)?))
     };
     Ok(table.lines().filter_map(seed).collect())

@@ -77,7 +77,8 @@ impl Step {
         matches!(self, Self::Consensus | Self::Nodes)
     }
 
-    /// The shell commands of a round.
+    /// The shell commands for one round (repetition) of the step. For a step that takes a seed range, `round` selects
+    /// the range.
     fn commands(self, seed: u64, round: u64, seconds: u64) -> Vec<String> {
         let seeds = |count: u64| format!("{}..{}", seed + round * count, seed + (round + 1) * count);
         let xtask = |arguments: &str| format!("cargo xtask {arguments}");

@@ -1,4 +1,4 @@
-//! `chaos`: builds the binaries and runs a cluster under fault injection.
+//! `chaos`: builds the binaries and starts the `chaos` example program, which runs a cluster under fault injection.
 
 use std::ffi::OsString;
 use std::process::ExitCode;

@@ -212,7 +212,7 @@ pub(crate) fn run_migration(bin_dir: &Path) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Migrates and rolls back in a Debian VM, under systemd and a kubelet.
+/// Tests the migration from etcd and its rollback in a Debian VM, under systemd and under a kubelet.
 pub(crate) fn run_vm(bin_dir: &Path) -> Result<ExitCode> {
     install("vm")?;
     let mut test = Command::new("python3");
@@ -294,7 +294,7 @@ impl Worker<'_> {
         let bin_dirs = bin_dirs.chain([self.bin_dir.to_owned()]);
         let inherited = env::var_os("PATH").unwrap_or_default();
         let path = env::join_paths(bin_dirs.chain(env::split_paths(&inherited))).context("PATH")?;
-        // The generated code in the library etcd3 works only with the slow pure-Python Protobuf runtime.
+        // The generated code in the Python `etcd3` library works only with the slow pure-Python Protobuf runtime.
         let protobuf = if client.needs.contains(&"python") { "python" } else { "upb" };
         let endpoints = Cluster::load(&self.cluster)?.context("the cluster has no state file")?.endpoints();
         Ok([

@@ -65,7 +65,7 @@ pub(super) fn stop(cluster: &mut Cluster, lock: &Lock) -> Result<()> {
     Ok(())
 }
 
-/// Returns the leader's index, or `None` if there is no leader or no node responds.
+/// Returns the leader's position in `cluster.nodes`, or `None` if there is no leader or no node responds.
 fn leader(cluster: &Cluster) -> Option<usize> {
     if !cluster.any_running() {
         return None;

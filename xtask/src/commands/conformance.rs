@@ -1,7 +1,8 @@
 //! `test conformance`: runs the storage tests of Kubernetes' API server against `kvd`.
 //!
-//! `xtask/clients/install.sh` unpacks Go and the sources from Debian, and `kubernetes_server.go` replaces the tests'
-//! embedded etcd. The sources and test logs go to `conformance/` under the target directory.
+//! `xtask/clients/install.sh` unpacks the Debian packages of Go and of the API server's source code. We then copy in
+//! `kubernetes_server.go`, which makes the tests start `kvd` instead of an embedded etcd. The sources and test logs go
+//! to `conformance/` under the target directory.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,8 +13,8 @@ use anyhow::{Context, Result, ensure};
 use crate::skips::Skips;
 use crate::{command, parallel, workspace};
 
-/// The packages below `pkg/storage`, each with the file name suffix that selects its tests. The cacher's other tests
-/// use mocks instead of a server.
+/// The Go packages to test under `pkg/storage`, each with the path suffix that selects its test files. Only one file of
+/// `cacher` is selected, because the others use mocks instead of a server.
 const SUITES: [(&str, &str); 2] = [("etcd3", "_test.go"), ("cacher", "/cacher_test.go")];
 const TEST_TIMEOUT: &str = "10m";
 
@@ -63,7 +64,7 @@ pub(crate) fn run(bin_dir: &Path) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The directory with the unpacked packages.
+/// The directory into which the Go toolchain and the Kubernetes sources are unpacked.
 struct Sources(PathBuf);
 
 impl Sources {

@@ -42,8 +42,9 @@ impl InstallDir {
     fn new(target: &Path) -> Result<Self> {
         let new = Self(TemporaryDirectory::new("packages", ".cargo")?);
         fs::create_dir_all(target).with_context(|| format!("cannot create {}", target.display()))?;
-        // `cargo package` verifies against a local registry in the target directory, cached by path and version. A fresh
-        // symlink per run avoids stale packages while still reusing the compiled dependencies.
+        // `cargo package` verifies the crates against a local registry in the target directory. Cargo caches that
+        // registry's packages by registry path and version, so it could reuse stale packages from an earlier run. A new
+        // symlink gives the registry a different path on each run, while the compiled dependencies are still reused.
         symlink(target, new.0.join("target")).with_context(|| format!("cannot link {}", target.display()))?;
         Ok(new)
     }
@@ -74,7 +75,7 @@ impl InstallDir {
 
     fn install(&self, name: &str, names: &[&str]) -> Result<()> {
         let dir = self.0.join(format!("{name}-{VERSION}"));
-        // Apply the patches to the lock file without updating any other dependency.
+        // Apply the `[patch.crates-io]` entries from `unpack` to the lock file, without updating any other dependency.
         command::run(self.cargo(["update", "--workspace", "--quiet"]).current_dir(&dir))?;
         let lock = fs::read_to_string(dir.join("Cargo.lock")).context("cannot read the lock file")?;
         // Verify that the patches took effect, since unrelated crates in the registry share some of our names.

@@ -99,7 +99,8 @@ fn fuzz(binary: &Path, directory: &Path, seconds: NonZeroU32, seed: u32) -> Resu
     }
     // Print the log from the last progress line (prefixed with `#`) onwards.
     eprintln!("{}", text.rfind("\n#").map_or(&*text, |at| &text[at..]));
-    // libFuzzer cannot save the input after a stack overflow, so fall back to suggesting the whole run.
+    // libFuzzer cannot save the failing input after a stack overflow. If there is no saved input, suggest repeating the
+    // whole run.
     let repro_command = match text.lines().find_map(|line| line.split_once("Test unit written to ")) {
         Some((_, input)) => command::shell_line(Command::new(binary).args(LIMITS).arg(input)),
         None => command::shell_line(&fuzzer),

@@ -162,6 +162,7 @@ fn test_failover(bank: &Crate) -> Result<()> {
     replicas[1].expect("show", &format!("Ok(Bank({{\"ann\": {PAYMENTS}, \"bob\": 7}}))"))
 }
 
+/// Inserts the guide's additional code blocks (backup, monitoring and disaster recovery) into the example `program`.
 fn with_production_snippets(program: &str, guide: &str) -> Result<String> {
     let mut program = program.to_owned();
     for (label, anchor) in
@@ -177,7 +178,8 @@ fn with_production_snippets(program: &str, guide: &str) -> Result<String> {
     Ok(program)
 }
 
-/// Tests a rolling upgrade from the example built with the last library release to `source` built with the current one.
+/// Tests a rolling upgrade of the library. The old binary is the example in `bank`, built against the last release. The
+/// new binary is `source`, built against the last commit.
 fn test_library_upgrade(bank: &Crate, dependencies: &str, source: &str) -> Result<()> {
     let repository = format!("file://{}\", rev = \"{}", workspace::root().display(), last_release());
     let released = Crate::new("released", &dependencies.replace("REPOSITORY", &repository))?;
@@ -204,6 +206,7 @@ fn test_library_upgrade(bank: &Crate, dependencies: &str, source: &str) -> Resul
         drop(replicas.remove(at));
         replicas.insert(at, start(binary, at)?);
         replicas[at].expect("show", &format!("Ok(Bank({{\"ann\": {balance}}}))"))?;
+        // `compared` checks that the replicas have the same state. Only the new binary has this command.
         replicas[if binary == &new { at } else { 1 }].expect("compared", "Ok(())")?;
     }
     Ok(())
@@ -237,7 +240,8 @@ fn test_disaster_recovery(bank: &Crate) -> Result<()> {
     Ok(())
 }
 
-/// Tests a rolling upgrade under load from the most recently built example to `source`.
+/// Tests a rolling upgrade of the application under load. The old binary is the latest build of `bank`, and the new
+/// binary is built from `source`.
 fn test_upgrade_under_load(bank: &Crate, source: &str) -> Result<()> {
     let (old, new) = (bank.dir.join("bank-1"), bank.target.join("debug/bank"));
     fs::copy(&new, &old)?;

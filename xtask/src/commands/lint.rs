@@ -26,7 +26,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     }
     let clippy = ["clippy", "--workspace", "--all-targets", "--all-features", "--", "-D", "warnings"];
     command::run(&mut workspace::cargo(clippy))?;
-    // The API check comes first, because cargo removes the HTML pages whenever it runs rustdoc.
+    // Run the API check before `cargo doc`. The check also runs rustdoc, which would make cargo delete the HTML pages
+    // that `cargo doc` has generated.
     if api::run(&api::Args::default())? != ExitCode::SUCCESS {
         return Ok(ExitCode::FAILURE);
     }

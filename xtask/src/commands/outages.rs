@@ -105,7 +105,7 @@ fn inject(fault: Fault, cluster: &Cluster, leader: Process) -> Result<()> {
     leader.signal(signal).map(drop)
 }
 
-/// Waits until all nodes have applied all committed entries. Returns the position of the leader.
+/// Waits until all nodes have applied all committed entries. Returns the leader's index in `cluster.nodes`.
 fn wait_for_catch_up(cluster: &Cluster) -> Result<usize> {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     while Instant::now() < deadline {

@@ -1,4 +1,4 @@
-//! `sim` and `explore`: build and run the simulator and the state exploration of raft-core.
+//! `sim` and `explore`: build and run raft-core's simulator and its state space explorer.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -9,8 +9,8 @@ use anyhow::{Context, Result};
 use crate::seeded_bugs::copy::SeededBuild;
 use crate::{build, command, help};
 
-/// Simulator seeds for `cargo xtask test --slow`: fewer than `cargo xtask sim` runs, but enough to hit every coverage
-/// mark (a rare situation that the simulator counts) several times.
+/// Simulator seeds for `cargo xtask test --slow`. The simulator counts rare situations with *coverage marks*. This
+/// range is smaller than the default of `cargo xtask sim`, but still hits every mark several times.
 const TESTED_SEEDS: &str = "0..300";
 
 /// The simulator seeds to run with raft-log and raft-snapshot instead of simulated storage. They take about
@@ -33,8 +33,8 @@ impl Args {
     }
 }
 
-/// Runs the seeds that every change must pass: first with the simulated stores, then with the real ones. Uses
-/// the simulator that `cargo xtask test --slow` has built, which is as fast as a release build. Returns the output.
+/// Runs the seeds that every change must pass, first with simulated storage and then with real storage, and returns the
+/// output. Reuses the simulator binary built by `cargo xtask test --slow`, since it is as fast as a release build.
 ///
 /// # Errors
 /// A seed fails.

@@ -24,8 +24,9 @@ use crate::commands::{package, sim};
 use crate::scratch::TemporaryDirectory;
 use crate::{command, help, parallel, workspace};
 
-/// Extra concurrent tests on top of one per core, since most tests spend their time waiting for I/O or timeouts. This
-/// does not scale with the core count, because all tests share one disk.
+/// How many tests run concurrently in addition to one per core. Most tests spend their time waiting for I/O or
+/// timeouts, which leaves the cores idle. The number does not grow with the core count, because all tests share one
+/// disk.
 const EXTRA_WORKERS: usize = 4;
 
 #[derive(Debug, clap::Args)]
@@ -103,7 +104,8 @@ fn test_workspace(args: &Args) -> Result<ExitCode> {
     let built = Instant::now();
 
     let scratch = TemporaryDirectory::new("test", "")?;
-    // Cargo invokes `test-programs.sh` for each test binary. The script appends it to this file instead of running it.
+    // Cargo invokes `test-programs.sh` for each test binary. Instead of running the binary, the script appends its
+    // command line to this file.
     let binary_list = scratch.join("programs");
     fs::write(&binary_list, "").with_context(|| format!("cannot write {}", binary_list.display()))?;
     cargo.args(&args.arguments).env("TEST_PROGRAMS", &binary_list);
@@ -123,7 +125,8 @@ fn test_workspace(args: &Args) -> Result<ExitCode> {
     }
 
     let (timed, others): (Vec<_>, Vec<_>) = tests.into_iter().partition(Test::is_timed);
-    // Run tests with real nodes separately: the simulations saturate all cores and would make them time out.
+    // Tests that start real nodes run in a separate phase, because the simulations saturate all cores and would make
+    // those tests time out.
     let (mut with_nodes, others): (Vec<_>, Vec<_>) = others.into_iter().partition(Test::starts_nodes);
     // Start the slow `releases` tests first, so that they do not end up running alone at the end.
     with_nodes.sort_by_key(|test| !test.title().contains(" releases::"));
@@ -164,8 +167,8 @@ fn build_binaries(args: &Args, bin_dir: &Path) -> Result<Vec<(&'static str, Path
     Ok(env_vars)
 }
 
-/// Creates the `cargo test` command for `packages`, or for all crates if it is empty. Cargo may build other crates too,
-/// but `test-programs.sh` filters out their tests.
+/// Creates the `cargo test` command for `packages`. An empty list selects all crates. Cargo may also build crates that
+/// are not selected, but `test-programs.sh` filters out their tests.
 fn cargo_test(build: TestBuild, packages: &[String]) -> Result<Command> {
     let known: Vec<_> =
         workspace::metadata(workspace::root())?.packages.into_iter().map(|package| package.name).collect();

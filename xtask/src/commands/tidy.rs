@@ -1,4 +1,4 @@
-//! `tidy`: checks the repository's rules that neither the compiler nor clippy checks.
+//! `tidy`: enforces the repository conventions that the compiler and clippy do not check.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

@@ -4,7 +4,7 @@
 //! keeps writing and reading, partly through the JSON `gateway`, and `subcommands` tests `kvctl` against nodes of the
 //! other version. `trial` tests rolling back.
 //!
-//! All files go to `upgrade` in the target directory, where the logs remain after a failure.
+//! All files are written to `upgrade/` under the target directory. The logs remain there after a failure.
 
 mod data;
 mod gateway;
@@ -36,7 +36,7 @@ const RESTORED_PORT: u16 = 24311;
 /// Timeout for each step that waits on the cluster.
 const STEP_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// The directories with `kvd` and `kvctl`.
+/// The directories that contain the old and the new `kvd` and `kvctl` binaries.
 #[derive(Clone, Copy, Debug)]
 struct BinDirs<'a> {
     old: &'a Path,
@@ -48,7 +48,7 @@ pub(crate) fn last_release() -> &'static str {
     Release::default().commit()
 }
 
-/// The values of `--from`.
+/// The release versions that `--from` accepts.
 pub(crate) fn releases() -> impl Iterator<Item = String> {
     let values = Release::value_variants().iter().filter_map(ValueEnum::to_possible_value);
     values.map(|value| value.get_name().to_owned())
@@ -109,8 +109,8 @@ fn check_cluster(nodes: &Nodes, bin_dirs: BinDirs<'_>, data: &Data, written: &[W
     data.check(&nodes.kvctl(old))
 }
 
-/// Replaces each node's binary while that node is the leader, so that every mix of versions runs under both an old and
-/// a new leader.
+/// Restarts the nodes with `binary`, one at a time. Each node is made the leader before and after its restart, so that
+/// every mix of versions runs under both an old and a new leader.
 fn rolling_restart(nodes: &mut Nodes, writers: &Writers, binary: Binary<'_>) -> Result<()> {
     let write_with_leader = |nodes: &Nodes, leader: usize, when: &str| {
         let what =

@@ -1,5 +1,5 @@
-//! Builds a copy of the crates that contains all seeded bugs. An environment variable enables one of these
-//! bugs when a program starts.
+//! Builds a copy of the crates that contains all seeded bugs, which are deliberate bugs that the simulators must
+//! detect. An environment variable enables one of these bugs when a program starts.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -84,7 +84,8 @@ impl SeededBuild {
         Ok(Self { bugs, bin_dir: directory })
     }
 
-    /// The command that simulates `seeds` with a bug. It prints `RULE after COUNT seeds` if a check fails.
+    /// Returns the command that simulates a range of seeds with the given bug enabled. The simulator prints `RULE after
+    /// COUNT seeds` if a check fails.
     pub(crate) fn simulator(&self, planted: &PlantedBug, Range { start, end }: Range<u64>) -> Command {
         let is_service = SERVICE_CRATES.contains(&planted.crate_name);
         let mut command = self.program(if is_service { "kv_service" } else { "sim" }, planted);
@@ -109,7 +110,7 @@ impl SeededBuild {
         })
     }
 
-    /// The command that runs the example `program` with a bug. For a bug in raft-log or raft-snapshot, the
+    /// Returns the command that runs `program` with the given bug enabled. For a bug in raft-log or raft-snapshot, the
     /// simulator uses these two crates instead of simulated storage.
     pub(crate) fn program(&self, program: &str, PlantedBug { crate_name, bug }: &PlantedBug) -> Command {
         let mut command = Command::new(self.bin_dir.join(program));
@@ -121,8 +122,8 @@ impl SeededBuild {
     }
 }
 
-/// Creates a workspace in which `crates` contain the bugs. The other crates are links to the originals, so the
-/// features stay the same, and cargo reuses the test build of all dependencies.
+/// Creates a workspace with copies of `crates` that contain the bugs. The other crates are included as symlinks to the
+/// originals, so that cargo resolves the same features and can reuse the dependencies compiled for the tests.
 fn copy_workspace(crates: &[&str], bugs: &[PlantedBug], directory: &Path) -> Result<()> {
     let root = workspace::root();
     let mut links = vec!["README.md".to_owned(), "docs".to_owned()];
@@ -163,7 +164,8 @@ fn located_error(crate_name: &str, error: &CatalogueError) -> anyhow::Error {
     anyhow!("{}:{}: {}", catalogue_path(crate_name), error.line, error.message)
 }
 
-/// Returns the edits for the crate `crate_name`, grouped by file. Each edit comes with the number of its bug.
+/// Returns the edits for the crate `crate_name`, grouped by file. Each edit is paired with its bug's number, which is
+/// the bug's position in `bugs`, counted from 1.
 fn edits_by_file<'a>(crate_name: &str, bugs: &'a [PlantedBug]) -> BTreeMap<PathBuf, Vec<(usize, &'a Edit)>> {
     let mut files: BTreeMap<PathBuf, Vec<(usize, &Edit)>> = BTreeMap::new();
     for (planted, number) in bugs.iter().zip(1..).filter(|(planted, _)| planted.crate_name == crate_name) {

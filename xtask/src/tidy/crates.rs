@@ -17,10 +17,10 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 7] = [
     ("xtask", &[]),
 ];
 
-/// The dependencies that raft-core may have without any feature.
+/// The only non-optional dependencies that raft-core may have.
 const CORE_DEPENDENCIES: [&str; 4] = ["bytes", "crc32fast", "smallvec", "thiserror"];
 
-/// The workspace has exactly the crates in [`ALLOWED_DEPENDENCIES`].
+/// Checks that the workspace has exactly the crates in [`ALLOWED_DEPENDENCIES`].
 pub(crate) fn workspace_members(tree: &Tree) -> Vec<Finding> {
     let expected: BTreeSet<_> = ALLOWED_DEPENDENCIES.iter().map(|(name, _)| *name).collect();
     let found: BTreeSet<_> = tree.packages.iter().map(|package| package.name.as_str()).collect();
@@ -46,7 +46,7 @@ pub(crate) fn workspace_members(tree: &Tree) -> Vec<Finding> {
     findings
 }
 
-/// A crate depends only on the crates that [`ALLOWED_DEPENDENCIES`] allows. kv-client uses only the message framing of
+/// Checks that each crate depends only on the crates that [`ALLOWED_DEPENDENCIES`] allows. kv-client uses only the message framing of
 /// raft-net, not its transport.
 pub(crate) fn crate_edges(tree: &Tree) -> Vec<Finding> {
     let ours = |name: &str| ALLOWED_DEPENDENCIES.iter().any(|(ours, _)| *ours == name);
@@ -73,7 +73,7 @@ pub(crate) fn crate_edges(tree: &Tree) -> Vec<Finding> {
     findings
 }
 
-/// Without features, raft-core has only the dependencies in [`CORE_DEPENDENCIES`].
+/// Checks that all non-optional dependencies of raft-core are in [`CORE_DEPENDENCIES`].
 pub(crate) fn core_dependencies(tree: &Tree) -> Vec<Finding> {
     let Some(core) = tree.package("raft-core") else { return Vec::new() };
     let required = core.dependencies.iter().filter(|dependency| !dependency.is_dev() && !dependency.optional);
@@ -85,7 +85,7 @@ pub(crate) fn core_dependencies(tree: &Tree) -> Vec<Finding> {
     disallowed.map(|dependency| finding(&dependency.name)).collect()
 }
 
-/// raft-core has no default features, and its feature `testing` does not enable an async runtime.
+/// Checks that raft-core has no default features, and that its `testing` feature does not enable an async runtime.
 pub(crate) fn core_features(tree: &Tree) -> Vec<Finding> {
     let Some(core) = tree.package("raft-core") else { return Vec::new() };
     let manifest = tree.manifest(core);

@@ -8,7 +8,7 @@ const DOCUMENTS: [&str; 3] = ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md"]
 const ADR_DIRECTORY: &str = "docs/adr/";
 const ADR_INDEX: &str = "docs/adr/README.md";
 
-/// CHANGELOG.md has a section for unreleased changes.
+/// Checks that CHANGELOG.md has a section for unreleased changes.
 pub(crate) fn changelog(tree: &Tree) -> Vec<Finding> {
     let path = "CHANGELOG.md";
     let Some(file) = tree.file(path) else {
@@ -25,7 +25,7 @@ pub(crate) fn changelog(tree: &Tree) -> Vec<Finding> {
     vec![Finding::new(path, 1, "has no Unreleased section; add one at the top")]
 }
 
-/// The decision records follow one naming scheme, and the index lists them.
+/// Checks that each architecture decision record (ADR) is named `NNNN-title.md` and is listed in the index.
 pub(crate) fn adr(tree: &Tree) -> Vec<Finding> {
     let records = tree.files.iter().filter_map(|file| {
         file.path.strip_prefix(ADR_DIRECTORY).filter(|name| *name != "README.md").map(|name| (file, name))
@@ -56,7 +56,7 @@ fn is_adr_name(name: &str) -> bool {
         && title.bytes().all(is_slug_byte)
 }
 
-/// The documents in [`DOCUMENTS`] exist and are not empty.
+/// Checks that the documents in [`DOCUMENTS`] exist and are not empty.
 pub(crate) fn documents(tree: &Tree) -> Vec<Finding> {
     let missing =
         DOCUMENTS.iter().filter(|path| tree.file(path).is_none_or(|file| file.text.trim().is_empty()));
@@ -67,7 +67,8 @@ pub(crate) fn documents(tree: &Tree) -> Vec<Finding> {
         .collect()
 }
 
-/// ARCHITECTURE.md has a section for each crate. Its table assigns each module and binary to a layer.
+/// Checks that ARCHITECTURE.md has a section for each crate, with a table that assigns each of the crate's top-level
+/// modules and binaries to a layer.
 pub(crate) fn architecture(tree: &Tree) -> Vec<Finding> {
     let path = "ARCHITECTURE.md";
     let Some(file) = tree.file(path) else { return Vec::new() };
@@ -131,7 +132,8 @@ fn heading_level(line: &str) -> Option<usize> {
     (depth > 0 && line[depth..].starts_with(' ')).then_some(depth)
 }
 
-/// Maps each module to its row in the crate's table. The first cell of a row names the modules of one layer.
+/// Maps each module to its layer, which is its row number in the crate's table in ARCHITECTURE.md. The first cell of
+/// each row lists the modules of that layer.
 pub(super) fn layers(tree: &Tree, package: &str) -> BTreeMap<String, usize> {
     tree.file("ARCHITECTURE.md").map(|file| rows(&section(&file.text, package))).unwrap_or_default()
 }

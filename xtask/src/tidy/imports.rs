@@ -60,7 +60,8 @@ fn cycles(tree: &Tree, root: &str) -> Vec<Finding> {
         imports.keys().map(|(from, _)| from).filter(|from| is_checked(from)).collect();
     let mut findings = Vec::new();
     for ((from, to), (path, line)) in imports.iter().filter(|((from, _), _)| checked.contains(from)) {
-        // Avoid duplicates by reporting a pair of modules only against the one that sorts first.
+        // A cycle between two modules can be found from either one. To avoid duplicates, report it only for the module
+        // that sorts first.
         let mut later = checked.iter().filter(|other| **other > from);
         if let Some(other) =
             later.find(|other| reaches(&imports, to, other) && reaches(&imports, other, from))
@@ -142,7 +143,7 @@ fn resolve(
     Some(target)
 }
 
-/// The names that the root re-exports, with their modules.
+/// Maps each name that `lib.rs` re-exports to the module that it comes from.
 fn exports(tree: &Tree, root: &str, modules: &BTreeSet<Module>) -> BTreeMap<String, Module> {
     let library = tree.file(&format!("{root}lib.rs")).and_then(|file| file.rust.as_ref());
     let paths = library.into_iter().flat_map(|rust| &rust.non_test.paths);

@@ -4,7 +4,8 @@ use super::{Finding, Tree};
 
 const ALERTS: &str = "kv-service/deploy/alerts.yaml";
 
-/// Checks every relative link in every Markdown file, except in code blocks, and the runbook link of every alert.
+/// Checks the relative links in all Markdown files and the runbook link of every alert. Links in code blocks are
+/// ignored.
 pub(crate) fn links(tree: &Tree) -> Vec<Finding> {
     let documents = tree.files.iter().filter(|file| file.path.ends_with(".md"));
     documents

@@ -1,4 +1,5 @@
-//! Checks that the seeded bugs still apply: each edit in a `seeded-bugs.txt` must match the source exactly once.
+//! Checks that the seeded bugs, which are deliberate bugs that test the simulators, can still be inserted. Each edit in
+//! a crate's catalogue (`seeded-bugs.txt`) must match the source exactly once.
 
 use std::collections::BTreeMap;
 

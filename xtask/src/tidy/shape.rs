@@ -11,7 +11,7 @@ pub(crate) fn lexes(tree: &Tree) -> Vec<Finding> {
     broken.map(|file| Finding::new(&file.path, 1, "is not valid Rust; run rustc for details")).collect()
 }
 
-/// Every file has at most [`MAX_FILE_LINES`] lines.
+/// Checks that every Rust file has at most [`MAX_FILE_LINES`] lines.
 pub(crate) fn file_length(tree: &Tree) -> Vec<Finding> {
     let lengths = tree.rust_files().map(|(file, _)| (file, file.text.lines().count()));
     let long = lengths.filter(|(_, lines)| *lines > MAX_FILE_LINES);
@@ -21,7 +21,7 @@ pub(crate) fn file_length(tree: &Tree) -> Vec<Finding> {
     long.map(|(file, lines)| Finding::new(&file.path, MAX_FILE_LINES + 1, message(lines))).collect()
 }
 
-/// Every function has at most [`MAX_FUNCTION_LINES`] lines, from `fn` through the
+/// Checks that every function has at most [`MAX_FUNCTION_LINES`] lines, from `fn` through the
 /// closing brace.
 pub(crate) fn function_length(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -41,7 +41,7 @@ pub(crate) fn function_length(tree: &Tree) -> Vec<Finding> {
     findings
 }
 
-/// Every file except tests starts with module documentation.
+/// Checks that every non-test Rust file starts with module documentation.
 pub(crate) fn module_doc(tree: &Tree) -> Vec<Finding> {
     let undocumented =
         tree.rust_files().filter(|(file, rust)| !rust.is_test && !file.text.starts_with("//!"));

@@ -1,4 +1,5 @@
-//! Checks that shell blocks in the docs are safe to paste if they move, delete or overwrite files.
+//! Checks that destructive shell blocks in the docs are safe to paste into a terminal. A block is destructive if it
+//! moves, deletes or overwrites files.
 //!
 //! An interactive shell continues after a failed command, and expands an unset variable to nothing. `set -eu` would close
 //! the reader's terminal on an error, so these blocks must instead be a single `&&` chain and guard each variable with

@@ -71,8 +71,8 @@ impl NonTestCode {
     }
 }
 
-/// The `[...]` of an attribute that starts with `token`, and whether it is an inner attribute
-/// (`#![...]`).
+/// If `token` starts an attribute, consumes the remainder of the attribute from `rest`. Returns whether it is an inner
+/// attribute (`#![...]`), and its bracketed group.
 fn attribute(token: &TokenTree, rest: &mut Peekable<IntoIter>) -> Option<(bool, Group)> {
     if !is_punct(token, '#') {
         return None;

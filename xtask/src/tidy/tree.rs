@@ -76,7 +76,6 @@ impl Tree {
         Ok(tree)
     }
 
-    /// The file at `path`.
     pub(crate) fn file(&self, path: &str) -> Option<&SourceFile> {
         self.files.iter().find(|file| file.path == path)
     }
@@ -85,12 +84,10 @@ impl Tree {
         self.root.join(path).exists()
     }
 
-    /// The Rust files, with their tokens.
     pub(crate) fn rust_files(&self) -> impl Iterator<Item = (&SourceFile, &RustFile)> {
         self.files.iter().filter_map(|file| Some((file, file.rust.as_ref()?)))
     }
 
-    /// The package called `name`.
     pub(crate) fn package(&self, name: &str) -> Option<&Package> {
         self.packages.iter().find(|package| package.name == name)
     }
@@ -168,7 +165,7 @@ impl SourceFile {
             || directories.iter().any(|directory| ["tests", "benches"].contains(directory))
     }
 
-    /// The possible file paths, without `.rs`, of the modules `names` that this file declares.
+    /// Returns the paths, without `.rs`, at which the named submodules of this file could be stored.
     fn module_paths(&self, names: &[String]) -> Vec<String> {
         let (directory, file) = self.path.rsplit_once('/').unwrap_or(("", &self.path));
         let stem = file.trim_end_matches(".rs");

@@ -59,8 +59,8 @@ const BANNED_TEXT: [(&str, &str); 9] = [
 /// The only source of packages that Cargo.lock may contain.
 const PACKAGE_SOURCE: &str = "source = \"registry+https://github.com/rust-lang/crates.io-index\"";
 
-/// The lint `unsafe_code` denies unsafe code, but any file could switch it off. Only [`UNSAFE_FILE`] may
-/// name the lint.
+/// Checks that only [`UNSAFE_FILE`] mentions the `unsafe_code` lint. The workspace denies unsafe code with this lint,
+/// but any file could otherwise switch it off with an attribute.
 pub(crate) fn unsafe_lint(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (file, rust) in tree.rust_files().filter(|(file, _)| file.path != UNSAFE_FILE) {
@@ -78,7 +78,7 @@ pub(crate) fn unsafe_lint(tree: &Tree) -> Vec<Finding> {
     findings
 }
 
-/// The code contains no ignored tests, no tests that expect a panic, and no print statements in libraries.
+/// Checks that there are no ignored tests, no tests that expect a panic, and no print statements in libraries.
 pub(crate) fn banned_code(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (file, rust) in tree.rust_files() {
@@ -115,7 +115,7 @@ fn is_in_binary(path: &str) -> bool {
             .any(|prefix| relative_path.starts_with(prefix))
 }
 
-/// The repository contains no machine-specific paths or package registry host names.
+/// Checks that the repository contains no machine-specific paths or package registry host names.
 pub(crate) fn banned_text(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for file in tree.files.iter().filter(|file| file.path != "Cargo.lock") {
@@ -134,7 +134,7 @@ fn starts_a_word(line: &str, text: &str) -> bool {
     before.any(|before| before.is_none_or(|c| !c.is_alphanumeric() && !"._-~}".contains(c)))
 }
 
-/// All packages come from crates.io.
+/// Checks that Cargo.lock exists, and that all its external packages come from crates.io.
 pub(crate) fn lock_file(tree: &Tree) -> Vec<Finding> {
     let Some(file) = tree.file("Cargo.lock") else {
         return vec![Finding::new(

@@ -21,9 +21,11 @@ use crate::options::{ConsistencyArgs, Global};
 use crate::pages::{self, Refused};
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long to wait for the configured endpoints before also querying the other members.
 const MEMBERS_DELAY: Duration = Duration::from_millis(300);
 
-/// A node's address, with either its page or an access error that every node would return.
+/// A node's address and the page that it served. The inner error means that access was denied. That counts as a final
+/// response, because every other node would deny access too.
 type NodeResponse = (String, Result<Vec<u8>>);
 
 /// Sticks to the node that served the last page, and fails over to the first other node that responds.
@@ -62,8 +64,8 @@ impl<'a> Reader<'a> {
             None => match timeout(request_timeout, self.fetch_from_any(path)).await {
                 Ok(Ok(served)) => served,
                 Ok(Err(refused)) => {
-                    // The error may come from an unrelated HTTP server. Send a native request to check that this is a
-                    // client port and that it accepts this client.
+                    // The error may come from an unrelated HTTP server. Send a request in kvd's native protocol to
+                    // check that the endpoint is a kvd client port and accepts this client.
                     self.client.members().await?;
                     return Err(refused);
                 }

@@ -16,13 +16,15 @@ pub(crate) fn connect(global: &Global, exactly_once: bool) -> Result<Client> {
     let defaults = Options::default();
     let mut attempt_timeout = defaults.attempt_timeout;
     if global.endpoints_only {
-        // A forwarded write without a session cannot be retried, so scale the attempt timeout with `--timeout`.
+        // The endpoint may forward a write to the leader. Without a session, that write cannot be retried after an
+        // attempt times out, so the attempt timeout grows with `--timeout`.
         attempt_timeout = attempt_timeout.max(2 * global.grace());
     }
     let options = Options {
         deadline: global.timeout,
         attempt_timeout,
-        // Be generous: a shell command may raise `--timeout`, and the request deadline still applies.
+        // `kvctl shell` reuses this client for commands that may have a longer `--timeout`. A long connect timeout is
+        // harmless, because each request still has its own deadline.
         connect_timeout: global.timeout.max(defaults.deadline),
         exactly_once,
         endpoints_only: global.endpoints_only,

@@ -34,7 +34,8 @@ impl StatusResult {
     }
 }
 
-/// Whether a member was reachable at its client address, or its status had to be obtained another way.
+/// Whether a member responded at its own client address. `TimedOut` and `Unreachable` mean that it did not, but its
+/// status was obtained at another address or through another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reachability {
     Direct,
@@ -113,7 +114,7 @@ pub(crate) fn credentials_remedy(error: &NodeError) -> Option<&'static str> {
 /// Whether the node is reachable, but TLS or authentication failed.
 fn is_tls_or_auth_failure(error: &NodeError) -> bool {
     match &error.problem {
-        // Only TLS reports invalid data, or EOF while connecting. A plain socket never does.
+        // While connecting, these error kinds can only come from the TLS handshake, never from a plain socket.
         Problem::Unreachable(error) => {
             matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof)
         }

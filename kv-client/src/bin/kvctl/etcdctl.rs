@@ -62,7 +62,8 @@ pub(crate) fn resolve_settings(global: &mut Global) -> Result<(), &'static str> 
     }
     let login = &mut global.login;
     let Some(user) = &login.user else { return Ok(()) };
-    // Suggested commands pass only `--user NAME`, so take the password from `ETCDCTL_USER=NAME:PASSWORD`.
+    // The commands that `kvctl` suggests in its hints contain `--user NAME` without a password. That flag overrides
+    // `ETCDCTL_USER=NAME:PASSWORD`, so still use the variable's password if the names match.
     let embedded_password = || {
         let login = non_empty_env("ETCDCTL_USER")?;
         let (name, password) = login.split_once(':')?;

@@ -26,12 +26,11 @@ Exit codes:
   130  interrupted (SIGINT)
   143  terminated (SIGTERM)";
 
-/// The requested key does not exist.
 #[derive(Debug, thiserror::Error)]
 #[error("key \"{}\" does not exist", .0.escape_ascii())]
 pub(crate) struct KeyNotFound(pub(crate) Vec<u8>);
 
-/// A condition of `kvctl txn` does not hold, and the user gave no operations for that case.
+/// A condition of `kvctl txn` does not hold, and the user gave no `--else` operations.
 #[derive(Debug, thiserror::Error)]
 #[error("a condition does not hold; nothing was changed")]
 pub(crate) struct ConditionsFailed;
@@ -45,24 +44,20 @@ pub(crate) struct ConditionsFailed;
 )]
 pub(crate) struct ResultsTruncated(pub(crate) u64);
 
-/// `kvctl` has lost the lock that it held.
 #[derive(Debug, thiserror::Error)]
 #[error("the lock is lost: it was not renewed in time, or its key was changed")]
 pub(crate) struct LockLost;
 
-/// Another client holds the lock.
 #[derive(Debug, thiserror::Error)]
 #[error("another client holds the lock")]
 pub(crate) struct LockTaken;
 
-/// No leader was found within the timeout.
 #[derive(Debug, thiserror::Error)]
 #[error("found no leader within {within:?}")]
 pub(crate) struct NoLeader {
     pub(crate) within: Duration,
 }
 
-/// No member has this name or id.
 #[derive(Debug, thiserror::Error)]
 #[error("no member has the name or id {wanted} (members: {})", .members.join(", "))]
 pub(crate) struct NoSuchMember {
@@ -70,7 +65,7 @@ pub(crate) struct NoSuchMember {
     pub(crate) members: Vec<String>,
 }
 
-/// The cluster has made the change, but the member has not caught up within the timeout.
+/// The cluster has made the membership change, but the member has not caught up within the timeout.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the membership change has not finished within {within:?}, but continues in the background: {stands}"
@@ -107,7 +102,7 @@ struct Failure {
     message: String,
 }
 
-/// The arguments contradict each other.
+/// The arguments are invalid or contradict each other.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Usage(pub(crate) &'static str);

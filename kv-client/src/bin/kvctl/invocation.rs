@@ -51,7 +51,8 @@ fn explicit_value(matches: &ArgMatches, id: &str) -> Option<Vec<u8>> {
         && let Some(colon) = value.iter().position(|byte| *byte == b':')
     {
         if source == ValueSource::EnvVariable && matches.contains_id("password_file") {
-            // Omit `--user`, or `--password-file` would override the password in the environment variable.
+            // Leave `--user` out, so that the suggested command still takes `NAME:PASSWORD` from the environment. With
+            // `--user NAME`, it would use the password from `--password-file` instead.
             return None;
         }
         value.truncate(colon);

@@ -13,7 +13,7 @@ use raft_net::connector::UNIX_PREFIX;
 
 use crate::format;
 
-/// The shortest [`Global::grace`], unless `--timeout` is shorter still.
+/// The minimum timeout for optional steps (see [`Global::grace`]). A shorter `--timeout` overrides it.
 pub(crate) const MIN_GRACE: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, Args)]

@@ -12,7 +12,8 @@ use crate::format;
 
 static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| io::stdout().is_terminal());
 
-/// Prints JSON on one line. A terminal needs extra escaping, because JSON leaves controls above U+001F unescaped.
+/// Prints JSON on one line. A terminal needs extra escaping, because JSON does not escape control characters above
+/// U+001F.
 pub(crate) fn json(out: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
     if !*IS_TERMINAL {
         return format::json(out, value);

@@ -22,8 +22,8 @@ use tokio::time::{Instant, timeout};
 use crate::clients::connector;
 use crate::options::Global;
 
-/// How long to wait for more data from a node that still responds to probes (or `--timeout`, if longer). The node may
-/// need to scan all keys before it sends anything.
+/// How long to wait for more data from a node that still responds to probes. The node may need to scan all keys before
+/// it sends anything. A longer `--timeout` overrides this value.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]

@@ -1,4 +1,4 @@
-//! Parses a command line or shell line, and warns about implausible durations and ineffective options.
+//! Parses a command line or a line of `kvctl shell` input, and warns about implausible durations and ineffective options.
 
 use std::ffi::OsString;
 use std::time::Duration;

@@ -32,9 +32,9 @@ impl Signals {
         Ok(Self { interrupt, terminate, exclusive: None })
     }
 
-    /// Creates a receiver that has priority over all other `Signals` values. Their calls of `next` wait until
-    /// this receiver is dropped, even if a signal has arrived. This keeps `kvctl shell` from exiting while
-    /// `lock` waits for the user's command.
+    /// Creates a receiver that has priority over all other receivers. Their calls to `next` do not return until this
+    /// one is dropped, even if a signal has arrived. This keeps `kvctl shell` from exiting while the `lock` command
+    /// waits for its child process.
     pub(crate) async fn exclusive() -> io::Result<Self> {
         Ok(Self { exclusive: Some(EXCLUSIVE.write().await), ..Self::new()? })
     }

@@ -64,7 +64,7 @@ impl Splitter {
         None
     }
 
-    /// Handles the byte after a backslash. A backslash before a line end joins the two lines. In double
+    /// Handles the byte after a backslash. A backslash before a newline joins the two lines. In double
     /// quotes, a backslash is literal unless it precedes `"`, `$`, a backtick or another backslash.
     fn push_escaped(&mut self, byte: u8) {
         if byte == b'\n' {
@@ -107,7 +107,8 @@ impl Splitter {
     }
 }
 
-/// Decodes octal escapes such as `\377`. Returns `None` if there are none, or on any other backslash sequence.
+/// Decodes octal escapes such as `\377`. Returns `None` if `text` contains no escapes, or contains one that is not
+/// octal.
 fn decode_octal(text: &[u8]) -> Option<Vec<u8>> {
     let mut parts = text.split(|byte| *byte == b'\\');
     let mut decoded = parts.next()?.to_vec();

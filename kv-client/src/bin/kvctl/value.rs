@@ -72,7 +72,7 @@ pub(crate) fn pass_key(command: &mut Command, name: &str, key: &[u8]) {
     command.env(format!("{name}_B64"), BASE64_STANDARD.encode(key));
 }
 
-/// Reads a value. Fails if the value is too long, after reading at most one byte beyond the maximum.
+/// Reads a value, and fails as soon as it exceeds `MAX_VALUE_BYTES`.
 fn read_bounded(input: impl Read) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     input.take(MAX_VALUE_BYTES as u64 + 1).read_to_end(&mut bytes)?;

@@ -8,7 +8,7 @@ use super::*;
 fn the_window_moves_when_its_oldest_write_ends() {
     let mut window = Window::default();
     assert_eq!([window.begin(), window.begin(), window.begin()], [(0, 0), (1, 0), (2, 0)]);
-    assert!(!window.end(1), "0 has not ended");
+    assert!(!window.end(1), "write 0 is still in flight");
     assert!(window.end(0));
     assert_eq!(window.begin(), (3, 2));
 }

@@ -27,19 +27,19 @@ use crate::protocol::{Answer, Body, WatchQuery};
 use crate::response::Response;
 use crate::routing::cluster::Cluster;
 
-/// The long-poll timeout. If no watched key changes, the node sends an empty response before it expires. The timeout is
+/// The long-poll timeout. If no watched key changes, the node sends an empty response within this time. The timeout is
 /// extended while a response is arriving.
 const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a watch waits to connect before trying the next node. The attempt continues in the background. The wait grows
-/// each round, so that errors from slow nodes are eventually seen too.
+/// How long a watch waits to connect before trying the next node. The attempt continues in the background. The wait
+/// grows after each pass over the nodes, so that the watch eventually sees the errors of slow nodes too.
 const CONNECT_WAIT: Duration = Duration::from_secs(1);
 
 /// The longest pause before a watch retries, after it has tried every node without success.
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The maximum number of requests in flight on one [`ConnectionPool`], at one per watch. A connection allows 1024,
-/// which leaves headroom for member list requests.
+/// The maximum number of requests in flight on one [`ConnectionPool`]. Each watch has one. A node allows 1024 per
+/// connection, so this limit leaves headroom for member list requests.
 const MAX_POOL_REQUESTS: usize = 1000;
 
 /// The connections of all watches.

@@ -1,4 +1,4 @@
-//! Finds the revisions at which a namespace was active.
+//! Finds the revisions at which a Kubernetes namespace was active.
 //!
 //! A deletion begins with a write that sets the Namespace's `deletionTimestamp`. The namespace controller then deletes
 //! the objects, reports its progress in further writes, and finally removes the key.
@@ -40,8 +40,8 @@ impl Timeline {
         Self { keys: namespace.timeline_keys(), events: BTreeSet::new() }
     }
 
-    /// Records a key's value and version at a revision, or its absence. Order and repetitions do not matter, and other
-    /// keys are ignored.
+    /// Records the `state` of a key at a revision: its value and version, or `None` if the key does not exist. Calls
+    /// may be repeated and may come in any order. Keys other than the two timeline keys are ignored.
     pub fn record(&mut self, key: &[u8], revision: u64, state: Option<(&[u8], u64)>) {
         let [namespace, account] = &self.keys;
         if key == namespace {
@@ -104,8 +104,9 @@ fn phase_of(value: &[u8], version: u64) -> Phase {
 mod tests {
     use super::*;
 
-    /// Each character is one revision, starting at 1. The Namespace becomes `a`ctive, `t`erminating or `d`eleted, or is
-    /// `c`reated or `u`pdated with encryption. `+` and `-` create and delete the account.
+    /// Each character of `changes` is one revision, starting at 1. `a`, `t` and `d` make the Namespace active,
+    /// terminating and deleted. `c` and `u` create and update an encrypted Namespace. `+` and `-` create and delete the
+    /// default ServiceAccount.
     fn lifetimes(changes: &str) -> Vec<(u64, Option<u64>)> {
         let namespace = Namespace::new(b"/", "shop");
         let [key, account] = namespace.timeline_keys();

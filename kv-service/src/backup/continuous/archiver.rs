@@ -18,7 +18,8 @@ use crate::store::journal::Journal;
 use crate::tasks::clock::ClusterClock;
 use crate::tasks::workers::Workers;
 
-/// How long a leader that is shutting down waits for a quorum to confirm its final mark (idle heartbeat).
+/// How long a leader that is shutting down waits for a quorum to confirm its final mark. A *mark* records that the log
+/// had no further entries at a given time.
 const MARK_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// How long shutdown waits for the remaining entries to be uploaded.
@@ -73,7 +74,7 @@ impl Archiver {
         self.shared.health.clone()
     }
 
-    /// Before a leader hands over, takes a final mark (idle heartbeat) so that the backup covers the time up to now.
+    /// Takes a final mark before the leader transfers leadership, so that the backup covers the time up to now.
     pub(crate) async fn prepare_stop(&self) {
         if let Some(leadership) = self.shared.leadership() {
             let mark = timeout(MARK_TIMEOUT, shipper::take_mark(&self.shared, &leadership)).await;

@@ -1,5 +1,6 @@
-//! Groups the objects in a backup target into *chains*: directories that successive leaders wrote for the same log.
-//! Object names alone are enough to plan a restore or a deletion.
+//! Groups the objects in a backup target into *chains*. A chain is a sequence of directories that successive leaders
+//! wrote for the same log. Each directory names its parent, and *inherits* the parent's objects up to a given log
+//! index. Object names alone are enough to plan a restore or a deletion.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -98,8 +99,9 @@ impl Catalog {
         Some(chain)
     }
 
-    /// Returns one chain per directory whose objects are not all inherited by a child, sorted by end position. A late
-    /// upload by a deposed leader shows up as an extra chain, which [`merged`](Self::merged) eliminates.
+    /// Returns the chain that ends at each directory, except where a child inherits all of the directory's objects. The
+    /// chains are sorted by end position. A late upload by a deposed leader shows up as an extra chain, which
+    /// [`merged`](Self::merged) eliminates.
     pub(super) fn leaf_chains(&self) -> Vec<Chain> {
         let mut children = BTreeMap::<_, Vec<&Parent>>::new();
         for (directory, _) in self.directories.values() {
@@ -121,7 +123,7 @@ impl Catalog {
         leaf_chains
     }
 
-    /// Like `leaf_chains`, but merges any chain that is a prefix of a longer chain into that chain.
+    /// Like `leaf_chains`, but if one chain is a prefix of another, merges the two.
     pub(super) fn merged(&self, target: &dyn Target) -> io::Result<Vec<Chain>> {
         let mut merged: Vec<Chain> = Vec::new();
         'ends: for leaf in self.leaf_chains().into_iter().rev() {
@@ -227,9 +229,10 @@ impl Chain {
     /// Whether this chain has an entry with a higher index than `mark` but an earlier time. That is impossible if the
     /// same cluster wrote both.
     ///
-    /// Uses the entries' own timestamps, because an object that holds only a term's first entry reuses an earlier time in
-    /// its name. A command without a timestamp is treated as a contradiction: it may come from a clone with a wrong
-    /// clock, so the operator must choose which chain to restore.
+    /// This reads the entries' timestamps, because the time in an object's name can be too early: an object that holds
+    /// only a term's first entry is named with the previous object's time. A command without a timestamp counts as a
+    /// contradiction. It may come from a clone of the cluster with a wrong clock, so the operator must choose which
+    /// chain to restore.
     fn contradicts(&self, mark: HistoryPoint, target: &dyn Target) -> io::Result<bool> {
         let is_early = |time_ms: u64| time_ms + TOLERANCE_MS < mark.time_ms;
         let later = self.entries_between(mark.index + 1, u64::MAX);

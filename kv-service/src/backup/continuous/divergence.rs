@@ -1,8 +1,10 @@
-//! Detects backup chains that have this cluster's ID but diverge from its log. They arise when a clone of the disks
-//! runs, or when the cluster is reverted to older disks, and may hold the only record of acknowledged writes.
+//! Detects backup chains that have this cluster's ID but diverge from its log. Such a chain arises when a second
+//! cluster is started from cloned disks, or when this cluster is reverted to older disks. It may hold the only record
+//! of acknowledged writes.
 //!
-//! Invariant (kept): retention never deletes from a diverged chain. The entries in our own chain that prove the
-//! divergence eventually expire, so the leader writes an empty *flag* object to the diverged directory.
+//! Invariant (kept): retention never deletes from a diverged chain. Detecting the divergence takes entries from our own
+//! chain, which eventually expire. The leader therefore records it by writing an empty *flag* object to the diverged
+//! chain's directory.
 
 use std::io;
 
@@ -30,8 +32,9 @@ pub(super) fn find(target: &dyn Target, catalog: &Catalog, our_chain: &Chain) ->
     Ok(diverged)
 }
 
-/// Drops the false positives: chains in which an earlier leader uploaded this same log beyond `our_end`. The journal
-/// must hold every entry that was committed when the catalog was listed.
+/// Removes the false positives from `candidates`: chains that match our log, and only look diverged because an earlier
+/// leader uploaded entries beyond `our_end`. The journal (the node's local copy of its applied entries) must hold every
+/// entry that was committed when the catalog was listed.
 pub(super) fn without_predecessors(
     writer: Writer<'_>,
     our_end: u64,
@@ -66,7 +69,8 @@ fn depends_on(our_chain: &Chain, path: &str) -> bool {
     full.directory() == path || needed.any(|object| object.directory() == path)
 }
 
-/// Returns the warning, worded to follow "the backup to TARGET".
+/// Returns a warning about the most recent diverged chain. The text continues a sentence that starts with "the backup
+/// to TARGET".
 pub(super) fn describe(diverged: &[Chain], our_chain: &Chain) -> Option<String> {
     let other = diverged.iter().max_by_key(|chain| chain.end().time_ms)?;
     let advice = match depends_on(our_chain, &other.path) {

@@ -4,7 +4,9 @@
 //! object  "kvd log" | format u8 | bounds | journal records | resulting state hash [16] | XXH3-128 of the rest [16]
 //! bounds  earliest u64 | latest u64 | time of the mark u64, or 0 | its cluster time u64
 //! ```
-//! Only format 2 has bounds. The numbers are little-endian, and the times are milliseconds.
+//! Only format 2 has `bounds`, which encodes a `TimeBounds`: the earliest and latest plausible timestamps, then the
+//! wall-clock time and cluster time of its `Mark`. Both are 0 if there is no mark. Numbers are little-endian, and times
+//! are in milliseconds.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -209,8 +211,9 @@ pub(super) fn fingerprints(records: &[Record]) -> impl Iterator<Item = (u64, (Te
 /// Whether another log contains the entries in `objects`, which are ordered newest first. `log_fingerprints` returns that log's
 /// fingerprints for an index range.
 ///
-/// A cluster that was reverted to older disks can reuse an index and term. Only a command reveals that, because its
-/// checksum covers its timestamp, so the comparison walks back until it finds a command.
+/// A cluster that was reverted to older disks can write a different entry with the same index and term. Only an entry
+/// that holds a command is sure to differ, because its checksum covers a timestamp. The comparison therefore walks back
+/// until it finds a command.
 pub(super) fn log_contains<'a>(
     target: &dyn Target,
     objects: impl Iterator<Item = &'a Object>,

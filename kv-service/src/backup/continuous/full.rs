@@ -40,7 +40,8 @@ pub(super) fn max_replay_bytes(full: &Object) -> u64 {
     MIN_REPLAY_BYTES.max(2 * full.bytes)
 }
 
-/// A full backup taken at or before `stale_cutoff_ms` is due for replacement.
+/// Decides when `chain` needs its next full backup. The latest one is stale if it was taken at or before
+/// `stale_cutoff_ms` and entries follow it.
 pub(super) fn due(chain: &Chain, stale_cutoff_ms: Option<u64>) -> FullBackupDue {
     let newest =
         chain.full_backups().next_back().filter(|_| chain.restorable_index() == Some(chain.end().index));
@@ -58,7 +59,7 @@ pub(super) fn due(chain: &Chain, stale_cutoff_ms: Option<u64>) -> FullBackupDue 
 /// before retention deletes the objects it supersedes.
 #[derive(Debug, Default)]
 pub(super) struct IntegrityCache {
-    /// Whether each full backup that retention has read was intact.
+    /// Maps the key of each full backup that was verified for retention to whether it was intact.
     retention_results: BTreeMap<String, bool>,
     cluster_times: BTreeMap<String, Option<u64>>,
     /// The key of the latest full backup, and whether it was intact.
@@ -140,7 +141,7 @@ pub(super) fn encoded_len(store: &Store) -> io::Result<u64> {
     Ok(Contents::measure(store.clone().without_secret().freeze())?.length())
 }
 
-/// If the target is slow, the backup may be spooled to `data_dir`.
+/// Uploads a full backup of `store`. If the target is slow, the backup may be spooled to `data_dir`.
 fn upload(
     target: &dyn Target,
     directory: &str,

@@ -1,8 +1,8 @@
 //! Fuzzes the replay of an `.entries` object. The harness supplies a valid name, state hash and checksum.
 //!
-//! ```text
-//! input  form u8 | goal u8 | records, or the payloads of entries if the form is even
-//! ```
+//! The input starts with two bytes: `form` selects the encoding, and `goal` selects the restore point. If `form` is
+//! odd, the rest of the input is raw journal records. If it is even, the rest is entry payloads, which the harness
+//! wraps in records.
 
 use std::io::{self, Read};
 

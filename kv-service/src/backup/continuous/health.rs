@@ -15,7 +15,7 @@ use crate::store::journal::Journal;
 /// The lag above which the node reports a problem.
 pub(super) const MAX_LAG_TIME: Duration = Duration::from_secs(30);
 
-/// Beyond this many samples, adjacent pairs are merged.
+/// If `State::pending` grows beyond this many samples, adjacent pairs are merged.
 const MAX_SAMPLES: usize = 1024;
 
 /// The backup activities whose errors are tracked separately.
@@ -112,7 +112,7 @@ impl Health {
         }
     }
 
-    /// Records that a check started at `checked_at` found the backup restorable up to `index`.
+    /// Records that the backup is restorable up to `index`, according to a check that began at `checked_at`.
     pub(super) fn record_restorable(&self, index: u64, checked_at: Instant) {
         let mut state = self.state();
         state.restorable_index = index;
@@ -160,7 +160,7 @@ impl Health {
         }
     }
 
-    /// Sets or clears a warning. `text` is worded to follow "the backup to TARGET".
+    /// Sets or clears a warning. `text` continues a sentence that starts with "the backup to TARGET".
     pub(super) fn set_warning(&self, warning: Warning, text: Option<String>) {
         let mut state = self.state();
         let text = text.map(|text| format!("{BACKUP_NOTE} {} {text}", state.target));

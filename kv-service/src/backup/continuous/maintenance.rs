@@ -1,5 +1,5 @@
 //! The leader's maintenance task for the continuous backup: takes full backups and deletes expired objects. It runs
-//! separately from the shipper, which uploads log entries, so a slow full backup never delays them.
+//! separately from the shipper, which uploads log entries, so a slow full backup never delays those uploads.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -29,6 +29,7 @@ const MAX_FAILURE_BACKOFF: Duration = Duration::from_secs(15);
 /// How long a full backup waits for the entries before it to be uploaded.
 const ENTRIES_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How many full backups are scheduled in each retention period.
 const BACKUPS_PER_RETENTION: u32 = 3;
 
 struct Maintenance<'a> {
@@ -38,8 +39,8 @@ struct Maintenance<'a> {
     last_full_at: Option<Instant>,
 }
 
-/// Runs maintenance passes on the leader. They continue while uploads are failing, because a full target relies on
-/// retention to free space.
+/// Runs maintenance passes on the leader. They continue while uploads are failing, because the target may be out of
+/// space, which deleting expired objects can fix.
 pub(super) async fn run(shared: &Arc<Shared>) {
     let mut maintenance = Maintenance { shared, integrity: Arc::default(), last_full_at: None };
     let mut backoff = FAILURE_BACKOFF;
@@ -109,7 +110,7 @@ impl Maintenance<'_> {
             {
                 divergence::update_flags(target, &catalog, &diverged);
             }
-            // Only warn if deletion fails, so that full backups continue.
+            // A failed deletion is only a warning, so that full backups continue.
             let delete_error =
                 retention::apply(target, integrity, &catalog, our_chain.as_ref(), cutoff).err();
             shared.health.set_warning(Warning::Removal, delete_error.as_ref().map(describe_delete_error));
@@ -129,8 +130,8 @@ impl Maintenance<'_> {
         }
     }
 
-    /// Returns the time before which a full backup is due for replacement. Returns `None` if this process took one
-    /// recently, so that a wrong wall clock cannot trigger a flood of full backups.
+    /// Returns a cutoff time: a full backup older than this is due for replacement. Returns `None` if this process took
+    /// a full backup recently, so that a wrong wall clock cannot trigger a flood of them.
     fn stale_cutoff_ms(&self) -> Option<u64> {
         let interval = self.shared.settings.retention / BACKUPS_PER_RETENTION;
         if self.last_full_at.is_some_and(|time| time.elapsed() < interval) {
@@ -204,7 +205,8 @@ fn describe_delete_error(error: &io::Error) -> String {
     )
 }
 
-/// Like [`full::due`], but also verifies the latest full backup, in case its uploader stopped before doing so.
+/// Like [`full::due`], but also verifies the latest full backup, because the leader that uploaded it may have stopped
+/// before verifying it.
 fn due_after_verifying(
     target: &dyn Target,
     integrity: &mut IntegrityCache,

@@ -1,5 +1,6 @@
-//! Background checks of the continuous backup, which run on every node. They detect backup lag and clock skew against the
-//! target. They also look for an older cluster's backup, a sign that this cluster may have lost its data.
+//! Background checks of the continuous backup, which run on every node. They detect backup lag, and skew between the
+//! clocks of the node and the backup target. They also look for an earlier cluster's backup, a sign that this cluster
+//! may have lost its data.
 
 use std::io;
 use std::path::Path;
@@ -29,7 +30,7 @@ const EARLIER_CLUSTER_INTERVAL: Duration = Duration::from_secs(20);
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often to compare the clocks while they agree.
+/// How often to compare the node's clock with the target's while they agree.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(60);
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -64,7 +65,7 @@ pub(super) async fn run(shared: &Arc<Shared>) {
         }
         let is_settled = result.is_ok() && (shared.clock.is_confirmed() || shared.clock.is_skewed());
         delay = if is_settled { CHECK_INTERVAL } else { FAILURE_BACKOFF };
-        // Skip errors on the leader, where the shipper reports them sooner.
+        // Ignore errors on the leader, where the shipper (the upload task) reports them sooner.
         shared
             .health
             .record(Activity::Check, result.err().filter(|_| !is_leading).map(|error| error.to_string()));
@@ -127,7 +128,8 @@ impl MonitorState {
     }
 }
 
-/// Derives the lag from the latest object's time. Otherwise a node that restarts often would never report a lag.
+/// At startup, estimates the existing lag from the time of the newest object. Without this, a node that restarts often
+/// would never report a lag.
 fn inherit_lag(shared: &Shared, stored: HistoryPoint) {
     if let Some(now_ms) = shared.clock.now_ms().filter(|_| shared.journal.first_index() > stored.index + 1) {
         shared
@@ -217,7 +219,7 @@ async fn track_lag(
     let inherited = read.await.ok().and_then(Result::ok);
     let mut is_recorded = inherited.is_some();
     if let Some((since_ms, index)) = inherited {
-        // Give the first check time to find out whether another leader has uploaded that entry since.
+        // Wait for the first `check`, which may find that entry `index` has been uploaded in the meantime.
         sleep(SAMPLE_INTERVAL).await;
         health.inherit_lag(Duration::from_millis(now_ms().saturating_sub(since_ms)), index);
     }

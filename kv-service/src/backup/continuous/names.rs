@@ -3,8 +3,8 @@
 //! ```text
 //! TARGET/CLUSTER/LEADER/INDEX_rREVISION_TIME.kvd                a full backup, as kvctl snapshot save creates it
 //! TARGET/CLUSTER/LEADER/FIRST-LAST_rREVISION_TIME.entries       the entries FIRST to LAST
-//! TARGET/CLUSTER/LEADER/INDEX_rREVISION_TIME_cCLUSTERTIME.mark  empty: at that time, INDEX was the last entry
-//! TARGET/CLUSTER/LEADER/diverged                                empty: the log of another directory lacks these entries
+//! TARGET/CLUSTER/LEADER/INDEX_rREVISION_TIME_cCLUSTERTIME.mark  empty; records that the log ended at INDEX at TIME
+//! TARGET/CLUSTER/LEADER/diverged                                empty; flags entries that the cluster's log lacks
 //!
 //! LEADER, format 1   TIME_ID
 //! LEADER, format 2   TIME_ID_since-TIME[_after-ID-INDEX-TIME][_skewed]
@@ -18,7 +18,8 @@ use std::time::Duration;
 use crate::config::time::Time;
 use crate::store::journal::HistoryPoint;
 
-/// A full journal segment is uploaded without waiting for this interval.
+/// How often the leader uploads new entries. A journal segment (a batch of entries) that fills up sooner is uploaded
+/// immediately.
 pub(super) const UPLOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The empty object that flags a diverged directory, so that retention keeps it.

@@ -69,7 +69,7 @@ pub(super) struct Replayed {
 
 /// Callbacks during a replay.
 pub(super) trait Observer {
-    /// Called before an object's entries after `applied` are replayed.
+    /// Called before each object is replayed. Entries up to `applied` are already in the store, and will be skipped.
     fn on_object(&mut self, _object: &Object, _entries: &Entries, _applied: HistoryPoint) {}
 
     /// Whether `on_revision` is called, which makes the replay slower.
@@ -84,7 +84,7 @@ pub(super) trait Observer {
 impl Observer for () {}
 
 impl Reader<'_> {
-    /// Starts from the newest intact full backup before the goal.
+    /// Rebuilds the store at `goal`, starting from the newest intact full backup at or before it.
     pub(super) fn restore(&self, chain: &Chain, goal: Goal) -> io::Result<Result<Replayed, ReplayFailure>> {
         let mut problems = Vec::from_iter(self.describe_missing_full(chain));
         for full in chain.full_backups().rev().filter(|full| goal.compare(full.end).is_le()) {
@@ -223,7 +223,7 @@ impl Reader<'_> {
 }
 
 /// Returns the next objects to replay after index `applied`. Where objects overlap, prefers the one that ends first,
-/// because a 0.1.3 leader re-uploads old entries without their timestamps.
+/// because a leader running kvd 0.1.3 re-uploads old entries without their timestamps.
 fn next_batch<'a>(
     chain: &'a Chain,
     applied: u64,
@@ -319,7 +319,8 @@ fn apply_through(
     Ok(())
 }
 
-/// Applies the new entries of a block, at most through `last`. Returns the revisions in their replies.
+/// Applies the entries of `block` that the store lacks, up to and including index `last`. Returns the revision from
+/// each entry's reply.
 fn apply(store: &mut Store, block: &Block, last: u64) -> io::Result<Vec<u64>> {
     let first = store.stats().applied_index.next();
     let last = block.last_index().min(LogIndex(last));

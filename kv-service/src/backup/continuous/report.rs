@@ -81,9 +81,11 @@ impl Coverage {
         let mut coverage = Self::default();
         let mut until = chain.end().index;
         let mut has_later_full = false;
-        // Walk back from the newest full backup. Each should replay up to `until`, where the next one takes over.
+        // Visit the full backups from newest to oldest. Each needs entries up to `until`, which is the index of the
+        // next newer full backup, or the end of the chain.
         for full in chain.full_backups().rev() {
-            // A gap right after a fork is expected: retention keeps the shared objects but deletes later ones.
+            // A gap is expected right after the point where another chain forks off. Retention keeps the objects that
+            // both chains share, but deletes this chain's expired objects after them.
             let contiguous_end = chain.last_contiguous_index(full.end.index);
             let is_base = |object: &Object| object.end.index >= until;
             if has_later_full
@@ -99,7 +101,8 @@ impl Coverage {
                 Listing::Names => Some(coverage.check_names(reader, chain, full, until)),
                 Listing::Contents => coverage.replay(reader, chain, full, until)?,
             };
-            // If the full backup is gone too, retention (which deletes it first) expired this range after we listed it.
+            // Retention may have deleted this range since we listed it. It deletes the full backup first, so if that is
+            // gone too, the missing objects are not a problem.
             if has_later_full
                 && coverage.problems.len() > known_problems
                 && !reader.target.exists(&full.key)?
@@ -225,8 +228,9 @@ fn is_superseded(chain: &Chain, all: &[Chain]) -> bool {
     !chain.is_flagged && all.iter().filter(|later| later.full_backups().next().is_some()).any(replaces)
 }
 
-/// Whether `--max-age` applies to `chain`. It applies to the newest chain and any that compete with it, so that a clone's
-/// fresh backup cannot mask a stalled backup of the original.
+/// Whether `--max-age` applies to `chain`. It applies to the newest chain, and to any other chain that could be the
+/// production cluster's. Otherwise a fresh backup from a cloned cluster could hide that the original's backup has
+/// stalled.
 fn must_be_recent(chain: &Chain, all: &[Chain], now_ms: u64) -> bool {
     let Some(newest) = all.iter().max_by_key(|chain| chain.end().time_ms.min(now_ms)) else { return false };
     chain.path == newest.path || selection::competes(chain, newest, all, RestorePoint::Time(now_ms), now_ms)

@@ -94,7 +94,8 @@ fn find_base<'a>(
     Ok(None)
 }
 
-/// The last full backup that `other` shares with `our_chain`. Earlier restore points expire with `our_chain`.
+/// The last full backup that `other` shares with `our_chain`. Earlier restore points belong to both chains, so they are
+/// kept only as long as `our_chain` needs them.
 fn shared_base<'a>(other: &'a Chain, our_chain: &Chain) -> Option<&'a Object> {
     other.full_backups().rev().find(|full| our_chain.full_backups().any(|ours| ours.key == full.key))
 }
@@ -107,7 +108,8 @@ fn keep_from<'a>(needed: &mut BTreeSet<&'a str>, chain: &'a Chain, base: Option<
     needed.extend(kept.map(|object| object.key.as_str()));
 }
 
-/// Of a run of marks (idle heartbeats) at the same log index, only the first and last are needed.
+/// Returns the keys of redundant marks (idle heartbeats). When consecutive marks have the same log index, only the
+/// first and the last are needed.
 fn superseded_marks(chain: &Chain) -> Vec<&str> {
     let is_inner = |window: &&[std::sync::Arc<Object>]| {
         let is_same_run = |other: &Object| {
@@ -118,8 +120,8 @@ fn superseded_marks(chain: &Chain) -> Vec<&str> {
     chain.objects.windows(3).filter(is_inner).map(|window| window[1].key.as_str()).collect()
 }
 
-/// Frees `bytes` for a full backup by deleting the chain's newest entries, but only if they have all expired and free
-/// enough space. Returns whether it deleted them.
+/// Makes space for a full backup of size `bytes` by deleting the chain's newest entries. Deletes nothing if any of them
+/// is still within the retention period, or if they add up to less than `bytes`. Returns whether it deleted them.
 pub(super) fn make_space(
     target: &dyn Target,
     chain: &Chain,

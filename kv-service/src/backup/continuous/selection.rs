@@ -99,8 +99,9 @@ pub(super) fn competes(
                 && !is_same_lineage(other, chosen)
                 && other.last_shared_index(chosen).is_none()
         }
-        // The other cluster may have had this revision in a gap or an expired part of its backup. Revisions at least
-        // `MIN_BUMP` before its start are ruled out, because a restore skips that many.
+        // The other cluster may have had this revision during a gap in its backup, or in a part that has expired. But a
+        // restore advances the revision by at least `MIN_BUMP`, so a revision that far below the start of its backup is
+        // assumed to predate that cluster.
         RestorePoint::Revision(revision) => {
             let first = same_cluster_chains(all, other).map(Chain::start).min().unwrap_or_default();
             let has_lost_start = first.time_ms > other.directory.cluster_since_ms() + FIRST_FULL_DELAY_MS;
@@ -117,9 +118,10 @@ pub(super) fn competes(
 
 /// Whether `child`'s cluster replaced `parent`'s cluster through a restore or recovery.
 ///
-/// The parent cluster is not recorded, so it is inferred: unlike a cluster that started empty, a child skips at least
-/// [`MIN_BUMP`] log indexes and starts above its parent's last revision. Timestamps are used only to check that the
-/// parent stopped before the child began. If a clock is known to be wrong, this returns false.
+/// A backup does not record which cluster it was restored from, so this is inferred. Unlike a cluster that started
+/// empty, a child skips at least [`MIN_BUMP`] log indexes and starts above its parent's last revision. Timestamps are
+/// used only to check that the parent stopped before the child began. If a clock is known to be wrong, this returns
+/// false.
 fn supersedes(child: &Chain, parent: &Chain, all: &[Chain], now_ms: u64) -> bool {
     let first = |chain| same_cluster_chains(all, chain).map(Chain::start).min().unwrap_or_default();
     let start = first(child);
@@ -149,7 +151,8 @@ struct ActivePeriod {
     last_ms: u64,
     /// False if the cluster writes no marks, because it may then have been running idle after `last_ms`.
     is_end_certain: bool,
-    /// False when comparing two clones of one cluster, because either could be the original.
+    /// Whether `first_ms` shows which of two clusters is older. False for two clones of one cluster, because either
+    /// could be the original.
     is_age_certain: bool,
     /// Whether the chain may follow a gap, in which case the cluster was already running before `first_ms`.
     may_follow_gap: bool,
@@ -158,7 +161,8 @@ struct ActivePeriod {
 }
 
 impl ActivePeriod {
-    /// Ignores objects shared with `other`, and timestamps in the future.
+    /// Returns the active period of `chain`, for comparison with `other`. Ignores the objects that both share, and
+    /// timestamps in the future.
     fn for_chain(chain: &Chain, other: &Chain, all: &[Chain], now_ms: u64) -> Option<Self> {
         let time_of =
             |object: &Object| Some(object.end.time_ms).filter(|time| *time <= now_ms + TOLERANCE_MS);

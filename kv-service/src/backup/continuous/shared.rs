@@ -1,4 +1,5 @@
-//! State shared by a node's continuous backup tasks: the shipper (log entries), keeper (full backups) and monitor.
+//! State shared by a node's three continuous backup tasks. The shipper uploads log entries, the maintenance task takes
+//! full backups, and the monitor checks the *target* (the backup directory or bucket).
 //!
 //! The tasks are async. Every access to the target runs on a blocking thread, so a hung target delays nothing else.
 
@@ -55,7 +56,7 @@ pub(super) struct ActiveChain {
     pub(super) progress: Mutex<UploadProgress>,
     /// Whether the end of the chain can be restored from a full backup.
     pub(super) has_full: AtomicBool,
-    /// Whether the keeper is waiting for entries to be uploaded so that it can store a full backup.
+    /// Whether the maintenance task is waiting for entries to be uploaded so that it can store a full backup.
     pub(super) flush_requested: AtomicBool,
 }
 
@@ -146,7 +147,8 @@ impl Shared {
         spawn_blocking(run).await?
     }
 
-    /// Checks for clock skew between this node and the target. `was_skewed` comes from [`was_skewed`].
+    /// Checks for clock skew between this node and the target. `was_skewed` describes the previous leader's clock; see
+    /// the function [`was_skewed`].
     pub(super) fn compare_clocks(&self, target: &dyn Target, was_skewed: bool) -> io::Result<()> {
         let before = self.clock.unchecked_ms();
         let target_ms = target.now_ms()?;

@@ -1,5 +1,6 @@
-//! The leader's task that uploads committed log entries to the backup target every few seconds. While the cluster is
-//! idle it uploads a *mark* instead, a heartbeat that proves that the backup is still current.
+//! The leader's task that uploads committed log entries to the backup target every few seconds. It takes them from the
+//! *journal*, an in-memory buffer of applied entries, and appends them to a backup chain. While the cluster is idle, it
+//! uploads a *mark* instead: a heartbeat proving that the backup is still current.
 
 use std::io;
 use std::sync::Arc;
@@ -74,7 +75,8 @@ struct Shipper<'a> {
     active_chain: Arc<ActiveChain>,
     /// When to fall back to a new full backup. Set only while uploads are failing.
     new_chain_at: Option<Instant>,
-    /// When to next upload all pending entries. Until then, only full segments are uploaded.
+    /// When all pending entries are next uploaded. Until then, a journal segment is uploaded only once it has filled
+    /// up.
     flush_at: Instant,
 }
 
@@ -147,7 +149,8 @@ impl Shipper<'_> {
         self.ship_all(mark.ok().flatten()).await
     }
 
-    /// Never starts a new chain, because the node can no longer confirm that its journal is current.
+    /// Uploads the remaining entries at shutdown or after losing leadership. Never starts a new chain, because the node
+    /// can no longer confirm that its journal is current.
     async fn final_upload(&mut self) -> io::Result<()> {
         if self.position.is_none() {
             let catalog = self.list().await?;

@@ -36,7 +36,7 @@ pub struct ContinuousBackup {
     location: Location,
     target: Arc<dyn Target>,
     clock: SystemClock,
-    /// The leader directory that the operator specified to select one of a cluster's chains.
+    /// Set if the operator's path names one leader's directory. This selects one of the cluster's backup chains.
     leader_dir: Option<String>,
     pub(super) chains: Vec<Chain>,
 }
@@ -244,7 +244,7 @@ impl ContinuousBackup {
         Ok(findings)
     }
 
-    /// Rebuilds the store as it was at a restore point. A restore of the result always advances the revision.
+    /// Rebuilds the store as it was at a restore point. Restoring the returned backup always advances the revision.
     ///
     /// # Errors
     /// [`BackupError::Incomplete`] if an object is missing or corrupt. [`BackupError::Options`] if the restore point is
@@ -513,6 +513,7 @@ fn is_same_state(first: &Selected<'_>, chain: &Chain, other: &Replayed) -> bool 
     let store = &first.replayed.store;
     let has_same_keys =
         first.replayed.point.revision == other.point.revision && store.hash_at(0) == other.store.hash_at(0);
-    // Across a gap in one lineage, equal keys are enough: only the index, users or leases can have changed.
+    // If the chains are separated by a gap, it is enough that the keys match. Only the log index, users or leases can
+    // then have changed during the gap.
     has_same_keys && (!chain.overlaps(first.chain) || store.has_same_users_and_leases(&other.store))
 }

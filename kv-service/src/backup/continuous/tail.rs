@@ -1,5 +1,5 @@
-//! Finds a cluster's latest backup object without listing the whole target. A target gains 17,280 objects a day, so a
-//! full listing can take longer than the lag that a follower must detect.
+//! Finds a cluster's latest backup object without listing the whole target. Followers use this to detect backup lag. A
+//! target gains 17,280 objects a day, so a full listing could take longer than the lag threshold itself.
 //!
 //! Directory names sort by creation time and object names by log index, so a listing can start near the end.
 
@@ -8,8 +8,8 @@ use std::io;
 use super::names::{Directory, Object};
 use super::target::Target;
 
-/// How many of the newest directories to search. The leader's is usually last, but a deposed leader or a disk clone may
-/// have created later ones.
+/// How many of the newest directories to search. The current leader's directory is usually the last, but a deposed
+/// leader or a cluster running on cloned disks may have created later ones.
 const MAX_DIRECTORIES: usize = 8;
 
 /// The factor by which the search window grows after a miss.
@@ -30,7 +30,8 @@ pub(super) fn newest_since(target: &dyn Target, cluster: &str, known: &Object) -
     Ok(newest(&list(target, cluster, just_before)?).cloned())
 }
 
-/// Searches backwards from the index `near`, until an object reaches the index `expected`. Returns the newest one found.
+/// Lists growing ranges of objects, working backwards from log index `near`. Stops early once it finds an object that
+/// ends at or after index `expected`. Returns the newest object found.
 pub(super) fn search(
     target: &dyn Target,
     directories: &[Directory],
@@ -39,7 +40,8 @@ pub(super) fn search(
 ) -> io::Result<Option<Object>> {
     let mut objects = Vec::new();
     for directory in directories.iter().rev().take(MAX_DIRECTORIES) {
-        // A 0.1.3 leader re-uploads old entries, so its newest object may sort early. Keep looking until `expected`.
+        // A leader running kvd 0.1.3 re-uploads old entries. Names sort by first index, so its newest object may sort
+        // early. Keep widening the window until an object reaches `expected`.
         let min_index = if directory.is_format_1() { expected } else { 0 };
         let path = directory.to_string();
         let mut window = WINDOW_GROWTH;
@@ -63,8 +65,8 @@ fn list(target: &dyn Target, directory: &str, after: &str) -> io::Result<Vec<Obj
     Ok(target.list(directory, after)?.iter().filter_map(|(key, bytes)| Object::parse(key, *bytes)).collect())
 }
 
-/// Returns the object with the highest log index, ignoring inactive directories. After a rollback to older disks, those
-/// hold the highest indexes and would mask backup lag.
+/// Returns the object with the highest log index, ignoring inactive directories. After a rollback to older disks, the
+/// inactive directories hold the highest indexes and would mask backup lag.
 fn newest(objects: &[Object]) -> Option<&Object> {
     let last = objects.iter().max_by_key(|object| &object.key)?;
     let is_active = |object: &&Object| {

@@ -17,8 +17,8 @@ use directory::Directory;
 /// Writes the contents of an object.
 pub(crate) type Contents<'a> = &'a dyn Fn(&mut dyn Write) -> io::Result<()>;
 
-/// An object store whose keys are `/`-separated paths. Implementations must return `NotFound` only for a missing object,
-/// and must never return `InvalidData`.
+/// An object store whose keys are `/`-separated paths. Implementations must return `NotFound` only for a missing
+/// object. They must never return `InvalidData`, which callers take to mean that an object is corrupt.
 pub(crate) trait Target: Send + Sync {
     /// Returns the key and size of each object under `directory` whose key sorts after `after`. The directory need not
     /// exist, but the target must.
@@ -79,8 +79,9 @@ impl Location {
         }
     }
 
-    /// Opens the target without making a request. A node passes its data directory, to reserve disk space for it.
-    /// Offline tools pass `None`, and get longer S3 retries because they have no retry loop of their own.
+    /// Opens the target without making a request. A node passes `data_dir`, so that a target on the same disk leaves
+    /// enough free space for the node's own files. Offline tools pass `None`, and get longer S3 retries because they
+    /// have no retry loop of their own.
     pub(crate) fn open(&self, data_dir: Option<&Path>) -> io::Result<Box<dyn Target>> {
         match self {
             Self::Directory(root) => Ok(Box::new(Directory::new(root, data_dir))),
@@ -91,8 +92,8 @@ impl Location {
         }
     }
 
-    /// Creates the target directory, unless this node has used it before. If it has since disappeared, its disk is
-    /// probably unmounted, and recreating it would hide the problem.
+    /// Creates the target directory, unless this node has used it before. If a previously used directory is missing,
+    /// its disk is probably unmounted, and recreating the directory would hide the problem.
     pub(super) fn create_once(&self, data_dir: &Path) -> io::Result<()> {
         match self {
             Self::Directory(root) => directory::create_once(root, data_dir),

@@ -485,7 +485,7 @@ fn a_hung_upload_releases_its_store_copy() {
                 sleep(Duration::from_millis(10));
                 self.2.copies.pinned_bytes() == 0
             });
-            assert!(is_released, "the copy keeps {} bytes", self.2.copies.pinned_bytes());
+            assert!(is_released, "the store copy still pins {} bytes", self.2.copies.pinned_bytes());
             self.0.create(key, bytes, contents)
         }
 

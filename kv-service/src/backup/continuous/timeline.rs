@@ -83,7 +83,8 @@ impl Point {
 struct Crossing {
     before: Point,
     after: Point,
-    /// The first point between them that may have changed the data.
+    /// The first point between `before` and `after` that may have changed the data. It has no exact timestamp, so it
+    /// could be on either side of the requested time.
     untimed: Option<Point>,
 }
 
@@ -161,7 +162,8 @@ impl Timeline<'_> {
                     .or_insert(point);
             }
         }
-        // Format 1 has no marks, but its last entry's time is advertised as restorable, so synthesize a mark there.
+        // Format 1 has no marks, so no point follows the last entry. That entry's time is still listed as restorable,
+        // so add a synthetic mark to complete the crossing.
         let end = self.chain.end();
         if self.chain.directory.is_format_1() && end.time_ms == time_ms && by_index.contains_key(&end.index) {
             marks.push(Point { cluster_ms: None, ..Point::from_mark(Mark { at: end, cluster_ms: 0 }) });
@@ -251,7 +253,8 @@ fn elapsed_ms(before: Point, after: Point) -> Option<u64> {
     after.cluster_ms?.checked_sub(before.cluster_ms?)
 }
 
-/// Allows some slack, because cluster time does not advance while the leader is paused.
+/// Whether the elapsed cluster time matches the elapsed wall-clock time, `clock_ms`. Allows some slack, because cluster
+/// time does not advance while the leader is paused.
 const fn durations_agree(elapsed_ms: u64, clock_ms: u64) -> bool {
     elapsed_ms.abs_diff(clock_ms) <= TOLERANCE_MS / 2 + elapsed_ms / 100
 }

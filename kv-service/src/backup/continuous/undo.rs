@@ -1,5 +1,6 @@
-//! Plans `kvctl undo` for a key range, by comparing the keys before and after a mistake in the continuous backup.
-//! `kvctl` contains neither the store nor an S3 client, so it runs `kvd snapshot plan-undo` for this.
+//! Plans `kvctl undo` for a key range. Uses the continuous backup to compare the keys before and after the unwanted
+//! changes (the *mistake*). `kvctl` contains neither the store nor an S3 client, so it runs `kvd snapshot plan-undo`
+//! for this.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -117,7 +118,8 @@ impl ContinuousBackup {
         write().map_err(|source| BackupError::Output { path: "standard output".into(), source })
     }
 
-    /// Waits for the backup to reach the running cluster's revision, and keeps only that cluster's lineage of chains.
+    /// Waits for the backup to reach the running cluster's revision, and drops the backup chains of all other clusters
+    /// from the listing.
     fn select_running_cluster(mut self, args: &UndoArgs, as_of_ms: Option<u64>) -> Result<Self, BackupError> {
         self = self.retain_cluster(&args.cluster)?;
         let is_complete = |chain: &Chain| {
@@ -134,7 +136,8 @@ impl ContinuousBackup {
         if is_unambiguous(&self.chains) {
             return Ok(self);
         }
-        // A disk clone has the same id and revisions, so identify the running cluster by which chain is still growing.
+        // A cluster started from cloned disks has the same id and revisions. The running cluster is the one whose chain
+        // is still growing.
         let ends: Vec<_> = self.chains.iter().map(Chain::end).collect();
         self = self.relist_after(MAX_UPLOAD_GAP)?.retain_cluster(&args.cluster)?;
         let growing: Vec<_> = self.chains.iter().filter(|chain| !ends.contains(&chain.end())).collect();

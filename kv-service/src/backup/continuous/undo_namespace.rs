@@ -41,8 +41,9 @@ impl<'a> NamespacePlanner<'a> {
         Self { backup, reader, timeline: Timeline::new(&namespace), namespace, warnings: Vec::new() }
     }
 
-    /// Plans restoring the namespace's keys as of `requested`. [`RestorePoint::Newest`] means just before its last deletion;
-    /// the plan's revision is 0 if there was none. `kvctl` validates the restore point against the plan's `lifetimes`.
+    /// Builds a plan that restores the namespace's keys as of `requested`. [`RestorePoint::Newest`] stands for the
+    /// point just before the namespace was last deleted. If no such deletion is found, the plan's revision is 0.
+    /// `kvctl` validates the restore point against the plan's `lifetimes`.
     pub(super) fn plan(mut self, requested: RestorePoint) -> Result<(Plan, Vec<Step>), BackupError> {
         let point = match requested {
             RestorePoint::Newest => self.find_last_deletion(u64::MAX)?.map(RestorePoint::Revision),
@@ -75,8 +76,8 @@ impl<'a> NamespacePlanner<'a> {
             .collect()
     }
 
-    /// Extends the timeline backwards from `revision`, one full backup at a time, until it has the start of a deletion.
-    /// Returns the last revision before that deletion.
+    /// Searches backwards from `revision` for the start of the namespace's deletion, extending the timeline by one full
+    /// backup at a time. Returns the last revision before that deletion.
     fn find_last_deletion(&mut self, revision: u64) -> Result<Option<u64>, BackupError> {
         let backup = self.backup;
         for chain in backup.chains.iter().rev() {

@@ -35,9 +35,9 @@ pub(super) struct Position {
     pub(super) next_index: u64,
     /// The time of the last object.
     pub(super) time_ms: u64,
-    /// When the cluster's latest directory was created, and when its backup began. Both are used to name a new
-    /// directory.
+    /// When the cluster's latest directory was created. A new directory is named with a later time.
     created_ms: u64,
+    /// When the cluster's backup began. A new directory records this in its name.
     since_ms: u64,
 }
 
@@ -179,8 +179,9 @@ impl Position {
         earliest.max(1)..=latest
     }
 
-    /// Returns the position for the next object. Enforces invariant `own directory`. In format 1, all leaders of a chain
-    /// share its directory, because older releases expect that.
+    /// Returns the position for the next object, which may be in a new directory. In format 2, a leader writes only to
+    /// directories that it created (invariant `own directory`). In format 1, all leaders of a chain share one
+    /// directory, because older releases expect that.
     fn for_next_object(&self, writer: Writer<'_>, is_format_2: bool) -> Self {
         let is_skewed = is_format_2 && writer.clock.is_skewed();
         let can_reuse_directory = match is_format_2 {

@@ -72,7 +72,8 @@ pub(super) fn write(
     writer.end_bucket("authRoles")
 }
 
-/// Whether the permission grants access to any key; etcd cannot represent one that does not. The lowest key is `\0`.
+/// Whether the permission grants access to at least one key. etcd cannot represent an empty permission. A range that
+/// ends at `\0` is empty, because `\0` is the lowest key and the end is exclusive.
 fn permits_a_key(Permission { start, end, read, write }: &Permission) -> bool {
     (*read || *write) && (end.is_empty() || start < end && end[..] != [0])
 }

@@ -1,7 +1,7 @@
 //! Writes a database for bbolt, etcd's storage engine: named *buckets*, each a B+ tree of pages.
 //!
 //! ```text
-//! page            id u64 | kind u16 | elements u16 | overflow pages u32 | elements | their keys and values
+//! page            id u64 | kind u16 | element count u16 | overflow pages u32 | elements | their keys and values
 //! meta (0 and 1)  page header | magic u32 | version u32 | page size u32 | flags u32 | root page u64
 //!                 | sequence u64 | free list u64 | pages u64 | transaction u64 | FNV-1a u64
 //! branch element  offset u32 | key length u32 | child page u64
@@ -56,7 +56,7 @@ pub(crate) fn checksum(bytes: &[u8]) -> u64 {
         .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
 }
 
-/// Adds all buckets to a database. Each call must add the same records.
+/// A callback that adds all buckets to a database. It runs once per pass, and must add the same records each time.
 pub(super) type Fill<'a> = &'a dyn Fn(&mut Writer<'_>) -> io::Result<()>;
 
 /// The result of the first pass.
@@ -231,7 +231,8 @@ fn encode_len(encode_len: usize) -> [u8; 4] {
 mod tests {
     use super::*;
 
-    /// Returns the kind and the number of elements of each node, for records with these lengths.
+    /// Writes `records` records, each with a value of length `value_bytes`. Returns the kind and element count of each
+    /// tree node.
     fn nodes(records: usize, value_bytes: usize) -> Vec<(u16, u16)> {
         let fill = |writer: &mut Writer<'_>| {
             let value = vec![7; value_bytes];
@@ -241,7 +242,10 @@ mod tests {
         let (layout, mut file) = (Layout::compute(&fill).unwrap(), Vec::new());
         layout.write(&fill, &mut file).unwrap();
         assert_eq!(file.len() as u64, layout.length());
-        assert!(file.len() < (records * (value_bytes + 24)) / 6 * 7 + 5 * PAGE_BYTES, "the pages are full");
+        assert!(
+            file.len() < (records * (value_bytes + 24)) / 6 * 7 + 5 * PAGE_BYTES,
+            "the pages must have little padding"
+        );
         let (mut nodes, mut rest) = (Vec::new(), &file[3 * PAGE_BYTES..]);
         while !rest.is_empty() {
             let [kind, elements, overflow] =

@@ -88,7 +88,7 @@ impl EtcdDirectory {
         Self::load(dir, log_dir, database, u64::MAX)
     }
 
-    /// Like [`peek`](Self::peek), for a `member` directory under any name.
+    /// Like [`peek`](Self::peek), but takes the path of etcd's `member` directory itself, which may have been renamed.
     pub(crate) fn peek_member(member: &Path, log_dir: &Path) -> Result<Self, BackupError> {
         let path = member.join(ETCD_DATABASE);
         let database =

@@ -68,8 +68,8 @@ impl Membership {
         later
     }
 
-    /// Updates or removes stale records in `members`. Never adds a member, because etcd's settings may have caused it to
-    /// reject an addition that appears in the WAL.
+    /// Updates or removes stale records in `members`. Never adds a member: even if the WAL has an entry that adds one,
+    /// etcd may have rejected that entry because of its settings.
     ///
     /// etcd 3.4 applies membership changes without advancing the database's applied index, so promotions and URLs are
     /// taken from the whole WAL. An in-place migration verifies them once it knows which entries to keep.

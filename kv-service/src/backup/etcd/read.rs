@@ -41,8 +41,8 @@ pub(in crate::backup) fn is_backup(file: &File, length: u64) -> bool {
     Database::is_unchanged_with(file, length, SUPPLEMENT_BUCKET)
 }
 
-/// Whether a database could be a kvd backup with a corrupt marker. If it were mistaken for an etcd snapshot, restoring it
-/// would not bump the revision.
+/// Whether a database could be a kvd backup that `is_backup` fails to recognise because it is corrupt. Such a file
+/// needs its hash checked. Otherwise it could be restored as an etcd snapshot, which would not bump the revision.
 pub(in crate::backup) fn needs_hash_check(file: &File, length: u64) -> bool {
     length % BLOCK_BYTES == HASH_BYTES && Database::is_unchanged(file)
 }

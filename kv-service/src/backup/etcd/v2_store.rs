@@ -62,7 +62,7 @@ pub(super) struct V2Request {
     is_recursive: bool,
     #[prost(bool, tag = "17")]
     is_refresh: bool,
-    /// The leader's clock in a `SYNC`, which deletes the expired keys.
+    /// The leader's time. Set in a `SYNC` request, which deletes the keys that have expired by then.
     #[prost(uint64, tag = "15")]
     time: u64,
 }
@@ -131,7 +131,7 @@ struct Node {
 #[derive(Default)]
 struct Nodes {
     by_path: BTreeMap<String, Node>,
-    /// The numbered keys that clients have deleted.
+    /// The numbered keys that clients have deleted. A `POST` creates such a key, to append to a queue.
     dequeued: BTreeSet<String>,
 }
 

@@ -2,8 +2,11 @@
 //!
 //! ```text
 //! SEQUENCE-INDEX.wal   frames, and then zeros
-//! frame                u64, little-endian: 56 bits of length; with the top bit, 3 bits of padding | Record | padding
+//! frame                header (u64, little-endian) | Record | padding
 //! ```
+//! The low 56 bits of the header hold the length of the record. If the top bit is set, bits 56 to 58 hold the number of
+//! padding bytes.
+//!
 //! Each record's checksum is a running CRC-32C of all record data so far, including earlier files. An entry overwrites
 //! any existing entries at or after its index.
 
@@ -101,7 +104,7 @@ impl Unapplied {
     }
 }
 
-/// The contents of a WAL, relative to its database.
+/// A summary of a WAL, including the entries that etcd's database has not applied.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Log {
     pub(crate) member_id: u64,
@@ -228,8 +231,8 @@ impl Log {
         None
     }
 
-    /// Explains why the database may be missing acknowledged writes. Checks all entries, because the stored commit index
-    /// can lag.
+    /// Explains why the database may be missing acknowledged writes, or returns `None` if it has them all. Entries that
+    /// appear uncommitted count too, because the commit index in the WAL can be out of date.
     pub(crate) fn missing_writes_reason(&self) -> Option<String> {
         let applied = self.applied;
         match self.unapplied.iter().filter(|entry| entry.is_change()).count() {
@@ -263,7 +266,8 @@ struct Frames<R> {
     /// The start of the next frame.
     position: u64,
     length: u64,
-    /// Only the last file can end with a torn write, which etcd has not acknowledged.
+    /// Whether this is the last WAL file. Only that file can end with a torn write, which is safe to ignore because
+    /// etcd never acknowledged it.
     is_last: bool,
 }
 

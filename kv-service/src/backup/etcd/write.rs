@@ -49,8 +49,8 @@ impl Buckets {
         self.write_keys(writer)?;
         self.write_meta(writer)?;
         for lease in self.export.store().leases() {
-            // Export the full TTL instead of the remaining time. Without lease checkpoints, etcd never resets a stored
-            // remaining time, so every renewal would be limited to it.
+            // Export the full TTL and leave `seconds_left` unset. Unless lease checkpoints are enabled, etcd never
+            // clears that field, so every renewal would grant only `seconds_left` instead of the full TTL.
             let etcd_lease = Lease { id: lease.id, seconds: lease.ttl_ms.div_ceil(1000), seconds_left: 0 };
             writer.put(&lease.id.to_be_bytes(), &etcd_lease.encode_to_vec())?;
         }

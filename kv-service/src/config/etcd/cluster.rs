@@ -59,8 +59,8 @@ pub(super) struct Members {
 }
 
 impl Members {
-    /// Parses `--initial-cluster`. If `is_initialised`, tolerates an outdated list, because etcd ignores the flag on
-    /// restart.
+    /// Parses `--initial-cluster`. If the data directory is already initialised, an invalid or outdated list is not an
+    /// error, because etcd ignores the flag on restart.
     pub(super) fn read(values: &FlagValues, is_initialised: bool) -> Result<Self, String> {
         let mut local_urls: Vec<_> =
             urls(values, ADVERTISE_PEER_URLS, Some(DEFAULT_PEER))?.into_iter().map(reachable).collect();
@@ -76,7 +76,8 @@ impl Members {
             if member == name(values) {
                 listed.push(url);
             } else if member.is_empty() || others.iter().all(|(other, _)| *other != member) {
-                // Keep every entry with an empty name, because all unstarted members are unnamed.
+                // Do not deduplicate entries with an empty name: members have no name until they first start, so each
+                // entry may be a different member.
                 others.push((member, url));
             }
         }

@@ -10,7 +10,7 @@ use super::syntax::Kind;
 use super::table::{self, Flag};
 use crate::config::Settings;
 
-/// Prefix of the origin text for a flag left at its default.
+/// Messages say where each value came from. For an unset flag, they use this text followed by the flag name.
 pub(super) const DEFAULT_ORIGIN: &str = "etcd's default of";
 
 /// The flags that the operator has set.

@@ -1,4 +1,4 @@
-//! Fuzzes etcd's config file, and its translation.
+//! Fuzzes the parser for etcd's config file and the translation into kvd settings.
 
 use std::net::SocketAddr;
 
@@ -21,11 +21,11 @@ fn check(input: &[u8]) -> bool {
     let set_flags = || table::flags().filter(|flag| values.contains(flag.name));
     let to_arg = |name| format!("--{name}={}", values.text(name).unwrap_or_default()).into();
     let args: Vec<_> = set_flags().map(|flag| to_arg(flag.name)).collect();
-    let flags = FlagValues::from_arguments(&args).expect("a value of the file is valid on the command line");
+    let flags = FlagValues::from_arguments(&args).expect("config file values are also valid as flags");
     set_flags().for_each(|flag| assert_eq!(flags.text(flag.name), values.text(flag.name)));
     // Override the data directory, so that fuzz input cannot make the translation read arbitrary paths.
     let dir = table::find("data-dir").expect("etcd has this flag");
-    values.set(dir, "/dev/null", String::new()).expect("each text is valid");
+    values.set(dir, "/dev/null", String::new()).expect("--data-dir accepts any string");
     if !may_resolve_names(&values) {
         _ = Translation::new(values);
     }

@@ -31,8 +31,8 @@ pub(super) use translation::Translation;
 /// The etcd version that `--version` prints. Matches the version that the API reports.
 const VERSION: &str = "3.6.0";
 
-/// Settings whose `KV_…` variables cause no warning, because the container image sets them. The `tls-` variables are
-/// exempt too, because `kvctl` reads them.
+/// `kvd etcd` warns about the `KV_…` environment variables that it ignores. These settings are exempt, because the
+/// container image sets their variables. `KV_TLS_…` variables are exempt too, because `kvctl` reads them.
 const SHARED_VARIABLES: [&str; 4] = ["alone-without-join", "client", "dir", "peer"];
 
 /// Detects an etcd-style command line, and returns the equivalent kvd subcommand and the etcd flags.

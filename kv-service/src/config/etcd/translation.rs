@@ -123,7 +123,8 @@ impl Translation {
         self.origin(setting).is_some_and(|origin| origin.starts_with(super::flag_values::DEFAULT_ORIGIN))
     }
 
-    /// Drops a translated value so that the `KV_…` variable applies. Keeps a value set by the kvd flag itself.
+    /// Removes a translated setting so that its `KV_…` environment variable applies, unless the operator passed
+    /// `--<setting>` directly.
     pub(super) fn unset(&mut self, setting: &str) {
         if self.origin(setting) != Some(&format!("flag --{setting}")) {
             self.settings.remove(setting);
@@ -234,8 +235,8 @@ impl Translation {
             self.enable("peer-tls-only", values.origin("peer-client-cert-auth"));
         }
         let Members { local_urls: mut own, others } = Members::read(values, is_initialised)?;
-        // The first advertised URL sets the scheme for peers whose URL is unknown. On restart that flag may be unset or
-        // outdated, so infer TLS from the listen URLs.
+        // If this node does not know whether a peer uses TLS, it follows the scheme of its own first advertised URL. On
+        // restart, `--initial-advertise-peer-urls` may be unset or outdated, so infer TLS from the listen URLs.
         let scheme_sources =
             if values.text(ADVERTISE_PEER_URLS).is_some() { &listen[..] } else { &listen[..1] };
         if is_initialised && scheme_sources.iter().all(Url::is_encrypted) {
@@ -248,8 +249,8 @@ impl Translation {
             others.iter().map(|(_, url)| url.address().as_str()).chain([address]).collect();
         join.sort();
         self.set_list("join", &join, values.origin(INITIAL_CLUSTER));
-        // On restart, set `join-urls` only if the node can use both schemes, so that an outdated list cannot block
-        // startup.
+        // `join-urls` lists the peers whose scheme differs from this node's. On restart, set it only if the node can
+        // use both `http` and `https`, so that an outdated `--initial-cluster` cannot block startup.
         let has_certificate = values.text("peer-cert-file").is_some() || values.is_on("peer-auto-tls");
         if !is_initialised || (has_certificate && !is_tls_only) {
             let urls =

@@ -26,7 +26,7 @@ static STATE: Mutex<State> = Mutex::new(State::new());
 static NOT_EMPTY: Condvar = Condvar::new();
 static WRITTEN: Condvar = Condvar::new();
 
-/// The outputs that replace standard error. Only the writing thread locks them.
+/// The outputs that replace standard error. Only the writer thread locks them.
 static OUTPUTS: OnceLock<Mutex<Vec<Output<Writer>>>> = OnceLock::new();
 
 type Writer = Box<dyn Write + Send>;

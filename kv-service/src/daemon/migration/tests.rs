@@ -46,7 +46,7 @@ fn disk(fixture: &TempDir) -> SimFs {
     disk
 }
 
-/// Performs the file operations of a node's start.
+/// Performs the same file operations as a node does at startup.
 fn start(disk: &SimFs) -> Result<Migration, FolderError> {
     let directory = DataDirectory::lock_on(disk.clone(), Path::new(DIR))?;
     let migration = Migration::detect(&directory)?;

@@ -5,8 +5,8 @@
 //! result as a snapshot. `kvd recover` cannot do this itself, because it also recovers directories of other state
 //! machines.
 //!
-//! Invariant (advance before serving): the file `recovered-…` is durable before the recovery, and is removed
-//! only after the snapshot is durable. After a crash in between, the store advances again, which is harmless.
+//! Invariant (advance before serving): the marker file `recovered-…` is made durable before the recovery, and is
+//! removed only after the snapshot is durable. After a crash in between, the counters advance again, which is harmless.
 
 use raft_core::configuration::{Configuration, Member};
 use raft_core::fs::Fs;
@@ -60,8 +60,9 @@ fn advance_counters<F: Fs>(
         .into());
     }
     let recovered = opened.configuration().ok_or("the node has no membership configuration")?;
-    // A lost member may have been holding back the cluster version for a trial upgrade. Reset the survivor's recorded
-    // `newest_version`, so that it has to report its version again and can continue the trial.
+    // During a trial upgrade, one member is enough to hold back the cluster version, and that member may be lost. Reset
+    // the survivor's recorded `newest_version`, so that the cluster version cannot rise until the survivor reports its
+    // version again. This lets the trial continue.
     let version = recovered.cluster_version();
     let members =
         recovered.members().iter().map(|member| Member { newest_version: version, ..member.clone() });

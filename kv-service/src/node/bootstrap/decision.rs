@@ -11,9 +11,9 @@
 //! configured address and under its own id, reports that it was recovered from this cluster. Pods reuse addresses, and
 //! operators rehearse recoveries on copies, so other responses and incoming connections do not count. See ADR 0031.
 //!
-//! Invariant (a quorum outlives a learner): a learner is not part of the quorum, so its recovery does not prove that the
-//! voters are lost. A member that hears of a learner's recovery stops only if it has seen no sign since then that its own
-//! cluster is working.
+//! Invariant (a quorum outlives a learner): a learner is not part of the quorum, so its recovery does not prove that
+//! the voters are lost. A member that hears of a learner's recovery therefore keeps running if it has seen its own
+//! cluster working since that recovery.
 
 #[cfg(test)]
 mod table;

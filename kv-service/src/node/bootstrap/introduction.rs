@@ -83,8 +83,8 @@ impl Introduction {
         join.sort();
         Self {
             id: opening.node.id,
-            // Up to 3, the cluster version equals the peer protocol version. Later ones are reported separately; see
-            // `upgrade`.
+            // Cluster versions 1 to 3 match the peer protocol versions. A node reports its support for later cluster
+            // versions separately; see the `upgrade` module.
             newest_version: opening.protocol.newest.min(3).into(),
             name: opening.node.name.clone(),
             peer_address: body.peer_address.clone(),

@@ -50,8 +50,8 @@ impl Superseded {
     }
 }
 
-/// Writes the `superseded_message-…` marker, without which the old members would revive their cluster whenever the survivor is
-/// unreachable.
+/// Writes the `superseded-…` marker file. Without it, old members that restart while the survivor is unreachable would
+/// revive their cluster.
 pub(super) fn mark_superseded(directory: &DataDirectory<impl Fs>, cluster_id: ClusterId) {
     if let Err(error) = directory.add_superseded(cluster_id) {
         tracing::error!(%error, "cannot record that the cluster was recovered without this node: do not start this node again");

@@ -3,8 +3,8 @@
 //! Invariant (sent is known): a request is claimed either by the task, which sends it, or by the caller, which cancels
 //! it. A caller that gives up therefore always knows whether its request could still take effect.
 //!
-//! The task claims a request only once most earlier ones have been written to the socket. On a slow link, the backlog
-//! therefore stays with the callers, and disappears when they give up.
+//! The task does not claim a request until most earlier ones have been written to the socket. On a slow link, waiting
+//! requests therefore stay unclaimed, and are never sent if their callers give up.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -124,8 +124,9 @@ impl Calls {
         })
     }
 
-    /// Queues a request. Those with a payload always use the main stream, so that pipelined writes stay in order. Those
-    /// without, such as lease renewals, use the bypass stream if the main one is backlogged.
+    /// Queues a request. Requests with a payload always use the main stream, so that pipelined writes stay in order.
+    /// Other requests, such as lease renewals, use a second stream (the *bypass* stream) while the main one is
+    /// backlogged.
     fn enqueue(&self, to: NodeId, mut request: Request, has_payload: bool) {
         // A panic never leaves the map invalid, so a poisoned lock is safe to use.
         let mut streams = self.0.streams.lock().unwrap_or_else(PoisonError::into_inner);

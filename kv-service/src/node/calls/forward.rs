@@ -89,8 +89,8 @@ impl Forwarder {
                         if repeat == Repeat::Never {
                             sleep(2 * self.election_timeout).await;
                         }
-                        // Congestion can delay heartbeats, so keep waiting if the same leader is back: the request is
-                        // still in flight.
+                        // Congestion can delay heartbeats, so that the leader appears lost for a while. If this node
+                        // follows the same leader again, keep waiting, because the request is still in flight.
                         if has_stopped || is_replaced(&observed.borrow()) {
                             break;
                         }
@@ -131,8 +131,8 @@ impl Forwarder {
     }
 }
 
-/// The minimum backoff after a refused attempt that lasted `attempt_time`. Keeps retries of a large request from occupying the
-/// link to a busy leader more than a quarter of the time.
+/// Returns the minimum backoff after a refused attempt. A large request waits three times as long as the attempt took,
+/// so that its retries occupy the link to a busy leader at most a quarter of the time.
 pub(super) fn backoff_after_refusal(request: &Message, attempt_time: Duration) -> Duration {
     if request.tail.len() > BACKLOG_THRESHOLD_BYTES { 3 * attempt_time } else { Duration::ZERO }
 }

@@ -20,7 +20,8 @@ use super::{GOODBYE, Message, PING, PROGRESS, RequestPrefix, ResponsePrefix, Ver
 /// The maximum number of streams. At the limit, a new stream replaces the oldest one.
 const MAX_STREAMS: usize = 64;
 
-/// The per-caller limit: a main and a bypass stream, plus one stale stream of each kind that is not yet seen as closed.
+/// The per-caller limit. A caller uses a main stream and a bypass stream (for overtaking a backlog), and may reopen
+/// each before this node notices that the old one has closed.
 const MAX_STREAMS_PER_CALLER: usize = 4;
 
 /// The node sends [`PROGRESS`] after receiving data for this long without sending anything back.

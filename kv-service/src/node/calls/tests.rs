@@ -62,7 +62,7 @@ fn start(network: &MemoryNetwork, id: u64) -> (NetTransport, mpsc::Receiver<raft
     (NetTransport::start_with(local(id), options, extra, connector, listener, events), streams)
 }
 
-/// Starts node 1. Returns its transport and its caller.
+/// Starts node 1. Returns its transport and its RPC client.
 fn caller(network: &MemoryNetwork) -> (NetTransport, Calls) {
     let member = |id: NodeId| Member {
         id,
@@ -78,7 +78,7 @@ fn caller(network: &MemoryNetwork) -> (NetTransport, Calls) {
     (transport, calls)
 }
 
-/// Returns the transports, the streams that node 2 accepts, and the caller of node 1.
+/// Returns the transports, the streams that node 2 accepts, and node 1's RPC client.
 fn connect() -> ([NetTransport; 2], mpsc::Receiver<raft_net::PeerStream>, Calls) {
     let network = MemoryNetwork::new();
     let ((second, streams), (first, calls)) = (start(&network, 2), caller(&network));

@@ -1,4 +1,4 @@
-//! Frames and checksums peer RPC messages on one full-duplex stream.
+//! Sends and receives peer RPC messages as checksummed frames on one full-duplex stream.
 
 use std::error::Error;
 use std::io;

@@ -1,6 +1,6 @@
 //! Creates the data directory of a new cluster from a saved state.
 //!
-//! All files are written to a temporary directory, and then moved into the data directory: first the snapshot, then the log.
+//! All files are written to a staging directory, and then moved into the data directory: first the snapshot, then the log.
 //! A node refuses a directory with a snapshot but no log, so it never starts from a partly restored state.
 
 use std::path::{Path, PathBuf};

@@ -63,7 +63,8 @@ small_files! {
     Restored = "restored",
     /// The newest users and roles.
     Access = "access",
-    /// The new addresses of members that moved, and the addresses of their clones.
+    /// The new addresses of members that moved, and the addresses of *clones* (processes that run from a copy of a
+    /// member's data directory).
     Addresses = "addresses",
     /// When the backup first fell behind.
     BackupBehindSince = "backup-behind-since",

@@ -74,7 +74,7 @@ fn crash_during_adoption_leaves_the_original_or_the_reserved_id() {
                 id == reserved || id == original_id && !is_complete,
                 "{id} after {operations} operations"
             );
-            // A node that has run and then loses its log must be a new node.
+            // A node that has run and then loses its log must get a new id.
             let wiped = after.power_loss(PowerLoss::Torn(operations));
             for name in wiped.read_dir(&path.join(LOG)).unwrap() {
                 wiped.remove_file(&path.join(LOG).join(name)).unwrap();

@@ -21,7 +21,7 @@ const FORMAT: u32 = 1;
 const PREFIX_BYTES: u64 = 16;
 const CHECKSUM_BYTES: u64 = 4;
 
-/// Field order is part of the file format.
+/// The metadata that precedes the state in the file. The field order is part of the file format.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Head {
     pub(super) last: EntryId,

@@ -17,7 +17,8 @@ pub(in crate::replica) struct DigestResponse {
     pub(super) applied: LogIndex,
     pub(super) fingerprint: Option<Fingerprint>,
     pub(super) took: Duration,
-    /// Whether the member has passed its replay check. Releases before 0.1.5 omit this field.
+    /// Whether the member has passed its replay check, which verifies at startup that replaying the log reproduces the
+    /// last agreed digest. Releases before 0.1.5 omit this field.
     pub(super) is_trusted: bool,
 }
 
@@ -96,8 +97,8 @@ impl Round {
         (groups.len() > 1).then_some(Difference { index: self.request.at, groups })
     }
 
-    /// Returns `Some(None)` if all members agree, and `Some(Some(_))` if they diverged. Returns `None` if the digests
-    /// received match but one is missing.
+    /// Returns `Some(None)` if all members agree, and `Some(Some(_))` if they diverged. Returns `None` if the round is
+    /// inconclusive: no digests differ, but some member did not return one.
     pub(super) fn verdict(&self) -> Option<Option<Difference>> {
         let difference = self.difference();
         let is_complete = self.members.members().iter().all(|member| self.has_digest_of(member.id));

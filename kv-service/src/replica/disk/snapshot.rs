@@ -114,7 +114,8 @@ pub(super) fn write(view: DatabaseView, header: Header, out: &mut dyn Write) -> 
     out.flush()
 }
 
-/// Combines the total length and CRC-32 of the payloads. Compared across releases, so the algorithm must never change.
+/// Returns a digest made of the payloads' total length and their CRC-32. Replicas of different releases compare
+/// digests, so the algorithm must never change.
 pub(super) fn digest(view: DatabaseView, header: Header) -> io::Result<u64> {
     let mut checksum = crc32fast::Hasher::new();
     let mut length = 0;

@@ -60,7 +60,8 @@ impl<A: DiskApplication> OnDisk<A> {
     }
 
     fn snapshot_view(&self, version: u32) -> Box<dyn SnapshotView> {
-        // Fall back to the current version: a new cluster starts at version 1 even if that is unsupported.
+        // Every new cluster starts at version 1, which this binary may no longer support. If `version` is unsupported,
+        // use the binary's own version.
         let version = if codec::<A>().conversions(version).is_ok() { version } else { A::VERSION };
         Box::new(FrozenDatabase {
             view: Cell::new(Some(self.application.freeze())),
@@ -139,7 +140,8 @@ impl<A: DiskApplication> StateMachine for OnDisk<A> {
     }
 }
 
-/// The snapshot thread has no runtime of its own, so the view enters the replica's runtime.
+/// A database view to be written as a snapshot. The snapshot thread has no Tokio runtime of its own, so `write_to`
+/// enters the replica's runtime.
 struct FrozenDatabase {
     view: Cell<Option<Result<DatabaseView, ApplyError>>>,
     header: Header,

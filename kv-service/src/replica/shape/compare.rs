@@ -1,4 +1,5 @@
-//! Schema compatibility: compares the writer's shape with the reader's, and lists the changes that would misread data.
+//! Compares the shape (serialized layout) of the type that wrote some data with that of the type that will read it, and
+//! lists the changes that would cause the data to be misread.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -11,7 +12,8 @@ const MAX_LISTED: usize = 3;
 pub(in crate::replica) struct Changes {
     /// Changes that make the reader decode the wrong values.
     pub(super) misread: Vec<String>,
-    /// Changes that may be harmless, such as renames. Data that the reader does not support fails to decode.
+    /// Changes that may be harmless, such as renames or narrowed integers. A value that the reader does not support
+    /// fails to decode instead of being misread.
     pub(super) warnings: Vec<String>,
     /// Trailing variants missing from the reader. They are also reported as warnings.
     pub(super) removed: Vec<String>,

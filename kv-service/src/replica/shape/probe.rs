@@ -59,7 +59,7 @@ struct Attempt<'a> {
     number: usize,
     name: Option<&'a str>,
     samples: Cell<u32>,
-    /// The result. It is not carried in the error, because a `Deserialize` implementation may replace that.
+    /// The result. It is not carried in the error, because a `Deserialize` implementation may replace the error.
     result: Cell<Option<Expected>>,
 }
 
@@ -228,7 +228,8 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value, Error> {
-        // Pass derived visitors a one-element sequence, so that `sample` learns the inner type's name.
+        // A derived visitor also accepts a one-element sequence. Use that form, so that `sample` learns the inner
+        // type's name.
         match self.goal {
             Goal::Sample { .. } if type_name::<V>().contains("__Visitor") => {
                 visitor.visit_seq(self.elements(1, None))
@@ -285,8 +286,8 @@ impl<'de> Deserializer<'de> for Probe<'_> {
             return visitor.visit_map(name_lookup);
         }
         match self.enter(Expected::Struct(names))? {
-            // Try the target field alone first, as derived visitors allow. Hand-written ones may need all fields in
-            // order.
+            // The first attempt supplies only the target field, which is enough for a derived visitor. Later attempts
+            // supply the fields in order, as a hand-written visitor may require.
             Some((position, inner)) if self.attempt.number == 0 => {
                 visitor.visit_map(SingleMember { key: Some(Key::Position(position)), inner })
             }
@@ -386,7 +387,8 @@ impl SingleMember<'_> {
     fn key<'de, S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
         match self.key.take().ok_or_else(abort_probe)? {
             Key::Position(position) => seed.deserialize(U64Deserializer::new(position as u64)),
-            // Derived implementations, the only ones that list aliases, map each name to a `__Field` variant.
+            // Only a derived `Deserialize` lists aliases. It resolves each name to a variant of its `__Field` enum, so
+            // the discriminant identifies the member.
             Key::Name(name) if type_name::<S::Value>().contains("__Field") => {
                 let member = std::mem::discriminant(&seed.deserialize(StrDeserializer::<Error>::new(name))?);
                 let number = BuildHasherDefault::<DefaultHasher>::default().hash_one(member);

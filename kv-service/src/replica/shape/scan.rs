@@ -1,4 +1,4 @@
-//! Checks encoded bytes against a shape, to tell whether another member's type could decode them.
+//! Checks encoded bytes against a shape (a type's serialized layout), to tell whether another member's type could decode them.
 
 use super::{Kind, Shape};
 

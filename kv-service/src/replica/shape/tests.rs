@@ -60,7 +60,8 @@ types! {
     struct Guarded<T> { first: Never, last: T }
 }
 
-/// A type that must never receive a sample: its conversion aborts, as a panic would under a hook that exits.
+/// Shape inference must never pass a sample value to this type. Its conversion aborts the process, to imitate a panic
+/// in an application whose panic hook exits.
 #[derive(Serialize, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
 #[serde(try_from = "String")]
 struct Never(String);

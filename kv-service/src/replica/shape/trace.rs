@@ -1,4 +1,4 @@
-//! Infers a type's shape by probing each of its fields, elements and variants in turn. See `probe`.
+//! Infers a type's shape (its serialized layout) by probing each of its fields, elements and variants in turn. See `probe`.
 
 use std::collections::BTreeMap;
 

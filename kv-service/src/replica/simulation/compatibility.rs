@@ -114,7 +114,8 @@ impl<Old: Comparable, A: Comparable> ProgramPair<'_, Old, A> {
         [("old state", truncated_debug(self.old.state())), ("new state", truncated_debug(self.new.state()))]
     }
 
-    /// Compares the states by exchanging snapshots. Returns an error for a conversion bug, `false` for other differences.
+    /// Compares the states by having each program load the other's snapshot. Returns an error if they differ because of
+    /// a conversion bug, and `false` if they differ for another reason.
     fn have_same_state(&self, when: &str) -> Result<bool, Finding> {
         let (old, new) = (self.old.state(), self.new.state());
         let state_finding = |problem: &str, more: (&str, String), remedy: &str| {
@@ -264,8 +265,9 @@ impl<Old: Comparable, A: Comparable> ProgramPair<'_, Old, A> {
         })
     }
 
-    /// Checks that a round trip through the old type preserves a command's effect. Commands have no `PartialEq`, and
-    /// different ones may be equivalent. `native` is the new-version entry, and `converted` the old-version entry.
+    /// Checks that a command has the same effect after conversion to the old type and back. It compares effects because
+    /// commands need not implement `PartialEq`, and two different commands may be equivalent. `native` is the command's
+    /// new-version entry, and `converted` is its old-version entry.
     fn check_conversion(&self, command: &A::Command, native: &[u8], converted: &[u8]) -> Result<(), Finding> {
         let decode = |bytes| {
             codec::<A>().decode(bytes).map(|(_, command)| command).map_err(|reason| Finding {

@@ -19,7 +19,8 @@ use crate::replica::encoding::{UNSUPPORTED, append_trailer, encode};
 use crate::replica::ending::panic_message;
 use crate::replica::tags::TAG_BYTES;
 
-/// How many replays it takes to rule out nondeterminism. A hash map can repeat its order by chance.
+/// The number of replays used to rule out nondeterminism. One is not enough, because a hash map can have the same
+/// iteration order twice by chance.
 pub(super) const REPLAYS: usize = 16;
 
 const NOT_DETERMINISTIC: &str = "`apply` and the initial state must depend only on the commands. Do not iterate a \
@@ -39,6 +40,7 @@ pub(super) struct Subject<A: Application> {
     pub(super) invariants: Vec<Invariant<A>>,
 }
 
+/// A failed check.
 #[derive(Clone, Debug)]
 pub(super) struct Finding {
     pub(super) cause: Cause,

@@ -1,8 +1,8 @@
 //! Runs the application in the nodes of raft-core's simulator.
 //!
-//! Simulated entries hold only a command number, and simulated snapshots only a count of applied commands; the `witness` module
-//! keeps the real bytes. A run's schedule is therefore independent of the application, including its command sizes and
-//! hash map order.
+//! A simulated entry holds only a command number, and a simulated snapshot holds only the number of commands applied.
+//! The `oracle` module keeps the real bytes. A run's schedule therefore does not depend on the application, not even on
+//! its command sizes or hash map order.
 
 use std::sync::Arc;
 use std::{fmt, io};

@@ -1,8 +1,9 @@
-//! The test oracle of a simulation run. The *witness* holds the real commands, snapshots and states of all nodes, and
-//! checks every step against the reference model in `history`.
+//! The test oracle of a simulation run. It holds the real commands, snapshots and states of all nodes, and checks every
+//! step against the reference model in `history`.
 //!
-//! In an upgrade, it also switches nodes between the old and the new application. After a switch, the application loads
-//! the node's snapshot and replays the log. The Raft node keeps running, so a run depends only on its seed.
+//! In an upgrade, it also switches nodes between the old and the new *program* (the two releases of the application).
+//! After a switch, the program loads the node's snapshot and replays the log. The Raft node keeps running, so a run
+//! depends only on its seed.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -86,8 +86,8 @@ impl Rollout {
         self.dice.chance(500)
     }
 
-    /// Advances the rollout if a step is due, and returns the process to switch and its target program. The final step
-    /// raises the version instead.
+    /// Advances the rollout if a step is due. Returns the id of a process and the program that it must switch to. The
+    /// final step raises the version instead, and returns `None`.
     pub(super) fn step(
         &mut self,
         applied: usize,

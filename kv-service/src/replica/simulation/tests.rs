@@ -13,7 +13,7 @@ const SKIPS_A_FIELD: u8 = 4;
 const SKIPS_AN_UNCOMPARED_FIELD: u8 = 5;
 const PANICS: u8 = 6;
 
-/// Counts visits, with one planted fault.
+/// An application that counts page visits. `FAULT` selects a deliberate bug from the constants above.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Visits<const FAULT: u8> {
     counts: HashMap<u64, u64>,

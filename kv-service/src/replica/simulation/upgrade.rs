@@ -20,9 +20,9 @@ use crate::replica::Application;
 /// nodes roll back along the way. Once all nodes run the new program (`A`), the cluster's version is raised, and the run
 /// continues with new-version commands.
 ///
-/// Until the version is raised, both programs apply every command, and each must arrive at its own state when it loads
-/// the other's snapshot. Only generated commands are tested, so the generators should cover every variant and every
-/// branch of `apply`, and use distinct values for different fields.
+/// Until the version is raised, both programs apply every command. Each program then loads the other's snapshot, and
+/// the loaded state must equal its own. Only generated commands are tested, so the generators should cover every
+/// variant and every branch of `apply`, and use distinct values for different fields.
 #[must_use = "call `run`"]
 #[non_exhaustive]
 pub struct Upgrade<Old: Application, A: Application> {

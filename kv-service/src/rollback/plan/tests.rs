@@ -1,7 +1,7 @@
 use super::*;
 use crate::rollback::position::NO_CLUSTER;
 
-/// `roles` has a letter for each member: voter, learner, incoming or outgoing.
+/// `roles` has one letter per member: `v` (voter), `l` (learner), `i` (incoming voter) or `o` (outgoing voter).
 fn log(cluster: u128, member: u64, (term, index): (u64, u64), roles: &str) -> Log {
     let describe = |(id, role)| Member {
         id,
@@ -31,6 +31,7 @@ fn migrated(id: u64) -> Position {
     Position { kvd: Some(log(NO_CLUSTER, id, (1, 5), "")), ..unmigrated(id) }
 }
 
+/// A member that has served in a kvd cluster, and whose log ends at `term` and `index`.
 fn served(id: u64, term: u64, index: u64) -> Position {
     kvd_position(log(2, id, (term, index), "vvv"))
 }

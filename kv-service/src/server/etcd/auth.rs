@@ -159,7 +159,8 @@ pub(crate) async fn change_password(
 }
 
 /// A plaintext password takes precedence over a hashed one. If neither is given, the user gets a random password and
-/// cannot log in. To avoid locking out `root`, its empty password is passed on for the service to reject.
+/// cannot log in. The exception is `root`, which must not be locked out: its password stays empty, so the service
+/// rejects the change.
 async fn resolve_password(api: &Api, user: &str, plain: String, hashed: &str) -> Result<Secret, Status> {
     match (plain.is_empty(), hashed.is_empty()) {
         (true, false) => api.service.hashed_password(hashed).await.map_err(errors::invalid),

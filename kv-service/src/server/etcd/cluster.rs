@@ -43,9 +43,10 @@ pub(crate) async fn add(mut call: Call, request: MemberAddRequest) -> Result<Mem
     Ok(MemberAddResponse { header: Some(header), member: Some(member), members })
 }
 
-/// Returns the node that is waiting at `address` to join under its own ID. Always `None` with etcd's workflow (add
-/// first, then start), where a node already running there is a removed member whose data directory is about to be
-/// wiped.
+/// Returns the node that is waiting at `address` to join under its own ID.
+///
+/// Always returns `None` under etcd's rules, where a member is added before it is started. Any node already running at
+/// `address` is then a removed member whose data directory is about to be wiped.
 async fn waiting_applicant(service: &Service, address: &str) -> Option<Applicant> {
     if service.parts().profile.follows_etcd_rules {
         return None;
@@ -139,8 +140,9 @@ async fn edit(call: &mut Call, edit: Edit) -> Result<NodeId, Status> {
     Ok(id)
 }
 
-/// Waits briefly for a follower to apply a committed change before it lists the members. A timeout is ignored: the change
-/// has already succeeded, and may have removed the leader.
+/// Waits briefly for this node, which may be a follower, to apply a committed membership change, so that the response
+/// lists the new members. A timeout is ignored, because the change has already succeeded and may have removed the
+/// leader.
 async fn await_change(call: &mut Call) {
     let timeout = 2 * call.api.service.parts().election_timeout;
     let mut waiting = Call::with_default_timeout(&call.api);

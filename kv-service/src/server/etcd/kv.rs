@@ -114,7 +114,8 @@ pub(crate) async fn compact(
     let was_full = call.api.service.take_was_full();
     match served.answer {
         Outcome::Done => Ok(CompactionResponse { header: Some(served.header) }),
-        // The leader auto-compacts a full store. Report success if that preempted the operator's compaction.
+        // The leader compacts a full store automatically, and may already have compacted the revision that the operator
+        // requests. Report success in that case.
         Outcome::Compacted { .. } if was_full => Ok(CompactionResponse { header: Some(served.header) }),
         // A store that was never compacted has nothing to remove before its first revision.
         Outcome::Compacted { oldest: 1 } if request.revision >= 0 => {

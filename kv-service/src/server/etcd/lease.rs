@@ -111,7 +111,7 @@ pub(crate) async fn keep_alive(
     }
 }
 
-/// The renewals that a stream has read ahead.
+/// The renewal requests that were read from a stream and are waiting for the next batch.
 struct RenewalQueue {
     leases: VecDeque<u64>,
     memory: Share,
@@ -149,8 +149,8 @@ pub(crate) async fn time_to_live(
     let mut memory = Vec::new();
     let (mut after, mut bytes) = (if request.keys { Vec::new() } else { AFTER_ALL_KEYS.to_vec() }, 0);
     loop {
-        // Charge for the paging cursor, which is not part of the client's request. A forwarding follower holds four
-        // copies.
+        // Charge memory for the paging cursor `after`, which is not part of the client's request. A follower holds four
+        // copies of the cursor while it forwards the request to the leader.
         let _cursor_memory = call.api.client.memory.charge(Use::Running, 4 * after.len());
         let body = Body::Lease { lease: request.id.cast_unsigned(), after };
         let Served { answer, data, header } = call.request(body).await?;
@@ -164,7 +164,8 @@ pub(crate) async fn time_to_live(
         if !request.keys {
             return Ok(response);
         }
-        // Copy the page to release its response memory, which the next page might otherwise wait for.
+        // Copy the page to release the memory reserved for the original. Otherwise the request for the next page might
+        // wait for that memory.
         let data = Bytes::copy_from_slice(&data);
         memory.push(call.api.reserve(Use::Pages, 3 * data.len())?);
         let mut keys = Reader::new(&data);

@@ -140,8 +140,8 @@ pub(crate) async fn http_download(api: &Api, query: Option<&str>) -> Response<Ou
     response
 }
 
-/// Returns a JSON list, for `kvctl doctor`, of the users who would be locked out if this node's snapshot were restored
-/// into etcd. The list is empty unless etcd-format snapshots are enabled.
+/// Returns a JSON list of the users whose password hash is not bcrypt. They would be locked out if this node's snapshot
+/// were restored into etcd. `kvctl doctor` reads the list, which is empty unless etcd-format snapshots are enabled.
 pub(crate) async fn locked_out_users(api: &Api) -> Response<Outgoing> {
     if api.check_operator().await.is_err() {
         return text(StatusCode::FORBIDDEN, "only the root role may list the users\n");

@@ -1,11 +1,12 @@
-//! Serves watches. One stream can contain many watches, and one task serves the whole stream. So responses never
-//! interleave: etcd clients lose changes if another response arrives between the fragments of a revision.
+//! Serves watches. One stream can contain many watches. A single task serves the whole stream so that responses never
+//! interleave, because etcd clients lose changes if another response arrives between the fragments of a revision.
 //!
 //! Invariant (whole revisions): all changes of one revision are in one response, unless the client
 //! accepts fragments, which split a revision over several responses.
 //!
-//! Invariant (true progress): clients resume after the revision in a progress report, so a revision is reported only once
-//! all changes up to it were sent. It is never lower than a watch's start revision or last sent event.
+//! Invariant (true progress): clients resume after the revision in a progress report, so a revision is reported only
+//! once all changes up to it were sent. The reported revision is never lower than a watch's start revision, or than the
+//! revision of the last event that the watch sent.
 
 mod events;
 mod oversized_revision;
@@ -58,9 +59,10 @@ struct Stream {
     /// The ids of the watches that have changes to read.
     inbox: Arc<Inbox>,
     open: OpenWatches,
-    /// The newest revision that the stream has read. The notifier's feed may lag behind it.
+    /// The newest revision that the stream has read. The notifier (the task that wakes watches) may still be at an
+    /// older revision.
     revision: u64,
-    /// The memory that the next changes need.
+    /// The amount of response memory that must be available before the stream reads more changes.
     needed_bytes: usize,
 }
 
@@ -156,8 +158,8 @@ pub(crate) async fn refuse_token(
     timeout(RESTRICTED_CONNECTION_TIMEOUT, refuse).await.unwrap_or_else(|_| Err(errors::login_ended()))
 }
 
-/// Waits until the node can handle `batch`. One linearizable read ensures that all its new watches start after every
-/// acknowledged write. Without a leader, they start after the locally applied changes, as in etcd.
+/// Waits until the node can handle `batch`. One linearizable read ensures that all watches created by the batch start
+/// after every acknowledged write. Without a leader, they start after the locally applied changes, as in etcd.
 async fn catch_up_for(api: Arc<Api>, sender: ResponseSender, batch: Batch) -> Batch {
     sender.ready(0).await;
     if batch.iter().any(|(request, _)| matches!(request, RequestUnion::CreateRequest(_))) {
@@ -234,7 +236,8 @@ impl Stream {
             self.send(watcher, outcome, &mut responses, &mut oversized)?;
         }
         responses.send(&self.sender);
-        // Send oversized revisions last, so that no other changes stay in memory while they wait for the client.
+        // Send oversized revisions last. Sending them waits for the client, and the other watches' changes should not
+        // stay in memory during that wait.
         for (mut watcher, oversized) in oversized {
             let response = WatchResponse { header, watch_id: watcher.id, ..Default::default() };
             let (api, sender, fragments) = (&self.api, &self.sender, watcher.accepts_fragments);
@@ -314,7 +317,7 @@ impl Stream {
         self.open.progress_request = None;
     }
 
-    /// Sends a progress report for each watch that requested them and has been idle since the last call.
+    /// Sends a progress report for each watch that has set `progress_notify` and has been idle since the last call.
     fn report_idle_watches(&mut self) {
         for watcher in self.open.watchers.values_mut() {
             if let Some(revision) = watcher.idle_progress().filter(|_| self.sender.backpressure().is_ready())

@@ -130,7 +130,7 @@ pub(super) fn memory_category(path: &str) -> Use {
         .map_or(Use::Running, |endpoint| endpoint.memory_use)
 }
 
-/// Whether an operator needs `path` to find and delete keys, so that it stays available when the node is out of memory.
+/// Whether `path` stays available when the node is out of memory, because operators need it to find and delete keys.
 pub(super) fn is_for_operators(path: &str) -> bool {
     let endpoint =
         strip_json_prefix(path).map_or_else(|| Endpoint::by_grpc_path(path), Endpoint::by_json_path);

@@ -18,8 +18,8 @@ use crate::store::AlarmKind;
 
 #[derive(Clone, Copy)]
 enum Check {
-    /// The consensus thread is responsive. No key is read, because that would fail while the node is waiting for its
-    /// cluster or loading a snapshot, and a restart would not help.
+    /// The consensus thread is responsive. This check reads no key, because reads fail while the node is waiting for
+    /// its cluster or loading a snapshot. A failed liveness probe would then cause a useless restart.
     Alive,
     NoCorruption,
     SerializableRead,

@@ -83,8 +83,8 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
                 let session = &mut connection.session;
                 account.end_stalled_streams(session.waits_for_window(), |time, bytes| session.abort_stalled(time, bytes));
             }
-            // Opt out of tokio's cooperative budget, which would starve the later calls in a step. `step` bounds its own
-            // work.
+            // Opt out of tokio's cooperative budget: the first calls that `step` polls would use it up and starve the
+            // others. `step` bounds its own work.
             step = unconstrained(poll_fn(|context| connection.step(context))) => match step? {
                 Step::Busy => yield_now().await,
                 Step::Disconnected => return Ok(()),
@@ -116,7 +116,8 @@ struct Connection<A, F> {
     /// The memory charged for buffered frames.
     buffers: Share,
     silent_intervals: u8,
-    /// Timer for retrying a deferred window update, because cancelled requests do not wake the connection.
+    /// The timer for retrying a window update that was withheld for lack of memory. A timer is needed because a
+    /// cancelled request frees its memory without waking the connection.
     window_check: Option<Pin<Box<Sleep>>>,
 }
 
@@ -130,7 +131,7 @@ enum Step {
 }
 
 impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Connection<A, F> {
-    /// Reads, runs calls and writes, each up to a limit.
+    /// Does a bounded amount of work: reads frames, polls the call handlers, and writes their output.
     fn step(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Step>> {
         let mut has_input = true;
         if self.may_read() {
@@ -202,8 +203,8 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Conn
         let has_read = std::mem::take(&mut self.session.is_client_reading);
         self.silent_intervals += 1;
         match self.silent_intervals {
-            // Count this as progress although the write is blocked: the socket becomes writable only after a third of its
-            // buffer has drained, which can take minutes.
+            // The client has shown that it is reading, so record progress although the write is still blocked. The
+            // socket becomes writable only after a third of its buffer has drained, which can take minutes.
             ..=1 if self.is_writing && has_read => self.session.note_progress(),
             ..=1 => {}
             2 => self.session.out.ping(),

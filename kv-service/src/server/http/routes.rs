@@ -103,7 +103,8 @@ fn select_route(api: Arc<Api>, request: Request<Incoming>) -> Route {
                 Err(refusal) if login::token(request.headers()).is_some() => {
                     encoding(is_json).error_response(&errors::refused(&refusal))
                 }
-                // Even without a leader, a client with a certificate keeps at least anonymous access.
+                // A request without a token proceeds even if no leader has confirmed the authentication state, so that
+                // a client with a certificate keeps at least anonymous access.
                 _ => route_rpc(api, request).run().await,
             }
         }),

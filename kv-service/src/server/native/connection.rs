@@ -38,7 +38,7 @@ const IDLE_TIMER_PERIOD: Duration = Duration::from_secs(3600);
 pub(crate) struct Connection {
     service: Arc<Service>,
     caller: Caller,
-    /// See [`NativeConnection::secret`].
+    /// The cluster's token-signing secret when the client logged in. See [`NativeConnection::secret`].
     secret: Option<[u8; 32]>,
     reader: ReadHalf<BoxStream>,
     writer: WriteHalf<BoxStream>,
@@ -56,7 +56,7 @@ pub(crate) struct Connection {
     read_at: Instant,
     written_at: Instant,
     /// The time since which the client has waited for a response without receiving any bytes. When this wait reaches
-    /// [`SIGN_OF_LIFE`], the node sends an empty frame as a keep-alive.
+    /// the keep-alive interval ([`SIGN_OF_LIFE`]), the node sends an empty frame.
     silent_since: Option<Instant>,
     /// Whether the previous iteration of the loop was ready to read from the client.
     reading: bool,

@@ -35,7 +35,7 @@ struct State {
     frames: WriteBuffer,
     /// The longest frame that the client reads.
     limits: FrameLimits,
-    /// The memory of `frames`.
+    /// The memory reserved for `frames`.
     memory: Share,
     /// The buffer in which each head is encoded, so that a response needs no allocation.
     head: Vec<u8>,
@@ -69,7 +69,7 @@ impl Outbox {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a request that waits for its response, see [`answer`](Self::answer).
+    /// Registers a pending request. Pass the returned ID to `respond` to send its response.
     pub(crate) fn add(&self, request: Waiter) -> CallId {
         self.state().waiting.add(request)
     }
@@ -92,8 +92,8 @@ impl Outbox {
         self.state().push(id, response);
     }
 
-    /// Moves the unsent responses into the empty buffer `out`, and their memory into the empty share `memory`. Returns
-    /// false if the connection must be closed.
+    /// Moves the unsent responses into `out`, and their memory reservation into `memory`. Both must be empty. Returns
+    /// `false` if the connection must be closed.
     pub(crate) fn take_frames(&self, out: &mut WriteBuffer, memory: &mut Share) -> bool {
         let mut state = self.state();
         debug_assert!(!out.has_remaining(), "the earlier responses must be written first");
@@ -167,7 +167,8 @@ impl State {
     }
 }
 
-/// Returns an error if a read's value or key does not fit in a frame. Only writes under `Limits::WIDE` can be that large.
+/// Returns an error if a value or key in the response to a read does not fit in a frame. This happens only for data
+/// that was written with the larger `Limits::WIDE`.
 fn oversize_error(answer: &Answer, data: &[u8], limits: FrameLimits) -> Option<CommandError> {
     /// Upper bound on the size of the head's other fields.
     const OTHER_FIELDS_BYTES: u32 = 128;
@@ -246,7 +247,7 @@ mod tests {
         let outbox = outbox();
         let long = response(FRAME_LIMITS.tail_bytes as usize + 1);
         outbox.respond_now(1, long.clone());
-        assert!((1..100).contains(&drain_bytes(&outbox)), "a value gets an error instead");
+        assert!((1..100).contains(&drain_bytes(&outbox)), "an error replaces the oversized value");
         outbox.respond_now(1, ServiceResponse { result: Ok(Answer::Access), ..long });
         assert!(!outbox.take_frames(&mut WriteBuffer::new(FRAME_LIMITS), &mut Share::none()));
     }

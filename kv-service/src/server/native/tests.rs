@@ -386,7 +386,7 @@ async fn a_client_that_sends_a_request_too_slowly_is_disconnected() {
     assert!(began.elapsed() >= REQUEST_ARRIVAL_TIMEOUT + header - STALL_TIMEOUT / 4);
 }
 
-/// Creates a write of `bytes` zero bytes, which is not a valid command.
+/// Creates a write request whose payload is `bytes` long. The payload is all zeros, which is not a valid command.
 fn large_write(id: u64, bytes: usize) -> Vec<u8> {
     let mut out = WriteBuffer::new(REQUEST_FRAME_LIMITS);
     let head = encode_head(&Request { id, deadline_ms: 0, user: None, body: Body::Write { tag: None } });
@@ -394,7 +394,7 @@ fn large_write(id: u64, bytes: usize) -> Vec<u8> {
     out.copy_to_bytes(out.remaining()).to_vec()
 }
 
-/// Creates a read with the longest keys. This read waits for a revision that is never reached.
+/// Creates a range read whose keys have the maximum length. The read waits for a revision that is never reached.
 fn large_read(id: u64, deadline_ms: u32) -> Vec<u8> {
     let key = || vec![b'k'; MAX_KEY_BYTES];
     let range = RangeQuery { start: key(), end: key(), after: key(), ..RangeQuery::default() };

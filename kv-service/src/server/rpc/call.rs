@@ -48,7 +48,7 @@ pub(crate) struct TxnOptions {
 }
 
 impl Call {
-    /// Creates a call for one step of a long-lived stream.
+    /// Creates a call with the node's default request timeout, for example for one step of a long-lived stream.
     pub(crate) fn with_default_timeout(api: &Arc<Api>) -> Self {
         Self {
             api: Arc::clone(api),
@@ -64,7 +64,7 @@ impl Call {
         self.request_as(self.api.user, body).await
     }
 
-    /// Like [`request`](Self::ask), but with the permissions of `user`.
+    /// Like `request`, but with the permissions of `user`.
     pub(crate) async fn request_as(&mut self, user: UserId, body: Body) -> Result<Served, Status> {
         self.perform(Caller { user, ..Caller::default() }, body, Bytes::new()).await
     }
@@ -187,7 +187,8 @@ impl Call {
         let Served { answer, data, header } = loop {
             let options = Caller { wants_whole_results, is_serializable, ..Caller::default() };
             let served = self.apply_encoded(bytes.clone(), options).await?;
-            // A write rejected for oversized results changed nothing, so it is safe to retry with the higher limit.
+            // A write that was rejected for oversized results has changed nothing, so it is safe to retry with
+            // `wants_whole_results`, which raises the size limit.
             if wants_whole_results || !matches!(served.answer, Outcome::CopiesTooMuch { .. }) {
                 break served;
             }
@@ -262,7 +263,8 @@ impl Api {
                 sleep(backoff).await;
             };
             if timeout_at(deadline, wait).await.is_err() {
-                // For a write, return the refusal: a timeout would leave the outcome unknown.
+                // For a write, return the last refusal, which tells the client that nothing was applied. A timeout
+                // error would leave the outcome unknown.
                 let timed_out = errors::refused(&Refusal::NotApplied(Reason::DeadlinePassed));
                 return if is_write { Ok(answered) } else { Err(timed_out) };
             }

@@ -65,12 +65,14 @@ pub(crate) fn login_ended() -> Status {
     Status::new(Code::Unavailable, "the user must log in again")
 }
 
-/// The error for key-value requests to a diverged member. `Unavailable` makes the client try another member.
+/// The error for key-value requests to a diverged member, whose data differs from the majority's. `Unavailable` makes
+/// the client try another member.
 pub(crate) fn diverged() -> Status {
     Status::new(Code::Unavailable, DIVERGED)
 }
 
-/// The error for a backup of a diverged member. `etcdctl` has only one endpoint, and would retry `Unavailable` forever.
+/// The error for a backup request to a diverged member. The code is not `Unavailable`, because `etcdctl snapshot save`
+/// uses a single endpoint and would retry it forever.
 pub(crate) fn diverged_backup() -> Status {
     Status::new(Code::FailedPrecondition, DIVERGED)
 }

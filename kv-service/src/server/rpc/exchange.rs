@@ -29,9 +29,9 @@ pub(crate) struct Exchange {
     /// Whether the call must fail if the node has no leader. Clients request this with the header
     /// `hasleader`.
     needs_leader: bool,
-    /// See [`Call::deadline`]. The timeout is at most a minute.
+    /// The deadline for the node's work on this call, at most a minute after the call arrived. See [`Call::deadline`].
     deadline: Instant,
-    /// See [`Call::expires`].
+    /// When the client's `grpc-timeout` expires, if it set one. See [`Call::expires`].
     pub(crate) expires: Option<Instant>,
     body: Incoming,
 }
@@ -105,8 +105,9 @@ impl Exchange {
         Ok((Call { api, deadline, expires, share, needs_leader }, request))
     }
 
-    /// Serves a streaming call. The handler runs [in its own task](in_task), so it must await [`ResponseSender::ready`]
-    /// for backpressure. See [`Needs`] for `changes`.
+    /// Serves a streaming call. The handler runs in its own task even while the client is not reading, so it must await
+    /// [`ResponseSender::ready`] for backpressure. Set `changes` if the call streams changes to the store (see
+    /// [`Needs`]).
     pub(crate) fn stream<F>(
         self,
         changes: bool,

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! gRPC     for each message: compressed u8 | length u32 (big-endian) | message,
-//!          then the result as trailers
+//!          then the call's status in the HTTP trailers
 //! JSON     one object; in a stream, a line {"result": message} for each message
 //! ```
 

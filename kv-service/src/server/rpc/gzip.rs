@@ -15,7 +15,8 @@ const MAGIC: [u8; 2] = [0x1f, 0x8b];
 
 /// A partly decompressed request.
 pub(super) struct Gunzip {
-    /// Set only while decompression is in progress, so that a small request never holds a decoder while it waits.
+    /// Set only between steps. A small request is decompressed in one step, so it never keeps a decoder allocated while
+    /// other calls run.
     decoder: Option<Box<MultiGzDecoder<Vec<u8>>>>,
     /// The number of compressed bytes consumed so far.
     position: usize,

@@ -70,7 +70,7 @@ impl Api {
     /// Authenticates a call by its token, or else by its client certificate, and returns the `Api` for that user.
     ///
     /// # Errors
-    /// The client must log in first.
+    /// Fails if the call requires a login, but has neither a valid token nor a certificate that permits the call.
     pub(crate) fn authenticate(
         self: Arc<Self>,
         needs_login: bool,
@@ -102,7 +102,7 @@ impl Api {
         Ok(Arc::new(Self { user, secret: access.secret().copied(), _token: in_use, ..Self::clone(&self) }))
     }
 
-    /// Like [`authenticate`](Self::identified), for a plain HTTP request with Basic authentication.
+    /// Like [`authenticate`](Self::authenticate), for a plain HTTP request with Basic authentication.
     pub(crate) async fn authenticate_basic(
         self: Arc<Self>,
         headers: &HeaderMap,

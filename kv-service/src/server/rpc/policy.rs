@@ -44,7 +44,7 @@ impl Policy {
     }
 }
 
-/// The `Host` header, without its port and brackets.
+/// The `Host` header, without the port and without the brackets around an IPv6 address.
 pub(crate) fn host(headers: &HeaderMap) -> &str {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     let host = host.rsplit_once(':').filter(|_| !host.ends_with(']')).map_or(host, |(host, _port)| host);

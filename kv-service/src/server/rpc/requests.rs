@@ -1,10 +1,12 @@
 //! Reads a call's request messages from the HTTP body.
 //!
 //! Memory is reserved as bytes arrive. If the connection's budget is exhausted, the request is rejected, because
-//! partially received requests that waited for memory could deadlock. Under memory pressure, a large request reserves its
-//! full size up front, so it is delayed instead of rejected. Once fully received, a small request (at most
-//! `MAX_SMALL_MESSAGE_BYTES`) waits for the memory to execute it. A large request without an up-front reservation waits
-//! until its connection is no longer saturated.
+//! partially received requests could deadlock if they waited for each other's memory. Under memory pressure, a large
+//! request reserves its full size up front, so it is delayed instead of rejected.
+//!
+//! Executing a request takes more memory. A small request (at most `MAX_SMALL_MESSAGE_BYTES`) waits until that memory
+//! is available. A large request starts immediately if it has an up-front reservation. Otherwise it waits until the
+//! connection's running requests hold only a small part of the budget.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -43,6 +45,7 @@ pub(crate) struct Requests {
     buffer: BytesMut,
     /// The maximum length of a request, before and after its decompression.
     max_bytes: usize,
+    /// The budget category that an incomplete request is charged to.
     partial_request_use: Use,
     /// The decompression state of the first request in `buffer`, if it is compressed.
     gunzip: Option<Box<Gunzip>>,

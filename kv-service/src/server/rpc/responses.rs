@@ -25,7 +25,7 @@ use crate::tasks::workers::Workers;
 
 /// The body of a response.
 pub(crate) enum Outgoing {
-    /// A complete JSON response.
+    /// A complete JSON or plain-text response.
     Text(Bytes),
     /// A complete gRPC message, to be followed by the status trailers.
     Message(Bytes),
@@ -35,13 +35,13 @@ pub(crate) enum Outgoing {
     Stream(Box<Stream>),
 }
 
-/// A handler failed with this code after sending part of a message.
+/// A handler failed with this status code after sending part of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the response failed in the middle of a message: {0:?}")]
 pub(crate) struct Interrupted(pub(crate) Code);
 
-/// A future that produces the responses of a stream. The connection polls the future only while it sends the response.
-/// If the client cancels the call, the connection drops both the response and the handler.
+/// A future that produces the responses of a stream. It is polled only when the connection is ready to send more of
+/// them. If the client cancels the call, the connection drops the stream and its handler.
 pub(crate) type Handler = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>;
 
 /// A handler, with the responses that the connection has not sent yet.
@@ -260,7 +260,7 @@ impl Stream {
         self.sender.state().progress += 1;
     }
 
-    /// The bytes that the client has not read.
+    /// The number of bytes that the client has not read yet.
     pub(crate) fn unread(&self) -> usize {
         self.sender.backpressure().unread()
     }

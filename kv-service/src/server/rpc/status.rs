@@ -44,7 +44,7 @@ impl Status {
         Self { code, text }
     }
 
-    /// Returns the HTTP status of the response to a JSON client.
+    /// Returns the equivalent HTTP status, for JSON clients.
     pub(crate) const fn http(&self) -> StatusCode {
         match self.code {
             Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,

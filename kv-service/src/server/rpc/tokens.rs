@@ -21,7 +21,7 @@ type Key = (u64, u64);
 pub(crate) struct Tokens {
     /// In seconds. `None` if tokens do not expire.
     ttl: Option<u64>,
-    /// Whether a token expires even while it is in use.
+    /// If set, a token expires one TTL after login, even while it is in use.
     counts_from_login: bool,
     uses: Mutex<Uses>,
 }
@@ -61,7 +61,7 @@ impl Tokens {
         if self.counts_from_login {
             return (issued? >= now().saturating_sub(ttl)).then_some((user, None));
         }
-        // A panic never leaves the table invalid.
+        // A panic never leaves the map inconsistent, so a poisoned lock can be ignored.
         let mut uses = self.uses.lock().unwrap_or_else(PoisonError::into_inner);
         let last_used = uses.begin((issued?, user.0), now().saturating_sub(ttl))?;
         Some((user, Some(InUse(last_used))))
@@ -69,7 +69,7 @@ impl Tokens {
 }
 
 impl Uses {
-    /// Returns a token's last-use timestamp, or `None` if it was neither issued nor used since `cutoff`.
+    /// Returns a token's last-use timestamp, or `None` if the token was neither issued nor used since `cutoff`.
     fn begin(&mut self, key: Key, cutoff: u64) -> Option<Arc<AtomicU64>> {
         let is_live = |last_used: &Arc<AtomicU64>| {
             Arc::strong_count(last_used) > 1 || last_used.load(Ordering::Relaxed) >= cutoff

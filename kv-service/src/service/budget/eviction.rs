@@ -1,8 +1,8 @@
-//! Evicts *hoarders*: connections that sit on memory while other connections are refused.
+//! Evicts *hoarders*: connections that hold on to memory while other connections' reservations are refused.
 //!
-//! A connection's *stalled bytes* are the unread responses and incomplete requests that wait for its client during a
-//! whole [`EVICTION_INTERVAL`], minus what the client sends and reads meanwhile. A request that the node itself delays
-//! does not count. Open streams and watches lead to eviction only if they fill half of the budget.
+//! A connection's *stalled bytes* are the unread responses and incomplete requests that it holds for a whole
+//! [`EVICTION_INTERVAL`], minus the bytes that its client sends and reads in that time. A request that the node itself
+//! delays does not count. Open streams and watches lead to eviction only if they fill half of the budget.
 //!
 //! A refused reservation starts a round of three steps:
 //!
@@ -32,16 +32,18 @@ use super::{Account, Budget, CountGuard, Share, Use};
 use crate::limits::GUARANTEED_CONNECTION_BYTES;
 use crate::limits::eviction::{EVICTION_GRACE_TIME, EVICTION_INTERVAL, STALLED_STREAM_TIME};
 
-/// How much memory other connections must hoard, in total, before they are blamed for a refused reservation. Each
-/// refusal records the larger of the bytes that the account was missing and the bytes that it already held. The
-/// smallest record since the last round is kept.
+/// The eviction threshold after a refused reservation: other connections are blamed only if together they hoard at
+/// least this many bytes.
+///
+/// The threshold for one refusal is `max(bytes that the account lacked, bytes that it already held)`. If there were
+/// several refusals since the last round, the lowest threshold is kept.
 #[derive(Debug)]
 pub(super) struct Shortfall(AtomicUsize);
 
 impl Shortfall {
     const NONE: usize = usize::MAX;
 
-    /// Records a refusal. Returns whether it is the first one.
+    /// Records a refusal. Returns whether it is the first since the last round.
     pub(super) fn record(&self, bytes: usize) -> bool {
         self.0.fetch_min(bytes, Relaxed) == Self::NONE
     }
@@ -73,7 +75,7 @@ pub(super) struct EvictionState {
 }
 
 impl Account {
-    /// Reserves the full size of a partially received request, waiting if necessary. The caller must not read meanwhile.
+    /// Reserves the full size of a partially received request, waiting if necessary. The caller must not read more of the request while it waits.
     pub(crate) async fn reserve_upfront(self: &Arc<Self>, bytes: usize) -> Share {
         let _delay = CountGuard::new(&self.delayed_requests);
         self.take(Use::Expected, bytes).await
@@ -85,8 +87,9 @@ impl Account {
     }
 
     fn incomplete_requests(&self) -> usize {
-        // Do not blame a saturated connection for incomplete uploads: the node is withholding its flow-control window.
-        // Unauthenticated uploads still count, because all logins share one memory pool.
+        // A saturated connection has so many running requests that the node withholds its flow-control window, so it is
+        // not to blame for incomplete uploads. Unauthenticated uploads still count, because all logins share one memory
+        // pool.
         if self.is_saturated() {
             return self.held(&[Use::Anonymous]);
         }

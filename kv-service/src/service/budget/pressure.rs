@@ -1,7 +1,7 @@
 //! Shrinks the budget under [memory pressure](crate::memory), when the node has less memory left than the budget
 //! allows.
 //!
-//! Large requests and large responses each get half of the remaining memory, and wait for it. Small requests, and bytes
+//! Large requests and large responses each get half of the remaining memory, and wait if their half is in use. Small requests, and bytes
 //! that have already arrived, are refused only once memory is exhausted, so pressure delays neither deletes nor lease
 //! renewals.
 
@@ -87,8 +87,8 @@ impl Clients for Budget {
 }
 
 impl Account {
-    /// Marks this as one of the few connections reserved for probes and operators. It is not closed while its usage is
-    /// low.
+    /// Marks this as one of the few connections reserved for probes and operators. As long as it uses little memory, it
+    /// stays open even when the node runs out of memory.
     pub(crate) fn mark_restricted(&self) {
         self.is_restricted.store(true, Relaxed);
     }

@@ -51,6 +51,7 @@ fn unauthenticated_clients_leave_memory_for_others() {
     assert!(budget.open_account().admits(Use::Arriving, 4 * MIB));
 }
 
+// A hoarder is a connection that holds on to memory while other connections' reservations are refused.
 #[tokio::test(start_paused = true)]
 async fn the_largest_hoarder_is_evicted_even_if_the_refused_client_has_left() {
     for purpose in [Use::Arriving, Use::Unread, Use::Open] {
@@ -149,7 +150,7 @@ async fn a_client_is_not_evicted_while_the_node_encodes_its_response() {
     let _unread = stream.count(vec![0; 2 * MIB]);
     drop(reserved);
     sleep(Duration::from_secs(5)).await;
-    assert!(is_evicted(&reader), "the same bytes count once the client can read them");
+    assert!(is_evicted(&reader), "the bytes count as stalled once the client can read them");
 }
 
 /// Opens an account that holds memory which another connection is waiting for. No task handles its eviction.
@@ -247,7 +248,7 @@ async fn an_upload_is_not_evicted_while_the_node_withholds_its_window() {
 
     drop(running);
     sleep(Duration::from_secs(5)).await;
-    assert!(is_evicted(&account), "the same bytes count once the client may send");
+    assert!(is_evicted(&account), "the bytes count as stalled once the client may send");
 }
 
 #[tokio::test(start_paused = true)]
@@ -266,7 +267,7 @@ async fn a_request_delayed_by_the_node_is_not_evicted() {
     assert_eq!(budget.evictions(), 0);
     waiting.abort();
     sleep(Duration::from_secs(5)).await;
-    assert!(is_evicted(&delayed), "the same bytes count while the node waits for the client");
+    assert!(is_evicted(&delayed), "the bytes count as stalled while the node waits for the client");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! Limits the growth of flow-control windows.
+//! Limits the growth of HTTP/2 flow-control windows.
 //!
 //! A window uses no memory itself, but commits the node to accepting that many bytes. Each enlargement therefore needs a
 //! [`WindowGrant`]. Grants and requests together may use at most half of the request memory, so windows shrink before any

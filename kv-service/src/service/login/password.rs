@@ -24,7 +24,8 @@ const BCRYPT_PREFIX: &str = "\0bcrypt\0";
 #[derive(Clone)]
 pub(super) struct ExpectedHash {
     pub(super) hash: PasswordHash,
-    /// If the cluster uses both bcrypt and PBKDF2, a hash of the other kind, so that all failed logins take equally long.
+    /// A hash of the other kind, if the cluster uses both bcrypt and PBKDF2. A failed login is also checked against the
+    /// decoy, so that all failures take equally long.
     pub(super) decoy: Option<PasswordHash>,
 }
 
@@ -62,7 +63,8 @@ pub(super) fn from_hashed(encoded: &str) -> Option<Secret> {
     bcrypt::parse(text.as_bytes()).map(|_| Secret(format!("{BCRYPT_PREFIX}{text}")))
 }
 
-/// Hashes a new password. Falls back to PBKDF2, despite `bcrypt_cost`, if bcrypt would truncate the password.
+/// Hashes a new password with bcrypt if `bcrypt_cost` is set and bcrypt would not truncate the password. Otherwise uses
+/// PBKDF2.
 pub(super) fn hash(Secret(password): &Secret, bcrypt_cost: Option<u8>) -> PasswordHash {
     if let Some(hash) = password.strip_prefix(BCRYPT_PREFIX).and_then(|text| bcrypt::parse(text.as_bytes())) {
         return hash;

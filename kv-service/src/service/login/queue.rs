@@ -23,7 +23,7 @@ pub(super) struct Client {
 enum Source {
     Unknown,
     V4(u32),
-    /// The /64 prefix, because a single host can own all of its addresses.
+    /// The /64 prefix, because a single host can own every address in a /64.
     V6(u64),
     Administrator,
 }

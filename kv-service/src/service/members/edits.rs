@@ -107,8 +107,8 @@ impl Service {
         Ok(edited)
     }
 
-    /// Returns `Some` if the learner responds and reaches the current commit index within an election timeout. `[Ongaro
-    /// §4.2.1]`
+    /// Returns `Some` if, within one election timeout, the learner responds and catches up to the current commit index.
+    /// `[Ongaro §4.2.1]`
     async fn wait_for_learner(&self, id: NodeId) -> Option<()> {
         let target = self.parts.node.status().await?.raft.commit_index;
         let (began, limit) = (Instant::now(), self.parts.election_timeout);

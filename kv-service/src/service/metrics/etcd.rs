@@ -98,7 +98,7 @@ fn etcd_id(id: &str) -> &str {
     id.trim_start_matches('0')
 }
 
-/// Counts the durations above `millis`, rounded up to the next bucket boundary.
+/// Rounds `millis` up to the next bucket boundary, and counts the durations above that boundary.
 fn count_longer_than(histogram: &Histogram, millis: u64) -> u64 {
     let (durations, limit) = (histogram.read(), Duration::from_millis(millis));
     let from_limit = durations.buckets().skip_while(|(bound, _)| bound.is_some_and(|bound| bound < limit));

@@ -1,5 +1,6 @@
-//! One node's load counters for `kvctl top`, by client, connection and key prefix. Each thread has its own
-//! [`Sketch`]es, so requests on different threads share no lock.
+//! One node's load counters for `kvctl top`, by client, connection and key prefix. They are kept in [`Sketch`]es,
+//! fixed-size tables that track the most active items. Each thread has its own sketches, so requests on different
+//! threads share no lock.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -28,7 +28,7 @@ pub(crate) struct Meter {
     is_watcher: OnceLock<()>,
 }
 
-/// Up to this many writes per transaction are attributed to their own prefixes.
+/// If a transaction has at most this many writes, each write is counted under its own key's prefixes.
 const MAX_COUNTED_WRITES: u32 = 256;
 
 /// A guard that counts one open watch until it is dropped.
@@ -84,8 +84,9 @@ impl Meter {
         let count = |key: &[u8], writes: u32, bytes: u32| {
             self.count_key(user, now, key, Counts { calls: 1, writes: writes.into(), bytes: bytes.into() });
         };
-        // A single write needs no parsing. A very large transaction is attributed to its first key, because this may
-        // run on the consensus thread.
+        // Count everything under the first key unless the transaction is worth parsing. The key of a single write is
+        // already known, and a very large transaction would take too long, because this code may run on the consensus
+        // thread.
         if !(2..=MAX_COUNTED_WRITES).contains(&touched.writes) {
             count(touched.start.bytes(), touched.writes, touched.bytes);
         } else if let Ok(Command::Transaction(transaction)) = Command::parse_wide(&request.command) {

@@ -17,7 +17,8 @@ pub(super) fn keep_largest<T, const N: usize>(
     items.extend(marked.into_iter().filter(|(_, is_kept, _)| *is_kept).map(|(.., item)| item));
 }
 
-/// Whether a longer prefix accounts for 90% of a shorter prefix in every measure, making the shorter row redundant.
+/// Whether every measure of a longer key prefix is at least 90% of the same measure of a shorter prefix. If so, the
+/// shorter prefix's row is redundant.
 pub(super) fn supersedes<const N: usize>(longer: [u64; N], shorter: [u64; N]) -> bool {
     longer.into_iter().zip(shorter).all(|(part, whole)| part >= whole - whole / 10)
 }

@@ -185,7 +185,8 @@ fn source_row(source: Source, row: &SourceRow<'_>, access: &Access) -> Value {
     with_prefix(fields, main_prefix(&row.uses))
 }
 
-/// Returns the most used prefix, or its longest extension that accounts for more than half of its uses.
+/// Returns the most used prefix, narrowed to the longest prefix under it that still has more than half as many uses.
+/// For example, `/a/b/` with 60 uses is preferred to `/a/` with 100.
 fn main_prefix<'a>(uses: &BTreeMap<&'a [u8], u64>) -> Option<&'a [u8]> {
     let (top, top_count) = uses.iter().rev().max_by_key(|(_, count)| **count)?;
     let extensions = uses.iter().filter(|(prefix, count)| prefix.starts_with(top) && **count > top_count / 2);

@@ -1,8 +1,9 @@
 //! A heavy-hitters sketch: tracks the most active recent items in fixed memory.
 //!
-//! An item's hash selects a bucket, and each bucket runs the Space-Saving algorithm (Metwally, Agrawal and El Abbadi,
-//! 2005). A new item replaces the lightest item and inherits its weight, so a heavy item survives any number of light
-//! ones. Counts are not inherited, so they are never overestimated.
+//! An item is a client or a key prefix. Its hash selects a bucket, and each bucket runs the Space-Saving algorithm
+//! (Metwally, Agrawal and El Abbadi, 2005). Items are ranked by weight, which combines their requests and bytes. In a
+//! full bucket, a new item replaces the lightest item and inherits its weight, so a heavy item survives any number of
+//! light ones. The reported counts are not inherited, so they are never overestimated.
 
 use std::ops::AddAssign;
 
@@ -37,7 +38,8 @@ struct Bucket<K> {
     slots: ArrayVec<Slot<K>, ITEMS_PER_BUCKET>,
 }
 
-/// A tracked item. In both arrays, index 0 is for `period` and index 1 is for the previous period.
+/// A tracked item. Time is divided into numbered periods. In `counts` and `weights`, index 0 covers `period` and index
+/// 1 covers the period before it.
 #[derive(Clone, Copy, Debug)]
 struct Slot<K> {
     item: K,

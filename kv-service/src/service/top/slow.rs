@@ -44,7 +44,8 @@ pub(in crate::service) struct SlowLog {
 
 #[derive(Debug)]
 struct RateLimit {
-    /// Advances by one interval per logged line. A line is suppressed if it would put this more than one burst ahead.
+    /// Each logged line advances this time by `SLOW_LINE_INTERVAL`. A line is suppressed if it would move this time
+    /// more than `MAX_SLOW_LINES_PER_BURST` intervals into the future.
     used_until: Instant,
     omitted: u64,
 }
@@ -80,7 +81,8 @@ pub(crate) struct Trace {
     stage: Stage,
     /// Time spent in each stage, up to the last stage change.
     micros: [u32; STAGES.len()],
-    /// `Some(is_change)` if the node retries the request after a temporary refusal.
+    /// `Some` if the node retries the request after a temporary refusal. The value says whether the request changes
+    /// state, which determines the refusals that are safe to retry.
     retryable: Option<bool>,
     has_ended: AtomicBool,
 }
@@ -138,7 +140,8 @@ impl Trace {
         self.has_ended.store(true, Ordering::Relaxed);
     }
 
-    /// Ends the trace with the response to its request.
+    /// Ends the trace, or discards it if the request will be retried. `is_awaited` returns whether the client is still
+    /// waiting.
     pub(crate) fn end_with_response(
         &self,
         end_with_response: &ServiceResponse,

@@ -31,7 +31,8 @@ pub(super) struct ScanResult {
 #[derive(Debug, Default)]
 pub(in crate::service) struct LastScan(Mutex<(Option<Arc<ScanResult>>, Option<PartialScan>)>);
 
-/// A scan that was interrupted when its request ended. A request within `SCAN_TIMEOUT` resumes it.
+/// The progress of an unfinished scan. If the request that drives the scan is cancelled, the next request resumes from
+/// here, provided that it arrives within `SCAN_TIMEOUT`.
 #[derive(Debug)]
 struct PartialScan {
     scan: Scan,

@@ -12,8 +12,10 @@ use raft_core::types::LogIndex;
 const ACCOUNTS: [&[u8]; 4] = [b"a0", b"a1", b"a2", b"a3"];
 const LISTS: [&[u8]; 2] = [b"l0", b"l1"];
 
-/// Encodes a log entry with the cluster time `time`. The first command of a client opens its session. Until
-/// the session is open, the client's other commands are encoded as empty entries, which are invalid.
+/// Turns a command that the simulator generated into a log entry, stamped with the cluster time `time`.
+///
+/// Client 0 uses no session. Every other client opens a session with its first command. Until the session is open, the
+/// client's later commands are encoded as empty entries, which are invalid.
 pub(super) fn entry(time: u64, drawn: Drawn, session: Option<LogIndex>) -> Vec<u8> {
     let Drawn { client, seq, padding, .. } = drawn;
     let sequence = u64::from(seq);

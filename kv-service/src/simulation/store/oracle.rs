@@ -22,7 +22,8 @@ const MAX_RENEWALS: u64 = 2;
 #[derive(Debug)]
 pub(super) struct Oracle {
     model: Model,
-    /// The next query of each watch. The oracle sends it to the node that it checks next.
+    /// The query with which each watch resumes. A watch is not tied to a node: its query goes to whichever node is
+    /// checked next.
     watches: Vec<WatchQuery>,
     /// Lease owners, keyed by the log index of the grant.
     owners: BTreeMap<u64, Owner>,
@@ -84,8 +85,8 @@ impl Oracle {
         self.processes
     }
 
-    /// Checks an entry's reply against the model the first time any node applies the entry. The simulator itself compares
-    /// the other nodes' replies.
+    /// Checks an entry's reply against the model. Only the first node to apply the entry is checked here, because the
+    /// simulator itself checks that the other nodes give the same reply.
     pub(super) fn check_reply(&mut self, entry: &EntryRef<'_>, applied: &Applied) -> Result<(), String> {
         if entry.id.index.0 <= self.model.applied {
             return Ok(());
@@ -164,8 +165,7 @@ impl Oracle {
         reply
     }
 
-    /// Ends a simulation step at `now` (the simulator's drift-free time), and checks that no lease
-    /// expired too early.
+    /// Ends a simulation step at the true time `now`, and checks that no lease expired too early.
     pub(super) fn advance(&mut self, now: Time) -> Result<(), String> {
         self.now = now;
         for granted in std::mem::take(&mut self.expired) {
@@ -185,7 +185,7 @@ impl Oracle {
         Some((owner.lease, *granted))
     }
 
-    /// Records that the leader confirmed a renewal requested at `requested_at` (drift-free time).
+    /// Records that the leader confirmed a renewal that was requested at the true time `requested_at`.
     pub(super) fn record_renewal(&mut self, granted: u64, requested_at: Time) -> Result<(), String> {
         let Some(owner) = self.owners.get_mut(&granted) else { return Ok(()) };
         owner.valid_until = owner.valid_until.max(earliest_expiry(self.drift, requested_at, owner.ttl));
@@ -248,8 +248,8 @@ impl Owner {
     }
 }
 
-/// The earliest time at which a lease may expire. At that time, the fastest possible clock has
-/// advanced by `ttl` since `from`.
+/// The earliest true time at which a lease that was granted or renewed at `from` may expire. This is slightly before
+/// `from + ttl`, because the leader's clock may run fast by up to `drift`.
 fn earliest_expiry(drift: Option<u32>, from: Time, ttl: Duration) -> Time {
     drift.map_or(Time::ZERO, |drift| from + ttl * 1000 / (1000 + drift))
 }

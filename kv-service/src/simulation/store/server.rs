@@ -32,7 +32,7 @@ pub(super) struct Server {
     oracle: Arc<Mutex<Oracle>>,
     dice: Dice,
     clock: ClusterTime,
-    /// The term in which the pending cluster time read started, if any.
+    /// While a read of the cluster time is pending, the term in which it started.
     time_read_term: Option<Term>,
     next_time_read: Time,
     expiry: ExpiryTracker,

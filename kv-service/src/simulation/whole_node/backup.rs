@@ -1,5 +1,5 @@
-//! Simulates a continuous backup over several retention periods, with target and clock faults. [`restores`] checks the
-//! restored data.
+//! Simulates a continuous backup over several retention periods. Injects faults into the clocks and into the backup
+//! target (the bucket that receives the backup). [`restores`] checks the restored data.
 
 mod restores;
 
@@ -55,7 +55,8 @@ pub(super) fn run(world: &mut World, environment: Environment) -> Result<(), Vio
         target_fault_ends_at: zero,
         clock_fault_ends_at: zero,
     };
-    // Keep the clocks correct until the first `.mark` object exists. Before that, a wrong clock is undetectable.
+    // Keep the clocks correct until the leader has uploaded its first `.mark` object (a heartbeat). Before that, a
+    // wrong clock is undetectable.
     let target = run.target.clone();
     let has_mark = move |_: &World| target.bucket().objects.keys().any(|key| key.ends_with(".mark"));
     run.world.run_until("the backup begins", has_mark)?;
@@ -122,7 +123,8 @@ impl Run<'_> {
                 write_to(second_cluster, true_ms(now));
             }
         }
-        // A small clock error present since startup is undetectable without the target's clock, so tolerate it.
+        // A node that starts with a slightly wrong clock can detect the error only by comparing its clock with the
+        // target's. If the node cannot reach the target, allow restored times to be off by that error.
         let cannot_read_target_clock =
             |node: &Node| self.target.bucket().fault == Some(TargetFault::Unreachable) || node.stalls_jobs;
         for node in
@@ -182,7 +184,7 @@ impl Run<'_> {
         let mut second_cluster = world.nodes[0].second_cluster(world.dice.next_u64());
         if world.dice.chance(500) {
             second_cluster.insert_disk(world.nodes[0].copy_disk());
-            // Restart the node, because copying its disk killed it.
+            // Restart the node, as if it had been killed before its disk was copied.
             world.nodes[0].start(&world.network, world.dice.next_u64(), world.now);
         }
         tracing::info!(now = ?world.now, "starting a second cluster");

@@ -1,4 +1,4 @@
-//! The simulated clients. All but one use gRPC and behave like etcd's Go client: a request may go to any member, and a
+//! The simulated clients. All except `Role::Native` and `Role::AuditBackup` use gRPC and behave like etcd's Go client: a request may go to any member, and a
 //! write with an unknown outcome is not retried.
 
 mod backup;

@@ -32,7 +32,7 @@ pub(super) struct Shape {
     /// Bandwidth, shared equally among the connections with queued bytes.
     pub(super) bytes_per_second: usize,
     pub(super) round_trip: Duration,
-    /// Bytes per connection that the kernels and any proxy buffer before the writer blocks.
+    /// The buffer space per connection, in both kernels and in any proxy. The writer blocks when it is full.
     pub(super) queue_bytes: usize,
 }
 

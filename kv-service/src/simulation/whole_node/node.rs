@@ -41,7 +41,8 @@ pub(super) struct Node {
     /// The configuration to use at the next startup.
     pub(super) config: Config,
     pub(super) extra: ExtraSettings,
-    /// Whether the simulated operator checks this node instead of the ledger. If so, it may belong to another cluster.
+    /// Whether the node is managed by the simulated operator. Such a node may belong to another cluster, so its entries
+    /// are not passed to the ledger (the simulation's record of committed entries).
     pub(super) is_operated: bool,
     /// Whether the operator has powered the machine off.
     pub(super) is_off: bool,
@@ -52,7 +53,7 @@ pub(super) struct Node {
     disk_id: NodeId,
     /// The id that the node runs under. Tracked only with `etcd_membership`.
     pub(super) id: Option<NodeId>,
-    /// Whether the cluster refused the node's claim to an id after a wipe.
+    /// Whether the node tried to rejoin after its disk was wiped, and the cluster refused to give it a member id.
     pub(super) is_refused: bool,
     process: Option<Process>,
     pub(super) is_paused: bool,
@@ -167,7 +168,8 @@ impl Node {
         self.config.join.retain(|address| *address != self.config.peer_address);
     }
 
-    /// Returns a copy of the disk, for [`insert_disk`](Self::insert_disk).
+    /// Returns a copy of the disk, for [`insert_disk`](Self::insert_disk). The copy is what a kill would leave behind,
+    /// but the node keeps running.
     pub(super) fn copy_disk(&self) -> (SimFs, NodeId) {
         (self.fs.kill(), self.disk_id)
     }

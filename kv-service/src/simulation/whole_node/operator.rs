@@ -1,7 +1,8 @@
 //! A simulated operator who makes random cluster changes ([`steps`]) between faults, and [`mistakes`] that must do no
 //! harm. Other scenarios follow the documented [`routine`], and check for false alarms ([`false_alarms`]).
 //!
-//! Recoveries and restores create new clusters, so the ledger does not follow the log here. The checks are:
+//! To *recover* a node is to restart it with `--force-new-cluster`, which makes it the only member of a new cluster.
+//! Restores also create new clusters, so there is no single log to check responses against. The checks are instead:
 //!
 //! * `NodeRuns`: a node stops only if its cluster was recovered without it, if it has no cluster, or if it refuses a
 //!   recovery.
@@ -35,7 +36,7 @@ const ROUNDS: usize = 3;
 const FAULT_PHASE_DURATION: Duration = Duration::from_secs(4);
 /// The timeout for each condition that the operator waits for. Generous, because DNS lookups can take seconds.
 const TIMEOUT: Duration = Duration::from_mins(1);
-/// How long a node may report ready without completing a put. Longer than any injected disk fault.
+/// How long a node may report ready without completing a put. This is longer than any injected disk fault.
 const MAX_FALSE_READINESS: Duration = Duration::from_secs(8);
 
 type SimResult<T = ()> = Result<T, Violation>;
@@ -65,7 +66,8 @@ struct Operator<'a> {
     /// The machines in the operator's current cluster, and that cluster's id.
     members: Vec<usize>,
     cluster: Option<ClusterId>,
-    /// Clusters in which a voter was recovered in place, either while partitioned or with `others_are_lost`.
+    /// Clusters whose nodes may stop because a recovery has superseded them. One of their voters was recovered on its
+    /// own machine, either while partitioned or with `others_are_lost`.
     recovered: BTreeSet<ClusterId>,
     next_fault_at: Duration,
     faults_end_at: Duration,

@@ -1,4 +1,5 @@
-//! Simulates replacing a member by etcd's procedure, while a second node claims the same IDs.
+//! Simulates replacing a member by etcd's procedure. Sometimes a *duplicate* node, which advertises the same addresses,
+//! competes with the replacement for the new member id.
 
 use std::collections::BTreeMap;
 
@@ -6,19 +7,20 @@ use raft_core::types::NodeId;
 
 use super::world::World;
 
-/// The index of the node being replaced. The next index is its *rival*, a second node advertising the same addresses.
+/// The index of the node being replaced. Its duplicate has index `REPLACED + 1`.
 pub(super) const REPLACED: usize = 2;
 
 /// Replacement state shared between the operator and the simulation.
 #[derive(Default)]
 pub(super) struct Replacement {
-    /// A pending request to restart the node with an empty disk. `Some(true)` also starts the rival.
+    /// A pending request to restart the node with an empty disk. `Some(true)` also starts the duplicate.
     pub(super) wipe: Option<bool>,
     /// The id that the node last used with its current disk.
     pub(super) id: Option<NodeId>,
     /// Whether the cluster refused the node since it was last wiped.
     pub(super) is_refused: bool,
-    /// Maps each node id to the disk that it was used with.
+    /// Maps each node id to the disk that it was used with. A disk is identified by the id that its log was created
+    /// with.
     pub(super) disks: BTreeMap<NodeId, NodeId>,
 }
 

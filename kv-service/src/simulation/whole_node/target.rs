@@ -77,7 +77,8 @@ pub(super) struct SimTarget {
     bucket: Arc<Mutex<Bucket>>,
     pub(super) clock: SimClock,
     from_second_cluster: bool,
-    /// Makes all requests fail. A killed process's queued jobs still run, and must have no effect.
+    /// Set when the process is killed, after which all its requests fail. The runtime still runs the jobs that the
+    /// process had queued, and they must not change the bucket.
     is_killed: Arc<AtomicBool>,
 }
 

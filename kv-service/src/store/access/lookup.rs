@@ -35,7 +35,7 @@ impl Access {
         self.roles.iter().map(|(name, permissions)| (&**name, &**permissions))
     }
 
-    /// Users whose password hash is not bcrypt, so that etcd cannot verify it.
+    /// The users whose passwords etcd could not verify, because they are not hashed with bcrypt.
     pub(crate) fn users_without_bcrypt(&self) -> Vec<&str> {
         let users = self.users_by_name().into_iter();
         let incompatible =

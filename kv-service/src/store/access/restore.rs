@@ -1,8 +1,8 @@
 //! Loads users and roles into a restored cluster.
 //!
-//! A restored cluster starts without a secret for signing tokens. All members must restore identical state, which rules out
-//! a random secret, and one derived from the backup would let anyone who has the file forge tokens. The first leader
-//! therefore proposes a secret with `AccessChange::Enable`.
+//! A restored cluster starts without a secret for signing tokens. The restore cannot pick a random secret, because all
+//! members must restore identical state. Nor can it derive the secret from the backup, because anyone who has the file
+//! could then forge tokens. The first leader therefore proposes a secret with `AccessChange::Enable`.
 
 use kv_client::command::{PasswordHash, Permission, UserId};
 
@@ -44,10 +44,11 @@ impl Access {
         self.roles.insert(name.to_owned(), permissions);
     }
 
-    /// Completes an import. Clients will see `revision` once the first leader has set the secret.
+    /// Completes an import. If authentication is enabled, the auth revision starts at `revision - 1`, because the first
+    /// leader increments it when it sets the secret.
     pub(crate) fn finish_loading(&mut self, enabled: bool, revision: u64) {
         self.enabled = enabled;
-        // Use at least revision 1 if anything was loaded, because snapshots omit users and roles at revision 0.
+        // Use at least revision 1 if anything was loaded, because snapshots omit users and roles while the auth revision is 0.
         let min_revision = u64::from(*self != Self::default());
         self.revision = revision.saturating_sub(enabled.into()).max(min_revision);
     }

@@ -1,7 +1,7 @@
 //! Publishes the RBAC *rules* (users and roles) to other threads.
 //!
 //! Invariant (rules never go back): a node persists new rules before it enforces them. After a restart, the saved rules
-//! stay in force until log replay reaches their entry, so replay never revives a revoked permission.
+//! stay in force until log replay reaches the index at which they were saved, so replay never revives a revoked permission.
 
 use std::fmt;
 use std::panic::AssertUnwindSafe;

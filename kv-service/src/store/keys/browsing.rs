@@ -11,7 +11,8 @@ use super::{Change, Keys, Version, bounds};
 /// A page ends once the total size of its keys exceeds this limit.
 const PAGE_KEY_BYTES: usize = 64 << 10;
 
-/// A page of changes ends after this many searches and visited changes, even if it has found nothing.
+/// A page of changes ends after this many steps, even if it is still empty. A step is either searching one revision for
+/// one key range, or visiting one change.
 const MAX_PAGE_STEPS: usize = 50_000;
 
 /// Only this many changes of a revision are inspected to tell whether it has puts or deletions.

@@ -3,8 +3,8 @@
 //! After a compaction at revision N, reads before N fail. As in etcd, a watch from N still gets the changes of N, so the
 //! history keeps everything after N - 1. Cluster version 1 discards the changes of N too.
 //!
-//! After an automatic compaction, an older watch may continue if it provably missed nothing. That is the case if no
-//! compacted revision since the watch's start deleted a key, and all watched keys were last modified before that start.
+//! After an automatic compaction, a watch may still start at a compacted revision R if it provably misses nothing. That
+//! is the case if no compacted revision from R on deleted a key, and none of them modified a watched key.
 
 use kv_client::command::KeyRange;
 
@@ -76,8 +76,10 @@ impl Keys {
         self.horizon = Horizon { oldest: revision, unwatchable_through: revision - 1 };
     }
 
-    /// Like [`compact_before`](Self::compact_before), but still allows older watches that missed nothing. If `revision`
-    /// is the next revision, it is created empty, which clears the whole history.
+    /// Like [`compact_before`](Self::compact_before), but still allows older watches that missed nothing.
+    ///
+    /// To clear the whole history, pass the current revision plus 1. The store then advances to that revision without
+    /// changing any key.
     pub(in crate::store) fn trim_before(&mut self, revision: u64) {
         let unwatchable_through =
             self.horizon.unwatchable_through.max(self.changes.last_deletion(revision - 1));

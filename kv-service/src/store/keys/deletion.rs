@@ -11,8 +11,9 @@ const MIN_BULK_KEYS: usize = 32;
 
 const KEYS_PER_GROUP: usize = 512;
 
-/// Deletions of at least this many keys are recorded without skip links. The history can hold only a few deletions this
-/// large, so a search can step through them one by one.
+/// Deletions of at least this many keys are recorded without skip links, the shortcuts that speed up a search through a
+/// key's earlier versions. The history can hold only a few deletions this large, so a search can step through them one
+/// by one.
 const MIN_UNLINKED_KEYS: usize = 1 << 14;
 
 impl Keys {
@@ -97,7 +98,8 @@ mod tests {
     use super::*;
     use crate::store::keys::Lease;
 
-    /// Returns keys with runs of different leases, and with tombstones between them.
+    /// Returns a key space in which runs of consecutive keys alternate between two leases. A few keys have no lease,
+    /// and a few are deleted.
     fn sample_keys(count: u32) -> Keys {
         let mut keys = Keys::default();
         for id in [1, u64::MAX] {
@@ -115,7 +117,8 @@ mod tests {
         keys
     }
 
-    /// Asserts that `actual` matches `before` with the `is_deleted` keys deleted one by one.
+    /// Asserts that `actual` equals the result of starting from `before` and deleting, one at a time, the keys that
+    /// `is_deleted` selects.
     fn check(before: &Keys, actual: &Keys, is_deleted: impl Fn(&&Version) -> bool) {
         let (mut expected, mut draft) = (before.clone(), before.draft());
         before.current().filter(is_deleted).for_each(|old| _ = expected.delete(&mut draft, old.key()));
@@ -145,7 +148,7 @@ mod tests {
                 assert_eq!(
                     draft.last_key().is_none(),
                     deleted >= MIN_UNLINKED_KEYS,
-                    "a large deletion needs no buffer"
+                    "a large deletion goes straight into the history, bypassing the draft"
                 );
                 keys.delete(&mut draft, extra_key);
                 keys.commit(draft);

@@ -22,8 +22,9 @@ pub(super) const NO_POSITION: u64 = 0;
 
 const LINK_BATCH_SIZE: u64 = PREFETCH_BATCH as u64;
 
-/// The `skip` link is omitted if the key's previous change is more than this many revisions old, because reading that
-/// change would miss the CPU cache. Gaps this long are necessarily rare, so a search can cross them one by one.
+/// The longest gap between two changes of a key, in revisions, for which the later change gets a `skip` link. Computing
+/// the link reads the earlier change, which would miss the CPU cache after a longer gap. A key can have only a few gaps
+/// this long, so a search can afford to cross them one by one.
 const MAX_LINKED_GAP: u64 = 1 << 16;
 
 /// The changes of all revisions after the oldest readable revision, sorted by revision and key.
@@ -66,10 +67,11 @@ pub(in crate::store) struct Change {
     previous: u64,
     /// The position of an earlier change of the key, or [`NO_POSITION`]. A search uses it to skip changes.
     skip: u64,
-    /// The `skip` link spans 2^`level` - 1 changes of the key, including this one. Zero until `link` has processed the
-    /// change, or if the gap to the previous change exceeds [`MAX_LINKED_GAP`].
+    /// Following `skip` goes back 2^`level` - 1 changes of the key. The level is 0 if no link has been computed, for
+    /// example because the gap to the previous change exceeds [`MAX_LINKED_GAP`].
     level: u8,
-    /// Records execution order: a revision's n-th slot holds the offset from that slot to the n-th change executed.
+    /// Recovers the execution order after a revision's changes have been sorted by key. If this is the n-th change in
+    /// key order, its position plus this offset is the position of the n-th change in execution order.
     order_offset: i32,
     /// Whether the same revision has an earlier change of the key.
     pub(in crate::store) is_repeated: bool,
@@ -165,8 +167,8 @@ impl History {
         self.ends.push(RevisionEnd { position: self.changes.end(), added: self.added, last_deletion });
     }
 
-    /// Adds deletions to a draft, as (version, tombstone) pairs in key order. They go directly into the queue to save a
-    /// copy, and no `skip` links are computed for this revision.
+    /// Adds deletions to a draft, as (deleted version, tombstone) pairs in key order. They go directly into the queue
+    /// to avoid a copy. Committing such a draft computes no `skip` links.
     pub(super) fn append_deletions(
         &mut self,
         draft: &mut Draft,
@@ -299,8 +301,8 @@ impl History {
         self.oldest = revision;
     }
 
-    /// Frees at most `max` compacted changes, passing each to `on_release`. See `Keys::release` for `copied` and the
-    /// result.
+    /// Frees at most `max` compacted changes, passing each to `on_release`. Returns the estimated bytes freed, and how
+    /// many of those bytes a clone of the store may still pin. `copied` is the range of revisions that the clones hold.
     pub(super) fn release(
         &mut self,
         max: usize,
@@ -336,7 +338,8 @@ impl History {
         self.changes.get_mut(position)?.as_mut()?.old.as_mut()
     }
 
-    /// Finds the last change with the same key and revision as `version` and returns its `new` field, unless compacted.
+    /// Finds the last change with the same key and revision as `version` and returns its `new` field. Returns `None` if
+    /// that change has been compacted.
     pub(super) fn created_version(&mut self, version: &Version) -> Option<&mut Version> {
         let position = self.position(version.revision(), version.key());
         Some(&mut self.changes.get_mut(position)?.as_mut()?.new)

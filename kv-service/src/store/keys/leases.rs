@@ -23,7 +23,7 @@ pub struct Lease {
     pub id: u64,
     /// The TTL in milliseconds.
     pub ttl_ms: u64,
-    /// The index of the entry that granted the lease.
+    /// The index of the log entry that granted the lease.
     pub granted: u64,
     /// The cluster time at which the lease ends, in microseconds, or 0 if no deadline is recorded.
     /// The leader records a deadline when half of the TTL has passed without a renewal.
@@ -52,6 +52,7 @@ impl LeaseList {
 pub(in crate::store) struct Leases {
     by_id: OrdMap<u64, Lease>,
     keys: Tree<LeaseKey>,
+    /// The leases' contribution to the state hash.
     sum: HashSum,
     /// The ids of recently changed leases, which let the leader track changes incrementally. Not part of the replicated
     /// state.
@@ -74,7 +75,7 @@ fn lease_key(lease: u64, key: &[u8]) -> SmallVec<[u8; 128]> {
     bytes
 }
 
-/// Calls `use_bounds` with the index range that covers the lease's keys, starting at `from`.
+/// Calls `use_bounds` with the range of `Leases::keys` that holds the lease's keys, starting at the key `from`.
 fn with_lease_bounds<R>(lease: u64, from: &[u8], use_bounds: impl FnOnce(Bounds<'_>) -> R) -> R {
     let next = lease.checked_add(1).map(u64::to_be_bytes);
     let end = next.as_ref().map_or(Bound::Unbounded, |next| Bound::Excluded(&next[..]));

@@ -38,7 +38,7 @@ impl Loading {
         Self { keep, digest: [0; _], counted_through: 0, history_bytes: 0, below_peak: 0 }
     }
 
-    /// Returns `pair` as it should be stored: with a digest for its value under [`Keep::Summary`].
+    /// Returns `pair` as it should be stored. In [`Keep::Summary`] mode, a digest replaces its value.
     pub(in crate::store) fn reduce<'a>(&'a mut self, pair: KeyValue<'a>) -> KeyValue<'a> {
         if self.keep != Keep::Summary {
             return pair;
@@ -64,8 +64,9 @@ impl Loading {
         (version.key().len() + self.value_bytes(version)) as u64 + KEY_OVERHEAD_BYTES
     }
 
-    /// Must be called after each [`Keys::commit`]. Leaves the compaction horizon unchanged, because it is part of the
-    /// state hash.
+    /// Adds the newest revision to the size statistics and frees the older history, unless everything is to be kept.
+    /// Must be called after each [`Keys::commit`]. The store's compaction revision stays unchanged, because it is part
+    /// of the state hash.
     pub(in crate::store) fn after_commit(&mut self, keys: &mut Keys) {
         let revision = keys.revision();
         if self.keep == Keep::Everything || revision <= self.counted_through.max(keys.history_start()) {
@@ -83,8 +84,8 @@ impl Loading {
         keys.release(usize::MAX, 0..=0);
     }
 
-    /// Makes the hash and size in `keys` reflect the original values instead of their digests. Returns the full history
-    /// size.
+    /// Makes the hash and size in `keys` reflect the original values instead of their digests. Returns the size of the
+    /// history in bytes, including the discarded changes.
     pub(in crate::store) fn finish(&self, keys: &mut Keys) -> u64 {
         if self.keep == Keep::Summary {
             let mut sum = HashSum::default();

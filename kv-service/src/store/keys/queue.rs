@@ -17,9 +17,10 @@ const ITEMS_PER_ROOT: u64 = (WIDTH * WIDTH * WIDTH) as u64;
 type Node<T> = Option<Arc<[T; WIDTH]>>;
 type Root<T> = Node<Node<Node<T>>>;
 
-/// A queue in which each item keeps its position number when earlier items are removed. Cloning the
-/// queue and accessing an item take constant time. The items are in radix trees with three levels. The first
-/// change after a clone copies three nodes, and one pointer for each [`ITEMS_PER_ROOT`] items.
+/// A queue in which each item keeps its position number when earlier items are removed. Cloning the queue and accessing
+/// an item take constant time. The items are stored in three-level radix trees, each of which holds up to
+/// [`ITEMS_PER_ROOT`] items. The first change after a clone copies the list of root pointers and one node at each
+/// level.
 ///
 /// Invariant (roots): the first root covers position `start`. All slots outside `start..end` hold the default value.
 #[derive(Clone, Debug, Default)]
@@ -98,7 +99,7 @@ impl<T: Clone + Default> Queue<T> {
         &mut slots_mut(&mut slots_mut(&mut slots_mut(&mut roots[root])[branch])[leaf])[slot]
     }
 
-    /// Returns the root of a position, and its slot at each level.
+    /// Returns the path to a position: the index in `roots`, followed by the slot index at each level.
     const fn locate(&self, position: u64) -> [usize; 4] {
         let (root, rest) =
             (position / ITEMS_PER_ROOT - self.start / ITEMS_PER_ROOT, (position % ITEMS_PER_ROOT) as usize);

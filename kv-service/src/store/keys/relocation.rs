@@ -1,8 +1,8 @@
 //! Defragments the heap by moving key versions out of sparsely used allocator pages.
 //!
 //! The allocator groups blocks of one size into pages and returns only empty pages to the kernel, so a single surviving
-//! value can pin a whole page. A [`Relocation`] plan lists the versions in sparse pages, page by page. Reallocating them
-//! fills the gaps in other pages, which the plan then skips.
+//! value can pin a whole page. A [`Relocation`] plan lists the versions in sparse pages, page by page. Reallocating
+//! those versions fills the gaps in other pages. Once a page has received a version, nothing more is moved out of it.
 
 use foldhash::{HashMap, HashSet};
 
@@ -48,7 +48,8 @@ impl Page {
 /// The versions still to be moved. The plan holds references to them, so they cannot be freed yet.
 #[derive(Debug, Default)]
 pub(crate) struct Relocation {
-    /// Each version, with the position of the change that replaced it. The sparsest page comes last.
+    /// Each version, with the history position of the change that replaced it, or `NO_POSITION`. Versions are popped
+    /// from the end, so those in the sparsest page come last.
     versions: Vec<(Version, u64)>,
     /// The pages that versions have been moved into.
     filled: HashSet<Page>,
@@ -91,7 +92,8 @@ impl Keys {
         Relocation { versions: runs.concat(), gap_bytes, ..Relocation::default() }
     }
 
-    /// Yields each readable version once, with the position of the change that replaced it.
+    /// Yields each readable version once, with the history position of the change that replaced it. Current versions
+    /// and tombstones have `NO_POSITION`.
     fn versions(&self) -> impl Iterator<Item = (&Version, u64)> {
         let past = self.changes.iter_with_positions().flat_map(|(position, change)| {
             let tombstone = change.new.is_tombstone().then_some((&change.new, NO_POSITION));
@@ -168,7 +170,7 @@ mod tests {
         assert_eq!(contents(&keys), contents(&before));
         let changed = keys.history().flat_map(|change| change.old.iter().chain([&change.new]));
         let addresses: HashSet<_> = changed.chain(keys.current()).map(Version::address).collect();
-        assert_eq!(addresses.len(), all.len(), "the references share their copies");
+        assert_eq!(addresses.len(), all.len(), "all references to a version point to the same copy");
         assert!(all.iter().all(|(old, _)| !addresses.contains(&old.address())));
     }
 

@@ -191,7 +191,7 @@ impl<T: Keyed> Node<T> {
         self.width() == WIDTH
     }
 
-    /// See [`Slots::touch`].
+    /// Loads the node's reference count and search fields into the CPU cache. See [`Slots::touch`].
     fn touch(&self) -> usize {
         match self {
             Self::Leaf(versions) => versions.touch() | Arc::count(versions),
@@ -211,7 +211,7 @@ impl<T: Keyed> Node<T> {
         }
     }
 
-    /// Returns the version with this rank, and the later versions of the same leaf.
+    /// Finds the leaf that holds the item with this rank, and returns that item and the rest of the leaf.
     fn leaf_from(&self, mut rank: usize) -> &[T] {
         match self {
             Self::Leaf(versions) => &versions[rank..],

@@ -16,7 +16,7 @@ fn meta(store: &Store, key: &[u8]) -> KeyMeta {
 
 const DONE: Outcome = Outcome::Ran { succeeded: true, dropped: false };
 
-/// Runs a transaction that succeeds.
+/// Runs a transaction and decodes its result. Panics if an operation fails or the results are dropped.
 fn run(store: &mut Store, transaction: Transaction<'_>) -> TransactionResult {
     let command = Command::Transaction(transaction);
     let applied = apply_entry(store, Entry::command(None, 0, &command));
@@ -158,7 +158,7 @@ fn compaction_makes_old_revisions_unreadable_and_frees_the_history() {
     }
     assert_eq!(revision(&store), 111);
     assert_eq!(store.get_at(b"k", 2).unwrap().value, 0u64.to_le_bytes()[..]);
-    assert_eq!(store.get_at(b"k", 12), None, "it was deleted at this revision");
+    assert_eq!(store.get_at(b"k", 12), None, "the key was deleted at this revision");
     assert_eq!(
         apply(&mut store, &Command::Compact { revision: 112 }),
         Outcome::FutureRevision { newest: 111 }
@@ -185,6 +185,7 @@ fn keys_and_bytes_are_counted() {
     assert_eq!((store.stats().keys, store.stats().bytes), (1, 3));
 }
 
+/// Whether the operation's estimated cost is high enough for a node to apply it on a background thread.
 fn is_slow(store: &Store, operation: Operation<'_>) -> bool {
     let entry = Entry::command(None, 0, &single_op(operation));
     let block = block(store.stats().applied_index.next().0, &[entry]);
@@ -238,7 +239,7 @@ fn a_bulk_delete_is_slow_and_creates_one_revision() {
     let full = history(&store);
     let compact = Command::Compact { revision: before + 1 };
     assert_eq!(apply(&mut store, &compact), Outcome::Done);
-    assert!(history(&store) > full / 2, "most of it is still there");
+    assert!(history(&store) > full / 2, "most of the history is still in memory");
     for _ in 0..10 {
         apply_entry(&mut store, Entry::no_op());
     }

@@ -1,4 +1,5 @@
-//! Tests that the estimates cover the work of commands and reads.
+//! Tests that the store's cost estimates account for all the work of a command or a read. The estimates decide whether
+//! the work moves to a background thread. A *quick* read visits fewer than 1000 keys, and a *tiny* read at most 64.
 
 use kv_client::command::{Deadline, KeyValues, Order, Put, Query, RangeQuery, SortBy};
 use raft_core::state_machine::LONG_COST;
@@ -80,7 +81,7 @@ fn the_cost_of_a_transaction_includes_the_reads_of_its_own_writes() {
     assert_eq!(
         cost(&store, single_op(read(&RangeQuery::default()))),
         2,
-        "earlier entries can fill the range"
+        "an empty range costs more than 1, because earlier entries can add keys to it"
     );
     assert_eq!(cost(&store, put(b"k", b"")), 1);
 }

@@ -25,7 +25,7 @@ fn block(store: &Store, tag: Option<SessionTag>, command: &Command<'_>) -> Block
 
 fn apply(store: &mut Store, tag: Option<SessionTag>, command: &Command<'_>) -> Applied {
     let mut replies = Vec::new();
-    store.apply(&[block(store, tag, command)], &mut replies).expect("the entry is known");
+    store.apply(&[block(store, tag, command)], &mut replies).expect("the store can apply the entry");
     replies.remove(0)
 }
 

@@ -18,8 +18,8 @@ use crate::store::Lease;
 /// The description of a random log entry.
 #[derive(Clone, Debug)]
 pub(super) struct Step {
-    /// A command that closes a session contains a random number. [`for_each_step`] replaces this number
-    /// by the id of a session.
+    /// In a `CloseSession` command, the session id is a random placeholder, which [`for_each_step`] replaces with the
+    /// id of a session.
     command: Command<'static>,
     /// The parts of the session tag: a number that selects the session, the sequence number, and
     /// how far the lowest unacknowledged sequence number is below it.
@@ -174,8 +174,8 @@ fn for_each_step(
     mut visit: impl FnMut(Option<SessionTag>, u64, &Command<'_>) -> Result<(), TestCaseError>,
 ) -> Result<(), TestCaseError> {
     let (mut sessions, mut grants) = (vec![9999], [0u64; 9]);
-    // Lease commands name the entry that granted the lease. This closure usually returns the index
-    // of the lease's last `GrantLease` entry, but returns a wrong index if `below` is 2.
+    // Lease commands include the index of the entry that granted the lease. This closure returns that index if `below`
+    // is 0 or 1, and a deliberately wrong index if it is 2.
     let grant_index =
         |grants: &[u64; 9], lease: u64, below: u64| grants[lease as usize].saturating_sub(below / 2);
     for (step, index) in log.iter().zip(1u64..) {

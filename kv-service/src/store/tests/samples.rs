@@ -18,7 +18,8 @@ fn command(command: &Command<'_>) -> Entry {
     leader_entry(|out| command.encode(out).unwrap())
 }
 
-/// Returns entries of a kind that the random logs lack.
+/// Returns entries that `logs` never generates. `kind` selects an automatic compaction, a transaction that changes keys
+/// twice, an alarm, a large value, or an RBAC setup.
 fn rare_entries(kind: u8, revision: u64) -> Vec<Entry> {
     let name = |name: &str| name.to_owned();
     match kind {

@@ -186,7 +186,8 @@ fn a_replaced_record_appears_once_before_its_key_first_changes() {
     }
     let records = records_of(&store);
     assert_eq!(records.iter().map(|record| record[0]).collect::<Vec<_>>()[..6], [1, 5, 9, 5, 6, 5]);
-    // The key `b` at revision 2, with the same body as in a record of the kind `KEY`.
+    // Kind 9 (`REPLACED`) holds a key as it was before its first change in the history: here, `b` at revision 2. Its
+    // body has the same layout as that of a `KEY` record.
     let golden =
         ["09012b000000", "0200000000000000", "0200000000000000", "0100000000000000", "0000000000000000"];
     assert_eq!(hex(&records[2]), golden.concat() + "0100040000006274657874");
@@ -239,7 +240,7 @@ fn a_write_error_is_returned() {
 
 #[test]
 fn the_old_state_is_freed_before_a_snapshot_is_read() {
-    /// An empty reader that has a weak reference to a part of the old state.
+    /// An empty reader that asserts, when it is read, that the old state has already been freed.
     struct Probe(std::sync::Weak<Access>);
     impl io::Read for Probe {
         fn read(&mut self, _buffer: &mut [u8]) -> io::Result<usize> {

@@ -22,7 +22,7 @@ fn watched_changes(store: &Store, key: &[u8], revision: u64) -> Option<u32> {
     assert_eq!(
         count(store),
         count(&restored(&snapshot(store))),
-        "a snapshot keeps the limits of the history"
+        "the watch gets the same result after a snapshot restore"
     );
     count(store)
 }

@@ -1,4 +1,5 @@
-//! Behaviour introduced in cluster version 3.
+//! Behaviour introduced in cluster version 3: alarms, watch events in execution order, and *wide* transactions, which
+//! may change a key several times.
 
 use std::collections::BTreeMap;
 
@@ -92,7 +93,7 @@ fn random_transactions_that_repeat_keys_keep_their_order_and_their_history() {
         let native = store.changes(&WatchQuery { revision: oldest, ..WatchQuery::default() }).unwrap();
         assert!(
             decoded(&native.records).eq(last.into_values()),
-            "a native watch gets each key once, in order"
+            "a native watch gets each key once per revision, in key order"
         );
         for (&revision, keys) in states.range(oldest..) {
             let page = store.range(&RangeQuery { revision, total: true, ..RangeQuery::default() });

@@ -109,7 +109,8 @@ pub(super) async fn compare(
     let difference = match first_difference(&etcd, store).await {
         Ok(None) => return Ok(format!("{name} has the same keys")),
         Ok(Some(key)) => format!("{name} differs from this member at revision {revision}, in key {key:?}"),
-        // This is divergence, not lag: the linearizable read waited for every entry in this member's copy.
+        // This is divergence, not lag. The read is linearizable, so the other member had already applied every entry
+        // that `store` includes.
         Err(error) if error.contains("future revision") => {
             format!("this member is at revision {revision}, which {name} does not have")
         }

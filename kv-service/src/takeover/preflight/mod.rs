@@ -1,4 +1,5 @@
-//! `kvd config etcd --preflight`: a dry run of the takeover beside a running etcd.
+//! `kvd config etcd --preflight`: a dry run of the takeover (the in-place migration from etcd) while etcd is still
+//! running.
 //!
 //! etcd's snapshot stream provides a consistent copy of the database. That copy, plus the WAL up to etcd's applied index,
 //! is equivalent to the files left by a clean shutdown, so the real takeover checks and conversion can run on it.

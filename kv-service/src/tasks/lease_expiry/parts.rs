@@ -1,6 +1,7 @@
 //! Deletes the keys of an expired lease over several revisions when there is too little memory to do so atomically.
 //!
-//! A node reserves enough memory to delete all keys, so this happens only after its memory limit was lowered.
+//! A deletion needs memory, because it adds changes to the history. A node reserves enough memory to delete all keys,
+//! so an expiry is split only after the node's memory limit was lowered.
 
 use std::time::Duration;
 
@@ -21,7 +22,8 @@ const BATCH_DELAY: Duration = Duration::from_millis(2);
 const KEYS_PER_BATCH: usize = 500;
 const BYTES_PER_BATCH: usize = 64 << 10;
 
-/// Deletes keys until the rest of `expiry` fits in memory. Returns `None` if this node loses leadership.
+/// Deletes keys of the expired leases in batches, until there is enough memory for the `expiry` command to delete the
+/// rest. Returns `None` if this node loses leadership.
 pub(super) async fn shrink(
     node: &NodeHandle<Store>,
     clock: &ClusterClock,

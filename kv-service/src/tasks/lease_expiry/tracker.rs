@@ -1,5 +1,5 @@
-//! The rules for lease expiry. The leader tracks the expiry times in its memory, so most renewals
-//! need no log entry.
+//! The rules for lease expiry. The leader tracks the expiry times in its memory, so most renewals need no log entry. A
+//! *deadline* is an expiry time that the leader has also recorded in the store, through the log.
 //!
 //! Invariant (no early end): a lease never ends before its TTL has passed since its last
 //! acknowledged renewal.
@@ -20,10 +20,11 @@
 //! * Deadlines are cluster times, which do not advance without a leader or while all nodes are
 //!   suspended.
 //!
-//! Invariant (bounded end): a lease expires within twice its TTL plus one second of its last renewal, plus half a second
-//! per leader change. Time without a working leader is excluded. The first leader change delays expiry by at most half
-//! the TTL. Each later change adds the time since the old leader last wrote the cluster time, at most an eighth of its
-//! term plus two ticks. With very many leases, the time to index, record and expire them is additional.
+//! Invariant (bounded end): after its last renewal, a lease expires within twice its TTL, plus one second, plus half a
+//! second per leader change. Time without a working leader does not count. The first leader change delays expiry by at
+//! most half the TTL. Each later change delays it by the time that has passed since the old leader last wrote the
+//! cluster time to the log, which is at most two ticks plus an eighth of that leader's term. The bound excludes the
+//! time needed to scan, record and expire a very large number of leases.
 //!
 //! Invariant (bounded step): each call visits a bounded number of leases. The in-memory state can therefore lag behind
 //! the store, so the leader rechecks a lease against the store before proposing a command for it.
@@ -53,8 +54,8 @@ const BATCH_SIZE: usize = 1024;
 const URGENT_MICROS: u64 = 1_000_000;
 
 /// Bounds on how often the leader writes the cluster time to the log while any deadline is recorded. Within the bounds,
-/// the interval is an eighth of the term's age. A new leader resumes the clock from the last written time, so a stale
-/// time would delay expiry.
+/// the interval is an eighth of the time for which this node has been the leader. A new leader resumes the clock from
+/// the last written time, so a stale time would delay expiry.
 const TIME_WRITE_INTERVAL: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(5);
 
 /// The expiry time of each lease, while this node leads. All times are cluster times in microseconds.
@@ -78,7 +79,7 @@ pub(crate) struct ExpiryTracker {
     needs_scan: bool,
     /// Whether the last call to [`next_command`](Self::next_command) left work unfinished.
     has_more_work: bool,
-    /// A B-tree avoids the pause that rehashing a large hash table would cause.
+    /// The tracked leases by id. A B-tree avoids the pause that rehashing a large hash table would cause.
     leases: BTreeMap<u64, TrackedLease>,
     /// Sorted pairs of [`TrackedLease::due`] and lease id. The first lease is the next one that needs a command.
     by_due_time: BTreeSet<(u64, u64)>,
@@ -289,7 +290,8 @@ impl ExpiryTracker {
             .entry(lease.id)
             .or_insert(TrackedLease { lease: Lease { deadline: 0, ..lease }, expiry });
         let old = *tracked;
-        // A restore can record a deadline beyond the TTL. That deadline applies only until a renewal clears it.
+        // Restoring a backup can record a deadline that is more than one TTL away. That deadline applies only until a
+        // renewal clears it.
         let deadline_cleared = lease.deadline == 0 && old.expiry == old.lease.deadline;
         let keeps_later = old.lease.granted == lease.granted && !deadline_cleared;
         *tracked = TrackedLease { lease, expiry: if keeps_later { expiry.max(old.expiry) } else { expiry } };

@@ -1,8 +1,8 @@
 //! Finds the ranges that contain any of a list of keys.
 //!
-//! The ranges are sorted by their start. The list is also a binary search tree, whose root is the middle
-//! element. Each element records the greatest range end in its subtree, so a search skips subtrees that end
-//! before the key. A search takes O((k + 1) log n) steps for n ranges and k results.
+//! The ranges are kept in a vector, sorted by their start. The vector is also an implicit binary search tree, whose
+//! root is the middle element. Each element records the greatest range end in its subtree, so a search skips subtrees
+//! that end before the key. A search takes O((k + 1) log n) steps for n ranges and k results.
 //!
 //! There are several such trees, and each is immutable. Each new range starts as a tree of one element, and
 //! trees of similar sizes are merged. So there are O(log n) trees. Removed ranges stay until the next merge,

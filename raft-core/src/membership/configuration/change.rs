@@ -36,8 +36,9 @@ pub struct ExtraChange {
     /// The configuration that the caller based the change on. If a different configuration is in effect, the change fails
     /// with [`ChangeError::Outdated`].
     pub based_on: Option<Arc<Configuration>>,
-    /// New member [notes](Configuration::note), at most 65,535 bytes each. Binaries that predate this field cannot read a
-    /// configuration with notes, so set notes only once the cluster version rules those binaries out.
+    /// The [notes](Configuration::note) (per-member application data) to set, at most 65,535 bytes each. Binaries that
+    /// predate this field cannot read a configuration with notes, so set notes only once the cluster version guarantees
+    /// that no member runs such a binary.
     pub notes: BTreeMap<NodeId, Vec<u8>>,
 }
 

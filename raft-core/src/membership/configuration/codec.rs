@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{Configuration, ConfigurationError, Member, MemberRole};
 use crate::types::NodeId;
 
-/// The versions of the layout.
+/// The versions of the layout. Version 2 adds a *note* (opaque application data) to each member.
 const WITHOUT_NOTES: u8 = 1;
 const WITH_NOTES: u8 = 2;
 

@@ -96,6 +96,7 @@ fn the_layout_matches_older_binaries() {
     assert_ne!(one.cluster_id(), joint().cluster_id());
 }
 
+/// Returns a change that sets the note (the opaque application data) of member `id`.
 fn set_note(id: u64, note: &[u8]) -> ExtraChange {
     ExtraChange { notes: [(NodeId::new(id).unwrap(), note.to_vec())].into(), ..ExtraChange::default() }
 }

@@ -1,4 +1,4 @@
-//! How messages, entries, configurations and snapshots contribute to a fingerprint.
+//! Adds messages, entries, configurations and snapshots to a fingerprint (a hash of a node's state).
 
 use crate::block::{Block, EntryKind};
 use crate::fingerprint::Mixer;

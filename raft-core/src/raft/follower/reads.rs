@@ -1,13 +1,13 @@
 //! Reads that a follower has forwarded to its leader. The leader returns a read index, and the follower then
 //! serves the reads itself. `[Ongaro §6.4]`
 //!
-//! One request covers all reads in a batch but never a later read, as the leader's invariant `request-confirms-own-reads`
-//! requires. If the request or its response is lost, the reads fail after an election timeout and their callers can
-//! retry.
+//! The follower sends one request for all reads that arrive in the same batch of inputs. A later read needs a new
+//! request (see the leader's invariant `request-confirms-own-reads`). If the request or its response is lost, the reads
+//! fail after an election timeout and their callers can retry.
 //!
 //! Invariant (request-once): a node never reuses a request id, even after a restart. Otherwise a delayed response to an
 //! old request could give newer reads a stale read index, and they would miss entries committed between the two requests.
-//! The first id after startup is random.
+//! To avoid reuse after a restart, the ids start from a random number.
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -91,7 +91,7 @@ impl ForwardedReads {
         tickets
     }
 
-    /// Removes and returns all reads, so that the caller can refuse them.
+    /// Removes and returns all reads, so that the caller can fail them.
     pub(in crate::raft) fn take(&mut self) -> impl Iterator<Item = Ticket> {
         let Self { unsent, sent, .. } = std::mem::take(self);
         sent.into_iter().flat_map(|sent| sent.tickets).chain(unsent)
@@ -126,7 +126,7 @@ impl Follower {
         server.send(leader, Message::ReadIndex(ReadIndex { term, request, proof }));
     }
 
-    /// Refuses the reads that the leader has not answered within an election timeout.
+    /// Fails the reads that the leader has not answered within an election timeout.
     pub(in crate::raft) fn expire_reads(&mut self, server: &mut Server) {
         let Some(leader) = self.leader else { return };
         for ticket in self.forwarded.expire(server.now, server.options.election_timeout) {

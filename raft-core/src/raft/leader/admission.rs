@@ -10,7 +10,7 @@ use crate::types::LogIndex;
 /// The uncommitted blocks of a leader, oldest first.
 #[derive(Clone, Debug, Default)]
 pub(in crate::raft) struct Admission {
-    /// The last index and the encoded bytes of each block.
+    /// The last index and the encoded size in bytes of each block.
     blocks: VecDeque<(LogIndex, usize)>,
     bytes: usize,
 }

@@ -11,13 +11,15 @@ use crate::raft::server::Server;
 use crate::time::Time;
 use crate::types::NodeId;
 
-/// Minimum failure count. Fewer could happen by chance during one slow transfer.
+/// A connection counts as failing only after this many failures. Fewer could happen by chance during one slow data
+/// transfer.
 const MIN_FAILURES: u32 = 3;
 
 /// Reports within this window count as one failure, as when several connections drop together.
 const DEDUP_WINDOW: Duration = Duration::from_secs(1);
 
-/// A connection is considered healthy after this long without a failure. Transports detect dead connections sooner.
+/// A connection is considered healthy after this long without a failure, because the transport would have reported a
+/// dead connection by then.
 const RECOVERY_TIME: Duration = Duration::from_secs(30);
 
 /// Connection failures since the peer's match index last advanced.
@@ -53,8 +55,8 @@ impl Leader {
         }
     }
 
-    /// Clears old failures. Also clears them if the peer is unresponsive or its disk hangs, since a new leader would not
-    /// help.
+    /// Clears a peer's connection failures once `RECOVERY_TIME` has passed since the last one. Also clears them if the
+    /// peer is unresponsive or its disk hangs (it then reports no `vote_floor`), since a new leader would not help.
     pub(super) fn expire_connection_failures(&mut self, server: &Server) {
         for (_, peer) in self.progress.iter_mut() {
             let has_recovered =

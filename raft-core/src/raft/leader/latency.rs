@@ -19,19 +19,21 @@ use crate::types::LogIndex;
 const FACTOR: u32 = 4;
 const MARGIN: Duration = Duration::from_millis(20);
 
-/// The minimum number of slow writes before a leadership transfer.
+/// A peer must be much faster than the leader on at least this many writes before leadership moves to it.
 const MIN_WINS: u8 = 4;
 
 /// How many times faster an [`Advantage`] shrinks than it grows.
 const PENALTY: u32 = 3;
 
-/// Maximum idle time credited to one comparison. Older results are stale.
+/// The maximum idle time between two writes that counts towards a peer's `Advantage`. It is also how long the advantage
+/// stays valid after the last write on which the peer was much faster.
 const MAX_GAP: Duration = Duration::from_secs(1);
 
 /// After its disk has hung for this many election timeouts, a leader also accepts a slow successor.
 const MAX_HANG_TIMEOUTS: u32 = 8;
 
-/// How many election timeouts of disk hang a leader tolerates if recent transfers were frequent.
+/// If leadership transfers have been frequent recently, the leader's disk must hang for at least this many election
+/// timeouts to trigger another.
 const TOLERATED_HANG_TIMEOUTS: u32 = 4;
 
 pub(super) fn is_much_longer(latency: Duration, other: Duration) -> bool {
@@ -70,8 +72,9 @@ impl Latency {
 /// How long a peer has been much faster than the leader.
 ///
 /// Latencies are compared whenever the leader finishes timing a local write. If the leader was much slower, the peer
-/// *wins* and is credited with the time since the last comparison. Otherwise it loses `PENALTY` times that much. The
-/// advantage thus survives one slow write on the peer, and grows even if only every other leader write stalls.
+/// *wins* the comparison, and its advantage grows by the time since the previous one. Otherwise the advantage shrinks
+/// by `PENALTY` times that time. The advantage thus survives one slow write on the peer. It grows even if only half of
+/// the leader's writes stall, because the stalled writes take up most of the time.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::raft) struct Advantage {
     time: Duration,
@@ -85,7 +88,6 @@ impl Advantage {
     pub(super) const NONE: Self =
         Self { time: Duration::ZERO, wins: 0, compared_at: Time::ZERO, won_at: Time::ZERO };
 
-    /// Records one comparison.
     fn record(&mut self, now: Time, leader_latency: Duration, has_won: bool) {
         let max_span = if self.wins == 0 { leader_latency } else { leader_latency + MAX_GAP };
         let span = now.saturating_since(std::mem::replace(&mut self.compared_at, now)).min(max_span);
@@ -113,7 +115,8 @@ impl Leader {
         for (_, peer) in self.progress.iter_mut() {
             peer.latency.update(now, peer.match_index, appended);
             if has_result {
-                // Subtract half the round trip, or network delay to a distant peer would mask a slow leader disk.
+                // Subtract half the round trip. Otherwise the network delay to a distant peer would mask a slow leader
+                // disk.
                 let latency = peer.latency.estimate(now);
                 let latency = latency - peer.round_trip.unwrap_or_default().min(latency) / 2;
                 peer.advantage.record(now, self.latency.last, is_much_longer(self.latency.last, latency));
@@ -132,7 +135,7 @@ impl Leader {
         })
     }
 
-    /// Resets all comparisons, so that a failed transfer is not retried immediately.
+    /// Resets every peer's advantage, so that a failed leadership transfer is not retried immediately.
     pub(super) fn reset_advantages(&mut self) {
         self.progress.iter_mut().for_each(|(_, peer)| peer.advantage = Advantage::NONE);
     }

@@ -2,7 +2,7 @@
 //! entries in between is corrupt or missing, so the node cannot rebuild its state.
 //!
 //! The node keeps its log, its term and its vote, and votes as usual. It treats the first entry of the gap as
-//! corrupt, see [`damage`](crate::raft::log::corruption). It answers the leader with
+//! corrupt, see [`corruption`](crate::raft::log::corruption). It answers the leader with
 //! [`AppendOutcome::SnapshotLost`], and the leader sends a snapshot that covers all entries before the node's
 //! log.
 //!
@@ -15,8 +15,9 @@ use crate::raft::server::Server;
 use crate::types::{EntryId, NodeId};
 
 impl Leader {
-    /// Sends `peer` a snapshot that covers `base`, or first creates such a snapshot. The peer reports its
-    /// lost snapshot again after each heartbeat, so the leader need not remember the request.
+    /// Sends `peer` a snapshot that covers `base`, the entry just before the peer's log. If the leader has no such
+    /// snapshot, it creates one first. The peer reports its lost snapshot again after each heartbeat, so the leader
+    /// need not remember the request.
     pub(super) fn on_snapshot_lost(&mut self, server: &mut Server, peer: NodeId, base: EntryId) {
         let Some(progress) = self.progress.get_mut(peer) else { return };
         progress.has_hole = true;

@@ -80,6 +80,7 @@ pub(in crate::raft) struct Progress {
     pub(in crate::raft) round_trip: Option<Duration>,
     /// How long the peer takes to acknowledge an entry.
     pub(in crate::raft) latency: Latency,
+    /// How long the peer has been storing entries much faster than the leader.
     pub(in crate::raft) advantage: Advantage,
     pub(in crate::raft) connection_failures: Option<ConnectionFailures>,
     /// Measures whether a `Promotable` learner has caught up and can become a voter. `None` for other peers.
@@ -157,7 +158,8 @@ pub(in crate::raft) struct Probe {
     pub(super) sent_through: Option<LogIndex>,
     /// Whether an empty probe was sent for `sent_through`. Until then, a rejection at that index is stale.
     pub(super) empty_probe_sent: bool,
-    /// The fresh `read_seq` sent with the first probe. Set only if the peer has a corrupt entry.
+    /// The new `read_seq` that was sent with the first probe. A response that echoes a lower value predates the probe.
+    /// Set only if the peer has a corrupt entry.
     pub(super) read_seq: Option<u64>,
 }
 
@@ -342,8 +344,9 @@ impl Progress {
         has_advanced
     }
 
-    /// Called when the match index advances. Without the restart, messages queued behind others on a slow link would
-    /// time out although none is lost. Also clears the connection failures.
+    /// Restarts the acknowledgement timeout of the oldest in-flight message, and clears the connection failures. Called
+    /// when the match index advances. Without the restart, messages queued behind others on a slow link would time out
+    /// although none is lost.
     pub(super) fn restart_ack_timeout(&mut self, now: Time) {
         self.connection_failures = None;
         if let ProgressState::Replicate(inflights) = &mut self.state

@@ -8,9 +8,10 @@
 //! allowed clock drift, so it expires before the promises do. After sending `TimeoutNow` to transfer leadership, the
 //! leader disables lease reads for the rest of its term. `[Ongaro §6.4.1]`
 //!
-//! Invariant (request-confirms-own-reads): a `ReadIndex` request in the current term proves that its sender was still in
-//! this term after the forwarded reads began, so the sender counts towards their quorum. Because the request may have
-//! been delayed, it cannot confirm other reads or extend the lease. See ADR 0042.
+//! Invariant (request-confirms-own-reads): a follower forwards its reads in a `ReadIndex` request. If the request
+//! carries the current term, the follower was still in this term after those reads began, so it counts towards the
+//! quorum that confirms them. Because the request may have been delayed, it cannot confirm other reads or extend the
+//! lease. See ADR 0042.
 
 use crate::error::ReadError;
 use crate::raft::leader::Leader;

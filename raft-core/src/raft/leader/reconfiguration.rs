@@ -1,6 +1,6 @@
 //! Membership changes: the leader appends one configuration at a time, and each takes effect as soon as it is
 //! appended. `[Raft §6]` `membership/configuration/change.rs` computes the next configuration, and
-//! `membership/quorum.rs` the majorities of a joint one.
+//! `membership/quorum.rs` computes the majorities of a joint configuration.
 //!
 //! Invariant (one-change): a leader appends a configuration only when the previous configuration and an entry
 //! of the leader's term are committed. If leaders did not wait for an entry of their own term, two successive

@@ -103,8 +103,10 @@ impl Leader {
 
     fn send_append(&mut self, server: &mut Server, to: NodeId, prev_entry: EntryId, blocks: Blocks) {
         let Some(progress) = self.progress.get_mut(to) else { return };
-        // A peer reports its corrupt entry after every heartbeat, and accepts probes even before the replacement arrives.
-        // Tag the probe with a fresh `read_seq` to tell new reports from those sent before the probe.
+        // A peer with a corrupt entry (a *hole*) reports it after every heartbeat until an intact copy arrives. The
+        // peer accepts probes in the meantime, so no rejection would reveal that the copy was lost. The probe therefore
+        // carries a new `read_seq`, which the peer echoes, so that the leader can ignore reports that predate the
+        // probe.
         if let ProgressState::Probe(probe) = &mut progress.state
             && progress.has_hole
         {
@@ -214,7 +216,8 @@ impl Leader {
         }
         // The peer rejected a probe at an entry that it had acknowledged, so it has lost entries.
         if prev_index <= progress.match_index {
-            // If the peer reports lost entries up to here, `on_hole` resends them.
+            // If the peer has itself reported the loss, as a hole at or before `prev_index`, `on_hole` resends the
+            // entries.
             if hole.is_some_and(|hole| hole <= prev_index) {
                 return;
             }
@@ -267,9 +270,9 @@ impl Leader {
         server.effects.push(Effect::SendSnapshot { to, term: server.hard_state.current_term });
     }
 
-    /// Handles the end of a snapshot transfer. The leader waits for the peer to acknowledge the entries that the snapshot
-    /// covers, and repeats the offer on timeout. The peer rejects a repeated offer if it is still installing the
-    /// snapshot, and acknowledges it if it has finished.
+    /// Handles the end of a snapshot transfer. The leader waits for the peer to acknowledge the entries that the
+    /// snapshot covers, and offers the snapshot again on timeout. A peer that is still installing the snapshot rejects
+    /// the new offer. A peer that has finished responds with the acknowledgement.
     pub(in crate::raft) fn on_snapshot_sent(&mut self, server: &Server, to: NodeId, is_complete: bool) {
         let Some(progress) = self.progress.get_mut(to) else { return };
         let ProgressState::Snapshot { retry_at, last } = &mut progress.state else { return };

@@ -1,10 +1,12 @@
 //! A *read round* is a numbered round of heartbeats, with which a leader proves that it still leads. Reads
 //! therefore need no log entry. `[Ongaro §6.4]`
 //!
-//! Every heartbeat and AppendEntries carries the latest round number, which the response echoes. If a quorum echoes n or
-//! higher, no newer leader existed when round n began. This *confirms* all reads that arrived before round n, and the
-//! leader can serve them. A new round waits briefly for the previous one to finish, then overlaps it. The message count
-//! therefore does not grow with the number of reads, and a read on a slow network takes little more than one round trip.
+//! Every heartbeat and AppendEntries carries the latest round number in `read_seq`, which the response echoes. If a
+//! quorum echoes n or higher, no newer leader existed when round n began. This *confirms* all reads that arrived before
+//! round n, and the leader can serve them.
+//!
+//! A new round waits for the previous one to finish, so the message count does not grow with the number of reads. After
+//! a short wait it starts anyway, so a read on a slow network takes little more than one round trip.
 //!
 //! Invariant (read-after-own-commit): a read gets its index only after an entry of the leader's own term is
 //! committed. Before that commit, the leader may not know which entries are committed. So the read waits
@@ -79,7 +81,7 @@ impl ReadRounds {
         }
     }
 
-    /// Increments `read_seq`, so that responses to later messages can be told apart from earlier ones.
+    /// Increments the round number, so that responses to later messages can be told apart from earlier ones.
     pub(super) const fn next_read_seq(&mut self) -> u64 {
         self.round += 1;
         self.round

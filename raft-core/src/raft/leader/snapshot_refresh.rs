@@ -1,11 +1,11 @@
-//! Replaces an outdated snapshot before the leader sends it. A snapshot is *outdated* if many entries follow
-//! it. These entries can be as large as the snapshot, and the peer would need them all.
+//! Replaces an outdated snapshot before the leader sends it to a peer. A snapshot is *outdated* if many entries follow
+//! it. The peer would need all of these entries as well, and together they can be as large as the snapshot.
 //!
 //! The leader appends a [`SnapshotRequest`](EntryKind::SnapshotRequest), and all members take a snapshot at
 //! that entry. Their files are therefore identical, and a later leader can continue the transfer.
 //!
-//! Invariant (renewal-ends): a peer waits for a snapshot only if the leader can take it without that peer's help.
-//! Otherwise they could deadlock, as the peer may be needed to commit the request or to repair the leader's log.
+//! Invariant (renewal-ends): a peer waits for a new snapshot only if the leader can create it without that peer's help.
+//! Otherwise the two could deadlock, as the peer may be needed to commit the request or to repair the leader's log.
 
 use crate::block::EntryKind;
 use crate::raft::leader::Leader;
@@ -31,8 +31,8 @@ impl Renewal {
 }
 
 impl Leader {
-    /// Requests a fresh snapshot if a peer needs one and the latest is outdated. Stops waiting once the new snapshot is
-    /// published or is no longer worth waiting for.
+    /// Requests a fresh snapshot if a peer needs a snapshot and the latest is outdated. Peers wait until the new
+    /// snapshot is published or is no longer worth waiting for.
     pub(in crate::raft) fn renew_snapshot(&mut self, server: &mut Server) {
         if let Some(renewal) = self.renewal {
             self.renewal = (renewal.is_pending(server) && self.can_wait(server)).then_some(renewal);

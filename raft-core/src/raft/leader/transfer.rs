@@ -193,8 +193,9 @@ impl Leader {
 }
 
 impl Progress {
-    /// Whether the peer would be a better leader than this node. A leader that cannot serve accepts a successor
-    /// with a nearly full disk, because that successor can still commit commands that delete data.
+    /// Whether the peer would be a better leader than this node. If this node was removed, its log is corrupt or its
+    /// disk hangs, even a peer with a nearly full disk qualifies, because it can still commit commands that delete
+    /// data.
     fn is_better_leader(&self, server: &Server, cause: TransferCause) -> bool {
         match cause {
             TransferCause::Removed | TransferCause::LogIsDamaged => true,

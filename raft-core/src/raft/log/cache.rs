@@ -39,8 +39,8 @@ impl Cache {
         }
     }
 
-    /// Removes the oldest blocks until at most `limit` bytes remain, but no entry after `through`. All entries
-    /// up to `through` must be durable.
+    /// Removes the oldest blocks until at most `limit` bytes remain. Never removes an entry after `through`. All
+    /// entries up to `through` must be durable.
     pub(crate) fn evict(&mut self, limit: usize, through: LogIndex) {
         // Enforces invariant `cache`: a block is evicted only after its last entry is durable.
         while self.bytes > limit && self.blocks.front().is_some_and(|block| block.last_index() <= through) {
@@ -83,7 +83,7 @@ impl Cache {
         self.blocks.partition_point(|block| block.last_index() < index)
     }
 
-    /// The last index and the encoded bytes of each block that ends after `after`.
+    /// The last index and the encoded size in bytes of each block that ends after `after`.
     pub(crate) fn sizes_after(&self, after: LogIndex) -> impl Iterator<Item = (LogIndex, usize)> {
         let start = self.blocks.partition_point(|block| block.last_index() <= after);
         self.blocks.range(start..).map(|block| (block.last_index(), block.encoded_bytes()))

@@ -116,7 +116,7 @@ impl Corruption {
         self.holes.len() < before
     }
 
-    /// Forgets the corrupt entries and pending repairs from `from` on, because the log was truncated there.
+    /// Forgets the corrupt entries and pending repairs at or after `from`, because the log was truncated there.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         drop(self.holes.split_off(&from));
         self.filling.retain(|(_, first, _)| *first < from);

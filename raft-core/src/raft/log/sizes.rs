@@ -27,15 +27,14 @@ impl LogSizes {
         }
     }
 
-    /// Records that the log has removed the entries from `from` on. `total` is reset to the last sample
-    /// before `from`. `total` is then slightly too low, because it omits the entries between that sample and
-    /// `from`.
+    /// Records that the entries at or after `from` were removed. This resets `total` to the last remaining sample. The
+    /// result is slightly too low, because it omits the entries between that sample and `from`.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         while self.samples.pop_back_if(|(index, _)| *index >= from).is_some() {}
         self.total = self.samples.back().map_or(0, |(_, total)| *total);
     }
 
-    /// Records that the log has removed the entries through `through`. Keeps the last sample at or before
+    /// Records that the log has removed the entries up to and including `through`. Keeps the last sample at or before
     /// `through`, because `bytes_after` measures the oldest remaining entries from that sample.
     pub(crate) fn compact(&mut self, through: LogIndex) {
         while self.samples.get(1).is_some_and(|(index, _)| *index <= through) {
@@ -43,7 +42,7 @@ impl LogSizes {
         }
     }
 
-    /// The bytes of the entries after `index`.
+    /// The approximate size in bytes of the entries after `index`.
     pub(crate) fn bytes_after(&self, index: LogIndex) -> u64 {
         let after = self.samples.partition_point(|(sampled, _)| *sampled <= index);
         let before = after.checked_sub(1).map_or(0, |at| self.samples[at].1);

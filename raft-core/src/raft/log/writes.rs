@@ -32,7 +32,7 @@ pub(crate) struct Writes {
     /// The last write that is durable, and when the log store reported it.
     completed: WriteId,
     completed_at: Time,
-    /// How long write `completed` took.
+    /// How long the last completed write took.
     last_duration: Duration,
     /// The durable hard state.
     hard_state: HardState,
@@ -177,7 +177,8 @@ impl Writes {
         if id <= self.completed || id > self.last_closed {
             return false;
         }
-        // One fsync can complete several writes, which the log store then reports one by one.
+        // One fsync can complete several writes, which the log store then reports one by one. All but the first would
+        // appear to take no time, so they leave `last_duration` unchanged.
         let began = self.busy_since().filter(|began| *began < now);
         self.last_duration = began.map_or(self.last_duration, |began| now.saturating_since(began));
         (self.completed, self.completed_at) = (id, now);
@@ -192,7 +193,7 @@ impl Writes {
         true
     }
 
-    /// The durable term, vote and cluster.
+    /// The durable term, vote and cluster id.
     pub(crate) const fn durable_hard_state(&self) -> HardState {
         self.hard_state
     }

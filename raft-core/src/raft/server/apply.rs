@@ -20,7 +20,7 @@ use crate::types::LogIndex;
 pub(in crate::raft) struct Applying {
     /// The first entry that the state machine has not received yet.
     next: LogIndex,
-    /// The last index and the bytes of each batch that the state machine has received and not applied yet.
+    /// The last index and the size in bytes of each batch that the state machine has received and not applied yet.
     in_flight: VecDeque<(LogIndex, usize)>,
     bytes: usize,
     fetching: bool,
@@ -45,9 +45,8 @@ impl Applying {
 }
 
 impl Server {
-    /// Passes committed entries to the state machine. Pauses while the size of the entries that the state
-    /// machine has received but not applied is at least
-    /// [`Options::max_applying_bytes`](crate::Options::max_applying_bytes).
+    /// Passes committed entries to the state machine. Pauses when the state machine's backlog of unapplied entries
+    /// reaches [`Options::max_applying_bytes`](crate::Options::max_applying_bytes).
     pub(in crate::raft) fn emit_applies(&mut self) {
         // Enforces invariant `apply-durable`: entries up to `intact_through` are durable and not corrupt.
         let through = self.commit_index.min(self.intact_through());

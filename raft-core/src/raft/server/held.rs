@@ -36,7 +36,7 @@ impl Server {
 }
 
 impl HeldMessages {
-    /// Holds `message` until write `write_id` is durable, ignoring duplicates. `term` is the current term.
+    /// Holds `message` until the given write is durable, ignoring duplicates. `term` is the current term.
     fn push(&mut self, write_id: WriteId, term: Term, to: NodeId, message: Message) {
         let held = HeldMessage { write_id, term, to, message };
         if !self.0.contains(&held) {
@@ -44,8 +44,8 @@ impl HeldMessages {
         }
     }
 
-    /// Removes and returns the messages whose write `write_id` is now durable. Discards the messages of terms
-    /// before `term`, because those elections are over.
+    /// Removes and returns the messages whose write is now durable. Discards the messages of terms before `term`,
+    /// because those elections are over.
     pub(in crate::raft) fn release(
         &mut self,
         term: Term,

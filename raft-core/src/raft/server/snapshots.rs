@@ -68,7 +68,7 @@ impl Server {
         index > self.commit_index || (is_lost && index >= self.terms.base().index)
     }
 
-    /// If the snapshot is lost, returns the log's base entry, which a replacement snapshot must cover.
+    /// If the snapshot is lost, returns the entry just before the log, which a replacement snapshot must cover.
     pub(in crate::raft) fn lost_snapshot(&self) -> Option<EntryId> {
         let base = self.terms.base();
         (base.index > self.snapshot.last.index).then_some(base)
@@ -158,7 +158,8 @@ impl Server {
         self.history = ConfigurationHistory::new(meta.configuration_index, meta.configuration.clone());
         self.commit_index = meta.last.index;
         self.fetches.clear();
-        // Skip the restore if an on-disk state machine already covers the snapshot, as it may if the log lost entries.
+        // If the log lost entries, an on-disk state machine may already have applied everything that the snapshot
+        // covers. It then needs no restore.
         if meta.last.index > self.applying.emitted() {
             self.applying = Applying::new(meta.last.index);
             self.effects.push(Effect::Restore(meta.last));

@@ -10,7 +10,7 @@ use crate::raft::server::Server;
 use crate::time::Time;
 use crate::types::Term;
 
-/// The initial step-down timeout, unless two election timeouts are longer.
+/// The initial step-down timeout is this or twice the election timeout, whichever is longer.
 const MIN_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_TIMEOUT: Duration = Duration::from_mins(10);
 const BACKOFF_FACTOR: u32 = 3;
@@ -45,7 +45,7 @@ impl Server {
         }
     }
 
-    /// Whether this node stepped down over failing connections and has no entry from a later term yet.
+    /// Whether this node stepped down because of failing connections and has no entry from a later term yet.
     pub(in crate::raft) fn failed_to_replicate(&self) -> bool {
         self.last_step_down.is_some_and(|step_down| self.terms.last().term <= step_down.term)
     }

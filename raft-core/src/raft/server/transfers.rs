@@ -1,8 +1,8 @@
 //! Tracks recent leadership transfers, across terms and roles, to keep leadership from flapping between slow disks.
 //!
-//! After each transfer, a leader tolerates a slow disk for longer (its *grace period*). All voters back off together,
-//! because each sees the successor's `forced` vote request. That request gives no reason, so manual transfers count
-//! too.
+//! The *grace period* is how long a leader tolerates its own slow disk, and it grows with the number of recent
+//! transfers. It grows on all voters alike, because each learns of a transfer from the successor's `forced` vote
+//! request. That request does not say why leadership is moving, so manual transfers count too.
 
 use std::fmt;
 use std::time::Duration;
@@ -46,7 +46,7 @@ pub enum TransferCause {
     DiskIsSlow {
         /// The leader's most recent write latency.
         own: Duration,
-        /// The most recent acknowledgement latency, as the maximum over the faster peers.
+        /// The highest acknowledgement latency among the peers that are faster than the leader, as last measured.
         peers: Duration,
     },
 }

@@ -64,7 +64,7 @@ pub enum Action {
     Wipe,
     /// A new node with empty disks starts. The number is the random seed of its election timeouts.
     Join(u64),
-    /// An entry on disk becomes corrupt. The number counts back from the last entry, which is 0.
+    /// An entry on disk becomes corrupt. The number is its distance from the end of the log: 0 is the last entry.
     Damage(u64),
     /// The power fails, and durable entries at the end of the log are lost.
     LoseTail {

@@ -19,8 +19,9 @@ pub trait Application: Debug + Send + Sync {
     /// Starts the application on one node.
     fn start(&self) -> Started;
 
-    /// Whether the simulator keeps the state of each node across crashes, like a state
-    /// [on disk](StateMachine::durably_applied). The nodes then also freeze their states in the background.
+    /// Whether the simulator keeps the state of each node across crashes, like a state [on
+    /// disk](StateMachine::durably_applied). If so, the nodes also call `StateMachine::freeze` in a background job when
+    /// they take a snapshot.
     fn is_on_disk(&self) -> bool {
         false
     }

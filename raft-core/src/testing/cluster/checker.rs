@@ -91,7 +91,8 @@ impl Checker {
         // The node then starts in term 0, so the checker expects term 0. Losing term 1 is a violation only if
         // the node has sent messages in term 1. The check of `promised_term` below detects that case.
         let is_empty = last == EntryId::ZERO && floor == VoteFloor::LastEntry;
-        // The same applies to term 2 and the self-vote, which a sole voter includes in that write.
+        // A sole voter campaigns at once, so the interrupted write can instead leave term 2 and the node's vote for
+        // itself. Such a node also starts in term 0.
         let (raft, vote) = (running.driver.raft(), (hard_state.current_term, hard_state.voted_for));
         let has_campaigned = vote == (Term(2), Some(raft.id())) && raft.configuration().is_none();
         if is_empty && (vote == (Term(1), None) || has_campaigned) {
@@ -278,6 +279,7 @@ impl Checker {
             .require(in_force.any(|members| is_quorum(members.quorum(), voted_for_leader)), message)
     }
 
+    /// Increments the coverage counters for rare situations in which a leader is elected.
     fn mark_new_leader(&self, raft: &Raft, nodes: &[SimNode]) {
         if self.views.iter().filter(|view| view.is_leader).count() > 1 {
             mark!(TwoLeadersAlive);

@@ -53,7 +53,8 @@ impl SimMachine {
         if *applied == EntryId::ZERO { Ok(()) } else { self.restore(&mut &bytes[..]) }
     }
 
-    /// Saves only about a third of the time, so that the saved state often trails the log and sometimes the snapshot.
+    /// Saves the state on only about a third of the calls, so that the saved state is often behind the log, and
+    /// sometimes even behind the newest snapshot.
     fn save(&self, applied: EntryId) -> io::Result<()> {
         let Some(disk) = self.disk.as_ref().filter(|_| self.state.is_multiple_of(3)) else { return Ok(()) };
         let mut bytes = Vec::new();

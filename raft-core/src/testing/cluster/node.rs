@@ -50,7 +50,7 @@ pub(super) struct Running {
     pub(super) state_job: Option<StateJob<SimMachine>>,
     /// Inputs queued while the process is paused. `None` if it is not paused.
     pub(super) paused: Option<Vec<NodeInput>>,
-    /// The data that survives the crash that [`Action::CrashAfter`] has scheduled, if there is one.
+    /// Set if [`Action::CrashAfter`] has scheduled a crash. The value says which pending writes survive it.
     pub(super) planned_crash: Option<Loss>,
     pub(super) disk_failed: bool,
     pub(super) snapshot_failed: bool,

@@ -152,13 +152,13 @@ impl Cluster {
         corrupted
     }
 
-    /// Crashes the node and removes durable entries from the end of its log. Returns `false` if the node was
-    /// down and its log is empty.
+    /// Crashes the node and removes durable entries from the end of its log. Returns `false` if nothing changed,
+    /// because the node was already down and lost no entries.
     fn lose_tail(&mut self, node: usize, count: u64, known: bool) -> bool {
         let was_running = self.crash(node, Loss::default());
         if self.setup.stores.is_some() {
-            // A real log store keeps the indexes of corrupt entries, so corruption never shortens its log. Corrupt one
-            // entry instead of removing the tail.
+            // A real log store remembers the indexes of corrupt entries, so corruption never shortens its log. With
+            // real stores, corrupt one entry instead of removing the tail.
             return self.corrupt_entry(node, count.saturating_sub(1)) || was_running;
         }
         let lost = self.nodes[node].log_image.lose_tail(count, known);
@@ -176,8 +176,8 @@ impl Cluster {
         self.finish_step(node)
     }
 
-    /// Fires the timer of a node. If the timer is not due yet, the clock first jumps to the deadline. With
-    /// leases, the timer does not fire early, because leases require clocks that do not jump.
+    /// Fires a node's timer. If the timer is not due yet, the node's clock first jumps to the deadline. If leases are
+    /// enabled, an early tick returns `false` instead, because leases require clocks that do not jump.
     fn tick(&mut self, node: usize) -> Result<bool, Violation> {
         let Some(running) = &self.nodes[node].running else { return Ok(false) };
         let due = running.driver.next_deadline();
@@ -293,7 +293,7 @@ impl Cluster {
 
     fn transfer_step(&mut self, from: usize, to: usize, step: TransferStep) -> Result<bool, Violation> {
         let Some(transfer) = self.transfers.get_mut(&(from, to)) else { return Ok(false) };
-        // The connection breaks when the process of the sender ends.
+        // The connection breaks when the sender's process exits.
         let sender = &self.nodes[from];
         let broken = sender.running.is_none() || sender.incarnation != transfer.sender_incarnation;
         let step = if broken { TransferStep::Break } else { step };

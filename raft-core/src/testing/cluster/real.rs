@@ -132,7 +132,7 @@ impl RealStores {
                 }
             }
             _ => {
-                // One of the next three operations on the disk fails.
+                // `Action::FailDisk`: one of the next three disk operations fails.
                 state.submit(queue, usize::MAX);
                 state.had_disk_fault = true;
                 let at = state.disks.log.operations() + state.dice.below(3);
@@ -146,8 +146,8 @@ impl RealStores {
         queue.pending_writes() > queue.with_writes_after(lock(&self.0).submitted, |newer| newer.len())
     }
 
-    /// Flips a bit in every copy of `payload` on the log disk. `queue` is the node's log, or `None` if the node is down.
-    /// Returns `false` if there is no copy, or if a disk has failed or filled up.
+    /// Flips a bit in every copy of `payload` on the log disk. `queue` is the node's log, or `None` if the node is
+    /// down. Returns `false` if the disk does not contain `payload`, or if a disk has failed or filled up.
     pub(super) fn corrupt_payload(&self, queue: Option<&SimLog>, payload: &[u8]) -> bool {
         let mut state = lock(&self.0);
         if state.had_disk_fault {
@@ -319,8 +319,8 @@ fn channel<T: Send + 'static>() -> (Sink<T>, Receiver<T>) {
     (Arc::new(move |event| drop(sender.send(event))), receiver)
 }
 
-/// The snapshot store of a driver. With real stores, `queue` contains only the waiting jobs, and `real`
-/// contains the snapshots.
+/// The snapshot store that a node's driver uses. If `real` is set, it stores the snapshots and `queue` holds only the
+/// pending jobs. Otherwise `queue` does both.
 #[derive(Clone)]
 pub(super) struct NodeSnapshots {
     pub(super) queue: SimSnapshots,

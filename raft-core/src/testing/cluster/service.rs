@@ -37,7 +37,8 @@ impl Cluster {
         Some(self.service_state(node)?.service.encode(view, command, first))
     }
 
-    /// Reports a request's outcome to the node's service. Returns `false` if a client sent the request.
+    /// Reports a request's outcome to the node's service. Returns `false` if the request came from a simulated client
+    /// instead of the service.
     pub(super) fn notify_service(&mut self, node: usize, ticket: Ticket, successful: bool) -> bool {
         let Some(service_state) = self.service_state(node) else { return false };
         let request_id = service_state.pending.remove(&ticket);

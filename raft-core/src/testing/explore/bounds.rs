@@ -3,7 +3,8 @@
 /// The events that an exploration allows, and how often they can happen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    /// The initial number of voters: at most 5, or 4 if `changes` is nonzero, since one more node can then join.
+    /// The initial number of voters, at most 5. If `changes` is nonzero, the limit is 4, because one more node can
+    /// join.
     pub nodes: u8,
     /// The number of terms after the first one.
     pub terms: u8,

@@ -18,8 +18,8 @@ pub(super) struct PathHistory {
 }
 
 impl PathHistory {
-    /// Checks a node, given its states `before` and `after` an event. `config_source` is either `before` or
-    /// `after`: the state whose configuration the node used to commit entries during the event.
+    /// Checks the safety rules for a node, given its states `before` and `after` an event. `config_source` is whichever
+    /// of these two states has the configuration under which the node committed entries during the event.
     pub(super) fn observe<'a>(
         &mut self,
         [before, after]: [&Node; 2],
@@ -83,8 +83,8 @@ fn check_matching(node: &Node, other: &Node) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Checks that the first `length` entries of `leader` are on the disks of a quorum. `config_source` is the node
-/// state whose configuration determines the quorum.
+/// Checks that the first `length` entries of `leader` are on the disks of a quorum, as defined by the configuration of
+/// `config_source`.
 fn check_quorum<'a>(
     leader: &Node,
     length: usize,

@@ -182,7 +182,7 @@ impl Model {
     }
 
     /// Puts the messages sent by node `slot` in flight. Pre-vote requests are instead answered immediately, unless
-    /// `Bounds::questions` is set. Returns `false` if the in-flight limit is exceeded.
+    /// `Bounds::questions` allows them to be delayed. Returns `false` if the in-flight limit is exceeded.
     fn send_messages(&mut self, state: &mut State, slot: usize, sent: Sent) -> Result<bool, Violation> {
         let (mut all_fit, mut responses) = (true, Sent::new());
         for message in sent {
@@ -272,8 +272,8 @@ impl Model {
 
     /// A fingerprint of the state. States that differ only in the ids of the nodes have equal fingerprints.
     pub(super) fn fingerprint(&self, state: &State) -> u64 {
-        // Sum the fingerprints of the parts. Their order does not matter, because the fingerprint of each
-        // node and each message already includes its node ids.
+        // For each permutation of the node ids, sum the fingerprints of the state's parts, then take the smallest sum.
+        // The order of the parts does not matter, because each part's fingerprint already includes its node ids.
         let mut sums = SmallVec::<[u64; 6]>::from_slice(self.histories.fingerprints(state.history));
         let sums = &mut sums[..];
         let mut add = |fingerprints: &[u64]| {
@@ -283,7 +283,7 @@ impl Model {
         };
         state.nodes().iter().for_each(|node| add(self.nodes.fingerprints(*node)));
         state.messages().iter().for_each(|message| add(self.messages.fingerprints(*message)));
-        // The minimum tends to have leading zeros, but `Seen` needs random high bits, so reverse the bytes.
+        // The smallest sum tends to have leading zeros, but `Seen` needs random high bits, so reverse the bytes.
         sums.iter().min().map_or(0, |smallest| smallest.swap_bytes())
     }
 

@@ -32,8 +32,8 @@ const HEARTBEAT: Duration = Duration::from_nanos(1);
 /// Longer than any election timeout, including the extra delay on a node with a slow disk.
 const LONG_WAIT: Duration = ELECTION_TIMEOUT.saturating_mul(3);
 
-/// Distinguishes entries that have the same index. A tag omits the payload, because all commands in the
-/// exploration are empty.
+/// The term and kind of a log entry, which distinguish it from other entries at the same index. The payload is omitted,
+/// because the model checker proposes only empty commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Tag {
     pub(super) term: Term,
@@ -45,7 +45,7 @@ fn tags(disk: &LogImage) -> Vec<Tag> {
     entries.map(|entry| Tag { term: entry.id.term, kind: entry.kind }).collect()
 }
 
-/// Each entry gets a block of its own, so that equal logs have equal fingerprints.
+/// Applies `write` with each entry in a block of its own, so that equal logs have equal fingerprints.
 fn apply_write(disk: &mut LogImage, write: &Write) {
     let blocks = write.append.iter();
     let entries = blocks.flat_map(|block| block.entries().map(move |entry| (block, entry.id.index)));

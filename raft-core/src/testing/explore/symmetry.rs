@@ -17,8 +17,9 @@ use crate::types::NodeId;
 pub(super) struct Renaming {
     /// Maps old node ids to new ones. The first element is unused, because no node has id 0.
     ids: Vec<u64>,
-    /// `(restart count, first read request id)` for each incarnation of each node. Request ids differ between nodes, so
-    /// fingerprints replace each id with the restart count and the id's offset from that incarnation's first id.
+    /// `(restart count, first read request id)` for each start of each node. Every node numbers its read requests from
+    /// a different first id, so raw ids would break the symmetry. Fingerprints therefore encode a request id as the
+    /// restart count and an offset from that first id.
     first_requests: Vec<(u64, u64)>,
 }
 

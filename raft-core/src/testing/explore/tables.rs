@@ -37,7 +37,7 @@ impl<T> Interned<T> {
         if let Some(&index) = self.indexes.get(&key) {
             return index;
         }
-        let index = u32::try_from(self.values.len()).expect("memory runs out before the ids do");
+        let index = u32::try_from(self.values.len()).expect("memory runs out before the index overflows u32");
         let fingerprints = renamings.iter().map(|renaming| (self.fingerprint)(&value, renaming));
         self.fingerprints.extend(fingerprints.map(|hash| hash as u64));
         self.indexes.insert(key, index);

@@ -23,6 +23,8 @@ pub(super) fn check<H: LogHarness>(new_harness: &mut impl FnMut() -> H) -> Check
     Ok(skipped)
 }
 
+/// Checks that a failed fsync is reported once, and that no write becomes durable afterwards. Returns `false` if the
+/// harness cannot make an fsync fail.
 fn failed_sync<H: LogHarness>(mut session: Session<H>) -> CheckResult<bool> {
     session.write(with_vote(1, 1, append([block(1, 1, 5)])))?;
     if !session.fail_next_sync() {

@@ -7,8 +7,8 @@ use crate::testing::single_entry_block;
 use crate::testing::suite::configuration_payload;
 use crate::types::{ClusterId, EntryId, HardState, LogIndex, NodeId, Term};
 
-/// A name, and groups of writes. The suite submits the writes of a group together, after all earlier groups
-/// are durable.
+/// A named test scenario that consists of groups of writes. The suite submits each group's writes together, once all
+/// earlier groups are durable.
 pub(super) type Script = (&'static str, Vec<Vec<Write>>);
 
 /// Writes that together use every field of [`Write`]. One check reopens the store after each group. Another
@@ -143,8 +143,8 @@ pub(super) fn fill(blocks: impl IntoIterator<Item = Block>) -> Write {
     Write { fill: blocks.into_iter().collect(), ..Write::default() }
 }
 
-/// The entries `from..=through` of `term`, in one block. Their payloads are all different, and some are
-/// longer than a page.
+/// A block with the entries `from..=through` of `term`. Every seventh entry is a no-op. The others have distinct
+/// payloads, some longer than a page.
 pub(in crate::testing) fn block(term: u64, from: u64, through: u64) -> Block {
     let mut builder = BlockBuilder::new();
     for index in from..=through {

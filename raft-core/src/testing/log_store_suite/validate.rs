@@ -48,6 +48,7 @@ impl<H: LogHarness> Session<H> {
         let is_short = recovered.last.index < self.durable.last().index
             && allowed.iter().all(|log| log.last().index > recovered.last.index);
         let vote_is_allowed = allowed.iter().any(|log| log.hard_state == recovered.hard_state);
+        // The recovered log would be valid, except that the store did not reset it to start after the newest snapshot.
         let skipped_reset =
             allowed.iter().any(|log| self.match_ignoring_compaction(log, recovered).is_some());
         let requirement = match allowed.iter().any(matches_except_hard_state) {

@@ -17,6 +17,7 @@ pub(in crate::testing) enum MustPersist {
     Log(LogIndex),
 }
 
+/// A node whose disk the durability checks can inspect.
 pub(in crate::testing) trait Sender {
     fn id(&self) -> NodeId;
     fn disk_hard_state(&self) -> HardState;

@@ -68,8 +68,8 @@ impl FileData {
         }
     }
 
-    /// Makes a sync fail as on Linux: nothing becomes durable, and later syncs do not write these sectors
-    /// either.
+    /// Simulates a failed fsync on Linux: the dirty sectors are marked clean without being written, so later fsyncs
+    /// skip them.
     pub(super) fn fail_sync(&mut self) {
         self.dirty.clear();
     }

@@ -94,8 +94,8 @@ impl Names {
         self.pending.retain(|change| !change.unsynced_dirs.is_empty());
     }
 
-    /// Makes a sync fail as on Linux: nothing becomes durable, and a later sync does not make these changes
-    /// durable either.
+    /// Simulates a failed fsync on Linux: the directory's pending changes do not become durable, even if a later fsync
+    /// succeeds.
     pub(super) fn fail_sync(&mut self, directory: &Path) {
         self.pending.retain(|change| !change.unsynced_dirs.contains(directory));
     }
@@ -123,7 +123,7 @@ impl Names {
     }
 }
 
-/// The absolute path without `.`. Relative paths start at the root.
+/// Makes `path` absolute and removes its `.` components. Relative paths are resolved against the root.
 pub(super) fn absolute(path: &Path) -> io::Result<PathBuf> {
     if path.components().any(|component| component == Component::ParentDir) {
         return Err(ErrorKind::Unsupported.into());

@@ -3,9 +3,9 @@
 use super::file_data::SECTOR_BYTES;
 use crate::testing::dice::{draw, draw_below};
 
-/// The unsynced effects that survive a power failure. An effect is a changed file length, sector or name.
-/// Effects are numbered from 0: first the length and the sectors of each file, then the name changes, oldest
-/// first.
+/// Selects which unsynced effects survive a power failure. An effect is a change to a file's length, to a sector or to
+/// a directory entry. Effects are numbered from 0: first the length and sectors of each file, then the directory entry
+/// changes, oldest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PowerLoss {
@@ -30,8 +30,8 @@ const MAX_EXHAUSTIVE: usize = 6;
 /// The number of random subsets that [`PowerLoss::choices`] includes when there are more than [`MAX_EXHAUSTIVE`] effects.
 /// Half of the subsets have torn sectors.
 const SAMPLES: u64 = 16;
-/// The maximum number of effects for which [`PowerLoss::choices`] adds an `Only` and an `AllBut` choice when there are
-/// more than [`MAX_EXHAUSTIVE`] effects.
+/// If there are too many subsets to try, [`PowerLoss::choices`] picks up to this many effects, and adds an `Only` and
+/// an `AllBut` choice for each.
 const MAX_SINGLED_OUT: usize = 32;
 
 impl PowerLoss {
@@ -57,7 +57,7 @@ impl PowerLoss {
             .collect()
     }
 
-    /// Whether the unsynced change with index `number` survives.
+    /// Whether the effect with index `number` survives.
     pub(super) fn keeps(self, seed: u64, number: usize) -> bool {
         match self {
             Self::NothingUnsynced => false,
@@ -69,7 +69,7 @@ impl PowerLoss {
         }
     }
 
-    /// How many leading bytes of a sector survive. `number` is the sector's index among the unsynced changes.
+    /// How many leading bytes of a sector survive. `number` is the sector's index among the effects.
     pub(super) fn surviving_sector_bytes(self, seed: u64, number: usize) -> usize {
         match (self.keeps(seed, number), self) {
             (false, _) => 0,

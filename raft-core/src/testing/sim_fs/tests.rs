@@ -155,7 +155,7 @@ fn a_removed_file_may_come_back_until_its_directory_is_synced() {
     fs.remove_file(Path::new("/d/a")).unwrap();
     let mut byte = [0];
     file.read_exact_at(&mut byte, 0).unwrap();
-    assert_eq!(&byte, b"x", "an open file outlives its name");
+    assert_eq!(&byte, b"x", "an open file stays readable after it is unlinked");
     assert!(fs.power_loss(PowerLoss::NothingUnsynced).contents("/d/a").is_ok());
     fs.sync_dir(Path::new("/d")).unwrap();
     assert!(fs.power_loss(PowerLoss::NothingUnsynced).contents("/d/a").is_err());
@@ -255,8 +255,8 @@ fn a_write_to_a_full_disk_writes_only_the_bytes_that_fit() {
     file.write_all_at(&[1; 50], 0).unwrap();
 }
 
-/// Calls the syncs through the traits, as the code under test does. The recorded sites must be the lines of
-/// this function, not lines in `SimFs`.
+/// Syncs through the `File` and `Fs` traits, as the code under test does. The recorded call sites must be in this
+/// function, not in `SimFs`.
 fn write_and_sync<F: Fs>(fs: &F) -> io::Result<()> {
     let file = fs.create_new(Path::new("/d/a"))?;
     file.write_all_at(b"x", 0)?;

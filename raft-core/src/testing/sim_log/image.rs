@@ -223,7 +223,7 @@ impl LogImage {
         self.clear_lost_if_caught_up();
     }
 
-    /// Removes the entries through `through` (inclusive).
+    /// Removes the entries up to and including index `through`.
     pub fn compact(&mut self, through: LogIndex) {
         let through = through.min(self.last().index);
         let Some(term) = self.term_at(through) else { return };

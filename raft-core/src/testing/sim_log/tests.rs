@@ -81,6 +81,7 @@ fn compaction_splits_a_block_and_keeps_the_last_compacted_term() {
     });
 }
 
+/// The vote floor is how up-to-date a candidate's log must be to get this node's vote.
 #[test]
 fn the_last_lost_entry_is_the_vote_floor_until_the_log_has_caught_up() {
     let (log, _) = with_two_writes();
@@ -110,5 +111,9 @@ fn an_unknown_vote_floor_stays_unknown() {
     image.apply(&write(3, 3, vec![block(3, 6, 9)]));
     assert_eq!(image.recovered().floor, VoteFloor::Unknown);
     assert!(image.lose_tail(1, true));
-    assert_eq!(image.recovered().floor, VoteFloor::Unknown, "a later known loss leaves the floor unknown");
+    assert_eq!(
+        image.recovered().floor,
+        VoteFloor::Unknown,
+        "the floor stays unknown even if the next lost entry is known"
+    );
 }

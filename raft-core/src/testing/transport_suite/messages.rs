@@ -143,7 +143,8 @@ fn unknown_peer<H: TransportHarness>(mut session: Session<H>) -> CheckResult {
         session.check.require(is_refused, Sentence::UnknownPeer, found)
     };
     expect(&mut session, 9)?;
-    // Also remove node 1 from node 3's configuration, or node 3 would open a connection that node 1 can use.
+    // Make node 3 unknown to node 1. Each must drop the other from its configuration, or node 3 would open a connection
+    // that node 1 can use.
     session.configure(3, [3]);
     session.run_and_discard_events();
     session.configure(1, 1..=2);

@@ -92,6 +92,8 @@ impl World {
             .position(|client| client.ticket.take_if(|pending| *pending == ticket).is_some())
     }
 
+    /// Delivers a node's reply to the client that is waiting for `ticket`. The client retries unless the request
+    /// succeeded.
     pub(super) fn reply(&mut self, ticket: Ticket, reply: Response) {
         let Some(index) = self.end_attempt(ticket) else { return };
         let client = &mut self.clients[index];

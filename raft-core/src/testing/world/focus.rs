@@ -156,7 +156,8 @@ impl Plan {
         self.final_mark = Some(Mark::SnapshotRequested);
     }
 
-    /// Limits link bandwidth so that entries queue up, and other faults occur while messages are overdue but not lost.
+    /// Limits link bandwidth so that entries queue up. Other faults then occur while messages are still waiting in the
+    /// queues.
     fn focus_on_low_bandwidth(&mut self, dice: &mut Dice, timeout: Duration) {
         let byte_time = timeout / dice.pick(&[1_000, 4_000]);
         self.network.bandwidth = Some(Bandwidth { byte_time, queue_limit: timeout * dice.pick(&[1, 4]) });

@@ -14,7 +14,7 @@ use crate::types::Term;
 /// How long to watch for an unwanted election, in election timeouts.
 const WATCH_TIMEOUTS: u32 = 4;
 
-/// The deadline for a leadership transfer's target to start campaigning, in election timeouts.
+/// How many election timeouts the target of a leadership transfer may take to start campaigning.
 const TRANSFER_TIMEOUTS: u32 = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -206,7 +206,8 @@ impl World {
         members.all(follows).then_some(Leadership { leader, term })
     }
 
-    /// The followers with intact disks that could each be lost while still leaving a quorum of intact nodes.
+    /// The followers that are not needed for a quorum: if any one of them fails, the other nodes still form a quorum.
+    /// Only nodes with intact disks are considered.
     fn dispensable_members(&self, leader: usize) -> Vec<usize> {
         let mut members = self.cluster.members();
         members.retain(|&node| {

@@ -115,8 +115,8 @@ impl World {
         Ok(())
     }
 
-    /// Changes clock speeds. With leases, the speeds differ by at most the allowed drift, and half of the
-    /// calls choose the worst case: the clock of `node` is slow, and all other clocks are fast.
+    /// Changes clock rates. If leases are enabled, the rates differ by at most the allowed drift, and half of the time
+    /// this picks the worst case: `node` has a slow clock while all others are fast.
     fn set_clocks(&mut self, node: usize) -> Result<(), Violation> {
         if self.plan.setup.options.lease.is_none() {
             let permille = self.dice.pick(&[500, 800, 950, 1000, 1000, 1050, 1250, 2000]);
@@ -192,6 +192,7 @@ impl World {
         Ok(())
     }
 
+    /// Holds back messages for a while in both directions between `node` and either one peer or all peers.
     fn clog(&mut self, node: usize) {
         let timeout = self.plan.election_timeout();
         let until = self.now + self.dice.span(timeout / 10, timeout * 6);

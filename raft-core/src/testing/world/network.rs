@@ -104,7 +104,7 @@ impl Network {
         self.link(from, to).cut = cut;
     }
 
-    /// Holds back the messages that are sent on this link before `until`.
+    /// Holds back messages sent on this link from now on, and releases them at time `until`.
     pub(super) fn clog(&mut self, from: usize, to: usize, until: Time) {
         let link = self.link(from, to);
         link.clogged_until = link.clogged_until.max(until);

@@ -77,7 +77,8 @@ impl World {
         Ok(is_done(self))
     }
 
-    /// Runs for exactly the given time. Fails after a million events, which indicate an endless loop.
+    /// Runs for exactly the given time. Fails if that takes more than a million events, which indicates an endless
+    /// loop.
     pub(super) fn run_for(&mut self, time: Duration) -> Result<(), Violation> {
         let (end, mut events) = (self.now + time, 0..1_000_000);
         while self.run_next(end)? {
@@ -132,8 +133,8 @@ impl World {
         }
         nodes.retain(|&node| self.can_serve(node));
         let promotable = self.cluster.promotable();
-        // Move the nodes that the quorum must include to the front: learners that are about to become voters,
-        // and node 0 if the cluster began uninitialized. Node 0 may then still be the only initialized node.
+        // Move the nodes that the quorum must include to the front. These are the learners that are about to become
+        // voters and, if the cluster began uninitialized, node 0, which may still be the only initialized node.
         nodes.sort_by_key(|node| !promotable.contains(node) && (self.plan.setup.founded || *node != 0));
         let min_size =
             (1..=nodes.len()).find(|&count| self.is_working_quorum(&nodes[..count])).unwrap_or(nodes.len());

@@ -82,8 +82,8 @@ pub struct Plan {
     pub(super) disk: DiskPlan,
     pub(super) clients: ClientsPlan,
     pub(super) faults: Vec<FaultPlan>,
-    /// If set, extends fault injection until the code hits this coverage mark, so that the lasting faults start from that
-    /// state.
+    /// If set, the fault injection phase is extended until the code under test hits this coverage mark. The next phase,
+    /// in which only a quorum is repaired, then starts in the situation that the mark identifies.
     pub(super) final_mark: Option<Mark>,
 }
 
@@ -125,8 +125,7 @@ impl Plan {
         self
     }
 
-    /// Reduces the plan to a very short run with many faults. If such a run fails, it has few irrelevant
-    /// steps.
+    /// Reduces the plan to a very short run with many faults, so that a failing run has few irrelevant steps.
     pub(in crate::testing) fn tiny(mut self, events: u64) -> Self {
         let timeout = self.election_timeout();
         self = self.small();

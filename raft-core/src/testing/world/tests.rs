@@ -12,8 +12,8 @@ const SECOND: Duration = Duration::from_secs(1);
 const SLOW: Duration = Duration::from_millis(200);
 const VERY_SLOW: Duration = Duration::from_millis(900);
 
-/// A cluster that has a leader. Odd seeds have the election timeout of `kvd etcd`, and every third seed has
-/// lease reads.
+/// Starts a cluster and runs it long enough to elect a leader. Odd seeds use the election timeout of `kvd etcd` (1 s),
+/// and every third seed enables lease reads.
 fn cluster(seed: u64, voters: usize, clients: u16) -> World {
     let mut plan = Plan::draw(seed);
     (plan.setup.voters, plan.setup.learners, plan.setup.founded) = (voters, 0, true);
@@ -231,7 +231,8 @@ fn a_node_that_stepped_down_for_a_slow_disk_lets_others_campaign_first() {
         let slow = world.expect_leader();
         world.slow_down(&[slow], SLOW);
         assert_eq!(world.elections_during(SECOND * 5), 1, "seed {seed}");
-        // With a fast disk and an equal log, only its campaign delay keeps the node from winning.
+        // Make the old leader's disk fast again and stop new requests, so that its log catches up. Then only its
+        // campaign delay keeps it from winning the next election.
         world.slow_down(&[], SLOW);
         world.is_closing = true;
         world.elections_during(SECOND);
@@ -240,7 +241,8 @@ fn a_node_that_stepped_down_for_a_slow_disk_lets_others_campaign_first() {
     }
 }
 
-/// The last case also pauses a follower. A split vote costs another timeout, and must stay rare.
+/// Each case pauses the leader, and the last case also pauses a follower. A split vote adds another election timeout to
+/// the failover time, so the test allows only one slow run in 20.
 #[test]
 fn a_silent_leader_is_replaced_soon_after_one_election_timeout() {
     for (voters, paused) in [(3, 1), (5, 1), (5, 2)] {

@@ -1,4 +1,5 @@
-//! Messages of a snapshot transfer, in this order: offer → have → chunks and credit → done → finished.
+//! The messages of a snapshot transfer. They are sent in this order: `Offer`, `Have`, any number of `Chunk` and
+//! `Credit` messages, `Done`, `Finished`.
 
 use std::sync::Arc;
 
@@ -50,7 +51,8 @@ pub enum SnapshotMessage {
     },
 }
 
-/// A snapshot message's frame head. The variant order is part of the protocol.
+/// The first part (the head) of a snapshot message's frame. A chunk's bytes follow in the frame's tail. The variant
+/// order is part of the protocol.
 #[derive(Debug, Serialize, Deserialize)]
 enum Header {
     Offer(OfferHeader),

@@ -46,7 +46,8 @@ fn response(outcome: AppendOutcome, hole: Option<LogIndex>) -> Message {
     Message::AppendEntriesResponse(AppendEntriesResponse { term, outcome, hole, read_seq, sent_at })
 }
 
-/// At least one message of each kind, with its encoded bytes: first the head, then the tail.
+/// At least one message of each kind, with its encoded frame in hex. A `|` separates the frame's head (the headers)
+/// from its tail (the payloads).
 fn messages() -> Vec<(Message, &'static str)> {
     [consensus_messages(), repair_messages()].concat()
 }

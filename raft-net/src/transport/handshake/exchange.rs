@@ -31,6 +31,7 @@ impl Incarnation {
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct Process {
     pub incarnation: Incarnation,
+    /// The ancestry of the process's data directory, used for clone detection.
     pub descent: Option<Descent>,
 }
 
@@ -46,11 +47,13 @@ impl Process {
 /// See [`PeerStream::minor_version`](crate::PeerStream::minor_version).
 const MINOR_VERSION: u8 = 1;
 
-/// Set in the minor version byte so that it parses as an incomplete varint, never as an [`Incarnation`].
+/// This bit is always set in the minor version byte. If no `Process` is sent, that byte comes where the peer looks for
+/// an [`Incarnation`]. The bit makes the byte an incomplete varint, so the peer cannot mistake it for an incarnation.
 const MINOR_FLAG: u8 = 0x80;
 const MINOR_BYTE: u8 = MINOR_FLAG | MINOR_VERSION;
 
-/// Negotiates the minor version. In `body`, the peer's version follows a `T` and an optional [`Process`].
+/// Returns the newest minor version that both nodes support. In `body`, the peer's version follows a `T` and an
+/// optional [`Process`].
 fn minor_version_after<T: DeserializeOwned>(body: &[u8]) -> u8 {
     let Ok((_, rest)) = postcard::take_from_bytes::<T>(body) else { return 0 };
     let process = postcard::take_from_bytes::<(Incarnation, Option<Descent>)>(rest);
@@ -151,7 +154,7 @@ pub(crate) async fn initiate_handshake(
 
 /// The receiver's decision to accept a hello.
 pub(crate) struct Welcome<T> {
-    /// The receiver's state for this connection. [`answer`] passes it on in [`Answered::admitted`].
+    /// The receiver's state for this connection. `accept_handshake` passes it on in [`Answered::admitted`].
     pub admitted: T,
     /// The receiver's own hello.
     pub hello: HelloBody,

@@ -20,7 +20,8 @@ use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
 use crate::transport::shared::Shared;
 
-/// While its disk or its link is busy, the receiver sends this many `Working` keepalives per stall timeout.
+/// The number of `Working` keepalives that the receiver sends per stall timeout while it is waiting for its disk or for
+/// the rest of a frame.
 const KEEPALIVES_PER_TIMEOUT: u32 = 4;
 
 /// Receives an offer from `from`, reports it to the local node, and receives the snapshot if the node
@@ -108,8 +109,8 @@ struct Receiving<'a> {
     /// transfer starts.
     cancel: &'a mut CancelToken,
     stream: FramedStream,
-    /// Frames read while the sink was busy. Reading must continue, or the kernel would close the connection within
-    /// seconds.
+    /// Frames read while the sink was busy. If the receiver stopped reading, its TCP window would fill up, and the
+    /// sender's kernel would close the connection when `TCP_USER_TIMEOUT` expires.
     read_ahead: VecDeque<Result<Frame, ConnectionError>>,
     /// `None` only while a background thread uses the sink, or after that thread has panicked.
     sink: Option<Box<dyn ChunkSink>>,
@@ -222,8 +223,9 @@ impl Receiving<'_> {
         };
         let (result, sink) = ended.map_err(|panicked| sink_failed(doing, panicked.into()))?;
         self.sink = Some(sink);
-        // Ignore keepalive errors here; the next send will detect a lost connection. Failing the transfer after `finish`
-        // would leave the store with a complete file that the node never publishes.
+        // A failed keepalive is ignored, because the next send will detect a lost connection. Returning that error
+        // after the sink's `finish` has succeeded would leave the store with a complete file that the node never
+        // publishes.
         result.map_err(|source| sink_failed(doing, source))
     }
 }

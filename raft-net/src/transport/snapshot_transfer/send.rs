@@ -68,9 +68,8 @@ struct Sender<'a> {
 impl Sender<'_> {
     /// Sends the snapshot. If the connection fails in the middle of the file, continues on a new connection.
     ///
-    /// Reconnecting here preserves the receiver's progress. If the transfer failed instead, the node would
-    /// retry with its newest snapshot. That may be a different file, so the receiver would have to start
-    /// over.
+    /// Reconnecting here preserves the receiver's progress. If this method reported a failure instead, the node would
+    /// retry with its newest snapshot, which may be a different file, and the receiver would have to start over.
     async fn run(&mut self) -> Result<(), TransferError> {
         let options = &self.shared.options;
         let mut backoff = Backoff::new(options.backoff, Rng::new(options.jitter_seed ^ self.to.get()));

@@ -76,7 +76,8 @@ impl<'a> Walk<'a> {
         definition.unwrap_or_else(|| Export::External(import.source.rsplit("::").next().unwrap_or_default()))
     }
 
-    /// Finds an item in the crate that defines it. Each crate has its own ids, so the search uses the path.
+    /// Finds an item in the crate that defines it. Rustdoc ids are local to a crate, so an item from another crate is
+    /// looked up by its path.
     fn definition(&self, docs: &'a Crate, id: Id) -> Option<Export<'a>> {
         if let Some(item) = docs.index.get(&id).filter(|item| item.crate_id == 0) {
             return Some(Export::Workspace(docs, item));

@@ -1,8 +1,9 @@
 //! Describes a crate's public API as a set of *facts*. A fact is a line with an item's path and one property that users
 //! can rely on, such as `Id impl Clone`. If a released fact disappears, the change is breaking.
 //!
-//! Some additions break users too, so two kinds of facts hold complete lists: `exhaustive` lists all fields or variants
-//! of a type, and `requires` lists the trait items that have no default.
+//! Some additions are breaking too. To detect them, two kinds of facts hold a complete list, so that any addition
+//! replaces the released fact: `exhaustive` lists all fields or variants of a type, and `requires` lists the trait
+//! items that have no default.
 
 use std::collections::BTreeSet;
 
@@ -128,7 +129,7 @@ impl<'a> FactCollector<'a> {
         format!("struct{}", self.signatures.generics(&structure.generics))
     }
 
-    /// Describes a variant. If it is exhaustive, the fact lists its fields, so adding one is reported as breaking.
+    /// Describes a variant. If it is exhaustive, the fact lists its fields, so adding a field is reported as breaking.
     fn variant(&mut self, path: &str, variant: &'a Variant, is_non_exhaustive: bool) -> String {
         let field = |item: &Item| match &item.inner {
             ItemEnum::StructField(type_) => self.signatures.type_(type_),

@@ -1,4 +1,5 @@
-//! Reads and writes the file in `xtask/api` that records a crate's released API as *facts* (see `facts`).
+//! Reads and writes a *listing*: the file in `xtask/api` that records a crate's released API as *facts*. A fact is an
+//! item's path followed by one property of the item (see the `facts` module).
 //!
 //! The file is sorted and has one fact per line. As an exception, the line `Id impls Clone Debug` stands for
 //! the facts `Id impl Clone` and `Id impl Debug`.

@@ -35,7 +35,8 @@ pub(super) fn read(metadata: &Metadata) -> Result<Vec<Library<'_>>> {
     Ok(libraries)
 }
 
-/// Accepts any version of the format that can be decoded, because most versions change only details.
+/// Parses rustdoc JSON. A format version mismatch is reported only if decoding fails, because most new versions change
+/// only details.
 fn parse(json: &[u8]) -> Result<Crate> {
     #[derive(Deserialize)]
     struct Header {

@@ -16,7 +16,7 @@ use crate::{build, command, workspace};
 
 pub(super) const LOCAL_CLUSTER_OPTIONS: [&str; 4] = ["callers", "connections", "json", "dir"];
 
-/// The options of `--etcd`.
+/// The options that apply to the `--etcd` comparison, but not to `--distance` or `--turns`.
 const ETCD_OPTIONS: [&str; 8] =
     ["seconds", "rows", "megabytes", "loads", "rounds", "kvd_only", "no_noise", "svg"];
 
@@ -24,12 +24,14 @@ const DEFAULT_SECONDS: u32 = 10;
 const DEFAULT_ROUNDS: u32 = 3;
 const DEFAULT_MEGABYTES: u32 = 600;
 
-/// Kept short, because each load takes a minute, plus another minute with the noisy client.
+/// The default workloads for the `minimal` row. The list is short because each workload takes a minute, and another
+/// minute if it is repeated while a second, "noisy" client loads the cluster.
 const DEFAULT_LOADS: &str = "put,get";
 
 /// `--loads` accepts this name as an alias of [`Row::Kubernetes`].
 const KUBERNETES_LOAD: &str = "kubernetes";
 
+// A row of the `--etcd` comparison table. `Minimal` runs the `--loads` workloads with a minimal gRPC client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Row {
     Kubernetes,
@@ -203,7 +205,8 @@ fn compare(args: &GrpcArgs, seconds: Option<u32>, tools: &Tools, target: &Path) 
     Ok(status)
 }
 
-/// Installs the tools that `rows` need, and returns the command that runs those benchmarks.
+/// Installs the tools that `rows` need, and returns the command that runs `side_by_side.py`. Returns `None` if the only
+/// row is `minimal`, which does not use that script.
 fn side_by_side_command(
     args: &GrpcArgs,
     rows: &[Row],

@@ -1,4 +1,4 @@
-//! `bench --peers`: builds and runs `xtask/peers`, which compares the library with openraft and raft-rs.
+//! `bench --peers`: builds and runs `xtask/peers`, which compares kvd's Raft library with openraft and raft-rs.
 
 use std::fs;
 use std::process::{Command, ExitCode};

@@ -50,7 +50,7 @@ impl Tools {
         version(Command::new("strace").arg("-V")).context(advice).map(drop)
     }
 
-    /// Builds the load generator based on the etcd-client crate.
+    /// Builds `etcd-load`, the load generator that uses the etcd-client crate.
     pub(super) fn etcd_load(&self) -> Result<PathBuf> {
         self.install(&["bench", "etcd-load"])?;
         let advice = "the etcd-client crate needs protoc and its standard .proto files: \
@@ -59,7 +59,7 @@ impl Tools {
         Ok(self.0.join(RUST_TARGET).join("release/etcd-load"))
     }
 
-    /// Builds the load generator based on the minimal gRPC client, without compiling the server.
+    /// Builds `grpc_bench`, the load generator that uses a minimal gRPC client. Does not compile the server.
     pub(super) fn grpc_bench(&self) -> Result<PathBuf> {
         let (package, target) = (workspace::root().join("xtask/grpc-bench"), self.0.join(RUST_TARGET));
         fs::copy(workspace::root().join("Cargo.lock"), package.join("Cargo.lock"))

@@ -10,7 +10,8 @@ use anyhow::{Context, Result, ensure};
 use super::{Crate, code_blocks, sqlite_cluster};
 use crate::{command, workspace};
 
-/// Seeded bugs: the rule that the conformance check must report, and the edits to `notes.rs` that violate it.
+/// The bugs to insert into `notes.rs`. Each entry names the rule that the conformance check must report as violated,
+/// and lists the `(old, new)` text replacements that introduce the bug.
 const SEEDED_BUGS: [(&str, &[(&str, &str)]); 5] = [
     (
         "AtomicApply",

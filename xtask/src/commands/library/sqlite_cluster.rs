@@ -1,7 +1,8 @@
-//! Runs a three-node cluster of the guide's SQLite service over mutual TLS, and tests crashes, member replacement, a
-//! rolling upgrade and a restore.
+//! Runs a three-node cluster of the SQLite service from docs/library-database.md over mutual TLS, and tests crashes,
+//! member replacement, a rolling upgrade and a restore.
 //!
-//! Each command appends a unique number to one note, so the note shows every lost or repeated command.
+//! The service stores text notes. Each test command appends a unique number to the same note, so a lost or repeated
+//! command shows up as a missing or duplicate number.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -131,8 +132,8 @@ impl Cluster<'_> {
                     Some(self.replicas[index].read_response()?)
                 };
                 let Some(response) = response else {
-                    // Only this command was in flight: the killed process ran them one at a time and never started the
-                    // rest.
+                    // The killed process ran commands one at a time, so only this one can have been in flight. The
+                    // later ones were never started.
                     self.uncertain.insert(number);
                     break;
                 };
@@ -223,6 +224,7 @@ impl Cluster<'_> {
             let size = format!("Ok(Ok(\"{}\"))", self.rows * ROW_BYTES);
             replica.expect("select ifnull(sum(length(text)), 0) from notes where name like 'row%'", &size)?;
         }
+        // `compared` checks that the replicas have the same state.
         self.replicas[0].expect("compared", "Ok(())")
     }
 }

@@ -3,7 +3,8 @@
 //! Between fork and exec, a child process holds copies of its parent's sockets and file locks. Tests that share a
 //! process could therefore keep each other's ports and directories busy.
 //!
-//! A test whose name starts with `timed_` asserts a wall-clock time or an election count, so it runs alone.
+//! A test whose name starts with `timed_` makes assertions about wall-clock time or the number of elections. Load from
+//! other tests could make it fail, so it runs alone.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -45,7 +46,8 @@ pub(super) struct Runner<'a> {
     pub(super) shows_output: bool,
 }
 
-/// Lists the selected tests in the binaries recorded by `test-programs.sh`.
+/// Lists the selected tests of each test binary. `recorded` is written by `test-programs.sh`, and has one line per
+/// binary with NUL-terminated fields: the working directory, the binary's path and its arguments.
 pub(super) fn list(recorded: &str) -> Result<Vec<Test>> {
     let mut tests = Vec::new();
     for line in recorded.split_terminator("\0\n") {
@@ -151,7 +153,7 @@ impl Outcome {
         // Check the output too, because a process can exit with 0 before its test finishes.
         let has_passed = has_succeeded && output.contains("test result: ok. 1 passed");
         let panics: Vec<_> = output.split(" panicked at ").skip(1).collect();
-        // A test can skip itself by panicking with a `REVISION_GAP:` message.
+        // A test can skip itself by panicking with a message that starts with `SKIPPED:`.
         let is_skip = |panic: &&str| panic.lines().nth(1).and_then(skips::reason).is_some();
         let panicked_to_skip =
             !panics.is_empty() && panics.iter().all(is_skip) && output.contains("test result: ");
@@ -172,6 +174,7 @@ mod tests {
     const SKIP: &str = "SKIPPED: needs root\n";
 
     #[test]
+    // `lists_and_runs_the_selected_tests` selects this test by name.
     fn a_skip_is_no_pass_and_hides_no_failure() {
         let skipped = Outcome::Skipped(vec!["needs root".to_owned()]);
         assert_eq!(Outcome::from_output(true, PASSED), Outcome::Passed);

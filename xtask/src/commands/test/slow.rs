@@ -17,7 +17,8 @@ pub(super) fn is_slow(title: &str) -> bool {
     entries().any(|entry| matches(entry, title))
 }
 
-/// Checks the list against the titles of all tests, so that a renamed slow test cannot slip into the quick run.
+/// Checks that every entry of the list matches a test. Otherwise, a renamed slow test would silently start running
+/// without `--slow`.
 pub(super) fn check_list(titles: &[String]) -> Result<()> {
     let stale: Vec<_> = entries().filter(|entry| !titles.iter().any(|title| matches(entry, title))).collect();
     ensure!(

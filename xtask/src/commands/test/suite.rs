@@ -97,7 +97,7 @@ impl SuiteArgs {
     /// Returns the selected suite, or `None` for the workspace's tests.
     ///
     /// # Errors
-    /// An option belongs to another suite.
+    /// An option was given that does not apply to the selected suite.
     pub(super) fn selected(&self) -> Result<Option<Suite>, &'static str> {
         let suite = self.suite.or(self.aliases.suite());
         if self.compile && suite != Some(Suite::Images) {
@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn legacy_flags_select_their_suites() {
-        // These suites never had a flag.
+        // Skip the three suites that never had a flag.
         for suite in Suite::value_variants()
             .iter()
             .filter(|suite| !matches!(suite, Suite::Undo | Suite::Migration | Suite::Vm))

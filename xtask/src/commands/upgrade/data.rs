@@ -12,7 +12,7 @@ use crate::cluster::Kvctl;
 /// The id of the lease. `kvctl` takes it in hexadecimal.
 pub(super) const LEASE: u64 = 0xa1;
 pub(super) const PASSWORD: &str = "password";
-/// Commands whose output must stay the same.
+/// The `kvctl` commands whose output must be the same before and after the upgrade.
 const QUERIES: [&str; 4] = ["get data/ --prefix", "lease keys a1", "user list", "role list"];
 
 /// Keys with their values.
@@ -67,7 +67,7 @@ pub(super) fn check_login(kvctl: &Kvctl, user: &str) -> Result<()> {
     Ok(())
 }
 
-/// Writes enough entries for several segments and snapshots.
+/// Writes enough keys under `prefix` to fill several log segments and trigger several snapshots.
 pub(super) fn fill(kvctl: &Kvctl, prefix: &str) -> Result<()> {
     let script: String =
         (0..200).map(|number| format!("append {prefix}/{number} {number:01000}\n")).collect();

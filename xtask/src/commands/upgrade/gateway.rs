@@ -1,4 +1,5 @@
-//! Sends HTTP requests to a node, including its etcd JSON gateway. A follower forwards writes to the leader.
+//! A minimal HTTP client for a node's etcd JSON gateway and its other HTTP endpoints. Writes can be sent to any node,
+//! because a follower forwards them to the leader.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

@@ -51,7 +51,8 @@ pub(super) struct Nodes {
 }
 
 impl Nodes {
-    /// Plans a new cluster in `dir`, after stopping and removing any cluster left by an earlier run.
+    /// Assigns ports and directories for a new cluster in `dir`, without starting it. First stops and removes any
+    /// cluster left by an earlier run.
     pub(super) fn plan(dir: &Path, count: u16, base_port: u16, cli_mode: CliMode) -> Result<Self> {
         let lock = Location::at(dir).lock()?;
         for node in Cluster::load(dir)?.iter().flat_map(|earlier| &earlier.nodes) {
@@ -111,7 +112,8 @@ impl Nodes {
         Ok(())
     }
 
-    /// Checks that `binary` refuses to start the stopped node, prints `reason`, and leaves its files untouched.
+    /// Checks that `binary` refuses to start the stopped node, prints `reason`, and leaves the data directory
+    /// untouched.
     pub(super) fn expect_refusal(&self, position: usize, binary: Binary<'_>, reason: &str) -> Result<()> {
         let node = &self.cluster.nodes[position];
         let (mut command, copy) = (self.command(node, binary), node.data_dir.with_extension("copy"));
@@ -171,7 +173,7 @@ impl Nodes {
         self.cluster.nodes.iter().map(|node| node.client_address.clone()).collect()
     }
 
-    /// The `kvctl` in `bin_dir`, with the addresses of all nodes.
+    /// Returns a client that runs the `kvctl` in `bin_dir`, with all nodes as its endpoints.
     pub(super) fn kvctl(&self, bin_dir: &Path) -> Kvctl {
         Kvctl::new(bin_dir.join("kvctl"), self.cluster.endpoints())
     }

@@ -1,4 +1,4 @@
-//! Runs the main subcommands of one `kvctl`, and checks their results.
+//! Runs the main subcommands of a given `kvctl` binary against the cluster, and checks their results.
 
 use std::fs;
 use std::path::Path;

@@ -29,6 +29,7 @@ pub(super) fn test(dir: &Path, release: Release, bin_dirs: BinDirs<'_>, cli_mode
     let writers = Writers::start("trial", bin_dirs, &nodes.addresses());
 
     rolling_restart(&mut nodes, &writers, trial)?;
+    // The guard is a regular file at a path where etcd needs a directory, so etcd cannot start on kvd's data.
     let guard = if release.has_member_layout() { "member/snap" } else { "member" };
     let has_guard = nodes.data_dir(0).join(guard).is_file();
     ensure!(
@@ -49,7 +50,8 @@ pub(super) fn test(dir: &Path, release: Release, bin_dirs: BinDirs<'_>, cli_mode
         );
     }
     let status = nodes.kvctl(new).run(&["status"])?;
-    // If both binaries have the same cluster version, a trial holds nothing back, and a rollback is always possible.
+    // If the new binary supports no higher cluster version than the old one, the trial has nothing to hold back, and a
+    // rollback is always possible.
     let raises_version = statuses(&nodes, new)?[0].newest_version > old_version;
     let shows_trial = status.contains("kvctl upgrade finish");
     ensure!(
@@ -82,8 +84,9 @@ pub(super) fn test(dir: &Path, release: Release, bin_dirs: BinDirs<'_>, cli_mode
     })
 }
 
-/// Starts the old release on data directories created by the new `kvd etcd`. A trial upgrade uses the flat layout, which
-/// every release must open. Otherwise the `member/` layout is used, which releases that predate it must reject.
+/// Starts the old release on data directories created by the new `kvd etcd`. During a trial upgrade, kvd stores its
+/// files directly in the data directory, and every release must be able to open them. Outside a trial, kvd stores them
+/// under `member/`, and a release that predates this layout must refuse to start.
 pub(super) fn test_new_directories(
     dir: &Path,
     release: Release,

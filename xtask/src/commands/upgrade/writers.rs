@@ -38,11 +38,11 @@ enum Client {
 pub(super) struct Writes {
     /// The key of the counter, and the prefix of the other keys.
     name: String,
-    /// The acknowledged puts. Each value equals its key.
+    /// The keys of the acknowledged puts. Each put uses its key as the value.
     keys: Vec<String>,
     increments: u64,
     unknown_increments: u64,
-    /// Number of fully successful rounds per node.
+    /// The number of successful rounds on each node. A round writes to that node and reads the key back from the next.
     rounds: Vec<u64>,
     last_error: String,
     /// An error that cannot be explained by a restart or an election.
@@ -77,7 +77,7 @@ impl Writers {
         writers
     }
 
-    /// Waits until every writer has completed a fresh round on every node.
+    /// Waits until every writer has started and completed a new round on every node.
     pub(super) fn wait_for_progress(&self) -> Result<()> {
         let before: Vec<_> = self.writes.iter().map(|writes| lock(writes).rounds.clone()).collect();
         for (writes, before) in self.writes.iter().zip(before) {

@@ -147,7 +147,7 @@ pub(crate) fn suggest_fix(global: &Global, error: &anyhow::Error) -> Option<Stri
     Some(global.subcommand(command))
 }
 
-/// Resolves the `--role` names, so that a missing role fails before the user is created.
+/// Resolves the `--role` names, so that an unknown role is reported before the user is created.
 async fn resolve_roles(client: &Client, global: &Global, requested: Vec<String>) -> Result<Vec<String>> {
     if requested.is_empty() {
         return Ok(requested);

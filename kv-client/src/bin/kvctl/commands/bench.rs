@@ -194,7 +194,7 @@ impl Workload {
     /// and ended before the end of the benchmark.
     fn record(&self, started: Instant, result: Result<(), kv_client::Error>) {
         let now = Instant::now();
-        let mut tally = self.tally.lock().expect("no caller panics while it counts");
+        let mut tally = self.tally.lock().expect("no caller panics while holding the lock");
         if result.is_ok() {
             tally.record_success(now.min(self.end));
         }

@@ -93,8 +93,8 @@ pub(crate) fn cert(command: CertCommand) -> Result<()> {
     save(&dir, &name, &params.signed_by(&key, &issuer)?.pem(), &key)
 }
 
-/// Checks that an existing CA has not expired and is named [`CA_NAME`], which new certificates list as their issuer.
-/// Warns if it expires within `days`.
+/// Checks that the CA in `dir`, if any, has not expired, and warns if it expires within `days`. The CA must be named
+/// [`CA_NAME`], because new certificates always give that name as their issuer.
 fn check_ca(dir: &Path, days: u32) -> Result<()> {
     let [path, _] = cert_and_key_paths(dir, CA_FILE_STEM);
     let certificates = expiries_in(&path);

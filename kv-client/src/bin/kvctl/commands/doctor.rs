@@ -28,7 +28,7 @@ const SLOW_SYNC: Duration = Duration::from_millis(20);
 /// network latency between voters is added to this threshold.
 const SLOW_STAGE: Duration = Duration::from_millis(20);
 
-/// A node is considered CPU-starved if its timer delay often exceeds this.
+/// A node is considered CPU-starved if its timers often fire late by more than this.
 const MAX_TIMER_DELAY: Duration = Duration::from_millis(20);
 
 /// The round trips that must fit into the election timeout: the pre-vote and the vote.
@@ -40,8 +40,8 @@ const DEFAULT_ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 /// The largest tolerated difference between a node's clock and this machine's clock, in milliseconds.
 const MAX_CLOCK_SKEW_MS: u64 = 1000;
 
-/// The minimum sample count for a latency quantile. If a node records fewer during the measurement, all samples since it
-/// started are used.
+/// The minimum sample count for a latency quantile. If a node records fewer samples during the measurement, the
+/// quantile covers the node's whole uptime instead.
 const MIN_SAMPLES: u64 = 10;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
@@ -102,7 +102,8 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     if let Some(problem) = diagnosis::reachability_note(&after) {
         let is_direct =
             |node: &StatusResult| node.status.is_ok() && node.reachability == Reachability::Direct;
-        // Some members other than the endpoints are directly reachable, so the rest should be too.
+        // It is normal to reach only the configured endpoints, for example through a port-forward. But if any other
+        // member is directly reachable, all members should be.
         if after.iter().any(|node| is_direct(node) && !global.endpoints.contains(&node.address)) {
             let remedy = "Check the advertised client addresses, and the firewall.";
             findings.push(Finding::new(None, problem, remedy));

@@ -66,7 +66,7 @@ pub(crate) async fn history(client: &Client, global: &Global, args: HistoryArgs)
     let mut next = Some(args.before.unwrap_or(u64::MAX));
     let mut oldest = 0;
     while let Some(before) = next.filter(|_| revisions.len() < max_revisions) {
-        // Version 0.1.5 ignores `only_deletes`, so request full pages and also filter them here.
+        // kvd 0.1.5 ignores `only_deletes`, so request full pages and also filter them here.
         let limit = if only_deletes { MOST_ROWS } else { MOST_ROWS.min(args.limit - revisions.len() as u64) };
         let query = format!("{selector}&before={before}&limit={limit}&only_deletes={only_deletes}");
         let page = reader.page::<Changes>(CHANGES_PATH, &query).await?;
@@ -160,8 +160,8 @@ fn only_deletes_command(global: &Global, args: &HistoryArgs) -> String {
     }
 }
 
-/// Prints undo commands for the newest delete and each deleted namespace. Puts are left out, because on a busy
-/// cluster the newest put is a heartbeat.
+/// Prints undo commands for the newest delete and each deleted namespace. Puts get no hint, because on a busy cluster
+/// the newest put is usually a routine write, such as a client's heartbeat.
 fn print_undo_hints(global: &Global, revisions: &[Revision]) {
     let namespaces: BTreeSet<_> = revisions.iter().filter_map(deleted_namespace).collect();
     for name in namespaces {

@@ -221,13 +221,13 @@ impl Import<'_> {
         }
     }
 
-    /// Starts a put. First waits until the number and the size of the puts in flight are below their limits,
-    /// and no put of the same key is in flight.
+    /// Starts a put. First waits until the number and the size of the puts in flight are below their limits, and no put
+    /// of the same key is in flight. If `value` is `None`, the key is written only if it does not exist yet.
     async fn put(&mut self, line: u64, key: Vec<u8>, value: Option<Vec<u8>>, window: usize) {
         while self.puts.len() >= window || self.byte_window.is_full() || self.in_flight_keys.contains(&key) {
             self.finish_one().await;
         }
-        // Start no put after a failure: if the cluster is down, it would delay the exit by another timeout.
+        // Stop after the first failure. If the cluster is down, another put would only time out and delay the exit.
         if self.first_error.is_some() {
             return;
         }

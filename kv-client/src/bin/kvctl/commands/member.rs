@@ -1,8 +1,7 @@
 //! `kvctl member`: lists members and makes membership changes.
 //!
-//! The leader makes each change with one or two log entries, so a change takes effect completely or
-//! not at all. To add a node, `kvctl` asks the node for its id, sends the change to the leader, and
-//! waits until the node has caught up.
+//! Each change is atomic, although the leader may need two log entries for it. To add a node, `kvctl` asks the node for
+//! its id, sends the change to the leader, and waits until the node has caught up.
 
 mod add;
 mod list;

@@ -71,7 +71,8 @@ pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
         eprintln!("note: {note}");
     }
     if has_leader {
-        // Behind a port-forward, a stopped member's address may reach an unrelated node, so check only the endpoints.
+        // If some members are not directly reachable, as behind a port-forward, a member's advertised address may lead
+        // to an unrelated node. In that case, check the cluster id only at the configured endpoints.
         let should_check =
             |row: &&Row| out_of_reach.is_none() || global.endpoints.contains(&row.client_address);
         return Ok(check_same_cluster(rows.iter().filter(should_check)));

@@ -60,7 +60,8 @@ pub(crate) async fn top(client: &Client, global: &Global, args: TopArgs) -> Resu
 /// Fetches the report from the first endpoint that can serve it. Any node reports on the whole cluster.
 async fn fetch_report(client: &Client, global: &Global, limit: u8) -> Result<Value> {
     let (connector, path) = (connector(&global.tls)?, format!("/top?limit={limit}"));
-    // Find a responsive node with a quick status request first, because a slow report looks like a hung node.
+    // First find a responsive node with a quick status request. The report can take long to build, so waiting for it
+    // would not distinguish a busy node from a hung one.
     let statuses = global
         .endpoints
         .iter()

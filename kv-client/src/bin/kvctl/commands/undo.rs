@@ -1,7 +1,7 @@
-//! `kvctl undo`: writes earlier values back into the running cluster. The unwanted changes are the *mistake*. A
-//! *plan* reverses them with one *step* per key.
+//! `kvctl undo`: reverses unwanted changes by writing earlier values back into the running cluster. An undo follows a
+//! *plan*, which has one *step* per key.
 //!
-//! The `source` module turns the history or the backup into a stream of steps. A dry run only prints them. With `--yes`,
+//! The `source` module turns the MVCC history or the continuous backup into a stream of steps. A dry run only prints them. With `--yes`,
 //! they are first saved to a plan file, because the undo's own writes can trigger compaction of the history that the
 //! steps come from.
 

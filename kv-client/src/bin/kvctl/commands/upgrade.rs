@@ -111,13 +111,16 @@ pub(crate) async fn upgrade(client: &Client, global: &Global, command: UpgradeCo
     let nodes: Vec<_> = statuses.into_iter().filter_map(|node| node.status.ok()).collect();
     let (before, version) = (leader.cluster_version, common_version(&leader, &nodes)?);
     if version > before {
-        // Raise all versions in one entry, because a node on trial retracts any version above the cluster's.
+        // Raise every member's announced version in one log entry, so that the cluster version rises with them.
+        // Otherwise, a node with `--upgrade-trial` would find its announced version above the cluster version, and
+        // lower it again.
         let raise = |member: &MemberStatus| {
             parse_id(&member.node_id).map(|id| MemberChange::Upgrade { id, newest_version: version })
         };
         let changes = leader.members.iter().map(raise).collect::<Result<_, _>>()?;
         let changed = client.change_members(changes, false).await;
-        // Judge success by the cluster version, since the reply may be lost or another operator may have raised it.
+        // Check the cluster version before reporting an error from the request. The response may have been lost, or
+        // another operator may have finished the upgrade first.
         if Roster::fetch(client, global).await?.leader.cluster_version < version {
             changed?;
             return Err(
@@ -200,10 +203,14 @@ mod tests {
         );
         assert_eq!(Trial::detect(nodes[1..].iter()), None);
         nodes[0].members[0].newest_version = 4;
-        assert_eq!(Trial::detect(nodes.iter()), None, "n1 announced version 4 before it got the setting");
+        assert_eq!(
+            Trial::detect(nodes.iter()),
+            None,
+            "n1 announced version 4 before --upgrade-trial was set"
+        );
         nodes[0].members[0].newest_version = 3;
         nodes[1].cluster_version = 4;
-        assert_eq!(Trial::detect(nodes.iter()), None, "n1 only lags");
+        assert_eq!(Trial::detect(nodes.iter()), None, "the upgrade is final, and n1 is just lagging");
     }
 
     #[test]
@@ -211,7 +218,7 @@ mod tests {
         let notice_for = |nodes: [_; 2]| notice(cluster(nodes).iter(), "finish");
         assert!(notice_for([(4, false), (3, false)]).unwrap().contains("final once the new kvd runs on n2."));
         assert!(notice_for([(4, true), (3, false)]).unwrap().contains("not final yet"));
-        assert_eq!(notice_for([(4, false), (3, true)]), None, "n2 starts a trial with its new binary");
+        assert_eq!(notice_for([(4, false), (3, true)]), None, "n2 will start a trial once it is upgraded");
         assert_eq!(notice_for([(3, false), (3, false)]), None);
         let [upgraded, _stopped] = cluster([(4, false), (3, false)]);
         assert!(notice([&upgraded].into_iter(), "finish").unwrap().contains("on n2."));

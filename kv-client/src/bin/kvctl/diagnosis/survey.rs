@@ -1,7 +1,7 @@
 //! Collects the status of all nodes, directly or relayed through a reachable node.
 //!
-//! Each request may take up to `--timeout`. To keep a hung member from delaying every command, the survey stops
-//! waiting once another node reports that the member is unresponsive to its peers too.
+//! Each request may take up to `--timeout`. To keep a hung member from delaying every command, the survey stops waiting
+//! for a member once the relaying node has also failed to reach it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -76,7 +76,8 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// Waits for one result, and asks the members that it lists. Returns false if none is pending. Cancel-safe.
+    /// Waits for one status, and sends a status request to each new member listed in it. Returns false if no request is
+    /// pending. Cancel-safe.
     async fn receive(&mut self) -> bool {
         let Some(joined) = self.requests.join_next().await else { return false };
         let node = joined.expect("status tasks neither panic nor are aborted");
@@ -92,8 +93,8 @@ impl<'a> Survey<'a> {
         while self.receive().await {}
     }
 
-    /// Waits for the first member to respond, then as long again plus `grace` for the rest. Any statuses still missing
-    /// are requested through a reachable member.
+    /// Waits until one member responds. The other members then get the time that the first one took, plus `grace`. Any
+    /// statuses still missing after that are requested through a reachable member.
     async fn gather(&mut self, grace: Duration) {
         while most_up_to_date(&self.nodes).is_none() && self.receive().await {}
         _ = timeout(self.started_at.elapsed() + grace, self.receive_all()).await;
@@ -134,7 +135,8 @@ impl<'a> Survey<'a> {
             .any(|member| self.pending.contains(&member.client_address) && self.report_of(member).is_some())
     }
 
-    /// Returns the results. Where a member's client address failed, uses its status from another route if available.
+    /// Returns the results. If a member did not respond at its client address, uses a status that was relayed or
+    /// received at another address.
     fn finish(mut self) -> Vec<StatusResult> {
         let waited = Duration::from_secs(self.started_at.elapsed().as_secs());
         for address in std::mem::take(&mut self.pending) {
@@ -142,7 +144,8 @@ impl<'a> Survey<'a> {
             self.nodes.push(StatusResult::new(address, Err(error), Reachability::Direct));
         }
         let unreached = self.unreached_members();
-        // Attribute timeouts to a port-forward only if some member responded at an address other than its own.
+        // A member that responded only at an address other than its advertised one suggests a port-forward. In that
+        // case, a timeout means that the address is unreachable from here, not that the member is slow.
         let is_forwarded = responses(&self.nodes)
             .any(|status| unreached.iter().any(|member| member.node_id == status.node_id));
         for member in unreached {

@@ -19,8 +19,7 @@ pub(super) enum Next {
     Key,
 }
 
-/// Returns the words that can follow `words`. If `is_option` is true, the next word starts with a
-/// dash.
+/// Returns the words that can follow `words`. `is_option` says whether the word being completed starts with a dash.
 pub(super) fn next(definition: &Command, words: &[OsString], is_option: bool) -> Next {
     let (mut command, mut position, mut accepts_options) = (definition, 0, true);
     // Set if the previous word was an option that still needs its value.
@@ -55,7 +54,7 @@ pub(super) fn next(definition: &Command, words: &[OsString], is_option: bool) ->
     command.get_positionals().nth(position).map_or(Next::Words(Vec::new()), possible_values)
 }
 
-/// Whether `word` is the name of this option, and the next word is its value.
+/// Whether `word` names `option` and that option takes a value.
 fn expects_value(option: &Arg, word: &str) -> bool {
     let is_named = match word.strip_prefix("--") {
         Some(long) => option.get_long() == Some(long),

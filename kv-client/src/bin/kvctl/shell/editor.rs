@@ -41,7 +41,7 @@ impl Editor {
     }
 
     /// Reads one or more complete commands. `code` is the exit code of the previous command.
-    /// Returns an empty text after Ctrl-C, and `None` after Ctrl-D.
+    /// Returns an empty string after Ctrl-C, and `None` after Ctrl-D.
     pub(super) fn read(&mut self, code: u8) -> Result<Option<String>> {
         let failure = if code == 0 { String::new() } else { format!(" [{code}]") };
         let text = match self.editor.readline(&format!("{}{failure}> ", printable(&self.prompt))) {

@@ -1,4 +1,4 @@
-//! Completes words for the line editor, and decides whether the input is complete.
+//! The line editor's hooks: tab completion, and the check for whether a command continues on the next line.
 
 use clap::{Command, CommandFactory};
 use kv_client::command::{RangeQuery, prefix_end};
@@ -19,7 +19,6 @@ use crate::tokenizer::{self, PartialCommand};
 /// The maximum number of keys that tab completion offers.
 const MAX_KEYS: u32 = 100;
 
-/// Completes and checks the input of the line editor.
 pub(super) struct LineHelper {
     definition: Command,
     client: Client,

@@ -64,6 +64,7 @@ struct Commands {
 impl Commands {
     /// Takes the next line. Returns the words of a command if the line completes one.
     fn push(&mut self, line: &[u8]) -> Option<Vec<OsString>> {
+        // Ignore a byte order mark at the start of a command.
         let mut line = if self.splitter.is_in_command() { line } else { without_mark(line) };
         if let Some(text) = line.strip_suffix(b"\n") {
             self.is_crlf = text.ends_with(b"\r");
@@ -71,7 +72,8 @@ impl Commands {
             line = if text.ends_with(b"\\\r") { &text[..text.len() - 1] } else { text };
         }
         let words = line.iter().chain(b"\n").find_map(|byte| self.splitter.push(*byte))?;
-        // Normalize quoted CRLFs only if the command itself ends with CRLF. Otherwise they are part of the value.
+        // If the command ends with CRLF, a CRLF inside quotes is just the script's line ending, so convert it to LF.
+        // Otherwise it is part of the value.
         Some(if self.is_crlf { words.into_iter().map(crlf_to_lf).collect() } else { words })
     }
 }

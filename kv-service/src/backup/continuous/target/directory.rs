@@ -201,7 +201,8 @@ impl Target for Directory {
         for key in keys.filter(|key| key.ends_with(UNFINISHED_SUFFIX) && !key.ends_with(&*PROCESS_SUFFIX)) {
             let Some(metadata) = if_present(fs::metadata(self.root.join(key)))? else { continue };
             let changed_ms = Time::from_system_time(metadata.modified()?).0;
-            // If the disk is too full to read its clock, delete the file regardless of age: the space is needed now.
+            // `now_ms` returns `None` if the disk is full. The space is then needed at once, so delete the file
+            // regardless of its age.
             if self.now_ms()?.is_none_or(|now_ms| now_ms.abs_diff(changed_ms) > ABANDONED_MS) {
                 self.remove(&[key])?;
             }

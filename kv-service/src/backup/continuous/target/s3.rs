@@ -223,7 +223,8 @@ impl Target for Bucket {
     fn now_ms(&self) -> io::Result<Option<u64>> {
         self.http.take_date();
         let listed = self.list("probe", "");
-        // Even a request rejected for clock skew returns a `EntryTime` header. It has one-second resolution, so add 500 ms.
+        // The response has an HTTP Date header even if the request was rejected for clock skew. The header is truncated
+        // to whole seconds, so add 500 ms.
         match self.http.take_date() {
             Some(date) => Ok(Some(Time::from_system_time(date).0 + 500)),
             None => listed.map(|_| None),
@@ -231,7 +232,8 @@ impl Target for Bucket {
     }
 }
 
-/// A download that resumes after an interruption, which `object_store` does only in the first few seconds.
+/// A download that resumes after an interruption. `object_store` can also resume a download, but only until its retry
+/// timeout has passed.
 struct Download<'a> {
     bucket: &'a Bucket,
     path: Path,

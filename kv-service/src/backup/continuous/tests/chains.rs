@@ -1,4 +1,5 @@
-//! Tests gaps, copies of a cluster's disks, and several clusters in one target.
+//! Tests backup targets that hold several backup chains: after a gap, after a cluster's disks were cloned or rolled
+//! back, or because several clusters share the target.
 
 use super::*;
 
@@ -62,7 +63,7 @@ fn restore_is_ambiguous_after_a_disk_rollback() {
         new.ship(&fixture);
         assert_eq!(restore_each_candidate(&fixture), [b"again", b"value"]);
         assert!(fixture.restore_latest().unwrap_err().to_string().contains("several backup chains"));
-        // Only one side has these revisions.
+        // Only the chain from before the rollback has revision 20.
         assert!(fixture.restore_revision(20).unwrap().warnings[0].contains("also has"));
     }
 }
@@ -115,6 +116,7 @@ fn restore_by_time_is_ambiguous_only_if_the_other_cluster_may_be_production() {
             .leaf_chains()
             .remove(0)
     };
+    // Each case describes cluster "b". A drill is a test restore that runs alongside production.
     for (case, other, has_marks, second, competes) in [
         ("it was lost, and then restored", [10, 99], true, 200, false),
         ("the same, but it may only have been quiet", [10, 99], false, 200, true),
@@ -216,7 +218,8 @@ fn late_uploads_of_the_same_log_do_not_count_as_divergence() {
     assert_eq!(diverged(&new), 1);
 }
 
-/// Uploads the node's entries with its clock `ahead_ms` ahead, optionally followed by a mark (idle heartbeat).
+/// Uploads the node's entries, followed by a mark (idle heartbeat) if `has_mark` is set. Uses a clock that is fast by
+/// `ahead_ms`.
 fn ship_later(node: &mut Node, fixture: &Fixture, ahead_ms: u64, has_mark: bool) {
     let clock = WallClock::new(Arc::new(move || system_ms() + ahead_ms), Clock::new());
     let writer =

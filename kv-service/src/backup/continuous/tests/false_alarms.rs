@@ -133,7 +133,7 @@ fn unfinished_and_foreign_objects_are_not_corruption() {
     assert_eq!(verdict(HOUR_MS), (true, false));
 
     fixture.target.remove_unfinished(CLUSTER).unwrap();
-    assert!(unfinished.exists(), "the previous leader may still write it");
+    assert!(unfinished.exists(), "the previous leader may still be writing the file");
     file.set_modified(UNIX_EPOCH).unwrap();
     fixture.target.remove_unfinished(CLUSTER).unwrap();
     assert!(!unfinished.exists());

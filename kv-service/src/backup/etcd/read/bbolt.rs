@@ -26,7 +26,7 @@ pub(in crate::backup) fn is_database(file: &File) -> bool {
     file.read_exact_at(&mut start, 0).is_ok() && start[..8] == [0; 8] && start.ends_with(&MAGIC.to_le_bytes())
 }
 
-/// The ID of the last committed transaction. bbolt does not reuse its pages until a later transaction commits.
+/// The ID of the last committed transaction. bbolt does not reuse that transaction's pages until a later one commits.
 pub(in crate::backup) fn last_commit(file: &File) -> Option<u64> {
     Meta::newest(file).map(|meta| meta.transaction)
 }

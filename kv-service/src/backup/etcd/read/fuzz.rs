@@ -1,4 +1,5 @@
-//! Fuzzes the import of a bbolt database. Each part of the input is a page without its trailing zeros.
+//! Fuzzes the import of a bbolt database. The input is a list of pages joined by `SEPARATOR`, each without its trailing
+//! zeros.
 //!
 //! The harness fills in valid checksums and a valid hash. Any store that loads must round-trip through a snapshot and a
 //! backup.

@@ -85,7 +85,7 @@ fn a_branch_that_contains_itself_is_refused() {
 fn random_corruption_with_valid_checksums_fails_or_yields_a_loadable_store() {
     let rounds = std::env::var("FUZZ_ROUNDS").map_or(3000, |text| text.parse().unwrap());
     let files = fixtures().map(|bytes| {
-        // Most of a file is padding, or part of a long value.
+        // Pick the offsets that are worth corrupting. Most of a file is padding, or part of a long value.
         let is_used = |at: &usize| bytes[*at..at + 8].iter().any(|byte| ![0, b'0'].contains(byte));
         ((0..bytes.len() - 40).filter(is_used).collect::<Vec<_>>(), bytes)
     });

@@ -111,7 +111,7 @@ fn no_cluster_is_created_while_a_listed_node_does_not_answer() {
     assert_eq!(
         waiting,
         Reason::AwaitingFounder { founder: "a:1".to_owned() },
-        "the other nodes need only the founder"
+        "the other nodes need a response only from the founder"
     );
 }
 

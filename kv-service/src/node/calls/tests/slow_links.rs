@@ -20,7 +20,8 @@ struct Proxy {
 }
 
 impl Proxy {
-    /// Returns the server's end of the stream. The proxy accepts `buffer_bytes` ahead of its rate.
+    /// Routes the caller's stream through the proxy, and returns the server's end. The proxy buffers up to
+    /// `buffer_bytes` that it has not forwarded yet.
     fn insert(self: Arc<Self>, caller: BoxStream, buffer_bytes: usize) -> BoxStream {
         let (proxy_end, server) = duplex(64 << 10);
         let (mut from_caller, mut to_caller) = split(caller);

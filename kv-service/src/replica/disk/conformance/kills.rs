@@ -1,8 +1,9 @@
 //! Crash testing: kills the application during `apply` or `restore`.
 //!
-//! There is no hook between two application transactions, so testing a crash there requires killing a real process. A
-//! child process reruns the calling test. In the child, calls to `check` that the parent has completed just return the
-//! parent's results, and the current call runs a `Job` until a timer kills the process.
+//! There is no hook between two application transactions, so testing a crash there requires killing a real process. The
+//! parent therefore reruns the calling test in a child process. A test may call `check` several times. In the child,
+//! the earlier calls return the results that the parent recorded, and the current call runs a `Job` until a timer kills
+//! the process.
 
 use std::cell::RefCell;
 use std::io::{self, Write};

@@ -153,7 +153,8 @@ impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'
         Ok(())
     }
 
-    /// Writes and restores with two views open, as when the leader's snapshot arrives during a backup and a snapshot.
+    /// Applies entries and restores a snapshot while two views are open. A real replica does this if the leader's
+    /// snapshot arrives while it is writing both a backup and a snapshot of its own.
     fn snapshots_during_writes(&self, late_snapshot: &[u8]) -> CheckResult {
         let rule = Rule::SnapshotIsolation;
         let mut application = self.create_at(&self.new_dir()?, EARLY)?;

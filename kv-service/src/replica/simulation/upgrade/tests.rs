@@ -17,6 +17,7 @@ const UNVERSIONED: u8 = 0;
 const UNVERSIONED_RULE: u8 = 1;
 /// This program and the following ones have version 2, and refuse duplicate jobs.
 const CORRECT: u8 = 2;
+// The three `UNCHECKED_*` programs change their behaviour without checking the command's version.
 const UNCHECKED_RULE: u8 = 3;
 const UNCHECKED_REPLY: u8 = 4;
 const UNCHECKED_FIELD: u8 = 5;
@@ -132,7 +133,7 @@ struct Queue<C, T, const KIND: u8> {
     command: Marker<C>,
 }
 
-/// Has the same `Debug` text for all types.
+/// Like `PhantomData`, but its `Debug` output omits the type name, so that both programs' states print alike.
 #[derive(Clone, PartialEq)]
 struct Marker<C>(PhantomData<C>);
 

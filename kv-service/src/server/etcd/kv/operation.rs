@@ -44,8 +44,8 @@ pub(super) fn delete(request: &DeleteRangeRequest) -> Result<Operation<'_>, Stat
     Ok(Operation::Delete(Delete { keys, previous: request.prev_kv }))
 }
 
-/// Converts a transaction with at most `max_ops` items per list. As in etcd, the limit for nested transactions is
-/// `max_ops` minus the length of the longest list.
+/// Converts a transaction whose `compare`, `success` and `failure` lists have at most `max_ops` items each. As in etcd,
+/// the limit for nested transactions is `max_ops` minus the length of the longest list.
 pub(super) fn transaction(request: &TxnRequest, max_ops: usize) -> Result<Transaction<'_>, Status> {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
     let nested_max_ops = max_ops.checked_sub(longest).ok_or_else(errors::too_many_operations)?;
@@ -67,7 +67,8 @@ pub(super) fn is_serializable(request: &TxnRequest) -> bool {
     operations.peek().is_some() && operations.all(is_serializable_read)
 }
 
-/// Whether several errors could apply at once. The store then needs `TxnOptions::is_wide` to report the same one as etcd.
+/// Whether the transaction could fail for several reasons at once. Such a transaction must use the wide encoding
+/// (`TxnOptions::is_wide`), which makes the store choose the same error as etcd.
 pub(super) fn has_competing_errors(transaction: &Transaction<'_>) -> bool {
     let keeps_value_or_lease = |operation: &Operation<'_>| {
         matches!(operation, Operation::Put(Put { value: None, .. } | Put { lease: None, .. }))
@@ -184,7 +185,7 @@ pub(super) fn sort_before_truncating(request: &mut TxnRequest) {
     }
 }
 
-/// Like [`query`], but the result must be passed to [`found`], which finishes any sorting.
+/// Like [`query`], but the result of the read must be passed to `range_response`, which finishes any sorting.
 pub(super) fn query_in_transaction(request: &RangeRequest) -> Result<Query, Status> {
     let mut query = query(request)?;
     if let Query::Range(range) = &mut query

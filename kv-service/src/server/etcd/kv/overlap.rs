@@ -3,7 +3,8 @@
 //! Two puts of a key always conflict. A put and a delete conflict too, with two exceptions: the delete has no upper
 //! bound, or the two are in sibling transactions and the put comes first.
 //!
-//! Each step visits only the smaller of two sets, so deep nesting does not multiply the work.
+//! Comparing or merging two sets of writes iterates over only the smaller set, so deep nesting does not multiply the
+//! work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;

@@ -176,8 +176,8 @@ impl Paged {
         self.needs_total.then(|| self.store.range(&counting).total.cast_signed())
     }
 
-    /// Sends one message per page. `head` is merged into the last page, because Kubernetes stops reading once it reaches
-    /// its key limit.
+    /// Sends one message per page. The fields of `head` go into the last page instead of a separate final message,
+    /// because Kubernetes stops reading once it reaches its key limit.
     async fn send_chunks(self: Box<Self>, responses: ResponseSender) -> Result<(), Status> {
         unless_too_large(&self.store.register_copy(), self.send_pages(responses)).await
     }
@@ -296,7 +296,7 @@ struct Pages {
 enum Cursor {
     /// All keys that follow this one, if the range is sorted by key.
     After(Vec<u8>),
-    /// For any other sort order: the sorted keys, their reservation, and the index of the next key.
+    /// For any other sort order: the sorted keys, the memory reserved for them, and the index of the next key.
     Sorted(Arc<(Sorted, Share)>, usize),
 }
 
@@ -306,7 +306,8 @@ impl Pages {
             Cursor::After(Vec::new())
         } else {
             let sorted = store.sorted(query, *limit);
-            // Charge the sorted keys as `Use::Open`. As response memory, they could block this range's own pages.
+            // Charge the sorted keys to the budget for open streams (`Use::Open`). If they counted as response memory,
+            // they could use up the budget that this range needs to send its pages.
             let memory = api.reserve(Use::Open, sorted.len() * size_of::<usize>())?;
             Cursor::Sorted(Arc::new((sorted, memory)), 0)
         };
@@ -351,8 +352,8 @@ impl Pages {
         Ok(())
     }
 
-    /// Returns the next page's keys, and whether more follow. Returns `None` after the last page, or if the page is too
-    /// expensive for the `work` class.
+    /// Returns the next page's keys, and whether more follow. Returns `None` after the last page, or if `work` is
+    /// `Work::Read` and the page is so expensive that it needs a `Work::LongRead`.
     fn next(&mut self, work: Work) -> Result<Option<(Vec<KeyValue>, bool)>, Status> {
         let limit = u32::try_from(self.remaining).unwrap_or(u32::MAX).min(MAX_RANGE_KEYS_PER_TURN);
         let (kvs, cursor) = match self.cursor.take() {

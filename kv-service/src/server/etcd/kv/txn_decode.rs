@@ -24,7 +24,8 @@ const SUCCESS: u32 = 2;
 const FAILURE: u32 = 3;
 const NESTED: u32 = 4;
 
-/// A `Txn` request. Protobuf is decoded later, but JSON is already decoded, because its parser has its own element limit.
+/// A `Txn` request as it was received. A Protobuf request stays encoded until `unpack`. A JSON request is decoded
+/// immediately, because the JSON parser limits the number of elements itself.
 #[derive(Debug, Default, Deserialize)]
 #[serde(transparent)]
 pub(super) struct Received {
@@ -124,7 +125,7 @@ fn count_decoded(transaction: &TxnRequest) -> usize {
         + transaction.success.iter().chain(&transaction.failure).map(parts).sum::<usize>()
 }
 
-/// Decodes a transaction that [`count`] has accepted.
+/// Decodes a transaction. `count_encoded` must have accepted it, which bounds the recursion.
 fn decode(mut message: Bytes, transaction: &mut TxnRequest) -> Result<(), DecodeError> {
     while message.has_remaining() {
         match decode_key(&mut message)? {

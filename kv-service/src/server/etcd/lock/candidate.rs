@@ -1,11 +1,12 @@
-//! Implements a call that waits to acquire a lock or win an election.
+//! Implements a call that waits to acquire a lock or win an election. Each competing client (a candidate) writes a key
+//! named after its lease, and the oldest key wins.
 //!
 //! A client may retry on another node with the same lease, and therefore the same key. The abandoned call may still run
 //! much later, for example on a paused node, and must not delete the key after the retry has won.
 //!
-//! Invariant (one holder): each call writes the key, and *owns* it until another call writes it. A call wins only
-//! while it owns the key. A call deletes the key only while it owns the key, and only if no call had won the key
-//! before that write. So no call deletes a key that another call has won.
+//! Invariant (one holder): each call writes the key, and *owns* it until another call writes it. A call can win, or
+//! delete the key, only while it owns the key. In addition, a call never deletes a key with which an earlier owner may
+//! already have won. So no call releases a lock that another call has acquired.
 
 use std::sync::Arc;
 
@@ -44,14 +45,15 @@ struct Claim {
     may_delete: bool,
 }
 
-/// Creates a candidate, and waits until it is the oldest. It keeps its queue position across Raft elections.
+/// Creates a candidate, and waits until its key is the oldest. The candidate keeps its queue position across Raft
+/// elections.
 pub(super) async fn acquire(
     mut call: Call,
     name: Bytes,
     lease: i64,
     value: Bytes,
 ) -> Result<(ResponseHeader, LeaderKey), Status> {
-    // The call can wait indefinitely, so charge its memory like a stream's.
+    // The call can wait indefinitely, so charge its memory to the budget for open streams.
     let _memory = call.api.reserve(Use::Open, CANDIDATE_COST_BYTES + call.share.bytes())?;
     call.share = Share::none();
     let (has_client_lease, lease) =
@@ -147,8 +149,9 @@ impl Candidate {
 
     /// Writes the key, preserving its queue position if it exists. Also returns a header if the key is the oldest.
     ///
-    /// `prior_create_revision` is the key's create revision, if this call wrote it before. The client may have abandoned the call,
-    /// so it must neither recreate a released key nor overwrite a proclaimed value.
+    /// `prior_create_revision` is the key's create revision, if this call has written the key before. The client may
+    /// have abandoned this call since, so a repeated write must neither recreate a deleted key nor overwrite a value
+    /// set by `Proclaim`.
     async fn write(
         self,
         prior_create_revision: Option<u64>,
@@ -174,7 +177,7 @@ impl Candidate {
         let create_revision =
             previous.as_ref().map_or(write_revision, |previous| previous.meta.create_revision);
         let is_first = first.records.first().is_some_and(|first| first.key == self.key);
-        // If the key existed and is the oldest one, another call may have won it.
+        // If the key already existed and is the oldest, another call may have won with it.
         let may_delete = previous.is_none() || !is_first;
         Ok((
             Claim { candidate: self, create_revision, write_revision, may_delete },

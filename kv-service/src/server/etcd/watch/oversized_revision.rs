@@ -34,7 +34,7 @@ pub(super) struct OversizedRevision {
     pub(super) copy: CopyGuard,
     /// The watch's query, positioned at the start of the revision.
     pub(super) query: WatchQuery,
-    /// See [`Feed::events`].
+    /// The compaction revision if the watch started at it, or else 0. See [`Feed::events`].
     pub(super) compacted: u64,
 }
 
@@ -127,7 +127,7 @@ impl OversizedRevision {
             _ if length > MAX_UNFRAGMENTED_BYTES => return self.send_fragments(api, sender, head).await,
             Encoding::Grpc => self.send_grpc(api, sender, &head, length).await?,
             Encoding::Json => {
-                // Base64 adds a third.
+                // Base64 makes keys and values a third larger.
                 let estimate = length + length / 3 + events * JSON_EVENT_COST_BYTES;
                 self.send_json(api, sender, &head, estimate).await?;
             }

@@ -51,7 +51,7 @@ pub(super) enum ReadOutcome {
     Encoded(Bytes, Option<u64>),
     /// The read must wait until the client's memory budget admits this many bytes.
     Blocked(usize),
-    /// The next revision is too long for one read.
+    /// The next revision is too large for one read.
     Oversized(Box<OversizedRevision>),
     /// The next changes were compacted. `oldest` is the oldest revision from which a watch can start.
     Compacted {
@@ -68,7 +68,8 @@ impl ReadOutcome {
 }
 
 impl Watcher {
-    /// Creates a watch, or returns the reason why it is refused. The notifier must be paused.
+    /// Creates a watch, or returns the reason why it is refused. The notifier (the task that wakes watches when their
+    /// keys change) must be paused.
     pub(super) fn new(
         api: &Api,
         inbox: &Arc<Inbox>,
@@ -117,7 +118,8 @@ impl Watcher {
         self.query.revision
     }
 
-    /// Whether the next read can use the notifier's feed, which lacks the store's keys.
+    /// Whether the next read can use the notifier's feed, which contains the change history but not the store's current
+    /// keys.
     pub(super) fn can_read(&self, feed: &Feed) -> bool {
         !self.is_behind && self.sent_through() + 1 >= feed.oldest_watchable()
     }

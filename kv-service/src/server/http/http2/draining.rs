@@ -1,7 +1,7 @@
 //! Drains the rest of a request after the node has responded early, for example with an error.
 //!
-//! RFC 9113 §8.1 allows resetting the stream instead, but some proxies then drop the response, and the client never
-//! learns that it must log in again.
+//! RFC 9113 §8.1 allows resetting the stream instead, but some proxies then drop the response. The client would never
+//! see the error, such as an expired token that requires a new login.
 
 use std::collections::BTreeMap;
 

@@ -24,7 +24,8 @@ pub(super) const MAX_31: u32 = u32::MAX >> 1;
 // A connection stops reading when its buffer is full, so the buffer must hold a whole frame.
 const _: () = assert!(FRAME_HEADER_BYTES + MAX_PAYLOAD_BYTES <= READ_BUFFER_BYTES);
 
-// The first window update announces the difference, which must be positive. `[RFC 9113 §6.9]`
+// The first window update grows the connection window from the default to `CONNECTION_WINDOW_BYTES`, and its increment
+// must be positive. `[RFC 9113 §6.9]`
 const _: () = assert!(DEFAULT_WINDOW < CONNECTION_WINDOW_BYTES && CONNECTION_WINDOW_BYTES <= MAX_31);
 
 // A client may fill a stream's default window before it receives the node's settings.

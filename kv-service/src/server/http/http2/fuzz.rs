@@ -1,7 +1,7 @@
 //! Fuzzes an in-memory connection with a paused clock. The input scripts the client, and each handler echoes its request.
 //!
-//! The node must stay within the client's windows, keep the order of each response, answer each complete request, and
-//! release all memory.
+//! The node must stay within the client's flow-control windows, send the bytes of each response in order, respond to
+//! each complete request, and release all memory.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -14,8 +14,8 @@ use crate::fuzz::{SEPARATOR, Target, parts};
 use crate::server::rpc::framing::Encoding;
 use crate::service::{Account, Budget};
 
-// A step is `action u8 | argument u8 | stream u8 | bytes`. An action below `CALL` is a frame type, with `argument` as
-// flags.
+// Each step of a script has three bytes (action, argument and stream ID), followed by a payload. If the action is less
+// than `CALL`, the client sends a frame of that type and uses the argument as its flags. The other actions are:
 const CALL: u8 = 11;
 const MANY_CALLS: u8 = 12;
 const LONG_DATA: u8 = 13;
@@ -25,7 +25,7 @@ const SLEEP: u8 = 16;
 const FILL_MEMORY: u8 = 17;
 const STOP: u8 = 18;
 
-/// The paused clock advances only when the node has no more work.
+/// A timeout that detects an idle node, because the paused clock advances only when the node has no more work.
 const IDLE: Duration = Duration::from_millis(1);
 
 const SLOW_HANDLER: Duration = Duration::from_secs(1);
@@ -149,7 +149,8 @@ impl Client {
         self.calls.last_key_value().map_or(0, |(id, _)| *id)
     }
 
-    /// Starts a call on the next stream. The lowest bit of `kind` ends the request.
+    /// Starts a call on the next stream. The lowest bit of `kind` is the `END_STREAM` flag, and the other bits select
+    /// the behaviour of `echo`.
     fn call(&mut self, kind: u8, path: u32, further_headers: &[u8]) {
         let path = [&b"\x04\x14/etcdserverpb.KV/Put"[..], b"\x84"][path as usize % 2];
         let headers = [b"\x83\x86", path, b"\x0f\x06\x01", &[b'0' + kind / 2 % 5], further_headers].concat();
@@ -233,7 +234,7 @@ impl Client {
             input.reserve(READ_BUFFER_BYTES);
             let read = timeout(IDLE, socket.read_buf(&mut input)).await;
             let mut rest = &input[..];
-            while let Some(frame) = Frame::split(&mut rest).expect("the node sends no long frame") {
+            while let Some(frame) = Frame::split(&mut rest).expect("the node sends no oversized frame") {
                 self.receive(frame);
             }
             self.input = rest.into();
@@ -253,7 +254,7 @@ impl Client {
         self.exchange(socket, usize::MAX).await;
         for (id, call) in self.calls.iter().filter(|(_, call)| call.is_request_complete && !call.is_cancelled)
         {
-            assert!(call.has_ended || self.is_closed, "stream {id} has no answer");
+            assert!(call.has_ended || self.is_closed, "stream {id} has no response");
         }
     }
 }

@@ -26,7 +26,8 @@ const ENTRY_OVERHEAD_BYTES: usize = 32;
 /// The instruction that sets the size of the encoder's table to 0, which is within the limit of every client.
 pub(super) const NO_TABLE: u8 = 0x20;
 
-/// The static table, with the values that the node uses. `[RFC 7541 Appendix A]`
+/// The static table, as `name` or `name=value` entries. Values that the node does not use are omitted. `[RFC 7541
+/// Appendix A]`
 const STATIC: &str = ":authority :method=GET :method=POST :path=/ :path=/index.html :scheme :scheme :status :status \
     :status :status :status :status :status accept-charset accept-encoding accept-language accept-ranges accept \
     access-control-allow-origin age allow authorization cache-control content-disposition content-encoding \
@@ -46,7 +47,7 @@ static STATIC_TABLE: LazyLock<Vec<Entry>> = LazyLock::new(|| {
         .collect()
 });
 
-/// A header. Its value is `None` if it is invalid.
+/// A parsed header. An invalid value is stored as `None`.
 #[derive(Clone)]
 enum Field {
     Method(Option<Method>),
@@ -161,7 +162,8 @@ impl Decoder {
         Self { table: VecDeque::new(), bytes: 0, max_bytes: MAX_TABLE_BYTES }
     }
 
-    /// Decodes a header block. `None` leaves the table in an undefined state, so the connection must be closed.
+    /// Decodes a header block. Returns `None` if the block is invalid. The table is then in an undefined state, so the
+    /// connection must be closed.
     pub(super) fn decode(&mut self, mut block: &[u8]) -> Option<Head> {
         let mut head = Head::default();
         // The leading bits identify the instruction. `[RFC 7541 §6]`

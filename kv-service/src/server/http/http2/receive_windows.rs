@@ -1,7 +1,7 @@
 //! The flow-control windows for requests. They grow while a client uploads and the memory budget allows it.
 //!
-//! A request must fit the *initial* window of its stream to arrive in one round trip, so the node changes that setting
-//! for the whole connection. `[RFC 9113 §6.9.2]`
+//! A request can arrive in one round trip only if it fits its stream's *initial* window. The node therefore grows the
+//! windows by raising `INITIAL_WINDOW_SIZE`, which applies to all streams of the connection. `[RFC 9113 §6.9.2]`
 
 use std::mem;
 use std::sync::Arc;
@@ -14,12 +14,13 @@ use crate::limits::windows::{
 use crate::service::{Account, WindowGrant};
 
 pub(super) struct ReceiveWindows {
-    /// The increment for the next connection-level WINDOW_UPDATE. Credit cannot be revoked, so the node shrinks the
-    /// window by making this negative.
+    /// The increment for the next connection-level WINDOW_UPDATE. Credit that was already sent cannot be revoked, so
+    /// the node shrinks the window by deducting from future increments. The value can therefore be negative.
     pending_increment: i64,
     /// Bytes received in large `DATA` frames during the current interval.
     uploaded: usize,
-    /// The budget's grant for the enlarged windows. Held until the client acknowledges that they have shrunk again.
+    /// The memory budget's permission to enlarge the windows. Held until the client acknowledges that the windows have
+    /// shrunk again.
     grant: Option<WindowGrant>,
     is_grown: bool,
     unacknowledged_settings: u32,

@@ -57,7 +57,8 @@ pub(super) struct Session<A, F> {
     /// The streams that are [`Progress::Blocked`], served round-robin.
     blocked: VecDeque<u32>,
     windows: Windows,
-    /// Whether the client has raised the windows of all streams since they last ran.
+    /// Whether the client has raised its initial window size since the last `run_calls`, which enlarges every stream's
+    /// window.
     has_larger_windows: bool,
     pub(super) receive_windows: ReceiveWindows,
     last_stream: u32,
@@ -111,7 +112,8 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             self.has_preface = true;
         }
         self.woken.drain_into(&mut self.ready);
-        // Limit only newly ready calls, so that busy streams cannot starve incoming frames.
+        // The limit applies only to the calls that these frames start. If it included the calls that are already ready,
+        // busy streams could keep incoming frames from being handled.
         let max_ready =
             self.ready.len() + if self.ready.len() < MAX_CALLS_PER_TURN { MAX_CALLS_PER_TURN } else { 16 };
         while self.ready.len() < max_ready {
@@ -272,7 +274,8 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         Ok(())
     }
 
-    /// Starts a call. Fails with [`Code::NoError`] if an error response was already sent, so no reset is needed.
+    /// Starts a call, or returns the code with which to reset its stream. [`Code::NoError`] means that an error
+    /// response was already sent, and no reset is needed.
     fn open(&mut self, id: u32, head: Head) -> Result<(), Code> {
         if self.is_closing || self.streams.len() >= self.resources.max_streams {
             return Err(Code::RefusedStream);

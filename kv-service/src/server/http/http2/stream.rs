@@ -144,7 +144,8 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
         progress
     }
 
-    /// The used part of the request's window, or `None` if the request is complete.
+    /// Returns how many bytes of its receive window an unfinished request has used, or `None` if the request is
+    /// complete.
     pub(super) fn unfinished_request(&self) -> Option<usize> {
         (!self.is_request_complete).then_some(self.received)
     }
@@ -155,8 +156,9 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
         }
     }
 
-    /// Returns the size of the unread responses if the stream is stalled: its own window has let less than
-    /// [`MAX_UNREAD_BYTES`] through in `duration`, although the connection could have sent more.
+    /// Returns the size of the unread responses if the stream is stalled. A stream is stalled if its own flow-control
+    /// window (not the connection's) has limited it for at least `duration`, and it has sent less than
+    /// [`MAX_UNREAD_BYTES`] during that wait.
     pub(super) fn stalled_bytes(&self, duration: Duration) -> Option<usize> {
         self.window_wait.filter(|(since, _)| since.elapsed() >= duration)?;
         Some(match &self.state {

@@ -59,7 +59,7 @@ impl Peer {
         self.try_send(kind, flags, stream, payload).unwrap();
     }
 
-    /// Sends a request at once. The stream stays open.
+    /// Sends a request body of `bytes` bytes without waiting for window updates. The stream stays open.
     fn upload(&mut self, stream: u32, bytes: usize) {
         self.send(HEADERS, END_HEADERS, stream, POST);
         for _ in 0..bytes / MAX_PAYLOAD_BYTES {
@@ -110,7 +110,8 @@ fn url_authorities_and_dynamic_table_references_are_accepted() {
     peer.send(HEADERS, END_HEADERS | END_STREAM, 1, &[POST, b"\x40\x05token\x01t"].concat());
     assert_eq!(peer.take(DATA), b"t");
     for stream in (3..1000).step_by(2) {
-        // The new token uses the name of the previous one, and old entries leave the table.
+        // Each `token` header takes its name from the previous request's entry in the HPACK dynamic table. The loop
+        // adds enough entries to evict the old ones.
         let headers = [POST, b"\x41\x0ahttp://a:1", &[0x7f, 0, 1, b'a' + (stream % 26) as u8]].concat();
         peer.send(HEADERS, END_HEADERS | END_STREAM, stream, &headers);
         assert_eq!(peer.take(DATA), headers[headers.len() - 1..]);
@@ -350,7 +351,7 @@ fn malformed_headers_reset_their_call() {
 #[tokio::test(start_paused = true)]
 async fn slow_client_without_window_updates_gets_the_full_response() {
     const BYTES: usize = 12 << 20;
-    // The pipe holds as much as the buffers of the kernel.
+    // The pipe's capacity imitates the kernel's socket buffers.
     let ((mut client, socket), (_stop, stopping)) = (duplex(8 << 20), watch::channel(false));
     let handler = |_| std::future::ready(Response::new(Outgoing::Text(vec![0; BYTES].into())));
     tokio::spawn(serve(

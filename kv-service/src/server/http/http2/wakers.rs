@@ -30,7 +30,7 @@ impl WakeQueue {
         ready.append(&mut state.streams);
     }
 
-    /// Registers `task` to be woken with the next stream. Returns `false` if a stream is already queued.
+    /// Registers `task` to be woken when a stream is queued. Returns `false` if a stream is already queued.
     pub(super) fn register_waker(&self, task: &Waker) -> bool {
         let mut state = self.state();
         state.task = state.streams.is_empty().then(|| task.clone());

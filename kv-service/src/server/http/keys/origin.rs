@@ -5,7 +5,8 @@ use serde::Serialize;
 
 use crate::server::rpc::Api;
 
-/// Part of every page, because the next request through a proxy or a port forward may reach another cluster.
+/// The cluster that served a page, and how to connect to it. Every page includes this, because consecutive requests
+/// through a proxy or a forwarded port may reach different clusters.
 #[derive(Serialize)]
 pub(super) struct Origin {
     cluster_id: String,

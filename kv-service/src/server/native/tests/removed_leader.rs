@@ -56,7 +56,10 @@ async fn a_leader_steps_down_before_acknowledging_its_own_removal() {
     bootstrap(&leader, first, 1).await;
     let cluster_id = leader.observe().borrow().cluster_id.expect("the cluster is bootstrapped");
     to_second.send(TransportEvent::Greeted { cluster_id }).await.expect("the node runs");
-    leader.change_members(vec![configuration::MemberChange::Put(voter(second))]).await.expect("both agree");
+    leader
+        .change_members(vec![configuration::MemberChange::Put(voter(second))])
+        .await
+        .expect("the second voter is added");
 
     let mut observed = leader.observe();
     let node = Node::serve(first, leader);

@@ -1,4 +1,4 @@
-//! Tests the reads that wait for a permit.
+//! Tests reads that are queued because all permits for concurrent reads are taken.
 
 use kv_client::protocol::Reason;
 

@@ -28,7 +28,8 @@ pub(super) struct Sample {
     pub(super) was_spared: bool,
 }
 
-/// The [`Shortfall`](super::Shortfall) for calls and for open streams, or `None` if no such reservation was refused.
+/// The [`Shortfall`](super::Shortfall)s for calls and for open streams. A shortfall is the number of bytes that other
+/// connections must hold to be blamed for a refused reservation. It is `None` if no such reservation was refused.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Refusals {
     pub(super) calls: Option<usize>,
@@ -43,7 +44,8 @@ impl Refusals {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Release this many stalled bytes for other connections, if the client is at fault.
+    /// Release this many stalled bytes (`waiting_bytes - transferred_bytes`) for other connections, if the client is at
+    /// fault.
     Release(usize),
     /// End long-stalled streams, because the connection itself is short of memory.
     EndOwnStreams,
@@ -68,7 +70,8 @@ pub(super) fn decide(round: &Round) -> Vec<(usize, Action)> {
         actions.push((victim.index, Action::Release(victim.bytes)));
         open[victim.index].was_spared = false;
     }
-    // `EndOwnStreams` must follow `Release`. Otherwise a victim would have no streams left to release and be closed.
+    // `EndOwnStreams` must follow `Release`. Otherwise a victim would have no streams left to end when it handles
+    // `Release`, so the whole connection would be closed.
     for (index, sample) in round.connections.iter().enumerate() {
         if sample.refusals.smallest().is_some() && sample.waiting_bytes > MAX_SMALL_CONNECTION_BYTES {
             actions.push((index, Action::EndOwnStreams));

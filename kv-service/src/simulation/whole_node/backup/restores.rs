@@ -42,7 +42,7 @@ pub(super) struct Restores {
     environment: Environment,
     dice: Dice,
     tolerance_ms: u64,
-    /// Times that were restored, with their revisions.
+    /// The requested time and the resulting revision of each earlier point-in-time restore.
     restored: Vec<(u64, u64)>,
     /// The newest restore point in the latest listing.
     newest: RestorePoint,
@@ -216,7 +216,8 @@ impl Restores {
     }
 }
 
-/// Returns the restored revision, or `None` if the restore legitimately returned the second cluster's data.
+/// Runs a restore, checks its keys and returns its revision. Returns `None` if the data may come from the second
+/// cluster, because the ledger knows only the first cluster's data.
 fn restore(
     backup: &ContinuousBackup,
     target: &SimTarget,
@@ -270,7 +271,8 @@ fn time_of(key: &str) -> u64 {
     Time::parse_file_name(&name_field(key, 2)[..22]).unwrap()
 }
 
-/// Whether the object names in the target show that `requested` could also refer to the first cluster.
+/// Whether the first cluster's backup also matches `requested`, judging by the object names in the target. If so, a
+/// restore must not choose the second cluster's backup.
 fn is_ambiguous(target: &SimTarget, requested: RestoreTo) -> bool {
     let bucket = target.bucket();
     let objects = || bucket.objects.iter().filter(|(key, _)| !key.ends_with(DIVERGED_MARKER));

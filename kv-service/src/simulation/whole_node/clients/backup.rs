@@ -11,7 +11,8 @@ use crate::simulation::testkit::etcd_client::requests::{self, delete, transactio
 use crate::simulation::whole_node::network::client_address;
 
 impl Client {
-    /// Sends a burst of writes, then pauses. Each write has a unique value, under which its send time is recorded.
+    /// Sends a burst of writes, then pauses. Records when each value was sent, so that point-in-time restores can be
+    /// checked against those times.
     pub(super) async fn write_burst(&mut self) {
         for _ in 0..self.dice.pick(&[1, 3, 12]) {
             let value = self.unique_value();

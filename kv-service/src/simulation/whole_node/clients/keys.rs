@@ -71,7 +71,8 @@ impl Client {
         self.sleep_up_to(6000).await;
     }
 
-    /// Writes a key with so many comparisons that the nodes apply the command on another thread.
+    /// Sends a write transaction that has so many comparisons that the nodes treat it as slow, and apply it on another
+    /// thread.
     pub(super) async fn send_slow_write(&mut self, node: usize) -> Result<(), Code> {
         let compare = vec![mod_revision_is("-".into(), 0); LONG_COST as usize];
         let key = self.random_key("a");

@@ -77,7 +77,7 @@ impl Client {
             self.ledger.borrow(),
             is_linearizable,
             "RealTimeOrder",
-            "a native read started at revision {start_revision} returned {found:?} at revision {revision}"
+            "a native read that started at revision {start_revision} returned {found:?} at revision {revision}"
         );
         Ok(written)
     }

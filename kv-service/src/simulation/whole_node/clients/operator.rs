@@ -39,7 +39,8 @@ impl Client {
         }
     }
 
-    /// Wipes a node at random times, even while it is joining. Returns once the faults are over and it has rejoined.
+    /// Wipes the node `REPLACED` at random times, even while it is joining, and adds it to the cluster again. Returns
+    /// once the faults are over and the node has rejoined.
     pub(super) async fn replace_member(&mut self) {
         let peer_ur_ls = vec![format!("http://{}", peer_address(REPLACED))];
         loop {
@@ -81,6 +82,8 @@ impl Client {
         }
     }
 
+    /// Asks the simulation to wipe the node's disk. Sometimes it also asks for a duplicate node, which competes for the
+    /// same member id.
     fn wipe(&mut self) {
         let starts_duplicate = self.in_fault_phase() && self.dice.chance(500);
         self.ledger.borrow_mut().replacement.wipe = Some(starts_duplicate);

@@ -50,7 +50,8 @@ impl Client {
         Ok(())
     }
 
-    /// Creates a watch. Its tag is the number of snapshots that the node has loaded so far.
+    /// Creates a watch, and tags it with the number of snapshots that the node has loaded so far. `check_cancellation`
+    /// uses the tag to tell whether the node has loaded another snapshot since.
     fn create(&self, stream: &mut WatchStream, node: usize, request: WatchCreateRequest) {
         stream.create(request, self.ledger.borrow().snapshot_loads[node]);
     }
@@ -162,7 +163,7 @@ impl Watch {
             return;
         }
         let is_compacted = (self.position + 1..=ledger.compacted()).contains(&compacted);
-        // After loading a snapshot, a node cannot tell which keys changed in compacted revisions, so it may cancel.
+        // After loading a snapshot, a node cannot tell which keys changed in compacted revisions, so it may cancel a watch that missed no events.
         let was_behind = !self.is_current || ledger.snapshot_loads[node] > self.tag;
         let is_justified = is_compacted && (was_behind || self.first_missed(ledger, compacted - 1).is_some());
         require!(

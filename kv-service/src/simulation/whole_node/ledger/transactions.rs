@@ -1,7 +1,8 @@
 //! Checks strict serializability.
 //!
-//! A response's revision is its position in the serial order, which must follow every revision committed before the
-//! request began. A small model of etcd must produce the same response and keys at that position.
+//! The revision in a response gives the transaction's position in the serial order. That position must not precede any
+//! revision that was committed before the request was sent. The transaction is then replayed at that position on a
+//! small model of etcd, which must produce the same response and the same keys.
 
 use bytes::Bytes;
 use kv_client::etcd::etcdserverpb::compare::TargetUnion;
@@ -16,7 +17,8 @@ use super::{Keys, Ledger, require};
 type Results = (bool, Vec<Vec<KeyValue>>);
 
 impl Ledger {
-    /// Checks the response to a transaction that started at revision `start_revision`.
+    /// Checks the response to a transaction. `start_revision` is the latest revision that was committed when the
+    /// request was sent.
     pub(in crate::simulation::whole_node) fn check_transaction(
         &mut self,
         start_revision: i64,
@@ -28,7 +30,7 @@ impl Ledger {
             return self.violate(
                 "RealTimeOrder",
                 format!(
-                    "a request started at revision {start_revision} returned revision {revision}: {request:?}"
+                    "a request that started at revision {start_revision} returned revision {revision}: {request:?}"
                 ),
             );
         }
@@ -45,7 +47,8 @@ impl Ledger {
             let mut keys = keys.clone();
             self.evaluate(&mut keys, request, next) == actual && keys == *after
         };
-        // A read leaves the keys at `revision` unchanged. A write must produce them from the previous revision.
+        // If the transaction only read, replaying it on `after` changes nothing. If it wrote, replaying it on `before`
+        // must produce `after`.
         if matches_model(after, revision + 1) {
             return self.count("reads");
         }
@@ -60,14 +63,15 @@ impl Ledger {
         self.count("writes");
     }
 
-    /// Records that a write started at revision `start_revision` created `revision`.
+    /// Attributes `revision` to a write that was sent when the cluster was at `start_revision`. Checks that `revision`
+    /// is newer than that, and that no other write has claimed it.
     pub(in crate::simulation::whole_node) fn claim_revision(&mut self, start_revision: i64, revision: i64) {
         let is_new = revision > start_revision && self.claimed.insert(revision);
         require!(
             self,
             is_new,
             "RealTimeOrder",
-            "a write started at revision {start_revision} returned revision {revision}, which was already used"
+            "a write that started at revision {start_revision} returned revision {revision}, which was already used"
         );
     }
 

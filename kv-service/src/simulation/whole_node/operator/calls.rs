@@ -1,4 +1,4 @@
-//! The simulated operator's admin requests. Each advances the simulation until it completes.
+//! The simulated operator's admin requests. Each method runs the simulation until its request completes.
 
 use std::time::Duration;
 

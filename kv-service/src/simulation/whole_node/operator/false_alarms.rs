@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `Settles` | Soon after a step, no member has a problem, `verify` passes, and a restore has every acknowledged key. |
 //! | `Silence` | From then on, every member stays ready and reports no problem. |
-//! | `NoFalseAlarm` | No leader ever flags a diverged chain. |
+//! | `NoFalseAlarm` | No leader ever flags a diverged backup chain. |
 //! | `StoppedBackup` | After a clean shutdown, `verify` passes, and the backup chain to restore is unambiguous. |
 
 use std::path::Path;
@@ -18,7 +18,8 @@ use crate::config::{Location, MomentArgs};
 use crate::simulation::whole_node::ledger::require;
 use crate::simulation::whole_node::target::{SimTarget, true_ms};
 
-/// How long problems caused by a step may persist once the cluster is serving again. Shorter than the 30 s lag alarm.
+/// How long a problem may persist after an operator step, counted from when the cluster serves requests again. This is
+/// shorter than the 30 s threshold of the backup lag alarm.
 const SETTLE_TIME: Duration = Duration::from_secs(25);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_AGE: Duration = Duration::from_secs(30);
@@ -27,10 +28,11 @@ const MAX_AGE: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub(super) struct Expected {
     keys: Vec<String>,
-    /// During an upgrade trial, the backup does not record idle time, so `--max-age` cannot be used.
+    /// Whether the nodes run with `--upgrade-trial`. An idle cluster then uploads no heartbeats (`.mark` objects), so
+    /// its backup looks stale and cannot be verified with `--max-age`.
     pub(super) is_on_trial: bool,
-    /// Whether an earlier cluster stopped during an upgrade trial. Its backup has no `.mark` object to show that it
-    /// stopped, so a restore must name the cluster that it wants.
+    /// Whether this cluster descends, through restores, from a cluster that was stopped during an upgrade trial. That
+    /// cluster uploaded no `.mark` object to record its shutdown, so a restore must specify which cluster to use.
     pub(super) has_parent_without_marks: bool,
 }
 

@@ -1,5 +1,8 @@
 //! Operator mistakes, drills and accidents that the nodes' safety checks must catch. Each starts without faults, and
 //! ends with all members running as voters.
+//!
+//! To *recover* a node is to restart it with `--force-new-cluster`. A *clone* is a node that runs on a copy of a
+//! member's disk.
 
 use std::time::Duration;
 
@@ -19,7 +22,8 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 const CLONE_DETECTION_TIME: Duration = Duration::from_secs(5);
 
 impl Operator<'_> {
-    /// Re-arms the recovery flags by starting the node once without them, then stops it.
+    /// Starts the node without the recovery flags, then stops it. Each flag acts only once, and is then ignored until
+    /// the node has started without it.
     fn clear_flags(&mut self, machine: usize) -> SimResult {
         self.world.nodes[machine].extra.force_new_cluster = false;
         self.world.nodes[machine].extra.others_are_lost = false;
@@ -62,7 +66,8 @@ impl Operator<'_> {
         );
     }
 
-    /// Keeps restarting a node with a refused `--force-new-cluster`, as a supervisor would, during intermittent faults.
+    /// Leaves `--force-new-cluster` set after the node has refused to recover, and keeps restarting the node as a
+    /// supervisor would. The node must keep refusing, even during faults.
     pub(super) fn leave_recovery_flag_set(&mut self) -> SimResult {
         self.count("forgotten flags");
         let machine = self.any_member();
@@ -85,7 +90,8 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// Forces a refused recovery with `others_are_lost`, and leaves that flag set. It must not affect the next recovery.
+    /// Overrides a node's refusal to recover with `others_are_lost`, and leaves that flag set. The leftover flag must
+    /// not override the next refusal.
     pub(super) fn override_refusal(&mut self) -> SimResult {
         self.count("overrides");
         let survivor = self.any_member();
@@ -136,7 +142,7 @@ impl Operator<'_> {
         self.remove(learner, id)
     }
 
-    /// Starts copies of members on the spare machines, and then restarts the originals.
+    /// Starts clones of members on the spare machines, and then restarts the originals.
     pub(super) fn start_clones(&mut self) -> SimResult {
         self.count("copies");
         let spares: Vec<_> = (0..NODES).filter(|machine| !self.members.contains(machine)).collect();

@@ -1,5 +1,5 @@
-//! Routine operations, performed as the manual describes. After each, all members must be running voters, and must
-//! [raise no alarm](super::silence).
+//! Routine operations, performed as the manual describes. After each operation, all members must be running as voters,
+//! and must [raise no alarm](super::false_alarms).
 
 use std::time::Duration;
 
@@ -15,7 +15,8 @@ use crate::simulation::whole_node::network::NODES;
 const STEPS: usize = 3;
 const DAY: Duration = Duration::from_hours(24);
 
-/// Maximum delays between stopping or starting successive nodes, in milliseconds: from simultaneous to manual.
+/// The choices for the maximum delay between one node's stop or start and the next node's. They range from nearly
+/// simultaneous to the pace of a person typing commands.
 const STAGGER_MS: [u64; 5] = [1, 100, 600, 600, 3000];
 
 struct Routine<'a> {
@@ -76,7 +77,7 @@ impl Routine<'_> {
         let dice = &mut self.operator.world.dice;
         let ends_trial = self.expected.is_on_trial && dice.chance(300);
         let (what, step) = if ends_trial { steps[0] } else { dice.pick(&steps) };
-        // Idle for a few seconds, so that the backup sometimes writes a `.mark` object.
+        // Idle for a few seconds, so that the backup sometimes writes a heartbeat (a `.mark` object).
         let quiet = Duration::from_millis(self.operator.world.dice.below(6000));
         self.operator.require_no_alarms(quiet)?;
         tracing::info!(what, members = ?self.operator.members, now = ?self.operator.world.now, "the operator begins a step");

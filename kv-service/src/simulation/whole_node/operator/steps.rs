@@ -1,4 +1,6 @@
 //! The cluster changes that the simulated operator makes. Each starts and ends with all members running as voters.
+//!
+//! To *recover* a node is to restart it with `--force-new-cluster`, which makes it the only member of a new cluster.
 
 use std::time::Duration;
 
@@ -103,7 +105,8 @@ impl Operator<'_> {
         self.run_until("the new member has its role", |this| {
             let node = &this.world.nodes[machine];
             let seen = node.handle().map(|handle| handle.observe().borrow().clone());
-            // If no member responds, `kvd run` starts under its own id. Restart it in that case, as the manual says.
+            // If no member responds at startup, `kvd run` keeps its own id instead of adopting the id from `MemberAdd`.
+            // Restart the node in that case, as the manual says.
             let has_no_cluster = !this.deployment.etcd_membership
                 && seen.as_ref().is_some_and(|seen| seen.cluster_id.is_none());
             let members =
@@ -219,11 +222,13 @@ impl Operator<'_> {
         );
     }
 
-    /// Restarts a member with an empty disk. It keeps its flags, or lists only itself, like kubeadm's first member.
+    /// Restarts a member with an empty disk. Its join list either stays the same or contains only the member itself,
+    /// which is how kubeadm configures its first member.
     fn lose_disk(&mut self) -> SimResult {
         let (machine, lists_only_itself) = (self.any_member(), self.world.dice.chance(600));
         let (id, _) = self.world.nodes[machine].identity();
-        // Let the peers learn this node's address: after the wipe, only their connections reveal the existing cluster.
+        // Give the peers time to learn this node's address. After the wipe, the node can tell that a cluster already
+        // exists only because they connect to it.
         self.wait(RECOVERY_DETECTION_TIME / 2)?;
         self.wipe(machine);
         self.wait_up_to(3000)?;
@@ -317,7 +322,8 @@ impl Operator<'_> {
         let (original, spare) = (self.any_member(), self.spare());
         let others = self.members_except(original);
         let absent = Some(self.world.dice.pick(&others)).filter(|_| self.world.dice.chance(700));
-        // Avoid any address that a configuration lists for the original, or the rehearsal would pass for a real recovery.
+        // The clone must not take an address that any node still has on record for the original. That node would
+        // mistake the rehearsal for a real recovery of the original.
         let id = self.world.nodes[original].identity().0;
         let had_address = |machine: &usize| {
             let seen = self

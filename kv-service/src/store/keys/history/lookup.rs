@@ -9,8 +9,8 @@ use super::super::version::Version;
 use super::{Change, History, partition_point};
 
 impl History {
-    /// Returns a key's readable changes at or before revision `through`, newest first, in O(log n) each. `newest` is the
-    /// key's newest version or its tombstone.
+    /// Returns a key's readable changes at or before revision `through`, newest first. Each iterator step takes O(log
+    /// n). `newest` is the key's newest version or its tombstone.
     pub(in crate::store::keys) fn changes_of_key<'a>(
         &'a self,
         newest: &'a Version,

@@ -5,7 +5,7 @@
 
 use super::Change;
 
-/// Sorts `changes` by key. The input is in execution order.
+/// Sorts `changes` by key. The input is in execution order, which is recorded if `keeps_order` is set.
 pub(super) fn sort_changes(changes: &mut [Change], keeps_order: bool) {
     if changes.is_sorted_by(|left, right| left.new.key() < right.new.key()) {
         return;
@@ -21,7 +21,8 @@ pub(super) fn sort_changes(changes: &mut [Change], keeps_order: bool) {
             changes[number as usize].order_offset = position - number;
         }
     }
-    // Point repeated changes to a key at its state before the revision, so that the last change shows the net effect.
+    // If the revision changed a key several times, give each of those changes the `old` and `previous` of the first.
+    // The last change then shows the net effect of the revision.
     let revision = changes[0].new.revision();
     for at in 1..changes.len() {
         if let [earlier, later] = &mut changes[at - 1..=at]

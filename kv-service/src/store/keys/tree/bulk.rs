@@ -92,6 +92,7 @@ impl<T: Keyed> Node<T> {
         nodes.map(Child::new).collect()
     }
 
+    /// Removes the items whose ranks are in `ranks`. An item's rank is the number of smaller keys under this node.
     fn remove_ranks(&mut self, mut ranks: Range<usize>) {
         match self {
             Self::Leaf(leaf) => {

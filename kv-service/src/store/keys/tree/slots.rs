@@ -64,7 +64,8 @@ impl<T: Keyed> Slots<T> {
         self.items.get(self.heads_before(head(key.get(self.prefix.len()..)?)))
     }
 
-    /// Loads the fields that a search reads first into the CPU cache. The result has no meaning.
+    /// Loads `prefix`, `heads` and the length into the CPU cache, because a search reads them first. The return value
+    /// has no meaning.
     pub(super) fn touch(&self) -> usize {
         let heads = self.heads[0] | self.heads[WIDTH / 2] | self.heads[WIDTH - 1];
         self.prefix.len() | heads as usize | self.len()

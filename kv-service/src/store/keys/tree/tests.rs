@@ -8,8 +8,8 @@ use super::*;
 /// The revision of each key.
 type Model = BTreeMap<Vec<u8>, u64>;
 
-/// Returns a key that shares a prefix with many others. The bytes 0 and 255 are frequent, because they are
-/// edge cases: `Slots` pads short keys with 0, and fills the heads of unused slots with 255.
+/// Returns a key that shares a prefix with many others. The bytes 0 and 255 are frequent, because they are edge cases:
+/// `Slots` pads short keys with 0 and marks unused slots with 255.
 fn random_key(rng: &mut Rng) -> Vec<u8> {
     let prefixes: [&[u8]; 4] = [b"", b"a", b"/registry/pods/a-namespace-with-a-long-name/", &[255; 5]];
     let mut key = prefixes[rng.below(4) as usize].to_vec();
@@ -121,7 +121,8 @@ fn prefetch_finds_keys_that_share_a_long_prefix() {
     for number in 0..5000 {
         tree.set(&key(number), |_| Version::tombstone(&key(number), number));
     }
-    // This key makes all other heads in the root equal, so a branch must also compare whole keys.
+    // A node caches the four bytes of each key that follow the prefix common to its keys. Adding "a" empties the root's
+    // prefix, so the root caches "key/" for all other keys and has to compare them in full.
     tree.set(b"a", |_| Version::tombstone(b"a", 0));
     let numbers = [100, 4999, 117, 117, 2048];
     let found = tree.prefetch(&numbers.map(key).each_ref().map(Vec::as_slice));

@@ -1,4 +1,4 @@
-//! Adds the entries that are being applied to the node's fingerprint (the hash of its state).
+//! Adds the state machine's progress to the node's fingerprint (the hash of its state).
 
 use super::Applying;
 use crate::fingerprint::Mixer;

@@ -97,8 +97,9 @@ impl Checker {
         }
     }
 
-    /// Whether this node was ever the sole voter. Corruption can revert it to that configuration, and it then refuses to
-    /// start because no other voter can repair its log.
+    /// Whether this node was ever the sole voter. If corruption destroys its later configuration entries, the node
+    /// believes that it is the sole voter again. It then refuses to start, because it knows no other voter that could
+    /// repair its log.
     pub(in crate::testing) fn was_only_voter(&self, node_index: usize) -> bool {
         let id = node_id(node_index);
         self.configurations.values().any(|members| members.quorum().voters() == [id])

@@ -33,7 +33,7 @@ fn reachable_states<P: Hash + Eq>(
     states
 }
 
-/// Takes random walks from the first state. The walks reach node states that take too many actions for a
+/// Takes random walks from the initial state. The walks reach node states that take too many actions for a
 /// breadth-first search to find.
 fn random_walks(model: &mut Model, walks: u64, steps: u64) {
     for walk in 0..walks {
@@ -95,8 +95,8 @@ fn nodes_with_equal_fingerprints_react_in_the_same_way() {
     assert!(compared.iter().all(|compared| *compared > 10_000), "{compared:?} transitions compared");
 }
 
-/// With `late_timers`, a node can campaign while a write is pending. For example, a node refuses a vote
-/// request with a higher term. The node writes the new term, but does not reset its election timer.
+/// With `late_timers`, a node can campaign while a write is pending. This happens, for example, when the node rejects a
+/// vote request from a higher term: it writes the new term, but does not reset its election timer.
 #[test]
 fn late_timer_campaigns_with_a_pending_write() {
     let campaigns = |late_timers| {

@@ -43,8 +43,8 @@ const MAX_CANDIDATE_BYTES: usize = 4 << 10;
 /// How often to check for leases that no longer exist in etcd.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How far ahead of etcd's current revision the new cluster starts. Their revisions cannot overlap unless etcd makes this
-/// many changes during the import.
+/// How far ahead of etcd's current revision the new cluster starts. The revision numbers of the two clusters cannot
+/// overlap unless etcd makes this many changes during the import.
 const REVISION_GAP: u64 = 1_000_000_000;
 
 /// The maximum number of attempts for a transaction that fails because a copied lease has expired.
@@ -52,6 +52,7 @@ const MAX_ATTEMPTS: usize = 3;
 
 /// The remedy for an import that cannot continue.
 const RESTART_REMEDY: &str = "delete all keys in the new cluster, and start again";
+/// The equivalent remedy for an import with `--keep-revisions`.
 const RESTORE_REMEDY: &str = "restore a new etcd snapshot with --hold-leases, and start again";
 
 #[derive(Debug, Args)]

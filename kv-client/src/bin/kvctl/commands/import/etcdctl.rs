@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
-/// A key and its value, or `None` if the input omits values.
+/// A key and its value. The value is `None` if the input omits all values.
 pub(super) type Pair = (Vec<u8>, Option<Vec<u8>>);
 
 /// How many parsed pairs may be queued. Each can be megabytes long.
@@ -137,7 +137,8 @@ impl<'de> Visitor<'de> for KvsVisitor<'_> {
         let send = |key, value| {
             self.0.blocking_send(Ok((key, value))).map_err(|_closed| A::Error::custom("the import has ended"))
         };
-        // Buffer keys until the first value appears: before that, empty values look the same as `--keys-only` output.
+        // A missing `value` field means either an empty value or `--keys-only` output. Hold the keys back until some
+        // pair has a value, which rules out `--keys-only`.
         let mut pending_keys = Vec::new();
         let mut has_values = false;
         while let Some(KeyValue { key, value }) = pairs.next_element()? {

@@ -1,7 +1,7 @@
-//! Congestion control for imports: adapts the bytes in flight (the *backlog*) to the available bandwidth.
+//! Congestion control for imports: adapts the window, the limit on bytes in flight, to the available bandwidth.
 //!
-//! Queueing more than a few seconds of data on the slowest link adds no throughput. It only delays other clients' writes,
-//! and must be resent after a leader change.
+//! Queueing more than a few seconds of data on the slowest link adds no throughput. The queued data only delays other
+//! clients' writes, and must be resent after a leader change.
 
 use std::time::Duration;
 
@@ -31,8 +31,9 @@ impl ByteWindow {
         self.in_flight += bytes;
     }
 
-    /// Records a finished put. The limit doubles after a full window of fast puts and halves after a window of slow ones.
-    /// It grows only while at least half used, since light load does not test the link's capacity.
+    /// Records a finished put. The window doubles after a window's worth of fast puts, and halves after a window's
+    /// worth of slow ones. It grows only while it is at least half full, because fast puts under light load say nothing
+    /// about the link's capacity.
     pub(super) fn finish(&mut self, bytes: usize, latency: Duration) {
         if latency > TARGET_LATENCY {
             self.limit = self.limit.saturating_sub(bytes / 2).max(MIN_BYTES);

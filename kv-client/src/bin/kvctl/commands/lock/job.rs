@@ -27,7 +27,7 @@ use crate::signals::Stopped;
 /// When the input closes, the script sends them SIGKILL.
 ///
 /// The script remembers the processes that it has found, because a process cannot be found through its parent
-/// once a signal has killed the parent. The script also records each start time, so that it does not signal
+/// once a signal has killed the parent. The script also records each process's start time, so that it does not signal
 /// an unrelated process that reuses an id. Before it searches for the processes to kill, the script sends
 /// SIGSTOP, so that the command does no more work during the search. The script ignores SIGTERM, SIGINT and
 /// SIGHUP, so that it outlives the command even if a service manager signals all processes.

@@ -101,6 +101,7 @@ fn name_taken(global: &Global, member: &MemberStatus) -> AddError {
 
 pub(crate) async fn add(client: &Client, global: &Global, args: AddArgs) -> Result<()> {
     let roster = Roster::fetch(client, global).await?;
+    // `WishedRole` is the role to request. A promotable learner becomes a voter once it has caught up.
     let role = match (args.learner, args.voter) {
         (true, _) => WishedRole::Learner,
         (_, true) => WishedRole::Voter,
@@ -285,8 +286,9 @@ impl NewNode {
         Ok(WishedMember { id, name, peer_address, client_address, newest_version, role })
     }
 
-    /// Fetches the node's status. It may still be starting, so failed connections are retried for [`STARTUP_TIMEOUT`],
-    /// scaled with `--timeout`. There is no retry with `--id`, since the node need not be running.
+    /// Fetches the node's status. The node may still be starting, so failed connections are retried for
+    /// [`STARTUP_TIMEOUT`]. A very short or long `--timeout` shortens or extends that period. With `--id`, the node
+    /// need not be running, so there is no retry.
     async fn fetch_status(&self, client: &Client, global: &Global) -> Result<NodeStatus, NodeError> {
         let deadline = Instant::now() + STARTUP_TIMEOUT.max(global.grace()).min(global.timeout);
         loop {

@@ -20,7 +20,6 @@ pub(crate) struct Roster {
     pub(crate) leader: NodeStatus,
 }
 
-/// The text is not a valid node id.
 #[derive(Debug, thiserror::Error)]
 #[error("{0:?} is not a node id (expected 16 hex digits, not all 0)")]
 pub(crate) struct InvalidNodeId(String);

@@ -22,7 +22,7 @@ pub(crate) async fn until_voter(client: &Client, global: &Global, id: &str, limi
     poll_until(client, global, id, limit, |_, member| member.role == MemberRole::Voter).await
 }
 
-/// Waits until a member has all entries that the leader had before the change.
+/// Waits until a member has all entries that the leader had before the membership change.
 pub(crate) async fn until_caught_up(
     client: &Client,
     global: &Global,

@@ -11,8 +11,9 @@ const BLOCK_BYTES: usize = 1 << 20;
 
 pub(super) enum Backing {
     File(File),
-    /// Anonymous mappings that can be freed individually. An in-memory file would not do: a node in the same container
-    /// would count it as its own memory use, and compact the history that the undo is still reading.
+    /// Blocks of anonymous memory that can be freed individually. An in-memory file would be counted towards the memory
+    /// use of a kvd node in the same container. To free memory, that node would compact the history that the undo is
+    /// still reading.
     Memory(RefCell<Vec<Option<MmapMut>>>),
 }
 

@@ -1,5 +1,5 @@
-//! Plans an undo from the continuous backup. A local `kvd_path` subprocess reads the backup, so that no cluster member has to
-//! hold a second store in memory.
+//! Plans an undo from the continuous backup. A local `kvd` subprocess reads the backup, so that no cluster member has
+//! to hold a second store in memory.
 
 use std::env;
 use std::ffi::OsStr;
@@ -67,14 +67,15 @@ async fn plan_undo_args(undo: &Undo<'_>) -> Result<Vec<String>> {
     Ok(options)
 }
 
-/// The JSON lines that `kvd_path` prints.
+/// The JSON lines that the `kvd` subprocess prints.
 struct Output {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
 impl Output {
-    /// Parses the next line. Returns `None` once `kvd_path` exits successfully; on failure, `kvd_path` prints its own error.
+    /// Parses the next line, or returns `None` once the subprocess has exited successfully. If the subprocess fails, it
+    /// prints the cause itself.
     async fn next<T: DeserializeOwned>(&mut self) -> Result<Option<T>> {
         if let Some(line) = self.lines.next_line().await? {
             return serde_json::from_str(&line).map(Some).context(UNREADABLE_PLAN);

@@ -1,9 +1,10 @@
 //! Finds the keys that an undo must skip: those deleted after the changes being undone, and those whose lease ended.
 //!
-//! Invariant (no lost delete): the undo does not bring back a key that a client deleted later. A comparison cannot
-//! detect that an absent key was written and deleted again, so the undo reads deletes from the history before and after
-//! each transaction, and reverts any step that raced with a delete. If a compaction hides deletes once the undo has
-//! begun, the undo warns and continues.
+//! Invariant (no lost delete): the undo does not bring back a key that a client deleted later. A conditional write
+//! cannot ensure this, because a key that was recreated and deleted again looks the same as one that stayed absent. The
+//! undo therefore reads the deletes from the history before and after each transaction. If it has just restored a key
+//! that a client deleted in the meantime, it deletes the key again. If that part of the history is compacted after the
+//! undo has begun, the undo warns and continues.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 
@@ -19,7 +20,8 @@ pub(super) struct LaterDeletes<'a> {
     client: &'a Client,
     range: RangeQuery,
     watch: Watch,
-    /// Whether the plan includes the key `\0`, which `Watch::next_through` may otherwise miss.
+    /// Whether the plan includes the lowest possible key, `\0`. Unless this is set, `Watch::next_through` takes a
+    /// shortcut that can miss changes to that key.
     has_lowest_key: bool,
     /// The revision at which each key was first deleted.
     deleted_at: BTreeMap<Bytes, u64>,
@@ -80,11 +82,12 @@ impl<'a> LaterDeletes<'a> {
         }
     }
 
-    /// Enforces invariant `no lost delete` for a batch that was written at `revision`.
+    /// Deletes each key that `batch` restored at `revision` even though a client had deleted it in the meantime. See
+    /// invariant `no lost delete`.
     pub(super) async fn revert_conflicts(&mut self, batch: &mut [Step], revision: u64) -> Result<(), Error> {
         self.read_available(revision).await?;
         for step in batch {
-            // Removing the entry keeps the undo's own deletes from piling up.
+            // The watch also reports the undo's own deletes, so remove each finished key to keep the map small.
             let deleted_at = self.deleted_at.remove(&step.key);
             if step.action == Action::Restore && deleted_at.is_some_and(|deleted_at| deleted_at < revision) {
                 let is_unchanged = Comparison::equal(&step.key, Target::ModRevision(revision));

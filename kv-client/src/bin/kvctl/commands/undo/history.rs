@@ -90,7 +90,7 @@ fn difference(old: Option<&Record>, new: Option<&Record>) -> Option<Step> {
     Step::between(&old.or(new)?.key, old.map(version), new.map(version), mod_revision)
 }
 
-/// Plans to restore every key that the namespace had at `revision`.
+/// Plans to restore every key that a Kubernetes namespace had at `revision`.
 pub(super) async fn plan_namespace(
     client: &Client,
     namespace: &Namespace,

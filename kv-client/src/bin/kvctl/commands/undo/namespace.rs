@@ -1,8 +1,8 @@
 //! Restores a deleted Kubernetes namespace.
 //!
-//! The Namespace object is written last. Until it exists, the API server refuses to create objects in it, so no
-//! controller can replace a missing object, such as a volume claim, with an empty one. Every transaction checks that the
-//! Namespace key has not changed since the undo read it.
+//! The Namespace object is written last, because the API server refuses to create objects in a namespace that does not
+//! exist. This keeps controllers from creating an empty replacement for an object that has not been restored yet, such
+//! as a volume claim. Every transaction checks that the Namespace key has not changed since the undo read it.
 
 mod advice;
 mod objects;
@@ -28,7 +28,8 @@ use crate::format;
 use advice::Advice;
 use objects::{Object, write_order};
 
-/// Delay before writing the Namespace, so that controllers see the restored objects before they can create any.
+/// How long to wait before writing the Namespace object, so that controllers see the restored objects before they are
+/// able to create new ones.
 const CACHE_DELAY: Duration = Duration::from_secs(1);
 
 /// Delay before verifying the restored objects, to give running controllers time to react.
@@ -72,7 +73,8 @@ pub(super) async fn undo(undo: &Undo<'_>, namespace: &Namespace) -> Result<()> {
         }
     }
     advice.check_unambiguous(state)?;
-    // The plan is saved even if the undo must wait, because Kubernetes compacts the history within minutes.
+    // Save the plan even if `check_state` is about to refuse the undo. Kubernetes compacts the history within minutes,
+    // so a later run might be unable to build the plan again.
     let file = writer.map(PlanWriter::finish).transpose()?.or(resumed).filter(|_| undo.request.should_apply);
     advice.check_state(state, file.as_ref())?;
     let Some(file) = file else {
@@ -113,7 +115,7 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// Compares the objects with the cluster, and decides what to do with each.
+    /// Compares the objects with the cluster, and decides what to do with each. Returns the namespace's state.
     async fn compare(&mut self) -> Result<State> {
         let client = self.undo.client;
         let mut state = State::Deleted;
@@ -141,8 +143,8 @@ impl Run<'_> {
         }
         let mut leases = LeaseCache::default();
         for object in self.objects.iter_mut().filter(|object| object.action.is_some()) {
-            // Overwrite an existing object only if its namespace is gone, because the object is then stuck terminating.
-            // In an active namespace, the object is in use.
+            // An object that has outlived its namespace is stuck terminating, and is safe to overwrite. If the
+            // namespace still exists, the object may be in use, so it is skipped.
             if object.action == Some(Action::Revert) && state != State::Deleted {
                 object.action = Some(Action::Changed);
             } else if leases.has_ended(client, object.lease).await? {
@@ -201,8 +203,8 @@ impl Run<'_> {
     }
 
     /// Rereads the namespace, and returns the keys of objects that should exist but are absent, terminating or
-    /// replaced. An encrypted object counts as replaced if it is newer than both the restore point and the current
-    /// Namespace.
+    /// recreated. An encrypted object has no readable UID, so it counts as recreated if its value differs and it is
+    /// newer than both the restore point and the current Namespace object.
     async fn missing(&self, restore_point: u64) -> Result<BTreeSet<&[u8]>> {
         let namespace = self.undo.client.get(self.namespace.key()).await?.value;
         let revision = restore_point.max(namespace.map_or(0, |found| found.meta.create_revision));

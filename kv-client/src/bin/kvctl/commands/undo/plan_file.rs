@@ -4,8 +4,9 @@
 //! "kvundo1\n" | progress (u64) | header (JSON) | step (postcard) … | an empty record
 //! ```
 //!
-//! Each part after the first line is a record: its length, a CRC-32 of the length and the payload, and the payload.
-//! Numbers are little-endian. Only the progress, which counts the finished steps, is ever overwritten.
+//! Each part after the magic string is a record with three fields: the payload's length, a CRC-32 and the payload. The
+//! CRC covers the other two fields. Numbers are little-endian. Only the progress record, which counts the finished
+//! steps, is ever overwritten.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -133,8 +134,9 @@ impl PlanFile {
         plans
     }
 
-    /// Deletes a finished plan, the plans that it supersedes, and those made from the backup. Other plans are kept:
-    /// they came from the history, so after a compaction they may hold the last copy of their values.
+    /// Deletes a finished plan, the plans that it supersedes, and plans that can be rebuilt from the continuous backup.
+    /// Any other plan was built from the MVCC history and is kept, because after a compaction it may hold the only copy
+    /// of its values.
     pub(super) fn remove_finished(undo: &Undo<'_>, finished: &Plan) {
         if !undo.request.should_apply {
             return;
@@ -183,8 +185,8 @@ impl PlanFile {
         &self.header.plan
     }
 
-    /// Extends the plan to undo deletes up to `revision`. Resets the progress, in case a restored key was deleted
-    /// again.
+    /// Treats deletes up to `revision` as changes to undo rather than as conflicts. Also resets the progress, in case a
+    /// restored key was deleted again.
     pub(super) const fn include_deletes_through(&mut self, revision: u64) {
         if self.header.plan.checked_through < revision {
             self.header.plan.checked_through = revision;

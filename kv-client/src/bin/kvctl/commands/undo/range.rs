@@ -1,4 +1,5 @@
-//! Undoes changes to a key or prefix. Steps are streamed, so memory use is independent of the plan's size.
+//! Undoes changes to a key or prefix. The undo plan has one step per key. Steps are streamed, so memory use is
+//! independent of the plan's size.
 
 use anyhow::Result;
 use futures_util::TryStreamExt;
@@ -83,7 +84,8 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// Checks every step against the cluster. A dry run prints the steps; otherwise they end up in the returned file.
+    /// Checks every step against the cluster's current state. A dry run prints the steps and returns `None`. A real run
+    /// returns the plan file that holds them.
     async fn prepare(&mut self, first: Step, mut source: Source) -> Result<Option<PlanFile>> {
         let Undo { client, request, .. } = self.undo;
         let range = request.selection.range();

@@ -71,7 +71,8 @@ impl<'a> Report<'a> {
         self.counts.iter().filter(|(action, _)| is_counted(*action)).map(|(_, count)| count).sum()
     }
 
-    /// Wraps an error that interrupted the writes, because its original exit code could imply that nothing changed.
+    /// If some steps have already finished, replaces `error` with one that reports the progress. The original error's
+    /// exit code could wrongly imply that nothing was changed.
     pub(super) fn interrupted_error(&self, error: Error, total: u64) -> Error {
         match self.count(|_| true) {
             0 => error,

@@ -14,7 +14,7 @@ use crate::exit::Usage;
 use crate::invocation::option;
 use crate::value::Key;
 
-/// The default of the API server's `--etcd-prefix`.
+/// The default of the Kubernetes API server's `--etcd-prefix`.
 pub(super) const REGISTRY: &[u8] = b"/registry/";
 
 #[derive(Debug, Args)]
@@ -226,7 +226,7 @@ impl Request {
         Self { point, should_apply: false, ..self.clone() }
     }
 
-    /// The arguments of `kvctl`, quoted for a shell.
+    /// Formats the request as `kvctl` arguments, quoted for a shell.
     pub(super) fn arguments(&self) -> String {
         let mut words = vec!["undo".to_owned()];
         let mut trailing_key = None;

@@ -26,7 +26,8 @@ impl Source {
         let request = &undo.request;
         let saved = PlanFile::list(undo).into_iter().filter(|file| file.matches_request(request));
         let saved = saved.max_by_key(|file| file.plan().as_of);
-        // Unless the end revision is fixed, prefer a new plan, which may cover more changes than the saved one.
+        // A namespace undo or an explicit `--as-of REVISION` fixes the set of changes, so the saved plan can be
+        // resumed. Otherwise, prefer a new plan, which may also cover more recent changes.
         let is_fixed =
             request.selection.namespace().is_some() || matches!(request.as_of, Some(AsOf::Revision(_)));
         let source = match saved {
@@ -75,9 +76,11 @@ impl Source {
     }
 }
 
-/// Whether to resume a saved plan after planning failed. Never with `--as-of`. Otherwise, resume if the history is
-/// compacted, or if the undo restores only deleted keys, because the user then has no option that selects the saved
-/// plan.
+/// Whether to resume a saved plan after building a new one has failed. A request with `--as-of` never falls back. Other
+/// requests fall back if the history is compacted.
+///
+/// An undo that restores only deleted keys falls back after any error, because the user cannot select its saved plan
+/// explicitly: adding `--as-of REVISION` would request a different undo, which also reverts puts.
 fn may_fall_back(request: &Request, error: &Error) -> bool {
     let is_compacted = error.downcast_ref().and_then(history::compacted_before).is_some();
     request.as_of.is_none() && (is_compacted || !request.reverts_puts())

@@ -26,15 +26,15 @@ const DISK_RESERVE_FACTOR: u64 = 3;
 /// Upper bound on the container memory reserved for the node's and `kvctl`'s buffers.
 const MEMORY_RESERVE_BYTES: u64 = 32 << 20;
 
-/// A plan on tmpfs may use at most the container's memory limit divided by this. A node in the same container counts
-/// tmpfs files as its own memory use, and would compact its history to compensate.
+/// A plan on tmpfs may use at most 1/64 of the container's memory limit. A node in the same container counts tmpfs
+/// files as its own memory use, and would compact its history to free memory.
 const TMPFS_DIVISOR: u64 = 64;
 
 const COPY_BYTES: u64 = 1 << 20;
 
 enum Location {
     Directory(PathBuf),
-    /// `shrinks` says whether the undo releases the plan's memory as it writes.
+    /// If `shrinks` is set, the plan's memory is freed gradually as its steps are applied.
     Memory {
         shrinks: bool,
     },
@@ -49,7 +49,8 @@ impl fmt::Display for Location {
     }
 }
 
-/// Plan directories in order of preference. Empty without a cluster ID, as the plan could not be resumed safely.
+/// Returns the plan directories in order of preference. Returns none if the cluster ID is unknown, because a saved plan
+/// could then be resumed on the wrong cluster.
 fn directories(undo: &Undo<'_>) -> Vec<PathBuf> {
     match (&undo.cluster_id, &undo.request.plan_dir) {
         (None, _) => Vec::new(),
@@ -58,7 +59,7 @@ fn directories(undo: &Undo<'_>) -> Vec<PathBuf> {
     }
 }
 
-/// Returns this user's complete plans, and deletes those that a killed process has left incomplete.
+/// Returns the paths of this user's saved plans. Also deletes partial files left behind by a killed process.
 pub(super) fn saved_plans(undo: &Undo<'_>) -> Vec<PathBuf> {
     let user = rustix::process::geteuid().as_raw();
     let mut plans = Vec::new();

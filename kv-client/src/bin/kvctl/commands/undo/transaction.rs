@@ -12,7 +12,8 @@ use kv_client::command::{
 use kv_client::undo::{Action, Step};
 use kv_client::{Client, Error, Rejection};
 
-/// The batch size. Its results must fit in the session's cache, so that a retry can recover a lost response.
+/// The maximum batch size. The cluster caches a transaction's results in the client's session, so that a retry can
+/// recover a lost response. The results of a batch must fit in that cache.
 const STEPS_PER_TRANSACTION: usize = 100;
 
 // A guarded delete has the longest result: a flag and a count.

@@ -45,10 +45,11 @@ pub(super) struct Http(Arc<State>);
 
 #[derive(Debug)]
 struct State {
-    /// The CAs in `AWS_CA_BUNDLE`, then the system's or those in `SSL_CERT_FILE`.
+    /// The TLS configurations to try, in order. If `AWS_CA_BUNDLE` is set, the first trusts its CAs. The last trusts
+    /// the system CAs, or those in `SSL_CERT_FILE`.
     tls_configs: Vec<Arc<Tls>>,
     proxies: Matcher,
-    /// The `EntryTime` header of the last response.
+    /// The HTTP Date header of the last response.
     date: Mutex<Option<SystemTime>>,
     has_connected: AtomicBool,
 }
@@ -76,13 +77,13 @@ impl Http {
         })))
     }
 
-    /// Returns and clears the last response's `EntryTime` header.
+    /// Returns and clears the HTTP Date header of the last response.
     pub(super) fn take_date(&self) -> Option<SystemTime> {
         self.0.date.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    /// Tries the proxy, then a direct connection: `HTTPS_PROXY` is often meant for other programs, while the bucket is
-    /// local.
+    /// Tries the proxy first, then falls back to a direct connection. `HTTPS_PROXY` is often set for other programs,
+    /// and that proxy may be unable to reach a bucket on the local network.
     async fn open(&self, url: &Uri, address: &str) -> io::Result<BoxStream> {
         if url.scheme_str() == Some("http") {
             return timeout(CONNECT_TIMEOUT, TcpConnector.connect(address)).await?;

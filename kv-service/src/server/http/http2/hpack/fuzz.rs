@@ -14,7 +14,7 @@ fn check(input: &[u8]) -> bool {
         assert_eq!(huffman::decode(&huffman_encode(part)).as_deref(), Some(part));
         assert!(
             huffman::decode(part).is_none_or(|text| huffman_encode(&text) == part),
-            "a text has only one code"
+            "a string has only one valid Huffman encoding"
         );
     }
     check_dynamic_table(&parts);

@@ -1,6 +1,7 @@
 //! An idle timeout for etcd requests, so that a slow download is not restarted while it is still making progress.
 //!
-//! Bytes are counted per connection, because a small response can be queued behind watch events.
+//! All received data counts as progress, whichever request it belongs to, because a small response can be queued behind
+//! watch events on the same connection.
 
 use std::io;
 use std::pin::Pin;
@@ -14,7 +15,8 @@ use kv_client::{BoxStream, Connector};
 use tokio::io::{AsyncRead, ReadBuf, ReadHalf, join, split};
 use tokio::sync::watch;
 
-/// Bytes that must arrive to reset the idle timer. Less could be just HTTP/2 pings from a hung server.
+/// How many bytes must arrive to reset the idle timer. The threshold keeps a hung server's HTTP/2 pings from counting
+/// as progress.
 const PROGRESS_BYTES: usize = 1024;
 
 /// A connector that counts received bytes.

@@ -1,7 +1,8 @@
 //! Replays each etcd revision as one command in the new cluster, so that revision numbers match.
 //!
-//! Transactions are pipelined and may arrive out of order, so each is guarded by a comparison that holds only after
-//! its predecessor. An early arrival changes nothing and is resent. The client's session prevents duplicates.
+//! Transactions are pipelined and may arrive out of order. Each is therefore guarded by a comparison that succeeds only
+//! once the previous transaction has been applied. A transaction that arrives too early changes nothing and is resent.
+//! The client's session keeps a transaction from being applied twice.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -46,7 +47,7 @@ pub(super) fn check_revision(actual: u64, expected: i64) -> Result<()> {
     Ok(())
 }
 
-/// Builds guarded transactions from the start of `revisions`, for as many as can be pipelined.
+/// Builds one guarded transaction per revision, stopping at the first revision that cannot join the pipeline.
 fn build_chain<'a>(revisions: &[&'a [Change]]) -> Vec<Transaction<'a>> {
     let (mut chain, mut compare, mut changed, mut bytes) = (Vec::new(), Vec::new(), HashSet::new(), 0);
     for revision in revisions.iter().take(MAX_IN_FLIGHT).take_while(|revision| !is_large(revision)) {
@@ -89,7 +90,7 @@ pub(super) async fn find_revoked_lease(client: &Client, revision: &[Change]) -> 
     if revision.iter().any(|change| change.is_put) {
         return Ok(None);
     }
-    // The key may exceed the length limit for reads, so scan forward from a truncated copy.
+    // The key may be too long for a read request, so start a scan at a prefix of the key and skip ahead to it.
     let key = &revision[0].pair.key;
     let start = key[..key.len().min(MAX_KEY_BYTES)].to_vec();
     let mut scan = client.scan(RangeQuery { start, keys_only: true, ..RangeQuery::default() });
@@ -102,8 +103,9 @@ pub(super) async fn find_revoked_lease(client: &Client, revision: &[Change]) -> 
     Ok(keys.iter().eq(revision.iter().map(|change| &change.pair.key)).then_some(lease))
 }
 
-/// Applies a large revision compactly: adjacent deletes become one range, and unchanged values are omitted. The
-/// transaction is then about the size of etcd's original.
+/// Applies a large revision as one transaction. Deletes of adjacent keys become one range delete, and unchanged values
+/// are omitted if the revision has too many bytes. That keeps the transaction about as small as the request that etcd
+/// received.
 pub(super) async fn apply_large(client: &Client, revision: &[Change]) -> Result<()> {
     let written = revision.iter().filter(|change| change.is_put).map(|change| &change.pair.key[..]).collect();
     let mut keys = AdjacencyChecker { client, written, page: Vec::new() };

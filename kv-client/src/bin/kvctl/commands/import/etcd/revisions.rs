@@ -70,7 +70,8 @@ struct Replayer<'a> {
 impl<'a> Replayer<'a> {
     async fn start(client: &'a Client, args: EtcdArgs, timeout: Duration) -> Result<Self> {
         let mut source = Source::connect(args, timeout).await?;
-        // Check that etcd is readable before renewing any lease, because renewal cancels `--hold-leases`.
+        // Check that etcd is readable before renewing any lease. A lease restored with `--hold-leases` goes back to its
+        // normal TTL once it is renewed, and would then expire if the import failed here.
         source.revision().await?;
         let leases = Leases::new(client);
         for lease in client.leases().await? {
@@ -155,7 +156,8 @@ impl<'a> Replayer<'a> {
         Ok(run_batched(grants).await?)
     }
 
-    /// Syncs the new cluster's leases with etcd's, and checks that nothing else has advanced its revision.
+    /// Makes the new cluster's leases match etcd's, and checks that only the import has advanced the new cluster's
+    /// revision.
     async fn sync_leases(&mut self) -> Result<()> {
         let theirs = self.source.leases().await?;
         // Forget expired leases so that they are recreated. If any had keys, the revision check below fails.

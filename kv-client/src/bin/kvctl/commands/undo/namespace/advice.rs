@@ -1,4 +1,5 @@
-//! Precondition checks and messages for a namespace undo. The *restore point* is the revision being restored.
+//! Precondition checks and messages for restoring a deleted Kubernetes namespace. The *restore point* is the revision
+//! being restored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -83,8 +84,8 @@ impl Advice<'_> {
                  --to-time or --to-revision",
             ));
         }
-        // The operator may have deleted a recreated namespace in order to resume an earlier undo. Undoing the last
-        // deletion would then restore the wrong namespace.
+        // An earlier undo may have stopped because the namespace had been recreated. If the operator then deleted the
+        // new namespace, undoing the last deletion would restore that one instead of the original.
         if request.should_apply
             && PlanFile::list(self.undo).iter().any(|file| file.plan().revision != self.plan.revision)
         {

@@ -1,4 +1,5 @@
-//! An index of a namespace's objects without their values, and the order in which to write them.
+//! Tracks the objects of a Kubernetes namespace without keeping their values in memory, and decides the order in which
+//! to restore them.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hasher};
@@ -65,9 +66,9 @@ impl Object {
     }
 }
 
-/// Returns the indexes of `objects` in write order. Owners precede their dependents, or a running garbage collector would
-/// delete the dependents. Encrypted objects go as late as possible, since their owners are unknown. Ties are broken by
-/// age.
+/// Returns the indexes of `objects` in write order. Owners come before their dependents, because the Kubernetes garbage
+/// collector deletes an object whose owner is missing. Encrypted objects go as late as possible, since their owners are
+/// unknown. Otherwise, older objects come first.
 pub(super) fn write_order(objects: &[Object]) -> Vec<usize> {
     let mut by_uid = HashMap::new();
     let mut encrypted_by_name = HashMap::<_, Vec<_>>::new();
