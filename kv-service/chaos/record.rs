@@ -379,8 +379,8 @@ fn operations(operations: &[Operation<'_>]) -> String {
     operations.iter().map(describe_operation).collect::<Vec<_>>().join(", ")
 }
 
-fn describe_operation(describe_operation: &Operation<'_>) -> String {
-    match describe_operation {
+fn describe_operation(operation: &Operation<'_>) -> String {
+    match operation {
         Operation::Put(Put { key, value: Some(value), .. }) if value.len() > MAX_SHOWN_BYTES => {
             format!("put {} ({} bytes)", text(key), value.len())
         }

@@ -49,8 +49,8 @@ pub(crate) fn frame(output: &mut BytesMut, kind: u8, flags: u8, id: u32, payload
 }
 
 /// Encodes a string of less than 127 bytes for HPACK. `[RFC 7541 §5.2]`
-pub(crate) fn hpack_string(hpack_string: &str) -> Vec<u8> {
-    [&[hpack_string.len() as u8], hpack_string.as_bytes()].concat()
+pub(crate) fn hpack_string(text: &str) -> Vec<u8> {
+    [&[text.len() as u8], text.as_bytes()].concat()
 }
 
 /// Encodes a gRPC message with its prefix.

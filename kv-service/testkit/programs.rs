@@ -1,4 +1,4 @@
-//! Finds the programs that only some tests need. `cargo xtask test` reports the lines that start with `REVISION_GAP`.
+//! Finds the programs that only some tests need. `cargo xtask test` reports the lines that start with `SKIPPED`.
 
 use std::env;
 use std::path::PathBuf;

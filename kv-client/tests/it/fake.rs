@@ -176,8 +176,8 @@ impl Fake {
     }
 
     /// Makes node `n0` hang (`true`) or resume (`false`). A hung node reads and sends nothing.
-    pub(crate) fn hang(&self, hang: bool) {
-        self.shared.hung.send_replace(hang);
+    pub(crate) fn hang(&self, is_hung: bool) {
+        self.shared.hung.send_replace(is_hung);
     }
 
     pub(crate) fn close_connections(&self) {

@@ -149,7 +149,7 @@ impl<const MODE: u8> ser::SerializeMap for Unordered<'_, MODE> {
 /// Implements the traits for values whose fields have a fixed order.
 macro_rules! ordered {
     ($($kind:ident :: $method:ident ($($name:ty)?)),*) => {$(
-        impl<const READING: u8> ser::$kind for &mut Digest<READING> {
+        impl<const MODE: u8> ser::$kind for &mut Digest<MODE> {
             type Ok = ();
             type Error = Error;
 

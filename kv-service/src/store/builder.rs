@@ -84,10 +84,10 @@ impl Builder {
         });
     }
 
-    pub(crate) fn set_access(&mut self, set_access: Access) {
+    pub(crate) fn set_access(&mut self, access: Access) {
         // An auth revision of 0 means that there were never any users or roles. Snapshots omit that state too.
-        if set_access.revision() > 0 {
-            self.state.set_access(set_access);
+        if access.revision() > 0 {
+            self.state.set_access(access);
         }
     }
 

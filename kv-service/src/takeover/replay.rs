@@ -93,10 +93,10 @@ impl Replay<'_> {
         self.alarms.iter().any(|(active, _)| *active == i32::from(kind))
     }
 
-    fn replay_entry(&mut self, replay_entry: &Unapplied) -> Result<(), Uncertain> {
-        let Some(bytes) = &replay_entry.request else { return Ok(()) };
+    fn replay_entry(&mut self, entry: &Unapplied) -> Result<(), Uncertain> {
+        let Some(bytes) = &entry.request else { return Ok(()) };
         let request = Request::decode(bytes.clone());
-        if !replay_entry.is_change() {
+        if !entry.is_change() {
             if let Ok(Request { alarm: Some(alarm), .. }) = request {
                 self.apply_alarm(&alarm);
             }

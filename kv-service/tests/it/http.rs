@@ -27,7 +27,7 @@ pub(crate) const PAGES: [&str; 13] = [
 /// code, so that the tests also cover new calls.
 pub(crate) fn calls() -> Vec<(String, &'static str)> {
     let row = |line: &'static str| {
-        let (grpc, rest) = line.trim().strip_prefix("row(\"/")?.split_once("\", &[")?;
+        let (grpc, rest) = line.trim().strip_prefix("endpoint(\"/")?.split_once("\", &[")?;
         let json_paths = rest.split_once(']')?.0.split(", ");
         Some(json_paths.map(move |json| (format!("/v3/{}", json.trim_matches('"')), grpc)))
     };

@@ -80,6 +80,6 @@ impl SnapshotStagger {
 
 impl fmt::Debug for SnapshotStagger {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Turns").field("starts_at", &self.starts_at).finish_non_exhaustive()
+        f.debug_struct("SnapshotStagger").field("starts_at", &self.starts_at).finish_non_exhaustive()
     }
 }

@@ -282,10 +282,10 @@ where
         self.driver.handle(self.clock.now(), event);
     }
 
-    fn handle_request(&mut self, now: Time, handle_request: Request<M>) -> ControlFlow<()> {
+    fn handle_request(&mut self, now: Time, request: Request<M>) -> ControlFlow<()> {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
-        match handle_request {
+        match request {
             Request::Propose(_, Some(term), _, done) if self.leading_term() != Some(term) => {
                 done(Err(ProposeError::NotLeader { leader: self.observed.borrow().leader }));
             }

@@ -225,23 +225,23 @@ impl PathWalk {
         self.end_path();
     }
 
-    fn visit_name(&mut self, visit_name: String, line: usize) {
+    fn visit_name(&mut self, name: String, line: usize) {
         if !self.continues_path {
             self.end_path();
         }
-        self.path.push(visit_name);
+        self.path.push(name);
         self.continues_path = false;
         self.line = line;
     }
 
-    fn visit_group(&mut self, visit_group: &Group) {
-        let is_use_tree = self.continues_path && visit_group.delimiter() == Delimiter::Brace;
+    fn visit_group(&mut self, group: &Group) {
+        let is_use_tree = self.continues_path && group.delimiter() == Delimiter::Brace;
         if !is_use_tree {
             self.end_path();
         }
         let prefix = std::mem::take(&mut self.path);
         let mut nested = Self { prefix, path: Vec::new(), continues_path: false, line: 0, found: Vec::new() };
-        nested.run(&visit_group.stream());
+        nested.run(&group.stream());
         self.found.append(&mut nested.found);
         self.continues_path = false;
     }

@@ -66,8 +66,8 @@ impl Fixture {
         opened.with_clock(Arc::new(|| system_ms() + 3_600_000)).read(moment, &|_| {})
     }
 
-    fn restore_revision(&self, restore_revision: u64) -> Result<Backup, BackupError> {
-        self.restore_from("", &MomentArgs { to_revision: Some(restore_revision), ..MomentArgs::default() })
+    fn restore_revision(&self, revision: u64) -> Result<Backup, BackupError> {
+        self.restore_from("", &MomentArgs { to_revision: Some(revision), ..MomentArgs::default() })
     }
 
     /// Returns the restored revision, or the error.

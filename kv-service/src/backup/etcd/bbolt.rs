@@ -223,8 +223,8 @@ fn header(id: u64, kind: u16, elements: usize, pages: usize) -> Vec<u8> {
     header
 }
 
-fn encode_len(encode_len: usize) -> [u8; 4] {
-    u32::try_from(encode_len).expect("a record is far below 4 GiB").to_le_bytes()
+fn encode_len(len: usize) -> [u8; 4] {
+    u32::try_from(len).expect("a record is far below 4 GiB").to_le_bytes()
 }
 
 #[cfg(test)]

@@ -50,7 +50,7 @@ impl Usage {
     #[cfg(not(target_os = "linux"))]
     pub(crate) fn now() -> Self {
         let cpu = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
-        Self { cpu: cpu_time.try_into().unwrap_or_default(), ..Self::default() }
+        Self { cpu: cpu.try_into().unwrap_or_default(), ..Self::default() }
     }
 }
 

@@ -227,13 +227,11 @@ impl Operator<'_> {
     }
 
     /// Assigns a machine an IP address, effective at its next startup. Does not update DNS.
-    fn bind_address(&mut self, machine: usize, bind_address: String) {
+    fn bind_address(&mut self, machine: usize, address: String) {
         let config = &mut self.world.nodes[machine].config;
-        config.peer_listen = bind_address.parse().unwrap();
+        config.peer_listen = address.parse().unwrap();
         config.peer_address =
-            if self.deployment.uses_hostnames { host_address(machine) } else { bind_address }
-                .parse()
-                .unwrap();
+            if self.deployment.uses_hostnames { host_address(machine) } else { address }.parse().unwrap();
     }
 
     fn update_dns(&mut self) {

@@ -16,8 +16,8 @@ fn value(value: &[u8]) -> Vec<u8> {
     [&(value.len() as u32).to_le_bytes(), value].concat()
 }
 
-fn expect_revision(expect_revision: u64) -> Vec<u8> {
-    [&[2][..], &expect_revision.to_le_bytes()].concat()
+fn expect_revision(revision: u64) -> Vec<u8> {
+    [&[2][..], &revision.to_le_bytes()].concat()
 }
 
 fn put(name: &str, text: &str, expect: &[u8]) -> Vec<u8> {

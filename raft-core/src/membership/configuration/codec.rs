@@ -71,8 +71,8 @@ impl Configuration {
     }
 }
 
-const fn invalid_field(invalid_field: &'static str, found: u64) -> ConfigurationError {
-    ConfigurationError::Field { field: invalid_field, found }
+const fn invalid_field(field: &'static str, found: u64) -> ConfigurationError {
+    ConfigurationError::Field { field, found }
 }
 
 struct Reader<'a> {

@@ -130,8 +130,8 @@ impl Cluster {
     }
 
     /// Passes one input to a node and processes its output. Returns `false` if the node is down.
-    fn step(&mut self, node: usize, step: NodeInput) -> Result<bool, Violation> {
-        self.feed_input(node, step);
+    fn step(&mut self, node: usize, input: NodeInput) -> Result<bool, Violation> {
+        self.feed_input(node, input);
         self.finish_step(node)
     }
 

@@ -115,7 +115,7 @@ struct Transfer {
     source: Box<dyn ChunkSource>,
 }
 
-/// Connects the transports of the nodes. Only [`deliver_all`](Self::carry) delivers messages.
+/// Connects the transports of the nodes. Only [`deliver_all`](Self::deliver_all) delivers messages.
 #[derive(Default)]
 pub(crate) struct Connections {
     wires: BTreeMap<u64, Wire>,

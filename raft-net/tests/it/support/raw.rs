@@ -59,9 +59,9 @@ impl RawPeer {
         (raw, Hello { opening, body })
     }
 
-    pub(crate) async fn send_answer(&mut self, send_answer: Answer) {
+    pub(crate) async fn send_answer(&mut self, answer: Answer) {
         self.write(&Preamble::Peer.bytes()).await;
-        self.send(|_, out| send_answer.encode(out)).await;
+        self.send(|_, out| answer.encode(out)).await;
     }
 
     pub(crate) async fn welcome(&mut self, hello: Hello) {
