@@ -117,7 +117,8 @@ fn a_directory_with_the_data_of_etcd_stays_unchanged() {
                 command.args(url_flags(&free_addresses(2)));
             }
             let text = output(&mut command, code);
-            assert!(text.contains("etcd data") || text.contains("member/snap/db: damaged"), "{text}");
+            let reasons = ["etcd data", "specify its parent directory", "member/snap/db: damaged"];
+            assert!(reasons.iter().any(|reason| text.contains(reason)), "{text}");
             assert_eq!(fs::read_dir(directory).unwrap().count(), 1, "{line}");
         }
     }

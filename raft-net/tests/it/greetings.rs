@@ -62,7 +62,7 @@ async fn a_node_with_a_lost_directory_learns_that_it_is_unknown_and_which_member
         let objection = Refused { sender: wiped.label(), receiver, refusal };
         assert_eq!(greeting.objection, Some(objection));
     }
-    traces.assert_once(&["n2 (0000000000000007)", "unknown node", "belongs to node 0000000000000002"]);
+    traces.assert_once(&["n2 (0000000000000007)", "unknown node", "same name as node 0000000000000002"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -106,7 +106,7 @@ async fn a_sink_that_fails_ends_the_transfer_on_both_sides() {
         assert!(!sent && !received, "{fault:?}");
         assert!(!file.lock().unwrap().finished, "{fault:?}");
         traces.assert_once(&["snapshot not received", "disk full"]);
-        traces.assert_once(&["snapshot not sent", "gave up"]);
+        traces.assert_once(&["snapshot not sent", "receiver aborted"]);
     }
 }
 

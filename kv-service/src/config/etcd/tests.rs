@@ -274,7 +274,7 @@ fn a_file_replaces_all_flags_and_variables() {
                 "peer-any-address = false",
                 "peer-allowed-cn = [a, b]",
                 "shared: etcd has no such setting",
-                "variables: --data-dir, ETCD_MAX_TXN_OPS",
+                "replaces them: --data-dir, ETCD_MAX_TXN_OPS",
             ],
         );
     }

@@ -85,7 +85,7 @@ async fn a_failed_upload_at_shutdown_is_logged_and_caught_by_max_age() {
     for command in ["verify", "list"] {
         snapshot(&kvd(), &[command, path_str(&moved_target), "--max-age", "1h"]).succeeds();
         let result = snapshot(&kvd(), &[command, path_str(&moved_target), "--max-age", "1ms"]);
-        assert!(result.code == Some(9) && result.out.contains("expected at most 1ms"), "{result:?}");
+        assert!(result.code == Some(9) && result.out.contains("the maximum age is 1ms"), "{result:?}");
     }
     snapshot(&kvd(), &["verify", path_str(&objects(&moved_target, ".kvd")[0]), "--max-age", "1h"])
         .fails(1, &["no continuous backup"]);
