@@ -88,9 +88,9 @@ impl Span {
 
     /// Removes all entries through the new `base`, which must be the current base or in the span.
     pub(crate) fn remove_through(&mut self, base: EntryId) {
-        let started = self.runs.partition_point(|run| run.first <= base.index);
-        if let Some(base_run) = started.checked_sub(1) {
-            self.runs.drain(..base_run);
+        let started = self.runs.partition_point(|run| run.first <= base.index.next());
+        if let Some(first_kept) = started.checked_sub(1) {
+            self.runs.drain(..first_kept);
             self.runs[0].first = base.index.next();
         }
         if base == self.last {

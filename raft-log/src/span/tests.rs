@@ -57,6 +57,7 @@ fn truncation_and_compaction_at_any_index_keep_the_remaining_entries() {
         }
         for part in [front, back] {
             assert_eq!(part.runs().is_empty(), part.base() == part.last());
+            assert!(part.runs().is_sorted_by(|left, right| left.first < right.first));
             assert!(part.runs().first().is_none_or(|run| run.first == part.base().index.next()));
         }
     }
