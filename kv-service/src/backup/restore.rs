@@ -113,8 +113,7 @@ pub fn restore_with(
         );
     } else if saved_revision < LONG_REVISION && revision >= LONG_REVISION {
         text += &format!(
-            "warning: {LONG_REVISION_ADVICE} --mark-compacted. To apply these flags, restore again into an empty \
-             directory\n"
+            "warning: {LONG_REVISION_ADVICE} --mark-compacted (restore again, into an empty directory)\n"
         );
     }
     let next_step = if options.initial_cluster.len() > 1 {

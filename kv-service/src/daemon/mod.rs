@@ -227,20 +227,13 @@ impl<F: Fs> Daemon<F> {
     ) -> Result<Self, StartError> {
         let dir = host.locate_data(&config.dir);
         let channels = node::channels();
-        let unavailable_reason = watch::Sender::new(None);
+        let wait_reason = watch::Sender::new(None);
         let shared_settings = config.shared_settings();
         let (budget, memory) = start_memory(&mut config, &dir, &workers)?;
         let listeners = (&mut ports, &mut metrics);
         let PreparedNode { directory, opened, local, profile, transport, ancestors, access, preloaded } =
-            PreparedNode::prepare(
-                host,
-                &config,
-                &dir,
-                listeners,
-                &channels.0,
-                (&unavailable_reason, &memory),
-            )
-            .await?;
+            PreparedNode::prepare(host, &config, &dir, listeners, &channels.0, (&wait_reason, &memory))
+                .await?;
         let limits = ConnectionLimits::from_rlimit(config.network.max_clients, &config.network.listen_urls());
         let journal = config.backup.is_some().then(|| new_journal(host, &config));
         let shared = shared_state(host, &config, journal.as_ref(), (access, &memory), workers);
@@ -278,7 +271,7 @@ impl<F: Fs> Daemon<F> {
             dir,
             files: directory.side_files(),
             ancestors,
-            unavailable_reason: unavailable_reason.subscribe(),
+            unavailable_reason: wait_reason.subscribe(),
             shared,
             budget,
             memory,
@@ -290,12 +283,8 @@ impl<F: Fs> Daemon<F> {
         let context = ServerContext { service: Arc::clone(&service), stopping: stop };
         let server = new_server(context, ports.client, metrics, limits, Policy::new(config.policy));
         let peers = calls::Server::start(streams, Arc::clone(&service));
-        let background = Box::pin(background::run(
-            service.clone(),
-            directory.fs().clone(),
-            log_reserve,
-            unavailable_reason,
-        ));
+        let background =
+            Box::pin(background::run(service.clone(), directory.fs().clone(), log_reserve, wait_reason));
         let daemon = Self { node, task, server, stopping, service, background, peers, archiver, directory };
         daemon.await_bootstrap().await
     }

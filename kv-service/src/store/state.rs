@@ -144,14 +144,9 @@ impl State {
                 Outcome::Done
             }
             Command::ExpireLeases { term: proposed_term, leases } => {
-                // Ignore the command if the leader decided on the expiry in a different term from the entry's. Also
-                // skip any lease whose id has been reused since that decision.
+                // Ignore the command if the leader decided on the expiry in a different term from the entry's.
                 if *proposed_term == term.0 {
-                    let granted = |id| self.keys.leases.get(id).map(|lease| lease.granted);
-                    let matching = leases.iter().filter(|(lease, entry)| granted(*lease) == Some(*entry));
-                    let matching: Vec<_> = matching.map(|(lease, _)| *lease).collect();
-                    let expired = self.revoke_leases(&matching);
-                    self.activity.expired_leases.add(expired);
+                    self.expire_leases(leases);
                 }
                 Outcome::Done
             }
@@ -188,6 +183,15 @@ impl State {
             }
         };
         self.reply(outcome)
+    }
+
+    /// Revokes each lease, unless its id has been granted again since the given log index.
+    fn expire_leases(&mut self, leases: &[(u64, u64)]) {
+        let granted = |id| self.keys.leases.get(id).map(|lease| lease.granted);
+        let matching = leases.iter().filter(|(lease, entry)| granted(*lease) == Some(*entry));
+        let matching: Vec<_> = matching.map(|(lease, _)| *lease).collect();
+        let expired = self.revoke_leases(&matching);
+        self.activity.expired_leases.add(expired);
     }
 
     /// Returns the user whose sessions a request can use, or `None` if it can use all sessions.

@@ -225,8 +225,8 @@ async fn self_signed_and_x509_v1_certificates_work() {
 #[tokio::test]
 async fn a_restriction_that_cannot_take_effect_stops_the_start() {
     for (flags, expected) in [
-        ("--peer-allowed-cn node", "a CA in --peer-ca"),
-        ("--client-self-signed --client-crl list", "a CA in --client-ca"),
+        ("--peer-allowed-cn node", "a CA certificate in --peer-ca"),
+        ("--client-self-signed --client-crl list", "a CA certificate in --client-ca"),
         ("--client-self-signed --client-cert-users", "add --client-ca"),
         ("--client-ca ca", "add --client-cert"),
         ("--peer-cert certificate", "needs --peer-key"),
