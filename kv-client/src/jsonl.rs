@@ -62,7 +62,7 @@ impl<'a> Pair<'a> {
 #[non_exhaustive]
 pub enum LineError {
     /// The line is not a JSON object, or has an unknown field or a field of the wrong type.
-    #[error("not a pair: {0}")]
+    #[error("invalid key-value pair: {0}")]
     Json(#[from] serde_json::Error),
     /// A field is missing.
     #[error("has neither {0} nor {0}_b64")]

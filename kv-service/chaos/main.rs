@@ -72,7 +72,7 @@ struct Args {
     /// machine supports]
     #[arg(long, value_name = "FAULT,..", value_delimiter = ',', value_parser = Fault::parse)]
     kinds: Vec<&'static Fault>,
-    /// Time during which faults are injected, in seconds. With 0, only the noise runs
+    /// How long to inject faults, in seconds. With 0, only the noisy client runs
     #[arg(long, default_value_t = 60)]
     seconds: u64,
     /// Inject no faults, and only do what the manual says: clean shutdowns, moves, member replacement, trial
@@ -90,18 +90,16 @@ struct Args {
     /// Kinds of noise, separated by commas [default: all]
     #[arg(long, value_name = "KIND,..", value_delimiter = ',')]
     noise: Vec<Kind>,
-    /// How often each kind of noise runs [default: once for each 300 of --seconds, and at least once;
-    /// 0 with --kinds but without --noise]
+    /// Rounds per kind of noise [default: --seconds divided by 300, at least 1; 0 with --kinds but without --noise]
     #[arg(long, value_name = "COUNT")]
     noise_rounds: Option<u64>,
     /// Size of the noise, in percent of its full size [default: a twelfth of --seconds, from 5 to 100]
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u64).range(1..=100))]
     noise_size: Option<u64>,
-    /// Seed for the random order of the faults. Two runs with the same seed differ in the exact
-    /// times of the faults
+    /// Seed for the order of the faults. Their exact timing still varies between runs
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Size of the file system of each node in MiB, for the faults of disks
+    /// Size of each node's file system in MiB, for disk faults
     #[arg(long, value_name = "MIB", default_value_t = 128)]
     disk: u64,
     /// Number of native clients that read and write

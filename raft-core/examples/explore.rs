@@ -26,13 +26,13 @@ struct Args {
 /// The command-line options that limit which states the exploration visits.
 #[derive(clap::Args)]
 struct Limits {
-    /// Number of voters at the start, at most 5. With --changes at most 4, because a spare node can join
+    /// Initial number of voters: at most 5, or 4 with --changes because a spare node can join
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u8).range(1..=5))]
     nodes: u8,
     /// Number of terms after the first one
     #[arg(long, value_name = "N", default_value_t = 1)]
     terms: u8,
-    /// Number of commands that each log can have
+    /// Maximum number of commands per log
     #[arg(long, value_name = "N", default_value_t = 1)]
     entries: u8,
     /// Number of messages in flight
@@ -41,7 +41,7 @@ struct Limits {
     /// Total number of crashes
     #[arg(long, value_name = "N", default_value_t = 0)]
     crashes: u8,
-    /// Number of configurations that each log can have after the first one
+    /// Maximum number of configurations per log after the initial one
     #[arg(long, value_name = "N", default_value_t = 0)]
     changes: u8,
     /// Total number of reads
@@ -56,13 +56,13 @@ struct Limits {
     /// Allow election timers to fire while a write is pending, and other events before an overdue timer fires
     #[arg(long)]
     late_timers: bool,
-    /// Let leaders send no heartbeats
+    /// Disable leader heartbeats
     #[arg(long)]
     no_heartbeats: bool,
     /// Treat pre-votes as messages in flight, instead of answering them at once
     #[arg(long)]
     questions: bool,
-    /// The terms of the entries in the log of each voter at the start, for example 1.2,1,1.3
+    /// Initial log of each voter, as the terms of its entries, for example 1.2,1,1.3
     #[arg(long, value_name = "LOG,…", value_delimiter = ',', value_parser = log)]
     logs: Vec<Log>,
     /// Stop after this many states

@@ -178,7 +178,7 @@ pub enum ProposeError {
     /// The command was not proposed, because replicas would decode it as a different command.
     #[error(
         "propose: replicas would decode the command as a different command. Check for #[serde(skip)] on an \
-         earlier enum variant, and call `problem()` to see whether members use different types"
+         earlier enum variant, and for members that use different types (see `Replica::problem`)"
     )]
     Misread,
 }

@@ -104,7 +104,7 @@ impl fmt::Display for Damaged {
                 "the file was renamed to {} and can be removed when you no longer need it",
                 path.display()
             )?,
-            None => f.write_str("not renamed")?,
+            None => f.write_str("the file was left in place")?,
         }
         write!(f, "; {ADVICE}")
     }

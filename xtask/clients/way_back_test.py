@@ -108,7 +108,7 @@ def random_history(site: Site, seed: int) -> None:
     call(etcd, "auth/user/delete", {"name": "bob"})
     write(etcd, requests, 3)
     again = move_to_kvd(site, etcd)
-    assert "the snapshot of etcd is intact" in verified(site, "etcd.db")
+    assert "the etcd snapshot is intact" in verified(site, "etcd.db")
     compare(etcd, again, [requests.compacted, requests.revision], requests)
     assert call(again, "auth/user/list", {}) == call(etcd, "auth/user/list", {})
     call(again, "auth/enable", {})
@@ -132,7 +132,7 @@ def revision_without_a_record(site: Site) -> None:
         assert call(server, "kv/range", ALL_KEYS) == call(etcd, "kv/range", ALL_KEYS)
     assert "compacted" in attempt(back, "kv/range", {**ALL_KEYS, "revision": 102})
     database = f"{member['ETCD_DATA_DIR']}/member/snap/db"
-    assert "the snapshot of etcd is intact" in verified(site, database, "--skip-hash-check")
+    assert "the etcd snapshot is intact" in verified(site, database, "--skip-hash-check")
     for revision, first in (104, b"240"), (105, b"001"):
         transact(back, delete(first, b"\0"))
         call(back, "kv/compaction", {"revision": revision, "physical": True})

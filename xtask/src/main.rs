@@ -64,9 +64,9 @@ enum Command {
     Test(test::Args),
     /// Run rustfmt, clippy, rustdoc, the API check and tidy.
     Lint(lint::Args),
-    /// Check that the public API still contains the API of the last release.
+    /// Check that no public API item of the last release was changed or removed.
     Api(api::Args),
-    /// Check the repository's rules that no other tool checks.
+    /// Check repository conventions that other tools do not cover.
     Tidy(commands::tidy::Args),
     /// Run the simulator: clusters under random faults, with safety checks at every step.
     Sim(sim::Args),

@@ -429,11 +429,11 @@ fn a_line_that_cannot_be_imported_is_reported_with_its_number_and_the_reason() {
     let good = r#"{"key":"k","value":"v"}"#;
     let long = format!(r#"{{"key":"k","value":"{}"}}"#, "x".repeat((10 << 20) + 1));
     for (bad, error) in [
-        ("{\"key\":\"k\",\"value\"", "line 2: not a pair: EOF"),
+        ("{\"key\":\"k\",\"value\"", "line 2: invalid key-value pair: EOF"),
         (r#"{"key":"k"}"#, "line 2: has neither value nor value_b64"),
         (r#"{"key":"k","key_b64":"aw==","value":""}"#, "line 2: has both key and key_b64"),
         (r#"{"key_b64":"!","value":""}"#, "line 2: key_b64 is not base64"),
-        (r#"{"key":"k","value":"v","ttl":3}"#, "line 2: not a pair: unknown field `ttl`"),
+        (r#"{"key":"k","value":"v","ttl":3}"#, "line 2: invalid key-value pair: unknown field `ttl`"),
         (r#"{"key":"","value":"v"}"#, "line 2: not applied: key is 0 bytes"),
         (&long, "line 2: not applied: value is 10485761 bytes (expected 0 to 10485760)"),
     ] {

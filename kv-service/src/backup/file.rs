@@ -207,8 +207,8 @@ impl fmt::Display for Backup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Summary { stats, footprint, users, .. } = self.summary;
         let kind = match self.is_from_etcd {
-            true if self.path.is_dir() => "data directory of etcd",
-            true => "snapshot of etcd",
+            true if self.path.is_dir() => "etcd data directory",
+            true => "etcd snapshot",
             false if self.path.is_dir() && self.origin.is_none() => "data directory",
             false => "backup",
         };

@@ -38,8 +38,9 @@ pub enum Command {
     ///
     /// The output is a valid config file. To see the configuration of kvd etcd FLAGS, run kvd config etcd FLAGS.
     ///
-    /// kvd config etcd --preflight FLAGS instead makes a dry run of the migration beside the running etcd, with the
-    /// credentials in ETCDCTL_*. Exit codes: 0 ready, 1 not ready, 10 not checked.
+    /// To dry-run a migration while etcd is still running, use kvd config etcd --preflight FLAGS. The preflight reads
+    /// credentials from the ETCDCTL_* environment variables, and exits with 0 (ready), 1 (not ready) or 10 (not
+    /// checked).
     ///
     /// Exit codes: 0 success, 1 a certificate or takeover check failed, 2 invalid configuration.
     Config(Box<RunArgs>),
@@ -119,8 +120,8 @@ pub struct RecoverArgs {
 #[command(about = None, long_about = None)]
 #[non_exhaustive]
 pub struct ExtraRecoverArgs {
-    /// Advance the revision by this amount, which must exceed the number of lost revisions or fencing tokens will
-    /// repeat [default: jump to the current time in microseconds, which never repeats but has 16 digits]
+    /// Advance the revision by this amount. It must exceed the number of lost revisions, or fencing tokens will repeat
+    /// [default: use the current time in microseconds, a 16-digit revision that never repeats]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=1 << 60))]
     pub bump_revision: Option<u64>,
     /// The node settings, if they were given as etcd flags.
@@ -134,8 +135,8 @@ pub struct ExtraRecoverArgs {
 pub enum SnapshotCommand {
     /// Check the integrity of a backup or etcd snapshot, and summarise its contents
     ///
-    /// For a continuous backup, also lists the points in time that can be restored. Verifying a file takes only enough
-    /// memory for its keys; other sources take as much as a running node.
+    /// For a continuous backup, also lists the points in time that can be restored. Verifying a file loads only its
+    /// keys into memory; other sources need as much memory as a running node.
     ///
     /// Exit codes: 0 success, 1 unreadable backup, 2 usage error, 8 corruption found, 9 latest restore point older than
     /// --max-age, 10 inconclusive.

@@ -27,11 +27,11 @@ pub(super) const DEFAULT_BACKUP_RETENTION: Duration = Duration::from_hours(72);
 #[command(about = None, long_about = None)]
 #[non_exhaustive]
 pub struct ExtraSettings {
-    /// Number of threads that serve clients [default: one per CPU core, but beyond two threads at most one per 128MiB
-    /// of memory; with one or two cores, the consensus thread also serves lightly loaded connections]
+    /// Number of threads that serve clients [default: one per CPU core, capped at one per 128MiB of memory or at two,
+    /// whichever is higher; with one or two cores, the consensus thread also serves lightly loaded connections]
     #[arg(long, env = "KV_CLIENT_THREADS", value_name = "COUNT", help_heading = LIMITS)]
     pub client_threads: Option<u32>,
-    /// Memory limit of the node, of which the history may take only a share. Close to the limit, the node first
+    /// Memory limit of the node, which also caps the size of the revision history. Close to the limit, the node first
     /// throttles clients and then rejects writes [default: the cgroup limit, or the machine's memory]
     #[arg(long, env = "KV_MEMORY_LIMIT", value_name = "SIZE", help_heading = LIMITS)]
     pub memory_limit: Option<ByteSize>,
@@ -125,7 +125,7 @@ pub struct ExtraSettings {
     /// run kvctl upgrade finish. Use the same value on all members
     #[arg(long, env = "KV_UPGRADE_TRIAL", help_heading = CLUSTER)]
     pub upgrade_trial: bool,
-    /// Number of learners at which the etcd API refuses to add another [default: unlimited]
+    /// Maximum number of learners, enforced when one is added through the etcd API [default: unlimited]
     #[arg(long, env = "KV_MAX_LEARNERS", value_name = "COUNT", help_heading = CLUSTER)]
     pub max_learners: Option<u32>,
     /// The URLs and the certificates of the ports.

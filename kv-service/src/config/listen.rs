@@ -57,7 +57,7 @@ pub struct ListenSettings {
     /// Generate a self-signed certificate at every startup if the client port has none. Clients cannot verify it
     #[arg(long, env = "KV_CLIENT_SELF_SIGNED", help_heading = CLIENT_TLS)]
     pub client_self_signed: bool,
-    /// Authenticate a client that does not log in as the user named by its certificate's common name (CN)
+    /// If a client does not log in, use its certificate's common name (CN) as the user name
     #[arg(long, env = "KV_CLIENT_CERT_USERS", help_heading = AUTH)]
     pub client_cert_users: bool,
     /// Certificate for the peer port (PEM), overriding --tls-cert. It must be valid for the host in the peer address,

@@ -19,7 +19,7 @@ pub(super) const ROLLBACK: &str = "rollback";
 #[derive(Debug, Parser)]
 #[command(name = ROLLBACK, display_order = 5)]
 pub(super) enum RollbackCommand {
-    /// Write this member's log position and data to a file
+    /// Export this member's data and Raft log position to a file
     ///
     /// If authentication is enabled and etcd cannot verify root's password hash, prompts for a new password, or reads
     /// it from standard input when there is no terminal.
@@ -29,13 +29,13 @@ pub(super) enum RollbackCommand {
         #[arg(value_name = "FILE", required = true, allow_hyphen_values = true)]
         words: Vec<OsString>,
     },
-    /// Prepare this member for etcd, from the exports of a majority
+    /// Prepare this member's data directory for etcd, using files exported by a majority of the members
     ///
-    /// Restores the newest state with etcdutl or, if kvd never served, returns to etcd's own files. Replaced files move
-    /// to kvd.old-N in the data directory. The command is safe to repeat.
+    /// Restores the newest export with etcdutl. If kvd never served requests, reinstates etcd's original files instead.
+    /// Replaced files move to kvd.old-N in the data directory. The command is safe to repeat.
     #[command(override_usage = "kvd rollback install <FILE>... [ETCD FLAGS]")]
     Install {
-        /// The same exports on every member, followed by etcd's flags, such as --data-dir and --wal-dir
+        /// Export files (pass the same set on every member), followed by etcd flags such as --data-dir and --wal-dir
         #[arg(value_name = "FILE", required = true, allow_hyphen_values = true)]
         words: Vec<OsString>,
     },

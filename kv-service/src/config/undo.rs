@@ -13,22 +13,22 @@ use super::restore_point::parse_time;
 #[command(about = None, long_about = None)]
 #[non_exhaustive]
 pub struct UndoArgs {
-    /// The id of the running cluster
+    /// ID of the running cluster
     #[arg(long)]
     pub(crate) cluster: String,
-    /// Its current revision
+    /// Current revision of the running cluster
     #[arg(long)]
     pub(crate) revision: u64,
-    /// The first key, in base64
+    /// Start of the key range (inclusive), in base64
     #[arg(long, value_parser = base64)]
     pub(crate) start: Bytes,
-    /// The key after the last one, in base64; empty for no end
+    /// End of the key range (exclusive), in base64; empty means unbounded
     #[arg(long, value_parser = base64)]
     pub(crate) end: Bytes,
-    /// The last revision of the mistake
+    /// Revision of the last unwanted change
     #[arg(long, conflicts_with = "as_of_time")]
     pub(crate) as_of: Option<u64>,
-    /// The end of the mistake as a time
+    /// Time at which the unwanted changes ended
     #[arg(long, allow_hyphen_values = true, value_parser = parse_time)]
     pub(crate) as_of_time: Option<SystemTime>,
     /// The Kubernetes namespace to restore; --start is then the prefix of all Kubernetes keys

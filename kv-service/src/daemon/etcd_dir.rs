@@ -54,7 +54,8 @@ pub(crate) fn preflight(config: &NodeConfig, progress: &dyn Fn(&str)) -> Result<
             )));
         }
         other => {
-            let migrated = || PreflightError::NotChecked(format!("{} already belongs to kvd", dir.display()));
+            let migrated =
+                || PreflightError::NotChecked(format!("{} is already a kvd data directory", dir.display()));
             return Err(other.unusable_reason(dir).map_or_else(migrated, PreflightError::NotReady));
         }
     }

@@ -100,10 +100,10 @@ pub struct Difference {
 }
 
 impl Difference {
-    /// Formats the groups as "a, b; another at c", to follow the words "one state at" in a message.
+    /// Formats the groups as "[a, b] vs [c]".
     pub(super) fn format_groups(&self) -> String {
         let groups: Vec<_> = self.groups.iter().map(|names| names.join(", ")).collect();
-        groups.join("; another at ")
+        format!("[{}]", groups.join("] vs ["))
     }
 }
 
@@ -111,7 +111,7 @@ impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "the replicas have different states after entry {} (one state at {}): `apply` is not deterministic, \
+            "the replicas have different states after entry {} (grouped by state: {}): `apply` is not deterministic, \
              or has changed without a version check. To repair the replicas, see \"Different states\" in \
              docs/library.md",
             self.index,

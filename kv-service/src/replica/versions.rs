@@ -125,7 +125,7 @@ enum Obstacle {
 
 fn describe_divergence(difference: &Difference) -> String {
     format!(
-        "the replicas would have different states after entry {} (one state at {}). \
+        "the replicas would have different states after entry {} (grouped by state: {}). \
          Commands of the old version change a new field. Change that field only when \
          `apply_at` is called with the new version. You can still roll back to the old binary",
         difference.index,

@@ -29,8 +29,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "N", conflicts_with_all = ["seeds"])]
     pub(crate) shrink: Option<u64>,
 
-    /// With --seed or --shrink: the trace hash of an earlier run. If the new run has another hash, the
-    /// command fails
+    /// With --seed or --shrink: fail unless the run reproduces this trace hash
     #[arg(long, value_name = "HASH", conflicts_with_all = ["seeds"])]
     pub(crate) trace: Option<Trace>,
 

@@ -169,6 +169,6 @@ fn log_objection(shared: &Shared, remote: &str, objection: &Refused) {
         true => {
             tracing::warn!(%remote, %objection, "accepted a discovery handshake, but Raft messages from the same peer would be refused")
         }
-        false => tracing::trace!(%remote, %objection, "accepted a greeting again"),
+        false => tracing::trace!(%remote, %objection, "accepted another discovery handshake"),
     }
 }

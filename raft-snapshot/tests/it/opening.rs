@@ -120,7 +120,10 @@ fn corruption_in_a_read_only_directory_is_reported_and_changes_nothing() {
     assert_eq!(fs.image(DIR).unwrap(), image);
     assert_eq!(store.report.refused.len(), 2, "{:?}", store.report.refused);
     let damaged = only(std::mem::take(&mut store.report.damaged));
-    assert!(damaged.set_aside.is_none() && damaged.to_string().contains("not renamed"), "{damaged}");
+    assert!(
+        damaged.set_aside.is_none() && damaged.to_string().contains("the file was left in place"),
+        "{damaged}"
+    );
     assert_eq!(store.latest_index(), 10);
     // The corrupt file does not count as one of the two snapshots that the store keeps.
     store.create(15);

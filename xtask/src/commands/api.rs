@@ -31,7 +31,7 @@ Do not remove lines from xtask/api.";
 
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct Args {
-    /// Add the new items to the listings, at a release. Never removes a line
+    /// Record new public items in the API listings for a release. Never removes a line
     #[arg(long)]
     record: bool,
     /// Check the workspace in this directory [default: this workspace]

@@ -30,14 +30,14 @@ pub(crate) struct Args {
     /// Duration of each measurement, in seconds [default: 5, or 10 with --etcd, or 3 with --peers]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     seconds: Option<u32>,
-    /// Numbers of concurrent callers
+    /// Concurrency levels (numbers of callers) to measure
     #[arg(long, value_delimiter = ',', value_name = "N,N,..", default_values_t = [1, 64, 256], value_parser = clap::value_parser!(u32).range(1..))]
     callers: Vec<u32>,
     /// Number of connections that the callers share; each load is also measured with one connection
     /// per caller
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..))]
     connections: u32,
-    /// Write machine, command and measurements to this file as JSON
+    /// Write the results, command line and machine details to this JSON file
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
     /// Compare the library with openraft and raft-rs, without the local cluster

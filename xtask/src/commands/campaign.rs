@@ -15,10 +15,10 @@ use crate::{command, workspace};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Total time for the random searches, excluding builds and the other steps
+    /// Time budget for the randomised steps, excluding builds
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..))]
     minutes: u32,
-    /// First seed of the searches [default: a random number]
+    /// First seed for the randomised steps [default: random]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     seed: Option<u32>,
     /// Run only these steps
@@ -29,41 +29,41 @@ pub(crate) struct Args {
 /// A campaign step. Order matters: `Consensus` and all later variants are treated as random searches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 enum Step {
-    /// Known vulnerabilities of the dependencies
+    /// Check dependencies for known vulnerabilities
     Advisories,
-    /// Each crate without features, and with each feature alone
+    /// Check each crate with no features and with one feature at a time
     Features,
-    /// The seeded bugs
+    /// Check that the seeded bugs are detected
     Bugs,
-    /// The program of docs/library.md
+    /// Test the example in docs/library.md
     Library,
-    /// The binaries as installed from the .crate files
+    /// Test the binaries installed from the .crate files
     Packages,
-    /// The upgrade from each release
+    /// Test the upgrade from each release
     Upgrades,
-    /// The storage tests of Kubernetes
+    /// Run the Kubernetes storage tests
     Conformance,
-    /// The images, in real containers
+    /// Test the container images
     Images,
-    /// The release artifacts, installed outside the repository
+    /// Test the release artifacts, installed outside the repository
     Installation,
-    /// Clusters under cgroup memory limits
+    /// Run clusters under cgroup memory limits
     Memory,
-    /// Undoing a namespace deletion under a real Kubernetes control plane
+    /// Undo a namespace deletion under a real Kubernetes control plane
     Undo,
-    /// Migrations and rollbacks of aged etcd clusters
+    /// Migrate and roll back aged etcd clusters
     Migration,
-    /// Search: the simulator of raft-core
+    /// Randomised: run the raft-core simulator
     Consensus,
-    /// Search: the simulations of the store and of whole nodes
+    /// Randomised: simulate the store and whole nodes
     Nodes,
-    /// Search: random input for running binaries
+    /// Randomised: send generated input to running binaries
     Input,
-    /// Search: the comparisons with etcd
+    /// Randomised: compare kvd with etcd
     Comparison,
-    /// Search: real processes under faults
+    /// Randomised: inject faults into real processes
     Chaos,
-    /// Search: the parsers, guided by coverage
+    /// Randomised: run coverage-guided fuzzing on the parsers
     Fuzz,
 }
 

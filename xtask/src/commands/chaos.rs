@@ -13,7 +13,7 @@ pub(crate) struct Args {
     /// Use the binaries that cargo xtask test --slow has built
     #[arg(long)]
     tested: bool,
-    /// Arguments of the program; --help lists them
+    /// Arguments for the chaos runner; --help lists them
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "ARGUMENT")]
     arguments: Vec<OsString>,
 }

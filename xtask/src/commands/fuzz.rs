@@ -25,10 +25,10 @@ pub(crate) struct Args {
     /// The targets to run [default: all]
     #[arg(value_name = "TARGET", value_parser = TARGETS)]
     targets: Vec<String>,
-    /// The time for each target
+    /// How long to fuzz each target
     #[arg(long, value_name = "N", default_value = "180")]
     seconds: NonZeroU32,
-    /// The seed of the mutations [default: random]
+    /// Mutation seed [default: random]
     #[arg(long, value_name = "N")]
     seed: Option<NonZeroU32>,
     /// Print the names of the targets

@@ -10,7 +10,7 @@ use crate::workspace::{self, Package};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Check each crate without its features, and with each feature alone, instead
+    /// Instead of the usual checks, check each crate with no features and with one feature at a time
     #[arg(long)]
     feature_sets: bool,
 }

@@ -29,7 +29,7 @@ pub(crate) struct Args {
     /// Number of outages per fault
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// What happens to the leader
+    /// Faults to inject into the leader
     #[arg(long, value_enum, value_delimiter = ',', value_name = "FAULT,..", default_values_t = Fault::ALL)]
     faults: Vec<Fault>,
     #[command(flatten)]

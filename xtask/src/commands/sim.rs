@@ -20,8 +20,7 @@ const REAL_LOG_SEEDS: &str = "0..70";
 #[derive(Debug, Default, clap::Args)]
 #[command(disable_help_flag = true)]
 pub(crate) struct Args {
-    /// Arguments of the program; --help lists them. With --bug NAME first, the program contains
-    /// that seeded bug
+    /// Arguments for the simulator or explorer; --help lists them. Put --bug NAME first to build with that seeded bug
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "ARGUMENT")]
     arguments: Vec<OsString>,
 }

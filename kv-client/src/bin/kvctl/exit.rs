@@ -40,7 +40,7 @@ pub(crate) struct ConditionsFailed;
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the transaction ran at revision {0}, but the output of get --prefix was truncated: read all keys with kvctl \
-     get --prefix --rev"
+     get PREFIX --prefix --rev {0}"
 )]
 pub(crate) struct ResultsTruncated(pub(crate) u64);
 

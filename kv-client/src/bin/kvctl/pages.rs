@@ -27,7 +27,7 @@ use crate::options::Global;
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
-#[error("the node refuses to send {subject}: {reason}")]
+#[error("the node did not return {subject}: {reason}")]
 pub(crate) struct Refused {
     subject: &'static str,
     pub(crate) status: StatusCode,

@@ -188,7 +188,7 @@ pub(super) fn report(
         let is_intact = coverages.iter().all(|(_, coverage)| coverage.problems.is_empty());
         let verdict = match listing {
             _ if !is_intact => "is incomplete",
-            Listing::Names => "lacks no object",
+            Listing::Names => "has no missing objects",
             Listing::Contents => "is intact",
         };
         findings.is_intact &= is_intact;

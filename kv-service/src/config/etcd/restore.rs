@@ -50,11 +50,11 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set,
           default_value_t = false, default_missing_value = "true")]
     mark_compacted: bool,
-    /// Restore only the latest revision. The new cluster then needs less memory, as does restoring from a file
+    /// Restore only the latest revision. This saves memory in the new cluster, and during a restore from a file
     #[arg(long)]
     pub without_history: bool,
-    /// Accept the loss of data in a corrupt data directory: restore its newest intact snapshot and its log up to the
-    /// corruption, and print what is lost. Use this only if no healthy member or backup has the data
+    /// Salvage a corrupt data directory: restore its newest intact snapshot and its log up to the corruption, and print
+    /// which data is lost. Use this only if no healthy member or backup has the data
     #[arg(long, conflicts_with_all = ["to_revision", "to_time"])]
     pub(crate) salvage: bool,
     /// Keep restored leases from expiring for this long after startup, or until they are renewed. For use with kvctl

@@ -124,8 +124,8 @@ impl<Old: Comparable, A: Comparable> ProgramPair<'_, Old, A> {
         };
         let unreadable = |reader: &str, writer: &str, error| {
             let problem = format!(
-                "a field or variant of the state is new, removed or moved: {when}, the {reader} program cannot load a \
-                 snapshot of the {writer} one, so a replica does not start once such a snapshot exists"
+                "a state field or variant was added, removed or moved: {when}, the {reader} program cannot load a \
+                 snapshot written by the {writer} program, so a replica with such a snapshot cannot start"
             );
             state_finding(&problem, ("error", error), CONVERT_STATE)
         };
@@ -153,8 +153,8 @@ impl<Old: Comparable, A: Comparable> ProgramPair<'_, Old, A> {
         }
         if sorted(old) == sorted(new) {
             let problem = format!(
-                "fields or variants of the state have another order: {when}, the new program loads the wrong values from a \
-                 snapshot of the old one"
+                "state fields or variants were reordered: {when}, the new program loads the wrong values from a \
+                 snapshot written by the old program"
             );
             return Err(state_finding(&problem, ("loaded", truncated_debug(&upgraded)), CONVERT_STATE));
         }
@@ -235,8 +235,8 @@ impl<Old: Comparable, A: Comparable> ProgramPair<'_, Old, A> {
         let Err(reason) = codec::<A>().decode(&bytes) else { return Ok(bytes) };
         Err(Self::incompatibility(
             Cause::ChangedCommand,
-            "a command has a new field, or a field or variant is removed or moved: the new program cannot read a \
-             command of the old one, so it cannot replay the existing log",
+            "a command has a new field, or a field or variant was removed or moved: the new program cannot read a \
+             command written by the old program, so it cannot replay the existing log",
             &[("old command", truncated_debug(&command)), ("error", format!("the command {reason}"))],
             CONVERT_COMMAND,
         ))
@@ -255,12 +255,12 @@ impl<Old: Comparable, A: Comparable> ProgramPair<'_, Old, A> {
         let values = [("new command", truncated_debug(&command)), ("error", format!("the command {reason}"))];
         // Serde reports an unknown variant with a custom error.
         Err(if reason.contains(&postcard::Error::SerdeDeCustom.to_string()) {
-            let problem = "a command is new, but is proposed while the cluster has the old version: the old program cannot read \
+            let problem = "a new command is proposed before the cluster version is raised: the old program cannot read \
                  it, so no replica can roll back to that program";
             Self::incompatibility(Cause::NewCommand, problem, &values, REFUSE_COMMAND)
         } else {
-            let problem = "the fields of a command have changed: the old program cannot read a command of the new one, so \
-                        each replica with the old program halts at it";
+            let problem = "the fields of a command have changed: the old program cannot read the new format, so \
+                        replicas running the old program halt at this command";
             Self::incompatibility(Cause::ChangedCommand, problem, &values, CONVERT_COMMAND)
         })
     }

@@ -52,26 +52,26 @@ pub(super) struct GrpcArgs {
     #[arg(long, value_name = "FILE", group = "own_clusters", conflicts_with_all = LOCAL_CLUSTER_OPTIONS)]
     #[arg(conflicts_with_all = ["sizes", "events"])]
     etcd: Option<Option<PathBuf>>,
-    /// Rows of the comparison [default: all, or only minimal with --loads]
+    /// Rows of the comparison table to measure [default: all, or only "minimal" with --loads]
     #[arg(long, value_name = "NAME,…", value_delimiter = ',', requires = "etcd")]
     rows: Vec<Row>,
-    /// Size of the store in the row restart [default: 600]
+    /// Store size for the "restart" row [default: 600]
     #[arg(long, requires = "etcd", value_parser = clap::value_parser!(u32).range(1..))]
     megabytes: Option<u32>,
-    /// Loads of the minimal client, alone and beside a noisy client: put, get, put-all, get-all, one-put,
-    /// one-put-follower, one-get, watchers, quiet [default: put and get, only alone]
+    /// Workloads for the minimal client, each run with and without a noisy client: put, get, put-all, get-all, one-put,
+    /// one-put-follower, one-get, watchers, quiet [default: put and get, without the noisy client]
     #[arg(long, value_name = "NAME,…", value_delimiter = ',', requires = "etcd")]
     loads: Vec<String>,
-    /// Number of measurements of each load [default: 3]
+    /// Number of measurements per workload [default: 3]
     #[arg(long, requires = "etcd", value_parser = clap::value_parser!(u32).range(1..))]
     rounds: Option<u32>,
-    /// Run the loads without etcd, for example to profile kvd
+    /// Run the workloads without etcd, for example to profile kvd
     #[arg(long, requires = "etcd")]
     kvd_only: bool,
-    /// Skip the measurements beside the noisy client
+    /// Skip the measurements with a noisy client
     #[arg(long, requires = "etcd")]
     no_noise: bool,
-    /// Write the chart of the minimal client to this file [default: etcd.svg in the target directory]
+    /// Output file for the chart of the minimal client's results [default: etcd.svg in the target directory]
     #[arg(long, value_name = "FILE", requires = "etcd")]
     svg: Option<PathBuf>,
     /// Count the round trips of kvd and etcd at 150 ms RTT. Needs root, iproute2 and /dev/net/tun; --etcd FILE

@@ -36,7 +36,7 @@ pub(crate) enum CertCommand {
     Node {
         #[command(flatten)]
         common: Common,
-        /// Host names and IP addresses (SANs) for clients that verify them. By default, kvctl does not
+        /// Host names and IP addresses (SANs) to include in the certificate. By default, kvctl does not verify them
         #[arg(long = "host", value_name = "HOST,..", value_delimiter = ',')]
         hosts: Vec<String>,
     },

@@ -22,10 +22,8 @@ pub(crate) async fn health(global: &Global, args: &HealthArgs) -> Result<u8> {
     let path = if args.ready { "/readyz" } else { "/livez" };
     let mut code = 0;
     for endpoint in &global.endpoints {
-        let probe = timeout(
-            global.timeout,
-            pages::request(&*connector, global, endpoint, path, "a healthy response"),
-        );
+        let probe =
+            timeout(global.timeout, pages::request(&*connector, global, endpoint, path, "a healthy status"));
         match probe.await.context("the request timed out").flatten() {
             Ok(_) => println!("{} is {}", printable(endpoint), if args.ready { "ready" } else { "alive" }),
             Err(error) => {

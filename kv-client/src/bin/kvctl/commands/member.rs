@@ -65,7 +65,7 @@ pub(crate) struct PromoteArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct Force {
-    /// Make the change even if a quorum of the resulting voters is unreachable
+    /// Make the change even if too few voters are reachable to form a quorum afterwards
     ///
     /// The change and all writes then block until enough voters respond. No other membership change is
     /// possible in the meantime, so you cannot undo this one. If the voters never respond, the only way out

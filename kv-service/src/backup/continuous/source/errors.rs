@@ -46,7 +46,7 @@ impl ContinuousBackup {
         let choices = self.format_choices(chains, " or ");
         BackupError::Options {
             reason: format!(
-                "the restore point is ambiguous, because {} may have it in {kind}: specify one of {choices}",
+                "the restore point is ambiguous, because in {} it could belong to {kind}: specify one of {choices}",
                 self.location
             ),
         }

@@ -316,7 +316,7 @@ fn changed_rule_is_diagnosed() {
 
 #[test]
 fn new_command_is_diagnosed() {
-    let fragments = ["a command is new", "Clear", "return `None`", RAISE_VERSION_HINT];
+    let fragments = ["a new command is proposed", "Clear", "return `None`", RAISE_VERSION_HINT];
     assert_fails(upgrade::<WithClear, first::Totals, UNVERSIONED>, Cause::NewCommand, &fragments);
     assert_fails(
         upgrade::<WithClear, first::Totals, UNCONVERTED_COMMAND>,
@@ -365,7 +365,7 @@ fn changed_state_is_diagnosed() {
     assert_fails(upgrade::<First, added::Totals, TO_OLD_LOSES_STATE>, cause, &["lose or change data"]);
     assert_fails(upgrade::<First, removed::Totals, UNVERSIONED>, cause, &["cannot load", "removed"]);
     assert_fails(upgrade::<First, removed::Totals, CORRECT>, cause, &["lose or change data", "cancelled: 1"]);
-    assert_fails(upgrade::<First, swapped::Totals, UNVERSIONED>, cause, &["another order"]);
+    assert_fails(upgrade::<First, swapped::Totals, UNVERSIONED>, cause, &["were reordered"]);
 }
 
 #[test]
