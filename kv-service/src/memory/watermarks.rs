@@ -36,15 +36,15 @@ pub(super) struct Watermarks {
     pub(super) copies: i64,
     /// Large requests and responses wait, as do writes that grow the store.
     pub(super) requests: i64,
-    /// Replaces `entries` while copies of the store pin a lot of memory. They will be dropped soon, so pausing early
-    /// avoids reaching `exhausted`.
+    /// The node stops applying log entries early, if readers' copies of the store pin a lot of memory. Those copies will
+    /// be dropped soon, so a short pause keeps memory use below `exhausted`.
     pub(super) entries_with_copies: i64,
     /// Client data that cannot be delayed is refused.
     pub(super) exhausted: i64,
     /// The node stops applying log entries.
     pub(super) entries: i64,
-    /// Replaces `entries` while the history is large. Entries apply in order, so the store needs extra memory to reach
-    /// the compaction that frees the history.
+    /// If the MVCC history is large, the node keeps applying log entries up to this higher level. A compaction would
+    /// free the history, but the log entries before the compaction must be applied first.
     pub(super) entries_with_history: i64,
 }
 

@@ -1,5 +1,5 @@
 //! Estimates how long a command takes, so that the node can move slow ones off the consensus thread. See
-//! [`StateMachine::cost`](raft_core::StateMachine::cost).
+//! [`StateMachine::cost`](raft_core::state_machine::StateMachine::cost).
 //!
 //! Each visited key costs 1, and copying or comparing values costs extra. Estimating is cheap because it stops at a limit.
 

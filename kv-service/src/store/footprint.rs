@@ -2,7 +2,7 @@
 //! memory budget for applying entries.
 //!
 //! Invariant (no entry kills): applying an entry never causes an OOM kill. The store
-//! [defers](raft_core::StateMachine::defers) an entry that does not fit in memory, and pauses a snapshot load when
+//! [defers](raft_core::state_machine::StateMachine::defers) an entry that does not fit in memory, and pauses a snapshot load when
 //! memory runs out. This affects when entries are applied, but never their result.
 
 use std::io::{self, Read};

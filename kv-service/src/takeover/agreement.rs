@@ -174,7 +174,7 @@ impl Agreement<'_> {
             Ok::<_, String>(plan)
         };
         let plan = on_dedicated_thread(store_copy).await?;
-        tracing::info!("takeover: this member has stored the data, and can serve it");
+        tracing::info!("takeover: this member has converted the data and is ready to serve");
         self.local_report.send_modify(|report| report.prepared = Some(plan.token()));
         self.prepared = Some(plan);
         Ok(None)
@@ -220,7 +220,8 @@ impl Agreement<'_> {
         copy::abandon(self.settings)
             .map_err(|error| format!("cannot remove an outdated copy of etcd's data: {error}"))?;
         tracing::info!(
-            "takeover: etcd has run on another member; lifting this member's fence and starting over"
+            "takeover: etcd was restarted on another member, so the converted data is outdated; unfencing etcd \
+             on this member and starting over"
         );
         Ok(())
     }

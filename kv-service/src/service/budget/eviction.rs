@@ -32,11 +32,10 @@ use super::{Account, Budget, CountGuard, Share, Use};
 use crate::limits::GUARANTEED_CONNECTION_BYTES;
 use crate::limits::eviction::{EVICTION_GRACE_TIME, EVICTION_INTERVAL, STALLED_STREAM_TIME};
 
-/// The eviction threshold after a refused reservation: other connections are blamed only if together they hoard at
-/// least this many bytes.
+/// Records that a connection failed to reserve memory. The value is the number of bytes that the connection was short,
+/// or its current usage if that is larger. After several failures in one round, the lowest value is kept.
 ///
-/// The threshold for one refusal is `max(bytes that the account lacked, bytes that it already held)`. If there were
-/// several refusals since the last round, the lowest threshold is kept.
+/// Other connections are evicted only if together they hoard at least this many bytes.
 #[derive(Debug)]
 pub(super) struct Shortfall(AtomicUsize);
 
@@ -63,7 +62,8 @@ impl Default for Shortfall {
 #[derive(Debug, Default)]
 pub(super) struct EvictionState {
     has_streams: AtomicBool,
-    /// The stalled bytes to release for other connections, or 0 if only this connection is short of memory.
+    /// How many stalled bytes this connection must free for others. 0 means that the connection itself needs memory,
+    /// and resets all its streams that have stalled for `STALLED_STREAM_TIME`.
     to_release: AtomicUsize,
     /// The account's `transferred` counter at the end of the last interval.
     transferred: AtomicUsize,

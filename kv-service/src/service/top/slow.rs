@@ -142,15 +142,11 @@ impl Trace {
 
     /// Ends the trace, or discards it if the request will be retried. `is_awaited` returns whether the client is still
     /// waiting.
-    pub(crate) fn end_with_response(
-        &self,
-        end_with_response: &ServiceResponse,
-        is_awaited: impl Fn() -> bool,
-    ) {
-        if self.retryable.is_some_and(|is_change| end_with_response.must_retry(is_change)) && is_awaited() {
+    pub(crate) fn end_with_response(&self, response: &ServiceResponse, is_awaited: impl Fn() -> bool) {
+        if self.retryable.is_some_and(|is_change| response.must_retry(is_change)) && is_awaited() {
             return self.discard();
         }
-        self.end(|| match (&end_with_response.result, is_awaited()) {
+        self.end(|| match (&response.result, is_awaited()) {
             (Err(refusal), _) => refusal.to_string(),
             (Ok(_), true) => "done".to_owned(),
             (Ok(_), false) => "done after the client stopped waiting".to_owned(),
