@@ -67,7 +67,7 @@ async fn an_invalid_change_is_refused_with_its_reason() {
     cluster.kvctl(&["member", "remove", "n9"]).await.fails(3, &["no member has the name or id n9", "n1 ("]);
     cluster.kvctl(&["member", "remove", "n1"]).await.fails(4, &["no voter would be left"]);
     cluster.kvctl(&["leader", "move", "n9"]).await.fails(3, &["n9"]);
-    cluster.kvctl(&["leader", "move"]).await.fails(4, &["no other voter", "add one"]);
+    cluster.kvctl(&["leader", "move"]).await.fails(4, &["no other voter", "add a voter"]);
     let ghost = ["--peer", "127.0.0.1:1", "--client", "127.0.0.1:1", "--id", "00000000000000ab", "--voter"];
     let added = cluster.kvctl(&[&["member", "add", "ghost"][..], &ghost].concat()).await;
     added.fails(1, &["is not responding at", "Omit --voter", "--force"]);
