@@ -169,8 +169,8 @@ impl<R> Outcome<R> {
 /// The maximum number of reads waiting for their read index to be applied.
 const MAX_WAITING_READS: usize = 1 << 16;
 
-/// The minimum interval, in election timeouts, between attempts to repair corrupt log entries or an unreadable snapshot
-/// by taking a new snapshot. It is short because the cluster may have no leader until the node is repaired.
+/// The minimum interval between attempts of `repair_by_snapshot`, in election timeouts. It is short because the cluster
+/// may have no leader until the node is repaired.
 const REPAIR_INTERVAL: u32 = 4;
 
 /// The initial capacity of the buffer that collects the proposals of a batch, in entries and in bytes.

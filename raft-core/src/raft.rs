@@ -48,9 +48,8 @@ use indexes::Indexes;
 use role::Role;
 use server::Server;
 
-/// A cache larger than this many bytes evicts the entries that are no longer needed. An entry is needed until the state
-/// machine has received it. A leader also needs it until all peers have stored it. A node that becomes leader later
-/// reads evicted entries back from its log.
+/// Above this size, the cache evicts durable entries that the state machine has received. A leader also waits until all
+/// peers have stored them. A follower does not, so if it is elected, it may have to read them back from its log.
 const IDLE_CACHE_BYTES: usize = 2 << 20;
 
 /// The consensus state of one node, and the rules that change it.

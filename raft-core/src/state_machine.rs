@@ -46,9 +46,9 @@ pub trait StateMachine: Send + 'static {
     /// so that heartbeats are not delayed.
     ///
     /// The node may call this method before it has applied the preceding entries, so the estimate can miss data that
-    /// they write. If that data could make this entry slower, count at least 1 for each value or range that the entry
-    /// reads, and return at least 2. For any cost above 1, the node applies the preceding entries first and then calls
-    /// this method again, unless those entries are few and small.
+    /// they write. A cost above 1 makes the node apply those entries first and ask again, unless they are few and
+    /// small. So if earlier writes could make this entry slower, return at least 2, and no less than the number of
+    /// values and ranges that the entry reads.
     ///
     /// The node applies an entry that costs at least [`LONG_COST`] on a background thread. During that time
     /// the node still sends heartbeats and replicates entries, but later entries wait. Reads wait too, unless

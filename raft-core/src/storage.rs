@@ -205,7 +205,8 @@ impl Recovered {
     }
 
     /// Whether the node was just restored from a backup: the snapshot bootstraps a single-member cluster and the log is
-    /// empty. Any on-disk state machine then predates this cluster, regardless of its applied index.
+    /// empty. In that case, any state machine data on disk is left over from before the restore, regardless of its
+    /// applied index.
     pub(crate) fn is_just_restored(&self, snapshot: &SnapshotMeta) -> bool {
         let is_single_member =
             snapshot.configuration.as_ref().is_some_and(|members| members.members().len() == 1);
@@ -224,8 +225,8 @@ impl Recovered {
     }
 }
 
-/// The last entry that a node may have acknowledged. That entry may be committed, so the node votes only for
-/// candidates whose last entry is at least as up-to-date.
+/// The last entry that a node may have acknowledged. That entry may be committed, so the node votes only for candidates
+/// whose logs are at least that up-to-date.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum VoteFloor {
     /// The node has acknowledged nothing after the last entry of its log. This is the normal case: no entries

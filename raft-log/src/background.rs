@@ -82,10 +82,9 @@ struct PendingWork<F: Fs> {
     /// Segments to remove, oldest first.
     to_remove: VecDeque<Arc<Segment<F>>>,
     spare: NextAttempt,
-    /// Whether the application has set the reserve since `step` last freed space for it. `step` calls
-    /// `free_space_for_reserve` only if this flag is set, not after each compaction. Compaction coincides with the
-    /// deletion of an old snapshot, whose space is briefly counted as neither reusable nor free, so the call could
-    /// truncate the spare file needlessly.
+    /// Set when the application updates the reserve, so that `step` calls `free_space_for_reserve` once.
+    /// Calling it after every compaction could truncate the spare file needlessly: an old snapshot is being deleted at
+    /// that time, and its space briefly counts as neither reusable nor free.
     has_new_reserve: bool,
     /// The error from a failed removal of a segment. The writer picks it up in `check` and reports it.
     failure: Option<IoFailure>,
@@ -283,8 +282,8 @@ impl<F: Fs> Background<F> {
         Ok(())
     }
 
-    /// Whether at least `required(n)` bytes are free. `n` is `reserve` minus the size of obsolete and partial snapshot
-    /// files, whose space the next snapshot can reuse.
+    /// Whether at least `required(reserve - reusable)` bytes are free, where `reusable` is the size of the obsolete and
+    /// partial snapshot files whose space the next snapshot can reuse.
     fn has_free_space(&self, reserve: u64, required: impl Fn(u64) -> u64) -> Result<bool, IoFailure> {
         let directory = &self.0.directory;
         if directory.available()? >= required(reserve) {

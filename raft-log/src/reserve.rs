@@ -11,13 +11,13 @@ use crate::stats::LogStats;
 /// The log can remove old entries only after a snapshot. So the application should reserve enough disk space
 /// for the next snapshot. As the disk fills, the log takes these steps:
 ///
-/// 1. The log reports a full disk when it cannot preallocate a segment and still leave the reserve plus a margin free.
-///    The margin, the smaller of the reserve and one segment, absorbs entries that arrive before the application starts
-///    rejecting writes.
+/// 1. If preallocating a segment would leave less free space than the reserve plus a margin, the log reports a full
+///    disk. The margin absorbs entries that arrive before the application starts rejecting writes. It is the size of
+///    one segment or of the reserve, whichever is smaller.
 /// 2. When the current segment fills up, the log switches to short segments, so that compaction after the next snapshot
-///    can free nearly all of its space.
-/// 3. If even a short segment needs reserved space, the log needs a [permit](Self::set_permits). Without
-///    one, writes wait.
+///    can free nearly all of the log's space.
+/// 3. If even a short segment would use reserved space, the log needs a [permit](Self::set_permits) to create it.
+///    Without a permit, writes wait.
 #[derive(Clone)]
 pub struct Reserve(Arc<State>);
 
@@ -70,8 +70,8 @@ impl Reserve {
 
     /// Sets how many more short segments the log may create in the reserved space. Initially, there is no limit.
     ///
-    /// Keep this at 0 only while the application can take a snapshot that covers more entries than the last one.
-    /// Without such a snapshot, no space is ever freed, and all writes block forever, including deletes.
+    /// At 0, writes that need reserved space wait for a snapshot to free some space. If the application has no new
+    /// entries to snapshot, it must grant a permit. Otherwise all writes block forever, including deletes.
     pub fn set_permits(&self, segments: u64) {
         self.0.permits.store(segments, Ordering::Relaxed);
     }

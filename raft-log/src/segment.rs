@@ -14,8 +14,8 @@
 //!
 //! Most segments are never read, so writes bypass the page cache (ADR 0018).
 //!
-//! Invariant (direct until mapped): the last direct write to a segment ends before the segment is mapped. Later
-//! writes use the page cache, because a direct write could evict pages that a reader has loaded and verified.
+//! Invariant (direct until mapped): a segment is written with direct I/O only until it is memory-mapped. Later writes
+//! use the page cache, because a direct write could evict pages that a reader has loaded and verified.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -5,10 +5,10 @@
 //! a write to a segment needs no new disk space, and a full disk normally affects only the creation of a
 //! spare file.
 //!
-//! Invariant (any length is valid): every byte of a spare file is allocated on the disk, and the contents
-//! have no meaning. So if a crash or a full disk interrupts the creation, the log can extend the shorter file
-//! later. The file gets a header and a segment name only when the log needs the segment. Because the contents
-//! have no meaning, the file of a removed segment can also become a spare file.
+//! Invariant (any length is valid): a spare file is fully allocated on disk, and its contents do not matter. It gets a
+//! header and a segment name only when the log needs the segment. So if a crash or a full disk interrupts
+//! preallocation, the log can extend the shorter file later. The log can also recycle a removed segment as a spare
+//! file.
 
 use std::path::PathBuf;
 use std::sync::LazyLock;

@@ -194,9 +194,8 @@ impl<F: Fs> Worker<F> {
     /// snapshot, it keeps only the newest, because keeping both could leave so little space that the server refuses
     /// writes permanently.
     fn remove_obsolete_files(&mut self) {
-        // If the newest snapshot is corrupt, a restart would need the older one, so keep it even if space is low. The
-        // older snapshot is then removed only if a write actually runs out of space, because keeping it at that point
-        // would prevent any new snapshot from being written.
+        // If the newest snapshot is corrupt, a restart needs the older one, so keep it even if space is low. A write
+        // that fills the disk still removes it, since no new snapshot could be written otherwise.
         let intact = self.shared.latest().filter(|newest| !newest.is_unreadable.load(Ordering::Relaxed));
         let needed = intact.map_or(0, |newest| newest.info.length * 2);
         let is_space_low = self.shared.directory.available().is_ok_and(|available| available < needed);

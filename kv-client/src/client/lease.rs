@@ -134,8 +134,8 @@ impl Lease {
     /// Waits until the lease is within `margin` of expiring because it could not be renewed. The caller then has up to
     /// `margin` to stop its work.
     ///
-    /// Keep `margin` well below two thirds of the TTL. Even a healthy lease can run down to that point before its
-    /// renewal starts, so a larger margin causes false alarms.
+    /// Keep `margin` well below two thirds of the TTL to avoid false alarms. Even a healthy lease may have only that
+    /// much time left when its renewal starts.
     pub async fn lost_within(&self, margin: Duration) {
         let mut expiry = self.expiry.clone();
         loop {

@@ -1,9 +1,8 @@
 //! Locks and elections.
 //!
-//! A *candidate* is a process that wants the lock; the term is unrelated to Raft elections. Each
-//! candidate creates a key with a lease. The candidate whose key has the lowest create revision
-//! holds the lock. Each other candidate waits for the deletion of the key that was created just
-//! before its own, so a release notifies only one candidate.
+//! A *candidate* is a process that wants the lock (not a Raft candidate). Each candidate creates a key with a lease,
+//! and the key with the lowest create revision holds the lock. The other candidates each wait for their predecessor's
+//! key to be deleted, so a release wakes only one of them.
 //!
 //! The key of a candidate is `NAME/ID`: the name of the lock, and the lease id in hexadecimal.
 //! etcd's clients use the same scheme, so they can compete with this client for the same lock.

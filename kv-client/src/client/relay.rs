@@ -21,8 +21,8 @@ use crate::routing::node::Node;
 /// How long to wait for a direct connection to the leader before trying a relay, excluding round-trip time.
 const DIRECT_CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The minimum timeout for confirming that a follower can reach its leader. Above this minimum, the check gets only a
-/// fifth of the call's timeout, which leaves time for other nodes if this follower is partitioned.
+/// Checking that a follower can reach its leader times out after a fifth of the call's timeout, but no sooner than
+/// this. The rest of the time is left for other nodes, in case the follower is partitioned.
 const MIN_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Round trips needed for the first request on a connection: TCP, TLS, the handshake and the request itself.

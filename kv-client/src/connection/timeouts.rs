@@ -4,9 +4,9 @@
 //! Invariant (no resend in transit): An attempt times out on inactivity, not on age. A connection is ordered, so
 //! a second copy of a request would only queue behind the first.
 //!
-//! The client can see the progress of a download, so every reply byte restarts the timeout. It cannot see the progress
-//! of an upload, because socket buffers and proxies accept megabytes at once, nor that of replication. To allow for
-//! both, the timeout grows with the total size of the unanswered requests.
+//! Every reply byte restarts the timeout. Upload progress is invisible to the client, because socket buffers and
+//! proxies accept megabytes at once. Replication progress is invisible too. To leave time for upload and replication,
+//! the timeout grows with the total size of the unanswered requests.
 
 use std::time::Duration;
 

@@ -129,8 +129,8 @@ async fn plan_and_recover<F: Fs>(
     connector: &Arc<dyn Connector>,
 ) -> Result<Plan, StartError> {
     if !config.startup.others_are_lost {
-        // `--others-are-lost` takes effect again only after a startup without the flag. Record this startup now,
-        // because `inspect` below may fail.
+        // `--others-are-lost` applies only once, and a startup without the flag re-arms it by clearing this marker. Do
+        // that first, because `inspect` may fail.
         directory.set_marker(FlagMarker::Overridden, false)?;
     }
     let plan = Plan::new(inspect(directory, config)?);

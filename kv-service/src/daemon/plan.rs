@@ -4,8 +4,9 @@
 //! Operators forget to remove `--force-new-cluster` and `--others-are-lost`, and supervisors restart a node that has
 //! failed. Marker files therefore record the flags and the outcome of the previous startup.
 //!
-//! Invariant (forced once): each flag takes effect only if it was not set at the previous startup, whether or not that
-//! startup actually recovered the node. A forgotten flag therefore cannot split a cluster that has since grown.
+//! Invariant (forced once): a flag is ignored if it was also set at the previous startup, even if that startup had
+//! nothing to recover. A forgotten flag therefore cannot split a cluster that has since grown. A startup whose recovery
+//! fails or is refused does not count.
 //!
 //! Invariant (a refusal lasts): a refused recovery stays refused until the node starts without `--force-new-cluster`, or
 //! with `--others-are-lost`. Otherwise, an automatic restart would eventually find the other members unreachable and proceed.

@@ -324,8 +324,8 @@ const _: () = assert!(MAX_INLINE_POLL_TIME.as_nanos() < MAX_INLINE_ROUND_TIME.as
 /// maximum instead.
 pub(crate) const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A follower stops waiting up to this long before a request's deadline, so that the client gets a specific response
-/// instead of a timeout.
+/// The maximum margin that a node subtracts from a request's deadline, for example when forwarding it, so that the
+/// client gets a specific response instead of a timeout.
 pub(crate) const MAX_FORWARD_MARGIN_TIME: Duration = Duration::from_millis(100);
 
 /// The maximum number of keys that a write's comparisons and reads may visit. Deletes are exempt, because a key can only
@@ -345,7 +345,8 @@ pub(crate) const MAX_UNPAGED_RESULT_BYTES: usize = 1 << 30;
 pub(crate) const MAX_RANGE_KEYS_PER_TURN: u32 = 500;
 
 /// Maximum size of a range page, unless it holds a single key. Each reader keeps one page until its client has read it.
-/// The value exceeds 80 KiB so that the allocator can release a page without involving the allocating thread.
+/// The limit is above 80 KiB because the allocator can free buffers that large without involving the thread that
+/// allocated them.
 pub(crate) const MAX_RANGE_PAGE_BYTES: usize = 120 << 10;
 
 /// Backoff before a lock or watch retries a failed step, for example during an election.
@@ -391,9 +392,9 @@ impl PermitLimits {
 /// an eighth of this.
 const MIN_MEMORY_PER_WORKER_BYTES: u64 = 128 << 20;
 
-/// Returns how many workers the memory limit supports, which caps the default worker count. Additional workers do not
-/// raise the permit limits and do not cache freed memory. The result is at least two, because the node's memory
-/// headroom already covers two workers.
+/// Returns how many workers the memory limit supports, which caps the default worker count. If more are configured, the
+/// permit limits do not grow with them, and freed memory is not cached. The result is at least two, because the node's
+/// memory headroom already covers two workers.
 pub(crate) fn affordable_workers(memory_limit: u64) -> usize {
     usize::try_from(memory_limit / MIN_MEMORY_PER_WORKER_BYTES).unwrap_or(usize::MAX).max(2)
 }

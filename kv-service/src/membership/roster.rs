@@ -1,7 +1,7 @@
 //! Validates and plans the membership changes that etcd's member API and joining nodes request. Does no I/O.
 //!
 //! An operator *reserves* an id for a peer address. The member is *unstarted* until a node *claims* the id. The
-//! claim contains a *ticket*: the random id of the node's empty log.
+//! claim contains a *ticket*: the random node id that was generated along with the node's empty log.
 //!
 //! Invariant (one claim): a reserved id is granted to at most one ticket. The configuration records the ticket, and the
 //! leader appends a change only if the configuration it was planned against is still current. A wiped node has a new
@@ -185,7 +185,7 @@ pub(crate) enum ClaimAnswer {
     Decided(EditResult),
     /// The responding node has no member list.
     NoCluster,
-    /// No leader has ruled on the claim. `is_reserved` is based on the responding node's own member list.
+    /// No leader has accepted or refused the claim. `is_reserved` is based on the responding node's own member list.
     Open {
         is_reserved: bool,
     },

@@ -85,7 +85,7 @@ impl Limit {
         system::is_on_tmpfs(dir) && Cgroup::find().is_some_and(|cgroup| cgroup.capacity() < 2 * self.bytes())
     }
 
-    /// Caps a buffer's usual size at 1/`divisor` of the limit, but not below 1 MiB.
+    /// Returns `usual_bytes`, capped at 1/`divisor` of the limit or 1 MiB, whichever is larger.
     pub(crate) fn cap_buffer(limit: Option<Self>, usual_bytes: usize, divisor: u64) -> usize {
         let share = limit.and_then(|limit| usize::try_from(limit.bytes() / divisor).ok());
         share.map_or(usual_bytes, |share| share.max(1 << 20).min(usual_bytes))
@@ -231,8 +231,8 @@ impl Memory {
         self.plan().map_or(i64::MAX.cast_unsigned(), |plan| plan.spare)
     }
 
-    /// Whether a delete could need more memory than is available. This only happens if the limit was lowered or an older
-    /// release filled the store.
+    /// Whether a delete could need more memory than is available. This only happens if the limit was lowered, or if the
+    /// store was filled by an older version of the server.
     pub(crate) fn lacks_deletion_reserve(&self) -> bool {
         self.spare() == 0
             && self.activity.memory.footprint().deletion > self.activity.memory.deletion_budget()

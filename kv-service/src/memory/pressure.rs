@@ -22,7 +22,8 @@ const IDLE_BYTES: u64 = 16 * MIB;
 const MIN_COST_PERCENT: u64 = 125;
 const MAX_COST_PERCENT: u64 = 250;
 
-/// The stack and the partly used pages of a worker that [caches nothing](super::allocator).
+/// Estimated memory of each worker thread beyond `affordable_workers`: its stack and partly used allocator pages. Such
+/// workers do not cache freed memory.
 const WORKER_BYTES: u64 = MIB / 2;
 
 /// Peak data directory size as a multiple of the store size: two snapshots, a snapshot-sized log, and a snapshot in
@@ -126,8 +127,8 @@ impl Reading {
         (self.resident + self.store.deletion + next_snapshot).cast_signed()
     }
 
-    /// The memory use that limits the store's growth. Excludes what is charged to the headroom: running requests, plus
-    /// connections and threads up to a quarter of the headroom.
+    /// The memory use that limits the store's growth. Running requests do not count, because the headroom covers them.
+    /// Up to a quarter of the headroom likewise covers connections and extra worker threads.
     fn long_lived(&self) -> i64 {
         let threads = self.workers.saturating_sub(affordable_workers(self.limit)) as u64 * WORKER_BYTES;
         let in_headroom = self.transient + (self.connections + threads).min(headroom(self.limit) / 4);

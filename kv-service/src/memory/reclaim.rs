@@ -27,7 +27,8 @@ const BUSY_RETRY_DELAY: Duration = Duration::from_millis(5);
 /// Once the store has freed nothing for this long, free memory goes back to the kernel even without pressure.
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
 
-/// Client buffers also leave free memory behind. Without pressure, it is returned after resident memory grows this much.
+/// Growth in resident memory that triggers a collection even without pressure. This reclaims freed client buffers,
+/// which the store does not count.
 const BUFFER_BYTES: u64 = 16 * MIB;
 
 /// How long the store must stay full before writes are refused instead of delayed.

@@ -36,8 +36,8 @@ pub(super) struct Watermarks {
     pub(super) copies: i64,
     /// Large requests and responses wait, as do writes that grow the store.
     pub(super) requests: i64,
-    /// The node stops applying log entries early, if readers' copies of the store pin a lot of memory. Those copies will
-    /// be dropped soon, so a short pause keeps memory use below `exhausted`.
+    /// Replaces `entries` if readers' copies of the store pin a lot of memory. Those copies will be dropped soon, so a
+    /// short pause in applying log entries keeps memory use below `exhausted`.
     pub(super) entries_with_copies: i64,
     /// Client data that cannot be delayed is refused.
     pub(super) exhausted: i64,

@@ -161,8 +161,8 @@ impl SnapshotPacer {
                 self.next_at = self.next_at.max(now);
                 return false;
             }
-            // Wait for any incoming transfer, because another attempt would fill the disk and force that transfer to
-            // restart.
+            // Let any incoming transfer finish first. Retrying the failed snapshot would fill the disk and force the
+            // transfer to restart.
             PacerInput { has_failed: true, .. } => self.abandoned_at.clamp(self.next_at, deadline),
             PacerInput { is_urgent: true, .. } => now,
             _ => self.grace_ends_at.clamp(self.next_at, deadline),
@@ -174,7 +174,7 @@ impl SnapshotPacer {
     }
 }
 
-/// Whether so much space is free that the node's own writes stay far from every threshold within [`CACHE_TTL`].
+/// Whether so much space is free that the node's own writes cannot bring it near any threshold within [`CACHE_TTL`].
 const fn is_ample(free: u64, needed: u64) -> bool {
     free.saturating_sub(MAX_BYTES_PER_TTL) / 4 > needed
 }

@@ -158,7 +158,7 @@ pub(crate) fn create_nested(dir: &Path) -> io::Result<()> {
     add_notice(&member.join(ETCD_SNAPSHOTS))
 }
 
-/// Creates the marker files that enforce invariant `etcd fails here` and tell scripts that the node has data.
+/// Creates the marker files that keep etcd from starting in this directory and tell scripts that the node has data.
 pub(crate) fn write_markers(dir: &Path) -> io::Result<()> {
     let member = dir.join(MEMBER);
     if storage_dir(dir) == dir {

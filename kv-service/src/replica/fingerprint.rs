@@ -1,5 +1,6 @@
-//! The value that replicas compare to detect divergence. A *fingerprint* is the state digest, which ignores order
-//! within collections, plus an optional second digest that is sensitive to the order within byte strings.
+//! The value that replicas compare to detect divergence. A *fingerprint* has up to two digests. The state digest
+//! ignores the order of elements in collections, including byte strings. The optional *byte order* digest also detects
+//! reordered bytes within a byte string.
 
 use std::cell::Cell;
 
@@ -18,8 +19,9 @@ pub(super) struct Fingerprint {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ByteOrder {
-    /// The number of byte strings, ORed with [`HASHED_AS_TEXT`]. Digests are comparable only if this field matches,
-    /// because an application may replace a byte string with a set of bytes without a version bump.
+    /// The number of byte strings, ORed with [`HASHED_AS_TEXT`] unless it is 0. A difference in byte order is reported
+    /// only if this field matches, because an application may change a `Vec<u8>` to a `BTreeSet<u8>` without a version
+    /// bump.
     strings: u64,
     digest: u64,
 }

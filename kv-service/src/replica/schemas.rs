@@ -85,7 +85,7 @@ struct State {
     differing: Vec<DifferingMember>,
     /// The cluster's application version.
     current: u32,
-    /// Whether the members whose types are compatible with this binary's are too few to form a quorum.
+    /// Whether too few members have types compatible with this binary's to form a quorum.
     is_outvoted: bool,
     /// Members for which the unsupported-command warning has already been logged.
     reported: BTreeSet<NodeId>,

@@ -10,9 +10,9 @@
 //! tracks attempts in [`Admissions`], so it appends each command at most once. This state need not be persisted, because
 //! a restarted node never leads the same term again. `[Raft §5.2]`
 //!
-//! Invariant (settled term): a replica retries a command in a later term only after it has applied an entry from a later
-//! term, and has scanned the preceding entries without finding the tag. Terms never decrease along the log, so the
-//! earlier attempts can no longer be applied. `[Raft §5.3]`
+//! Invariant (settled term): before retrying a command in a new term, a replica must have applied an entry whose term
+//! is higher than that of its last attempt, and scanned the preceding entries without finding the tag. Terms never
+//! decrease along the log, so the earlier attempts can no longer be applied. `[Raft §5.3]`
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;

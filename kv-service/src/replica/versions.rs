@@ -47,7 +47,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a member may be unresponsive before it is reported as blocking the upgrade. Longer than a typical restart.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);
 
-/// How long a refused command is reported as a problem. Holding back the version is not a problem in itself.
+/// How long a problem is reported after a command is refused for needing a newer version. Holding back the version
+/// counts as a problem only when it causes such a refusal.
 const REPORT_REFUSAL_FOR: Duration = Duration::from_secs(10);
 
 /// Returns the application version, or `None` if it was raised but the notes were lost, as after `kvd recover`. Each
@@ -145,8 +146,8 @@ pub(super) struct Versions<M: StateMachine> {
     /// Set once the first request has waited for a pending version increase.
     initial_wait: OnceCell<()>,
     refusal: Mutex<Option<Refusal>>,
-    /// What blocks the upgrade, as (term, target version, obstacle). It is valid only in that term, in which this
-    /// replica was the leader.
+    /// What blocks the upgrade, as (term, target version, obstacle). Set while this replica is the leader, and ignored
+    /// once the term changes.
     obstacle: Mutex<Option<(Term, u32, Obstacle)>>,
 }
 

@@ -1,4 +1,5 @@
-//! The last step of a rollback: replaces kvd's files with a `member` directory for etcd, safely across crashes.
+//! The last step of a rollback: exchanges kvd's `member` directory (the *outgoing* directory) for one that etcd can use
+//! (the *incoming* directory). To survive crashes, the work is staged in `rollback.part`:
 //!
 //! ```text
 //! rollback.part/scratch     files derived from an export; the only ones that are ever deleted
@@ -7,9 +8,9 @@
 //!              /member      the outgoing directory
 //! kvd.old-N                 the final name of rollback.part
 //! ```
-//! Invariant (one exchange): the incoming directory (etcd's) contains a marker file, and one rename exchanges it with
-//! the outgoing `member` directory (kvd's). `complete_or_undo` undoes an attempt that ended before that rename, and
-//! completes an attempt that ended after it.
+//! Invariant (one exchange): a single rename exchanges the two directories. The incoming directory contains a marker
+//! file, so `complete_or_undo` can tell whether that rename happened. If so, it completes the attempt, and otherwise
+//! undoes it.
 //!
 //! Invariant (fenced until complete): the incoming directory's WAL is blocked by a sealed [`Fence`] until all files are
 //! in place, so neither etcd nor a new takeover (migration to kvd) starts on a mix of old and new files.

@@ -75,7 +75,7 @@ pub(crate) struct NativeConnection {
     pub(crate) read_buffer: BytesMut,
     pub(crate) decoder: FrameDecoder,
     pub(crate) caller: service::Caller,
-    /// The version of the protocol.
+    /// The negotiated protocol version.
     pub(crate) protocol: u16,
     /// The cluster's token-signing secret at the time of the login. The login ends when the secret changes.
     pub(crate) secret: Option<[u8; 32]>,

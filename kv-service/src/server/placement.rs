@@ -4,8 +4,8 @@
 //! runs on the consensus thread as long as its requests are cheap, and moves to the worker threads temporarily when
 //! they become expensive. On a machine with more cores, all connections stay on the worker threads.
 //!
-//! Invariant (consensus first): in each *round*, in which the runtime polls every ready task once, connections delay a
-//! consensus task by no more than roughly [`MAX_INLINE_ROUND_TIME`].
+//! Invariant (consensus first): connections delay a consensus task by at most about [`MAX_INLINE_ROUND_TIME`] per
+//! *round* (one pass of the runtime over all ready tasks).
 
 use std::cell::Cell;
 use std::future::poll_fn;

@@ -50,7 +50,8 @@ impl From<Refusal> for Rejected {
     }
 }
 
-/// The kinds and sizes of expensive work that are evident from the command alone.
+/// Returns the kinds and amounts of expensive work that a request needs, as far as they are known without reading the
+/// store.
 fn known_work(request: &Request) -> impl Iterator<Item = (Work, usize)> + use<> {
     let large_write =
         Some((Work::LargeWrite, request.command.len())).filter(|(_, bytes)| *bytes > MAX_SMALL_WRITE_BYTES);
@@ -160,7 +161,8 @@ impl Service {
             self.check_deletion(request).await?;
         }
         let (mut admitted, client, caller) = (Admitted::default(), reply.client(), request.context.caller);
-        // Requesting whole results also raises the limit on copied bytes, so writes that copy need the same checks.
+        // `wants_whole_results` also raises the limit on copied bytes. So a write that copies values, such as an
+        // append, takes this path even if it returns no values.
         if caller.wants_whole_results && (request.costs.returns_values || request.effect == Effect::Copies) {
             admitted = self.admit_large_results(request, reply).await?;
             if request.effect == Effect::Copies {

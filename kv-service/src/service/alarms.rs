@@ -45,7 +45,8 @@ impl Service {
     /// The active alarms, according to the entries that this node has applied.
     pub(crate) fn alarms(&self) -> Vec<Alarm> {
         let mut alarms = self.parts.shared.alarms.list();
-        // Include an uncommitted alarm, because full disks or an old cluster version can prevent the commit.
+        // Report `NOSPACE` even if it is not replicated yet, because full disks or an old cluster version can prevent
+        // its replication.
         let is_leader = self.observed.borrow().own_term_committed;
         if (is_leader || !self.replicates_alarms())
             && self.unreported_alarms.exists.load(Relaxed)

@@ -109,8 +109,8 @@ pub(crate) struct Budget {
     last_id: AtomicU64,
     /// Notified when a reservation is denied.
     shortage: Notify,
-    /// Records of the reservations that were denied to connections that have since closed, kept for the next eviction
-    /// round. The first is for calls, and the second for [`Use::Open`].
+    /// Shortfalls left by closed connections, kept for the next eviction round. The first is for calls, and the second
+    /// for `Use::Open`.
     closed_shortfalls: [Shortfall; 2],
     evictions: AtomicU64,
 }
@@ -121,7 +121,7 @@ pub(crate) struct Account {
     budget: Arc<Budget>,
     id: u64,
     held: Counters,
-    /// The total number of bytes sent and read by the client.
+    /// The total number of bytes transferred to and from the client.
     transferred: AtomicUsize,
     call_shortfall: Shortfall,
     open_shortfall: Shortfall,

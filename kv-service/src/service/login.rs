@@ -104,8 +104,9 @@ impl Service {
         Ok(self.access())
     }
 
-    /// Takes a snapshot whenever users or roles change. A restarted node has only the state in its snapshot until it
-    /// finds a leader, and older releases enforce the permissions in that state. Returns when the node stops.
+    /// Takes a snapshot whenever users or roles change, because after a restart an older release enforces the
+    /// permissions in its snapshot until it finds a leader. Also proposes a restored cluster's token-signing secret.
+    /// Returns when the node stops.
     pub(crate) async fn snapshot_on_access_changes(&self) {
         let (node, mut was_enabled) = (&self.parts.node, self.access().is_enabled());
         let mut poller = Poller::new(node);

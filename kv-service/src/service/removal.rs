@@ -6,11 +6,10 @@
 //! member list without it. The vote requests of a removed node get no responses, and disturb no other node. `[Ongaro
 //! §9.6]`
 //!
-//! The result of this check can change, because a removed node can be added again. A message from a
-//! leader is not sufficient proof, because a new leader also contacts removed members until it
-//! knows that their removal is committed. So the node counts as a member again only if a leader
-//! contacts it and its own newest configuration lists it. If the node learned of its removal from
-//! another node, another node must also confirm that it is a member.
+//! A removed node can be added again. Hearing from a leader does not prove that, because a new leader also contacts
+//! removed members until it knows that their removal is committed. So the node counts as a member again only if a
+//! leader contacts it and its own newest configuration lists it. If the node learned of its removal from a peer, a peer
+//! must also confirm its membership.
 
 use std::fmt;
 use std::sync::Arc;

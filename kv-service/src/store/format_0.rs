@@ -26,8 +26,8 @@
 //!
 //! Invariant (one state): after a format 0 entry, all nodes have the same state, whether they applied the entry or
 //! restored a snapshot. Format 0 snapshots have no history, so applying a format 0 entry also compacts the history. The
-//! replies cached in those snapshots use obsolete outcome codes, so in both cases a session keeps only the revision of
-//! each reply. That is enough to detect duplicates in the log. The full replies are not needed, because format 0
+//! replies cached in those snapshots use obsolete outcome codes, so both restoring and applying keep only the revision
+//! of each reply. That is enough to detect duplicates in the log. The full replies are not needed, because format 0
 //! clients can no longer connect.
 
 #[cfg(test)]

@@ -545,8 +545,8 @@ impl StateMachine for Store {
             }
             Ok(())
         })?;
-        // Free two compacted changes for each new change, so that a put also pays for the key's eventual deletion. A
-        // large deletion frees only a limited number itself, so compacted changes would otherwise pile up.
+        // Free two compacted changes for each new change: one for the put itself, and one for the key's eventual
+        // deletion. A large deletion frees only a limited number, so compacted changes would otherwise pile up.
         let added = self.state.keys.count_changes_after(before).min(cost::BACKGROUND_RELEASE_BATCH);
         self.release(to_release + 2 * added);
         if let Some(journal) = &self.journal {

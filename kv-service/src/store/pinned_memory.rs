@@ -1,10 +1,10 @@
 //! Accounts for the memory that long-lived *copies* (copy-on-write clones) of the store pin.
 //!
-//! A copy costs nothing until the store frees old key versions that the copy still references. A copy pins at most the
-//! freed versions that were current at one of its revisions, and never more than its own size.
+//! A copy covers a range of revisions, and costs nothing until the store frees a key version that was live in that
+//! range. The copy then pins that version in memory. It never pins more than its own size.
 //!
-//! All copies share a memory budget. The pinned total is *large* once it exceeds half of that budget or half of the
-//! copies' share of the storage quota, which is normally a quarter. Each copy's owner must react as follows:
+//! All copies share a memory budget and a portion of the storage quota (normally a quarter). The pinned total is
+//! *large* once it exceeds half of either limit. Each copy's owner must react as follows:
 //!
 //! | owner | when large | when over budget |
 //! |---|---|---|

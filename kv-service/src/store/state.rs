@@ -144,7 +144,7 @@ impl State {
                 Outcome::Done
             }
             Command::ExpireLeases { term: proposed_term, leases } => {
-                // Ignore the command if the leader decided on the expiry in a different term from the entry's.
+                // Ignore a stale command: one that was created in one term but appended in another.
                 if *proposed_term == term.0 {
                     self.expire_leases(leases);
                 }
@@ -185,7 +185,7 @@ impl State {
         self.reply(outcome)
     }
 
-    /// Revokes each lease, unless its id has been granted again since the given log index.
+    /// Revokes the leases, given as (id, log index of the grant). Skips an id that a newer lease has reused.
     fn expire_leases(&mut self, leases: &[(u64, u64)]) {
         let granted = |id| self.keys.leases.get(id).map(|lease| lease.granted);
         let matching = leases.iter().filter(|(lease, entry)| granted(*lease) == Some(*entry));

@@ -162,7 +162,7 @@ pub(super) struct Report {
     pub(super) position: Position,
     /// The term of the last entry in the database. Release 0.1.5 neither sends nor reads it.
     pub(super) applied_term: Option<u64>,
-    /// The plan's token, once the member has stored the plan's state and is able to serve it.
+    /// The plan's token, once the member has stored the converted data and is able to serve it.
     pub(super) prepared: Option<String>,
     pub(super) is_fenced: bool,
 }

@@ -7,8 +7,8 @@
 //! finds an empty data directory. File systems without `RENAME_EXCHANGE` need two renames, and `member` is briefly
 //! missing in between.
 //!
-//! In the nested layout, where kvd's data lives under `member`, etcd's old files stay there too. A script that deletes
-//! `member` then leaves the data directory empty, as `etcdutl` requires.
+//! In the nested layout, both kvd's data and etcd's old files end up under `member`. A script that deletes `member`
+//! therefore leaves the data directory empty, as `etcdutl` requires.
 
 use std::fs::{self, File};
 use std::io;

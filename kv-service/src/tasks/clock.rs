@@ -181,8 +181,8 @@ pub async fn run(clock: ClusterClock, node: NodeHandle<Store>, max_step: Duratio
             }
         }
         if is_leader && let Some(status) = node.status().await {
-            // Wait for the entry being applied, so that a slow command delays the next tick and is treated as a
-            // suspension.
+            // Wait until the current entry, if any, has been applied. A slow command thus delays the next tick, and
+            // counts as a suspension.
             _ = node.wait_applied(status.applied.index.next().min(status.raft.commit_index)).await;
         }
         // Only a leader has a cluster time to advance.

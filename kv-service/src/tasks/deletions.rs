@@ -38,7 +38,7 @@ pub(super) struct Deletions {
     retention: Duration,
     started_at: Instant,
     sizes: VecDeque<Sample>,
-    /// Each sample has the time and revision of a peak in `sizes`. Its `bytes` is how far the size fell from that peak.
+    /// Decreases in size. `at` and `revision` identify a peak in `sizes`, and `bytes` is the decrease from that peak.
     falls: VecDeque<Sample>,
     /// A fall from before this process started.
     inherited: Option<Sample>,

@@ -1,10 +1,11 @@
-//! Decides how large the history may be. The smallest of three bounds applies:
+//! Decides how large the history may be. The smallest of three bounds applies, where *free* means not used by live
+//! data:
 //!
 //! | bound | after a large deletion |
 //! |---|---|
-//! | `--history-size` | grows by the deleted values, for an hour by default |
-//! | three eighths of the memory that live data leaves free | grows by the deleted values for an hour |
-//! | seven eighths of the quota or memory that live data leaves free | unchanged |
+//! | `--history-size` | raised for an hour (by default) to keep the deleted values |
+//! | 3/8 of the free memory | raised for an hour to keep the deleted values |
+//! | 7/8 of the free quota or free memory, whichever is less | unchanged |
 //!
 //! The second bound is the history's *memory share*. The remaining memory absorbs bursts of range reads, watches and
 //! connections. The share is small enough that a node with few keys can restart with only two thirds of its memory

@@ -5,9 +5,9 @@
 //! matches each new change against the registered watches. So a change wakes only the watches that
 //! match it. A slow watch needs no queue, because its changes stay in the history.
 //!
-//! Invariant (no missed change): a watch's *position* is the next revision that it has to read. The notifier checks a
-//! watch against every change at or after the watch's `quiet_from` revision, and a watch whose position is before that
-//! revision never waits. So any matching change at or after the position of a waiting watch wakes it.
+//! Invariant (no missed change): a waiting watch is woken by any matching change at or after its *position*, the next
+//! revision that it has to read. Changes that came before the watch registered, or that the notifier has already
+//! matched, cannot wake it. The watch must therefore read past them, to `Watch::quiet_from`, before it may wait.
 //!
 //! A waiting watch needs no history, and a woken watch resumes at the change that woke it. So a compaction cancels a
 //! watch only if it discards a change that the watch has yet to read, or if the watch is still catching up.

@@ -31,7 +31,7 @@ const BYTES_PER_COST: usize = 1024;
 pub(super) struct Applier<M: StateMachine> {
     /// The state machine. `None` while a [`StateJob`] owns it.
     state: Option<M>,
-    /// While a [`StateJob`] is applying entries, holds a copy of the previous state together with those entries.
+    /// While a `StateJob` is applying entries: a copy of the state from before the job, and the job's entries.
     copy: Option<(M, Blocks)>,
     queue: VecDeque<QueueItem>,
     applied: EntryId,
@@ -405,9 +405,9 @@ impl<M: StateMachine> Applier<M> {
     }
 }
 
-/// Returns the first entry that the next batch must not contain, unless `boundary` ends the batch first. An
-/// entry is excluded if it needs a background thread or is deferred, if it follows a request for a snapshot, or if
-/// the remaining cost budget `left` is zero. Subtracts the cost of each included entry from `left`.
+/// Returns the index of the first entry to exclude from the next batch, or `None` if the batch can run through
+/// `boundary`. An entry is excluded if it needs a background thread, is deferred or follows a snapshot request, or if
+/// the cost budget `left` is used up. Subtracts the cost of each included entry from `left`.
 ///
 /// Costs are estimated against the state before the batch, so they omit the work of reading data written earlier in the
 /// same batch. The batch ends before this hidden cost could exceed [`MAX_HIDDEN_COST`].

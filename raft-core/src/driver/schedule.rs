@@ -13,8 +13,7 @@ pub(super) struct Schedule {
     snapshot_bytes: u64,
     /// The bytes of the entries applied since the last snapshot was taken.
     applied_bytes: u64,
-    /// The bytes of the applied entries that are covered only by unsaved snapshots. A snapshot is unsaved if
-    /// the store has not written it yet, or has failed to write it.
+    /// The size of the entries that are in a pending or failed snapshot, but not yet in a published one.
     unsaved_bytes: u64,
     /// The part of `unsaved_bytes` that the store has begun to write.
     saving_bytes: u64,
@@ -121,8 +120,8 @@ impl Schedule {
     fn reaches_limit(&self, applied: LogIndex, more_bytes: u64) -> bool {
         let threshold = self.limit();
         let written = self.written_bytes - self.written_before;
-        // `written` includes the entries recovered at startup, so it counts only once they have been replayed. An
-        // earlier snapshot would not cover those entries, and so would not free their disk space.
+        // Ignore `written` until the log has been replayed, because it includes the entries recovered at startup. A
+        // snapshot taken during replay would not cover them all, so it could not free that disk space.
         let has_replayed = applied >= self.last_recovered;
         self.applied_bytes + more_bytes >= threshold || (has_replayed && written / 2 >= threshold)
     }

@@ -158,9 +158,9 @@ impl Raft {
         candidate.follower.leader.is_some() && (last_entry, rival) > local
     }
 
-    /// Sends this node's vote request to `rival` again, after this node has refused the rival's pre-vote. The
-    /// rival may have refused the first request because it was still hearing from the leader. The rival's own
-    /// campaign shows that it no longer hears from the leader, so it may now grant the request.
+    /// Resends this node's vote request to `rival`, whose pre-vote it has just refused. The rival may have refused the
+    /// first request because it was still hearing from the leader. Since the rival is now campaigning, that reason no
+    /// longer applies.
     fn request_vote_from_rival(&mut self, rival: NodeId, request: RequestVote) {
         if let Some(campaign) = self.role.campaign()
             && campaign.can_win_against(request)

@@ -25,8 +25,8 @@ pub enum Message {
     Heartbeat(Heartbeat),
     /// Answers [`Heartbeat`].
     HeartbeatResponse(HeartbeatResponse),
-    /// A leader sends its commit index when no entry follows to carry it. The follower responds only if its
-    /// term is later than the leader's: it then reports that term in a [`HeartbeatResponse`].
+    /// A leader sends its commit index when there is no `AppendEntries` to piggyback it on. The follower responds only
+    /// if its term is later than the leader's: it then reports that term in a [`HeartbeatResponse`].
     Committed(Committed),
     /// In a leadership transfer, the leader asks its successor to campaign at once. The successor sends no
     /// response. `[Ongaro §3.10]`
@@ -220,8 +220,8 @@ pub struct HeartbeatResponse {
     /// another candidate for one election timeout. The leader's lease relies on this promise. 0 if the follower makes
     /// no promise.
     ///
-    /// The backdating tells the leader how long the promise lasts: `answers - sent_at` is 1/1000 of the follower's
-    /// election timeout.
+    /// The follower backdates the time by 1/1000 of its election timeout. The `answers` field holds the original time,
+    /// so the leader can calculate from the two how long the promise lasts.
     pub sent_at: Time,
     /// The send time of the heartbeat that this response answers. Unlike `sent_at`, this field implies no
     /// promise about votes, so the follower sets it even if leases are disabled. The leader calculates the
@@ -250,8 +250,8 @@ impl HeartbeatResponse {
         sent_at - length / Self::BACKDATE_DIVISOR
     }
 
-    /// When the follower's promise began. The leader assumes that every promise lasts for `expected`. If this one is
-    /// shorter, the result is earlier by the difference, so that the leader still computes the correct end. Older
+    /// Returns the start of the follower's promise, adjusted so that the leader can safely treat the promise as lasting
+    /// `expected`. For example, if the promise is 100 ms shorter than `expected`, its start moves 100 ms earlier. Older
     /// releases encode no duration and require the same election timeout on all members.
     pub(crate) fn promised_at(&self, expected: Duration) -> Time {
         let length = self.answers.saturating_since(self.sent_at) * Self::BACKDATE_DIVISOR;

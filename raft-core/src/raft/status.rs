@@ -104,9 +104,9 @@ impl Raft {
     /// The time at which a former leader reports the outcomes of its waiting proposals as unknown. `None` if
     /// the node leads, or has not led since it started.
     ///
-    /// A leader that lost its quorum does so immediately, because a partition can last for hours. Otherwise it waits one
-    /// election timeout, because it usually learns the outcomes from the next leader. If it stepped down because of a
-    /// slow disk, the wait is extended by twice its write latency.
+    /// A leader that lost its quorum reports them immediately, because a partition can last for hours. Any other former
+    /// leader waits one election timeout, because it usually learns the outcomes from the next leader. If it stepped
+    /// down because of a slow disk, the wait is extended by twice its write latency.
     #[must_use]
     pub const fn outcomes_expire_at(&self) -> Option<Time> {
         self.server.outcomes_expire_at

@@ -1,7 +1,7 @@
 //! Salvages a corrupt log: finds the intact entries that can be replayed on top of a snapshot. Changes no file.
 //!
-//! Recovery stops at corruption that it cannot skip, and a new pass starts after the corrupt bytes. Each pass finds one
-//! contiguous *part* of the log.
+//! Salvage runs log recovery repeatedly. When a pass stops at corruption that it cannot skip, the next pass starts
+//! after the corrupt bytes. Each pass finds one contiguous *part* of the log.
 //!
 //! Invariant (one history): the salvaged entries come from one part, and end before the first corrupt entry. The
 //! batches between two parts are lost and may have truncated the log, so joining parts could mix two histories.

@@ -141,8 +141,8 @@ impl<'a> SignedPath<'a> {
         steps.iter().try_for_each(|step| step(&environment, &settings, &path, &mut results))
     }
 
-    /// etcd checks name constraints only against subject alternative names (SANs). So they do not apply if the leaf
-    /// uses X.509 version 1, which has no SANs, and no intermediate has any either.
+    /// etcd checks name constraints only against subject alternative names (SANs). The constraints are therefore
+    /// skipped for an X.509 v1 leaf, which cannot have SANs, unless an intermediate has a SAN.
     fn name_constraints_apply(&self) -> bool {
         self.leaf.is_version_3() || self.presented().any(|cert| cert.has_extension(ID_CE_SUBJECT_ALT_NAME))
     }

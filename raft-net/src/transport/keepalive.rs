@@ -39,7 +39,7 @@ const fn invalid(source: postcard::Error) -> CodecError {
     CodecError::Header { what: "keepalive", source }
 }
 
-/// Reads an accepted connection, and sends keepalives if the caller supports them.
+/// Reads an accepted connection, and sends keepalives if the peer supports them.
 pub(crate) struct KeepaliveSender {
     stream: FramedStream,
     ticks: Option<Interval>,
@@ -115,9 +115,8 @@ pub(crate) struct KeepaliveMonitor {
     /// How long sent data has been outstanding without the peer receiving any more of it. Each keepalive that reports
     /// no progress adds one `INTERVAL`.
     stalled_for: Duration,
-    /// How long the peer will have been silent when `timer` next fires. This adds up timer intervals instead of reading
-    /// the clock, so that if this process is suspended, it can read the waiting keepalives on resuming instead of
-    /// timing out.
+    /// How long the peer will have been silent when `timer` next fires. Summing timer intervals excludes any time that
+    /// this process spends suspended, so on resuming it can read the waiting keepalives instead of timing out.
     silent_for: Duration,
     timer: Pin<Box<Sleep>>,
 }

@@ -2,10 +2,12 @@
 //! `clone_detection` module blocks any address where it has detected a clone. The ancestry lets the real member move
 //! there later.
 //!
-//! Each start of a node is a numbered *run*. Starting at a new address begins a new *line* of runs. If the previous run
-//! shut down cleanly, the new line *continues* that run, because it has all of that run's writes. The handshake carries
-//! this ancestry. A peer accepts a member at a blocked address only if the member's line continues the last run that
-//! the peer saw, or a later run of the same line. In the diagram, `a2` means run 2 of line a.
+//! Each start of a node is a numbered *run*, and consecutive runs at one address form a *line*. When a data directory
+//! starts at a new address after a clean shutdown, it has all the writes of its previous run, so the new line
+//! *continues* that run. The handshake carries this ancestry.
+//!
+//! A peer accepts a member at a blocked address only if the member cannot be stale: it must continue either the last
+//! run that the peer saw or a later run in that line. In the diagram, `a2` means run 2 of line a.
 //!
 //! ```text
 //! line a   run 1 ── stop ── run 2 ──┬── stop ──► line c: continues a2, the last run that the others know

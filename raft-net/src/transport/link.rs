@@ -1,16 +1,9 @@
-//! A *link* is an outgoing connection, on which this node sends one kind of traffic (one [`Lane`]) to one
-//! peer. The link reconnects after failures.
+//! A *link* is an outgoing connection, on which this node sends one kind of traffic (one [`Lane`]) to one peer. If
+//! dialing fails or the connection breaks, the link backs off and dials again.
 //!
-//! ```text
-//!        dialing, queue open ──failed──► waiting, queue closed ◄─broken─┐
-//!               │                             │   ▲                     │
-//!               │                        pause│   │failed               │
-//!               │                             ▼   │                     │
-//!               └──welcomed──► connected ◄─welcomed─ dialing, queue closed
-//! ```
-//! The queue is open during the first attempt to connect, so that a node loses no messages when it starts.
-//! After that, the queue is open only while the connection exists. So a message to an unreachable peer is
-//! rejected at once, and does not arrive late when the peer is reachable again.
+//! The link's send queue is open during the first attempt to connect, so that a node loses no messages at startup.
+//! After that, it is open only while connected, so a message to an unreachable peer is rejected at once instead of
+//! arriving late.
 //!
 //! When a process ends, its operating system closes its connections and refuses new ones. The link uses this
 //! behaviour to detect that the peer's process has ended. After the peer has closed a connection, the link

@@ -448,8 +448,8 @@ impl State {
             .retain(|(id, lane), entry| *id != peer || *lane == Lane::Greeting || entry.incarnation == kept);
     }
 
-    /// Called when this node is fenced, which means that members have identified it as a clone. Closes the incoming
-    /// Raft connections from all peers except those members.
+    /// Fences this node after it was detected as a clone. Keeps incoming Raft connections only from the members that
+    /// detected it, so that it cannot form a second quorum with the others.
     pub(super) fn enforce_fence(&mut self) {
         let registry = &self.directory.registry;
         self.incoming.retain(|(id, lane), _| *lane == Lane::Greeting || registry.may_talk_to(*id));

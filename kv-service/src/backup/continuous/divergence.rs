@@ -2,9 +2,9 @@
 //! cluster is started from cloned disks, or when this cluster is reverted to older disks. It may hold the only record
 //! of acknowledged writes.
 //!
-//! Invariant (kept): retention never deletes from a diverged chain. Detecting the divergence takes entries from our own
-//! chain, which eventually expire. The leader therefore records it by writing an empty *flag* object to the diverged
-//! chain's directory.
+//! Invariant (kept): retention never deletes from a diverged chain. Divergence is detected by comparison with our own
+//! chain's entries. Those eventually expire, so the leader marks a diverged chain by writing an empty *flag* object to
+//! its directory.
 
 use std::io;
 

@@ -4,9 +4,9 @@
 //! object  "kvd log" | format u8 | bounds | journal records | resulting state hash [16] | XXH3-128 of the rest [16]
 //! bounds  earliest u64 | latest u64 | time of the mark u64, or 0 | its cluster time u64
 //! ```
-//! Only format 2 has `bounds`, which encodes a `TimeBounds`: the earliest and latest plausible timestamps, then the
-//! wall-clock time and cluster time of its `Mark`. Both are 0 if there is no mark. Numbers are little-endian, and times
-//! are in milliseconds.
+//! Only format 2 has `bounds`, which encodes a `TimeBounds`. Its first two fields are the range of plausible entry
+//! timestamps. The last two are the *mark*: the wall-clock time and cluster time at which the log was seen to have no
+//! newer entries, or zeros if there is no mark. Numbers are little-endian, and times are in milliseconds.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -29,7 +29,7 @@ const TIME_BOUNDS_BYTES: usize = 32;
 /// The maximum number of objects that [`log_contains`] reads while looking for a command.
 const MAX_COMPARED_OBJECTS: usize = 8;
 
-/// An idle heartbeat: proof that the log ended at `at.index` at the time `at.time_ms`.
+/// Records that the log of an idle cluster still ended at `at.index` at the time `at.time_ms`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Mark {
     pub(super) at: HistoryPoint,

@@ -40,8 +40,8 @@ pub struct Findings {
     pub is_intact: bool,
     /// Whether the latest restore point is within the maximum age, if one was given.
     pub is_recent: bool,
-    /// Whether all failed checks could be false alarms: the first full backup may still be in progress, or the cluster
-    /// may be idle and use a backup format that does not record idle periods.
+    /// Whether every failed check could be a false alarm. For example, the first full backup may still be in progress.
+    /// A format 1 backup may also look stale only because the cluster is idle.
     pub(crate) is_inconclusive: bool,
 }
 
@@ -101,8 +101,8 @@ impl Coverage {
                 Listing::Names => Some(coverage.check_names(reader, chain, full, until)),
                 Listing::Contents => coverage.replay(reader, chain, full, until)?,
             };
-            // Retention may have deleted this range since we listed it. It deletes the full backup first, so if that is
-            // gone too, the missing objects are not a problem.
+            // Ignore missing objects if retention has deleted this range since we listed it. Retention deletes the full
+            // backup first, so check whether the full backup still exists.
             if has_later_full
                 && coverage.problems.len() > known_problems
                 && !reader.target.exists(&full.key)?

@@ -66,7 +66,7 @@ pub(super) fn apply(
     for group in expired.chunk_by(|a, b| a.is_full() == b.is_full()) {
         target.remove(&group.iter().map(|object| object.key.as_str()).collect::<Vec<_>>())?;
     }
-    // Leftover marks are harmless.
+    // Ignore errors, because leftover marks (idle heartbeats) are harmless.
     _ = target.remove(&superseded_marks(our_chain));
     Ok(())
 }

@@ -99,9 +99,9 @@ pub(super) fn competes(
                 && !is_same_lineage(other, chosen)
                 && other.last_shared_index(chosen).is_none()
         }
-        // The other cluster may have had this revision during a gap in its backup, or in a part that has expired. But a
-        // restore advances the revision by at least `MIN_BUMP`, so a revision that far below the start of its backup is
-        // assumed to predate that cluster.
+        // The other cluster may have reached this revision during a gap in its backup, or in a period that retention
+        // has deleted. A revision at least `MIN_BUMP` below the start of its backup is assumed to predate the cluster,
+        // because a restore skips at least that many revisions.
         RestorePoint::Revision(revision) => {
             let first = same_cluster_chains(all, other).map(Chain::start).min().unwrap_or_default();
             let has_lost_start = first.time_ms > other.directory.cluster_since_ms() + FIRST_FULL_DELAY_MS;

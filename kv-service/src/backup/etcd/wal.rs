@@ -36,7 +36,8 @@ const SECTOR_BYTES: u64 = 512;
 const HARMLESS_FIELDS: [u32; 15] =
     [1, 100, V2, 3, 10, 11, 1012, 1013, 1102, 1106, 1107, 1202, 1300, 1301, 1302];
 
-/// The field that holds either a wrapped v2 request or the method of a bare v2 request.
+/// The protobuf field that identifies a v2 request. In an `InternalRaftRequest` it holds the wrapped request, and in a
+/// bare v2 request it holds the method.
 const V2: u32 = 2;
 
 #[derive(Message)]

@@ -60,9 +60,9 @@ fn advance_counters<F: Fs>(
         .into());
     }
     let recovered = opened.configuration().ok_or("the node has no membership configuration")?;
-    // During a trial upgrade, one member is enough to hold back the cluster version, and that member may be lost. Reset
-    // the survivor's recorded `newest_version`, so that the cluster version cannot rise until the survivor reports its
-    // version again. This lets the trial continue.
+    // Keep a trial upgrade from ending just because the only member that held back the cluster version was lost.
+    // Resetting the survivor's recorded `newest_version` stops the cluster version from rising until the survivor
+    // reports its version again.
     let version = recovered.cluster_version();
     let members =
         recovered.members().iter().map(|member| Member { newest_version: version, ..member.clone() });

@@ -223,9 +223,8 @@ fn is_no_response(problem: &Problem) -> bool {
     }
 }
 
-/// Returns an objection if another node's status prevents the recovery. A node in an unrelated cluster or in no cluster
-/// never prevents it. Nor does a node that lists the survivor (the node being recovered) as a member and knows of no
-/// other leader.
+/// Returns an objection if `other` shows that the cluster was already recovered, has removed the survivor (the node
+/// being recovered), or has another leader. Ignores nodes in an unrelated cluster or in no cluster.
 fn check_status(other: &NodeStatus, report: &Report) -> Option<Alive> {
     let by = label(other);
     let (survivor_id, old) = (report.survivor.id.to_string(), report.old_cluster?.to_string());

@@ -7,13 +7,15 @@
 //! initial configuration. It waits until all listed nodes are connected, have the same list, and belong to no cluster, so
 //! nodes with different lists cannot create overlapping clusters. A join-only node omits itself from its list.
 //!
-//! Invariant (strict evidence): a member considers its cluster superseded only if another member, reached at its
-//! configured address and under its own id, reports that it was recovered from this cluster. Pods reuse addresses, and
-//! operators rehearse recoveries on copies, so other responses and incoming connections do not count. See ADR 0031.
+//! Disaster recovery creates a new cluster from one surviving member. The old cluster is then *superseded*, and its
+//! members must not run.
 //!
-//! Invariant (a quorum outlives a learner): a learner is not part of the quorum, so its recovery does not prove that
-//! the voters are lost. A member that hears of a learner's recovery therefore keeps running if it has seen its own
-//! cluster working since that recovery.
+//! Invariant (strict evidence): a member believes a report of such a recovery only from another member that it has
+//! dialled at the configured address and that has the expected id. Other responses and incoming connections do not
+//! count, because pods reuse addresses and operators rehearse recoveries on copies. See ADR 0031.
+//!
+//! Invariant (a quorum outlives a learner): if the new cluster was created from a learner, the old voters may still
+//! have a quorum. A member therefore keeps running if it has seen its own cluster working since that recovery.
 
 #[cfg(test)]
 mod table;
@@ -32,8 +34,8 @@ use super::introduction::Introduction;
 use super::reason::{Objection, Reason, Survivor};
 use super::rules::{Renaming, ReservedId, Rules};
 
-/// How long a node that lists only itself waits to be dialled by an existing cluster. Members redial a lost peer once a
-/// second, plus the time for DNS.
+/// How long a node that lists only itself waits before creating a cluster, in case an existing cluster dials it.
+/// Members redial a lost peer once a second; the extra time allows for a DNS lookup.
 pub(crate) const LONE_FOUNDER_WAIT: Duration = Duration::from_millis(1200);
 
 /// How long a restarting member waits for its peers. Kept short so that an unresponsive peer barely delays startup.

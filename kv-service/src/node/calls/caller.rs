@@ -35,8 +35,8 @@ const MAX_IDLE_CHECKS: u32 = 1200;
 /// Backoff before reconnecting to a peer whose release is too old for RPC.
 const OLD_PEER_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Backoff before reconnecting to a peer that is shutting down. Its port stays open until it exits, and a request sent
-/// just then would have an unknown outcome.
+/// Backoff before reconnecting to a peer that is shutting down. The peer accepts connections until it exits, and a
+/// request in flight when it exits would have an unknown outcome.
 const SHUTDOWN_BACKOFF: Duration = Duration::from_millis(250);
 
 /// Why a call got no response.
@@ -226,7 +226,7 @@ struct Link {
     /// The caller and the payload size of each unanswered request.
     in_flight: BTreeMap<u64, (ResponseSender, usize)>,
     unanswered_bytes: usize,
-    /// Whether the peer has sent [`PROGRESS`].
+    /// Whether the peer supports a bypass stream, which it signals by sending `PROGRESS`.
     accepts_bypass: bool,
     last_id: u64,
     needs_bypass: Arc<AtomicBool>,

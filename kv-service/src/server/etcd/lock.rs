@@ -117,8 +117,8 @@ pub(crate) async fn observe(
     }
 }
 
-/// Streams an election's current leader and later changes, until an error occurs. `last_sent` is the revision of the last
-/// value sent. Waits for the client only between reads, when no results are held in memory.
+/// Streams an election's current leader and later changes, until an error occurs. `last_sent` is the revision of the
+/// last value sent. Backpressure applies only between reads, so a slow client does not pin read results in memory.
 async fn stream_leaders(
     api: &Arc<Api>,
     name: &[u8],

@@ -136,8 +136,8 @@ impl Api {
         Err(response)
     }
 
-    /// Checks that the user has all permissions, according to the entries that this node has applied. Fails if the node
-    /// cannot tell whether authentication is enabled.
+    /// Checks that the user has all permissions, according to this node's local state. Fails if the node cannot tell
+    /// whether authentication is enabled.
     pub(crate) async fn check_operator(&self) -> Result<(), Status> {
         if self.is_guest {
             return Err(errors::access(AccessError::Denied));

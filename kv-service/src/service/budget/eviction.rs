@@ -32,10 +32,11 @@ use super::{Account, Budget, CountGuard, Share, Use};
 use crate::limits::GUARANTEED_CONNECTION_BYTES;
 use crate::limits::eviction::{EVICTION_GRACE_TIME, EVICTION_INTERVAL, STALLED_STREAM_TIME};
 
-/// Records that a connection failed to reserve memory. The value is the number of bytes that the connection was short,
-/// or its current usage if that is larger. After several failures in one round, the lowest value is kept.
+/// The eviction threshold set by a connection's failed reservation: other connections are evicted only if together they
+/// hoard at least this many bytes.
 ///
-/// Other connections are evicted only if together they hoard at least this many bytes.
+/// The threshold is the larger of the bytes that the connection lacked and the bytes that it already holds. After
+/// several failures in one round, the lowest threshold is kept.
 #[derive(Debug)]
 pub(super) struct Shortfall(AtomicUsize);
 
@@ -62,8 +63,8 @@ impl Default for Shortfall {
 #[derive(Debug, Default)]
 pub(super) struct EvictionState {
     has_streams: AtomicBool,
-    /// How many stalled bytes this connection must free for others. 0 means that the connection itself needs memory,
-    /// and resets all its streams that have stalled for `STALLED_STREAM_TIME`.
+    /// How many stalled bytes this connection must free for others when `end_streams` is notified. If 0, the connection
+    /// is freeing memory for its own use, and resets every stream that has stalled for `STALLED_STREAM_TIME`.
     to_release: AtomicUsize,
     /// The account's `transferred` counter at the end of the last interval.
     transferred: AtomicUsize,

@@ -3,8 +3,8 @@
 //! After a compaction at revision N, reads before N fail. As in etcd, a watch from N still gets the changes of N, so the
 //! history keeps everything after N - 1. Cluster version 1 discards the changes of N too.
 //!
-//! After an automatic compaction, a watch may still start at a compacted revision R if it provably misses nothing. That
-//! is the case if no compacted revision from R on deleted a key, and none of them modified a watched key.
+//! After an automatic compaction, a watch may still start at a compacted revision if it provably misses nothing: the
+//! compacted revisions that it skips must not have deleted any key or modified a watched key.
 
 use kv_client::command::KeyRange;
 

@@ -21,10 +21,12 @@
 //!   suspended.
 //!
 //! Invariant (bounded end): after its last renewal, a lease expires within twice its TTL, plus one second, plus half a
-//! second per leader change. Time without a working leader does not count. The first leader change delays expiry by at
-//! most half the TTL. Each later change delays it by the time that has passed since the old leader last wrote the
-//! cluster time to the log, which is at most two ticks plus an eighth of that leader's term. The bound excludes the
-//! time needed to scan, record and expire a very large number of leases.
+//! second per leader change. This excludes time without a working leader, and the time needed to scan, record and
+//! expire a very large number of leases.
+//!
+//! The first leader change delays expiry by at most half the TTL. Later changes delay it because the new leader resumes
+//! the clock from the last cluster time in the log. That value is stale by at most two ticks plus an eighth of the old
+//! leader's tenure.
 //!
 //! Invariant (bounded step): each call visits a bounded number of leases. The in-memory state can therefore lag behind
 //! the store, so the leader rechecks a lease against the store before proposing a command for it.
@@ -49,8 +51,8 @@ pub(super) const MAX_DEADLINES_PER_ENTRY: usize = 512;
 /// Batch size for each kind of work in a call: scanning the store, following lease changes and handling due leases.
 const BATCH_SIZE: usize = 1024;
 
-/// While catching up with the store, the leader defers recording deadlines unless one is due within this many
-/// microseconds. This lets it find all short leases first.
+/// While catching up with the store, the leader defers recording deadlines, so that it can find the short leases first.
+/// It stops deferring once an unrecorded deadline is at most this many microseconds away.
 const URGENT_MICROS: u64 = 1_000_000;
 
 /// Bounds on how often the leader writes the cluster time to the log while any deadline is recorded. Within the bounds,

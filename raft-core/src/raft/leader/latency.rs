@@ -71,10 +71,12 @@ impl Latency {
 
 /// How long a peer has been much faster than the leader.
 ///
-/// Latencies are compared whenever the leader finishes timing a local write. If the leader was much slower, the peer
-/// *wins* the comparison, and its advantage grows by the time since the previous one. Otherwise the advantage shrinks
-/// by `PENALTY` times that time. The advantage thus survives one slow write on the peer. It grows even if only half of
-/// the leader's writes stall, because the stalled writes take up most of the time.
+/// Latencies are compared whenever the leader finishes timing a local write, and each comparison is weighted by the
+/// time since the previous comparison. If the leader was much slower, the peer *wins* and gains that weight. Otherwise
+/// it loses the weight multiplied by `PENALTY`.
+///
+/// One slow write on the peer therefore reduces its advantage without resetting it. The advantage grows even if only
+/// half of the leader's writes stall, because those writes take up most of the time.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::raft) struct Advantage {
     time: Duration,

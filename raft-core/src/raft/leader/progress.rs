@@ -156,10 +156,10 @@ pub(in crate::raft) struct Probe {
     pub(super) retry_at: Option<Time>,
     /// The last entry that may still be in flight. If set, probes are empty and only check whether it has arrived.
     pub(super) sent_through: Option<LogIndex>,
-    /// Whether an empty probe was sent for `sent_through`. Until then, a rejection at that index is stale.
+    /// Whether the latest probe was empty. If not, a rejection at `sent_through` belongs to an older message.
     pub(super) empty_probe_sent: bool,
-    /// The new `read_seq` that was sent with the first probe. A response that echoes a lower value predates the probe.
-    /// Set only if the peer has a corrupt entry.
+    /// For a peer with a corrupt entry, the `read_seq` allocated for the first probe. The leader ignores corruption
+    /// reports that echo a lower value, because they predate the probe.
     pub(super) read_seq: Option<u64>,
 }
 
@@ -195,10 +195,9 @@ impl Progress {
         }
     }
 
-    /// Returns two indexes at which compaction could stop so that the peer can still catch up from the log.
-    /// Each is the peer's match index, or the last index of a snapshot sent to the peer. The caller prefers
-    /// the first, lower index, and falls back to the second if the first would keep too much of the log. The
-    /// two differ, for example, while the peer is still installing a snapshot.
+    /// Returns how far the log can be compacted while still letting the peer catch up, as `[preferred, fallback]`. The
+    /// caller uses the fallback if the preferred index would keep too much of the log. For example, while the peer
+    /// installs a snapshot, the preferred index is its match index and the fallback is the snapshot's last index.
     pub(super) fn compaction_limits(&self) -> [LogIndex; 2] {
         let received = self.match_index.max(self.received_snapshot);
         match self.state {

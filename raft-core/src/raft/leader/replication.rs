@@ -103,10 +103,9 @@ impl Leader {
 
     fn send_append(&mut self, server: &mut Server, to: NodeId, prev_entry: EntryId, blocks: Blocks) {
         let Some(progress) = self.progress.get_mut(to) else { return };
-        // A peer with a corrupt entry (a *hole*) reports it after every heartbeat until an intact copy arrives. The
-        // peer accepts probes in the meantime, so no rejection would reveal that the copy was lost. The probe therefore
-        // carries a new `read_seq`, which the peer echoes, so that the leader can ignore reports that predate the
-        // probe.
+        // A peer with a corrupt entry (a *hole*) still accepts probes, so no rejection tells the leader that a resent
+        // entry was lost. The only evidence is that the peer keeps reporting the hole after each heartbeat. To tell
+        // those reports from ones that predate this probe, the probe carries a new `read_seq`, which the peer echoes.
         if let ProgressState::Probe(probe) = &mut progress.state
             && progress.has_hole
         {

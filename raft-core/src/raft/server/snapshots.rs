@@ -112,9 +112,8 @@ impl Server {
         self.compact(None);
     }
 
-    /// Handles corrupt entries that a snapshot covers. If the state machine has not received all entries of
-    /// the snapshot, the node loads the snapshot into the state machine instead of applying these entries.
-    /// The log keeps the entries after the snapshot, because the node may have acknowledged them.
+    /// Skips the corrupt entries that a snapshot covers, restoring the state machine from the snapshot if it is behind.
+    /// Later entries stay in the log, because the node may have acknowledged them.
     fn skip_corrupt_entries(&mut self, meta: &SnapshotMeta) {
         let last = meta.last;
         self.corruption.compact(last.index);

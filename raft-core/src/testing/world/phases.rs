@@ -133,8 +133,8 @@ impl World {
         }
         nodes.retain(|&node| self.can_serve(node));
         let promotable = self.cluster.promotable();
-        // Move the nodes that the quorum must include to the front. These are the learners that are about to become
-        // voters and, if the cluster began uninitialized, node 0, which may still be the only initialized node.
+        // Move the nodes that the quorum must include to the front, namely the learners that are about to become
+        // voters. If the cluster began uninitialized, also move node 0, which may still be the only initialized node.
         nodes.sort_by_key(|node| !promotable.contains(node) && (self.plan.setup.founded || *node != 0));
         let min_size =
             (1..=nodes.len()).find(|&count| self.is_working_quorum(&nodes[..count])).unwrap_or(nodes.len());

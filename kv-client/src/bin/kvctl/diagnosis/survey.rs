@@ -93,8 +93,8 @@ impl<'a> Survey<'a> {
         while self.receive().await {}
     }
 
-    /// Waits until one member responds. The other members then get the time that the first one took, plus `grace`. Any
-    /// statuses still missing after that are requested through a reachable member.
+    /// Waits for the first member to respond, then waits as long again, plus `grace`, for the others. Any statuses
+    /// still missing are requested through a reachable member.
     async fn gather(&mut self, grace: Duration) {
         while most_up_to_date(&self.nodes).is_none() && self.receive().await {}
         _ = timeout(self.started_at.elapsed() + grace, self.receive_all()).await;

@@ -1,10 +1,11 @@
-//! Finds the keys that an undo must skip: those deleted after the changes being undone, and those whose lease ended.
+//! Finds the keys that `kvctl undo` must skip, because a client has since deleted them or their lease has ended.
 //!
-//! Invariant (no lost delete): the undo does not bring back a key that a client deleted later. A conditional write
-//! cannot ensure this, because a key that was recreated and deleted again looks the same as one that stayed absent. The
-//! undo therefore reads the deletes from the history before and after each transaction. If it has just restored a key
-//! that a client deleted in the meantime, it deletes the key again. If that part of the history is compacted after the
-//! undo has begun, the undo warns and continues.
+//! Invariant (no lost delete): undoing a change never resurrects a key that a client deleted after that change.
+//!
+//! A conditional write cannot ensure this, because a key that was recreated and deleted again looks the same as one
+//! that stayed absent. So `kvctl undo` checks the history for deletes before and after each transaction. If the second
+//! check shows that the transaction resurrected a key, the command deletes that key again. If the revisions to check
+//! are compacted while the command runs, it warns and continues.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 
@@ -20,8 +21,8 @@ pub(super) struct LaterDeletes<'a> {
     client: &'a Client,
     range: RangeQuery,
     watch: Watch,
-    /// Whether the plan includes the lowest possible key, `\0`. Unless this is set, `Watch::next_through` takes a
-    /// shortcut that can miss changes to that key.
+    /// Whether the undo plan includes the lowest possible key, `\0`. If so, `Watch::next_through` must disable an
+    /// optimisation that can miss changes to that key.
     has_lowest_key: bool,
     /// The revision at which each key was first deleted.
     deleted_at: BTreeMap<Bytes, u64>,

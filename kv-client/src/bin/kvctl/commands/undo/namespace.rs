@@ -1,8 +1,8 @@
 //! Restores a deleted Kubernetes namespace.
 //!
-//! The Namespace object is written last, because the API server refuses to create objects in a namespace that does not
-//! exist. This keeps controllers from creating an empty replacement for an object that has not been restored yet, such
-//! as a volume claim. Every transaction checks that the Namespace key has not changed since the undo read it.
+//! The Namespace object is written last. Until it exists, the API server refuses new objects in the namespace, so
+//! controllers cannot create an empty replacement for an object that has not been restored yet, such as a volume claim.
+//! Every transaction checks that the Namespace key has not changed since the undo read it.
 
 mod advice;
 mod objects;
