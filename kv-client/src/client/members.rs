@@ -24,7 +24,7 @@ impl Client {
         force: bool,
     ) -> Result<Option<u64>, Error> {
         let mut attempts = self.attempts();
-        let body = Body::ChangeMembers { changes, force };
+        let body = Body::ChangeMembers { changes: changes.clone(), force };
         let result = self.call(&mut attempts, &body, &Bytes::new(), decode::members_changed).await;
         let error = match result {
             Ok(response) => return Ok(Some(response.index)),
@@ -32,12 +32,15 @@ impl Client {
         };
         // An earlier attempt may have taken effect although its reply was lost. The leader then refuses the
         // retry, because nothing is left to change. That refusal is treated as success.
-        match refusal(&error).filter(|_| attempts.maybe_applied) {
-            Some(Refusal::MembersUnchanged(
-                ChangeRefusal::Unchanged
-                | ChangeRefusal::UnknownMember { .. }
-                | ChangeRefusal::VotesAlready { .. },
-            )) => Ok(None),
+        let Some(Refusal::MembersUnchanged(refusal)) = refusal(&error).filter(|_| attempts.maybe_applied)
+        else {
+            return Err(error);
+        };
+        match (refusal, changes.as_slice()) {
+            // A refusal that names one member proves nothing about the other changes in the request.
+            (ChangeRefusal::Unchanged, _)
+            | (ChangeRefusal::UnknownMember { .. }, [MemberChange::Remove { .. }])
+            | (ChangeRefusal::VotesAlready { .. }, [_]) => Ok(None),
             _ => Err(error),
         }
     }

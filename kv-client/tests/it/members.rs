@@ -41,6 +41,18 @@ async fn a_change_whose_answer_is_lost_is_recognised_as_done_by_the_next_attempt
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_lost_response_stays_unknown_unless_the_refusal_covers_every_change() {
+    let remove_two = vec![MemberChange::Remove { id: 2 }, MemberChange::Remove { id: 3 }];
+    let upgrade = vec![MemberChange::Upgrade { id: 3, newest_version: 5 }];
+    for changes in [remove_two, upgrade] {
+        let fake = Fake::three();
+        script_changes(&fake, [Action::ServeAndClose, refuse_change(ChangeRefusal::UnknownMember { id: 3 })]);
+        let result = fake.client(&["n0"]).change_members(changes, false).await;
+        assert!(matches!(result, Err(Error::Unknown(_))), "{result:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_learner_that_became_a_voter_before_the_next_attempt_counts_as_added() {
     let learner = WishedMember {
         id: 4,
