@@ -110,7 +110,7 @@ fn comparison(compare: &Compare) -> Result<Comparison<'_>, Status> {
     };
     // The store compares unsigned numbers, so a negative operand becomes a huge `u64`. The operand
     // is then greater than a key's version, revisions and lease id, although it should be less.
-    // Swapping `Less` and `Greater` restores the correct result.
+    // Swapping `Less` and `Greater` restores the correct result, unless the key's own lease id is negative.
     let is_negative = number < 0;
     let relation = match parse_enum(compare.result, "invalid compare result")? {
         CompareResult::Equal => Relation::Equal,
