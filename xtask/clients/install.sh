@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Installs real clients of etcd in the current folder, from the registries that this machine uses.
-# Each client has its own folder. If a client cannot be installed, its folder is missing.
+# Installs real clients of etcd in the current directory, from the registries that this machine uses.
+# Each client has its own directory. If a client cannot be installed, its directory is missing.
 # With the argument etcd-newest, installs only the server that `cargo xtask bench --etcd` measures.
 # With the argument etcd-3.5, etcd-3.4-server or kubernetes, installs only that, for one test suite.
 # With the arguments bench NAME…, installs only these other programs of that command: kubernetes, etcd-load, grpc, strace.
@@ -9,7 +9,7 @@
 set -uo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 
-# Runs the function $2, which fills the folder $1. Removes the folder again if the function fails.
+# Runs the function $2, which fills the directory $1. Removes the directory again if the function fails.
 provide() {
     [ ! -e "$1" ] || return
     mkdir "$1"
@@ -24,7 +24,7 @@ debian_mirror() {
     apt-get indextargets --format '$(REPO_URI)' 'Identifier: Packages' 'Label: Debian' | head -n 1
 }
 
-# Enters the folder $1, and sets `options` so that apt uses the Debian release $2, as if nothing were installed.
+# Enters the directory $1, and sets `options` so that apt uses the Debian release $2, as if nothing were installed.
 use_release() {
     cd "$1"
     echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $(debian_mirror) $2 main" > sources.list
@@ -35,14 +35,14 @@ use_release() {
     apt-get "${options[@]}" update
 }
 
-# Unpacks these packages in the current folder, without installing them.
+# Unpacks these packages in the current directory, without installing them.
 extract() {
     apt-get "${options[@]}" download "$@"
     for package in *.deb; do dpkg -x "$package" .; done
     rm -r lists cache
 }
 
-# Unpacks the programs of the packages $3… of the Debian release $2 in the folder $1.
+# Unpacks the programs of the packages $3… of the Debian release $2 in the directory $1.
 unpack() {
     use_release "$1" "$2"
     extract "${@:3}"
@@ -159,7 +159,7 @@ if [ "${1-}" = kubernetes-source ]; then
     exit 0
 fi
 if [ "${1-}" = etcd-newest ]; then
-    # An interrupted download leaves a folder without the program.
+    # An interrupted download leaves a directory without the program.
     [ -x etcd-newest/bin/etcd ] || rm -rf etcd-newest
     provide etcd-newest etcd_newest
     exit 0

@@ -59,7 +59,7 @@ pub enum TlsError {
         reason: String,
     },
     /// The certificate and the key do not match, or TLS does not support the key.
-    #[error("{}: cannot use the certificate with its key: {source}", path.display())]
+    #[error("{}: cannot use the certificate with its key ({source}): check that the key file belongs to this certificate", path.display())]
     Identity {
         /// The file with the certificate.
         path: PathBuf,

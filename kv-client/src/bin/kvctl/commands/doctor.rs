@@ -189,7 +189,7 @@ fn check_reachability(statuses: &[StatusResult], endpoints: &[String]) -> Vec<Fi
             other => (
                 format!("does not answer: {other}"),
                 credentials_remedy(error)
-                    .unwrap_or("Start the node. The end of its log shows why it stopped."),
+                    .unwrap_or("Start the node if it is down; its log shows why it stopped. Otherwise, check the network."),
             ),
         };
         Finding::new(Some(address), problem, remedy)
@@ -334,8 +334,11 @@ fn node_findings(node: &NodeSample) -> Vec<Finding> {
         problem,
         "Delete keys, add disk space or memory, or start all nodes with a larger --quota.",
     );
-    let problem =
-        format!("the store uses {} MB of its {} MB quota", store.quota_used >> 20, store.quota >> 20);
+    let problem = format!(
+        "the store uses {} MB of the {} MB that its quota and memory allow",
+        store.quota_used >> 20,
+        store.quota >> 20
+    );
     report_if(
         store.quota > 0 && store.quota_used > store.quota / 10 * 8,
         problem,
