@@ -155,6 +155,8 @@ const MOVED_TARGETS: &[(&str, &str)] = &[
     ("etcd", "server"),
     ("layout", "node::layout"),
     ("leases", "tasks::lease_expiry"),
+    ("log_queue", "config::logging::log_queue"),
+    ("node::calls::server", "node::calls"),
     ("node::data_folder", "node::data_dir"),
     ("recover", "tools::recover"),
     ("replica::bootstrap", "node::bootstrap"),
@@ -171,6 +173,7 @@ const MOVED_TARGETS: &[(&str, &str)] = &[
     ("service::comparison", "service::divergence"),
     ("service::watches", "tasks::notifier"),
     ("standing", "service::removal"),
+    ("takeover::source", "takeover"),
     ("tasks::sending", "backup::sending"),
     ("tools::backup", "backup"),
     ("upgrade", "service::upgrade"),
@@ -190,6 +193,7 @@ fn with_current_targets(filter: &str) -> String {
             .map(|(_, new)| format!("kv_service::{new}{rest}"))
     };
     filter
+        .replace("raft_snapshot::folder", "raft_snapshot::directory")
         .split(',')
         .map(|part| rewrite(part).unwrap_or_else(|| part.to_owned()))
         .collect::<Vec<_>>()
@@ -262,5 +266,9 @@ mod tests {
         let current =
             "info,kv_service::node::disk_space=debug,kv_service::server,kv_service::service::watch=off";
         assert_eq!(with_current_targets(filter), current);
+        assert_eq!(
+            with_current_targets("raft_snapshot::folder=off,kv_service::log_queue=off"),
+            "raft_snapshot::directory=off,kv_service::config::logging::log_queue=off"
+        );
     }
 }

@@ -131,12 +131,12 @@ fn print(out: &mut impl Write, report: &Value) -> io::Result<()> {
     } else {
         let (keys, revision) = (&store["keys"], &store["revision"]);
         let (bytes, history) = (size(&store["bytes"]), size(&store["history_bytes"]));
-        writeln!(out, "Stored at revision {revision}: {keys} keys using {bytes}, and {history} of history")?;
+        writeln!(out, "Stored at revision {revision}: {keys} keys with {bytes}, and {history} of history")?;
         let row = |row: &Value| [size(&row["bytes"]), row["keys"].to_string(), text(&row["prefix"])];
         writeln!(out, "{}", format::table(["BYTES", "KEYS", "PREFIX"], rows(&store["prefixes"]).map(row)))?;
     }
     let seconds = rows(&report["nodes"]).map(|node| number(&node["seconds"])).fold(1.0, f64::max);
-    writeln!(out, "\nLoad over the last {seconds:.0} s")?;
+    writeln!(out, "\nLoad of the last {seconds:.0} s")?;
     let row =
         |row: &Value| [rate(&row["writes"]), size(&row["bytes"]), rate(&row["reads"]), text(&row["prefix"])];
     let header = ["WRITES/S", "WRITTEN/S", "READS/S", "PREFIX"];

@@ -142,7 +142,7 @@ async fn start<'a>(client: &'a Client, global: &Global, args: EtcdArgs) -> Resul
     };
     let revision = mirror.copy().await?;
     eprintln!(
-        "copied {} keys at revision {revision}; now copying new changes\nStop the etcd clients, then press \
+        "copied {} keys at revision {revision}; following the changes\nStop the etcd clients, then press \
          Ctrl-C",
         mirror.keys
     );

@@ -47,7 +47,7 @@ pub(super) async fn follow(
         let newest = replayer.source.revision().await?;
         replayer.follow(newest, &Notify::new()).await?;
         eprintln!(
-            "reached etcd revision {}; now copying new changes\nStop the etcd clients, then press Ctrl-C",
+            "reached etcd revision {}; following the changes\nStop the etcd clients, then press Ctrl-C",
             replayer.revision
         );
         replayer.follow(i64::MAX, &cutover).await?;
