@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{Client, decode};
 use crate::error::{Cause, Error, Problem};
-use crate::protocol::{Body, ChangeRefusal, MemberChange, MoveRefusal, Refusal};
+use crate::protocol::{Body, ChangeRefusal, Member, MemberChange, MoveRefusal, Refusal, WishedRole};
 
 impl Client {
     /// Applies `changes` to the membership atomically, waits for completion, and returns the index of the change's first
@@ -37,10 +37,16 @@ impl Client {
             return Err(error);
         };
         match (refusal, changes.as_slice()) {
-            // A refusal that names one member proves nothing about the other changes in the request.
             (ChangeRefusal::Unchanged, _)
             | (ChangeRefusal::UnknownMember { .. }, [MemberChange::Remove { .. }])
             | (ChangeRefusal::VotesAlready { .. }, [_]) => Ok(None),
+            // A refusal that names one member proves nothing about the other changes in the request.
+            (ChangeRefusal::UnknownMember { .. } | ChangeRefusal::VotesAlready { .. }, _) => {
+                match self.members().await {
+                    Ok(members) if changes.iter().all(|change| is_in_effect(change, &members)) => Ok(None),
+                    _ => Err(error),
+                }
+            }
             _ => Err(error),
         }
     }
@@ -64,6 +70,26 @@ impl Client {
             },
             Ok(response) => Ok(response.value),
         }
+    }
+}
+
+/// Whether the member list shows the result of `change`. The list omits versions, and members that have never started.
+fn is_in_effect(change: &MemberChange, members: &[Member]) -> bool {
+    let find = |id| members.iter().find(|member| member.id == id);
+    match change {
+        MemberChange::Remove { id } => find(*id).is_none(),
+        MemberChange::Put(requested) => find(requested.id).is_some_and(|member| {
+            let has_role = match requested.role {
+                WishedRole::Voter => member.voter,
+                WishedRole::Learner => !member.voter,
+                WishedRole::Promotable => true,
+            };
+            has_role
+                && member.name == requested.name
+                && member.peer_address == requested.peer_address
+                && member.client_address == requested.client_address
+        }),
+        MemberChange::Upgrade { .. } => false,
     }
 }
 

@@ -41,7 +41,7 @@ async fn a_change_whose_answer_is_lost_is_recognised_as_done_by_the_next_attempt
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_response_stays_unknown_unless_the_refusal_covers_every_change() {
+async fn a_lost_response_stays_unknown_if_a_change_is_not_in_effect() {
     let remove_two = vec![MemberChange::Remove { id: 2 }, MemberChange::Remove { id: 3 }];
     let upgrade = vec![MemberChange::Upgrade { id: 3, newest_version: 5 }];
     for changes in [remove_two, upgrade] {
@@ -49,6 +49,26 @@ async fn a_lost_response_stays_unknown_unless_the_refusal_covers_every_change() 
         script_changes(&fake, [Action::ServeAndClose, refuse_change(ChangeRefusal::UnknownMember { id: 3 })]);
         let result = fake.client(&["n0"]).change_members(changes, false).await;
         assert!(matches!(result, Err(Error::Unknown(_))), "{result:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replacement_whose_response_is_lost_succeeds_only_if_the_new_member_is_listed() {
+    for (id, is_listed) in [(3, true), (4, false)] {
+        let fake = Fake::three();
+        let member = fake.client(&["n0"]).members().await.unwrap().remove(2);
+        let new = WishedMember {
+            id,
+            name: member.name,
+            peer_address: member.peer_address,
+            client_address: member.client_address,
+            newest_version: 1,
+            role: WishedRole::Promotable,
+        };
+        script_changes(&fake, [Action::ServeAndClose, refuse_change(ChangeRefusal::UnknownMember { id: 9 })]);
+        let changes = vec![MemberChange::Remove { id: 9 }, MemberChange::Put(new)];
+        let result = fake.client(&["n0"]).change_members(changes, false).await;
+        assert_eq!(result.is_ok(), is_listed, "{result:?}");
     }
 }
 
