@@ -15,7 +15,8 @@ use tokio::time::Instant;
 use super::deadline::Deadline;
 use crate::stall::StallRule;
 
-/// Assumed minimum upload and commit throughput, in bytes per attempt timeout (131 kbit/s by default).
+/// The timeout grows by one inactivity period for every 32 KiB of unanswered requests. By default, that
+/// allows for links as slow as 131 kbit/s.
 pub(super) const MIN_TRANSFER_BYTES: usize = 32 * 1024;
 
 /// The longest that a node waits for a request to arrive or for a write to commit.
@@ -28,7 +29,7 @@ const MAX_MARGIN: Duration = Duration::from_millis(100);
 /// The timeouts of one request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timeouts {
-    /// When the request times out on an otherwise idle connection.
+    /// The request's deadline on an otherwise idle connection.
     pub(crate) attempt: Deadline,
     /// The maximum time without receiving any reply data.
     pub(crate) inactivity: Duration,
@@ -66,7 +67,7 @@ impl Timeouts {
         }
     }
 
-    /// When the request times out unless more reply bytes arrive. Never before the end of `attempt`.
+    /// Returns the time at which the request expires if no more reply bytes arrive. That is never before `attempt`.
     pub(super) fn expires_at(&self, traffic: Traffic) -> Instant {
         let periods = u32::try_from(traffic.unanswered_bytes / MIN_TRANSFER_BYTES).unwrap_or(u32::MAX);
         let transfer = self.inactivity.saturating_mul(periods).min(MAX_TRANSFER_TIME);

@@ -28,8 +28,8 @@ pub(super) struct Sample {
     pub(super) was_spared: bool,
 }
 
-/// The [`Shortfall`](super::Shortfall)s for calls and for open streams. A shortfall is the number of bytes that other
-/// connections must hold to be blamed for a refused reservation. It is `None` if no such reservation was refused.
+/// The [`Shortfall`](super::Shortfall)s for calls and for open streams. Each is `None` unless a memory reservation of
+/// that kind was refused. Other connections are then evicted only if together they hold at least this many bytes.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Refusals {
     pub(super) calls: Option<usize>,
@@ -77,7 +77,7 @@ pub(super) fn decide(round: &Round) -> Vec<(usize, Action)> {
             actions.push((index, Action::EndOwnStreams));
         }
     }
-    // Two fifths plus the 25% allocator overhead is half of the budget.
+    // Close connections once open streams use half of the budget, including allocator overhead (40% × 1.25).
     if round.open_bytes > round.budget_bytes / 5 * 2 {
         for victim in victims(open, round.other_refusals.open, MAX_SMALL_CONNECTION_BYTES, target) {
             actions.push((victim.index, Action::Close));
@@ -104,7 +104,8 @@ fn victims(
     let shortfalls = candidates.iter().filter_map(|candidate| candidate.shortfall);
     let Some(shortfall) = shortfalls.chain(other_shortfall).min() else { return Vec::new() };
 
-    // A victim must hold more than twice as much as the smallest refused connection. Closed connections count as 0.
+    // A victim must hold more than twice as much as the smallest refused connection. A refused connection that has
+    // since closed is treated as holding 0 bytes.
     let refused = candidates.iter().filter(|candidate| candidate.shortfall.is_some());
     let smallest_refused = match other_shortfall {
         Some(_) => 0,
