@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs real clients of etcd in the current directory, from the registries that this machine uses.
+# Installs real etcd clients in the current directory, from the registries that this machine uses.
 # Each client has its own directory. If a client cannot be installed, its directory is missing.
 # With the argument etcd-newest, installs only the server that `cargo xtask bench --etcd` measures.
 # With the argument etcd-3.5, etcd-3.4-server or kubernetes, installs only that, for one test suite.

@@ -23,7 +23,7 @@ fn resuming_client(
     version: &'static SupportedProtocolVersion,
 ) -> TlsConnector {
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(server_ca.file()).expect("a certificate")).expect("an authority");
+    roots.add(CertificateDer::from_pem_file(server_ca.file()).expect("a certificate")).expect("a valid CA");
     let chain = vec![CertificateDer::from_pem_file(&cert.certificate).expect("a certificate")];
     #[allow(deprecated, reason = "the recommended provider needs more tools to build")]
     let config = ClientConfig::builder_with_protocol_versions(&[version]).with_root_certificates(roots);
