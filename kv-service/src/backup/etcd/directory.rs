@@ -8,7 +8,7 @@
 use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
 use kv_client::escape::shell_option;
 use kv_client::etcd::etcdserverpb::AlarmMember;
@@ -25,8 +25,9 @@ use crate::config::url::Url;
 use crate::node::layout::{ETCD_DATABASE, ETCD_WAL, MEMBER, unused_old_path};
 use crate::store::{Keep, Loaded};
 
-/// How many times to try reading the database's metadata. The read is short, so it rarely races with an etcd commit.
-const HEAD_ATTEMPTS: u32 = 5;
+/// How long to retry a read that overlaps an etcd commit. This limits time instead of attempts, because each attempt on
+/// a large, busy database is slow and overlaps a commit again.
+const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
 /// A member, as etcd describes it in JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,11 +129,8 @@ impl EtcdDirectory {
         database: File,
         through: u64,
     ) -> Result<Self, BackupError> {
-        let attempt = || {
-            read_between_commits(dir, &database, |file, length| Ok((read::read_head(file, length)?, length)))
-        };
-        let (head, length) =
-            (1..HEAD_ATTEMPTS).fold(attempt(), |outcome, _| outcome.or_else(|_| attempt()))?;
+        let read_head = |file: &File, length| Ok((read::read_head(file, length)?, length));
+        let (head, length) = read_between_commits(dir, &database, read_head)?;
         let log_dir = log_dir.map_or_else(|| dir.join(MEMBER).join(ETCD_WAL), Path::to_owned);
         let log = Log::read(&log_dir, head.applied, through.max(head.applied)).map_err(|error| {
             let problem = format!("cannot read etcd's WAL in {}: {error}", log_dir.display());
@@ -266,20 +264,26 @@ fn try_lock(dir: &Path, database: &File) -> Result<bool, BackupError> {
     }
 }
 
-/// Runs `read`, and fails if etcd committed in the meantime, because the result could mix two states.
+/// Runs `read`, and retries if etcd committed in the meantime, because the result could mix two states. Gives up
+/// [`RETRY_PERIOD`] after the first attempt has ended.
 fn read_between_commits<T>(
     dir: &Path,
     database: &File,
-    read: impl FnOnce(&File, u64) -> Result<T, ReadError>,
+    mut read: impl FnMut(&File, u64) -> Result<T, ReadError>,
 ) -> Result<T, BackupError> {
     let failed = |source| BackupError::Read { path: database_path(dir), source };
-    let commit = read::last_commit(database);
-    let length = database.metadata().map_err(failed)?.len();
-    let outcome = read(database, length);
-    if read::last_commit(database) != commit {
-        return Err(failed(io::Error::new(io::ErrorKind::ResourceBusy, "etcd is writing to it")));
+    let mut first_failure = None;
+    loop {
+        let commit = read::last_commit(database);
+        let length = database.metadata().map_err(failed)?.len();
+        let outcome = read(database, length);
+        if read::last_commit(database) == commit {
+            return outcome.map_err(|error| read_error(&database_path(dir), length, error));
+        }
+        if first_failure.get_or_insert_with(Instant::now).elapsed() > RETRY_PERIOD {
+            return Err(failed(io::Error::new(io::ErrorKind::ResourceBusy, "etcd is writing to it")));
+        }
     }
-    outcome.map_err(|error| read_error(&database_path(dir), length, error))
 }
 
 /// Returns shell commands that replace etcd's data with a restore of `file`. They also work when run as root, or when
@@ -306,4 +310,48 @@ fn shell_word(dir: &Path) -> String {
 
 fn unusable(dir: &Path, reason: String) -> BackupError {
     BackupError::Read { path: dir.to_owned(), source: io::Error::other(Unusable(reason)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt;
+
+    use super::*;
+    use crate::backup::etcd::bbolt::{HEADER_BYTES, MAGIC, VERSION, checksum};
+
+    /// Writes a meta page, which is the last step of a commit.
+    fn commit(database: &File, transaction: u64) {
+        let mut meta = [MAGIC, VERSION, 4096, 0].map(u32::to_le_bytes).concat();
+        meta.extend([2, 0, 0, 3, transaction].map(u64::to_le_bytes).concat());
+        meta.extend(checksum(&meta).to_le_bytes());
+        database.write_all_at(&meta, HEADER_BYTES as u64).unwrap();
+    }
+
+    /// Commits during each of the first `commits` attempts. Returns the number of the accepted attempt.
+    fn read_during(commits: u64) -> Result<u64, BackupError> {
+        let database = tempfile::tempfile().unwrap();
+        commit(&database, 0);
+        let mut attempt = 0;
+        read_between_commits(Path::new("etcd"), &database, |file, _length| {
+            attempt += 1;
+            if attempt <= commits {
+                commit(file, attempt);
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            Ok(attempt)
+        })
+    }
+
+    #[test]
+    fn a_read_that_overlaps_a_commit_is_retried() {
+        assert_eq!(read_during(0).unwrap(), 1);
+        assert_eq!(read_during(1).unwrap(), 2);
+    }
+
+    #[test]
+    fn a_database_that_changes_during_every_read_is_busy() {
+        let error = read_during(u64::MAX).unwrap_err();
+        let BackupError::Read { source, .. } = error else { panic!("{error}") };
+        assert_eq!(source.kind(), io::ErrorKind::ResourceBusy);
+    }
 }
