@@ -141,59 +141,55 @@ const fn etcd_level(level: Level) -> &'static str {
     }
 }
 
-/// Maps the log targets of earlier releases, without `kv_service::`, to the current modules.
+/// Maps the log targets of earlier releases to the current modules.
 const MOVED_TARGETS: &[(&str, &str)] = &[
-    ("archive", "backup::continuous"),
-    ("backup::continuous::target::folder", "backup::continuous::target::directory"),
-    ("backup::data_folder", "backup::data_dir"),
-    ("backup::etcd::folder", "backup::etcd::directory"),
-    ("bootstrap", "node::bootstrap"),
-    ("clock", "tasks::clock"),
-    ("daemon::etcd_folder", "daemon::etcd_dir"),
-    ("data_folder", "node::data_dir"),
-    ("embedded", "daemon::embedded"),
-    ("etcd", "server"),
-    ("layout", "node::layout"),
-    ("leases", "tasks::lease_expiry"),
-    ("log_queue", "config::logging::log_queue"),
-    ("node::calls::server", "node::calls"),
-    ("node::data_folder", "node::data_dir"),
-    ("recover", "tools::recover"),
-    ("replica::bootstrap", "node::bootstrap"),
-    ("replica::calls", "node::calls"),
-    ("replica::data_folder", "node::data_dir"),
-    ("replica::disk_space", "node::disk_space"),
-    ("replica::wiring", "node::wiring"),
-    ("retention", "tasks::retention"),
-    ("room", "node::disk_space"),
-    ("server::connection", "server::native::connection"),
-    ("server::hello", "server::handshake"),
-    ("service::admin", "service::members"),
-    ("service::changes", "service::watch"),
-    ("service::comparison", "service::divergence"),
-    ("service::watches", "tasks::notifier"),
-    ("standing", "service::removal"),
-    ("takeover::source", "takeover"),
-    ("tasks::sending", "backup::sending"),
-    ("tools::backup", "backup"),
-    ("upgrade", "service::upgrade"),
-    ("wall_clock", "store::wall_clock"),
+    ("kv_service::archive", "kv_service::backup::continuous"),
+    ("kv_service::backup::continuous::target::folder", "kv_service::backup::continuous::target::directory"),
+    ("kv_service::backup::data_folder", "kv_service::backup::data_dir"),
+    ("kv_service::backup::etcd::folder", "kv_service::backup::etcd::directory"),
+    ("kv_service::bootstrap", "kv_service::node::bootstrap"),
+    ("kv_service::clock", "kv_service::tasks::clock"),
+    ("kv_service::daemon::etcd_folder", "kv_service::daemon::etcd_dir"),
+    ("kv_service::data_folder", "kv_service::node::data_dir"),
+    ("kv_service::embedded", "kv_service::daemon::embedded"),
+    ("kv_service::etcd", "kv_service::server"),
+    ("kv_service::layout", "kv_service::node::layout"),
+    ("kv_service::leases", "kv_service::tasks::lease_expiry"),
+    ("kv_service::log_queue", "kv_service::config::logging::log_queue"),
+    ("kv_service::node::calls::server", "kv_service::node::calls"),
+    ("kv_service::node::data_folder", "kv_service::node::data_dir"),
+    ("kv_service::recover", "kv_service::tools::recover"),
+    ("kv_service::replica::bootstrap", "kv_service::node::bootstrap"),
+    ("kv_service::replica::calls", "kv_service::node::calls"),
+    ("kv_service::replica::data_folder", "kv_service::node::data_dir"),
+    ("kv_service::replica::disk_space", "kv_service::node::disk_space"),
+    ("kv_service::replica::wiring", "kv_service::node::wiring"),
+    ("kv_service::retention", "kv_service::tasks::retention"),
+    ("kv_service::room", "kv_service::node::disk_space"),
+    ("kv_service::server::connection", "kv_service::server::native::connection"),
+    ("kv_service::server::hello", "kv_service::server::handshake"),
+    ("kv_service::service::admin", "kv_service::service::members"),
+    ("kv_service::service::changes", "kv_service::service::watch"),
+    ("kv_service::service::comparison", "kv_service::service::divergence"),
+    ("kv_service::service::watches", "kv_service::tasks::notifier"),
+    ("kv_service::standing", "kv_service::service::removal"),
+    ("kv_service::takeover::source", "kv_service::takeover"),
+    ("kv_service::tasks::sending", "kv_service::backup::sending"),
+    ("kv_service::tools::backup", "kv_service::backup"),
+    ("kv_service::upgrade", "kv_service::service::upgrade"),
+    ("kv_service::wall_clock", "kv_service::store::wall_clock"),
+    ("raft_snapshot::folder", "raft_snapshot::directory"),
 ];
 
 /// Rewrites the log targets of earlier releases in a filter.
 fn with_current_targets(filter: &str) -> String {
     let rewrite = |part: &str| {
         let (target, rest) = part.split_at(part.find(['=', '[']).unwrap_or(part.len()));
-        let module = target.strip_prefix("kv_service::")?;
         let is_inside =
-            |old: &str| module.strip_prefix(old).is_some_and(|end| end.is_empty() || end.starts_with("::"));
-        MOVED_TARGETS
-            .iter()
-            .find(|(old, _)| is_inside(old))
-            .map(|(_, new)| format!("kv_service::{new}{rest}"))
+            |old: &str| target.strip_prefix(old).is_some_and(|end| end.is_empty() || end.starts_with("::"));
+        MOVED_TARGETS.iter().find(|(old, _)| is_inside(old)).map(|(_, new)| format!("{new}{rest}"))
     };
     filter
-        .replace("raft_snapshot::folder", "raft_snapshot::directory")
         .split(',')
         .map(|part| rewrite(part).unwrap_or_else(|| part.to_owned()))
         .collect::<Vec<_>>()
