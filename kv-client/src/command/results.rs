@@ -231,6 +231,7 @@ impl ResultWriter {
     /// Adds the results of a nested transaction.
     pub fn append(&mut self, nested: Self) {
         self.bytes.extend_from_slice(&nested.bytes);
+        self.skipped += nested.skipped;
     }
 
     /// Adds one key with its value. `None` means that the key does not exist.

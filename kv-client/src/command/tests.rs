@@ -400,3 +400,14 @@ proptest! {
         prop_assert_eq!(range.contains(&key), key.starts_with(&prefix));
     }
 }
+
+#[test]
+fn appended_results_count_their_skipped_values() {
+    let mut nested = ResultWriter::default();
+    nested.skip_many(100);
+    let length = nested.length();
+    let mut results = ResultWriter::default();
+    results.append(nested);
+    assert_eq!(results.length(), length);
+    assert!(!results.is_complete());
+}
