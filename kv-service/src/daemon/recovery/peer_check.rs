@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use kv_client::protocol::NodeStatus;
 use kv_client::{Client, NodeError, Options, Problem};
 use raft_core::configuration::Configuration;
@@ -12,7 +13,6 @@ use raft_core::lone_survivor::Report;
 use raft_core::types::NodeId;
 use raft_net::Dialer;
 use raft_net::connector::Connector;
-use tokio::task::JoinSet;
 
 use crate::node::Address;
 use crate::node::network::{
@@ -123,11 +123,11 @@ pub(super) async fn check_members(
         |listed: &&Address| report.dropped.iter().all(|member| member.peer_address != listed.as_str());
     let addresses =
         members.chain(listed.iter().filter(is_new).map(|address| (address.to_string(), String::new())));
-    let mut queries: JoinSet<_> =
+    let mut queries: FuturesUnordered<_> =
         addresses.map(|(peer, client)| fetch_status(Arc::clone(connector), peer, client)).collect();
     let old_cluster = report.old_cluster.map(|old| old.to_string());
     let mut responses = Vec::new();
-    while let Some(Ok(response)) = queries.join_next().await {
+    while let Some(response) = queries.next().await {
         let Some(other) = response? else { continue };
         check_status(&other.report.status, report).map_or(Ok(()), Err)?;
         if other.report.status.cluster_id == old_cluster {
