@@ -288,7 +288,7 @@ impl Objection {
             Self::Bootstrapped { id, name } => format!(
                 "member {name} ({id}) at this peer address has already been bootstrapped with another data \
                  directory. This node cannot run as that member, because it lacks the member's votes and writes. \
-                 Put back the original directory in its latest state, never an older copy. Otherwise, {}",
+                 Put back the original directory in its latest state, never an older copy. If it is lost, {}",
                 remedies.replace
             ),
             Self::RestoredAgain { address, cluster_id, id } => format!(
