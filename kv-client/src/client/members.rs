@@ -1,10 +1,17 @@
 //! Membership changes and leadership transfers.
 
+use std::time::Duration;
+
 use bytes::Bytes;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Client, decode};
 use crate::error::{Cause, Error, Problem};
-use crate::protocol::{Body, ChangeRefusal, Member, MemberChange, MoveRefusal, Refusal, WishedRole};
+use crate::protocol::{Body, ChangeRefusal, MemberChange, MemberStatus, MoveRefusal, Refusal, WishedRole};
+
+/// How long to wait for a node to show a change. A follower can relay the leader's response before it has the entry.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Client {
     /// Applies `changes` to the membership atomically, waits for completion, and returns the index of the change's first
@@ -32,7 +39,8 @@ impl Client {
         };
         // An earlier attempt may have taken effect although its reply was lost. The leader then refuses the
         // retry, because nothing is left to change. That refusal is treated as success.
-        let Some(Refusal::MembersUnchanged(refusal)) = refusal(&error).filter(|_| attempts.maybe_applied)
+        let Some((address, Refusal::MembersUnchanged(refusal))) =
+            refusal(&error).filter(|_| attempts.maybe_applied)
         else {
             return Err(error);
         };
@@ -42,12 +50,25 @@ impl Client {
             | (ChangeRefusal::VotesAlready { .. }, [_]) => Ok(None),
             // A refusal that names one member proves nothing about the other changes in the request.
             (ChangeRefusal::UnknownMember { .. } | ChangeRefusal::VotesAlready { .. }, _) => {
-                match self.members().await {
-                    Ok(members) if changes.iter().all(|change| is_in_effect(change, &members)) => Ok(None),
-                    _ => Err(error),
+                let deadline = attempts.deadline.ends_at.min(Instant::now() + CONFIRMATION_TIMEOUT);
+                match timeout_at(deadline, self.wait_for_changes(address, &changes)).await {
+                    Ok(()) => Ok(None),
+                    Err(_elapsed) => Err(error),
                 }
             }
             _ => Err(error),
+        }
+    }
+
+    /// Polls a node until it shows all `changes`. Uses the status, because the member list omits unstarted members.
+    async fn wait_for_changes(&self, address: &str, changes: &[MemberChange]) {
+        loop {
+            if let Ok(status) = self.status(address).await
+                && changes.iter().all(|change| is_in_effect(change, &status.members))
+            {
+                return;
+            }
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -65,7 +86,7 @@ impl Client {
         let result = self.call(&mut attempts, &body, &Bytes::new(), decode::leader_moved).await;
         match result {
             Err(error) => match refusal(&error) {
-                Some(&Refusal::LeaderNotMoved(MoveRefusal::LeadsAlready { id })) => Ok(id),
+                Some((_, &Refusal::LeaderNotMoved(MoveRefusal::LeadsAlready { id }))) => Ok(id),
                 _ => Err(error),
             },
             Ok(response) => Ok(response.value),
@@ -73,9 +94,9 @@ impl Client {
     }
 }
 
-/// Whether the member list shows the result of `change`. The list omits versions, and members that have never started.
-fn is_in_effect(change: &MemberChange, members: &[Member]) -> bool {
-    let find = |id| members.iter().find(|member| member.id == id);
+/// Whether `members` show the result of `change`. Upgrades are never confirmed, because the leader may cap their version.
+fn is_in_effect(change: &MemberChange, members: &[MemberStatus]) -> bool {
+    let find = |id: u64| members.iter().find(|member| member.node_id == format!("{id:016x}"));
     match change {
         MemberChange::Remove { id } => find(*id).is_none(),
         MemberChange::Put(requested) => find(requested.id).is_some_and(|member| {
@@ -93,13 +114,13 @@ fn is_in_effect(change: &MemberChange, members: &[Member]) -> bool {
     }
 }
 
-/// Extracts the node's refusal from `error`, if any.
-fn refusal(error: &Error) -> Option<&Refusal> {
+/// Extracts the node's address and refusal from `error`, if any.
+fn refusal(error: &Error) -> Option<(&str, &Refusal)> {
     let (Error::NotApplied(Cause::Refused(refused)) | Error::Unknown(Cause::Refused(refused))) = error else {
         return None;
     };
     match &refused.problem {
-        Problem::Refused(refusal) => Some(refusal),
+        Problem::Refused(refusal) => Some((&refused.address, refusal)),
         _ => None,
     }
 }

@@ -1,5 +1,7 @@
 //! Tests membership changes and leadership transfers that are refused, or whose response is lost.
 
+use std::time::Duration;
+
 use kv_client::protocol::{
     Answer, Body, ChangeRefusal, MemberChange, MoveRefusal, Reason, Refusal, WishedMember, WishedRole,
 };
@@ -70,6 +72,20 @@ async fn a_replacement_whose_response_is_lost_succeeds_only_if_the_new_member_is
         let result = fake.client(&["n0"]).change_members(changes, false).await;
         assert_eq!(result.is_ok(), is_listed, "{result:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_change_is_confirmed_once_a_lagging_node_shows_it() {
+    let fake = Fake::three();
+    script_changes(&fake, [Action::ServeAndClose, refuse_change(ChangeRefusal::UnknownMember { id: 9 })]);
+    let client = fake.client(&["n0"]);
+    let changes = vec![MemberChange::Remove { id: 9 }, MemberChange::Remove { id: 3 }];
+    let catch_up = async {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        fake.state().nodes.pop();
+    };
+    let (result, ()) = tokio::join!(client.change_members(changes, false), catch_up);
+    assert_eq!(result.unwrap(), None);
 }
 
 #[tokio::test(start_paused = true)]
