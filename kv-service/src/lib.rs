@@ -85,10 +85,11 @@ pub mod logging {
 /// In version 2, compaction keeps the changes made at the compaction revision, and a write either returns all its results
 /// or has no effect. Version 3 adds transactions with higher size limits, ordering of changes within a revision, alarms,
 /// and etcd password hashes. In version 4, `kvd etcd` saves snapshots in etcd's format. In version 5, continuous backup
-/// uses format 2 and adds timestamps to log entries, and authentication works even if `root` has no password.
+/// uses format 2 and adds timestamps to log entries, and authentication works even if `root` has no password. In
+/// version 6, the entries of etcd clients carry a tag, so that their writes survive a leader change.
 ///
 /// A cluster of [`replica`]s stays at cluster version 3 as long as its application's own version is 1.
-pub const CLUSTER_VERSION: u32 = 5;
+pub const CLUSTER_VERSION: u32 = 6;
 
 /// The cluster version of a restored cluster, and of a new cluster started with `--upgrade-trial`. Every release that
 /// has that flag can run this version, so rollback stays possible. The version rises once the members report that they

@@ -53,6 +53,7 @@ use crate::limits::QUIET_START_TIME;
 use crate::memory::{Limit, Memory};
 use crate::node::bootstrap::{Introduction, LONE_FOUNDER_WAIT, Superseded};
 use crate::node::data_dir::DataDirectory;
+use crate::node::proposals::Tags;
 use crate::node::wiring::{NodeParts, RunningNode, transfer_leadership};
 use crate::node::{Os, calls, peer_records};
 use crate::server::{Monitoring, Policy, Server, ServerContext};
@@ -250,8 +251,9 @@ impl<F: Fs> Daemon<F> {
             snapshots: config.snapshots,
         };
         let store = shared_store(&shared).with_journal(journal.clone()).with_preloaded(preloaded);
+        let tags = Tags::new(host.seed());
         let RunningNode { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
-            node_parts.start(host, store, node::ExtraParts::default())?;
+            node_parts.start(host, store, service::tag_observers(&tags))?;
         let archiver = start_archiver(host, &directory, config.backup.zip(journal), &node, &shared);
 
         let (stopping, stop) = watch::channel(false);
@@ -264,6 +266,7 @@ impl<F: Fs> Daemon<F> {
             request_limits: config.request_limits,
             election_timeout: forwarder.election_timeout,
             forwarder,
+            tags,
             seed: host.seed(),
             connector: ports.network.connector(),
             log: log_stats,

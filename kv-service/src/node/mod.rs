@@ -20,6 +20,7 @@ pub(crate) mod network;
 pub(crate) mod peer_records;
 pub(crate) mod poller;
 pub(crate) mod promise;
+pub(crate) mod proposals;
 pub(crate) mod reconfiguration;
 pub(crate) mod remedies;
 pub(crate) mod wiring;

@@ -1,7 +1,7 @@
 //! Encodes application commands as log entries: the command, then a trailer with its version and deduplication tag.
 //!
 //! ```text
-//! entry   command (postcard) | version u32 | MAGIC xor the tag's process id u64 | tag [16], see `tags`
+//! entry   command (postcard) | version u32 | MAGIC xor the tag's process id u64 | tag [16], see `node::proposals`
 //! ```
 //! The third field is one `u64`: `MAGIC` XORed with the random process id in the first 8 bytes of the tag. Integers are
 //! little-endian.
@@ -18,7 +18,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::digest::variant_checksum;
-use super::tags::TAG_BYTES;
+use crate::node::proposals::TAG_BYTES;
 
 /// Magic number that identifies a format 1 trailer.
 pub(super) const MAGIC: u64 = u64::from_le_bytes(*b"\xf7kv-app1");

@@ -61,7 +61,6 @@ mod start;
 mod state_copy;
 mod state_stream;
 mod streams;
-mod tags;
 mod upgrade_snapshot;
 mod versions;
 

@@ -1,7 +1,7 @@
 //! Submits commands and reads from any replica, and retries them across leader changes.
 //!
-//! A follower forwards a command, and the leader responds with the committed entry's id. If the response is lost, the
-//! command's deduplication tag (see `tags`) determines whether a retry is safe.
+//! A follower forwards a command, and the leader responds with the committed entry's id. A tagged command does not
+//! depend on that response, because the local log also shows its outcome (see `node::proposals`).
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
@@ -10,17 +10,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_core::driver::Applied;
 use raft_core::error::{ProposeError, ReadError};
-use raft_core::node::{Consistency, NodeHandle};
+use raft_core::node::{Consistency, NodeHandle, Observation};
 use raft_core::state_machine::StateMachine;
-use raft_core::types::{EntryId, LogIndex, Term};
+use raft_core::types::{EntryId, Term};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::encoding::{TRAILER_BYTES, append_trailer};
 use super::protocol::Request;
 use super::replies::Replies;
-use super::tags::{TAG_BYTES, Tag, Tags};
 use crate::node::calls::forward::{Forwarded, Forwarder, Repeat};
+use crate::node::proposals::{LogWindow, Outcome, Settled, TAG_BYTES, Tag, Tags};
 
 /// The maximum delay between attempts. A leader change triggers an immediate retry.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -32,47 +32,30 @@ pub(super) struct Proposer<M: StateMachine> {
     pub(super) node: NodeHandle<M>,
     pub(super) forwarder: Forwarder,
     pub(super) replies: Arc<Replies<M::Reply>>,
-    pub(super) tags: Arc<Tags>,
+    pub(super) tags: Arc<Tags<M::Reply>>,
     pub(super) max_entry_bytes: usize,
     pub(super) timeout: Duration,
-}
-
-/// A proposal attempt that may or may not have reached the log.
-#[derive(Clone, Copy)]
-struct InDoubtAttempt {
-    term: Term,
-    /// If the attempt was appended, its index is greater than this.
-    after: LogIndex,
-    since: Instant,
-    /// The earliest time for another attempt in the same term.
-    resend_at: Instant,
-}
-
-impl InDoubtAttempt {
-    fn new(term: Term, after: LogIndex) -> Self {
-        let now = Instant::now();
-        Self { term, after, since: now, resend_at: now }
-    }
-
-    /// Schedules a resend after an unknown outcome. The first resend is immediate, in case the command was lost. Later
-    /// resends back off exponentially: if the leader already has the command, each duplicate only adds load and gets
-    /// another `Unknown` response.
-    fn back_off(&mut self) {
-        self.resend_at = Instant::now() + self.since.elapsed();
-    }
-
-    fn may_resend(self) -> bool {
-        Instant::now() >= self.resend_at
-    }
 }
 
 enum AttemptOutcome<R> {
     Applied(Applied<R>),
     Committed(EntryId),
     Refused(ProposeError),
+    /// The command had no effect, and may be proposed to the next leader.
+    Superseded,
     /// The leader's binary is too old to accept forwarded commands.
     OldLeader,
     Unknown,
+}
+
+impl<R> From<Settled<R>> for AttemptOutcome<R> {
+    fn from(settled: Settled<R>) -> Self {
+        match settled {
+            Settled::Applied(applied) => Self::Applied(applied),
+            Settled::Superseded => Self::Superseded,
+            Settled::Unknown => Self::Unknown,
+        }
+    }
 }
 
 impl<M: StateMachine> Proposer<M> {
@@ -102,77 +85,64 @@ impl<M: StateMachine> Proposer<M> {
     pub(super) async fn propose(
         &self,
         command: Bytes,
-        tag: Option<&Tag<'_>>,
+        tag: Option<&Tag<M::Reply>>,
         deadline: Instant,
     ) -> Result<Applied<M::Reply>, ProposeError> {
         if command.len() > self.max_entry_bytes {
             return Err(ProposeError::TooLarge { found: command.len(), limit: self.max_entry_bytes });
         }
-        let (_hold, observed) = (self.replies.hold(), self.node.observe());
-        let (mut in_doubt, mut last_error) =
-            (None::<InDoubtAttempt>, ProposeError::NotLeader { leader: None });
+        let _hold = tag.is_none().then(|| self.replies.hold());
+        let observed = self.node.observe();
+        let mut last_error = ProposeError::NotLeader { leader: None };
         loop {
-            if let Some(id) = tag.and_then(Tag::entry) {
-                return self.reply(id, deadline).await;
-            }
             if observed.has_changed().is_err() {
                 last_error = ProposeError::Stopped;
             }
             if !is_temporary(&last_error) || Instant::now() >= deadline {
-                return Err(in_doubt.map_or(last_error, |_| ProposeError::Unknown));
+                return Err(last_error);
             }
-            let (term, leader) = {
-                let observation = observed.borrow();
-                (observation.term, observation.leader)
-            };
-            // Once an entry of a later term is applied, the in-doubt attempt can no longer commit. A retry is safe if
-            // every entry since the attempt was scanned and none carried the tag.
-            if let Some(earlier) = in_doubt.filter(|in_doubt| in_doubt.term < term) {
-                if let Some(applied) = self.applied_after(earlier.term, deadline).await {
-                    if tag.and_then(Tag::entry).is_none() {
-                        if !self.tags.has_seen(earlier.after, applied) {
-                            return Err(ProposeError::Unknown);
-                        }
-                        in_doubt = None;
-                    }
-                    continue;
-                }
-            } else if let Some(leader) = leader
-                && in_doubt.is_none_or(InDoubtAttempt::may_resend)
-            {
-                let after = self.tags.last_seen();
-                let outcome = match leader == self.forwarder.id {
-                    true => timeout_at(deadline, self.submit(command.clone(), term))
-                        .await
-                        .unwrap_or(AttemptOutcome::Unknown),
+            let Observation { term, leader, .. } = *observed.borrow();
+            if leader.is_some() {
+                let outcome = match leader == Some(self.forwarder.id) {
+                    true => self.submit(command.clone(), tag, term, deadline).await,
                     false => self.forward(command.clone(), tag, term, deadline).await,
                 };
-                match outcome {
+                last_error = match outcome {
                     AttemptOutcome::Applied(applied) => return Ok(applied),
-                    AttemptOutcome::Committed(id) => return self.reply(id, deadline).await,
-                    AttemptOutcome::Refused(error) => last_error = error,
-                    AttemptOutcome::OldLeader => {
-                        return Err(in_doubt
-                            .map_or(ProposeError::NotLeader { leader: Some(leader) }, |_| {
-                                ProposeError::Unknown
-                            }));
+                    AttemptOutcome::Committed(id) => return self.reply(id, tag, deadline).await,
+                    AttemptOutcome::Refused(error) => error,
+                    AttemptOutcome::Superseded => {
+                        ProposeError::NotLeader { leader: observed.borrow().leader }
                     }
-                    AttemptOutcome::Unknown if tag.is_none() => return Err(ProposeError::Unknown),
-                    AttemptOutcome::Unknown => {
-                        in_doubt.get_or_insert(InDoubtAttempt::new(term, after)).back_off()
-                    }
-                }
+                    AttemptOutcome::OldLeader => return Err(ProposeError::NotLeader { leader }),
+                    AttemptOutcome::Unknown => return Err(ProposeError::Unknown),
+                };
             }
-            self.wait_to_retry().await;
+            if observed.borrow().term == term {
+                self.wait_to_retry().await;
+            }
         }
     }
 
-    async fn submit(&self, command: Bytes, term: Term) -> AttemptOutcome<M::Reply> {
-        let (done, outcome) = oneshot::channel();
-        self.node.submit_in_term(term, command.into(), move |result| drop(done.send(result))).await;
-        match outcome.await {
+    async fn submit(
+        &self,
+        command: Bytes,
+        tag: Option<&Tag<M::Reply>>,
+        term: Term,
+        deadline: Instant,
+    ) -> AttemptOutcome<M::Reply> {
+        let window = LogWindow::new(&self.node, term);
+        let proposal = async {
+            let (done, outcome) = oneshot::channel();
+            self.node.submit_in_term(term, command.into(), move |result| drop(done.send(result))).await;
+            outcome.await.unwrap_or(Err(ProposeError::Unknown))
+        };
+        match timeout_at(deadline, proposal).await {
             Ok(Ok(applied)) => AttemptOutcome::Applied(applied),
-            Ok(Err(ProposeError::Unknown)) | Err(_) => AttemptOutcome::Unknown,
+            Ok(Err(ProposeError::Unknown)) | Err(_) => match tag {
+                Some(tag) => tag.settle(&self.forwarder, window, deadline).await.into(),
+                None => AttemptOutcome::Unknown,
+            },
             Ok(Err(error)) => AttemptOutcome::Refused(error),
         }
     }
@@ -180,39 +150,40 @@ impl<M: StateMachine> Proposer<M> {
     async fn forward(
         &self,
         command: Bytes,
-        tag: Option<&Tag<'_>>,
+        tag: Option<&Tag<M::Reply>>,
         term: Term,
         deadline: Instant,
     ) -> AttemptOutcome<M::Reply> {
+        let window = LogWindow::new(&self.node, term);
         let request = Request::Propose(tag.map(|tag| tag.attempt(term))).encode(command);
-        let mut observed = self.node.observe();
-        let forwarded = tokio::select! {
-            biased;
-            forwarded = self.forwarder.forward(request, Repeat::Never, deadline) => forwarded,
-            // Stop waiting when the term changes: new leaders reject this attempt, and the log reveals its outcome.
-            _ = observed.wait_for(|observation| observation.term != term), if tag.is_some() => Forwarded::Unknown,
+        let forwarded = match tag {
+            Some(tag) => match tag.forward(&self.forwarder, request, window, deadline, |_| true).await {
+                Outcome::Settled(settled) => return settled.into(),
+                Outcome::Forwarded(forwarded) => forwarded,
+            },
+            None => self.forwarder.forward(request, Repeat::Never, deadline).await,
         };
         match forwarded {
             Forwarded::Done(_, Some(id)) => AttemptOutcome::Committed(id),
             Forwarded::Done(_, None) | Forwarded::Unknown => AttemptOutcome::Unknown,
             Forwarded::LeaderTooOld => AttemptOutcome::OldLeader,
-            Forwarded::BecameLeader | Forwarded::NotApplied => {
-                AttemptOutcome::Refused(ProposeError::NotLeader { leader: observed.borrow().leader })
-            }
+            Forwarded::BecameLeader | Forwarded::NotApplied => AttemptOutcome::Superseded,
         }
     }
 
-    /// Returns the last applied index, provided that entry's term is later than `term`.
-    async fn applied_after(&self, term: Term, deadline: Instant) -> Option<LogIndex> {
-        let read = try_read(&self.node, Consistency::Linearizable, |_, applied| applied);
-        let applied = timeout_at(deadline, read).await.ok()?.ok()?;
-        (applied.term > term).then_some(applied.index)
-    }
-
-    async fn reply(&self, id: EntryId, deadline: Instant) -> Result<Applied<M::Reply>, ProposeError> {
+    async fn reply(
+        &self,
+        id: EntryId,
+        tag: Option<&Tag<M::Reply>>,
+        deadline: Instant,
+    ) -> Result<Applied<M::Reply>, ProposeError> {
         drop(timeout_at(deadline, self.node.wait_applied(id.index)).await);
+        let reply = match tag {
+            Some(tag) => tag.take_reply(),
+            None => self.replies.take(id),
+        };
         // There is no reply if the node has not applied the entry yet, or skipped it by installing a snapshot.
-        self.replies.take(id).ok_or(ProposeError::Unknown)
+        reply.ok_or(ProposeError::Unknown)
     }
 
     /// Calls `query` with the state and the last applied entry id. Retries until the timeout.
@@ -274,24 +245,4 @@ const fn is_temporary(error: &ProposeError) -> bool {
             | ProposeError::Busy { .. }
             | ProposeError::NotApplied { .. }
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn in_doubt_command_is_resent_with_exponential_backoff() {
-        let mut in_doubt = InDoubtAttempt::new(Term(1), LogIndex::ZERO);
-        in_doubt.back_off();
-        let mut resent = Vec::new();
-        for tick in 1..100 {
-            sleep(RETRY_DELAY).await;
-            if in_doubt.may_resend() {
-                resent.push(tick);
-                in_doubt.back_off();
-            }
-        }
-        assert_eq!(resent, [1, 2, 4, 8, 16, 32, 64]);
-    }
 }

@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::fingerprint::Fingerprint;
-use super::tags::Attempt;
 use crate::node::calls::forward::Forwarder;
 use crate::node::calls::{CallResponse, Message, Verdict};
+use crate::node::proposals::Attempt;
 
 /// The head of a request. The order of the variants is part of the protocol.
 #[derive(Debug, Serialize, Deserialize)]

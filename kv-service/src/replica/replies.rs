@@ -1,7 +1,7 @@
-//! Buffers state machine replies until the callers that proposed the commands collect them. A follower takes each reply
-//! from its own state machine, so replies are never serialized.
+//! Buffers state machine replies until the callers that proposed untagged commands collect them. A follower takes each
+//! reply from its own state machine, so replies are never serialized.
 //!
-//! Invariant (reply is kept): while any local command is pending, the reply to every applied entry is buffered. This is
+//! Invariant (reply is kept): while any untagged command is pending, every reply that no tag claims is buffered. This is
 //! necessary because a replica may apply an entry before learning that the entry holds a local caller's command.
 
 use std::collections::{BTreeMap, VecDeque};

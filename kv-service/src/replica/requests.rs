@@ -15,16 +15,16 @@ use super::comparison::Comparison;
 use super::health::Health;
 use super::protocol::{Change, Request, SupportedVersions};
 use super::schemas::Schemas;
-use super::tags::Admissions;
 use super::upgrade_snapshot::OldEntries;
 use super::versions::Versions;
 use crate::node::calls::forward::Forwarder;
 use crate::node::calls::{Handler, Message, Origin, Responder, Verdict};
+use crate::node::proposals::Admissions;
 
 pub(super) struct RequestHandler<M: StateMachine> {
     node: NodeHandle<M>,
     forwarder: Forwarder,
-    admissions: Admissions,
+    admissions: Arc<Admissions>,
     pub(super) changer: Arc<MembershipChanger<M>>,
     pub(super) versions: Arc<Versions<M>>,
     pub(super) comparison: Arc<Comparison<M>>,
@@ -57,7 +57,7 @@ impl<M: StateMachine> RequestHandler<M> {
         Self {
             node: node.clone(),
             forwarder: forwarder.clone(),
-            admissions: Admissions::default(),
+            admissions: Arc::default(),
             changer: Arc::new(changer),
             versions: Arc::new(versions),
             comparison,
@@ -108,20 +108,13 @@ impl<M: StateMachine> Handler for RequestHandler<M> {
                 respond(responder, None::<()>);
             })),
             Some(Request::Stuck) => respond(responder, self.health.cluster_problem()),
-            Some(Request::Propose(None)) => {
+            Some(Request::Propose(attempt)) => {
                 let done = move |outcome| responder.send(verdict(&outcome), Message::default());
-                return self.node.submit(request.tail.into(), done);
+                return match attempt {
+                    Some(attempt) => self.admissions.submit(&self.node, attempt, request.tail.into(), done),
+                    None => self.node.submit(request.tail.into(), done),
+                };
             }
-            Some(Request::Propose(Some(attempt))) if self.admissions.admit(attempt) => {
-                return self.node.submit_in_term(attempt.term, request.tail.into(), move |outcome| {
-                    let verdict = verdict(&outcome);
-                    if verdict == Verdict::Retry {
-                        this.admissions.withdraw(attempt);
-                    }
-                    responder.send(verdict, Message::default());
-                });
-            }
-            Some(Request::Propose(Some(_repeated))) => responder.send(Verdict::Unknown, Message::default()),
             Some(Request::ChangeMembers(change)) => {
                 drop(tokio::spawn(this.change(change, MemberRole::Voter, responder)));
             }

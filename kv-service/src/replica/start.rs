@@ -19,11 +19,11 @@ use super::protocol::SupportedVersions;
 use super::replies::Replies;
 use super::requests::RequestHandler;
 use super::schemas::{Reflection, Schemas};
-use super::tags::Tags;
 use super::upgrade_snapshot::OldEntries;
 use super::{ExtraOptions, Options, Replica, recovery, run_blocking, streams, versions};
 use crate::node::bootstrap::{self, Newcomer, Rules, SurvivorSearch};
 use crate::node::data_dir::{DataDirectory, FORMAT, Peers};
+use crate::node::proposals::Tags;
 use crate::node::remedies::RemedyTexts;
 use crate::node::wiring::{NodeParts, RunningNode};
 use crate::node::{Host, Os, StartError, calls, disk_space, promise};
@@ -46,9 +46,8 @@ pub(super) async fn start<M: StateMachine>(
     // cancelled, that thread drops the replica, which stops it.
     let launched = run_blocking(move || launch(prepared?, &extra, supported, state_machine, attach)).await;
     let replica = launched.map_err(|cancelled| StartError::Threads(cancelled.into()))??;
-    if let Some(status) = replica.node().status().await {
-        replica.proposer.tags.start_after(status.applied.index);
-    }
+    // Return only once the node's task is running.
+    replica.node().status().await;
     Ok(replica)
 }
 
@@ -79,8 +78,9 @@ fn launch<M: StateMachine>(
     let (wait_reason_tx, waiting) = watch::channel(None);
     let (exit_tags, wait_reason, observed) = (Arc::clone(&tags), waiting.clone(), node.observe());
     let stop_reason = move || wait_reason.borrow().clone().filter(|_| observed.borrow().cluster_id.is_some());
+    let restored = node.applied_index();
     let mut replica = Replica {
-        exit: ExitWatcher::watch(task, port_closed, move || exit_tags.last_seen(), stop_reason),
+        exit: ExitWatcher::watch(task, port_closed, move || exit_tags.last_seen().max(restored), stop_reason),
         proposer: Proposer { node, forwarder, replies, tags, max_entry_bytes, timeout: extra.timeout },
         versions: Arc::clone(&requests.versions),
         comparison: Arc::clone(&requests.comparison),
@@ -166,7 +166,7 @@ impl<M: StateMachine> Replica<M> {
 /// The components that are notified of applied entries.
 struct Observers<R> {
     replies: Arc<Replies<R>>,
-    tags: Arc<Tags>,
+    tags: Arc<Tags<R>>,
     old_entries: Arc<OldEntries>,
     applied: broadcast::Sender<Block>,
 }
@@ -175,7 +175,7 @@ impl<R: Send + 'static> Observers<R> {
     fn new(newest_version: u32) -> Self {
         Self {
             replies: Arc::new(Replies::new()),
-            tags: Arc::new(Tags::new(Os.seed())),
+            tags: Tags::new(Os.seed()),
             old_entries: Arc::new(OldEntries::new(newest_version)),
             applied: broadcast::Sender::new(streams::BUFFERED_BLOCKS),
         }
@@ -189,9 +189,14 @@ impl<R: Send + 'static> Observers<R> {
         let blocks = self.applied.clone();
         let mut parts = ExtraParts::default();
         parts.freezes_in_background = true;
-        parts.unclaimed = Some(Arc::new(move |applied| replies.offer(applied)));
+        parts.unclaimed = Some(Arc::new(move |applied| {
+            if let Some(untagged) = tags.offer(applied) {
+                replies.offer(untagged);
+            }
+        }));
+        let tags = Arc::clone(&self.tags);
         parts.applied = Some(Arc::new(move |block| {
-            tags.observe(&block);
+            tags.observe(&block, <[u8]>::last_chunk);
             old_entries.observe(&block);
             // Ignore the error, which only means that there are no subscribers.
             drop(blocks.send(block));

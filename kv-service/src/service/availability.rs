@@ -124,6 +124,11 @@ impl Health {
 }
 
 impl Service {
+    /// Whether this node has known a leader since it started.
+    pub(crate) fn has_had_leader(&self) -> bool {
+        self.parts.node.metrics().leader_changes.get() > 0
+    }
+
     pub(super) fn stall_timeout(&self) -> Duration {
         stall_timeout(self.parts.election_timeout)
     }

@@ -1,8 +1,8 @@
 //! Forwards requests from a follower to the leader, for clients that ask for forwarding.
 //!
 //! Most clients send their writes to the leader. Other clients reach only one node, or use a protocol that
-//! cannot redirect them to the leader. The follower sends their requests to the leader's peer port. It sends a
-//! write again only if the write certainly had no effect.
+//! cannot redirect them to the leader. The follower sends their requests to the leader's peer port. It sends an
+//! untagged write again only if the write certainly had no effect. See `writes` for tagged ones.
 //!
 //! Invariant (own writes): the follower delays its response until it has applied the write locally, or until the
 //! request is about to time out. So the client normally sees its own write on this node, even with a serializable read.
@@ -14,17 +14,20 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kv_client::protocol::{Body, Reason, Refusal, decode_head};
 use raft_core::RoleName;
+use raft_core::node::Observation;
 use raft_core::types::LogIndex;
 use tokio::time::{Instant, timeout_at};
 
 pub(super) use legacy_leader::OldLeader;
 
-use super::peers::{PeerRequest, appends_entry, decode_response};
+use super::peers::{ForwardedRequest, PeerRequest, appends_entry, decode_response};
 use super::reply::{Reply, ServiceResponse};
-use super::request::{Caller, Request, margin_before};
+use super::request::{Request, margin_before};
+use super::writes::{Identity, allows_tags};
 use super::{AFTER_ALL_KEYS, Service, Stage, Work};
 use crate::node::calls::Message;
 use crate::node::calls::forward::{Forwarded, Repeat};
+use crate::node::proposals::{LogWindow, Outcome};
 use crate::tasks::workers::spawn;
 
 /// The outcome of trying to forward a request to the leader.
@@ -53,7 +56,7 @@ impl Service {
     }
 
     /// Sends a request to the leader, and returns the leader's response to the client.
-    pub(super) fn forward(self: &Arc<Self>, request: Request, mut reply: Reply) {
+    pub(super) fn forward(self: &Arc<Self>, identity: Identity, request: Request, mut reply: Reply) {
         reply.enter(Stage::Forward);
         let service = Arc::clone(self);
         spawn(async move {
@@ -67,24 +70,22 @@ impl Service {
                 }
                 false => None,
             };
-            let (Caller { user, wants_whole_results, .. }, body) =
-                (request.context.caller, request.body.clone());
             let deadline = margin_before(request.context.deadline);
-            let is_change = body.is_write() && !matches!(body, Body::RenewLease { .. });
-            let repeat = if is_change { Repeat::Never } else { Repeat::Allowed };
-            let head =
-                PeerRequest::Forward { deadline_ms: millis_until(deadline), user, wants_whole_results, body };
-            let response =
-                match service.send_to_leader(head.encode(request.command.clone()), repeat, deadline).await {
-                    Route::Answered(response) => response,
-                    Route::OldLeader => {
-                        service.forward_to_old_leader(user, &request.body, &request.command, deadline).await
-                    }
-                    Route::Local if !reply.is_awaited() => return,
-                    Route::Local => return service.execute(request, reply).await,
-                };
+            let route = match identity {
+                Identity::LocalTag { .. } => service.forward_tagged(&request, &reply, deadline).await,
+                _ => service.forward_untagged(&request, deadline).await,
+            };
+            let response = match route {
+                Route::Answered(response) => response,
+                Route::OldLeader => {
+                    let user = request.context.caller.user;
+                    service.forward_to_old_leader(user, &request.body, &request.command, deadline).await
+                }
+                Route::Local if !reply.is_awaited() => return,
+                Route::Local => return service.admit_request(request, reply.without_admission()).await,
+            };
             let must_wait_for_apply = appends_entry(&request.body) && response.result.is_ok();
-            drop((head, request));
+            drop(request);
             reply.enter(Stage::Apply);
             // If the node stops or does not catch up in time, the client gets the response anyway, because the leader
             // has applied the write.
@@ -96,6 +97,35 @@ impl Service {
             }
             reply.send(response);
         });
+    }
+
+    async fn forward_untagged(&self, request: &Request, deadline: Instant) -> Route {
+        let is_change = request.body.is_write() && !matches!(request.body, Body::RenewLease { .. });
+        let repeat = if is_change { Repeat::Never } else { Repeat::Allowed };
+        let message =
+            PeerRequest::Forward(ForwardedRequest::new(request, deadline)).encode(request.command.clone());
+        self.send_to_leader(message, repeat, deadline).await
+    }
+
+    async fn forward_tagged(&self, request: &Request, reply: &Reply, deadline: Instant) -> Route {
+        if let Some(refusal) = self.refusal_if_removed() {
+            return refusal;
+        }
+        let forwarder = &self.parts.forwarder;
+        let Some(Observation { term, .. }) = forwarder.wait_for_leader(deadline).await else {
+            return self.route(Forwarded::NotApplied, deadline);
+        };
+        let _awaited = self.await_results(reply);
+        let tag = self.parts.tags.next();
+        let window = LogWindow::new(&self.parts.node, term);
+        let message = PeerRequest::Propose(tag.attempt(term), ForwardedRequest::new(request, deadline))
+            .encode(request.command.clone());
+        // A new leader can discard the uncommitted configuration that raised the cluster version.
+        let is_wanted = |observation: &Observation| allows_tags(observation) && reply.is_awaited();
+        match tag.forward(forwarder, message, window, deadline, is_wanted).await {
+            Outcome::Forwarded(forwarded) => self.route(forwarded, deadline),
+            Outcome::Settled(settled) => Route::Answered(self.settled_response(settled, deadline)),
+        }
     }
 
     /// Checks that writes sent to this node can complete. A successful read does not prove that.
@@ -116,20 +146,24 @@ impl Service {
     }
 
     pub(super) async fn send_to_leader(&self, request: Message, repeat: Repeat, deadline: Instant) -> Route {
-        if self.health().current().is_removed {
-            return Route::Answered(self.refused(Refusal::NotApplied(Reason::NoMember)));
+        if let Some(refusal) = self.refusal_if_removed() {
+            return refusal;
         }
-        let forwarded = self.parts.forwarder.forward(request, repeat, deadline).await;
-        let reason = if Instant::now() < deadline { Reason::LeadershipLost } else { Reason::DeadlinePassed };
-        let unknown = || self.refused(Refusal::Unknown(reason));
+        self.route(self.parts.forwarder.forward(request, repeat, deadline).await, deadline)
+    }
+
+    fn refusal_if_removed(&self) -> Option<Route> {
+        let is_removed = self.health().current().is_removed;
+        is_removed.then(|| Route::Answered(self.refused(Refusal::NotApplied(Reason::NoMember))))
+    }
+
+    fn route(&self, forwarded: Forwarded, deadline: Instant) -> Route {
+        let unknown = || self.refused(Refusal::Unknown(self.interruption(deadline)));
         Route::Answered(match forwarded {
             Forwarded::Done(answer, _) => decode_response(answer).unwrap_or_else(unknown),
             Forwarded::BecameLeader => return Route::Local,
             Forwarded::LeaderTooOld => return Route::OldLeader,
-            Forwarded::NotApplied if Instant::now() < deadline => {
-                self.refused(Refusal::NotApplied(Reason::Stopping))
-            }
-            Forwarded::NotApplied => self.refused(Refusal::NotApplied(reason)),
+            Forwarded::NotApplied => self.refused(Refusal::NotApplied(self.interruption(deadline))),
             Forwarded::Unknown => unknown(),
         })
     }

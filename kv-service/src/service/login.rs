@@ -15,7 +15,7 @@ use kv_client::command::{
     AccessChange, AccessError, Command, MAX_PASSWORD_BYTES, Outcome, PasswordHash, Secret, UserId,
 };
 use kv_client::protocol::{Answer, Body, Credentials, Reason, Refusal, encode_head};
-use raft_core::node::Consistency;
+use raft_core::error::ReadError;
 use ring::hmac;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
@@ -23,8 +23,8 @@ use tokio::time::{Instant, sleep, timeout};
 use super::reply::Reply;
 use super::{Caller, Service, Work};
 use crate::limits::{
-    ACCESS_CATCH_UP_TIMEOUT, ACCESS_CHECK_INTERVAL, ACCESS_SAVE_INTERVAL, LOGIN_WARNING_INTERVAL,
-    MAX_CACHED_LOGINS,
+    ACCESS_CATCH_UP_TIMEOUT, ACCESS_CHECK_INTERVAL, ACCESS_SAVE_INTERVAL, FAILED_STEP_BACKOFF,
+    LOGIN_WARNING_INTERVAL, MAX_CACHED_LOGINS,
 };
 use crate::node::poller::Poller;
 use crate::store::token::{token, user_of};
@@ -171,9 +171,16 @@ impl Service {
         user == UserId::NONE && self.access().is_enabled()
     }
 
+    /// Waits until this node has applied all acknowledged writes, even if that takes an election.
     pub(super) async fn catch_up(&self) -> Result<(), Refusal> {
-        let read = self.parts.node.read(Consistency::Linearizable, |_store| ()).await;
-        read.map_err(|error| self.read_refusal(error))?;
+        let deadline = Instant::now() + self.request_timeout(0);
+        while let Err(error) = self.parts.node.read_index().await {
+            let is_election = matches!(error, ReadError::NotLeader { .. } | ReadError::Unconfirmed { .. });
+            if !is_election || Instant::now() >= deadline || !self.wait_for_leader(deadline).await {
+                return Err(self.read_refusal(error));
+            }
+            sleep(FAILED_STEP_BACKOFF).await;
+        }
         self.logins.is_up_to_date.store(true, Ordering::Relaxed);
         Ok(())
     }
@@ -281,7 +288,13 @@ impl Service {
             let mut body = Vec::new();
             command.encode(&mut body).expect("names and keys are within their limits");
             service
-                .write(None, Caller { user, ..Caller::default() }, body.into(), super::Share::none(), reply)
+                .write(
+                    super::Identity::None,
+                    Caller { user, ..Caller::default() },
+                    body.into(),
+                    super::Share::none(),
+                    reply,
+                )
                 .await;
         });
     }

@@ -37,6 +37,7 @@ mod status;
 mod top;
 pub(crate) mod upgrade;
 mod watch;
+mod writes;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -46,12 +47,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv_client::command::{Envelope, SessionTag, UserId};
+use kv_client::command::UserId;
 use kv_client::protocol::{Answer, Body, Consistency, Leader, Member, Reason, Refusal};
 use raft_core::RoleName;
-use raft_core::driver::Applied;
 use raft_core::error::{ProposeError, ReadError};
-use raft_core::node::{self, NodeHandle, Observation, Submitted};
+use raft_core::node::{NodeHandle, Observation, Submitted};
 use raft_core::rng::Rng;
 use raft_core::types::{ClusterId, LogIndex, NodeId};
 use raft_log::LogStats;
@@ -88,6 +88,8 @@ pub(crate) use status::Fitness;
 pub(crate) use status::{StatusMessage, member_status};
 use top::{LastScan, Load, SlowLog, Stage};
 pub(crate) use top::{Meter, Trace, WatchGuard};
+use writes::Identity;
+pub(crate) use writes::tag_observers;
 
 use crate::backup::continuous;
 use crate::config::url::Advertised;
@@ -97,7 +99,8 @@ use crate::memory::Memory;
 use crate::node::bootstrap::RecoveredLearner;
 use crate::node::calls::forward::Forwarder;
 use crate::node::data_dir::SideFiles;
-use crate::store::{self, AwaitedResult, SharedAccess, SharedAlarms, Store, VERSION_2};
+use crate::node::proposals::{Admissions, Tags};
+use crate::store::{self, SharedAccess, SharedAlarms, Store};
 use crate::tasks::clock::ClusterClock;
 use crate::tasks::lease_expiry::LeaseTimes;
 use crate::tasks::notifier::Notifier;
@@ -117,6 +120,7 @@ pub(crate) struct Service {
     last_scan: LastScan,
     unreported_alarms: alarms::Unreported,
     old_leader: OldLeader,
+    admissions: Arc<Admissions>,
     /// The random number generator for jitter and new member ids.
     rng: Mutex<Rng>,
     lease_ids: LeaseIds,
@@ -138,6 +142,8 @@ pub(crate) struct Parts {
     pub(crate) profile: MembershipConfig,
     pub(crate) advertised: Advertised,
     pub(crate) forwarder: Forwarder,
+    /// The tags of pending writes. The node must run with their [`tag_observers`].
+    pub(crate) tags: Arc<Tags<store::Applied>>,
     /// The seed for jitter and generated ids.
     pub(crate) seed: u64,
     /// Connects to the client ports of nodes that run an old release.
@@ -208,6 +214,7 @@ impl Service {
             grpc_calls: Arc::default(),
             unreported_alarms: alarms::Unreported::default(),
             old_leader: OldLeader::default(),
+            admissions: Arc::default(),
             logins: Logins::default(),
             was_full: AtomicBool::new(false),
             backup_downloads: Arc::new(Semaphore::new(MAX_BACKUPS_PER_NODE)),
@@ -263,11 +270,10 @@ impl Service {
 
     /// Waits out a brief election, such as after a clean restart. Returns whether there is a leader.
     pub(crate) async fn wait_for_leader(&self, deadline: Instant) -> bool {
-        let mut observed = self.observe();
         tokio::select! {
             biased;
             _ = self.health().wait_for(|now| now.is_leader_missing) => {}
-            _ = timeout_at(deadline, observed.wait_for(|seen| seen.leader.is_some())) => {}
+            _ = self.parts.forwarder.wait_for_leader(deadline) => {}
         }
         self.has_leader()
     }
@@ -317,8 +323,9 @@ impl Service {
             reply.send(self.refused(refusal));
             return Submitted::done();
         }
+        let identity = self.identity(&request);
         if request.context.caller.forwards && request.needs_leader() && self.is_follower() {
-            self.forward(request, reply);
+            self.forward(identity, request, reply);
             return Submitted::done();
         }
         let Request {
@@ -336,9 +343,9 @@ impl Service {
                         .for_caller(caller),
                 );
             }
-            Body::Write { tag } => {
+            Body::Write { .. } => {
                 let command = lease_ttl_ms.map_or(command, |ttl_ms| self.lease_ids.grant(ttl_ms));
-                return self.write(tag, caller, command, share, reply);
+                return self.write(identity, caller, command, share, reply);
             }
             Body::Read { consistency, min_revision, query } => {
                 let read = Read::new(ReadTarget::Query(query), user, deadline, share, reply);
@@ -408,6 +415,9 @@ impl Service {
             self.report_no_space();
             return Err(Refusal::NoRoom);
         }
+        if request.attempt.is_some_and(|attempt| self.term_with_tags() != Some(attempt.term)) {
+            return Err(Refusal::NotApplied(Reason::LeadershipLost));
+        }
         // Refuse a request that needs a newer cluster version (see `crate::service::upgrade`). A node that has not
         // joined a cluster has no version, but needs no check because it cannot propose commands.
         match (request.needed_version, self.cluster_version()) {
@@ -424,55 +434,6 @@ impl Service {
     /// so clients must use another node.
     fn state_is_lost(&self) -> bool {
         self.observed.borrow().state_is_lost
-    }
-
-    /// Proposes a command. Holds `share`, the request's reserved memory, until the outcome is known.
-    fn write(
-        self: &Arc<Self>,
-        tag: Option<SessionTag>,
-        caller: Caller,
-        body: Bytes,
-        share: Share,
-        mut reply: Reply,
-    ) -> Submitted {
-        reply.enter(Stage::Consensus);
-        let envelope = Envelope { tag, user: caller.user, cluster_time_micros: self.cluster_time() };
-        let full_results = caller.wants_whole_results && self.cluster_version() >= Some(VERSION_2);
-        let wall_ms = self.parts.shared.clock.wall_ms(|| self.cluster_version());
-        let command = node::Command { head: store::encode_header(&envelope, full_results, wall_ms), body };
-        let service = Arc::clone(self);
-        let awaited =
-            reply.result_bytes().map(|bytes| AwaitedResult::new(&self.parts.shared.activity, bytes));
-        let done = move |result: Result<_, _>| {
-            reply.send(service.write_response(result));
-            drop((share, awaited));
-        };
-        self.parts.node.submit(command, done)
-    }
-
-    fn cluster_time(&self) -> u64 {
-        let observation = self.observed.borrow();
-        if observation.role == RoleName::Leader {
-            self.parts.shared.clock.micros(observation.term)
-        } else {
-            0
-        }
-    }
-
-    fn write_response(&self, result: Result<Applied<store::Applied>, ProposeError>) -> ServiceResponse {
-        match result {
-            Ok(Applied { id, reply }) => {
-                self.last_reported.record(reply.revision, id.index);
-                ServiceResponse {
-                    revision: reply.revision,
-                    term: id.term.0,
-                    index: id.index.0,
-                    result: Self::access_refusal(reply.outcome),
-                    data: reply.results,
-                }
-            }
-            Err(error) => self.refused(self.write_refusal(error)),
-        }
     }
 
     pub(crate) fn refused(&self, refusal: Refusal) -> ServiceResponse {

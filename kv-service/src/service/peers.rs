@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use super::forward::millis_until;
 use super::reply::{CallId, Reply, ReplySink, ServiceResponse};
 use super::{Caller, Request, RequestContext, Service, StatusMessage, Use, cluster_credentials};
 use crate::limits::top::PEER_COUNTS_TIMEOUT;
@@ -28,6 +29,7 @@ use crate::limits::{CLAIM_TIMEOUT, PEER_PING_INTERVAL, PEER_STATUS_TIMEOUT};
 use crate::membership::roster::{Applicant, Edit};
 use crate::node::bootstrap::GREETING_TIMEOUT;
 use crate::node::calls::{CallError, Handler, Message, Origin, Responder, Verdict, call_once};
+use crate::node::proposals::Attempt;
 use crate::tasks::workers::spawn;
 
 // A claim must finish before the joining node's handshake times out.
@@ -40,7 +42,7 @@ pub(super) enum PeerRequest {
     /// Any node may request the status.
     Status,
     /// A forwarded client request. The tail is its command.
-    Forward { deadline_ms: u32, user: UserId, wants_whole_results: bool, body: Body },
+    Forward(ForwardedRequest),
     /// Renews leases. The tail of the response is a list of [`Renewed`](super::Renewed).
     Renew { deadline_ms: u32, user: UserId, leases: Vec<u64> },
     /// A joining node claims the member id reserved for it. The sender writes `CLAIM_TAG` instead of using this enum,
@@ -62,6 +64,24 @@ pub(super) enum PeerRequest {
     AdmitRecorded(NodeId),
     /// Requests the node's memory [`Report`](crate::memory::Report), returned in the response tail.
     Memory,
+    /// Like `Forward`, for a tagged write. Requires cluster version 6.
+    Propose(Attempt, ForwardedRequest),
+}
+
+/// A client's request. The order of the fields is part of the protocol.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ForwardedRequest {
+    deadline_ms: u32,
+    user: UserId,
+    wants_whole_results: bool,
+    body: Body,
+}
+
+impl ForwardedRequest {
+    pub(super) fn new(request: &Request, deadline: Instant) -> Self {
+        let Caller { user, wants_whole_results, .. } = request.context.caller;
+        Self { deadline_ms: millis_until(deadline), user, wants_whole_results, body: request.body.clone() }
+    }
 }
 
 impl PeerRequest {
@@ -151,19 +171,11 @@ impl Handler for Service {
                 let reply = reply(began + PEER_STATUS_TIMEOUT, false);
                 spawn(async move { reply.send(service.status_response().await) });
             }
-            Ok(PeerRequest::Forward { deadline_ms, user, wants_whole_results, body }) if is_member => {
-                let (deadline, has_entry) = (began + self.request_timeout(deadline_ms), appends_entry(&body));
-                let caller = Caller { user, wants_whole_results, ..Caller::default() };
-                let share = self.peer_client.memory.charge(Use::Running, request.tail.len());
-                let context = RequestContext { started_at: began, deadline, caller, share };
-                match Request::new(body, request.tail, context) {
-                    Ok(request) => {
-                        let reply = reply(deadline, has_entry && request.needs_leader());
-                        return self.perform(request, reply);
-                    }
-                    Err(error) => reply(deadline, false)
-                        .send(self.refused(Refusal::BadRequest(BadRequest::Command(error)))),
-                }
+            Ok(PeerRequest::Forward(head)) if is_member => {
+                return self.perform_forwarded(head, request.tail, None, began, reply);
+            }
+            Ok(PeerRequest::Propose(attempt, head)) if is_member => {
+                return self.perform_forwarded(head, request.tail, Some(attempt), began, reply);
             }
             Ok(PeerRequest::Renew { deadline_ms, user, leases }) if is_member => {
                 let deadline = began + self.request_timeout(deadline_ms);
@@ -215,6 +227,30 @@ pub(super) const fn appends_entry(body: &Body) -> bool {
 }
 
 impl Service {
+    /// `reply` creates the reply from its deadline and [`PeerSink::has_entry`].
+    fn perform_forwarded(
+        self: &Arc<Self>,
+        ForwardedRequest { deadline_ms, user, wants_whole_results, body }: ForwardedRequest,
+        command: Bytes,
+        attempt: Option<Attempt>,
+        started_at: Instant,
+        reply: impl FnOnce(Instant, bool) -> Reply,
+    ) -> Submitted {
+        let deadline = started_at + self.request_timeout(deadline_ms);
+        let caller = Caller { user, wants_whole_results, ..Caller::default() };
+        let share = self.peer_client.memory.charge(Use::Running, command.len());
+        match Request::new(body, command, RequestContext { started_at, deadline, caller, share }) {
+            Ok(request) => {
+                let reply = reply(deadline, appends_entry(&request.body) && request.needs_leader());
+                self.perform(Request { attempt, ..request }, reply)
+            }
+            Err(error) => {
+                reply(deadline, false).send(self.refused(Refusal::BadRequest(BadRequest::Command(error))));
+                Submitted::done()
+            }
+        }
+    }
+
     /// Measures the round-trip time to each peer at intervals, until the future is dropped.
     pub(crate) async fn measure_round_trips(&self) {
         loop {

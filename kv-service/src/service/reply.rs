@@ -32,18 +32,15 @@ pub(crate) struct ServiceResponse {
 
 impl ServiceResponse {
     /// Whether the request had no effect and the node should retry it on the client's behalf. etcd clients do not retry
-    /// writes, because no error tells them that a write had no effect. If there is no leader, only a write
-    /// (`is_change`) is retried, so that it waits for the next leader.
-    pub(crate) const fn must_retry(&self, is_change: bool) -> bool {
-        match self.result {
-            Err(Refusal::NoLeader) => is_change,
-            Err(
-                Refusal::Busy
+    /// writes, because no error tells them that a write had no effect.
+    pub(crate) const fn must_retry(&self) -> bool {
+        matches!(
+            self.result,
+            Err(Refusal::Busy
+                | Refusal::NoLeader
                 | Refusal::NotLeader { .. }
-                | Refusal::NotApplied(Reason::LeadershipLost | Reason::Transferring),
-            ) => true,
-            _ => false,
-        }
+                | Refusal::NotApplied(Reason::LeadershipLost | Reason::Transferring))
+        )
     }
 }
 
@@ -122,6 +119,11 @@ impl Reply {
 
     pub(super) fn with_admission(self, admitted: Admitted) -> Self {
         Self { admitted: Some(Arc::new(admitted)), ..self }
+    }
+
+    /// Releases the memory and permits of a request that must be admitted again.
+    pub(super) fn without_admission(self) -> Self {
+        Self { admitted: None, _growth: GrowthPermit::NONE, ..self }
     }
 
     pub(super) fn with_growth(self, growth: GrowthPermit) -> Self {

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::budget::Share;
 use super::top::RequestKeys;
 use crate::limits::{CHANGE_COST_BYTES, MAX_FORWARD_MARGIN_TIME};
+use crate::node::proposals::Attempt;
 use crate::store::{ExtraCommand, VERSION_3};
 
 /// A request with a valid command, session tag or query.
@@ -26,6 +27,8 @@ pub(crate) struct Request {
     /// The TTL, if the request grants a lease without specifying an id.
     pub(super) auto_id_lease_ttl_ms: Option<u64>,
     pub(super) keys: Option<RequestKeys>,
+    /// Set if another node has tagged this write.
+    pub(super) attempt: Option<Attempt>,
     pub(super) context: RequestContext,
 }
 
@@ -121,7 +124,17 @@ impl Request {
         let (mut auto_id_lease_ttl_ms, mut keys) = (None, None);
         let (effect, costs, needed_version) =
             classify(read_limits, wide_limits, &body, &command, &mut auto_id_lease_ttl_ms, &mut keys)?;
-        Ok(Self { body, command, effect, costs, needed_version, auto_id_lease_ttl_ms, keys, context })
+        Ok(Self {
+            body,
+            command,
+            effect,
+            costs,
+            needed_version,
+            auto_id_lease_ttl_ms,
+            keys,
+            attempt: None,
+            context,
+        })
     }
 
     /// Lets a wide transaction from a native client copy as many bytes as the etcd API allows. The flag that permits

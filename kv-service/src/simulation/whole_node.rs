@@ -155,6 +155,7 @@ fn whole_nodes_keep_the_guarantees_of_etcd_under_faults() {
     if scenario.is_empty() && seeds.end - seeds.start >= DEFAULT_SEEDS {
         let expected = [
             "writes",
+            "writes across a leader change",
             "reads",
             "native writes",
             "native changes",

@@ -6,8 +6,10 @@
 //! The wall-clock time is present only if the envelope has the flag `WALL_TIME`. It is a little-endian u64, in
 //! milliseconds since 1970.
 //!
-//! The flag `WHOLE_RESULTS` requires cluster version 2, and `WALL_TIME` requires version 5. [`Envelope`] is a released
-//! type and cannot gain fields (ADR 0020), so this module sets and reads the flags.
+//! The flag `WHOLE_RESULTS` requires cluster version 2, `WALL_TIME` version 5, and `PROPOSAL_TAG` version 6. [`Envelope`]
+//! is a released type and cannot gain fields (ADR 0020), so this module sets and reads the flags.
+
+use std::ops::Range;
 
 use kv_client::command::{Command, CommandError, ENVELOPE_BYTES, Envelope, Field};
 use raft_core::block::{EntryKind, EntryRef};
@@ -22,6 +24,15 @@ const WHOLE_RESULTS: u8 = 1;
 /// Flag: the entry carries the wall-clock time of its proposal, which only the continuous backup reads.
 const WALL_TIME: u8 = 2;
 
+/// Flag: the entry has no session. Instead, [`TAG_RANGE`] holds the tag by which the node that accepted the write
+/// recognises the entry. The store ignores the tag.
+const PROPOSAL_TAG: u8 = 4;
+
+const KNOWN_FLAGS: u8 = WHOLE_RESULTS | WALL_TIME | PROPOSAL_TAG;
+
+/// The position of the session id and sequence number in an encoded envelope.
+const TAG_RANGE: Range<usize> = 2..18;
+
 /// The maximum size of the payload header that precedes the command.
 pub(crate) const MAX_HEADER_BYTES: usize = ENVELOPE_BYTES + size_of::<u64>();
 
@@ -34,6 +45,9 @@ pub(crate) const VERSION_3: u32 = 3;
 
 /// The first cluster version with wall-clock timestamps in entries, and with continuous backup format 2.
 pub(crate) const VERSION_5: u32 = 5;
+
+/// The first cluster version with proposal tags in entries.
+pub(crate) const VERSION_6: u32 = 6;
 
 /// A decoded entry.
 pub(crate) struct Entry<'a> {
@@ -58,9 +72,12 @@ impl<'a> Entry<'a> {
 /// Returns the envelope, whether it has the flag `WHOLE_RESULTS`, and the encoded command.
 pub(super) fn split(payload: &[u8]) -> Result<(Envelope, bool, &[u8]), CommandError> {
     match payload.split_first_chunk::<ENVELOPE_BYTES>() {
-        Some((flagged, _)) if (1..=WHOLE_RESULTS | WALL_TIME).contains(&flagged[FLAGS_OFFSET]) => {
+        Some((flagged, _)) if (1..=KNOWN_FLAGS).contains(&flagged[FLAGS_OFFSET]) => {
             let mut plain = *flagged;
             plain[FLAGS_OFFSET] = 0;
+            if flagged[FLAGS_OFFSET] & PROPOSAL_TAG != 0 {
+                plain[TAG_RANGE].fill(0);
+            }
             let (envelope, _) = Envelope::split(&plain)?;
             let command = command_of(payload).ok_or(CommandError::Truncated { field: Field::Envelope })?;
             Ok((envelope, flagged[FLAGS_OFFSET] & WHOLE_RESULTS != 0, command))
@@ -89,6 +106,20 @@ pub(crate) fn encode_header(
         bytes.extend_from_slice(&wall_ms.to_le_bytes());
     }
     bytes
+}
+
+/// Adds a proposal tag to an encoded header without a session.
+pub(crate) fn set_tag(header: &mut [u8], tag: [u8; 16]) {
+    debug_assert_eq!(header[TAG_RANGE], [0; 16], "the tag would overwrite a session");
+    header[FLAGS_OFFSET] |= PROPOSAL_TAG;
+    header[TAG_RANGE].copy_from_slice(&tag);
+}
+
+pub(crate) fn tag_of(payload: &[u8]) -> Option<&[u8; 16]> {
+    if payload.get(FLAGS_OFFSET)? & PROPOSAL_TAG == 0 {
+        return None;
+    }
+    payload.get(TAG_RANGE)?.first_chunk()
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

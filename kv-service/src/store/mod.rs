@@ -95,8 +95,8 @@ pub(crate) use backlog::Backlog;
 pub(crate) use browsing::View;
 pub(crate) use builder::Builder;
 pub(crate) use entry::{
-    Entry, MAX_HEADER_BYTES, VERSION_2, VERSION_3, VERSION_5, encode_header, non_transaction_command,
-    timestamps_of,
+    Entry, MAX_HEADER_BYTES, VERSION_2, VERSION_3, VERSION_5, VERSION_6, encode_header,
+    non_transaction_command, set_tag, tag_of, timestamps_of,
 };
 pub(crate) use extra::ExtraCommand;
 pub(crate) use footprint::{AwaitedResult, Footprint};

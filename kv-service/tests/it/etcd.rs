@@ -8,6 +8,7 @@ mod client;
 mod cluster;
 mod compaction;
 mod connections;
+mod failover;
 mod forwarding;
 mod gateway;
 mod greedy_clients;

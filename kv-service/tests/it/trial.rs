@@ -16,7 +16,7 @@ const TRIAL_VERSION: u32 = 3;
 impl Cluster {
     /// Waits until every running node reports cluster version `cluster` and the member versions `members`, in name
     /// order.
-    async fn wait_for_versions(&self, cluster: u32, members: &[u32]) {
+    pub(crate) async fn wait_for_versions(&self, cluster: u32, members: &[u32]) {
         for node in self.nodes.iter().filter(|node| node.is_running()) {
             eventually(&format!("the versions {cluster} and {members:?} on {}", node.name), async || {
                 let mut status = node.status().await?;

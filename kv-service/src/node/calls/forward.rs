@@ -50,7 +50,7 @@ pub(crate) enum Forwarded {
     BecameLeader,
     /// The leader's release is too old for forwarding. The request was not sent.
     LeaderTooOld,
-    /// The deadline passed or the node stopped, and the request had no effect.
+    /// The request had no effect, and the deadline passed, the node stopped or the caller withdrew it.
     NotApplied,
     /// The request may or may not have taken effect.
     Unknown,
@@ -62,18 +62,30 @@ impl Forwarder {
         timeout.max(self.election_timeout.min(WAN_CALL_TIME))
     }
 
+    /// Waits until this node knows a leader. Returns `None` at the deadline, or if the node stops.
+    pub(crate) async fn wait_for_leader(&self, deadline: Instant) -> Option<Observation> {
+        let mut observed = self.observed.clone();
+        let leader_known = observed.wait_for(|observation| observation.leader.is_some());
+        Some(timeout_at(deadline, leader_known).await.ok()?.ok()?.clone())
+    }
+
     /// Sends a request to the leader, and waits for the response until `deadline`.
     pub(crate) async fn forward(&self, request: Message, repeat: Repeat, deadline: Instant) -> Forwarded {
+        self.forward_while(request, repeat, deadline, |_| true).await
+    }
+
+    /// Like [`forward`](Self::forward), but checks `may_send` before each attempt.
+    pub(crate) async fn forward_while(
+        &self,
+        request: Message,
+        repeat: Repeat,
+        deadline: Instant,
+        may_send: impl Fn(&Observation) -> bool,
+    ) -> Forwarded {
         let (mut observed, mut backoff) = (self.observed.clone(), INITIAL_BACKOFF);
         // Exit if the node has stopped. Its last observation may still name a leader, and this loop would then spin.
         while Instant::now() < deadline && observed.has_changed().is_ok() {
-            let leader_known = observed.wait_for(|observation| observation.leader.is_some());
-            let Ok(Ok(observation)) =
-                timeout_at(deadline, async { leader_known.await.map(|observation| observation.clone()) })
-                    .await
-            else {
-                break;
-            };
+            let Some(observation) = self.wait_for_leader(deadline).await.filter(&may_send) else { break };
             let Some(leader) = observation.leader.filter(|leader| *leader != self.id) else {
                 return Forwarded::BecameLeader;
             };

@@ -14,10 +14,10 @@ use raft_core::types::LogIndex;
 
 use super::text::truncated_debug;
 use super::{Cause, Transition};
+use crate::node::proposals::TAG_BYTES;
 use crate::replica::application::{Application, Simple, codec, snapshot_view};
 use crate::replica::encoding::{UNSUPPORTED, append_trailer, encode};
 use crate::replica::ending::panic_message;
-use crate::replica::tags::TAG_BYTES;
 
 /// The number of replays used to rule out nondeterminism. One is not enough, because a hash map can have the same
 /// iteration order twice by chance.

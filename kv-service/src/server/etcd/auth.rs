@@ -45,6 +45,7 @@ pub(crate) async fn authenticate(
             Err(_) if Instant::now() + FAILED_STEP_BACKOFF < call.deadline => {
                 sleep(FAILED_STEP_BACKOFF).await
             }
+            Err(Refusal::NoLeader) => return Err(call.api.no_leader()),
             Err(refusal) => return Err(errors::refused(&refusal)),
         }
     };

@@ -42,7 +42,7 @@ static CALLS: &[Endpoint] = &[
     endpoint("/etcdserverpb.Auth/AuthStatus", &["auth/status"], |call| boxed(call.unary(auth::status))).for_operators(),
     endpoint("/etcdserverpb.Auth/AuthEnable", &["auth/enable"], |call| boxed(call.unary(auth::enable))),
     endpoint("/etcdserverpb.Auth/AuthDisable", &["auth/disable"], |call| boxed(call.unary(auth::disable))),
-    endpoint("/etcdserverpb.Auth/Authenticate", &["auth/authenticate"], |call| boxed(call.unary(auth::authenticate))).without_login().for_operators(),
+    endpoint("/etcdserverpb.Auth/Authenticate", &["auth/authenticate"], |call| boxed(call.for_login().unary(auth::authenticate))).without_login().for_operators(),
     endpoint("/etcdserverpb.Auth/UserAdd", &["auth/user/add"], |call| boxed(call.unary(auth::add_user))),
     endpoint("/etcdserverpb.Auth/UserGet", &["auth/user/get"], |call| boxed(call.unary(auth::user))),
     endpoint("/etcdserverpb.Auth/UserList", &["auth/user/list"], |call| boxed(call.unary(auth::users))),

@@ -73,7 +73,7 @@ pub(super) async fn serve_probe(api: Arc<Api>, request: Request<Incoming>) -> Re
         return response;
     }
     let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
-    let mut call = Call::with_default_timeout(&api);
+    let mut call = Call { is_probe: true, ..Call::with_default_timeout(&api) };
     if path == "/health" {
         let result = health(&mut call, query).await;
         let is_healthy = result.is_ok();

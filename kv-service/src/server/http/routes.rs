@@ -9,6 +9,7 @@ use hyper::header::{
 };
 use hyper::{Method, Request, Response, StatusCode};
 use kv_client::command::UserId;
+use kv_client::protocol::Refusal;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -101,7 +102,12 @@ fn select_route(api: Arc<Api>, request: Request<Incoming>) -> Route {
         _ if api.must_await_auth_state(request.headers()) => boxed(async move {
             match api.service.confirmed_access().await {
                 Err(refusal) if login::token(request.headers()).is_some() => {
-                    encoding(is_json).error_response(&errors::refused(&refusal))
+                    let status = if refusal == Refusal::NoLeader {
+                        api.no_leader()
+                    } else {
+                        errors::refused(&refusal)
+                    };
+                    encoding(is_json).error_response(&status)
                 }
                 // A request without a token proceeds even if no leader has confirmed the authentication state, so that
                 // a client with a certificate keeps at least anonymous access.

@@ -168,6 +168,7 @@ impl Node {
             join: Vec::new(),
         };
         let service = Service::new(Parts {
+            tags: crate::node::proposals::Tags::new(1),
             forwarder: forwarder(id, node.observe()),
             seed: 1,
             node,

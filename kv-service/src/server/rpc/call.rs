@@ -30,6 +30,8 @@ pub(crate) struct Call {
     pub(crate) share: Share,
     /// Whether the call must fail if the node has no leader.
     pub(crate) needs_leader: bool,
+    /// Whether reads report an election at once, instead of waiting for the next leader.
+    pub(crate) is_probe: bool,
 }
 
 /// A service response, with the etcd response header to send to the client.
@@ -56,6 +58,7 @@ impl Call {
             expires: None,
             share: Share::none(),
             needs_leader: false,
+            is_probe: false,
         }
     }
 
@@ -87,13 +90,13 @@ impl Call {
             })?;
         let mut answered = answered.await;
         // Watches are retried by their callers, so that a long poll does not hold a retry permit.
-        if !matches!(body, Body::Watch(_)) && answered.must_retry(is_write) {
+        if !matches!(body, Body::Watch(_)) && answered.must_retry() {
             let _request_memory = api.client.memory.charge(Use::Running, bytes);
             let retries = Box::pin(async {
                 let trace = Trace::for_retries(&api.client, &build_request(Share::none(), began)?);
                 let send =
                     || Ok(api.service.call(build_request(Share::none(), Instant::now())?, &api.client, None));
-                let last = api.retry(answered, is_write, deadline, send).await;
+                let last = self.retry(answered, is_write, send).await;
                 match (trace, &last) {
                     (Some(trace), Ok(last)) => trace.end_with_response(last, || true),
                     (Some(trace), Err(status)) => trace.end(|| status.text.to_string()),
@@ -107,6 +110,44 @@ impl Call {
             leave_consensus_thread().await;
         }
         self.convert_response(answered)
+    }
+
+    /// Retries a request with backoff until the response is final or the deadline passes. A read also ends once the
+    /// leader counts as missing, because the client can safely repeat it on another node.
+    async fn retry<F: Future<Output = ServiceResponse>>(
+        &self,
+        mut answered: ServiceResponse,
+        is_write: bool,
+        send: impl Fn() -> Result<F, Status>,
+    ) -> Result<ServiceResponse, Status> {
+        let mut retry_permit = None;
+        let mut backlog = None;
+        let mut backoff = INITIAL_MEMORY_BACKOFF;
+        while answered.must_retry() {
+            if !is_write
+                && answered.result == Err(Refusal::NoLeader)
+                && (self.is_probe || !self.api.service.wait_for_leader(self.deadline).await)
+            {
+                break;
+            }
+            let wait = async {
+                if !is_write && answered.result == Err(Refusal::Busy) && retry_permit.is_none() {
+                    backlog = Some(self.api.client.memory.retry_read());
+                    retry_permit = self.api.retries.acquire().await.ok();
+                }
+                sleep(backoff).await;
+            };
+            // Check the clock too, because both timers can expire while the process is paused.
+            if timeout_at(self.deadline, wait).await.is_err() || Instant::now() >= self.deadline {
+                // For a write, return the last refusal, which tells the client that nothing was applied. A timeout
+                // error would leave the outcome unknown.
+                let timed_out = errors::refused(&Refusal::NotApplied(Reason::DeadlinePassed));
+                return if is_write { Ok(answered) } else { Err(timed_out) };
+            }
+            backoff = MAX_RETRY_BACKOFF.min(2 * backoff);
+            answered = send()?.await;
+        }
+        Ok(answered)
     }
 
     /// Waits until this node has applied all writes that were acknowledged before this call. The user needs
@@ -243,35 +284,10 @@ pub(crate) struct Needs {
 }
 
 impl Api {
-    /// Retries a request with backoff until the response is final or the deadline passes.
-    async fn retry<F: Future<Output = ServiceResponse>>(
-        &self,
-        mut answered: ServiceResponse,
-        is_write: bool,
-        deadline: Instant,
-        send: impl Fn() -> Result<F, Status>,
-    ) -> Result<ServiceResponse, Status> {
-        let mut retry_permit = None;
-        let mut backlog = None;
-        let mut backoff = INITIAL_MEMORY_BACKOFF;
-        while answered.must_retry(is_write) {
-            let wait = async {
-                if !is_write && answered.result == Err(Refusal::Busy) && retry_permit.is_none() {
-                    backlog = Some(self.client.memory.retry_read());
-                    retry_permit = self.retries.acquire().await.ok();
-                }
-                sleep(backoff).await;
-            };
-            if timeout_at(deadline, wait).await.is_err() {
-                // For a write, return the last refusal, which tells the client that nothing was applied. A timeout
-                // error would leave the outcome unknown.
-                let timed_out = errors::refused(&Refusal::NotApplied(Reason::DeadlinePassed));
-                return if is_write { Ok(answered) } else { Err(timed_out) };
-            }
-            backoff = MAX_RETRY_BACKOFF.min(2 * backoff);
-            answered = send()?.await;
-        }
-        Ok(answered)
+    /// The error for a stream, or the login before it, on a node without a leader. etcd's Go client ends its watches
+    /// for good on etcd's own error. etcd never sends that error before its first leader, so neither does this node.
+    pub(crate) fn no_leader(&self) -> Status {
+        if self.service.has_had_leader() { errors::no_leader() } else { errors::no_leader_yet() }
     }
 
     /// Runs `call` until it completes or the node can no longer serve it, in which case the error makes the client fail
@@ -293,7 +309,7 @@ impl Api {
                 Err(match condition {
                     Condition { is_removed: true, .. } => errors::removed(),
                     Condition { has_diverged: true, .. } => errors::diverged(),
-                    _ => errors::no_leader(),
+                    _ => self.no_leader(),
                 })
             }
             () = async { drop(stopping.wait_for(|stops| *stops).await) } => Err(errors::stopped()),

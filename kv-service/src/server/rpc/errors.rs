@@ -25,6 +25,10 @@ pub(crate) fn no_leader() -> Status {
     Status::new(Code::Unavailable, "etcdserver: no leader")
 }
 
+pub(super) fn no_leader_yet() -> Status {
+    Status::new(Code::Unavailable, "the node has had no leader since it started: retry, or use another node")
+}
+
 /// The error if the node is busy, or has no memory left for another open stream or watch.
 pub(crate) fn too_many_requests() -> Status {
     Status::new(Code::ResourceExhausted, "etcdserver: too many requests")

@@ -50,6 +50,13 @@ impl Exchange {
         Self { api, encoding, needs_leader, deadline, expires, body: request.into_body() }
     }
 
+    /// Ignores `hasleader` before the node's first leader. etcd's Go client copies that header from a watch to the
+    /// login that precedes it, and ends the watch for good if the login reports that there is no leader.
+    pub(crate) fn for_login(mut self) -> Self {
+        self.needs_leader &= self.api.service.has_had_leader();
+        self
+    }
+
     /// Serves a unary call: one request and one response.
     pub(crate) async fn unary<Q, R, F>(self, handler: impl FnOnce(Call, Q) -> F) -> Response<Outgoing>
     where
@@ -102,7 +109,7 @@ impl Exchange {
         if let Some(began) = upload_began {
             deadline += began.elapsed();
         }
-        Ok((Call { api, deadline, expires, share, needs_leader }, request))
+        Ok((Call { api, deadline, expires, share, needs_leader, is_probe: false }, request))
     }
 
     /// Serves a streaming call. The handler runs in its own task even while the client is not reading, so it must await

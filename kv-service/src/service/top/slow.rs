@@ -81,9 +81,8 @@ pub(crate) struct Trace {
     stage: Stage,
     /// Time spent in each stage, up to the last stage change.
     micros: [u32; STAGES.len()],
-    /// `Some` if the node retries the request after a temporary refusal. The value says whether the request changes
-    /// state, which determines the refusals that are safe to retry.
-    retryable: Option<bool>,
+    /// Whether the node retries the request after a temporary refusal.
+    is_retryable: bool,
     has_ended: AtomicBool,
 }
 
@@ -106,7 +105,7 @@ impl Trace {
             started_at: request.context.started_at,
             stage: Stage::Admission,
             micros: [0; STAGES.len()],
-            retryable: None,
+            is_retryable: false,
             has_ended: AtomicBool::new(false),
         })
     }
@@ -114,7 +113,7 @@ impl Trace {
     /// Traces a first attempt. If the node retries, only the trace from `for_retries` is logged.
     pub(crate) fn for_first_attempt(client: &Client, request: &Request) -> Option<Self> {
         let mut trace = Self::for_request(client, request)?;
-        trace.retryable = Some(request.is_change());
+        trace.is_retryable = true;
         Some(trace)
     }
 
@@ -143,7 +142,7 @@ impl Trace {
     /// Ends the trace, or discards it if the request will be retried. `is_awaited` returns whether the client is still
     /// waiting.
     pub(crate) fn end_with_response(&self, response: &ServiceResponse, is_awaited: impl Fn() -> bool) {
-        if self.retryable.is_some_and(|is_change| response.must_retry(is_change)) && is_awaited() {
+        if self.is_retryable && response.must_retry() && is_awaited() {
             return self.discard();
         }
         self.end(|| match (&response.result, is_awaited()) {

@@ -2,6 +2,7 @@
 //! write with an unknown outcome is not retried.
 
 mod backup;
+mod failover;
 mod keys;
 mod leases;
 mod native;
@@ -18,6 +19,8 @@ use raft_core::testing::dice::Dice;
 use raft_net::connector::Connector;
 use tokio::time::sleep;
 
+pub(super) use failover::PATIENT_TIMEOUT;
+
 use super::ledger::{Ledger, Phase};
 use super::network::{NODES, client_address};
 use crate::simulation::testkit::etcd_client::{Endpoint, calls::Attempt};
@@ -27,6 +30,10 @@ use crate::simulation::testkit::etcd_client::{Endpoint, calls::Attempt};
 pub(super) enum Role {
     /// Reads and writes a few keys.
     Keys,
+    /// Waits for each write, and accepts no error from a node that keeps running.
+    Patient,
+    /// Reads, and accepts no error.
+    PatientReader,
     /// Writes large values, and deletes them in one revision.
     Bulk,
     /// Sends a slow command and, without waiting for it, reads keys and renews and revokes a lease.
@@ -87,6 +94,8 @@ pub(super) async fn run(
     while client.in_fault_phase() {
         match role {
             Role::Keys => client.random_transaction().await,
+            Role::Patient => client.write_patiently().await,
+            Role::PatientReader => client.read_patiently().await,
             Role::Bursts => client.write_burst().await,
             Role::Bulk => client.write_bulk().await,
             Role::LongCommand => client.overtake_long_command().await,

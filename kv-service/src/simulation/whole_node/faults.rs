@@ -3,9 +3,13 @@
 use std::time::Duration;
 
 use raft_core::RoleName;
+use raft_core::configuration::MemberChange;
+use raft_core::node::NodeHandle;
 
 use super::network::{HOSTS, NODES};
 use super::world::World;
+use crate::CLUSTER_VERSION;
+use crate::store::Store;
 
 /// The maximum number of concurrent faults.
 const MAX_ACTIVE: usize = 2;
@@ -34,6 +38,8 @@ pub(super) enum Fault {
     Transfer,
     /// All nodes take a snapshot.
     Snapshot,
+    /// The leader raises the cluster version. A scenario with this event starts as an upgrade trial.
+    FinishTrial,
 }
 
 pub(super) struct ActiveFault {
@@ -43,6 +49,14 @@ pub(super) struct ActiveFault {
     pub(super) ends_at: Duration,
 }
 
+async fn finish_trial(node: NodeHandle<Store>) {
+    let configuration = node.observe().borrow().configuration.clone();
+    let members = configuration.iter().flat_map(|configuration| configuration.members());
+    let changes =
+        members.map(|member| MemberChange::Upgrade { id: member.id, newest_version: CLUSTER_VERSION });
+    _ = node.change_members(changes.collect()).await;
+}
+
 impl World {
     /// Injects one of the scenario's faults at random, unless it conflicts with an active fault.
     pub(super) fn begin_fault(&mut self) {
@@ -50,7 +64,8 @@ impl World {
         let is_leader = |node: &usize| {
             self.nodes[*node].handle().is_some_and(|node| node.observe().borrow().role == RoleName::Leader)
         };
-        let leader = (0..count).find(is_leader).filter(|_| fault == Fault::Transfer || self.dice.chance(400));
+        let needs_leader = matches!(fault, Fault::Transfer | Fault::FinishTrial);
+        let leader = (0..count).find(is_leader).filter(|_| needs_leader || self.dice.chance(400));
         let node = leader.unwrap_or_else(|| self.dice.place(count));
         let nodes: Vec<_> = if fault == Fault::LoseAllPower { (0..count).collect() } else { vec![node] };
         let conflicts = |active: &ActiveFault| active.nodes.iter().any(|node| nodes.contains(node));
@@ -91,6 +106,7 @@ impl World {
             Fault::Transfer => {
                 return self.nodes[node].spawn_admin(async |node| _ = node.transfer_leadership(None).await);
             }
+            Fault::FinishTrial => return self.nodes[node].spawn_admin(finish_trial),
             Fault::Snapshot => {
                 return self
                     .nodes

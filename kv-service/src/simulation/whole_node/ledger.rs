@@ -14,13 +14,13 @@ use bytes::Bytes;
 use kv_client::command::Command;
 use kv_client::etcd::mvccpb::event::EventType;
 use kv_client::etcd::mvccpb::{Event, KeyValue};
-use raft_core::block::Block;
+use raft_core::block::{Block, EntryKind};
 use raft_core::state_machine::StateMachine;
 use raft_core::testing::hash::TraceHash;
-use raft_core::types::LogIndex;
+use raft_core::types::{LogIndex, Term};
 
 use super::replacement::Replacement;
-use crate::store::{Entry, Store};
+use crate::store::{Entry, Store, VERSION_6, tag_of};
 
 /// Records a violation of `$rule` unless the condition holds.
 macro_rules! require {
@@ -63,6 +63,8 @@ pub(super) enum Phase {
 pub(super) struct Ledger {
     pub(super) now: Duration,
     pub(super) phase: Phase,
+    /// The term of the last committed entry.
+    pub(super) term: Term,
     /// The number of snapshots that each node has loaded.
     pub(super) snapshot_loads: Vec<u64>,
     /// The node that a client chose to remove from the cluster.
@@ -94,6 +96,7 @@ impl Ledger {
         Self {
             now: Duration::ZERO,
             phase: Phase::Faults,
+            term: Term(0),
             snapshot_loads: vec![0; nodes],
             removed: None,
             replacement: Replacement::default(),
@@ -164,8 +167,16 @@ impl Ledger {
             .filter(move |event| event.kv.as_ref().unwrap().key.starts_with(prefix))
     }
 
+    pub(super) const fn allows_tags(&self) -> bool {
+        self.store.cluster_version() >= VERSION_6
+    }
+
     /// Applies the next entry.
     pub(super) fn commit(&mut self, entry: &Block) {
+        let is_tagged =
+            entry.entries().any(|entry| entry.kind == EntryKind::Normal && tag_of(entry.payload).is_some());
+        require!(self, !is_tagged || self.allows_tags(), "ClusterVersion", "a tag precedes version 6");
+        self.term = entry.last_id().term;
         self.store.apply(std::slice::from_ref(entry), &mut Vec::new()).unwrap();
         self.update_leases();
         let revision = self.store.stats().revision.cast_signed();

@@ -98,7 +98,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         slow_links: None,
     },
     three_node("leases under all faults", ALL_FAULTS, &[Renew, Renew, Abandon]),
-    three_node("leases under changing leaders", &[Transfer], &[Renew, Abandon]),
+    three_node("leases under changing leaders", &[Transfer], &[Renew, Abandon, PatientReader]),
     three_node("leases on isolated leaders", &[Isolate, Pause, Reset], &[Renew, Renew]),
     three_node("locks under all faults", ALL_FAULTS, &[Lock, Lock, Lock, Compact]),
     three_node("locks on paused nodes", &[Pause, SlowClient, Transfer], &[Lock, Lock, Lock]),
@@ -169,6 +169,19 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     with_backup("a continuous backup with correct clocks", &[1, 3], Environment::CorrectClocks),
     with_backup("a continuous backup with wrong clocks", &[1, 3], Environment::WrongClocks),
     with_backup("a continuous backup beside a second cluster", &[1], Environment::SecondCluster),
+    Scenario {
+        nodes: &[3, 3, 5],
+        ..three_node(
+            "exactly once across leader changes",
+            &[Kill, LosePower, Pause, Isolate, CutOneWay, Reset, HangDisk, Transfer, Snapshot],
+            &[Patient, Patient, Patient, Watch],
+        )
+    },
+    three_node(
+        "exactly once across the version switch",
+        &[Kill, Pause, Isolate, Reset, Snapshot, FinishTrial],
+        &[Patient, Patient, Patient],
+    ),
 ];
 
 const fn on_slow_links(name: &'static str, load: Load) -> Scenario {

@@ -78,8 +78,14 @@ impl World {
             node.target = target.for_node();
             node.extra.backup_to = scenario.backup.map(|_| "/simulated/target".into());
             node.extra.backup_retention = Some(backup::RETENTION);
+            node.extra.upgrade_trial = scenario.faults.contains(&Fault::FinishTrial);
+            if scenario.clients.contains(&Role::Patient) {
+                node.config.request_timeout = clients::PATIENT_TIMEOUT;
+            }
             if let Some(load) = scenario.slow_links {
                 load.configure(&mut node.config);
+                // Cover untagged writes too, which depend on the leader's response.
+                node.extra.upgrade_trial = seed.is_multiple_of(2);
             }
         }
         nodes.iter_mut().for_each(|node| node.start(&network, dice.next_u64(), now));

@@ -287,3 +287,21 @@ fn a_wall_clock_timestamp_can_follow_the_envelope() {
     assert_eq!(apply(&payload[..ENVELOPE_BYTES + 7]).outcome, Outcome::Malformed);
     assert_eq!(apply(&payload).revision, 2);
 }
+
+#[test]
+fn a_proposal_tag_takes_the_place_of_the_session_and_does_not_affect_the_state() {
+    let envelope = Envelope { cluster_time_micros: 5, ..Envelope::default() };
+    let mut plain = crate::store::encode_header(&envelope, true, Some(0x0102)).to_vec();
+    Command::Transaction(Transaction::of(Operation::put(b"k", &[9; 16]))).encode(&mut plain).unwrap();
+    let mut tagged = plain.clone();
+    crate::store::set_tag(&mut tagged, [9; 16]);
+    assert_eq!(tagged, [&[1, 7][..], &[9; 16], &plain[18..]].concat());
+    assert_eq!(crate::store::tag_of(&tagged), Some(&[9; 16]));
+    assert_eq!(crate::store::tag_of(&plain), None);
+    let apply = |payload| {
+        let mut store = Store::new();
+        assert_eq!(apply_entry(&mut store, Entry { kind: EntryKind::Normal, payload }).revision, 2);
+        store.checkpoint()
+    };
+    assert_eq!(apply(tagged), apply(plain));
+}

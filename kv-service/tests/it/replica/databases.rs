@@ -186,3 +186,27 @@ async fn a_replica_stops_while_an_async_driver_writes_its_snapshot() {
     replica.stop().await.unwrap();
     assert_eq!(rows(&start::<1>(&site, 0, Quirk::None).await).await, [5]);
 }
+
+#[tokio::test]
+async fn a_slow_query_delays_no_command_of_another_replica() {
+    let site = TestSite::new(3);
+    let replicas = join_all((0..3).map(|at| start::<1>(&site, at, Quirk::None))).await;
+    // One of the three rounds blocks the leader.
+    for (round, busy) in replicas.iter().enumerate() {
+        let (started, has_started) = oneshot::channel();
+        let (finish, finished) = std::sync::mpsc::channel::<()>();
+        let query = busy.read(Linearizable, move |_| {
+            started.send(()).unwrap();
+            finished.recv().unwrap_err();
+        });
+        let command = async {
+            has_started.await.unwrap();
+            let reply =
+                tokio::time::timeout(WAIT_TIMEOUT / 2, replicas[(round + 1) % 3].execute(&Push(5))).await;
+            drop(finish);
+            reply.expect("the command does not wait for the query").unwrap();
+        };
+        tokio::join!(query, command).0.unwrap();
+    }
+    assert_eq!(rows(&replicas[0]).await, [5; 3]);
+}

@@ -1,0 +1,110 @@
+//! Tests that clients without retries do not notice a leader change.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use kv_client::etcd::etcdserverpb::{
+    AuthenticateRequest, AuthenticateResponse, DeleteRangeRequest, PutResponse, RequestOp, TxnRequest,
+    TxnResponse, request_op::Request, response_op::Response,
+};
+use kv_service::CLUSTER_VERSION;
+use rustix::process::Signal;
+use tokio::time::timeout;
+
+use super::store::{put, put_request, range, range_request};
+use super::watches::open;
+use super::{Cluster, Grpc, eventually, grpc_error};
+
+/// Returns the cluster, and its node numbers with the leader first.
+async fn start<const NODES: usize>() -> (Cluster, [usize; NODES]) {
+    let cluster = Cluster::start_with(NODES, &["--request-timeout", "1m"]);
+    cluster.wait_for_versions(CLUSTER_VERSION, &[CLUSTER_VERSION; NODES]).await;
+    let leader = cluster.leader().await;
+    (cluster, std::array::from_fn(|offset| (leader + offset) % NODES))
+}
+
+async fn wait_until_leaderless(cluster: &Cluster, node: usize) {
+    eventually("no leader", async || cluster.nodes[node].status().await?.leader_id.is_none().then_some(()))
+        .await;
+}
+
+#[tokio::test]
+async fn a_deposed_leader_and_its_follower_take_large_results_from_their_own_logs() {
+    const VALUE_BYTES: usize = 1 << 20;
+    let (cluster, [leader, follower, frozen @ ..]) = start::<4>().await;
+    let mut deletions = Vec::new();
+    for node in [leader, follower] {
+        let grpc = Grpc::connect(&cluster.nodes[node].client).await;
+        for key in 0..4 {
+            put(&grpc, &format!("{node}/{key}"), vec![7; VALUE_BYTES]).await;
+        }
+        let request = DeleteRangeRequest {
+            key: format!("{node}/").into(),
+            range_end: format!("{node}0").into(),
+            prev_kv: true,
+        };
+        // The range makes the first attempt ask for whole results.
+        let read = Request::RequestRange(range_request(&format!("{node}/"), &format!("{node}0")));
+        let operations =
+            [Request::RequestDeleteRange(request), read].map(|one| RequestOp { request: Some(one) });
+        let request = TxnRequest { success: operations.into(), ..TxnRequest::default() };
+        deletions.push(async move { grpc.call::<_, TxnResponse>("etcdserverpb.KV/Txn", request).await });
+    }
+    frozen.iter().for_each(|&node| cluster.nodes[node].signal(Signal::STOP));
+    let outage = async {
+        wait_until_leaderless(&cluster, leader).await;
+        cluster.nodes[leader].assert_stays_leaderless(Duration::from_secs(1)).await;
+        frozen.iter().for_each(|&node| cluster.nodes[node].signal(Signal::CONT));
+    };
+    for result in tokio::join!(join_all(deletions), outage).0 {
+        let Some(Response::ResponseDeleteRange(deleted)) = result.unwrap().responses.remove(0).response
+        else {
+            panic!("the first operation is a deletion")
+        };
+        let sizes: Vec<_> = deleted.prev_kvs.iter().map(|pair| pair.value.len()).collect();
+        assert_eq!(sizes, [VALUE_BYTES; 4]);
+    }
+}
+
+#[tokio::test]
+async fn a_lost_write_is_proposed_again_only_while_its_client_waits() {
+    let (mut cluster, [leader, follower, other]) = start::<3>().await;
+    let grpc = Grpc::connect(&cluster.nodes[follower].client).await;
+    put(&grpc, "connected", "").await;
+    cluster.nodes[other].kill();
+    cluster.nodes[leader].signal(Signal::STOP);
+    let outage = async {
+        let cancelled = timeout(Duration::from_millis(100), put(&grpc, "k/cancelled", ""));
+        let hurried = grpc.with_header("grpc-timeout", "100m".to_owned());
+        let expired = hurried.call::<_, PutResponse>("etcdserverpb.KV/Put", put_request("k/expired", ""));
+        let (cancelled, expired) = tokio::join!(cancelled, expired);
+        assert!(cancelled.is_err() && expired.is_err());
+        let read = range(&grpc, range_request("k/", "k0")).await;
+        assert_eq!(
+            read,
+            Err(grpc_error(14, "etcdserver: no leader")),
+            "a read does not wait for a lost quorum"
+        );
+        cluster.nodes[leader].kill();
+        cluster.nodes[other].start();
+    };
+    let (revision, ()) = tokio::join!(put(&grpc, "k/awaited", ""), outage);
+    assert_eq!(put(&grpc, "later", "").await, revision + 1);
+    let stored = range(&grpc, range_request("k/", "k0")).await.unwrap().kvs;
+    let stored: Vec<_> = stored.iter().map(|pair| (&pair.key[..], pair.version, pair.mod_revision)).collect();
+    assert_eq!(stored, [(&b"k/awaited"[..], 1, revision)]);
+}
+
+#[tokio::test]
+async fn a_stream_and_its_login_get_a_retryable_error_before_the_first_leader() {
+    let mut cluster = Cluster::plan(2, &["--request-timeout", "1s"]);
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_for_status().await;
+    let grpc = Grpc::connect(&cluster.nodes[0].client).await;
+    let expected = grpc_error(14, "the node has had no leader since it started: retry, or use another node");
+    assert_eq!(open(&grpc).await.next().await, Err(expected.clone()));
+    let grpc = grpc.with_header("hasleader", "true".to_owned());
+    let login = grpc
+        .call::<_, AuthenticateResponse>("etcdserverpb.Auth/Authenticate", AuthenticateRequest::default());
+    assert_eq!(login.await, Err(expected));
+}
