@@ -162,6 +162,13 @@ impl Leader {
         self.confirm_reads(server);
         self.schedule_announcement(server);
         self.send_timeout_now_if_ready(server);
+        for (peer, progress) in self.progress.iter() {
+            debug_assert_eq!(
+                progress.violation(server.terms.last().index),
+                None,
+                "peer {peer}: {progress:?}"
+            );
+        }
     }
 
     /// Schedules a `Committed` message for followers that do not know the newest commit index.

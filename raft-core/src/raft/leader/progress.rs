@@ -195,6 +195,27 @@ impl Progress {
         }
     }
 
+    /// The invariant that this state violates, if any. `last` is the end of the leader's log.
+    pub(super) fn violation(&self, last: LogIndex) -> Option<&'static str> {
+        if self.match_index > last || self.next_index > last.next() {
+            return Some("an index is past the log end");
+        }
+        if self.lost_through.is_some_and(|lost| lost <= self.match_index) {
+            return Some("acknowledged entries count as lost");
+        }
+        // In the other states, the leader may be resending acknowledged entries that have become corrupt.
+        let ProgressState::Replicate(Inflights { sent, bytes }) = &self.state else { return None };
+        let ends = sent.iter().map(|message| message.last);
+        let indexes = [self.match_index].into_iter().chain(ends).chain([self.next_index]);
+        if !indexes.is_sorted_by(|earlier, later| earlier < later) {
+            return Some("the match index, the messages in flight and the next index are out of order");
+        }
+        if *bytes != sent.iter().map(|message| message.bytes).sum::<usize>() {
+            return Some("the bytes in flight are miscounted");
+        }
+        None
+    }
+
     /// Returns how far the log can be compacted while still letting the peer catch up, as `[preferred, fallback]`. The
     /// caller uses the fallback if the preferred index would keep too much of the log. For example, while the peer
     /// installs a snapshot, the preferred index is its match index and the fallback is the snapshot's last index.
@@ -444,6 +465,24 @@ mod tests {
         send(&mut progress, 12, 10);
         assert!(!progress.record_ack(LogIndex(4), false));
         assert_eq!((progress.match_index, progress.next_index), (LogIndex(10), LogIndex(13)));
+    }
+
+    #[test]
+    fn inconsistent_indexes_violate_an_invariant() {
+        let mistakes: [fn(&mut Progress); 5] = [
+            |progress| progress.next_index = LogIndex(22),
+            |progress| progress.next_index = LogIndex(12),
+            |progress| progress.match_index = LogIndex(12),
+            |progress| progress.lost_through = Some(LogIndex(10)),
+            |progress| send(progress, 12, 10),
+        ];
+        for mistake in mistakes {
+            let mut progress = replicating();
+            send(&mut progress, 12, 10);
+            assert_eq!(progress.violation(LogIndex(20)), None);
+            mistake(&mut progress);
+            assert!(progress.violation(LogIndex(20)).is_some(), "{progress:?}");
+        }
     }
 
     #[test]
