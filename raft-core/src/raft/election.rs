@@ -11,6 +11,8 @@
 //! Invariant (vote-requests-are-durable): a candidate's term and its vote for itself are durable before it
 //! requests votes. Otherwise the candidate could lose both in a crash and then vote for another node, and two
 //! nodes could win the same term.
+//! Invariant (slow-votes-count): an election is not abandoned because a vote takes long to store. A candidate counts
+//! votes until a quorum grants it pre-votes for the next term, and a voter grants no pre-vote while it stores a vote.
 
 use crate::raft::Raft;
 use crate::raft::candidate::{Campaign, PreCandidate};
@@ -54,12 +56,13 @@ impl Raft {
             }
             Role::Candidate(_) | Role::Leader(_) => Follower::new(None),
         };
+        let election = self.role.election_mut().cloned();
         self.leave_role();
         self.server.leader_contact = None;
         let (term, last_entry) = (self.server.hard_state.current_term.next(), self.server.terms.last());
         let request = RequestVote { term, last_entry, pre: true, forced: false };
         let campaign = Campaign::begin(&mut self.server, request);
-        self.role = Role::PreCandidate(PreCandidate { campaign, follower });
+        self.role = Role::PreCandidate(PreCandidate { campaign, follower, election });
         self.count_vote(self.server.id, true, true);
     }
 
@@ -109,7 +112,10 @@ impl Raft {
         let current_term = self.server.hard_state.current_term;
         let is_eligible = !refuses_votes && self.server.is_up_to_date(last_entry);
         if pre {
-            self.respond_to_pre_vote(from, request, is_eligible && term > current_term);
+            // Enforces invariant `slow-votes-count`: a new term would discard the vote that is being stored.
+            let is_storing_vote =
+                self.server.hard_state.voted_for.is_some() && !self.server.vote_is_durable();
+            self.respond_to_pre_vote(from, request, is_eligible && term > current_term && !is_storing_vote);
         } else {
             let granted = is_eligible && term == current_term && self.server.may_vote_for(from);
             self.respond_to_vote(from, granted);
@@ -219,10 +225,13 @@ impl Raft {
         }
     }
 
-    /// Tallies a voter's response in the current campaign. `pre` marks a pre-vote response. A candidate counts only
-    /// votes, and a pre-candidate only pre-votes.
+    /// Tallies a voter's response in the campaign that requested it. `pre` marks a pre-vote response.
     fn count_vote(&mut self, from: NodeId, pre: bool, granted: bool) {
-        let campaign = self.role.campaign_mut().filter(|campaign| campaign.is_pre_vote() == pre);
+        let campaign = if pre {
+            self.role.campaign_mut().filter(|campaign| campaign.is_pre_vote())
+        } else {
+            self.role.election_mut()
+        };
         let Some(campaign) = campaign else { return };
         campaign.record(from, granted);
         if !campaign.has_won(&self.server) {

@@ -144,10 +144,11 @@ impl Role {
                 mixer.add(0);
                 follower.mix(mixer, time);
             }
-            Self::PreCandidate(PreCandidate { campaign, follower }) => {
+            Self::PreCandidate(PreCandidate { campaign, follower, election }) => {
                 mixer.add(1);
                 campaign.mix(mixer, time);
                 follower.mix(mixer, time);
+                mixer.option(election.as_ref(), |mixer, election| election.mix(mixer, time));
             }
             Self::Candidate(campaign) => {
                 mixer.add(2);

@@ -48,6 +48,7 @@ mod regressions;
 mod repair;
 mod scripts;
 mod simulation;
+mod slow_elections;
 mod snapshot_stores;
 mod start;
 mod state_machines;
