@@ -45,7 +45,7 @@ pub enum TransportEvent {
         /// The peer whose connection is broken.
         peer: NodeId,
     },
-    /// The peer's process has probably ended: it has closed a connection, and its address refuses new
+    /// The peer's process has probably ended: it has closed its connections, and its address refuses new
     /// connections. A transport does not have to report this event, but the event lets the nodes replace a
     /// dead leader sooner. If the leader is in fact alive, a false report on a single node causes only a
     /// failed pre-vote. False reports on a majority of nodes can replace a working leader, but lose no data.

@@ -8,6 +8,7 @@
 //! A *lane* is a separate connection to a peer for one class of traffic. `shared` holds the state that the tasks have
 //! in common: known nodes, connections and snapshot transfers.
 
+mod adaptive_timeout;
 mod backoff;
 mod cancellation;
 mod clone_detection;

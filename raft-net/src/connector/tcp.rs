@@ -57,7 +57,16 @@ pub struct PeerConnector;
 #[async_trait]
 impl Connector for PeerConnector {
     async fn connect(&self, address: &str) -> io::Result<BoxStream> {
-        connect(address, PEER_TIMEOUT).await
+        let connecting = connect(address, PEER_TIMEOUT);
+        if address.parse::<SocketAddr>().is_err() {
+            return connecting.await;
+        }
+        // Without a DNS lookup, only the kernels take part, so a slow process needs no extra time. Waiting longer
+        // would leave the end of a partition to the kernel's growing retransmission intervals.
+        let connected = tokio::time::timeout(PEER_TIMEOUT, connecting).await;
+        connected.map_err(|_elapsed| {
+            io::Error::new(io::ErrorKind::TimedOut, format!("no response within {PEER_TIMEOUT:?}"))
+        })?
     }
 
     async fn resolve(&self, address: &str) -> io::Result<Vec<String>> {

@@ -132,8 +132,8 @@ impl Shared {
         let hello = self.hello(Lane::Greeting, None);
         let connector = self.connector_for(member);
         let process = self.process(&self.state());
-        let attempt =
-            Attempt::new(&*connector, &hello, Purpose::Lane, self.options.timeouts()).with_process(process);
+        let attempt = Attempt::new(&*connector, &hello, Purpose::Lane, self.dial_timeouts.clone())
+            .with_process(process);
         let dialed = match resolved {
             Some(resolved) => attempt.dial_resolved(address, resolved).await.ok()?,
             None => attempt.dial(address).await.ok()?,
@@ -155,7 +155,7 @@ impl Shared {
         let hello = self.hello(Lane::Greeting, Some(member));
         let connector = self.connector_for(member);
         let process = self.process(&self.state());
-        let attempt = Attempt::new(&*connector, &hello, Purpose::Stream, self.options.timeouts());
+        let attempt = Attempt::new(&*connector, &hello, Purpose::Stream, self.dial_timeouts.clone());
         if let Err(error) = attempt.with_process(process).dial(&address).await {
             self.fence_if_caught(member, &address, &error);
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use crate::connector::Connector;
+use crate::transport::adaptive_timeout::AdaptiveTimeout;
 use crate::transport::dialing::Attempt;
 use crate::transport::error::ConnectionError;
 use crate::transport::greeting::Greeting;
@@ -47,8 +48,8 @@ impl<'a> Dialer<'a> {
     }
 
     async fn dial(self, purpose: Purpose, address: &str) -> Result<Dialed, ConnectionError> {
-        let (hello, timeouts) =
-            (self.local.hello(Lane::Greeting, None), Timeouts { handshake: self.step, stall: self.step });
+        let hello = self.local.hello(Lane::Greeting, None);
+        let timeouts = Timeouts { handshake: AdaptiveTimeout::fixed(self.step), stall: self.step };
         Attempt::new(self.connector, &hello, purpose, timeouts).dial(address).await
     }
 }

@@ -13,6 +13,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::connector::Connector;
+use crate::transport::adaptive_timeout::AdaptiveTimeout;
 use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
 use crate::transport::handshake::exchange::{Dialed, Process, Purpose, Timeouts, initiate_handshake};
@@ -70,7 +71,8 @@ impl<'a> Attempt<'a> {
     }
 
     pub(crate) async fn dial(&self, address: &str) -> Result<Dialed, ConnectionError> {
-        let resolved = with_timeout(LOOKUP_TIMEOUT, address, self.connector.resolve(address)).await?;
+        let limit = AdaptiveTimeout::fixed(LOOKUP_TIMEOUT);
+        let resolved = with_timeout(&limit, address, self.connector.resolve(address)).await?;
         let attempt = |index: usize| self.dial_resolved(address, &resolved[index]);
         first_success(resolved.len(), attempt).await.unwrap_or_else(|| Err(no_address(address)))
     }
@@ -80,7 +82,7 @@ impl<'a> Attempt<'a> {
         address: &str,
         resolved: &str,
     ) -> Result<Dialed, ConnectionError> {
-        let Timeouts { handshake: limit, stall } = self.timeouts;
+        let Timeouts { handshake: limit, stall } = &self.timeouts;
         let connect = || with_timeout(limit, address, self.connector.connect_resolved(address, resolved));
         let (mut stream, connected_at) = (connect().await?, Instant::now());
         let _guard = match self.hello.body.lane {
@@ -92,24 +94,24 @@ impl<'a> Attempt<'a> {
             stream = connect().await?;
         }
         let handshake = initiate_handshake(
-            FramedStream::new(stream, HELLO_LIMITS, stall),
+            FramedStream::new(stream, HELLO_LIMITS, *stall),
             self.hello,
             self.purpose,
             self.process,
             resolved,
         );
-        timeout(limit, handshake).await.unwrap_or(Err(ConnectionError::HandshakeTimeout(limit)))
+        limit.run(handshake).await.map_err(ConnectionError::HandshakeTimeout)?
     }
 }
 
 async fn with_timeout<T>(
-    limit: Duration,
+    limit: &AdaptiveTimeout,
     address: &str,
     step: impl Future<Output = io::Result<T>>,
 ) -> Result<T, ConnectionError> {
     let timed_out =
-        |_elapsed| Err(io::Error::new(io::ErrorKind::TimedOut, format!("no response within {limit:?}")));
-    let result = timeout(limit, step).await.unwrap_or_else(timed_out);
+        |limit| Err(io::Error::new(io::ErrorKind::TimedOut, format!("no response within {limit:?}")));
+    let result = limit.run(step).await.unwrap_or_else(timed_out);
     result.map_err(|source| ConnectionError::Connect { address: address.to_owned(), source })
 }
 

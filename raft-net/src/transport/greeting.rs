@@ -44,6 +44,7 @@ pub async fn answer_greetings(listener: &mut dyn Listener, local: &Local) -> Inf
         };
         while connections.try_join_next().is_some() {}
         let (local, mut slot) = (local.clone(), handshakes.begin());
+        let timeouts = timeouts.clone();
         let serve = async move {
             let admit = |HandshakeRequest { hello: caller, purpose, .. }| {
                 let hello = local.hello(Lane::Greeting, Some(caller.opening.node.id)).body;

@@ -63,7 +63,7 @@ async fn serve(shared: Arc<Shared>, accepted: Accepted, mut handshake: PendingHa
     let (Accepted { stream, remote, access }, opening) = (accepted, shared.opening());
     // The TLS handshake completes during the first read, so ask about the client certificate only in the callback,
     // after the peer's hello has been read.
-    let answering = accept_handshake(stream, opening, shared.options.timeouts(), |call| {
+    let answering = accept_handshake(stream, opening, shared.accept_timeouts.clone(), |call| {
         shared.admit(call, access.has_certificate())
     });
     let too_many = ConnectionError::TooManyHandshakes { allowed: shared.options.max_pending_handshakes };

@@ -7,7 +7,8 @@
 //!
 //! When a process ends, its operating system closes its connections and refuses new ones. The link uses this
 //! behaviour to detect that the peer's process has ended. After the peer has closed a connection, the link
-//! reconnects quickly. If the new connection is refused, the link reports the peer as gone.
+//! reconnects quickly. If the new connection is refused, and the peer's own connection to this node has closed too, the
+//! link reports the peer as gone. A refusal alone can come from a restarting proxy in front of a live peer.
 //!
 //! When the peer restarts, it connects to this node. The link then cuts its backoff pause short and
 //! reconnects. Otherwise, the restarted peer would miss heartbeats and vote requests until the pause ends. If
@@ -124,8 +125,8 @@ struct Outgoing {
 
 impl Outgoing {
     async fn run(mut self) {
-        // Whether the peer closed the last established connection. In this case, its process may have ended.
-        let mut was_closed = false;
+        // When the peer closed the last established connection, if it did. Its process may then have ended.
+        let mut closed_at = None;
         let mut quick_retries = 0;
         loop {
             let error = match self.connect().await {
@@ -134,7 +135,7 @@ impl Outgoing {
                     self.signals.is_connected.store(true, Ordering::Relaxed);
                     let Err(error) = self.write_messages(stream, monitor).await;
                     self.signals.is_connected.store(false, Ordering::Relaxed);
-                    was_closed = error.is_closed_by_peer();
+                    closed_at = error.is_closed_by_peer().then(Instant::now);
                     // Skip the quick retries after a short-lived connection. Otherwise a peer that closes
                     // every connection at once would cause a busy loop.
                     let was_stable = connected_at.elapsed() >= self.shared.options.backoff.shortest;
@@ -147,10 +148,18 @@ impl Outgoing {
                 }
             };
             self.disconnected(&error).await;
-            if was_closed && error.is_connection_refused() {
-                // Report the peer as gone after every refused attempt, not only the first. A delayed message
-                // from the peer can arrive after a report, and make the node consider the peer alive again.
-                self.report_gone().await;
+            if let Some(closed_at) = closed_at
+                && error.is_connection_refused()
+            {
+                let backoff = self.shared.options.backoff;
+                if timeout(backoff.shortest, self.shared.await_incoming_closed(self.peer)).await.is_ok() {
+                    // Report the peer as gone after every refused attempt, not only the first. A delayed message
+                    // from the peer can arrive after a report, and make the node consider the peer alive again.
+                    self.report_gone().await;
+                } else if closed_at.elapsed() < backoff.longest {
+                    // A live leader steps down unless it hears from this node soon, so do not back off yet.
+                    continue;
+                }
             }
             if quick_retries > 0 && error.is_closed_by_peer() {
                 quick_retries -= 1;

@@ -10,6 +10,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::connector::Connector;
 use crate::frame::FrameLimits;
+use crate::transport::adaptive_timeout::AdaptiveTimeout;
 use crate::transport::backoff::BackoffBounds;
 use crate::transport::clone_detection::Places;
 use crate::transport::handshake::PROTOCOL;
@@ -29,7 +30,8 @@ pub struct Options {
     pub control: LaneBounds,
     /// Limits of each peer's queue for `AppendEntries` and `RepairResponse` messages.
     pub append: LaneBounds,
-    /// Timeout for connecting to one address, and separately for the handshake. The DNS timeout is 30 s.
+    /// Timeout for connecting to one address, and separately for the handshake. While handshakes are slow, the timeout
+    /// grows to at most four times this value. The DNS timeout is 30 s.
     pub handshake_timeout: Duration,
     /// How long a write or snapshot transfer may stall before the connection fails. This is also how long the sender
     /// tries to reconnect after an interrupted snapshot transfer. The keepalive timeout is half this value, with a
@@ -69,8 +71,8 @@ impl Default for Options {
 }
 
 impl Options {
-    pub(crate) const fn timeouts(&self) -> Timeouts {
-        Timeouts { handshake: self.handshake_timeout, stall: self.stall_timeout }
+    pub(crate) fn timeouts(&self) -> Timeouts {
+        Timeouts { handshake: AdaptiveTimeout::new(self.handshake_timeout), stall: self.stall_timeout }
     }
 }
 

@@ -27,7 +27,8 @@ async fn search_at(shared: Arc<Shared>, address: String) {
     loop {
         if shared.state().may_find_peer_at(&address) {
             let hello = shared.hello(Lane::Greeting, None);
-            let attempt = Attempt::new(&*shared.connector, &hello, Purpose::Lane, options.timeouts());
+            let attempt =
+                Attempt::new(&*shared.connector, &hello, Purpose::Lane, shared.dial_timeouts.clone());
             if let Ok(dialed) = attempt.dial(&address).await {
                 let responder = Responder::from_dialed(&dialed);
                 shared.record_discovered(&responder, &address).await;

@@ -24,7 +24,7 @@ use crate::transport::dialing::Attempt;
 use crate::transport::directory::Directory;
 use crate::transport::error::ConnectionError;
 use crate::transport::handshake::exchange::{
-    Dialed, HandshakeRequest, Incarnation, Process, Purpose, Welcome,
+    Dialed, HandshakeRequest, Incarnation, Process, Purpose, Timeouts, Welcome,
 };
 use crate::transport::handshake::{Hello, Lane, Local, Opening, Refusal};
 use crate::transport::lane_queue::Rejected;
@@ -42,11 +42,16 @@ const MAX_GREETINGS: usize = 64;
 pub(crate) struct Shared {
     pub options: Options,
     pub extra: ExtraOptions,
+    pub dial_timeouts: Timeouts,
+    /// Separate from `dial_timeouts`, so that a silent stranger cannot delay this node's reconnects.
+    pub accept_timeouts: Timeouts,
     pub connector: Arc<dyn Connector>,
     pub statistics: Arc<Statistics>,
     pub peers: StatisticsByPeer,
     /// Signals that some peer has a new address.
     new_address: Notify,
+    /// Signals that an incoming connection has ended.
+    incoming_closed: Notify,
     pub runtime: Handle,
     pub started_at: Instant,
     incarnation: Incarnation,
@@ -135,12 +140,15 @@ impl Shared {
         };
         let (statistics, peers, runtime) = (Arc::default(), StatisticsByPeer::default(), Handle::current());
         Arc::new(Self {
+            dial_timeouts: options.timeouts(),
+            accept_timeouts: options.timeouts(),
             options,
             extra,
             connector,
             statistics,
             peers,
             new_address: Notify::new(),
+            incoming_closed: Notify::new(),
             runtime,
             started_at: Instant::now(),
             incarnation: Incarnation::random(),
@@ -176,7 +184,7 @@ impl Shared {
             let connector = self.connector_for(peer);
             let process = self.process(&self.state());
             let attempt =
-                Attempt::new(&*connector, &hello, purpose, self.options.timeouts()).with_process(process);
+                Attempt::new(&*connector, &hello, purpose, self.dial_timeouts.clone()).with_process(process);
             let (address, dialed) = tokio::select! {
                 biased;
                 dialed = attempt.dial_any(&addresses, &on_error) => dialed?,
@@ -220,6 +228,17 @@ impl Shared {
         loop {
             let signal = self.new_address.notified();
             if self.state().directory.addresses(peer).iter().any(|address| !known.contains(address)) {
+                return;
+            }
+            signal.await;
+        }
+    }
+
+    /// Waits until `peer` has no control connection to this node.
+    pub(super) async fn await_incoming_closed(&self, peer: NodeId) {
+        loop {
+            let signal = self.incoming_closed.notified();
+            if !self.state().incoming.contains_key(&(peer, Lane::Control)) {
                 return;
             }
             signal.await;
@@ -339,6 +358,7 @@ impl Shared {
         if state.incoming.get(&key).is_some_and(|entry| entry.number == number) {
             state.incoming.remove(&key);
         }
+        self.incoming_closed.notify_waiters();
         let (id, _) = key;
         let connected = |&(caller, lane): &(NodeId, Lane)| caller == id && lane != Lane::Greeting;
         if !state.incoming.keys().any(connected) {

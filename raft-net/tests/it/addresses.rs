@@ -23,7 +23,7 @@ fn local_at(bits: u64, address: &str, join: &[&str]) -> Local {
 }
 
 /// Starts a member whose configuration has the usual addresses of the nodes 1 to 3.
-fn start_member_with(
+pub(crate) fn start_member_with(
     wires: &Wires,
     identity: Local,
     extra: ExtraOptions,

@@ -15,6 +15,7 @@ mod keepalives;
 mod lanes;
 mod members;
 mod refusals;
+mod slow_peers;
 mod snapshots;
 mod support;
 mod tcp;

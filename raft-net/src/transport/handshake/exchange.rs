@@ -6,13 +6,13 @@ use std::time::Duration;
 use raft_core::types::NodeId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
 
 use super::{
     Answer, AnswerBody, HELLO_LIMITS, Hello, HelloBody, Opening, Refusal, Refused, decode_body, encode,
 };
 use crate::connector::BoxStream;
 use crate::preamble::Preamble;
+use crate::transport::adaptive_timeout::AdaptiveTimeout;
 use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
 use crate::transport::lineage::Descent;
@@ -76,10 +76,10 @@ pub(crate) struct Dialed {
     pub objection: Option<Refused>,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Timeouts {
     /// Timeout for connecting to one address, and again for the handshake.
-    pub handshake: Duration,
+    pub handshake: AdaptiveTimeout,
     /// A read or write fails after this time without progress.
     pub stall: Duration,
 }
@@ -184,9 +184,7 @@ pub(crate) async fn accept_handshake<T, F: Future<Output = Result<Welcome<T>, Re
     admit: impl FnOnce(HandshakeRequest) -> F,
 ) -> Result<Answered<T>, ConnectionError> {
     let stream = FramedStream::new(stream, HELLO_LIMITS, timeouts.stall);
-    timeout(timeouts.handshake, receive(stream, local, admit))
-        .await
-        .unwrap_or(Err(ConnectionError::HandshakeTimeout(timeouts.handshake)))
+    timeouts.handshake.run(receive(stream, local, admit)).await.map_err(ConnectionError::HandshakeTimeout)?
 }
 
 async fn receive<T, F: Future<Output = Result<Welcome<T>, Refusal>>>(
