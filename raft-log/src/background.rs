@@ -109,6 +109,8 @@ struct Files<F: Fs> {
     recycled: Vec<Spare<F>>,
     /// Length of the next segment in bytes. A large batch needs a longer segment than usual.
     target_length: u64,
+    /// Whether the writer holds the lock, and so waits for the spare file.
+    is_awaited: bool,
 }
 
 /// The operations that have failed because the disk is full. The log reports a full disk while any field is
@@ -170,7 +172,12 @@ impl<F: Fs> Background<F> {
             sink,
             pending: Mutex::new(pending),
             work_added: Condvar::new(),
-            files: Mutex::new(Files { spare: None, recycled: Vec::new(), target_length: normal_length }),
+            files: Mutex::new(Files {
+                spare: None,
+                recycled: Vec::new(),
+                target_length: normal_length,
+                is_awaited: false,
+            }),
             full: Mutex::default(),
             _lock: lock,
         }))
@@ -195,6 +202,7 @@ impl<F: Fs> Background<F> {
     /// preallocated file for the next segment). Returns `false` if nothing is left to do for now.
     pub(crate) fn step(&self) -> bool {
         let files = &mut *lock(&self.0.files);
+        files.is_awaited = false;
         let (to_remove, next_attempt) = {
             let pending = &mut *lock(&self.0.pending);
             let next_attempt = mem::replace(&mut pending.spare, NextAttempt::Unscheduled);
@@ -360,7 +368,7 @@ impl<F: Fs> Background<F> {
                 ErrorKind::StorageFull.into(),
             ));
         }
-        spare.extend(length)
+        if files.is_awaited { spare.complete(length) } else { spare.extend(length) }
     }
 
     /// Frees the disk space of an unfinished spare file. Truncates the file to the normal segment length if
@@ -440,6 +448,7 @@ impl<F: Fs> Background<F> {
         // written.
         let files = &mut *lock(&self.0.files);
         files.target_length = min_length.max(self.0.normal_length);
+        files.is_awaited = true;
         let was_prepared = files.has_spare();
         if !was_prepared && !self.complete_spare(files, min_length)? {
             lock(&self.0.pending).spare = NextAttempt::AfterDelay;

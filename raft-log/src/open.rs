@@ -71,8 +71,8 @@ pub fn create<F: Fs>(dir: &Path, fs: F, options: &LogOptions, node_id: NodeId) -
 
 fn create_files<F: Fs>(directory: &Directory<F>, node_id: NodeId, length: u64) -> Result<(), IoFailure> {
     let mut spare = Spare::open(directory, length)?;
-    while spare.length() < length {
-        spare.extend(length)?;
+    if spare.length() < length {
+        spare.complete(length)?;
     }
     spare.into_segment(directory, node_id, 1)?;
     directory.sync()?;

@@ -74,10 +74,18 @@ impl<F: Fs> Spare<F> {
     /// Extends the file by at most `PIECE_BYTES`, but not past `length`, and syncs it. Syncing in small
     /// pieces limits how long a concurrent fsync of log entries must wait for the disk.
     pub(crate) fn extend(&mut self, length: u64) -> Result<(), IoFailure> {
-        let bytes = (length - self.length).min(PIECE_BYTES as u64);
-        self.file.write_direct(&ZEROS[..bytes as usize], self.length)?;
+        self.complete(length.min(self.length + PIECE_BYTES as u64))
+    }
+
+    /// Extends the file to `length` with a single fsync, for a log that cannot write without the file. An fsync per
+    /// piece could take minutes on a slow disk.
+    pub(crate) fn complete(&mut self, length: u64) -> Result<(), IoFailure> {
+        for offset in (self.length..length).step_by(PIECE_BYTES) {
+            let bytes = (length - offset).min(PIECE_BYTES as u64);
+            self.file.write_direct(&ZEROS[..bytes as usize], offset)?;
+        }
         self.sync()?;
-        self.length += bytes;
+        self.length = length;
         Ok(())
     }
 

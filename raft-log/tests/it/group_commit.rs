@@ -234,3 +234,20 @@ fn a_segment_that_cannot_be_created_in_advance_is_created_when_it_is_needed() {
         }
     }
 }
+
+#[test]
+fn only_background_preallocation_takes_an_fsync_per_mebibyte() {
+    let (fs, mut opening) = log(&LogOptions { segment_bytes: 2 << 20, ..SMALL });
+    let spare_syncs = || {
+        let syncs =
+            fs.operation_log().into_iter().filter(|operation| operation.kind == OperationKind::SyncData);
+        syncs.filter(|operation| operation.path.ends_with("spare")).count()
+    };
+    assert_eq!(spare_syncs(), 2, "the zeros and the header of the first segment");
+    let append = vec![block(EntryId::ZERO, Term(0), 1, 2 << 20)].into();
+    opening.log.submit(Write { append, ..entry(1) });
+    assert_eq!(durable(&trace_step(&fs, &mut opening).1), [1]);
+    assert_eq!(spare_syncs(), 4, "the same for a segment that a write waits for");
+    while opening.log.prepare() {}
+    assert_eq!(spare_syncs(), 6);
+}
