@@ -7,9 +7,11 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Client, decode};
 use crate::error::{Cause, Error, Problem};
-use crate::protocol::{Body, ChangeRefusal, MemberChange, MemberStatus, MoveRefusal, Refusal, WishedRole};
+use crate::protocol::{
+    Body, ChangeRefusal, MemberChange, MemberStatus, MoveRefusal, Refusal, Role, WishedRole,
+};
 
-/// How long to wait for a node to show a change. A follower can relay the leader's response before it has the entry.
+/// How long to wait for a leader that confirms a change.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -60,13 +62,18 @@ impl Client {
         }
     }
 
-    /// Polls a node until it shows all `changes`. Uses the status, because the member list omits unstarted members.
+    /// Polls until the leader shows all `changes`, starting at `address`. A follower proves nothing, because it may lag
+    /// so far that it has never listed a member. Uses the status, because the member list omits unstarted members.
     async fn wait_for_changes(&self, address: &str, changes: &[MemberChange]) {
+        let mut term = 0;
         loop {
-            if let Ok(status) = self.status(address).await
-                && changes.iter().all(|change| is_in_effect(change, &status.members))
-            {
-                return;
+            for node in [self.cluster.node_at(address)].into_iter().chain(self.cluster.nodes()) {
+                let Ok(status) = self.status(node.address()).await else { continue };
+                term = status.term.max(term);
+                let is_leader = status.role == Role::Leader && status.term == term;
+                if is_leader && changes.iter().all(|change| is_in_effect(change, &status.members)) {
+                    return;
+                }
             }
             sleep(POLL_INTERVAL).await;
         }

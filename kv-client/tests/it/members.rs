@@ -162,3 +162,15 @@ fn kvctl_succeeds_if_the_members_have_changed_as_requested_meanwhile() {
     bed.run(&add).exits_with(0).prints(format!("{} ({:016x}) is a learner\n", node.name, node.id));
     bed.run(&add).exits_with(4);
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_the_leader_confirms_a_lost_change() {
+    for leader in [None, Some(1)] {
+        let fake = Fake::three();
+        fake.state().leader = leader;
+        script_changes(&fake, [Action::Close, refuse_change(ChangeRefusal::UnknownMember { id: 9 })]);
+        let changes = vec![MemberChange::Remove { id: 9 }, MemberChange::Remove { id: 8 }];
+        let result = fake.client(&["n0"]).change_members(changes, false).await;
+        assert_eq!(result.is_ok(), leader.is_some(), "{result:?}");
+    }
+}
