@@ -19,9 +19,9 @@ pub struct Options {
     /// A node that is slow but alive sends keep-alive frames. If a node sends nothing for about half a
     /// second, the client tries another node without waiting for this timeout.
     ///
-    /// Without `exactly_once`, a write cannot be retried, so it ignores this timeout and waits until `deadline`.
-    /// With `endpoints_only` and several endpoints, however, this timeout applies to such a write too. If no
-    /// response arrives in time, the write fails with an unknown outcome.
+    /// Without `exactly_once`, a write cannot be retried, so it waits until `deadline`, even for a silent node.
+    /// With `endpoints_only` and several endpoints, however, the node gets only this long to commit such a write,
+    /// and then reports an unknown outcome.
     pub attempt_timeout: Duration,
     /// The timeout for a new connection, including TLS, the handshake and the login. Allow at least three round
     /// trips.

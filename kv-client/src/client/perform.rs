@@ -109,6 +109,7 @@ impl Client {
             retries_on_new_leader: is_proposal
                 && !attempts.at_most_once
                 && (!uses_short_timeout || self.is_bulk),
+            is_repeatable: is_repeatable(attempts, body),
         }
     }
 
@@ -150,7 +151,7 @@ impl Client {
         // The attempt may have been extended up to the call's deadline, so use that deadline if it has passed.
         let deadline = if attempts.deadline.is_expired() { attempts.deadline } else { *deadline };
         let error = attempts.record_failure(&failure, deadline).then(|| self.deadline_error(attempts));
-        if error.is_none() && attempts.maybe_applied && (attempts.at_most_once || !is_repeatable(body)) {
+        if error.is_none() && attempts.maybe_applied && !is_repeatable(attempts, body) {
             return Err(attempts.refusal_error(failure));
         }
         self.abandon_if_failed(node, &failure.problem, *started_at);
@@ -215,7 +216,7 @@ impl Client {
         if self.cluster.options().endpoints_only {
             return attempts.is_write(body) && self.cluster.has_one_endpoint();
         }
-        attempts.at_most_once || !is_repeatable(body)
+        !is_repeatable(attempts, body)
     }
 
     /// Stops using a node after a failed attempt that started at `started_at`, unless the node is only busy.
@@ -308,9 +309,9 @@ const fn has_stalled(problem: &Problem, timeouts: &Timeouts) -> bool {
 }
 
 /// Whether the client may repeat a request that may already have taken effect.
-const fn is_repeatable(body: &Body) -> bool {
+const fn is_repeatable(attempts: &Attempts, body: &Body) -> bool {
     // Retrying a leadership transfer that names no target could move leadership a second time.
-    !matches!(body, Body::MoveLeader { to: None })
+    !attempts.at_most_once && !matches!(body, Body::MoveLeader { to: None })
 }
 
 /// Whether retrying is useless, because every node would refuse the request. Serializable reads are an

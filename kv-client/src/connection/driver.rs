@@ -95,6 +95,8 @@ pub(super) struct Driver {
     /// `armed` is set.
     timer: Pin<Box<Sleep>>,
     armed: bool,
+    /// Whether the node has gone silent, so that the connection stays open only for requests that cannot be repeated.
+    is_draining: bool,
 }
 
 impl Driver {
@@ -129,12 +131,17 @@ impl Driver {
             grace_periods: 0,
             timer: Box::pin(sleep(Duration::ZERO)),
             armed: false,
+            is_draining: false,
         }
     }
 
     pub(super) async fn run(mut self) {
-        if let Err(problem) = self.serve().await {
-            self.fail_all(&problem).await;
+        while let Err(problem) = self.serve().await {
+            self.is_draining = matches!(problem, Problem::Silent(_));
+            self.fail_requests(&problem).await;
+            if self.sent.is_empty() {
+                return;
+            }
         }
     }
 
@@ -143,12 +150,15 @@ impl Driver {
     async fn serve(&mut self) -> Result<(), Problem> {
         let mut new_calls = Vec::new();
         loop {
+            if self.is_draining && self.sent.is_empty() {
+                return Ok(());
+            }
             self.encode_unsent();
             self.incoming.reserve_if_full();
             tokio::select! {
                 biased;
                 () = &mut self.timer, if self.armed => self.expire()?,
-                count = self.queue.recv_many(&mut new_calls, MAX_IN_FLIGHT) => {
+                count = self.queue.recv_many(&mut new_calls, MAX_IN_FLIGHT), if !self.is_draining => {
                     if count == 0 {
                         return Ok(());
                     }
@@ -318,6 +328,9 @@ impl Driver {
     /// acknowledges TCP segments. The driver keeps expecting bytes from the node even after all unanswered
     /// requests have timed out.
     fn check_keepalive(&mut self, now: Instant) -> Result<(), Problem> {
+        if self.is_draining {
+            self.keepalive_deadline = None;
+        }
         if self.keepalive_deadline.is_none_or(|until| now < until) {
             return Ok(());
         }
@@ -337,7 +350,8 @@ impl Driver {
         Ok(())
     }
 
-    async fn fail_all(&mut self, problem: &Problem) {
+    /// Fails all requests, except those for which the connection is draining.
+    async fn fail_requests(&mut self, problem: &Problem) {
         // Closing the queue rejects new requests, but another thread may be in the middle of a
         // `send`. `recv` waits for that request, whereas `try_recv` would miss it.
         self.queue.close();
@@ -348,9 +362,13 @@ impl Driver {
         for call in queued {
             call.caller.end(Err(RequestError::not_sent(problem.clone())));
         }
-        for (_, caller) in self.sent.drain() {
-            caller.end(Err(RequestError { may_be_applied: true, problem: problem.clone() }));
-        }
+        let is_draining = self.is_draining;
+        self.abandon(
+            |caller| !is_draining || caller.timeouts.is_repeatable,
+            |caller, may_be_applied| {
+                caller.end(Err(RequestError { may_be_applied, problem: problem.clone() }))
+            },
+        );
     }
 }
 

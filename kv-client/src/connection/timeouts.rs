@@ -39,6 +39,8 @@ pub(crate) struct Timeouts {
     pub(crate) awaits_commit: bool,
     /// Whether to retry the request as soon as another node is known to be the leader.
     pub(crate) retries_on_new_leader: bool,
+    /// Whether the request can be sent again. If not, giving up before `deadline` would only lose its outcome.
+    pub(crate) is_repeatable: bool,
 }
 
 /// A snapshot of connection activity, used to extend timeouts.
@@ -64,11 +66,17 @@ impl Timeouts {
             deadline: None,
             awaits_commit: false,
             retries_on_new_leader: false,
+            is_repeatable: true,
         }
     }
 
     /// Returns the time at which the request expires if no more reply bytes arrive. That is never before `attempt`.
     pub(super) fn expires_at(&self, traffic: Traffic) -> Instant {
+        if let Some(deadline) = self.deadline
+            && !self.is_repeatable
+        {
+            return deadline;
+        }
         let periods = u32::try_from(traffic.unanswered_bytes / MIN_TRANSFER_BYTES).unwrap_or(u32::MAX);
         let transfer = self.inactivity.saturating_mul(periods).min(MAX_TRANSFER_TIME);
         let attempt_left = self.attempt.ends_at.saturating_duration_since(traffic.replied_at);

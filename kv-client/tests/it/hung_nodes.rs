@@ -136,3 +136,28 @@ async fn a_node_that_was_named_as_leader_is_tried_again_before_a_failed_one() {
     client.increment(b"n", 1).await.unwrap();
     assert!(began.elapsed() < Duration::from_millis(10), "{:?}", began.elapsed());
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_unrepeatable_write_waits_for_a_silent_node_while_a_read_leaves_it() {
+    for (endpoints_only, resumes) in [(false, true), (true, true), (false, false)] {
+        let fake = Fake::three();
+        let options = Options { exactly_once: false, endpoints_only, ..Options::default() };
+        let deadline = options.deadline;
+        let client = fake.client_with(&["n0", "n1", "n2"], options);
+        client.put(b"k", b"v").await.unwrap();
+        fake.state().leader = Some(1);
+        fake.hang(true);
+        let began = Instant::now();
+        let read_and_resume = async {
+            client.get(b"k").await.unwrap();
+            assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
+            sleep(Duration::from_secs(3)).await;
+            fake.state().leader = Some(0);
+            fake.hang(!resumes);
+        };
+        let (written, ()) = tokio::join!(client.increment(b"n", 1), read_and_resume);
+        assert_eq!(written.is_ok(), resumes, "{written:?}");
+        assert!(resumes || began.elapsed() == deadline, "{:?}", began.elapsed());
+        assert_eq!(fake.seen().iter().filter(|seen| seen.is_write()).count(), 1 + usize::from(resumes));
+    }
+}
