@@ -6,7 +6,7 @@ use raft_net::connector::Connector;
 use raft_net::{Dialer, Local};
 
 use super::roster::{Applicant, CLAIM_TAG, ClaimAnswer, Denial};
-use crate::node::bootstrap::{GREETING_TIMEOUT, Reservation};
+use crate::node::bootstrap::{MAX_GREETING_TIMEOUT, Reservation};
 use crate::node::calls::{Message, call_once};
 
 /// Returns `None` if the node at `address` does not respond, or knows no members.
@@ -18,8 +18,8 @@ pub(super) async fn claim(
 ) -> Option<Reservation> {
     let request =
         Message { head: postcard::to_stdvec(&(CLAIM_TAG, applicant)).ok()?.into(), tail: Bytes::new() };
-    let stream = Dialer::new(connector, local, GREETING_TIMEOUT).open_stream(address).await.ok()??;
-    let response = call_once(stream, &request, GREETING_TIMEOUT).await?;
+    let stream = Dialer::new(connector, local, MAX_GREETING_TIMEOUT).open_stream(address).await.ok()??;
+    let response = call_once(stream, &request, MAX_GREETING_TIMEOUT).await?;
     Some(match postcard::from_bytes(&response.tail).ok()? {
         ClaimAnswer::Decided(Ok(id)) => Reservation::Granted(id),
         ClaimAnswer::Decided(Err(Denial::NotFound)) => Reservation::Missing,

@@ -30,7 +30,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::remedies::RemedyTexts;
-pub(crate) use contacts::{Contacts, GREETING_TIMEOUT, Reservation};
+pub(crate) use contacts::{Contacts, GREETING_TIMEOUT, MAX_GREETING_TIMEOUT, Reservation};
 pub(crate) use decision::{Decision, Directory, Facts, LONE_FOUNDER_WAIT, decide};
 pub(crate) use introduction::{Introduction, Statement};
 pub(crate) use member::{precheck, resume};

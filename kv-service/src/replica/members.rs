@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use super::protocol::{Change, NewMember, Request, SupportedVersions};
 use super::versions;
 use super::{Address, Replica};
-use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction};
+use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction, MAX_GREETING_TIMEOUT};
 use crate::node::calls::forward::{Forwarded, Repeat};
 use crate::node::calls::{Message, Verdict, call_once};
 
@@ -152,11 +152,12 @@ impl<M: StateMachine> Replica<M> {
 
     /// Sends a request to a replica that is not a member yet. Earlier releases of this crate send an empty response.
     async fn call_new_replica(&self, address: &str, request: Message) -> Result<Message, MemberError> {
-        let stream = Dialer::new(&*self.connector, &self.local, GREETING_TIMEOUT).open_stream(address).await;
+        let stream =
+            Dialer::new(&*self.connector, &self.local, MAX_GREETING_TIMEOUT).open_stream(address).await;
         let stream = stream
             .map_err(|cause| MemberError::Refused(format!("no replica answers at {address} ({cause})")))?;
         let Some(stream) = stream else { return Ok(Message::default()) };
-        Ok(call_once(stream, &request, GREETING_TIMEOUT).await.unwrap_or_default())
+        Ok(call_once(stream, &request, MAX_GREETING_TIMEOUT).await.unwrap_or_default())
     }
 
     /// Rejects the replica at `address` if its application version is older than the cluster's.
@@ -183,7 +184,8 @@ impl<M: StateMachine> Replica<M> {
         let cluster_id = self.node().observe().borrow().cluster_id;
         let (local, deadline) = (Local { cluster_id, ..self.local.clone() }, self.proposer.deadline());
         let new = loop {
-            match Dialer::new(&*self.connector, &local, GREETING_TIMEOUT).greet(address).await {
+            let step_timeout = (deadline - Instant::now()).clamp(GREETING_TIMEOUT, MAX_GREETING_TIMEOUT);
+            match Dialer::new(&*self.connector, &local, step_timeout).greet(address).await {
                 Ok(greeting) => break Introduction::from_hello(&greeting.hello),
                 Err(_) if Instant::now() < deadline => self.proposer.wait_to_retry().await,
                 Err(cause) => {

@@ -14,7 +14,7 @@ use raft_net::connector::{Access, BoxStream};
 use raft_net::frame::{Frame, FrameDecoder, WriteBuffer};
 use raft_net::preamble::{Preamble, PreambleError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::timeout;
+use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::close::close_gracefully;
 use super::error::ConnectionError;
@@ -104,18 +104,35 @@ pub(crate) async fn negotiate(
         protocol: ProtocolRange::OURS.oldest,
         secret: None,
     };
-    match timeout(HELLO_TIMEOUT, connection.handshake(access, service, policy, capacity, source)).await {
-        Ok(Ok(Protocol::Native)) => Ok(Negotiated::Native(connection)),
-        Ok(Ok(Protocol::Http(version))) => {
+    let negotiated = tokio::select! {
+        biased;
+        result = connection.handshake(access, service, policy, capacity, source) => Some(result),
+        () = hello_timeout() => None,
+    };
+    match negotiated {
+        Some(Ok(Protocol::Native)) => Ok(Negotiated::Native(connection)),
+        Some(Ok(Protocol::Http(version))) => {
             Ok(Negotiated::Http { version, stream: connection.stream, first: connection.read_buffer })
         }
-        Ok(Err(error)) => {
+        Some(Err(error)) => {
             if let Err(error) = timeout(CLOSE_TIMEOUT, close_gracefully(connection.stream)).await {
                 tracing::debug!(%error, "the client did not close the refused connection");
             }
             Err(error)
         }
-        Err(_) => Err(ConnectionError::HandshakeTimeout(HELLO_TIMEOUT)),
+        None => Err(ConnectionError::HandshakeTimeout(HELLO_TIMEOUT)),
+    }
+}
+
+/// Waits for [`HELLO_TIMEOUT`] in steps. A pause of this process uses up only one step, so a CPU-starved node does not
+/// blame the client for its own delay. A client cannot extend the timeout by being slow.
+async fn hello_timeout() {
+    const STEPS: u32 = 20;
+    let mut steps = interval(HELLO_TIMEOUT / STEPS);
+    steps.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // The first tick is immediate.
+    for _ in 0..=STEPS {
+        steps.tick().await;
     }
 }
 
@@ -251,4 +268,18 @@ async fn admit(
     let cluster_id = service.cluster_id().map(|cluster_id| cluster_id.0);
     let caller = service::Caller { user, forwards: hello.forward, ..service::Caller::default() };
     Ok((Welcome { protocol, cluster_id, node_id: local.node_id.get(), name }, caller))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pause_of_the_node_does_not_use_up_the_hello_timeout() {
+        let mut expired = std::pin::pin!(hello_timeout());
+        timeout(HELLO_TIMEOUT / 4, &mut expired).await.unwrap_err();
+        tokio::time::advance(HELLO_TIMEOUT * 2).await;
+        timeout(HELLO_TIMEOUT / 2, &mut expired).await.unwrap_err();
+        timeout(HELLO_TIMEOUT / 4, &mut expired).await.unwrap();
+    }
 }

@@ -11,12 +11,14 @@ use raft_net::handshake::Refusal;
 use raft_net::{Dialer, Local};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::introduction::Introduction;
 
 /// The timeout for connecting to a node, and for each response.
 pub(crate) const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
+/// Replaces [`GREETING_TIMEOUT`] for a node that is known to be running, and bounds the timeout for a slow node.
+pub(crate) const MAX_GREETING_TIMEOUT: Duration = Duration::from_secs(12);
 /// The delay between handshakes with the same node.
 pub(super) const GREETING_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -133,8 +135,13 @@ async fn poll_peer<F: Future<Output = Option<Reservation>>>(
     let local_introduction = Introduction::from_local(&local);
     // Send errors can be ignored: they only occur while these tasks are being cancelled.
     let report = |contact, reservation| updates.send((address.clone(), contact, reservation));
+    let mut step_timeout = GREETING_TIMEOUT;
     loop {
-        match Dialer::new(&*connector, &local, GREETING_TIMEOUT).greet(&address).await {
+        let began = Instant::now();
+        let greeted = Dialer::new(&*connector, &local, step_timeout).greet(&address).await;
+        // On a starved CPU, every TLS handshake can exceed a fixed timeout.
+        step_timeout = (began.elapsed() * 2).clamp(GREETING_TIMEOUT, MAX_GREETING_TIMEOUT);
+        match greeted {
             Ok(mut greeting) => {
                 let introduction = Introduction::from_hello(&greeting.hello);
                 let (has_cluster, objection) = (introduction.cluster_id.is_some(), greeting.objection.take());
@@ -154,5 +161,40 @@ async fn poll_peer<F: Future<Output = Option<Reservation>>>(
             Err(error) => drop(report(Contact::Unreachable { error: error.to_string() }, None).await),
         }
         sleep(GREETING_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_net::connector::{BoxStream, MemoryNetwork};
+
+    use super::*;
+    use crate::node::network::anonymous_identity;
+
+    struct SlowHandshakes(MemoryNetwork);
+
+    #[async_trait::async_trait]
+    impl Connector for SlowHandshakes {
+        async fn connect(&self, address: &str) -> std::io::Result<BoxStream> {
+            let stream = self.0.connect(address).await?;
+            sleep(3 * GREETING_TIMEOUT).await;
+            Ok(stream)
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_peer_is_found_although_every_handshake_exceeds_the_timeout() {
+        let network = MemoryNetwork::default();
+        let mut listener = network.listen("b:1");
+        tokio::spawn(
+            async move { raft_net::answer_greetings(&mut listener, &anonymous_identity("b")).await },
+        );
+        let connector: Arc<dyn Connector> = Arc::new(SlowHandshakes(network));
+        let mut contacts = Contacts::new(&connector, &anonymous_identity("a"), ["b:1".to_owned()].into());
+        let began = Instant::now();
+        while !matches!(contacts.responses.contacts["b:1"], Contact::Responded { .. }) {
+            assert!(began.elapsed() < Duration::from_secs(20));
+            contacts.update().await;
+        }
     }
 }
