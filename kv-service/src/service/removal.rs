@@ -1,30 +1,34 @@
 //! Checks whether this node is a member of its cluster, and reports the result to the operator.
 //!
-//! A node can detect its removal in two ways. If the node was running during the removal, its newest configuration does
-//! not list it, and no leader contacts it. If the node was down during the removal, its newest configuration still
-//! lists it. Such a node requests the status of the other members, and learns of its removal when one of them reports a
-//! member list without it. The vote requests of a removed node get no responses, and disturb no other node. `[Ongaro
-//! §9.6]`
+//! A node can detect its removal in two ways. If the node was running during the removal, it sees its configuration
+//! stop listing it, and no leader contacts it. Otherwise the node requests the leader's status, and learns of its
+//! removal from a committed member list without it. The vote requests of a removed node get no responses, and disturb
+//! no other node. `[Ongaro §9.6]`
+//!
+//! Invariant (removal on proof): no other member list proves a removal, on which operators and scripts delete data. A
+//! node that is joining has no list, a placeholder, or a list from before it or other members were added.
 //!
 //! A removed node can be added again. Hearing from a leader does not prove that, because a new leader also contacts
 //! removed members until it knows that their removal is committed. So the node counts as a member again only if a
-//! leader contacts it and its own newest configuration lists it. If the node learned of its removal from a peer, a peer
-//! must also confirm its membership.
+//! leader contacts it and its own newest configuration lists it. If the node learned of its removal from a status, a
+//! status must also confirm its membership.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_client::protocol::NodeStatus;
+use kv_client::protocol::{NodeStatus, Role};
 use raft_core::RoleName;
-use raft_core::configuration::{Configuration, Member, MemberRole};
+use raft_core::configuration::{Configuration, MemberRole};
 use raft_core::node::{NodeHandle, Observation};
+use raft_core::types::{EntryId, LogIndex, Term};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::Service;
 use crate::limits::{MAX_LEADERLESS_ELECTION_TIMEOUTS, REMOVAL_CHECK_INTERVAL};
-use crate::node::bootstrap::WaitReasonSender;
+use crate::node::bootstrap::{Introduction, WaitReasonSender};
 use crate::store::Store;
 
 /// Why this node is not a member.
@@ -41,7 +45,8 @@ enum Removal {
     Reported { by: String },
 }
 
-/// Another node's view of whether this node is a member.
+/// The leader's view of whether this node is a member.
+#[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     Member,
     Removal(Removal),
@@ -55,8 +60,14 @@ pub(crate) async fn run(
     wait_reason: WaitReasonSender,
     election_timeout: Duration,
 ) {
-    let mut detector =
-        Detector { node, service, election_timeout, contacted_at: Instant::now(), queried_at: None };
+    let mut detector = Detector {
+        node,
+        service,
+        election_timeout,
+        contacted_at: Instant::now(),
+        queried_at: None,
+        evidence: Evidence::default(),
+    };
     let mut observed = detector.node.observe();
     let mut ticks = interval(election_timeout);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -106,6 +117,7 @@ struct Detector {
     contacted_at: Instant,
     /// The time of the last request to the other members.
     queried_at: Option<Instant>,
+    evidence: Evidence,
 }
 
 impl Detector {
@@ -130,81 +142,101 @@ impl Detector {
     async fn check(&mut self, observation: &Observation, previous: Option<Removal>) -> Option<Removal> {
         let has_leader_contact = self.has_leader_contact(observation).await;
         let configuration = observation.configuration.as_deref();
-        let listed = configuration.filter(|config| config.member(self.service.local().node_id).is_some());
-        match (has_leader_contact, listed, &previous) {
-            (true, _, None) | (true, Some(_), Some(Removal::Unlisted)) => None,
+        let local_id = self.service.local().node_id;
+        let is_listed = configuration.is_some_and(|members| members.member(local_id).is_some());
+        self.evidence.was_listed |= is_listed;
+        match (has_leader_contact, is_listed, &previous) {
+            (true, _, None) | (true, true, Some(Removal::Unlisted)) => return None,
             // A leader is in contact, but the configuration does not list this node. Either the node is still
             // removed, or the entry that adds it again has not arrived. So the result stays the same.
-            (true, None, Some(_)) => previous,
-            // If the node was started with etcd flags, ask a peer to confirm the removal, because scripts written for
-            // etcd wipe a removed member's data directory.
-            (false, None, _) => match configuration.filter(|_| self.service.parts.profile.follows_etcd_rules)
-            {
-                Some(configuration) => match self.query_peers_throttled(configuration, observation).await {
-                    Some(Verdict::Removal(removal)) => Some(removal),
-                    Some(Verdict::Member) | None => previous.or(Some(Removal::Unlisted)),
-                },
-                None => Some(Removal::Unlisted),
-            },
-            (_, Some(configuration), _) => match self.query_peers_throttled(configuration, observation).await
-            {
-                Some(Verdict::Removal(removal)) => Some(removal),
-                Some(Verdict::Member) if has_leader_contact => None,
-                Some(Verdict::Member) | None => previous,
-            },
+            (true, false, Some(_)) => return previous,
+            _ => {}
+        }
+        let verdict = self.query_leader(observation).await;
+        // Only scripts written for etcd need to hear that the leader confirms what the node's own list says.
+        let names_leader = is_listed || self.service.parts.profile.follows_etcd_rules;
+        match verdict {
+            Some(Verdict::Removal(removal)) if names_leader => Some(removal),
+            Some(Verdict::Removal(_)) => Some(Removal::Unlisted),
+            Some(Verdict::Member) if has_leader_contact => None,
+            Some(Verdict::Member) | None => previous.or(self.evidence.weigh_own_list(is_listed)),
         }
     }
 
-    /// Like `query_peers`, but returns `None` within [`REMOVAL_CHECK_INTERVAL`] of the last query.
-    async fn query_peers_throttled(
-        &mut self,
-        configuration: &Configuration,
-        observation: &Observation,
-    ) -> Option<Verdict> {
+    /// Asks the leader whether this node is a member. Returns `None` within [`REMOVAL_CHECK_INTERVAL`] of the last query.
+    async fn query_leader(&mut self, observation: &Observation) -> Option<Verdict> {
         if self.queried_at.is_some_and(|at| at.elapsed() < REMOVAL_CHECK_INTERVAL) {
             return None;
         }
         self.queried_at = Some(Instant::now());
-        self.query_peers(configuration, observation).await
-    }
-
-    /// Asks the other members of `configuration` whether this node is a member.
-    async fn query_peers(&self, configuration: &Configuration, observation: &Observation) -> Option<Verdict> {
-        let others =
-            configuration.members().iter().filter(|member| member.id != self.service.local().node_id);
-        let query = |member: &Member| {
-            let (service, member) = (Arc::clone(&self.service), member.clone());
-            async move { service.member_report(member.id, &member.client_address).await }
+        let cluster_id = Some(observation.cluster_id?.to_string());
+        let local = self.service.local();
+        let mut queries = JoinSet::new();
+        let members = observation.configuration.iter().flat_map(|members| members.members());
+        for member in members.filter(|member| member.id != local.node_id).cloned() {
+            let service = Arc::clone(&self.service);
+            queries.spawn(async move {
+                Some(service.member_report(member.id, &member.client_address).await?.status)
+            });
+        }
+        let query_at = |address: String| {
+            let service = Arc::clone(&self.service);
+            async move { service.query_non_member(&address).await }
         };
-        let mut queries: JoinSet<_> = others.map(query).collect();
-        let mut verdict = None;
+        if !self.evidence.was_listed {
+            queries.extend(Introduction::from_local(local).others().cloned().map(query_at));
+        }
+        let mut asked = BTreeSet::new();
         while let Some(joined) = queries.join_next().await {
-            match joined
-                .ok()
-                .flatten()
-                .and_then(|report| self.verdict_from_status(&report.status, observation))
+            let Ok(Some(status)) = joined else { continue };
+            if status.cluster_id != cluster_id || status.term < observation.term.0 {
+                continue;
+            }
+            if let Some(verdict) = self.evidence.weigh(&status, &local.node_id.to_string()) {
+                return Some(verdict);
+            }
+            // The leader may have joined or moved after this node received its last configuration.
+            let leader =
+                status.members.into_iter().find(|member| status.leader_id.as_ref() == Some(&member.node_id));
+            if let Some(leader) = leader
+                && asked.insert(leader.node_id)
             {
-                Some(Verdict::Removal(removal)) => return Some(Verdict::Removal(removal)),
-                reported => verdict = verdict.or(reported),
+                queries.spawn(query_at(leader.peer_address));
             }
         }
-        verdict
+        None
+    }
+}
+
+/// What this process has seen of its membership.
+#[derive(Default)]
+struct Evidence {
+    /// Whether the node's own configuration has listed it since the leader last did. If the leader lists a node that
+    /// its own configuration has dropped, the node was added again, and is replaying its old removal.
+    was_listed: bool,
+    /// The leader's term and last index when it first reported a list without this node.
+    unlisted_at: Option<EntryId>,
+}
+
+impl Evidence {
+    fn weigh_own_list(&self, is_listed: bool) -> Option<Removal> {
+        (self.was_listed && !is_listed).then_some(Removal::Unlisted)
     }
 
-    /// Checks whether the status of another node lists this node as a member. Returns `None` if the
-    /// status is inconclusive.
-    fn verdict_from_status(&self, reported: &NodeStatus, observation: &Observation) -> Option<Verdict> {
-        let (local_id, cluster_id) =
-            (self.service.local().node_id.to_string(), observation.cluster_id?.to_string());
-        let by = || format!("node {} ({})", reported.name, reported.node_id);
-        let peer_cluster_id = reported.cluster_id.clone()?;
-        let is_current = peer_cluster_id == cluster_id
-            && reported.leader_id.is_some()
-            && reported.term >= observation.term.0;
-        let lists_this_node = reported.members.iter().any(|member| member.node_id == local_id);
-        is_current.then(|| {
-            if lists_this_node { Verdict::Member } else { Verdict::Removal(Removal::Reported { by: by() }) }
-        })
+    /// Returns `None` for a follower's status, and for an uncommitted removal, which the next leader could undo.
+    fn weigh(&mut self, status: &NodeStatus, local_id: &str) -> Option<Verdict> {
+        if status.role != Role::Leader {
+            return None;
+        }
+        if status.members.iter().any(|member| member.node_id == local_id) {
+            *self = Self::default();
+            return Some(Verdict::Member);
+        }
+        let last = EntryId::new(Term(status.term), LogIndex(status.log.last_index));
+        let first = self.unlisted_at.filter(|first| first.term == last.term).unwrap_or(last);
+        self.unlisted_at = Some(first);
+        let by = format!("node {} ({})", status.name, status.node_id);
+        (status.log.commit_index >= first.index.0).then_some(Verdict::Removal(Removal::Reported { by }))
     }
 }
 
@@ -228,5 +260,43 @@ impl fmt::Display for DisplayMembers<'_> {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_client::protocol::{LogStatus, MemberStatus};
+
+    use super::*;
+
+    #[test]
+    fn the_list_of_a_joining_peer_proves_nothing() {
+        let joining =
+            NodeStatus { role: Role::Follower, leader_id: Some("2".to_owned()), ..NodeStatus::default() };
+        assert_eq!(Evidence::default().weigh(&joining, "1"), None);
+    }
+
+    #[test]
+    fn a_node_believes_its_own_list_only_if_that_has_dropped_it_and_no_leader_objects() {
+        let mut evidence = Evidence::default();
+        assert_eq!(evidence.weigh_own_list(false), None);
+        evidence.was_listed = true;
+        assert_eq!(evidence.weigh_own_list(false), Some(Removal::Unlisted));
+        let members = vec![MemberStatus { node_id: "1".to_owned(), ..MemberStatus::default() }];
+        let leader = NodeStatus { role: Role::Leader, members, ..NodeStatus::default() };
+        assert_eq!(evidence.weigh(&leader, "1"), Some(Verdict::Member));
+        assert_eq!(evidence.weigh_own_list(false), None);
+    }
+
+    #[test]
+    fn a_removal_counts_once_the_leader_that_reported_it_has_committed_it() {
+        let mut evidence = Evidence::default();
+        for (term, commit_index, last_index, is_proven) in
+            [(2, 4, 5, false), (2, 4, 6, false), (3, 6, 7, false), (3, 7, 9, true)]
+        {
+            let log = LogStatus { last_index, commit_index, ..LogStatus::default() };
+            let leader = NodeStatus { role: Role::Leader, term, log, ..NodeStatus::default() };
+            assert_eq!(evidence.weigh(&leader, "1").is_some(), is_proven, "{leader:?}");
+        }
     }
 }
