@@ -2,7 +2,7 @@
 version: "3.8"
 
 x-node: &node
-  image: kvd:0.1.6
+  image: kvd:0.1.7
   build:
     context: ../..
     dockerfile: kv-service/deploy/Dockerfile

@@ -175,6 +175,12 @@ def an_earlier_release_rolls_back(site, name):
     check()
 
 
+def exports_of_a_release_install(site, name):
+    members, check = unpacked(site, name)
+    members[0].run(f"cp {name}/*.export . && {INSTALL}")
+    check()
+
+
 def changed_members_come_from_the_data(site):
     [first] = migrated(site, 1)
     second, learner = (Member(site, settings, "kvd etcd") for settings in site.members(3)[1:])
@@ -216,6 +222,8 @@ def main():
         (an_unfinished_takeover_returns_to_the_original_files, fsyncs),
         (an_earlier_release_rolls_back, "f00a2b5b-kvd-etcd"),
         (an_earlier_release_rolls_back, "ffbb4232-kvd-etcd"),
+        (an_earlier_release_rolls_back, "0039dea0-kvd-etcd"),
+        (exports_of_a_release_install, "0039dea0-kvd-etcd"),
     ):
         print(test.__name__, flush=True)
         with Site() as site:

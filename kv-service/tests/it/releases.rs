@@ -200,7 +200,7 @@ fn archives() -> Vec<String> {
     let files = fs::read_dir(fixtures()).expect("the directory exists").flatten();
     let names = files.map(|file| file.file_name().to_string_lossy().into_owned());
     let names: Vec<_> = names.filter(|name| name.ends_with(".tar.gz")).collect();
-    assert!(names.len() >= 40, "{names:?}");
+    assert!(names.len() >= 50, "{names:?}");
     names
 }
 
@@ -267,12 +267,27 @@ async fn the_data_of_each_release_opens_and_accepts_writes() {
 
 /// The quick run's share of the test above. The members move to other addresses, so that both can run at once.
 #[tokio::test]
-async fn a_cluster_of_release_0_1_5_opens_with_its_keys() {
-    let mut fixture = Fixture::unpack("ffbb4232-snapshot.tar.gz");
+async fn a_cluster_of_release_0_1_6_opens_with_its_keys() {
+    let mut fixture = Fixture::unpack("0039dea0-snapshot.tar.gz");
     fs::write(fixture.path("net"), crate::testkit::addresses::reserve_network()).unwrap();
     fixture.start();
     assert!(Some(fixture.kvctl(1, "export").await) == fixture.text("expected.jsonl"));
     fixture.kvctl(1, "put new value").await;
+}
+
+#[tokio::test]
+async fn an_undo_resumes_from_the_plan_file_of_a_release() {
+    let mut fixture = Fixture::unpack("0039dea0-undo.tar.gz");
+    fs::write(fixture.path("net"), crate::testkit::addresses::reserve_network()).unwrap();
+    fixture.start();
+    assert!(!fixture.kvctl(1, "export").await.contains("lost/"));
+    let revision = fixture.text("undo-revision").unwrap();
+    let plans = fixture.path("plans");
+    let undo = format!("undo lost/ --prefix --yes --rev {} --plan-dir {}", revision.trim(), plans.display());
+    fixture.kvctl(1, &undo).await;
+    assert_eq!(fixture.kvctl(1, "get lost/plain").await.trim(), "one");
+    assert_eq!(fixture.kvctl(1, "get lost/leased").await.trim(), "two");
+    assert!(fixture.kvctl(1, "lease keys a1").await.contains("lost/leased"));
 }
 
 #[test]

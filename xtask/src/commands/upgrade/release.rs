@@ -19,9 +19,11 @@ pub(crate) enum Release {
     V0_1_3,
     #[value(name = "0.1.4")]
     V0_1_4,
-    #[default]
     #[value(name = "0.1.5")]
     V0_1_5,
+    #[default]
+    #[value(name = "0.1.6")]
+    V0_1_6,
 }
 
 impl Release {
@@ -35,6 +37,16 @@ impl Release {
         !matches!(self, Self::V0_1_1 | Self::V0_1_2 | Self::V0_1_3)
     }
 
+    /// The highest cluster version that the release supports.
+    pub(super) const fn cluster_version(self) -> u32 {
+        match self {
+            Self::V0_1_1 => 1,
+            Self::V0_1_2 => 3,
+            Self::V0_1_3 => 4,
+            Self::V0_1_4 | Self::V0_1_5 | Self::V0_1_6 => 5,
+        }
+    }
+
     pub(super) const fn commit(self) -> &'static str {
         match self {
             Self::V0_1_1 => "1b1be66",
@@ -42,6 +54,7 @@ impl Release {
             Self::V0_1_3 => "f6d7e4df",
             Self::V0_1_4 => "f00a2b5b",
             Self::V0_1_5 => "ffbb4232",
+            Self::V0_1_6 => "0039dea0",
         }
     }
 }

@@ -85,8 +85,8 @@ pub(super) fn test(dir: &Path, release: Release, bin_dirs: BinDirs<'_>, cli_mode
 }
 
 /// Starts the old release on data directories created by the new `kvd etcd`. During a trial upgrade, kvd stores its
-/// files directly in the data directory, and every release must be able to open them. Outside a trial, kvd stores them
-/// under `member/`, and a release that predates this layout must refuse to start.
+/// files directly in the data directory, and every release must be able to open them. Outside a trial, kvd stores
+/// them under `member/`. A release that predates the layout or the cluster version must refuse to start.
 pub(super) fn test_new_directories(
     dir: &Path,
     release: Release,
@@ -96,6 +96,7 @@ pub(super) fn test_new_directories(
         let mut nodes = Nodes::plan(&dir.join("cluster"), 1, BASE_PORT, CliMode::Etcd)?;
         nodes.start(binary)?;
         nodes.kvctl(new).run(&["put", "key", "kept"])?;
+        let version = statuses(&nodes, new)?[0].cluster_version;
         nodes.stop(0)?;
         let member = nodes.data_dir(0).join("member");
         if binary.is_trial {
@@ -105,15 +106,21 @@ pub(super) fn test_new_directories(
                  this data directory",
                 member.display()
             );
-            nodes.start(Binary::plain(old))?;
+            ensure!(
+                version <= release.cluster_version(),
+                "a new cluster on trial has cluster version {version}, which the old release does not support"
+            );
         } else {
             ensure!(member.join("wal").is_dir(), "{} has no wal directory", member.display());
-            if release.has_member_layout() {
-                nodes.start(Binary::plain(old))?;
-            } else {
-                nodes.expect_refusal(0, Binary::plain(old), "contains the data of etcd")?;
-                nodes.start(binary)?;
-            }
+        }
+        if !binary.is_trial && !release.has_member_layout() {
+            nodes.expect_refusal(0, Binary::plain(old), "contains the data of etcd")?;
+            nodes.start(binary)?;
+        } else if version > release.cluster_version() {
+            nodes.expect_refusal(0, Binary::plain(old), "has version")?;
+            nodes.start(binary)?;
+        } else {
+            nodes.start(Binary::plain(old))?;
         }
         let value = nodes.kvctl(old).run(&["get", "key"])?;
         ensure!(value.trim() == "kept", "the test key has the value {value:?}, expected \"kept\"");
