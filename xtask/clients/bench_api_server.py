@@ -1,4 +1,4 @@
-"""Writes objects through a real API server of Kubernetes, for side_by_side.py."""
+"""Writes objects through a real API server of Kubernetes, for side_by_side.py and failover_test.py."""
 
 import contextlib
 import http.client
@@ -7,6 +7,7 @@ import os
 import ssl
 import threading
 import time
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -18,9 +19,11 @@ NAMESPACE = "/api/v1/namespaces/default"
 
 
 class ApiServer:
-    """An API server that calls all nodes of a cluster, and ends with it."""
+    """An API server that calls `members`, by default all nodes of the cluster, and ends with the cluster."""
 
-    def __init__(self, program: str, cluster: Cluster, etcd_tls: Certificates) -> None:
+    def __init__(
+        self, program: str, cluster: Cluster, etcd_tls: Certificates, members: Sequence[str] = ()
+    ) -> None:
         self.cluster, self.address, self.token = cluster, free_address(), os.urandom(16).hex()
         key, tokens = cluster.data / "accounts.key", cluster.data / "tokens.csv"
         cluster.output("openssl", ["openssl", "genrsa", "-out", str(key), "2048"])
@@ -30,7 +33,7 @@ class ApiServer:
         self.tls.check_hostname, self.tls.verify_mode = False, ssl.CERT_NONE
         host, port = self.address.split(":")
         flags = [
-            "--etcd-servers=" + ",".join(map(cluster.client_url, cluster.names)),
+            "--etcd-servers=" + ",".join(map(cluster.client_url, members or cluster.names)),
             f"--etcd-cafile={etcd_tls.ca}",
             f"--etcd-certfile={etcd_tls.certificate}",
             f"--etcd-keyfile={etcd_tls.key}",

@@ -43,19 +43,27 @@ class Store:
 
 
 class Certificates:
-    """A CA, and one certificate for all nodes and clients on the loopback address."""
+    """A node and client certificate for the IP addresses `hosts`. All certificates in a directory share a CA."""
 
-    def __init__(self, directory: pathlib.Path) -> None:
+    def __init__(
+        self, directory: pathlib.Path, hosts: Sequence[str] = ("127.0.0.1",), subject: str = "CN=bench"
+    ) -> None:
+        name = subject.partition("=")[2]
         self.ca = str(directory / "ca.crt")
-        self.certificate = str(directory / "bench.crt")
-        self.key = str(directory / "bench.key")
+        self.certificate = str(directory / f"{name}.crt")
+        self.key = str(directory / f"{name}.key")
         new_key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
-        (directory / "extensions").write_text("subjectAltName=IP:127.0.0.1\nauthorityKeyIdentifier=keyid\n")
-        for arguments in (
-            f"req -x509 {new_key} -subj /CN=ca -addext keyUsage=keyCertSign -keyout ca.key -out ca.crt",
-            f"req {new_key} -subj /CN=bench -keyout bench.key -out bench.csr",
-            "x509 -req -in bench.csr -CA ca.crt -CAkey ca.key -set_serial 1 -extfile extensions -out bench.crt",
-        ):
+        names = ",".join(f"IP:{host}" for host in hosts)
+        (directory / "extensions").write_text(f"subjectAltName={names}\nauthorityKeyIdentifier=keyid\n")
+        create_ca = (
+            f"req -x509 {new_key} -subj /CN=ca -addext keyUsage=keyCertSign -keyout ca.key -out ca.crt"
+        )
+        steps = [] if os.path.exists(self.ca) else [create_ca]
+        steps += [
+            f"req {new_key} -subj /{subject} -keyout {name}.key -out {name}.csr",
+            f"x509 -req -in {name}.csr -CA ca.crt -CAkey ca.key -CAcreateserial -extfile extensions -out {name}.crt",
+        ]
+        for arguments in steps:
             command = ["openssl", *arguments.split()]
             result = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
             if result.returncode != 0:
@@ -140,11 +148,11 @@ def kill(process: Process) -> None:
         process.wait()
 
 
-def post(node: http.client.HTTPConnection, path: str, body: bytes) -> Any:
+def post(node: http.client.HTTPConnection, path: str, body: bytes, token: str = "") -> Any:
     """Sends a request to the JSON API, and returns the decoded response."""
     what = f"{path} at {node.host}:{node.port}"
     try:
-        node.request("POST", f"/v3/{path}", body)
+        node.request("POST", f"/v3/{path}", body, {"Authorization": token} if token else {})
         response = node.getresponse()
         text = response.read()
     except (OSError, http.client.HTTPException) as error:
@@ -168,6 +176,8 @@ class Cluster(Processes):
         super().__init__(root, store.name)
         self.store, self.flags = store, flags
         self.tls = tls
+        # The authentication token of `call`.
+        self.token = ""
         self.scheme = "https" if tls else "http"
         self.names = [f"n{number}" for number in range(1, size + 1)]
         self.clients: dict[str, str] = {name: free_address() for name in self.names}
@@ -209,7 +219,7 @@ class Cluster(Processes):
     def call(self, name: str, path: str, body: bytes = b"{}", limit: float = LIMIT) -> Any:
         """Calls the JSON API of a node on a new connection."""
         with contextlib.closing(self.connection(name, limit)) as node:
-            return post(node, path, body)
+            return post(node, path, body, self.token)
 
     def await_success(self, name: str, path: str, limit: float = LIMIT) -> None:
         """Repeats a call with one key until it succeeds. Each attempt has the time `limit`."""

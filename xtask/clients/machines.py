@@ -61,14 +61,14 @@ class Machine:
             mount -n --bind "$0/etc" /etc; mount -n --bind "$0/var/lib" /var/lib"""
         self.run("sh", "-ec", setup, str(self.root))
 
-    def _enter(self) -> list[str]:
+    def enter(self) -> list[str]:
         return ["nsenter", f"--target={self._holder.pid}", "--net", "--mount", "--uts"]
 
     def _variables(self) -> dict[str, str]:
         return {"PATH": f"{self.root}/usr/bin:{os.environ['PATH']}"}
 
     def attempt(self, *words: str) -> subprocess.CompletedProcess[str]:
-        command, variables = [*self._enter(), *words], self._variables()
+        command, variables = [*self.enter(), *words], self._variables()
         return subprocess.run(
             command, env=variables, capture_output=True, text=True, timeout=LIMIT, check=False
         )
@@ -80,7 +80,7 @@ class Machine:
 
     def start(self, words: list[str], variables: Mapping[str, str]) -> subprocess.Popen[bytes]:
         with self.log.open("ab") as log:
-            command = [*self._enter(), *words]
+            command = [*self.enter(), *words]
             return subprocess.Popen(command, env={**self._variables(), **variables}, stdout=log, stderr=log)
 
 
@@ -94,7 +94,8 @@ def network() -> Iterator[Path]:
             print("this test needs user namespaces" if shutil.which("ip") else "missing program: ip")
             sys.exit(SKIPPED)
         with tempfile.TemporaryDirectory() as name:
-            status = subprocess.run([*ISOLATED, sys.executable, sys.argv[0], name], check=False).returncode
+            command = [*ISOLATED, sys.executable, sys.argv[0], name, *sys.argv[1:]]
+            status = subprocess.run(command, check=False).returncode
         sys.exit(status)
     subprocess.run(["sh", "-c", SWITCH], check=True)
     folder = Path(sys.argv[1])

@@ -49,6 +49,8 @@ enum Step {
     Installation,
     /// Run clusters under cgroup memory limits
     Memory,
+    /// Check that clients do not notice leader failures
+    Failover,
     /// Undo a namespace deletion under a real Kubernetes control plane
     Undo,
     /// Migrate and roll back aged etcd clusters
@@ -88,6 +90,7 @@ impl Step {
             Self::Installation => vec![xtask("test installation")],
             Self::Memory => vec![xtask("test memory")],
             Self::Migration => vec![xtask("test migration")],
+            Self::Failover => vec![xtask("test failover")],
             Self::Undo => vec![xtask("test undo")],
             Self::Advisories => vec![".ci/deny advisories".to_owned()],
             Self::Features => vec![xtask("lint --feature-sets")],

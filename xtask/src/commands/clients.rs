@@ -191,6 +191,17 @@ pub(crate) fn run_undo(bin_dir: &Path) -> Result<ExitCode> {
     command::status(test.args([install("etcd-3.5")?, install("kubernetes")?]))
 }
 
+/// Fails the leader `rounds` times in each way, under etcd clients and a Kubernetes API server.
+pub(crate) fn run_failover(bin_dir: &Path, rounds: u32) -> Result<ExitCode> {
+    let bin_dirs = [bin_dir.to_owned(), install("kubernetes")?];
+    let inherited = env::var_os("PATH").unwrap_or_default();
+    let path = env::join_paths(bin_dirs.into_iter().chain(env::split_paths(&inherited)))?;
+    let mut test = Command::new(install("grpc")?.join("python3"));
+    test.env("PATH", path).env("PYTHONDONTWRITEBYTECODE", "1").env("PYTHONUNBUFFERED", "1");
+    test.arg(scripts_dir().join("failover_test.py")).arg(format!("--rounds={rounds}"));
+    command::status(test.arg("--logs").arg(workspace::target()?.join("failover")))
+}
+
 /// Runs the preflight, migration and rollback tests that are too slow for CI.
 pub(crate) fn run_migration(bin_dir: &Path) -> Result<ExitCode> {
     let bin_dirs = [bin_dir.to_owned(), install("etcd-3.5")?, install("etcd-3.4-server")?];

@@ -9,6 +9,8 @@ use clap::ValueEnum;
 use crate::build::{self, TestBuild};
 use crate::commands::{clients, conformance, crate_files, library, upgrade};
 
+const FAILOVER_ROUNDS: u32 = 10;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Suite {
     /// Real etcd clients against kvd
@@ -21,6 +23,8 @@ pub(super) enum Suite {
     Images,
     /// Clusters under cgroup memory limits. Needs Docker, 30 minutes and 40 GB of disk
     Memory,
+    /// Leader failures that clients must not notice. Needs user namespaces, iproute2 and 5 minutes
+    Failover,
     /// Undoing a namespace deletion under a real Kubernetes control plane. Needs 15 minutes
     Undo,
     /// Preflights, migrations and rollbacks of aged etcd clusters. Needs 15 minutes
@@ -54,6 +58,9 @@ pub(super) struct SuiteArgs {
     /// upgrade: the release to start from [default: the latest]
     #[arg(long, value_name = "VERSION", help_heading = "Suite options")]
     from: Option<upgrade::Release>,
+    /// failover: the repetitions of each fault [default: 10]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..), help_heading = "Suite options")]
+    rounds: Option<u32>,
 }
 
 /// Hidden flags that select a suite, kept for backward compatibility.
@@ -106,6 +113,9 @@ impl SuiteArgs {
         if self.from.is_some() && suite != Some(Suite::Upgrade) {
             return Err("--from needs the upgrade suite");
         }
+        if self.rounds.is_some() && suite != Some(Suite::Failover) {
+            return Err("--rounds needs the failover suite");
+        }
         if self.clients != clients::ClientArgs::default() && suite != Some(Suite::Clients) {
             return Err("--only, --seconds and --seed need the clients suite");
         }
@@ -113,7 +123,7 @@ impl SuiteArgs {
             matches!(suite, None | Some(Suite::Library | Suite::Installation | Suite::Packages));
         if self.bin_dir.is_some() && always_builds {
             return Err(
-                "--bin-dir needs the clients, upgrade, conformance, images, memory, undo, migration or vm suite",
+                "--bin-dir needs the clients, upgrade, conformance, images, memory, failover, undo, migration or vm suite",
             );
         }
         Ok(suite)
@@ -127,6 +137,9 @@ impl SuiteArgs {
             Suite::Images => clients::run_images(&self.binaries()?, self.compile),
             Suite::Memory => clients::run_memory(&self.binaries()?),
             Suite::Migration => clients::run_migration(&self.binaries()?),
+            Suite::Failover => {
+                clients::run_failover(&self.binaries()?, self.rounds.unwrap_or(FAILOVER_ROUNDS))
+            }
             Suite::Undo => clients::run_undo(&self.binaries()?),
             Suite::Vm => clients::run_vm(&self.binaries()?),
             Suite::Library => library::run(),
@@ -157,10 +170,10 @@ mod tests {
 
     #[test]
     fn legacy_flags_select_their_suites() {
-        // Skip the three suites that never had a flag.
+        // Skip the suites that never had a flag.
         for suite in Suite::value_variants()
             .iter()
-            .filter(|suite| !matches!(suite, Suite::Undo | Suite::Migration | Suite::Vm))
+            .filter(|suite| !matches!(suite, Suite::Failover | Suite::Undo | Suite::Migration | Suite::Vm))
         {
             let name = suite.to_possible_value().unwrap().get_name().to_owned();
             for line in [format!("--{name}"), name] {
@@ -177,7 +190,9 @@ mod tests {
         for line in ["images --memory", "upgrade -p raft-log", "clients --slow", "images -- name"] {
             assert!(parse(line).is_err(), "{line}");
         }
-        for line in ["--compile", "images --from 0.1.3", "upgrade --seed 1", "library --bin-dir a"] {
+        for line in
+            ["--compile", "images --from 0.1.3", "upgrade --seed 1", "undo --rounds 1", "library --bin-dir a"]
+        {
             assert!(parse(line).unwrap().suite.selected().is_err(), "{line}");
         }
     }
