@@ -44,6 +44,10 @@ REACTION_TIME = 5
 ATTEMPT_LIMIT = 0.1
 # A node of kvd does not vote for one election timeout after its start.
 VOTE_DELAY = 1.5
+FAILOVER_CALLERS = 16
+FAILOVER_WARM_UP_PUTS = 200
+# Outlasts an election. Requests that are in flight at the end still finish.
+FAILOVER_SECONDS = 4
 # A single node of etcd waits for up to one election timeout after its start.
 QUICK_ELECTION = "--heartbeat-interval=20", "--election-timeout=100"
 RESTART_KEYS, TRANSACTION_PUTS = 1_000_000, 128
@@ -79,6 +83,7 @@ class Puts:
     failures: int
     seconds: float
     median: float
+    longest: float
 
 
 class Bench:
@@ -123,9 +128,12 @@ class Bench:
                 yield cluster
                 cluster.settle()
 
+    def load_command(self, cluster: Cluster, node: str, callers: int, seconds: float) -> list[str]:
+        command = [self.options.etcd_load, cluster.client_url(node), str(callers), str(seconds)]
+        return [*command, self.tls.ca, self.tls.certificate, self.tls.key]
+
     def load(self, cluster: Cluster, node: str, callers: int, seconds: float, *wrapper: str) -> Puts:
-        command = [*wrapper, self.options.etcd_load, cluster.client_url(node), str(callers), str(seconds)]
-        command += [self.tls.ca, self.tls.certificate, self.tls.key]
+        command = [*wrapper, *self.load_command(cluster, node, callers, seconds)]
         return Puts(**json.loads(cluster.output("etcd-load", command)))
 
     def put(self, cluster: Cluster, callers: int, seconds: float, *wrapper: str) -> Puts:
@@ -189,23 +197,41 @@ class Bench:
         return int(file.read_text().split()[-2]) / puts
 
     def failover(self) -> None:
-        faults = {
-            "failover time, leader frozen (lost machine)": signal.SIGSTOP,
-            "failover time, leader process killed": signal.SIGKILL,
-        }
-        with self.clusters() as clusters:
-            for title, fault in faults.items():
-                # Election timeouts are random, so this row has more rounds.
-                for cluster in self.turns(clusters, 2 * self.options.rounds - 1):
-                    time.sleep(VOTE_DELAY)
-                    leader = cluster.leader()
-                    process, began = cluster.running.pop(leader), time.monotonic()
-                    process.send_signal(fault)
-                    os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
-                    cluster.await_success(cluster.other_than(leader), "kv/put", ATTEMPT_LIMIT)
-                    self.add(title, cluster.store.name, time.monotonic() - began)
-                    kill(process)
-                    cluster.start_node(leader)
+        faults = {"leader frozen (lost machine)": signal.SIGSTOP, "leader process killed": signal.SIGKILL}
+        # Election timeouts are random, so this row has more rounds.
+        rounds = 2 * self.options.rounds - 1
+        with self.clusters(QUOTA) as clusters:
+            for what, fault in faults.items():
+                for cluster in self.turns(clusters, rounds):
+                    self.add(f"failover time, {what}", cluster.store.name, failover_time(cluster, fault))
+            for what, fault in faults.items():
+                loads = collections.defaultdict(list)
+                for cluster in self.turns(clusters, rounds):
+                    loads[cluster.store.name].append(self.load_during_failover(cluster, fault))
+                # A median would hide a bad round.
+                for name, results in loads.items():
+                    failures = sum(result.failures for result in results)
+                    self.add(f"failed requests in {rounds} failovers, {what}", name, failures, "{:,}".format)
+                    self.add(f"longest request, {what}", name, max(result.longest for result in results))
+
+    def load_during_failover(self, cluster: Cluster, fault: signal.Signals) -> Puts:
+        time.sleep(VOTE_DELAY)
+        leader = cluster.leader()
+        follower = cluster.other_than(leader)
+
+        def revision() -> int:
+            return int(cluster.call(follower, "maintenance/status")["header"]["revision"])
+
+        warm_revision = revision() + FAILOVER_WARM_UP_PUTS
+        command = self.load_command(cluster, follower, FAILOVER_CALLERS, FAILOVER_SECONDS)
+        load = cluster.start("etcd-load", [*command, "--mixed"], stdout=subprocess.PIPE)
+        cluster.until("the callers are busy", lambda: revision() > warm_revision, pause=0.05)
+        with failed_node(cluster, leader, fault):
+            output, _ = load.communicate()
+        if load.returncode != 0:
+            raise cluster.ended("etcd-load")
+        del cluster.running["etcd-load"]
+        return Puts(**json.loads(output))
 
     def slow_disk(self) -> None:
         delay = [f"--trace={SYNCS}", f"--inject={SYNCS}:delay_enter={SYNC_DELAY_MS * 1000}"]
@@ -284,6 +310,26 @@ ROWS = {
     "restart": Bench.restart,
     "watchers": Bench.watchers,
 }
+
+
+@contextlib.contextmanager
+def failed_node(cluster: Cluster, name: str, fault: signal.Signals) -> Iterator[None]:
+    """Kills or freezes a node, and restarts it after the `with` statement."""
+    process = cluster.running.pop(name)
+    process.send_signal(fault)
+    os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+    yield
+    kill(process)
+    cluster.start_node(name)
+
+
+def failover_time(cluster: Cluster, fault: signal.Signals) -> float:
+    time.sleep(VOTE_DELAY)
+    leader = cluster.leader()
+    began = time.monotonic()
+    with failed_node(cluster, leader, fault):
+        cluster.await_success(cluster.other_than(leader), "kv/put", ATTEMPT_LIMIT)
+        return time.monotonic() - began
 
 
 def succeeds(*command: str) -> bool:

@@ -231,7 +231,7 @@ fn side_by_side_command(
     if rows.contains(&Row::SlowDisk) {
         tools.strace()?;
     }
-    if rows.iter().any(|row| matches!(row, Row::Puts | Row::OnePut | Row::SlowDisk)) {
+    if rows.iter().any(|row| matches!(row, Row::Puts | Row::OnePut | Row::Failover | Row::SlowDisk)) {
         script.arg("--etcd-load").arg(tools.etcd_load()?);
     }
     if rows.contains(&Row::Watchers) {
