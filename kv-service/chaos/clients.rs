@@ -47,6 +47,15 @@ const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
 /// Short, because only one node can serve a serializable read, and that node may be stopped.
 const SERIALIZABLE_TIMEOUT: Duration = Duration::from_millis(300);
 
+/// The keys that only recorded calls change, because no lease owns them.
+pub(crate) fn unleased_keys() -> Vec<Vec<u8>> {
+    let mut keys = vec![GUARDED_KEY.to_vec()];
+    for kind in ['r', 'l', 'c', 'a'] {
+        keys.extend((0..callers::KEYS_PER_TYPE).map(|number| format!("{kind}{number}").into_bytes()));
+    }
+    keys
+}
+
 /// The state that the clients share with the rest of the program.
 pub(crate) struct Shared {
     began: Instant,

@@ -13,6 +13,7 @@ mod restores;
 mod tests;
 mod watches;
 
+pub(crate) use calls::resolve_unknown_writes;
 pub(crate) use grpc::GrpcCounts;
 pub(crate) use isolation::judge_noise;
 pub(crate) use probes::ProbeCounts;

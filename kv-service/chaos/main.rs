@@ -12,6 +12,7 @@
 
 mod clients;
 mod cluster;
+mod export;
 mod false_alarms;
 mod fault;
 mod history;
@@ -109,6 +110,9 @@ struct Args {
     /// these files
     #[arg(long, default_value = "target/chaos")]
     dir: PathBuf,
+    /// Write each key's operations to this file, for the linearizability checker in xtask/porcupine
+    #[arg(long, value_name = "FILE", conflicts_with = "silent")]
+    history: Option<PathBuf>,
     /// The program already runs in its own namespaces
     #[arg(long, hide = true)]
     isolated: bool,
@@ -168,6 +172,9 @@ fn run(mut args: Args) -> Result<bool> {
         report = run_faults(&args, &runtime, cluster, &restorer, report)?;
     }
     report.write(&dir)?;
+    if let Some(path) = &args.history {
+        export::write(&report.record, path).with_context(|| format!("cannot write {}", path.display()))?;
+    }
     Ok(report.violations.is_empty())
 }
 

@@ -54,9 +54,24 @@ pub(super) fn judge(record: &Record) -> Vec<String> {
         let returned = ReturnedRevisions::from_calls(calls);
         violations.extend(calls.iter().filter_map(|call| returned.real_time_violation(call)));
     }
-    let linearizable = sources.remove(&Source::Cluster).unwrap_or_default();
-    violations.extend(replay(record, ReturnedRevisions::from_calls(&linearizable)));
+    violations.extend(replay(record).violations);
     violations
+}
+
+/// A write with an unknown outcome, and the revision that it has created.
+pub(crate) struct ResolvedWrite<'a> {
+    pub(crate) call: &'a Call,
+    pub(crate) revision: u64,
+    /// The keys at the preceding revision.
+    pub(crate) before: Pairs,
+    /// The result that the client has missed.
+    pub(crate) result: Option<TransactionResult>,
+    /// When a linearizable call first returned this revision or a later one.
+    pub(crate) first_seen: Option<Duration>,
+}
+
+pub(crate) fn resolve_unknown_writes(record: &Record) -> Vec<ResolvedWrite<'_>> {
+    replay(record).resolved
 }
 
 /// The highest revision returned to any client, as a function of time. Each element holds the end time of a
@@ -83,6 +98,11 @@ impl<'a> ReturnedRevisions<'a> {
         Some((self.0[at].1, self.0[at].2))
     }
 
+    fn first_seen(&self, revision: u64) -> Option<Duration> {
+        let at = self.0.partition_point(|(_, highest, _)| *highest < revision);
+        self.0.get(at).map(|(ended, ..)| *ended)
+    }
+
     fn real_time_violation(&self, call: &Call) -> Option<String> {
         let (highest, earlier) = self.before(call.began)?;
         let min_revision = if call.has_changed() { highest + 1 } else { highest };
@@ -95,8 +115,15 @@ impl<'a> ReturnedRevisions<'a> {
     }
 }
 
+struct Replayed<'a> {
+    violations: Vec<String>,
+    resolved: Vec<ResolvedWrite<'a>>,
+}
+
 /// Executes the calls in the order of their revisions.
-fn replay(Record { calls, leases, history, .. }: &Record, returned: ReturnedRevisions<'_>) -> Vec<String> {
+fn replay(Record { calls, leases, history, .. }: &Record) -> Replayed<'_> {
+    let linearizable: Vec<_> = calls.iter().filter(|call| call.source == Source::Cluster).collect();
+    let returned = ReturnedRevisions::from_calls(&linearizable);
     let (mut writers, mut readers) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
     for call in calls {
         let Some(revision) = call.revision() else { continue };
@@ -111,7 +138,8 @@ fn replay(Record { calls, leases, history, .. }: &Record, returned: ReturnedRevi
     unknown.sort_by_key(|call| call.began);
     let grpc_leases =
         leases.iter().filter(|lease| lease.protocol == Protocol::Grpc).map(|lease| lease.id).collect();
-    let mut replay = Replay { keys: Pairs::new(), calls, returned, unknown, grpc_leases };
+    let mut replay =
+        Replay { keys: Pairs::new(), calls, returned, unknown, resolved: Vec::new(), grpc_leases };
     let mut violations = Vec::new();
     for (revision, changes) in (1..).zip(history) {
         if revision > 1 {
@@ -122,7 +150,7 @@ fn replay(Record { calls, leases, history, .. }: &Record, returned: ReturnedRevi
             violations.extend(replay.check_read(revision, call).err());
         }
         if violations.len() >= MAX_VIOLATIONS {
-            return violations;
+            return Replayed { violations, resolved: replay.resolved };
         }
     }
     let lost = writers.into_values().chain(readers.into_values()).flatten();
@@ -130,7 +158,7 @@ fn replay(Record { calls, leases, history, .. }: &Record, returned: ReturnedRevi
     violations.extend(lost.map(|call| {
         format!("the history ends at revision {last}, but a call returned a later revision:\n{call}")
     }));
-    violations
+    Replayed { violations, resolved: replay.resolved }
 }
 
 struct Replay<'a> {
@@ -141,6 +169,7 @@ struct Replay<'a> {
     /// The writes with an unknown outcome that the judge has not yet matched to a revision, in the order in
     /// which they began. The search for a match starts with the latest one, which is the most likely.
     unknown: Vec<&'a Call>,
+    resolved: Vec<ResolvedWrite<'a>>,
     grpc_leases: BTreeSet<u64>,
 }
 
@@ -175,12 +204,15 @@ impl Replay<'_> {
         {
             return Ok(());
         }
-        let Self { keys, calls, returned, unknown, .. } = self;
+        let Self { keys, calls, returned, unknown, resolved, .. } = self;
         let explains = |call: &Call| execute(revision - 1, before, call).1 == *keys;
         let had_begun =
             |call: &Call| returned.before(call.began).is_none_or(|(highest, _)| highest < revision);
         if let Some(at) = unknown.iter().rposition(|call| had_begun(call) && explains(call)) {
-            unknown.remove(at);
+            let call = unknown.remove(at);
+            let (result, _) = execute(revision - 1, before, call);
+            let first_seen = returned.first_seen(revision);
+            resolved.push(ResolvedWrite { call, revision, before: before.clone(), result, first_seen });
             return Ok(());
         }
         let (changes, culprit) = (describe(changes), calls.iter().find(|call| explains(call)));
