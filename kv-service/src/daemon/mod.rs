@@ -208,12 +208,13 @@ fn start_archiver<H: BackupHost>(
 }
 
 fn new_server(
-    context: ServerContext,
+    service: &Arc<Service>,
     client: Box<dyn Listener>,
     metrics: Option<Box<dyn Listener>>,
     limits: ConnectionLimits,
     policy: Policy,
 ) -> Server {
+    let context = ServerContext { service: Arc::clone(service), stopping: service.parts().stopping.clone() };
     let monitoring = metrics.map(|listener| Monitoring::new(listener, limits.monitors));
     Server::new(context, client, limits.clients, limits.overflow, policy, monitoring)
 }
@@ -255,8 +256,7 @@ impl<F: Fs> Daemon<F> {
         let RunningNode { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
             node_parts.start(host, store, service::tag_observers(&tags))?;
         let archiver = start_archiver(host, &directory, config.backup.zip(journal), &node, &shared);
-
-        let (stopping, stop) = watch::channel(false);
+        let stopping = watch::Sender::new(false);
         let service = Arc::new(Service::new(service::Parts {
             node: node.clone(),
             local,
@@ -279,12 +279,11 @@ impl<F: Fs> Daemon<F> {
             budget,
             memory,
             shared_settings,
-            stopping: stop.clone(),
+            stopping: stopping.subscribe(),
             tls: ports.network.tls(),
             backup: archiver.as_ref().map(Archiver::health),
         }));
-        let context = ServerContext { service: Arc::clone(&service), stopping: stop };
-        let server = new_server(context, ports.client, metrics, limits, Policy::new(config.policy));
+        let server = new_server(&service, ports.client, metrics, limits, Policy::new(config.policy));
         let peers = calls::Server::start(streams, Arc::clone(&service));
         let background =
             Box::pin(background::run(service.clone(), directory.fs().clone(), log_reserve, wait_reason));

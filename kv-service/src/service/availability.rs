@@ -129,6 +129,14 @@ impl Service {
         self.parts.node.metrics().leader_changes.get() > 0
     }
 
+    /// Gives a node that has applied nothing since its start the time of an election to get a state for local reads.
+    pub(crate) async fn wait_for_first_state(&self, deadline: Instant) {
+        if self.parts.node.applied_index() == LogIndex::ZERO {
+            let deadline = deadline.min(Instant::now() + 2 * self.parts.election_timeout);
+            _ = Box::pin(timeout_at(deadline, self.catch_up())).await;
+        }
+    }
+
     pub(super) fn stall_timeout(&self) -> Duration {
         stall_timeout(self.parts.election_timeout)
     }

@@ -177,8 +177,3 @@ fn is_long_read(body: &Body) -> bool {
         _ => false,
     }
 }
-
-/// The milliseconds left until `deadline`. At least 1, because 0 selects the default timeout.
-pub(super) fn millis_until(deadline: Instant) -> u32 {
-    u32::try_from(deadline.saturating_duration_since(Instant::now()).as_millis()).unwrap_or(u32::MAX).max(1)
-}

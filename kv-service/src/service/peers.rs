@@ -21,8 +21,8 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::forward::millis_until;
 use super::reply::{CallId, Reply, ReplySink, ServiceResponse};
+use super::request::millis_until;
 use super::{Caller, Request, RequestContext, Service, StatusMessage, Use, cluster_credentials};
 use crate::limits::top::PEER_COUNTS_TIMEOUT;
 use crate::limits::{CLAIM_TIMEOUT, PEER_PING_INTERVAL, PEER_STATUS_TIMEOUT};

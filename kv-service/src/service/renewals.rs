@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::forward::{Route, millis_until};
+use super::forward::Route;
+use super::request::millis_until;
 use super::peers::{PeerRequest, is_temporary};
 use super::reply::{Reply, ServiceResponse};
 use super::{Service, Shared};

@@ -183,6 +183,11 @@ pub(super) fn margin_before(deadline: Instant) -> Instant {
     deadline - MAX_FORWARD_MARGIN_TIME.min(deadline.saturating_duration_since(Instant::now()) / 10)
 }
 
+/// The milliseconds left until `deadline`. At least 1, because 0 selects the default timeout.
+pub(super) fn millis_until(deadline: Instant) -> u32 {
+    u32::try_from(deadline.saturating_duration_since(Instant::now()).as_millis()).unwrap_or(u32::MAX).max(1)
+}
+
 /// Validates a request. Returns its effect, its costs and the cluster version that it needs. Also sets
 /// `auto_id_lease_ttl_ms` and `keys` if they apply to the request.
 fn classify(

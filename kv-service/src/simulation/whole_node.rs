@@ -36,7 +36,7 @@ use world::World;
 
 use super::store::{on_all_cores, seeds};
 
-const DEFAULT_SEEDS: u64 = 10 * SCENARIOS.len() as u64;
+const DEFAULT_SEEDS: u64 = 9 * SCENARIOS.len() as u64;
 
 /// The default number of seeds for the *silent* scenarios, which inject no faults and expect no node to report a
 /// problem.

@@ -75,6 +75,11 @@ impl Call {
     async fn perform(&mut self, caller: Caller, body: Body, command: Bytes) -> Result<Served, Status> {
         let (api, deadline) = (&*self.api, self.deadline);
         let caller = Caller { forwards: true, no_revision_wait: true, ..caller };
+        let is_local_read = caller.is_serializable
+            || matches!(body, Body::Read { consistency: Consistency::Serializable, .. });
+        if is_local_read && !self.is_probe {
+            api.service.wait_for_first_state(deadline).await;
+        }
         let build_request = |share, began| {
             let context = RequestContext { started_at: began, deadline, caller, share };
             let wide = api.service.parts().request_limits.wide();

@@ -18,9 +18,10 @@ use crate::membership::roster::{
 };
 use crate::node::calls::forward::Repeat;
 use crate::node::reconfiguration::{ReconfigError, change_members, is_retryable};
-use crate::service::forward::{Route, millis_until};
+use crate::service::forward::Route;
 use crate::service::peers::{PeerRequest, is_temporary};
 use crate::service::request::margin_before;
+use crate::service::request::millis_until;
 use crate::service::upgrade::cap_version;
 use crate::service::{Service, ServiceResponse};
 

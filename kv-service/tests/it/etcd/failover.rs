@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kv_client::etcd::etcdserverpb::{
-    AuthenticateRequest, AuthenticateResponse, DeleteRangeRequest, PutResponse, RequestOp, TxnRequest,
-    TxnResponse, request_op::Request, response_op::Response,
+    AuthenticateRequest, AuthenticateResponse, DeleteRangeRequest, PutResponse, RangeRequest, RequestOp,
+    TxnRequest, TxnResponse, request_op::Request, response_op::Response,
 };
 use kv_service::CLUSTER_VERSION;
 use rustix::process::Signal;
 use tokio::time::timeout;
 
+use super::gateway::fetch;
 use super::store::{put, put_request, range, range_request};
 use super::watches::open;
 use super::{Cluster, Grpc, eventually, grpc_error};
@@ -93,6 +94,26 @@ async fn a_lost_write_is_proposed_again_only_while_its_client_waits() {
     let stored = range(&grpc, range_request("k/", "k0")).await.unwrap().kvs;
     let stored: Vec<_> = stored.iter().map(|pair| (&pair.key[..], pair.version, pair.mod_revision)).collect();
     assert_eq!(stored, [(&b"k/awaited"[..], 1, revision)]);
+}
+
+#[tokio::test]
+async fn reads_wait_for_the_first_election_after_a_restart_but_probes_do_not() {
+    let (mut cluster, _) = start::<2>().await;
+    cluster.client().put("key", "value").await.unwrap();
+    cluster.nodes[1].wait_for_value("key", b"value").await;
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    cluster.nodes[0].start_with(&["--election-timeout", "10s"]);
+    cluster.nodes[0].wait_for_status().await;
+    let grpc = Grpc::connect(&cluster.nodes[0].client).await;
+    let reads = [false, true]
+        .map(|serializable| range(&grpc, RangeRequest { serializable, ..range_request("key", "") }));
+    let election = async {
+        assert_eq!(fetch(&cluster.nodes[0].client, "/readyz", None).await.0, 503);
+        cluster.nodes[1].start();
+    };
+    for read in tokio::join!(join_all(reads), election).0 {
+        assert_eq!(read.unwrap().count, 1);
+    }
 }
 
 #[tokio::test]
