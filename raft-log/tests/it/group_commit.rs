@@ -247,7 +247,7 @@ fn only_background_preallocation_takes_an_fsync_per_mebibyte() {
     let append = vec![block(EntryId::ZERO, Term(0), 1, 2 << 20)].into();
     opening.log.submit(Write { append, ..entry(1) });
     assert_eq!(durable(&trace_step(&fs, &mut opening).1), [1]);
-    assert_eq!(spare_syncs(), 4, "the same for a segment that a write waits for");
+    assert_eq!(spare_syncs(), 5, "the same for the awaited segment, and then the entry");
     while opening.log.prepare() {}
-    assert_eq!(spare_syncs(), 6);
+    assert_eq!(spare_syncs(), 7);
 }
