@@ -348,8 +348,12 @@ impl Raft {
 
     fn on_durable(&mut self, id: WriteId) {
         let server = &mut self.server;
+        let was_storing_vote = !server.vote_is_durable();
         if !server.writes.complete(id, server.now) {
             return;
+        }
+        if was_storing_vote && server.vote_is_durable() && matches!(self.role, Role::Candidate(_)) {
+            server.await_votes();
         }
         if server.corruption.complete_fills(|id| server.writes.is_durable(id)) {
             self.report_hole();

@@ -19,14 +19,11 @@ pub(super) struct PreCandidate {
     /// The node's follower state, kept so that the node can resume following if the leader is still alive.
     /// The state remains valid, because a pre-vote does not change the term.
     pub(super) follower: Follower,
-    /// The node's election in the current term, if that has timed out. Its votes still count, because the node's term
-    /// and log have not changed since it requested them.
-    pub(super) election: Option<Campaign>,
 }
 
 /// A campaign for votes or pre-votes. `[Raft §5.2]`
 ///
-/// A campaign sends requests until a node wins or the election timer expires. Refusals do not end a campaign,
+/// A campaign ends when a node wins the election, or when the election timer expires. Refusals do not end a campaign,
 /// because they can be temporary. For example, after a leader fails, a voter keeps refusing until an election timeout
 /// has passed since it last heard from that leader.
 #[derive(Clone, Debug)]

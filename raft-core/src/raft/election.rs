@@ -11,8 +11,8 @@
 //! Invariant (vote-requests-are-durable): a candidate's term and its vote for itself are durable before it
 //! requests votes. Otherwise the candidate could lose both in a crash and then vote for another node, and two
 //! nodes could win the same term.
-//! Invariant (slow-votes-count): an election is not abandoned because a vote takes long to store. A candidate counts
-//! votes until a quorum grants it pre-votes for the next term, and a voter grants no pre-vote while it stores a vote.
+
+use std::time::Duration;
 
 use crate::raft::Raft;
 use crate::raft::candidate::{Campaign, PreCandidate};
@@ -56,13 +56,12 @@ impl Raft {
             }
             Role::Candidate(_) | Role::Leader(_) => Follower::new(None),
         };
-        let election = self.role.election_mut().cloned();
         self.leave_role();
         self.server.leader_contact = None;
         let (term, last_entry) = (self.server.hard_state.current_term.next(), self.server.terms.last());
         let request = RequestVote { term, last_entry, pre: true, forced: false };
         let campaign = Campaign::begin(&mut self.server, request);
-        self.role = Role::PreCandidate(PreCandidate { campaign, follower, election });
+        self.role = Role::PreCandidate(PreCandidate { campaign, follower });
         self.count_vote(self.server.id, true, true);
     }
 
@@ -75,6 +74,7 @@ impl Raft {
         self.leave_role();
         let server = &mut self.server;
         (server.leader_contact, server.refuses_votes_until) = (None, Time::ZERO);
+        server.campaigned_at = server.now;
         let term = server.hard_state.current_term.next();
         server.set_hard_state(HardState {
             current_term: term,
@@ -112,7 +112,7 @@ impl Raft {
         let current_term = self.server.hard_state.current_term;
         let is_eligible = !refuses_votes && self.server.is_up_to_date(last_entry);
         if pre {
-            // Enforces invariant `slow-votes-count`: a new term would discard the vote that is being stored.
+            // A new term would discard the vote that is being stored, so a slow disk might never deliver one.
             let is_storing_vote =
                 self.server.hard_state.voted_for.is_some() && !self.server.vote_is_durable();
             self.respond_to_pre_vote(from, request, is_eligible && term > current_term && !is_storing_vote);
@@ -221,17 +221,20 @@ impl Raft {
         } else if term > current_term {
             self.become_follower(term, None);
         } else if term == current_term {
+            if granted && let Role::PreCandidate(candidate) = &self.role {
+                // The vote is too late to count, but shows how long the next election must wait. Asking the voter
+                // again at once lets this node run that election, instead of a rival that would time out too.
+                self.server.late_vote_delay = self.server.now.saturating_since(self.server.campaigned_at);
+                candidate.campaign.request_vote(&mut self.server, from);
+            }
             self.count_vote(from, pre, granted);
         }
     }
 
-    /// Tallies a voter's response in the campaign that requested it. `pre` marks a pre-vote response.
+    /// Tallies a voter's response in the current campaign. `pre` marks a pre-vote response. A candidate counts only
+    /// votes, and a pre-candidate only pre-votes.
     fn count_vote(&mut self, from: NodeId, pre: bool, granted: bool) {
-        let campaign = if pre {
-            self.role.campaign_mut().filter(|campaign| campaign.is_pre_vote())
-        } else {
-            self.role.election_mut()
-        };
+        let campaign = self.role.campaign_mut().filter(|campaign| campaign.is_pre_vote() == pre);
         let Some(campaign) = campaign else { return };
         campaign.record(from, granted);
         if !campaign.has_won(&self.server) {
@@ -240,6 +243,7 @@ impl Raft {
         if pre {
             self.campaign(false);
         } else {
+            self.server.late_vote_delay = Duration::ZERO;
             self.role = Role::Leader(Box::new(Leader::elected(&mut self.server)));
         }
     }

@@ -83,6 +83,8 @@ impl Raft {
             outcomes_expire_at: _,
             transfers: _,
             last_step_down: _,
+            campaigned_at: _,
+            late_vote_delay: _,
             effects: _,
             halted,
         } = &self.server;
@@ -144,11 +146,10 @@ impl Role {
                 mixer.add(0);
                 follower.mix(mixer, time);
             }
-            Self::PreCandidate(PreCandidate { campaign, follower, election }) => {
+            Self::PreCandidate(PreCandidate { campaign, follower }) => {
                 mixer.add(1);
                 campaign.mix(mixer, time);
                 follower.mix(mixer, time);
-                mixer.option(election.as_ref(), |mixer, election| election.mix(mixer, time));
             }
             Self::Candidate(campaign) => {
                 mixer.add(2);

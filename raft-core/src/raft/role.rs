@@ -59,15 +59,6 @@ impl Role {
         }
     }
 
-    /// The campaign that counts this node's votes in the current term, as opposed to its pre-votes.
-    pub(super) const fn election_mut(&mut self) -> Option<&mut Campaign> {
-        match self {
-            Self::Candidate(election) => Some(election),
-            Self::PreCandidate(candidate) => candidate.election.as_mut(),
-            Self::Follower(_) | Self::Leader(_) => None,
-        }
-    }
-
     pub(super) const fn campaign_mut(&mut self) -> Option<&mut Campaign> {
         match self {
             Self::PreCandidate(PreCandidate { campaign, .. }) | Self::Candidate(campaign) => Some(campaign),

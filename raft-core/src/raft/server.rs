@@ -39,6 +39,9 @@ use crate::snapshot::SnapshotMeta;
 use crate::time::Time;
 use crate::types::{EntryId, HardState, LogIndex, NodeId};
 
+/// The most election timeouts by which slow disks can extend an election, and so delay the retry after a split vote.
+const MAX_ELECTION_EXTENSION: u32 = 10;
+
 /// The state that all roles share.
 #[derive(Clone, Debug)]
 pub(super) struct Server {
@@ -78,6 +81,10 @@ pub(super) struct Server {
     /// Starts a campaign when this node has not heard from a leader for long enough. A leader does not use
     /// this timer.
     pub(super) election_timer: ElectionTimer,
+    /// When this node last became a candidate.
+    pub(super) campaigned_at: Time,
+    /// How long a vote took that arrived after its election had timed out. Zero again once there is a leader.
+    pub(super) late_vote_delay: Duration,
     /// When this node last received a message from a leader. Reset to `None` when the node starts, campaigns,
     /// or learns that the leader's process has ended.
     pub(super) leader_contact: Option<Time>,
@@ -158,10 +165,23 @@ impl Server {
         self.start_election_timer(self.options.election_timeout);
     }
 
+    /// Restarts a candidate's election timer when its vote requests leave, with extra time for the voters to finish one
+    /// write and store their votes. Their disks are assumed to be like this node's, unless a late vote has shown more.
+    pub(super) fn await_votes(&mut self) {
+        let timeout = self.options.election_timeout;
+        let write_time = self.writes.last_duration().max(self.late_vote_delay);
+        if !write_time.is_zero() {
+            let extension = (write_time * 2).min(timeout * MAX_ELECTION_EXTENSION);
+            let start = self.now + self.campaign_delay().max(extension);
+            self.election_timer = ElectionTimer::randomized(start, timeout, &self.options, &mut self.rng);
+        }
+    }
+
     /// Restarts the election timer after a message from the leader. Voters refuse to vote for one election timeout
     /// after such a message, and the timer expires shortly after that. The jitter is small, so several followers may
     /// campaign at once. `Raft::yields_to` breaks the tie.
     pub(super) fn await_next_heartbeat(&mut self) {
+        self.late_vote_delay = Duration::ZERO;
         self.start_election_timer(self.follower_jitter());
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::block::{BlockBuilder, EntryKind};
 use crate::error::{ProposeError, StartError};
@@ -93,6 +94,8 @@ impl Raft {
             transfers: Transfers::default(),
             last_step_down: None,
             effects: Vec::new(),
+            campaigned_at: Time::ZERO,
+            late_vote_delay: Duration::ZERO,
             halted: false,
             options,
         };

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use raft_core::{Input, RoleName};
+use raft_core::Input;
 
-use crate::support::{Network, Peer, heartbeat, id, pre_vote_response, vote};
+use crate::support::{ELECTION_TIMEOUT, Network, Peer, id, pre_vote_response};
 
 const STEP: Duration = Duration::from_millis(50);
 
@@ -29,8 +29,10 @@ fn run(net: &mut Network, write_seconds: &[u64], duration: Duration) {
 }
 
 #[test]
-fn the_first_election_succeeds_whichever_disks_are_slow() {
-    for write_seconds in [&[2, 2][..], &[0, 2], &[2, 0], &[3, 1], &[2, 2, 2, 2], &[2, 2, 0, 0]] {
+fn slow_disks_need_one_election_or_two_if_the_candidate_is_much_faster() {
+    for (write_seconds, elections) in
+        [(&[2, 2][..], 1), (&[0, 2], 1), (&[3, 2], 1), (&[2, 2, 2, 2], 1), (&[2, 0], 2), (&[2, 2, 0, 0], 2)]
+    {
         let mut net = Network::with_voters(write_seconds.len() + 1);
         net.elect(1);
         net.heartbeats(1, 2);
@@ -40,22 +42,18 @@ fn the_first_election_succeeds_whichever_disks_are_slow() {
             net.node(number).step(Input::Gone(id(1)));
         }
         run(&mut net, write_seconds, Duration::from_secs(10));
-        assert_eq!((net.node(2).term(), net.node(2).commit()), (3, 3), "{write_seconds:?}");
+        assert_eq!((net.node(2).term(), net.node(2).commit()), (2 + elections, 3), "{write_seconds:?}");
     }
 }
 
 #[test]
-fn a_late_vote_counts_only_while_its_election_is_undecided() {
-    for (meanwhile, expected) in [
-        (pre_vote_response(2, false), RoleName::Leader),
-        (pre_vote_response(3, true), RoleName::Candidate),
-        (heartbeat(2, 0), RoleName::Follower),
-    ] {
-        let mut node = Peer::with_log(&[1]).campaigning();
-        node.times_out();
-        node.times_out();
-        node.receives(3, meanwhile);
-        node.receives(2, vote(2, true));
-        assert_eq!(node.role(), expected);
-    }
+fn a_hung_disk_extends_an_election_only_up_to_a_bound() {
+    let mut node = Peer::with_log(&[1]);
+    node.disk_stalls();
+    node.times_out();
+    node.receives(2, pre_vote_response(2, true));
+    node.time_passes(Duration::from_secs(3600));
+    node.disk_recovers();
+    let wait = node.raft.election_timer_expires_at().saturating_since(node.now);
+    assert!((ELECTION_TIMEOUT * 10..ELECTION_TIMEOUT * 12).contains(&wait), "{wait:?}");
 }

@@ -30,7 +30,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(3600);
 const HEARTBEAT: Duration = Duration::from_nanos(1);
 
 /// Longer than any election timeout, including the extra delay on a node with a slow disk.
-const LONG_WAIT: Duration = ELECTION_TIMEOUT.saturating_mul(3);
+const LONG_WAIT: Duration = ELECTION_TIMEOUT.saturating_mul(13);
 
 /// The term and kind of a log entry, which distinguish it from other entries at the same index. The payload is omitted,
 /// because the model checker proposes only empty commands.
