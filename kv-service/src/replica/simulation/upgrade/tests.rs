@@ -279,7 +279,7 @@ fn correct_upgrade_passes_with_rollbacks_and_snapshots_in_both_directions() {
             let is_known = step.before.jobs.get(owner).is_some_and(|jobs| jobs.contains(job));
             step.reply.is_none() == (is_known && step.version == 2)
         });
-        upgrade.seeds(0..4).run()
+        upgrade.seeds(7..11).run()
     };
     let report = run().unwrap();
     assert!(report.upgrades >= 3 && report.returns > 0 && report.late_commands > 0, "{report:?}");
