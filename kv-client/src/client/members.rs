@@ -6,12 +6,14 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Client, decode};
+use crate::command::Query;
+use crate::connection::deadline::Deadline;
 use crate::error::{Cause, Error, Problem};
 use crate::protocol::{
-    Body, ChangeRefusal, MemberChange, MemberStatus, MoveRefusal, Refusal, Role, WishedRole,
+    Body, ChangeRefusal, Consistency, MemberChange, MemberStatus, MoveRefusal, Refusal, WishedRole,
 };
 
-/// How long to wait for a leader that confirms a change.
+/// How long to wait for a node that confirms a change.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -62,16 +64,18 @@ impl Client {
         }
     }
 
-    /// Polls until the leader shows all `changes`, starting at `address`. A follower proves nothing, because it may lag
-    /// so far that it has never listed a member. Uses the status, because the member list omits unstarted members.
+    /// Polls until a node shows all `changes`, starting at `address`. Uses the status, because the member list omits
+    /// unstarted members. A linearizable read comes first, because a lagging node may never have listed a member.
     async fn wait_for_changes(&self, address: &str, changes: &[MemberChange]) {
-        let mut term = 0;
+        let query = Query::Get { key: b"?".to_vec(), revision: 0 };
+        let read = Body::Read { consistency: Consistency::Linearizable, min_revision: 0, query };
         loop {
             for node in [self.cluster.node_at(address)].into_iter().chain(self.cluster.nodes()) {
-                let Ok(status) = self.status(node.address()).await else { continue };
-                term = status.term.max(term);
-                let is_leader = status.role == Role::Leader && status.term == term;
-                if is_leader && changes.iter().all(|change| is_in_effect(change, &status.members)) {
+                let deadline = Deadline::after(self.cluster.options().attempt_timeout);
+                if self.send(&node, &read, deadline).await.is_ok()
+                    && let Ok(status) = self.status(node.address()).await
+                    && changes.iter().all(|change| is_in_effect(change, &status.members))
+                {
                     return;
                 }
             }

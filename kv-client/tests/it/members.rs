@@ -164,7 +164,7 @@ fn kvctl_succeeds_if_the_members_have_changed_as_requested_meanwhile() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_leader_confirms_a_lost_change() {
+async fn a_node_that_may_lag_does_not_confirm_a_lost_change() {
     for leader in [None, Some(1)] {
         let fake = Fake::three();
         fake.state().leader = leader;
@@ -173,4 +173,18 @@ async fn only_the_leader_confirms_a_lost_change() {
         let result = fake.client(&["n0"]).change_members(changes, false).await;
         assert_eq!(result.is_ok(), leader.is_some(), "{result:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_confirms_a_lost_change_after_a_linearizable_read() {
+    let fake = Fake::three();
+    fake.state().leader = None;
+    let mut responses = vec![refuse_change(ChangeRefusal::UnknownMember { id: 9 }), Action::Close];
+    fake.script(move |seen| match seen.request.body {
+        Body::ChangeMembers { .. } => responses.pop().unwrap(),
+        Body::Read { .. } => Action::Respond(Answer::Value(None)),
+        _ => Action::Serve,
+    });
+    let changes = vec![MemberChange::Remove { id: 9 }, MemberChange::Remove { id: 8 }];
+    assert_eq!(fake.client(&["n0"]).change_members(changes, false).await.unwrap(), None);
 }
