@@ -122,6 +122,7 @@ impl Service {
             None => None,
             Some(to) => Some(NodeId::new(to).ok_or(not_moved(MoveRefusal::NotVoter { id: to }))?),
         };
+        let term = self.term();
         let refusal = match self.parts.node.transfer_leadership(to).await {
             Ok(leader) => return Ok(Answer::LeaderMoved { to: leader.get() }),
             Err(TransferLeadershipError::Refused(error)) => match error {
@@ -132,10 +133,25 @@ impl Service {
                 _ if self.is_only_voter() => MoveRefusal::OnlyVoter,
                 _ => MoveRefusal::NoSuccessor,
             },
+            Err(TransferLeadershipError::NotElected { to, .. }) if self.wins_late(to, term).await => {
+                return Ok(Answer::LeaderMoved { to: to.get() });
+            }
             Err(TransferLeadershipError::NotElected { to, .. }) => MoveRefusal::NotTaken { to: to.get() },
             Err(_) => return Err(Refusal::Unknown(Reason::Stopping)),
         };
         Err(not_moved(refusal))
+    }
+
+    /// Whether `successor` wins an election that outlasts the transfer from `term`, as it does on a slow disk.
+    async fn wins_late(&self, successor: NodeId, term: u64) -> bool {
+        let Some(member) = self.address_of(successor) else { return false };
+        let report = self.member_report(successor, &member.client_address).await;
+        if report.is_none_or(|report| report.status.term <= term) {
+            return false;
+        }
+        let mut observed = self.observe();
+        let elected = observed.wait_for(|seen| seen.term.0 > term && seen.leader.is_some()).await;
+        elected.is_ok_and(|seen| seen.leader == Some(successor))
     }
 
     fn is_only_voter(&self) -> bool {

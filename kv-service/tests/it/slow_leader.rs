@@ -91,3 +91,13 @@ async fn assert_transfer_with_very_slow_fsyncs() {
     let Some(_fault) = slow::disk(&cluster.nodes[leader], Duration::from_millis(900)).await else { return };
     assert_transfers_leadership(&cluster, &client, leader).await;
 }
+
+#[tokio::test]
+async fn timed_a_transfer_succeeds_although_storing_the_vote_outlasts_the_election_timeout() {
+    let cluster = Cluster::start(3);
+    let successor = &cluster.nodes[cluster.follower().await];
+    cluster.settle().await;
+    let id = u64::from_str_radix(&successor.wait_for_status().await.node_id, 16).unwrap();
+    let Some(_fault) = slow::disk(successor, 2 * DELAY).await else { return };
+    assert_eq!(cluster.client().move_leader(Some(id)).await.unwrap(), id);
+}
