@@ -18,6 +18,7 @@ mod tests;
 
 use std::convert::Infallible;
 use std::future::poll_fn;
+use std::pin::pin;
 use std::time::Duration;
 
 use raft_core::driver::Applied;
@@ -73,7 +74,8 @@ impl LogWindow {
 
 impl<R> Tag<R> {
     /// Forwards `request`, which holds this tag's attempt for `window`, and waits for the leader's response or the
-    /// local log, whichever decides first. Sends nothing once `is_wanted` returns false.
+    /// local log, whichever decides first. Sends nothing once `is_wanted` returns false. If the local reply
+    /// `is_partial`, it counts only if the leader's response is lost.
     pub(crate) async fn forward(
         &self,
         forwarder: &Forwarder,
@@ -81,15 +83,24 @@ impl<R> Tag<R> {
         window: LogWindow,
         deadline: Instant,
         is_wanted: impl Fn(&Observation) -> bool,
+        is_partial: fn(&R) -> bool,
     ) -> Outcome<R> {
         let may_send = |observation: &Observation| observation.term == window.term && is_wanted(observation);
         let send = || forwarder.forward_while(request.clone(), Repeat::Never, deadline, may_send);
+        let mut response = pin!(send());
         let scan = poll_fn(|context| self.poll_settled(window, context));
         let forwarded = tokio::select! {
             biased;
-            forwarded = send() => forwarded,
+            forwarded = &mut response => forwarded,
             // If a snapshot has skipped the entry, the leader can still report the outcome.
-            settled @ (Settled::Applied(_) | Settled::Superseded) = scan => return Outcome::Settled(settled),
+            settled @ (Settled::Applied(_) | Settled::Superseded) = scan => {
+                if matches!(&settled, Settled::Applied(applied) if is_partial(&applied.reply))
+                    && let done @ Forwarded::Done(..) = response.await
+                {
+                    return Outcome::Forwarded(done);
+                }
+                return Outcome::Settled(settled);
+            }
         };
         if !matches!(forwarded, Forwarded::Unknown) {
             return Outcome::Forwarded(forwarded);

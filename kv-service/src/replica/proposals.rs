@@ -157,10 +157,12 @@ impl<M: StateMachine> Proposer<M> {
         let window = LogWindow::new(&self.node, term);
         let request = Request::Propose(tag.map(|tag| tag.attempt(term))).encode(command);
         let forwarded = match tag {
-            Some(tag) => match tag.forward(&self.forwarder, request, window, deadline, |_| true).await {
-                Outcome::Settled(settled) => return settled.into(),
-                Outcome::Forwarded(forwarded) => forwarded,
-            },
+            Some(tag) => {
+                match tag.forward(&self.forwarder, request, window, deadline, |_| true, |_| false).await {
+                    Outcome::Settled(settled) => return settled.into(),
+                    Outcome::Forwarded(forwarded) => forwarded,
+                }
+            }
             None => self.forwarder.forward(request, Repeat::Never, deadline).await,
         };
         match forwarded {

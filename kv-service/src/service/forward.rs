@@ -12,6 +12,7 @@ mod legacy_leader;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kv_client::command;
 use kv_client::protocol::{Body, Reason, Refusal, decode_head};
 use raft_core::RoleName;
 use raft_core::node::Observation;
@@ -28,6 +29,7 @@ use super::{AFTER_ALL_KEYS, Service, Stage, Work};
 use crate::node::calls::Message;
 use crate::node::calls::forward::{Forwarded, Repeat};
 use crate::node::proposals::{LogWindow, Outcome};
+use crate::store::Applied;
 use crate::tasks::workers::spawn;
 
 /// The outcome of trying to forward a request to the leader.
@@ -122,7 +124,10 @@ impl Service {
             .encode(request.command.clone());
         // A new leader can discard the uncommitted configuration that raised the cluster version.
         let is_wanted = |observation: &Observation| allows_tags(observation) && reply.is_awaited();
-        match tag.forward(forwarder, message, window, deadline, is_wanted).await {
+        // The leader may have memory for results that this node had to omit.
+        let is_partial =
+            |applied: &Applied| matches!(applied.outcome, command::Outcome::Ran { dropped: true, .. });
+        match tag.forward(forwarder, message, window, deadline, is_wanted, is_partial).await {
             Outcome::Forwarded(forwarded) => self.route(forwarded, deadline),
             Outcome::Settled(settled) => Route::Answered(self.settled_response(settled, deadline)),
         }

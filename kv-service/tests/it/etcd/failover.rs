@@ -102,7 +102,7 @@ async fn reads_wait_for_the_first_election_after_a_restart_but_probes_do_not() {
     cluster.client().put("key", "value").await.unwrap();
     cluster.nodes[1].wait_for_value("key", b"value").await;
     cluster.nodes.iter_mut().for_each(|node| node.kill());
-    cluster.nodes[0].start_with(&["--election-timeout", "10s"]);
+    cluster.nodes[0].start_with(&["--election-timeout", "5s"]);
     cluster.nodes[0].wait_for_status().await;
     let grpc = Grpc::connect(&cluster.nodes[0].client).await;
     let reads = [false, true]
@@ -128,4 +128,20 @@ async fn a_stream_and_its_login_get_a_retryable_error_before_the_first_leader() 
     let login = grpc
         .call::<_, AuthenticateResponse>("etcdserverpb.Auth/Authenticate", AuthenticateRequest::default());
     assert_eq!(login.await, Err(expected));
+}
+
+#[tokio::test]
+async fn a_follower_with_little_memory_returns_the_whole_results_of_the_leader() {
+    let (mut cluster, [_, follower, _]) = start::<3>().await;
+    cluster.nodes[follower].restart_with(&["--memory-limit=128MiB"]);
+    cluster.nodes[follower].wait_for_status().await;
+    let grpc = Grpc::connect(&cluster.nodes[follower].client).await;
+    put(&grpc, "connected", "").await;
+    // The results are small at admission, because the transaction reads its own write.
+    let mut operations = vec![Request::RequestRange(range_request("large", "")); 13];
+    operations[0] = Request::RequestPut(put_request("large", vec![7; 1_000_000]));
+    let success = operations.into_iter().map(|one| RequestOp { request: Some(one) }).collect();
+    let request = TxnRequest { success, ..TxnRequest::default() };
+    let response: TxnResponse = grpc.call("etcdserverpb.KV/Txn", request).await.unwrap();
+    assert!(prost::Message::encoded_len(&response) > 12_000_000);
 }
