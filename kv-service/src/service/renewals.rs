@@ -18,9 +18,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::forward::Route;
-use super::request::millis_until;
 use super::peers::{PeerRequest, is_temporary};
 use super::reply::{Reply, ServiceResponse};
+use super::request::millis_until;
 use super::{Service, Shared};
 use crate::limits::RENEWAL_BACKOFF;
 use crate::node::calls::forward::Repeat;
