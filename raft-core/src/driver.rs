@@ -56,6 +56,9 @@ pub use state_job::{StateJob as RestoreJob, StateJobDone as Restored};
 /// A snapshot is also due when the log store's disk writes since the newest snapshot add up to twice that limit. This
 /// matters for small writes, because each one occupies a whole disk page.
 ///
+/// A failed snapshot is retried after 5 seconds, unless the disk is full or
+/// [low on space](Driver::set_low_on_room). The delay doubles with each failure, up to 320 seconds.
+///
 /// A snapshot is *outdated* once the entries applied after it reach 1/16 of the limit. Rather than send an outdated
 /// snapshot, the leader normally asks all members to take a new one (see [`EntryKind::SnapshotRequest`]).
 ///

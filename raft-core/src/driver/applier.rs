@@ -31,6 +31,9 @@ const BYTES_PER_COST: usize = 1024;
 pub(super) struct Applier<M: StateMachine> {
     /// The state machine. `None` while a [`StateJob`] owns it.
     state: Option<M>,
+    /// The state machine after a failed job. It is kept only to be dropped with the driver, because closing a
+    /// database on the event loop could block or panic.
+    failed_state: Option<M>,
     /// While a `StateJob` is applying entries: a copy of the state from before the job, and the job's entries.
     copy: Option<(M, Blocks)>,
     queue: VecDeque<QueueItem>,
@@ -84,6 +87,7 @@ impl<M: StateMachine> Applier<M> {
         let applied = on_disk.filter(|applied| applied.index > snapshot.index).unwrap_or(snapshot);
         Self {
             state: Some(state),
+            failed_state: None,
             copy: None,
             queue: VecDeque::new(),
             applied,
@@ -345,7 +349,13 @@ impl<M: StateMachine> Applier<M> {
     /// Takes the state machine back after a job. If the job has applied entries, returns them and their replies.
     pub(super) fn finish_job(&mut self, done: StateJobDone<M>) -> Result<Option<AppliedBatch<M>>, Halt> {
         let StateJobDone { state, at, result } = done;
-        let done = result.map_err(|reason| Halt::StateMachineFailed { id: at, reason })?;
+        let done = match result {
+            Ok(done) => done,
+            Err(reason) => {
+                self.failed_state = Some(state);
+                return Err(Halt::StateMachineFailed { id: at, reason });
+            }
+        };
         self.state = Some(state);
         self.advance_to(at);
         match done {

@@ -213,7 +213,7 @@ where
                     self.raft.step(now, Input::SnapshotPublished(None));
                 } else {
                     self.snapshot_stagger.on_write_failed();
-                    self.applier.schedule.on_write_failed(last.index);
+                    self.applier.schedule.on_write_failed(now, last.index);
                 }
             }
         }
@@ -264,7 +264,12 @@ where
         let observers = &self.observers;
         let applied =
             applier.run(|blocks, replies| deliver_replies(proposals, outcomes, observers, blocks, replies));
-        let is_urgent = self.applier.wants_snapshot() || self.log_is_full || self.is_low_on_space;
+        let lacks_space = self.log_is_full || self.is_low_on_space;
+        // On a full disk, the application paces the retries, which could crowd out an incoming snapshot.
+        if !lacks_space && self.applier.schedule.is_retry_due(now) {
+            self.applier.want_snapshot();
+        }
+        let is_urgent = self.applier.wants_snapshot() || lacks_space;
         if let Some(frozen) = self.applier.freeze_if_due(|at| self.raft.snapshot_meta(at)) {
             let replaced = self.snapshot_stagger.enqueue(now, self.raft.id(), frozen);
             self.observers.discard(replaced);

@@ -1,7 +1,14 @@
 //! Decides when the log has grown enough for the next snapshot. See [`SnapshotPolicy`].
 
+use std::time::Duration;
+
 use super::SnapshotPolicy;
+use crate::time::Time;
 use crate::types::LogIndex;
+
+/// The delay before a failed snapshot is retried. It doubles, because each attempt may write the whole state.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+const MAX_RETRY_DOUBLINGS: u64 = 6;
 
 /// A snapshot is outdated once the entries applied after it exceed `Schedule::limit() / OUTDATED_DIVISOR` bytes.
 const OUTDATED_DIVISOR: u64 = 16;
@@ -26,6 +33,7 @@ pub(super) struct Schedule {
     creating: Option<LogIndex>,
     /// The number of failed attempts to write a snapshot since the newest one was published.
     failures: u64,
+    retry_at: Time,
 }
 
 impl Schedule {
@@ -42,6 +50,7 @@ impl Schedule {
             last_recovered,
             creating: None,
             failures: 0,
+            retry_at: Time::ZERO,
         }
     }
 
@@ -83,9 +92,14 @@ impl Schedule {
         self.creating.take_if(|newest| *newest == last);
     }
 
-    pub(super) fn on_write_failed(&mut self, last: LogIndex) {
+    pub(super) fn on_write_failed(&mut self, now: Time, last: LogIndex) {
         self.on_write_finished(last);
+        self.retry_at = now + RETRY_DELAY * (1 << self.failures.min(MAX_RETRY_DOUBLINGS));
         self.failures += 1;
+    }
+
+    pub(super) fn is_retry_due(&self, now: Time) -> bool {
+        self.failures > 0 && self.creating.is_none() && now >= self.retry_at
     }
 
     /// The last entry of the newest snapshot that the store still has to write.

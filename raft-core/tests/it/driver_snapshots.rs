@@ -381,3 +381,24 @@ fn a_leader_replaces_a_snapshot_that_it_cannot_read() {
         assert_eq!(cluster.node(3).commands().len(), 41);
     }
 }
+
+#[test]
+fn a_failed_snapshot_is_retried_with_backoff_unless_the_disk_is_low_on_space() {
+    let mut cluster = Network::single_node(Settings::default());
+    let node = cluster.node(1);
+    node.snapshots_stall = true;
+    node.driver.trigger_snapshot();
+    let mut attempts = Vec::new();
+    for second in 0..200 {
+        node.driver.set_low_on_room(node.now, (30..100).contains(&second));
+        node.settles();
+        if node.snapshots.fail_next(Arc::new(io::Error::other("database is locked"))) {
+            attempts.push(second);
+        }
+        node.settles();
+        node.snapshots_stall = attempts.len() < 4;
+        node.now = node.now + std::time::Duration::from_secs(1);
+    }
+    assert_eq!(attempts, [0, 5, 15, 100]);
+    assert_eq!(node.driver.failed_snapshots(), 0);
+}

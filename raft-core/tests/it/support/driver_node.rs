@@ -28,7 +28,7 @@ pub(crate) struct DriverNode {
     settings: Settings,
     pub(super) wire: Wire,
     events: Events,
-    pub(super) now: Time,
+    pub(crate) now: Time,
     pub(crate) log_stalls: bool,
     pub(crate) snapshots_stall: bool,
     /// If true, a [`StateJob`] does not run at once, but waits in `job` until the test runs it.
