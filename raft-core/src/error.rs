@@ -6,6 +6,17 @@ use crate::state_machine::ApplyError;
 use crate::storage::{ReadFailure, StoreError};
 use crate::types::{ClusterId, EntryId, LogIndex, NodeId, Term};
 
+/// The advice that ends each error message about lost or corrupt data, after a semicolon. An application can
+/// replace it with its own commands.
+///
+/// Restoring an older copy of the directory is unsafe. A node that has lost its vote may vote twice in one
+/// term. If a node has lost acknowledged entries, the cluster may lose committed entries.
+pub const RECOVERY_ADVICE: &str = "\
+    restore this directory to its exact latest state. Never restore an older copy, which would be missing \
+    votes and acknowledged entries. If the latest state is unavailable, use a membership change to replace \
+    this node with a new node that has an empty directory and a new id. Without a quorum, create a new \
+    cluster from an intact member or a backup";
+
 /// Why a node cannot start. The node has written nothing to its stores.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -17,8 +28,7 @@ pub enum StartError {
     /// last entry or start after that entry.
     #[error(
         "start: the snapshot does not match the log. The newest snapshot ends at entry {snapshot}, but the log \
-         has {} at that index. The log starts after {base} and ends at {last}. Check that the snapshot and the \
-         log come from the same directory and point in time",
+         has {} at that index. The log starts after {base} and ends at {last}; {RECOVERY_ADVICE}",
         term_text(*.found)
     )]
     SnapshotNotInLog {
@@ -36,7 +46,7 @@ pub enum StartError {
     /// before the entries of that term, so the disk must have lost the newest `currentTerm` and `votedFor`.
     #[error(
         "start: the latest term and vote were lost: the stored term is {current_term}, but log entry {entry} has \
-         the later term {}. Voting again could elect two leaders, so replace this node with a new one",
+         the later term {}. Voting again could elect two leaders; {RECOVERY_ADVICE}",
         entry.term
     )]
     TermLost {
@@ -49,9 +59,8 @@ pub enum StartError {
     /// as the only voter.
     #[error(
         "start: the entry at index {index} is corrupt, or the snapshot that covers it is missing. The readable \
-         part of the log lists this node as the only voter, so no peer can resend the entry. If voters were added \
-         later, replace this node. Otherwise restore the directory as it was when the node stopped, or create a \
-         new cluster from an export"
+         part of the log lists this node as the only voter, so no peer can resend the entry; \
+         {RECOVERY_ADVICE}"
     )]
     DamagedAlone {
         /// The first corrupt or missing entry.

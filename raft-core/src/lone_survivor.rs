@@ -109,9 +109,7 @@ pub enum RecoveryError {
         id: NodeId,
     },
     /// The log is incomplete, and only the lost members might have the missing entries.
-    #[error(
-        "the log is corrupt starting at index {index}: recover another surviving member whose log is intact"
-    )]
+    #[error("the log is corrupt starting at index {index}, and only a member with an intact log can recover")]
     Damaged {
         /// The first corrupt or missing entry.
         index: LogIndex,

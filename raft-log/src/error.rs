@@ -6,18 +6,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use raft_core::configuration::ConfigurationError;
+use raft_core::error::RECOVERY_ADVICE;
 use raft_core::{EntryId, LogIndex, NodeId, Term};
 
 use crate::batch::BatchFault;
 use crate::page::PageFault;
-
-/// The advice that error messages give when log files are lost or corrupt.
-///
-/// Restoring an older copy of the directory is unsafe. A node that has lost its vote may vote twice in one term.
-/// If a node has lost acknowledged entries, the cluster may lose committed entries.
-pub(crate) const RECOVERY_ADVICE: &str = "restore this directory to its exact latest state. Never restore an older copy, which would be missing votes \
-     and acknowledged entries. If the latest state is unavailable, use a membership change to replace this node \
-     with a new node that has an empty directory and a new id";
 
 /// A file system operation performed by the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

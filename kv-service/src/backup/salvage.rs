@@ -34,16 +34,18 @@ use crate::store::{Access, Entry, MIN_BUMP, Store, VERSION_5};
 /// Caps the report, since a failing disk can corrupt thousands of batches.
 const MAX_LISTED_PROBLEMS: usize = 10;
 
-/// What to do about the corrupt data directory `dir`. The text ends with a shell command.
+/// What to do about the corrupt data directory `dir`. The text ends with a shell command. It replaces the
+/// libraries' advice, which `FolderError::without_advice` removes.
 pub(crate) fn advice(dir: &Path) -> String {
     let data = layout::storage_dir(&resolved(dir));
     let root = layout::configured_dir(&data);
     let flag = if root == data { "--dir" } else { "--data-dir" };
+    let replace = if root == data { "kvctl member replace" } else { "etcdctl member remove and member add" };
     format!(
-        "If other members are healthy, replace this member or recover from one of them. Otherwise, restore a \
-         backup. If this is the last copy, you can salvage the data written before the corruption, but all later \
-         writes are lost. Salvage into a new directory (in a container, use a second volume): kvd snapshot \
-         restore {} --salvage {flag} {}",
+        "Put back any moved or unmounted file, but never an older copy. If other members are healthy, \
+         replace this member ({replace}) or, without a quorum, run kvd recover on one of them. Otherwise, \
+         restore a backup. As a last resort, which loses all writes after the corruption, salvage into a new \
+         directory (in a container, use a second volume): kvd snapshot restore {} --salvage {flag} {}",
         quoted(root),
         quoted(&root.with_added_extension("salvaged"))
     )

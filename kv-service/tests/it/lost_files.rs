@@ -232,3 +232,16 @@ async fn the_leader_replaces_the_damaged_snapshots_of_a_member() {
     }
     assert_eq!(node.status().await.unwrap().members.len(), 3);
 }
+
+#[tokio::test]
+async fn a_corruption_error_gives_its_advice_once() {
+    let mut cluster = Cluster::start(1);
+    cluster.client().put(b"key", b"value").await.unwrap();
+    let node = &mut cluster.nodes[0];
+    node.terminate().await;
+    fs::remove_file(node.dir.join("log/meta")).unwrap();
+    let stderr = assert_start_fails(node);
+    for phrase in ["older copy", "replace this", "kvd recover", "a backup", "--salvage"] {
+        assert_eq!(stderr.matches(phrase).count(), 1, "{phrase}: {stderr}");
+    }
+}

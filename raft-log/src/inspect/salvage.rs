@@ -11,13 +11,14 @@ use std::sync::Arc;
 
 use raft_core::block::Block;
 use raft_core::configuration::Configuration;
+use raft_core::error::RECOVERY_ADVICE;
 use raft_core::fs::{File, Fs};
 use raft_core::{EntryId, LogIndex, NodeId};
 
 use super::{Inspection, Part, inspect_metadata, read_segments};
 use crate::batch::{BatchFault, BatchHeader};
 use crate::directory::Directory;
-use crate::error::{Action, IoFailure, OpenError, RECOVERY_ADVICE};
+use crate::error::{Action, IoFailure, OpenError};
 use crate::page::{PAGE, PageFault};
 use crate::read_only::ReadOnly;
 use crate::scan::Window;

@@ -4,10 +4,11 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use raft_core::error::RECOVERY_ADVICE;
 use raft_core::types::EntryId;
 use raft_snapshot::FileError;
 
-use crate::node::remedies::{PUT_BACK_DIRECTORY, RemedyTexts};
+use crate::node::remedies::RemedyTexts;
 
 /// The reason why a data directory cannot be used. The directory and its lock file may have been created, but nothing
 /// else was changed.
@@ -51,7 +52,7 @@ pub enum FolderError {
     #[error("snapshots: {0}")]
     Snapshots(#[from] raft_snapshot::OpenError),
     /// The log cannot be opened.
-    #[error("{}", unusable_log(.source, .damaged, RemedyTexts::KVD))]
+    #[error("{}", unusable_log(.source, .damaged))]
     Log {
         /// The reason why the log cannot be opened.
         source: Box<raft_log::OpenError>,
@@ -60,15 +61,7 @@ pub enum FolderError {
     },
     /// The log starts after the end of the newest valid snapshot, and no other node is known to have the
     /// entries in between.
-    #[error(
-        "data directory {}: the log starts after entry {base}, but the newest intact snapshot ends at entry \
-         {whole}, so a snapshot is corrupt or missing{}. Nothing was changed. If other members can elect a \
-         leader, start this node with their peer addresses in --join, and the leader will send a new snapshot. \
-         Otherwise, either put back the snapshot file, run kvd recover on another member, or see kvd snapshot \
-         restore --help. Put back only that file, never an older copy of the directory, which lacks votes and \
-         acknowledged writes",
-        path.display(), CorruptSnapshots(.damaged)
-    )]
+    #[error("{}", lost_snapshot(.path, *.base, *.whole, .damaged, RemedyTexts::KVD))]
     SnapshotLost {
         /// The path of the data directory.
         path: PathBuf,
@@ -80,7 +73,7 @@ pub enum FolderError {
         damaged: Vec<FileError>,
     },
     /// There are snapshots, but no log.
-    #[error("{}", missing_log(.path, .whole.as_ref(), .damaged, RemedyTexts::KVD))]
+    #[error("{}", missing_log(.path, .whole.as_ref(), .damaged))]
     LogMissing {
         /// The path of the data directory.
         path: PathBuf,
@@ -112,39 +105,57 @@ impl FolderError {
         }
     }
 
-    /// Returns the message with the given remedies. `Display` uses those of `kvd run`.
+    /// Returns the message for `kvd`, which appends its own advice about [corruption](Self::is_corruption).
     #[cfg(feature = "server")]
     pub(crate) fn explain(&self, remedies: &RemedyTexts) -> String {
         match self {
-            Self::Log { source, damaged } => unusable_log(source, damaged, remedies),
-            Self::LogMissing { path, whole, damaged } => missing_log(path, whole.as_ref(), damaged, remedies),
-            other => other.to_string(),
+            Self::SnapshotLost { path, base, whole, damaged } => {
+                Self::without_advice(lost_snapshot(path, *base, *whole, damaged, remedies))
+            }
+            _ if self.is_corruption() => Self::without_advice(self),
+            _ => self.to_string(),
         }
     }
-}
 
-fn unusable_log(source: &raft_log::OpenError, damaged: &[FileError], remedies: &RemedyTexts) -> String {
-    let problem = format!("log: {source}{}", CorruptSnapshots(damaged));
-    if !is_data_loss(source) {
-        return problem;
+    /// Formats `error` without the libraries' generic advice about corruption.
+    pub(crate) fn without_advice(error: impl fmt::Display) -> String {
+        error.to_string().replace(&format!("; {RECOVERY_ADVICE}"), "")
     }
-    format!("{problem}. Nothing was changed. To replace the node: {}", remedies.replace)
 }
 
-fn missing_log(
+fn unusable_log(source: &raft_log::OpenError, damaged: &[FileError]) -> String {
+    let snapshots = CorruptSnapshots(damaged);
+    if !is_data_loss(source) {
+        return format!("log: {source}{snapshots}");
+    }
+    format!("log: {}{snapshots}. Nothing was changed; {RECOVERY_ADVICE}", FolderError::without_advice(source))
+}
+
+fn lost_snapshot(
     path: &Path,
-    whole: Option<&EntryId>,
+    base: EntryId,
+    whole: EntryId,
     damaged: &[FileError],
     remedies: &RemedyTexts,
 ) -> String {
+    format!(
+        "data directory {}: the log starts after entry {base}, but the newest intact snapshot ends at entry \
+         {whole}, so a snapshot is corrupt or missing{}. A leader sends a new one only to a node that starts \
+         with other members in {}. Nothing was changed; {RECOVERY_ADVICE}",
+        path.display(),
+        CorruptSnapshots(damaged),
+        remedies.list_setting
+    )
+}
+
+fn missing_log(path: &Path, whole: Option<&EntryId>, damaged: &[FileError]) -> String {
     let snapshot =
         whole.map_or_else(|| "a snapshot".to_owned(), |last| format!("a snapshot up to log entry {last}"));
     format!(
-        "data directory {}: there is {snapshot} but no log: this node's term and vote are lost{}. Nothing was changed: \
-         {PUT_BACK_DIRECTORY} {}",
+        "data directory {}: there is {snapshot} but no log: this node's term and vote are lost{}. Nothing \
+         was changed; {RECOVERY_ADVICE}",
         path.display(),
-        CorruptSnapshots(damaged),
-        remedies.replace
+        CorruptSnapshots(damaged)
     )
 }
 
