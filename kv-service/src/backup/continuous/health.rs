@@ -54,6 +54,7 @@ struct State {
     inherited_lag: Option<(Duration, Instant, u64)>,
     is_leader: bool,
     has_logged_lag: bool,
+    has_logged_failure: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -83,6 +84,7 @@ impl Health {
             inherited_lag: None,
             is_leader: false,
             has_logged_lag: false,
+            has_logged_failure: false,
         })))
     }
 
@@ -113,12 +115,20 @@ impl Health {
     }
 
     /// Records that the backup is restorable up to `index`, according to a check that began at `checked_at`.
+    /// Only this proves a recovery, because a change of role also clears errors.
     pub(super) fn record_restorable(&self, index: u64, checked_at: Instant) {
         let mut state = self.state();
+        let is_working =
+            state.error().is_none() && (index > state.restorable_index || state.pending.is_empty());
         state.restorable_index = index;
         state.checked_at = checked_at;
         while state.pending.pop_front_if(|(applied, _)| *applied <= index).is_some() {}
         state.inherited_lag.take_if(|(_, _, last)| *last <= index);
+        if is_working && std::mem::take(&mut state.has_logged_failure) {
+            let target = state.target.clone();
+            drop(state);
+            tracing::info!("the backup to {target} is working again");
+        }
     }
 
     /// Carries over lag from before this process started. It clears once `index` is backed up.
@@ -143,20 +153,17 @@ impl Health {
         }
     }
 
-    /// Records the result of an attempt. Logs when the backup starts failing or recovers.
+    /// Records the result of an attempt. Logs when the backup starts failing.
     pub(super) fn record(&self, activity: Activity, error: Option<String>) {
         let mut state = self.state();
         let had_error = state.error().is_some();
         state.errors[activity as usize] = error;
         let error = state.error().cloned();
+        state.has_logged_failure |= error.is_some();
         let target = state.target.clone();
         drop(state);
-        match (had_error, error) {
-            (false, Some(error)) => {
-                tracing::warn!("the backup to {target} fails, and the node keeps retrying: {error}")
-            }
-            (true, None) => tracing::info!("the backup to {target} is working again"),
-            _ => {}
+        if !had_error && let Some(error) = error {
+            tracing::warn!("the backup to {target} fails, and the node keeps retrying: {error}");
         }
     }
 
@@ -254,5 +261,24 @@ mod tests {
         assert_eq!(health.report().lag, Duration::from_secs(100));
         health.record_restorable(5001, Instant::now());
         assert_eq!(health.report().lag, Duration::ZERO);
+    }
+
+    #[test]
+    fn only_progress_is_logged_as_a_recovery() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish();
+        let _guard = tracing::subscriber::set_default(subscriber);
+        let recoveries = || std::fs::read_to_string(log.path()).unwrap().matches("working again").count();
+        let health = Health::new("t".into());
+        health.record_applied(1);
+        health.record(Activity::Check, Some("not mounted".into()));
+        health.set_leading(true);
+        health.record(Activity::Entries, Some("read-only".into()));
+        health.set_leading(false);
+        health.record_restorable(0, Instant::now());
+        assert_eq!(recoveries(), 0);
+        health.record_restorable(1, Instant::now());
+        health.record_restorable(2, Instant::now());
+        assert_eq!(recoveries(), 1);
     }
 }
