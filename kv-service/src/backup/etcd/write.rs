@@ -88,6 +88,8 @@ impl Buckets {
 
     fn write_meta(&self, writer: &mut Writer<'_>) -> io::Result<()> {
         let stats = self.export.store().stats();
+        // etcd 3.6.0 to 3.6.4 detect the storage version by this key's presence. No release uses its voters.
+        writer.put(b"confState", br#"{"auto_leave":false}"#)?;
         writer.put(b"consistent_index", &stats.applied_index.0.to_be_bytes())?;
         if let oldest @ 2.. = stats.oldest_revision {
             writer.put(b"finishedCompactRev", &revision_key(oldest, 0))?;
@@ -160,5 +162,17 @@ impl Write for ChunkWriter<'_, '_> {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_meta_bucket_has_a_conf_state_in_key_order() {
+        let mut bytes = Vec::new();
+        crate::backup::format::write(&contents(&Store::new(), None).unwrap(), &mut bytes).unwrap();
+        assert!(String::from_utf8_lossy(&bytes).contains(r#"confState{"auto_leave":false}consistent_index"#));
     }
 }
