@@ -115,12 +115,38 @@ def an_interrupted_switch_before_a_rollback_is_set_aside(site):
     assert (member.dir / "takeover.old-1/member/snap/db").exists()
 
 
+def a_write_in_a_symlinked_wal_is_migrated(site):
+    [member] = cluster(site, 1, "etcd")
+    member.etcdctl("put first value")
+    member.kill()
+    wal = member.dir / "member/wal"
+    wal.symlink_to(wal.rename(site.folder / "fast"))
+    member.server = "etcd --backend-batch-interval 1h"
+    member.start()
+    member.state()
+    assert verdict(member) == "ready"
+    member.etcdctl("put last value")
+    expected = member.state()
+    restart([member], KVD)
+    assert member.state() == expected
+
+
+def overlapping_listeners_are_not_ready(site):
+    [member] = cluster(site, 1, "etcd")
+    url = member.settings["ETCD_LISTEN_CLIENT_URLS"]
+    wildcard = "http://0.0.0.0:" + url.rsplit(":", 1)[1]
+    member.settings["ETCD_LISTEN_CLIENT_URLS"] = f"{url},{wildcard}"
+    assert "overlap" in verdict(member, "--socket-reuse-port")
+
+
 for test in (
     a_value_that_differs_on_any_member_stops_both,
     a_restored_and_idle_3_4_is_ready_once_its_absent_member_is_removed,
     a_request_with_a_revoked_token_stays_refused,
     v2_keys_need_consent_and_the_log_needs_space,
     an_interrupted_switch_before_a_rollback_is_set_aside,
+    a_write_in_a_symlinked_wal_is_migrated,
+    overlapping_listeners_are_not_ready,
 ):
     print(test.__name__, flush=True)
     with Site() as scratch:

@@ -71,8 +71,9 @@ fn check_files(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(
         ));
     }
     let fence = settings.fence();
-    let has_two_logs =
-        settings.has_separate_wal() && Fence::new(&dir.join(MEMBER).join(ETCD_WAL)).has_segments();
+    let default_wal = dir.join(MEMBER).join(ETCD_WAL);
+    let is_same_wal = default_wal.canonicalize().ok() == settings.wal_dir.canonicalize().ok();
+    let has_two_logs = settings.has_separate_wal() && !is_same_wal && Fence::new(&default_wal).has_segments();
     if fence.is_sealed() || (has_two_logs && directory.log.missing_writes_reason().is_some()) {
         return Err(format!(
             "the WAL in {} may belong to earlier data. If you have just restored a snapshot, empty that \

@@ -82,8 +82,8 @@ pub(super) fn apply<'a>(
 pub(super) fn uncertain_entry_error(entry: &Unapplied, what: Uncertain) -> String {
     format!(
         "etcd's database lacks entry {} of its WAL, and kvd cannot replay that entry because it is {what}. To \
-         make etcd apply the entry, start etcd on all members and write any key. Then stop etcd, using only \
-         SIGTERM",
+         make etcd apply the entry, start etcd on all members and write any key (under NOSPACE, delete one). \
+         Then stop etcd, using only SIGTERM",
         entry.index
     )
 }
@@ -153,24 +153,34 @@ impl Replay<'_> {
         request: &TxnRequest,
         is_txn: bool,
     ) -> Result<(), Uncertain> {
-        // Under NOSPACE, etcd refuses a put in either branch, but does not look into nested transactions.
+        // Under NOSPACE, etcd refuses a put in either branch.
+        let is_full = self.has_alarm(AlarmType::Nospace);
         let mut steps = request.success.iter().chain(&request.failure);
-        let has_put = steps.any(|step| matches!(step.request, Some(Step::RequestPut(_))));
-        if has_put && self.has_alarm(AlarmType::Nospace) {
+        if is_full && steps.any(|step| matches!(step.request, Some(Step::RequestPut(_)))) {
             return Ok(());
         }
         let transaction = admitted_transaction(request).ok_or("an invalid transaction")?;
-        let depends_on_release = is_txn && has_release_dependent_checks(&transaction);
-        let outcome = match self.user(header) {
-            Some(user) => self.run(Some(user), &Command::Transaction(transaction))?,
-            None => return Ok(()),
-        };
-        match outcome {
-            Outcome::Access(_) if depends_on_release => {
-                Err("a transaction that only some etcd releases permit")
-            }
-            _ => Ok(()),
+        let Some(user) = self.user(header) else { return Ok(()) };
+        let rights = self.store.access().rights(user);
+        if rights.and_then(|rights| rights.reads(&checked_by_every_release(&transaction))).is_err() {
+            return Ok(());
         }
+        // Only since 3.5.33 and 3.6.14 does etcd also refuse nested puts.
+        let may_lack_space = is_full && transaction.any(&|operation| matches!(operation, Operation::Put(_)));
+        let command = Command::Transaction(transaction);
+        if !may_lack_space {
+            let is_denied = matches!(self.run(Some(user), &command)?, Outcome::Access(_));
+            if !is_denied || !is_txn {
+                return Ok(());
+            }
+        }
+        // Newer releases refuse the transaction and older ones run it, which matters only if it changes a key.
+        let revision = self.store.stats().revision;
+        self.run(None, &command)?;
+        if self.store.stats().revision != revision {
+            return Err("a transaction that only some etcd releases permit");
+        }
+        Ok(())
     }
 
     fn grant(&mut self, request: &LeaseGrantRequest) -> Result<(), Uncertain> {
@@ -214,19 +224,24 @@ impl Replay<'_> {
     }
 }
 
-/// Whether the permission check depends on the etcd release. Older releases do not check nested transactions, or the
-/// lease and previous-value options of a put inside a transaction.
-fn has_release_dependent_checks(transaction: &Transaction<'_>) -> bool {
-    transaction.then.iter().chain(&transaction.or_else).any(|operation| match operation {
-        Operation::Put(put) => put.previous || put.lease != Some(0),
-        other => matches!(other, Operation::Transaction(_)),
-    })
+/// The part of a transaction whose permissions every etcd release checks. Older releases skip nested
+/// transactions, and the lease and previous-value options of a put.
+fn checked_by_every_release<'a>(transaction: &Transaction<'a>) -> Transaction<'a> {
+    let operations = transaction.then.iter().chain(&transaction.or_else);
+    let checked = operations.filter_map(|operation| match operation {
+        Operation::Transaction(_) => None,
+        Operation::Put(put) => Some(Operation::put(put.key, &[])),
+        other => Some(other.clone()),
+    });
+    Transaction { compare: transaction.compare.clone(), then: checked.collect(), or_else: Vec::new() }
 }
 
 #[cfg(test)]
 mod tests {
+    use kv_client::command::Permission;
+
     use super::*;
-    use crate::store::{Builder, Keep};
+    use crate::store::{Access, Builder, Keep};
 
     fn put(key: &'static str) -> Request {
         Request { put: Some(PutRequest { key: key.into(), ..PutRequest::default() }), ..Request::default() }
@@ -265,5 +280,56 @@ mod tests {
                 .unwrap_err()
                 .contains("users or roles")
         );
+    }
+
+    fn transaction(steps: Vec<Step>) -> TxnRequest {
+        let success = steps.into_iter().map(|step| RequestOp { request: Some(step) }).collect();
+        TxnRequest { success, ..TxnRequest::default() }
+    }
+
+    fn put_step(key: &'static str, prev_kv: bool) -> Step {
+        Step::RequestPut(PutRequest { key: key.into(), prev_kv, ..PutRequest::default() })
+    }
+
+    fn nested(step: Step) -> Step {
+        Step::RequestTxn(transaction(vec![step]))
+    }
+
+    /// Replays a transaction of a user who may only write the key `a`. Returns the number of keys, if certain.
+    fn replay_as_user(alarm: AlarmType, steps: Vec<Step>) -> Option<usize> {
+        let mut access = Access::default();
+        let permission = Permission { start: b"a".into(), end: b"b".into(), read: false, write: true };
+        access.load_role("app", vec![permission]);
+        access.load_user("ann", None, vec!["app".into()]);
+        access.finish_loading(true, 1);
+        let mut store = Builder::new(0, Keep::Everything).finish(raft_core::LogIndex(1)).store;
+        store.replace_access(access);
+        let mut replay = Replay { store: &mut store, alarms: [(alarm.into(), 1)].into(), auth_revision: 1 };
+        let header = Header { user: "ann".into(), auth_revision: 1 };
+        replay.apply_transaction(&header, &transaction(steps), true).ok()?;
+        Some(store.keys().count())
+    }
+
+    #[test]
+    fn a_denied_transaction_stops_the_replay_only_if_some_release_would_change_a_key() {
+        let delete = DeleteRangeRequest { key: "missing".into(), ..DeleteRangeRequest::default() };
+        for (steps, expected) in [
+            (vec![nested(put_step("a", false))], Some(1)),
+            (vec![put_step("x", true)], Some(0)),
+            (vec![put_step("x", false), nested(put_step("a", false))], Some(0)),
+            (vec![nested(Step::RequestDeleteRange(delete))], Some(0)),
+            (vec![put_step("a", true)], None),
+            (vec![nested(put_step("x", false))], None),
+        ] {
+            assert_eq!(replay_as_user(AlarmType::None, steps.clone()), expected, "{steps:?}");
+        }
+    }
+
+    #[test]
+    fn a_nested_put_under_nospace_stops_the_replay_if_its_branch_runs() {
+        assert_eq!(replay_as_user(AlarmType::Nospace, vec![nested(put_step("a", false))]), None);
+        let failure = transaction(vec![put_step("a", false)]).success;
+        let not_taken = Step::RequestTxn(TxnRequest { failure, ..TxnRequest::default() });
+        assert_eq!(replay_as_user(AlarmType::Nospace, vec![not_taken]), Some(0));
     }
 }

@@ -5,6 +5,7 @@
 //! is equivalent to the files left by a clean shutdown, so the real takeover checks and conversion can run on it.
 
 mod etcd;
+mod listeners;
 mod members;
 mod scratch;
 
@@ -74,6 +75,7 @@ pub(crate) struct Preflight<'a> {
 impl Preflight<'_> {
     /// Runs the preflight. The conversion step blocks the async runtime.
     pub(crate) async fn run(&self) -> Result<(), PreflightError> {
+        listeners::check(&[self.client_port]).map_err(PreflightError::NotReady)?;
         if !EtcdDirectory::is_in_use(&self.settings.dir)
             .map_err(|error| PreflightError::NotChecked(error_cause(error)))?
         {
