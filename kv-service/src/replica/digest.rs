@@ -35,6 +35,11 @@ pub(super) fn variant_checksum<T: Serialize>(value: &T) -> Option<u64> {
     hash::<VARIANTS, T>(value).map(|digest| digest.value)
 }
 
+/// Names a field that `skip_serializing_if` omits from the value, which postcard then cannot decode.
+pub(super) fn skipped_field<T: Serialize>(value: &T) -> Option<&'static str> {
+    hash::<VARIANTS, T>(value)?.skipped_field
+}
+
 const UNORDERED: u8 = 0;
 const BYTE_ORDER: u8 = 1;
 const VARIANTS: u8 = 2;
@@ -53,6 +58,7 @@ fn is_byte_string<I>() -> bool {
 struct Digest<const MODE: u8> {
     value: u64,
     byte_strings: u64,
+    skipped_field: Option<&'static str>,
 }
 
 impl<const MODE: u8> Digest<MODE> {
@@ -123,6 +129,7 @@ impl<const MODE: u8> SerializeSeq for Unordered<'_, MODE> {
         self.parent.byte_strings += self.element.byte_strings;
         if MODE == VARIANTS {
             self.parent.value += self.sum;
+            self.parent.skipped_field = self.parent.skipped_field.or(self.element.skipped_field);
         }
         self.parent.add(self.count).add(self.sum);
         Ok(())
@@ -156,6 +163,11 @@ macro_rules! ordered {
             fn $method<T: Serialize + ?Sized>(&mut self, $(_: $name,)? value: &T) -> Result<(), Error> {
                 value.serialize(&mut **self)
             }
+
+            $(fn skip_field(&mut self, name: $name) -> Result<(), Error> {
+                self.skipped_field = Some(name);
+                Ok(())
+            })?
 
             fn end(self) -> Result<(), Error> {
                 Ok(())

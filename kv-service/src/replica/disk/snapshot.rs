@@ -15,7 +15,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::DatabaseView;
-use crate::replica::encoding::UNSUPPORTED;
+use crate::replica::digest::skipped_field;
+use crate::replica::encoding::{self, UNSUPPORTED};
 
 const BUFFER_BYTES: usize = 64 << 10;
 const MAX_HEADER_FRAME_BYTES: u64 = 16;
@@ -28,11 +29,19 @@ pub(super) struct Header {
     pub(super) version: u32,
 }
 
-/// Receives a database's contents, either as [records](Self::record) or as a byte stream through [`Write`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Snapshot,
+    /// The records are only hashed, so they need not decode.
+    Digest,
+}
+
+/// Receives a database's contents, as [records](Self::checked_record) or as a byte stream through [`Write`].
 #[non_exhaustive]
 pub struct SnapshotWriter<'a> {
     emit: &'a mut dyn FnMut(&[u8]) -> io::Result<()>,
     version: u32,
+    purpose: Purpose,
     /// The first error fails the snapshot, even if the application ignores or wraps it.
     error: Option<io::Error>,
 }
@@ -45,12 +54,33 @@ impl SnapshotWriter<'_> {
         self.version
     }
 
-    /// Writes one value, such as a row. For several tables, use an enum.
+    /// Writes one value, such as a row, after checking that it decodes as `T` again. For several tables, use
+    /// an enum.
     ///
     /// # Errors
-    /// The disk has failed, the replica is stopping, or postcard cannot encode the value.
+    /// The disk has failed, the replica is stopping, or postcard cannot encode or decode the value.
+    pub fn checked_record<T: Serialize + DeserializeOwned>(&mut self, record: &T) -> io::Result<()> {
+        self.emit_record(record, encoding::encode(record).map_err(unencodable))
+    }
+
+    /// Like [`checked_record`](Self::checked_record), but for a value that borrows its data. The value is not
+    /// decoded, so a type that postcard cannot read, such as an untagged enum, fails only in `restore`.
+    ///
+    /// # Errors
+    /// The disk has failed, the replica is stopping, postcard cannot encode the value, or
+    /// `skip_serializing_if` omits a named field.
     pub fn record(&mut self, record: &impl Serialize) -> io::Result<()> {
-        let written = encode(record).and_then(|bytes| (self.emit)(&bytes));
+        self.emit_record(record, encode(record))
+    }
+
+    fn emit_record(&mut self, record: &impl Serialize, encoded: io::Result<Vec<u8>>) -> io::Result<()> {
+        let written = if self.purpose == Purpose::Snapshot
+            && let Some(field) = skipped_field(record)
+        {
+            Err(unencodable(format!("the field `{field}` is skipped. {UNSUPPORTED}")))
+        } else {
+            encoded.and_then(|bytes| (self.emit)(&bytes))
+        };
         written.map_err(|error| latch_error(&mut self.error, error))
     }
 }
@@ -76,17 +106,21 @@ fn latch_error(first: &mut Option<io::Error>, error: io::Error) -> io::Error {
 }
 
 fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
-    postcard::to_stdvec(value)
-        .map_err(|error| io::Error::other(format!("cannot encode a snapshot record: {error}. {UNSUPPORTED}")))
+    postcard::to_stdvec(value).map_err(|error| unencodable(format!("{error}. {UNSUPPORTED}")))
+}
+
+fn unencodable(reason: impl fmt::Display) -> io::Error {
+    io::Error::other(format!("cannot encode a snapshot record: {reason}"))
 }
 
 /// Passes each of the view's payloads to `emit`.
 fn stream(
     view: DatabaseView,
     header: Header,
+    purpose: Purpose,
     emit: &mut dyn FnMut(&[u8]) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut writer = SnapshotWriter { emit, version: header.version, error: None };
+    let mut writer = SnapshotWriter { emit, version: header.version, purpose, error: None };
     let view_entry = view(&mut writer);
     writer.error.map_or(Ok(()), Err)?;
     let view_entry = view_entry.map_err(io::Error::other)?;
@@ -109,7 +143,7 @@ pub(super) fn write(view: DatabaseView, header: Header, out: &mut dyn Write) -> 
     };
     frame(&encode(&header.last.term.0)?, &[])?;
     frame(&encode(&header.last.index.0)?, &encode(&header.version)?)?;
-    stream(view, header, &mut |payload| frame(&[PAYLOAD], payload))?;
+    stream(view, header, Purpose::Snapshot, &mut |payload| frame(&[PAYLOAD], payload))?;
     frame(&[END], &[])?;
     out.flush()
 }
@@ -119,7 +153,7 @@ pub(super) fn write(view: DatabaseView, header: Header, out: &mut dyn Write) -> 
 pub(super) fn digest(view: DatabaseView, header: Header) -> io::Result<u64> {
     let mut checksum = crc32fast::Hasher::new();
     let mut length = 0;
-    stream(view, header, &mut |payload| {
+    stream(view, header, Purpose::Digest, &mut |payload| {
         checksum.update(payload);
         length += payload.len() as u64;
         Ok(())
@@ -340,5 +374,44 @@ mod tests {
         assert!(
             write(unisolated, HEADER, &mut io::sink()).unwrap_err().to_string().contains("read transaction")
         );
+    }
+
+    #[test]
+    fn a_skipped_field_fails_a_snapshot_but_not_a_digest() {
+        #[derive(Serialize)]
+        enum Row {
+            User {
+                #[serde(skip_serializing_if = "Option::is_none")]
+                age: Option<u8>,
+            },
+        }
+        let view = |age| -> DatabaseView {
+            Box::new(move |out| {
+                _ = out.record(&vec![Row::User { age }, Row::User { age: Some(1) }]);
+                Ok(LAST)
+            })
+        };
+        write(view(Some(2)), HEADER, &mut io::sink()).unwrap();
+        assert!(write(view(None), HEADER, &mut io::sink()).unwrap_err().to_string().contains("`age`"));
+        digest(view(None), HEADER).unwrap();
+    }
+
+    #[test]
+    fn a_checked_record_must_decode() {
+        fn view<T: Serialize + DeserializeOwned + Send + 'static>(row: T) -> DatabaseView {
+            Box::new(move |out| Ok(out.checked_record(&row).map(|()| LAST)?))
+        }
+        #[derive(Serialize, serde::Deserialize)]
+        #[serde(untagged)]
+        enum Untagged {
+            Number(u8),
+        }
+        #[derive(Serialize, serde::Deserialize)]
+        struct WriteOnly(u8, #[serde(skip_deserializing)] u8);
+
+        assert_eq!(snapshot_bytes(view(("k".to_owned(), "v".to_owned()))), snapshot_bytes(one_row()));
+        for view in [view(Untagged::Number(1)), view(WriteOnly(1, 2)), view(serde_json::json!([1]))] {
+            write(view, HEADER, &mut io::sink()).unwrap_err();
+        }
     }
 }

@@ -210,3 +210,14 @@ async fn a_slow_query_delays_no_command_of_another_replica() {
     }
     assert_eq!(rows(&replicas[0]).await, [5; 3]);
 }
+
+#[tokio::test]
+async fn a_database_that_blocks_when_dropped_does_not_hide_its_error() {
+    let site = TestSite::new(1);
+    let replica = start::<1>(&site, 0, Quirk::AsyncDrop).await;
+    replica.execute(&Push(5)).await.unwrap();
+    fs::remove_file(replica_dir(&site, 0).join("ledger")).unwrap();
+    replica.execute(&Push(6)).await.unwrap_err();
+    let reason = replica.stopped().await.reason;
+    assert!(reason.contains("does not follow the stored entry"), "{reason}");
+}

@@ -12,7 +12,14 @@ use crate::{command, workspace};
 
 /// The bugs to insert into `notes.rs`. Each entry names the rule that the conformance check must report as violated,
 /// and lists the `(old, new)` text replacements that introduce the bug.
-const SEEDED_BUGS: [(&str, &[(&str, &str)]); 5] = [
+const SEEDED_BUGS: [(&str, &[(&str, &str)]); 6] = [
+    (
+        "AtomicApply",
+        &[(
+            "rules::run(&tx, command)",
+            "rules::run(&tx, command).inspect(|_| _ = tx.execute_batch(\"COMMIT; BEGIN\"))",
+        )],
+    ),
     (
         "AtomicApply",
         &[
@@ -44,7 +51,6 @@ pub(super) fn run() -> Result<()> {
     }
     let insert =
         |file, anchor: &str, label| replace(&service, file, anchor, &(anchor.to_owned() + &block(label)));
-    insert("notes.rs", "type Reply = u64;\n", "rust comparison")?;
     let v1_binary = build(&service, "notes-1")?;
     check_conformance(&service)?;
 

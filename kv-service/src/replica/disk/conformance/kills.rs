@@ -34,8 +34,8 @@ thread_local! {
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Work {
-    /// Applies the log entry by entry.
-    Apply(Log),
+    /// Applies the log in batches.
+    Apply { log: Log, batch_size: usize },
     /// Restores the two snapshots alternately.
     Restore([Vec<u8>; 2]),
 }
@@ -72,9 +72,13 @@ fn run_child_job<A: DiskApplication>(
         return Ok(result.clone());
     }
     let mut application = open(&job.dir)?;
+    let steps = match job.work {
+        Work::Apply { batch_size, .. } => ENTRIES / batch_size,
+        Work::Restore(_) => ENTRIES,
+    };
     let start = Instant::now();
-    for step in 0..ENTRIES {
-        if step == TIMED_STEPS {
+    for step in 0..steps {
+        if step == TIMED_STEPS.min(steps / 2) {
             let delay = start.elapsed().mul_f64(rand::random());
             thread::spawn(move || {
                 thread::sleep(delay);
@@ -82,7 +86,9 @@ fn run_child_job<A: DiskApplication>(
             });
         }
         match &job.work {
-            Work::Apply(log) => drop(log.apply(&mut application, step, step + 1)?),
+            Work::Apply { log, batch_size } => {
+                log.apply(&mut application, step * batch_size, (step + 1) * batch_size)?;
+            }
             Work::Restore(snapshots) => restore(&mut application, &snapshots[step % 2][..])?,
         }
     }

@@ -54,10 +54,14 @@ pub(super) fn run<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + Parti
     suite.record_reference()?;
     suite.batch_sizes()?;
     suite.reopens()?;
-    suite.kills_during_apply()?;
+    suite.kills_during_apply(1, KILLS)?;
+    for batch_size in [5, ENTRIES / 2] {
+        suite.kills_during_apply(batch_size, KILLS / 2)?;
+    }
     suite.repeated_batches()?;
     let snapshots = [suite.snapshot(EARLY)?, suite.snapshot(LATE)?];
     suite.restores(&snapshots[1])?;
+    suite.empty_restores()?;
     suite.snapshots_during_writes(&snapshots[1])?;
     suite.canonical_streams(&snapshots[0])?;
     suite.interrupted_restores(&snapshots)
@@ -104,12 +108,13 @@ impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'
         Ok(())
     }
 
-    fn kills_during_apply(&self) -> CheckResult {
-        let work = Work::Apply(self.log.clone());
-        for _ in 0..KILLS {
+    fn kills_during_apply(&self, batch_size: usize, kills: usize) -> CheckResult {
+        let work = Work::Apply { log: self.log.clone(), batch_size };
+        let situation = format!("after a kill with a batch size of {batch_size}");
+        for _ in 0..kills {
             let dir = self.new_dir()?;
             kill_during(&work, &dir)?;
-            self.reopen(Rule::AtomicApply, "after a kill", &dir)?;
+            self.reopen(Rule::AtomicApply, &situation, &dir)?;
             _ = fs::remove_dir_all(dir);
         }
         Ok(())
@@ -149,6 +154,17 @@ impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'
                 "keeping the restored state across a reopen",
                 expect_applied(&application, entry_id(LATE)),
             )?;
+        }
+        Ok(())
+    }
+
+    /// Entry 1 has no command, so its snapshot overwrites none of the rows that `restore` fails to delete.
+    fn empty_restores(&self) -> CheckResult {
+        let snapshot = self.snapshot(1)?;
+        for before in [EARLY, LATE, ENTRIES] {
+            let mut application = self.create_at(&self.new_dir()?, before)?;
+            Rule::Restore.require_ok("`restore`", restore(&mut application, &snapshot[..]))?;
+            self.verify(Rule::Restore, "after restoring the snapshot of a new database", &application)?;
         }
         Ok(())
     }

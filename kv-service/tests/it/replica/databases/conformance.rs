@@ -19,11 +19,13 @@ fn each_planted_mistake_is_named() {
     for (quirk, rule) in [
         (Quirk::IdAfterData, Rule::AtomicApply),
         (Quirk::IdBeforeData, Rule::AtomicApply),
+        (Quirk::CommitInsideBatch, Rule::AtomicApply),
         (Quirk::IdNeverStored, Rule::Apply),
         (Quirk::ReplyPerBatch, Rule::Determinism),
         (Quirk::PreviousUnchecked, Rule::RepeatedBatch),
         (Quirk::LateView, Rule::SnapshotIsolation),
         (Quirk::RestoreAppends, Rule::Restore),
+        (Quirk::EmptyRestoreKeepsRows, Rule::Restore),
         (Quirk::RestoreClearsFirst, Rule::AtomicRestore),
         (Quirk::FalselyCanonical, Rule::Canonical),
     ] {

@@ -18,6 +18,8 @@ pub(super) enum Quirk {
     Async,
     /// Like `Async`, but writing a snapshot continues until the replica stops.
     EndlessView,
+    /// Closing the database waits for the runtime.
+    AsyncDrop,
     /// Equal states have different snapshots, and the comparison is off.
     Uncompared,
     /// Like `Uncompared`, but claims that its snapshots are canonical.
@@ -25,10 +27,12 @@ pub(super) enum Quirk {
     IdAfterData,
     IdBeforeData,
     IdNeverStored,
+    CommitInsideBatch,
     PreviousUnchecked,
     /// A snapshot reads the state when it is written, instead of at `freeze`.
     LateView,
     RestoreAppends,
+    EmptyRestoreKeepsRows,
     RestoreClearsFirst,
     ReplyPerBatch,
 }
@@ -75,6 +79,14 @@ impl<const VERSION: u32> Ledger<VERSION> {
     }
 }
 
+impl<const VERSION: u32> Drop for Ledger<VERSION> {
+    fn drop(&mut self) {
+        if self.quirk == Quirk::AsyncDrop {
+            Handle::current().block_on(async {});
+        }
+    }
+}
+
 impl<const VERSION: u32> DiskApplication for Ledger<VERSION> {
     type Command = Command;
     type Reply = usize;
@@ -94,6 +106,9 @@ impl<const VERSION: u32> DiskApplication for Ledger<VERSION> {
         }
         let mut replies = Vec::new();
         for (version, command) in batch.commands {
+            if self.quirk == Quirk::CommitInsideBatch && !replies.is_empty() {
+                self.commit_early(batch.last, &rows)?;
+            }
             match command {
                 Command::Push(row) => rows.push(row * u64::from(version)),
                 Command::Clear => rows.clear(),
@@ -148,6 +163,9 @@ impl<const VERSION: u32> DiskApplication for Ledger<VERSION> {
         snapshot.record::<Option<u64>>()?;
         while let Some(row) = snapshot.record()? {
             rows.push(row);
+        }
+        if self.quirk == Quirk::EmptyRestoreKeepsRows && rows.is_empty() {
+            rows = self.load()?.1;
         }
         self.commit(snapshot.finish()?, &rows)
     }
