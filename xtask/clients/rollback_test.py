@@ -12,7 +12,7 @@ import subprocess
 from going_back import EXPORT, FSYNCS, INSTALL, go_back
 from killer import build_killer, killed_at
 from members import Member, files
-from switching import Site
+from switching import Site, until
 
 FIXTURES = pathlib.Path(__file__).resolve().parents[2] / "kv-service/tests/fixtures"
 FENCE = "ffffffffffffffff-ffffffffffffffff.wal"
@@ -79,6 +79,8 @@ def mistakes_lose_nothing(site):
         member.run(INSTALL)
     assert files(first.dir / "kvd.old-1") == before
     refuses(first, EXPORT, "already been rolled back")
+    start([third], "kvd etcd")
+    until("kvd waits for the others", lambda: "switch back to the etcd image" in third.log.read_text())
     start(members, "etcd")
     assert [member.state() for member in members] == [expected] * 3
     first.etcdctl("put newer value")
@@ -102,6 +104,8 @@ def survives_kills(member, fsyncs, check):
             member.run(INSTALL)
         else:
             assert member.attempt("timeout 20 etcd").returncode in (1, 2), fsync
+            if (member.dir / "member/rollback.pending").exists():
+                refuses(member, "timeout 20 kvd etcd", "run kvd rollback install again")
             member.run(INSTALL)
             owners = {path.stat().st_uid for path in [*(member.dir / "member").rglob("*"), *wal.rglob("*")]}
             assert owners == {data.stat().st_uid}, fsync

@@ -100,6 +100,11 @@ pub(super) async fn prepare(
     ports: &mut Ports,
     metrics: &mut Option<Box<dyn Listener>>,
 ) -> Result<(), StartError> {
+    if config.dir.join(layout::MEMBER).join(layout::ROLLBACK_MARKER).exists() {
+        let dir = config.dir.display();
+        let reason = format!("{dir}: a rollback to etcd was interrupted: run kvd rollback install again");
+        return Err(StartError::EtcdFolder { reason });
+    }
     let settings = config.takeover();
     if layout::needs_takeover(&config.dir) {
         let wait_reason = watch::Sender::new(None);

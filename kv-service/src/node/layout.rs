@@ -33,6 +33,10 @@ pub(crate) const TAKEOVER_STAGING: &str = "takeover.part";
 /// What etcd's `member` directory is renamed to after a takeover.
 pub(crate) const OLD_ETCD_DIR: &str = "etcd.old";
 
+/// The files in [`MEMBER`] that record a finished and an unfinished `kvd rollback install`.
+pub(crate) const ROLLBACK_RECEIPT: &str = "rollback.json";
+pub(crate) const ROLLBACK_MARKER: &str = "rollback.pending";
+
 const ETCD_SNAPSHOTS: &str = "snap";
 const FIRST_ETCD_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
 const NESTED: &str = "kvd";

@@ -1,37 +1,43 @@
 //! Reads the local member's log position and membership from its etcd or kvd files, for a rollback. Changes nothing.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use raft_core::configuration::{Configuration, MemberRole};
 use raft_core::fs::StdFs;
 use raft_core::types::ClusterId;
 
 use super::Outcome;
 use super::directories::Directories;
+use super::peer_urls::PeerUrls;
 use super::plan::{LocalMember, Wal};
 use super::position::{Log, Member, NO_CLUSTER, Position};
-use super::swap::RECEIPT;
 use crate::backup::etcd::directory::EtcdDirectory;
 use crate::backup::{Backup, data_dir};
-use crate::config::{RollbackConfig, Url};
+use crate::config::RollbackConfig;
 use crate::membership::restored::{self, Seed};
-use crate::membership::roster::Details;
 use crate::node::data_dir::{DataDirectory, SmallFile, superseded_file};
-use crate::node::layout::{self, Contents, ETCD_DATABASE, ETCD_WAL};
+use crate::node::layout::{self, Contents, ETCD_DATABASE, ETCD_WAL, ROLLBACK_RECEIPT};
 use crate::takeover::fence::Fence;
+
+pub(super) struct KvdData {
+    /// The directory with the log and the snapshots.
+    dir: PathBuf,
+    pub(super) log: Log,
+    pub(super) backup: Backup,
+    pub(super) warnings: Vec<String>,
+}
 
 /// Returns the local member's state and, if it has migrated, its kvd data.
 pub(super) fn examine(
     directories: &Directories,
     settings: &RollbackConfig,
-) -> Outcome<(LocalMember, Option<Backup>)> {
+) -> Outcome<(LocalMember, Option<KvdData>)> {
     let dir = &directories.data;
     match Contents::detect(dir) {
         Contents::Etcd => Ok((examine_etcd(directories)?, None)),
         Contents::Flat | Contents::Nested => {
-            let (position, backup) = examine_kvd(directories, settings)?;
-            Ok((LocalMember { position, receipt: None, is_unused: false, wal: Wal::Outdated }, Some(backup)))
+            let (position, data) = examine_kvd(directories, settings)?;
+            Ok((LocalMember { position, receipt: None, is_unused: false, wal: Wal::Outdated }, Some(data)))
         }
         other => Err(other.unusable_reason(dir).unwrap_or_else(|| no_data_message(dir)).into()),
     }
@@ -69,12 +75,13 @@ fn examine_etcd(directories: &Directories) -> Outcome<LocalMember> {
     let log = etcd_log(&directory);
     // The receipt is the record that `kvd rollback install` leaves behind. Treating an unreadable receipt as absent is
     // safe, because etcd's data is never replaced unless it has a receipt.
-    let receipt = fs::read(member.join(RECEIPT)).ok().and_then(|json| serde_json::from_slice(&json).ok());
+    let receipt =
+        fs::read(member.join(ROLLBACK_RECEIPT)).ok().and_then(|json| serde_json::from_slice(&json).ok());
     let position = Position { name: local_member_name(&log), etcd: Some(log), kvd: None };
     Ok(LocalMember { position, receipt, is_unused: directory.log.is_restored(), wal })
 }
 
-fn examine_kvd(directories: &Directories, settings: &RollbackConfig) -> Outcome<(Position, Backup)> {
+fn examine_kvd(directories: &Directories, settings: &RollbackConfig) -> Outcome<(Position, KvdData)> {
     let original_dir = directories.original_member();
     let had_separate_wal =
         original_dir.join(ETCD_DATABASE).exists() && !Fence::new(&original_dir.join(ETCD_WAL)).has_segments();
@@ -91,19 +98,25 @@ fn examine_kvd(directories: &Directories, settings: &RollbackConfig) -> Outcome<
         .ok()
         .map(|directory| etcd_log(&directory));
 
-    let data = layout::storage_dir(&directories.data);
-    let (node, cluster) =
-        DataDirectory::identify(&StdFs, &data)?.ok_or_else(|| no_data_message(&directories.data))?;
-    let (backup, end) = data_dir::read_with_end(&data)?;
-    let members = match &end.configuration {
-        Some(configuration) => kvd_members(configuration, original.as_ref(), settings)?,
-        None => Vec::new(),
-    };
+    let data = read_kvd(&directories.data, original.as_ref(), settings)?;
+    let log = data.log.clone();
     // A term after `restored::TERM` means that kvd may have elected a leader. A sole member is always assumed to have
     // served requests, because it commits on its own and may have been created by `--force-new-cluster`.
-    let may_have_served = end.last.term > restored::TERM || members.len() == 1;
+    let may_have_served = log.term > restored::TERM.0 || log.members.len() == 1;
     let etcd =
-        original.filter(|original| !may_have_served && !is_restored_from_other_cluster(&data, original));
+        original.filter(|original| !may_have_served && !is_restored_from_other_cluster(&data.dir, original));
+    Ok((Position { name: local_member_name(etcd.as_ref().unwrap_or(&log)), etcd, kvd: Some(log) }, data))
+}
+
+fn read_kvd(data_dir: &Path, etcd: Option<&Log>, settings: &RollbackConfig) -> Outcome<KvdData> {
+    let dir = layout::storage_dir(data_dir);
+    let (node, cluster) = DataDirectory::identify(&StdFs, &dir)?.ok_or_else(|| no_data_message(data_dir))?;
+    let (backup, end) = data_dir::read_with_end(&dir)?;
+    let mut urls = PeerUrls::new(&dir, etcd, settings);
+    let members = match &end.configuration {
+        Some(configuration) => urls.members(configuration)?,
+        None => Vec::new(),
+    };
     let log = Log {
         cluster: cluster.map_or(NO_CLUSTER, |id| id.0),
         member: node.get(),
@@ -111,7 +124,21 @@ fn examine_kvd(directories: &Directories, settings: &RollbackConfig) -> Outcome<
         index: end.last.index.0,
         members,
     };
-    Ok((Position { name: local_member_name(etcd.as_ref().unwrap_or(&log)), etcd, kvd: Some(log) }, backup))
+    Ok(KvdData { dir, log, backup, warnings: urls.warnings })
+}
+
+/// Finds the data that an installation moved to `kvd.old-N`. That data is current until etcd uses its replacement.
+pub(super) fn replaced_data(
+    directories: &Directories,
+    local: &LocalMember,
+    settings: &RollbackConfig,
+) -> Option<KvdData> {
+    let receipt = local.receipt.as_ref().filter(|_| local.is_unused)?;
+    let entries = directories.data.read_dir().ok()?.flatten();
+    entries
+        .filter(|entry| entry.file_name().as_encoded_bytes().starts_with(b"kvd.old-"))
+        .filter_map(|entry| read_kvd(&entry.path(), local.position.etcd.as_ref(), settings).ok())
+        .find(|data| receipt.has_replaced(&data.log))
 }
 
 /// Whether kvd's data was restored from a backup, rather than migrated from the etcd cluster that `original` describes.
@@ -143,54 +170,9 @@ fn etcd_log(directory: &EtcdDirectory) -> Log {
     }
 }
 
-fn kvd_members(
-    configuration: &Configuration,
-    original: Option<&Log>,
-    settings: &RollbackConfig,
-) -> Outcome<Vec<Member>> {
-    // A node that has only just started for the first time may not have recorded its URLs yet, so fall back to the URLs
-    // in etcd's files and in the flags.
-    let etcd_urls = original.iter().flat_map(|log| &log.members).flat_map(|member| &member.peer_urls);
-    let known_urls: Vec<Url> =
-        etcd_urls.filter_map(|url| url.parse().ok()).chain(settings.peer_urls.clone()).collect();
-    let mut members = Vec::new();
-    // A restored snapshot's configuration contains a member with no address; skip it.
-    for member in configuration.members().iter().filter(|member| !member.peer_address.is_empty()) {
-        let address = &member.peer_address;
-        let port = Details::for_member(configuration, member.id).peer;
-        let listed = known_urls.iter().find(|url| url.address().reachable().as_str() == address);
-        let is_voter = member.role.is_incoming_voter();
-        let peer_urls = match (port.urls_at(address), port.is_encrypted().or(listed.map(Url::is_encrypted))) {
-            (Some(urls), _) => urls.to_vec(),
-            (None, Some(true)) => vec![format!("https://{address}")],
-            (None, Some(false)) => vec![format!("http://{address}")],
-            (None, None) if !is_voter => Vec::new(),
-            (None, None) => {
-                let name = &member.name;
-                return Err(format!(
-                    "the data does not record whether {name} uses TLS: list {name}=http://{address} or \
-                     {name}=https://{address} in --initial-cluster"
-                )
-                .into());
-            }
-        };
-        let was_voter =
-            matches!(member.role, MemberRole::Voter | MemberRole::Outgoing | MemberRole::Demoting);
-        members.push(Member {
-            id: member.id.get(),
-            name: member.name.clone(),
-            peer_urls,
-            is_voter,
-            was_voter,
-        });
-    }
-    Ok(members)
-}
-
 /// Fails if the node itself would refuse to serve this data.
-pub(super) fn check_exportable(directories: &Directories, position: &Position) -> Outcome<()> {
-    let Some(log) = &position.kvd else { return Ok(()) };
-    let cluster = ClusterId(log.cluster);
+pub(super) fn check_exportable(data: &KvdData, name: &str) -> Outcome<()> {
+    let cluster = ClusterId(data.log.cluster);
     for (file, problem) in [
         (
             SmallFile::Diverged.name().to_owned(),
@@ -205,8 +187,8 @@ pub(super) fn check_exportable(directories: &Directories, position: &Position) -
             "its recovery is incomplete: start the node once to finish the recovery",
         ),
     ] {
-        if layout::storage_dir(&directories.data).join(file).exists() {
-            return Err(format!("cannot export {}, because {problem}", position.name).into());
+        if data.dir.join(file).exists() {
+            return Err(format!("cannot export {name}, because {problem}").into());
         }
     }
     Ok(())

@@ -8,6 +8,7 @@ mod directories;
 mod etcdutl;
 mod file;
 mod local;
+mod peer_urls;
 mod plan;
 mod position;
 mod swap;
@@ -36,22 +37,26 @@ pub(crate) fn export(
     prompt_root_password: impl FnOnce() -> io::Result<Secret>,
 ) -> Outcome<Vec<String>> {
     let directories = Directories::lock(settings)?;
-    let (local_member, backup) = local::examine(&directories, settings)?;
-    local::check_exportable(&directories, &local_member.position)?;
+    let (local_member, data) = local::examine(&directories, settings)?;
+    let data = data.or_else(|| local::replaced_data(&directories, &local_member, settings));
     let parent = convert::checked_directory(&directories.data, path)?;
     if let Some(receipt) = &local_member.receipt
-        && Export::open(path).is_ok_and(|earlier| earlier.header.position == receipt.replaced)
+        && let Ok(earlier) = Export::open(path)
+        && earlier.header.position.kvd.is_some_and(|log| receipt.has_replaced(&log))
     {
         return Err(format!(
-            "this member has already been rolled back, and other members may still need its export {}. If you \
-             have migrated again and need a new export, delete that file first",
+            "this member has already been rolled back, and other members may still need its export {}. Keep \
+             using that file, or export again in an empty directory",
             path.display()
         )
         .into());
     }
     let mut header = Header { position: local_member.position, snapshot: None };
     let mut contents = None;
-    if let Some(backup) = &backup {
+    if let Some(data) = &data {
+        local::check_exportable(data, &header.position.name)?;
+        header.position.kvd = Some(data.log.clone());
+        let backup = &data.backup;
         let password = backup.needs_root_password().then(prompt_root_password).transpose()?;
         let converted = convert::etcd_contents(backup, password.as_ref(), path)?;
         Allowance::reserve_files(parent, converted.length())?;
@@ -64,11 +69,13 @@ pub(crate) fn export(
         contents = Some(converted);
     }
     convert::write_file(path, parent, |out| file::write(&header, contents.as_ref(), out))?;
-    Ok(vec![
+    let mut lines = vec![
         format!("{}: exported {}", path.display(), header.position),
         "Keep the member stopped. Copy the exports to every member, and run kvd rollback install there."
             .to_owned(),
-    ])
+    ];
+    lines.extend(data.into_iter().flat_map(|data| data.warnings));
+    Ok(lines)
 }
 
 /// Hashes a backup. Backups with equal digests convert to the same etcd data.
@@ -88,9 +95,9 @@ pub(crate) fn install(settings: &RollbackConfig, paths: &[PathBuf]) -> Outcome<V
     let directories = Directories::lock(settings)?;
     let exports = paths.iter().map(|path| Export::open(path)).collect::<Outcome<Vec<_>>>()?;
     let headers: Vec<_> = exports.iter().map(|export| export.header.clone()).collect();
-    let (local_member, backup) = local::examine(&directories, settings)?;
+    let (local_member, data) = local::examine(&directories, settings)?;
     // Free the memory for etcdutl.
-    drop(backup);
+    drop(data);
     mimalloc::collect(true);
 
     let target = plan::choose(&headers)?;
@@ -131,12 +138,14 @@ fn describe(target: &Target<'_>) -> Vec<String> {
         format!("  revision  {}", state.snapshot.revision),
         format!("  members   {}", state.initial_cluster()),
         format!(
-            "Install the same exports on the other members, and start etcd 3.5.18 or newer with \
+            "Install the same exports on the other members, and start etcd with \
              --quota-backend-bytes={} or more.",
             convert::etcd_quota(state.snapshot.bytes)
         ),
+        "Then restart the clients that log in with a password: etcd can hang on a token from before the migration."
+            .to_owned(),
     ];
-    for member in state.log.members.iter().filter(|member| !member.is_voter) {
+    for member in state.members.iter().filter(|member| !member.is_voter) {
         lines.push(format!(
             "{} is not a voter, so it is left out of the etcd cluster: add it with etcdctl member add.",
             member.name

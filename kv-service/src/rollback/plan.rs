@@ -7,9 +7,13 @@
 //!
 //! Invariant (one state): the cluster token, from which etcd derives its ids, is a hash of the chosen state. So members that
 //! have installed different states never form one cluster.
+//!
+//! Invariant (no dead end): whichever steps the members have taken, a majority accepts fresh exports from all of them.
 
 #[cfg(test)]
 mod tests;
+
+use std::collections::BTreeSet;
 
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -30,6 +34,8 @@ pub(super) struct State<'a> {
     /// The index of the export that has this state.
     pub(super) source: usize,
     pub(super) log: &'a Log,
+    /// The log's members, at the URLs where they last served.
+    pub(super) members: Vec<Member>,
     pub(super) snapshot: &'a SnapshotInfo,
     pub(super) token: String,
 }
@@ -68,9 +74,14 @@ pub(super) enum Action<'a> {
     },
 }
 
+/// The advice for every mismatch between members and exports (invariant `no dead end`).
+const START_OVER: &str = "Stop all members, export again on each in an empty directory, and install only those \
+    exports everywhere. If this member refuses those too, or etcd is already serving without it, run etcd on the \
+    others and replace this member: etcdctl member remove, member add, and empty data and WAL directories";
+
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Refusal {
-    #[error("{0} and {1} belong to different clusters or migrations: use only the exports of this rollback")]
+    #[error("{0} and {1} belong to different clusters or migrations. {START_OVER}")]
     DifferentCluster(String, String),
     #[error("{0} has two different exports: use only its latest one")]
     ConflictingExports(String),
@@ -84,11 +95,7 @@ pub(super) enum Refusal {
          again"
     )]
     NoCluster,
-    #[error(
-        "{0} has run since the exports were made, or its log is newer than the exports. Export again on all \
-         members, and install the new exports everywhere. If etcd is already serving, replace this member \
-         instead, with etcdctl member remove and member add"
-    )]
+    #[error("{0} has run since the exports were made, or its log is newer than the exports. {START_OVER}")]
     NewerThanExports(String),
     #[error(
         "{0} is not a voter, so it cannot be rolled back. Roll back the other members, then add this member with \
@@ -96,8 +103,7 @@ pub(super) enum Refusal {
     )]
     NotVoter(String),
     #[error(
-        "refusing to overwrite this member's etcd data, which may be newer than the exports. If the other \
-         members have a different state, replace this member with etcdctl member remove and member add"
+        "refusing to overwrite this member's etcd data, which may be newer than the exports. {START_OVER}"
     )]
     UsedByEtcd,
     #[error(
@@ -113,33 +119,69 @@ const KVD: LogSelector = |position| position.kvd.as_ref();
 
 /// Chooses the state to roll back to. The result is the same on every member, and for any order of the exports.
 pub(super) fn choose(exports: &[Header]) -> Result<Target<'_>, Refusal> {
-    if exports.iter().all(|export| export.position.etcd.is_some()) {
-        let (_, log) = newest_of_quorum(exports, ETCD)?;
-        return Ok(Target::Original(log));
+    let positions = || exports.iter().map(|export| &export.position);
+    let original = newest_of_quorum(exports, ETCD).map(|(_, log)| Target::Original(log));
+    let etcd_clusters: BTreeSet<_> = positions().map(|position| Some(ETCD(position)?.cluster)).collect();
+    let share_etcd_cluster = etcd_clusters.len() == 1 && !etcd_clusters.contains(&None);
+    if share_etcd_cluster && !positions().all(Position::is_installed) {
+        return original;
     }
-    let (source, log) = newest_of_quorum(exports, KVD)?;
-    let snapshot = exports[source].snapshot.as_ref().ok_or(Refusal::NoCluster)?;
-    let identity = (log.cluster, log.end(), &log.members, &snapshot.digest);
-    let identity = serde_json::to_vec(&identity).expect("strings and numbers always serialize");
-    Ok(Target::Converted(State { source, log, snapshot, token: format!("kvd-{:032x}", xxh3_128(&identity)) }))
+    // A member exports no kvd log once etcd has used its installed state. A majority of such members keeps its files.
+    choose_converted(exports).or_else(|refusal| original.or(Err(refusal)))
 }
 
-fn newest_of_quorum(exports: &[Header], select_log: LogSelector) -> Result<(usize, &Log), Refusal> {
-    let (source, newest) = exports
+fn choose_converted(exports: &[Header]) -> Result<Target<'_>, Refusal> {
+    let (source, log) = newest_of_quorum(exports, KVD)?;
+    let snapshot = exports[source].snapshot.as_ref().ok_or(Refusal::NoCluster)?;
+    let members = current_members(log, exports);
+    let identity = (log.cluster, log.end(), &members, &snapshot.digest);
+    let identity = serde_json::to_vec(&identity).expect("strings and numbers always serialize");
+    let token = format!("kvd-{:032x}", xxh3_128(&identity));
+    Ok(Target::Converted(State { source, log, members, snapshot, token }))
+}
+
+/// A node knows where it reached the other members, but not where they reached it. So its own URLs come from a
+/// member that followed the same leader.
+fn current_members(newest: &Log, exports: &[Header]) -> Vec<Member> {
+    let reached = exports
         .iter()
-        .enumerate()
-        .filter_map(|(at, export)| Some((at, select_log(&export.position)?)))
+        .filter_map(|export| KVD(&export.position))
+        .filter(|log| log.cluster == newest.cluster && log.term == newest.term && log.member != newest.member)
+        .max_by_key(|log| (log.index, log.member))
+        .and_then(|log| log.find(newest.member));
+    let mut members = newest.members.clone();
+    if let Some(reached) = reached.filter(|reached| !reached.peer_urls.is_empty())
+        && let Some(member) = members.iter_mut().find(|member| member.id == reached.id)
+    {
+        member.peer_urls.clone_from(&reached.peer_urls);
+    }
+    members
+}
+
+/// Finds the newest log of the cluster that most exports belong to.
+fn newest_of_quorum(exports: &[Header], select_log: LogSelector) -> Result<(usize, &Log), Refusal> {
+    let logs =
+        || exports.iter().enumerate().filter_map(|(at, export)| Some((at, select_log(&export.position)?)));
+    let exports_of = |cluster| logs().filter(|(_, log)| log.cluster == cluster).count();
+    let (source, newest) = logs()
         .filter(|(_, log)| !log.members.is_empty())
-        .max_by_key(|(_, log)| (log.end(), log.member))
+        .max_by_key(|(_, log)| (exports_of(log.cluster), log.end(), log.member))
         .ok_or(Refusal::NoCluster)?;
     let mut present = Vec::new();
+    let mut outsider = None;
     for export in exports {
         let position = &export.position;
-        let Some(log) = select_log(position).filter(|log| log.is_in_cluster_of(newest)) else {
-            return Err(Refusal::DifferentCluster(
-                position.to_string(),
-                exports[source].position.to_string(),
-            ));
+        let mismatch =
+            || Refusal::DifferentCluster(position.to_string(), exports[source].position.to_string());
+        let log = match select_log(position) {
+            Some(log) if log.is_in_cluster_of(newest) => log,
+            // Two kvd clusters may both have acknowledged writes.
+            Some(_) if position.etcd.is_none() => return Err(mismatch()),
+            // A member at another step of the rollback must not block a majority.
+            _ => {
+                outsider = Some(mismatch());
+                continue;
+            }
         };
         if present.iter().any(|(member, earlier)| *member == log.member && *earlier != export) {
             return Err(Refusal::ConflictingExports(position.name.clone()));
@@ -153,11 +195,11 @@ fn newest_of_quorum(exports: &[Header], select_log: LogSelector) -> Result<(usiz
             voters.partition(|voter| present.iter().any(|(id, _)| *id == voter.id));
         if found.len() <= missing.len() {
             let names: Vec<_> = missing.into_iter().map(Member::etcd_name).collect();
-            return Err(Refusal::NoMajority {
+            return Err(outsider.unwrap_or(Refusal::NoMajority {
                 found: found.len(),
                 voters: found.len() + names.len(),
                 missing: names.join(", "),
-            });
+            }));
         }
     }
     Ok((source, newest))
@@ -180,10 +222,13 @@ fn plan_return_to_original(
     local: &LocalMember,
 ) -> Result<Action<'static>, Refusal> {
     let position = &local.position;
-    let Some(log) = &position.etcd else { return Err(Refusal::NewerThanExports(position.to_string())) };
-    if !log.is_in_cluster_of(newest) {
-        return Err(Refusal::DifferentCluster(position.to_string(), "the exports".to_owned()));
+    if position.etcd.is_none() && exports.iter().all(|export| export.position != *position) {
+        return Err(Refusal::NewerThanExports(position.to_string()));
     }
+    let Some(log) = ETCD(position).filter(|log| log.is_in_cluster_of(newest)) else {
+        let majority = format!("the exported majority (etcd cluster {:x})", newest.cluster);
+        return Err(Refusal::DifferentCluster(position.to_string(), majority));
+    };
     let has_migrated = position.kvd.is_some();
     // If the WAL is already unfenced, reinstalling is a no-op, so accept a log that etcd has extended since the export.
     if (has_migrated || local.wal != Wal::Open) && differs_from_export(log, exports, ETCD) {
@@ -204,6 +249,10 @@ fn plan_restore<'a>(
         Some(receipt) if receipt.token == state.token && local.wal == Wal::Open => {
             return Ok(Action::Nothing);
         }
+        // kvd was started again, but cannot have served: this member has not switched to its files.
+        Some(receipt) if receipt.token == state.token && local.wal == Wal::Fenced => {
+            return Ok(Action::LiftFence);
+        }
         Some(receipt) if local.is_unused => &receipt.replaced,
         _ => &local.position,
     };
@@ -217,7 +266,7 @@ fn plan_restore<'a>(
     if log.end() > state.log.end() || differs_from_export(log, exports, KVD) {
         return Err(Refusal::NewerThanExports(replaced.to_string()));
     }
-    match state.log.find(log.member) {
+    match state.members.iter().find(|member| member.id == log.member) {
         Some(member) if member.is_voter => Ok(Action::Restore { state, member, replaced }),
         _ => Err(Refusal::NotVoter(replaced.name.clone())),
     }
@@ -232,7 +281,7 @@ impl State<'_> {
     /// The value of etcd's `--initial-cluster`.
     pub(super) fn initial_cluster(&self) -> String {
         let mut entries = Vec::new();
-        for member in self.log.members.iter().filter(|member| member.is_voter) {
+        for member in self.members.iter().filter(|member| member.is_voter) {
             entries.extend(member.peer_urls.iter().map(|url| format!("{}={url}", member.etcd_name())));
         }
         entries.sort();

@@ -5,6 +5,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::membership::restored;
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Position {
     /// The member's name, used only in messages.
@@ -12,7 +14,8 @@ pub(super) struct Position {
     /// The log in etcd's files, whether they are in place or were moved aside. `None` if this member may have helped to
     /// commit a kvd entry, because etcd's files may then be stale.
     pub(super) etcd: Option<Log>,
-    /// The log in kvd's files. `None` until the member has migrated.
+    /// The log in kvd's files. `None` until the member has migrated. A member that has installed a state, which etcd
+    /// has not used yet, exports the log that the installation replaced.
     pub(super) kvd: Option<Log>,
 }
 
@@ -46,6 +49,19 @@ pub(super) struct Member {
 pub(super) struct Receipt {
     pub(super) token: String,
     pub(super) replaced: Position,
+}
+
+impl Position {
+    /// Whether etcd's files come from a rollback of the kvd log, rather than the other way round.
+    pub(super) fn is_installed(&self) -> bool {
+        self.etcd.is_some() && self.kvd.as_ref().is_some_and(|log| log.term > restored::TERM.0)
+    }
+}
+
+impl Receipt {
+    pub(super) fn has_replaced(&self, log: &Log) -> bool {
+        self.replaced.kvd.as_ref().is_some_and(|old| old.member == log.member && old.end() == log.end())
+    }
 }
 
 impl Log {

@@ -26,17 +26,16 @@ use super::directories::Directories;
 use super::position::Receipt;
 use super::{Outcome, etcdutl};
 use crate::node::data_dir::{LOCK, LOG, SNAPSHOTS, SmallFile};
-use crate::node::layout::{self, ETCD_WAL, MEMBER, OLD_ETCD_DIR, TAKEOVER_STAGING};
+use crate::node::layout::{
+    self, ETCD_WAL, MEMBER, OLD_ETCD_DIR, ROLLBACK_MARKER, ROLLBACK_RECEIPT, TAKEOVER_STAGING,
+};
 use crate::takeover::fence::Fence;
 
 const STAGING_DIR: &str = "rollback.part";
 const SCRATCH: &str = "scratch";
 const RESTORED: &str = "restored";
 
-/// Files in the incoming directory.
-pub(super) const RECEIPT: &str = "rollback.json";
-const MARKER: &str = "rollback.pending";
-/// Holds the restored WAL until it is installed in the WAL directory.
+/// Holds the restored WAL in the incoming directory, until it is installed in the WAL directory.
 const NEW_WAL: &str = "rollback.wal";
 
 /// Unblocks etcd's WAL. Creates no file, because the takeover's copy of the data may have filled the disk.
@@ -67,7 +66,7 @@ pub(super) fn replace(
         fs::create_dir(staging.join(SCRATCH))?;
         let restored = restore(&staging.join(SCRATCH))?;
         fs::rename(restored.join(ETCD_WAL), restored.join(NEW_WAL))?;
-        fs::write(restored.join(RECEIPT), serde_json::to_vec(receipt)?)?;
+        fs::write(restored.join(ROLLBACK_RECEIPT), serde_json::to_vec(receipt)?)?;
         directories.chown_and_sync(&restored)?;
         rename(&restored, &staging.join(RESTORED))?;
         exchange(directories, &staging.join(RESTORED))
@@ -97,7 +96,7 @@ fn exchange(directories: &Directories, incoming: &Path) -> io::Result<()> {
     create_directory(directories, &wal)?;
     Fence::new(&wal).seal()?;
     directories.chown_and_sync(&Fence::new(&wal).path())?;
-    File::create(incoming.join(MARKER))?;
+    File::create(incoming.join(ROLLBACK_MARKER))?;
     sync_dir(incoming)?;
     // A data directory created by `kvd run` has no `member` to exchange, so create one.
     if !member.exists() {
@@ -116,7 +115,7 @@ fn exchange(directories: &Directories, incoming: &Path) -> io::Result<()> {
 /// Completes or undoes an installation attempt (invariant `one exchange`).
 pub(super) fn complete_or_undo(directories: &Directories) -> Outcome<()> {
     let staging = directories.data.join(STAGING_DIR);
-    let recovered = if directories.member().join(MARKER).exists() {
+    let recovered = if directories.member().join(ROLLBACK_MARKER).exists() {
         complete(directories, &staging)
     } else if staging.exists() {
         undo(directories, &staging)
@@ -161,7 +160,7 @@ fn complete(directories: &Directories, staging: &Path) -> io::Result<()> {
         return Err(io::Error::other("the interrupted installation used a different --wal-dir"));
     }
     directories.fence().remove()?;
-    fs::remove_file(member.join(MARKER))?;
+    fs::remove_file(member.join(ROLLBACK_MARKER))?;
     sync_dir(&member)
 }
 

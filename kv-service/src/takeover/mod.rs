@@ -39,7 +39,7 @@ use crate::backup::etcd::directory::{EtcdDirectory, Member};
 use crate::config::TakeoverConfig;
 use crate::config::url::Url;
 use crate::node::bootstrap::WaitReasonSender;
-use crate::node::layout::{MEMBER, TAKEOVER_STAGING};
+use crate::node::layout::{MEMBER, ROLLBACK_RECEIPT, TAKEOVER_STAGING};
 use copy::NewCluster;
 use fence::Fence;
 use preflight::PreflightError;
@@ -138,7 +138,9 @@ async fn prepare(
     let job_settings = Arc::clone(settings);
     let (source, prepared) = on_dedicated_thread(move || open_source(&job_settings)).await?;
     let source = Arc::new(source);
-    if !source.directory.log.is_restored() {
+    // After a rollback, the other members are likely to run etcd, and this start is likely to be a mistake.
+    let is_rolled_back = settings.dir.join(MEMBER).join(ROLLBACK_RECEIPT).exists();
+    if is_rolled_back || !source.directory.log.is_restored() {
         agreement::reach(settings, &source, prepared, peers, wait_reason).await?;
         return Ok(source);
     }

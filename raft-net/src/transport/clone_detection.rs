@@ -39,6 +39,21 @@ const MAX_COPIES: usize = 16;
 #[non_exhaustive]
 pub struct Places(BTreeMap<NodeId, Place>);
 
+impl Places {
+    /// The address at which a member last responded, if that is not its address in the configuration.
+    #[must_use]
+    pub fn moved_address(&self, id: NodeId) -> Option<&str> {
+        let place = self.0.get(&id)?;
+        (place.current != place.recorded).then_some(&place.current)
+    }
+
+    /// Whether the configuration gives a member a new address, at which it has not responded yet.
+    #[must_use]
+    pub fn expects_move(&self, id: NodeId) -> bool {
+        self.0.get(&id).is_some_and(|place| place.expects_move && place.current != place.recorded)
+    }
+}
+
 /// What is persisted about one member. Field order is part of the on-disk format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Place {

@@ -137,11 +137,68 @@ fn an_installed_state_is_replaced_only_until_etcd_has_used_it() {
         (&same, true, Wal::Open, "Nothing"),
         (&same, false, Wal::Open, "Nothing"),
         (&same, true, Wal::Outdated, "Restore"),
-        (&same, false, Wal::Fenced, "UsedByEtcd"),
+        (&same, false, Wal::Fenced, "LiftFence"),
+        (&newer, false, Wal::Fenced, "UsedByEtcd"),
         (&newer, true, Wal::Open, "Restore n3"),
         (&newer, false, Wal::Open, "UsedByEtcd"),
     ] {
         let receipt = Some(Receipt { token: token(&headers(&same)), replaced: served(1, 2, 8) });
         check(exports, &LocalMember { position: unmigrated(1), receipt, is_unused, wal }, expected);
     }
+}
+
+/// A member whose installed state, the etcd cluster `cluster`, has replaced `old` and is still unused.
+fn installed(cluster: u128, old: Position) -> Position {
+    let id = old.kvd.as_ref().unwrap().member;
+    Position { etcd: Some(log(cluster, id, (1, 3), "vvv")), ..old }
+}
+
+#[test]
+fn members_at_different_steps_agree_on_fresh_exports() {
+    let unused = |cluster, id| installed(cluster, served(id, 5, 8));
+    let used = |id| etcd_position(log(7, id, (2, 9), "vvv"));
+    let swapped_again = Position { kvd: migrated(3).kvd, ..unused(7, 3) };
+    let served_again = |id| kvd_position(log(3, id, (2, 9), "vvv"));
+    for (exports, expected) in [
+        ([served(1, 6, 9), unused(7, 2), unused(7, 3)], "kvd cluster 2 from n1"),
+        ([served(1, 5, 7), served(2, 5, 7), unused(7, 3)], "kvd cluster 2 from n3"),
+        ([unused(7, 1), unused(7, 2), unused(7, 3)], "kvd cluster 2 from n3"),
+        ([unused(7, 1), unused(7, 2), unused(8, 3)], "kvd cluster 2 from n3"),
+        ([served(1, 6, 9), used(2), unused(8, 3)], "kvd cluster 2 from n1"),
+        ([served(1, 6, 9), used(2), used(3)], "etcd cluster 7"),
+        ([unused(8, 1), used(2), used(3)], "etcd cluster 7"),
+        ([unused(7, 1), used(2), used(3)], "etcd cluster 7"),
+        ([unused(7, 1), unused(7, 2), swapped_again], "etcd cluster 7"),
+        ([unused(7, 1), served_again(2), served_again(3)], "kvd cluster 3 from n3"),
+    ] {
+        let actual = match choose(&headers(&exports)).unwrap() {
+            Target::Original(log) => format!("etcd cluster {}", log.cluster),
+            Target::Converted(State { log, .. }) => {
+                format!("kvd cluster {} from n{}", log.cluster, log.member)
+            }
+        };
+        assert_eq!(actual, expected, "{exports:?}");
+    }
+    check(&[served(1, 6, 9), used(2), used(3)], &fenced(served(1, 6, 9)), "DifferentCluster");
+    check(&[served(1, 6, 9), served(2, 6, 9), served_again(3)], &fenced(served(1, 6, 9)), "DifferentCluster");
+}
+
+#[test]
+fn every_majority_derives_the_urls_at_which_the_members_reached_each_other() {
+    let moved = |id, term| {
+        let mut log = log(2, id, (term, 9), "vvv");
+        for member in log.members.iter_mut().filter(|member| member.id != id) {
+            member.peer_urls = vec![format!("http://new{}:2380", member.id)];
+        }
+        kvd_position(log)
+    };
+    let members = |positions: &[Position]| match choose(&headers(positions)).unwrap() {
+        Target::Converted(state) => (state.initial_cluster(), state.token),
+        Target::Original(_) => panic!("nothing is converted"),
+    };
+    let first = members(&[moved(1, 3), moved(2, 3)]);
+    assert_eq!(first.0, "n1=http://new1:2380,n2=http://new2:2380,n3=http://new3:2380");
+    assert_eq!(first, members(&[moved(3, 3), moved(1, 3), served(2, 2, 9)]));
+    // A member that stopped in an earlier term has outdated addresses.
+    assert!(!members(&[served(1, 3, 9), moved(2, 2)]).0.contains("new"));
 }
