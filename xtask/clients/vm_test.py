@@ -117,7 +117,7 @@ def wait_for_unit(guest, binary):
 
 
 def roll_back(guest, preparation):
-    steps = [block("Go back to etcd", f"kvd rollback {step}") for step in ("export", "install")]
+    steps = [block("Go back to etcd", f"kvd rollback {step}") for step in ('export "${', "install ./")]
     follow(guest, 'cd "$(mktemp -d)"', preparation, *steps)
 
 
