@@ -1,5 +1,6 @@
 //! Backward compatibility with the first release's command-line syntax, which is hidden from help and completions.
 
+use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
@@ -14,15 +15,20 @@ pub(crate) fn parse(mut args: Vec<OsString>) -> Cli {
     rewrite_prefix_option(&mut args);
     let command =
         if etcdctl::is_requested(&args) { etcdctl::with_env_vars(Cli::command()) } else { Cli::command() };
+    let command = command.mut_args(invocation::repeatable);
     let (mut cli, matches) =
-        crate::parse::parse_with::<Cli>(command, args).unwrap_or_else(|error| error.exit());
+        crate::parse::parse_with::<Cli>(command, args.clone()).unwrap_or_else(|error| error.exit());
+    if let Some(user) = &mut cli.global.login.user {
+        invocation::keep_password(user, &args);
+    }
     if cli.global.etcdctl
         && let Err(problem) = etcdctl::resolve_settings(&mut cli.global)
     {
         Cli::command().error(ErrorKind::ValueValidation, problem).exit();
     }
-    // Tolerate the trailing comma that script-generated lists often have.
-    cli.global.endpoints.retain(|endpoint| !endpoint.is_empty());
+    // Tolerate the trailing comma that script-generated lists often have, and a list that an alias repeats.
+    let mut seen = HashSet::new();
+    cli.global.endpoints.retain(|endpoint| !endpoint.is_empty() && seen.insert(endpoint.clone()));
     if cli.global.endpoints.is_empty() {
         Cli::command().error(ErrorKind::ValueValidation, "--endpoints is empty (expected HOST:PORT)").exit();
     }

@@ -1,10 +1,13 @@
 //! Reconstructs the connection options, so that commands suggested in messages reach the same cluster.
 
+use std::collections::HashSet;
+use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
-use clap::ArgMatches;
 use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, ArgMatches};
 use kv_client::escape::shell_bytes;
+use kv_client::input::arguments::without_return;
 use kv_client::tls::Servers;
 
 use crate::options::Global;
@@ -31,6 +34,27 @@ pub(crate) fn command_prefix(matches: &ArgMatches, global: &Global) -> String {
     words.join(" ")
 }
 
+/// Lets the last occurrence of an option win, because both an alias and a suggested command may supply it.
+pub(crate) fn repeatable(option: Arg) -> Arg {
+    if matches!(option.get_action(), ArgAction::Append) {
+        return option;
+    }
+    let id = option.get_id().clone();
+    option.overrides_with(id)
+}
+
+/// Keeps an alias's `--user NAME:PASSWORD` when a suggested command has overridden it with `--user NAME`.
+pub(crate) fn keep_password(user: &mut String, args: &[OsString]) {
+    let words: Vec<_> =
+        args.iter().filter_map(|word| word.to_str()).take_while(|word| *word != "--").collect();
+    for pair in words.windows(2) {
+        let login = if pair[0] == "--user" { Some(pair[1]) } else { pair[0].strip_prefix("--user=") };
+        if let Some(login) = login.filter(|login| login.starts_with(&format!("{user}:"))) {
+            *user = without_return(login);
+        }
+    }
+}
+
 /// Like [`kv_client::escape::shell_option`], for a value that need not be UTF-8.
 pub(crate) fn option(name: &str, value: impl AsRef<[u8]>) -> String {
     let value = value.as_ref();
@@ -45,7 +69,9 @@ fn explicit_value(matches: &ArgMatches, id: &str) -> Option<Vec<u8>> {
     if source == ValueSource::DefaultValue {
         return None;
     }
-    let items: Vec<_> = matches.get_raw(id)?.map(OsStrExt::as_bytes).collect();
+    let mut seen = HashSet::new();
+    let items: Vec<_> =
+        matches.get_raw(id)?.map(OsStrExt::as_bytes).filter(|item| seen.insert(*item)).collect();
     let mut value = items.join(&b',');
     if id == "user"
         && let Some(colon) = value.iter().position(|byte| *byte == b':')

@@ -36,7 +36,7 @@ fn confirmed_undo(history: &CommandOutput) -> String {
 
 #[test]
 fn a_printed_undo_has_the_connection_options_and_no_password() {
-    let mut cluster = Cluster::plan(1, &[]);
+    let mut cluster = Cluster::plan(1, &["--bcrypt-cost", "4"]);
     let certificates = format!("kvctl cert node n --host {}; kvctl cert client c", host(&cluster));
     bash(&cluster, &format!("{certificates}; echo s3cret > \"root's file\"")).succeeds();
     for (flag, name) in [("--tls-ca", "ca.pem"), ("--tls-cert", "n.pem"), ("--tls-key", "n-key.pem")] {
@@ -62,6 +62,14 @@ fn a_printed_undo_has_the_connection_options_and_no_password() {
         let result = run(&format!("export {exported}; {program} del a; {program} history a -o table"));
         assert!(result.err.contains("--user root ") && !result.err.contains("s3cret"), "{result:?}");
         run(&format!("export {exported}; {}; {program} get a", confirmed_undo(&result)));
+    }
+    for login in ["--user root --password-file root*file", "--user root:s3cret"] {
+        let options = format!("--etcdctl -e {address} --cacert certs/ca.pem {identity} {login}");
+        let alias = format!("kvctl() {{ command kvctl {options} \"$@\"; }}");
+        let result = run(&format!("{alias}; kvctl del a; kvctl history a -o table"));
+        let done = run(&format!("{alias}; {}; kvctl get a", confirmed_undo(&result)));
+        assert!(done.err.contains(&format!("--endpoints {address} ")), "{done:?}");
+        assert!(!done.err.contains("s3cret"), "{done:?}");
     }
     bash(&cluster, &format!("kvctl -e {address} --timeout 1s ls")).fails(5, &["the node uses TLS"]);
 }
