@@ -135,7 +135,7 @@ pub struct Revision {
     pub first: Vec<Change>,
     /// A common prefix of the changed keys.
     pub prefix: Binary,
-    /// The command that undoes the revision, if the preceding state is still in the history.
+    /// The command that undoes the revision, if the preceding state is in the history and can be restored.
     pub undo: Option<String>,
 }
 

@@ -14,11 +14,18 @@ use crate::escape::shell_bytes;
 /// on a command line.
 #[must_use]
 pub fn command(key: &[u8], is_prefix: bool, revision: u64) -> Option<String> {
+    command_between(key, is_prefix, revision.checked_sub(1)?, &revision.to_string())
+}
+
+/// Like [`command`], but undoes all changes from the revision after `last_good` through `as_of`.
+#[doc(hidden)]
+#[must_use]
+pub fn command_between(key: &[u8], is_prefix: bool, last_good: u64, as_of: &str) -> Option<String> {
     if key.contains(&0) {
         return None;
     }
     let prefix = if is_prefix { " --prefix" } else { "" };
-    let options = format!("{prefix} --rev {} --as-of {revision}", revision.checked_sub(1)?);
+    let options = format!("{prefix} --rev {last_good} --as-of {as_of}");
     let quoted_key = shell_bytes(key);
     Some(match key.starts_with(b"-") {
         true => format!("kvctl undo{options} -- {quoted_key}"),
@@ -97,10 +104,13 @@ pub enum Action {
     LeaseEnded,
     /// The key is skipped, because a client changed it after the mistake.
     Changed,
+    /// The key is skipped, because its earlier value is a Kubernetes object whose deletion had begun. This is
+    /// decided when a step runs, and never stored in a plan.
+    Terminating,
 }
 
 impl Action {
-    /// All actions, in the order that summaries list them.
+    /// All actions that a plan can store, in the order that summaries list them.
     pub const ALL: [Self; 5] = [Self::Restore, Self::Revert, Self::Delete, Self::LeaseEnded, Self::Changed];
 
     /// The action's display name.
@@ -112,6 +122,7 @@ impl Action {
             Self::Delete => "delete",
             Self::LeaseEnded => "skip-expired",
             Self::Changed => "skip-changed",
+            Self::Terminating => "skip-terminating",
         }
     }
 

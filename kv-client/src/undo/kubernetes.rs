@@ -3,8 +3,53 @@
 mod metadata;
 mod timeline;
 
+use bytes::Bytes;
+
+use super::{Action, Step};
 pub use metadata::{Metadata, Owner};
 pub use timeline::Timeline;
+
+const PROTOBUF_MAGIC: &[u8] = b"k8s\0";
+
+/// Whether an API server has encrypted this value.
+#[doc(hidden)]
+#[must_use]
+pub fn is_encrypted(value: &[u8]) -> bool {
+    value.starts_with(b"k8s:enc:")
+}
+
+/// Whether this is a stored Kubernetes object, under any `--etcd-prefix`.
+#[doc(hidden)]
+#[must_use]
+pub fn is_object(key: &[u8], value: &[u8]) -> bool {
+    value.starts_with(PROTOBUF_MAGIC)
+        || is_encrypted(value)
+        || (key.starts_with(b"/") && Metadata::of(value).is_some_and(|metadata| !metadata.uid.is_empty()))
+}
+
+/// Whether this is a readable Kubernetes object whose deletion has begun.
+#[doc(hidden)]
+#[must_use]
+pub fn is_terminating(key: &[u8], value: &[u8]) -> bool {
+    key.starts_with(b"/") && Metadata::of(value).is_some_and(|metadata| metadata.is_terminating())
+}
+
+/// Like [`Step::between`], but marks the unused value of a step that deletes a Kubernetes object, so that
+/// [`is_object`] recognises the step.
+#[doc(hidden)]
+#[must_use]
+pub fn step_between(
+    key: &[u8],
+    old: Option<(Bytes, u64)>,
+    new: Option<(Bytes, u64)>,
+    mod_revision: u64,
+) -> Option<Step> {
+    let mut step = Step::between(key, old, new.clone(), mod_revision)?;
+    if step.action == Action::Delete && new.is_some_and(|(value, _)| is_object(key, &value)) {
+        step.value = Bytes::from_static(PROTOBUF_MAGIC);
+    }
+    Some(step)
+}
 
 /// A namespace in the key space of one Kubernetes cluster.
 ///

@@ -47,13 +47,14 @@ impl View<'_> {
         Ok(found.filter(|found| found.meta.mod_revision == revision))
     }
 
-    /// Whether the data needed to undo `revision` is available: the preceding revision has not been compacted, and the
-    /// user may read the key (or, if `is_prefix` is set, every key with that prefix).
+    /// Whether `revision` can be undone: the preceding revision has not been compacted, the user may read the
+    /// key (or, if `is_prefix` is set, every key with that prefix), and not all changed keys have expired.
     pub(crate) fn can_undo(&self, key: &[u8], is_prefix: bool, revision: u64) -> bool {
         let end = if is_prefix { prefix_end(key) } else { [key, &[0]].concat() };
         let wanted = KeyRange { start: key, end: &end };
         revision > self.store.state.keys.oldest_revision()
             && intersections(&self.readable, wanted).eq([wanted])
+            && !self.store.state.keys.changed_only_expired_keys(revision, wanted)
     }
 
     fn check_readable(&self, key: &[u8]) -> Result<(), AccessError> {

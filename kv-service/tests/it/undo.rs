@@ -1,9 +1,10 @@
 //! Tests `kvctl undo` on a running cluster.
 
+mod kubernetes;
 mod namespace;
 mod plan_file;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -117,6 +118,10 @@ async fn state(client: &Client) -> BTreeMap<Bytes, (Bytes, u64)> {
 async fn put(client: &Client, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, lease: u64) -> u64 {
     let put = Put { key: key.as_ref(), value: Some(value.as_ref()), lease: Some(lease), previous: false };
     client.transaction(Transaction::of(Operation::Put(put))).await.expect("the node serves").revision
+}
+
+async fn modified_at(client: &Client, key: impl AsRef<[u8]>) -> u64 {
+    client.get(key).await.expect("the node serves").value.expect("the key exists").meta.mod_revision
 }
 
 async fn delete_prefix(client: &Client) -> u64 {

@@ -53,6 +53,7 @@ async function contents(found, origin, signal) {
   return [
     element('p.command', code, button('Copy', (event) => copy(code, event.target))),
     namespace && element('p.note', 'Undoes the last deletion of this namespace, with all its objects.'),
+    options.endsWith('--as-of now') && element('p.note', 'Also reverts all later writes to this object.'),
     connectionAdvice(origin),
   ].filter(Boolean);
 }

@@ -50,7 +50,7 @@ impl Metadata {
     /// Parses a stored value. Returns `None` if it is encrypted or is neither protobuf nor JSON.
     #[must_use]
     pub fn of(value: &[u8]) -> Option<Self> {
-        let object = match value.strip_prefix(b"k8s\0") {
+        let object = match value.strip_prefix(super::PROTOBUF_MAGIC) {
             Some(protobuf) => Envelope::decode(protobuf).ok()?.object?,
             None => serde_json::from_slice(value).ok()?,
         };

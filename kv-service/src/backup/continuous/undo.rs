@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv_client::undo::kubernetes::Namespace;
+use kv_client::undo::kubernetes::{Namespace, is_terminating, step_between};
 use kv_client::undo::{Action, Plan, Step};
 
 use super::catalog::Chain;
@@ -52,6 +52,8 @@ impl Observer for Changes<'_> {
             let history = self.keys.entry(record.key().to_vec()).or_default();
             match record {
                 Record::Put(_) if history.deleted_at.is_some() => history.was_recreated = true,
+                // This write is part of the deletion.
+                Record::Put(pair) if is_terminating(pair.key, pair.value) => {}
                 Record::Put(pair) => {
                     history.last_write = store.get(pair.key).map(|found| (found.value, found.meta.lease));
                 }
@@ -227,7 +229,7 @@ impl ContinuousBackup {
             }
             let mod_revision = new.as_ref().map_or(0, |found| found.meta.mod_revision);
             let Some(mut step) =
-                Step::between(&key, old, new.map(|found| (found.value, found.meta.lease)), mod_revision)
+                step_between(&key, old, new.map(|found| (found.value, found.meta.lease)), mod_revision)
             else {
                 continue;
             };

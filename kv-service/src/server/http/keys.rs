@@ -2,6 +2,7 @@
 
 mod origin;
 mod pages;
+mod undo;
 
 use std::sync::Arc;
 use std::time::Duration;

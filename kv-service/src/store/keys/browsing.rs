@@ -177,6 +177,16 @@ impl Keys {
         page
     }
 
+    /// Whether every key in `range` that `revision` changed had a lease that has ended, as after an expiry.
+    pub(in crate::store) fn changed_only_expired_keys(&self, revision: u64, range: KeyRange<'_>) -> bool {
+        let mut changes = self.changes.changes_in_range(revision, range);
+        let has_expired = |change: &Change| {
+            let lease = self.get_at(change.new.key(), revision - 1).map_or(0, |old| old.meta().lease);
+            lease != 0 && self.leases.get(lease).is_none()
+        };
+        changes.len() <= MAX_INSPECTED_CHANGES && changes.all(has_expired)
+    }
+
     /// Returns an upper bound on the last revision that changed a key in `ranges`.
     fn last_change_bound(&self, ranges: &[KeyRange<'_>]) -> u64 {
         if ranges.iter().map(|range| self.count_with_deleted(*range)).sum::<usize>() > FEW_KEYS {

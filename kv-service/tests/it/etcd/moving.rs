@@ -107,6 +107,27 @@ async fn keys_and_values_above_the_native_limits_are_imported() {
 }
 
 #[tokio::test]
+async fn each_kubernetes_object_is_imported_in_its_own_revision_and_other_keys_share_one() {
+    let [old, new] = [(); 2].map(|()| Cluster::start(1));
+    let source = old.client();
+    for name in ["a", "b"] {
+        source.put(format!("/own/widgets/{name}"), r#"{"metadata":{"uid":"u"}}"#).await.unwrap();
+        source.put(format!("/registry/pods/{name}"), "k8s\0").await.unwrap();
+        source.put(format!("/plain/{name}"), "text").await.unwrap();
+    }
+    let mut importer = import(&new, &old.nodes[0].client);
+    let mut stderr = BufReader::new(importer.stderr.take().unwrap()).lines();
+    while !stderr.next_line().await.unwrap().expect("it copies all keys").contains("press Ctrl-C") {}
+    old.kvctl(&["del", "/", "--prefix"]).await.succeeds();
+    kill_process(Pid::from_raw(importer.id().unwrap().cast_signed()).unwrap(), Signal::INT).unwrap();
+    assert!(importer.wait().await.unwrap().success(), "{:?}", stderr.next_line().await);
+    for (prefix, revisions) in [("/own/", 4), ("/registry/", 4), ("/plain/", 2)] {
+        let history = new.kvctl(&["history", prefix, "--prefix"]).await.succeeds();
+        assert_eq!(history.out.lines().count(), revisions, "{history:?}");
+    }
+}
+
+#[tokio::test]
 async fn an_import_leaves_a_server_that_hangs_and_a_signal_aborts_the_copy() {
     let new = Cluster::start(1);
     new.leader().await;

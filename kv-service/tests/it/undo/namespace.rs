@@ -5,18 +5,18 @@ use serde_json::json;
 use super::*;
 
 const NAMESPACE: &str = "/registry/namespaces/shop";
-const CLAIM: &str = "/registry/persistentvolumeclaims/shop/data";
+pub(super) const CLAIM: &str = "/registry/persistentvolumeclaims/shop/data";
 
-fn object(uid: &str, owners: &[&str]) -> String {
+pub(super) fn object(uid: &str, owners: &[&str]) -> String {
     let owners: Vec<_> = owners.iter().map(|owner| json!({"uid": owner, "name": owner})).collect();
     json!({"metadata": {"uid": uid, "ownerReferences": owners}}).to_string()
 }
 
-fn terminating(uid: &str) -> String {
+pub(super) fn terminating(uid: &str) -> String {
     json!({"metadata": {"uid": uid, "deletionTimestamp": "2026-03-01T14:05:00Z"}}).to_string()
 }
 
-async fn create_namespace(client: &Client) -> u64 {
+pub(super) async fn create_namespace(client: &Client) -> u64 {
     put(client, NAMESPACE, object("shop", &[]), 0).await;
     put(client, CLAIM, object("claim", &[]), 0).await
 }
@@ -32,7 +32,7 @@ async fn begin_deletion(client: &Client) -> u64 {
     first
 }
 
-async fn delete_namespace(client: &Client) -> u64 {
+pub(super) async fn delete_namespace(client: &Client) -> u64 {
     let first = begin_deletion(client).await;
     client.delete(NAMESPACE).await.expect("the node serves");
     first
@@ -64,7 +64,10 @@ async fn owners_are_restored_before_their_dependents_and_the_namespace_last() {
     for text in ["2  secrets", "1  widgets.z.example", "kube-controller-manager"] {
         assert!(planned.err.contains(text), "{planned:?}");
     }
+    assert!(planned.err.contains("encryption key") && planned.err.contains("delete -f"), "{planned:?}");
     let done = apply(&cluster, &planned).await;
+    let revisions = join_all(expected.keys().map(|key| modified_at(&client, key))).await;
+    assert_eq!(BTreeSet::from_iter(revisions).len(), expected.len());
     let order: Vec<_> = done.out.lines().map(|line| line.split_once("/registry/").unwrap().1).collect();
     assert_eq!(
         order[1..],
@@ -147,7 +150,7 @@ async fn a_namespace_created_during_the_undo_stops_it_and_vanished_objects_are_n
     let running = stalled_undo(&cluster, "-n shop --yes", 200).await;
     put(&client, NAMESPACE, object("new", &[]), 0).await;
     let stopped = finish(running);
-    assert!(stopped.code == Some(1) && stopped.err.contains("stopped after 200 of 502"), "{}", stopped.err);
+    assert!(stopped.code == Some(1) && stopped.err.contains("stopped after 201 of 502"), "{}", stopped.err);
     client.delete(NAMESPACE).await.unwrap();
     compact(&client).await;
 

@@ -168,8 +168,8 @@ fn print_undo_hints(global: &Global, revisions: &[Revision]) {
         let undo = global.command(&format!("undo {}", shell_option("--namespace", name)));
         eprintln!("to undo the deletion of namespace {name}: {undo}");
     }
-    // Skip a namespace deletion: undoing just that revision would restore an empty, terminating namespace.
-    if let Some(newest) = revisions.iter().find(|entry| has_deletes(entry))
+    // An expiry has no undo command, and a namespace deletion already has its hint.
+    if let Some(newest) = revisions.iter().find(|entry| has_deletes(entry) && entry.undo.is_some())
         && deleted_namespace(newest).is_none()
         && let Some(undo) = &newest.undo
     {

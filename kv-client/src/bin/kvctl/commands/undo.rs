@@ -17,7 +17,9 @@ mod backing;
 mod backup;
 mod conflicts;
 mod history;
+mod kubernetes;
 mod namespace;
+mod objects;
 mod plan_file;
 mod range;
 mod report;
@@ -35,6 +37,7 @@ use kv_client::command::RangeQuery;
 use crate::diagnosis::fetch_statuses;
 use crate::exit::Kind;
 use crate::options::Global;
+pub(crate) use kubernetes::needs_own_revision;
 use request::{Request, Selection};
 pub(crate) use request::{UndoArgs, is_namespace_name};
 

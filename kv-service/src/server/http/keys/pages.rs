@@ -1,10 +1,10 @@
 //! Builds the key browser's JSON pages (listings, history and values), limited to the keys that the user may read.
 
 use kv_client::browsing::{self as page, Binary, Kind, Number, PREVIEW_BYTES, Page};
-use kv_client::undo;
 use serde::Serialize;
 
 use super::origin::Origin;
+use super::undo::Offers;
 use super::{Query, Read};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
@@ -85,12 +85,15 @@ impl<'a> Reader<'a> {
     }
 
     fn changes(&self, Changes { revisions, next }: Changes, requested: &[u8]) -> Vec<u8> {
-        let revisions =
-            revisions.into_iter().map(|changes| self.revision(changes, requested.len())).collect();
+        let mut offers = Offers::new(self.store);
+        let revisions = revisions
+            .into_iter()
+            .map(|changes| self.revision(changes, requested.len(), &mut offers))
+            .collect();
         self.encode(page::Changes { revisions, next: next.map(Number) })
     }
 
-    fn revision(&self, changes: Revision, min_prefix_len: usize) -> page::Revision {
+    fn revision(&self, changes: Revision, min_prefix_len: usize, offers: &mut Offers<'_>) -> page::Revision {
         let Revision { revision, count, has_puts, has_deletions, listed, common_prefix: mut common } =
             changes;
         if count > 1 {
@@ -102,6 +105,7 @@ impl<'a> Reader<'a> {
             key: Binary(key),
             value: value.as_deref().map(preview),
         };
+        let can_undo = self.view.can_undo(&common, count > 1, revision);
         page::Revision {
             revision: Number(revision),
             kind: match (has_puts, has_deletions) {
@@ -111,8 +115,7 @@ impl<'a> Reader<'a> {
             },
             count,
             first: listed.into_iter().map(change).collect(),
-            undo: undo::command(&common, count > 1, revision)
-                .filter(|_| self.view.can_undo(&common, count > 1, revision)),
+            undo: if can_undo { offers.command(&common, count > 1, revision) } else { None },
             prefix: Binary(common),
         }
     }

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
+use futures_util::future::join_all;
 use kv_client::command::{Delete, Keys, Operation, Put, RangeQuery, Transaction};
 use kv_client::etcd::mvccpb::event::EventType;
 use kv_client::etcd::mvccpb::{Event, KeyValue};
@@ -27,6 +28,7 @@ use kv_client::{Client, Error, Rejection};
 use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval};
 
+use crate::commands::undo::needs_own_revision;
 use crate::options::Global;
 use crate::progress;
 use crate::signals::Signals;
@@ -139,6 +141,7 @@ async fn start<'a>(client: &'a Client, global: &Global, args: EtcdArgs) -> Resul
         client,
         leases: Leases::new(client),
         keys: 0,
+        kubernetes_directories: BTreeSet::new(),
     };
     let revision = mirror.copy().await?;
     eprintln!(
@@ -178,6 +181,8 @@ struct Mirror<'a> {
     leases: Leases,
     /// The number of copied keys.
     keys: u64,
+    /// Where Kubernetes objects were seen. A delete event has no value by which to recognise them.
+    kubernetes_directories: BTreeSet<Vec<u8>>,
 }
 
 impl Mirror<'_> {
@@ -275,16 +280,36 @@ impl Mirror<'_> {
         self.commit(changes).await
     }
 
+    /// Writes each Kubernetes object in its own transaction, and all other changes in one. The transactions
+    /// are pipelined, so that they share fsyncs.
     async fn commit(&mut self, changes: Vec<(bool, &KeyValue)>) -> Result<()> {
-        if changes.is_empty() {
-            return Ok(());
+        let (objects, others): (Vec<_>, Vec<_>) =
+            changes.into_iter().partition(|(is_put, pair)| self.track_object(*is_put, pair));
+        let groups = objects.chunks(1).chain(others.chunks(MAX_BATCH_CHANGES));
+        let results = join_all(groups.clone().map(|group| write(self.client, group))).await;
+        for (group, result) in groups.zip(results) {
+            match result {
+                Err(Error::Rejected(Rejection::LeaseUnknown { .. })) => self.write_with_leases(group).await?,
+                result => result?,
+            }
         }
+        Ok(())
+    }
+
+    /// Returns whether a change affects a Kubernetes object, and remembers that object's directory.
+    fn track_object(&mut self, is_put: bool, pair: &KeyValue) -> bool {
+        if needs_own_revision(&pair.key, &pair.value) {
+            self.kubernetes_directories.insert(directory(pair).to_vec());
+            return true;
+        }
+        !is_put && self.kubernetes_directories.contains(directory(pair))
+    }
+
+    async fn write_with_leases(&mut self, changes: &[(bool, &KeyValue)]) -> Result<()> {
         let mut attempts = 0;
         loop {
-            let then = changes.iter().map(|(is_put, pair)| operation(*is_put, pair)).collect();
-            let result = self.client.wide_transaction(Transaction { then, ..Transaction::default() }).await;
             attempts += 1;
-            match result {
+            match write(self.client, changes).await {
                 // A put refers to a lease that has already ended in the new cluster. If the lease has also
                 // ended in etcd, the import recreates it so that the retry succeeds. A later event from etcd
                 // deletes the lease's keys.
@@ -292,7 +317,7 @@ impl Mirror<'_> {
                     self.forget_expired(lease.cast_signed()).await?;
                     self.copy_lease(lease.cast_signed()).await?;
                 }
-                result => return Ok(result.map(drop)?),
+                result => return Ok(result?),
             }
         }
     }
@@ -362,9 +387,16 @@ fn is_candidate(pair: &KeyValue) -> bool {
 
 /// Whether two keys may be candidates for the same lock or election.
 fn may_compete(one: &KeyValue, other: &KeyValue) -> bool {
-    let lock_name =
-        |pair: &KeyValue| pair.key.slice(..pair.key.iter().rposition(|byte| *byte == b'/').unwrap_or(0));
-    is_candidate(one) && is_candidate(other) && one.lease != other.lease && lock_name(one) == lock_name(other)
+    is_candidate(one) && is_candidate(other) && one.lease != other.lease && directory(one) == directory(other)
+}
+
+fn directory(pair: &KeyValue) -> &[u8] {
+    &pair.key[..pair.key.iter().rposition(|byte| *byte == b'/').unwrap_or(0)]
+}
+
+async fn write(client: &Client, changes: &[(bool, &KeyValue)]) -> Result<(), Error> {
+    let then = changes.iter().map(|(is_put, pair)| operation(*is_put, pair)).collect();
+    client.wide_transaction(Transaction { then, ..Transaction::default() }).await.map(drop)
 }
 
 /// Returns the operation that makes the same change in the new cluster.

@@ -45,9 +45,23 @@ impl<'a> LaterDeletes<'a> {
         }
     }
 
-    /// Returns the number of deleted keys and the highest revision in `deleted_at`.
-    pub(super) fn summary(&self) -> Option<(usize, u64)> {
-        self.deleted_at.values().max().map(|last| (self.deleted_at.len(), *last))
+    /// Counts the deleted keys that an undo to `revision` could restore, and returns the last revision that
+    /// deleted one. Newer keys and expired keys do not count.
+    pub(super) async fn restorable(&self, revision: u64) -> Result<Option<(usize, u64)>, Error> {
+        if self.deleted_at.is_empty() {
+            return Ok(None);
+        }
+        let mut earlier = self.client.scan(RangeQuery { revision, keys_only: true, ..self.range.clone() });
+        let mut leases = LeaseCache::default();
+        let mut revisions = Vec::new();
+        while let Some(record) = earlier.next().await? {
+            if let Some(deleted_at) = self.deleted_at.get(&record.key)
+                && !leases.has_ended(self.client, record.meta.lease).await?
+            {
+                revisions.push(*deleted_at);
+            }
+        }
+        Ok(revisions.iter().max().map(|last| (revisions.len(), *last)))
     }
 
     pub(super) async fn read_all(&mut self, through: u64) -> Result<(), Error> {

@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use futures_util::stream::{self, LocalBoxStream, StreamExt, TryStreamExt, try_unfold};
 use kv_client::command::RangeQuery;
 use kv_client::protocol::Refusal;
-use kv_client::undo::kubernetes::{Namespace, Timeline};
+use kv_client::undo::kubernetes::{Namespace, Timeline, step_between};
 use kv_client::undo::{Lifetime, Plan, Step};
 use kv_client::{Cause, Client, Error, Problem, Record, Rejection, Scan};
 
@@ -87,7 +87,7 @@ async fn next_difference(old_cursor: &mut Cursor, new_cursor: &mut Cursor) -> Re
 fn difference(old: Option<&Record>, new: Option<&Record>) -> Option<Step> {
     let version = |record: &Record| (record.value.clone(), record.meta.lease);
     let mod_revision = new.map_or(0, |new| new.meta.mod_revision);
-    Step::between(&old.or(new)?.key, old.map(version), new.map(version), mod_revision)
+    step_between(&old.or(new)?.key, old.map(version), new.map(version), mod_revision)
 }
 
 /// Plans to restore every key that a Kubernetes namespace had at `revision`.

@@ -5,19 +5,21 @@
 //! Every transaction checks that the Namespace key has not changed since the undo read it.
 
 mod advice;
-mod objects;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
 use futures_util::TryStreamExt;
 use kv_client::command::{Comparison, Target};
-use kv_client::undo::kubernetes::{Metadata, Namespace};
+use kv_client::undo::kubernetes::{Metadata, Namespace, is_encrypted};
 use kv_client::undo::{Action, Step};
 use tokio::time::sleep;
 
 use super::conflicts::LeaseCache;
+use super::kubernetes::{warn_if_encrypted, warn_terminating};
+use super::objects::{Object, write_order};
 use super::plan_file::{PlanFile, PlanWriter};
 use super::report::Report;
 use super::source::{Source, explain_planning_error};
@@ -26,7 +28,6 @@ use super::{Undo, history};
 use crate::exit::Kind;
 use crate::format;
 use advice::Advice;
-use objects::{Object, write_order};
 
 /// How long to wait before writing the Namespace object, so that controllers see the restored objects before they are
 /// able to create new ones.
@@ -34,6 +35,8 @@ const CACHE_DELAY: Duration = Duration::from_secs(1);
 
 /// Delay before verifying the restored objects, to give running controllers time to react.
 const CHECK_DELAY: Duration = Duration::from_secs(2);
+
+const EXCEPTIONS: &str = ", except for the objects in the warnings above";
 
 /// What happened to an object since the restore point.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -52,8 +55,10 @@ pub(super) async fn undo(undo: &Undo<'_>, namespace: &Namespace) -> Result<()> {
     let advice = Advice { undo, namespace, plan: &plan };
     let mut writer = (undo.request.should_apply && resumed.is_none()).then(|| PlanWriter::new(undo, &plan));
     let mut objects = Vec::new();
+    let mut has_encrypted = false;
     while let Some(step) = steps.try_next().await.map_err(|error| explain_planning_error(undo, error))? {
         objects.push(Object::from_step(&step));
+        has_encrypted |= is_encrypted(&step.value);
         if let Some(writer) = &mut writer {
             writer.push(step)?;
         }
@@ -61,12 +66,22 @@ pub(super) async fn undo(undo: &Undo<'_>, namespace: &Namespace) -> Result<()> {
     let namespace_index = advice.check_restore_point(position(&objects, &namespace.key()))?;
     let mut run = Run { undo, namespace, objects, namespace_index, report: Report::new(undo, &plan) };
     let state = run.compare().await.map_err(|error| explain_planning_error(undo, error))?;
+    let mut exceptions = "";
+    for object in run.objects.iter().filter(|object| object.action == Some(Action::Terminating)) {
+        warn_terminating(undo, &object.key, plan.revision).await;
+        exceptions = EXCEPTIONS;
+    }
+    let name = &namespace.name;
     if state == State::Active {
         let missing = run.missing(plan.revision).await?;
         if missing.is_empty() {
-            say!("namespace {} already has all its objects from revision {}", namespace.name, plan.revision);
+            say!("namespace {name} already has all its objects from revision {}{exceptions}", plan.revision);
             PlanFile::remove_finished(undo, &plan);
             return Ok(());
+        }
+        for (key, state) in missing.iter().filter(|(_, state)| **state != State::Deleted) {
+            advice.warn_occupied(key, *state);
+            exceptions = EXCEPTIONS;
         }
         if undo.request.as_of.is_none() {
             return Err(advice.missing_objects_error(&missing));
@@ -79,25 +94,19 @@ pub(super) async fn undo(undo: &Undo<'_>, namespace: &Namespace) -> Result<()> {
     advice.check_state(state, file.as_ref())?;
     let Some(file) = file else {
         run.report_dry_run();
-        advice::warn_terminating(&run.objects);
         advice.print_dry_run_summary(&run.objects, namespace_index);
+        warn_if_encrypted(has_encrypted);
         return Ok(run.report.finish()?);
     };
+    warn_if_encrypted(has_encrypted);
     run.report.print_resume_hint(&file);
     let total = run.objects.iter().filter(|object| object.action.is_some()).count();
     run.apply(&file).await.map_err(|error| run.report.interrupted_error(error, total as u64))?;
     run.report.summarise();
-    advice::warn_terminating(&run.objects);
     sleep(CHECK_DELAY).await;
-    let vanished = run
-        .missing(plan.revision)
-        .await
-        .context("all objects were written, but reading them back for verification failed")?;
-    if !vanished.is_empty() {
-        return Err(advice.vanished_objects_error(&vanished));
-    }
+    run.verify(&advice, state).await?;
     PlanFile::remove_finished(undo, &plan);
-    say!("namespace {} was restored: start the controllers that you stopped", namespace.name);
+    say!("namespace {name} was restored{exceptions}: start the controllers that you stopped");
     Ok(run.report.finish()?)
 }
 
@@ -151,6 +160,11 @@ impl Run<'_> {
                 object.action = Some(Action::LeaseEnded);
             }
         }
+        for object in &mut self.objects {
+            if object.is_terminating() && object.action.is_none_or(Action::writes) {
+                object.action = Some(Action::Terminating);
+            }
+        }
         Ok(state)
     }
 
@@ -165,14 +179,15 @@ impl Run<'_> {
 
     async fn apply(&mut self, file: &PlanFile) -> Result<()> {
         let offsets = file.offsets()?;
-        let mut contents = write_order(&self.objects);
-        contents.retain(|index| *index != self.namespace_index);
-        self.write(file, &offsets, &contents).await?;
+        for mut wave in write_order(&self.objects) {
+            wave.retain(|index| *index != self.namespace_index);
+            self.write(file, &offsets, &wave).await?;
+        }
         sleep(CACHE_DELAY).await;
         self.write(file, &offsets, &[self.namespace_index]).await
     }
 
-    /// Writes the objects with these indexes.
+    /// Writes the objects with these indexes, in any order. See invariant `one object per revision`.
     async fn write(&mut self, file: &PlanFile, offsets: &[u64], indexes: &[usize]) -> Result<()> {
         let namespace_object = &self.objects[self.namespace_index];
         let is_unchanged =
@@ -186,41 +201,76 @@ impl Run<'_> {
         let steps = indexes.iter().filter_map(|index| Some(load(*index, self.objects[*index].action?)));
         let mut steps = steps.peekable();
         while let Some(mut batch) = next_batch(&mut steps)? {
-            match transaction::write(self.undo.client, &mut batch, Some(is_unchanged)).await? {
-                Written::At(_) | Written::Nothing => {}
-                Written::ConditionFailed => {
-                    let name = &self.namespace.name;
-                    return Err(
-                        Kind::ConditionFailed.error(format!("another client modified namespace {name}"))
-                    );
+            let results =
+                transaction::write_all(self.undo.client, batch.chunks_mut(1), Some(is_unchanged)).await;
+            let mut outcome = Ok(());
+            for (group, result) in results {
+                match result {
+                    Ok(Written::At(_) | Written::Nothing) => self.report.add(group[0].action, &group[0].key),
+                    Ok(Written::ConditionFailed) => {
+                        let message = format!("another client modified namespace {}", self.namespace.name);
+                        outcome = outcome.and(Err(Kind::ConditionFailed.error(message)));
+                    }
+                    Err(error) => outcome = outcome.and(Err(error.into())),
                 }
             }
-            for step in &batch {
-                self.report.add(step.action, &step.key);
+            outcome?;
+        }
+        Ok(())
+    }
+
+    /// Fails if a restored object has vanished, or if a deletion is still under way. `before` is the state of
+    /// the namespace before the undo.
+    async fn verify(&self, advice: &Advice<'_>, before: State) -> Result<()> {
+        let missing = self
+            .missing(advice.plan.revision)
+            .await
+            .context("all objects were written, but reading them back for verification failed")?;
+        let mut vanished = Vec::new();
+        let mut terminating = 0;
+        for object in &self.objects {
+            let Some(state) = missing.get(&object.key) else { continue };
+            if before == State::Deleted || object.action.is_some_and(Action::writes) {
+                vanished.push(&object.key[..]);
+            } else if *state == State::Terminating && object.owners().next().is_none() {
+                // An object with an owner, such as a pod, is routinely replaced.
+                advice.warn_occupied(&object.key, *state);
+                terminating += 1;
             }
         }
+        if !vanished.is_empty() {
+            return Err(advice.vanished_objects_error(&vanished));
+        }
+        ensure!(
+            terminating == 0,
+            "the other objects are back, but {terminating} are still terminating: revert them, and repeat this undo"
+        );
         Ok(())
     }
 
     /// Rereads the namespace, and returns the keys of objects that should exist but are absent, terminating or
     /// recreated. An encrypted object has no readable UID, so it counts as recreated if its value differs and it is
     /// newer than both the restore point and the current Namespace object.
-    async fn missing(&self, restore_point: u64) -> Result<BTreeSet<&[u8]>> {
+    async fn missing(&self, restore_point: u64) -> Result<BTreeMap<Bytes, State>> {
         let namespace = self.undo.client.get(self.namespace.key()).await?.value;
         let revision = restore_point.max(namespace.map_or(0, |found| found.meta.create_revision));
         let persistent = self.objects.iter().filter(|object| object.should_persist());
-        let mut missing: BTreeSet<_> = persistent.map(|object| &object.key[..]).collect();
+        let mut missing: BTreeMap<_, _> =
+            persistent.map(|object| (object.key.clone(), State::Deleted)).collect();
         let mut current = history::objects(self.undo.client, self.namespace, 0).await?;
         while let Some(record) = current.try_next().await? {
             let Some(index) = position(&self.objects, &record.key) else { continue };
             let object = &self.objects[index];
-            let has_survived = match state_of(object, &record.value) {
+            let state = state_of(object, &record.value);
+            let has_survived = match state {
                 State::Active => true,
                 State::Unknown => record.meta.create_revision <= revision,
                 State::Deleted | State::Terminating | State::Recreated => false,
             };
             if has_survived {
-                missing.remove(&object.key[..]);
+                missing.remove(&object.key);
+            } else if let Some(found) = missing.get_mut(&object.key) {
+                *found = state;
             }
         }
         Ok(missing)

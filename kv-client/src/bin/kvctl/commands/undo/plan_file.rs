@@ -105,7 +105,7 @@ pub(super) struct PlanFile {
     header: Header,
     first_step_offset: u64,
     /// The number of steps that earlier runs have finished.
-    finished: u64,
+    pub(super) finished: u64,
 }
 
 impl fmt::Display for PlanFile {

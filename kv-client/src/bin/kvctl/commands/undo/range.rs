@@ -1,23 +1,33 @@
-//! Undoes changes to a key or prefix. The undo plan has one step per key. Steps are streamed, so memory use is
-//! independent of the plan's size.
+//! Undoes changes to a key or prefix. The undo plan has one step per key. Steps are streamed in key order, so
+//! that the values need not fit in memory. Only the owners of Kubernetes objects are written ahead of their turn.
+
+use std::collections::HashSet;
 
 use anyhow::Result;
+use bytes::Bytes;
 use futures_util::TryStreamExt;
 use kv_client::command::RangeQuery;
+use kv_client::undo::kubernetes::{is_encrypted, is_terminating};
 use kv_client::undo::{Action, Plan, Step};
 
 use super::conflicts::{LaterDeletes, LeaseCache};
 use super::history::Cursor;
+use super::kubernetes::{needs_own_revision, warn_if_encrypted, warn_terminating};
+use super::objects::{Object, write_order};
 use super::plan_file::{PlanFile, PlanWriter};
 use super::report::Report;
-use super::request::{AsOf, REGISTRY, Request, Selection};
+use super::request::{AsOf, Request, Selection};
 use super::source::{Source, explain_planning_error};
 use super::transaction::{self, Written, next_batch};
 use super::{Undo, newest_revision};
+use crate::exit::Kind;
+
+const AS_OF_NOW: &str = "--as-of now also reverts later writes, including intended ones";
 
 pub(super) async fn undo(undo: &Undo<'_>) -> Result<()> {
     let mut source = Source::open(undo).await?;
     let plan = source.plan.clone();
+    let is_resumed = source.resumed.is_some();
     let Some(first) = source.steps.try_next().await.map_err(|error| explain_planning_error(undo, error))?
     else {
         report_no_changes(undo, &plan);
@@ -36,6 +46,9 @@ pub(super) async fn undo(undo: &Undo<'_>) -> Result<()> {
         total: 0,
         restored_locks: 0,
         has_kubernetes_keys: false,
+        has_encrypted: false,
+        owners: HashSet::new(),
+        terminating: Vec::new(),
     };
     let file = run.prepare(first, source).await.map_err(|error| explain_planning_error(undo, error))?;
     if let Some(file) = file {
@@ -48,7 +61,15 @@ pub(super) async fn undo(undo: &Undo<'_>) -> Result<()> {
         run.report.summarise();
         run.warn_if_kubernetes();
     }
-    run.print_hints(&plan);
+    run.print_hints(&plan, is_resumed);
+    for key in &run.terminating {
+        warn_terminating(undo, key, plan.revision).await;
+    }
+    if run.terminating.len() as u64 == run.total {
+        return Err(
+            Kind::ConditionFailed.error("the restore point is inside a deletion, so nothing was changed")
+        );
+    }
     Ok(run.report.finish()?)
 }
 
@@ -81,6 +102,11 @@ struct Run<'a> {
     total: u64,
     restored_locks: u64,
     has_kubernetes_keys: bool,
+    has_encrypted: bool,
+    /// The UIDs and names in the owner references of the objects to write.
+    owners: HashSet<Vec<u8>>,
+    /// The keys that were skipped as terminating.
+    terminating: Vec<Bytes>,
 }
 
 impl Run<'_> {
@@ -95,7 +121,7 @@ impl Run<'_> {
             self.deletes.read_available(newest).await?;
         } else {
             self.deletes.read_all(newest).await?;
-            self.suggest_later_as_of(&source.plan);
+            self.suggest_later_as_of(&source.plan).await;
             source.plan.checked_through = newest;
             writer = request.should_apply.then(|| PlanWriter::new(self.undo, &source.plan));
         }
@@ -112,10 +138,13 @@ impl Run<'_> {
                 step.action = Action::LeaseEnded;
             }
             self.total += 1;
-            self.has_kubernetes_keys |= is_kubernetes(&step);
+            if is_kubernetes(&step) {
+                self.inspect_object(&step);
+            }
             if let Some(writer) = &mut writer {
                 writer.push(step)?;
             } else if !request.should_apply {
+                skip_if_terminating(&mut step);
                 self.record(&step);
             }
             next = source.steps.try_next().await?;
@@ -126,28 +155,89 @@ impl Run<'_> {
         }
     }
 
+    fn inspect_object(&mut self, step: &Step) {
+        self.has_kubernetes_keys = true;
+        if step.action.writes() {
+            self.has_encrypted |= is_encrypted(&step.value);
+            for owner in Object::from_step(step).owners() {
+                self.owners.extend([owner.uid.clone().into_bytes(), owner.name.clone().into_bytes()]);
+            }
+        }
+    }
+
     async fn apply(&mut self, file: &PlanFile) -> Result<()> {
+        let owners = if self.owners.is_empty() { HashSet::new() } else { self.write_owners(file).await? };
+        let mut finished = 0;
         let mut steps = file.steps().peekable();
         while let Some(mut batch) = next_batch(&mut steps)? {
-            batch.iter_mut().for_each(|step| self.deletes.skip_if_deleted(step));
-            let conflict_check = match transaction::write(self.undo.client, &mut batch, None).await? {
-                Written::At(revision) => self.deletes.revert_conflicts(&mut batch, revision).await,
-                Written::Nothing | Written::ConditionFailed => Ok(()),
-            };
-            batch.iter().for_each(|step| self.record(step));
-            file.save_progress(self.report.count(|_| true));
-            conflict_check?;
+            finished += batch.len() as u64;
+            batch.retain(|step| !owners.contains(&step.key));
+            self.write(&mut batch).await?;
+            file.save_progress(finished);
         }
         Ok(())
+    }
+
+    /// Writes the objects that own other objects in the plan, and returns their keys.
+    async fn write_owners(&mut self, file: &PlanFile) -> Result<HashSet<Bytes>> {
+        let mut objects = Vec::new();
+        let mut offsets = Vec::new();
+        for offset in file.offsets()?.into_iter().skip(file.finished as usize) {
+            let step = file.step_at(offset)?;
+            let object = Object::from_step(&step);
+            let is_owner = match &object.metadata {
+                Some(metadata) => self.owners.contains(metadata.uid.as_bytes()),
+                None => is_encrypted(&step.value) && self.owners.contains(object.name()),
+            };
+            if is_owner {
+                objects.push(object);
+                offsets.push(offset);
+            }
+        }
+        for wave in write_order(&objects) {
+            let mut steps = wave.into_iter().map(|index| file.step_at(offsets[index])).peekable();
+            while let Some(mut batch) = next_batch(&mut steps)? {
+                self.write(&mut batch).await?;
+            }
+        }
+        Ok(objects.into_iter().map(|object| object.key).collect())
+    }
+
+    /// Writes a batch, and reports its finished steps even if others fail.
+    async fn write(&mut self, batch: &mut [Step]) -> Result<()> {
+        for step in batch.iter_mut() {
+            self.deletes.skip_if_deleted(step);
+            skip_if_terminating(step);
+        }
+        let groups = batch.chunk_by_mut(|left, right| !is_kubernetes(left) && !is_kubernetes(right));
+        let mut outcome = Ok(());
+        let mut conflict_check = Ok(());
+        for (group, result) in transaction::write_all(self.undo.client, groups, None).await {
+            if let Ok(Written::At(revision)) = result
+                && conflict_check.is_ok()
+            {
+                conflict_check = self.deletes.revert_conflicts(group, revision).await;
+            }
+            match result {
+                Ok(_) => group.iter().for_each(|step| self.record(step)),
+                Err(error) => outcome = outcome.and(Err(error)),
+            }
+        }
+        Ok(outcome.and(conflict_check)?)
     }
 
     fn record(&mut self, step: &Step) {
         self.report.add(step.action, &step.key);
         self.restored_locks += u64::from(step.action == Action::Restore && is_lock(step));
+        if step.action == Action::Terminating {
+            self.terminating.push(step.key.clone());
+        }
     }
 
-    fn suggest_later_as_of(&self, plan: &Plan) {
-        if let Some((count, last)) = self.deletes.summary().filter(|_| !plan.is_from_backup()) {
+    async fn suggest_later_as_of(&self, plan: &Plan) {
+        if !plan.is_from_backup()
+            && let Ok(Some((count, last))) = self.deletes.restorable(plan.revision).await
+        {
             let later = Request {
                 as_of: Some(AsOf::Revision(last)),
                 should_apply: false,
@@ -164,14 +254,16 @@ impl Run<'_> {
     fn warn_if_kubernetes(&self) {
         if self.has_kubernetes_keys {
             say!(
-                "warning: these are Kubernetes keys. If an object is restored in the terminating state, or \
-                 before its owner, Kubernetes deletes it again. For a deleted namespace, use undo --namespace \
-                 NAME instead"
+                "warning: these are Kubernetes keys. Stop kube-controller-manager while you restore a deleted \
+                 owner, such as a Deployment. Dependents and a CRD's custom resources have their own keys: see \
+                 undo.md. For a deleted namespace, use undo --namespace NAME instead"
             );
         }
+        warn_if_encrypted(self.has_encrypted);
     }
 
-    fn print_hints(&self, plan: &Plan) {
+    fn print_hints(&self, plan: &Plan, is_resumed: bool) {
+        let request = &self.undo.request;
         if self.restored_locks > 0 {
             say!(
                 "warning: {} restored keys belong to locks or elections. If a lock was already released, delete \
@@ -179,10 +271,18 @@ impl Run<'_> {
                 self.restored_locks
             );
         }
-        if !self.undo.request.reverts_puts() && self.report.count(|action| action == Action::Changed) > 0 {
+        let has_changed_keys = self.report.count(|action| action == Action::Changed) > 0;
+        if has_changed_keys && !request.reverts_puts() {
             say!(
                 "only deleted keys are restored: to undo writes too, set --as-of to when the unwanted changes ended"
             );
+        }
+        // A resumed undo also skips the keys that its first run wrote.
+        if has_changed_keys && !is_resumed {
+            let command = self.undo.command(&request.dry_run_through_now(plan));
+            say!("note: {AS_OF_NOW}; to include the changed keys anyway: {command}");
+        } else if request.as_of == Some(AsOf::Now) {
+            say!("note: {AS_OF_NOW}");
         }
         suggest_later_revision(self.undo, plan);
     }
@@ -202,5 +302,12 @@ fn is_lock(step: &Step) -> bool {
 }
 
 fn is_kubernetes(step: &Step) -> bool {
-    step.key.starts_with(REGISTRY) || step.value.starts_with(b"k8s\0") || step.value.starts_with(b"k8s:enc:")
+    needs_own_revision(&step.key, &step.value)
+}
+
+/// Kubernetes would delete a terminating object again, and with it the contents of a Namespace or CRD.
+fn skip_if_terminating(step: &mut Step) {
+    if step.action.writes() && is_terminating(&step.key, &step.value) {
+        step.action = Action::Terminating;
+    }
 }

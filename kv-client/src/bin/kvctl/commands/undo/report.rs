@@ -27,7 +27,7 @@ pub(super) struct Report<'a> {
     out: BufWriter<Stdout>,
     /// The first error writing to stdout. It is reported at the end, so that it does not interrupt the undo.
     write_result: io::Result<()>,
-    counts: [(Action, u64); Action::ALL.len()],
+    counts: Vec<(Action, u64)>,
 }
 
 impl<'a> Report<'a> {
@@ -37,7 +37,7 @@ impl<'a> Report<'a> {
             command: undo.command(&undo.request.for_apply(plan)),
             out: BufWriter::new(io::stdout()),
             write_result: Ok(()),
-            counts: Action::ALL.map(|action| (action, 0)),
+            counts: Action::ALL.into_iter().chain([Action::Terminating]).map(|action| (action, 0)).collect(),
         }
     }
 

@@ -47,8 +47,9 @@ pub(crate) struct UndoArgs {
     #[arg(long, value_name = "TARGET", conflicts_with = "revision")]
     from: Option<OsString>,
     /// When the unwanted changes ended: a revision, "now", or a time (continuous backup only). Keys changed
-    /// since then are left alone. If omitted, --rev assumes "now", while --to-time and --to-revision restore
-    /// only deleted keys. With --namespace, "now" restores the missing objects of a namespace that exists
+    /// since then are left alone, so "now" also reverts later writes. If omitted, --rev assumes "now", while
+    /// --to-time and --to-revision restore only deleted keys. With --namespace, "now" only restores the
+    /// missing objects of a namespace that exists
     #[arg(long, value_name = "MOMENT", allow_hyphen_values = true)]
     as_of: Option<AsOf>,
     /// Directory for the plan file, from which an interrupted undo resumes [default: ~/.local/state/kvctl, or
@@ -224,6 +225,11 @@ impl Request {
         let point =
             if reads_backup { RestorePoint::Backup(revision) } else { RestorePoint::History(revision) };
         Self { point, should_apply: false, ..self.clone() }
+    }
+
+    /// Returns a dry-run request for the restore point of `plan`, with `--as-of now`.
+    pub(super) fn dry_run_through_now(&self, plan: &Plan) -> Self {
+        Self { as_of: Some(AsOf::Now), ..self.dry_run_at(plan, plan.revision) }
     }
 
     /// Formats the request as `kvctl` arguments, quoted for a shell.

@@ -6,6 +6,7 @@
 use std::iter::Peekable;
 
 use anyhow::Result;
+use futures_util::future::join_all;
 use kv_client::command::{
     Comparison, KEPT_RESULT_BYTES, MAX_VALUE_BYTES, Operation, OperationResult, Put, Target, Transaction,
 };
@@ -44,8 +45,22 @@ pub(super) fn next_batch(
     Ok(Some(batch).filter(|batch| !batch.is_empty()))
 }
 
+/// Writes each group of steps in its own transaction, and returns the groups with their results. The
+/// transactions are pipelined to share fsyncs, so they may apply in any order, and any of them may fail.
+pub(super) async fn write_all<'a>(
+    client: &Client,
+    groups: impl Iterator<Item = &'a mut [Step]>,
+    condition: Option<Comparison<'_>>,
+) -> Vec<(&'a mut [Step], Result<Written, Error>)> {
+    let writes = groups.map(|group| async move {
+        let result = write(client, group, condition).await;
+        (group, result)
+    });
+    join_all(writes).await
+}
+
 /// Writes a batch if `condition` holds, and marks the steps that had to be skipped.
-pub(super) async fn write(
+async fn write(
     client: &Client,
     batch: &mut [Step],
     condition: Option<Comparison<'_>>,

@@ -1,23 +1,26 @@
 //! Precondition checks and messages for restoring a deleted Kubernetes namespace. The *restore point* is the revision
 //! being restored.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use anyhow::{Error, Result};
+use bytes::Bytes;
 use kv_client::undo::kubernetes::Namespace;
 use kv_client::undo::{Action, Plan};
 
 use super::State;
-use super::objects::Object;
 use crate::commands::undo::Undo;
+use crate::commands::undo::objects::Object;
 use crate::commands::undo::plan_file::PlanFile;
-use crate::commands::undo::request::{AsOf, Request, RestorePoint};
+use crate::commands::undo::request::{Request, RestorePoint, Selection};
 use crate::exit::Kind;
 use crate::format;
 
 const CAVEATS: &str = "\
 Only the stored objects come back, with their UIDs. Deleted volumes and load balancers stay gone,
 IP addresses and node ports may have been reused, and Jobs may run again.
+Objects deleted before the restore point stay gone, and Kubernetes deletes their dependents again.
+After kubectl delete -f or helm uninstall, choose a point before that command with --to-time or --rev.
 Stop every kube-controller-manager before you apply the plan, and start them afterwards: the garbage
 collector remembers the deleted UIDs. The API server can keep running.";
 
@@ -132,17 +135,33 @@ impl Advice<'_> {
     }
 
     /// The error for an active namespace with missing objects, which may have been deleted on purpose.
-    pub(super) fn missing_objects_error(&self, missing: &BTreeSet<&[u8]>) -> Error {
+    pub(super) fn missing_objects_error(&self, missing: &BTreeMap<Bytes, State>) -> Error {
+        let remedy = if missing.values().any(|state| *state == State::Deleted) {
+            format!("to restore them: {}", self.restore_missing_command())
+        } else {
+            "see the warnings above".to_owned()
+        };
         Kind::ConditionFailed.error(format!(
-            "namespace {} exists, so nothing was changed. It is missing {} objects from revision {}; to restore them: {}",
+            "namespace {} exists, so nothing was changed. It is missing {} objects from revision {}; {remedy}",
             self.namespace.name,
             missing.len(),
             self.plan.revision,
-            self.restore_missing_command()
         ))
     }
 
-    pub(super) fn vanished_objects_error(&self, keys: &BTreeSet<&[u8]>) -> Error {
+    /// Warns about an object that is not restored, because its key holds a terminating or newer object.
+    pub(super) fn warn_occupied(&self, key: &[u8], state: State) {
+        let name = format::text(key);
+        if state == State::Terminating {
+            let selection = Selection::Key(key.to_vec());
+            let revert = Request { selection, ..self.undo.request.dry_run_through_now(self.plan) };
+            say!("warning: {name} is still terminating; to revert it: {}", self.undo.command(&revert));
+        } else {
+            say!("warning: {name} was recreated after the restore point, and is left alone");
+        }
+    }
+
+    pub(super) fn vanished_objects_error(&self, keys: &[&[u8]]) -> Error {
         for key in keys {
             say!("vanished     {}", format::text(key));
         }
@@ -155,8 +174,7 @@ impl Advice<'_> {
     }
 
     fn restore_missing_command(&self) -> String {
-        let request = self.undo.request.dry_run_at(self.plan, self.plan.revision);
-        self.undo.command(&Request { as_of: Some(AsOf::Now), ..request })
+        self.undo.command(&self.undo.request.dry_run_through_now(self.plan))
     }
 
     pub(super) fn print_dry_run_summary(&self, objects: &[Object], namespace_index: usize) {
@@ -191,18 +209,6 @@ impl Advice<'_> {
                 "warning: there is no continuous backup, and Kubernetes compacts the history within minutes"
             );
         }
-    }
-}
-
-/// Warns about objects that were already terminating at the restore point. This happens with `kubectl delete -f
-/// DIRECTORY`, which deletes some objects before their namespace.
-pub(super) fn warn_terminating(objects: &[Object]) {
-    for object in objects.iter().filter(|object| object.is_terminating()) {
-        say!(
-            "warning: {} was already terminating at this restore point, so Kubernetes will delete it; choose an \
-             earlier point to keep it",
-            format::text(&object.key)
-        );
     }
 }
 

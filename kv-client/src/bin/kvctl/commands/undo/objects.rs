@@ -1,11 +1,11 @@
-//! Tracks the objects of a Kubernetes namespace without keeping their values in memory, and decides the order in which
-//! to restore them.
+//! Tracks Kubernetes objects without keeping their values in memory, and decides the order in which to
+//! restore them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hasher};
 
 use bytes::Bytes;
-use kv_client::undo::kubernetes::Metadata;
+use kv_client::undo::kubernetes::{Metadata, Owner};
 use kv_client::undo::{Action, Step};
 
 pub(super) struct Object {
@@ -61,15 +61,20 @@ impl Object {
         self.metadata.as_ref().is_some_and(Metadata::is_terminating)
     }
 
-    fn name(&self) -> &[u8] {
+    pub(super) fn owners(&self) -> impl Iterator<Item = &Owner> {
+        self.metadata.iter().flat_map(|metadata| &metadata.owner_references)
+    }
+
+    pub(super) fn name(&self) -> &[u8] {
         self.key.rsplit(|byte| *byte == b'/').next().unwrap_or_default()
     }
 }
 
-/// Returns the indexes of `objects` in write order. Owners come before their dependents, because the Kubernetes garbage
-/// collector deletes an object whose owner is missing. Encrypted objects go as late as possible, since their owners are
-/// unknown. Otherwise, older objects come first.
-pub(super) fn write_order(objects: &[Object]) -> Vec<usize> {
+/// Returns the indexes of `objects` in *waves*, each of which must be written before the next one starts.
+/// Owners are in an earlier wave than their dependents, because the Kubernetes garbage collector deletes an
+/// object whose owner is missing. Encrypted objects go as late as possible, since their owners are unknown.
+/// Within a wave, older objects come first.
+pub(super) fn write_order(objects: &[Object]) -> Vec<Vec<usize>> {
     let mut by_uid = HashMap::new();
     let mut encrypted_by_name = HashMap::<_, Vec<_>>::new();
     for (index, object) in objects.iter().enumerate() {
@@ -82,21 +87,26 @@ pub(super) fn write_order(objects: &[Object]) -> Vec<usize> {
     roots.sort_by_key(|index| (objects[*index].metadata.is_none(), objects[*index].create_revision));
 
     // Depth-first search; `is_visited` guards against ownership cycles.
-    let mut order = Vec::new();
+    let mut waves = BTreeMap::<_, Vec<_>>::new();
+    let mut depths = vec![0; objects.len()];
     let mut is_visited = vec![false; objects.len()];
     for root in roots {
         let mut path = if is_visited[root] { Vec::new() } else { vec![root] };
         while let Some(&index) = path.last() {
             is_visited[index] = true;
-            let references = objects[index].metadata.iter().flat_map(|metadata| &metadata.owner_references);
-            let owners = references.filter_map(|owner| {
+            let owners = objects[index].owners().filter_map(|owner| {
                 by_uid.get(&owner.uid).or_else(|| encrypted_by_name.get(owner.name.as_bytes()))
             });
-            match owners.flatten().find(|owner| !is_visited[**owner]) {
-                Some(owner) => path.push(*owner),
-                None => order.extend(path.pop()),
+            let owners: Vec<_> = owners.flatten().copied().collect();
+            if let Some(owner) = owners.iter().find(|owner| !is_visited[**owner]) {
+                path.push(*owner);
+                continue;
             }
+            path.pop();
+            depths[index] = owners.iter().map(|owner| depths[*owner] + 1).max().unwrap_or(0);
+            let wave = if objects[root].metadata.is_none() { usize::MAX } else { depths[index] };
+            waves.entry(wave).or_default().push(index);
         }
     }
-    order
+    waves.into_values().collect()
 }
