@@ -75,7 +75,7 @@ pub(crate) fn preflight(config: &NodeConfig, progress: &dyn Fn(&str)) -> Result<
     let peers = Ports::connector(&plan).map_err(|error| unchecked(&error))?;
     let preflight = Preflight {
         settings: config.takeover(),
-        client_port: &plan.client,
+        ports: &plan,
         advertised: config.network.advertised().client.0,
         peers: &*peers,
         progress,

@@ -2,9 +2,11 @@
 
 use std::net::SocketAddr;
 
-use crate::config::listen::Port;
+use crate::config::listen::{ListenPlan, Port};
 
-pub(super) fn check(ports: &[&Port]) -> Result<(), String> {
+pub(super) fn check(plan: &ListenPlan) -> Result<(), String> {
+    let metrics = Port { urls: plan.metrics.clone(), tls: plan.client.tls.clone(), ..plan.client };
+    let ports = [&plan.client, &plan.peer, &metrics];
     let mut seen = Vec::new();
     for (address, _) in ports.iter().flat_map(|port| port.sockets()) {
         let Ok(address) = address.as_str().parse() else { continue };

@@ -19,7 +19,7 @@ use super::source::{Source, error_cause};
 use crate::backup::BackupError;
 use crate::backup::etcd::directory::EtcdDirectory;
 use crate::config::TakeoverConfig;
-use crate::config::listen::Port;
+use crate::config::listen::ListenPlan;
 use crate::config::url::Url;
 use crate::memory;
 use crate::store::Store;
@@ -65,7 +65,7 @@ impl PreflightError {
 
 pub(crate) struct Preflight<'a> {
     pub(crate) settings: TakeoverConfig,
-    pub(crate) client_port: &'a Port,
+    pub(crate) ports: &'a ListenPlan,
     pub(crate) advertised: Vec<Url>,
     /// The connector with which the takeover would reach the other members.
     pub(crate) peers: &'a dyn Connector,
@@ -75,7 +75,7 @@ pub(crate) struct Preflight<'a> {
 impl Preflight<'_> {
     /// Runs the preflight. The conversion step blocks the async runtime.
     pub(crate) async fn run(&self) -> Result<(), PreflightError> {
-        listeners::check(&[self.client_port]).map_err(PreflightError::NotReady)?;
+        listeners::check(self.ports).map_err(PreflightError::NotReady)?;
         if !EtcdDirectory::is_in_use(&self.settings.dir)
             .map_err(|error| PreflightError::NotChecked(error_cause(error)))?
         {
@@ -105,8 +105,8 @@ impl Preflight<'_> {
     }
 
     async fn check_running(&self) -> Result<(), PreflightError> {
-        let credentials = Credentials::new(self.client_port);
-        let urls = [&self.client_port.urls[..], &self.advertised].concat();
+        let credentials = Credentials::new(&self.ports.client);
+        let urls = [&self.ports.client.urls[..], &self.advertised].concat();
         let local = Etcd::connect(&urls, &credentials, None).await.map_err(|error| {
             PreflightError::NotChecked(format!(
                 "cannot connect to this member's etcd ({error}). {}",
