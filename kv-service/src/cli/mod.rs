@@ -27,6 +27,7 @@ use crate::config::{
     Action, Cli, CommandLine, InspectCommand, LogFormat, NodeArgs, RecoverArgs, Sources, logging, usage_error,
 };
 use crate::daemon::{self, CertificateFindings};
+use crate::node::data_dir::FolderError;
 use crate::node::remedies::RemedyTexts;
 use crate::tools::inspect::{self, InspectError};
 use crate::tools::recover::{Outlook, Prospect, Survivor};
@@ -184,11 +185,11 @@ fn inspect(command: &InspectCommand) -> Outcome {
         // The reader of the output (`head`, for example) has exited, which is not an error.
         Err(InspectError::Output(error)) if error.kind() == ErrorKind::BrokenPipe => Ok(ExitCode::SUCCESS),
         Err(error) if error.is_damage() => {
-            _ = writeln!(io::stderr(), "error: {}", printable(&error.to_string()));
+            _ = writeln!(io::stderr(), "error: {}", printable(&FolderError::without_advice(&error)));
             Ok(report_corruption(dir))
         }
-        Err(error @ InspectError::Log(OpenError::NotInitialised { .. })) if salvage::has_snapshot(dir) => {
-            Err(format!("{error}. {}", salvage::advice(dir)).into())
+        Err(InspectError::Log(OpenError::NotInitialised { .. })) if salvage::has_snapshot(dir) => {
+            Err(format!("{}: the log is missing. {}", dir.display(), salvage::advice(dir)).into())
         }
         Err(error) => Err(error.into()),
     }

@@ -10,6 +10,7 @@ use super::recovery::RecoverError;
 use crate::backup::{BackupError, salvage};
 use crate::config::ListenError;
 use crate::node::StartError;
+use crate::node::data_dir::FolderError;
 use crate::node::layout::Contents;
 use crate::node::remedies::RemedyTexts;
 
@@ -50,7 +51,16 @@ pub(crate) fn explain(
 ) -> String {
     let message = with_remedies(error, remedies);
     match input.filter(|path| matches!(Contents::detect(path), Contents::Flat | Contents::Nested)) {
-        Some(dir) if is_corruption(error) => format!("{message}. {}", salvage::advice(dir)),
+        Some(dir) if is_corruption(error) => {
+            let problem = match (error.downcast_ref::<BackupError>(), error.downcast_ref::<RecoverError>()) {
+                (Some(BackupError::Damaged { path, reason }), _) => {
+                    format!("{}: damaged: {reason}", path.display())
+                }
+                (_, Some(RecoverError::NoNode { path })) => format!("{}: the log is missing", path.display()),
+                _ => message,
+            };
+            format!("{}. {}", FolderError::without_advice(problem), salvage::advice(dir))
+        }
         _ => message,
     }
 }

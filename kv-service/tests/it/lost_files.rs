@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use kv_client::ReadOptions;
 use kv_client::protocol::Consistency;
 
-use crate::cluster::{Cluster, Node, eventually};
+use crate::cluster::{Cluster, Node, eventually, kvd};
 use crate::startup_errors::{assert_contains, assert_start_fails};
 
 /// With these flags, the node creates new log files more often than snapshots. So each snapshot covers whole
@@ -239,9 +239,17 @@ async fn a_corruption_error_gives_its_advice_once() {
     cluster.client().put(b"key", b"value").await.unwrap();
     let node = &mut cluster.nodes[0];
     node.terminate().await;
-    fs::remove_file(node.dir.join("log/meta")).unwrap();
-    let stderr = assert_start_fails(node);
-    for phrase in ["older copy", "replace this", "kvd recover", "a backup", "--salvage"] {
-        assert_eq!(stderr.matches(phrase).count(), 1, "{phrase}: {stderr}");
+    for segment in files(&node.dir.join("log"), "seg") {
+        fs::remove_file(segment).unwrap();
+    }
+    let mut messages = vec![assert_start_fails(node)];
+    for command in [["recover", "--dir"], ["inspect", "log"], ["snapshot", "verify"]] {
+        let output = kvd().args(command).arg(&node.dir).output().unwrap();
+        messages.push(String::from_utf8([output.stdout, output.stderr].concat()).unwrap());
+    }
+    for message in messages {
+        for phrase in ["older copy", "replace this", "kvd recover", " backup", "--salvage"] {
+            assert_eq!(message.matches(phrase).count(), 1, "{phrase}: {message}");
+        }
     }
 }

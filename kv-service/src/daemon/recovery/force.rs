@@ -12,7 +12,7 @@ use crate::backup::salvage;
 use crate::config::NodeConfig;
 use crate::daemon::plan::{Force, Plan};
 use crate::node::StartError;
-use crate::node::data_dir::{DataDirectory, FlagMarker};
+use crate::node::data_dir::{DataDirectory, FlagMarker, FolderError};
 use crate::store::MIN_BUMP;
 
 const BLOCKED_ADVICE: &str = "Recovery stays blocked until this node starts without --force-new-cluster. To start as a member of the \
@@ -68,11 +68,12 @@ async fn recover<F: Fs>(
     new_cluster: ClusterId,
 ) -> Result<(), StartError> {
     let failed = |error: RecoverError| {
-        let mut reason =
-            format!("{error}. To start as a member of the existing cluster, remove --force-new-cluster");
-        if error.is_corruption() {
-            reason = format!("{reason}. {}", salvage::advice(directory.path()));
-        }
+        let reason = if error.is_corruption() {
+            let problem = FolderError::without_advice(&error);
+            format!("{problem}. First remove --force-new-cluster. {}", salvage::advice(directory.path()))
+        } else {
+            format!("{error}. To start as a member of the existing cluster, remove --force-new-cluster")
+        };
         StartError::NotForced { reason }
     };
     let recovery = PreparedRecovery::prepare(directory, &config.log, new_cluster, true).map_err(failed)?;

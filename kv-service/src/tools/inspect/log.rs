@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use super::commands::{CommandFormatter, format_extra_command};
 use super::{InspectError, checked_subdir, members};
-use crate::node::data_dir::LOG;
+use crate::node::data_dir::{FolderError, LOG};
 use crate::store::{Entry, ExtraCommand, format_0};
 
 fn read(dir: &Path) -> Result<Inspection<StdFs>, InspectError> {
@@ -36,7 +36,7 @@ pub fn segments(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool
     let log = read(dir)?;
     let damage: Vec<_> = log.damage.iter().map(describe_corruption).collect();
     let torn_tail = log.torn_tail.as_ref().map(describe_torn_tail);
-    let refusals: Vec<_> = log.refusals.iter().map(ToString::to_string).collect();
+    let refusals: Vec<_> = log.refusals.iter().map(FolderError::without_advice).collect();
     if output == Format::Json {
         let document = json!({
             "node_id": log.node_id.to_string(),

@@ -12,7 +12,7 @@ use raft_log::MetadataContents;
 use serde_json::json;
 
 use super::{InspectError, checked_subdir, is_in_use, member_table, members};
-use crate::node::data_dir::{LOG, SNAPSHOTS};
+use crate::node::data_dir::{FolderError, LOG, SNAPSHOTS};
 
 /// Prints the node and cluster ids, the term, the vote, and the newest configuration in the log or snapshots.
 ///
@@ -23,7 +23,7 @@ pub fn meta(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool, In
     let newest = newest_configuration(dir)?;
     let configuration = newest.as_ref().map(|(_, configuration)| configuration);
     let slots = describe_slots_if_corrupt(&metadata);
-    let refusal = metadata.newest.as_ref().err().map(ToString::to_string);
+    let refusal = metadata.newest.as_ref().err().map(FolderError::without_advice);
     let is_intact = slots.is_empty() && refusal.is_none();
     let state = metadata.newest.as_ref().ok();
     if output == Format::Json {
