@@ -158,6 +158,7 @@ fn etcd_log(directory: &EtcdDirectory) -> Log {
         id: member.id,
         name: member.name.clone(),
         peer_urls: member.peer_urls.clone(),
+        moved_to: None,
         is_voter: !member.is_learner,
         was_voter: !member.is_learner,
     });

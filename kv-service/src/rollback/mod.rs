@@ -127,7 +127,7 @@ fn describe(target: &Target<'_>) -> Vec<String> {
     let state = match target {
         Target::Original(log) => {
             return vec![
-                format!("  state     etcd cluster {:x}, which kvd never served", log.cluster),
+                format!("  state     etcd cluster {:x}, whose latest files kvd never served", log.cluster),
                 "Install the same exports on the other members, and start etcd.".to_owned(),
             ];
         }

@@ -38,7 +38,8 @@ impl<'a> PeerUrls<'a> {
             members.push(Member {
                 id: member.id.get(),
                 name: member.name.clone(),
-                peer_urls: self.current_urls(configuration, member)?,
+                peer_urls: self.urls_at(&member.peer_address, configuration, member)?,
+                moved_to: self.moved_to(configuration, member)?,
                 is_voter: member.role.is_incoming_voter(),
                 was_voter: matches!(
                     member.role,
@@ -49,33 +50,30 @@ impl<'a> PeerUrls<'a> {
         Ok(members)
     }
 
-    fn current_urls(
+    fn moved_to(
         &mut self,
         configuration: &Configuration,
         member: &configuration::Member,
-    ) -> Outcome<Vec<String>> {
+    ) -> Outcome<Option<String>> {
         let recorded = &member.peer_address;
         let is_recorded =
             |address: &str| peer_addresses(configuration, member.id).iter().any(|known| known == address);
         let Some(reached) = self.places.moved_address(member.id).filter(|address| !is_recorded(address))
         else {
-            return self.urls_at(recorded, configuration, member);
+            return Ok(None);
         };
         if !self.places.expects_move(member.id) {
-            return self.urls_at(reached, configuration, member);
+            return Ok(self.urls_at(reached, configuration, member)?.into_iter().next());
         }
         // Only the operator knows whether the member will still move, or the update was a mistake.
-        let urls = match (find(self.in_flags, reached), find(self.in_flags, recorded)) {
-            (Some(url), None) => vec![url.to_string()],
-            _ => self.urls_at(recorded, configuration, member)?,
-        };
+        let listed = find(self.in_flags, reached).filter(|_| find(self.in_flags, recorded).is_none());
         self.warnings.push(format!(
             "warning: {} last served at {reached}, but was updated to {recorded}. etcd will dial {}. If that is \
              wrong, export again on all members, with the right URL in --initial-cluster.",
             member.name,
-            urls.join(",")
+            if listed.is_some() { reached } else { recorded }
         ));
-        Ok(urls)
+        Ok(listed.map(Url::to_string))
     }
 
     fn urls_at(

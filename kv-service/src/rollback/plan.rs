@@ -75,9 +75,11 @@ pub(super) enum Action<'a> {
 }
 
 /// The advice for every mismatch between members and exports (invariant `no dead end`).
-const START_OVER: &str = "Stop all members, export again on each in an empty directory, and install only those \
-    exports everywhere. If this member refuses those too, or etcd is already serving without it, run etcd on the \
-    others and replace this member: etcdctl member remove, member add, and empty data and WAL directories";
+const START_OVER: &str = "If etcd has already served on the other members, install the same exports as they \
+    did. Otherwise, stop all members, export again on each in an empty directory, and install only those \
+    exports everywhere. If that is refused too, run etcd on the others and replace this member: etcdctl \
+    member remove for every refused member, then member add for one at a time, with empty data and WAL \
+    directories";
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Refusal {
@@ -140,22 +142,22 @@ fn choose_converted(exports: &[Header]) -> Result<Target<'_>, Refusal> {
     Ok(Target::Converted(State { source, log, members, snapshot, token }))
 }
 
-/// A node knows where it reached the other members, but not where they reached it. So its own URLs come from a
-/// member that followed the same leader.
+/// A node knows where it reached the other members, but not where they reached it. So each member's move comes
+/// from the newest other log, unless `member update` has changed the URLs since.
 fn current_members(newest: &Log, exports: &[Header]) -> Vec<Member> {
-    let reached = exports
-        .iter()
-        .filter_map(|export| KVD(&export.position))
-        .filter(|log| log.cluster == newest.cluster && log.term == newest.term && log.member != newest.member)
-        .max_by_key(|log| (log.index, log.member))
-        .and_then(|log| log.find(newest.member));
-    let mut members = newest.members.clone();
-    if let Some(reached) = reached.filter(|reached| !reached.peer_urls.is_empty())
-        && let Some(member) = members.iter_mut().find(|member| member.id == reached.id)
-    {
-        member.peer_urls.clone_from(&reached.peer_urls);
-    }
-    members
+    let current = |member: &Member| {
+        let moved_to = exports
+            .iter()
+            .filter_map(|export| KVD(&export.position))
+            .filter(|log| log.cluster == newest.cluster && log.member != member.id)
+            .max_by_key(|log| (log.end(), log.member))
+            .and_then(|log| log.find(member.id))
+            .filter(|seen| seen.peer_urls == member.peer_urls)
+            .and_then(|seen| seen.moved_to.clone());
+        let peer_urls = moved_to.map_or_else(|| member.peer_urls.clone(), |url| vec![url]);
+        Member { peer_urls, moved_to: None, ..member.clone() }
+    };
+    newest.members.iter().map(current).collect()
 }
 
 /// Finds the newest log of the cluster that most exports belong to.

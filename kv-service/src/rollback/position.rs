@@ -38,6 +38,9 @@ pub(super) struct Member {
     pub(super) id: u64,
     pub(super) name: String,
     pub(super) peer_urls: Vec<String>,
+    /// Where the exporting node last reached this member, if not at `peer_urls`. Release 0.1.6 ignores this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) moved_to: Option<String>,
     /// Whether the member is a voter after (`is_voter`) and before (`was_voter`) any pending membership change.
     pub(super) is_voter: bool,
     pub(super) was_voter: bool,

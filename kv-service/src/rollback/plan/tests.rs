@@ -7,6 +7,7 @@ fn log(cluster: u128, member: u64, (term, index): (u64, u64), roles: &str) -> Lo
         id,
         name: format!("n{id}"),
         peer_urls: vec![format!("http://n{id}:2380")],
+        moved_to: None,
         is_voter: matches!(role, 'v' | 'i'),
         was_voter: matches!(role, 'v' | 'o'),
     };
@@ -188,7 +189,7 @@ fn every_majority_derives_the_urls_at_which_the_members_reached_each_other() {
     let moved = |id, term| {
         let mut log = log(2, id, (term, 9), "vvv");
         for member in log.members.iter_mut().filter(|member| member.id != id) {
-            member.peer_urls = vec![format!("http://new{}:2380", member.id)];
+            member.moved_to = Some(format!("http://new{}:2380", member.id));
         }
         kvd_position(log)
     };
@@ -196,9 +197,14 @@ fn every_majority_derives_the_urls_at_which_the_members_reached_each_other() {
         Target::Converted(state) => (state.initial_cluster(), state.token),
         Target::Original(_) => panic!("nothing is converted"),
     };
-    let first = members(&[moved(1, 3), moved(2, 3)]);
+    let first = members(&[moved(1, 2), moved(2, 3)]);
     assert_eq!(first.0, "n1=http://new1:2380,n2=http://new2:2380,n3=http://new3:2380");
     assert_eq!(first, members(&[moved(3, 3), moved(1, 3), served(2, 2, 9)]));
-    // A member that stopped in an earlier term has outdated addresses.
-    assert!(!members(&[served(1, 3, 9), moved(2, 2)]).0.contains("new"));
+    // A lagging member has missed a `member update`.
+    let mut updated = log(2, 1, (3, 10), "vvv");
+    updated.members[0].peer_urls = vec!["http://updated:2380".to_owned()];
+    for lagging in [served(2, 3, 9), moved(2, 3)] {
+        let (listed, _) = members(&[kvd_position(updated.clone()), lagging]);
+        assert_eq!(listed, "n1=http://updated:2380,n2=http://n2:2380,n3=http://n3:2380");
+    }
 }
