@@ -143,6 +143,24 @@ async fn a_live_namespace_keeps_a_restarted_pod_and_names_a_terminating_claim() 
 }
 
 #[tokio::test]
+async fn a_live_namespace_gets_back_only_the_pods_of_deleted_controllers() {
+    let (cluster, client) = start().await;
+    create_namespace(&client).await;
+    let mut good = 0;
+    for name in ["kept", "lost"] {
+        put(&client, format!("/registry/replicasets/shop/{name}"), object(name, &[]), 0).await;
+        let pod = object(&format!("{name}-pod"), &[name]);
+        good = put(&client, format!("/registry/pods/shop/{name}"), pod, 0).await;
+    }
+    client.delete("/registry/pods/shop/kept").await.unwrap();
+    let expected = state(&client).await;
+    client.delete("/registry/replicasets/shop/lost").await.unwrap();
+    client.delete("/registry/pods/shop/lost").await.unwrap();
+    undo(&cluster, &format!("-n shop --rev {good} --as-of now --yes")).await.succeeds();
+    assert_eq!(state(&client).await, expected);
+}
+
+#[tokio::test]
 async fn no_undo_is_offered_for_a_revision_whose_keys_have_all_expired() {
     let (cluster, client) = start().await;
     let lease = client.grant_lease(0, Duration::from_secs(600)).await.unwrap().value;

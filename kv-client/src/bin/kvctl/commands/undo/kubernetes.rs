@@ -27,7 +27,7 @@ pub(super) fn warn_if_encrypted(has_encrypted: bool) {
 pub(super) async fn warn_terminating(undo: &Undo<'_>, key: &[u8], revision: u64) {
     let remedy = match command_before_termination(undo, key, revision).await {
         Some(command) => format!("to restore it as it was before: {command}"),
-        None => "choose an earlier point in the continuous backup to keep it".to_owned(),
+        None => "recreate it, or choose an earlier point if a continuous backup reaches that far".to_owned(),
     };
     say!(
         "warning: {} was already terminating at this restore point, so it is skipped; {remedy}",

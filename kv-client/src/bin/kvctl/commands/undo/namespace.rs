@@ -6,7 +6,7 @@
 
 mod advice;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -35,6 +35,9 @@ const CACHE_DELAY: Duration = Duration::from_secs(1);
 
 /// Delay before verifying the restored objects, to give running controllers time to react.
 const CHECK_DELAY: Duration = Duration::from_secs(2);
+
+/// The resources that replace their deleted pods. `controllers` holds the ReplicationControllers.
+const POD_CONTROLLERS: [&[u8]; 5] = [b"replicasets", b"statefulsets", b"daemonsets", b"jobs", b"controllers"];
 
 const EXCEPTIONS: &str = ", except for the objects in the warnings above";
 
@@ -65,7 +68,7 @@ pub(super) async fn undo(undo: &Undo<'_>, namespace: &Namespace) -> Result<()> {
     }
     let namespace_index = advice.check_restore_point(position(&objects, &namespace.key()))?;
     let mut run = Run { undo, namespace, objects, namespace_index, report: Report::new(undo, &plan) };
-    let state = run.compare().await.map_err(|error| explain_planning_error(undo, error))?;
+    let state = run.compare(plan.revision).await.map_err(|error| explain_planning_error(undo, error))?;
     let mut exceptions = "";
     for object in run.objects.iter().filter(|object| object.action == Some(Action::Terminating)) {
         warn_terminating(undo, &object.key, plan.revision).await;
@@ -125,10 +128,11 @@ struct Run<'a> {
 
 impl Run<'_> {
     /// Compares the objects with the cluster, and decides what to do with each. Returns the namespace's state.
-    async fn compare(&mut self) -> Result<State> {
+    async fn compare(&mut self, restore_point: u64) -> Result<State> {
         let client = self.undo.client;
         let mut state = State::Deleted;
         let mut newer = Vec::new();
+        let mut surviving_controllers = HashSet::new();
         let mut current = history::objects(client, self.namespace, 0).await?;
         while let Some(record) = current.try_next().await? {
             let Some(index) = position(&self.objects, &record.key) else {
@@ -140,6 +144,15 @@ impl Run<'_> {
             object.action = (!object.has_value(&record.value)).then_some(Action::Revert);
             if index == self.namespace_index {
                 state = state_of(object, &record.value);
+            }
+            if self
+                .namespace
+                .resource_of(&object.key)
+                .is_some_and(|resource| POD_CONTROLLERS.contains(&resource))
+                && record.meta.create_revision <= restore_point
+                && state_of(object, &record.value) == State::Active
+            {
+                surviving_controllers.extend(object.metadata.as_ref().map(|metadata| metadata.uid.clone()));
             }
         }
         if state == State::Unknown && self.undo.request.as_of.is_some() {
@@ -161,7 +174,14 @@ impl Run<'_> {
             }
         }
         for object in &mut self.objects {
-            if object.is_terminating() && object.action.is_none_or(Action::writes) {
+            // The old pod would return as ready, and its controller would delete the healthy replacement.
+            object.is_replaced = state == State::Active
+                && object.action == Some(Action::Restore)
+                && self.namespace.resource_of(&object.key) == Some(b"pods")
+                && object.owners().any(|owner| surviving_controllers.contains(&owner.uid));
+            if object.is_replaced {
+                object.action = Some(Action::Changed);
+            } else if object.is_terminating() && object.action.is_none_or(Action::writes) {
                 object.action = Some(Action::Terminating);
             }
         }
@@ -261,7 +281,8 @@ impl Run<'_> {
         while let Some(record) = current.try_next().await? {
             let Some(index) = position(&self.objects, &record.key) else { continue };
             let object = &self.objects[index];
-            let state = state_of(object, &record.value);
+            let is_recreated = object.has_same_uid(&record.value) == Some(false);
+            let state = if is_recreated { State::Recreated } else { state_of(object, &record.value) };
             let has_survived = match state {
                 State::Active => true,
                 State::Unknown => record.meta.create_revision <= revision,

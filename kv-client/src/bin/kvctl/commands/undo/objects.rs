@@ -17,6 +17,8 @@ pub(super) struct Object {
     pub(super) mod_revision: u64,
     /// `None` if the value is encrypted.
     pub(super) metadata: Option<Metadata>,
+    /// Whether this is a deleted pod whose controller has kept running, and so has replaced it.
+    pub(super) is_replaced: bool,
     create_revision: u64,
     digest: u64,
 }
@@ -35,6 +37,7 @@ impl Object {
             action: Some(Action::Restore),
             mod_revision: 0,
             metadata: Metadata::of(&step.value),
+            is_replaced: false,
             create_revision: step.create_revision,
             digest: digest(&step.value),
         }
@@ -52,9 +55,9 @@ impl Object {
         Some(self.metadata.as_ref()?.uid == Metadata::of(value)?.uid)
     }
 
-    /// Whether the object should persist once restored. Leased objects (Events) and terminating objects do not.
+    /// Whether the object should persist once restored. Leased (Events), terminating and replaced objects do not.
     pub(super) fn should_persist(&self) -> bool {
-        self.lease == 0 && !self.is_terminating()
+        self.lease == 0 && !self.is_terminating() && !self.is_replaced
     }
 
     pub(super) fn is_terminating(&self) -> bool {

@@ -22,7 +22,8 @@ use super::transaction::{self, Written, next_batch};
 use super::{Undo, newest_revision};
 use crate::exit::Kind;
 
-const AS_OF_NOW: &str = "--as-of now also reverts later writes, including intended ones";
+const AS_OF_NOW: &str =
+    "--as-of now also reverts later writes, including intended ones, and deletes newer keys";
 
 pub(super) async fn undo(undo: &Undo<'_>) -> Result<()> {
     let mut source = Source::open(undo).await?;
@@ -280,7 +281,7 @@ impl Run<'_> {
         // A resumed undo also skips the keys that its first run wrote.
         if has_changed_keys && !is_resumed {
             let command = self.undo.command(&request.dry_run_through_now(plan));
-            say!("note: {AS_OF_NOW}; to include the changed keys anyway: {command}");
+            say!("note: {AS_OF_NOW}; to preview that anyway: {command}");
         } else if request.as_of == Some(AsOf::Now) {
             say!("note: {AS_OF_NOW}");
         }
