@@ -1,4 +1,4 @@
-"""The Kubernetes objects for `namespace_undo_test`."""
+"""The Kubernetes objects for `namespace_undo_test` and `accidents_undo_test`."""
 
 from typing import Any
 
@@ -54,11 +54,11 @@ def key(item: Object) -> str:
     return f"/registry/{KEY_PATHS[item['kind']]}/{metadata['namespace']}/{metadata['name']}"
 
 
-def definition(kind: str, plural: str, scope: str) -> Object:
+def definition(kind: str, plural: str, scope: str, group: str = GROUP) -> Object:
     schema = {"openAPIV3Schema": {"type": "object"}}
     versions = [{"name": "v1", "served": True, "storage": True, "schema": schema}]
-    spec = {"group": GROUP, "scope": scope, "names": {"kind": kind, "plural": plural}, "versions": versions}
-    return manifest("CustomResourceDefinition", f"{plural}.{GROUP}", "apiextensions.k8s.io/v1", spec=spec)
+    spec = {"group": group, "scope": scope, "names": {"kind": kind, "plural": plural}, "versions": versions}
+    return manifest("CustomResourceDefinition", f"{plural}.{group}", "apiextensions.k8s.io/v1", spec=spec)
 
 
 DEFINITIONS = [

@@ -184,11 +184,17 @@ pub(crate) fn run_images(bin_dir: &Path, compiles: bool) -> Result<ExitCode> {
     command::status(test.args(compiles.then_some("--compile")))
 }
 
-/// Deletes and restores a Kubernetes namespace of 2,000 objects, in a store holding 100,000 objects.
+/// Undoes each Kubernetes accident in the manual, and then the deletion of a namespace of 2,000 objects, in a
+/// store holding 100,000 objects.
 pub(crate) fn run_undo(bin_dir: &Path) -> Result<ExitCode> {
-    let mut test = Command::new("python3");
-    test.arg("-B").arg(scripts_dir().join("namespace_undo_test.py")).arg("--fill=100000").arg(bin_dir);
-    command::status(test.args([install("etcd-3.5")?, install("kubernetes")?]))
+    let bin_dirs = [bin_dir.to_owned(), install("etcd-3.5")?, install("kubernetes")?];
+    let test = |script: &str| {
+        let mut python = Command::new("python3");
+        python.arg("-B").arg(scripts_dir().join(script)).args(&bin_dirs);
+        python
+    };
+    command::run(&mut test("accidents_undo_test.py"))?;
+    command::status(test("namespace_undo_test.py").arg("--fill=100000"))
 }
 
 /// Fails the leader `rounds` times in each way, under etcd clients and a Kubernetes API server.
@@ -210,6 +216,7 @@ pub(crate) fn run_migration(bin_dir: &Path) -> Result<ExitCode> {
     for (script, options) in [
         ("preflight_test.py", &[][..]),
         ("rollback_test.py", &["--all"]),
+        ("rollback_slips_test.py", &[]),
         ("aged_migration_test.py", &["--runs=40"]),
     ] {
         command::run(

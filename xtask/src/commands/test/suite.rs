@@ -25,7 +25,7 @@ pub(super) enum Suite {
     Memory,
     /// Leader failures that clients must not notice. Needs user namespaces, iproute2 and 5 minutes
     Failover,
-    /// Undoing a namespace deletion under a real Kubernetes control plane. Needs 15 minutes
+    /// Undoing the manual's accidents under a real Kubernetes control plane. Needs 15 minutes
     Undo,
     /// Preflights, migrations and rollbacks of aged etcd clusters. Needs 15 minutes
     Migration,
