@@ -16,7 +16,7 @@ use crate::config::time;
 use crate::memory::{self, Allowance, Shortage};
 use crate::node::layout::{self, Contents};
 use crate::store::journal::HistoryPoint;
-use crate::store::{Keep, Loaded, SNAPSHOT_FORMAT, Store, Summary};
+use crate::store::{Keep, Loaded, Store, Summary};
 use crate::tasks::retention;
 
 /// A complete backup that was read into memory.
@@ -198,7 +198,7 @@ pub(super) fn read_error(path: &Path, length: u64, error: ReadError) -> BackupEr
         ReadError::Length => BackupError::Length { path, found: length },
         ReadError::Corrupt(reason) => BackupError::Damaged { path, reason },
         ReadError::Newer(format) => {
-            BackupError::Newer { path, found: format.into(), newest: SNAPSHOT_FORMAT.into() }
+            BackupError::Newer { path, found: format.into(), newest: format::COMPRESSED_FORMAT.into() }
         }
     }
 }

@@ -2,6 +2,7 @@
 //! snapshot restore` creates a new cluster from it or from an etcd snapshot, and `kvd snapshot convert` translates
 //! between the two formats.
 
+mod compression;
 pub(crate) mod continuous;
 pub(crate) mod convert;
 pub(crate) mod data_dir;

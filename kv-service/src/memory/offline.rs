@@ -117,6 +117,11 @@ impl Allowance {
         self.measure_at.set(MIN_STEP_BYTES);
     }
 
+    /// Corrects the size of the input, once its uncompressed size is known.
+    pub(crate) fn expect_input(&self, bytes: u64) {
+        self.input.set(bytes);
+    }
+
     /// Sets the size of the log to be replayed after a full backup. It affects only the worst-case estimate, because the
     /// log's compactions may free as much memory as its writes use.
     pub(crate) fn expect_log(&self, bytes: u64) {

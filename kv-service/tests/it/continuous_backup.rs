@@ -277,10 +277,11 @@ fn kvd_etcd_takes_the_target_as_a_flag_or_a_variable() {
     output(kvd().args(["config", "etcd", "--backup-to=s3:/b"])).fails(2, &["s3://BUCKET/PREFIX"]);
 }
 
-/// Each fixture has the puts `a=1` and `b=2`, and then a delete of `a`. In format 2, a restart comes before the delete.
+/// Each fixture has the puts `a=1` and `b=2`, and then a delete of `a`. From format 2 on, a restart
+/// precedes the delete.
 #[test]
 fn a_target_of_each_format_is_restored() {
-    for name in ["format-1", "format-2"] {
+    for name in ["format-1", "format-2", "format-3"] {
         let directory = tempfile::tempdir().unwrap();
         let archive =
             Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/targets/{name}.tar.gz"));

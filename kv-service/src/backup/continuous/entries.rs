@@ -4,13 +4,18 @@
 //! object  "kvd log" | format u8 | bounds | journal records | resulting state hash [16] | XXH3-128 of the rest [16]
 //! bounds  earliest u64 | latest u64 | time of the mark u64, or 0 | its cluster time u64
 //! ```
-//! Only format 2 has `bounds`, which encodes a `TimeBounds`. Its first two fields are the range of plausible entry
+//! In format 3, the records are compressed: `their length u64 | savings u64 | zstd frame`. The *savings* are the bytes
+//! that compression saved in all earlier objects of the chain. So the listing and two headers give the uncompressed
+//! size of any range of objects.
+//!
+//! Format 1 has no `bounds`, which encodes a `TimeBounds`. Its first two fields are the range of plausible entry
 //! timestamps. The last two are the *mark*: the wall-clock time and cluster time at which the log was seen to have no
 //! newer entries, or zeros if there is no mark. Numbers are little-endian, and times are in milliseconds.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::io::{self, Read};
-use std::ops::RangeInclusive;
+use std::io::{self, Read, Write};
+use std::ops::{Range, RangeInclusive};
 
 use bytes::{Buf, Bytes};
 use raft_core::block::{EntryKind, EntryRef};
@@ -19,12 +24,19 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use super::names::{Kind, Object};
 use super::target::Target;
+use crate::backup::compression::{Decompressor, compress};
 use crate::store::journal::{self, HistoryPoint, Record, Segment};
-use crate::store::timestamps_of;
+use crate::store::{VERSION_6, timestamps_of};
 
 const MAGIC: &[u8] = b"kvd log";
 const HASH_BYTES: usize = 16;
 const TIME_BOUNDS_BYTES: usize = 32;
+const COMPRESSED_FORMAT: u8 = 3;
+const COMPRESSED_HEAD_BYTES: usize = MAGIC.len() + 1 + TIME_BOUNDS_BYTES + 16;
+
+/// The most that an object may expand to: a full journal segment, one more batch, and the largest entry. A larger
+/// segment is stored in format 2.
+const MAX_EXPANDED_BYTES: u64 = 32 << 20;
 
 /// The maximum number of objects that [`log_contains`] reads while looking for a command.
 const MAX_COMPARED_OBJECTS: usize = 8;
@@ -108,15 +120,23 @@ impl Entries {
     }
 }
 
-/// Uploads a journal segment, in format 1 if `bounds` is `None`. `previous_ms` is the previous object's timestamp.
+/// Uploads a journal segment, in format 1 if `bounds` is `None`. `previous_ms` is the previous object's timestamp,
+/// and `savings` is the chain's total so far.
 pub(super) fn upload(
     target: &dyn Target,
     directory: &str,
     segment: &Segment,
     bounds: Option<TimeBounds>,
     previous_ms: u64,
+    savings: u64,
 ) -> io::Result<Object> {
-    let mut head = [MAGIC, &[if bounds.is_some() { 2 } else { 1 }]].concat();
+    let length = segment.records.len() as u64;
+    let format = match bounds {
+        Some(_) if segment.cluster_version >= VERSION_6 && length <= MAX_EXPANDED_BYTES => COMPRESSED_FORMAT,
+        Some(_) => 2,
+        None => 1,
+    };
+    let mut head = [MAGIC, &[format]].concat();
     if let Some(TimeBounds { plausible, mark }) = &bounds {
         let mark = mark.map_or([0, 0], |mark| [mark.at.time_ms, mark.cluster_ms]);
         for number in [*plausible.start(), *plausible.end(), mark[0], mark[1]] {
@@ -124,11 +144,10 @@ pub(super) fn upload(
         }
     }
     let records = journal::decode(segment.records.clone()).map_err(io::Error::other)?;
-    let is_format_1 = bounds.is_none();
     let entries = Entries { records, bounds: bounds.unwrap_or(TimeBounds::ANY), hash: segment.hash() };
     // Skip a term's first entry: it has no timestamp of its own, so it must not extend the restorable time range.
     let has_usable_time = |(entry, entry_time): &(EntryRef<'_>, EntryTime)| {
-        is_format_1 || entry_time.is_exact() || entry.kind == EntryKind::Normal
+        format == 1 || entry_time.is_exact() || entry.kind == EntryKind::Normal
     };
     let time_ms = match entries.bounds.mark {
         Some(mark) => mark.at.time_ms,
@@ -140,26 +159,98 @@ pub(super) fn upload(
             .unwrap_or(previous_ms),
     };
     let end = HistoryPoint { index: segment.last, revision: segment.revision, time_ms };
-    let bytes = (head.len() + segment.records.len() + 2 * HASH_BYTES) as u64;
-    let object = Object::new(directory, Kind::Entries { first: segment.first }, end, bytes);
-    target.create(&object.key, bytes, &|out| {
-        let mut checksum = Xxh3::new();
-        for part in [&head[..], &segment.records, &entries.hash.to_le_bytes()] {
-            checksum.update(part);
-            out.write_all(part)?;
+    let object = Object::new(directory, Kind::Entries { first: segment.first }, end, 0);
+    let bytes = Cell::new(0);
+    target.create(&object.key, 0, &|out| {
+        let mut out = ChecksumWriter { inner: out, checksum: Xxh3::new(), bytes: 0 };
+        out.write_all(&head)?;
+        if format == COMPRESSED_FORMAT {
+            out.write_all([length, savings].map(u64::to_le_bytes).as_flattened())?;
+            compress(&mut out, length, |frame| frame.write_all(&segment.records))?;
+        } else {
+            out.write_all(&segment.records)?;
         }
-        out.write_all(&checksum.digest128().to_le_bytes())
+        out.write_all(&entries.hash.to_le_bytes())?;
+        out.write_all(&out.checksum.digest128().to_le_bytes())?;
+        bytes.set(out.bytes);
+        Ok(())
     })?;
-    Ok(object)
+    Ok(Object { bytes: bytes.get(), ..object })
+}
+
+struct ChecksumWriter<'a> {
+    inner: &'a mut dyn Write,
+    checksum: Xxh3,
+    bytes: u64,
+}
+
+impl Write for ChecksumWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.inner.write(bytes)?;
+        self.checksum.update(&bytes[..written]);
+        self.bytes += written as u64;
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.inner.flush()
+    }
+}
+
+/// The chain's savings before and after an object. They come from its unverified header, and serve only as estimates.
+pub(super) fn savings(target: &dyn Target, object: &Object) -> io::Result<Range<u64>> {
+    let mut head = Vec::new();
+    match target.open(&object.key) {
+        Err(error) if is_unusable(&error) => return Ok(0..0),
+        opened => opened?.take(COMPRESSED_HEAD_BYTES as u64).read_to_end(&mut head)?,
+    };
+    if head.len() < COMPRESSED_HEAD_BYTES || head[MAGIC.len()] != COMPRESSED_FORMAT {
+        return Ok(0..0);
+    }
+    let mut sizes = &head[COMPRESSED_HEAD_BYTES - 16..];
+    let saved = sizes.get_u64_le().saturating_sub(object.bytes);
+    let before = sizes.get_u64_le();
+    Ok(before..before.saturating_add(saved))
+}
+
+/// Estimates the uncompressed size of consecutive objects.
+pub(super) fn uncompressed_bytes<'a>(
+    target: &dyn Target,
+    objects: impl Iterator<Item = &'a Object>,
+) -> io::Result<u64> {
+    let objects: Vec<_> = objects.collect();
+    let Some((first, last)) = objects.first().zip(objects.last()) else { return Ok(0) };
+    let before = savings(target, first)?.start;
+    let after = savings(target, last)?.end;
+    // The total starts over if a new leader cannot read it.
+    let saved = after.checked_sub(before).unwrap_or(after);
+    let stored: u64 = objects.iter().map(|object| object.bytes).sum();
+    Ok(stored + saved.min(objects.len() as u64 * MAX_EXPANDED_BYTES))
+}
+
+/// An object with a correct checksum, whose records are not decoded yet.
+pub(super) struct Downloaded {
+    body: Bytes,
+    /// The length of the records, if `body` is compressed.
+    pub(super) expanded_bytes: Option<u64>,
+    bounds: TimeBounds,
+    hash: u128,
+}
+
+fn corrupt(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
 /// Reads and verifies an object. Fails with `InvalidData` if it is corrupt.
 pub(super) fn load(target: &dyn Target, object: &Object) -> io::Result<Entries> {
+    download(target, object)?.decode(object)
+}
+
+pub(super) fn download(target: &dyn Target, object: &Object) -> io::Result<Downloaded> {
     let mut bytes = Vec::new();
     // Preallocate, because growing the buffer could double memory use. Ignore failure: the listed size may be wrong.
     _ = bytes.try_reserve_exact(object.bytes as usize);
     target.open(&object.key)?.read_to_end(&mut bytes)?;
-    let corrupt = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason);
     let mut bytes = Bytes::from(bytes);
     if bytes.len() < MAGIC.len() + 1 + 2 * HASH_BYTES {
         return Err(corrupt("the object is too short"));
@@ -169,29 +260,52 @@ pub(super) fn load(target: &dyn Target, object: &Object) -> io::Result<Entries> 
     }
     let hash = bytes.split_off(bytes.len() - HASH_BYTES).get_u128_le();
     let has_magic = bytes.split_to(MAGIC.len()) == MAGIC;
-    let bounds = match bytes.get_u8() {
-        1 if has_magic => TimeBounds::ANY,
-        2 if has_magic && bytes.len() < TIME_BOUNDS_BYTES => return Err(corrupt("the object is too short")),
-        2 if has_magic => {
-            let [earliest, latest, time_ms, cluster_ms] = [0; 4].map(|_| bytes.get_u64_le());
-            let mark = Mark { at: HistoryPoint { time_ms, ..object.end }, cluster_ms };
-            TimeBounds { plausible: earliest..=latest, mark: (time_ms > 0).then_some(mark) }
-        }
-        format => {
-            let text = format!("unsupported format {format} (expected 1 or 2): upgrade kvd");
-            return Err(io::Error::new(io::ErrorKind::Unsupported, text));
-        }
-    };
-    let records = journal::decode(bytes).map_err(|error| corrupt(&error.to_string()))?;
-    let next_if_contiguous = |next, Record { block, .. }: &Record| {
-        (block.first_index().0 == next).then(|| block.last_index().0 + 1)
-    };
-    if object.first_index().and_then(|first| records.iter().try_fold(first, next_if_contiguous))
-        != Some(object.end.index + 1)
-    {
-        return Err(corrupt("the object's log entries do not match its name"));
+    let format = bytes.get_u8();
+    if !has_magic || !(1..=COMPRESSED_FORMAT).contains(&format) {
+        let text = format!("unsupported format {format} (expected 1 to {COMPRESSED_FORMAT}): upgrade kvd");
+        return Err(io::Error::new(io::ErrorKind::Unsupported, text));
     }
-    Ok(Entries { records, bounds, hash })
+    let mut number = || bytes.try_get_u64_le().map_err(|_| corrupt("the object is too short"));
+    let mut bounds = TimeBounds::ANY;
+    if format > 1 {
+        let plausible = number()?..=number()?;
+        let time_ms = number()?;
+        let mark = Mark { at: HistoryPoint { time_ms, ..object.end }, cluster_ms: number()? };
+        bounds = TimeBounds { plausible, mark: (time_ms > 0).then_some(mark) };
+    }
+    let mut expanded_bytes = None;
+    if format == COMPRESSED_FORMAT {
+        let length = number()?;
+        let _savings = number()?;
+        if length > MAX_EXPANDED_BYTES {
+            return Err(corrupt(&format!(
+                "its stated length of {length} bytes exceeds {MAX_EXPANDED_BYTES}"
+            )));
+        }
+        expanded_bytes = Some(length);
+    }
+    Ok(Downloaded { body: bytes, expanded_bytes, bounds, hash })
+}
+
+impl Downloaded {
+    pub(super) fn decode(self, object: &Object) -> io::Result<Entries> {
+        let Self { mut body, expanded_bytes, bounds, hash } = self;
+        if let Some(length) = expanded_bytes {
+            let mut expanded = Vec::with_capacity(length as usize);
+            Decompressor::new(&body[..], length)?.read_to_end(&mut expanded)?;
+            body = expanded.into();
+        }
+        let records = journal::decode(body).map_err(|error| corrupt(&error.to_string()))?;
+        let next_if_contiguous = |next, Record { block, .. }: &Record| {
+            (block.first_index().0 == next).then(|| block.last_index().0 + 1)
+        };
+        if object.first_index().and_then(|first| records.iter().try_fold(first, next_if_contiguous))
+            != Some(object.end.index + 1)
+        {
+            return Err(corrupt("the object's log entries do not match its name"));
+        }
+        Ok(Entries { records, bounds, hash })
+    }
 }
 
 /// Whether a [`load`] error means that the object is bad or missing, rather than that the target is unavailable.

@@ -1,8 +1,8 @@
 //! Uploads and verifies the full backups of a continuous backup, and decides when the next is due.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufReader, Read, Write};
 use std::path::Path;
 use std::thread;
 
@@ -11,12 +11,13 @@ use tokio::runtime::Builder;
 use tokio::sync::mpsc::{Receiver, channel};
 
 use super::catalog::{Catalog, Chain};
+use super::entries;
 use super::names::{Kind, Object};
 use super::target::Target;
 use crate::backup::format::{self, Contents, ReadError};
 use crate::backup::sending::BackupSender;
-use crate::store::Store;
 use crate::store::journal::HistoryPoint;
+use crate::store::{Store, VERSION_6};
 
 /// However small the store is, this many bytes of entries may accumulate between full backups.
 const MIN_REPLAY_BYTES: u64 = 256 << 20;
@@ -35,24 +36,27 @@ pub(super) enum FullBackupDue {
     After(u64),
 }
 
-/// How many bytes of entries may follow `full` before the next full backup is due.
-pub(super) fn max_replay_bytes(full: &Object) -> u64 {
-    MIN_REPLAY_BYTES.max(2 * full.bytes)
+/// The latest full backup, if the end of the chain can be restored from it.
+pub(super) fn newest(chain: &Chain) -> Option<&Object> {
+    chain.full_backups().next_back().filter(|_| chain.restorable_index() == Some(chain.end().index))
 }
 
 /// Decides when `chain` needs its next full backup. The latest one is stale if it was taken at or before
-/// `stale_cutoff_ms` and entries follow it.
-pub(super) fn due(chain: &Chain, stale_cutoff_ms: Option<u64>) -> FullBackupDue {
-    let newest =
-        chain.full_backups().next_back().filter(|_| chain.restorable_index() == Some(chain.end().index));
-    let Some(full) = newest else { return FullBackupDue::Missing };
-    let bytes: u64 = chain.entries_between(full.end.index + 1, u64::MAX).map(|object| object.bytes).sum();
+/// `stale_cutoff_ms` and entries follow it. Sizes are uncompressed, because they stand for the work of a restore.
+pub(super) fn due(
+    target: &dyn Target,
+    cache: &mut IntegrityCache,
+    chain: &Chain,
+    stale_cutoff_ms: Option<u64>,
+) -> io::Result<FullBackupDue> {
+    let Some(full) = newest(chain) else { return Ok(FullBackupDue::Missing) };
+    let bytes = entries::uncompressed_bytes(target, chain.entries_between(full.end.index + 1, u64::MAX))?;
     let is_stale =
         bytes > 0 && stale_cutoff_ms.is_some_and(|stale_cutoff_ms| full.end.time_ms <= stale_cutoff_ms);
-    match max_replay_bytes(full).saturating_sub(bytes) {
+    Ok(match cache.max_replay_bytes(target, full)?.saturating_sub(bytes) {
         left if left > 0 && !is_stale => FullBackupDue::After(left),
         _ => FullBackupDue::Stale,
-    }
+    })
 }
 
 /// Caches verification results for full backups. Each backup is read at most twice: once while it is the latest, and once
@@ -61,7 +65,7 @@ pub(super) fn due(chain: &Chain, stale_cutoff_ms: Option<u64>) -> FullBackupDue 
 pub(super) struct IntegrityCache {
     /// Maps the key of each full backup that was verified for retention to whether it was intact.
     retention_results: BTreeMap<String, bool>,
-    cluster_times: BTreeMap<String, Option<u64>>,
+    heads: BTreeMap<String, Head>,
     /// The key of the latest full backup, and whether it was intact.
     newest: Option<(String, bool)>,
 }
@@ -84,7 +88,7 @@ impl IntegrityCache {
         let fulls: BTreeSet<_> =
             catalog.objects().filter(|object| object.is_full()).map(|object| &object.key).collect();
         self.retention_results.retain(|key, _| fulls.contains(key));
-        self.cluster_times.retain(|key, _| fulls.contains(key));
+        self.heads.retain(|key, _| fulls.contains(key));
     }
 
     pub(super) fn is_intact(&mut self, target: &dyn Target, full: &Object) -> io::Result<bool> {
@@ -102,14 +106,42 @@ impl IntegrityCache {
             && self.retention_results.get(&full.key) != Some(&false))
     }
 
-    /// Reads the cluster time from the first bytes of an object. Returns `None` if they are corrupt.
+    /// Returns `None` if the first bytes of the object are corrupt.
     pub(super) fn cluster_time(&mut self, target: &dyn Target, full: &Object) -> io::Result<Option<u64>> {
-        if !self.cluster_times.contains_key(&full.key) {
-            let mut head = Vec::new();
-            target.open(&full.key)?.take(HEAD_BYTES).read_to_end(&mut head)?;
-            self.cluster_times.insert(full.key.clone(), Store::cluster_time_of_snapshot(&head));
+        Ok(self.head(target, full)?.cluster_time)
+    }
+
+    /// How many bytes of entries may follow `full` before the next full backup is due.
+    pub(super) fn max_replay_bytes(&mut self, target: &dyn Target, full: &Object) -> io::Result<u64> {
+        let bytes = self.head(target, full)?.uncompressed_bytes.unwrap_or(full.bytes);
+        Ok(MIN_REPLAY_BYTES.max(2 * bytes))
+    }
+
+    fn head(&mut self, target: &dyn Target, full: &Object) -> io::Result<Head> {
+        if !self.heads.contains_key(&full.key) {
+            let head = match Head::read(target, full) {
+                Err(error) if entries::is_unusable(&error) => Head::default(),
+                head => head?,
+            };
+            self.heads.insert(full.key.clone(), head);
         }
-        Ok(self.cluster_times[&full.key])
+        Ok(self.heads[&full.key])
+    }
+}
+
+/// What the first bytes of a full backup tell.
+#[derive(Clone, Copy, Debug, Default)]
+struct Head {
+    cluster_time: Option<u64>,
+    uncompressed_bytes: Option<u64>,
+}
+
+impl Head {
+    fn read(target: &dyn Target, full: &Object) -> io::Result<Self> {
+        let (backup, uncompressed_bytes) = format::decompress(target.open(&full.key)?)?;
+        let mut head = Vec::new();
+        backup.take(HEAD_BYTES).read_to_end(&mut head)?;
+        Ok(Self { cluster_time: Store::cluster_time_of_snapshot(&head), uncompressed_bytes })
     }
 }
 
@@ -123,7 +155,7 @@ pub(super) fn upload_and_verify(
     data_dir: &Path,
 ) -> io::Result<Object> {
     let cluster_time = copy.stats().cluster_time_micros;
-    let object = upload(target, directory, copy, time_ms, data_dir)?;
+    let (object, length) = upload(target, directory, copy, time_ms, data_dir)?;
     // Discard cached results: the upload may have replaced a corrupt object with the same name.
     cache.newest = None;
     cache.retention_results.remove(&object.key);
@@ -131,28 +163,38 @@ pub(super) fn upload_and_verify(
         target.remove(&[&object.key])?;
         return Err(io::Error::other(format!("the new object {} was corrupt when read back", object.key)));
     }
-    cache.cluster_times.insert(object.key.clone(), Some(cluster_time));
+    cache.heads.insert(
+        object.key.clone(),
+        Head { cluster_time: Some(cluster_time), uncompressed_bytes: Some(length) },
+    );
     tracing::info!(revision = object.end.revision, bytes = object.bytes, "stored a full backup");
     Ok(object)
 }
 
-/// The size of a full backup of this store.
+/// The size of a full backup of this store, in the target.
 pub(super) fn encoded_len(store: &Store) -> io::Result<u64> {
-    Ok(Contents::measure(store.clone().without_secret().freeze())?.length())
+    let contents = Contents::measure(store.clone().without_secret().freeze())?;
+    if store.cluster_version() < VERSION_6 {
+        return Ok(contents.length());
+    }
+    format::write_compressed(io::sink(), contents.length(), |out| format::write(&contents, out))
 }
 
-/// Uploads a full backup of `store`. If the target is slow, the backup may be spooled to `data_dir`.
+/// Uploads a full backup of `store`, and also returns its uncompressed length. If the target is slow, the backup may
+/// be spooled to `data_dir`.
 fn upload(
     target: &dyn Target,
     directory: &str,
     store: Store,
     time_ms: u64,
     data_dir: &Path,
-) -> io::Result<Object> {
+) -> io::Result<(Object, u64)> {
+    let is_compressed = store.cluster_version() >= VERSION_6;
     let copy = store.register_copy();
     let end = HistoryPoint::from_store(&store, time_ms);
     let contents = Contents::measure(store.without_secret().freeze())?;
-    let object = Object::new(directory, Kind::Full, end, contents.length());
+    let length = contents.length();
+    let object = Object::new(directory, Kind::Full, end, 0);
     let (sender, parts) = channel(1);
     let dir = data_dir.to_owned();
     let runtime = Builder::new_current_thread().enable_time().build()?;
@@ -160,24 +202,39 @@ fn upload(
     thread::scope(|scope| {
         // This thread runs the timers of `sending`.
         let timer_thread = thread::Builder::new().spawn_scoped(scope, || runtime.block_on(sending)?)?;
-        let created = upload_parts(target, &object, parts);
+        let created = upload_parts(target, &object.key, parts, length, is_compressed);
         match timer_thread.join() {
             // `BrokenPipe` only means that the upload failed, so report the upload's error in that case.
             Ok(Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => Err(error),
-            _ => created.map(|()| object),
+            _ => created.map(|bytes| (Object { bytes, ..object }, length)),
         }
     })
 }
 
-fn upload_parts(target: &dyn Target, object: &Object, parts: Receiver<Vec<u8>>) -> io::Result<()> {
+/// Returns the length of the object. Compression runs here, so that the sender can still spool at full speed.
+fn upload_parts(
+    target: &dyn Target,
+    key: &str,
+    parts: Receiver<Vec<u8>>,
+    length: u64,
+    is_compressed: bool,
+) -> io::Result<u64> {
     let parts = RefCell::new(parts);
-    target.create(&object.key, object.bytes, &|out| {
+    let copy_parts = |out: &mut dyn Write| {
         let mut parts = parts.borrow_mut();
         let mut written = 0;
         while let Some(part) = parts.blocking_recv() {
             out.write_all(&part)?;
             written += part.len() as u64;
         }
-        if written == object.bytes { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
-    })
+        if written == length { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+    };
+    if !is_compressed {
+        return target.create(key, length, &copy_parts).map(|()| length);
+    }
+    let stored = Cell::new(0);
+    target.create(key, 0, &|out| {
+        format::write_compressed(out, length, copy_parts).map(|bytes| stored.set(bytes))
+    })?;
+    Ok(stored.get())
 }

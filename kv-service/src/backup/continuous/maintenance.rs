@@ -181,19 +181,15 @@ impl Maintenance<'_> {
         let job = move |shared: &Shared, Writer { target, .. }: Writer<'_>| {
             let time_ms = now_ms.unwrap_or(shipped.time_ms);
             let data_dir = &shared.settings.data_dir;
-            full::upload_and_verify(
-                target,
-                &mut locked(&integrity),
-                &shipped.directory,
-                store,
-                time_ms,
-                data_dir,
-            )
+            let integrity = &mut *locked(&integrity);
+            let object =
+                full::upload_and_verify(target, integrity, &shipped.directory, store, time_ms, data_dir)?;
+            integrity.max_replay_bytes(target, &object)
         };
-        let object = self.shared.with_target(job).await?;
+        let max_replay_bytes = self.shared.with_target(job).await?;
         self.last_full_at = Some(Instant::now());
         current.has_full.store(true, Ordering::Relaxed);
-        Ok(full::max_replay_bytes(&object))
+        Ok(max_replay_bytes)
     }
 }
 
@@ -214,9 +210,9 @@ fn due_after_verifying(
     current: &ActiveChain,
     stale_cutoff_ms: Option<u64>,
 ) -> io::Result<FullBackupDue> {
-    let due = full::due(our_chain, stale_cutoff_ms);
-    // Set this first, so that the reported lag does not grow during the download below.
-    current.has_full.store(due != FullBackupDue::Missing, Ordering::Relaxed);
+    // Set this first, so that the reported lag does not grow during the downloads below.
+    current.has_full.store(full::newest(our_chain).is_some(), Ordering::Relaxed);
+    let due = full::due(target, integrity, our_chain, stale_cutoff_ms)?;
     match (due, our_chain.full_backups().next_back()) {
         (FullBackupDue::After(_), Some(newest)) if !integrity.is_newest_intact(target, newest)? => {
             Ok(FullBackupDue::Missing)

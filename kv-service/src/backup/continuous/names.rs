@@ -1,7 +1,7 @@
 //! Formats and parses the directory and object names in a continuous backup target.
 //!
 //! ```text
-//! TARGET/CLUSTER/LEADER/INDEX_rREVISION_TIME.kvd                a full backup, as kvctl snapshot save creates it
+//! TARGET/CLUSTER/LEADER/INDEX_rREVISION_TIME.kvd                a full backup, which also restores as a single file
 //! TARGET/CLUSTER/LEADER/FIRST-LAST_rREVISION_TIME.entries       the entries FIRST to LAST
 //! TARGET/CLUSTER/LEADER/INDEX_rREVISION_TIME_cCLUSTERTIME.mark  empty; records that the log ended at INDEX at TIME
 //! TARGET/CLUSTER/LEADER/diverged                                empty; flags entries that the cluster's log lacks

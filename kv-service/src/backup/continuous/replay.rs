@@ -9,7 +9,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::LogIndex;
 
 use super::catalog::Chain;
-use super::entries::{self, Entries, is_unusable};
+use super::entries::{self, Downloaded, Entries, is_unusable};
 use super::names::Object;
 use super::target::{Location, Target};
 use crate::backup::format::{self, ReadError};
@@ -136,7 +136,7 @@ impl Reader<'_> {
         let next = chain.full_backups().map(|other| other.end.index).find(|index| *index > full.end.index);
         let entries = chain.entries_between(full.end.index + 1, next.unwrap_or(u64::MAX));
         self.allowance.restart(full.bytes);
-        self.allowance.expect_log(entries.map(|object| object.bytes).sum());
+        self.allowance.expect_log(entries::uncompressed_bytes(self.target, entries)?);
         let corrupt = |reason: &str| io::Error::new(ErrorKind::InvalidData, reason);
         let read = || {
             let counting = ProgressReader { inner: self.target.open(&full.key)?, reader: self, object: full };
@@ -181,9 +181,13 @@ impl Reader<'_> {
             while batch[1..].iter().map(|object| object.bytes).sum::<u64>() > prefetch_budget {
                 batch.pop();
             }
-            for (object, entries) in batch.iter().zip(self.fetch(&batch)) {
+            for (object, downloaded) in batch.iter().zip(self.fetch(&batch)) {
                 (self.progress)(object, object.bytes);
-                let applied = entries.and_then(|entries| {
+                let applied = downloaded.and_then(|downloaded| {
+                    if let Some(bytes) = downloaded.expanded_bytes {
+                        self.allowance.reserve(bytes)?;
+                    }
+                    let entries = downloaded.decode(object)?;
                     observer.on_object(object, &entries, replayed.point);
                     apply_object(replayed, object, &entries, goal, observer, &self.allowance)
                 });
@@ -211,11 +215,12 @@ impl Reader<'_> {
         Ok(goal.compare(reached).is_ge())
     }
 
-    fn fetch(&self, objects: &[&Object]) -> Vec<io::Result<Entries>> {
+    fn fetch(&self, objects: &[&Object]) -> Vec<io::Result<Downloaded>> {
         let target = self.target;
         thread::scope(|scope| {
-            let start =
-                |object| thread::Builder::new().spawn_scoped(scope, move || entries::load(target, object));
+            let start = |object| {
+                thread::Builder::new().spawn_scoped(scope, move || entries::download(target, object))
+            };
             let threads: Vec<_> = objects.iter().copied().map(start).collect();
             threads.into_iter().map(|thread| thread?.join().expect("the thread does not panic")).collect()
         })

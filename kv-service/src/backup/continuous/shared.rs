@@ -66,7 +66,7 @@ pub(super) struct UploadProgress {
     pub(super) directory: String,
     pub(super) index: u64,
     pub(super) time_ms: u64,
-    /// Bytes of entries uploaded since the upload position was last reset.
+    /// Uncompressed bytes of entries uploaded since the upload position was last reset.
     pub(super) bytes: u64,
 }
 

@@ -33,8 +33,8 @@ pub(crate) trait Target: Send + Sync {
 
     fn open(&self, key: &str) -> io::Result<Box<dyn Read + '_>>;
 
-    /// Stores an object of this length atomically and durably.
-    fn create(&self, key: &str, bytes: u64, contents: Contents<'_>) -> io::Result<()>;
+    /// Stores an object atomically and durably. `min_bytes` is its length if that is known in advance, and 0 otherwise.
+    fn create(&self, key: &str, min_bytes: u64, contents: Contents<'_>) -> io::Result<()>;
 
     /// Removes objects, which need not exist.
     fn remove(&self, keys: &[&str]) -> io::Result<()>;

@@ -1,6 +1,7 @@
 //! Tests backup formats and restores without a running node. The whole-node simulation covers the background tasks.
 
 mod chains;
+mod compression;
 mod false_alarms;
 mod times;
 
@@ -241,7 +242,7 @@ impl Node {
 
 #[test]
 fn each_revision_and_time_is_restored_across_two_leaders() {
-    for (cluster_version, directories) in [(4, 1), (5, 2)] {
+    for (cluster_version, directories) in [(4, 1), (5, 2), (6, 2)] {
         let fixture = Fixture::new();
         let mut old = Node::from_store(&empty_store(cluster_version));
         let mut new = Node::from_store(&old.store);
@@ -286,7 +287,7 @@ fn each_revision_and_time_is_restored_across_two_leaders() {
 #[test]
 fn objects_are_private_and_omit_the_token_secret() {
     let (fixture, secret) = (Fixture::new(), *b"0123456789abcdefghijklmnopqrstuv");
-    let mut node = Node::leader(&fixture, 5);
+    let mut node = Node::leader(&fixture, 6);
     let password = Some(PasswordHash { iterations: 1, salt: [1; 16], hash: [2; 32] });
     for change in [
         AccessChange::AddUser { name: ROOT.to_owned(), password },
@@ -333,7 +334,7 @@ fn error_names_the_bad_object_and_the_last_good_revision() {
     ];
     for (message, fault) in faults {
         let fixture = Fixture::new();
-        let mut node = Node::leader(&fixture, 5);
+        let mut node = Node::leader(&fixture, 6);
         node.grow(&fixture, 3);
         let object = fixture.entries()[2].clone();
         fault(&fixture, &object);
@@ -357,7 +358,7 @@ fn error_names_the_bad_object_and_the_last_good_revision() {
 #[test]
 fn corrupt_full_backup_falls_back_to_an_older_one() {
     let fixture = Fixture::new();
-    let mut node = Node::leader(&fixture, 5);
+    let mut node = Node::leader(&fixture, 6);
     node.grow(&fixture, 1);
     let second = node.full_backup(&fixture);
     node.grow(&fixture, 1);
@@ -372,7 +373,7 @@ fn corrupt_full_backup_falls_back_to_an_older_one() {
 #[test]
 fn retention_keeps_an_intact_full_backup_before_the_cutoff() {
     let fixture = Fixture::new();
-    let mut node = Node::leader(&fixture, 5);
+    let mut node = Node::leader(&fixture, 6);
     let mut fulls: Vec<_> = fixture.chains()[0].full_backups().cloned().collect();
     for _ in 0..3 {
         node.grow(&fixture, 2);
@@ -413,7 +414,7 @@ fn retention_keeps_an_intact_full_backup_before_the_cutoff() {
 #[test]
 fn an_idle_cluster_keeps_two_marks() {
     let fixture = Fixture::new();
-    let mut node = Node::leader(&fixture, 5);
+    let mut node = Node::leader(&fixture, 6);
     let idle_since_ms = system_ms();
     (0..5).for_each(|_| node.try_ship(&fixture, true).unwrap());
     fixture.apply_retention(0);
@@ -427,8 +428,10 @@ fn a_full_backup_is_due_after_a_gap_or_at_the_age_or_replay_limit() {
         Object::new("c/a", kind, HistoryPoint { index, revision: 1, time_ms: 1000 }, bytes)
     };
     let entries = |first, index, bytes| object(Kind::Entries { first }, index, bytes);
+    let fixture = Fixture::new();
     let due = |objects: &[Object], stale_cutoff_ms| {
-        full::due(&Catalog::from_objects(objects.iter().cloned()).leaf_chains()[0], Some(stale_cutoff_ms))
+        let chain = &Catalog::from_objects(objects.iter().cloned()).leaf_chains()[0];
+        full::due(&*fixture.target, &mut IntegrityCache::default(), chain, Some(stale_cutoff_ms)).unwrap()
     };
     let full = object(Kind::Full, 5, 1 << 30);
     let limit = 2 << 30;

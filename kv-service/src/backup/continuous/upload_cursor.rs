@@ -39,6 +39,8 @@ pub(super) struct Position {
     created_ms: u64,
     /// When the cluster's backup began. A new directory records this in its name.
     since_ms: u64,
+    /// The bytes that compression has saved in the chain so far.
+    savings: u64,
 }
 
 /// Why a position is no longer valid.
@@ -98,6 +100,7 @@ impl Position {
                     last_object: Some(last.clone()),
                     next_index: last.end.index + 1,
                     time_ms: at_last.map(|object| object.end.time_ms).next_back().unwrap_or(0),
+                    savings: entries::savings(writer.target, last)?.end,
                     ..Self::new_chain(writer, cluster, catalog)
                 }));
             }
@@ -119,10 +122,11 @@ impl Position {
             time_ms,
             created_ms: catalog.directories(cluster).map(|directory| directory.created_ms).max().unwrap_or(0),
             since_ms: catalog.directories(cluster).map(Directory::cluster_since_ms).min().unwrap_or(time_ms),
+            savings: 0,
         }
     }
 
-    /// Uploads all entries through `index`, and then the mark (idle heartbeat). Returns the number of bytes uploaded.
+    /// Uploads all entries through `index`, and then the mark (idle heartbeat). Returns their uncompressed size.
     pub(super) fn ship(&mut self, writer: Writer<'_>, index: u64, mut mark: Option<Mark>) -> io::Result<u64> {
         // Check that the last upload still exists, to detect a target that has been wiped.
         if let Some(last) = &self.last_object
@@ -162,8 +166,9 @@ impl Position {
         let is_format_2 = segment.cluster_version >= VERSION_5;
         let mut next = self.for_next_object(writer, is_format_2);
         let bounds = is_format_2.then(|| TimeBounds { plausible: self.plausible_times(writer.clock), mark });
-        let object = entries::upload(writer.target, &next.path, segment, bounds, self.time_ms)?;
-        let bytes = object.bytes;
+        let object = entries::upload(writer.target, &next.path, segment, bounds, self.time_ms, self.savings)?;
+        let bytes = object.bytes.max(segment.records.len() as u64);
+        next.savings = self.savings.saturating_add(bytes - object.bytes);
         next.next_index = object.end.index + 1;
         next.time_ms = object.end.time_ms;
         next.last_object = Some(object);

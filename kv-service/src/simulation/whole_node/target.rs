@@ -146,8 +146,12 @@ impl Target for SimTarget {
         Ok(Box::new(io::Cursor::new(object.bytes)))
     }
 
-    fn create(&self, key: &str, length: u64, contents: Contents<'_>) -> io::Result<()> {
+    fn create(&self, key: &str, min_bytes: u64, contents: Contents<'_>) -> io::Result<()> {
         let mut bucket = self.connect()?;
+        let mut bytes = Vec::new();
+        contents(&mut bytes)?;
+        let length = bytes.len() as u64;
+        assert!([0, length].contains(&min_bytes));
         let used: u64 = bucket.objects.values().map(|object| object.bytes.len() as u64).sum();
         match bucket.fault {
             Some(TargetFault::Full(capacity)) if used + length > capacity => {
@@ -156,9 +160,6 @@ impl Target for SimTarget {
             Some(TargetFault::RefusesWrites) => return Err(ErrorKind::PermissionDenied.into()),
             _ => {}
         }
-        let mut bytes = Vec::new();
-        contents(&mut bytes)?;
-        assert_eq!(bytes.len() as u64, length);
         let created_ms = self.clock.fork().read();
         bucket.objects.insert(
             key.to_owned(),

@@ -165,8 +165,8 @@ impl Target for Directory {
         Ok(Some(Time::from_system_time(created?).0))
     }
 
-    fn create(&self, key: &str, bytes: u64, contents: Contents<'_>) -> io::Result<()> {
-        self.check_space(bytes)?;
+    fn create(&self, key: &str, min_bytes: u64, contents: Contents<'_>) -> io::Result<()> {
+        self.check_space(min_bytes)?;
         let mut directory = self.root.clone();
         for name in Path::new(key).parent().into_iter().flatten() {
             directory.push(name);
@@ -177,7 +177,8 @@ impl Target for Directory {
         let write = || {
             let file =
                 File::options().write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
-            let mut out = BufWriter::with_capacity(256 << 10, SyncingWriter { file, unsynced: 0 });
+            let mut out =
+                BufWriter::with_capacity(256 << 10, SyncingWriter { target: self, file, unsynced: 0 });
             contents(&mut out)?;
             out.into_inner()?.file.sync_all()?;
             fs::rename(&unfinished, self.root.join(key))?;
@@ -211,16 +212,18 @@ impl Target for Directory {
     }
 }
 
-struct SyncingWriter {
+struct SyncingWriter<'a> {
+    target: &'a Directory,
     file: File,
     unsynced: usize,
 }
 
-impl Write for SyncingWriter {
+impl Write for SyncingWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.unsynced >= MAX_UNSYNCED_BYTES {
             self.flush()?;
         }
+        self.target.check_space(bytes.len() as u64)?;
         let written = self.file.write(bytes)?;
         self.unsynced += written;
         Ok(written)

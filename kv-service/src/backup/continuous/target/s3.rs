@@ -15,7 +15,8 @@ use futures_util::stream::{self, BoxStream, StreamExt};
 use object_store::aws::{AmazonS3, Checksum};
 use object_store::path::Path;
 use object_store::{
-    BackoffConfig, GetOptions, GetRange, MultipartUpload, ObjectStore, ObjectStoreExt, RetryConfig,
+    BackoffConfig, GetOptions, GetRange, MultipartUpload, ObjectStore, ObjectStoreExt, PutPayloadMut,
+    RetryConfig,
 };
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
@@ -100,18 +101,13 @@ impl Bucket {
         self.block_on(async { items.next().await.transpose() })
     }
 
-    fn upload(&self, store: &AmazonS3, path: &Path, bytes: u64, contents: Contents<'_>) -> io::Result<()> {
-        if bytes <= PART_BYTES as u64 {
-            let mut body = Vec::with_capacity(bytes as usize);
-            contents(&mut body)?;
-            return self.block_on(store.put(path, body.into())).map(drop);
+    fn upload(&self, store: &AmazonS3, path: &Path, contents: Contents<'_>) -> io::Result<()> {
+        let mut upload = Upload { bucket: self, store, path, parts: None, part: PutPayloadMut::new() };
+        let sent = contents(&mut upload).and_then(|()| upload.finish());
+        if let Some(parts) = upload.parts.as_mut().filter(|_| sent.is_err()) {
+            _ = self.block_on(parts.abort());
         }
-        let mut upload =
-            Upload { bucket: self, parts: self.block_on(store.put_multipart(path))?, part: Vec::new() };
-        let sent = contents(&mut upload)
-            .and_then(|()| upload.send_part())
-            .and_then(|()| self.block_on(upload.parts.complete()));
-        sent.map(drop).inspect_err(|_| _ = self.block_on(upload.parts.abort()))
+        sent
     }
 }
 
@@ -185,21 +181,21 @@ impl Target for Bucket {
         }))
     }
 
-    fn create(&self, key: &str, bytes: u64, contents: Contents<'_>) -> io::Result<()> {
+    fn create(&self, key: &str, _min_bytes: u64, contents: Contents<'_>) -> io::Result<()> {
         let path = self.path(key);
         if self.needs_checksums.load(Ordering::Relaxed) {
-            return self.upload(&self.checksum_store, &path, bytes, contents);
+            return self.upload(&self.checksum_store, &path, contents);
         }
         let requires_checksum = |error: &io::Error| {
             let text = error.to_string().to_ascii_lowercase();
             text.contains("400 bad request") && (text.contains("checksum") || text.contains("md5"))
         };
-        match self.upload(&self.store, &path, bytes, contents) {
+        match self.upload(&self.store, &path, contents) {
             Err(error) if requires_checksum(&error) => {
                 self.needs_checksums.store(true, Ordering::Relaxed);
                 // A streamed full backup cannot be resent, and fails with `UnexpectedEof`. In that case, return the
                 // first error; the node retries the whole step.
-                let retry = self.upload(&self.checksum_store, &path, bytes, contents);
+                let retry = self.upload(&self.checksum_store, &path, contents);
                 retry.map_err(|retry_error| {
                     if retry_error.kind() == ErrorKind::UnexpectedEof { error } else { retry_error }
                 })
@@ -270,27 +266,41 @@ impl Read for Download<'_> {
     }
 }
 
+/// Becomes a multipart upload once the object outgrows one part.
 struct Upload<'a> {
     bucket: &'a Bucket,
-    parts: Box<dyn MultipartUpload>,
-    part: Vec<u8>,
+    store: &'a AmazonS3,
+    path: &'a Path,
+    parts: Option<Box<dyn MultipartUpload>>,
+    part: PutPayloadMut,
 }
 
 impl Upload<'_> {
     fn send_part(&mut self) -> io::Result<()> {
-        let part = std::mem::take(&mut self.part);
-        self.bucket.block_on(self.parts.put_part(part.into()))
+        let parts = match &mut self.parts {
+            Some(parts) => parts,
+            None => self.parts.insert(self.bucket.block_on(self.store.put_multipart(self.path))?),
+        };
+        self.bucket.block_on(parts.put_part(std::mem::take(&mut self.part).freeze()))
+    }
+
+    fn finish(&mut self) -> io::Result<()> {
+        let last = std::mem::take(&mut self.part).freeze();
+        let Some(parts) = &mut self.parts else {
+            return self.bucket.block_on(self.store.put(self.path, last)).map(drop);
+        };
+        self.bucket.block_on(parts.put_part(last))?;
+        self.bucket.block_on(parts.complete()).map(drop)
     }
 }
 
 impl Write for Upload<'_> {
     /// All parts but the last have the same size, which some servers require.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.part.len() == PART_BYTES && !bytes.is_empty() {
+        if self.part.content_length() == PART_BYTES && !bytes.is_empty() {
             self.send_part()?;
         }
-        let count = bytes.len().min(PART_BYTES - self.part.len());
-        self.part.reserve_exact(PART_BYTES - self.part.len());
+        let count = bytes.len().min(PART_BYTES - self.part.content_length());
         self.part.extend_from_slice(&bytes[..count]);
         Ok(count)
     }

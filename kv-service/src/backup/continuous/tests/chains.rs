@@ -6,7 +6,7 @@ use super::*;
 #[test]
 fn journal_overflow_starts_a_new_chain() {
     let fixture = Fixture::new();
-    let mut node = Node::leader(&fixture, 5);
+    let mut node = Node::leader(&fixture, 6);
     node.grow(&fixture, 1);
     // The journal drops entries while the target is unavailable.
     let large = vec![7; 1 << 20];
@@ -31,7 +31,7 @@ fn journal_overflow_starts_a_new_chain() {
 #[test]
 fn restart_from_a_snapshot_at_the_end_of_the_backup_leaves_no_gap() {
     let fixture = Fixture::new();
-    let mut restarted = Node::from_store(&Node::leader(&fixture, 5).store);
+    let mut restarted = Node::from_store(&Node::leader(&fixture, 6).store);
     restarted.grow(&fixture, 1);
     assert_eq!(fixture.ranges(), (vec![(2, 12)], Vec::new()));
 }
@@ -51,7 +51,7 @@ fn restore_each_candidate(fixture: &Fixture) -> Vec<Vec<u8>> {
 
 #[test]
 fn restore_is_ambiguous_after_a_disk_rollback() {
-    for cluster_version in [4, 5] {
+    for cluster_version in [4, 5, 6] {
         let fixture = Fixture::new();
         let mut old = Node::leader(&fixture, cluster_version);
         let mut new = Node::from_store(&old.store);
@@ -71,7 +71,7 @@ fn restore_is_ambiguous_after_a_disk_rollback() {
 #[test]
 fn clones_write_separate_chains() {
     let fixture = Fixture::new();
-    let mut original = Node::leader(&fixture, 5);
+    let mut original = Node::leader(&fixture, 6);
     let mut clone = Node::from_store(&original.store);
     for _ in 0..2 {
         clone.put(4, b"other");
@@ -87,7 +87,7 @@ fn clones_write_separate_chains() {
 #[test]
 fn restore_is_ambiguous_if_two_clusters_have_the_revision() {
     let fixture = Fixture::new();
-    Node::leader(&fixture, 5).grow(&fixture, 1);
+    Node::leader(&fixture, 6).grow(&fixture, 1);
     let mut staging = Node { cluster: "c2", ..Node::from_store(&empty_store(5)) };
     staging.put(1, b"other");
     staging.ship(&fixture);
@@ -148,7 +148,7 @@ fn run_retention(fixture: &Fixture, node: &Node) -> Vec<Chain> {
 fn retention_keeps_diverged_chains() {
     for is_rollback in [false, true] {
         let fixture = Fixture::new();
-        let mut original = Node::leader(&fixture, 5);
+        let mut original = Node::leader(&fixture, 6);
         let mut clone = Node::from_store(&original.store);
         original.put(4, b"value");
         if is_rollback {
@@ -181,7 +181,7 @@ fn retention_keeps_diverged_chains() {
 #[test]
 fn make_space_deletes_entries_only_if_they_are_expired_and_large_enough() {
     let fixture = Fixture::new();
-    let mut node = Node::leader(&fixture, 5);
+    let mut node = Node::leader(&fixture, 6);
     for _ in 0..3 {
         node.put(1, &[0; 10_000]);
         node.ship(&fixture);
@@ -197,7 +197,7 @@ fn make_space_deletes_entries_only_if_they_are_expired_and_large_enough() {
 #[test]
 fn late_uploads_of_the_same_log_do_not_count_as_divergence() {
     let fixture = Fixture::new();
-    let mut old = Node::leader(&fixture, 5);
+    let mut old = Node::leader(&fixture, 6);
     let mut new = Node::from_store(&old.store);
     new.apply_block(&old.put(1, b"value"));
     new.ship(&fixture);
@@ -237,7 +237,7 @@ fn ship_later(node: &mut Node, fixture: &Fixture, ahead_ms: u64, has_mark: bool)
 fn entries_without_timestamps_diverge_only_after_a_mark() {
     for (has_late_entry, has_mark) in [(true, false), (true, true), (false, true)] {
         let fixture = Fixture::new();
-        let mut old = Node::leader(&fixture, 5);
+        let mut old = Node::leader(&fixture, 6);
         let mut new = Node::from_store(&old.store);
         let put = [Command::Transaction(Transaction::of(Operation::put(b"k", b"")))];
         if has_late_entry {

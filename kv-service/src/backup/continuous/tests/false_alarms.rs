@@ -23,7 +23,7 @@ fn divergence_warning(fixture: &Fixture, leader: &Node) -> Option<String> {
 fn an_old_leaders_mark_diverges_only_if_taken_after_the_next_term_began() {
     for (mark_ms, is_fork) in [(HOUR_MS / 4, false), (HOUR_MS, true)] {
         let fixture = Fixture::new();
-        let old = Node::leader(&fixture, 5);
+        let old = Node::leader(&fixture, 6);
         let journal = Journal::new(WallClock::new(Arc::new(|| system_ms() + HOUR_MS / 2), Clock::new()));
         let store = old.store.clone().with_journal(Some(journal.clone()));
         let mut new = Node { store, journal, position: None, cluster: CLUSTER };
@@ -42,7 +42,7 @@ fn an_old_leaders_mark_diverges_only_if_taken_after_the_next_term_began() {
 #[test]
 fn warning_says_to_keep_the_only_full_backup() {
     let fixture = Fixture::new();
-    let mut original = Node::leader(&fixture, 5);
+    let mut original = Node::leader(&fixture, 6);
     let mut copy = Node::from_store(&original.store);
     copy.put(1, b"other");
     copy.ship(&fixture);
@@ -86,7 +86,7 @@ fn a_restored_cluster_supersedes_the_original_only_if_the_original_stopped_first
 #[test]
 fn objects_expired_after_listing_are_not_reported_missing() {
     let fixture = Fixture::new();
-    let mut node = Node::leader(&fixture, 5);
+    let mut node = Node::leader(&fixture, 6);
     node.grow(&fixture, 2);
     let before_full = open(&fixture, HOUR_MS);
     node.full_backup(&fixture);
@@ -104,7 +104,7 @@ fn objects_expired_after_listing_are_not_reported_missing() {
 #[test]
 fn last_object_deleted_after_listing_is_reported_missing() {
     let fixture = Fixture::new();
-    Node::leader(&fixture, 5).grow(&fixture, 2);
+    Node::leader(&fixture, 6).grow(&fixture, 2);
     let listed = open(&fixture, HOUR_MS);
     fs::remove_file(fixture.path(&fixture.entries()[2])).unwrap();
     assert!(!listed.verify(&|_| {}).1);
@@ -152,7 +152,7 @@ fn the_max_age_check_is_inconclusive_without_marks() {
 
 #[test]
 fn a_follower_finds_the_newest_object_across_leaders() {
-    for cluster_version in [4, 5] {
+    for cluster_version in [4, 5, 6] {
         let fixture = Fixture::new();
         let target = &*fixture.target;
         let mut old = Node::leader(&fixture, cluster_version);
