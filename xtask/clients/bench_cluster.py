@@ -27,6 +27,12 @@ Process = subprocess.Popen[bytes]
 LIMIT = 120
 # Long rounds exceed the default quota of etcd.
 QUOTA = f"--quota-backend-bytes={8 << 30}"
+# What kubeadm sets besides addresses and mutual TLS. It serves gRPC and HTTP on one port.
+KUBEADM = (
+    "--snapshot-count=10000",
+    "--experimental-initial-corrupt-check=true",
+    "--experimental-watch-progress-notify-interval=5s",
+)
 PR_SET_PDEATHSIG = 1
 LIBC = ctypes.CDLL(None)
 
@@ -163,7 +169,10 @@ def post(node: http.client.HTTPConnection, path: str, body: bytes, token: str = 
 
 
 class Cluster(Processes):
-    """The nodes of a store. Both stores get the same flags."""
+    """The nodes of a store. Both stores get the same flags.
+
+    With `http_port`, each node serves the JSON API on a second client port, as etcd advises.
+    """
 
     def __init__(
         self,
@@ -172,6 +181,7 @@ class Cluster(Processes):
         flags: Sequence[str] = (),
         size: int = 3,
         tls: Certificates | None = None,
+        http_port: bool = False,
     ) -> None:
         super().__init__(root, store.name)
         self.store, self.flags = store, flags
@@ -181,6 +191,7 @@ class Cluster(Processes):
         self.scheme = "https" if tls else "http"
         self.names = [f"n{number}" for number in range(1, size + 1)]
         self.clients: dict[str, str] = {name: free_address() for name in self.names}
+        self.http: dict[str, str] = {name: free_address() for name in self.names} if http_port else {}
         self.peers = {name: f"{self.scheme}://{free_address()}" for name in self.names}
 
     def __enter__(self) -> Self:
@@ -207,14 +218,17 @@ class Cluster(Processes):
             f"--initial-advertise-peer-urls={peer}",
             "--initial-cluster=" + ",".join(map("=".join, self.peers.items())),
         ]
+        if self.http:
+            flags.append(f"--listen-client-http-urls={self.scheme}://{self.http[name]}")
         if self.tls:
             flags += self.tls.node_flags()
         self.start(name, [*self.store.command, *flags, *self.flags])
 
     def connection(self, name: str, limit: float = LIMIT) -> http.client.HTTPConnection:
+        address = self.http.get(name, self.clients[name])
         if self.tls:
-            return http.client.HTTPSConnection(self.clients[name], timeout=limit, context=self.tls.context)
-        return http.client.HTTPConnection(self.clients[name], timeout=limit)
+            return http.client.HTTPSConnection(address, timeout=limit, context=self.tls.context)
+        return http.client.HTTPConnection(address, timeout=limit)
 
     def call(self, name: str, path: str, body: bytes = b"{}", limit: float = LIMIT) -> Any:
         """Calls the JSON API of a node on a new connection."""
@@ -254,6 +268,11 @@ class Cluster(Processes):
         """Reads a size from the status file of a node's process."""
         status = pathlib.Path(f"/proc/{self.running[name].pid}/status").read_text()
         return int(status.partition(f"{field}:")[2].split()[0]) * 1024
+
+    def written_bytes(self, name: str) -> int:
+        """The bytes that a node has written to disk since its start."""
+        counters = pathlib.Path(f"/proc/{self.running[name].pid}/io").read_text()
+        return int(counters.partition("write_bytes:")[2].split()[0])
 
     def settle(self) -> None:
         """Waits until all nodes have applied the committed entries, and use less than 30 % of a core."""

@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from bench_api_server import ApiServer
 from bench_cluster import (
+    KUBEADM,
     LIMIT,
     QUOTA,
     Certificates,
@@ -33,6 +34,7 @@ from bench_cluster import (
     kill,
     post,
 )
+from bench_objects import encode_samples
 
 WARM_UP = 0.5
 CALLERS = 256
@@ -115,10 +117,11 @@ class Bench:
         return "\n".join(lines + [""] * bool(self.notes) + [f"* {note}" for note in self.notes])
 
     @contextlib.contextmanager
-    def clusters(self, *flags: str) -> Iterator[list[Cluster]]:
+    def clusters(self, *flags: str, http_port: bool = True) -> Iterator[list[Cluster]]:
         with contextlib.ExitStack() as stack:
             yield [
-                stack.enter_context(Cluster(self.root, store, flags, tls=self.tls)) for store in self.stores
+                stack.enter_context(Cluster(self.root, store, flags, tls=self.tls, http_port=http_port))
+                for store in self.stores
             ]
 
     def turns(self, clusters: Sequence[Cluster], rounds: int = 0) -> Iterator[Cluster]:
@@ -145,7 +148,7 @@ class Bench:
         return result
 
     def kubernetes(self) -> None:
-        with self.clusters(QUOTA) as clusters:
+        with self.clusters(QUOTA, *KUBEADM, http_port=False) as clusters:
             servers = {cluster: ApiServer(self.options.api_server, cluster, self.tls) for cluster in clusters}
             for cluster in self.turns(clusters):
                 servers[cluster].write(WARM_UP)
@@ -261,7 +264,8 @@ class Bench:
             for store in self.stores:
                 # By default, etcd would also hold all these transactions in its log, and read them at its start.
                 flags = [QUOTA, *QUICK_ELECTION] + ["--snapshot-count=100"] * (store.name == "etcd")
-                clusters.append(stack.enter_context(Cluster(self.root, store, flags, size=1, tls=self.tls)))
+                cluster = Cluster(self.root, store, flags, size=1, tls=self.tls, http_port=True)
+                clusters.append(stack.enter_context(cluster))
                 fill(clusters[-1], size * 10**6)
                 used = clusters[-1].memory_bytes(clusters[-1].names[0], "VmRSS")
                 self.add(
@@ -300,6 +304,30 @@ class Bench:
                 self.add("events per second for 1,000 watchers", name, result["per_second"], figure)
                 self.add("CPU time per watch event", name, cost)
 
+    def footprint(self) -> None:
+        # Child processes only call exec, so gRPC need not prepare for a fork.
+        os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+        # The other rows run without grpcio.
+        from bench_footprint import Workload, measure
+
+        kvd = self.stores[-1]
+        with Cluster(self.root, kvd, size=1, tls=self.tls) as cluster:
+            samples = encode_samples(ApiServer(self.options.api_server, cluster, self.tls))
+        setups = [(store, False) for store in self.stores] + [(kvd, True)]
+        for number in range(self.options.rounds):
+            for store, backup in reversed(setups) if number % 2 else setups:
+                workload = Workload(samples, self.options.megabytes)
+                result = measure(self.root, store, self.tls, workload, backup)
+                what = "with continuous backup" if backup else "Kubernetes-like store"
+                self.add(f"{what}: total RSS", store.name, result.rss, megabytes)
+                self.add(f"{what}: anonymous memory", store.name, result.anonymous, megabytes)
+                self.add(f"{what}: CPU time per write", store.name, result.cpu_per_write)
+                self.add(f"{what}: bytes written to disk per byte put", store.name, result.written, figure)
+                if backup:
+                    self.add(f"{what}: backup bytes per byte put", store.name, result.backed_up, figure)
+                else:
+                    self.add(f"{what}: peak size with history", store.name, result.store_size, megabytes)
+
 
 ROWS = {
     "kubernetes": Bench.kubernetes,
@@ -309,6 +337,7 @@ ROWS = {
     "slow-disk": Bench.slow_disk,
     "restart": Bench.restart,
     "watchers": Bench.watchers,
+    "footprint": Bench.footprint,
 }
 
 

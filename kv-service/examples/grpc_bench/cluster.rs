@@ -238,10 +238,13 @@ impl fmt::Display for Program {
 /// `client`, `peer` and `peers` are the advertised addresses.
 fn etcd_command(node: &Node, scheme: &str, client: &str, peer: &str, peers: &[String]) -> Command {
     let members: Vec<_> = (0..NODES).map(|at| format!("{}={scheme}://{}", name(at), peers[at])).collect();
+    // etcd advises against serving gRPC and HTTP on one port. No workload sends HTTP requests to etcd.
+    let http = free_addresses(1).remove(0);
     let mut command = Command::new(node.program.get_program());
     command.args(["--name", &node.name, "--initial-cluster", &members.join(",")]);
     command.arg("--data-dir").arg(&node.dir).args(&node.flags).args([
         format!("--listen-client-urls={scheme}://{}", node.client),
+        format!("--listen-client-http-urls={scheme}://{http}"),
         format!("--advertise-client-urls={scheme}://{client}"),
         format!("--listen-peer-urls={scheme}://{}", node.peer),
         format!("--initial-advertise-peer-urls={scheme}://{peer}"),

@@ -41,6 +41,7 @@ enum Row {
     SlowDisk,
     Restart,
     Watchers,
+    Footprint,
     Minimal,
 }
 
@@ -55,7 +56,7 @@ pub(super) struct GrpcArgs {
     /// Rows of the comparison table to measure [default: all, or only "minimal" with --loads]
     #[arg(long, value_name = "NAME,…", value_delimiter = ',', requires = "etcd")]
     rows: Vec<Row>,
-    /// Store size for the "restart" row [default: 600]
+    /// Store size for the "restart" and "footprint" rows [default: 600]
     #[arg(long, requires = "etcd", value_parser = clap::value_parser!(u32).range(1..))]
     megabytes: Option<u32>,
     /// Workloads for the minimal client, each run with and without a noisy client: put, get, put-all, get-all, one-put,
@@ -218,12 +219,13 @@ fn side_by_side_command(
     }
     version(Command::new("python3").arg("--version"))
         .context("cannot run python3, which every benchmark except --rows minimal needs")?;
-    let mut script = Command::new("python3");
+    let python = if rows.contains(&Row::Footprint) { tools.grpc_python()? } else { PathBuf::from("python3") };
+    let mut script = Command::new(python);
     script.arg("-B").arg(workspace::root().join("xtask/clients/side_by_side.py"));
     let values = rows.iter().filter(|&&row| row != Row::Minimal).filter_map(Row::to_possible_value);
     script.args(values.map(|value| value.get_name().to_owned()));
     script.arg(format!("--megabytes={}", args.megabytes.unwrap_or(DEFAULT_MEGABYTES)));
-    if rows.contains(&Row::Kubernetes) {
+    if rows.contains(&Row::Kubernetes) || rows.contains(&Row::Footprint) {
         let server = tools.api_server()?;
         versions.push(format!("Kubernetes {}", version(Command::new(&server).arg("--version"))?));
         script.arg("--api-server").arg(server);

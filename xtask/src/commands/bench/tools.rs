@@ -33,7 +33,8 @@ impl Tools {
 
     pub(super) fn api_server(&self) -> Result<PathBuf> {
         self.install(&["bench", "kubernetes"])?;
-        let advice = "installing kube-apiserver needs micromamba: install micromamba, or leave `kubernetes` out of --rows";
+        let advice = "installing kube-apiserver needs micromamba: \
+                      install micromamba, or leave `kubernetes` and `footprint` out of --rows";
         self.require_installed("kubernetes", advice).map(|directory| directory.join("bin/kube-apiserver"))
     }
 
