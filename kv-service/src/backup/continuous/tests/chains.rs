@@ -183,7 +183,7 @@ fn make_space_deletes_entries_only_if_they_are_expired_and_large_enough() {
     let fixture = Fixture::new();
     let mut node = Node::leader(&fixture, 6);
     for _ in 0..3 {
-        node.put(1, &[0; 10_000]);
+        node.put(1, &rand::random::<[u8; 10_000]>());
         node.ship(&fixture);
     }
     let chain = &fixture.chains()[0];
