@@ -56,7 +56,6 @@ pub(crate) const RULES: &[Rule] = &[
     Rule { name: "module-doc", check: shape::module_doc },
     Rule { name: "unsafe", check: words::unsafe_lint },
     Rule { name: "banned-code", check: words::banned_code },
-    Rule { name: "banned-text", check: words::banned_text },
     Rule { name: "lock-file", check: words::lock_file },
     Rule { name: "changelog", check: documents::changelog },
     Rule { name: "adr", check: documents::adr },

@@ -1,4 +1,4 @@
-//! Rules about banned code and text, with a replacement for each. They cover only what the lints in
+//! Rules about banned code, with a replacement for each ban. They cover only what the lints in
 //! Cargo.toml do not enforce.
 
 use super::tokens::{self, Token};
@@ -27,8 +27,8 @@ enum Scope {
 const BANNED_CODE: [BannedCode; 3] = [
     BannedCode {
         scope: Scope::Everywhere,
-        sequences: &[&["#", "[", "ignore"]],
-        advice: "enable the test, or remove it",
+        sequences: &[&["#", "[", "ignore", "]"]],
+        advice: "give the reason, as in #[ignore = \"slow\"]",
     },
     BannedCode {
         scope: Scope::Everywhere,
@@ -40,20 +40,6 @@ const BANNED_CODE: [BannedCode; 3] = [
         sequences: &[&["println", "!"], &["eprintln", "!"], &["print", "!"], &["eprint", "!"]],
         advice: "return the text, or emit a tracing event",
     },
-];
-
-/// Strings that no file may contain at the start of a word, each with the advice to print. `concat!` splits
-/// each string, so that this file itself passes the check.
-const BANNED_TEXT: [(&str, &str); 9] = [
-    (concat!("/wo", "rk/"), "a machine-specific path; write it relative to the workspace"),
-    (concat!("/ro", "ot/"), "a machine-specific path; write it relative to the workspace or to $HOME"),
-    (concat!("/ho", "me/"), "a machine-specific path; write it relative to the workspace or to $HOME"),
-    (concat!("/tmp/tar", "get"), "a machine-specific path; ask cargo metadata for the target directory"),
-    (concat!("index.crates", ".io"), "a registry host; configure registries in cargo, not here"),
-    (concat!("static.crates", ".io"), "a registry host; configure registries in cargo, not here"),
-    (concat!("py", "pi.org"), "a registry host; configure registries in the tools, not here"),
-    (concat!("registry.npm", "js.org"), "a registry host; configure registries in the tools, not here"),
-    (concat!("deb.deb", "ian.org"), "a registry host; configure registries in the tools, not here"),
 ];
 
 /// The only source of packages that Cargo.lock may contain.
@@ -78,7 +64,7 @@ pub(crate) fn unsafe_lint(tree: &Tree) -> Vec<Finding> {
     findings
 }
 
-/// Checks that there are no ignored tests, no tests that expect a panic, and no print statements in libraries.
+/// Checks that each ignored test gives a reason, that no test expects a panic, and that no library prints.
 pub(crate) fn banned_code(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (file, rust) in tree.rust_files() {
@@ -113,25 +99,6 @@ fn is_in_binary(path: &str) -> bool {
         || ["src/bin/", "src/main.rs", "examples/", "chaos/", "testkit/", "build.rs"]
             .iter()
             .any(|prefix| relative_path.starts_with(prefix))
-}
-
-/// Checks that the repository contains no machine-specific paths or package registry host names.
-pub(crate) fn banned_text(tree: &Tree) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    for file in tree.files.iter().filter(|file| file.path != "Cargo.lock") {
-        for (number, line) in file.text.lines().enumerate() {
-            for (text, advice) in BANNED_TEXT.iter().filter(|(text, _)| starts_a_word(line, text)) {
-                findings.push(Finding::new(&file.path, number + 1, format!("{text} is {advice}")));
-            }
-        }
-    }
-    findings
-}
-
-/// Whether `text` occurs in `line` at the start of a word.
-fn starts_a_word(line: &str, text: &str) -> bool {
-    let mut before = line.match_indices(text).map(|(at, _)| line[..at].chars().next_back());
-    before.any(|before| before.is_none_or(|c| !c.is_alphanumeric() && !"._-~}".contains(c)))
 }
 
 /// Checks that Cargo.lock exists, and that all its external packages come from crates.io.

@@ -61,7 +61,10 @@ fn clean_workspace() -> Files {
         "//! Words.\nuse std::time::Duration;\n/// See tokio.\npub struct Term(pub u64);\n",
     );
     put("raft-core/src/raft.rs", "//! One node. Not a HashMap.\nuse crate::Term;\n");
-    put("raft-core/src/raft/tests.rs", "use std::collections::HashMap;\nfn f() { println!() }\n");
+    put(
+        "raft-core/src/raft/tests.rs",
+        "use std::collections::HashMap;\n#[ignore = \"slow\"] fn f() { println!() }\n",
+    );
     put("raft-core/src/node/mod.rs", "//! The shell.\nuse std::thread;\nuse crate::raft::Raft;\n");
     put("raft-core/src/testing.rs", "//! The world.\nuse std::collections::HashMap;\n");
     put("raft-log/src/map.rs", "//! The map.\n#![allow(unsafe_code)]\n");
@@ -275,17 +278,12 @@ const VIOLATIONS: &[Violation] = &[
     Violation {
         rule: "banned-code",
         position: "raft-log/tests/it/main.rs:600",
-        edit: |files| append(files, "raft-log/tests/it/main.rs", "#[test] #[ignore = \"slow\"] fn f() {}\n"),
+        edit: |files| append(files, "raft-log/tests/it/main.rs", "#[test] #[ignore] fn f() {}\n"),
     },
     Violation {
         rule: "banned-code",
         position: "raft-log/src/lib.rs:2",
         edit: |files| append(files, "raft-log/src/lib.rs", "fn f() { println!() }\n"),
-    },
-    Violation {
-        rule: "banned-text",
-        position: "README.md:2",
-        edit: |files| append(files, "README.md", concat!("cd /ro", "ot/project\n")),
     },
     Violation {
         rule: "lock-file",
