@@ -213,6 +213,10 @@ async fn an_absent_or_emptied_target_is_reported_and_filled_again() {
     wait_for_backup_of(&kvd(), path_str(&target), revision).await;
 }
 
+fn incompressible(bytes: usize) -> Vec<u8> {
+    rand::random_iter().take(bytes).collect()
+}
+
 #[tokio::test]
 async fn a_full_target_stops_no_write_even_on_the_disk_of_the_data() {
     for is_shared in [false, true] {
@@ -227,7 +231,7 @@ async fn a_full_target_stops_no_write_even_on_the_disk_of_the_data() {
         cluster.nodes[0].wait_for_log("stored a full backup").await;
         let mut revision = 0;
         for _ in 0..24 {
-            revision = client.put("key", vec![7; 256 << 10]).await.unwrap().revision;
+            revision = client.put("key", incompressible(256 << 10)).await.unwrap().revision;
         }
         let note = wait_for_backup_failing(&cluster.nodes[0], true).await;
         assert!(

@@ -53,7 +53,7 @@ async fn a_real_bucket_gets_each_revision_and_large_full_backups() {
     node.wait_for_log("stored a full backup").await;
     let mut revision = 0;
     for key in 0..10 {
-        revision = node.direct_client().put([key + 1], vec![key; 1 << 20]).await.unwrap().revision;
+        revision = node.direct_client().put([key + 1], incompressible(1 << 20)).await.unwrap().revision;
     }
     eventually("the removal of the older full backups", async || {
         sleep(Duration::from_secs(1)).await;
