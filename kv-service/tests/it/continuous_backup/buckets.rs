@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use tokio::time::sleep;
 
 use super::s3_server::S3Server;
-use super::{restore, snapshot, wait_for_backup_failing, wait_for_backup_of};
+use super::{incompressible, restore, snapshot, wait_for_backup_failing, wait_for_backup_of};
 use crate::cluster::{Cluster, eventually};
 use crate::metrics::scrape;
 use crate::testkit::mock_bucket::{Behavior, MockBucket, proxy};
