@@ -54,6 +54,7 @@ fn with_keys(count: u32, value: &[u8]) -> Store {
 
 proptest! {
     #[test]
+    #[ignore = "slow"]
     fn a_backup_round_trips(store in stores()) {
         let backup = load(&backup_bytes(&store), true).unwrap();
         prop_assert!(!backup.is_from_etcd && backup.warnings.is_empty());
@@ -62,6 +63,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn partial_loads_match_a_full_load_in_each_format(store in stores()) {
         let mut native = Vec::new();
         write(&format::Contents::measure(store.freeze()).unwrap(), &mut native).unwrap();
@@ -79,6 +81,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn etcd_buckets_suffice_to_restore_history_leases_and_users(store in stores()) {
         let backup = load(&changed_by_etcd(backup_bytes(&store)), true).unwrap();
         let (copy, expected, actual) = (&backup.store, store.stats(), backup.store.stats());

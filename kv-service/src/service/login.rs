@@ -533,6 +533,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn unknown_and_passwordless_users_cost_as_much_as_a_wrong_password() {
         let (access, password) = (access_with_user("ann").0, Secret(String::new()));
         for name in ["ann", "unknown"] {

@@ -153,6 +153,7 @@ fn run(seed: u64) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn transactions_watches_leases_and_locks_match_the_model_under_all_faults() {
     let seeds = seeds(100);
     let refused = AtomicU64::new(0);

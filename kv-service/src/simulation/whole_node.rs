@@ -117,11 +117,13 @@ fn assert_each_happened(counts: &BTreeMap<&'static str, u64>, expected: &[&str])
 }
 
 #[test]
+#[ignore = "slow"]
 fn whole_nodes_keep_writing_on_slow_links() {
     check(SLOW_LINK_SCENARIOS, seeds(6 * SLOW_LINK_SCENARIOS.len() as u64));
 }
 
 #[test]
+#[ignore = "slow"]
 fn whole_nodes_keep_silent_in_correct_operation() {
     let seeds = seeds(DEFAULT_SILENT_SEEDS);
     let counts = check(SILENT_SCENARIOS, seeds.clone());
@@ -143,11 +145,13 @@ fn whole_nodes_keep_silent_in_correct_operation() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_idles_for_days_reports_no_problem() {
     check(IDLE_SCENARIOS, seeds(1));
 }
 
 #[test]
+#[ignore = "slow"]
 fn whole_nodes_keep_the_guarantees_of_etcd_under_faults() {
     let seeds = seeds(DEFAULT_SEEDS);
     let counts = check(SCENARIOS, seeds.clone());
@@ -196,6 +200,7 @@ fn whole_nodes_keep_the_guarantees_of_etcd_under_faults() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_same_seed_gives_the_same_run() {
     let seeds = seeds(SCENARIOS.len() as u64);
     let first = run_all(SCENARIOS, seeds.clone(), "");

@@ -46,6 +46,7 @@ async fn members_that_all_move_or_exchange_their_addresses_find_each_other() {
 
 /// `KV_FOREIGN_SECONDS` sets for how long the second cluster dials.
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_a_second_cluster_that_dials_a_member_is_reported_and_disturbs_nothing() {
     let (mut other, mut cluster) = (Cluster::start(3), Cluster::plan(3, &["--election-timeout", "2s"]));
     other.leader().await;

@@ -169,6 +169,7 @@ async fn a_key_with_a_ttl_expires() {
 }
 
 #[tokio::test]
+#[ignore = "needs script"]
 async fn a_terminal_gets_narrow_tables_and_the_command_that_undoes_a_delete() {
     let cluster = Cluster::start(1);
     cluster.leader().await;

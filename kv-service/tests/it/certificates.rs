@@ -189,6 +189,7 @@ async fn only_the_permitted_versions_and_cipher_suites_connect() {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn self_signed_and_x509_v1_certificates_work() {
     let mut cluster = Cluster::plan(2, &[]);
     let dir = cluster.scratch().display().to_string();

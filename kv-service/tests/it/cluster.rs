@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use kv_client::protocol::{Consistency, NodeStatus};
@@ -185,6 +186,8 @@ impl Node {
 /// Creates the command `kvd`, without the environment variables that would configure it. The variable `KVD`
 /// selects another binary, for example that of an earlier release.
 pub(crate) fn kvd() -> Command {
+    // A later build would compete with running nodes, and outlast their timeouts.
+    LazyLock::force(&KVCTL);
     let mut command =
         Command::new(std::env::var_os("KVD").unwrap_or_else(|| env!("CARGO_BIN_EXE_kvd").into()));
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("KV_")) {
@@ -193,13 +196,29 @@ pub(crate) fn kvd() -> Command {
     command
 }
 
-/// Creates the command `kvctl`. The binary is in the same directory as `kvd`, or at the path in
-/// `KVCTL`.
+static KVCTL: LazyLock<PathBuf> =
+    LazyLock::new(|| std::env::var_os("KVCTL").map_or_else(build_kvctl, PathBuf::from));
+
+/// Builds `kvctl` beside `kvd`, because Cargo builds only this crate's binaries for its tests.
+fn build_kvctl() -> PathBuf {
+    let bin_dir = Path::new(env!("CARGO_BIN_EXE_kvd")).parent().expect("a binary is in a directory");
+    let profile = bin_dir.file_name().filter(|name| *name != "debug").unwrap_or("test".as_ref());
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["build", "--package", "kv-client", "--bin", "kvctl", "--profile"]).arg(profile);
+    cargo.arg("--target-dir").arg(bin_dir.parent().expect("a profile is in the target directory"));
+    // Build scripts would run again if they saw this crate's variables.
+    for (name, _) in std::env::vars() {
+        if name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") || name == "OUT_DIR" {
+            cargo.env_remove(name);
+        }
+    }
+    assert!(cargo.status().is_ok_and(|status| status.success()), "cannot build kvctl: set KVCTL to its path");
+    bin_dir.join("kvctl")
+}
+
+/// Creates the command `kvctl`. The variable `KVCTL` selects a binary that is already built.
 pub(crate) fn kvctl() -> Command {
-    let default_path = || Path::new(env!("CARGO_BIN_EXE_kvd")).with_file_name("kvctl");
-    let kvctl = std::env::var_os("KVCTL").map_or_else(default_path, PathBuf::from);
-    assert!(kvctl.exists(), "{} is not built: cargo build -p kv-client, or set KVCTL", kvctl.display());
-    let mut command = Command::new(kvctl);
+    let mut command = Command::new(&*KVCTL);
     command.env_remove("KV_ENDPOINTS");
     command
 }

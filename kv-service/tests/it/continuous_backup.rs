@@ -159,6 +159,7 @@ async fn a_drill_beside_an_idle_cluster_makes_the_restore_ask() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn members_that_restore_a_moment_together_start_after_all_revisions_of_the_target() {
     let (mut cluster, target) = cluster_with_dir_target(3, &["--etcd-membership"]);
     cluster.nodes.iter_mut().for_each(Node::start);
@@ -218,6 +219,7 @@ fn incompressible(bytes: usize) -> Vec<u8> {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_full_target_stops_no_write_even_on_the_disk_of_the_data() {
     for is_shared in [false, true] {
         let mut cluster = Cluster::plan(1, &[]);

@@ -87,6 +87,7 @@ fn kvctl_cert_never_overwrites_a_certificate_or_ca() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn only_programs_with_a_certificate_can_use_a_cluster() {
     let scratch = tempfile::tempdir().unwrap();
     let trusted = Certificates::new(scratch.path().join("own"));
@@ -159,6 +160,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "timed: must run alone"]
 async fn timed_new_certificates_are_used_without_a_restart() {
     let scratch = tempfile::tempdir().unwrap();
     let old = Certificates::new(scratch.path().join("old"));

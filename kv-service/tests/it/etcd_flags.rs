@@ -175,6 +175,7 @@ async fn a_refused_start_is_fatal_and_leaves_no_sign_of_data() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn only_a_node_with_the_data_of_an_earlier_cluster_logs_a_mismatch() {
     let (mut cluster, initial_cluster) = start_three().await;
     let earlier = cluster.scratch().join("earlier");
@@ -199,6 +200,7 @@ async fn only_a_node_with_the_data_of_an_earlier_cluster_logs_a_mismatch() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_restarted_survivor_saves_all_entries_of_its_log_on_request() {
     let (mut cluster, initial_cluster) = start_three().await;
     put(&cluster.nodes[0], "kept").await;

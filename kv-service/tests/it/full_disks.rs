@@ -132,12 +132,14 @@ async fn fill_and_recover(mebibytes: u64, flags: &[&str], bytes: usize) {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn small_disks_fill_up_and_recover() {
     fill_and_recover(60, &FLAGS, VALUE_BYTES).await;
 }
 
 /// The environment variable `FULL_DISK_MIB` changes the size of the disks, in MiB.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn larger_disks_fill_up_and_recover() {
     fill_and_recover(env_number("FULL_DISK_MIB", 220), &DEFAULT_SEGMENTS, VALUE_BYTES).await;
 }
@@ -145,6 +147,7 @@ async fn larger_disks_fill_up_and_recover() {
 /// Each delete takes a page of the log, which is much more than it frees. So the deletes fill many segments,
 /// and those must not take the space of the next snapshot. `SMALL_VALUES_DISK_MIB` changes the size of the disks.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn disks_that_are_full_of_small_values_recover_through_single_deletes() {
     fill_and_recover(env_number("SMALL_VALUES_DISK_MIB", 24), &DEFAULT_SEGMENTS, 256).await;
 }
@@ -152,6 +155,7 @@ async fn disks_that_are_full_of_small_values_recover_through_single_deletes() {
 /// Only the leader has a small disk. When this disk is full, a node with enough space must take over as
 /// leader, and all writes must succeed. The old leader must catch up when its disk is large enough.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_node_with_free_space_takes_over() {
     let (mut cluster, leader) = (Cluster::plan(3, &FLAGS), 0);
     let Some(disk) = SmallDisk::mount(&cluster.nodes[leader].dir, 60) else {
@@ -178,6 +182,7 @@ async fn a_node_with_free_space_takes_over() {
 
 /// With the default options, the log fills this disk before a regular snapshot is due.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_replica_of_another_application_shortens_its_log_on_a_small_disk() {
     #[derive(Clone, Serialize, Deserialize)]
     struct Bytes(usize);
@@ -209,6 +214,7 @@ async fn a_replica_of_another_application_shortens_its_log_on_a_small_disk() {
 /// The total size of the entries is far below `--snapshot-bytes`. They must still trigger a snapshot, because
 /// each write occupies a whole disk page in the log.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn small_writes_trigger_a_snapshot_by_their_disk_usage() {
     let cluster = Cluster::start_with(1, &["--snapshot-bytes", "1MiB", "--snapshot-every", "16"]);
     let client = cluster.client();
@@ -225,6 +231,7 @@ async fn small_writes_trigger_a_snapshot_by_their_disk_usage() {
 /// Between two restarts, the node writes too few log pages to trigger a snapshot. So it must also count the
 /// pages that it wrote before a restart, for both the first and the second snapshot.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn disk_usage_of_small_writes_accumulates_across_restarts() {
     let mut cluster = Cluster::start_with(1, &["--snapshot-bytes", "1MiB", "--snapshot-every", "16"]);
     for _ in 0..8 {

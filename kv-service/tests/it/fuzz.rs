@@ -114,6 +114,7 @@ async fn native_frames() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn grpc_frames() {
     // The test omits the calls that manage users, because each new password takes long to hash.
     let calls: Vec<_> = calls().into_iter().filter(|(_, path)| !path.contains("Auth/User")).collect();
@@ -140,6 +141,7 @@ async fn grpc_frames() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn json() {
     let calls = calls();
     fuzz_without_auth("\"kvs\"", |inputs| {
@@ -166,6 +168,7 @@ async fn paths_and_headers() {
 /// A user with few permissions tries every call of the etcd API, with a valid login token and with forged
 /// tokens.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn auth() {
     let mut cluster = Cluster::start(1);
     cluster.leader().await;

@@ -63,6 +63,7 @@ async fn send_heartbeats(client: &Client, count: usize) {
 }
 
 #[tokio::test]
+#[ignore = "needs chromium"]
 async fn a_delete_is_found_among_many_puts_and_its_undo_changes_no_other_cluster() {
     let Some((cluster, client, mut page)) = start(1).await else { return };
     let other = Cluster::start(1);
@@ -94,6 +95,7 @@ async fn a_delete_is_found_among_many_puts_and_its_undo_changes_no_other_cluster
 }
 
 #[tokio::test]
+#[ignore = "needs chromium"]
 async fn a_user_walks_the_tree_compares_versions_and_sees_a_delete_as_it_happens() {
     let Some((cluster, client, mut page)) = start(1).await else { return };
     for number in 0..120 {
@@ -144,6 +146,7 @@ async fn a_user_walks_the_tree_compares_versions_and_sees_a_delete_as_it_happens
 }
 
 #[tokio::test]
+#[ignore = "needs chromium"]
 async fn markup_and_binary_bytes_stay_text_in_the_page_and_in_the_command() {
     let Some((cluster, client, mut page)) = start(1).await else { return };
     let prefix = b"-<img src=x onerror=alert(1)>'$(touch hacked)\xff\n&key=/";
@@ -166,6 +169,7 @@ async fn markup_and_binary_bytes_stay_text_in_the_page_and_in_the_command() {
 }
 
 #[tokio::test]
+#[ignore = "needs chromium"]
 async fn a_long_value_and_a_compacted_history_are_shown() {
     let Some((cluster, client, mut page)) = start(1).await else { return };
     let mut value = "a line of text\n".repeat(MAX_VALUE_BYTES / 15 - 1);
@@ -185,6 +189,7 @@ async fn a_long_value_and_a_compacted_history_are_shown() {
 }
 
 #[tokio::test]
+#[ignore = "needs chromium"]
 async fn a_restricted_user_sees_only_readable_keys_can_undo_and_learns_of_lost_access() {
     let Some((cluster, client, mut page)) = start(1).await else { return };
     for key in ["app/a", "secret/a", "shared", "shared-secret"] {
@@ -217,6 +222,7 @@ async fn a_restricted_user_sees_only_readable_keys_can_undo_and_learns_of_lost_a
 }
 
 #[tokio::test]
+#[ignore = "needs chromium"]
 async fn without_a_quorum_the_page_says_that_its_data_can_be_outdated() {
     let Some((mut cluster, client, mut page)) = start(3).await else { return };
     client.put("key", "last value").await.unwrap();

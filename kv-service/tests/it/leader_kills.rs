@@ -9,6 +9,7 @@ use crate::cluster::{Cluster, env_number, eventually};
 use crate::load::Load;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn no_acknowledged_write_is_lost_and_none_is_applied_twice_while_leaders_are_killed() {
     let kills = env_number("KV_KILLS", 4);
     let mut cluster = Cluster::start(3);

@@ -19,6 +19,7 @@ const SAFE_TTL: Duration = Duration::from_secs(3);
 const LONG_TTL: Duration = Duration::from_secs(600);
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_the_keys_of_a_lease_disappear_at_one_revision_when_it_is_not_renewed() {
     let cluster = Cluster::start(3);
     let client = cluster.client_through(&[cluster.follower().await]);
@@ -58,6 +59,7 @@ async fn timed_the_keys_of_a_lease_disappear_at_one_revision_when_it_is_not_rene
 
 /// The environment variable `KV_PAUSE_SECONDS` sets how long the test suspends all nodes.
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_no_lease_ends_early_when_leaders_are_killed_or_all_nodes_are_suspended() {
     let mut cluster = Cluster::start(3);
     let client = cluster.client();
@@ -81,6 +83,7 @@ async fn timed_no_lease_ends_early_when_leaders_are_killed_or_all_nodes_are_susp
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_a_lease_without_an_owner_ends_although_leaders_change() {
     let mut cluster = Cluster::start(3);
     let client = cluster.client();
@@ -98,6 +101,7 @@ async fn timed_a_lease_without_an_owner_ends_although_leaders_change() {
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_a_lock_passes_on_when_its_holder_dies_and_the_old_token_is_refused() {
     let cluster = Cluster::start(3);
     let client = cluster.client();
@@ -133,6 +137,7 @@ async fn timed_a_lock_passes_on_when_its_holder_dies_and_the_old_token_is_refuse
 
 /// The unrelated keys under the lock's prefix fill more than one page of a range read (10,000 keys).
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_other_keys_below_the_name_of_a_lock_do_not_affect_it() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
@@ -150,6 +155,7 @@ async fn timed_other_keys_below_the_name_of_a_lock_do_not_affect_it() {
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_candidates_win_an_election_one_after_the_other() {
     let cluster = Cluster::start(1);
     let first = cluster.client().campaign("boss", "a", LONG_TTL).await.unwrap();
@@ -184,6 +190,7 @@ async fn wait_for_candidates(
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_a_plain_put_releases_a_lock_and_a_proclamation_keeps_it() {
     let cluster = Cluster::start(1);
     let (client, other) = (cluster.client(), cluster.client());
@@ -204,6 +211,7 @@ async fn timed_a_plain_put_releases_a_lock_and_a_proclamation_keeps_it() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_waiting_candidate_queues_again_after_an_outage() {
     let mut cluster = Cluster::start(1);
     let (client, other) = (cluster.client(), cluster.client().with_deadline(SAFE_TTL));

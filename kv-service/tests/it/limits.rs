@@ -160,6 +160,7 @@ async fn a_client_of_another_protocol_version_gets_the_supported_versions() {
 
 /// Each append copies the value, so keeping all versions in the history would take 2 GB.
 #[tokio::test]
+#[ignore = "slow"]
 async fn short_appends_to_a_long_value_do_not_exhaust_the_memory() {
     let cluster = Cluster::start_with(1, &["--quota", "64MiB"]);
     let clients =

@@ -199,6 +199,7 @@ async fn only_the_allowed_hosts_and_origins_are_served() {
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_a_token_expires_only_when_it_is_not_in_use() {
     // The node rounds the time to live up by at most a second.
     const EXPIRY: Duration = Duration::from_millis(3100);

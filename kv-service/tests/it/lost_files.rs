@@ -190,6 +190,7 @@ async fn the_leader_resends_an_acknowledged_write_that_a_member_has_removed_as_i
 /// are down, the follower must not answer reads from its empty state. When one of them returns, the follower
 /// must vote for it, and then receive a snapshot from it.
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_leader_replaces_the_damaged_snapshots_of_a_member() {
     let mut cluster = Cluster::start_with(3, &FLAGS);
     let client = cluster.client();

@@ -24,6 +24,7 @@ async fn report_step(load: &Load, step: &str, took: Duration) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_cluster_grows_from_three_to_five_and_shrinks_to_three_under_load() {
     let mut cluster = Cluster::start(3);
     cluster.leader().await;
@@ -60,6 +61,7 @@ async fn a_cluster_grows_from_three_to_five_and_shrinks_to_three_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_member_that_lost_its_directory_is_replaced_under_load_at_the_same_name_and_addresses() {
     let mut cluster = Cluster::start(3);
     cluster.leader().await;
@@ -163,6 +165,7 @@ async fn a_learner_is_replaced_by_a_learner() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_repeated_replacement_waits_for_the_one_in_progress() {
     let mut cluster = Cluster::start(3);
     let lost = cluster.follower().await;
@@ -252,6 +255,7 @@ async fn a_member_that_was_removed_while_it_was_down_reports_it_and_can_return()
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_removed_member_reports_it_after_a_restart_and_answers_no_reads() {
     let mut cluster = Cluster::start(3);
     let removed = cluster.follower().await;

@@ -66,6 +66,7 @@ fn a_memory_limit_changes_no_default_and_warns_if_it_exceeds_system_memory() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn full_memory_refuses_writes_and_long_answers_until_a_delete_makes_room() {
     let mut cluster = Cluster::start_with(1, &["--memory-limit=160MiB"]);
     cluster.leader_status().await;
@@ -90,6 +91,7 @@ async fn full_memory_refuses_writes_and_long_answers_until_a_delete_makes_room()
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn probes_and_operators_are_served_while_clients_are_refused_for_memory() {
     raise_descriptor_limit().unwrap();
     let cluster = Cluster::start_with(1, &["--memory-limit=96MiB"]);
@@ -137,6 +139,7 @@ async fn writes_that_return_ranges_do_not_wait_for_each_others_reservations() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn history_and_many_long_writes_cause_no_refusal() {
     let cluster = Cluster::start_with(1, &["--memory-limit=192MiB"]);
     cluster.leader_status().await;
@@ -152,6 +155,7 @@ async fn history_and_many_long_writes_cause_no_refusal() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_aged_node_restarts_with_two_thirds_of_its_limit() {
     let mut cluster = Cluster::start_with(1, &["--memory-limit=384MiB"]);
     let client = cluster.client();
@@ -165,6 +169,7 @@ async fn an_aged_node_restarts_with_two_thirds_of_its_limit() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_small_majority_limits_a_large_leader() {
     let mut cluster = Cluster::start_with(3, &["--memory-limit=160MiB"]);
     cluster.settle().await;
@@ -182,6 +187,7 @@ async fn a_small_majority_limits_a_large_leader() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_small_leader_hands_over_and_waits_without_an_alarm_until_it_has_more_memory() {
     let mut cluster = Cluster::start_with(3, &["--memory-limit=1GiB"]);
     cluster.settle().await;
@@ -204,6 +210,7 @@ async fn a_small_leader_hands_over_and_waits_without_an_alarm_until_it_has_more_
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_snapshot_that_does_not_fit_keeps_the_node_alive_and_not_ready() {
     let mut cluster = Cluster::start_with(1, &["--snapshot-bytes=64MiB", "--snapshot-every=8"]);
     write(&cluster.client(), 0..200, 1).await;
@@ -220,6 +227,7 @@ async fn a_snapshot_that_does_not_fit_keeps_the_node_alive_and_not_ready() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_restart_fits_where_the_compacted_store_fits() {
     let mut cluster = Cluster::start_with(1, &[]);
     for round in 0..45 {
@@ -262,6 +270,7 @@ async fn defragment_moves_the_values_of_sparse_pages_and_changes_no_key() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_slow_backup_moves_to_the_disk_and_stays_intact() {
     let cluster = Cluster::start_with(1, &["--quota=64MiB", "--history-size=1MiB"]);
     let (client, node) = (cluster.client(), &cluster.nodes[0]);

@@ -9,6 +9,7 @@ use crate::cluster::{Cluster, eventually};
 use crate::slow;
 
 #[tokio::test]
+#[ignore = "needs chromium"]
 async fn the_page_shows_nodes_that_fail() {
     // The election timeout is long, so that the load of starting the browser does not cause an election.
     let mut cluster = Cluster::start_with(3, &["--election-timeout", "2s"]);
@@ -56,6 +57,7 @@ async fn wait_for_diagnosis(cluster: &Cluster, name: &str, problem: &str, on_pag
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_a_slow_disk_is_named() {
     let cluster = Cluster::start(3);
     let node = &cluster.nodes[cluster.follower().await];
@@ -70,6 +72,7 @@ async fn timed_a_slow_disk_is_named() {
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_a_starved_process_is_named() {
     let cluster = Cluster::start(3);
     let node = &cluster.nodes[cluster.follower().await];
@@ -84,6 +87,7 @@ async fn timed_a_starved_process_is_named() {
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_a_slow_network_is_named() {
     let mut cluster = Cluster::start(1);
     cluster.leader().await;

@@ -91,6 +91,7 @@ async fn commands_work_if_the_advertised_addresses_refuse_connections() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn commands_work_if_the_advertised_addresses_hang() {
     let addresses = free_addresses(3);
     let _silent: Vec<_> = addresses.iter().map(|address| TcpListener::bind(address).unwrap()).collect();

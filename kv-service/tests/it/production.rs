@@ -76,6 +76,7 @@ fn output(command: &mut Command) -> CommandOutput {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_killed_leader_is_replaced_without_an_election_timeout() {
     let mut cluster = Cluster::plan(3, &[]);
     // Only the first node's election timeout can expire during the test.
@@ -186,6 +187,7 @@ async fn a_certificate_user_who_connects_before_the_node_knows_the_users_is_not_
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_delete_is_reversed_by_undo_and_by_a_point_in_time_restore() {
     let mut deployment = Deployment::start(Cluster::plan(1, &[]));
     deployment.cluster.nodes[0].wait_for_log("stored a full backup").await;

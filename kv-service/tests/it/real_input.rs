@@ -12,6 +12,7 @@ use crate::cluster::{Cluster, Node, eventually, kvctl};
 const STATUS_FILE: &str = "/var/lib/dpkg/status";
 
 #[tokio::test]
+#[ignore = "needs Debian"]
 async fn a_package_list_is_read_back_unchanged() {
     let Some(stanzas) = stanzas() else { return };
     let mut cluster = Cluster::start(3);

@@ -213,6 +213,7 @@ fn read_newest(source: &Path) -> Result<Backup, BackupError> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_data_of_each_release_converts_to_both_formats() {
     for name in archives() {
         let fixture = Fixture::unpack(&name);
@@ -230,6 +231,7 @@ fn the_data_of_each_release_converts_to_both_formats() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_data_of_each_release_opens_and_accepts_writes() {
     for name in archives() {
         let mut fixture = Fixture::unpack(&name);

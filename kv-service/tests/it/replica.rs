@@ -191,6 +191,7 @@ async fn without_a_quorum_a_command_times_out() {
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_an_isolated_leader_times_out_requests_and_stops_leading_at_shutdown() {
     let site = TestSite::new(3);
     let slow = |options: &mut Options, extra: &mut ExtraOptions| {
@@ -264,6 +265,7 @@ async fn a_follower_adds_replaces_and_removes_members() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_streams_show_each_command_and_each_leader() {
     let site = TestSite::new(3);
     let mut replicas = site.start_three().await;

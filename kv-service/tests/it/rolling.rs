@@ -5,6 +5,7 @@ use crate::cluster::{Cluster, eventually};
 use crate::load::Load;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "timed: must run alone"]
 async fn timed_a_leader_transfers_leadership_before_it_stops() {
     let mut cluster = Cluster::start_with(3, &["--election-timeout", "3s"]);
     cluster.leader().await;

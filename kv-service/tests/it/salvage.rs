@@ -117,6 +117,7 @@ async fn an_older_snapshot_replaces_a_corrupt_one_and_without_any_the_salvage_fa
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn each_refusal_prints_a_salvage_command_that_keeps_auth_and_reuses_no_revision() {
     const SEEN_REVISION: u64 = 1 << 55;
     for (flags, data) in [(&[][..], ""), (&["--etcd-folder"][..], "member/kvd")] {

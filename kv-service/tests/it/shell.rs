@@ -90,6 +90,7 @@ async fn a_script_changes_and_reads_a_real_cluster() {
 }
 
 #[tokio::test]
+#[ignore = "needs script"]
 async fn tab_completes_keys_and_ctrl_c_ends_a_command_but_not_the_shell() {
     let cluster = Cluster::start(1);
     cluster.leader().await;
@@ -118,6 +119,7 @@ async fn tab_completes_keys_and_ctrl_c_ends_a_command_but_not_the_shell() {
 }
 
 #[tokio::test]
+#[ignore = "needs script"]
 async fn shells_share_a_history_that_only_the_user_can_read() {
     let cluster = Cluster::start(1);
     cluster.leader().await;
@@ -147,6 +149,7 @@ async fn shells_share_a_history_that_only_the_user_can_read() {
 }
 
 #[tokio::test]
+#[ignore = "needs script"]
 async fn a_terminated_shell_restores_the_terminal() {
     let cluster = Cluster::start(1);
     cluster.leader().await;

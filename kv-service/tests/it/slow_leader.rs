@@ -53,6 +53,7 @@ async fn assert_transfers_leadership(cluster: &Cluster, client: &Client, slow: u
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_a_slow_leader_hands_over_only_if_the_other_disks_are_fast() {
     let cluster = Cluster::start(3);
     let client = cluster.client();
@@ -93,6 +94,7 @@ async fn assert_transfer_with_very_slow_fsyncs() {
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_a_transfer_succeeds_although_storing_the_vote_outlasts_the_election_timeout() {
     let cluster = Cluster::start(3);
     let successor = &cluster.nodes[cluster.follower().await];

@@ -96,6 +96,7 @@ async fn a_directory_below_a_file_prevents_the_start() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_directory_on_a_read_only_mount_prevents_the_start() {
     let mut cluster = Cluster::start(1);
     cluster.leader().await;

@@ -174,6 +174,7 @@ async fn an_idle_cluster_frees_the_memory_of_compacted_revisions() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn long_reads_wait_for_each_other_instead_of_starting_a_thread_each() {
     let cluster = start_with_many_keys().await;
     let threads = || std::fs::read_dir(format!("/proc/{}/task", cluster.nodes[0].pid())).unwrap().count();

@@ -31,6 +31,7 @@ async fn writes_resume_after_the_leader_was_killed_and_it_catches_up_after_its_r
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_with_two_of_three_down_calls_fail_within_their_deadline_and_report_whether_they_may_be_applied()
  {
     let mut cluster = Cluster::start(3);
@@ -106,6 +107,7 @@ async fn a_follower_that_lacks_removed_entries_gets_a_snapshot() {
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_a_stopping_node_answers_running_requests_and_exits_with_0() {
     let mut cluster = Cluster::start(1);
     cluster.leader().await;

@@ -20,6 +20,7 @@ pub(crate) fn on_terminal(cluster: &Cluster, command: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs script"]
 async fn no_format_passes_control_characters_to_a_terminal() {
     let cluster = Cluster::start(1);
     cluster.leader().await;
@@ -67,6 +68,7 @@ async fn no_format_passes_control_characters_to_a_terminal() {
 }
 
 #[tokio::test]
+#[ignore = "needs script"]
 async fn a_terminal_shows_ordinary_text_unchanged() {
     let cluster = Cluster::start(1);
     cluster.leader().await;

@@ -123,6 +123,7 @@ async fn a_noisy_client_and_its_prefix_are_named_among_100_quiet_ones() {
 }
 
 #[tokio::test]
+#[ignore = "needs chromium"]
 async fn keys_stay_text_in_the_terminal_and_on_the_page() {
     let cluster = Cluster::start(1);
     cluster.leader().await;
@@ -210,6 +211,7 @@ async fn a_node_of_an_older_release_gets_a_clear_message() {
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_slow_requests_get_a_limited_number_of_lines_without_values() {
     let cluster = Cluster::start_with(2, &["--slow-request", "300ms", "--election-timeout", "2s"]);
     let at = cluster.leader().await;

@@ -38,6 +38,7 @@ fn prepend_to_path(dirs: Vec<PathBuf>) -> OsString {
 }
 
 #[tokio::test]
+#[ignore = "needs curl and openssl"]
 async fn the_commands_of_the_tutorial_work() {
     crate::testkit::programs::require("curl");
     crate::testkit::programs::require("openssl");

@@ -300,6 +300,7 @@ async fn the_longest_key_and_value_are_undone_exported_and_imported() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_continuous_backup_undoes_what_the_history_no_longer_has() {
     let (cluster, client) = start_with_backup().await;
     let target = cluster.scratch().join("target").to_string_lossy().into_owned();
@@ -343,6 +344,7 @@ async fn the_continuous_backup_undoes_what_the_history_no_longer_has() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_undo_on_older_disks_uses_their_history_and_keeps_the_writes_before_the_delete() {
     let mut cluster = Cluster::plan(1, &[]);
     let target = cluster.scratch().join("target").to_string_lossy().into_owned();

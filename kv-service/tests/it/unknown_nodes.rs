@@ -11,6 +11,7 @@ use crate::cluster::{Cluster, eventually, kvctl};
 use crate::raw;
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_that_lost_its_directory_is_unknown_and_both_sides_report_it() {
     let mut cluster = Cluster::start(3);
     let lost = cluster.follower().await;

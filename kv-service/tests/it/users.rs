@@ -84,6 +84,7 @@ fn assert_refused<T: std::fmt::Debug>(result: Result<T, Error>, expected: Access
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_user_can_use_only_the_keys_of_its_roles() {
     let cluster = Cluster::start(3);
     cluster.leader().await;
@@ -124,6 +125,7 @@ async fn a_user_can_use_only_the_keys_of_its_roles() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn users_survive_restarts_and_followers_forward_their_requests() {
     // Runs with and without snapshots. Without a snapshot, a restarted node has no users until it has
     // replayed its log.
@@ -177,6 +179,7 @@ pub(crate) async fn token(cluster: &Cluster, user: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn pages_need_a_user_except_for_the_health_of_the_node() {
     let cluster = Cluster::start(1);
     cluster.leader().await;
@@ -249,6 +252,7 @@ async fn every_kind_of_request_needs_a_login() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn enabling_access_control_again_ends_the_connections_with_stolen_tokens() {
     let cluster = Cluster::start(1);
     cluster.leader().await;

@@ -28,6 +28,7 @@ fn keys(update: &Update) -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_a_watch_returns_past_and_new_changes_of_its_keys_only() {
     let cluster = Cluster::start(3);
     let client = cluster.client();
@@ -66,6 +67,7 @@ async fn timed_a_watch_returns_past_and_new_changes_of_its_keys_only() {
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_a_revision_larger_than_one_response_arrives_as_one_update() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
@@ -84,6 +86,7 @@ async fn timed_a_revision_larger_than_one_response_arrives_as_one_update() {
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_a_watch_of_a_compacted_revision_fails_with_the_oldest_one() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
@@ -101,6 +104,7 @@ async fn timed_a_watch_of_a_compacted_revision_fails_with_the_oldest_one() {
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_a_started_watch_returns_later_changes_and_reports_its_progress() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
@@ -117,6 +121,7 @@ async fn timed_a_started_watch_returns_later_changes_and_reports_its_progress() 
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_a_watch_leaves_a_node_whose_disk_hangs() {
     let cluster = Cluster::start(3);
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
@@ -128,6 +133,7 @@ async fn timed_a_watch_leaves_a_node_whose_disk_hangs() {
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_watch_exec_passes_values_of_any_length() {
     let cluster = Cluster::start(1);
     for length in [1_000_000, 2] {
@@ -159,6 +165,7 @@ async fn collect_revisions(client: Client, last: tokio::sync::watch::Receiver<u6
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn watches_on_all_nodes_miss_nothing_while_leaders_are_killed() {
     let kills = env_number("KV_KILLS", 4);
     let mut cluster = Cluster::start(3);
@@ -188,6 +195,7 @@ async fn watches_on_all_nodes_miss_nothing_while_leaders_are_killed() {
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_watches_use_the_other_members_when_the_only_endpoint_has_died() {
     let mut cluster = Cluster::start(3);
     let follower = cluster.follower().await;
@@ -200,6 +208,7 @@ async fn timed_watches_use_the_other_members_when_the_only_endpoint_has_died() {
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_the_requests_of_dropped_watches_do_not_delay_other_watches() {
     let cluster = Cluster::start(1);
     let client = cluster.client();

@@ -71,6 +71,7 @@ fn the_converted_replies_show_that_a_command_takes_effect_twice() {
 
 /// The checker verifies that a restarted node resumes applying right after the last entry in its on-disk state.
 #[test]
+#[ignore = "slow"]
 fn a_state_on_disk_gets_each_entry_once_under_all_faults() {
     let seeds = std::env::var("KV_SEEDS").map_or(20, |count| count.parse().unwrap());
     let mut crashes = 0;

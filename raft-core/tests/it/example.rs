@@ -6,7 +6,7 @@ use std::{env, fs};
 fn run_example(name: &str, arguments: &[&str]) -> String {
     // `cargo test` builds the examples too, unless an option such as `--test` selects a single target.
     let example = env::current_exe().unwrap().parent().unwrap().with_file_name("examples").join(name);
-    assert!(example.is_file(), "build it first: cargo test -p raft-core --all-features --no-run");
+    assert!(example.is_file(), "build it first: cargo test -p raft-core --no-run");
     let result = Command::new(example).args(arguments).output().unwrap();
     let output = String::from_utf8_lossy(&result.stdout);
     assert!(result.status.success(), "{output}{}", String::from_utf8_lossy(&result.stderr));

@@ -4,7 +4,6 @@
 //! test checks that raft-core does not have the bug that is described there.
 
 #![cfg(test)]
-#![cfg(feature = "testing")]
 
 mod applications;
 mod cache;
@@ -30,7 +29,6 @@ mod lost_leaders;
 mod lost_snapshots;
 mod membership;
 mod membership_faults;
-#[cfg(feature = "node")]
 mod node;
 mod ongaro;
 mod outdated_snapshots;

@@ -7,7 +7,7 @@
 //! Paragraphs that start with `# ` are captions. If a script has captions, [`picture`] draws the script from
 //! the first caption on. The documentation shows these pictures.
 //!
-//! After an intended change, `RAFT_SCRIPTS=rewrite cargo test -p raft-core --all-features --test it scripts`
+//! After an intended change, `RAFT_SCRIPTS=rewrite cargo test -p raft-core --test it scripts`
 //! writes the new output into the files, and draws the pictures in `docs` again. Review the difference before
 //! you commit it.
 //!

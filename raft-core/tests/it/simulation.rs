@@ -22,6 +22,7 @@ fn short_plan(seed: u64) -> Plan {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_seed_violates_a_safety_property() {
     let (mut elections, mut crashes, mut installs, mut reads, mut changes) = (0, 0, 0, 0, 0);
     for seed in SEEDS {

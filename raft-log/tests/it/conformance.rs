@@ -102,11 +102,13 @@ fn passes_on_a_simulated_disk(options: LogOptions) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_log_meets_the_contract_on_a_simulated_disk() {
     passes_on_a_simulated_disk(LogOptions { segment_bytes: 16 * 4096, ..SMALL });
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_log_meets_the_contract_with_small_segments_and_full_verification() {
     passes_on_a_simulated_disk(LogOptions { group_bytes: 1000, verify: Verify::All, ..SMALL });
 }
@@ -187,6 +189,7 @@ impl LogHarness for RealDiskHarness {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_log_meets_the_contract_on_a_real_disk() {
     let passed = check_log_store(RealDiskHarness::new).unwrap_or_else(|failure| panic!("{failure}"));
     let skipped = [
@@ -203,6 +206,7 @@ fn the_log_meets_the_contract_on_a_real_disk() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_log_meets_the_contract_on_a_real_file_system_that_fills_up() {
     if RealDiskHarness::on_small_tmpfs().is_none() {
         return eprintln!("SKIPPED: mounting a small file system needs root");

@@ -173,6 +173,7 @@ const VERIFY_ALL: LogOptions = LogOptions { verify: Verify::All, ..SMALL };
 /// Flips one bit at a time. Covers each of the first 112 bytes of every page, which hold headers and tables,
 /// and every 13th byte elsewhere.
 #[test]
+#[ignore = "slow"]
 fn a_flipped_bit_is_reported_or_harmless() {
     for marked in [true, false] {
         let fixture = fixture(marked);

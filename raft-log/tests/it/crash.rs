@@ -233,6 +233,7 @@ fn check_corrupt_last_entry(world: &World, crashed: &SimFs) -> CheckResult {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_crash_loses_nothing_durable_and_leaves_a_prefix_of_the_writes_only_with_every_sync() {
     let reached = crash_with_every_sync().unwrap_or_else(|violation| panic!("{violation}"));
     let sites = reached.iter().filter(|(site, _)| site.file().contains("raft-log/src"));
@@ -290,6 +291,7 @@ fn crash_recovery(world: &World, crashed: &SimFs) -> CheckResult {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_crash_during_recovery_does_no_harm() {
     for (name, script) in SCRIPTS {
         crash_recovery_everywhere(script).unwrap_or_else(|violation| panic!("{name}: {violation}"));
@@ -385,6 +387,7 @@ fn fail_everywhere(script: &[Step]) -> CheckResult {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_disk_error_stops_the_log_permanently_and_loses_nothing_durable() {
     for (name, script) in SCRIPTS {
         fail_everywhere(script).unwrap_or_else(|violation| panic!("{name}: {violation}"));
@@ -417,6 +420,7 @@ fn disk_full_everywhere(script: &[Step]) -> CheckResult {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_disk_without_room_for_any_operation_stops_no_log_and_loses_nothing_durable() {
     for (name, script) in SCRIPTS {
         disk_full_everywhere(script).unwrap_or_else(|violation| panic!("{name}: {violation}"));

@@ -5,7 +5,6 @@
 
 mod addresses;
 mod bad_input;
-#[cfg(feature = "tls")]
 mod certificates;
 mod compat;
 mod conformance;

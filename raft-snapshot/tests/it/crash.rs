@@ -253,6 +253,7 @@ fn check_can_create(image: &SimFs, newest: u64) -> Result<(), String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn after_a_crash_at_any_operation_no_published_snapshot_is_lost_or_damaged() {
     let explored = explore(None).unwrap_or_else(|violation| panic!("{violation}"));
     assert!(explored.newest_found.is_superset(&BTreeSet::from([0, 10, 20, 30, 40])));

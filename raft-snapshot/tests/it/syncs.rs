@@ -3,6 +3,7 @@
 use crate::crash::explore;
 
 #[test]
+#[ignore = "slow"]
 fn every_sync_is_necessary() {
     let sites = explore(None).unwrap_or_else(|violation| panic!("{violation}")).sites;
     assert_eq!(sites.len(), 7, "{sites:?}");

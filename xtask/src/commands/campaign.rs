@@ -33,6 +33,8 @@ enum Step {
     Advisories,
     /// Check each crate with no features and with one feature at a time
     Features,
+    /// Run plain cargo test, for each crate and for the workspace
+    Cargo,
     /// Check that the seeded bugs are detected
     Bugs,
     /// Test the example in docs/library.md
@@ -94,6 +96,22 @@ impl Step {
             Self::Undo => vec![xtask("test undo")],
             Self::Advisories => vec![".ci/deny advisories".to_owned()],
             Self::Features => vec![xtask("lint --feature-sets")],
+            Self::Cargo => {
+                let crates = [
+                    "kv-service",
+                    "kv-client",
+                    "raft-core",
+                    "raft-log",
+                    "raft-net",
+                    "raft-snapshot",
+                    "xtask",
+                ];
+                crates
+                    .iter()
+                    .map(|name| format!("cargo test -p {name}"))
+                    .chain(["cargo test".to_owned()])
+                    .collect()
+            }
             Self::Bugs => vec![xtask("bugs --quick"), xtask("bugs --service")],
             Self::Library => vec![xtask("test library")],
             Self::Packages => vec![xtask("test packages")],

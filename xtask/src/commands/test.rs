@@ -5,7 +5,6 @@
 
 mod output;
 mod runner;
-mod slow;
 mod suite;
 
 use std::num::NonZeroUsize;
@@ -34,12 +33,12 @@ pub(crate) struct Args {
     /// Test only this crate; can be repeated
     #[arg(short = 'p', long = "package", value_name = "CRATE")]
     crates: Vec<String>,
-    /// Also run the slow tests and the simulations, in an optimised build
+    /// Also run the ignored tests and the simulations, in an optimised build
     #[arg(long)]
     slow: bool,
     #[command(flatten)]
     suite: SuiteArgs,
-    /// Arguments for cargo test, as in: -- --test it some_name. A name filter also matches slow tests
+    /// Arguments for cargo test, as in: -- --test it some_name. A name filter also matches ignored tests
     #[arg(last = true, help_heading = None)]
     arguments: Vec<String>,
 }
@@ -115,12 +114,9 @@ fn test_workspace(args: &Args) -> Result<ExitCode> {
     if args.has_argument("--list") {
         tests.drain(..).for_each(|test| println!("{}: test", test.name));
     }
-    if args.slow && args.crates.is_empty() && args.arguments.is_empty() {
-        slow::check_list(&tests.iter().map(Test::title).collect::<Vec<_>>())?;
-    }
     if !args.slow {
         let selected = tests.len() + usize::from(args.covers_simulation());
-        tests.retain(|test| test.is_selected_by_name || !slow::is_slow(&test.title()));
+        tests.retain(|test| !test.is_ignored);
         summary.slow_not_run = selected - tests.len();
     }
 

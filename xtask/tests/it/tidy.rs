@@ -359,6 +359,7 @@ fn a_workspace_without_violations_passes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_its_own_rule_reports_each_violation_at_the_right_position() {
     for violation in VIOLATIONS {
         let mut files = clean_workspace();

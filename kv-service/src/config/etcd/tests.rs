@@ -375,6 +375,7 @@ fn a_restore_takes_the_flags_and_the_defaults_of_etcdutl() {
 
 proptest! {
     #[test]
+    #[ignore = "slow"]
     fn arbitrary_config_files_do_not_panic(
         texts in prop::collection::vec(
             r#"(a|: |- |\? |[\[\]{},!&*|>'"\\#%<\t\r\n ]|---|\.\.\.|%ED%A0%80|%YAML|\\[xuU]|[0-9+-]|é|\u{85}|\u{feff}){0,12}"#,

@@ -93,6 +93,7 @@ fn state(disk: &SimFs) -> Checkpoint {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_crash_at_any_point_in_the_migration_loses_no_data() {
     for name in ["cd7c1a0-log", "cd7c1a0-snapshot"] {
         let fixture = unpack(name);

@@ -62,6 +62,7 @@ fn assert_fails<const FAULT: u8>(simulation: Simulation<Visits<FAULT>>, cause: C
 }
 
 #[test]
+#[ignore = "slow"]
 fn correct_application_passes_and_seeds_are_reproducible() {
     let report = simulation::<CORRECT>().seeds(0..10).run().unwrap();
     assert!(report.commands > 1000 && report.crashes > 0 && report.restores > 0, "{report:?}");

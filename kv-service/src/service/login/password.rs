@@ -85,6 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn only_a_password_of_up_to_72_bytes_uses_bcrypt() {
         for (length, is_bcrypt) in [(1, true), (72, true), (73, false)] {
             let password = "p".repeat(length);
@@ -98,6 +99,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_password_with_a_zero_byte_matches_no_shorter_one() {
         let stored = hash(&Secret("a\0a".to_owned()), Some(4));
         assert!(matches(&stored, "a\0a") && !matches(&stored, "a"));

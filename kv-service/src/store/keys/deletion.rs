@@ -137,6 +137,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_deletion_in_groups_has_the_same_result_as_single_deletions() {
         for count in [20, 2000, MIN_UNLINKED_KEYS as u32 * 9 / 4] {
             let before = sample_keys(count);

@@ -468,6 +468,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_search_crosses_gaps_that_have_no_links() {
         let (mut keys, mut revisions) = (Keys::default(), Vec::new());
         for _ in 0..3 {

@@ -259,6 +259,7 @@ fn comparable_state(store: &Store) -> (super::super::Checkpoint, super::super::S
 
 proptest! {
     #[test]
+    #[ignore = "slow"]
     fn the_store_matches_the_model(log in logs()) {
         let (mut store, mut model) = (Store::new(), Model::default());
         for_each_step(&log, |tag, time, command| {
@@ -294,6 +295,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn the_state_hash_is_the_hash_of_all_parts_of_the_state(log in logs()) {
         let mut store = Store::new();
         for entry in entries(&log) {
@@ -303,6 +305,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn the_size_of_the_batches_has_no_effect(log in logs(), block_sizes in prop::collection::vec(1usize..20, 1..20)) {
         let entries = entries(&log);
         let (mut single_batch, mut multi_batch) = (Store::new(), Store::new());
@@ -331,6 +334,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_restored_store_continues_like_the_original(log in logs(), at in any::<prop::sample::Index>()) {
         let entries = entries(&log);
         let (before, after) = entries.split_at(at.index(entries.len() + 1));

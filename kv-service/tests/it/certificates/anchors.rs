@@ -95,6 +95,7 @@ async fn a_defective_ca_validates_neither_clients_nor_servers() {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn a_trusted_certificate_admits_itself_and_only_what_it_may_sign() {
     let mut cluster = Cluster::plan(1, &[]);
     let (dir, ca) = (cluster.scratch().to_owned(), TestCa::new());

@@ -176,6 +176,7 @@ fn encode_der(elements: &[(u8, Vec<u8>)]) -> Vec<u8> {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn a_bundle_with_one_valid_path_is_accepted_in_any_order() {
     let mut chains = Chains::new();
     chains.add("a", true, ["", "", "subjectAltName=DNS:a.test"], "");
@@ -205,6 +206,7 @@ async fn a_bundle_with_one_valid_path_is_accepted_in_any_order() {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn a_harmless_unusual_oid_is_ignored_anywhere_in_the_chain() {
     let mut chains = Chains::new();
     for (at, id) in UNUSUAL_OIDS.iter().enumerate() {
@@ -227,6 +229,7 @@ async fn a_harmless_unusual_oid_is_ignored_anywhere_in_the_chain() {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn an_unusual_id_lifts_no_restriction() {
     let mut chains = Chains::new();
     for (at, id) in UNUSUAL_OIDS.iter().enumerate() {
@@ -252,6 +255,7 @@ async fn an_unusual_id_lifts_no_restriction() {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn name_constraints_do_not_reject_an_x509_v1_client() {
     let mut chains = Chains::new();
     for (at, (constraints, is_accepted)) in [
@@ -282,6 +286,7 @@ async fn name_constraints_do_not_reject_an_x509_v1_client() {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn an_x509_v1_intermediate_is_rejected() {
     let mut chains = Chains::new();
     chains.add("a", true, [""; 3], "");

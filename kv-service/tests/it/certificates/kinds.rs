@@ -25,6 +25,7 @@ pub(super) fn config(cluster: &Cluster, flags: &str) -> (Option<i32>, String) {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn nodes_form_a_cluster_with_unusual_certificates_that_etcd_accepts() {
     for (ca_options, cert_options) in [
         (P256, format!("{P256} -addext basicConstraints=CA:TRUE")),
@@ -45,6 +46,7 @@ async fn nodes_form_a_cluster_with_unusual_certificates_that_etcd_accepts() {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn a_chain_that_other_nodes_refuse_is_named_and_the_node_still_starts() {
     for (ca_options, cert_options, kind, remedy) in [
         (P256, "-sha1", "signed with ecdsa-with-SHA1", "-sha256"),
@@ -76,6 +78,7 @@ async fn a_chain_that_other_nodes_refuse_is_named_and_the_node_still_starts() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn kvd_config_checks_the_host_and_the_key_and_only_warns_of_a_missing_file() {
     let cluster = Cluster::plan(1, &[]);
     let (flags, dir) = (peer_flags(&cluster, P256, P256), cluster.scratch().display());

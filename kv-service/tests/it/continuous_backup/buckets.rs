@@ -26,6 +26,7 @@ fn with_mock(flags: &[&str]) -> (Cluster, MockBucket) {
 }
 
 #[tokio::test]
+#[ignore = "needs SeaweedFS"]
 async fn a_real_bucket_gets_each_revision_and_large_full_backups() {
     let Some(server) = S3Server::start().await else {
         return eprintln!("SKIPPED: missing program: SeaweedFS, which cargo xtask test --clients installs");

@@ -93,6 +93,7 @@ async fn a_failed_upload_at_shutdown_is_logged_and_caught_by_max_age() {
 
 /// A multi-member restore rejects a restore point that each member could resolve differently.
 #[tokio::test]
+#[ignore = "slow"]
 async fn members_get_no_moment_that_could_differ_between_them() {
     let (mut cluster, target) = cluster_with_dir_target(1, &[]);
     cluster.nodes.iter_mut().for_each(Node::start);

@@ -55,6 +55,7 @@ fn base64(text: &str) -> String {
 
 /// The checks share one cluster, because each new user and each login hashes a password, which is slow.
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_calls_for_users_and_roles_follow_the_rules_of_etcd() {
     let (cluster, grpc) = start_single_node(&["--request-timeout", "30s"]).await;
     let caller = |token| JsonClient { address: cluster.nodes[0].client.clone(), token };

@@ -70,6 +70,7 @@ async fn long_running_calls_honor_grpc_timeout() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn no_put_fails_and_none_is_applied_twice_while_the_leader_moves_and_stops() {
     let mut cluster = Cluster::start_with(3, &["--election-timeout", "3s", "--request-timeout", "20s"]);
     let puts = AtomicI64::new(0);

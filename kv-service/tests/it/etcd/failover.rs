@@ -30,6 +30,7 @@ async fn wait_until_leaderless(cluster: &Cluster, node: usize) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_deposed_leader_and_its_follower_take_large_results_from_their_own_logs() {
     const VALUE_BYTES: usize = 1 << 20;
     let (cluster, [leader, follower, frozen @ ..]) = start::<4>().await;

@@ -79,6 +79,7 @@ async fn many_unread_reads_need_little_memory() {
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_incomplete_requests_delay_no_other_client() {
     let (cluster, grpc) = start().await;
     let greedy = Grpc::connect(&cluster.nodes[cluster.follower().await].client).await;
@@ -170,6 +171,7 @@ async fn a_large_range_completes_even_if_its_revision_is_compacted_meanwhile() {
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_a_serializable_read_of_a_future_revision_fails_at_once() {
     let (_cluster, grpc) = start().await;
     let began = Instant::now();

@@ -152,6 +152,7 @@ async fn a_caught_copy_forms_no_majority_with_a_member_that_was_away() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_caught_copy_stays_refused_after_a_reset_to_its_image() {
     for is_cold_image in [false, true] {
         let (mut cluster, _) = start_three_nodes(&[]).await;
@@ -244,6 +245,7 @@ async fn all_members_move_back_to_old_machines_that_were_caught_as_copies() {
 }
 
 #[tokio::test]
+#[ignore = "needs strace"]
 async fn no_node_is_ready_while_the_disks_of_a_majority_hang() {
     let (cluster, _) = start_three_nodes(&[]).await;
     let leader = cluster.leader().await;
@@ -278,6 +280,7 @@ async fn run_and_put(cluster: &mut Cluster, value: &str) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_member_with_other_data_than_the_majority_serves_no_keys_and_harms_no_other_member() {
     let mut cluster = Cluster::plan(3, &[]);
     cluster.nodes[1..].iter_mut().for_each(|node| node.add_flags(&["--election-timeout", "3s"]));

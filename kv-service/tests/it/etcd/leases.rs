@@ -36,6 +36,7 @@ pub(super) async fn renew(stream: &mut KeepAliveStream, id: i64) -> i64 {
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_a_lease_lives_as_long_as_it_is_renewed() {
     let (_cluster, grpc) = start().await;
     let grant = async |id, ttl| {

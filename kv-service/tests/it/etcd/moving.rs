@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use crate::cluster::{Cluster, eventually, kvctl};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn all_keys_changes_and_leases_move_to_a_new_cluster() {
     let mut old = Cluster::start(3);
     let new = Cluster::start(1);

@@ -115,6 +115,7 @@ fn a_truncated_snapshot_and_an_etcd_data_directory_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "timed: must run alone"]
 async fn timed_an_import_keeps_short_leases_and_repeats_deletions_beyond_the_size_of_a_request() {
     let old = Cluster::start(1);
     let source = old.client();

@@ -47,6 +47,7 @@ async fn idle_connections_to_the_peer_port_cannot_take_the_descriptors_of_the_lo
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn ten_thousand_connections_with_a_watch_each_get_an_event_with_default_flags() {
     const CONNECTIONS: usize = 10_000;
     let limit = raise_descriptor_limit().unwrap();

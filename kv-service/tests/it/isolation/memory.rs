@@ -101,6 +101,7 @@ async fn unread_native_and_json_transaction_responses_stay_within_the_budget() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn slow_grpc_readers_stay_within_the_budget() {
     assert_new_node_withstands(async |noise| noise.slow_readers(Protocol::Grpc, 100).await).await;
 }
@@ -115,6 +116,7 @@ async fn slow_native_and_json_readers_stay_within_the_budget() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn incomplete_short_requests_stay_within_the_budget() {
     assert_new_node_withstands(async |noise| {
         noise.incomplete_requests(Protocol::Native, 100).await;
@@ -125,16 +127,19 @@ async fn incomplete_short_requests_stay_within_the_budget() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn unread_renewals_stay_within_the_budget() {
     assert_new_node_withstands(async |noise| noise.unread_renewals(4000).await).await;
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn idle_streams_stay_within_the_budget() {
     assert_new_node_withstands(async |noise| noise.idle_streams(64_000).await).await;
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn unread_sorted_ranges_stay_within_the_budget() {
     let (cluster, writer) = start(&SMALL_BUDGET).await;
     writer.fill("k/", 0..20_000, 400, 0).await.unwrap();
@@ -142,6 +147,7 @@ async fn unread_sorted_ranges_stay_within_the_budget() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn many_watches_of_a_large_transaction_stay_within_the_budget() {
     let (cluster, writer) = start(&SMALL_BUDGET).await;
     assert_withstands(&cluster.nodes[0], async |noise| {
@@ -154,6 +160,7 @@ async fn many_watches_of_a_large_transaction_stay_within_the_budget() {
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_honest_readers_that_need_more_than_the_budget_all_succeed() {
     const READERS: usize = 200;
     let (cluster, _) = start(&SMALL_BUDGET).await;
@@ -168,6 +175,7 @@ async fn timed_honest_readers_that_need_more_than_the_budget_all_succeed() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn questions_about_a_lease_that_wait_for_a_leader_stay_within_the_budget() {
     const CONNECTIONS: usize = 8;
     let mut cluster = Cluster::start_with(2, &[SMALL_BUDGET[0], SMALL_BUDGET[1], "--request-timeout=3s"]);

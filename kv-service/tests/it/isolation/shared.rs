@@ -42,6 +42,7 @@ async fn next_response<A: Message + Default>(proxy: &mut Connection<Client>) -> 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn unread_calls_of_each_kind_delay_no_call_of_their_connection() {
     let (cluster, writer) = start(&[]).await;
     writer.fill("k/", 0..30, 50_000, 0).await.unwrap();
@@ -152,6 +153,7 @@ async fn a_shared_connection_stays_open_if_its_stalled_responses_are_nearly_sent
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_slow_json_watches_of_one_large_change_wait_in_the_history() {
     const KEYS: usize = 5000;
     let (cluster, writer) = start(&SMALL_BUDGET).await;

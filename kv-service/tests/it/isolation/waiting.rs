@@ -102,6 +102,7 @@ async fn assert_serves_while_candidates_wait(count: i64, header_bytes: usize, va
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn many_waiting_candidates_do_not_block_their_connection() {
     // The header makes each call as large as two or three usual ones.
     assert_serves_while_candidates_wait(900, 8000, 0).await;
@@ -130,6 +131,7 @@ async fn many_observers_of_one_connection_get_long_values() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn many_lists_of_the_keys_of_a_lease_on_one_connection_end_before_their_deadline() {
     const KEYS: usize = 4000;
     let (cluster, writer) = start(&SMALL_BUDGET).await;

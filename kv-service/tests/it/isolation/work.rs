@@ -31,6 +31,7 @@ async fn each_message_of_a_burst_on_one_stream_is_answered() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_writing_transaction_that_visits_too_many_keys_is_refused_and_changes_nothing() {
     // 32 ranges over these keys just exceed the limit of 2,000,000 visited keys.
     const KEYS: usize = 64_000;
@@ -45,6 +46,7 @@ async fn a_writing_transaction_that_visits_too_many_keys_is_refused_and_changes_
 }
 
 #[tokio::test]
+#[ignore = "timed: must run alone"]
 async fn timed_a_forwarded_read_of_a_lease_overtakes_those_of_another_connection() {
     let cluster = Cluster::start(3);
     let [leader, follower] = [cluster.leader().await, cluster.follower().await].map(|at| &cluster.nodes[at]);
@@ -72,6 +74,7 @@ fn user_time(directory: &str) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_consensus_thread_lists_no_roles() {
     let (cluster, _) = start(&["--request-timeout=60s"]).await;
     let (grpc, client, pid) = (connect(&cluster.nodes[0]).await, cluster.client(), cluster.nodes[0].pid());
@@ -90,6 +93,7 @@ async fn the_consensus_thread_lists_no_roles() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_long_read_does_not_wait_for_transactions_that_visit_many_more_keys() {
     const KEYS: usize = 64_000;
     let (cluster, noise) = start(&["--client-threads=2", "--request-timeout=60s"]).await;
@@ -109,6 +113,7 @@ async fn a_long_read_does_not_wait_for_transactions_that_visit_many_more_keys() 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_waiting_progress_request_does_not_multiply_the_work_of_a_stream() {
     const WATCHES: usize = 20_000;
     const FUTURE: i64 = 1 << 40;

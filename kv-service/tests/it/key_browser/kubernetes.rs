@@ -29,6 +29,7 @@ async fn assert_hides_password(page: &mut Browser, texts: &[&str]) {
 }
 
 #[tokio::test]
+#[ignore = "needs chromium"]
 async fn a_deployment_is_decoded_and_bad_protobuf_falls_back_to_hex() {
     let Some((cluster, client, mut page)) = start(1).await else { return };
     for value in [DEPLOYMENT, UPDATED_DEPLOYMENT] {
@@ -65,6 +66,7 @@ async fn a_deployment_is_decoded_and_bad_protobuf_falls_back_to_hex() {
 }
 
 #[tokio::test]
+#[ignore = "needs chromium"]
 async fn secrets_stay_out_of_the_document_until_a_click() {
     let Some((cluster, client, mut page)) = start(1).await else { return };
     let json = br#"{"apiVersion":"v1","data":{"password":"aHVudGVyMg=="},"kind":"Secret"}"#;
@@ -93,6 +95,7 @@ async fn secrets_stay_out_of_the_document_until_a_click() {
 }
 
 #[tokio::test]
+#[ignore = "needs chromium"]
 async fn the_command_for_a_deleted_namespace_restores_its_objects() {
     let Some((cluster, client, mut page)) = start(1).await else { return };
     let metadata = field(1, &field(1, b"shop"));

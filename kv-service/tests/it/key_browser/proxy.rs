@@ -34,6 +34,7 @@ async fn forward(mut browser: BufReader<TcpStream>, node: String) -> io::Result<
 }
 
 #[tokio::test]
+#[ignore = "needs chromium"]
 async fn the_pages_work_below_a_path_prefix_and_announce_a_dead_or_hanging_node() {
     let Some((mut cluster, client, mut page)) = start(1).await else { return };
     client.put("greeting", "hello").await.unwrap();

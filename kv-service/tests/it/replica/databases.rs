@@ -1,7 +1,6 @@
 //! Tests replicas of a `DiskApplication`. Each test uses a single-threaded runtime, so it hangs if a callback blocks
 //! the runtime.
 
-#[cfg(feature = "testing")]
 mod conformance;
 mod ledger;
 

@@ -93,6 +93,7 @@ async fn load(
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn each_command_is_applied_once_although_the_processes_are_killed() {
     let kills = std::env::var("KV_KILLS").map_or(6, |kills| kills.parse().unwrap());
     let (site, count) = (TestSite::new(4), Cell::new(0));

@@ -27,7 +27,8 @@ pub(super) struct Test {
     dir: PathBuf,
     binary: PathBuf,
     pub(super) name: String,
-    pub(super) is_selected_by_name: bool,
+    /// Whether the test has `#[ignore]`, and the arguments do not ask for it.
+    pub(super) is_ignored: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -55,17 +56,21 @@ pub(super) fn list(recorded: &str) -> Result<Vec<Test>> {
         let dir = words.next().context("test-programs.sh recorded a line without a directory")?;
         let binary = words.next().context("test-programs.sh recorded a line without a binary")?;
         let arguments = words.filter(|word| *word != "--list");
-        let is_selected_by_name = has_name_filter(arguments.clone());
-        let mut listing = Command::new(binary);
-        listing.current_dir(dir).arg("--list").args(arguments).stderr(Stdio::inherit());
-        for name in
-            command::run_captured(&mut listing)?.lines().filter_map(|line| line.strip_suffix(": test"))
-        {
+        let list_names = |options: &[&str]| -> Result<Vec<String>> {
+            let mut listing = Command::new(binary);
+            listing.current_dir(dir).args(options).args(arguments.clone()).stderr(Stdio::inherit());
+            let output = command::run_captured(&mut listing)?;
+            Ok(output.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
+        };
+        let wants_ignored = has_name_filter(arguments.clone())
+            || arguments.clone().any(|word| word == "--ignored" || word == "--include-ignored");
+        let ignored = if wants_ignored { Vec::new() } else { list_names(&["--list", "--ignored"])? };
+        for name in list_names(&["--list"])? {
             tests.push(Test {
                 dir: dir.into(),
                 binary: binary.into(),
-                name: name.to_owned(),
-                is_selected_by_name,
+                is_ignored: ignored.contains(&name),
+                name,
             });
         }
     }

@@ -4,6 +4,7 @@
 use super::*;
 
 #[test]
+#[ignore = "slow"]
 fn journal_overflow_starts_a_new_chain() {
     let fixture = Fixture::new();
     let mut node = Node::leader(&fixture, 6);

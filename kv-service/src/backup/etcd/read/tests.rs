@@ -82,6 +82,7 @@ fn a_branch_that_contains_itself_is_refused() {
 
 /// `FUZZ_ROUNDS` sets the number of files.
 #[test]
+#[ignore = "slow"]
 fn random_corruption_with_valid_checksums_fails_or_yields_a_loadable_store() {
     let rounds = std::env::var("FUZZ_ROUNDS").map_or(3000, |text| text.parse().unwrap());
     let files = fixtures().map(|bytes| {

@@ -272,6 +272,7 @@ where
 const RAISE_VERSION_HINT: &str = "Raise `Application::VERSION` to 2";
 
 #[test]
+#[ignore = "slow"]
 fn correct_upgrade_passes_with_rollbacks_and_snapshots_in_both_directions() {
     let run = || {
         let upgrade = upgrade::<WithBoth, added::Totals, CORRECT>().transition("no new duplicate", |step| {
@@ -435,6 +436,7 @@ fn retyped<O: Data, N: Data>(old: fn(u64) -> O, new: fn(u64) -> N) -> Upgrade<La
 }
 
 #[test]
+#[ignore = "slow"]
 fn type_change_is_diagnosed_even_if_the_bytes_round_trip() {
     #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
     enum Role {

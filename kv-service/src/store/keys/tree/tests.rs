@@ -57,6 +57,7 @@ fn assert_matches_model(tree: &Tree, model: &Model, rng: &mut Rng) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_tree_and_its_clones_behave_like_sorted_maps() {
     for seed in 0..5 {
         let (mut rng, mut tree, mut model) = (Rng::new(seed), Tree::default(), Model::new());
@@ -130,6 +131,7 @@ fn prefetch_finds_keys_that_share_a_long_prefix() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn bulk_changes_have_the_same_result_as_single_ones() {
     let (mut rng, mut tree, mut model) = (Rng::new(1), Tree::default(), Model::new());
     for revision in 1..150 {

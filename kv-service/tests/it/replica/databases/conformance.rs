@@ -15,6 +15,7 @@ fn correct_applications_pass() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_planted_mistake_is_named() {
     for (quirk, rule) in [
         (Quirk::IdAfterData, Rule::AtomicApply),

@@ -80,6 +80,7 @@ fn check_fingerprint_equivalence(bounds: Bounds) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_with_equal_fingerprints_react_in_the_same_way() {
     let divergent_logs = vec![vec![1, 2, 2], vec![1], vec![1, 3]];
     let wide =
@@ -117,6 +118,7 @@ fn is_campaigning(raft: &crate::Raft) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn symmetric_states_are_explored_once() {
     let bounds = Bounds { messages: 2, entries: 0, crashes: 1, heartbeats: false, ..Bounds::default() };
     let mut model = Model::new(bounds.clone());
