@@ -1,6 +1,6 @@
 // Package testserver gives the storage tests of Kubernetes a kvd instead of an embedded etcd.
 //
-// `cargo xtask test --conformance` puts this file in the place of Kubernetes' package of the same name.
+// `cargo xtask test conformance` puts this file in the place of Kubernetes' package of the same name.
 package testserver
 
 import (

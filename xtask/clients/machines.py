@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
-# `cargo xtask test --clients` reports a script with this exit code as skipped.
+# `cargo xtask test clients` reports a script with this exit code as skipped.
 SKIPPED = 77
 LIMIT = 30
 # The end of the first process in these namespaces ends all others.

@@ -1,4 +1,4 @@
-//! Tests the limits of a node's memory. `cargo xtask test --memory` runs under limits that the kernel enforces.
+//! Tests the limits of a node's memory. `cargo xtask test memory` runs under limits that the kernel enforces.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;

@@ -1,5 +1,5 @@
 //! Tests `--upgrade-trial`, which holds the cluster version at that of the previous release so that a rollback stays
-//! possible. `cargo xtask test --upgrade` tests the rollback itself.
+//! possible. `cargo xtask test upgrade` tests the rollback itself.
 
 use std::fs;
 

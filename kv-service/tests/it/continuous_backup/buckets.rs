@@ -29,7 +29,7 @@ fn with_mock(flags: &[&str]) -> (Cluster, MockBucket) {
 #[ignore = "needs SeaweedFS"]
 async fn a_real_bucket_gets_each_revision_and_large_full_backups() {
     let Some(server) = S3Server::start().await else {
-        return eprintln!("SKIPPED: missing program: SeaweedFS, which cargo xtask test --clients installs");
+        return eprintln!("SKIPPED: missing program: SeaweedFS, which cargo xtask test clients installs");
     };
     let mut cluster = Cluster::plan(1, &[]);
     server.configure_env(&mut cluster.nodes[0].program);
