@@ -197,35 +197,30 @@ impl Write for ChecksumWriter<'_> {
     }
 }
 
-/// The chain's savings before and after an object. They come from its unverified header, and serve only as estimates.
-pub(super) fn savings(target: &dyn Target, object: &Object) -> io::Result<Range<u64>> {
-    let mut head = Vec::new();
-    match target.open(&object.key) {
-        Err(error) if is_unusable(&error) => return Ok(0..0),
-        opened => opened?.take(COMPRESSED_HEAD_BYTES as u64).read_to_end(&mut head)?,
-    };
-    if head.len() < COMPRESSED_HEAD_BYTES || head[MAGIC.len()] != COMPRESSED_FORMAT {
-        return Ok(0..0);
+/// The chain's savings before and after an object, from its unverified header. They serve only as estimates,
+/// so an unreadable object counts as uncompressed, and blocks neither a full backup nor an earlier restore.
+pub(super) fn savings(target: &dyn Target, object: &Object) -> Range<u64> {
+    let mut head = [0; COMPRESSED_HEAD_BYTES];
+    let read = target.open(&object.key).and_then(|mut file| file.read_exact(&mut head));
+    if read.is_err() || head[MAGIC.len()] != COMPRESSED_FORMAT {
+        return 0..0;
     }
     let mut sizes = &head[COMPRESSED_HEAD_BYTES - 16..];
     let saved = sizes.get_u64_le().saturating_sub(object.bytes);
     let before = sizes.get_u64_le();
-    Ok(before..before.saturating_add(saved))
+    before..before.saturating_add(saved)
 }
 
 /// Estimates the uncompressed size of consecutive objects.
-pub(super) fn uncompressed_bytes<'a>(
-    target: &dyn Target,
-    objects: impl Iterator<Item = &'a Object>,
-) -> io::Result<u64> {
+pub(super) fn uncompressed_bytes<'a>(target: &dyn Target, objects: impl Iterator<Item = &'a Object>) -> u64 {
     let objects: Vec<_> = objects.collect();
-    let Some((first, last)) = objects.first().zip(objects.last()) else { return Ok(0) };
-    let before = savings(target, first)?.start;
-    let after = savings(target, last)?.end;
+    let Some((first, last)) = objects.first().zip(objects.last()) else { return 0 };
+    let before = savings(target, first).start;
+    let after = savings(target, last).end;
     // The total starts over if a new leader cannot read it.
     let saved = after.checked_sub(before).unwrap_or(after);
     let stored: u64 = objects.iter().map(|object| object.bytes).sum();
-    Ok(stored + saved.min(objects.len() as u64 * MAX_EXPANDED_BYTES))
+    stored + saved.min(objects.len() as u64 * MAX_EXPANDED_BYTES)
 }
 
 /// An object with a correct checksum, whose records are not decoded yet.

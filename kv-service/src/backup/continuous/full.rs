@@ -48,15 +48,15 @@ pub(super) fn due(
     cache: &mut IntegrityCache,
     chain: &Chain,
     stale_cutoff_ms: Option<u64>,
-) -> io::Result<FullBackupDue> {
-    let Some(full) = newest(chain) else { return Ok(FullBackupDue::Missing) };
-    let bytes = entries::uncompressed_bytes(target, chain.entries_between(full.end.index + 1, u64::MAX))?;
+) -> FullBackupDue {
+    let Some(full) = newest(chain) else { return FullBackupDue::Missing };
+    let bytes = entries::uncompressed_bytes(target, chain.entries_between(full.end.index + 1, u64::MAX));
     let is_stale =
         bytes > 0 && stale_cutoff_ms.is_some_and(|stale_cutoff_ms| full.end.time_ms <= stale_cutoff_ms);
-    Ok(match cache.max_replay_bytes(target, full)?.saturating_sub(bytes) {
+    match cache.max_replay_bytes(target, full).saturating_sub(bytes) {
         left if left > 0 && !is_stale => FullBackupDue::After(left),
         _ => FullBackupDue::Stale,
-    })
+    }
 }
 
 /// Caches verification results for full backups. Each backup is read at most twice: once while it is the latest, and once
@@ -112,15 +112,15 @@ impl IntegrityCache {
     }
 
     /// How many bytes of entries may follow `full` before the next full backup is due.
-    pub(super) fn max_replay_bytes(&mut self, target: &dyn Target, full: &Object) -> io::Result<u64> {
-        let bytes = self.head(target, full)?.uncompressed_bytes.unwrap_or(full.bytes);
-        Ok(MIN_REPLAY_BYTES.max(2 * bytes))
+    pub(super) fn max_replay_bytes(&mut self, target: &dyn Target, full: &Object) -> u64 {
+        let bytes = self.head(target, full).unwrap_or_default().uncompressed_bytes.unwrap_or(full.bytes);
+        MIN_REPLAY_BYTES.max(2 * bytes)
     }
 
     fn head(&mut self, target: &dyn Target, full: &Object) -> io::Result<Head> {
         if !self.heads.contains_key(&full.key) {
             let head = match Head::read(target, full) {
-                Err(error) if entries::is_unusable(&error) => Head::default(),
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => Head::default(),
                 head => head?,
             };
             self.heads.insert(full.key.clone(), head);

@@ -184,7 +184,7 @@ impl Maintenance<'_> {
             let integrity = &mut *locked(&integrity);
             let object =
                 full::upload_and_verify(target, integrity, &shipped.directory, store, time_ms, data_dir)?;
-            integrity.max_replay_bytes(target, &object)
+            Ok(integrity.max_replay_bytes(target, &object))
         };
         let max_replay_bytes = self.shared.with_target(job).await?;
         self.last_full_at = Some(Instant::now());
@@ -212,7 +212,7 @@ fn due_after_verifying(
 ) -> io::Result<FullBackupDue> {
     // Set this first, so that the reported lag does not grow during the downloads below.
     current.has_full.store(full::newest(our_chain).is_some(), Ordering::Relaxed);
-    let due = full::due(target, integrity, our_chain, stale_cutoff_ms)?;
+    let due = full::due(target, integrity, our_chain, stale_cutoff_ms);
     match (due, our_chain.full_backups().next_back()) {
         (FullBackupDue::After(_), Some(newest)) if !integrity.is_newest_intact(target, newest)? => {
             Ok(FullBackupDue::Missing)

@@ -136,7 +136,7 @@ impl Reader<'_> {
         let next = chain.full_backups().map(|other| other.end.index).find(|index| *index > full.end.index);
         let entries = chain.entries_between(full.end.index + 1, next.unwrap_or(u64::MAX));
         self.allowance.restart(full.bytes);
-        self.allowance.expect_log(entries::uncompressed_bytes(self.target, entries)?);
+        self.allowance.expect_log(entries::uncompressed_bytes(self.target, entries));
         let corrupt = |reason: &str| io::Error::new(ErrorKind::InvalidData, reason);
         let read = || {
             let counting = ProgressReader { inner: self.target.open(&full.key)?, reader: self, object: full };

@@ -188,7 +188,7 @@ impl ContinuousBackup {
             if reported_at.get().is_none_or(|time| time.elapsed() >= PROGRESS_INTERVAL) {
                 reported_at.set(Some(Instant::now()));
                 let step = match object.is_full() {
-                    true => format!("loading the full backup ({} MiB) of", object.bytes >> 20),
+                    true => format!("loading the full backup ({} MiB stored) of", object.bytes >> 20),
                     false => "applying the entries up to".to_owned(),
                 };
                 progress(&format!(

@@ -431,7 +431,7 @@ fn a_full_backup_is_due_after_a_gap_or_at_the_age_or_replay_limit() {
     let fixture = Fixture::new();
     let due = |objects: &[Object], stale_cutoff_ms| {
         let chain = &Catalog::from_objects(objects.iter().cloned()).leaf_chains()[0];
-        full::due(&*fixture.target, &mut IntegrityCache::default(), chain, Some(stale_cutoff_ms)).unwrap()
+        full::due(&*fixture.target, &mut IntegrityCache::default(), chain, Some(stale_cutoff_ms))
     };
     let full = object(Kind::Full, 5, 1 << 30);
     let limit = 2 << 30;

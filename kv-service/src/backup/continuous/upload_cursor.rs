@@ -100,7 +100,7 @@ impl Position {
                     last_object: Some(last.clone()),
                     next_index: last.end.index + 1,
                     time_ms: at_last.map(|object| object.end.time_ms).next_back().unwrap_or(0),
-                    savings: entries::savings(writer.target, last)?.end,
+                    savings: entries::savings(writer.target, last).end,
                     ..Self::new_chain(writer, cluster, catalog)
                 }));
             }

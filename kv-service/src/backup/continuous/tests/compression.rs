@@ -96,7 +96,7 @@ fn the_replay_limit_counts_uncompressed_bytes_across_leaders() {
             node.put(10, TEXT);
             node.ship(&fixture);
             let due = full::due(&*fixture.target, &mut IntegrityCache::default(), &fixture.chains()[0], None);
-            let Ok(FullBackupDue::After(bytes)) = due else { panic!("{due:?}") };
+            let FullBackupDue::After(bytes) = due else { panic!("{due:?}") };
             left.push(bytes);
         }
         left
@@ -104,6 +104,20 @@ fn the_replay_limit_counts_uncompressed_bytes_across_leaders() {
     for (plain, compressed) in bytes_left(false).into_iter().zip(bytes_left(true)) {
         assert!(plain.abs_diff(compressed) < 1000, "{plain} {compressed}");
     }
+}
+
+#[test]
+fn an_unreadable_object_blocks_neither_an_earlier_restore_nor_a_full_backup() {
+    let fixture = Fixture::new();
+    Node::leader(&fixture, 6).grow(&fixture, 3);
+    let listed = ContinuousBackup::open(fixture.directory.path()).unwrap().unwrap();
+    let last = fixture.path(&fixture.entries()[3]);
+    fs::remove_file(&last).unwrap();
+    fs::create_dir(&last).unwrap();
+    let early = listed.read(&MomentArgs { to_revision: Some(5), ..MomentArgs::default() }, &|_| {});
+    assert_eq!(early.unwrap().store.stats().revision, 5);
+    let due = full::due(&*fixture.target, &mut IntegrityCache::default(), &listed.chains[0], Some(u64::MAX));
+    assert_eq!(due, FullBackupDue::Stale);
 }
 
 /// A frame that expands to 8 GiB of zeros, in run-length blocks of 128 KiB. `window` is its window descriptor.
