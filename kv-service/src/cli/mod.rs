@@ -5,7 +5,6 @@ mod rollback;
 mod snapshot;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
-use std::error::Error;
 use std::fmt::Display;
 use std::io::{self, BufWriter, ErrorKind, Write};
 use std::num::NonZero;
@@ -46,7 +45,7 @@ const EXIT_TOO_OLD: u8 = 9;
 /// The exit code if a check of a continuous backup or a migration is inconclusive.
 const EXIT_INCONCLUSIVE: u8 = 10;
 
-type Outcome = Result<ExitCode, Box<dyn Error>>;
+type Outcome = anyhow::Result<ExitCode>;
 
 /// The `main` function of `kvd`. It owns the process: it sets the panic hook and the umask, and may exit.
 #[must_use]
@@ -189,7 +188,7 @@ fn inspect(command: &InspectCommand) -> Outcome {
             Ok(report_corruption(dir))
         }
         Err(InspectError::Log(OpenError::NotInitialised { .. })) if salvage::has_snapshot(dir) => {
-            Err(format!("{}: the log is missing. {}", dir.display(), salvage::advice(dir)).into())
+            anyhow::bail!("{}: the log is missing. {}", dir.display(), salvage::advice(dir))
         }
         Err(error) => Err(error.into()),
     }

@@ -1,11 +1,11 @@
 //! The subcommands of `kvd snapshot`.
 
-use std::error::Error;
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::{Context, Result};
 use kv_client::command::ROOT;
 use kv_client::input::password;
 
@@ -133,25 +133,24 @@ fn salvage(source: &Path, node: &NodeArgs, options: &RestoreOptions, sources: &S
 }
 
 /// Returns `None` if `path` is not a continuous backup target.
-fn open_target(path: &Path) -> Result<Option<ContinuousBackup>, Box<dyn Error>> {
+fn open_target(path: &Path) -> Result<Option<ContinuousBackup>> {
     for warning in ContinuousBackup::warnings(path) {
         progress(&format!("warning: {warning}"));
     }
     Ok(ContinuousBackup::open(path)?)
 }
 
-fn require_target(path: &Path) -> Result<ContinuousBackup, Box<dyn Error>> {
-    open_target(path)?.ok_or_else(|| {
+fn require_target(path: &Path) -> Result<ContinuousBackup> {
+    open_target(path)?.with_context(|| {
         format!(
             "{} has no continuous backup: specify the location that was passed to --backup-to",
             path.display()
         )
-        .into()
     })
 }
 
 /// Like [`open_target`], but rejects `--to-revision` and `--to-time` unless the source is a continuous backup.
-fn open_source(source: &BackupSource) -> Result<Option<ContinuousBackup>, Box<dyn Error>> {
+fn open_source(source: &BackupSource) -> Result<Option<ContinuousBackup>> {
     let target = open_target(&source.path)?;
     if target.is_none() && source.has_restore_point() && source.path.exists() {
         exit_with_usage(

@@ -3,9 +3,9 @@
 //! If the directory holds etcd's data, a *takeover* converts that data in place. A new directory gets the layout that
 //! etcd's scripts expect. The dry runs of a takeover also start here.
 
-use std::fmt::Display;
 use std::path::Path;
 
+use anyhow::{Result, bail};
 use raft_net::connector::Listener;
 use tokio::sync::watch;
 
@@ -22,7 +22,7 @@ use crate::takeover::preflight::{Preflight, PreflightError};
 ///
 /// # Errors
 /// Fails if the takeover would be refused.
-pub(crate) fn check_takeover(config: &NodeConfig) -> Result<Option<String>, String> {
+pub(crate) fn check_takeover(config: &NodeConfig) -> Result<Option<String>> {
     if !config.startup.etcd_layout || Contents::detect(&config.dir) != Contents::Etcd {
         return Ok(None);
     }
@@ -33,7 +33,7 @@ pub(crate) fn check_takeover(config: &NodeConfig) -> Result<Option<String>, Stri
              were skipped. Add --preflight to also test the WAL replay and verify that the other members are \
              reachable and have the same data"
         ))),
-        Err(PreflightError::NotReady(reason)) => Err(reason),
+        Err(PreflightError::NotReady(reason)) => bail!(reason),
         Err(PreflightError::NotChecked(reason) | PreflightError::Outdated(reason)) => Ok(Some(format!(
             "warning: {dir}: etcd's data cannot be checked now: {reason}. Add --preflight, which checks a \
              consistent copy of the data and also checks the other members"
@@ -66,13 +66,12 @@ pub(crate) fn preflight(config: &NodeConfig, progress: &dyn Fn(&str)) -> Result<
     if !findings.errors.is_empty() {
         return Err(PreflightError::NotReady(findings.errors.join("; ")));
     }
-    let unchecked = |error: &dyn Display| PreflightError::NotChecked(error.to_string());
-    let mut plan = config.network.plan().map_err(|error| unchecked(&error))?;
+    let mut plan = config.network.plan().map_err(PreflightError::not_checked)?;
     use_recorded_urls(&mut plan, config);
     if plan.client.uses_tls {
-        certificates::load(&plan.client).map_err(|error| unchecked(&error))?;
+        certificates::load(&plan.client).map_err(PreflightError::not_checked)?;
     }
-    let peers = Ports::connector(&plan).map_err(|error| unchecked(&error))?;
+    let peers = Ports::connector(&plan).map_err(PreflightError::not_checked)?;
     let preflight = Preflight {
         settings: config.takeover(),
         ports: &plan,
@@ -81,7 +80,7 @@ pub(crate) fn preflight(config: &NodeConfig, progress: &dyn Fn(&str)) -> Result<
         progress,
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| unchecked(&error))?.block_on(preflight.run())
+    runtime.map_err(PreflightError::not_checked)?.block_on(preflight.run())
 }
 
 /// Replaces the join URLs with the peer URLs recorded in etcd's data, to find out which members use TLS.
@@ -119,7 +118,7 @@ pub(super) async fn prepare(
         };
         let result =
             probes.during(takeover::run(&settings, (&*connector, &mut *ports.peer), &wait_reason)).await;
-        result.map_err(|reason| StartError::EtcdFolder { reason })?;
+        result.map_err(|error| StartError::EtcdFolder { reason: error.to_string() })?;
     } else {
         choose_layout(&config.dir, settings.use_member_dir)?;
     }

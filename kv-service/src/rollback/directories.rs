@@ -5,7 +5,9 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf, absolute};
 
-use super::{Outcome, swap};
+use anyhow::{Result, anyhow};
+
+use super::swap;
 use crate::config::RollbackConfig;
 use crate::node::data_dir::{LOCK, lock_shared};
 use crate::node::layout::{self, ETCD_DATABASE, ETCD_WAL, MEMBER};
@@ -26,9 +28,9 @@ pub(super) struct Directories {
 impl Directories {
     /// Locks the directories, and recovers from an interrupted rollback or takeover (the in-place migration from etcd
     /// to kvd). Afterwards the directories belong entirely to kvd or entirely to etcd.
-    pub(super) fn lock(settings: &RollbackConfig) -> Outcome<Self> {
+    pub(super) fn lock(settings: &RollbackConfig) -> Result<Self> {
         let mut directories = Self::locate(settings).map_err(|error| {
-            format!(
+            anyhow!(
                 "cannot access {}: {error}. Check --data-dir or ETCD_DATA_DIR, and run the command as root",
                 settings.dir.display()
             )
@@ -39,7 +41,7 @@ impl Directories {
         let data = &directories.data;
         if switch::is_committed(data) {
             switch::complete(data)
-                .map_err(|error| format!("{}: cannot complete the takeover: {error}", data.display()))?;
+                .map_err(|error| anyhow!("{}: cannot complete the takeover: {error}", data.display()))?;
         }
         // Recovery may have replaced the files, so read the owner and lock them again.
         directories.owner = owner(data)?;
@@ -59,7 +61,7 @@ impl Directories {
     }
 
     /// Takes the same lock that a node holds during a takeover.
-    fn lock_directory(&mut self) -> Outcome<()> {
+    fn lock_directory(&mut self) -> Result<()> {
         let file =
             File::open(&self.data).map_err(|error| lock_error(&self.data, TryLockError::Error(error)))?;
         file.try_lock().map_err(|error| lock_error(&self.data, error))?;
@@ -67,14 +69,14 @@ impl Directories {
         Ok(())
     }
 
-    fn lock_files(&mut self) -> Outcome<()> {
+    fn lock_files(&mut self) -> Result<()> {
         for path in [layout::storage_dir(&self.data).join(LOCK), self.member().join(ETCD_DATABASE)] {
             if path.exists() {
                 self.locks.extend(lock_shared(&path).map_err(|error| lock_error(&path, error))?);
             }
         }
         if self.fence().is_in_use() {
-            return Err(lock_error(&self.wal(), TryLockError::WouldBlock).into());
+            return Err(lock_error(&self.wal(), TryLockError::WouldBlock));
         }
         Ok(())
     }
@@ -133,13 +135,13 @@ fn resolve(path: &Path) -> PathBuf {
     }
 }
 
-fn lock_error(path: &Path, error: TryLockError) -> String {
+fn lock_error(path: &Path, error: TryLockError) -> anyhow::Error {
     match error {
         TryLockError::WouldBlock => {
-            format!("{} is in use by a running kvd or etcd: stop it first", path.display())
+            anyhow!("{} is in use by a running kvd or etcd: stop it first", path.display())
         }
         TryLockError::Error(error) => {
-            format!("cannot lock {}: {error}; run the command as root", path.display())
+            anyhow!("cannot lock {}: {error}; run the command as root", path.display())
         }
     }
 }

@@ -11,9 +11,9 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 
+use anyhow::{Result, anyhow};
 use serde::{Deserialize, Serialize};
 
-use super::Outcome;
 use super::position::Position;
 use crate::backup::format::{self, Contents, ReadError};
 
@@ -48,8 +48,8 @@ pub(super) struct Export {
 }
 
 impl Export {
-    pub(super) fn open(path: &Path) -> Outcome<Self> {
-        let with_path = |error| format!("{}: {error}", path.display());
+    pub(super) fn open(path: &Path) -> Result<Self> {
+        let with_path = |error| anyhow!("{}: {error}", path.display());
         let file = File::open(path).map_err(with_path)?;
         let (header, snapshot_offset) = read(BufReader::new(&file)).map_err(with_path)?;
         Ok(Self { header, file, snapshot_offset })

@@ -3,21 +3,23 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, bail};
 use raft_core::fs::StdFs;
 use raft_core::types::ClusterId;
 
-use super::Outcome;
 use super::directories::Directories;
 use super::peer_urls::PeerUrls;
 use super::plan::{LocalMember, Wal};
 use super::position::{Log, Member, NO_CLUSTER, Position};
 use crate::backup::etcd::directory::EtcdDirectory;
-use crate::backup::{Backup, data_dir};
+use crate::backup::{Backup, BackupError, data_dir};
 use crate::config::RollbackConfig;
 use crate::membership::restored::{self, Seed};
-use crate::node::data_dir::{DataDirectory, SmallFile, superseded_file};
+use crate::node::data_dir::{DataDirectory, FolderError, SmallFile, superseded_file};
 use crate::node::layout::{self, Contents, ETCD_DATABASE, ETCD_WAL, ROLLBACK_RECEIPT};
 use crate::takeover::fence::Fence;
+
+const REPLACE_ADVICE: &str = "roll back the other members, then replace this member once etcd is running";
 
 pub(super) struct KvdData {
     /// The directory with the log and the snapshots.
@@ -31,27 +33,36 @@ pub(super) struct KvdData {
 pub(super) fn examine(
     directories: &Directories,
     settings: &RollbackConfig,
-) -> Outcome<(LocalMember, Option<KvdData>)> {
+) -> Result<(LocalMember, Option<KvdData>)> {
     let dir = &directories.data;
     match Contents::detect(dir) {
-        Contents::Etcd => Ok((examine_etcd(directories)?, None)),
+        Contents::Etcd => Ok((examine_etcd(directories).map_err(explain_corruption)?, None)),
         Contents::Flat | Contents::Nested => {
-            let (position, data) = examine_kvd(directories, settings)?;
+            let (position, data) = examine_kvd(directories, settings).map_err(explain_corruption)?;
             Ok((LocalMember { position, receipt: None, is_unused: false, wal: Wal::Outdated }, Some(data)))
         }
-        other => Err(other.unusable_reason(dir).unwrap_or_else(|| no_data_message(dir)).into()),
+        other => bail!(other.unusable_reason(dir).unwrap_or_else(|| no_data_message(dir))),
     }
+}
+
+/// Replaces advice that is meant for a restore or for startup. The wrapped error still decides the exit code.
+fn explain_corruption(error: anyhow::Error) -> anyhow::Error {
+    let problem = match (error.downcast_ref(), error.downcast_ref::<FolderError>()) {
+        (Some(BackupError::Damaged { path, reason }), _) => format!("{}: damaged: {reason}", path.display()),
+        (_, Some(cause)) if cause.is_corruption() => cause.to_string(),
+        _ => return error,
+    };
+    error.context(format!("{}; {REPLACE_ADVICE}", FolderError::without_advice(problem)))
 }
 
 fn no_data_message(dir: &Path) -> String {
     format!(
-        "{} contains no member data: check --data-dir. If the data is lost, roll back the other members, then \
-         replace this member once etcd is running",
+        "{} contains no member data: check --data-dir. If the data is lost, {REPLACE_ADVICE}",
         dir.display()
     )
 }
 
-fn examine_etcd(directories: &Directories) -> Outcome<LocalMember> {
+fn examine_etcd(directories: &Directories) -> Result<LocalMember> {
     let member = directories.member();
     let fence = directories.fence();
     let wal = if fence.is_sealed() || !fence.has_segments() {
@@ -69,7 +80,7 @@ fn examine_etcd(directories: &Directories) -> Outcome<LocalMember> {
         directories.wal()
     };
     if !Fence::new(&wal_dir).has_segments() {
-        return Err(format!("{} has no WAL: pass etcd's --wal-dir", wal_dir.display()).into());
+        bail!("{} has no WAL: pass etcd's --wal-dir", wal_dir.display());
     }
     let directory = EtcdDirectory::peek_member(&member, &wal_dir)?;
     let log = etcd_log(&directory);
@@ -81,17 +92,16 @@ fn examine_etcd(directories: &Directories) -> Outcome<LocalMember> {
     Ok(LocalMember { position, receipt, is_unused: directory.log.is_restored(), wal })
 }
 
-fn examine_kvd(directories: &Directories, settings: &RollbackConfig) -> Outcome<(Position, KvdData)> {
+fn examine_kvd(directories: &Directories, settings: &RollbackConfig) -> Result<(Position, KvdData)> {
     let original_dir = directories.original_member();
     let had_separate_wal =
         original_dir.join(ETCD_DATABASE).exists() && !Fence::new(&original_dir.join(ETCD_WAL)).has_segments();
     if had_separate_wal && settings.wal_dir.is_none() {
-        return Err(format!(
+        bail!(
             "etcd had a separate WAL directory on this member: pass the same --wal-dir that etcd used. If etcd \
              will now run without that flag, pass --wal-dir {}",
             directories.wal().display()
-        )
-        .into());
+        );
     }
     // Ignore errors: etcd's original files are obsolete once kvd has served requests, and may have been deleted.
     let original = EtcdDirectory::peek_member(&original_dir, &directories.wal_of(&original_dir))
@@ -108,9 +118,10 @@ fn examine_kvd(directories: &Directories, settings: &RollbackConfig) -> Outcome<
     Ok((Position { name: local_member_name(etcd.as_ref().unwrap_or(&log)), etcd, kvd: Some(log) }, data))
 }
 
-fn read_kvd(data_dir: &Path, etcd: Option<&Log>, settings: &RollbackConfig) -> Outcome<KvdData> {
+fn read_kvd(data_dir: &Path, etcd: Option<&Log>, settings: &RollbackConfig) -> Result<KvdData> {
     let dir = layout::storage_dir(data_dir);
-    let (node, cluster) = DataDirectory::identify(&StdFs, &dir)?.ok_or_else(|| no_data_message(data_dir))?;
+    let (node, cluster) =
+        DataDirectory::identify(&StdFs, &dir)?.with_context(|| no_data_message(data_dir))?;
     let (backup, end) = data_dir::read_with_end(&dir)?;
     let mut urls = PeerUrls::new(&dir, etcd, settings);
     let members = match &end.configuration {
@@ -172,7 +183,7 @@ fn etcd_log(directory: &EtcdDirectory) -> Log {
 }
 
 /// Fails if the node itself would refuse to serve this data.
-pub(super) fn check_exportable(data: &KvdData, name: &str) -> Outcome<()> {
+pub(super) fn check_exportable(data: &KvdData, name: &str) -> Result<()> {
     let cluster = ClusterId(data.log.cluster);
     for (file, problem) in [
         (
@@ -189,7 +200,7 @@ pub(super) fn check_exportable(data: &KvdData, name: &str) -> Outcome<()> {
         ),
     ] {
         if data.dir.join(file).exists() {
-            return Err(format!("cannot export {name}, because {problem}").into());
+            bail!("cannot export {name}, because {problem}");
         }
     }
     Ok(())

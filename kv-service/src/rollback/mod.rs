@@ -13,10 +13,10 @@ mod plan;
 mod position;
 mod swap;
 
-use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Result, bail};
 use kv_client::command::Secret;
 
 use crate::INITIAL_CLUSTER_VERSION;
@@ -28,14 +28,12 @@ use file::{Export, Header, SnapshotInfo};
 use plan::{Action, Target};
 use position::Receipt;
 
-type Outcome<T> = Result<T, Box<dyn Error>>;
-
 /// Writes this member's export to `path`, and returns the lines of a report.
 pub(crate) fn export(
     settings: &RollbackConfig,
     path: &Path,
     prompt_root_password: impl FnOnce() -> io::Result<Secret>,
-) -> Outcome<Vec<String>> {
+) -> Result<Vec<String>> {
     let directories = Directories::lock(settings)?;
     let (local_member, data) = local::examine(&directories, settings)?;
     let data = data.or_else(|| local::replaced_data(&directories, &local_member, settings));
@@ -44,12 +42,11 @@ pub(crate) fn export(
         && let Ok(earlier) = Export::open(path)
         && earlier.header.position.kvd.is_some_and(|log| receipt.has_replaced(&log))
     {
-        return Err(format!(
+        bail!(
             "this member has already been rolled back, and other members may still need its export {}. Keep \
              using that file, or export again in an empty directory",
             path.display()
-        )
-        .into());
+        );
     }
     let mut header = Header { position: local_member.position, snapshot: None };
     let mut contents = None;
@@ -91,9 +88,9 @@ fn digest(backup: &Backup) -> String {
 }
 
 /// Prepares this member's directories for etcd, and returns the lines of a report.
-pub(crate) fn install(settings: &RollbackConfig, paths: &[PathBuf]) -> Outcome<Vec<String>> {
+pub(crate) fn install(settings: &RollbackConfig, paths: &[PathBuf]) -> Result<Vec<String>> {
     let directories = Directories::lock(settings)?;
-    let exports = paths.iter().map(|path| Export::open(path)).collect::<Outcome<Vec<_>>>()?;
+    let exports = paths.iter().map(|path| Export::open(path)).collect::<Result<Vec<_>>>()?;
     let headers: Vec<_> = exports.iter().map(|export| export.header.clone()).collect();
     let (local_member, data) = local::examine(&directories, settings)?;
     // Free the memory for etcdutl.

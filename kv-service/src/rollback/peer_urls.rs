@@ -3,10 +3,10 @@
 
 use std::path::Path;
 
+use anyhow::{Result, bail};
 use raft_core::configuration::{self, Configuration, MemberRole};
 use raft_net::Places;
 
-use super::Outcome;
 use super::position::{Log, Member};
 use crate::config::{RollbackConfig, Url};
 use crate::membership::roster::{Details, peer_addresses};
@@ -31,7 +31,7 @@ impl<'a> PeerUrls<'a> {
         }
     }
 
-    pub(super) fn members(&mut self, configuration: &Configuration) -> Outcome<Vec<Member>> {
+    pub(super) fn members(&mut self, configuration: &Configuration) -> Result<Vec<Member>> {
         let mut members = Vec::new();
         // A restored snapshot's configuration contains a member with no address; skip it.
         for member in configuration.members().iter().filter(|member| !member.peer_address.is_empty()) {
@@ -54,7 +54,7 @@ impl<'a> PeerUrls<'a> {
         &mut self,
         configuration: &Configuration,
         member: &configuration::Member,
-    ) -> Outcome<Option<String>> {
+    ) -> Result<Option<String>> {
         let recorded = &member.peer_address;
         let is_recorded =
             |address: &str| peer_addresses(configuration, member.id).iter().any(|known| known == address);
@@ -81,7 +81,7 @@ impl<'a> PeerUrls<'a> {
         address: &str,
         configuration: &Configuration,
         member: &configuration::Member,
-    ) -> Outcome<Vec<String>> {
+    ) -> Result<Vec<String>> {
         let port = Details::for_member(configuration, member.id).peer;
         if let Some(urls) = port.urls_at(address) {
             return Ok(urls.to_vec());
@@ -94,11 +94,10 @@ impl<'a> PeerUrls<'a> {
             Some(true) => Ok(vec![format!("https://{address}")]),
             Some(false) => Ok(vec![format!("http://{address}")]),
             None if !member.role.is_incoming_voter() => Ok(Vec::new()),
-            None => Err(format!(
+            None => bail!(
                 "the data does not record whether {name} uses TLS: list {name}=http://{address} or \
                  {name}=https://{address} in --initial-cluster"
-            )
-            .into()),
+            ),
         }
     }
 }

@@ -19,12 +19,13 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Result, anyhow};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
 use super::directories::Directories;
+use super::etcdutl;
 use super::position::Receipt;
-use super::{Outcome, etcdutl};
 use crate::node::data_dir::{LOCK, LOG, SNAPSHOTS, SmallFile};
 use crate::node::layout::{
     self, ETCD_WAL, MEMBER, OLD_ETCD_DIR, ROLLBACK_MARKER, ROLLBACK_RECEIPT, TAKEOVER_STAGING,
@@ -39,17 +40,17 @@ const RESTORED: &str = "restored";
 const NEW_WAL: &str = "rollback.wal";
 
 /// Unblocks etcd's WAL. Creates no file, because the takeover's copy of the data may have filled the disk.
-pub(super) fn lift_fence(directories: &Directories) -> Outcome<()> {
-    let failed = |error| failure_message(directories, &error);
+pub(super) fn lift_fence(directories: &Directories) -> Result<()> {
+    let failed = |error| install_error(directories, &error);
     let copy = directories.data.join(TAKEOVER_STAGING);
     if copy.exists() {
         rename(&copy, &layout::unused_old_path(&directories.data, "kvd")).map_err(failed)?;
     }
-    Ok(directories.fence().lift().map_err(failed)?)
+    directories.fence().lift().map_err(failed)
 }
 
 /// Restores the etcd files that the takeover moved aside.
-pub(super) fn move_back(directories: &Directories) -> Outcome<()> {
+pub(super) fn move_back(directories: &Directories) -> Result<()> {
     run_staged(directories, |staging| {
         rename(&directories.original_member(), &staging.join(OLD_ETCD_DIR))?;
         exchange(directories, &staging.join(OLD_ETCD_DIR))
@@ -61,7 +62,7 @@ pub(super) fn replace(
     directories: &Directories,
     receipt: &Receipt,
     restore: impl FnOnce(&Path) -> io::Result<PathBuf>,
-) -> Outcome<()> {
+) -> Result<()> {
     run_staged(directories, |staging| {
         fs::create_dir(staging.join(SCRATCH))?;
         let restored = restore(&staging.join(SCRATCH))?;
@@ -74,16 +75,16 @@ pub(super) fn replace(
 }
 
 /// Runs `steps` and then [`complete_or_undo`], even after a failure, so that a full disk gets its space back.
-fn run_staged(directories: &Directories, steps: impl FnOnce(&Path) -> io::Result<()>) -> Outcome<()> {
+fn run_staged(directories: &Directories, steps: impl FnOnce(&Path) -> io::Result<()>) -> Result<()> {
     let staging = directories.data.join(STAGING_DIR);
     let attempted = create_directory(directories, &staging).and_then(|()| steps(&staging));
     let recovered = complete_or_undo(directories);
-    attempted.map_err(|error| failure_message(directories, &error))?;
+    attempted.map_err(|error| install_error(directories, &error))?;
     recovered
 }
 
-fn failure_message(directories: &Directories, error: &io::Error) -> String {
-    format!(
+fn install_error(directories: &Directories, error: &io::Error) -> anyhow::Error {
+    anyhow!(
         "cannot install into {} and {}: {error}. No data is lost. Fix the error and run the command again",
         directories.data.display(),
         directories.wal().display()
@@ -113,7 +114,7 @@ fn exchange(directories: &Directories, incoming: &Path) -> io::Result<()> {
 }
 
 /// Completes or undoes an installation attempt (invariant `one exchange`).
-pub(super) fn complete_or_undo(directories: &Directories) -> Outcome<()> {
+pub(super) fn complete_or_undo(directories: &Directories) -> Result<()> {
     let staging = directories.data.join(STAGING_DIR);
     let recovered = if directories.member().join(ROLLBACK_MARKER).exists() {
         complete(directories, &staging)
@@ -122,7 +123,7 @@ pub(super) fn complete_or_undo(directories: &Directories) -> Outcome<()> {
     } else {
         Ok(())
     };
-    Ok(recovered.map_err(|error| failure_message(directories, &error))?)
+    recovered.map_err(|error| install_error(directories, &error))
 }
 
 fn undo(directories: &Directories, staging: &Path) -> io::Result<()> {

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use futures_util::future::join_all;
 use kv_client::escape::printable;
 use raft_net::connector::{Connector, Listener};
@@ -12,7 +13,7 @@ use tokio::time::{Instant, timeout};
 
 use super::comparison::{self, Digest};
 use super::copy::{self, NewCluster};
-use super::peers::{self, Server};
+use super::peers::{self, PrepareError, Server};
 use super::plan::{Action, PeerStatus, Plan, Position, Report, next_action};
 use super::source::Source;
 use super::{checks, on_dedicated_thread};
@@ -48,7 +49,7 @@ pub(super) async fn reach(
     prepared: Option<Plan>,
     (connector, listener): (&dyn Connector, &mut dyn Listener),
     wait_reason: &WaitReasonSender,
-) -> Result<(), String> {
+) -> Result<()> {
     let report = Report {
         position: source.position.clone(),
         applied_term: source.directory.log.applied_term,
@@ -79,14 +80,20 @@ pub(super) async fn reach(
 }
 
 impl Agreement<'_> {
-    async fn run(&mut self, server: &Server) -> Result<(), String> {
+    async fn run(&mut self, server: &Server) -> Result<()> {
         loop {
             let local = self.local_report.borrow().clone();
             let (voters, responses) = self.poll_voters(&local).await?;
             let reason = match next_action(&local, self.prepared.as_ref(), &responses)? {
                 Action::Switch => return Ok(()),
                 Action::Wait => Some(self.describe_awaited(&local, &voters, &responses)),
-                Action::Prepare(plan) => self.prepare(plan, &responses).await?,
+                Action::Prepare(plan) => match self.prepare(plan.clone(), &responses).await {
+                    Ok(()) => None,
+                    Err(PrepareError::Transfer(error)) => {
+                        Some(printable(&format!("the data of {} ({error})", plan.source().name)).into_owned())
+                    }
+                    Err(PrepareError::Fatal(error)) => return Err(error),
+                },
                 Action::Fence => self.fence().map(|()| None)?,
                 Action::Abandon => self.abandon().map(|()| None)?,
             };
@@ -98,17 +105,14 @@ impl Agreement<'_> {
     }
 
     /// Polls the other voters and returns them with their responses. Starts over if a voter reports a newer member list.
-    async fn poll_voters(&mut self, local: &Report) -> Result<(Vec<Member>, Vec<PeerStatus>), String> {
+    async fn poll_voters(&mut self, local: &Report) -> Result<(Vec<Member>, Vec<PeerStatus>)> {
         loop {
             let members = self.newest.members.clone();
             checks::check_voters(&members)?;
             let mut voters = members.clone();
             voters.retain(|member| member.id != local.position.member_id);
             if voters.len() == members.len() {
-                return Err(format!(
-                    "{} reports that this member was removed from the cluster",
-                    self.newest.name
-                ));
+                bail!("{} reports that this member was removed from the cluster", self.newest.name);
             }
             let responses =
                 join_all(voters.iter().map(|voter| peers::exchange_reports(self.connector, voter, local)))
@@ -126,9 +130,8 @@ impl Agreement<'_> {
         }
     }
 
-    /// Converts or fetches the agreed state and stages it on disk. If the transfer fails, returns a description of what
-    /// to wait for.
-    async fn prepare(&mut self, plan: Plan, responses: &[PeerStatus]) -> Result<Option<String>, String> {
+    /// Converts or fetches the agreed state and stages it on disk.
+    async fn prepare(&mut self, plan: Plan, responses: &[PeerStatus]) -> Result<(), PrepareError> {
         let local_id = self.source.position.member_id;
         let origin = printable(&plan.source().name).into_owned();
         tracing::info!(
@@ -144,19 +147,16 @@ impl Agreement<'_> {
             on_dedicated_thread(move || source.convert(through)).await?
         } else {
             let local_digest = self.local_digest(&plan, responses).await;
-            let store = match peers::fetch_state(self.connector, &plan, self.settings).await? {
-                Ok(store) => store,
-                Err(error) => return Ok(Some(format!("the data of {origin} ({})", printable(&error)))),
-            };
+            let store = peers::fetch_state(self.connector, &plan, self.settings).await?;
             let received = Digest::from_store(&store);
             match local_digest {
                 Some(own) if own != received => {
-                    return Err(format!(
+                    return Err(PrepareError::Fatal(anyhow!(
                         "etcd's members have diverged. After entry {}, this member has {own}, but {origin} has \
                          {received}. {}",
                         plan.through,
                         comparison::REMEDY
-                    ));
+                    )));
                 }
                 Some(_) => tracing::info!("takeover: this member has the same keys as {origin}"),
                 None => tracing::info!(
@@ -170,14 +170,14 @@ impl Agreement<'_> {
         let store_copy = move || {
             copy::write(store, NewCluster::from_plan(&plan, local_id), &settings)?;
             copy::record_plan(&plan, &settings)
-                .map_err(|error| format!("cannot save the takeover plan: {error}"))?;
-            Ok::<_, String>(plan)
+                .map_err(|error| anyhow!("cannot save the takeover plan: {error}"))?;
+            anyhow::Ok(plan)
         };
         let plan = on_dedicated_thread(store_copy).await?;
         tracing::info!("takeover: this member has converted the data and is ready to serve");
         self.local_report.send_modify(|report| report.prepared = Some(plan.token()));
         self.prepared = Some(plan);
-        Ok(None)
+        Ok(())
     }
 
     /// Computes the digest of this member's data at the plan's log index, or `None` if its WAL cannot be replayed to that
@@ -202,7 +202,7 @@ impl Agreement<'_> {
         digest
     }
 
-    fn fence(&self) -> Result<(), String> {
+    fn fence(&self) -> Result<()> {
         self.settings.set_fence()?;
         tracing::info!(
             "takeover: all voters can serve, so etcd is now fenced on this member (blocked from starting)"
@@ -211,14 +211,14 @@ impl Agreement<'_> {
         Ok(())
     }
 
-    fn abandon(&mut self) -> Result<(), String> {
+    fn abandon(&mut self) -> Result<()> {
         self.local_report.send_modify(|report| {
             report.prepared = None;
             report.is_fenced = false;
         });
         self.prepared = None;
         copy::abandon(self.settings)
-            .map_err(|error| format!("cannot remove an outdated copy of etcd's data: {error}"))?;
+            .map_err(|error| anyhow!("cannot remove an outdated copy of etcd's data: {error}"))?;
         tracing::info!(
             "takeover: etcd was restarted on another member, so the converted data is outdated; unfencing etcd \
              on this member and starting over"

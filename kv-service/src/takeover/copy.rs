@@ -5,6 +5,8 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
+use anyhow::{Result, anyhow};
+
 use super::checks;
 use super::plan::Plan;
 use super::source::error_cause;
@@ -44,7 +46,7 @@ impl NewCluster {
 }
 
 /// Checks that this member has the resources to serve the store, then writes the copy. Leaves no files behind on failure.
-pub(super) fn write(store: Store, cluster: NewCluster, settings: &TakeoverConfig) -> Result<(), String> {
+pub(super) fn write(store: Store, cluster: NewCluster, settings: &TakeoverConfig) -> Result<()> {
     let loaded = Loaded::from(store);
     checks::resources(loaded.summary.footprint, settings)?;
     let NewCluster { mut members, token } = cluster;
@@ -62,13 +64,12 @@ pub(super) fn write(store: Store, cluster: NewCluster, settings: &TakeoverConfig
         options.initial_cluster = members;
     }
     let restored = restore_with(Backup::from_etcd(&settings.dir, loaded, Vec::new()), &node, &options);
-    let marked = restored
-        .map_err(error_cause)
-        .and_then(|_| layout::write_markers(&staging_dir).map_err(|error| error.to_string()));
+    let marked =
+        restored.map_err(error_cause).and_then(|_| layout::write_markers(&staging_dir).map_err(Into::into));
     marked.map_err(|cause| {
         // The partial copy may have filled the disk, so remove it to let etcd run again.
         _ = fs::remove_dir_all(&staging_dir);
-        format!(
+        anyhow!(
             "cannot write the converted data to {TAKEOVER_STAGING}: {cause}. Check that this user can write to the \
              directory, and that the disk has space for a copy of the data"
         )

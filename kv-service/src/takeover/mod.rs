@@ -27,10 +27,12 @@ mod source;
 pub(crate) mod switch;
 mod wire;
 
+use std::fmt::Display;
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
+use anyhow::{Result, anyhow};
 use kv_client::escape::shell_operand;
 use raft_net::connector::{Connector, Listener};
 use tokio::sync::oneshot;
@@ -50,8 +52,8 @@ impl TakeoverConfig {
         Fence::new(&self.wal_dir)
     }
 
-    fn set_fence(&self) -> Result<(), String> {
-        self.fence().set().map_err(|error| format!("cannot write to {}: {error}", self.wal_dir.display()))
+    fn set_fence(&self) -> Result<()> {
+        self.fence().set().map_err(|error| anyhow!("cannot write to {}: {error}", self.wal_dir.display()))
     }
 
     /// Whether the WAL is outside the `member` directory, and so is not moved aside with etcd's other files.
@@ -80,7 +82,7 @@ impl TakeoverConfig {
         )
     }
 
-    fn refusal_message(&self, reason: &str) -> String {
+    fn refusal_message(&self, reason: impl Display) -> String {
         format!(
             "{}: kvd cannot take over the etcd data ({}): {reason}",
             self.dir.display(),
@@ -95,26 +97,26 @@ pub(crate) async fn run(
     settings: &TakeoverConfig,
     peers: (&dyn Connector, &mut dyn Listener),
     wait_reason: &WaitReasonSender,
-) -> Result<(), String> {
+) -> Result<()> {
     let dir = &settings.dir;
     let _lock = lock(dir).map_err(|error| {
-        format!("{}: cannot lock the data directory: {error}; stop the other node", dir.display())
+        anyhow!("{}: cannot lock the data directory: {error}; stop the other node", dir.display())
     })?;
     if !switch::is_committed(dir) {
         let source = prepare(&Arc::new(settings.clone()), peers, wait_reason).await;
-        let source = source.map_err(|reason| settings.refusal_message(&reason))?;
+        let source = source.map_err(|reason| anyhow!(settings.refusal_message(reason)))?;
         let committed = switch::commit(dir);
         committed.map_err(|error| {
-            settings.refusal_message(&format!("cannot move the {MEMBER} directory: {error}"))
+            anyhow!(settings.refusal_message(format!("cannot move the {MEMBER} directory: {error}")))
         })?;
         // Free the converted store before the node loads it again from disk.
         drop(source);
         mimalloc::collect(true);
     }
     let etcd_archive = switch::complete(dir).map_err(|error| {
-        format!(
-            "{}: cannot move the files of {} into the data directory: {error}. No data is lost: fix the cause and start \
-             the node again",
+        anyhow!(
+            "{}: cannot move the files of {} into the data directory: {error}. No data is lost: fix the \
+             cause and start the node again",
             dir.display(),
             TAKEOVER_STAGING
         )
@@ -133,7 +135,7 @@ async fn prepare(
     settings: &Arc<TakeoverConfig>,
     peers: (&dyn Connector, &mut dyn Listener),
     wait_reason: &WaitReasonSender,
-) -> Result<Arc<Source>, String> {
+) -> Result<Arc<Source>> {
     wait_reason.send_replace(Some("it is checking etcd's data".to_owned()));
     let job_settings = Arc::clone(settings);
     let (source, prepared) = on_dedicated_thread(move || open_source(&job_settings)).await?;
@@ -162,10 +164,10 @@ async fn prepare(
 }
 
 /// Locks and checks etcd's data. If a previous run left a copy that is still valid, also returns its plan.
-fn open_source(settings: &TakeoverConfig) -> Result<(Source, Option<plan::Plan>), String> {
+fn open_source(settings: &TakeoverConfig) -> Result<(Source, Option<plan::Plan>)> {
     let directory = EtcdDirectory::open(&settings.dir, Some(&settings.wal_dir)).map_err(error_cause)?;
     let mut source = Source::new(directory, settings)?;
-    let cleanup_error = |error| format!("cannot remove the files of an earlier attempt: {error}");
+    let cleanup_error = |error| anyhow!("cannot remove the files of an earlier attempt: {error}");
     copy::archive_interrupted_switch(&settings.dir).map_err(cleanup_error)?;
     // A fenced member is committed to its plan. An unfenced member repeats the checks with the current settings.
     if let Some(plan) = copy::recorded_plan(settings).filter(|_| settings.fence().is_set())
@@ -187,8 +189,8 @@ fn open_source(settings: &TakeoverConfig) -> Result<(Source, Option<plan::Plan>)
 
 /// Runs the checks that need neither a lock nor credentials. Safe while etcd is running.
 pub(crate) fn preview(settings: &TakeoverConfig) -> Result<(), PreflightError> {
-    let refuse = |reason: String| PreflightError::NotReady(settings.refusal_message(&reason));
-    let unreadable = |error| PreflightError::NotChecked(error_cause(error));
+    let refuse = |reason: anyhow::Error| PreflightError::NotReady(settings.refusal_message(reason));
+    let unreadable = |error| PreflightError::not_checked(error_cause(error));
     let directory = EtcdDirectory::peek(&settings.dir, Some(&settings.wal_dir)).map_err(unreadable)?;
     if directory.log.gap().is_some() {
         return Err(PreflightError::NotChecked(
@@ -199,7 +201,7 @@ pub(crate) fn preview(settings: &TakeoverConfig) -> Result<(), PreflightError> {
     checks::flags(&source.directory, settings).map_err(refuse)?;
     let (footprint, _warnings) =
         source.measure().map_err(|error| match PreflightError::from_read_error(error) {
-            PreflightError::NotReady(reason) => refuse(reason),
+            PreflightError::NotReady(reason) => refuse(anyhow!(reason)),
             not_checked => not_checked,
         })?;
     checks::resources(footprint, settings).map_err(refuse)

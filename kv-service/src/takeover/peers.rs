@@ -6,6 +6,7 @@ use std::io::{self, BufWriter, ErrorKind, Write};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use anyhow::anyhow;
 use raft_core::state_machine::StateMachine;
 use raft_net::connector::{Accepted, BoxStream, Connector, Listener};
 use serde::{Deserialize, Serialize};
@@ -112,7 +113,8 @@ impl Server {
     async fn send_state(&self, mut stream: BoxStream, through: u64) -> io::Result<()> {
         let source = Arc::clone(&self.source);
         let converted = on_dedicated_thread(move || source.convert(through).map(Loaded::from)).await;
-        let offer: Offer = converted.as_ref().map(|loaded| loaded.summary.footprint).map_err(String::clone);
+        let offer: Offer =
+            converted.as_ref().map(|loaded| loaded.summary.footprint).map_err(ToString::to_string);
         timeout(REQUEST_TIMEOUT, wire::send_first(&mut stream, &offer)).await??;
         let Ok(Loaded { store, .. }) = converted else { return Ok(()) };
         let stream = StateStream::new(stream);
@@ -177,13 +179,23 @@ async fn probe(connector: &dyn Connector, address: &str, local: &Report) -> Peer
     }
 }
 
-/// Downloads the plan's state from the source member. The outer error is fatal to the takeover; the inner error is
-/// retryable.
+/// Why this member has not staged the plan's state.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PrepareError {
+    /// The download failed, and can be retried.
+    #[error(transparent)]
+    Transfer(anyhow::Error),
+    /// The takeover cannot continue.
+    #[error(transparent)]
+    Fatal(#[from] anyhow::Error),
+}
+
+/// Downloads the plan's state from the source member.
 pub(super) async fn fetch_state(
     connector: &dyn Connector,
     plan: &Plan,
     settings: &TakeoverConfig,
-) -> Result<Result<Store, String>, String> {
+) -> Result<Store, PrepareError> {
     let source = plan.source();
     let member = plan.members().iter().find(|member| member.id == source.member_id);
     let address = member.and_then(Member::address).unwrap_or_default();
@@ -194,17 +206,14 @@ pub(super) async fn fetch_state(
         let offer: Offer = timeout(CONVERSION_TIMEOUT, wire::receive_first(&mut stream)).await??;
         io::Result::Ok((offer.map_err(io::Error::other)?, stream))
     };
-    let (footprint, stream) = match request.await {
-        Ok(offered) => offered,
-        Err(error) => return Ok(Err(error.to_string())),
-    };
+    let (footprint, stream) = request.await.map_err(|error| PrepareError::Transfer(error.into()))?;
     checks::resources(footprint, settings)?;
     let stream = StateStream::new(stream);
     let receive = move || {
         let allowance = Allowance::new(footprint.size());
         let loaded = Loaded::read(&mut allowance.meter(stream), Keep::Everything);
-        allowance.check().map_err(|shortage| shortage.to_string())?;
-        Ok(loaded.map(|loaded| loaded.store).map_err(|error| error.to_string()))
+        allowance.check().map_err(anyhow::Error::from)?;
+        loaded.map(|loaded| loaded.store).map_err(|error| PrepareError::Transfer(anyhow!("{error}")))
     };
     on_dedicated_thread(receive).await
 }

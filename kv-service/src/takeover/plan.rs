@@ -12,6 +12,7 @@
 //!
 //! The order and names of the serialized fields are part of the peer protocol, and of the stored plan.
 
+use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -97,7 +98,7 @@ pub(super) struct Plan {
 
 impl Plan {
     /// `positions` must contain one position per voter.
-    pub(super) fn new(mut positions: Vec<Position>) -> Result<Self, String> {
+    pub(super) fn new(mut positions: Vec<Position>) -> Result<Self> {
         positions.sort_by_key(|position| position.member_id);
         checks::unique_names(positions.iter().map(|position| &*position.name))?;
         let applied = positions.iter().map(|position| position.applied).max().unwrap_or(0);
@@ -115,10 +116,10 @@ impl Plan {
         let through = last.map_or(applied, |run| run.last);
         let candidates = positions.iter().filter(has_last_entry).filter(|position| position.is_contiguous);
         let Some(source) = candidates.max_by_key(|position| position.progress()) else {
-            return Err(format!(
+            bail!(
                 "no member can replay its WAL up to entry {through}: start etcd once more on all members, and let them \
                  catch up"
-            ));
+            );
         };
         Ok(Self { through, source: source.member_id, positions })
     }
@@ -188,11 +189,7 @@ pub(super) enum Action {
 }
 
 /// Decides this member's next step from the responses of all other voters.
-pub(super) fn next_action(
-    local: &Report,
-    prepared: Option<&Plan>,
-    others: &[PeerStatus],
-) -> Result<Action, String> {
+pub(super) fn next_action(local: &Report, prepared: Option<&Plan>, others: &[PeerStatus]) -> Result<Action> {
     let mut reports = vec![local];
     for status in others {
         match status {
@@ -266,7 +263,7 @@ mod tests {
         let with_gap = Position { is_contiguous: false, ..position(1, 9, &[2]) };
         let plan = Plan::new(vec![with_gap.clone(), position(2, 8, &[2, 2]), position(3, 8, &[])]).unwrap();
         assert_eq!((plan.through, plan.source), (10, 2));
-        assert!(Plan::new(vec![with_gap]).unwrap_err().contains("start etcd once more"));
+        assert!(Plan::new(vec![with_gap]).unwrap_err().to_string().contains("start etcd once more"));
     }
 
     #[test]

@@ -7,6 +7,7 @@ mod auth;
 
 use std::collections::BTreeSet;
 
+use anyhow::{Result, anyhow};
 use kv_client::command::{Command, LEASE_TTL_MS, Operation, Outcome, Transaction, UserId};
 use kv_client::etcd::etcdserverpb::alarm_request::AlarmAction;
 use kv_client::etcd::etcdserverpb::request_op::Request as Step;
@@ -70,7 +71,7 @@ pub(super) fn apply<'a>(
     alarms: &[AlarmMember],
     auth_revision: u64,
     entries: impl IntoIterator<Item = &'a Unapplied>,
-) -> Result<(), String> {
+) -> Result<()> {
     let alarms = alarms.iter().map(|alarm| (alarm.alarm, alarm.member_id)).collect();
     let mut replay = Replay { store, alarms, auth_revision };
     for entry in entries {
@@ -79,8 +80,8 @@ pub(super) fn apply<'a>(
     Ok(())
 }
 
-pub(super) fn uncertain_entry_error(entry: &Unapplied, what: Uncertain) -> String {
-    format!(
+pub(super) fn uncertain_entry_error(entry: &Unapplied, what: Uncertain) -> anyhow::Error {
+    anyhow!(
         "etcd's database lacks entry {} of its WAL, and kvd cannot replay that entry because it is {what}. To \
          make etcd apply the entry, start etcd on all members and write any key (under NOSPACE, delete one). \
          Then stop etcd, using only SIGTERM",
@@ -252,7 +253,7 @@ mod tests {
         Request { alarm: Some(alarm), ..Request::default() }
     }
 
-    fn keys_after_replay(requests: Vec<Option<Vec<u8>>>) -> Result<Vec<Vec<u8>>, String> {
+    fn keys_after_replay(requests: Vec<Option<Vec<u8>>>) -> Result<Vec<Vec<u8>>> {
         let mut store = Builder::new(0, Keep::Everything).finish(raft_core::LogIndex(1)).store;
         let entry = |(index, request): (u64, Option<Vec<u8>>)| Unapplied {
             index,
@@ -278,6 +279,7 @@ mod tests {
         assert!(
             keys_after_replay(vec![None, Some(Vec::new()), Some(add_user)])
                 .unwrap_err()
+                .to_string()
                 .contains("users or roles")
         );
     }

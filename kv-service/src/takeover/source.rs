@@ -2,6 +2,8 @@
 
 use std::sync::{Mutex, PoisonError};
 
+use anyhow::{Result, anyhow};
+
 use super::plan::Position;
 use super::{checks, replay};
 use crate::backup::BackupError;
@@ -19,7 +21,7 @@ pub(super) struct Source {
 }
 
 impl Source {
-    pub(super) fn new(directory: EtcdDirectory, settings: &TakeoverConfig) -> Result<Self, String> {
+    pub(super) fn new(directory: EtcdDirectory, settings: &TakeoverConfig) -> Result<Self> {
         let members = checks::members(&directory, settings)?;
         let position = Position::from_directory(&directory, &settings.name, members);
         Ok(Self {
@@ -38,7 +40,7 @@ impl Source {
     }
 
     /// If the WAL contains unapplied membership changes, checks that applying them up to `through` yields `voters`.
-    pub(super) fn check_members(&self, through: u64, voters: &[Member]) -> Result<(), String> {
+    pub(super) fn check_members(&self, through: u64, voters: &[Member]) -> Result<()> {
         match self.directory.log.unapplied.iter().rfind(|entry| entry.request.is_none()) {
             Some(change) if !self.force_new_cluster && !self.directory.has_voters(through, voters) => {
                 Err(replay::uncertain_entry_error(change, "a membership change"))
@@ -48,7 +50,7 @@ impl Source {
     }
 
     /// Returns the state after the entry `through`.
-    pub(super) fn replay(&self, through: u64) -> Result<Store, String> {
+    pub(super) fn replay(&self, through: u64) -> Result<Store> {
         let EtcdDirectory { log, alarms, auth_revision, .. } = &self.directory;
         let (loaded, _warnings) = self.directory.read_database(Keep::Everything).map_err(error_cause)?;
         let mut store = loaded.store;
@@ -58,7 +60,7 @@ impl Source {
     }
 
     /// Like [`replay`](Self::replay), but caches the result so that it can be sent to the other members.
-    pub(super) fn convert(&self, through: u64) -> Result<Store, String> {
+    pub(super) fn convert(&self, through: u64) -> Result<Store> {
         let mut converted = self.converted.lock().unwrap_or_else(PoisonError::into_inner);
         converted.take_if(|(last, _)| *last != through);
         if let Some((_, store)) = &*converted {
@@ -71,16 +73,16 @@ impl Source {
 }
 
 /// Extracts the cause from an error, without the path and advice that the takeover's own message supplies.
-pub(super) fn error_cause(error: BackupError) -> String {
+pub(super) fn error_cause(error: BackupError) -> anyhow::Error {
     if let BackupError::Read { source, .. } = &error
         && let Some(Unusable(reason)) = source.get_ref().and_then(|inner| inner.downcast_ref())
     {
-        return reason.clone();
+        return anyhow!("{reason}");
     }
     match error {
         // Omit the restore's advice to empty the directory, which does not apply to a takeover.
-        BackupError::Write { source, .. } => source.to_string(),
-        BackupError::Store { reason, .. } => reason.to_string(),
-        other => other.to_string(),
+        BackupError::Write { source, .. } => source.into(),
+        BackupError::Store { reason, .. } => anyhow!("{reason}"),
+        other => other.into(),
     }
 }

@@ -6,6 +6,7 @@ use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Result, bail};
 use kv_client::etcd::etcdserverpb::{
     AuthenticateRequest, AuthenticateResponse, Member, MemberListRequest, MemberListResponse, RangeRequest,
     RangeResponse, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
@@ -57,11 +58,11 @@ impl Credentials {
         Self { tls, login }
     }
 
-    fn connector(&self, url: &Url) -> Result<Box<dyn Connector>, String> {
+    fn connector(&self, url: &Url) -> Result<Box<dyn Connector>> {
         if !url.is_encrypted() {
             return Ok(Box::new(TcpConnector));
         }
-        let tls = Tls::load_with(self.tls.clone()).map_err(|error| error.to_string())?;
+        let tls = Tls::load_with(self.tls.clone())?;
         Ok(Box::new(TlsConnector::for_http2(TcpConnector, Arc::new(tls))))
     }
 }
@@ -73,11 +74,33 @@ pub(super) struct Etcd {
     pub(super) status: StatusResponse,
 }
 
-async fn with_timeout<T>(request: impl Future<Output = Result<T, GrpcError>>) -> Result<T, String> {
-    match timeout(TIMEOUT, request).await {
-        Ok(response) => response.map_err(|error| error.to_string()),
-        Err(_) => Err(format!("no response within {TIMEOUT:?}")),
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RequestError {
+    #[error(transparent)]
+    AuthDisabled(GrpcError),
+    #[error(transparent)]
+    FutureRevision(GrpcError),
+    #[error(transparent)]
+    Other(GrpcError),
+    #[error("no response within {TIMEOUT:?}")]
+    Timeout,
+}
+
+impl From<GrpcError> for RequestError {
+    /// etcd's errors share gRPC codes, so its own client also identifies them by their status message.
+    fn from(error: GrpcError) -> Self {
+        let GrpcError::Status { text, .. } = &error else { return Self::Other(error) };
+        match text.as_str() {
+            "etcdserver: authentication is not enabled" => Self::AuthDisabled(error),
+            "etcdserver: mvcc: required revision is a future revision" => Self::FutureRevision(error),
+            _ => Self::Other(error),
+        }
     }
+}
+
+async fn with_timeout<T>(request: impl Future<Output = Result<T, GrpcError>>) -> Result<T, RequestError> {
+    let response = timeout(TIMEOUT, request).await.map_err(|_elapsed| RequestError::Timeout)?;
+    Ok(response?)
 }
 
 impl Etcd {
@@ -86,7 +109,7 @@ impl Etcd {
         urls: &[Url],
         credentials: &Credentials,
         member_id: Option<u64>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self> {
         let mut failures = Vec::new();
         for url in urls {
             let url = Url::new(url.address().reachable(), url.is_encrypted());
@@ -97,17 +120,17 @@ impl Etcd {
             }
         }
         failures.dedup();
-        Err(failures.join("; "))
+        bail!(failures.join("; "))
     }
 
-    async fn connect_to(url: Url, credentials: &Credentials) -> Result<Self, String> {
+    async fn connect_to(url: Url, credentials: &Credentials) -> Result<Self> {
         let mut grpc =
             with_timeout(Grpc::connect(&*credentials.connector(&url)?, url.address().as_str())).await?;
         if let Some(login) = &credentials.login {
             match with_timeout(grpc.call("etcdserverpb.Auth/Authenticate", login)).await {
                 Ok(AuthenticateResponse { token, .. }) => grpc = grpc.with_header("token", token),
-                Err(error) if error.contains("authentication is not enabled") => {}
-                Err(error) => return Err(error),
+                Err(RequestError::AuthDisabled(_)) => {}
+                Err(error) => return Err(error.into()),
             }
         }
         let status =
@@ -119,7 +142,7 @@ impl Etcd {
         self.status.header.as_ref().map_or(0, |header| header.member_id)
     }
 
-    fn failure(&self, request: &str, error: &str) -> PreflightError {
+    fn failure(&self, request: &str, error: &RequestError) -> PreflightError {
         if self.status.is_learner {
             return PreflightError::NotReady(
                 "this member is a learner: promote or remove it with etcdctl first".to_owned(),
@@ -141,14 +164,14 @@ impl Etcd {
     }
 
     pub(super) async fn snapshot(&self, file: &mut File) -> Result<(), PreflightError> {
-        let failed = |error: String| self.failure("a snapshot", &error);
+        let failed = |error: RequestError| self.failure("a snapshot", &error);
         let unwritable = |error| {
             PreflightError::NotChecked(format!(
                 "cannot write a temporary copy of etcd's database: {error}; set TMPDIR to another directory"
             ))
         };
         let mut call =
-            self.grpc.open("etcdserverpb.Maintenance/Snapshot").map_err(|error| failed(error.to_string()))?;
+            self.grpc.open("etcdserverpb.Maintenance/Snapshot").map_err(|error| failed(error.into()))?;
         call.send(&SnapshotRequest::default());
         call.end();
         let mut dirty_bytes = 0;
@@ -163,7 +186,7 @@ impl Etcd {
         Ok(())
     }
 
-    pub(super) async fn range(&self, request: &RangeRequest) -> Result<RangeResponse, String> {
+    pub(super) async fn range(&self, request: &RangeRequest) -> Result<RangeResponse, RequestError> {
         with_timeout(self.grpc.call("etcdserverpb.KV/Range", request)).await
     }
 }

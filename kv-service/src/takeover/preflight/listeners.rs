@@ -2,19 +2,21 @@
 
 use std::net::SocketAddr;
 
+use anyhow::{Result, bail};
+
 use crate::config::listen::{ListenPlan, Port};
 
-pub(super) fn check(plan: &ListenPlan) -> Result<(), String> {
+pub(super) fn check(plan: &ListenPlan) -> Result<()> {
     let metrics = Port { urls: plan.metrics.clone(), tls: plan.client.tls.clone(), ..plan.client };
     let ports = [&plan.client, &plan.peer, &metrics];
     let mut seen = Vec::new();
     for (address, _) in ports.iter().flat_map(|port| port.sockets()) {
         let Ok(address) = address.as_str().parse() else { continue };
         if let Some(other) = seen.iter().find(|other| overlap(**other, address)) {
-            return Err(format!(
+            bail!(
                 "the listen addresses {other} and {address} overlap, and kvd ignores --socket-reuse-port: \
                  remove one of them from the --listen-*-urls flags"
-            ));
+            );
         }
         seen.push(address);
     }

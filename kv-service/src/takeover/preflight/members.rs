@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
+use anyhow::{Result, bail};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use kv_client::command::{KeyMeta, KeyValue};
@@ -14,7 +15,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::time::timeout;
 
 use super::PreflightError;
-use super::etcd::{Credentials, Etcd};
+use super::etcd::{Credentials, Etcd, RequestError};
 use crate::backup::etcd::directory::Member;
 use crate::store::Store;
 use crate::takeover::plan::{PeerStatus, Position, Report};
@@ -31,16 +32,16 @@ const PAGE_KEYS: usize = 5000;
 const UNBOUNDED: &[u8] = b"\0";
 
 /// Compares the member list in etcd's files with the list that the running etcd reports.
-pub(super) fn check_list(position: &Position, listed: &[Listed]) -> Result<(), String> {
+pub(super) fn check_list(position: &Position, listed: &[Listed]) -> Result<()> {
     let describe = |id: u64, urls: &[String]| format!("{id:x}={}", urls.join(","));
     let recorded: BTreeSet<_> =
         position.members.iter().map(|member| describe(member.id, &member.peer_urls)).collect();
     let live: BTreeSet<_> = listed.iter().map(|member| describe(member.id, &member.peer_ur_ls)).collect();
     if recorded != live {
-        return Err(format!(
+        bail!(
             "the running etcd lists the members {live:?}, but its data directory records {recorded:?}: remove \
              any member that never started, or migrate by restoring a snapshot"
-        ));
+        );
     }
     // A member that never started has no name yet.
     let others = listed.iter().filter(|member| member.id != position.member_id && !member.name.is_empty());
@@ -48,12 +49,12 @@ pub(super) fn check_list(position: &Position, listed: &[Listed]) -> Result<(), S
 }
 
 /// Connects to the other members as the takeover would: at their first peer URLs, with this member's peer certificate.
-pub(super) async fn check_reachable(connector: &dyn Connector, position: &Position) -> Result<(), String> {
+pub(super) async fn check_reachable(connector: &dyn Connector, position: &Position) -> Result<()> {
     let others = position.members.iter().filter(|member| member.id != position.member_id);
     join_all(others.map(|member| probe(connector, member, position))).await.into_iter().collect()
 }
 
-async fn probe(connector: &dyn Connector, member: &Member, position: &Position) -> Result<(), String> {
+async fn probe(connector: &dyn Connector, member: &Member, position: &Position) -> Result<()> {
     let address = member.address().unwrap_or_default();
     let result = timeout(PROBE_TIMEOUT, cluster_id(connector, &address)).await;
     let problem = match result.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
@@ -66,12 +67,12 @@ async fn probe(connector: &dyn Connector, member: &Member, position: &Position) 
     if let PeerStatus::Report(_) = peers::exchange_reports(connector, member, &report).await {
         return Ok(());
     }
-    Err(format!(
+    bail!(
         "cannot reach {} at {address} ({problem}), and the takeover needs every member. Start that member, or \
          check its peer URL and certificate. If it is gone for good, run etcdctl member remove {:x}",
         member.label(),
         member.id
-    ))
+    )
 }
 
 /// Reads the cluster ID from a response header on etcd's peer port.
@@ -111,7 +112,7 @@ pub(super) async fn compare(
         Ok(Some(key)) => format!("{name} differs from this member at revision {revision}, in key {key:?}"),
         // This is divergence, not lag. The read is linearizable, so the other member had already applied every entry
         // that `store` includes.
-        Err(error) if error.contains("future revision") => {
+        Err(RequestError::FutureRevision(_)) => {
             format!("this member is at revision {revision}, which {name} does not have")
         }
         Err(error) => {
@@ -126,7 +127,7 @@ pub(super) async fn compare(
 
 /// Returns the first key that differs. Each page request has an explicit range end, because etcd scans its index to the
 /// end of the range regardless of the limit.
-async fn first_difference(etcd: &Etcd, store: &Store) -> Result<Option<String>, String> {
+async fn first_difference(etcd: &Etcd, store: &Store) -> Result<Option<String>, RequestError> {
     let mut keys = store.keys().peekable();
     let mut start = UNBOUNDED;
     loop {

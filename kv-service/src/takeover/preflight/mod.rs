@@ -30,35 +30,36 @@ use etcd::{Credentials, Etcd};
 const MAX_ATTEMPTS: u32 = 3;
 
 /// Why the verdict is not "ready".
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum PreflightError {
     /// The takeover would fail or wait.
+    #[error("not ready: {}", printable(.0))]
     NotReady(String),
     /// The checks could not be completed.
+    #[error("not checked: {}", printable(.0))]
     NotChecked(String),
     /// etcd's state changed during the check, so a retry may succeed.
+    #[error("not checked: {}", printable(.0))]
     Outdated(String),
 }
 
-impl fmt::Display for PreflightError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotReady(reason) => write!(f, "not ready: {}", printable(reason)),
-            Self::NotChecked(reason) | Self::Outdated(reason) => {
-                write!(f, "not checked: {}", printable(reason))
-            }
-        }
-    }
-}
-
 impl PreflightError {
+    fn not_ready(reason: impl fmt::Display) -> Self {
+        Self::NotReady(reason.to_string())
+    }
+
+    pub(crate) fn not_checked(reason: impl fmt::Display) -> Self {
+        Self::NotChecked(reason.to_string())
+    }
+
     /// Classifies a database read error. Invalid contents would also fail the takeover, whereas an I/O error is
     /// inconclusive.
     pub(super) fn from_read_error(error: BackupError) -> Self {
         match &error {
             BackupError::Read { source, .. } if source.kind() != std::io::ErrorKind::Other => {
-                Self::NotChecked(error_cause(error))
+                Self::not_checked(error_cause(error))
             }
-            _ => Self::NotReady(error_cause(error)),
+            _ => Self::not_ready(error_cause(error)),
         }
     }
 }
@@ -75,9 +76,9 @@ pub(crate) struct Preflight<'a> {
 impl Preflight<'_> {
     /// Runs the preflight. The conversion step blocks the async runtime.
     pub(crate) async fn run(&self) -> Result<(), PreflightError> {
-        listeners::check(self.ports).map_err(PreflightError::NotReady)?;
+        listeners::check(self.ports).map_err(PreflightError::not_ready)?;
         if !EtcdDirectory::is_in_use(&self.settings.dir)
-            .map_err(|error| PreflightError::NotChecked(error_cause(error)))?
+            .map_err(|error| PreflightError::not_checked(error_cause(error)))?
         {
             return self.check_stopped();
         }
@@ -94,7 +95,7 @@ impl Preflight<'_> {
         let settings = &self.settings;
         let directory = EtcdDirectory::peek(&settings.dir, Some(&settings.wal_dir))
             .map_err(PreflightError::from_read_error)?;
-        let source = Source::new(directory, settings).map_err(PreflightError::NotReady)?;
+        let source = Source::new(directory, settings).map_err(PreflightError::not_ready)?;
         if source.position.members.len() > 1 {
             return Err(PreflightError::NotChecked(
                 "cannot compare this member with the others because etcd is not running on it: start etcd"
@@ -122,8 +123,8 @@ impl Preflight<'_> {
                     "the cluster membership changed during the check".to_owned(),
                 ));
             }
-            members::check_list(&position, &listed).map_err(PreflightError::NotReady)?;
-            members::check_reachable(self.peers, &position).await.map_err(PreflightError::NotReady)?;
+            members::check_list(&position, &listed).map_err(PreflightError::not_ready)?;
+            members::check_reachable(self.peers, &position).await.map_err(PreflightError::not_ready)?;
         }
         let store = self.convert(source)?;
         if !self.settings.force_new_cluster {
@@ -139,7 +140,7 @@ impl Preflight<'_> {
     async fn copy(&self, local: &Etcd) -> Result<Source, PreflightError> {
         let settings = &self.settings;
         let database_bytes = local.status.db_size.cast_unsigned();
-        let mut file = scratch::create(settings, database_bytes).map_err(PreflightError::NotChecked)?;
+        let mut file = scratch::create(settings, database_bytes).map_err(PreflightError::not_checked)?;
         (self.progress)(&format!(
             "copying {} MiB from etcd at {}",
             database_bytes.div_ceil(1 << 20),
@@ -152,7 +153,8 @@ impl Preflight<'_> {
             file,
             local.status.raft_applied_index,
         );
-        let directory = directory.map_err(|error| PreflightError::Outdated(error_cause(error)))?;
+        let directory =
+            directory.map_err(|error| PreflightError::Outdated(error_cause(error).to_string()))?;
         if directory.log.member_id != local.member_id() {
             return Err(PreflightError::NotChecked(format!(
                 "etcd at {} is member {:x}, but the local WAL belongs to member {:x}: pass all of this member's \
@@ -165,28 +167,28 @@ impl Preflight<'_> {
         if let Some(gap) = directory.log.gap() {
             return Err(PreflightError::Outdated(gap));
         }
-        Source::new(directory, settings).map_err(PreflightError::NotReady)
+        Source::new(directory, settings).map_err(PreflightError::not_ready)
     }
 
     fn convert(&self, source: Source) -> Result<Store, PreflightError> {
         let settings = &self.settings;
-        checks::flags(&source.directory, settings).map_err(PreflightError::NotReady)?;
+        checks::flags(&source.directory, settings).map_err(PreflightError::not_ready)?;
         let database_bytes = source.directory.database_bytes();
-        scratch::check_memory(database_bytes, database_bytes).map_err(PreflightError::NotChecked)?;
+        scratch::check_memory(database_bytes, database_bytes).map_err(PreflightError::not_checked)?;
         let (footprint, warnings) = source.measure().map_err(PreflightError::from_read_error)?;
         for warning in warnings {
             (self.progress)(&format!("warning: {warning}"));
         }
-        checks::capacity(footprint, settings).map_err(PreflightError::NotReady)?;
+        checks::capacity(footprint, settings).map_err(PreflightError::not_ready)?;
         scratch::check_memory(memory::needed_limit(footprint), database_bytes)
-            .map_err(PreflightError::NotChecked)?;
+            .map_err(PreflightError::not_checked)?;
         let through =
             source.directory.log.unapplied.last().map_or(source.position.applied, |entry| entry.index);
-        source.check_members(through, &source.position.members).map_err(PreflightError::NotReady)?;
-        let store = source.replay(through).map_err(PreflightError::NotReady)?;
+        source.check_members(through, &source.position.members).map_err(PreflightError::not_ready)?;
+        let store = source.replay(through).map_err(PreflightError::not_ready)?;
         // Delete the temporary copy before checking free space, because it may be on the data directory's disk.
         drop(source);
-        checks::disk_space(footprint, settings).map_err(PreflightError::NotReady)?;
+        checks::disk_space(footprint, settings).map_err(PreflightError::not_ready)?;
         let stats = store.stats();
         (self.progress)(&format!(
             "converted {} keys at revision {}; kvd needs a memory limit of at least {} MiB for them",
