@@ -16,7 +16,7 @@ use raft_core::fs::StdFs;
 use raft_core::snapshot::SnapshotMeta;
 use raft_core::state_machine::StateMachine;
 use raft_core::storage::ReadFailure;
-use raft_core::types::EntryId;
+use raft_core::types::{EntryId, NodeId};
 use raft_log::{Inspection, OpenError};
 use raft_snapshot::FileError;
 
@@ -28,22 +28,33 @@ use crate::store::Store;
 
 /// A log's last entry, and the membership as of that entry.
 pub(crate) struct LogEnd {
+    writer: NodeId,
     pub(crate) last: EntryId,
     pub(crate) configuration: Option<Configuration>,
 }
 
 /// Replays the whole log. Returns the resulting store and any warnings.
 pub(super) fn read(dir: &Path) -> Result<(Store, Vec<String>), BackupError> {
-    let (backup, LogEnd { last, configuration }) = read_with_end(dir)?;
-    let warning = configuration.filter(|members| members.members().len() > 1).map(|_| {
+    let (backup, end) = read_with_end(dir)?;
+    Ok((backup.store, Vec::from_iter(newest_member_advice(&end))))
+}
+
+/// Like [`read`], but also checks the log's metadata file.
+pub(super) fn verify(dir: &Path) -> Result<(Store, Vec<String>), BackupError> {
+    let (backup, end) = read_with_end(dir)?;
+    let warnings = verify_metadata(dir, &end)?.into_iter().chain(newest_member_advice(&end));
+    Ok((backup.store, warnings.collect()))
+}
+
+fn newest_member_advice(LogEnd { last, configuration, .. }: &LogEnd) -> Option<String> {
+    configuration.as_ref().filter(|members| members.members().len() > 1).map(|_| {
         format!(
             "the log ends with entry {} of term {}. Its last entries are treated as committed. Other members may \
              have newer entries, so use the directory of the member whose log ends in the highest term. If the \
              terms are equal, choose the highest log index",
             last.index, last.term
         )
-    });
-    Ok((backup.store, Vec::from_iter(warning)))
+    })
 }
 
 pub(crate) fn read_with_end(dir: &Path) -> Result<(Backup, LogEnd), BackupError> {
@@ -66,6 +77,32 @@ pub(crate) fn read_with_end(dir: &Path) -> Result<(Backup, LogEnd), BackupError>
     let loaded = load(dir, &log, &allowance);
     allowance.check().map_err(|source| BackupError::Read { path: dir.to_owned(), source })?;
     loaded.map(|(store, end)| (Backup::new(dir, store, Vec::new()), end))
+}
+
+/// Fails if the log's metadata file would keep a node from starting. Returns a warning if the node would
+/// repair the file.
+fn verify_metadata(dir: &Path, end: &LogEnd) -> Result<Option<String>, BackupError> {
+    let _lock = lock(dir)?;
+    let lost = |problem: &dyn Display| {
+        corrupt(dir, format!("{problem}. No node can start here, but kvd snapshot restore can read the data"))
+    };
+    let metadata = raft_log::inspect_metadata(&dir.join(LOG), StdFs).map_err(|error| match error {
+        OpenError::Io(failure) if failure.source.kind() == io::ErrorKind::NotFound => {
+            lost(&format!("{} is missing", failure.path.display()))
+        }
+        OpenError::Io(failure) => unusable(dir, failure, ACCESS_HINT),
+        OpenError::NewerFormat { .. } => unusable(dir, error, "nothing was changed"),
+        error => lost(&error),
+    })?;
+    let (node, state) = metadata.newest.map_err(|error| lost(&error))?;
+    if node != end.writer || state.current_term < end.last.term {
+        return Err(lost(&format!(
+            "the metadata (node {node}, term {}) does not match the log (node {}, term {})",
+            state.current_term, end.writer, end.last.term
+        )));
+    }
+    let warning = "a redundant copy of the term and the vote is corrupt, which the node repairs at startup";
+    Ok(metadata.slots.iter().any(Result::is_err).then(|| warning.to_owned()))
 }
 
 /// An upper bound on the bytes that loading reads: the largest snapshot plus the log.
@@ -98,7 +135,7 @@ fn load(dir: &Path, log: &Inspection<StdFs>, allowance: &Allowance) -> Result<(S
     let replayed = snapshot.last.index.next()..=last.index;
     let in_log = log.configuration.as_ref().filter(|(index, _)| replayed.contains(index));
     let configuration = in_log.map(|(_, members)| members).or(snapshot.configuration.as_deref()).cloned();
-    Ok((store, LogEnd { last, configuration }))
+    Ok((store, LogEnd { writer: log.node_id, last, configuration }))
 }
 
 /// Applies the entries after `applied` in the log of a running node. Also returns the last entry.
@@ -208,7 +245,7 @@ mod tests {
     use kv_client::command::{Command, Operation, Transaction};
     use raft_core::configuration::{Member, MemberRole};
     use raft_core::storage::Write;
-    use raft_core::types::{HardState, LogIndex, NodeId, Term, WriteId};
+    use raft_core::types::{HardState, LogIndex, Term, WriteId};
     use raft_log::LogOptions;
 
     use super::*;
@@ -241,6 +278,13 @@ mod tests {
         open().save(SnapshotMeta { last, configuration_index: last.index, configuration }, store.freeze());
         assert!(errors.try_recv().is_err());
         dir
+    }
+
+    #[test]
+    fn outdated_metadata_fails_only_the_verification() {
+        let dir = directory(3);
+        read(dir.path()).unwrap();
+        assert!(matches!(verify(dir.path()), Err(BackupError::Damaged { .. })));
     }
 
     #[test]

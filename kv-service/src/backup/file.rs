@@ -90,11 +90,16 @@ impl Backup {
     }
 
     /// Runs the same checks as [`read`](Self::read) and returns a report. When verifying a file, it keeps only the keys
-    /// in memory, without values or history.
+    /// in memory, without values or history. In a kvd data directory, it also checks the term and the vote,
+    /// which a node needs but a restore does not.
     ///
     /// # Errors
     /// See [`read`](Self::read).
     pub fn verify(path: &Path, verify_hash: bool) -> Result<impl fmt::Display + use<>, BackupError> {
+        if path.is_dir() && Contents::detect(path) != Contents::Etcd {
+            let (store, warnings) = data_dir::verify(&layout::storage_dir(path))?;
+            return Ok(Self::new(path, store, warnings));
+        }
         Self::load(path, verify_hash, &|_| Keep::Summary)
     }
 

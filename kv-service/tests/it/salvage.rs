@@ -163,3 +163,36 @@ async fn each_refusal_prints_a_salvage_command_that_keeps_auth_and_reuses_no_rev
         assert_eq!(status(&TcpConnector, &node.client, "/v3/auth/authenticate", login).await, 200);
     }
 }
+
+#[tokio::test]
+async fn verify_and_rollback_report_corruption_with_their_own_advice() {
+    const ADVICE: &str = "; roll back the other members, then replace this member once etcd is running\n";
+    let mut cluster = Cluster::start(1);
+    let node = &mut cluster.nodes[0];
+    write_keys(node).await;
+    node.terminate().await;
+    let dir = &node.dir;
+    let verify = || run(kvd().args(["snapshot", "verify"]).arg(dir));
+    let export_fails = |code| {
+        let file = dir.with_extension("export");
+        let output = run(kvd().args(["rollback", "export"]).arg(file).arg("--data-dir").arg(dir));
+        assert!(!output.err.contains("backup"), "{output:?}");
+        output.fails(code, &[ADVICE]);
+    };
+    let meta = dir.join("log/meta");
+    let intact = fs::read(&meta).unwrap();
+    flip_bit(&meta, 100);
+    assert_contains(&verify().succeeds().out, &["repairs at startup"]);
+    flip_bit(&meta, 2 * 4096 + 100);
+    verify().fails(8, &["both corrupt"]);
+    export_fails(1);
+    Backup::read(dir).expect("a restore needs no metadata");
+    fs::write(&meta, "").unwrap();
+    verify().fails(8, &["file length"]);
+    fs::remove_file(&meta).unwrap();
+    verify().fails(8, &["meta is missing"]);
+
+    fs::write(&meta, intact).unwrap();
+    fs::remove_file(locate(dir, 10).0).unwrap();
+    export_fails(8);
+}
