@@ -103,4 +103,11 @@ mod tests {
         status.may_vote = false;
         assert!(problem_message(&status).unwrap().contains("kvctl member replace"));
     }
+
+    #[test]
+    fn note_prefixes_match_released_binaries() {
+        assert_eq!(kv_client::protocol::BACKUP_NOTE, "the backup to");
+        assert_eq!(kv_client::protocol::WARNING_NOTE, "warning: ");
+        assert_eq!(super::LOST_LOG_TAIL, "the end of its log is lost");
+    }
 }

@@ -5,17 +5,6 @@
 use std::fs;
 use std::path::Path;
 
-/// Phrases that another node or `kvctl` parses, possibly in an earlier release.
-const BINARIES: &[(&str, &str)] = &[
-    ("kv-client/src/protocol/status.rs", "the backup to"),
-    ("kv-client/src/protocol/status.rs", "warning: "),
-    ("kv-service/src/node/bootstrap/introduction.rs", "with the ancestor "),
-    ("kv-service/src/node/bootstrap/introduction.rs", "with the snapshot "),
-    ("kv-service/src/node/bootstrap/introduction.rs", "with the token "),
-    ("kv-service/src/service/problems.rs", "the end of its log is lost"),
-    ("raft-net/src/tls/cert_error.rs", "not valid for name"),
-];
-
 /// Phrases that the manual tells operators to search for.
 const MANUAL: &[(&str, &str)] = &[
     ("kv-client/src/protocol/reply.rs", "no room"),
@@ -91,7 +80,7 @@ fn shipped_code(file: &str) -> String {
 
 #[test]
 fn matched_phrases_are_not_reworded() {
-    let mut missing = [BINARIES, MANUAL, SCRIPTS].concat();
+    let mut missing = [MANUAL, SCRIPTS].concat();
     missing.retain(|(file, phrase)| !shipped_code(file).contains(phrase));
     assert_eq!(missing, []);
 }

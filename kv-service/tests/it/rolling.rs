@@ -1,13 +1,18 @@
 //! Stops and restarts the current leader three times. Clients must never wait for an election
 //! timeout.
 
+use std::time::Duration;
+
 use crate::cluster::{Cluster, eventually};
 use crate::load::Load;
+
+/// A transfer takes milliseconds, so this bound leaves ample headroom for a busy machine.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "timed: must run alone"]
 async fn timed_a_leader_transfers_leadership_before_it_stops() {
-    let mut cluster = Cluster::start_with(3, &["--election-timeout", "3s"]);
+    let mut cluster = Cluster::start_with(3, &["--election-timeout", &format!("{ELECTION_TIMEOUT:?}")]);
     cluster.leader().await;
     let load = Load::start(&cluster);
     load.wait_for_writes(200).await;
@@ -18,7 +23,7 @@ async fn timed_a_leader_transfers_leadership_before_it_stops() {
         assert!(cluster.nodes[leader].terminate().await.success());
         load.wait_for_writes(100).await;
         let outage = load.outage();
-        println!("leader stopped: longest time without an acknowledged write {outage:.1?}");
+        assert!(outage < ELECTION_TIMEOUT, "no write was acknowledged for {outage:.1?}");
         cluster.nodes[leader].wait_for_log("leadership transferred").await;
         assert_eq!(cluster.leader_status().await.term, term + 1, "there was only one election");
         let applied_index = cluster.leader_status().await.log.applied_index;

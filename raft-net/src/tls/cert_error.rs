@@ -8,6 +8,9 @@ use x509_cert::der::{self, DateTime};
 use super::NODE_NAME;
 use super::x509::Purpose;
 
+/// `kvctl` recognises a certificate that lacks [`NODE_NAME`] by this phrase.
+const NAME_MISMATCH: &str = "not valid for name";
+
 /// A validation failure of one certificate in a chain.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(super) struct CertError {
@@ -70,7 +73,7 @@ pub(super) enum Reason {
     Algorithm(String),
     #[error("uses X.509 version 1, or is the CA certificate itself: issue a new certificate with kvctl cert")]
     V1OrCa,
-    #[error("is not valid for name {expected:?} (it has {found:?}): {}", remedy_for(expected))]
+    #[error("is {NAME_MISMATCH} {expected:?} (it has {found:?}): {}", remedy_for(expected))]
     Host { expected: String, found: Vec<String> },
     #[error("has an invalid chain ({0}): reissue it directly from the CA, with the usual extensions")]
     Chain(String),

@@ -11,6 +11,10 @@ use raft_core::types::{ClusterId, NodeId};
 use raft_net::Local;
 use raft_net::handshake::{Hello, NodeLabel};
 
+const TOKEN_PREFIX: &str = "with the token ";
+const SNAPSHOT_PREFIX: &str = "with the snapshot ";
+const ANCESTOR_PREFIX: &str = "with the ancestor ";
+
 /// Metadata that a node sends along with its addresses. The string forms are part of the peer protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Statement {
@@ -28,10 +32,10 @@ impl Statement {
     /// Returns `None` for an address.
     fn parse(item: &str) -> Option<Self> {
         let text = item.strip_prefix("with ")?;
-        let after = |start| text.strip_prefix(start).map(str::to_owned);
-        let ancestor = after("the ancestor ").and_then(|id| u128::from_str_radix(&id, 16).ok());
+        let after = |start| item.strip_prefix(start).map(str::to_owned);
+        let ancestor = after(ANCESTOR_PREFIX).and_then(|id| u128::from_str_radix(&id, 16).ok());
         let known =
-            after("the token ").map(Self::Token).or_else(|| after("the snapshot ").map(Self::Snapshot));
+            after(TOKEN_PREFIX).map(Self::Token).or_else(|| after(SNAPSHOT_PREFIX).map(Self::Snapshot));
         Some(
             known
                 .or(ancestor.map(|id| Self::Ancestor(ClusterId(id))))
@@ -48,9 +52,9 @@ impl Statement {
 impl fmt::Display for Statement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Token(token) => write!(f, "with the token {token}"),
-            Self::Snapshot(digest) => write!(f, "with the snapshot {digest}"),
-            Self::Ancestor(id) => write!(f, "with the ancestor {id}"),
+            Self::Token(token) => write!(f, "{TOKEN_PREFIX}{token}"),
+            Self::Snapshot(digest) => write!(f, "{SNAPSHOT_PREFIX}{digest}"),
+            Self::Ancestor(id) => write!(f, "{ANCESTOR_PREFIX}{id}"),
             Self::Other(text) => write!(f, "with {text}"),
         }
     }

@@ -68,7 +68,7 @@ impl Round {
         self.responses.get(&id)?.fingerprint
     }
 
-    /// The members that returned no digest for the requested index.
+    /// The members that did not respond at the requested index. A response without a digest counts.
     pub(in crate::replica) fn missing(&self) -> Vec<String> {
         let has_responded =
             |id| self.responses.get(&id).is_some_and(|response| response.applied == self.request.at);
