@@ -150,14 +150,18 @@ impl Client {
         }
         // The attempt may have been extended up to the call's deadline, so use that deadline if it has passed.
         let deadline = if attempts.deadline.is_expired() { attempts.deadline } else { *deadline };
-        let error = attempts.record_failure(&failure, deadline).then(|| self.deadline_error(attempts));
-        if error.is_none() && attempts.maybe_applied && !is_repeatable(attempts, body) {
+        let is_out_of_time = attempts.record_failure(&failure, deadline);
+        let is_last_attempt = attempts.maybe_applied && !is_repeatable(attempts, body);
+        if is_out_of_time {
+            // If this node alone may have applied the request, the errors of other nodes explain nothing.
+            let cause = if is_last_attempt { Some(failure.clone()) } else { self.cluster.search_error() };
+            self.abandon_if_failed(node, &failure.problem, *started_at);
+            return Err(attempts.deadline_error(cause));
+        }
+        if is_last_attempt {
             return Err(attempts.refusal_error(failure));
         }
         self.abandon_if_failed(node, &failure.problem, *started_at);
-        if let Some(error) = error {
-            return Err(error);
-        }
         // A retry restarts a read from scratch. The timeout doubles after a slow attempt, because a slow
         // read would otherwise time out on every attempt.
         if !is_write && started_at.elapsed() >= attempts.attempt_timeout / 2 {

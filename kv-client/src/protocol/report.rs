@@ -22,6 +22,8 @@ pub struct NodeReport {
     pub status: NodeStatus,
     /// The node's problems, most serious first.
     pub problems: Vec<NodeProblem>,
+    /// The `http` URLs that the node advertises to clients and peers. Empty if it runs 0.1.6 or older.
+    pub plaintext_urls: Vec<String>,
 }
 
 /// Something that is wrong with a node. Its `Display` output is a line of [`NodeStatus::note`].
@@ -58,12 +60,14 @@ struct Received {
     status: NodeStatus,
     /// `None` if the node runs 0.1.4 or older.
     problems: Option<Vec<NodeProblem>>,
+    #[serde(default)]
+    plaintext_urls: Vec<String>,
 }
 
 impl From<Received> for NodeReport {
-    fn from(Received { status, problems }: Received) -> Self {
+    fn from(Received { status, problems, plaintext_urls }: Received) -> Self {
         match problems {
-            Some(problems) => Self { status, problems },
+            Some(problems) => Self { status, problems, plaintext_urls },
             None => status.into(),
         }
     }
@@ -73,7 +77,7 @@ impl From<Received> for NodeReport {
 impl From<NodeStatus> for NodeReport {
     fn from(status: NodeStatus) -> Self {
         let problems = status.notes().map(NodeProblem::from_note).collect();
-        Self { status, problems }
+        Self { status, problems, plaintext_urls: Vec::new() }
     }
 }
 
@@ -83,7 +87,7 @@ impl NodeReport {
     pub fn new(status: NodeStatus, problems: Vec<NodeProblem>) -> Self {
         let lines: Vec<_> = problems.iter().map(NodeProblem::to_string).collect();
         let note = (!lines.is_empty()).then(|| lines.join("\n"));
-        Self { status: NodeStatus { note, ..status }, problems }
+        Self { status: NodeStatus { note, ..status }, problems, plaintext_urls: Vec::new() }
     }
 }
 

@@ -201,7 +201,7 @@ impl Cluster {
     /// is in progress.
     pub(crate) fn search_error(&self) -> Option<NodeError> {
         let view = self.view();
-        if view.serving.is_some() { None } else { view.search.cause().cloned() }
+        if view.serving.is_some() { None } else { view.search.cause(&view.nodes).cloned() }
     }
 
     /// Returns the node for the leader named in a redirect, and adds the node to the list if needed. Matches

@@ -80,13 +80,22 @@ impl Search {
     }
 
     /// Returns the error that best explains why no node is available.
-    pub(crate) fn cause(&self) -> Option<&NodeError> {
-        self.failures.iter().max_by_key(|failure| match &failure.problem {
-            // A follower's redirect ranks lowest, because it does not say what is wrong with the leader.
-            Problem::Refused(Refusal::NotLeader { leader: Some(_) }) => 0,
-            // A refusal ranks highest, because it tells the user more than a failed connection does.
-            Problem::Refused(_) => 2,
-            _ => 1,
+    pub(crate) fn cause(&self, nodes: &[Arc<Node>]) -> Option<&NodeError> {
+        // A slow connection attempt is recorded as a timeout, but continues and may have succeeded since.
+        let is_outdated = |failure: &NodeError| {
+            matches!(failure.problem, Problem::ConnectTimeout(_))
+                && nodes
+                    .iter()
+                    .any(|node| node.address() == failure.address && node.open_connection().is_some())
+        };
+        self.failures.iter().filter(|failure| !is_outdated(failure)).max_by_key(|failure| {
+            match &failure.problem {
+                // A follower's redirect ranks lowest, because it does not say what is wrong with the leader.
+                Problem::Refused(Refusal::NotLeader { leader: Some(_) }) => 0,
+                // A refusal ranks highest, because it tells the user more than a failed connection does.
+                Problem::Refused(_) => 2,
+                _ => 1,
+            }
         })
     }
 }

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
-use kv_client::command::{Command, SESSION_WINDOW, SessionTag};
+use kv_client::command::{AccessList, Command, SESSION_WINDOW, SessionTag};
 use kv_client::model::Model;
 use kv_client::protocol::{
-    Answer, Body, Consistency, HelloRefusal, Leader, LogStatus, Member, MemberRole, MemberStatus, NodeStatus,
-    PREAMBLE, Refusal, Reply, Request, Role, SIGN_OF_LIFE, ServerHello, StateHash, StoreStatus, Welcome,
-    decode_head, encode_head,
+    Answer, Body, ClientHello, Consistency, HelloRefusal, Leader, LogStatus, Member, MemberRole,
+    MemberStatus, NodeStatus, PREAMBLE, Refusal, Reply, Request, Role, SIGN_OF_LIFE, ServerHello, StateHash,
+    StoreStatus, Welcome, decode_head, encode_head,
 };
 use kv_client::{BoxStream, ByteStream, Client, Connector, FRAME_LIMITS, Options};
 use raft_net::frame::{FrameDecoder, WriteBuffer};
@@ -93,10 +93,13 @@ pub(crate) struct State {
     pub(crate) nodes: Vec<FakeNode>,
     pub(crate) leader: Option<usize>,
     pub(crate) store: Model,
+    pub(crate) access: AccessList,
     /// The nodes to which clients have connected, in order.
     pub(crate) dials: Vec<usize>,
     /// How long the nodes ignore a new connection.
     pub(crate) handshake_time: Duration,
+    /// How long the nodes take to check a password.
+    pub(crate) login_time: Duration,
     script: Script,
     held: Vec<oneshot::Sender<()>>,
 }
@@ -139,8 +142,10 @@ impl Fake {
             nodes: addresses.into_iter().map(Into::into).map(node).collect(),
             leader: Some(0),
             store: Model { applied: 1, ..Model::default() },
+            access: AccessList { enabled: false, revision: 0, users: Vec::new(), roles: Vec::new() },
             dials: Vec::new(),
             handshake_time: Duration::ZERO,
+            login_time: Duration::ZERO,
             script: Box::new(|_| Action::Serve),
             held: Vec::new(),
         };
@@ -270,9 +275,17 @@ impl Fake {
                     self.receive(SeenRequest { node, request, command: frame.tail }, &replies);
                 } else {
                     hello_received = true;
+                    self.check_password(&frame.head).await;
                     replies.send((encode_head(&self.hello(node)), Bytes::new())).unwrap();
                 }
             }
+        }
+    }
+
+    async fn check_password(&self, hello: &[u8]) {
+        let login_time = self.state().login_time;
+        if !login_time.is_zero() && decode_head::<ClientHello>(hello).unwrap().credentials.is_some() {
+            sleep(login_time).await;
         }
     }
 
@@ -344,6 +357,7 @@ impl State {
         let served = match &seen.request.body {
             Body::Read { consistency: Consistency::Serializable, query, .. } => Ok(self.store.read(query)),
             Body::Status => Ok((Answer::Status, self.status(seen.node).encode().into())),
+            Body::Access => Ok((Answer::Access, encode_head(&self.access).into())),
             Body::Members => Ok((Answer::Members(self.members()), Bytes::new())),
             Body::Write { tag } if is_leader => {
                 let window = tag.map_or(0, |tag| tag.sequence - tag.lowest_unacknowledged);

@@ -192,7 +192,17 @@ impl Service {
             shared_settings: self.parts.shared_settings.clone(),
             ..self.node_status(&status, &observation)
         };
-        Some(StatusMessage { report: NodeReport::new(status, problems), fitness })
+        let mut report = NodeReport::new(status, problems);
+        report.plaintext_urls = self.plaintext_urls();
+        Some(StatusMessage { report, fitness })
+    }
+
+    fn plaintext_urls(&self) -> Vec<String> {
+        let advertised = &self.parts.advertised;
+        let urls = advertised.client.0.iter().chain(&advertised.peer.0);
+        urls.filter(|url| !url.is_encrypted() && url.address().socket_path().is_none())
+            .map(ToString::to_string)
+            .collect()
     }
 
     fn fitness(&self, raft: &raft_core::Status) -> Fitness {

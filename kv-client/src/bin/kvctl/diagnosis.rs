@@ -1,5 +1,6 @@
 //! Collects the status of all nodes, and explains why a cluster is unavailable.
 
+mod login;
 mod survey;
 
 use std::collections::BTreeSet;
@@ -10,7 +11,9 @@ use kv_client::protocol::{HelloRefusal, NodeProblem, NodeReport, NodeStatus, Ref
 use kv_client::tls::NODE_NAME;
 use kv_client::{Cause, Client, Error, NodeError, Problem};
 
+use crate::exit;
 use crate::options::Global;
+pub(crate) use login::{SLOW_LOGIN_REMEDY, slow_login};
 pub(crate) use survey::{fetch_statuses, fetch_statuses_directly};
 
 /// The result of a request for a node's status.
@@ -20,17 +23,23 @@ pub(crate) struct StatusResult {
     pub(crate) address: String,
     pub(crate) status: Result<NodeStatus, NodeError>,
     pub(crate) problems: Vec<NodeProblem>,
+    pub(crate) plaintext_urls: Vec<String>,
     pub(crate) reachability: Reachability,
+    /// Whether the request timed out, although the node responds to a client that does not log in.
+    pub(crate) is_login_slow: bool,
 }
 
 impl StatusResult {
-    fn new(address: String, report: Result<NodeReport, NodeError>, reachability: Reachability) -> Self {
-        match report {
-            Ok(report) => {
-                Self { address, status: Ok(report.status), problems: report.problems, reachability }
-            }
-            Err(error) => Self { address, status: Err(error), problems: Vec::new(), reachability },
-        }
+    pub(crate) fn new(
+        address: String,
+        report: Result<NodeReport, NodeError>,
+        reachability: Reachability,
+    ) -> Self {
+        let (status, problems, plaintext_urls) = match report {
+            Ok(report) => (Ok(report.status), report.problems, report.plaintext_urls),
+            Err(error) => (Err(error), Vec::new(), Vec::new()),
+        };
+        Self { address, status, problems, plaintext_urls, reachability, is_login_slow: false }
     }
 }
 
@@ -92,10 +101,18 @@ pub(crate) fn check_auth(nodes: &[StatusResult]) -> Result<(), Error> {
     }
 }
 
-/// Requests the status of all nodes, and returns a remedy for the operator.
-pub(crate) async fn diagnose(client: &Client, global: &Global) -> String {
+/// Requests the status of all nodes, and returns a remedy for a command that timed out with `error`.
+pub(crate) async fn diagnose(client: &Client, global: &Global, error: &anyhow::Error) -> String {
     let client = client.clone().with_deadline(global.grace());
-    remedy(&fetch_statuses(&client, global).await)
+    let nodes = fetch_statuses(&client, global).await;
+    // The cluster may look healthy by now, because the login has finished in the meantime.
+    if find_leader(&nodes).is_some()
+        && let Some(address) = exit::connect_timeout_address(error)
+        && login::responds_without_password(global, address).await
+    {
+        return login::describe(address);
+    }
+    remedy(&nodes)
 }
 
 const CHECK_CREDENTIALS: &str = "The server is reachable, but TLS or authentication failed. Check the --tls-* options and the credentials. \
@@ -126,6 +143,12 @@ fn is_tls_or_auth_failure(error: &NodeError) -> bool {
 
 /// Returns a remedy for the operator, based on the status of the nodes.
 pub(crate) fn remedy(nodes: &[StatusResult]) -> String {
+    let leader = find_leader(nodes);
+    if leader.is_none()
+        && let Some(remedy) = slow_login(nodes)
+    {
+        return remedy;
+    }
     let responses = || responses(nodes);
     let Some(newest) = most_up_to_date(nodes) else {
         let refusal = nodes.iter().find_map(|node| credentials_remedy(node.status.as_ref().err()?));
@@ -139,7 +162,6 @@ pub(crate) fn remedy(nodes: &[StatusResult]) -> String {
         };
         return remedy.to_owned();
     };
-    let leader = find_leader(nodes);
     let up: BTreeSet<_> = responses().map(|status| &status.node_id).collect();
     let voters: Vec<_> = newest.members.iter().filter(|member| member.voter).collect();
     let down = voters.iter().filter(|voter| !up.contains(&voter.node_id));

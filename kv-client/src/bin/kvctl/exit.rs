@@ -107,6 +107,17 @@ struct Failure {
 #[error("{0}")]
 pub(crate) struct Usage(pub(crate) &'static str);
 
+/// A command's own hints, which replace the general ones. Must be the outermost context of an error.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.join("; "))]
+struct Hints(Vec<String>);
+
+/// Attaches hints to the error that a command returns, without changing its message or exit code.
+pub(crate) fn with_hints(error: Error, hints: Vec<String>) -> anyhow::Error {
+    let error = anyhow::Error::new(error);
+    if hints.is_empty() { error } else { error.context(Hints(hints)) }
+}
+
 /// The kind of an error, which determines the exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -161,9 +172,17 @@ pub(crate) fn report(error: &anyhow::Error, remedy: Option<&str>) -> u8 {
         }
         _ => cause.to_string(),
     };
-    let text = error.chain().map(describe).collect::<Vec<_>>().join(": ");
+    let mut causes = error.chain();
+    let mut hints = Vec::from_iter(remedy);
+    if let Some(Hints(own)) = error.downcast_ref() {
+        causes.next();
+        hints.extend(own.iter().map(String::as_str));
+    } else if let Some(general) = hint(error) {
+        hints.push(general);
+    }
+    let text = causes.map(describe).collect::<Vec<_>>().join(": ");
     eprintln!("error: {}", printable(&text));
-    for hint in remedy.into_iter().chain(hint(error)) {
+    for hint in hints {
         eprintln!("hint: {}", printable(hint));
     }
     kind(error).into()
@@ -178,6 +197,14 @@ pub(crate) fn is_timeout(error: &anyhow::Error) -> bool {
         )
     };
     find::<NoLeader>(error).is_some() || find::<Error>(error).is_some_and(timed_out)
+}
+
+/// The address to which the command was still connecting when it timed out.
+pub(crate) fn connect_timeout_address(error: &anyhow::Error) -> Option<&str> {
+    let Error::NotApplied(Cause::DeadlinePassed { last: Some(last), .. }) = find::<Error>(error)? else {
+        return None;
+    };
+    matches!(last.problem, Problem::ConnectTimeout(_)).then_some(last.address.as_str())
 }
 
 /// Returns the kind of an error. The relevant cause can be at any depth in the chain of causes.

@@ -33,7 +33,7 @@ pub(crate) async fn run(client: &Client, global: &Global, command: Command) -> u
     let code = match result {
         Ok(code) => code,
         Err(error) if exit::is_timeout(&error) => {
-            exit::report(&error, Some(&diagnosis::diagnose(client, global).await))
+            exit::report(&error, Some(&diagnosis::diagnose(client, global, &error).await))
         }
         Err(error) => exit::report(&error, access::suggest_fix(global, &error).as_deref()),
     };

@@ -64,3 +64,18 @@ async fn a_client_port_without_a_ca_warns_unless_it_is_on_loopback() {
         assert_eq!(cluster.nodes[0].log().contains(NO_CA_WARNING), is_reachable);
     }
 }
+
+#[tokio::test]
+async fn doctor_notes_a_plaintext_peer_port_and_a_missing_backup() {
+    let mut cluster = Cluster::plan(1, &[]);
+    let ca = TestCa::new();
+    let flags = ca.flags("client", &cluster);
+    start(&mut cluster, &flags).await;
+    let node = &cluster.nodes[0];
+    wait_ready(&ca.connector(None), &node.client).await;
+    let client = ca.client("ann").flags("tls");
+    let doctor = format!("--tls-ca {} {client} --tls-verify-host doctor --seconds 0", ca.file());
+    let output = cluster.kvctl(&words(&doctor)).await.out;
+    assert!(output.contains(&format!("Note: TLS is off at http://{}. ", node.peer)), "{output}");
+    assert!(output.contains("Note: continuous backup is off"), "{output}");
+}

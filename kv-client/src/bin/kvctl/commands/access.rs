@@ -5,16 +5,21 @@ use std::io::{self, Write};
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand, ValueEnum};
 use kv_client::command::{AccessChange, AccessError, AccessList, Permission, ROOT, prefix_end};
+use kv_client::escape::shell_word;
 use kv_client::input::arguments::items;
 use kv_client::protocol::Refusal;
 use kv_client::{Cause, Client, Error, NodeError, Problem};
 use serde_json::json;
 
+use crate::exit::with_hints;
 use crate::format::{self, Format};
 use crate::options::Global;
 use crate::output;
 use crate::password;
 use crate::value::Key;
+
+const SLOW_HASH_HINT: &str = "hashing a password can take a busy node several seconds, and continues after \
+    --timeout, so the change may still take effect";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AuthCommand {
@@ -152,7 +157,11 @@ async fn resolve_roles(client: &Client, global: &Global, requested: Vec<String>)
     if requested.is_empty() {
         return Ok(requested);
     }
-    let existing = client.access().await?.roles;
+    let AccessList { enabled, users, roles: existing, .. } = client.access().await?;
+    if enabled && !users.iter().flat_map(|(_, roles)| roles).any(|role| role == ROOT) {
+        // A caller without the root role sees only its own roles, and the node will refuse to add the user.
+        return Ok(requested);
+    }
     let exists = |role: &str| role == ROOT || existing.iter().any(|(name, _)| name == role);
     // Try an exact match before trimming, because a role name may start or end with a space.
     let resolve = |role: String| if exists(&role) { vec![role] } else { items([role]) };
@@ -166,21 +175,70 @@ async fn resolve_roles(client: &Client, global: &Global, requested: Vec<String>)
     Ok(roles)
 }
 
+/// Adds a user and then grants each role. If it stops halfway, the hints say how to finish.
+async fn add_user(client: &Client, global: &Global, name: &str, roles: Vec<String>) -> Result<()> {
+    let password = Some(password::read_new(name).await?);
+    let roles = resolve_roles(client, global, roles).await?;
+    if let Err(error) = client.change_access(AccessChange::AddUser { name: name.to_owned(), password }).await
+    {
+        let mut hints = slow_hash_hints(&error);
+        match &error {
+            Error::Unknown(_) => {
+                hints.push(format!(
+                    "to see whether the user was added, run {}",
+                    global.subcommand("user list")
+                ));
+            }
+            Error::NotApplied(Cause::Refused(refused))
+                if matches!(refused.problem, Problem::Refused(Refusal::Access(AccessError::UserExists))) =>
+            {
+                hints.push("the user's password and roles are unchanged".to_owned());
+            }
+            _ => return Err(error.into()),
+        }
+        hints.extend(roles.iter().map(|role| grant_hint(global, name, role)));
+        return Err(with_hints(error, hints));
+    }
+    for (index, role) in roles.iter().enumerate() {
+        let grant = AccessChange::GrantRole { user: name.to_owned(), role: role.clone() };
+        if let Err(error) = client.change_access(grant).await {
+            let mut hints = vec!["the user was added, but may lack roles".to_owned()];
+            hints.extend(roles[index..].iter().map(|role| grant_hint(global, name, role)));
+            return Err(with_hints(error, hints));
+        }
+    }
+    Ok(())
+}
+
+async fn set_password(client: &Client, name: String) -> Result<()> {
+    let password = password::read_new(&name).await?;
+    client.change_access(AccessChange::SetPassword { name, password }).await.map_err(|error| {
+        let hints = slow_hash_hints(&error);
+        with_hints(error, hints)
+    })
+}
+
+fn slow_hash_hints(error: &Error) -> Vec<String> {
+    match error {
+        Error::Unknown(Cause::DeadlinePassed { .. }) => vec![SLOW_HASH_HINT.to_owned()],
+        _ => Vec::new(),
+    }
+}
+
+fn grant_hint(global: &Global, user: &str, role: &str) -> String {
+    let operands = format!("{} {}", shell_word(user), shell_word(role));
+    let command = if user.starts_with('-') || role.starts_with('-') {
+        global.command(&format!("user grant -- {operands}"))
+    } else {
+        global.subcommand(&format!("user grant {operands}"))
+    };
+    format!("to grant the role, run {command}")
+}
+
 pub(crate) async fn user(client: &Client, global: &Global, command: UserCommand) -> Result<()> {
     let change = match command {
-        UserCommand::Add { name, roles } => {
-            let password = Some(password::read_new(&name).await?);
-            let roles = resolve_roles(client, global, roles).await?;
-            client.change_access(AccessChange::AddUser { name: name.clone(), password }).await?;
-            for role in roles {
-                client.change_access(AccessChange::GrantRole { user: name.clone(), role }).await?;
-            }
-            return Ok(());
-        }
-        UserCommand::Passwd { name } => {
-            let password = password::read_new(&name).await?;
-            AccessChange::SetPassword { name, password }
-        }
+        UserCommand::Add { name, roles } => return add_user(client, global, &name, roles).await,
+        UserCommand::Passwd { name } => return set_password(client, name).await,
         UserCommand::Del { name } => AccessChange::RemoveUser { name },
         UserCommand::Grant { name, role } => AccessChange::GrantRole { user: name, role },
         UserCommand::Revoke { name, role } => AccessChange::RevokeRole { user: name, role },

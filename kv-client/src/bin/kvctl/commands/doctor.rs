@@ -1,5 +1,7 @@
 //! `kvctl doctor`: samples all nodes for a few seconds, and prints each problem with its remedy.
 
+mod checklist;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
@@ -86,6 +88,7 @@ struct NodeSample {
 pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -> Result<u8> {
     let before = fetch_statuses(client, global).await;
     check_auth(&before)?;
+    let slow_login = diagnosis::slow_login(&before);
     let until = Instant::now() + Duration::from_secs(args.seconds);
     while Instant::now() < until {
         // Ignore errors: the node statuses will show why writes fail.
@@ -113,6 +116,7 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     }
     let live_endpoint = after.iter().find(|node| node.status.is_ok()).map(|node| node.address.clone());
     let reported = reported_problems(&after);
+    let notes = checklist::notes(client, global, &after).await;
     let nodes = pair_samples(before, after, &local_clock_ms);
     if !has_leader {
         let problem = if live_endpoint.is_some() { "The cluster has no leader" } else { "No node answers" };
@@ -129,9 +133,15 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     for finding in &findings {
         println!("{finding}\n");
     }
+    for note in notes {
+        println!("Note: {}\n", printable(&note));
+    }
     if findings.is_empty() && nodes.iter().any(|node| node.after.role == Role::Leader) {
         println!("No problem found on {} nodes.", nodes.len());
         return Ok(0);
+    }
+    if has_leader && let Some(cause) = slow_login {
+        println!("The measurement is incomplete: {cause}");
     }
     Ok(Kind::Other.into())
 }
@@ -168,8 +178,9 @@ fn reported_problems(statuses: &[StatusResult]) -> Vec<Finding> {
 
 fn check_reachability(statuses: &[StatusResult], endpoints: &[String]) -> Vec<Finding> {
     let has_indirect_nodes = statuses.iter().any(|node| node.reachability != Reachability::Direct);
-    let failed = statuses.iter().filter_map(|node| Some((&node.address, node.status.as_ref().err()?)));
-    let finding = |(address, error): (&String, &NodeError)| {
+    let failed = statuses.iter().filter_map(|node| Some((node, node.status.as_ref().err()?)));
+    let finding = |(node, error): (&StatusResult, &NodeError)| {
+        let address = &node.address;
         let (problem, remedy) = match &error.problem {
             // If some members are not directly reachable, as behind a port-forward, a member's advertised address may
             // lead to an unrelated node. Then only a mismatch at an explicit endpoint is reported.
@@ -186,6 +197,7 @@ fn check_reachability(statuses: &[StatusResult], endpoints: &[String]) -> Vec<Fi
             Problem::HelloRefused(HelloRefusal::NotReady { reason, .. }) => {
                 (reason.clone(), NOT_READY_REMEDY)
             }
+            _ if node.is_login_slow => ("the login timed out".to_owned(), diagnosis::SLOW_LOGIN_REMEDY),
             other => (
                 format!("does not answer: {other}"),
                 credentials_remedy(error)
@@ -542,8 +554,7 @@ mod tests {
             let address = "n1:7101".to_owned();
             let status =
                 Err(NodeError { address: address.clone(), problem: Problem::Unreachable(error.into()) });
-            let statuses =
-                [StatusResult { address, status, problems: Vec::new(), reachability: Reachability::Direct }];
+            let statuses = [StatusResult::new(address, status, Reachability::Direct)];
             for remedy in [diagnosis::remedy(&statuses), check_reachability(&statuses, &[]).remove(0).remedy]
             {
                 assert_eq!(remedy.contains("expired"), is_expired, "{remedy}");

@@ -12,7 +12,8 @@ use serde::Deserialize;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use super::{Reachability, StatusResult, most_up_to_date, responses};
+use super::login::mark_slow_logins;
+use super::{Reachability, StatusResult, find_leader, most_up_to_date, responses};
 use crate::options::{Global, MIN_GRACE};
 use crate::pages;
 
@@ -23,7 +24,11 @@ const PEER_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) async fn fetch_statuses(client: &Client, global: &Global) -> Vec<StatusResult> {
     let mut survey = Survey::start(client, global);
     survey.gather(MIN_GRACE).await;
-    survey.finish()
+    let mut nodes = survey.finish();
+    if find_leader(&nodes).is_none() {
+        mark_slow_logins(global, &mut nodes).await;
+    }
+    nodes
 }
 
 /// Like [`fetch_statuses`], but waits the full `--timeout` for each running member to respond at its own client address. Used by
@@ -32,7 +37,9 @@ pub(crate) async fn fetch_statuses_directly(client: &Client, global: &Global) ->
     let mut survey = Survey::start(client, global);
     survey.gather(global.grace()).await;
     while survey.awaits_running_member() && survey.receive().await {}
-    survey.finish()
+    let mut nodes = survey.finish();
+    mark_slow_logins(global, &mut nodes).await;
+    nodes
 }
 
 struct Survey<'a> {
@@ -124,7 +131,9 @@ impl<'a> Survey<'a> {
     fn report_of(&self, member: &MemberStatus) -> Option<NodeReport> {
         let direct = self.nodes.iter().find_map(|node| {
             let status = node.status.as_ref().ok().filter(|status| status.node_id == member.node_id)?;
-            Some(NodeReport::new(status.clone(), node.problems.clone()))
+            let mut report = NodeReport::new(status.clone(), node.problems.clone());
+            report.plaintext_urls.clone_from(&node.plaintext_urls);
+            Some(report)
         });
         direct.or_else(|| self.relayed.iter().find(|report| report.status.node_id == member.node_id).cloned())
     }
@@ -163,7 +172,7 @@ impl<'a> Survey<'a> {
     }
 }
 
-fn has_timed_out(node: &StatusResult) -> bool {
+pub(super) fn has_timed_out(node: &StatusResult) -> bool {
     node.status.as_ref().is_err_and(|error| {
         matches!(error.problem, Problem::ConnectTimeout(_) | Problem::NoReply(_) | Problem::Silent(_))
     })

@@ -1,0 +1,92 @@
+//! Tests what `kvctl` says about slow logins, an unfinished `user add`, and missing authentication.
+
+use std::time::Duration;
+
+use kv_client::command::AccessError;
+use kv_client::protocol::{Body, Refusal};
+
+use crate::fake::Action;
+use crate::kvctl::{Run, TestBed};
+
+fn run_as_root(bed: &TestBed, command: &[&str]) -> Run {
+    let password = bed.file("password", "secret");
+    bed.run(&[&["--timeout", "300ms", "--user", "root", "--password-file", &password], command].concat())
+}
+
+fn refuse_changes(bed: &TestBed, error: AccessError) {
+    bed.fake.script(move |seen| match seen.request.body {
+        Body::ChangeAccess(_) => Action::Refuse(Refusal::Access(error)),
+        _ => Action::Serve,
+    });
+}
+
+#[test]
+fn a_slow_login_is_named() {
+    let bed = TestBed::new();
+    bed.fake.state().login_time = Duration::from_secs(60);
+    for command in [&["get", "k"][..], &["status"], &["member", "list"]] {
+        run_as_root(&bed, command).exits_with(5).stderr_contains("is running, but the login timed out");
+    }
+    let doctor = run_as_root(&bed, &["doctor", "--seconds", "0"]).exits_with(1);
+    let output = String::from_utf8(doctor.stdout).unwrap();
+    assert!(output.contains("the login timed out") && !output.contains("Start the node"), "{output}");
+}
+
+#[test]
+fn a_hung_node_is_not_taken_for_a_slow_login() {
+    let bed = TestBed::new();
+    bed.fake.state().handshake_time = Duration::from_secs(60);
+    run_as_root(&bed, &["get", "k"]).exits_with(5).stderr_contains("check that kvd is running");
+}
+
+#[test]
+fn a_slow_user_add_names_the_leader_the_hashing_and_the_grant() {
+    let bed = TestBed::new();
+    bed.fake.state().leader = Some(2);
+    bed.fake.script(|seen| match seen.request.body {
+        Body::ChangeAccess(_) if seen.node == 2 => Action::Ignore,
+        _ => Action::Serve,
+    });
+    bed.run_with(&["--timeout", "1s", "user", "add", "root", "--role", "root"], b"secret")
+        .exits_with(6)
+        .stderr_contains(&format!("error: outcome unknown: no answer within 1s: {}", bed.addresses[2]))
+        .stderr_contains("hashing a password")
+        .stderr_contains("kvctl user grant root root");
+}
+
+#[test]
+fn an_existing_user_is_refused_with_a_grant_for_each_role() {
+    let bed = TestBed::new();
+    bed.fake.state().access.roles.push(("-ops".to_owned(), Vec::new()));
+    refuse_changes(&bed, AccessError::UserExists);
+    bed.run_with(&["user", "add", "a b", "--role", "root,-ops"], b"secret")
+        .exits_with(4)
+        .stderr_contains("error: a user with this name already exists\n")
+        .stderr_contains("kvctl user grant 'a b' root --endpoints")
+        .stderr_contains("user grant -- 'a b' -ops\n");
+}
+
+#[test]
+fn a_role_is_reported_missing_only_to_a_caller_who_sees_all_roles() {
+    let bed = TestBed::new();
+    bed.fake.state().access.enabled = true;
+    refuse_changes(&bed, AccessError::Denied);
+    for (own_role, code) in [("app", 7), ("root", 4)] {
+        bed.fake.state().access.users = vec![("ann".to_owned(), vec![own_role.to_owned()])];
+        bed.run_with(&["user", "add", "bob", "--role", "ops"], b"secret").exits_with(code);
+    }
+}
+
+/// Like an old release, the fake nodes report neither their URLs nor a backup setting.
+#[test]
+fn checklist_notes_state_only_what_is_known_and_keep_the_verdict() {
+    let bed = TestBed::new();
+    for is_enabled in [false, true] {
+        bed.fake.state().access.enabled = is_enabled;
+        let doctor = bed.run(&["doctor", "--seconds", "0"]).exits_with(0);
+        let output = String::from_utf8(doctor.stdout).unwrap();
+        assert!(output.contains("Note: TLS is off") && !output.contains("backup"), "{output}");
+        assert_eq!(output.contains("Note: authentication is off"), !is_enabled, "{output}");
+        assert!(output.ends_with("\nNo problem found on 3 nodes.\n"), "{output}");
+    }
+}
