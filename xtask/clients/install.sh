@@ -125,12 +125,13 @@ qemu() {
     bin/qemu-system-x86_64 --version
 }
 
-# A Debian disk image with systemd, containerd and etcd. The cloud kernel boots from NVMe without an initramfs.
+# A Debian disk image with systemd, containerd, etcd and sshd. The cloud kernel boots from NVMe without an initramfs.
 vm() {
     command -v mmdebstrap || apt-get install -y --no-install-recommends mmdebstrap
     use_release "$1" trixie
     mmdebstrap --variant=apt --skip=chroot/mount --dpkgopt=force-unsafe-io \
-        --include=systemd-sysv,dbus,kmod,iproute2,containerd,etcd-server,etcd-client trixie root "$(debian_mirror)"
+        --include=systemd-sysv,dbus,kmod,iproute2,containerd,etcd-server,etcd-client \
+        --include=systemd-container,openssh-server,sudo trixie root "$(debian_mirror)"
     extract "$(apt-cache "${options[@]}" depends linux-image-cloud-amd64 | awk '/Depends: linux-image/ { print $2 }')"
     mv boot/vmlinuz-* kernel
     cp -a usr/lib/modules root/usr/lib
@@ -141,12 +142,13 @@ vm() {
     mkfs.ext4 -q -d root disk.part 8G
     rm -r root usr ./*.deb
     mv disk.part disk
+    declare -f vm > recipe
 }
 
 if [ "${1-}" = vm ]; then
     provide kubernetes kubernetes
     provide etcd-3.5 etcd_3_5
-    [ -e vm/disk ] || rm -rf vm
+    declare -f vm | cmp --silent - vm/recipe || rm -rf vm
     provide vm vm
     [ -x qemu/bin/qemu-system-x86_64 ] || rm -rf qemu
     provide qemu qemu

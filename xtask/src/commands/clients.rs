@@ -40,6 +40,12 @@ pub(crate) struct ClientArgs {
     seed: Option<u64>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum VmPart {
+    Production,
+    Migration,
+}
+
 /// An etcd client under test.
 struct Client {
     name: &'static str,
@@ -230,12 +236,22 @@ pub(crate) fn run_migration(bin_dir: &Path) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Tests the migration from etcd and its rollback in a Debian VM, under systemd and under a kubelet.
-pub(crate) fn run_vm(bin_dir: &Path) -> Result<ExitCode> {
+/// Follows the manual in a Debian VM: the production setup, and the migration from etcd with its rollback.
+pub(crate) fn run_vm(bin_dir: &Path, only: Option<VmPart>) -> Result<ExitCode> {
     install("vm")?;
-    let mut test = Command::new("python3");
-    test.arg("-B").arg(scripts_dir().join("vm_test.py")).arg(bin_dir);
-    command::status(test.arg(workspace::target()?.join("clients")))
+    let installed = workspace::target()?.join("clients");
+    let run_script = |script: &str, subject: &Path| {
+        command::run(
+            Command::new("python3").arg("-B").arg(scripts_dir().join(script)).arg(subject).arg(&installed),
+        )
+    };
+    if only.is_none_or(|part| part == VmPart::Production) {
+        run_script("production_test.py", &super::package::build_for_tests(bin_dir)?)?;
+    }
+    if only.is_none_or(|part| part == VmPart::Migration) {
+        run_script("vm_test.py", bin_dir)?;
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Builds the release artifacts and tests them outside the repository.

@@ -13,7 +13,7 @@ use crate::{build, command, installation, notices, workspace};
 const FILES: [(&str, &str); 6] = [
     ("kvd.service", "usr/lib/systemd/system/kvd.service"),
     ("sysusers.conf", "usr/lib/sysusers.d/kvd.conf"),
-    ("kvd.toml", "etc/kvd/kvd.toml"),
+    ("kvd.toml", "usr/share/kvd/kvd.toml"),
     ("debian/postinst", "DEBIAN/postinst"),
     ("debian/prerm", "DEBIAN/prerm"),
     ("debian/postrm", "DEBIAN/postrm"),
@@ -79,6 +79,5 @@ fn write_metadata(tree: &Path) -> Result<String> {
          works.\n"
     );
     fs::write(tree.join("DEBIAN/control"), control)?;
-    fs::write(tree.join("DEBIAN/conffiles"), "/etc/kvd/kvd.toml\n")?;
     Ok(format!("kvd_{version}_{architecture}.deb"))
 }

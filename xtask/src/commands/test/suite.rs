@@ -29,7 +29,7 @@ pub(super) enum Suite {
     Undo,
     /// Preflights, migrations and rollbacks of aged etcd clusters. Needs 15 minutes
     Migration,
-    /// A migration and rollback under systemd and a kubelet, in an emulated VM. Needs root, Docker and 15 minutes
+    /// The production setup, a migration and a rollback, in an emulated VM. Needs root, Docker and 20 minutes
     Vm,
     /// The program in docs/library.md, built from the last commit
     Library,
@@ -61,6 +61,9 @@ pub(super) struct SuiteArgs {
     /// failover: the repetitions of each fault [default: 10]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..), help_heading = "Suite options")]
     rounds: Option<u32>,
+    /// vm: run only this part
+    #[arg(long, help_heading = "Suite options")]
+    part: Option<clients::VmPart>,
 }
 
 /// Hidden flags that select a suite, kept for backward compatibility.
@@ -116,6 +119,9 @@ impl SuiteArgs {
         if self.rounds.is_some() && suite != Some(Suite::Failover) {
             return Err("--rounds needs the failover suite");
         }
+        if self.part.is_some() && suite != Some(Suite::Vm) {
+            return Err("--part needs the vm suite");
+        }
         if self.clients != clients::ClientArgs::default() && suite != Some(Suite::Clients) {
             return Err("--only, --seconds and --seed need the clients suite");
         }
@@ -141,7 +147,7 @@ impl SuiteArgs {
                 clients::run_failover(&self.binaries()?, self.rounds.unwrap_or(FAILOVER_ROUNDS))
             }
             Suite::Undo => clients::run_undo(&self.binaries()?),
-            Suite::Vm => clients::run_vm(&self.binaries()?),
+            Suite::Vm => clients::run_vm(&self.binaries()?, self.part),
             Suite::Library => library::run(),
             Suite::Installation => clients::run_installation(),
             Suite::Packages => crate_files::run(),
