@@ -5,29 +5,32 @@ PATH must have kvd, then etcd 3.5, then etcd 3.4. A seed fixes the operations, b
 
 import argparse
 import concurrent.futures
-import http.client
-import json
 import os
 import pathlib
 import random
-import shutil
-import ssl
 import subprocess
 import sys
 import tempfile
 import time
 import traceback
 
-from etcd_json import encode
+from certificates import certificate
 from going_back import EXPORT, go_back
+from json_client import Failure
 from killer import build_killer, killed_at
-from members import RESTORE_FLAGS, Member
-from migration_test import CERTIFICATE, KVD, LEAF, with_tls
+from members import (
+    ETCDS,
+    KVD,
+    PEER_URL,
+    RESTORE_FLAGS,
+    Member,
+    initial_cluster,
+    start,
+    with_tls,
+)
 from switching import ALL_KEYS, Site
 
-ETCDS = [path for folder in os.get_exec_path() if (path := shutil.which("etcd", path=folder))]
 RELEASES = {"3.5": ETCDS[0], "3.4": ETCDS[1]}
-PEER_URL = "ETCD_INITIAL_ADVERTISE_PEER_URLS"
 PASSWORD = "secret"
 USERS = ["alice", "bob"]
 ROLES = ["first", "second"]
@@ -43,15 +46,11 @@ LOGIN_MESSAGES = ("user name is empty", "invalid auth token", "revision of auth 
 class Node(Member):
     """A member with a JSON client, which costs far less CPU time than etcdctl."""
 
-    def __init__(self, site, settings, server, tls):
+    def __init__(self, site, settings, server):
         super().__init__(site, settings, server)
         self.settings |= {"ETCD_HEARTBEAT_INTERVAL": "200", "ETCD_ELECTION_TIMEOUT": "1000"}
         self.tokens = {}
-        address = settings["ETCD_ADVERTISE_CLIENT_URLS"].split("//")[1]
-        if tls:
-            self.connection = http.client.HTTPSConnection(address, timeout=10, context=tls)
-        else:
-            self.connection = http.client.HTTPConnection(address, timeout=10)
+        self.connection = self.connect(timeout=10)
         site.callback(self.connection.close)
 
     def start(self, flags=""):
@@ -60,11 +59,10 @@ class Node(Member):
         super().start(flags)
 
     def post(self, path, request, token=None):
-        headers = {"Authorization": token} if token else {}
+        self.connection.token = token
         try:
-            self.connection.request("POST", f"/v3/{path}", json.dumps(encode(request)), headers)
-            return json.load(self.connection.getresponse())
-        except (OSError, ValueError, http.client.HTTPException) as error:
+            return self.connection.post(path, request, check=False)
+        except (Failure, ValueError) as error:
             self.connection.close()
             return {"code": 14, "message": repr(error)}
 
@@ -136,11 +134,9 @@ class Cluster:
         self.steps = [self.release, f"snapshot-count={self.snapshot_count}"]
         self.nodes = []
         self.created = 0
-        self.tls = None
-        if self.chance.random() < 0.8:
+        self.tls = self.chance.random() < 0.8
+        if self.tls:
             self.steps.append("tls")
-            self.tls = ssl.create_default_context(cafile=site.folder / "ca.crt")
-            self.tls.load_cert_chain(site.folder / "node.crt", site.folder / "node.key")
 
     def new_settings(self):
         [settings] = self.site.members(1)
@@ -161,15 +157,12 @@ class Cluster:
         }
         if self.chance.random() < 0.25:
             settings["ETCD_WAL_DIR"] = f"{self.site.folder}/{name}-wal"
-        return Node(self.site, settings, RELEASES[self.release], self.tls)
-
-    def initial_cluster(self):
-        return ",".join(f"{node.name}={node.settings[PEER_URL]}" for node in self.nodes)
+        return Node(self.site, settings, RELEASES[self.release])
 
     def create_nodes(self):
         self.nodes = [self.new_node() for _ in range(self.chance.choice([1, 2, 3, 3]))]
         for node in self.nodes:
-            node.settings["ETCD_INITIAL_CLUSTER"] = self.initial_cluster()
+            node.settings["ETCD_INITIAL_CLUSTER"] = initial_cluster(self.nodes)
 
     def any_node(self):
         return self.chance.choice(self.nodes)
@@ -182,9 +175,7 @@ class Cluster:
             node.revision()
 
     def start(self, server):
-        for node in self.chance.sample(self.nodes, len(self.nodes)):
-            node.server = server
-            node.start()
+        start(self.chance.sample(self.nodes, len(self.nodes)), server)
         self.settle()
 
     def stop(self, kill_share):
@@ -272,7 +263,7 @@ class Cluster:
         added = old.call("cluster/member/add", request)["member"]
         self.nodes.append(new)
         new.settings |= {
-            "ETCD_INITIAL_CLUSTER": self.initial_cluster(),
+            "ETCD_INITIAL_CLUSTER": initial_cluster(self.nodes),
             "ETCD_INITIAL_CLUSTER_STATE": "existing",
         }
         # The new member exits if the peer that it asks has not applied the change yet.
@@ -448,9 +439,9 @@ def main():
     options = parser.parse_args()
     with Site() as shared, concurrent.futures.ThreadPoolExecutor(options.jobs) as pool:
         build_killer(shared)
-        shared.run(CERTIFICATE.format("ca"), {})
-        shared.run(f"{CERTIFICATE.format('node')} {LEAF}", {})
-        shared.run(f"{CERTIFICATE.format('root')} {LEAF} -subj /CN=root", {})
+        # etcd's JSON gateway refuses client certificates with a common name.
+        certificate(shared.folder / "node", "O=node")
+        certificate(shared.folder / "root")
         seeds = range(options.seed, options.seed + options.runs)
         results = list(pool.map(lambda seed: passes(seed, shared), seeds))
     print(f"{sum(results)} of {len(results)} runs passed")

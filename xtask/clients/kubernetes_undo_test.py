@@ -3,11 +3,10 @@
 import datetime
 import json
 import subprocess
-import tempfile
 
 from etcd_json import Server, until
 from kubernetes import START_LIMIT, ControlPlane
-from nodes import free_address
+from switching import Site, address
 
 COUNT = 5
 
@@ -47,30 +46,13 @@ def undo_after_a_compaction(plane, kvctl, store):
 
 
 def main():
-    store, peer = free_address(), free_address()
-    with tempfile.TemporaryDirectory() as root:
-        command = [
-            "kvd",
-            "etcd",
-            f"--data-dir={root}/data",
-            f"--backup-to={root}/target",
-            f"--listen-client-urls=http://{store}",
-            f"--advertise-client-urls=http://{store}",
-            f"--listen-peer-urls=http://{peer}",
-            f"--initial-advertise-peer-urls=http://{peer}",
-            f"--initial-cluster=default=http://{peer}",
-        ]
-        with subprocess.Popen(command) as node:
-            try:
-                plane = ControlPlane(
-                    root, [store], controllers=False, flags=["--etcd-compaction-interval=2s"]
-                )
-                try:
-                    undo_after_a_compaction(plane, ["kvctl", "-e", store], store)
-                finally:
-                    plane.stop()
-            finally:
-                node.kill()
+    with Site() as site:
+        [settings] = site.members(1)
+        store = address(settings)
+        site.start(f"kvd etcd --backup-to={site.folder}/target", settings | {"ETCD_LOG_LEVEL": "info"})
+        plane = ControlPlane(site.folder, [store], controllers=False, flags=["--etcd-compaction-interval=2s"])
+        site.callback(plane.stop)
+        undo_after_a_compaction(plane, ["kvctl", "-e", store], store)
 
 
 if __name__ == "__main__":

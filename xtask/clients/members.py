@@ -4,12 +4,19 @@ import hashlib
 import json
 import os
 import pathlib
+import shutil
 import subprocess
 from typing import Any
 
+from certificates import client_context
+from json_client import JsonClient
 from switching import Site, Variables, until
 
-QUICK = {"ETCD_HEARTBEAT_INTERVAL": "50", "ETCD_ELECTION_TIMEOUT": "500", "ETCD_LOG_LEVEL": "info"}
+KVD = "kvd etcd"
+PEER_URL = "ETCD_INITIAL_ADVERTISE_PEER_URLS"
+QUICK = {"ETCD_HEARTBEAT_INTERVAL": "50", "ETCD_ELECTION_TIMEOUT": "500", "KV_LOG_SEGMENT": "1MiB"}
+# The etcd binaries, in the order of PATH.
+ETCDS = [path for directory in os.get_exec_path() if (path := shutil.which("etcd", path=directory))]
 RESTORE_FLAGS = (
     '--name "$ETCD_NAME" --data-dir "$ETCD_DATA_DIR" --initial-cluster "$ETCD_INITIAL_CLUSTER" '
     '--initial-advertise-peer-urls "$ETCD_INITIAL_ADVERTISE_PEER_URLS"'
@@ -19,11 +26,12 @@ RESTORE_FLAGS = (
 class Member:
     """One member, whose log has only its last run."""
 
-    def __init__(self, site: Site, settings: Variables, server: str) -> None:
+    def __init__(self, site: Site, settings: Variables, server: str, tuning: Variables = QUICK) -> None:
         self.site = site
-        self.settings = settings | QUICK | {"KV_LOG_SEGMENT": "1MiB"}
+        self.settings = settings | tuning | {"ETCD_LOG_LEVEL": "info"}
         self.server = server
         self.name = settings["ETCD_NAME"]
+        self.address = settings["ETCD_ADVERTISE_CLIENT_URLS"].split("//")[1]
         self.dir = pathlib.Path(settings["ETCD_DATA_DIR"])
         self.log = self.dir.with_suffix(".log")
         self.client_flags = ""
@@ -78,6 +86,10 @@ class Member:
     def etcdctl_line(self, arguments: str) -> str:
         return f'etcdctl --endpoints "$ETCD_ADVERTISE_CLIENT_URLS" {self.client_flags} {arguments}'
 
+    def connect(self, timeout: float) -> JsonClient:
+        tls = client_context(self.site.folder / "node") if "ETCD_CERT_FILE" in self.settings else None
+        return JsonClient(self.address, timeout, tls)
+
     def state(self, flags: str = "") -> Any:
         """Returns the revision, and all keys with their revisions and leases."""
         answer = json.loads(self.etcdctl(f"get '' --from-key -w json {flags}"))
@@ -92,10 +104,45 @@ def files(folder: pathlib.Path) -> dict[pathlib.Path, bytes]:
     return {path.relative_to(folder): hashlib.sha256(path.read_bytes()).digest() for path in paths}
 
 
+def with_tls(settings: Variables) -> Variables:
+    """Adds mutual TLS on both ports, with the site's certificate `node`."""
+    secure = {name: value.replace("http://", "https://") for name, value in settings.items()}
+    for prefix in "ETCD_", "ETCD_PEER_":
+        secure[f"{prefix}CERT_FILE"] = "node.crt"
+        secure[f"{prefix}KEY_FILE"] = "node.key"
+        secure[f"{prefix}TRUSTED_CA_FILE"] = "ca.crt"
+        secure[f"{prefix}CLIENT_CERT_AUTH"] = "true"
+    return secure | {"ETCDCTL_CACERT": "ca.crt", "ETCDCTL_CERT": "node.crt", "ETCDCTL_KEY": "node.key"}
+
+
+def initial_cluster(members: list[Member]) -> str:
+    return ",".join(f"{member.name}={member.settings[PEER_URL]}" for member in members)
+
+
+def start(members: list[Member], server: str) -> None:
+    for member in members:
+        member.server = server
+        member.start()
+
+
+def stop(members: list[Member]) -> None:
+    for member in members:
+        member.stop()
+
+
+def kill(members: list[Member]) -> None:
+    for member in members:
+        member.kill()
+
+
+def restart(members: list[Member], server: str) -> None:
+    kill(members)
+    start(members, server)
+
+
 def cluster(site: Site, count: int, server: str) -> list[Member]:
     members = [Member(site, settings, server) for settings in site.members(count)]
-    for member in members:
-        member.start()
+    start(members, server)
     for member in members:
         member.etcdctl(f"put {member.name} first")
     return members

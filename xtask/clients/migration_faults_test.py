@@ -13,25 +13,13 @@ from etcd_cluster import answers
 from etcd_json import Server, until
 from going_back import go_back
 from killer import build_killer, killed_at
-from members import Member, cluster, files
+from members import KVD, Member, cluster, files, kill, start, stop
 from random_requests import Requests
 from restore_test import compare, write
 from switching import Site, address
 
-KVD = "kvd etcd"
 # A takeover makes about this many.
 FSYNCS = 60
-
-
-def start(members, server):
-    for member in members:
-        member.server = server
-        member.start()
-
-
-def kill(members):
-    for member in members:
-        member.kill()
 
 
 def runs(member):
@@ -76,8 +64,7 @@ def start_without_commits(members):
     start(members, "etcd")
     for member in members:
         member.state()
-    for member in members:
-        member.stop()
+    stop(members)
     start(members, "etcd --backend-batch-interval 1h")
 
 

@@ -2,84 +2,57 @@
 
 import base64
 import contextlib
-import http.client
 import json
 import random
-import ssl
 import subprocess
 import threading
 import time
 
-from etcd_json import encode, until
+from certificates import certificate
+from etcd_json import until
 from going_back import go_back
+from json_client import Failure
 from killer import build_killer
-from members import Member
+from members import KVD, Member, start, stop, with_tls
 from restore_test import seeds
-from switching import Site, address
+from switching import Site
 
-KVD = "kvd etcd"
 LEASE_SECONDS = 30
-# etcd's JSON gateway refuses client certificates with a common name, once clients must log in.
-CERTIFICATE = (
-    "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 1 -keyout {0}.key -out {0}.crt "
-    "-subj /O={0} 2> /dev/null"
-)
-LEAF = (
-    "-CA ca.crt -CAkey ca.key -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE "
-    "-addext extendedKeyUsage=serverAuth,clientAuth"
-)
 
 
-def with_tls(settings):
-    secure = {name: value.replace("http://", "https://") for name, value in settings.items()}
-    for prefix in "ETCD_", "ETCD_PEER_":
-        secure[f"{prefix}CERT_FILE"] = "node.crt"
-        secure[f"{prefix}KEY_FILE"] = "node.key"
-        secure[f"{prefix}TRUSTED_CA_FILE"] = "ca.crt"
-        secure[f"{prefix}CLIENT_CERT_AUTH"] = "true"
-    return secure | {"ETCDCTL_CACERT": "ca.crt", "ETCDCTL_CERT": "node.crt", "ETCDCTL_KEY": "node.key"}
+def start_etcd(site, chance, count, is_secure):
+    listed = site.members(count)
+    if is_secure:
+        # etcd's JSON gateway refuses client certificates with a common name, once clients must log in.
+        certificate(site.folder / "node", "O=node")
+        listed = [with_tls(settings) | {"ETCD_BCRYPT_COST": "4"} for settings in listed]
+    members = [Member(site, settings, "etcd") for settings in listed]
+    for member in members:
+        if chance.random() < 0.3:
+            member.settings["ETCD_WAL_DIR"] = f"{member.dir}-wal"
+        member.start()
+    if is_secure:
+        for step in "user add root:secret", "role add root", "user grant-role root root", "auth enable":
+            members[0].etcdctl(step)
+        for member in members:
+            member.settings["ETCDCTL_USER"] = "root:secret"
+    return members
 
 
-class Cluster:
-    def __init__(self, site, chance, count, is_secure):
-        self.site, self.tls = site, None
-        listed = site.members(count)
-        self.addresses = [address(settings) for settings in listed]
-        if is_secure:
-            site.run(CERTIFICATE.format("ca"), {})
-            site.run(f"{CERTIFICATE.format('node')} {LEAF}", {})
-            self.tls = ssl.create_default_context(cafile=site.folder / "ca.crt")
-            self.tls.load_cert_chain(site.folder / "node.crt", site.folder / "node.key")
-            listed = [with_tls(settings) | {"ETCD_BCRYPT_COST": "4"} for settings in listed]
-        self.members = [Member(site, settings, "etcd") for settings in listed]
-        for member in self.members:
-            if chance.random() < 0.3:
-                member.settings["ETCD_WAL_DIR"] = f"{member.dir}-wal"
-            member.start()
-        if is_secure:
-            for step in "user add root:secret", "role add root", "user grant-role root root", "auth enable":
-                self.members[0].etcdctl(step)
-            for member in self.members:
-                member.settings["ETCDCTL_USER"] = "root:secret"
-
-    def client(self, arguments):
-        """Starts etcdctl with all endpoints."""
-        endpoints = ",".join(member.settings["ETCD_ADVERTISE_CLIENT_URLS"] for member in self.members)
-        command = f"etcdctl --endpoints {endpoints} {arguments}"
-        output = {"stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
-        return self.site.start(command, self.members[0].settings, **output)
-
-    def connect(self, server):
-        if self.tls:
-            return http.client.HTTPSConnection(server, timeout=1, context=self.tls)
-        return http.client.HTTPConnection(server, timeout=1)
+def start_etcdctl(members, arguments):
+    endpoints = ",".join(member.settings["ETCD_ADVERTISE_CLIENT_URLS"] for member in members)
+    command = f"etcdctl --endpoints {endpoints} {arguments}"
+    output = {"stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
+    return members[0].site.start(command, members[0].settings, **output)
 
 
 class Client(threading.Thread):
-    def __init__(self, cluster):
+    def __init__(self, members):
         super().__init__(daemon=True)
-        self.cluster, self.is_stopped, self.revisions = cluster, False, {}
-        cluster.site.callback(self.stop)
+        self.members = members
+        self.is_stopped = False
+        self.revisions = {}
+        members[0].site.callback(self.stop)
         self.start()
 
     def stop(self):
@@ -91,26 +64,17 @@ class Writer(Client):
 
     def run(self):
         while not self.is_stopped:
-            connection = self.cluster.connect(random.choice(self.cluster.addresses))
-            with (
-                contextlib.suppress(OSError, KeyError, ValueError, http.client.HTTPException),
-                contextlib.closing(connection),
-            ):
-                self.write(connection)
+            client = random.choice(self.members).connect(timeout=1)
+            with contextlib.suppress(Failure, KeyError, ValueError), contextlib.closing(client):
+                self.write(client)
             time.sleep(0.05)
 
-    def write(self, connection):
-        def call(path, request):
-            connection.request("POST", f"/v3/{path}", json.dumps(encode(request)), headers)
-            return json.load(connection.getresponse())
-
-        headers = {}
-        if self.cluster.tls:
-            login = call("auth/authenticate", {"name": "root", "password": "secret"})
-            headers["Authorization"] = login["token"]
+    def write(self, client):
+        if "ETCDCTL_USER" in self.members[0].settings:
+            client.token = client.call("auth/authenticate", name="root", password="secret")["token"]
         while not self.is_stopped:
             key = random.randbytes(8).hex().encode()
-            self.revisions[key] = int(call("kv/put", {"key": key, "value": key})["header"]["revision"])
+            self.revisions[key] = int(client.call("kv/put", key=key, value=key)["header"]["revision"])
             time.sleep(0.005)
 
 
@@ -120,7 +84,9 @@ class Watcher(Client):
     def run(self):
         self.events = []
         while not self.is_stopped:
-            self.process = self.cluster.client(f"watch --prefix '' -w json --rev {len(self.events) + 2}")
+            self.process = start_etcdctl(
+                self.members, f"watch --prefix '' -w json --rev {len(self.events) + 2}"
+            )
             with contextlib.suppress(ValueError):
                 for line in self.process.stdout:
                     self.events += [event["kv"] for event in json.loads(line)["Events"] or []]
@@ -135,12 +101,12 @@ def await_writes(writers):
 def migrate(site, seed):
     chance = random.Random(seed)
     count, is_secure = (3, 5)[seed % 2], seed % 4 in (0, 3)
-    cluster = Cluster(site, chance, count, is_secure)
-    members = cluster.members
+    members = start_etcd(site, chance, count, is_secure)
     lease = members[0].etcdctl(f"lease grant {LEASE_SECONDS}").split()[1]
     members[0].etcdctl(f"put leased value --lease {lease}")
-    renewer, watcher = cluster.client(f"lease keep-alive {lease}"), Watcher(cluster)
-    writers = [Writer(cluster) for _ in range(3)]
+    renewer = start_etcdctl(members, f"lease keep-alive {lease}")
+    watcher = Watcher(members)
+    writers = [Writer(members) for _ in range(3)]
     await_writes(writers)
 
     spacing, is_killed = chance.choice([0, 0.3, 3]), chance.random() < 0.3
@@ -171,13 +137,10 @@ def migrate(site, seed):
     assert all((member.dir / "member/kvd").exists() for member in members)
     print(f"{count} members, {is_secure=}, {is_killed=}, {spacing=} s: {revision} revisions", flush=True)
 
-    for member in members:
-        member.stop()
+    stop(members)
     build_killer(site)
     go_back(members, kills=chance)
-    for member in members:
-        member.server = "etcd"
-        member.start()
+    start(members, "etcd")
     assert [member.state() for member in members] == [state] * count
 
 

@@ -21,13 +21,12 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import namespace_objects as objects
+from certificates import certificate
 from etcd_json import until
 from kubernetes import ControlPlane
-from members import Member
-from migration_test import LEAF, with_tls
+from members import Member, with_tls
 from namespace_objects import CUSTOM, manifest
-from switching import Site, address
-from variables_test import certificate
+from switching import Site
 
 TIMEOUT = 600
 EXIT_COMPACTED = 3
@@ -64,12 +63,10 @@ class Store:
     def __init__(self, site, filler):
         self.site = site
         self.plans = site.folder / "plans"
-        certificate(site.folder / "ca")
         for name in "node", "root", "apiserver":
-            certificate(site.folder / name, *LEAF.replace(" ca.", f" {site.folder}/ca.").split())
-        listed = site.members(3)
-        self.addresses = [address(settings) for settings in listed]
-        self.members = [Member(site, with_tls(settings), "kvd etcd") for settings in listed]
+            certificate(site.folder / name)
+        self.members = [Member(site, with_tls(settings), "kvd etcd") for settings in site.members(3)]
+        self.addresses = [member.address for member in self.members]
         for member in self.members:
             member.settings |= {"ETCD_HEARTBEAT_INTERVAL": "100", "ETCD_ELECTION_TIMEOUT": "1000"}
             member.start(f"--backup-to={site.folder}/backup --memory-limit=1GiB")

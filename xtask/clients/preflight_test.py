@@ -1,15 +1,13 @@
 """Checks that the preflight's verdict predicts the takeover, on clusters that are unusual or unfit for it."""
 
-import os
 import shutil
 import subprocess
 
-from members import RESTORE_FLAGS, Member, cluster
+from members import ETCDS, KVD, RESTORE_FLAGS, Member, cluster, restart
 from switching import Site, until
 
-KVD = "kvd etcd"
 # PATH has the binaries of etcd 3.5 first, and then those of 3.4.
-OLD_ETCD = [path for directory in os.get_exec_path() if (path := shutil.which("etcd", path=directory))][1]
+OLD_ETCD = ETCDS[1]
 
 
 def verdict(member, flags=""):
@@ -17,14 +15,6 @@ def verdict(member, flags=""):
     [line] = done.stdout.splitlines()
     assert done.returncode == {"ready": 0, "not ready": 1, "not checked": 10}[line.split(":")[0]], done
     return line
-
-
-def restart(members, server):
-    for member in members:
-        member.kill()
-    for member in members:
-        member.server = server
-        member.start()
 
 
 def migrate(members):

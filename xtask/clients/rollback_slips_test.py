@@ -19,11 +19,11 @@ import traceback
 from etcd_json import until
 from going_back import EXPORT, FSYNCS, INSTALL
 from killer import build_killer, killed_at
-from migration_test import KVD, Cluster, Writer, await_writes
+from members import KVD, PEER_URL, initial_cluster, kill, restart
+from migration_test import Writer, await_writes, start_etcd
 from nodes import free_address
 from switching import Site
 
-PEER_URL = "ETCD_INITIAL_ADVERTISE_PEER_URLS"
 # A step is an action, and the numbers of the members that take it. None of these may cost a member.
 KNOWN_SLIPS = {
     "kvd-on-one": (3, "export:123 install:123 kvd:3 etcd:12"),
@@ -43,9 +43,8 @@ class Rollback:
         self.chance = chance
         self.history = []
         build_killer(site)
-        cluster = Cluster(site, chance, count, is_secure=True)
-        self.members = cluster.members
-        self.writer = Writer(cluster)
+        self.members = start_etcd(site, chance, count, is_secure=True)
+        self.writer = Writer(self.members)
         await_writes([self.writer])
         # A takeover cannot replay the changes of users, so etcd must have applied them.
         for member in self.members:
@@ -53,14 +52,8 @@ class Rollback:
         time.sleep(0.5)
         self.serve(KVD, self.members)
 
-    def start(self, server, members):
-        self.stop(members)
-        for member in members:
-            member.server = server
-            member.start()
-
     def serve(self, server, members):
-        self.start(server, members)
+        restart(members, server)
         await_writes([self.writer])
         for member in members:
             member.state()
@@ -78,13 +71,9 @@ class Rollback:
             until("a client writes", is_done, 8)
         self.history.append(f"({len(self.writer.revisions) - before} writes)")
 
-    def stop(self, members):
-        for member in members:
-            member.kill()
-
     def attempt(self, command, members):
         """Returns the refusals."""
-        self.stop(members)
+        kill(members)
         results = {member: member.attempt(command) for member in members}
         assert all(done.returncode in (0, 1, -9, 137) for done in results.values()), results
         return {member: done.stderr for member, done in results.items() if done.returncode}
@@ -102,18 +91,18 @@ class Rollback:
         members[0].run("rm -f ./*.export")
 
     def kvd(self, members):
-        self.start(KVD, members)
+        restart(members, KVD)
         self.offer_writes(KVD)
 
     def etcd(self, members):
-        self.start("etcd", members)
+        restart(members, "etcd")
         self.offer_writes("etcd")
 
     def crash(self, members):
         """Kills kvd during its startup, which may be a second takeover."""
-        self.start(KVD, members)
+        restart(members, KVD)
         time.sleep(self.chance.uniform(0.1, 1.5))
-        self.stop(members)
+        kill(members)
 
     def move(self, members):
         """Unless all members move, --initial-cluster stays outdated."""
@@ -122,16 +111,13 @@ class Rollback:
             member.settings |= {PEER_URL: url, "ETCD_LISTEN_PEER_URLS": url}
         if len(members) == len(self.members):
             for member in members:
-                member.settings["ETCD_INITIAL_CLUSTER"] = self.initial_cluster()
+                member.settings["ETCD_INITIAL_CLUSTER"] = initial_cluster(self.members)
         self.serve(KVD, members)
 
     def mistype(self, members):
         for member in members:
             member.etcdctl(f"member update {member.id()} --peer-urls https://{free_address()}")
         await_writes([self.writer])
-
-    def initial_cluster(self):
-        return ",".join(f"{member.name}={member.settings[PEER_URL]}" for member in self.members)
 
     def take(self, step):
         self.history.append(step)
@@ -140,7 +126,7 @@ class Rollback:
 
     def follow_advice(self):
         """Returns the members that had to be replaced."""
-        self.stop(self.members)
+        kill(self.members)
         folder = self.members[0].site.folder
         if not any(folder.glob("*.export")):
             assert not self.export(self.members)
@@ -172,7 +158,7 @@ class Rollback:
         survivor.etcdctl(f"member add {member.name} --peer-urls {url}")
         for name in {"ETCD_DATA_DIR", "ETCD_WAL_DIR"} & member.settings.keys():
             shutil.rmtree(member.settings[name])
-        member.settings["ETCD_INITIAL_CLUSTER"] = self.initial_cluster()
+        member.settings["ETCD_INITIAL_CLUSTER"] = initial_cluster(self.members)
         member.settings["ETCD_INITIAL_CLUSTER_STATE"] = "existing"
         self.serve("etcd", [member])
 

@@ -11,19 +11,12 @@ import subprocess
 
 from going_back import EXPORT, FSYNCS, INSTALL, go_back
 from killer import build_killer, killed_at
-from members import Member, files
+from members import Member, files, restart, stop
 from switching import Site, until
 
 FIXTURES = pathlib.Path(__file__).resolve().parents[2] / "kv-service/tests/fixtures"
 FENCE = "ffffffffffffffff-ffffffffffffffff.wal"
 NODE_USER = 4321
-
-
-def start(members, server):
-    for member in members:
-        member.kill()
-        member.server = server
-        member.start()
 
 
 def refuses(member, command, reason):
@@ -41,9 +34,8 @@ def migrated(site, count, flags="", has_wal_dir=True):
     refuses(members[0], EXPORT, "in use")
     for member in members:
         member.state()
-    for member in members:
-        member.stop()
-    start(members, f"kvd etcd {flags}")
+    stop(members)
+    restart(members, f"kvd etcd {flags}")
     members[0].etcdctl("put after value")
     return members
 
@@ -79,9 +71,9 @@ def mistakes_lose_nothing(site):
         member.run(INSTALL)
     assert files(first.dir / "kvd.old-1") == before
     refuses(first, EXPORT, "already been rolled back")
-    start([third], "kvd etcd")
+    restart([third], "kvd etcd")
     until("kvd waits for the others", lambda: "switch back to the etcd image" in third.log.read_text())
-    start(members, "etcd")
+    restart(members, "etcd")
     assert [member.state() for member in members] == [expected] * 3
     first.etcdctl("put newer value")
     first.kill()
@@ -123,12 +115,12 @@ def a_killed_restore_can_be_repeated(site, fsyncs, flags, has_wal_dir):
     member.run(EXPORT)
 
     def check():
-        start([member], "etcd")
+        restart([member], "etcd")
         assert member.state() == expected
         member.kill()
 
     survives_kills(member, fsyncs(), check)
-    start([member], f"kvd etcd {flags}")
+    restart([member], f"kvd etcd {flags}")
     assert member.state() == expected
     member.kill()
     refuses(member, INSTALL, "different clusters or migrations")
@@ -201,7 +193,7 @@ def changed_members_come_from_the_data(site):
         member.kill()
     go_back([first, second])
     refuses(learner, INSTALL, "not a voter")
-    start([first, second], "etcd")
+    restart([first, second], "etcd")
     assert first.state() == second.state() == expected
 
 

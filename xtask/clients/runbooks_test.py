@@ -3,9 +3,10 @@
 import re
 import sys
 
+from certificates import certificate
 from etcd_json import until
 from machines import assignments
-from members import RESTORE_FLAGS, cluster
+from members import RESTORE_FLAGS, cluster, kill
 from switching import Site
 
 SERVER = "etcd" if "--control" in sys.argv else "kvd etcd"
@@ -21,8 +22,7 @@ def restore(members):
         saved = members[0].state()
         members[0].etcdctl("snapshot save backup.db")
         members[0].etcdctl("put after backup")
-        for member in members:
-            member.kill()
+        kill(members)
         for member in members:
             member.run(f'rm -r "$ETCD_DATA_DIR/member"; etcdutl snapshot restore backup.db {RESTORE_FLAGS}')
             member.start()
@@ -89,13 +89,8 @@ def lose_majority(members):
 def log_in_by_certificate(members):
     """A first run without TLS creates users without passwords. Later, only certificates name users."""
     first = members[0]
-    new = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2"
-    first.run(f"{new} -subj /CN=ca -keyout ca.key -out ca.pem")
     for name in ("server", "root", "tenant"):
-        first.run(
-            f"{new} -subj /CN={name} -keyout {name}.key -out {name}.pem -CA ca.pem -CAkey ca.key "
-            "-addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1"
-        )
+        certificate(first.site.folder / name)
     for step in (
         "user add root --no-password",
         "role add root",
@@ -107,18 +102,17 @@ def log_in_by_certificate(members):
         "auth enable",
     ):
         first.etcdctl(step)
-    for member in members:
-        member.kill()
+    kill(members)
     for member in members:
         for name in ("ETCD_LISTEN_CLIENT_URLS", "ETCD_ADVERTISE_CLIENT_URLS"):
             member.settings[name] = member.settings[name].replace("http:", "https:")
         member.start(
-            "--client-cert-auth --trusted-ca-file ca.pem --cert-file server.pem --key-file server.key"
+            "--client-cert-auth --trusted-ca-file ca.crt --cert-file server.crt --key-file server.key"
         )
     for member in members:
-        member.client_flags = "--cacert ca.pem --cert root.pem --key root.key"
+        member.client_flags = "--cacert ca.crt --cert root.crt --key root.key"
         member.etcdctl("put secret value")
-        member.client_flags = "--cacert ca.pem --cert tenant.pem --key tenant.key"
+        member.client_flags = "--cacert ca.crt --cert tenant.crt --key tenant.key"
         member.etcdctl("put tenant/key value")
         assert "permission denied" in member.attempt(member.etcdctl_line("get secret")).stderr
 

@@ -1,14 +1,12 @@
 """Starts `kvd etcd` on the folders of a real etcd."""
 
 import os
-import shutil
 
-from members import RESTORE_FLAGS, Member, cluster, files
+from members import ETCDS, KVD, RESTORE_FLAGS, Member, cluster, files, start
 from switching import Site
 
-KVD = "kvd etcd"
 # PATH has the programs of etcd 3.5 first, and then those of 3.4.
-OLD_ETCD = [path for folder in os.get_exec_path() if (path := shutil.which("etcd", path=folder))][1]
+OLD_ETCD = ETCDS[1]
 
 
 def fill(member):
@@ -94,9 +92,7 @@ def members_of_release_3_4_start_from_the_newest_state(site):
     for member in members[1:]:
         assert "passes the checks" in member.run("kvd config etcd 2>&1")
         member.stop()
-    for member in members:
-        member.server = KVD
-        member.start()
+    start(members, KVD)
     assert [member.state() for member in members] == [expected] * 3
 
 

@@ -4,9 +4,9 @@ The roles and the chart do not run here. The test repeats their variables and th
 """
 
 import shutil
-import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
+from certificates import certificate
 from machines import LIMIT, Machine, assignments, network, until
 
 ANSIBLE = {"ELECTION_TIMEOUT": "5000", "HEARTBEAT_INTERVAL": "250", "AUTO_COMPACTION_RETENTION": "8"}
@@ -28,12 +28,6 @@ BITNAMI = {
 }
 
 
-def certificate(path, *options):
-    key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", f"{path}.key"]
-    command = ["openssl", "req", "-x509", *key, "-subj", f"/CN={path.name}", "-out", f"{path}.crt", *options]
-    subprocess.run(command, check=True, capture_output=True)
-
-
 class Node(Machine):
     def __init__(self, folder, number, extra):
         super().__init__(folder, number)
@@ -52,9 +46,8 @@ class Node(Machine):
         }
         for prefix, authority in (("", "clients"), ("PEER_", "peers" if is_pod else "clients")):
             path = self.root / f"{prefix}node"
-            names = f"subjectAltName={'DNS:*.etcd.test' if is_pod else f'IP:{host}'},IP:127.0.0.1"
-            signed = ["-CA", f"{folder}/{authority}.crt", "-CAkey", f"{folder}/{authority}.key"]
-            certificate(path, *signed, "-addext", names, "-addext", "basicConstraints=CA:FALSE")
+            names = f"{'DNS:*.etcd.test' if is_pod else f'IP:{host}'},IP:127.0.0.1"
+            certificate(path, names=names, ca=folder / authority)
             variables[f"{prefix}CERT_FILE"] = f"{path}.crt"
             variables[f"{prefix}KEY_FILE"] = f"{path}.key"
             variables[f"{prefix}TRUSTED_CA_FILE"] = f"{folder}/{authority}.crt"
@@ -113,8 +106,6 @@ def check(nodes):
 
 if __name__ == "__main__":
     with network() as scratch, ThreadPoolExecutor() as threads:
-        certificate(scratch / "clients")
-        certificate(scratch / "peers")
         tokens = {"AUTH_TOKEN": f"jwt,priv-key={scratch}/clients.key,sign-method=ES256,ttl=10m"}
         sets = {1: AUTOBASE, 4: KUBESPRAY, 7: BITNAMI | tokens}
         list(threads.map(check, [[Node(scratch, at + step, sets[at]) for step in range(3)] for at in sets]))
