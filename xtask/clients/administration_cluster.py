@@ -1,15 +1,11 @@
-"""One side of the comparison in `administration_test`: a cluster of etcd or of kvd, with the same flags.
+"""One side of the comparison in `administration_test`: a cluster of etcd or of kvd, with the same settings.
 
 Ids and addresses differ between the sides. So requests and responses contain symbols such as `@n1` for the id
 of a member, and `@peer/n1` for its peer URL.
 """
 
-import contextlib
 import json
 import re
-import subprocess
-import tempfile
-from pathlib import Path
 from typing import Any
 
 # The environment in which mypy runs does not contain this library.
@@ -17,7 +13,8 @@ import grpc  # type: ignore[import-untyped]
 from etcd_grpc import Json, channel, refusal, typed_method
 from etcd_json import LIMIT, encode
 from machines import until
-from nodes import free_address
+from members import PEER_URL, Member, initial_cluster
+from switching import Site
 
 FOUNDERS = ("n1", "n2", "n3")
 PACKAGES = {"Lock": "v3lockpb", "Election": "v3electionpb"}
@@ -33,46 +30,32 @@ def describe(call: str) -> tuple[str, str]:
     return f"/{package}.{call}", f"{package}.{prefix}{MESSAGES.get(name, name)}"
 
 
-class Cluster(contextlib.ExitStack):
-    """The processes end with the `with` statement. `program` is the start of their command line."""
+class Cluster:
+    """The processes end with `site`. `program` is the start of their command line."""
 
-    def __init__(self, program: list[str]) -> None:
-        super().__init__()
+    def __init__(self, site: Site, program: str) -> None:
         self.program = program
-        self.folder = Path(self.enter_context(tempfile.TemporaryDirectory()))
+        self.nodes: dict[str, Member] = {}
         self.symbols: dict[str, str] = {}
         self.tokens: dict[str, str] = {}
         # The member that gets the calls.
         self.contact = "n1"
-        for name in (*FOUNDERS, "n4"):
-            for port in ("peer", "client"):
-                self.symbols[f"@{port}/{name}"] = f"http://{free_address()}"  # type: ignore[no-untyped-call]
+        for settings in site.members(len(FOUNDERS) + 1):
+            node = Member(site, settings, program, tuning={"ETCD_BCRYPT_COST": "4"})
+            self.nodes[node.name] = node
+            self.symbols[f"@peer/{node.name}"] = settings[PEER_URL]
+            self.symbols[f"@client/{node.name}"] = f"http://{node.address}"
 
     def start(self, name: str, members: tuple[str, ...], state: str) -> None:
-        client, peer = self.symbols[f"@client/{name}"], self.symbols[f"@peer/{name}"]
-        flags = {
-            "name": name,
-            "data-dir": self.folder / name,
-            "listen-client-urls": client,
-            "advertise-client-urls": client,
-            "listen-peer-urls": peer,
-            "initial-advertise-peer-urls": peer,
-            "initial-cluster": ",".join(f"{other}={self.symbols[f'@peer/{other}']}" for other in members),
-            "initial-cluster-state": state,
-            "bcrypt-cost": 4,
-        }
-        with (self.folder / f"{name}.log").open("wb") as log:
-            words = [*self.program, *(f"--{flag}={value}" for flag, value in flags.items())]
-            process = self.enter_context(subprocess.Popen(words, stdout=log, stderr=log))
-        self.callback(process.kill)
+        node = self.nodes[name]
+        node.settings["ETCD_INITIAL_CLUSTER"] = initial_cluster([self.nodes[other] for other in members])
+        node.start(f"--initial-cluster-state={state}")
 
     def log(self, name: str) -> str:
-        return (self.folder / f"{name}.log").read_text(errors="replace")
+        return self.nodes[name].log.read_text(errors="replace")
 
     def await_start(self, name: str) -> None:
-        until(
-            f"{self.program[0]}: {name} is ready", lambda: "ready to serve client requests" in self.log(name)
-        )
+        until(f"{self.program}: {name} is ready", lambda: "ready to serve client requests" in self.log(name))
 
     def await_founders(self) -> None:
         for name in FOUNDERS:
@@ -84,9 +67,8 @@ class Cluster(contextlib.ExitStack):
         """Returns the response or the error. Of a stream, returns the last message; of `Observe`, the first."""
         text = json.dumps(encode(request))  # type: ignore[no-untyped-call]
         text = re.sub(r'"(@[\w/]+)"', lambda found: json.dumps(self.symbols[found[1]]), text)
-        address = self.symbols[f"@client/{self.contact}"].removeprefix("http://")
         metadata = [("token", self.tokens[caller])] if caller in self.tokens else []
-        method = channel(address).unary_stream(*typed_method(*describe(call)))
+        method = channel(self.nodes[self.contact].address).unary_stream(*typed_method(*describe(call)))
         responses = method(json.loads(text), timeout=LIMIT, metadata=metadata)
         last: Json = {}
         try:
@@ -95,7 +77,7 @@ class Cluster(contextlib.ExitStack):
                     responses.cancel()
                     return dict(last)
         except grpc.RpcError as error:
-            error.add_note(f"{self.program[0]}: {call} {request} as {caller}")
+            error.add_note(f"{self.program}: {call} {request} as {caller}")
             return refusal(error)
         return last
 

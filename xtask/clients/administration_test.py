@@ -6,7 +6,6 @@ Each side is a new cluster of three members. The seed determines all requests, s
 import argparse
 import base64
 import collections
-import contextlib
 import json
 import random
 import re
@@ -27,6 +26,7 @@ from administration_requests import (
 )
 from etcd_grpc import Json
 from machines import until
+from switching import Site
 
 ROOT = Path(__file__).resolve().parents[2]
 UNAVAILABLE = 14
@@ -98,7 +98,7 @@ class Comparison:
 
         until(f"etcd accepts {call} {request}", is_answered)
         if response.get("code") == UNAVAILABLE or response.get("message") == "etcdserver: not leader":
-            raise Interrupted(f"{side.program[0]}: {call} {request}: {response}")
+            raise Interrupted(f"{side.program}: {call} {request}: {response}")
         return response
 
     def compare(self, call: str, request: Json, caller: str, responses: list[Json]) -> Json:
@@ -346,11 +346,12 @@ class Comparison:
 
 
 def compare(seed: int) -> Comparison:
-    with contextlib.ExitStack() as stack:
-        etcd, kvd = (stack.enter_context(Cluster(program)) for program in (["etcd"], ["kvd", "etcd"]))
+    with Site() as site:
+        etcd = Cluster(site, "etcd")
+        kvd = Cluster(site, "kvd etcd")
         for symbol in SPARE_URLS:
             # A bound socket refuses connections, and keeps other programs from its port.
-            spare = stack.enter_context(socket.socket())
+            spare = site.enter_context(socket.socket())
             spare.bind(("127.0.0.1", 0))
             etcd.symbols[symbol] = kvd.symbols[symbol] = f"http://127.0.0.1:{spare.getsockname()[1]}"
         for side in (etcd, kvd):
