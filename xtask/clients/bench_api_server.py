@@ -11,7 +11,8 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from bench_cluster import LIMIT, Certificates, Cluster, Failure, free_address
+from bench_cluster import LIMIT, Certificates, Cluster, free_address
+from json_client import Failure
 
 CALLERS = 32
 OBJECT_BYTES = 2048

@@ -3,13 +3,10 @@
 import contextlib
 import ctypes
 import dataclasses
-import http.client
-import json
 import os
 import pathlib
 import shutil
 import signal
-import ssl
 import subprocess
 import tempfile
 import time
@@ -17,6 +14,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, Self
 
 import nodes
+from certificates import certificate, client_context
+from json_client import Failure, JsonClient
 
 # This module has no type annotations.
 free_address: Any = nodes.free_address
@@ -37,10 +36,6 @@ PR_SET_PDEATHSIG = 1
 LIBC = ctypes.CDLL(None)
 
 
-class Failure(Exception):
-    """A measurement has no valid result."""
-
-
 @dataclasses.dataclass(frozen=True)
 class Store:
     name: str
@@ -58,24 +53,8 @@ class Certificates:
         self.ca = str(directory / "ca.crt")
         self.certificate = str(directory / f"{name}.crt")
         self.key = str(directory / f"{name}.key")
-        new_key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
-        names = ",".join(f"IP:{host}" for host in hosts)
-        (directory / "extensions").write_text(f"subjectAltName={names}\nauthorityKeyIdentifier=keyid\n")
-        create_ca = (
-            f"req -x509 {new_key} -subj /CN=ca -addext keyUsage=keyCertSign -keyout ca.key -out ca.crt"
-        )
-        steps = [] if os.path.exists(self.ca) else [create_ca]
-        steps += [
-            f"req {new_key} -subj /{subject} -keyout {name}.key -out {name}.csr",
-            f"x509 -req -in {name}.csr -CA ca.crt -CAkey ca.key -CAcreateserial -extfile extensions -out {name}.crt",
-        ]
-        for arguments in steps:
-            command = ["openssl", *arguments.split()]
-            result = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
-            if result.returncode != 0:
-                raise Failure(f"`openssl {arguments}` failed: {result.stderr}")
-        self.context = ssl.create_default_context(cafile=self.ca)
-        self.context.load_cert_chain(self.certificate, self.key)
+        certificate(directory / name, subject, ",".join(f"IP:{host}" for host in hosts))
+        self.context = client_context(directory / name)
 
     def node_flags(self) -> list[str]:
         """The etcd flags for mutual TLS on the client port and the peer port."""
@@ -154,20 +133,6 @@ def kill(process: Process) -> None:
         process.wait()
 
 
-def post(node: http.client.HTTPConnection, path: str, body: bytes, token: str = "") -> Any:
-    """Sends a request to the JSON API, and returns the decoded response."""
-    what = f"{path} at {node.host}:{node.port}"
-    try:
-        node.request("POST", f"/v3/{path}", body, {"Authorization": token} if token else {})
-        response = node.getresponse()
-        text = response.read()
-    except (OSError, http.client.HTTPException) as error:
-        raise Failure(f"{what}: {error}") from error
-    if response.status != http.HTTPStatus.OK:
-        raise Failure(f"{what}: {text.decode(errors='replace')}")
-    return json.loads(text)
-
-
 class Cluster(Processes):
     """The nodes of a store. Both stores get the same flags.
 
@@ -224,16 +189,14 @@ class Cluster(Processes):
             flags += self.tls.node_flags()
         self.start(name, [*self.store.command, *flags, *self.flags])
 
-    def connection(self, name: str, limit: float = LIMIT) -> http.client.HTTPConnection:
+    def connection(self, name: str, limit: float = LIMIT, token: str = "") -> JsonClient:
         address = self.http.get(name, self.clients[name])
-        if self.tls:
-            return http.client.HTTPSConnection(address, timeout=limit, context=self.tls.context)
-        return http.client.HTTPConnection(address, timeout=limit)
+        return JsonClient(address, limit, self.tls.context if self.tls else None, token)
 
-    def call(self, name: str, path: str, body: bytes = b"{}", limit: float = LIMIT) -> Any:
+    def call(self, name: str, path: str, body: dict[str, Any] | bytes = b"{}", limit: float = LIMIT) -> Any:
         """Calls the JSON API of a node on a new connection."""
-        with contextlib.closing(self.connection(name, limit)) as node:
-            return post(node, path, body, self.token)
+        with contextlib.closing(self.connection(name, limit, self.token)) as node:
+            return node.post(path, body)
 
     def await_success(self, name: str, path: str, limit: float = LIMIT) -> None:
         """Repeats a call with one key until it succeeds. Each attempt has the time `limit`."""

@@ -19,9 +19,10 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from bench_cluster import LIMIT, Cluster, Failure, Store, kill
+from bench_cluster import LIMIT, Cluster, Store, kill
 from bench_network import CLIENT, MEMBERS, Network, address
 from etcd_grpc import Json, Watch, channel, method
+from json_client import Failure
 
 RTT = 0.150
 NEAR_RTT = 0.002

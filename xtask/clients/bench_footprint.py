@@ -18,8 +18,9 @@ from typing import Any
 
 # The environment in which mypy runs does not contain this library.
 import grpc  # type: ignore[import-untyped]
-from bench_cluster import KUBEADM, LIMIT, QUOTA, Certificates, Cluster, Failure, Store
+from bench_cluster import KUBEADM, LIMIT, QUOTA, Certificates, Cluster, Store
 from etcd_grpc import METHODS, Json, message_classes
+from json_client import Failure
 
 # The assumed cluster. With five to ten minutes of history, it fills a store of about `MEGABYTES`.
 MEGABYTES = 600

@@ -17,7 +17,8 @@ import time
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from bench_cluster import LIBC, PR_SET_PDEATHSIG, Failure
+from bench_cluster import LIBC, PR_SET_PDEATHSIG
+from json_client import Failure
 
 MEMBERS = ("n1", "n2", "n3")
 CLIENT = "client"

@@ -5,7 +5,6 @@ import collections
 import contextlib
 import dataclasses
 import functools
-import json
 import os
 import pathlib
 import threading
@@ -13,13 +12,10 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-import etcd_json
 import grpc  # type: ignore[import-untyped]
-from bench_cluster import Cluster, Failure, post
+from bench_cluster import Cluster
 from etcd_grpc import METHODS, method, typed_method
-
-# This module has no type annotations.
-encode: Any = etcd_json.encode
+from json_client import Failure, JsonClient
 
 # Longer than the server's request timeout, so that the server's error is reported.
 TIMEOUT = 20
@@ -48,18 +44,6 @@ def swap(key: bytes, version: int) -> dict[str, Any]:
         "compare": [{"key": key, "target": "VERSION", "version": version}],
         "success": [{"request_put": {"key": key, "value": b"swapped"}}],
     }
-
-
-class JsonClient:
-    def __init__(self, cluster: Cluster, member: str, token: str) -> None:
-        self.connection = cluster.connection(member, TIMEOUT)
-        self.token = token
-
-    def call(self, path: str, **request: Any) -> Any:
-        return post(self.connection, path, json.dumps(encode(request)).encode(), self.token)
-
-    def close(self) -> None:
-        self.connection.close()
 
 
 class GrpcClient:
@@ -132,8 +116,11 @@ class Callers(contextlib.ExitStack):
         """Spreads clients over the members. Every fourth client uses JSON, starting with the second."""
         clients: list[Client] = []
         for number in range(count):
-            kind = JsonClient if number % 4 == 1 else GrpcClient
-            clients.append(kind(self.cluster, self.members[number % len(self.members)], self.token))
+            member = self.members[number % len(self.members)]
+            if number % 4 == 1:
+                clients.append(self.cluster.connection(member, TIMEOUT, self.token))
+            else:
+                clients.append(GrpcClient(self.cluster, member, self.token))
             self.callback(clients[-1].close)
         return clients
 

@@ -8,7 +8,6 @@ import collections
 import contextlib
 import functools
 import http.client
-import json
 import os
 import pathlib
 import shutil
@@ -22,7 +21,7 @@ from typing import Any
 
 import machines
 from bench_api_server import NAMESPACE, ApiServer
-from bench_cluster import LIMIT, Certificates, Cluster, Failure, Process, Store
+from bench_cluster import LIMIT, Certificates, Cluster, Process, Store
 from failover_callers import (
     LARGE_KEY,
     LARGE_VALUE,
@@ -30,9 +29,9 @@ from failover_callers import (
     Callers,
     GrpcClient,
     Step,
-    encode,
     random_name,
 )
+from json_client import Failure
 
 FAULTS = ("killed", "frozen", "blackholed", "stopped", "transferred")
 API_SERVER_ROUNDS = 3
@@ -57,7 +56,7 @@ class ProductionCluster(Cluster):
         return super().start(name, command, **options)
 
     def request(self, member: str, path: str, **request: Any) -> Any:
-        return self.call(member, path, json.dumps(encode(request)).encode())
+        return self.call(member, path, request)
 
     def enable_authentication(self) -> None:
         """Adds `root`, and the restricted user `app` for the callers."""

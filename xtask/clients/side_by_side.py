@@ -28,13 +28,12 @@ from bench_cluster import (
     QUOTA,
     Certificates,
     Cluster,
-    Failure,
     Processes,
     Store,
     kill,
-    post,
 )
 from bench_objects import encode_samples
+from json_client import Failure
 
 WARM_UP = 0.5
 CALLERS = 256
@@ -388,7 +387,7 @@ def fill(cluster: Cluster, size: int) -> None:
             numbers = range(first, min(first + TRANSACTION_PUTS, RESTART_KEYS))
             keys = [base64.b64encode(b"/registry/%012d" % number) for number in numbers]
             puts = [b'{"request_put": {"key": "%s", "value": "%s"}}' % (key, value) for key in keys]
-            post(node, "kv/txn", b'{"success": [%s]}' % b",".join(puts))
+            node.post("kv/txn", b'{"success": [%s]}' % b",".join(puts))
     cluster.settle()
 
 
