@@ -5,14 +5,16 @@ program `etcd` is a link to kvd. With SERVER=etcd, it is the real etcd, which ch
 """
 
 import contextlib
+import functools
 import os
 import shutil
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
+
+import etcd_json
 
 # `cargo xtask test clients` reports a script with this exit code as skipped.
 SKIPPED = 77
@@ -21,13 +23,7 @@ LIMIT = 30
 ISOLATED = ["unshare", "--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc"]
 SWITCH = "ip link add switch up type bridge && ip address add 10.9.0.254/24 dev switch"
 
-
-def until(what: str, condition: Callable[[], object]) -> None:
-    end = time.monotonic() + LIMIT
-    while not condition():
-        if time.monotonic() > end:
-            raise TimeoutError(f"{what}: not reached within {LIMIT} s")
-        time.sleep(0.05)
+until = functools.partial(etcd_json.until, limit=LIMIT)
 
 
 def program(name: str) -> Path:
