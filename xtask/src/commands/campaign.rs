@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn xtask_accepts_the_commands_of_each_step() {
         for line in Step::value_variants().iter().flat_map(|step| step.commands(7, 0, 10)) {
-            if let Some((_, words)) = line.split_once("cargo ") {
+            if let Some((_, words)) = line.split_once("cargo ").filter(|_| !line.starts_with("cargo test")) {
                 assert!(crate::Cli::try_parse_from(words.split(' ')).is_ok(), "{line}");
             }
         }
