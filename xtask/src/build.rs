@@ -63,8 +63,9 @@ impl TestBuild {
         let mut cargo = workspace::cargo([subcommand, "--workspace"]);
         match self {
             Self::Quick => cargo.args(["--features", QUICK_FEATURES, "--profile", "quick"]),
+            // A profile of its own would not share build scripts and macros with the lints.
             Self::Optimised => cargo
-                .args(["--all-features", "--profile", "test"])
+                .args(["--all-features", "--profile", "test", "--config", "profile.test.opt-level=1"])
                 .env("RUSTC_WORKSPACE_WRAPPER", workspace::root().join("xtask/opt-level.sh")),
         };
         cargo
