@@ -13,10 +13,8 @@ FROM ${BUILD_IMAGE} AS build
 WORKDIR /source
 COPY . .
 RUN if [ -x bin/kvd ]; then mkdir -p /usr/bin && cp bin/kvd bin/kvctl /usr/bin; fi
-RUN command -v kvd || cargo build --locked --release --bin kvd --bin kvctl
-RUN command -v kvd || for program in kvd kvctl; do \
-        strip --strip-debug -o /usr/bin/$program target/release/$program || exit; \
-    done
+RUN command -v kvd || cargo build --locked --profile dist --bin kvd --bin kvctl
+RUN command -v kvd || cp target/dist/kvd target/dist/kvctl /usr/bin
 # The data directory is world-writable so that any --user works; the files in it have mode 600. The images
 # contain only the binaries, their shared libraries and the system CA certificates.
 RUN set -e; \

@@ -63,8 +63,6 @@ def import_compiler(name: str, root: pathlib.Path, scratch: pathlib.Path, *chang
     trees = {path: path for path in system if os.path.exists(path)}
     trees |= {"/rust/bin": f"{rust}/bin", "/rust/lib": f"{rust}/lib", "/vendor": str(vendored)}
     # The test is about the stage, so it skips the optimisation.
-    quick = (
-        "CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_PROFILE_RELEASE_LTO=off CARGO_PROFILE_RELEASE_DEBUG=false"
-    )
+    quick = "CARGO_PROFILE_DIST_OPT_LEVEL=0 CARGO_PROFILE_DIST_LTO=off"
     variables = f"ENV PATH=/rust/bin:/usr/bin:/bin CARGO_HOME=/cargo TMPDIR=/cargo {quick}"
     import_image(name, {"/cargo/config.toml": str(scratch / "config.toml")}, variables, *changes, trees=trees)

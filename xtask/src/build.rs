@@ -36,12 +36,12 @@ pub(crate) fn static_binaries() -> Result<PathBuf> {
     let host = workspace::host()?;
     let names = workspace::root().join("xtask/static-names.c");
     // Pass `--target` so that the flags do not apply to build scripts and proc macros, which cannot be static.
-    let mut build = workspace::cargo(["build", "--release", "--locked", "--target", &host]);
+    let mut build = workspace::cargo(["build", "--profile", "dist", "--locked", "--target", &host]);
     let flags = format!("-Ctarget-feature=+crt-static\x1f-Clink-arg={}", names.display());
-    build.env("CARGO_ENCODED_RUSTFLAGS", flags).env("CARGO_PROFILE_RELEASE_DEBUG", "false");
+    build.env("CARGO_ENCODED_RUSTFLAGS", flags);
     command::run(build.args(BIN_ARGS))
         .context("the static build failed; it needs libc6-dev on Debian, or glibc-static on Fedora")?;
-    Ok(workspace::target()?.join(host).join("release"))
+    Ok(workspace::target()?.join(host).join("dist"))
 }
 
 /// Together with the default features, this enables everything except `kv-service/slow-tests`.
@@ -121,10 +121,14 @@ mod tests {
 
     #[test]
     fn docs_and_dockerfile_build_the_same_binaries_as_xtask() {
-        for file in ["README.md", "docs/install.md", "docs/tutorial.md", "kv-service/deploy/Dockerfile"] {
-            let text =
-                std::fs::read_to_string(workspace::root().join(file)).unwrap().replace(" --locked", "");
-            assert!(text.contains(&format!("cargo build --release {}\n", BIN_ARGS.join(" "))), "{file}");
+        for (file, options) in [
+            ("README.md", "--release"),
+            ("docs/install.md", "--release"),
+            ("docs/tutorial.md", "--release"),
+            ("kv-service/deploy/Dockerfile", "--locked --profile dist"),
+        ] {
+            let text = std::fs::read_to_string(workspace::root().join(file)).unwrap();
+            assert!(text.contains(&format!("cargo build {options} {}\n", BIN_ARGS.join(" "))), "{file}");
         }
     }
 }
