@@ -36,6 +36,9 @@ def start_etcd(site, chance, count, is_secure):
             members[0].etcdctl(step)
         for member in members:
             member.settings["ETCDCTL_USER"] = "root:secret"
+    # A quorum is not enough: a member that lags can refuse a client's first login.
+    for member in members:
+        member.etcdctl("get ready")
     return members
 
 
@@ -105,6 +108,8 @@ def migrate(site, seed):
     lease = members[0].etcdctl(f"lease grant {LEASE_SECONDS}").split()[1]
     members[0].etcdctl(f"put leased value --lease {lease}")
     renewer = start_etcdctl(members, f"lease keep-alive {lease}")
+    # Until its first renewal, etcdctl gives up after 3 seconds instead of the lease's TTL.
+    assert "keepalived" in renewer.stdout.readline()
     watcher = Watcher(members)
     writers = [Writer(members) for _ in range(3)]
     await_writes(writers)
@@ -133,7 +138,9 @@ def migrate(site, seed):
         assert writer.revisions.items() <= stored.items(), writer.revisions.items() - stored.items()
     until("the watch has all events", lambda: len(watcher.events) >= revision - 1, 60)
     assert watcher.events == sorted(pairs, key=lambda pair: pair["mod_revision"])
-    assert renewer.poll() is None and "leased" in members[0].etcdctl(f"lease timetolive {lease} --keys")
+    lease_status = members[0].etcdctl(f"lease timetolive {lease} --keys")
+    assert "leased" in lease_status, lease_status
+    assert renewer.poll() is None, (renewer.returncode, renewer.stdout.read())
     assert all((member.dir / "member/kvd").exists() for member in members)
     print(f"{count} members, {is_secure=}, {is_killed=}, {spacing=} s: {revision} revisions", flush=True)
 
