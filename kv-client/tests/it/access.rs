@@ -24,10 +24,22 @@ fn refuse_changes(bed: &TestBed, error: AccessError) {
 fn a_slow_login_is_named() {
     let bed = TestBed::new();
     bed.fake.state().login_time = Duration::from_secs(60);
+    assert_slow_login_is_named(&bed);
+}
+
+#[test]
+fn a_login_that_outlasts_the_nodes_own_timeout_is_named() {
+    let bed = TestBed::new();
+    bed.fake.state().login_time = Duration::from_millis(10);
+    bed.fake.state().abandons_logins = true;
+    assert_slow_login_is_named(&bed);
+}
+
+fn assert_slow_login_is_named(bed: &TestBed) {
     for command in [&["get", "k"][..], &["status"], &["member", "list"]] {
-        run_as_root(&bed, command).exits_with(5).stderr_contains("is running, but the login timed out");
+        run_as_root(bed, command).exits_with(5).stderr_contains("is running, but the login timed out");
     }
-    let doctor = run_as_root(&bed, &["doctor", "--seconds", "0"]).exits_with(1);
+    let doctor = run_as_root(bed, &["doctor", "--seconds", "0"]).exits_with(1);
     let output = String::from_utf8(doctor.stdout).unwrap();
     assert!(output.contains("the login timed out") && !output.contains("Start the node"), "{output}");
 }

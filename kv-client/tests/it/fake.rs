@@ -100,6 +100,8 @@ pub(crate) struct State {
     pub(crate) handshake_time: Duration,
     /// How long the nodes take to check a password.
     pub(crate) login_time: Duration,
+    /// Whether the nodes then close the connection, as kvd does at its handshake timeout.
+    pub(crate) abandons_logins: bool,
     script: Script,
     held: Vec<oneshot::Sender<()>>,
 }
@@ -146,6 +148,7 @@ impl Fake {
             dials: Vec::new(),
             handshake_time: Duration::ZERO,
             login_time: Duration::ZERO,
+            abandons_logins: false,
             script: Box::new(|_| Action::Serve),
             held: Vec::new(),
         };
@@ -275,18 +278,23 @@ impl Fake {
                     self.receive(SeenRequest { node, request, command: frame.tail }, &replies);
                 } else {
                     hello_received = true;
-                    self.check_password(&frame.head).await;
+                    if !self.check_password(&frame.head).await {
+                        return;
+                    }
                     replies.send((encode_head(&self.hello(node)), Bytes::new())).unwrap();
                 }
             }
         }
     }
 
-    async fn check_password(&self, hello: &[u8]) {
+    /// Returns whether the handshake continues.
+    async fn check_password(&self, hello: &[u8]) -> bool {
         let login_time = self.state().login_time;
         if !login_time.is_zero() && decode_head::<ClientHello>(hello).unwrap().credentials.is_some() {
             sleep(login_time).await;
+            return !self.state().abandons_logins;
         }
+        true
     }
 
     async fn pause_before_read(&self) {

@@ -142,6 +142,8 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     }
     if has_leader && let Some(cause) = slow_login {
         println!("The measurement is incomplete: {cause}");
+    } else if has_leader && findings.is_empty() {
+        println!("The measurement is incomplete: the leader did not respond at its start. Run it again.");
     }
     Ok(Kind::Other.into())
 }

@@ -25,7 +25,7 @@ pub(crate) fn slow_login(nodes: &[StatusResult]) -> Option<String> {
 /// Sets [`StatusResult::is_login_slow`].
 pub(super) async fn mark_slow_logins(global: &Global, nodes: &mut [StatusResult]) {
     let mut probes = JoinSet::new();
-    for (index, node) in nodes.iter().enumerate().filter(|(_, node)| has_timed_out(node)) {
+    for (index, node) in nodes.iter().enumerate().filter(|(_, node)| may_be_slow_login(node)) {
         let global = global.clone();
         let address = node.address.clone();
         probes.spawn(async move { (index, responds_without_password(&global, &address).await) });
@@ -33,6 +33,11 @@ pub(super) async fn mark_slow_logins(global: &Global, nodes: &mut [StatusResult]
     for (index, responds) in probes.join_all().await {
         nodes[index].is_login_slow = responds;
     }
+}
+
+/// The node has its own handshake timeout, and closes the connection if that expires before the client's.
+fn may_be_slow_login(node: &StatusResult) -> bool {
+    has_timed_out(node) || node.status.as_ref().is_err_and(|error| matches!(error.problem, Problem::Closed))
 }
 
 /// Whether the command uses a password, and the node responds once it is left out. A refusal is a response.
