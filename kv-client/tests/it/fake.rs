@@ -214,11 +214,15 @@ impl Fake {
         }
     }
 
-    pub(crate) async fn serve(self, node: usize, stream: impl ByteStream) {
+    async fn pause_before_handshake(&self) {
         let handshake_time = self.state().handshake_time;
         if !handshake_time.is_zero() {
             sleep(handshake_time).await;
         }
+    }
+
+    pub(crate) async fn serve(self, node: usize, stream: impl ByteStream) {
+        self.pause_before_handshake().await;
         let (mut reader, mut writer) = split(stream);
         if !read_preamble(&mut reader).await || writer.write_all(&PREAMBLE).await.is_err() {
             return;
