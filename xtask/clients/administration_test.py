@@ -39,6 +39,7 @@ INCOMPARABLE = (
     *("cluster_id", "member_id", "raft_term", "raftIndex", "raftTerm", "raftAppliedIndex", "dbSize"),
     *("dbSizeInUse", "dbSizeQuota", "version", "storageVersion", "downgradeInfo", "hash", "hash_revision"),
 )
+WAITING_CALLS = ("Lock/Lock", "Election/Campaign")
 ATTEMPTS = 3
 EXIT_SKIPPED = 77
 
@@ -49,6 +50,15 @@ class Difference(Exception):
 
 class Interrupted(Exception):
     """A server could not answer, for example because its cluster has elected a new leader."""
+
+
+def is_leaked_watch(call: str, response: Json) -> bool:
+    """All waiting calls on an etcd member share one internal watch stream, which has its first caller's token.
+
+    A cancelled Observe occasionally leaks that stream. Later callers then get the first caller's access errors,
+    which only this path wraps in "rpc error".
+    """
+    return call in WAITING_CALLS and str(response.get("message", "")).startswith("rpc error: ")
 
 
 def comparable(response: Json) -> Json:
@@ -99,6 +109,8 @@ class Comparison:
         until(f"etcd accepts {call} {request}", is_answered)
         if response.get("code") == UNAVAILABLE or response.get("message") == "etcdserver: not leader":
             raise Interrupted(f"{side.program}: {call} {request}: {response}")
+        if side is self.etcd and is_leaked_watch(call, response):
+            raise Interrupted(f"etcd has leaked a watch stream: {call} {request}: {response}")
         return response
 
     def compare(self, call: str, request: Json, caller: str, responses: list[Json]) -> Json:
@@ -205,7 +217,7 @@ class Comparison:
     def step(self, call: str, caller: str) -> None:
         """Sends a random request, and compares the states that it can have changed."""
         request, was_enabled = self.requests.calls[call](), self.is_enabled
-        if call in ("Lock/Lock", "Election/Campaign"):
+        if call in WAITING_CALLS:
             self.compete(call, request, caller)
         elif call == "Election/Observe":
             # The stream sends nothing until the election has a leader.
