@@ -15,6 +15,7 @@ mod leases;
 mod link;
 mod many_in_flight;
 mod members;
+mod output;
 mod reads;
 mod sessions;
 mod shell;

@@ -1,16 +1,27 @@
-//! Writes keys and values to standard output. Control characters are escaped on a terminal, in every format. A pipe
-//! or file gets the exact bytes.
+//! Writes keys, values and messages to standard output. Control characters are escaped on a terminal, in every
+//! format. A pipe or file gets the exact bytes.
 
 use std::borrow::Cow;
+use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 use std::sync::LazyLock;
 
+use anyhow::{Context, Result};
 use kv_client::escape::{printable_bytes, printable_json};
 use serde::Serialize;
 
 use crate::format;
 
 static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| io::stdout().is_terminal());
+
+/// Prints a message that is already escaped. A closed pipe is ignored, so that the command still finishes its work
+/// and exits with its own code.
+pub(crate) fn message(text: impl Display) -> Result<()> {
+    match writeln!(io::stdout(), "{text}") {
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        written => written.context("cannot write to standard output"),
+    }
+}
 
 /// Prints JSON on one line. A terminal needs extra escaping, because JSON does not escape control characters above
 /// U+001F.

@@ -21,6 +21,7 @@ use self::editor::Editor;
 use self::line::{Action, BINARY_NAME, Line};
 use crate::exit::Kind;
 use crate::options::{Global, ShellArgs};
+use crate::output;
 use crate::signals::{Signals, Stopped};
 use crate::{clients, parse, run, tokenizer};
 
@@ -87,9 +88,9 @@ impl Shell {
         runtime.spawn(async move {
             while signals.next().await != Stopped::Terminated {}
             clients::close(&global, [client]).await;
-            // The error is ignored, because the call fails only if the terminal no longer exists.
+            // Errors are ignored, because these calls fail only if the terminal no longer exists.
             _ = tcsetattr(io::stdin(), OptionalActions::Now, &terminal);
-            println!("{DISABLE_BRACKETED_PASTE}");
+            drop(output::message(DISABLE_BRACKETED_PASTE));
             process::exit(Kind::Terminated as i32)
         });
         Ok(())

@@ -273,6 +273,5 @@ fn print(output: Option<Format>, args: &BenchArgs, connections: u32, tally: &Tal
         report.max_us.to_string(),
         report.errors.to_string(),
     ];
-    println!("{}", format::table(header, [row]));
-    Ok(())
+    output::message(format::table(header, [row]))
 }

@@ -16,6 +16,8 @@ use rcgen::{
     KeyUsagePurpose,
 };
 
+use crate::output;
+
 /// The common name of the certificate authority (CA).
 const CA_NAME: &str = "kvd authority";
 const CA_FILE_STEM: &str = "ca";
@@ -159,13 +161,16 @@ fn cert_and_key_paths(dir: &Path, name: &str) -> [PathBuf; 2] {
 
 /// Writes a certificate and its key. Existing files are never replaced.
 fn save(dir: &Path, name: &str, certificate: &str, key: &KeyPair) -> Result<()> {
+    let paths = cert_and_key_paths(dir, name);
     let contents = [(certificate, 0o644), (&*key.serialize_pem(), 0o600)];
     // The key is written last, because `load_or_create_ca` assumes that the certificate exists if the key exists.
-    for (path, (text, mode)) in cert_and_key_paths(dir, name).into_iter().zip(contents) {
-        let created = OpenOptions::new().write(true).create_new(true).mode(mode).open(&path);
+    for (path, (text, mode)) in paths.iter().zip(contents) {
+        let created = OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
         let written = created.and_then(|mut file| file.write_all(text.as_bytes()));
         written.with_context(|| path.display().to_string())?;
-        println!("created {}", printable(&path.to_string_lossy()));
+    }
+    for path in paths {
+        output::message(format_args!("created {}", printable(&path.to_string_lossy())))?;
     }
     Ok(())
 }

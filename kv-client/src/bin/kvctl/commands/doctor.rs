@@ -22,6 +22,7 @@ use crate::diagnosis::{
 };
 use crate::exit::Kind;
 use crate::options::Global;
+use crate::output;
 
 /// An fsync that takes longer than this is reported as slow.
 const SLOW_SYNC: Duration = Duration::from_millis(20);
@@ -111,7 +112,7 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
             let remedy = "Check the advertised client addresses, and the firewall.";
             findings.push(Finding::new(None, problem, remedy));
         } else {
-            println!("Note: {problem}\n");
+            output::message(format_args!("Note: {problem}\n"))?;
         }
     }
     let live_endpoint = after.iter().find(|node| node.status.is_ok()).map(|node| node.address.clone());
@@ -120,30 +121,32 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     let nodes = pair_samples(before, after, &local_clock_ms);
     if !has_leader {
         let problem = if live_endpoint.is_some() { "The cluster has no leader" } else { "No node answers" };
-        println!("{problem}: {remedy}\n");
+        output::message(format_args!("{problem}: {remedy}\n"))?;
     }
     // A trial upgrade is deliberate, so it is not reported as a problem.
     let finish = global.subcommand("upgrade finish");
     if let Some(notice) = upgrade::notice(nodes.iter().map(|node| &node.after), &finish) {
-        println!("{}\n", printable(&notice));
+        output::message(format_args!("{}\n", printable(&notice)))?;
     }
     findings.extend(reported);
     findings.extend(check_nodes(&nodes));
     findings.extend(check_passwords(global, live_endpoint).await);
     for finding in &findings {
-        println!("{finding}\n");
+        output::message(format_args!("{finding}\n"))?;
     }
     for note in notes {
-        println!("Note: {}\n", printable(&note));
+        output::message(format_args!("Note: {}\n", printable(&note)))?;
     }
     if findings.is_empty() && nodes.iter().any(|node| node.after.role == Role::Leader) {
-        println!("No problem found on {} nodes.", nodes.len());
+        output::message(format_args!("No problem found on {} nodes.", nodes.len()))?;
         return Ok(0);
     }
     if has_leader && let Some(cause) = slow_login {
-        println!("The measurement is incomplete: {cause}");
+        output::message(format_args!("The measurement is incomplete: {cause}"))?;
     } else if has_leader && findings.is_empty() {
-        println!("The measurement is incomplete: the leader did not respond at its start. Run it again.");
+        output::message(
+            "The measurement is incomplete: the leader did not respond at its start. Run it again.",
+        )?;
     }
     Ok(Kind::Other.into())
 }

@@ -8,6 +8,7 @@ use tokio::time::timeout;
 use crate::clients::connector;
 use crate::exit::Kind;
 use crate::options::Global;
+use crate::output;
 use crate::pages;
 
 #[derive(Debug, Args)]
@@ -20,12 +21,13 @@ pub(crate) struct HealthArgs {
 pub(crate) async fn health(global: &Global, args: &HealthArgs) -> Result<u8> {
     let connector = connector(&global.tls)?;
     let path = if args.ready { "/readyz" } else { "/livez" };
+    let state = if args.ready { "ready" } else { "alive" };
     let mut code = 0;
     for endpoint in &global.endpoints {
         let probe =
             timeout(global.timeout, pages::request(&*connector, global, endpoint, path, "a healthy status"));
         match probe.await.context("the request timed out").flatten() {
-            Ok(_) => println!("{} is {}", printable(endpoint), if args.ready { "ready" } else { "alive" }),
+            Ok(_) => output::message(format_args!("{} is {state}", printable(endpoint)))?,
             Err(error) => {
                 eprintln!("error: {}", printable(&format!("{endpoint}{path}: {error:#}")));
                 code = Kind::Unavailable.into();

@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 
 use crate::lines::Lines;
 use crate::options::Global;
-use crate::{jsonl, progress, value};
+use crate::{jsonl, output, progress, value};
 pub(crate) use etcd::{EtcdArgs, follow};
 use etcdctl::Pair;
 use window::ByteWindow;
@@ -139,7 +139,7 @@ pub(crate) async fn import(client: &Client, global: &Global, args: ImportArgs) -
         };
         bail!(error.context(outcome));
     }
-    println!("{summary}");
+    output::message(summary)?;
     if matches!(input, Input::Lines(PairReader { is_all_base64: true, .. })) && import.imported > 0 {
         eprintln!(
             "hint: all keys and values look like base64, but were stored without decoding. To import the output \

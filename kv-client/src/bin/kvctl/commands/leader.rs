@@ -39,7 +39,7 @@ pub(crate) async fn leader(client: &Client, global: &Global, command: LeaderComm
         Some(Format::Json) => {
             output::json(&mut io::stdout().lock(), &json!({ "leader_id": leader, "name": name }))?;
         }
-        _ => println!("{} ({leader}) leads", printable(name)),
+        _ => output::message(format_args!("{} ({leader}) leads", printable(name)))?,
     }
     Ok(())
 }

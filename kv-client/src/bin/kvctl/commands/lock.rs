@@ -77,7 +77,7 @@ pub(crate) async fn lock(client: &Client, args: LockArgs) -> Result<u8> {
         lock = acquire(client, &args) => lock?,
     };
     let Some((program, arguments)) = args.command.split_first() else {
-        println!("{}", lock.key().escape_ascii());
+        output::message(lock.key().escape_ascii())?;
         return tokio::select! {
             signal = signals.next() => Ok(Kind::from(signal).into()),
             () = lock.lost() => Err(LockLost.into()),
@@ -165,16 +165,16 @@ pub(crate) async fn elect(client: &Client, global: &Global, args: ElectArgs) -> 
                 let pair = crate::jsonl::Pair::new(&leader.key, Some(&leader.value));
                 output::json(&mut io::stdout(), &pair)?;
             }
-            Format::Table => println!("{}", printable_bytes(&leader.value)),
+            Format::Table => output::message(printable_bytes(&leader.value))?,
             Format::Raw => {
                 io::stdout().write_all(&output::field(&leader.value))?;
-                println!();
+                writeln!(io::stdout())?;
             }
         }
         return Ok(());
     };
     let leadership = client.campaign(&name, value::read_value(global, value).await?, args.ttl).await?;
-    println!("elected");
+    output::message("elected")?;
     leadership.lost().await;
     Err(LockLost.into())
 }

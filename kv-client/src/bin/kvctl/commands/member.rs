@@ -148,7 +148,7 @@ fn print_outcome(global: &Global, name: &str, id: &str, state: &str, index: Opti
                 role => format!("is a {role}"),
             };
             let entry = index.map_or_else(String::new, |index| format!(", since entry {index}"));
-            println!("{} ({id}) {description}{entry}", printable(name));
+            output::message(format_args!("{} ({id}) {description}{entry}", printable(name)))?;
         }
     }
     Ok(())

@@ -133,11 +133,13 @@ pub(crate) async fn upgrade(client: &Client, global: &Global, command: UpgradeCo
             &mut io::stdout().lock(),
             &json!({ "cluster_version": version, "previous_cluster_version": before }),
         )?,
-        _ if version > before => println!("the upgrade is final: the cluster version is {version}"),
-        _ => println!(
+        _ if version > before => {
+            output::message(format_args!("the upgrade is final: the cluster version is {version}"))?;
+        }
+        _ => output::message(format_args!(
             "there is no upgrade to finish: the cluster version is {version}, the newest that all members \
              support"
-        ),
+        ))?,
     }
     Ok(())
 }

@@ -30,6 +30,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::commands::undo::needs_own_revision;
 use crate::options::Global;
+use crate::output;
 use crate::progress;
 use crate::signals::Signals;
 use leases::Leases;
@@ -171,7 +172,9 @@ async fn finish(mirror: &mut Mirror<'_>, copied: i64) -> Result<u8> {
          etcdctl watch --prefix '' --rev {}",
         copied + 1
     );
-    println!("both clusters have the same {keys} keys; point the clients at the new cluster and start them");
+    output::message(format_args!(
+        "both clusters have the same {keys} keys; point the clients at the new cluster and start them"
+    ))?;
     Ok(0)
 }
 

@@ -21,6 +21,7 @@ use super::leases::{Leases, run_batched};
 use super::replay::{self, Change, check_revision};
 use super::source::Source;
 use super::{EtcdArgs, LEASE_CHECK_INTERVAL, MAX_BATCH_BYTES, RESTORE_REMEDY, compare};
+use crate::output;
 use crate::signals::Signals;
 
 /// The TTL for a lease that ended in etcd before the import could copy it.
@@ -221,11 +222,10 @@ impl<'a> Replayer<'a> {
             "the new cluster has {} keys, but etcd has {keys}: {RESTORE_REMEDY}",
             ours.value
         );
-        println!(
+        output::message(format_args!(
             "both clusters have the same {keys} keys at revision {revision}; point the clients at the new cluster and \
              start them"
-        );
-        Ok(())
+        ))
     }
 }
 
