@@ -9,6 +9,7 @@
 //! have installed different states never form one cluster.
 //!
 //! Invariant (no dead end): whichever steps the members have taken, a majority accepts fresh exports from all of them.
+//! Only if two kvd clusters have served, as after `--force-new-cluster`, must the operator choose between them.
 
 #[cfg(test)]
 mod tests;
@@ -74,7 +75,7 @@ pub(super) enum Action<'a> {
     },
 }
 
-/// The advice for every mismatch between members and exports (invariant `no dead end`).
+/// The advice for a member that is at another step of the rollback than the exports (invariant `no dead end`).
 const START_OVER: &str = "If etcd has already served on the other members, install the same exports as they \
     did. Otherwise, stop all members, export again on each in an empty directory, and install only those \
     exports everywhere. If that is refused too, run etcd on the others and replace this member: etcdctl \
@@ -85,6 +86,12 @@ const START_OVER: &str = "If etcd has already served on the other members, insta
 pub(super) enum Refusal {
     #[error("{0} and {1} belong to different clusters or migrations. {START_OVER}")]
     DifferentCluster(String, String),
+    #[error(
+        "{0} and {1} belong to different clusters or migrations, and both may have acknowledged writes. Choose \
+         the cluster to keep, and install only its exports, on its own members. Once etcd is running there, add \
+         the other members again with empty data and WAL directories"
+    )]
+    TwoServedClusters(String, String),
     #[error("{0} has two different exports: use only its latest one")]
     ConflictingExports(String),
     #[error(
@@ -128,8 +135,12 @@ pub(super) fn choose(exports: &[Header]) -> Result<Target<'_>, Refusal> {
     if share_etcd_cluster && !positions().all(Position::is_installed) {
         return original;
     }
-    // A member exports no kvd log once etcd has used its installed state. A majority of such members keeps its files.
-    choose_converted(exports).or_else(|refusal| original.or(Err(refusal)))
+    match choose_converted(exports) {
+        // A member exports no kvd log once etcd has used its installed state. A majority of such members keeps its
+        // files.
+        Err(refusal) if !matches!(refusal, Refusal::TwoServedClusters(..)) => original.or(Err(refusal)),
+        chosen => chosen,
+    }
 }
 
 fn choose_converted(exports: &[Header]) -> Result<Target<'_>, Refusal> {
@@ -173,15 +184,15 @@ fn newest_of_quorum(exports: &[Header], select_log: LogSelector) -> Result<(usiz
     let mut outsider = None;
     for export in exports {
         let position = &export.position;
-        let mismatch =
-            || Refusal::DifferentCluster(position.to_string(), exports[source].position.to_string());
+        let source_position = &exports[source].position;
         let log = match select_log(position) {
             Some(log) if log.is_in_cluster_of(newest) => log,
-            // Two kvd clusters may both have acknowledged writes.
-            Some(_) if position.etcd.is_none() => return Err(mismatch()),
+            Some(_) if position.etcd.is_none() => {
+                return Err(Refusal::TwoServedClusters(position.to_string(), source_position.to_string()));
+            }
             // A member at another step of the rollback must not block a majority.
             _ => {
-                outsider = Some(mismatch());
+                outsider = Some(Refusal::DifferentCluster(position.to_string(), source_position.to_string()));
                 continue;
             }
         };

@@ -86,7 +86,7 @@ fn the_action_depends_on_how_far_each_member_has_migrated() {
         ([served(1, 2, 7), served(2, 2, 9)], served(1, 2, 8), "Newer"),
         ([served(1, 2, 9), served(1, 2, 9)], served(1, 2, 9), "NoMajority"),
         ([served(1, 2, 8), served(1, 2, 9)], served(1, 2, 9), "ConflictingExports"),
-        ([served(1, 2, 9), other_cluster.clone()], served(1, 2, 9), "DifferentCluster"),
+        ([served(1, 2, 9), other_cluster.clone()], served(1, 2, 9), "TwoServedClusters"),
         ([served(1, 2, 9), served(2, 2, 9)], other_cluster, "DifferentCluster"),
         ([served(1, 2, 9), served(2, 2, 9)], unmigrated(1), "UsedByEtcd"),
     ] {
@@ -181,7 +181,20 @@ fn members_at_different_steps_agree_on_fresh_exports() {
         assert_eq!(actual, expected, "{exports:?}");
     }
     check(&[served(1, 6, 9), used(2), used(3)], &fenced(served(1, 6, 9)), "DifferentCluster");
-    check(&[served(1, 6, 9), served(2, 6, 9), served_again(3)], &fenced(served(1, 6, 9)), "DifferentCluster");
+}
+
+#[test]
+fn a_member_that_has_served_as_its_own_cluster_is_never_outvoted() {
+    let forced = kvd_position(log(3, 1, (7, 20), "v"));
+    let unused = |id| installed(7, served(id, 5, 8));
+    for others in [[served(2, 6, 9), served(3, 6, 9)], [unused(2), unused(3)], [served(2, 6, 9), unused(3)]] {
+        let exports = [forced.clone(), others[0].clone(), others[1].clone()];
+        for local in &exports {
+            check(&exports, &fenced(local.clone()), "TwoServedClusters");
+        }
+        assert!(choose(&headers(&others)).is_ok(), "{others:?}");
+    }
+    check(std::slice::from_ref(&forced), &fenced(forced.clone()), "Restore n1");
 }
 
 #[test]
