@@ -52,7 +52,11 @@ fn explain_corruption(error: anyhow::Error) -> anyhow::Error {
         (_, Some(cause)) if cause.is_corruption() => cause.to_string(),
         _ => return error,
     };
-    error.context(format!("{}; {REPLACE_ADVICE}", FolderError::without_advice(problem)))
+    let problem = FolderError::without_advice(problem);
+    error.context(format!(
+        "{problem}; {REPLACE_ADVICE}. Without other members, run kvd snapshot verify on the data directory, and \
+         follow its advice"
+    ))
 }
 
 fn no_data_message(dir: &Path) -> String {
