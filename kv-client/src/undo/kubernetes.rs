@@ -31,7 +31,8 @@ pub fn is_object(key: &[u8], value: &[u8]) -> bool {
 #[doc(hidden)]
 #[must_use]
 pub fn is_terminating(key: &[u8], value: &[u8]) -> bool {
-    key.starts_with(b"/") && Metadata::of(value).is_some_and(|metadata| metadata.is_terminating())
+    key.starts_with(b"/")
+        && Metadata::of(value).is_some_and(|metadata| metadata.is_terminating() && !metadata.uid.is_empty())
 }
 
 /// Like [`Step::between`], but marks the unused value of a step that deletes a Kubernetes object, so that

@@ -113,6 +113,27 @@ async fn a_terminating_object_is_skipped_with_advice_and_blocks_nothing() {
 }
 
 #[tokio::test]
+async fn no_command_is_advised_that_would_overwrite_a_recreated_object() {
+    let (cluster, client) = start().await;
+    create_namespace(&client).await;
+    let inside = delete_claim(&client).await - 1;
+    put(&client, CLAIM, object("new", &[]), 0).await;
+    let skipped = undo(&cluster, &format!("{CLAIM} --rev {inside} --yes")).await;
+    assert!(!skipped.err.contains("as it was before"), "{skipped:?}");
+    skipped.fails(4, &["recreated since"]);
+}
+
+#[tokio::test]
+async fn an_application_key_with_a_deletion_timestamp_is_restored() {
+    let (cluster, client) = start().await;
+    let good = put(&client, "/app/user", r#"{"metadata":{"deletionTimestamp":"today"}}"#, 0).await;
+    let expected = state(&client).await;
+    client.delete("/app/user").await.unwrap();
+    undo(&cluster, &format!("/app/user --rev {good} --yes")).await.succeeds();
+    assert_eq!(state(&client).await, expected);
+}
+
+#[tokio::test]
 async fn the_backup_restores_the_last_version_that_was_not_terminating() {
     let (mut cluster, client) = start_with_backup().await;
     let good = create_namespace(&client).await;

@@ -1,7 +1,7 @@
 //! The rules and warnings for Kubernetes objects that all forms of undo share.
 
 use kv_client::command::RangeQuery;
-use kv_client::undo::kubernetes::{is_object, is_terminating};
+use kv_client::undo::kubernetes::{Metadata, is_object, is_terminating};
 
 use super::Undo;
 use super::request::{REGISTRY, Request, RestorePoint, Selection};
@@ -25,21 +25,27 @@ pub(super) fn warn_if_encrypted(has_encrypted: bool) {
 
 /// Explains how to restore an object that was skipped because it was terminating at `revision`.
 pub(super) async fn warn_terminating(undo: &Undo<'_>, key: &[u8], revision: u64) {
-    let remedy = match command_before_termination(undo, key, revision).await {
-        Some(command) => format!("to restore it as it was before: {command}"),
-        None => "recreate it, or choose an earlier point if a continuous backup reaches that far".to_owned(),
-    };
+    let remedy = remedy(undo, key, revision).await.unwrap_or_else(|| {
+        "recreate it, or choose an earlier point if a continuous backup reaches that far".to_owned()
+    });
     say!(
         "warning: {} was already terminating at this restore point, so it is skipped; {remedy}",
         format::text(key)
     );
 }
 
-async fn command_before_termination(undo: &Undo<'_>, key: &[u8], mut revision: u64) -> Option<String> {
+/// Returns `None` if the history does not reach back to before the termination.
+async fn remedy(undo: &Undo<'_>, key: &[u8], mut revision: u64) -> Option<String> {
     let selection = Selection::Key(key.to_vec());
+    let current = undo.client.range(selection.range()).await.ok()?;
+    let current = current.value.records.first().and_then(|record| Metadata::of(&record.value));
     loop {
         let page = undo.client.range(RangeQuery { revision, ..selection.range() }).await.ok()?;
         let record = page.value.records.first()?;
+        let old = Metadata::of(&record.value);
+        if old.zip(current.as_ref()).is_some_and(|(old, current)| old.uid != current.uid) {
+            return Some("it has been recreated since, and is left alone".to_owned());
+        }
         if !is_terminating(key, &record.value) {
             break;
         }
@@ -48,5 +54,5 @@ async fn command_before_termination(undo: &Undo<'_>, key: &[u8], mut revision: u
     let point = RestorePoint::History(revision);
     let request =
         Request { selection, point, from: None, as_of: None, should_apply: false, ..undo.request.clone() };
-    Some(undo.command(&request))
+    Some(format!("to restore it as it was before: {}", undo.command(&request)))
 }
