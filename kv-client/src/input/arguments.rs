@@ -136,7 +136,9 @@ pub enum PathError {
 /// [`PathError`]: the home directory is unknown.
 pub fn path(literal: &Path) -> Result<PathBuf, PathError> {
     let bytes = literal.as_os_str().as_bytes();
-    if literal.exists() {
+    // An ordinary path is not accessed, so that a backup target on a hung file system cannot block startup.
+    let is_ordinary = !bytes.starts_with(b"~") && !bytes.ends_with(b"\r");
+    if is_ordinary || literal.exists() {
         return Ok(literal.to_owned());
     }
     let home = || env::home_dir().filter(|home| home.is_absolute()).ok_or(PathError::NoHome);

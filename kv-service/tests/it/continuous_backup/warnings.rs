@@ -9,6 +9,7 @@ use super::{
 };
 use crate::cluster::{Cluster, Node, eventually, kvd};
 use crate::metrics::scrape;
+use crate::testkit::programs;
 
 #[tokio::test]
 async fn a_follower_with_another_directory_reports_it_also_after_a_restart() {
@@ -68,6 +69,17 @@ async fn an_empty_cluster_beside_an_earlier_backup_is_reported_but_a_restored_on
         doctor.code == Some(1) && doctor.out.contains("also has a backup of the earlier cluster"),
         "{doctor:?}"
     );
+}
+
+#[tokio::test]
+#[ignore = "needs strace"]
+async fn a_node_starts_and_serves_while_its_backup_directory_hangs() {
+    let strace = programs::require("strace");
+    let (mut cluster, target) = cluster_with_dir_target(1, &[]);
+    let hang = format!("-D -f -o /dev/null -P '{}' -e inject=%file:delay_enter=300s", target.display());
+    cluster.nodes[0].start_after(&format!("set -- '{}' {hang} \"$@\"", strace.display()));
+    cluster.client().put("key", "value").await.unwrap();
+    assert!(!target.exists(), "the directory did not hang");
 }
 
 #[tokio::test]
