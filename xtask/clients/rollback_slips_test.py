@@ -98,6 +98,9 @@ class Rollback:
         restart(members, "etcd")
         self.offer_writes("etcd")
 
+    def stop(self, members):
+        kill(members)
+
     def crash(self, members):
         """Kills kvd during its startup, which may be a second takeover."""
         restart(members, KVD)
