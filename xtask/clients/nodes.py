@@ -1,6 +1,6 @@
 """The nodes of kvd that a client is tested with.
 
-`cargo xtask test clients` sets the environment variables: the client addresses of the nodes, and
+`cargo xtask test --clients` sets the environment variables: the client addresses of the nodes, and
 the xtask program and the folder of the cluster, which are necessary to kill a node.
 """
 
