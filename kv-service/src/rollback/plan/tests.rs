@@ -181,6 +181,11 @@ fn members_at_different_steps_agree_on_fresh_exports() {
         assert_eq!(actual, expected, "{exports:?}");
     }
     check(&[served(1, 6, 9), used(2), used(3)], &fenced(served(1, 6, 9)), "DifferentCluster");
+    check(
+        &[served(1, 6, 9), served(2, 6, 9), served_again(3)],
+        &fenced(served(1, 6, 9)),
+        "TwoServedClusters",
+    );
 }
 
 #[test]
