@@ -9,7 +9,7 @@
 //! have installed different states never form one cluster.
 //!
 //! Invariant (no dead end): whichever steps the members have taken, a majority accepts fresh exports from all of them.
-//! Only if two kvd clusters have served, as after `--force-new-cluster`, must the operator choose between them.
+//! Only if two clusters may have served, as after `--force-new-cluster`, must the operator choose between them.
 
 #[cfg(test)]
 mod tests;
@@ -88,8 +88,8 @@ pub(super) enum Refusal {
     DifferentCluster(String, String),
     #[error(
         "{0} and {1} belong to different clusters or migrations, and both may have acknowledged writes. Choose \
-         the cluster to keep, and install only its exports, on its own members. Once etcd is running there, add \
-         the other members again with empty data and WAL directories"
+         the cluster to keep, and install only its exports, on its own members. Once etcd is running there, remove \
+         the other members if it still lists them, and add them again with empty data and WAL directories"
     )]
     TwoServedClusters(String, String),
     #[error("{0} has two different exports: use only its latest one")]
@@ -135,11 +135,13 @@ pub(super) fn choose(exports: &[Header]) -> Result<Target<'_>, Refusal> {
     if share_etcd_cluster && !positions().all(Position::is_installed) {
         return original;
     }
-    match choose_converted(exports) {
+    match (choose_converted(exports), original) {
+        (Err(refusal @ Refusal::TwoServedClusters(..)), _) => Err(refusal),
+        (Err(_), Err(refusal @ Refusal::TwoServedClusters(..))) => Err(refusal),
         // A member exports no kvd log once etcd has used its installed state. A majority of such members keeps its
         // files.
-        Err(refusal) if !matches!(refusal, Refusal::TwoServedClusters(..)) => original.or(Err(refusal)),
-        chosen => chosen,
+        (Err(_), Ok(original)) => Ok(original),
+        (converted, _) => converted,
     }
 }
 
@@ -180,11 +182,11 @@ fn newest_of_quorum(exports: &[Header], select_log: LogSelector) -> Result<(usiz
         .filter(|(_, log)| !log.members.is_empty())
         .max_by_key(|(_, log)| (exports_of(log.cluster), log.end(), log.member))
         .ok_or(Refusal::NoCluster)?;
+    let source_position = &exports[source].position;
     let mut present = Vec::new();
-    let mut outsider = None;
+    let mut outsiders = Vec::new();
     for export in exports {
         let position = &export.position;
-        let source_position = &exports[source].position;
         let log = match select_log(position) {
             Some(log) if log.is_in_cluster_of(newest) => log,
             Some(_) if position.etcd.is_none() => {
@@ -192,7 +194,7 @@ fn newest_of_quorum(exports: &[Header], select_log: LogSelector) -> Result<(usiz
             }
             // A member at another step of the rollback must not block a majority.
             _ => {
-                outsider = Some(Refusal::DifferentCluster(position.to_string(), source_position.to_string()));
+                outsiders.push(position);
                 continue;
             }
         };
@@ -207,12 +209,21 @@ fn newest_of_quorum(exports: &[Header], select_log: LogSelector) -> Result<(usiz
         let (found, missing): (Vec<_>, Vec<_>) =
             voters.partition(|voter| present.iter().any(|(id, _)| *id == voter.id));
         if found.len() <= missing.len() {
+            if let Some(outsider) = outsiders.last() {
+                return Err(Refusal::DifferentCluster(outsider.to_string(), source_position.to_string()));
+            }
             let names: Vec<_> = missing.into_iter().map(Member::etcd_name).collect();
-            return Err(outsider.unwrap_or(Refusal::NoMajority {
+            return Err(Refusal::NoMajority {
                 found: found.len(),
                 voters: found.len() + names.len(),
                 missing: names.join(", "),
-            }));
+            });
+        }
+    }
+    let exported: Vec<_> = present.iter().filter_map(|(id, _)| newest.find(*id)).collect();
+    for outsider in outsiders {
+        if outsider.etcd.iter().chain(&outsider.kvd).any(|log| log.has_quorum_without(&exported)) {
+            return Err(Refusal::TwoServedClusters(outsider.to_string(), source_position.to_string()));
         }
     }
     Ok((source, newest))

@@ -83,9 +83,22 @@ impl Log {
             cluster => cluster == newest.cluster,
         }
     }
+
+    /// Whether this log's cluster could have committed entries without `others`, the members of another cluster.
+    pub(super) fn has_quorum_without(&self, others: &[&Member]) -> bool {
+        let voters = self.members.iter().filter(|member| member.is_voter);
+        let (shared, own): (Vec<_>, Vec<_>) =
+            voters.partition(|voter| others.iter().any(|other| other.is_same_node(voter)));
+        own.len() > shared.len()
+    }
 }
 
 impl Member {
+    /// Compares members of different clusters. A rollback changes their IDs, and may change a name or a URL.
+    fn is_same_node(&self, other: &Self) -> bool {
+        self.etcd_name() == other.etcd_name() || self.peer_urls == other.peer_urls
+    }
+
     /// A name that is valid in `--initial-cluster`. etcd replaces it with its own `--name` at startup.
     pub(super) fn etcd_name(&self) -> String {
         let is_plain = self.name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));

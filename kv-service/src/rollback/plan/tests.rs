@@ -203,6 +203,43 @@ fn a_member_that_has_served_as_its_own_cluster_is_never_outvoted() {
 }
 
 #[test]
+fn clusters_with_separate_quorums_are_refused_at_every_step_of_their_rollbacks() {
+    let forced = kvd_position(log(3, 1, (7, 20), "v"));
+    let forced_and_installed = Position { etcd: Some(log(9, 1, (1, 1), "v")), ..forced.clone() };
+    let forced_and_used = etcd_position(log(9, 1, (2, 4), "v"));
+    let steps: [fn(u64) -> Position; 4] = [
+        unmigrated,
+        |id| served(id, 6, 9),
+        |id| installed(7, served(id, 6, 9)),
+        |id| etcd_position(log(7, id, (2, 9), "vvv")),
+    ];
+    for alone in [forced, forced_and_installed, forced_and_used] {
+        for step in steps {
+            let exports = [alone.clone(), step(2), step(3)];
+            for local in &exports {
+                check(&exports, &fenced(local.clone()), "TwoServedClusters");
+            }
+            // The absent n3 may have formed a quorum with n2.
+            assert!(choose(&headers(&exports[..2])).is_err(), "{exports:?}");
+            assert!(choose(&headers(&exports[..1])).is_ok(), "{alone:?}");
+            assert!(choose(&headers(&exports[1..])).is_ok(), "{exports:?}");
+        }
+    }
+}
+
+#[test]
+fn a_rollback_that_renames_or_moves_members_does_not_make_them_a_second_cluster() {
+    let changes: [fn(&mut Member); 2] =
+        [|member| member.name.push('x'), |member| member.peer_urls[0].push('0')];
+    for change in changes {
+        let mut used = log(7, 3, (2, 9), "vvv");
+        used.members.iter_mut().for_each(change);
+        let exports = [served(1, 6, 9), served(2, 6, 8), etcd_position(used)];
+        check(&exports, &fenced(served(2, 6, 8)), "Restore n1");
+    }
+}
+
+#[test]
 fn every_majority_derives_the_urls_at_which_the_members_reached_each_other() {
     let moved = |id, term| {
         let mut log = log(2, id, (term, 9), "vvv");
