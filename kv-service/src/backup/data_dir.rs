@@ -84,10 +84,8 @@ pub(crate) fn read_with_end(dir: &Path) -> Result<(Backup, LogEnd), BackupError>
 fn verify_metadata(dir: &Path, end: &LogEnd) -> Result<Option<String>, BackupError> {
     let _lock = lock(dir)?;
     let lost = |problem: &dyn Display| {
-        corrupt(
-            dir,
-            format!("{problem}. No node can start here, but the data is intact and can serve as a backup"),
-        )
+        let advice = "the data is intact, so kvd snapshot restore accepts this directory as a backup";
+        corrupt(dir, format!("{problem}. No node can start here, but {advice}"))
     };
     let metadata = raft_log::inspect_metadata(&dir.join(LOG), StdFs).map_err(|error| match error {
         OpenError::Io(failure) if failure.source.kind() == io::ErrorKind::NotFound => {

@@ -19,7 +19,8 @@ use crate::node::data_dir::{DataDirectory, FolderError, SmallFile, superseded_fi
 use crate::node::layout::{self, Contents, ETCD_DATABASE, ETCD_WAL, ROLLBACK_RECEIPT};
 use crate::takeover::fence::Fence;
 
-const REPLACE_ADVICE: &str = "roll back the other members, then replace this member once etcd is running";
+const REPLACE_ADVICE: &str = "roll back the other members, then replace this member once etcd is running. \
+    Without other members, run kvd snapshot verify on the data directory, and follow its advice";
 
 pub(super) struct KvdData {
     /// The directory with the log and the snapshots.
@@ -52,11 +53,7 @@ fn explain_corruption(error: anyhow::Error) -> anyhow::Error {
         (_, Some(cause)) if cause.is_corruption() => cause.to_string(),
         _ => return error,
     };
-    let problem = FolderError::without_advice(problem);
-    error.context(format!(
-        "{problem}; {REPLACE_ADVICE}. Without other members, run kvd snapshot verify on the data directory, and \
-         follow its advice"
-    ))
+    error.context(format!("{}; {REPLACE_ADVICE}", FolderError::without_advice(problem)))
 }
 
 fn no_data_message(dir: &Path) -> String {

@@ -191,7 +191,8 @@ async fn verify_and_rollback_report_corruption_with_their_own_advice() {
     fs::write(&meta, "").unwrap();
     verify().fails(8, &["file length"]);
     fs::remove_file(&meta).unwrap();
-    verify().fails(8, &["meta is missing"]);
+    verify().fails(8, &["meta is missing", "kvd snapshot restore accepts this directory"]);
+    export_fails(1);
 
     fs::write(&meta, intact).unwrap();
     fs::remove_file(locate(dir, 10).0).unwrap();
