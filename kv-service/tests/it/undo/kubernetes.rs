@@ -124,6 +124,20 @@ async fn no_command_is_advised_that_would_overwrite_a_recreated_object() {
 }
 
 #[tokio::test]
+async fn a_recreated_object_is_recognised_after_a_compaction() {
+    let (mut cluster, client) = start_with_backup().await;
+    create_namespace(&client).await;
+    let inside = delete_claim(&client).await - 1;
+    put(&client, CLAIM, object("new", &[]), 0).await;
+    // A clean shutdown uploads the entries at once.
+    assert!(cluster.nodes[0].terminate().await.success());
+    cluster.nodes[0].start();
+    compact(&client).await;
+    let skipped = undo(&cluster, &format!("{CLAIM} --to-revision {inside} --as-of now")).await;
+    skipped.fails(4, &["recreated since"]);
+}
+
+#[tokio::test]
 async fn an_application_key_with_a_deletion_timestamp_is_restored() {
     let (cluster, client) = start().await;
     let good = put(&client, "/app/user", r#"{"metadata":{"deletionTimestamp":"today"}}"#, 0).await;

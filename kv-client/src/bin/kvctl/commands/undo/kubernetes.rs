@@ -1,9 +1,10 @@
 //! The rules and warnings for Kubernetes objects that all forms of undo share.
 
 use kv_client::command::RangeQuery;
-use kv_client::undo::kubernetes::{Metadata, is_object, is_terminating};
+use kv_client::undo::kubernetes::{is_object, is_terminating};
 
 use super::Undo;
+use super::objects::Object;
 use super::request::{REGISTRY, Request, RestorePoint, Selection};
 use crate::format;
 
@@ -24,29 +25,27 @@ pub(super) fn warn_if_encrypted(has_encrypted: bool) {
 }
 
 /// Explains how to restore an object that was skipped because it was terminating at `revision`.
-pub(super) async fn warn_terminating(undo: &Undo<'_>, key: &[u8], revision: u64) {
-    let remedy = remedy(undo, key, revision).await.unwrap_or_else(|| {
+pub(super) async fn warn_terminating(undo: &Undo<'_>, object: &Object, revision: u64) {
+    let remedy = remedy(undo, object, revision).await.unwrap_or_else(|| {
         "recreate it, or choose an earlier point if a continuous backup reaches that far".to_owned()
     });
     say!(
         "warning: {} was already terminating at this restore point, so it is skipped; {remedy}",
-        format::text(key)
+        format::text(&object.key)
     );
 }
 
 /// Returns `None` if the history does not reach back to before the termination.
-async fn remedy(undo: &Undo<'_>, key: &[u8], mut revision: u64) -> Option<String> {
-    let selection = Selection::Key(key.to_vec());
+async fn remedy(undo: &Undo<'_>, object: &Object, mut revision: u64) -> Option<String> {
+    let selection = Selection::Key(object.key.to_vec());
     let current = undo.client.range(selection.range()).await.ok()?;
-    let current = current.value.records.first().and_then(|record| Metadata::of(&record.value));
+    if current.value.records.first().is_some_and(|record| object.has_same_uid(&record.value) == Some(false)) {
+        return Some("it has been recreated since, and is left alone".to_owned());
+    }
     loop {
         let page = undo.client.range(RangeQuery { revision, ..selection.range() }).await.ok()?;
         let record = page.value.records.first()?;
-        let old = Metadata::of(&record.value);
-        if old.zip(current.as_ref()).is_some_and(|(old, current)| old.uid != current.uid) {
-            return Some("it has been recreated since, and is left alone".to_owned());
-        }
-        if !is_terminating(key, &record.value) {
+        if !is_terminating(&object.key, &record.value) {
             break;
         }
         revision = record.meta.mod_revision - 1;

@@ -71,7 +71,7 @@ pub(super) async fn undo(undo: &Undo<'_>, namespace: &Namespace) -> Result<()> {
     let state = run.compare(plan.revision).await.map_err(|error| explain_planning_error(undo, error))?;
     let mut exceptions = "";
     for object in run.objects.iter().filter(|object| object.action == Some(Action::Terminating)) {
-        warn_terminating(undo, &object.key, plan.revision).await;
+        warn_terminating(undo, object, plan.revision).await;
         exceptions = EXCEPTIONS;
     }
     let name = &namespace.name;

@@ -63,8 +63,8 @@ pub(super) async fn undo(undo: &Undo<'_>) -> Result<()> {
         run.warn_if_kubernetes();
     }
     run.print_hints(&plan, is_resumed);
-    for key in &run.terminating {
-        warn_terminating(undo, key, plan.revision).await;
+    for object in &run.terminating {
+        warn_terminating(undo, object, plan.revision).await;
     }
     if run.terminating.len() as u64 == run.total {
         return Err(
@@ -106,8 +106,8 @@ struct Run<'a> {
     has_encrypted: bool,
     /// The UIDs and names in the owner references of the objects to write.
     owners: HashSet<Vec<u8>>,
-    /// The keys that were skipped as terminating.
-    terminating: Vec<Bytes>,
+    /// The objects that were skipped as terminating.
+    terminating: Vec<Object>,
 }
 
 impl Run<'_> {
@@ -231,7 +231,7 @@ impl Run<'_> {
         self.report.add(step.action, &step.key);
         self.restored_locks += u64::from(step.action == Action::Restore && is_lock(step));
         if step.action == Action::Terminating {
-            self.terminating.push(step.key.clone());
+            self.terminating.push(Object::from_step(step));
         }
     }
 
