@@ -1,4 +1,4 @@
-//! Tests `kvctl` with a standard output that it cannot write to.
+//! Tests `kvctl` with output streams that it cannot write to.
 
 use std::io;
 use std::process::{Command, Output, Stdio};
@@ -6,14 +6,14 @@ use std::process::{Command, Output, Stdio};
 use crate::fake::Action;
 use crate::kvctl::TestBed;
 
+fn kvctl(bed: &TestBed, arguments: &[&str]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
+    command.args(arguments).env("KV_ENDPOINTS", bed.addresses.join(",")).current_dir(bed.path(""));
+    command
+}
+
 fn run(bed: &TestBed, arguments: &[&str], stdout: impl Into<Stdio>) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_kvctl"))
-        .args(arguments)
-        .env("KV_ENDPOINTS", bed.addresses.join(","))
-        .current_dir(bed.path(""))
-        .stdout(stdout)
-        .output()
-        .unwrap()
+    kvctl(bed, arguments).stdout(stdout).output().unwrap()
 }
 
 fn closed_pipe() -> io::PipeWriter {
@@ -35,6 +35,15 @@ fn a_closed_pipe_does_not_hide_that_doctor_failed() {
     bed.fake.script(|_| Action::Close);
     let output = run(&bed, &["--timeout=300ms", "doctor", "--seconds=0"], closed_pipe());
     assert_eq!(output.status.code(), Some(1), "{output:?}");
+}
+
+#[test]
+fn a_closed_standard_error_keeps_the_exit_code() {
+    let bed = TestBed::new();
+    for (arguments, code) in [(&["get", "missing"][..], 3), (&["export", "keys.jsonl"], 0)] {
+        let status = kvctl(&bed, arguments).stderr(closed_pipe()).status().unwrap();
+        assert_eq!(status.code(), Some(code), "{arguments:?}");
+    }
 }
 
 #[cfg(target_os = "linux")]

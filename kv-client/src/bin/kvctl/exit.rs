@@ -181,9 +181,9 @@ pub(crate) fn report(error: &anyhow::Error, remedy: Option<&str>) -> u8 {
         hints.push(general);
     }
     let text = causes.map(describe).collect::<Vec<_>>().join(": ");
-    eprintln!("error: {}", printable(&text));
+    say!("error: {}", printable(&text));
     for hint in hints {
-        eprintln!("hint: {}", printable(hint));
+        say!("hint: {}", printable(hint));
     }
     kind(error).into()
 }

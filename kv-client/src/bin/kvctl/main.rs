@@ -3,6 +3,16 @@
 //! `cli` defines the commands, `run` dispatches them, and `commands` implements them. Shared options are in `options`,
 //! and `exit` converts errors into messages and exit codes.
 
+#![warn(clippy::print_stderr, reason = "`eprintln!` panics if the write fails; use `say!`")]
+
+/// Prints a line to standard error. A full disk or a closed pipe neither stops the command nor changes its exit code.
+macro_rules! say {
+    ($($argument:tt)*) => {{
+        use std::io::Write as _;
+        _ = writeln!(std::io::stderr(), $($argument)*);
+    }};
+}
+
 mod atomic_file;
 mod browsing;
 mod cli;

@@ -26,7 +26,7 @@ pub(crate) fn parse_with<P: Parser>(
         .try_get_matches_from_mut(args)
         .map_err(|error| with_hint(printable_error(error), hints::lookup))?;
     for warning in duration_warnings(&matches).chain(ineffective_options::warnings(&matches)) {
-        eprintln!("warning: {}", printable(&warning));
+        say!("warning: {}", printable(&warning));
     }
     let parsed = P::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
     Ok((parsed, matches))

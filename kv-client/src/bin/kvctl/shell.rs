@@ -73,7 +73,7 @@ impl Shell {
                 }
             }
             if commands.next().is_some() {
-                eprintln!("warning: a command failed, so the remaining commands were skipped");
+                say!("warning: a command failed, so the remaining commands were skipped");
             }
         }
     }

@@ -278,7 +278,7 @@ fn list_users(list: &AccessList, global: &Global) -> Result<()> {
     writeln!(out, "{}", format::table(["USER", "ROLES"], rows))?;
     if !list.enabled {
         let enable = global.subcommand("auth enable");
-        eprintln!("Authentication is disabled, so every client has full access. To enable it, run {enable}");
+        say!("Authentication is disabled, so every client has full access. To enable it, run {enable}");
     }
     Ok(())
 }

@@ -116,7 +116,7 @@ fn check_ca(dir: &Path, days: u32) -> Result<()> {
     };
     if remaining < DAY * days {
         let remaining = remaining.as_secs() / DAY.as_secs();
-        eprintln!(
+        say!(
             "warning: the CA {path} expires in {remaining} days, and the new certificate will stop working then"
         );
     }

@@ -77,6 +77,6 @@ async fn write_pairs(
     out.flush()?;
     bar.finish_and_clear();
     let (megabytes, seconds) = (bytes as f64 / 1e6, started.elapsed().as_secs_f64());
-    eprintln!("exported {keys} keys ({megabytes:.1} MB) in {seconds:.2} s");
+    say!("exported {keys} keys ({megabytes:.1} MB) in {seconds:.2} s");
     Ok(())
 }

@@ -29,7 +29,7 @@ pub(crate) async fn health(global: &Global, args: &HealthArgs) -> Result<u8> {
         match probe.await.context("the request timed out").flatten() {
             Ok(_) => output::message(format_args!("{} is {state}", printable(endpoint)))?,
             Err(error) => {
-                eprintln!("error: {}", printable(&format!("{endpoint}{path}: {error:#}")));
+                say!("error: {}", printable(&format!("{endpoint}{path}: {error:#}")));
                 code = Kind::Unavailable.into();
             }
         }

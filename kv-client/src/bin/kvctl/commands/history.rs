@@ -88,13 +88,13 @@ pub(crate) async fn history(client: &Client, global: &Global, args: HistoryArgs)
         return Ok(());
     }
     match next {
-        Some(before) => eprintln!("for earlier changes, add --before {before}"),
-        None if oldest > 1 => eprintln!("the history before revision {oldest} is compacted"),
-        None if revisions.is_empty() => eprintln!("no {}", if only_deletes { "deletes" } else { "changes" }),
+        Some(before) => say!("for earlier changes, add --before {before}"),
+        None if oldest > 1 => say!("the history before revision {oldest} is compacted"),
+        None if revisions.is_empty() => say!("no {}", if only_deletes { "deletes" } else { "changes" }),
         None => {}
     }
     if next.is_some() && !revisions.iter().any(has_deletes) {
-        eprintln!("to find a delete: {}", only_deletes_command(global, &args));
+        say!("to find a delete: {}", only_deletes_command(global, &args));
     }
     print_undo_hints(global, &revisions);
     Ok(())
@@ -166,14 +166,14 @@ fn print_undo_hints(global: &Global, revisions: &[Revision]) {
     let namespaces: BTreeSet<_> = revisions.iter().filter_map(deleted_namespace).collect();
     for name in namespaces {
         let undo = global.command(&format!("undo {}", shell_option("--namespace", name)));
-        eprintln!("to undo the deletion of namespace {name}: {undo}");
+        say!("to undo the deletion of namespace {name}: {undo}");
     }
     // An expiry has no undo command, and a namespace deletion already has its hint.
     if let Some(newest) = revisions.iter().find(|entry| has_deletes(entry) && entry.undo.is_some())
         && deleted_namespace(newest).is_none()
         && let Some(undo) = &newest.undo
     {
-        eprintln!("to undo revision {}: {undo}", newest.revision.0);
+        say!("to undo revision {}: {undo}", newest.revision.0);
     }
 }
 

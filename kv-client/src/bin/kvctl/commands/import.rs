@@ -141,7 +141,7 @@ pub(crate) async fn import(client: &Client, global: &Global, args: ImportArgs) -
     }
     output::message(summary)?;
     if matches!(input, Input::Lines(PairReader { is_all_base64: true, .. })) && import.imported > 0 {
-        eprintln!(
+        say!(
             "hint: all keys and values look like base64, but were stored without decoding. To import the output \
              of etcdctl get -w json, use --format etcdctl. To import base64 from JSON lines, use the fields \
              key_b64 and value_b64"

@@ -101,7 +101,7 @@ async fn keep_alive(client: &Client, lease: u64) -> Result<()> {
         let delay = match client.renew_lease(lease).await {
             Ok(ttl) => ttl / 3,
             Err(error) if error.is_retryable() || matches!(error, Error::Unknown(_)) => {
-                eprintln!("warning: cannot renew the lease, retrying: {}", printable(&error.to_string()));
+                say!("warning: cannot renew the lease, retrying: {}", printable(&error.to_string()));
                 RETRY_DELAY
             }
             Err(error) => return Err(error.into()),

@@ -93,7 +93,7 @@ pub(crate) async fn lock(client: &Client, args: LockArgs) -> Result<u8> {
         _ = signals.next() => {}
         released = lock.release() => if let Err(error) = released {
             let error = error.to_string();
-            eprintln!("warning: cannot release the lock, so it stays held until its TTL expires: {}", printable(&error));
+            say!("warning: cannot release the lock, so it stays held until its TTL expires: {}", printable(&error));
         },
     }
     Ok(code)
@@ -106,7 +106,7 @@ async fn acquire(client: &Client, args: &LockArgs) -> Result<Lock> {
     let result = match timeout(WAIT_NOTICE_DELAY, &mut acquiring).await {
         Ok(result) => result,
         Err(_elapsed) => {
-            eprintln!("waiting for the lock {}", printable_bytes(args.name.as_bytes()));
+            say!("waiting for the lock {}", printable_bytes(args.name.as_bytes()));
             acquiring.await
         }
     };

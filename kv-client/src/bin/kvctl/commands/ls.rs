@@ -75,7 +75,7 @@ pub(crate) async fn ls(client: &Client, global: &Global, args: LsArgs) -> Result
     }
     out.flush()?;
     if let Some(next) = next.filter(|_| format == Format::Table) {
-        eprintln!("more entries follow: add --from={}", shell_bytes(&next));
+        say!("more entries follow: add --from={}", shell_bytes(&next));
     }
     Ok(())
 }

@@ -43,7 +43,7 @@ pub(crate) async fn snapshot(global: &Global, command: SnapshotCommand) -> Resul
     let error = last_error.context("no endpoint was given")?;
     if !allow_stale && error.downcast_ref().is_some_and(|refused: &Refused| refused.status.is_server_error())
     {
-        eprintln!("hint: if the cluster has lost its quorum, --allow-stale saves the node's local data");
+        say!("hint: if the cluster has lost its quorum, --allow-stale saves the node's local data");
     }
     Err(error)
 }
@@ -70,6 +70,6 @@ async fn save(mut response: Download<'_>, path: &Path) -> Result<()> {
         "the snapshot is incomplete: the connection closed after {saved} of {total} bytes"
     );
     file.finish()?;
-    eprintln!("saved {:.1} MB in {:.2} s", total as f64 / 1e6, started.elapsed().as_secs_f64());
+    say!("saved {:.1} MB in {:.2} s", total as f64 / 1e6, started.elapsed().as_secs_f64());
     Ok(())
 }

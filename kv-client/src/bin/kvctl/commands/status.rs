@@ -52,23 +52,20 @@ pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
         _ => print_table(&mut out, global, &rows)?,
     }
     for Mismatch { index, hashes } in &mismatches {
-        eprintln!("ALARM: states differ at index {index}:");
+        say!("ALARM: states differ at index {index}:");
         for (hash, names) in hashes {
-            eprintln!(
-                "  {hash} on {}",
-                names.iter().map(|name| printable(name)).collect::<Vec<_>>().join(", ")
-            );
+            say!("  {hash} on {}", names.iter().map(|name| printable(name)).collect::<Vec<_>>().join(", "));
         }
     }
     if !mismatches.is_empty() {
-        eprintln!(
+        say!(
             "hint: before you trust any node, export each node's data with --consistency serializable and \
              compare the exports"
         );
         return Ok(Kind::Corrupt.into());
     }
     if let Some(note) = &out_of_reach {
-        eprintln!("note: {note}");
+        say!("note: {note}");
     }
     if has_leader {
         // If some members are not directly reachable, as behind a port-forward, a member's advertised address may lead
@@ -82,7 +79,7 @@ pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
     } else {
         "no node answers"
     };
-    eprintln!("error: {error}\nhint: {remedy}");
+    say!("error: {error}\nhint: {remedy}");
     Ok(Kind::Unavailable.into())
 }
 
@@ -93,7 +90,7 @@ fn check_same_cluster<'a>(rows: impl Iterator<Item = &'a Row>) -> u8 {
     if foreign_nodes.is_empty() {
         return 0;
     }
-    eprintln!("error: these nodes belong to another cluster: {}", printable(&foreign_nodes.join(", ")));
+    say!("error: these nodes belong to another cluster: {}", printable(&foreign_nodes.join(", ")));
     Kind::Other.into()
 }
 

@@ -52,7 +52,7 @@ pub(crate) async fn top(client: &Client, global: &Global, args: TopArgs) -> Resu
         _ => print(&mut out, &report)?,
     }
     for node in rows(&report["nodes"]).filter(|node| node["problem"].is_string()) {
-        eprintln!("warning: {} {}", text(&node["name"]), text(&node["problem"]));
+        say!("warning: {} {}", text(&node["name"]), text(&node["problem"]));
     }
     Ok(())
 }

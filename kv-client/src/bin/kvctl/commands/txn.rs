@@ -98,7 +98,7 @@ async fn read_input(global: &Global) -> Result<String> {
     }
     let is_terminal = io::stdin().is_terminal();
     if is_terminal {
-        eprintln!(
+        say!(
             "Enter the comparisons, the success operations, and the failure operations. An empty line ends each list."
         );
     }

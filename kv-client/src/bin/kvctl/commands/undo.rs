@@ -5,14 +5,6 @@
 //! they are first saved to a plan file, because the undo's own writes can trigger compaction of the history that the
 //! steps come from.
 
-/// Like `eprintln!`, but a closed terminal or pipe does not stop the undo.
-macro_rules! say {
-    ($($argument:tt)*) => {{
-        use std::io::Write as _;
-        _ = writeln!(std::io::stderr(), $($argument)*);
-    }};
-}
-
 mod backing;
 mod backup;
 mod conflicts;

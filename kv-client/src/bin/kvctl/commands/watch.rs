@@ -145,7 +145,7 @@ async fn execute(command: &OsStr, revision: u64, change: &Change) -> Result<()> 
         _ = async move { input.write_all(value).await } => shell.wait().await?,
     };
     if !status.success() {
-        eprintln!("warning: the command failed for revision {revision}: {status}");
+        say!("warning: the command failed for revision {revision}: {status}");
     }
     Ok(())
 }

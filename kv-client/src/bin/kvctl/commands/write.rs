@@ -122,7 +122,7 @@ pub(crate) async fn del(client: &Client, global: &Global, args: DelArgs) -> Resu
             && io::stdout().is_terminal()
             && let Some(undo) = undo::command(&key, true, response.revision)
         {
-            eprintln!("to undo it: {}", global.with_connection(&undo));
+            say!("to undo it: {}", global.with_connection(&undo));
         }
         return Ok(());
     }

@@ -64,7 +64,7 @@ fn keep_or_warn(path: PathBuf, result: rustyline::Result<()>) -> Option<PathBuf>
     match result {
         Ok(()) => Some(path),
         Err(error) => {
-            eprintln!(
+            say!(
                 "warning: cannot save the command history to {}: {error}",
                 printable(&path.to_string_lossy())
             );

@@ -37,7 +37,7 @@ impl Shell {
             match self.run(words).await {
                 ControlFlow::Continue(0) => {}
                 ControlFlow::Continue(code) => {
-                    eprintln!("error: line {number} failed with exit code {code}");
+                    say!("error: line {number} failed with exit code {code}");
                     last_failure = code;
                     if !keep_going {
                         break;

@@ -132,7 +132,7 @@ async fn start<'a>(client: &'a Client, global: &Global, args: EtcdArgs) -> Resul
         global.subcommand("del --prefix")
     );
     if args.from_user.is_some() && !client.access().await?.enabled {
-        eprintln!(
+        say!(
             "warning: users and roles are not copied, and authentication is disabled in the new cluster: see kvctl \
              auth"
         );
@@ -145,7 +145,7 @@ async fn start<'a>(client: &'a Client, global: &Global, args: EtcdArgs) -> Resul
         kubernetes_directories: BTreeSet::new(),
     };
     let revision = mirror.copy().await?;
-    eprintln!(
+    say!(
         "copied {} keys at revision {revision}; following the changes\nStop the etcd clients, then press \
          Ctrl-C",
         mirror.keys

@@ -103,9 +103,7 @@ impl<'de> Visitor<'de> for ResponseVisitor<'_> {
                 "kvs" => fields.next_value_seed(KvsVisitor(self.0))?,
                 "more" => {
                     if fields.next_value()? {
-                        eprintln!(
-                            "warning: this etcdctl output was truncated by --limit, so keys are missing"
-                        );
+                        say!("warning: this etcdctl output was truncated by --limit, so keys are missing");
                     }
                 }
                 "header" | "count" => _ = fields.next_value::<IgnoredAny>()?,
@@ -151,7 +149,7 @@ impl<'de> Visitor<'de> for KvsVisitor<'_> {
             }
         }
         if !pending_keys.is_empty() {
-            eprintln!(
+            say!(
                 "warning: no key has a value, so the input may be from etcdctl get --keys-only. New keys get an \
                  empty value, and existing keys are unchanged"
             );

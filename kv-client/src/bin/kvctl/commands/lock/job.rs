@@ -86,7 +86,7 @@ impl Job {
             // The terminal has already sent SIGINT to the command, so the signal is not forwarded. Many
             // programs skip their cleanup after a second SIGINT.
             Stopped::Interrupted if is_in_foreground(&self.child) => {
-                eprintln!("waiting for the command to exit; interrupt again to kill it")
+                say!("waiting for the command to exit; interrupt again to kill it")
             }
             Stopped::Interrupted => self.send_to_watchdog("INT")?,
         }

@@ -190,7 +190,7 @@ async fn replace_member(
             let newcomer = args.name.as_ref().and_then(|name| roster.by_name(name));
             let has_address = |member: &&MemberStatus| args.client.as_ref() == Some(&member.client_address);
             let newcomer = newcomer.filter(has_address).ok_or(unknown)?;
-            eprintln!(
+            say!(
                 "note: {} is not a member, and its replacement {} has already been added: nothing to change",
                 printable(&args.old),
                 printable(&newcomer.name)
@@ -210,7 +210,7 @@ async fn replace_member(
     let (name, id) = (requested.name.clone(), format!("{:016x}", requested.id));
     if let Some(newcomer) = roster.by_id(&id) {
         if id == old.node_id || is_leaving(old) {
-            eprintln!(
+            say!(
                 "note: the node at {} still identifies as member {id}, so it has not lost its data directory: \
                  nothing to change",
                 printable(&client_address)

@@ -23,7 +23,7 @@ pub(crate) async fn list(client: &Client, global: &Global) -> Result<u8> {
     let remedy = diagnosis::remedy(&statuses);
     let leader = diagnosis::find_leader(&statuses);
     let Some(mut status) = leader.or(diagnosis::most_up_to_date(&statuses)).cloned() else {
-        eprintln!("error: no reachable node has the member list\nhint: {remedy}");
+        say!("error: no reachable node has the member list\nhint: {remedy}");
         return Ok(Kind::Unavailable.into());
     };
     status.members.sort_by(|a, b| (&a.name, &a.node_id).cmp(&(&b.name, &b.node_id)));
@@ -46,7 +46,7 @@ pub(crate) async fn list(client: &Client, global: &Global) -> Result<u8> {
         }
     }
     for member in status.members.iter().filter(|member| member.lost_acknowledged) {
-        eprintln!(
+        say!(
             "ALARM: {} has lost entries that it had acknowledged: its disk lost synced data, or its data directory is an old \
              copy. The leader will resend the entries; check the disk",
             printable(&member.name)
@@ -55,7 +55,7 @@ pub(crate) async fn list(client: &Client, global: &Global) -> Result<u8> {
     if leader.is_some() {
         return Ok(0);
     }
-    eprintln!(
+    say!(
         "error: no leader: the member list from {} may be outdated\nhint: {remedy}",
         printable(&status.name)
     );

@@ -40,14 +40,14 @@ pub(super) async fn follow(
     let second_signal = async {
         signals.next().await;
         cutover.notify_one();
-        eprintln!("copying the last changes; a second Ctrl-C aborts");
+        say!("copying the last changes; a second Ctrl-C aborts");
         signals.next().await
     };
     let import = async {
         let mut replayer = Replayer::start(client, args, timeout).await?;
         let newest = replayer.source.revision().await?;
         replayer.follow(newest, &Notify::new()).await?;
-        eprintln!(
+        say!(
             "reached etcd revision {}; following the changes\nStop the etcd clients, then press Ctrl-C",
             replayer.revision
         );
@@ -187,7 +187,7 @@ impl<'a> Replayer<'a> {
             let Some(theirs) = theirs.filter(|theirs| *theirs != ours) else { continue };
             self.revoke_if_unused(id).await?;
             if self.leases.contains(id) {
-                eprintln!(
+                say!(
                     "warning: lease {id} keeps its TTL of {ours:?} in the new cluster, although etcd granted the \
                      lease again with a TTL of {theirs:?}"
                 );
@@ -204,7 +204,7 @@ impl<'a> Replayer<'a> {
         if let Some(theirs) = self.source.auth_status().await {
             let ours = self.client.access().await?;
             if (ours.enabled, ours.revision + 1) != (theirs.enabled, theirs.auth_revision) {
-                eprintln!(
+                say!(
                     "warning: users or roles have changed since the snapshot: repeat these changes in the new cluster"
                 );
             }
