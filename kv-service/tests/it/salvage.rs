@@ -166,7 +166,7 @@ async fn each_refusal_prints_a_salvage_command_that_keeps_auth_and_reuses_no_rev
 
 #[tokio::test]
 async fn verify_and_rollback_report_corruption_with_their_own_advice() {
-    const ADVICE: &str = "; roll back the other members, then replace this member once etcd is running. \
+    const ADVICE: &str = "roll back the other members, then replace this member once etcd is running. \
         Without other members, run kvd snapshot verify on the data directory, and follow its advice\n";
     let mut cluster = Cluster::start(1);
     let node = &mut cluster.nodes[0];
