@@ -39,8 +39,10 @@ impl Connector for Machine {
 }
 
 /// With `endpoints_only`, a follower forwards this client's writes. Otherwise it redirects the client to the leader.
+/// The client never resends a write to a slow node, because the node would count each attempt.
 fn native_client(machine: u8, address: &str, endpoints_only: bool) -> Client {
-    let options = Options { deadline: WAIT_TIMEOUT, endpoints_only, ..Options::default() };
+    let options =
+        Options { deadline: WAIT_TIMEOUT, endpoints_only, exactly_once: false, ..Options::default() };
     Client::with_connector([address], options, Machine(machine)).expect("there is an endpoint")
 }
 
