@@ -222,7 +222,7 @@ fn newest_of_quorum(exports: &[Header], select_log: LogSelector) -> Result<(usiz
     }
     let exported: Vec<_> = present.iter().filter_map(|(id, _)| newest.find(*id)).collect();
     for outsider in outsiders {
-        if outsider.etcd.iter().chain(&outsider.kvd).any(|log| log.has_quorum_without(&exported)) {
+        if outsider.logs().any(|log| log.has_quorum_without(&exported)) {
             return Err(Refusal::TwoServedClusters(outsider.to_string(), source_position.to_string()));
         }
     }
@@ -234,9 +234,18 @@ pub(super) fn action<'a>(
     exports: &[Header],
     local: &'a LocalMember,
 ) -> Result<Action<'a>, Refusal> {
-    match target {
-        Target::Original(newest) => plan_return_to_original(newest, exports, local),
-        Target::Converted(state) => plan_restore(state, exports, local),
+    let (chosen, action) = match target {
+        Target::Original(newest) => (*newest, plan_return_to_original(newest, exports, local)),
+        Target::Converted(state) => (state.log, plan_restore(state, exports, local)),
+    };
+    match action {
+        // These refusals advise replacing the member, which would discard the writes that only its cluster has.
+        Err(Refusal::DifferentCluster(..) | Refusal::NewerThanExports(_) | Refusal::UsedByEtcd)
+            if local.position.has_split_from(chosen) =>
+        {
+            Err(Refusal::TwoServedClusters(local.position.to_string(), "the exports".to_owned()))
+        }
+        action => action,
     }
 }
 

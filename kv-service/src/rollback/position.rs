@@ -59,6 +59,19 @@ impl Position {
     pub(super) fn is_installed(&self) -> bool {
         self.etcd.is_some() && self.kvd.as_ref().is_some_and(|log| log.term > restored::TERM.0)
     }
+
+    pub(super) fn logs(&self) -> impl Iterator<Item = &Log> {
+        self.etcd.iter().chain(&self.kvd)
+    }
+
+    /// Whether this member is in another cluster, which needs none of the other members of `chosen` for a quorum.
+    pub(super) fn has_split_from(&self, chosen: &Log) -> bool {
+        self.logs().filter(|log| !log.is_in_cluster_of(chosen)).any(|log| {
+            let is_local = |member: &Member| log.find(log.member).is_some_and(|own| own.is_same_node(member));
+            let others: Vec<_> = chosen.members.iter().filter(|member| !is_local(member)).collect();
+            !others.is_empty() && log.has_quorum_without(&others)
+        })
+    }
 }
 
 impl Receipt {
@@ -86,7 +99,8 @@ impl Log {
 
     /// Whether this log's cluster could have committed entries without `others`, the members of another cluster.
     pub(super) fn has_quorum_without(&self, others: &[&Member]) -> bool {
-        let voters = self.members.iter().filter(|member| member.is_voter);
+        // A voter has no name until it first starts, so the entries so far were committed without it.
+        let voters = self.members.iter().filter(|member| member.is_voter && !member.name.is_empty());
         let (shared, own): (Vec<_>, Vec<_>) =
             voters.partition(|voter| others.iter().any(|other| other.is_same_node(voter)));
         own.len() > shared.len()

@@ -207,13 +207,15 @@ fn clusters_with_separate_quorums_are_refused_at_every_step_of_their_rollbacks()
     let forced = kvd_position(log(3, 1, (7, 20), "v"));
     let forced_and_installed = Position { etcd: Some(log(9, 1, (1, 1), "v")), ..forced.clone() };
     let forced_and_used = etcd_position(log(9, 1, (2, 4), "v"));
+    let mut waiting_for_n2 = log(9, 1, (2, 5), "vv");
+    waiting_for_n2.members[1].name.clear();
     let steps: [fn(u64) -> Position; 4] = [
         unmigrated,
         |id| served(id, 6, 9),
         |id| installed(7, served(id, 6, 9)),
         |id| etcd_position(log(7, id, (2, 9), "vvv")),
     ];
-    for alone in [forced, forced_and_installed, forced_and_used] {
+    for alone in [forced, forced_and_installed, forced_and_used, etcd_position(waiting_for_n2)] {
         for step in steps {
             let exports = [alone.clone(), step(2), step(3)];
             for local in &exports {
@@ -221,8 +223,10 @@ fn clusters_with_separate_quorums_are_refused_at_every_step_of_their_rollbacks()
             }
             // The absent n3 may have formed a quorum with n2.
             assert!(choose(&headers(&exports[..2])).is_err(), "{exports:?}");
-            assert!(choose(&headers(&exports[..1])).is_ok(), "{alone:?}");
             assert!(choose(&headers(&exports[1..])).is_ok(), "{exports:?}");
+            // The majority cannot know of a member whose export is missing or stale, but that member can.
+            check(&exports[1..], &fenced(alone.clone()), "TwoServedClusters");
+            check(&[step(1), step(2)], &fenced(alone.clone()), "TwoServedClusters");
         }
     }
 }
