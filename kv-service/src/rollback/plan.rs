@@ -156,17 +156,20 @@ fn choose_converted(exports: &[Header]) -> Result<Target<'_>, Refusal> {
 }
 
 /// A node knows where it reached the other members, but not where they reached it. So each member's move comes
-/// from the newest other log, unless `member update` has changed the URLs since.
+/// from another log of the newest term, unless `member update` has changed the URLs since. A log that has seen the
+/// move wins, because two followers that moved together may never have reached each other.
 fn current_members(newest: &Log, exports: &[Header]) -> Vec<Member> {
     let current = |member: &Member| {
+        let move_seen_by = |log: &Log| {
+            let seen = log.find(member.id).filter(|seen| seen.peer_urls == member.peer_urls)?;
+            seen.moved_to.clone()
+        };
         let moved_to = exports
             .iter()
             .filter_map(|export| KVD(&export.position))
             .filter(|log| log.cluster == newest.cluster && log.member != member.id)
-            .max_by_key(|log| (log.end(), log.member))
-            .and_then(|log| log.find(member.id))
-            .filter(|seen| seen.peer_urls == member.peer_urls)
-            .and_then(|seen| seen.moved_to.clone());
+            .max_by_key(|log| (log.term, move_seen_by(log).is_some(), log.index, log.member))
+            .and_then(move_seen_by);
         let peer_urls = moved_to.map_or_else(|| member.peer_urls.clone(), |url| vec![url]);
         Member { peer_urls, moved_to: None, ..member.clone() }
     };

@@ -259,6 +259,9 @@ fn every_majority_derives_the_urls_at_which_the_members_reached_each_other() {
     let first = members(&[moved(1, 2), moved(2, 3)]);
     assert_eq!(first.0, "n1=http://new1:2380,n2=http://new2:2380,n3=http://new3:2380");
     assert_eq!(first, members(&[moved(3, 3), moved(1, 3), served(2, 2, 9)]));
+    // Only n3 has reached the two members that moved, and its log is not the longest.
+    let (listed, _) = members(&[served(1, 3, 10), served(2, 3, 10), moved(3, 3)]);
+    assert_eq!(listed, "n1=http://new1:2380,n2=http://new2:2380,n3=http://n3:2380");
     // A lagging member has missed a `member update`.
     let mut updated = log(2, 1, (3, 10), "vvv");
     updated.members[0].peer_urls = vec!["http://updated:2380".to_owned()];
