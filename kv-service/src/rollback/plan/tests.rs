@@ -265,8 +265,8 @@ fn every_majority_derives_the_urls_at_which_the_members_reached_each_other() {
     // A lagging member has missed a `member update`.
     let mut updated = log(2, 1, (3, 10), "vvv");
     updated.members[0].peer_urls = vec!["http://updated:2380".to_owned()];
-    for lagging in [served(2, 3, 9), moved(2, 3)] {
+    for (lagging, n3) in [(served(2, 3, 9), "n3"), (moved(2, 3), "new3")] {
         let (listed, _) = members(&[kvd_position(updated.clone()), lagging]);
-        assert_eq!(listed, "n1=http://updated:2380,n2=http://n2:2380,n3=http://n3:2380");
+        assert_eq!(listed, format!("n1=http://updated:2380,n2=http://n2:2380,n3=http://{n3}:2380"));
     }
 }
