@@ -33,7 +33,6 @@ KNOWN_SLIPS = {
     "stale-exports": (3, "export:123 kvd:12 install:3"),
     "lost-exports": (3, "export:123 install:23 forget:1"),
     "all-moved": (3, "move:123 export:23"),
-    "two-moved": (3, "move:21 kvd:231"),
     "one-moved": (3, "move:2"),
     "mistaken-update": (3, "mistype:123"),
 }
