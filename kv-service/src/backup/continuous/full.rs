@@ -14,7 +14,7 @@ use super::catalog::{Catalog, Chain};
 use super::entries;
 use super::names::{Kind, Object};
 use super::target::Target;
-use crate::backup::format::{self, Contents, ReadError};
+use crate::backup::format::{self, Contents, Fingerprint, ReadError};
 use crate::backup::sending::BackupSender;
 use crate::store::journal::HistoryPoint;
 use crate::store::{Store, VERSION_6};
@@ -72,7 +72,16 @@ pub(super) struct IntegrityCache {
 
 /// Downloads the object and verifies its hash.
 fn verify(target: &dyn Target, full: &Object) -> io::Result<bool> {
-    match format::check(BufReader::with_capacity(256 << 10, target.open(&full.key)?), full.bytes) {
+    passes(target, full, |file| format::check(file, full.bytes))
+}
+
+/// Downloads the object, and returns false if `check` finds it corrupt.
+fn passes(
+    target: &dyn Target,
+    full: &Object,
+    check: impl FnOnce(&mut dyn Read) -> Result<(), ReadError>,
+) -> io::Result<bool> {
+    match check(&mut BufReader::with_capacity(256 << 10, target.open(&full.key)?)) {
         Ok(()) => Ok(true),
         Err(ReadError::Io(error)) => Err(error),
         Err(_) => {
@@ -155,17 +164,19 @@ pub(super) fn upload_and_verify(
     data_dir: &Path,
 ) -> io::Result<Object> {
     let cluster_time = copy.stats().cluster_time_micros;
-    let (object, length) = upload(target, directory, copy, time_ms, data_dir)?;
+    let Upload { object, stored, written } = upload(target, directory, copy, time_ms, data_dir)?;
     // Discard cached results: the upload may have replaced a corrupt object with the same name.
     cache.newest = None;
     cache.retention_results.remove(&object.key);
-    if !cache.is_newest_intact(target, &object)? {
+    let is_intact = passes(target, &object, |file| format::check_read_back(file, stored, written))?;
+    cache.newest = Some((object.key.clone(), is_intact));
+    if !is_intact {
         target.remove(&[&object.key])?;
         return Err(io::Error::other(format!("the new object {} was corrupt when read back", object.key)));
     }
     cache.heads.insert(
         object.key.clone(),
-        Head { cluster_time: Some(cluster_time), uncompressed_bytes: Some(length) },
+        Head { cluster_time: Some(cluster_time), uncompressed_bytes: Some(written.bytes) },
     );
     tracing::info!(revision = object.end.revision, bytes = object.bytes, "stored a full backup");
     Ok(object)
@@ -177,18 +188,25 @@ pub(super) fn encoded_len(store: &Store) -> io::Result<u64> {
     if store.cluster_version() < VERSION_6 {
         return Ok(contents.length());
     }
-    format::write_compressed(io::sink(), contents.length(), |out| format::write(&contents, out))
+    Ok(format::write_compressed(io::sink(), contents.length(), |out| format::write(&contents, out))?.bytes)
 }
 
-/// Uploads a full backup of `store`, and also returns its uncompressed length. If the target is slow, the backup may
-/// be spooled to `data_dir`.
+struct Upload {
+    object: Object,
+    /// The bytes that the target received.
+    stored: Fingerprint,
+    /// The backup, before it was spooled or compressed.
+    written: Fingerprint,
+}
+
+/// Uploads a full backup of `store`. If the target is slow, the backup may be spooled to `data_dir`.
 fn upload(
     target: &dyn Target,
     directory: &str,
     store: Store,
     time_ms: u64,
     data_dir: &Path,
-) -> io::Result<(Object, u64)> {
+) -> io::Result<Upload> {
     let is_compressed = store.cluster_version() >= VERSION_6;
     let copy = store.register_copy();
     let end = HistoryPoint::from_store(&store, time_ms);
@@ -203,22 +221,26 @@ fn upload(
         // This thread runs the timers of `sending`.
         let timer_thread = thread::Builder::new().spawn_scoped(scope, || runtime.block_on(sending)?)?;
         let created = upload_parts(target, &object.key, parts, length, is_compressed);
-        match timer_thread.join() {
+        let sent = timer_thread.join().unwrap_or_else(|_| Err(io::Error::other("the backup thread panicked")));
+        let written = match sent {
             // `BrokenPipe` only means that the upload failed, so report the upload's error in that case.
-            Ok(Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => Err(error),
-            _ => created.map(|bytes| (Object { bytes, ..object }, length)),
-        }
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return created.and(Err(error)),
+            sent => sent?,
+        };
+        let stored = created?.unwrap_or(written);
+        Ok(Upload { object: Object { bytes: stored.bytes, ..object }, stored, written })
     })
 }
 
-/// Returns the length of the object. Compression runs here, so that the sender can still spool at full speed.
+/// Returns the fingerprint of the object if it is compressed. Compression runs here, so that the sender can still spool
+/// at full speed.
 fn upload_parts(
     target: &dyn Target,
     key: &str,
     parts: Receiver<Vec<u8>>,
     length: u64,
     is_compressed: bool,
-) -> io::Result<u64> {
+) -> io::Result<Option<Fingerprint>> {
     let parts = RefCell::new(parts);
     let copy_parts = |out: &mut dyn Write| {
         let mut parts = parts.borrow_mut();
@@ -230,11 +252,11 @@ fn upload_parts(
         if written == length { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
     };
     if !is_compressed {
-        return target.create(key, length, &copy_parts).map(|()| length);
+        return target.create(key, length, &copy_parts).map(|()| None);
     }
-    let stored = Cell::new(0);
-    target.create(key, 0, &|out| {
-        format::write_compressed(out, length, copy_parts).map(|bytes| stored.set(bytes))
+    let stored = Cell::new(None);
+    target.create_compressed(key, length, &|out| {
+        format::write_compressed(out, length, copy_parts).map(|file| stored.set(Some(file)))
     })?;
     Ok(stored.get())
 }

@@ -36,6 +36,16 @@ pub(crate) trait Target: Send + Sync {
     /// Stores an object atomically and durably. `min_bytes` is its length if that is known in advance, and 0 otherwise.
     fn create(&self, key: &str, min_bytes: u64, contents: Contents<'_>) -> io::Result<()>;
 
+    /// Like [`create`](Self::create), for contents that compress `uncompressed_bytes` as they are written.
+    fn create_compressed(
+        &self,
+        key: &str,
+        _uncompressed_bytes: u64,
+        contents: Contents<'_>,
+    ) -> io::Result<()> {
+        self.create(key, 0, contents)
+    }
+
     /// Removes objects, which need not exist.
     fn remove(&self, keys: &[&str]) -> io::Result<()>;
 

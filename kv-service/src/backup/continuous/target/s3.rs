@@ -26,8 +26,11 @@ use crate::config::time::Time;
 use env_vars::EnvVars;
 use http::Http;
 
-/// The part size for multipart uploads. Objects up to this size are sent in one request.
-const PART_BYTES: usize = 8 << 20;
+/// The smallest part size for multipart uploads. Objects up to this size are sent in one request.
+const MIN_PART_BYTES: usize = 8 << 20;
+
+/// S3 accepts 10,000 parts. The remainder covers data that compression makes slightly larger.
+const MAX_PLANNED_PARTS: u64 = 9_900;
 
 /// The timeout for a request including its retries, or for the next chunk of a response.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -101,8 +104,8 @@ impl Bucket {
         self.block_on(async { items.next().await.transpose() })
     }
 
-    fn upload(&self, store: &AmazonS3, path: &Path, contents: Contents<'_>) -> io::Result<()> {
-        let mut upload = Upload { bucket: self, store, path, parts: None, part: PutPayloadMut::new() };
+    fn upload(&self, store: &AmazonS3, path: &Path, length: u64, contents: Contents<'_>) -> io::Result<()> {
+        let mut upload = Upload::new(self, store, path, length);
         let sent = contents(&mut upload).and_then(|()| upload.finish());
         if let Some(parts) = upload.parts.as_mut().filter(|_| sent.is_err()) {
             _ = self.block_on(parts.abort());
@@ -181,27 +184,37 @@ impl Target for Bucket {
         }))
     }
 
-    fn create(&self, key: &str, _min_bytes: u64, contents: Contents<'_>) -> io::Result<()> {
+    fn create(&self, key: &str, length: u64, contents: Contents<'_>) -> io::Result<()> {
         let path = self.path(key);
         if self.needs_checksums.load(Ordering::Relaxed) {
-            return self.upload(&self.checksum_store, &path, contents);
+            return self.upload(&self.checksum_store, &path, length, contents);
         }
         let requires_checksum = |error: &io::Error| {
             let text = error.to_string().to_ascii_lowercase();
             text.contains("400 bad request") && (text.contains("checksum") || text.contains("md5"))
         };
-        match self.upload(&self.store, &path, contents) {
+        match self.upload(&self.store, &path, length, contents) {
             Err(error) if requires_checksum(&error) => {
                 self.needs_checksums.store(true, Ordering::Relaxed);
                 // A streamed full backup cannot be resent, and fails with `UnexpectedEof`. In that case, return the
                 // first error; the node retries the whole step.
-                let retry = self.upload(&self.checksum_store, &path, contents);
+                let retry = self.upload(&self.checksum_store, &path, length, contents);
                 retry.map_err(|retry_error| {
                     if retry_error.kind() == ErrorKind::UnexpectedEof { error } else { retry_error }
                 })
             }
             result => result,
         }
+    }
+
+    /// The length only determines the part size, so an estimate is enough.
+    fn create_compressed(
+        &self,
+        key: &str,
+        uncompressed_bytes: u64,
+        contents: Contents<'_>,
+    ) -> io::Result<()> {
+        self.create(key, uncompressed_bytes, contents)
     }
 
     /// Deletes each object with a separate request, because GCS does not support bulk delete.
@@ -273,9 +286,16 @@ struct Upload<'a> {
     path: &'a Path,
     parts: Option<Box<dyn MultipartUpload>>,
     part: PutPayloadMut,
+    part_bytes: usize,
 }
 
-impl Upload<'_> {
+impl<'a> Upload<'a> {
+    /// Starts an upload of at most about `length` bytes, or of a small object if `length` is 0.
+    fn new(bucket: &'a Bucket, store: &'a AmazonS3, path: &'a Path, length: u64) -> Self {
+        let part_bytes = MIN_PART_BYTES.max(length.div_ceil(MAX_PLANNED_PARTS) as usize);
+        Self { bucket, store, path, parts: None, part: PutPayloadMut::new(), part_bytes }
+    }
+
     fn send_part(&mut self) -> io::Result<()> {
         let parts = match &mut self.parts {
             Some(parts) => parts,
@@ -297,15 +317,62 @@ impl Upload<'_> {
 impl Write for Upload<'_> {
     /// All parts but the last have the same size, which some servers require.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.part.content_length() == PART_BYTES && !bytes.is_empty() {
+        if self.part.content_length() == self.part_bytes && !bytes.is_empty() {
             self.send_part()?;
         }
-        let count = bytes.len().min(PART_BYTES - self.part.content_length());
+        let count = bytes.len().min(self.part_bytes - self.part.content_length());
         self.part.extend_from_slice(&bytes[..count]);
         Ok(count)
     }
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::{Sender, channel};
+
+    use async_trait::async_trait;
+    use object_store::{PutPayload, PutResult, UploadPart};
+
+    use super::*;
+
+    /// Reports the size of each part instead of sending it.
+    #[derive(Debug)]
+    struct PartSizes(Sender<u64>);
+
+    #[async_trait]
+    impl MultipartUpload for PartSizes {
+        fn put_part(&mut self, data: PutPayload) -> UploadPart {
+            self.0.send(data.content_length() as u64).unwrap();
+            Box::pin(async { Ok(()) })
+        }
+
+        async fn complete(&mut self) -> object_store::Result<PutResult> {
+            unreachable!("the test does not finish its upload")
+        }
+
+        async fn abort(&mut self) -> object_store::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn an_object_of_any_size_fits_into_ten_thousand_equal_parts() {
+        let bucket = Bucket::new("bucket", "", false).unwrap();
+        let path = bucket.path("full");
+        for length in [0, 20 << 30, 80 << 30, 200 << 30] {
+            let (sender, sizes) = channel();
+            let mut upload = Upload::new(&bucket, &bucket.store, &path, length);
+            upload.parts = Some(Box::new(PartSizes(sender)));
+            upload.write_all(&vec![0; 48 << 20]).unwrap();
+            let size = sizes.try_recv().unwrap();
+            assert_eq!(sizes.try_recv(), Ok(size));
+            // zstd adds at most 1/256 to data that it cannot compress.
+            assert!(10_000 * size > length + length / 256, "{length}");
+            assert_eq!(size == 8 << 20, length <= 20 << 30);
+        }
     }
 }
