@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io::{self, BufWriter, ErrorKind, Write};
+use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -23,14 +24,19 @@ use crate::config::TakeoverConfig;
 use crate::membership::token_statement;
 use crate::memory::Allowance;
 use crate::node::bootstrap::Introduction;
+use crate::node::layout::{ETCD_DATABASE, MEMBER};
 use crate::node::network::anonymous_identity;
 use crate::store::{Footprint, Keep, Loaded, Store};
 
 /// Timeout for resolving the address, connecting and exchanging the first messages.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long to wait for the source member to convert its database.
-const CONVERSION_TIMEOUT: Duration = Duration::from_mins(15);
+/// How long to wait for the source member to convert an empty database. The source sends nothing meanwhile, so only a
+/// timeout reveals a connection that has died behind a proxy.
+const MIN_CONVERSION_TIMEOUT: Duration = Duration::from_mins(15);
+
+/// The slowest conversion that is expected, which extends the timeout for a large database.
+const MIN_CONVERTED_BYTES_PER_SECOND: u64 = 4 << 20;
 
 /// Connections beyond this limit wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 64;
@@ -190,6 +196,12 @@ pub(super) enum PrepareError {
     Fatal(#[from] anyhow::Error),
 }
 
+/// Scales the timeout by this member's database, which holds about the same data as the source's.
+fn conversion_timeout(dir: &Path) -> Duration {
+    let bytes = dir.join(MEMBER).join(ETCD_DATABASE).metadata().map_or(0, |database| database.len());
+    MIN_CONVERSION_TIMEOUT + Duration::from_secs(bytes / MIN_CONVERTED_BYTES_PER_SECOND)
+}
+
 /// Downloads the plan's state from the source member.
 pub(super) async fn fetch_state(
     connector: &dyn Connector,
@@ -199,11 +211,12 @@ pub(super) async fn fetch_state(
     let source = plan.source();
     let member = plan.members().iter().find(|member| member.id == source.member_id);
     let address = member.and_then(Member::address).unwrap_or_default();
+    let conversion_timeout = conversion_timeout(&settings.dir);
     let request = async {
         let mut stream = timeout(REQUEST_TIMEOUT, connector.connect(&address)).await??;
         wire::send_first(&mut stream, &Request::State { source: source.clone(), through: plan.through })
             .await?;
-        let offer: Offer = timeout(CONVERSION_TIMEOUT, wire::receive_first(&mut stream)).await??;
+        let offer: Offer = timeout(conversion_timeout, wire::receive_first(&mut stream)).await??;
         io::Result::Ok((offer.map_err(io::Error::other)?, stream))
     };
     let (footprint, stream) = request.await.map_err(|error| PrepareError::Transfer(error.into()))?;
@@ -216,4 +229,62 @@ pub(super) async fn fetch_state(
         loaded.map(|loaded| loaded.store).map_err(|error| PrepareError::Transfer(anyhow!("{error}")))
     };
     on_dedicated_thread(receive).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, File};
+
+    use async_trait::async_trait;
+    use tokio::io::duplex;
+
+    use super::*;
+
+    /// A source member whose conversion fails after an hour.
+    struct SlowSource;
+
+    #[async_trait]
+    impl Connector for SlowSource {
+        async fn connect(&self, _address: &str) -> io::Result<BoxStream> {
+            let (ours, theirs) = duplex(4096);
+            tokio::spawn(async move {
+                let mut stream: BoxStream = Box::new(theirs);
+                sleep(Duration::from_hours(1)).await;
+                wire::send_first(&mut stream, &Offer::Err("the source has responded".to_owned())).await
+            });
+            Ok(Box::new(ours))
+        }
+    }
+
+    async fn fetch_error(database_bytes: u64) -> String {
+        let dir = tempfile::tempdir().unwrap();
+        let database = dir.path().join(MEMBER).join(ETCD_DATABASE);
+        fs::create_dir_all(database.parent().unwrap()).unwrap();
+        File::create(database).unwrap().set_len(database_bytes).unwrap();
+        let settings = TakeoverConfig {
+            dir: dir.path().to_owned(),
+            wal_dir: dir.path().to_owned(),
+            name: "n2".to_owned(),
+            client_address: String::new(),
+            quota: u64::MAX,
+            memory_limit: None,
+            peer_urls: Vec::new(),
+            log_segment_bytes: 0,
+            discards_v2_keys: false,
+            use_member_dir: false,
+            force_new_cluster: false,
+        };
+        let position = serde_json::json!({
+            "cluster_id": 1, "member_id": 1, "name": "n1", "applied": 1,
+            "members": [], "tail": [], "is_contiguous": true,
+        });
+        let plan = Plan::new(vec![serde_json::from_value(position).unwrap()]).unwrap();
+        fetch_state(&SlowSource, &plan, &settings).await.err().unwrap().to_string()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_wait_for_a_conversion_grows_with_the_database() {
+        assert_eq!(fetch_error(20 << 30).await, "the source has responded");
+        assert_eq!(fetch_error(1 << 20).await, "timed out");
+    }
 }
