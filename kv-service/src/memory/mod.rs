@@ -5,6 +5,7 @@
 //!
 //! | step | where |
 //! |---|---|
+//! | shrink the continuous backup's journal to its usual size | `store::journal` |
 //! | return free memory to the kernel, and defragment the heap | [`allocator`], [`reclaim`] |
 //! | delay large requests and responses, and drop slow readers' copies of the store | [`Clients`], `store::Copies` |
 //! | delay writes that grow the store | [`gate`] |
@@ -53,6 +54,7 @@ pub(crate) use pressure::{allocated, can_serve, needed_limit};
 use system::{Cgroup, Charges};
 
 use crate::store::Activity;
+use crate::store::journal::Journal;
 
 /// Kernel memory per idle socket.
 const SOCKET_BYTES: u64 = 4 << 10;
@@ -123,6 +125,7 @@ pub(crate) struct Memory {
     clients: Arc<dyn Clients>,
     gate: Arc<Gate>,
     monitor: OnceLock<Thread>,
+    journal: OnceLock<Journal>,
     /// The latest plan, or `None` before the first measurement. Ordinary writes never take this lock: they check `gate`
     /// and the atomic flags below.
     plan: RwLock<Option<MemoryPlan>>,
@@ -162,6 +165,7 @@ impl Memory {
             clients,
             gate: Arc::default(),
             monitor: OnceLock::new(),
+            journal: OnceLock::new(),
             plan: RwLock::default(),
             external: RwLock::default(),
             has_data_on_tmpfs,
@@ -180,6 +184,11 @@ impl Memory {
 
     pub(crate) fn activity(&self) -> &Arc<Activity> {
         &self.activity
+    }
+
+    /// Lends unused memory to the continuous backup's journal.
+    pub(crate) fn lend_to(&self, journal: &Journal) {
+        self.journal.get_or_init(|| journal.clone());
     }
 
     pub(crate) fn limit(&self) -> Option<u64> {
@@ -201,6 +210,7 @@ impl Memory {
             resident: system::resident()? + external.sockets + external.tmpfs + connections * SOCKET_BYTES,
             transient: self.clients.transient_bytes()
                 + self.activity.copies.pinned_bytes()
+                + self.journal.get().map_or(0, Journal::surplus_bytes)
                 + external.sockets,
             connections: connections * CONNECTION_BYTES + self.clients.stream_bytes(),
             files: external.tmpfs,

@@ -64,6 +64,7 @@ impl Memory {
 impl Monitor {
     /// Measures, plans and acts. Returns the time until the next step.
     fn step(&mut self, memory: &Memory) -> Duration {
+        self.allocator.purge(Instant::now());
         self.refresh_limit(memory);
         self.refresh_charges(memory);
         let has_waiting_writes = memory.gate.take_has_waiters();
@@ -92,6 +93,9 @@ impl Monitor {
     fn apply(&mut self, memory: &Memory, plan: MemoryPlan) {
         memory.activity.copies.set_available(plan.for_copies);
         memory.activity.memory.set_free(plan.for_entries);
+        if let Some(journal) = memory.journal.get() {
+            journal.allow(plan.for_journal);
+        }
         *memory.plan.write().unwrap_or_else(PoisonError::into_inner) = Some(plan);
         memory.clients.limit_to(plan.for_clients, plan.level == MemoryLevel::Exhausted);
         if plan.evicts_stalled_clients {

@@ -34,6 +34,7 @@ pub(super) struct MemoryPlan {
     pub(super) for_copies: u64,
     pub(super) for_clients: u64,
     pub(super) for_entries: i64,
+    pub(super) for_journal: u64,
     pub(super) connections: ConnectionPolicy,
     /// Whether to cancel the requests of stalled clients, because writes are waiting for that memory.
     pub(super) evicts_stalled_clients: bool,
@@ -62,6 +63,7 @@ impl MemoryPlan {
             for_copies: reading.for_copies(demand.pinned_by_copies),
             for_clients: reading.for_clients(),
             for_entries: reading.for_entries(demand.pinned_by_copies),
+            for_journal: reading.for_journal(),
             connections,
             evicts_stalled_clients: demand.has_waiting_writes && level >= MemoryLevel::Scarce,
             allows_huge_pages: spare >= HUGE_PAGE_BYTES,

@@ -37,7 +37,7 @@ pub(super) struct Reading {
     pub(super) workers: usize,
     /// Memory used by the process, its sockets, and files on tmpfs.
     pub(super) resident: u64,
-    /// The part of `resident` held by running requests and by copies of the store.
+    /// The part of `resident` held by running requests, copies of the store, and the surplus of the backup's journal.
     pub(super) transient: u64,
     /// The estimated part of `resident` for open connections, streams and watches.
     pub(super) connections: u64,
@@ -213,6 +213,17 @@ impl Reading {
         pinned.saturating_add_signed(self.watermarks().copies - self.committed()).max(MIB)
     }
 
+    /// The size to which the backup's journal may grow while uploads lag.
+    ///
+    /// The bound grows with the store, as does the duration of a full backup, during which uploads can pause. The
+    /// journal is itself part of `resident`, so it settles at half of the memory that is free below the first
+    /// watermark, and shrinks before anything else is restricted.
+    pub(super) fn for_journal(&self) -> u64 {
+        let reserved = (self.other_processes + self.file_reserve()).cast_signed();
+        let unused = self.watermarks().pressure - self.committed() - reserved;
+        (self.store.size() / 2).min(unused.max(0).cast_unsigned())
+    }
+
     /// How many bytes new writes may add to the store, given a maximum size of `ceiling`.
     pub(super) fn for_writes(&self, ceiling: u64) -> u64 {
         let store_headroom = ceiling.min(self.capacity()).saturating_sub(self.store.size());
@@ -299,6 +310,20 @@ mod tests {
         assert!(full.for_entries(0) < 0);
         full.store = Footprint { live: MIB, history: 400 * MIB, deletion: 0 };
         assert!(full.for_entries(0) > 0);
+    }
+
+    #[test]
+    fn the_journal_grows_with_the_store_into_unused_memory() {
+        let large =
+            |resident, surplus| Reading { limit: 64 << 30, ..reading(resident, surplus, 20_000, 700) };
+        assert_eq!(large(26_000, 0).for_journal(), 10_000 * MIB);
+        assert_eq!(large(36_000, 10_000).for_journal(), 10_000 * MIB);
+        assert_eq!(large(36_000, 10_000).capacity(), large(26_000, 0).capacity());
+        assert_eq!(Reading { other_processes: 32_000 * MIB, ..large(26_000, 0) }.for_journal(), 620 * MIB);
+        for resident in (26_000..65_000).step_by(100) {
+            let reading = large(resident, 0);
+            assert!(reading.for_journal() == 0 || !reading.is_under_pressure(), "{resident} MiB");
+        }
     }
 
     #[test]

@@ -3,6 +3,9 @@
 //! Every node with a backup target keeps this *journal*, so a new leader can continue where the old one stopped. A full
 //! journal drops its oldest entries, so a slow target never delays applying entries or compacting the log.
 //!
+//! The journal of a large store grows beyond its usual size while the backup lacks its oldest entries. That *surplus*
+//! occupies only memory that nothing else needs, and is dropped when [`Journal::allow`] takes the memory back.
+//!
 //! ```text
 //! record  time u64 (little-endian) | block header | block table | block payload
 //! ```
@@ -27,8 +30,7 @@ use super::hash::HashSum;
 use super::{Access, State, Store, VERSION_5, non_transaction_command, record};
 use crate::store::wall_clock::WallClock;
 
-/// The default size limit of a journal. It determines how long the backup target can be unavailable without causing a
-/// gap in the backup.
+/// The usual size of a journal. Up to this size, it also keeps entries that the backup already has.
 pub(crate) const MAX_JOURNAL_BYTES: usize = 64 << 20;
 
 /// The size at which a segment is closed. This keeps its buffer within 8 MiB, unless the last batch exceeds 1 MiB.
@@ -129,7 +131,16 @@ pub(crate) struct Dropped;
 pub(crate) struct Journal {
     segments: Arc<Mutex<Segments>>,
     clock: WallClock,
-    max_bytes: usize,
+}
+
+/// Which segments a journal keeps.
+#[derive(Clone, Copy, Debug, Default)]
+struct Retention {
+    usual_bytes: usize,
+    /// The size up to which the journal may grow to keep the entries from `uploaded` on.
+    allowed_bytes: usize,
+    /// The last entry that the backup is known to have. A new leader needs that entry to recognize the backup chain.
+    uploaded: u64,
 }
 
 /// Invariant: the segments are contiguous from `start`, and `open` comes last.
@@ -147,10 +158,11 @@ struct Segments {
     cluster_version: u32,
     last_command: u64,
     has_caught_up: bool,
+    retention: Retention,
 }
 
 impl Segments {
-    fn close(&mut self, max_bytes: usize) {
+    fn close(&mut self) {
         let Some(Segment { first, last, revision, cluster_version, records, hash }) = self.open.take() else {
             return;
         };
@@ -158,23 +170,61 @@ impl Segments {
         let segment = Segment { first, last, revision, cluster_version, records: records.into(), hash };
         self.closed.push_back((segment, bytes));
         self.closed_bytes += bytes;
-        while self.closed_bytes > max_bytes
+        self.trim();
+    }
+
+    /// Removes the segments that exceed the retention, and returns their records.
+    fn trim(&mut self) -> Vec<Bytes> {
+        let Retention { usual_bytes, allowed_bytes, uploaded } = self.retention;
+        let mut removed = Vec::new();
+        while self.closed_bytes > usual_bytes
             && self.closed.len() > 1
-            && let Some((dropped, bytes)) = self.closed.pop_front()
+            && (self.closed_bytes > allowed_bytes || self.closed[0].0.last < uploaded)
+            && let Some((oldest, bytes)) = self.closed.pop_front()
         {
             self.closed_bytes -= bytes;
-            self.start = Some((dropped.last, dropped.hash));
+            self.start = Some((oldest.last, oldest.hash));
+            removed.push(oldest.records);
         }
+        removed
     }
 }
 
 impl Journal {
     pub(crate) fn new(clock: WallClock) -> Self {
-        Self { segments: Arc::default(), clock, max_bytes: MAX_JOURNAL_BYTES }
+        Self { segments: Arc::default(), clock }.with_max_bytes(MAX_JOURNAL_BYTES)
     }
 
-    pub(crate) fn with_max_bytes(self, max_bytes: usize) -> Self {
-        Self { max_bytes, ..self }
+    /// Sets the size of the journal without its surplus.
+    pub(crate) fn with_max_bytes(self, bytes: usize) -> Self {
+        self.change_retention(|retention| retention.usual_bytes = bytes);
+        self
+    }
+
+    /// Lets the journal grow to `bytes` while the backup lacks its entries.
+    pub(crate) fn allow(&self, bytes: u64) {
+        let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
+        self.change_retention(|retention| retention.allowed_bytes = bytes);
+    }
+
+    /// Records that the backup ends at entry `index`.
+    pub(crate) fn set_uploaded(&self, index: u64) {
+        self.change_retention(|retention| retention.uploaded = index);
+    }
+
+    fn change_retention(&self, change: impl FnOnce(&mut Retention)) {
+        let mut segments = self.segments();
+        change(&mut segments.retention);
+        let removed = segments.trim();
+        // Unlock first, because freeing gigabytes would block the thread that applies entries.
+        drop(segments);
+        drop(removed);
+    }
+
+    /// The memory that the journal uses beyond its usual size.
+    pub(crate) fn surplus_bytes(&self) -> u64 {
+        let segments = self.segments();
+        segments.closed_bytes.saturating_sub(segments.retention.usual_bytes) as u64
     }
 
     pub(crate) const fn clock(&self) -> &WallClock {
@@ -196,6 +246,7 @@ impl Journal {
                 revision: state.keys.revision(),
                 cluster_version: state.cluster_version,
                 has_caught_up: segments.has_caught_up,
+                retention: segments.retention,
                 ..Segments::default()
             };
         }
@@ -236,7 +287,7 @@ impl Journal {
             hash: LazyHash::new(state),
         });
         if is_full {
-            segments.close(self.max_bytes);
+            segments.close();
         }
     }
 
@@ -285,7 +336,7 @@ impl Journal {
             return Ok(None);
         }
         if segments.open.as_ref().is_some_and(|open| open.first <= index) {
-            segments.close(self.max_bytes);
+            segments.close();
         }
         let at = segments.closed.partition_point(|(segment, _)| segment.last < index);
         let found = segments.closed.get(at).filter(|(segment, _)| segment.first <= index);

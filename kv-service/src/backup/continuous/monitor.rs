@@ -59,9 +59,9 @@ pub(super) async fn run(shared: &Arc<Shared>) {
         let result = check(shared, &mut state, was_leading).await;
         let is_leading = shared.leadership().is_some();
         if !was_leading && !is_leading && result.is_ok() {
-            shared
-                .health
-                .record_restorable(state.newest.as_ref().map_or(0, |object| object.end.index), began);
+            let index = state.newest.as_ref().map_or(0, |object| object.end.index);
+            shared.health.record_restorable(index, began);
+            shared.journal.set_uploaded(index);
         }
         let is_settled = result.is_ok() && (shared.clock.is_confirmed() || shared.clock.is_skewed());
         delay = if is_settled { CHECK_INTERVAL } else { FAILURE_BACKOFF };

@@ -206,8 +206,9 @@ impl Shipper<'_> {
             return shipped.map(drop);
         }
         let position = self.position.insert(position);
-        let bytes = shipped? + locked(&self.active_chain.progress).bytes;
         let index = position.next_index - 1;
+        self.shared.journal.set_uploaded(index);
+        let bytes = shipped? + locked(&self.active_chain.progress).bytes;
         *locked(&self.active_chain.progress) =
             UploadProgress { directory: position.path.clone(), index, time_ms: position.time_ms, bytes };
         *locked(&self.shared.active_chain) = Some(Arc::clone(&self.active_chain));

@@ -29,6 +29,45 @@ fn journal_overflow_starts_a_new_chain() {
     assert!(listed.1 && listed.0.contains("gap between"), "{listed:?}");
 }
 
+/// Writes about 4 MiB in 32 segments, to a journal whose usual size is 1 MiB.
+fn write_during_an_outage(node: &mut Node) {
+    node.journal.clone().with_max_bytes(1 << 20);
+    for _ in 0..32 {
+        node.put(1, &[7; 120 << 10]);
+        node.journal.segment(node.journal.last_index()).unwrap();
+    }
+}
+
+#[test]
+fn the_journal_keeps_entries_beyond_its_usual_size_until_they_are_uploaded() {
+    let fixture = Fixture::new();
+    let mut leader = Node::leader(&fixture, 6);
+    let mut successor = Node::from_store(&leader.store);
+    successor.journal.allow(8 << 20);
+    let block = leader.put(1, b"uploaded");
+    leader.ship(&fixture);
+    successor.apply_block(&block);
+    successor.journal.set_uploaded(block.last_index().0);
+    write_during_an_outage(&mut successor);
+    assert!(successor.journal.surplus_bytes() > 2 << 20);
+    successor.ship(&fixture);
+    assert_eq!(fixture.ranges(), (vec![(2, 35)], Vec::new()));
+    successor.journal.set_uploaded(successor.journal.last_index());
+    assert_eq!(successor.journal.surplus_bytes(), 0);
+}
+
+#[test]
+fn the_journal_drops_its_surplus_when_the_memory_is_needed() {
+    let fixture = Fixture::new();
+    let mut node = Node::leader(&fixture, 6);
+    node.journal.allow(3 << 20);
+    write_during_an_outage(&mut node);
+    assert!((1 << 20..=2 << 20).contains(&node.journal.surplus_bytes()));
+    node.journal.allow(0);
+    assert_eq!(node.journal.surplus_bytes(), 0);
+    assert!(node.try_ship(&fixture, false).unwrap_err().to_string().contains("cannot keep up"));
+}
+
 #[test]
 fn restart_from_a_snapshot_at_the_end_of_the_backup_leaves_no_gap() {
     let fixture = Fixture::new();
