@@ -70,8 +70,6 @@ use opening::PreparedNode;
 pub(crate) use ports::Ports;
 use signals::Signals;
 
-/// The maximum time to wait for requests in progress when the node stops.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum time to wait until the clients have received their last responses.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -169,9 +167,12 @@ fn shared_state(
     Shared { clock, quota, access, activity, workers, ..Shared::default() }
 }
 
-fn new_journal(host: &impl BackupHost, config: &NodeConfig) -> Journal {
+fn new_journal(host: &impl BackupHost, config: &NodeConfig, memory: &Memory) -> Journal {
     let clock = WallClock::new(host.system_clock(), host.clock());
-    Journal::new(clock).with_max_bytes(Limit::cap_buffer(config.memory.limit, MAX_JOURNAL_BYTES, 8))
+    let journal =
+        Journal::new(clock).with_max_bytes(Limit::cap_buffer(config.memory.limit, MAX_JOURNAL_BYTES, 8));
+    memory.lend_to(&journal);
+    journal
 }
 
 /// Starts memory monitoring. Call this before loading the store.
@@ -237,7 +238,7 @@ impl<F: Fs> Daemon<F> {
             PreparedNode::prepare(host, &config, &dir, listeners, &channels.0, (&wait_reason, &memory))
                 .await?;
         let limits = ConnectionLimits::from_rlimit(config.network.max_clients, &config.network.listen_urls());
-        let journal = config.backup.is_some().then(|| new_journal(host, &config));
+        let journal = config.backup.is_some().then(|| new_journal(host, &config, &memory));
         let shared = shared_state(host, &config, journal.as_ref(), (access, &memory), workers);
         let node_parts = NodeParts {
             opened,
@@ -330,7 +331,8 @@ impl<F: Fs> Daemon<F> {
         // Unlike `send`, `send_replace` updates the value even if there are no receivers.
         self.stopping.send_replace(true);
         let mut clients = accepting.await.unwrap_or_default();
-        clients.drain(DRAIN_TIMEOUT).await;
+        let store = self.service.parts().memory.activity().memory.footprint();
+        clients.drain_while_progressing(&self.service, store.size()).await;
         self.peers.close().await;
         self.node.shutdown().await;
         let exit = self.task.await;

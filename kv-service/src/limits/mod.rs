@@ -22,6 +22,7 @@
 
 pub(crate) mod eviction;
 pub(crate) mod guards;
+pub(crate) mod shutdown;
 #[cfg(test)]
 mod tests;
 pub(crate) mod top;

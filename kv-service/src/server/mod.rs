@@ -20,6 +20,7 @@ mod metered;
 mod native;
 mod placement;
 mod rpc;
+mod shutdown;
 pub(crate) mod startup;
 
 pub(crate) use etcd::kv::admitted_transaction;
@@ -31,7 +32,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
 use raft_net::connector::{Accepted, Access, BoxStream, Listener};
 use tokio::runtime::Handle;
@@ -260,20 +260,6 @@ async fn operator_timeout(was_refused: &AtomicBool) {
 async fn back_off(error: io::Error) {
     tracing::warn!(%error, "cannot accept a client connection; retrying");
     sleep(ACCEPT_BACKOFF).await;
-}
-
-impl Clients {
-    /// Waits until all clients have received their responses, but at most for `limit`. The caller must first signal the
-    /// shutdown through `ServerContext::stopping`.
-    pub(crate) async fn drain(&mut self, limit: Duration) {
-        let all_closed = async { while self.connections.join_next().await.is_some() {} };
-        if timeout(limit, all_closed).await.is_err() {
-            tracing::debug!(
-                clients = self.connections.len(),
-                "shutting down while clients are still waiting for responses"
-            );
-        }
-    }
 }
 
 async fn serve(

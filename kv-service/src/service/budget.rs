@@ -198,6 +198,11 @@ impl Budget {
         self.evictions.load(Relaxed)
     }
 
+    /// The bytes that the open connections have sent and received.
+    pub(crate) fn transferred(&self) -> usize {
+        self.open_accounts().fold(0, |sum, account| sum.wrapping_add(account.transferred.load(Relaxed)))
+    }
+
     pub(crate) fn open_account(self: &Arc<Self>) -> Arc<Account> {
         let account = Arc::new(Account {
             budget: Arc::clone(self),

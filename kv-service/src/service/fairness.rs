@@ -94,6 +94,11 @@ impl Permits {
         Arc::clone(&self.0[work as usize])
     }
 
+    /// Whether work of this kind is running or queued, in which case its permit or its future shares the semaphore.
+    pub(super) fn is_in_use(&self, work: Work) -> bool {
+        Arc::strong_count(&self.0[work as usize]) > 1
+    }
+
     /// Acquires permits from `connection`, and then from the node (`self`).
     pub(super) async fn acquire(&self, connection: &Self, work: Work, size: usize) -> Permit {
         let _connection = connection

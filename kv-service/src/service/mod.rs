@@ -231,6 +231,11 @@ impl Service {
         Client::with_meter(&self.parts.budget, remote.map(|remote| remote.ip()), Some(meter))
     }
 
+    /// Whether the node is working on a long read.
+    pub(crate) fn has_long_reads(&self) -> bool {
+        self.permits.is_in_use(Work::LongRead) || self.permits.is_in_use(Work::VeryLongRead)
+    }
+
     /// The name and the addresses of this node.
     pub(crate) const fn local(&self) -> &Local {
         &self.parts.local

@@ -2,6 +2,7 @@
 
 mod removed_leader;
 mod restricted;
+mod stopping;
 mod waiting_reads;
 
 use std::collections::BTreeMap;
