@@ -18,7 +18,8 @@
 use std::io::{self, BufReader, ErrorKind, Read, Write};
 
 use raft_core::snapshot::SnapshotView;
-use sha2::{Digest, Sha256};
+use ring::digest::{Context, SHA256};
+use xxhash_rust::xxh3::Xxh3;
 
 use super::compression::{Decompressor, compress};
 use crate::memory::Allowance;
@@ -52,7 +53,7 @@ impl Contents {
     /// # Errors
     /// Fails only because of a bug, since the measurement performs no I/O.
     pub(crate) fn measure(state: Box<dyn SnapshotView>) -> io::Result<Self> {
-        let mut counter = Counting { inner: io::sink(), bytes: 0 };
+        let mut counter = Hashing::new(io::sink(), ());
         state.write_to(&mut counter)?;
         Ok(Self { state, state_bytes: counter.bytes })
     }
@@ -68,20 +69,32 @@ impl Contents {
     }
 }
 
+/// The length and XXH3-128 of a file that this process wrote. It is far cheaper to check than the file's SHA-256 hash.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Fingerprint {
+    pub(super) bytes: u64,
+    hash: u128,
+}
+
 /// Writes a backup, flushing `out` both before and after the hash.
 ///
 /// # Errors
 /// Any I/O error from `out`.
 pub(crate) fn write(contents: &Contents, out: impl Write) -> io::Result<()> {
-    write_file(out, |out| contents.state.write_to(out)).map(drop)
+    write_fingerprinted(contents, out).map(drop)
 }
 
-/// Compresses the backup of `length` bytes that `backup` writes. Returns the compressed length.
+/// Like [`write`], for a backup that will be [read back](check_read_back).
+pub(super) fn write_fingerprinted(contents: &Contents, out: impl Write) -> io::Result<Fingerprint> {
+    write_file(out, |out| contents.state.write_to(out))
+}
+
+/// Compresses the backup of `length` bytes that `backup` writes.
 pub(super) fn write_compressed(
     out: impl Write,
     length: u64,
     backup: impl FnOnce(&mut dyn Write) -> io::Result<()>,
-) -> io::Result<u64> {
+) -> io::Result<Fingerprint> {
     write_file(out, |out| {
         out.write_all(&COMPRESSED_MAGIC)?;
         out.write_all(&length.to_le_bytes())?;
@@ -89,17 +102,19 @@ pub(super) fn write_compressed(
     })
 }
 
-/// Adds the padding and the hash to what `state` writes. Returns the length of the file.
-fn write_file(out: impl Write, state: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<u64> {
-    let mut out = Counting { inner: Hashing { inner: out, hash: Sha256::new() }, bytes: 0 };
+/// Adds the padding and the hash to what `state` writes.
+fn write_file(
+    out: impl Write,
+    state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<Fingerprint> {
+    let mut out = Hashing::new(Hashing::new(out, Xxh3::new()), Context::new(&SHA256));
     state(&mut out)?;
-    let padded = out.bytes.next_multiple_of(BLOCK_BYTES);
-    out.write_all(&vec![0; (padded - out.bytes) as usize])?;
-    let Hashing { mut inner, hash } = out.inner;
-    inner.flush()?;
-    inner.write_all(&hash.finalize())?;
-    inner.flush()?;
-    Ok(padded + HASH_BYTES)
+    out.write_all(&vec![0; (out.bytes.next_multiple_of(BLOCK_BYTES) - out.bytes) as usize])?;
+    let Hashing { inner: mut file, hash, .. } = out;
+    file.flush()?;
+    file.write_all(hash.finish().as_ref())?;
+    file.flush()?;
+    Ok(file.fingerprint())
 }
 
 #[derive(Debug)]
@@ -153,11 +168,11 @@ pub(super) fn decompress<'a>(mut file: impl Read + 'a) -> io::Result<(Box<dyn Re
 }
 
 /// The padded state of a backup, which is hashed as it is read.
-type State<R> = Hashing<io::Take<R>>;
+type State<R> = Hashing<io::Take<R>, Context>;
 
 fn open_state<R: Read>(file: R, length: u64) -> Result<State<R>, ReadError> {
     let data_length = length.checked_sub(HASH_BYTES).filter(|data_length| data_length % BLOCK_BYTES == 0);
-    Ok(Hashing { inner: file.take(data_length.ok_or(ReadError::Length)?), hash: Sha256::new() })
+    Ok(Hashing::new(file.take(data_length.ok_or(ReadError::Length)?), Context::new(&SHA256)))
 }
 
 /// Reads the rest of the state, and checks the hash that follows it.
@@ -165,7 +180,7 @@ fn check_hash(mut state: State<impl Read>) -> Result<(), ReadError> {
     io::copy(&mut state, &mut io::sink())?;
     let mut expected = [0; HASH_BYTES as usize];
     state.inner.into_inner().read_exact(&mut expected)?;
-    if *state.hash.finalize() != expected {
+    if state.hash.finish().as_ref() != expected {
         return Err(ReadError::Corrupt("its contents do not match its SHA-256 hash".to_owned()));
     }
     Ok(())
@@ -198,6 +213,32 @@ pub(crate) fn check(file: impl Read, length: u64) -> Result<(), ReadError> {
     read_verified(file, length, |_, _| Ok(()))
 }
 
+/// Like [`check`], for a file that this process wrote. Verifies that the file is exactly the one that was `stored`, and
+/// that it decompresses to exactly the backup that was `written`. Both hashes in the file are then correct too.
+pub(super) fn check_read_back(
+    file: impl Read,
+    stored: Fingerprint,
+    written: Fingerprint,
+) -> Result<(), ReadError> {
+    let mut file = Hashing::new(file.take(stored.bytes), Xxh3::new());
+    let backup = decompress(&mut file).and_then(|(backup, _)| {
+        let mut backup = Hashing::new(backup, Xxh3::new());
+        io::copy(&mut backup, &mut io::sink()).map(|_| backup.fingerprint())
+    });
+    let backup = match backup {
+        Err(error) if error.kind() != ErrorKind::InvalidData => return Err(ReadError::Io(error)),
+        backup => backup.ok(),
+    };
+    io::copy(&mut file, &mut io::sink())?;
+    if file.bytes < stored.bytes {
+        return Err(ReadError::Io(ErrorKind::UnexpectedEof.into()));
+    }
+    if file.fingerprint() != stored || backup != Some(written) {
+        return Err(ReadError::Corrupt("its contents differ from what was written".to_owned()));
+    }
+    Ok(())
+}
+
 /// Reads a backup of `length` bytes, and verifies all of it.
 pub(crate) fn read(
     file: impl Read,
@@ -213,15 +254,50 @@ pub(crate) fn read(
     })
 }
 
-/// Counts the bytes that pass through it.
-struct Counting<W> {
-    inner: W,
+trait Hash {
+    fn add(&mut self, bytes: &[u8]);
+}
+
+/// Only counts.
+impl Hash for () {
+    fn add(&mut self, _bytes: &[u8]) {}
+}
+
+impl Hash for Context {
+    fn add(&mut self, bytes: &[u8]) {
+        self.update(bytes);
+    }
+}
+
+impl Hash for Xxh3 {
+    fn add(&mut self, bytes: &[u8]) {
+        self.update(bytes);
+    }
+}
+
+/// Counts and hashes all bytes that pass through it.
+struct Hashing<T, H> {
+    inner: T,
+    hash: H,
     bytes: u64,
 }
 
-impl<W: Write> Write for Counting<W> {
+impl<T, H> Hashing<T, H> {
+    const fn new(inner: T, hash: H) -> Self {
+        Self { inner, hash, bytes: 0 }
+    }
+}
+
+impl<T> Hashing<T, Xxh3> {
+    fn fingerprint(&self) -> Fingerprint {
+        Fingerprint { bytes: self.bytes, hash: self.hash.digest128() }
+    }
+}
+
+impl<W: Write, H: Hash> Write for Hashing<W, H> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.inner.write(bytes)?;
+        self.hash.add(&bytes[..written]);
         self.bytes += written as u64;
         Ok(written)
     }
@@ -231,28 +307,65 @@ impl<W: Write> Write for Counting<W> {
     }
 }
 
-/// Calculates the hash of all bytes that pass through it.
-struct Hashing<T> {
-    inner: T,
-    hash: Sha256,
-}
-
-impl<W: Write> Write for Hashing<W> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = self.inner.write(bytes)?;
-        self.hash.update(&bytes[..written]);
-        Ok(written)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.inner.flush()
-    }
-}
-
-impl<R: Read> Read for Hashing<R> {
+impl<R: Read, H: Hash> Read for Hashing<R, H> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.inner.read(buffer)?;
-        self.hash.update(&buffer[..read]);
+        self.hash.add(&buffer[..read]);
+        self.bytes += read as u64;
         Ok(read)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::state_machine::StateMachine;
+
+    use super::*;
+    use crate::store::Store;
+
+    fn backup() -> (Vec<u8>, Fingerprint) {
+        let mut file = Vec::new();
+        let written = write_fingerprinted(&Contents::measure(Store::new().freeze()).unwrap(), &mut file);
+        (file, written.unwrap())
+    }
+
+    fn compressed(backup: &[u8]) -> (Vec<u8>, Fingerprint) {
+        let mut file = Vec::new();
+        let stored = write_compressed(&mut file, backup.len() as u64, |out| out.write_all(backup));
+        (file, stored.unwrap())
+    }
+
+    #[test]
+    fn reading_back_detects_each_corrupt_byte_and_tells_it_from_a_short_download() {
+        let (plain, written) = backup();
+        for (file, stored) in [compressed(&plain), (plain, written)] {
+            check(&file[..], stored.bytes).unwrap();
+            check_read_back(&file[..], stored, written).unwrap();
+            for at in 0..file.len() {
+                let mut corrupt = file.clone();
+                corrupt[at] ^= 1;
+                let checked = check_read_back(&corrupt[..], stored, written);
+                assert!(matches!(checked, Err(ReadError::Corrupt(_))), "{at}: {checked:?}");
+                let checked = check_read_back(&file[..at], stored, written);
+                assert!(matches!(checked, Err(ReadError::Io(_))), "{at}: {checked:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn reading_back_detects_corruption_before_the_compression() {
+        let (mut plain, written) = backup();
+        plain[300] ^= 1;
+        let (file, stored) = compressed(&plain);
+        assert!(matches!(check_read_back(&file[..], stored, written), Err(ReadError::Corrupt(_))));
+    }
+
+    #[test]
+    fn reading_back_computes_no_sha_256() {
+        let zeros = [0; (BLOCK_BYTES + HASH_BYTES) as usize];
+        let written = Fingerprint { bytes: zeros.len() as u64, hash: xxhash_rust::xxh3::xxh3_128(&zeros) };
+        let (file, stored) = compressed(&zeros);
+        assert!(matches!(check(&file[..], stored.bytes), Err(ReadError::Corrupt(_))));
+        check_read_back(&file[..], stored, written).unwrap();
     }
 }

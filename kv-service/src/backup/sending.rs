@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc::{Permit, Sender};
 use tokio::time::timeout;
 
-use crate::backup::format::{self, Contents};
+use crate::backup::format::{self, Contents, Fingerprint};
 use crate::limits::{COPY_CHECK_INTERVAL, MIN_BACKUP_PART_BYTES};
 use crate::store::CopyGuard;
 
@@ -59,7 +59,7 @@ impl<'a> BackupSender<'a> {
         view: CopyGuard,
         dir: &'a Path,
         sender: Sender<Vec<u8>>,
-    ) -> io::Result<()> {
+    ) -> io::Result<Fingerprint> {
         let mut writer = Self {
             chunk: Vec::new(),
             sender,
@@ -69,10 +69,11 @@ impl<'a> BackupSender<'a> {
             spool: None,
             spooling_failed: false,
         };
-        format::write(&contents, &mut writer)?;
+        let written = format::write_fingerprinted(&contents, &mut writer)?;
         let Self { sender, view, spool, .. } = writer;
         drop((contents, view));
-        spool.map_or(Ok(()), |spool| spool.drain(|chunk| sender.blocking_send(chunk).map_err(cancelled)))
+        spool.map_or(Ok(()), |spool| spool.drain(|chunk| sender.blocking_send(chunk).map_err(cancelled)))?;
+        Ok(written)
     }
 
     fn send(&mut self) -> io::Result<()> {

@@ -221,7 +221,8 @@ fn upload(
         // This thread runs the timers of `sending`.
         let timer_thread = thread::Builder::new().spawn_scoped(scope, || runtime.block_on(sending)?)?;
         let created = upload_parts(target, &object.key, parts, length, is_compressed);
-        let sent = timer_thread.join().unwrap_or_else(|_| Err(io::Error::other("the backup thread panicked")));
+        let sent =
+            timer_thread.join().unwrap_or_else(|_| Err(io::Error::other("the backup thread panicked")));
         let written = match sent {
             // `BrokenPipe` only means that the upload failed, so report the upload's error in that case.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return created.and(Err(error)),

@@ -59,7 +59,7 @@ impl Download {
         let dir = api.service.parts().dir.clone();
         let write = move || {
             let _until_written = permit;
-            BackupSender::run(contents, copy_guard, &dir, sender)
+            BackupSender::run(contents, copy_guard, &dir, sender).map(drop)
         };
         let writer = spawn_blocking(write);
         Ok(Self { length, has_etcd_format, chunks, writer })
