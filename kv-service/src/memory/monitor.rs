@@ -64,7 +64,6 @@ impl Memory {
 impl Monitor {
     /// Measures, plans and acts. Returns the time until the next step.
     fn step(&mut self, memory: &Memory) -> Duration {
-        self.allocator.purge(Instant::now());
         self.refresh_limit(memory);
         self.refresh_charges(memory);
         let has_waiting_writes = memory.gate.take_has_waiters();
