@@ -23,8 +23,9 @@ const BYTES_PER_COST: u64 = 1024;
 /// Hashing a value is this many times as fast as copying it.
 const HASH_SPEEDUP: u64 = 8;
 
-/// A write hashes the value that it replaces, which is slow only if that value is large. Estimating this cost takes a
-/// lookup per put, so it is included only if the total size of the store's large values exceeds this threshold.
+/// A write hashes the value that it replaces if that version has no stored digest, which is slow only if the value is
+/// large. Estimating this cost takes a lookup per put, so it is included only if the total size of the store's large
+/// values exceeds this threshold.
 const HASH_COST_THRESHOLD_BYTES: u64 = 16 << 20;
 
 /// Comparing this many permissions or sessions costs as much as visiting one key.

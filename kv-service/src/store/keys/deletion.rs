@@ -66,7 +66,7 @@ impl Keys {
     /// Records one group within a bulk deletion of `total` keys. `removed` holds consecutive keys of the range or lease,
     /// already removed from `live`.
     fn record_deletions(&mut self, draft: &mut Draft, removed: Vec<Version>, total: usize) {
-        prefetch::values(removed.iter());
+        prefetch::hash_inputs(removed.iter());
         removed.iter().for_each(|old| self.subtract(old));
         for run in removed.chunk_by(|left, right| left.meta().lease == right.meta().lease) {
             self.leases.detach(run[0].meta().lease, run[0].key(), run[run.len() - 1].key());

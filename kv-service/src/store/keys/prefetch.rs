@@ -51,7 +51,18 @@ pub(in crate::store) fn metadata<'a>(versions: impl Iterator<Item = &'a Version>
 
 /// Loads the values of the versions. Call [`metadata`] first, because the metadata locates each value.
 pub(in crate::store) fn values<'a>(versions: impl Iterator<Item = &'a Version>) {
-    let lines = versions.flat_map(|version| version.value().chunks(CACHE_LINE_BYTES).take(VALUE_LINES));
+    first_lines(versions.map(Version::value));
+}
+
+/// Like [`values`], but loads only what [`Version::hash`] reads.
+pub(super) fn hash_inputs<'a>(versions: impl Iterator<Item = &'a Version>) {
+    first_lines(
+        versions.map(|version| version.digest().map_or_else(|| version.value(), |digest| &digest[..])),
+    );
+}
+
+fn first_lines<'a>(slices: impl Iterator<Item = &'a [u8]>) {
+    let lines = slices.flat_map(|bytes| bytes.chunks(CACHE_LINE_BYTES).take(VALUE_LINES));
     load(lines.map(|line| line[line.len() - 1].into()));
 }
 
@@ -60,6 +71,6 @@ impl Keys {
     pub(in crate::store) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         let versions = self.live.prefetch(&keys.collect::<ArrayVec<_, PREFETCH_BATCH>>());
         metadata(versions.iter().copied());
-        values(versions.iter().copied());
+        hash_inputs(versions.iter().copied());
     }
 }
