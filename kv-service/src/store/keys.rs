@@ -5,6 +5,7 @@
 
 mod browsing;
 mod compaction;
+mod counting;
 mod deletion;
 mod history;
 mod leases;
@@ -17,7 +18,7 @@ mod version;
 
 use std::cmp::Ordering;
 use std::iter;
-use std::ops::{Bound, RangeBounds, RangeInclusive};
+use std::ops::{Bound, RangeInclusive};
 
 use kv_client::command::{KeyMeta, KeyRange, KeyValue, Keys as Selection};
 
@@ -153,31 +154,6 @@ impl Keys {
         let newest =
             merged(self.live.descending(bounds), tombstones.into_iter().flatten(), Ordering::Greater);
         newest.map(move |newest| self.changes.version_at(newest, revision))
-    }
-
-    /// Counts the keys that [`range`](Self::range) would return, or returns `None` if that takes `max` steps or more.
-    /// Counting is O(log n) at the newest revision. At an earlier revision, it scans either the later changes or the keys
-    /// in the range, whichever are fewer.
-    pub(super) fn count(&self, range: KeyRange<'_>, after: &[u8], revision: u64, max: usize) -> Option<u64> {
-        let bounds = bounds(range, after);
-        let live = self.live.count(bounds);
-        if revision == 0 {
-            return Some(live as u64);
-        }
-        let (keys, changes) = (live + self.tombstones.count(bounds), self.changes.count_after(revision));
-        if keys.min(changes) >= max {
-            return None;
-        }
-        if keys <= changes {
-            return Some(self.range(range, after, revision).count() as u64);
-        }
-        let is_inside = |change: &&Change| RangeBounds::<[u8]>::contains(&bounds, change.new.key());
-        let (mut created, mut deleted) = (0, 0);
-        for change in self.changes_from(revision + 1, &[]).filter(is_inside) {
-            created += u64::from(change.old.is_none());
-            deleted += u64::from(change.new.is_tombstone());
-        }
-        Some(live as u64 + deleted - created)
     }
 
     /// Returns the selected keys that exist now, with their current versions.
@@ -418,14 +394,15 @@ impl Keys {
         self.sum
     }
 
-    /// The hash of all keys and their versions at a readable revision. Revision 0 means the newest.
+    /// The hash of all keys and their versions at a readable revision. Revision 0 means the newest. Any other
+    /// revision hashes the values again, so that comparing members also detects corrupt memory.
     pub(super) fn sum_at(&self, revision: u64) -> HashSum {
         if revision == 0 {
             return self.sum;
         }
         let mut sum = HashSum::default();
         let keys = self.range(KeyRange::default(), &[], revision);
-        keys.for_each(|version| sum.add_hash(version.hash()));
+        keys.for_each(|version| sum.add_hash(version.rehash()));
         sum
     }
 

@@ -135,10 +135,15 @@ impl Store {
     /// `query`, [`MAX_PAGE_KEYS`] and [`MAX_PAGE_BYTES`] allow, but at least one if the range is
     /// not empty. A query normally takes O(log n + k) for n keys in the store and k keys in the
     /// page. A query takes longer if it requests an order other than ascending by key, filters the
-    /// keys by revision, or counts the keys at an earlier revision.
+    /// keys by revision, or is the first of a list to count the keys at an earlier revision.
     #[must_use]
     pub fn range(&self, query: &RangeQuery) -> Page {
         self.state.keys.page(query)
+    }
+
+    /// Counts the keys in the query's range at the newest revision, in O(log n).
+    pub(crate) fn count_current(&self, query: &RangeQuery) -> u64 {
+        self.state.keys.count_visited(range_of(query), 0).0
     }
 
     /// Like [`range`](Self::range), but limits the page to `bytes`. If `is_quick` is set, gives up after visiting as many

@@ -6,10 +6,12 @@ mod order;
 
 use std::iter::successors;
 use std::ops::{Range, RangeInclusive};
+use std::sync::Arc;
 
 use arrayvec::ArrayVec;
 use smallvec::SmallVec;
 
+use super::counting::CountCache;
 use super::prefetch::PREFETCH_BATCH;
 use super::queue::Queue;
 use super::version::Version;
@@ -44,6 +46,7 @@ pub(in crate::store) struct History {
     added: u64,
     /// The part of `added` that has already been freed.
     released: u64,
+    count_cache: Arc<CountCache>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -97,7 +100,12 @@ impl History {
     pub(super) fn new(revision: u64) -> Self {
         let (changes, mut ends) = (Queue::new(NO_POSITION + 1), Queue::new(revision));
         ends.push(RevisionEnd { position: changes.end(), ..RevisionEnd::default() });
-        Self { changes, ends, oldest: revision, added: 0, released: 0 }
+        let count_cache = Arc::new(CountCache::new(revision));
+        Self { changes, ends, oldest: revision, added: 0, released: 0, count_cache }
+    }
+
+    pub(super) fn count_cache(&self) -> &CountCache {
+        &self.count_cache
     }
 
     pub(super) const fn newest(&self) -> u64 {
@@ -164,7 +172,14 @@ impl History {
                 self.link(end - LINK_BATCH_SIZE..end);
             }
         }
+        self.end_revision(last_deletion);
+    }
+
+    fn end_revision(&mut self, last_deletion: u64) {
         self.ends.push(RevisionEnd { position: self.changes.end(), added: self.added, last_deletion });
+        if !self.count_cache.claim(self.newest()) {
+            self.count_cache = Arc::new(CountCache::new(self.newest()));
+        }
     }
 
     /// Adds deletions to a draft, as (deleted version, tombstone) pairs in key order. They go directly into the queue
@@ -201,17 +216,12 @@ impl History {
             order::sort_changes(&mut all, draft.keeps_order);
             all.into_iter().for_each(|change| self.push(change));
         }
-        self.ends.push(RevisionEnd {
-            position: self.changes.end(),
-            added: self.added,
-            last_deletion: draft.revision,
-        });
+        self.end_revision(draft.revision);
     }
 
     /// Adds a revision without changes.
     pub(super) fn commit_empty(&mut self) {
-        let last_deletion = self.last_deletion(self.newest());
-        self.ends.push(RevisionEnd { position: self.changes.end(), added: self.added, last_deletion });
+        self.end_revision(self.last_deletion(self.newest()));
     }
 
     /// Returns the latest revision at or before `revision` that deleted a key, or 0. Ignores revisions before the start

@@ -213,6 +213,9 @@ async fn a_range_that_is_longer_than_a_page_is_one_message() {
     let last = range(&grpc, RangeRequest { limit: 15, sort_order: order, ..all() }).await.unwrap();
     assert_eq!((last.kvs.len(), last.count, last.more), (15, 20, true));
     assert_eq!((keys(&last)[0], keys(&last)[14]), ("key19", "key05"));
+    let revision = delete(&grpc, "key00", "key05").await - 1;
+    let earlier = range(&grpc, RangeRequest { limit: 12, revision, ..all() }).await.unwrap();
+    assert_eq!((earlier.kvs.len(), earlier.count, earlier.more), (12, 20, true));
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hyper::Response;
 use kv_client::Record;
-use kv_client::command::{KeyRange, KeyValues, Keys, Order, Outcome, Query, RangeQuery, SortBy};
+use kv_client::command::{KeyRange, KeyValues, Keys, Outcome, Query, RangeQuery, SortBy};
 use kv_client::etcd::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader};
 use kv_client::etcd::mvccpb::KeyValue;
 use kv_client::protocol::{Answer, Body, Consistency};
@@ -39,9 +39,8 @@ struct Paged {
     query: RangeQuery,
     /// The maximum number of keys in the response.
     limit: usize,
-    /// Whether the keys of the range must be counted separately, because a limit or revision bounds can
-    /// exclude some of them from the response.
-    needs_total: bool,
+    /// The number of keys in the range, if a limit or revision bounds can exclude some of them from the response.
+    total: Option<i64>,
     /// The response without its keys.
     head: RangeResponse,
 }
@@ -133,8 +132,10 @@ async fn read(mut call: Call, request: RangeRequest) -> Result<RangeResult, Stat
     let keys = Keys::Range(KeyRange { start: &query.start, end: &query.end });
     rights.and_then(|rights| rights.read(keys)).map_err(errors::access)?;
     let stats = store.stats();
+    let mut total = mem::take(&mut query.total).then_some(total);
     if query.revision == 0 {
         query.revision = stats.revision;
+        total = total.map(|_outdated| store.count_current(&query).cast_signed());
     } else if query.revision < stats.oldest_revision {
         return Err(errors::outcome(Outcome::Compacted { oldest: stats.oldest_revision }));
     }
@@ -142,10 +143,9 @@ async fn read(mut call: Call, request: RangeRequest) -> Result<RangeResult, Stat
         store.forget_history();
     }
     let header = header.map(|header| ResponseHeader { revision: stats.revision.cast_signed(), ..header });
-    let needs_total = mem::take(&mut query.total);
     let (limit, head) = (limit.unwrap_or(usize::MAX), RangeResponse { header, ..head });
     let api = Arc::clone(&call.api);
-    Ok(RangeResult::Paged(Box::new(Paged { api, store, query, limit, needs_total, head })))
+    Ok(RangeResult::Paged(Box::new(Paged { api, store, query, limit, total, head })))
 }
 
 fn decode_key_values(page: &Bytes) -> Result<Vec<KeyValue>, Status> {
@@ -165,15 +165,8 @@ impl Paged {
             length += page_response(kvs).encoded_len();
         }
         self.head.more = has_more;
-        self.head.count = self.total().unwrap_or(count);
+        self.head.count = self.total.unwrap_or(count);
         Ok(length)
-    }
-
-    /// Counts the keys in the range if the response may omit some. The count that `read` obtained is not reused, because
-    /// it may predate `self.store`.
-    fn total(&self) -> Option<i64> {
-        let counting = RangeQuery { limit: 1, total: true, order: Order::default(), ..self.query.clone() };
-        self.needs_total.then(|| self.store.range(&counting).total.cast_signed())
     }
 
     /// Sends one message per page. The fields of `head` go into the last page instead of a separate final message,
@@ -191,7 +184,7 @@ impl Paged {
         let permit = self.api.service.permit(&self.api.client, Work::LongRead).await;
         let prepare = move || {
             let _permit = permit;
-            (Pages::new(&self), self.total(), self.head)
+            (Pages::new(&self), self.total, self.head)
         };
         let (pages, total, head) = spawn_blocking(prepare).await.map_err(|_panicked| unexpected())?;
         let mut count = 0;
