@@ -91,6 +91,11 @@ impl Builder {
         }
     }
 
+    /// The estimated memory of the store so far, in bytes.
+    pub(crate) fn memory(&self) -> u64 {
+        self.state.keys.memory()
+    }
+
     /// Returns the finished store, with `applied` as its applied index.
     pub(crate) fn finish(mut self, applied: LogIndex) -> Loaded {
         self.commit();

@@ -147,6 +147,13 @@ impl Agreement<'_> {
             on_dedicated_thread(move || source.convert(through)).await?
         } else {
             let local_digest = self.local_digest(&plan, responses).await;
+            let source = Arc::clone(self.source);
+            // Release this member's own data now, because the incoming state needs just as much memory.
+            on_dedicated_thread(move || {
+                drop(source.take_kept());
+                mimalloc::collect(true);
+            })
+            .await;
             let store = peers::fetch_state(self.connector, &plan, self.settings).await?;
             let received = Digest::from_store(&store);
             match local_digest {
@@ -191,12 +198,8 @@ impl Agreement<'_> {
             return digest;
         }
         let source = Arc::clone(self.source);
-        let replayed = on_dedicated_thread(move || {
-            let digest = source.replay(through).map(|store| Digest::from_store(&store));
-            // Release the memory now, because the incoming state needs just as much.
-            mimalloc::collect(true);
-            digest
-        });
+        let replayed =
+            on_dedicated_thread(move || source.replay(through).map(|store| Digest::from_store(&store)));
         let digest = replayed.await.inspect_err(|reason| tracing::debug!("takeover: {reason}")).ok();
         self.digest = Some((through, digest));
         digest

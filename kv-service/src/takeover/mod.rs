@@ -179,7 +179,7 @@ fn open_source(settings: &TakeoverConfig) -> Result<(Source, Option<plan::Plan>)
     }
     copy::abandon(settings).map_err(cleanup_error)?;
     checks::flags(&source.directory, settings)?;
-    let (footprint, warnings) = source.measure().map_err(error_cause)?;
+    let (footprint, warnings) = source.measure_and_keep(settings.memory_limit).map_err(error_cause)?;
     for warning in warnings {
         tracing::warn!("{warning}");
     }

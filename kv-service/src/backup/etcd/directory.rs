@@ -181,6 +181,13 @@ impl EtcdDirectory {
         read_between_commits(&self.dir, &self.database, |file, length| read::read(file, length, false, keep))
     }
 
+    /// Like [`read_database`](Self::read_database), but fails as soon as the store exceeds `max_memory` bytes.
+    pub(crate) fn read_database_within(&self, max_memory: u64) -> Result<(Loaded, Vec<String>), BackupError> {
+        read_between_commits(&self.dir, &self.database, |file, length| {
+            read::read_within(file, length, max_memory)
+        })
+    }
+
     /// Whether the files prove that exactly these voters form the cluster after the entry `through`.
     pub(crate) fn has_voters(&self, through: u64, voters: &[Member]) -> bool {
         self.membership.as_ref().is_some_and(|base| base.as_of(&self.log, through).has_only_voters(voters))

@@ -81,7 +81,7 @@ pub(in crate::backup) fn read(
 ) -> Result<(Loaded, Vec<String>), ReadError> {
     let database = Database::open(file, length)?;
     if !verify_hash {
-        return convert(&database, length, keep);
+        return convert(&database, length, keep, u64::MAX);
     }
     if length % BLOCK_BYTES != HASH_BYTES {
         return Err(corrupt(
@@ -89,7 +89,16 @@ pub(in crate::backup) fn read(
              has no hash, use --skip-hash-check",
         ));
     }
-    while_hashing(file, length, || convert(&database, length, keep))
+    while_hashing(file, length, || convert(&database, length, keep, u64::MAX))
+}
+
+/// Reads everything in a database that has no hash, but fails as soon as the store exceeds `max_memory` bytes.
+pub(super) fn read_within(
+    file: &File,
+    length: u64,
+    max_memory: u64,
+) -> Result<(Loaded, Vec<String>), ReadError> {
+    convert(&Database::open(file, length)?, length, Keep::Everything, max_memory)
 }
 
 /// Database metadata needed to take over an etcd data directory.
@@ -157,7 +166,12 @@ fn matches_hash(file: &File, data_length: u64) -> io::Result<bool> {
     Ok(hash.finish().as_ref() == expected)
 }
 
-fn convert(database: &Database<'_>, length: u64, keep: Keep) -> Result<(Loaded, Vec<String>), ReadError> {
+fn convert(
+    database: &Database<'_>,
+    length: u64,
+    keep: Keep,
+    max_memory: u64,
+) -> Result<(Loaded, Vec<String>), ReadError> {
     let (mut compacted, mut index, mut warnings) = (0, 0, Vec::new());
     database.scan("meta", |name, value| {
         match name {
@@ -172,6 +186,7 @@ fn convert(database: &Database<'_>, length: u64, keep: Keep) -> Result<(Loaded, 
     })?;
     let mut builder = Builder::new(compacted, keep);
     scan_keys(database, length, |revision_key, value| match value {
+        _ if builder.memory() > max_memory => Err(ReadError::Io(io::ErrorKind::OutOfMemory.into())),
         // `etcdutl snapshot restore --bump-revision` adds an empty record, and compacts at its revision.
         [] if decode_counter(revision_key)? <= compacted => Ok(()),
         _ => decode(revision_key, value, &mut |record| {
