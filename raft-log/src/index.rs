@@ -55,11 +55,18 @@ pub(crate) struct Index {
     positions: VecDeque<Position>,
     /// Batches that replace corrupt entries, oldest first. They are rare, so a linear search is enough.
     fills: Vec<Position>,
+    /// Set if recovery has skipped the oldest segments. They have no positions, but may hold entries up to this one.
+    skipped_through: Option<LogIndex>,
 }
 
 impl Index {
     pub(crate) const fn new(base: LogIndex) -> Self {
-        Self { base, positions: VecDeque::new(), fills: Vec::new() }
+        Self { base, positions: VecDeque::new(), fills: Vec::new(), skipped_through: None }
+    }
+
+    /// Keeps the segments that recovery has skipped until the log is compacted through its base, or reset.
+    pub(crate) const fn keep_skipped_segments(&mut self) {
+        self.skipped_through = Some(self.base);
     }
 
     /// The index before the first entry in the log.
@@ -84,6 +91,7 @@ impl Index {
     fn reset(&mut self, base: LogIndex) {
         self.positions.clear();
         self.fills.clear();
+        self.skipped_through = None;
         self.base = base;
     }
 
@@ -121,10 +129,11 @@ impl Index {
         (start < end).then(|| (self.positions[start].first, self.positions[end - 1].last))
     }
 
-    /// The last live entry, if any, in `segment`, which must be the oldest segment.
+    /// The last live entry, if any, in `segment`, which must be the oldest segment. For a skipped segment, returns an
+    /// upper bound.
     pub(crate) fn last_in_oldest(&self, segment: u64) -> Option<LogIndex> {
         let end = self.positions.partition_point(|position| position.segment <= segment);
-        end.checked_sub(1).map(|at| self.positions[at].last)
+        end.checked_sub(1).map(|at| self.positions[at].last).or(self.skipped_through)
     }
 
     /// Removes the entries of the oldest segment, whose number is `segment`. Returns the new base, the index

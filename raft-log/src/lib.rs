@@ -1,6 +1,7 @@
 //! [`LogStore`]: raft_core::storage::LogStore
 //! [`create`]: crate::create
 //! [`open`]: crate::open()
+//! [`open_recent`]: crate::open_recent
 //! [`SegmentedLog`]: crate::SegmentedLog
 //! [`SegmentedLog::step`]: crate::SegmentedLog::step
 //! [`LogThread`]: crate::LogThread
@@ -37,6 +38,7 @@ mod report;
 mod reserve;
 mod scan;
 mod segment;
+mod skip;
 mod span;
 mod spare;
 mod stats;
@@ -53,7 +55,7 @@ pub use inspect::salvage::{Salvage, salvage};
 pub use inspect::{DamagedEntries, Inspection, MetadataContents, SegmentContents, inspect, inspect_metadata};
 pub use log::SegmentedLog;
 pub use map::release_free_memory;
-pub use open::{create, identify, open};
+pub use open::{create, identify, open, open_recent};
 pub use options::{LogOptions, Verify};
 pub use page::{Magic, PageFault};
 pub use reader::LogReader;

@@ -34,12 +34,8 @@ pub struct SegmentedLog<F: Fs> {
 impl<F: Fs> SegmentedLog<F> {
     pub(crate) fn new(writer: Writer<F>, sink: Sink<LogEvent>) -> Self {
         let reader = LogReader::new(writer.durable.clone(), writer.stats.clone());
-        // If `open` has reset the log to a snapshot, the segments from before the reset are obsolete.
-        // `compact_through` starts at the base of the log, so that the first compaction removes those
-        // segments.
-        let compact_through = writer.span.base().index;
         let (writes, reads) = (VecDeque::new(), VecDeque::new());
-        Self { writer, reader, writes, reads, compact_through, poisoned: false, sink }
+        Self { writer, reader, writes, reads, compact_through: LogIndex::ZERO, poisoned: false, sink }
     }
 
     /// Does the queued work: compacts the log, syncs one group of writes, and then answers all reads. Returns

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use raft_core::fs::{Fs, is_full};
 use raft_core::storage::{LogEvent, Recovered, Sink, VoteFloor};
-use raft_core::{EntryId, HardState, NodeId};
+use raft_core::{EntryId, HardState, NodeId, Options};
 
 use crate::aligned::AlignedBuffer;
 use crate::background::Background;
@@ -21,11 +21,12 @@ use crate::durable::DurableLog;
 use crate::error::{Action, IoFailure, OpenError};
 use crate::log::SegmentedLog;
 use crate::metadata::{Metadata, Repairs};
-use crate::options::LogOptions;
+use crate::options::{LogOptions, Verify};
 use crate::page::PAGE;
 use crate::recovery::{Recovery, open_segments};
 use crate::report::{Opened, RecoveryReport};
 use crate::segment::{Segment, is_blank};
+use crate::skip;
 use crate::spare::Spare;
 use crate::stats::LogStats;
 use crate::tail::{End, Tail};
@@ -97,7 +98,7 @@ pub fn identify<F: Fs>(dir: &Path, fs: F) -> Result<Option<(NodeId, HardState)>,
 /// contains this entry, the log keeps all its entries. Otherwise, opening removes all entries, and the log
 /// starts after the snapshot.
 ///
-/// Opening reads all headers, and all of the last segment. With [`Verify::All`](crate::Verify::All), it reads
+/// Opening reads all headers, and all of the last segment. With [`Verify::All`], it reads
 /// every file completely.
 ///
 /// # Errors
@@ -107,6 +108,39 @@ pub fn open<F: Fs>(
     fs: F,
     options: &LogOptions,
     floor: EntryId,
+    sink: Sink<LogEvent>,
+) -> Result<(SegmentedLog<F>, Opened), OpenError> {
+    open_log(dir, fs, options, floor, None, sink)
+}
+
+/// Like [`open`], but skips the oldest segments, which a node with the options `raft` does not need. It reads the entries
+/// after `floor`, and at least the [`retained_entries`](Options::retained_entries) before it, up to about
+/// [`max_lag_bytes`](Options::max_lag_bytes). With [`Verify::All`], it skips nothing.
+///
+/// The log reports the skipped entries as compacted, and does not notice corruption in them. Their segments stay on
+/// disk until [`compact`](raft_core::storage::LogStore::compact) covers them, so the log can still be opened with an
+/// older snapshot.
+///
+/// # Errors
+/// The errors of [`open`].
+pub fn open_recent<F: Fs>(
+    dir: &Path,
+    fs: F,
+    options: &LogOptions,
+    floor: EntryId,
+    raft: &Options,
+    sink: Sink<LogEvent>,
+) -> Result<(SegmentedLog<F>, Opened), OpenError> {
+    open_log(dir, fs, options, floor, (options.verify == Verify::Tail).then_some(raft), sink)
+}
+
+/// Reads every segment if `raft` is `None`.
+fn open_log<F: Fs>(
+    dir: &Path,
+    fs: F,
+    options: &LogOptions,
+    floor: EntryId,
+    raft: Option<&Options>,
     sink: Sink<LogEvent>,
 ) -> Result<(SegmentedLog<F>, Opened), OpenError> {
     let directory = Directory::new(fs, dir);
@@ -123,8 +157,11 @@ pub fn open<F: Fs>(
     let listing = directory.list()?.ok_or_else(not_initialised)?;
     let (metadata, repairs) = Metadata::load(&directory)?;
     let node_id = metadata.node_id();
-    let segments = open_segments(&directory, node_id, &listing.segments)?;
-    let recovery = Recovery::run(&directory, options.verify, segments, floor)?;
+    let mut segments = open_segments(&directory, node_id, &listing.segments)?;
+    let unneeded = raft.map_or(Ok(0), |raft| skip::count_unneeded(&segments, floor.index, raft))?;
+    let skipped = segments.drain(..unneeded).collect();
+    let mut recovery = Recovery::run(&directory, options.verify, segments, floor)?;
+    recovery.prepend_skipped(skipped);
     let reset_to = check_consistency(&directory, &recovery, &metadata, floor)?;
     let (configurations, damaged) = match reset_to {
         Some(_) => (Vec::new(), Vec::new()),

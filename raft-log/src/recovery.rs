@@ -35,6 +35,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raft_core::block::{BlockError, TermRun};
@@ -53,6 +54,9 @@ use crate::report::{RecoveryReport, TornTail};
 use crate::scan::{ScannedBatch, Window, scan_headers};
 use crate::segment::{FIRST_BATCH, Segment};
 use crate::span::Span;
+
+/// How often a long recovery logs its progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The contents of the log, as recovery found them. The files are still unchanged.
 pub(crate) struct Recovery<F: Fs> {
@@ -173,6 +177,21 @@ impl<F: Fs> Recovery<F> {
         }
     }
 
+    /// Adds the segments before those that [`run`](Self::run) has read. Their entries cannot be read through this log,
+    /// but the next start needs them if the snapshot has become corrupt by then.
+    pub(crate) fn prepend_skipped(&mut self, skipped: Vec<Arc<Segment<F>>>) {
+        self.report.segments += skipped.len();
+        self.report.skipped_segments = skipped.len();
+        // If the log was reset to the snapshot, the skipped entries no longer lead up to it.
+        if !skipped.is_empty() && self.span.base() != self.snapshot_last {
+            self.index.keep_skipped_segments();
+        }
+        for segment in skipped.into_iter().rev() {
+            segment.publish(segment.capacity);
+            self.segments.push_front(segment);
+        }
+    }
+
     /// Enforces invariant `lost-is-not-compacted`: fails if corruption leaves a gap between the snapshot and the log.
     pub(crate) fn check_start(&mut self) -> Result<(), OpenError> {
         match self.lost_start.take() {
@@ -198,7 +217,12 @@ impl<F: Fs> Recovery<F> {
     pub(crate) fn walk(&mut self, directory: &Directory<F>) -> Result<(), OpenError> {
         self.set_aside_unused()?;
         let last = self.segments.len() - 1;
+        let mut progress_logged_at = Instant::now();
         for at in 0..last {
+            if progress_logged_at.elapsed() >= PROGRESS_INTERVAL {
+                progress_logged_at = Instant::now();
+                tracing::info!("checking the log: {at} of {} segments", last + 1);
+            }
             let segment = self.segments[at].clone();
             self.read_segment(&segment, u64::MAX, self.verify == Verify::All)?;
             segment.publish(segment.capacity);

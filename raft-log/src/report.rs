@@ -24,7 +24,9 @@ pub struct Opened {
 pub struct RecoveryReport {
     /// Number of segment files.
     pub segments: usize,
-    /// Number of valid batches in these files.
+    /// Number of these files that [`open_recent`](crate::open_recent) did not read.
+    pub skipped_segments: usize,
+    /// Number of valid batches in the files that were read.
     pub batches: u64,
     /// The sequence number of the last batch that the files record as durable.
     pub watermark: u64,

@@ -8,8 +8,11 @@ use crate::error::IoFailure;
 use crate::page::PAGE;
 use crate::segment::Segment;
 
-/// The number of bytes that a [`Window`] normally reads from the file at once.
+/// The maximum number of bytes that a [`Window`] reads ahead.
 const WINDOW_BYTES: u64 = 256 << 10;
+
+/// From this size, seeking past the payloads of a batch is cheaper than reading them.
+const LARGE_BATCH_BYTES: u64 = 64 << 10;
 
 /// A batch that has an intact header and table. Its payloads are not checked.
 #[derive(Debug)]
@@ -46,25 +49,29 @@ pub(crate) fn scan_headers<F: Fs>(segment: &Segment<F>, offset: u64) -> Result<H
     Ok(summary)
 }
 
-/// Reads a segment in pieces of [`WINDOW_BYTES`], and keeps the last piece in memory.
+/// Reads a segment in pieces, and keeps the last piece in memory. The pieces grow from one page to [`WINDOW_BYTES`], and
+/// start small again after a large batch. A scan of large batches therefore reads little more than their headers.
 pub(crate) struct Window<'a, F: Fs> {
     segment: &'a Segment<F>,
     start: u64,
     bytes: Vec<u8>,
+    /// The size of the next piece.
+    readahead: u64,
 }
 
 impl<'a, F: Fs> Window<'a, F> {
     pub(crate) const fn new(segment: &'a Segment<F>) -> Self {
-        Self { segment, start: 0, bytes: Vec::new() }
+        Self { segment, start: 0, bytes: Vec::new(), readahead: PAGE as u64 }
     }
 
     /// Returns bytes of the file. The caller checks that the range is inside the file.
     fn get(&mut self, offset: u64, length: usize) -> Result<&[u8], IoFailure> {
         let end = offset + length as u64;
         if offset < self.start || end > self.start + self.bytes.len() as u64 {
-            let readahead = WINDOW_BYTES.min(self.segment.capacity - offset) as usize;
+            let readahead = self.readahead.min(self.segment.capacity - offset) as usize;
             self.bytes = self.segment.load_lossy(offset, readahead.max(length))?;
             self.start = offset;
+            self.readahead = WINDOW_BYTES.min(2 * self.readahead);
         }
         let at = (offset - self.start) as usize;
         Ok(&self.bytes[at..at + length])
@@ -103,6 +110,9 @@ impl<'a, F: Fs> Window<'a, F> {
     ) -> Result<Result<ScannedBatch, BatchFault>, IoFailure> {
         let table = self.get(offset + HEADER_BYTES as u64, header.table_bytes as usize)?;
         let table = Bytes::copy_from_slice(table);
+        if header.disk_bytes() >= LARGE_BATCH_BYTES {
+            self.readahead = PAGE as u64;
+        }
         Ok(header.blocks(&table).map(|blocks| ScannedBatch { offset, header, table, blocks }))
     }
 }

@@ -15,12 +15,16 @@ use crate::world::{CheckResult, Step, Violation, World, contents, find, snapshot
 /// Together, these scripts use all features of the log, most of them more than once. A segment has space for
 /// two small batches.
 #[rustfmt::skip]
-const SCRIPTS: [(&str, &[Step]); 17] = {
+const SCRIPTS: [(&str, &[Step]); 18] = {
     use Step::*;
     [
         ("compaction", &[
             Vote, Append(2, 2000), Settle, Append(2, 2000), Settle, Append(2, 2000), Settle, Append(2, 2000),
             Settle, Compact(1), Settle, Prepare(9), Append(1, 10),
+        ]),
+        ("segments that opening skips", &[
+            Vote, Append(2, 2000), Settle, Append(2, 2000), Settle, Append(2, 2000), Settle, Overwrite(3), Append(1, 30),
+            Cover(0), Append(1, 30), Settle, Reopen, Append(1, 30), Compact(0), Settle, Prepare(2),
         ]),
         ("votes", &[Vote, Settle, Vote, Vote, Settle, Reopen, Vote]),
         ("appends over segments", &[

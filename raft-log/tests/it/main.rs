@@ -14,6 +14,7 @@ mod group_commit;
 mod hook_fs;
 mod inspection;
 mod model;
+mod skipping;
 mod step;
 mod support;
 mod thread;

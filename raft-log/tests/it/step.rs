@@ -18,6 +18,8 @@ pub(crate) enum Step {
     Reset(u64),
     /// Publishes a snapshot that covers all but the last `n` entries. The log may remove the covered entries.
     Compact(u64),
+    /// Publishes a snapshot like `Compact`, but compacts nothing. From then on, the log is opened with `open_recent`.
+    Cover(u64),
     /// Runs the log until it is idle.
     Settle,
     /// Runs the log until it is idle, and then writes a mark (an empty batch that records earlier batches as

@@ -7,7 +7,7 @@ use std::time::Duration;
 use raft_core::NodeId;
 use raft_core::fs::Fs;
 use raft_core::snapshot::SnapshotMeta;
-use raft_core::storage::LogEvent;
+use raft_core::storage::{LogEvent, Sink};
 use raft_log::{LogOptions, OpenError, Opened, SegmentedLog, Verify, create, open};
 
 /// The directory of the log under test. Its parent directory exists.
@@ -62,10 +62,15 @@ pub(crate) fn open_log<F: Fs>(
     options: &LogOptions,
     floor: &SnapshotMeta,
 ) -> Result<TestLog<F>, OpenError> {
+    record_events(|sink| open(dir, fs.clone(), options, floor.last, sink))
+}
+
+pub(crate) fn record_events<F: Fs>(
+    open: impl FnOnce(Sink<LogEvent>) -> Result<(SegmentedLog<F>, Opened), OpenError>,
+) -> Result<TestLog<F>, OpenError> {
     let events = Events::default();
     let recorded = events.0.clone();
-    let sink = Arc::new(move |event| recorded.lock().unwrap().push(event));
-    let (log, opened) = open(dir, fs.clone(), options, floor.last, sink)?;
+    let (log, opened) = open(Arc::new(move |event| recorded.lock().unwrap().push(event)))?;
     Ok(TestLog { log, opened, events })
 }
 

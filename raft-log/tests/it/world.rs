@@ -9,11 +9,11 @@ use raft_core::fs::Fs;
 use raft_core::snapshot::SnapshotMeta;
 use raft_core::storage::{LogEvent, LogStore, ReadFailure, ReadRequest, Recovered, Write};
 use raft_core::testing::SimFs;
-use raft_core::{ClusterId, EntryId, HardState, LogIndex, NodeId, Term, WriteId};
-use raft_log::{LogOptions, RecoveryReport, SegmentedLog, create};
+use raft_core::{ClusterId, EntryId, HardState, LogIndex, NodeId, Options, Term, WriteId};
+use raft_log::{LogOptions, RecoveryReport, SegmentedLog, create, open, open_recent};
 
 pub(crate) use crate::step::Step;
-use crate::support::{DIR, SMALL, TestLog, node_id, open_log};
+use crate::support::{DIR, SMALL, TestLog, node_id, record_events};
 
 /// The reason why a check has failed, as text.
 pub(crate) type Violation = String;
@@ -182,6 +182,8 @@ pub(crate) struct World {
     pub(crate) floor: EntryId,
     /// The last entry that compaction may have removed.
     compacted: LogIndex,
+    /// Set if opening skips the segments that the snapshot covers.
+    raft: Option<Options>,
     created: bool,
     is_corrupt: bool,
     is_full: bool,
@@ -204,6 +206,7 @@ impl World {
             writes: Vec::new(),
             floor: EntryId::ZERO,
             compacted: LogIndex::ZERO,
+            raft: None,
             created: false,
             is_corrupt: false,
             is_full: false,
@@ -248,8 +251,11 @@ impl World {
     fn open(&mut self) -> CheckResult {
         self.failed_preparations += self.failed_preparations_since_open();
         (self.log, self.reports_full) = (None, false);
-        let mut opening =
-            open_log(&self.fs, Path::new(DIR), &self.options, &snapshot(self.floor)).map_err(to_violation)?;
+        let opening = record_events(|sink| match &self.raft {
+            Some(raft) => open_recent(Path::new(DIR), self.fs.clone(), &self.options, self.floor, raft, sink),
+            None => open(Path::new(DIR), self.fs.clone(), &self.options, self.floor, sink),
+        });
+        let mut opening = opening.map_err(to_violation)?;
         self.repair(&mut opening)?;
         let found = contents(&opening.log, &opening.opened.recovered)?;
         self.compacted = self.compacted.max(self.floor.index);
@@ -397,6 +403,11 @@ impl World {
                 let through = self.floor.index;
                 self.log_mut().log.compact(through);
             }
+            Step::Cover(keep) => {
+                self.settle()?;
+                self.floor = entry_before_last(keep);
+                self.raft = Some(Options { retained_entries: 0, ..Options::default() });
+            }
             Step::Settle => self.settle()?,
             Step::Mark => {
                 self.settle()?;
@@ -487,6 +498,7 @@ impl World {
             writes: self.writes.clone(),
             floor: self.floor,
             compacted: self.compacted,
+            raft: self.raft.clone(),
             created: self.created,
             is_corrupt: self.is_corrupt,
             is_full: self.is_full,
