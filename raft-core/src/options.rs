@@ -2,6 +2,13 @@
 
 use std::time::Duration;
 
+const DEFAULT_RETAINED_ENTRIES: u64 = 8192;
+const DEFAULT_MAX_LAG_BYTES: u64 = 1 << 30;
+
+/// By default, a peer may lag by this multiple of the snapshot's size. A peer that outpaces the writers misses less than
+/// one size during the transfer, and less than another while it verifies and loads the snapshot.
+const LAG_PER_SNAPSHOT_BYTE: u64 = 2;
+
 /// The options of a node. The defaults are suitable for a local network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
@@ -43,11 +50,16 @@ pub struct Options {
     /// The number of entries that compaction keeps in the log although the newest snapshot covers them. A
     /// peer that is at most this many entries behind the snapshot can catch up from the log. If these entries
     /// take more than `max_lag_bytes`, compaction keeps fewer.
+    ///
+    /// With the default value, compaction also keeps all entries after the second-newest snapshot. They are on disk in
+    /// any case, in case the newest snapshot becomes corrupt.
     pub retained_entries: u64,
     /// A leader keeps the entries that a reachable peer still needs, as long as the peer is less than this many
     /// bytes behind the second-newest snapshot. For example, while a peer installs a snapshot, the leader keeps
     /// the entries after that snapshot. With 0, the leader may compact these entries, and the peer then needs
     /// another snapshot.
+    ///
+    /// With the default value, the limit grows to twice the size of the newest snapshot. Any other value is exact.
     pub max_lag_bytes: u64,
 }
 
@@ -85,8 +97,8 @@ impl Default for Options {
             max_uncommitted_bytes: 32 << 20,
             cache_bytes: 32 << 20,
             max_applying_bytes: 8 << 20,
-            retained_entries: 8192,
-            max_lag_bytes: 1 << 30,
+            retained_entries: DEFAULT_RETAINED_ENTRIES,
+            max_lag_bytes: DEFAULT_MAX_LAG_BYTES,
         }
     }
 }
@@ -120,6 +132,21 @@ pub enum OptionsError {
 }
 
 impl Options {
+    /// Whether compaction keeps the entries after the second-newest snapshot.
+    pub(crate) const fn retains_previous_interval(&self) -> bool {
+        self.retained_entries == DEFAULT_RETAINED_ENTRIES
+    }
+
+    /// The effective value of `max_lag_bytes` for a state of `snapshot_bytes`.
+    pub(crate) fn lag_limit(&self, snapshot_bytes: u64) -> u64 {
+        match self.max_lag_bytes {
+            DEFAULT_MAX_LAG_BYTES => {
+                DEFAULT_MAX_LAG_BYTES.max(snapshot_bytes.saturating_mul(LAG_PER_SNAPSHOT_BYTE))
+            }
+            configured => configured,
+        }
+    }
+
     /// Checks the options.
     ///
     /// # Errors
@@ -144,5 +171,17 @@ impl Options {
             Some(Lease { max_drift_permille: found @ 1000.. }) => Err(OptionsError::Lease { found }),
             _ => Ok(()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_default_lag_limit_grows_with_the_snapshot() {
+        let default = Options::default();
+        assert_eq!((default.lag_limit(1 << 20), default.lag_limit(20 << 30)), (1 << 30, 40 << 30));
+        assert_eq!(Options { max_lag_bytes: 1 << 20, ..default }.lag_limit(20 << 30), 1 << 20);
     }
 }

@@ -102,6 +102,7 @@ where
         }
         self.snapshot_unreadable = ReadErrorFlag::default();
         self.applier.schedule.on_published(info.length);
+        self.raft.set_snapshot_bytes(info.length);
     }
 
     fn restore(&mut self, at: EntryId) {

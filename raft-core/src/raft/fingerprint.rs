@@ -75,6 +75,8 @@ impl Raft {
             disk_is_full,
             starts_peers_from_snapshot: _,
             snapshot,
+            previous_snapshot: _,
+            snapshot_bytes: _,
             snapshot_is_outdated,
             installing,
             election_timer,

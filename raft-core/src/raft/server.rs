@@ -75,6 +75,10 @@ pub(super) struct Server {
     pub(super) starts_peers_from_snapshot: bool,
     /// The newest snapshot that the snapshot store has published (made durable and available).
     pub(super) snapshot: SnapshotMeta,
+    /// The last index of the snapshot before `snapshot`, or zero if none was published since this node started.
+    pub(super) previous_snapshot: LogIndex,
+    /// The size of `snapshot`, or 0 if the driver has not reported it.
+    pub(super) snapshot_bytes: u64,
     /// See [`Input::SnapshotOutdated`](crate::Input::SnapshotOutdated).
     pub(super) snapshot_is_outdated: bool,
     pub(super) installing: Option<Installing>,

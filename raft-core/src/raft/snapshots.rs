@@ -35,6 +35,11 @@ impl Raft {
         }
     }
 
+    /// Reports the size of the snapshot that the store has just published.
+    pub(crate) const fn set_snapshot_bytes(&mut self, bytes: u64) {
+        self.server.snapshot_bytes = bytes;
+    }
+
     /// Compacts the log after the snapshot store has durably stored a snapshot of this node's own state.
     pub(super) fn on_snapshot_created(&mut self, meta: SnapshotMeta) {
         if meta.last.index > self.server.snapshot.last.index {
@@ -42,7 +47,7 @@ impl Raft {
                 Role::Leader(leader) if !self.server.disk_is_full => leader.compaction_limit(&self.server),
                 _ => None,
             };
-            self.server.snapshot = meta;
+            self.server.set_snapshot(meta);
             self.server.compact(needed_after);
         }
     }

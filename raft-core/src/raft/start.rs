@@ -85,6 +85,8 @@ impl Raft {
             fetches: BTreeMap::new(),
             next_fetch: 1,
             snapshot,
+            previous_snapshot: LogIndex::ZERO,
+            snapshot_bytes: 0,
             snapshot_is_outdated: false,
             installing: None,
             election_timer: ElectionTimer::at(now),

@@ -63,6 +63,31 @@ fn some_entries_before_a_snapshot_are_kept() {
     assert_eq!(node.raft.snapshot().last, entry(2, 4));
 }
 
+/// Appends and commits 10,000 entries on a follower, which is more than the default `retained_entries`. Then takes a
+/// snapshot, and returns the index before the first retained entry.
+fn base_after_next_snapshot(node: &mut Peer) -> u64 {
+    let last = node.last();
+    node.receives(2, append(2, last, &[2; 10_000], last.index.0 + 10_000));
+    node.takes_snapshot();
+    node.raft.status().base.index.0
+}
+
+#[test]
+fn by_default_the_entries_after_the_older_snapshot_are_kept_while_there_is_space() {
+    let mut node = Peer::with_log(&[1]).with_options(Options { retained_entries: 8192, ..options() });
+    assert_eq!(base_after_next_snapshot(&mut node), 1, "a peer with an empty log still gets the snapshot");
+    assert_eq!(base_after_next_snapshot(&mut node), 10_001);
+    assert_eq!(base_after_next_snapshot(&mut node), 20_001);
+    node.step(Input::DiskFull(true));
+    assert_eq!(node.raft.status().base, entry(2, 30_001));
+}
+
+#[test]
+fn any_other_number_of_retained_entries_is_exact() {
+    let mut node = Peer::with_log(&[1]).with_options(Options { retained_entries: 9000, ..options() });
+    assert_eq!(base_after_next_snapshot(&mut node), 1001);
+}
+
 /// A snapshot covers only applied entries. The entries after it stay in the log.
 #[test]
 fn entries_after_a_snapshot_are_kept() {

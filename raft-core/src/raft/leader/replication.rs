@@ -251,7 +251,8 @@ impl Leader {
     pub(in crate::raft) fn compaction_limit(&self, server: &Server) -> Option<LogIndex> {
         let bytes_after_snapshot = server.sizes.bytes_after(server.snapshot.last.index);
         let lag = |index| server.sizes.bytes_after(index).saturating_sub(bytes_after_snapshot);
-        let is_within_max_lag = |index: &LogIndex| lag(*index) < server.options.max_lag_bytes;
+        let max_lag = server.options.lag_limit(server.snapshot_bytes);
+        let is_within_max_lag = |index: &LogIndex| lag(*index) < max_lag;
         let reachable = self
             .progress
             .iter()

@@ -33,18 +33,34 @@ pub(in crate::raft) enum Installing {
 }
 
 impl Server {
-    /// Removes entries that the newest snapshot covers. The log keeps all entries after `needed_after`.
-    /// Unless the disk is full or nearly full, the log also keeps the last
-    /// [`Options::retained_entries`](crate::Options::retained_entries) entries that the snapshot covers. Slow
-    /// peers can then continue without a snapshot.
+    pub(in crate::raft) fn set_snapshot(&mut self, meta: SnapshotMeta) {
+        self.previous_snapshot = self.snapshot.last.index;
+        self.snapshot = meta;
+    }
+
+    /// The log keeps the entries after this one, so that a peer that was away can continue without a snapshot. See
+    /// [`Options::retained_entries`](crate::Options::retained_entries). A full or nearly full disk retains nothing.
+    fn retained_after(&self) -> LogIndex {
+        let covered = self.snapshot.last.index;
+        if self.disk_is_full {
+            return covered;
+        }
+        let by_count = LogIndex(covered.0.saturating_sub(self.options.retained_entries));
+        let configured = by_count.max(self.sizes.earliest_within(covered, self.options.max_lag_bytes));
+        if !self.options.retains_previous_interval() {
+            return configured;
+        }
+        // Dropping the very first entry makes a new member start from the snapshot instead of the whole log.
+        configured.min(self.previous_snapshot.max(LogIndex(1)))
+    }
+
+    /// Removes entries that the newest snapshot covers, except for the retained ones and those after `needed_after`.
     pub(in crate::raft) fn compact(&mut self, needed_after: Option<LogIndex>) {
         let covered = self.snapshot.last.index;
-        let retained = if self.disk_is_full { 0 } else { self.options.retained_entries };
-        let unneeded = LogIndex(covered.0.saturating_sub(retained));
-        let unneeded = unneeded.max(self.sizes.earliest_within(covered, self.options.max_lag_bytes));
+        let unneeded = self.retained_after();
         let unneeded = needed_after.map_or(unneeded, |needed| unneeded.min(needed));
         // If the snapshot covers a corrupt entry, compaction removes that entry and all before it, regardless
-        // of `retained` and `needed_after`. A peer that needs the removed entries gets the snapshot.
+        // of retention and `needed_after`. A peer that needs the removed entries gets the snapshot.
         let unneeded = self.corruption.last_hole_through(covered).map_or(unneeded, |hole| unneeded.max(hole));
         // The log keeps the entries that the state machine still has to receive, even if a snapshot from the
         // leader covers them. The log also keeps the entries after `durable_last`, because the log store may
@@ -108,7 +124,7 @@ impl Server {
         if self.first_hole().is_some_and(|hole| hole <= meta.last.index) {
             self.skip_corrupt_entries(&meta);
         }
-        self.snapshot = meta;
+        self.set_snapshot(meta);
         self.compact(None);
     }
 
@@ -163,6 +179,6 @@ impl Server {
             self.applying = Applying::new(meta.last.index);
             self.effects.push(Effect::Restore(meta.last));
         }
-        self.snapshot = meta;
+        self.set_snapshot(meta);
     }
 }
