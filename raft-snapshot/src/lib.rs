@@ -41,7 +41,7 @@ pub use file_error::{FileError, Flaw, Part};
 pub use inspect::{Inspected, inspect, reusable_bytes};
 pub use options::{MAX_CHUNK_BYTES, Options};
 #[doc(hidden)]
-pub use preview::{preview, preview_pages};
+pub use preview::{Verification, load_newest, preview, preview_pages};
 pub use recovery::{Damaged, Findings, OpenReport};
 pub use store::SnapshotFiles;
 pub use thread::SnapshotThread;

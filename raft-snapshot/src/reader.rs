@@ -3,6 +3,7 @@
 use std::io::{self, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::mpsc::Sender;
 
 use raft_core::fs::File;
 
@@ -20,6 +21,8 @@ pub(crate) struct BodyReader<F> {
     digest: Option<[u8; 32]>,
     max_state_version: u32,
     scan: Option<Scan<F>>,
+    /// Receives the result of the verification at EOF, for this chunk size.
+    on_end: Option<(Sender<Verified<F>>, u32)>,
 }
 
 impl<F: File> BodyReader<F> {
@@ -29,7 +32,12 @@ impl<F: File> BodyReader<F> {
     }
 
     pub(crate) const fn from_file(path: PathBuf, file: Arc<F>, max_state_version: u32) -> Self {
-        Self { path, file, digest: None, max_state_version, scan: None }
+        Self { path, file, digest: None, max_state_version, scan: None, on_end: None }
+    }
+
+    /// Reports the verified file to `receiver` before EOF.
+    pub(crate) fn report_to(self, receiver: Sender<Verified<F>>, chunk_bytes: u32) -> Self {
+        Self { on_end: Some((receiver, chunk_bytes)), ..self }
     }
 
     fn read_body(&mut self, buffer: &mut [u8]) -> Result<usize, Flaw> {
@@ -41,7 +49,13 @@ impl<F: File> BodyReader<F> {
         if body.is_empty() {
             let found = scan.digest();
             let expected = self.digest.unwrap_or(found);
-            return if found == expected { Ok(0) } else { Err(Flaw::Digest { found, expected }) };
+            if found != expected {
+                return Err(Flaw::Digest { found, expected });
+            }
+            if let Some((receiver, chunk_bytes)) = self.on_end.take() {
+                drop(receiver.send(scan.verified(chunk_bytes)));
+            }
+            return Ok(0);
         }
         let taken = body.len().min(buffer.len());
         buffer[..taken].copy_from_slice(&body[..taken]);

@@ -21,6 +21,7 @@ use crate::error::{FsError, OpenError};
 use crate::file_error::FileError;
 use crate::name::Name;
 use crate::options::Options;
+use crate::preview::Verification;
 use crate::scan::Verified;
 use crate::store::SnapshotFiles;
 
@@ -54,7 +55,22 @@ impl<F: Fs> SnapshotFiles<F> {
     /// # Errors
     /// See [`OpenError`].
     pub fn look(dir: &Path, fs: F, options: Options) -> Result<Findings<F>, OpenError> {
-        Findings::scan(dir, fs, options)
+        Self::look_with(dir, fs, options, None)
+    }
+
+    /// Like [`look`](Self::look), but does not read a snapshot again that [`load_newest`](crate::load_newest) has just
+    /// verified in this directory.
+    ///
+    /// # Errors
+    /// See [`OpenError`].
+    #[doc(hidden)]
+    pub fn look_with(
+        dir: &Path,
+        fs: F,
+        options: Options,
+        verification: Option<Verification<F>>,
+    ) -> Result<Findings<F>, OpenError> {
+        Findings::scan(dir, fs, options, verification)
     }
 }
 
@@ -124,7 +140,12 @@ pub struct Findings<F: Fs> {
 
 impl<F: Fs> Findings<F> {
     /// Examines `dir`. Creates the directory if it does not exist.
-    pub(crate) fn scan(dir: &Path, fs: F, options: Options) -> Result<Self, OpenError> {
+    fn scan(
+        dir: &Path,
+        fs: F,
+        options: Options,
+        mut verification: Option<Verification<F>>,
+    ) -> Result<Self, OpenError> {
         options.check()?;
         let directory = Directory::open(fs, dir)?;
         let names = directory.names()?;
@@ -132,7 +153,11 @@ impl<F: Fs> Findings<F> {
         published.sort_unstable_by_key(|last| last.index);
         let (mut latest, mut damaged) = (None, Vec::new());
         while let Some(&last) = published.last() {
-            match verify_snapshot(&directory, last, &options)? {
+            let verified = match verification.take_if(|verification| verification.last() == last) {
+                Some(Verification(snapshot)) => Ok(snapshot),
+                None => verify_snapshot(&directory, last, &options)?,
+            };
+            match verified {
                 Ok(snapshot) => {
                     latest = Some(snapshot);
                     break;

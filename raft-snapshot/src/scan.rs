@@ -7,6 +7,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
 
 use raft_core::fs::File;
 use raft_core::snapshot::{SnapshotInfo, SnapshotMeta};
@@ -17,6 +18,9 @@ use crate::format::{TRAILER_BYTES, Trailer, decode_header};
 use crate::layout::{Layout, file_bytes};
 use crate::options::Options;
 use crate::page::{self, Pages};
+
+/// How often a long scan logs its progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// One pass over a file. The scan verifies the header first. It verifies each page before returning the
 /// page's content, and the digest before reporting the end of the file.
@@ -31,6 +35,7 @@ pub(crate) struct Scan<F> {
     unread: Range<usize>,
     next_page: u64,
     hasher: blake3::Hasher,
+    progress_logged_at: Instant,
 }
 
 impl<F: File> Scan<F> {
@@ -40,7 +45,17 @@ impl<F: File> Scan<F> {
         let trailer = layout.read_trailer(&*file)?;
         let (page, hasher) = (Vec::new(), blake3::Hasher::new());
         let meta = SnapshotMeta::NONE;
-        let mut scan = Self { file, layout, meta, trailer, page, unread: 0..0, next_page: 0, hasher };
+        let mut scan = Self {
+            file,
+            layout,
+            meta,
+            trailer,
+            page,
+            unread: 0..0,
+            next_page: 0,
+            hasher,
+            progress_logged_at: Instant::now(),
+        };
         scan.meta = scan.read_header()?;
         Ok(scan)
     }
@@ -78,6 +93,16 @@ impl<F: File> Scan<F> {
         let Some((offset, length)) = self.layout.pages.range(self.next_page) else {
             return Ok(false);
         };
+        if self.progress_logged_at.elapsed() >= PROGRESS_INTERVAL {
+            self.progress_logged_at = Instant::now();
+            let pages = &self.layout.pages;
+            tracing::info!(
+                "reading the snapshot of entry {}: {} of {} MiB",
+                pages.last(),
+                offset >> 20,
+                pages.end() >> 20
+            );
+        }
         self.page.resize(length, 0);
         page::read(&*self.file, &mut self.page, offset)?;
         self.unread = 0..self.layout.pages.verify(self.next_page, &self.page)?.len();
@@ -89,6 +114,18 @@ impl<F: File> Scan<F> {
     /// The BLAKE3 hash of the whole file. Call this only after [`fill`](Self::fill) has reported the end.
     pub(crate) fn digest(&self) -> [u8; 32] {
         self.hasher.clone().update(&self.trailer.1).finalize().into()
+    }
+
+    /// The result of the scan. Call this only after [`fill`](Self::fill) has reported the end.
+    pub(crate) fn verified(&self, chunk_bytes: u32) -> Verified<F> {
+        let pages = self.layout.pages;
+        let info = SnapshotInfo {
+            meta: self.meta.clone(),
+            length: file_bytes(&pages),
+            chunk_bytes,
+            digest: self.digest(),
+        };
+        Verified { info, pages, file: Arc::clone(&self.file), is_unreadable: AtomicBool::new(false) }
     }
 }
 
@@ -125,9 +162,7 @@ impl<F: File> Verified<F> {
             after_page(&file, length).map_err(|source| Flaw::Read { offset: 0, length: 0, source })?;
             scan.consume(length);
         }
-        let (pages, digest) = (scan.layout.pages, scan.digest());
-        let info = SnapshotInfo { meta: scan.meta, length: file_bytes(&pages), chunk_bytes, digest };
-        Ok(Self { info, pages, file, is_unreadable: AtomicBool::new(false) })
+        Ok(scan.verified(chunk_bytes))
     }
 
     /// Checks that the snapshot ends at `last`, the entry that its file name states.

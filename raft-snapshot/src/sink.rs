@@ -109,7 +109,11 @@ impl<F: Fs> FileSink<F> {
         if free < needed {
             return Err(TransferError::NoRoom { last: self.last(), free, needed }.into());
         }
+        let is_new = file.is_empty().map_err(fs_error("read the size of the file", part))?;
         file.set_len(self.info.length).map_err(fs_error("set the length of the file", part))?;
+        if is_new {
+            return Ok((file, ChunkSet::default()));
+        }
         drop_cache(&file, part)?;
         let present =
             present_chunks(&file, &self.info, &self.shared.options).map_err(|flaw| flaw.with_path(part))?;

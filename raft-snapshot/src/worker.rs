@@ -184,7 +184,7 @@ impl<F: Fs> Worker<F> {
         self.published.push(last);
         self.published.dedup();
         self.shared.set_latest(snapshot);
-        tracing::debug!(%last, bytes = info.length, "snapshot published");
+        tracing::info!(%last, bytes = info.length, "snapshot published");
         Ok(info)
     }
 

@@ -83,6 +83,25 @@ fn a_preview_never_returns_a_corrupt_page() {
 }
 
 #[test]
+fn a_load_verifies_the_whole_file_so_that_opening_need_not() {
+    let (fs, path) = two_snapshots();
+    let intact = fs.contents(&path).unwrap();
+    // The load reads nothing itself, and the verification must still reach the end.
+    let load = || raft_snapshot::load_newest(DIR.as_ref(), &fs, SMALL, |_| Some(()));
+    let look =
+        |verification| raft_snapshot::SnapshotFiles::look_with(DIR.as_ref(), fs.clone(), SMALL, verification);
+    let expected = look(None).unwrap().latest().cloned();
+    let ((), verification) = load().unwrap();
+    for offset in 0..intact.len() {
+        let mut corrupt = intact.clone();
+        corrupt[offset] ^= 1;
+        fs.set_contents(&path, corrupt).unwrap();
+        assert!(load().is_none(), "offset {offset}");
+    }
+    assert_eq!(look(Some(verification)).unwrap().latest().cloned(), expected, "the file is not read again");
+}
+
+#[test]
 fn a_truncated_or_extended_file_is_detected() {
     let (fs, path) = two_snapshots();
     let intact = fs.contents(&path).unwrap();
