@@ -77,7 +77,8 @@ impl NodeConfig {
         let limit = self.memory.limit;
         let fit = |bytes: u64, divisor| Limit::cap_buffer(limit, bytes as usize, divisor) as u64;
         self.log.segment_bytes = self.tmpfs_segment_bytes();
-        self.raft.max_lag_bytes = fit(self.raft.max_lag_bytes, 32);
+        // Stay below the default, which would let the limit grow with the store.
+        self.raft.max_lag_bytes = fit(self.raft.max_lag_bytes.saturating_sub(1), 32);
         self.snapshots.every_bytes = Limit::cap_buffer(limit, self.snapshots.every_bytes, 32);
         // Disable snapshot alignment, because the log could grow by any amount before the next aligned index.
         self.snapshots.alignment = 1;

@@ -3,19 +3,26 @@
 use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use raft_core::fs::Fs;
+use raft_core::node::NodeHandle;
 use raft_log::Reserve;
+use tokio::time::sleep;
 
 use crate::node::bootstrap::{Newcomer, Superseded, SurvivorSearch, WaitReasonSender, join_cluster};
 use crate::node::data_dir::format::follow_cluster_version;
 use crate::node::disk_space;
 use crate::service::{Parts, Service, Shared, removal, upgrade};
+use crate::store::Store;
 use crate::tasks::clock;
 use crate::tasks::workers::Workers;
+
+/// How often a long replay of the log reports its progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs all tasks. Returns only on discovering that disaster recovery rebuilt the cluster without this node.
 pub(super) async fn run(
@@ -85,10 +92,26 @@ async fn run_tasks(
         boxed(service.detect_divergence()),
         boxed(service.run_memory_control()),
         boxed(service.log_guards()),
+        boxed(log_replay_progress(node)),
         boxed(service.snapshot_on_access_changes()),
     ]);
     while loops.next().await.is_some() {}
     pending().await
+}
+
+/// Logs the progress until the node has applied the entries that it had at startup.
+async fn log_replay_progress(node: &NodeHandle<Store>) {
+    let Some(at_startup) = node.status().await else { return };
+    let last = at_startup.raft.last.index;
+    let mut logged = at_startup.applied.index;
+    while logged < last {
+        sleep(PROGRESS_INTERVAL).await;
+        let applied = node.applied_index();
+        if logged < applied && applied < last {
+            tracing::info!("applying the log: entry {applied} of {last}");
+        }
+        logged = applied;
+    }
 }
 
 fn boxed<'a>(task: impl Future + Send + 'a) -> BoxFuture<'a, ()> {

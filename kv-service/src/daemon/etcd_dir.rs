@@ -14,6 +14,7 @@ use super::{CertificateFindings, Ports, StartError, certificates};
 use crate::config::NodeConfig;
 use crate::config::listen::ListenPlan;
 use crate::node::layout::{self, Contents};
+use crate::server::startup;
 use crate::takeover;
 use crate::takeover::preflight::{Preflight, PreflightError};
 
@@ -108,16 +109,14 @@ pub(super) async fn prepare(
     if layout::needs_takeover(&config.dir) {
         let wait_reason = watch::Sender::new(None);
         let connector = ports.network.connector();
-        let client = &mut *ports.client;
-        let mut probes = ProbeResponder {
-            name: &config.name,
-            client,
-            metrics,
-            wait_reason: &wait_reason,
+        let mut probes = ProbeResponder::new(startup::Settings {
+            name: config.name.clone(),
+            wait_reason: wait_reason.subscribe(),
+            max_clients: 0,
             refuses_channels: true,
-        };
-        let result =
-            probes.during(takeover::run(&settings, (&*connector, &mut *ports.peer), &wait_reason)).await;
+        });
+        let takeover = takeover::run(&settings, (&*connector, &mut *ports.peer), &wait_reason);
+        let result = probes.during(&mut *ports.client, metrics, takeover).await;
         result.map_err(|error| StartError::EtcdFolder { reason: error.to_string() })?;
     } else {
         choose_layout(&config.dir, settings.use_member_dir)?;

@@ -51,12 +51,12 @@ use crate::backup::continuous::{Archiver, BackupHost};
 use crate::config::{BackupConfig, NodeConfig, port_zero};
 use crate::limits::QUIET_START_TIME;
 use crate::memory::{Limit, Memory};
-use crate::node::bootstrap::{Introduction, LONE_FOUNDER_WAIT, Superseded};
+use crate::node::bootstrap::{Introduction, LONE_FOUNDER_WAIT, Superseded, WaitReasonSender};
 use crate::node::data_dir::DataDirectory;
 use crate::node::proposals::Tags;
 use crate::node::wiring::{NodeParts, RunningNode, transfer_leadership};
 use crate::node::{Os, calls, peer_records};
-use crate::server::{Monitoring, Policy, Server, ServerContext};
+use crate::server::{Monitoring, Policy, Server, ServerContext, startup};
 use crate::service::{self, Budget, Service, Shared};
 use crate::store::journal::{Journal, MAX_JOURNAL_BYTES};
 use crate::store::wall_clock::WallClock;
@@ -68,6 +68,7 @@ use descriptors::ConnectionLimits;
 use notify::{State, Supervisor};
 use opening::PreparedNode;
 pub(crate) use ports::Ports;
+use probes::ProbeResponder;
 use signals::Signals;
 
 /// The maximum time to wait until the clients have received their last responses.
@@ -208,10 +209,22 @@ fn start_archiver<H: BackupHost>(
     Some(Archiver::start(host, fs, settings, node.clone(), journal, clock.clone(), workers))
 }
 
+fn probe_responder(
+    config: &NodeConfig,
+    wait_reason: &WaitReasonSender,
+    limits: ConnectionLimits,
+) -> ProbeResponder {
+    ProbeResponder::new(startup::Settings {
+        name: config.name.clone(),
+        wait_reason: wait_reason.subscribe(),
+        max_clients: limits.clients as usize,
+        refuses_channels: false,
+    })
+}
+
 fn new_server(
     service: &Arc<Service>,
-    client: Box<dyn Listener>,
-    metrics: Option<Box<dyn Listener>>,
+    (client, metrics): (Box<dyn Listener>, Option<Box<dyn Listener>>),
     limits: ConnectionLimits,
     policy: Policy,
 ) -> Server {
@@ -233,11 +246,13 @@ impl<F: Fs> Daemon<F> {
         let wait_reason = watch::Sender::new(None);
         let shared_settings = config.shared_settings();
         let (budget, memory) = start_memory(&mut config, &dir, &workers)?;
-        let listeners = (&mut ports, &mut metrics);
-        let PreparedNode { directory, opened, local, profile, transport, ancestors, access, preloaded } =
-            PreparedNode::prepare(host, &config, &dir, listeners, &channels.0, (&wait_reason, &memory))
-                .await?;
         let limits = ConnectionLimits::from_rlimit(config.network.max_clients, &config.network.listen_urls());
+        let mut probes = probe_responder(&config, &wait_reason, limits);
+        let peer_port = (&ports.network, &mut *ports.peer);
+        let prepare =
+            PreparedNode::prepare(host, &config, &dir, peer_port, &channels.0, (&wait_reason, &memory));
+        let PreparedNode { directory, opened, local, profile, transport, ancestors, access, preloaded } =
+            probes.during(&mut *ports.client, &mut metrics, prepare).await?;
         let journal = config.backup.is_some().then(|| new_journal(host, &config, &memory));
         let shared = shared_state(host, &config, journal.as_ref(), (access, &memory), workers);
         let node_parts = NodeParts {
@@ -284,7 +299,8 @@ impl<F: Fs> Daemon<F> {
             tls: ports.network.tls(),
             backup: archiver.as_ref().map(Archiver::health),
         }));
-        let server = new_server(&service, ports.client, metrics, limits, Policy::new(config.policy));
+        let server =
+            new_server(&service, probes.hand_over(ports.client, metrics), limits, Policy::new(config.policy));
         let peers = calls::Server::start(streams, Arc::clone(&service));
         let background =
             Box::pin(background::run(service.clone(), directory.fs().clone(), log_reserve, wait_reason));

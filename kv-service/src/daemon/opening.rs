@@ -2,9 +2,9 @@
 //!
 //! 1. Apply `--force-new-cluster`.
 //! 2. Give a new or restored node its identity, which may mean waiting for other nodes.
-//! 3. Open the log and the snapshots, and check with the other members that this node may still run.
+//! 3. Load and verify the newest snapshot, open the log, and check with the other members that this node may still run.
 //! 4. Record the directory's format, and complete a pending recovery.
-//! 5. Wait for the store to load.
+//! 5. Finish loading the store, if step 3 could not.
 //!
 //! Step 4 is irreversible, so it comes after the checks in step 3. The only changes that step 3 can make are crash repair
 //! and a marker recording that the cluster was recovered without this node.
@@ -22,8 +22,7 @@ use raft_net::connector::{Connector, Listener};
 use super::migration::Migration;
 use super::plan::{Flag, Load, Plan, PlanInputs};
 use super::preload::Preload;
-use super::probes::ProbeResponder;
-use super::{Ports, StartError, access_file, recovery};
+use super::{StartError, access_file, recovery};
 use crate::config::{MembershipConfig, NodeConfig, Url};
 use crate::membership::newcomer::StartingNode;
 use crate::membership::roster::{self, Details};
@@ -49,49 +48,43 @@ pub(super) struct PreparedNode<F: Fs> {
 }
 
 impl<F: Fs> PreparedNode<F> {
-    /// May wait indefinitely for other nodes or for memory, and answers health probes meanwhile.
+    /// May wait indefinitely for other nodes or for memory.
     pub(super) async fn prepare(
         host: &impl Host<Fs = F>,
         config: &NodeConfig,
         data_dir: &Path,
-        (ports, metrics): (&mut Ports, &mut Option<Box<dyn Listener>>),
+        (network, peer_listener): (&Network, &mut dyn Listener),
         sinks: &Sinks,
         (wait_reason, memory): (&WaitReasonSender, &Memory),
     ) -> Result<Self, StartError> {
         let directory = host.lock(data_dir)?;
-        let connector = &ports.network.connector();
+        let connector = &network.connector();
         let plan = plan_and_recover(host, &directory, config, connector).await?;
 
-        let NodeConfig { name, log, membership: profile, .. } = config;
-        let mut probes = ProbeResponder {
-            name,
-            client: &mut *ports.client,
-            metrics,
-            wait_reason,
-            refuses_channels: false,
-        };
+        let NodeConfig { log, raft, membership: profile, .. } = config;
         let starting_node = StartingNode {
             directory: &directory,
             log,
             profile,
             connector,
-            listener: &mut *ports.peer,
+            listener: peer_listener,
             wait_reason,
         };
-        probes.during(starting_node.prepare(|id| local_identity(config, id, None))).await?;
+        starting_node.prepare(|id| local_identity(config, id, None)).await?;
 
         reject_foreign_directory(&directory, config, profile, connector).await?;
         let migration = Migration::detect(&directory)?;
-        let preload = match plan.load {
+        let mut preload = match plan.load {
             Load::Early => Preload::start(&directory, memory),
-            Load::AfterRecovery => None,
+            Load::AfterRecovery => Preload::Nothing,
         };
         let peers = Peers::from_join_list(&config.network.join, config.network.peer_address.as_str());
-        let mut opened = directory.open(log, sinks, peers)?;
+        let verification = preload.verification(memory).await;
+        let mut opened = directory.open_for_start(log, raft, sinks, peers, verification).await?;
         let mut local = profile.add_token(local_identity(config, opened.node_id, opened.cluster_id()));
         let members = opened.configuration().cloned();
         let members = members.as_ref();
-        if let Some((connectors, members)) = ports.network.per_member.as_ref().zip(members) {
+        if let Some((connectors, members)) = network.per_member.as_ref().zip(members) {
             connectors.follow(&Arc::new(members.clone()));
         }
         let remedies = profile.remedies();
@@ -102,21 +95,19 @@ impl<F: Fs> PreparedNode<F> {
         if plan.load == Load::AfterRecovery {
             // Close and reopen the files: recovery needs exclusive access and writes a new snapshot.
             drop(opened);
-            recovery::complete(&directory, log)?;
-            opened = directory.open(log, sinks, peers)?;
+            let options = *log;
+            directory.run_blocking(move |directory| recovery::complete(directory, &options)).await?;
+            opened = directory.open_for_start(log, raft, sinks, peers, None).await?;
         }
 
         log_startup(config, data_dir, &opened, &local);
         promise::wait_out_previous_lease(&directory.side_files(), &config.raft).await;
         let mut profile = profile.clone();
         profile.has_moved = has_moved(&opened, &local, &profile);
-        let transport = transport_options(config, migration, &ports.network);
+        let transport = transport_options(config, migration, network);
         warn_of_scheme_mismatch(members, local.node_id, transport.addresses_need_certificate);
         let access = access_file::load(directory.side_files(), &opened.recovered);
-        let preloaded = match preload {
-            Some(preload) => preload.finish(&opened, memory, &mut probes).await,
-            None => None,
-        };
+        let preloaded = preload.finish(&directory, &opened, memory, wait_reason).await;
         Ok(Self { directory, opened, local, profile, transport, ancestors, access, preloaded })
     }
 }

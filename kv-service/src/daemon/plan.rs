@@ -56,7 +56,7 @@ pub(super) enum Force {
 /// When to load the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Load {
-    /// In the background, while the log and the snapshot are verified.
+    /// Before the log is opened. The load also verifies the snapshot.
     Early,
     /// After completing a recovery, which replaces the snapshot.
     AfterRecovery,

@@ -1,54 +1,51 @@
-//! Answers health probes while startup waits for other nodes or for memory, so that a supervisor does not restart the
-//! node. At all other times during startup, connections stay in the listen backlog and are served once the node runs.
+//! Answers health probes from the moment that the ports are bound until the server starts, so that a supervisor does not
+//! restart a node that is loading a large store or waiting for its peers.
+//!
+//! The probes run on the consensus thread, so startup must move slow disk work to other threads.
 
-use std::convert::Infallible;
 use std::future::pending;
 
 use raft_net::connector::Listener;
 
-use crate::node::bootstrap::WaitReasonSender;
-use crate::server::startup;
+use crate::server::startup::{Settings, StartupPort};
 
-/// Borrows the client and metrics ports until the server starts.
-pub(super) struct ProbeResponder<'a> {
-    pub(super) name: &'a str,
-    pub(super) client: &'a mut dyn Listener,
-    pub(super) metrics: &'a mut Option<Box<dyn Listener>>,
-    /// Included in the responses.
-    pub(super) wait_reason: &'a WaitReasonSender,
-    /// Whether to keep gRPC channels from becoming ready. During a migration from etcd, this makes clients stay with
-    /// the members that still run etcd.
-    pub(super) refuses_channels: bool,
+/// Serves the client and metrics ports until the server starts.
+pub(super) struct ProbeResponder {
+    client: StartupPort,
+    metrics: StartupPort,
 }
 
-impl ProbeResponder<'_> {
+impl ProbeResponder {
+    pub(super) fn new(client: Settings) -> Self {
+        let metrics = Settings { max_clients: 0, refuses_channels: false, ..client.clone() };
+        Self { client: StartupPort::new(client), metrics: StartupPort::new(metrics) }
+    }
+
     /// Answers probes until `step` completes.
-    pub(super) async fn during<T>(&mut self, step: impl Future<Output = T>) -> T {
+    pub(super) async fn during<T>(
+        &mut self,
+        client: &mut dyn Listener,
+        metrics: &mut Option<Box<dyn Listener>>,
+        step: impl Future<Output = T>,
+    ) -> T {
+        let metrics = async {
+            let Some(listener) = metrics else { return pending().await };
+            self.metrics.serve(&mut **listener).await
+        };
         tokio::select! {
             biased;
             output = step => output,
-            never = self.run() => match never {},
+            never = self.client.serve(client) => match never {},
+            never = metrics => match never {},
         }
     }
 
-    /// Answers probes until the future is dropped.
-    pub(super) async fn run(&mut self) -> Infallible {
-        let client = async {
-            if self.refuses_channels {
-                startup::serve_without_channels(&mut *self.client, self.name, self.wait_reason.subscribe())
-                    .await
-            } else {
-                startup::serve_not_ready(&mut *self.client, self.name, self.wait_reason.subscribe()).await
-            }
-        };
-        let metrics = async {
-            let Some(listener) = self.metrics.as_mut() else { return pending().await };
-            startup::serve_not_ready(&mut **listener, self.name, self.wait_reason.subscribe()).await
-        };
-        tokio::select! {
-            biased;
-            never = client => never,
-            never = metrics => never,
-        }
+    /// Returns the server's listeners, which also yield the connections that have waited for it.
+    pub(super) fn hand_over(
+        self,
+        client: Box<dyn Listener>,
+        metrics: Option<Box<dyn Listener>>,
+    ) -> (Box<dyn Listener>, Option<Box<dyn Listener>>) {
+        (self.client.hand_over(client), metrics.map(|listener| self.metrics.hand_over(listener)))
     }
 }

@@ -575,8 +575,9 @@ pub(crate) const MEMBER_CHANGE_BACKOFF: Duration = Duration::from_millis(10);
 /// How long a starting node leaves clients in the listen backlog before telling them what it is waiting for.
 pub(crate) const QUIET_START_TIME: Duration = Duration::from_secs(1);
 
-/// Per-port limit on concurrent connections while startup is waiting.
-pub(crate) const MAX_CONNECTIONS_WHILE_WAITING: usize = 64;
+/// Bounds on a port's connections during startup. Beyond its limit, a new connection replaces the oldest.
+pub(crate) const MIN_CONNECTIONS_WHILE_STARTING: usize = 64;
+pub(crate) const MAX_CONNECTIONS_WHILE_STARTING: usize = 1024;
 
 /// The delay before a node retries recording its name and URLs in the cluster membership.
 pub(crate) const PROFILE_PUBLISH_BACKOFF: Duration = Duration::from_secs(1);

@@ -92,7 +92,9 @@ impl Seed {
         let directory = node.directory;
         let failed = |reason| StartError::Join { dir: directory.path().to_owned(), reason };
         let (sinks, errors) = error_sinks();
-        let opened = directory.open(node.log, &sinks, Peers::Unknown)?;
+        let log = *node.log;
+        let opened =
+            directory.run_blocking(move |directory| directory.open(&log, &sinks, Peers::Unknown)).await?;
         let last = opened.recovered.last;
         if last == opened.newest_snapshot().last && opened.recovered.hard_state.current_term == TERM {
             let version =

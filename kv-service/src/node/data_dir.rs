@@ -34,6 +34,7 @@ use std::fs::{File, TryLockError};
 use std::io;
 use std::io::ErrorKind::{InvalidInput, PermissionDenied};
 use std::os::unix::fs::PermissionsExt;
+use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
@@ -47,9 +48,10 @@ use raft_core::snapshot::{SnapshotMeta, SnapshotView};
 use raft_core::storage::{LogEvent, LogStore, Recovered, SnapshotEvent, SnapshotStore, StoreError, Write};
 use raft_core::types::{ClusterId, EntryId, NodeId};
 use raft_log::{LogOptions, RecoveryReport, SegmentedLog};
-use raft_snapshot::SnapshotFiles;
+use raft_snapshot::{SnapshotFiles, Verification};
 use rand::TryRng;
 use rand::rngs::SysRng;
+use tokio::task::spawn_blocking;
 
 use super::remedies::AWAIT_SNAPSHOT;
 
@@ -74,7 +76,7 @@ const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 pub(crate) struct DataDirectory<F: Fs = StdFs> {
     fs: F,
     path: PathBuf,
-    _lock: F::Lock,
+    lock: Arc<F::Lock>,
 }
 
 /// Whether a node may have peers that can replace a lost snapshot. The caller must supply this
@@ -181,7 +183,7 @@ impl<F: Fs> DataDirectory<F> {
             io::ErrorKind::WouldBlock => FolderError::InUse { path: path.to_owned() },
             _ => io_error("open the lock file", &file, "choose a --dir that this user can write")(source),
         })?;
-        Ok(Self { fs, path: path.to_owned(), _lock: lock })
+        Ok(Self { fs, path: path.to_owned(), lock: Arc::new(lock) })
     }
 
     pub(crate) const fn fs(&self) -> &F {
@@ -190,6 +192,21 @@ impl<F: Fs> DataDirectory<F> {
 
     pub(crate) fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Runs slow disk work on a blocking thread, so that the caller's thread keeps answering probes and signals. If the
+    /// future is dropped, the directory stays locked until the work ends.
+    pub(crate) async fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> T {
+        let directory = Self { fs: self.fs.clone(), path: self.path.clone(), lock: Arc::clone(&self.lock) };
+        match spawn_blocking(move || work(&directory)).await {
+            Ok(output) => output,
+            Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
+            // The runtime is shutting down, and will drop this future.
+            Err(_cancelled) => std::future::pending().await,
+        }
     }
 
     /// Durably creates an empty file, unless the file exists.
@@ -202,19 +219,54 @@ impl<F: Fs> DataDirectory<F> {
         self.fs.sync_dir(&self.path).map_err(io_error("sync the directory", &self.path, ACCESS_ADVICE))
     }
 
-    /// Opens the contents of the directory. A new directory gets a node id and an empty log.
+    /// Opens the contents of the directory, and reads the whole log. A new directory gets a node id and an empty log.
     pub(crate) fn open(
         &self,
         options: &LogOptions,
         sinks: &Sinks,
         peers: Peers,
     ) -> Result<Opened<F>, FolderError> {
+        self.open_with(options, sinks, peers, None, None)
+    }
+
+    /// Like [`open`](Self::open), but on a blocking thread, and reads only what a node with the options `raft` needs.
+    pub(crate) async fn open_for_start(
+        &self,
+        options: &LogOptions,
+        raft: &raft_core::Options,
+        sinks: &Sinks,
+        peers: Peers,
+        verification: Option<Verification<F>>,
+    ) -> Result<Opened<F>, FolderError> {
+        let options = *options;
+        let raft = raft.clone();
+        let sinks = sinks.clone();
+        self.run_blocking(move |directory| {
+            directory.open_with(&options, &sinks, peers, Some(&raft), verification)
+        })
+        .await
+    }
+
+    fn open_with(
+        &self,
+        options: &LogOptions,
+        sinks: &Sinks,
+        peers: Peers,
+        raft: Option<&raft_core::Options>,
+        verification: Option<Verification<F>>,
+    ) -> Result<Opened<F>, FolderError> {
+        let snapshot_dir = self.path.join(SNAPSHOTS);
         let snapshot_options = raft_snapshot::Options::default();
-        let scan = SnapshotFiles::look(&self.path.join(SNAPSHOTS), self.fs.clone(), snapshot_options)?;
+        let scan = SnapshotFiles::look_with(&snapshot_dir, self.fs.clone(), snapshot_options, verification)?;
         let newest = scan.latest().map_or(SnapshotMeta::NONE, |info| info.meta.clone());
         let log_path = self.path.join(LOG);
         let options = &self.fit_to_disk(options);
-        let open = |floor| raft_log::open(&log_path, self.fs.clone(), options, floor, sinks.log.clone());
+        let open = |floor| match raft {
+            Some(raft) => {
+                raft_log::open_recent(&log_path, self.fs.clone(), options, floor, raft, sinks.log.clone())
+            }
+            None => raft_log::open(&log_path, self.fs.clone(), options, floor, sinks.log.clone()),
+        };
         let opened = match open(newest.last) {
             Err(raft_log::OpenError::NotInitialised { .. }) => {
                 if newest.last != EntryId::ZERO || !scan.damaged().is_empty() {
@@ -239,7 +291,6 @@ impl<F: Fs> DataDirectory<F> {
         };
         let lost_through = recovered.starts_after(newest.last).then_some(recovered.base);
         let (snapshots, snapshot_report) = scan.repair(sinks.snapshots.clone());
-        let snapshot_dir = self.path.join(SNAPSHOTS);
         let fs = self.fs.clone();
         log.reserve().count_reusable(move || raft_snapshot::reusable_bytes(&snapshot_dir, &fs));
         let findings = Findings { log: report, snapshots: snapshot_report, lost_through };
@@ -365,6 +416,9 @@ impl Findings {
 impl fmt::Display for Findings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} segments, {} batches", self.log.segments, self.log.batches)?;
+        if self.log.skipped_segments > 0 {
+            write!(f, ", {} older segments skipped", self.log.skipped_segments)?;
+        }
         match &self.snapshots.latest {
             Some(info) => write!(f, ", snapshot of entry {}", info.meta.last),
             None => f.write_str(", no snapshot"),

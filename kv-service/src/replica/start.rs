@@ -231,8 +231,8 @@ async fn prepare(
         listener.map_err(|source| StartError::Listen { port: "peer", address: listen.clone(), source })?;
     let (listener, port_closed) = ending::notify_on_close(listener);
     let (directory, channels) = (DataDirectory::lock(&dir)?, node::channels());
-    let opened =
-        directory.open(&extra.log, &channels.0, Peers::from_join_list(&replicas, address.as_str()))?;
+    let peers = Peers::from_join_list(&replicas, address.as_str());
+    let opened = directory.open_for_start(&extra.log, &raft, &channels.0, peers, None).await?;
     let mut local = Local {
         node_id: opened.node_id,
         name,

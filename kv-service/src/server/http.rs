@@ -11,5 +11,5 @@ mod routes;
 mod top;
 mod ui;
 
-pub(super) use connection::{Version, serve, serve_with};
+pub(super) use connection::{Sniffed, Version, serve, serve_with};
 pub(crate) use http2::Resources;

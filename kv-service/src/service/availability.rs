@@ -71,7 +71,10 @@ impl Health {
         let mut detector = StallDetector::new(APPLY_CHECK_INTERVAL, election_timeout);
         while let Some(status) = node.status().await {
             let applied = status.applied.index;
-            let is_stalled = detector.check(applied, status.raft.last.index);
+            // Installing a snapshot takes as long as the store is large, and is no sign of a fault.
+            let is_installing = status.raft.is_receiving_snapshot || applied < status.raft.snapshot.index;
+            let is_stalled =
+                detector.check(applied, if is_installing { applied } else { status.raft.last.index });
             self.update(|condition| {
                 condition.stalled_at = is_stalled.then_some(applied);
                 condition.network_fault = NetworkFault::detect(&status.raft, is_stalled);

@@ -49,6 +49,7 @@ mod real_input;
 mod references;
 mod releases;
 mod replica;
+mod restart;
 mod rolling;
 mod salvage;
 mod sessions;

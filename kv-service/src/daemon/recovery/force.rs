@@ -76,7 +76,10 @@ async fn recover<F: Fs>(
         };
         StartError::NotForced { reason }
     };
-    let recovery = PreparedRecovery::prepare(directory, &config.log, new_cluster, true).map_err(failed)?;
+    let log = config.log;
+    let prepared = directory
+        .run_blocking(move |directory| PreparedRecovery::prepare(directory, &log, new_cluster, true));
+    let recovery = prepared.await.map_err(failed)?;
     if force == Force::RecoverIfLost {
         let listed = config.network.other_peers();
         if let Err(error) = recovery.check_others(directory, &listed, connector).await {

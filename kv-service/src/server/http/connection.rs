@@ -77,9 +77,9 @@ pub(crate) async fn serve_with<F: Future<Output = Response<Outgoing>>>(
 }
 
 /// A connection whose first bytes the node has already read, to detect the protocol.
-struct Sniffed {
-    first_bytes: BytesMut,
-    stream: BoxStream,
+pub(crate) struct Sniffed {
+    pub(crate) first_bytes: BytesMut,
+    pub(crate) stream: BoxStream,
 }
 
 impl AsyncRead for Sniffed {
