@@ -4,6 +4,7 @@ use kv_client::command::{Operation, Transaction};
 
 use super::waiting_reads::request;
 use super::*;
+use crate::config::PolicyConfig;
 use crate::limits::shutdown::{DRAIN_CHECK_INTERVAL, DRAIN_TIMEOUT, MIN_DRAIN_BYTES_PER_SECOND};
 use crate::service::Work;
 
@@ -34,7 +35,14 @@ impl Listing {
         let service = &node.context.service;
         let resources = service.connect(None);
         let permit = service.permit(&resources, Work::LongRead).await;
-        let (mut client, served) = node.dial_as(Capacity::Available, resources);
+        let (mut client, stream) = duplex(STREAM_BYTES);
+        let policy =
+            Arc::new(Policy::new(PolicyConfig { has_json_gateway: true, ..PolicyConfig::default() }));
+        let context = node.context.clone();
+        let served =
+            serve(Box::new(stream), Access::default(), Capacity::Available, resources, context, policy);
+        let mut clients = Clients::default();
+        clients.connections.spawn(async { served.await.unwrap() });
         let body = r#"{"key":"aw==","range_end":"bA=="}"#;
         let list =
             format!("POST /v3/kv/range HTTP/1.1\r\nhost: a\r\ncontent-length: {}\r\n\r\n{body}", body.len());
@@ -46,8 +54,6 @@ impl Listing {
         let mut status = [0; 12];
         client.read_exact(&mut status).await.unwrap();
         assert_eq!(&status, b"HTTP/1.1 200");
-        let mut clients = Clients::default();
-        clients.connections.spawn(async { drop(served.await) });
         Self { node, clients, client }
     }
 
