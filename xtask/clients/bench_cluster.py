@@ -77,6 +77,8 @@ class Processes(contextlib.ExitStack):
         self.data.mkdir()
         self.callback(shutil.rmtree, self.data, ignore_errors=True)
         self.running: dict[str, Process] = {}
+        # The timeout of `until`, in seconds.
+        self.timeout = LIMIT
 
     def start(self, name: str, command: Sequence[str], **options: Any) -> Process:
         with open(self.logs / f"{name}.log", "ab") as log:
@@ -118,11 +120,11 @@ class Processes(contextlib.ExitStack):
                 raise self.ended(name)
 
     def until(self, what: str, condition: Callable[[], object], pause: float = 0.005) -> None:
-        end = time.monotonic() + LIMIT
+        end = time.monotonic() + self.timeout
         while not condition():
             self.check()
             if time.monotonic() > end:
-                raise Failure(f"{what}: not reached within {LIMIT} s")
+                raise Failure(f"{what}: not reached within {self.timeout} s")
             time.sleep(pause)
 
 
@@ -232,10 +234,20 @@ class Cluster(Processes):
         status = pathlib.Path(f"/proc/{self.running[name].pid}/status").read_text()
         return int(status.partition(f"{field}:")[2].split()[0]) * 1024
 
-    def written_bytes(self, name: str) -> int:
-        """The bytes that a node has written to disk since its start."""
+    def io_bytes(self, name: str, field: str) -> int:
+        """A node's disk traffic since its start. `field` is `read_bytes` or `write_bytes`."""
         counters = pathlib.Path(f"/proc/{self.running[name].pid}/io").read_text()
-        return int(counters.partition("write_bytes:")[2].split()[0])
+        return int(counters.partition(f"{field}:")[2].split()[0])
+
+    def metric(self, name: str, metric: str) -> float:
+        """Returns the sum over all labels of a node's metric."""
+        with contextlib.closing(self.connection(name)) as node:
+            node.connection.request("GET", "/metrics")
+            lines = node.connection.getresponse().read().decode().splitlines()
+        values = [float(line.split()[-1]) for line in lines if line.startswith((f"{metric} ", metric + "{"))]
+        if not values:
+            raise Failure(f"{name} has no metric {metric}")
+        return sum(values)
 
     def settle(self) -> None:
         """Waits until all nodes have applied the committed entries, and use less than 30 % of a core."""

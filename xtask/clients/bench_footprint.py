@@ -111,8 +111,8 @@ class Client:
     def revision(self) -> int:
         return int(self.send("kv/range", key=b"?").result().header.revision)
 
-    def fill(self, puts: Iterator[Json]) -> None:
-        while batch := list(itertools.islice(puts, PUTS_PER_FILL)):
+    def fill(self, puts: Iterator[Json], per_transaction: int = PUTS_PER_FILL) -> None:
+        while batch := list(itertools.islice(puts, per_transaction)):
             # A transaction may write each key only once.
             operations = {put["key"]: {"request_put": put} for put in batch}
             self.send("kv/txn", success=operations.values()).result()
@@ -130,12 +130,15 @@ class Client:
         if not all(future.result().succeeded for future in futures):
             raise Failure("an update did not find its key")
 
-    def read_pages(self, directory: bytes) -> None:
+    def read_pages(self, directory: bytes, revision: int = 0) -> int:
+        """Returns the number of keys."""
         start = directory + b"/"
-        while (
-            page := self.send("kv/range", key=start, range_end=directory + b"0", limit=PAGE_KEYS).result().kvs
-        ):
+        options = {"range_end": directory + b"0", "limit": PAGE_KEYS, "revision": revision}
+        keys = 0
+        while page := self.send("kv/range", key=start, **options).result().kvs:
             start = page[-1].key + b"\0"
+            keys += len(page)
+        return keys
 
     def watch(self, revision: int, events: int) -> None:
         """Returns after that many events."""
@@ -159,7 +162,7 @@ def run_periods(cluster: Cluster, client: Client, workload: Workload, pool: Thre
     # An API server lists everything at startup.
     client.read_pages(b"/registry")
     cpu_before = cluster.cpu_seconds()
-    written_before = cluster.written_bytes(NODE)
+    written_before = cluster.io_bytes(NODE, "write_bytes")
     put_before = workload.bytes_put
     for _ in range(PERIODS):
         revision = client.revision()
@@ -183,7 +186,7 @@ def run_periods(cluster: Cluster, client: Client, workload: Workload, pool: Thre
         anonymous=statistics.mean(anonymous),
         store_size=store_size,
         cpu_per_write=(cluster.cpu_seconds() - cpu_before) / (PERIODS * workload.writes_per_period),
-        written=(cluster.written_bytes(NODE) - written_before) / (workload.bytes_put - put_before),
+        written=(cluster.io_bytes(NODE, "write_bytes") - written_before) / (workload.bytes_put - put_before),
         backed_up=backup_bytes / workload.bytes_put,
     )
 

@@ -8,6 +8,7 @@ import base64
 import collections
 import contextlib
 import dataclasses
+import functools
 import json
 import math
 import os
@@ -304,9 +305,7 @@ class Bench:
                 self.add("CPU time per watch event", name, cost)
 
     def footprint(self) -> None:
-        # Child processes only call exec, so gRPC need not prepare for a fork.
-        os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
-        # The other rows run without grpcio.
+        # Most rows run without grpcio.
         from bench_footprint import Workload, measure
 
         kvd = self.stores[-1]
@@ -327,6 +326,19 @@ class Bench:
                 else:
                     self.add(f"{what}: peak size with history", store.name, result.store_size, megabytes)
 
+    def large(self) -> None:
+        # Most rows run without grpcio.
+        from bench_large import measure
+
+        size = self.options.gigabytes
+
+        def report(store: Store, title: str, value: float, unit: str) -> None:
+            self.add(f"{size:g} GB: {title}", store.name, value, duration if unit == "seconds" else megabytes)
+
+        for number in range(self.options.rounds):
+            for store in reversed(self.stores) if number % 2 else self.stores:
+                measure(self.root, store, self.tls, size, functools.partial(report, store))
+
 
 ROWS = {
     "kubernetes": Bench.kubernetes,
@@ -337,6 +349,7 @@ ROWS = {
     "restart": Bench.restart,
     "watchers": Bench.watchers,
     "footprint": Bench.footprint,
+    "large": Bench.large,
 }
 
 
@@ -399,7 +412,10 @@ def main() -> int:
         parser.add_argument(f"--{program}", metavar="FILE")
     for number in "rounds", "seconds", "megabytes":
         parser.add_argument(f"--{number}", type=int, required=True)
+    parser.add_argument("--gigabytes", type=float, required=True)
     options = parser.parse_args()
+    # Child processes only call exec, so gRPC need not prepare for a fork.
+    os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
     for stop in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
         signal.signal(stop, lambda number, _: sys.exit(128 + number))
     root = pathlib.Path(tempfile.mkdtemp(prefix="kvd-bench-"))

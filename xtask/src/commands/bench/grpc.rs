@@ -17,12 +17,13 @@ use crate::{build, command, workspace};
 pub(super) const LOCAL_CLUSTER_OPTIONS: [&str; 4] = ["callers", "connections", "json", "dir"];
 
 /// The options that apply to the `--etcd` comparison, but not to `--distance` or `--turns`.
-const ETCD_OPTIONS: [&str; 8] =
-    ["seconds", "rows", "megabytes", "loads", "rounds", "kvd_only", "no_noise", "svg"];
+const ETCD_OPTIONS: [&str; 9] =
+    ["seconds", "rows", "megabytes", "gigabytes", "loads", "rounds", "kvd_only", "no_noise", "svg"];
 
 const DEFAULT_SECONDS: u32 = 10;
 const DEFAULT_ROUNDS: u32 = 3;
 const DEFAULT_MEGABYTES: u32 = 600;
+const DEFAULT_GIGABYTES: f64 = 1.0;
 
 /// The default workloads for the `minimal` row. The list is short because each workload takes a minute, and another
 /// minute if it is repeated while a second, "noisy" client loads the cluster.
@@ -42,6 +43,7 @@ enum Row {
     Restart,
     Watchers,
     Footprint,
+    Large,
     Minimal,
 }
 
@@ -53,12 +55,15 @@ pub(super) struct GrpcArgs {
     #[arg(long, value_name = "FILE", group = "own_clusters", conflicts_with_all = LOCAL_CLUSTER_OPTIONS)]
     #[arg(conflicts_with_all = ["sizes", "events"])]
     etcd: Option<Option<PathBuf>>,
-    /// Rows of the comparison table to measure [default: all, or only "minimal" with --loads]
+    /// Rows of the comparison table to measure [default: all except "large", or only "minimal" with --loads]
     #[arg(long, value_name = "NAME,…", value_delimiter = ',', requires = "etcd")]
     rows: Vec<Row>,
     /// Store size for the "restart" and "footprint" rows [default: 600]
     #[arg(long, requires = "etcd", value_parser = clap::value_parser!(u32).range(1..))]
     megabytes: Option<u32>,
+    /// Store size for the "large" row, which needs four times as much memory [default: 1]
+    #[arg(long, requires = "etcd", requires = "rows", value_parser = positive_number)]
+    gigabytes: Option<f64>,
     /// Workloads for the minimal client, each run with and without a noisy client: put, get, put-all, get-all, one-put,
     /// one-put-follower, one-get, watchers, quiet [default: put and get, without the noisy client]
     #[arg(long, value_name = "NAME,…", value_delimiter = ',', requires = "etcd")]
@@ -95,6 +100,11 @@ pub(super) struct GrpcArgs {
     bin_dir: Option<PathBuf>,
 }
 
+fn positive_number(text: &str) -> Result<f64, &'static str> {
+    let number = text.parse::<f64>().ok();
+    number.filter(|number| number.is_finite() && *number > 0.0).ok_or("expected a number above 0")
+}
+
 impl GrpcArgs {
     pub(super) const fn is_set(&self) -> bool {
         self.etcd.is_some() || self.distance || self.turns
@@ -108,7 +118,8 @@ impl GrpcArgs {
             Row::Minimal => !self.minimal_loads().is_empty() || self.svg.is_some(),
             _ => false,
         };
-        let is_selected = |row: &Row| all || self.rows.contains(row) || implied(*row);
+        // `Large` takes minutes for each gigabyte and round, so it runs only on request.
+        let is_selected = |row: &Row| (all && *row != Row::Large) || self.rows.contains(row) || implied(*row);
         Row::value_variants().iter().copied().filter(is_selected).collect()
     }
 
@@ -219,12 +230,14 @@ fn side_by_side_command(
     }
     version(Command::new("python3").arg("--version"))
         .context("cannot run python3, which every benchmark except --rows minimal needs")?;
-    let python = if rows.contains(&Row::Footprint) { tools.grpc_python()? } else { PathBuf::from("python3") };
+    let needs_grpc = rows.iter().any(|row| matches!(row, Row::Footprint | Row::Large));
+    let python = if needs_grpc { tools.grpc_python()? } else { PathBuf::from("python3") };
     let mut script = Command::new(python);
     script.arg("-B").arg(workspace::root().join("xtask/clients/side_by_side.py"));
     let values = rows.iter().filter(|&&row| row != Row::Minimal).filter_map(Row::to_possible_value);
     script.args(values.map(|value| value.get_name().to_owned()));
     script.arg(format!("--megabytes={}", args.megabytes.unwrap_or(DEFAULT_MEGABYTES)));
+    script.arg(format!("--gigabytes={}", args.gigabytes.unwrap_or(DEFAULT_GIGABYTES)));
     if rows.contains(&Row::Kubernetes) || rows.contains(&Row::Footprint) {
         let server = tools.api_server()?;
         versions.push(format!("Kubernetes {}", version(Command::new(&server).arg("--version"))?));
@@ -260,12 +273,22 @@ mod tests {
 
     #[test]
     fn the_flags_choose_the_rows() {
-        assert_eq!(rows(&["--svg=chart.svg"]), Row::value_variants());
+        let mut default_rows = Row::value_variants().to_vec();
+        default_rows.retain(|&row| row != Row::Large);
+        assert_eq!(rows(&["--svg=chart.svg"]), default_rows);
+        assert_eq!(rows(&["--rows=large", "--gigabytes=0.5"]), [Row::Large]);
         assert_eq!(rows(&["--loads=put"]), [Row::Minimal]);
         assert_eq!(rows(&["--rows=restart,puts,puts"]), [Row::Puts, Row::Restart]);
         assert_eq!(rows(&["--rows=restart", "--loads=put"]), [Row::Restart, Row::Minimal]);
         assert_eq!(rows(&["--loads=kubernetes"]), [Row::Kubernetes]);
         assert_eq!(rows(&["--loads=put,kubernetes"]), [Row::Kubernetes, Row::Minimal]);
+    }
+
+    #[test]
+    fn the_size_of_the_large_row_is_a_positive_number() {
+        for size in ["--gigabytes=0", "--gigabytes=-1", "--gigabytes=inf", "--gigabytes=4GB"] {
+            assert!(Cli::try_parse_from(["bench", "--etcd", "--rows=large", size]).is_err(), "{size}");
+        }
     }
 
     #[test]
