@@ -21,9 +21,11 @@ pub(crate) enum Release {
     V0_1_4,
     #[value(name = "0.1.5")]
     V0_1_5,
-    #[default]
     #[value(name = "0.1.6")]
     V0_1_6,
+    #[default]
+    #[value(name = "0.1.7")]
+    V0_1_7,
 }
 
 impl Release {
@@ -44,6 +46,7 @@ impl Release {
             Self::V0_1_2 => 3,
             Self::V0_1_3 => 4,
             Self::V0_1_4 | Self::V0_1_5 | Self::V0_1_6 => 5,
+            Self::V0_1_7 => 6,
         }
     }
 
@@ -55,6 +58,7 @@ impl Release {
             Self::V0_1_4 => "f00a2b5b",
             Self::V0_1_5 => "ffbb4232",
             Self::V0_1_6 => "0039dea0",
+            Self::V0_1_7 => "37b16055",
         }
     }
 }
