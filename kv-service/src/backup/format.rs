@@ -84,7 +84,7 @@ pub(crate) fn write(contents: &Contents, out: impl Write) -> io::Result<()> {
     write_fingerprinted(contents, out).map(drop)
 }
 
-/// Like [`write`], for a backup that will be [read back](check_read_back).
+/// Like [`write()`], for a backup that will be [read back](check_read_back).
 pub(super) fn write_fingerprinted(contents: &Contents, out: impl Write) -> io::Result<Fingerprint> {
     write_file(out, |out| contents.state.write_to(out))
 }
