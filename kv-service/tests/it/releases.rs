@@ -2,10 +2,11 @@
 //!
 //! The archives in `tests/fixtures` were written by the releases in their names, or have the format in their
 //! names. `make.sh` in that directory creates such archives. Their members have the fixed addresses `127.0.61.1` to
-//! `127.0.61.3`, so one test opens them, one after the other.
+//! `127.0.61.3`, so one test opens their data directories, one after the other. A backup can be restored anywhere.
 
 mod replicas;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -79,8 +80,18 @@ impl Fixture {
         format!("{}.{node}:{port}", self.text("net").expect("each fixture has it").trim())
     }
 
+    /// Gives the members private addresses, so that other tests can run at the same time.
+    fn move_to_own_network(&self) {
+        fs::write(self.path("net"), crate::testkit::addresses::reserve_network())
+            .expect("the directory is writable");
+    }
+
+    fn is_backup(&self) -> bool {
+        self.path("backup").exists()
+    }
+
     fn members(&self) -> usize {
-        if self.path("backup").exists() { 1 } else { 3 }
+        if self.is_backup() { 1 } else { 3 }
     }
 
     fn kvd(&self, arguments: &[&str], node: usize) -> Command {
@@ -200,7 +211,7 @@ fn archives() -> Vec<String> {
     let files = fs::read_dir(fixtures()).expect("the directory exists").flatten();
     let names = files.map(|file| file.file_name().to_string_lossy().into_owned());
     let names: Vec<_> = names.filter(|name| name.ends_with(".tar.gz")).collect();
-    assert!(names.len() >= 50, "{names:?}");
+    assert!(names.len() >= 60, "{names:?}");
     names
 }
 
@@ -217,7 +228,7 @@ fn read_newest(source: &Path) -> Result<Backup, BackupError> {
 fn the_data_of_each_release_converts_to_both_formats() {
     for name in archives() {
         let fixture = Fixture::unpack(&name);
-        let source = fixture.path(if fixture.path("backup").exists() { "backup" } else { "n1" });
+        let source = fixture.path(if fixture.is_backup() { "backup" } else { "n1" });
         let backup = read_newest(&source).unwrap_or_else(|error| panic!("{name}: {error}"));
         let expected = fixture.text("expected.jsonl").unwrap();
         assert_eq!(backup.store().keys().count(), expected.lines().count(), "{name}");
@@ -230,60 +241,106 @@ fn the_data_of_each_release_converts_to_both_formats() {
     }
 }
 
+async fn opens_and_accepts_writes(mut fixture: Fixture) {
+    fixture.start();
+    fixture.has_its_data().await;
+    eventually("the directory states format 3", async || fixture.has_format(3).then_some(())).await;
+    // After these writes, the log of an old release has entries of both formats.
+    fixture.kvctl(1, "put new value").await;
+    fixture.kvctl(1, "del new").await;
+    fixture.kill();
+    fixture.start();
+    fixture.has_its_data().await;
+
+    let is_format_0 = fixture.name.starts_with("cd7c1a0");
+    assert_eq!((fixture.has_format(0), fixture.has_format(2)), (is_format_0, true));
+    let stranger = raft_net::Local {
+        node_id: raft_core::NodeId::new(1).expect("1 is a valid id"),
+        name: "stranger".to_owned(),
+        peer_address: String::new(),
+        client_address: String::new(),
+        cluster_id: None,
+        join: Vec::new(),
+    };
+    let peer = fixture.address(1, 7201);
+    let greeting = raft_net::greet(&raft_net::connector::TcpConnector, &peer, &stranger, WAIT_TIMEOUT).await;
+    let with_old_peer =
+        greeting.expect("n1 responds").hello.opening.protocol.common(ProtocolRange { oldest: 1, newest: 1 });
+    assert_eq!(with_old_peer.is_none(), is_format_0, "{}", fixture.name);
+}
+
 #[tokio::test]
 #[ignore = "slow"]
 async fn the_data_of_each_release_opens_and_accepts_writes() {
     for name in archives() {
-        let mut fixture = Fixture::unpack(&name);
-        if fixture.path("backup").exists() {
-            run(&mut fixture.kvd(&["snapshot", "restore", "backup"], 1)).succeeds();
+        let fixture = Fixture::unpack(&name);
+        if !fixture.is_backup() {
+            opens_and_accepts_writes(fixture).await;
         }
-        fixture.start();
-        fixture.has_its_data().await;
-        eventually("the directory states format 3", async || fixture.has_format(3).then_some(())).await;
-        // After these writes, the log of an old release has entries of both formats.
-        fixture.kvctl(1, "put new value").await;
-        fixture.kvctl(1, "del new").await;
-        fixture.kill();
-        fixture.start();
-        fixture.has_its_data().await;
-
-        let is_format_0 = name.starts_with("cd7c1a0");
-        assert_eq!((fixture.has_format(0), fixture.has_format(2)), (is_format_0, true));
-        let stranger = raft_net::Local {
-            node_id: raft_core::NodeId::new(1).unwrap(),
-            name: "stranger".to_owned(),
-            peer_address: String::new(),
-            client_address: String::new(),
-            cluster_id: None,
-            join: Vec::new(),
-        };
-        let peer = fixture.address(1, 7201);
-        let greeting =
-            raft_net::greet(&raft_net::connector::TcpConnector, &peer, &stranger, WAIT_TIMEOUT).await;
-        let with_old_peer =
-            greeting.unwrap().hello.opening.protocol.common(ProtocolRange { oldest: 1, newest: 1 });
-        assert_eq!(with_old_peer.is_none(), is_format_0, "{name}");
     }
 }
 
-/// The quick run's share of the test above. The members move to other addresses, so that both can run at once.
 #[tokio::test]
-async fn a_cluster_of_release_0_1_6_opens_with_its_keys() {
-    let mut fixture = Fixture::unpack("0039dea0-snapshot.tar.gz");
-    fs::write(fixture.path("net"), crate::testkit::addresses::reserve_network()).unwrap();
+#[ignore = "slow"]
+async fn the_backups_of_each_release_restore_and_accept_writes() {
+    for name in archives() {
+        let fixture = Fixture::unpack(&name);
+        if fixture.is_backup() {
+            fixture.move_to_own_network();
+            run(&mut fixture.kvd(&["snapshot", "restore", "backup"], 1)).succeeds();
+            opens_and_accepts_writes(fixture).await;
+        }
+    }
+}
+
+/// The quick run's share of the tests above.
+#[tokio::test]
+async fn a_cluster_of_release_0_1_7_opens_with_its_keys() {
+    let mut fixture = Fixture::unpack("37b16055-snapshot.tar.gz");
+    fixture.move_to_own_network();
     fixture.start();
     assert!(Some(fixture.kvctl(1, "export").await) == fixture.text("expected.jsonl"));
     fixture.kvctl(1, "put new value").await;
 }
 
+/// `make.sh` writes the keys under `etcd/` through the etcd API, so their entries carry proposal tags.
+#[test]
+fn the_tagged_entries_of_release_0_1_7_are_decoded_and_replayed() {
+    let fixture = Fixture::unpack("37b16055-log.tar.gz");
+    let entries = run(kvd().args(["inspect", "log", "--entries"]).arg(fixture.path("n1"))).succeeds().out;
+    assert!(entries.contains(r#"put "etcd/late" "yes""#), "{entries}");
+    let replayed = read_newest(&fixture.path("n1")).unwrap();
+    assert_eq!(replayed.store().keys().count(), fixture.text("expected.jsonl").unwrap().lines().count());
+}
+
+#[test]
+fn the_compressed_backup_of_release_0_1_7_is_read_with_its_keys() {
+    let fixture = Fixture::unpack("37b16055-continuous.tar.gz");
+    let backup = read_newest(&fixture.path("backup")).unwrap();
+    assert_eq!(backup.store().keys().count(), fixture.text("expected.jsonl").unwrap().lines().count());
+    // docs/upgrading.md names the bytes that hold these versions.
+    let formats = |extension: &str, position: usize| -> BTreeSet<u8> {
+        let objects = directory::contents(&fixture.path("backup")).into_iter();
+        objects
+            .filter(|(path, _)| path.extension().is_some_and(|found| found == extension))
+            .filter_map(|(_, bytes)| Some(bytes?[position]))
+            .collect()
+    };
+    assert!(formats("kvd", 1).contains(&4));
+    assert!(formats("entries", 7).contains(&3));
+}
+
 #[tokio::test]
 async fn an_undo_resumes_from_the_plan_file_of_a_release() {
-    let mut fixture = Fixture::unpack("0039dea0-undo.tar.gz");
-    fs::write(fixture.path("net"), crate::testkit::addresses::reserve_network()).unwrap();
+    tokio::join!(resume_undo("0039dea0-undo.tar.gz"), resume_undo("37b16055-undo.tar.gz"));
+}
+
+async fn resume_undo(archive: &str) {
+    let mut fixture = Fixture::unpack(archive);
+    fixture.move_to_own_network();
     fixture.start();
     assert!(!fixture.kvctl(1, "export").await.contains("lost/"));
-    let revision = fixture.text("undo-revision").unwrap();
+    let revision = fixture.text("undo-revision").expect("an undo fixture has it");
     let plans = fixture.path("plans");
     let undo = format!("undo lost/ --prefix --yes --rev {} --plan-dir {}", revision.trim(), plans.display());
     fixture.kvctl(1, &undo).await;
