@@ -200,7 +200,9 @@ def changed_members_come_from_the_data(site):
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
-    parser.add_argument("--all", action="store_true", help="kill at each fsync, in each layout")
+    parser.add_argument(
+        "--all", action="store_true", help="kill at each fsync, in each layout; use all releases"
+    )
     options = parser.parse_args()
     print(f"seed {options.seed}", flush=True)
     chance = random.Random(options.seed)
@@ -211,6 +213,7 @@ def main():
     layouts = list(itertools.product(["", "--upgrade-trial"], [False, True]))
     if not options.all:
         layouts = [chance.choice(layouts)]
+    release_tests = [an_earlier_release_rolls_back, exports_of_a_release_install] if options.all else []
     for test, *arguments in (
         (mistakes_lose_nothing,),
         (changed_members_come_from_the_data,),
@@ -220,6 +223,7 @@ def main():
         (an_earlier_release_rolls_back, "ffbb4232-kvd-etcd"),
         (an_earlier_release_rolls_back, "0039dea0-kvd-etcd"),
         (exports_of_a_release_install, "0039dea0-kvd-etcd"),
+        *((test, "37b16055-kvd-etcd") for test in release_tests),
     ):
         print(test.__name__, flush=True)
         with Site() as site:
